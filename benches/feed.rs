@@ -21,30 +21,30 @@ const BUCKET: &str = "watched";
 const PUTS: usize = 300;
 const WAITERS: usize = 10_000;
 /// The waiters' cost is measured for this long. Each asks again several times in it.
-const WAITING: Duration = Duration::from_secs(20);
+const CPU_WINDOW: Duration = Duration::from_secs(20);
 
-/// Writes one key after the other, and prints how long after its start and its answer each was `seen`.
-async fn time(name: &str, mut put: impl AsyncFnMut(String), mut seen: impl AsyncFnMut(String)) {
+/// Writes one key after the other, and prints how long after its start and its answer each was `await_change`.
+async fn measure_delivery(name: &str, mut put: impl AsyncFnMut(String), mut await_change: impl AsyncFnMut(String)) {
     let mut from_start = Vec::new();
     let mut from_answer = Vec::new();
     for number in 0..PUTS {
         let key = format!("{}-{number}", std::process::id());
-        let (began, answered, heard) = {
+        let (began, answered, delivered) = {
             let write = async {
                 sleep(Duration::from_millis(20)).await;
                 let began = Instant::now();
                 put(key.clone()).await;
                 (began, Instant::now())
             };
-            let hear = async {
-                seen(key.clone()).await;
+            let receive = async {
+                await_change(key.clone()).await;
                 Instant::now()
             };
-            let ((began, answered), heard) = tokio::join!(write, hear);
-            (began, answered, heard)
+            let ((began, answered), delivered) = tokio::join!(write, receive);
+            (began, answered, delivered)
         };
-        from_start.push(heard - began);
-        from_answer.push(heard.saturating_duration_since(answered));
+        from_start.push(delivered - began);
+        from_answer.push(delivered.saturating_duration_since(answered));
     }
     for (from, mut times) in [("start", from_start), ("answer", from_answer)] {
         times.sort_unstable();
@@ -54,30 +54,30 @@ async fn time(name: &str, mut put: impl AsyncFnMut(String), mut seen: impl Async
 }
 
 #[cfg(feature = "etcd")]
-async fn time_etcd(address: String) {
+async fn measure_etcd_watch(address: String) {
     let mut etcd = etcd_client::Client::connect([address], None).await.unwrap();
     let all = etcd_client::WatchOptions::new().with_all_keys();
     let mut watch = etcd.watch("", Some(all)).await.unwrap();
     let put = async |key| drop(etcd.put(key, "value", None).await.unwrap());
-    let seen = async |_| while watch.message().await.unwrap().unwrap().events().is_empty() {};
-    time("etcd's watch", put, seen).await;
+    let await_change = async |_| while watch.message().await.unwrap().unwrap().events().is_empty() {};
+    measure_delivery("etcd's watch", put, await_change).await;
 }
 
 /// Returns the CPU time that the process `id` has used so far.
-fn used(id: &str) -> Duration {
+fn cpu_time(id: &str) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{id}/stat")).unwrap();
     let ticks = stat.split(' ').skip(13).take(2);
     Duration::from_millis(ticks.map(|ticks| 10 * ticks.parse::<u64>().unwrap()).sum())
 }
 
 /// Prints the share of a core that each of the processes in `NODE_PIDS` uses.
-async fn print_cost(what: &str) {
+async fn print_cpu_usage(label: &str) {
     let ids = env::var("NODE_PIDS").unwrap_or_default();
-    let before: Vec<_> = ids.split_whitespace().map(|id| (id, used(id))).collect();
-    sleep(WAITING).await;
+    let before: Vec<_> = ids.split_whitespace().map(|id| (id, cpu_time(id))).collect();
+    sleep(CPU_WINDOW).await;
     for (id, before) in before {
-        let percent = 100.0 * used(id).saturating_sub(before).div_duration_f64(WAITING);
-        eprintln!("{what}: process {id} uses {percent:.1} % of a core");
+        let percent = 100.0 * cpu_time(id).saturating_sub(before).div_duration_f64(CPU_WINDOW);
+        eprintln!("{label}: process {id} uses {percent:.1} % of a core");
     }
 }
 
@@ -88,28 +88,28 @@ async fn main() {
     let mut feed = client.feed(BUCKET).from_now();
     feed.next().await.unwrap();
     let put = async |key: String| drop(bucket.put(key, "value").send().await.unwrap());
-    let seen = async |key: String| loop {
+    let await_change = async |key: String| loop {
         let page = feed.next().await.unwrap();
         if page.changes.iter().any(|change| change.key == key) {
             break;
         }
     };
-    time("Quorate's feed", put, seen).await;
+    measure_delivery("Quorate's feed", put, await_change).await;
     #[cfg(feature = "etcd")]
     if let Ok(address) = env::var("ETCD") {
-        time_etcd(address).await;
+        measure_etcd_watch(address).await;
     }
 
-    print_cost("idle").await;
+    print_cpu_usage("idle").await;
     let mut waiters = tokio::task::JoinSet::new();
     for number in 0..WAITERS {
         let get = bucket.get(format!("never-{number}")).unless(&None);
-        waiters.spawn(get.wait(WAITING * 10).send());
+        waiters.spawn(get.wait(CPU_WINDOW * 10).send());
         if number % 100 == 0 {
             sleep(Duration::from_millis(50)).await;
         }
     }
-    print_cost(&format!("{WAITERS} waiters")).await;
+    print_cpu_usage(&format!("{WAITERS} waiters")).await;
     let ended = waiters.try_join_next();
     assert!(ended.is_none(), "a waiter has ended: {ended:?}");
 }

@@ -7,18 +7,18 @@
 use std::{env, error::Error, path::Path};
 
 use bytes::Bytes;
-use quorate_core::storage::{BucketId, RecordKey, SEAL_KEY, Table, Write, format};
+use quorate_core::storage::{BucketId, RecordKey, MERKLE_SEAL_KEY, Table, Write, format};
 use quorate_ring::{Ring, Token};
-use quorate_store::{Bounds, DiskEngine, DiskOptions, Engine as _, Persist};
+use quorate_store::{ScanBounds, DiskEngine, DiskOptions, Engine as _, Persist};
 
-type Outcome<T = ()> = Result<T, Box<dyn Error>>;
+type BoxResult<T = ()> = Result<T, Box<dyn Error>>;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const BATCH_RECORDS: usize = 2_048;
 
-fn main() -> Outcome {
+fn main() -> BoxResult {
     let arguments: Vec<String> = env::args().skip(1).collect();
     let [dir, bucket, count] = &arguments[..] else {
         return Err("usage: fill DATA_DIR BUCKET KEYS".into());
@@ -38,7 +38,7 @@ fn main() -> Outcome {
     let key_of = |token, number: usize| RecordKey::new(token, id, number.to_string().into());
     let mut deletes = vec![Write::Delete {
         table: Table::Trees,
-        key: Bytes::from_static(SEAL_KEY),
+        key: Bytes::from_static(MERKLE_SEAL_KEY),
     }];
     let mut originals = Vec::new();
     for key in (0..).map(|number| key_of(token(number), number)) {
@@ -74,8 +74,8 @@ fn main() -> Outcome {
 }
 
 /// Returns the bucket of the record with this token.
-fn bucket_at(store: &DiskEngine, token: u64) -> Outcome<BucketId> {
-    let from = Bounds::new(
+fn bucket_at(store: &DiskEngine, token: u64) -> BoxResult<BucketId> {
+    let from = ScanBounds::new(
         RecordKey::first(token).store_key(),
         Bytes::new(),
         1,

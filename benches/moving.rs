@@ -19,7 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_harness::{Dev, words};
+use quorate_harness::{DevCluster, words};
 use serde_json::Value;
 
 /// Length of one measurement window, in seconds.
@@ -28,12 +28,12 @@ const WINDOW_SECONDS: u64 = 6;
 const HINT_WINDOW_SECONDS: u64 = 2;
 const COMPACTION_PAUSE: Duration = Duration::from_secs(20);
 
-fn load(cluster: &Dev, seconds: u64) -> Value {
+fn run_load(cluster: &DevCluster, seconds: u64) -> Value {
     let load = format!(
         "run --workload a --bucket small --records 200 --clients 64 --rate 400 --warm-up 1s \
          --duration {seconds}s --verify"
     );
-    cluster.figures(&load, &[]).0
+    cluster.bench_report(&load, &[]).0
 }
 
 fn number_from_env(name: &str, default: u64) -> u64 {
@@ -44,31 +44,31 @@ fn number_from_env(name: &str, default: u64) -> u64 {
 /// The p99 latencies of a series of measurement windows, in microseconds. One series is taken while
 /// data moves, and one while it does not.
 #[derive(Default)]
-struct Windows {
+struct WindowLatencies {
     get: Vec<u64>,
     put: Vec<u64>,
 }
 
-impl Windows {
+impl WindowLatencies {
     /// Runs one more window of load, and checks its results.
-    fn run_window(&mut self, cluster: &Dev, seconds: u64, what: &str) {
-        self.add(&load(cluster, seconds), what);
+    fn run_window(&mut self, cluster: &DevCluster, seconds: u64, label: &str) {
+        self.add(&run_load(cluster, seconds), label);
     }
 
-    fn add(&mut self, figures: &Value, what: &str) {
-        for wrong in ["lost", "duplicated", "resurrected"] {
-            assert_eq!(figures[wrong], 0, "{wrong}");
+    fn add(&mut self, results: &Value, label: &str) {
+        for anomaly in ["lost", "duplicated", "resurrected"] {
+            assert_eq!(results[anomaly], 0, "{anomaly}");
         }
-        let p99 = |op: &str| figures["latency_us"][op]["p99"].as_u64().unwrap();
+        let p99 = |op: &str| results["latency_us"][op]["p99"].as_u64().unwrap();
         let get = p99("get");
         let put = p99("put");
         self.get.push(get);
         self.put.push(put);
         let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
         let load = load.split(' ').next().unwrap_or_default().to_owned();
-        let errors = &figures["errors"];
+        let errors = &results["errors"];
         eprintln!(
-            "{what:<12} get p99 {get:>7} us, put p99 {put:>7} us   errors {errors}, load {load}"
+            "{label:<12} get p99 {get:>7} us, put p99 {put:>7} us   errors {errors}, load {load}"
         );
     }
 }
@@ -84,7 +84,7 @@ fn ratio(a: u64, b: u64) -> f64 {
     a as f64 / b.max(1) as f64
 }
 
-fn print_comparison(quiet: &Windows, busy: &Windows) {
+fn print_comparison(quiet: &WindowLatencies, busy: &WindowLatencies) {
     for (op, quiet, busy) in [
         ("get", &quiet.get, &busy.get),
         ("put", &quiet.put, &busy.put),
@@ -101,20 +101,20 @@ fn print_comparison(quiet: &Windows, busy: &Windows) {
     }
 }
 
-fn commit_for_n4(cluster: &Dev, verb: &str) {
+fn change_n4_membership(cluster: &DevCluster, verb: &str) {
     cluster.ok(&words(&format!("ring stage {verb} n4")));
-    cluster.commit().result().unwrap();
+    cluster.commit_ring().result().unwrap();
 }
 
 /// Measures windows in which no data moves, after the compactions of the last move have ended.
-fn run_quiet_windows(cluster: &Dev, quiet: &mut Windows) {
+fn run_quiet_windows(cluster: &DevCluster, quiet: &mut WindowLatencies) {
     thread::sleep(COMPACTION_PAUSE);
     for _ in 0..6 {
         quiet.run_window(cluster, WINDOW_SECONDS, "undisturbed");
     }
 }
 
-fn is_moving(cluster: &Dev) -> bool {
+fn is_moving(cluster: &DevCluster) -> bool {
     cluster.ok(&words("ring transfers")).json["state"] == "moving"
 }
 
@@ -122,7 +122,7 @@ fn is_moving(cluster: &Dev) -> bool {
 /// and joins again, `QUORATE_MOVE_ROUNDS` (2) times in all.
 fn measure_join() {
     const VALUE: u64 = 16 << 10;
-    let cluster = Dev::of(3);
+    let cluster = DevCluster::with_nodes(3);
     // With three replicas on four nodes, the new node receives three quarters of the records. Write
     // enough for it to get the wanted amount.
     let records = number_from_env("QUORATE_MOVE_MIB", 1_024) * (1 << 20) / VALUE * 4 / 3;
@@ -130,24 +130,24 @@ fn measure_join() {
         "run --workload get --bucket large --records {records} --value-bytes {VALUE} --clients 64 \
          --duration 1s"
     );
-    cluster.figures(&fill, &[]);
+    cluster.bench_report(&fill, &[]);
     cluster.ok(&words("dev add"));
-    let mut quiet = Windows::default();
-    let mut busy = Windows::default();
-    Windows::default().run_window(&cluster, WINDOW_SECONDS, "warm-up");
+    let mut quiet = WindowLatencies::default();
+    let mut busy = WindowLatencies::default();
+    WindowLatencies::default().run_window(&cluster, WINDOW_SECONDS, "warm-up");
     for round in 0..number_from_env("QUORATE_MOVE_ROUNDS", 2) {
         if round > 0 {
-            commit_for_n4(&cluster, "leave");
+            change_n4_membership(&cluster, "leave");
             cluster.ok(&words("ring wait --timeout 30m"));
         }
         run_quiet_windows(&cluster, &mut quiet);
         let began = Instant::now();
-        commit_for_n4(&cluster, "join");
+        change_n4_membership(&cluster, "join");
         while is_moving(&cluster) {
-            let figures = load(&cluster, WINDOW_SECONDS);
+            let results = run_load(&cluster, WINDOW_SECONDS);
             // Count this measurement window only if data was still moving at its end.
             if is_moving(&cluster) {
-                busy.add(&figures, "joining");
+                busy.add(&results, "joining");
             }
         }
         let took = began.elapsed().as_secs_f64();
@@ -163,12 +163,12 @@ fn measure_join() {
 /// One of five nodes is down while the load writes hints for `QUORATE_HINTS` (100000) records. Then
 /// that node returns and receives them.
 fn measure_hint_delivery() {
-    let cluster = Dev::of(5);
-    let wanted = number_from_env("QUORATE_HINTS", 100_000);
-    let mut quiet = Windows::default();
-    let mut busy = Windows::default();
-    Windows::default().run_window(&cluster, HINT_WINDOW_SECONDS, "warm-up");
-    let held = || cluster.ok(&words("hints")).json["total"].as_u64().unwrap();
+    let cluster = DevCluster::with_nodes(5);
+    let target_hints = number_from_env("QUORATE_HINTS", 100_000);
+    let mut quiet = WindowLatencies::default();
+    let mut busy = WindowLatencies::default();
+    WindowLatencies::default().run_window(&cluster, HINT_WINDOW_SECONDS, "warm-up");
+    let hint_count = || cluster.ok(&words("hints")).json["total"].as_u64().unwrap();
     for round in 0..number_from_env("QUORATE_MOVE_ROUNDS", 2) {
         for _ in 0..6 {
             quiet.run_window(&cluster, HINT_WINDOW_SECONDS, "undisturbed");
@@ -177,19 +177,19 @@ fn measure_hint_delivery() {
         thread::sleep(Duration::from_secs(10));
         // With three replicas on five nodes, n5 owns three fifths of the keys. Write enough records
         // to get the wanted number of hints.
-        let records = wanted * 5 / 3;
+        let records = target_hints * 5 / 3;
         let fill = format!(
             "run --workload get --bucket away{round} --records {records} --clients 128 \
              --duration 1s"
         );
-        cluster.figures(&fill, &[]);
-        let before = held();
+        cluster.bench_report(&fill, &[]);
+        let before = hint_count();
         cluster.ok(&words("dev node start 5"));
         let began = Instant::now();
-        while held() > 1_000 {
-            let figures = load(&cluster, HINT_WINDOW_SECONDS);
-            if held() > 1_000 {
-                busy.add(&figures, "delivering");
+        while hint_count() > 1_000 {
+            let results = run_load(&cluster, HINT_WINDOW_SECONDS);
+            if hint_count() > 1_000 {
+                busy.add(&results, "delivering");
             }
         }
         let took = began.elapsed().as_secs_f64();

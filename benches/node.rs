@@ -16,7 +16,7 @@ use quorate_core::{
         gc_epoch::GcEpoch,
         limits::Limits,
         versions::{
-            ContextKey, Coordinated, Minter, OpId, Retry, VersionSet, VersionWrite, coordinate,
+            ContextKey, ApplyOutcome, Minter, OpId, RetryStatus, VersionSet, VersionWrite, coordinate,
         },
     },
     node::{Node, Options, StoredRing},
@@ -24,13 +24,13 @@ use quorate_core::{
         BucketId, RecordKey,
         format::{self, Record},
         identity::{Identity, Incarnations},
-        trie::{Depth, Trie},
+        trie::{Depth, MerkleTrie},
     },
 };
 use quorate_gossip::Instant;
 use quorate_ring::{Member, NodeId, NodeUuid, Partitions, Ring, RingEpoch};
-use quorate_store::{Durability, MemoryEngine, Worker};
-use quorate_wire::{GetRequest, Request, Response, WriteRequest, Writers};
+use quorate_store::{Durability, MemoryEngine, CommitWorker};
+use quorate_wire::{GetRequest, Request, Response, WriteRequest, WriterPool};
 
 const VALUE: &[u8] = &[0x5a; 100];
 const KEYS: usize = 1_000;
@@ -65,18 +65,18 @@ fn overwritten(state: &VersionSet, number: u128) -> VersionSet {
         sent_ms: None,
         expires_at_ms: None,
         stamp: None,
-        retry: Retry::No,
+        retry: RetryStatus::No,
         now_ms: 1,
     };
     let mut minter = Minter::new(NodeUuid::new(number), 1, 100);
-    let Coordinated::Minted { version_set, .. } = coordinate(Some(state), &mut minter, write)
+    let ApplyOutcome::Minted { version_set, .. } = coordinate(Some(state), &mut minter, write)
     else {
         panic!("a new write creates a version");
     };
     version_set
 }
 
-fn merges(c: &mut Criterion) {
+fn bench_merges(c: &mut Criterion) {
     let base = overwritten(&VersionSet::new(), 1);
     let ours = overwritten(&base, 2);
     for (name, theirs) in [
@@ -94,9 +94,9 @@ fn merges(c: &mut Criterion) {
     }
 }
 
-fn merkle(c: &mut Criterion) {
+fn bench_merkle(c: &mut Criterion) {
     measure(c, "merkle/update", || {
-        let mut trie = Trie::default();
+        let mut trie = MerkleTrie::default();
         for leaf in 0..Depth::MIN.leaves() {
             trie.set(leaf, 1);
         }
@@ -108,7 +108,7 @@ fn merkle(c: &mut Criterion) {
     });
 }
 
-fn codec(c: &mut Criterion) {
+fn bench_codec(c: &mut Criterion) {
     let key = RecordKey {
         token: 1,
         bucket: BucketId(1),
@@ -139,7 +139,7 @@ fn codec(c: &mut Criterion) {
         };
         measure(c, &format!("codec/encode-{name}"), || encode);
         measure(c, &format!("codec/decode-{name}"), || {
-            let frame = wire::only_frame(&encode()).expect("it is one frame");
+            let frame = wire::parse_single_frame(&encode()).expect("it is one frame");
             move || batch::decode_frame(black_box(&frame)).expect("it is intact")
         });
     }
@@ -147,10 +147,10 @@ fn codec(c: &mut Criterion) {
 
 /// Three nodes with in-memory stores, and one client. Messages arrive at once, and are not encoded.
 struct Cluster {
-    nodes: Vec<(NodeId, Node, Worker<MemoryEngine>)>,
+    nodes: Vec<(NodeId, Node, CommitWorker<MemoryEngine>)>,
     now: Moment,
     user: Principal,
-    writers: Writers,
+    writers: WriterPool,
     requests: usize,
     /// The context of each key's last put.
     contexts: Vec<Option<Bytes>>,
@@ -161,19 +161,19 @@ fn options(ring: &Arc<Ring>, me: NodeId, number: u64) -> Options {
         me,
         ring: ring.clone(),
         stored_ring: StoredRing::default(),
-        cluster: 1,
+        cluster_id: 1,
         cluster_name: "bench".to_owned(),
         context_key: ContextKey::new([1; 32]),
         identity: Identity {
             cluster: 1,
             node: me,
             uuid: NodeUuid::new(number.into()),
-            boot: 1,
-            starts: 1,
+            boot_count: 1,
+            total_starts: 1,
             lease_start: 1,
             lease_end: 1 << 20,
             rebuilding: false,
-            incarnations: Incarnations::default().and(1),
+            incarnations: Incarnations::default().with_next(1),
         },
         durable_writes: true,
         limits: Limits::default(),
@@ -184,7 +184,7 @@ fn options(ring: &Arc<Ring>, me: NodeId, number: u64) -> Options {
 
 impl Cluster {
     /// Starts the nodes, and writes every key once.
-    fn loaded() -> Self {
+    fn populated() -> Self {
         let members = ["n1", "n2", "n3"].map(|name| {
             Member::new(name, &format!("{name}:7400"), "a", 1).expect("it is well formed")
         });
@@ -202,20 +202,20 @@ impl Cluster {
             (
                 member.id,
                 node,
-                Worker::new(MemoryEngine::new(), Durability::Sync),
+                CommitWorker::new(MemoryEngine::new(), Durability::Sync),
             )
         });
         let mut cluster = Self {
             nodes: nodes.collect(),
             now,
             user: Principal::internal("bench", Role::Write),
-            writers: Writers::default(),
+            writers: WriterPool::default(),
             requests: 0,
             contexts: vec![None; KEYS],
         };
         for _ in 0..200 {
-            cluster.pass(50);
-            cluster.settle();
+            cluster.advance_clock(50);
+            cluster.run_until_idle();
         }
         for _ in 0..KEYS {
             cluster.put();
@@ -223,7 +223,7 @@ impl Cluster {
         cluster
     }
 
-    fn pass(&mut self, ms: u64) {
+    fn advance_clock(&mut self, ms: u64) {
         self.now = Moment {
             mono: self.now.mono + Duration::from_millis(ms),
             wall_ms: self.now.wall_ms + ms,
@@ -234,7 +234,7 @@ impl Cluster {
     }
 
     /// Executes outputs until no node has any, and returns the response among them.
-    fn settle(&mut self) -> Option<Response> {
+    fn run_until_idle(&mut self) -> Option<Response> {
         let mut reply = None;
         loop {
             let mut nodes = self.nodes.iter_mut();
@@ -270,17 +270,17 @@ impl Cluster {
         (number, Bytes::copy_from_slice(&number.to_be_bytes()))
     }
 
-    fn ask(&mut self, request: Request) -> Response {
+    fn send_request(&mut self, request: Request) -> Response {
         self.requests += 1;
         // Timers run as they would at 10,000 requests per second.
         if self.requests.is_multiple_of(100) {
-            self.pass(10);
+            self.advance_clock(10);
         }
         let id = RequestId(self.requests as u64);
         self.nodes[0]
             .1
             .handle_request(self.now, id, &self.user, request);
-        self.settle().expect("no message is lost")
+        self.run_until_idle().expect("no message is lost")
     }
 
     fn put(&mut self) {
@@ -289,7 +289,7 @@ impl Cluster {
             .writers
             .begin(self.now.wall_ms, || self.requests as u64 + 1);
         let context = self.contexts[number].take();
-        let response = self.ask(Request::Put(WriteRequest {
+        let response = self.send_request(Request::Put(WriteRequest {
             bucket: "default".to_owned(),
             key,
             value: Some(VALUE.into()),
@@ -306,7 +306,7 @@ impl Cluster {
     }
 
     fn get(&mut self) {
-        let response = self.ask(Request::Get(GetRequest {
+        let response = self.send_request(Request::Get(GetRequest {
             bucket: "default".to_owned(),
             key: self.next_key().1,
             timeout_ms: 5_000,
@@ -319,17 +319,17 @@ impl Cluster {
     }
 }
 
-fn requests(c: &mut Criterion) {
+fn bench_requests(c: &mut Criterion) {
     for (name, request) in [
         ("cluster/put", Cluster::put as fn(&mut Cluster)),
         ("cluster/get", Cluster::get),
     ] {
         measure(c, name, || {
-            let mut cluster = Cluster::loaded();
+            let mut cluster = Cluster::populated();
             move || request(&mut cluster)
         });
     }
 }
 
-criterion_group!(benches, merges, merkle, codec, requests);
+criterion_group!(benches, bench_merges, bench_merkle, bench_codec, bench_requests);
 criterion_main!(benches);

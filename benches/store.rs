@@ -9,7 +9,7 @@ use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use quorate_core::storage::{Command, Table, Ticket, Write};
 use quorate_store::{
-    Bounds, DiskEngine, DiskOptions, Durability, Engine, MemoryEngine, Persist, Worker,
+    ScanBounds, DiskEngine, DiskOptions, Durability, Engine, MemoryEngine, Persist, CommitWorker,
     fdatasync_probe,
 };
 
@@ -38,7 +38,7 @@ fn group(next: &mut u64, commands: usize) -> Vec<Command> {
 }
 
 fn commits<E: Engine>(c: &mut Criterion, name: &str, engine: E, durability: Durability) {
-    let mut worker = Worker::new(engine, durability);
+    let mut worker = CommitWorker::new(engine, durability);
     let mut next = 0;
     let mut benches = c.benchmark_group(name);
     benches
@@ -101,9 +101,9 @@ fn reads(c: &mut Criterion) {
             black_box(reader.get(Table::Objects, put(number).key()))
         });
     });
-    let bounds = Bounds {
+    let bounds = ScanBounds {
         items_max: 100,
-        ..Bounds::everything()
+        ..ScanBounds::whole_table()
     };
     c.bench_function("read/scan of 100", |bencher| {
         bencher.iter(|| black_box(reader.scan(Table::Objects, &bounds)));

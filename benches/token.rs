@@ -8,7 +8,7 @@ use quorate_server::access::token::{Claims, SigningKey, TokenVerifier};
 
 fn check(c: &mut Criterion) {
     let [own, foreign] = [(); 2].map(|()| SigningKey::generate().expect("there is randomness"));
-    let verifier = TokenVerifier::new(vec![own.public()]);
+    let verifier = TokenVerifier::new(vec![own.public_key()]);
     let claims = Claims {
         name: "shop",
         role: Role::Write,

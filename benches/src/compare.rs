@@ -28,9 +28,9 @@ const SAMPLES_MIN: usize = 5;
 /// The comparison of the baseline runs (A) with other runs (B), in all metrics that both have.
 #[derive(Debug)]
 pub(crate) struct RunComparison {
-    metrics: Vec<Metric>,
+    metrics: Vec<MetricComparison>,
     /// True if each sample is the mean of a whole run; false if each is one second of a run.
-    by_runs: bool,
+    samples_are_runs: bool,
 }
 
 /// A quantity that is sampled in each second of a run.
@@ -102,10 +102,10 @@ impl Quantity {
 
 /// The means of one quantity in runs A and in runs B, and their ratio.
 #[derive(Debug)]
-struct Metric {
+struct MetricComparison {
     quantity: Quantity,
-    a: f64,
-    b: f64,
+    baseline_mean: f64,
+    candidate_mean: f64,
     ratio: Ratio,
 }
 
@@ -116,7 +116,7 @@ pub(crate) struct Ratio {
     pub(crate) interval: Option<(f64, f64)>,
 }
 
-impl Metric {
+impl MetricComparison {
     fn verdict(&self) -> &'static str {
         let more_is_better = matches!(self.quantity, Quantity::Throughput);
         match self.ratio.interval {
@@ -131,14 +131,14 @@ impl Metric {
 /// Reads the JSON files of the runs, and prints their comparison.
 pub(crate) fn run(options: &CompareOptions) -> Result<(), ErrorBody> {
     let read = |path: &PathBuf| {
-        let wrong = |error: String| {
+        let invalid = |error: String| {
             let message = format!("{}: {error}", path.display());
             ErrorBody::new(ErrorCode::InvalidArgument, message)
         };
-        let text = fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
-        let run: Value = serde_json::from_str(&text).map_err(|error| wrong(error.to_string()))?;
+        let text = fs::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
+        let run: Value = serde_json::from_str(&text).map_err(|error| invalid(error.to_string()))?;
         if run["series"].as_array().is_none_or(Vec::is_empty) {
-            return Err(wrong(
+            return Err(invalid(
                 "the file has no per-second samples; use a file written by `quorate-bench run \
                  --json`"
                     .to_owned(),
@@ -179,12 +179,12 @@ pub(crate) fn run(options: &CompareOptions) -> Result<(), ErrorBody> {
 
 /// Compares the runs of `a` with those of `b`.
 pub(crate) fn compare(a: &[Value], b: &[Value]) -> RunComparison {
-    let by_runs = a.len() >= SAMPLES_MIN && b.len() >= SAMPLES_MIN;
+    let samples_are_runs = a.len() >= SAMPLES_MIN && b.len() >= SAMPLES_MIN;
     let mut metrics = Vec::new();
     for quantity in Quantity::all() {
         let samples = |runs: &[Value]| -> Vec<f64> {
             let runs = runs.iter().map(|run| samples(run, quantity));
-            if by_runs {
+            if samples_are_runs {
                 runs.filter(|run| !run.is_empty())
                     .map(|run| mean(&run))
                     .collect()
@@ -195,15 +195,15 @@ pub(crate) fn compare(a: &[Value], b: &[Value]) -> RunComparison {
         let of_a = samples(a);
         let of_b = samples(b);
         if !of_a.is_empty() && !of_b.is_empty() && mean(&of_a) > 0.0 {
-            metrics.push(Metric {
+            metrics.push(MetricComparison {
                 quantity,
-                a: mean(&of_a),
-                b: mean(&of_b),
-                ratio: bootstrap(&of_a, &of_b, by_runs),
+                baseline_mean: mean(&of_a),
+                candidate_mean: mean(&of_b),
+                ratio: bootstrap_ratio(&of_a, &of_b, samples_are_runs),
             });
         }
     }
-    RunComparison { metrics, by_runs }
+    RunComparison { metrics, samples_are_runs }
 }
 
 /// Returns the value of a quantity in each complete second after the warm-up.
@@ -233,7 +233,7 @@ fn mean(samples: &[f64]) -> f64 {
     clippy::cast_sign_loss,
     reason = "the cube root of a small count"
 )]
-pub(crate) fn bootstrap(a: &[f64], b: &[f64], independent: bool) -> Ratio {
+pub(crate) fn bootstrap_ratio(a: &[f64], b: &[f64], independent: bool) -> Ratio {
     let ratio = mean(b) / mean(a);
     if a.len() < SAMPLES_MIN || b.len() < SAMPLES_MIN {
         return Ratio {
@@ -250,7 +250,7 @@ pub(crate) fn bootstrap(a: &[f64], b: &[f64], independent: bool) -> Ratio {
     };
     let mut rng = Pcg64Mcg::seed_from_u64(1);
     let mut ratios: Vec<f64> = (0..RESAMPLES)
-        .map(|_| resampled(b, block(b), &mut rng) / resampled(a, block(a), &mut rng))
+        .map(|_| resampled_mean(b, block(b), &mut rng) / resampled_mean(a, block(a), &mut rng))
         .filter(|ratio| ratio.is_finite())
         .collect();
     ratios.sort_unstable_by(f64::total_cmp);
@@ -263,7 +263,7 @@ pub(crate) fn bootstrap(a: &[f64], b: &[f64], independent: bool) -> Ratio {
 
 /// Returns the mean of one bootstrap resample. It is drawn in blocks of `block` consecutive samples,
 /// which wrap around at the end.
-fn resampled(samples: &[f64], block: usize, rng: &mut Pcg64Mcg) -> f64 {
+fn resampled_mean(samples: &[f64], block: usize, rng: &mut Pcg64Mcg) -> f64 {
     let mut sum = 0.0;
     let mut start = 0;
     for drawn in 0..samples.len() {
@@ -284,8 +284,8 @@ impl RunComparison {
             let Ratio { ratio, interval } = metric.ratio;
             [
                 metric.quantity.label(),
-                metric.quantity.format(metric.a),
-                metric.quantity.format(metric.b),
+                metric.quantity.format(metric.baseline_mean),
+                metric.quantity.format(metric.candidate_mean),
                 format!("{ratio:.3}"),
                 interval.map_or_else(String::new, |(low, high)| format!("{low:.3} to {high:.3}")),
                 metric.verdict().to_owned(),
@@ -295,7 +295,7 @@ impl RunComparison {
             ["", a, b, "ratio", "95 % interval", &format!("{b} is")],
             rows,
         );
-        text + if self.by_runs {
+        text + if self.samples_are_runs {
             "\nmeans of whole runs\n"
         } else {
             "\nmeans of per-second samples; run-to-run variation may be larger than the interval \
@@ -305,14 +305,14 @@ impl RunComparison {
 
     /// Returns the comparison as JSON.
     pub(crate) fn json(&self) -> Value {
-        let metric = |metric: &Metric| {
+        let metric = |metric: &MetricComparison| {
             json!({
-                "metric": metric.quantity.name(), "a": metric.a, "b": metric.b,
+                "metric": metric.quantity.name(), "a": metric.baseline_mean, "b": metric.candidate_mean,
                 "ratio": metric.ratio.ratio,
                 "low": metric.ratio.interval.map(|(low, _)| low),
                 "high": metric.ratio.interval.map(|(_, high)| high),
                 "verdict": metric.verdict(),
-                "samples": if self.by_runs { "runs" } else { "seconds" },
+                "samples": if self.samples_are_runs { "runs" } else { "seconds" },
             })
         };
         self.metrics.iter().map(metric).collect()
@@ -325,7 +325,7 @@ mod tests {
 
     use super::*;
 
-    fn noise(seed: u64, mean: f64, count: usize) -> Vec<f64> {
+    fn noisy_samples(seed: u64, mean: f64, count: usize) -> Vec<f64> {
         let mut rng = Pcg64Mcg::seed_from_u64(seed);
         let mut sample = || mean * (0.9 + 0.2 * rng.random::<f64>());
         (0..count).map(|_| sample()).collect()
@@ -345,7 +345,7 @@ mod tests {
     #[test]
     fn a_true_difference_is_inside_its_interval_and_one_is_not() {
         let Ratio { ratio, interval } =
-            bootstrap(&noise(1, 100.0, 60), &noise(2, 120.0, 60), false);
+            bootstrap_ratio(&noisy_samples(1, 100.0, 60), &noisy_samples(2, 120.0, 60), false);
         let (low, high) = interval.unwrap();
         assert!(
             low > 1.0 && low < 1.2 && high > 1.2 && high < 1.3,
@@ -357,9 +357,9 @@ mod tests {
     #[test]
     fn equals_rarely_seem_to_differ() {
         let differ = (0..100).filter(|seed| {
-            let a = noise(2 * seed, 100.0, 40);
-            let b = noise(2 * seed + 1, 100.0, 40);
-            let (low, high) = bootstrap(&a, &b, true).interval.unwrap();
+            let a = noisy_samples(2 * seed, 100.0, 40);
+            let b = noisy_samples(2 * seed + 1, 100.0, 40);
+            let (low, high) = bootstrap_ratio(&a, &b, true).interval.unwrap();
             high < 1.0 || low > 1.0
         });
         // Both sides have the same distribution, so a 95 % interval should report a difference for
@@ -370,15 +370,15 @@ mod tests {
     #[test]
     fn a_comparison_says_what_is_better() {
         // The first second belongs to the warm-up.
-        let a = run(&noise(1, 1_000.0, 31), 500.0);
-        let b = run(&noise(2, 1_500.0, 31), 700.0);
+        let a = run(&noisy_samples(1, 1_000.0, 31), 500.0);
+        let b = run(&noisy_samples(2, 1_500.0, 31), 700.0);
         let compared = compare(&[a], &[b]);
         let verdicts: Vec<_> = compared
             .metrics
             .iter()
             .map(|m| (m.quantity.name(), m.verdict()))
             .collect();
-        let want = [
+        let expected = [
             ("ops/s", "better"),
             ("get p50", "no difference seen"),
             ("get p99", "worse"),
@@ -386,7 +386,7 @@ mod tests {
         ];
         assert_eq!(
             verdicts,
-            want.map(|(name, verdict)| (name.to_owned(), verdict))
+            expected.map(|(name, verdict)| (name.to_owned(), verdict))
         );
         let text = compared.text("A", "B");
         for part in ["no difference seen", " op/s", "700 µs"] {
@@ -397,14 +397,14 @@ mod tests {
 
     #[test]
     fn a_few_seconds_say_nothing_and_runs_count_as_runs() {
-        let short = run(&noise(1, 1_000.0, 4), 500.0);
+        let short = run(&noisy_samples(1, 1_000.0, 4), 500.0);
         let compared = compare(slice::from_ref(&short), slice::from_ref(&short));
         assert_eq!(compared.metrics[0].verdict(), "too few samples");
         let many = |seed: u64| -> Vec<_> {
             (0..5)
-                .map(|n| run(&noise(seed + n, 1_000.0, 10), 500.0))
+                .map(|n| run(&noisy_samples(seed + n, 1_000.0, 10), 500.0))
                 .collect()
         };
-        assert!(compare(&many(1), &many(11)).by_runs);
+        assert!(compare(&many(1), &many(11)).samples_are_runs);
     }
 }

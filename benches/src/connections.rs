@@ -20,7 +20,7 @@ use tokio::{
 
 use crate::{
     driver::{Driver as _, Servers, http::Http},
-    load::internal,
+    load::internal_error,
     machine::{ProcessUsage, Processes},
     options::ConnectionsOptions,
 };
@@ -28,26 +28,26 @@ use crate::{
 const BUCKET: &str = "default";
 const KEY: &str = "connections";
 /// The numbers of connections whose rates are compared.
-const FEW: usize = 64;
-const MANY: usize = 4_000;
+const FEW_CONNECTIONS: usize = 64;
+const MANY_CONNECTIONS: usize = 4_000;
 const ROUNDS: usize = 3;
 
 /// Prints the three figures. Fails if any request fails.
 pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody> {
-    let (_, files) = getrlimit(Resource::RLIMIT_NOFILE).map_err(internal)?;
-    setrlimit(Resource::RLIMIT_NOFILE, files, files).map_err(internal)?;
+    let (_, files) = getrlimit(Resource::RLIMIT_NOFILE).map_err(internal_error)?;
+    setrlimit(Resource::RLIMIT_NOFILE, files, files).map_err(internal_error)?;
     let read = |name: &str| {
         let path = options.dir.join(name);
-        fs::read_to_string(&path).map_err(|error| internal(format!("{}: {error}", path.display())))
+        fs::read_to_string(&path).map_err(|error| internal_error(format!("{}: {error}", path.display())))
     };
     let servers = Servers {
         addresses: vec![options.http.clone()],
         password: Some(read("http.token")?.trim().to_owned()),
-        pids: vec![read("node1/node.pid")?.trim().parse().map_err(internal)?],
+        pids: vec![read("node1/node.pid")?.trim().parse().map_err(internal_error)?],
     };
-    let mut node = Processes::of(&servers.pids);
+    let mut node = Processes::from_pids(&servers.pids);
     let mut usage = || node.usage().pop().unwrap_or_default();
-    let print = |line: String| writeln!(io::stdout(), "{line}").map_err(internal);
+    let print = |line: String| writeln!(io::stdout(), "{line}").map_err(internal_error);
     let step = options.duration / 12;
     let writer = Http::connect(&servers, BUCKET).await?;
     let context = writer.read(KEY).await?.context;
@@ -56,7 +56,7 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
         .await?;
 
     if let Some(token) = &options.flood {
-        return floods(options, &servers, token).await;
+        return measure_floods(options, &servers, token).await;
     }
 
     usage();
@@ -64,9 +64,9 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
     let empty = usage();
     let bytes_each = |now: ProcessUsage| {
         let grown = now
-            .resident
+            .resident_bytes
             .unwrap_or(0)
-            .saturating_sub(empty.resident.unwrap_or(0));
+            .saturating_sub(empty.resident_bytes.unwrap_or(0));
         ByteSize(grown / u64::from(options.connections))
     };
     let mut clients = Vec::new();
@@ -82,9 +82,9 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
     ))?;
 
     for _ in 0..ROUNDS {
-        let [few, many] = [FEW, MANY].map(|count| count.min(clients.len()));
-        let of_few = rate(&clients[..few], step).await?;
-        let of_many = rate(&clients[..many], step).await?;
+        let [few, many] = [FEW_CONNECTIONS, MANY_CONNECTIONS].map(|count| count.min(clients.len()));
+        let of_few = gets_per_second(&clients[..few], step).await?;
+        let of_many = gets_per_second(&clients[..many], step).await?;
         let ratio = of_many / of_few;
         print(format!(
             "gets/s: {of_few:.0} on {few} connections, {of_many:.0} on {many}: {ratio:.2}"
@@ -105,7 +105,7 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
     sleep(options.duration).await;
     let waiting = usage();
     if let Some(ended) = waiters.try_join_next() {
-        return Err(internal(format!(
+        return Err(internal_error(format!(
             "a long-poll request ended unexpectedly: {ended:?}"
         )));
     }
@@ -121,20 +121,20 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
 
 /// What each connection of a flood does after it has sent its bytes.
 #[derive(Clone, Copy)]
-enum FloodManner {
+enum FloodBehaviour {
     /// Reads until the node closes it, and then connects again.
-    Returns,
+    Reconnects,
     NeverReads,
 }
 
 /// Prints the rate of one user before and during each flood of another.
-async fn floods(
+async fn measure_floods(
     options: &ConnectionsOptions,
     servers: &Servers,
     token: &str,
 ) -> Result<bool, ErrorBody> {
-    use FloodManner::{NeverReads, Returns};
-    let victims: Vec<_> = (0..FEW)
+    use FloodBehaviour::{NeverReads, Reconnects};
+    let victims: Vec<_> = (0..FEW_CONNECTIONS)
         .map(|_| Arc::new(Http::new(servers, BUCKET)))
         .collect();
 
@@ -150,20 +150,20 @@ async fn floods(
     };
     let all = options.connections;
     let step = options.duration / 12;
-    for (name, count, bytes, manner) in [
-        ("unauthenticated", all, "GET /".to_owned(), Returns),
-        ("waiters", all, head("GET", "never?wait=1h", 0), Returns),
+    for (name, count, bytes, behaviour) in [
+        ("unauthenticated", all, "GET /".to_owned(), Reconnects),
+        ("waiters", all, head("GET", "never?wait=1h", 0), Reconnects),
         (
             "busy readers",
             all / 10,
             head("GET", KEY, 0).repeat(200) + "end\r\n",
-            Returns,
+            Reconnects,
         ),
         (
             "slow senders",
             all / 10,
             head("PUT", "slow", 1 << 20) + &"x".repeat(100_000),
-            Returns,
+            Reconnects,
         ),
         (
             "slow readers",
@@ -172,36 +172,36 @@ async fn floods(
             NeverReads,
         ),
     ] {
-        let alone = rate(&victims, step).await?;
+        let alone = gets_per_second(&victims, step).await?;
         let bytes: Arc<str> = bytes.into();
         let mut flood = JoinSet::new();
         for _ in 0..count {
-            flood.spawn(attack(options.http.clone(), bytes.clone(), manner));
+            flood.spawn(run_flood_connection(options.http.clone(), bytes.clone(), behaviour));
         }
         sleep(step / 2).await;
-        let left = rate(&victims, step).await?;
+        let flooded = gets_per_second(&victims, step).await?;
         flood.shutdown().await;
-        let ratio = left / alone;
-        let line = format!("gets/s: {alone:.0} alone, {left:.0} beside {count} {name}: {ratio:.2}");
-        writeln!(io::stdout(), "{line}").map_err(internal)?;
+        let ratio = flooded / alone;
+        let line = format!("gets/s: {alone:.0} alone, {flooded:.0} beside {count} {name}: {ratio:.2}");
+        writeln!(io::stdout(), "{line}").map_err(internal_error)?;
         sleep(step / 2).await;
     }
     Ok(true)
 }
 
 /// Runs one connection of a flood. The node is expected to close it, so errors are ignored.
-async fn attack(address: String, bytes: Arc<str>, manner: FloodManner) {
+async fn run_flood_connection(address: String, bytes: Arc<str>, behaviour: FloodBehaviour) {
     while let Ok(mut stream) = TcpStream::connect(&address).await {
         let _ = stream.write_all(bytes.as_bytes()).await;
-        match manner {
-            FloodManner::Returns => drop(copy(&mut stream, &mut sink()).await),
-            FloodManner::NeverReads => std::future::pending().await,
+        match behaviour {
+            FloodBehaviour::Reconnects => drop(copy(&mut stream, &mut sink()).await),
+            FloodBehaviour::NeverReads => std::future::pending().await,
         }
     }
 }
 
 /// Returns the gets a second of clients that each have one in progress.
-async fn rate(clients: &[Arc<Http>], duration: Duration) -> Result<f64, ErrorBody> {
+async fn gets_per_second(clients: &[Arc<Http>], duration: Duration) -> Result<f64, ErrorBody> {
     let began = Instant::now();
     let mut tasks = JoinSet::new();
     for client in clients {

@@ -98,7 +98,7 @@ pub(crate) enum TargetStore {
 /// The servers of a store. The clients spread evenly over their addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Servers {
-    /// Addresses as `HOST:PORT`.
+    /// Addresses as `HOST:DEFAULT_PORT`.
     pub(crate) addresses: Vec<String>,
     /// The password of Redis, or a bearer token of Quorate.
     pub(crate) password: Option<String>,
@@ -125,11 +125,11 @@ impl FromStr for TargetStore {
         if text == Self::Quorate.name() {
             return Ok(Self::Quorate);
         }
-        let wrong = || {
+        let invalid = || {
             "expected quorate, http://:TOKEN@HOST:PORT, redis://[:PASSWORD@]HOST:PORT or etcd://HOST:PORT"
                 .to_owned()
         };
-        let (scheme, password, rest) = split_url(text).ok_or_else(wrong)?;
+        let (scheme, password, rest) = split_url(text).ok_or_else(invalid)?;
         let (addresses, query) = rest.split_once('?').unwrap_or((rest, ""));
         let mut servers = Servers {
             addresses: addresses.split(',').map(str::to_owned).collect(),
@@ -138,7 +138,7 @@ impl FromStr for TargetStore {
         };
         let has_port = |address: &String| address.contains(':') && !address.contains('@');
         if !servers.addresses.iter().all(has_port) {
-            return Err(wrong());
+            return Err(invalid());
         }
         let mut waitaof = None;
         for parameter in query.split_terminator('&') {
@@ -163,7 +163,7 @@ impl FromStr for TargetStore {
             ("http", Some(_)) => Ok(Self::Http(servers)),
             ("redis", _) => Ok(Self::Redis { servers, waitaof }),
             ("etcd", None) => Ok(Self::Etcd(servers)),
-            _ => Err(wrong()),
+            _ => Err(invalid()),
         }
     }
 }
@@ -183,10 +183,10 @@ fn split_url(text: &str) -> Option<(&str, Option<&str>, &str)> {
 }
 
 /// Returns a word of the command line. If it names a store, the password is replaced with `PASSWORD`.
-pub(crate) fn without_password(word: &str) -> String {
-    match split_url(word) {
+pub(crate) fn without_password(argument: &str) -> String {
+    match split_url(argument) {
         Some((scheme, Some(_), rest)) => format!("{scheme}://:PASSWORD@{rest}"),
-        _ => word.to_owned(),
+        _ => argument.to_owned(),
     }
 }
 
@@ -215,7 +215,7 @@ mod tests {
             "redis://:p@s?s@a:1,b:2?waitaof=1&pid=7,8".parse(),
             Ok(valkey)
         );
-        for wrong in [
+        for invalid in [
             "redis",
             "redis://a",
             "redis://user:password@a:1",
@@ -224,7 +224,7 @@ mod tests {
             "etcd://a:1?pid=x",
             "etcd://a:1?waitaof=1",
         ] {
-            assert!(wrong.parse::<TargetStore>().is_err(), "{wrong}");
+            assert!(invalid.parse::<TargetStore>().is_err(), "{invalid}");
         }
     }
 

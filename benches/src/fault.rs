@@ -7,14 +7,14 @@ use std::{
     os::unix::process::CommandExt as _, path::Path, process::Command, str::FromStr, time::Duration,
 };
 
-use crate::machine::quorate;
+use crate::machine::quorate_binary;
 
 /// The subcommands of `quorate dev node`, which are also the actions that a fault may name.
 const ACTIONS: [&str; 5] = ["kill", "start", "stop", "pause", "resume"];
 
 /// The faults of a run, ordered by time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Schedule(Vec<NodeFault>);
+pub(crate) struct FaultSchedule(Vec<NodeFault>);
 
 /// One action on one node, such as `kill n2 @10s`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,9 +24,9 @@ pub(crate) struct NodeFault {
     node: u32,
 }
 
-impl Schedule {
+impl FaultSchedule {
     /// Returns the time of the last fault.
-    pub(crate) fn last(&self) -> Option<Duration> {
+    pub(crate) fn last_fault_at(&self) -> Option<Duration> {
         self.0.last().map(|fault| fault.at)
     }
 
@@ -35,7 +35,7 @@ impl Schedule {
     }
 }
 
-impl FromStr for Schedule {
+impl FromStr for FaultSchedule {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -52,27 +52,27 @@ impl FromStr for NodeFault {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = |what: &str| {
+        let invalid = |problem: &str| {
             Err(format!(
-                "{what} in {text:?}; write a fault like \"kill n2 @10s\", where the action is one \
+                "{problem} in {text:?}; write a fault like \"kill n2 @10s\", where the action is one \
                  of {}",
                 ACTIONS.join(", ")
             ))
         };
         let [action, node, at] = text.split_whitespace().collect::<Vec<_>>()[..] else {
-            return wrong("expected three words");
+            return invalid("expected three words");
         };
         if !ACTIONS.contains(&action) {
-            return wrong("unknown action");
+            return invalid("unknown action");
         }
         let number = node
             .strip_prefix('n')
             .and_then(|number| number.parse().ok());
         let Some(node) = number.filter(|number| *number > 0) else {
-            return wrong("invalid node name");
+            return invalid("invalid node name");
         };
         let Some(Ok(at)) = at.strip_prefix('@').map(humantime::parse_duration) else {
-            return wrong("invalid time");
+            return invalid("invalid time");
         };
         Ok(Self {
             at,
@@ -89,8 +89,8 @@ impl NodeFault {
     }
 
     /// Runs `quorate dev node` for this fault, and blocks until that command ends.
-    pub(crate) fn carry_out(&self, dir: &Path) -> Result<(), String> {
-        let program = quorate();
+    pub(crate) fn inject(&self, dir: &Path) -> Result<(), String> {
+        let program = quorate_binary();
         let output = Command::new(&program)
             .args(["dev", "node", &self.action, &self.node.to_string(), "--dir"])
             .arg(dir)
@@ -107,7 +107,7 @@ impl NodeFault {
 }
 
 /// Returns the actions that bring back the nodes that the `injected` faults have left stopped or paused.
-pub(crate) fn reversal<'a>(injected: impl IntoIterator<Item = &'a NodeFault>) -> Vec<NodeFault> {
+pub(crate) fn recovery_actions<'a>(injected: impl IntoIterator<Item = &'a NodeFault>) -> Vec<NodeFault> {
     let mut actions: Vec<NodeFault> = Vec::new();
     for fault in injected {
         actions.retain(|action| action.name() != fault.name());
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn a_schedule_is_put_in_order() {
-        let schedule: Schedule = "start n2 @20s, kill n2 @10s,pause n10 @500ms"
+        let schedule: FaultSchedule = "start n2 @20s, kill n2 @10s,pause n10 @500ms"
             .parse()
             .unwrap();
         let all: Vec<_> = schedule
@@ -136,26 +136,26 @@ mod tests {
             .iter()
             .map(|fault| (fault.name(), fault.at.as_millis()))
             .collect();
-        let want = [
+        let expected = [
             ("pause n10", 500),
             ("kill n2", 10_000),
             ("start n2", 20_000),
         ];
-        assert_eq!(all, want.map(|(name, at)| (name.to_owned(), at)));
-        assert_eq!(schedule.last(), Some(Duration::from_secs(20)));
+        assert_eq!(all, expected.map(|(name, at)| (name.to_owned(), at)));
+        assert_eq!(schedule.last_fault_at(), Some(Duration::from_secs(20)));
     }
 
     #[test]
     fn only_remaining_faults_are_reverted() {
         let text = "kill n1 @1s, pause n2 @2s, pause n3 @3s, start n1 @4s, kill n3 @5s";
-        let actions = reversal(text.parse::<Schedule>().unwrap().faults());
+        let actions = recovery_actions(text.parse::<FaultSchedule>().unwrap().faults());
         let names: Vec<_> = actions.iter().map(NodeFault::name).collect();
         assert_eq!(names, ["resume n2", "start n3"]);
     }
 
     #[test]
     fn a_wrong_fault_is_named() {
-        for (text, what) in [
+        for (text, problem) in [
             ("", "three words"),
             ("kill n2", "three words"),
             ("kill n2 @1s,", "three words"),
@@ -165,8 +165,8 @@ mod tests {
             ("kill n2 1s", "invalid time"),
             ("kill n2 @soon", "invalid time"),
         ] {
-            let error = text.parse::<Schedule>().unwrap_err();
-            assert!(error.contains(what), "{text:?}: {error}");
+            let error = text.parse::<FaultSchedule>().unwrap_err();
+            assert!(error.contains(problem), "{text:?}: {error}");
         }
     }
 }

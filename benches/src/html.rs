@@ -12,18 +12,18 @@ use crate::units;
 const TEMPLATE: &str = include_str!("report.html");
 
 /// Returns the HTML page for the JSON of a run.
-pub(crate) fn page(figures: &Value) -> String {
+pub(crate) fn report_page(results: &Value) -> String {
     // In a script element only `<` needs escaping, since only a tag can end the element.
-    let data = figures.to_string().replace('<', "\\u003c");
+    let data = results.to_string().replace('<', "\\u003c");
     let title = format!(
         "{} · workload {}",
-        text(&figures["target"]),
-        text(&figures["workload"])
+        text(&results["target"]),
+        text(&results["workload"])
     );
     let (before, rest) = TEMPLATE.split_once("{{summary}}").unwrap_or((TEMPLATE, ""));
     let (middle, after) = rest.split_once("{{data}}").unwrap_or((rest, ""));
     let before = before.replace("{{title}}", &escape(&title));
-    [&before, &*summary(figures), middle, &*data, after].concat()
+    [&before, &*summary(results), middle, &*data, after].concat()
 }
 
 /// Returns a page in the same style that shows an SVG image and preformatted text.
@@ -37,9 +37,9 @@ pub(crate) fn plot_page(title: &str, svg: &str, text: &str) -> String {
     )
 }
 
-fn summary(figures: &Value) -> String {
+fn summary(results: &Value) -> String {
     let mut rows = String::new();
-    let kinds = figures["latency_us"].as_object();
+    let kinds = results["latency_us"].as_object();
     for (name, latency) in kinds.into_iter().flatten() {
         let cells = ["p50", "p90", "p99", "p999", "max"];
         let cells =
@@ -52,14 +52,14 @@ fn summary(figures: &Value) -> String {
             cells.concat()
         );
     }
-    let errors = figures["errors"].as_object().into_iter().flatten();
+    let errors = results["errors"].as_object().into_iter().flatten();
     let errors =
         errors.map(|(code, count)| format!("{} {}", number(count, units::count), escape(code)));
     let errors = errors.reduce(|all, next| format!("{all}, {next}"));
     let errors = errors.as_deref().unwrap_or("none");
-    let verified = if figures["verified"] == true {
+    let verified = if results["verified"] == true {
         let counts = ["lost", "stale", "duplicated", "resurrected"];
-        let counts = counts.map(|name| format!("{} {name}", number(&figures[name], units::count)));
+        let counts = counts.map(|name| format!("{} {name}", number(&results[name], units::count)));
         counts.join(", ")
     } else {
         "not verified".to_owned()
@@ -70,7 +70,7 @@ fn summary(figures: &Value) -> String {
          <th scope=col>p99</th><th scope=col>p99.9</th><th scope=col>max</th></tr></thead>\
          <tbody>{rows}</tbody></table><p>Errors: {errors} · {verified}</p>\
          <h3>Command</h3><pre>{}</pre>",
-        escape(&text(&figures["command"]))
+        escape(&text(&results["command"]))
     )
 }
 
@@ -97,18 +97,18 @@ mod tests {
 
     #[test]
     fn the_page_carries_its_figures_and_nothing_from_elsewhere() {
-        let figures = json!({
+        let results = json!({
             "target": "quorate", "workload": "a", "errors": {}, "verified": false,
             "command": "bench </script> --x",
             "latency_us": { "get": { "p50": 1200, "count": 3 } },
             "series": [{ "at": 1.0, "ops_per_second": 4321.0 }],
         });
-        let page = page(&figures);
+        let page = report_page(&results);
         assert!(page.contains("\"ops_per_second\":4321.0"));
         assert!(page.contains("<td>1.20 ms</td>") && page.contains("&lt;/script&gt;"));
         assert_eq!(page.matches("</script>").count(), 2, "its own two scripts");
-        for elsewhere in ["src=", "href=\"http", "@import", "{{"] {
-            assert!(!page.contains(elsewhere), "{elsewhere}");
+        for external in ["src=", "href=\"http", "@import", "{{"] {
+            assert!(!page.contains(external), "{external}");
         }
     }
 }

@@ -68,7 +68,7 @@ impl KeyChooser {
 impl Zipf {
     #[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
     fn with_zeta(items: u64, zeta: f64) -> Self {
-        let zeta_two = 1.0 + power(2);
+        let zeta_two = 1.0 + zipf_weight(2);
         let eta = (1.0 - (2.0 / items.max(1) as f64).powf(1.0 - THETA)) / (1.0 - zeta_two / zeta);
         Self { items, zeta, eta }
     }
@@ -76,7 +76,7 @@ impl Zipf {
     /// Extends the distribution to `items` ranks, by adding their terms to `zeta`.
     fn grow(&mut self, items: u64) {
         if items > self.items {
-            let more: f64 = (self.items + 1..=items).map(power).sum();
+            let more: f64 = (self.items + 1..=items).map(zipf_weight).sum();
             *self = Self::with_zeta(items, self.zeta + more);
         }
     }
@@ -92,7 +92,7 @@ impl Zipf {
         if scaled < 1.0 {
             return 0;
         }
-        if scaled < 1.0 + power(2) {
+        if scaled < 1.0 + zipf_weight(2) {
             return 1;
         }
         let base = self.eta * uniform - self.eta + 1.0;
@@ -102,7 +102,7 @@ impl Zipf {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
-fn power(rank: u64) -> f64 {
+fn zipf_weight(rank: u64) -> f64 {
     (rank as f64).powf(-THETA)
 }
 
@@ -125,7 +125,7 @@ mod tests {
 
     const DRAWS: usize = 100_000;
 
-    fn drawn(dist: KeyDist, count: usize) -> Vec<usize> {
+    fn draw_counts(dist: KeyDist, count: usize) -> Vec<usize> {
         let mut keys = KeyChooser::new(dist, count);
         let mut rng = Pcg64Mcg::seed_from_u64(1);
         let mut drawn = vec![0; count];
@@ -138,12 +138,12 @@ mod tests {
     #[test]
     fn the_scrambled_favourite_has_its_share_wherever_it_lies() {
         // The first rank gets 1 / 26.469 = 3.78 % of the draws, plus its share of the long tail.
-        let mut zipf = drawn(KeyDist::Zipf, 100_000);
-        let favourite = zipf[usize::try_from(fnv(0) % 100_000).unwrap()];
-        assert!((3_600..4_000).contains(&favourite), "{favourite}");
+        let mut zipf = draw_counts(KeyDist::Zipf, 100_000);
+        let hottest = zipf[usize::try_from(fnv(0) % 100_000).unwrap()];
+        assert!((3_600..4_000).contains(&hottest), "{hottest}");
         assert!(zipf[0] < 1_000, "the first record is nothing special");
         zipf.sort_unstable_by(|a, b| b.cmp(a));
-        assert_eq!(zipf[0], favourite);
+        assert_eq!(zipf[0], hottest);
         // The second rank gets 2^-0.99 times as many draws as the first.
         assert!((1_750..2_150).contains(&zipf[1]), "{}", zipf[1]);
     }
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn the_latest_are_read_most_by_zipf_over_what_exists() {
         // The newest record gets 1 / (sum of rank^-0.99 for 1,000 ranks) = 13 % of the draws.
-        let latest = drawn(KeyDist::Latest, 1_000);
+        let latest = draw_counts(KeyDist::Latest, 1_000);
         assert!((12_000..14_000).contains(&latest[999]), "{}", latest[999]);
         assert!((6_000..7_200).contains(&latest[998]), "{}", latest[998]);
         assert!(latest[0] < latest[900]);
@@ -174,15 +174,15 @@ mod tests {
 
     #[test]
     fn uniform_is_even() {
-        let drawn = drawn(KeyDist::Uniform, 100);
+        let drawn = draw_counts(KeyDist::Uniform, 100);
         assert!(drawn.iter().all(|times| (800..1_200).contains(times)));
     }
 
     #[test]
     fn one_record_is_enough() {
         for dist in [KeyDist::Zipf, KeyDist::Uniform, KeyDist::Latest] {
-            assert_eq!(drawn(dist, 1), [DRAWS]);
-            assert_eq!(drawn(dist, 2).iter().sum::<usize>(), DRAWS);
+            assert_eq!(draw_counts(dist, 1), [DRAWS]);
+            assert_eq!(draw_counts(dist, 2).iter().sum::<usize>(), DRAWS);
         }
     }
 

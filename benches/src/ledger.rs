@@ -24,23 +24,23 @@ use crate::value;
 
 /// The maximum number of writes with an unknown outcome that are remembered. Beyond it, the check for
 /// overwritten values that reappear is switched off.
-const UNCERTAIN_MAX: usize = 100_000;
+const UNKNOWN_WRITES_MAX: usize = 100_000;
 
 /// The highest acknowledged sequence number of each record; zero if no write was acknowledged.
 #[derive(Debug)]
-pub(crate) struct Ledger {
+pub(crate) struct WriteLedger {
     acknowledged: Vec<AtomicU64>,
-    uncertain: Mutex<Uncertain>,
+    unknown_writes: Mutex<UnknownWrites>,
     /// How many increments were acknowledged, and how many have an unknown outcome.
     increments: [AtomicU64; 2],
     /// The first sequence number that this run puts into values. Lower numbers come from earlier
     /// runs, and are not checked.
-    first: u64,
+    first_sequence: u64,
 }
 
 /// The sequence numbers of failed writes, which may have been applied.
 #[derive(Debug, Default)]
-struct Uncertain {
+struct UnknownWrites {
     by_record: BTreeMap<usize, Vec<u64>>,
     count: usize,
 }
@@ -55,13 +55,13 @@ pub(crate) struct ReadCheck {
     pub(crate) resurrected: bool,
 }
 
-impl Ledger {
-    pub(crate) fn new(records: usize, first: u64) -> Self {
+impl WriteLedger {
+    pub(crate) fn new(records: usize, first_sequence: u64) -> Self {
         Self {
             acknowledged: (0..records).map(|_| AtomicU64::new(0)).collect(),
-            uncertain: Mutex::default(),
+            unknown_writes: Mutex::default(),
             increments: <_>::default(),
-            first,
+            first_sequence,
         }
     }
 
@@ -75,64 +75,64 @@ impl Ledger {
     }
 
     /// Records a write with an unknown outcome.
-    pub(crate) fn doubt(&self, record: usize, number: u64) {
-        let mut uncertain = self
-            .uncertain
+    pub(crate) fn record_unknown(&self, record: usize, number: u64) {
+        let mut unknown_writes = self
+            .unknown_writes
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        uncertain.count += 1;
-        if uncertain.count <= UNCERTAIN_MAX {
-            uncertain.by_record.entry(record).or_default().push(number);
+        unknown_writes.count += 1;
+        if unknown_writes.count <= UNKNOWN_WRITES_MAX {
+            unknown_writes.by_record.entry(record).or_default().push(number);
         }
     }
 
     /// Records an increment, which was acknowledged or has ended with `error`.
-    pub(crate) fn count(&self, error: Option<&ErrorBody>) {
+    pub(crate) fn record_increment(&self, error: Option<&ErrorBody>) {
         if error.is_none_or(|error| error.code == ErrorCode::UnknownOutcome) {
             self.increments[usize::from(error.is_some())].fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Returns the lowest and the highest right sum of all increments.
-    pub(crate) fn counted(&self) -> [u64; 2] {
-        let [sure, unknown] = self
+    pub(crate) fn increment_bounds(&self) -> [u64; 2] {
+        let [acked, unknown] = self
             .increments
             .each_ref()
             .map(|count| count.load(Ordering::Relaxed));
-        [sure, sure + unknown]
+        [acked, acked + unknown]
     }
 
-    /// Checks the values that a read returned for anomalies. `known` is the record's highest sequence
+    /// Checks the values that a read returned for anomalies. `acked` is the record's highest sequence
     /// number that was acknowledged before the read began.
-    pub(crate) fn check(&self, record: usize, values: &[Bytes], known: u64) -> ReadCheck {
+    pub(crate) fn check_read(&self, record: usize, values: &[Bytes], acked: u64) -> ReadCheck {
         let numbers = || {
             values
                 .iter()
-                .filter_map(|value| value::number(record, value))
+                .filter_map(|value| value::sequence_number(record, value))
         };
         let newest = numbers().max().unwrap_or(0);
-        let mut verdict = ReadCheck {
+        let mut result = ReadCheck {
             newest,
-            stale: newest < known,
+            stale: newest < acked,
             ..ReadCheck::default()
         };
         if values.len() < 2 {
-            return verdict;
+            return result;
         }
-        let mut shown: Vec<u64> = numbers().filter(|number| *number > self.first).collect();
-        shown.sort_unstable();
-        verdict.duplicated = shown.windows(2).any(|pair| pair[0] == pair[1]);
-        let uncertain = self
-            .uncertain
+        let mut returned: Vec<u64> = numbers().filter(|number| *number > self.first_sequence).collect();
+        returned.sort_unstable();
+        result.duplicated = returned.windows(2).any(|pair| pair[0] == pair[1]);
+        let unknown_writes = self
+            .unknown_writes
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let doubted = uncertain.by_record.get(&record);
-        let is_doubted = |number| doubted.is_some_and(|doubted| doubted.contains(&number));
-        verdict.resurrected = uncertain.count <= UNCERTAIN_MAX
-            && shown
+        let unknown = unknown_writes.by_record.get(&record);
+        let is_unknown = |number| unknown.is_some_and(|unknown| unknown.contains(&number));
+        result.resurrected = unknown_writes.count <= UNKNOWN_WRITES_MAX
+            && returned
                 .into_iter()
-                .any(|number| number < newest && !is_doubted(number));
-        verdict
+                .any(|number| number < newest && !is_unknown(number));
+        result
     }
 }
 
@@ -140,27 +140,27 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    fn checked(ledger: &Ledger, numbers: &[u64]) -> ReadCheck {
+    fn check_values(ledger: &WriteLedger, numbers: &[u64]) -> ReadCheck {
         let values: Vec<_> = numbers
             .iter()
-            .map(|number| value::make(3, *number, 20))
+            .map(|number| value::generate(3, *number, 20))
             .collect();
-        ledger.check(3, &values, ledger.acknowledged(3))
+        ledger.check_read(3, &values, ledger.acknowledged(3))
     }
 
     #[test]
     fn a_lost_write_shows() {
-        let ledger = Ledger::new(4, 0);
+        let ledger = WriteLedger::new(4, 0);
         ledger.acknowledge(3, 5);
         ledger.acknowledge(3, 4);
         assert_eq!(ledger.acknowledged(3), 5);
-        assert!(checked(&ledger, &[4]).stale);
-        assert!(checked(&ledger, &[]).stale);
-        assert!(!checked(&ledger, &[2, 5]).stale);
-        assert!(!checked(&ledger, &[6]).stale);
-        let other = [value::make(2, 9, 20)];
+        assert!(check_values(&ledger, &[4]).stale);
+        assert!(check_values(&ledger, &[]).stale);
+        assert!(!check_values(&ledger, &[2, 5]).stale);
+        assert!(!check_values(&ledger, &[6]).stale);
+        let other = [value::generate(2, 9, 20)];
         assert_eq!(
-            ledger.check(3, &other, 5).newest,
+            ledger.check_read(3, &other, 5).newest,
             0,
             "a value of another record"
         );
@@ -168,25 +168,25 @@ mod tests {
 
     #[test]
     fn a_replaced_value_beside_its_successor_is_resurrected() {
-        let ledger = Ledger::new(4, 2);
+        let ledger = WriteLedger::new(4, 2);
         ledger.acknowledge(3, 6);
-        assert!(checked(&ledger, &[5, 6]).resurrected);
-        ledger.doubt(3, 5);
+        assert!(check_values(&ledger, &[5, 6]).resurrected);
+        ledger.record_unknown(3, 5);
         assert_eq!(
-            checked(&ledger, &[5, 6]),
+            check_values(&ledger, &[5, 6]),
             ReadCheck {
                 newest: 6,
                 ..ReadCheck::default()
             }
         );
-        assert!(checked(&ledger, &[4, 5, 6]).resurrected);
-        assert!(!checked(&ledger, &[1, 6]).resurrected, "of an earlier run");
+        assert!(check_values(&ledger, &[4, 5, 6]).resurrected);
+        assert!(!check_values(&ledger, &[1, 6]).resurrected, "of an earlier run");
     }
 
     #[test]
     fn a_value_shown_twice_is_duplicated() {
-        let ledger = Ledger::new(4, 0);
-        assert!(checked(&ledger, &[6, 6]).duplicated);
-        assert!(!checked(&ledger, &[5, 6]).duplicated);
+        let ledger = WriteLedger::new(4, 0);
+        assert!(check_values(&ledger, &[6, 6]).duplicated);
+        assert!(!check_values(&ledger, &[5, 6]).duplicated);
     }
 }

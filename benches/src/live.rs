@@ -5,11 +5,11 @@ use std::fmt::Write as _;
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
-use crate::{options::RunOptions, report::Second, terminal::note, units};
+use crate::{options::RunOptions, report::IntervalSample, terminal::print_note, units};
 
 /// Number of seconds in the sparkline.
-const SPARKS_MAX: usize = 40;
-const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+const SPARKLINE_WIDTH: usize = 40;
+const SPARKLINE_BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 /// Creates a progress bar from an indicatif template. It disappears when it is dropped.
 pub(crate) fn progress_bar(length: u64, template: &str) -> ProgressBar {
@@ -20,13 +20,13 @@ pub(crate) fn progress_bar(length: u64, template: &str) -> ProgressBar {
 
 /// The progress display of one run.
 #[derive(Debug)]
-pub(crate) struct Live {
+pub(crate) struct ProgressDisplay {
     bar: ProgressBar,
     /// The throughput of the last seconds, oldest first.
     rates: Vec<f64>,
 }
 
-impl Live {
+impl ProgressDisplay {
     pub(crate) fn new(run: &RunOptions, target: &str) -> Self {
         let template = "{prefix}\n{bar:40} {pos}/{len} s\n{msg}";
         let bar = progress_bar(run.duration.as_secs(), template);
@@ -37,33 +37,33 @@ impl Live {
     }
 
     /// Shows the figures of one more second.
-    pub(crate) fn show(&mut self, second: &Second) {
+    pub(crate) fn show(&mut self, second: &IntervalSample) {
         if self.bar.is_hidden() {
-            return note(&format!(
+            return print_note(&format!(
                 "{:>5.0} s   {}",
                 second.at,
-                figures(second, "   ")
+                format_sample(second, "   ")
             ));
         }
-        if self.rates.len() >= SPARKS_MAX {
+        if self.rates.len() >= SPARKLINE_WIDTH {
             self.rates.remove(0);
         }
         self.rates.push(second.rate());
         let phase = if second.at > 0.0 { "" } else { " warm-up" };
         self.bar.inc(u64::from(second.at > 0.0));
         let sparks = sparkline(&self.rates);
-        let figures = figures(second, "\n");
-        self.bar.set_message(format!("{sparks}{phase}\n{figures}"));
+        let summary = format_sample(second, "\n");
+        self.bar.set_message(format!("{sparks}{phase}\n{summary}"));
     }
 
     /// Prints a permanent line above the display.
-    pub(crate) fn note(&self, text: &str) {
-        self.bar.suspend(|| note(text));
+    pub(crate) fn print_line(&self, text: &str) {
+        self.bar.suspend(|| print_note(text));
     }
 }
 
 /// Formats the throughput, latencies and errors of a second, with `separator` between them.
-fn figures(second: &Second, separator: &str) -> String {
+fn format_sample(second: &IntervalSample, separator: &str) -> String {
     let mut text = units::rate(second.rate());
     for (name, histogram) in second.stats.latencies() {
         let [p50, p99, max] =
@@ -71,11 +71,11 @@ fn figures(second: &Second, separator: &str) -> String {
         let _ = write!(text, "{separator}{name} p50 {p50}, p99 {p99}, max {max}");
     }
     let _ = write!(text, "{separator}errors: {}", second.stats.errors_text());
-    if second.behind > 0 {
+    if second.backlog > 0 {
         let _ = write!(
             text,
             "{separator}overdue operations: {}",
-            units::count(second.behind)
+            units::count(second.backlog)
         );
     }
     text
@@ -88,7 +88,7 @@ fn figures(second: &Second, separator: &str) -> String {
 )]
 fn sparkline(rates: &[f64]) -> String {
     let max = rates.iter().copied().fold(1.0, f64::max);
-    let bar = |rate: &f64| BARS[((rate / max * 7.0).round() as usize).min(7)];
+    let bar = |rate: &f64| SPARKLINE_BARS[((rate / max * 7.0).round() as usize).min(7)];
     rates.iter().map(bar).collect()
 }
 

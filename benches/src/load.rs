@@ -23,18 +23,18 @@ use tokio::{
 use crate::driver::etcd::Etcd;
 use crate::{
     driver::{Driver, ReadValues, TargetStore, http::Http, quorate::Quorate, redis::Redis},
-    fault::Schedule,
+    fault::FaultSchedule,
     keys::KeyChooser,
-    ledger::{Ledger, ReadCheck},
-    live::{Live, progress_bar},
+    ledger::{WriteLedger, ReadCheck},
+    live::{ProgressDisplay, progress_bar},
     machine::{self, Processes},
     options::{OpMix, RunOptions},
     pace::Pacer,
-    report::{FaultEvent, RunReport, Second},
+    report::{FaultEvent, RunReport, IntervalSample},
     stats::OpStats,
     terminal,
     value::KeyNames,
-    worker::{Inserts, LoadClient, OwnRecord, RunState},
+    worker::{InsertTracker, LoadClient, OwnRecord, RunState},
 };
 
 /// Most attempts to read or write a record before or after the measurement.
@@ -54,7 +54,7 @@ pub(crate) async fn run(run: &RunOptions) -> Result<RunReport, ErrorBody> {
     };
     for other in &run.also {
         report
-            .others
+            .other_stores
             .push(run_against(&without_faults, other).await?);
     }
     Ok(report)
@@ -66,13 +66,13 @@ async fn run_against(run: &RunOptions, target: &TargetStore) -> Result<RunReport
     let (processes, dir) = match target {
         TargetStore::Quorate => {
             let dir = cluster_dir(run.dir.as_deref(), &profile()?);
-            (Processes::beside(&dir), dir)
+            (Processes::in_dev_dir(&dir), dir)
         }
         TargetStore::Http(servers)
         | TargetStore::Redis { servers, .. }
         | TargetStore::Etcd(servers) => {
             let dir = run.dir.clone().unwrap_or_else(|| PathBuf::from("."));
-            (Processes::of(&servers.pids), dir)
+            (Processes::from_pids(&servers.pids), dir)
         }
     };
     match target {
@@ -118,10 +118,10 @@ pub(crate) fn profile_path(
     dir: Option<&Path>,
 ) -> Result<PathBuf, ErrorBody> {
     let of_dir = dir.map(|dir| dir.join("client.toml"));
-    let usual = of_dir.unwrap_or_else(|| PathBuf::from("quorate-dev/client.toml"));
+    let default_path = of_dir.unwrap_or_else(|| PathBuf::from("quorate-dev/client.toml"));
     match profile {
         Some(path) => Ok(path.to_owned()),
-        None if usual.exists() => Ok(usual),
+        None if default_path.exists() => Ok(default_path),
         None => {
             let message = "no client profile found: specify one with --profile, or start a local \
                 cluster with `quorate dev`";
@@ -133,7 +133,7 @@ pub(crate) fn profile_path(
     }
 }
 
-pub(crate) fn internal(error: impl ToString) -> ErrorBody {
+pub(crate) fn internal_error(error: impl ToString) -> ErrorBody {
     ErrorBody::new(ErrorCode::Internal, error.to_string())
 }
 
@@ -145,9 +145,9 @@ async fn run_with_driver<D: Driver>(
     dir: &Path,
 ) -> Result<RunReport, ErrorBody> {
     let started = SystemTime::now().duration_since(UNIX_EPOCH);
-    let started = started.map_err(internal)?.as_secs();
+    let started = started.map_err(internal_error)?.as_secs();
     let mut report = RunReport::new(run, target.name(), started);
-    report.sync = machine::fdatasync_p50(dir).map_err(internal)?;
+    report.fdatasync_p50 = machine::fdatasync_p50(dir).map_err(internal_error)?;
     report.environment = machine::environment();
     report.nodes = processes.names();
     let names = KeyNames::new(run.records, started);
@@ -163,11 +163,11 @@ async fn run_with_driver<D: Driver>(
         | OpMix::Counter => 0,
     };
     let shared = Arc::new(RunState {
-        run: run.clone(),
+        options: run.clone(),
         driver,
-        names,
-        ledger: Ledger::new(run.records + inserts_max, names.first_number()),
-        inserts: Mutex::new(Inserts::new(inserts_max)),
+        key_names: names,
+        ledger: WriteLedger::new(run.records + inserts_max, names.first_sequence()),
+        inserts: Mutex::new(InsertTracker::new(inserts_max)),
         stats: Mutex::new(OpStats::new()),
     });
     let workers = load_records(&shared).await?;
@@ -181,12 +181,12 @@ async fn run_with_driver<D: Driver>(
     processes.usage();
     measure(&shared, workers, &mut processes, dir, &mut report).await?;
     if run.verify {
-        report.lost = Some(if counts {
+        report.lost_writes = Some(if counts {
             verify_counters(&shared, sum_before).await?
         } else {
-            verify(&shared).await?
+            count_lost_writes(&shared).await?
         });
-        report.total.add(&shared.stats(|stats| stats.clone()));
+        report.total.add(&shared.with_stats(|stats| stats.clone()));
     }
     shared.driver.close().await;
     Ok(report)
@@ -196,9 +196,9 @@ async fn run_with_driver<D: Driver>(
 async fn load_records<D: Driver>(
     shared: &Arc<RunState<D>>,
 ) -> Result<Vec<LoadClient<D>>, ErrorBody> {
-    let run = &shared.run;
-    let all = KeyChooser::new(run.dist(), run.records);
-    let own = KeyChooser::new(run.dist(), run.records.div_ceil(run.clients));
+    let run = &shared.options;
+    let all = KeyChooser::new(run.distribution(), run.records);
+    let own = KeyChooser::new(run.distribution(), run.records.div_ceil(run.clients));
     let template = "loading {bar:40} {human_pos}/{human_len} records, {eta} left";
     let bar = progress_bar(run.records as u64, template);
     let mut loading = JoinSet::new();
@@ -206,18 +206,18 @@ async fn load_records<D: Driver>(
         let worker = LoadClient {
             shared: shared.clone(),
             owned: Vec::with_capacity(run.records.div_ceil(run.clients)),
-            all: all.clone(),
-            own: own.clone(),
+            read_chooser: all.clone(),
+            write_chooser: own.clone(),
             rng: Pcg64Mcg::seed_from_u64(number as u64),
         };
         loading.spawn(load_own_records(worker, number, bar.clone()));
     }
     let mut workers = Vec::new();
     while let Some(worker) = loading.join_next().await {
-        workers.push(worker.map_err(internal)??);
+        workers.push(worker.map_err(internal_error)??);
     }
     // The writes of this phase are not part of the measurement.
-    shared.stats(|stats| *stats = OpStats::new());
+    shared.with_stats(|stats| *stats = OpStats::new());
     Ok(workers)
 }
 
@@ -227,18 +227,18 @@ async fn load_own_records<D: Driver>(
     number: usize,
     bar: ProgressBar,
 ) -> Result<LoadClient<D>, ErrorBody> {
-    let first = worker.shared.names.first_number();
-    let clients = worker.shared.run.clients;
-    if worker.shared.run.workload == OpMix::Counter {
+    let first = worker.shared.key_names.first_sequence();
+    let clients = worker.shared.options.clients;
+    if worker.shared.options.workload == OpMix::Counter {
         return Ok(worker);
     }
-    for record in (number..worker.shared.run.records).step_by(clients) {
+    for record in (number..worker.shared.options.records).step_by(clients) {
         let (newest, context) = read_newest(&worker.shared, record).await?;
         worker.shared.ledger.acknowledge(record, newest);
         worker.owned.push(OwnRecord {
             record,
             context,
-            number: newest.max(first),
+            sequence: newest.max(first),
         });
         let mut tries = 0;
         while newest == 0
@@ -263,33 +263,33 @@ async fn measure<D: Driver>(
     dir: &Path,
     report: &mut RunReport,
 ) -> Result<(), ErrorBody> {
-    let run = &shared.run;
+    let run = &shared.options;
     // Fetching the nodes' metrics blocks all load clients if a node does not answer. So fetch them
     // once before the load starts, and again during the warm-up only if that succeeded.
     let mut traffic = processes.traffic();
     let pace = Arc::new(Pacer::new(run.rate));
     let pacer = thread::spawn({
         let pace = pace.clone();
-        move || pace.drive()
+        move || pace.release_due_ops()
     });
     let start = Instant::now();
     let begin = start + run.warm_up;
     let mut working = JoinSet::new();
     for worker in workers {
-        working.spawn(worker.work(pace.clone()));
+        working.spawn(worker.run(pace.clone()));
     }
     let mut own_cpu = machine::own_cpu();
     let events = FaultLog::default();
     let faults = spawn_faults(run.fault.as_ref(), dir, begin, &events, pending::<()>());
     let mut sampler = Sampler {
-        live: Live::new(run, report.target),
-        last: start,
-        begin,
-        shown: 0,
+        display: ProgressDisplay::new(run, report.target),
+        last_sample_at: start,
+        measurement_start: begin,
+        events_printed: 0,
     };
-    for boundary in boundaries(run.warm_up, run.duration) {
+    for boundary in sample_times(run.warm_up, run.duration) {
         sleep_until((start + boundary).into()).await;
-        let second = sampler.second(shared, &pace, processes);
+        let second = sampler.take_sample(shared, &pace, processes);
         sampler.show(&second, &events);
         if second.at <= 0.0 {
             // Still warming up: take new baselines, so that the report excludes the warm-up's CPU
@@ -303,28 +303,28 @@ async fn measure<D: Driver>(
     // The clock stops before the last operations end. Fewer and fewer clients work meanwhile, and a
     // store that batches its work may be slow to answer those.
     report.seconds = begin.elapsed().as_secs_f64();
-    report.not_started = pace.behind();
+    report.not_started = pace.backlog();
     while let Some(ended) = working.join_next().await {
-        ended.map_err(internal)?;
+        ended.map_err(internal_error)?;
     }
-    let rest = sampler.second(shared, &pace, processes);
+    let last_sample = sampler.take_sample(shared, &pace, processes);
     drop(sampler);
-    report.push(rest);
-    report.own_cpu = machine::own_cpu().saturating_sub(own_cpu);
+    report.push(last_sample);
+    report.generator_cpu = machine::own_cpu().saturating_sub(own_cpu);
     report.traffic = processes
         .traffic()
         .zip(traffic)
         .and_then(|(now, before)| now.since(before));
-    faults.await.map_err(internal)?;
+    faults.await.map_err(internal_error)?;
     report.events = std::mem::take(&mut events.lock().unwrap_or_else(PoisonError::into_inner));
     pacer
         .join()
-        .map_err(|_| internal("the pacing thread panicked"))
+        .map_err(|_| internal_error("the pacing thread panicked"))
 }
 
 /// Returns the end of each interval, counted from the start of the warm-up. Intervals last a second,
 /// except for the last one of the warm-up and of the measurement.
-fn boundaries(warm_up: Duration, duration: Duration) -> Vec<Duration> {
+fn sample_times(warm_up: Duration, duration: Duration) -> Vec<Duration> {
     let mut all = Vec::new();
     for (start, length) in [(Duration::ZERO, warm_up), (warm_up, duration)] {
         let mut at = Duration::ZERO;
@@ -338,13 +338,13 @@ fn boundaries(warm_up: Duration, duration: Duration) -> Vec<Duration> {
 
 /// Injects the faults at their times after `begin`. Once `cancelled` completes, no further fault begins.
 pub(crate) fn spawn_faults(
-    schedule: Option<&Schedule>,
+    schedule: Option<&FaultSchedule>,
     dir: &Path,
     begin: Instant,
     events: &FaultLog,
     cancelled: impl Future + Send + 'static,
 ) -> JoinHandle<()> {
-    let faults = schedule.map_or(&[][..], Schedule::faults).to_vec();
+    let faults = schedule.map_or(&[][..], FaultSchedule::faults).to_vec();
     let dir = dir.to_owned();
     let events = events.clone();
     tokio::spawn(async move {
@@ -358,7 +358,7 @@ pub(crate) fn spawn_faults(
             let name = fault.name();
             let at = begin.elapsed().as_secs_f64();
             let dir = dir.clone();
-            let done = spawn_blocking(move || fault.carry_out(&dir)).await;
+            let done = spawn_blocking(move || fault.inject(&dir)).await;
             let error = match done {
                 Ok(Ok(())) => None,
                 Ok(Err(message)) => Some(message),
@@ -366,7 +366,7 @@ pub(crate) fn spawn_faults(
             };
             let event = FaultEvent {
                 at,
-                took: begin.elapsed().as_secs_f64() - at,
+                duration_seconds: begin.elapsed().as_secs_f64() - at,
                 name,
                 error,
             };
@@ -381,60 +381,60 @@ pub(crate) fn spawn_faults(
 /// Collects the figures of each second of a run, and shows them.
 #[derive(Debug)]
 struct Sampler {
-    live: Live,
+    display: ProgressDisplay,
     /// The end of the warm-up.
-    begin: Instant,
+    measurement_start: Instant,
     /// The end of the previous sampling interval, which usually lasts a second.
-    last: Instant,
+    last_sample_at: Instant,
     /// Number of fault events already shown.
-    shown: usize,
+    events_printed: usize,
 }
 
 impl Sampler {
     /// Returns the figures since the last call, and resets them.
-    fn second<D: Driver>(
+    fn take_sample<D: Driver>(
         &mut self,
         shared: &RunState<D>,
         pace: &Pacer,
         processes: &mut Processes,
-    ) -> Second {
+    ) -> IntervalSample {
         let now = Instant::now();
-        let is_before = now < self.begin;
+        let is_before = now < self.measurement_start;
         let at = if is_before {
-            -(self.begin - now).as_secs_f64()
+            -(self.measurement_start - now).as_secs_f64()
         } else {
-            (now - self.begin).as_secs_f64()
+            (now - self.measurement_start).as_secs_f64()
         };
-        let seconds = (now - self.last).as_secs_f64();
+        let seconds = (now - self.last_sample_at).as_secs_f64();
         // The timer may fire slightly after the warm-up has ended. Count an interval as warm-up if
         // most of it was.
-        let is_warm_up = self.last < self.begin && at < seconds / 2.0;
-        self.last = now;
-        Second {
+        let is_warm_up = self.last_sample_at < self.measurement_start && at < seconds / 2.0;
+        self.last_sample_at = now;
+        IntervalSample {
             at: if is_warm_up { at.min(0.0) } else { at },
             seconds,
-            stats: shared.stats(|stats| std::mem::replace(stats, OpStats::new())),
-            behind: pace.behind(),
+            stats: shared.with_stats(|stats| std::mem::replace(stats, OpStats::new())),
+            backlog: pace.backlog(),
             usage: processes.usage(),
-            load: machine::load(),
+            load_average: machine::load_average(),
         }
     }
 
-    fn show(&mut self, second: &Second, events: &FaultLog) {
+    fn show(&mut self, second: &IntervalSample, events: &FaultLog) {
         let events = events.lock().unwrap_or_else(PoisonError::into_inner);
-        for event in &events[self.shown..] {
-            self.live.note(&event.text());
+        for event in &events[self.events_printed..] {
+            self.display.print_line(&event.text());
         }
-        self.shown = events.len();
-        self.live.show(second);
+        self.events_printed = events.len();
+        self.display.show(second);
     }
 }
 
 /// Counts the records that have lost an acknowledged write. A sloppy quorum may have left it in a hint,
 /// so one that appears within half a minute counts as a stale read.
-async fn verify<D: Driver>(shared: &Arc<RunState<D>>) -> Result<u64, ErrorBody> {
-    let clients = shared.run.clients;
-    let count = shared.count();
+async fn count_lost_writes<D: Driver>(shared: &Arc<RunState<D>>) -> Result<u64, ErrorBody> {
+    let clients = shared.options.clients;
+    let count = shared.record_count();
     let deadline = Instant::now() + 30 * SECOND;
     let mut reading = JoinSet::new();
     for number in 0..clients {
@@ -442,25 +442,25 @@ async fn verify<D: Driver>(shared: &Arc<RunState<D>>) -> Result<u64, ErrorBody> 
         reading.spawn(async move {
             let mut lost = 0;
             for record in (number..count).step_by(clients) {
-                let known = shared.ledger.acknowledged(record);
+                let acked = shared.ledger.acknowledged(record);
                 let mut check = ReadCheck::default();
-                while known > 0 && read_newest(&shared, record).await?.0 < known {
+                while acked > 0 && read_newest(&shared, record).await?.0 < acked {
                     check.stale = Instant::now() < deadline;
                     if !check.stale {
                         lost += 1;
-                        terminal::note(&format!("lost: {}", shared.names.key(record)));
+                        terminal::print_note(&format!("lost: {}", shared.key_names.key(record)));
                         break;
                     }
                     sleep(RETRY_PAUSE).await;
                 }
-                shared.stats(|stats| stats.checked(check));
+                shared.with_stats(|stats| stats.record_anomalies(check));
             }
             Ok::<u64, ErrorBody>(lost)
         });
     }
     let mut lost = 0;
-    while let Some(found) = reading.join_next().await {
-        lost += found.map_err(internal)??;
+    while let Some(count) = reading.join_next().await {
+        lost += count.map_err(internal_error)??;
     }
     Ok(lost)
 }
@@ -468,15 +468,15 @@ async fn verify<D: Driver>(shared: &Arc<RunState<D>>) -> Result<u64, ErrorBody> 
 /// Counts the acknowledged increments that the counters lack. A sum that is too high counts as a duplicate.
 async fn verify_counters<D: Driver>(shared: &RunState<D>, before: u64) -> Result<u64, ErrorBody> {
     let added = sum_of_counters(shared).await?.saturating_sub(before);
-    let [least, most] = shared.ledger.counted();
-    terminal::note(&format!(
+    let [least, most] = shared.ledger.increment_bounds();
+    terminal::print_note(&format!(
         "the counters have grown by {added}; {least} increments were acknowledged, and {} had an \
          unknown outcome",
         most - least
     ));
     let duplicated = most < added;
-    shared.stats(|stats| {
-        stats.checked(ReadCheck {
+    shared.with_stats(|stats| {
+        stats.record_anomalies(ReadCheck {
             duplicated,
             ..ReadCheck::default()
         });
@@ -486,11 +486,11 @@ async fn verify_counters<D: Driver>(shared: &RunState<D>, before: u64) -> Result
 
 async fn sum_of_counters<D: Driver>(shared: &RunState<D>) -> Result<u64, ErrorBody> {
     let mut sum = 0;
-    for record in 0..shared.run.records {
-        for value in read_patiently(shared, record).await?.values {
+    for record in 0..shared.options.records {
+        for value in read_with_retries(shared, record).await?.values {
             sum += String::from_utf8_lossy(&value)
                 .parse::<u64>()
-                .map_err(internal)?;
+                .map_err(internal_error)?;
         }
     }
     Ok(sum)
@@ -502,21 +502,21 @@ async fn read_newest<D: Driver>(
     shared: &RunState<D>,
     record: usize,
 ) -> Result<(u64, Option<D::Context>), ErrorBody> {
-    let seen = read_patiently(shared, record).await?;
-    let verdict = shared.ledger.check(record, &seen.values, 0);
-    shared.stats(|stats| stats.checked(verdict));
-    Ok((verdict.newest, seen.context))
+    let read = read_with_retries(shared, record).await?;
+    let check = shared.ledger.check_read(record, &read.values, 0);
+    shared.with_stats(|stats| stats.record_anomalies(check));
+    Ok((check.newest, read.context))
 }
 
 /// Reads a record, with retries.
-async fn read_patiently<D: Driver>(
+async fn read_with_retries<D: Driver>(
     shared: &RunState<D>,
     record: usize,
 ) -> Result<ReadValues<D::Context>, ErrorBody> {
     let mut attempts = 0;
     loop {
-        match shared.driver.read(&shared.names.key(record)).await {
-            Ok(seen) => return Ok(seen),
+        match shared.driver.read(&shared.key_names.key(record)).await {
+            Ok(read) => return Ok(read),
             Err(body) if attempts == ATTEMPTS_MAX => return Err(body),
             Err(_) => sleep(RETRY_PAUSE).await,
         }
@@ -531,7 +531,7 @@ mod tests {
     #[test]
     fn seconds_are_cut_within_each_phase() {
         let millis = |warm_up, duration| {
-            let all = boundaries(
+            let all = sample_times(
                 Duration::from_millis(warm_up),
                 Duration::from_millis(duration),
             );

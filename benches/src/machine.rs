@@ -14,26 +14,26 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::{driver::without_password, traffic::Traffic};
+use crate::{driver::without_password, traffic::TrafficCounters};
 
 /// Kernel clock ticks per second; the same on every common Linux.
 const TICKS_PER_SECOND: u64 = 100;
 /// The number of disk syncs over which [`fdatasync_p50`] takes the median.
-const SYNCS: usize = 200;
+const SYNC_SAMPLES: usize = 200;
 
 /// Returns the median time to append 4 KiB to a file in `dir` and sync it.
 pub(crate) fn fdatasync_p50(dir: &Path) -> io::Result<Duration> {
     let mut file = tempfile::tempfile_in(dir)?;
     let block = [0x51; 4096];
-    let mut times = Vec::with_capacity(SYNCS);
-    for _ in 0..SYNCS {
+    let mut times = Vec::with_capacity(SYNC_SAMPLES);
+    for _ in 0..SYNC_SAMPLES {
         let started = Instant::now();
         file.write_all(&block)?;
         file.sync_data()?;
         times.push(started.elapsed());
     }
     times.sort_unstable();
-    Ok(times[SYNCS / 2])
+    Ok(times[SYNC_SAMPLES / 2])
 }
 
 /// Describes the machine: CPU, memory, kernel and load.
@@ -48,13 +48,13 @@ pub(crate) fn environment() -> Value {
         "cores": thread::available_parallelism().ok(),
         "memory": field(&read("/proc/meminfo"), "MemTotal"),
         "kernel": read("/proc/sys/kernel/osrelease").trim(),
-        "load_before": load(),
+        "load_before": load_average(),
         "version": env!("CARGO_PKG_VERSION"),
     })
 }
 
 /// Returns the load average of the last minute.
-pub(crate) fn load() -> Option<f64> {
+pub(crate) fn load_average() -> Option<f64> {
     let text = fs::read_to_string("/proc/loadavg").ok()?;
     text.split(' ').next()?.parse().ok()
 }
@@ -64,9 +64,9 @@ pub(crate) fn load() -> Option<f64> {
 pub(crate) struct ProcessUsage {
     pub(crate) cpu: Duration,
     /// Resident memory in bytes; `None` if the process is not running.
-    pub(crate) resident: Option<u64>,
+    pub(crate) resident_bytes: Option<u64>,
     /// Bytes written to the disk.
-    pub(crate) written: u64,
+    pub(crate) written_bytes: u64,
 }
 
 /// Where a process id comes from: a `node.pid` file, which a restart rewrites, or the command line.
@@ -82,8 +82,8 @@ struct WatchedProcess {
     name: String,
     source: PidSource,
     pid: Option<u32>,
-    ticks: u64,
-    written: u64,
+    cpu_ticks: u64,
+    written_bytes: u64,
 }
 
 /// The processes of a store.
@@ -92,17 +92,17 @@ pub(crate) struct Processes(Vec<WatchedProcess>);
 
 impl Processes {
     /// Finds the nodes in a directory that `quorate dev` created.
-    pub(crate) fn beside(dir: &Path) -> Self {
+    pub(crate) fn in_dev_dir(dir: &Path) -> Self {
         let node = |number: u32| {
             let path = dir.join(format!("node{number}/node.pid"));
-            let is_there = path.exists();
-            is_there.then(|| WatchedProcess::new(format!("n{number}"), PidSource::File(path)))
+            let exists = path.exists();
+            exists.then(|| WatchedProcess::new(format!("n{number}"), PidSource::File(path)))
         };
         Self((1..).map_while(node).collect())
     }
 
     /// Measures the processes with these ids.
-    pub(crate) fn of(pids: &[u32]) -> Self {
+    pub(crate) fn from_pids(pids: &[u32]) -> Self {
         let watched = pids
             .iter()
             .map(|pid| WatchedProcess::new(format!("pid {pid}"), PidSource::Fixed(*pid)));
@@ -115,13 +115,13 @@ impl Processes {
 
     /// Returns how many messages and disk syncs all nodes have made since their start. Returns `None`
     /// if this is not a `quorate dev` cluster, or if a node does not answer.
-    pub(crate) fn traffic(&self) -> Option<Traffic> {
+    pub(crate) fn traffic(&self) -> Option<TrafficCounters> {
         let nodes = self.0.iter().map(|watched| match &watched.source {
             PidSource::Fixed(_) => None,
-            PidSource::File(path) => Traffic::of_node(&path.with_file_name("node.toml")),
+            PidSource::File(path) => TrafficCounters::scrape_node(&path.with_file_name("node.toml")),
         });
         let nodes: Vec<_> = nodes.collect::<Option<_>>()?;
-        nodes.into_iter().reduce(Traffic::and)
+        nodes.into_iter().reduce(TrafficCounters::plus)
     }
 
     /// Returns the usage of each process since the last call.
@@ -136,16 +136,16 @@ impl WatchedProcess {
             name,
             source,
             pid: None,
-            ticks: 0,
-            written: 0,
+            cpu_ticks: 0,
+            written_bytes: 0,
         };
         // Take a first reading, so that later ones exclude what the process has used so far.
-        watched.pid = watched.current();
+        watched.pid = watched.current_pid();
         watched.usage();
         watched
     }
 
-    fn current(&self) -> Option<u32> {
+    fn current_pid(&self) -> Option<u32> {
         match &self.source {
             PidSource::Fixed(pid) => Some(*pid),
             PidSource::File(path) => fs::read_to_string(path).ok()?.trim().parse().ok(),
@@ -153,36 +153,36 @@ impl WatchedProcess {
     }
 
     fn usage(&mut self) -> ProcessUsage {
-        let pid = self.current();
+        let pid = self.current_pid();
         if pid != self.pid {
             self.pid = pid;
-            self.ticks = 0;
-            self.written = 0;
+            self.cpu_ticks = 0;
+            self.written_bytes = 0;
         }
         let Some(dir) = pid.map(|pid| PathBuf::from(format!("/proc/{pid}"))) else {
             return ProcessUsage::default();
         };
-        let ticks = ticks(&dir).unwrap_or(self.ticks);
-        let written = written(&dir).unwrap_or(self.written);
-        let more = ticks.saturating_sub(self.ticks);
+        let ticks = cpu_ticks(&dir).unwrap_or(self.cpu_ticks);
+        let written = written_bytes(&dir).unwrap_or(self.written_bytes);
+        let more = ticks.saturating_sub(self.cpu_ticks);
         let usage = ProcessUsage {
             cpu: Duration::from_millis(more * 1_000 / TICKS_PER_SECOND),
-            resident: resident(&dir),
-            written: written.saturating_sub(self.written),
+            resident_bytes: resident_bytes(&dir),
+            written_bytes: written.saturating_sub(self.written_bytes),
         };
-        self.ticks = ticks;
-        self.written = written;
+        self.cpu_ticks = ticks;
+        self.written_bytes = written;
         usage
     }
 }
 
 /// Returns the CPU time of this process.
 pub(crate) fn own_cpu() -> Duration {
-    let ticks = ticks(Path::new("/proc/self")).unwrap_or(0);
+    let ticks = cpu_ticks(Path::new("/proc/self")).unwrap_or(0);
     Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND)
 }
 
-fn ticks(dir: &Path) -> Option<u64> {
+fn cpu_ticks(dir: &Path) -> Option<u64> {
     let stat = fs::read_to_string(dir.join("stat")).ok()?;
     // Skip the process name, which may contain spaces. After it, user time is the 12th field and
     // system time the 13th.
@@ -193,34 +193,34 @@ fn ticks(dir: &Path) -> Option<u64> {
     Some(user + system)
 }
 
-fn resident(dir: &Path) -> Option<u64> {
+fn resident_bytes(dir: &Path) -> Option<u64> {
     let status = fs::read_to_string(dir.join("status")).ok()?;
-    let kib: u64 = line(&status, "VmRSS:")?
+    let kib: u64 = proc_field(&status, "VmRSS:")?
         .trim_end_matches(" kB")
         .parse()
         .ok()?;
     Some(kib * 1024)
 }
 
-fn written(dir: &Path) -> Option<u64> {
+fn written_bytes(dir: &Path) -> Option<u64> {
     let text = fs::read_to_string(dir.join("io")).ok()?;
-    line(&text, "write_bytes:")?.parse().ok()
+    proc_field(&text, "write_bytes:")?.parse().ok()
 }
 
-fn line<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+fn proc_field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let found = text.lines().find_map(|line| line.strip_prefix(name));
     found.map(str::trim)
 }
 
 /// Returns true if the process runs. A zombie does not.
 pub(crate) fn is_running(pid: u32) -> bool {
-    resident(Path::new(&format!("/proc/{pid}"))).is_some()
+    resident_bytes(Path::new(&format!("/proc/{pid}"))).is_some()
 }
 
-/// Returns the path of the `quorate` binary beside this one, or else the one in `PATH`.
-pub(crate) fn quorate() -> PathBuf {
-    let beside = env::current_exe().map(|own| own.with_file_name("quorate"));
-    match beside {
+/// Returns the path of the `quorate_binary` binary beside this one, or else the one in `PATH`.
+pub(crate) fn quorate_binary() -> PathBuf {
+    let sibling_binary = env::current_exe().map(|own| own.with_file_name("quorate"));
+    match sibling_binary {
         Ok(path) if path.exists() => path,
         _ => PathBuf::from("quorate"),
     }
@@ -228,9 +228,9 @@ pub(crate) fn quorate() -> PathBuf {
 
 /// Returns the command line of this process without its passwords, quoted for a shell.
 pub(crate) fn command_line() -> String {
-    let words: Vec<String> = env::args().map(|word| without_password(&word)).collect();
+    let arguments: Vec<String> = env::args().map(|argument| without_password(&argument)).collect();
     // Quoting fails only for a NUL byte, which no argument can contain.
-    shlex::try_join(words.iter().map(String::as_str)).unwrap_or_default()
+    shlex::try_join(arguments.iter().map(String::as_str)).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -239,9 +239,9 @@ mod tests {
 
     #[test]
     fn a_process_has_memory_and_takes_time() {
-        let mut own = Processes::of(&[std::process::id()]);
+        let mut own = Processes::from_pids(&[std::process::id()]);
         let usage = own.usage()[0];
-        assert!(usage.resident > Some(1 << 20));
+        assert!(usage.resident_bytes > Some(1 << 20));
         assert!(
             usage.cpu < Duration::from_secs(10),
             "only since it was made"
@@ -255,17 +255,17 @@ mod tests {
         let node = dir.path().join("node1");
         fs::create_dir(&node).unwrap();
         fs::write(node.join("node.pid"), "0").unwrap();
-        let mut nodes = Processes::beside(dir.path());
+        let mut nodes = Processes::in_dev_dir(dir.path());
         assert_eq!(nodes.names(), ["n1"]);
-        assert_eq!(nodes.usage()[0].resident, None, "no such process");
+        assert_eq!(nodes.usage()[0].resident_bytes, None, "no such process");
         fs::write(node.join("node.pid"), std::process::id().to_string()).unwrap();
-        assert!(nodes.usage()[0].resident.is_some());
+        assert!(nodes.usage()[0].resident_bytes.is_some());
     }
 
     #[test]
     fn a_profile_without_nodes_beside_it_has_no_processes() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(Processes::beside(dir.path()).names().is_empty());
+        assert!(Processes::in_dev_dir(dir.path()).names().is_empty());
         assert!(fdatasync_p50(dir.path()).unwrap() < Duration::from_secs(10));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }

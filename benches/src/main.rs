@@ -32,7 +32,7 @@ use std::{process::ExitCode, time::Duration};
 use clap::Parser as _;
 use quorate_wire::ErrorBody;
 
-use load::internal;
+use load::internal_error;
 use options::{BenchCli, BenchCommand, RunOptions};
 use report::FaultEvent;
 
@@ -55,7 +55,7 @@ fn main() -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(body) => {
-            terminal::complain(&body);
+            terminal::print_error(&body);
             ExitCode::from(body.code.exit_code())
         }
     }
@@ -64,9 +64,9 @@ fn main() -> ExitCode {
 /// Runs the load. Returns false if a write was lost or applied twice, an overwritten value reappeared, or
 /// a fault could not be injected.
 fn run(options: RunOptions) -> Result<bool, ErrorBody> {
-    let report = block_on(load::run(&options.checked()?))?;
-    report.publish().map_err(internal)?;
-    Ok(report.is_clean() && !report.events.iter().any(FaultEvent::has_failed))
+    let report = block_on(load::run(&options.validated()?))?;
+    report.publish().map_err(internal_error)?;
+    Ok(report.has_no_anomalies() && !report.events.iter().any(FaultEvent::has_failed))
 }
 
 /// Runs a future on this thread.
@@ -74,7 +74,7 @@ fn block_on<T>(work: impl Future<Output = Result<T, ErrorBody>>) -> Result<T, Er
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(internal)?;
+        .map_err(internal_error)?;
     let outcome = runtime.block_on(work);
     // Give background tasks a moment to close their connections.
     runtime.shutdown_timeout(Duration::from_millis(100));

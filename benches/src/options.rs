@@ -11,7 +11,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 use humantime::parse_duration;
 use quorate_wire::{ErrorBody, ErrorCode};
 
-use crate::{driver::TargetStore, fault::Schedule, units, value::VALUE_BYTES_MIN};
+use crate::{driver::TargetStore, fault::FaultSchedule, units, value::VALUE_BYTES_MIN};
 
 /// Generate load on a cluster, and measure throughput and latency.
 #[derive(Debug, Parser)]
@@ -70,7 +70,7 @@ pub(crate) struct QuorumsOptions {
     /// Faults to inject into a `quorate dev` cluster, for example "kill n2 @10s, start n2 @20s":
     /// kill, start, stop, pause or resume. Remaining faults are reverted at the end.
     #[arg(long)]
-    pub(crate) fault: Option<Schedule>,
+    pub(crate) fault: Option<FaultSchedule>,
     /// Directory of the `quorate dev` cluster; by default the profile's directory.
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
@@ -111,10 +111,10 @@ fn check_outputs(json: Option<&Path>, report: Option<&Path>) -> Result<(), Error
     Err(ErrorBody::new(ErrorCode::InvalidArgument, message))
 }
 
-fn check_duration(duration: Duration, faults: Option<&Schedule>) -> Result<(), ErrorBody> {
+fn check_duration(duration: Duration, faults: Option<&FaultSchedule>) -> Result<(), ErrorBody> {
     let message = if duration.is_zero() {
         "--duration must be greater than zero"
-    } else if faults.and_then(Schedule::last) >= Some(duration) {
+    } else if faults.and_then(FaultSchedule::last_fault_at) >= Some(duration) {
         "every --fault must be scheduled before the end of --duration"
     } else {
         return Ok(());
@@ -189,12 +189,12 @@ pub(crate) enum KeyDist {
 
 /// An inclusive range of value sizes, in bytes. Each put draws its size uniformly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Sizes {
+pub(crate) struct SizeRange {
     pub(crate) min: usize,
     pub(crate) max: usize,
 }
 
-impl FromStr for Sizes {
+impl FromStr for SizeRange {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -216,7 +216,7 @@ impl FromStr for Sizes {
     }
 }
 
-impl std::fmt::Display for Sizes {
+impl std::fmt::Display for SizeRange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let [min, max] = [self.min, self.max].map(|bytes| units::size(bytes as u64));
         if self.min == self.max {
@@ -258,7 +258,7 @@ pub(crate) struct RunOptions {
     /// Size of each value, 16 bytes or more; with a range like 100..4KiB, each put picks a random
     /// size.
     #[arg(long, default_value = "100")]
-    pub(crate) value_bytes: Sizes,
+    pub(crate) value_bytes: SizeRange,
     /// Distribution of requests over records; by default latest for workload d and zipf for the others.
     #[arg(long, value_enum)]
     pub(crate) key_dist: Option<KeyDist>,
@@ -290,7 +290,7 @@ pub(crate) struct RunOptions {
     /// Faults to inject into a `quorate dev` cluster, for example
     /// "kill n2 @10s, start n2 @20s": kill, start, stop, pause or resume.
     #[arg(long)]
-    pub(crate) fault: Option<Schedule>,
+    pub(crate) fault: Option<FaultSchedule>,
     /// Directory of the `quorate dev` cluster; by default the profile's directory.
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
@@ -331,14 +331,14 @@ pub(crate) struct PeersOptions {
     /// Size of each value, 16 bytes or more; with a range like 100..4KiB, each put picks a random
     /// size.
     #[arg(long, default_value = "100")]
-    pub(crate) value_bytes: Sizes,
+    pub(crate) value_bytes: SizeRange,
     /// Quorate's storage engine; by default that of `quorate dev`. Omit it for release 0.3, which has
     /// only fjall.
     #[arg(long, value_parser = ["fjall", "rocksdb"])]
     pub(crate) engine: Option<String>,
     /// Stores to leave out, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',')]
-    pub(crate) without: Vec<Product>,
+    pub(crate) without: Vec<StoreProduct>,
     /// Directory on the disk to measure. The stores' data is kept below it, and deleted afterwards.
     #[arg(long, default_value = ".")]
     pub(crate) dir: PathBuf,
@@ -349,13 +349,13 @@ pub(crate) struct PeersOptions {
 
 /// A store that `quorate-bench peers` can start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Product {
+pub(crate) enum StoreProduct {
     Quorate,
     Etcd,
     Valkey,
 }
 
-impl Product {
+impl StoreProduct {
     /// Returns the name of the store, as its makers write it.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -368,7 +368,7 @@ impl Product {
 
 impl PeersOptions {
     /// Returns the options of one measurement, or an error if they are out of range.
-    pub(crate) fn run(&self, workload: OpMix) -> Result<RunOptions, ErrorBody> {
+    pub(crate) fn run_options(&self, workload: OpMix) -> Result<RunOptions, ErrorBody> {
         let run = RunOptions {
             profile: None,
             workload,
@@ -392,7 +392,7 @@ impl PeersOptions {
             report: None,
             json: None,
         };
-        run.checked()
+        run.validated()
     }
 }
 
@@ -421,7 +421,7 @@ pub(crate) enum CompareFormat {
 
 impl RunOptions {
     /// Returns the options unchanged, or an error if they are out of range or contradict each other.
-    pub(crate) fn checked(self) -> Result<Self, ErrorBody> {
+    pub(crate) fn validated(self) -> Result<Self, ErrorBody> {
         let needs_records = format!(
             "each client needs its own record: --records must be at least {}",
             self.clients
@@ -431,7 +431,7 @@ impl RunOptions {
         );
         check_duration(self.duration, self.fault.as_ref())?;
         check_outputs(self.json.as_deref(), self.report.as_deref())?;
-        let wrong = [
+        let problems = [
             (self.clients == 0, "--clients must be at least 1"),
             (
                 self.records < self.clients && self.workload != OpMix::Counter,
@@ -450,7 +450,7 @@ impl RunOptions {
                 "--fault is for quorate only",
             ),
         ];
-        match wrong.into_iter().find(|(is_wrong, _)| *is_wrong) {
+        match problems.into_iter().find(|(applies, _)| *applies) {
             Some((_, message)) => Err(ErrorBody::new(
                 ErrorCode::InvalidArgument,
                 message.to_owned(),
@@ -475,8 +475,8 @@ impl RunOptions {
     }
 
     /// Returns the distribution of `--key-dist`, or the workload's default.
-    pub(crate) fn dist(&self) -> KeyDist {
-        let usual = match self.workload {
+    pub(crate) fn distribution(&self) -> KeyDist {
+        let default = match self.workload {
             OpMix::D => KeyDist::Latest,
             OpMix::A
             | OpMix::B
@@ -488,7 +488,7 @@ impl RunOptions {
             | OpMix::Patch
             | OpMix::Counter => KeyDist::Zipf,
         };
-        self.key_dist.unwrap_or(usual)
+        self.key_dist.unwrap_or(default)
     }
 }
 
@@ -499,7 +499,7 @@ mod tests {
     fn run(args: &[&str]) -> Result<RunOptions, ErrorBody> {
         let cli = BenchCli::try_parse_from([&["quorate-bench", "run"], args].concat()).unwrap();
         match cli.verb {
-            BenchCommand::Run(run) => run.checked(),
+            BenchCommand::Run(run) => run.validated(),
             BenchCommand::Compare(_)
             | BenchCommand::Peers(_)
             | BenchCommand::Connections(_)
@@ -511,10 +511,10 @@ mod tests {
 
     #[test]
     fn each_workload_has_its_usual_distribution() {
-        assert_eq!(run(&["--workload", "d"]).unwrap().dist(), KeyDist::Latest);
-        assert_eq!(run(&["--workload", "a"]).unwrap().dist(), KeyDist::Zipf);
-        let asked = run(&["--workload", "d", "--key-dist", "uniform"]).unwrap();
-        assert_eq!(asked.dist(), KeyDist::Uniform);
+        assert_eq!(run(&["--workload", "d"]).unwrap().distribution(), KeyDist::Latest);
+        assert_eq!(run(&["--workload", "a"]).unwrap().distribution(), KeyDist::Zipf);
+        let explicit = run(&["--workload", "d", "--key-dist", "uniform"]).unwrap();
+        assert_eq!(explicit.distribution(), KeyDist::Uniform);
     }
 
     #[test]
@@ -553,10 +553,10 @@ mod tests {
 
     #[test]
     fn sizes_are_a_number_or_a_range() {
-        assert_eq!("100".parse(), Ok(Sizes { min: 100, max: 100 }));
-        assert_eq!("16..4KiB".parse(), Ok(Sizes { min: 16, max: 4096 }));
-        assert!("64..16".parse::<Sizes>().is_err());
-        assert!("big".parse::<Sizes>().is_err());
+        assert_eq!("100".parse(), Ok(SizeRange { min: 100, max: 100 }));
+        assert_eq!("16..4KiB".parse(), Ok(SizeRange { min: 16, max: 4096 }));
+        assert!("64..16".parse::<SizeRange>().is_err());
+        assert!("big".parse::<SizeRange>().is_err());
     }
 
     #[test]

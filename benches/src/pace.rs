@@ -15,15 +15,15 @@ use std::{
 use tokio::sync::Semaphore;
 
 /// Shortest sleep of the pacing thread. `thread::sleep` is not more precise than this.
-const NAP_MIN: Duration = Duration::from_micros(50);
-const NAP_MAX: Duration = Duration::from_millis(100);
+const SLEEP_MIN: Duration = Duration::from_micros(50);
+const SLEEP_MAX: Duration = Duration::from_millis(100);
 
 /// The schedule that all clients of a run share.
 #[derive(Debug)]
 pub(crate) struct Pacer {
     started: Instant,
     stopped: AtomicBool,
-    open: Option<OpenLoop>,
+    open_loop: Option<OpenLoop>,
 }
 
 /// The state of an open loop.
@@ -32,80 +32,80 @@ struct OpenLoop {
     rate: u64,
     /// One permit for each due operation that no client has taken. A thread adds them, since
     /// Tokio's timers are not precise enough.
-    due: Semaphore,
-    given: AtomicU64,
-    taken: AtomicU64,
+    due_permits: Semaphore,
+    released: AtomicU64,
+    started_ops: AtomicU64,
 }
 
 impl Pacer {
-    /// Starts the schedule. For an open loop, a thread must run [`drive`](Self::drive).
+    /// Starts the schedule. For an open loop, a thread must run [`release_due_ops`](Self::release_due_ops).
     pub(crate) fn new(rate: Option<u64>) -> Self {
-        let open = rate.map(|rate| OpenLoop {
+        let open_loop = rate.map(|rate| OpenLoop {
             rate,
-            due: Semaphore::new(0),
-            given: AtomicU64::new(0),
-            taken: AtomicU64::new(0),
+            due_permits: Semaphore::new(0),
+            released: AtomicU64::new(0),
+            started_ops: AtomicU64::new(0),
         });
         Self {
             started: Instant::now(),
             stopped: AtomicBool::new(false),
-            open,
+            open_loop,
         }
     }
 
     /// Waits until an operation is due, and returns its scheduled start; `None` after `stop`.
     pub(crate) async fn next(&self) -> Option<Instant> {
-        let Some(open) = &self.open else {
-            let goes_on = !self.stopped.load(Ordering::Relaxed);
-            return goes_on.then(Instant::now);
+        let Some(open_loop) = &self.open_loop else {
+            let is_running = !self.stopped.load(Ordering::Relaxed);
+            return is_running.then(Instant::now);
         };
-        open.due.acquire().await.ok()?.forget();
-        let number = open.taken.fetch_add(1, Ordering::Relaxed);
-        Some(self.started + open.time_of(number))
+        open_loop.due_permits.acquire().await.ok()?.forget();
+        let number = open_loop.started_ops.fetch_add(1, Ordering::Relaxed);
+        Some(self.started + open_loop.scheduled_time(number))
     }
 
     /// Lets clients start operations as these become due. Blocks its thread until `stop`.
-    pub(crate) fn drive(&self) {
-        let Some(open) = &self.open else { return };
-        while !open.due.is_closed() {
+    pub(crate) fn release_due_ops(&self) {
+        let Some(open_loop) = &self.open_loop else { return };
+        while !open_loop.due_permits.is_closed() {
             let now = self.started.elapsed();
-            let given = open.given.load(Ordering::Relaxed);
-            let due = open.due_by(now);
-            let more = usize::try_from(due.saturating_sub(given)).unwrap_or(0);
-            let more = more.min(Semaphore::MAX_PERMITS - open.due.available_permits());
-            open.due.add_permits(more);
-            let given = given + more as u64;
-            open.given.store(given, Ordering::Relaxed);
-            let left = open.time_of(given).saturating_sub(self.started.elapsed());
-            thread::sleep(left.clamp(NAP_MIN, NAP_MAX));
+            let released = open_loop.released.load(Ordering::Relaxed);
+            let due = open_loop.ops_due_by(now);
+            let more = usize::try_from(due.saturating_sub(released)).unwrap_or(0);
+            let more = more.min(Semaphore::MAX_PERMITS - open_loop.due_permits.available_permits());
+            open_loop.due_permits.add_permits(more);
+            let released = released + more as u64;
+            open_loop.released.store(released, Ordering::Relaxed);
+            let left = open_loop.scheduled_time(released).saturating_sub(self.started.elapsed());
+            thread::sleep(left.clamp(SLEEP_MIN, SLEEP_MAX));
         }
     }
 
     /// Ends the schedule: no more operations begin.
     pub(crate) fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
-        if let Some(open) = &self.open {
-            open.due.close();
+        if let Some(open_loop) = &self.open_loop {
+            open_loop.due_permits.close();
         }
     }
 
     /// Returns the backlog of an open loop: the number of operations that are due, but have not begun.
-    pub(crate) fn behind(&self) -> u64 {
-        self.open.as_ref().map_or(0, |open| {
-            let given = open.given.load(Ordering::Relaxed);
-            given.saturating_sub(open.taken.load(Ordering::Relaxed))
+    pub(crate) fn backlog(&self) -> u64 {
+        self.open_loop.as_ref().map_or(0, |open_loop| {
+            let released = open_loop.released.load(Ordering::Relaxed);
+            released.saturating_sub(open_loop.started_ops.load(Ordering::Relaxed))
         })
     }
 }
 
 impl OpenLoop {
-    fn time_of(&self, number: u64) -> Duration {
+    fn scheduled_time(&self, number: u64) -> Duration {
         let nanos = u128::from(number) * 1_000_000_000 / u128::from(self.rate);
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
     /// Returns the number of operations due by `elapsed`. The first one is due at once.
-    fn due_by(&self, elapsed: Duration) -> u64 {
+    fn ops_due_by(&self, elapsed: Duration) -> u64 {
         let due = elapsed.as_nanos() * u128::from(self.rate) / 1_000_000_000;
         u64::try_from(due).unwrap_or(u64::MAX - 1) + 1
     }
@@ -122,7 +122,7 @@ mod tests {
         let pace = Arc::new(Pacer::new(Some(1_000)));
         let driver = thread::spawn({
             let pace = pace.clone();
-            move || pace.drive()
+            move || pace.release_due_ops()
         });
         let first = pace.next().await.unwrap();
         thread::sleep(Duration::from_millis(20));
@@ -130,7 +130,7 @@ mod tests {
             let due = pace.next().await.unwrap();
             assert_eq!(due - first, Duration::from_millis(number));
         }
-        while pace.behind() < 5 {
+        while pace.backlog() < 5 {
             thread::sleep(Duration::from_millis(1));
         }
         pace.stop();
@@ -139,14 +139,14 @@ mod tests {
             "what is due is not begun after the end"
         );
         driver.join().unwrap();
-        assert!(pace.behind() >= 5);
+        assert!(pace.backlog() >= 5);
     }
 
     #[tokio::test]
     async fn a_closed_loop_goes_on_until_it_is_stopped() {
         let pace = Pacer::new(None);
         assert!(pace.next().await.is_some());
-        assert_eq!(pace.behind(), 0);
+        assert_eq!(pace.backlog(), 0);
         pace.stop();
         assert!(pace.next().await.is_none());
     }

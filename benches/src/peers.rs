@@ -19,19 +19,19 @@ use quorate_wire::{ErrorBody, ErrorCode};
 use self::{
     cluster::LocalCluster,
     contender::Contender,
-    table::{RoundFigures, Standings},
+    table::{RoundResult, ResultsTable},
 };
 use crate::{
-    load::{self, internal},
+    load::{self, internal_error},
     machine,
-    options::{OpMix, PeersOptions, Product, RunOptions},
-    terminal::{interruption, note},
+    options::{OpMix, PeersOptions, StoreProduct, RunOptions},
+    terminal::{shutdown_signal, print_note},
     units,
 };
 
 /// Runs the comparison, and prints its table. Returns false if a value was duplicated or resurrected.
 pub(crate) async fn run(options: &PeersOptions) -> Result<bool, ErrorBody> {
-    let interrupted = interruption().map_err(internal)?;
+    let interrupted = shutdown_signal().map_err(internal_error)?;
     // Biased: Ctrl-C also ends the servers of the peers, and that is no failure to report. A signal drops
     // the comparison, and with it the running cluster.
     tokio::select! {
@@ -39,24 +39,24 @@ pub(crate) async fn run(options: &PeersOptions) -> Result<bool, ErrorBody> {
         () = interrupted => {}
         is_clean = Box::pin(compare(options)) => return is_clean,
     }
-    Err(internal(
+    Err(internal_error(
         "interrupted; the servers are stopped, and their data is deleted",
     ))
 }
 
 async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
-    let runs = [options.run(OpMix::Put)?, options.run(OpMix::Get)?];
+    let runs = [options.run_options(OpMix::Put)?, options.run_options(OpMix::Get)?];
     let mut contenders = Contender::ALL.to_vec();
     contenders.retain(|contender| !options.without.contains(&contender.product()));
-    let settings = settings(options)?;
-    let mut standings = Standings::default();
+    let settings = describe_setup(options)?;
+    let mut results = ResultsTable::default();
     let began = Instant::now();
     let mut done = 0;
     let turns = contenders.len() * options.rounds as usize;
     for round in 1..=options.rounds {
         for &contender in &contenders {
             let left = time_left(began, done, turns);
-            note(&format!(
+            print_note(&format!(
                 "round {round} of {}{left}: {}",
                 options.rounds,
                 contender.label()
@@ -71,14 +71,14 @@ async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
                 let report = load::run(&run).await;
                 // A dead server explains an error, and makes the figures worthless.
                 cluster.check_alive()?;
-                standings.add(run.workload, contender, RoundFigures::of(&report?));
+                results.add(run.workload, contender, RoundResult::of(&report?));
             }
             done += 1;
         }
         contenders.reverse();
     }
-    write!(io::stdout().lock(), "{}\n{settings}", standings.markdown()).map_err(internal)?;
-    Ok(standings.is_clean())
+    write!(io::stdout().lock(), "{}\n{settings}", results.markdown()).map_err(internal_error)?;
+    Ok(results.has_no_anomalies())
 }
 
 /// Estimates the time for the remaining turns from those that are done.
@@ -92,7 +92,7 @@ fn time_left(began: Instant, done: usize, turns: usize) -> String {
 }
 
 /// Describes the load, the stores and the machine as a Markdown list. Fails if a store cannot be measured.
-fn settings(options: &PeersOptions) -> Result<String, ErrorBody> {
+fn describe_setup(options: &PeersOptions) -> Result<String, ErrorBody> {
     let mut lines = vec![format!(
         "{} clients; {} records of {}, Zipfian. Medians of {} × {}, each after a warm-up of {}. In brackets: \
          the lowest and the highest ratio within a round.",
@@ -103,7 +103,7 @@ fn settings(options: &PeersOptions) -> Result<String, ErrorBody> {
         humantime::format_duration(options.duration),
         humantime::format_duration(options.warm_up),
     )];
-    for product in [Product::Quorate, Product::Etcd, Product::Valkey] {
+    for product in [StoreProduct::Quorate, StoreProduct::Etcd, StoreProduct::Valkey] {
         if !options.without.contains(&product) {
             lines.push(cluster::describe(product, options)?);
         }

@@ -40,25 +40,25 @@ use crate::{
     driver::quorate::{connect, warn_of_unoptimised_nodes},
     fault,
     live::progress_bar,
-    load::{FaultLog, cluster_dir, internal, profile_path, spawn_faults},
+    load::{FaultLog, cluster_dir, internal_error, profile_path, spawn_faults},
     options::QuorumsOptions,
     pace::Pacer,
-    terminal::{interruption, note},
+    terminal::{shutdown_signal, print_note},
 };
 
 const VALUE: &[u8] = &[b'q'; 100];
 /// The share of probes that read immediately. The others wait for 1 ms to [`WAIT_MS_MAX`], log-uniformly.
-const IMMEDIATE_SHARE: f64 = 0.25;
+const IMMEDIATE_READ_SHARE: f64 = 0.25;
 const WAIT_MS_MAX: f64 = 1000.0;
 /// A read that starts later than planned by more than this indicates that this process lacks CPU time.
 const LATENESS_MAX: Duration = Duration::from_millis(5);
 /// Most probes in progress. At the default rate, this suffices even if every request times out.
 const PROBES_MAX: usize = 10_000;
 /// How long to retry dropping the scratch bucket.
-const DROP_WITHIN: Duration = Duration::from_secs(30);
+const DROP_BUCKET_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to distrust the response that the scratch bucket does not exist. A node that was cut off during
 /// the creation says so until it notices the partition, or catches up.
-const MISSING_DOUBTED_FOR: Duration = Duration::from_secs(15);
+const UNKNOWN_BUCKET_RETRY_FOR: Duration = Duration::from_secs(15);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Runs the measurement in a scratch bucket. Returns false if the results report a failure.
@@ -69,22 +69,22 @@ pub(crate) async fn run(options: &QuorumsOptions) -> Result<bool, ErrorBody> {
     let client = connect(&profile).await?;
     warn_of_unoptimised_nodes(&client).await;
     // From here on, a signal ends only the measurement, and never the creation or removal of the bucket.
-    let interrupted = interruption().map_err(internal)?;
+    let interrupted = shutdown_signal().map_err(internal_error)?;
     let bucket = create_bucket(&client, options).await?;
-    note(&format!("created the scratch bucket {}", bucket.name));
+    print_note(&format!("created the scratch bucket {}", bucket.name));
     let outcome = async {
         let clients = ProbeClients::connect(&client, &profile, &bucket).await?;
         let results = measure(&clients, options, &dir, interrupted).await;
         clients.close().await;
         let results = results?;
-        results.publish().map_err(internal)?;
+        results.publish().map_err(internal_error)?;
         Ok::<_, ErrorBody>(results.failure().is_none())
     };
     let outcome = Box::pin(outcome).await;
     let dropped = drop_bucket(&client, &bucket.name).await;
     client.close().await;
     if let (Err(error), Err(_)) = (&outcome, &dropped) {
-        note(&format!("error: {}", error.message));
+        print_note(&format!("error: {}", error.message));
     }
     dropped.and(outcome)
 }
@@ -98,7 +98,7 @@ async fn create_bucket(client: &Client, options: &QuorumsOptions) -> Result<Buck
     }
     let error = match client.admin().create_bucket(&name, settings).await {
         Ok(bucket) => return Ok(bucket),
-        Err(error) => tools::body(error),
+        Err(error) => tools::error_body(error),
     };
     let mut message = format!(
         "cannot create a scratch bucket, so nothing was measured: {}",
@@ -115,12 +115,12 @@ async fn create_bucket(client: &Client, options: &QuorumsOptions) -> Result<Buck
 }
 
 async fn drop_bucket(client: &Client, name: &str) -> Result<(), ErrorBody> {
-    note("dropping the scratch bucket");
+    print_note("dropping the scratch bucket");
     let began = Instant::now();
     while let Err(error) = client.admin().drop_bucket(name).await
-        && (error.code() != ErrorCode::UnknownBucket || began.elapsed() < MISSING_DOUBTED_FOR)
+        && (error.code() != ErrorCode::UnknownBucket || began.elapsed() < UNKNOWN_BUCKET_RETRY_FOR)
     {
-        if began.elapsed() >= DROP_WITHIN {
+        if began.elapsed() >= DROP_BUCKET_TIMEOUT {
             let message = format!(
                 "the scratch bucket may still exist: {error}. Remove it with `quorate bucket drop {name}`"
             );
@@ -144,7 +144,7 @@ async fn measure<'a>(
     // The thread ends with `stop`.
     thread::spawn({
         let pace = pace.clone();
-        move || pace.drive()
+        move || pace.release_due_ops()
     });
     let events = FaultLog::default();
     let (running, ended) = oneshot::channel::<()>();
@@ -152,22 +152,22 @@ async fn measure<'a>(
     let faults = spawn_faults(schedule, dir, Instant::now(), &events, ended);
     let outcome = tokio::select! {
         biased; // A signal must not wait for probes.
-        () = interrupted => Err(internal("interrupted; no results were written")),
+        () = interrupted => Err(internal_error("interrupted; no results were written")),
         outcome = run_probes(clients, &pace, options.duration, &mut results) => outcome,
     };
     pace.stop();
     if outcome.is_err() {
         drop(running);
     }
-    faults.await.map_err(internal)?;
+    faults.await.map_err(internal_error)?;
     results.events = std::mem::take(&mut events.lock().unwrap_or_else(PoisonError::into_inner));
     if let Some(schedule) = schedule {
         let injected = schedule.faults().iter().zip(&results.events);
         let injected = injected.filter_map(|(fault, event)| event.error.is_none().then_some(fault));
-        for fault in fault::reversal(injected) {
-            note(&format!("reverting a fault: {}", fault.name()));
-            if let Err(error) = fault.carry_out(dir) {
-                note(&error);
+        for fault in fault::recovery_actions(injected) {
+            print_note(&format!("reverting a fault: {}", fault.name()));
+            if let Err(error) = fault.inject(dir) {
+                print_note(&error);
             }
         }
     }
@@ -198,29 +198,29 @@ async fn run_probes(
                 bar.set_position(began.elapsed().as_secs());
                 bar.set_message(results.progress());
                 if bar.is_hidden() {
-                    note(&format!("{:>5} s   {}", bar.position(), bar.message()));
+                    print_note(&format!("{:>5} s   {}", bar.position(), bar.message()));
                 }
             }
-            Some(outcome) = probes.join_next() => results.record(outcome.map_err(internal)?),
+            Some(outcome) = probes.join_next() => results.record(outcome.map_err(internal_error)?),
             Some(_) = pace.next(), if probes.len() < PROBES_MAX => {
                 let turn = started % turns.len();
                 if turn == 0 {
                     // In a fixed order, a combination would always queue behind the same other one.
                     turns.shuffle(&mut rng);
                 }
-                probes.spawn(clients.probe(started.to_string(), turns[turn], draw_wait(&mut rng)));
+                probes.spawn(clients.probe(started.to_string(), turns[turn], random_read_delay(&mut rng)));
                 started += 1;
             }
         }
     }
     while let Some(outcome) = probes.join_next().await {
-        results.record(outcome.map_err(internal)?);
+        results.record(outcome.map_err(internal_error)?);
     }
     Ok(())
 }
 
-fn draw_wait(rng: &mut Pcg64Mcg) -> Duration {
-    if rng.random_bool(IMMEDIATE_SHARE) {
+fn random_read_delay(rng: &mut Pcg64Mcg) -> Duration {
+    if rng.random_bool(IMMEDIATE_READ_SHARE) {
         return Duration::ZERO;
     }
     Duration::from_secs_f64(WAIT_MS_MAX.powf(rng.random()) / 1e3)
@@ -243,7 +243,7 @@ impl ProbeClients {
     ) -> Result<Self, ErrorBody> {
         // Quorums count within a site, and are capped at its number of nodes.
         let site = admin.site();
-        let ring = tools::ring(admin).await.map_err(tools::body)?.ring;
+        let ring = tools::ring(admin).await.map_err(tools::error_body)?.ring;
         let nodes = u8::try_from(ring.members_in(site).count()).unwrap_or(u8::MAX);
         let placed = bucket.placed.as_ref();
         let n = nodes.min(placed.map_or(bucket.n, |placed| placed.rule.counts.in_site(site)));
@@ -277,7 +277,7 @@ impl ProbeClients {
         let get = self.readers[usize::from(r - 1)].get(&*self.bucket, &key);
         async move {
             let began = Instant::now();
-            let written = put.w(w).send().await.map_err(tools::body);
+            let written = put.w(w).send().await.map_err(tools::error_body);
             let acknowledged = Instant::now();
             let write = written.map(|_| acknowledged - began);
             let mut read = None;
@@ -287,7 +287,7 @@ impl ProbeClients {
                     sleep(wait).await;
                 }
                 let began = Instant::now();
-                let got = get.r(r).send().await.map_err(tools::body);
+                let got = get.r(r).send().await.map_err(tools::error_body);
                 read = Some(got.map(|got| ProbeRead {
                     age: began - acknowledged,
                     is_late: began - acknowledged > wait + LATENESS_MAX,

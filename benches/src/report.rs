@@ -17,8 +17,8 @@ use crate::{
     machine::{ProcessUsage, command_line},
     options::RunOptions,
     stats::{OpStats, micros},
-    terminal::{note, table},
-    traffic::Traffic,
+    terminal::{print_note, table},
+    traffic::TrafficCounters,
     units,
 };
 
@@ -28,7 +28,7 @@ pub(crate) struct FaultEvent {
     /// When the fault began, in seconds after the start of the measurement.
     pub(crate) at: f64,
     /// How long the fault took to carry out, in seconds.
-    pub(crate) took: f64,
+    pub(crate) duration_seconds: f64,
     pub(crate) name: String,
     /// The error, if injecting the fault failed.
     pub(crate) error: Option<String>,
@@ -40,12 +40,12 @@ impl FaultEvent {
     }
 
     pub(crate) fn json(&self) -> Value {
-        json!({ "at": self.at, "took": self.took, "name": self.name, "error": self.error })
+        json!({ "at": self.at, "took": self.duration_seconds, "name": self.name, "error": self.error })
     }
 
     pub(crate) fn text(&self) -> String {
         let outcome = self.error.as_ref().map_or_else(
-            || format!("done after {:.1} s", self.took),
+            || format!("done after {:.1} s", self.duration_seconds),
             |error| format!("FAILED: {error}"),
         );
         format!("{:>5.1} s  {}  {outcome}", self.at, self.name)
@@ -54,7 +54,7 @@ impl FaultEvent {
 
 /// The figures of one second of a run. The last interval of a phase may be shorter.
 #[derive(Debug)]
-pub(crate) struct Second {
+pub(crate) struct IntervalSample {
     /// The end of the interval, in seconds after the start of the measurement; zero or less in the warm-up.
     pub(crate) at: f64,
     /// The length of the interval in seconds.
@@ -62,13 +62,13 @@ pub(crate) struct Second {
     pub(crate) stats: OpStats,
     /// The number of operations whose scheduled start had passed, but that had not begun, at the end
     /// of the interval.
-    pub(crate) behind: u64,
+    pub(crate) backlog: u64,
     pub(crate) usage: Vec<ProcessUsage>,
     /// The machine's load average.
-    pub(crate) load: Option<f64>,
+    pub(crate) load_average: Option<f64>,
 }
 
-impl Second {
+impl IntervalSample {
     #[expect(clippy::cast_precision_loss, reason = "a figure for people")]
     pub(crate) fn rate(&self) -> f64 {
         self.stats.ops() as f64 / self.seconds.max(0.001)
@@ -78,13 +78,13 @@ impl Second {
         let nodes = self.usage.iter().map(|usage| {
             json!({
                 "cpu_cores": usage.cpu.as_secs_f64() / self.seconds.max(0.001),
-                "resident_bytes": usage.resident, "written_bytes": usage.written,
+                "resident_bytes": usage.resident_bytes, "written_bytes": usage.written_bytes,
             })
         });
         json!({
             "at": self.at, "seconds": self.seconds, "ops_per_second": self.rate(),
             "latency_us": self.stats.latency_json(), "errors": self.stats.errors(),
-            "stale": self.stats.stale, "behind": self.behind, "load": self.load,
+            "stale": self.stats.stale, "behind": self.backlog, "load": self.load_average,
             "nodes": nodes.collect::<Value>(),
         })
     }
@@ -95,26 +95,26 @@ impl Second {
 pub(crate) struct RunReport {
     run: RunOptions,
     pub(crate) target: &'static str,
-    started: u64,
+    started_unix: u64,
     /// The latencies and counts of the whole measurement, without the warm-up.
     pub(crate) total: OpStats,
     series: Vec<Value>,
     pub(crate) seconds: f64,
     /// Median time of an `fdatasync` on this machine.
-    pub(crate) sync: Duration,
+    pub(crate) fdatasync_p50: Duration,
     pub(crate) environment: Value,
     /// Names of the store's processes, if they run on this machine.
     pub(crate) nodes: Vec<String>,
-    used: Vec<ProcessUsage>,
-    pub(crate) own_cpu: Duration,
+    process_usage: Vec<ProcessUsage>,
+    pub(crate) generator_cpu: Duration,
     /// Messages between nodes, and disk syncs, during the measurement; `None` if unknown.
-    pub(crate) traffic: Option<Traffic>,
+    pub(crate) traffic: Option<TrafficCounters>,
     pub(crate) not_started: u64,
     pub(crate) events: Vec<FaultEvent>,
     /// Number of records that lost an acknowledged write, if verified.
-    pub(crate) lost: Option<u64>,
+    pub(crate) lost_writes: Option<u64>,
     /// Reports of other stores under the same load.
-    pub(crate) others: Vec<Self>,
+    pub(crate) other_stores: Vec<Self>,
 }
 
 impl RunReport {
@@ -122,33 +122,33 @@ impl RunReport {
         Self {
             run: run.clone(),
             target,
-            started,
+            started_unix: started,
             total: OpStats::new(),
             series: Vec::new(),
             seconds: 0.0,
-            sync: Duration::ZERO,
+            fdatasync_p50: Duration::ZERO,
             environment: Value::Null,
             nodes: Vec::new(),
-            used: Vec::new(),
-            own_cpu: Duration::ZERO,
+            process_usage: Vec::new(),
+            generator_cpu: Duration::ZERO,
             traffic: None,
             not_started: 0,
             events: Vec::new(),
-            lost: None,
-            others: Vec::new(),
+            lost_writes: None,
+            other_stores: Vec::new(),
         }
     }
 
     /// Adds the figures of one second. Seconds of the warm-up appear in the chart, but not in the totals.
-    pub(crate) fn push(&mut self, second: Second) {
+    pub(crate) fn push(&mut self, second: IntervalSample) {
         if second.at > 0.0 {
             self.total.add(&second.stats);
-            self.used
+            self.process_usage
                 .resize(second.usage.len(), ProcessUsage::default());
-            for (used, more) in self.used.iter_mut().zip(&second.usage) {
+            for (used, more) in self.process_usage.iter_mut().zip(&second.usage) {
                 used.cpu += more.cpu;
-                used.written += more.written;
-                used.resident = more.resident;
+                used.written_bytes += more.written_bytes;
+                used.resident_bytes = more.resident_bytes;
             }
         }
         if second.seconds > 0.1 {
@@ -158,12 +158,12 @@ impl RunReport {
 
     /// Returns true if no acknowledged write was lost, none was applied twice, and no overwritten
     /// value reappeared.
-    pub(crate) fn is_clean(&self) -> bool {
-        self.lost.unwrap_or(0) == 0 && self.total.duplicated == 0 && self.total.resurrected == 0
+    pub(crate) fn has_no_anomalies(&self) -> bool {
+        self.lost_writes.unwrap_or(0) == 0 && self.total.duplicated == 0 && self.total.resurrected == 0
     }
 
     #[expect(clippy::cast_precision_loss, reason = "a figure for people")]
-    pub(crate) fn per_op(&self, time: Duration) -> f64 {
+    pub(crate) fn micros_per_op(&self, time: Duration) -> f64 {
         time.as_secs_f64() * 1e6 / self.total.ops().max(1) as f64
     }
 
@@ -183,66 +183,66 @@ impl RunReport {
     /// Returns true if the store did not keep up with `--rate`: the final backlog exceeds both
     /// 10 ms of load and one operation per client.
     fn is_saturated(&self) -> bool {
-        let usual = self.run.rate.unwrap_or(0) / 100;
-        self.not_started > usual.max(self.run.clients as u64)
+        let tolerated = self.run.rate.unwrap_or(0) / 100;
+        self.not_started > tolerated.max(self.run.clients as u64)
     }
 
     pub(crate) fn cpu_us_per_op(&self) -> Option<f64> {
-        let all = self.used.iter().map(|usage| usage.cpu).sum();
-        (!self.used.is_empty()).then(|| self.per_op(all))
+        let all = self.process_usage.iter().map(|usage| usage.cpu).sum();
+        (!self.process_usage.is_empty()).then(|| self.micros_per_op(all))
     }
 
     /// Prints the report as text, and writes the JSON and HTML files that the options ask for.
     pub(crate) fn publish(&self) -> io::Result<()> {
-        let figures = self.json();
+        let results = self.json();
         let mut text = self.text();
-        for (other, report) in figures["also"]
+        for (other, report) in results["also"]
             .as_array()
             .into_iter()
             .flatten()
-            .zip(&self.others)
+            .zip(&self.other_stores)
         {
             let _ = write!(text, "\n{}", report.text());
-            text += &compare::compare(slice::from_ref(other), slice::from_ref(&figures))
+            text += &compare::compare(slice::from_ref(other), slice::from_ref(&results))
                 .text(report.target, self.target);
         }
         let page = self
             .run
             .report
             .as_deref()
-            .map(|path| (path, html::page(&figures)));
-        publish(text, &figures, self.run.json.as_deref(), page)
+            .map(|path| (path, html::report_page(&results)));
+        publish(text, &results, self.run.json.as_deref(), page)
     }
 
     /// Returns all figures as JSON, with those of the other stores and the ratios to them.
     pub(crate) fn json(&self) -> Value {
-        let mut figures = self.figures();
-        let rest = json!({
+        let mut results = self.summary_json();
+        let details = json!({
             "latency_percentiles_us": self.total.curves_json(),
             "service_us": self.total.service_json(),
-            "nodes": self.nodes.iter().zip(&self.used).map(|(name, used)| json!({
-                "name": name, "cpu_us_per_op": self.per_op(used.cpu),
-                "cpu_seconds": used.cpu.as_secs_f64(), "resident_bytes": used.resident,
-                "written_bytes": used.written,
+            "nodes": self.nodes.iter().zip(&self.process_usage).map(|(name, used)| json!({
+                "name": name, "cpu_us_per_op": self.micros_per_op(used.cpu),
+                "cpu_seconds": used.cpu.as_secs_f64(), "resident_bytes": used.resident_bytes,
+                "written_bytes": used.written_bytes,
             })).collect::<Value>(),
             "events": self.events.iter().map(FaultEvent::json).collect::<Value>(),
-            "environment": self.environment, "started_unix": self.started,
+            "environment": self.environment, "started_unix": self.started_unix,
             "command": command_line(), "series": self.series,
         });
-        let others: Vec<_> = self.others.iter().map(Self::json).collect();
-        merge(&mut figures, rest);
+        let others: Vec<_> = self.other_stores.iter().map(Self::json).collect();
+        merge(&mut results, details);
         let ratios: Value = others
             .iter()
             .map(|other| {
-                let compared = compare::compare(slice::from_ref(other), slice::from_ref(&figures));
+                let compared = compare::compare(slice::from_ref(other), slice::from_ref(&results));
                 json!({ "to": other["target"], "metrics": compared.json() })
             })
             .collect();
-        merge(&mut figures, json!({ "also": others, "ratios": ratios }));
-        figures
+        merge(&mut results, json!({ "also": others, "ratios": ratios }));
+        results
     }
 
-    fn figures(&self) -> Value {
+    fn summary_json(&self) -> Value {
         let sizes = self.run.value_bytes;
         let bytes = if sizes.min == sizes.max {
             json!(sizes.min)
@@ -253,23 +253,23 @@ impl RunReport {
             "target": self.target, "ops": self.total.ops(), "errors": self.total.errors,
             "seconds": self.seconds, "ops_per_second": self.rate(),
             "latency_us": self.total.latency_json(),
-            "lost": self.lost.unwrap_or(0), "stale": self.total.stale,
+            "lost": self.lost_writes.unwrap_or(0), "stale": self.total.stale,
             "duplicated": self.total.duplicated, "resurrected": self.total.resurrected,
-            "verified": self.lost.is_some(),
+            "verified": self.lost_writes.is_some(),
             "workload": self.run.workload.name(),
             "loop": if self.run.rate.is_some() { "open" } else { "closed" },
             "rate": self.run.rate, "not_started": self.not_started,
             "saturated": self.is_saturated(),
             "warm_up_seconds": self.run.warm_up.as_secs_f64(),
             "clients": self.run.clients, "records": self.run.records,
-            "key_dist": format!("{:?}", self.run.dist()).to_lowercase(),
+            "key_dist": format!("{:?}", self.run.distribution()).to_lowercase(),
             "value_bytes": bytes, "r": self.run.r, "w": self.run.w,
-            "fdatasync_us_p50": micros(self.sync),
+            "fdatasync_us_p50": micros(self.fdatasync_p50),
             "cpu_us_per_op": self.cpu_us_per_op(),
             "messages_per_op": self.traffic_per_op().map(|[messages, _]| messages),
             "syncs_per_op": self.traffic_per_op().map(|[_, syncs]| syncs),
-            "generator_cpu_us_per_op": self.per_op(self.own_cpu),
-            "resident_bytes": self.used.iter().map(|used| used.resident).collect::<Value>(),
+            "generator_cpu_us_per_op": self.micros_per_op(self.generator_cpu),
+            "resident_bytes": self.process_usage.iter().map(|used| used.resident_bytes).collect::<Value>(),
         })
     }
 
@@ -293,12 +293,12 @@ impl RunReport {
                 "{} · {} · {:?} · {:.1} s",
                 self.target,
                 run.describe(),
-                run.dist(),
+                run.distribution(),
                 self.seconds
             ),
             format!(
                 "fdatasync latency on this machine: {} (p50, measured before the run)",
-                units::latency(micros(self.sync))
+                units::latency(micros(self.fdatasync_p50))
             ),
             units::rate(self.rate()),
             table(["op", "p50", "p99", "p99.9", "max", "count"], latencies),
@@ -316,13 +316,13 @@ impl RunReport {
             ));
         }
         if let Some(cpu) = self.cpu_us_per_op() {
-            let [nodes, own] = [cpu, self.per_op(self.own_cpu)].map(units::time);
+            let [nodes, own] = [cpu, self.micros_per_op(self.generator_cpu)].map(units::time);
             lines.push(format!(
                 "CPU: {nodes} per op in all nodes together, {own} in this process"
             ));
-            let memory = self.used.iter();
+            let memory = self.process_usage.iter();
             let memory =
-                memory.map(|used| used.resident.map_or_else(|| "down".to_owned(), units::size));
+                memory.map(|used| used.resident_bytes.map_or_else(|| "down".to_owned(), units::size));
             let memory: Vec<_> = memory.collect();
             lines.push(format!("memory of each node: {}", memory.join(", ")));
         }
@@ -333,7 +333,7 @@ impl RunReport {
         }
         lines.extend(self.events.iter().map(FaultEvent::text));
         lines.push(format!("errors: {}", total.errors_text()));
-        if let Some(lost) = self.lost {
+        if let Some(lost) = self.lost_writes {
             let [lost, stale, duplicated, resurrected] =
                 [lost, total.stale, total.duplicated, total.resurrected].map(units::count);
             lines.push(format!(
@@ -344,11 +344,11 @@ impl RunReport {
     }
 }
 
-/// Prints `text`, writes `figures` to `json`, and writes an HTML `page` to its path. If `json` is `-`, the
+/// Prints `text`, writes `results` to `json`, and writes an HTML `page` to its path. If `json` is `-`, the
 /// figures go to stdout and the text to stderr. Attempts every output; the error names those that failed.
 pub(crate) fn publish(
     mut text: String,
-    figures: &Value,
+    results: &Value,
     json: Option<&Path>,
     page: Option<(&Path, String)>,
 ) -> io::Result<()> {
@@ -361,10 +361,10 @@ pub(crate) fn publish(
         }
     }
     if json == Some(Path::new("-")) {
-        note(&text);
-        text = format!("{figures:#}\n");
+        print_note(&text);
+        text = format!("{results:#}\n");
     } else if let Some(path) = json
-        && let Err(error) = fs::write(path, format!("{figures:#}\n"))
+        && let Err(error) = fs::write(path, format!("{results:#}\n"))
     {
         errors.push(format!("cannot write {}: {error}", path.display()));
     }

@@ -15,7 +15,7 @@ use crate::{ledger::ReadCheck, units};
 const LATENCY_US_MAX: u64 = 60_000_000;
 /// The resolution of a percentile curve: the number of points from 0 to 50 %, again from 50 to 75 %,
 /// and so on.
-const TICKS_PER_HALF: u32 = 4;
+const QUANTILE_TICKS_PER_HALF: u32 = 4;
 
 /// The kind of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(crate) enum OpKind {
     Get,
     Put,
     /// A read-modify-write: a get and then a put of the same record. Both also count separately.
-    Change,
+    ReadModifyWrite,
 }
 
 /// Latency histograms in microseconds, and counts of errors and anomalies.
@@ -31,9 +31,9 @@ pub(crate) enum OpKind {
 pub(crate) struct OpStats {
     pub(crate) get: Histogram<u64>,
     pub(crate) put: Histogram<u64>,
-    change: Histogram<u64>,
+    read_modify_write: Histogram<u64>,
     /// Latencies of gets and puts from their actual start, not from their scheduled start.
-    service: Histogram<u64>,
+    service_time: Histogram<u64>,
     /// Number of errors by code.
     pub(crate) errors: BTreeMap<&'static str, u64>,
     pub(crate) stale: u64,
@@ -49,8 +49,8 @@ impl OpStats {
         Self {
             get: histogram(),
             put: histogram(),
-            change: histogram(),
-            service: histogram(),
+            read_modify_write: histogram(),
+            service_time: histogram(),
             errors: BTreeMap::new(),
             stale: 0,
             duplicated: 0,
@@ -60,34 +60,34 @@ impl OpStats {
 
     /// Records a successful operation. `latency` counts from its scheduled start, `service` from
     /// its actual start.
-    pub(crate) fn done(&mut self, kind: OpKind, latency: Duration, service: Duration) {
+    pub(crate) fn record_success(&mut self, kind: OpKind, latency: Duration, service: Duration) {
         let histogram = match kind {
             OpKind::Get => &mut self.get,
             OpKind::Put => &mut self.put,
-            OpKind::Change => &mut self.change,
+            OpKind::ReadModifyWrite => &mut self.read_modify_write,
         };
         histogram.saturating_record(micros(latency));
-        if kind != OpKind::Change {
-            self.service.saturating_record(micros(service));
+        if kind != OpKind::ReadModifyWrite {
+            self.service_time.saturating_record(micros(service));
         }
     }
 
-    pub(crate) fn failed(&mut self, body: &ErrorBody) {
+    pub(crate) fn record_error(&mut self, body: &ErrorBody) {
         *self.errors.entry(body.code.as_str()).or_default() += 1;
     }
 
-    pub(crate) fn checked(&mut self, verdict: ReadCheck) {
-        self.stale += u64::from(verdict.stale);
-        self.duplicated += u64::from(verdict.duplicated);
-        self.resurrected += u64::from(verdict.resurrected);
+    pub(crate) fn record_anomalies(&mut self, check: ReadCheck) {
+        self.stale += u64::from(check.stale);
+        self.duplicated += u64::from(check.duplicated);
+        self.resurrected += u64::from(check.resurrected);
     }
 
     pub(crate) fn add(&mut self, other: &Self) {
         for (own, other) in [
             (&mut self.get, &other.get),
             (&mut self.put, &other.put),
-            (&mut self.change, &other.change),
-            (&mut self.service, &other.service),
+            (&mut self.read_modify_write, &other.read_modify_write),
+            (&mut self.service_time, &other.service_time),
         ] {
             own.add(other).expect("the same bounds");
         }
@@ -123,7 +123,7 @@ impl OpStats {
         let all = [
             ("get", &self.get),
             ("put", &self.put),
-            ("change", &self.change),
+            ("change", &self.read_modify_write),
         ];
         all.into_iter()
             .filter(|(_, histogram)| !histogram.is_empty())
@@ -139,14 +139,14 @@ impl OpStats {
 
     /// Returns the latency percentiles of gets and puts, counted from their actual start.
     pub(crate) fn service_json(&self) -> Value {
-        percentiles(&self.service)
+        percentiles(&self.service_time)
     }
 
     /// Returns the percentile curve of each kind of operation, as pairs of quantile and microseconds.
     pub(crate) fn curves_json(&self) -> Value {
         let all = self
             .latencies()
-            .map(|(name, histogram)| (name.to_owned(), curve(histogram)));
+            .map(|(name, histogram)| (name.to_owned(), percentile_curve(histogram)));
         Value::Object(all.collect::<Map<_, _>>())
     }
 }
@@ -159,8 +159,8 @@ fn percentiles(histogram: &Histogram<u64>) -> Value {
     })
 }
 
-fn curve(histogram: &Histogram<u64>) -> Value {
-    let points = histogram.iter_quantiles(TICKS_PER_HALF);
+fn percentile_curve(histogram: &Histogram<u64>) -> Value {
+    let points = histogram.iter_quantiles(QUANTILE_TICKS_PER_HALF);
     points
         .map(|point| json!([point.quantile_iterated_to(), point.value_iterated_to()]))
         .collect()
@@ -181,9 +181,9 @@ mod tests {
         for second in 1..=10 {
             let mut stats = OpStats::new();
             let latency = Duration::from_millis(second);
-            stats.done(OpKind::Get, latency, latency / 2);
-            stats.done(OpKind::Change, latency * 2, latency);
-            stats.checked(ReadCheck {
+            stats.record_success(OpKind::Get, latency, latency / 2);
+            stats.record_success(OpKind::ReadModifyWrite, latency * 2, latency);
+            stats.record_anomalies(ReadCheck {
                 stale: true,
                 ..ReadCheck::default()
             });

@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Keeps SIGINT, SIGTERM and SIGHUP from ending the process. The future completes once one has arrived.
-pub(crate) fn interruption() -> io::Result<impl Future<Output = ()>> {
+pub(crate) fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;
@@ -23,21 +23,21 @@ pub(crate) fn interruption() -> io::Result<impl Future<Output = ()>> {
 }
 
 /// Prints a line on stderr. Ignores errors: a run must not fail because nobody reads its progress.
-pub(crate) fn note(text: &str) {
+pub(crate) fn print_note(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{}", text.trim_end());
 }
 
 /// Warns that `program` is a debug build, which makes the measurements meaningless.
 pub(crate) fn warn_unoptimised(program: &str) {
-    note(&format!(
+    print_note(&format!(
         "warning: {program} is an unoptimised build, so the results do not show Quorate's \
          performance; run `cargo build --release` and use the programs in target/release"
     ));
 }
 
 /// Prints an error: as text on stderr, and as JSON on stdout.
-pub(crate) fn complain(body: &ErrorBody) {
-    note(&format!("error: {}", body.message));
+pub(crate) fn print_error(body: &ErrorBody) {
+    print_note(&format!("error: {}", body.message));
     let error = json!({ "error": { "code": body.code.as_str(), "message": body.message } });
     let _ = writeln!(io::stdout().lock(), "{error}");
 }

@@ -11,19 +11,19 @@ use std::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(1);
-const SENT: &str = "quorate_peer_messages_sent_total";
-const SYNCED: &str = "quorate_storage_fsync_duration_seconds_count";
+const MESSAGES_METRIC: &str = "quorate_peer_messages_sent_total";
+const SYNCS_METRIC: &str = "quorate_storage_fsync_duration_seconds_count";
 
 /// Counts of sent messages and of disk syncs, for one node or for several together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Traffic {
+pub(crate) struct TrafficCounters {
     pub(crate) messages: u64,
     pub(crate) syncs: u64,
 }
 
-impl Traffic {
+impl TrafficCounters {
     /// Reads the metrics of the node with this `node.toml`. Returns `None` if it does not answer.
-    pub(crate) fn of_node(config: &Path) -> Option<Self> {
+    pub(crate) fn scrape_node(config: &Path) -> Option<Self> {
         let config = fs::read_to_string(config).ok()?;
         let address = config
             .lines()
@@ -39,7 +39,7 @@ impl Traffic {
         parse(&answer)
     }
 
-    pub(crate) fn and(self, other: Self) -> Self {
+    pub(crate) fn plus(self, other: Self) -> Self {
         Self {
             messages: self.messages + other.messages,
             syncs: self.syncs + other.syncs,
@@ -55,14 +55,14 @@ impl Traffic {
     }
 }
 
-fn parse(answer: &str) -> Option<Traffic> {
+fn parse(answer: &str) -> Option<TrafficCounters> {
     let total = |name: &str| {
         let mut lines = answer.lines().filter_map(|line| line.split_once(' '));
         lines.find(|(series, _)| *series == name)?.1.parse().ok()
     };
-    Some(Traffic {
-        messages: total(SENT)?,
-        syncs: total(SYNCED)?,
+    Some(TrafficCounters {
+        messages: total(MESSAGES_METRIC)?,
+        syncs: total(SYNCS_METRIC)?,
     })
 }
 
@@ -72,16 +72,16 @@ mod tests {
 
     #[test]
     fn totals_are_found_among_other_series() {
-        let answer = format!("HTTP/1.1 200 OK\r\n\r\n{SENT}_x 9\n{SENT} 40\n{SYNCED} 30\n");
-        let found = parse(&answer).unwrap();
-        assert_eq!((found.messages, found.syncs), (40, 30));
-        assert_eq!(parse(&format!("{SENT} 40\n")), None);
-        assert_eq!(found.since(found), Some(Traffic::default()));
+        let answer = format!("HTTP/1.1 200 OK\r\n\r\n{MESSAGES_METRIC}_x 9\n{MESSAGES_METRIC} 40\n{SYNCS_METRIC} 30\n");
+        let traffic = parse(&answer).unwrap();
+        assert_eq!((traffic.messages, traffic.syncs), (40, 30));
+        assert_eq!(parse(&format!("{MESSAGES_METRIC} 40\n")), None);
+        assert_eq!(traffic.since(traffic), Some(TrafficCounters::default()));
         assert_eq!(
-            Traffic::default().since(found),
+            TrafficCounters::default().since(traffic),
             None,
             "a node was restarted"
         );
-        assert_eq!(Traffic::of_node(Path::new("/nowhere")), None);
+        assert_eq!(TrafficCounters::scrape_node(Path::new("/nowhere")), None);
     }
 }

@@ -10,10 +10,10 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 /// Size of a value's header: the record index and the sequence number.
 pub(crate) const VALUE_BYTES_MIN: usize = 16;
 /// The number of low bits in a value's sequence number that count one run's writes to the record.
-const NUMBER_BITS: u32 = 24;
+const SEQUENCE_BITS: u32 = 24;
 
 /// Builds a value of `size` bytes for a record and a sequence number.
-pub(crate) fn make(record: usize, number: u64, size: usize) -> Bytes {
+pub(crate) fn generate(record: usize, number: u64, size: usize) -> Bytes {
     let mut bytes = BytesMut::with_capacity(size);
     bytes.put_u64_le(record as u64);
     bytes.put_u64_le(number);
@@ -22,17 +22,17 @@ pub(crate) fn make(record: usize, number: u64, size: usize) -> Bytes {
         // Fill the value with pseudo-random bytes, so that it does not compress. The multiplier is
         // that of Knuth's MMIX generator.
         word = word.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        let room = (size - bytes.len()).min(8);
-        bytes.put_slice(&word.to_le_bytes()[..room]);
+        let length = (size - bytes.len()).min(8);
+        bytes.put_slice(&word.to_le_bytes()[..length]);
     }
     bytes.freeze()
 }
 
 /// Returns the sequence number of a value; `None` if the value does not belong to `record`.
-pub(crate) fn number(record: usize, value: &[u8]) -> Option<u64> {
-    let (mine, rest) = value.split_first_chunk()?;
+pub(crate) fn sequence_number(record: usize, value: &[u8]) -> Option<u64> {
+    let (stored_record, rest) = value.split_first_chunk()?;
     let (number, _) = rest.split_first_chunk()?;
-    (u64::from_le_bytes(*mine) == record as u64).then_some(u64::from_le_bytes(*number))
+    (u64::from_le_bytes(*stored_record) == record as u64).then_some(u64::from_le_bytes(*number))
 }
 
 /// Returns a patch that sets one field to `value`, in base64, and `others` more fields to small numbers.
@@ -43,7 +43,7 @@ pub(crate) fn to_patch(value: &[u8], others: usize) -> String {
 }
 
 /// Returns the value that [`to_patch`] has set in a document.
-pub(crate) fn in_document(document: &[u8]) -> Option<Bytes> {
+pub(crate) fn from_document(document: &[u8]) -> Option<Bytes> {
     let document: serde_json::Value = serde_json::from_slice(document).ok()?;
     STANDARD
         .decode(document["value"].as_str()?)
@@ -65,8 +65,8 @@ impl KeyNames {
     }
 
     /// Returns the first sequence number of this run; lower ones belong to earlier runs.
-    pub(crate) fn first_number(self) -> u64 {
-        self.started << NUMBER_BITS
+    pub(crate) fn first_sequence(self) -> u64 {
+        self.started << SEQUENCE_BITS
     }
 
     /// Returns the key of a record. An inserted record's key contains the run's start time, to be unique.
@@ -85,12 +85,12 @@ mod tests {
     #[test]
     fn a_value_says_whose_it_is() {
         for size in [16, 17, 100, 4_096] {
-            let value = make(7, 9, size);
+            let value = generate(7, 9, size);
             assert_eq!(value.len(), size);
-            assert_eq!(number(7, &value), Some(9));
-            assert_eq!(number(8, &value), None);
+            assert_eq!(sequence_number(7, &value), Some(9));
+            assert_eq!(sequence_number(8, &value), None);
         }
-        assert_eq!(number(0, b"short"), None);
+        assert_eq!(sequence_number(0, b"short"), None);
     }
 
     #[test]
@@ -99,6 +99,6 @@ mod tests {
         let two = KeyNames::new(10, 6);
         assert_eq!(one.key(9), two.key(9));
         assert_ne!(one.key(10), two.key(10));
-        assert!(one.first_number() + 1_000_000 < two.first_number());
+        assert!(one.first_sequence() + 1_000_000 < two.first_sequence());
     }
 }

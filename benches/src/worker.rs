@@ -17,7 +17,7 @@ use rand_pcg::Pcg64Mcg;
 use crate::{
     driver::Driver,
     keys::KeyChooser,
-    ledger::Ledger,
+    ledger::WriteLedger,
     options::{OpMix, RunOptions},
     pace::Pacer,
     stats::{OpKind, OpStats},
@@ -27,27 +27,27 @@ use crate::{
 /// The state that all clients of a run share.
 #[derive(Debug)]
 pub(crate) struct RunState<D> {
-    pub(crate) run: RunOptions,
+    pub(crate) options: RunOptions,
     pub(crate) driver: D,
-    pub(crate) names: KeyNames,
-    pub(crate) ledger: Ledger,
-    pub(crate) inserts: Mutex<Inserts>,
+    pub(crate) key_names: KeyNames,
+    pub(crate) ledger: WriteLedger,
+    pub(crate) inserts: Mutex<InsertTracker>,
     /// The latencies and counts of the operations in the current second.
     pub(crate) stats: Mutex<OpStats>,
 }
 
 impl<D> RunState<D> {
     /// Calls `with` on the latencies and counts of the current second.
-    pub(crate) fn stats<T>(&self, with: impl FnOnce(&mut OpStats) -> T) -> T {
+    pub(crate) fn with_stats<T>(&self, with: impl FnOnce(&mut OpStats) -> T) -> T {
         with(&mut self.stats.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns the number of records that gets may ask for.
-    pub(crate) fn count(&self) -> usize {
-        self.run.records + self.inserts(|inserts| inserts.whole)
+    pub(crate) fn record_count(&self) -> usize {
+        self.options.records + self.with_inserts(|inserts| inserts.completed_below)
     }
 
-    pub(crate) fn inserts<T>(&self, with: impl FnOnce(&mut Inserts) -> T) -> T {
+    pub(crate) fn with_inserts<T>(&self, with: impl FnOnce(&mut InsertTracker) -> T) -> T {
         with(&mut self.inserts.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -55,22 +55,22 @@ impl<D> RunState<D> {
 /// Tracks the records that workloads d and e insert. Gets ask only for records below the first unfinished
 /// insert.
 #[derive(Debug)]
-pub(crate) struct Inserts {
+pub(crate) struct InsertTracker {
     max: usize,
     next: usize,
     /// The indexes of finished inserts that still have an unfinished insert before them.
-    ended: BTreeSet<usize>,
+    completed_out_of_order: BTreeSet<usize>,
     /// All inserts below this index have finished.
-    whole: usize,
+    completed_below: usize,
 }
 
-impl Inserts {
+impl InsertTracker {
     pub(crate) fn new(max: usize) -> Self {
         Self {
             max,
             next: 0,
-            ended: BTreeSet::new(),
-            whole: 0,
+            completed_out_of_order: BTreeSet::new(),
+            completed_below: 0,
         }
     }
 
@@ -82,9 +82,9 @@ impl Inserts {
     }
 
     fn end(&mut self, number: usize) {
-        self.ended.insert(number);
-        while self.ended.remove(&self.whole) {
-            self.whole += 1;
+        self.completed_out_of_order.insert(number);
+        while self.completed_out_of_order.remove(&self.completed_below) {
+            self.completed_below += 1;
         }
     }
 }
@@ -95,7 +95,7 @@ pub(crate) struct OwnRecord<C> {
     pub(crate) record: usize,
     pub(crate) context: Option<C>,
     /// The sequence number in the last value that this client sent for the record.
-    pub(crate) number: u64,
+    pub(crate) sequence: u64,
 }
 
 /// A client and its own records.
@@ -104,25 +104,25 @@ pub(crate) struct LoadClient<D: Driver> {
     pub(crate) shared: Arc<RunState<D>>,
     pub(crate) owned: Vec<OwnRecord<D::Context>>,
     /// Chooses the record for a get, among all records.
-    pub(crate) all: KeyChooser,
+    pub(crate) read_chooser: KeyChooser,
     /// Chooses the record for a put, among the `owned` records.
-    pub(crate) own: KeyChooser,
+    pub(crate) write_chooser: KeyChooser,
     pub(crate) rng: Pcg64Mcg,
 }
 
 impl<D: Driver> LoadClient<D> {
     /// Runs operations until the end of the run.
-    pub(crate) async fn work(mut self, pace: Arc<Pacer>) {
+    pub(crate) async fn run(mut self, pace: Arc<Pacer>) {
         while let Some(due) = pace.next().await {
-            let dice = self.rng.random_range(0..100_u8);
-            match self.shared.run.workload {
+            let percent = self.rng.random_range(0..100_u8);
+            match self.shared.options.workload {
                 OpMix::Put | OpMix::Patch => self.put(due).await,
-                OpMix::A if dice < 50 => self.put(due).await,
-                OpMix::B if dice < 5 => self.put(due).await,
-                OpMix::D | OpMix::E if dice < 5 => self.insert(due).await,
+                OpMix::A if percent < 50 => self.put(due).await,
+                OpMix::B if percent < 5 => self.put(due).await,
+                OpMix::D | OpMix::E if percent < 5 => self.insert(due).await,
                 OpMix::E => self.scan(due).await,
                 OpMix::Counter => self.increment(due).await,
-                OpMix::F if dice < 50 => self.change(due).await,
+                OpMix::F if percent < 50 => self.read_modify_write(due).await,
                 OpMix::A | OpMix::B | OpMix::C | OpMix::D | OpMix::F | OpMix::Get => {
                     self.get(due).await;
                 }
@@ -131,70 +131,70 @@ impl<D: Driver> LoadClient<D> {
     }
 
     async fn get(&mut self, due: Instant) {
-        let record = self.all.next(&mut self.rng, self.shared.count());
+        let record = self.read_chooser.next(&mut self.rng, self.shared.record_count());
         self.read(record, due).await;
     }
 
     /// Reads a range of records, and checks the first.
     async fn scan(&mut self, due: Instant) {
         let shared = &*self.shared;
-        let record = self.all.next(&mut self.rng, shared.count());
-        let known = shared.ledger.acknowledged(record);
+        let record = self.read_chooser.next(&mut self.rng, shared.record_count());
+        let acked = shared.ledger.acknowledged(record);
         let started = Instant::now();
         let count = self.rng.random_range(1..=100);
-        let values = shared.driver.scan(&shared.names.key(record), count).await;
-        shared.stats(|stats| match values {
+        let values = shared.driver.scan(&shared.key_names.key(record), count).await;
+        shared.with_stats(|stats| match values {
             Ok(values) => {
-                stats.done(OpKind::Get, due.elapsed(), started.elapsed());
-                stats.checked(shared.ledger.check(record, &values, known));
+                stats.record_success(OpKind::Get, due.elapsed(), started.elapsed());
+                stats.record_anomalies(shared.ledger.check_read(record, &values, acked));
             }
-            Err(body) => stats.failed(&body),
+            Err(body) => stats.record_error(&body),
         });
     }
 
     async fn increment(&mut self, due: Instant) {
         let shared = &*self.shared;
-        let record = self.all.next(&mut self.rng, shared.count());
+        let record = self.read_chooser.next(&mut self.rng, shared.record_count());
         let started = Instant::now();
-        let outcome = shared.driver.increment(&shared.names.key(record)).await;
-        shared.ledger.count(outcome.as_ref().err());
-        shared.stats(|stats| match outcome {
-            Ok(()) => stats.done(OpKind::Put, due.elapsed(), started.elapsed()),
-            Err(body) => stats.failed(&body),
+        let outcome = shared.driver.increment(&shared.key_names.key(record)).await;
+        shared.ledger.record_increment(outcome.as_ref().err());
+        shared.with_stats(|stats| match outcome {
+            Ok(()) => stats.record_success(OpKind::Put, due.elapsed(), started.elapsed()),
+            Err(body) => stats.record_error(&body),
         });
     }
 
     /// Reads a record. Returns its newest sequence number and its context, or `None` after an error.
     async fn read(&self, record: usize, due: Instant) -> Option<(u64, Option<D::Context>)> {
         let shared = &*self.shared;
-        let known = shared.ledger.acknowledged(record);
+        let acked = shared.ledger.acknowledged(record);
         let started = Instant::now();
-        match shared.driver.read(&shared.names.key(record)).await {
-            Ok(seen) => {
+        match shared.driver.read(&shared.key_names.key(record)).await {
+            Ok(read) => {
                 let ended = Instant::now();
-                let verdict = shared.ledger.check(record, &seen.values, known);
-                shared.stats(|stats| {
-                    stats.done(OpKind::Get, ended - due, ended - started);
-                    stats.checked(verdict);
+                let check = shared.ledger.check_read(record, &read.values, acked);
+                shared.with_stats(|stats| {
+                    stats.record_success(OpKind::Get, ended - due, ended - started);
+                    stats.record_anomalies(check);
                 });
-                Some((verdict.newest, seen.context))
+                Some((check.newest, read.context))
             }
             Err(body) => {
-                shared.stats(|stats| stats.failed(&body));
+                shared.with_stats(|stats| stats.record_error(&body));
                 None
             }
         }
     }
 
     async fn put(&mut self, due: Instant) {
-        let own = self.own.next(&mut self.rng, self.owned.len());
+        let own = self.write_chooser.next(&mut self.rng, self.owned.len());
         // `write` has already counted the success or the error.
         drop(self.write(own, due).await);
     }
 
     /// Reads a record, and writes it with the context of that read.
-    async fn change(&mut self, due: Instant) {
-        let own = self.own.next(&mut self.rng, self.owned.len());
+    async fn read_modify_write(&mut self, due: Instant) {
+        let own = self.write_chooser.next(&mut self.rng, self.owned.len());
         let record = self.owned[own].record;
         let Some((newest, context)) = self.read(record, due).await else {
             return;
@@ -208,36 +208,36 @@ impl<D: Driver> LoadClient<D> {
         if self.write(own, began).await.is_ok() {
             let took = due.elapsed();
             self.shared
-                .stats(|stats| stats.done(OpKind::Change, took, took));
+                .with_stats(|stats| stats.record_success(OpKind::ReadModifyWrite, took, took));
         }
     }
 
     /// Inserts a record, or reads one if the limit of inserts is reached.
     async fn insert(&mut self, due: Instant) {
-        let Some(number) = self.shared.inserts(Inserts::begin) else {
+        let Some(number) = self.shared.with_inserts(InsertTracker::begin) else {
             return self.get(due).await;
         };
         let owned = OwnRecord {
-            record: self.shared.run.records + number,
+            record: self.shared.options.records + number,
             context: None,
-            number: self.shared.names.first_number(),
+            sequence: self.shared.key_names.first_sequence(),
         };
         self.owned.push(owned);
         drop(self.write(self.owned.len() - 1, due).await);
         // Each new record is written only once, so the client can forget the record now.
         self.owned.pop();
-        self.shared.inserts(|inserts| inserts.end(number));
+        self.shared.with_inserts(|inserts| inserts.end(number));
     }
 
     /// Writes the next value of `self.owned[own]`, with the last context of that record.
     pub(crate) async fn write(&mut self, own: usize, due: Instant) -> Result<(), ErrorBody> {
         let shared = self.shared.clone();
-        let sizes = shared.run.value_bytes;
+        let sizes = shared.options.value_bytes;
         let owned = &mut self.owned[own];
-        owned.number += 1;
+        owned.sequence += 1;
         let size = self.rng.random_range(sizes.min..=sizes.max);
-        let bytes = value::make(owned.record, owned.number, size);
-        let key = shared.names.key(owned.record);
+        let bytes = value::generate(owned.record, owned.sequence, size);
+        let key = shared.key_names.key(owned.record);
         let started = Instant::now();
         match shared
             .driver
@@ -247,13 +247,13 @@ impl<D: Driver> LoadClient<D> {
             Ok(context) => {
                 let ended = Instant::now();
                 owned.context = context;
-                shared.ledger.acknowledge(owned.record, owned.number);
-                shared.stats(|stats| stats.done(OpKind::Put, ended - due, ended - started));
+                shared.ledger.acknowledge(owned.record, owned.sequence);
+                shared.with_stats(|stats| stats.record_success(OpKind::Put, ended - due, ended - started));
                 Ok(())
             }
             Err(body) => {
-                shared.ledger.doubt(owned.record, owned.number);
-                shared.stats(|stats| stats.failed(&body));
+                shared.ledger.record_unknown(owned.record, owned.sequence);
+                shared.with_stats(|stats| stats.record_error(&body));
                 Err(body)
             }
         }
@@ -266,12 +266,12 @@ mod tests {
 
     #[test]
     fn records_are_asked_for_once_all_before_them_are_there() {
-        let mut inserts = Inserts::new(3);
+        let mut inserts = InsertTracker::new(3);
         let begun: Vec<_> = std::iter::from_fn(|| inserts.begin()).collect();
         assert_eq!(begun, [0, 1, 2]);
         inserts.end(1);
-        assert_eq!(inserts.whole, 0);
+        assert_eq!(inserts.completed_below, 0);
         inserts.end(0);
-        assert_eq!(inserts.whole, 2);
+        assert_eq!(inserts.completed_below, 2);
     }
 }

@@ -37,14 +37,14 @@ use quorate_wire::{
 };
 
 use crate::{
-    call::{Effect, unexpected},
+    call::{Idempotency, unexpected_response},
     client::Client,
     error::{Error, Result},
-    ops::millis,
+    ops::millis_ceil,
 };
 
 /// The pause between two questions whether an index is built.
-const INDEX_POLL: Duration = Duration::from_millis(200);
+const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The handle for administrative operations, returned by [`Client::admin`].
 ///
@@ -69,7 +69,7 @@ impl Client {
 }
 
 /// Sends a request, and extracts the result from the answer by matching it against the given pattern.
-macro_rules! ask {
+macro_rules! send_request {
     ($admin:expr, $request:expr, $effect:expr, $answer:pat => $result:expr) => {{
         let failed = if $effect == Effect::Read {
             Error::of_read
@@ -82,7 +82,7 @@ macro_rules! ask {
             .await
             .map_err(failed)?;
         let $answer = response else {
-            return Err(failed(unexpected(&response)));
+            return Err(failed(unexpected_response(&response)));
         };
         Ok($result)
     }};
@@ -91,7 +91,7 @@ macro_rules! ask {
 mod bulk_load;
 
 /// Sends a maintenance request, and returns its report.
-macro_rules! maintain {
+macro_rules! send_maintenance {
     ($admin:expr, $kind:ident $($fields:tt)?) => {
         ask!(
             $admin,
@@ -113,8 +113,8 @@ impl Admin {
     ///
     /// [`Conflict`](crate::ErrorCode::Conflict) if the bucket exists.
     pub async fn create_bucket(&self, name: &str, settings: BucketSettings) -> Result<BucketInfo> {
-        let request = BucketChange::Create(settings.0).of(name);
-        ask!(self, request.within(0), Effect::Once, Response::Bucket(bucket) => bucket)
+        let request = BucketChange::Create(settings.0).for_bucket(name);
+        send_request!(self, request.with_timeout(0), Idempotency::AtMostOnce, Response::Bucket(bucket) => bucket)
     }
 
     /// Changes the given settings of a bucket, and returns all of them.
@@ -124,14 +124,14 @@ impl Admin {
     /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if the settings would change the mode, n or
     /// the placement. The last two are ring changes: [stage](Self::stage) [`StagedChange::Bucket`].
     pub async fn set_bucket(&self, name: &str, settings: BucketSettings) -> Result<BucketInfo> {
-        let request = BucketChange::Set(settings.0).of(name);
-        ask!(self, request.within(0), Effect::Idempotent, Response::Bucket(bucket) => bucket)
+        let request = BucketChange::Set(settings.0).for_bucket(name);
+        send_request!(self, request.with_timeout(0), Idempotency::Idempotent, Response::Bucket(bucket) => bucket)
     }
 
     /// Drops a bucket and all its keys, for good. The bucket `default` cannot be dropped.
     pub async fn drop_bucket(&self, name: &str) -> Result<()> {
-        let request = BucketChange::Drop.of(name);
-        ask!(self, request.within(0), Effect::Once, Response::Bucket(_) => ())
+        let request = BucketChange::Drop.for_bucket(name);
+        send_request!(self, request.with_timeout(0), Idempotency::AtMostOnce, Response::Bucket(_) => ())
     }
 
     /// Creates an index on the field that a JSON pointer such as `/address/city` names, and returns the
@@ -164,8 +164,8 @@ impl Admin {
             kind,
             id: 0,
         };
-        let request = BucketChange::CreateIndex(index).of(bucket);
-        ask!(self, request.within(0), Effect::Once, Response::Bucket(bucket) => bucket)
+        let request = BucketChange::CreateIndex(index).for_bucket(bucket);
+        send_request!(self, request.with_timeout(0), Idempotency::AtMostOnce, Response::Bucket(bucket) => bucket)
     }
 
     /// Waits, without a limit, until enough nodes have built an index for it to answer queries.
@@ -173,7 +173,7 @@ impl Admin {
         loop {
             match self.0.find(bucket, name).limit(1).page().await {
                 Err(error) if error.code() == ErrorCode::IndexBuilding => {
-                    tokio::time::sleep(INDEX_POLL).await;
+                    tokio::time::sleep(INDEX_POLL_INTERVAL).await;
                 }
                 page => return page.map(drop),
             }
@@ -182,8 +182,8 @@ impl Admin {
 
     /// Drops an index. The nodes delete its entries in the background.
     pub async fn drop_index(&self, bucket: &str, name: &str) -> Result<()> {
-        let request = BucketChange::DropIndex(name.to_owned()).of(bucket);
-        ask!(self, request.within(0), Effect::Once, Response::Bucket(_) => ())
+        let request = BucketChange::DropIndex(name.to_owned()).for_bucket(bucket);
+        send_request!(self, request.with_timeout(0), Idempotency::AtMostOnce, Response::Bucket(_) => ())
     }
 
     /// Returns the settings of a bucket.
@@ -191,23 +191,23 @@ impl Admin {
         let request = BucketRequest::Show {
             name: name.to_owned(),
         };
-        ask!(self, request.within(0), Effect::Read, Response::Bucket(bucket) => bucket)
+        send_request!(self, request.with_timeout(0), Idempotency::Read, Response::Bucket(bucket) => bucket)
     }
 
     /// Returns the settings of all buckets, ordered by name.
     pub async fn buckets(&self) -> Result<Vec<BucketInfo>> {
-        ask!(self, BucketRequest::List.within(0), Effect::Read, Response::Buckets(all) => all)
+        send_request!(self, BucketRequest::List.with_timeout(0), Idempotency::Read, Response::Buckets(all) => all)
     }
 
     /// Returns the grants, the revocations, and the credentials in use. Needs the role `admin`.
     pub async fn access(&self) -> Result<AccessReply> {
-        ask!(self, AccessRequest::List.within(0), Effect::Read, Response::Access(reply) => *reply)
+        send_request!(self, AccessRequest::List.with_timeout(0), Idempotency::Read, Response::Access(reply) => *reply)
     }
 
     /// Changes a grant or a revocation. The reply names the nodes that have not confirmed the change.
     pub async fn change_access(&self, change: AccessChange) -> Result<AccessReply> {
         let request = AccessRequest::Change(change);
-        ask!(self, request.within(0), Effect::Once, Response::Access(reply) => *reply)
+        send_request!(self, request.with_timeout(0), Idempotency::AtMostOnce, Response::Access(reply) => *reply)
     }
 
     /// Returns the state of the cluster, as one node knows it. Succeeds even if some nodes are down.
@@ -221,7 +221,7 @@ impl Admin {
     /// # }
     /// ```
     pub async fn status(&self) -> Result<ClusterStatus> {
-        ask!(self, Request::Status, Effect::Read, Response::Status(status) => status)
+        send_request!(self, Request::Status, Idempotency::Read, Response::Status(status) => status)
     }
 
     /// Returns where a key lives, and which versions each replica and fallback holds.
@@ -242,7 +242,7 @@ impl Admin {
             sort: Bytes::copy_from_slice(sort.as_ref()),
             timeout_ms: 0,
         });
-        ask!(self, request, Effect::Read, Response::Explained(explanation) => explanation)
+        send_request!(self, request, Idempotency::Read, Response::Explained(explanation) => explanation)
     }
 
     /// Stages a change of the ring, such as a join. No data moves before [`commit`](Self::commit).
@@ -266,7 +266,7 @@ impl Admin {
     /// ```
     pub async fn placements(&self) -> Result<BTreeMap<String, SiteCounts>> {
         let reply: Result<_> =
-            ask!(self, Request::Ring, Effect::Read, Response::Ring(reply) => reply);
+            send_request!(self, Request::Ring, Idempotency::Read, Response::Ring(reply) => reply);
         let ring = Ring::from_bytes(&reply?.ring)
             .map_err(|error| ErrorBody::new(ErrorCode::Internal, error.to_string()))?;
         let named = ring.rules().values().filter(|rule| !rule.name.is_empty());
@@ -282,7 +282,7 @@ impl Admin {
 
     /// Returns the plan for the staged ring changes: which replicas would move between which nodes.
     pub async fn plan(&self) -> Result<RingPlan> {
-        ask!(self, RingRequest::Plan.within(0), Effect::Read, Response::Plan(plan) => *plan)
+        send_request!(self, RingRequest::Plan.with_timeout(0), Idempotency::Read, Response::Plan(plan) => *plan)
     }
 
     /// Commits the staged ring changes. `digest` identifies the plan that the caller has reviewed.
@@ -310,11 +310,11 @@ impl Admin {
 
     pub(crate) async fn change_ring(&self, request: RingRequest) -> Result<RingStatus> {
         let effect = if request.is_query() {
-            Effect::Read
+            Idempotency::Read
         } else {
-            Effect::Once
+            Idempotency::AtMostOnce
         };
-        ask!(self, request.within(0), effect, Response::RingChange(ring) => *ring)
+        send_request!(self, request.with_timeout(0), effect, Response::RingChange(ring) => *ring)
     }
 
     /// Makes a node refuse clients, so that it can be stopped without failing a request.
@@ -332,7 +332,7 @@ impl Admin {
             node: node.to_owned(),
             on,
         };
-        ask!(self, request.within(0), Effect::Idempotent, Response::Maintenance(_) => ())
+        send_request!(self, request.with_timeout(0), Idempotency::Idempotent, Response::Maintenance(_) => ())
     }
 
     /// Starts an anti-entropy comparison of all pairs of replicas, for one bucket or for all. Returns
@@ -349,7 +349,7 @@ impl Admin {
     /// ```
     pub async fn start_repair(&self, bucket: Option<&str>) -> Result<RepairReport> {
         let bucket = bucket.map(str::to_owned);
-        maintain!(
+        send_maintenance!(
             self,
             Repair {
                 bucket,
@@ -361,7 +361,7 @@ impl Admin {
     /// Returns which pairs of replicas agree, for one bucket or for all.
     pub async fn repairs(&self, bucket: Option<&str>) -> Result<RepairReport> {
         let bucket = bucket.map(str::to_owned);
-        maintain!(
+        send_maintenance!(
             self,
             Repair {
                 bucket,
@@ -372,27 +372,27 @@ impl Admin {
 
     /// Starts a scrub: every node checks all its stored records for damage. Does not wait for the end.
     pub async fn start_scrub(&self) -> Result<Vec<ScrubStatus>> {
-        maintain!(self, Scrub { start: true })
+        send_maintenance!(self, Scrub { start: true })
     }
 
     /// Returns the progress of each node's scrub.
     pub async fn scrubs(&self) -> Result<Vec<ScrubStatus>> {
-        maintain!(self, Scrub { start: false })
+        send_maintenance!(self, Scrub { start: false })
     }
 
     /// Starts a compaction: every node frees its unused disk space. Does not wait for the end.
     pub async fn start_compaction(&self) -> Result<Vec<CompactionStatus>> {
-        maintain!(self, Compact { start: true })
+        send_maintenance!(self, Compact { start: true })
     }
 
     /// Returns the progress of each node's compaction.
     pub async fn compactions(&self) -> Result<Vec<CompactionStatus>> {
-        maintain!(self, Compact { start: false })
+        send_maintenance!(self, Compact { start: false })
     }
 
     /// Returns the least percentage of a busy node's time that rebuilds, ring changes and hints get.
     pub async fn transfer_share(&self) -> Result<u8> {
-        maintain!(self, TransferShare { percent: None })
+        send_maintenance!(self, TransferShare { percent: None })
     }
 
     /// Sets the [transfer share](Self::transfer_share) of all nodes, 1 to 100, and returns it. Running
@@ -401,7 +401,7 @@ impl Admin {
         let request = MaintenanceRequest::TransferShare {
             percent: Some(percent),
         };
-        ask!(self, request.within(0), Effect::Idempotent, Response::Maintenance(_) => percent)
+        send_request!(self, request.with_timeout(0), Idempotency::Idempotent, Response::Maintenance(_) => percent)
     }
 
     /// Completes a rolling upgrade, and returns the new cluster version. Afterwards no node can be rolled
@@ -412,28 +412,28 @@ impl Admin {
     /// [`Conflict`](ErrorCode::Conflict) if a node runs an older release, and
     /// [`Unavailable`](ErrorCode::Unavailable) if one does not respond. The message names the node.
     pub async fn finalize_upgrade(&self) -> Result<ClusterVersion> {
-        ask!(
+        send_request!(
             self,
-            MaintenanceRequest::Finalize.within(0),
-            Effect::Once,
+            MaintenanceRequest::Finalize.with_timeout(0),
+            Idempotency::AtMostOnce,
             Response::Maintenance(MaintenanceReply::Finalize(version)) => version
         )
     }
 
     /// Returns which nodes keep hints, and for whom.
     pub async fn hints(&self) -> Result<HintsReport> {
-        maintain!(self, Hints)
+        send_maintenance!(self, Hints)
     }
 
     /// Returns the busiest keys, buckets and users of the cluster, and its largest keys. Needs the role
     /// `admin`.
     pub async fn top(&self) -> Result<TopReport> {
-        maintain!(self, Top).map(|report| *report)
+        send_maintenance!(self, Top).map(|report| *report)
     }
 
     /// Returns slow and failed requests of all nodes, at most `limit` (1 to 1,000). Needs the role `admin`.
     pub async fn slow(&self, limit: u32) -> Result<SlowReport> {
-        maintain!(self, Slow { limit })
+        send_maintenance!(self, Slow { limit })
     }
 }
 
@@ -455,10 +455,10 @@ impl BucketSettings {
         self
     }
 
-    /// Turns the bucket's [feed](crate::Feed) on. A consumer may then be away for as long as `kept`. Zero
+    /// Turns the bucket's [feed](crate::Feed) on. A consumer may then be away for as long as `retention`. Zero
     /// turns it off.
-    pub fn feed(mut self, kept: Duration) -> Self {
-        self.0.feed_ms = Some(if kept.is_zero() { 0 } else { millis(kept) });
+    pub fn feed(mut self, retention: Duration) -> Self {
+        self.0.feed_ms = Some(if retention.is_zero() { 0 } else { millis_ceil(retention) });
         self
     }
 
@@ -516,7 +516,7 @@ impl BucketSettings {
     /// Lets values expire after this time, unless their write has its own ttl. The time is rounded up to
     /// whole milliseconds, and zero counts as one millisecond.
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.0.ttl_ms = Some(millis(ttl));
+        self.0.ttl_ms = Some(millis_ceil(ttl));
         self
     }
 

@@ -1,7 +1,7 @@
 //! The handle of a bucket, from which every operation on keys starts.
 
 use bytes::Bytes;
-use quorate_wire::{ContentType, Source};
+use quorate_wire::{ContentType, QuerySource};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
     document,
     error::{Error, Result},
     ops::{
-        Target,
+        OpScope,
         batch::Batch,
         feed::Feed,
         get::Get,
@@ -28,14 +28,14 @@ use crate::{
 /// A key is 1 to 4,096 bytes. A value has at most the bucket's `value_bytes_max`, 1 MiB by default.
 /// Handles are cheap to make and to clone.
 #[derive(Clone, Debug)]
-pub struct Bucket(Target);
+pub struct Bucket(OpScope);
 
 impl Client {
     /// Returns the handle of a bucket. This sends nothing: if there is no such bucket, its operations
     /// fail with [`UnknownBucket`](crate::ErrorCode::UnknownBucket).
     #[must_use]
     pub fn bucket(&self, name: impl Into<String>) -> Bucket {
-        Bucket(Target::new(self.clone(), name.into(), None))
+        Bucket(OpScope::new(self.clone(), name.into(), None))
     }
 
     /// Short for [`Bucket::get`].
@@ -113,7 +113,7 @@ impl Session {
     /// Returns a handle whose gets, writes and updates belong to this session. Listings do not.
     #[must_use]
     pub fn bucket(&self, name: impl Into<String>) -> Bucket {
-        Bucket(Target::new(
+        Bucket(OpScope::new(
             self.client.clone(),
             name.into(),
             Some(self.clone()),
@@ -176,7 +176,7 @@ impl Bucket {
     /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if JSON cannot express the value, such as a
     /// map whose keys are lists.
     pub fn put_json<T: Serialize + ?Sized>(&self, key: impl AsRef<[u8]>, value: &T) -> Result<Put> {
-        Ok(self.put(key, to_json(value)?).content_type(json_type()))
+        Ok(self.put(key, to_json(value)?).content_type(json_content_type()))
     }
 
     /// Sets and removes fields of a JSON object, in a document bucket or a strong one. The patch is a JSON
@@ -194,7 +194,7 @@ impl Bucket {
     /// # }
     /// ```
     pub fn patch(&self, key: impl AsRef<[u8]>, patch: impl Into<Bytes>) -> Put {
-        self.put(key, patch).applied_as(quorate_wire::Update::Patch)
+        self.put(key, patch).with_update_kind(quorate_wire::UpdateKind::Patch)
     }
 
     /// Sends a value as a [`patch`](Self::patch). Serde writes `None` as `null`, which **removes** the field;
@@ -239,7 +239,7 @@ impl Bucket {
     /// ```
     pub fn items(&self, key: impl AsRef<[u8]>) -> Query {
         let key = Bytes::copy_from_slice(key.as_ref());
-        Query::new(self.0.clone(), Source::Items(key))
+        Query::new(self.0.clone(), QuerySource::Items(key))
     }
 
     /// Finds keys by a field of their JSON values, in the order of that field. Each hit is read again, so it
@@ -255,7 +255,7 @@ impl Bucket {
     /// # }
     /// ```
     pub fn find(&self, index: impl Into<String>) -> Query {
-        Query::new(self.0.clone(), Source::Index(index.into()))
+        Query::new(self.0.clone(), QuerySource::Index(index.into()))
     }
 
     /// Follows the bucket: first all its keys, then those that change. The bucket needs
@@ -306,7 +306,7 @@ impl Bucket {
     /// ```
     pub fn add(&self, key: impl AsRef<[u8]>, member: impl AsRef<[u8]>) -> Put {
         let put = self.put(key, Bytes::new()).sort(member);
-        put.applied_as(quorate_wire::Update::Add)
+        put.with_update_kind(quorate_wire::UpdateKind::Add)
     }
 
     /// Gives a key's value a new time to live, without sending the value: the bucket's, or what
@@ -318,7 +318,7 @@ impl Bucket {
     pub fn renew(&self, key: impl AsRef<[u8]>) -> Put {
         // A session must not add its context, which would be a condition.
         let put = self.put(key, Bytes::new()).without_implicit_context();
-        put.applied_as(quorate_wire::Update::Renew)
+        put.with_update_kind(quorate_wire::UpdateKind::Renew)
     }
 
     /// Removes a member from a set: [deletes](Self::delete) its item. With siblings, a concurrent add wins.
@@ -339,7 +339,7 @@ impl Bucket {
     /// ```
     pub fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Put {
         self.put(key, by.to_string())
-            .applied_as(quorate_wire::Update::Increment)
+            .with_update_kind(quorate_wire::UpdateKind::Increment)
     }
 
     /// Appends to a value in a strong bucket. A missing key counts as empty. The result must fit the
@@ -353,7 +353,7 @@ impl Bucket {
     /// ```
     pub fn append(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Put {
         self.put(key, value)
-            .applied_as(quorate_wire::Update::Append)
+            .with_update_kind(quorate_wire::UpdateKind::Append)
     }
 
     /// Reads a key, and replaces its siblings with the result of `merge`. If the key does not exist,
@@ -420,7 +420,7 @@ impl Bucket {
             })?;
             Ok(json)
         };
-        Update::new(self.0.clone(), key.as_ref(), merge).default_type(json_type())
+        Update::new(self.0.clone(), key.as_ref(), merge).default_content_type(json_content_type())
     }
 
     /// Reads a document, lets `edit` change it, and writes it back, as an [`update`](Self::update). Fields
@@ -455,7 +455,7 @@ impl Bucket {
                 }));
             }
             let stored = siblings.first().map_or(&b"{}"[..], |only| &only.value[..]);
-            document::edited::<T>(stored, &mut edit).map_err(|error| {
+            document::apply_edit::<T>(stored, &mut edit).map_err(|error| {
                 let name = std::any::type_name::<T>();
                 Error::invalid(format!(
                     "the value cannot be edited as a {name}: {error}; nothing was applied"
@@ -463,7 +463,7 @@ impl Bucket {
             })
         };
         Update::new(self.0.clone(), key.as_ref(), merge)
-            .default_type(json_type())
+            .default_content_type(json_content_type())
             .into_edit()
     }
 
@@ -535,7 +535,7 @@ impl Bucket {
     }
 }
 
-fn json_type() -> ContentType {
+fn json_content_type() -> ContentType {
     "application/json".parse().expect("it is short, and ASCII")
 }
 

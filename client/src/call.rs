@@ -15,45 +15,45 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::Span;
 
 use crate::{
-    lane::{Lane, SendError, Waiting},
-    link::{DialCause, DialError, InFlight, Link},
+    lane::{Lane, SendError, PendingResponse},
+    link::{DialCause, DialError, InFlightGuard, NodeLink},
     pool::Pool,
-    queue::Queue,
-    retry::{Backoff, Verdict},
+    queue::AdmissionQueue,
+    retry::{Backoff, RetryPolicy},
     routing::Preference,
     table::Route,
 };
 use quorate_wire::{
-    ErrorBody, ErrorCode, Frame, Limit, QueryRequest, Request, Response, RingReply, Source,
-    Watched, WriteReply, compat,
+    ErrorBody, ErrorCode, Frame, Limit, QueryRequest, Request, Response, RingReply, QuerySource,
+    WatchedRead, WriteReply, compat,
 };
 
 /// An operation gives up after this many errors that may be specific to the node that was asked.
-const FEW: u32 = 3;
+const NODE_ERRORS_MAX: u32 = 3;
 /// The timeout sent to a node is shorter than the client's by at most this margin, so that the node's
 /// answer arrives before the client gives up.
-const MARGIN_MAX: Duration = Duration::from_millis(100);
+const TIMEOUT_MARGIN_MAX: Duration = Duration::from_millis(100);
 /// A query is sent to a second node this much later than a get.
-const PAGE_TIME: Duration = Duration::from_millis(250);
+const QUERY_HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// Without retry budget, a request that was refused for overload waits this much longer. To fail it would
 /// not lower the load: the next one in the queue would follow at once.
 const OVERLOAD_PAUSE: Duration = Duration::from_secs(1);
 
 /// What happens if an operation is sent twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
+pub(crate) enum Idempotency {
     /// Repeating the request is harmless, because it only reads. So a second node may be asked while
     /// the first is slow.
     Read,
     /// Repeating the request is harmless: its operation id, or its nature, makes it idempotent.
     Idempotent,
     /// A repeated request might be applied twice, so it is not sent again once it may have been applied.
-    Once,
+    AtMostOnce,
 }
 
 /// Returns the error for a response whose type does not match the request. For a write, this error
 /// means that the outcome is unknown.
-pub(crate) fn unexpected(response: &Response) -> ErrorBody {
+pub(crate) fn unexpected_response(response: &Response) -> ErrorBody {
     let message = format!(
         "the node responded with unexpected message kind {}",
         response.kind()
@@ -70,23 +70,23 @@ enum AttemptResult {
     /// Nothing was sent, because the node does not accept the client's certificate.
     Denied(String),
     /// Nothing was sent, because too many requests to this node are unfinished.
-    Full(Limit, String),
+    QueueFull(Limit, String),
     /// There is no answer yet. The request stays open while another node is asked too.
     Slow,
     /// The request was sent, and its outcome is unknown.
-    Lost(String),
+    NoResponse(String),
     /// The request cannot be sent to any node, so a retry is pointless.
-    Impossible(String),
+    InvalidRequest(String),
 }
 
 impl AttemptResult {
     /// True if a feed or a waiter should go on with another node.
     fn needs_failover(&self) -> bool {
         match self {
-            Self::Answer(Response::Changes(page)) => page.stalled,
-            Self::Answer(Response::Error(error)) => Verdict::of(error.code) != Verdict::Final,
-            Self::Answer(_) | Self::Impossible(_) => false,
-            Self::NotSent(_) | Self::Denied(_) | Self::Full(..) | Self::Slow | Self::Lost(_) => {
+            Self::Answer(Response::Feed(page)) => page.stalled,
+            Self::Answer(Response::Error(error)) => RetryPolicy::of(error.code) != RetryPolicy::Never,
+            Self::Answer(_) | Self::InvalidRequest(_) => false,
+            Self::NotSent(_) | Self::Denied(_) | Self::QueueFull(..) | Self::Slow | Self::NoResponse(_) => {
                 true
             }
         }
@@ -95,34 +95,34 @@ impl AttemptResult {
 
 /// An attempt in progress.
 struct PendingAttempt {
-    waiting: Waiting,
-    link: Arc<Link>,
+    pending: PendingResponse,
+    link: Arc<NodeLink>,
     started: Instant,
     /// Counts this request in the node's load. Set only for gets, puts and deletes, whose latency
     /// reflects the speed of that node.
-    counted: Option<InFlight>,
+    in_flight: Option<InFlightGuard>,
 }
 
 /// The state of an operation between attempts.
-struct Call<'a> {
+struct RetryState<'a> {
     pool: &'a Arc<Pool>,
-    queue: &'a Queue,
+    queue: &'a AdmissionQueue,
     request: &'a mut Request,
-    effect: Effect,
+    idempotency: Idempotency,
     deadline: Instant,
     /// The last tenth of the timeout, in which a refused write is not retried. If the deadline
     /// interrupted such a retry, the caller would get "outcome unknown" instead of "not applied".
-    reserve: Duration,
+    no_retry_window: Duration,
     /// The nodes that this operation has tried since its last backoff pause.
-    tried: SmallVec<[Arc<Link>; 2]>,
+    tried: SmallVec<[Arc<NodeLink>; 2]>,
     /// An earlier attempt of this read that is slow, and stays open while another node is asked.
-    slow: Option<PendingAttempt>,
+    slow_attempt: Option<PendingAttempt>,
     backoff: Option<Backoff>,
     /// True if an earlier attempt may have been applied.
-    ambiguous: bool,
-    tries: u32,
-    /// The number of errors so far that allow only a few retries on other nodes ([`Verdict::Few`]).
-    few: u32,
+    maybe_applied: bool,
+    attempts: u32,
+    /// The number of errors so far that allow only a few retries on other nodes ([`RetryPolicy::FewNodes`]).
+    node_errors: u32,
     /// The last error that a node returned.
     answer: Option<ErrorBody>,
     /// The last failure in which no node answered, such as a lost connection.
@@ -133,7 +133,7 @@ struct Call<'a> {
 pub(crate) async fn run(
     pool: &Arc<Pool>,
     request: &mut Request,
-    effect: Effect,
+    idempotency: Idempotency,
     timeout: Duration,
 ) -> Result<Response, ErrorBody> {
     if pool.stop.is_cancelled() {
@@ -143,37 +143,37 @@ pub(crate) async fn run(
             .with_advice("Connect again"));
     }
     let deadline = Instant::now() + timeout;
-    let mut call = Call {
+    let mut call = RetryState {
         pool,
         queue: queue_of(pool, request),
         request,
-        effect,
+        idempotency,
         deadline,
-        reserve: timeout / 10,
+        no_retry_window: timeout / 10,
         tried: SmallVec::new(),
-        slow: None,
+        slow_attempt: None,
         backoff: None,
-        ambiguous: false,
-        tries: 0,
-        few: 0,
+        maybe_applied: false,
+        attempts: 0,
+        node_errors: 0,
         answer: None,
         trouble: None,
     };
     let answer = call.run().await;
-    Span::current().record("tries", call.tries);
+    Span::current().record("tries", call.attempts);
     if let Err(error) = &answer {
         tracing::debug!(code = error.code.as_str(), "failed");
     }
     answer
 }
 
-impl Call<'_> {
+impl RetryState<'_> {
     async fn run(&mut self) -> Result<Response, ErrorBody> {
         let mut denial = None;
         loop {
-            let mut outcome = match (self.next_link(), self.slow.take()) {
+            let mut outcome = match (self.next_link(), self.slow_attempt.take()) {
                 (Some(link), slow) => {
-                    self.slow = slow;
+                    self.slow_attempt = slow;
                     self.tried.push(link.clone());
                     let outcome = self.attempt(&link).await;
                     if is_long_poll(self.request) && outcome.needs_failover() {
@@ -186,12 +186,12 @@ impl Call<'_> {
                     // One node may have a wrong clock or old files. So a refusal of the certificate is
                     // final only if no other node has accepted it.
                     let is_accepted = self.tried.iter().any(|link| link.lane().is_some());
-                    if let Some(why) = denial.take().filter(|_| !is_accepted) {
-                        self.answer = Some(ErrorBody::new(ErrorCode::Denied, why));
+                    if let Some(reason) = denial.take().filter(|_| !is_accepted) {
+                        self.answer = Some(ErrorBody::new(ErrorCode::Denied, reason));
                         return Err(self.final_error());
                     }
                     self.tried.clear();
-                    if !self.pause(Duration::ZERO).await {
+                    if !self.back_off(Duration::ZERO).await {
                         return Err(self.final_error());
                     }
                     continue;
@@ -201,14 +201,14 @@ impl Call<'_> {
                 compat::upgrade(body);
             }
             match outcome {
-                AttemptResult::Answer(Response::Error(body)) if self.is_sent_away(&body) => {
+                AttemptResult::Answer(Response::Error(body)) if self.avoid_if_draining(&body) => {
                     self.answer = Some(body);
                 }
                 AttemptResult::Answer(Response::Error(body)) => {
                     let Some(delay) = self.refused(body) else {
                         return Err(self.final_error());
                     };
-                    if !self.pause(delay).await {
+                    if !self.back_off(delay).await {
                         return Err(self.final_error());
                     }
                 }
@@ -216,41 +216,41 @@ impl Call<'_> {
                     self.queue.record_progress();
                     return Ok(response);
                 }
-                AttemptResult::NotSent(why) => {
-                    self.trouble = Some(ErrorBody::new(ErrorCode::Unavailable, why));
+                AttemptResult::NotSent(reason) => {
+                    self.trouble = Some(ErrorBody::new(ErrorCode::Unavailable, reason));
                 }
-                AttemptResult::Denied(why) => {
-                    self.trouble = Some(ErrorBody::new(ErrorCode::Denied, why.clone()));
-                    denial = Some(why);
+                AttemptResult::Denied(reason) => {
+                    self.trouble = Some(ErrorBody::new(ErrorCode::Denied, reason.clone()));
+                    denial = Some(reason);
                 }
-                AttemptResult::Full(limit, why) => {
-                    self.trouble = Some(ErrorBody::overloaded(limit, why));
+                AttemptResult::QueueFull(limit, reason) => {
+                    self.trouble = Some(ErrorBody::overloaded(limit, reason));
                 }
                 AttemptResult::Slow => {}
-                AttemptResult::Lost(why) => {
-                    self.ambiguous |= self.effect != Effect::Read;
-                    self.trouble = Some(ErrorBody::new(ErrorCode::Unavailable, why));
+                AttemptResult::NoResponse(reason) => {
+                    self.maybe_applied |= self.idempotency != Idempotency::Read;
+                    self.trouble = Some(ErrorBody::new(ErrorCode::Unavailable, reason));
                     // The first failover needs no budget, so that the loss of one node fails nothing.
-                    let is_free = self.tries == 1 && Instant::now() < self.deadline;
-                    // A second attempt of an operation with `Effect::Once` could apply it twice.
-                    if self.effect == Effect::Once || !(is_free || self.may_try_again()) {
+                    let is_free = self.attempts == 1 && Instant::now() < self.deadline;
+                    // A second attempt of an operation with `Idempotency::AtMostOnce` could apply it twice.
+                    if self.idempotency == Idempotency::AtMostOnce || !(is_free || self.try_spend_retry()) {
                         return Err(self.final_error());
                     }
                 }
-                AttemptResult::Impossible(why) => {
-                    return Err(ErrorBody::new(ErrorCode::InvalidArgument, why));
+                AttemptResult::InvalidRequest(reason) => {
+                    return Err(ErrorBody::new(ErrorCode::InvalidArgument, reason));
                 }
             }
         }
     }
 
-    fn next_link(&self) -> Option<Arc<Link>> {
-        let preference = match self.effect {
-            Effect::Read if is_latency_sample(self.request) => Preference::Batched,
-            Effect::Read => Preference::Soonest,
-            Effect::Idempotent | Effect::Once => Preference::First,
+    fn next_link(&self) -> Option<Arc<NodeLink>> {
+        let preference = match self.idempotency {
+            Idempotency::Read if is_latency_sample(self.request) => Preference::Batched,
+            Idempotency::Read => Preference::LowestDelay,
+            Idempotency::Idempotent | Idempotency::AtMostOnce => Preference::First,
         };
-        let choose = |tried: &[Arc<Link>]| self.pool.choose(route(self.request), preference, tried);
+        let choose = |tried: &[Arc<NodeLink>]| self.pool.choose_node(route(self.request), preference, tried);
         if is_long_poll(self.request) {
             self.pool.failover.choose(&self.tried, choose)
         } else {
@@ -260,7 +260,7 @@ impl Call<'_> {
 
     /// True if the node refused the request because it is draining; the client then avoids that node.
     /// The retry on another node is immediate, and does not use the retry budget.
-    fn is_sent_away(&self, body: &ErrorBody) -> bool {
+    fn avoid_if_draining(&self, body: &ErrorBody) -> bool {
         let drains = body.limit == Some(Limit::Draining) && !self.pool.is_pinned();
         if let Some(link) = self.tried.last().filter(|_| drains) {
             link.mark_draining(Instant::now());
@@ -270,8 +270,8 @@ impl Call<'_> {
 
     /// Handles an error that a node returned. Returns the least pause before a retry, or `None` for no retry.
     fn refused(&mut self, body: ErrorBody) -> Option<Duration> {
-        let verdict = Verdict::of(body.code);
-        if verdict == Verdict::Final {
+        let policy = RetryPolicy::of(body.code);
+        if policy == RetryPolicy::Never {
             self.queue.record_progress();
         }
         let is_overloaded = body.code == ErrorCode::Overloaded;
@@ -279,38 +279,38 @@ impl Call<'_> {
         // An unknown outcome that names a limit means that the key no longer
         // remembers this operation id. No retry can learn the outcome.
         let is_forgotten = is_unknown && body.limit.is_some();
-        self.ambiguous = is_unknown || self.ambiguous && !body.definite;
-        self.few += u32::from(verdict == Verdict::Few);
+        self.maybe_applied = is_unknown || self.maybe_applied && !body.definite;
+        self.node_errors += u32::from(policy == RetryPolicy::FewNodes);
         self.answer = Some(body);
-        let end = verdict == Verdict::Final
+        let is_final = policy == RetryPolicy::Never
             || is_forgotten
-            || self.few >= FEW
-            || (self.effect == Effect::Once && self.ambiguous);
-        if end {
+            || self.node_errors >= NODE_ERRORS_MAX
+            || (self.idempotency == Idempotency::AtMostOnce && self.maybe_applied);
+        if is_final {
             None
-        } else if self.may_try_again() {
+        } else if self.try_spend_retry() {
             Some(Duration::ZERO)
         } else {
             is_overloaded.then_some(OVERLOAD_PAUSE)
         }
     }
 
-    fn may_try_again(&self) -> bool {
-        Instant::now() < self.deadline && self.queue.retries.spend()
+    fn try_spend_retry(&self) -> bool {
+        Instant::now() < self.deadline && self.queue.retry_budget.try_spend()
     }
 
     /// Waits for `delay` and the backoff; returns false if no time is left.
-    async fn pause(&mut self, delay: Duration) -> bool {
-        let seed = self.pool.seed();
+    async fn back_off(&mut self, delay: Duration) -> bool {
+        let seed = self.pool.rng_seed();
         let pause = self
             .backoff
             .get_or_insert_with(|| Backoff::new(seed))
-            .pause();
+            .next_delay();
         let until = Instant::now() + delay + pause;
         let is_refused_write =
-            self.effect != Effect::Read && self.answer.is_some() && !self.ambiguous;
+            self.idempotency != Idempotency::Read && self.answer.is_some() && !self.maybe_applied;
         let reserve = if is_refused_write {
-            self.reserve
+            self.no_retry_window
         } else {
             Duration::ZERO
         };
@@ -332,7 +332,7 @@ impl Call<'_> {
                 "timed out before the request could be sent to any node",
             )
         });
-        if !self.ambiguous || last.code == ErrorCode::UnknownOutcome {
+        if !self.maybe_applied || last.code == ErrorCode::UnknownOutcome {
             return last;
         }
         // The outcome in the last message does not hold for the earlier attempts.
@@ -355,7 +355,7 @@ impl Call<'_> {
 
     /// Sends the request to one node, and waits until there is an answer or another node should be
     /// asked.
-    async fn attempt(&mut self, link: &Arc<Link>) -> AttemptResult {
+    async fn attempt(&mut self, link: &Arc<NodeLink>) -> AttemptResult {
         let lane = match link.lane() {
             Some(lane) => lane,
             // Boxed: the state of a handshake would make the future of every operation large.
@@ -365,13 +365,13 @@ impl Call<'_> {
             },
         };
         if is_long_poll(self.request)
-            && Box::pin(timeout_at(self.deadline, lane.admit_poll()))
+            && Box::pin(timeout_at(self.deadline, lane.admit_long_poll()))
                 .await
                 .is_err()
         {
             return AttemptResult::NotSent(format!("{} is not reading requests", link.label()));
         }
-        self.tries += 1;
+        self.attempts += 1;
         tracing::trace!(node = link.label(), "asked");
         let started = Instant::now();
         let left = self.deadline.saturating_duration_since(started);
@@ -379,10 +379,10 @@ impl Call<'_> {
             return AttemptResult::NotSent("timed out before the request was sent".to_owned());
         }
         // The node should give up and answer before the client's own timeout.
-        let budget = left.saturating_sub((left / 20).min(MARGIN_MAX));
-        stamp(self.request, budget, self.ambiguous);
-        let waiting = match lane.send(self.request) {
-            Ok(waiting) => waiting,
+        let budget = left.saturating_sub((left / 20).min(TIMEOUT_MARGIN_MAX));
+        set_timeout_and_retry(self.request, budget, self.maybe_applied);
+        let pending = match lane.send(self.request) {
+            Ok(pending) => pending,
             Err(SendError::Closed) => {
                 return AttemptResult::NotSent(format!(
                     "{}: the connection is closed",
@@ -391,70 +391,70 @@ impl Call<'_> {
             }
             Err(SendError::Full(limit)) => {
                 let node = link.label();
-                let why =
+                let reason =
                     format!("limit {limit} is reached: {node} is not keeping up with requests");
-                return AttemptResult::Full(limit, why);
+                return AttemptResult::QueueFull(limit, reason);
             }
-            Err(SendError::Encode(error)) => return AttemptResult::Impossible(error.to_string()),
+            Err(SendError::Encode(error)) => return AttemptResult::InvalidRequest(error.to_string()),
         };
-        let flight = PendingAttempt {
-            waiting,
+        let attempt = PendingAttempt {
+            pending,
             link: link.clone(),
             started,
-            counted: is_latency_sample(self.request).then(|| link.begin(started)),
+            in_flight: is_latency_sample(self.request).then(|| link.begin_request(started)),
         };
-        self.wait(flight).await
+        self.wait(attempt).await
     }
 
     /// Connects to a node. If an earlier, slow attempt of this read is answered meanwhile, stops
     /// connecting and returns that answer as `Err`.
-    async fn dial(&mut self, link: &Arc<Link>) -> Result<Arc<Lane>, AttemptResult> {
+    async fn dial(&mut self, link: &Arc<NodeLink>) -> Result<Arc<Lane>, AttemptResult> {
         let dialling = timeout_at(self.deadline, self.pool.connection_to(link.clone()));
         tokio::pin!(dialling);
-        let mut slow = self.slow.take();
+        let mut slow = self.slow_attempt.take();
         let dialled = match &mut slow {
             None => dialling.await,
             // Poll the earlier attempt first: its answer makes the new connection unnecessary.
-            Some(flight) => tokio::select! {
+            Some(attempt) => tokio::select! {
                 biased;
-                frame = flight.waiting.answer() => match (frame, slow.take()) {
-                    (Some(frame), Some(flight)) => return Err(self.received(frame, &flight)),
+                frame = attempt.pending.answer() => match (frame, slow.take()) {
+                    (Some(frame), Some(attempt)) => return Err(self.decode_response(frame, &attempt)),
                     // The earlier attempt has lost its connection, so keep connecting to the new node.
                     _ => dialling.await,
                 },
                 dialled = &mut dialling => dialled,
             },
         };
-        self.slow = slow;
+        self.slow_attempt = slow;
         match dialled {
             Ok(Ok(lane)) => Ok(lane),
-            Ok(Err(why)) if why.cause == DialCause::Refused => {
-                Err(AttemptResult::Denied(format!("{}: {why}", link.label())))
+            Ok(Err(reason)) if reason.cause == DialCause::Refused => {
+                Err(AttemptResult::Denied(format!("{}: {reason}", link.label())))
             }
-            Ok(Err(why)) => Err(AttemptResult::NotSent(format!("{}: {why}", link.label()))),
+            Ok(Err(reason)) => Err(AttemptResult::NotSent(format!("{}: {reason}", link.label()))),
             Err(_) => {
-                let why = format!("{}: {}", link.label(), DialError::timed_out(link));
-                Err(AttemptResult::NotSent(why))
+                let reason = format!("{}: {}", link.label(), DialError::timed_out(link));
+                Err(AttemptResult::NotSent(reason))
             }
         }
     }
 
     /// Waits for the answer to an attempt. A read may return `AttemptResult::Slow` early, so that the caller
     /// can ask a second node.
-    async fn wait(&mut self, flight: PendingAttempt) -> AttemptResult {
+    async fn wait(&mut self, attempt: PendingAttempt) -> AttemptResult {
         // Hedge only reads, but not key listings: they are always slow, and a second listing would
         // read the same disks.
-        let may_repeat = self.effect == Effect::Read && !matches!(self.request, Request::Keys(_));
-        let alone = !may_repeat || self.pool.is_pinned() || self.slow.is_some();
-        if alone {
-            return self.wait_until(flight, self.deadline).await;
+        let may_hedge = self.idempotency == Idempotency::Read && !matches!(self.request, Request::Keys(_));
+        let skips_hedge = !may_hedge || self.pool.is_pinned() || self.slow_attempt.is_some();
+        if skips_hedge {
+            return self.wait_until(attempt, self.deadline).await;
         }
-        let stalled_at = flight.started + flight.link.limit() + more_time(self.request);
-        let outcome = self.wait_until(flight, stalled_at.min(self.deadline)).await;
+        let stalled_at = attempt.started + attempt.link.slow_threshold() + extra_hedge_delay(self.request);
+        let outcome = self.wait_until(attempt, stalled_at.min(self.deadline)).await;
         // If no other node or no retry budget is left, keep waiting for the slow attempt until the deadline.
         if matches!(outcome, AttemptResult::Slow)
-            && !(self.next_link().is_some() && self.may_try_again())
-            && let Some(slow) = self.slow.take()
+            && !(self.next_link().is_some() && self.try_spend_retry())
+            && let Some(slow) = self.slow_attempt.take()
         {
             return self.wait_until(slow, self.deadline).await;
         }
@@ -462,42 +462,42 @@ impl Call<'_> {
     }
 
     /// Waits until `until` for the answer to this attempt, or to an earlier, slow attempt of the same read.
-    async fn wait_until(&mut self, mut flight: PendingAttempt, until: Instant) -> AttemptResult {
-        let slow = self.slow.take();
-        let (frame, flight) = match first_answer(&mut flight, slow, until).await {
-            Ended::This(frame) => (frame, flight),
-            Ended::Slow(frame, slow) => (frame, slow),
-            Ended::Time if self.deadline <= until => {
-                let why = format!("{} did not respond in time", flight.link.label());
-                return AttemptResult::Lost(why);
+    async fn wait_until(&mut self, mut attempt: PendingAttempt, until: Instant) -> AttemptResult {
+        let slow = self.slow_attempt.take();
+        let (frame, attempt) = match first_answer(&mut attempt, slow, until).await {
+            HedgeOutcome::Current(frame) => (frame, attempt),
+            HedgeOutcome::Earlier(frame, slow) => (frame, slow),
+            HedgeOutcome::TimedOut if self.deadline <= until => {
+                let reason = format!("{} did not respond in time", attempt.link.label());
+                return AttemptResult::NoResponse(reason);
             }
-            Ended::Time => {
-                self.slow = Some(flight);
+            HedgeOutcome::TimedOut => {
+                self.slow_attempt = Some(attempt);
                 return AttemptResult::Slow;
             }
         };
         let Some(frame) = frame else {
-            return AttemptResult::Lost(format!(
+            return AttemptResult::NoResponse(format!(
                 "{}: the connection was lost",
-                flight.link.label()
+                attempt.link.label()
             ));
         };
-        self.received(frame, &flight)
+        self.decode_response(frame, &attempt)
     }
 
     /// Decodes an answer, and records its latency, its time and the bucket's replica count.
-    fn received(&self, frame: Frame, flight: &PendingAttempt) -> AttemptResult {
+    fn decode_response(&self, frame: Frame, attempt: &PendingAttempt) -> AttemptResult {
         let now = Instant::now();
-        if flight.counted.is_some() {
-            let took = now - flight.started;
-            flight.link.answered(took, now);
+        if attempt.in_flight.is_some() {
+            let took = now - attempt.started;
+            attempt.link.answered(took, now);
         }
         match Response::decode(frame.kind, &frame.body) {
             Ok(response) => {
                 if let Response::Written(WriteReply { time_ms, .. })
                 | Response::Ring(RingReply { time_ms, .. }) = response
                 {
-                    self.pool.clock.observe(time_ms, flight.started, now);
+                    self.pool.clock.observe(time_ms, attempt.started, now);
                 }
                 if let Response::Got(got) = &response
                     && let Some(count) = got.replicas
@@ -507,16 +507,16 @@ impl Call<'_> {
                 }
                 AttemptResult::Answer(response)
             }
-            Err(error) => AttemptResult::Lost(format!("{}: {error}", flight.link.label())),
+            Err(error) => AttemptResult::NoResponse(format!("{}: {error}", attempt.link.label())),
         }
     }
 }
 
 /// What ended a wait: the current attempt, an earlier slow attempt, or the timeout.
-enum Ended {
-    This(Option<Frame>),
-    Slow(Option<Frame>, PendingAttempt),
-    Time,
+enum HedgeOutcome {
+    Current(Option<Frame>),
+    Earlier(Option<Frame>, PendingAttempt),
+    TimedOut,
 }
 
 /// Waits for the first answer to attempt `this` or to the earlier attempt `slow`, at most until `until`.
@@ -524,20 +524,20 @@ async fn first_answer(
     this: &mut PendingAttempt,
     slow: Option<PendingAttempt>,
     until: Instant,
-) -> Ended {
+) -> HedgeOutcome {
     let both = async {
         let Some(mut slow) = slow else {
-            return Ended::This(this.waiting.answer().await);
+            return HedgeOutcome::Current(this.pending.answer().await);
         };
         // Poll the earlier attempt first. If one attempt loses its connection, keep waiting for the other.
         tokio::select! {
             biased;
-            Some(frame) = slow.waiting.answer() => Ended::Slow(Some(frame), slow),
-            Some(frame) = this.waiting.answer() => Ended::This(Some(frame)),
-            else => Ended::This(None),
+            Some(frame) = slow.pending.answer() => HedgeOutcome::Earlier(Some(frame), slow),
+            Some(frame) = this.pending.answer() => HedgeOutcome::Current(Some(frame)),
+            else => HedgeOutcome::Current(None),
         }
     };
-    timeout_at(until, both).await.unwrap_or(Ended::Time)
+    timeout_at(until, both).await.unwrap_or(HedgeOutcome::TimedOut)
 }
 
 /// True for requests whose latency reflects the speed of the node that was asked. Requests that
@@ -555,13 +555,13 @@ const fn is_long_poll(request: &Request) -> bool {
 }
 
 /// Returns how much longer a read may take than the gets by which a node's usual time is known.
-fn more_time(request: &Request) -> Duration {
+fn extra_hedge_delay(request: &Request) -> Duration {
     if let Request::Wait(wait) = request {
-        PAGE_TIME + Duration::from_millis(wait.wait_ms.into())
+        QUERY_HEDGE_DELAY + Duration::from_millis(wait.wait_ms.into())
     } else if let Request::Feed(feed) = request {
-        PAGE_TIME * 8 + Duration::from_millis(feed.wait_ms.into())
+        QUERY_HEDGE_DELAY * 8 + Duration::from_millis(feed.wait_ms.into())
     } else {
-        PAGE_TIME * u32::from(matches!(request, Request::Query(_)))
+        QUERY_HEDGE_DELAY * u32::from(matches!(request, Request::Query(_)))
     }
 }
 
@@ -576,10 +576,10 @@ fn route(request: &Request) -> Route<'_> {
             .first()
             .map_or(Route::Any, |write| Route::Key(&page.bucket, &write.key)),
         Request::Explain(explain) => Route::Key(&explain.bucket, &explain.key),
-        Request::Query(query) => route_of(query),
+        Request::Query(query) => query_route(query),
         Request::Wait(wait) => match &wait.watched {
-            Watched::Key { get, .. } => Route::Key(&get.bucket, &get.key),
-            Watched::Items { query, .. } => route_of(query),
+            WatchedRead::Key { get, .. } => Route::Key(&get.bucket, &get.key),
+            WatchedRead::Items { query, .. } => query_route(query),
         },
         Request::Keys(_)
         | Request::Feed(_)
@@ -592,31 +592,31 @@ fn route(request: &Request) -> Route<'_> {
     }
 }
 
-fn route_of(query: &QueryRequest) -> Route<'_> {
+fn query_route(query: &QueryRequest) -> Route<'_> {
     match &query.source {
-        Source::Items(key) => Route::Key(&query.bucket, key),
-        Source::Index(_) => Route::Any,
+        QuerySource::Items(key) => Route::Key(&query.bucket, key),
+        QuerySource::Index(_) => Route::Any,
     }
 }
 
 /// Returns the queue of a request. Long polls have their own, so that they cannot starve the others.
-pub(crate) fn queue_of<'a>(pool: &'a Pool, request: &Request) -> &'a Queue {
+pub(crate) fn queue_of<'a>(pool: &'a Pool, request: &Request) -> &'a AdmissionQueue {
     if is_long_poll(request) {
-        &pool.long_polls
+        &pool.long_poll_queue
     } else {
-        &pool.operations
+        &pool.operation_queue
     }
 }
 
 /// Sets the request's timeout to `left`. In a write, also sets the retry flags.
-fn stamp(request: &mut Request, left: Duration, again: bool) {
+fn set_timeout_and_retry(request: &mut Request, left: Duration, is_retry: bool) {
     let left = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
     match request {
         Request::Get(get) => get.timeout_ms = left,
         Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
             write.timeout_ms = left;
-            write.retry |= again;
-            write.resent |= again;
+            write.retry |= is_retry;
+            write.resent |= is_retry;
         }
         Request::Page(page) => page.timeout_ms = left,
         Request::Keys(keys) => keys.timeout_ms = left,

@@ -10,16 +10,16 @@ use tokio::{
 use tracing::{Instrument as _, field};
 
 use crate::{
-    call::{self, Effect},
+    call::{self, Idempotency},
     error::ConnectError,
     ids::OpId,
-    pool::{Pool, Settings},
+    pool::{Pool, ClientSettings},
     profile::Profile,
     queue::Timeout,
     runtime::IoRuntime,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const IN_FLIGHT_MAX: usize = 256;
 /// The upper limit of all timeouts, so that a timeout such as `Duration::MAX` cannot overflow a deadline.
 const TIMEOUT_MAX: Duration = Duration::from_hours(30 * 24);
@@ -33,7 +33,7 @@ pub struct Client {
     /// True in the clone of an operation that has its permit already, or needs none.
     pub(crate) skips_queue: bool,
     /// The guard of all writes, in a clone that is used for one bucket only.
-    pub(crate) guard: Option<quorate_wire::WriteGuard>,
+    pub(crate) write_guard: Option<quorate_wire::WriteGuard>,
 }
 
 /// The settings of a client that is not yet connected.
@@ -49,7 +49,7 @@ pub struct Client {
 #[derive(Clone, Debug)]
 #[must_use = "nothing is connected until `connect` is called"]
 pub struct ClientBuilder {
-    settings: Settings,
+    settings: ClientSettings,
     runtime: Option<Handle>,
 }
 
@@ -76,7 +76,7 @@ impl ClientBuilder {
     /// Sets whether the client uses all nodes of its site, which is the default. With `false` it dials only
     /// the addresses of the profile, for example those of a proxy.
     pub const fn discover(mut self, discover: bool) -> Self {
-        self.settings.discovers = discover;
+        self.settings.discovers_nodes = discover;
         self
     }
 
@@ -87,10 +87,10 @@ impl ClientBuilder {
         self
     }
 
-    /// Sends every request to the node at this `HOST:PORT`. The client then fails whenever that node
+    /// Sends every request to the node at this `HOST:DEFAULT_PORT`. The client then fails whenever that node
     /// does, so this is for tests and diagnosis.
     pub fn pin(mut self, node: impl Into<String>) -> Self {
-        self.settings.pin = Some(node.into());
+        self.settings.pinned_node = Some(node.into());
         self
     }
 
@@ -116,7 +116,7 @@ impl ClientBuilder {
 
     pub(crate) fn io_runtime(&self) -> io::Result<IoRuntime> {
         match &self.runtime {
-            Some(handle) => Ok(IoRuntime::borrowed(handle.clone())),
+            Some(handle) => Ok(IoRuntime::from_handle(handle.clone())),
             None => IoRuntime::start(),
         }
     }
@@ -129,7 +129,7 @@ impl ClientBuilder {
             pool,
             timeout,
             skips_queue: false,
-            guard: None,
+            write_guard: None,
         })
     }
 }
@@ -155,12 +155,12 @@ impl Client {
     /// Returns a builder for a client with other settings.
     pub fn builder(profile: &Profile) -> ClientBuilder {
         ClientBuilder {
-            settings: Settings {
+            settings: ClientSettings {
                 profile: profile.clone(),
-                timeout: Timeout::Default(TIMEOUT),
-                pin: None,
+                timeout: Timeout::Default(DEFAULT_TIMEOUT),
+                pinned_node: None,
                 in_flight_max: IN_FLIGHT_MAX,
-                discovers: true,
+                discovers_nodes: true,
             },
             runtime: None,
         }
@@ -193,15 +193,15 @@ impl Client {
         self.pool.close().await;
     }
 
-    /// Returns the timeout of an operation: `wanted` if given, else the client's default.
-    pub(crate) fn timeout(&self, wanted: Option<Duration>) -> Duration {
-        self.limit(wanted).duration()
+    /// Returns the timeout of an operation: `requested` if given, else the client's default.
+    pub(crate) fn timeout(&self, requested: Option<Duration>) -> Duration {
+        self.effective_timeout(requested).duration()
     }
 
     /// As [`timeout`](Self::timeout), and tells whether the caller has set it.
-    pub(crate) fn limit(&self, wanted: Option<Duration>) -> Timeout {
-        wanted.map_or(self.timeout, |wanted| {
-            Timeout::Explicit(wanted.min(TIMEOUT_MAX))
+    pub(crate) fn effective_timeout(&self, requested: Option<Duration>) -> Timeout {
+        requested.map_or(self.timeout, |requested| {
+            Timeout::Explicit(requested.min(TIMEOUT_MAX))
         })
     }
 
@@ -212,10 +212,10 @@ impl Client {
         timeout: Option<Duration>,
     ) -> (OpId, Result<Response, ErrorBody>) {
         let mut begun = Instant::now();
-        let limit = self.limit(timeout);
+        let limit = self.effective_timeout(timeout);
         let mut timeout = limit.duration();
         if !self.pool.clock.is_fresh(begun) {
-            Box::pin(self.learn_time(begun, timeout / 2)).await;
+            Box::pin(self.sync_clock(begun, timeout / 2)).await;
             if begun.elapsed() > timeout / 4 * 3 {
                 // The caller's runtime was blocked. With so little time, the write would end as unknown.
                 match limit {
@@ -233,56 +233,56 @@ impl Client {
                 write.op_id = id.to_bytes();
             }
             let left = Some(timeout.saturating_sub(begun.elapsed()));
-            let answer = self.run(&mut request, Effect::Idempotent, left).await;
+            let answer = self.run(&mut request, Idempotency::Idempotent, left).await;
             let number = u128::from_be_bytes(*id.as_bytes());
             self.pool.writers().end(number, answer.as_ref());
-            let is_early = answer.as_ref().is_err_and(|error| {
+            let is_future_dated = answer.as_ref().is_err_and(|error| {
                 error.code == ErrorCode::InvalidArgument && error.limit == Some(Limit::FutureDate)
             });
-            if !(is_early && mem::take(&mut is_first)) {
+            if !(is_future_dated && mem::take(&mut is_first)) {
                 return (id, answer);
             }
             // The cluster's time was set back. The node dates this write, and its answer has the time.
-            self.pool.clock.forget();
+            self.pool.clock.invalidate();
         }
     }
 
     /// Asks a node for the cluster's time. If none answers, writes go without a date.
-    async fn learn_time(&self, begun: Instant, timeout: Duration) {
-        let ask = async {
-            let _turn = self.pool.asking_time.lock().await;
+    async fn sync_clock(&self, begun: Instant, timeout: Duration) {
+        let fetch_time = async {
+            let _turn = self.pool.clock_sync_lock.lock().await;
             if !self.pool.clock.is_fresh(begun) {
                 // The write itself will report why no node answers.
-                let _ = self.call(Request::Ring, Effect::Read, Some(timeout)).await;
+                let _ = self.call(Request::Ring, Idempotency::Read, Some(timeout)).await;
             }
         };
-        let _ = timeout_at(begun + timeout, ask).await;
+        let _ = timeout_at(begun + timeout, fetch_time).await;
         if !self.pool.clock.is_fresh(begun) {
-            self.pool.clock.forget();
+            self.pool.clock.invalidate();
         }
     }
 
     pub(crate) async fn call(
         &self,
         mut request: Request,
-        effect: Effect,
+        idempotency: Idempotency,
         timeout: Option<Duration>,
     ) -> Result<Response, ErrorBody> {
-        self.run(&mut request, effect, timeout).await
+        self.run(&mut request, idempotency, timeout).await
     }
 
     async fn run(
         &self,
         request: &mut Request,
-        effect: Effect,
+        idempotency: Idempotency,
         timeout: Option<Duration>,
     ) -> Result<Response, ErrorBody> {
         // Keep keys and values out of the tracing span, because they may be secret.
         let span = {
-            let (op, bucket) = request.named();
+            let (op, bucket) = request.op_and_bucket();
             tracing::debug_span!("quorate", op, bucket, tries = field::Empty)
         };
-        let limit = self.limit(timeout);
+        let limit = self.effective_timeout(timeout);
         let permit = if self.skips_queue {
             None
         } else {
@@ -291,7 +291,7 @@ impl Client {
         let time_left = permit
             .as_ref()
             .map_or_else(|| limit.duration(), |permit| permit.time_left);
-        let call = call::run(&self.pool, request, effect, time_left);
+        let call = call::run(&self.pool, request, idempotency, time_left);
         call.instrument(span).await
     }
 }

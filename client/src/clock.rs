@@ -12,32 +12,32 @@ use std::{
 use tokio::time::Instant;
 
 /// An estimate that no prompt answer has confirmed for this long may have drifted.
-const FRESH_FOR: Duration = Duration::from_mins(1);
+const ESTIMATE_TTL: Duration = Duration::from_mins(1);
 /// How long the client believes that the cluster does not know its time.
-const UNKNOWN_FOR: Duration = Duration::from_secs(1);
+const UNKNOWN_TIME_TTL: Duration = Duration::from_secs(1);
 /// An answer that takes longer gives only a lower bound of the time.
-const PROMPT: Duration = Duration::from_millis(250);
+const PRECISE_RTT_MAX: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
-pub(crate) struct ClusterClock(Mutex<Option<Estimate>>);
+pub(crate) struct ClusterClock(Mutex<Option<TimeEstimate>>);
 
 #[derive(Clone, Copy, Debug)]
-struct Estimate {
-    /// The cluster's time at `at`, since 1970; `None` if the node did not know it.
+struct TimeEstimate {
+    /// The cluster's time at `observed_at`, since 1970; `None` if the node did not know it.
     time: Option<Duration>,
-    at: Instant,
-    /// The wall clock at `at`. It runs on while the host is suspended, and the stopwatch does not.
+    observed_at: Instant,
+    /// The wall clock at `observed_at`. It runs on while the host is suspended, and the stopwatch does not.
     wall: SystemTime,
     fresh_until: Instant,
 }
 
-impl Estimate {
+impl TimeEstimate {
     fn time(&self, now: Instant) -> Option<Duration> {
-        Some(self.time? + now.saturating_duration_since(self.at))
+        Some(self.time? + now.saturating_duration_since(self.observed_at))
     }
 
     fn is_fresh(&self, now: Instant, wall: SystemTime) -> bool {
-        let was_suspended = self.wall + now.saturating_duration_since(self.at) + PROMPT < wall;
+        let was_suspended = self.wall + now.saturating_duration_since(self.observed_at) + PRECISE_RTT_MAX < wall;
         now <= self.fresh_until && !was_suspended
     }
 }
@@ -49,22 +49,22 @@ impl ClusterClock {
         let wall = wall_clock();
         let took = now.saturating_duration_since(sent);
         let mut estimate = self.estimate();
-        let known = estimate.filter(|known| known.is_fresh(now, wall));
-        let expected = known.and_then(|known| known.time(now));
+        let current = estimate.filter(|current| current.is_fresh(now, wall));
+        let expected = current.and_then(|current| current.time(now));
         if time_ms == 0 && expected.is_some() {
             return;
         }
         // The node has read its clock at some moment of the request. So a slow answer sets nothing back.
-        let least = Duration::from_millis(time_ms);
-        let time = expected.map_or(least, |time| time.clamp(least, least + took));
+        let reported = Duration::from_millis(time_ms);
+        let time = expected.map_or(reported, |time| time.clamp(reported, reported + took));
         let fresh_until = match time_ms {
-            0 => now + UNKNOWN_FOR,
-            _ if took <= PROMPT => now + FRESH_FOR,
-            _ => known.map_or(now, |known| known.fresh_until),
+            0 => now + UNKNOWN_TIME_TTL,
+            _ if took <= PRECISE_RTT_MAX => now + ESTIMATE_TTL,
+            _ => current.map_or(now, |current| current.fresh_until),
         };
-        *estimate = Some(Estimate {
+        *estimate = Some(TimeEstimate {
             time: (time_ms != 0).then_some(time),
-            at: now,
+            observed_at: now,
             wall,
             fresh_until,
         });
@@ -73,21 +73,21 @@ impl ClusterClock {
     /// True if the estimate can date a write that has `begun` then. Otherwise the client asks a node first.
     pub(crate) fn is_fresh(&self, begun: Instant) -> bool {
         self.estimate()
-            .is_some_and(|known| begun <= known.at || known.is_fresh(Instant::now(), wall_clock()))
+            .is_some_and(|current| begun <= current.observed_at || current.is_fresh(Instant::now(), wall_clock()))
     }
 
     /// Drops the estimate, because a node has found it wrong or none could confirm it.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn invalidate(&self) {
         *self.estimate() = None;
     }
 
     /// The cluster's estimated time in Unix milliseconds; zero if no node has reported it.
     pub(crate) fn time_ms(&self, now: Instant) -> u64 {
-        let time = self.estimate().and_then(|known| known.time(now));
+        let time = self.estimate().and_then(|current| current.time(now));
         time.map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(0))
     }
 
-    fn estimate(&self) -> MutexGuard<'_, Option<Estimate>> {
+    fn estimate(&self) -> MutexGuard<'_, Option<TimeEstimate>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -123,9 +123,9 @@ mod tests {
         let clock = ClusterClock::default();
         let start = Instant::now();
         clock.observe(1_000, start, start);
-        let known = clock.estimate().unwrap();
-        assert!(known.is_fresh(start + FRESH_FOR, known.wall + FRESH_FOR));
-        assert!(!known.is_fresh(start + FRESH_FOR * 2, known.wall));
-        assert!(!known.is_fresh(start, known.wall + FRESH_FOR));
+        let current = clock.estimate().unwrap();
+        assert!(current.is_fresh(start + ESTIMATE_TTL, current.wall + ESTIMATE_TTL));
+        assert!(!current.is_fresh(start + ESTIMATE_TTL * 2, current.wall));
+        assert!(!current.is_fresh(start, current.wall + ESTIMATE_TTL));
     }
 }

@@ -7,7 +7,7 @@ use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use quorate_ring::MAIN_SITE;
 
 use crate::{
-    link::{DialCause, DialError, Link},
+    link::{DialCause, DialError, NodeLink},
     tls,
     tls::{Alpn, Credentials},
     transport::{
@@ -20,14 +20,14 @@ use quorate_wire::{
 };
 
 /// A connection on which client and node have exchanged their Hello messages.
-pub(crate) struct Opened {
+pub(crate) struct NewConnection {
     pub(crate) connection: Connection,
     pub(crate) streams: (SendStream, RecvStream),
     pub(crate) reader: FrameReader,
     pub(crate) reply: HelloReply,
 }
 
-impl Opened {
+impl NewConnection {
     /// Returns the site of the node.
     pub(crate) fn site(&self) -> &str {
         match self.reply.site.as_str() {
@@ -37,7 +37,7 @@ impl Opened {
     }
 
     /// Closes the connection unless the node is in `site`.
-    pub(crate) fn only_in(self, site: &str) -> Result<Self, DialError> {
+    pub(crate) fn require_site(self, site: &str) -> Result<Self, DialError> {
         if self.site() == site {
             return Ok(self);
         }
@@ -53,10 +53,10 @@ impl Opened {
     }
 }
 
-fn error(message: impl Into<Box<dyn Error>>) -> DialError {
+fn transient(message: impl Into<Box<dyn Error>>) -> DialError {
     DialError {
         message: message.into().to_string(),
-        cause: DialCause::Passing,
+        cause: DialCause::Transient,
     }
 }
 
@@ -78,26 +78,26 @@ const fn not_accepted(message: String) -> DialError {
 pub(crate) async fn open(
     endpoint: &Endpoint,
     credentials: &Credentials,
-    link: &Link,
+    link: &NodeLink,
     ring_epoch: u64,
-) -> Result<Opened, DialError> {
+) -> Result<NewConnection, DialError> {
     let config = credentials
         .client_config(Alpn::Client, link.name.as_deref())
         .map_err(denied)?;
     let connected = connect(endpoint, &config, &link.address).await;
     let connection = connected.map_err(|failure| match failure {
-        ConnectFailure::Connection(why) => explain(&why),
-        ConnectFailure::Silent | ConnectFailure::Remembered(DnsFailure::Slow, _) => {
+        ConnectFailure::Connection(why) => classify_error(&why),
+        ConnectFailure::Silent | ConnectFailure::CachedAddress(DnsFailure::Slow, _) => {
             DialError::timed_out(link)
         }
         other @ (ConnectFailure::Dns(_)
-        | ConnectFailure::Remembered(..)
+        | ConnectFailure::CachedAddress(..)
         | ConnectFailure::NoIpv6(_)
         | ConnectFailure::Dial(_)
-        | ConnectFailure::Refused) => error(other),
+        | ConnectFailure::Refused) => transient(other),
     })?;
-    match greet(&connection, credentials, ring_epoch).await {
-        Ok((streams, reader, reply)) => Ok(Opened {
+    match exchange_hello(&connection, credentials, ring_epoch).await {
+        Ok((streams, reader, reply)) => Ok(NewConnection {
             connection,
             streams,
             reader,
@@ -106,40 +106,40 @@ pub(crate) async fn open(
         Err(why) => {
             // If the node closed the connection, report its close reason, which says more than the
             // stream error.
-            let why = connection.close_reason().map_or(why, |gone| explain(&gone));
+            let why = connection.close_reason().map_or(why, |gone| classify_error(&gone));
             connection.close(close::HELLO.into(), b"");
             Err(why)
         }
     }
 }
 
-type Greeting = ((SendStream, RecvStream), FrameReader, HelloReply);
+type HelloExchange = ((SendStream, RecvStream), FrameReader, HelloReply);
 
-async fn greet(
+async fn exchange_hello(
     connection: &Connection,
     credentials: &Credentials,
     ring_epoch: u64,
-) -> Result<Greeting, DialError> {
+) -> Result<HelloExchange, DialError> {
     tls::peer_identity(connection).map_err(denied)?;
-    let us = credentials.identity();
+    let identity = credentials.identity();
     let mut out = BytesMut::new();
-    let hello = Hello::new(us.cluster, us.name.as_str(), ring_epoch);
-    frame::append(&mut out, kind::HELLO, 0, &hello).map_err(error)?;
-    let (mut send, mut receive) = connection.open_bi().await.map_err(error)?;
-    send.write_chunk(out.freeze()).await.map_err(error)?;
+    let hello = Hello::new(identity.cluster, identity.name.as_str(), ring_epoch);
+    frame::append(&mut out, kind::HELLO, 0, &hello).map_err(transient)?;
+    let (mut send, mut receive) = connection.open_bi().await.map_err(transient)?;
+    send.write_chunk(out.freeze()).await.map_err(transient)?;
     let mut reader = FrameReader::new();
     let frame = first_frame(&mut receive, &mut reader).await?;
     match frame.kind {
         kind::HELLO_REPLY => {
-            let reply: HelloReply = decode_body(&frame.body).map_err(error)?;
-            reply.check(us.cluster).map_err(denied)?;
+            let reply: HelloReply = decode_body(&frame.body).map_err(transient)?;
+            reply.check(identity.cluster).map_err(denied)?;
             Ok(((send, receive), reader, reply))
         }
         kind::ERROR => {
-            let body: ErrorBody = decode_body(&frame.body).map_err(error)?;
+            let body: ErrorBody = decode_body(&frame.body).map_err(transient)?;
             Err(denied(body))
         }
-        other => Err(error(format!(
+        other => Err(transient(format!(
             "unexpected message kind {other} in the node's handshake"
         ))),
     }
@@ -150,19 +150,19 @@ async fn first_frame(
     reader: &mut FrameReader,
 ) -> Result<Frame, DialError> {
     loop {
-        if let Some(frame) = reader.next_frame().map_err(error)? {
+        if let Some(frame) = reader.next_frame().map_err(transient)? {
             return Ok(frame);
         }
         match receive.read_chunk(frame::BODY_BYTES_MAX, true).await {
             Ok(Some(chunk)) => reader.feed(chunk.bytes),
-            Ok(None) => return Err(error("the node closed the stream")),
-            Err(why) => return Err(error(why)),
+            Ok(None) => return Err(transient("the node closed the stream")),
+            Err(why) => return Err(transient(why)),
         }
     }
 }
 
 /// Converts a QUIC connection error. Only problems with certificates or roles count as permanent.
-fn explain(why: &ConnectionError) -> DialError {
+fn classify_error(why: &ConnectionError) -> DialError {
     match why {
         ConnectionError::TransportError(local) if is_expiry_alert(local.code) => {
             denied(describe(why))
@@ -199,6 +199,6 @@ fn explain(why: &ConnectionError) -> DialError {
         | ConnectionError::Reset
         | ConnectionError::TimedOut
         | ConnectionError::LocallyClosed
-        | ConnectionError::CidsExhausted => error(why.to_string()),
+        | ConnectionError::CidsExhausted => transient(why.to_string()),
     }
 }

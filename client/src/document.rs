@@ -10,44 +10,44 @@ fn fields(json: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
     serde_json::from_slice(json).ok()
 }
 
-fn text(value: &RawValue) -> &[u8] {
+fn raw_bytes(value: &RawValue) -> &[u8] {
     value.get().as_bytes()
 }
 
 /// True if two texts differ at most in the order and the spacing of fields outside arrays.
-pub(crate) fn is_same(one: &[u8], other: &[u8]) -> bool {
+pub(crate) fn is_equivalent(one: &[u8], other: &[u8]) -> bool {
     one == other
         || fields(one).zip(fields(other)).is_some_and(|(one, other)| {
             one.keys().eq(other.keys())
                 && one
                     .values()
                     .zip(other.values())
-                    .all(|(a, b)| is_same(text(a), text(b)))
+                    .all(|(a, b)| is_equivalent(raw_bytes(a), raw_bytes(b)))
         })
 }
 
 /// Returns `stored` with the changes that `edit` makes to it as a `T`. All other fields keep their text, also
 /// those that a `T` would drop or round.
-pub(crate) fn edited<T: Serialize + DeserializeOwned>(
+pub(crate) fn apply_edit<T: Serialize + DeserializeOwned>(
     stored: &[u8],
     edit: impl FnOnce(&mut T),
 ) -> serde_json::Result<Bytes> {
     let mut value: T = serde_json::from_slice(stored)?;
     let before = to_raw_value(&value)?;
     edit(&mut value);
-    let result = carry_over(stored, &before, &to_raw_value(&value)?)?;
+    let result = apply_diff(stored, &before, &to_raw_value(&value)?)?;
     // JSON writes NaN as null, which the next edit could not read.
     serde_json::from_str::<T>(result.get())?;
-    Ok(Bytes::copy_from_slice(text(&result)))
+    Ok(Bytes::copy_from_slice(raw_bytes(&result)))
 }
 
 /// Applies the difference between `before` and `after` to `stored`.
-fn carry_over(
+fn apply_diff(
     stored: &[u8],
     before: &RawValue,
     after: &RawValue,
 ) -> serde_json::Result<Box<RawValue>> {
-    let [Some(stored), Some(old), Some(new)] = [stored, text(before), text(after)].map(fields)
+    let [Some(stored), Some(old), Some(new)] = [stored, raw_bytes(before), raw_bytes(after)].map(fields)
     else {
         return Ok(after.to_owned());
     };
@@ -59,7 +59,7 @@ fn carry_over(
     for (name, &value) in &new {
         let changed = match (stored.get(name), old.get(name)) {
             (_, Some(old)) if old.get() == value.get() => continue,
-            (Some(stored), Some(old)) => carry_over(text(stored), old, value)?,
+            (Some(stored), Some(old)) => apply_diff(raw_bytes(stored), old, value)?,
             _ => value.to_owned(),
         };
         result.insert(name, changed);
@@ -84,7 +84,7 @@ mod tests {
     fn an_edit_changes_only_what_the_caller_has_changed() {
         let stored = br#"{"prices":{"eggs":1.10,"milk":2},"unknown":[1]}"#;
         let replace_milk = |price: f64| {
-            edited(stored, |cart: &mut Cart| {
+            apply_edit(stored, |cart: &mut Cart| {
                 cart.prices.remove("milk");
                 cart.prices.insert("tea".to_owned(), price);
             })

@@ -87,7 +87,7 @@ impl Error {
     /// Returns whether and how to try again.
     #[must_use]
     pub fn retry(&self) -> Retry {
-        let passing = [
+        let transient = [
             ErrorCode::Unavailable,
             ErrorCode::Overloaded,
             ErrorCode::Stale,
@@ -98,7 +98,7 @@ impl Error {
             // this operation id, and could not recognise the retry.
             (Outcome::Unknown, Some(id)) if self.body.limit.is_none() => Retry::SameOperation(id),
             (Outcome::Unknown, _) => Retry::AfterReading,
-            (Outcome::NotApplied, _) if passing.contains(&self.code()) => Retry::AfterPause,
+            (Outcome::NotApplied, _) if transient.contains(&self.code()) => Retry::AfterPause,
             (Outcome::NotApplied, _) => Retry::Never,
         }
     }
@@ -134,28 +134,28 @@ impl Error {
     }
 
     pub(crate) fn lock_lost() -> Self {
-        Self::of_read(ErrorBody::new(
+        Self::from_read(ErrorBody::new(
             ErrorCode::Conflict,
             "the lock was not renewed in time, and may be lost",
         ))
     }
 
     /// Converts the error of a read. A read changes nothing, so its outcome is never reported as unknown.
-    pub(crate) fn of_read(mut body: ErrorBody) -> Self {
+    pub(crate) fn from_read(mut body: ErrorBody) -> Self {
         if body.code == ErrorCode::UnknownOutcome {
             body.code = ErrorCode::Unavailable;
         }
         body.into()
     }
 
-    pub(crate) fn of_write(body: ErrorBody, op_id: Option<OpId>) -> Self {
+    pub(crate) fn from_write(body: ErrorBody, op_id: Option<OpId>) -> Self {
         let body = Box::new(body);
         Self { body, op_id }
     }
 
     /// Converts the error of the read that precedes a delete. The node advises a lower `r`, which a delete
     /// does not take.
-    pub(crate) fn before_delete(mut self) -> Self {
+    pub(crate) fn with_delete_advice(mut self) -> Self {
         if self.body.cause == Some(Cause::ReadQuorum) {
             *self.body = ErrorBody::new(self.code(), self.body.problem())
                 .not_applied()
@@ -165,15 +165,15 @@ impl Error {
         self
     }
 
-    pub(crate) fn not_repeatable(self) -> Self {
-        Self::of_write(*self.body, None)
+    pub(crate) fn without_op_id(self) -> Self {
+        Self::from_write(*self.body, None)
     }
 }
 
 #[doc(hidden)]
 impl From<ErrorBody> for Error {
     fn from(body: ErrorBody) -> Self {
-        Self::of_write(body, None)
+        Self::from_write(body, None)
     }
 }
 
@@ -191,7 +191,7 @@ pub enum ConnectError {
     #[error("cannot open a socket: {0}")]
     Socket(#[from] std::io::Error),
     /// No node of the profile answered as a member of the cluster.
-    #[error("no node could be reached: {}", list_briefly(tried))]
+    #[error("no node could be reached: {}", join_truncated(tried))]
     Unreachable {
         /// Each node address that was tried, and why connecting to it failed.
         tried: Vec<String>,
@@ -208,7 +208,7 @@ pub enum ConnectError {
 }
 
 /// Joins the first few reasons, and counts the others: a profile may name hundreds of nodes.
-fn list_briefly(reasons: &[String]) -> String {
+fn join_truncated(reasons: &[String]) -> String {
     const LISTED_MAX: usize = 5;
     match reasons.split_at_checked(LISTED_MAX) {
         Some((first, rest)) if !rest.is_empty() => {

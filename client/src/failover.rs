@@ -10,22 +10,22 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::link::Link;
+use crate::link::NodeLink;
 
 /// How long a node is avoided. It is longer than several requests that wait.
 const AVOIDED_FOR: Duration = Duration::from_secs(30);
 
 /// The nodes that feeds and waiters avoid, each with the time of its failure.
 #[derive(Debug, Default)]
-pub(crate) struct Failover(Mutex<Vec<(Arc<Link>, Instant)>>);
+pub(crate) struct Failover(Mutex<Vec<(Arc<NodeLink>, Instant)>>);
 
 impl Failover {
-    fn avoided(&self) -> MutexGuard<'_, Vec<(Arc<Link>, Instant)>> {
+    fn avoided(&self) -> MutexGuard<'_, Vec<(Arc<NodeLink>, Instant)>> {
         self.0.lock().expect("nothing panics with this lock")
     }
 
     /// Avoids a node that has failed.
-    pub(crate) fn avoid(&self, link: &Arc<Link>) {
+    pub(crate) fn avoid(&self, link: &Arc<NodeLink>) {
         let mut avoided = self.avoided();
         avoided.retain(|(known, _)| !Arc::ptr_eq(known, link));
         avoided.push((link.clone(), Instant::now()));
@@ -35,9 +35,9 @@ impl Failover {
     /// left, none is avoided any longer.
     pub(crate) fn choose(
         &self,
-        tried: &[Arc<Link>],
-        choose_except: impl Fn(&[Arc<Link>]) -> Option<Arc<Link>>,
-    ) -> Option<Arc<Link>> {
+        tried: &[Arc<NodeLink>],
+        choose_except: impl Fn(&[Arc<NodeLink>]) -> Option<Arc<NodeLink>>,
+    ) -> Option<Arc<NodeLink>> {
         let mut excluded = tried.to_vec();
         self.avoided()
             .retain(|(_, failed)| failed.elapsed() < AVOIDED_FOR);

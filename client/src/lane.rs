@@ -24,7 +24,7 @@ use tokio::{
 };
 use tokio_util::task::TaskTracker;
 
-use crate::{pending::Pending, routing::FAR_MIN, transport::close};
+use crate::{pending::PendingRequests, routing::NEARBY_RTT_MARGIN, transport::close};
 use quorate_wire::{
     EncodeError, Frame, FrameReader, Limit, Request,
     frame::{append_cancel, kind},
@@ -32,29 +32,29 @@ use quorate_wire::{
 
 /// The outgoing buffer refuses requests once it holds this many bytes. Below that, it accepts a
 /// request of any size.
-const WAITING_BYTES_MAX: usize = 8 << 20;
+const SEND_BUFFER_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of unanswered requests on one connection. It exceeds what a node accepts from
 /// all its clients together.
 const REQUESTS_MAX: usize = 16_384;
 /// Long polls start in groups of this size, and at most two groups are unread by the node. Otherwise a plain
 /// request could wait behind thousands of them.
-const POLL_GROUP: u16 = 64;
+const LONG_POLL_GROUP: u16 = 64;
 
 /// The maximum number of chunks that one read takes from the QUIC stream.
 const READ_CHUNKS: usize = 32;
 /// How many answers to gets the reading task delivers before it yields, so that callers can send new
 /// requests. Otherwise client and nodes would take turns instead of working at the same time.
-const GROUP_GETS: usize = 32;
+const GETS_PER_YIELD: usize = 32;
 /// The maximum number of groups in which the answers from one stream read are delivered. The task
 /// yields between groups, and in a busy program each yield adds delay.
-const GROUPS_MAX: usize = 4;
+const DISPATCH_GROUPS_MAX: usize = 4;
 /// If a node owes answers and is silent for this time, the client probes it with a small request.
 const QUIET: Duration = Duration::from_millis(200);
 /// A node that sends nothing for this long counts as dead. Even a busy node acknowledges the client's
 /// probe request within a few milliseconds, at the QUIC level.
 const DEAD: Duration = Duration::from_millis(700);
 /// The first pause before a node that seems distant is measured again. Each further pause is 50 % longer.
-const REMEASURE_AFTER: Duration = Duration::from_millis(100);
+const REMEASURE_RTT_AFTER: Duration = Duration::from_millis(100);
 
 /// Why a request was not sent.
 #[derive(Debug)]
@@ -68,21 +68,21 @@ pub(crate) enum SendError {
 }
 
 #[derive(Debug)]
-struct Shared {
-    out: BytesMut,
-    /// The number of requests in the outgoing buffer `out`.
+struct ConnectionState {
+    send_buffer: BytesMut,
+    /// The number of requests in the outgoing buffer `send_buffer`.
     unsent: usize,
-    pending: Pending<oneshot::Sender<Frame>>,
+    pending: PendingRequests<oneshot::Sender<Frame>>,
     closed: bool,
-    heard: Heard,
+    liveness: Liveness,
 }
 
 /// When the last datagram from the node arrived, and whether the client has probed the node since.
 #[derive(Debug)]
-struct Heard {
+struct Liveness {
     datagrams: u64,
-    at: Instant,
-    asked: bool,
+    last_received: Instant,
+    probe_sent: bool,
 }
 
 /// An open QUIC connection to one node, with its unsent and unanswered requests.
@@ -92,17 +92,17 @@ pub(crate) struct Lane {
     node: String,
     /// The protocol version of the connection.
     protocol: u16,
-    shared: Mutex<Shared>,
-    outgoing: Notify,
+    shared: Mutex<ConnectionState>,
+    wake_writer: Notify,
     /// A permit for each long poll that may start.
-    polls_allowed: Semaphore,
+    long_poll_permits: Semaphore,
     /// A permit for each long poll that the node may not have read yet.
-    polls_unread: Semaphore,
+    unread_long_polls: Semaphore,
 }
 
 impl Lane {
     /// Spawns the connection's reading and writing tasks in `tracker`, after the exchange of Hello.
-    /// `reader` may already contain bytes that followed the node's Hello. The callback `told_ring`
+    /// `reader` may already contain bytes that followed the node's Hello. The callback `on_ring_update`
     /// gets the node's name and every ring that the node sends unasked.
     pub(crate) fn start(
         connection: Connection,
@@ -111,31 +111,31 @@ impl Lane {
         receive: RecvStream,
         reader: FrameReader,
         tracker: &TaskTracker,
-        told_ring: impl Fn(&str, &[u8]) + Send + Sync + 'static,
+        on_ring_update: impl Fn(&str, &[u8]) + Send + Sync + 'static,
     ) -> Arc<Self> {
         let lane = Arc::new(Self {
             connection,
             node: hello.node.clone(),
             protocol: hello.proto,
-            shared: Mutex::new(Shared {
-                out: BytesMut::new(),
+            shared: Mutex::new(ConnectionState {
+                send_buffer: BytesMut::new(),
                 unsent: 0,
-                pending: Pending::new(),
+                pending: PendingRequests::new(),
                 closed: false,
-                heard: Heard {
+                liveness: Liveness {
                     datagrams: 0,
-                    at: Instant::now(),
-                    asked: false,
+                    last_received: Instant::now(),
+                    probe_sent: false,
                 },
             }),
-            outgoing: Notify::new(),
-            polls_allowed: Semaphore::new(usize::from(2 * POLL_GROUP)),
-            polls_unread: Semaphore::new(0),
+            wake_writer: Notify::new(),
+            long_poll_permits: Semaphore::new(usize::from(2 * LONG_POLL_GROUP)),
+            unread_long_polls: Semaphore::new(0),
         });
-        tracker.spawn(lane.clone().pace_polls());
-        tracker.spawn(lane.clone().remeasure_distance());
-        tracker.spawn(lane.clone().write(send));
-        tracker.spawn(lane.clone().read(receive, reader, told_ring));
+        tracker.spawn(lane.clone().pace_long_polls());
+        tracker.spawn(lane.clone().remeasure_rtt());
+        tracker.spawn(lane.clone().write_loop(send));
+        tracker.spawn(lane.clone().read_loop(receive, reader, on_ring_update));
         lane
     }
 
@@ -160,33 +160,33 @@ impl Lane {
     }
 
     /// Appends a request to the outgoing buffer. The writing task sends it unless the connection is lost.
-    pub(crate) fn send(self: &Arc<Self>, request: &Request) -> Result<Waiting, SendError> {
+    pub(crate) fn send(self: &Arc<Self>, request: &Request) -> Result<PendingResponse, SendError> {
         let request = request.for_protocol(self.protocol);
         let (sender, receiver) = oneshot::channel();
-        let (id, first) = {
+        let (id, was_empty) = {
             let mut shared = self.lock();
             if shared.closed {
                 return Err(SendError::Closed);
             }
-            if shared.out.len() > WAITING_BYTES_MAX {
+            if shared.send_buffer.len() > SEND_BUFFER_BYTES_MAX {
                 return Err(SendError::Full(Limit::LaneBytes));
             }
             if shared.pending.len() >= REQUESTS_MAX {
                 return Err(SendError::Full(Limit::LaneRequests));
             }
-            let first = shared.out.is_empty();
+            let was_empty = shared.send_buffer.is_empty();
             let id = shared.pending.insert(sender);
-            if let Err(error) = request.append_to(&mut shared.out, id) {
+            if let Err(error) = request.append_to(&mut shared.send_buffer, id) {
                 shared.pending.take(id);
                 return Err(SendError::Encode(error));
             }
             shared.unsent += 1;
-            (id, first)
+            (id, was_empty)
         };
-        if first {
-            self.outgoing.notify_one();
+        if was_empty {
+            self.wake_writer.notify_one();
         }
-        Ok(Waiting {
+        Ok(PendingResponse {
             lane: self.clone(),
             id,
             receiver,
@@ -195,31 +195,31 @@ impl Lane {
     }
 
     /// Waits until a long poll may be sent, or the connection is closed. Cancel-safe.
-    pub(crate) async fn admit_poll(&self) {
-        if let Ok(permit) = self.polls_allowed.acquire().await {
+    pub(crate) async fn admit_long_poll(&self) {
+        if let Ok(permit) = self.long_poll_permits.acquire().await {
             permit.forget();
-            self.polls_unread.add_permits(1);
+            self.unread_long_polls.add_permits(1);
         }
     }
 
     /// Admits another group of long polls whenever the node has read one. They have no early answer, but the
     /// node reads in order, so the answer to a later request shows that.
-    async fn pace_polls(self: Arc<Self>) {
-        while let Ok(group) = self.polls_unread.acquire_many(POLL_GROUP.into()).await {
+    async fn pace_long_polls(self: Arc<Self>) {
+        while let Ok(group) = self.unread_long_polls.acquire_many(LONG_POLL_GROUP.into()).await {
             group.forget();
             if let Ok(mut probe) = self.send(&Request::Ring) {
                 probe.answer().await;
             }
-            self.polls_allowed.add_permits(POLL_GROUP.into());
+            self.long_poll_permits.add_permits(LONG_POLL_GROUP.into());
         }
     }
 
     /// Probes a node that seems distant, in case it was only busy during the handshake. Routing avoids such a
     /// node, so no request would correct the estimate. Nor do keep-alives, whose acknowledgements are
     /// delayed.
-    async fn remeasure_distance(self: Arc<Self>) {
-        let mut pause = REMEASURE_AFTER;
-        while timeout(pause, self.connection.closed()).await.is_err() && self.min_rtt() > FAR_MIN {
+    async fn remeasure_rtt(self: Arc<Self>) {
+        let mut pause = REMEASURE_RTT_AFTER;
+        while timeout(pause, self.connection.closed()).await.is_err() && self.min_rtt() > NEARBY_RTT_MARGIN {
             if let Ok(mut probe) = self.send(&Request::Ring) {
                 probe.answer().await;
             }
@@ -232,11 +232,11 @@ impl Lane {
         let mut shared = self.lock();
         let waited = shared.pending.take(id).is_some();
         if waited && !shared.closed {
-            let first = shared.out.is_empty();
-            append_cancel(&mut shared.out, id);
+            let was_empty = shared.send_buffer.is_empty();
+            append_cancel(&mut shared.send_buffer, id);
             drop(shared);
-            if first {
-                self.outgoing.notify_one();
+            if was_empty {
+                self.wake_writer.notify_one();
             }
         }
     }
@@ -246,20 +246,20 @@ impl Lane {
         let waiting = {
             let mut shared = self.lock();
             shared.closed = true;
-            shared.out = BytesMut::new();
+            shared.send_buffer = BytesMut::new();
             shared.pending.drain()
         };
         self.connection.close(code.into(), b"");
-        self.outgoing.notify_one();
-        self.polls_allowed.close();
-        self.polls_unread.close();
+        self.wake_writer.notify_one();
+        self.long_poll_permits.close();
+        self.unread_long_polls.close();
         // Dropping the answer channels tells every waiting caller that the connection is lost.
         drop(waiting);
     }
 
     /// Closes the connection if the node owes answers and sends no datagrams. Call this often: a
     /// killed node sends nothing, and QUIC alone would notice only after half a minute.
-    pub(crate) fn watch(self: &Arc<Self>, now: Instant) {
+    pub(crate) fn check_liveness(self: &Arc<Self>, now: Instant) {
         let datagrams = self.connection.stats().udp_rx.datagrams;
         let silence = {
             let mut shared = self.lock();
@@ -267,24 +267,24 @@ impl Lane {
                 return;
             }
             let idle = shared.pending.is_empty();
-            let heard = &mut shared.heard;
-            if idle || datagrams != heard.datagrams {
-                *heard = Heard {
+            let liveness = &mut shared.liveness;
+            if idle || datagrams != liveness.datagrams {
+                *liveness = Liveness {
                     datagrams,
-                    at: now,
-                    asked: false,
+                    last_received: now,
+                    probe_sent: false,
                 };
                 return;
             }
-            if !heard.asked && now.duration_since(heard.at) > QUIET {
+            if !liveness.probe_sent && now.duration_since(liveness.last_received) > QUIET {
                 // This process may have been paused. The node still gets its full time to answer the probe.
-                heard.at = now - QUIET;
+                liveness.last_received = now - QUIET;
             }
-            let silence = now.duration_since(heard.at);
-            if silence < QUIET || (heard.asked && silence < DEAD) {
+            let silence = now.duration_since(liveness.last_received);
+            if silence < QUIET || (liveness.probe_sent && silence < DEAD) {
                 return;
             }
-            heard.asked = true;
+            liveness.probe_sent = true;
             silence
         };
         if silence >= DEAD {
@@ -300,20 +300,20 @@ impl Lane {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Shared> {
+    fn lock(&self) -> MutexGuard<'_, ConnectionState> {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn write(self: Arc<Self>, mut send: SendStream) {
+    async fn write_loop(self: Arc<Self>, mut send: SendStream) {
         loop {
-            self.outgoing.notified().await;
+            self.wake_writer.notified().await;
             let out = {
                 let mut shared = self.lock();
                 if shared.closed {
                     return;
                 }
                 shared.unsent = 0;
-                shared.out.split().freeze()
+                shared.send_buffer.split().freeze()
             };
             if let Err(error) = send.write_chunk(out).await {
                 tracing::debug!(node = self.node, %error, "cannot write to the node");
@@ -323,11 +323,11 @@ impl Lane {
         }
     }
 
-    async fn read(
+    async fn read_loop(
         self: Arc<Self>,
         mut receive: RecvStream,
         mut reader: FrameReader,
-        told_ring: impl Fn(&str, &[u8]) + Send + Sync,
+        on_ring_update: impl Fn(&str, &[u8]) + Send + Sync,
     ) {
         let mut chunks = [const { Bytes::new() }; READ_CHUNKS];
         let mut frames = Vec::new();
@@ -343,7 +343,7 @@ impl Lane {
                     }
                 }
             }
-            dispatch(self.match_answers(&mut frames, &told_ring)).await;
+            dispatch(self.match_answers(&mut frames, &on_ring_update)).await;
             match receive.read_chunks(&mut chunks).await {
                 Ok(Some(count)) => {
                     let full = chunks.iter_mut().take(count);
@@ -360,16 +360,16 @@ impl Lane {
     }
 
     /// Pairs each answer frame with the caller that waits for it. Passes rings that the node sent
-    /// unasked to `told_ring`.
+    /// unasked to `on_ring_update`.
     fn match_answers(
         &self,
         frames: &mut Vec<Frame>,
-        told_ring: impl Fn(&str, &[u8]),
+        on_ring_update: impl Fn(&str, &[u8]),
     ) -> Vec<Answer> {
         // Frames with id zero answer no request: the node sends them unasked.
-        let told = frames.extract_if(.., |frame| frame.id == 0);
-        for frame in told.filter(|frame| frame.kind == kind::RING_IS) {
-            told_ring(&self.node, &frame.body);
+        let pushed = frames.extract_if(.., |frame| frame.id == 0);
+        for frame in pushed.filter(|frame| frame.kind == kind::RING_REPLY) {
+            on_ring_update(&self.node, &frame.body);
         }
         let mut shared = self.lock();
         frames
@@ -385,29 +385,29 @@ type Answer = (oneshot::Sender<Frame>, Frame);
 /// Passes each answer to its caller. Yields after each group of gets, so that their callers can send
 /// new requests, and the nodes work meanwhile. Writes would gain nothing, since they wait for disks.
 async fn dispatch(answers: Vec<Answer>) {
-    let group = GROUP_GETS.max(answers.len().div_ceil(GROUPS_MAX));
+    let group = GETS_PER_YIELD.max(answers.len().div_ceil(DISPATCH_GROUPS_MAX));
     let mut gets = 0;
-    for (taker, frame) in answers {
+    for (sender, frame) in answers {
         if gets == group {
             yield_now().await;
             gets = 0;
         }
-        gets += usize::from(frame.kind == kind::GOT);
+        gets += usize::from(frame.kind == kind::GET_REPLY);
         // Ignore a send error: the caller may just have stopped waiting for this answer.
-        drop(taker.send(frame));
+        drop(sender.send(frame));
     }
 }
 
 /// A request that has been sent. Dropping this cancels it.
 #[derive(Debug)]
-pub(crate) struct Waiting {
+pub(crate) struct PendingResponse {
     lane: Arc<Lane>,
     id: u64,
     receiver: oneshot::Receiver<Frame>,
     answered: bool,
 }
 
-impl Waiting {
+impl PendingResponse {
     /// Waits for the answer; `None` if the connection was lost first. Cancel-safe.
     pub(crate) async fn answer(&mut self) -> Option<Frame> {
         let answer = (&mut self.receiver).await.ok();
@@ -416,7 +416,7 @@ impl Waiting {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for PendingResponse {
     fn drop(&mut self) {
         if !self.answered {
             self.lane.cancel(self.id);
@@ -433,21 +433,21 @@ mod tests {
 
     use super::*;
 
-    /// Returns the sizes of the groups in which `hand_out` delivers `count` answers of this kind.
-    fn groups(kind: u16, count: usize) -> Vec<usize> {
+    /// Returns the sizes of the groups in which `copy_client_files` delivers `count` answers of this kind.
+    fn dispatch_group_sizes(kind: u16, count: usize) -> Vec<usize> {
         let frame = Frame {
             kind,
             flags: 0,
             id: 1,
             body: Bytes::new(),
         };
-        let (takers, mut callers): (Vec<_>, Vec<_>) =
+        let (senders, mut callers): (Vec<_>, Vec<_>) =
             (0..count).map(|_| oneshot::channel()).unzip();
-        let answers = takers.into_iter().map(|taker| (taker, frame.clone()));
-        let mut handing = pin!(dispatch(answers.collect()));
+        let answers = senders.into_iter().map(|sender| (sender, frame.clone()));
+        let mut dispatching = pin!(dispatch(answers.collect()));
         let mut groups = Vec::new();
         loop {
-            let state = handing
+            let state = dispatching
                 .as_mut()
                 .poll(&mut Context::from_waker(Waker::noop()));
             let answered = callers.extract_if(.., |caller| caller.try_recv().is_ok());
@@ -460,9 +460,9 @@ mod tests {
 
     #[test]
     fn answers_to_gets_are_handed_out_in_a_few_groups() {
-        assert_eq!(groups(kind::GOT, GROUP_GETS), [GROUP_GETS]);
-        assert_eq!(groups(kind::GOT, GROUP_GETS + 1), [GROUP_GETS, 1]);
-        assert_eq!(groups(kind::GOT, 1_000), [250; GROUPS_MAX]);
-        assert_eq!(groups(kind::WRITTEN, 1_000), [1_000]);
+        assert_eq!(dispatch_group_sizes(kind::GET_REPLY, GETS_PER_YIELD), [GETS_PER_YIELD]);
+        assert_eq!(dispatch_group_sizes(kind::GET_REPLY, GETS_PER_YIELD + 1), [GETS_PER_YIELD, 1]);
+        assert_eq!(dispatch_group_sizes(kind::GET_REPLY, 1_000), [250; DISPATCH_GROUPS_MAX]);
+        assert_eq!(dispatch_group_sizes(kind::WRITE_REPLY, 1_000), [1_000]);
     }
 }

@@ -7,36 +7,36 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-const LIMIT_MIN: Duration = Duration::from_millis(30);
-const LIMIT_MAX: Duration = Duration::from_secs(1);
+const SLOW_THRESHOLD_MIN: Duration = Duration::from_millis(30);
+const SLOW_THRESHOLD_MAX: Duration = Duration::from_secs(1);
 /// Time without a sample after which the expected latency is halved.
 const HALF_LIFE: Duration = Duration::from_secs(2);
 
 /// How fast one node answers.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Latency {
+pub(crate) struct LatencyEstimator {
     mean_us: u64,
     deviation_us: u64,
-    at: Option<Instant>,
+    last_sample_at: Option<Instant>,
 }
 
-impl Latency {
+impl LatencyEstimator {
     pub(crate) fn record(&mut self, sample: Duration, now: Instant) {
         let sample = u64::try_from(sample.as_micros()).unwrap_or(u64::MAX / 16);
-        self.at = Some(now);
+        self.last_sample_at = Some(now);
         if self.mean_us == 0 {
             self.mean_us = sample.max(1);
             self.deviation_us = sample / 2;
             return;
         }
-        let off = sample.abs_diff(self.mean_us);
-        self.deviation_us = (3 * self.deviation_us + off) / 4;
+        let deviation = sample.abs_diff(self.mean_us);
+        self.deviation_us = (3 * self.deviation_us + deviation) / 4;
         self.mean_us = ((7 * self.mean_us + sample) / 8).max(1);
     }
 
     /// The expected latency of the next answer; zero if unknown.
     pub(crate) fn expected(self, now: Instant) -> Duration {
-        let Some(at) = self.at else {
+        let Some(at) = self.last_sample_at else {
             return Duration::ZERO;
         };
         let halves = now.duration_since(at).as_secs() / HALF_LIFE.as_secs();
@@ -45,12 +45,12 @@ impl Latency {
     }
 
     /// How long an answer may take before the node counts as slow.
-    pub(crate) fn limit(self) -> Duration {
+    pub(crate) fn slow_threshold(self) -> Duration {
         if self.mean_us == 0 {
-            return LIMIT_MAX;
+            return SLOW_THRESHOLD_MAX;
         }
         let limit = self.mean_us.saturating_add(8 * self.deviation_us);
-        Duration::from_micros(limit).clamp(LIMIT_MIN, LIMIT_MAX)
+        Duration::from_micros(limit).clamp(SLOW_THRESHOLD_MIN, SLOW_THRESHOLD_MAX)
     }
 }
 
@@ -61,24 +61,24 @@ mod tests {
     #[test]
     fn the_limit_follows_what_is_measured() {
         let now = Instant::now();
-        let mut latency = Latency::default();
-        assert_eq!(latency.limit(), LIMIT_MAX);
+        let mut latency = LatencyEstimator::default();
+        assert_eq!(latency.slow_threshold(), SLOW_THRESHOLD_MAX);
         for _ in 0..100 {
             latency.record(Duration::from_micros(500), now);
         }
-        assert_eq!(latency.limit(), LIMIT_MIN);
+        assert_eq!(latency.slow_threshold(), SLOW_THRESHOLD_MIN);
         for _ in 0..100 {
             latency.record(Duration::from_millis(100), now);
         }
-        assert!(latency.limit() >= Duration::from_millis(100));
+        assert!(latency.slow_threshold() >= Duration::from_millis(100));
         latency.record(Duration::MAX, now);
-        assert_eq!(latency.limit(), LIMIT_MAX);
+        assert_eq!(latency.slow_threshold(), SLOW_THRESHOLD_MAX);
     }
 
     #[test]
     fn a_node_that_was_slow_once_is_worth_a_try_later() {
         let now = Instant::now();
-        let mut latency = Latency::default();
+        let mut latency = LatencyEstimator::default();
         assert_eq!(latency.expected(now), Duration::ZERO);
         latency.record(Duration::from_millis(800), now);
         assert_eq!(latency.expected(now), Duration::from_millis(800));

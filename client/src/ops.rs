@@ -11,4 +11,4 @@ pub(crate) mod update;
 mod wait;
 pub(crate) mod write;
 
-pub(crate) use target::{Target, millis};
+pub(crate) use target::{OpScope, millis_ceil};

@@ -12,30 +12,30 @@ struct Slot<T> {
 
 /// A map from request ids to values, which assigns the ids itself.
 #[derive(Debug)]
-pub(crate) struct Pending<T> {
+pub(crate) struct PendingRequests<T> {
     slots: Vec<Slot<T>>,
-    free: Vec<u32>,
+    free_slots: Vec<u32>,
 }
 
-impl<T> Pending<T> {
+impl<T> PendingRequests<T> {
     pub(crate) const fn new() -> Self {
         Self {
             slots: Vec::new(),
-            free: Vec::new(),
+            free_slots: Vec::new(),
         }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.slots.len() == self.free.len()
+        self.slots.len() == self.free_slots.len()
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.slots.len() - self.free.len()
+        self.slots.len() - self.free_slots.len()
     }
 
     /// Stores `value` and returns its request id. Ids are never zero, which the Hello message uses.
     pub(crate) fn insert(&mut self, value: T) -> u64 {
-        let index = self.free.pop().unwrap_or_else(|| {
+        let index = self.free_slots.pop().unwrap_or_else(|| {
             self.slots.push(Slot {
                 generation: 0,
                 value: None,
@@ -58,7 +58,7 @@ impl<T> Pending<T> {
             return None;
         }
         let value = slot.value.take()?;
-        self.free.push(index);
+        self.free_slots.push(index);
         Some(value)
     }
 
@@ -67,7 +67,7 @@ impl<T> Pending<T> {
         let mut values = Vec::new();
         for (index, slot) in (0..).zip(&mut self.slots) {
             if let Some(value) = slot.value.take() {
-                self.free.push(index);
+                self.free_slots.push(index);
                 values.push(value);
             }
         }
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn a_value_is_given_back_once() {
-        let mut pending = Pending::new();
+        let mut pending = PendingRequests::new();
         let a = pending.insert("a");
         let b = pending.insert("b");
         assert_eq!(pending.take(b), Some("b"));
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn an_old_id_does_not_reach_the_slots_next_value() {
-        let mut pending = Pending::new();
+        let mut pending = PendingRequests::new();
         let old = pending.insert("old");
         pending.take(old);
         let new = pending.insert("new");
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn ids_nobody_gave_out_find_nothing() {
-        let mut pending = Pending::<()>::new();
+        let mut pending = PendingRequests::<()>::new();
         for id in [0, 1, u64::MAX, 1 << 32] {
             assert_eq!(pending.take(id), None);
         }
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn draining_leaves_every_slot_free() {
-        let mut pending = Pending::new();
+        let mut pending = PendingRequests::new();
         let ids: Vec<u64> = (0..10).map(|n| pending.insert(n)).collect();
         pending.take(ids[3]);
         assert_eq!(pending.drain().len(), 9);

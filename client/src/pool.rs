@@ -30,40 +30,40 @@ use crate::{
     failover::Failover,
     ids::OpId,
     lane::Lane,
-    link::{DialCause, DialError, FAILOVER_AFTER, Link},
+    link::{DialCause, DialError, FAILOVER_AFTER, NodeLink},
     profile::Profile,
-    queue::{Queue, Timeout},
-    routing::{Preference, scatter},
+    queue::{AdmissionQueue, Timeout},
+    routing::{Preference, splitmix64},
     runtime::IoRuntime,
-    table::{Route, RoutingInputs, Table},
+    table::{Route, RoutingInputs, RoutingTable},
     tls::Credentials,
     transport,
     transport::close,
 };
-use quorate_wire::{Request, Response, RingReply, Writers, decode_body};
+use quorate_wire::{Request, Response, RingReply, WriterPool, decode_body};
 
 /// Waits and feeds in flight. Even if all go to one node, its connection has room for other requests.
 const LONG_POLLS_MAX: usize = 12_288;
 /// How long a client that ends may take to release its locks, or to tell the nodes.
-const CLOSE_LIMIT: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of one connection attempt. A node allows as much for a handshake.
-const DIAL_LIMIT: Duration = Duration::from_secs(5);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the client waits for one seed address (a node listed in the profile) before it also dials
 /// the next.
-const SEED_HEAD_START: Duration = Duration::from_millis(200);
+const SEED_DIAL_STAGGER: Duration = Duration::from_millis(200);
 /// Timeout of a request for a newer ring.
-const RING_LIMIT: Duration = Duration::from_secs(2);
+const RING_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the background task checks for silent nodes, and reconnects to lost ones.
 const MAINTENANCE_PERIOD: Duration = Duration::from_millis(50);
 
 /// What a [`ClientBuilder`](crate::ClientBuilder) has collected.
 #[derive(Clone, Debug)]
-pub(crate) struct Settings {
+pub(crate) struct ClientSettings {
     pub(crate) profile: Profile,
     pub(crate) timeout: Timeout,
-    pub(crate) pin: Option<String>,
+    pub(crate) pinned_node: Option<String>,
     pub(crate) in_flight_max: usize,
-    pub(crate) discovers: bool,
+    pub(crate) discovers_nodes: bool,
 }
 
 /// The connections and the ring, shared by all clones of a client.
@@ -72,26 +72,26 @@ pub(crate) struct Pool {
     credentials: Credentials,
     endpoint: Endpoint,
     /// The nodes at the addresses in the profile (the seeds). Used when no member of the ring can be reached.
-    seeds: Vec<Arc<Link>>,
-    pinned: Option<Arc<Link>>,
+    seeds: Vec<Arc<NodeLink>>,
+    pinned: Option<Arc<NodeLink>>,
     /// The site whose nodes this client uses: the profile's, or else that of the first node that answered.
     site: OnceLock<String>,
-    table: ArcSwapOption<Table>,
-    installing: Mutex<()>,
+    routing_table: ArcSwapOption<RoutingTable>,
+    ring_update_lock: Mutex<()>,
     /// False if only the seeds may be dialled.
-    discovers: bool,
-    pub(crate) operations: Queue,
-    pub(crate) long_polls: Queue,
+    discovers_nodes: bool,
+    pub(crate) operation_queue: AdmissionQueue,
+    pub(crate) long_poll_queue: AdmissionQueue,
     pub(crate) failover: Failover,
     pub(crate) clock: ClusterClock,
     /// Held while one write asks for the cluster's time, so that the others need not.
-    pub(crate) asking_time: tokio::sync::Mutex<()>,
-    writers: Mutex<Writers>,
-    seeds_drawn: AtomicU64,
+    pub(crate) clock_sync_lock: tokio::sync::Mutex<()>,
+    writers: Mutex<WriterPool>,
+    next_rng_seed: AtomicU64,
     tracker: TaskTracker,
     pub(crate) runtime: IoRuntime,
     /// The tasks that take, renew and release locks.
-    pub(crate) locks: TaskTracker,
+    pub(crate) lock_tasks: TaskTracker,
     /// Cancelled before `stop`, while locks can still be released.
     pub(crate) closing: CancellationToken,
     pub(crate) stop: CancellationToken,
@@ -101,35 +101,35 @@ pub(crate) struct Pool {
 impl Pool {
     /// Connects to the first node that answers, and gets the ring from it.
     pub(crate) async fn connect(
-        settings: Settings,
+        settings: ClientSettings,
         runtime: IoRuntime,
     ) -> Result<Arc<Self>, ConnectError> {
         let profile = &settings.profile;
         let credentials = profile.credentials()?;
         let stop = CancellationToken::new();
-        let link = |address: &str| Arc::new(Link::new(None, address.to_owned()));
+        let link = |address: &str| Arc::new(NodeLink::new(None, address.to_owned()));
         let pool = Arc::new(Self {
             credentials,
-            endpoint: transport::dialler()?,
+            endpoint: transport::client_endpoint()?,
             seeds: profile.nodes.iter().map(|address| link(address)).collect(),
-            pinned: settings.pin.as_deref().map(link),
+            pinned: settings.pinned_node.as_deref().map(link),
             site: profile
                 .site
                 .clone()
                 .map_or_else(OnceLock::new, OnceLock::from),
-            table: ArcSwapOption::empty(),
-            installing: Mutex::new(()),
-            discovers: settings.discovers,
-            operations: Queue::new(settings.in_flight_max),
-            long_polls: Queue::new(LONG_POLLS_MAX),
+            routing_table: ArcSwapOption::empty(),
+            ring_update_lock: Mutex::new(()),
+            discovers_nodes: settings.discovers_nodes,
+            operation_queue: AdmissionQueue::new(settings.in_flight_max),
+            long_poll_queue: AdmissionQueue::new(LONG_POLLS_MAX),
             failover: Failover::default(),
             clock: ClusterClock::default(),
-            asking_time: tokio::sync::Mutex::default(),
+            clock_sync_lock: tokio::sync::Mutex::default(),
             writers: Mutex::default(),
-            seeds_drawn: AtomicU64::new(draw_seed()?),
+            next_rng_seed: AtomicU64::new(random_seed()?),
             tracker: TaskTracker::new(),
             runtime,
-            locks: TaskTracker::new(),
+            lock_tasks: TaskTracker::new(),
             closing: stop.child_token(),
             stop: stop.clone(),
             _stop_on_drop: stop.drop_guard(),
@@ -138,11 +138,11 @@ impl Pool {
             Ok(result) => result?,
             Err(_) => return Err(pool.connect_error()),
         }
-        let upkeep = maintain_connections(Arc::downgrade(&pool), pool.stop.clone());
+        let maintenance = maintain_connections(Arc::downgrade(&pool), pool.stop.clone());
         // A runtime that ends drops this task, which closes the client.
         let open = pool.stop.clone().drop_guard();
         pool.tracker.spawn(async move {
-            upkeep.await;
+            maintenance.await;
             drop(open);
         });
         Ok(pool)
@@ -153,7 +153,7 @@ impl Pool {
         let mut seeds = self.entry_points().to_vec();
         let mut refusal = None;
         let (lane, ring) = loop {
-            if let Some((position, lane)) = self.first_seed(&seeds).await {
+            if let Some((position, lane)) = self.connect_to_any_seed(&seeds).await {
                 if self.is_pinned() {
                     return Ok(());
                 }
@@ -171,20 +171,20 @@ impl Pool {
             if !is_slow || self.permanent_error().is_some() {
                 return Err(refusal.unwrap_or_else(|| self.connect_error()));
             }
-            sleep(SEED_HEAD_START).await;
+            sleep(SEED_DIAL_STAGGER).await;
         };
         if !is_site_given && ring.sites().any(|site| site != self.site()) {
-            self.check_seeds(&ring).await?;
+            self.check_seed_sites(&ring).await?;
         }
-        self.install(ring);
-        self.adopt(lane);
+        self.install_ring(ring);
+        self.reuse_seed_connection(lane);
         Ok(())
     }
 
     /// Fails if a seed is in another site than the first one that answered. The client's site would then
     /// depend on which node is faster. A seed that the ring does not list by its address is asked.
-    async fn check_seeds(self: &Arc<Self>, ring: &Ring) -> Result<(), ConnectError> {
-        let mixed = |seed: &Link| {
+    async fn check_seed_sites(self: &Arc<Self>, ring: &Ring) -> Result<(), ConnectError> {
+        let mixed = |seed: &NodeLink| {
             ConnectError::Site(format!(
                 "the nodes in the profile are in several sites: {} is not in {}. List the nodes \
                  of one site, or set site in the profile; the sites are {}",
@@ -221,7 +221,7 @@ impl Pool {
     }
 
     /// The nodes through which the client first connects.
-    fn entry_points(&self) -> &[Arc<Link>] {
+    fn entry_points(&self) -> &[Arc<NodeLink>] {
         if self.is_pinned() {
             self.pinned.as_slice()
         } else {
@@ -230,7 +230,7 @@ impl Pool {
     }
 
     /// Dials the seeds with staggered starts, and returns the first connection and the position of its seed.
-    async fn first_seed(self: &Arc<Self>, seeds: &[Arc<Link>]) -> Option<(usize, Arc<Lane>)> {
+    async fn connect_to_any_seed(self: &Arc<Self>, seeds: &[Arc<NodeLink>]) -> Option<(usize, Arc<Lane>)> {
         let mut dials = JoinSet::new();
         let mut seeds = seeds.iter().enumerate();
         loop {
@@ -238,7 +238,7 @@ impl Pool {
                 let pool = self.clone();
                 let seed = seed.clone();
                 dials.spawn(async move {
-                    let _turn = seed.dialling.lock().await;
+                    let _guard = seed.dial_lock.lock().await;
                     pool.dial(&seed).await.map(|lane| (position, lane))
                 });
             }
@@ -247,14 +247,14 @@ impl Pool {
                 done = dials.join_next() => if let Ok(Ok(connected)) = done? {
                     return Some(connected);
                 },
-                () = sleep(SEED_HEAD_START), if seeds.len() > 0 => {}
+                () = sleep(SEED_DIAL_STAGGER), if seeds.len() > 0 => {}
             }
         }
     }
 
     fn permanent_error(&self) -> Option<ConnectError> {
         let mut links = self.entry_points().iter();
-        links.find_map(|link| link.last_error()?.permanent(&link.label()))
+        links.find_map(|link| link.last_error()?.permanent_error(&link.label()))
     }
 
     /// Explains why the client has not connected.
@@ -263,7 +263,7 @@ impl Pool {
         if let Some(lane) = links.iter().find_map(|link| link.lane()) {
             return ConnectError::Ring(format!("{} did not respond in time", lane.node()));
         }
-        let why = |link: &Arc<Link>| {
+        let why = |link: &Arc<NodeLink>| {
             let error = link
                 .last_error()
                 .filter(|error| error.cause != DialCause::TimedOut);
@@ -280,21 +280,21 @@ impl Pool {
     /// [`FAILOVER_AFTER`]. A slower attempt continues in the background, for the caller's next try.
     pub(crate) async fn connection_to(
         self: &Arc<Self>,
-        link: Arc<Link>,
+        link: Arc<NodeLink>,
     ) -> Result<Arc<Lane>, DialError> {
         let dialled = async {
-            let turn = link.dialling.clone().lock_owned().await;
+            let guard = link.dial_lock.clone().lock_owned().await;
             if let Some(lane) = link.lane() {
                 return Some(Ok(lane));
             }
             if let Some(error) = link.backoff_error(Instant::now()) {
                 return Some(Err(error));
             }
-            link.began_dial(Instant::now());
+            link.on_dial_started(Instant::now());
             let pool = self.clone();
             let link = link.clone();
             let attempt = Box::pin(async move {
-                let _turn = turn;
+                let _guard = guard;
                 pool.stop.run_until_cancelled(pool.dial(&link)).await
             });
             self.tracker
@@ -306,17 +306,17 @@ impl Pool {
             Ok(Some(result)) => result,
             Ok(None) => Err(DialError {
                 message: "this client was closed".to_owned(),
-                cause: DialCause::Passing,
+                cause: DialCause::Transient,
             }),
             Err(_) => Err(DialError::timed_out(&link)),
         }
     }
 
     /// Makes one connection attempt. Must run on the client's own runtime, with the link's lock held.
-    async fn dial(self: &Arc<Self>, link: &Link) -> Result<Arc<Lane>, DialError> {
+    async fn dial(self: &Arc<Self>, link: &NodeLink) -> Result<Arc<Lane>, DialError> {
         let epoch = self.epoch();
         let open = dial::open(&self.endpoint, &self.credentials, link, epoch);
-        let mut open = Box::pin(timeout(DIAL_LIMIT, open));
+        let mut open = Box::pin(timeout(DIAL_TIMEOUT, open));
         let opened = if let Ok(opened) = timeout(FAILOVER_AFTER, &mut open).await {
             opened
         } else {
@@ -326,14 +326,14 @@ impl Pool {
         let opened = opened.unwrap_or_else(|_| Err(DialError::timed_out(link)));
         let opened = opened.and_then(|opened| {
             let site = self.site.get_or_init(|| opened.site().to_owned());
-            opened.only_in(site)
+            opened.require_site(site)
         });
         match opened {
             Ok(opened) => {
                 let pool = Arc::downgrade(self);
-                let told_ring = move |node: &str, body: &[u8]| {
+                let on_ring_update = move |node: &str, body: &[u8]| {
                     if let Some(pool) = pool.upgrade() {
-                        pool.told_ring(node, body);
+                        pool.on_ring_update(node, body);
                     }
                 };
                 let connection = opened.connection;
@@ -342,10 +342,10 @@ impl Pool {
                 let reader = opened.reader;
                 let tracker = &self.tracker;
                 let lane =
-                    Lane::start(connection, hello, send, receive, reader, tracker, told_ring);
-                link.opened(lane.clone());
+                    Lane::start(connection, hello, send, receive, reader, tracker, on_ring_update);
+                link.on_connected(lane.clone());
                 if epoch != 0 && epoch < opened.reply.ring_epoch {
-                    self.tracker.spawn(refresh(self.clone(), lane.clone()));
+                    self.tracker.spawn(refresh_ring(self.clone(), lane.clone()));
                 }
                 Ok(lane)
             }
@@ -357,30 +357,30 @@ impl Pool {
     }
 
     /// Makes requests prefer other nodes, until there is a connection to this one.
-    fn mark_down(self: &Arc<Self>, link: &Link, error: DialError) {
+    fn mark_down(self: &Arc<Self>, link: &NodeLink, error: DialError) {
         tracing::debug!(node = link.label(), %error, "cannot connect");
-        link.failed(error, Instant::now(), self.seed());
+        link.on_dial_failed(error, Instant::now(), self.rng_seed());
         // The node may have a new address, so fetch the current ring from any connected node.
         if let Some(lane) = self.any_lane() {
-            self.tracker.spawn(refresh(self.clone(), lane));
+            self.tracker.spawn(refresh_ring(self.clone(), lane));
         }
     }
 
     /// The best node for a request among those not in `tried`.
-    pub(crate) fn choose(
+    pub(crate) fn choose_node(
         &self,
         route: Route<'_>,
         preference: Preference,
-        tried: &[Arc<Link>],
-    ) -> Option<Arc<Link>> {
+        tried: &[Arc<NodeLink>],
+    ) -> Option<Arc<NodeLink>> {
         if let Some(pinned) = &self.pinned {
             return tried.is_empty().then(|| pinned.clone());
         }
-        let table = self.table.load();
+        let table = self.routing_table.load();
         let table = table.as_ref()?;
         let inputs = RoutingInputs {
             now: Instant::now(),
-            word: scatter(self.seed()),
+            random: splitmix64(self.rng_seed()),
         };
         let chosen = table.choose(&self.seeds, route, preference, tried, inputs);
         chosen.cloned()
@@ -388,20 +388,20 @@ impl Pool {
 
     /// Routes further requests for a bucket to this many replicas.
     pub(crate) fn set_replicas(&self, bucket: &str, count: u8) {
-        if let Some(table) = self.table.load().as_ref() {
+        if let Some(table) = self.routing_table.load().as_ref() {
             table.set_replicas(bucket, count);
         }
     }
 
     /// Handles a ring that a node has pushed to this client without a request.
-    fn told_ring(&self, node: &str, body: &[u8]) {
+    fn on_ring_update(&self, node: &str, body: &[u8]) {
         let reply = decode_body::<RingReply>(body).map_err(|error| error.to_string());
         let ring = reply
             .and_then(|reply| Ring::from_bytes(&reply.ring).map_err(|error| error.to_string()));
         match ring {
             Ok(ring) => {
                 tracing::debug!(node, epoch = %ring.epoch(), "received a ring update");
-                self.install(ring);
+                self.install_ring(ring);
             }
             Err(error) => tracing::warn!(node, error, "the node sent an invalid ring"),
         }
@@ -423,10 +423,10 @@ impl Pool {
     /// Asks one node for its ring. The caller sets a timeout.
     async fn fetch_ring(&self, lane: &Arc<Lane>) -> Result<Ring, String> {
         let sent = Instant::now();
-        let mut waiting = lane
+        let mut pending = lane
             .send(&Request::Ring)
             .map_err(|error| format!("{error:?}"))?;
-        let frame = waiting
+        let frame = pending
             .answer()
             .await
             .ok_or_else(|| format!("{} closed the connection", lane.node()))?;
@@ -447,42 +447,42 @@ impl Pool {
 
     /// Uses `ring` for routing, unless a newer ring is known. Of two rings with the same epoch, the
     /// one received later wins, since it has the members' new addresses.
-    pub(crate) fn install(&self, ring: Ring) {
-        let _turn = self
-            .installing
+    pub(crate) fn install_ring(&self, ring: Ring) {
+        let _guard = self
+            .ring_update_lock
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let old = self.table.load_full();
-        if old.as_ref().is_none_or(|old| old.is_behind(&ring)) {
-            let mut table = Table::new(ring, self.site(), old.as_deref());
-            if !self.discovers {
-                table.forget_members();
+        let old = self.routing_table.load_full();
+        if old.as_ref().is_none_or(|old| old.is_outdated_by(&ring)) {
+            let mut table = RoutingTable::new(ring, self.site(), old.as_deref());
+            if !self.discovers_nodes {
+                table.clear_links();
             }
-            self.table.store(Some(Arc::new(table)));
+            self.routing_table.store(Some(Arc::new(table)));
         }
     }
 
     /// Reuses a connection to a seed address as the connection to the ring member that answered there.
-    fn adopt(&self, lane: Arc<Lane>) {
-        let table = self.table.load();
+    fn reuse_seed_connection(&self, lane: Arc<Lane>) {
+        let table = self.routing_table.load();
         if let Some(link) = table.as_ref().and_then(|table| table.link(lane.node())) {
-            link.opened(lane);
+            link.on_connected(lane);
         }
     }
 
     fn epoch(&self) -> u64 {
-        self.table.load().as_ref().map_or(0, |table| table.epoch())
+        self.routing_table.load().as_ref().map_or(0, |table| table.epoch())
     }
 
     /// An open connection to any member of the ring.
     fn any_lane(&self) -> Option<Arc<Lane>> {
-        let table = self.table.load();
+        let table = self.routing_table.load();
         let mut lanes = table.iter().flat_map(|table| table.links());
         lanes.find_map(|link| link.lane())
     }
 
-    fn links(&self) -> Vec<Arc<Link>> {
-        let table = self.table.load();
+    fn links(&self) -> Vec<Arc<NodeLink>> {
+        let table = self.routing_table.load();
         let members = table.iter().flat_map(|table| table.links());
         let all = members.chain(&self.seeds).chain(&self.pinned);
         all.cloned().collect()
@@ -491,9 +491,9 @@ impl Pool {
     /// Closes all connections, and waits until the nodes have been told.
     pub(crate) async fn close(&self) {
         self.closing.cancel();
-        self.locks.close();
+        self.lock_tasks.close();
         // A lock that cannot be released ends with its lease.
-        let _ = timeout(CLOSE_LIMIT, self.locks.wait()).await;
+        let _ = timeout(CLOSE_TIMEOUT, self.lock_tasks.wait()).await;
         self.stop.cancel();
         // Close the endpoint before waiting for the tasks, so that unfinished connection attempts end too.
         self.endpoint.close(close::SHUTDOWN.into(), b"");
@@ -519,13 +519,13 @@ impl Pool {
         OpId::from_bytes(id.to_be_bytes())
     }
 
-    pub(crate) fn writers(&self) -> MutexGuard<'_, Writers> {
+    pub(crate) fn writers(&self) -> MutexGuard<'_, WriterPool> {
         self.writers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A new seed for random choices, different each time.
-    pub(crate) fn seed(&self) -> u64 {
-        self.seeds_drawn.fetch_add(1, Ordering::Relaxed)
+    pub(crate) fn rng_seed(&self) -> u64 {
+        self.next_rng_seed.fetch_add(1, Ordering::Relaxed)
     }
 }
 
@@ -540,7 +540,7 @@ impl Drop for Pool {
         let runtime = self.runtime.clone();
         let endpoint = self.endpoint.clone();
         self.runtime.handle.spawn(async move {
-            let _ = timeout(CLOSE_LIMIT, endpoint.wait_idle()).await;
+            let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
             drop(runtime);
         });
     }
@@ -552,17 +552,17 @@ fn random<const N: usize>() -> [u8; N] {
     bytes
 }
 
-fn draw_seed() -> Result<u64, ConnectError> {
+fn random_seed() -> Result<u64, ConnectError> {
     let mut seed = [0; 8];
     transport::fill_random(&mut seed)?;
     Ok(u64::from_le_bytes(seed))
 }
 
 /// Fetches the ring from a node.
-async fn refresh(pool: Arc<Pool>, lane: Arc<Lane>) {
-    let fetched = timeout(RING_LIMIT, pool.fetch_ring(&lane)).await;
+async fn refresh_ring(pool: Arc<Pool>, lane: Arc<Lane>) {
+    let fetched = timeout(RING_FETCH_TIMEOUT, pool.fetch_ring(&lane)).await;
     match fetched.unwrap_or_else(|late| Err(late.to_string())) {
-        Ok(ring) => pool.install(ring),
+        Ok(ring) => pool.install_ring(ring),
         Err(error) => tracing::debug!(node = lane.node(), error, "cannot fetch the newer ring"),
     }
 }
@@ -580,17 +580,17 @@ async fn maintain_connections(pool: Weak<Pool>, stop: CancellationToken) {
                 let Some(pool) = pool.upgrade() else {
                     return;
                 };
-                upkeep(&pool, now);
+                check_connections(&pool, now);
             }
         }
     }
 }
 
-fn upkeep(pool: &Arc<Pool>, now: Instant) {
+fn check_connections(pool: &Arc<Pool>, now: Instant) {
     for link in pool.links() {
         if let Some(lane) = link.lane() {
-            lane.watch(now);
-        } else if link.wants_dial(now) {
+            lane.check_liveness(now);
+        } else if link.needs_dial(now) {
             let pool = pool.clone();
             pool.tracker.clone().spawn(async move {
                 // `dial` stores any error in the link, so the result is not needed here.

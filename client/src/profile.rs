@@ -74,7 +74,7 @@ pub enum ProfileError {
 }
 
 impl Profile {
-    /// Makes a profile without a file, from the `HOST:PORT` of some nodes and the paths of three PEM files.
+    /// Makes a profile without a file, from the `HOST:DEFAULT_PORT` of some nodes and the paths of three PEM files.
     pub fn new(
         nodes: impl IntoIterator<Item = impl Into<String>>,
         ca: impl Into<PathBuf>,

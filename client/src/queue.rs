@@ -17,14 +17,14 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::retry::Budget;
+use crate::retry::RetryBudget;
 
 /// A value takes one more permit for each of these bytes. With the default number of permits, a burst then
 /// cannot fill a connection's buffer, through which the renewal of a lock must pass.
 const BYTES_PER_PERMIT: usize = 32 << 10;
 /// An operation leaves the queue only with half of its timeout left, or with this much. A write that is
 /// sent at the last moment would end as unknown.
-const RESERVE_MAX: Duration = Duration::from_secs(2);
+const TIME_RESERVE_MAX: Duration = Duration::from_secs(2);
 /// A queue has stalled if this many checks in a row find no progress. Checks are counted instead of time,
 /// because a caller that has blocked its runtime must first collect the answers that came meanwhile.
 const STALL_CHECKS: u32 = 4;
@@ -50,26 +50,26 @@ impl Timeout {
 pub(crate) struct Permit {
     /// What the queue has left of the timeout.
     pub(crate) time_left: Duration,
-    _held: OwnedSemaphorePermit,
+    _permits: OwnedSemaphorePermit,
 }
 
 /// The limits that one class of operations shares.
 #[derive(Debug)]
-pub(crate) struct Queue {
+pub(crate) struct AdmissionQueue {
     permits: Arc<Semaphore>,
-    size: usize,
+    capacity: usize,
     answered: AtomicU64,
-    pub(crate) retries: Budget,
+    pub(crate) retry_budget: RetryBudget,
 }
 
-impl Queue {
+impl AdmissionQueue {
     pub(crate) fn new(in_flight_max: usize) -> Self {
-        let size = in_flight_max.clamp(1, Semaphore::MAX_PERMITS);
+        let capacity = in_flight_max.clamp(1, Semaphore::MAX_PERMITS);
         Self {
-            permits: Arc::new(Semaphore::new(size)),
-            size,
+            permits: Arc::new(Semaphore::new(capacity)),
+            capacity,
             answered: AtomicU64::new(0),
-            retries: Budget::new(),
+            retry_budget: RetryBudget::new(),
         }
     }
 
@@ -77,23 +77,23 @@ impl Queue {
     /// otherwise wait for a dead cluster many times over.
     pub(crate) fn record_progress(&self) {
         self.answered.fetch_add(1, Ordering::Relaxed);
-        self.retries.deposit();
+        self.retry_budget.deposit();
     }
 
     /// Waits for the turn of an operation that sends a value of `bytes`.
     pub(crate) async fn admit(&self, bytes: usize, limit: Timeout) -> Result<Permit, ErrorBody> {
-        let count = (1 + bytes / BYTES_PER_PERMIT).min(self.size);
+        let count = (1 + bytes / BYTES_PER_PERMIT).min(self.capacity);
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        if let Ok(held) = self.permits.clone().try_acquire_many_owned(count) {
+        if let Ok(permits) = self.permits.clone().try_acquire_many_owned(count) {
             return Ok(Permit {
                 time_left: limit.duration(),
-                _held: held,
+                _permits: permits,
             });
         }
         // Boxed, to keep the future of every operation small.
         let permit = match limit {
-            Timeout::Explicit(limit) => Box::pin(self.wait_within(count, limit)).await,
-            Timeout::Default(limit) => Box::pin(self.wait_while_moving(count, limit)).await,
+            Timeout::Explicit(limit) => Box::pin(self.acquire_with_timeout(count, limit)).await,
+            Timeout::Default(limit) => Box::pin(self.acquire_unless_stalled(count, limit)).await,
         };
         permit.ok_or_else(|| {
             let message = "the operation timed out in this client's queue";
@@ -106,34 +106,34 @@ impl Queue {
         })
     }
 
-    async fn wait_within(&self, count: u32, limit: Duration) -> Option<Permit> {
+    async fn acquire_with_timeout(&self, count: u32, limit: Duration) -> Option<Permit> {
         let began = Instant::now();
-        let reserve = (limit / 2).min(RESERVE_MAX);
-        let turn = self.permits.clone().acquire_many_owned(count);
-        let held = timeout(limit.saturating_sub(reserve), turn)
+        let reserve = (limit / 2).min(TIME_RESERVE_MAX);
+        let acquire = self.permits.clone().acquire_many_owned(count);
+        let permits = timeout(limit.saturating_sub(reserve), acquire)
             .await
             .ok()?
             .ok()?;
         let time_left = limit.saturating_sub(began.elapsed());
         (time_left >= reserve).then_some(Permit {
             time_left,
-            _held: held,
+            _permits: permits,
         })
     }
 
-    async fn wait_while_moving(&self, count: u32, limit: Duration) -> Option<Permit> {
-        let mut turn = pin!(self.permits.clone().acquire_many_owned(count));
+    async fn acquire_unless_stalled(&self, count: u32, limit: Duration) -> Option<Permit> {
+        let mut acquire = pin!(self.permits.clone().acquire_many_owned(count));
         let mut stalls = 0;
         while stalls < STALL_CHECKS {
             let before = self.answered.load(Ordering::Relaxed);
-            if let Ok(held) = timeout(limit / STALL_CHECKS, &mut turn).await {
+            if let Ok(permits) = timeout(limit / STALL_CHECKS, &mut acquire).await {
                 return Some(Permit {
                     time_left: limit,
-                    _held: held.ok()?,
+                    _permits: permits.ok()?,
                 });
             }
-            let has_moved = self.answered.load(Ordering::Relaxed) != before;
-            stalls = if has_moved { 0 } else { stalls + 1 };
+            let has_progressed = self.answered.load(Ordering::Relaxed) != before;
+            stalls = if has_progressed { 0 } else { stalls + 1 };
         }
         None
     }

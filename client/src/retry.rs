@@ -13,8 +13,8 @@ use rand_pcg::{Pcg32, rand_core::Rng};
 
 use quorate_wire::ErrorCode;
 
-const PAUSE_FIRST: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_INITIAL: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Growing pauses between retries, with jitter.
 #[derive(Debug)]
@@ -27,70 +27,70 @@ impl Backoff {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             rng: Pcg32::new(seed, 0),
-            ceiling: PAUSE_FIRST,
+            ceiling: BACKOFF_INITIAL,
         }
     }
 
     /// The next pause: random, up to a limit that doubles each time.
-    pub(crate) fn pause(&mut self) -> Duration {
+    pub(crate) fn next_delay(&mut self) -> Duration {
         let ceiling = self.ceiling;
-        self.ceiling = (ceiling * 2).min(PAUSE_MAX);
+        self.ceiling = (ceiling * 2).min(BACKOFF_MAX);
         ceiling * (self.rng.next_u32() >> 16) / (1 << 16)
     }
 }
 
 /// What to do after an error from a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum RetryPolicy {
     /// Do not retry: a retry would fail in the same way.
-    Final,
+    Never,
     /// Retry on a few other nodes, since one of them may succeed.
-    Few,
+    FewNodes,
     /// Retry until the deadline.
-    Again,
+    UntilDeadline,
 }
 
-impl Verdict {
+impl RetryPolicy {
     pub(crate) const fn of(code: ErrorCode) -> Self {
         if matches!(code, ErrorCode::Unavailable | ErrorCode::Internal) {
-            Self::Few
+            Self::FewNodes
         } else if matches!(
             code,
             ErrorCode::Overloaded | ErrorCode::UnknownOutcome | ErrorCode::Stale
         ) {
-            Self::Again
+            Self::UntilDeadline
         } else {
-            Self::Final
+            Self::Never
         }
     }
 }
 
 /// The size of the retry budget, in retries. It suffices if a node dies with a thousand requests in flight.
-const BUDGET_TRIES: u64 = 1024;
+const BUDGET_RETRIES: u64 = 1024;
 /// The cost of a retry, in units of the retry budget. A success earns one unit.
-const TRY: u64 = 5;
+const RETRY_COST: u64 = 5;
 
 /// A token bucket that limits retries: each retry takes from it, and each successful request refills it.
 #[derive(Debug)]
-pub(crate) struct Budget(AtomicU64);
+pub(crate) struct RetryBudget(AtomicU64);
 
-impl Budget {
+impl RetryBudget {
     pub(crate) const fn new() -> Self {
-        Self(AtomicU64::new(BUDGET_TRIES * TRY))
+        Self(AtomicU64::new(BUDGET_RETRIES * RETRY_COST))
     }
 
     /// Adds a fraction of a retry to the budget, after a successful request.
     pub(crate) fn deposit(&self) {
         // Check and add are not atomic, so concurrent calls may slightly overfill the budget. That is
         // harmless.
-        if self.0.load(Ordering::Relaxed) < BUDGET_TRIES * TRY {
+        if self.0.load(Ordering::Relaxed) < BUDGET_RETRIES * RETRY_COST {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Spends one retry; returns false if the budget is empty.
-    pub(crate) fn spend(&self) -> bool {
-        let spend = |left: u64| left.checked_sub(TRY);
+    pub(crate) fn try_spend(&self) -> bool {
+        let spend = |left: u64| left.checked_sub(RETRY_COST);
         self.0
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend)
             .is_ok()
@@ -104,25 +104,25 @@ mod tests {
     #[test]
     fn pauses_grow_to_a_ceiling_and_stay_within_it() {
         let mut backoff = Backoff::new(1);
-        let mut ceiling = PAUSE_FIRST;
+        let mut ceiling = BACKOFF_INITIAL;
         for _ in 0..20 {
-            assert!(backoff.pause() <= ceiling);
-            ceiling = (ceiling * 2).min(PAUSE_MAX);
+            assert!(backoff.next_delay() <= ceiling);
+            ceiling = (ceiling * 2).min(BACKOFF_MAX);
         }
     }
 
     #[test]
     fn pauses_lie_anywhere_below_their_ceiling() {
-        let first = (0..1000).map(|seed| Backoff::new(seed).pause().as_millis());
-        let found: std::collections::BTreeSet<_> = first.collect();
-        assert!((0..PAUSE_FIRST.as_millis()).all(|ms| found.contains(&ms)));
+        let first = (0..1000).map(|seed| Backoff::new(seed).next_delay().as_millis());
+        let delays: std::collections::BTreeSet<_> = first.collect();
+        assert!((0..BACKOFF_INITIAL.as_millis()).all(|ms| delays.contains(&ms)));
     }
 
     #[test]
     fn pauses_are_a_function_of_the_seed() {
         let pauses = |seed| {
             let mut backoff = Backoff::new(seed);
-            (0..8).map(|_| backoff.pause()).collect::<Vec<_>>()
+            (0..8).map(|_| backoff.next_delay()).collect::<Vec<_>>()
         };
         assert_eq!(pauses(7), pauses(7));
         assert_ne!(pauses(7), pauses(8));
@@ -130,24 +130,24 @@ mod tests {
 
     #[test]
     fn the_budget_ends_and_successes_refill_it() {
-        let budget = Budget::new();
-        for _ in 0..BUDGET_TRIES {
-            assert!(budget.spend());
+        let budget = RetryBudget::new();
+        for _ in 0..BUDGET_RETRIES {
+            assert!(budget.try_spend());
         }
-        assert!(!budget.spend());
-        for _ in 0..TRY {
+        assert!(!budget.try_spend());
+        for _ in 0..RETRY_COST {
             budget.deposit();
         }
-        assert!(budget.spend());
-        assert!(!budget.spend());
+        assert!(budget.try_spend());
+        assert!(!budget.try_spend());
     }
 
     #[test]
     fn the_budget_does_not_grow_beyond_its_start() {
-        let budget = Budget::new();
+        let budget = RetryBudget::new();
         (0..100).for_each(|_| budget.deposit());
-        let tries = 0..2 * BUDGET_TRIES;
-        let spent = tries.take_while(|_| budget.spend()).count();
-        assert_eq!(spent as u64, BUDGET_TRIES);
+        let tries = 0..2 * BUDGET_RETRIES;
+        let spent = tries.take_while(|_| budget.try_spend()).count();
+        assert_eq!(spent as u64, BUDGET_RETRIES);
     }
 }

@@ -23,7 +23,7 @@ use smallvec::SmallVec;
 
 /// The state of the connection to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Health {
+pub(crate) enum LinkHealth {
     /// There is a connection.
     Up,
     /// The client has not tried to connect yet.
@@ -35,9 +35,9 @@ pub(crate) enum Health {
 /// A node that may get the request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Candidate {
-    pub(crate) health: Health,
+    pub(crate) health: LinkHealth,
     /// Whether the node is a replica of the key.
-    pub(crate) replica: bool,
+    pub(crate) is_replica: bool,
     /// Number of this client's requests that the node has not answered.
     pub(crate) in_flight: usize,
     /// Number of requests in the connection's outgoing buffer, which will leave as one batch.
@@ -45,7 +45,7 @@ pub(crate) struct Candidate {
     /// The node's expected latency; zero if unknown.
     pub(crate) latency: Duration,
     /// The shortest round trip of the connection to the node; zero if unknown.
-    pub(crate) distance: Duration,
+    pub(crate) min_rtt: Duration,
     /// True if the node has unanswered requests, and has been silent for longer than usual.
     pub(crate) silent: bool,
 }
@@ -56,111 +56,111 @@ pub(crate) enum Preference {
     /// The first candidate in the key's preference list.
     First,
     /// Draw two random candidates, and take the one with the lower expected delay.
-    Soonest,
+    LowestDelay,
     /// Prefer a fast node that already has unsent requests, so that this request shares their
-    /// packets. If there is none, choose as `Soonest` does.
+    /// packets. If there is none, choose as `LowestDelay` does.
     Batched,
 }
 
 /// A node counts as gray (connected but slow) if it is slower than the fastest node by this factor.
-const GRAY_FACTOR: u32 = 4;
+const DEGRADED_FACTOR: u32 = 4;
 /// To count as gray (connected but slow), a node must also be slower than the fastest node by at
 /// least this time. Smaller differences are noise.
-const GRAY_MIN: Duration = Duration::from_millis(10);
+const DEGRADED_MARGIN: Duration = Duration::from_millis(10);
 /// Routing avoids a node whose round-trip time exceeds that of the nearest node by more than this.
-pub(crate) const FAR_MIN: Duration = Duration::from_millis(5);
+pub(crate) const NEARBY_RTT_MARGIN: Duration = Duration::from_millis(5);
 /// The first replica coordinates a write unless the second would be faster by more than this
 /// factor.
-const MUCH_FASTER: u64 = 3;
+const WRITE_REROUTE_FACTOR: u64 = 3;
 /// A get prefers a node that already has unsent requests, to share their packets, up to this many
 /// requests. Larger batches would leave other nodes idle.
 const BATCH_MAX: usize = 48;
 /// A get does not prefer a node for batching if that node is slower than the fastest by this factor.
-const BATCH_FACTOR: u32 = 2;
+const BATCH_LATENCY_FACTOR: u32 = 2;
 /// A get does not prefer a node for batching if the node's latency exceeds this. Saving packets would
 /// not speed up such a node.
 const BATCH_LATENCY_MAX: Duration = Duration::from_millis(20);
 
 impl Candidate {
     /// Estimates how many microseconds this node would take to answer one more request.
-    fn cost(&self) -> u64 {
+    fn expected_delay_us(&self) -> u64 {
         let latency = u64::try_from(self.latency.as_micros()).unwrap_or(u64::MAX >> 20);
         latency
             .max(1)
             .saturating_mul(u64::try_from(self.in_flight).unwrap_or(u64::MAX) + 1)
     }
 
-    fn is_gray(&self, fastest: Duration) -> bool {
-        let slow = (fastest * GRAY_FACTOR).max(fastest + GRAY_MIN);
+    fn is_degraded(&self, fastest: Duration) -> bool {
+        let slow = (fastest * DEGRADED_FACTOR).max(fastest + DEGRADED_MARGIN);
         self.silent || slow < self.latency
     }
 
-    fn has_room_in_batch(&self, fastest: Duration) -> bool {
-        let latency_max = BATCH_LATENCY_MAX.min(fastest * BATCH_FACTOR);
+    fn can_join_batch(&self, fastest: Duration) -> bool {
+        let latency_max = BATCH_LATENCY_MAX.min(fastest * BATCH_LATENCY_FACTOR);
         (1..BATCH_MAX).contains(&self.unsent) && self.latency <= latency_max
     }
 
     /// Ranks a candidate by its health and by whether it is a replica; the lowest class is the best.
-    fn class(&self, fastest: Duration) -> u8 {
-        let class = match self.health {
-            Health::Up if self.is_gray(fastest) => 4,
-            Health::Up => 0,
+    fn rank(&self, fastest: Duration) -> u8 {
+        let rank = match self.health {
+            LinkHealth::Up if self.is_degraded(fastest) => 4,
+            LinkHealth::Up => 0,
             // A replica that is not connected yet ranks above a connected non-replica, which would
             // have to forward the request.
-            Health::Untried => 1,
-            Health::Down => 6,
+            LinkHealth::Untried => 1,
+            LinkHealth::Down => 6,
         };
-        match (self.replica, class) {
-            (true, class) => class,
-            (false, 0 | 1) => class + 2,
-            (false, class) => class + 1,
+        match (self.is_replica, rank) {
+            (true, rank) => rank,
+            (false, 0 | 1) => rank + 2,
+            (false, rank) => rank + 1,
         }
     }
 }
 
-fn fastest(candidates: &[Candidate]) -> Duration {
-    let known = candidates
+fn lowest_latency(candidates: &[Candidate]) -> Duration {
+    let measured = candidates
         .iter()
-        .filter(|one| one.health == Health::Up && !one.silent && !one.latency.is_zero());
-    let fastest = known.map(|one| one.latency).min();
-    fastest.unwrap_or(Duration::MAX / (2 * GRAY_FACTOR))
+        .filter(|one| one.health == LinkHealth::Up && !one.silent && !one.latency.is_zero());
+    let fastest = measured.map(|one| one.latency).min();
+    fastest.unwrap_or(Duration::MAX / (2 * DEGRADED_FACTOR))
 }
 
 /// True for a replica that is not down, silent or slow: no other node can rank higher.
-pub(crate) fn is_good(candidates: &[Candidate], at: usize) -> bool {
-    candidates[at].class(fastest(candidates)) <= 1
+pub(crate) fn is_healthy_replica(candidates: &[Candidate], at: usize) -> bool {
+    candidates[at].rank(lowest_latency(candidates)) <= 1
 }
 
-/// The index of the chosen candidate; `None` only if there are no candidates. `word` is random.
-pub(crate) fn pick(candidates: &[Candidate], preference: Preference, word: u64) -> Option<usize> {
-    let fastest = fastest(candidates);
-    let class = |one: &Candidate| one.class(fastest);
-    let best = candidates.iter().map(class).min()?;
-    let mut equals: SmallVec<[usize; 4]> = (0..candidates.len())
-        .filter(|at| class(&candidates[*at]) == best)
+/// The index of the chosen candidate; `None` only if there are no candidates. `random` is random.
+pub(crate) fn pick(candidates: &[Candidate], preference: Preference, random: u64) -> Option<usize> {
+    let fastest = lowest_latency(candidates);
+    let rank = |one: &Candidate| one.rank(fastest);
+    let best = candidates.iter().map(rank).min()?;
+    let mut tied: SmallVec<[usize; 4]> = (0..candidates.len())
+        .filter(|at| rank(&candidates[*at]) == best)
         .collect();
-    let nearest = equals.iter().map(|at| candidates[*at].distance).min()?;
-    equals.retain(|at| candidates[*at].distance <= nearest + FAR_MIN);
-    let cost = |at: &usize| candidates[*at].cost();
+    let nearest = tied.iter().map(|at| candidates[*at].min_rtt).min()?;
+    tied.retain(|at| candidates[*at].min_rtt <= nearest + NEARBY_RTT_MARGIN);
+    let cost = |at: &usize| candidates[*at].expected_delay_us();
     match preference {
-        Preference::First => match equals[..] {
-            [first, second, ..] if MUCH_FASTER * cost(&second) < cost(&first) => Some(second),
-            _ => equals.first().copied(),
+        Preference::First => match tied[..] {
+            [first, second, ..] if WRITE_REROUTE_FACTOR * cost(&second) < cost(&first) => Some(second),
+            _ => tied.first().copied(),
         },
-        Preference::Soonest | Preference::Batched => {
-            let has_room = |at: &usize| candidates[*at].has_room_in_batch(fastest);
+        Preference::LowestDelay | Preference::Batched => {
+            let can_batch = |at: &usize| candidates[*at].can_join_batch(fastest);
             if preference == Preference::Batched
-                && let Some(open) = equals.iter().copied().find(has_room)
+                && let Some(open) = tied.iter().copied().find(can_batch)
             {
                 return Some(open);
             }
-            let one = draw(word, equals.len());
-            if equals.len() == 1 {
-                return Some(equals[one]);
+            let one = random_below(random, tied.len());
+            if tied.len() == 1 {
+                return Some(tied[one]);
             }
-            let other = (one + 1 + draw(word >> 32, equals.len() - 1)) % equals.len();
-            let one = equals[one];
-            let other = equals[other];
+            let other = (one + 1 + random_below(random >> 32, tied.len() - 1)) % tied.len();
+            let one = tied[one];
+            let other = tied[other];
             Some(if cost(&other) < cost(&one) {
                 other
             } else {
@@ -170,18 +170,18 @@ pub(crate) fn pick(candidates: &[Candidate], preference: Preference, word: u64) 
     }
 }
 
-/// Maps 32 random bits of `word` to a number below `bound`, which must be small.
-fn draw(word: u64, bound: usize) -> usize {
+/// Maps 32 random bits of `random` to a number below `bound`, which must be small.
+fn random_below(random: u64, bound: usize) -> usize {
     let bound = u64::try_from(bound).expect("few nodes");
-    usize::try_from(((word & 0xffff_ffff) * bound) >> 32).expect("below a small number")
+    usize::try_from(((random & 0xffff_ffff) * bound) >> 32).expect("below a small number")
 }
 
 /// Turns a counter into a random-looking number: the finaliser of splitmix64.
-pub(crate) const fn scatter(count: u64) -> u64 {
-    let word = count.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    word ^ (word >> 31)
+pub(crate) const fn splitmix64(count: u64) -> u64 {
+    let random = count.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let random = (random ^ (random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let random = (random ^ (random >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    random ^ (random >> 31)
 }
 
 #[cfg(test)]
@@ -192,23 +192,23 @@ mod tests {
 
     fn replica() -> Candidate {
         Candidate {
-            health: Health::Up,
-            replica: true,
+            health: LinkHealth::Up,
+            is_replica: true,
             in_flight: 0,
             unsent: 0,
             latency: MS,
-            distance: MS / 10,
+            min_rtt: MS / 10,
             silent: false,
         }
     }
 
-    fn other() -> Candidate {
+    fn non_replica() -> Candidate {
         let mut other = replica();
-        other.replica = false;
+        other.is_replica = false;
         other
     }
 
-    fn with(candidate: Candidate, health: Health) -> Candidate {
+    fn with_health(candidate: Candidate, health: LinkHealth) -> Candidate {
         Candidate {
             health,
             ..candidate
@@ -216,10 +216,10 @@ mod tests {
     }
 
     /// Counts how often routing chooses each candidate in many random draws.
-    fn picks(candidates: &[Candidate], preference: Preference) -> Vec<usize> {
+    fn pick_counts(candidates: &[Candidate], preference: Preference) -> Vec<usize> {
         let mut counts = vec![0; candidates.len()];
         for count in 0..3000 {
-            counts[pick(candidates, preference, scatter(count)).unwrap()] += 1;
+            counts[pick(candidates, preference, splitmix64(count)).unwrap()] += 1;
         }
         counts
     }
@@ -230,8 +230,8 @@ mod tests {
             in_flight: 1,
             ..replica()
         };
-        let nodes = [with(replica(), Health::Down), busy, replica()];
-        assert_eq!(picks(&nodes, Preference::First), [0, 3000, 0]);
+        let nodes = [with_health(replica(), LinkHealth::Down), busy, replica()];
+        assert_eq!(pick_counts(&nodes, Preference::First), [0, 3000, 0]);
     }
 
     #[test]
@@ -240,7 +240,7 @@ mod tests {
             in_flight: 9,
             ..replica()
         };
-        assert_eq!(picks(&[busy, replica()], Preference::First), [0, 3000]);
+        assert_eq!(pick_counts(&[busy, replica()], Preference::First), [0, 3000]);
     }
 
     #[test]
@@ -249,15 +249,15 @@ mod tests {
             in_flight,
             ..replica()
         };
-        let counts = picks(&[busy(3), busy(0), busy(9)], Preference::Soonest);
+        let counts = pick_counts(&[busy(3), busy(0), busy(9)], Preference::LowestDelay);
         assert_eq!(counts[2], 0);
         assert!(counts[0] > 800 && counts[1] > 1800, "{counts:?}");
     }
 
     #[test]
     fn reads_among_equals_are_spread_evenly() {
-        for preference in [Preference::Soonest, Preference::Batched] {
-            let counts = picks(&[replica(); 3], preference);
+        for preference in [Preference::LowestDelay, Preference::Batched] {
+            let counts = pick_counts(&[replica(); 3], preference);
             assert!(counts.iter().all(|count| (900..1100).contains(count)));
         }
     }
@@ -269,7 +269,7 @@ mod tests {
             unsent,
             ..replica()
         };
-        let joins = |one| picks(&[replica(), one], Preference::Batched) == [0, 3000];
+        let joins = |one| pick_counts(&[replica(), one], Preference::Batched) == [0, 3000];
         assert!(joins(batch(1)) && joins(batch(BATCH_MAX - 1)));
         assert!(!joins(batch(BATCH_MAX)));
         let mut far = batch(1);
@@ -277,14 +277,14 @@ mod tests {
         let mut silent = batch(1);
         silent.silent = true;
         let mut no_replica = batch(1);
-        no_replica.replica = false;
+        no_replica.is_replica = false;
         assert!(!joins(far) && !joins(silent) && !joins(no_replica));
         // All nodes are equally slow.
         let mut slow = [replica(), batch(1)];
         for one in &mut slow {
             one.latency = BATCH_LATENCY_MAX + MS;
         }
-        assert_eq!(picks(&slow, Preference::Batched), [3000, 0]);
+        assert_eq!(pick_counts(&slow, Preference::Batched), [3000, 0]);
     }
 
     #[test]
@@ -299,23 +299,23 @@ mod tests {
         };
         // Because of its queue, the near node is expected to take four milliseconds; the far node
         // takes three.
-        assert_eq!(picks(&[near, far], Preference::Soonest), [0, 3000]);
+        assert_eq!(pick_counts(&[near, far], Preference::LowestDelay), [0, 3000]);
     }
 
     #[test]
     fn a_near_replica_coordinates_unless_it_is_gray() {
         // Each node's latency includes its wait for a replica in another zone.
-        let at = |distance: u32, latency: u32| Candidate {
-            distance: distance * MS,
+        let at = |min_rtt: u32, latency: u32| Candidate {
+            min_rtt: min_rtt * MS,
             latency: latency * MS,
             ..replica()
         };
-        for preference in [Preference::First, Preference::Soonest, Preference::Batched] {
+        for preference in [Preference::First, Preference::LowestDelay, Preference::Batched] {
             let nodes = [at(40, 82), at(40, 0), at(1, 43)];
-            assert_eq!(picks(&nodes, preference), [0, 0, 3000]);
-            assert_eq!(picks(&[at(1, 900), at(40, 82)], preference), [0, 3000]);
+            assert_eq!(pick_counts(&nodes, preference), [0, 0, 3000]);
+            assert_eq!(pick_counts(&[at(1, 900), at(40, 82)], preference), [0, 3000]);
         }
-        assert_eq!(picks(&[at(3, 5), at(1, 5)], Preference::First), [3000, 0]);
+        assert_eq!(pick_counts(&[at(3, 5), at(1, 5)], Preference::First), [3000, 0]);
     }
 
     #[test]
@@ -328,15 +328,15 @@ mod tests {
             silent: true,
             ..replica()
         };
-        for preference in [Preference::First, Preference::Soonest, Preference::Batched] {
-            for gray in [slow, silent] {
-                assert_eq!(picks(&[gray, replica()], preference), [0, 3000]);
-                assert_eq!(picks(&[gray, other()], preference), [0, 3000]);
-                let down = with(replica(), Health::Down);
-                assert_eq!(picks(&[gray, down], preference), [3000, 0]);
+        for preference in [Preference::First, Preference::LowestDelay, Preference::Batched] {
+            for degraded in [slow, silent] {
+                assert_eq!(pick_counts(&[degraded, replica()], preference), [0, 3000]);
+                assert_eq!(pick_counts(&[degraded, non_replica()], preference), [0, 3000]);
+                let down = with_health(replica(), LinkHealth::Down);
+                assert_eq!(pick_counts(&[degraded, down], preference), [3000, 0]);
             }
-            let unknown = with(other(), Health::Untried);
-            assert_eq!(picks(&[silent, unknown], preference), [0, 3000]);
+            let unknown = with_health(non_replica(), LinkHealth::Untried);
+            assert_eq!(pick_counts(&[silent, unknown], preference), [0, 3000]);
         }
     }
 
@@ -346,31 +346,31 @@ mod tests {
             latency: 9 * MS,
             ..replica()
         };
-        let counts = picks(&[jittery, replica(), replica()], Preference::First);
+        let counts = pick_counts(&[jittery, replica(), replica()], Preference::First);
         assert_eq!(counts, [0, 3000, 0]);
         let slow = Candidate {
             latency: 300 * MS,
             ..replica()
         };
-        assert_eq!(picks(&[slow, slow], Preference::First), [3000, 0]);
+        assert_eq!(pick_counts(&[slow, slow], Preference::First), [3000, 0]);
     }
 
     #[test]
     fn an_untried_replica_comes_before_a_node_that_would_forward() {
-        let nodes = [other(), with(replica(), Health::Untried)];
-        assert_eq!(picks(&nodes, Preference::First), [0, 3000]);
+        let nodes = [non_replica(), with_health(replica(), LinkHealth::Untried)];
+        assert_eq!(pick_counts(&nodes, Preference::First), [0, 3000]);
     }
 
     #[test]
     fn nodes_that_are_down_come_last_replicas_first() {
         let nodes = [
-            with(other(), Health::Down),
-            with(replica(), Health::Down),
-            with(other(), Health::Untried),
+            with_health(non_replica(), LinkHealth::Down),
+            with_health(replica(), LinkHealth::Down),
+            with_health(non_replica(), LinkHealth::Untried),
         ];
-        assert_eq!(picks(&nodes, Preference::Soonest), [0, 0, 3000]);
-        assert_eq!(picks(&nodes[..2], Preference::Soonest), [0, 3000]);
-        assert_eq!(pick(&[], Preference::Soonest, 7), None);
+        assert_eq!(pick_counts(&nodes, Preference::LowestDelay), [0, 0, 3000]);
+        assert_eq!(pick_counts(&nodes[..2], Preference::LowestDelay), [0, 3000]);
+        assert_eq!(pick(&[], Preference::LowestDelay, 7), None);
     }
 
     /// Simulates a queue at each of three nodes, one of which is ten times slower. Routing only
@@ -379,25 +379,25 @@ mod tests {
     fn a_slow_node_gets_few_reads_and_the_others_share_the_rest() {
         let service = [100_u64, 100, 1000];
         let mut free_at = [0_u64; 3];
-        let mut owed: [Vec<(u64, u64)>; 3] = Default::default();
+        let mut pending: [Vec<(u64, u64)>; 3] = Default::default();
         let mut latency = [0_u64; 3];
         let mut counts = [0_u32; 3];
         for (now, count) in (0..).step_by(60).zip(0..20_000) {
             for node in 0..3 {
-                let done = owed[node].extract_if(.., |(ends, _)| *ends <= now);
+                let done = pending[node].extract_if(.., |(ends, _)| *ends <= now);
                 for (ends, began) in done.collect::<Vec<_>>() {
                     latency[node] = (7 * latency[node] + ends - began) / 8;
                 }
             }
             let candidates = [0, 1, 2].map(|node: usize| Candidate {
-                in_flight: owed[node].len(),
+                in_flight: pending[node].len(),
                 latency: Duration::from_micros(latency[node]),
                 ..replica()
             });
-            let node = pick(&candidates, Preference::Soonest, scatter(count)).unwrap();
+            let node = pick(&candidates, Preference::LowestDelay, splitmix64(count)).unwrap();
             counts[node] += 1;
             free_at[node] = free_at[node].max(now) + service[node];
-            owed[node].push((free_at[node], now));
+            pending[node].push((free_at[node], now));
         }
         assert!(counts[2] < 2_000, "{counts:?}");
         assert!(counts[0].abs_diff(counts[1]) < 1_000, "{counts:?}");

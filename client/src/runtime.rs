@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(crate) struct IoRuntime {
     pub(crate) handle: Handle,
     /// The thread ends when the last clone is dropped.
-    _alive: Option<Arc<oneshot::Sender<()>>>,
+    _shutdown_on_drop: Option<Arc<oneshot::Sender<()>>>,
 }
 
 impl IoRuntime {
@@ -30,15 +30,15 @@ impl IoRuntime {
             .spawn(move || runtime.block_on(dropped))?;
         Ok(Self {
             handle,
-            _alive: Some(Arc::new(alive)),
+            _shutdown_on_drop: Some(Arc::new(alive)),
         })
     }
 
     /// Uses a runtime of the application.
-    pub(crate) const fn borrowed(handle: Handle) -> Self {
+    pub(crate) const fn from_handle(handle: Handle) -> Self {
         Self {
             handle,
-            _alive: None,
+            _shutdown_on_drop: None,
         }
     }
 

@@ -16,7 +16,7 @@ use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::{Bytes, BytesMut};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, SessionToken, WriteReply};
 
-use self::seen::{BucketKey, Mark, Seen};
+use self::seen::{BucketKey, Mark, ContextCache};
 use crate::{
     client::Client,
     error::Result,
@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Default number of keys that a session remembers.
-const KEYS_MAX: usize = 10_000;
+const DEFAULT_KEYS_MAX: usize = 10_000;
 
 /// Guarantees read-your-writes and monotonic reads.
 ///
@@ -62,14 +62,14 @@ const KEYS_MAX: usize = 10_000;
 #[derive(Clone, Debug)]
 pub struct Session {
     pub(crate) client: Client,
-    seen: Arc<Mutex<Seen>>,
+    contexts: Arc<Mutex<ContextCache>>,
 }
 
 impl Client {
     /// Returns a new session that remembers 10,000 keys.
     #[must_use]
     pub fn session(&self) -> Session {
-        self.session_of(KEYS_MAX)
+        self.session_of(DEFAULT_KEYS_MAX)
     }
 
     /// Returns a new session that remembers at most `keys_max` keys, and at least one.
@@ -78,7 +78,7 @@ impl Client {
         let keys_max = NonZeroUsize::new(keys_max).unwrap_or(NonZeroUsize::MIN);
         Session {
             client: self.clone(),
-            seen: Arc::new(Mutex::new(Seen::new(keys_max))),
+            contexts: Arc::new(Mutex::new(ContextCache::new(keys_max))),
         }
     }
 }
@@ -96,13 +96,13 @@ impl Session {
     }
 
     pub(crate) fn forget_record(&self, name: &BucketKey) {
-        self.seen().forget(name);
+        self.contexts().forget(name);
     }
 
     /// Returns the number of keys that the session remembers.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.seen().len()
+        self.contexts().len()
     }
 
     /// Returns true if the session remembers no keys.
@@ -117,7 +117,7 @@ impl Session {
     #[must_use]
     pub fn to_text(&self) -> String {
         let token = SessionToken {
-            keys: self.seen().to_keys(),
+            keys: self.contexts().export(),
         };
         let mut out = BytesMut::new();
         token.append_to(&mut out);
@@ -142,29 +142,29 @@ impl Session {
         let bytes = URL_SAFE_NO_PAD.decode(text);
         let bytes = bytes.map_err(|_| TextError::Session)?;
         let token = SessionToken::decode(&bytes).ok_or(TextError::Session)?;
-        self.seen().add(token.keys);
+        self.contexts().import(token.keys);
         Ok(())
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn contexts(&self) -> MutexGuard<'_, ContextCache> {
+        self.contexts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the causal contexts that this session has seen for a key. The next read must be at
     /// least as new as each of them.
     pub(crate) fn marks(&self, name: &BucketKey) -> Vec<Mark> {
-        self.seen().marks(name)
+        self.contexts().marks(name)
     }
 
     /// Records the causal context that a read returned. It replaces `sent`, the contexts that the
     /// session sent with that read.
-    pub(crate) fn read(
+    pub(crate) fn record_read(
         &self,
         name: &BucketKey,
         sent: &[Mark],
         context: Option<&Context>,
     ) -> Result<()> {
-        let read = self.seen().read(name, sent, context);
+        let read = self.contexts().record_read(name, sent, context);
         read.map_err(|_| {
             let message = "a write of this session is stored only as hints on fallback nodes and \
                  has not reached a replica yet; try again later";
@@ -174,23 +174,23 @@ impl Session {
 
     /// Records that the application never saw the values that this causal context covers, so that the
     /// session's writes do not replace them.
-    pub(crate) fn unread(&self, name: &BucketKey, context: Option<&Bytes>) {
-        self.seen().unread(name, context);
+    pub(crate) fn mark_unread(&self, name: &BucketKey, context: Option<&Bytes>) {
+        self.contexts().mark_unread(name, context);
     }
 
     /// Returns false if the session holds so many causal contexts for the key that a read must merge
     /// them before the next write.
-    pub(crate) fn has_room(&self, name: &BucketKey) -> bool {
-        self.seen().has_room(name)
+    pub(crate) fn can_begin_write(&self, name: &BucketKey) -> bool {
+        self.contexts().can_begin_write(name)
     }
 
     /// Counts a write to this key as in progress, until the returned guard is dropped.
-    pub(crate) fn begin(self, key: BucketKey) -> Result<Writing> {
-        let Ok(context) = self.seen().register_write(&key) else {
+    pub(crate) fn begin_write(self, key: BucketKey) -> Result<SessionWrite> {
+        let Ok(context) = self.contexts().register_write(&key) else {
             let message = "this session has too many writes to this key in progress";
             return Err(ErrorBody::overloaded(Limit::SessionContexts, message).into());
         };
-        Ok(Writing {
+        Ok(SessionWrite {
             session: self,
             key,
             context,
@@ -200,53 +200,53 @@ impl Session {
 
 /// A guard for one of the session's writes that is in progress.
 #[derive(Debug)]
-pub(crate) struct Writing {
+pub(crate) struct SessionWrite {
     session: Session,
     key: BucketKey,
     /// The causal context of what the session had seen of the key when the write began.
     context: Option<Context>,
 }
 
-impl Writing {
+impl SessionWrite {
     /// Returns the context to send, unless the caller sets one. All attempts with one operation id get
     /// the same context; otherwise a node would take them for different operations.
     pub(crate) fn context_for(&self, op_id: Option<OpId>) -> Option<Context> {
         match op_id {
-            Some(id) => self.session.seen().first_context(id, self.context.clone()),
+            Some(id) => self.session.contexts().first_attempt_context(id, self.context.clone()),
             None => self.context.clone(),
         }
     }
 
     /// Forgets the key if a node has refused the session's own context: the bucket has other contents now.
-    pub(crate) fn forget_if_sent(&self, refused: Option<&Context>) {
+    pub(crate) fn forget_rejected_context(&self, refused: Option<&Context>) {
         if refused == self.context.as_ref() {
             self.session.forget_record(&self.key);
         }
     }
 
     /// Keeps later writes from using the key's present contexts. A delete with one would miss a patch.
-    pub(crate) fn retire_contexts(&self) {
+    pub(crate) fn mark_all_unread(&self) {
         for mark in self.session.marks(&self.key) {
             self.session
-                .unread(&self.key, Some(mark.context.as_bytes()));
+                .mark_unread(&self.key, Some(mark.context.as_bytes()));
         }
     }
 
     /// Records the acknowledgement of a write that was sent with the context `sent`. `unread` is true if
     /// the key also has values of other writers.
-    pub(crate) fn wrote(&self, sent: Option<&Context>, reply: &WriteReply, unread: bool) {
+    pub(crate) fn record_ack(&self, sent: Option<&Context>, reply: &WriteReply, unread: bool) {
         let context = reply.unread_context.as_ref().unwrap_or(&reply.context);
         let mark = Mark {
             context: Context::from_bytes(context.clone()),
-            settled: reply.hinted == 0,
-            unread: unread || reply.unread_context.is_some(),
+            on_owners: reply.hinted == 0,
+            has_unread_values: unread || reply.unread_context.is_some(),
         };
-        self.session.seen().wrote(&self.key, sent, mark);
+        self.session.contexts().record_write(&self.key, sent, mark);
     }
 }
 
-impl Drop for Writing {
+impl Drop for SessionWrite {
     fn drop(&mut self) {
-        self.session.seen().end_write(&self.key);
+        self.session.contexts().end_write(&self.key);
     }
 }

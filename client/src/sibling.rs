@@ -34,7 +34,7 @@ pub struct Sibling {
 
 impl Sibling {
     /// Converts a version from a node's answer to a sibling; `None` for a tombstone.
-    pub(crate) fn of(version: Version) -> Option<Self> {
+    pub(crate) fn from_version(version: Version) -> Option<Self> {
         let time = |ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms);
         (!version.tombstone).then(|| Self {
             value: version.value.unwrap_or_default(),

@@ -60,7 +60,7 @@ impl Alpn {
     }
 
     /// Whether a dialling peer with this role may use the protocol.
-    const fn admits(self, role: Role) -> bool {
+    const fn permits_role(self, role: Role) -> bool {
         match self {
             Self::Client => !matches!(role, Role::Node),
             Self::Peer => matches!(role, Role::Node),
@@ -134,7 +134,7 @@ fn protocol(alpn: Alpn) -> &'static str {
 
 /// When certificates expire, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Expiry {
+pub struct CertificateExpiry {
     /// The expiry of this process's own certificate.
     pub own: u64,
     /// The expiry of the CA's certificate; the latest expiry if there are several certificates.
@@ -148,7 +148,7 @@ pub struct Credentials {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     identity: Identity,
-    expiry: Expiry,
+    expiry: CertificateExpiry,
     trusted_issuers: Vec<String>,
     provider: Arc<CryptoProvider>,
 }
@@ -176,7 +176,7 @@ impl Credentials {
         let mut roots = RootCertStore::empty();
         let own = chain.first().ok_or(TlsError::Nobody)?;
         let identity = Identity::of(own)?;
-        let mut expiry = Expiry {
+        let mut expiry = CertificateExpiry {
             own: Identity::expiry(own)?,
             ca: 0,
         };
@@ -213,7 +213,7 @@ impl Credentials {
 
     /// When this process's certificate and the CA's certificate expire.
     #[must_use]
-    pub const fn expiry(&self) -> Expiry {
+    pub const fn expiry(&self) -> CertificateExpiry {
         self.expiry
     }
 
@@ -282,7 +282,7 @@ impl Credentials {
 
 /// The TLS configuration of a server whose clients have no certificates and authenticate in another
 /// way. The server's certificate may be from any CA.
-pub fn open_server_config(
+pub fn config_without_client_auth(
     certificate: &Path,
     key: &Path,
 ) -> Result<rustls::ServerConfig, TlsError> {
@@ -313,7 +313,7 @@ pub fn peer_identity(connection: &quinn::Connection) -> Result<(Identity, Alpn),
     let role = identity.role;
     let fits = match connection.side() {
         quinn::Side::Client => role == Role::Node,
-        quinn::Side::Server => alpn.admits(role),
+        quinn::Side::Server => alpn.permits_role(role),
     };
     if fits {
         Ok((identity, alpn))
@@ -360,7 +360,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 /// The exception is a read-only file of root, which its group may read: so Kubernetes hands a Secret to a
 /// process that is not root, and only root can have chosen that group.
 #[must_use]
-pub const fn is_private(mode: u32, owner: u32) -> bool {
+pub const fn has_private_permissions(mode: u32, owner: u32) -> bool {
     let permissions = mode & 0o777;
     permissions.trailing_zeros() >= 6 || (permissions == 0o440 && owner == 0)
 }
@@ -374,7 +374,7 @@ fn refuse_open_key(path: &Path) -> Result<(), TlsError> {
         source,
     })?;
     let mode = metadata.mode() & 0o777;
-    if !is_private(mode, metadata.uid()) {
+    if !has_private_permissions(mode, metadata.uid()) {
         return Err(TlsError::KeyIsOpen {
             path: path.to_owned(),
             mode,

@@ -10,7 +10,7 @@ use quorate_wire::{
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    call::{Effect, unexpected},
+    call::{Idempotency, unexpected_response},
     client::Client,
     error::{Error, Result},
     ids::OpId,
@@ -28,7 +28,7 @@ use crate::{
 /// Sends a get, and returns the node's raw reply with all conflicts. Fails if they do not fit into a frame.
 pub async fn get(mut get: Get) -> Result<GetReply> {
     loop {
-        let reply = get.clone().reply().await?;
+        let reply = get.clone().send_raw().await?;
         if reply
             .siblings
             .iter()
@@ -48,9 +48,9 @@ pub async fn get(mut get: Get) -> Result<GetReply> {
 /// Returns a client for writes that depend on these settings. They fail if the bucket is recreated or
 /// swapped. A client that already has a guard keeps it.
 #[must_use]
-pub fn planned_for(client: &Client, bucket: &BucketInfo) -> Client {
+pub fn with_bucket_guard(client: &Client, bucket: &BucketInfo) -> Client {
     let mut client = client.clone();
-    client.guard = client.guard.or_else(|| bucket.id.map(WriteGuard::BucketId));
+    client.write_guard = client.write_guard.or_else(|| bucket.id.map(WriteGuard::BucketId));
     client
 }
 
@@ -58,13 +58,13 @@ pub fn planned_for(client: &Client, bucket: &BucketInfo) -> Client {
 #[must_use]
 pub fn loading(client: &Client, load: &BulkLoad) -> Client {
     let mut client = client.clone();
-    client.guard = Some(WriteGuard::LoadTicket(load.ticket));
+    client.write_guard = Some(WriteGuard::LoadTicket(load.ticket));
     client
 }
 
 /// Sends a put or a delete, and returns the node's raw reply.
 pub async fn write<Kind>(write: Write<Kind>) -> Result<WriteReply> {
-    Ok(write.reply().await?.0)
+    Ok(write.send_raw().await?.0)
 }
 
 /// Sends gets as one batch, and returns the nodes' raw replies in the same order.
@@ -90,28 +90,28 @@ pub async fn write_page(client: &Client, bucket: &str, puts: Vec<Put>) -> Result
         writes: writes.collect(),
         timeout_ms: 0,
     });
-    let mut response = client.call(request, Effect::Once, None).await?;
+    let mut response = client.call(request, Idempotency::AtMostOnce, None).await?;
     if let Response::Page(reply) = &mut response
         && reply.outcomes.len() == count
     {
         return Ok(std::mem::take(&mut reply.outcomes));
     }
-    Err(unexpected(&response).into())
+    Err(unexpected_response(&response).into())
 }
 
 /// Converts the error of the read that precedes a delete, so that its advice fits the delete.
 #[must_use]
-pub fn before_delete(error: Error) -> ErrorBody {
-    *error.before_delete().body
+pub fn with_delete_advice(error: Error) -> ErrorBody {
+    *error.with_delete_advice().body
 }
 
 /// Fetches one page of a listing.
 pub async fn page(keys: &Keys) -> Result<KeysReply> {
-    keys.reply().await
+    keys.page_raw().await
 }
 
 /// Makes a listing end with the keys of this token.
-pub const fn through_token(mut keys: Keys, last_token: u64) -> Keys {
+pub const fn with_last_token(mut keys: Keys, last_token: u64) -> Keys {
     keys.request.last_token = Some(last_token);
     keys
 }
@@ -130,24 +130,24 @@ pub const fn background_listing(mut keys: Keys) -> Keys {
 
 /// Waits for a change of a key.
 pub async fn wait(get: WaitingGet) -> Result<Option<GetReply>> {
-    get.reply().await
+    get.send_raw().await
 }
 
 /// Fetches the next page of a feed.
 pub async fn feed(feed: &mut Feed) -> Result<FeedReply> {
-    feed.reply().await
+    feed.next_raw().await
 }
 
 /// Fetches one page of a query.
 pub async fn query(query: &Query) -> Result<QueryReply> {
-    query.reply().await
+    query.page_raw().await
 }
 
 /// Sends a maintenance request, which must not be `Drain`.
-pub async fn maintain(client: &Client, request: MaintenanceRequest) -> Result<MaintenanceReply> {
-    let response = client.call(request.within(0), Effect::Read, None).await?;
+pub async fn maintenance(client: &Client, request: MaintenanceRequest) -> Result<MaintenanceReply> {
+    let response = client.call(request.with_timeout(0), Idempotency::Read, None).await?;
     let Response::Maintenance(reply) = response else {
-        return Err(unexpected(&response).into());
+        return Err(unexpected_response(&response).into());
     };
     Ok(reply)
 }
@@ -159,25 +159,25 @@ pub async fn change_ring(client: &Client, request: RingRequest) -> Result<RingSt
 
 /// Returns until when a lock is certainly held. The channel closes when the lock is lost.
 #[must_use]
-pub fn held_until(lock: &LockGuard) -> watch::Receiver<Instant> {
+pub fn lock_deadline(lock: &LockGuard) -> watch::Receiver<Instant> {
     lock.held_until.clone()
 }
 
 /// Returns the error as a node would send it.
 #[must_use]
-pub fn body(error: Error) -> ErrorBody {
+pub fn error_body(error: Error) -> ErrorBody {
     *error.body
 }
 
 /// Marks a get as background work. The reply then says what fraction of the time the background job may work.
-pub const fn background(mut get: Get) -> Get {
+pub const fn background_get(mut get: Get) -> Get {
     get.request.background = true;
     get
 }
 
 /// Sets an operation id that has never been sent before. The coordinator can then skip its check
 /// whether the write was already applied.
-pub const fn first_attempt<Kind>(mut write: Write<Kind>, id: OpId) -> Write<Kind> {
+pub const fn with_fresh_op_id<Kind>(mut write: Write<Kind>, id: OpId) -> Write<Kind> {
     write.op_id = Some(id);
     write.request.retry = false;
     write
@@ -185,7 +185,7 @@ pub const fn first_attempt<Kind>(mut write: Write<Kind>, id: OpId) -> Write<Kind
 
 /// Backdates a write to `at_ms`, in Unix milliseconds. In a last-write-wins bucket it replaces what
 /// its context covers, but loses to every later write. Other buckets may refuse it.
-pub const fn dated<Kind>(mut write: Write<Kind>, at_ms: u64) -> Write<Kind> {
+pub const fn backdated<Kind>(mut write: Write<Kind>, at_ms: u64) -> Write<Kind> {
     write.request.issued_ms = at_ms;
     write
 }
@@ -212,7 +212,7 @@ pub fn restore(mut put: Put, restore: Restore) -> Put {
 /// Returns the cluster's time in Unix milliseconds, or zero if no node has reported it.
 /// Nodes report it in replies to writes and to [`ring`].
 #[must_use]
-pub fn time_ms(client: &Client) -> u64 {
+pub fn cluster_time_ms(client: &Client) -> u64 {
     client.pool.clock.time_ms(Instant::now())
 }
 
@@ -227,13 +227,13 @@ pub struct RingInfo {
 
 /// Fetches the ring.
 pub async fn ring(client: &Client) -> Result<RingInfo> {
-    let response = client.call(Request::Ring, Effect::Read, None).await?;
+    let response = client.call(Request::Ring, Idempotency::Read, None).await?;
     let Response::Ring(reply) = response else {
-        return Err(unexpected(&response).into());
+        return Err(unexpected_response(&response).into());
     };
     let ring = Ring::from_bytes(&reply.ring)
         .map_err(|error| ErrorBody::new(ErrorCode::Internal, error.to_string()))?;
-    client.pool.install(ring.clone());
+    client.pool.install_ring(ring.clone());
     let state = reply.state;
     Ok(RingInfo { ring, state })
 }

@@ -10,7 +10,7 @@ use quinn::Connection;
 
 pub(crate) use self::endpoint::fill_random;
 pub use self::{
-    connect::{connect, connect_any, dialler},
+    connect::{connect, connect_any, client_endpoint},
     endpoint::{EndpointKeys, bind},
     failure::ConnectFailure,
     resolve::{DnsFailure, Resolver},
@@ -20,7 +20,7 @@ pub use self::{
 /// Returns the failure if the peer has closed `connection` because of this side's certificate. In TLS 1.3,
 /// that happens after the dialling side has completed its handshake.
 #[must_use]
-pub fn rejection(connection: &Connection) -> Option<ConnectFailure> {
+pub fn certificate_rejection(connection: &Connection) -> Option<ConnectFailure> {
     let why = connection.close_reason()?;
     failure::is_rejection(&why).then_some(ConnectFailure::Connection(why))
 }

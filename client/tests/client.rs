@@ -35,33 +35,33 @@ use quorate_wire::{
     BucketInfo, BucketRequest, ErrorCode, KeyItem, KeysReply, Request, Response, WriteReply,
 };
 use support::{
-    server::{Cluster, Handler, Reaction, Store, error},
+    server::{MockCluster, Handler, Reaction, MockStore, error},
     wait_until,
 };
 use tokio::time::Instant;
 
 /// A timeout that is long enough on any machine. No test waits until it expires.
-const LONG: Duration = Duration::from_mins(1);
+const LONG_TIMEOUT: Duration = Duration::from_mins(1);
 /// A timeout that a test lets expire. Even a loaded machine must be able to send the request before it does.
-const SHORT: Duration = Duration::from_secs(2);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn handler(react: impl Fn(usize, &Request) -> Reaction + Send + Sync + 'static) -> Handler {
     Arc::new(react)
 }
 
-fn storing() -> Handler {
-    let store = Store::default();
+fn store_handler() -> Handler {
+    let store = MockStore::default();
     handler(move |_, request| Reaction::Answer(store.answer(request)))
 }
 
-fn written() -> Reaction {
+fn write_ack() -> Reaction {
     Reaction::Answer(Response::Written(WriteReply::default()))
 }
 
 #[tokio::test]
 async fn reads_are_spread_over_all_replicas_that_a_node_reports() {
-    let asked = Arc::new(Mutex::new(BTreeSet::new()));
-    let record = asked.clone();
+    let contacted = Arc::new(Mutex::new(BTreeSet::new()));
+    let record = contacted.clone();
     let react = handler(move |node, _| {
         record.lock().unwrap().insert(node);
         Reaction::Answer(Response::Got(quorate_wire::GetReply {
@@ -69,19 +69,19 @@ async fn reads_are_spread_over_all_replicas_that_a_node_reports() {
             ..Default::default()
         }))
     });
-    let cluster = Cluster::start(5, react);
-    let client = cluster.client(LONG).await;
+    let cluster = MockCluster::start(5, react);
+    let client = cluster.client(LONG_TIMEOUT).await;
     wait_until("all five nodes get reads", async || {
         client.get("b", "k").send().await.unwrap();
-        asked.lock().unwrap().len() == 5
+        contacted.lock().unwrap().len() == 5
     })
     .await;
 }
 
 #[tokio::test]
 async fn what_is_put_is_got() {
-    let cluster = Cluster::start(3, storing());
-    let client = cluster.client(LONG).await;
+    let cluster = MockCluster::start(3, store_handler());
+    let client = cluster.client(LONG_TIMEOUT).await;
     let none = client.get("b", "k").send().await.unwrap();
     assert_eq!((none.value().unwrap(), &none.context), (None, &None));
     let written = client.put("b", "k", "v").send().await.unwrap();
@@ -93,22 +93,22 @@ async fn what_is_put_is_got() {
 
 #[tokio::test]
 async fn the_ring_tells_the_time_once_the_node_knows_it() {
-    let cluster = Cluster::start(1, storing());
-    let client = cluster.client(LONG).await;
+    let cluster = MockCluster::start(1, store_handler());
+    let client = cluster.client(LONG_TIMEOUT).await;
     tools::ring(&client).await.unwrap();
-    assert_eq!(tools::time_ms(&client), 0);
+    assert_eq!(tools::cluster_time_ms(&client), 0);
     // Let the node report a time in 1970, which the client cannot have taken from its own clock.
     cluster.nodes[0].time_ms.store(1_000, Ordering::SeqCst);
     tools::ring(&client).await.unwrap();
-    assert!((1_000..1_000_000).contains(&tools::time_ms(&client)));
+    assert!((1_000..1_000_000).contains(&tools::cluster_time_ms(&client)));
 }
 
 #[tokio::test]
 async fn hundreds_of_callers_share_one_connection_to_each_node() {
-    let store = Store::default();
+    let store = MockStore::default();
     let count = AtomicUsize::new(0);
     // The answers arrive in another order than the requests.
-    let cluster = Cluster::start(
+    let cluster = MockCluster::start(
         3,
         handler(move |_, request| {
             let response = store.answer(request);
@@ -118,7 +118,7 @@ async fn hundreds_of_callers_share_one_connection_to_each_node() {
             }
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     let mut callers = tokio::task::JoinSet::new();
     for caller in 0..256_u32 {
         let client = client.clone();
@@ -142,8 +142,8 @@ async fn hundreds_of_callers_share_one_connection_to_each_node() {
 
 #[tokio::test]
 async fn a_large_value_travels_whole_and_one_too_large_is_refused_here() {
-    let cluster = Cluster::start(1, storing());
-    let client = cluster.client(LONG).await;
+    let cluster = MockCluster::start(1, store_handler());
+    let client = cluster.client(LONG_TIMEOUT).await;
     let value = Bytes::from(vec![9; 4 << 20]);
     client.put("b", "k", value.clone()).send().await.unwrap();
     let got = client.get("b", "k").send().await.unwrap();
@@ -155,23 +155,23 @@ async fn a_large_value_travels_whole_and_one_too_large_is_refused_here() {
 #[tokio::test]
 async fn a_killed_and_restarted_node_is_found_again_and_the_write_sent_again() {
     let retries = Arc::new(Mutex::new(Vec::new()));
-    let seen = retries.clone();
-    let mut cluster = Cluster::start(
+    let recorded = retries.clone();
+    let mut cluster = MockCluster::start(
         1,
         handler(move |_, request| {
             let Request::Put(put) = request else {
                 return Reaction::Silence;
             };
-            let mut seen = seen.lock().unwrap();
-            seen.push((put.op_id.clone(), put.retry));
-            if seen.len() == 1 {
+            let mut recorded = recorded.lock().unwrap();
+            recorded.push((put.op_id.clone(), put.retry));
+            if recorded.len() == 1 {
                 Reaction::Silence
             } else {
-                written()
+                write_ack()
             }
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     let writer = client.clone();
     let put = tokio::spawn(async move { writer.put("b", "k", "v").send().await });
     wait_until("the put has arrived", async || {
@@ -181,15 +181,15 @@ async fn a_killed_and_restarted_node_is_found_again_and_the_write_sent_again() {
     cluster.kill(0);
     cluster.restart(0);
     let written = put.await.unwrap().unwrap();
-    let seen = retries.lock().unwrap();
+    let recorded = retries.lock().unwrap();
     let id = Bytes::copy_from_slice(written.op_id.as_bytes());
-    assert_eq!(seen[..], [(id.clone(), false), (id, true)]);
+    assert_eq!(recorded[..], [(id.clone(), false), (id, true)]);
 }
 
 #[tokio::test]
 async fn a_node_that_falls_silent_is_left_for_another() {
-    let mut cluster = Cluster::start(3, storing());
-    let client = cluster.client(LONG).await;
+    let mut cluster = MockCluster::start(3, store_handler());
+    let client = cluster.client(LONG_TIMEOUT).await;
     for n in 0..50_u8 {
         client.put("b", [n], "v").send().await.unwrap();
     }
@@ -203,9 +203,9 @@ async fn a_node_that_falls_silent_is_left_for_another() {
 
 #[tokio::test]
 async fn a_write_without_an_answer_is_unknown() {
-    let cluster = Cluster::start(3, handler(|_, _| Reaction::Silence));
-    let client = cluster.client(LONG).await;
-    let put = client.put("b", "k", "v").timeout(SHORT);
+    let cluster = MockCluster::start(3, handler(|_, _| Reaction::Silence));
+    let client = cluster.client(LONG_TIMEOUT).await;
+    let put = client.put("b", "k", "v").timeout(SHORT_TIMEOUT);
     let error = put.send().await.unwrap_err();
     assert!(error.code() == ErrorCode::UnknownOutcome);
     assert_eq!(error.outcome(), Outcome::Unknown);
@@ -226,8 +226,8 @@ async fn a_refused_write_is_certainly_not_applied() {
         ErrorCode::Unavailable,
         ErrorCode::Overloaded,
     ] {
-        let cluster = Cluster::start(3, handler(move |_, _| Reaction::Answer(error(code))));
-        let client = cluster.client(LONG).await;
+        let cluster = MockCluster::start(3, handler(move |_, _| Reaction::Answer(error(code))));
+        let client = cluster.client(LONG_TIMEOUT).await;
         let put = client.put("b", "k", "v").timeout(Duration::from_secs(5));
         let error = put.send().await.unwrap_err();
         assert_eq!(error.outcome(), Outcome::NotApplied, "{error:?}");
@@ -238,8 +238,8 @@ async fn a_refused_write_is_certainly_not_applied() {
 #[tokio::test]
 async fn a_slow_read_is_asked_of_another_node_as_well() {
     let first = Arc::new(Mutex::new(None));
-    let store = Store::default();
-    let cluster = Cluster::start(
+    let store = MockStore::default();
+    let cluster = MockCluster::start(
         3,
         handler(move |node, request| {
             let slow = *first.lock().unwrap().get_or_insert(node);
@@ -250,51 +250,51 @@ async fn a_slow_read_is_asked_of_another_node_as_well() {
             }
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     client.get("b", "k").send().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_node_that_sends_garbage_is_left_and_nothing_panics() {
     let tries = AtomicUsize::new(0);
-    let cluster = Cluster::start(
+    let cluster = MockCluster::start(
         3,
         handler(move |_, _| match tries.fetch_add(1, Ordering::SeqCst) {
-            0 => Reaction::Garbage,
-            _ => written(),
+            0 => Reaction::SendInvalidBytes,
+            _ => write_ack(),
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     client.put("b", "k", "v").send().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_pinned_client_asks_one_node_only() {
-    let asked = Arc::new(Mutex::new(BTreeSet::new()));
-    let seen = asked.clone();
-    let store = Store::default();
-    let cluster = Cluster::start(
+    let contacted = Arc::new(Mutex::new(BTreeSet::new()));
+    let recorded = contacted.clone();
+    let store = MockStore::default();
+    let cluster = MockCluster::start(
         3,
         handler(move |node, request| {
-            seen.lock().unwrap().insert(node);
+            recorded.lock().unwrap().insert(node);
             Reaction::Answer(store.answer(request))
         }),
     );
-    let builder = Client::builder(&cluster.profile).timeout(LONG);
+    let builder = Client::builder(&cluster.profile).timeout(LONG_TIMEOUT);
     let pinned = builder.pin(cluster.nodes[2].address.to_string());
     let client = pinned.connect().await.unwrap();
     for n in 0..30_u8 {
         client.put("b", [n], "v").send().await.unwrap();
         client.get("b", [n]).send().await.unwrap();
     }
-    assert_eq!(*asked.lock().unwrap(), BTreeSet::from([2]));
+    assert_eq!(*contacted.lock().unwrap(), BTreeSet::from([2]));
     assert_eq!(cluster.nodes[0].connections.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test]
 async fn an_update_that_was_overtaken_begins_again() {
-    let cluster = Cluster::start(3, storing());
-    let client = cluster.client(LONG).await;
+    let cluster = MockCluster::start(3, store_handler());
+    let client = cluster.client(LONG_TIMEOUT).await;
     let mut writers = tokio::task::JoinSet::new();
     for _ in 0..4 {
         let client = client.clone();
@@ -317,7 +317,7 @@ async fn an_update_that_was_overtaken_begins_again() {
 
 #[tokio::test]
 async fn keys_are_listed_page_by_page() {
-    let cluster = Cluster::start(
+    let cluster = MockCluster::start(
         1,
         handler(|_, request| {
             let Request::Keys(keys) = request else {
@@ -339,14 +339,14 @@ async fn keys_are_listed_page_by_page() {
             }))
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     let list = async |limit| {
         let mut keys = client.bucket("b").keys().prefix("p").limit(limit).stream();
-        let mut found = Vec::new();
+        let mut listed = Vec::new();
         while let Some(key) = keys.next().await {
-            found.push(key.unwrap()[1]);
+            listed.push(key.unwrap()[1]);
         }
-        found
+        listed
     };
     assert_eq!(list(u64::MAX).await, (0..10).collect::<Vec<u8>>());
     assert_eq!(list(4).await, [0, 1, 2, 3]);
@@ -355,9 +355,9 @@ async fn keys_are_listed_page_by_page() {
 
 #[tokio::test]
 async fn a_bucket_is_made_at_most_once() {
-    let made = Arc::new(AtomicUsize::new(0));
-    let count = made.clone();
-    let cluster = Cluster::start(
+    let creations = Arc::new(AtomicUsize::new(0));
+    let count = creations.clone();
+    let cluster = MockCluster::start(
         3,
         handler(move |_, request| match request {
             Request::Bucket(bucket) if matches!(bucket.action, BucketRequest::Change { .. }) => {
@@ -365,25 +365,25 @@ async fn a_bucket_is_made_at_most_once() {
                 Reaction::HangUp
             }
             Request::Bucket(_) => Reaction::Answer(Response::Bucket(BucketInfo {
-                name: request.named().1.to_owned(),
+                name: request.op_and_bucket().1.to_owned(),
                 ..BucketInfo::default()
             })),
             _ => Reaction::Silence,
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     let created = client
         .admin()
         .create_bucket("b", BucketSettings::new())
         .await;
     assert!(created.is_err_and(|error| error.code() == ErrorCode::UnknownOutcome));
-    assert_eq!(made.load(Ordering::SeqCst), 1);
+    assert_eq!(creations.load(Ordering::SeqCst), 1);
     assert_eq!(client.admin().bucket("b").await.unwrap().name, "b");
 }
 
 #[tokio::test]
 async fn a_cluster_that_is_not_there_is_unreachable() {
-    let mut cluster = Cluster::start(2, storing());
+    let mut cluster = MockCluster::start(2, store_handler());
     cluster.kill(0);
     cluster.kill(1);
     let client = Client::builder(&cluster.profile)
@@ -398,17 +398,17 @@ async fn a_cluster_that_is_not_there_is_unreachable() {
 
 #[tokio::test]
 async fn one_live_node_of_the_profile_is_enough() {
-    let mut cluster = Cluster::start(3, storing());
+    let mut cluster = MockCluster::start(3, store_handler());
     cluster.kill(0);
     cluster.kill(1);
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     client.put("b", "k", "v").send().await.unwrap();
 }
 
 /// Each client has its own runtime, as in a command that sends one request and ends.
 #[test]
 fn a_client_that_ends_tells_its_nodes_and_waits_for_no_answer() {
-    let cluster = Cluster::start(1, storing());
+    let cluster = MockCluster::start(1, store_handler());
     let runtime = || {
         tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -417,7 +417,7 @@ fn a_client_that_ends_tells_its_nodes_and_waits_for_no_answer() {
     };
     let once = || {
         runtime().block_on(async {
-            let client = cluster.client(LONG).await;
+            let client = cluster.client(LONG_TIMEOUT).await;
             client.put("b", "k", "v").send().await.unwrap();
             let began = Instant::now();
             client.close().await;
@@ -429,25 +429,25 @@ fn a_client_that_ends_tells_its_nodes_and_waits_for_no_answer() {
     let began = Instant::now();
     let mut fastest = (0..20).map(|_| once()).min().unwrap();
     while fastest >= Duration::from_millis(50) {
-        assert!(began.elapsed() < LONG, "{fastest:?}");
+        assert!(began.elapsed() < LONG_TIMEOUT, "{fastest:?}");
         fastest = fastest.min(once());
     }
     // Check that the node received every close. Otherwise it would notice only at its idle timeout,
     // after half a minute.
     let node = &cluster.nodes[0];
-    let has_heard = async || node.ended.load(Ordering::SeqCst) >= 20;
-    runtime().block_on(wait_until("all connections are closed", has_heard));
+    let all_closed = async || node.closed_connections.load(Ordering::SeqCst) >= 20;
+    runtime().block_on(wait_until("all connections are closed", all_closed));
 }
 
 #[tokio::test]
 async fn what_a_node_answers_is_told_rather_than_that_others_cannot_be_asked() {
-    let mut cluster = Cluster::start(
+    let mut cluster = MockCluster::start(
         3,
         handler(|_, _| Reaction::Answer(error(ErrorCode::Unavailable))),
     );
     cluster.kill(1);
     cluster.kill(2);
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     for _ in 0..10 {
         let got = client.get("b", "k").send().await;
         assert_eq!(got.unwrap_err().to_string(), "the test says unavailable");
@@ -456,7 +456,7 @@ async fn what_a_node_answers_is_told_rather_than_that_others_cannot_be_asked() {
 
 #[tokio::test]
 async fn a_delete_that_cannot_read_advises_a_read_of_its_own() {
-    let cluster = Cluster::start(
+    let cluster = MockCluster::start(
         1,
         handler(|_, _| {
             let error = quorate_wire::ErrorBody::new(ErrorCode::Unavailable, "n2 is down");
@@ -465,7 +465,7 @@ async fn a_delete_that_cannot_read_advises_a_read_of_its_own() {
             ))
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     let refusal = client.delete("b", "k").send().await.unwrap_err();
     assert!(
         refusal.to_string().contains("delete with that context"),
@@ -475,12 +475,12 @@ async fn a_delete_that_cannot_read_advises_a_read_of_its_own() {
 
 #[tokio::test]
 async fn nodes_that_do_not_listen_are_no_reason_to_wait() {
-    let mut cluster = Cluster::start(3, storing());
+    let mut cluster = MockCluster::start(3, store_handler());
     for number in 0..3 {
         cluster.kill(number);
     }
     let Err(ConnectError::Unreachable { tried }) = Client::builder(&cluster.profile)
-        .timeout(LONG)
+        .timeout(LONG_TIMEOUT)
         .connect()
         .await
     else {
@@ -491,18 +491,18 @@ async fn nodes_that_do_not_listen_are_no_reason_to_wait() {
 
 #[tokio::test]
 async fn a_client_of_another_cluster_is_denied() {
-    let cluster = Cluster::start(1, storing());
-    let other = Cluster::start(1, storing());
+    let cluster = MockCluster::start(1, store_handler());
+    let other = MockCluster::start(1, store_handler());
     let mut profile = cluster.profile.clone();
     profile.nodes = other.profile.nodes.clone();
-    let client = Client::builder(&profile).timeout(LONG).connect().await;
+    let client = Client::builder(&profile).timeout(LONG_TIMEOUT).connect().await;
     assert!(matches!(client, Err(ConnectError::Denied(_))), "{client:?}");
 }
 
 #[tokio::test]
 async fn a_context_goes_to_the_node_as_it_came() {
-    let cluster = Cluster::start(3, storing());
-    let client = cluster.client(LONG).await;
+    let cluster = MockCluster::start(3, store_handler());
+    let client = cluster.client(LONG_TIMEOUT).await;
     let first = client.put("b", "k", "1").send().await.unwrap();
     let text = first.context().unwrap().to_text();
     let context = Context::from_text(&text).unwrap();

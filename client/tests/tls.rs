@@ -13,7 +13,7 @@ use quorate_client::{
 };
 use rcgen::ExtendedKeyUsagePurpose;
 
-use support::{CLUSTER, CertificateAuthority, credentials_of, usages, wait_until};
+use support::{CLUSTER_ID, CertificateAuthority, credentials_of, key_usages, wait_until};
 
 const LOOPBACK: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
@@ -32,12 +32,12 @@ fn server(credentials: &Credentials) -> (Endpoint, SocketAddr) {
 }
 
 /// The result of a connection attempt, as each side saw it. The dialler checks that a byte comes back.
-struct Meeting {
+struct HandshakeResult {
     dialled: Result<Identity, String>,
     accepted: Result<(Identity, Alpn), String>,
 }
 
-async fn meet(node: &Credentials, config: quinn::ClientConfig) -> Meeting {
+async fn handshake_with_config(node: &Credentials, config: quinn::ClientConfig) -> HandshakeResult {
     let (server, address) = server(node);
     let accept = async {
         let connecting = server.accept().await.unwrap();
@@ -72,33 +72,33 @@ async fn meet(node: &Credentials, config: quinn::ClientConfig) -> Meeting {
         Ok(identity)
     };
     let (accepted, dialled) = tokio::join!(accept, dial);
-    Meeting { dialled, accepted }
+    HandshakeResult { dialled, accepted }
 }
 
-async fn meet_for(node: &Credentials, client: &Credentials, alpn: Alpn) -> Meeting {
-    meet(node, client.client_config(alpn, None).unwrap()).await
+async fn handshake(node: &Credentials, client: &Credentials, alpn: Alpn) -> HandshakeResult {
+    handshake_with_config(node, client.client_config(alpn, None).unwrap()).await
 }
 
 #[tokio::test]
 async fn every_role_may_use_the_protocol_meant_for_it_and_no_other() {
     let ca = CertificateAuthority::new();
-    let node = ca.credentials(CLUSTER, Role::Node, "n1");
+    let node = ca.credentials(CLUSTER_ID, Role::Node, "n1");
     for role in [Role::Read, Role::Write, Role::Admin, Role::Node] {
         for alpn in [Alpn::Client, Alpn::Peer] {
-            let client = ca.credentials(CLUSTER, role, "other");
-            let meeting = meet_for(&node, &client, alpn).await;
+            let client = ca.credentials(CLUSTER_ID, role, "other");
+            let result = handshake(&node, &client, alpn).await;
             if (role == Role::Node) == (alpn == Alpn::Peer) {
-                let (identity, seen) = meeting.accepted.unwrap();
-                assert_eq!((identity.role, seen), (role, alpn));
-                assert_eq!(meeting.dialled.unwrap().name, "n1");
+                let (identity, negotiated) = result.accepted.unwrap();
+                assert_eq!((identity.role, negotiated), (role, alpn));
+                assert_eq!(result.dialled.unwrap().name, "n1");
             } else {
                 assert!(
-                    meeting
+                    result
                         .accepted
                         .unwrap_err()
                         .contains("may not use the protocol")
                 );
-                assert!(meeting.dialled.is_err());
+                assert!(result.dialled.is_err());
             }
         }
     }
@@ -107,7 +107,7 @@ async fn every_role_may_use_the_protocol_meant_for_it_and_no_other() {
 #[tokio::test]
 async fn of_several_addresses_the_one_that_answers_is_used() {
     let ca = CertificateAuthority::new();
-    let node = ca.credentials(CLUSTER, Role::Node, "n1");
+    let node = ca.credentials(CLUSTER_ID, Role::Node, "n1");
     let (server, address) = server(&node);
     tokio::spawn(async move {
         let connection = server.accept().await.unwrap().await.unwrap();
@@ -116,7 +116,7 @@ async fn of_several_addresses_the_one_that_answers_is_used() {
     // One address that cannot be reached, and one that never answers.
     let silent = std::net::UdpSocket::bind(LOOPBACK).unwrap();
     let addresses = ["[::1]:1".parse().unwrap(), silent.local_addr().unwrap()];
-    let client = ca.credentials(CLUSTER, Role::Read, "c");
+    let client = ca.credentials(CLUSTER_ID, Role::Read, "c");
     let config = client.client_config(Alpn::Client, None).unwrap();
     let dialler = Endpoint::client(LOOPBACK).unwrap();
     let all = addresses.into_iter().chain([address]);
@@ -130,10 +130,10 @@ async fn of_several_addresses_the_one_that_answers_is_used() {
 #[tokio::test]
 async fn packets_grow_to_what_the_path_carries() {
     let ca = CertificateAuthority::new();
-    let (server, address) = server(&ca.credentials(CLUSTER, Role::Node, "n1"));
-    let client = ca.credentials(CLUSTER, Role::Read, "me");
+    let (server, address) = server(&ca.credentials(CLUSTER_ID, Role::Node, "n1"));
+    let client = ca.credentials(CLUSTER_ID, Role::Read, "me");
     let config = client.client_config(Alpn::Client, None).unwrap();
-    let endpoint = transport::dialler().unwrap();
+    let endpoint = transport::client_endpoint().unwrap();
     let dial = transport::connect_any(&endpoint, &config, std::iter::once(address));
     let accept = async { server.accept().await.unwrap().await.unwrap() };
     let (dialled, accepted) = tokio::join!(dial, accept);
@@ -151,11 +151,11 @@ async fn packets_grow_to_what_the_path_carries() {
 async fn a_certificate_of_another_ca_is_refused_by_both_sides() {
     let ours = CertificateAuthority::new();
     let theirs = CertificateAuthority::new();
-    let node = ours.credentials(CLUSTER, Role::Node, "n1");
-    let foreign = theirs.credentials(CLUSTER, Role::Admin, "c");
-    let meeting = meet_for(&node, &foreign, Alpn::Client).await;
+    let node = ours.credentials(CLUSTER_ID, Role::Node, "n1");
+    let foreign = theirs.credentials(CLUSTER_ID, Role::Admin, "c");
+    let result = handshake(&node, &foreign, Alpn::Client).await;
     assert!(
-        meeting
+        result
             .dialled
             .unwrap_err()
             .contains("invalid peer certificate")
@@ -163,53 +163,53 @@ async fn a_certificate_of_another_ca_is_refused_by_both_sides() {
 
     // The client trusts the node's certificate authority, so any refusal must come from the node.
     let uri = foreign.identity().to_uri();
-    let (certificate, key) = theirs.issue(&[uri], usages(Role::Admin), |_| {});
-    let sly = credentials_of(&ours, &certificate, &key);
-    let meeting = meet_for(&node, &sly, Alpn::Client).await;
-    assert!(meeting.accepted.is_err());
-    assert!(meeting.dialled.is_err());
+    let (certificate, key) = theirs.issue(&[uri], key_usages(Role::Admin), |_| {});
+    let impostor = credentials_of(&ours, &certificate, &key);
+    let result = handshake(&node, &impostor, Alpn::Client).await;
+    assert!(result.accepted.is_err());
+    assert!(result.dialled.is_err());
 }
 
 #[tokio::test]
 async fn an_expired_and_a_future_certificate_are_refused() {
     let ca = CertificateAuthority::new();
-    let node = ca.credentials(CLUSTER, Role::Node, "n1");
-    let client = ca.credentials(CLUSTER, Role::Admin, "c");
+    let node = ca.credentials(CLUSTER_ID, Role::Node, "n1");
+    let client = ca.credentials(CLUSTER_ID, Role::Admin, "c");
     for (from, until) in [(2000, 2001), (2900, 2901)] {
         let change = |params: &mut rcgen::CertificateParams| {
             params.not_before = rcgen::date_time_ymd(from, 1, 1);
             params.not_after = rcgen::date_time_ymd(until, 1, 1);
         };
-        let bad = ca.changed_credentials(CLUSTER, Role::Admin, "c", change);
-        let meeting = meet_for(&node, &bad, Alpn::Client).await;
-        assert!(meeting.accepted.is_err() && meeting.dialled.is_err());
-        let bad = ca.changed_credentials(CLUSTER, Role::Node, "n1", change);
-        let meeting = meet_for(&bad, &client, Alpn::Client).await;
-        assert!(meeting.accepted.is_err() && meeting.dialled.is_err());
+        let bad = ca.custom_credentials(CLUSTER_ID, Role::Admin, "c", change);
+        let result = handshake(&node, &bad, Alpn::Client).await;
+        assert!(result.accepted.is_err() && result.dialled.is_err());
+        let bad = ca.custom_credentials(CLUSTER_ID, Role::Node, "n1", change);
+        let result = handshake(&bad, &client, Alpn::Client).await;
+        assert!(result.accepted.is_err() && result.dialled.is_err());
     }
 }
 
 #[tokio::test]
 async fn a_certificate_of_another_cluster_is_refused_by_both_sides() {
     let ca = CertificateAuthority::new();
-    let node = ca.credentials(CLUSTER, Role::Node, "n1");
+    let node = ca.credentials(CLUSTER_ID, Role::Node, "n1");
     for role in [Role::Admin, Role::Node] {
         let alpn = if role == Role::Node {
             Alpn::Peer
         } else {
             Alpn::Client
         };
-        let other = ca.credentials(CLUSTER + 1, role, "c");
-        let meeting = meet_for(&node, &other, alpn).await;
-        assert!(meeting.dialled.unwrap_err().contains("Cluster"));
-        assert!(meeting.accepted.is_err());
+        let other = ca.credentials(CLUSTER_ID + 1, role, "c");
+        let result = handshake(&node, &other, alpn).await;
+        assert!(result.dialled.unwrap_err().contains("Cluster"));
+        assert!(result.accepted.is_err());
     }
 }
 
 #[tokio::test]
 async fn a_client_without_a_certificate_is_refused() {
     let ca = CertificateAuthority::new();
-    let node = ca.credentials(CLUSTER, Role::Node, "n1");
+    let node = ca.credentials(CLUSTER_ID, Role::Node, "n1");
     let mut roots = rustls::RootCertStore::empty();
     roots.add(ca.der()).unwrap();
     let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
@@ -222,60 +222,60 @@ async fn a_client_without_a_certificate_is_refused() {
     let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
     let config = quinn::ClientConfig::new(std::sync::Arc::new(crypto));
     // The dialling side asks for a host name, which this certificate contains.
-    let named = ca.changed_credentials(CLUSTER, Role::Node, "n1", |params| {
+    let named = ca.custom_credentials(CLUSTER_ID, Role::Node, "n1", |params| {
         let name = SERVER_NAME.try_into().unwrap();
         params.subject_alt_names.push(rcgen::SanType::DnsName(name));
     });
     assert_eq!(named.identity(), node.identity());
-    let meeting = meet(&named, config).await;
-    assert!(meeting.accepted.is_err());
-    assert!(meeting.dialled.is_err());
+    let result = handshake_with_config(&named, config).await;
+    assert!(result.accepted.is_err());
+    assert!(result.dialled.is_err());
 }
 
 #[tokio::test]
 async fn a_client_does_not_pass_for_a_node() {
     let ca = CertificateAuthority::new();
-    let client = ca.credentials(CLUSTER, Role::Admin, "c");
+    let client = ca.credentials(CLUSTER_ID, Role::Admin, "c");
     let uri = ca
-        .credentials(CLUSTER, Role::Write, "n1")
+        .credentials(CLUSTER_ID, Role::Write, "n1")
         .identity()
         .to_uri();
-    let (certificate, key) = ca.issue(&[uri], usages(Role::Node), |_| {});
-    let sly = credentials_of(&ca, &certificate, &key);
-    let meeting = meet_for(&sly, &client, Alpn::Client).await;
-    assert!(meeting.dialled.unwrap_err().contains("NotANode"));
+    let (certificate, key) = ca.issue(&[uri], key_usages(Role::Node), |_| {});
+    let impostor = credentials_of(&ca, &certificate, &key);
+    let result = handshake(&impostor, &client, Alpn::Client).await;
+    assert!(result.dialled.unwrap_err().contains("NotANode"));
 }
 
 #[tokio::test]
 async fn key_usage_is_checked() {
     let ca = CertificateAuthority::new();
-    let client = ca.credentials(CLUSTER, Role::Admin, "c");
+    let client = ca.credentials(CLUSTER_ID, Role::Admin, "c");
     let uri = ca
-        .credentials(CLUSTER, Role::Node, "n1")
+        .credentials(CLUSTER_ID, Role::Node, "n1")
         .identity()
         .to_uri();
     let usage = [ExtendedKeyUsagePurpose::ClientAuth];
     let (certificate, key) = ca.issue(&[uri], &usage, |_| {});
     let node = credentials_of(&ca, &certificate, &key);
-    let meeting = meet_for(&node, &client, Alpn::Client).await;
-    assert!(meeting.dialled.is_err());
+    let result = handshake(&node, &client, Alpn::Client).await;
+    assert!(result.dialled.is_err());
 }
 
 #[tokio::test]
 async fn a_node_that_is_not_the_one_expected_is_refused() {
     let ca = CertificateAuthority::new();
-    let node = ca.credentials(CLUSTER, Role::Node, "n1");
-    let peer = ca.credentials(CLUSTER, Role::Node, "n2");
+    let node = ca.credentials(CLUSTER_ID, Role::Node, "n1");
+    let peer = ca.credentials(CLUSTER_ID, Role::Node, "n2");
     for (expected, good) in [("n1", true), ("n3", false)] {
         let config = peer.client_config(Alpn::Peer, Some(expected)).unwrap();
-        assert_eq!(meet(&node, config).await.dialled.is_ok(), good);
+        assert_eq!(handshake_with_config(&node, config).await.dialled.is_ok(), good);
     }
 }
 
 #[test]
 fn a_certificate_names_exactly_one_identity() {
     let ca = CertificateAuthority::new();
-    let node = ca.credentials(CLUSTER, Role::Node, "n1").identity().clone();
+    let node = ca.credentials(CLUSTER_ID, Role::Node, "n1").identity().clone();
     for (uris, count) in [
         (vec![], 0),
         (vec!["https://example.org/".to_owned()], 0),
@@ -299,8 +299,8 @@ fn files_are_read_and_an_open_key_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     let ca = CertificateAuthority::new();
-    let node = ca.credentials(CLUSTER, Role::Node, "n1").identity().clone();
-    let (certificate, key) = ca.issue(&[node.to_uri()], usages(Role::Node), |_| {});
+    let node = ca.credentials(CLUSTER_ID, Role::Node, "n1").identity().clone();
+    let (certificate, key) = ca.issue(&[node.to_uri()], key_usages(Role::Node), |_| {});
     std::fs::write(path("ca.pem"), ca.pem()).unwrap();
     std::fs::write(path("node.pem"), certificate.pem()).unwrap();
     std::fs::write(path("node.key"), key.serialize_pem()).unwrap();
@@ -322,9 +322,9 @@ fn files_are_read_and_an_open_key_is_refused() {
 
 #[test]
 fn a_group_may_read_a_key_only_if_root_has_made_it_read_only() {
-    use quorate_client::tls::is_private;
+    use quorate_client::tls::has_private_permissions;
 
-    assert!(is_private(0o600, 1000) && is_private(0o400, 1000) && is_private(0o440, 0));
+    assert!(has_private_permissions(0o600, 1000) && has_private_permissions(0o400, 1000) && has_private_permissions(0o440, 0));
     for (mode, owner) in [
         (0o440, 1000),
         (0o444, 0),
@@ -332,6 +332,6 @@ fn a_group_may_read_a_key_only_if_root_has_made_it_read_only() {
         (0o640, 0),
         (0o604, 0),
     ] {
-        assert!(!is_private(mode, owner), "{mode:o} of user {owner}");
+        assert!(!has_private_permissions(mode, owner), "{mode:o} of user {owner}");
     }
 }

@@ -11,19 +11,19 @@ pub struct Config {
     /// shorter than `probe_interval`.
     pub probe_timeout: Duration,
     /// Number of other members (helpers) that are asked to ping a member that did not answer.
-    pub indirect: usize,
+    pub indirect_probes: usize,
     /// How long a suspect has to refute the suspicion, in clusters of up to ten members. In larger
     /// clusters, the time grows with the logarithm of their size.
-    pub suspicion: Duration,
+    pub suspicion_timeout: Duration,
     /// Every n-th probe goes to a member that is down, to notice its return.
-    pub revive_every: u32,
+    pub probe_down_every: u32,
     /// The upper limit of this node's health score, which rises with signs that the node itself is
     /// slow. Intervals and timeouts are multiplied by the score plus one. Zero disables this scaling.
-    pub health_max: u32,
+    pub health_score_max: u32,
     /// Time between two exchanges of a page of the membership table with another member.
     pub sync_interval: Duration,
     /// A node has two neighbours on each of this many circles, and one more that changes. At least 1.
-    pub circles: usize,
+    pub neighbour_rings: usize,
 }
 
 impl Config {
@@ -33,12 +33,12 @@ impl Config {
         Self {
             probe_interval: Duration::from_millis(250),
             probe_timeout: Duration::from_millis(120),
-            indirect: 2,
-            suspicion: Duration::from_millis(1_500),
-            revive_every: 2,
-            health_max: 8,
+            indirect_probes: 2,
+            suspicion_timeout: Duration::from_millis(1_500),
+            probe_down_every: 2,
+            health_score_max: 8,
             sync_interval: Duration::from_secs(10),
-            circles: 4,
+            neighbour_rings: 4,
         }
     }
 
@@ -49,12 +49,12 @@ impl Config {
         Self {
             probe_interval: Duration::from_millis(500),
             probe_timeout: Duration::from_millis(250),
-            indirect: 3,
-            suspicion: Duration::from_secs(3),
-            revive_every: 2,
-            health_max: 8,
+            indirect_probes: 3,
+            suspicion_timeout: Duration::from_secs(3),
+            probe_down_every: 2,
+            health_score_max: 8,
             sync_interval: Duration::from_secs(20),
-            circles: 4,
+            neighbour_rings: 4,
         }
     }
 

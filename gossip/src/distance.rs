@@ -12,25 +12,25 @@ const SAMPLES: usize = 4;
 
 /// The recent round-trip times of pings to one member.
 #[derive(Debug)]
-pub(crate) struct Distance {
+pub(crate) struct RttEstimator {
     /// The number of the last ping and when it was sent, until the member answers it.
-    ping: Option<(u64, Instant)>,
+    pending_ping: Option<(u64, Instant)>,
     /// The last round-trip times, newest first.
     samples: [Option<Duration>; SAMPLES],
 }
 
-impl Distance {
+impl RttEstimator {
     pub(crate) const UNKNOWN: Self = Self {
-        ping: None,
+        pending_ping: None,
         samples: [None; SAMPLES],
     };
 
-    pub(crate) const fn pinged(&mut self, now: Instant, number: u64) {
-        self.ping = Some((number, now));
+    pub(crate) const fn on_ping_sent(&mut self, now: Instant, sequence: u64) {
+        self.pending_ping = Some((sequence, now));
     }
 
-    pub(crate) fn acked(&mut self, now: Instant, number: u64) {
-        if let Some((_, sent)) = self.ping.take_if(|(asked, _)| *asked == number) {
+    pub(crate) fn on_ack(&mut self, now: Instant, sequence: u64) {
+        if let Some((_, sent)) = self.pending_ping.take_if(|(pending, _)| *pending == sequence) {
             self.samples.rotate_right(1);
             self.samples[0] = Some(now.since(sent));
         }
@@ -49,12 +49,12 @@ mod tests {
 
     #[test]
     fn a_few_late_answers_are_no_distance() {
-        let mut distance = Distance::UNKNOWN;
-        let mut after = |number: u64, ms: u64| {
-            distance.pinged(Instant::START, number);
-            distance.acked(Instant::START, number + 1);
-            distance.acked(Instant::START + Duration::from_millis(ms), number);
-            distance.round_trip().as_millis()
+        let mut rtt = RttEstimator::UNKNOWN;
+        let mut after = |sequence: u64, ms: u64| {
+            rtt.on_ping_sent(Instant::START, sequence);
+            rtt.on_ack(Instant::START, sequence + 1);
+            rtt.on_ack(Instant::START + Duration::from_millis(ms), sequence);
+            rtt.round_trip().as_millis()
         };
         assert_eq!([after(1, 120), after(2, 40)], [120, 40]);
         assert_eq!([3, 4, 5, 6].map(|n| after(n, 90)), [40, 40, 40, 90]);

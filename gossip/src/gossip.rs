@@ -29,10 +29,10 @@ use rand_pcg::Pcg64Mcg;
 use self::broadcasts::Broadcasts;
 use crate::{
     config::Config,
-    distance::Distance,
-    health::Health,
-    member::{State, Update},
-    message::{Kind, Message},
+    distance::RttEstimator,
+    health::LocalHealth,
+    member::{MemberState, MemberUpdate},
+    message::{MessageKind, Message},
     time::Instant,
 };
 
@@ -40,53 +40,53 @@ use crate::{
 #[derive(Debug)]
 pub struct Gossip {
     config: Config,
-    me: Update,
-    rows: BTreeMap<NodeId, Row>,
-    /// The members in these states. With them, an idle node never has to scan `rows`.
+    me: MemberUpdate,
+    members: BTreeMap<NodeId, MemberEntry>,
+    /// The members in these states. With them, an idle node never has to scan `members`.
     suspects: BTreeSet<NodeId>,
     down: BTreeSet<NodeId>,
     /// The members of other sites.
-    distant: BTreeSet<NodeId>,
+    remote_site_members: BTreeSet<NodeId>,
     /// Unused while the cluster is so small that all members are neighbours.
     neighbours: BTreeSet<NodeId>,
     /// True if the members that are not down have changed since `neighbours` was chosen.
     are_neighbours_stale: bool,
-    visitor: NodeId,
-    order: VecDeque<NodeId>,
+    rotating_neighbour: NodeId,
+    probe_order: VecDeque<NodeId>,
     probe: Option<Probe>,
-    relays: BTreeMap<u64, Relay>,
+    relays: BTreeMap<u64, RelayedPing>,
     broadcasts: Broadcasts,
     next_probe: Instant,
-    health: Health,
+    health: LocalHealth,
     next_sync: Instant,
     /// The membership table is sent to peers page by page. This is the first member of the next page.
-    sync_from: NodeId,
+    sync_cursor: NodeId,
     /// True if the peer answered the last page of the membership table that this node sent.
-    synced: bool,
-    round: u32,
-    number: u64,
+    is_sync_acked: bool,
+    probe_round: u32,
+    sequence: u64,
     outputs: VecDeque<Output>,
     rng: Pcg64Mcg,
     /// A separate random generator for the exchange of membership pages, so that it does not change
     /// the order of probes.
-    pages: Pcg64Mcg,
+    sync_rng: Pcg64Mcg,
 }
 
 /// Probe intervals to wait before the next membership page is sent, if the last got no answer.
-const RETRY_PROBES: u32 = 2;
+const SYNC_RETRY_PROBES: u32 = 2;
 
 impl Gossip {
     /// Runs the timers that are due: probes, suspicions and the exchange of membership tables.
     /// Calling it too early does nothing.
     pub fn handle_timeout(&mut self, now: Instant) {
-        self.notice_delay(now);
+        self.compensate_for_pause(now);
         self.expire_relays(now);
         self.expire_suspects(now);
-        self.probe_through_others(now);
+        self.probe_indirectly(now);
         if self.next_probe <= now {
-            self.next_probe = now + self.health.scale(self.config.probe_interval);
-            let again = self.probe.take().and_then(|probe| self.missed(now, &probe));
-            if let Some(target) = again.or_else(|| self.next_target()) {
+            self.next_probe = now + self.health.scale_timeout(self.config.probe_interval);
+            let retry_target = self.probe.take().and_then(|probe| self.on_probe_timeout(now, &probe));
+            if let Some(target) = retry_target.or_else(|| self.next_target()) {
                 self.start_probe(now, target);
             }
         }
@@ -97,7 +97,7 @@ impl Gossip {
 
     /// Handles a message. Messages of unknown nodes are ignored.
     pub fn handle_message(&mut self, now: Instant, from: NodeId, message: Message) {
-        if !self.rows.contains_key(&from) || message.me.node != from {
+        if !self.members.contains_key(&from) || message.me.node != from {
             return;
         }
         let Message {
@@ -106,24 +106,24 @@ impl Gossip {
             mut updates,
         } = message;
         updates.truncate(kind.updates_max());
-        self.learn(now, me);
+        self.apply_update(now, me);
         for update in &updates {
-            self.hear_of(now, *update);
+            self.apply_relayed_update(now, *update);
         }
-        if let Some(row) = self.rows.get_mut(&from) {
-            row.heard = now;
+        if let Some(row) = self.members.get_mut(&from) {
+            row.last_message_at = now;
             row.process = (me.uuid, me.boot);
-            if let Kind::Ack(number) = kind {
-                row.distance.acked(now, number);
+            if let MessageKind::Ack(sequence) = kind {
+                row.rtt.on_ack(now, sequence);
             }
         }
         match kind {
-            Kind::Ping(number) => self.send(from, Kind::Ack(number)),
-            Kind::Ack(number) => self.acked(number),
-            Kind::PingRequest { number, target } => self.relay(now, from, number, target),
-            Kind::Nack(number) => self.nacked(number),
-            Kind::Push { first, last } => self.pushed(from, first, last, &updates),
-            Kind::Pull => self.pulled(now),
+            MessageKind::Ping(sequence) => self.send(from, MessageKind::Ack(sequence)),
+            MessageKind::Ack(sequence) => self.on_ack(sequence),
+            MessageKind::PingRequest { number: sequence, target } => self.on_ping_request(now, from, sequence, target),
+            MessageKind::Nack(sequence) => self.on_nack(sequence),
+            MessageKind::Push { first, last } => self.on_sync_push(from, first, last, &updates),
+            MessageKind::Pull => self.on_sync_reply(now),
         }
     }
 
@@ -140,36 +140,36 @@ impl Gossip {
         let peers = peers.into_iter().filter(|peer| *peer != me);
         let mut rng = Pcg64Mcg::seed_from_u64(seed);
         let first = config.probe_interval.mul_f64(rng.random());
-        let mut pages = Pcg64Mcg::seed_from_u64(seed ^ 0x5341_4745);
-        let first_sync = config.probe_interval.mul_f64(1.0 + pages.random::<f64>());
+        let mut sync_rng = Pcg64Mcg::seed_from_u64(seed ^ 0x5341_4745);
+        let first_sync = config.probe_interval.mul_f64(1.0 + sync_rng.random::<f64>());
         let mut gossip = Self {
-            health: Health::new(config.health_max),
+            health: LocalHealth::new(config.health_score_max),
             next_sync: now + first_sync,
-            sync_from: NodeId::new(0),
-            synced: false,
-            pages,
+            sync_cursor: NodeId::new(0),
+            is_sync_acked: false,
+            sync_rng,
             config,
-            me: Update {
+            me: MemberUpdate {
                 node: me,
                 uuid: process.0,
                 boot: process.1,
                 incarnation: 1,
-                state: State::Up,
+                state: MemberState::Up,
             },
-            rows: peers.map(|node| (node, Row::new(now, node))).collect(),
+            members: peers.map(|node| (node, MemberEntry::new(now, node))).collect(),
             suspects: BTreeSet::new(),
             down: BTreeSet::new(),
-            distant: BTreeSet::new(),
+            remote_site_members: BTreeSet::new(),
             are_neighbours_stale: false,
             neighbours: BTreeSet::new(),
-            visitor: me,
-            order: VecDeque::new(),
+            rotating_neighbour: me,
+            probe_order: VecDeque::new(),
             probe: None,
             relays: BTreeMap::new(),
             broadcasts: Broadcasts::default(),
             next_probe: now + first,
-            round: 0,
-            number: rng.random::<u64>() >> 1,
+            probe_round: 0,
+            sequence: rng.random::<u64>() >> 1,
             outputs: VecDeque::new(),
             rng,
         };
@@ -180,28 +180,28 @@ impl Gossip {
 
     /// Adds a node to the members that this failure detector probes.
     pub fn add(&mut self, now: Instant, node: NodeId) {
-        if node != self.me.node && !self.rows.contains_key(&node) {
-            self.rows.insert(node, Row::new(now, node));
+        if node != self.me.node && !self.members.contains_key(&node) {
+            self.members.insert(node, MemberEntry::new(now, node));
             self.choose_neighbours();
         }
     }
 
     /// Names the members of other sites. They help with a probe only if no other member can.
-    pub fn set_distant(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
-        let distant = nodes.into_iter().collect();
-        self.are_neighbours_stale |= self.distant != distant;
-        self.distant = distant;
+    pub fn set_remote_site_members(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
+        let remote_site_members = nodes.into_iter().collect();
+        self.are_neighbours_stale |= self.remote_site_members != remote_site_members;
+        self.remote_site_members = remote_site_members;
     }
 
     /// Returns what identifies this process: the id of the node's data directory, and its boot counter.
     #[must_use]
-    pub const fn life(&self) -> (NodeUuid, u64) {
+    pub const fn process_identity(&self) -> (NodeUuid, u64) {
         (self.me.uuid, self.me.boot)
     }
 
     /// Changes the data directory that this node reports, after the directory has been given a new
     /// uuid.
-    pub fn rename(&mut self, uuid: NodeUuid, boot: u64) {
+    pub fn set_process_identity(&mut self, uuid: NodeUuid, boot: u64) {
         (self.me.uuid, self.me.boot) = (uuid, boot);
         self.me.incarnation += 1;
         self.broadcasts.insert(self.me.node, 0);
@@ -209,35 +209,35 @@ impl Gossip {
 
     /// Removes a node from the members that this failure detector probes.
     pub fn remove(&mut self, node: NodeId) {
-        self.rows.remove(&node);
+        self.members.remove(&node);
         self.suspects.remove(&node);
         self.down.remove(&node);
         self.are_neighbours_stale = true;
         self.broadcasts.remove(node);
         self.probe.take_if(|probe| probe.target == node);
-        self.relays.retain(|_, relay| relay.for_node != node);
-        self.order.retain(|next| *next != node);
+        self.relays.retain(|_, relay| relay.requester != node);
+        self.probe_order.retain(|next| *next != node);
     }
 
     /// The state of a member; `None` for an unknown node.
     #[must_use]
-    pub fn state(&self, node: NodeId) -> Option<State> {
+    pub fn state(&self, node: NodeId) -> Option<MemberState> {
         if node == self.me.node {
-            return Some(State::Up);
+            return Some(MemberState::Up);
         }
-        self.rows.get(&node).map(|row| row.update.state)
+        self.members.get(&node).map(|row| row.update.state)
     }
 
     /// A member's latest membership update, and the time at which it entered its current state.
     #[must_use]
-    pub fn row(&self, node: NodeId) -> Option<(Update, Instant)> {
-        self.rows.get(&node).map(|row| (row.update, row.since))
+    pub fn member(&self, node: NodeId) -> Option<(MemberUpdate, Instant)> {
+        self.members.get(&node).map(|row| (row.update, row.state_since))
     }
 
     /// Returns how slow this process itself seems to be (its Lifeguard score): zero is healthy,
-    /// [`Config::health_max`] is the worst.
+    /// [`Config::health_score_max`] is the worst.
     #[must_use]
-    pub const fn health(&self) -> u32 {
+    pub const fn health_score(&self) -> u32 {
         self.health.score()
     }
 
@@ -245,9 +245,9 @@ impl Gossip {
     /// neighbour may never have been pinged, and then counts as far away as the farthest.
     #[must_use]
     pub fn round_trip(&self, node: NodeId) -> Duration {
-        let row = self.rows.get(&node);
-        let measured = row.map_or(Duration::ZERO, |row| row.distance.round_trip());
-        if measured.is_zero() && self.distant.contains(&node) && !self.is_neighbour(node) {
+        let row = self.members.get(&node);
+        let measured = row.map_or(Duration::ZERO, |row| row.rtt.round_trip());
+        if measured.is_zero() && self.remote_site_members.contains(&node) && !self.is_neighbour(node) {
             return self.round_trip_max();
         }
         measured
@@ -256,19 +256,19 @@ impl Gossip {
     /// The longest round trip to a member that is not down.
     #[must_use]
     pub fn round_trip_max(&self) -> Duration {
-        let rows = self.rows.values();
-        let live = rows.filter(|row| row.update.state != State::Down);
-        let round_trips = live.map(|row| row.distance.round_trip());
+        let rows = self.members.values();
+        let live = rows.filter(|row| row.update.state != MemberState::Down);
+        let round_trips = live.map(|row| row.rtt.round_trip());
         round_trips.max().unwrap_or_default()
     }
 
     /// Records that a peer has sent something, and so is alive.
     pub fn mark_alive(&mut self, now: Instant, node: NodeId) {
-        let Some(row) = self.rows.get_mut(&node) else {
+        let Some(row) = self.members.get_mut(&node) else {
             return;
         };
-        row.heard = now;
-        let missed = row.update.state != State::Up;
+        row.last_message_at = now;
+        let is_not_up = row.update.state != MemberState::Up;
         if self
             .probe
             .as_ref()
@@ -276,7 +276,7 @@ impl Gossip {
         {
             self.answered();
         }
-        if missed && self.probe.is_none() {
+        if is_not_up && self.probe.is_none() {
             self.start_probe(now, node);
         }
     }
@@ -286,17 +286,17 @@ impl Gossip {
     pub fn poll_timeout(&self) -> Instant {
         let mut next = self.next_probe.min(self.next_sync);
         if let Some(probe) = &self.probe
-            && !probe.indirect
+            && !probe.is_indirect
         {
-            next = next.min(self.indirect_at(probe));
+            next = next.min(self.indirect_probe_at(probe));
         }
-        let relays = self.relays.values().map(Relay::wakes);
-        let suspects = self.suspect_rows().map(|row| row.refute_until);
+        let relays = self.relays.values().map(RelayedPing::next_deadline);
+        let suspects = self.suspect_entries().map(|row| row.suspicion_deadline);
         relays.chain(suspects).fold(next, Instant::min)
     }
 
-    fn suspect_rows(&self) -> impl Iterator<Item = &Row> {
-        self.suspects.iter().filter_map(|node| self.rows.get(node))
+    fn suspect_entries(&self) -> impl Iterator<Item = &MemberEntry> {
+        self.suspects.iter().filter_map(|node| self.members.get(node))
     }
 
     /// The next effect to carry out, if any.
@@ -306,11 +306,11 @@ impl Gossip {
 
     /// The longest time for which a dead member can appear to be up, in a cluster of this size.
     #[must_use]
-    pub fn detection_bound(&self) -> Duration {
-        let pass = u32::try_from(self.rows.len())
+    pub fn max_detection_time(&self) -> Duration {
+        let pass = u32::try_from(self.members.len())
             .unwrap_or(u32::MAX)
             .saturating_mul(4);
-        self.config.probe_interval.saturating_mul(pass) + self.suspicion() * 2
+        self.config.probe_interval.saturating_mul(pass) + self.suspicion_timeout() * 2
     }
 }
 
@@ -318,7 +318,7 @@ impl Gossip {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A member has changed state or has restarted; contains its new membership row.
-    Changed(Update),
+    Changed(MemberUpdate),
 }
 
 /// An effect that the caller must carry out.
@@ -336,37 +336,37 @@ pub enum Output {
 }
 
 #[derive(Debug)]
-struct Row {
-    update: Update,
-    since: Instant,
-    heard: Instant,
+struct MemberEntry {
+    update: MemberUpdate,
+    state_since: Instant,
+    last_message_at: Instant,
     /// The deadline after which this node declares the member down, if it is still suspected.
-    refute_until: Instant,
+    suspicion_deadline: Instant,
     /// True if this member did not answer its last probe. A second miss in a row makes it a suspect.
-    missed: bool,
+    missed_last_probe: bool,
     /// Identifies the process that sent the member's last message: its data directory id and boot counter.
     /// After a restart this differs from `update`, until the member has raised its incarnation number.
     process: (NodeUuid, u64),
-    distance: Distance,
+    rtt: RttEstimator,
 }
 
-impl Row {
+impl MemberEntry {
     /// Returns the initial membership row for a node from which nothing was received yet.
     const fn new(now: Instant, node: NodeId) -> Self {
         Self {
-            update: Update {
+            update: MemberUpdate {
                 node,
                 uuid: NodeUuid::new(0),
                 boot: 0,
                 incarnation: 0,
-                state: State::Up,
+                state: MemberState::Up,
             },
-            since: now,
-            heard: now,
-            refute_until: now,
-            missed: false,
+            state_since: now,
+            last_message_at: now,
+            suspicion_deadline: now,
+            missed_last_probe: false,
             process: (NodeUuid::new(0), 0),
-            distance: Distance::UNKNOWN,
+            rtt: RttEstimator::UNKNOWN,
         }
     }
 }
@@ -375,25 +375,25 @@ impl Row {
 #[derive(Debug)]
 struct Probe {
     target: NodeId,
-    number: u64,
-    sent: Instant,
-    indirect: bool,
+    sequence: u64,
+    sent_at: Instant,
+    is_indirect: bool,
     /// The number of members that were asked to ping the target indirectly, and have not replied at all.
-    missing: u32,
+    missing_nacks: u32,
 }
 
 /// A ping that this node sends on behalf of another member: an indirect probe in SWIM.
 #[derive(Debug)]
-struct Relay {
-    for_node: NodeId,
-    for_number: u64,
+struct RelayedPing {
+    requester: NodeId,
+    requester_sequence: u64,
     /// When to tell the asking member that the target has not answered (a nack); `None` once that is sent.
     nack_at: Option<Instant>,
-    until: Instant,
+    expires_at: Instant,
 }
 
-impl Relay {
-    fn wakes(&self) -> Instant {
-        self.nack_at.unwrap_or(self.until)
+impl RelayedPing {
+    fn next_deadline(&self) -> Instant {
+        self.nack_at.unwrap_or(self.expires_at)
     }
 }

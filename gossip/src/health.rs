@@ -8,12 +8,12 @@ use std::time::Duration;
 
 /// A score of how slow this process itself seems to be, from zero (healthy) to `max`. Timeouts grow with it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Health {
+pub(crate) struct LocalHealth {
     score: u32,
     max: u32,
 }
 
-impl Health {
+impl LocalHealth {
     pub(crate) const fn new(max: u32) -> Self {
         Self { score: 0, max }
     }
@@ -22,18 +22,18 @@ impl Health {
         self.score
     }
 
-    /// Worsens the health score by `signs`, the number of indications that this process itself is slow.
-    pub(crate) fn worse(&mut self, signs: u32) {
-        self.score = self.score.saturating_add(signs).min(self.max);
+    /// Worsens the health score by `penalty`, the number of indications that this process itself is slow.
+    pub(crate) fn degrade(&mut self, penalty: u32) {
+        self.score = self.score.saturating_add(penalty).min(self.max);
     }
 
     /// Lowers the health score after a sign that this process is healthy.
-    pub(crate) fn better(&mut self) {
+    pub(crate) fn improve(&mut self) {
         self.score = self.score.saturating_sub(1);
     }
 
     /// Stretches a timeout according to the health score: the worse the health, the longer.
-    pub(crate) fn scale(self, time: Duration) -> Duration {
+    pub(crate) fn scale_timeout(self, time: Duration) -> Duration {
         time * (self.score + 1)
     }
 }
@@ -44,22 +44,22 @@ mod tests {
 
     #[test]
     fn the_probe_timeout_grows_with_every_sign_up_to_its_maximum_and_comes_back() {
-        let mut health = Health::new(4);
+        let mut health = LocalHealth::new(4);
         let second = Duration::from_secs(1);
-        health.worse(3);
-        assert_eq!(health.scale(second), second * 4);
-        health.worse(3);
-        assert_eq!(health.scale(second), second * 5);
+        health.degrade(3);
+        assert_eq!(health.scale_timeout(second), second * 4);
+        health.degrade(3);
+        assert_eq!(health.scale_timeout(second), second * 5);
         for _ in 0..9 {
-            health.better();
+            health.improve();
         }
-        assert_eq!(health.scale(second), second);
+        assert_eq!(health.scale_timeout(second), second);
     }
 
     #[test]
     fn without_a_maximum_there_is_no_multiplier() {
-        let mut health = Health::new(0);
-        health.worse(u32::MAX);
-        assert_eq!(health.scale(Duration::from_secs(1)), Duration::from_secs(1));
+        let mut health = LocalHealth::new(0);
+        health.degrade(u32::MAX);
+        assert_eq!(health.scale_timeout(Duration::from_secs(1)), Duration::from_secs(1));
     }
 }

@@ -37,6 +37,6 @@ pub mod time;
 
 pub use config::Config;
 pub use gossip::{Event, Gossip, Output};
-pub use member::{State, Update};
-pub use message::{Kind, Message, PAGE_MAX, UPDATES_MAX};
+pub use member::{MemberState, MemberUpdate};
+pub use message::{MessageKind, Message, PAGE_MAX, UPDATES_MAX};
 pub use time::Instant;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// The state of a member. Ordered: at equal incarnations the greater one wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum State {
+pub enum MemberState {
     /// The member answers, or no probe has failed yet.
     Up = 1,
     /// The member did not answer probes, but may still refute the suspicion.
@@ -21,7 +21,7 @@ pub enum State {
 /// What a gossip message says about one member: one row of the membership table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "UpdateRow", into = "UpdateRow")]
-pub struct Update {
+pub struct MemberUpdate {
     /// The member.
     pub node: NodeId,
     /// Uuid of the member's data directory; zero until a message from the member has arrived.
@@ -31,16 +31,16 @@ pub struct Update {
     /// The SWIM incarnation number. The member raises it to refute a report that it is suspect or down.
     pub incarnation: u64,
     /// Whether the member is up, suspected or down.
-    pub state: State,
+    pub state: MemberState,
 }
 
-/// An [`Update`] on the wire. It has no field names, so that a full probe fits into one datagram.
+/// An [`MemberUpdate`] on the wire. It has no field names, so that a full probe fits into one datagram.
 #[derive(Serialize, Deserialize)]
-struct UpdateRow(NodeId, NodeUuid, u64, u64, State);
+struct UpdateRow(NodeId, NodeUuid, u64, u64, MemberState);
 
-impl From<Update> for UpdateRow {
-    fn from(update: Update) -> Self {
-        let Update {
+impl From<MemberUpdate> for UpdateRow {
+    fn from(update: MemberUpdate) -> Self {
+        let MemberUpdate {
             node,
             uuid,
             boot,
@@ -51,7 +51,7 @@ impl From<Update> for UpdateRow {
     }
 }
 
-impl From<UpdateRow> for Update {
+impl From<UpdateRow> for MemberUpdate {
     fn from(UpdateRow(node, uuid, boot, incarnation, state): UpdateRow) -> Self {
         Self {
             node,
@@ -63,10 +63,10 @@ impl From<UpdateRow> for Update {
     }
 }
 
-impl Update {
+impl MemberUpdate {
     /// True if this update supersedes `other`.
     #[must_use]
-    pub fn beats(&self, other: &Self) -> bool {
+    pub fn supersedes(&self, other: &Self) -> bool {
         (other.incarnation, other.state) < (self.incarnation, self.state)
     }
 }

@@ -7,7 +7,7 @@
 use quorate_ring::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::member::Update;
+use crate::member::MemberUpdate;
 
 /// The maximum number of membership updates piggybacked on a probe or its answer.
 pub const UPDATES_MAX: usize = 16;
@@ -18,16 +18,16 @@ pub const PAGE_MAX: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
     /// The type of the message, such as a ping or an ack.
-    pub kind: Kind,
+    pub kind: MessageKind,
     /// The sender's own row of the membership table.
-    pub me: Update,
-    /// Updates about other members, at most [`Kind::updates_max`].
-    pub updates: Vec<Update>,
+    pub me: MemberUpdate,
+    /// Updates about other members, at most [`MessageKind::updates_max`].
+    pub updates: Vec<MemberUpdate>,
 }
 
 /// The kinds of messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Kind {
+pub enum MessageKind {
     /// Asks for an ack with this number.
     Ping(u64),
     /// The answer to a ping.
@@ -53,7 +53,7 @@ pub enum Kind {
     Pull,
 }
 
-impl Kind {
+impl MessageKind {
     /// Most updates in a message of this kind; the receiver ignores the rest.
     #[must_use]
     pub const fn updates_max(&self) -> usize {

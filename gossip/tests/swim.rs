@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use proptest::prelude::*;
-use quorate_gossip::{Config, Gossip, Instant, Message, Output, State, Update};
+use quorate_gossip::{Config, Gossip, Instant, Message, Output, MemberState, MemberUpdate};
 use quorate_ring::{NodeId, NodeUuid};
 use rand::SeedableRng as _;
 use rand_pcg::Pcg64Mcg;
@@ -15,11 +15,11 @@ const SITE_DELAY: Duration = Duration::from_millis(40);
 struct Cluster {
     now: Instant,
     nodes: Vec<Option<Gossip>>,
-    flying: BTreeMap<(Instant, u64), (usize, usize, Message)>,
+    in_flight: BTreeMap<(Instant, u64), (usize, usize, Message)>,
     sent: u64,
-    loss: f64,
+    loss_rate: f64,
     /// This many of the first nodes are in another site.
-    distant: usize,
+    remote_site_size: usize,
     rng: Pcg64Mcg,
 }
 
@@ -40,7 +40,7 @@ fn detector(at: usize, count: usize, boot: u64, now: Instant) -> Gossip {
 }
 
 impl Cluster {
-    fn new(count: usize, loss: f64, seed: u64) -> Self {
+    fn new(count: usize, loss_rate: f64, seed: u64) -> Self {
         let nodes = (0..count)
             .map(|at| Some(detector(at, count, 1, Instant::START)))
             .collect();
@@ -48,10 +48,10 @@ impl Cluster {
         Self {
             now: Instant::START,
             nodes,
-            flying: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             sent: 0,
-            loss,
-            distant: 0,
+            loss_rate,
+            remote_site_size: 0,
             rng,
         }
     }
@@ -60,7 +60,7 @@ impl Cluster {
         let end = self.now + span;
         while self.now < end {
             self.now = self.now + Duration::from_millis(5);
-            while let Some(first) = self.flying.first_entry() {
+            while let Some(first) = self.in_flight.first_entry() {
                 if self.now < first.key().0 {
                     break;
                 }
@@ -85,26 +85,26 @@ impl Cluster {
         while let Some(output) = node.poll_output() {
             if let Output::Send { to, message } = output {
                 self.sent += 1;
-                if self.rng.random::<f64>() < self.loss {
+                if self.rng.random::<f64>() < self.loss_rate {
                     continue;
                 }
                 let delay = Duration::from_millis(self.rng.random_range(1..20));
                 let to = usize::try_from(to.get()).unwrap() - 1;
-                let crosses = (at < self.distant) != (to < self.distant);
+                let crosses = (at < self.remote_site_size) != (to < self.remote_site_size);
                 let delay = delay + SITE_DELAY * u32::from(crosses);
-                self.flying
+                self.in_flight
                     .insert((self.now + delay, self.sent), (at, to, message));
             }
         }
     }
 
-    fn seen(&self, by: usize, about: usize) -> State {
+    fn state_seen_by(&self, by: usize, about: usize) -> MemberState {
         self.nodes[by].as_ref().unwrap().state(id(about)).unwrap()
     }
 
-    fn all_see(&self, about: usize, state: State) -> bool {
+    fn all_report_state(&self, about: usize, state: MemberState) -> bool {
         let live = (0..self.nodes.len()).filter(|by| *by != about && self.nodes[*by].is_some());
-        live.into_iter().all(|by| self.seen(by, about) == state)
+        live.into_iter().all(|by| self.state_seen_by(by, about) == state)
     }
 }
 
@@ -122,17 +122,17 @@ fn a_large_cluster_has_few_neighbours_and_notices_a_tenth_of_its_members_die() {
     }
     cluster.nodes[..10].fill_with(|| None);
     cluster.run(Duration::from_secs(20));
-    assert!((0..10).all(|at| cluster.all_see(at, State::Down)));
-    assert!((10..COUNT).all(|at| cluster.all_see(at, State::Up)));
+    assert!((0..10).all(|at| cluster.all_report_state(at, MemberState::Down)));
+    assert!((10..COUNT).all(|at| cluster.all_report_state(at, MemberState::Up)));
 }
 
 #[test]
 fn every_node_soon_knows_how_far_a_small_site_is() {
     const COUNT: usize = 40;
     let mut cluster = Cluster::new(COUNT, 0.0, 1);
-    cluster.distant = 3;
+    cluster.remote_site_size = 3;
     for node in cluster.nodes[3..].iter_mut().flatten() {
-        node.set_distant((0..3).map(id));
+        node.set_remote_site_members((0..3).map(id));
     }
     cluster.run(Config::local().probe_interval * 12);
     for node in cluster.nodes[3..].iter().flatten() {
@@ -148,7 +148,7 @@ fn every_node_soon_knows_how_far_a_small_site_is() {
 fn a_quiet_cluster_stays_up() {
     let mut cluster = Cluster::new(7, 0.0, 1);
     cluster.run(Duration::from_mins(2));
-    assert!((0..7).all(|at| cluster.all_see(at, State::Up)));
+    assert!((0..7).all(|at| cluster.all_report_state(at, MemberState::Up)));
 }
 
 #[test]
@@ -157,15 +157,15 @@ fn everybody_learns_of_a_death_and_of_the_return() {
         let mut cluster = Cluster::new(8, 0.05, seed);
         cluster.run(Duration::from_secs(5));
         cluster.nodes[3] = None;
-        let bound = cluster.nodes[0].as_ref().unwrap().detection_bound();
+        let bound = cluster.nodes[0].as_ref().unwrap().max_detection_time();
         cluster.run(bound * 2);
-        assert!(cluster.all_see(3, State::Down), "seed {seed}");
+        assert!(cluster.all_report_state(3, MemberState::Down), "seed {seed}");
         cluster.nodes[3] = Some(detector(3, 8, 2, cluster.now));
         cluster.run(bound * 2);
-        cluster.loss = 0.0;
+        cluster.loss_rate = 0.0;
         cluster.run(bound * 2);
-        assert!(cluster.all_see(3, State::Up), "seed {seed}");
-        let row = cluster.nodes[0].as_ref().unwrap().row(id(3)).unwrap().0;
+        assert!(cluster.all_report_state(3, MemberState::Up), "seed {seed}");
+        let row = cluster.nodes[0].as_ref().unwrap().member(id(3)).unwrap().0;
         assert_eq!(row.boot, 2, "seed {seed}: the new process is known as such");
     }
 }
@@ -175,10 +175,10 @@ fn heavy_loss_leaves_nobody_down_for_ever() {
     for seed in 0..10 {
         let mut cluster = Cluster::new(10, 0.3, seed);
         cluster.run(Duration::from_mins(1));
-        cluster.loss = 0.0;
+        cluster.loss_rate = 0.0;
         cluster.run(Duration::from_secs(30));
         assert!(
-            (0..10).all(|at| cluster.all_see(at, State::Up)),
+            (0..10).all(|at| cluster.all_report_state(at, MemberState::Up)),
             "seed {seed}"
         );
     }
@@ -188,27 +188,27 @@ fn heavy_loss_leaves_nobody_down_for_ever() {
 fn a_node_cut_off_thinks_the_others_down_and_comes_back() {
     let mut cluster = Cluster::new(5, 0.0, 9);
     cluster.run(Duration::from_secs(2));
-    let away = cluster.nodes[4].take();
+    let paused = cluster.nodes[4].take();
     cluster.run(Duration::from_secs(10));
-    cluster.nodes[4] = away;
+    cluster.nodes[4] = paused;
     cluster.run(Duration::from_secs(20));
-    assert!((0..5).all(|at| cluster.all_see(at, State::Up)));
+    assert!((0..5).all(|at| cluster.all_report_state(at, MemberState::Up)));
 }
 
-fn update() -> impl Strategy<Value = Update> {
-    (0_u64..4, 1_u8..4).prop_map(|(incarnation, state)| Update {
+fn any_update() -> impl Strategy<Value = MemberUpdate> {
+    (0_u64..4, 1_u8..4).prop_map(|(incarnation, state)| MemberUpdate {
         node: id(0),
         uuid: NodeUuid::new(1),
         boot: 1,
         incarnation,
-        state: [State::Up, State::Suspect, State::Down][usize::from(state) - 1],
+        state: [MemberState::Up, MemberState::Suspect, MemberState::Down][usize::from(state) - 1],
     })
 }
 
 proptest! {
     #[test]
-    fn news_has_one_order_whatever_comes_first(a in update(), b in update(), c in update()) {
-        let merge = |x: Update, y: Update| if y.beats(&x) { y } else { x };
+    fn news_has_one_order_whatever_comes_first(a in any_update(), b in any_update(), c in any_update()) {
+        let merge = |x: MemberUpdate, y: MemberUpdate| if y.supersedes(&x) { y } else { x };
         prop_assert_eq!(merge(a, b), merge(b, a));
         prop_assert_eq!(merge(merge(a, b), c), merge(a, merge(b, c)));
         prop_assert_eq!(merge(a, a), a);

@@ -49,13 +49,13 @@ use self::{
     grammar::{Cli, Command, ToolCommand},
     help::manual,
     nodes::NodeCommand,
-    terminal::output::{self, Out, OutputFormat, fail},
+    terminal::output::{self, Out, OutputFormat, print_failure},
 };
 
 /// Runs the command line of this process; returns the exit code.
 #[must_use]
 pub fn main() -> u8 {
-    if let Some(exit) = data::lock::watchdog::run_if_asked() {
+    if let Some(exit) = data::lock::watchdog::run_if_watchdog() {
         return exit;
     }
     let parsed = manual::grammar().try_get_matches();
@@ -63,16 +63,16 @@ pub fn main() -> u8 {
         Ok(cli) => {
             // clap treats everything after an unknown command as its arguments, so find the output
             // format by hand.
-            let format = match manual::unknown(&cli.command) {
-                Some(_) => wanted_format(env::args_os()),
+            let format = match manual::unknown_command(&cli.command) {
+                Some(_) => format_from_args(env::args_os()),
                 None => cli.output,
             };
             let result = run(cli);
             telemetry::flush();
-            result.unwrap_or_else(|failure| fail(&failure, format))
+            result.unwrap_or_else(|failure| print_failure(&failure, format))
         }
-        Err(error) if error.use_stderr() && wanted_format(env::args_os()) == OutputFormat::Json => {
-            fail(&output::bad_arguments(&error), OutputFormat::Json)
+        Err(error) if error.use_stderr() && format_from_args(env::args_os()) == OutputFormat::Json => {
+            print_failure(&output::bad_arguments(&error), OutputFormat::Json)
         }
         Err(error) => {
             // Help and version go to stdout and are no error.
@@ -83,7 +83,7 @@ pub fn main() -> u8 {
 }
 
 /// The output format in the arguments, even if they cannot be parsed.
-fn wanted_format(args: impl Iterator<Item = OsString>) -> OutputFormat {
+fn format_from_args(args: impl Iterator<Item = OsString>) -> OutputFormat {
     let args = args.map(|arg| arg.to_string_lossy().into_owned());
     let args: Vec<String> = args.take_while(|arg| arg != "--").collect();
     let separate = args
@@ -103,7 +103,7 @@ fn wanted_format(args: impl Iterator<Item = OsString>) -> OutputFormat {
 }
 
 fn run(cli: Cli) -> Result<u8, Failure> {
-    if let Some(failure) = manual::unknown(&cli.command) {
+    if let Some(failure) = manual::unknown_command(&cli.command) {
         return Err(failure);
     }
     let format = cli.output;
@@ -128,7 +128,7 @@ fn run(cli: Cli) -> Result<u8, Failure> {
         Cli {
             command: Command::Bulk(BulkCommand::Backup(backup)),
             ..
-        } if backup.is_local() => return backup.look(&mut Out::stdout(format)),
+        } if backup.is_local() => return backup.inspect(&mut Out::stdout(format)),
         cli => cli,
     };
     if cli.verbose {
@@ -164,12 +164,12 @@ mod tests {
 
     #[test]
     fn the_format_is_known_even_if_nothing_else_is() {
-        let wanted = |text: &str| wanted_format(text.split(' ').map(OsString::from));
-        assert_eq!(wanted("frobnicate --output json"), OutputFormat::Json);
-        assert_eq!(wanted("ring plan --output=json"), OutputFormat::Json);
-        assert_eq!(wanted("ring plan -o json"), OutputFormat::Json);
-        assert_eq!(wanted("ring plan -ojson"), OutputFormat::Json);
-        assert_eq!(wanted("put b k -- --output=json"), OutputFormat::Table);
-        assert_eq!(wanted("--output json --output table"), OutputFormat::Table);
+        let format_of = |text: &str| format_from_args(text.split(' ').map(OsString::from));
+        assert_eq!(format_of("frobnicate --output json"), OutputFormat::Json);
+        assert_eq!(format_of("ring plan --output=json"), OutputFormat::Json);
+        assert_eq!(format_of("ring plan -o json"), OutputFormat::Json);
+        assert_eq!(format_of("ring plan -ojson"), OutputFormat::Json);
+        assert_eq!(format_of("put b k -- --output=json"), OutputFormat::Table);
+        assert_eq!(format_of("--output json --output table"), OutputFormat::Table);
     }
 }

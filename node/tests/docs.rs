@@ -20,16 +20,16 @@ use quorate_wire::{
     Frame, FrameReader, Hello, HelloReply, Request, Response, decode_body, frame, frame::kind,
 };
 
-const PROTOCOL: &str = concat!(
+const PROTOCOL_DOCS: &str = concat!(
     include_str!("../docs/reference/protocol.md"),
     include_str!("../docs/internals/formats.md"),
 );
-const OPERATIONS: &str = concat!(
+const OPERATIONS_DOCS: &str = concat!(
     include_str!("../docs/how-to/monitor.md"),
     include_str!("../docs/how-to/recover.md"),
     include_str!("../docs/how-to/size.md"),
 );
-const REFERENCE: &str = concat!(
+const REFERENCE_DOCS: &str = concat!(
     include_str!("../docs/reference/metrics.md"),
     include_str!("../docs/reference/errors.md"),
 );
@@ -40,7 +40,7 @@ const GOLDEN: [&str; 3] = [
 ];
 
 /// The contents of all code blocks of one kind.
-fn blocks<'a>(text: &'a str, fence: &str) -> Vec<&'a str> {
+fn code_blocks<'a>(text: &'a str, fence: &str) -> Vec<&'a str> {
     let parts = text.split(fence).skip(1);
     parts
         .map(|part| part.split("\n```").next().unwrap())
@@ -48,7 +48,7 @@ fn blocks<'a>(text: &'a str, fence: &str) -> Vec<&'a str> {
 }
 
 /// The bytes of a hex dump with comments after semicolons; `None` for other blocks.
-fn bytes_of(block: &str) -> Option<Vec<u8>> {
+fn parse_hex_dump(block: &str) -> Option<Vec<u8>> {
     let lines = block.lines().map(|line| line.split(';').next().unwrap());
     let text: String = lines
         .flat_map(str::chars)
@@ -69,14 +69,14 @@ fn hex(bytes: &[u8]) -> String {
         .collect()
 }
 
-fn vectors() -> Vec<Vec<u8>> {
-    let blocks = blocks(PROTOCOL, "```text\n");
-    let bytes = blocks.into_iter().filter_map(bytes_of);
+fn documented_frames() -> Vec<Vec<u8>> {
+    let blocks = code_blocks(PROTOCOL_DOCS, "```text\n");
+    let bytes = blocks.into_iter().filter_map(parse_hex_dump);
     bytes.filter(|bytes| !bytes.starts_with(b"QRNG")).collect()
 }
 
 /// Decodes the message in a frame and encodes it again.
-fn encoded_again(frame: &Frame) -> Bytes {
+fn reencode(frame: &Frame) -> Bytes {
     let mut out = BytesMut::new();
     match frame.kind {
         kind::HELLO => {
@@ -107,7 +107,7 @@ fn encoded_again(frame: &Frame) -> Bytes {
 fn every_frame_in_the_protocol_is_what_the_code_writes() {
     let golden: String = GOLDEN.concat();
     let golden: String = golden.split("\\\n").map(str::trim_start).collect();
-    let vectors = vectors();
+    let vectors = documented_frames();
     let mut kinds = Vec::new();
     for bytes in &vectors {
         let mut reader = FrameReader::new();
@@ -116,7 +116,7 @@ fn every_frame_in_the_protocol_is_what_the_code_writes() {
         let frame = frame.unwrap_or_else(|| panic!("not a whole frame: {}", hex(bytes)));
         assert!(reader.is_at_boundary(), "kind {}", frame.kind);
         assert_eq!(
-            hex(&encoded_again(&frame)),
+            hex(&reencode(&frame)),
             hex(bytes),
             "kind {}",
             frame.kind
@@ -140,8 +140,8 @@ fn every_frame_in_the_protocol_is_what_the_code_writes() {
 }
 
 /// The rows of the table under a heading.
-fn rows(heading: &str) -> Vec<Vec<String>> {
-    let table = PROTOCOL.split(heading).nth(1).unwrap();
+fn table_rows(heading: &str) -> Vec<Vec<String>> {
+    let table = PROTOCOL_DOCS.split(heading).nth(1).unwrap();
     let rows = table
         .lines()
         .skip(2)
@@ -157,7 +157,7 @@ fn rows(heading: &str) -> Vec<Vec<String>> {
 
 #[test]
 fn tokens_and_ids_in_the_protocol_are_the_rings() {
-    for row in rows("| seed | bucket | key | token | of 256 |") {
+    for row in table_rows("| seed | bucket | key | token | of 256 |") {
         let token = Token::of(row[0].parse().unwrap(), &row[1], row[2].as_bytes());
         let partition = Partitions::new(256).unwrap().of(token);
         assert_eq!(
@@ -165,7 +165,7 @@ fn tokens_and_ids_in_the_protocol_are_the_rings() {
             [&token.to_string(), &partition.0.to_string()]
         );
     }
-    for row in rows("| name | id |") {
+    for row in table_rows("| name | id |") {
         assert_eq!(row[1], NodeId::of_name(&row[0]).to_string());
     }
 }
@@ -176,15 +176,15 @@ fn the_ring_in_the_protocol_is_the_code_s() {
         |n: u8| Member::new(&format!("n{n}"), &format!("10.0.0.{n}:7400"), "default", 1).unwrap();
     let members = vec![member(1), member(2), member(3)];
     let ring = Ring::founding(members, Partitions::new(8).unwrap(), 42, 2).unwrap();
-    let shown = blocks(PROTOCOL, "```text\n")
+    let documented = code_blocks(PROTOCOL_DOCS, "```text\n")
         .into_iter()
-        .filter_map(bytes_of);
-    let shown: Vec<_> = shown.filter(|bytes| bytes.starts_with(b"QRNG")).collect();
-    assert_eq!(shown.len(), 1);
-    assert_eq!(hex(&shown[0]), hex(&ring.to_bytes()));
+        .filter_map(parse_hex_dump);
+    let documented: Vec<_> = documented.filter(|bytes| bytes.starts_with(b"QRNG")).collect();
+    assert_eq!(documented.len(), 1);
+    assert_eq!(hex(&documented[0]), hex(&ring.to_bytes()));
 
     // Decode as the chapter says: the lists come last, two members each, as indices in order of id.
-    let lists = &shown[0][shown[0].len() - 2 * 8 * 2..];
+    let lists = &documented[0][documented[0].len() - 2 * 8 * 2..];
     let mut members: Vec<_> = (1..=3).map(member).collect();
     members.sort_by_key(|member| member.id);
     for partition in 0..8 {
@@ -214,7 +214,7 @@ fn every_metric_in_the_chapters_exists() {
     let mut sources = String::new();
     let shell = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("server/src");
     sources_under(&shell, &mut sources);
-    let chapters = [OPERATIONS, REFERENCE].concat();
+    let chapters = [OPERATIONS_DOCS, REFERENCE_DOCS].concat();
     let words = chapters.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let mut metrics: Vec<&str> = words
         .filter_map(|word| word.strip_prefix("quorate_"))

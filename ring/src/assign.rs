@@ -21,41 +21,41 @@ pub(crate) struct WeightedNode {
 }
 
 /// The preference list of each partition, with nodes given as indices.
-pub(crate) type Lists = Vec<Vec<usize>>;
+pub(crate) type PreferenceLists = Vec<Vec<usize>>;
 
-struct ReplicaLoad<'a> {
+struct ReplicaCounts<'a> {
     nodes: &'a [WeightedNode],
     /// `held[k][node]`: the number of preference lists that have the node among their first k + 1 positions.
-    held: Vec<Vec<u64>>,
+    by_prefix: Vec<Vec<u64>>,
 }
 
-impl<'a> ReplicaLoad<'a> {
+impl<'a> ReplicaCounts<'a> {
     fn new(nodes: &'a [WeightedNode], length: usize) -> Self {
         Self {
             nodes,
-            held: vec![vec![0; nodes.len()]; length],
+            by_prefix: vec![vec![0; nodes.len()]; length],
         }
     }
 
     fn add(&mut self, position: usize, node: usize) {
-        for prefix in &mut self.held[position..] {
+        for prefix in &mut self.by_prefix[position..] {
             prefix[node] += 1;
         }
     }
 
-    fn take(&mut self, position: usize, node: usize) {
-        for prefix in &mut self.held[position..] {
+    fn remove(&mut self, position: usize, node: usize) {
+        for prefix in &mut self.by_prefix[position..] {
             prefix[node] -= 1;
         }
     }
 
     /// Updates the replica counts of the nodes after a preference list has changed from `before` to `after`.
-    fn follow(&mut self, before: &[Option<usize>], after: &[Option<usize>]) {
+    fn record_change(&mut self, before: &[Option<usize>], after: &[Option<usize>]) {
         for (position, pair) in before.iter().zip(after).enumerate() {
             if let (Some(old), Some(new)) = pair
                 && old != new
             {
-                self.take(position, *old);
+                self.remove(position, *old);
                 self.add(position, *new);
             }
         }
@@ -64,25 +64,25 @@ impl<'a> ReplicaLoad<'a> {
     /// Compares two nodes by the load per weight that each would have with one more replica at
     /// `position` of a preference list.
     fn compare_load(&self, position: usize, a: usize, b: usize) -> std::cmp::Ordering {
-        let level = |prefix: &Vec<u64>| {
+        let compare_prefix = |prefix: &Vec<u64>| {
             let one = (prefix[a] + 1) * self.nodes[b].weight;
             let two = (prefix[b] + 1) * self.nodes[a].weight;
             one.cmp(&two)
         };
-        level(&self.held[position])
-            .then_with(|| self.held.last().map_or(std::cmp::Ordering::Equal, level))
+        compare_prefix(&self.by_prefix[position])
+            .then_with(|| self.by_prefix.last().map_or(std::cmp::Ordering::Equal, compare_prefix))
             .then(a.cmp(&b))
     }
 
     /// Returns the least loaded node that may take `position` in `list`, preferably from a
     /// zone that the list lacks.
-    fn least(&self, position: usize, list: &[Option<usize>]) -> usize {
+    fn least_loaded(&self, position: usize, list: &[Option<usize>]) -> usize {
         let used: BTreeSet<usize> = list.iter().flatten().map(|n| self.nodes[*n].zone).collect();
         let free = (0..self.nodes.len()).filter(|node| !list.contains(&Some(*node)));
-        let fresh = free
+        let in_new_zone = free
             .clone()
             .filter(|node| !used.contains(&self.nodes[*node].zone));
-        fresh
+        in_new_zone
             .min_by(|a, b| self.compare_load(position, *a, *b))
             .or_else(|| free.min_by(|a, b| self.compare_load(position, *a, *b)))
             .expect("lists are not longer than there are nodes")
@@ -90,13 +90,13 @@ impl<'a> ReplicaLoad<'a> {
 }
 
 /// Computes all preference lists from scratch. Their `length` is at most the number of nodes.
-pub(crate) fn found(nodes: &[WeightedNode], partitions: usize, length: usize) -> Lists {
-    let mut load = ReplicaLoad::new(nodes, length);
+pub(crate) fn found(nodes: &[WeightedNode], partitions: usize, length: usize) -> PreferenceLists {
+    let mut load = ReplicaCounts::new(nodes, length);
     let mut lists = Vec::with_capacity(partitions);
     for _ in 0..partitions {
         let mut list = vec![None; length];
         for position in 0..length {
-            let node = load.least(position, &list);
+            let node = load.least_loaded(position, &list);
             load.add(position, node);
             list[position] = Some(node);
         }
@@ -107,8 +107,8 @@ pub(crate) fn found(nodes: &[WeightedNode], partitions: usize, length: usize) ->
 
 /// Adapts preference lists to new members with as few moves as possible. `old` contains `None`
 /// where a node has left, or where a list was shorter.
-pub(crate) fn adapt(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length: usize) -> Lists {
-    let mut load = ReplicaLoad::new(nodes, length);
+pub(crate) fn reassign(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length: usize) -> PreferenceLists {
+    let mut load = ReplicaCounts::new(nodes, length);
     let mut lists = old;
     // Count the load of the replicas that stay on their nodes.
     for list in &mut lists {
@@ -123,7 +123,7 @@ pub(crate) fn adapt(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length
     for list in &mut lists {
         for position in 0..length {
             if list[position].is_none() {
-                let node = load.least(position, list);
+                let node = load.least_loaded(position, list);
                 load.add(position, node);
                 list[position] = Some(node);
             }
@@ -132,10 +132,10 @@ pub(crate) fn adapt(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length
     // First spread each preference list over as many zones as possible. The load balancing that
     // follows keeps the number of zones in each list.
     for list in &mut lists {
-        spread(nodes, &mut load, list);
+        spread_across_zones(nodes, &mut load, list);
     }
     for position in 0..length {
-        level(nodes, &mut load, &mut lists, position);
+        balance_position(nodes, &mut load, &mut lists, position);
     }
     lists
         .into_iter()
@@ -146,23 +146,23 @@ pub(crate) fn adapt(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length
 /// Gives each prefix of a preference list as many zones as possible, since zones may have changed
 /// or been added. A position whose zone is a duplicate gets a node from further back in the list,
 /// or else the least loaded node of a new zone.
-fn spread(nodes: &[WeightedNode], load: &mut ReplicaLoad<'_>, list: &mut Vec<Option<usize>>) {
+fn spread_across_zones(nodes: &[WeightedNode], load: &mut ReplicaCounts<'_>, list: &mut Vec<Option<usize>>) {
     for position in 1..list.len() {
         let used: BTreeSet<usize> = list[..position]
             .iter()
             .flatten()
             .map(|n| nodes[*n].zone)
             .collect();
-        let fresh = |node: &usize| !used.contains(&nodes[*node].zone);
-        if list[position].as_ref().is_some_and(fresh) {
+        let in_new_zone = |node: &usize| !used.contains(&nodes[*node].zone);
+        if list[position].as_ref().is_some_and(in_new_zone) {
             continue;
         }
-        let behind = list[position + 1..].iter().flatten().copied().find(fresh);
-        let free = (0..nodes.len()).filter(fresh);
+        let behind = list[position + 1..].iter().flatten().copied().find(in_new_zone);
+        let free = (0..nodes.len()).filter(in_new_zone);
         let best = behind.or_else(|| free.min_by(|a, b| load.compare_load(position, *a, *b)));
         if let Some(node) = best {
-            let after = exchanged(list, position, node);
-            load.follow(list, &after);
+            let after = with_node_at(list, position, node);
+            load.record_change(list, &after);
             *list = after;
         }
     }
@@ -170,36 +170,36 @@ fn spread(nodes: &[WeightedNode], load: &mut ReplicaLoad<'_>, list: &mut Vec<Opt
 
 /// Moves replicas at `position` from the most to the least loaded nodes, one by one,
 /// while that improves the balance.
-fn level(
+fn balance_position(
     nodes: &[WeightedNode],
-    load: &mut ReplicaLoad<'_>,
+    load: &mut ReplicaCounts<'_>,
     lists: &mut [Vec<Option<usize>>],
     position: usize,
 ) {
     let mut stuck = BTreeSet::new();
     loop {
         let order = |a: &usize, b: &usize| load.compare_load(position, *a, *b);
-        let open = (0..nodes.len()).filter(|node| !stuck.contains(node));
-        let Some(recipient) = open.min_by(order) else {
+        let candidates = (0..nodes.len()).filter(|node| !stuck.contains(node));
+        let Some(recipient) = candidates.min_by(order) else {
             return;
         };
-        let helps = |donor: usize| {
-            let held = &load.held[position];
-            (held[recipient] + 1) * nodes[donor].weight < held[donor] * nodes[recipient].weight
+        let improves_balance = |donor: usize| {
+            let replicas = &load.by_prefix[position];
+            (replicas[recipient] + 1) * nodes[donor].weight < replicas[donor] * nodes[recipient].weight
         };
-        let mut donors: Vec<usize> = (0..nodes.len()).filter(|node| helps(*node)).collect();
+        let mut donors: Vec<usize> = (0..nodes.len()).filter(|node| improves_balance(*node)).collect();
         donors.sort_by(|a, b| load.compare_load(position, *b, *a));
-        let found = donors.into_iter().find_map(|donor| {
+        let next_move = donors.into_iter().find_map(|donor| {
             let at = lists
                 .iter()
-                .position(|list| may_take(nodes, list, position, donor, recipient))?;
+                .position(|list| can_replace(nodes, list, position, donor, recipient))?;
             Some((donor, at))
         });
-        match found {
+        match next_move {
             Some((donor, at)) => {
                 let before = lists[at].clone();
-                lists[at] = exchanged(&before, position, recipient);
-                load.follow(&before, &lists[at]);
+                lists[at] = with_node_at(&before, position, recipient);
+                load.record_change(&before, &lists[at]);
                 assert_eq!(before[position], Some(donor));
             }
             None => {
@@ -211,7 +211,7 @@ fn level(
 
 /// True if the less loaded node `recipient` may replace `donor` at `position`: `recipient` must not come
 /// earlier in the list, and no prefix of the list may lose a zone.
-fn may_take(
+fn can_replace(
     nodes: &[WeightedNode],
     list: &[Option<usize>],
     position: usize,
@@ -228,13 +228,13 @@ fn may_take(
         let zones = list.iter().flatten().map(|node| nodes[*node].zone);
         zones.collect::<BTreeSet<_>>().len()
     };
-    let after = exchanged(list, position, recipient);
+    let after = with_node_at(list, position, recipient);
     (position + 1..=list.len()).all(|end| zones(&list[..end]) <= zones(&after[..end]))
 }
 
 /// Returns the list with node `recipient` at `position`. If `recipient` was further back, it swaps
 /// positions with the node that it displaces.
-fn exchanged(list: &[Option<usize>], position: usize, recipient: usize) -> Vec<Option<usize>> {
+fn with_node_at(list: &[Option<usize>], position: usize, recipient: usize) -> Vec<Option<usize>> {
     let mut after = list.to_vec();
     if let Some(back) = list.iter().position(|node| *node == Some(recipient)) {
         after[back] = list[position];

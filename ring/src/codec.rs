@@ -11,22 +11,22 @@ use crate::{
     partition::Partitions,
     placement::{Placement, PlacementRule, SiteCounts},
     ring::{MEMBERS_MAX, Ring},
-    table::{self, SiteTable, by_site},
+    table::{self, SiteTable, members_by_site},
     version::ClusterVersion,
 };
 
 const MAGIC: &[u8; 4] = b"QRNG";
-const FORMAT: u16 = 2;
+const FORMAT_VERSION: u16 = 2;
 
 /// Why bytes cannot be decoded as a ring by this release.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadRing {
+pub enum RingDecodeError {
     /// The bytes are damaged or cut off.
     #[error("the data is not a valid ring")]
     Damaged,
     /// The bytes have a format version that this release does not read.
     #[error("ring format {0} is not supported by this release")]
-    OtherFormat(u16),
+    UnsupportedFormat(u16),
     /// The configuration belongs to a cluster that was upgraded to a later release.
     #[error("cluster version {0} needs a later release of Quorate")]
     NewerVersion(ClusterVersion),
@@ -44,18 +44,18 @@ impl Ring {
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
-        out.extend(FORMAT.to_le_bytes());
+        out.extend(FORMAT_VERSION.to_le_bytes());
         out.extend(self.epoch.get().to_le_bytes());
         out.extend(self.seed.to_le_bytes());
         out.extend(self.partitions.count().to_le_bytes());
         out.push(self.replicas_max);
-        out.extend(self.previous.to_le_bytes());
+        out.extend(self.previous_hash.to_le_bytes());
         let count = u16::try_from(self.members.len()).expect("at most a thousand members");
         out.extend(count.to_le_bytes());
         for member in &self.members {
             put_member(&mut out, member);
         }
-        put_text(&mut out, &self.home);
+        put_text(&mut out, &self.home_site);
         out.push(u8::try_from(self.rules.len()).expect("each has an id of one byte"));
         for (placement, rule) in &self.rules {
             out.push(placement.id());
@@ -90,19 +90,19 @@ impl Ring {
     /// # Errors
     ///
     /// If the bytes are damaged or of a newer format.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, BadRing> {
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let mut rest = bytes;
         if &take::<4>(&mut rest)? != MAGIC {
-            return Err(BadRing::Damaged);
+            return Err(RingDecodeError::Damaged);
         }
         let format = u16::from_le_bytes(take(&mut rest)?);
-        if format != FORMAT {
-            return Err(BadRing::OtherFormat(format));
+        if format != FORMAT_VERSION {
+            return Err(RingDecodeError::UnsupportedFormat(format));
         }
         let epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
         let seed = u32::from_le_bytes(take(&mut rest)?);
         let partitions = Partitions::new(u32::from_le_bytes(take(&mut rest)?));
-        let partitions = partitions.ok_or(BadRing::Damaged)?;
+        let partitions = partitions.ok_or(RingDecodeError::Damaged)?;
         let [replicas_max] = take(&mut rest)?;
         let previous = u128::from_le_bytes(take(&mut rest)?);
         let members = take_members(&mut rest)?;
@@ -112,21 +112,21 @@ impl Ring {
             let placement = Placement::from_id(u8::from_le_bytes(take(&mut rest)?));
             let name = take_text(&mut rest)?.to_owned();
             let counts = take_counts(&mut rest)?;
-            if !Placement::for_rules().any(|known| known == placement) {
-                return Err(BadRing::Damaged);
+            if !Placement::rule_ids().any(|known| known == placement) {
+                return Err(RingDecodeError::Damaged);
             }
             rules.insert(placement, PlacementRule { name, counts });
         }
         let mut tables = Vec::new();
-        for (site, here) in by_site(&members) {
-            let length = table::length(here.len(), replicas_max);
+        for (site, site_members) in members_by_site(&members) {
+            let length = table::list_length(site_members.len(), replicas_max);
             let mut lists = Vec::new();
             for _ in 0..partitions.count() as usize * length {
                 let member = members.get(usize::from(u16::from_le_bytes(take(&mut rest)?)));
                 lists.push(
                     member
                         .filter(|member| member.site == site)
-                        .ok_or(BadRing::Damaged)?
+                        .ok_or(RingDecodeError::Damaged)?
                         .id,
                 );
             }
@@ -137,17 +137,17 @@ impl Ring {
             });
         }
         if replicas_max == 0 || !rest.is_empty() || !tables.iter().any(|table| table.site == home) {
-            return Err(BadRing::Damaged);
+            return Err(RingDecodeError::Damaged);
         }
         Ok(Self {
             epoch,
             seed,
             partitions,
             replicas_max,
-            previous,
+            previous_hash: previous,
             members,
             tables,
-            home,
+            home_site: home,
             rules,
         })
     }
@@ -165,7 +165,7 @@ pub(crate) fn put_member(out: &mut Vec<u8>, member: &Member) {
     out.extend(member.weight.to_le_bytes());
 }
 
-pub(crate) fn take_member(rest: &mut &[u8]) -> Result<Member, BadRing> {
+pub(crate) fn take_member(rest: &mut &[u8]) -> Result<Member, RingDecodeError> {
     let name = take_text(rest)?;
     let address = take_text(rest)?;
     let site = take_text(rest)?;
@@ -184,42 +184,42 @@ pub(crate) fn put_counts(out: &mut Vec<u8>, counts: &SiteCounts) {
     out.extend(text.as_bytes());
 }
 
-pub(crate) fn take_counts(rest: &mut &[u8]) -> Result<SiteCounts, BadRing> {
+pub(crate) fn take_counts(rest: &mut &[u8]) -> Result<SiteCounts, RingDecodeError> {
     let length = u16::from_le_bytes(take(rest)?);
     let text = rest
         .split_off(..usize::from(length))
-        .ok_or(BadRing::Damaged)?;
+        .ok_or(RingDecodeError::Damaged)?;
     let counts = std::str::from_utf8(text)
         .ok()
         .and_then(|text| text.parse().ok());
-    counts.ok_or(BadRing::Damaged)
+    counts.ok_or(RingDecodeError::Damaged)
 }
 
-pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], BadRing> {
-    let (head, tail) = bytes.split_first_chunk().ok_or(BadRing::Damaged)?;
+pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], RingDecodeError> {
+    let (head, tail) = bytes.split_first_chunk().ok_or(RingDecodeError::Damaged)?;
     *bytes = tail;
     Ok(*head)
 }
 
-pub(crate) fn take_text<'a>(bytes: &mut &'a [u8]) -> Result<&'a str, BadRing> {
+pub(crate) fn take_text<'a>(bytes: &mut &'a [u8]) -> Result<&'a str, RingDecodeError> {
     let [length] = take(bytes)?;
     let (head, tail) = bytes
         .split_at_checked(usize::from(length))
-        .ok_or(BadRing::Damaged)?;
+        .ok_or(RingDecodeError::Damaged)?;
     *bytes = tail;
-    std::str::from_utf8(head).map_err(|_| BadRing::Damaged)
+    std::str::from_utf8(head).map_err(|_| RingDecodeError::Damaged)
 }
 
-fn take_members(rest: &mut &[u8]) -> Result<Vec<Member>, BadRing> {
+fn take_members(rest: &mut &[u8]) -> Result<Vec<Member>, RingDecodeError> {
     let count = usize::from(u16::from_le_bytes(take(rest)?));
     if count > MEMBERS_MAX {
-        return Err(BadRing::Damaged);
+        return Err(RingDecodeError::Damaged);
     }
     let mut members: Vec<Member> = Vec::with_capacity(count);
     for _ in 0..count {
         let member = take_member(rest)?;
         if members.last().is_some_and(|last| member.id <= last.id) {
-            return Err(BadRing::Damaged);
+            return Err(RingDecodeError::Damaged);
         }
         members.push(member);
     }

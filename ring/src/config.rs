@@ -10,7 +10,7 @@
 use std::{collections::BTreeMap, io::Cursor};
 
 use crate::{
-    codec::{BadRing, put_text, take, take_text},
+    codec::{RingDecodeError, put_text, take, take_text},
     ids::{NodeId, NodeUuid, RingEpoch},
     member::Member,
     ring::{MEMBERS_MAX, Ring},
@@ -89,9 +89,9 @@ pub struct Voter {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SiteHistory {
     /// How many data directories have stopped serving reads: they were lost, have left, or were given up.
-    pub retired: u64,
+    pub retired_directories: u64,
     /// The last epoch in which a placement stopped naming the site; zero if none has.
-    pub vacated: RingEpoch,
+    pub vacated_epoch: RingEpoch,
 }
 
 /// The configuration of a cluster during one epoch.
@@ -100,16 +100,16 @@ pub struct ClusterConfig {
     /// The number of this configuration's epoch.
     pub epoch: RingEpoch,
     /// Hash of the previous configuration; zero for the first.
-    pub previous: u128,
+    pub previous_hash: u128,
     /// The step of a ring change.
     pub phase: Phase,
     /// Nodes refuse requests that were routed with an older epoch than this. It is the stable epoch
     /// from which the last ring change began, or the epoch that began the last rebuild of a member.
-    pub base: RingEpoch,
+    pub base_epoch: RingEpoch,
     /// The ring in force; during a change, the new ring.
     pub ring: Ring,
     /// The old ring during a change; in a stable configuration the previous ring, if any.
-    pub old: Option<Ring>,
+    pub old_ring: Option<Ring>,
     /// The members that vote on the next configuration, ordered by node id.
     pub voters: Vec<Voter>,
     /// During a ring change, the members that are in only one of the two rings, ordered by node.
@@ -144,13 +144,13 @@ impl ClusterConfig {
     pub fn founding(ring: Ring) -> Self {
         Self {
             epoch: ring.epoch(),
-            previous: 0,
+            previous_hash: 0,
             phase: Phase::Stable,
-            base: ring.epoch(),
+            base_epoch: ring.epoch(),
             voters: voters(&ring, &[], |_| NodeUuid::ANY),
             joining_or_leaving: Vec::new(),
             ring,
-            old: None,
+            old_ring: None,
             dead: Vec::new(),
             removed: Vec::new(),
             history: BTreeMap::new(),
@@ -167,7 +167,7 @@ impl ClusterConfig {
     ///
     /// If it is too old, unless this is the [founding](Self::founding) configuration.
     pub fn check_version(&self) -> Result<(), NotFinalized> {
-        if self.previous != 0 && self.version < ClusterVersion::OLDEST {
+        if self.previous_hash != 0 && self.version < ClusterVersion::OLDEST {
             return Err(NotFinalized);
         }
         Ok(())
@@ -175,7 +175,7 @@ impl ClusterConfig {
 
     /// Returns the next configuration, which begins a ring change to `ring` in phase `Moving`.
     #[must_use]
-    pub fn moving(
+    pub fn begin_change(
         &self,
         ring: Ring,
         dead: Vec<NodeId>,
@@ -183,17 +183,17 @@ impl ClusterConfig {
         uuid: impl Fn(NodeId) -> NodeUuid,
     ) -> Self {
         let old = self.ring.clone();
-        let of = |ring| voters(ring, &dead, |node| self.kept(node, &uuid));
-        let mut joining_or_leaving = [of(&old), of(&ring)].concat();
+        let voters_of = |ring| voters(ring, &dead, |node| self.next_directory(node, &uuid));
+        let mut joining_or_leaving = [voters_of(&old), voters_of(&ring)].concat();
         joining_or_leaving
             .retain(|voter| old.member(voter.node).is_none() || ring.member(voter.node).is_none());
         joining_or_leaving.sort_unstable();
-        self.succeeded_by(Self {
-            base: self.epoch,
-            voters: of(&old),
+        self.record_departures(Self {
+            base_epoch: self.epoch,
+            voters: voters_of(&old),
             joining_or_leaving,
             ring,
-            old: Some(old),
+            old_ring: Some(old),
             dead,
             ..self.next(Phase::Moving, note)
         })
@@ -201,29 +201,29 @@ impl ClusterConfig {
 
     /// Returns the next configuration of a ring change after all data has moved: phase `Switched`.
     #[must_use]
-    pub fn switched(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
+    pub fn switch_reads(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         let next = self.next(Phase::Switched, self.note.clone());
-        let voters = voters(&next.ring, &next.dead, |node| self.kept(node, &uuid));
-        self.succeeded_by(Self { voters, ..next })
+        let voters = voters(&next.ring, &next.dead, |node| self.next_directory(node, &uuid));
+        self.record_departures(Self { voters, ..next })
     }
 
     /// Returns the configuration that completes a ring change: only the new ring is in force.
     #[must_use]
-    pub fn settled(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
+    pub fn complete_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         let next = self.next(Phase::Stable, self.note.clone());
-        let voters = voters(&next.ring, &[], |node| self.kept(node, &uuid));
-        self.succeeded_by(Self { voters, ..next })
+        let voters = voters(&next.ring, &[], |node| self.next_directory(node, &uuid));
+        self.record_departures(Self { voters, ..next })
     }
 
     /// Returns the configuration that aborts a ring change in phase `Moving`: the old ring stays in
     /// force. `None` in any other phase.
     #[must_use]
-    pub fn aborted(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Option<Self> {
-        let old = self.old.clone().filter(|_| self.phase == Phase::Moving)?;
+    pub fn abort_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Option<Self> {
+        let old = self.old_ring.clone().filter(|_| self.phase == Phase::Moving)?;
         let next = self.next(Phase::Stable, format!("{}; aborted", self.note));
-        Some(self.succeeded_by(Self {
-            voters: voters(&old, &[], |node| self.kept(node, &uuid)),
-            old: Some(next.ring.clone()),
+        Some(self.record_departures(Self {
+            voters: voters(&old, &[], |node| self.next_directory(node, &uuid)),
+            old_ring: Some(next.ring.clone()),
             ring: old,
             dead: Vec::new(),
             ..next
@@ -233,10 +233,10 @@ impl ClusterConfig {
     /// Returns the stable configuration with the ring that serves reads now. That aborts a ring
     /// change in phase `Moving`, and completes it in phase `Switched`.
     #[must_use]
-    pub fn ended(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
+    pub fn end_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         match self.phase {
-            Phase::Switched => self.settled(uuid),
-            Phase::Stable | Phase::Moving => self.aborted(uuid).unwrap_or_else(|| self.clone()),
+            Phase::Switched => self.complete_change(uuid),
+            Phase::Stable | Phase::Moving => self.abort_change(uuid).unwrap_or_else(|| self.clone()),
         }
     }
 
@@ -244,32 +244,32 @@ impl ClusterConfig {
     /// they are rebuilt. Requests from older epochs must then be repeated, because their quorums may
     /// include these members.
     #[must_use]
-    pub fn suspending(&self, nodes: &[NodeId], note: String) -> Self {
+    pub fn with_suspended(&self, nodes: &[NodeId], note: String) -> Self {
         let mut next = self.next(self.phase, note);
-        next.base = next.epoch;
+        next.base_epoch = next.epoch;
         for voter in &mut next.voters {
             if nodes.contains(&voter.node) {
                 voter.uuid = NodeUuid::NONE;
             }
         }
-        self.succeeded_by(next)
+        self.record_departures(next)
     }
 
     /// Returns the next configuration, which records the id of each given member's data directory.
     #[must_use]
-    pub fn naming(&self, directories: &[Voter], note: String) -> Self {
+    pub fn with_directories(&self, directories: &[Voter], note: String) -> Self {
         let mut next = self.next(self.phase, note);
         for voter in next.voters.iter_mut().chain(&mut next.joining_or_leaving) {
-            if let Some(named) = directories.iter().find(|named| named.node == voter.node) {
-                voter.uuid = named.uuid;
+            if let Some(registered) = directories.iter().find(|registered| registered.node == voter.node) {
+                voter.uuid = registered.uuid;
             }
         }
-        self.succeeded_by(next)
+        self.record_departures(next)
     }
 
     /// Returns the next configuration, which has this encoded bucket catalogue.
     #[must_use]
-    pub fn defining(&self, buckets: Vec<u8>, note: String) -> Self {
+    pub fn with_buckets(&self, buckets: Vec<u8>, note: String) -> Self {
         Self {
             buckets,
             ..self.next(self.phase, note)
@@ -312,19 +312,19 @@ impl ClusterConfig {
     /// True if the member has lost its data and is being rebuilt, so that its earlier
     /// acknowledgements do not count.
     #[must_use]
-    pub fn suspends(&self, node: NodeId) -> bool {
+    pub fn is_suspended(&self, node: NodeId) -> bool {
         self.directory(node) == Some(NodeUuid::NONE)
     }
 
     /// Returns the id of a member's data directory for the next configuration. A registered id
     /// stays, since only a rebuild may change it. A member without an id gets `uuid(node)`.
-    fn kept(&self, node: NodeId, uuid: &impl Fn(NodeId) -> NodeUuid) -> NodeUuid {
+    fn next_directory(&self, node: NodeId, uuid: &impl Fn(NodeId) -> NodeUuid) -> NodeUuid {
         self.strong_directory(node).unwrap_or_else(|| uuid(node))
     }
 
     /// Returns `next`, with the directories counted as retired that vote now and not there, and with
     /// the removed nodes and the sites that a placement leaves recorded.
-    fn succeeded_by(&self, mut next: Self) -> Self {
+    fn record_departures(&self, mut next: Self) -> Self {
         let newly_dead = next.dead.iter().filter(|node| !self.removed.contains(node));
         next.removed.extend(newly_dead);
         next.removed
@@ -343,15 +343,15 @@ impl ClusterConfig {
             .filter_map(|voter| self.member(voter.node))
             .collect();
         for member in retired {
-            next.history.entry(member.site.clone()).or_default().retired += 1;
+            next.history.entry(member.site.clone()).or_default().retired_directories += 1;
         }
-        if let (Phase::Moving, Phase::Switched, Some(old)) = (self.phase, next.phase, &self.old) {
+        if let (Phase::Moving, Phase::Switched, Some(old)) = (self.phase, next.phase, &self.old_ring) {
             for (id, after) in self.ring.rules() {
                 for (site, _) in old
-                    .counts(*id)
+                    .site_counts(*id)
                     .filter(|(site, _)| after.counts.in_site(site) == 0)
                 {
-                    next.history.entry(site.to_owned()).or_default().vacated = next.epoch;
+                    next.history.entry(site.to_owned()).or_default().vacated_epoch = next.epoch;
                 }
             }
         }
@@ -364,12 +364,12 @@ impl ClusterConfig {
         }
         let mut next = Self {
             epoch: RingEpoch::new(self.epoch.get() + 1),
-            previous: self.hash(),
+            previous_hash: self.hash(),
             phase,
             note,
             ..self.clone()
         };
-        if self.previous == 0 {
+        if self.previous_hash == 0 {
             next.version = ClusterVersion::NEWEST;
         }
         if phase == Phase::Stable {
@@ -380,18 +380,18 @@ impl ClusterConfig {
 
     /// Returns how many data directories of a site, or of all sites, have ever stopped serving reads.
     #[must_use]
-    pub fn retired(&self, site: Option<&str>) -> u64 {
+    pub fn retired_directories(&self, site: Option<&str>) -> u64 {
         let sites = self
             .history
             .iter()
             .filter(|(name, _)| site.is_none_or(|site| site == *name));
-        sites.map(|(_, history)| history.retired).sum()
+        sites.map(|(_, history)| history.retired_directories).sum()
     }
 
     /// Returns the ring that serves reads, with the epoch of this configuration.
     #[must_use]
-    pub fn reading(&self) -> Ring {
-        match (self.phase, &self.old) {
+    pub fn read_ring(&self) -> Ring {
+        match (self.phase, &self.old_ring) {
             (Phase::Moving, Some(old)) => old.at_epoch(self.epoch),
             _ => self.ring.at_epoch(self.epoch),
         }
@@ -399,8 +399,8 @@ impl ClusterConfig {
 
     /// During a ring change, returns the ring that does not serve reads. Writes need a quorum in it too.
     #[must_use]
-    pub fn other(&self) -> Option<Ring> {
-        let old = self.old.as_ref()?;
+    pub fn write_only_ring(&self) -> Option<Ring> {
+        let old = self.old_ring.as_ref()?;
         match self.phase {
             Phase::Stable => None,
             Phase::Moving => Some(self.ring.at_epoch(self.epoch)),
@@ -412,52 +412,52 @@ impl ClusterConfig {
     #[must_use]
     pub fn is_changing_placements(&self) -> bool {
         let differs = |old: &Ring| !old.has_same_placements(&self.ring);
-        self.phase != Phase::Stable && self.old.as_ref().is_some_and(differs)
+        self.phase != Phase::Stable && self.old_ring.as_ref().is_some_and(differs)
     }
 
     /// True if the last ring change may give the token different owners.
     #[must_use]
-    pub fn moved(&self, token: Token) -> bool {
-        self.old
+    pub fn changes_owners(&self, token: Token) -> bool {
+        self.old_ring
             .as_ref()
-            .is_some_and(|old| !old.is_same_for(&self.ring, token))
+            .is_some_and(|old| !old.has_same_owners(&self.ring, token))
     }
 
     /// True if a request that was routed with the ring of `epoch` may still be executed for this
     /// token. Within one ring change, older epochs stay valid for tokens whose owners do not change.
     #[must_use]
-    pub fn admits(&self, epoch: RingEpoch, token: Token) -> bool {
-        self.oldest(token) <= epoch
+    pub fn accepts_epoch(&self, epoch: RingEpoch, token: Token) -> bool {
+        self.oldest_valid_epoch(token) <= epoch
     }
 
     /// Returns the oldest ring epoch with which a request for this token may have been routed, and still run.
     #[must_use]
-    pub fn oldest(&self, token: Token) -> RingEpoch {
-        if self.moved(token) {
+    pub fn oldest_valid_epoch(&self, token: Token) -> RingEpoch {
+        if self.changes_owners(token) {
             self.epoch
         } else {
-            self.base.min(self.epoch)
+            self.base_epoch.min(self.epoch)
         }
     }
 
     /// True if this configuration invalidates requests from all older epochs for this token. A node
     /// that adopts it must not acknowledge such writes if they are still in progress.
     #[must_use]
-    pub fn fences(&self, token: Token) -> bool {
-        self.base == self.epoch || self.moved(token)
+    pub fn fences_older_epochs(&self, token: Token) -> bool {
+        self.base_epoch == self.epoch || self.changes_owners(token)
     }
 
     /// Looks a member up in the current and the old ring.
     #[must_use]
     pub fn member(&self, id: NodeId) -> Option<&Member> {
-        let old = self.old.as_ref().and_then(|old| old.member(id));
+        let old = self.old_ring.as_ref().and_then(|old| old.member(id));
         self.ring.member(id).or(old)
     }
 
     /// Returns the members of the old or the new ring that were not declared dead.
     #[must_use]
-    pub fn concerned(&self) -> Vec<NodeId> {
-        let old = self.old.iter().flat_map(Ring::members);
+    pub fn members_of_both_rings(&self) -> Vec<NodeId> {
+        let old = self.old_ring.iter().flat_map(Ring::members);
         let all = self.ring.members().iter().chain(old);
         let mut all: Vec<NodeId> = all.map(|member| member.id).collect();
         all.retain(|id| !self.dead.contains(id));
@@ -469,8 +469,8 @@ impl ClusterConfig {
     /// True if `node`, running on the data directory `uuid`, may vote on the next epoch.
     #[must_use]
     pub fn may_vote(&self, node: NodeId, uuid: NodeUuid) -> bool {
-        let named = self.directory(node);
-        named.is_some_and(|named| named == uuid || named == NodeUuid::ANY)
+        let registered = self.directory(node);
+        registered.is_some_and(|registered| registered == uuid || registered == NodeUuid::ANY)
     }
 
     /// A hash that identifies this configuration and its whole history.
@@ -499,10 +499,10 @@ impl ClusterConfig {
             out.extend(self.version.get().to_le_bytes());
         }
         out.extend(self.epoch.get().to_le_bytes());
-        out.extend(self.previous.to_le_bytes());
+        out.extend(self.previous_hash.to_le_bytes());
         out.push(self.phase as u8);
-        out.extend(self.base.get().to_le_bytes());
-        let old = self.old.as_ref().map(Ring::to_bytes).unwrap_or_default();
+        out.extend(self.base_epoch.get().to_le_bytes());
+        let old = self.old_ring.as_ref().map(Ring::to_bytes).unwrap_or_default();
         let ring = self.ring.to_bytes();
         for bytes in [
             &ring,
@@ -511,18 +511,18 @@ impl ClusterConfig {
             &self.buckets,
             &self.access,
         ] {
-            out.extend(count(bytes.len()).to_le_bytes());
+            out.extend(length_prefix(bytes.len()).to_le_bytes());
             out.extend(bytes);
         }
         put_voters(&mut out, &self.voters);
         put_nodes(&mut out, &self.dead);
         put_nodes(&mut out, &self.removed);
         put_voters(&mut out, &self.joining_or_leaving);
-        out.extend(count(self.history.len()).to_le_bytes());
+        out.extend(length_prefix(self.history.len()).to_le_bytes());
         for (site, history) in &self.history {
             put_text(&mut out, site);
-            out.extend(history.retired.to_le_bytes());
-            out.extend(history.vacated.get().to_le_bytes());
+            out.extend(history.retired_directories.to_le_bytes());
+            out.extend(history.vacated_epoch.get().to_le_bytes());
         }
         out
     }
@@ -532,26 +532,26 @@ impl ClusterConfig {
     /// # Errors
     ///
     /// If the bytes are damaged or of another format.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, BadRing> {
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let mut rest = bytes;
         if &take::<4>(&mut rest)? != MAGIC {
-            return Err(BadRing::Damaged);
+            return Err(RingDecodeError::Damaged);
         }
         let version = take_version(&mut rest)?;
         let epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
-        let previous = u128::from_le_bytes(take(&mut rest)?);
+        let previous_hash = u128::from_le_bytes(take(&mut rest)?);
         let [phase] = take::<1>(&mut rest)?;
         let phase = [Phase::Stable, Phase::Moving, Phase::Switched]
             .into_iter()
             .find(|known| *known as u8 == phase)
-            .ok_or(BadRing::Damaged)?;
-        let base = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
+            .ok_or(RingDecodeError::Damaged)?;
+        let base_epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
         let ring = Ring::from_bytes(take_block(&mut rest)?)?;
-        let old = take_block(&mut rest)?;
-        let old = (!old.is_empty())
-            .then(|| Ring::from_bytes(old))
+        let old_ring = take_block(&mut rest)?;
+        let old_ring = (!old_ring.is_empty())
+            .then(|| Ring::from_bytes(old_ring))
             .transpose()?;
-        let text = std::str::from_utf8(take_block(&mut rest)?).map_err(|_| BadRing::Damaged)?;
+        let text = std::str::from_utf8(take_block(&mut rest)?).map_err(|_| RingDecodeError::Damaged)?;
         let buckets = take_block(&mut rest)?;
         let access = take_block(&mut rest)?;
         let voters = take_voters(&mut rest, MEMBERS_MAX)?;
@@ -562,24 +562,24 @@ impl ClusterConfig {
         for _ in 0..take_count(&mut rest, usize::MAX)? {
             let site = take_text(&mut rest)?;
             let retired = u64::from_le_bytes(take(&mut rest)?);
-            let vacated = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
-            history.insert(site.to_owned(), SiteHistory { retired, vacated });
+            let vacated_epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
+            history.insert(site.to_owned(), SiteHistory { retired_directories: retired, vacated_epoch });
         }
-        let lacks = phase != Phase::Stable && old.is_none();
-        let foreign = old.as_ref().is_some_and(|old| old.seed() != ring.seed());
-        let long = text.len() > NOTE_BYTES_MAX
+        let lacks_old_ring = phase != Phase::Stable && old_ring.is_none();
+        let has_other_seed = old_ring.as_ref().is_some_and(|old_ring| old_ring.seed() != ring.seed());
+        let is_too_long = text.len() > NOTE_BYTES_MAX
             || buckets.len() > BUCKETS_BYTES_MAX
             || access.len() > ACCESS_BYTES_MAX;
-        if !rest.is_empty() || lacks || foreign || long || epoch.get() > EPOCH_MAX {
-            return Err(BadRing::Damaged);
+        if !rest.is_empty() || lacks_old_ring || has_other_seed || is_too_long || epoch.get() > EPOCH_MAX {
+            return Err(RingDecodeError::Damaged);
         }
         Ok(Self {
             epoch,
-            previous,
+            previous_hash,
             phase,
-            base,
+            base_epoch,
             ring,
-            old,
+            old_ring,
             voters,
             joining_or_leaving,
             dead,
@@ -594,15 +594,15 @@ impl ClusterConfig {
 }
 
 /// Reads the format of a configuration and its cluster version.
-fn take_version(rest: &mut &[u8]) -> Result<ClusterVersion, BadRing> {
+fn take_version(rest: &mut &[u8]) -> Result<ClusterVersion, RingDecodeError> {
     match u16::from_le_bytes(take(rest)?) {
         FORMAT_V1 => Ok(ClusterVersion::V1),
         FORMAT => match ClusterVersion::new(u16::from_le_bytes(take(rest)?)) {
-            version if version <= ClusterVersion::V1 => Err(BadRing::Damaged),
-            version if version > ClusterVersion::NEWEST => Err(BadRing::NewerVersion(version)),
+            version if version <= ClusterVersion::V1 => Err(RingDecodeError::Damaged),
+            version if version > ClusterVersion::NEWEST => Err(RingDecodeError::NewerVersion(version)),
             version => Ok(version),
         },
-        other => Err(BadRing::OtherFormat(other)),
+        other => Err(RingDecodeError::UnsupportedFormat(other)),
     }
 }
 
@@ -617,18 +617,18 @@ fn voters(ring: &Ring, dead: &[NodeId], uuid: impl Fn(NodeId) -> NodeUuid) -> Ve
         .collect()
 }
 
-fn count(length: usize) -> u32 {
+fn length_prefix(length: usize) -> u32 {
     u32::try_from(length).expect("rings and lists are bounded")
 }
 
 fn put_nodes(out: &mut Vec<u8>, nodes: &[NodeId]) {
-    out.extend(count(nodes.len()).to_le_bytes());
+    out.extend(length_prefix(nodes.len()).to_le_bytes());
     for node in nodes {
         out.extend(node.get().to_le_bytes());
     }
 }
 
-fn take_nodes(rest: &mut &[u8]) -> Result<Vec<NodeId>, BadRing> {
+fn take_nodes(rest: &mut &[u8]) -> Result<Vec<NodeId>, RingDecodeError> {
     let mut nodes = Vec::new();
     for _ in 0..take_count(rest, MEMBERS_MAX)? {
         nodes.push(NodeId::new(u64::from_le_bytes(take(rest)?)));
@@ -637,16 +637,16 @@ fn take_nodes(rest: &mut &[u8]) -> Result<Vec<NodeId>, BadRing> {
 }
 
 fn put_voters(out: &mut Vec<u8>, voters: &[Voter]) {
-    out.extend(count(voters.len()).to_le_bytes());
+    out.extend(length_prefix(voters.len()).to_le_bytes());
     for voter in voters {
         out.extend(voter.node.get().to_le_bytes());
         out.extend(voter.uuid.get().to_le_bytes());
     }
 }
 
-fn take_voters(rest: &mut &[u8], most: usize) -> Result<Vec<Voter>, BadRing> {
+fn take_voters(rest: &mut &[u8], max: usize) -> Result<Vec<Voter>, RingDecodeError> {
     let mut voters = Vec::new();
-    for _ in 0..take_count(rest, most)? {
+    for _ in 0..take_count(rest, max)? {
         let node = NodeId::new(u64::from_le_bytes(take(rest)?));
         let uuid = NodeUuid::new(u128::from_le_bytes(take(rest)?));
         voters.push(Voter { node, uuid });
@@ -654,17 +654,17 @@ fn take_voters(rest: &mut &[u8], most: usize) -> Result<Vec<Voter>, BadRing> {
     Ok(voters)
 }
 
-fn take_count(rest: &mut &[u8], most: usize) -> Result<usize, BadRing> {
+fn take_count(rest: &mut &[u8], max: usize) -> Result<usize, RingDecodeError> {
     let count = u32::from_le_bytes(take(rest)?) as usize;
-    if count > most {
-        return Err(BadRing::Damaged);
+    if count > max {
+        return Err(RingDecodeError::Damaged);
     }
     Ok(count)
 }
 
-fn take_block<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], BadRing> {
+fn take_block<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RingDecodeError> {
     let length = u32::from_le_bytes(take(rest)?) as usize;
-    let (head, tail) = rest.split_at_checked(length).ok_or(BadRing::Damaged)?;
+    let (head, tail) = rest.split_at_checked(length).ok_or(RingDecodeError::Damaged)?;
     *rest = tail;
     Ok(head)
 }

@@ -59,15 +59,15 @@ mod table;
 mod token;
 mod version;
 
-pub use codec::BadRing;
+pub use codec::RingDecodeError;
 pub use config::{BUCKETS_BYTES_MAX, ClusterConfig, NOTE_BYTES_MAX, Phase, SiteHistory, Voter};
 pub use ids::{NodeId, NodeUuid, RingEpoch};
 pub use member::{MAIN_SITE, Member, MemberError, NAME_BYTES_MAX, WEIGHT_MAX};
 pub use outcome::{BucketPlacements, PlanError};
 pub use partition::{PARTITIONS_MAX, PARTITIONS_MIN, Partition, Partitions};
 pub use placement::{BadCounts, DEFAULT_PLACEMENT, Placement, PlacementRule, SiteCounts};
-pub use plan::{Move, Plan};
+pub use plan::{ReplicaMove, ChangePlan};
 pub use ring::{MEMBERS_MAX, Owners, Ring, RingError, SiteOwners};
-pub use staged::{Change, Staged, Target};
+pub use staged::{Change, StagedChanges, Target};
 pub use token::Token;
 pub use version::{ClusterVersion, NotFinalized};

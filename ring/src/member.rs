@@ -85,8 +85,8 @@ impl Member {
 }
 
 pub(crate) fn check_name(text: &str) -> Result<(), MemberError> {
-    let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-    if text.is_empty() || text.len() > NAME_BYTES_MAX || !text.bytes().all(good) {
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
+    if text.is_empty() || text.len() > NAME_BYTES_MAX || !text.bytes().all(is_allowed) {
         return Err(MemberError::Name(
             text.chars().take(NAME_BYTES_MAX).collect(),
         ));

@@ -12,7 +12,7 @@ use crate::{
     partition::Partitions,
     placement::{Placement, PlacementRule, SiteCounts},
     ring::{Ring, RingError},
-    staged::{Change, Staged, Target},
+    staged::{Change, StagedChanges, Target},
 };
 
 /// Why the staged changes cannot be turned into a plan.
@@ -20,13 +20,13 @@ use crate::{
 pub enum PlanError {
     /// Nothing is staged.
     #[error("nothing is staged; see quorate ring stage --help")]
-    Nothing,
+    NothingStaged,
     /// The node to change is not a member.
     #[error("{0:?} is not a member of the ring")]
-    NoMember(String),
+    NotAMember(String),
     /// The node to join is already a member.
     #[error("{0:?} is already a member of the ring")]
-    Member(String),
+    AlreadyMember(String),
     /// One staged change declares the node dead, and another one makes it a member.
     #[error(
         "{0:?} cannot be removed as dead and join in one change; withdraw the staged changes with \
@@ -44,7 +44,7 @@ pub enum PlanError {
     Ring(#[from] RingError),
     /// An invalid weight, zone or placement.
     #[error("{0}")]
-    Setting(String),
+    InvalidSetting(String),
 }
 
 /// The placement of each bucket, by the bucket's name.
@@ -52,7 +52,7 @@ pub enum PlanError {
 pub struct BucketPlacements(pub BTreeMap<String, Placement>);
 
 impl BucketPlacements {
-    pub(crate) fn used(&self) -> BTreeSet<Placement> {
+    pub(crate) fn placements_in_use(&self) -> BTreeSet<Placement> {
         self.0.values().copied().collect()
     }
 }
@@ -65,7 +65,7 @@ impl From<Placement> for BucketPlacements {
 }
 
 /// What follows from the staged changes.
-pub(crate) struct Outcome {
+pub(crate) struct AppliedChanges {
     /// The ring in force, with a rule for each new id of a bucket.
     pub(crate) old: Ring,
     pub(crate) ring: Ring,
@@ -73,14 +73,14 @@ pub(crate) struct Outcome {
     pub(crate) buckets: BucketPlacements,
 }
 
-impl Outcome {
+impl AppliedChanges {
     pub(crate) fn new(
         config: &ClusterConfig,
-        staged: &Staged,
+        staged: &StagedChanges,
         buckets: BucketPlacements,
     ) -> Result<Self, PlanError> {
-        let (ring, dead) = with_members(config, staged)?;
-        let mut outcome = Self {
+        let (ring, dead) = apply_member_changes(config, staged)?;
+        let mut applied = Self {
             old: config.ring.clone(),
             ring,
             dead,
@@ -88,28 +88,28 @@ impl Outcome {
         };
         for change in staged.changes() {
             if let Change::Placement(name, counts) = change {
-                outcome.define(name, counts)?;
+                applied.define_placement(name, counts)?;
             }
         }
         // The buckets that go the same way, by their present id and the text of their new rule.
-        let mut movers: BTreeMap<(Placement, String), (PlacementRule, Vec<&String>)> =
+        let mut groups: BTreeMap<(Placement, String), (PlacementRule, Vec<&String>)> =
             BTreeMap::new();
         for change in staged.changes() {
             // A bucket may have been dropped since its change was staged.
             if let Change::Bucket(name, target) = change
-                && let Some(&from) = outcome.buckets.0.get(name)
+                && let Some(&from) = applied.buckets.0.get(name)
             {
-                let rule = outcome.rule(target)?;
-                let way = (from, format!("{} {}", rule.name, rule.counts));
-                movers.entry(way).or_insert((rule, Vec::new())).1.push(name);
+                let rule = applied.rule_for(target)?;
+                let group = (from, format!("{} {}", rule.name, rule.counts));
+                groups.entry(group).or_insert((rule, Vec::new())).1.push(name);
             }
         }
-        for ((from, _), (rule, names)) in movers {
-            outcome.shift(from, rule, &names)?;
+        for ((from, _), (rule, names)) in groups {
+            applied.change_placement(from, rule, &names)?;
         }
-        outcome.check_sites()?;
-        outcome.forget_unused();
-        Ok(outcome)
+        applied.check_sites()?;
+        applied.drop_unused_rules();
+        Ok(applied)
     }
 
     fn check_counts(&self, counts: &SiteCounts) -> Result<(), PlanError> {
@@ -121,7 +121,7 @@ impl Outcome {
             } else {
                 "the ring".to_owned()
             };
-            return Err(PlanError::Setting(if nodes == 0 {
+            return Err(PlanError::InvalidSetting(if nodes == 0 {
                 let known = self.ring.sites().collect::<Vec<_>>().join(", ");
                 format!(
                     "no member is in site {site:?}; the sites are {known}. Stage the join of its nodes first"
@@ -137,24 +137,24 @@ impl Outcome {
         Ok(())
     }
 
-    fn free_id(&self) -> Result<Placement, PlanError> {
+    fn free_placement_id(&self) -> Result<Placement, PlanError> {
         let is_free =
             |id: &Placement| !self.ring.rules.contains_key(id) && !self.old.rules.contains_key(id);
         let full = || {
-            PlanError::Setting("the ring already has the maximum number of placements".to_owned())
+            PlanError::InvalidSetting("the ring already has the maximum number of placements".to_owned())
         };
-        Placement::for_rules().find(is_free).ok_or_else(full)
+        Placement::rule_ids().find(is_free).ok_or_else(full)
     }
 
-    fn define(&mut self, name: &str, counts: &SiteCounts) -> Result<(), PlanError> {
-        check_name(name).map_err(|error| PlanError::Setting(error.to_string()))?;
+    fn define_placement(&mut self, name: &str, counts: &SiteCounts) -> Result<(), PlanError> {
+        check_name(name).map_err(|error| PlanError::InvalidSetting(error.to_string()))?;
         self.check_counts(counts)?;
         if self.ring.placement(name).is_none() {
             let rule = PlacementRule {
                 name: name.to_owned(),
                 counts: counts.clone(),
             };
-            self.ring.rules.insert(self.free_id()?, rule);
+            self.ring.rules.insert(self.free_placement_id()?, rule);
         }
         for rule in self
             .ring
@@ -167,7 +167,7 @@ impl Outcome {
         Ok(())
     }
 
-    fn rule(&self, target: &Target) -> Result<PlacementRule, PlanError> {
+    fn rule_for(&self, target: &Target) -> Result<PlacementRule, PlanError> {
         let rule = match target {
             Target::Placement(name) => {
                 let rule = self
@@ -183,16 +183,16 @@ impl Outcome {
             Target::Replicas(0) => Err("n must be at least 1".to_owned()),
             Target::Replicas(n) => Ok(PlacementRule {
                 name: String::new(),
-                counts: SiteCounts::of(self.ring.home(), *n),
+                counts: SiteCounts::single_site(self.ring.home_site(), *n),
             }),
         };
-        let rule = rule.map_err(PlanError::Setting)?;
+        let rule = rule.map_err(PlanError::InvalidSetting)?;
         self.check_counts(&rule.counts)?;
         Ok(rule)
     }
 
     /// Gives the buckets `names`, which have the id `from`, a new rule.
-    fn shift(
+    fn change_placement(
         &mut self,
         from: Placement,
         rule: PlacementRule,
@@ -200,7 +200,7 @@ impl Outcome {
     ) -> Result<(), PlanError> {
         let plain = from.plain().map(|n| PlacementRule {
             name: String::new(),
-            counts: SiteCounts::of(self.old.home(), n),
+            counts: SiteCounts::single_site(self.old.home_site(), n),
         });
         let Some(before) = plain.clone().or_else(|| self.old.rules.get(&from).cloned()) else {
             return Ok(());
@@ -211,17 +211,17 @@ impl Outcome {
         }
         let is_shared = self.buckets.0.values().filter(|id| **id == from).count() > names.len();
         let id = if is_shared || plain.is_some() {
-            self.free_id()?
+            self.free_placement_id()?
         } else {
             from
         };
         self.old.rules.insert(id, before);
         self.ring.rules.insert(id, rule);
         // The name of the former placement stays known.
-        if let Some(left) = present
-            .filter(|left| !left.name.is_empty() && self.ring.placement(&left.name).is_none())
+        if let Some(former_rule) = present
+            .filter(|former_rule| !former_rule.name.is_empty() && self.ring.placement(&former_rule.name).is_none())
         {
-            self.ring.rules.insert(self.free_id()?, left);
+            self.ring.rules.insert(self.free_placement_id()?, former_rule);
         }
         self.buckets
             .0
@@ -238,10 +238,10 @@ impl Outcome {
                 &self.ring
             };
             if let Some((site, _)) = ring
-                .counts(*placement)
+                .site_counts(*placement)
                 .find(|(site, _)| self.ring.table(site).is_none())
             {
-                return Err(PlanError::Setting(format!(
+                return Err(PlanError::InvalidSetting(format!(
                     "site {site} would have no member, but bucket {bucket:?} has replicas there. \
                      First stage a placement without that site, then stage this change again"
                 )));
@@ -251,8 +251,8 @@ impl Outcome {
     }
 
     /// Drops the sites that are gone, and the rules that neither a bucket nor a name needs.
-    fn forget_unused(&mut self) {
-        let used = self.buckets.used();
+    fn drop_unused_rules(&mut self) {
+        let used = self.buckets.placements_in_use();
         let before = self.ring.clone();
         self.ring.rules.retain(|id, rule| {
             rule.counts
@@ -264,35 +264,35 @@ impl Outcome {
     }
 }
 
-fn changed(member: &Member, zone: &str, weight: u32) -> Result<Member, PlanError> {
+fn with_zone_and_weight(member: &Member, zone: &str, weight: u32) -> Result<Member, PlanError> {
     let changed = Member::new(&member.name, &member.address, zone, weight);
     let changed = changed.and_then(|changed| changed.in_site(&member.site));
-    changed.map_err(|error| PlanError::Setting(error.to_string()))
+    changed.map_err(|error| PlanError::InvalidSetting(error.to_string()))
 }
 
 /// Returns the ring with the staged members and partitions, and the members that are declared dead.
-fn with_members(config: &ClusterConfig, staged: &Staged) -> Result<(Ring, Vec<NodeId>), PlanError> {
+fn apply_member_changes(config: &ClusterConfig, staged: &StagedChanges) -> Result<(Ring, Vec<NodeId>), PlanError> {
     let old = &config.ring;
     // An operator may declare a node dead even after it has left the ring: the other members are
     // still waiting for it to hand over its records.
-    let has_left = |id: NodeId| old.member(id).is_none() && config.concerned().contains(&id);
+    let has_left = |id: NodeId| old.member(id).is_none() && config.members_of_both_rings().contains(&id);
     let mut members = old.members().to_vec();
     let mut replacements = BTreeMap::new();
     let mut dead = Vec::new();
     let mut base = old.clone();
     let find = |members: &[Member], name: &str| {
         let at = members.iter().position(|member| member.name == name);
-        at.ok_or_else(|| PlanError::NoMember(name.to_owned()))
+        at.ok_or_else(|| PlanError::NotAMember(name.to_owned()))
     };
-    let fresh = |members: &[Member], member: &Member| {
+    let check_new = |members: &[Member], member: &Member| {
         if members.iter().any(|known| known.name == member.name) {
-            return Err(PlanError::Member(member.name.clone()));
+            return Err(PlanError::AlreadyMember(member.name.clone()));
         }
         Ok(member.clone())
     };
     for change in staged.changes() {
         match change {
-            Change::Join(member) => members.push(fresh(&members, member)?),
+            Change::Join(member) => members.push(check_new(&members, member)?),
             Change::Leave(name) => {
                 members.remove(find(&members, name)?);
             }
@@ -301,10 +301,10 @@ fn with_members(config: &ClusterConfig, staged: &Staged) -> Result<(Ring, Vec<No
             }
             Change::Remove(name) => dead.push(members.remove(find(&members, name)?).id),
             Change::Replace(name, member) => {
-                let member = fresh(&members, member)?;
+                let member = check_new(&members, member)?;
                 let at = find(&members, name)?;
                 if members[at].site != member.site {
-                    return Err(PlanError::Setting(format!(
+                    return Err(PlanError::InvalidSetting(format!(
                         "{name} is in site {}, and {} in site {}: stage a join and a leave instead",
                         members[at].site, member.name, member.site
                     )));
@@ -314,11 +314,11 @@ fn with_members(config: &ClusterConfig, staged: &Staged) -> Result<(Ring, Vec<No
             }
             Change::Weight(name, weight) => {
                 let at = find(&members, name)?;
-                members[at] = changed(&members[at], &members[at].zone, *weight)?;
+                members[at] = with_zone_and_weight(&members[at], &members[at].zone, *weight)?;
             }
             Change::Zone(name, zone) => {
                 let at = find(&members, name)?;
-                members[at] = changed(&members[at], zone, members[at].weight)?;
+                members[at] = with_zone_and_weight(&members[at], zone, members[at].weight)?;
             }
             Change::Placement(..) | Change::Bucket(..) => {}
             Change::Resize(count) => {

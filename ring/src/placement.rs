@@ -11,7 +11,7 @@ pub const DEFAULT_PLACEMENT: &str = "default";
 /// The most sites in one placement.
 const SITES_MAX: usize = 16;
 /// The lowest id that names a [`PlacementRule`].
-const FIRST_RULE: u8 = 128;
+const FIRST_RULE_ID: u8 = 128;
 
 /// The id of a placement. Buckets with the same id have the same owners, and share a Merkle tree.
 ///
@@ -28,12 +28,12 @@ impl Placement {
     /// The placement in which every node of every site's preference list is an owner.
     pub const ALL: Self = Self(u8::MAX);
     /// The most replicas in one site.
-    pub const REPLICAS_MAX: u8 = FIRST_RULE - 1;
+    pub const REPLICAS_MAX: u8 = FIRST_RULE_ID - 1;
 
     /// Returns the placement with this number of replicas in the ring's home site.
     #[must_use]
     pub const fn new(replicas: u8) -> Self {
-        Self(if replicas < FIRST_RULE {
+        Self(if replicas < FIRST_RULE_ID {
             replicas
         } else {
             Self::REPLICAS_MAX
@@ -43,7 +43,7 @@ impl Placement {
     /// Returns the number of replicas in the home site. `None` if the ring has a rule for this placement.
     #[must_use]
     pub const fn plain(self) -> Option<u8> {
-        if self.0 < FIRST_RULE {
+        if self.0 < FIRST_RULE_ID {
             Some(self.0)
         } else {
             None
@@ -51,8 +51,8 @@ impl Placement {
     }
 
     /// Returns all ids that can name a rule.
-    pub(crate) fn for_rules() -> impl Iterator<Item = Self> {
-        (FIRST_RULE..u8::MAX).map(Self)
+    pub(crate) fn rule_ids() -> impl Iterator<Item = Self> {
+        (FIRST_RULE_ID..u8::MAX).map(Self)
     }
 
     /// Returns the byte that names this placement on disk and in messages.
@@ -102,12 +102,12 @@ pub struct BadCounts(String);
 
 impl SiteCounts {
     /// Returns the counts of a single site.
-    pub(crate) fn of(site: &str, count: u8) -> Self {
+    pub(crate) fn single_site(site: &str, count: u8) -> Self {
         Self(vec![(site.to_owned(), count)])
     }
 
     /// Returns the counts that give each of these sites so many replicas, as far as a placement has room.
-    pub(crate) fn of_each<'a>(sites: impl Iterator<Item = (&'a str, u8)>) -> Self {
+    pub(crate) fn from_sites<'a>(sites: impl Iterator<Item = (&'a str, u8)>) -> Self {
         Self(
             sites
                 .take(SITES_MAX)
@@ -154,7 +154,7 @@ impl FromStr for SiteCounts {
             let count = count
                 .parse()
                 .ok()
-                .filter(|count| (1..FIRST_RULE).contains(count));
+                .filter(|count| (1..FIRST_RULE_ID).contains(count));
             if check_name(site).is_err() || counts.in_site(site) > 0 || counts.0.len() == SITES_MAX
             {
                 return Err(bad());

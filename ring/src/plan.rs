@@ -13,17 +13,17 @@ use std::{
 use crate::{
     config::ClusterConfig,
     ids::{NodeId, NodeUuid},
-    outcome::{BucketPlacements, Outcome, PlanError},
+    outcome::{BucketPlacements, AppliedChanges, PlanError},
     partition::Partition,
     placement::Placement,
     ring::Ring,
-    staged::Staged,
+    staged::StagedChanges,
     token::Token,
 };
 
 /// A replica that gets a new owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Move {
+pub struct ReplicaMove {
     /// The partition, as the new ring numbers it.
     pub partition: Partition,
     /// The node that loses the replica. If the partition only gains a replica, this is its first old owner.
@@ -34,7 +34,7 @@ pub struct Move {
 
 /// The ring that the staged changes would produce, and the data movement that it needs.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Plan {
+pub struct ChangePlan {
     /// The new ring.
     pub ring: Ring,
     /// The ring in force. It also has a rule for each bucket that gets another placement id.
@@ -44,16 +44,16 @@ pub struct Plan {
     /// Members that the operator has declared dead.
     pub dead: Vec<NodeId>,
     /// The replicas that get new owners, counted for the largest count in use in each site.
-    pub moves: Vec<Move>,
+    pub moves: Vec<ReplicaMove>,
     /// The number of replicas on each node before and after the change, counted like the moves.
-    pub held: BTreeMap<NodeId, (u64, u64)>,
+    pub replicas_per_node: BTreeMap<NodeId, (u64, u64)>,
     /// The imbalance before and after the change: the fullest node's replicas per unit of weight,
     /// divided by the mean of its site.
-    pub balance: (f64, f64),
+    pub imbalance: (f64, f64),
     /// The fraction of all partition replicas that move to another node.
     pub moved_share: f64,
     /// A lower bound of `moved_share` for any plan that gives each node the same share of the data.
-    pub minimum_share: f64,
+    pub min_moved_share: f64,
     /// What the operator should know before committing.
     pub warnings: Vec<String>,
     /// True if a site of the new ring has fewer nodes than a bucket has replicas there.
@@ -62,7 +62,7 @@ pub struct Plan {
     pub digest: String,
 }
 
-impl Plan {
+impl ChangePlan {
     /// True if so many members of the old ring are declared dead that no majority can agree on the plan.
     #[must_use]
     pub fn needs_force(&self, old: &Ring) -> bool {
@@ -78,8 +78,8 @@ impl Plan {
         uuid: impl Fn(NodeId) -> NodeUuid,
     ) -> ClusterConfig {
         ClusterConfig {
-            old: Some(self.old),
-            ..stable.moving(self.ring, self.dead, note, uuid)
+            old_ring: Some(self.old),
+            ..stable.begin_change(self.ring, self.dead, note, uuid)
         }
     }
 
@@ -94,18 +94,18 @@ impl Plan {
     /// Never: reading from memory cannot fail.
     pub fn new(
         config: &ClusterConfig,
-        staged: &Staged,
+        staged: &StagedChanges,
         buckets: impl Into<BucketPlacements>,
     ) -> Result<Self, PlanError> {
-        if staged.base() != config.epoch || staged.changes().next().is_none() {
-            return Err(PlanError::Nothing);
+        if staged.base_epoch() != config.epoch || staged.changes().next().is_none() {
+            return Err(PlanError::NothingStaged);
         }
-        let Outcome {
+        let AppliedChanges {
             old,
             ring,
             dead,
             buckets,
-        } = Outcome::new(config, staged, buckets.into())?;
+        } = AppliedChanges::new(config, staged, buckets.into())?;
         let mut bytes = ring.to_bytes();
         bytes.extend(old.hash().to_le_bytes());
         for node in &dead {
@@ -113,35 +113,35 @@ impl Plan {
         }
         let hash = murmur3::murmur3_x64_128(&mut Cursor::new(bytes), 0)
             .expect("reading from memory cannot fail");
-        let used = buckets.used();
+        let used = buckets.placements_in_use();
         let names: BTreeSet<&str> = old.sites().chain(ring.sites()).collect();
         let sites: Vec<_> = names
             .into_iter()
             .map(|site| SiteChange {
-                before: SiteShare::new(&old, site, &used),
-                after: SiteShare::new(&ring, site, &used),
+                before: SiteReplicas::new(&old, site, &used),
+                after: SiteReplicas::new(&ring, site, &used),
             })
             .collect();
-        let moves: Vec<Move> = sites.iter().flat_map(|site| site.moves(&used)).collect();
+        let moves: Vec<ReplicaMove> = sites.iter().flat_map(|site| site.moves(&used)).collect();
         let replica_count = sites.iter().map(|site| site.after.replica_count()).sum();
         let worst =
-            |balance: fn(&SiteChange<'_>) -> f64| sites.iter().map(balance).fold(0.0, f64::max);
+            |imbalance: fn(&SiteChange<'_>) -> f64| sites.iter().map(imbalance).fold(0.0, f64::max);
         let mut warnings: Vec<_> = sites
             .iter()
             .flat_map(|site| site.after.warnings())
             .collect();
-        warnings.extend(losses(config, &dead));
+        warnings.extend(data_loss_warnings(config, &dead));
         Ok(Self {
-            balance: (
-                worst(|site| site.before.balance()),
-                worst(|site| site.after.balance()),
+            imbalance: (
+                worst(|site| site.before.imbalance()),
+                worst(|site| site.after.imbalance()),
             ),
             moved_share: ratio(moves.len() as u64, replica_count),
-            minimum_share: ratio(
-                sites.iter().map(|site| site.minimum(&used)).sum(),
+            min_moved_share: ratio(
+                sites.iter().map(|site| site.min_moves(&used)).sum(),
                 replica_count,
             ),
-            held: sites.iter().flat_map(SiteChange::held).collect(),
+            replicas_per_node: sites.iter().flat_map(SiteChange::replicas_per_node).collect(),
             under_replicated: sites.iter().any(|site| site.after.is_under_replicated()),
             warnings,
             digest: format!("{:012x}", hash & 0xffff_ffff_ffff),
@@ -164,16 +164,16 @@ fn ratio(part: u64, whole: u64) -> f64 {
 
 /// The replicas that one site holds in one ring.
 #[derive(Clone, Copy)]
-struct SiteShare<'a> {
+struct SiteReplicas<'a> {
     ring: &'a Ring,
     site: &'a str,
     /// The largest number of replicas that a bucket has here.
     replicas: u8,
 }
 
-impl<'a> SiteShare<'a> {
+impl<'a> SiteReplicas<'a> {
     fn new(ring: &'a Ring, site: &'a str, used: &BTreeSet<Placement>) -> Self {
-        let counts = used.iter().flat_map(|placement| ring.counts(*placement));
+        let counts = used.iter().flat_map(|placement| ring.site_counts(*placement));
         let here = counts
             .filter(|(named, _)| *named == site)
             .map(|(_, count)| count);
@@ -186,7 +186,7 @@ impl<'a> SiteShare<'a> {
 
     fn owners(self, token: Token) -> &'a [NodeId] {
         self.ring
-            .first_in(self.site, self.ring.partitions().of(token), self.replicas)
+            .preference_list(self.site, self.ring.partitions().of(token), self.replicas)
     }
 
     /// Returns each partition, with its first token.
@@ -215,7 +215,7 @@ impl<'a> SiteShare<'a> {
     }
 
     /// Returns the load of the fullest node against the mean. Zero for a site without replicas.
-    fn balance(self) -> f64 {
+    fn imbalance(self) -> f64 {
         let mut load: BTreeMap<NodeId, u64> = BTreeMap::new();
         for node in self.partitions().flat_map(|(_, token)| self.owners(token)) {
             *load.entry(*node).or_default() += 1;
@@ -231,22 +231,22 @@ impl<'a> SiteShare<'a> {
     /// at least as many zones as replicas, a zone holds at most one replica of each partition, and the
     /// other zones share the rest.
     fn zone_shares(self) -> BTreeMap<&'a str, (u64, u64)> {
-        let mut open = self.zones();
-        let most = u64::from(self.ring.partitions().count());
-        let capped = self.owner_count() <= open.len();
+        let mut uncapped = self.zones();
+        let partition_count = u64::from(self.ring.partitions().count());
+        let capped = self.owner_count() <= uncapped.len();
         let mut shares = BTreeMap::new();
         let mut left = self.replica_count();
         loop {
-            let weights: u64 = open.values().sum();
-            let full = |(_, weight): &(&&str, &u64)| capped && most * weights < left * **weight;
-            let Some((zone, weight)) = open.iter().find(full).map(|(zone, w)| (*zone, *w)) else {
-                let rest = open.into_iter();
+            let weights: u64 = uncapped.values().sum();
+            let full = |(_, weight): &(&&str, &u64)| capped && partition_count * weights < left * **weight;
+            let Some((zone, weight)) = uncapped.iter().find(full).map(|(zone, w)| (*zone, *w)) else {
+                let rest = uncapped.into_iter();
                 shares.extend(rest.map(|(zone, weight)| (zone, (left * weight / weights, weight))));
                 return shares;
             };
-            open.remove(zone);
-            shares.insert(zone, (most, weight));
-            left -= most;
+            uncapped.remove(zone);
+            shares.insert(zone, (partition_count, weight));
+            left -= partition_count;
         }
     }
 
@@ -285,48 +285,48 @@ impl<'a> SiteShare<'a> {
 
 /// One site before and after the change. Partitions are those of the new ring.
 struct SiteChange<'a> {
-    before: SiteShare<'a>,
-    after: SiteShare<'a>,
+    before: SiteReplicas<'a>,
+    after: SiteReplicas<'a>,
 }
 
 impl SiteChange<'_> {
     /// Returns the replicas that need no data. If a placement gets more replicas here, their nodes must
     /// receive its buckets, even if they have others.
-    fn kept(&self, used: &BTreeSet<Placement>) -> SiteShare<'_> {
+    fn retained_replicas(&self, used: &BTreeSet<Placement>) -> SiteReplicas<'_> {
         let counts = used.iter().map(|id| {
             [self.before, self.after]
-                .map(|share| SiteShare::new(share.ring, share.site, &[*id].into()).replicas)
+                .map(|share| SiteReplicas::new(share.ring, share.site, &[*id].into()).replicas)
         });
         let growing = counts
             .filter(|[before, after]| before < after)
             .map(|[before, _]| before);
-        SiteShare {
+        SiteReplicas {
             replicas: growing.min().unwrap_or(self.before.replicas),
             ..self.before
         }
     }
 
-    fn moves(&self, used: &BTreeSet<Placement>) -> Vec<Move> {
+    fn moves(&self, used: &BTreeSet<Placement>) -> Vec<ReplicaMove> {
         let mut moves = Vec::new();
-        let kept = self.kept(used);
+        let retained = self.retained_replicas(used);
         for (partition, token) in self.after.partitions() {
-            let before = kept.owners(token);
+            let before = retained.owners(token);
             let after = self.after.owners(token);
-            let mut gone = before.iter().filter(|node| !after.contains(node));
+            let mut former_owners = before.iter().filter(|node| !after.contains(node));
             // A new site is filled from another one.
             let remote = || {
                 let mut owners = used
                     .iter()
-                    .flat_map(|id| kept.ring.owners(token, *id).to_vec());
+                    .flat_map(|id| retained.ring.owners(token, *id).to_vec());
                 owners.find(|node| !after.contains(node))
             };
             for &to in after.iter().filter(|node| !before.contains(node)) {
-                let from = gone
+                let from = former_owners
                     .next()
                     .or_else(|| before.first())
                     .copied()
                     .or_else(remote);
-                moves.extend(from.map(|from| Move {
+                moves.extend(from.map(|from| ReplicaMove {
                     partition,
                     from,
                     to,
@@ -336,35 +336,35 @@ impl SiteChange<'_> {
         moves
     }
 
-    fn held(&self) -> BTreeMap<NodeId, (u64, u64)> {
+    fn replicas_per_node(&self) -> BTreeMap<NodeId, (u64, u64)> {
         let members = [self.before, self.after].map(|share| share.ring.members_in(share.site));
-        let mut held: BTreeMap<_, _> = members
+        let mut replicas_per_node: BTreeMap<_, _> = members
             .into_iter()
             .flatten()
             .map(|member| (member.id, (0, 0)))
             .collect();
         for (_, token) in self.after.partitions() {
             for node in self.before.owners(token) {
-                held.entry(*node).or_default().0 += 1;
+                replicas_per_node.entry(*node).or_default().0 += 1;
             }
             for node in self.after.owners(token) {
-                held.entry(*node).or_default().1 += 1;
+                replicas_per_node.entry(*node).or_default().1 += 1;
             }
         }
-        held
+        replicas_per_node
     }
 
     /// A lower bound of the replicas that must move: the nodes whose fair share grows must receive the
     /// difference.
-    fn minimum(&self, used: &BTreeSet<Placement>) -> u64 {
-        let held = self.held();
+    fn min_moves(&self, used: &BTreeSet<Placement>) -> u64 {
+        let replicas_per_node = self.replicas_per_node();
         let shares = self.after.zone_shares();
         let ring = self.after.ring;
-        let most = u64::from(ring.partitions().count());
-        let lacks = ring.members_in(self.after.site).map(|member| {
+        let partition_count = u64::from(ring.partitions().count());
+        let deficits = ring.members_in(self.after.site).map(|member| {
             let (share, weights) = shares.get(member.zone.as_str()).copied().unwrap_or((0, 1));
-            let fair = (share * u64::from(member.weight) / weights).min(most);
-            let (before, after) = held.get(&member.id).copied().unwrap_or_default();
+            let fair = (share * u64::from(member.weight) / weights).min(partition_count);
+            let (before, after) = replicas_per_node.get(&member.id).copied().unwrap_or_default();
             // A node's weight may call for more replicas than it can get, since it holds each partition
             // at most once. So cap its fair number at the number that it really gets.
             fair.min(after).saturating_sub(before)
@@ -372,28 +372,28 @@ impl SiteChange<'_> {
         let added = self
             .after
             .replica_count()
-            .saturating_sub(self.kept(used).replica_count());
-        lacks.sum::<u64>().max(self.crowded()).max(added)
+            .saturating_sub(self.retained_replicas(used).replica_count());
+        deficits.sum::<u64>().max(self.zone_conflicts()).max(added)
     }
 
     /// Counts the replicas that must move because they share a zone in the new ring, although other
     /// zones hold no replica of their partition.
-    fn crowded(&self) -> u64 {
+    fn zone_conflicts(&self) -> u64 {
         let zones = self.after.zones().len().min(self.after.owner_count());
-        let lacks = self.after.partitions().map(|(_, token)| {
-            let kept = self
+        let deficits = self.after.partitions().map(|(_, token)| {
+            let retained = self
                 .before
                 .owners(token)
                 .iter()
                 .filter_map(|node| self.after.ring.member(*node));
-            let mut here: Vec<&str> = kept.map(|member| member.zone.as_str()).collect();
-            let kept = here.len();
+            let mut here: Vec<&str> = retained.map(|member| member.zone.as_str()).collect();
+            let retained = here.len();
             here.sort_unstable();
             here.dedup();
             // Replicas of leaving nodes move in any case, so they are not counted here.
-            (kept - here.len()).min(zones.saturating_sub(here.len())) as u64
+            (retained - here.len()).min(zones.saturating_sub(here.len())) as u64
         });
-        lacks.sum()
+        deficits.sum()
     }
 }
 
@@ -402,7 +402,7 @@ fn is_majority(dead: &[NodeId], old: &Ring) -> bool {
     2 * members.count() >= old.members().len()
 }
 
-fn losses(config: &ClusterConfig, dead: &[NodeId]) -> Vec<String> {
+fn data_loss_warnings(config: &ClusterConfig, dead: &[NodeId]) -> Vec<String> {
     let mut warnings = Vec::new();
     let name = |node: &NodeId| {
         config

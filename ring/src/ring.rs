@@ -18,7 +18,7 @@ use crate::{
     member::Member,
     partition::{Partition, Partitions},
     placement::{DEFAULT_PLACEMENT, Placement, PlacementRule, SiteCounts},
-    table::{SiteTable, by_site},
+    table::{SiteTable, members_by_site},
     token::Token,
 };
 
@@ -50,10 +50,10 @@ pub enum RingError {
     Empty,
     /// Too many members.
     #[error("a ring has at most {MEMBERS_MAX} members, not {0}")]
-    TooMany(usize),
+    TooManyMembers(usize),
     /// Two members with the same id: one name twice, or two names whose hashes collide.
     #[error("two members have the same node id: {0:?} and {1:?}")]
-    SameId(String, String),
+    DuplicateId(String, String),
 }
 
 /// The owners of all partitions during one epoch.
@@ -64,13 +64,13 @@ pub struct Ring {
     pub(crate) partitions: Partitions,
     pub(crate) replicas_max: u8,
     /// Hash of the previous ring; zero for the first.
-    pub(crate) previous: u128,
+    pub(crate) previous_hash: u128,
     /// The members, ordered by id.
     pub(crate) members: Vec<Member>,
     /// The preference lists of each site, ordered by its name.
     pub(crate) tables: Vec<SiteTable>,
     /// The site of the buckets that have only an n.
-    pub(crate) home: String,
+    pub(crate) home_site: String,
     pub(crate) rules: BTreeMap<Placement, PlacementRule>,
 }
 
@@ -102,8 +102,8 @@ impl Ring {
         partition: Partition,
         placement: Placement,
     ) -> impl Iterator<Item = SiteOwners<'_>> {
-        self.counts(placement).filter_map(move |(site, replicas)| {
-            let nodes = self.table(site)?.first(partition, replicas);
+        self.site_counts(placement).filter_map(move |(site, replicas)| {
+            let nodes = self.table(site)?.preference_list(partition, replicas);
             Some(SiteOwners {
                 site,
                 replicas,
@@ -124,17 +124,17 @@ impl Ring {
         seed: u32,
         replicas_max: u8,
     ) -> Result<Self, RingError> {
-        let members = sorted(members)?;
+        let members = sorted_members(members)?;
         let found = |members: Vec<_>| SiteTable::founding(&members, partitions, replicas_max);
-        let tables: Vec<_> = by_site(&members).into_values().map(found).collect();
+        let tables: Vec<_> = members_by_site(&members).into_values().map(found).collect();
         let count = |table: &SiteTable| {
             u8::try_from(table.length)
                 .unwrap_or(u8::MAX)
                 .min(DEFAULT_REPLICAS)
         };
-        let everywhere = (tables.len() > 1).then(|| PlacementRule {
+        let default_rule = (tables.len() > 1).then(|| PlacementRule {
             name: DEFAULT_PLACEMENT.to_owned(),
-            counts: SiteCounts::of_each(
+            counts: SiteCounts::from_sites(
                 tables
                     .iter()
                     .map(|table| (table.site.as_str(), count(table))),
@@ -145,10 +145,10 @@ impl Ring {
             seed,
             partitions,
             replicas_max,
-            previous: 0,
+            previous_hash: 0,
             members,
-            home: tables[0].site.clone(),
-            rules: Placement::for_rules().zip(everywhere).collect(),
+            home_site: tables[0].site.clone(),
+            rules: Placement::rule_ids().zip(default_rule).collect(),
             tables,
         })
     }
@@ -169,20 +169,20 @@ impl Ring {
         members: Vec<Member>,
         replacements: &BTreeMap<NodeId, NodeId>,
     ) -> Result<Self, RingError> {
-        let members = sorted(members)?;
-        let before = by_site(&self.members);
+        let members = sorted_members(members)?;
+        let before = members_by_site(&self.members);
         let adapt = |(site, members): (&str, Vec<_>)| match self.table(site) {
             Some(table) => {
                 table.successor(&before[site], &members, replacements, self.replicas_max)
             }
             None => SiteTable::founding(&members, self.partitions, self.replicas_max),
         };
-        let tables: Vec<_> = by_site(&members).into_iter().map(adapt).collect();
-        let home = tables.iter().find(|table| table.site == self.home);
+        let tables: Vec<_> = members_by_site(&members).into_iter().map(adapt).collect();
+        let home = tables.iter().find(|table| table.site == self.home_site);
         Ok(Self {
             epoch: RingEpoch::new(self.epoch.get() + 1),
-            previous: self.hash(),
-            home: home.unwrap_or(&tables[0]).site.clone(),
+            previous_hash: self.hash(),
+            home_site: home.unwrap_or(&tables[0]).site.clone(),
             rules: self.rules.clone(),
             members,
             tables,
@@ -212,7 +212,7 @@ impl Ring {
     /// Returns a copy of this ring with the addresses that `address_of` gives. A member for which it
     /// returns `None` keeps its address.
     #[must_use]
-    pub fn relocated<'a>(&self, address_of: impl Fn(NodeId) -> Option<&'a str>) -> Self {
+    pub fn with_addresses<'a>(&self, address_of: impl Fn(NodeId) -> Option<&'a str>) -> Self {
         let mut ring = self.clone();
         for member in &mut ring.members {
             if let Some(address) = address_of(member.id) {
@@ -282,8 +282,8 @@ impl Ring {
 
     /// Returns the site of the buckets that have only an n: the site in which the cluster began.
     #[must_use]
-    pub fn home(&self) -> &str {
-        &self.home
+    pub fn home_site(&self) -> &str {
+        &self.home_site
     }
 
     /// Returns the members of a site, ordered by id.
@@ -307,8 +307,8 @@ impl Ring {
     }
 
     /// Returns each site of a placement with its number of replicas. Nothing if the ring lacks the placement.
-    pub fn counts(&self, placement: Placement) -> impl Iterator<Item = (&str, u8)> {
-        let plain = placement.plain().map(|count| (self.home.as_str(), count));
+    pub fn site_counts(&self, placement: Placement) -> impl Iterator<Item = (&str, u8)> {
+        let plain = placement.plain().map(|count| (self.home_site.as_str(), count));
         let rule = plain
             .is_none()
             .then(|| self.rules.get(&placement))
@@ -323,7 +323,7 @@ impl Ring {
 
     /// Describes a placement for people: `n=3`, or `world (eu=3,us=3)`.
     #[must_use]
-    pub fn describe(&self, placement: Placement) -> String {
+    pub fn describe_placement(&self, placement: Placement) -> String {
         match self.rules.get(&placement) {
             None => placement.to_string(),
             Some(rule) if rule.name.is_empty() => format!("n={}", rule.counts.total()),
@@ -338,7 +338,7 @@ impl Ring {
     /// Returns the owners that serve the clients of a site: those of that site, or else of the placement's
     /// first. The choice never depends on who is up, so that a client's reads do not go back.
     #[must_use]
-    pub fn serving(
+    pub fn serving_owners(
         &self,
         partition: Partition,
         placement: Placement,
@@ -350,24 +350,24 @@ impl Ring {
 
     /// Returns the first `count` nodes of a partition's preference list in a site. Empty for an unknown site.
     #[must_use]
-    pub fn first_in(&self, site: &str, partition: Partition, count: u8) -> &[NodeId] {
+    pub fn preference_list(&self, site: &str, partition: Partition, count: u8) -> &[NodeId] {
         self.table(site)
-            .map_or(&[], |table| table.first(partition, count))
+            .map_or(&[], |table| table.preference_list(partition, count))
     }
 
     /// True if both rings have the same sites, and give each placement the same counts.
     #[must_use]
     pub fn has_same_placements(&self, other: &Self) -> bool {
-        self.rules == other.rules && self.home == other.home && self.sites().eq(other.sites())
+        self.rules == other.rules && self.home_site == other.home_site && self.sites().eq(other.sites())
     }
 
     /// True if a token has the same preference lists and placements in both rings.
-    pub(crate) fn is_same_for(&self, other: &Self, token: Token) -> bool {
+    pub(crate) fn has_same_owners(&self, other: &Self, token: Token) -> bool {
         let ours = self.partitions.of(token);
         let theirs = other.partitions.of(token);
         let mut tables = self.tables.iter().zip(&other.tables);
         self.tables.len() == other.tables.len()
-            && tables.all(|(a, b)| a.first(ours, u8::MAX) == b.first(theirs, u8::MAX))
+            && tables.all(|(a, b)| a.preference_list(ours, u8::MAX) == b.preference_list(theirs, u8::MAX))
             && self.rules == other.rules
     }
 
@@ -394,7 +394,7 @@ impl Ring {
         // Stop after the last member, or the iterator would scan all remaining preference lists in vain.
         let count = members.clone().count() - seen.len();
         let table = self.table(owners.site).into_iter();
-        let along = table.flat_map(move |table| table.along(partition));
+        let along = table.flat_map(move |table| table.walk_from(partition));
         let is_new = move |node: &NodeId| {
             let is_new = !seen.contains(node);
             if is_new {
@@ -406,16 +406,16 @@ impl Ring {
     }
 }
 
-fn sorted(mut members: Vec<Member>) -> Result<Vec<Member>, RingError> {
+fn sorted_members(mut members: Vec<Member>) -> Result<Vec<Member>, RingError> {
     if members.is_empty() {
         return Err(RingError::Empty);
     }
     if members.len() > MEMBERS_MAX {
-        return Err(RingError::TooMany(members.len()));
+        return Err(RingError::TooManyMembers(members.len()));
     }
     members.sort_by(|a, b| (a.id, &a.name).cmp(&(b.id, &b.name)));
     if let Some([a, b]) = members.array_windows().find(|[a, b]| a.id == b.id) {
-        return Err(RingError::SameId(a.name.clone(), b.name.clone()));
+        return Err(RingError::DuplicateId(a.name.clone(), b.name.clone()));
     }
     Ok(members)
 }

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    codec::{BadRing, put_counts, put_member, put_text, take, take_counts, take_member, take_text},
+    codec::{RingDecodeError, put_counts, put_member, put_text, take, take_counts, take_member, take_text},
     ids::{NodeId, RingEpoch},
     member::{MAIN_SITE, Member},
     placement::SiteCounts,
@@ -20,7 +20,7 @@ use crate::{
 const MAGIC: &[u8; 4] = b"QSTG";
 const FORMAT: u16 = 2;
 /// The entry key under which a change of the number of partitions is staged; no node can have this name.
-const RESIZE: &str = "*";
+const RESIZE_KEY: &str = "*";
 
 /// One change that an operator has staged.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub enum Target {
 impl Change {
     /// Returns the map key under which this change is staged; a later change with the same key replaces it.
     /// Zone changes have a separate key, so that a node's zone and weight can change together.
-    fn subject(&self) -> String {
+    fn entry_key(&self) -> String {
         let name = match self {
             Self::Zone(name, _) => return format!("{name} zone"),
             Self::Placement(name, _) => return format!("{name} placement"),
@@ -68,7 +68,7 @@ impl Change {
             | Self::Remove(name)
             | Self::Replace(name, _)
             | Self::Weight(name, _) => name,
-            Self::Resize(_) => RESIZE,
+            Self::Resize(_) => RESIZE_KEY,
         };
         name.to_owned()
     }
@@ -106,31 +106,31 @@ struct StampedChange {
 
 /// All staged changes of one epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Staged {
-    base: RingEpoch,
+pub struct StagedChanges {
+    base_epoch: RingEpoch,
     entries: BTreeMap<String, StampedChange>,
 }
 
-impl Staged {
+impl StagedChanges {
     /// Returns an empty set of staged changes for the ring of this epoch.
     #[must_use]
-    pub const fn new(base: RingEpoch) -> Self {
+    pub const fn new(base_epoch: RingEpoch) -> Self {
         Self {
-            base,
+            base_epoch,
             entries: BTreeMap::new(),
         }
     }
 
     /// The epoch whose ring is to change.
     #[must_use]
-    pub const fn base(&self) -> RingEpoch {
-        self.base
+    pub const fn base_epoch(&self) -> RingEpoch {
+        self.base_epoch
     }
 
     /// Carries these staged changes over to a later epoch that has the same ring.
     #[must_use]
-    pub fn rebased(self, base: RingEpoch) -> Self {
-        Self { base, ..self }
+    pub fn rebased(self, base_epoch: RingEpoch) -> Self {
+        Self { base_epoch, ..self }
     }
 
     /// All changes that are not withdrawn, in a fixed order.
@@ -151,14 +151,14 @@ impl Staged {
     /// Stages a change, replacing an earlier change of the same node. Returns false if too many
     /// changes are staged.
     pub fn stage(&mut self, by: NodeId, change: Change) -> bool {
-        let subject = change.subject();
-        if self.entries.len() >= MEMBERS_MAX && !self.entries.contains_key(&subject) {
+        let entry_key = change.entry_key();
+        if self.entries.len() >= MEMBERS_MAX && !self.entries.contains_key(&entry_key) {
             return false;
         }
         let stamp = (self.latest() + 1, by);
         let change = Some(change);
         self.entries
-            .insert(subject, StampedChange { stamp, change });
+            .insert(entry_key, StampedChange { stamp, change });
         true
     }
 
@@ -180,18 +180,18 @@ impl Staged {
 
     /// Merges another node's copy of the staged changes. Returns true if this copy changed.
     pub fn merge(&mut self, other: &Self) -> bool {
-        if other.base < self.base {
+        if other.base_epoch < self.base_epoch {
             return false;
         }
-        if self.base < other.base {
+        if self.base_epoch < other.base_epoch {
             *self = other.clone();
             return true;
         }
         let mut changed = false;
-        for (subject, theirs) in &other.entries {
+        for (entry_key, theirs) in &other.entries {
             let newer = |ours: &StampedChange| ours.stamp < theirs.stamp;
-            if self.entries.get(subject).is_none_or(newer) {
-                self.entries.insert(subject.clone(), theirs.clone());
+            if self.entries.get(entry_key).is_none_or(newer) {
+                self.entries.insert(entry_key.clone(), theirs.clone());
                 changed = true;
             }
         }
@@ -207,11 +207,11 @@ impl Staged {
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         out.extend(FORMAT.to_le_bytes());
-        out.extend(self.base.get().to_le_bytes());
+        out.extend(self.base_epoch.get().to_le_bytes());
         let count = u16::try_from(self.entries.len()).expect("at most a thousand entries");
         out.extend(count.to_le_bytes());
-        for (subject, entry) in &self.entries {
-            put_text(&mut out, subject);
+        for (entry_key, entry) in &self.entries {
+            put_text(&mut out, entry_key);
             out.extend(entry.stamp.0.to_le_bytes());
             out.extend(entry.stamp.1.get().to_le_bytes());
             put_change(&mut out, entry.change.as_ref());
@@ -224,34 +224,34 @@ impl Staged {
     /// # Errors
     ///
     /// If the bytes are damaged or of a newer format.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, BadRing> {
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let mut rest = bytes;
         if &take::<4>(&mut rest)? != MAGIC {
-            return Err(BadRing::Damaged);
+            return Err(RingDecodeError::Damaged);
         }
         let format = u16::from_le_bytes(take(&mut rest)?);
         if format != FORMAT {
-            return Err(BadRing::OtherFormat(format));
+            return Err(RingDecodeError::UnsupportedFormat(format));
         }
         let mut staged = Self::new(RingEpoch::new(u64::from_le_bytes(take(&mut rest)?)));
         let count = usize::from(u16::from_le_bytes(take(&mut rest)?));
         if count > MEMBERS_MAX {
-            return Err(BadRing::Damaged);
+            return Err(RingDecodeError::Damaged);
         }
         for _ in 0..count {
-            let subject = take_text(&mut rest)?.to_owned();
+            let entry_key = take_text(&mut rest)?.to_owned();
             let counter = u64::from_le_bytes(take(&mut rest)?);
             let node = NodeId::new(u64::from_le_bytes(take(&mut rest)?));
             let change = take_change(&mut rest)?;
             let stamp = (counter, node);
             staged
                 .entries
-                .insert(subject, StampedChange { stamp, change });
+                .insert(entry_key, StampedChange { stamp, change });
         }
         if rest.is_empty() {
             Ok(staged)
         } else {
-            Err(BadRing::Damaged)
+            Err(RingDecodeError::Damaged)
         }
     }
 }
@@ -308,7 +308,7 @@ fn put_change(out: &mut Vec<u8>, change: Option<&Change>) {
     }
 }
 
-fn take_change(rest: &mut &[u8]) -> Result<Option<Change>, BadRing> {
+fn take_change(rest: &mut &[u8]) -> Result<Option<Change>, RingDecodeError> {
     let [code] = take::<1>(rest)?;
     Ok(match code {
         0 => None,
@@ -346,6 +346,6 @@ fn take_change(rest: &mut &[u8]) -> Result<Option<Change>, BadRing> {
                 Target::Placement(take_text(rest)?.to_owned()),
             ))
         }
-        _ => return Err(BadRing::Damaged),
+        _ => return Err(RingDecodeError::Damaged),
     })
 }

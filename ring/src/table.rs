@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    assign::{self, Lists, WeightedNode},
+    assign::{self, PreferenceLists, WeightedNode},
     ids::NodeId,
     member::Member,
     partition::{Partition, Partitions},
@@ -22,9 +22,9 @@ pub(crate) struct SiteTable {
 impl SiteTable {
     /// Computes the lists for the members of a new site.
     pub(crate) fn founding(members: &[&Member], partitions: Partitions, replicas_max: u8) -> Self {
-        let length = length(members.len(), replicas_max);
-        let lists = assign::found(&candidates(members), partitions.count() as usize, length);
-        Self::of(members, &lists, length)
+        let length = list_length(members.len(), replicas_max);
+        let lists = assign::found(&weighted_nodes(members), partitions.count() as usize, length);
+        Self::from_lists(members, &lists, length)
     }
 
     /// Adapts the lists from the members `before` to new `members`, with as few moves as balance and zones
@@ -36,7 +36,7 @@ impl SiteTable {
         replacements: &BTreeMap<NodeId, NodeId>,
         replicas_max: u8,
     ) -> Self {
-        let length = length(members.len(), replicas_max);
+        let length = list_length(members.len(), replicas_max);
         let position = |id: &NodeId| {
             let id = replacements.get(id).unwrap_or(id);
             members.binary_search_by_key(id, |member| member.id).ok()
@@ -45,22 +45,22 @@ impl SiteTable {
         let old: Vec<Vec<Option<usize>>> = old
             .map(|list| list.iter().map(position).collect())
             .collect();
-        let stays = |old: &&Member| {
+        let is_unchanged = |old: &&Member| {
             position(&old.id)
                 .is_some_and(|at| members[at].zone == old.zone && members[at].weight == old.weight)
         };
-        let lists = if members.len() == before.len() && before.iter().all(stays) {
+        let lists = if members.len() == before.len() && before.iter().all(is_unchanged) {
             // Zones and weights are unchanged, so skip rebalancing: only the replicas of replaced
             // members move.
             let list = |list: Vec<Option<usize>>| list.into_iter().flatten().collect();
             Vec::into_iter(old).map(list).collect()
         } else {
-            assign::adapt(&candidates(members), old, length)
+            assign::reassign(&weighted_nodes(members), old, length)
         };
-        Self::of(members, &lists, length)
+        Self::from_lists(members, &lists, length)
     }
 
-    fn of(members: &[&Member], lists: &Lists, length: usize) -> Self {
+    fn from_lists(members: &[&Member], lists: &PreferenceLists, length: usize) -> Self {
         Self {
             site: members[0].site.clone(),
             lists: lists.iter().flatten().map(|at| members[*at].id).collect(),
@@ -90,24 +90,24 @@ impl SiteTable {
     }
 
     /// Returns the first `count` nodes of a partition's list, or all if it is shorter.
-    pub(crate) fn first(&self, partition: Partition, count: u8) -> &[NodeId] {
+    pub(crate) fn preference_list(&self, partition: Partition, count: u8) -> &[NodeId] {
         let start = partition.0 as usize * self.length;
         &self.lists[start..start + self.length.min(count.into())]
     }
 
     /// Returns the nodes of all lists, from a partition's on and around the ring.
-    pub(crate) fn along(&self, partition: Partition) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn walk_from(&self, partition: Partition) -> impl Iterator<Item = NodeId> + '_ {
         let (before, after) = self.lists.split_at(partition.0 as usize * self.length);
         after.iter().chain(before).copied()
     }
 }
 
 /// Returns the length of the lists in a site of so many members.
-pub(crate) fn length(members: usize, replicas_max: u8) -> usize {
+pub(crate) fn list_length(members: usize, replicas_max: u8) -> usize {
     members.min(usize::from(replicas_max.max(1)))
 }
 
-fn candidates(members: &[&Member]) -> Vec<WeightedNode> {
+fn weighted_nodes(members: &[&Member]) -> Vec<WeightedNode> {
     let mut zones: Vec<&str> = members.iter().map(|member| member.zone.as_str()).collect();
     zones.sort_unstable();
     zones.dedup();
@@ -121,7 +121,7 @@ fn candidates(members: &[&Member]) -> Vec<WeightedNode> {
 }
 
 /// Returns the members of each site, in their order.
-pub(crate) fn by_site(members: &[Member]) -> BTreeMap<&str, Vec<&Member>> {
+pub(crate) fn members_by_site(members: &[Member]) -> BTreeMap<&str, Vec<&Member>> {
     let mut sites: BTreeMap<&str, Vec<&Member>> = BTreeMap::new();
     for member in members {
         sites.entry(&member.site).or_default().push(member);

@@ -4,8 +4,8 @@
 
 use proptest::prelude::*;
 use quorate_ring::{
-    Change, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Phase, Placement, Plan, PlanError,
-    Ring, RingEpoch, Staged, Token, Voter,
+    Change, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Phase, Placement, ChangePlan, PlanError,
+    Ring, RingEpoch, StagedChanges, Token, Voter,
 };
 
 const ME: NodeId = NodeId::new(1);
@@ -21,8 +21,8 @@ fn found(count: usize, q: u32) -> ClusterConfig {
     ClusterConfig::founding(ring.unwrap())
 }
 
-fn staged(config: &ClusterConfig, changes: impl IntoIterator<Item = Change>) -> Staged {
-    let mut staged = Staged::new(config.epoch);
+fn staged(config: &ClusterConfig, changes: impl IntoIterator<Item = Change>) -> StagedChanges {
+    let mut staged = StagedChanges::new(config.epoch);
     for change in changes {
         assert!(staged.stage(ME, change));
     }
@@ -38,10 +38,10 @@ fn a_join_moves_little_more_than_it_must() {
     for count in [5, 8, 20] {
         let config = found(count, 256);
         let staged = staged(&config, [Change::Join(member(count))]);
-        let plan = Plan::new(&config, &staged, Placement::new(3)).unwrap();
-        assert!(plan.moved_share <= 1.10 * plan.minimum_share, "{count}");
+        let plan = ChangePlan::new(&config, &staged, Placement::new(3)).unwrap();
+        assert!(plan.moved_share <= 1.10 * plan.min_moved_share, "{count}");
         assert!(plan.moves.iter().all(|step| step.to == member(count).id));
-        let again = Plan::new(&config, &staged, Placement::new(3)).unwrap();
+        let again = ChangePlan::new(&config, &staged, Placement::new(3)).unwrap();
         assert_eq!(plan.digest, again.digest);
     }
 }
@@ -53,10 +53,10 @@ fn a_zone_may_change_beside_a_weight_and_the_spread_follows() {
     let changes = [zone(0, "a"), zone(1, "a"), zone(2, "b"), zone(3, "b")];
     let weight = Change::Weight("n5".to_owned(), 2);
     let all = staged(&config, changes.into_iter().chain([weight]));
-    assert_eq!(Staged::from_bytes(&all.to_bytes()).unwrap(), all);
-    let plan = Plan::new(&config, &all, Placement::new(3)).unwrap();
-    let weighty = plan.ring.member(NodeId::of_name("n5")).unwrap();
-    assert_eq!((weighty.zone.as_str(), weighty.weight), ("z", 2));
+    assert_eq!(StagedChanges::from_bytes(&all.to_bytes()).unwrap(), all);
+    let plan = ChangePlan::new(&config, &all, Placement::new(3)).unwrap();
+    let reweighted = plan.ring.member(NodeId::of_name("n5")).unwrap();
+    assert_eq!((reweighted.zone.as_str(), reweighted.weight), ("z", 2));
     for p in (0..64).map(quorate_ring::Partition) {
         let owners = plan.ring.partition_owners(p, Placement::new(3));
         let zones = owners
@@ -64,10 +64,10 @@ fn a_zone_may_change_beside_a_weight_and_the_spread_follows() {
             .map(|id| plan.ring.member(*id).unwrap().zone.as_str());
         assert_eq!(zones.collect::<std::collections::BTreeSet<_>>().len(), 3);
     }
-    let odd = staged(&config, [zone(0, "no zone")]);
+    let invalid = staged(&config, [zone(0, "no zone")]);
     assert!(matches!(
-        Plan::new(&config, &odd, Placement::new(3)),
-        Err(PlanError::Setting(_))
+        ChangePlan::new(&config, &invalid, Placement::new(3)),
+        Err(PlanError::InvalidSetting(_))
     ));
 }
 
@@ -75,54 +75,54 @@ fn a_zone_may_change_beside_a_weight_and_the_spread_follows() {
 fn a_replacement_takes_exactly_the_places_of_the_replaced() {
     let config = found(6, 64);
     let change = Change::Replace("n2".to_owned(), member(9));
-    let plan = Plan::new(&config, &staged(&config, [change]), Placement::new(3)).unwrap();
+    let plan = ChangePlan::new(&config, &staged(&config, [change]), Placement::new(3)).unwrap();
     let gone = NodeId::of_name("n2");
     assert!(
         plan.moves
             .iter()
             .all(|step| step.from == gone && step.to == member(9).id)
     );
-    assert_eq!(plan.held[&gone].0, plan.held[&member(9).id].1);
+    assert_eq!(plan.replicas_per_node[&gone].0, plan.replicas_per_node[&member(9).id].1);
 }
 
 #[test]
 fn doubling_the_partitions_moves_nothing() {
     let config = found(5, 64);
-    let plan = Plan::new(
+    let plan = ChangePlan::new(
         &config,
         &staged(&config, [Change::Resize(128)]),
         Placement::new(3),
     )
     .unwrap();
     assert!(plan.moves.is_empty());
-    let odd = Plan::new(
+    let invalid = ChangePlan::new(
         &config,
         &staged(&config, [Change::Resize(512)]),
         Placement::new(3),
     );
-    assert_eq!(odd, Err(PlanError::Partitions(512)));
-    let moving = config.moving(plan.ring, Vec::new(), String::new(), uuid);
+    assert_eq!(invalid, Err(PlanError::Partitions(512)));
+    let moving = config.begin_change(plan.ring, Vec::new(), String::new(), uuid);
     for token in (0..1000).map(|at| Token::new(u64::MAX / 1000 * at)) {
-        assert!(!moving.moved(token));
+        assert!(!moving.changes_owners(token));
     }
 }
 
 #[test]
 fn nonsense_makes_no_plan() {
     let config = found(3, 8);
-    let plan = |change| Plan::new(&config, &staged(&config, [change]), Placement::new(3));
+    let plan = |change| ChangePlan::new(&config, &staged(&config, [change]), Placement::new(3));
     let unknown = Change::Leave("n7".to_owned());
-    assert_eq!(plan(unknown), Err(PlanError::NoMember("n7".to_owned())));
+    assert_eq!(plan(unknown), Err(PlanError::NotAMember("n7".to_owned())));
     assert_eq!(
         plan(Change::Join(member(1))),
-        Err(PlanError::Member("n1".to_owned()))
+        Err(PlanError::AlreadyMember("n1".to_owned()))
     );
-    let nothing = Plan::new(&config, &Staged::new(config.epoch), Placement::new(3));
-    assert_eq!(nothing, Err(PlanError::Nothing));
-    let stale = Staged::new(RingEpoch::new(9));
+    let nothing = ChangePlan::new(&config, &StagedChanges::new(config.epoch), Placement::new(3));
+    assert_eq!(nothing, Err(PlanError::NothingStaged));
+    let stale = StagedChanges::new(RingEpoch::new(9));
     assert_eq!(
-        Plan::new(&config, &stale, Placement::new(3)),
-        Err(PlanError::Nothing)
+        ChangePlan::new(&config, &stale, Placement::new(3)),
+        Err(PlanError::NothingStaged)
     );
 }
 
@@ -133,7 +133,7 @@ fn a_node_that_is_removed_as_dead_does_not_replace_a_member_in_the_same_change()
         Change::Remove("n1".to_owned()),
         Change::Replace("n3".to_owned(), member(1)),
     ];
-    let plan = Plan::new(&config, &staged(&config, changes), Placement::new(3));
+    let plan = ChangePlan::new(&config, &staged(&config, changes), Placement::new(3));
     assert_eq!(plan, Err(PlanError::DeadMember("n1".to_owned())));
 }
 
@@ -141,18 +141,18 @@ fn a_node_that_is_removed_as_dead_does_not_replace_a_member_in_the_same_change()
 fn a_change_goes_through_its_steps_and_chains_their_hashes() {
     let stable = found(4, 64);
     let next = stable.ring.successor((0..5).map(member).collect()).unwrap();
-    let moving = stable.moving(next.clone(), Vec::new(), "join n4".to_owned(), uuid);
-    let switched = moving.switched(uuid);
-    let settled = switched.settled(uuid);
-    let aborted = moving.aborted(uuid).unwrap();
-    assert_eq!(moving.previous, stable.hash());
-    assert_eq!(settled.previous, switched.hash());
+    let moving = stable.begin_change(next.clone(), Vec::new(), "join n4".to_owned(), uuid);
+    let switched = moving.switch_reads(uuid);
+    let settled = switched.complete_change(uuid);
+    let aborted = moving.abort_change(uuid).unwrap();
+    assert_eq!(moving.previous_hash, stable.hash());
+    assert_eq!(settled.previous_hash, switched.hash());
     assert_eq!(settled.epoch, RingEpoch::new(4));
-    assert_eq!(moving.reading(), stable.ring.at_epoch(moving.epoch));
-    assert_eq!(moving.other(), Some(next.at_epoch(moving.epoch)));
-    assert_eq!(switched.reading(), next.at_epoch(switched.epoch));
+    assert_eq!(moving.read_ring(), stable.ring.at_epoch(moving.epoch));
+    assert_eq!(moving.write_only_ring(), Some(next.at_epoch(moving.epoch)));
+    assert_eq!(switched.read_ring(), next.at_epoch(switched.epoch));
     assert_eq!(aborted.ring, stable.ring);
-    assert_eq!(switched.aborted(uuid), None);
+    assert_eq!(switched.abort_change(uuid), None);
     assert_eq!(settled.phase, Phase::Stable);
     for config in [&stable, &moving, &switched, &settled, &aborted] {
         assert_eq!(
@@ -162,27 +162,27 @@ fn a_change_goes_through_its_steps_and_chains_their_hashes() {
     }
     let tokens = (0..64).map(|at| Token::new(u64::MAX / 64 * at));
     for token in tokens {
-        let moves = moving.moved(token);
-        assert_eq!(moving.admits(stable.epoch, token), !moves);
-        assert_eq!(settled.admits(switched.epoch, token), !moves);
-        assert!(moving.admits(moving.epoch, token));
+        let moves = moving.changes_owners(token);
+        assert_eq!(moving.accepts_epoch(stable.epoch, token), !moves);
+        assert_eq!(settled.accepts_epoch(switched.epoch, token), !moves);
+        assert!(moving.accepts_epoch(moving.epoch, token));
     }
 }
 
 #[test]
 fn buckets_go_along_with_every_later_configuration() {
     let stable = found(4, 64);
-    let defined = stable.defining(b"buckets".to_vec(), "bucket b: create".to_owned());
+    let defined = stable.with_buckets(b"buckets".to_vec(), "bucket b: create".to_owned());
     assert_eq!(
-        (defined.previous, defined.phase),
+        (defined.previous_hash, defined.phase),
         (stable.hash(), Phase::Stable)
     );
     assert_eq!(defined.ring, stable.ring);
-    assert!(defined.admits(stable.epoch, Token::new(7)), "no data moves");
+    assert!(defined.accepts_epoch(stable.epoch, Token::new(7)), "no data moves");
     let next = stable.ring.successor((0..5).map(member).collect()).unwrap();
-    let moving = defined.moving(next, Vec::new(), "join n4".to_owned(), uuid);
-    let aborted = moving.aborted(uuid).unwrap();
-    for config in [&moving.switched(uuid).settled(uuid), &aborted] {
+    let moving = defined.begin_change(next, Vec::new(), "join n4".to_owned(), uuid);
+    let aborted = moving.abort_change(uuid).unwrap();
+    for config in [&moving.switch_reads(uuid).complete_change(uuid), &aborted] {
         assert_eq!(config.buckets, b"buckets");
         assert_eq!(
             ClusterConfig::from_bytes(&config.to_bytes()).as_ref(),
@@ -191,7 +191,7 @@ fn buckets_go_along_with_every_later_configuration() {
     }
     assert_ne!(
         stable
-            .defining(b"others".to_vec(), defined.note.clone())
+            .with_buckets(b"others".to_vec(), defined.note.clone())
             .hash(),
         defined.hash()
     );
@@ -203,9 +203,9 @@ fn a_directory_nobody_named_does_not_vote() {
     let node = member(0).id;
     let other = NodeUuid::new(99);
     assert!(stable.may_vote(node, other));
-    let moving = stable.moving(stable.ring.clone(), Vec::new(), String::new(), uuid);
+    let moving = stable.begin_change(stable.ring.clone(), Vec::new(), String::new(), uuid);
     assert!(moving.may_vote(node, other), "nobody was named yet");
-    let moving = named(&stable).moving(stable.ring.clone(), Vec::new(), String::new(), |_| other);
+    let moving = with_directories(&stable).begin_change(stable.ring.clone(), Vec::new(), String::new(), |_| other);
     assert!(moving.may_vote(node, uuid(node)));
     assert!(
         !moving.may_vote(node, other),
@@ -216,11 +216,11 @@ fn a_directory_nobody_named_does_not_vote() {
 
 #[test]
 fn members_that_join_or_leave_are_named_during_the_whole_change_and_no_longer() {
-    let stable = named(&found(4, 8));
+    let stable = with_directories(&found(4, 8));
     let next = stable.ring.successor((2..5).map(member).collect()).unwrap();
     let [dead, leaves, joins] = [0, 1, 4].map(|number| member(number).id);
-    let moving = stable.moving(next, vec![dead], String::new(), uuid);
-    let switched = moving.switched(|_| NodeUuid::new(99));
+    let moving = stable.begin_change(next, vec![dead], String::new(), uuid);
+    let switched = moving.switch_reads(|_| NodeUuid::new(99));
     assert_eq!(moving.directory(joins), None, "it votes on no epoch yet");
     assert_eq!(switched.directory(joins), Some(uuid(joins)));
     assert_eq!(switched.directory(leaves), None);
@@ -234,31 +234,31 @@ fn members_that_join_or_leave_are_named_during_the_whole_change_and_no_longer() 
     }
 }
 
-fn named(config: &ClusterConfig) -> ClusterConfig {
+fn with_directories(config: &ClusterConfig) -> ClusterConfig {
     let voters = config.voters.iter().map(|voter| Voter {
         uuid: uuid(voter.node),
         ..*voter
     });
-    config.naming(&voters.collect::<Vec<_>>(), "named".to_owned())
+    config.with_directories(&voters.collect::<Vec<_>>(), "named".to_owned())
 }
 
 #[test]
 fn a_member_that_lost_its_directory_is_named_again_by_a_later_epoch_only() {
-    let stable = named(&found(3, 8));
+    let stable = with_directories(&found(3, 8));
     let node = member(0).id;
     let other = NodeUuid::new(99);
-    let suspending = stable.suspending(&[node], "n0 is being rebuilt".to_owned());
-    assert!(suspending.suspends(node) && !suspending.suspends(member(1).id));
+    let suspending = stable.with_suspended(&[node], "n0 is being rebuilt".to_owned());
+    assert!(suspending.is_suspended(node) && !suspending.is_suspended(member(1).id));
     assert!(!suspending.may_vote(node, uuid(node)) && !suspending.may_vote(node, other));
     // Once a member is marked for a rebuild, requests from earlier epochs must be refused: their
     // quorums may include writes that this member has lost.
     let token = Token::new(7);
-    assert!(!suspending.admits(stable.epoch, token) && suspending.fences(token));
+    assert!(!suspending.accepts_epoch(stable.epoch, token) && suspending.fences_older_epochs(token));
     let next = stable.ring.successor((0..4).map(member).collect()).unwrap();
-    let moving = suspending.moving(next, Vec::new(), String::new(), |_| other);
-    let settled = moving.switched(|_| other).settled(|_| other);
+    let moving = suspending.begin_change(next, Vec::new(), String::new(), |_| other);
+    let settled = moving.switch_reads(|_| other).complete_change(|_| other);
     assert!(
-        settled.suspends(node),
+        settled.is_suspended(node),
         "a change of the ring rebuilds nobody"
     );
     assert_eq!(
@@ -267,9 +267,9 @@ fn a_member_that_lost_its_directory_is_named_again_by_a_later_epoch_only() {
         "who joined is named"
     );
     let uuid = other;
-    let again = settled.naming(&[Voter { node, uuid }], "n0 has been rebuilt".to_owned());
+    let again = settled.with_directories(&[Voter { node, uuid }], "n0 has been rebuilt".to_owned());
     assert!(again.may_vote(node, other));
-    assert!(again.admits(settled.epoch, token) || again.moved(token));
+    assert!(again.accepts_epoch(settled.epoch, token) || again.changes_owners(token));
     assert_eq!(ClusterConfig::from_bytes(&again.to_bytes()), Ok(again));
 }
 
@@ -282,7 +282,7 @@ proptest! {
         right in prop::collection::vec((0_usize..4, 0_u64..3), 0..6),
     ) {
         let make = |list: &[(usize, u64)]| {
-            let mut staged = Staged::new(RingEpoch::new(1));
+            let mut staged = StagedChanges::new(RingEpoch::new(1));
             for (at, by) in list {
                 let by = NodeId::new(*by);
                 match by.get() {
@@ -296,7 +296,7 @@ proptest! {
         // Stage the second set under other node ids, so that no two entries have the same Lamport timestamp.
         let one = make(&left);
         let two = {
-            let mut two = Staged::new(RingEpoch::new(1));
+            let mut two = StagedChanges::new(RingEpoch::new(1));
             for (at, by) in &right {
                 two.stage(NodeId::new(10 + by), Change::Leave(format!("n{at}")));
             }
@@ -308,18 +308,18 @@ proptest! {
         ba.merge(&one);
         prop_assert_eq!(&ab, &ba);
         prop_assert!(!ab.merge(&ba));
-        prop_assert_eq!(Staged::from_bytes(&ab.to_bytes()), Ok(ab));
+        prop_assert_eq!(StagedChanges::from_bytes(&ab.to_bytes()), Ok(ab));
     }
 
     #[test]
     fn damaged_configurations_never_panic(at in 0_usize..2000, flip in 1_u8..=255, cut in 0_usize..2000) {
         let stable = found(3, 8);
         let next = stable.ring.successor((0..4).map(member).collect()).unwrap();
-        let mut bytes = stable.moving(next, Vec::new(), "x".to_owned(), uuid).to_bytes();
+        let mut bytes = stable.begin_change(next, Vec::new(), "x".to_owned(), uuid).to_bytes();
         let at = at % bytes.len();
         bytes[at] ^= flip;
         let _ = ClusterConfig::from_bytes(&bytes);
         let _ = ClusterConfig::from_bytes(&bytes[..cut.min(bytes.len())]);
-        let _ = Staged::from_bytes(&bytes);
+        let _ = StagedChanges::from_bytes(&bytes);
     }
 }

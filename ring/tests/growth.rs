@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 
 use quorate_ring::{
-    Change, ClusterConfig, Member, NodeId, Partition, Partitions, Placement, Plan, Ring, Staged,
+    Change, ClusterConfig, Member, NodeId, Partition, Partitions, Placement, ChangePlan, Ring, StagedChanges,
 };
 
 const ME: NodeId = NodeId::new(1);
@@ -23,33 +23,33 @@ const N: usize = PLACEMENT.id() as usize;
 
 /// The shape of a cluster under test: its zones and node weights.
 #[derive(Clone, Copy)]
-struct Kind {
+struct ClusterShape {
     name: &'static str,
     partitions: u32,
     zones: usize,
     weights: u32,
 }
 
-const KINDS: [Kind; 4] = [
-    Kind {
+const SHAPES: [ClusterShape; 4] = [
+    ClusterShape {
         name: "equal nodes, one zone",
         partitions: 256,
         zones: 1,
         weights: 1,
     },
-    Kind {
+    ClusterShape {
         name: "equal nodes, 3 zones",
         partitions: 256,
         zones: 3,
         weights: 1,
     },
-    Kind {
+    ClusterShape {
         name: "weights 1 to 4, 3 zones",
         partitions: 256,
         zones: 3,
         weights: 4,
     },
-    Kind {
+    ClusterShape {
         name: "weights 1 to 4, 3 zones",
         partitions: 1024,
         zones: 3,
@@ -57,7 +57,7 @@ const KINDS: [Kind; 4] = [
     },
 ];
 
-impl Kind {
+impl ClusterShape {
     /// Returns the cluster's member number `at`. Members cycle through the zones, and the weight
     /// changes after each cycle, so that all zones end up with the same weight.
     fn member(self, at: usize) -> Member {
@@ -76,41 +76,41 @@ impl Kind {
 
 /// The result of several steps of growth.
 #[derive(Default)]
-struct Growth {
+struct GrowthStats {
     /// The imbalance after the last step: the fullest node's replicas per unit of weight, divided by
     /// the mean.
-    last: f64,
+    final_imbalance: f64,
     /// The worst imbalance of any growth step, divided by the lowest imbalance that these zones allow.
-    worst: f64,
-    /// The fraction of replicas that moved, summed over all growth steps. `minimum` is the same sum for an
+    worst_imbalance: f64,
+    /// The fraction of replicas that moved, summed over all growth steps. `min_moved_share` is the same sum for an
     /// ideal assignment, and `worst_ratio` is the highest ratio of actual to ideal in one step.
-    moved: f64,
-    minimum: f64,
+    moved_share: f64,
+    min_moved_share: f64,
     worst_ratio: f64,
 }
 
-fn grow(kind: Kind, stops: impl IntoIterator<Item = usize>) -> Growth {
-    let mut config = kind.founded();
-    let mut growth = Growth::default();
-    for stop in stops {
-        let mut staged = Staged::new(config.epoch);
-        for at in config.ring.members().len()..stop {
-            assert!(staged.stage(ME, Change::Join(kind.member(at))));
+fn grow(shape: ClusterShape, sizes: impl IntoIterator<Item = usize>) -> GrowthStats {
+    let mut config = shape.founded();
+    let mut growth = GrowthStats::default();
+    for size in sizes {
+        let mut staged = StagedChanges::new(config.epoch);
+        for at in config.ring.members().len()..size {
+            assert!(staged.stage(ME, Change::Join(shape.member(at))));
         }
-        let plan = Plan::new(&config, &staged, PLACEMENT).unwrap();
-        check_spread(&plan.ring, kind.zones);
-        growth.last = plan.balance.1;
-        growth.worst = growth.worst.max(plan.balance.1 / best(&plan.ring));
-        growth.moved += plan.moved_share;
-        growth.minimum += plan.minimum_share;
-        let ratio = plan.moved_share / plan.minimum_share;
+        let plan = ChangePlan::new(&config, &staged, PLACEMENT).unwrap();
+        assert_zone_spread(&plan.ring, shape.zones);
+        growth.final_imbalance = plan.imbalance.1;
+        growth.worst_imbalance = growth.worst_imbalance.max(plan.imbalance.1 / min_imbalance(&plan.ring));
+        growth.moved_share += plan.moved_share;
+        growth.min_moved_share += plan.min_moved_share;
+        let ratio = plan.moved_share / plan.min_moved_share;
         growth.worst_ratio = growth.worst_ratio.max(ratio);
         config = ClusterConfig::founding(plan.ring);
     }
     growth
 }
 
-fn check_spread(ring: &Ring, zones: usize) {
+fn assert_zone_spread(ring: &Ring, zones: usize) {
     for partition in (0..ring.partitions().count()).map(Partition) {
         let owners = ring.partition_owners(partition, PLACEMENT);
         let here: BTreeSet<&str> = owners
@@ -124,7 +124,7 @@ fn check_spread(ring: &Ring, zones: usize) {
 /// The lowest possible load per weight of the fullest node, divided by the mean. With as many zones
 /// as replicas, each zone holds one replica of every key, even if it has few nodes. A node's number
 /// of replicas is rounded to a whole number.
-fn best(ring: &Ring) -> f64 {
+fn min_imbalance(ring: &Ring) -> f64 {
     let weights: u32 = ring.members().iter().map(|member| member.weight).sum();
     let partitions = f64::from(ring.partitions().count());
     let mean = partitions * N as f64 / f64::from(weights);
@@ -153,22 +153,22 @@ fn growth_from_three_to_thirty_nodes_is_even_and_moves_little() {
          | the same, worst step |"
     );
     println!("|---|---|---|---|---|---|---|");
-    for kind in KINDS {
-        let one_by_one = grow(kind, 4..=30);
-        let by_tens = grow(kind, [10, 20, 30]);
+    for shape in SHAPES {
+        let one_by_one = grow(shape, 4..=30);
+        let by_tens = grow(shape, [10, 20, 30]);
         for (how, growth) in [("one by one", &one_by_one), ("to 10, 20, 30", &by_tens)] {
             println!(
                 "| {} | {} | {how} | {:.3} | {:.3} | {:.3} | {:.3} |",
-                kind.name,
-                kind.partitions,
-                growth.last,
-                growth.worst,
-                growth.moved / growth.minimum,
+                shape.name,
+                shape.partitions,
+                growth.final_imbalance,
+                growth.worst_imbalance,
+                growth.moved_share / growth.min_moved_share,
                 growth.worst_ratio,
             );
-            assert!(growth.worst <= 1.02, "as even as zones allow");
+            assert!(growth.worst_imbalance <= 1.02, "as even as zones allow");
             assert!(
-                growth.moved <= 1.10 * growth.minimum,
+                growth.moved_share <= 1.10 * growth.min_moved_share,
                 "hardly more than must"
             );
         }

@@ -26,7 +26,7 @@ fn members(count: usize, zones: usize, weight: impl Fn(usize) -> u32) -> Vec<Mem
     (0..count).map(member).collect()
 }
 
-fn even(count: usize) -> Vec<Member> {
+fn equal_members(count: usize) -> Vec<Member> {
     members(count, 1, |_| 1)
 }
 
@@ -62,7 +62,7 @@ fn imbalance(ring: &Ring, n: usize) -> f64 {
 
 /// Counts the replicas that have moved to another node, among the first `n` positions of all
 /// preference lists.
-fn moved(old: &Ring, new: &Ring, n: usize) -> usize {
+fn moved_replicas(old: &Ring, new: &Ring, n: usize) -> usize {
     let pairs = lists(old, n).zip(lists(new, n));
     pairs
         .map(|(old, new)| new.iter().filter(|node| !old.contains(node)).count())
@@ -70,12 +70,12 @@ fn moved(old: &Ring, new: &Ring, n: usize) -> usize {
 }
 
 fn check_distinct(ring: &Ring) {
-    let want = ring.members().len().min(5);
+    let expected = ring.members().len().min(5);
     let zone = |id: &NodeId| ring.member(*id).unwrap().zone.clone();
     let zones: BTreeSet<_> = ring.members().iter().map(|m| m.zone.clone()).collect();
     for list in lists(ring, 5) {
-        assert_eq!(list.iter().collect::<BTreeSet<_>>().len(), want);
-        for n in 1..=want {
+        assert_eq!(list.iter().collect::<BTreeSet<_>>().len(), expected);
+        for n in 1..=expected {
             let here: BTreeSet<_> = list[..n].iter().map(zone).collect();
             assert_eq!(here.len(), n.min(zones.len()), "zones of the first {n}");
         }
@@ -85,7 +85,7 @@ fn check_distinct(ring: &Ring) {
 #[test]
 fn equal_nodes_hold_equally_much_at_every_n() {
     for (count, q) in [(3, 8), (4, 64), (5, 256), (7, 256), (30, 1024), (64, 4096)] {
-        let ring = found(even(count), q);
+        let ring = found(equal_members(count), q);
         check_distinct(&ring);
         for n in 1..=5 {
             assert!(
@@ -98,30 +98,30 @@ fn equal_nodes_hold_equally_much_at_every_n() {
 
 #[test]
 fn two_hundred_nodes_and_sixty_five_thousand_partitions() {
-    let ring = found(even(200), 65_536);
+    let ring = found(equal_members(200), 65_536);
     check_distinct(&ring);
     let load = load(&ring, 3);
     let max = load.values().fold(0.0_f64, |a, b| a.max(*b));
     assert!(max / (65_536.0 * 3.0 / 200.0) <= 1.02);
-    let mut fewer = even(200);
+    let mut fewer = equal_members(200);
     fewer.remove(77);
     let next = ring.successor(fewer).unwrap();
     check_distinct(&next);
     let least = 65_536.0 * 5.0 / 200.0;
-    assert!(moved(&ring, &next, 5) as f64 <= 1.10 * least);
+    assert!(moved_replicas(&ring, &next, 5) as f64 <= 1.10 * least);
     assert!(imbalance(&next, 3) <= 1.02);
 }
 
 #[test]
 fn a_newcomer_takes_its_fair_share_and_nobody_else_moves() {
     for count in [3_usize, 5, 9, 29] {
-        let ring = found(even(count), 1024);
-        let next = ring.successor(even(count + 1)).unwrap();
+        let ring = found(equal_members(count), 1024);
+        let next = ring.successor(equal_members(count + 1)).unwrap();
         check_distinct(&next);
         for n in [3, 5] {
             let fair = 1024.0 * n.min(count + 1) as f64 / (count + 1) as f64;
             let grown = 1024.0 * (n.min(count + 1) - n.min(count)) as f64;
-            let moved = moved(&ring, &next, n) as f64;
+            let moved = moved_replicas(&ring, &next, n) as f64;
             assert!(
                 moved <= 1.10 * fair.max(grown) + 1.0,
                 "{count} nodes, n={n}: {moved}"
@@ -133,9 +133,9 @@ fn a_newcomer_takes_its_fair_share_and_nobody_else_moves() {
 
 #[test]
 fn growing_one_by_one_keeps_balance() {
-    let mut ring = found(even(3), 256);
+    let mut ring = found(equal_members(3), 256);
     for count in 4..=20 {
-        ring = ring.successor(even(count)).unwrap();
+        ring = ring.successor(equal_members(count)).unwrap();
         check_distinct(&ring);
         assert!(imbalance(&ring, 3) <= 1.02, "{count} nodes");
     }
@@ -152,7 +152,7 @@ fn weights_decide_the_share() {
 
 #[test]
 fn fallbacks_are_everyone_else_once() {
-    let ring = found(even(9), 64);
+    let ring = found(equal_members(9), 64);
     for partition in (0..64).map(Partition) {
         let mut all: Vec<_> = ring.partition_owners(partition, Placement::new(3)).to_vec();
         all.extend(ring.fallbacks(partition, Placement::new(3)));
@@ -163,7 +163,7 @@ fn fallbacks_are_everyone_else_once() {
 
 #[test]
 fn bytes_are_pinned() {
-    let ring = found(even(2), 8);
+    let ring = found(equal_members(2), 8);
     let bytes = ring.to_bytes();
     assert_eq!(
         bytes.len(),
@@ -202,7 +202,7 @@ proptest! {
 
     #[test]
     fn damaged_bytes_never_panic(at in 0_usize..400, flip in 1_u8..=255, cut in 0_usize..400) {
-        let mut bytes = found(even(5), 16).to_bytes();
+        let mut bytes = found(equal_members(5), 16).to_bytes();
         let at = at % bytes.len();
         bytes[at] ^= flip;
         let _ = Ring::from_bytes(&bytes);

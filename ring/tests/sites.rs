@@ -5,7 +5,7 @@
 use proptest::prelude::*;
 use quorate_ring::{
     BucketPlacements, Change, ClusterConfig, Member, NodeId, NodeUuid, Partition, Partitions,
-    Placement, Plan, Ring, Staged, Target, Token,
+    Placement, ChangePlan, Ring, StagedChanges, Target, Token,
 };
 
 fn member(site: &str, at: usize) -> Member {
@@ -31,14 +31,14 @@ fn plan(
     config: &ClusterConfig,
     buckets: &[(&str, Placement)],
     changes: &[Change],
-) -> Result<Plan, String> {
-    let mut staged = Staged::new(config.epoch);
+) -> Result<ChangePlan, String> {
+    let mut staged = StagedChanges::new(config.epoch);
     for change in changes {
         staged.stage(NodeId::new(1), change.clone());
     }
-    assert_eq!(Staged::from_bytes(&staged.to_bytes()).unwrap(), staged);
+    assert_eq!(StagedChanges::from_bytes(&staged.to_bytes()).unwrap(), staged);
     let buckets = buckets.iter().map(|(name, id)| ((*name).to_owned(), *id));
-    Plan::new(config, &staged, BucketPlacements(buckets.collect()))
+    ChangePlan::new(config, &staged, BucketPlacements(buckets.collect()))
         .map_err(|error| error.to_string())
 }
 
@@ -47,7 +47,7 @@ fn placement(name: &str, counts: &str) -> Change {
 }
 
 fn counts(ring: &Ring, placement: Placement) -> Vec<(&str, u8)> {
-    ring.counts(placement).collect()
+    ring.site_counts(placement).collect()
 }
 
 proptest! {
@@ -58,7 +58,7 @@ proptest! {
         let plan = plan(&config, &[("b", default)], &[Change::Join(member("us", us))]).unwrap();
         prop_assert_eq!(&Ring::from_bytes(&plan.ring.to_bytes()).unwrap(), &plan.ring);
         for partition in (0..32).map(Partition) {
-            prop_assert_eq!(plan.ring.first_in("eu", partition, 5), config.ring.first_in("eu", partition, 5));
+            prop_assert_eq!(plan.ring.preference_list("eu", partition, 5), config.ring.preference_list("eu", partition, 5));
             for (owners, nodes) in config.ring.site_owners(partition, default).zip([eu, us]) {
                 let fallbacks = config.ring.fallbacks_for(partition, owners);
                 let all: Vec<_> = owners.nodes.iter().copied().chain(fallbacks).collect();
@@ -82,16 +82,16 @@ fn a_bucket_that_parts_from_others_has_its_new_id_in_both_rings() {
         (vec![("eu", 3)], vec![("eu", 5)])
     );
     let moving = first.begin(&config, String::new(), |_| NodeUuid::ANY);
-    assert!(moving.moved(Token::new(0)));
+    assert!(moving.changes_owners(Token::new(0)));
     assert_eq!(
-        counts(&moving.aborted(|_| NodeUuid::ANY).unwrap().ring, own),
+        counts(&moving.abort_change(|_| NodeUuid::ANY).unwrap().ring, own),
         [("eu", 3)]
     );
 
     // From now on it is alone with its id, which it keeps.
     let stable = moving
-        .switched(|_| NodeUuid::ANY)
-        .settled(|_| NodeUuid::ANY);
+        .switch_reads(|_| NodeUuid::ANY)
+        .complete_change(|_| NodeUuid::ANY);
     let narrower = Change::Bucket("a".to_owned(), Target::Replicas(2));
     let second = plan(&stable, &[("a", own), ("b", three)], &[narrower]).unwrap();
     assert_eq!(
@@ -113,8 +113,8 @@ fn a_bucket_that_moves_to_a_site_with_other_buckets_moves_all_its_replicas() {
     let any = |_| NodeUuid::ANY;
     let config = spread
         .begin(&config, String::new(), any)
-        .switched(any)
-        .settled(any);
+        .switch_reads(any)
+        .complete_change(any);
     let changes = [
         placement("america", "us=3"),
         Change::Bucket("a".to_owned(), Target::Placement("america".to_owned())),
@@ -128,7 +128,7 @@ fn a_bucket_that_moves_to_a_site_with_other_buckets_moves_all_its_replicas() {
             .iter()
             .all(|step| (site(step.from), site(step.to)) == ("eu", "us"))
     );
-    assert!((moved.moved_share - moved.minimum_share).abs() < 1e-9);
+    assert!((moved.moved_share - moved.min_moved_share).abs() < 1e-9);
 }
 
 #[test]
@@ -151,8 +151,8 @@ fn a_site_is_added_and_removed_with_its_placement() {
     assert_eq!((added.buckets.0["b"], added.moves.len()), (world, 3 * 32));
     let stable = added.begin(&config, String::new(), |_| NodeUuid::ANY);
     let stable = stable
-        .switched(|_| NodeUuid::ANY)
-        .settled(|_| NodeUuid::ANY);
+        .switch_reads(|_| NodeUuid::ANY)
+        .complete_change(|_| NodeUuid::ANY);
 
     let leave = |site| (0..3).map(move |at| Change::Leave(format!("{site}{at}")));
     let buckets = [("a", world), ("home", three)];
@@ -172,10 +172,10 @@ fn a_site_is_added_and_removed_with_its_placement() {
     let removed = plan(&stable, &buckets, &changes)
         .unwrap()
         .begin(&stable, String::new(), |_| NodeUuid::ANY);
-    let switched = removed.switched(|_| NodeUuid::ANY);
-    assert_eq!(switched.history["us"].vacated, switched.epoch);
+    let switched = removed.switch_reads(|_| NodeUuid::ANY);
+    assert_eq!(switched.history["us"].vacated_epoch, switched.epoch);
     assert_eq!(
-        (switched.retired(Some("us")), switched.retired(Some("eu"))),
+        (switched.retired_directories(Some("us")), switched.retired_directories(Some("eu"))),
         (3, 0)
     );
     assert_eq!(

@@ -4,14 +4,14 @@
 
 use std::process::Command;
 
-use quorate_harness::{Dev, bash};
+use quorate_harness::{DevCluster, bash};
 
 const README: &str = include_str!("../../README.md");
-const HTTP: &str = include_str!("../../node/docs/reference/http.md");
+const HTTP_DOC: &str = include_str!("../../node/docs/reference/http.md");
 
 /// Returns the curl commands of the first block that has any, each preceded by the variables of
 /// that block.
-fn curls(document: &str) -> Vec<String> {
+fn curl_commands(document: &str) -> Vec<String> {
     let blocks = document.split("```sh\n").skip(1);
     let mut blocks = blocks.map(|block| block.split("```").next().unwrap());
     let block = blocks.find(|block| block.contains("curl ")).unwrap();
@@ -30,9 +30,9 @@ fn curls(document: &str) -> Vec<String> {
 fn the_commands_for_curl_are_answered_as_the_texts_say() {
     let curl = Command::new("curl").arg("--version").output();
     curl.expect("this test needs curl (Debian: apt-get install curl)");
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let mut context = String::new();
-    let commands = [curls(README), curls(HTTP)].concat();
+    let commands = [curl_commands(README), curl_commands(HTTP_DOC)].concat();
     assert!(commands.len() > 8, "{commands:?}");
     for command in commands {
         let http = dev.ports.http(1).to_string();
@@ -40,17 +40,17 @@ fn the_commands_for_curl_are_answered_as_the_texts_say() {
         let output = bash(dev.dir.path(), &command.replace("CONTEXT", &context))
             .output()
             .unwrap();
-        let said = String::from_utf8(output.stdout).unwrap();
-        assert!(output.status.success(), "{command}: {said}");
-        let status = said.lines().next().unwrap_or_default();
+        let printed = String::from_utf8(output.stdout).unwrap();
+        assert!(output.status.success(), "{command}: {printed}");
+        let status = printed.lines().next().unwrap_or_default();
         if let Some(code) = command.split("# ").nth(1).and_then(|text| text.get(..3))
             && code.chars().all(|c| c.is_ascii_digit())
         {
-            assert!(status.contains(code), "{command}: {said}");
+            assert!(status.contains(code), "{command}: {printed}");
         } else if command.contains("curl -i") {
-            assert!(status.starts_with("HTTP/1.1 2"), "{command}: {said}");
+            assert!(status.starts_with("HTTP/1.1 2"), "{command}: {printed}");
         }
-        let header = said
+        let header = printed
             .lines()
             .find_map(|line| line.strip_prefix("x-quorate-context: "));
         if let Some(found) = header {

@@ -21,11 +21,11 @@ mod tutorial;
 
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _, thread};
 
-use quorate_harness::{Dev, ended, wait_until, words};
+use quorate_harness::{DevCluster, parse_output, wait_until, words};
 
 #[test]
 fn a_value_is_written_read_replaced_and_deleted() {
-    let dev = Dev::shared_with("basics");
+    let dev = DevCluster::shared_with_bucket("basics");
     let put = dev.ok(&["put", "basics", "k", "one"]);
     assert_eq!(
         (&put.json["bucket"], &put.json["key"]),
@@ -64,7 +64,7 @@ fn a_value_is_written_read_replaced_and_deleted() {
 
 #[test]
 fn bytes_of_every_kind_come_back_as_they_were() {
-    let dev = Dev::shared_with("bytes");
+    let dev = DevCluster::shared_with_bucket("bytes");
     dev.ok(&["put", "bytes", "00ff", "fe00", "--hex"]);
     let get = dev.ok(&["get", "bytes", "AP8=", "--base64"]);
     assert_eq!(get.json["key_base64"], "AP8=");
@@ -78,7 +78,7 @@ fn bytes_of_every_kind_come_back_as_they_were() {
         bytes
     );
     assert_eq!(
-        ended(&dev.feed(&["put", "bytes", "pipe", "-"], &bytes)).exit,
+        parse_output(&dev.run_with_stdin(&["put", "bytes", "pipe", "-"], &bytes)).exit,
         0
     );
     assert_eq!(
@@ -99,8 +99,8 @@ fn bytes_of_every_kind_come_back_as_they_were() {
 }
 
 /// Runs a command with these bytes as its last arguments, and returns its text output.
-fn typed(dev: &Dev, args: &[&str], bytes: &[&[u8]]) -> String {
-    let mut command = dev.plain(args);
+fn run_raw_args(dev: &DevCluster, args: &[&str], bytes: &[&[u8]]) -> String {
+    let mut command = dev.text_command(args);
     command.args(bytes.iter().map(|bytes| OsStr::from_bytes(bytes)));
     let output = command.output().unwrap();
     assert!(output.status.success(), "{args:?} {bytes:?}: {output:?}");
@@ -109,16 +109,16 @@ fn typed(dev: &Dev, args: &[&str], bytes: &[&[u8]]) -> String {
 
 #[test]
 fn a_key_that_is_no_text_is_written_listed_read_and_deleted() {
-    let dev = Dev::shared_with("binary");
+    let dev = DevCluster::shared_with_bucket("binary");
     let keys: [&[u8]; 4] = [b"caf\xe9", b"two\nlines", b"-dash", b"it's"];
     for key in keys {
-        typed(&dev, &["put", "binary", "--"], &[key, b"v\xff"]);
-        typed(&dev, &["explain", "binary", "--"], &[key]);
+        run_raw_args(&dev, &["put", "binary", "--"], &[key, b"v\xff"]);
+        run_raw_args(&dev, &["explain", "binary", "--"], &[key]);
     }
-    typed(&dev, &["put", "binary", "--hex"], &[b"6100", b"00"]);
-    let listed = typed(&dev, &["keys", "binary", "--prefix"], &[b"caf\xe9"]);
+    run_raw_args(&dev, &["put", "binary", "--hex"], &[b"6100", b"00"]);
+    let listed = run_raw_args(&dev, &["keys", "binary", "--prefix"], &[b"caf\xe9"]);
     assert_eq!(listed, "$'caf\\xe9'\n");
-    let listed = typed(&dev, &["ls", "binary"], &[]);
+    let listed = run_raw_args(&dev, &["ls", "binary"], &[]);
     let mut listed: Vec<&str> = listed.lines().collect();
     listed.sort_unstable();
     let shown = [
@@ -135,18 +135,18 @@ fn a_key_that_is_no_text_is_written_listed_read_and_deleted() {
                  delete binary \"it's\"\ndelete binary --hex 6100\n";
     let mut lines = lines.as_bytes().to_vec();
     lines.extend(b"delete binary caf\xe9\n");
-    let said = dev.feed(&["shell"], &lines);
-    for line in String::from_utf8(said.stdout).unwrap().lines() {
+    let printed = dev.run_with_stdin(&["shell"], &lines);
+    for line in String::from_utf8(printed.stdout).unwrap().lines() {
         assert!(line.contains("\"exit\":0"), "{line}");
     }
-    assert_eq!(typed(&dev, &["keys", "binary"], &[]), "");
+    assert_eq!(run_raw_args(&dev, &["keys", "binary"], &[]), "");
     let unknown = dev.command(&[]).arg(OsStr::from_bytes(b"\xff")).output();
-    assert_eq!(ended(&unknown.unwrap()).code(), "invalid_argument");
+    assert_eq!(parse_output(&unknown.unwrap()).code(), "invalid_argument");
 }
 
 #[test]
 fn the_last_context_is_the_one_of_the_last_answer() {
-    let dev = Dev::shared_with("recent");
+    let dev = DevCluster::shared_with_bucket("recent");
     let last = |value| ["put", "recent", "k", value, "--context", "last"];
     dev.refused(2, "bad_context", &last("too soon"));
     dev.run(&["get", "recent", "k"]);
@@ -158,7 +158,7 @@ fn the_last_context_is_the_one_of_the_last_answer() {
     let unread = dev.refused(2, "bad_context", &last("four"));
     let message = unread.json["error"]["message"].as_str().unwrap();
     assert!(message.contains("get recent k"), "{message}");
-    let siblings = typed(&dev, &["get", "recent"], &[b"k"]);
+    let siblings = run_raw_args(&dev, &["get", "recent"], &[b"k"]);
     assert!(
         siblings.contains("put recent k --context last '<merged value>'"),
         "{siblings}"
@@ -176,9 +176,9 @@ fn the_last_context_is_the_one_of_the_last_answer() {
 
 #[test]
 fn people_see_a_context_only_if_they_ask() {
-    let dev = Dev::shared_with("shown");
+    let dev = DevCluster::shared_with_bucket("shown");
     let shown = |line: &str| {
-        let text = typed(&dev, &line.split(' ').collect::<Vec<_>>(), &[]);
+        let text = run_raw_args(&dev, &line.split(' ').collect::<Vec<_>>(), &[]);
         let context = text.lines().find_map(|line| line.strip_prefix("context "));
         context.map(str::to_owned)
     };
@@ -193,7 +193,7 @@ fn people_see_a_context_only_if_they_ask() {
 
 #[test]
 fn one_operation_id_is_applied_once_and_preconditions_hold() {
-    let dev = Dev::shared_with("once");
+    let dev = DevCluster::shared_with_bucket("once");
     let id = "00112233445566778899aabbccddeeff";
     let first = dev.ok(&["put", "once", "k", "v", "--op-id", id]);
     let again = dev.ok(&["put", "once", "k", "v", "--op-id", id]);
@@ -219,7 +219,7 @@ fn one_operation_id_is_applied_once_and_preconditions_hold() {
     dev.ok(&["put", "once", "brief", "b", "--ttl", "1ms"]);
     for node in 1..=3 {
         wait_until("the value has expired", || {
-            dev.through(node, &["get", "once", "brief"]).exit == 3
+            dev.run_on(node, &["get", "once", "brief"]).exit == 3
         });
     }
     let next = dev.ok(&["put", "once", "brief", "c"]);
@@ -236,31 +236,31 @@ fn one_operation_id_is_applied_once_and_preconditions_hold() {
 
 #[test]
 fn a_failed_condition_on_a_strong_key_names_its_cause() {
-    let dev = Dev::shared_with("causes");
+    let dev = DevCluster::shared_with_bucket("causes");
     dev.ok(&words("bucket create causes-strong --mode strong"));
-    let says = |command: &[&str], cause: &str| {
+    let wait_for_error = |command: &[&str], cause: &str| {
         wait_until(cause, || {
             dev.run(command).json["error"].to_string().contains(cause)
         });
     };
-    dev.insist(&words("put causes-strong k v"));
-    says(
+    dev.retry(&words("put causes-strong k v"));
+    wait_for_error(
         &words("put causes-strong k v --if-absent"),
         "exists already,",
     );
-    says(
+    wait_for_error(
         &words("renew causes-strong k --ttl 1h --if-absent"),
         "Omit the condition",
     );
     // Neither command has a context, which must not turn into a condition.
-    dev.insist(&words("renew causes-strong k --ttl 1h"));
-    dev.insist(&words("delete causes-strong k"));
-    let brief = dev.insist(&words("put causes-strong k v --ttl 1ms"));
+    dev.retry(&words("renew causes-strong k --ttl 1h"));
+    dev.retry(&words("delete causes-strong k"));
+    let brief = dev.retry(&words("put causes-strong k v --ttl 1ms"));
     wait_until("it expires", || {
         dev.run(&words("get causes-strong k")).exit == 3
     });
     let context = brief["context"].as_str().unwrap();
-    says(
+    wait_for_error(
         &["put", "causes-strong", "k", "w", "--if-match", context],
         "expired",
     );
@@ -268,7 +268,7 @@ fn a_failed_condition_on_a_strong_key_names_its_cause() {
 
 #[test]
 fn buckets_are_made_changed_and_dropped() {
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     let make = [
         "bucket",
         "create",
@@ -314,7 +314,7 @@ fn buckets_are_made_changed_and_dropped() {
 /// error.
 #[test]
 fn two_who_make_one_bucket_do_not_both_make_it() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     for name in ["a", "b", "c"] {
         let make = |node, n| {
             let address = dev.address(node);
@@ -323,19 +323,19 @@ fn two_who_make_one_bucket_do_not_both_make_it() {
                 .exit;
             (exit, n)
         };
-        let mut told = thread::scope(|scope| {
+        let mut results = thread::scope(|scope| {
             let other = scope.spawn(|| make(2, "1"));
             [make(1, "3"), other.join().unwrap()]
         });
-        told.sort_unstable();
-        assert_eq!((told[0].0, told[1].0), (0, 6), "{told:?}");
+        results.sort_unstable();
+        assert_eq!((results[0].0, results[1].0), (0, 6), "{results:?}");
         for node in 1..=3 {
             let shown = dev
                 .ok(&["--node", &dev.address(node), "bucket", "show", name])
                 .json;
             assert_eq!(
                 shown["n"].to_string(),
-                told[0].1,
+                results[0].1,
                 "n{node} shows what was made"
             );
         }
@@ -344,7 +344,7 @@ fn two_who_make_one_bucket_do_not_both_make_it() {
 
 #[test]
 fn with_two_of_three_nodes_down_nothing_is_pretended() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     dev.node("kill", 2);
     dev.node("kill", 3);
@@ -385,7 +385,7 @@ fn with_two_of_three_nodes_down_nothing_is_pretended() {
 
 #[test]
 fn the_cluster_shows_itself() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.wait_until_settled();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     let status = dev.ok(&["cluster", "status"]).json;
@@ -438,14 +438,14 @@ fn the_cluster_shows_itself() {
 
 #[test]
 fn dev_goes_on_with_its_data_and_starts_nothing_twice() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     let pid = fs::read_to_string(dev.path("node1/node.pid")).unwrap();
-    assert_eq!(dev.up().exit, 0);
+    assert_eq!(dev.start_nodes().exit, 0);
     assert_eq!(fs::read_to_string(dev.path("node1/node.pid")).unwrap(), pid);
     dev.ok(&["dev", "stop"]);
     assert_eq!(dev.run(&["--timeout", "1s", "get", "default", "k"]).exit, 5);
-    assert_eq!(dev.up().exit, 0);
+    assert_eq!(dev.start_nodes().exit, 0);
     assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
     dev.node("pause", 2);
     assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
@@ -455,7 +455,7 @@ fn dev_goes_on_with_its_data_and_starts_nothing_twice() {
 #[test]
 fn a_file_is_imported_exported_and_typed_line_by_line() {
     // Bursts of requests would delay the other tests on the shared cluster.
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     let line = |n: usize| format!("{{\"id\":\"k{n}\",\"text\":\"«{n}»\"}}\n");
     let text: String = (0..300).map(line).collect();
     let file = dev.dir.path().join("lines.jsonl");
@@ -481,11 +481,11 @@ fn a_file_is_imported_exported_and_typed_line_by_line() {
     assert_eq!(exported.lines().count(), 300);
     let line = r#"{"key":"k7","siblings":[{"value":"{\"id\":\"k7\",\"text\":\"«7»\"}"}]}"#;
     assert!(exported.lines().any(|exported| exported == line));
-    let tsv = dev.feed(
+    let tsv = dev.run_with_stdin(
         &["import", "default", "-", "--format", "tsv"],
         b"a\tb\tc\na\td\n",
     );
-    let tsv = ended(&tsv);
+    let tsv = parse_output(&tsv);
     assert_eq!((tsv.exit, &tsv.json["replaced"]), (0, &1.into()));
     assert_eq!(
         dev.ok(&["get", "default", "a"]).values(),
@@ -494,34 +494,34 @@ fn a_file_is_imported_exported_and_typed_line_by_line() {
     );
     let twice = br#"{"key":"x","siblings":[{"value":"live"}]}
 {"key":"x","siblings":[{"value":"old","expires_at_ms":5}]}"#;
-    let counts = ended(&dev.feed(&["import", "default", "-", "--format", "jsonl"], twice)).json;
+    let counts = parse_output(&dev.run_with_stdin(&["import", "default", "-", "--format", "jsonl"], twice)).json;
     assert_eq!([&counts["expired"], &counts["replaced"]], [1, 0]);
     let wide = b"\xff\xfew\0\t\0v\0\n\0";
-    let refused = ended(&dev.feed(&["import", "default", "-", "--format", "tsv"], wide));
+    let refused = parse_output(&dev.run_with_stdin(&["import", "default", "-", "--format", "tsv"], wide));
     assert_eq!((refused.exit, refused.code()), (2, "invalid_argument"));
 
-    let said = dev.feed(
+    let printed = dev.run_with_stdin(
         &["shell"],
         b"put default s 'two words'\nget default s\nget default none\nwhat\n\
           keys default --limit 2\n",
     );
-    let said: Vec<serde_json::Value> = std::str::from_utf8(&said.stdout)
+    let printed: Vec<serde_json::Value> = std::str::from_utf8(&printed.stdout)
         .unwrap()
         .lines()
         .map(|line| serde_json::from_str(line).unwrap())
         .collect();
-    let exits: Vec<_> = said
+    let exits: Vec<_> = printed
         .iter()
         .map(|line| line["exit"].as_i64().unwrap())
         .collect();
     assert_eq!(exits, [0, 0, 3, 2, 0]);
-    assert_eq!(said[1]["siblings"][0]["value"], "two words");
-    assert_eq!(said[4]["items"].as_array().unwrap().len(), 2);
+    assert_eq!(printed[1]["siblings"][0]["value"], "two words");
+    assert_eq!(printed[4]["items"].as_array().unwrap().len(), 2);
 }
 
 #[test]
 fn a_get_waits_for_a_write_a_delete_and_an_expiry() {
-    let dev = Dev::shared_with("awaited");
+    let dev = DevCluster::shared_with_bucket("awaited");
     dev.refused(4, "unknown_outcome", &words("get awaited k --wait 100ms"));
     let mut wait = words("get awaited k --wait 2m");
     let mut seen = Vec::new();

@@ -13,16 +13,16 @@ mod redis_relay;
 use std::time::Instant;
 
 use quorate_harness::{
-    Dev,
-    writers::{hold, under_fire},
+    DevCluster,
+    writers::{sleep_during_fault, check_durability},
 };
 
 #[test]
 fn acknowledged_writes_survive_the_killing_of_each_node_in_turn() {
-    under_fire(|dev| {
+    check_durability(|dev| {
         for number in [1, 2, 3, 1, 2, 3] {
             dev.node("kill", number);
-            hold();
+            sleep_during_fault();
             dev.node("start", number);
         }
     });
@@ -30,9 +30,9 @@ fn acknowledged_writes_survive_the_killing_of_each_node_in_turn() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_values_stand_side_by_side_until_somebody_merges_them() {
-    let dev = Dev::shared_with("merged");
-    let one = dev.pinned(1).await;
-    let two = dev.pinned(2).await;
+    let dev = DevCluster::shared_with_bucket("merged");
+    let one = dev.pinned_client(1).await;
+    let two = dev.pinned_client(2).await;
     let before = one.put("merged", "cart", "empty").send().await.unwrap();
     let milk = one
         .put("merged", "cart", "milk")
@@ -43,7 +43,7 @@ async fn concurrent_values_stand_side_by_side_until_somebody_merges_them() {
     let (milk, eggs) = tokio::join!(milk.send(), eggs.send());
     milk.unwrap();
     eggs.unwrap();
-    let three = dev.pinned(3).await;
+    let three = dev.pinned_client(3).await;
     let got = three.get("merged", "cart").send().await.unwrap();
     let mut values: Vec<_> = got.siblings.iter().map(|v| v.value.clone()).collect();
     values.sort();
@@ -60,8 +60,8 @@ async fn concurrent_values_stand_side_by_side_until_somebody_merges_them() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_goes_on_at_once_when_its_node_was_killed_and_started_again() {
-    let dev = Dev::start();
-    let client = dev.pinned(1).await;
+    let dev = DevCluster::start();
+    let client = dev.pinned_client(1).await;
     client.put("default", "k", "before").send().await.unwrap();
     dev.node("kill", 1);
     dev.node("start", 1);
@@ -74,7 +74,7 @@ async fn a_client_goes_on_at_once_when_its_node_was_killed_and_started_again() {
 #[test]
 fn a_node_that_was_away_is_brought_up_to_date_although_nobody_reads() {
     const KEYS: u64 = 200;
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     dev.node("stop", 3);
     runtime.block_on(async {
@@ -93,7 +93,7 @@ fn a_node_that_was_away_is_brought_up_to_date_although_nobody_reads() {
         true
     );
     runtime.block_on(async {
-        let own = dev.pinned(3).await;
+        let own = dev.pinned_client(3).await;
         for key in 0..KEYS {
             let got = own.get("default", format!("k{key}")).r(1).send().await;
             let got = got.expect("its own copy");

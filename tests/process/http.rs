@@ -13,7 +13,7 @@ mod unused;
 mod values;
 
 use quorate_harness::{
-    Dev,
+    DevCluster,
     http::{HttpClient, HttpResponse},
     signal, wait_until,
 };
@@ -31,9 +31,9 @@ fn values(answer: &HttpResponse) -> Vec<String> {
 
 #[test]
 fn data_goes_round_with_siblings_and_contexts() {
-    let dev = Dev::shared_with("round");
-    let web = HttpClient::of(&dev, 1);
-    let other = HttpClient::of(&dev, 2);
+    let dev = DevCluster::shared_with_bucket("round");
+    let web = HttpClient::new(&dev, 1);
+    let other = HttpClient::new(&dev, 2);
     let put = web.put("/kv/round/a%2Fb%20%ff", b"one\0\xff", &[]);
     assert_eq!(put.status, 200, "{put:?}");
     let json = put.json();
@@ -104,16 +104,16 @@ fn data_goes_round_with_siblings_and_contexts() {
     assert_eq!(first.status, 200, "{first:?}");
     assert_eq!(first.json()["siblings"][0].get("expires_at"), None);
     assert_eq!(web.put("/kv/round/lent?ttl=1h", b"1", &[]).status, 200);
-    let lent = web.get("/kv/round/lent", &[]);
-    assert!(lent.header("x-quorate-expires-at").unwrap().ends_with('Z'));
+    let expiring = web.get("/kv/round/lent", &[]);
+    assert!(expiring.header("x-quorate-expires-at").unwrap().ends_with('Z'));
     let keys = web.get("/kv/round?prefix=a", &[]);
     assert_eq!(keys.json()["items"], json!([{ "key_base64": "YS9iIP8=" }]));
 }
 
 #[test]
 fn a_key_that_is_not_text_is_listed_read_and_deleted() {
-    let dev = Dev::shared_with("escaped");
-    let web = HttpClient::of(&dev, 1);
+    let dev = DevCluster::shared_with_bucket("escaped");
+    let web = HttpClient::new(&dev, 1);
     for key in ["%ff%fe", "%ff+", "%c3%bf"] {
         let put = web.put(&format!("/kv/escaped/{key}"), b"v", &[]);
         assert_eq!(put.status, 200, "{put:?}");
@@ -134,8 +134,8 @@ fn a_key_that_is_not_text_is_listed_read_and_deleted() {
 
 #[test]
 fn clients_get_the_form_they_want_and_hear_of_siblings() {
-    let dev = Dev::shared_with("forms");
-    let web = HttpClient::of(&dev, 1);
+    let dev = DevCluster::shared_with_bucket("forms");
+    let web = HttpClient::new(&dev, 1);
     let first = web.put("/kv/forms/k", b"{}", &[]);
     assert_eq!(first.header("x-quorate-siblings"), Some("1"));
     let common = [("Accept", "application/json, text/plain, */*")];
@@ -161,12 +161,12 @@ fn clients_get_the_form_they_want_and_hear_of_siblings() {
 
 #[test]
 fn a_named_operation_is_applied_once() {
-    let dev = Dev::shared_with("named");
-    let web = HttpClient::of(&dev, 1);
+    let dev = DevCluster::shared_with_bucket("named");
+    let web = HttpClient::new(&dev, 1);
     let id = "000102030405060708090a0b0c0d0e0f";
     let named = [("X-Quorate-Op-Id", id)];
     let first = web.put("/kv/named/k", b"v", &named);
-    let second = HttpClient::of(&dev, 3).put("/kv/named/k", b"v", &named);
+    let second = HttpClient::new(&dev, 3).put("/kv/named/k", b"v", &named);
     assert_eq!((first.status, second.status), (200, 200));
     assert_eq!(first.header("x-quorate-op-id"), Some(id));
     assert_eq!(web.get("/kv/named/k", &[]).status, 200, "one value");
@@ -181,12 +181,12 @@ fn a_named_operation_is_applied_once() {
 
 #[test]
 fn tokens_say_who_may_do_what() {
-    let dev = Dev::shared_with("tokens");
+    let dev = DevCluster::shared_with_bucket("tokens");
     let with = |args: &[&str]| {
         let ca = ["tls", "token", "--ca", "quorate-dev/ca"];
         let made = dev.ok(&[&ca[..], args].concat());
         let token = made.json["token"].as_str().unwrap().to_owned();
-        HttpClient::of(&dev, 2).with_token(&token)
+        HttpClient::new(&dev, 2).with_token(&token)
     };
     let read = with(&["--role", "read"]);
     let write = with(&["--role", "write"]);
@@ -199,7 +199,7 @@ fn tokens_say_who_may_do_what() {
         assert_eq!((refused.status, refused.code()), (403, "denied".to_owned()));
     }
     let expired = with(&["--role", "admin", "--name", "late", "--expires", "0s"]);
-    let web = HttpClient::of(&dev, 2);
+    let web = HttpClient::new(&dev, 2);
     let forged = web.token.replace("quorate1.A", "quorate1.B");
     for outsider in [
         expired,
@@ -233,9 +233,9 @@ fn tokens_say_who_may_do_what() {
 
 #[test]
 fn another_name_for_this_host_gets_health_and_metrics_alone() {
-    let dev = Dev::shared();
-    let web = HttpClient::of(&dev, 1);
-    for (path, wanted) in [
+    let dev = DevCluster::shared();
+    let web = HttpClient::new(&dev, 1);
+    for (path, expected) in [
         ("/", 403),
         ("/dashboard/app.js", 403),
         ("/kv/default/k", 403),
@@ -250,19 +250,19 @@ fn another_name_for_this_host_gets_health_and_metrics_alone() {
             "Host: 127.0.0.1\r\nHost: evil.example\r\n",
             "",
         ] {
-            let status = web.raw(head(host).as_bytes()).status;
-            assert_eq!(status, wanted, "{path} {host:?}");
+            let status = web.send_raw(head(host).as_bytes()).status;
+            assert_eq!(status, expected, "{path} {host:?}");
         }
     }
     let absolute = b"GET http://evil.example/ HTTP/1.1\r\nHost: 127.0.0.1\r\n\
                      Connection: close\r\n\r\n";
-    assert_eq!(web.raw(absolute).status, 403);
+    assert_eq!(web.send_raw(absolute).status, 403);
 }
 
 #[test]
 fn what_cannot_work_is_told_so() {
-    let dev = Dev::shared_with("errors");
-    let web = HttpClient::of(&dev, 1);
+    let dev = DevCluster::shared_with_bucket("errors");
+    let web = HttpClient::new(&dev, 1);
     let long = format!("/kv/errors/{}", "k".repeat(4_097));
     let forged = [("X-Quorate-Context", "AAECAwQF")];
     let torn = [("X-Quorate-Context", "!")];
@@ -299,7 +299,7 @@ fn what_cannot_work_is_told_so() {
         "PUT /kv/errors/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\
          Content-Length: 999999999999\r\n\r\n"
     );
-    assert_eq!(web.raw(big.as_bytes()).status, 413);
+    assert_eq!(web.send_raw(big.as_bytes()).status, 413);
     let chunk = vec![b'x'; 1 << 20];
     let mut chunked = format!(
         "PUT /kv/errors/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\
@@ -312,12 +312,12 @@ fn what_cannot_work_is_told_so() {
         chunked.extend(b"\r\n");
     }
     chunked.extend(b"0\r\n\r\n");
-    assert_eq!(web.raw(&chunked).status, 413);
+    assert_eq!(web.send_raw(&chunked).status, 413);
     let headers = format!(
         "GET / HTTP/1.1\r\nHost: localhost\r\nX: {}\r\n\r\n",
         "x".repeat(200_000)
     );
-    assert_eq!(web.raw(headers.as_bytes()).status, 431);
+    assert_eq!(web.send_raw(headers.as_bytes()).status, 431);
     assert_eq!(
         web.get("/kv/errors/k", &[]).status,
         404,
@@ -327,12 +327,12 @@ fn what_cannot_work_is_told_so() {
 
 #[test]
 fn a_kill_is_seen_in_events_status_health_and_metrics() {
-    let dev = Dev::start();
-    let web = HttpClient::of(&dev, 1);
+    let dev = DevCluster::start();
+    let web = HttpClient::new(&dev, 1);
     web.put("/kv/default/k", b"v", &[]);
     let mut events = web.events();
     dev.node("kill", 3);
-    let down = events.until(|event| event["kind"] == "membership" && event["state"] == "down");
+    let down = events.wait_for(|event| event["kind"] == "membership" && event["state"] == "down");
     assert_eq!(
         (&down["node"], &down["seen_by"]),
         (&json!("n3"), &json!("n1"))
@@ -384,13 +384,13 @@ fn a_kill_is_seen_in_events_status_health_and_metrics() {
     assert!(1.0 <= samples[&format!("{puts}\"ok\"}}")]);
     assert!(1.0 <= samples[&format!("{puts}\"unavailable\"}}")]);
     dev.node("start", 3);
-    events.until(|event| event["node"] == "n3" && event["state"] == "up");
+    events.wait_for(|event| event["node"] == "n3" && event["state"] == "up");
 }
 
 #[test]
 fn the_dashboard_comes_from_the_binary_and_runs_nothing_else() {
-    let dev = Dev::shared();
-    let web = HttpClient::of(&dev, 1).without_token();
+    let dev = DevCluster::shared();
+    let web = HttpClient::new(&dev, 1).without_token();
     let page = web.get("/", &[]);
     assert_eq!(page.status, 200);
     let policy = page.header("content-security-policy").unwrap();
@@ -407,8 +407,8 @@ fn the_dashboard_comes_from_the_binary_and_runs_nothing_else() {
 #[test]
 fn each_operation_of_a_batch_has_its_own_outcome() {
     // Bursts of requests would delay the other tests on the shared cluster.
-    let dev = Dev::of(1);
-    let web = HttpClient::of(&dev, 1);
+    let dev = DevCluster::with_nodes(1);
+    let web = HttpClient::new(&dev, 1);
     let ask = |operations: Value| {
         let body = json!({ "operations": operations }).to_string();
         let answer = web.post("/kv/_batch", body.as_bytes());
@@ -470,11 +470,11 @@ fn each_operation_of_a_batch_has_its_own_outcome() {
 
 #[test]
 fn a_token_is_revoked_and_certificates_are_read_again_at_sighup() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let made = dev.ok(&["tls", "token", "--ca", "quorate-dev/ca", "--role", "write"]);
     let token = &made.json["token"];
     let id = made.json["id"].as_str().unwrap();
-    let web = HttpClient::of(&dev, 1);
+    let web = HttpClient::new(&dev, 1);
     let other = web.with_token(token.as_str().unwrap());
     assert_eq!(other.put("/kv/default/k", b"v", &[]).status, 200);
 

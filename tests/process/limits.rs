@@ -1,17 +1,17 @@
 //! Responses that exceed their limits, and requests that depend on a name or on remembered settings.
 
 use quorate_harness::{
-    Dev, WAIT_MAX,
+    DevCluster, WAIT_MAX,
     http::HttpClient,
-    redis::{Redis, begins},
+    redis::{RedisClient, has_prefix},
     wait_until, words,
 };
 use serde_json::{Value, json};
 
 #[test]
 fn a_write_in_a_full_batch_reports_its_outcome_without_values_or_a_context() {
-    let dev = Dev::shared_with("full-batch");
-    let web = HttpClient::of(&dev, 1);
+    let dev = DevCluster::shared_with_bucket("full-batch");
+    let web = HttpClient::new(&dev, 1);
     // JSON writes each of these bytes as six.
     let large = web.put("/kv/full-batch/k?w=3&timeout=60s", &vec![1; 1_000_000], &[]);
     assert_eq!(large.status, 200);
@@ -27,9 +27,9 @@ fn a_write_in_a_full_batch_reports_its_outcome_without_values_or_a_context() {
 
 #[test]
 fn an_export_has_the_conflicts_that_other_responses_omit() {
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     dev.ok(&words("bucket create long-paths --mode document"));
-    let web = HttpClient::of(&dev, 1);
+    let web = HttpClient::new(&dev, 1);
     let [_, written] = [1, 2].map(|value| {
         let fields = (0..200)
             .map(|field| (field.to_string(), value))
@@ -51,44 +51,44 @@ fn an_export_has_the_conflicts_that_other_responses_omit() {
 
 #[test]
 fn redis_follows_a_recreated_bucket_and_reads_no_bucket_id_into_a_channel() {
-    let dev = Dev::of(1);
-    let mut admin = Redis::ready(&dev, 1);
-    assert_eq!(admin.ask("SET k v"), "+OK");
+    let dev = DevCluster::with_nodes(1);
+    let mut admin = RedisClient::open_ready(&dev, 1);
+    assert_eq!(admin.call("SET k v"), "+OK");
     dev.ok(&words("bucket drop redis --yes"));
     dev.ok(&words("bucket create redis"));
     // In a strong bucket, `SET` needs no context. Here that would create siblings.
     for command in ["SET k 1", "SET k 2"] {
-        assert_eq!(admin.ask(command), "+OK");
+        assert_eq!(admin.call(command), "+OK");
     }
-    assert_eq!(admin.ask("GET k"), "2");
+    assert_eq!(admin.call("GET k"), "2");
 
     dev.ok(&words("access grant shop --write shop"));
     let [mut app, mut shop] = ["app", "shop --scoped"].map(|user| {
         let made = dev.ok(&words(&format!(
             "tls token --ca quorate-dev/ca --role write --name {user}"
         )));
-        Redis::connect(
+        RedisClient::connect(
             dev.ports.redis(1),
             made.json["token"].as_str().unwrap(),
             WAIT_MAX,
         )
         .unwrap()
     });
-    assert_eq!(app.ask("PUBLISH room@42 hello"), 0);
+    assert_eq!(app.call("PUBLISH room@42 hello"), 0);
     for command in ["SUBSCRIBE shop@42:orders", "PSUBSCRIBE shop@42:*"] {
-        assert!(begins(&shop.ask(command), "-NOPERM"), "{command}");
+        assert!(has_prefix(&shop.call(command), "-NOPERM"), "{command}");
     }
 }
 
 #[test]
 fn a_rollback_warns_about_an_unreachable_node() {
-    let dev = Dev::start();
-    let swap = dev.feed(&words("import default - --swap --format tsv"), b"k\tv\n");
+    let dev = DevCluster::start();
+    let swap = dev.run_with_stdin(&words("import default - --swap --format tsv"), b"k\tv\n");
     assert!(swap.status.success(), "{swap:?}");
     dev.node("kill", 3);
     for node in [1, 2] {
         wait_until("n3 is down", || {
-            dev.through(node, &["cluster", "status"]).json["nodes"][2]["state"] == "down"
+            dev.run_on(node, &["cluster", "status"]).json["nodes"][2]["state"] == "down"
         });
     }
     let rollback = dev.output(&words("bucket rollback default --timeout 60s"));
@@ -100,7 +100,7 @@ fn a_rollback_warns_about_an_unreachable_node() {
 
 #[test]
 fn a_rejected_patch_of_a_strong_key_names_its_limit() {
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     dev.ok(&words("bucket create named-limits --mode strong"));
     let fields = |count| {
         (0..count)

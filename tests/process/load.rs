@@ -2,33 +2,33 @@
 
 use std::net::SocketAddr;
 
-use quorate_harness::{Dev, Ports, words};
+use quorate_harness::{DevCluster, Ports, words};
 use serde_json::Value;
 
 #[test]
 fn a_second_of_load_loses_nothing() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let load = "run --workload a --clients 8 --records 50 --warm-up 1s --duration 1s --verify \
                 --report out.html";
-    let (figures, text) = dev.figures(load, &[]);
+    let (stats, text) = dev.bench_report(load, &[]);
     // Require only one operation, because the disk of a busy machine may stall for the whole second of load.
-    assert!(figures["ops"].as_u64() > Some(0), "{figures}");
+    assert!(stats["ops"].as_u64() > Some(0), "{stats}");
     for wrong in ["lost", "stale", "duplicated", "resurrected"] {
-        assert_eq!(figures[wrong], 0, "{wrong}");
+        assert_eq!(stats[wrong], 0, "{wrong}");
     }
-    assert_eq!(figures["verified"], true);
-    assert_eq!(figures["loop"], "closed");
-    assert!(figures["cpu_us_per_op"].as_f64() > Some(0.0), "{figures}");
-    assert_eq!(figures["resident_bytes"].as_array().map(Vec::len), Some(3));
-    assert!(figures["latency_us"]["get"]["p50"].as_u64() > Some(0));
-    let series = figures["series"].as_array().unwrap();
+    assert_eq!(stats["verified"], true);
+    assert_eq!(stats["loop"], "closed");
+    assert!(stats["cpu_us_per_op"].as_f64() > Some(0.0), "{stats}");
+    assert_eq!(stats["resident_bytes"].as_array().map(Vec::len), Some(3));
+    assert!(stats["latency_us"]["get"]["p50"].as_u64() > Some(0));
+    let series = stats["series"].as_array().unwrap();
     assert!(
         series[0]["at"].as_f64() <= Some(0.0),
         "the warm-up is shown"
     );
     assert!(series[1]["at"].as_f64() > Some(0.0));
     assert_eq!(series[0]["nodes"].as_array().map(Vec::len), Some(3));
-    let counted = figures["latency_us"]["get"]["count"].as_u64();
+    let counted = stats["latency_us"]["get"]["count"].as_u64();
     let in_seconds = series[1..]
         .iter()
         .map(|s| s["latency_us"]["get"]["count"].as_u64());
@@ -40,7 +40,7 @@ fn a_second_of_load_loses_nothing() {
 
 #[test]
 fn the_http_and_redis_ports_are_measured_and_no_report_has_their_token() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let token = dev.token();
     let ports = |port: fn(&Ports, u16) -> SocketAddr| {
         [1, 2, 3]
@@ -51,8 +51,8 @@ fn the_http_and_redis_ports_are_measured_and_no_report_has_their_token() {
     let redis = format!("--also=redis://:{token}@{}", ports(Ports::redis));
     let load = "run --workload a --clients 8 --records 50 --duration 1s --verify --bucket default \
                 --report out.html --target";
-    let (figures, text) = dev.figures(load, &[&http, &redis]);
-    for (run, target) in [(&figures, "http"), (&figures["also"][0], "redis")] {
+    let (stats, text) = dev.bench_report(load, &[&http, &redis]);
+    for (run, target) in [(&stats, "http"), (&stats["also"][0], "redis")] {
         assert_eq!(run["target"], target);
         assert!(run["ops"].as_u64() > Some(0), "{text}");
         for wrong in ["lost", "stale", "duplicated", "resurrected"] {
@@ -65,7 +65,7 @@ fn the_http_and_redis_ports_are_measured_and_no_report_has_their_token() {
         Value::Null
     );
     let page = std::fs::read_to_string(dev.dir.path().join("out.html")).unwrap();
-    for report in [figures.to_string(), text, page] {
+    for report in [stats.to_string(), text, page] {
         assert!(!report.contains(&token), "{report}");
     }
     for (scheme, port, refusal) in [
@@ -84,7 +84,7 @@ fn the_http_and_redis_ports_are_measured_and_no_report_has_their_token() {
 
 #[test]
 fn two_runs_are_compared() {
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     for (name, workload) in [("a.json", "get"), ("b.json", "put")] {
         let load = format!("run --workload {workload} --clients 4 --records 20 --duration 1s");
         let output = dev.bench(&[&words(&load)[..], &["--json", name]].concat());
@@ -100,7 +100,7 @@ fn two_runs_are_compared() {
 
 #[test]
 fn without_a_cluster_it_says_what_to_do() {
-    let output = Dev::idle().bench(&["run", "--workload", "put"]);
+    let output = DevCluster::unstarted().bench(&["run", "--workload", "put"]);
     assert_eq!(output.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&output.stderr).contains("quorate dev"));
 }

@@ -6,24 +6,24 @@ use std::{collections::BTreeMap, path::Path, process::Command};
 use quorate_harness::quorate;
 use quorate_server::config::NodeConfig;
 
-const UNIT: &str = include_str!("../../node/packaging/quorate.service");
-const CONTAINER: &str = include_str!("../../node/packaging/Containerfile");
+const SYSTEMD_UNIT: &str = include_str!("../../node/packaging/quorate.service");
+const CONTAINERFILE: &str = include_str!("../../node/packaging/Containerfile");
 const POSTINST: &str = include_str!("../../node/packaging/debian/postinst");
-const RELEASE: &str = include_str!("../../node/packaging/release");
+const RELEASE_SCRIPT: &str = include_str!("../../node/packaging/release");
 const COMPOSE: &str = include_str!("../../node/packaging/compose/compose.yaml");
 const COMPOSE_NODE: &str = include_str!("../../node/packaging/compose/node.toml");
-const CHART: &str = include_str!("../../node/packaging/helm/Chart.yaml");
-const EXAMPLE: &str = include_str!("../../node/packaging/node.toml");
-const MANIFEST: &str = include_str!("../../node/Cargo.toml");
-const DEPLOY: &str = include_str!("../../node/docs/how-to/deploy.md");
-const RELEASES: &str = include_str!("../../node/docs/reference/releases.md");
+const HELM_CHART: &str = include_str!("../../node/packaging/helm/Chart.yaml");
+const EXAMPLE_CONFIG: &str = include_str!("../../node/packaging/node.toml");
+const CARGO_MANIFEST: &str = include_str!("../../node/Cargo.toml");
+const DEPLOY_DOC: &str = include_str!("../../node/docs/how-to/deploy.md");
+const RELEASE_NOTES: &str = include_str!("../../node/docs/reference/releases.md");
 
 /// The configuration file of a packaged node.
-const CONFIG: &str = "/etc/quorate/node.toml";
+const CONFIG_PATH: &str = "/etc/quorate/node.toml";
 
 /// Returns the directives of the systemd unit. If one is repeated, the last counts.
-fn unit() -> BTreeMap<&'static str, &'static str> {
-    let lines = UNIT.lines().filter(|line| !line.starts_with('#'));
+fn unit_directives() -> BTreeMap<&'static str, &'static str> {
+    let lines = SYSTEMD_UNIT.lines().filter(|line| !line.starts_with('#'));
     lines.filter_map(|line| line.split_once('=')).collect()
 }
 
@@ -46,8 +46,8 @@ fn check_options(command: &str, words: &[&str]) {
     }
 }
 
-fn deb() -> toml::Table {
-    let manifest: toml::Table = toml::from_str(MANIFEST).unwrap();
+fn deb_metadata() -> toml::Table {
+    let manifest: toml::Table = toml::from_str(CARGO_MANIFEST).unwrap();
     manifest["package"]["metadata"]["deb"]
         .as_table()
         .unwrap()
@@ -56,15 +56,15 @@ fn deb() -> toml::Table {
 
 #[test]
 fn the_unit_starts_what_the_package_installs() {
-    let unit = unit();
+    let unit = unit_directives();
     let words: Vec<&str> = unit["ExecStart"].split(' ').collect();
     let [binary, command, ..] = words[..] else {
         panic!("{words:?}");
     };
     check_options(command, &words);
-    assert_eq!(words.last(), Some(&CONFIG));
-    assert_eq!(unit["ConditionPathExists"], CONFIG);
-    let installed = deb();
+    assert_eq!(words.last(), Some(&CONFIG_PATH));
+    assert_eq!(unit["ConditionPathExists"], CONFIG_PATH);
+    let installed = deb_metadata();
     let installed = installed["assets"].as_array().unwrap()[0]
         .as_array()
         .unwrap();
@@ -86,15 +86,15 @@ fn the_unit_starts_what_the_package_installs() {
 
 #[test]
 fn data_users_and_ports_are_the_same_everywhere() {
-    let unit = unit();
+    let unit = unit_directives();
     let user = unit["User"];
     assert_eq!(unit["Group"], user);
     assert!(POSTINST.contains(&format!("getent passwd {user}")));
     let state = format!("/var/lib/{}", unit["StateDirectory"]);
     assert!(POSTINST.contains(&format!("--home {state} {user}")));
-    assert!(CONTAINER.contains(&format!("VOLUME {state}\n")));
+    assert!(CONTAINERFILE.contains(&format!("VOLUME {state}\n")));
 
-    let config = NodeConfig::parse(EXAMPLE, Path::new(CONFIG).parent().unwrap()).unwrap();
+    let config = NodeConfig::parse(EXAMPLE_CONFIG, Path::new(CONFIG_PATH).parent().unwrap()).unwrap();
     config.validate().unwrap();
     assert_eq!(config.data_dir, Path::new(&state));
     assert!(
@@ -106,7 +106,7 @@ fn data_users_and_ports_are_the_same_everywhere() {
     let port = |address: &str| address.rsplit_once(':').unwrap().1.to_owned();
     let quic = port(&config.listen);
     let http = port(&config.http);
-    assert!(CONTAINER.contains(&format!("EXPOSE {quic}/udp {http}/tcp\n")));
+    assert!(CONTAINERFILE.contains(&format!("EXPOSE {quic}/udp {http}/tcp\n")));
     let defaults = help(&["dev", "--help"]);
     assert!(
         defaults.contains(&format!("{quic} if not given")),
@@ -116,7 +116,7 @@ fn data_users_and_ports_are_the_same_everywhere() {
 
 #[test]
 fn the_configuration_in_the_chapter_works() {
-    let text = DEPLOY.split("```toml\n").nth(1).unwrap();
+    let text = DEPLOY_DOC.split("```toml\n").nth(1).unwrap();
     let text = text.split("```").next().unwrap();
     let config = NodeConfig::parse(text, Path::new("/etc/quorate")).unwrap();
     config.validate().unwrap();
@@ -134,23 +134,23 @@ fn the_configuration_in_the_chapter_works() {
 #[test]
 fn the_container_builds_and_starts_what_there_is() {
     let line = |start: &str| {
-        let line = CONTAINER.lines().find(|line| line.starts_with(start));
+        let line = CONTAINERFILE.lines().find(|line| line.starts_with(start));
         line.unwrap_or_else(|| panic!("there is no {start}"))
             .to_owned()
     };
     let command = line("CMD ");
     let words: Vec<&str> = command.split('"').filter(|word| word.len() > 2).collect();
     check_options(words[1], &words);
-    assert_eq!(words.last(), Some(&CONFIG));
+    assert_eq!(words.last(), Some(&CONFIG_PATH));
     assert_eq!(line("ENTRYPOINT "), "ENTRYPOINT [\"/usr/bin/quorate\"]");
-    assert!(RELEASE.contains("Containerfile"));
+    assert!(RELEASE_SCRIPT.contains("Containerfile"));
 }
 
 #[test]
 fn the_composition_starts_this_release() {
     let image = format!("image: quorate:{}\n", env!("CARGO_PKG_VERSION"));
     assert!(COMPOSE.contains(&image), "{image}");
-    let node = NodeConfig::parse(COMPOSE_NODE, Path::new(CONFIG).parent().unwrap()).unwrap();
+    let node = NodeConfig::parse(COMPOSE_NODE, Path::new(CONFIG_PATH).parent().unwrap()).unwrap();
     for member in &node.members {
         let name = &member.name;
         let command = format!("--name, {name}, --advertise, \"{name}:7400\"]");
@@ -162,7 +162,7 @@ fn the_composition_starts_this_release() {
 #[test]
 fn the_chart_installs_this_release() {
     let version = env!("CARGO_PKG_VERSION");
-    assert!(CHART.contains(&format!("version: {version}\nappVersion: \"{version}\"\n")));
+    assert!(HELM_CHART.contains(&format!("version: {version}\nappVersion: \"{version}\"\n")));
 }
 
 #[test]
@@ -173,9 +173,9 @@ fn the_chapter_on_releases_has_every_format_and_this_version() {
     } else {
         version
     };
-    assert!(RELEASES.contains(&format!("\n## {version}\n")), "{version}");
+    assert!(RELEASE_NOTES.contains(&format!("\n## {version}\n")), "{version}");
     let workspace = quorate_harness::workspace();
-    let rows = RELEASES.lines().filter(|line| line.ends_with(".rs` |"));
+    let rows = RELEASE_NOTES.lines().filter(|line| line.ends_with(".rs` |"));
     for row in rows {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
         let [_, what, version, file, _] = cells[..] else {
@@ -192,7 +192,7 @@ fn the_chapter_on_releases_has_every_format_and_this_version() {
 
 #[test]
 fn the_package_takes_files_that_exist() {
-    let deb = deb();
+    let deb = deb_metadata();
     let home = quorate_harness::workspace().join("node");
     for asset in deb["assets"].as_array().unwrap() {
         let path = asset[0].as_str().unwrap();
@@ -200,7 +200,7 @@ fn the_package_takes_files_that_exist() {
             // Cargo builds the main program; the `release` script creates all other files.
             let dir = made.split('/').next().unwrap();
             assert!(
-                dir == "quorate" || RELEASE.contains(&format!("$manual/{dir}")),
+                dir == "quorate" || RELEASE_SCRIPT.contains(&format!("$manual/{dir}")),
                 "{path}"
             );
             continue;
@@ -224,7 +224,7 @@ fn the_package_takes_files_that_exist() {
 
 fn check_completions() {
     for shell in ["bash", "zsh", "fish"] {
-        assert!(RELEASE.contains(shell) && MANIFEST.contains(&format!("quorate.{shell}")));
+        assert!(RELEASE_SCRIPT.contains(shell) && CARGO_MANIFEST.contains(&format!("quorate.{shell}")));
         assert!(help(&["completions", shell]).contains("quorate"));
     }
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use quorate_harness::{
-    Dev, WAIT_MAX,
+    DevCluster, WAIT_MAX,
     http::{HttpClient, read_response},
     signal, wait_until, words,
 };
@@ -15,14 +15,14 @@ use quorate_harness::{
 type Socket = BufReader<TcpStream>;
 
 /// Returns a new write token and its id.
-fn token(dev: &Dev, options: &str) -> [String; 2] {
+fn token(dev: &DevCluster, options: &str) -> [String; 2] {
     let made = dev.ok(&words(&format!(
         "tls token --ca quorate-dev/ca --role write {options}"
     )));
     ["token", "id"].map(|field| made.json[field].as_str().unwrap().to_owned())
 }
 
-fn wait_for_audit(dev: &Dev, parts: &[&str]) {
+fn wait_for_audit(dev: &DevCluster, parts: &[&str]) {
     let has_all =
         |line: &str| line.contains(" audit: ") && parts.iter().all(|part| line.contains(part));
     wait_until(&format!("the audit log has {parts:?}"), || {
@@ -38,13 +38,13 @@ fn read_until(socket: &mut Socket, part: &str) {
 }
 
 /// Reads until the node closes the connection.
-fn rest(mut socket: Socket) -> String {
+fn read_to_end(mut socket: Socket) -> String {
     let mut text = String::new();
     socket.read_to_string(&mut text).unwrap();
     text
 }
 
-fn redis(dev: &Dev, token: &str, command: &str) -> Socket {
+fn send_redis(dev: &DevCluster, token: &str, command: &str) -> Socket {
     let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
     stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
     stream
@@ -53,18 +53,18 @@ fn redis(dev: &Dev, token: &str, command: &str) -> Socket {
     BufReader::new(stream)
 }
 
-fn as_admin(dev: &Dev, command: &str) -> String {
-    rest(redis(dev, &dev.token(), &format!("{command}\r\nQUIT")))
+fn as_admin(dev: &DevCluster, command: &str) -> String {
+    read_to_end(send_redis(dev, &dev.token(), &format!("{command}\r\nQUIT")))
 }
 
 fn send_get(socket: &mut Socket, user: &HttpClient, path: &str, headers: &[(&str, &str)]) {
-    let head = user.head("GET", path, headers, None);
+    let head = user.request_head("GET", path, headers, None);
     socket.get_mut().write_all(head.as_bytes()).unwrap();
 }
 
 /// Opens everything that lasts with a token, and checks that `revoke` ends it.
-fn assert_all_ends(dev: &Dev, token: &str, revoke: impl FnOnce()) {
-    let admin = HttpClient::of(dev, 1);
+fn assert_streams_end(dev: &DevCluster, token: &str, revoke: impl FnOnce()) {
+    let admin = HttpClient::new(dev, 1);
     let user = admin.with_token(token);
     let [mut proxy, mut events, mut feed] = [(); 3].map(|()| BufReader::new(admin.connect()));
     send_get(&mut proxy, &admin, "/kv/default/k", &[]);
@@ -81,36 +81,36 @@ fn assert_all_ends(dev: &Dev, token: &str, revoke: impl FnOnce()) {
         &[("Accept", "text/event-stream")],
     );
     read_until(&mut feed, "event: page");
-    let mut subscriber = redis(dev, token, "SUBSCRIBE chat");
+    let mut subscriber = send_redis(dev, token, "SUBSCRIBE chat");
     read_until(&mut subscriber, ":1");
-    let popper = redis(dev, token, "BLPOP jobs 0");
+    let popper = send_redis(dev, token, "BLPOP jobs 0");
     wait_until("the pop waits", || {
         as_admin(dev, "INFO").contains("blocked_clients:1")
     });
 
     revoke();
     // A refusal may come before the close.
-    let said = rest(subscriber) + &rest(popper);
+    let replies = read_to_end(subscriber) + &read_to_end(popper);
     assert!(
-        said.lines()
+        replies.lines()
             .all(|line| line == "+OK" || line.starts_with("-NOPERM")),
-        "{said}"
+        "{replies}"
     );
     assert!(as_admin(dev, "INFO").contains("blocked_clients:0"));
     assert!(as_admin(dev, "RPUSH jobs kept\r\nLPOP jobs").contains("kept"));
-    assert!(rest(events).ends_with("0\r\n\r\n"));
-    assert!(rest(feed).contains("denied"));
+    assert!(read_to_end(events).ends_with("0\r\n\r\n"));
+    assert!(read_to_end(feed).contains("denied"));
     assert_eq!(read_response(&mut proxy).status, 401);
     for (next, status) in [(&user, 401), (&admin, 200)] {
         send_get(&mut proxy, next, "/kv/default/k", &[]);
         assert_eq!(read_response(&mut proxy).status, status);
     }
-    assert!(rest(redis(dev, token, "QUIT")).starts_with("-WRONGPASS"));
+    assert!(read_to_end(send_redis(dev, token, "QUIT")).starts_with("-WRONGPASS"));
 }
 
 #[test]
 fn a_token_that_is_revoked_or_expires_loses_all_that_is_open() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     dev.ok(&words("bucket set default --feed 1h"));
     dev.ok(&words("put default k v"));
     as_admin(&dev, "FLUSHALL");
@@ -120,10 +120,10 @@ fn a_token_that_is_revoked_or_expires_loses_all_that_is_open() {
         &words("tls token --ca quorate-dev/node1/tls --role read"),
     );
     let [brief, _] = token(&dev, "--name brief --expires 5s");
-    let expiring = redis(&dev, &brief, "SUBSCRIBE news");
+    let expiring = send_redis(&dev, &brief, "SUBSCRIBE news");
 
     let [first, id] = token(&dev, "--name shop");
-    assert_all_ends(&dev, &first, || {
+    assert_streams_end(&dev, &first, || {
         drop(dev.ok(&["access", "revoke", "--id", &id]));
     });
     wait_for_audit(&dev, &["dev-admin", "127.0.0.1:", &id, "outcome=\"ok\""]);
@@ -131,7 +131,7 @@ fn a_token_that_is_revoked_or_expires_loses_all_that_is_open() {
 
     // Neither a bad id, nor an unknown setting, nor broken syntax holds back a revocation.
     let [second, id] = token(&dev, "--name shop");
-    assert_all_ends(&dev, &second, || {
+    assert_streams_end(&dev, &second, || {
         let file = dev.path("node1/node.toml");
         let text = fs::read_to_string(&file).unwrap();
         fs::write(
@@ -147,9 +147,9 @@ fn a_token_that_is_revoked_or_expires_loses_all_that_is_open() {
     });
 
     let [third, _] = token(&dev, "--name shop");
-    assert_all_ends(&dev, &third, || drop(dev.ok(&words("access revoke shop"))));
+    assert_streams_end(&dev, &third, || drop(dev.ok(&words("access revoke shop"))));
 
-    rest(expiring);
+    read_to_end(expiring);
     wait_for_audit(&dev, &["brief", "expired"]);
     wait_for_audit(
         &dev,
@@ -160,16 +160,16 @@ fn a_token_that_is_revoked_or_expires_loses_all_that_is_open() {
 
 #[test]
 fn refusals_neither_flood_nor_forge_the_audit_log() {
-    let dev = Dev::of(1);
-    let admin = HttpClient::of(&dev, 1);
+    let dev = DevCluster::with_nodes(1);
+    let admin = HttpClient::new(&dev, 1);
     let [writer, _] = token(&dev, "--name shop");
-    rest(redis(
+    read_to_end(send_redis(
         &dev,
         &writer,
         &("AUTH hunter2\r\n".repeat(1_000) + "QUIT"),
     ));
     let [noisy, _] = token(&dev, "--name noisy --scoped");
-    rest(redis(&dev, &noisy, &("GET k\r\n".repeat(300) + "QUIT")));
+    read_to_end(send_redis(&dev, &noisy, &("GET k\r\n".repeat(300) + "QUIT")));
     assert_eq!(
         admin
             .with_token(&writer)

@@ -14,7 +14,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use quorate_client::tls::{Alpn, Role};
 use quorate_harness::{
-    embedded::{CLUSTER, EmbeddedCluster, EmbeddedNode, FrameClient},
+    embedded::{CLUSTER_ID, EmbeddedCluster, EmbeddedNode, FrameClient},
     quorate, signal, wait_until_async,
 };
 use quorate_server::{ExitReason, ServeError};
@@ -46,15 +46,15 @@ fn get(key: &'static [u8]) -> Request {
     })
 }
 
-async fn written(client: &mut FrameClient, request: Request) -> WriteReply {
-    match available(client, &request).await {
+async fn expect_write(client: &mut FrameClient, request: Request) -> WriteReply {
+    match retry_while_unavailable(client, &request).await {
         Response::Written(reply) => reply,
         other => panic!("{other:?}"),
     }
 }
 
-async fn got(client: &mut FrameClient, request: Request) -> GetReply {
-    match available(client, &request).await {
+async fn expect_read(client: &mut FrameClient, request: Request) -> GetReply {
+    match retry_while_unavailable(client, &request).await {
         Response::Got(reply) => reply,
         other => panic!("{other:?}"),
     }
@@ -62,8 +62,8 @@ async fn got(client: &mut FrameClient, request: Request) -> GetReply {
 
 /// Repeats a request while the answer is `unavailable`. A node that has just started does not count
 /// for quorums until the other nodes know it.
-async fn available(client: &mut FrameClient, request: &Request) -> Response {
-    let ask = async || match client.ask(request).await {
+async fn retry_while_unavailable(client: &mut FrameClient, request: &Request) -> Response {
+    let ask = async || match client.call(request).await {
         Response::Error(error) if error.code == ErrorCode::Unavailable => Err(error),
         other => Ok(other),
     };
@@ -73,11 +73,11 @@ async fn available(client: &mut FrameClient, request: &Request) -> Response {
 /// Waits until the readiness check of the first node answers with this HTTP status.
 async fn wait_for_readiness(cluster: &EmbeddedCluster, status: u16) {
     let line = format!("HTTP/1.1 {status}");
-    let has_status = async || http(cluster, 0, "/health/ready", "").starts_with(&line);
+    let has_status = async || http_get(cluster, 0, "/health/ready", "").starts_with(&line);
     wait_until_async(&format!("/health/ready answers {status}"), has_status).await;
 }
 
-fn http(cluster: &EmbeddedCluster, node: usize, path: &str, host: &str) -> String {
+fn http_get(cluster: &EmbeddedCluster, node: usize, path: &str, host: &str) -> String {
     let mut stream = TcpStream::connect(cluster.http(node)).unwrap();
     write!(
         stream,
@@ -97,14 +97,14 @@ async fn three_nodes_store_a_value_and_any_of_them_returns_it() {
     for node in 0..3 {
         clients.push(cluster.client(node, Role::Write).await);
     }
-    let reply = written(&mut clients[0], put(b"key", b"value", 1)).await;
+    let reply = expect_write(&mut clients[0], put(b"key", b"value", 1)).await;
     assert!(reply.durable_on.len() >= 2, "{reply:?}");
     for client in &mut clients {
-        let reply = got(client, get(b"key")).await;
+        let reply = expect_read(client, get(b"key")).await;
         assert_eq!(reply.siblings.len(), 1);
         assert_eq!(reply.siblings[0].value.as_deref(), Some(&b"value"[..]));
     }
-    let metrics = http(&cluster, 0, "/metrics", "localhost");
+    let metrics = http_get(&cluster, 0, "/metrics", "localhost");
     assert!(
         metrics.contains("quorate_requests_total{op=\"put\",outcome=\"ok\"} 1"),
         "{metrics}"
@@ -112,8 +112,8 @@ async fn three_nodes_store_a_value_and_any_of_them_returns_it() {
     // A node serves requests before it is ready. It is ready once it has compared its list of buckets
     // with all other nodes.
     wait_for_readiness(&cluster, 200).await;
-    assert!(http(&cluster, 0, "/health/live", "db-1.example").starts_with("HTTP/1.1 200"));
-    assert!(http(&cluster, 0, "/", "db-1.example").starts_with("HTTP/1.1 403"));
+    assert!(http_get(&cluster, 0, "/health/live", "db-1.example").starts_with("HTTP/1.1 200"));
+    assert!(http_get(&cluster, 0, "/", "db-1.example").starts_with("HTTP/1.1 403"));
     for node in nodes {
         assert_eq!(node.stop().unwrap(), ExitReason::Graceful);
     }
@@ -134,19 +134,19 @@ async fn a_node_that_drains_is_not_ready_and_serves_until_its_grace_period_is_ov
     wait_for_readiness(&cluster, 200).await;
     let mut drain = async |on| {
         let node = "n1".to_owned();
-        let request = MaintenanceRequest::Drain { node, on }.within(TIMEOUT_MS);
-        let answer = client.ask(&request).await;
+        let request = MaintenanceRequest::Drain { node, on }.with_timeout(TIMEOUT_MS);
+        let answer = client.call(&request).await;
         assert!(!matches!(answer, Response::Error(_)), "{answer:?}");
     };
     drain(true).await;
     wait_for_readiness(&cluster, 503).await;
     drain(false).await;
     wait_for_readiness(&cluster, 200).await;
-    node.ask_to_stop();
+    node.request_stop();
     wait_for_readiness(&cluster, 503).await;
-    written(&mut client, Request::Put(write)).await;
+    expect_write(&mut client, Request::Put(write)).await;
     // The stopping node still accepts new clients, and sends them elsewhere at their next request.
-    let page = http(&cluster, 0, "/", "db-1.example:8400");
+    let page = http_get(&cluster, 0, "/", "db-1.example:8400");
     assert!(page.starts_with("HTTP/1.1 200"), "{page}");
     cluster.client(0, Role::Read).await;
     drop(node);
@@ -162,7 +162,7 @@ async fn a_stopped_node_remembers_and_knows_its_ring() {
     };
     write.w = Some(1);
     write.sloppy = Some(false);
-    let reply = written(&mut client, Request::Put(write)).await;
+    let reply = expect_write(&mut client, Request::Put(write)).await;
     assert_eq!(reply.durable_on, ["n1"]);
     assert_eq!(node.stop().unwrap(), ExitReason::Graceful);
 
@@ -172,12 +172,12 @@ async fn a_stopped_node_remembers_and_knows_its_ring() {
         unreachable!();
     };
     read.r = Some(1);
-    assert_eq!(got(&mut client, Request::Get(read)).await.siblings.len(), 1);
+    assert_eq!(expect_read(&mut client, Request::Get(read)).await.siblings.len(), 1);
     drop(client);
     node.stop().unwrap();
 
-    cluster.certify(0, CLUSTER + (1 << 64));
-    let error = cluster.start(0).outcome().unwrap_err();
+    cluster.write_certificates(0, CLUSTER_ID + (1 << 64));
+    let error = cluster.start(0).wait_for_exit().unwrap_err();
     assert!(matches!(error, ServeError::Identity { .. }), "{error}");
     assert_eq!(error.exit_code(), 1);
 }
@@ -187,16 +187,16 @@ async fn a_port_or_a_directory_in_use_is_refused() {
     let cluster = EmbeddedCluster::new(2);
     let _first = cluster.start(0);
     cluster.client(0, Role::Read).await;
-    let error = cluster.start(0).outcome().unwrap_err();
+    let error = cluster.start(0).wait_for_exit().unwrap_err();
     assert!(matches!(error, ServeError::Open(_)), "{error}");
     let mut config = cluster.config(1);
     config.listen = cluster.address(0).to_string();
-    let error = EmbeddedNode::start(config).outcome().unwrap_err();
+    let error = EmbeddedNode::start(config).wait_for_exit().unwrap_err();
     assert!(matches!(error, ServeError::Bind { .. }), "{error}");
     assert!(error.to_string().contains("`listen`"), "{error}");
     let mut config = cluster.config(1);
     config.http = cluster.http(0).to_string();
-    let error = EmbeddedNode::start(config).outcome().unwrap_err();
+    let error = EmbeddedNode::start(config).wait_for_exit().unwrap_err();
     assert!(error.to_string().contains("`http`"), "{error}");
 }
 
@@ -206,21 +206,21 @@ fn open_keys_and_other_nodes_certificates_are_refused() {
     for key in ["node.key", "cluster.key"] {
         let path = cluster.node_dir(0).join(key);
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
-        let error = cluster.start(0).outcome().unwrap_err();
+        let error = cluster.start(0).wait_for_exit().unwrap_err();
         assert!(error.to_string().contains("chmod 600"), "{error}");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
     }
     let mut config = cluster.config(0);
     config.tls.cert = cluster.node_dir(1).join("node.pem");
     config.tls.key = cluster.node_dir(1).join("node.key");
-    let error = EmbeddedNode::start(config).outcome().unwrap_err();
+    let error = EmbeddedNode::start(config).wait_for_exit().unwrap_err();
     assert!(
         matches!(error, ServeError::WrongCertificate { .. }),
         "{error}"
     );
     let mut config = cluster.config(0);
     config.listen = "nowhere".to_owned();
-    let error = EmbeddedNode::start(config).outcome().unwrap_err();
+    let error = EmbeddedNode::start(config).wait_for_exit().unwrap_err();
     assert_eq!(error.exit_code(), 2, "{error}");
 }
 
@@ -229,7 +229,7 @@ async fn roles_and_rings_decide_who_may_come_in() {
     let cluster = EmbeddedCluster::new(1);
     let _node = cluster.start(0);
     let mut reader = cluster.client(0, Role::Read).await;
-    match reader.ask(&put(b"key", b"value", 1)).await {
+    match reader.call(&put(b"key", b"value", 1)).await {
         Response::Error(error) => assert_eq!(error.code, ErrorCode::Denied),
         other => panic!("{other:?}"),
     }
@@ -245,7 +245,7 @@ async fn roles_and_rings_decide_who_may_come_in() {
         assert!(outcome.is_err(), "{role} {name}");
     }
     assert!(matches!(
-        reader.ask(&Request::Status).await,
+        reader.call(&Request::Status).await,
         Response::Status(_)
     ));
 }
@@ -286,11 +286,11 @@ async fn garbage_ends_its_connection_and_nothing_else() {
         assert_eq!((frame.kind, frame.id), (kind::ERROR, 77));
     }
     assert!(matches!(
-        client.ask(&Request::Status).await,
+        client.call(&Request::Status).await,
         Response::Status(_)
     ));
     assert!(matches!(
-        witness.ask(&Request::Status).await,
+        witness.call(&Request::Status).await,
         Response::Status(_)
     ));
 }
@@ -313,13 +313,13 @@ async fn a_large_batch_is_answered_in_order_even_if_a_bucket_name_is_too_long() 
     }
     client.write(&out).await.unwrap();
     for id in 1..=last {
-        let expected = if id == 1 { kind::ERROR } else { kind::RING_IS };
+        let expected = if id == 1 { kind::ERROR } else { kind::RING_REPLY };
         let frame = client.read().await.unwrap();
         assert_eq!((frame.id, frame.kind), (id, expected));
     }
 }
 
-fn process(cluster: &EmbeddedCluster, node: usize) -> Child {
+fn spawn_node(cluster: &EmbeddedCluster, node: usize) -> Child {
     Command::new(quorate())
         .args(["serve", "--config"])
         .arg(cluster.config_path(node))
@@ -333,9 +333,9 @@ fn process(cluster: &EmbeddedCluster, node: usize) -> Child {
 /// and fails an assertion in a task when its standard input ends.
 #[tokio::test]
 async fn a_failed_assertion_stops_the_process_and_is_logged() {
-    const CONFIG: &str = "CONFIG_OF_FAILING_NODE";
+    const CONFIG_ENV_VAR: &str = "CONFIG_OF_FAILING_NODE";
     const SIGABRT: i32 = 6;
-    if let Some(path) = env::var_os(CONFIG) {
+    if let Some(path) = env::var_os(CONFIG_ENV_VAR) {
         let config = quorate_server::load_config(path.as_ref()).unwrap();
         thread::spawn(move || quorate_server::serve(&config, false).is_ok());
         let lines = std::io::stdin().lines().count();
@@ -347,7 +347,7 @@ async fn a_failed_assertion_stops_the_process_and_is_logged() {
     let cluster = EmbeddedCluster::new(1);
     let node = Command::new(env::current_exe().unwrap())
         .arg("a_failed_assertion_stops_the_process_and_is_logged")
-        .env(CONFIG, cluster.config_path(0))
+        .env(CONFIG_ENV_VAR, cluster.config_path(0))
         .env("QUORATE_LOG", "off")
         .current_dir(cluster.node_dir(0))
         .stdin(Stdio::piped())
@@ -355,14 +355,14 @@ async fn a_failed_assertion_stops_the_process_and_is_logged() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    written(
+    expect_write(
         &mut cluster.client(0, Role::Write).await,
         put(b"key", b"value", 1),
     )
     .await;
-    let ended = node.wait_with_output().unwrap();
-    let log = String::from_utf8_lossy(&ended.stderr);
-    assert_eq!(ended.status.signal(), Some(SIGABRT), "{log}");
+    let result = node.wait_with_output().unwrap();
+    let log = String::from_utf8_lossy(&result.stderr);
+    assert_eq!(result.status.signal(), Some(SIGABRT), "{log}");
     let parts = [
         "internal error: the node is stopping",
         "an invariant",
@@ -374,22 +374,22 @@ async fn a_failed_assertion_stops_the_process_and_is_logged() {
         "{log}"
     );
     let _node = cluster.start(0);
-    let reply = got(&mut cluster.client(0, Role::Read).await, get(b"key")).await;
+    let reply = expect_read(&mut cluster.client(0, Role::Read).await, get(b"key")).await;
     assert_eq!(reply.siblings.len(), 1);
 }
 
 #[tokio::test]
 async fn a_client_hears_of_a_kill_and_restart_from_the_new_process() {
     let cluster = EmbeddedCluster::new(1);
-    let mut first = process(&cluster, 0);
+    let mut first = spawn_node(&cluster, 0);
     let mut client = cluster.client(0, Role::Read).await;
-    client.ask(&Request::Status).await;
+    client.call(&Request::Status).await;
     first.kill().unwrap();
     first.wait().unwrap();
-    let mut second = process(&cluster, 0);
+    let mut second = spawn_node(&cluster, 0);
     cluster.client(0, Role::Read).await;
     // A stateless reset must end the old connection, before its idle timeout does.
-    assert!(client.try_ask(&Request::Status).await.is_err());
+    assert!(client.try_call(&Request::Status).await.is_err());
     let reason = client.connection.close_reason().unwrap();
     assert!(matches!(reason, quinn::ConnectionError::Reset), "{reason}");
     signal(second.id(), "TERM");
@@ -399,9 +399,9 @@ async fn a_client_hears_of_a_kill_and_restart_from_the_new_process() {
 #[tokio::test]
 async fn a_second_process_on_a_directory_exits_with_an_error() {
     let cluster = EmbeddedCluster::new(1);
-    let mut first = process(&cluster, 0);
+    let mut first = spawn_node(&cluster, 0);
     cluster.client(0, Role::Read).await;
-    assert_eq!(process(&cluster, 0).wait().unwrap().code(), Some(1));
+    assert_eq!(spawn_node(&cluster, 0).wait().unwrap().code(), Some(1));
     first.kill().unwrap();
     first.wait().unwrap();
 }
@@ -409,8 +409,8 @@ async fn a_second_process_on_a_directory_exits_with_an_error() {
 #[cfg(not(feature = "otlp"))]
 #[test]
 fn without_the_feature_a_node_that_should_export_traces_does_not_start() {
-    let dev = quorate_harness::Dev::idle();
-    let mut up = dev.launch(&["--detach", "--nodes", "1"]);
+    let dev = quorate_harness::DevCluster::idle();
+    let mut up = dev.dev_command(&["--detach", "--nodes", "1"]);
     up.env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:4318");
     let output = up.output().unwrap();
     let message = String::from_utf8_lossy(&output.stderr);

@@ -7,7 +7,7 @@ use quorate_core::{
 use quorate_ring::Phase;
 use quorate_sim::story::{
     Story,
-    admin::{Stage, commit},
+    admin::{NodeChange, commit},
 };
 use quorate_wire::{
     AccessChange, AccessRequest, ErrorCode, Grant, Request, Response, RingRequest, Subject,
@@ -24,13 +24,13 @@ fn revocation(user: &str) -> AccessChange {
     }
 }
 
-fn request(user: &str) -> Request {
-    AccessRequest::Change(revocation(user)).within(TIMEOUT_MS)
+fn revoke_request(user: &str) -> Request {
+    AccessRequest::Change(revocation(user)).with_timeout(TIMEOUT_MS)
 }
 
 /// Returns the nodes that have not confirmed.
 fn revoke(story: &mut Story, node: usize, user: &str) -> Result<Vec<String>, ErrorCode> {
-    match story.ask(node, request(user), TIMEOUT_MS) {
+    match story.request(node, revoke_request(user), TIMEOUT_MS) {
         Some(Response::Access(reply)) => Ok(reply.unconfirmed),
         Some(Response::Error(error)) => Err(error.code),
         other => panic!("{other:?}"),
@@ -45,7 +45,7 @@ fn wait_for(story: &mut Story, is_reached: impl Fn(&Story) -> bool) {
     assert!(reached);
 }
 
-fn revoked(story: &Story, node: usize) -> Vec<String> {
+fn revoked_users(story: &Story, node: usize) -> Vec<String> {
     let machine = story.world.processes[node]
         .machine
         .as_ref()
@@ -66,13 +66,13 @@ fn a_revocation_names_the_nodes_that_miss_it_and_reaches_them_later() {
     story.world.crash(3, None);
     story.world.isolate(4);
     assert_eq!(revoke(&mut story, 0, "ann").unwrap(), ["n4", "n5"]);
-    assert_eq!(revoked(&story, 2), ["ann"]);
+    assert_eq!(revoked_users(&story, 2), ["ann"]);
     story.wait(60_000);
     assert_eq!(revoke(&mut story, 4, "bob"), Err(ErrorCode::Unavailable));
     story.world.crash(2, None);
     story.world.start(2);
     assert_eq!(
-        revoked(&story, 2),
+        revoked_users(&story, 2),
         ["ann"],
         "it is known before any message arrives"
     );
@@ -80,7 +80,7 @@ fn a_revocation_names_the_nodes_that_miss_it_and_reaches_them_later() {
     story.world.start(3);
     story.wait(20_000);
     for node in 0..5 {
-        assert_eq!(revoked(&story, node), ["ann"]);
+        assert_eq!(revoked_users(&story, node), ["ann"]);
     }
     story.end();
 }
@@ -91,19 +91,19 @@ fn concurrent_revocations_all_hold_and_harm_no_step_of_a_ring_change() {
     for (seed, phase) in (591..597).zip([Phase::Moving, Phase::Switched].into_iter().cycle()) {
         let mut story = with_long_timeouts(seed, 1);
         let (written, _) = story.put(0, 0, None);
-        let digest = story.stage(0, &[(Stage::Join, 5), (Stage::Leave, 4)]);
+        let digest = story.stage(0, &[(NodeChange::Join, 5), (NodeChange::Leave, 4)]);
         story.start_ring(0, commit(&digest));
         wait_for(&mut story, |story| story.config().phase == phase);
         // The ring change cannot go on without this node.
         story.world.isolate(5);
-        let first = story.send_operator(1, request("ann"), TIMEOUT_MS);
+        let first = story.start_admin(1, revoke_request("ann"), TIMEOUT_MS);
         assert_eq!(revoke(&mut story, 2, "bob").unwrap(), ["n6"]);
-        story.hear(first);
+        story.await_result(first);
         assert_eq!(story.config().phase, phase);
         story.world.network.restore_links();
         story.wait_until_settled();
         for node in 0..6 {
-            assert_eq!(revoked(&story, node), ["ann", "bob"]);
+            assert_eq!(revoked_users(&story, node), ["ann", "bob"]);
         }
         assert_eq!(story.get(5, 0, 3).ops(), [written]);
         story.end();
@@ -119,23 +119,23 @@ fn a_forced_commit_keeps_the_revocations() {
     story.world.crash(3, None);
     story.world.crash(4, None);
     // On slow links, the votes are on their way for longer than one step of `wait_for`.
-    story.world.network.slow(Some(2), 50);
-    story.send_operator(0, request("bob"), TIMEOUT_MS);
-    wait_for(&mut story, |story| has_accepted(story, 2, b"bob"));
+    story.world.network.slow_down(Some(2), 50);
+    story.start_admin(0, revoke_request("bob"), TIMEOUT_MS);
+    wait_for(&mut story, |story| has_voted_to_revoke(story, 2, b"bob"));
     story.world.crash(0, None);
     story.world.crash(1, None);
-    story.world.network.slow(None, 1);
+    story.world.network.slow_down(None, 1);
     story.wait(60_000);
-    assert_eq!(revoked(&story, 2), ["ann"]);
-    let digest = story.stage(2, &[0, 1, 3, 4].map(|node| (Stage::Remove, node)));
+    assert_eq!(revoked_users(&story, 2), ["ann"]);
+    let digest = story.stage(2, &[0, 1, 3, 4].map(|node| (NodeChange::Remove, node)));
     let force = Some("simulated".to_owned());
     story
-        .ring(2, RingRequest::Commit { digest, force })
+        .ring_request(2, RingRequest::Commit { digest, force })
         .expect("it needs no majority");
-    assert_eq!(revoked(&story, 2), ["ann", "bob"]);
+    assert_eq!(revoked_users(&story, 2), ["ann", "bob"]);
 }
 
-fn has_accepted(story: &Story, node: usize, user: &[u8]) -> bool {
+fn has_voted_to_revoke(story: &Story, node: usize, user: &[u8]) -> bool {
     let vote = story.world.processes[node]
         .disk
         .synced(Table::Meta, b"decree-vote");
@@ -152,10 +152,10 @@ fn grants_are_bounded_and_leave_room_for_revocations() {
         },
     };
     let mut table = AccessTable::default();
-    assert!(table.changed(&grant(0, GRANT_PATTERNS_MAX + 1)).is_err());
+    assert!(table.with_change(&grant(0, GRANT_PATTERNS_MAX + 1)).is_err());
     for user in 1..=PATTERNS_MAX / GRANT_PATTERNS_MAX {
-        table = table.changed(&grant(user, GRANT_PATTERNS_MAX)).unwrap();
+        table = table.with_change(&grant(user, GRANT_PATTERNS_MAX)).unwrap();
     }
-    assert!(table.changed(&grant(0, 1)).is_err());
-    assert!(table.changed(&revocation("ann")).is_ok());
+    assert!(table.with_change(&grant(0, 1)).is_err());
+    assert!(table.with_change(&revocation("ann")).is_ok());
 }

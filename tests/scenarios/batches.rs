@@ -10,19 +10,19 @@ use quorate_wire::{Condition, ErrorCode};
 const KEYS: u32 = 60;
 
 /// Returns three nodes, and an unsent conditional put for each key.
-fn begin(seed: u64) -> (Story, Vec<OpIndex>) {
-    let mut options = Options::calm(seed);
+fn cluster_and_puts(seed: u64) -> (Story, Vec<OpIndex>) {
+    let mut options = Options::fault_free(seed);
     options.nodes = 3;
     options.workload.keys = KEYS as usize;
     options.workload.batch_max = KEYS as usize;
     let mut story = Story::with(options);
     let puts = (0..KEYS)
-        .map(|key| story.prepare(key, false, None, Condition::IfAbsent))
+        .map(|key| story.prepare_write(key, false, None, Condition::IfAbsent))
         .collect();
     (story, puts)
 }
 
-fn start(story: &mut Story, node: usize, puts: &[OpIndex]) -> Vec<u64> {
+fn start_batch(story: &mut Story, node: usize, puts: &[OpIndex]) -> Vec<u64> {
     let world = &mut story.world;
     let attempts: Vec<_> = puts
         .iter()
@@ -33,21 +33,21 @@ fn start(story: &mut Story, node: usize, puts: &[OpIndex]) -> Vec<u64> {
     serials
 }
 
-fn send(story: &mut Story, node: usize, puts: &[OpIndex]) -> Vec<Answer> {
-    let serials = start(story, node, puts);
+fn send_batch(story: &mut Story, node: usize, puts: &[OpIndex]) -> Vec<Answer> {
+    let serials = start_batch(story, node, puts);
     serials
         .into_iter()
-        .map(|serial| story.hear(serial))
+        .map(|serial| story.await_result(serial))
         .collect()
 }
 
 #[test]
 fn a_batch_takes_few_frames_and_one_conflict_fails_no_other_key() {
-    let (mut story, puts) = begin(1);
+    let (mut story, puts) = cluster_and_puts(1);
     story.put(1, 7, None);
     story.wait(100);
     let before = story.world.batches.frames;
-    for (key, answer) in send(&mut story, 0, &puts).iter().enumerate() {
+    for (key, answer) in send_batch(&mut story, 0, &puts).iter().enumerate() {
         assert_eq!(answer.code(), (key == 7).then_some(ErrorCode::Conflict));
     }
     let frames = story.world.batches.frames - before;
@@ -59,12 +59,12 @@ fn a_batch_takes_few_frames_and_one_conflict_fails_no_other_key() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_batch_that_is_repeated_after_its_coordinator_died_applies_each_key_once() {
     for ms in 1..5 {
-        let (mut story, puts) = begin(ms);
-        start(&mut story, 0, &puts);
+        let (mut story, puts) = cluster_and_puts(ms);
+        start_batch(&mut story, 0, &puts);
         story.wait(ms);
         story.world.crash(0, None);
         story.wait(3_000);
-        for (answer, put) in send(&mut story, 1, &puts).iter().zip(&puts) {
+        for (answer, put) in send_batch(&mut story, 1, &puts).iter().zip(&puts) {
             assert_eq!(answer.ops(), [*put]);
         }
         story.world.start(0);
@@ -74,7 +74,7 @@ fn a_batch_that_is_repeated_after_its_coordinator_died_applies_each_key_once() {
 
 #[test]
 fn a_key_that_was_just_found_absent_is_written_without_another_read() {
-    let (mut story, _) = begin(2);
+    let (mut story, _) = cluster_and_puts(2);
     assert_eq!(story.get(0, 0, 3).ops(), []);
     (0..3).for_each(|node| story.world.hang_reads(node));
     let (put, answer) = story.put(0, 0, None);
@@ -86,7 +86,7 @@ fn a_key_that_was_just_found_absent_is_written_without_another_read() {
 #[test]
 fn a_page_whose_coordinator_dies_is_completed_by_single_puts_that_apply_each_key_once() {
     for ms in [2, 4, 50] {
-        let (mut story, puts) = begin(ms);
+        let (mut story, puts) = cluster_and_puts(ms);
         let world = &mut story.world;
         let attempts = puts
             .iter()
@@ -97,7 +97,7 @@ fn a_page_whose_coordinator_dies_is_completed_by_single_puts_that_apply_each_key
         story.world.crash(0, None);
         assert!(ms < 50 || (0..KEYS).all(|key| story.world.record(1, key).is_some()));
         story.wait(3_000);
-        for (answer, put) in send(&mut story, 1, &puts).iter().zip(&puts) {
+        for (answer, put) in send_batch(&mut story, 1, &puts).iter().zip(&puts) {
             assert_eq!(answer.ops(), [*put]);
         }
         story.world.start(0);

@@ -8,7 +8,7 @@ use quorate_sim::{
     Options,
     story::{
         Story,
-        admin::{Stage, commit},
+        admin::{NodeChange, commit},
     },
     world::disk::Disk,
 };
@@ -21,21 +21,21 @@ type BucketResult = Result<BucketInfo, Option<ErrorBody>>;
 
 /// Returns a cluster of five members and `spare` further nodes, whose clients have a long timeout.
 pub(crate) fn with_long_timeouts(seed: u64, spare: usize) -> Story {
-    let mut options = Options::calm(seed);
+    let mut options = Options::fault_free(seed);
     options.spare = spare;
     options.workload.timeout = Duration::from_secs(10);
     Story::with(options)
 }
 
-fn code(told: &BucketResult) -> Option<ErrorCode> {
-    match told {
+fn error_code(result: &BucketResult) -> Option<ErrorCode> {
+    match result {
         Err(Some(error)) => Some(error.code),
         Ok(_) | Err(None) => None,
     }
 }
 
-fn replicas(told: &BucketResult) -> Option<u8> {
-    told.as_ref().ok().map(|info| info.n)
+fn replica_count(result: &BucketResult) -> Option<u8> {
+    result.as_ref().ok().map(|info| info.n)
 }
 
 fn create(name: &str, n: u8) -> BucketRequest {
@@ -43,18 +43,18 @@ fn create(name: &str, n: u8) -> BucketRequest {
         n: Some(n),
         ..BucketOptions::default()
     })
-    .of(name)
+    .for_bucket(name)
 }
 
 /// Returns what a node reports about a bucket.
-fn shown(story: &mut Story, node: usize, name: &str) -> BucketResult {
+fn show_bucket(story: &mut Story, node: usize, name: &str) -> BucketResult {
     let serial = story.start_bucket(
         node,
         BucketRequest::Show {
             name: name.to_owned(),
         },
     );
-    story.hear_bucket(serial)
+    story.await_bucket(serial)
 }
 
 /// Two clients create one bucket at once, with different settings.
@@ -64,22 +64,22 @@ fn shown(story: &mut Story, node: usize, name: &str) -> BucketResult {
 fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
     for seed in 0..6 {
         let mut story = with_long_timeouts(370 + seed, 0);
-        let asked = [(0, 1), (3, 3)].map(|(node, n)| story.start_bucket(node, create("b", n)));
-        let told = asked.map(|serial| story.hear_bucket(serial));
-        let codes = told.each_ref().map(code);
+        let pending = [(0, 1), (3, 3)].map(|(node, n)| story.start_bucket(node, create("b", n)));
+        let result = pending.map(|serial| story.await_bucket(serial));
+        let codes = result.each_ref().map(error_code);
         assert!(
             [
                 [None, Some(ErrorCode::Conflict)],
                 [Some(ErrorCode::Conflict), None]
             ]
             .contains(&codes),
-            "{told:?}"
+            "{result:?}"
         );
-        let won = told.iter().find_map(replicas);
+        let won = result.iter().find_map(replica_count);
         for node in 0..5 {
-            let there = shown(&mut story, node, "b");
+            let there = show_bucket(&mut story, node, "b");
             assert_eq!(
-                replicas(&there),
+                replica_count(&there),
                 won,
                 "n{} shows what was agreed on",
                 node + 1
@@ -94,60 +94,60 @@ fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
 #[test]
 fn a_bucket_is_made_by_the_side_with_the_majority_only() {
     let mut story = with_long_timeouts(376, 0);
-    for (few, many) in [3, 4]
+    for (minority, majority) in [3, 4]
         .iter()
-        .flat_map(|few| [0, 1, 2].map(|many| (*few, many)))
+        .flat_map(|minority| [0, 1, 2].map(|majority| (*minority, majority)))
     {
-        story.world.network.set_cut(few, many, true);
-        story.world.network.set_cut(many, few, true);
+        story.world.network.set_cut(minority, majority, true);
+        story.world.network.set_cut(majority, minority, true);
     }
-    let few = story.start_bucket(3, create("b", 1));
-    let many = story.start_bucket(0, create("b", 3));
-    let few = story.hear_bucket(few);
-    let many = story.hear_bucket(many);
+    let minority = story.start_bucket(3, create("b", 1));
+    let majority = story.start_bucket(0, create("b", 3));
+    let minority = story.await_bucket(minority);
+    let majority = story.await_bucket(majority);
     assert!(
         matches!(
-            code(&few),
+            error_code(&minority),
             Some(ErrorCode::UnknownOutcome | ErrorCode::Unavailable)
         ),
-        "{few:?}"
+        "{minority:?}"
     );
     story.wait(20_000);
     // By now the majority knows that the others are down.
     let again = story.start_bucket(0, create("b", 2));
-    let again = story.hear_bucket(again);
+    let again = story.await_bucket(again);
     assert!(
-        many.is_ok() || code(&again) == Some(ErrorCode::Conflict),
-        "{many:?} {again:?}"
+        majority.is_ok() || error_code(&again) == Some(ErrorCode::Conflict),
+        "{majority:?} {again:?}"
     );
     // The minority has missed "b", and must not claim that it does not exist.
     for (change, expected) in [
         (create("c", 1), ErrorCode::Unavailable),
-        (BucketChange::Drop.of("b"), ErrorCode::Unavailable),
+        (BucketChange::Drop.for_bucket("b"), ErrorCode::Unavailable),
         (
-            BucketChange::Set(<_>::default()).of("b"),
+            BucketChange::Set(<_>::default()).for_bucket("b"),
             ErrorCode::Unavailable,
         ),
         (
-            BucketChange::CreateIndex(<_>::default()).of("b"),
+            BucketChange::CreateIndex(<_>::default()).for_bucket("b"),
             ErrorCode::Unavailable,
         ),
         (create("default", 1), ErrorCode::Conflict),
     ] {
         let refused = story.start_bucket(4, change);
-        assert_eq!(code(&story.hear_bucket(refused)), Some(expected));
+        assert_eq!(error_code(&story.await_bucket(refused)), Some(expected));
     }
     story.world.network.restore_links();
     story.wait(20_000);
     for node in 0..5 {
         assert_eq!(
-            replicas(&shown(&mut story, node, "b")),
+            replica_count(&show_bucket(&mut story, node, "b")),
             Some(3),
             "n{}",
             node + 1
         );
         assert_eq!(
-            code(&shown(&mut story, node, "c")),
+            error_code(&show_bucket(&mut story, node, "c")),
             Some(ErrorCode::UnknownBucket)
         );
     }
@@ -159,9 +159,9 @@ fn a_bucket_is_made_by_the_side_with_the_majority_only() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_bucket_is_made_and_used_while_data_moves_but_a_change_of_quorums_waits() {
     let mut story = with_long_timeouts(378, 1);
-    let digest = story.stage(0, &[(Stage::Join, 5)]);
+    let digest = story.stage(0, &[(NodeChange::Join, 5)]);
     story.world.isolate(5);
-    story.ring(0, commit(&digest)).expect("it is agreed on");
+    story.ring_request(0, commit(&digest)).expect("it is agreed on");
     story.wait(20_000);
     story.fill_bucket(2, "b", 5, 20);
     assert_eq!(story.config().phase, Phase::Moving);
@@ -169,9 +169,9 @@ fn a_bucket_is_made_and_used_while_data_moves_but_a_change_of_quorums_waits() {
         w: Some(1),
         ..BucketOptions::default()
     };
-    let asked = story.start_bucket(2, BucketChange::Set(quorum).of("default"));
-    let told = story.hear_bucket(asked);
-    assert_eq!(code(&told), Some(ErrorCode::Conflict), "{told:?}");
+    let pending = story.start_bucket(2, BucketChange::Set(quorum).for_bucket("default"));
+    let result = story.await_bucket(pending);
+    assert_eq!(error_code(&result), Some(ErrorCode::Conflict), "{result:?}");
     story.world.network.restore_links();
     story.wait_until_settled();
     for key in 0..20 {
@@ -181,7 +181,7 @@ fn a_bucket_is_made_and_used_while_data_moves_but_a_change_of_quorums_waits() {
             timeout_ms: 5_000,
             ..Default::default()
         };
-        let got = story.ask(5, quorate_wire::Request::Get(get), 5_000);
+        let got = story.request(5, quorate_wire::Request::Get(get), 5_000);
         let is_found =
             matches!(&got, Some(quorate_wire::Response::Got(got)) if got.siblings.len() == 1);
         assert!(is_found, "{got:?}");
@@ -199,12 +199,12 @@ fn change_buckets_while_moving(story: &mut Story) {
         ..BucketOptions::default()
     };
     for change in [
-        BucketChange::Drop.of("junk"),
-        BucketChange::Set(options).of("logs"),
+        BucketChange::Drop.for_bucket("junk"),
+        BucketChange::Set(options).for_bucket("logs"),
     ] {
-        let asked = story.start_bucket(0, change);
+        let pending = story.start_bucket(0, change);
         story
-            .hear_bucket(asked)
+            .await_bucket(pending)
             .expect("it does not wait for the ring");
     }
     story.wait(5_000);
@@ -213,7 +213,7 @@ fn change_buckets_while_moving(story: &mut Story) {
     assert_eq!(disks.filter_map(Disk::objects).flatten().count(), 0);
     story.world.network.restore_links();
     story.wait_until_settled();
-    let logs = shown(story, 1, "logs").expect("it exists");
+    let logs = show_bucket(story, 1, "logs").expect("it exists");
     assert_eq!((logs.ttl_ms, logs.value_bytes_max), (3_600_000, 1_000));
 }
 
@@ -223,28 +223,28 @@ fn buckets_are_dropped_and_limited_while_a_join_or_a_change_of_replication_is_st
     for n in [3, 5] {
         let mut story = with_long_timeouts(379, 1);
         story.fill_bucket(0, "junk", 2, 20);
-        let asked = story.start_bucket(0, create("logs", 3));
-        story.hear_bucket(asked).expect("the ring is stable");
+        let pending = story.start_bucket(0, create("logs", 3));
+        story.await_bucket(pending).expect("the ring is stable");
         if n != 3 {
             for name in ["junk", "logs"].map(str::to_owned) {
                 let target = Target::Replicas(n);
                 let stage = RingRequest::Stage(StagedChange::Bucket { name, target });
-                story.ring(0, stage).expect("it is staged");
+                story.ring_request(0, stage).expect("it is staged");
             }
         }
-        let digest = story.stage(0, &[(Stage::Join, 5)]);
+        let digest = story.stage(0, &[(NodeChange::Join, 5)]);
         story.world.network.set_cut(5, 2, true);
         story.wait(3_000);
-        story.ring(0, commit(&digest)).expect("it is agreed on");
+        story.ring_request(0, commit(&digest)).expect("it is agreed on");
         // At first, the new node may only be reconnecting.
         for (ms, blamed) in [(2_000, None), (3_000, Some("n3"))] {
             story.wait(ms);
-            let status = story.ring(0, RingRequest::Transfers).expect("a status");
+            let status = story.ring_request(0, RingRequest::Transfers).expect("a status");
             let joiner = status.transfers.iter().find(|row| row.node == "n6");
             assert_eq!(joiner.expect("a row").unreachable_source.as_deref(), blamed);
         }
         change_buckets_while_moving(&mut story);
-        assert_eq!(replicas(&shown(&mut story, 5, "logs")), Some(n));
+        assert_eq!(replica_count(&show_bucket(&mut story, 5, "logs")), Some(n));
         story.end();
     }
 }
@@ -266,8 +266,8 @@ fn a_bucket_that_is_dropped_while_a_node_is_down_leaves_nothing() {
         assert_eq!(records(&story), 3 * 2_000);
         story.world.crash(1, None);
         story.wait(20_000);
-        let drop = story.start_bucket(0, BucketChange::Drop.of("gone"));
-        story.hear_bucket(drop).expect("n2 is known to be down");
+        let drop = story.start_bucket(0, BucketChange::Drop.for_bucket("gone"));
+        story.await_bucket(drop).expect("n2 is known to be down");
         story.wait(1_000);
         story.world.start(1);
         story.wait(30_000);
@@ -288,13 +288,13 @@ fn a_node_that_leaves_is_not_empty_before_it_has_deleted_a_dropped_bucket() {
             .map_or(0, |all| all.len())
     };
     story.fill_bucket(0, "gone", 3, 2_000);
-    let digest = story.stage(0, &[(Stage::Leave, 4)]);
-    story.ring(0, commit(&digest)).expect("it is agreed on");
+    let digest = story.stage(0, &[(NodeChange::Leave, 4)]);
+    story.ring_request(0, commit(&digest)).expect("it is agreed on");
     while story.config().phase != Phase::Stable {
         story.wait(1);
     }
-    let drop = story.start_bucket(0, BucketChange::Drop.of("gone"));
-    story.hear_bucket(drop).expect("the ring is stable");
+    let drop = story.start_bucket(0, BucketChange::Drop.for_bucket("gone"));
+    story.await_bucket(drop).expect("the ring is stable");
     story.world.processes[4].disk.set_full(true);
     assert!(records(&story) > 0);
     story.wait(30_000);

@@ -13,8 +13,8 @@ fn a_forged_context_deletes_nothing() {
     let a = story.owner(KEY, 0);
     let (first, _) = story.put(a, KEY, None);
     story.put(a, 1, None);
-    let own = story.get(a, KEY, 2).seen().context;
-    let foreign = story.get(a, 1, 2).seen().context;
+    let own = story.get(a, KEY, 2).context().context;
+    let foreign = story.get(a, 1, 2).context().context;
     let mut changed = own.to_vec();
     changed[12] ^= 1;
     let forgeries = [
@@ -24,8 +24,8 @@ fn a_forged_context_deletes_nothing() {
         Bytes::new(),
     ];
     for forged in forgeries {
-        let op = story.prepare(KEY, true, None, Condition::None);
-        story.world.history.ops[op.at()].forged = Some(forged);
+        let op = story.prepare_write(KEY, true, None, Condition::None);
+        story.world.history.ops[op.index()].forged_context = Some(forged);
         assert_eq!(story.send(a, op).code(), Some(ErrorCode::BadContext));
     }
     assert_eq!(story.get(a, KEY, 3).ops(), [first]);
@@ -49,7 +49,7 @@ fn too_many_siblings_refuse_only_those_who_add_one() {
     assert_eq!(refused, ErrorCode::TooManySiblings);
     let all = story.get(a, KEY, 2);
     assert_eq!(all.ops(), written, "none was dropped to make room");
-    let (merged, answer) = story.put(a, KEY, Some(all.seen()));
+    let (merged, answer) = story.put(a, KEY, Some(all.context()));
     assert_eq!(answer.ops(), [merged]);
     assert_eq!(story.get(a, KEY, 3).ops(), [merged]);
     story.end();
@@ -58,19 +58,19 @@ fn too_many_siblings_refuse_only_those_who_add_one() {
 /// A request that is refused for overload was not applied.
 #[test]
 fn overload_is_refused_before_anything_happens() {
-    let mut options = Options::calm(46);
+    let mut options = Options::fault_free(46);
     options.limits.requests_max = 2;
     options.workload.retry = 0;
-    options.workload.needless_retry = 0;
+    options.workload.retry_after_ack = 0;
     let mut story = Story::with(options);
     let a = story.owner(KEY, 0);
     let ops: Vec<OpIndex> = (0..20)
-        .map(|_| story.prepare(KEY, false, None, Condition::None))
+        .map(|_| story.prepare_write(KEY, false, None, Condition::None))
         .collect();
-    let serials: Vec<u64> = ops.iter().map(|&op| story.start(a, op)).collect();
+    let serials: Vec<u64> = ops.iter().map(|&op| story.start_write(a, op)).collect();
     let answers: Vec<_> = serials
         .into_iter()
-        .map(|serial| story.hear(serial))
+        .map(|serial| story.await_result(serial))
         .collect();
     let refused = |code| code == Some(ErrorCode::Overloaded);
     let count = answers
@@ -90,7 +90,7 @@ fn overload_is_refused_before_anything_happens() {
 /// that is true.
 #[test]
 fn a_request_without_time_is_answered() {
-    let mut options = Options::calm(47);
+    let mut options = Options::fault_free(47);
     options.workload.timeout = std::time::Duration::ZERO;
     let mut story = Story::with(options);
     let a = story.owner(KEY, 0);
@@ -109,7 +109,7 @@ fn a_request_without_time_is_answered() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_write_that_a_node_comes_to_late_does_not_bring_back_what_was_deleted() {
     for lww in [false, true] {
-        let mut options = Options::calm(51);
+        let mut options = Options::fault_free(51);
         options.lww = lww;
         let mut story = Story::with(options);
         for key in 0..20 {
@@ -122,7 +122,7 @@ fn a_write_that_a_node_comes_to_late_does_not_bring_back_what_was_deleted() {
             let (op, _) = story.put(gateway, key, None);
             let read = story.get(gateway, key, 2);
             assert_eq!(read.ops(), [op]);
-            assert_eq!(story.delete(gateway, key, read.seen()).1.code(), None);
+            assert_eq!(story.delete(gateway, key, read.context()).1.code(), None);
             story.world.resume(stopped);
             story.wait(2_000);
             assert_eq!(story.get(gateway, key, 2).ops(), [], "lww {lww}, key {key}");

@@ -11,7 +11,7 @@ const HOUR_MS: i64 = 3_600_000;
 fn story(seed: u64) -> Story {
     Story::with(Options {
         lww: true,
-        ..Options::calm(seed)
+        ..Options::fault_free(seed)
     })
 }
 
@@ -46,9 +46,9 @@ fn a_day_ahead_for_a_moment_stays_with_the_keys_written_in_it() {
     story.world.set_clocks(24 * HOUR_MS);
     story.wait(10_000);
     let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
-    let first = story.prepare(KEY, false, None, Condition::None);
+    let first = story.prepare_write(KEY, false, None, Condition::None);
     // Move the write's send time a day ahead too, because real clients take their time from the nodes.
-    story.world.history.ops[first.at()].started += 24 * HOUR_MS.unsigned_abs() * 1_000_000;
+    story.world.history.ops[first.index()].started += 24 * HOUR_MS.unsigned_abs() * 1_000_000;
     assert_eq!(story.send(owners[0], first).ops(), [first]);
     let ahead = story.world.history.op(first).stamps[0];
     story.world.set_clocks(0);
@@ -94,8 +94,8 @@ fn a_clock_compared_with_nobody_stamps_nothing() {
     }
     story.world.start(a);
     story.wait(5_000);
-    let op = story.prepare(KEY, false, None, Condition::None);
-    story.world.history.ops[op.at()].w = 1;
+    let op = story.prepare_write(KEY, false, None, Condition::None);
+    story.world.history.ops[op.index()].w = 1;
     assert_eq!(story.send(a, op).code(), Some(ErrorCode::Overloaded));
     story.end();
 }
@@ -106,24 +106,24 @@ fn a_clock_compared_with_nobody_stamps_nothing() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn what_an_expired_value_replaced_does_not_come_back() {
     for (seed, away_ms) in [(350, 2_000), (351, 60_000)] {
-        let mut options = Options::calm(seed);
+        let mut options = Options::fault_free(seed);
         // Makes the expiry oracle check the disks at the end.
-        options.workload.mortal = 1;
+        options.workload.expiring = 1;
         let mut story = Story::with(options);
         let a = story.owner(KEY, 0);
         let b = story.owner(KEY, 1);
         story.put(a, KEY, None);
-        let seen = story.get(a, KEY, 3).seen();
+        let seen = story.get(a, KEY, 3).context();
         story.world.crash(b, None);
-        let op = story.prepare(KEY, false, Some(seen), Condition::None);
-        story.world.history.ops[op.at()].ttl_ms = 1_500;
+        let op = story.prepare_write(KEY, false, Some(seen), Condition::None);
+        story.world.history.ops[op.index()].ttl_ms = 1_500;
         assert_eq!(story.send(a, op).ops(), [op]);
         assert_eq!(story.get(a, KEY, 2).ops(), [op]);
         story.wait(away_ms);
         story.world.start(b);
         story.wait(5_000);
         assert_eq!(story.get(b, KEY, 3).ops(), []);
-        let seen = story.get(b, KEY, 2).seen();
+        let seen = story.get(b, KEY, 2).context();
         let (next, answer) = story.put(b, KEY, Some(seen));
         assert_eq!(answer.ops(), [next]);
         story.end();
@@ -148,7 +148,7 @@ fn the_first_write_after_a_start_waits_for_the_lease_of_timestamps() {
 /// The client may have given up on the delayed write, and written again through another node.
 #[test]
 fn a_write_that_waits_long_for_the_lease_does_not_overtake_a_later_one() {
-    let mut options = Options::calm(71);
+    let mut options = Options::fault_free(71);
     options.lww = true;
     options.sloppy = true;
     options.workload.timeout = Duration::from_secs(5);
@@ -159,12 +159,12 @@ fn a_write_that_waits_long_for_the_lease_does_not_overtake_a_later_one() {
     story.world.inject(Fault::HangingReads(a, 2_500_000_000));
     story.world.start(a);
     story.wait(100);
-    let delayed = story.prepare(KEY, false, None, Condition::None);
-    let serial = story.start(a, delayed);
+    let delayed = story.prepare_write(KEY, false, None, Condition::None);
+    let serial = story.start_write(a, delayed);
     story.wait(2_000);
     let (later, _) = story.put(b, KEY, None);
     assert!(story.world.history.op(delayed).dots.is_empty());
-    assert_eq!(story.hear(serial).code(), None);
+    assert_eq!(story.await_result(serial).code(), None);
     assert_eq!(story.get(b, KEY, 3).ops(), [later]);
     story.end();
 }

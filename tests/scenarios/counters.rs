@@ -10,27 +10,27 @@ use quorate_sim::{
     Options,
     story::{
         Story,
-        admin::{Stage, commit},
+        admin::{NodeChange, commit},
     },
     world::clock::unix_ms,
 };
 use quorate_wire::{
-    BucketChange, BucketOptions, Condition, GetReply, GetRequest, Mode, Request, Response, Update,
+    BucketChange, BucketOptions, Condition, GetReply, GetRequest, Mode, Request, Response, UpdateKind,
     WriteReply, WriteRequest,
 };
 
 const BUCKET: &str = "hits";
 
 /// Five nodes and one counter, which begins at 1.
-struct Hits {
+struct CounterFixture {
     story: Story,
     owners: Vec<usize>,
     fallbacks: Vec<usize>,
 }
 
-impl Hits {
+impl CounterFixture {
     fn new(ttl_ms: u64) -> Self {
-        Self::with(Options::calm(1), ttl_ms)
+        Self::with(Options::fault_free(1), ttl_ms)
     }
 
     fn with(mut options: Options, ttl_ms: u64) -> Self {
@@ -40,24 +40,24 @@ impl Hits {
             owners: Vec::new(),
             fallbacks: Vec::new(),
         };
-        hits.change(BucketChange::Create(BucketOptions {
+        hits.change_bucket(BucketChange::Create(BucketOptions {
             mode: Some(Mode::Counter),
             sloppy: Some(true),
             ttl_ms: Some(ttl_ms),
             ..BucketOptions::default()
         }));
         hits.add(0, 1);
-        (hits.owners, hits.fallbacks) = (0..5).partition(|node| hits.stored(*node).is_some());
+        (hits.owners, hits.fallbacks) = (0..5).partition(|node| hits.stored_counter(*node).is_some());
         hits
     }
 
-    fn change(&mut self, change: BucketChange) {
-        self.story.ask(0, change.of(BUCKET).within(5_000), 5_000);
+    fn change_bucket(&mut self, change: BucketChange) {
+        self.story.request(0, change.for_bucket(BUCKET).with_timeout(5_000), 5_000);
         self.story.wait(1_000);
     }
 
     fn set_ttl(&mut self, ttl_ms: u64) {
-        self.change(BucketChange::Set(BucketOptions {
+        self.change_bucket(BucketChange::Set(BucketOptions {
             ttl_ms: Some(ttl_ms),
             ..BucketOptions::default()
         }));
@@ -79,14 +79,14 @@ impl Hits {
     fn increment(&self, amount: i64) -> WriteRequest {
         WriteRequest {
             value: Some(amount.to_string().into()),
-            update: Update::Increment,
+            update: UpdateKind::Increment,
             ..self.request()
         }
     }
 
     /// Sends a write that must succeed, and leaves the time to deliver its hints.
     fn write(&mut self, node: usize, request: Request) -> WriteReply {
-        let answer = self.story.ask(node, request, 5_000);
+        let answer = self.story.request(node, request, 5_000);
         let Some(Response::Written(reply)) = answer else {
             panic!("{answer:?}")
         };
@@ -117,7 +117,7 @@ impl Hits {
             timeout_ms: 5_000,
             ..GetRequest::default()
         };
-        let answer = self.story.ask(0, Request::Get(get), 5_000);
+        let answer = self.story.request(0, Request::Get(get), 5_000);
         let Some(Response::Got(got)) = answer else {
             panic!("{answer:?}")
         };
@@ -129,7 +129,7 @@ impl Hits {
         String::from_utf8_lossy(&value).parse().ok()
     }
 
-    fn stored(&self, node: usize) -> Option<Counter> {
+    fn stored_counter(&self, node: usize) -> Option<Counter> {
         let objects = self.story.world.processes[node]
             .disk
             .objects()
@@ -140,13 +140,13 @@ impl Hits {
         })
     }
 
-    fn shards(&self) -> usize {
-        self.stored(self.owners[0])
+    fn shard_count(&self) -> usize {
+        self.stored_counter(self.owners[0])
             .map_or(0, |counter| counter.shards.len())
     }
 
     /// Cuts the links between two groups, and waits until they have noticed.
-    fn cut(&mut self, some: &[usize], others: &[usize]) {
+    fn cut_links(&mut self, some: &[usize], others: &[usize]) {
         for one in some {
             for other in others {
                 self.story.world.network.set_cut(*one, *other, true);
@@ -162,8 +162,8 @@ impl Hits {
     }
 
     /// Lets the fallbacks count 1 while they reach no owner, and deliver their hints.
-    fn count_on_fallbacks(&mut self) {
-        self.cut(&self.fallbacks.clone(), &self.owners.clone());
+    fn increment_on_fallbacks(&mut self) {
+        self.cut_links(&self.fallbacks.clone(), &self.owners.clone());
         assert_eq!(self.add(self.fallbacks[0], 1).primaries, 0);
         self.heal();
         let mut processes = self.story.world.processes.iter();
@@ -173,9 +173,9 @@ impl Hits {
 
 #[test]
 fn a_node_that_has_missed_a_window_does_not_bring_its_count_back() {
-    let mut hits = Hits::new(20_000);
+    let mut hits = CounterFixture::new(20_000);
     let away = hits.owners[2];
-    hits.cut(&[away], &hits.owners.clone()[..2]);
+    hits.cut_links(&[away], &hits.owners.clone()[..2]);
     hits.add(hits.owners[0], 100);
     hits.story.wait(15_000);
     assert_eq!(hits.add(away, 10).number, Some(10));
@@ -186,7 +186,7 @@ fn a_node_that_has_missed_a_window_does_not_bring_its_count_back() {
 #[test]
 fn a_deleted_counter_begins_anew_with_the_present_ttl() {
     for old_ttl_ms in [0, 3_600_000] {
-        let mut hits = Hits::new(old_ttl_ms);
+        let mut hits = CounterFixture::new(old_ttl_ms);
         hits.set_ttl(3_000);
         hits.delete();
         hits.add(0, 10);
@@ -198,7 +198,7 @@ fn a_deleted_counter_begins_anew_with_the_present_ttl() {
 
 #[test]
 fn a_shorter_ttl_ends_the_new_increments_and_leaves_the_old() {
-    let mut hits = Hits::new(0);
+    let mut hits = CounterFixture::new(0);
     let owner = hits.owners[0];
     hits.add(owner, 1);
     hits.set_ttl(3_000);
@@ -211,7 +211,7 @@ fn a_shorter_ttl_ends_the_new_increments_and_leaves_the_old() {
 
 #[test]
 fn only_the_increment_that_creates_a_counter_names_its_end() {
-    let mut hits = Hits::new(60_000);
+    let mut hits = CounterFixture::new(60_000);
     hits.delete();
     let node = hits.fallbacks[0];
     let expires_at_ms = Some(unix_ms(hits.story.world.now) + 9_000);
@@ -219,7 +219,7 @@ fn only_the_increment_that_creates_a_counter_names_its_end() {
         expires_at_ms,
         ..hits.increment(7)
     };
-    let refused = hits.story.ask(node, Request::Put(named.clone()), 5_000);
+    let refused = hits.story.request(node, Request::Put(named.clone()), 5_000);
     assert!(matches!(refused, Some(Response::Error(_))), "{refused:?}");
     named.condition = Condition::IfAbsent;
     hits.write(node, Request::Put(named));
@@ -229,11 +229,11 @@ fn only_the_increment_that_creates_a_counter_names_its_end() {
 
 #[test]
 fn a_fallback_that_reaches_an_owner_passes_the_write_on() {
-    let mut hits = Hits::new(0);
+    let mut hits = CounterFixture::new(0);
     // The first fallback counts by itself when it is cut off. The second one asks the first.
     let mut sums = Vec::new();
     for node in hits.fallbacks.clone() {
-        hits.cut(&[node], &hits.owners.clone());
+        hits.cut_links(&[node], &hits.owners.clone());
         let hinted = (0..10).map(|_| hits.add(node, 1).hinted);
         sums.push(hinted.sum::<u8>());
         hits.heal();
@@ -241,25 +241,25 @@ fn a_fallback_that_reaches_an_owner_passes_the_write_on() {
     sums.sort_unstable();
     assert_eq!(sums, [0, 20]);
     assert_eq!(hits.value(), Some(21));
-    assert!(hits.shards() <= 4);
+    assert!(hits.shard_count() <= 4);
 }
 
 #[test]
 fn a_fallback_keeps_its_shard_while_links_flap() {
-    let mut hits = Hits::new(0);
+    let mut hits = CounterFixture::new(0);
     for _ in 0..4 {
-        hits.count_on_fallbacks();
+        hits.increment_on_fallbacks();
     }
     assert_eq!(hits.value(), Some(5));
-    assert_eq!(hits.shards(), 2);
+    assert_eq!(hits.shard_count(), 2);
 }
 
 #[test]
 fn hints_that_pass_a_fallback_with_a_shard_add_no_shards() {
-    let mut hits = Hits::new(0);
-    hits.count_on_fallbacks();
+    let mut hits = CounterFixture::new(0);
+    hits.increment_on_fallbacks();
     let owners = hits.owners.clone();
-    hits.cut(&owners[..1], &owners[1..]);
+    hits.cut_links(&owners[..1], &owners[1..]);
     for _ in 0..10 {
         assert!(hits.add(owners[0], 1).hinted > 0);
         hits.add(owners[1], 1);
@@ -268,14 +268,14 @@ fn hints_that_pass_a_fallback_with_a_shard_add_no_shards() {
     }
     // Two owners and one fallback have counted. After the network partition, a fold would hide any empty
     // shards.
-    assert_eq!(hits.shards(), 3);
+    assert_eq!(hits.shard_count(), 3);
     hits.heal();
     assert_eq!(hits.value(), Some(22));
 }
 
 #[test]
 fn a_node_with_too_many_shards_lets_another_one_count() {
-    let mut hits = Hits::new(0);
+    let mut hits = CounterFixture::new(0);
     let owner = hits.owners[0];
     for _ in 0..5 {
         hits.story.world.crash(owner, Some(1));
@@ -285,35 +285,35 @@ fn a_node_with_too_many_shards_lets_another_one_count() {
         }
     }
     assert_eq!(hits.value(), Some(26));
-    assert_eq!(hits.shards(), 4);
+    assert_eq!(hits.shard_count(), 4);
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn the_shard_of_a_former_owner_is_folded_without_a_write_or_a_scrub() {
-    let mut options = Options::calm(1);
-    options.trees.audit_pause = Duration::from_hours(1);
+    let mut options = Options::fault_free(1);
+    options.anti_entropy.audit_pause = Duration::from_hours(1);
     options.limits.tombstone_age = Duration::from_secs(5);
     options.limits.gc_interval = Duration::from_secs(1);
     for position in 0..3 {
-        let mut hits = Hits::with(options.clone(), 0);
+        let mut hits = CounterFixture::with(options.clone(), 0);
         for owner in hits.owners.clone() {
             hits.add(owner, 1);
         }
-        let has_no_rows = |hits: &Hits| {
+        let has_no_rows = |hits: &CounterFixture| {
             hits.story
                 .world
                 .processes
                 .iter()
-                .all(|process| process.disk.keys(Table::Due).is_empty())
+                .all(|process| process.disk.keys(Table::DueWork).is_empty())
         };
         assert!(has_no_rows(&hits), "the shards of owners need no work");
         let leaving = hits.owners.remove(position);
-        let digest = hits.story.stage(0, &[(Stage::Leave, leaving)]);
-        assert!(hits.story.ring(0, commit(&digest)).is_ok());
+        let digest = hits.story.stage(0, &[(NodeChange::Leave, leaving)]);
+        assert!(hits.story.ring_request(0, commit(&digest)).is_ok());
         hits.story.wait_until_settled();
         hits.story.wait(20_000);
-        let mut counters = (0..5).filter_map(|node| hits.stored(node));
+        let mut counters = (0..5).filter_map(|node| hits.stored_counter(node));
         assert!(counters.all(|counter| counter.shards.len() < 3));
         assert!(has_no_rows(&hits));
     }
@@ -321,13 +321,13 @@ fn the_shard_of_a_former_owner_is_folded_without_a_write_or_a_scrub() {
 
 #[test]
 fn a_fast_clock_delays_a_fold_only_if_its_node_had_to_guess_the_time() {
-    let mut options = Options::calm(1);
+    let mut options = Options::fault_free(1);
     options.limits.tombstone_age = Duration::from_secs(5);
     options.limits.gc_interval = Duration::from_secs(1);
-    let mut hits = Hits::with(options, 0);
+    let mut hits = CounterFixture::with(options, 0);
     let node = hits.owners[0];
     let wait_ms =
-        |hits: &Hits| (hits.story.world.fold_deadline() - hits.story.world.now) / 1_000_000;
+        |hits: &CounterFixture| (hits.story.world.fold_deadline() - hits.story.world.now) / 1_000_000;
     let usual_ms = wait_ms(&hits);
     hits.story.world.processes[node].clock.set_offset(160_000);
     hits.story.wait(2_000);
@@ -342,7 +342,7 @@ fn a_fast_clock_delays_a_fold_only_if_its_node_had_to_guess_the_time() {
     };
     hits.write(node, Request::Put(retry));
     let deadline = hits.story.world.fold_deadline();
-    let is_folded = |hits: &Hits| hits.stored(node).unwrap().duplicates.is_empty();
+    let is_folded = |hits: &CounterFixture| hits.stored_counter(node).unwrap().duplicates.is_empty();
     hits.story.wait(usual_ms);
     assert!(!is_folded(&hits));
     while !is_folded(&hits) {

@@ -8,7 +8,7 @@ use quorate_sim::{
     Options,
     story::{
         Story,
-        admin::{Stage, commit},
+        admin::{NodeChange, commit},
     },
 };
 use quorate_wire::{BucketChange, BucketOptions, Mode, Request, Response, WriteRequest};
@@ -17,9 +17,9 @@ const BUCKET: &str = "sessions";
 const TIMEOUT_MS: u32 = 5_000;
 
 fn story(seed: u64, mode: Mode) -> Story {
-    let mut options = Options::calm(seed);
-    options.trees.audit_pause = Duration::from_hours(1);
-    options.trees.interval = Duration::from_hours(1);
+    let mut options = Options::fault_free(seed);
+    options.anti_entropy.audit_pause = Duration::from_hours(1);
+    options.anti_entropy.interval = Duration::from_hours(1);
     options.limits.tombstone_age = Duration::from_secs(20);
     options.limits.gc_interval = Duration::from_secs(5);
     // Pages have eight rows.
@@ -29,16 +29,16 @@ fn story(seed: u64, mode: Mode) -> Story {
         mode: Some(mode),
         ..BucketOptions::default()
     };
-    ask(
+    expect_ok(
         &mut story,
-        BucketChange::Create(options).of(BUCKET).within(TIMEOUT_MS),
+        BucketChange::Create(options).for_bucket(BUCKET).with_timeout(TIMEOUT_MS),
     );
     story.wait(2_000);
     story
 }
 
-fn ask(story: &mut Story, request: Request) {
-    let answer = story.ask(0, request, TIMEOUT_MS);
+fn expect_ok(story: &mut Story, request: Request) {
+    let answer = story.request(0, request, TIMEOUT_MS);
     assert!(
         matches!(answer, Some(Response::Bucket(_) | Response::Written(_))),
         "{answer:?}"
@@ -56,13 +56,13 @@ fn put(story: &mut Story, keys: Range<u128>, ttl_ms: Option<u64>) {
             timeout_ms: TIMEOUT_MS,
             ..WriteRequest::default()
         };
-        ask(story, Request::Put(write));
+        expect_ok(story, Request::Put(write));
     }
     story.wait(500);
 }
 
 /// Counts the keys of a table on all nodes.
-fn count(story: &Story, table: Table) -> usize {
+fn row_count(story: &Story, table: Table) -> usize {
     story
         .world
         .processes
@@ -84,13 +84,13 @@ fn values_read(story: &Story) -> usize {
 fn housekeeping_reads_only_what_is_due() {
     let mut story = story(610, Mode::Siblings);
     put(&mut story, 0..200, None);
-    assert_eq!(count(&story, Table::Due), 0);
+    assert_eq!(row_count(&story, Table::DueWork), 0);
     put(&mut story, 200..400, Some(86_400_000));
     put(&mut story, 400..410, Some(1_000));
     let before = values_read(&story);
     story.wait(40_000);
-    assert_eq!(count(&story, Table::Objects), 3 * 400);
-    assert_eq!(count(&story, Table::Due), 3 * 200);
+    assert_eq!(row_count(&story, Table::Objects), 3 * 400);
+    assert_eq!(row_count(&story, Table::DueWork), 3 * 200);
     let after = values_read(&story);
     assert!(
         after - before < 3 * 10 * 10,
@@ -123,7 +123,7 @@ fn values_expire_after_a_restart_with_an_owner_down() {
         story.world.start(0);
         story.wait(60_000);
         assert_eq!(
-            count(&story, Table::Objects) + count(&story, Table::Due),
+            row_count(&story, Table::Objects) + row_count(&story, Table::DueWork),
             0,
             "{mode:?}"
         );
@@ -134,13 +134,13 @@ fn values_expire_after_a_restart_with_an_owner_down() {
 fn rows_move_with_their_range_and_go_with_their_bucket() {
     let mut story = story(612, Mode::Siblings);
     put(&mut story, 0..40, Some(86_400_000));
-    let digest = story.stage(0, &[(Stage::Leave, 1)]);
-    assert!(story.ring(0, commit(&digest)).is_ok());
+    let digest = story.stage(0, &[(NodeChange::Leave, 1)]);
+    assert!(story.ring_request(0, commit(&digest)).is_ok());
     story.wait_until_settled();
     story.wait(10_000);
-    assert!(story.world.processes[1].disk.keys(Table::Due).is_empty());
-    assert_eq!(count(&story, Table::Due), 3 * 40);
-    ask(&mut story, BucketChange::Drop.of(BUCKET).within(TIMEOUT_MS));
+    assert!(story.world.processes[1].disk.keys(Table::DueWork).is_empty());
+    assert_eq!(row_count(&story, Table::DueWork), 3 * 40);
+    expect_ok(&mut story, BucketChange::Drop.for_bucket(BUCKET).with_timeout(TIMEOUT_MS));
     story.wait(10_000);
-    assert_eq!(count(&story, Table::Due), 0);
+    assert_eq!(row_count(&story, Table::DueWork), 0);
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_core::storage::Table;
 use quorate_ring::NodeUuid;
-use quorate_sim::{Options, clients::workload::Heard, story::Story};
-use quorate_store::memory::Image;
+use quorate_sim::{Options, clients::workload::CallOutcome, story::Story};
+use quorate_store::memory::DiskImage;
 use quorate_wire::{
     BucketChange, BucketOptions, Condition, ErrorCode, FeedReply, FeedRequest, GetRequest, Request,
-    Response, WaitRequest, Watched, WriteRequest,
+    Response, WaitRequest, WatchedRead, WriteRequest,
 };
 
 const KEY: u32 = 0;
@@ -17,14 +17,14 @@ const MS: u64 = 1_000_000;
 const HOUR_MS: u64 = 3_600_000;
 
 fn with_long_timeouts(seed: u64, feed_ms: u64) -> Story {
-    let mut options = Options::calm(seed);
+    let mut options = Options::fault_free(seed);
     options.workload.timeout = Duration::from_secs(10);
     options.data.feed_ms = feed_ms;
     options.limits.tombstone_age = Duration::from_secs(20);
     Story::with(options)
 }
 
-fn waiting(story: &Story, bucket: &str, unless: Option<Bytes>) -> Request {
+fn wait_request(story: &Story, bucket: &str, unless: Option<Bytes>) -> Request {
     let key = story.world.workload.name(KEY).key;
     let get = GetRequest {
         bucket: bucket.to_owned(),
@@ -32,7 +32,7 @@ fn waiting(story: &Story, bucket: &str, unless: Option<Bytes>) -> Request {
         ..GetRequest::default()
     };
     Request::Wait(Box::new(WaitRequest {
-        watched: Watched::Key { get, unless },
+        watched: WatchedRead::Key { get, unless },
         wait_ms: 5_000,
         timeout_ms: 9_000,
     }))
@@ -43,24 +43,24 @@ fn waiting(story: &Story, bucket: &str, unless: Option<Bytes>) -> Request {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn no_waiter_needs_its_five_seconds() {
     let mut story = with_long_timeouts(1, 0);
-    let mut seen = story.put(story.owner(KEY, 0), KEY, None).1.seen();
+    let mut seen = story.put(story.owner(KEY, 0), KEY, None).1.context();
     for step in 0..300 {
-        let op = story.prepare(KEY, false, Some(seen.clone()), Condition::None);
-        let write = story.start(story.owner(KEY, step % 3), op);
+        let op = story.prepare_write(KEY, false, Some(seen.clone()), Condition::None);
+        let write = story.start_write(story.owner(KEY, step % 3), op);
         story
             .world
             .run_until(story.world.now + step as u64 * MS / 100);
         let began = story.world.now;
-        let request = waiting(&story, "default", Some(seen.context.clone()));
-        let answer = story.ask(step % 5, request, 9_000);
+        let request = wait_request(&story, "default", Some(seen.context.clone()));
+        let answer = story.request(step % 5, request, 9_000);
         assert!(matches!(answer, Some(Response::Got(_))), "{answer:?}");
         assert!(story.world.now < began + 200 * MS, "step {step}");
-        seen = story.hear(write).seen();
+        seen = story.await_result(write).context();
         story.wait(50);
     }
     let began = story.world.now;
-    let request = waiting(&story, "default", Some(seen.context));
-    assert_eq!(story.ask(0, request, 9_000), Some(Response::Unchanged));
+    let request = wait_request(&story, "default", Some(seen.context));
+    assert_eq!(story.request(0, request, 9_000), Some(Response::Unchanged));
     assert!(story.world.now >= began + 4_900 * MS);
     story.end();
 }
@@ -68,8 +68,8 @@ fn no_waiter_needs_its_five_seconds() {
 #[test]
 fn a_waiter_wakes_when_the_value_expires_and_only_once() {
     let mut story = with_long_timeouts(2, 0);
-    let create = BucketChange::Create(BucketOptions::default()).of("leases");
-    story.ask(0, create.within(5_000), 5_000);
+    let create = BucketChange::Create(BucketOptions::default()).for_bucket("leases");
+    story.request(0, create.with_timeout(5_000), 5_000);
     let put = Request::Put(WriteRequest {
         bucket: "leases".to_owned(),
         key: story.world.workload.name(KEY).key,
@@ -79,20 +79,20 @@ fn a_waiter_wakes_when_the_value_expires_and_only_once() {
         timeout_ms: 5_000,
         ..WriteRequest::default()
     });
-    let Some(Response::Written(written)) = story.ask(0, put, 5_000) else {
+    let Some(Response::Written(written)) = story.request(0, put, 5_000) else {
         panic!("the put succeeds");
     };
     let began = story.world.now;
-    let request = waiting(&story, "leases", Some(written.context));
-    let Some(Response::Got(got)) = story.ask(1, request, 9_000) else {
+    let request = wait_request(&story, "leases", Some(written.context));
+    let Some(Response::Got(got)) = story.request(1, request, 9_000) else {
         panic!("the expiry is a change");
     };
     assert!(got.siblings.is_empty() && story.world.now < began + 2_200 * MS);
-    let again = waiting(&story, "leases", got.context);
-    assert_eq!(story.ask(2, again, 9_000), Some(Response::Unchanged));
+    let again = wait_request(&story, "leases", got.context);
+    assert_eq!(story.request(2, again, 9_000), Some(Response::Unchanged));
 }
 
-fn next_page(cursor: &Bytes) -> FeedRequest {
+fn feed_request(cursor: &Bytes) -> FeedRequest {
     FeedRequest {
         bucket: "default".to_owned(),
         cursor: cursor.clone(),
@@ -102,22 +102,22 @@ fn next_page(cursor: &Bytes) -> FeedRequest {
     }
 }
 
-fn page(story: &mut Story, node: usize, cursor: &Bytes) -> Result<FeedReply, ErrorCode> {
-    let answer = story.ask(node, Request::Feed(next_page(cursor)), 9_000);
+fn read_page(story: &mut Story, node: usize, cursor: &Bytes) -> Result<FeedReply, ErrorCode> {
+    let answer = story.request(node, Request::Feed(feed_request(cursor)), 9_000);
     if let Some(Response::Error(error)) = &answer {
         return Err(error.code);
     }
-    let Some(Response::Changes(page)) = answer else {
+    let Some(Response::Feed(page)) = answer else {
         panic!("{answer:?}");
     };
     Ok(page)
 }
 
 /// Returns the cursor after a snapshot of one key.
-fn after_a_snapshot(story: &mut Story) -> Bytes {
+fn snapshot_cursor(story: &mut Story) -> Bytes {
     story.put(story.owner(KEY, 0), KEY, None);
     story.wait(100);
-    let Ok(first) = page(story, 0, &Bytes::new()) else {
+    let Ok(first) = read_page(story, 0, &Bytes::new()) else {
         panic!("no snapshot")
     };
     assert!(
@@ -130,12 +130,12 @@ fn after_a_snapshot(story: &mut Story) -> Bytes {
 #[test]
 fn a_delete_is_handed_out_after_its_tombstone_was_collected() {
     let mut story = with_long_timeouts(3, HOUR_MS);
-    let cursor = after_a_snapshot(&mut story);
-    let seen = story.get(0, KEY, 2).seen();
+    let cursor = snapshot_cursor(&mut story);
+    let seen = story.get(0, KEY, 2).context();
     story.delete(0, KEY, seen);
     story.wait(90_000);
-    assert!((0..5).all(|node| story.world.stored(node, KEY).is_none()));
-    let next = page(&mut story, 3, &cursor).unwrap();
+    assert!((0..5).all(|node| story.world.stored_record(node, KEY).is_none()));
+    let next = read_page(&mut story, 3, &cursor).unwrap();
     assert!(
         matches!(&next.changes[..], [only] if only.siblings.is_empty()),
         "{next:?}"
@@ -145,14 +145,14 @@ fn a_delete_is_handed_out_after_its_tombstone_was_collected() {
 #[test]
 fn a_trim_voids_only_the_cursors_before_it_also_after_a_restart() {
     let mut story = with_long_timeouts(4, 5_000);
-    let before = after_a_snapshot(&mut story);
+    let before = snapshot_cursor(&mut story);
     story.put(story.owner(KEY, 0), KEY, None);
     story.wait(100);
-    let after = page(&mut story, 0, &before).unwrap().cursor;
+    let after = read_page(&mut story, 0, &before).unwrap().cursor;
     story.wait(10_000);
     for _ in 0..2 {
-        assert_eq!(page(&mut story, 1, &before), Err(ErrorCode::Resync));
-        assert!(page(&mut story, 1, &after).unwrap().current);
+        assert_eq!(read_page(&mut story, 1, &before), Err(ErrorCode::Resync));
+        assert!(read_page(&mut story, 1, &after).unwrap().current);
         for node in 0..5 {
             assert_eq!(
                 story.world.processes[node]
@@ -160,7 +160,7 @@ fn a_trim_voids_only_the_cursors_before_it_also_after_a_restart() {
                     .as_ref()
                     .unwrap()
                     .view()
-                    .logs(),
+                    .feed_log_stats(),
                 (0, None)
             );
             story.world.crash(node, None);
@@ -173,7 +173,7 @@ fn a_trim_voids_only_the_cursors_before_it_also_after_a_restart() {
 #[test]
 fn a_feed_that_was_off_for_a_moment_voids_its_cursors() {
     let mut story = with_long_timeouts(5, HOUR_MS);
-    let cursor = after_a_snapshot(&mut story);
+    let cursor = snapshot_cursor(&mut story);
     for (feed_ms, code) in [
         (0, ErrorCode::InvalidArgument),
         (HOUR_MS, ErrorCode::Resync),
@@ -182,30 +182,30 @@ fn a_feed_that_was_off_for_a_moment_voids_its_cursors() {
             feed_ms: Some(feed_ms),
             ..BucketOptions::default()
         };
-        story.ask(
+        story.request(
             0,
-            BucketChange::Set(options).of("default").within(5_000),
+            BucketChange::Set(options).for_bucket("default").with_timeout(5_000),
             5_000,
         );
-        assert_eq!(page(&mut story, 1, &cursor), Err(code));
+        assert_eq!(read_page(&mut story, 1, &cursor), Err(code));
     }
 }
 
 #[test]
 fn a_node_that_is_down_causes_no_rewind_and_no_wait() {
     let mut story = with_long_timeouts(6, HOUR_MS);
-    let cursor = after_a_snapshot(&mut story);
+    let cursor = snapshot_cursor(&mut story);
     let [down, up] = [0, 1].map(|position| story.owner(KEY, position));
     story.world.crash(down, None);
     story.put(up, 1, None);
-    let next = page(&mut story, up, &cursor).unwrap();
+    let next = read_page(&mut story, up, &cursor).unwrap();
     assert_eq!(
         (next.changes.len(), next.current, next.silent.len()),
         (1, true, 1)
     );
     story.world.start(down);
     story.wait(20_000);
-    let last = page(&mut story, down, &next.cursor).unwrap();
+    let last = read_page(&mut story, down, &next.cursor).unwrap();
     assert!(
         last.changes.is_empty() && last.silent.is_empty(),
         "{last:?}"
@@ -216,28 +216,28 @@ fn a_node_that_is_down_causes_no_rewind_and_no_wait() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn one_lost_disk_is_forgiven_and_two_unseen_ones_are_not() {
     let mut story = with_long_timeouts(7, HOUR_MS);
-    let away = after_a_snapshot(&mut story);
+    let away = snapshot_cursor(&mut story);
     let mut cursor = away.clone();
     for node in [0, 1, 2] {
-        story.world.replace_directory(node, None, Image::default());
+        story.world.replace_directory(node, None, DiskImage::default());
         story.world.start(node);
         story.wait(60_000);
-        cursor = page(&mut story, 4, &cursor).unwrap().cursor;
-        assert_eq!(page(&mut story, 4, &away).is_ok(), node == 0);
+        cursor = read_page(&mut story, 4, &cursor).unwrap().cursor;
+        assert_eq!(read_page(&mut story, 4, &away).is_ok(), node == 0);
     }
 }
 
 #[test]
 fn the_log_of_a_distant_member_is_followed() {
     let mut story = with_long_timeouts(8, HOUR_MS);
-    let mut cursor = after_a_snapshot(&mut story);
-    story.world.network.slow(Some(4), 100);
+    let mut cursor = snapshot_cursor(&mut story);
+    story.world.network.slow_down(Some(4), 100);
     // The nodes learn how far it is.
     for key in 0..40 {
         story.get(0, key % 3, 3);
-        cursor = page(&mut story, 0, &cursor).unwrap().cursor;
+        cursor = read_page(&mut story, 0, &cursor).unwrap().cursor;
     }
-    assert_eq!(page(&mut story, 0, &cursor).unwrap().silent, [""; 0]);
+    assert_eq!(read_page(&mut story, 0, &cursor).unwrap().silent, [""; 0]);
 }
 
 #[test]
@@ -248,9 +248,9 @@ fn a_busy_log_does_not_keep_another_from_being_trimmed() {
         n: Some(5),
         ..BucketOptions::default()
     };
-    story.ask(
+    story.request(
         0,
-        BucketChange::Create(options).of("quiet").within(5_000),
+        BucketChange::Create(options).for_bucket("quiet").with_timeout(5_000),
         5_000,
     );
     let owner = story.owner(KEY, 0);
@@ -270,7 +270,7 @@ fn a_busy_log_does_not_keep_another_from_being_trimmed() {
         ..WriteRequest::default()
     });
     assert!(matches!(
-        story.ask(owner, put, 5_000),
+        story.request(owner, put, 5_000),
         Some(Response::Written(_))
     ));
     let logs = |story: &Story| {
@@ -284,7 +284,7 @@ fn a_busy_log_does_not_keep_another_from_being_trimmed() {
 }
 
 /// Returns the owners of the key, and another node.
-fn cast(story: &Story) -> ([usize; 3], usize) {
+fn owners_and_other(story: &Story) -> ([usize; 3], usize) {
     let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
     (
         owners,
@@ -292,7 +292,7 @@ fn cast(story: &Story) -> ([usize; 3], usize) {
     )
 }
 
-fn part(story: &mut Story, one: usize, others: &[usize]) {
+fn cut_links(story: &mut Story, one: usize, others: &[usize]) {
     for other in others {
         story.world.network.set_cut(one, *other, true);
         story.world.network.set_cut(*other, one, true);
@@ -300,10 +300,10 @@ fn part(story: &mut Story, one: usize, others: &[usize]) {
 }
 
 /// Reads this many pages. Returns the number of values in the last change.
-fn follow(story: &mut Story, node: usize, cursor: &mut Bytes, pages: usize) -> Option<usize> {
+fn read_pages(story: &mut Story, node: usize, cursor: &mut Bytes, pages: usize) -> Option<usize> {
     let mut values = None;
     for _ in 0..pages {
-        let Ok(next) = page(story, node, cursor) else {
+        let Ok(next) = read_page(story, node, cursor) else {
             panic!("the feed goes on")
         };
         values = next
@@ -320,14 +320,14 @@ fn follow(story: &mut Story, node: usize, cursor: &mut Bytes, pages: usize) -> O
 #[test]
 fn a_feed_is_stalled_while_some_key_lacks_a_majority() {
     let mut story = with_long_timeouts(17, HOUR_MS);
-    let ([a, b, c], node) = cast(&story);
-    let mut cursor = after_a_snapshot(&mut story);
+    let ([a, b, c], node) = owners_and_other(&story);
+    let mut cursor = snapshot_cursor(&mut story);
     for owner in [b, c] {
         story.world.crash(owner, None);
     }
     for key in 0..3 {
         story.put(a, key, None);
-        match page(&mut story, node, &cursor) {
+        match read_page(&mut story, node, &cursor) {
             Ok(next) => {
                 assert!(
                     next.stalled && !next.current && !next.changes.is_empty(),
@@ -344,34 +344,34 @@ fn a_feed_is_stalled_while_some_key_lacks_a_majority() {
     // A page that is too short to be current is not stalled.
     let short = Request::Feed(FeedRequest {
         limit: 1,
-        ..next_page(&Bytes::new())
+        ..feed_request(&Bytes::new())
     });
-    let Some(Response::Changes(short)) = story.ask(node, short, 9_000) else {
+    let Some(Response::Feed(short)) = story.request(node, short, 9_000) else {
         panic!("a snapshot begins")
     };
     assert!(!short.stalled && !short.current, "{short:?}");
-    let last = page(&mut story, node, &cursor).unwrap();
+    let last = read_page(&mut story, node, &cursor).unwrap();
     assert!(last.current && !last.stalled, "{last:?}");
 }
 
 #[test]
 fn a_node_that_is_cut_off_sends_its_consumers_and_waiters_away() {
     let mut story = with_long_timeouts(18, HOUR_MS);
-    let ([alone, other, _], _) = cast(&story);
-    let cursor = after_a_snapshot(&mut story);
-    let seen = story.get(alone, KEY, 3).seen();
+    let ([alone, other, _], _) = owners_and_other(&story);
+    let cursor = snapshot_cursor(&mut story);
+    let seen = story.get(alone, KEY, 3).context();
     let rest: Vec<usize> = (0..5).filter(|node| *node != alone).collect();
-    part(&mut story, alone, &rest);
+    cut_links(&mut story, alone, &rest);
     story.put(other, KEY, None);
     // The first page comes before the node has noticed the network partition.
     for _ in 0..2 {
         assert_eq!(
-            page(&mut story, alone, &cursor),
+            read_page(&mut story, alone, &cursor),
             Err(ErrorCode::Unavailable)
         );
         story.wait(4_000);
     }
-    assert_eq!(page(&mut story, other, &cursor).unwrap().changes.len(), 1);
+    assert_eq!(read_page(&mut story, other, &cursor).unwrap().changes.len(), 1);
 
     let mut wait_with_one_replica = |node, wait_ms| {
         let get = GetRequest {
@@ -382,12 +382,12 @@ fn a_node_that_is_cut_off_sends_its_consumers_and_waiters_away() {
         };
         let unless = Some(seen.context.clone());
         let request = WaitRequest {
-            watched: Watched::Key { get, unless },
+            watched: WatchedRead::Key { get, unless },
             wait_ms,
             timeout_ms: 9_000,
         };
         story
-            .ask(node, Request::Wait(Box::new(request)), 9_000)
+            .request(node, Request::Wait(Box::new(request)), 9_000)
             .unwrap()
     };
     assert_eq!(wait_with_one_replica(alone, 0), Response::Unchanged);
@@ -408,18 +408,18 @@ fn a_node_that_is_cut_off_sends_its_consumers_and_waiters_away() {
 fn a_notification_during_the_read_of_a_waiter_is_not_lost() {
     for step in 0..40 {
         let mut story = with_long_timeouts(10, 0);
-        let ([a, b, c], node) = cast(&story);
-        let seen = story.put(a, KEY, None).1.seen();
+        let ([a, b, c], node) = owners_and_other(&story);
+        let seen = story.put(a, KEY, None).1.context();
         story.wait(100);
-        part(&mut story, b, &[a, c]);
+        cut_links(&mut story, b, &[a, c]);
         story.world.network.set_cut(node, c, true);
         let began = story.world.now;
-        let request = waiting(&story, "default", Some(seen.context.clone()));
-        let waiter = story.send_operator(node, request, 9_000);
+        let request = wait_request(&story, "default", Some(seen.context.clone()));
+        let waiter = story.start_admin(node, request, 9_000);
         story.world.run_until(began + step * step * MS / 20);
-        story.world.network.clog(b, node, began + 300 * MS);
+        story.world.network.stall(b, node, began + 300 * MS);
         let (op, _) = story.put(a, KEY, Some(seen));
-        assert_eq!(story.hear(waiter).ops(), [op]);
+        assert_eq!(story.await_result(waiter).ops(), [op]);
         assert!(story.world.now < began + 3_000 * MS, "step {step}");
     }
 }
@@ -430,26 +430,26 @@ fn a_notification_during_the_read_of_a_waiter_is_not_lost() {
 fn a_name_is_read_from_the_owner_that_has_logged_it() {
     for step in 0..40 {
         let mut story = with_long_timeouts(11, HOUR_MS);
-        let ([a, b, c], node) = cast(&story);
-        let request = next_page(&after_a_snapshot(&mut story));
-        part(&mut story, a, &[b, c]);
-        let op = story.prepare(KEY, false, None, Condition::None);
-        story.start(a, op);
+        let ([a, b, c], node) = owners_and_other(&story);
+        let request = feed_request(&snapshot_cursor(&mut story));
+        cut_links(&mut story, a, &[b, c]);
+        let op = story.prepare_write(KEY, false, None, Condition::None);
+        story.start_write(a, op);
         story.wait(200);
         let began = story.world.now;
-        let serial = story.send_operator(node, Request::Feed(request), 9_000);
+        let serial = story.start_admin(node, Request::Feed(request), 9_000);
         story.world.run_until(began + step * step * MS / 50);
-        story.world.network.clog(a, node, began + 1_500 * MS);
-        story.hear(serial);
-        let Some(Heard::Answer(answer, _)) = story.world.heard.as_ref().unwrap().get(&serial)
+        story.world.network.stall(a, node, began + 1_500 * MS);
+        story.await_result(serial);
+        let Some(CallOutcome::Answer(answer, _)) = story.world.outcomes.as_ref().unwrap().get(&serial)
         else {
             panic!("the page is answered");
         };
-        let Response::Changes(mut first) = (**answer).clone() else {
+        let Response::Feed(mut first) = (**answer).clone() else {
             panic!("{answer:?}")
         };
         story.wait(2_000);
-        let last = follow(&mut story, node, &mut first.cursor, 2);
+        let last = read_pages(&mut story, node, &mut first.cursor, 2);
         assert_eq!(
             last.or_else(|| first.changes.last().map(|change| change.siblings.len())),
             Some(2)
@@ -461,18 +461,18 @@ fn a_name_is_read_from_the_owner_that_has_logged_it() {
 #[test]
 fn the_log_of_a_new_directory_is_read_from_its_beginning() {
     let mut story = with_long_timeouts(12, HOUR_MS);
-    let ([a, b, c], node) = cast(&story);
+    let ([a, b, c], node) = owners_and_other(&story);
     story.world.crash(a, None);
     story.world.start(a);
     story.wait(10_000);
-    let mut cursor = after_a_snapshot(&mut story);
-    story.world.replace_directory(a, None, Image::default());
+    let mut cursor = snapshot_cursor(&mut story);
+    story.world.replace_directory(a, None, DiskImage::default());
     story.world.start(a);
     story.wait(60_000);
-    part(&mut story, c, &[a, b]);
+    cut_links(&mut story, c, &[a, b]);
     assert_eq!(story.put(a, KEY, None).1.ops().len(), 2);
     story.world.crash(b, None);
-    assert_eq!(follow(&mut story, node, &mut cursor, 3), Some(2));
+    assert_eq!(read_pages(&mut story, node, &mut cursor, 3), Some(2));
 }
 
 #[test]
@@ -480,8 +480,8 @@ fn the_log_of_a_new_directory_is_read_from_its_beginning() {
 fn a_lost_disk_is_not_forgiven_during_its_rebuild_or_while_a_log_is_unread() {
     for is_rebuilding in [true, false] {
         let mut story = with_long_timeouts(13, HOUR_MS);
-        let mut cursor = after_a_snapshot(&mut story);
-        story.world.replace_directory(0, None, Image::default());
+        let mut cursor = snapshot_cursor(&mut story);
+        story.world.replace_directory(0, None, DiskImage::default());
         story.world.start(0);
         if is_rebuilding {
             while story
@@ -497,14 +497,14 @@ fn a_lost_disk_is_not_forgiven_during_its_rebuild_or_while_a_log_is_unread() {
         }
         story.world.isolate(0);
         story.wait(10_000);
-        follow(&mut story, 4, &mut cursor, 2);
+        read_pages(&mut story, 4, &mut cursor, 2);
         story.world.network.restore_links();
         story.wait(60_000);
-        story.world.replace_directory(1, None, Image::default());
+        story.world.replace_directory(1, None, DiskImage::default());
         story.world.start(1);
         story.wait(60_000);
         assert_eq!(
-            page(&mut story, 4, &cursor),
+            read_page(&mut story, 4, &cursor),
             Err(ErrorCode::Resync),
             "{is_rebuilding}"
         );
@@ -516,25 +516,25 @@ fn a_page_that_waits_follows_a_new_configuration() {
     let mut story = with_long_timeouts(14, HOUR_MS);
     let request = Request::Feed(FeedRequest {
         wait_ms: 5_000,
-        ..next_page(&after_a_snapshot(&mut story))
+        ..feed_request(&snapshot_cursor(&mut story))
     });
-    let waiting = story.send_operator(1, request, 9_000);
+    let waiting = story.start_admin(1, request, 9_000);
     story.wait(100);
     let off = BucketOptions {
         feed_ms: Some(0),
         ..BucketOptions::default()
     };
-    story.ask(0, BucketChange::Set(off).of("default").within(5_000), 5_000);
-    assert_eq!(story.hear(waiting).code(), Some(ErrorCode::InvalidArgument));
+    story.request(0, BucketChange::Set(off).for_bucket("default").with_timeout(5_000), 5_000);
+    assert_eq!(story.await_result(waiting).code(), Some(ErrorCode::InvalidArgument));
 }
 
 #[test]
 fn a_record_and_its_entry_reach_the_disk_together() {
     let mut story = with_long_timeouts(15, HOUR_MS);
     let owner = story.owner(KEY, 0);
-    let op = story.prepare(KEY, false, None, Condition::None);
-    story.start(owner, op);
-    while story.world.stored(owner, KEY).is_none() {
+    let op = story.prepare_write(KEY, false, None, Condition::None);
+    story.start_write(owner, op);
+    while story.world.stored_record(owner, KEY).is_none() {
         story.world.step();
     }
     assert_eq!(story.world.processes[owner].disk.keys(Table::Feed).len(), 1);
@@ -544,18 +544,18 @@ fn a_record_and_its_entry_reach_the_disk_together() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_consumer_does_not_pass_a_write_that_is_on_its_way_to_the_disk() {
     let mut story = with_long_timeouts(16, HOUR_MS);
-    let (owners, node) = cast(&story);
-    let mut cursor = after_a_snapshot(&mut story);
+    let (owners, node) = owners_and_other(&story);
+    let mut cursor = snapshot_cursor(&mut story);
     for owner in owners {
         story.world.processes[owner].disk.set_slow(true);
     }
     for values in 2..12 {
-        let op = story.prepare(KEY, false, None, Condition::None);
-        story.start(owners[0], op);
+        let op = story.prepare_write(KEY, false, None, Condition::None);
+        story.start_write(owners[0], op);
         let until = story.world.now + 2_000 * MS;
         let mut last = None;
         while story.world.now < until {
-            last = follow(&mut story, node, &mut cursor, 1).or(last);
+            last = read_pages(&mut story, node, &mut cursor, 1).or(last);
         }
         assert_eq!(last, Some(values));
     }
@@ -565,32 +565,32 @@ fn a_consumer_does_not_pass_a_write_that_is_on_its_way_to_the_disk() {
 #[test]
 fn an_expired_value_does_not_come_back_after_its_removal() {
     let mut story = with_long_timeouts(18, HOUR_MS);
-    let ([a, b, c], node) = cast(&story);
-    let mut cursor = page(&mut story, node, &Bytes::new()).unwrap().cursor;
-    let op = story.prepare(KEY, false, None, Condition::None);
-    story.world.history.ops[op.at()].ttl_ms = 2_000;
+    let ([a, b, c], node) = owners_and_other(&story);
+    let mut cursor = read_page(&mut story, node, &Bytes::new()).unwrap().cursor;
+    let op = story.prepare_write(KEY, false, None, Condition::None);
+    story.world.history.ops[op.index()].ttl_ms = 2_000;
     story.send(a, op);
     story.wait(100);
     for late in [b, c] {
         story.world.processes[late].disk.set_full(true);
     }
-    let with_value = story.world.stored(a, KEY);
-    part(&mut story, a, &[b, c]);
-    while story.world.stored(a, KEY) == with_value {
+    let with_value = story.world.stored_record(a, KEY);
+    cut_links(&mut story, a, &[b, c]);
+    while story.world.stored_record(a, KEY) == with_value {
         story.wait(100);
     }
-    assert_eq!(story.world.stored(b, KEY), with_value);
+    assert_eq!(story.world.stored_record(b, KEY), with_value);
 
-    part(&mut story, node, &[c]);
+    cut_links(&mut story, node, &[c]);
     story.world.processes[b].disk.set_full(false);
-    assert_eq!(follow(&mut story, node, &mut cursor, 1), Some(0));
+    assert_eq!(read_pages(&mut story, node, &mut cursor, 1), Some(0));
     story.world.processes[b].disk.set_full(true);
 
     story.world.network.restore_links();
     story.world.isolate(a);
     story.wait(10_000);
     story.world.processes[c].disk.set_full(false);
-    let next = page(&mut story, node, &cursor).unwrap();
+    let next = read_page(&mut story, node, &cursor).unwrap();
     assert!(next.current && next.changes.is_empty(), "{next:?}");
 }
 
@@ -599,49 +599,49 @@ fn an_expired_value_does_not_come_back_after_its_removal() {
 #[test]
 fn a_long_wait_outlives_its_watchers_and_notices_a_lost_notification() {
     for (is_lost, within_ms) in [(false, 500), (true, 5_500)] {
-        let mut options = Options::calm(17);
+        let mut options = Options::fault_free(17);
         options.workload.timeout = Duration::from_mins(1);
         let mut story = Story::with(options);
-        let (owners, node) = cast(&story);
-        let mut request = waiting(&story, "default", None);
+        let (owners, node) = owners_and_other(&story);
+        let mut request = wait_request(&story, "default", None);
         if let Request::Wait(wait) = &mut request {
             wait.wait_ms = 60_000;
             wait.timeout_ms = 65_000;
         }
-        let waiter = story.send_operator(node, request, 65_000);
+        let waiter = story.start_admin(node, request, 65_000);
         story.wait(17_000);
         let began = story.world.now;
         if is_lost {
-            part(&mut story, node, &owners);
+            cut_links(&mut story, node, &owners);
         }
         let (op, _) = story.put(owners[0], KEY, None);
         story.wait(100);
         story.world.network.restore_links();
-        assert_eq!(story.hear(waiter).ops(), [op]);
+        assert_eq!(story.await_result(waiter).ops(), [op]);
         assert!(story.world.now < began + within_ms * MS, "{is_lost}");
     }
 }
 
 #[test]
 fn waiters_and_pages_that_wake_together_share_two_permits() {
-    let mut options = Options::calm(18);
+    let mut options = Options::fault_free(18);
     options.data.feed_ms = HOUR_MS;
-    options.limits.awake_max = 2;
+    options.limits.waiter_reads_max = 2;
     let mut story = Story::with(options);
     let page = Request::Feed(FeedRequest {
         wait_ms: 5_000,
-        ..next_page(&after_a_snapshot(&mut story))
+        ..feed_request(&snapshot_cursor(&mut story))
     });
-    let seen = story.get(0, KEY, 3).seen();
-    let wait = waiting(&story, "default", Some(seen.context.clone()));
+    let seen = story.get(0, KEY, 3).context();
+    let wait = wait_request(&story, "default", Some(seen.context.clone()));
     let herd = [(); 20]
-        .map(|()| [&wait, &page].map(|request| story.send_operator(0, request.clone(), 9_000)));
+        .map(|()| [&wait, &page].map(|request| story.start_admin(0, request.clone(), 9_000)));
     story.wait(1_000);
     let began = story.world.now;
     let (op, _) = story.put(0, KEY, Some(seen));
     for [waiter, page] in herd {
-        assert_eq!(story.hear(waiter).ops(), [op]);
-        assert_eq!(story.hear(page).code(), None);
+        assert_eq!(story.await_result(waiter).ops(), [op]);
+        assert_eq!(story.await_result(page).code(), None);
     }
     assert!(story.world.now < began + 2_000 * MS);
 }

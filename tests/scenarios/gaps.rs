@@ -11,7 +11,7 @@ use quorate_sim::{
     Options,
     story::{
         Story,
-        admin::{Stage, commit},
+        admin::{NodeChange, commit},
     },
 };
 use quorate_wire::{
@@ -30,23 +30,23 @@ struct Cluster {
     /// The initial replicas of the key.
     replicas: Vec<usize>,
     /// Coordinates all requests, and is no initial replica.
-    other: usize,
-    writes: u128,
+    gateway: usize,
+    last_op_id: u128,
 }
 
 impl Cluster {
     fn new(mode: Mode, n: u8) -> Self {
-        Self::of(Story::begin(86), mode, n)
+        Self::with_cluster(Story::begin(86), mode, n)
     }
 
-    fn of(story: Story, mode: Mode, n: u8) -> Self {
+    fn with_cluster(story: Story, mode: Mode, n: u8) -> Self {
         let key = RecordKey::new(0, BucketId(0), Bytes::new());
         let mut cluster = Self {
             story,
             key,
             replicas: Vec::new(),
-            other: 0,
-            writes: 0,
+            gateway: 0,
+            last_op_id: 0,
         };
         let options = BucketOptions {
             mode: Some(mode),
@@ -55,7 +55,7 @@ impl Cluster {
             ..BucketOptions::default()
         };
         cluster
-            .ask(BucketChange::Create(options).of(BUCKET).within(TIMEOUT_MS))
+            .call(BucketChange::Create(options).for_bucket(BUCKET).with_timeout(TIMEOUT_MS))
             .unwrap();
         cluster.story.wait(1_000);
         cluster.put("k", "old").unwrap();
@@ -65,17 +65,17 @@ impl Cluster {
                 cluster.key = RecordKey::parse(&key).unwrap();
                 cluster.replicas.push(node);
             } else {
-                cluster.other = node;
+                cluster.gateway = node;
             }
         }
         assert_eq!(cluster.replicas.len(), usize::from(n));
         cluster
     }
 
-    fn ask(&mut self, request: Request) -> Result<Response, Box<ErrorBody>> {
+    fn call(&mut self, request: Request) -> Result<Response, Box<ErrorBody>> {
         let response = self
             .story
-            .ask(self.other, request, TIMEOUT_MS)
+            .request(self.gateway, request, TIMEOUT_MS)
             .expect("a response");
         if let Response::Error(error) = response {
             return Err(error.into());
@@ -84,12 +84,12 @@ impl Cluster {
     }
 
     fn put(&mut self, key: &str, value: &'static str) -> Result<Response, Box<ErrorBody>> {
-        self.writes += 1;
-        self.ask(Request::Put(WriteRequest {
+        self.last_op_id += 1;
+        self.call(Request::Put(WriteRequest {
             bucket: BUCKET.to_owned(),
             key: key.to_owned().into(),
             value: Some(value.into()),
-            op_id: Bytes::copy_from_slice(&self.writes.to_be_bytes()),
+            op_id: Bytes::copy_from_slice(&self.last_op_id.to_be_bytes()),
             timeout_ms: TIMEOUT_MS,
             ..WriteRequest::default()
         }))
@@ -103,7 +103,7 @@ impl Cluster {
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         };
-        let Response::Got(got) = self.ask(Request::Get(request))? else {
+        let Response::Got(got) = self.call(Request::Get(request))? else {
             panic!("not a read");
         };
         Ok((
@@ -116,7 +116,7 @@ impl Cluster {
     }
 
     fn list(&mut self) -> Result<Response, Box<ErrorBody>> {
-        self.ask(Request::Keys(KeysRequest {
+        self.call(Request::Keys(KeysRequest {
             bucket: BUCKET.to_owned(),
             limit: 10,
             timeout_ms: TIMEOUT_MS,
@@ -131,7 +131,7 @@ impl Cluster {
     }
 
     /// Returns a gap that extends this many tokens to each side of "k".
-    fn around(&self, below: u64, above: u64) -> Gap {
+    fn gap_around(&self, below: u64, above: u64) -> Gap {
         Gap {
             first: self.key.token.saturating_sub(below),
             last: self.key.token.saturating_add(above),
@@ -139,7 +139,7 @@ impl Cluster {
         }
     }
 
-    fn lose(&mut self, node: usize, gap: Gap) {
+    fn lose_block(&mut self, node: usize, gap: Gap) {
         let process = &mut self.story.world.processes[node];
         process.disk.lose_block(gap);
         process
@@ -150,9 +150,9 @@ impl Cluster {
         self.story.world.record_damage(node, self.key.clone());
     }
 
-    fn lose_on(&mut self, replicas: usize) {
+    fn lose_on_replicas(&mut self, replicas: usize) {
         for position in 0..replicas {
-            self.lose(self.replicas[position], self.around(5, 5));
+            self.lose_block(self.replicas[position], self.gap_around(5, 5));
         }
     }
 
@@ -167,7 +167,7 @@ impl Cluster {
     }
 
     fn nodes_with_loss(&mut self) -> Vec<String> {
-        let Ok(Response::Status(status)) = self.ask(Request::Status) else {
+        let Ok(Response::Status(status)) = self.call(Request::Status) else {
             panic!("no status");
         };
         status
@@ -178,12 +178,12 @@ impl Cluster {
             .collect()
     }
 
-    fn request_loss(&mut self, node: &str, ranges: &[LostRange]) -> LossReport {
+    fn send_accept_loss(&mut self, node: &str, ranges: &[LostRange]) -> LossReport {
         let request = MaintenanceRequest::AcceptLoss {
             node: node.to_owned(),
             ranges: ranges.to_vec(),
         };
-        match self.ask(request.within(TIMEOUT_MS)) {
+        match self.call(request.with_timeout(TIMEOUT_MS)) {
             Ok(Response::Maintenance(MaintenanceReply::AcceptLoss(report))) => report,
             other => panic!("{other:?}"),
         }
@@ -206,19 +206,19 @@ impl Cluster {
         self.list().unwrap();
     }
 
-    fn accept(&mut self, nodes: &[String]) {
-        let ranges = self.request_loss(&nodes[0], &[]).lost;
+    fn accept_loss(&mut self, nodes: &[String]) {
+        let ranges = self.send_accept_loss(&nodes[0], &[]).lost;
         for node in nodes {
-            assert!(self.request_loss(node, &ranges).is_pending);
+            assert!(self.send_accept_loss(node, &ranges).is_pending);
         }
         self.story.wait(5_000);
-        assert!(!self.request_loss(&nodes[0], &ranges).is_pending);
+        assert!(!self.send_accept_loss(&nodes[0], &ranges).is_pending);
     }
 
-    fn begin_change(&mut self, stage: Stage, nodes: &[usize]) {
+    fn change_ring(&mut self, stage: NodeChange, nodes: &[usize]) {
         let changes: Vec<_> = nodes.iter().map(|node| (stage, *node)).collect();
-        let digest = self.story.stage(self.other, &changes);
-        self.story.ring(self.other, commit(&digest)).unwrap();
+        let digest = self.story.stage(self.gateway, &changes);
+        self.story.ring_request(self.gateway, commit(&digest)).unwrap();
     }
 
     fn restart(&mut self, node: usize) {
@@ -231,8 +231,8 @@ impl Cluster {
 fn gap_without_another_replica_fails_reads_until_the_loss_is_accepted() {
     let mut cluster = Cluster::new(Mode::Siblings, 1);
     let node = cluster.replicas[0];
-    let gap = cluster.around(5, 5);
-    cluster.lose(
+    let gap = cluster.gap_around(5, 5);
+    cluster.lose_block(
         node,
         Gap {
             bucket: None,
@@ -246,7 +246,7 @@ fn gap_without_another_replica_fails_reads_until_the_loss_is_accepted() {
     }
     cluster.restart(node);
     let nodes = cluster.expect_loss(1);
-    cluster.accept(&nodes);
+    cluster.accept_loss(&nodes);
     cluster.restart(node);
     cluster.expect_no_loss(&[]);
 }
@@ -256,11 +256,11 @@ fn gap_without_another_replica_fails_reads_until_the_loss_is_accepted() {
 fn writes_in_an_uncovered_gap_are_readable_and_survive_the_acceptance() {
     for (mode, n) in [(Mode::Siblings, 1), (Mode::Siblings, 3), (Mode::Lww, 3)] {
         let mut cluster = Cluster::new(mode, n);
-        cluster.lose_on(n.into());
+        cluster.lose_on_replicas(n.into());
         let nodes = cluster.expect_loss(n.into());
         cluster.put("k", "new").unwrap();
         assert_eq!(cluster.get().unwrap().0, ["new"]);
-        cluster.accept(&nodes[..1]);
+        cluster.accept_loss(&nodes[..1]);
         cluster.expect_no_loss(&["new"]);
     }
 }
@@ -270,11 +270,11 @@ fn writes_in_an_uncovered_gap_are_readable_and_survive_the_acceptance() {
 fn overlapping_gaps_shrink_to_their_intersection() {
     let mut cluster = Cluster::new(Mode::Siblings, 3);
     for (position, below, above) in [(0, 9, 2), (1, 1, 9), (2, 5, 5)] {
-        cluster.lose(cluster.replicas[position], cluster.around(below, above));
+        cluster.lose_block(cluster.replicas[position], cluster.gap_around(below, above));
     }
     let nodes = cluster.expect_loss(3);
-    assert_eq!(cluster.gaps(), [cluster.around(1, 2); 3]);
-    cluster.accept(&nodes[..1]);
+    assert_eq!(cluster.gaps(), [cluster.gap_around(1, 2); 3]);
+    cluster.accept_loss(&nodes[..1]);
     cluster.expect_no_loss(&[]);
 }
 
@@ -284,16 +284,16 @@ fn uncovered_gap_moves_with_its_range_despite_restarts() {
     for n in [1, 3] {
         let mut cluster = Cluster::new(Mode::Siblings, n);
         let first = cluster.replicas[0];
-        cluster.lose_on(n.into());
-        for stage in [Stage::Leave, Stage::Join] {
-            cluster.begin_change(stage, &[first]);
+        cluster.lose_on_replicas(n.into());
+        for stage in [NodeChange::Leave, NodeChange::Join] {
+            cluster.change_ring(stage, &[first]);
             for node in 0..5 {
                 cluster.story.wait(40);
                 cluster.restart(node);
             }
             cluster.story.wait_until_settled();
             cluster.expect_loss(n.into());
-            assert_eq!(cluster.gaps(), vec![cluster.around(5, 5); n.into()]);
+            assert_eq!(cluster.gaps(), vec![cluster.gap_around(5, 5); n.into()]);
         }
     }
 }
@@ -307,11 +307,11 @@ fn rebuilt_replica_inherits_the_gap_of_its_only_source() {
         .story
         .world
         .replace_directory(wiped, None, <_>::default());
-    cluster.lose_on(1);
+    cluster.lose_on_replicas(1);
     cluster.story.world.start(wiped);
     cluster.story.wait(10_000);
     let nodes = cluster.expect_loss(2);
-    cluster.accept(&nodes[..1]);
+    cluster.accept_loss(&nodes[..1]);
     cluster.expect_no_loss(&[]);
 }
 
@@ -322,13 +322,13 @@ fn removing_a_dead_replica_is_a_loss_only_without_an_intact_one() {
         let mut cluster = Cluster::new(mode, n);
         let dead = cluster.replicas[1];
         cluster.story.world.crash(dead, None);
-        cluster.lose_on(1);
+        cluster.lose_on_replicas(1);
         cluster.story.wait(15_000);
         assert!(
             cluster.nodes_with_loss().is_empty(),
             "the replica may return"
         );
-        cluster.begin_change(Stage::Remove, &[dead]);
+        cluster.change_ring(NodeChange::Remove, &[dead]);
         cluster.story.wait(10_000);
         if n == 2 {
             cluster.expect_loss(2);
@@ -342,10 +342,10 @@ fn removing_a_dead_replica_is_a_loss_only_without_an_intact_one() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn leaving_replicas_cover_the_gap_of_the_only_remaining_node() {
     let mut cluster = Cluster::new(Mode::Siblings, 3);
-    cluster.other = cluster.replicas[0];
-    let leaving: Vec<_> = (0..5).filter(|node| *node != cluster.other).collect();
-    cluster.begin_change(Stage::Leave, &leaving);
-    cluster.lose_on(1);
+    cluster.gateway = cluster.replicas[0];
+    let leaving: Vec<_> = (0..5).filter(|node| *node != cluster.gateway).collect();
+    cluster.change_ring(NodeChange::Leave, &leaving);
+    cluster.lose_on_replicas(1);
     cluster.story.wait_until_settled();
     cluster.expect_no_loss(&["old"]);
 }
@@ -356,10 +356,10 @@ fn strong_key_is_unavailable_until_accepted_and_its_version_never_falls() {
     for (n, corrupt, left) in [(1, 1, &[][..]), (3, 3, &[]), (3, 2, &["old"])] {
         let mut cluster = Cluster::new(Mode::Strong, n);
         let (_, before) = cluster.get().unwrap();
-        cluster.lose_on(corrupt);
+        cluster.lose_on_replicas(corrupt);
         let nodes = cluster.expect_loss(corrupt);
         cluster.put("k", "early").unwrap_err();
-        cluster.accept(&nodes);
+        cluster.accept_loss(&nodes);
         cluster.expect_no_loss(left);
         cluster.put("k", "new").unwrap();
         assert!(before < cluster.get().unwrap().1);
@@ -371,14 +371,14 @@ fn strong_key_is_unavailable_until_accepted_and_its_version_never_falls() {
 fn loss_is_accepted_on_the_node_itself_before_finalizing() {
     let mut story = Story::with(Options {
         upgrades: true,
-        ..Options::calm(86)
+        ..Options::fault_free(86)
     });
-    story.world.upgrade.old.clear();
-    let mut cluster = Cluster::of(story, Mode::Siblings, 1);
-    cluster.lose_on(1);
+    story.world.upgrade.old_nodes.clear();
+    let mut cluster = Cluster::with_cluster(story, Mode::Siblings, 1);
+    cluster.lose_on_replicas(1);
     let nodes = cluster.expect_loss(1);
-    cluster.other = cluster.replicas[0];
-    cluster.accept(&nodes);
+    cluster.gateway = cluster.replicas[0];
+    cluster.accept_loss(&nodes);
     cluster.expect_no_loss(&[]);
 }
 
@@ -396,7 +396,7 @@ fn refill_of_a_large_gap_leaves_no_suspect_or_superseded_records() {
         cluster.story.wait(1_000);
         let count = cluster.records(node).len();
         let writes =
-            quarantine::move_record(QuarantineReason::Lossy, 1, Table::Objects, &key, &old);
+            quarantine::move_record(QuarantineReason::LostWrites, 1, Table::Objects, &key, &old);
         let quarantined = writes[0].key().clone();
         cluster.story.world.processes[node]
             .disk
@@ -404,7 +404,7 @@ fn refill_of_a_large_gap_leaves_no_suspect_or_superseded_records() {
                 ticket: Ticket(0),
                 writes,
             });
-        cluster.lose(node, cluster.around(u64::MAX, u64::MAX));
+        cluster.lose_block(node, cluster.gap_around(u64::MAX, u64::MAX));
         cluster.story.wait(15_000);
         let is_sound = |(key, bytes): &(Bytes, Bytes)| {
             !format::decode(&RecordKey::parse(key).unwrap(), bytes)
@@ -437,7 +437,7 @@ fn refill_of_a_large_gap_leaves_no_suspect_or_superseded_records() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn uncovered_gap_survives_changes_of_the_replica_count() {
     let mut cluster = Cluster::new(Mode::Siblings, 1);
-    cluster.lose_on(1);
+    cluster.lose_on_replicas(1);
     for n in [3, 2] {
         let change = StagedChange::Bucket {
             name: BUCKET.to_owned(),
@@ -445,9 +445,9 @@ fn uncovered_gap_survives_changes_of_the_replica_count() {
         };
         cluster
             .story
-            .ring(cluster.other, RingRequest::Stage(change))
+            .ring_request(cluster.gateway, RingRequest::Stage(change))
             .unwrap();
-        cluster.begin_change(Stage::Join, &[]);
+        cluster.change_ring(NodeChange::Join, &[]);
         cluster.story.wait_until_settled();
         cluster.expect_loss(n.into());
     }
@@ -457,8 +457,8 @@ fn uncovered_gap_survives_changes_of_the_replica_count() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn new_replica_does_not_vote_with_a_copy_of_a_strong_key_that_a_majority_has_lost() {
     let mut cluster = Cluster::new(Mode::Strong, 3);
-    cluster.lose_on(2);
-    cluster.begin_change(Stage::Leave, &[cluster.replicas[0]]);
+    cluster.lose_on_replicas(2);
+    cluster.change_ring(NodeChange::Leave, &[cluster.replicas[0]]);
     cluster.story.wait_until_settled();
     cluster.expect_loss(2);
     // While the other corrupt replica is down, no restarted node can find out again what is lost.
@@ -470,7 +470,7 @@ fn new_replica_does_not_vote_with_a_copy_of_a_strong_key_that_a_majority_has_los
     cluster.expect_loss(0);
     cluster.story.world.start(corrupt);
     let nodes = cluster.expect_loss(2);
-    cluster.accept(&nodes);
+    cluster.accept_loss(&nodes);
     cluster.expect_no_loss(&["old"]);
 }
 
@@ -478,7 +478,7 @@ fn new_replica_does_not_vote_with_a_copy_of_a_strong_key_that_a_majority_has_los
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn uncovered_gap_blocks_index_builds_only_in_its_own_bucket() {
     let mut cluster = Cluster::new(Mode::Siblings, 1);
-    cluster.lose_on(1);
+    cluster.lose_on_replicas(1);
     let buckets = [BUCKET, "default"];
     for bucket in buckets {
         let index = IndexInfo {
@@ -487,10 +487,10 @@ fn uncovered_gap_blocks_index_builds_only_in_its_own_bucket() {
             ..IndexInfo::default()
         };
         cluster
-            .ask(
+            .call(
                 BucketChange::CreateIndex(index)
-                    .of(bucket)
-                    .within(TIMEOUT_MS),
+                    .for_bucket(bucket)
+                    .with_timeout(TIMEOUT_MS),
             )
             .unwrap();
     }
@@ -504,7 +504,7 @@ fn uncovered_gap_blocks_index_builds_only_in_its_own_bucket() {
     };
     let nodes = cluster.expect_loss(1);
     assert_eq!(built(&cluster), [false, true]);
-    cluster.accept(&nodes);
+    cluster.accept_loss(&nodes);
     assert_eq!(built(&cluster), [true, true]);
 }
 
@@ -513,7 +513,7 @@ fn uncovered_gap_blocks_index_builds_only_in_its_own_bucket() {
 fn strong_keys_are_recovered_before_their_gap_closes() {
     let mut cluster = Cluster::new(Mode::Strong, 3);
     for position in 0..3 {
-        cluster.lose(cluster.replicas[position], cluster.around(5, 5));
+        cluster.lose_block(cluster.replicas[position], cluster.gap_around(5, 5));
         let closes = (0..2_000).any(|_| {
             cluster.story.wait(5);
             cluster.gaps().is_empty()
@@ -530,22 +530,22 @@ fn second_gap_during_the_recovery_of_a_strong_key_is_reported_as_a_loss() {
     let (first, second) = (cluster.replicas[0], cluster.replicas[1]);
     // The second replica sends its records, but cannot store the promise that a recovery needs.
     cluster.story.world.processes[second].disk.set_full(true);
-    cluster.lose(first, cluster.around(5, 5));
+    cluster.lose_block(first, cluster.gap_around(5, 5));
     cluster.story.wait(4_000);
     cluster.story.world.processes[second].disk.set_full(false);
-    cluster.lose(second, cluster.around(5, 5));
+    cluster.lose_block(second, cluster.gap_around(5, 5));
     cluster.story.wait(25_000);
     let nodes = cluster.expect_loss(2);
-    cluster.accept(&nodes);
+    cluster.accept_loss(&nodes);
     cluster.expect_no_loss(&["old"]);
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn strong_key_with_two_corrupt_replicas_is_unavailable_until_one_is_rebuilt() {
-    let mut options = Options::calm(86);
-    options.limits.recent_bytes_max = 0;
-    let mut cluster = Cluster::of(Story::with(options), Mode::Strong, 3);
+    let mut options = Options::fault_free(86);
+    options.limits.cache_bytes_max = 0;
+    let mut cluster = Cluster::with_cluster(Story::with(options), Mode::Strong, 3);
     let (first, second) = (cluster.replicas[0], cluster.replicas[1]);
     let world = &mut cluster.story.world;
     assert!(
@@ -554,7 +554,7 @@ fn strong_key_with_two_corrupt_replicas_is_unavailable_until_one_is_rebuilt() {
             .rot_readable(&cluster.key.store_key())
     );
     world.record_damage(first, cluster.key.clone());
-    cluster.lose(second, cluster.around(5, 5));
+    cluster.lose_block(second, cluster.gap_around(5, 5));
     cluster.story.wait(25_000);
     assert_eq!(cluster.get().unwrap_err().code, ErrorCode::Unavailable);
     let world = &mut cluster.story.world;
@@ -574,9 +574,9 @@ fn new_replica_inherits_no_gap_from_one_source_while_the_others_are_starting() {
     for node in &others {
         cluster.story.world.hang_reads(*node);
     }
-    cluster.begin_change(Stage::Leave, &[replicas[2]]);
+    cluster.change_ring(NodeChange::Leave, &[replicas[2]]);
     cluster.story.wait(500);
-    cluster.lose_on(1);
+    cluster.lose_on_replicas(1);
     // Each intact source restarts, and reaches only one node at a time. That is too few to register.
     for new in others {
         for source in &replicas[1..] {

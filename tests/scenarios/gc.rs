@@ -12,7 +12,7 @@ use quorate_sim::{
     Options,
     story::{
         Story,
-        admin::{Stage, commit},
+        admin::{NodeChange, commit},
     },
     world::{Event, Payload},
 };
@@ -25,18 +25,18 @@ const KEY: u32 = 0;
 
 /// Returns a simulated cluster that collects tombstones as soon as all owners agree.
 pub(super) fn story(seed: u64) -> Story {
-    Story::with(eager(seed))
+    Story::with(eager_gc_options(seed))
 }
 
-fn eager(seed: u64) -> Options {
-    let mut options = Options::calm(seed);
+fn eager_gc_options(seed: u64) -> Options {
+    let mut options = Options::fault_free(seed);
     options.limits.tombstone_age = Duration::ZERO;
-    options.trees.audit_pause = Duration::from_millis(200);
-    options.trees.interval = Duration::from_secs(1);
+    options.anti_entropy.audit_pause = Duration::from_millis(200);
+    options.anti_entropy.interval = Duration::from_secs(1);
     options
 }
 
-pub(super) fn held(story: &Story) -> usize {
+pub(super) fn copy_count(story: &Story) -> usize {
     let nodes = 0..story.world.processes.len();
     nodes
         .filter(|&node| story.world.record(node, KEY).is_some())
@@ -44,21 +44,21 @@ pub(super) fn held(story: &Story) -> usize {
 }
 
 /// Puts a value and deletes it, on all owners.
-fn delete(story: &mut Story) {
+fn put_and_delete(story: &mut Story) {
     let a = story.owner(KEY, 0);
     let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
-    let seen = story.get(b, KEY, 3).seen();
+    let seen = story.get(b, KEY, 3).context();
     story.delete(b, KEY, seen);
 }
 
 #[test]
 fn a_deleted_key_is_forgotten_when_all_owners_agree() {
     let mut story = story(330);
-    delete(&mut story);
-    assert_eq!(held(&story), 3);
+    put_and_delete(&mut story);
+    assert_eq!(copy_count(&story), 3);
     story.wait(15_000);
-    assert_eq!(held(&story), 0);
+    assert_eq!(copy_count(&story), 0);
     let a = story.owner(KEY, 0);
     assert_eq!(story.get(a, KEY, 3).ops(), []);
     story.end();
@@ -72,14 +72,14 @@ fn nothing_is_collected_while_anybody_is_down_and_nothing_comes_back() {
     let a = story.owner(KEY, 0);
     let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
-    let seen = story.get(b, KEY, 3).seen();
+    let seen = story.get(b, KEY, 3).context();
     story.world.crash(c, None);
     story.delete(b, KEY, seen);
     story.wait(60_000);
-    assert_eq!(held(&story), 3, "the one that is down holds the value");
+    assert_eq!(copy_count(&story), 3, "the one that is down holds the value");
     story.world.start(c);
     story.wait(20_000);
-    assert_eq!(held(&story), 0);
+    assert_eq!(copy_count(&story), 0);
     assert_eq!(story.get(c, KEY, 3).ops(), []);
     story.end();
 }
@@ -90,19 +90,19 @@ fn a_member_that_owns_nothing_of_it_is_waited_for_too() {
     let owners: Vec<usize> = (0..3).map(|position| story.owner(KEY, position)).collect();
     let other = (0..5).find(|node| !owners.contains(node)).unwrap();
     story.world.crash(other, None);
-    delete(&mut story);
+    put_and_delete(&mut story);
     story.wait(60_000);
-    assert_eq!(held(&story), 3);
+    assert_eq!(copy_count(&story), 3);
     let blocker = |story: &Story| {
         let first = story.world.processes[owners[0]].machine.as_ref();
         first.unwrap().view().status().gc_blocker
     };
-    let told = blocker(&story).unwrap();
-    assert_eq!(told.node, story.world.processes[other].name);
-    assert!((45..=60).contains(&told.seconds), "{told:?}");
+    let reported = blocker(&story).unwrap();
+    assert_eq!(reported.node, story.world.processes[other].name);
+    assert!((45..=60).contains(&reported.seconds), "{reported:?}");
     story.world.start(other);
     story.wait(20_000);
-    assert_eq!(held(&story), 0);
+    assert_eq!(copy_count(&story), 0);
     assert_eq!(blocker(&story), None);
     story.end();
 }
@@ -113,13 +113,13 @@ fn a_member_that_owns_nothing_of_it_is_waited_for_too() {
 fn a_deleted_key_is_neither_read_nor_listed_while_a_slow_disk_removes_its_tombstone() {
     for slow in 0..3 {
         let mut story = story(339);
-        delete(&mut story);
+        put_and_delete(&mut story);
         let slow = story.owner(KEY, slow);
         story.world.processes[slow].disk.set_slow(true);
         let mut has_seen_partial_removal = false;
         for turn in 0..1_000 {
             story.wait(5);
-            has_seen_partial_removal |= (1..3).contains(&held(&story));
+            has_seen_partial_removal |= (1..3).contains(&copy_count(&story));
             let r = [1, 2, 3][turn % 3];
             let read = story.get(turn % 5, KEY, r);
             assert!(read.code().is_some() || read.ops().is_empty());
@@ -129,12 +129,12 @@ fn a_deleted_key_is_neither_read_nor_listed_while_a_slow_disk_removes_its_tombst
                 timeout_ms: 1_000,
                 ..Default::default()
             };
-            let listed = story.ask(turn % 5, Request::Keys(listing), 1_000);
+            let listed = story.request(turn % 5, Request::Keys(listing), 1_000);
             assert!(
                 matches!(&listed, Some(Response::Keys(page)) if page.items.is_empty()),
                 "{listed:?}"
             );
-            if held(&story) == 0 {
+            if copy_count(&story) == 0 {
                 break;
             }
         }
@@ -151,11 +151,11 @@ fn gc_then_recreate_then_late_message() {
     let a = story.owner(KEY, 0);
     let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
-    let old = story.world.stored(a, KEY).unwrap();
-    let seen = story.get(b, KEY, 3).seen();
+    let old = story.world.stored_record(a, KEY).unwrap();
+    let seen = story.get(b, KEY, 3).context();
     story.delete(b, KEY, seen.clone());
     story.wait(15_000);
-    assert_eq!(held(&story), 0);
+    assert_eq!(copy_count(&story), 0);
     let late = |story: &mut Story, to: usize| {
         let message = Message::Replicate {
             id: RpcId(1),
@@ -171,11 +171,11 @@ fn gc_then_recreate_then_late_message() {
             to,
             payload,
         };
-        story.world.queue.plan(at, event);
+        story.world.queue.push(at, event);
         story.wait(1_000);
     };
     late(&mut story, b);
-    assert_eq!(held(&story), 0, "nobody takes it in");
+    assert_eq!(copy_count(&story), 0, "nobody takes it in");
     let (new, _) = story.put(b, KEY, None);
     late(&mut story, a);
     assert_eq!(story.get(a, KEY, 3).ops(), [new]);
@@ -191,18 +191,18 @@ fn a_commit_that_reaches_one_owner_only_is_made_good_later() {
     let mut story = story(334);
     let b = story.owner(KEY, 1);
     let c = story.owner(KEY, 2);
-    delete(&mut story);
+    put_and_delete(&mut story);
     while !story.world.collected.contains_key(&true) {
         story.world.step();
     }
     story.world.crash(b, None);
     story.world.crash(c, None);
     story.wait(10_000);
-    assert_eq!(held(&story), 2);
+    assert_eq!(copy_count(&story), 2);
     story.world.start(b);
     story.world.start(c);
     story.wait(30_000);
-    assert_eq!(held(&story), 0);
+    assert_eq!(copy_count(&story), 0);
     assert_eq!(story.get(b, KEY, 3).ops(), []);
     story.end();
 }
@@ -214,24 +214,24 @@ fn a_write_that_meets_its_keys_gc_stays() {
     for (seed, position) in (340..360).zip([0, 1, 2].into_iter().cycle()) {
         let mut story = story(seed);
         let a = story.owner(KEY, position);
-        delete(&mut story);
+        put_and_delete(&mut story);
         // Each seed sends the write at another moment of the garbage collection round.
         let pause = (seed - 340) * 250_000;
-        let asked = |story: &Story| {
+        let is_gc_waiting = |story: &Story| {
             story.world.processes.iter().any(|process| {
-                let levels = process.levels().into_iter();
+                let levels = process.gauges().into_iter();
                 let mut levels = levels.filter(|level| level.name == "gc_waiting");
                 levels.any(|level| level.value > 0)
             })
         };
-        while !asked(&story) {
+        while !is_gc_waiting(&story) {
             story.world.step();
         }
         let until = story.world.now + 1_000_000_000 + pause;
         while story.world.now < until && !story.world.collected.contains_key(&true) {
             story.world.step();
         }
-        let op = story.prepare(KEY, false, None, Condition::None);
+        let op = story.prepare_write(KEY, false, None, Condition::None);
         assert_eq!(story.send(a, op).ops().last(), Some(&op));
         story.wait(20_000);
         assert_eq!(story.get(a, KEY, 3).ops(), [op]);
@@ -255,7 +255,7 @@ fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
         for &node in &owners {
             // Read a fresh context: an older one would bring back compacted version vector entries
             // for a while.
-            let seen = last.map(|_| story.get(node, KEY, 3).seen());
+            let seen = last.map(|_| story.get(node, KEY, 3).context());
             last = Some(story.put(node, KEY, seen).0);
         }
         if round % 8 == 7 {
@@ -302,20 +302,20 @@ fn nothing_is_collected_while_one_who_left_keeps_a_hint() {
         new: "n6".to_owned(),
     });
     story.wait(5_000);
-    story.ring(a, replace).expect("it is staged");
+    story.ring_request(a, replace).expect("it is staged");
     let digest = story.plan_digest(a).expect("a plan");
-    story.ring(a, commit(&digest)).expect("it is agreed on");
+    story.ring_request(a, commit(&digest)).expect("it is agreed on");
     story.wait(10_000);
     assert_eq!(story.config().phase, Phase::Stable);
     assert_eq!(story.get(b, KEY, 3).ops(), [op]);
-    let seen = story.get(b, KEY, 3).seen();
+    let seen = story.get(b, KEY, 3).context();
     story.delete(b, KEY, seen);
     story.wait(30_000);
     assert!(story.world.hints_of(leaver, KEY).next().is_some());
-    assert_eq!(held(&story), 3, "the one who left is waited for");
+    assert_eq!(copy_count(&story), 3, "the one who left is waited for");
     cut(&mut story, leaver, false);
     story.wait(60_000);
-    assert_eq!(held(&story), 0);
+    assert_eq!(copy_count(&story), 0);
     assert_eq!(story.get(c, KEY, 3).ops(), []);
     story.end();
 }
@@ -334,9 +334,9 @@ fn versions_above_a_floor_are_collected_and_keep_rising() {
         version_floor: Some(FLOOR),
         ..BucketOptions::default()
     })
-    .of(bucket)
-    .within(timeout_ms);
-    let raised = story.ask(0, raise, timeout_ms);
+    .for_bucket(bucket)
+    .with_timeout(timeout_ms);
+    let raised = story.request(0, raise, timeout_ms);
     assert!(matches!(raised, Some(Response::Bucket(_))), "{raised:?}");
 
     let mut highest = FLOOR;
@@ -351,7 +351,7 @@ fn versions_above_a_floor_are_collected_and_keep_rising() {
         };
         let put = Request::Put(write(2 * round, Some(Bytes::new())));
         for request in [put, Request::Delete(write(2 * round + 1, None))] {
-            let Some(Response::Written(written)) = story.ask(0, request, timeout_ms) else {
+            let Some(Response::Written(written)) = story.request(0, request, timeout_ms) else {
                 panic!("round {round} is not written");
             };
             assert!(written.version > Some(highest), "{written:?}");
@@ -364,7 +364,7 @@ fn versions_above_a_floor_are_collected_and_keep_rising() {
             timeout_ms,
             ..GetRequest::default()
         });
-        let got = story.ask(0, get, timeout_ms);
+        let got = story.request(0, get, timeout_ms);
         let is_collected = matches!(&got, Some(Response::Got(got)) if got.version == Some(0));
         assert!(is_collected, "{got:?}");
     }
@@ -374,7 +374,7 @@ fn versions_above_a_floor_are_collected_and_keep_rising() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn nobody_waits_for_a_node_that_was_given_up_while_another_was_away() {
-    let mut options = eager(349);
+    let mut options = eager_gc_options(349);
     options.spare = 1;
     let mut story = Story::with(options);
     let dead = 4;
@@ -382,16 +382,16 @@ fn nobody_waits_for_a_node_that_was_given_up_while_another_was_away() {
     story.world.crash(dead, None);
     story.world.crash(away, None);
     story.wait(20_000);
-    for change in [(Stage::Remove, dead), (Stage::Weight, 0)] {
+    for change in [(NodeChange::Remove, dead), (NodeChange::Weight, 0)] {
         let digest = story.stage(0, &[change]);
-        story.ring(0, commit(&digest)).expect("it is agreed on");
+        story.ring_request(0, commit(&digest)).expect("it is agreed on");
         story.wait(30_000);
     }
     story.world.start(away);
     story.wait(10_000);
-    let seen = story.put(0, KEY, None).1.seen();
+    let seen = story.put(0, KEY, None).1.context();
     story.delete(0, KEY, seen);
-    assert!(held(&story) > 0);
+    assert!(copy_count(&story) > 0);
     story.wait(15_000);
-    assert_eq!(held(&story), 0);
+    assert_eq!(copy_count(&story), 0);
 }

@@ -1,14 +1,14 @@
 //! Hints for replicas that are down: a hint counts for the write quorum only when it is on disk, and
 //! its holder deletes it only after delivery. Fallbacks never mint a dot twice.
 
-use quorate_sim::{Options, clients::history::Seen, oracle::Excuses, story::Story};
-use quorate_store::memory::Image;
+use quorate_sim::{Options, clients::history::ReadContext, oracle::Excuses, story::Story};
+use quorate_store::memory::DiskImage;
 use quorate_wire::Condition;
 
 const KEY: u32 = 0;
 
-fn sloppy(seed: u64) -> Options {
-    let mut options = Options::calm(seed);
+fn sloppy_options(seed: u64) -> Options {
+    let mut options = Options::fault_free(seed);
     options.sloppy = true;
     options
 }
@@ -18,7 +18,7 @@ fn owners(story: &Story) -> [usize; 3] {
 }
 
 /// Returns the nodes that do not own the key.
-fn others(story: &Story) -> Vec<usize> {
+fn non_owners(story: &Story) -> Vec<usize> {
     let owners = owners(story);
     (0..5).filter(|node| !owners.contains(node)).collect()
 }
@@ -38,44 +38,44 @@ fn start(story: &mut Story, nodes: &[usize]) {
     story.wait(20_000);
 }
 
-fn hints(story: &Story, node: usize) -> usize {
+fn hint_count(story: &Story, node: usize) -> usize {
     story.world.hints_of(node, KEY).count()
 }
 
-fn hints_of_all(story: &Story) -> usize {
-    (0..5).map(|node| hints(story, node)).sum()
+fn total_hints(story: &Story) -> usize {
+    (0..5).map(|node| hint_count(story, node)).sum()
 }
 
 #[test]
 fn replicas_with_full_disks_get_hints_if_the_quorum_needs_them() {
-    let mut story = Story::with(sloppy(103));
+    let mut story = Story::with(sloppy_options(103));
     let [a, b, c] = owners(&story);
     story.world.processes[b].disk.set_full(true);
     let (first, answer) = story.put(a, KEY, None);
     assert_eq!(answer.ops(), [first]);
-    assert_eq!(hints_of_all(&story), 0, "two replicas are enough");
+    assert_eq!(total_hints(&story), 0, "two replicas are enough");
     story.world.processes[c].disk.set_full(true);
-    let (second, answer) = story.put(a, KEY, Some(answer.seen()));
+    let (second, answer) = story.put(a, KEY, Some(answer.context()));
     assert_eq!(answer.ops(), [second]);
     story.wait(10_000);
-    assert!(hints_of_all(&story) > 0);
+    assert!(total_hints(&story) > 0);
     for node in [b, c] {
         story.world.processes[node].disk.set_full(false);
     }
     story.wait(60_000);
-    assert_eq!(hints_of_all(&story), 0);
+    assert_eq!(total_hints(&story), 0);
     story.end();
 }
 
 #[test]
 fn a_write_is_readable_while_one_replica_is_dead_and_another_is_full() {
-    let mut story = Story::with(sloppy(103));
+    let mut story = Story::with(sloppy_options(103));
     let [a, full, dead] = owners(&story);
     let (_, answer) = story.put(a, KEY, None);
     story.wait(1_000);
     story.world.processes[full].disk.set_full(true);
     kill(&mut story, &[dead]);
-    let (second, _) = story.put(a, KEY, Some(answer.seen()));
+    let (second, _) = story.put(a, KEY, Some(answer.context()));
     for node in (0..5).filter(|node| *node != dead) {
         assert_eq!(story.get(node, KEY, 2).ops(), [second]);
     }
@@ -88,15 +88,15 @@ fn a_write_is_readable_while_one_replica_is_dead_and_another_is_full() {
 /// to that key, it must use a new dot epoch (actor id), so that no dot repeats.
 #[test]
 fn fallback_mints_after_handoff() {
-    let mut story = Story::with(sloppy(104));
+    let mut story = Story::with(sloppy_options(104));
     let [a, b, c] = owners(&story);
-    let f = others(&story)[0];
+    let f = non_owners(&story)[0];
     kill(&mut story, &[a, b, c]);
     let (first, answer) = story.put(f, KEY, None);
     assert_eq!(answer.ops(), [first]);
-    assert!(hints_of_all(&story) > 0);
+    assert!(total_hints(&story) > 0);
     start(&mut story, &[a, b]);
-    assert_eq!(hints_of_all(&story), 0, "all of it is delivered");
+    assert_eq!(total_hints(&story), 0, "all of it is delivered");
     kill(&mut story, &[a, b]);
     let (second, answer) = story.put(f, KEY, None);
     assert_eq!(
@@ -113,21 +113,21 @@ fn fallback_mints_after_handoff() {
 /// answered loses its disk. The write succeeds, and the two copies that are left preserve it.
 #[test]
 fn a_write_outlasts_the_hint_of_its_coordinator_and_the_disk_of_a_replica() {
-    let mut options = sloppy(105);
+    let mut options = sloppy_options(105);
     options.nodes = 4;
-    options.extras.wipe = true;
+    options.dir_faults.wipe = true;
     let mut story = Story::with(options);
     let [a, b, c] = owners(&story);
-    let f = others(&story)[0];
+    let f = non_owners(&story)[0];
     let set_cut = |story: &mut Story, is_cut| {
         for node in [a, b, c] {
             story.world.network.set_cut(f, node, is_cut);
         }
     };
     set_cut(&mut story, true);
-    let write = story.prepare(KEY, false, None, Condition::None);
-    story.world.history.ops[write.at()].w = 3;
-    let serial = story.start(f, write);
+    let write = story.prepare_write(KEY, false, None, Condition::None);
+    story.world.history.ops[write.index()].w = 3;
+    let serial = story.start_write(f, write);
     story.wait(900); // the forwards to all owners are lost
     story.world.pause(c);
     set_cut(&mut story, false);
@@ -136,14 +136,14 @@ fn a_write_outlasts_the_hint_of_its_coordinator_and_the_disk_of_a_replica() {
     story.world.network.set_cut(f, a, false);
     story.wait(300);
     assert_eq!(
-        hints(&story, f),
+        hint_count(&story, f),
         0,
         "the coordinator has delivered its hint"
     );
-    assert!(story.world.stored(b, KEY).is_some());
-    story.world.replace_directory(b, None, Image::default());
+    assert!(story.world.stored_record(b, KEY).is_some());
+    story.world.replace_directory(b, None, DiskImage::default());
     story.world.resume(c);
-    assert_eq!(story.hear(serial).ops(), [write]);
+    assert_eq!(story.await_result(serial).ops(), [write]);
     let excuses = Excuses::take().to_string();
     assert!(
         excuses.contains("the coordinator cannot know yet"),
@@ -160,10 +160,10 @@ fn a_write_outlasts_the_hint_of_its_coordinator_and_the_disk_of_a_replica() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_fallback_that_flips_a_hundred_times_loses_nothing() {
-    let mut story = Story::with(sloppy(105));
+    let mut story = Story::with(sloppy_options(105));
     let nodes = owners(&story);
-    let f = others(&story)[0];
-    let mut seen: Option<Seen> = None;
+    let f = non_owners(&story)[0];
+    let mut seen: Option<ReadContext> = None;
     let mut blind = Vec::new();
     for round in 0..100 {
         kill(&mut story, &nodes);
@@ -172,14 +172,14 @@ fn a_fallback_that_flips_a_hundred_times_loses_nothing() {
         let (op, answer) = story.put(f, KEY, context);
         assert!(answer.ops().contains(&op), "round {round}");
         start(&mut story, &nodes);
-        assert_eq!(hints_of_all(&story), 0, "round {round}");
+        assert_eq!(total_hints(&story), 0, "round {round}");
         let read = story.get(nodes[round % 3], KEY, 3);
         if replaced {
             blind.clear();
         }
         blind.push(op);
         assert_eq!(read.ops(), blind, "round {round}");
-        seen = Some(read.seen());
+        seen = Some(read.context());
     }
     story.end();
 }
@@ -188,7 +188,7 @@ fn a_fallback_that_flips_a_hundred_times_loses_nothing() {
 /// acknowledged.
 #[test]
 fn a_full_holder_refuses_and_keeps_what_it_has() {
-    let mut options = sloppy(114);
+    let mut options = sloppy_options(114);
     options.limits.hint_bytes_max = 1;
     let mut story = Story::with(options);
     let [a, b, c] = owners(&story);
@@ -196,14 +196,14 @@ fn a_full_holder_refuses_and_keeps_what_it_has() {
     let (first, answer) = story.put(a, KEY, None);
     assert_eq!(answer.ops(), [first], "each has room for one");
     story.wait(200);
-    assert_eq!(hints_of_all(&story), 2);
+    assert_eq!(total_hints(&story), 2);
     let before = story.world.refusals;
-    let op = story.prepare(KEY, false, None, Condition::None);
-    story.world.history.ops[op.at()].w = 3;
+    let op = story.prepare_write(KEY, false, None, Condition::None);
+    story.world.history.ops[op.index()].w = 3;
     let answer = story.send(a, op);
     assert!(answer.code().is_some(), "{answer:?}");
     assert!(before < story.world.refusals, "a limit was met");
-    assert_eq!(hints_of_all(&story), 2);
+    assert_eq!(total_hints(&story), 2);
     start(&mut story, &[b, c]);
     assert!(story.get(c, KEY, 3).ops().contains(&first));
     story.end();
@@ -213,13 +213,13 @@ fn a_full_holder_refuses_and_keeps_what_it_has() {
 /// it again.
 #[test]
 fn a_hint_stays_until_its_owner_has_it_on_disk() {
-    let mut story = Story::with(sloppy(116));
+    let mut story = Story::with(sloppy_options(116));
     let [a, b, c] = owners(&story);
     kill(&mut story, &[b, c]);
     let (op, answer) = story.put(a, KEY, None);
     assert_eq!(answer.ops(), [op]);
     story.wait(200);
-    assert_eq!(hints_of_all(&story), 2);
+    assert_eq!(total_hints(&story), 2);
     for node in [b, c] {
         story.world.processes[node].disk.set_slow(true);
         story.world.start(node);
@@ -233,22 +233,22 @@ fn a_hint_stays_until_its_owner_has_it_on_disk() {
         story.world.processes[node].disk.set_slow(false);
     }
     story.wait(30_000);
-    assert_eq!(hints_of_all(&story), 0);
+    assert_eq!(total_hints(&story), 0);
     story.end();
 }
 
 /// A node that kept hints and restarts delivers them, although no client sends a request.
 #[test]
 fn hints_are_delivered_after_a_restart_without_traffic() {
-    let mut story = Story::with(sloppy(117));
+    let mut story = Story::with(sloppy_options(117));
     let [a, b, c] = owners(&story);
-    let holders = others(&story);
+    let holders = non_owners(&story);
     kill(&mut story, &[b, c]);
     let (op, answer) = story.put(a, KEY, None);
     assert_eq!(answer.ops(), [op]);
     story.wait(200);
     for &node in &holders {
-        assert_eq!(hints(&story, node), 1);
+        assert_eq!(hint_count(&story, node), 1);
         story.world.crash(node, None);
     }
     // Anti-entropy cannot repair the others: the only replica that has the write is down.
@@ -256,7 +256,7 @@ fn hints_are_delivered_after_a_restart_without_traffic() {
     start(&mut story, &[b, c]);
     assert!(story.world.record(b, KEY).is_none());
     start(&mut story, &holders);
-    assert_eq!(hints_of_all(&story), 0);
+    assert_eq!(total_hints(&story), 0);
     assert!(story.world.record(b, KEY).is_some() && story.world.record(c, KEY).is_some());
     story.end();
 }
@@ -265,16 +265,16 @@ fn hints_are_delivered_after_a_restart_without_traffic() {
 /// than its `pw`.
 #[test]
 fn nobody_stands_in_where_that_is_forbidden() {
-    let mut story = Story::with(sloppy(118));
+    let mut story = Story::with(sloppy_options(118));
     let [a, b, c] = owners(&story);
     kill(&mut story, &[b, c]);
-    let strict = story.prepare(KEY, false, None, Condition::None);
-    story.world.history.ops[strict.at()].sloppy = false;
+    let strict = story.prepare_write(KEY, false, None, Condition::None);
+    story.world.history.ops[strict.index()].sloppy = false;
     assert!(story.send(a, strict).code().is_some());
-    let primary = story.prepare(KEY, false, None, Condition::None);
-    story.world.history.ops[primary.at()].pw = 2;
+    let primary = story.prepare_write(KEY, false, None, Condition::None);
+    story.world.history.ops[primary.index()].pw = 2;
     assert!(story.send(a, primary).code().is_some());
-    assert_eq!(hints_of_all(&story), 0);
+    assert_eq!(total_hints(&story), 0);
     start(&mut story, &[b, c]);
     story.end();
 }
@@ -283,9 +283,9 @@ fn nobody_stands_in_where_that_is_forbidden() {
 /// it resumes.
 #[test]
 fn a_holder_that_stood_still_deletes_nothing_new() {
-    let mut story = Story::with(sloppy(144));
+    let mut story = Story::with(sloppy_options(144));
     let [a, b, c] = owners(&story);
-    let holders = others(&story);
+    let holders = non_owners(&story);
     kill(&mut story, &[b, c]);
     let (first, _) = story.put(a, KEY, None);
     for &node in &[b, c] {
@@ -311,11 +311,11 @@ fn a_holder_that_stood_still_deletes_nothing_new() {
 /// it. A node that asks the others about a damaged record asks for hints as well.
 #[test]
 fn a_damaged_copy_is_recovered_by_what_is_kept_for_the_other_owners() {
-    let mut options = sloppy(255);
-    options.limits.recent_bytes_max = 0; // Read from the disk each time.
+    let mut options = sloppy_options(255);
+    options.limits.cache_bytes_max = 0; // Read from the disk each time.
     let mut story = Story::with(options);
     let [a, b, c] = owners(&story);
-    let others = others(&story);
+    let others = non_owners(&story);
     story.world.isolate(b);
     story.world.isolate(c);
     story.wait(10_000);
@@ -328,7 +328,7 @@ fn a_damaged_copy_is_recovered_by_what_is_kept_for_the_other_owners() {
             story.world.network.set_cut(owner, *other, true);
         }
     }
-    assert!(story.world.flip(a, KEY), "the record was there");
+    assert!(story.world.flip_bit(a, KEY), "the record was there");
     story.wait(10_000);
     let record = story.world.record(a, KEY).expect("it was repaired");
     assert!(!record.suspect && record.version_set.siblings().len() == 1);

@@ -6,7 +6,7 @@ use quorate_core::storage::{
 };
 use quorate_ring::NodeUuid;
 use quorate_sim::{story::Story, world::World};
-use quorate_store::memory::Image;
+use quorate_store::memory::DiskImage;
 use quorate_wire::ErrorCode;
 
 const KEY: u32 = 0;
@@ -15,11 +15,11 @@ fn uuid(world: &World, node: usize) -> NodeUuid {
     let stored = world.processes[node]
         .disk
         .synced(Table::Meta, META_IDENTITY_KEY);
-    let identity = Identity::stored(&stored.expect("every directory has one"));
+    let identity = Identity::from_bytes(&stored.expect("every directory has one"));
     identity.expect("it is sound").uuid
 }
 
-fn is_named(world: &World, node: usize) -> bool {
+fn is_uuid_in_ring(world: &World, node: usize) -> bool {
     let id = world.processes[node].id;
     world.rings.newest().directory(id) == Some(uuid(world, node))
 }
@@ -35,14 +35,14 @@ fn a_wiped_node_counts_for_no_read_until_rebuilt() {
     let (op, _) = story.put(a, KEY, None);
     story.wait(1_000);
     let before = uuid(&story.world, b);
-    assert!(is_named(&story.world, b));
-    story.world.replace_directory(b, None, Image::default());
+    assert!(is_uuid_in_ring(&story.world, b));
+    story.world.replace_directory(b, None, DiskImage::default());
     story.world.isolate(c);
     story.world.start(b);
     story.wait(5_000);
     assert_ne!(uuid(&story.world, b), before);
     assert!(
-        !is_named(&story.world, b),
+        !is_uuid_in_ring(&story.world, b),
         "one owner has not told it what it holds"
     );
     assert_eq!(
@@ -50,12 +50,12 @@ fn a_wiped_node_counts_for_no_read_until_rebuilt() {
         Some(ErrorCode::Unavailable),
         "one replica is away, one does not count"
     );
-    let seen = story.get(a, KEY, 1).seen();
+    let seen = story.get(a, KEY, 1).context();
     let (second, answer) = story.put(a, KEY, Some(seen));
     assert_eq!(answer.ops(), [second], "it counts for writes");
     story.world.network.restore_links();
     story.wait(10_000);
-    assert!(is_named(&story.world, b));
+    assert!(is_uuid_in_ring(&story.world, b));
     story.world.isolate(c);
     assert_eq!(story.get(a, KEY, 2).ops(), [second], "and not {op:?}");
     story.end();
@@ -76,14 +76,14 @@ fn a_restored_backup_reissues_no_dot() {
     // number every few seconds.
     story.wait(5_000);
     let before = uuid(&story.world, a);
-    assert!(story.world.is_recognised(a, &backup));
+    assert!(story.world.is_rollback_detectable(a, &backup));
     story.world.replace_directory(a, None, backup);
     story.world.start(a);
     let (third, _) = story.put(a, KEY, None);
     assert_eq!(story.get(b, KEY, 2).ops(), [first, second, third]);
     story.wait(10_000);
     assert_ne!(uuid(&story.world, a), before);
-    assert!(is_named(&story.world, a), "it has been rebuilt");
+    assert!(is_uuid_in_ring(&story.world, a), "it has been rebuilt");
     assert_eq!(story.get(a, KEY, 1).ops(), [first, second, third]);
     story.end();
 }
@@ -104,7 +104,7 @@ fn a_cloned_directory_is_fenced() {
     let (second, _) = story.put(a, KEY, None);
     let (third, _) = story.put(b, KEY, None);
     story.wait(10_000);
-    assert!(is_named(&story.world, a) && is_named(&story.world, b));
+    assert!(is_uuid_in_ring(&story.world, a) && is_uuid_in_ring(&story.world, b));
     assert_eq!(story.get(b, KEY, 3).ops(), [first, second, third]);
     story.end();
 }
@@ -121,7 +121,7 @@ fn a_new_directory_that_was_opened_again_is_believed_by_who_was_away() {
     story.put(a, KEY, None);
     story.wait(5_000);
     story.world.isolate(c);
-    story.world.replace_directory(b, None, Image::default());
+    story.world.replace_directory(b, None, DiskImage::default());
     story.world.start(b);
     story.wait(3_000);
     let new = uuid(&story.world, b);
@@ -135,7 +135,7 @@ fn a_new_directory_that_was_opened_again_is_believed_by_who_was_away() {
     assert_eq!(uuid(&story.world, b), new);
     story.world.network.restore_links();
     story.wait(10_000);
-    assert!(uuid(&story.world, b) == new && is_named(&story.world, b));
+    assert!(uuid(&story.world, b) == new && is_uuid_in_ring(&story.world, b));
     story.end();
 }
 
@@ -165,7 +165,7 @@ fn a_node_put_back_while_nobody_hears_it_is_told_later() {
     );
     story.wait(20_000);
     assert_ne!(uuid(&story.world, a), before);
-    assert!(is_named(&story.world, a));
+    assert!(is_uuid_in_ring(&story.world, a));
     story.end();
 }
 
@@ -177,10 +177,10 @@ fn every_node_is_wiped_once_and_nothing_is_lost() {
     let (op, _) = story.put(a, KEY, None);
     story.wait(1_000);
     for node in 0..5 {
-        story.world.replace_directory(node, None, Image::default());
+        story.world.replace_directory(node, None, DiskImage::default());
         story.world.start(node);
         story.wait(10_000);
-        assert!(is_named(&story.world, node), "n{}", node + 1);
+        assert!(is_uuid_in_ring(&story.world, node), "n{}", node + 1);
     }
     assert_eq!(story.get(a, KEY, 2).ops(), [op]);
     story.end();

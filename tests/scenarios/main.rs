@@ -97,7 +97,7 @@ fn concurrent_writers_become_siblings_and_a_reader_joins_them() {
     let (second, _) = story.put(b, KEY, None);
     let both = story.get(a, KEY, 2);
     assert_eq!(both.ops(), [first, second]);
-    let (third, answer) = story.put(b, KEY, Some(both.seen()));
+    let (third, answer) = story.put(b, KEY, Some(both.context()));
     assert_eq!(answer.ops(), [third]);
     assert_eq!(story.get(a, KEY, 2).ops(), [third]);
     story.end();
@@ -109,7 +109,7 @@ fn a_stale_context_replaces_only_what_it_had_seen() {
     let a = story.owner(KEY, 0);
     let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
-    let stale = story.get(b, KEY, 2).seen();
+    let stale = story.get(b, KEY, 2).context();
     let (second, _) = story.put(a, KEY, Some(stale.clone()));
     let (third, _) = story.put(b, KEY, Some(stale));
     assert_eq!(story.get(a, KEY, 3).ops(), [second, third]);
@@ -120,14 +120,14 @@ fn a_stale_context_replaces_only_what_it_had_seen() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_retry_storm_with_lost_answers_applies_a_write_once() {
     for seed in 0..5 {
-        let mut options = Options::calm(seed);
+        let mut options = Options::fault_free(seed);
         options.net.client_loss = 400_000;
         options.net.loss = 100_000;
         let mut story = Story::with(options);
-        let op = story.prepare(KEY, false, None, Condition::None);
+        let op = story.prepare_write(KEY, false, None, Condition::None);
         for round in 0..12 {
             let node = story.owner(KEY, round % 3);
-            story.start(node, op);
+            story.start_write(node, op);
             story.wait(3);
         }
         story.wait(5_000);
@@ -145,7 +145,7 @@ fn a_retry_after_the_write_was_replaced_does_not_bring_it_back() {
     let b = story.owner(KEY, 1);
     let c = story.owner(KEY, 2);
     let (first, _) = story.put(a, KEY, None);
-    let seen = story.get(a, KEY, 2).seen();
+    let seen = story.get(a, KEY, 2).context();
     let (second, _) = story.put(b, KEY, Some(seen));
     let again = story.send(c, first);
     assert_eq!(again.ops(), [second], "the retry is told what is live now");
@@ -161,7 +161,7 @@ fn a_retry_at_a_node_that_missed_everything_is_recognised() {
     let c = story.owner(KEY, 2);
     story.world.isolate(c);
     let (first, _) = story.put(a, KEY, None);
-    let seen = story.get(a, KEY, 2).seen();
+    let seen = story.get(a, KEY, 2).context();
     let (second, _) = story.put(b, KEY, Some(seen));
     story.world.network.restore_links();
     let again = story.send(c, first);
@@ -176,7 +176,7 @@ fn a_coordinator_that_forgot_the_key_does_not_reuse_its_dots() {
     let a = story.owner(KEY, 0);
     let (first, _) = story.put(a, KEY, None);
     story.wait(1_000);
-    assert!(story.world.lose(a, KEY), "the record was there");
+    assert!(story.world.lose_record(a, KEY), "the record was there");
     let (second, _) = story.put(a, KEY, None);
     assert_eq!(story.get(a, KEY, 3).ops(), [first, second]);
     story.end();
@@ -190,7 +190,7 @@ fn a_power_cut_between_send_and_fsync_does_not_reuse_the_dot() {
     story.wait(1_000);
     // The coordinator's own sync is so slow that the other two replicas acknowledge before it.
     story.world.processes[a].disk.set_slow(true);
-    let seen = story.get(a, KEY, 2).seen();
+    let seen = story.get(a, KEY, 2).context();
     let (second, answer) = story.put(a, KEY, Some(seen));
     assert_eq!(answer.ops(), [second]);
     story.world.crash(a, None);
@@ -251,7 +251,7 @@ fn a_deleted_key_stays_deleted_when_an_old_copy_returns() {
     story.put(a, KEY, None);
     story.wait(1_000);
     story.world.crash(b, None);
-    let seen = story.get(a, KEY, 2).seen();
+    let seen = story.get(a, KEY, 2).context();
     story.delete(a, KEY, seen);
     assert_eq!(story.get(a, KEY, 2).ops(), []);
     story.world.start(b);
@@ -270,7 +270,7 @@ fn a_clock_in_the_future_dooms_nobody() {
         .clock
         .set_offset(1_000 * 3_600 * 1_000);
     story.put(a, KEY, None);
-    let seen = story.get(b, KEY, 2).seen();
+    let seen = story.get(b, KEY, 2).context();
     let (second, _) = story.put(b, KEY, Some(seen));
     assert_eq!(story.get(a, KEY, 3).ops(), [second]);
     story.end();
@@ -316,12 +316,12 @@ fn two_racing_conditional_writes_never_leave_one_value_for_two_oks() {
     let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
     story.wait(1_000);
-    let seen = story.get(a, KEY, 3).seen();
-    let first = story.prepare(KEY, false, Some(seen.clone()), Condition::IfMatch);
-    let second = story.prepare(KEY, false, Some(seen), Condition::IfMatch);
-    let one = story.start(a, first);
-    let two = story.start(b, second);
-    let failed = [story.hear(one), story.hear(two)].map(|answer| answer.code());
+    let seen = story.get(a, KEY, 3).context();
+    let first = story.prepare_write(KEY, false, Some(seen.clone()), Condition::IfMatch);
+    let second = story.prepare_write(KEY, false, Some(seen), Condition::IfMatch);
+    let one = story.start_write(a, first);
+    let two = story.start_write(b, second);
+    let failed = [story.await_result(one), story.await_result(two)].map(|answer| answer.code());
     let live = story.get(a, KEY, 3).ops();
     match failed {
         [None, None] => assert_eq!(live, [first, second]),

@@ -6,35 +6,35 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_sim::{Options, story::Story};
-use quorate_wire::{Defect, Difference};
+use quorate_wire::{Defect, ReplicaDifference};
 
 const KEY: u32 = 0;
 const HOUR: Duration = Duration::from_hours(1);
 
 /// Returns a cluster that, after its start, neither compares Merkle trees nor scrubs for an hour.
-fn sleepy(seed: u64) -> Story {
-    let mut options = Options::calm(seed);
-    options.trees.interval = HOUR;
-    options.trees.audit_pause = HOUR;
+fn without_background_repair(seed: u64) -> Story {
+    let mut options = Options::fault_free(seed);
+    options.anti_entropy.interval = HOUR;
+    options.anti_entropy.audit_pause = HOUR;
     Story::with(options)
 }
 
 fn scrub(story: &mut Story, node: usize) {
     let machine = story.world.processes[node].machine.as_mut();
-    let wish = machine.expect("it runs").scrub(true).wished;
+    let requested = machine.expect("it runs").scrub(true).requested;
     story.world.handle_outputs(node);
     story.wait(2_000);
     let machine = story.world.processes[node].machine.as_mut();
     let progress = machine.expect("it runs").scrub(false);
-    assert!(wish <= progress.fulfilled, "{progress:?}");
+    assert!(requested <= progress.fulfilled, "{progress:?}");
 }
 
-fn verify(story: &mut Story) -> Vec<Difference> {
+fn verify(story: &mut Story) -> Vec<ReplicaDifference> {
     let mut after = Bytes::new();
     let mut found = Vec::new();
     loop {
         let page = story.world.verify_page(after).expect("an answer");
-        assert!(page.silent.is_empty() && page.unlisted.is_empty());
+        assert!(page.silent.is_empty() && page.unlistable_nodes.is_empty());
         found.extend(page.differences);
         match page.next {
             Some(next) => after = next,
@@ -46,13 +46,13 @@ fn verify(story: &mut Story) -> Vec<Difference> {
 /// The cache hides damage to the disk. A scrub reads the disk.
 #[test]
 fn a_scrub_finds_damage_behind_what_is_remembered() {
-    let mut story = sleepy(71);
+    let mut story = without_background_repair(71);
     let a = story.owner(KEY, 0);
     let b = story.owner(KEY, 1);
     let (first, _) = story.put(a, KEY, None);
     story.wait(1_000);
     // A record that the engine cannot list is left to the comparisons, which sleep here.
-    assert!(story.world.flip(b, KEY), "the record was there");
+    assert!(story.world.flip_bit(b, KEY), "the record was there");
     assert!(story.world.record(b, KEY).is_none(), "it is unreadable");
     assert_eq!(story.get(b, KEY, 1).ops(), [first], "as remembered");
     scrub(&mut story, b);
@@ -60,7 +60,7 @@ fn a_scrub_finds_damage_behind_what_is_remembered() {
     let repaired = story.world.processes[b]
         .machine
         .as_ref()
-        .map(|node| node.view().repaired());
+        .map(|node| node.view().repaired_records());
     assert_eq!(repaired, Some(1));
     story.end();
 }
@@ -68,21 +68,21 @@ fn a_scrub_finds_damage_behind_what_is_remembered() {
 /// A scrub requested while another pass is running is fulfilled only by a new, complete pass.
 #[test]
 fn a_wish_during_a_pass_begins_anew_and_further_ones_wait() {
-    let mut story = sleepy(72);
+    let mut story = without_background_repair(72);
     let a = story.owner(KEY, 0);
     let machine = story.world.processes[a].machine.as_mut().expect("it runs");
-    let wishes = [(); 3].map(|()| machine.scrub(true).wished);
+    let requests = [(); 3].map(|()| machine.scrub(true).requested);
     story.world.handle_outputs(a);
     story.wait(2_000);
     let machine = story.world.processes[a].machine.as_mut().expect("it runs");
-    assert_eq!(machine.scrub(false).fulfilled, wishes[2]);
+    assert_eq!(machine.scrub(false).fulfilled, requests[2]);
     story.end();
 }
 
 /// `verify` finds each kind of difference on the right node, and nothing else.
 #[test]
 fn verify_names_what_is_damaged_missing_old_and_nothing_else() {
-    let mut story = sleepy(174);
+    let mut story = without_background_repair(174);
     let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
     let others: Vec<u32> = (1..200)
         .filter(|key| (0..3).all(|position| owners.contains(&story.owner(*key, position))))
@@ -95,16 +95,16 @@ fn verify_names_what_is_damaged_missing_old_and_nothing_else() {
     }
     story.wait(1_000);
     assert_eq!(verify(&mut story), []);
-    let old = story.world.stored(owners[2], KEY).expect("it is there");
+    let old = story.world.stored_record(owners[2], KEY).expect("it is there");
     let node = story.owner(KEY, 0);
     story.put(node, KEY, None);
     story.wait(1_000);
-    story.world.go_back(owners[2], KEY, old);
-    assert!(story.world.flip(owners[0], keys[1]));
-    assert!(story.world.lose(owners[1], keys[2]));
+    story.world.revert_record(owners[2], KEY, old);
+    assert!(story.world.flip_bit(owners[0], keys[1]));
+    assert!(story.world.lose_record(owners[1], keys[2]));
     let mut found: Vec<(Defect, Bytes, String)> = verify(&mut story)
         .into_iter()
-        .map(|difference| (difference.what, difference.key, difference.node))
+        .map(|difference| (difference.defect, difference.key, difference.node))
         .collect();
     found.sort_unstable();
     let key = |at: usize| story.world.workload.keys()[keys[at] as usize].clone();
@@ -122,7 +122,7 @@ fn verify_names_what_is_damaged_missing_old_and_nothing_else() {
 /// `verify` names a node that is down, and reports no differences for it.
 #[test]
 fn verify_names_who_is_away() {
-    let mut story = sleepy(74);
+    let mut story = without_background_repair(74);
     let a = story.owner(KEY, 0);
     let b = story.owner(KEY, 1);
     story.put(a, KEY, None);

@@ -1,17 +1,17 @@
 //! What sets, counters, renewals and indexes keep on the disk.
 
 use quorate_core::{
-    model::versions::{VersionSet, listed_digest},
+    model::versions::{VersionSet, listing_digest},
     storage::{RecordKey, Table, format},
 };
 use quorate_sim::{story::Story, world::clock::unix_ms};
 use quorate_wire::{
     BucketChange, BucketOptions, ErrorCode, GetReply, GetRequest, IndexInfo, Mode, Request,
-    Response, Update, WriteRequest,
+    Response, UpdateKind, WriteRequest,
 };
 
 /// Returns a cluster in which all nodes own the keys of the bucket `merged`.
-fn with_a_bucket(mode: Mode, sorted: bool) -> Story {
+fn with_bucket(mode: Mode, sorted: bool) -> Story {
     let mut story = Story::begin(1);
     let options = BucketOptions {
         mode: Some(mode),
@@ -19,20 +19,20 @@ fn with_a_bucket(mode: Mode, sorted: bool) -> Story {
         n: Some(5),
         ..BucketOptions::default()
     };
-    story.ask(
+    story.request(
         0,
-        BucketChange::Create(options).of("merged").within(5_000),
+        BucketChange::Create(options).for_bucket("merged").with_timeout(5_000),
         5_000,
     );
     story
 }
 
-fn write(update: Update, op: u8, resent: bool) -> WriteRequest {
+fn write_request(update: UpdateKind, op: u8, resent: bool) -> WriteRequest {
     let value = match update {
-        Update::Increment => "1",
-        Update::Set => r#"{"term":"same"}"#,
-        Update::Add | Update::Append | Update::Read | Update::Expire | Update::Renew => "",
-        Update::Patch => "{}",
+        UpdateKind::Increment => "1",
+        UpdateKind::Set => r#"{"term":"same"}"#,
+        UpdateKind::Add | UpdateKind::Append | UpdateKind::Read | UpdateKind::Expire | UpdateKind::Renew => "",
+        UpdateKind::Patch => "{}",
     };
     WriteRequest {
         bucket: "merged".to_owned(),
@@ -54,9 +54,9 @@ fn a_blind_delete_is_refused_where_it_would_remove_nothing() {
         let delete = WriteRequest {
             value: None,
             blind: true,
-            ..write(Update::Set, 1, false)
+            ..write_request(UpdateKind::Set, 1, false)
         };
-        let answer = with_a_bucket(mode, false).ask(0, Request::Delete(delete), 5_000);
+        let answer = with_bucket(mode, false).request(0, Request::Delete(delete), 5_000);
         assert!(
             matches!(&answer, Some(Response::Error(error)) if error.message.contains("blind")),
             "{answer:?}"
@@ -65,9 +65,9 @@ fn a_blind_delete_is_refused_where_it_would_remove_nothing() {
 }
 
 /// Applies an update through the first node, and returns that node's only record.
-fn apply(story: &mut Story, update: Update, op: u8, resent: bool) -> VersionSet {
-    let put = Request::Put(write(update, op, resent));
-    let answer = story.ask(0, put, 5_000);
+fn apply(story: &mut Story, update: UpdateKind, op: u8, resent: bool) -> VersionSet {
+    let put = Request::Put(write_request(update, op, resent));
+    let answer = story.request(0, put, 5_000);
     assert!(matches!(answer, Some(Response::Written(_))), "{answer:?}");
     story.wait(100);
     let objects = story.world.processes[0].disk.objects().unwrap_or_default();
@@ -82,10 +82,10 @@ fn apply(story: &mut Story, update: Update, op: u8, resent: bool) -> VersionSet 
 
 #[test]
 fn a_member_that_is_added_again_has_one_value() {
-    let mut story = with_a_bucket(Mode::Siblings, true);
+    let mut story = with_bucket(Mode::Siblings, true);
     for op in 1..12 {
-        let held = apply(&mut story, Update::Add, op, false);
-        assert_eq!(held.siblings().len(), usize::from(op).min(8));
+        let stored = apply(&mut story, UpdateKind::Add, op, false);
+        assert_eq!(stored.siblings().len(), usize::from(op).min(8));
         assert_eq!(read(&mut story, 2).siblings.len(), 1);
     }
 }
@@ -99,7 +99,7 @@ fn read(story: &mut Story, r: u8) -> GetReply {
         timeout_ms: 5_000,
         ..GetRequest::default()
     };
-    let Some(Response::Got(got)) = story.ask(0, Request::Get(get), 5_000) else {
+    let Some(Response::Got(got)) = story.request(0, Request::Get(get), 5_000) else {
         panic!("the key is read")
     };
     got
@@ -110,9 +110,9 @@ fn remove(story: &mut Story, seen: GetReply) {
     let delete = WriteRequest {
         value: None,
         context: seen.context,
-        ..write(Update::Set, 99, false)
+        ..write_request(UpdateKind::Set, 99, false)
     };
-    let answer = story.ask(0, Request::Delete(delete), 5_000);
+    let answer = story.request(0, Request::Delete(delete), 5_000);
     assert!(matches!(answer, Some(Response::Written(_))), "{answer:?}");
 }
 
@@ -120,18 +120,18 @@ fn remove(story: &mut Story, seen: GetReply) {
 #[test]
 fn a_removed_member_does_not_return_with_the_first_attempt_of_its_add() {
     for earlier in [1, 10] {
-        let mut story = with_a_bucket(Mode::Siblings, true);
+        let mut story = with_bucket(Mode::Siblings, true);
         for op in 1..=earlier {
-            apply(&mut story, Update::Add, op, false);
+            apply(&mut story, UpdateKind::Add, op, false);
         }
         story.world.isolate(4);
         let first = WriteRequest {
             w: Some(1),
-            ..write(Update::Add, 20, false)
+            ..write_request(UpdateKind::Add, 20, false)
         };
-        let first = story.ask(4, Request::Put(first), 5_000);
+        let first = story.request(4, Request::Put(first), 5_000);
         assert!(matches!(first, Some(Response::Written(_))), "{first:?}");
-        apply(&mut story, Update::Add, 20, true);
+        apply(&mut story, UpdateKind::Add, 20, true);
         let seen = read(&mut story, 3);
         remove(&mut story, seen);
         story.world.network.restore_links();
@@ -142,17 +142,17 @@ fn a_removed_member_does_not_return_with_the_first_attempt_of_its_add() {
 
 #[test]
 fn a_renewal_changes_the_digest_of_a_value_and_does_not_save_it_from_a_delete() {
-    let mut story = with_a_bucket(Mode::Siblings, false);
-    apply(&mut story, Update::Set, 1, false);
+    let mut story = with_bucket(Mode::Siblings, false);
+    apply(&mut story, UpdateKind::Set, 1, false);
     let seen = read(&mut story, 5);
     let renewal = WriteRequest {
         ttl_ms: Some(600_000),
-        ..write(Update::Renew, 2, false)
+        ..write_request(UpdateKind::Renew, 2, false)
     };
-    story.ask(1, Request::Put(renewal), 5_000);
+    story.request(1, Request::Put(renewal), 5_000);
     let renewed = read(&mut story, 5).siblings;
     assert_eq!(renewed[0].dot, seen.siblings[0].dot);
-    assert_ne!(listed_digest(&renewed), listed_digest(&seen.siblings));
+    assert_ne!(listing_digest(&renewed), listing_digest(&seen.siblings));
     remove(&mut story, seen);
     assert_eq!(read(&mut story, 5).siblings, []);
 }
@@ -160,30 +160,30 @@ fn a_renewal_changes_the_digest_of_a_value_and_does_not_save_it_from_a_delete() 
 /// One side removes the first attempt of an add. On the other, its retry meets another add.
 #[test]
 fn an_add_that_no_removal_has_seen_stays() {
-    let mut story = with_a_bucket(Mode::Siblings, true);
+    let mut story = with_bucket(Mode::Siblings, true);
     story.world.isolate(4);
     story.wait(10_000);
     let alone = |op| WriteRequest {
         w: Some(1),
-        ..write(Update::Add, op, false)
+        ..write_request(UpdateKind::Add, op, false)
     };
-    let Some(Response::Written(first)) = story.ask(4, Request::Put(alone(1)), 5_000) else {
+    let Some(Response::Written(first)) = story.request(4, Request::Put(alone(1)), 5_000) else {
         panic!("the add succeeds")
     };
     let removal = WriteRequest {
         value: None,
-        update: Update::Set,
+        update: UpdateKind::Set,
         context: Some(first.context),
         ..alone(2)
     };
     assert!(matches!(
-        story.ask(4, Request::Delete(removal), 5_000),
+        story.request(4, Request::Delete(removal), 5_000),
         Some(Response::Written(_))
     ));
-    apply(&mut story, Update::Add, 3, false);
-    let retried = apply(&mut story, Update::Add, 1, true);
+    apply(&mut story, UpdateKind::Add, 3, false);
+    let retried = apply(&mut story, UpdateKind::Add, 1, true);
     assert_eq!(
-        apply(&mut story, Update::Add, 1, true),
+        apply(&mut story, UpdateKind::Add, 1, true),
         retried,
         "a known retry changes nothing"
     );
@@ -194,12 +194,12 @@ fn an_add_that_no_removal_has_seen_stays() {
 
 #[test]
 fn a_patch_of_a_strong_key_takes_conditions_keeps_the_expiry_and_applies_once() {
-    let mut story = with_a_bucket(Mode::Strong, false);
+    let mut story = with_bucket(Mode::Strong, false);
     let patch = |op, resent, text: &'static str| WriteRequest {
         value: Some(text.into()),
-        ..write(Update::Patch, op, resent)
+        ..write_request(UpdateKind::Patch, op, resent)
     };
-    let mut send = |node, request| match story.ask(node, Request::Put(request), 5_000) {
+    let mut send = |node, request| match story.request(node, Request::Put(request), 5_000) {
         Some(Response::Written(written)) => Ok(written.version),
         Some(Response::Error(error)) => Err(error.code),
         other => panic!("{other:?}"),
@@ -228,59 +228,59 @@ fn a_patch_of_a_strong_key_takes_conditions_keeps_the_expiry_and_applies_once() 
         timeout_ms: 5_000,
         ..GetRequest::default()
     };
-    let Some(Response::Got(got)) = story.ask(1, Request::Get(get), 5_000) else {
+    let Some(Response::Got(got)) = story.request(1, Request::Get(get), 5_000) else {
         panic!("the key is read")
     };
-    let held = &got.siblings[0];
-    assert_eq!(held.value, Some(r#"{"b":1.10}"#.into()));
-    assert!(held.expires_at_ms.is_some() && held.content_type.is_some());
+    let stored = &got.siblings[0];
+    assert_eq!(stored.value, Some(r#"{"b":1.10}"#.into()));
+    assert!(stored.expires_at_ms.is_some() && stored.content_type.is_some());
 }
 
 /// A node that has missed a write asks the others before it renews.
 #[test]
 fn a_renewal_lengthens_a_life_and_revives_no_expired_or_deleted_value() {
     for mode in [Mode::Siblings, Mode::Strong] {
-        let mut story = with_a_bucket(mode, false);
+        let mut story = with_bucket(mode, false);
         let put = |story: &mut Story, node, update, op, ttl_ms| {
             let request = WriteRequest {
                 ttl_ms: Some(ttl_ms),
-                ..write(update, op, false)
+                ..write_request(update, op, false)
             };
-            match story.ask(node, Request::Put(request), 5_000) {
+            match story.request(node, Request::Put(request), 5_000) {
                 Some(Response::Written(written)) => Ok(written),
                 Some(Response::Error(error)) => Err(error.code),
                 other => panic!("{other:?}"),
             }
         };
-        put(&mut story, 0, Update::Set, 1, 2_000).unwrap();
-        put(&mut story, 1, Update::Renew, 2, 8_000).unwrap();
+        put(&mut story, 0, UpdateKind::Set, 1, 2_000).unwrap();
+        put(&mut story, 1, UpdateKind::Renew, 2, 8_000).unwrap();
         story.wait(5_000);
-        put(&mut story, 2, Update::Renew, 3, 1_000).unwrap();
+        put(&mut story, 2, UpdateKind::Renew, 3, 1_000).unwrap();
         story.wait(2_000);
-        let expired = put(&mut story, 0, Update::Renew, 4, 1_000);
+        let expired = put(&mut story, 0, UpdateKind::Renew, 4, 1_000);
         assert_eq!(expired.unwrap_err(), ErrorCode::NotFound);
 
-        let written = put(&mut story, 0, Update::Set, 5, 600_000).unwrap();
+        let written = put(&mut story, 0, UpdateKind::Set, 5, 600_000).unwrap();
         story.wait(100);
         story.world.isolate(4);
         let delete = WriteRequest {
             value: None,
             context: Some(written.context),
-            ..write(Update::Set, 6, false)
+            ..write_request(UpdateKind::Set, 6, false)
         };
-        let deleted = story.ask(0, Request::Delete(delete), 5_000);
+        let deleted = story.request(0, Request::Delete(delete), 5_000);
         assert!(matches!(deleted, Some(Response::Written(_))), "{deleted:?}");
         let alone = WriteRequest {
             w: (mode == Mode::Siblings).then_some(1),
             timeout_ms: 500,
             ttl_ms: Some(0),
-            ..write(Update::Renew, 8, false)
+            ..write_request(UpdateKind::Renew, 8, false)
         };
-        let alone = story.ask(4, Request::Put(alone), 5_000);
+        let alone = story.request(4, Request::Put(alone), 5_000);
         assert!(matches!(alone, Some(Response::Error(_))), "{alone:?}");
         story.world.network.restore_links();
         story.wait(3_000);
-        let late = put(&mut story, 4, Update::Renew, 7, 1_000);
+        let late = put(&mut story, 4, UpdateKind::Renew, 7, 1_000);
         assert_eq!(late.unwrap_err(), ErrorCode::NotFound);
     }
 }
@@ -289,8 +289,8 @@ fn a_renewal_lengthens_a_life_and_revives_no_expired_or_deleted_value() {
 fn the_duplicate_of_a_retry_changes_the_hash_and_is_not_folded_early() {
     let count = |resent| {
         apply(
-            &mut with_a_bucket(Mode::Counter, false),
-            Update::Increment,
+            &mut with_bucket(Mode::Counter, false),
+            UpdateKind::Increment,
             1,
             resent,
         )
@@ -307,22 +307,22 @@ fn the_duplicate_of_a_retry_changes_the_hash_and_is_not_folded_early() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_write_brings_its_entries_although_an_earlier_one_has_them() {
     for step in 1..20 {
-        let mut story = with_a_bucket(Mode::Siblings, false);
+        let mut story = with_bucket(Mode::Siblings, false);
         let index = IndexInfo {
             name: "terms".to_owned(),
             pointer: "/term".to_owned(),
             ..IndexInfo::default()
         };
-        story.ask(
+        story.request(
             0,
-            BucketChange::CreateIndex(index).of("merged").within(5_000),
+            BucketChange::CreateIndex(index).for_bucket("merged").with_timeout(5_000),
             5_000,
         );
         story.wait(5_000);
         story.world.processes[1].disk.set_slow(true);
         story.world.processes[1].disk.set_full(true);
         for op in [1, 2] {
-            story.ask(0, Request::Put(write(Update::Set, op, false)), 5_000);
+            story.request(0, Request::Put(write_request(UpdateKind::Set, op, false)), 5_000);
         }
         story.wait(step * step);
         story.world.processes[1].disk.set_full(false);

@@ -8,15 +8,15 @@ const KEY: u32 = 0;
 /// Two acknowledgements from one node count once.
 #[test]
 fn doubled_acknowledgements_count_once() {
-    let mut options = Options::calm(18);
+    let mut options = Options::fault_free(18);
     options.net.duplicate = 1_000_000;
     let mut story = Story::with(options);
     let a = story.owner(KEY, 0);
     let b = story.owner(KEY, 1);
     let c = story.owner(KEY, 2);
     story.world.isolate(c);
-    let three = story.prepare(KEY, false, None, Condition::None);
-    story.world.history.ops[three.at()].w = 3;
+    let three = story.prepare_write(KEY, false, None, Condition::None);
+    story.world.history.ops[three.index()].w = 3;
     let answer = story.send(a, three);
     assert_ne!(answer.code(), None, "two nodes are not three");
     let (two, answer) = story.put(b, KEY, None);
@@ -56,15 +56,15 @@ fn a_node_that_stood_still_undoes_nothing() {
     let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
     story.wait(1_000);
-    let late = story.prepare(KEY, false, None, Condition::None);
-    let serial = story.start(a, late);
+    let late = story.prepare_write(KEY, false, None, Condition::None);
+    let serial = story.start_write(a, late);
     story.world.pause(a);
-    let seen = story.get(b, KEY, 2).seen();
+    let seen = story.get(b, KEY, 2).context();
     let (newer, _) = story.put(b, KEY, Some(seen));
     story.wait(30_000);
     story.world.resume(a);
     story.wait(1_000);
-    story.hear(serial);
+    story.await_result(serial);
     let live = story.get(b, KEY, 3).ops();
     assert!(live.contains(&newer), "{live:?}");
     story.end();
@@ -80,8 +80,8 @@ fn a_value_read_once_is_read_again_after_a_power_cut() {
     let c = story.owner(KEY, 2);
     story.world.isolate(c);
     story.world.processes[b].disk.set_slow(true);
-    let op = story.prepare(KEY, false, None, Condition::None);
-    story.start(a, op);
+    let op = story.prepare_write(KEY, false, None, Condition::None);
+    story.start_write(a, op);
     story.wait(4);
     let read = story.get(a, KEY, 2).ops();
     story.world.crash(a, None);

@@ -9,13 +9,13 @@ use quorate_wire::{Condition, ErrorCode, Request, Response, WriteRequest};
 const MS: u64 = 1_000_000;
 const KEYS: u32 = 24;
 const NODES: usize = 6;
-const LOCKS: &str = "locks";
+const LOCK_BUCKET: &str = "locks";
 
 type Links = Vec<(usize, usize)>;
 
 /// Returns a cluster in which every key has a value on all its replicas, and the puts of these values.
-fn begin(seed: u64) -> (Story, Vec<OpIndex>) {
-    let mut options = Options::calm(seed);
+fn filled_cluster(seed: u64) -> (Story, Vec<OpIndex>) {
+    let mut options = Options::fault_free(seed);
     options.nodes = NODES;
     options.sloppy = true;
     options.workload.keys = KEYS as usize;
@@ -26,13 +26,13 @@ fn begin(seed: u64) -> (Story, Vec<OpIndex>) {
     (story, old)
 }
 
-fn one_way(from: &[usize], to: &[usize]) -> Links {
+fn one_way_links(from: &[usize], to: &[usize]) -> Links {
     let pairs = from.iter().flat_map(|a| to.iter().map(move |b| (*a, *b)));
     pairs.collect()
 }
 
-fn between(one: &[usize], other: &[usize]) -> Links {
-    [one_way(one, other), one_way(other, one)].concat()
+fn links_between(one: &[usize], other: &[usize]) -> Links {
+    [one_way_links(one, other), one_way_links(other, one)].concat()
 }
 
 fn cut(story: &mut Story, links: &Links) {
@@ -51,15 +51,15 @@ fn owners(story: &Story, key: u32) -> [usize; 3] {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn three_seconds_after_a_network_partition_no_sloppy_request_fails_or_waits() {
     let cuts = [
-        between(&[0, 1], &[2, 3, 4, 5]),
-        between(&[0, 2, 4], &[1, 3, 5]),
-        one_way(&[4, 5], &[0, 1, 2, 3]),
-        between(&[0, 1], &[3, 4, 5]),
-        between(&[0], &[2]),
+        links_between(&[0, 1], &[2, 3, 4, 5]),
+        links_between(&[0, 2, 4], &[1, 3, 5]),
+        one_way_links(&[4, 5], &[0, 1, 2, 3]),
+        links_between(&[0, 1], &[3, 4, 5]),
+        links_between(&[0], &[2]),
     ];
     let mut unknown = 0;
     for (seed, links) in (600..).zip(cuts) {
-        let (mut story, old) = begin(seed);
+        let (mut story, old) = filled_cluster(seed);
         cut(&mut story, &links);
         story.wait(3_000);
         for (key, old) in (0..KEYS).zip(old) {
@@ -91,9 +91,9 @@ fn three_seconds_after_a_network_partition_no_sloppy_request_fails_or_waits() {
 
 #[test]
 fn a_read_that_begins_with_the_network_partition_is_answered() {
-    let (mut story, old) = begin(610);
+    let (mut story, old) = filled_cluster(610);
     let [a, b, c] = owners(&story, 0);
-    cut(&mut story, &between(&[a], &[b, c]));
+    cut(&mut story, &links_between(&[a], &[b, c]));
     assert_eq!(story.get(a, 0, 2).ops(), [old[0]]);
     story.end();
 }
@@ -101,13 +101,13 @@ fn a_read_that_begins_with_the_network_partition_is_answered() {
 /// A delete removes only what its client has seen, so a hinted tombstone does not prove the key is gone.
 #[test]
 fn fallbacks_with_only_a_tombstone_do_not_know_that_a_key_is_gone() {
-    let (mut story, old) = begin(611);
+    let (mut story, old) = filled_cluster(611);
     let owners = owners(&story, 0);
     let others: Vec<usize> = (0..NODES).filter(|node| !owners.contains(node)).collect();
-    cut(&mut story, &between(&owners, &others));
+    cut(&mut story, &links_between(&owners, &others));
     story.wait(3_000);
     let (_, answer) = story.put(others[0], 0, None);
-    story.delete(others[1], 0, answer.seen());
+    story.delete(others[1], 0, answer.context());
     for node in others.iter().copied() {
         assert_eq!(story.get(node, 0, 2).code(), Some(ErrorCode::Unavailable));
     }
@@ -121,9 +121,9 @@ fn fallbacks_with_only_a_tombstone_do_not_know_that_a_key_is_gone() {
 /// sloppy reads nevertheless. One or both of the restarted nodes are replicas.
 #[test]
 fn replicas_that_restart_on_the_small_side_still_show_their_values() {
-    let (mut story, old) = begin(617);
+    let (mut story, old) = filled_cluster(617);
     let side = [4, 5];
-    cut(&mut story, &between(&side, &[0, 1, 2, 3]));
+    cut(&mut story, &links_between(&side, &[0, 1, 2, 3]));
     for node in side {
         story.world.crash(node, None);
         story.world.start(node);
@@ -148,10 +148,10 @@ fn replicas_that_restart_on_the_small_side_still_show_their_values() {
 
 #[test]
 fn a_node_that_is_alone_refuses_at_once() {
-    let (mut story, old) = begin(612);
+    let (mut story, old) = filled_cluster(612);
     let alone = story.owner(0, 0);
     let others: Vec<usize> = (0..NODES).filter(|node| *node != alone).collect();
-    cut(&mut story, &one_way(&others, &[alone]));
+    cut(&mut story, &one_way_links(&others, &[alone]));
     story.wait(3_000);
     let began = story.world.now;
     assert_eq!(story.get(alone, 0, 2).code(), Some(ErrorCode::Unavailable));
@@ -165,21 +165,21 @@ fn a_node_that_is_alone_refuses_at_once() {
 /// A node starts with its clock two minutes behind, and reaches only one node with a correct clock.
 #[test]
 fn a_node_whose_clock_is_not_confirmed_lets_another_one_set_the_expiry() {
-    let (mut story, _) = begin(613);
-    let [late, friend, _] = owners(&story, 0);
+    let (mut story, _) = filled_cluster(613);
+    let [late, peer, _] = owners(&story, 0);
     let others: Vec<usize> = (0..NODES)
-        .filter(|node| ![late, friend].contains(node))
+        .filter(|node| ![late, peer].contains(node))
         .collect();
     story.world.crash(late, None);
     story.world.processes[late].clock.set_offset(-120_000);
-    cut(&mut story, &between(&[late], &others));
+    cut(&mut story, &links_between(&[late], &others));
     story.world.start(late);
     story.wait(5_000);
-    let seen = story.get(friend, 0, 2).seen();
-    let lease = story.prepare(0, false, Some(seen), Condition::None);
-    story.world.history.ops[lease.at()].ttl_ms = 60_000;
+    let seen = story.get(peer, 0, 2).context();
+    let lease = story.prepare_write(0, false, Some(seen), Condition::None);
+    story.world.history.ops[lease.index()].ttl_ms = 60_000;
     assert_eq!(story.send(late, lease).ops(), [lease]);
-    assert_eq!(story.get(friend, 0, 2).ops(), [lease]);
+    assert_eq!(story.get(peer, 0, 2).ops(), [lease]);
     assert_eq!(story.get(late, 0, 1).code(), Some(ErrorCode::Overloaded));
     assert_eq!(
         story.get(late, 1, 1).code(),
@@ -189,9 +189,9 @@ fn a_node_whose_clock_is_not_confirmed_lets_another_one_set_the_expiry() {
     story.end();
 }
 
-fn lock(key: &str, id: u128) -> Request {
+fn lock_request(key: &str, id: u128) -> Request {
     Request::Put(WriteRequest {
-        bucket: LOCKS.to_owned(),
+        bucket: LOCK_BUCKET.to_owned(),
         key: Bytes::copy_from_slice(key.as_bytes()),
         value: Some(Bytes::from_static(b"mine")),
         condition: Condition::IfAbsent,
@@ -206,14 +206,14 @@ fn lock(key: &str, id: u128) -> Request {
 /// no majority. The other nodes answer or refuse, and none of them waits.
 #[test]
 fn strong_requests_do_not_wait_for_owners_that_are_out_of_reach() {
-    let (mut story, _) = begin(614);
-    story.fill_bucket(0, LOCKS, 3, 1);
-    cut(&mut story, &between(&[0, 1], &[3, 4, 5]));
+    let (mut story, _) = filled_cluster(614);
+    story.fill_bucket(0, LOCK_BUCKET, 3, 1);
+    cut(&mut story, &links_between(&[0, 1], &[3, 4, 5]));
     story.wait(3_000);
     for number in 0..120_u8 {
         let node = usize::from(number) % NODES;
         let began = story.world.now;
-        let answer = story.ask(node, lock(&format!("l{number}"), number.into()), 5_000);
+        let answer = story.request(node, lock_request(&format!("l{number}"), number.into()), 5_000);
         match answer {
             Some(Response::Written(_)) => {}
             Some(Response::Error(error)) if node != 2 => {
@@ -231,18 +231,18 @@ fn strong_requests_do_not_wait_for_owners_that_are_out_of_reach() {
 fn a_refused_proposer_does_not_wait_for_an_owner_that_is_out_of_reach() {
     let mut story = Story::with(Options {
         nodes: 3,
-        ..Options::calm(618)
+        ..Options::fault_free(618)
     });
-    story.fill_bucket(0, LOCKS, 3, 1);
-    cut(&mut story, &between(&[0, 1], &[2]));
+    story.fill_bucket(0, LOCK_BUCKET, 3, 1);
+    cut(&mut story, &links_between(&[0, 1], &[2]));
     story.wait(3_000);
     for number in 0..20_u128 {
         let began = story.world.now;
         let serials = [0, 1].map(|node| {
-            let request = lock(&format!("l{number}"), 2 * number + node as u128);
-            story.send_operator(node, request, 5_000)
+            let request = lock_request(&format!("l{number}"), 2 * number + node as u128);
+            story.start_admin(node, request, 5_000)
         });
-        let mut codes = serials.map(|serial| story.hear(serial).code());
+        let mut codes = serials.map(|serial| story.await_result(serial).code());
         codes.sort_by_key(Option::is_some);
         assert_eq!(codes, [None, Some(ErrorCode::Conflict)]);
         assert!(story.world.now - began < 200 * MS);
@@ -257,13 +257,13 @@ fn a_wrong_clock_gives_no_lock_to_two_holders() {
     for (seed, wrong_ms) in [(615, -120_000), (616, 120_000)] {
         let mut story = Story::with(Options {
             nodes: 3,
-            ..Options::calm(seed)
+            ..Options::fault_free(seed)
         });
-        story.fill_bucket(0, LOCKS, 3, 1);
+        story.fill_bucket(0, LOCK_BUCKET, 3, 1);
         story.world.crash(0, None);
         story.world.processes[0].clock.set_offset(wrong_ms);
         for (other, ms) in [(1, 4_000), (2, 8_000)] {
-            let links = between(&[0], &[other]);
+            let links = links_between(&[0], &[other]);
             story.world.inject(Fault::Partition(links, ms * MS));
         }
         story.world.start(0);
@@ -272,8 +272,8 @@ fn a_wrong_clock_gives_no_lock_to_two_holders() {
         let mut taken = 0;
         for number in 0..80_u128 {
             let holders = order.into_iter().filter(|node| {
-                let request = lock(&format!("l{number}"), 2 * number + *node as u128);
-                matches!(story.ask(*node, request, 5_000), Some(Response::Written(_)))
+                let request = lock_request(&format!("l{number}"), 2 * number + *node as u128);
+                matches!(story.request(*node, request, 5_000), Some(Response::Written(_)))
             });
             let holders = holders.count();
             assert!(holders <= 1, "lock {number} has two holders");

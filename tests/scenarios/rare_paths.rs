@@ -9,18 +9,18 @@ use quorate_sim::{
     faults::nemesis::Fault,
     story::{
         Story,
-        admin::{Stage, commit},
+        admin::{NodeChange, commit},
     },
 };
-use quorate_store::memory::Image;
+use quorate_store::memory::DiskImage;
 use quorate_wire::{Condition, ErrorCode, Response};
 
 const KEY: u32 = 0;
 const MS: u64 = 1_000_000;
 
 /// Returns five nodes whose clients have a long timeout, and the three replicas of `KEY`.
-fn begin(seed: u64, sloppy: bool) -> (Story, [usize; 3]) {
-    let mut options = Options::calm(seed);
+fn cluster_and_replicas(seed: u64, sloppy: bool) -> (Story, [usize; 3]) {
+    let mut options = Options::fault_free(seed);
     options.sloppy = sloppy;
     options.workload.timeout = Duration::from_secs(3);
     let story = Story::with(options);
@@ -34,7 +34,7 @@ fn is_refusal(event: &Event) -> bool {
 
 #[test]
 fn a_replica_that_refuses_a_copy_for_a_moment_gets_it_again_soon() {
-    let (mut story, [a, b, c]) = begin(600, false);
+    let (mut story, [a, b, c]) = cluster_and_replicas(600, false);
     story.world.crash(c, None);
     story.world.inject(Fault::DiskFull(b, 100 * MS));
     let began = story.world.now;
@@ -47,25 +47,25 @@ fn a_replica_that_refuses_a_copy_for_a_moment_gets_it_again_soon() {
 
 #[test]
 fn a_replica_that_refuses_a_copy_and_then_dies_gets_a_fallback() {
-    let (mut story, [a, b, c]) = begin(601, true);
+    let (mut story, [a, b, c]) = cluster_and_replicas(601, true);
     let uses_fallback = |event: &Event| matches!(event, Event::FallbackUsed { .. });
     story.world.inject(Fault::DiskFull(b, 100 * MS));
     story.world.inject(Fault::DiskFull(c, 100 * MS));
-    let op = story.prepare(KEY, false, None, Condition::None);
-    let serial = story.start(a, op);
+    let op = story.prepare_write(KEY, false, None, Condition::None);
+    let serial = story.start_write(a, op);
     story.wait(40);
     assert!(story.has_reported(b, is_refusal) && story.has_reported(c, is_refusal));
     assert!(!story.has_reported(a, uses_fallback));
     story.world.crash(b, None);
     story.world.crash(c, None);
-    assert_eq!(story.hear(serial).ops(), [op]);
+    assert_eq!(story.await_result(serial).ops(), [op]);
     assert!(story.has_reported(a, uses_fallback));
     story.end();
 }
 
 #[test]
 fn the_last_replica_hands_a_write_to_a_fallback_if_it_has_no_space() {
-    let (mut story, [a, b, c]) = begin(602, true);
+    let (mut story, [a, b, c]) = cluster_and_replicas(602, true);
     story.world.crash(b, None);
     story.world.crash(c, None);
     story.wait(15_000);
@@ -81,10 +81,10 @@ fn the_last_replica_hands_a_write_to_a_fallback_if_it_has_no_space() {
 /// A sloppy read that succeeds while a replica is dead must not fail because that replica has started.
 #[test]
 fn a_fallback_answers_for_a_replica_that_is_back_but_incomplete() {
-    let (mut story, [a, b, c]) = begin(603, true);
+    let (mut story, [a, b, c]) = cluster_and_replicas(603, true);
     let (op, _) = story.put(a, KEY, None);
     story.wait(1_000);
-    story.world.replace_directory(b, None, Image::default());
+    story.world.replace_directory(b, None, DiskImage::default());
     story.world.isolate(c);
     story.world.start(b);
     story.wait(5_000);
@@ -96,10 +96,10 @@ fn a_fallback_answers_for_a_replica_that_is_back_but_incomplete() {
 
 #[test]
 fn an_emptied_directory_answers_no_read_alone_after_a_restart() {
-    let (mut story, [a, b, c]) = begin(604, false);
+    let (mut story, [a, b, c]) = cluster_and_replicas(604, false);
     story.put(a, KEY, None);
     story.wait(1_000);
-    story.world.replace_directory(b, None, Image::default());
+    story.world.replace_directory(b, None, DiskImage::default());
     story.world.crash(a, None);
     story.world.crash(c, None);
     story.world.start(b);
@@ -122,7 +122,7 @@ fn an_emptied_directory_answers_no_read_alone_after_a_restart() {
 /// After a majority of replicas has answered a read, no later read shows older data, whichever nodes it asks.
 #[test]
 fn a_read_that_has_asked_a_fallback_in_vain_waits_for_its_repair() {
-    let (mut story, [a, b, c]) = begin(605, true);
+    let (mut story, [a, b, c]) = cluster_and_replicas(605, true);
     story.world.network.set_cut(a, b, true);
     let (op, _) = story.put(a, KEY, None);
     story.world.crash(c, None);
@@ -130,7 +130,7 @@ fn a_read_that_has_asked_a_fallback_in_vain_waits_for_its_repair() {
     let now = story.world.now;
     for node in (0..5).filter(|node| *node != a) {
         let delay = if node == b { 1_200 } else { 2_500 };
-        story.world.network.clog(node, a, now + delay * MS);
+        story.world.network.stall(node, a, now + delay * MS);
     }
     assert_eq!(story.get(a, KEY, 2).ops(), [op]);
     assert!(story.has_reached(a, Mark::ReadOutranFallback));
@@ -141,7 +141,7 @@ fn a_read_that_has_asked_a_fallback_in_vain_waits_for_its_repair() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_transfer_ends_although_its_pages_exceed_the_limit_of_keys_in_progress() {
-    let mut options = Options::calm(606);
+    let mut options = Options::fault_free(606);
     options.spare = 1;
     options.workload.keys = 1_500;
     options.limits.replica_keys_max = 16;
@@ -149,8 +149,8 @@ fn a_transfer_ends_although_its_pages_exceed_the_limit_of_keys_in_progress() {
     for key in 0..1_500 {
         story.put(story.owner(key, 0), key, None);
     }
-    let digest = story.stage(0, &[(Stage::Join, 5)]);
-    story.ring(0, commit(&digest)).expect("it is agreed on");
+    let digest = story.stage(0, &[(NodeChange::Join, 5)]);
+    story.ring_request(0, commit(&digest)).expect("it is agreed on");
     story.wait(100);
     story.wait_until_settled();
     assert!(story.has_reached(5, Mark::PageMergedInParts));
@@ -160,7 +160,7 @@ fn a_transfer_ends_although_its_pages_exceed_the_limit_of_keys_in_progress() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_join_resumes_within_its_transfers_after_a_restart() {
-    let mut options = Options::calm(608);
+    let mut options = Options::fault_free(608);
     options.spare = 1;
     options.workload.keys = 500;
     options.limits.transfer_page_bytes = 1;
@@ -168,8 +168,8 @@ fn a_join_resumes_within_its_transfers_after_a_restart() {
     for key in 0..500 {
         story.put(story.owner(key, 0), key, None);
     }
-    let digest = story.stage(0, &[(Stage::Join, 5)]);
-    story.ring(0, commit(&digest)).expect("it is agreed on");
+    let digest = story.stage(0, &[(NodeChange::Join, 5)]);
+    story.ring_request(0, commit(&digest)).expect("it is agreed on");
     while story.world.processes[5]
         .disk
         .objects()
@@ -189,22 +189,22 @@ fn a_join_resumes_within_its_transfers_after_a_restart() {
 /// waited for the new ring only after that quarantine.
 #[test]
 fn a_node_that_rejoins_does_not_quarantine_the_writes_that_waited_for_it() {
-    let mut options = Options::calm(607);
+    let mut options = Options::fault_free(607);
     options.nodes = 4;
     options.workload.keys = 100;
     let mut story = Story::with(options);
-    let digest = story.stage(0, &[(Stage::Leave, 3)]);
-    story.ring(0, commit(&digest)).expect("it is agreed on");
+    let digest = story.stage(0, &[(NodeChange::Leave, 3)]);
+    story.ring_request(0, commit(&digest)).expect("it is agreed on");
     story.wait(10_000);
     story.wait_until_settled();
-    let digest = story.stage(0, &[(Stage::Join, 3)]);
-    story.ring(0, commit(&digest)).expect("it is agreed on");
-    story.world.replace_directory(3, None, Image::default());
+    let digest = story.stage(0, &[(NodeChange::Join, 3)]);
+    story.ring_request(0, commit(&digest)).expect("it is agreed on");
+    story.world.replace_directory(3, None, DiskImage::default());
     story.world.start(3);
     story.world.processes[3].disk.set_slow(true);
     for key in 0..100 {
-        let op = story.prepare(key, false, None, Condition::None);
-        story.start(0, op);
+        let op = story.prepare_write(key, false, None, Condition::None);
+        story.start_write(0, op);
         story.wait(2);
     }
     story.wait(5_000);
@@ -219,10 +219,10 @@ fn a_node_that_rejoins_does_not_quarantine_the_writes_that_waited_for_it() {
 
 #[test]
 fn coordinator_that_becomes_a_replica_does_not_count_its_own_hint_as_a_primary_copy() {
-    let (mut story, replicas) = begin(640, true);
+    let (mut story, replicas) = cluster_and_replicas(640, true);
     let others: Vec<_> = (0..5).filter(|node| !replicas.contains(node)).collect();
     let (fallback, other) = (others[1], others[0]);
-    let leaves = [replicas[0], replicas[1]].map(|node| (Stage::Leave, node));
+    let leaves = [replicas[0], replicas[1]].map(|node| (NodeChange::Leave, node));
     let digest = story.stage(other, &leaves);
     for replica in replicas {
         story.world.network.set_cut(replica, fallback, true);
@@ -234,14 +234,14 @@ fn coordinator_that_becomes_a_replica_does_not_count_its_own_hint_as_a_primary_c
     let mut serials = Vec::new();
     while !story.has_reported(fallback, |event| matches!(event, Event::RingChanged { .. })) {
         assert!(serials.len() < 100, "the ring change has not begun");
-        let op = story.prepare(KEY, false, None, Condition::None);
-        serials.push(story.start(fallback, op));
+        let op = story.prepare_write(KEY, false, None, Condition::None);
+        serials.push(story.start_write(fallback, op));
         story.wait(5);
     }
     assert!(story.has_reported(fallback, |event| matches!(event, Event::Minted { .. })));
     story.wait(200);
     story.world.network.restore_links();
-    let Some(Response::Written(reply)) = story.hear_operator(serials[serials.len() - 2]) else {
+    let Some(Response::Written(reply)) = story.await_admin(serials[serials.len() - 2]) else {
         panic!("the write has failed");
     };
     assert!(!reply.stored_on.contains(&format!("n{}", fallback + 1)));

@@ -3,41 +3,41 @@
 use quorate_sim::{Options, oracle::observe::digests::DigestCounts, story::Story};
 
 const KEY: u32 = 0;
-const LARGE: usize = 64 << 10;
+const LARGE_BYTES: usize = 64 << 10;
 
-fn begin(seed: u64) -> Story {
-    Story::with(Options::calm(seed))
+fn new_cluster(seed: u64) -> Story {
+    Story::with(Options::fault_free(seed))
 }
 
-/// Runs `what`, and counts the answers of replicas meanwhile.
-fn during<T>(story: &mut Story, what: impl FnOnce(&mut Story) -> T) -> (T, DigestCounts) {
+/// Runs `action`, and counts the answers of replicas meanwhile.
+fn count_responses<T>(story: &mut Story, action: impl FnOnce(&mut Story) -> T) -> (T, DigestCounts) {
     let before = story.world.answers;
-    let result = what(story);
+    let result = action(story);
     let after = story.world.answers;
     let answers = DigestCounts {
-        whole: after.whole - before.whole,
+        full_records: after.full_records - before.full_records,
         digest: after.digest - before.digest,
-        known: after.known - before.known,
+        not_modified: after.not_modified - before.not_modified,
         bytes: after.bytes - before.bytes,
     };
     (result, answers)
 }
 
 /// Bytes of all replicas' answers for one read of 64 KiB with this `r`.
-fn bytes_of_a_read(full_max: u32, at_owner: bool, r: u8) -> u64 {
-    let mut options = Options::calm(61);
-    options.limits.full_max = full_max;
+fn read_response_bytes(full_max: u32, at_owner: bool, r: u8) -> u64 {
+    let mut options = Options::fault_free(61);
+    options.limits.digest_threshold = full_max;
     let mut story = Story::with(options);
     let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
     let other = (0..5).find(|node| !owners.contains(node));
     let a = owners[0];
     let other = other.expect("there are five nodes");
-    let (op, _) = story.put_large(a, KEY, None, LARGE);
+    let (op, _) = story.put_large(a, KEY, None, LARGE_BYTES);
     story.wait(1_500);
     let node = if at_owner { a } else { other };
     // The first read also measures the latency of replicas that it does not need.
     story.get(node, KEY, r);
-    let (answer, answers) = during(&mut story, |story| story.get(node, KEY, r));
+    let (answer, answers) = count_responses(&mut story, |story| story.get(node, KEY, r));
     assert_eq!(answer.ops(), [op]);
     story.end();
     answers.bytes
@@ -47,12 +47,12 @@ fn bytes_of_a_read(full_max: u32, at_owner: bool, r: u8) -> u64 {
 #[expect(clippy::print_stdout, reason = "who measures wants to see it")]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_large_value_is_sent_once_or_not_at_all() {
-    for (at_owner, where_it_is) in [(true, "an owner"), (false, "another node")] {
+    for (at_owner, location) in [(true, "an owner"), (false, "another node")] {
         for r in [1, 2, 3] {
-            let before = bytes_of_a_read(u32::MAX, at_owner, r);
-            let after = bytes_of_a_read(4_096, at_owner, r);
+            let before = read_response_bytes(u32::MAX, at_owner, r);
+            let after = read_response_bytes(4_096, at_owner, r);
             println!(
-                "64 KiB read at {where_it_is}, r={r}: {before} bytes in full, {after} with digests"
+                "64 KiB read at {location}, r={r}: {before} bytes in full, {after} with digests"
             );
             let copies = u64::from(!at_owner);
             assert!(after < copies * 66_000 + 1_000, "{after}");
@@ -64,16 +64,16 @@ fn a_large_value_is_sent_once_or_not_at_all() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_version_that_the_whole_record_lacks_is_asked_for() {
     for seed in 62..66 {
-        let mut story = begin(seed);
+        let mut story = new_cluster(seed);
         let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
-        let (first, _) = story.put_large(a, KEY, None, LARGE);
+        let (first, _) = story.put_large(a, KEY, None, LARGE_BYTES);
         story.wait(1_000);
         story.world.isolate(c);
-        let (second, _) = story.put_large(b, KEY, None, LARGE);
+        let (second, _) = story.put_large(b, KEY, None, LARGE_BYTES);
         story.world.network.restore_links();
-        let (answer, answers) = during(&mut story, |story| story.get(c, KEY, 2));
+        let (answer, answers) = count_responses(&mut story, |story| story.get(c, KEY, 2));
         assert_eq!(answer.ops(), [first, second]);
-        assert!(answers.digest > 0 && answers.whole > 0, "{answers:?}");
+        assert!(answers.digest > 0 && answers.full_records > 0, "{answers:?}");
         story.end();
     }
 }
@@ -82,7 +82,7 @@ fn a_version_that_the_whole_record_lacks_is_asked_for() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_read_does_not_wait_for_a_replica_that_is_slow_for_once() {
     for slow in [1, 2] {
-        let mut story = begin(60);
+        let mut story = new_cluster(60);
         let [a, b] = [0, slow].map(|position| story.owner(KEY, position));
         let (op, _) = story.put(a, KEY, None);
         for _ in 0..600 {
@@ -91,7 +91,7 @@ fn a_read_does_not_wait_for_a_replica_that_is_slow_for_once() {
         // Hold back the answers of one replica. A read with r = 2 usually asks only one other replica, so it
         // must turn to the third in time.
         let until = story.world.now + 400_000_000;
-        story.world.network.clog(b, a, until);
+        story.world.network.stall(b, a, until);
         let begun = story.world.now;
         assert_eq!(story.get(a, KEY, 2).ops(), [op]);
         let took = story.world.now - begun;
@@ -102,17 +102,17 @@ fn a_read_does_not_wait_for_a_replica_that_is_slow_for_once() {
 
 #[test]
 fn a_version_that_was_replaced_is_not_asked_for() {
-    let mut story = begin(66);
+    let mut story = new_cluster(66);
     let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
-    let (_, answer) = story.put_large(a, KEY, None, LARGE);
+    let (_, answer) = story.put_large(a, KEY, None, LARGE_BYTES);
     story.wait(1_500);
     story.world.isolate(c);
-    let (second, _) = story.put_large(b, KEY, Some(answer.seen()), LARGE);
+    let (second, _) = story.put_large(b, KEY, Some(answer.context()), LARGE_BYTES);
     story.world.network.restore_links();
     story.world.isolate(a);
-    let (answer, answers) = during(&mut story, |story| story.get(b, KEY, 2));
+    let (answer, answers) = count_responses(&mut story, |story| story.get(b, KEY, 2));
     assert_eq!(answer.ops(), [second]);
-    assert_eq!(answers.whole, 0, "{answers:?}");
+    assert_eq!(answers.full_records, 0, "{answers:?}");
     story.world.network.restore_links();
     story.end();
 }
@@ -121,9 +121,9 @@ fn a_version_that_was_replaced_is_not_asked_for() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_damaged_record_is_read_from_the_others() {
     for seed in 67..71 {
-        let mut story = begin(seed);
+        let mut story = new_cluster(seed);
         let a = story.owner(KEY, 0);
-        let (op, _) = story.put_large(a, KEY, None, LARGE);
+        let (op, _) = story.put_large(a, KEY, None, LARGE_BYTES);
         story.wait(1_000);
         assert!(story.world.damage(a, KEY), "the record was there");
         assert_eq!(story.get(a, KEY, 2).ops(), [op]);
@@ -135,7 +135,7 @@ fn a_damaged_record_is_read_from_the_others() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_listing_that_is_cut_by_bytes_has_every_key() {
-    let mut options = Options::calm(71);
+    let mut options = Options::fault_free(71);
     options.workload.keys = 24;
     options.limits.listing_bytes_max = 1 << 20;
     let mut story = Story::with(options);

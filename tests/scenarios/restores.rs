@@ -13,14 +13,14 @@ const TIMEOUT_MS: u32 = 5_000;
 const EVENTUAL_MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Counter, Mode::Document];
 
 /// A cluster with one key, in a bucket whose limits every restored value exceeds.
-struct Key {
+struct RestoreFixture {
     story: Story,
     mode: Mode,
     bucket_id: u64,
-    requests: u128,
+    last_op_id: u128,
 }
 
-impl Key {
+impl RestoreFixture {
     fn new(mode: Mode, options: Options) -> Self {
         let mut story = Story::with(options);
         let siblings = (mode != Mode::Strong).then_some(2);
@@ -34,16 +34,16 @@ impl Key {
         let show = BucketRequest::Show {
             name: BUCKET.to_owned(),
         };
-        let [_, shown] = [create.of(BUCKET), show].map(|request| {
+        let [_, shown] = [create.for_bucket(BUCKET), show].map(|request| {
             let serial = story.start_bucket(0, request);
-            story.hear_bucket(serial).expect("the cluster is calm")
+            story.await_bucket(serial).expect("the cluster is calm")
         });
         story.wait(3_000);
         Self {
             story,
             mode,
             bucket_id: shown.id.expect("a bucket has an id"),
-            requests: 0,
+            last_op_id: 0,
         }
     }
 
@@ -65,13 +65,13 @@ impl Key {
                 ["/a", "/a/b"].map(|path| (path.to_owned(), others.clone().collect())),
             );
         }
-        self.requests += 1;
+        self.last_op_id += 1;
         WriteRequest {
             bucket: BUCKET.to_owned(),
             key: "k".into(),
             value: Some(value.into()),
             context,
-            op_id: Bytes::copy_from_slice(&self.requests.to_be_bytes()),
+            op_id: Bytes::copy_from_slice(&self.last_op_id.to_be_bytes()),
             timeout_ms: TIMEOUT_MS,
             guard: Some(WriteGuard::BucketId(self.bucket_id)),
             restore: Some(Box::new(restore)),
@@ -82,7 +82,7 @@ impl Key {
     fn send(&mut self, node: usize, request: Request) -> Result<(), ErrorCode> {
         let response = self
             .story
-            .ask(node, request, TIMEOUT_MS)
+            .request(node, request, TIMEOUT_MS)
             .expect("a response");
         if let Response::Error(error) = response {
             Err(error.code)
@@ -108,7 +108,7 @@ impl Key {
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         };
-        let response = self.story.ask(node, Request::Get(get), TIMEOUT_MS);
+        let response = self.story.request(node, Request::Get(get), TIMEOUT_MS);
         let Some(Response::Got(got)) = response else {
             panic!("{response:?}")
         };
@@ -117,21 +117,21 @@ impl Key {
 
     /// Asserts that the key has exactly the values of a backup, and returns its context.
     #[track_caller]
-    fn expect(&mut self, node: usize, number: u32) -> Option<Bytes> {
+    fn assert_restored(&mut self, node: usize, number: u32) -> Option<Bytes> {
         let got = self.get(node);
-        let wanted = self.request(number, None);
-        let restore = wanted.restore.expect("the request is a restore");
+        let expected = self.request(number, None);
+        let restore = expected.restore.expect("the request is a restore");
         assert_eq!(got.siblings[0].conflicts, restore.conflicts);
         let mut values: Vec<_> = got
             .siblings
             .into_iter()
-            .filter_map(|held| held.value)
+            .filter_map(|sibling| sibling.value)
             .collect();
         values.sort();
         let others = restore.siblings.into_iter().map(|other| other.value);
         assert_eq!(
             values,
-            wanted.value.into_iter().chain(others).collect::<Vec<_>>(),
+            expected.value.into_iter().chain(others).collect::<Vec<_>>(),
             "{}",
             self.mode
         );
@@ -142,11 +142,11 @@ impl Key {
 #[test]
 fn a_restore_replaces_only_what_it_has_read_and_is_applied_once() {
     for mode in EVENTUAL_MODES.into_iter().chain([Mode::Strong]) {
-        let mut key = Key::new(
+        let mut key = RestoreFixture::new(
             mode,
             Options {
                 nodes: 5,
-                ..Options::calm(1)
+                ..Options::fault_free(1)
             },
         );
         let mut first = key.request(100, None);
@@ -161,7 +161,7 @@ fn a_restore_replaces_only_what_it_has_read_and_is_applied_once() {
             key.send(node, Request::Restore(first.clone())).unwrap();
             first.resent = true;
         }
-        let old = key.expect(1, 100);
+        let old = key.assert_restored(1, 100);
         key.restore(2, 200, old.clone()).unwrap();
         for (number, stale) in [(100, None), (300, None), (300, old)] {
             assert_eq!(
@@ -170,7 +170,7 @@ fn a_restore_replaces_only_what_it_has_read_and_is_applied_once() {
                 "{mode}"
             );
         }
-        let context = key.expect(4, 200);
+        let context = key.assert_restored(4, 200);
         let delete = WriteRequest {
             value: None,
             restore: None,
@@ -182,7 +182,7 @@ fn a_restore_replaces_only_what_it_has_read_and_is_applied_once() {
         assert_eq!(deleted.siblings, [], "a late attempt brings nothing back");
         key.restore(3, 100, deleted.context).unwrap();
         key.story.wait(1_000);
-        key.expect(4, 100);
+        key.assert_restored(4, 100);
         key.story.end();
     }
 }
@@ -191,12 +191,12 @@ fn a_restore_replaces_only_what_it_has_read_and_is_applied_once() {
 fn equal_restores_on_both_sides_of_a_partition_count_once() {
     for mode in EVENTUAL_MODES {
         let sites = SiteOptions::of(&[3, 3], "eu=3,us=3", "eu=3");
-        let mut key = Key::new(
+        let mut key = RestoreFixture::new(
             mode,
             Options {
                 nodes: 6,
                 sites,
-                ..Options::calm(2)
+                ..Options::fault_free(2)
             },
         );
         for number in [100, 200] {
@@ -208,8 +208,8 @@ fn equal_restores_on_both_sides_of_a_partition_count_once() {
             key.story.world.network.restore_links();
             key.story.wait(30_000);
             assert_eq!(
-                key.expect(0, number),
-                key.expect(3, number),
+                key.assert_restored(0, number),
+                key.assert_restored(3, number),
                 "the sites have merged"
             );
         }
@@ -220,11 +220,11 @@ fn equal_restores_on_both_sides_of_a_partition_count_once() {
 #[test]
 fn a_restore_in_a_page_is_applied_once_when_it_is_repeated_in_a_page_or_alone() {
     for mode in EVENTUAL_MODES.into_iter().chain([Mode::Strong]) {
-        let mut key = Key::new(
+        let mut key = RestoreFixture::new(
             mode,
             Options {
                 nodes: 3,
-                ..Options::calm(1)
+                ..Options::fault_free(1)
             },
         );
         let mut write = key.request(100, None);
@@ -234,7 +234,7 @@ fn a_restore_in_a_page_is_applied_once_when_it_is_repeated_in_a_page_or_alone() 
             timeout_ms: TIMEOUT_MS,
         });
         for node in 0..2 {
-            let Some(Response::Page(reply)) = key.story.ask(node, page.clone(), TIMEOUT_MS) else {
+            let Some(Response::Page(reply)) = key.story.request(node, page.clone(), TIMEOUT_MS) else {
                 panic!("the cluster is calm")
             };
             let is_written = matches!(reply.outcomes[..], [PageOutcome::Written(_)]);
@@ -242,7 +242,7 @@ fn a_restore_in_a_page_is_applied_once_when_it_is_repeated_in_a_page_or_alone() 
         }
         write.resent = true;
         key.send(2, Request::Restore(write)).unwrap();
-        key.expect(1, 100);
+        key.assert_restored(1, 100);
         key.story.end();
     }
 }

@@ -2,28 +2,28 @@
 
 use bytes::Bytes;
 use quorate_core::{
-    model::versions::{RECENT_MAX, VersionSet, WRITER_KEPT_MS},
+    model::versions::{RECENT_MAX, VersionSet, WRITER_RETENTION_MS},
     storage::{RecordKey, format},
 };
 use quorate_sim::{story::Story, world::clock::unix_ms};
 use quorate_wire::{
     BucketChange, BucketOptions, Condition, ErrorBody, ErrorCode, GetReply, GetRequest, Limit,
-    Mode, Request, Response, Update, WriteReply, WriteRequest, Writers,
+    Mode, Request, Response, UpdateKind, WriteReply, WriteRequest, WriterPool,
 };
 
 const MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Strong, Mode::Counter];
 const BUCKET: &str = "retried";
 
 /// One key that all five nodes own, and a library that writes it.
-struct Key {
+struct RetryFixture {
     story: Story,
     mode: Mode,
-    writers: Writers,
-    drawn: u64,
+    writers: WriterPool,
+    id_counter: u64,
     context: Option<Bytes>,
 }
 
-impl Key {
+impl RetryFixture {
     fn new(mode: Mode, ttl_ms: u64) -> Self {
         let mut story = Story::begin(1);
         let options = BucketOptions {
@@ -32,34 +32,34 @@ impl Key {
             ttl_ms: Some(ttl_ms),
             ..BucketOptions::default()
         };
-        story.ask(
+        story.request(
             0,
-            BucketChange::Create(options).of(BUCKET).within(5_000),
+            BucketChange::Create(options).for_bucket(BUCKET).with_timeout(5_000),
             5_000,
         );
         Self {
             story,
             mode,
-            writers: Writers::default(),
-            drawn: 0,
+            writers: WriterPool::default(),
+            id_counter: 0,
             context: None,
         }
     }
 
-    const fn adds(&self) -> bool {
+    const fn uses_increments(&self) -> bool {
         matches!(self.mode, Mode::Strong | Mode::Counter)
     }
 
-    /// Returns a library's id, whose date is `off_ms` ahead.
-    fn id(&mut self, off_ms: i64) -> u128 {
-        self.drawn += 1;
-        let date_ms = unix_ms(self.story.world.now).saturating_add_signed(off_ms);
-        self.writers.begin(date_ms, || self.drawn)
+    /// Returns a library's id, whose date is `skew_ms` ahead.
+    fn next_op_id(&mut self, skew_ms: i64) -> u128 {
+        self.id_counter += 1;
+        let date_ms = unix_ms(self.story.world.now).saturating_add_signed(skew_ms);
+        self.writers.begin(date_ms, || self.id_counter)
     }
 
-    /// Returns a write as HTTP sends it, with a UUID of version 7 from a clock that is `off_ms` ahead.
-    fn foreign(&mut self, off_ms: i64, value: u64) -> WriteRequest {
-        let id = self.id(off_ms) ^ 0xf << 76;
+    /// Returns a write as HTTP sends it, with a UUID of version 7 from a clock that is `skew_ms` ahead.
+    fn uuid_v7_write(&mut self, skew_ms: i64, value: u64) -> WriteRequest {
+        let id = self.next_op_id(skew_ms) ^ 0xf << 76;
         WriteRequest {
             retry: true,
             ..self.write(id, value)
@@ -72,10 +72,10 @@ impl Key {
             bucket: BUCKET.to_owned(),
             key: "key".into(),
             value: Some(value.to_string().into()),
-            update: if self.adds() {
-                Update::Increment
+            update: if self.uses_increments() {
+                UpdateKind::Increment
             } else {
-                Update::Set
+                UpdateKind::Set
             },
             context: self.context.clone().filter(|_| self.mode == Mode::Siblings),
             op_id: Bytes::copy_from_slice(&id.to_be_bytes()),
@@ -85,7 +85,7 @@ impl Key {
     }
 
     fn send(&mut self, node: usize, write: &WriteRequest) -> Result<WriteReply, ErrorBody> {
-        match self.story.ask(node, Request::Put(write.clone()), 5_000) {
+        match self.story.request(node, Request::Put(write.clone()), 5_000) {
             Some(Response::Written(reply)) => {
                 self.context = Some(reply.context.clone());
                 Ok(reply)
@@ -105,10 +105,10 @@ impl Key {
     }
 
     /// Sends `count` writes of 1, and returns the first.
-    fn write_often(&mut self, count: usize) -> WriteRequest {
+    fn write_many(&mut self, count: usize) -> WriteRequest {
         let mut first = None;
         for _ in 0..count {
-            let id = self.id(0);
+            let id = self.next_op_id(0);
             let write = self.write(id, 1);
             let reply = self.send(0, &write).expect("no fault");
             self.writers.end(id, Ok(&Response::Written(reply)));
@@ -118,19 +118,19 @@ impl Key {
     }
 
     /// Stops all nodes, and starts two with wrong clocks. Two of five cannot confirm the time.
-    fn restart_without_time(&mut self, off_ms: i64) {
+    fn restart_with_skewed_clocks(&mut self, skew_ms: i64) {
         self.story.wait(1_000);
         for node in 0..self.story.world.processes.len() {
             self.story.world.crash(node, None);
         }
         for node in 0..2 {
-            self.story.world.processes[node].clock.set_offset(off_ms);
+            self.story.world.processes[node].clock.set_offset(skew_ms);
             self.story.world.start(node);
         }
         self.story.wait(15_000);
     }
 
-    fn send_to_one(&mut self, write: WriteRequest) -> Result<WriteReply, ErrorBody> {
+    fn send_with_w_1(&mut self, write: WriteRequest) -> Result<WriteReply, ErrorBody> {
         self.send(
             0,
             &WriteRequest {
@@ -148,7 +148,7 @@ impl Key {
             timeout_ms: 5_000,
             ..GetRequest::default()
         };
-        match self.story.ask(2, Request::Get(get), 5_000) {
+        match self.story.request(2, Request::Get(get), 5_000) {
             Some(Response::Got(reply)) => reply,
             other => panic!("{other:?}"),
         }
@@ -173,7 +173,7 @@ impl Key {
     }
 }
 
-fn limit(answer: Result<WriteReply, ErrorBody>) -> Option<Limit> {
+fn exceeded_limit(answer: Result<WriteReply, ErrorBody>) -> Option<Limit> {
     answer.err()?.limit
 }
 
@@ -181,17 +181,17 @@ fn limit(answer: Result<WriteReply, ErrorBody>) -> Option<Limit> {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_retry_has_one_effect_however_many_writes_came_between() {
     for mode in MODES {
-        let mut key = Key::new(mode, 0);
+        let mut key = RetryFixture::new(mode, 0);
         let [applied, lost] = [10_000, 100_000].map(|value| {
-            let id = key.id(0);
+            let id = key.next_op_id(0);
             key.write(id, value)
         });
         key.send(0, &applied).unwrap();
-        let answered = key.write_often(if key.adds() { 600 } else { RECENT_MAX + 300 });
+        let answered = key.write_many(if key.uses_increments() { 600 } else { RECENT_MAX + 300 });
         assert!(key.resend(&applied).unwrap().resent);
         // Its writer has gone on, so this write is forgotten. A last write keeps its old timestamp.
         let forgotten = (mode != Mode::Lww).then_some(Limit::RememberedOperations);
-        assert_eq!(limit(key.resend(&answered)), forgotten, "{mode}");
+        assert_eq!(exceeded_limit(key.resend(&answered)), forgotten, "{mode}");
         key.resend(&lost).unwrap();
         let mut values = key.values();
         values.sort();
@@ -212,80 +212,80 @@ fn a_retry_has_one_effect_however_many_writes_came_between() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_retry_that_may_be_forgotten_is_neither_applied_nor_refused() {
     for mode in MODES {
-        let mut key = Key::new(mode, 0);
-        let id = key.id(0);
+        let mut key = RetryFixture::new(mode, 0);
+        let id = key.next_op_id(0);
         let create = WriteRequest {
             condition: Condition::IfAbsent,
             ..key.write(id, 1_000)
         };
         key.send(0, &create).unwrap();
-        let foreign = key.foreign(0, 1);
+        let foreign = key.uuid_v7_write(0, 1);
         key.send(0, &foreign).unwrap();
-        key.write_often(1);
-        key.story.wait(WRITER_KEPT_MS + 1_000);
-        key.write_often(198);
+        key.write_many(1);
+        key.story.wait(WRITER_RETENTION_MS + 1_000);
+        key.write_many(198);
         assert_eq!(
-            limit(key.resend(&foreign)),
+            exceeded_limit(key.resend(&foreign)),
             Some(Limit::RememberedOperations)
         );
         assert_eq!(
-            limit(key.resend(&create)),
+            exceeded_limit(key.resend(&create)),
             Some(Limit::RememberedOperations),
             "{mode}"
         );
-        assert_eq!(key.values(), [if key.adds() { "1200" } else { "1" }]);
+        assert_eq!(key.values(), [if key.uses_increments() { "1200" } else { "1" }]);
     }
 }
 
 #[test]
 fn a_node_whose_clock_is_behind_does_not_forget_its_own_writes_first() {
-    let mut key = Key::new(Mode::Siblings, 0);
-    key.write_often(100);
-    key.restart_without_time(-3_600_000);
+    let mut key = RetryFixture::new(Mode::Siblings, 0);
+    key.write_many(100);
+    key.restart_with_skewed_clocks(-3_600_000);
     for value in 0..100 {
-        let undated = key.foreign(600_000, value);
-        key.send_to_one(undated).unwrap();
+        let undated = key.uuid_v7_write(600_000, value);
+        key.send_with_w_1(undated).unwrap();
     }
     let (record, ..) = key.record(0);
-    assert_eq!(record.forgotten_ms(), 0);
-    assert!(record.recent().all(|known| unix_ms(0) <= known.at_ms));
+    assert_eq!(record.dedup_horizon_ms(), 0);
+    assert!(record.superseded_ops().all(|known| unix_ms(0) <= known.at_ms));
 }
 
 #[test]
 fn a_retry_is_recognised_after_all_clocks_were_set_back() {
-    let mut key = Key::new(Mode::Siblings, 0);
+    let mut key = RetryFixture::new(Mode::Siblings, 0);
     key.story.world.set_clocks(240_000);
     key.story.wait(5_000);
-    key.write_often(100);
+    key.write_many(100);
     key.story.world.set_clocks(0);
     key.story.wait(5_000);
-    let replaced = key.foreign(0, 7);
+    let replaced = key.uuid_v7_write(0, 7);
     key.send(0, &replaced).unwrap();
-    key.write_often(100);
+    key.write_many(100);
     key.resend(&replaced).unwrap();
     assert_eq!(key.values(), ["1"]);
 }
 
 #[test]
 fn a_node_whose_clock_is_behind_calls_no_write_forgotten() {
-    let mut key = Key::new(Mode::Siblings, 0);
-    let forgotten = key.foreign(0, 1);
+    let mut key = RetryFixture::new(Mode::Siblings, 0);
+    let forgotten = key.uuid_v7_write(0, 1);
     key.send(0, &forgotten).unwrap();
-    key.write_often(1);
-    key.story.wait(WRITER_KEPT_MS + 1_000);
-    key.write_often(198);
-    key.restart_without_time(-3_600_000);
-    let undated = key.foreign(600_000, 2);
-    let refusal = key.send_to_one(undated).unwrap_err();
+    key.write_many(1);
+    key.story.wait(WRITER_RETENTION_MS + 1_000);
+    key.write_many(198);
+    key.restart_with_skewed_clocks(-3_600_000);
+    let undated = key.uuid_v7_write(600_000, 2);
+    let refusal = key.send_with_w_1(undated).unwrap_err();
     assert_eq!(refusal.limit, Some(Limit::ClocksCompared));
 }
 
 #[test]
 fn a_node_whose_clock_is_ahead_dates_an_increment_by_its_id() {
-    let mut key = Key::new(Mode::Counter, 0);
-    key.restart_without_time(240_000);
-    let increment = key.foreign(0, 1);
-    key.send_to_one(increment).unwrap();
+    let mut key = RetryFixture::new(Mode::Counter, 0);
+    key.restart_with_skewed_clocks(240_000);
+    let increment = key.uuid_v7_write(0, 1);
+    key.send_with_w_1(increment).unwrap();
     key.story.wait(100);
     let (record, ..) = key.record(0);
     let fold = record
@@ -298,13 +298,13 @@ fn a_node_whose_clock_is_ahead_dates_an_increment_by_its_id() {
 #[test]
 fn a_date_in_the_future_is_refused_with_the_time() {
     for mode in MODES {
-        let mut key = Key::new(mode, 0);
-        let id = key.id(3_000);
+        let mut key = RetryFixture::new(mode, 0);
+        let id = key.next_op_id(3_000);
         let six_days = WriteRequest {
             issued_ms: unix_ms(key.story.world.now) + 6 * 86_400_000,
             ..key.write(1, 1)
         };
-        let fast_clock = key.adds().then(|| key.foreign(25_000, 1));
+        let fast_clock = key.uses_increments().then(|| key.uuid_v7_write(25_000, 1));
         for write in [key.write(id, 1), six_days].into_iter().chain(fast_clock) {
             let error = key.send(0, &write).unwrap_err();
             assert_eq!(error.code, ErrorCode::InvalidArgument);
@@ -320,42 +320,42 @@ fn a_date_in_the_future_is_refused_with_the_time() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn the_clock_of_a_client_decides_no_order_no_expiry_and_nobodys_fate() {
     for mode in MODES {
-        for off_ms in [-7_200_000, -30_000, 1_900, 7_200_000] {
-            let mut key = Key::new(mode, 20_000);
+        for skew_ms in [-7_200_000, -30_000, 1_900, 7_200_000] {
+            let mut key = RetryFixture::new(mode, 20_000);
             let began_ms = unix_ms(key.story.world.now);
-            let first = key.foreign(off_ms, 1);
+            let first = key.uuid_v7_write(skew_ms, 1);
             key.send(0, &first).unwrap();
-            for _ in 0..if key.adds() { 150 } else { 1 } {
-                let other = key.foreign(0, 1);
+            for _ in 0..if key.uses_increments() { 150 } else { 1 } {
+                let other = key.uuid_v7_write(0, 1);
                 key.resend(&other).unwrap();
             }
-            let last = key.foreign(off_ms, 1_000);
+            let last = key.uuid_v7_write(skew_ms, 1_000);
             key.send(3, &last).unwrap();
             key.resend(&first).unwrap();
-            assert_eq!(key.values(), [if key.adds() { "1151" } else { "1000" }]);
+            assert_eq!(key.values(), [if key.uses_increments() { "1151" } else { "1000" }]);
             let begins_ms = key.read().siblings[0].expires_at_ms.unwrap() - 20_000;
             let meanwhile = began_ms - 10..=unix_ms(key.story.world.now);
-            assert!(meanwhile.contains(&begins_ms), "{mode}, {off_ms}");
+            assert!(meanwhile.contains(&begins_ms), "{mode}, {skew_ms}");
         }
     }
 }
 
 #[test]
 fn an_old_date_makes_a_key_forget_no_other_write() {
-    let mut key = Key::new(Mode::Siblings, 0);
-    let id = key.id(-3_600_000);
+    let mut key = RetryFixture::new(Mode::Siblings, 0);
+    let id = key.next_op_id(-3_600_000);
     let began_ms = unix_ms(key.story.world.now);
     key.send(0, &key.write(id, 1)).unwrap();
     key.story.wait(50);
-    assert!(began_ms - 10 <= key.record(0).0.touched_at_ms());
+    assert!(began_ms - 10 <= key.record(0).0.modified_at_ms());
 }
 
 #[test]
 fn only_a_recorded_refusal_is_definite() {
     for mode in [Mode::Siblings, Mode::Strong] {
-        let mut key = Key::new(mode, 0);
-        key.write_often(1);
-        let id = key.id(0);
+        let mut key = RetryFixture::new(mode, 0);
+        key.write_many(1);
+        let id = key.next_op_id(0);
         let create = WriteRequest {
             condition: Condition::IfAbsent,
             context: None,

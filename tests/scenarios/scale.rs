@@ -5,7 +5,7 @@ use quorate_sim::{
     Options,
     story::{
         Story,
-        admin::{Stage, commit},
+        admin::{NodeChange, commit},
     },
 };
 use quorate_wire::RingRequest;
@@ -32,7 +32,7 @@ fn an_idle_node_costs_about_the_same_among_forty_as_among_ten() {
 fn a_tenth_of_the_members_is_replaced_under_load() {
     let mut story = Story::with(Options::large(701, NODES, 3));
     story.replace_members();
-    assert!(story.is_told_done(0));
+    assert!(story.reports_change_done(0));
     story.end();
 }
 
@@ -87,13 +87,13 @@ fn requests_find_a_partial_partition_between_nodes_that_are_no_neighbours() {
         let knows = |owner: &usize| view.is_neighbour(story.world.processes[*owner].id);
         !owners.contains(node) && !owners.iter().any(knows)
     };
-    let asked = (0..NODES).find(is_far).unwrap();
-    story.world.network.set_cut(asked, owners[0], true);
-    let (op, answer) = story.put(asked, KEY, None);
+    let gateway = (0..NODES).find(is_far).unwrap();
+    story.world.network.set_cut(gateway, owners[0], true);
+    let (op, answer) = story.put(gateway, KEY, None);
     assert_eq!(answer.ops(), [op]);
-    assert_eq!(story.get(asked, KEY, 2).ops(), [op]);
+    assert_eq!(story.get(gateway, KEY, 2).ops(), [op]);
     story.wait(3_000);
-    assert_eq!(out_of_reach(&story, asked), 1);
+    assert_eq!(out_of_reach(&story, gateway), 1);
     story.end();
 }
 
@@ -113,8 +113,8 @@ fn the_time_follows_clocks_that_are_all_corrected() {
 }
 
 /// Returns the members that are on no preference list which the staged plan changes.
-fn bystanders(story: &mut Story) -> Vec<usize> {
-    let plan = story.ask(0, RingRequest::Plan.within(5_000), 5_000);
+fn uninvolved_members(story: &mut Story) -> Vec<usize> {
+    let plan = story.request(0, RingRequest::Plan.with_timeout(5_000), 5_000);
     let Some(quorate_wire::Response::Plan(plan)) = plan else {
         panic!("{plan:?}");
     };
@@ -138,12 +138,12 @@ fn a_change_ends_without_a_node_that_has_no_part_in_it_and_that_node_catches_up(
     let mut story = Story::with(options);
     let all: Vec<usize> = (0..NODES).collect();
     story.use_all_keys(&all);
-    let digest = story.stage(0, &[(Stage::Join, NODES)]);
-    let away = bystanders(&mut story)[0];
+    let digest = story.stage(0, &[(NodeChange::Join, NODES)]);
+    let away = uninvolved_members(&mut story)[0];
     story.world.isolate(away);
     story.wait(20_000);
     let before = story.config().epoch;
-    story.ring(0, commit(&digest)).expect("it is agreed on");
+    story.ring_request(0, commit(&digest)).expect("it is agreed on");
     story.wait(20_000);
     assert_eq!(story.config().phase, Phase::Stable);
     assert!(
@@ -153,7 +153,7 @@ fn a_change_ends_without_a_node_that_has_no_part_in_it_and_that_node_catches_up(
             .member(story.world.processes[NODES].id)
             .is_some()
     );
-    assert!(story.is_told_done(0));
+    assert!(story.reports_change_done(0));
     story.use_all_keys(&[0, NODES]);
     let view = story.world.processes[away].machine.as_ref().unwrap().view();
     assert_eq!(view.config().epoch, before);
@@ -178,9 +178,9 @@ fn a_change_waits_for_a_former_owner() {
     let mut story = Story::with(Options::large(706, NODES, 0));
     let leaver = story.owner(KEY, 0).max(story.owner(KEY, 1));
     let by = (leaver + 1) % NODES;
-    let digest = story.stage(by, &[(Stage::Leave, leaver)]);
+    let digest = story.stage(by, &[(NodeChange::Leave, leaver)]);
     story.world.isolate(leaver);
-    story.ring(by, commit(&digest)).expect("it is agreed on");
+    story.ring_request(by, commit(&digest)).expect("it is agreed on");
     story.wait(30_000);
     assert_eq!(story.config().phase, Phase::Moving);
     story.world.network.restore_links();
@@ -194,5 +194,5 @@ fn the_first_status_after_a_new_epoch_has_the_report_of_every_member() {
     let mut story = Story::with(Options::large(707, NODES, 0));
     story.fill_bucket(0, "b", 3, 0);
     story.wait(10_000);
-    assert!(story.is_told_done(1));
+    assert!(story.reports_change_done(1));
 }

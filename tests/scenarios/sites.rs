@@ -8,12 +8,12 @@ use quorate_sim::{
     Options,
     options::{
         LWW_BUCKET, STRONG_BUCKET, SiteOptions,
-        sites::{OVERLAP, PLACEMENT, STRONG_PLACEMENT},
+        sites::{OVERLAP_BUCKET, PLACEMENT, STRONG_PLACEMENT},
     },
     oracle::Excuses,
     story::{
         Story,
-        admin::{Stage, commit},
+        admin::{NodeChange, commit},
     },
 };
 use quorate_wire::{
@@ -29,11 +29,11 @@ const EU: usize = 0;
 const US: usize = 3;
 
 fn options(counts: &str, strong_counts: &str) -> Options {
-    options_of(&[3, 3], counts, strong_counts)
+    sized_options(&[3, 3], counts, strong_counts)
 }
 
-fn options_of(nodes_in: &[usize], counts: &str, strong_counts: &str) -> Options {
-    let mut options = Options::calm(42);
+fn sized_options(nodes_in: &[usize], counts: &str, strong_counts: &str) -> Options {
+    let mut options = Options::fault_free(42);
     options.sites = SiteOptions {
         delay: DELAY,
         ..SiteOptions::of(nodes_in, counts, strong_counts)
@@ -45,7 +45,7 @@ fn options_of(nodes_in: &[usize], counts: &str, strong_counts: &str) -> Options 
     options
 }
 
-fn world() -> Story {
+fn two_sites() -> Story {
     Story::with(options("eu=3,us=3", "eu=3"))
 }
 
@@ -77,7 +77,7 @@ fn put_key(
         timeout_ms: 3_000,
         ..WriteRequest::default()
     });
-    let answer = story.ask(node, put, 3_000).expect("an answer");
+    let answer = story.request(node, put, 3_000).expect("an answer");
     let code = if let Response::Error(error) = answer {
         Some(error.code)
     } else {
@@ -91,15 +91,15 @@ fn collecting() -> Story {
     let mut options = options("eu=3,us=3", "eu=3");
     options.workload.keys = 10;
     options.limits.tombstone_age = Duration::ZERO;
-    options.trees.audit_pause = Duration::from_millis(200);
-    options.trees.interval = Duration::from_secs(1);
+    options.anti_entropy.audit_pause = Duration::from_millis(200);
+    options.anti_entropy.interval = Duration::from_secs(1);
     Story::with(options)
 }
 
 /// Commits what is staged.
 fn commit_staged(story: &mut Story) {
     let digest = story.plan_digest(EU).expect("a plan");
-    story.ring(EU, commit(&digest)).expect("a commit");
+    story.ring_request(EU, commit(&digest)).expect("a commit");
 }
 
 fn stage_placement(story: &mut Story, name: &str, counts: &str) {
@@ -107,7 +107,7 @@ fn stage_placement(story: &mut Story, name: &str, counts: &str) {
         name: name.to_owned(),
         counts: counts.parse().expect("good counts"),
     };
-    let staged = story.ring(EU, RingRequest::Stage(change));
+    let staged = story.ring_request(EU, RingRequest::Stage(change));
     assert!(staged.is_ok(), "{staged:?}");
 }
 
@@ -116,24 +116,24 @@ fn stage_placement(story: &mut Story, name: &str, counts: &str) {
 fn a_write_waits_for_no_other_site_and_crosses_once() {
     let mut options = options("eu=3,us=3", "eu=3");
     // A write that the client sends twice crosses twice.
-    options.workload.needless_retry = 0;
+    options.workload.retry_after_ack = 0;
     let mut story = Story::with(options);
     let began = story.world.now;
-    let crossed = story.world.site_oracle.crossings;
+    let crossed = story.world.site_oracle.cross_site_records;
     for key in 0..10 {
         let (op, _) = story.put(key as usize % 6, key, None);
         assert_eq!(story.get(key as usize % 6, key, 2).ops(), [op]);
     }
     assert!(story.world.now - began < DELAY);
     story.wait(100);
-    assert_eq!(story.world.site_oracle.crossings - crossed, 10);
+    assert_eq!(story.world.site_oracle.cross_site_records - crossed, 10);
     assert!((0..10).all(|key| (0..6).all(|node| story.world.record(node, key).is_some())));
     story.end();
 }
 
 #[test]
 fn a_write_to_all_sites_takes_one_round_trip_and_fails_at_once_in_a_network_partition() {
-    let mut story = world();
+    let mut story = two_sites();
     // The oracles of the usual bucket would not know these writes.
     let (error, took) = put(&mut story, EU, LWW_BUCKET, Some(Sites::All));
     assert!(
@@ -153,7 +153,7 @@ fn a_write_to_all_sites_takes_one_round_trip_and_fails_at_once_in_a_network_part
 
 #[test]
 fn a_write_to_all_sites_in_a_network_partition_is_told_which_site_to_do_without() {
-    let mut story = world();
+    let mut story = two_sites();
     story.world.cut_site(0, true, true);
     story.wait(10_000);
     let put = Request::Put(WriteRequest {
@@ -165,7 +165,7 @@ fn a_write_to_all_sites_in_a_network_partition_is_told_which_site_to_do_without(
         timeout_ms: 3_000,
         ..WriteRequest::default()
     });
-    let answer = story.ask(EU, put, 3_000);
+    let answer = story.request(EU, put, 3_000);
     assert!(
         matches!(&answer, Some(Response::Error(error)) if error.message.ends_with("proceed without us")),
         "{answer:?}"
@@ -197,7 +197,7 @@ fn each_site_works_alone_after_all_its_nodes_have_restarted() {
             .iter()
             .filter_map(|process| process.machine.as_ref());
         assert!(
-            machines.all(|node| node.view().serves_its_site() && !node.view().is_authoritative())
+            machines.all(|node| node.view().is_accepted_by_site_only() && !node.view().is_authoritative())
         );
         // Only a strong key that lives in one site trusts that site's word for its owners.
         assert_eq!(put(&mut story, EU, STRONG_BUCKET, None).0.is_none(), agrees);
@@ -209,13 +209,13 @@ fn each_site_works_alone_after_all_its_nodes_have_restarted() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_session_finds_in_another_site_what_its_own_lacks() {
-    let mut story = world();
+    let mut story = two_sites();
     let (op, answer) = story.put(EU, 0, None);
     assert!(story.world.record(US, 0).is_none());
     story.world.crash(story.owner(0, 3), Some(2_000 * MS));
     assert_eq!(
         story
-            .get_within(story.owner(0, 4), 0, 2, &answer.seen())
+            .get_in_session(story.owner(0, 4), 0, 2, &answer.context())
             .ops(),
         [op]
     );
@@ -225,7 +225,7 @@ fn a_session_finds_in_another_site_what_its_own_lacks() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn thousands_of_keys_catch_up_within_seconds_after_a_network_partition() {
-    catches_up(world());
+    assert_catches_up(two_sites());
 }
 
 /// With a read for each leaf, no node could list a full batch before its peer gives up.
@@ -234,10 +234,10 @@ fn thousands_of_keys_catch_up_within_seconds_after_a_network_partition() {
 fn sites_with_slow_disks_catch_up_too() {
     let mut options = options("eu=3,us=3", "eu=3");
     options.disk.read_mean = 20 * MS;
-    catches_up(Story::with(options));
+    assert_catches_up(Story::with(options));
 }
 
-fn catches_up(mut story: Story) {
+fn assert_catches_up(mut story: Story) {
     story.world.cut_site(0, true, true);
     for key in 0..4_000 {
         story.put(EU, key, None);
@@ -245,7 +245,7 @@ fn catches_up(mut story: Story) {
     story.world.cut_site(0, false, false);
     story.wait(20_000);
     assert!((0..4_000).all(|key| (US..6).all(|node| story.world.record(node, key).is_some())));
-    let Some(Response::Status(status)) = story.ask(US, Request::Status, 1_000) else {
+    let Some(Response::Status(status)) = story.request(US, Request::Status, 1_000) else {
         panic!("no status");
     };
     let lags = status.nodes.iter().flat_map(|node| &node.site_lags);
@@ -257,13 +257,13 @@ fn catches_up(mut story: Story) {
 
 #[test]
 fn a_site_that_restarts_in_a_network_partition_still_knows_how_far_it_is_behind() {
-    let mut story = world();
+    let mut story = two_sites();
     story.wait(60_000);
     story.world.cut_site(0, true, true);
     story.wait(60_000);
     (US..6).for_each(|node| story.world.crash(node, Some(1_000 * MS)));
     story.wait(15_000);
-    let Some(Response::Status(status)) = story.ask(US, Request::Status, 5_000) else {
+    let Some(Response::Status(status)) = story.request(US, Request::Status, 5_000) else {
         panic!("no status");
     };
     let lags = status.nodes.iter().flat_map(|node| &node.site_lags);
@@ -305,12 +305,12 @@ fn a_new_site_forwards_until_it_has_the_data_and_then_answers_alone() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_lost_site_is_given_up_with_its_placement_also_during_a_change() {
     for phase in [Phase::Stable, Phase::Moving, Phase::Switched] {
-        lose_a_site(phase);
+        remove_lost_site(phase);
     }
 }
 
-fn lose_a_site(phase: Phase) {
-    let mut story = world();
+fn remove_lost_site(phase: Phase) {
+    let mut story = two_sites();
     let (op, _) = story.put(US, 0, None);
     story.wait(200);
     if phase != Phase::Stable {
@@ -326,10 +326,10 @@ fn lose_a_site(phase: Phase) {
     assert_eq!(story.config().phase, phase);
     stage_placement(&mut story, PLACEMENT, "eu=3");
     stage_placement(&mut story, STRONG_PLACEMENT, "eu=3");
-    let digest = story.stage(EU, &[3, 4, 5].map(|node| (Stage::Remove, node)));
+    let digest = story.stage(EU, &[3, 4, 5].map(|node| (NodeChange::Remove, node)));
     let force = Some("simulated".to_owned());
     story
-        .ring(EU, RingRequest::Commit { digest, force })
+        .ring_request(EU, RingRequest::Commit { digest, force })
         .expect("a forced commit");
     assert_eq!(story.put(EU, 1, None).1.code(), None);
     story.wait_until_settled();
@@ -339,18 +339,18 @@ fn lose_a_site(phase: Phase) {
 
 #[test]
 fn a_site_is_given_up_again_if_another_node_dies_during_that_change() {
-    let mut options = options_of(&[5, 3], "eu=3,us=3", "eu=3,us=2");
+    let mut options = sized_options(&[5, 3], "eu=3,us=3", "eu=3,us=2");
     options.strong.clients = 1;
     let mut story = Story::with(options);
-    let give_up = |story: &mut Story, dead: &[usize]| {
+    let stage_removal = |story: &mut Story, dead: &[usize]| {
         stage_placement(story, PLACEMENT, "eu=3");
         stage_placement(story, STRONG_PLACEMENT, "eu=3");
-        let removals: Vec<_> = dead.iter().map(|node| (Stage::Remove, *node)).collect();
+        let removals: Vec<_> = dead.iter().map(|node| (NodeChange::Remove, *node)).collect();
         story.stage(EU, &removals)
     };
     (5..8).for_each(|node| story.world.crash(node, None));
     story.wait(15_000);
-    let digest = give_up(&mut story, &[5, 6, 7]);
+    let digest = stage_removal(&mut story, &[5, 6, 7]);
     story.start_ring(EU, commit(&digest));
     while story.config().phase != Phase::Moving {
         story.wait(1);
@@ -358,10 +358,10 @@ fn a_site_is_given_up_again_if_another_node_dies_during_that_change() {
     story.world.crash(4, None);
     story.wait(15_000);
     assert_eq!(story.config().phase, Phase::Moving);
-    let digest = give_up(&mut story, &[4]);
+    let digest = stage_removal(&mut story, &[4]);
     let force = Some("simulated".to_owned());
     story
-        .ring(EU, RingRequest::Commit { digest, force })
+        .ring_request(EU, RingRequest::Commit { digest, force })
         .expect("a forced commit");
     story.wait_until_settled();
     assert_eq!(story.config().ring.members().len(), 4);
@@ -386,9 +386,9 @@ fn a_feed_follows_its_own_site_also_in_a_network_partition() {
             timeout_ms: 1_000,
             ..FeedRequest::default()
         };
-        story.ask(node, Request::Feed(request), 1_000)
+        story.request(node, Request::Feed(request), 1_000)
     };
-    let Some(Response::Changes(first)) = page(&mut story, US, Bytes::new()) else {
+    let Some(Response::Feed(first)) = page(&mut story, US, Bytes::new()) else {
         panic!("no page");
     };
     assert!(
@@ -404,7 +404,7 @@ fn a_feed_follows_its_own_site_also_in_a_network_partition() {
 
 #[test]
 fn copies_in_another_site_do_not_make_up_for_the_own() {
-    let mut story = world();
+    let mut story = two_sites();
     (EU + 1..US).for_each(|node| story.world.crash(node, None));
     assert!(story.put(EU, 0, None).1.code().is_some());
     assert!((US..6).all(|node| story.world.record(node, 0).is_some()));
@@ -412,7 +412,7 @@ fn copies_in_another_site_do_not_make_up_for_the_own() {
 
 #[test]
 fn the_answer_of_a_relay_counts_only_for_itself() {
-    let mut story = world();
+    let mut story = two_sites();
     (US + 1..6).for_each(|node| story.world.crash(node, None));
     let (error, _) = put(&mut story, EU, LWW_BUCKET, Some(Sites::All));
     assert_eq!(error, Some(ErrorCode::UnknownOutcome));
@@ -420,13 +420,13 @@ fn the_answer_of_a_relay_counts_only_for_itself() {
 
 #[test]
 fn a_read_of_all_sites_sees_a_write_that_has_not_crossed() {
-    let mut story = world();
+    let mut story = two_sites();
     let writer = story.owner(0, 0);
     (US..6).for_each(|node| story.world.network.set_cut(writer, node, true));
     let (op, _) = story.put(writer, 0, None);
     // Of each six requests, the last three ask for all sites.
-    story.world.options.sites.clients_in = vec![1];
-    story.world.options.sites.everywhere = 2;
+    story.world.options.sites.client_sites = vec![1];
+    story.world.options.sites.all_sites_one_in = 2;
     assert!((0..6).any(|_| story.get(US, 0, 2).ops() == [op]));
 }
 
@@ -436,10 +436,10 @@ fn a_relay_that_gets_a_write_late_does_not_bring_a_collected_value_back() {
     let first = story.owner(0, 0);
     let writer = story.owner(0, 1);
     let arrives = story.world.now + 40_000 * MS;
-    story.world.network.clog(writer, story.owner(0, 3), arrives);
+    story.world.network.stall(writer, story.owner(0, 3), arrives);
     let (_, answer) = story.put(writer, 0, None);
-    story.delete(first, 0, answer.seen());
-    let is_gone = |story: &Story| super::gc::held(story) == 0;
+    story.delete(first, 0, answer.context());
+    let is_gone = |story: &Story| super::gc::copy_count(story) == 0;
     story.wait(39_000);
     assert!(is_gone(&story));
     story.wait(2_000);
@@ -453,17 +453,17 @@ fn a_tombstone_stays_while_a_site_is_cut_off() {
     let (_, answer) = story.put(EU, 0, None);
     story.wait(200);
     story.world.cut_site(0, true, true);
-    story.delete(EU, 0, answer.seen());
+    story.delete(EU, 0, answer.context());
     story.wait(60_000);
-    assert_eq!(super::gc::held(&story), 6);
+    assert_eq!(super::gc::copy_count(&story), 6);
     story.world.cut_site(0, false, false);
     story.wait(60_000);
-    assert_eq!(super::gc::held(&story), 0);
+    assert_eq!(super::gc::copy_count(&story), 0);
 }
 
 #[test]
 fn a_site_without_a_fallback_borrows_none() {
-    let mut story = Story::with(options_of(&[3, 4], "eu=3,us=3", "eu=3"));
+    let mut story = Story::with(sized_options(&[3, 4], "eu=3,us=3", "eu=3"));
     story.world.crash(EU + 1, None);
     story.wait(4_000);
     assert_eq!(story.put(EU, 0, None).1.code(), None);
@@ -501,7 +501,7 @@ fn in_a_network_partition_only_the_site_with_most_owners_writes_a_strong_key() {
 /// The site cannot tell an abort from a forced commit that has given its strong keys to the other site.
 #[test]
 fn a_site_that_misses_an_abort_refuses_strong_keys_until_the_network_heals() {
-    let mut options = options_of(&[4, 3], "eu=3,us=3", "us=3");
+    let mut options = sized_options(&[4, 3], "eu=3,us=3", "us=3");
     options.strong.clients = 1;
     options.strong.timeout_ms = 3_000;
     let mut story = Story::with(options);
@@ -511,7 +511,7 @@ fn a_site_that_misses_an_abort_refuses_strong_keys_until_the_network_heals() {
     story.wait(300);
     story.world.cut_site(0, true, true);
     story.wait(4_000);
-    story.ring(EU, RingRequest::Abort).expect("an abort");
+    story.ring_request(EU, RingRequest::Abort).expect("an abort");
     story.world.plan_strong();
     story.wait(15_000);
     let refusal = put(&mut story, us, STRONG_BUCKET, None).0;
@@ -569,11 +569,11 @@ fn a_node_knows_in_which_buckets_it_has_a_quorum() {
 }
 
 /// Returns three nodes that have staged other counts for a bucket with this R and W.
-fn resizing(r: u8, w: u8, counts: &str) -> Story {
-    let mut options = options_of(&[3], "eu=3", "eu=3");
-    options.sites.overlap = Some((r, w));
+fn with_staged_n(r: u8, w: u8, counts: &str) -> Story {
+    let mut options = sized_options(&[3], "eu=3", "eu=3");
+    options.sites.overlap_quorums = Some((r, w));
     let mut story = Story::with(options);
-    stage_placement(&mut story, OVERLAP, counts);
+    stage_placement(&mut story, OVERLAP_BUCKET, counts);
     story
 }
 
@@ -586,10 +586,10 @@ fn isolate(story: &mut Story, node: usize) {
 
 #[test]
 fn a_larger_n_raises_r_until_reads_overlap_writes_and_the_plan_says_so() {
-    let mut story = resizing(1, 2, "eu=3");
+    let mut story = with_staged_n(1, 2, "eu=3");
     story.world.probe_overlap();
     story.wait(2_000);
-    let Some(Response::Plan(plan)) = story.ask(EU, RingRequest::Plan.within(1_000), 1_000) else {
+    let Some(Response::Plan(plan)) = story.request(EU, RingRequest::Plan.with_timeout(1_000), 1_000) else {
         panic!("no plan");
     };
     assert_eq!(
@@ -605,7 +605,7 @@ fn a_larger_n_raises_r_until_reads_overlap_writes_and_the_plan_says_so() {
 /// The node that has missed the switch reads its own copy alone, so every write must still reach it.
 #[test]
 fn while_n_shrinks_a_write_needs_the_old_w_of_the_old_owners() {
-    let mut story = resizing(1, 3, "eu=2");
+    let mut story = with_staged_n(1, 3, "eu=2");
     let digest = story.plan_digest(EU).expect("a plan");
     story.start_ring(EU, commit(&digest));
     while story.config().phase != Phase::Switched {
@@ -622,7 +622,7 @@ fn while_n_shrinks_a_write_needs_the_old_w_of_the_old_owners() {
     story.wait(4_000);
     assert!(is_behind(&story, behind));
     for _ in 0..20 {
-        let (error, _) = put(&mut story, (behind + 1) % 3, OVERLAP, None);
+        let (error, _) = put(&mut story, (behind + 1) % 3, OVERLAP_BUCKET, None);
         assert_eq!(error, Some(ErrorCode::Unavailable));
     }
 }
@@ -631,7 +631,7 @@ fn while_n_shrinks_a_write_needs_the_old_w_of_the_old_owners() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_wait_for_convergence_ends_under_load_when_the_earlier_writes_are_everywhere() {
     let mut options = options("eu=3,us=3", "eu=3");
-    options.trees.interval = Duration::from_secs(30);
+    options.anti_entropy.interval = Duration::from_secs(30);
     let mut story = Story::with(options);
     story.world.cut_site(0, true, true);
     isolate(&mut story, 2);
@@ -639,11 +639,11 @@ fn a_wait_for_convergence_ends_under_load_when_the_earlier_writes_are_everywhere
         story.put(EU, key, None);
     }
     story.world.network.heal();
-    story.world.ask_whether_converged();
+    story.world.poll_convergence();
     let has_ended = (200..1_200).any(|key| {
         story.put(key as usize % 6, key, None);
         story.wait(20);
-        story.world.convergence.ended > 0
+        story.world.convergence.completed_waits > 0
     });
     assert!(has_ended);
     assert!((0..200).all(|key| (0..6).all(|node| story.world.record(node, key).is_some())));
@@ -651,7 +651,7 @@ fn a_wait_for_convergence_ends_under_load_when_the_earlier_writes_are_everywhere
 
 #[test]
 fn while_n_grows_a_write_needs_a_majority_of_the_new_n() {
-    let mut options = options_of(&[5], "eu=3", "eu=3");
+    let mut options = sized_options(&[5], "eu=3", "eu=3");
     options.strong.clients = 1;
     let mut story = Story::with(options);
     let (old, _) = story.world.layout.strong_record_key(b"k");
@@ -663,16 +663,16 @@ fn while_n_grows_a_write_needs_a_majority_of_the_new_n() {
     );
     commit_staged(&mut story);
     story.wait(1_000);
-    let asked = *old
+    let gateway = *old
         .iter()
         .find(|node| story.world.processes[**node].is_up())
         .expect("two owners");
-    assert_eq!(put_key(&mut story, asked, STRONG_BUCKET, "k", None).0, None);
+    assert_eq!(put_key(&mut story, gateway, STRONG_BUCKET, "k", None).0, None);
     (0..5)
         .filter(|node| !old.contains(node))
         .for_each(|node| story.world.crash(node, None));
     assert!(
-        put_key(&mut story, asked, STRONG_BUCKET, "k", None)
+        put_key(&mut story, gateway, STRONG_BUCKET, "k", None)
             .0
             .is_some()
     );
@@ -681,7 +681,7 @@ fn while_n_grows_a_write_needs_a_majority_of_the_new_n() {
 
 #[test]
 fn a_process_that_only_its_site_has_accepted_does_not_vote_on_the_ring() {
-    let mut story = world();
+    let mut story = two_sites();
     let restarted = EU + 1;
     for node in US..6 {
         story.world.network.set_cut(restarted, node, true);
@@ -693,13 +693,13 @@ fn a_process_that_only_its_site_has_accepted_does_not_vote_on_the_ring() {
     commit_staged(&mut story);
     story.wait(1_000);
     let machine = story.world.processes[restarted].machine.as_ref();
-    assert!(machine.is_some_and(|node| node.view().serves_its_site()));
+    assert!(machine.is_some_and(|node| node.view().is_accepted_by_site_only()));
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_lost_site_takes_along_only_what_it_alone_has_acknowledged() {
-    let mut story = Story::with(options_of(&[4, 3], "eu=3,us=3", "eu=3"));
+    let mut story = Story::with(sized_options(&[4, 3], "eu=3,us=3", "eu=3"));
     let (crossed, _) = story.put(6, 0, None);
     story.wait(200);
     story.world.cut_site(1, true, true);
@@ -715,11 +715,11 @@ fn a_lost_site_takes_along_only_what_it_alone_has_acknowledged() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_site_that_is_lost_during_a_ring_change_can_be_given_up() {
     for phase in [Phase::Moving, Phase::Switched] {
-        let mut options = options_of(&[4, 3], "eu=3,us=3", "eu=3");
+        let mut options = sized_options(&[4, 3], "eu=3,us=3", "eu=3");
         options.workload.keys = 10;
         let mut story = Story::with(options);
         story.put(EU, 0, None);
-        let digest = story.stage(EU, &[(Stage::Weight, EU)]);
+        let digest = story.stage(EU, &[(NodeChange::Weight, EU)]);
         story.start_ring(EU, commit(&digest));
         while story.config().phase != phase {
             story.wait(1);
@@ -744,7 +744,7 @@ fn the_feed_of_a_strong_bucket_waits_for_no_site_that_lacks_the_bucket() {
         timeout_ms: 3_000,
         ..FeedRequest::default()
     };
-    let Some(Response::Changes(page)) = story.ask(EU, Request::Feed(request), 3_000) else {
+    let Some(Response::Feed(page)) = story.request(EU, Request::Feed(request), 3_000) else {
         panic!("no page");
     };
     assert!(
@@ -757,20 +757,20 @@ fn the_feed_of_a_strong_bucket_waits_for_no_site_that_lacks_the_bucket() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_write_that_outlasts_a_change_of_placement_leaves_the_right_hash_on_disk() {
-    let mut story = Story::with(options_of(&[3], "eu=3", "eu=3"));
+    let mut story = Story::with(sized_options(&[3], "eu=3", "eu=3"));
     story.put(EU, 0, None);
     story.wait(3_000);
     let change = StagedChange::Bucket {
         name: story.world.options.bucket().to_owned(),
         target: Target::Placement(STRONG_PLACEMENT.to_owned()),
     };
-    story.ring(EU, RingRequest::Stage(change)).expect("staged");
+    story.ring_request(EU, RingRequest::Stage(change)).expect("staged");
     let digest = story.plan_digest(EU).expect("a plan");
     story.world.processes[2].disk.set_slow(true);
     story.start_ring(EU, commit(&digest));
     for key in 1..200 {
-        let op = story.prepare(key, false, None, Condition::None);
-        story.start(EU, op);
+        let op = story.prepare_write(key, false, None, Condition::None);
+        story.start_write(EU, op);
         story.wait(5);
     }
     story.wait(10_000);

@@ -6,16 +6,16 @@ use quorate_wire::{Condition, KeysRequest, Request};
 const KEY: u32 = 0;
 
 /// Returns a simulated cluster in which no node has a cache, so that every request reads the disk.
-fn uncached(seed: u64) -> Story {
-    let mut options = quorate_sim::Options::calm(seed);
-    options.limits.recent_bytes_max = 0;
+fn uncached_cluster(seed: u64) -> Story {
+    let mut options = quorate_sim::Options::fault_free(seed);
+    options.limits.cache_bytes_max = 0;
     options.workload.timeout = std::time::Duration::from_secs(10);
     Story::with(options)
 }
 
 #[test]
 fn a_node_whose_reads_hang_serves_through_the_other_replicas() {
-    let mut story = uncached(380);
+    let mut story = uncached_cluster(380);
     let a = story.owner(KEY, 0);
     let (first, _) = story.put(a, KEY, None);
     story.wait(1_000);
@@ -23,7 +23,7 @@ fn a_node_whose_reads_hang_serves_through_the_other_replicas() {
     for r in 1..=2 {
         assert_eq!(story.get(a, KEY, r).ops(), [first]);
     }
-    let seen = story.get(a, KEY, 2).seen();
+    let seen = story.get(a, KEY, 2).context();
     let (second, answer) = story.put(a, KEY, Some(seen));
     assert_eq!(answer.ops(), [second]);
     // Even after 20 seconds of hanging disk reads, node `a` counts as alive and serves reads.
@@ -38,18 +38,18 @@ fn a_node_whose_reads_hang_serves_through_the_other_replicas() {
 /// it has reached every replica as a possible coordinator.
 #[test]
 fn a_write_waits_for_the_first_disk_that_answers_and_is_applied_once() {
-    let mut story = uncached(381);
+    let mut story = uncached_cluster(381);
     let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
     for node in owners {
         story.world.hang_reads(node);
     }
-    let op = story.prepare(KEY, false, None, Condition::None);
-    let serial = story.start(owners[0], op);
+    let op = story.prepare_write(KEY, false, None, Condition::None);
+    let serial = story.start_write(owners[0], op);
     story.wait(1_500);
     for node in owners {
         story.world.resume_reads(node);
     }
-    assert!(matches!(story.hear(serial), Answer::Listed(..)));
+    assert!(matches!(story.await_result(serial), Answer::Siblings(..)));
     story.wait(1_000);
     assert_eq!(story.get(owners[1], KEY, 3).ops(), [op]);
     story.end();
@@ -70,7 +70,7 @@ fn a_gap_stays_open_until_older_scans_have_ended() {
         timeout_ms: 100,
         ..KeysRequest::default()
     };
-    story.send_operator(a, Request::Keys(listing), 100);
+    story.start_admin(a, Request::Keys(listing), 100);
     story.wait(10);
     story.world.processes[a].disk.set_hanging(false);
     story.world.lose_block(a, KEY);

@@ -13,7 +13,7 @@ fn a_clean_restart_reads_everything_acknowledged() {
     let mut story = Story::begin(24);
     let a = story.owner(KEY, 0);
     let (first, _) = story.put(a, KEY, None);
-    let seen = story.get(a, KEY, 3).seen();
+    let seen = story.get(a, KEY, 3).context();
     let (second, _) = story.put(a, KEY, Some(seen));
     story.wait(1_000);
     story.world.crash(a, None);
@@ -102,7 +102,7 @@ fn a_block_that_is_lost_again_before_its_gap_closes_is_fetched_again() {
         assert!(reached, "within five simulated seconds");
     };
     story.world.lose_block(a, KEY);
-    let close = story.world.processes[a].disk.gaps()[0].close();
+    let close = story.world.processes[a].disk.gaps()[0].delete_marker();
     run_until(&mut story, &|disk| disk.is_writing(close.key()));
     story.world.lose_block(a, KEY);
     run_until(&mut story, &|disk| disk.gaps().is_empty());
@@ -157,7 +157,7 @@ fn a_full_replica_does_not_make_changed_keys_unreadable() {
         story.wait(1_500);
         story.world.processes[full].disk.set_full(true);
         for asked in owners.into_iter().filter(|asked| *asked != full) {
-            let (op, changed) = story.put(asked, KEY, Some(answer.seen()));
+            let (op, changed) = story.put(asked, KEY, Some(answer.context()));
             for node in owners {
                 assert_eq!(story.get(node, KEY, 2).ops(), [op]);
             }
@@ -186,7 +186,7 @@ fn siblings_of_many_bytes_are_a_key_like_any_other() {
     story.wait(8_000);
     let all = story.get(c, KEY, 1);
     assert_eq!(all.ops(), ops, "the comparison has brought them");
-    let (merged, _) = story.put_large(b, KEY, Some(all.seen()), 1 << 20);
+    let (merged, _) = story.put_large(b, KEY, Some(all.context()), 1 << 20);
     assert_eq!(story.get(a, KEY, 3).ops(), [merged]);
     story.end();
 }
@@ -242,8 +242,8 @@ fn mid_log_damage_is_not_end_of_log() {
 /// record was written and damaged again after the node asked them.
 #[test]
 fn what_was_said_before_a_second_damage_recovers_nothing() {
-    let mut options = Options::calm(26);
-    options.limits.recent_bytes_max = 0; // Read from the disk each time.
+    let mut options = Options::fault_free(26);
+    options.limits.cache_bytes_max = 0; // Read from the disk each time.
     let mut story = Story::with(options);
     let a = story.owner(KEY, 0);
     let b = story.owner(KEY, 1);
@@ -255,7 +255,7 @@ fn what_was_said_before_a_second_damage_recovers_nothing() {
     // This read makes node `a` ask the other replicas for its damaged record. Node `b` answers, and `c` does
     // not.
     story.get(a, KEY, 1);
-    let seen = story.get(b, KEY, 1).seen();
+    let seen = story.get(b, KEY, 1).context();
     let (second, answer) = story.put(b, KEY, Some(seen));
     assert_eq!(answer.ops(), [second], "stored by A and B");
     assert!(story.world.damage(a, KEY), "it was written again");
@@ -279,9 +279,9 @@ fn what_was_said_before_a_second_damage_recovers_nothing() {
 /// trees do not. The audit of the trees finds that, and a comparison repairs it, without any read.
 #[test]
 fn an_old_partition_copied_back_is_noticed_and_repaired() {
-    let mut options = Options::calm(329);
-    options.trees.interval = Duration::from_secs(1);
-    options.trees.audit_pause = Duration::from_secs(1);
+    let mut options = Options::fault_free(329);
+    options.anti_entropy.interval = Duration::from_secs(1);
+    options.anti_entropy.audit_pause = Duration::from_secs(1);
     let mut story = Story::with(options);
     let b = story.owner(KEY, 1);
     let owns = |story: &Story, key: u32| (0..3).any(|position| story.owner(key, position) == b);
@@ -291,16 +291,16 @@ fn an_old_partition_copied_back_is_noticed_and_repaired() {
         let node = story.owner(key, 0);
         story.put(node, key, None);
         story.wait(100);
-        old.push(story.world.stored(b, key).expect("it owns the key"));
+        old.push(story.world.stored_record(b, key).expect("it owns the key"));
         story.put(node, key, None);
     }
     story.wait(5_000);
     for (&key, old) in keys.iter().zip(&old) {
-        story.world.go_back(b, key, old.clone());
+        story.world.revert_record(b, key, old.clone());
     }
     story.wait(15_000);
     for (&key, old) in keys.iter().zip(&old) {
-        assert_ne!(story.world.stored(b, key).as_ref(), Some(old), "key {key}");
+        assert_ne!(story.world.stored_record(b, key).as_ref(), Some(old), "key {key}");
     }
     story.end();
 }
@@ -330,8 +330,8 @@ fn two_damaged_copies_are_recovered_from_the_third() {
 /// lost value, so the key must not count as absent. A new write makes the key readable again.
 #[test]
 fn two_damaged_copies_of_which_nobody_knows_are_not_absent() {
-    let mut options = Options::calm(268);
-    options.limits.recent_bytes_max = 0; // Read from the disk each time.
+    let mut options = Options::fault_free(268);
+    options.limits.cache_bytes_max = 0; // Read from the disk each time.
     let mut story = Story::with(options);
     let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
     story.world.isolate(c);
@@ -357,8 +357,8 @@ fn two_damaged_copies_of_which_nobody_knows_are_not_absent() {
 /// until it has heard from all other replicas.
 #[test]
 fn a_damaged_copy_waits_for_a_damaged_one_that_is_away() {
-    let mut options = Options::calm(264);
-    options.limits.recent_bytes_max = 0; // Read from the disk each time.
+    let mut options = Options::fault_free(264);
+    options.limits.cache_bytes_max = 0; // Read from the disk each time.
     let mut story = Story::with(options);
     let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
     story.put(a, KEY, None);
@@ -393,7 +393,7 @@ fn an_absent_key_is_not_corrupt_once_its_block_is_refilled() {
     story.wait(11_000);
     story.world.network.restore_links();
     story.wait(10_000);
-    let levels = story.world.processes[a].levels();
+    let levels = story.world.processes[a].gauges();
     assert!(
         levels
             .iter()

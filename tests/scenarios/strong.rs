@@ -10,12 +10,12 @@ use quorate_sim::{
     process::Process,
     story::{
         Story,
-        admin::{Stage, commit},
+        admin::{NodeChange, commit},
     },
 };
-use quorate_store::memory::Image;
+use quorate_store::memory::DiskImage;
 use quorate_wire::{
-    ErrorCode, GetRequest, Limit, Request, Response, RingRequest, Update, WriteRequest,
+    ErrorCode, GetRequest, Limit, Request, Response, RingRequest, UpdateKind, WriteRequest,
 };
 
 const BUCKET: &str = "logs";
@@ -23,16 +23,16 @@ const KEYS: u8 = 24;
 const TIMEOUT_MS: u32 = 2_000;
 
 /// A cluster with strong keys that serve as logs: each write appends one byte.
-struct Logs {
+struct AppendLogs {
     story: Story,
     n: u8,
-    lengths: [usize; KEYS as usize],
-    ops: u128,
+    expected_lengths: [usize; KEYS as usize],
+    last_op_id: u128,
     /// The node to which the test sends its requests.
-    by: usize,
+    gateway: usize,
 }
 
-impl Logs {
+impl AppendLogs {
     /// Starts a cluster, and gives each key `n` owners.
     fn with(options: Options, n: u8) -> Self {
         let mut story = Story::with(options);
@@ -40,21 +40,21 @@ impl Logs {
         Self {
             story,
             n,
-            lengths: [0; KEYS as usize],
-            ops: KEYS.into(),
-            by: 0,
+            expected_lengths: [0; KEYS as usize],
+            last_op_id: KEYS.into(),
+            gateway: 0,
         }
     }
 
     /// Starts a ring of `members` nodes and three nodes that wait to join, and commits these ring changes.
-    fn change(seed: u64, members: usize, n: u8, changes: &[(Stage, usize)]) -> Self {
-        let mut options = Options::calm(seed);
+    fn with_ring_change(seed: u64, members: usize, n: u8, changes: &[(NodeChange, usize)]) -> Self {
+        let mut options = Options::fault_free(seed);
         options.nodes = members;
         options.spare = 3;
         let mut logs = Self::with(options, n);
         let digest = logs.story.stage(0, changes);
         logs.story
-            .ring(0, commit(&digest))
+            .ring_request(0, commit(&digest))
             .expect("it is agreed on");
         logs
     }
@@ -64,7 +64,7 @@ impl Logs {
         let token = Token::of(config.ring.seed(), BUCKET, key);
         let processes = &self.story.world.processes;
         let is_up = |id: &&NodeId| processes.iter().any(|node| node.id == **id && node.is_up());
-        let mut rings = [config.reading()].into_iter().chain(config.other());
+        let mut rings = [config.read_ring()].into_iter().chain(config.write_only_ring());
         rings.all(|ring| {
             let owners = ring.owners(token, Placement::new(self.n));
             owners.len() / 2 < owners.iter().filter(is_up).count()
@@ -72,30 +72,30 @@ impl Logs {
     }
 
     /// Reads, appends to and reads again every key whose old and new owners each have a majority up.
-    fn use_all(&mut self, phase: Phase) {
+    fn check_all_keys(&mut self, phase: Phase) {
         let config = self.story.config();
-        let before = self.ops;
+        let before = self.last_op_id;
         for number in 0..usize::from(KEYS) {
             let key = Bytes::from(number.to_string());
             if self.has_majorities(&config, &key) {
-                assert_eq!(self.length(&key), self.lengths[number]);
+                assert_eq!(self.read_length(&key), self.expected_lengths[number]);
                 self.append(&key);
-                self.lengths[number] += 1;
-                assert_eq!(self.length(&key), self.lengths[number]);
+                self.expected_lengths[number] += 1;
+                assert_eq!(self.read_length(&key), self.expected_lengths[number]);
             }
         }
-        assert!(before < self.ops, "no key was used");
+        assert!(before < self.last_op_id, "no key was used");
         assert_eq!((config.phase, self.story.config().phase), (phase, phase));
     }
 
-    fn length(&mut self, key: &Bytes) -> usize {
+    fn read_length(&mut self, key: &Bytes) -> usize {
         let get = Request::Get(GetRequest {
             bucket: BUCKET.to_owned(),
             key: key.clone(),
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         });
-        let answer = self.story.ask(self.by, get, TIMEOUT_MS);
+        let answer = self.story.request(self.gateway, get, TIMEOUT_MS);
         let Some(Response::Got(got)) = answer else {
             panic!("{}: {answer:?}", self.story.config().note);
         };
@@ -103,20 +103,20 @@ impl Logs {
     }
 
     fn append(&mut self, key: &Bytes) {
-        self.ops += 1;
-        let answer = self.story.ask(self.by, append(key, self.ops), TIMEOUT_MS);
+        self.last_op_id += 1;
+        let answer = self.story.request(self.gateway, append(key, self.last_op_id), TIMEOUT_MS);
         let is_written = matches!(answer, Some(Response::Written(_)));
         assert!(is_written, "{}: {answer:?}", self.story.config().note);
     }
 
     /// Kills a node, so that the ring change stays in its current phase.
-    fn hold(&mut self, node: usize) {
+    fn crash_and_wait(&mut self, node: usize) {
         self.story.world.crash(node, None);
         self.story.wait(10_000);
     }
 
     /// Waits until the first node leaves the `Moving` phase, and so switches reads to the new ring.
-    fn wait_for_the_switch(&mut self) {
+    fn wait_for_read_switch(&mut self) {
         let world = &mut self.story.world;
         for _ in 0..3_000_000 {
             if world.rings.newest().phase != Phase::Moving {
@@ -143,16 +143,16 @@ impl Logs {
         }
         let name = processes[dead].name.clone();
         self.story.wait(5_000);
-        assert!(self.story.is_told_done(0));
-        let Some(Response::Status(status)) = self.story.ask(0, Request::Status, TIMEOUT_MS) else {
+        assert!(self.story.reports_change_done(0));
+        let Some(Response::Status(status)) = self.story.request(0, Request::Status, TIMEOUT_MS) else {
             panic!("no status");
         };
         assert!(status.nodes.iter().all(|node| node.name != name));
     }
 
-    fn end(mut self) {
+    fn finish(mut self) {
         self.story.wait_until_settled();
-        self.use_all(Phase::Stable);
+        self.check_all_keys(Phase::Stable);
         self.story.end();
     }
 }
@@ -162,14 +162,14 @@ fn append(key: &Bytes, op_id: u128) -> Request {
         bucket: BUCKET.to_owned(),
         key: key.clone(),
         value: Some(Bytes::from_static(b"x")),
-        update: Update::Append,
+        update: UpdateKind::Append,
         op_id: Bytes::copy_from_slice(&op_id.to_be_bytes()),
         timeout_ms: TIMEOUT_MS,
         ..WriteRequest::default()
     })
 }
 
-fn forced(digest: &str) -> RingRequest {
+fn forced_commit(digest: &str) -> RingRequest {
     RingRequest::Commit {
         digest: digest.to_owned(),
         force: Some("simulated".to_owned()),
@@ -181,38 +181,38 @@ fn forced(digest: &str) -> RingRequest {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn members_that_join_or_leave_vote_in_both_steps() {
-    let changes: [(usize, &[(Stage, usize)]); 5] = [
-        (3, &[(Stage::Join, 3)]),
-        (3, &[(Stage::Join, 3), (Stage::Join, 4)]),
-        (3, &[(Stage::Join, 3), (Stage::Join, 4), (Stage::Join, 5)]),
-        (5, &[(Stage::Leave, 3), (Stage::Leave, 4)]),
+    let changes: [(usize, &[(NodeChange, usize)]); 5] = [
+        (3, &[(NodeChange::Join, 3)]),
+        (3, &[(NodeChange::Join, 3), (NodeChange::Join, 4)]),
+        (3, &[(NodeChange::Join, 3), (NodeChange::Join, 4), (NodeChange::Join, 5)]),
+        (5, &[(NodeChange::Leave, 3), (NodeChange::Leave, 4)]),
         (
             5,
             &[
-                (Stage::Join, 5),
-                (Stage::Join, 6),
-                (Stage::Leave, 3),
-                (Stage::Leave, 4),
+                (NodeChange::Join, 5),
+                (NodeChange::Join, 6),
+                (NodeChange::Leave, 3),
+                (NodeChange::Leave, 4),
             ],
         ),
     ];
     for (seed, (members, changes)) in (0..).zip(changes) {
         for n in [1, 2, 3] {
-            let mut logs = Logs::change(seed, members, n, changes);
-            logs.hold(1);
-            logs.use_all(Phase::Moving);
+            let mut logs = AppendLogs::with_ring_change(seed, members, n, changes);
+            logs.crash_and_wait(1);
+            logs.check_all_keys(Phase::Moving);
             logs.story.world.start(1);
-            logs.wait_for_the_switch();
+            logs.wait_for_read_switch();
             let is_behind = |node: &Process| {
                 let machine = node.machine.as_ref();
                 machine.is_some_and(|node| node.view().config().phase == Phase::Moving)
             };
             let late = (1..=2).find(|node| is_behind(&logs.story.world.processes[*node]));
             let late = late.expect("only one node has switched");
-            logs.hold(late);
-            logs.use_all(Phase::Switched);
+            logs.crash_and_wait(late);
+            logs.check_all_keys(Phase::Switched);
             logs.story.world.start(late);
-            logs.end();
+            logs.finish();
         }
     }
 }
@@ -223,16 +223,16 @@ fn members_that_join_or_leave_vote_in_both_steps() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_ring_with_fewer_members_than_replicas_serves_and_grows() {
     for (members, n) in [(1, 3), (2, 3), (1, 5), (2, 5)] {
-        let joins: Vec<_> = (members..3).map(|node| (Stage::Join, node)).collect();
-        let mut logs = Logs::change(13, members, n, &joins);
-        logs.hold(2);
-        logs.use_all(Phase::Moving);
+        let joins: Vec<_> = (members..3).map(|node| (NodeChange::Join, node)).collect();
+        let mut logs = AppendLogs::with_ring_change(13, members, n, &joins);
+        logs.crash_and_wait(2);
+        logs.check_all_keys(Phase::Moving);
         logs.story.world.start(2);
         logs.story.wait_until_settled();
-        logs.hold(1);
-        logs.use_all(Phase::Stable);
+        logs.crash_and_wait(1);
+        logs.check_all_keys(Phase::Stable);
         logs.story.world.start(1);
-        logs.end();
+        logs.finish();
     }
 }
 
@@ -242,10 +242,10 @@ fn a_ring_with_fewer_members_than_replicas_serves_and_grows() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn members_that_stay_in_a_shrinking_ring_pull_what_they_have_missed() {
     for (members, n, stay) in [(3, 3, 1), (5, 5, 3)] {
-        let mut options = Options::calm(14);
+        let mut options = Options::fault_free(14);
         options.nodes = members;
         // Anti-entropy must not deliver the write first.
-        options.trees.interval = Duration::from_hours(1);
+        options.anti_entropy.interval = Duration::from_hours(1);
         let mut story = Story::with(options);
         story.fill_bucket(0, BUCKET, n, 0);
         let missing = 0..stay / 2 + 1;
@@ -253,32 +253,32 @@ fn members_that_stay_in_a_shrinking_ring_pull_what_they_have_missed() {
             story.world.crash(node, None);
         }
         let keys = (0..KEYS).map(|key| Bytes::from(key.to_string()));
-        let mut logs = Logs {
+        let mut logs = AppendLogs {
             story,
             n,
-            lengths: [1; KEYS as usize],
-            ops: 0,
-            by: members - 1,
+            expected_lengths: [1; KEYS as usize],
+            last_op_id: 0,
+            gateway: members - 1,
         };
         logs.story.wait(10_000);
         for key in keys {
             logs.append(&key);
         }
-        let leaves: Vec<_> = (stay..members).map(|node| (Stage::Leave, node)).collect();
-        let digest = logs.story.stage(logs.by, &leaves);
+        let leaves: Vec<_> = (stay..members).map(|node| (NodeChange::Leave, node)).collect();
+        let digest = logs.story.stage(logs.gateway, &leaves);
         logs.story
-            .ring(logs.by, commit(&digest))
+            .ring_request(logs.gateway, commit(&digest))
             .expect("it is agreed on");
         for node in missing.clone() {
             logs.story.world.start(node);
         }
-        logs.wait_for_the_switch();
+        logs.wait_for_read_switch();
         for node in missing {
-            let held = logs.story.world.processes[node].disk.objects();
-            assert_eq!(held.map(|held| held.len()), Some(KEYS.into()));
+            let records = logs.story.world.processes[node].disk.objects();
+            assert_eq!(records.map(|records| records.len()), Some(KEYS.into()));
         }
-        logs.by = 0;
-        logs.end();
+        logs.gateway = 0;
+        logs.finish();
     }
 }
 
@@ -286,27 +286,27 @@ fn members_that_stay_in_a_shrinking_ring_pull_what_they_have_missed() {
 /// member continues alone.
 #[test]
 fn the_last_member_of_two_serves_when_the_other_is_given_up() {
-    let mut logs = Logs::change(15, 1, 3, &[(Stage::Join, 1)]);
+    let mut logs = AppendLogs::with_ring_change(15, 1, 3, &[(NodeChange::Join, 1)]);
     logs.story.wait_until_settled();
-    logs.use_all(Phase::Stable);
-    logs.hold(1);
+    logs.check_all_keys(Phase::Stable);
+    logs.crash_and_wait(1);
     let get = Request::Get(GetRequest {
         bucket: BUCKET.to_owned(),
         key: Bytes::from_static(b"0"),
         timeout_ms: TIMEOUT_MS,
         ..GetRequest::default()
     });
-    let answer = logs.story.ask(0, get, TIMEOUT_MS);
+    let answer = logs.story.request(0, get, TIMEOUT_MS);
     assert!(
         matches!(answer, Some(Response::Error(_))),
         "a member that is down counts"
     );
-    let digest = logs.story.stage(0, &[(Stage::Remove, 1)]);
+    let digest = logs.story.stage(0, &[(NodeChange::Remove, 1)]);
     logs.story
-        .ring(0, forced(&digest))
+        .ring_request(0, forced_commit(&digest))
         .expect("it needs no majority");
     logs.story.wait_until_settled();
-    logs.use_all(Phase::Stable);
+    logs.check_all_keys(Phase::Stable);
 }
 
 /// A joining member loses its data directory after it has voted. The cluster must record its new directory in
@@ -315,25 +315,25 @@ fn the_last_member_of_two_serves_when_the_other_is_given_up() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_joining_member_that_loses_its_directory_is_named_anew() {
     for n in [1, 3] {
-        let mut logs = Logs::change(7, 3, n, &[(Stage::Join, 3), (Stage::Join, 4)]);
-        logs.hold(1);
-        logs.use_all(Phase::Moving);
+        let mut logs = AppendLogs::with_ring_change(7, 3, n, &[(NodeChange::Join, 3), (NodeChange::Join, 4)]);
+        logs.crash_and_wait(1);
+        logs.check_all_keys(Phase::Moving);
         let before = logs.story.config();
         let world = &mut logs.story.world;
-        world.replace_directory(3, None, Image::default());
+        world.replace_directory(3, None, DiskImage::default());
         world.start(3);
         logs.story.wait(10_000);
         let after = logs.story.config();
         let id = logs.story.world.processes[3].id;
         assert_eq!(after.epoch.get(), before.epoch.get() + 1);
         assert_ne!(after.strong_directory(id), before.strong_directory(id));
-        logs.use_all(Phase::Moving);
+        logs.check_all_keys(Phase::Moving);
         logs.story.world.start(1);
         logs.story.wait_until_settled();
         logs.story.wait(10_000);
         let settled = logs.story.config();
         assert_eq!(settled.epoch.get(), after.epoch.get() + 2, "no rebuild");
-        logs.end();
+        logs.finish();
     }
 }
 
@@ -350,24 +350,24 @@ fn a_node_that_is_lost_during_a_change_is_given_up() {
     let joins = 5;
     for phase in [Phase::Moving, Phase::Switched, Phase::Stable] {
         for lost in [stays, leaves, joins] {
-            let mut logs = Logs::change(9, 5, 3, &[(Stage::Leave, leaves), (Stage::Join, joins)]);
+            let mut logs = AppendLogs::with_ring_change(9, 5, 3, &[(NodeChange::Leave, leaves), (NodeChange::Join, joins)]);
             if phase == Phase::Switched {
                 // Slow this node's disk, so that it is not the first to adopt the phase in which reads use
                 // the new ring.
                 logs.story.world.processes[lost].disk.set_slow(true);
-                logs.wait_for_the_switch();
+                logs.wait_for_read_switch();
                 logs.story.world.processes[lost].disk.set_slow(false);
             } else if phase == Phase::Stable {
                 logs.story.wait_until_settled();
             }
-            logs.hold(lost);
-            logs.use_all(phase);
-            let digest = logs.story.stage(2, &[(Stage::Remove, lost)]);
+            logs.crash_and_wait(lost);
+            logs.check_all_keys(phase);
+            let digest = logs.story.stage(2, &[(NodeChange::Remove, lost)]);
             logs.story
-                .ring(2, commit(&digest))
+                .ring_request(2, commit(&digest))
                 .expect("it is agreed on");
             logs.story.wait_until_settled();
-            logs.use_all(Phase::Stable);
+            logs.check_all_keys(Phase::Stable);
             let gone = if phase == Phase::Moving {
                 joins
             } else {
@@ -382,24 +382,24 @@ fn a_node_that_is_lost_during_a_change_is_given_up() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_majority_that_is_lost_during_a_change_is_given_up_by_force() {
-    let mut logs = Logs::change(10, 4, 3, &[(Stage::Join, 4)]);
-    logs.hold(2);
-    logs.use_all(Phase::Moving);
-    logs.hold(3);
+    let mut logs = AppendLogs::with_ring_change(10, 4, 3, &[(NodeChange::Join, 4)]);
+    logs.crash_and_wait(2);
+    logs.check_all_keys(Phase::Moving);
+    logs.crash_and_wait(3);
     let digest = logs
         .story
-        .stage(0, &[(Stage::Remove, 2), (Stage::Remove, 3)]);
-    let refused = logs.story.ring(0, commit(&digest)).unwrap_err();
+        .stage(0, &[(NodeChange::Remove, 2), (NodeChange::Remove, 3)]);
+    let refused = logs.story.ring_request(0, commit(&digest)).unwrap_err();
     assert_eq!(
         refused.map(|error| error.code),
         Some(ErrorCode::Unavailable)
     );
     logs.story
-        .ring(0, forced(&digest))
+        .ring_request(0, forced_commit(&digest))
         .expect("it needs no majority");
     logs.story.wait_until_settled();
     logs.assert_ring_lacks(&[2, 3, 4], 2);
-    logs.use_all(Phase::Stable);
+    logs.check_all_keys(Phase::Stable);
 }
 
 /// Nodes that have left, or whose join was aborted, are switched off. The members do not need them
@@ -407,13 +407,13 @@ fn a_majority_that_is_lost_during_a_change_is_given_up_by_force() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn members_restart_without_the_nodes_of_the_previous_ring() {
-    for verb in [Stage::Leave, Stage::Join] {
-        let members = if verb == Stage::Leave { 6 } else { 3 };
-        let mut logs = Logs::change(11, members, 3, &[3, 4, 5].map(|node| (verb, node)));
-        if verb == Stage::Join {
-            logs.hold(5);
+    for verb in [NodeChange::Leave, NodeChange::Join] {
+        let members = if verb == NodeChange::Leave { 6 } else { 3 };
+        let mut logs = AppendLogs::with_ring_change(11, members, 3, &[3, 4, 5].map(|node| (verb, node)));
+        if verb == NodeChange::Join {
+            logs.crash_and_wait(5);
             logs.story
-                .ring(0, RingRequest::Abort)
+                .ring_request(0, RingRequest::Abort)
                 .expect("it is taken back");
         }
         logs.story.wait_until_settled();
@@ -424,7 +424,7 @@ fn members_restart_without_the_nodes_of_the_previous_ring() {
             logs.story.world.start(node);
         }
         logs.story.wait(10_000);
-        logs.use_all(Phase::Stable);
+        logs.check_all_keys(Phase::Stable);
     }
 }
 
@@ -435,24 +435,24 @@ fn members_restart_without_the_nodes_of_the_previous_ring() {
 fn dead_nodes_are_given_up_one_after_the_other() {
     // In the smaller ring, the two dead nodes are half of the members, so the commit needs force.
     for (members, force) in [(5, false), (4, true)] {
-        let mut logs = Logs::change(12, members, 3, &[(Stage::Weight, 0)]);
+        let mut logs = AppendLogs::with_ring_change(12, members, 3, &[(NodeChange::Weight, 0)]);
         logs.story.wait_until_settled();
-        logs.hold(2);
-        let digest = logs.story.stage(0, &[(Stage::Remove, 2)]);
+        logs.crash_and_wait(2);
+        let digest = logs.story.stage(0, &[(NodeChange::Remove, 2)]);
         logs.story
-            .ring(0, commit(&digest))
+            .ring_request(0, commit(&digest))
             .expect("it is agreed on");
-        logs.hold(3);
-        let digest = logs.story.stage(0, &[(Stage::Remove, 3)]);
+        logs.crash_and_wait(3);
+        let digest = logs.story.stage(0, &[(NodeChange::Remove, 3)]);
         let request = if force {
-            forced(&digest)
+            forced_commit(&digest)
         } else {
             commit(&digest)
         };
-        logs.story.ring(0, request).expect("it is agreed on");
+        logs.story.ring_request(0, request).expect("it is agreed on");
         logs.story.wait_until_settled();
         logs.assert_ring_lacks(&[2, 3], 2);
-        logs.use_all(Phase::Stable);
+        logs.check_all_keys(Phase::Stable);
     }
 }
 
@@ -460,16 +460,16 @@ fn dead_nodes_are_given_up_one_after_the_other() {
 #[test]
 fn reads_keep_away_from_a_slow_owner() {
     for slow in [1, 2] {
-        let mut options = Options::calm(13);
+        let mut options = Options::fault_free(13);
         options.nodes = 3;
-        let mut logs = Logs::with(options, 3);
+        let mut logs = AppendLogs::with(options, 3);
         // Reads of other buckets measure both peers once.
         logs.story.get(0, 0, 3);
         let mut time_reads = |slow, reads| {
-            logs.story.world.network.slow(slow, 20);
+            logs.story.world.network.slow_down(slow, 20);
             let began = logs.story.world.now;
             for _ in 0..reads {
-                logs.length(&Bytes::from_static(b"0"));
+                logs.read_length(&Bytes::from_static(b"0"));
             }
             logs.story.world.now - began
         };
@@ -483,9 +483,9 @@ fn reads_keep_away_from_a_slow_owner() {
 /// With one owner for each key, only a proposer can refuse. Its operator must see that in the metrics.
 #[test]
 fn a_proposer_reports_the_limit_for_which_it_refuses() {
-    let mut options = Options::calm(14);
+    let mut options = Options::fault_free(14);
     options.limits.store_bytes_max = 1;
-    let mut story = Logs::with(options, 1).story;
+    let mut story = AppendLogs::with(options, 1).story;
     let refusal = Event::Refused {
         limit: Limit::StoreQueueBytes,
     };
@@ -495,12 +495,12 @@ fn a_proposer_reports_the_limit_for_which_it_refuses() {
     let writes: Vec<u64> = (0..KEYS)
         .map(|number| {
             let put = append(&number.to_string().into(), 100 + u128::from(number));
-            story.send_operator(0, put, TIMEOUT_MS)
+            story.start_admin(0, put, TIMEOUT_MS)
         })
         .collect();
     let failed = writes
         .into_iter()
-        .filter_map(|write| story.hear(write).code());
+        .filter_map(|write| story.await_result(write).code());
     assert!(failed.count() > 0 && has_refused(&story));
 }
 
@@ -521,7 +521,7 @@ fn a_strong_read_is_hedged_after_the_usual_time_of_its_replica() {
             ..GetRequest::default()
         };
         let began = story.world.now;
-        let got = story.ask(reader, Request::Get(get), TIMEOUT_MS);
+        let got = story.request(reader, Request::Get(get), TIMEOUT_MS);
         assert!(matches!(got, Some(Response::Got(_))), "{got:?}");
         (story.world.now - began) / 1_000_000
     };

@@ -7,7 +7,7 @@ use quorate_core::storage::Table;
 use quorate_ring::Phase;
 use quorate_sim::story::{
     Story,
-    admin::{Stage, commit},
+    admin::{NodeChange, commit},
 };
 use quorate_wire::{
     BucketChange, BucketInfo, BucketOptions, BucketRequest, Condition, ErrorCode, GetReply,
@@ -20,23 +20,23 @@ use crate::buckets::with_long_timeouts;
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 const TIMEOUT_MS: u32 = 5_000;
 
-fn ask(story: &mut Story, node: usize, request: Request) -> Result<Response, ErrorCode> {
-    let response = story.ask(node, request, TIMEOUT_MS).unwrap();
+fn call(story: &mut Story, node: usize, request: Request) -> Result<Response, ErrorCode> {
+    let response = story.request(node, request, TIMEOUT_MS).unwrap();
     if let Response::Error(error) = &response {
         return Err(error.code);
     }
     Ok(response)
 }
 
-fn define(story: &mut Story, change: BucketChange) -> Result<BucketInfo, ErrorCode> {
-    let serial = story.start_bucket(0, change.of("b"));
+fn change_bucket(story: &mut Story, change: BucketChange) -> Result<BucketInfo, ErrorCode> {
+    let serial = story.start_bucket(0, change.for_bucket("b"));
     story
-        .hear_bucket(serial)
+        .await_bucket(serial)
         .map_err(|error| error.unwrap().code)
 }
 
 fn change(story: &mut Story, change: LoadChange) -> Result<BucketInfo, ErrorCode> {
-    define(story, BucketChange::Load(change))
+    change_bucket(story, BucketChange::Load(change))
 }
 
 fn write(story: &Story, bucket: &str, key: &'static str, value: &'static str) -> WriteRequest {
@@ -52,7 +52,7 @@ fn write(story: &Story, bucket: &str, key: &'static str, value: &'static str) ->
 
 fn fill(story: &mut Story, bucket: &str, value: &'static str) -> Result<(), ErrorCode> {
     for key in KEYS {
-        ask(story, 0, Request::Put(write(story, bucket, key, value)))?;
+        call(story, 0, Request::Put(write(story, bucket, key, value)))?;
     }
     Ok(())
 }
@@ -63,7 +63,7 @@ fn fill_load(story: &mut Story, load: &BulkLoad, value: &'static str) -> Result<
             guard: Some(WriteGuard::LoadTicket(load.ticket)),
             ..write(story, &load.contents, key, value)
         };
-        ask(story, 0, Request::Put(put))?;
+        call(story, 0, Request::Put(put))?;
     }
     Ok(())
 }
@@ -80,14 +80,14 @@ fn get(
         timeout_ms: TIMEOUT_MS,
         ..GetRequest::default()
     };
-    let Response::Got(got) = ask(story, node, Request::Get(get))? else {
+    let Response::Got(got) = call(story, node, Request::Get(get))? else {
         panic!("not the answer to a get");
     };
     Ok(got)
 }
 
 #[track_caller]
-fn expect_all(story: &mut Story, value: &'static str) {
+fn assert_all_values(story: &mut Story, value: &'static str) {
     for (node, key) in (0..5).cycle().zip(KEYS) {
         let siblings = get(story, node, "b", key).unwrap().siblings;
         let values: Vec<_> = siblings.into_iter().filter_map(|it| it.value).collect();
@@ -103,7 +103,7 @@ fn list(story: &mut Story, cursor: Bytes, limit: u32) -> KeysReply {
         timeout_ms: TIMEOUT_MS,
         ..KeysRequest::default()
     };
-    let Response::Keys(page) = ask(story, 1, Request::Keys(keys)).unwrap() else {
+    let Response::Keys(page) = call(story, 1, Request::Keys(keys)).unwrap() else {
         panic!("not the answer to a listing");
     };
     page
@@ -115,7 +115,7 @@ fn with_old_contents(seed: u64, spare: usize, n: u8) -> Story {
         n: Some(n),
         ..BucketOptions::default()
     };
-    define(&mut story, BucketChange::Create(options)).unwrap();
+    change_bucket(&mut story, BucketChange::Create(options)).unwrap();
     fill(&mut story, "b", "old").unwrap();
     story
 }
@@ -150,10 +150,10 @@ fn a_load_is_hidden_until_its_swap_and_a_rollback_goes_back_once() {
     assert!(load.confirmed);
     fill_load(story, &load, "new").unwrap();
     assert_eq!(fill(story, "b", "meanwhile"), Err(ErrorCode::Unavailable));
-    expect_all(story, "old");
+    assert_all_values(story, "old");
     for _ in 0..2 {
         change(story, LoadChange::Swap(load.ticket)).unwrap();
-        expect_all(story, "new");
+        assert_all_values(story, "new");
     }
     assert_eq!(
         fill_load(story, &load, "late"),
@@ -165,7 +165,7 @@ fn a_load_is_hidden_until_its_swap_and_a_rollback_goes_back_once() {
         ..write(story, "b", "a", "x")
     };
     assert_eq!(
-        ask(story, 0, Request::Put(update)),
+        call(story, 0, Request::Put(update)),
         Err(ErrorCode::Conflict)
     );
 
@@ -174,7 +174,7 @@ fn a_load_is_hidden_until_its_swap_and_a_rollback_goes_back_once() {
         change(story, LoadChange::Rollback(None)),
         Err(ErrorCode::Conflict)
     );
-    expect_all(story, "old");
+    assert_all_values(story, "old");
     assert_eq!(swap_in(story, "third").kept().len(), 1);
 }
 
@@ -197,11 +197,11 @@ fn a_write_behind_a_partition_outlives_two_swaps() {
         w: Some(1),
         ..write(&story, "b", "late", "late")
     };
-    ask(&mut story, 4, Request::Put(late)).unwrap();
+    call(&mut story, 4, Request::Put(late)).unwrap();
     cut_last_node(&mut story, false);
     swap_in(&mut story, "second");
     assert_eq!(swap_in(&mut story, "third").kept().len(), 2);
-    story.world.heal().unwrap();
+    story.world.heal_and_check().unwrap();
     assert_eq!(get(&mut story, 0, &old, "late").unwrap().siblings.len(), 1);
     change(&mut story, LoadChange::Free(old.clone())).unwrap();
     assert_eq!(
@@ -217,7 +217,7 @@ fn a_load_reaches_every_read_quorum() {
         r: Some(1),
         ..BucketOptions::default()
     };
-    define(story, BucketChange::Set(options)).unwrap();
+    change_bucket(story, BucketChange::Set(options)).unwrap();
     cut_last_node(story, true);
     let load = begin(story, "new");
     assert!(fill_load(story, &load, "new").is_err());
@@ -228,14 +228,14 @@ fn put_guarded(story: &mut Story, bucket: &str, guard: WriteGuard) -> Result<(),
         guard: Some(guard),
         ..write(story, bucket, "a", "guarded")
     };
-    ask(story, 2, Request::Put(put)).map(drop)
+    call(story, 2, Request::Put(put)).map(drop)
 }
 
 #[test]
 fn a_write_with_an_outdated_ticket_or_bucket_id_is_rejected() {
     let story = &mut with_old_contents(6_120, 0, 3);
     let show = story.start_bucket(0, BucketRequest::Show { name: "b".into() });
-    let old = WriteGuard::BucketId(story.hear_bucket(show).unwrap().id.unwrap());
+    let old = WriteGuard::BucketId(story.await_bucket(show).unwrap().id.unwrap());
     put_guarded(story, "b", old).unwrap();
     let [first, second] = ["one"; 2].map(|source| begin(story, source));
     let [lost, owned] = [&first, &second].map(|load| WriteGuard::LoadTicket(load.ticket));
@@ -265,10 +265,10 @@ fn overlapping_loads_get_different_tickets_and_report_no_late_writes() {
         source: "one".into(),
         lease_ms: 20_000,
     });
-    let serials = [0, 0].map(|node| story.start_bucket(node, begin.clone().of("b")));
+    let serials = [0, 0].map(|node| story.start_bucket(node, begin.clone().for_bucket("b")));
     let [a, b] = serials.map(|serial| {
         story
-            .hear_bucket(serial)
+            .await_bucket(serial)
             .unwrap()
             .open_load()
             .unwrap()
@@ -293,7 +293,7 @@ fn only_the_same_source_resumes_a_load_and_only_the_last_owner_swaps() {
         change(story, LoadChange::Swap(again.ticket)),
         Err(ErrorCode::Conflict)
     );
-    expect_all(story, "old");
+    assert_all_values(story, "old");
 }
 
 #[test]
@@ -307,7 +307,7 @@ fn an_abandoned_load_lets_writers_in_and_leaves_nothing() {
         change(&mut story, LoadChange::Renew(load.ticket)).unwrap();
     }
     story.wait(25_000);
-    expect_all(&mut story, "old");
+    assert_all_values(&mut story, "old");
     fill(&mut story, "b", "again").unwrap();
     story.end();
 }
@@ -318,14 +318,14 @@ fn hidden_contents_move_with_the_ring() {
     let old = swap_in(&mut story, "first").kept()[0].contents.clone();
     let load = begin(&mut story, "second");
     fill_load(&mut story, &load, "second").unwrap();
-    let digest = story.stage(0, &[(Stage::Join, 5), (Stage::Join, 6), (Stage::Leave, 4)]);
-    story.ring(0, commit(&digest)).unwrap();
+    let digest = story.stage(0, &[(NodeChange::Join, 5), (NodeChange::Join, 6), (NodeChange::Leave, 4)]);
+    story.ring_request(0, commit(&digest)).unwrap();
     story.wait_until_settled();
     for key in KEYS {
         assert_eq!(get(&mut story, 0, &old, key).unwrap().siblings.len(), 1);
     }
     change(&mut story, LoadChange::Swap(load.ticket)).unwrap();
-    expect_all(&mut story, "second");
+    assert_all_values(&mut story, "second");
     story.end();
 }
 
@@ -336,8 +336,8 @@ fn a_load_ends_and_lets_writers_in_while_a_ring_change_is_stuck() {
         let mut story = with_old_contents(6_107, 1, 3);
         let load = begin(&mut story, "new");
         fill_load(&mut story, &load, "new").unwrap();
-        let digest = story.stage(0, &[(Stage::Join, 5)]);
-        story.ring(0, commit(&digest)).unwrap();
+        let digest = story.stage(0, &[(NodeChange::Join, 5)]);
+        story.ring_request(0, commit(&digest)).unwrap();
         story.world.crash(5, None);
         story.wait(10_000);
         let load = begin(&mut story, "new");
@@ -352,12 +352,12 @@ fn a_load_ends_and_lets_writers_in_while_a_ring_change_is_stuck() {
             _ => story.wait(25_000),
         }
         let put = Request::Put(write(&story, "b", "other", "v"));
-        ask(&mut story, 0, put).unwrap();
+        call(&mut story, 0, put).unwrap();
         let config = story.config();
         assert_eq!((config.phase, &config.note), (Phase::Moving, &note));
         story.world.start(5);
         story.wait_until_settled();
-        expect_all(&mut story, if end == "swap" { "new" } else { "old" });
+        assert_all_values(&mut story, if end == "swap" { "new" } else { "old" });
         story.end();
     }
 }
@@ -382,5 +382,5 @@ fn an_abandoned_load_gives_its_space_back_after_all_nodes_have_crashed() {
     assert_eq!(records(&story), 2 * 3 * KEYS.len());
     story.wait(25_000);
     assert_eq!(records(&story), 3 * KEYS.len());
-    expect_all(&mut story, "old");
+    assert_all_values(&mut story, "old");
 }

@@ -7,14 +7,14 @@ use quorate_sim::{
     options::SiteOptions,
     story::{
         Story,
-        admin::{Stage, commit},
+        admin::{NodeChange, commit},
     },
     world::layout::TOKEN_SEED,
 };
-use quorate_store::memory::Image;
+use quorate_store::memory::DiskImage;
 use quorate_wire::{
     BucketChange, BucketOptions, ErrorCode, GetRequest, KeysRequest, Mode, Request, Response,
-    RingRequest, WaitRequest, Watched, WriteReply, WriteRequest,
+    RingRequest, WaitRequest, WatchedRead, WriteReply, WriteRequest,
 };
 
 const BUCKET: &str = "b0";
@@ -30,13 +30,13 @@ fn put(story: &mut Story, node: usize) -> WriteReply {
         timeout_ms: TIMEOUT_MS,
         ..WriteRequest::default()
     });
-    match story.ask(node, put, TIMEOUT_MS) {
+    match story.request(node, put, TIMEOUT_MS) {
         Some(Response::Written(reply)) => reply,
         other => panic!("{other:?}"),
     }
 }
 
-fn token(story: &mut Story, node: usize) -> u64 {
+fn next_token(story: &mut Story, node: usize) -> u64 {
     put(story, node).version.expect("the key is strong")
 }
 
@@ -55,50 +55,50 @@ fn with_replicas(n: u8) -> (Story, Vec<usize>) {
 }
 
 fn wipe(story: &mut Story, node: usize) {
-    story.world.replace_directory(node, None, Image::default());
+    story.world.replace_directory(node, None, DiskImage::default());
     story.world.start(node);
 }
 
 #[test]
 fn tokens_rise_when_a_home_site_is_cut_off_and_then_lost() {
-    let mut options = Options::calm(57);
+    let mut options = Options::fault_free(57);
     options.nodes = 7;
     options.sites = SiteOptions::of(&[3, 3, 1], "eu=3,us=3", "us=3");
-    options.sites.homes = vec!["eu=3,us=2".to_owned()];
+    options.sites.home_site_counts = vec!["eu=3,us=2".to_owned()];
     let mut story = Story::with(options);
-    assert_eq!(token(&mut story, 0), 1);
+    assert_eq!(next_token(&mut story, 0), 1);
     story.world.cut_site(0, true, true);
     story.wait(4_000);
-    assert_eq!([(); 3].map(|()| token(&mut story, 0)), [2, 3, 4]);
+    assert_eq!([(); 3].map(|()| next_token(&mut story, 0)), [2, 3, 4]);
     story.world.lose_site(0);
-    story.world.heal().expect("the site is given up");
-    let next = token(&mut story, 3);
+    story.world.heal_and_check().expect("the site is given up");
+    let next = next_token(&mut story, 3);
     assert!(4 < next && next < 1 << 53, "{next}");
-    assert_eq!(token(&mut story, 3), next + 1);
+    assert_eq!(next_token(&mut story, 3), next + 1);
 }
 
 #[test]
 fn tokens_rise_when_a_majority_is_rebuilt() {
     let (mut story, nodes) = with_replicas(3);
     // The survivor gets an old version. A key that it lacks would begin above the GC epoch anyway.
-    token(&mut story, nodes[2]);
+    next_token(&mut story, nodes[2]);
     story.wait(100);
     story.world.crash(nodes[2], None);
     story.wait(4_000);
-    let before = token(&mut story, nodes[0]);
+    let before = next_token(&mut story, nodes[0]);
     wipe(&mut story, nodes[0]);
     wipe(&mut story, nodes[1]);
     story.wait(100);
     story.world.start(nodes[2]);
     story.wait(60_000);
-    assert!(before < token(&mut story, nodes[2]));
+    assert!(before < next_token(&mut story, nodes[2]));
 }
 
 #[test]
 fn tokens_rise_through_a_forced_change() {
     let (mut story, nodes) = with_replicas(3);
-    let before = token(&mut story, nodes[0]);
-    let removals = [0, 1, 2].map(|position| (Stage::Remove, nodes[position]));
+    let before = next_token(&mut story, nodes[0]);
+    let removals = [0, 1, 2].map(|position| (NodeChange::Remove, nodes[position]));
     for (_, node) in removals {
         story.world.crash(node, None);
     }
@@ -106,24 +106,24 @@ fn tokens_rise_through_a_forced_change() {
     let digest = story.stage(nodes[3], &removals);
     let force = Some("simulated".to_owned());
     story
-        .ring(nodes[3], RingRequest::Commit { digest, force })
+        .ring_request(nodes[3], RingRequest::Commit { digest, force })
         .expect("a commit");
     story.wait_until_settled();
     story.wait(5_000);
-    assert!(before < token(&mut story, nodes[3]));
+    assert!(before < next_token(&mut story, nodes[3]));
 }
 
 #[test]
 fn tokens_rise_when_an_owner_loses_its_disk_while_it_leaves() {
     let (mut story, nodes) = with_replicas(1);
-    let before = token(&mut story, nodes[0]);
-    let digest = story.stage(nodes[1], &[(Stage::Leave, nodes[0])]);
+    let before = next_token(&mut story, nodes[0]);
+    let digest = story.stage(nodes[1], &[(NodeChange::Leave, nodes[0])]);
     story.world.crash(nodes[0], None);
-    story.ring(nodes[1], commit(&digest)).expect("a commit");
+    story.ring_request(nodes[1], commit(&digest)).expect("a commit");
     assert_eq!(story.config().phase, Phase::Moving);
     wipe(&mut story, nodes[0]);
     story.wait_until_settled();
-    assert!(before < token(&mut story, nodes[1]));
+    assert!(before < next_token(&mut story, nodes[1]));
 }
 
 #[test]
@@ -140,14 +140,14 @@ fn nothing_that_was_saved_of_a_dropped_bucket_matches_its_successor() {
             ..KeysRequest::default()
         })
     };
-    let Some(Response::Keys(page)) = story.ask(0, list(Bytes::new()), TIMEOUT_MS) else {
+    let Some(Response::Keys(page)) = story.request(0, list(Bytes::new()), TIMEOUT_MS) else {
         panic!("no page");
     };
-    let drop = story.start_bucket(0, BucketChange::Drop.of(BUCKET));
-    story.hear_bucket(drop).expect("a drop");
+    let drop = story.start_bucket(0, BucketChange::Drop.for_bucket(BUCKET));
+    story.await_bucket(drop).expect("a drop");
     story.fill_bucket(0, BUCKET, 3, 0);
 
-    let rest = story.ask(0, list(page.cursor.expect("more keys")), TIMEOUT_MS);
+    let rest = story.request(0, list(page.cursor.expect("more keys")), TIMEOUT_MS);
     assert!(
         matches!(rest, Some(Response::Error(error)) if error.code == ErrorCode::InvalidArgument)
     );
@@ -157,14 +157,14 @@ fn nothing_that_was_saved_of_a_dropped_bucket_matches_its_successor() {
         ..GetRequest::default()
     };
     let wait = WaitRequest {
-        watched: Watched::Key {
+        watched: WatchedRead::Key {
             get,
             unless: Some(before.context),
         },
         wait_ms: 100,
         timeout_ms: TIMEOUT_MS,
     };
-    let answer = story.ask(0, Request::Wait(Box::new(wait)), TIMEOUT_MS);
+    let answer = story.request(0, Request::Wait(Box::new(wait)), TIMEOUT_MS);
     assert!(matches!(answer, Some(Response::Got(got)) if got.siblings.is_empty()));
     assert!(before.version < put(&mut story, 0).version);
 }
@@ -172,7 +172,7 @@ fn nothing_that_was_saved_of_a_dropped_bucket_matches_its_successor() {
 #[test]
 fn an_owner_that_has_missed_a_drop_takes_no_write_for_the_successor() {
     let (mut story, nodes) = with_replicas(1);
-    let before = token(&mut story, nodes[0]);
+    let before = next_token(&mut story, nodes[0]);
     // On a full disk, the owner cannot adopt a configuration.
     story.world.processes[nodes[0]].disk.set_full(true);
     for change in [
@@ -183,11 +183,11 @@ fn an_owner_that_has_missed_a_drop_takes_no_write_for_the_successor() {
             ..BucketOptions::default()
         }),
     ] {
-        let asked = story.start_bucket(nodes[1], change.of(BUCKET));
+        let pending = story.start_bucket(nodes[1], change.for_bucket(BUCKET));
         story
-            .hear_bucket(asked)
+            .await_bucket(pending)
             .expect_err("the owner does not confirm it");
     }
     story.world.processes[nodes[0]].disk.set_full(false);
-    assert!(before + 1 < token(&mut story, nodes[1]));
+    assert!(before + 1 < next_token(&mut story, nodes[1]));
 }

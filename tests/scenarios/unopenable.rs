@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use quorate_core::{
     cluster::{
-        pending::Welcome,
-        unopenable::{Obstacle, check_rebuild},
+        pending::JoinResponse,
+        unopenable::{RebuildBlocker, check_rebuild},
     },
     storage::{BucketId, Table, gap::Gap},
 };
@@ -14,16 +14,16 @@ use quorate_sim::{
     Options,
     story::{
         Story,
-        admin::{Stage, commit},
+        admin::{NodeChange, commit},
     },
-    world::{layout::Layout, rng::Rng},
+    world::{layout::KeyLayout, rng::Rng},
 };
 
 const KEYS: u32 = 8;
 
 /// Returns a cluster in which every key has a value.
-fn filled(seed: u64, nodes: u8) -> Story {
-    let mut options = Options::calm(seed);
+fn filled_cluster(seed: u64, nodes: u8) -> Story {
+    let mut options = Options::fault_free(seed);
     options.nodes = nodes.into();
     options.workload.keys = KEYS as usize;
     let mut story = Story::with(options);
@@ -35,18 +35,18 @@ fn filled(seed: u64, nodes: u8) -> Story {
     story
 }
 
-fn name(node: usize) -> String {
+fn node_name(node: usize) -> String {
     format!("n{}", node + 1)
 }
 
-fn ask_members(story: &mut Story, node: usize) -> BTreeMap<NodeId, Welcome> {
+fn collect_member_reports(story: &mut Story, node: usize) -> BTreeMap<NodeId, JoinResponse> {
     let mut responses = BTreeMap::new();
     for peer in 0..story.world.processes.len() {
         let process = &mut story.world.processes[peer];
         let moment = process.clock.moment(story.world.now);
         if let Some(machine) = &mut process.machine {
             let response =
-                machine.welcome_unopenable(moment, &Layout::member(&name(node)), "corrupt");
+                machine.handle_unopenable_report(moment, &KeyLayout::member(&node_name(node)), "corrupt");
             responses.extend(response.ok().map(|welcome| (process.id, welcome)));
             story.world.handle_outputs(peer);
         }
@@ -56,9 +56,9 @@ fn ask_members(story: &mut Story, node: usize) -> BTreeMap<NodeId, Welcome> {
 
 /// Restarts a node with a store that cannot be opened, as the server does. If the store is set aside, checks
 /// on the disks that each of its records is on both other replicas, and that those are running.
-fn start_unopenable(story: &mut Story, node: usize) -> Result<(), Obstacle> {
+fn start_unopenable(story: &mut Story, node: usize) -> Result<(), RebuildBlocker> {
     story.world.crash(node, None);
-    let responses = ask_members(story, node);
+    let responses = collect_member_reports(story, node);
     let processes = &story.world.processes;
     check_rebuild(processes[node].id, &responses)?;
     for key in processes[node].disk.keys(Table::Objects) {
@@ -71,7 +71,7 @@ fn start_unopenable(story: &mut Story, node: usize) -> Result<(), Obstacle> {
 }
 
 /// The oracles excuse losses after a store was set aside, so this checks the values itself.
-fn assert_whole(mut story: Story) {
+fn assert_fully_replicated(mut story: Story) {
     story.wait(10_000);
     for key in 0..KEYS {
         assert_eq!(story.get(0, key, 3).ops().len(), 1);
@@ -88,56 +88,56 @@ fn assert_whole(mut story: Story) {
 
 #[test]
 fn an_unopenable_store_is_rebuilt_once_all_other_replicas_are_up() {
-    let mut story = filled(1, 3);
+    let mut story = filled_cluster(1, 3);
     story.world.crash(1, None);
     assert_eq!(
         start_unopenable(&mut story, 0),
-        Err(Obstacle::Unresponsive(name(1)))
+        Err(RebuildBlocker::Unresponsive(node_name(1)))
     );
     // Two corrupt nodes do not rely on each other.
     assert_eq!(
         start_unopenable(&mut story, 1),
-        Err(Obstacle::Unresponsive(name(0)))
+        Err(RebuildBlocker::Unresponsive(node_name(0)))
     );
     story.world.crash(2, None);
-    assert_eq!(start_unopenable(&mut story, 0), Err(Obstacle::NoResponse));
+    assert_eq!(start_unopenable(&mut story, 0), Err(RebuildBlocker::NoResponse));
     story.world.start(1);
     story.world.start(2);
     story.wait(5_000);
     assert_eq!(start_unopenable(&mut story, 0), Ok(()));
-    assert_whole(story);
+    assert_fully_replicated(story);
 }
 
 #[test]
 fn an_unopenable_store_is_kept_while_an_empty_replica_is_not_yet_suspended() {
-    let mut story = filled(2, 3);
+    let mut story = filled_cluster(2, 3);
     assert_eq!(start_unopenable(&mut story, 1), Ok(()));
     story.world.crash(0, None);
     story.wait(15_000);
-    assert!(!story.config().suspends(story.world.processes[1].id));
+    assert!(!story.config().is_suspended(story.world.processes[1].id));
     assert_eq!(
         start_unopenable(&mut story, 0),
-        Err(Obstacle::NotServing(name(1)))
+        Err(RebuildBlocker::NotServing(node_name(1)))
     );
 }
 
 #[test]
 fn an_unopenable_store_is_kept_only_for_gaps_in_its_own_ranges() {
-    let mut story = filled(3, 5);
+    let mut story = filled_cluster(3, 5);
     let [a, b, c] = [0, 1, 2].map(|position| story.owner(0, position));
     story.world.lose_block(b, 0);
     let outside = (0..5).find(|node| ![a, b, c].contains(node)).unwrap();
-    let responses = ask_members(&mut story, outside);
+    let responses = collect_member_reports(&mut story, outside);
     assert_eq!(
         check_rebuild(story.world.processes[outside].id, &responses),
         Ok(())
     );
-    assert_eq!(start_unopenable(&mut story, a), Err(Obstacle::Gap(name(b))));
+    assert_eq!(start_unopenable(&mut story, a), Err(RebuildBlocker::Gap(node_name(b))));
 }
 
 #[test]
 fn a_gap_without_records_does_not_delay_the_rebuild_of_an_unopenable_store() {
-    let mut story = filled(4, 3);
+    let mut story = filled_cluster(4, 3);
     let process = &mut story.world.processes[1];
     process.disk.lose_block(Gap {
         bucket: Some(BucketId(u64::MAX)),
@@ -149,45 +149,45 @@ fn a_gap_without_records_does_not_delay_the_rebuild_of_an_unopenable_store() {
         .unwrap()
         .handle_gaps(process.disk.gaps());
     assert_eq!(start_unopenable(&mut story, 0), Ok(()));
-    assert_whole(story);
+    assert_fully_replicated(story);
 }
 
 #[test]
 fn an_unopenable_store_is_kept_during_a_ring_change() {
-    let mut story = filled(5, 5);
-    let digest = story.stage(1, &[(Stage::Leave, 4)]);
-    story.ring(1, commit(&digest)).expect("the change begins");
-    assert_eq!(start_unopenable(&mut story, 0), Err(Obstacle::RingChange));
+    let mut story = filled_cluster(5, 5);
+    let digest = story.stage(1, &[(NodeChange::Leave, 4)]);
+    story.ring_request(1, commit(&digest)).expect("the change begins");
+    assert_eq!(start_unopenable(&mut story, 0), Err(RebuildBlocker::RingChange));
 }
 
 #[test]
 fn an_unopenable_store_is_kept_if_a_bucket_has_one_replica() {
-    let mut story = filled(6, 3);
+    let mut story = filled_cluster(6, 3);
     story.fill_bucket(0, "single", 1, 12);
     assert_eq!(
         start_unopenable(&mut story, 0),
-        Err(Obstacle::OnlyReplica("single".into()))
+        Err(RebuildBlocker::OnlyReplica("single".into()))
     );
 }
 
 #[test]
 fn an_unopenable_store_is_kept_if_the_others_are_no_majority() {
-    let obstacle = Obstacle::NoMajority {
+    let blocker = RebuildBlocker::NoMajority {
         serving: 1,
         members: 2,
     };
-    assert_eq!(start_unopenable(&mut filled(7, 2), 0), Err(obstacle));
+    assert_eq!(start_unopenable(&mut filled_cluster(7, 2), 0), Err(blocker));
 }
 
 #[test]
 fn an_unopenable_store_is_kept_if_a_replica_sends_no_report() {
-    let mut story = filled(8, 3);
+    let mut story = filled_cluster(8, 3);
     let [me, old] = [0, 2].map(|node| story.world.processes[node].id);
-    let mut responses = ask_members(&mut story, 0);
+    let mut responses = collect_member_reports(&mut story, 0);
     responses.get_mut(&old).unwrap().report = None;
     assert_eq!(
         check_rebuild(me, &responses),
-        Err(Obstacle::OldRelease(name(2)))
+        Err(RebuildBlocker::OldRelease(node_name(2)))
     );
 }
 
@@ -196,7 +196,7 @@ fn an_unopenable_store_is_kept_if_a_replica_sends_no_report() {
 fn stores_that_fail_at_random_steps_of_other_rebuilds_lose_no_record() {
     let mut outcomes = [0; 2];
     for seed in 0..6 {
-        let mut story = filled(seed, 3);
+        let mut story = filled_cluster(seed, 3);
         let mut rng = Rng::new(seed, 0);
         for _ in 0..10 {
             let node = *rng.pick(&[0, 1, 2]);
@@ -208,7 +208,7 @@ fn stores_that_fail_at_random_steps_of_other_rebuilds_lose_no_record() {
             }
             story.wait(1 << rng.between(1, 8));
         }
-        assert_whole(story);
+        assert_fully_replicated(story);
     }
     assert!(outcomes.iter().all(|count| *count > 6), "{outcomes:?}");
 }

@@ -6,7 +6,7 @@ use quorate_sim::{
     Options,
     story::{
         Story,
-        admin::{Stage, commit},
+        admin::{NodeChange, commit},
     },
 };
 use quorate_wire::{
@@ -14,39 +14,39 @@ use quorate_wire::{
 };
 
 /// Returns five nodes that run the new release, at the old cluster version.
-fn upgraded(seed: u64) -> Story {
+fn unfinalized_cluster(seed: u64) -> Story {
     let mut story = Story::with(Options {
         upgrades: true,
-        ..Options::calm(seed)
+        ..Options::fault_free(seed)
     });
-    story.world.upgrade.old.clear();
+    story.world.upgrade.old_nodes.clear();
     story
 }
 
-fn start(story: &mut Story, node: usize) -> u64 {
-    story.send_operator(node, MaintenanceRequest::Finalize.within(1_000), 1_000)
+fn start_finalize(story: &mut Story, node: usize) -> u64 {
+    story.start_admin(node, MaintenanceRequest::Finalize.with_timeout(1_000), 1_000)
 }
 
-fn outcome(story: &mut Story, serial: u64) -> Result<(), ErrorBody> {
-    if let Response::Error(error) = story.hear_operator(serial).expect("the node responds") {
+fn finalize_result(story: &mut Story, serial: u64) -> Result<(), ErrorBody> {
+    if let Response::Error(error) = story.await_admin(serial).expect("the node responds") {
         return Err(error);
     }
     Ok(())
 }
 
 fn finalize(story: &mut Story, node: usize) -> Result<(), ErrorBody> {
-    let serial = start(story, node);
-    outcome(story, serial)
+    let serial = start_finalize(story, node);
+    finalize_result(story, serial)
 }
 
-fn state(story: &mut Story) -> UpgradeState {
-    let Some(Response::Status(status)) = story.ask(1, Request::Status, 3_000) else {
+fn upgrade_state(story: &mut Story) -> UpgradeState {
+    let Some(Response::Status(status)) = story.request(1, Request::Status, 3_000) else {
         panic!("no status");
     };
     status.upgrade()
 }
 
-fn raised(story: &Story) -> usize {
+fn finalized_disk_count(story: &Story) -> usize {
     let disks = story.world.processes.iter().map(|process| &process.disk);
     disks
         .filter_map(|disk| disk.synced(Table::Meta, META_VERSION_KEY))
@@ -55,29 +55,29 @@ fn raised(story: &Story) -> usize {
 
 #[test]
 fn finalizing_names_an_old_or_unreachable_node_and_changes_nothing() {
-    let mut story = upgraded(7500);
+    let mut story = unfinalized_cluster(7500);
     story.put(0, 0, None);
-    story.world.upgrade.old.insert(3);
+    story.world.upgrade.old_nodes.insert(3);
     let error = finalize(&mut story, 0).unwrap_err();
     assert!(
         error.code == ErrorCode::Conflict && error.message.contains("n4 runs"),
         "{error}"
     );
-    assert_eq!(state(&mut story), UpgradeState::Blocked);
-    story.world.upgrade.old.clear();
+    assert_eq!(upgrade_state(&mut story), UpgradeState::Blocked);
+    story.world.upgrade.old_nodes.clear();
     story.world.crash(4, None);
     let error = finalize(&mut story, 0).unwrap_err();
     assert!(
         error.code == ErrorCode::Unavailable && error.message.contains("from n5;"),
         "{error}"
     );
-    assert_eq!(raised(&story), 0);
+    assert_eq!(finalized_disk_count(&story), 0);
     story.world.start(4);
     story.wait(3_000);
-    assert_eq!(state(&mut story), UpgradeState::Ready);
+    assert_eq!(upgrade_state(&mut story), UpgradeState::Ready);
     finalize(&mut story, 0).unwrap();
     assert_eq!(
-        (raised(&story), state(&mut story)),
+        (finalized_disk_count(&story), upgrade_state(&mut story)),
         (5, UpgradeState::Finalized)
     );
     finalize(&mut story, 2).unwrap();
@@ -85,7 +85,7 @@ fn finalizing_names_an_old_or_unreachable_node_and_changes_nothing() {
 
 #[test]
 fn an_interrupted_finalization_is_completed_through_another_node() {
-    let mut story = upgraded(7501);
+    let mut story = unfinalized_cluster(7501);
     story.world.processes[4].disk.set_full(true);
     let error = finalize(&mut story, 0).unwrap_err();
     assert!(
@@ -98,7 +98,7 @@ fn an_interrupted_finalization_is_completed_through_another_node() {
         story.world.start(node);
     }
     story.wait(3_000);
-    assert_eq!(state(&mut story), UpgradeState::Interrupted);
+    assert_eq!(upgrade_state(&mut story), UpgradeState::Interrupted);
     assert_eq!(story.config().version, ClusterVersion::OLDEST);
     finalize(&mut story, 2).unwrap();
     assert_eq!(story.config().version, ClusterVersion::NEWEST);
@@ -106,13 +106,13 @@ fn an_interrupted_finalization_is_completed_through_another_node() {
 
 #[test]
 fn finalizing_does_not_wait_for_a_dead_node_whose_return_is_staged() {
-    let mut story = upgraded(7502);
+    let mut story = unfinalized_cluster(7502);
     story.world.crash(4, None);
     story.wait(10_000);
-    let digest = story.stage(0, &[(Stage::Remove, 4)]);
-    story.ring(0, commit(&digest)).unwrap();
+    let digest = story.stage(0, &[(NodeChange::Remove, 4)]);
+    story.ring_request(0, commit(&digest)).unwrap();
     story.wait_until_settled();
-    story.stage(0, &[(Stage::Join, 4)]);
+    story.stage(0, &[(NodeChange::Join, 4)]);
     // A restart forgets that the node was down.
     for node in 0..4 {
         story.world.crash(node, None);

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use quorate_sim::{Options, clients::workload::Heard, story::Story};
+use quorate_sim::{Options, clients::workload::CallOutcome, story::Story};
 use quorate_wire::{Condition, Response};
 
 const KEY: u32 = 0;
 const MS: u64 = 1_000_000;
 
 /// Returns six nodes in three zones, and the owners of the key.
-fn begin(seed: u64) -> (Story, [usize; 3]) {
-    let mut options = Options::calm(seed);
+fn three_zone_cluster(seed: u64) -> (Story, [usize; 3]) {
+    let mut options = Options::fault_free(seed);
     options.sloppy = true;
     options.nodes = 6;
     options.sites.zones = 3;
@@ -20,21 +20,21 @@ fn begin(seed: u64) -> (Story, [usize; 3]) {
 }
 
 /// Returns the other node in the same zone.
-const fn neighbour(node: usize) -> usize {
+const fn zone_peer(node: usize) -> usize {
     (node + 3) % 6
 }
 
 /// Writes the key, and returns the number of zones that have acknowledged the write.
-fn zones_of_put(story: &mut Story, coordinator: usize) -> usize {
-    let op = story.prepare(KEY, false, None, Condition::None);
-    let serial = story.start(coordinator, op);
-    story.hear(serial);
-    let heard = &story.world.heard.as_ref().expect("responses are recorded")[&serial];
-    let Heard::Answer(response, _) = heard else {
+fn put_and_count_zones(story: &mut Story, coordinator: usize) -> usize {
+    let op = story.prepare_write(KEY, false, None, Condition::None);
+    let serial = story.start_write(coordinator, op);
+    story.await_result(serial);
+    let received = &story.world.outcomes.as_ref().expect("responses are recorded")[&serial];
+    let CallOutcome::Answer(response, _) = received else {
         panic!("the write got no response");
     };
     let Response::Written(reply) = &**response else {
-        panic!("the write has failed: {heard:?}");
+        panic!("the write has failed: {received:?}");
     };
     let zone = |name: &String| name[1..].parse::<usize>().expect("nodes are numbered") % 3;
     reply
@@ -48,62 +48,62 @@ fn zones_of_put(story: &mut Story, coordinator: usize) -> usize {
 #[test]
 fn the_hint_for_an_owner_stays_in_the_zone_of_that_owner() {
     for position in 0..3 {
-        let (mut story, owners) = begin(1);
+        let (mut story, owners) = three_zone_cluster(1);
         let down = owners[position];
         story.world.crash(down, None);
         story.wait(5_000);
-        assert_eq!(zones_of_put(&mut story, owners[(position + 1) % 3]), 2);
+        assert_eq!(put_and_count_zones(&mut story, owners[(position + 1) % 3]), 2);
         story.wait(500);
-        assert_eq!(story.world.hints_of(neighbour(down), KEY).count(), 1);
+        assert_eq!(story.world.hints_of(zone_peer(down), KEY).count(), 1);
     }
 }
 
 #[test]
 fn owners_that_have_just_crashed_are_replaced_in_other_zones_than_the_coordinators() {
-    let (mut story, [a, b, c]) = begin(2);
+    let (mut story, [a, b, c]) = three_zone_cluster(2);
     story.world.crash(b, None);
     story.world.crash(c, None);
-    assert_eq!(zones_of_put(&mut story, a), 2);
-    assert_eq!(story.world.hints_of(neighbour(a), KEY).count(), 0);
+    assert_eq!(put_and_count_zones(&mut story, a), 2);
+    assert_eq!(story.world.hints_of(zone_peer(a), KEY).count(), 0);
     story.end();
 }
 
 #[test]
 fn while_a_zone_is_down_a_write_waits_for_the_second_zone_but_not_for_ever() {
-    let (mut story, [a, b, c]) = begin(3);
+    let (mut story, [a, b, c]) = three_zone_cluster(3);
     story.world.crash(c, None);
-    story.world.crash(neighbour(c), None);
+    story.world.crash(zone_peer(c), None);
     story.wait(5_000);
     for (near, far) in [(a, b), (b, a)] {
         let until = story.world.now + 100 * MS;
-        for node in [far, neighbour(far)] {
-            story.world.network.clog(near, node, until);
+        for node in [far, zone_peer(far)] {
+            story.world.network.stall(near, node, until);
         }
-        assert_eq!(zones_of_put(&mut story, near), 2);
+        assert_eq!(put_and_count_zones(&mut story, near), 2);
         story.wait(500);
     }
     story.world.isolate(b);
-    story.world.isolate(neighbour(b));
+    story.world.isolate(zone_peer(b));
     assert_eq!(
-        zones_of_put(&mut story, a),
+        put_and_count_zones(&mut story, a),
         1,
         "before the partition is detected"
     );
     story.wait(5_000);
-    assert_eq!(zones_of_put(&mut story, a), 1, "and afterwards");
+    assert_eq!(put_and_count_zones(&mut story, a), 1, "and afterwards");
     story.end();
 }
 
 #[test]
 fn reads_find_the_hints_while_all_owners_are_down() {
-    let (mut story, owners) = begin(4);
+    let (mut story, owners) = three_zone_cluster(4);
     for owner in owners {
         story.world.crash(owner, None);
     }
     story.wait(5_000);
-    assert_eq!(zones_of_put(&mut story, neighbour(owners[0])), 2);
+    assert_eq!(put_and_count_zones(&mut story, zone_peer(owners[0])), 2);
     for owner in owners {
-        assert_eq!(story.get(neighbour(owner), KEY, 2).ops().len(), 1);
+        assert_eq!(story.get(zone_peer(owner), KEY, 2).ops().len(), 1);
     }
     story.end();
 }

@@ -13,36 +13,36 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use quorate_gossip::{Config, State};
+use quorate_gossip::{Config, MemberState};
 
 mod world;
 
 use world::GossipWorld;
 
-const COUNTS: [usize; 3] = [10, 50, 200];
-const THIRTY_PERCENT: f64 = 0.3;
+const CLUSTER_SIZES: [usize; 3] = [10, 50, 200];
+const HEAVY_LOSS: f64 = 0.3;
 
 /// Messages and bytes that each node sends per second.
-fn traffic(count: usize, loss: f64) -> (f64, f64) {
+fn traffic_per_node(count: usize, loss: f64) -> (f64, f64) {
     let mut world = GossipWorld::new(count, loss, Config::lan(), 5);
     // Let the initial gossip about all members die down before measuring.
     world.run(Duration::from_mins(4));
-    let before = (world.messages, world.bytes);
+    let before = (world.messages_sent, world.bytes_sent);
     world.run(Duration::from_mins(1));
     let nodes = f64::from(u32::try_from(count).unwrap());
     let per_node = |sum: u64| f64::from(u32::try_from(sum).unwrap()) / nodes / 60.0;
     (
-        per_node(world.messages - before.0),
-        per_node(world.bytes - before.1),
+        per_node(world.messages_sent - before.0),
+        per_node(world.bytes_sent - before.1),
     )
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn what_a_node_sends_does_not_grow_with_the_cluster() {
-    for loss in [0.0, THIRTY_PERCENT] {
-        let sent = COUNTS.map(|count| traffic(count, loss));
-        for (count, (messages, bytes)) in COUNTS.iter().zip(sent) {
+    for loss in [0.0, HEAVY_LOSS] {
+        let sent = CLUSTER_SIZES.map(|count| traffic_per_node(count, loss));
+        for (count, (messages, bytes)) in CLUSTER_SIZES.iter().zip(sent) {
             println!("{count} nodes, loss {loss}: {messages:.1} messages/s, {bytes:.0} bytes/s");
         }
         let [_, (messages, _), (most_messages, most_bytes)] = sent;
@@ -54,7 +54,7 @@ fn what_a_node_sends_does_not_grow_with_the_cluster() {
 }
 
 /// Returns how long after a node's death half of the other nodes, and all of them, consider it down.
-fn detection(count: usize, loss: f64) -> (Duration, Option<Duration>) {
+fn detection_times(count: usize, loss: f64) -> (Duration, Option<Duration>) {
     let mut world = GossipWorld::new(count, loss, Config::lan(), 7);
     world.run(Duration::from_secs(20));
     let dead = count / 2;
@@ -64,7 +64,7 @@ fn detection(count: usize, loss: f64) -> (Duration, Option<Duration>) {
     let mut all = None;
     while all.is_none() && world.now.since(died) < Duration::from_mins(2) {
         world.run(Duration::from_millis(100));
-        let seen = world.seen_down(dead);
+        let seen = world.down_observer_count(dead);
         let since = world.now.since(died);
         if count <= 2 * seen {
             half.get_or_insert(since);
@@ -79,9 +79,9 @@ fn detection(count: usize, loss: f64) -> (Duration, Option<Duration>) {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_death_is_noticed_by_all() {
-    for count in COUNTS {
-        for loss in [0.0, THIRTY_PERCENT] {
-            let (half, all) = detection(count, loss);
+    for count in CLUSTER_SIZES {
+        for loss in [0.0, HEAVY_LOSS] {
+            let (half, all) = detection_times(count, loss);
             println!("{count} nodes, loss {loss}: half know after {half:.1?}, all after {all:.1?}");
             assert!(all.is_some());
         }
@@ -91,37 +91,37 @@ fn a_death_is_noticed_by_all() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn heavy_loss_leaves_no_live_node_down() {
-    for count in COUNTS {
+    for count in CLUSTER_SIZES {
         let mut world = GossipWorld::new(count, 0.0, Config::lan(), 7);
         world.run(Duration::from_mins(2));
-        world.loss = THIRTY_PERCENT;
+        world.loss_rate = HEAVY_LOSS;
         let mut wrong = 0;
         for _ in 0..60 {
             world.run(Duration::from_secs(1));
             wrong += (0..count)
-                .map(|about| world.seen_down(about))
+                .map(|about| world.down_observer_count(about))
                 .sum::<usize>();
         }
         let pairs = f64::from(u32::try_from(count * (count - 1) * 60).unwrap());
         let share = f64::from(u32::try_from(wrong).unwrap()) / pairs;
-        let suspicions = world.accused(State::Suspect);
-        let downs = world.accused(State::Down);
+        let suspicions = world.total_times_marked(MemberState::Suspect);
+        let downs = world.total_times_marked(MemberState::Down);
         println!(
             "{count} live nodes, 30 % loss, one minute: {suspicions} suspicions, {downs} of them \
              became a false down; a node was wrongly down {:.3} % of the time",
             share * 100.0
         );
-        world.loss = 0.0;
+        world.loss_rate = 0.0;
         world.run(Duration::from_mins(1));
         for about in 0..count {
-            assert_eq!(world.seen_down(about), 0, "node {about} lives");
+            assert_eq!(world.down_observer_count(about), 0, "node {about} lives");
         }
     }
 }
 
 /// Makes one process in ten handle its messages a second or two late. Returns how often healthy nodes were
 /// suspected, and how often they were declared down.
-fn starved_processes(config: Config) -> (usize, usize) {
+fn false_alarms_with_starved_nodes(config: Config) -> (usize, usize) {
     const COUNT: usize = 50;
     const SLOW: usize = 5;
     let mut world = GossipWorld::new(COUNT, 0.0, config, 11);
@@ -132,23 +132,23 @@ fn starved_processes(config: Config) -> (usize, usize) {
     world.run(Duration::from_mins(2));
     let healthy = |state| {
         (SLOW..COUNT)
-            .map(|about| world.accusations(about, state))
+            .map(|about| world.times_marked(about, state))
             .sum()
     };
-    let outcome = (healthy(State::Suspect), healthy(State::Down));
-    world.feed();
+    let outcome = (healthy(MemberState::Suspect), healthy(MemberState::Down));
+    world.end_starvation();
     world.run(Duration::from_mins(1));
     for about in 0..COUNT {
-        assert_eq!(world.seen_down(about), 0, "node {about} lives");
+        assert_eq!(world.down_observer_count(about), 0, "node {about} lives");
     }
     outcome
 }
 
 #[test]
 fn a_process_that_is_starved_itself_makes_few_others_suspect() {
-    let with = starved_processes(Config::lan());
-    let without = starved_processes(Config {
-        health_max: 0,
+    let with = false_alarms_with_starved_nodes(Config::lan());
+    let without = false_alarms_with_starved_nodes(Config {
+        health_score_max: 0,
         ..Config::lan()
     });
     println!(
@@ -167,14 +167,14 @@ fn a_process_that_stood_still_for_long_takes_nobody_down() {
     world.run(Duration::from_secs(10));
     world.pause(4);
     world.run(Duration::from_secs(40));
-    assert_eq!(world.seen_down(4), 19, "it is gone as far as they can tell");
+    assert_eq!(world.down_observer_count(4), 19, "it is gone as far as they can tell");
     world.resume(4);
     world.run(Duration::from_secs(30));
     let others: BTreeMap<usize, usize> = (0..20)
         .filter(|about| *about != 4)
-        .map(|about| (about, world.accusations(about, State::Suspect)))
+        .map(|about| (about, world.times_marked(about, MemberState::Suspect)))
         .filter(|(_, suspicions)| *suspicions > 0)
         .collect();
     assert!(others.is_empty(), "suspected: {others:?}");
-    assert_eq!(world.seen_down(4), 0, "it is back");
+    assert_eq!(world.down_observer_count(4), 0, "it is back");
 }

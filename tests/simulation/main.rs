@@ -7,12 +7,12 @@ mod search;
 
 use quorate_sim::{
     Options,
-    run::{replay::Plan, soak::Summary},
+    run::{replay::RunSpec, soak::Summary},
 };
 
-fn check(summary: &Summary) {
-    if let Some((plan, broken)) = summary.broken.first() {
-        panic!("{broken}\n{summary}\n{plan}");
+fn assert_no_violation(summary: &Summary) {
+    if let Some((plan, violation)) = summary.violations.first() {
+        panic!("{violation}\n{summary}\n{plan}");
     }
 }
 
@@ -21,14 +21,14 @@ fn check(summary: &Summary) {
 fn the_first_seeds_pass_with_and_without_encoding() {
     let mut summary = Summary::default();
     for seed in 0..10 {
-        let plan = Plan {
+        let plan = RunSpec {
             seconds: Some(10),
-            ..Plan::new(seed)
+            ..RunSpec::new(seed)
         };
         let report = summary.run(plan, false);
-        summary.run_plain(plan, &report);
+        summary.rerun_unencoded(plan, &report);
     }
-    check(&summary);
+    assert_no_violation(&summary);
     assert!(summary.acknowledged > 1_000, "{summary}");
 }
 
@@ -38,9 +38,9 @@ fn rings_with_fewer_members_than_replicas_keep_all_promises() {
     let mut summary = Summary::default();
     let small = (0..).filter(|seed| Options::from_seed(*seed).nodes < 3);
     for seed in small.take(6) {
-        summary.run(Plan::new(seed), false);
+        summary.run(RunSpec::new(seed), false);
     }
-    check(&summary);
+    assert_no_violation(&summary);
 }
 
 /// Property W12: shifting all wall clocks by the same amount changes no dot and no answer. Clocks
@@ -62,24 +62,24 @@ fn the_hour_changes_no_outcome() {
         };
         let shift_ms = -4_000_000_000;
         assert_eq!(
-            run(0, false).outcome,
-            run(shift_ms, false).outcome,
+            run(0, false).history_hash,
+            run(shift_ms, false).history_hash,
             "seed {seed}"
         );
-        let broken = run(shift_ms, true).broken;
-        assert!(broken.is_none(), "seed {seed}: {broken:?}");
+        let violation = run(shift_ms, true).violation;
+        assert!(violation.is_none(), "seed {seed}: {violation:?}");
     }
 }
 
 #[test]
 fn a_seed_is_a_run() {
-    let plan = Plan {
+    let plan = RunSpec {
         seconds: Some(5),
-        ..Plan::new(4)
+        ..RunSpec::new(4)
     };
     let mut summary = Summary::default();
     let first = summary.run(plan, false);
     let second = summary.run(plan, false);
-    check(&summary);
+    assert_no_violation(&summary);
     assert_eq!((first.hash, first.events), (second.hash, second.events));
 }

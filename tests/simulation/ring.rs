@@ -7,16 +7,16 @@ use quorate_sim::{
     Options, run,
     story::{
         Story,
-        admin::{Stage, commit},
+        admin::{NodeChange, commit},
     },
     world::World,
 };
 
 /// Runs a seed with constant ring changes, with or without other faults. Returns how many changes
 /// were completed.
-fn changes(seed: u64, calm: bool) -> u64 {
-    let mut options = if calm {
-        Options::calm(seed)
+fn run_ring_changes(seed: u64, is_fault_free: bool) -> u64 {
+    let mut options = if is_fault_free {
+        Options::fault_free(seed)
     } else {
         Options::mixed(seed)
     };
@@ -24,8 +24,8 @@ fn changes(seed: u64, calm: bool) -> u64 {
     options.ring_interval = Some(500_000_000);
     options.duration = 20_000_000_000;
     let report = run(options, false);
-    if let Some(broken) = report.broken {
-        panic!("seed {seed}: {broken}");
+    if let Some(violation) = report.violation {
+        panic!("seed {seed}: {violation}");
     }
     report.faults["ring_changes"]
 }
@@ -33,52 +33,52 @@ fn changes(seed: u64, calm: bool) -> u64 {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn nodes_join_leave_and_replace_each_other_under_load() {
-    let changed: u64 = (0..8).map(|seed| changes(seed, true)).sum();
+    let changed: u64 = (0..8).map(|seed| run_ring_changes(seed, true)).sum();
     assert!(changed > 20, "only {changed} changes came to their end");
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn rings_change_while_everything_else_fails() {
-    let changed: u64 = (100..130).map(|seed| changes(seed, false)).sum();
+    let changed: u64 = (100..130).map(|seed| run_ring_changes(seed, false)).sum();
     assert!(changed > 10, "only {changed} changes came to their end");
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn who_left_while_another_joined_is_known_after_all_were_started_anew() {
-    changes(2225, false);
+    run_ring_changes(2225, false);
 }
 
-const HUNDRED: usize = 100;
+const NODES: usize = 100;
 const MS: u64 = 1_000_000;
 
 /// Returns a newly started cluster of a hundred members and one spare node. `loss` is the number of
 /// lost messages per million.
-fn a_hundred(loss: u32) -> Story {
-    let mut options = Options::calm(100);
-    options.nodes = HUNDRED;
+fn hundred_node_cluster(loss: u32) -> Story {
+    let mut options = Options::fault_free(100);
+    options.nodes = NODES;
     options.spare = 1;
-    options.encode = false;
+    options.encode_messages = false;
     options.net.loss = loss;
     let mut world = World::new(options, false);
-    world.heard = Some(BTreeMap::new());
+    world.outcomes = Some(BTreeMap::new());
     Story { world }
 }
 
 /// Commits a plan through the first node. Returns the milliseconds until all nodes have the stable
 /// ring, and until the first node reports that.
-fn until_stable(story: &mut Story, digest: &str) -> (u64, u64) {
+fn time_until_stable(story: &mut Story, digest: &str) -> (u64, u64) {
     let before = story.world.now;
     let epoch = story.config().epoch;
     // The client may time out, while the nodes continue to agree on the change.
-    if let Err(Some(error)) = story.ring(0, commit(digest)) {
+    if let Err(Some(error)) = story.ring_request(0, commit(digest)) {
         eprintln!("{error:?}");
     }
     story.wait_until_settled();
     assert!(epoch < story.config().epoch);
     let stable = story.world.now - before;
-    while !story.is_told_done(0) {
+    while !story.reports_change_done(0) {
         story.wait(10);
     }
     (stable / MS, (story.world.now - before) / MS)
@@ -92,7 +92,7 @@ fn until_stable(story: &mut Story, digest: &str) -> (u64, u64) {
 fn a_ring_of_a_hundred_nodes_becomes_stable() {
     let loss = std::env::var("QUORATE_LOSS").map_or(0, |loss| loss.parse().expect("a number"));
     for percent in [loss] {
-        let mut story = a_hundred(percent * 10_000);
+        let mut story = hundred_node_cluster(percent * 10_000);
         // Wait for epoch 2: the first ring change of a new cluster records the ids of the members' data
         // directories.
         while story.config().epoch.get() < 2 || !story.is_settled() {
@@ -102,16 +102,16 @@ fn a_ring_of_a_hundred_nodes_becomes_stable() {
             "{percent} % lost: founded together, {} ms from the start of all",
             story.world.now / MS
         );
-        let some: Vec<_> = (0..10).map(|node| (Stage::Weight, 10 * node)).collect();
+        let some: Vec<_> = (0..10).map(|node| (NodeChange::Weight, 10 * node)).collect();
         for (what, changes) in [
             ("one weight", &some[..1]),
             ("nine weights", &some[1..]),
-            ("a join", &[(Stage::Join, HUNDRED)]),
-            ("a leave", &[(Stage::Leave, 50)]),
+            ("a join", &[(NodeChange::Join, NODES)]),
+            ("a leave", &[(NodeChange::Leave, 50)]),
         ] {
             let digest = story.stage(0, changes);
-            let (stable, told) = until_stable(&mut story, &digest);
-            eprintln!("{percent} % lost: {what}, stable after {stable} ms, told after {told} ms");
+            let (stable, reported) = time_until_stable(&mut story, &digest);
+            eprintln!("{percent} % lost: {what}, stable after {stable} ms, told after {reported} ms");
         }
     }
 }

@@ -3,66 +3,66 @@
 //! Without any one of the four rules that keep dots unique, the search finds a shortest history that loses an
 //! acknowledged write. With all rules, it finds none.
 
-use quorate_core::model::versions::Rule;
+use quorate_core::model::versions::NewActorRule;
 use quorate_sim::search::{
     self, Reports, gc,
     transition::{OwnerChange, TransitionRule},
 };
 
 /// Returns the length of the shortest history that loses a write if this rule for unique dots is left out.
-fn lost_without(rule: Rule) -> usize {
+fn shortest_loss_without(rule: NewActorRule) -> usize {
     let reports = search::minting(9, &[rule]);
-    let lost = reports.lost();
+    let lost = reports.lost_write();
     lost.unwrap_or_else(|| panic!("nothing is lost without {rule:?}:\n{reports}"))
         .steps
         .len()
 }
 
-fn assert_nothing_broken(reports: &Reports) {
-    if let Some(finding) = reports.broken() {
+fn assert_no_violation(reports: &Reports) {
+    if let Some(finding) = reports.violation() {
         panic!("{finding}\n{reports}");
     }
 }
 
 #[test]
 fn without_rule_0_a_power_cut_loses_a_write() {
-    assert_eq!(lost_without(Rule::Restart), 7);
+    assert_eq!(shortest_loss_without(NewActorRule::Restart), 7);
 }
 
 #[test]
 fn without_rule_1_a_hand_off_loses_a_write() {
-    assert_eq!(lost_without(Rule::Absent), 6);
+    assert_eq!(shortest_loss_without(NewActorRule::Absent), 6);
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn without_rule_2_a_lost_key_loses_a_write() {
-    assert_eq!(lost_without(Rule::LostWrites), 9);
+    assert_eq!(shortest_loss_without(NewActorRule::LostWrites), 9);
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn without_rule_3_a_lost_key_loses_a_write() {
-    assert_eq!(lost_without(Rule::Received), 9);
+    assert_eq!(shortest_loss_without(NewActorRule::ReceivedOwnDot), 9);
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn with_all_rules_no_short_history_loses_a_write_or_reuses_a_dot() {
-    assert_nothing_broken(&search::minting(9, &[]));
+    assert_no_violation(&search::minting(9, &[]));
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_request_repeated_elsewhere_takes_effect_once_in_every_short_history() {
-    assert_nothing_broken(&search::retries(9));
+    assert_no_violation(&search::retries(9));
 }
 
 #[test]
 fn a_request_stamped_by_whoever_executes_it_brings_back_what_was_replaced() {
     let reports = search::retries_stamped_anew(8);
-    let broken = reports.broken().expect("a late request wins");
-    assert_eq!(broken.what, "request applied twice");
+    let violation = reports.violation().expect("a late request wins");
+    assert_eq!(violation.guarantee, "request applied twice");
 }
 
 #[test]
@@ -74,31 +74,31 @@ fn no_history_of_a_ring_change_loses_or_overlooks_an_acknowledged_write() {
             w,
             replaced: 1,
             loss: true,
-            without: None,
+            omitted_rule: None,
         };
         let outcome = change.search();
-        assert!(outcome.broken.is_none(), "{outcome}");
+        assert!(outcome.violation.is_none(), "{outcome}");
     }
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn no_rule_of_a_ring_change_can_be_left_out() {
-    let breaks = |need: &TransitionRule| {
+    let breaks = |rule: &TransitionRule| {
         [(2, 2), (3, 1), (1, 3)].into_iter().any(|(r, w)| {
             let change = OwnerChange {
                 r,
                 w,
                 replaced: 1,
                 loss: true,
-                without: Some(*need),
+                omitted_rule: Some(*rule),
             };
-            change.search().broken.is_some()
+            change.search().violation.is_some()
         })
     };
     let needless: Vec<TransitionRule> = TransitionRule::ALL
         .into_iter()
-        .filter(|need| !breaks(need))
+        .filter(|rule| !breaks(rule))
         .collect();
     assert!(needless.is_empty(), "nothing breaks without {needless:?}");
 }
@@ -106,15 +106,15 @@ fn no_rule_of_a_ring_change_can_be_left_out() {
 #[test]
 fn no_history_of_a_collected_key_brings_back_what_was_deleted() {
     let outcome = gc::gc(2, None);
-    assert!(outcome.broken.is_none(), "{outcome}");
+    assert!(outcome.violation.is_none(), "{outcome}");
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn no_rule_of_gc_can_be_left_out() {
-    for need in gc::GcRule::ALL {
+    for rule in gc::GcRule::ALL {
         let mut few = 2..=3;
-        let found = few.find(|writes| gc::gc(*writes, Some(need)).broken.is_some());
-        assert!(found.is_some(), "nothing breaks without {need:?}");
+        let found = few.find(|writes| gc::gc(*writes, Some(rule)).violation.is_some());
+        assert!(found.is_some(), "nothing breaks without {rule:?}");
     }
 }

@@ -15,15 +15,15 @@ use std::{
 use clap::{Parser, Subcommand};
 use quorate_sim::{
     mutation::{
-        StrengthError,
-        strength::{Strength, strength, write_copy},
+        MutationError,
+        strength::{MutationOptions, run_mutants, write_mutated_copy},
     },
-    options::{Extras, Options},
+    options::{DirFaults, Options},
     run::{
         Report,
-        replay::Plan,
+        replay::RunSpec,
         shrink,
-        soak::{Soak, Summary, hashes, soak},
+        soak::{SoakOptions, Summary, hashes, soak},
     },
     search,
     story::{Story, scale::IdleCost},
@@ -37,11 +37,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[command(version)]
 struct Cli {
     #[command(subcommand)]
-    verb: Verb,
+    verb: SimCommand,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum SimCommand {
     /// Run one seed.
     Run {
         #[command(flatten)]
@@ -161,49 +161,49 @@ struct RunArguments {
 }
 
 impl RunArguments {
-    fn plan(&self) -> Option<Plan> {
-        Some(Plan {
+    fn plan(&self) -> Option<RunSpec> {
+        Some(RunSpec {
             seconds: self
                 .seconds
                 .or_else(|| self.minutes.map(|minutes| minutes * 60)),
             variant: self.variant,
             encode: !self.no_encode,
-            extras: Extras::parse(&self.extras)?,
-            ..Plan::new(self.seed)
+            dir_faults: DirFaults::parse(&self.extras)?,
+            ..RunSpec::new(self.seed)
         })
     }
 }
 
 fn main() -> ExitCode {
     match Cli::parse().verb {
-        Verb::Run { run, trace, shrink } => match run.plan() {
+        SimCommand::Run { run, trace, shrink } => match run.plan() {
             Some(plan) => run_once(plan, trace, shrink),
             None => unknown_extras(),
         },
-        Verb::Soak {
+        SimCommand::Soak {
             minutes,
             seeds,
             jobs,
             seed,
             no_shrink,
-        } => conclude(&run_many(minutes, seeds, jobs, seed), !no_shrink),
-        Verb::Meta { run } => run.plan().map_or_else(unknown_extras, run_twice),
-        Verb::Replay { line, trace } => match Plan::from_line(&line.join(" ")) {
+        } => print_summary(&run_many(minutes, seeds, jobs, seed), !no_shrink),
+        SimCommand::Meta { run } => run.plan().map_or_else(unknown_extras, run_twice),
+        SimCommand::Replay { line, trace } => match RunSpec::from_line(&line.join(" ")) {
             Ok(plan) => run_once(plan, trace, false),
             Err(error) => {
-                say_error(&error.to_string());
+                print_error(&error.to_string());
                 ExitCode::from(2)
             }
         },
-        Verb::Hashes { seeds, seed, jobs } => {
+        SimCommand::Hashes { seeds, seed, jobs } => {
             for (seed, hash) in hashes(seed..seed + seeds, jobs.max(1)) {
-                say(&format!("{seed} {hash:016x}"));
+                print_line(&format!("{seed} {hash:016x}"));
             }
             ExitCode::SUCCESS
         }
-        Verb::Scale { nodes } => scale(nodes.into()),
-        Verb::Search { depth } => search_models(depth),
-        Verb::Strength {
+        SimCommand::Scale { nodes } => scale(nodes.into()),
+        SimCommand::Search { depth } => search_models(depth),
+        SimCommand::Strength {
             names,
             seeds,
             jobs,
@@ -213,7 +213,7 @@ fn main() -> ExitCode {
             tries,
             write_only,
         } => {
-            let options = Strength {
+            let options = MutationOptions {
                 source,
                 scratch: scratch.unwrap_or_else(|| env::temp_dir().join("quorate-strength")),
                 only: names,
@@ -223,9 +223,9 @@ fn main() -> ExitCode {
                 jobs: jobs.max(1),
             };
             let outcome = if write_only {
-                write_copy(&options, None).map(|_| true)
+                write_mutated_copy(&options, None).map(|_| true)
             } else {
-                strength(&options, say)
+                run_mutants(&options, print_line)
             };
             exit_code(outcome)
         }
@@ -235,36 +235,36 @@ fn main() -> ExitCode {
 fn scale(nodes: usize) -> ExitCode {
     let spare = nodes / 10;
     let mut story = Story::with(Options::large(1, nodes, spare));
-    say(&format!("{nodes} nodes are ready"));
+    print_line(&format!("{nodes} nodes are ready"));
     if spare > 0 {
         let seconds = story.replace_members() / 1_000;
-        say(&format!(
+        print_line(&format!(
             "{spare} dead nodes were replaced in {seconds} simulated s"
         ));
     }
     let IdleCost { messages, peers } = story.idle_cost();
-    say(&format!(
+    print_line(&format!(
         "an idle node sends {messages:.1} messages a second, to {peers:.1} peers"
     ));
     story.end();
-    say("no promise is broken");
+    print_line("no promise is broken");
     ExitCode::SUCCESS
 }
 
 fn unknown_extras() -> ExitCode {
-    say_error("the extra classes are wipe, restore, lying_disk, damaged_journal and clone");
+    print_error("the extra classes are wipe, restore, lying_disk, damaged_journal and clone");
     ExitCode::from(2)
 }
 
-fn run_once(plan: Plan, trace: bool, shrink: bool) -> ExitCode {
+fn run_once(plan: RunSpec, trace: bool, shrink: bool) -> ExitCode {
     let started = Instant::now();
     let mut summary = Summary::default();
     let report = summary.run(plan, trace);
     if plan.encode && !trace {
-        summary.run_plain(plan, &report);
+        summary.rerun_unencoded(plan, &report);
     }
-    summary.wall = started.elapsed();
-    conclude(&summary, shrink)
+    summary.wall_time = started.elapsed();
+    print_summary(&summary, shrink)
 }
 
 fn run_many(minutes: Option<u64>, seeds: Option<u64>, jobs: usize, seed: Option<u64>) -> Summary {
@@ -272,49 +272,49 @@ fn run_many(minutes: Option<u64>, seeds: Option<u64>, jobs: usize, seed: Option<
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
         since.map_or(0, |since| since.as_secs() * 1_000_000)
     });
-    say_error(&format!("first seed {first}"));
+    print_error(&format!("first seed {first}"));
     let runs = AtomicU64::new(0);
     let simulated = AtomicU64::new(0);
-    let options = Soak {
+    let options = SoakOptions {
         time: minutes.map_or(Duration::MAX, |minutes| Duration::from_secs(minutes * 60)),
         seeds: seeds.unwrap_or(u64::MAX),
         jobs: jobs.max(1),
-        first,
+        first_seed: first,
     };
     soak(options, |report| {
         let runs = runs.fetch_add(1, Ordering::Relaxed) + 1;
-        let seconds = report.simulated / 1_000_000_000;
+        let seconds = report.simulated_ns / 1_000_000_000;
         let simulated = simulated.fetch_add(seconds, Ordering::Relaxed) + seconds;
         if runs.is_multiple_of(100) {
-            say_error(&format!(
+            print_error(&format!(
                 "{runs} runs, {simulated} simulated s, no promise broken"
             ));
         }
     })
 }
 
-fn run_twice(plan: Plan) -> ExitCode {
+fn run_twice(plan: RunSpec) -> ExitCode {
     let mut summary = Summary::default();
     let first = summary.run(plan, false);
     let second = summary.run(plan, false);
-    say(&format!(
+    print_line(&format!(
         "seed {}: {:016x} after {} events, then {:016x} after {}",
         plan.seed, first.hash, first.events, second.hash, second.events
     ));
     if first.hash == second.hash && first.events == second.events {
         return ExitCode::SUCCESS;
     }
-    say("determinism (W18) broken: two runs of one seed differ");
-    say(&plan.to_string());
+    print_line("determinism (W18) broken: two runs of one seed differ");
+    print_line(&plan.to_string());
     ExitCode::from(1)
 }
 
-fn exit_code(outcome: Result<bool, StrengthError>) -> ExitCode {
+fn exit_code(outcome: Result<bool, MutationError>) -> ExitCode {
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         Err(error) => {
-            say_error(&error.to_string());
+            print_error(&error.to_string());
             ExitCode::from(1)
         }
     }
@@ -325,67 +325,67 @@ fn search_models(depth: usize) -> ExitCode {
         ("minting dots", search::minting(depth, &[])),
         ("repeating requests", search::retries(depth)),
     ] {
-        say(&format!("{question}, depth {depth}\n{reports}"));
-        if let Some(finding) = reports.broken() {
-            say(&finding.to_string());
-            say(&format!("quorate-sim search --depth {depth}"));
+        print_line(&format!("{question}, depth {depth}\n{reports}"));
+        if let Some(finding) = reports.violation() {
+            print_line(&finding.to_string());
+            print_line(&format!("quorate-sim search --depth {depth}"));
             return ExitCode::from(1);
         }
     }
-    say("changing the owners of a key, to the end");
+    print_line("changing the owners of a key, to the end");
     for outcome in search::transition::transitions(None) {
-        say(&outcome.to_string());
-        if outcome.broken.is_some() {
-            say(&format!("quorate-sim search --depth {depth}"));
+        print_line(&outcome.to_string());
+        if outcome.violation.is_some() {
+            print_line(&format!("quorate-sim search --depth {depth}"));
             return ExitCode::from(1);
         }
     }
-    say("deleting and collecting a key, to the end; then without each rule");
+    print_line("deleting and collecting a key, to the end; then without each rule");
     let outcome = search::gc::gc(3, None);
-    say(&outcome.to_string());
-    if outcome.broken.is_some() {
+    print_line(&outcome.to_string());
+    if outcome.violation.is_some() {
         return ExitCode::from(1);
     }
     for need in search::gc::GcRule::ALL {
-        say(&search::gc::gc(3, Some(need)).to_string());
+        print_line(&search::gc::gc(3, Some(need)).to_string());
     }
     ExitCode::SUCCESS
 }
 
-fn conclude(summary: &Summary, shrink: bool) -> ExitCode {
-    say(&summary.excuses.to_string());
-    for (_, broken) in &summary.broken {
-        say(&broken.to_string());
+fn print_summary(summary: &Summary, shrink: bool) -> ExitCode {
+    print_line(&summary.excuses.to_string());
+    for (_, violation) in &summary.violations {
+        print_line(&violation.to_string());
     }
-    say(&summary.to_string());
-    let Some((plan, broken)) = summary.broken.first() else {
+    print_line(&summary.to_string());
+    let Some((plan, violation)) = summary.violations.first() else {
         return ExitCode::SUCCESS;
     };
-    say(&plan.to_string());
+    print_line(&plan.to_string());
     if shrink {
         let report = Report {
-            broken: Some(broken.clone()),
+            violation: Some(violation.clone()),
             ..Report::default()
         };
-        let (smaller, report) = shrink::shrink(*plan, report, SHRINK_MAX);
+        let (smaller, report) = shrink::shrink(*plan, report, SHRINK_TIME_MAX);
         if smaller != *plan
-            && let Some(broken) = &report.broken
+            && let Some(violation) = &report.violation
         {
-            say(&format!("smaller: {broken}"));
-            say(&smaller.to_string());
+            print_line(&format!("smaller: {violation}"));
+            print_line(&smaller.to_string());
         }
     }
     ExitCode::from(1)
 }
 
-const SHRINK_MAX: Duration = Duration::from_mins(1);
+const SHRINK_TIME_MAX: Duration = Duration::from_mins(1);
 
-fn say(line: &str) {
+fn print_line(line: &str) {
     // Ignore write errors: they only mean that stdout was closed, for example by `head`.
     let _ = writeln!(stdout(), "{line}");
 }
 
-fn say_error(line: &str) {
+fn print_error(line: &str) {
     let _ = writeln!(stderr(), "{line}");
 }
 

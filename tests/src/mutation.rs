@@ -12,7 +12,7 @@ mod table;
 
 /// Why mutation testing could not run.
 #[derive(Debug, thiserror::Error)]
-pub enum StrengthError {
+pub enum MutationError {
     /// The sources or the copy cannot be read or written.
     #[error("{0}")]
     Io(#[from] std::io::Error),
@@ -24,8 +24,8 @@ pub enum StrengthError {
     Build(String),
     /// A test or simulator seed fails even without a mutant, so its failures prove nothing.
     #[error("{0} fails without a mutant")]
-    Unsound(String),
+    FailsWithoutMutant(String),
     /// The caller named a mutant that does not exist.
     #[error("there is no mutant named {0}")]
-    Unknown(String),
+    UnknownMutant(String),
 }

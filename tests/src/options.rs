@@ -20,7 +20,7 @@ use quorate_ring::Phase;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use self::swarm::OperationMix;
-pub use self::{data::DataOptions, extras::Extras, sites::SiteOptions, swarm::Focus};
+pub use self::{data::DataOptions, extras::DirFaults, sites::SiteOptions, swarm::Focus};
 use crate::world::rng::nanos;
 
 /// The classes of fault a run may contain.
@@ -29,7 +29,7 @@ use crate::world::rng::nanos;
     clippy::struct_excessive_bools,
     reason = "each class of fault is there or not"
 )]
-pub struct Classes {
+pub struct FaultClasses {
     /// Processes die and lose writes that were not synced.
     pub crash: bool,
     /// Several processes die at one instant.
@@ -60,19 +60,19 @@ pub struct Classes {
     /// coordinator of puts.
     pub disk_low: bool,
     /// Links hold messages back for a while, and then deliver them all at once.
-    pub clog: bool,
+    pub stalled_links: bool,
     /// Partitions with one node connected to both sides, and nodes that are cut off one after the
     /// other.
-    pub odd_partitions: bool,
+    pub partial_partitions: bool,
     /// Many requests arrive at one instant.
     pub overload: bool,
     /// One replica's record of a key is damaged just when the second replica has missed writes and the third
     /// is cut off.
-    pub ambush: bool,
+    pub corrupt_amid_partitions: bool,
     /// Several disks become slow, and then their machines lose power with many writes in flight.
     pub brownout: bool,
     /// Faults are timed to strike just when a ring change enters a new phase.
-    pub ring_steps: bool,
+    pub ring_phase_faults: bool,
     /// One link holds messages back for a long time, while all nodes stay up.
     pub straggler: bool,
     /// The other nodes' disks are slow when a node is restored from a backup, so that this node learns late
@@ -88,12 +88,12 @@ pub struct Classes {
     pub crash_in_quarantine: bool,
     /// The node that loses its data directory is not in the ring yet, and the loss often happens while it
     /// joins.
-    pub lost_joiner: bool,
+    pub wiped_joiner: bool,
     /// A process starts with few reserved actor epochs, as if it had run for long, and must reserve more.
-    pub short_lease: bool,
+    pub short_epoch_lease: bool,
 }
 
-impl Classes {
+impl FaultClasses {
     /// Returns whether single records are damaged or lost, on one replica of each key.
     #[must_use]
     pub const fn harm_records(&self) -> bool {
@@ -109,7 +109,7 @@ pub struct NetOptions {
     /// The mean of the exponentially distributed delay that is added to `delay_min`, in nanoseconds.
     pub delay_mean: u64,
     /// How many messages per million get an extra delay (tail latency).
-    pub tail: u32,
+    pub tail_chance: u32,
     /// The longest extra delay (tail latency) of a message, in nanoseconds.
     pub tail_max: u64,
     /// Lost messages per million.
@@ -121,10 +121,10 @@ pub struct NetOptions {
     /// Lost requests and lost answers of clients, per million.
     pub client_loss: u32,
     /// How many times longer messages take on the slowest link than on the fastest.
-    pub spread: u64,
+    pub latency_spread: u64,
     /// How long each message occupies its link, in nanoseconds; later messages queue behind it. Zero means no
     /// queueing.
-    pub busy: u64,
+    pub time_per_message: u64,
     /// Bytes that a link carries in a second; zero for a link without a limit.
     pub bandwidth: u64,
 }
@@ -137,16 +137,16 @@ pub struct DiskOptions {
     /// The mean of the exponentially distributed time that a commit takes beyond `sync_min`, in nanoseconds.
     pub sync_mean: u64,
     /// How many disk commits per million take extra long (tail latency).
-    pub tail: u32,
+    pub tail_chance: u32,
     /// The longest extra time that a slow disk commit takes, in nanoseconds.
     pub tail_max: u64,
     /// The most store commands in one group commit.
-    pub group_max: usize,
+    pub group_commit_max: usize,
     /// The mean delay between the end of a disk commit and the moment when the node learns of it, in
     /// nanoseconds. Zero means no delay.
-    pub told_mean: u64,
+    pub completion_delay_mean: u64,
     /// The mean duration of a disk read or of one page of a scan, in nanoseconds; exponentially distributed.
-    /// Reads may overtake each other and commits. The share `tail` of them takes extra long.
+    /// Reads may overtake each other and commits. The share `tail_chance` of them takes extra long.
     pub read_mean: u64,
 }
 
@@ -163,42 +163,42 @@ pub struct WorkloadOptions {
     pub keys: usize,
     /// Whether the first keys are chosen to share leaves of the Merkle tree. Random keys almost never
     /// do.
-    pub neighbours: bool,
+    pub shared_merkle_leaves: bool,
     /// Gets among the operations, per million.
     pub gets: u32,
     /// Deletes among the writes, per million.
     pub deletes: u32,
     /// How many writes per million carry a causal context, if their client has one for the key.
-    pub contextual: u32,
+    pub with_context: u32,
     /// Writes with a precondition, per million.
     pub conditional: u32,
     /// How many failed requests per million the client retries.
     pub retry: u32,
     /// Acknowledged writes that are sent again, per million.
-    pub needless_retry: u32,
+    pub retry_after_ack: u32,
     /// Requests that choose their own quorum, per million.
-    pub own_quorum: u32,
+    pub custom_quorum: u32,
     /// The smallest `w` that a request with its own quorum may choose.
     pub w_min: u8,
     /// Size of the largest ordinary value, in bytes.
     pub value_max: usize,
     /// Writes of values near the size limit, per million.
-    pub huge: u32,
+    pub huge_values: u32,
     /// Writes with a forged context, per million.
-    pub forged: u32,
+    pub forged_contexts: u32,
     /// Requests with a very short timeout, per million.
-    pub hasty: u32,
+    pub short_timeouts: u32,
     /// Writes that are sent to a second node before the first can have answered, per million.
-    pub cancellations: u32,
+    pub hedged_writes: u32,
     /// Acknowledged writes whose operation id is used again for another write, per million.
-    pub reuse: u32,
+    pub reused_ids: u32,
     /// How many writes per million demand a strict quorum, without fallback nodes. Matters only in a bucket
     /// with sloppy quorums.
     pub strict: u32,
     /// Writes that set `pw`, the number of replicas that must hold them, per million.
-    pub primary: u32,
+    pub primary_quorum: u32,
     /// Puts whose values expire, per million.
-    pub mortal: u32,
+    pub expiring: u32,
     /// The longest ttl, in milliseconds.
     pub ttl_max_ms: u64,
     /// How many gets per million carry the causal context that their client last received for the key.
@@ -210,7 +210,7 @@ pub struct WorkloadOptions {
     /// Requests that are cancelled before or just after their answer, per million.
     pub cancelled: u32,
     /// The chance, per million, that a client fills a key with siblings whenever a fault is injected.
-    pub crowds: u32,
+    pub sibling_floods: u32,
     /// The timeout of a request.
     pub timeout: Duration,
 }
@@ -224,7 +224,7 @@ pub struct StrongOptions {
     /// Keys in use at the same time.
     pub keys: usize,
     /// The number of operations on a key, after which clients turn to a new key.
-    pub key_life: u32,
+    pub ops_per_key: u32,
     /// The mean pause of a client between two operations, in nanoseconds.
     pub interval: u64,
     /// Timeout of a request, in milliseconds.
@@ -232,17 +232,17 @@ pub struct StrongOptions {
     /// Deletes among the writes, per million.
     pub deletes: u32,
     /// Puts whose values expire, per million.
-    pub mortal: u32,
+    pub expiring: u32,
     /// How many requests per million the client abandons early, before the node's timeout.
     pub cancellations: u32,
     /// How many unanswered requests per million the client retries.
     pub retry: u32,
     /// The longest pause of a client before it retries a request, in nanoseconds.
-    pub linger: u64,
+    pub retry_delay_max: u64,
     /// Paxos votes and proposals that arrive late, per million.
-    pub late: u32,
+    pub late_vote_chance: u32,
     /// The longest extra delay of a late Paxos vote or proposal, in nanoseconds.
-    pub late_max: u64,
+    pub vote_delay_max: u64,
     /// Operations during which the key's record is damaged, per million.
     pub corruption: u32,
     /// Whether half of the clients speak the Redis protocol.
@@ -253,16 +253,16 @@ impl StrongOptions {
     const NONE: Self = Self {
         clients: 0,
         keys: 3,
-        key_life: 1_500,
+        ops_per_key: 1_500,
         interval: 60 * MS,
         timeout_ms: 1_500,
         deletes: 150_000,
-        mortal: 0,
+        expiring: 0,
         cancellations: 0,
         retry: 700_000,
-        linger: 0,
-        late: 0,
-        late_max: 0,
+        retry_delay_max: 0,
+        late_vote_chance: 0,
+        vote_delay_max: 0,
         corruption: 0,
         redis: false,
     };
@@ -270,11 +270,11 @@ impl StrongOptions {
 
 /// The moment in a run at which one node or a whole site dies permanently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
+pub enum LossTiming {
     /// The node dies at a random moment.
     AnyTime,
     /// The node dies just after a ring change has entered this phase.
-    In(Phase),
+    InPhase(Phase),
 }
 
 /// How often faults are injected, and how long they last. Times are in nanoseconds.
@@ -283,12 +283,12 @@ pub struct NemesisOptions {
     /// The mean time between two injected faults, in nanoseconds.
     pub interval: u64,
     /// The longest duration of a fault, in nanoseconds.
-    pub lasts_max: u64,
+    pub duration_max: u64,
 }
 
 /// How often Merkle trees are compared and audited.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TreeOptions {
+pub struct AntiEntropyOptions {
     /// The approximate time between two Merkle tree comparisons of the same pair of replicas.
     pub interval: Duration,
     /// The pause between two audits, in which a node checks a Merkle tree against its stored records.
@@ -306,7 +306,7 @@ pub struct Options {
     /// How long faults are injected before the cluster may recover, in simulated nanoseconds.
     pub duration: u64,
     /// Whether messages are encoded and decoded in transit.
-    pub encode: bool,
+    pub encode_messages: bool,
     /// The number of nodes in the initial ring.
     pub nodes: usize,
     /// The number of additional nodes that start outside the ring, own no keys, and may join later.
@@ -325,7 +325,7 @@ pub struct Options {
     /// The number of replicas of each key (N).
     pub replicas: u8,
     /// The classes of fault that may be injected in this run.
-    pub classes: Classes,
+    pub classes: FaultClasses,
     /// How the links behave.
     pub net: NetOptions,
     /// How the disks behave.
@@ -335,14 +335,14 @@ pub struct Options {
     /// How often faults strike.
     pub nemesis: NemesisOptions,
     /// How often anti-entropy runs.
-    pub trees: TreeOptions,
+    pub anti_entropy: AntiEntropyOptions,
     /// The circles of gossip's neighbours. With one, even a ring of five has members that are no neighbours.
-    pub circles: usize,
+    pub gossip_circles: usize,
     /// The resource limits and timeouts with which every node is configured.
     pub limits: Limits,
     /// Whether successive ring changes replace the replicas of the first partition one by one, in the order
     /// of its preference list.
-    pub replaces_in_turn: bool,
+    pub replaces_all_owners: bool,
     /// An offset that is added to the wall clocks of all nodes, in milliseconds. The results of the run must
     /// not depend on it.
     pub wall_shift_ms: i64,
@@ -353,9 +353,9 @@ pub struct Options {
     /// Whether the clients' bucket allows fallbacks.
     pub sloppy: bool,
     /// The enabled faults that hit a whole data directory, such as a wipe or a restore from a backup.
-    pub extras: Extras,
+    pub dir_faults: DirFaults,
     /// When one node dies permanently; `None` if every crashed node restarts.
-    pub loss: Option<Loss>,
+    pub node_loss: Option<LossTiming>,
     /// Which of collections, indexes, counters and sets the clients use.
     pub data: DataOptions,
     /// The sites of the nodes, and the placements of the buckets.
@@ -366,7 +366,7 @@ pub struct Options {
     pub upgrades: bool,
     /// The names of fault classes that are still drawn but not injected. So a failing run can be simplified
     /// without changing its other random choices.
-    pub muted: Vec<&'static str>,
+    pub disabled_faults: Vec<&'static str>,
 }
 
 /// The name of the last-write-wins bucket.
@@ -409,7 +409,7 @@ impl Options {
             .with_client_behaviour()
             .with_administration()
             .with_digests()
-            .with_neighbours()
+            .with_shared_merkle_leaves()
             .with_strong_keys()
             // Each of these steps may focus the run on one situation, and overrides the steps before it.
             .with_lost_directories()
@@ -420,16 +420,16 @@ impl Options {
             .with_contention()
             // These steps come last, because they depend on the options that all earlier steps have chosen.
             .without_late_retries()
-            .with_full_keys()
-            .with_lost_joiners()
+            .with_low_sibling_limit()
+            .with_wiped_joiners()
             .with_long_strong_timeouts()
             .with_lost_nodes()
             .with_small_rings()
             .with_data()
             .with_sites()
-            .with_lifetimes()
-            .with_small_pages()
-            .with_few_circles()
+            .with_expiring_keys()
+            .with_small_transfer_pages()
+            .with_sparse_gossip()
             .with_zones()
             .with_long_outages()
             .with_upgrade()
@@ -441,16 +441,16 @@ impl Options {
     /// Adds faults of whole data directories, which strike one node. Switches off other damage to
     /// disks, because it could hit the last copy.
     #[must_use]
-    pub fn with_extras(mut self, extras: Extras) -> Self {
-        if extras != Extras::NONE {
-            self.extras = extras;
-            self.data.lifetimes = false;
+    pub fn with_dir_faults(mut self, faults: DirFaults) -> Self {
+        if faults != DirFaults::NONE {
+            self.dir_faults = faults;
+            self.data.expiring_keys = false;
             self.classes.bit_rot = false;
             self.classes.silent_loss = false;
             self.classes.misdirected = false;
             self.workload.w_min = 2;
             self.ring_interval = None;
-            self.loss = None;
+            self.node_loss = None;
         }
         self
     }
@@ -459,10 +459,10 @@ impl Options {
     /// strong keys, only node 0 qualifies, so that the other clocks outvote it. That takes three members,
     /// so no node qualifies if the ring begins with fewer, or if the death of a node may leave fewer.
     #[must_use]
-    pub const fn may_be_wrong(&self, node: usize) -> bool {
+    pub const fn may_skew_clock(&self, node: usize) -> bool {
         let needs_time =
-            self.lww || self.workload.mortal > 0 || self.strong.clients > 0 || self.data.counters;
-        let keeps_three = self.nodes >= 3 && (self.loss.is_none() || self.sites.is_on());
+            self.lww || self.workload.expiring > 0 || self.strong.clients > 0 || self.data.counters;
+        let keeps_three = self.nodes >= 3 && (self.node_loss.is_none() || self.sites.is_on());
         !needs_time || (node == 0 && keeps_three)
     }
 
@@ -481,8 +481,8 @@ impl Options {
     pub fn delivers_in_time(&self) -> bool {
         let net = &self.net;
         net.loss == 0
-            && net.tail == 0
-            && net.busy == 0
+            && net.tail_chance == 0
+            && net.time_per_message == 0
             && net.bandwidth == 0
             && !self.has_high_latency()
     }
@@ -490,21 +490,21 @@ impl Options {
     /// Returns true if an ordinary message within a site takes 20 ms or more on the slowest links.
     #[must_use]
     pub const fn has_high_latency(&self) -> bool {
-        (self.net.delay_min + self.net.delay_mean) * self.net.spread >= 20 * MS
+        (self.net.delay_min + self.net.delay_mean) * self.net.latency_spread >= 20 * MS
     }
 
     /// Returns true if nodes run with the default resource limits. With smaller limits, a read may fail from
     /// overload without an error that says so.
     #[must_use]
-    pub fn has_usual_limits(&self) -> bool {
+    pub fn has_default_limits(&self) -> bool {
         self.limits.replica_keys_max == Limits::default().replica_keys_max
     }
 
-    /// Returns a hash of all options but `encode`.
+    /// Returns a hash of all options but `encode_messages`.
     #[must_use]
     pub fn hash(&self) -> u64 {
         let mut same = self.clone();
-        same.encode = true;
+        same.encode_messages = true;
         xxh3_64(format!("{same:?}").as_bytes())
     }
 }

@@ -76,42 +76,42 @@ use crate::clients::history::OpIndex;
 
 /// A violation of one of the store's guarantees (*promises*), as found by an oracle.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Broken {
+pub struct Violation {
     /// The oracle and the promise, for example `durability (P1)`.
-    pub promise: &'static str,
+    pub guarantee: &'static str,
     /// When an oracle found the violation, in simulated nanoseconds.
     pub at: u64,
     /// What happened.
     pub detail: String,
 }
 
-impl Broken {
-    pub(crate) fn new(promise: &'static str, at: u64, detail: String) -> Self {
+impl Violation {
+    pub(crate) fn new(guarantee: &'static str, at: u64, detail: String) -> Self {
         Self {
-            promise,
+            guarantee,
             at,
             detail,
         }
     }
 }
 
-impl fmt::Display for Broken {
+impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = self.at / 1_000_000_000;
         let nanos = self.at % 1_000_000_000;
         let Self {
-            promise, detail, ..
+            guarantee, detail, ..
         } = self;
-        write!(f, "{promise} broken at {seconds}.{nanos:09}: {detail}")
+        write!(f, "{guarantee} broken at {seconds}.{nanos:09}: {detail}")
     }
 }
 
 /// The verdict of an oracle.
-pub type CheckResult = Result<(), Broken>;
+pub type CheckResult = Result<(), Violation>;
 
 /// The siblings in one answer of a node, each identified by the write that created it.
 #[derive(Clone, Debug)]
-pub struct Listing {
+pub struct SiblingList {
     /// The index of the key that the answer is about.
     pub key: u32,
     /// When the node sent the answer, in simulated nanoseconds.

@@ -19,21 +19,21 @@ use quorate_core::{
     },
 };
 use quorate_gossip::Config as GossipConfig;
-use quorate_ring::{BadRing, Member, NodeId, NodeUuid, Ring};
+use quorate_ring::{RingDecodeError, Member, NodeId, NodeUuid, Ring};
 
 use crate::{
     clients::workload::Attempt,
-    options::{Options, TreeOptions},
-    oracle::bounds::Level,
+    options::{Options, AntiEntropyOptions},
+    oracle::bounds::QueueGauge,
     world::{clock::Clock, disk::Disk, layout, rng::Rng},
 };
 
 /// The secret key with which simulated nodes authenticate the causal contexts that they give to clients.
 pub const CONTEXT_SECRET: [u8; 32] = [0x51; 32];
 /// The simulated cluster's id.
-pub const CLUSTER: u128 = 0x5175_6f72_6174_6500_0000_0000_0000_0001;
+pub const CLUSTER_ID: u128 = 0x5175_6f72_6174_6500_0000_0000_0000_0001;
 /// How many actor epochs are left when a process starts with a short lease.
-const SHORT_LEASE: u64 = 50;
+const SHORT_LEASE_EPOCHS: u64 = 50;
 
 /// An input of the state machine.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ pub enum Input {
 
 /// A request that waits for its answer.
 #[derive(Debug)]
-pub struct Waiting {
+pub struct OpenRequest {
     /// The client's attempt.
     pub attempt: Box<Attempt>,
     /// Simulated time by which the node must answer the request.
@@ -66,7 +66,7 @@ pub enum PlannedCrash {
     AfterInputs(u32, u64),
     /// The process dies when its disk's current or next commit ends, before it learns of the commit. It
     /// stays down for the given time.
-    InStep(u64),
+    OnCommit(u64),
     /// The process stops itself when it learns that a sync failed. It stays down for the given time.
     OnStoreFailure(u64),
 }
@@ -81,29 +81,29 @@ pub struct Process {
     /// The address on which the node listens.
     pub address: String,
     /// Addresses of the other nodes, as this node knows them.
-    pub links: BTreeMap<NodeId, String>,
+    pub peer_addresses: BTreeMap<NodeId, String>,
     /// The node's monotonic and wall clocks, which faults may set wrong.
     pub clock: Clock,
     /// The node's simulated disk, which survives crashes.
     pub disk: Disk,
     /// The number of data directories that the node has had so far.
-    pub directories: usize,
+    pub directory_count: usize,
     /// Number of starts, to recognise timers and store commands from before a restart.
-    pub life: u32,
+    pub boot_count: u32,
     /// The state machine, while the process is up.
     pub machine: Option<Box<Node>>,
     /// Whether the disk's free space is below the configured reserve.
-    pub is_low: bool,
+    pub is_disk_low: bool,
     /// Whether the process is paused.
     pub paused: bool,
     /// True if only its site has accepted the process. `machine` cannot say so while it is lent out.
-    pub(crate) serves_its_site: bool,
+    pub(crate) is_site_only: bool,
     /// Inputs that arrived during the pause.
     pub backlog: VecDeque<Input>,
     /// When the earliest scheduled timer fires.
     pub timer: Option<u64>,
     /// Requests that the node has not answered yet.
-    pub waiting: BTreeMap<u64, Waiting>,
+    pub open_requests: BTreeMap<u64, OpenRequest>,
     /// Number of requests so far; also the source of request ids.
     pub requests: u64,
     /// How the process will die, if a fault has decided that.
@@ -117,20 +117,20 @@ impl Process {
     pub fn new(name: String, clock: Clock, disk: Disk, rng: Rng) -> Self {
         Self {
             id: NodeId::of_name(&name),
-            address: layout::Layout::member(&name).address,
-            links: BTreeMap::new(),
+            address: layout::KeyLayout::member(&name).address,
+            peer_addresses: BTreeMap::new(),
             name,
             clock,
             disk,
-            directories: 1,
-            life: 0,
+            directory_count: 1,
+            boot_count: 0,
             machine: None,
-            is_low: false,
+            is_disk_low: false,
             paused: false,
-            serves_its_site: false,
+            is_site_only: false,
             backlog: VecDeque::new(),
             timer: None,
-            waiting: BTreeMap::new(),
+            open_requests: BTreeMap::new(),
             requests: 0,
             planned_crash: None,
             rng,
@@ -147,20 +147,20 @@ impl Process {
         assert!(self.machine.is_none(), "one process per directory");
         let opened = self.disk.reopen();
         self.clock.boot(now);
-        self.life += 1;
+        self.boot_count += 1;
         let stored = self.disk.synced(Table::Meta, META_IDENTITY_KEY);
-        let uuid = u128::from(self.rng.word()) << 64 | u128::from(self.rng.word());
-        let amnesia = opened.amnesia.is_some();
-        let (mut identity, writes) = identity::start(
+        let uuid = u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64());
+        let lost_writes = opened.lost_writes.is_some();
+        let (mut identity, writes) = identity::for_startup(
             stored.as_deref(),
-            CLUSTER,
+            CLUSTER_ID,
             self.id,
-            amnesia,
+            lost_writes,
             NodeUuid::new(uuid),
         )
         .expect("the identity on this disk is our own");
-        if run.classes.short_lease {
-            identity.lease_start = identity.lease_end - SHORT_LEASE;
+        if run.classes.short_epoch_lease {
+            identity.lease_start = identity.lease_end - SHORT_LEASE_EPOCHS;
         }
         let ticket = Ticket(0);
         self.disk.commit_now(Command::Write { ticket, writes });
@@ -169,58 +169,58 @@ impl Process {
         let founding =
             |key| (key == META_CONFIG_KEY).then(|| layout::founding(ring, run).to_bytes().into());
         let read =
-            |key| Ok::<_, BadRing>(self.disk.synced(Table::Meta, key).or_else(|| founding(key)));
+            |key| Ok::<_, RingDecodeError>(self.disk.synced(Table::Meta, key).or_else(|| founding(key)));
         let stored_ring = StoredRing::read(read).expect("what this disk says of the ring is sound");
         let options = NodeOptions {
             me: self.id,
             ring: Arc::clone(ring),
             stored_ring,
-            cluster: CLUSTER,
+            cluster_id: CLUSTER_ID,
             cluster_name: "simulated".to_owned(),
             context_key: ContextKey::new(CONTEXT_SECRET),
             identity,
             durable_writes: true,
             limits: limits(run),
             gossip: GossipConfig {
-                circles: run.circles,
+                neighbour_rings: run.gossip_circles,
                 ..GossipConfig::sim()
             },
-            seed: self.rng.word(),
+            seed: self.rng.next_u64(),
         };
         let mut node =
             Node::new(options, self.clock.moment(now)).expect("a node starts on a sound directory");
-        node.handle_known(&KnownMembers {
-            listed: known.to_vec(),
+        node.handle_known_members(&KnownMembers {
+            configured: known.to_vec(),
             stored: self.disk.synced(Table::Meta, META_MEMBERS_KEY),
             incarnations: self.disk.synced(Table::Meta, META_INCARNATIONS_KEY),
-            own: Member {
+            local_member: Member {
                 address: self.address.clone(),
-                ..layout::Layout::member_in(&self.name, &run.sites)
+                ..layout::KeyLayout::member_in(&self.name, &run.sites)
             },
         });
-        node.handle_host_status(host_status(self.is_low));
+        node.handle_host_status(host_status(self.is_disk_low));
         node.handle_gaps(self.disk.gaps());
         self.machine = Some(Box::new(node));
-        self.links.clear();
+        self.peer_addresses.clear();
         self.timer = None;
     }
 
     /// Kills the process. Its memory is lost, and so may be writes that were not synced. Returns
     /// the requests that will never be answered.
-    pub fn crash(&mut self) -> Vec<Waiting> {
+    pub fn crash(&mut self) -> Vec<OpenRequest> {
         self.machine = None;
         self.paused = false;
         self.planned_crash = None;
         self.backlog.clear();
         self.disk.crash();
-        std::mem::take(&mut self.waiting).into_values().collect()
+        std::mem::take(&mut self.open_requests).into_values().collect()
     }
 
     /// Tells the node whether its disk is nearly full, as the real server does periodically.
-    pub fn set_low(&mut self, is_low: bool) {
-        self.is_low = is_low;
+    pub fn set_disk_low(&mut self, is_disk_low: bool) {
+        self.is_disk_low = is_disk_low;
         if let Some(machine) = &mut self.machine {
-            machine.handle_host_status(host_status(is_low));
+            machine.handle_host_status(host_status(is_disk_low));
         }
     }
 
@@ -232,12 +232,12 @@ impl Process {
 
     /// Returns the size and the maximum of each of the node's tables and queues.
     #[must_use]
-    pub fn levels(&self) -> Vec<Level> {
+    pub fn gauges(&self) -> Vec<QueueGauge> {
         let gauges = self
             .machine
             .as_ref()
             .map_or_else(Vec::new, |node| node.view().gauges());
-        let level = |(name, value, max)| Level { name, value, max };
+        let level = |(name, value, max)| QueueGauge { name, value, max };
         gauges.into_iter().map(level).collect()
     }
 
@@ -253,15 +253,15 @@ impl Process {
 }
 
 fn limits(run: &Options) -> Limits {
-    let TreeOptions {
+    let AntiEntropyOptions {
         interval,
         audit_pause,
-    } = run.trees;
+    } = run.anti_entropy;
     Limits {
         anti_entropy_interval: interval,
         scrub_period: audit_pause / 2,
         gc_interval: audit_pause.min(run.limits.gc_interval),
-        audit_pause,
+        scrub_pause: audit_pause,
         ..run.limits.clone()
     }
 }

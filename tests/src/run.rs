@@ -25,7 +25,7 @@ use crate::{
     clients::history::{OpIndex, index_of},
     options::Options,
     oracle::{
-        Broken, CheckResult, Excuses, bounds, convergence, durability, expiry, idempotence, latest,
+        Violation, CheckResult, Excuses, bounds, convergence, durability, expiry, idempotence, latest,
         listing, merkle, ring,
     },
     process::{PlannedCrash, Process},
@@ -43,9 +43,9 @@ pub struct Report {
     pub hash: u64,
     /// A hash of the answers that clients received and the dots that nodes created, to compare the results of
     /// two runs.
-    pub outcome: u64,
+    pub history_hash: u64,
     /// The simulated duration of the run, including the recovery after the faults, in nanoseconds.
-    pub simulated: u64,
+    pub simulated_ns: u64,
     /// The number of simulated events.
     pub events: u64,
     /// Operations that clients began.
@@ -59,18 +59,18 @@ pub struct Report {
     /// Counts of the wrong results that oracles tolerated because a fault may explain them.
     pub excuses: Excuses,
     /// Simulated seconds from the end of the faults until all replicas agreed.
-    pub recovery_rounds: u64,
+    pub recovery_seconds: u64,
     /// The first violated guarantee; `None` if the run passed.
-    pub broken: Option<Broken>,
+    pub violation: Option<Violation>,
 }
 
 const SECOND: u64 = 1_000_000_000;
 const READ_INTERVAL: u64 = 1_000_000;
 /// How long nodes may take to remove expired values from their disks, in simulated nanoseconds.
-const EXPIRY_MAX: u64 = 40 * SECOND;
+const EXPIRY_TIME_MAX: u64 = 40 * SECOND;
 
 /// Maximum time of a listing of all keys, in simulated nanoseconds.
-const LISTING_MAX: u64 = 60 * SECOND;
+const LISTING_TIME_MAX: u64 = 60 * SECOND;
 
 /// Runs the simulation that the options describe. With `print`, it prints the trace.
 #[must_use]
@@ -78,52 +78,52 @@ pub fn run(options: Options, print: bool) -> Report {
     // Reset this thread's counts of tolerated results, which a run that panicked may have left behind.
     drop(Excuses::take());
     let mut world = World::new(options, print);
-    world.queue.plan(SECOND / 10, Event::Operation);
+    world.queue.push(SECOND / 10, Event::Operation);
     if world.options.ring_interval.is_some() {
-        let pause = SECOND / 2 + world.operator.pause();
-        world.queue.plan(pause, Event::Operator);
+        let pause = SECOND / 2 + world.operator.next_delay();
+        world.queue.push(pause, Event::Operator);
     }
-    world.list_some();
-    world.request_some_report();
-    world.query_some();
-    world.count_some();
-    world.use_some_document();
-    world.plan_lifetimes();
+    world.step_listings();
+    world.step_monitoring();
+    world.step_queries();
+    world.step_counters();
+    world.step_documents();
+    world.plan_expiring_keys();
     world.plan_restore();
     world.plan_consumers();
     world.plan_convergence();
     world.probe_overlap();
     world.plan_drain();
     world.plan_upgrade();
-    world.plan_define();
+    world.plan_bucket_change();
     world.plan_only_copy_losses();
-    world.take_some_token();
+    world.step_fencing_tokens();
     world.swap_some();
     world.plan_strong();
-    world.plan_loss();
-    world.plan_border();
+    world.plan_node_loss();
+    world.plan_site_partition();
     world.plan_long_outage();
-    if let Some(pause) = world.nemesis.pause() {
-        world.queue.plan(pause, Event::Strike);
+    if let Some(pause) = world.nemesis.next_delay() {
+        world.queue.push(pause, Event::RandomFault);
     }
     world.run_until(world.options.duration);
     world.require_progress();
-    let rounds = match world.heal() {
+    let rounds = match world.heal_and_check() {
         Ok(rounds) => rounds,
-        Err(broken) => {
-            world.rule(Err(broken));
+        Err(violation) => {
+            world.record_check(Err(violation));
             0
         }
     };
-    if world.broken.is_none() {
-        let ruling = world.write_everything();
-        world.rule(ruling);
+    if world.violation.is_none() {
+        let result = world.write_everything();
+        world.record_check(result);
     }
-    if world.broken.is_none() {
-        let ruling = world
+    if world.violation.is_none() {
+        let result = world
             .check_revocations()
             .and_then(|()| world.salvage_quarantines());
-        world.rule(ruling);
+        world.record_check(result);
     }
     world.report(rounds)
 }
@@ -135,11 +135,11 @@ impl World {
     /// # Errors
     ///
     /// If a promise turns out to be broken.
-    pub fn heal(&mut self) -> Result<u64, Broken> {
+    pub fn heal_and_check(&mut self) -> Result<u64, Violation> {
         self.end_faults();
         let limit = self.now + convergence::RECOVERY_MAX;
-        while self.broken.is_none() && !self.is_at_rest() {
-            self.let_back();
+        while self.violation.is_none() && !self.is_quiescent() {
+            self.undrain_all();
             if self.workload.waiting() == 0 {
                 self.remove_dead_nodes();
             }
@@ -156,22 +156,22 @@ impl World {
         self.complete_upgrade()?;
         self.abandon_last_load()?;
         self.wait_for_refills()?;
-        self.take_last_tokens();
+        self.write_final_tokens();
         let mut rounds = 0;
         loop {
-            if self.broken.is_some() {
+            if self.violation.is_some() {
                 return Ok(rounds);
             }
             rounds += 1;
             self.run_until(self.now + SECOND);
             match self.first_difference() {
-                None => match self.keeps_hints() {
+                None => match self.leftover_hints() {
                     None => break,
-                    Some(broken) if limit < self.now => return Err(broken),
+                    Some(violation) if limit < self.now => return Err(violation),
                     Some(_) => {}
                 },
                 Some((key, detail)) if limit < self.now => {
-                    convergence::differs(key, &detail, self.now)?;
+                    convergence::replicas_differ(key, &detail, self.now)?;
                 }
                 Some(_) => {}
             }
@@ -184,35 +184,35 @@ impl World {
         self.read_counters()?;
         self.read_members()?;
         self.read_documents()?;
-        self.agree()?;
-        self.settle_documents()?;
+        self.await_equal_trees()?;
+        self.check_final_documents()?;
         // Wait until nodes have dropped their unanswered repair requests, which time out after ten seconds.
         self.run_until(self.now + 12 * SECOND);
-        self.finish_comparing()?;
+        self.await_tree_comparisons()?;
         (0..self.processes.len()).for_each(|node| self.check_due_rows(node));
-        self.expire()?;
+        self.await_expiry()?;
         self.scrub_everything()?;
         self.verify_everything()?;
-        self.read_timed_keys();
+        self.read_expiring_keys();
         self.read_restored_keys();
         self.list_everything()?;
         self.query_everything()?;
-        self.follow_to_the_end()?;
+        self.check_final_mirrors()?;
         // Wait until all recoveries of damaged records have ended. They time out after ten seconds.
         self.run_until(self.now + 12 * SECOND);
-        self.last_words()?;
+        self.check_final_state()?;
         Ok(rounds)
     }
 
     /// Waits until all Merkle trees agree, then compares each with its store.
-    fn agree(&mut self) -> CheckResult {
+    fn await_equal_trees(&mut self) -> CheckResult {
         let limit = self.now + convergence::RECOVERY_MAX;
         while let Some(detail) = merkle::disagreement(self.survivors()) {
             if limit < self.now {
-                return merkle::differ(&detail, self.now);
+                return merkle::trees_differ(&detail, self.now);
             }
             self.run_until(self.now + SECOND / 4);
-            if self.broken.is_some() {
+            if self.violation.is_some() {
                 return Ok(());
             }
         }
@@ -221,17 +221,17 @@ impl World {
             // the node's own audit of its Merkle tree has found such damage.
             while (self.strong.harmed.contains(&node) || self.has_damage_as_former_owner(node))
                 && merkle::check_against_store(&self.processes[node], self.now).is_err()
-                && self.broken.is_none()
+                && self.violation.is_none()
                 && self.now < limit
             {
                 self.run_until(self.now + SECOND);
             }
             // Wait until the node has learned of all finished disk commits, because its Merkle tree cannot
             // include them earlier.
-            while let Some(told) = self.processes[node].disk.is_ahead(self.now)
-                && self.broken.is_none()
+            while let Some(completes_at) = self.processes[node].disk.pending_completion(self.now)
+                && self.violation.is_none()
             {
-                self.run_until(told);
+                self.run_until(completes_at);
             }
             merkle::check_against_store(&self.processes[node], self.now)?;
         }
@@ -239,27 +239,27 @@ impl World {
     }
 
     /// Waits until the nodes have removed expired values.
-    fn expire(&mut self) -> CheckResult {
-        if self.options.workload.mortal == 0 {
+    fn await_expiry(&mut self) -> CheckResult {
+        if self.options.workload.expiring == 0 {
             return Ok(());
         }
         let over_ms = self.processes[1].clock.moment(self.now).wall_ms;
-        let limit = self.now + 3 * EXPIRY_MAX;
-        self.run_until(self.now + EXPIRY_MAX);
+        let limit = self.now + 3 * EXPIRY_TIME_MAX;
+        self.run_until(self.now + EXPIRY_TIME_MAX);
         // With small limits, nodes remove expired values one at a time, which takes longer.
-        while self.expired(over_ms).is_err() && self.now < limit && self.broken.is_none() {
+        while self.check_expired_removed(over_ms).is_err() && self.now < limit && self.violation.is_none() {
             self.run_until(self.now + 5 * SECOND);
         }
-        self.expired(over_ms)
+        self.check_expired_removed(over_ms)
     }
 
-    fn expired(&self, over_ms: u64) -> CheckResult {
+    fn check_expired_removed(&self, over_ms: u64) -> CheckResult {
         for (key, owners) in (0_u32..).zip(&self.layout.owners) {
             for &node in owners {
                 if let Some(record) = self.record(node, key) {
                     let name = &self.processes[node].name;
                     let version_set = &record.version_set;
-                    expiry::record(&self.history, name, key, version_set, over_ms, self.now)?;
+                    expiry::check_expired_removed(&self.history, name, key, version_set, over_ms, self.now)?;
                 }
             }
         }
@@ -268,22 +268,22 @@ impl World {
 
     /// Waits until the comparisons of Merkle trees that are in progress have ended. Each one is short, but
     /// over long links a node may always have another.
-    fn finish_comparing(&mut self) -> CheckResult {
+    fn await_tree_comparisons(&mut self) -> CheckResult {
         let begun: Vec<_> = self.processes.iter().map(merkle::comparisons).collect();
         let mut busy: Vec<usize> = (0..self.processes.len()).collect();
         for _ in 0..200 {
             busy.retain(|&node| merkle::is_comparing(&self.processes[node], &begun[node]));
-            if busy.is_empty() || self.broken.is_some() {
+            if busy.is_empty() || self.violation.is_some() {
                 return Ok(());
             }
             self.run_until(self.now + SECOND / 10);
         }
-        merkle::endless(&self.processes[busy[0]], self.now)
+        merkle::comparison_never_finished(&self.processes[busy[0]], self.now)
     }
 
     /// Ends all faults.
     fn end_faults(&mut self) {
-        self.faulty = false;
+        self.faults_on = false;
         self.network.heal();
         self.workload.stop_misbehaving();
         // The last requests must succeed, and a read begins again when a tombstone near its key is collected.
@@ -295,7 +295,7 @@ impl World {
             let process = &mut self.processes[node];
             process.disk.set_slow(false);
             process.disk.set_full(false);
-            process.set_low(false);
+            process.set_disk_low(false);
             if process.paused {
                 self.resume(node);
             }
@@ -314,7 +314,7 @@ impl World {
         }
     }
 
-    fn is_at_rest(&self) -> bool {
+    fn is_quiescent(&self) -> bool {
         let newest = self.rings.newest().epoch;
         let settled = |process: &Process| {
             let machine = process.machine.as_ref();
@@ -326,18 +326,18 @@ impl World {
                 })
         };
         self.workload.waiting() == 0
-            && self.awaited_dead().is_empty()
+            && self.dead_members().is_empty()
             && self.survivors().all(settled)
     }
 
     /// Reads every key from all its replicas, then gives repairs time to end.
     fn read_everything(&mut self) {
-        let auditor = self.options.workload.clients;
+        let checker_client = self.options.workload.clients;
         let all = self.options.replicas;
         for key in 0..self.options.workload.keys {
             let key = u32::try_from(key).expect("a run has few keys");
-            let read = self.session.read(key, all, self.now);
-            let attempt = self.workload.get(auditor, read, Some(all));
+            let read = self.read_oracle.begin_read(key, all, self.now);
+            let attempt = self.workload.get(checker_client, read, Some(all));
             self.send_request(attempt);
             self.run_until(self.now + READ_INTERVAL);
         }
@@ -347,15 +347,15 @@ impl World {
     /// Lists all keys, in pages of a random size, and compares them with what is on the disks.
     fn list_everything(&mut self) -> CheckResult {
         let mut rng = Rng::new(self.options.seed, 0x1157);
-        let limit = self.now + LISTING_MAX;
+        let limit = self.now + LISTING_TIME_MAX;
         let mut listed = Vec::new();
         let mut cursor = Bytes::new();
-        while self.broken.is_none() {
+        while self.violation.is_none() {
             if limit < self.now {
-                return listing::endless(self.now);
+                return listing::never_finished(self.now);
             }
-            self.listed = None;
-            self.ask_ring(Request::Keys(KeysRequest {
+            self.listing_reply = None;
+            self.send_admin(Request::Keys(KeysRequest {
                 bucket: self.options.bucket().to_owned(),
                 cursor: cursor.clone(),
                 limit: *rng.pick(&[2, 10, 1_000]),
@@ -363,19 +363,19 @@ impl World {
                 ..KeysRequest::default()
             }));
             for _ in 0..200 {
-                if self.listed.is_some() || self.broken.is_some() {
+                if self.listing_reply.is_some() || self.violation.is_some() {
                     break;
                 }
                 self.run_until(self.now + SECOND / 100);
             }
-            let Some(page) = self.listed.take() else {
+            let Some(page) = self.listing_reply.take() else {
                 continue;
             };
             listed.extend(page.items.into_iter().map(|item| item.name()));
             let Some(next) = page.cursor else { break };
             cursor = next;
         }
-        if self.broken.is_some() {
+        if self.violation.is_some() {
             return Ok(());
         }
         let mut must = BTreeSet::new();
@@ -401,19 +401,19 @@ impl World {
         (0_u32..)
             .zip(&self.layout.owners)
             .find_map(|(key, owners)| {
-                let mut bytes = owners.iter().map(|&node| self.bytes(node, key));
+                let mut bytes = owners.iter().map(|&node| self.record_bytes(node, key));
                 let first = bytes.next();
                 if bytes.all(|bytes| Some(bytes) == first) {
                     return None;
                 }
                 let states: Vec<String> =
-                    owners.iter().map(|&node| self.state(node, key)).collect();
+                    owners.iter().map(|&node| self.describe_record(node, key)).collect();
                 let same = states.windows(2).all(|pair| pair[0] == pair[1]);
                 (!same).then(|| (key, states.join(" | ")))
             })
     }
 
-    fn state(&self, node: usize, key: u32) -> String {
+    fn describe_record(&self, node: usize, key: u32) -> String {
         // Treat an empty record as no record. A node leaves one in place of a damaged record that no other
         // replica has.
         let record = self.record(node, key);
@@ -439,11 +439,11 @@ impl World {
     fn quiesce(&mut self) -> CheckResult {
         let mut busy: Vec<usize> = (0..self.processes.len()).collect();
         let idle = |process: &Process, now| {
-            bounds::baseline(&process.name, &merkle::without(process), now)
+            bounds::check_idle(&process.name, &merkle::foreground_gauges(process), now)
         };
         for _ in 0..1_000 {
             busy.retain(|&node| idle(&self.processes[node], self.now).is_err());
-            if busy.is_empty() || self.broken.is_some() {
+            if busy.is_empty() || self.violation.is_some() {
                 return Ok(());
             }
             self.run_until(self.now + SECOND / 100);
@@ -452,20 +452,20 @@ impl World {
     }
 
     /// Runs the oracles that check the final state.
-    fn last_words(&mut self) -> CheckResult {
+    fn check_final_state(&mut self) -> CheckResult {
         self.quiesce()?;
         for (key, owners) in (0_u32..).zip(&self.layout.owners) {
             let stray = (0..self.processes.len())
-                .find(|node| !owners.contains(node) && self.bytes(*node, key).is_some());
+                .find(|node| !owners.contains(node) && self.record_bytes(*node, key).is_some());
             if let Some(node) = stray {
-                return Err(ring::stray(&self.processes[node].name, key, self.now));
+                return Err(ring::stray_record(&self.processes[node].name, key, self.now));
             }
         }
         self.check_pieces()?;
-        self.check_vacated()?;
-        self.check_dropped()?;
+        self.check_vacated_sites()?;
+        self.check_dropped_buckets()?;
         self.compare_buckets()?;
-        self.check_the_dead()?;
+        self.check_no_resurrection()?;
         let mut live: BTreeMap<u32, Vec<OpIndex>> = BTreeMap::new();
         let mut dropped = Vec::new();
         for (key, owners) in (0_u32..).zip(&self.layout.owners) {
@@ -475,9 +475,9 @@ impl World {
             let found = record
                 .version_set
                 .siblings()
-                .filter_map(|(_, version)| self.history.find_number(version.op.id));
+                .filter_map(|(_, version)| self.history.find_by_id(version.op.id));
             live.insert(key, found.collect());
-            dropped.extend(self.dropped(key, record.version_set.version_vector()));
+            dropped.extend(self.covered_tombstones(key, record.version_set.version_vector()));
         }
         let live_ops = live.values().flatten().chain(&dropped);
         let all: Vec<OpIndex> = live_ops
@@ -485,52 +485,52 @@ impl World {
             .copied()
             .collect();
         if self.options.lww {
-            let held = |key| {
+            let stored = |key| {
                 let owner = self.layout.owners[index_of(key)][0];
-                let latest = self.session.latest.as_ref();
+                let latest = self.read_oracle.lww.as_ref();
                 self.record(owner, key)
                     .and_then(|record| record.version_set.stamp())
                     .max(latest.and_then(|latest| latest.forgotten(key)))
             };
-            latest::at_the_end(&self.history, held, self.now)?;
+            latest::check_final_state(&self.history, stored, self.now)?;
         } else {
-            durability::at_the_end(&mut self.history, &all, self.now)?;
+            durability::check_final_state(&mut self.history, &all, self.now)?;
         }
-        idempotence::at_the_end(&mut self.history, &live, self.now)
+        idempotence::check_final_state(&mut self.history, &live, self.now)
     }
 
-    fn report(&self, recovery_rounds: u64) -> Report {
+    fn report(&self, recovery_seconds: u64) -> Report {
         let mut faults = self.nemesis.counts.clone();
         let net = &self.network.counts;
         for (name, count) in [
-            ("deaths", self.deaths),
+            ("deaths", self.crashes),
             ("focused_writes", self.focused_writes),
-            ("definitions", self.bucket_changes.history.changes()),
-            ("swaps", self.swaps.oracle.count),
+            ("definitions", self.bucket_changes.oracle.changes()),
+            ("swaps", self.swaps.oracle.swap_count),
             ("rollbacks", self.swaps.oracle.rollbacks.count()),
             ("tokens", self.tokens.oracle.count()),
             ("revocations", self.revocations.acknowledged.len() as u64),
             ("lost", net.lost),
             ("cut", net.cut),
-            ("doubled", net.doubled),
+            ("doubled", net.duplicated),
             ("late", net.late),
-            ("overtaking", net.overtaking),
-            ("held_back", net.clogged),
+            ("overtaking", net.reordered),
+            ("held_back", net.stalled),
             ("queued", net.queued),
-            ("crowded_out", net.crowded),
+            ("crowded_out", net.queue_drops),
             ("client_lost", net.client_lost),
             ("limits_met", self.refusals),
-            ("answers_owed", self.health.owed),
+            ("answers_owed", self.health.required_successes),
             ("strong_answers", self.strong.answered),
             (
                 "strong_answers_owed_in_changes",
-                self.strong.owed_in_changes,
+                self.strong.required_in_changes,
             ),
-            ("answered_whole", self.answers.whole),
+            ("answered_whole", self.answers.full_records),
             ("answered_with_digest", self.answers.digest),
-            ("answered_as_known", self.answers.known),
-            ("deltas", self.writes.delta),
-            ("deltas_without_base", self.writes.base_missing),
+            ("answered_as_known", self.answers.not_modified),
+            ("deltas", self.delta_counts.delta),
+            ("deltas_without_base", self.delta_counts.base_missing),
             (
                 "slow_commits",
                 self.processes.iter().map(|p| p.disk.slow_commits()).sum(),
@@ -545,40 +545,40 @@ impl World {
             faults.insert(name, count);
         }
         faults.extend(self.workload.counts.faults());
-        faults.extend(self.kept.named());
+        faults.extend(self.hint_counts.counts_by_name());
         faults.extend(&self.pages.counts);
-        faults.extend(self.site_oracle.named());
-        faults.extend(self.queries.named());
-        faults.extend(self.counters.named());
-        faults.extend(self.documents.named());
-        faults.extend(self.lifetimes.named());
+        faults.extend(self.site_oracle.counts_by_name());
+        faults.extend(self.queries.counts_by_name());
+        faults.extend(self.counters.counts_by_name());
+        faults.extend(self.documents.counts_by_name());
+        faults.extend(self.expiring_keys.counts_by_name());
         faults.extend(&self.restores.counts);
-        faults.extend(self.consumers.named());
+        faults.extend(self.consumers.counts_by_name());
         faults.extend([
-            ("converged", self.convergence.ended),
+            ("converged", self.convergence.completed_waits),
             ("overlap_reads", self.overlap.reads),
         ]);
-        faults.extend(self.node_loss.named());
+        faults.extend(self.node_loss.counts_by_name());
         if self.options.sites.is_on() {
             faults.insert(
                 "buckets_dropped_in_sites",
-                self.bucket_changes.history.drops(),
+                self.bucket_changes.oracle.drops(),
             );
         }
         Report {
             seed: self.options.seed,
             options_hash: self.options.hash(),
             hash: self.trace.hash(),
-            outcome: self.history.fingerprint(),
-            simulated: self.now,
+            history_hash: self.history.fingerprint(),
+            simulated_ns: self.now,
             events: self.trace.events(),
             operations: self.workload.counts.operations,
             acknowledged: self.workload.counts.acknowledged,
             retries: self.workload.counts.retries,
             faults,
             excuses: Excuses::take(),
-            recovery_rounds,
-            broken: self.broken.clone(),
+            recovery_seconds,
+            violation: self.violation.clone(),
         }
     }
 }

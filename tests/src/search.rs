@@ -24,10 +24,10 @@ mod world;
 
 use std::{fmt, thread};
 
-use quorate_core::model::versions::Rule;
+use quorate_core::model::versions::NewActorRule;
 
-pub use explore::{Finding, SearchReport};
-pub use setting::{Action, Faults, StampChoice};
+pub use explore::{Counterexample, SearchReport};
+pub use setting::{ModelStep, FaultFamily, StampChoice};
 
 /// The results of one search, which may cover several families of faults.
 #[derive(Debug)]
@@ -39,14 +39,14 @@ pub struct Reports {
 impl Reports {
     /// Returns the first lost write.
     #[must_use]
-    pub fn lost(&self) -> Option<&Finding> {
-        self.families.iter().find_map(|report| report.lost.as_ref())
+    pub fn lost_write(&self) -> Option<&Counterexample> {
+        self.families.iter().find_map(|report| report.lost_write.as_ref())
     }
 
     /// Returns the first broken promise of any kind.
     #[must_use]
-    pub fn broken(&self) -> Option<&Finding> {
-        self.families.iter().find_map(SearchReport::broken)
+    pub fn violation(&self) -> Option<&Counterexample> {
+        self.families.iter().find_map(SearchReport::violation)
     }
 }
 
@@ -58,7 +58,7 @@ impl fmt::Display for Reports {
 
 /// Searches all histories of up to `depth` steps without the given minting rules (the rules that keep dots
 /// unique). If no rule is left out, it searches every family of faults, otherwise those that need the rules.
-/// Families with more states are searched some steps less deep (see [`Faults::shorter`]). All run in
+/// Families with more states are searched some steps less deep (see [`FaultFamily::depth_reduction`]). All run in
 /// parallel.
 ///
 /// With all rules and two idle cores, depth 9 takes about ten seconds, and depth 10 less than a minute.
@@ -67,14 +67,14 @@ impl fmt::Display for Reports {
 ///
 /// Never: the searches it waits for do not panic.
 #[must_use]
-pub fn minting(depth: usize, rules_off: &[Rule]) -> Reports {
+pub fn minting(depth: usize, rules_off: &[NewActorRule]) -> Reports {
     let families = if rules_off.is_empty() {
-        Faults::FAMILIES.to_vec()
+        FaultFamily::FAMILIES.to_vec()
     } else {
-        rules_off.iter().copied().map(Faults::against).collect()
+        rules_off.iter().copied().map(FaultFamily::requiring_rule).collect()
     };
     let families = thread::scope(|scope| {
-        let begin = |faults: Faults| scope.spawn(move || one_family(faults, depth, rules_off));
+        let begin = |faults: FaultFamily| scope.spawn(move || explore_family(faults, depth, rules_off));
         let running: Vec<_> = families.into_iter().map(begin).collect();
         let end = |search: thread::ScopedJoinHandle<'_, SearchReport>| search.join();
         let ended = running.into_iter().map(end);
@@ -85,18 +85,18 @@ pub fn minting(depth: usize, rules_off: &[Rule]) -> Reports {
     Reports { families }
 }
 
-fn one_family(faults: Faults, depth: usize, rules_off: &[Rule]) -> SearchReport {
-    let depth = depth.saturating_sub(faults.shorter);
-    explore::explore(&setting::Setting { faults, rules_off }, depth)
+fn explore_family(faults: FaultFamily, depth: usize, rules_off: &[NewActorRule]) -> SearchReport {
+    let depth = depth.saturating_sub(faults.depth_reduction);
+    explore::explore(&setting::SearchParams { faults, rules_off }, depth)
 }
 
 /// Searches all histories of up to `depth` steps in which requests are retried at any node. Each
 /// must take effect once, and none may be lost. Depth 9 takes a few seconds, and depth 10 half a
-/// minute; see [`Faults::shorter`].
+/// minute; see [`FaultFamily::depth_reduction`].
 #[must_use]
 pub fn retries(depth: usize) -> Reports {
-    let families = [Faults::RETRIES, Faults::LATEST];
-    let families = families.map(|faults| one_family(faults, depth, &[]));
+    let families = [FaultFamily::RETRIES, FaultFamily::LWW_RETRIES];
+    let families = families.map(|faults| explore_family(faults, depth, &[]));
     Reports {
         families: families.into(),
     }
@@ -106,11 +106,11 @@ pub fn retries(depth: usize) -> Reports {
 /// new timestamp for each retry.
 #[must_use]
 pub fn retries_stamped_anew(depth: usize) -> Reports {
-    let faults = Faults {
-        stamps: StampChoice::OfTheExecution,
-        ..Faults::LATEST
+    let faults = FaultFamily {
+        stamps: StampChoice::ExecutionTime,
+        ..FaultFamily::LWW_RETRIES
     };
     Reports {
-        families: vec![one_family(faults, depth, &[])],
+        families: vec![explore_family(faults, depth, &[])],
     }
 }

@@ -11,8 +11,8 @@ use quorate_wire::{Condition, ErrorCode, Response};
 
 use crate::{
     clients::{
-        history::{Op, OpIndex, Seen},
-        workload::{Heard, versions},
+        history::{Op, OpIndex, ReadContext},
+        workload::{CallOutcome, versions},
     },
     options::Options,
     process::Process,
@@ -32,7 +32,7 @@ pub struct Story {
 #[derive(Clone, Debug)]
 pub enum Answer {
     /// The writes whose versions the node returned, and the causal context of the answer.
-    Listed(Vec<OpIndex>, Option<Seen>),
+    Siblings(Vec<OpIndex>, Option<ReadContext>),
     /// An error.
     Failed(ErrorCode),
     /// No answer.
@@ -48,7 +48,7 @@ impl Answer {
     #[must_use]
     pub fn ops(&self) -> Vec<OpIndex> {
         match self {
-            Self::Listed(ops, _) => {
+            Self::Siblings(ops, _) => {
                 let mut ops = ops.clone();
                 ops.sort_unstable();
                 ops
@@ -63,10 +63,10 @@ impl Answer {
     ///
     /// If the answer has no context.
     #[must_use]
-    pub fn seen(&self) -> Seen {
+    pub fn context(&self) -> ReadContext {
         match self {
-            Self::Listed(_, Some(seen)) => seen.clone(),
-            Self::Listed(_, None) | Self::Failed(_) | Self::Silence => {
+            Self::Siblings(_, Some(seen)) => seen.clone(),
+            Self::Siblings(_, None) | Self::Failed(_) | Self::Silence => {
                 panic!("the story expected a context: {self:?}")
             }
         }
@@ -77,7 +77,7 @@ impl Answer {
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
             Self::Failed(code) => Some(*code),
-            Self::Listed(..) | Self::Silence => None,
+            Self::Siblings(..) | Self::Silence => None,
         }
     }
 }
@@ -90,7 +90,7 @@ impl Story {
     /// If the nodes do not become ready.
     #[must_use]
     pub fn begin(seed: u64) -> Self {
-        Self::with(Options::calm(seed))
+        Self::with(Options::fault_free(seed))
     }
 
     /// Returns a simulated cluster with these options for a scripted test, after all nodes are ready.
@@ -102,7 +102,7 @@ impl Story {
     pub fn with(options: Options) -> Self {
         let print = std::env::var_os("QUORATE_TRACE").is_some();
         let mut world = World::new(options, print);
-        world.heard = Some(std::collections::BTreeMap::new());
+        world.outcomes = Some(std::collections::BTreeMap::new());
         world.run_until(10_000 * MS);
         let ready = world.processes.iter().all(Process::is_ready);
         assert!(ready, "a calm cluster is ready after ten seconds");
@@ -120,7 +120,7 @@ impl Story {
     /// Returns true if the node has reported that it reached the code path with this `Mark`.
     #[must_use]
     pub fn has_reached(&self, node: usize, mark: Mark) -> bool {
-        self.has_reported(node, |event| *event == Event::Reached(mark))
+        self.has_reported(node, |event| *event == Event::Covered(mark))
     }
 
     /// Returns the node at a position of a key's preference list.
@@ -137,8 +137,8 @@ impl Story {
     }
 
     /// Puts a value. Returns the operation and its answer.
-    pub fn put(&mut self, node: usize, key: u32, seen: Option<Seen>) -> (OpIndex, Answer) {
-        let op = self.prepare(key, false, seen, Condition::None);
+    pub fn put(&mut self, node: usize, key: u32, seen: Option<ReadContext>) -> (OpIndex, Answer) {
+        let op = self.prepare_write(key, false, seen, Condition::None);
         (op, self.send(node, op))
     }
 
@@ -147,7 +147,7 @@ impl Story {
         &mut self,
         node: usize,
         key: u32,
-        seen: Option<Seen>,
+        seen: Option<ReadContext>,
         bytes: usize,
     ) -> (OpIndex, Answer) {
         let op = Op::new(key, false, self.world.now);
@@ -161,8 +161,8 @@ impl Story {
     }
 
     /// Deletes the versions that the context `seen` covers. Returns the operation and its answer.
-    pub fn delete(&mut self, node: usize, key: u32, seen: Seen) -> (OpIndex, Answer) {
-        let op = self.prepare(key, true, Some(seen), Condition::None);
+    pub fn delete(&mut self, node: usize, key: u32, seen: ReadContext) -> (OpIndex, Answer) {
+        let op = self.prepare_write(key, true, Some(seen), Condition::None);
         (op, self.send(node, op))
     }
 
@@ -171,19 +171,19 @@ impl Story {
         &mut self,
         node: usize,
         key: u32,
-        seen: Option<Seen>,
+        seen: Option<ReadContext>,
         condition: Condition,
     ) -> (OpIndex, Answer) {
-        let op = self.prepare(key, false, seen, condition);
+        let op = self.prepare_write(key, false, seen, condition);
         (op, self.send(node, op))
     }
 
     /// Creates an operation without sending it.
-    pub fn prepare(
+    pub fn prepare_write(
         &mut self,
         key: u32,
         delete: bool,
-        seen: Option<Seen>,
+        seen: Option<ReadContext>,
         condition: Condition,
     ) -> OpIndex {
         let op = Op::new(key, delete, self.world.now);
@@ -197,12 +197,12 @@ impl Story {
 
     /// Sends an operation, for the first time or as a retry, and waits for the answer.
     pub fn send(&mut self, node: usize, op: OpIndex) -> Answer {
-        let serial = self.start(node, op);
-        self.hear(serial)
+        let serial = self.start_write(node, op);
+        self.await_result(serial)
     }
 
-    /// Sends an operation without waiting. Pass the returned number to [`hear`](Self::hear).
-    pub fn start(&mut self, node: usize, op: OpIndex) -> u64 {
+    /// Sends an operation without waiting. Pass the returned number to [`await_result`](Self::await_result).
+    pub fn start_write(&mut self, node: usize, op: OpIndex) -> u64 {
         let world = &mut self.world;
         let mut attempt = world.workload.write(0, op, &mut world.history);
         attempt.target = node;
@@ -214,24 +214,24 @@ impl Story {
     /// Reads a key.
     pub fn get(&mut self, node: usize, key: u32, r: u8) -> Answer {
         let world = &mut self.world;
-        let read = world.session.read(key, r, world.now);
+        let read = world.read_oracle.begin_read(key, r, world.now);
         let mut attempt = world.workload.get(0, read, Some(r));
         attempt.target = node;
         let serial = attempt.serial;
         world.send_request(attempt);
-        self.hear(serial)
+        self.await_result(serial)
     }
 
     /// Reads a key with the context that the reader has seen.
-    pub fn get_within(&mut self, node: usize, key: u32, r: u8, seen: &Seen) -> Answer {
+    pub fn get_in_session(&mut self, node: usize, key: u32, r: u8, seen: &ReadContext) -> Answer {
         let world = &mut self.world;
-        let read = world.session.read(key, r, world.now);
+        let read = world.read_oracle.begin_read(key, r, world.now);
         let attempt = world.workload.get(0, read, Some(r));
-        let mut attempt = world.workload.having_seen(attempt, seen);
+        let mut attempt = world.workload.with_context(attempt, seen);
         attempt.target = node;
         let serial = attempt.serial;
         world.send_request(attempt);
-        self.hear(serial)
+        self.await_result(serial)
     }
 
     /// Cancels an attempt at its node, without the delay of the network.
@@ -245,22 +245,22 @@ impl Story {
     /// # Panics
     ///
     /// If a promise is broken meanwhile.
-    pub fn hear(&mut self, serial: u64) -> Answer {
+    pub fn await_result(&mut self, serial: u64) -> Answer {
         loop {
             self.check();
-            let heard = self.world.heard.as_ref().and_then(|kept| kept.get(&serial));
-            let Some(heard) = heard else {
+            let outcome = self.world.outcomes.as_ref().and_then(|outcomes| outcomes.get(&serial));
+            let Some(outcome) = outcome else {
                 self.world.step();
                 continue;
             };
-            return match heard {
-                Heard::Answer(response, seen) => self.answer(response, seen.clone()),
-                Heard::Refused | Heard::Silence => Answer::Silence,
+            return match outcome {
+                CallOutcome::Answer(response, seen) => self.answer(response, seen.clone()),
+                CallOutcome::Refused | CallOutcome::Silence => Answer::Silence,
             };
         }
     }
 
-    fn answer(&self, response: &Response, seen: Option<Seen>) -> Answer {
+    fn answer(&self, response: &Response, seen: Option<ReadContext>) -> Answer {
         if let Response::Error(error) = response {
             return Answer::Failed(error.code);
         }
@@ -268,7 +268,7 @@ impl Story {
         let ops = versions
             .iter()
             .filter_map(|version| self.world.history.find(&version.op_id));
-        Answer::Listed(ops.collect(), seen)
+        Answer::Siblings(ops.collect(), seen)
     }
 
     /// Ends all faults and checks that the replicas agree and nothing acknowledged is lost.
@@ -277,15 +277,15 @@ impl Story {
     ///
     /// If a promise is broken.
     pub fn end(mut self) {
-        if let Err(broken) = self.world.heal() {
-            panic!("{broken}");
+        if let Err(violation) = self.world.heal_and_check() {
+            panic!("{violation}");
         }
         self.check();
     }
 
     fn check(&self) {
-        if let Some(broken) = &self.world.broken {
-            panic!("{broken}");
+        if let Some(violation) = &self.world.violation {
+            panic!("{violation}");
         }
     }
 }

@@ -10,7 +10,7 @@ use std::{
 type Module = Vec<String>;
 
 /// What each file of a crate imports.
-fn graph(source: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
+fn import_graph(source: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
     let mut texts = BTreeMap::new();
     collect(source, &mut Vec::new(), &mut texts);
     assert!(!texts.is_empty(), "{} has sources", source.display());
@@ -23,7 +23,7 @@ fn graph(source: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
 
 /// Returns the imports from a higher layer. `layers` lists the children of the module `parent`,
 /// lowest first. An empty `parent` is the root of the crate.
-pub(crate) fn upwards(source: &Path, parent: &[&str], layers: &[&str]) -> Vec<String> {
+pub(crate) fn layer_violations(source: &Path, parent: &[&str], layers: &[&str]) -> Vec<String> {
     let depth = parent.len();
     let is_inside = |module: &Module| module.len() > depth && module[..depth] == *parent;
     let height = |module: &Module| {
@@ -31,7 +31,7 @@ pub(crate) fn upwards(source: &Path, parent: &[&str], layers: &[&str]) -> Vec<St
         found.unwrap_or_else(|| panic!("{} is in no layer", module.join("/")))
     };
     let mut found = Vec::new();
-    for (file, imports) in graph(source) {
+    for (file, imports) in import_graph(source) {
         for import in imports.iter().filter(|_| is_inside(&file)) {
             if !is_inside(import) || height(&file) < height(import) {
                 found.push(format!("{} imports {}", file.join("/"), import.join("/")));
@@ -42,19 +42,19 @@ pub(crate) fn upwards(source: &Path, parent: &[&str], layers: &[&str]) -> Vec<St
 }
 
 /// Returns the largest set of files in which each imports every other one, directly or indirectly.
-pub(crate) fn largest_circle(source: &Path) -> Vec<String> {
-    let imports = graph(source);
+pub(crate) fn largest_cycle(source: &Path) -> Vec<String> {
+    let imports = import_graph(source);
     let reach: BTreeMap<&Module, BTreeSet<&Module>> = imports
         .keys()
         .map(|module| (module, reachable(module, &imports)))
         .collect();
-    let circles = reach.iter().map(|(module, reached)| {
+    let cycles = reach.iter().map(|(module, reached)| {
         let mutual = reached
             .iter()
             .filter(|other| reach[**other].contains(*module));
         mutual.map(|module| module.join("/")).collect::<Vec<_>>()
     });
-    circles.max_by_key(Vec::len).unwrap_or_default()
+    cycles.max_by_key(Vec::len).unwrap_or_default()
 }
 
 fn reachable<'a>(
@@ -113,7 +113,7 @@ fn imports(module: &Module, text: &str, known: &BTreeSet<&Module>) -> BTreeSet<M
     let paths = text
         .split(ends)
         .filter(|word| word.starts_with("crate::") && !word.ends_with(':'));
-    for path in uses.chain(paths).flat_map(|tree| leaves(&[], tree)) {
+    for path in uses.chain(paths).flat_map(|tree| flatten_use_tree(&[], tree)) {
         let mut target: Module = match path.first().map(String::as_str) {
             Some("crate") => path[1..].to_vec(),
             Some("self") => [module, &path[1..]].concat(),
@@ -135,7 +135,7 @@ fn imports(module: &Module, text: &str, known: &BTreeSet<&Module>) -> BTreeSet<M
 }
 
 /// Returns the paths in a tree of imports.
-fn leaves(prefix: &[String], tree: &str) -> Vec<Module> {
+fn flatten_use_tree(prefix: &[String], tree: &str) -> Vec<Module> {
     let tree = tree.trim();
     let (head, inner) = match tree.split_once('{') {
         Some((head, rest)) => (head, rest.rsplit_once('}').map(|(inner, _)| inner)),
@@ -157,14 +157,14 @@ fn leaves(prefix: &[String], tree: &str) -> Vec<Module> {
             b'{' => depth += 1,
             b'}' => depth -= 1,
             b',' if depth == 0 => {
-                found.extend(leaves(&path, &inner[start..at]));
+                found.extend(flatten_use_tree(&path, &inner[start..at]));
                 start = at + 1;
             }
             _ => {}
         }
     }
     if !inner[start..].trim().is_empty() {
-        found.extend(leaves(&path, &inner[start..]));
+        found.extend(flatten_use_tree(&path, &inner[start..]));
     }
     found
 }

@@ -6,16 +6,16 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{check, root};
+use super::{assert_no_problems, root};
 
-pub(super) fn documents(dir: &Path, found: &mut Vec<PathBuf>) {
+pub(super) fn find_markdown(dir: &Path, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         if path.is_dir() {
             let is_made = ["target", "quorate-dev", "node_modules"].contains(&name.as_str());
             if !name.starts_with('.') && !is_made {
-                documents(&path, found);
+                find_markdown(&path, found);
             }
         } else if path.extension().is_some_and(|extension| extension == "md") {
             found.push(path);
@@ -59,12 +59,12 @@ fn targets(line: &str) -> Vec<&str> {
 }
 
 /// Returns the names of links written as `[text][name]`.
-fn names(line: &str) -> impl Iterator<Item = &str> {
+fn reference_names(line: &str) -> impl Iterator<Item = &str> {
     let uses = line.split("][").skip(1);
     uses.filter_map(|rest| rest.split(']').next())
 }
 
-fn complaint(document: &Path, target: &str) -> Option<String> {
+fn link_error(document: &Path, target: &str) -> Option<String> {
     if target.contains("://") {
         return None;
     }
@@ -86,22 +86,22 @@ fn complaint(document: &Path, target: &str) -> Option<String> {
 #[test]
 fn links_between_documents_lead_somewhere() {
     let mut found = Vec::new();
-    documents(&root(), &mut found);
-    documents(&root().join(".github"), &mut found);
+    find_markdown(&root(), &mut found);
+    find_markdown(&root().join(".github"), &mut found);
     assert!(found.len() > 5, "{found:?}");
-    let mut complaints = Vec::new();
+    let mut problems = Vec::new();
     for document in found {
         let text = fs::read_to_string(&document).unwrap();
         let lines = prose(&text);
         let wrong = lines.iter().flat_map(|line| {
             let targets = targets(line).into_iter();
-            let wrong = targets.filter_map(|target| complaint(&document, target));
-            let unknown = names(line).filter(|name| !text.contains(&format!("\n[{name}]: ")));
+            let wrong = targets.filter_map(|target| link_error(&document, target));
+            let unknown = reference_names(line).filter(|name| !text.contains(&format!("\n[{name}]: ")));
             wrong.chain(unknown.map(|name| format!("nothing defines [{name}]")))
         });
-        complaints.extend(wrong.map(|wrong| format!("{}: {wrong}", document.display())));
+        problems.extend(wrong.map(|wrong| format!("{}: {wrong}", document.display())));
     }
-    check(&complaints);
+    assert_no_problems(&problems);
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn the_table_of_contents_lists_every_page() {
     let listed = summary.lines().flat_map(targets).chain(["SUMMARY.md"]);
     let listed: Vec<PathBuf> = listed.map(|page| docs.join(page)).collect();
     let mut unlisted = Vec::new();
-    documents(&docs, &mut unlisted);
+    find_markdown(&docs, &mut unlisted);
     unlisted.retain(|page| !listed.contains(page));
     assert!(unlisted.is_empty(), "add to SUMMARY.md: {unlisted:#?}");
 }
@@ -139,5 +139,5 @@ fn the_map_names_only_files_that_exist() {
     let bases = [root(), root().join("node/core/src")];
     let exists = |path: &str| bases.iter().any(|base| base.join(path).exists());
     let missing = map.split('`').filter(is_path).filter(|path| !exists(path));
-    check(&missing.map(str::to_owned).collect::<Vec<_>>());
+    assert_no_problems(&missing.map(str::to_owned).collect::<Vec<_>>());
 }

@@ -23,7 +23,7 @@ const FILE_LINES_MAX: usize = 850;
 const LINE_CHARS_MAX: usize = 110;
 
 /// Names that only code with IO may use.
-const OUTSIDE: [&str; 7] = [
+const IO_APIS: [&str; 7] = [
     "std::fs",
     "std::net::Udp",
     "std::net::Tcp",
@@ -34,7 +34,7 @@ const OUTSIDE: [&str; 7] = [
 ];
 
 /// Crates, or parts of crates, that do no IO.
-const PURE: [&str; 5] = [
+const SANS_IO_CRATES: [&str; 5] = [
     "ring/src/",
     "gossip/src/",
     "node/core/src/",
@@ -43,7 +43,7 @@ const PURE: [&str; 5] = [
 ];
 
 /// The crates in which no file may import another one in a circle.
-const STRAIGHT: [&str; 10] = [
+const ACYCLIC_CRATES: [&str; 10] = [
     "client/wire/src",
     "node/server/src",
     "benches/src",
@@ -76,7 +76,7 @@ const LAYERS: &[(&str, &[&str], &str)] = &[
     ),
 ];
 
-struct Source {
+struct SourceFile {
     path: String,
     text: String,
 }
@@ -89,7 +89,7 @@ fn root() -> PathBuf {
         .to_owned()
 }
 
-fn sources() -> Vec<Source> {
+fn sources() -> Vec<SourceFile> {
     let mut found = Vec::new();
     for part in ["ring", "gossip", "client", "node", "tests", "benches"] {
         collect(&root().join(part), &mut found);
@@ -99,7 +99,7 @@ fn sources() -> Vec<Source> {
     found
 }
 
-fn collect(dir: &Path, found: &mut Vec<Source>) {
+fn collect(dir: &Path, found: &mut Vec<SourceFile>) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
@@ -109,7 +109,7 @@ fn collect(dir: &Path, found: &mut Vec<Source>) {
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let text = fs::read_to_string(&path).unwrap();
             let path = path.strip_prefix(root()).unwrap().to_str().unwrap();
-            found.push(Source {
+            found.push(SourceFile {
                 path: path.to_owned(),
                 text,
             });
@@ -117,8 +117,8 @@ fn collect(dir: &Path, found: &mut Vec<Source>) {
     }
 }
 
-fn check(complaints: &[String]) {
-    assert!(complaints.is_empty(), "\n{}", complaints.join("\n"));
+fn assert_no_problems(problems: &[String]) {
+    assert!(problems.is_empty(), "\n{}", problems.join("\n"));
 }
 
 /// A node's errors reach HTTP, Redis and libraries unchanged, where a flag such as `--r` means nothing.
@@ -131,8 +131,8 @@ fn errors_for_clients_name_flags_only_within_commands() {
         "node/server/src/http",
         "node/server/src/redis",
     ];
-    let mut complaints = Vec::new();
-    for Source { path, text } in sources() {
+    let mut problems = Vec::new();
+    for SourceFile { path, text } in sources() {
         if !parts.iter().any(|part| path.starts_with(part)) || path.contains("/agreement/") {
             continue;
         }
@@ -143,46 +143,46 @@ fn errors_for_clients_name_flags_only_within_commands() {
         for (at, _) in code.match_indices(" --") {
             let literal = code[..at].rsplit('"').next().unwrap_or_default();
             if !literal.contains("quorate ") {
-                complaints.push(format!("{path} names a flag after {literal:?}"));
+                problems.push(format!("{path} names a flag after {literal:?}"));
             }
         }
     }
-    check(&complaints);
+    assert_no_problems(&problems);
 }
 
 #[test]
 fn files_and_lines_are_short() {
-    let mut complaints = Vec::new();
-    for Source { path, text } in sources() {
+    let mut problems = Vec::new();
+    for SourceFile { path, text } in sources() {
         let lines = text.lines().count();
         if lines > FILE_LINES_MAX {
-            complaints.push(format!("{path} has {lines} lines"));
+            problems.push(format!("{path} has {lines} lines"));
         }
         for (number, line) in (1..).zip(text.lines()) {
             let chars = line.chars().count();
             if chars > LINE_CHARS_MAX {
-                complaints.push(format!("{path}:{number} has {chars} characters"));
+                problems.push(format!("{path}:{number} has {chars} characters"));
             }
         }
     }
-    check(&complaints);
+    assert_no_problems(&problems);
 }
 
 #[test]
 fn every_file_says_what_it_decides() {
-    let silent = sources()
+    let undocumented = sources()
         .into_iter()
         .filter(|source| !source.text.starts_with("//!"))
         .map(|source| format!("{} does not begin with module docs", source.path))
         .collect::<Vec<_>>();
-    check(&silent);
+    assert_no_problems(&undocumented);
 }
 
 #[test]
 fn pure_crates_do_not_know_the_outside_world() {
-    let mut complaints = Vec::new();
-    for Source { path, text } in sources() {
-        if !PURE.iter().any(|part| path.starts_with(part)) {
+    let mut problems = Vec::new();
+    for SourceFile { path, text } in sources() {
+        if !SANS_IO_CRATES.iter().any(|part| path.starts_with(part)) {
             continue;
         }
         for (number, line) in (1..).zip(text.lines()) {
@@ -190,21 +190,21 @@ fn pure_crates_do_not_know_the_outside_world() {
             if code.starts_with("//") {
                 continue;
             }
-            for outside in OUTSIDE {
+            for outside in IO_APIS {
                 if code.contains(outside) {
-                    complaints.push(format!("{path}:{number} names {outside}"));
+                    problems.push(format!("{path}:{number} names {outside}"));
                 }
             }
         }
     }
-    check(&complaints);
+    assert_no_problems(&problems);
 }
 
 #[test]
 fn files_do_not_import_in_circles() {
-    for part in STRAIGHT {
-        let circle = imports::largest_circle(&root().join(part)).join(", ");
-        assert_eq!(circle, "", "files of {part} import each other in a circle");
+    for part in ACYCLIC_CRATES {
+        let cycle = imports::largest_cycle(&root().join(part)).join(", ");
+        assert_eq!(cycle, "", "files of {part} import each other in a circle");
     }
 }
 
@@ -213,9 +213,9 @@ fn no_import_runs_upwards() {
     for (source, parent, layers) in LAYERS {
         let source = root().join(source);
         let mut layers: Vec<_> = layers.split(' ').collect();
-        check(&imports::upwards(&source, parent, &layers));
+        assert_no_problems(&imports::layer_violations(&source, parent, &layers));
         layers.reverse();
-        assert!(!imports::upwards(&source, parent, &layers).is_empty());
+        assert!(!imports::layer_violations(&source, parent, &layers).is_empty());
     }
 }
 
@@ -240,14 +240,14 @@ fn the_tests_recompile_no_dependency_of_the_server() {
         .filter(|line| !in_tests.lines().any(|other| other == *line))
         .map(|line| format!("{line}: a dev-dependency enables more features of this crate"))
         .collect();
-    check(&changed);
+    assert_no_problems(&changed);
 }
 
 #[test]
 fn a_module_is_a_file_with_its_name() {
     let sources = sources().into_iter().map(|source| source.path);
     let found = sources.filter(|path| path.contains("/src/") && path.ends_with("/mod.rs"));
-    check(&found.collect::<Vec<_>>());
+    assert_no_problems(&found.collect::<Vec<_>>());
 }
 
 #[test]

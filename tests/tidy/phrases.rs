@@ -1,6 +1,6 @@
 //! Clients and nodes of release 0.4.0 interpret some phrases of errors, so their wording must not change.
 
-use super::{check, sources};
+use super::{assert_no_problems, sources};
 
 /// Each phrase, and a path whose sources produce it. `quorate_wire::compat` matches these phrases too.
 const PINNED: &[(&str, &str)] = &[
@@ -52,5 +52,5 @@ fn errors_keep_the_phrases_that_release_0_4_matches() {
         .filter(|(phrase, path)| !is_produced(phrase, path))
         .map(|(phrase, path)| format!("{path}: no message contains `{phrase}`"))
         .collect();
-    check(&missing);
+    assert_no_problems(&missing);
 }

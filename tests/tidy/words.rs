@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::{check, links::documents, root, sources};
+use super::{assert_no_problems, links::find_markdown, root, sources};
 
 /// Each word or phrase, and what to write instead. Plurals count too.
 const RETIRED: &[(&str, &str)] = &[
@@ -23,7 +23,7 @@ const RETIRED: &[(&str, &str)] = &[
 ];
 
 /// Returns the words of prose and identifiers in lower case, with one space around each.
-fn words(text: &str) -> String {
+fn split_words(text: &str) -> String {
     let mut words = String::from(" ");
     let mut previous = ' ';
     for next in text.chars().chain([' ']) {
@@ -39,8 +39,8 @@ fn words(text: &str) -> String {
     words
 }
 
-fn complaints(path: &str, text: &str) -> Vec<String> {
-    let words = words(text);
+fn find_retired_words(path: &str, text: &str) -> Vec<String> {
+    let words = split_words(text);
     let occurs =
         |word| words.contains(&format!(" {word} ")) || words.contains(&format!(" {word}s "));
     RETIRED
@@ -53,9 +53,9 @@ fn complaints(path: &str, text: &str) -> Vec<String> {
 #[test]
 fn retired_words_are_found_in_identifiers_and_across_lines() {
     for text in ["KeeperThread", "PARCELS_MAX", "/// a write\n/// generation"] {
-        assert_eq!(complaints("", text).len(), 1, "{text}");
+        assert_eq!(find_retired_words("", text).len(), 1, "{text}");
     }
-    check(&complaints("", "a range of operations is recommended"));
+    assert_no_problems(&find_retired_words("", "a range of operations is recommended"));
 }
 
 #[test]
@@ -63,14 +63,14 @@ fn sources_and_documents_use_no_retired_words() {
     let mut found = Vec::new();
     for source in sources() {
         if source.path != "tests/tidy/words.rs" {
-            found.extend(complaints(&source.path, &source.text));
+            found.extend(find_retired_words(&source.path, &source.text));
         }
     }
     let mut paths = Vec::new();
-    documents(&root(), &mut paths);
+    find_markdown(&root(), &mut paths);
     for path in paths {
         let text = fs::read_to_string(&path).unwrap();
-        found.extend(complaints(&path.to_string_lossy(), &text));
+        found.extend(find_retired_words(&path.to_string_lossy(), &text));
     }
-    check(&found);
+    assert_no_problems(&found);
 }

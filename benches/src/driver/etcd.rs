@@ -20,7 +20,7 @@ const CLIENTS_PER_CONNECTION: usize = 32;
 /// Connections to the members of an etcd cluster. Requests use them round-robin.
 pub(crate) struct Etcd {
     connections: Vec<Client>,
-    turn: AtomicUsize,
+    next_index: AtomicUsize,
 }
 
 impl fmt::Debug for Etcd {
@@ -37,18 +37,18 @@ impl Etcd {
             .next_multiple_of(addresses.len());
         let mut connections = Vec::with_capacity(count);
         for address in addresses.iter().cycle().take(count) {
-            let refused = |error: etcd_client::Error| {
+            let connect_error = |error: etcd_client::Error| {
                 let message = format!("no connection to etcd at {address}: {error}");
                 ErrorBody::new(ErrorCode::Unavailable, message)
             };
-            let mut client = Client::connect([address], None).await.map_err(refused)?;
+            let mut client = Client::connect([address], None).await.map_err(connect_error)?;
             // The crate connects lazily. A read shows that the member is there, and has a leader.
-            client.get("probe", None).await.map_err(refused)?;
+            client.get("probe", None).await.map_err(connect_error)?;
             connections.push(client);
         }
         Ok(Self {
             connections,
-            turn: AtomicUsize::new(0),
+            next_index: AtomicUsize::new(0),
         })
     }
 
@@ -67,8 +67,8 @@ impl Etcd {
     }
 
     fn next_connection(&self) -> etcd_client::KvClient {
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        self.connections[turn % self.connections.len()].kv_client()
+        let next_index = self.next_index.fetch_add(1, Ordering::Relaxed);
+        self.connections[next_index % self.connections.len()].kv_client()
     }
 }
 
@@ -82,11 +82,11 @@ impl Driver for Etcd {
 
     async fn read(&self, key: &str) -> Result<ReadValues<i64>, ErrorBody> {
         let answer = self.next_connection().get(key, None).await;
-        let found = answer.map_err(unknown_outcome)?.take_kvs().pop();
-        let revision = found
+        let entry = answer.map_err(unknown_outcome)?.take_kvs().pop();
+        let revision = entry
             .as_ref()
             .map_or(0, etcd_client::KeyValue::mod_revision);
-        let value = found.map(|found| Bytes::from(found.into_key_value().1));
+        let value = entry.map(|entry| Bytes::from(entry.into_key_value().1));
         Ok(ReadValues {
             values: value.into_iter().collect(),
             context: Some(revision),
@@ -128,7 +128,7 @@ impl Driver for Etcd {
             .into_iter()
             .next();
         Ok(first
-            .map(|found| found.into_key_value().1.into())
+            .map(|entry| entry.into_key_value().1.into())
             .into_iter()
             .collect())
     }

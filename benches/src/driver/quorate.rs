@@ -9,25 +9,25 @@ use quorate_wire::{ErrorBody, ErrorCode, Mode};
 use crate::{
     driver::{Driver, ReadValues},
     options::{OpMix, RunOptions},
-    value::{in_document, to_patch},
+    value::{from_document, to_patch},
 };
 
 /// The key whose items are the records, in a sorted bucket.
 const COLLECTION: &str = "records";
 /// The number of fields in a document of workload patch.
-const FIELDS: usize = 20;
+const DOCUMENT_FIELDS: usize = 20;
 
 /// Connects a client. As with the other drivers, one thread does all work, and only the workload limits
 /// concurrency.
 pub(crate) async fn connect(profile: &Path) -> Result<Client, ErrorBody> {
-    let profile = Profile::load(profile).map_err(|error| tools::body(error.into()))?;
+    let profile = Profile::load(profile).map_err(|error| tools::error_body(error.into()))?;
     let builder = Client::builder(&profile)
         .runtime(tokio::runtime::Handle::current())
         .max_in_flight(usize::MAX);
     builder
         .connect()
         .await
-        .map_err(|error| tools::body(error.into()))
+        .map_err(|error| tools::error_body(error.into()))
 }
 
 /// Prints a warning if a node is a debug build.
@@ -50,7 +50,7 @@ pub(crate) struct Quorate {
     client: Client,
     bucket: String,
     is_sorted: bool,
-    patches: bool,
+    uses_patches: bool,
     r: Option<u8>,
     w: Option<u8>,
     sites: Option<quorate_client::Sites>,
@@ -74,13 +74,13 @@ impl Quorate {
             }
             found => found,
         };
-        let is_sorted = bucket.map_err(tools::body)?.sorted;
+        let is_sorted = bucket.map_err(tools::error_body)?.sorted;
         warn_of_unoptimised_nodes(&client).await;
         Ok(Self {
             client,
             bucket: run.bucket.clone(),
             is_sorted,
-            patches: run.workload == OpMix::Patch,
+            uses_patches: run.workload == OpMix::Patch,
             r: run.r,
             w: run.w,
             sites: run.sites,
@@ -88,7 +88,7 @@ impl Quorate {
     }
 
     /// Returns the key and the sort key of a record.
-    fn name<'a>(&self, record: &'a str) -> (&'a str, &'a str) {
+    fn key_and_sort_key<'a>(&self, record: &'a str) -> (&'a str, &'a str) {
         if self.is_sorted {
             (COLLECTION, record)
         } else {
@@ -101,15 +101,15 @@ impl Driver for Quorate {
     type Context = Context;
 
     async fn read(&self, key: &str) -> Result<ReadValues<Context>, ErrorBody> {
-        let (key, sort) = self.name(key);
+        let (key, sort) = self.key_and_sort_key(key);
         let mut get = self.client.get(&*self.bucket, key).sort(sort);
         if let Some(r) = self.r {
             get = get.r(r);
         }
-        let got = get.send().await.map_err(tools::body)?;
+        let got = get.send().await.map_err(tools::error_body)?;
         let values = got.siblings.into_iter().map(|sibling| {
-            if self.patches {
-                in_document(&sibling.value).unwrap_or_default()
+            if self.uses_patches {
+                from_document(&sibling.value).unwrap_or_default()
             } else {
                 sibling.value
             }
@@ -126,10 +126,10 @@ impl Driver for Quorate {
         value: Bytes,
         context: Option<&Context>,
     ) -> Result<Option<Context>, ErrorBody> {
-        let (key, sort) = self.name(key);
-        let put = if self.patches {
+        let (key, sort) = self.key_and_sort_key(key);
+        let put = if self.uses_patches {
             // Only a record that was never written has no context. A patch does not send it.
-            let others = if context.is_none() { FIELDS - 1 } else { 0 };
+            let others = if context.is_none() { DOCUMENT_FIELDS - 1 } else { 0 };
             self.client
                 .patch(&*self.bucket, key, to_patch(&value, others))
         } else if context.is_some() {
@@ -144,7 +144,7 @@ impl Driver for Quorate {
         if let Some(sites) = self.sites {
             put = put.sites(sites);
         }
-        let written = tools::write(put).await.map_err(tools::body)?;
+        let written = tools::write(put).await.map_err(tools::error_body)?;
         // Reusing this context is safe although it covers all siblings: each record has one writer,
         // so they are that writer's own failed writes.
         Ok(Some(Context::from_bytes(written.context)))
@@ -159,16 +159,16 @@ impl Driver for Quorate {
         if let Some(r) = self.r {
             query = query.r(r);
         }
-        let first = query.next().await.transpose().map_err(tools::body)?;
+        let first = query.next().await.transpose().map_err(tools::error_body)?;
         while let Some(item) = query.next().await {
-            item.map_err(tools::body)?;
+            item.map_err(tools::error_body)?;
         }
         let siblings = first.into_iter().flat_map(|first| first.siblings);
         Ok(siblings.map(|sibling| sibling.value).collect())
     }
 
     async fn increment(&self, key: &str) -> Result<(), ErrorBody> {
-        let (key, sort) = self.name(key);
+        let (key, sort) = self.key_and_sort_key(key);
         let mut increment = self
             .client
             .bucket(&*self.bucket)
@@ -180,7 +180,7 @@ impl Driver for Quorate {
         if let Some(sites) = self.sites {
             increment = increment.sites(sites);
         }
-        increment.send().await.map(drop).map_err(tools::body)
+        increment.send().await.map(drop).map_err(tools::error_body)
     }
 
     async fn close(&self) {

@@ -43,7 +43,7 @@ impl Redis {
         };
         for _ in &servers.addresses {
             let mut connection = redis.open().await?;
-            let [_pong] = call(&mut connection, &command(&[b"PING"])).await?;
+            let [_pong] = call(&mut connection, &encode_command(&[b"PING"])).await?;
             redis.pool.idle().push(connection);
         }
         Ok(redis)
@@ -52,7 +52,7 @@ impl Redis {
     async fn open(&self) -> Result<TcpConnection, ErrorBody> {
         let mut connection = self.pool.open().await?;
         if let Some(password) = &self.password {
-            let [_ok] = call(&mut connection, &command(&[b"AUTH", password.as_bytes()])).await?;
+            let [_ok] = call(&mut connection, &encode_command(&[b"AUTH", password.as_bytes()])).await?;
         }
         Ok(connection)
     }
@@ -72,7 +72,7 @@ impl Driver for Redis {
 
     async fn read(&self, key: &str) -> Result<ReadValues<()>, ErrorBody> {
         let mut connection = self.connection().await?;
-        let values = match call(&mut connection, &command(&[b"GET", key.as_bytes()])).await? {
+        let values = match call(&mut connection, &encode_command(&[b"GET", key.as_bytes()])).await? {
             [RespReply::Text(value)] => vec![value],
             [RespReply::Nil] => Vec::new(),
             [other] => {
@@ -96,7 +96,7 @@ impl Driver for Redis {
         _: Option<&()>,
     ) -> Result<Option<()>, ErrorBody> {
         let mut connection = self.connection().await?;
-        let set = command(&[b"SET", key.as_bytes(), &value]);
+        let set = encode_command(&[b"SET", key.as_bytes(), &value]);
         match self.waitaof {
             Some(replicas) => set_and_wait(&mut connection, &set, replicas).await?,
             None => drop(call::<1>(&mut connection, &set).await?),
@@ -116,7 +116,7 @@ async fn set_and_wait(
     set: &[u8],
     replicas: u8,
 ) -> Result<(), ErrorBody> {
-    let wait = command(&[
+    let wait = encode_command(&[
         b"WAITAOF",
         b"1",
         replicas.to_string().as_bytes(),
@@ -162,13 +162,13 @@ async fn call<const N: usize>(
 }
 
 /// Encodes a command.
-fn command(words: &[&[u8]]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(words.iter().map(|word| word.len() + 16).sum());
+fn encode_command(arguments: &[&[u8]]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(arguments.iter().map(|argument| argument.len() + 16).sum());
     // Writing to a vector cannot fail.
-    let _ = write!(bytes, "*{}\r\n", words.len());
-    for word in words {
-        let _ = write!(bytes, "${}\r\n", word.len());
-        bytes.extend_from_slice(word);
+    let _ = write!(bytes, "*{}\r\n", arguments.len());
+    for argument in arguments {
+        let _ = write!(bytes, "${}\r\n", argument.len());
+        bytes.extend_from_slice(argument);
         bytes.extend_from_slice(b"\r\n");
     }
     bytes
@@ -242,7 +242,7 @@ mod tests {
                 None
             );
         }
-        let want = vec![
+        let expected = vec![
             RespReply::Nil,
             RespReply::Array(vec![RespReply::Integer(1), RespReply::Integer(0)]),
             RespReply::Error("NO way".to_owned()),
@@ -250,7 +250,7 @@ mod tests {
         ];
         assert_eq!(
             RespReply::parse_many(&mut &bytes[..], 4).unwrap(),
-            Some(want)
+            Some(expected)
         );
         assert!(RespReply::parse(&mut &b"HTTP/1.1 400\r\n"[..]).is_err());
     }

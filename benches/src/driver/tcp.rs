@@ -47,12 +47,12 @@ impl TcpPool {
     pub(super) async fn open(&self) -> Result<TcpConnection, ErrorBody> {
         let turn = self.opened.fetch_add(1, Ordering::Relaxed);
         let address = &self.addresses[turn % self.addresses.len()];
-        let refused = |error: io::Error| {
+        let connect_error = |error: io::Error| {
             let message = format!("no connection to {address}: {error}");
             ErrorBody::new(ErrorCode::Unavailable, message)
         };
-        let stream = TcpStream::connect(address).await.map_err(refused)?;
-        stream.set_nodelay(true).map_err(refused)?;
+        let stream = TcpStream::connect(address).await.map_err(connect_error)?;
+        stream.set_nodelay(true).map_err(connect_error)?;
         Ok(TcpConnection {
             address: address.clone(),
             stream,

@@ -22,15 +22,15 @@ use super::contender::Contender;
 use crate::driver::etcd::Etcd;
 use crate::{
     driver::{Driver as _, Servers, TargetStore, redis::Redis},
-    load::{internal, no_etcd_driver},
+    load::{internal_error, no_etcd_driver},
     machine,
-    options::{PeersOptions, Product},
-    terminal::note,
+    options::{PeersOptions, StoreProduct},
+    terminal::print_note,
 };
 
 const SERVERS: u16 = 3;
-const READY_WITHIN: Duration = Duration::from_mins(1);
-const READY_PAUSE: Duration = Duration::from_millis(50);
+const READY_TIMEOUT: Duration = Duration::from_mins(1);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of lines of a server's log that an error shows.
 const LOG_LINES: usize = 5;
 /// Valkey syncs its log before each answer, and takes no snapshots beside the log. It notices the timeout of
@@ -49,37 +49,37 @@ const VALKEY_SETTINGS: [&str; 10] = [
 ];
 
 /// Returns a store's version and settings, or an error if the store cannot be measured here.
-pub(super) fn describe(product: Product, options: &PeersOptions) -> Result<String, ErrorBody> {
+pub(super) fn describe(product: StoreProduct, options: &PeersOptions) -> Result<String, ErrorBody> {
     let name = product.name();
     let (source, settings) = match product {
-        Product::Quorate => (
+        StoreProduct::Quorate => (
             "it with `cargo install --locked --path node`",
             format!(
                 "3 nodes of `quorate dev` with the {} engine; N = 3, R = W = 2",
                 options.engine.as_deref().unwrap_or("default")
             ),
         ),
-        Product::Etcd => (
+        StoreProduct::Etcd => (
             "the package etcd-server from Debian, or etcd from conda-forge",
             "3 members with the default settings; linearizable reads. \
              Ratios are to the faster of its two rows"
                 .to_owned(),
         ),
-        Product::Valkey => (
+        StoreProduct::Valkey => (
             "the package valkey-server from Debian or conda-forge",
             format!(
                 "a primary and 2 replicas with `{}`; `WAITAOF 1 1` after each `SET`",
-                shlex::try_join(VALKEY_SETTINGS).map_err(internal)?
+                shlex::try_join(VALKEY_SETTINGS).map_err(internal_error)?
             ),
         ),
     };
-    let printed = output(program(product).arg("--version")).map_err(|error| {
+    let printed = run_command(program(product).arg("--version")).map_err(|error| {
         let without = name.to_lowercase();
         let message =
             format!("{error}. Install {source}, and put it in PATH; or use `--without {without}`");
         ErrorBody::new(ErrorCode::InvalidArgument, message)
     })?;
-    if product == Product::Etcd && !cfg!(feature = "etcd") {
+    if product == StoreProduct::Etcd && !cfg!(feature = "etcd") {
         return Err(no_etcd_driver());
     }
     let mut words = printed.split([' ', '\n', '=']);
@@ -120,7 +120,7 @@ impl LocalCluster {
             base_port: options.base_port,
             servers: Vec::new(),
             children: Vec::new(),
-            dir: dir.map_err(internal)?,
+            dir: dir.map_err(internal_error)?,
         };
         cluster.target = match contender {
             Contender::Siblings | Contender::Strong => {
@@ -170,7 +170,7 @@ impl LocalCluster {
         let lines: Vec<_> = log.lines().collect();
         let tail = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
         let name = self.contender.product().name();
-        Err(internal(format!(
+        Err(internal_error(format!(
             "one of the {name} servers has exited. Its log ends with:\n{tail}"
         )))
     }
@@ -182,7 +182,7 @@ impl LocalCluster {
         bucket: &str,
         mode: &str,
     ) -> Result<String, ErrorBody> {
-        let mut dev = self.dev();
+        let mut dev = self.dev_command();
         for (flag, group) in [
             ("--base-port", PortGroup::Native),
             ("--base-http", PortGroup::Http),
@@ -193,17 +193,17 @@ impl LocalCluster {
         if let Some(engine) = &options.engine {
             dev.args(["--engine", engine]);
         }
-        output(dev.arg("--detach"))?;
+        run_command(dev.arg("--detach"))?;
         for number in 1..=SERVERS {
             let home = self.dir().join(format!("node{number}"));
             let pid = read_trimmed(&home.join("node.pid"))?
                 .parse()
-                .map_err(internal)?;
+                .map_err(internal_error)?;
             self.servers.push((pid, home.join("node.log")));
         }
-        let mut create = program(Product::Quorate);
+        let mut create = program(StoreProduct::Quorate);
         create.arg("--profile").arg(self.dir().join("client.toml"));
-        output(create.args(["bucket", "create", bucket, "--mode", mode]))?;
+        run_command(create.args(["bucket", "create", bucket, "--mode", mode]))?;
         read_trimmed(&self.dir().join("http.token"))
     }
 
@@ -216,7 +216,7 @@ impl LocalCluster {
         for index in 0..SERVERS {
             let [clients, peers] =
                 [PortGroup::Native, PortGroup::Http].map(|group| url(self, group, index));
-            let mut etcd = program(Product::Etcd);
+            let mut etcd = program(StoreProduct::Etcd);
             etcd.args([
                 "--name",
                 &format!("e{index}"),
@@ -253,7 +253,7 @@ impl LocalCluster {
         let primary = self.port(PortGroup::Redis, 0).to_string();
         for index in 0..SERVERS {
             let port = self.port(PortGroup::Redis, index).to_string();
-            let mut valkey = program(Product::Valkey);
+            let mut valkey = program(StoreProduct::Valkey);
             valkey
                 .args(["--bind", "127.0.0.1", "--port", &port])
                 .args(VALKEY_SETTINGS);
@@ -288,7 +288,7 @@ impl LocalCluster {
                 .stderr(log)
                 .spawn()
         });
-        let child = child.map_err(internal)?;
+        let child = child.map_err(internal_error)?;
         self.servers.push((child.id(), path));
         self.children.push(child);
         Ok(())
@@ -299,20 +299,20 @@ impl LocalCluster {
         &self,
         probe: impl AsyncFn() -> Result<T, ErrorBody>,
     ) -> Result<T, ErrorBody> {
-        let deadline = Instant::now() + READY_WITHIN;
+        let deadline = Instant::now() + READY_TIMEOUT;
         let mut cause = "no response".to_owned();
         while Instant::now() < deadline {
             let probed = timeout_at(deadline, probe()).await;
             self.check_alive()?;
             match probed {
-                Ok(Ok(found)) => return Ok(found),
+                Ok(Ok(value)) => return Ok(value),
                 Ok(Err(error)) => cause = error.message,
                 Err(_) => break,
             }
-            sleep(READY_PAUSE).await;
+            sleep(READY_POLL_INTERVAL).await;
         }
         let label = self.contender.label();
-        let within = READY_WITHIN.as_secs();
+        let within = READY_TIMEOUT.as_secs();
         let message = format!("{label} is not ready after {within} s: {cause}");
         Err(ErrorBody::new(ErrorCode::Unavailable, message))
     }
@@ -336,8 +336,8 @@ impl LocalCluster {
     }
 
     /// Returns the command `quorate dev` for this cluster.
-    fn dev(&self) -> Command {
-        let mut dev = program(Product::Quorate);
+    fn dev_command(&self) -> Command {
+        let mut dev = program(StoreProduct::Quorate);
         dev.args(["dev", "--dir"]).arg(self.dir());
         dev
     }
@@ -350,9 +350,9 @@ impl Drop for LocalCluster {
             let _ = child.kill().and_then(|()| child.wait());
         }
         if self.dir().join("client.toml").exists()
-            && let Err(error) = output(self.dev().arg("stop"))
+            && let Err(error) = run_command(self.dev_command().arg("stop"))
         {
-            note(&format!("the nodes may still be running: {error}"));
+            print_note(&format!("the nodes may still be running: {error}"));
         }
     }
 }
@@ -379,31 +379,31 @@ fn check_ports(base_port: u16) -> Result<(), ErrorBody> {
     Ok(())
 }
 
-fn program(product: Product) -> Command {
+fn program(product: StoreProduct) -> Command {
     let mut command = Command::new(match product {
-        Product::Quorate => machine::quorate(),
-        Product::Etcd => PathBuf::from("etcd"),
-        Product::Valkey => PathBuf::from("valkey-server"),
+        StoreProduct::Quorate => machine::quorate_binary(),
+        StoreProduct::Etcd => PathBuf::from("etcd"),
+        StoreProduct::Valkey => PathBuf::from("valkey-server"),
     });
     command.stdin(Stdio::null());
     command
 }
 
 /// Runs a command to its end, and returns what it has printed.
-fn output(command: &mut Command) -> Result<String, ErrorBody> {
+fn run_command(command: &mut Command) -> Result<String, ErrorBody> {
     let program = command.get_program().display().to_string();
     // In a process group of its own, the command is safe from Ctrl-C, and so never ends half done.
     let output = command.process_group(0).output();
-    let output = output.map_err(|error| internal(format!("`{program}` cannot be run: {error}")))?;
+    let output = output.map_err(|error| internal_error(format!("`{program}` cannot be run: {error}")))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        return Err(internal(format!("`{program}` failed: {}", said.trim())));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(internal_error(format!("`{program}` failed: {}", stderr.trim())));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 fn read_trimmed(path: &Path) -> Result<String, ErrorBody> {
     let text = fs::read_to_string(path)
-        .map_err(|error| internal(format!("{}: {error}", path.display())))?;
+        .map_err(|error| internal_error(format!("{}: {error}", path.display())))?;
     Ok(text.trim().to_owned())
 }

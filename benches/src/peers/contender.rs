@@ -1,6 +1,6 @@
 //! The stores and interfaces that are compared, and which of them is the peer of which.
 
-use crate::options::Product;
+use crate::options::StoreProduct;
 
 /// A store, with the interface through which the clients use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,19 +40,19 @@ impl Contender {
         }
     }
 
-    pub(super) fn product(self) -> Product {
+    pub(super) fn product(self) -> StoreProduct {
         match self {
-            Self::Siblings | Self::Strong | Self::Http | Self::RedisPort => Product::Quorate,
-            Self::Etcd | Self::EtcdLeader => Product::Etcd,
-            Self::Valkey => Product::Valkey,
+            Self::Siblings | Self::Strong | Self::Http | Self::RedisPort => StoreProduct::Quorate,
+            Self::Etcd | Self::EtcdLeader => StoreProduct::Etcd,
+            Self::Valkey => StoreProduct::Valkey,
         }
     }
 
     /// Returns the store that a user would pick instead of this interface of Quorate.
-    pub(super) fn peer(self) -> Option<Product> {
+    pub(super) fn baseline(self) -> Option<StoreProduct> {
         match self {
-            Self::Siblings | Self::Strong | Self::Http => Some(Product::Etcd),
-            Self::RedisPort => Some(Product::Valkey),
+            Self::Siblings | Self::Strong | Self::Http => Some(StoreProduct::Etcd),
+            Self::RedisPort => Some(StoreProduct::Valkey),
             Self::Etcd | Self::EtcdLeader | Self::Valkey => None,
         }
     }

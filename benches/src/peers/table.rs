@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 
 use super::contender::Contender;
 use crate::{
-    options::{OpMix, Product},
+    options::{OpMix, StoreProduct},
     report::RunReport,
     units,
 };
@@ -21,7 +21,7 @@ const HEADER: &str = "\
 
 /// The figures of one measurement. Times are in microseconds.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct RoundFigures {
+pub(super) struct RoundResult {
     rate: f64,
     p50: f64,
     p99: f64,
@@ -31,10 +31,10 @@ pub(super) struct RoundFigures {
     clients_cpu: f64,
     /// Number of errors and of stale reads.
     failed: u64,
-    is_clean: bool,
+    has_no_anomalies: bool,
 }
 
-impl RoundFigures {
+impl RoundResult {
     /// Takes the figures from the report of a run that had only puts, or only gets.
     #[expect(clippy::cast_precision_loss, reason = "latencies far below 2^52")]
     pub(super) fn of(report: &RunReport) -> Self {
@@ -45,25 +45,25 @@ impl RoundFigures {
             p50: latency(0.5),
             p99: latency(0.99),
             servers_cpu: report.cpu_us_per_op().unwrap_or(f64::NAN),
-            clients_cpu: report.per_op(report.own_cpu),
+            clients_cpu: report.micros_per_op(report.generator_cpu),
             failed: report.total.errors() + report.total.stale,
-            is_clean: report.is_clean(),
+            has_no_anomalies: report.has_no_anomalies(),
         }
     }
 }
 
 /// All measurements of a comparison, in the order in which they were made.
 #[derive(Debug, Default)]
-pub(super) struct Standings(Vec<(OpMix, Contender, RoundFigures)>);
+pub(super) struct ResultsTable(Vec<(OpMix, Contender, RoundResult)>);
 
-impl Standings {
-    pub(super) fn add(&mut self, workload: OpMix, contender: Contender, figures: RoundFigures) {
-        self.0.push((workload, contender, figures));
+impl ResultsTable {
+    pub(super) fn add(&mut self, workload: OpMix, contender: Contender, result: RoundResult) {
+        self.0.push((workload, contender, result));
     }
 
     /// Returns true if no value was duplicated or resurrected.
-    pub(super) fn is_clean(&self) -> bool {
-        self.0.iter().all(|(.., figures)| figures.is_clean)
+    pub(super) fn has_no_anomalies(&self) -> bool {
+        self.0.iter().all(|(.., result)| result.has_no_anomalies)
     }
 
     pub(super) fn markdown(&self) -> String {
@@ -79,17 +79,17 @@ impl Standings {
         text
     }
 
-    fn rounds(&self, workload: OpMix, contender: Contender) -> Vec<RoundFigures> {
+    fn rounds(&self, workload: OpMix, contender: Contender) -> Vec<RoundResult> {
         let own = self
             .0
             .iter()
-            .filter(|(mix, who, _)| (*mix, *who) == (workload, contender));
-        own.map(|(.., figures)| *figures).collect()
+            .filter(|(mix, other, _)| (*mix, *other) == (workload, contender));
+        own.map(|(.., result)| *result).collect()
     }
 
     /// Returns the rounds of a store's contender with the highest rate, or `None` if the store was left out.
-    fn fastest(&self, workload: OpMix, product: Product) -> Option<Vec<RoundFigures>> {
-        let rate = |rounds: &[RoundFigures]| median(rounds, |round| round.rate);
+    fn fastest(&self, workload: OpMix, product: StoreProduct) -> Option<Vec<RoundResult>> {
+        let rate = |rounds: &[RoundResult]| median(rounds, |round| round.rate);
         Contender::ALL
             .into_iter()
             .filter(|contender| contender.product() == product)
@@ -101,16 +101,16 @@ impl Standings {
     /// Returns the cells of a row, or `None` if the contender was left out.
     fn row(&self, workload: OpMix, contender: Contender) -> Option<[String; 10]> {
         let own = self.rounds(workload, contender);
-        let ratio = |figure: Figure| {
-            let peer = contender.peer()?;
+        let ratio = |metric: MetricSelector| {
+            let peer = contender.baseline()?;
             let theirs = self.fastest(workload, peer)?;
             let ratios = own
                 .iter()
                 .zip(&theirs)
-                .map(|(own, theirs)| figure(own) / figure(theirs));
+                .map(|(own, theirs)| metric(own) / metric(theirs));
             let low = ratios.clone().reduce(f64::min)?;
             let high = ratios.reduce(f64::max)?;
-            let ratio = median(&own, figure) / median(&theirs, figure);
+            let ratio = median(&own, metric) / median(&theirs, metric);
             Some(format!(
                 "{ratio:.2} × {} ({low:.2} to {high:.2})",
                 peer.name()
@@ -134,11 +134,11 @@ impl Standings {
 }
 
 /// Selects one figure of a round.
-type Figure = fn(&RoundFigures) -> f64;
+type MetricSelector = fn(&RoundResult) -> f64;
 
 /// Returns the median of a figure. There is at least one round.
-fn median(rounds: &[RoundFigures], figure: Figure) -> f64 {
-    let mut all: Vec<f64> = rounds.iter().map(figure).collect();
+fn median(rounds: &[RoundResult], metric: MetricSelector) -> f64 {
+    let mut all: Vec<f64> = rounds.iter().map(metric).collect();
     all.sort_unstable_by(f64::total_cmp);
     f64::midpoint(all[(all.len() - 1) / 2], all[all.len() / 2])
 }
@@ -149,27 +149,27 @@ mod tests {
 
     #[test]
     fn a_row_has_medians_all_failures_and_ratios_to_its_fastest_peer() {
-        let round = |rate, servers_cpu| RoundFigures {
+        let round = |rate, servers_cpu| RoundResult {
             rate,
             servers_cpu,
             failed: 1,
-            ..RoundFigures::default()
+            ..RoundResult::default()
         };
-        let mut standings = Standings::default();
+        let mut table = ResultsTable::default();
         for (ours, theirs) in [(9_000.0, 3_000.0), (1_000.0, 2_000.0), (8_000.0, 1_000.0)] {
-            standings.add(OpMix::Put, Contender::Strong, round(ours, 100.0));
-            standings.add(OpMix::Put, Contender::Etcd, round(theirs, 400.0));
-            standings.add(OpMix::Put, Contender::EtcdLeader, round(1_500.0, 200.0));
-            standings.add(OpMix::Put, Contender::RedisPort, round(ours, 100.0));
+            table.add(OpMix::Put, Contender::Strong, round(ours, 100.0));
+            table.add(OpMix::Put, Contender::Etcd, round(theirs, 400.0));
+            table.add(OpMix::Put, Contender::EtcdLeader, round(1_500.0, 200.0));
+            table.add(OpMix::Put, Contender::RedisPort, round(ours, 100.0));
         }
-        let row = standings.row(OpMix::Put, Contender::Strong).unwrap();
+        let row = table.row(OpMix::Put, Contender::Strong).unwrap();
         assert_eq!([&row[2], &row[5], &row[7]], ["8,000", "100 µs", "3"]);
         assert_eq!(
             row[8..],
             ["4.00 × etcd (0.50 to 8.00)", "0.25 × etcd (0.25 to 0.25)"]
         );
-        let without_peer = standings.row(OpMix::Put, Contender::RedisPort).unwrap();
+        let without_peer = table.row(OpMix::Put, Contender::RedisPort).unwrap();
         assert_eq!(without_peer[8..], ["", ""]);
-        assert_eq!(standings.markdown().lines().count(), 2 + 4);
+        assert_eq!(table.markdown().lines().count(), 2 + 4);
     }
 }

@@ -6,33 +6,33 @@ const LEFT: usize = 56;
 const TOP: f64 = 44.0;
 const BOTTOM: f64 = 284.0;
 /// The width of one age range.
-const STEP: usize = 60;
+const AGE_RANGE_WIDTH: usize = 60;
 const COLOURS: [&str; 5] = ["#1f6fd6", "#c2560c", "#11805d", "#8a3ab9", "#b42318"];
 const DASHES: [&str; 3] = ["none", "7 3", "2 3"];
 /// The colour of all curves without a stale read, which coincide.
 const GREY: &str = "#9aa5b3";
 
 /// The staleness of one combination of R and W.
-pub(super) struct StaleCurve {
+pub(super) struct StalenessCurve {
     pub(super) name: String,
     /// The percentage of stale reads in each age range; `None` for a range without reads.
     pub(super) percents: Vec<Option<f64>>,
 }
 
-impl StaleCurve {
+impl StalenessCurve {
     fn peak(&self) -> f64 {
         self.percents.iter().flatten().copied().fold(0.0, f64::max)
     }
 }
 
 /// Returns an SVG image. The labels of the `ages` and the names of the curves must not contain markup.
-pub(super) fn svg(ages: &[String], curves: &[StaleCurve]) -> String {
-    let peak = curves.iter().map(StaleCurve::peak).fold(0.0, f64::max);
+pub(super) fn svg(ages: &[String], curves: &[StalenessCurve]) -> String {
+    let peak = curves.iter().map(StalenessCurve::peak).fold(0.0, f64::max);
     let mut scales = [1.0, 2.0, 4.0, 10.0, 20.0, 40.0, 60.0, 80.0].into_iter();
     let scale = scales.find(|scale| *scale >= peak).unwrap_or(100.0);
-    let x = |range: usize| LEFT + STEP * range + STEP / 2;
+    let x = |range: usize| LEFT + AGE_RANGE_WIDTH * range + AGE_RANGE_WIDTH / 2;
     let y = |percent: f64| (BOTTOM - percent / scale * (BOTTOM - TOP)).round();
-    let right = LEFT + STEP * ages.len();
+    let right = LEFT + AGE_RANGE_WIDTH * ages.len();
     let (width, height) = (right + 240, (50 + 22 * curves.len()).max(340));
     let mut parts = vec![format!(
         "<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 {width} {height}' role='img' \

@@ -8,7 +8,7 @@ use std::{array, collections::BTreeMap, io, time::Duration};
 use quorate_wire::{ErrorBody, ErrorCode};
 use serde_json::{Value, json};
 
-use super::plot::{self, StaleCurve};
+use super::plot::{self, StalenessCurve};
 use crate::{
     html, machine,
     options::QuorumsOptions,
@@ -19,8 +19,8 @@ use crate::{
 };
 
 /// The lower bound of each age range, in milliseconds. The last range has no upper bound.
-const AGES_MS: [u64; RANGES] = [0, 1, 3, 5, 10, 20, 50, 100, 200, 500];
-const RANGES: usize = 10;
+const AGES_MS: [u64; AGE_RANGES] = [0, 1, 3, 5, 10, 20, 50, 100, 200, 500];
+const AGE_RANGES: usize = 10;
 
 /// The result of one write and its read.
 pub(super) struct ProbeOutcome {
@@ -42,10 +42,10 @@ pub(super) struct ProbeRead {
 }
 
 /// The figures of one combination of R and W.
-pub(super) struct Combination {
+pub(super) struct QuorumStats {
     stats: OpStats,
     /// The numbers of stale reads and of all reads in each age range.
-    by_age: [(u32, u32); RANGES],
+    by_age: [(u32, u32); AGE_RANGES],
     oldest_stale: Option<Duration>,
     failed_reads: u64,
     failed_writes: u64,
@@ -59,13 +59,13 @@ pub(super) struct QuorumResults<'a> {
     environment: Value,
     late_reads: u64,
     /// Indexed by R and W.
-    pub(super) combinations: BTreeMap<(u8, u8), Combination>,
+    pub(super) combinations: BTreeMap<(u8, u8), QuorumStats>,
     pub(super) events: Vec<FaultEvent>,
 }
 
 impl<'a> QuorumResults<'a> {
     pub(super) fn new(options: &'a QuorumsOptions, n: u8, site: &str) -> Self {
-        let empty = || Combination {
+        let empty = || QuorumStats {
             stats: OpStats::new(),
             by_age: Default::default(),
             oldest_stale: None,
@@ -88,15 +88,15 @@ impl<'a> QuorumResults<'a> {
         let row = self.combinations.get_mut(&(probe.r, probe.w));
         let row = row.expect("R and W are between 1 and N");
         match probe.write {
-            Ok(latency) => row.stats.done(OpKind::Put, latency, latency),
+            Ok(latency) => row.stats.record_success(OpKind::Put, latency, latency),
             Err(error) => {
-                row.stats.failed(&error);
+                row.stats.record_error(&error);
                 row.failed_writes += 1;
             }
         }
         match probe.read {
             Some(Ok(read)) => {
-                row.stats.done(OpKind::Get, read.latency, read.latency);
+                row.stats.record_success(OpKind::Get, read.latency, read.latency);
                 let range = AGES_MS.partition_point(|ms| Duration::from_millis(*ms) <= read.age);
                 let (stale, reads) = &mut row.by_age[range - 1];
                 *reads += 1;
@@ -108,7 +108,7 @@ impl<'a> QuorumResults<'a> {
                 }
             }
             Some(Err(error)) => {
-                row.stats.failed(&error);
+                row.stats.record_error(&error);
                 row.failed_reads += 1;
             }
             None => {}
@@ -117,7 +117,7 @@ impl<'a> QuorumResults<'a> {
 
     /// Returns the most serious reason why the measurement has failed, if any.
     pub(super) fn failure(&self) -> Option<&'static str> {
-        if !self.is_clean() {
+        if !self.strict_quorums_hold() {
             Some("strict quorums with R + W > N returned stale data")
         } else if self.events.iter().any(FaultEvent::has_failed) {
             Some("a fault could not be injected, so these results do not show its effect")
@@ -133,7 +133,7 @@ impl<'a> QuorumResults<'a> {
     }
 
     /// Returns false if strict quorums with R + W > N have returned a stale read.
-    fn is_clean(&self) -> bool {
+    fn strict_quorums_hold(&self) -> bool {
         let mut all = self.combinations.iter();
         self.options.sloppy || all.all(|((r, w), row)| r + w <= self.n || row.stats.stale == 0)
     }
@@ -296,7 +296,7 @@ impl<'a> QuorumResults<'a> {
     }
 
     fn age_table(&self) -> String {
-        let line = |first: String, rest: [String; RANGES]| -> [String; RANGES + 1] {
+        let line = |first: String, rest: [String; AGE_RANGES]| -> [String; AGE_RANGES + 1] {
             array::from_fn(|at| at.checked_sub(1).map_or(&first, |at| &rest[at]).clone())
         };
         let rows = self.combinations.iter().map(|((r, w), row)| {
@@ -313,7 +313,7 @@ impl<'a> QuorumResults<'a> {
             let percent = |(stale, reads): (u32, u32)| {
                 (reads > 0).then(|| 100.0 * f64::from(stale) / f64::from(reads))
             };
-            StaleCurve {
+            StalenessCurve {
                 name: format!("R={r}, W={w}: {}", counts.join(" of ")),
                 percents: row.by_age.map(percent).to_vec(),
             }
@@ -322,7 +322,7 @@ impl<'a> QuorumResults<'a> {
     }
 }
 
-fn age_labels() -> [String; RANGES] {
+fn age_labels() -> [String; AGE_RANGES] {
     array::from_fn(|range| match AGES_MS.get(range + 1) {
         Some(to) => format!("{}–{to}", AGES_MS[range]),
         None => format!("{}+", AGES_MS[range]),
@@ -334,7 +334,7 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
-    use crate::load::internal;
+    use crate::load::internal_error;
 
     fn probe(w: u8, age_us: u64, is_stale: bool) -> ProbeOutcome {
         let (age, latency) = (Duration::from_micros(age_us), Duration::from_millis(70));
@@ -360,7 +360,7 @@ mod tests {
             results.record(probe(1, age_us, age_us < 20_000));
         }
         let mut failed = probe(1, 0, false);
-        failed.read = Some(Err(internal("no response")));
+        failed.read = Some(Err(internal_error("no response")));
         results.record(failed);
         let row = &results.combinations[&(1, 1)];
         assert_eq!(
@@ -368,14 +368,14 @@ mod tests {
             [(1, 1), (1, 1), (0, 1), (0, 1)]
         );
         let row = &results.json()["quorums"][0];
-        for (field, want) in [
+        for (field, expected) in [
             ("writes", 5),
             ("reads", 4),
             ("stale_reads", 2),
             ("failed_reads", 1),
             ("oldest_stale_us", 19_999),
         ] {
-            assert_eq!(row[field], want, "{field}");
+            assert_eq!(row[field], expected, "{field}");
         }
         assert!(results.text().contains("2 of 4"));
         assert!(results.text().contains("overloaded"));
@@ -398,7 +398,7 @@ mod tests {
         assert_eq!(results.failure(), None);
         results.events.push(FaultEvent {
             at: 0.0,
-            took: 0.0,
+            duration_seconds: 0.0,
             name: "kill n9".to_owned(),
             error: Some("no such node".to_owned()),
         });
@@ -415,7 +415,7 @@ mod tests {
             let options = QuorumsOptions::parse_from(line.split(' '));
             let mut results = QuorumResults::new(&options, 3, "main");
             results.record(probe(w, 0, true));
-            assert_eq!(results.is_clean(), is_clean, "{line}, W={w}");
+            assert_eq!(results.strict_quorums_hold(), is_clean, "{line}, W={w}");
         }
     }
 }

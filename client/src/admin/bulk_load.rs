@@ -10,10 +10,10 @@ use quorate_wire::{
 use super::Admin;
 use crate::{
     bucket::Bucket,
-    call::{Effect, unexpected},
+    call::{Idempotency, unexpected_response},
     client::Client,
     error::{Error, Result},
-    ops::millis,
+    ops::millis_ceil,
     tools,
 };
 
@@ -54,10 +54,10 @@ impl Admin {
     ) -> Result<BulkLoad> {
         let begin = LoadChange::Begin {
             source: source.to_owned(),
-            lease_ms: u32::try_from(millis(lease)).unwrap_or(u32::MAX),
+            lease_ms: u32::try_from(millis_ceil(lease)).unwrap_or(u32::MAX),
         };
         // A second attempt that overtook the first would lose its ticket to it.
-        let info = self.change_loads(bucket, begin, Effect::Once).await?;
+        let info = self.change_loads(bucket, begin, Idempotency::AtMostOnce).await?;
         let load = info.open_load().cloned();
         load.ok_or_else(|| {
             ErrorBody::new(
@@ -71,7 +71,7 @@ impl Admin {
     /// Lets the lease of a load begin again. All members agree on that, so renew only every few minutes.
     pub async fn renew_load(&self, bucket: &str, load: &BulkLoad) -> Result<()> {
         let renew = LoadChange::Renew(load.ticket);
-        self.change_loads(bucket, renew, Effect::Idempotent)
+        self.change_loads(bucket, renew, Idempotency::Idempotent)
             .await
             .map(drop)
     }
@@ -84,13 +84,13 @@ impl Admin {
         for index in self.bucket(&load.contents).await?.indexes {
             self.wait_for_index(&load.contents, &index.name).await?;
         }
-        self.change_loads(bucket, LoadChange::Swap(load.ticket), Effect::Idempotent)
+        self.change_loads(bucket, LoadChange::Swap(load.ticket), Idempotency::Idempotent)
             .await
     }
 
     /// Ends a load, and deletes its contents. The bucket takes writes again.
     pub async fn cancel_load(&self, bucket: &str, load: &BulkLoad) -> Result<BucketInfo> {
-        self.change_loads(bucket, LoadChange::Cancel(load.ticket), Effect::Once)
+        self.change_loads(bucket, LoadChange::Cancel(load.ticket), Idempotency::AtMostOnce)
             .await
     }
 
@@ -100,14 +100,14 @@ impl Admin {
         self.change_loads(
             bucket,
             LoadChange::Rollback(to.map(str::to_owned)),
-            Effect::Once,
+            Idempotency::AtMostOnce,
         )
         .await
     }
 
     /// Deletes kept contents of a bucket for good, with any late writes.
     pub async fn free_contents(&self, bucket: &str, contents: &str) -> Result<BucketInfo> {
-        self.change_loads(bucket, LoadChange::Free(contents.to_owned()), Effect::Once)
+        self.change_loads(bucket, LoadChange::Free(contents.to_owned()), Idempotency::AtMostOnce)
             .await
     }
 
@@ -115,9 +115,9 @@ impl Admin {
         &self,
         bucket: &str,
         change: LoadChange,
-        effect: Effect,
+        effect: Idempotency,
     ) -> Result<BucketInfo> {
-        let request = BucketChange::Load(change).of(bucket);
-        ask!(self, request.within(0), effect, Response::Bucket(info) => info)
+        let request = BucketChange::Load(change).for_bucket(bucket);
+        send_request!(self, request.with_timeout(0), effect, Response::Bucket(info) => info)
     }
 }

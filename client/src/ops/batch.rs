@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
-use quorate_wire::Update;
+use quorate_wire::UpdateKind;
 use tokio::task::coop::unconstrained;
 
 use super::{
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::error::{Error, Result};
 
-const CONCURRENCY: usize = 256;
+const DEFAULT_CONCURRENCY: usize = 256;
 
 /// Gets or writes that share messages and syncs. A batch is neither atomic nor ordered: each operation
 /// is routed and retried on its own, and has its own result and timeout.
@@ -63,7 +63,7 @@ impl<Kind: Send> Operation for Write<Kind> {
 
     fn replaces(&self) -> Option<(&str, &[u8], &[u8])> {
         let write = &self.request;
-        matches!(write.update, Update::Set | Update::Patch).then_some((
+        matches!(write.update, UpdateKind::Set | UpdateKind::Patch).then_some((
             write.bucket.as_str(),
             &write.key[..],
             &write.sort[..],
@@ -79,7 +79,7 @@ impl<O: Operation> FromIterator<O> for Batch<O> {
     fn from_iter<I: IntoIterator<Item = O>>(operations: I) -> Self {
         Self {
             operations: operations.into_iter().collect(),
-            concurrency: CONCURRENCY,
+            concurrency: DEFAULT_CONCURRENCY,
         }
     }
 }
@@ -100,14 +100,14 @@ impl<O: Operation> Batch<O> {
     /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument).
     #[must_use = "each operation can fail"]
     pub async fn send(self) -> Vec<Result<O::Output>> {
-        if self.repeats_a_key() {
+        if self.has_duplicate_key() {
             let error = Error::invalid("the batch writes one key twice; nothing was applied");
             return self.operations.iter().map(|_| Err(error.clone())).collect();
         }
         self.send_unchecked().await
     }
 
-    fn repeats_a_key(&self) -> bool {
+    fn has_duplicate_key(&self) -> bool {
         let mut seen = BTreeSet::new();
         self.operations
             .iter()

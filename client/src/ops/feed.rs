@@ -4,15 +4,15 @@ use std::{convert::Infallible, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use quorate_wire::{ErrorCode, FeedPart, FeedReply, FeedRequest, FoundItem, Request, Response};
+use quorate_wire::{ErrorCode, FeedPart, FeedReply, FeedRequest, QueryItem, Request, Response};
 
 use super::{
-    Target,
-    keys::PAGE_MAX,
-    wait::{PAUSE, one_wait},
+    OpScope,
+    keys::PAGE_ITEMS_MAX,
+    wait::{RETRY_PAUSE, wait_and_timeout},
 };
 use crate::{
-    call::{Effect, unexpected},
+    call::{Idempotency, unexpected_response},
     error::{Error, Result, Retry},
     ids::{Context, Cursor},
     retry::Backoff,
@@ -77,25 +77,25 @@ pub trait Sink {
 #[derive(Clone, Debug)]
 #[must_use = "nothing is read until `next`, `stream` or `mirror` asks for pages"]
 pub struct Feed {
-    target: Target,
+    scope: OpScope,
     request: FeedRequest,
     wait: Duration,
     /// How many of the request's digests are of the last page.
-    last_digests: usize,
+    last_page_digests: usize,
 }
 
 impl Feed {
-    pub(crate) fn new(target: Target) -> Self {
+    pub(crate) fn new(scope: OpScope) -> Self {
         let request = FeedRequest {
-            bucket: target.bucket.clone(),
-            limit: PAGE_MAX,
+            bucket: scope.bucket.clone(),
+            limit: PAGE_ITEMS_MAX,
             ..FeedRequest::default()
         };
         Self {
-            target,
+            scope,
             request,
             wait: Duration::MAX,
-            last_digests: 0,
+            last_page_digests: 0,
         }
     }
 
@@ -105,7 +105,7 @@ impl Feed {
             .map(|cursor| cursor.as_bytes().clone())
             .unwrap_or_default();
         self.request.digests.clear();
-        self.last_digests = 0;
+        self.last_page_digests = 0;
         self
     }
 
@@ -145,13 +145,13 @@ impl Feed {
     /// - The errors of [every operation](Error#errors-of-every-operation). A bucket without a feed, and a
     ///   cursor of another bucket, are invalid.
     pub async fn next(&mut self) -> Result<FeedPage> {
-        let reply = self.reply().await?;
-        let change = |found: FoundItem| Change {
-            key: found.key,
-            sort: found.sort,
-            siblings: found.siblings.into_iter().filter_map(Sibling::of).collect(),
-            context: (!found.context.is_empty()).then(|| Context::from_bytes(found.context)),
-            version: found.version,
+        let reply = self.next_raw().await?;
+        let change = |item: QueryItem| Change {
+            key: item.key,
+            sort: item.sort,
+            siblings: item.siblings.into_iter().filter_map(Sibling::from_version).collect(),
+            context: (!item.context.is_empty()).then(|| Context::from_bytes(item.context)),
+            version: item.version,
         };
         Ok(FeedPage {
             changes: reply.changes.into_iter().map(change).collect(),
@@ -165,11 +165,11 @@ impl Feed {
 
     /// As [`next`](Self::next), but outlasts nodes that are down or overloaded.
     async fn next_with_retries(&mut self) -> Result<FeedPage> {
-        let mut backoff = Backoff::new(self.target.client.pool.seed());
+        let mut backoff = Backoff::new(self.scope.client.pool.rng_seed());
         loop {
             match self.next().await {
                 Err(error) if error.retry() == Retry::AfterPause => {
-                    tokio::time::sleep(PAUSE + backoff.pause()).await;
+                    tokio::time::sleep(RETRY_PAUSE + backoff.next_delay()).await;
                 }
                 page => return page,
             }
@@ -209,17 +209,17 @@ impl Feed {
         }
     }
 
-    pub(crate) async fn reply(&mut self) -> Result<FeedReply> {
+    pub(crate) async fn next_raw(&mut self) -> Result<FeedReply> {
         let longest = Duration::from_millis(quorate_wire::feed::WAIT_MS_MAX.into());
-        let (wait_ms, timeout) = one_wait(&self.target, self.wait.min(longest));
+        let (wait_ms, timeout) = wait_and_timeout(&self.scope, self.wait.min(longest));
         let request = Request::Feed(FeedRequest {
             wait_ms,
             ..self.request.clone()
         });
         let answer = self
-            .target
+            .scope
             .client
-            .call(request, Effect::Read, timeout)
+            .call(request, Idempotency::Read, timeout)
             .await;
         if answer
             .as_ref()
@@ -228,17 +228,17 @@ impl Feed {
             *self = self.clone().cursor(None);
             self.request.from_now = false;
         }
-        let response = answer.map_err(Error::of_read)?;
-        let Response::Changes(reply) = response else {
-            return Err(Error::of_read(unexpected(&response)));
+        let response = answer.map_err(Error::from_read)?;
+        let Response::Feed(reply) = response else {
+            return Err(Error::from_read(unexpected_response(&response)));
         };
         self.request.cursor = reply.cursor.clone();
         // Each replica logs a write. With the digests of the last two pages, they cost one read together.
         if !reply.digests.is_empty() {
             let digests = &mut self.request.digests;
-            digests.drain(..digests.len() - self.last_digests);
+            digests.drain(..digests.len() - self.last_page_digests);
             digests.extend(&reply.digests);
-            self.last_digests = reply.digests.len();
+            self.last_page_digests = reply.digests.len();
         }
         Ok(reply)
     }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_wire::{Conflicts, ErrorCode, GetReply, GetRequest, Request, Response, Sites, Watched};
+use quorate_wire::{Conflicts, ErrorCode, GetReply, GetRequest, Request, Response, Sites, WatchedRead};
 use serde::de::DeserializeOwned;
 
-use super::{Target, wait::until_changed};
+use super::{OpScope, wait::until_changed};
 use crate::{
-    call::{Effect, unexpected},
+    call::{Idempotency, unexpected_response},
     error::{Error, Result},
     ids::Context,
     sibling::{Conflict, Sibling, conflicts_of},
@@ -34,9 +34,9 @@ pub struct Got {
 }
 
 impl Got {
-    fn of(reply: GetReply) -> Self {
+    fn from_reply(reply: GetReply) -> Self {
         Self {
-            siblings: reply.siblings.into_iter().filter_map(Sibling::of).collect(),
+            siblings: reply.siblings.into_iter().filter_map(Sibling::from_version).collect(),
             context: reply.context.map(Context::from_bytes),
             version: reply.version,
             answered: reply.answered,
@@ -50,7 +50,7 @@ impl Got {
     ///
     /// If the key has siblings.
     pub fn value(&self) -> Result<Option<&Bytes>, Conflict> {
-        Ok(self.only()?.map(|sibling| &sibling.value))
+        Ok(self.single_sibling()?.map(|sibling| &sibling.value))
     }
 
     /// Decodes the value from JSON, or returns `None` if the key does not exist.
@@ -60,7 +60,7 @@ impl Got {
     /// [`Conflict`](ErrorCode::Conflict) if the key has siblings, and
     /// [`InvalidArgument`](ErrorCode::InvalidArgument) if the value is not the JSON of a `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<Option<T>> {
-        self.only()?.map(Sibling::json).transpose()
+        self.single_sibling()?.map(Sibling::json).transpose()
     }
 
     /// Returns the values that a document does not show, because a concurrent write of their field has
@@ -70,7 +70,7 @@ impl Got {
         conflicts_of(&self.siblings)
     }
 
-    fn only(&self) -> Result<Option<&Sibling>, Conflict> {
+    fn single_sibling(&self) -> Result<Option<&Sibling>, Conflict> {
         if self.siblings.len() > 1 {
             return Err(Conflict {
                 siblings: self.siblings.clone(),
@@ -85,29 +85,29 @@ impl Got {
 #[derive(Clone, Debug)]
 #[must_use = "nothing is read until it is sent"]
 pub struct Get {
-    pub(super) target: Target,
+    pub(super) scope: OpScope,
     pub(crate) request: GetRequest,
     /// True for an internal read whose values the application never sees. Later puts of the same
     /// session must not overwrite those values.
-    is_unseen: bool,
+    is_internal: bool,
 }
 
 impl Get {
-    pub(crate) fn new(target: Target, key: &[u8]) -> Self {
+    pub(crate) fn new(scope: OpScope, key: &[u8]) -> Self {
         let request = GetRequest {
-            bucket: target.bucket.clone(),
+            bucket: scope.bucket.clone(),
             key: Bytes::copy_from_slice(key),
             ..GetRequest::default()
         };
         Self {
-            target,
+            scope,
             request,
-            is_unseen: false,
+            is_internal: false,
         }
     }
 
-    pub(crate) const fn unseen(mut self) -> Self {
-        self.is_unseen = true;
+    pub(crate) const fn internal(mut self) -> Self {
+        self.is_internal = true;
         self
     }
 
@@ -140,7 +140,7 @@ impl Get {
 
     /// Sets the timeout of the read, including all retries, instead of the client's default.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
-        self.target.timeout = Some(timeout);
+        self.scope.timeout = Some(timeout);
         self
     }
 
@@ -153,7 +153,7 @@ impl Get {
     /// - [`Stale`](ErrorCode::Stale): no replica within reach has what the session has seen.
     /// - The errors of [every operation](Error#errors-of-every-operation).
     pub async fn send(self) -> Result<Got> {
-        self.reply().await.map(Got::of)
+        self.send_raw().await.map(Got::from_reply)
     }
 
     /// Reads the key only once its values differ from those of the answer with this context. Without a
@@ -166,27 +166,27 @@ impl Get {
         }
     }
 
-    pub(crate) async fn reply(self) -> Result<GetReply> {
-        let target = &self.target;
+    pub(crate) async fn send_raw(self) -> Result<GetReply> {
+        let scope = &self.scope;
         let mut request = self.request;
-        let Some(session) = &target.session else {
-            return ask(target, request).await;
+        let Some(session) = &scope.session else {
+            return send_get(scope, request).await;
         };
         let name = (
-            target.bucket.clone(),
+            scope.bucket.clone(),
             request.key.clone(),
             request.sort.clone(),
         );
         let sent = session.marks(&name);
         let seen = sent.iter().map(|mark| mark.context.as_bytes().clone());
-        request.seen = seen.collect();
-        let reply = match ask(target, request.clone()).await {
+        request.session_contexts = seen.collect();
+        let reply = match send_get(scope, request.clone()).await {
             Err(error) if !sent.is_empty() && error.code() == ErrorCode::BadContext => {
                 // The session's causal contexts are invalid because the bucket was dropped and
                 // created again. Forget them, and read again without them.
                 session.forget_record(&name);
-                request.seen = Vec::new();
-                ask(target, request).await?
+                request.session_contexts = Vec::new();
+                send_get(scope, request).await?
             }
             answer => answer?,
         };
@@ -194,9 +194,9 @@ impl Get {
         // need not remember a context for them.
         if reply.version.is_none() {
             let context = reply.context.clone().map(Context::from_bytes);
-            session.read(&name, &sent, context.as_ref())?;
-            if self.is_unseen {
-                session.unread(&name, reply.context.as_ref());
+            session.record_read(&name, &sent, context.as_ref())?;
+            if self.is_internal {
+                session.mark_unread(&name, reply.context.as_ref());
             }
         }
         Ok(reply)
@@ -225,29 +225,29 @@ impl WaitingGet {
     ///
     /// Those of [`Get::send`]; `Unavailable` only at the end of the wait.
     pub async fn send(self) -> Result<Option<Got>> {
-        Ok(self.reply().await?.map(Got::of))
+        Ok(self.send_raw().await?.map(Got::from_reply))
     }
 
-    pub(crate) async fn reply(self) -> Result<Option<GetReply>> {
-        let watched = Watched::Key {
+    pub(crate) async fn send_raw(self) -> Result<Option<GetReply>> {
+        let watched = WatchedRead::Key {
             get: self.get.request,
             unless: self.unless,
         };
-        match until_changed(&self.get.target, watched, self.wait).await? {
+        match until_changed(&self.get.scope, watched, self.wait).await? {
             Some(Response::Got(reply)) => Ok(Some(reply)),
-            Some(other) => Err(Error::of_read(unexpected(&other))),
+            Some(other) => Err(Error::from_read(unexpected_response(&other))),
             None => Ok(None),
         }
     }
 }
 
-async fn ask(target: &Target, request: GetRequest) -> Result<GetReply> {
-    let client = &target.client;
+async fn send_get(scope: &OpScope, request: GetRequest) -> Result<GetReply> {
+    let client = &scope.client;
     let request = Request::Get(request);
-    let response = client.call(request, Effect::Read, target.timeout).await;
-    let response = response.map_err(Error::of_read)?;
+    let response = client.call(request, Idempotency::Read, scope.timeout).await;
+    let response = response.map_err(Error::from_read)?;
     let Response::Got(reply) = response else {
-        return Err(Error::of_read(unexpected(&response)));
+        return Err(Error::from_read(unexpected_response(&response)));
     };
     Ok(reply)
 }

@@ -6,15 +6,15 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use quorate_wire::{KeysReply, KeysRequest, Request, Response};
 
-use super::Target;
+use super::OpScope;
 use crate::{
-    call::{Effect, unexpected},
+    call::{Idempotency, unexpected_response},
     error::{Error, Result},
     ids::Cursor,
 };
 
 /// The most keys that a node puts into a page.
-pub(super) const PAGE_MAX: u32 = 1_000;
+pub(super) const PAGE_ITEMS_MAX: u32 = 1_000;
 
 /// A listing of keys, from [`Bucket::keys`](crate::Bucket::keys).
 ///
@@ -23,7 +23,7 @@ pub(super) const PAGE_MAX: u32 = 1_000;
 #[derive(Clone, Debug)]
 #[must_use = "nothing is listed until `stream` or `page` is called"]
 pub struct Keys {
-    target: Target,
+    scope: OpScope,
     pub(crate) request: KeysRequest,
     limit: u64,
 }
@@ -41,13 +41,13 @@ pub struct KeyPage {
 }
 
 impl Keys {
-    pub(crate) fn new(target: Target) -> Self {
+    pub(crate) fn new(scope: OpScope) -> Self {
         let request = KeysRequest {
-            bucket: target.bucket.clone(),
+            bucket: scope.bucket.clone(),
             ..KeysRequest::default()
         };
         Self {
-            target,
+            scope,
             request,
             limit: u64::MAX,
         }
@@ -81,7 +81,7 @@ impl Keys {
 
     /// Sets the timeout for fetching each page, instead of the client's default.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
-        self.target.timeout = Some(timeout);
+        self.scope.timeout = Some(timeout);
         self
     }
 
@@ -117,7 +117,7 @@ impl Keys {
     /// [`Unavailable`](crate::ErrorCode::Unavailable) if too few replicas of some keys answered, and the
     /// errors of [every operation](Error#errors-of-every-operation). A limit of 0 is invalid.
     pub async fn page(&self) -> Result<KeyPage> {
-        let reply = self.reply().await?;
+        let reply = self.page_raw().await?;
         let (keys, sorts) = reply
             .items
             .into_iter()
@@ -130,16 +130,16 @@ impl Keys {
         })
     }
 
-    pub(crate) async fn reply(&self) -> Result<KeysReply> {
+    pub(crate) async fn page_raw(&self) -> Result<KeysReply> {
         let request = Request::Keys(KeysRequest {
-            limit: u32::try_from(self.limit).map_or(PAGE_MAX, |limit| limit.min(PAGE_MAX)),
+            limit: u32::try_from(self.limit).map_or(PAGE_ITEMS_MAX, |limit| limit.min(PAGE_ITEMS_MAX)),
             ..self.request.clone()
         });
-        let target = &self.target;
-        let call = target.client.call(request, Effect::Read, target.timeout);
-        let response = call.await.map_err(Error::of_read)?;
+        let scope = &self.scope;
+        let call = scope.client.call(request, Idempotency::Read, scope.timeout);
+        let response = call.await.map_err(Error::from_read)?;
         let Response::Keys(reply) = response else {
-            return Err(Error::of_read(unexpected(&response)));
+            return Err(Error::from_read(unexpected_response(&response)));
         };
         Ok(reply)
     }

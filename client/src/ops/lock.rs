@@ -15,9 +15,9 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    Target,
+    OpScope,
     get::Get,
-    wait::PAUSE,
+    wait::RETRY_PAUSE,
     write::{Delete, Put, Write},
 };
 use crate::{
@@ -26,7 +26,7 @@ use crate::{
     retry::Backoff,
 };
 
-const LEASE: Duration = Duration::from_secs(10);
+const DEFAULT_LEASE: Duration = Duration::from_secs(10);
 const LEASE_MIN: Duration = Duration::from_secs(1);
 const LEASE_MAX: Duration = Duration::from_hours(24);
 
@@ -34,7 +34,7 @@ const LEASE_MAX: Duration = Duration::from_hours(24);
 #[derive(Clone, Debug)]
 #[must_use = "nothing is locked until `acquire` is called"]
 pub struct Lock {
-    target: Target,
+    scope: OpScope,
     key: Bytes,
     holder: Bytes,
     lease: Duration,
@@ -54,12 +54,12 @@ pub struct LockGuard {
 
 /// Sends a write until its outcome is known, or can no longer be learnt. Returns the key's new version.
 /// The `permit` is for the first attempt only, so that a lock without a majority holds up nobody else.
-async fn send_until_known<Kind>(mut write: Write<Kind>, mut permit: Option<Permit>) -> Result<u64>
+async fn retry_until_definite<Kind>(mut write: Write<Kind>, mut permit: Option<Permit>) -> Result<u64>
 where
     Write<Kind>: Clone,
 {
-    write.target.client.skips_queue = true;
-    let mut backoff = Backoff::new(write.target.client.pool.seed());
+    write.scope.client.skips_queue = true;
+    let mut backoff = Backoff::new(write.scope.client.pool.rng_seed());
     loop {
         let error = match write.clone().send().await {
             Ok(written) => return Ok(written.version.unwrap_or_default()),
@@ -71,17 +71,17 @@ where
             Retry::AfterPause => {}
             Retry::AfterReading | Retry::Never => return Err(error),
         }
-        sleep(PAUSE / 2 + backoff.pause() / 2).await;
+        sleep(RETRY_PAUSE / 2 + backoff.next_delay() / 2).await;
     }
 }
 
 impl Lock {
-    pub(crate) fn new(target: Target, key: &[u8]) -> Self {
+    pub(crate) fn new(scope: OpScope, key: &[u8]) -> Self {
         Self {
-            target,
+            scope,
             key: Bytes::copy_from_slice(key),
             holder: Bytes::new(),
-            lease: LEASE,
+            lease: DEFAULT_LEASE,
         }
     }
 
@@ -99,12 +99,12 @@ impl Lock {
     }
 
     fn put(&self) -> Put {
-        Put::put(self.target.clone(), &self.key, self.holder.clone()).ttl(self.lease)
+        Put::put(self.scope.clone(), &self.key, self.holder.clone()).ttl(self.lease)
     }
 
     /// Returns until when a write that was first sent at `sent` certainly holds the lock. A tenth of the
     /// lease is left for clocks that differ, and for the holder to stop.
-    fn holds_until(&self, sent: Instant) -> Instant {
+    fn lease_deadline(&self, sent: Instant) -> Instant {
         sent + self.lease / 10 * 9
     }
 
@@ -119,7 +119,7 @@ impl Lock {
     /// range; and those errors of [every operation](Error#errors-of-every-operation) that do not pass.
     pub async fn acquire(mut self) -> Result<LockGuard> {
         if !(LEASE_MIN..=LEASE_MAX).contains(&self.lease)
-            || self.pin_bucket().await? != Mode::Strong
+            || self.pin_bucket_id().await? != Mode::Strong
         {
             return Err(Error::invalid(
                 "a lock needs a bucket in strong mode, and a lease of 1 second to 1 day",
@@ -128,12 +128,12 @@ impl Lock {
         let abandoned = CancellationToken::new();
         let _on_drop = abandoned.clone().drop_guard();
         loop {
-            let Ok(permit) = self.target.clone().admit(self.holder.len()).await else {
+            let Ok(permit) = self.scope.clone().acquire_permit(self.holder.len()).await else {
                 continue;
             };
             // If this future is dropped, the task drops its result, which releases the lock.
-            let taking = self.spawn(self.clone().take(permit, abandoned.clone()));
-            match taking.await.map_err(|_| Error::lock_lost())? {
+            let acquiring = self.spawn(self.clone().try_acquire(permit, abandoned.clone()));
+            match acquiring.await.map_err(|_| Error::lock_lost())? {
                 Ok(Some(guard)) if !guard.is_lost() => return Ok(guard),
                 Ok(_) => {}
                 Err(error)
@@ -150,13 +150,13 @@ impl Lock {
     }
 
     /// Returns the mode of the bucket, and makes all writes of the lock fail if the bucket is replaced.
-    async fn pin_bucket(&mut self) -> Result<Mode> {
+    async fn pin_bucket_id(&mut self) -> Result<Mode> {
         loop {
-            match self.target.client.admin().bucket(&self.target.bucket).await {
-                Err(error) if error.retry() == Retry::AfterPause => sleep(PAUSE).await,
+            match self.scope.client.admin().bucket(&self.scope.bucket).await {
+                Err(error) if error.retry() == Retry::AfterPause => sleep(RETRY_PAUSE).await,
                 bucket => {
                     let bucket = bucket?;
-                    self.target.client.guard = bucket.id.map(quorate_wire::WriteGuard::BucketId);
+                    self.scope.client.write_guard = bucket.id.map(quorate_wire::WriteGuard::BucketId);
                     return Ok(bucket.mode);
                 }
             }
@@ -167,12 +167,12 @@ impl Lock {
         &self,
         task: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
-        let pool = &self.target.client.pool;
-        pool.locks.spawn_on(task, &pool.runtime.handle)
+        let pool = &self.scope.client.pool;
+        pool.lock_tasks.spawn_on(task, &pool.runtime.handle)
     }
 
     /// Takes the lock if it is free. `None` if that took too long.
-    async fn take(
+    async fn try_acquire(
         self,
         permit: Option<Permit>,
         abandoned: CancellationToken,
@@ -183,7 +183,7 @@ impl Lock {
             sleep(self.lease).await;
         };
         let token = tokio::select! {
-            token = send_until_known(self.put().if_absent(), permit) => token?,
+            token = retry_until_definite(self.put().if_absent(), permit) => token?,
             () = expired => return Ok(None),
         };
         if sent.elapsed() < self.lease / 2 && !abandoned.is_cancelled() {
@@ -195,11 +195,11 @@ impl Lock {
     }
 
     async fn wait_until_free(&self) -> Result<()> {
-        let mut seen = None;
+        let mut context = None;
         loop {
-            let waiting = Get::new(self.target.clone(), &self.key).unless(&seen);
+            let waiting = Get::new(self.scope.clone(), &self.key).unless(&context);
             match waiting
-                .wait(if seen.is_none() {
+                .wait(if context.is_none() {
                     Duration::ZERO
                 } else {
                     self.lease
@@ -207,21 +207,21 @@ impl Lock {
                 .send()
                 .await
             {
-                Ok(Some(got)) if !got.siblings.is_empty() => seen = got.context,
-                Ok(None) if seen.is_some() => {}
+                Ok(Some(got)) if !got.siblings.is_empty() => context = got.context,
+                Ok(None) if context.is_some() => {}
                 Ok(_) => return Ok(()),
-                Err(error) if error.retry() == Retry::AfterPause => sleep(PAUSE).await,
+                Err(error) if error.retry() == Retry::AfterPause => sleep(RETRY_PAUSE).await,
                 Err(error) => return Err(error),
             }
         }
     }
 
     fn guard(&self, token: u64, sent: Instant) -> LockGuard {
-        let (held, held_until) = watch::channel(self.holds_until(sent));
+        let (deadline_sender, held_until) = watch::channel(self.lease_deadline(sent));
         let released = CancellationToken::new();
         let renewer = self.spawn(
             self.clone()
-                .keep_renewing(token, sent, held, released.clone()),
+                .keep_renewing(token, sent, deadline_sender, released.clone()),
         );
         LockGuard {
             token,
@@ -231,12 +231,12 @@ impl Lock {
         }
     }
 
-    /// Renews the lock until it is released. Dropping `held` tells the holder that it is over.
+    /// Renews the lock until it is released. Dropping `deadline_sender` tells the holder that it is over.
     async fn keep_renewing(
         self,
         mut version: u64,
         mut sent: Instant,
-        held: watch::Sender<Instant>,
+        deadline_sender: watch::Sender<Instant>,
         released: CancellationToken,
     ) -> Result<()> {
         loop {
@@ -244,31 +244,31 @@ impl Lock {
                 biased;
                 () = released.cancelled() => break,
                 // The holder may still be at work, so the lock stays taken until its lease ends.
-                () = self.target.client.pool.closing.cancelled() => return Err(Error::lock_lost()),
+                () = self.scope.client.pool.closing.cancelled() => return Err(Error::lock_lost()),
                 () = sleep_until(sent + self.lease / 3) => {}
             }
-            let until = self.holds_until(sent);
+            let until = self.lease_deadline(sent);
             let now = Instant::now();
             let renewal = timeout_at(
                 until,
-                send_until_known(self.put().if_version(version), None),
+                retry_until_definite(self.put().if_version(version), None),
             )
             .await;
             // A process that was paused may have renewed in time for the nodes, but not for its own promise.
             let renewal = renewal.ok().filter(|_| Instant::now() < until);
             version = renewal.ok_or_else(Error::lock_lost)??;
             sent = now;
-            held.send_replace(self.holds_until(sent));
+            deadline_sender.send_replace(self.lease_deadline(sent));
         }
-        timeout_at(self.holds_until(sent), self.delete(version))
+        timeout_at(self.lease_deadline(sent), self.delete(version))
             .await
             .map_err(|_| Error::lock_lost())?
     }
 
     /// Deletes only this holder's version: after the lease, another one may have the lock.
     async fn delete(&self, version: u64) -> Result<()> {
-        send_until_known(
-            Delete::delete(self.target.clone(), &self.key).if_version(version),
+        retry_until_definite(
+            Delete::delete(self.scope.clone(), &self.key).if_version(version),
             None,
         )
         .await

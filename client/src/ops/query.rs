@@ -5,14 +5,14 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use quorate_wire::{
-    Conflicts, ErrorCode, FoundItem, QueryReply, QueryRequest, Range, Request, Response, Source,
-    Watched,
+    Conflicts, ErrorCode, QueryItem, QueryReply, QueryRequest, QueryRange, Request, Response, QuerySource,
+    WatchedRead,
 };
 use serde::de::DeserializeOwned;
 
-use super::{Target, batch::Batch, keys::PAGE_MAX, wait::until_changed, write::Delete};
+use super::{OpScope, batch::Batch, keys::PAGE_ITEMS_MAX, wait::until_changed, write::Delete};
 use crate::{
-    call::{Effect, unexpected},
+    call::{Idempotency, unexpected_response},
     error::{Error, Result},
     ids::{Context, Cursor},
     sibling::{Conflict, Sibling, conflicts_of},
@@ -49,7 +49,7 @@ impl Item {
     ///
     /// If the item has siblings.
     pub fn value(&self) -> Result<&Bytes, Conflict> {
-        Ok(&self.only()?.value)
+        Ok(&self.single_sibling()?.value)
     }
 
     /// Decodes the value from JSON.
@@ -59,7 +59,7 @@ impl Item {
     /// [`Conflict`](ErrorCode::Conflict) if the item has siblings, and
     /// [`InvalidArgument`](ErrorCode::InvalidArgument) if the value is not the JSON of a `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
-        self.only()?.json()
+        self.single_sibling()?.json()
     }
 
     /// Returns the [conflicts](crate::Got::conflicts) of a document.
@@ -67,7 +67,7 @@ impl Item {
         conflicts_of(&self.siblings)
     }
 
-    fn only(&self) -> Result<&Sibling, Conflict> {
+    fn single_sibling(&self) -> Result<&Sibling, Conflict> {
         match &self.siblings[..] {
             [only] => Ok(only),
             several => Err(Conflict {
@@ -98,20 +98,20 @@ pub struct ItemPage {
 #[derive(Clone, Debug)]
 #[must_use = "nothing is read until `next`, `page` or another method asks for items"]
 pub struct Query {
-    target: Target,
+    scope: OpScope,
     request: QueryRequest,
     /// How many more items are wanted.
     limit: u64,
     /// The items that `next` has fetched and not returned.
-    fetched: VecDeque<Item>,
+    buffered: VecDeque<Item>,
 }
 
 impl Query {
-    pub(crate) fn new(target: Target, source: Source) -> Self {
+    pub(crate) fn new(scope: OpScope, source: QuerySource) -> Self {
         let request = QueryRequest {
-            bucket: target.bucket.clone(),
+            bucket: scope.bucket.clone(),
             source,
-            range: Range::default(),
+            range: QueryRange::default(),
             reverse: false,
             cursor: Bytes::new(),
             limit: 0,
@@ -119,10 +119,10 @@ impl Query {
             timeout_ms: 0,
         };
         Self {
-            target,
+            scope,
             request,
             limit: u64::MAX,
-            fetched: VecDeque::new(),
+            buffered: VecDeque::new(),
         }
     }
 
@@ -184,7 +184,7 @@ impl Query {
 
     /// Sets the timeout for each page, instead of the client's default.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
-        self.target.timeout = Some(timeout);
+        self.scope.timeout = Some(timeout);
         self
     }
 
@@ -199,7 +199,7 @@ impl Query {
     /// - The errors of [every operation](Error#errors-of-every-operation). A limit of 0, a lower bound
     ///   above the upper one, and the cursor of another query are invalid.
     pub async fn page(&self) -> Result<ItemPage> {
-        self.reply().await.map(|reply| self.page_of(reply))
+        self.page_raw().await.map(|reply| self.page_of(reply))
     }
 
     /// Fetches the page as soon as its items differ from those of `seen`, an earlier result of this query.
@@ -212,27 +212,27 @@ impl Query {
     ///
     /// Those of [`page`](Self::page); `Unavailable` only at the end of the wait.
     pub async fn changed(&self, seen: &ItemPage, wait: Duration) -> Result<Option<ItemPage>> {
-        let watched = Watched::Items {
+        let watched = WatchedRead::Items {
             query: self.next_request(),
             unless: seen.digest,
         };
-        match until_changed(&self.target, watched, wait).await? {
-            Some(Response::Found(reply)) => Ok(Some(self.page_of(reply))),
-            Some(other) => Err(Error::of_read(unexpected(&other))),
+        match until_changed(&self.scope, watched, wait).await? {
+            Some(Response::Query(reply)) => Ok(Some(self.page_of(reply))),
+            Some(other) => Err(Error::from_read(unexpected_response(&other))),
             None => Ok(None),
         }
     }
 
     fn page_of(&self, reply: QueryReply) -> ItemPage {
-        let item = |found: FoundItem| Item {
-            siblings: found.siblings.into_iter().filter_map(Sibling::of).collect(),
-            context: Context::from_bytes(found.context),
-            version: found.version,
+        let item = |hit: QueryItem| Item {
+            siblings: hit.siblings.into_iter().filter_map(Sibling::from_version).collect(),
+            context: Context::from_bytes(hit.context),
+            version: hit.version,
             key: match &self.request.source {
-                Source::Items(key) => key.clone(),
-                Source::Index(_) => found.key,
+                QuerySource::Items(key) => key.clone(),
+                QuerySource::Index(_) => hit.key,
             },
-            sort: found.sort,
+            sort: hit.sort,
         };
         ItemPage {
             items: reply.items.into_iter().map(item).collect(),
@@ -244,13 +244,13 @@ impl Query {
 
     /// Returns the next item, and fetches pages as needed. After an error, the next call tries again.
     pub async fn next(&mut self) -> Option<Result<Item>> {
-        while self.fetched.is_empty() {
+        while self.buffered.is_empty() {
             match self.next_page().await {
-                Ok(items) => self.fetched = items?.into(),
+                Ok(items) => self.buffered = items?.into(),
                 Err(error) => return Some(Err(error)),
             }
         }
-        self.fetched.pop_front().map(Ok)
+        self.buffered.pop_front().map(Ok)
     }
 
     /// Returns the items as a stream, which ends after its first error.
@@ -291,7 +291,7 @@ impl Query {
     ///
     /// Those of [`delete`](Self::delete).
     pub async fn delete_with(mut self, mut progress: impl FnMut(u64)) -> Result<u64> {
-        let Range {
+        let QueryRange {
             prefix, from, to, ..
         } = &self.request.range;
         if [prefix, from, to]
@@ -307,7 +307,7 @@ impl Query {
         let mut count = 0;
         while let Some(items) = self.next_page().await? {
             let delete = |item: &Item| {
-                let delete = Delete::delete(self.target.clone(), &item.key);
+                let delete = Delete::delete(self.scope.clone(), &item.key);
                 delete.sort(&item.sort).context(&item.context)
             };
             // An index may list one key under several terms.
@@ -323,7 +323,7 @@ impl Query {
                     // The strong item has been written since it was read.
                     Err(error) if item.version.is_some() && error.code() == ErrorCode::Conflict => {
                     }
-                    Err(error) => return Err(error.not_repeatable()),
+                    Err(error) => return Err(error.without_op_id()),
                 }
             }
             progress(count);
@@ -333,8 +333,8 @@ impl Query {
 
     /// Returns what `next` has left of its page, or else fetches the next one. `None` at the end.
     async fn next_page(&mut self) -> Result<Option<Vec<Item>>> {
-        if !self.fetched.is_empty() {
-            return Ok(Some(std::mem::take(&mut self.fetched).into()));
+        if !self.buffered.is_empty() {
+            return Ok(Some(std::mem::take(&mut self.buffered).into()));
         }
         if self.limit == 0 {
             return Ok(None);
@@ -348,18 +348,18 @@ impl Query {
 
     fn next_request(&self) -> QueryRequest {
         QueryRequest {
-            limit: u32::try_from(self.limit).map_or(PAGE_MAX, |limit| limit.min(PAGE_MAX)),
+            limit: u32::try_from(self.limit).map_or(PAGE_ITEMS_MAX, |limit| limit.min(PAGE_ITEMS_MAX)),
             ..self.request.clone()
         }
     }
 
-    pub(crate) async fn reply(&self) -> Result<QueryReply> {
+    pub(crate) async fn page_raw(&self) -> Result<QueryReply> {
         let request = Request::Query(self.next_request());
-        let target = &self.target;
-        let call = target.client.call(request, Effect::Read, target.timeout);
-        let response = call.await.map_err(Error::of_read)?;
-        let Response::Found(reply) = response else {
-            return Err(Error::of_read(unexpected(&response)));
+        let scope = &self.scope;
+        let call = scope.client.call(request, Idempotency::Read, scope.timeout);
+        let response = call.await.map_err(Error::from_read)?;
+        let Response::Query(reply) = response else {
+            return Err(Error::from_read(unexpected_response(&response)));
         };
         Ok(reply)
     }

@@ -7,7 +7,7 @@ use quorate_wire::{ErrorCode, WriteBasis};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    Target,
+    OpScope,
     get::Get,
     write::{Put, Written},
 };
@@ -27,29 +27,29 @@ use crate::{
 #[derive(Clone, Debug)]
 #[must_use = "nothing is updated until it is sent"]
 pub struct Update<Merge> {
-    target: Target,
+    scope: OpScope,
     get: Get,
     put: Put,
     merge: Merge,
-    keeps_type: bool,
+    keeps_content_type: bool,
     /// True if a document's expiry is left to the node, as in a patch.
     is_edit: bool,
 }
 
 impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
-    pub(crate) fn new(target: Target, key: &[u8], merge: Merge) -> Self {
+    pub(crate) fn new(scope: OpScope, key: &[u8], merge: Merge) -> Self {
         Self {
-            get: Get::new(target.clone(), key).unseen(),
-            put: Put::put(target.clone(), key, Bytes::new()),
-            target,
+            get: Get::new(scope.clone(), key).internal(),
+            put: Put::put(scope.clone(), key, Bytes::new()),
+            scope,
             merge,
-            keeps_type: true,
+            keeps_content_type: true,
             is_edit: false,
         }
     }
 
     /// Sets the media type for the case that the old value has none.
-    pub(crate) fn default_type(mut self, content_type: quorate_wire::ContentType) -> Self {
+    pub(crate) fn default_content_type(mut self, content_type: quorate_wire::ContentType) -> Self {
         self.put = self.put.content_type(content_type);
         self
     }
@@ -91,7 +91,7 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         mut self,
         content_type: impl Into<Option<quorate_wire::ContentType>>,
     ) -> Self {
-        self.keeps_type = false;
+        self.keeps_content_type = false;
         self.put = self.put.content_type(content_type);
         self
     }
@@ -110,17 +110,17 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
 
     /// Sets the timeout of the whole update, with all its reads and writes, instead of the client's default.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
-        self.target.timeout = Some(timeout);
+        self.scope.timeout = Some(timeout);
         self
     }
 
     /// Returns the write that replaces `siblings`, still without its value.
-    fn successor(&self, siblings: &[Sibling]) -> Put {
+    fn replacement_put(&self, siblings: &[Sibling]) -> Put {
         let mut put = self.put.clone();
         let Some(newest) = siblings.iter().max_by_key(|sibling| sibling.written_at) else {
             return put;
         };
-        if self.keeps_type && newest.content_type.is_some() {
+        if self.keeps_content_type && newest.content_type.is_some() {
             put = put.content_type(newest.content_type.clone());
         }
         if put.request.ttl_ms.is_some() || self.is_edit && newest.is_document() {
@@ -145,22 +145,22 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
     /// the timeout. After [`UnknownOutcome`](ErrorCode::UnknownOutcome), read the key: another update
     /// might merge with the result of this one, and so apply its change twice.
     pub async fn send(mut self) -> Result<Written> {
-        let _permit = self.target.admit(0).await?;
-        self.get.target = self.target.clone();
-        self.put.target = self.target.clone();
-        let client = &self.target.client;
-        let deadline = Instant::now() + client.timeout(self.target.timeout);
+        let _permit = self.scope.acquire_permit(0).await?;
+        self.get.scope = self.scope.clone();
+        self.put.scope = self.scope.clone();
+        let client = &self.scope.client;
+        let deadline = Instant::now() + client.timeout(self.scope.timeout);
         let left = || deadline.saturating_duration_since(Instant::now());
-        let mut backoff = Backoff::new(client.pool.seed());
+        let mut backoff = Backoff::new(client.pool.rng_seed());
         loop {
             let began = Instant::now();
             let got = self.get.clone().timeout(left()).send().await?;
-            let mut put = self.successor(&got.siblings);
+            let mut put = self.replacement_put(&got.siblings);
             put.request.value = Some((self.merge)(&got.siblings)?);
             let checked = put.clone().if_match(&got.context);
             // With w = 1 the check needs every replica, so leave time for a write without it.
-            let share = if put.request.w == Some(1) { 2 } else { 1 };
-            let mut result = checked.timeout(left() / share).send().await;
+            let divisor = if put.request.w == Some(1) { 2 } else { 1 };
+            let mut result = checked.timeout(left() / divisor).send().await;
             let is_unchecked =
                 matches!(&result, Err(error) if error.code() == ErrorCode::Unavailable);
             if is_unchecked && got.version.is_none() && left() > began.elapsed() {
@@ -168,12 +168,12 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
                 // check only makes siblings rarer, so write without it.
                 result = put.context(&got.context).timeout(left()).send().await;
             }
-            let is_overtaken = matches!(&result, Err(error) if error.code() == ErrorCode::Conflict);
+            let is_conflict = matches!(&result, Err(error) if error.code() == ErrorCode::Conflict);
             // Retry a conflict only if there is time for a whole read and write. A write that the
             // deadline interrupts would report an unknown outcome instead of a definite conflict.
-            let pause = backoff.pause();
-            if !is_overtaken || left() < pause + 2 * began.elapsed() {
-                return result.map_err(Error::not_repeatable);
+            let pause = backoff.next_delay();
+            if !is_conflict || left() < pause + 2 * began.elapsed() {
+                return result.map_err(Error::without_op_id);
             }
             sleep(pause).await;
         }

@@ -7,14 +7,14 @@ use std::{
 
 use bytes::Bytes;
 use quorate_wire::{
-    Condition, ContentType, GetReply, Request, Response, Sites, Update, Version, WriteBasis,
+    Condition, ContentType, GetReply, Request, Response, Sites, UpdateKind, Version, WriteBasis,
     WriteReply, WriteRequest,
 };
 use tokio::time::Instant;
 
-use super::{Target, get::Get, millis};
+use super::{OpScope, get::Get, millis_ceil};
 use crate::{
-    call::{Effect, unexpected},
+    call::{Idempotency, unexpected_response},
     document,
     error::{Error, Result},
     ids::{Context, OpId},
@@ -93,7 +93,7 @@ impl Written {
         let mut conflicting = Vec::new();
         let document = merged_document(&reply)
             .cloned()
-            .and_then(Sibling::of)
+            .and_then(Sibling::from_version)
             .map(Box::new);
         if has_other_values(&reply, op_id, value.as_ref()) {
             // The reply omits the value that this write sent, so fill it in from the request.
@@ -101,7 +101,7 @@ impl Written {
                 version.value = version.value.or_else(|| value.clone());
                 version
             });
-            conflicting.extend(versions.filter_map(Sibling::of));
+            conflicting.extend(versions.filter_map(Sibling::from_version));
         }
         Self {
             durable_on: reply.durable_on,
@@ -131,7 +131,7 @@ fn merged_document(reply: &WriteReply) -> Option<&Version> {
 /// True if the context of the reply covers anything besides the value that was `sent`.
 fn has_other_values(reply: &WriteReply, op_id: OpId, sent: Option<&Bytes>) -> bool {
     if let Some(merged) = merged_document(reply).and_then(|version| version.value.as_ref()) {
-        return !sent.is_some_and(|sent| document::is_same(sent, merged));
+        return !sent.is_some_and(|sent| document::is_equivalent(sent, merged));
     }
     let mut values = reply.siblings.iter().filter(|version| !version.tombstone);
     reply.version.is_none()
@@ -144,7 +144,7 @@ fn has_other_values(reply: &WriteReply, op_id: OpId, sent: Option<&Bytes>) -> bo
 #[derive(Clone, Debug)]
 #[must_use = "nothing is written until it is sent"]
 pub struct Write<Kind> {
-    pub(super) target: Target,
+    pub(super) scope: OpScope,
     pub(crate) request: WriteRequest,
     pub(crate) op_id: Option<OpId>,
     /// True for a delete that reads the key if it has neither a context nor a condition.
@@ -153,16 +153,16 @@ pub struct Write<Kind> {
     has_own_context: bool,
     /// True if a later builder call would silently cancel a condition such as `if_match`. `send` then
     /// refuses the write.
-    is_contradictory: bool,
+    has_conflicting_conditions: bool,
     kind: PhantomData<Kind>,
 }
 
 impl Put {
-    pub(crate) fn put(target: Target, key: &[u8], value: Bytes) -> Self {
-        Self::new(target, key, Some(value))
+    pub(crate) fn put(scope: OpScope, key: &[u8], value: Bytes) -> Self {
+        Self::new(scope, key, Some(value))
     }
 
-    pub(crate) const fn applied_as(mut self, update: Update) -> Self {
+    pub(crate) const fn with_update_kind(mut self, update: UpdateKind) -> Self {
         self.request.update = update;
         self
     }
@@ -178,13 +178,13 @@ impl Put {
     ///
     /// Nodes refuse a write with a ttl until a majority of them has compared their clocks.
     pub fn ttl(self, ttl: Duration) -> Self {
-        self.expiry(Some(millis(ttl)), None)
+        self.expiry(Some(millis_ceil(ttl)), None)
     }
 
     /// Lets the value expire at this moment of the cluster's time, instead of after a ttl.
     pub fn expires_at(self, moment: SystemTime) -> Self {
         let since_epoch = moment.duration_since(SystemTime::UNIX_EPOCH);
-        self.expiry(None, Some(millis(since_epoch.unwrap_or_default()).max(1)))
+        self.expiry(None, Some(millis_ceil(since_epoch.unwrap_or_default()).max(1)))
     }
 
     /// Keeps the value for ever, even if the bucket has a ttl.
@@ -200,8 +200,8 @@ impl Put {
 }
 
 impl Delete {
-    pub(crate) fn delete(target: Target, key: &[u8]) -> Self {
-        Self::new(target, key, None)
+    pub(crate) fn delete(scope: OpScope, key: &[u8]) -> Self {
+        Self::new(scope, key, None)
     }
 
     /// Deletes without reading the key first. That saves a round trip in buckets that keep one value
@@ -215,20 +215,20 @@ impl Delete {
 }
 
 impl<Kind> Write<Kind> {
-    fn new(target: Target, key: &[u8], value: Option<Bytes>) -> Self {
+    fn new(scope: OpScope, key: &[u8], value: Option<Bytes>) -> Self {
         Self {
             reads_first: value.is_none(),
             request: WriteRequest {
-                bucket: target.bucket.clone(),
+                bucket: scope.bucket.clone(),
                 key: Bytes::copy_from_slice(key),
                 value,
-                guard: target.client.guard,
+                guard: scope.client.write_guard,
                 ..WriteRequest::default()
             },
-            target,
+            scope,
             op_id: None,
             has_own_context: false,
-            is_contradictory: false,
+            has_conflicting_conditions: false,
             kind: PhantomData,
         }
     }
@@ -245,7 +245,7 @@ impl<Kind> Write<Kind> {
     /// `None` requires a missing key.
     pub fn context<'a>(mut self, context: impl Into<Option<&'a Context>>) -> Self {
         let context = context.into();
-        self.is_contradictory |= self.request.condition == Condition::IfMatch;
+        self.has_conflicting_conditions |= self.request.condition == Condition::IfMatch;
         self.request.context = context.map(|context| context.as_bytes().clone());
         self.request.basis = match context {
             None => Some(WriteBasis::MissingKey),
@@ -287,16 +287,16 @@ impl<Kind> Write<Kind> {
         let Some(context) = context.into() else {
             return self.if_absent();
         };
-        self.context(context).only_if(Condition::IfMatch)
+        self.context(context).with_condition(Condition::IfMatch)
     }
 
     /// Writes only if the key has no value. This is exact only in strong buckets.
     pub fn if_absent(self) -> Self {
-        self.only_if(Condition::IfAbsent)
+        self.with_condition(Condition::IfAbsent)
     }
 
-    fn only_if(mut self, condition: Condition) -> Self {
-        self.is_contradictory |= ![Condition::None, condition].contains(&self.request.condition);
+    fn with_condition(mut self, condition: Condition) -> Self {
+        self.has_conflicting_conditions |= ![Condition::None, condition].contains(&self.request.condition);
         self.request.condition = condition;
         self.reads_first = false;
         self
@@ -358,7 +358,7 @@ impl<Kind> Write<Kind> {
 
     /// Sets the timeout of the write, including all retries, instead of the client's default.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
-        self.target.timeout = Some(timeout);
+        self.scope.timeout = Some(timeout);
         self
     }
 
@@ -378,18 +378,18 @@ impl<Kind> Write<Kind> {
     /// - The errors of [every operation](Error#errors-of-every-operation).
     pub async fn send(self) -> Result<Written> {
         let value = self.request.value.clone();
-        let (reply, op_id) = self.reply().await?;
+        let (reply, op_id) = self.send_raw().await?;
         Ok(Written::new(reply, op_id, value))
     }
 
-    pub(crate) async fn reply(mut self) -> Result<(WriteReply, OpId)> {
-        if self.is_contradictory {
+    pub(crate) async fn send_raw(mut self) -> Result<(WriteReply, OpId)> {
+        if self.has_conflicting_conditions {
             return Err(Error::invalid(
                 "a write can have only one condition, and if_match already sets its context; \
                  nothing was applied",
             ));
         }
-        let session = self.target.session.clone();
+        let session = self.scope.session.clone();
         let name = |request: &WriteRequest| {
             (
                 request.bucket.clone(),
@@ -399,53 +399,53 @@ impl<Kind> Write<Kind> {
         };
         if session
             .as_ref()
-            .is_some_and(|session| !session.has_room(&name(&self.request)))
+            .is_some_and(|session| !session.can_begin_write(&name(&self.request)))
         {
             // The session holds too many causal contexts for this key, one for each concurrent write.
             // A read merges them into one.
-            Box::pin(self.read()).await?;
+            Box::pin(self.read_before_write()).await?;
         }
-        let begun = session.map(|session| session.begin(name(&self.request)));
-        let writing = begun.transpose()?;
+        let begun = session.map(|session| session.begin_write(name(&self.request)));
+        let session_write = begun.transpose()?;
         // With the session's context, a patch would conflict with writes that have ended since its last read.
-        let is_patch = self.request.update == Update::Patch;
+        let is_patch = self.request.update == UpdateKind::Patch;
         if !self.has_own_context
             && !is_patch
             && self.request.condition != Condition::IfAbsent
-            && let Some(writing) = &writing
-            && let Some(seen) = &writing.context_for(self.op_id)
+            && let Some(session_write) = &session_write
+            && let Some(context) = &session_write.context_for(self.op_id)
         {
-            self = self.context(seen);
+            self = self.context(context);
         }
         // A session's context is from before the queue, and the date in the id from after it.
         let bytes = self.request.value.as_ref().map_or(0, Bytes::len);
-        let _permit = self.target.admit(bytes).await?;
+        let _permit = self.scope.acquire_permit(bytes).await?;
         if self.reads_first {
-            Box::pin(self.learn_what_to_delete()).await?;
+            Box::pin(self.read_delete_context()).await?;
         }
         let sent = self.request.context.clone().map(Context::from_bytes);
         let value = self.request.value.clone();
         // A caller that has read nothing must not replace a document that was written meanwhile.
-        let has_read_nothing = sent.is_none() && (self.has_own_context || writing.is_some());
+        let has_read_nothing = sent.is_none() && (self.has_own_context || session_write.is_some());
         self.request.blind |=
-            has_read_nothing && value.is_some() && self.request.update == Update::Set;
+            has_read_nothing && value.is_some() && self.request.update == UpdateKind::Set;
         self.request.blind |=
-            has_read_nothing && self.has_own_context && self.request.update == Update::Patch;
-        let result = self.ask().await;
-        if let (Some(writing), Err(error)) = (&writing, &result) {
+            has_read_nothing && self.has_own_context && self.request.update == UpdateKind::Patch;
+        let result = self.send_request().await;
+        if let (Some(session_write), Err(error)) = (&session_write, &result) {
             // Remember the causal context under this operation id: if the caller repeats the failed
             // write, it must send the same context.
-            writing.context_for(error.op_id());
+            session_write.context_for(error.op_id());
             if error.code() == crate::ErrorCode::BadContext {
-                writing.forget_if_sent(sent.as_ref());
+                session_write.forget_rejected_context(sent.as_ref());
             }
         }
         let (reply, op_id) = result?;
-        if let Some(writing) = writing.filter(|_| reply.version.is_none()) {
+        if let Some(session_write) = session_write.filter(|_| reply.version.is_none()) {
             if is_patch {
-                writing.retire_contexts();
+                session_write.mark_all_unread();
             }
-            writing.wrote(
+            session_write.record_ack(
                 sent.as_ref(),
                 &reply,
                 has_other_values(&reply, op_id, value.as_ref()),
@@ -455,22 +455,22 @@ impl<Kind> Write<Kind> {
     }
 
     /// Reads the key before the write. The time that the read takes is deducted from an explicit timeout.
-    async fn read(&mut self) -> Result<GetReply> {
-        let target = &mut self.target;
+    async fn read_before_write(&mut self) -> Result<GetReply> {
+        let scope = &mut self.scope;
         let began = Instant::now();
-        let mut get = Get::new(target.clone(), &self.request.key)
+        let mut get = Get::new(scope.clone(), &self.request.key)
             .sort(&self.request.sort)
-            .unseen();
+            .internal();
         get.request.sites = self.request.sites;
-        let reply = get.reply().await;
-        if let Timeout::Explicit(limit) = target.client.limit(target.timeout) {
-            target.timeout = Some(limit.saturating_sub(began.elapsed()));
+        let reply = get.send_raw().await;
+        if let Timeout::Explicit(limit) = scope.client.effective_timeout(scope.timeout) {
+            scope.timeout = Some(limit.saturating_sub(began.elapsed()));
         }
         reply
     }
 
-    async fn learn_what_to_delete(&mut self) -> Result<()> {
-        let read = self.read().await.map_err(Error::before_delete)?;
+    async fn read_delete_context(&mut self) -> Result<()> {
+        let read = self.read_before_write().await.map_err(Error::with_delete_advice)?;
         if read.version.is_some() {
             // A key in a strong bucket has a single value, so deleting it needs no causal context.
             self.reads_first = false;
@@ -487,8 +487,8 @@ impl<Kind> Write<Kind> {
         Ok(())
     }
 
-    async fn ask(mut self) -> Result<(WriteReply, OpId)> {
-        let client = &self.target.client;
+    async fn send_request(mut self) -> Result<(WriteReply, OpId)> {
+        let client = &self.scope.client;
         self.request.op_id = self.op_id.map(OpId::to_bytes).unwrap_or_default();
         // A delete that read the key first cannot be repeated exactly: the caller never sees the
         // causal context from that read.
@@ -500,15 +500,15 @@ impl<Kind> Write<Kind> {
         } else {
             Request::Delete(self.request)
         };
-        let timeout = self.target.timeout;
+        let timeout = self.scope.timeout;
         let (op_id, answer) = match self.op_id {
-            Some(id) => (id, client.call(request, Effect::Idempotent, timeout).await),
+            Some(id) => (id, client.call(request, Idempotency::Idempotent, timeout).await),
             None => client.call_with_new_id(request, timeout).await,
         };
-        let failed = |body| Error::of_write(body, is_repeatable.then_some(op_id));
+        let failed = |body| Error::from_write(body, is_repeatable.then_some(op_id));
         let response = answer.map_err(failed)?;
         let Response::Written(reply) = response else {
-            return Err(failed(unexpected(&response)));
+            return Err(failed(unexpected_response(&response)));
         };
         Ok((reply, op_id))
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use lru::LruCache;
 
 use crate::ids::{Context, OpId};
-use quorate_wire::{SeenKey, request::SEEN_MAX};
+use quorate_wire::{KeyContexts, request::SESSION_CONTEXTS_MAX};
 
 /// A bucket, a key and a sort key.
 pub(crate) type BucketKey = (String, Bytes, Bytes);
@@ -20,17 +20,17 @@ pub(crate) type BucketKey = (String, Bytes, Bytes);
 pub(crate) struct Mark {
     pub(crate) context: Context,
     /// True if the key's replicas have the versions in this context; false if perhaps only fallbacks do.
-    pub(crate) settled: bool,
+    pub(crate) on_owners: bool,
     /// True if the context covers values that the application has not seen. No write may replace them.
-    pub(crate) unread: bool,
+    pub(crate) has_unread_values: bool,
 }
 
 /// The causal contexts that a session has seen for one key: the lower bound for its later reads.
 #[derive(Debug, Default)]
-struct Floor {
+struct KeyState {
     marks: Vec<Mark>,
     /// The number of writes to this key in progress. Each will add a causal context when it is acknowledged.
-    writing: usize,
+    writes_in_flight: usize,
 }
 
 /// The error of a read that misses versions which the session has seen.
@@ -40,52 +40,52 @@ pub(crate) struct StaleRead;
 /// The error of a write to a key for which the session holds too many causal contexts. A read must
 /// merge them first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Full;
+pub(crate) struct TooManyContexts;
 
 /// All keys and contexts of a session.
 #[derive(Debug)]
-pub(crate) struct Seen {
-    floors: LruCache<BucketKey, Floor>,
+pub(crate) struct ContextCache {
+    keys: LruCache<BucketKey, KeyState>,
     /// By operation id, the causal context of a write's first attempt. A repeat must send the same context.
-    attempts: LruCache<OpId, Option<Context>>,
+    contexts_by_op_id: LruCache<OpId, Option<Context>>,
 }
 
-impl Seen {
+impl ContextCache {
     pub(crate) fn new(keys_max: NonZeroUsize) -> Self {
         // `LruCache::new` would allocate for all keys at once, and most sessions see few.
-        let mut floors = LruCache::unbounded();
-        let mut attempts = LruCache::unbounded();
-        floors.resize(keys_max);
-        attempts.resize(keys_max);
-        Self { floors, attempts }
+        let mut keys = LruCache::unbounded();
+        let mut contexts_by_op_id = LruCache::unbounded();
+        keys.resize(keys_max);
+        contexts_by_op_id.resize(keys_max);
+        Self { keys, contexts_by_op_id }
     }
 
     /// Returns the causal context of the first attempt with this operation id. If this is the first
     /// attempt, stores `context` and returns it.
-    pub(crate) fn first_context(&mut self, id: OpId, context: Option<Context>) -> Option<Context> {
-        self.attempts.get_or_insert(id, || context).clone()
+    pub(crate) fn first_attempt_context(&mut self, id: OpId, context: Option<Context>) -> Option<Context> {
+        self.contexts_by_op_id.get_or_insert(id, || context).clone()
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.floors.len()
+        self.keys.len()
     }
 
     /// Returns the causal contexts seen for a key. The next read must be at least as new as each of them.
     pub(crate) fn marks(&mut self, name: &BucketKey) -> Vec<Mark> {
-        let floor = self.floors.get(name);
-        floor.map(|floor| floor.marks.clone()).unwrap_or_default()
+        let state = self.keys.get(name);
+        state.map(|state| state.marks.clone()).unwrap_or_default()
     }
 
     /// Records the causal context that a read returned. It replaces `sent`, the contexts that were
     /// sent with that read.
-    pub(crate) fn read(
+    pub(crate) fn record_read(
         &mut self,
         name: &BucketKey,
         sent: &[Mark],
         context: Option<&Context>,
     ) -> Result<(), StaleRead> {
         let Some(context) = context else {
-            if sent.iter().any(|mark| !mark.settled) {
+            if sent.iter().any(|mark| !mark.on_owners) {
                 return Err(StaleRead);
             }
             // All replicas agree that the key is unknown: it was deleted, and its tombstone
@@ -95,56 +95,56 @@ impl Seen {
         };
         let mark = Mark {
             context: context.clone(),
-            settled: true,
-            unread: false,
+            on_owners: true,
+            has_unread_values: false,
         };
         self.replace(name, sent, Some(mark));
         Ok(())
     }
 
     /// Records that the application never saw the values that this causal context covers.
-    pub(crate) fn unread(&mut self, name: &BucketKey, context: Option<&Bytes>) {
+    pub(crate) fn mark_unread(&mut self, name: &BucketKey, context: Option<&Bytes>) {
         let marks = self
-            .floors
+            .keys
             .get_mut(name)
             .into_iter()
-            .flat_map(|floor| &mut floor.marks);
+            .flat_map(|state| &mut state.marks);
         for mark in marks {
-            mark.unread |= Some(mark.context.as_bytes()) == context;
+            mark.has_unread_values |= Some(mark.context.as_bytes()) == context;
         }
     }
 
     /// Returns true if one more write keeps the key's causal contexts within the number that a read
     /// may carry.
-    pub(crate) fn has_room(&self, name: &BucketKey) -> bool {
-        let floor = self.floors.peek(name);
-        floor.is_none_or(|floor| floor.marks.len() + floor.writing < SEEN_MAX)
+    pub(crate) fn can_begin_write(&self, name: &BucketKey) -> bool {
+        let state = self.keys.peek(name);
+        state.is_none_or(|state| state.marks.len() + state.writes_in_flight < SESSION_CONTEXTS_MAX)
     }
 
     /// Counts a write to this key as in progress, and returns the causal context to send with it, if any.
-    pub(crate) fn register_write(&mut self, name: &BucketKey) -> Result<Option<Context>, Full> {
-        if !self.has_room(name) {
-            return Err(Full);
+    pub(crate) fn register_write(&mut self, name: &BucketKey) -> Result<Option<Context>, TooManyContexts> {
+        if !self.can_begin_write(name) {
+            return Err(TooManyContexts);
         }
-        let floor = self.touch(name);
-        floor.writing += 1;
-        let read = floor.marks.iter().rfind(|mark| !mark.unread);
+        let state = self.touch(name);
+        state.writes_in_flight += 1;
+        let read = state.marks.iter().rfind(|mark| !mark.has_unread_values);
         Ok(read.map(|mark| mark.context.clone()))
     }
 
     /// Stops counting a write to this key as in progress, whatever its outcome.
     pub(crate) fn end_write(&mut self, name: &BucketKey) {
-        if let Some(floor) = self.floors.get_mut(name) {
-            floor.writing = floor.writing.saturating_sub(1);
-            if floor.marks.is_empty() && floor.writing == 0 {
+        if let Some(state) = self.keys.get_mut(name) {
+            state.writes_in_flight = state.writes_in_flight.saturating_sub(1);
+            if state.marks.is_empty() && state.writes_in_flight == 0 {
                 self.forget(name);
             }
         }
     }
 
     /// Records the acknowledgement of a write: the new context replaces the one that was sent.
-    pub(crate) fn wrote(&mut self, name: &BucketKey, sent: Option<&Context>, mark: Mark) {
-        let old = self.floors.get(name).map(|floor| &floor.marks[..]);
+    pub(crate) fn record_write(&mut self, name: &BucketKey, sent: Option<&Context>, mark: Mark) {
+        let old = self.keys.get(name).map(|state| &state.marks[..]);
         let old = old.unwrap_or_default().iter();
         let replaced: Vec<Mark> = old
             .filter(|mark| Some(&mark.context) == sent)
@@ -154,42 +154,42 @@ impl Seen {
     }
 
     pub(crate) fn forget(&mut self, name: &BucketKey) {
-        self.floors.pop(name);
+        self.keys.pop(name);
     }
 
     fn replace(&mut self, name: &BucketKey, old: &[Mark], new: Option<Mark>) {
-        if new.is_none() && !self.floors.contains(name) {
+        if new.is_none() && !self.keys.contains(name) {
             return;
         }
-        let floor = self.touch(name);
-        floor.marks.retain(|mark| !old.contains(mark));
+        let state = self.touch(name);
+        state.marks.retain(|mark| !old.contains(mark));
         if let Some(new) = new
-            && !floor.marks.contains(&new)
+            && !state.marks.contains(&new)
         {
-            floor.marks.push(new);
+            state.marks.push(new);
         }
-        if floor.marks.is_empty() && floor.writing == 0 {
+        if state.marks.is_empty() && state.writes_in_flight == 0 {
             self.forget(name);
         }
     }
 
     /// Returns the session's state for a key, and marks the key as the most recently used.
-    fn touch(&mut self, name: &BucketKey) -> &mut Floor {
-        self.floors.get_or_insert_mut(name.clone(), Floor::default)
+    fn touch(&mut self, name: &BucketKey) -> &mut KeyState {
+        self.keys.get_or_insert_mut(name.clone(), KeyState::default)
     }
 
     /// Returns every key with its causal contexts, the most recently used key last.
-    pub(crate) fn to_keys(&self) -> Vec<SeenKey> {
-        let floors = self.floors.iter().rev();
-        floors
-            .filter(|(_, floor)| !floor.marks.is_empty())
-            .map(|((bucket, key, sort), floor)| SeenKey {
+    pub(crate) fn export(&self) -> Vec<KeyContexts> {
+        let keys = self.keys.iter().rev();
+        keys
+            .filter(|(_, state)| !state.marks.is_empty())
+            .map(|((bucket, key, sort), state)| KeyContexts {
                 bucket: bucket.clone(),
                 key: key.clone(),
                 sort: sort.clone(),
-                settled: floor.marks.iter().all(|mark| mark.settled),
-                unread: floor.marks.iter().any(|mark| mark.unread),
-                contexts: floor
+                on_owners: state.marks.iter().all(|mark| mark.on_owners),
+                has_unread_values: state.marks.iter().any(|mark| mark.has_unread_values),
+                contexts: state
                     .marks
                     .iter()
                     .map(|mark| mark.context.as_bytes().clone())
@@ -199,14 +199,14 @@ impl Seen {
     }
 
     /// Adds the keys and causal contexts that another session has seen.
-    pub(crate) fn add(&mut self, keys: Vec<SeenKey>) {
-        for seen in keys {
-            let name = (seen.bucket, seen.key, seen.sort);
-            for context in seen.contexts {
+    pub(crate) fn import(&mut self, keys: Vec<KeyContexts>) {
+        for key in keys {
+            let name = (key.bucket, key.key, key.sort);
+            for context in key.contexts {
                 let mark = Mark {
                     context: Context::from_bytes(context),
-                    settled: seen.settled,
-                    unread: seen.unread,
+                    on_owners: key.on_owners,
+                    has_unread_values: key.has_unread_values,
                 };
                 self.replace(&name, &[], Some(mark));
             }
@@ -233,90 +233,90 @@ mod tests {
     fn mark(text: &'static str) -> Mark {
         Mark {
             context: context(text),
-            settled: true,
-            unread: false,
+            on_owners: true,
+            has_unread_values: false,
         }
     }
 
     #[test]
     fn a_read_has_to_cover_what_was_read_and_written_before() {
-        let mut seen = Seen::new(10.try_into().unwrap());
+        let mut cache = ContextCache::new(10.try_into().unwrap());
         let k = name("k");
-        assert!(seen.marks(&k).is_empty());
-        seen.read(&k, &[], Some(&context("1"))).unwrap();
-        assert_eq!(seen.marks(&k), [mark("1")]);
+        assert!(cache.marks(&k).is_empty());
+        cache.record_read(&k, &[], Some(&context("1"))).unwrap();
+        assert_eq!(cache.marks(&k), [mark("1")]);
         // A write replaces the context that it was sent with, and no other.
-        assert_eq!(seen.register_write(&k), Ok(Some(context("1"))));
-        seen.wrote(&k, Some(&context("1")), mark("2"));
-        seen.end_write(&k);
-        assert_eq!(seen.marks(&k), [mark("2")]);
-        seen.wrote(&k, None, mark("3"));
-        assert_eq!(seen.marks(&k), [mark("2"), mark("3")]);
-        let sent = seen.marks(&k);
+        assert_eq!(cache.register_write(&k), Ok(Some(context("1"))));
+        cache.record_write(&k, Some(&context("1")), mark("2"));
+        cache.end_write(&k);
+        assert_eq!(cache.marks(&k), [mark("2")]);
+        cache.record_write(&k, None, mark("3"));
+        assert_eq!(cache.marks(&k), [mark("2"), mark("3")]);
+        let sent = cache.marks(&k);
         // A read does not cover a write that was acknowledged while the read was in progress.
-        seen.wrote(&k, None, mark("4"));
-        seen.read(&k, &sent, Some(&context("5"))).unwrap();
-        assert_eq!(seen.marks(&k), [mark("4"), mark("5")]);
+        cache.record_write(&k, None, mark("4"));
+        cache.record_read(&k, &sent, Some(&context("5"))).unwrap();
+        assert_eq!(cache.marks(&k), [mark("4"), mark("5")]);
     }
 
     #[test]
     fn nothing_on_any_replica_is_believed_unless_only_fallbacks_had_it() {
-        let mut seen = Seen::new(10.try_into().unwrap());
+        let mut cache = ContextCache::new(10.try_into().unwrap());
         let k = name("k");
-        seen.wrote(&k, None, mark("1"));
-        let sent = seen.marks(&k);
-        assert_eq!(seen.read(&k, &sent, None), Ok(()));
-        assert_eq!(seen.len(), 0);
+        cache.record_write(&k, None, mark("1"));
+        let sent = cache.marks(&k);
+        assert_eq!(cache.record_read(&k, &sent, None), Ok(()));
+        assert_eq!(cache.len(), 0);
         let hinted = Mark {
             context: context("2"),
-            settled: false,
-            unread: false,
+            on_owners: false,
+            has_unread_values: false,
         };
-        seen.wrote(&k, None, hinted);
-        let sent = seen.marks(&k);
-        assert_eq!(seen.read(&k, &sent, None), Err(StaleRead));
-        assert_eq!(seen.marks(&k), sent);
-        seen.read(&k, &sent, Some(&context("3"))).unwrap();
-        assert_eq!(seen.marks(&k), [mark("3")]);
+        cache.record_write(&k, None, hinted);
+        let sent = cache.marks(&k);
+        assert_eq!(cache.record_read(&k, &sent, None), Err(StaleRead));
+        assert_eq!(cache.marks(&k), sent);
+        cache.record_read(&k, &sent, Some(&context("3"))).unwrap();
+        assert_eq!(cache.marks(&k), [mark("3")]);
     }
 
     #[test]
     fn the_key_that_was_not_used_for_longest_is_forgotten() {
-        let mut seen = Seen::new(2.try_into().unwrap());
+        let mut cache = ContextCache::new(2.try_into().unwrap());
         for key in ["a", "b"] {
-            seen.wrote(&name(key), None, mark("1"));
+            cache.record_write(&name(key), None, mark("1"));
         }
-        assert_eq!(seen.marks(&name("a")), [mark("1")]);
-        seen.wrote(&name("c"), None, mark("1"));
-        assert!(seen.marks(&name("b")).is_empty());
-        assert_eq!(seen.marks(&name("a")), [mark("1")]);
-        assert_eq!(seen.len(), 2);
+        assert_eq!(cache.marks(&name("a")), [mark("1")]);
+        cache.record_write(&name("c"), None, mark("1"));
+        assert!(cache.marks(&name("b")).is_empty());
+        assert_eq!(cache.marks(&name("a")), [mark("1")]);
+        assert_eq!(cache.len(), 2);
     }
 
     #[test]
     fn no_more_writes_of_a_key_begin_than_a_read_can_cover() {
-        let mut seen = Seen::new(10.try_into().unwrap());
+        let mut cache = ContextCache::new(10.try_into().unwrap());
         let k = name("k");
-        for _ in 0..SEEN_MAX {
-            assert_eq!(seen.register_write(&k), Ok(None));
+        for _ in 0..SESSION_CONTEXTS_MAX {
+            assert_eq!(cache.register_write(&k), Ok(None));
         }
-        assert_eq!(seen.register_write(&k), Err(Full));
-        for _ in 0..SEEN_MAX {
-            seen.end_write(&k);
+        assert_eq!(cache.register_write(&k), Err(TooManyContexts));
+        for _ in 0..SESSION_CONTEXTS_MAX {
+            cache.end_write(&k);
         }
-        assert_eq!(seen.len(), 0);
+        assert_eq!(cache.len(), 0);
     }
 
     #[test]
     fn what_was_seen_can_be_handed_on() {
-        let mut seen = Seen::new(10.try_into().unwrap());
+        let mut cache = ContextCache::new(10.try_into().unwrap());
         for (key, text) in [("a", "1"), ("b", "2"), ("a", "3")] {
-            seen.wrote(&name(key), None, mark(text));
+            cache.record_write(&name(key), None, mark(text));
         }
-        let mut other = Seen::new(10.try_into().unwrap());
-        other.add(seen.to_keys());
+        let mut other = ContextCache::new(10.try_into().unwrap());
+        other.import(cache.export());
         for key in ["a", "b", "c"] {
-            assert_eq!(other.marks(&name(key)), seen.marks(&name(key)));
+            assert_eq!(other.marks(&name(key)), cache.marks(&name(key)));
         }
     }
 }

@@ -40,10 +40,10 @@ impl Role {
         }
     }
 
-    fn from_word(word: &str) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         [Self::Read, Self::Write, Self::Admin, Self::Node]
             .into_iter()
-            .find(|role| role.as_str() == word)
+            .find(|role| role.as_str() == name)
     }
 }
 
@@ -130,10 +130,10 @@ impl Identity {
             return Err(malformed());
         };
         let lower_hex = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
-        if cluster.len() != 32 || !cluster.bytes().all(lower_hex) || !is_name(name) {
+        if cluster.len() != 32 || !cluster.bytes().all(lower_hex) || !is_valid_name(name) {
             return Err(malformed());
         }
-        let role = Role::from_word(role).filter(|role| scope.is_none() || *role <= Role::Write);
+        let role = Role::from_name(role).filter(|role| scope.is_none() || *role <= Role::Write);
         Ok(Self {
             scoped: scope.is_some(),
             cluster: u128::from_str_radix(cluster, 16).map_err(|_| malformed())?,
@@ -154,9 +154,9 @@ impl Identity {
 }
 
 /// Returns whether `name` is valid in a certificate. The same rule applies as for names of ring members.
-fn is_name(name: &str) -> bool {
-    let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(good)
+fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
 #[cfg(test)]

@@ -21,10 +21,10 @@ use super::{
 };
 use crate::tls::SERVER_NAME;
 
-const STAGGER: Duration = Duration::from_millis(250);
+const CONNECT_STAGGER: Duration = Duration::from_millis(250);
 
 /// An endpoint that dials IPv6 and IPv4 addresses, and accepts no connections.
-pub fn dialler() -> io::Result<Endpoint> {
+pub fn client_endpoint() -> io::Result<Endpoint> {
     let any = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0);
     let socket = bind(any).or_else(|_| {
         let any = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
@@ -34,7 +34,7 @@ pub fn dialler() -> io::Result<Endpoint> {
     Endpoint::new(config, None, socket, Arc::new(TokioRuntime))
 }
 
-/// Connects to `HOST:PORT`, using the first of its addresses that answers. The caller sets a
+/// Connects to `HOST:DEFAULT_PORT`, using the first of its addresses that answers. The caller sets a
 /// timeout, which [`ConnectFailure::timed_out`] explains.
 pub async fn connect(
     endpoint: &Endpoint,
@@ -42,14 +42,14 @@ pub async fn connect(
     address: &str,
 ) -> Result<Connection, ConnectFailure> {
     let resolver = Resolver::system();
-    let mut found = resolver.resolve(address).await;
+    let mut resolution = resolver.resolve(address).await;
     loop {
-        let addresses = found.addresses.clone().into_iter();
+        let addresses = resolution.addresses.clone().into_iter();
         // A slow lookup may show meanwhile that the remembered addresses are outdated.
         let dialled = tokio::select! {
             biased;
-            Some(moved) = resolver.until_moved(address, &found.addresses) => {
-                found = moved;
+            Some(moved) = resolver.until_changed(address, &resolution.addresses) => {
+                resolution = moved;
                 continue;
             }
             dialled = connect_any(endpoint, config, addresses) => dialled,
@@ -57,7 +57,7 @@ pub async fn connect(
         let no_address = || Err(DnsFailure::Failed("it has no address".to_owned()).into());
         return dialled
             .unwrap_or_else(no_address)
-            .map_err(|failure| failure.given(found));
+            .map_err(|failure| failure.with_dns_failure(resolution));
     }
 }
 
@@ -68,25 +68,25 @@ pub async fn connect_any(
     config: &ClientConfig,
     mut addresses: impl Iterator<Item = SocketAddr>,
 ) -> Option<Result<Connection, ConnectFailure>> {
-    let mut tries = JoinSet::new();
+    let mut attempts = JoinSet::new();
     let mut failure = None;
     loop {
         if let Some(address) = addresses.next() {
             let endpoint = endpoint.clone();
             let config = config.clone();
-            tries.spawn(async move {
+            attempts.spawn(async move {
                 let connecting = endpoint.connect_with(config, address, SERVER_NAME)?;
                 // Biased: if the handshake has completed, ignore a simultaneous "connection refused".
                 tokio::select! {
                     biased;
                     connected = connecting => Ok(connected?),
-                    () = refusal(address) => Err(ConnectFailure::Refused),
+                    () = until_port_closed(address) => Err(ConnectFailure::Refused),
                 }
             });
-        } else if tries.is_empty() {
+        } else if attempts.is_empty() {
             return failure.map(Err);
         }
-        match timeout(STAGGER, tries.join_next()).await {
+        match timeout(CONNECT_STAGGER, attempts.join_next()).await {
             Ok(Some(Ok(Ok(connection)))) => return Some(Ok(connection)),
             Ok(Some(Ok(Err(error)))) => {
                 let has_responded = matches!(failure, Some(ConnectFailure::Connection(_)));
@@ -103,8 +103,8 @@ pub async fn connect_any(
 
 /// Completes only when the host reports that no process listens at the address. The system reports
 /// this to connected sockets only. QUIC's socket is not connected, so its handshake would time out.
-async fn refusal(address: SocketAddr) {
-    let ask = async {
+async fn until_port_closed(address: SocketAddr) {
+    let probe = async {
         let any = match address {
             SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
             SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
@@ -116,7 +116,7 @@ async fn refusal(address: SocketAddr) {
         socket.send(&[]).await?;
         socket.recv(&mut [0]).await
     };
-    match ask.await {
+    match probe.await {
         Err(why) if why.kind() == io::ErrorKind::ConnectionRefused => {}
         Ok(_) | Err(_) => pending().await,
     }

@@ -17,7 +17,7 @@ pub enum ConnectFailure {
     Dns(#[from] DnsFailure),
     /// DNS is not working, and the remembered addresses have failed. They may be another host's by now.
     #[error("{0}, and the last known address failed: {1}")]
-    Remembered(DnsFailure, Box<Self>),
+    CachedAddress(DnsFailure, Box<Self>),
     /// An endpoint with an IPv4 socket was asked to dial an IPv6 address.
     #[error("cannot reach {0} from an IPv4 socket: enable IPv6, and let nodes listen on [::]")]
     NoIpv6(SocketAddr),
@@ -38,10 +38,10 @@ pub enum ConnectFailure {
 }
 
 impl ConnectFailure {
-    /// Returns the likely reason why an attempt to connect to `HOST:PORT` has timed out.
+    /// Returns the likely reason why an attempt to connect to `HOST:DEFAULT_PORT` has timed out.
     #[must_use]
     pub fn timed_out(address: &str) -> Self {
-        Self::Silent.given(Resolver::system().current(address))
+        Self::Silent.with_dns_failure(Resolver::system().cached(address))
     }
 
     /// Returns the typed cause.
@@ -49,7 +49,7 @@ impl ConnectFailure {
     pub fn kind(&self) -> ConnectCause {
         match self {
             Self::Dns(_) => ConnectCause::Dns,
-            Self::Remembered(_, last) => last.kind().min(ConnectCause::Dns),
+            Self::CachedAddress(_, last) => last.kind().min(ConnectCause::Dns),
             Self::NoIpv6(_) => ConnectCause::NoIpv6,
             Self::Silent => ConnectCause::NoResponse,
             Self::Connection(ConnectionError::TransportError(local))
@@ -63,11 +63,11 @@ impl ConnectFailure {
     }
 
     /// Blames DNS as well, unless it has confirmed the addresses.
-    pub(super) fn given(self, found: Resolution) -> Self {
-        match found.failure {
+    pub(super) fn with_dns_failure(self, resolution: Resolution) -> Self {
+        match resolution.failure {
             None => self,
-            Some(dns) if found.addresses.is_empty() => Self::Dns(dns),
-            Some(dns) => Self::Remembered(dns, Box::new(self)),
+            Some(dns) if resolution.addresses.is_empty() => Self::Dns(dns),
+            Some(dns) => Self::CachedAddress(dns, Box::new(self)),
         }
     }
 }
@@ -135,15 +135,15 @@ mod tests {
 
     #[test]
     fn silence_is_blamed_on_dns_or_on_the_network_or_on_both() {
-        let blames = |found: &Resolution| {
-            let text = ConnectFailure::Silent.given(found.clone()).to_string();
+        let blames = |resolution: &Resolution| {
+            let text = ConnectFailure::Silent.with_dns_failure(resolution.clone()).to_string();
             ["DNS", "UDP"].map(|cause| text.contains(cause))
         };
-        let mut found = Resolver::system().current("10.0.0.1:7400");
-        assert_eq!(blames(&found), [false, true]);
-        found.failure = Some(DnsFailure::Slow);
-        assert_eq!(blames(&found), [true, true]);
-        found.addresses.clear();
-        assert_eq!(blames(&found), [true, false]);
+        let mut resolution = Resolver::system().cached("10.0.0.1:7400");
+        assert_eq!(blames(&resolution), [false, true]);
+        resolution.failure = Some(DnsFailure::Slow);
+        assert_eq!(blames(&resolution), [true, true]);
+        resolution.addresses.clear();
+        assert_eq!(blames(&resolution), [true, false]);
     }
 }

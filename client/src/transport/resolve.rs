@@ -24,13 +24,13 @@ use tokio::{
 };
 
 /// How many names are remembered. The least recently used one is forgotten first.
-const NAMES_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("not zero");
+const CACHED_NAMES_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("not zero");
 /// How many of a name's addresses are kept when another one is suggested.
-const KEPT_MAX: usize = 7;
+const CACHED_ADDRESSES_MAX: usize = 7;
 /// How long a lookup may take before remembered addresses are used.
-const HEAD_START: Duration = Duration::from_millis(50);
+const CACHE_FALLBACK_AFTER: Duration = Duration::from_millis(50);
 /// How long the result of a lookup is reused.
-const FRESH_FOR: Duration = Duration::from_secs(1);
+const LOOKUP_TTL: Duration = Duration::from_secs(1);
 
 /// Why DNS has not provided an address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -43,14 +43,14 @@ pub enum DnsFailure {
     Failed(String),
 }
 
-/// What is known about one `HOST:PORT`.
+/// What is known about one `HOST:DEFAULT_PORT`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Resolution {
     pub(super) addresses: Vec<SocketAddr>,
     /// The outcome of the latest lookup. If this is set, `addresses` may be empty or outdated.
     pub(super) failure: Option<DnsFailure>,
     /// When a lookup last ended.
-    ended: Option<Instant>,
+    last_lookup_at: Option<Instant>,
 }
 
 impl Resolution {
@@ -64,15 +64,15 @@ impl Resolution {
     }
 }
 
-type Names = LruCache<String, watch::Sender<Resolution>>;
-type LookUp = fn(&str) -> io::Result<Vec<SocketAddr>>;
+type NameCache = LruCache<String, watch::Sender<Resolution>>;
+type LookupFn = fn(&str) -> io::Result<Vec<SocketAddr>>;
 
-/// A cache in front of the system's resolver. All names have the form `HOST:PORT`.
+/// A cache in front of the system's resolver. All names have the form `HOST:DEFAULT_PORT`.
 #[derive(Debug)]
 pub struct Resolver {
-    names: Mutex<Names>,
+    names: Mutex<NameCache>,
     changes: watch::Sender<()>,
-    look_up: LookUp,
+    look_up: LookupFn,
 }
 
 impl Resolver {
@@ -84,9 +84,9 @@ impl Resolver {
         &SYSTEM
     }
 
-    fn new(look_up: LookUp) -> Self {
+    fn new(look_up: LookupFn) -> Self {
         Self {
-            names: Mutex::new(LruCache::new(NAMES_MAX)),
+            names: Mutex::new(LruCache::new(CACHED_NAMES_MAX)),
             changes: watch::Sender::new(()),
             look_up,
         }
@@ -94,14 +94,14 @@ impl Resolver {
 
     /// Returns the remembered addresses of all names.
     #[must_use]
-    pub fn remembered(&self) -> BTreeMap<String, Vec<SocketAddr>> {
+    pub fn cached_addresses(&self) -> BTreeMap<String, Vec<SocketAddr>> {
         self.names()
             .iter()
             .map(|(name, entry)| (name.clone(), entry.borrow().addresses.clone()))
             .collect()
     }
 
-    /// Returns a channel that signals each change of [`remembered`](Self::remembered).
+    /// Returns a channel that signals each change of [`cached_addresses`](Self::cached_addresses).
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
@@ -109,17 +109,17 @@ impl Resolver {
 
     /// Adds an address that is tried last, until a lookup of `name` succeeds. Does nothing if the latest
     /// lookup has succeeded, or if `name` is an IP address.
-    pub fn suggest(&self, name: &str, address: SocketAddr) {
+    pub fn add_fallback_address(&self, name: &str, address: SocketAddr) {
         let Some(entry) = self.entry(name) else {
             return;
         };
-        let is_added = entry.send_if_modified(|known| {
-            let is_confirmed = known.ended.is_some() && known.failure.is_none();
-            if is_confirmed || known.addresses.contains(&address) {
+        let is_added = entry.send_if_modified(|cached| {
+            let is_confirmed = cached.last_lookup_at.is_some() && cached.failure.is_none();
+            if is_confirmed || cached.addresses.contains(&address) {
                 return false;
             }
-            known.addresses.truncate(KEPT_MAX);
-            known.addresses.push(address);
+            cached.addresses.truncate(CACHED_ADDRESSES_MAX);
+            cached.addresses.push(address);
             true
         });
         if is_added {
@@ -132,9 +132,9 @@ impl Resolver {
     /// # Errors
     ///
     /// If the lookup fails and no address is remembered.
-    pub async fn until_known(&self, name: &str) -> Result<(), DnsFailure> {
-        let found = self.resolve(name).await;
-        let failure = found.failure.filter(|_| found.addresses.is_empty());
+    pub async fn until_resolved(&self, name: &str) -> Result<(), DnsFailure> {
+        let resolution = self.resolve(name).await;
+        let failure = resolution.failure.filter(|_| resolution.addresses.is_empty());
         failure.map_or(Ok(()), Err)
     }
 
@@ -143,22 +143,22 @@ impl Resolver {
         self.resolve(name).await.addresses
     }
 
-    /// Looks `name` up. Waits at most [`HEAD_START`] if an address is remembered.
+    /// Looks `name` up. Waits at most [`CACHE_FALLBACK_AFTER`] if an address is remembered.
     pub(super) async fn resolve(&self, name: &str) -> Resolution {
         if let Some(entry) = self.entry(name) {
             self.refresh(name, &entry);
             let mut updates = entry.subscribe();
-            drop(timeout(HEAD_START, updates.wait_for(|known| !known.is_pending())).await);
-            let is_usable = |known: &Resolution| !known.is_pending() || !known.addresses.is_empty();
-            if let Ok(known) = updates.wait_for(is_usable).await {
-                return known.clone();
+            drop(timeout(CACHE_FALLBACK_AFTER, updates.wait_for(|cached| !cached.is_pending())).await);
+            let is_usable = |cached: &Resolution| !cached.is_pending() || !cached.addresses.is_empty();
+            if let Ok(cached) = updates.wait_for(is_usable).await {
+                return cached.clone();
             }
         }
-        self.current(name)
+        self.cached(name)
     }
 
     /// Returns what is known about `name`, without a lookup.
-    pub(super) fn current(&self, name: &str) -> Resolution {
+    pub(super) fn cached(&self, name: &str) -> Resolution {
         match self.entry(name) {
             Some(entry) => entry.borrow().clone(),
             None => Resolution {
@@ -169,19 +169,19 @@ impl Resolver {
     }
 
     /// Waits until `name` has other addresses than `old`. Returns `None` at once for an IP address.
-    pub(super) async fn until_moved(&self, name: &str, old: &[SocketAddr]) -> Option<Resolution> {
+    pub(super) async fn until_changed(&self, name: &str, old: &[SocketAddr]) -> Option<Resolution> {
         let mut updates = self.entry(name)?.subscribe();
-        let moved = updates.wait_for(|known| known.differs_from(old)).await;
+        let moved = updates.wait_for(|cached| cached.differs_from(old)).await;
         moved.ok().as_deref().cloned()
     }
 
     /// Starts a lookup, unless one is running or has just ended.
     fn refresh(&self, name: &str, entry: &watch::Sender<Resolution>) {
-        let is_due = entry.send_if_modified(|known| {
-            if known.is_pending() || known.ended.is_some_and(|at| at.elapsed() < FRESH_FOR) {
+        let is_due = entry.send_if_modified(|cached| {
+            if cached.is_pending() || cached.last_lookup_at.is_some_and(|at| at.elapsed() < LOOKUP_TTL) {
                 return false;
             }
-            known.failure = Some(DnsFailure::Slow);
+            cached.failure = Some(DnsFailure::Slow);
             true
         });
         if !is_due {
@@ -192,10 +192,10 @@ impl Resolver {
             let entry = entry.clone();
             let changes = self.changes.clone();
             let look_up = self.look_up;
-            move || record(look_up(&name), &entry, &changes)
+            move || record_lookup(look_up(&name), &entry, &changes)
         };
         if let Err(error) = thread::Builder::new().name("dns".to_owned()).spawn(lookup) {
-            record(Err(error), entry, &self.changes);
+            record_lookup(Err(error), entry, &self.changes);
         }
     }
 
@@ -206,30 +206,30 @@ impl Resolver {
         is_name.then(|| self.names().get_or_insert(name.to_owned(), new).clone())
     }
 
-    fn names(&self) -> MutexGuard<'_, Names> {
+    fn names(&self) -> MutexGuard<'_, NameCache> {
         self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn record(
+fn record_lookup(
     result: io::Result<Vec<SocketAddr>>,
     entry: &watch::Sender<Resolution>,
     changes: &watch::Sender<()>,
 ) {
-    entry.send_modify(|known| {
-        known.ended = Some(Instant::now());
+    entry.send_modify(|cached| {
+        cached.last_lookup_at = Some(Instant::now());
         match result {
             Ok(addresses) => {
-                if known.differs_from(&addresses) {
+                if cached.differs_from(&addresses) {
                     changes.send_replace(());
                 }
-                known.addresses = addresses;
-                known.failure = None;
+                cached.addresses = addresses;
+                cached.failure = None;
             }
             Err(error) => {
                 let text = error.to_string();
                 let why = text.trim_start_matches("failed to lookup address information: ");
-                known.failure = Some(DnsFailure::Failed(why.to_owned()));
+                cached.failure = Some(DnsFailure::Failed(why.to_owned()));
             }
         }
     });
@@ -257,26 +257,26 @@ mod tests {
             Ok(vec![address(2)])
         });
         assert!(resolver.resolve(NAME).now_or_never().is_none());
-        resolver.suggest(NAME, address(1));
+        resolver.add_fallback_address(NAME, address(1));
         let old = resolver.resolve(NAME).await;
         assert_eq!(old.addresses, [address(1)]);
         assert_eq!(old.failure, Some(DnsFailure::Slow));
 
         let changes = resolver.changes();
         RESPONSE.wait();
-        let new = resolver.until_moved(NAME, &old.addresses).await.unwrap();
+        let new = resolver.until_changed(NAME, &old.addresses).await.unwrap();
         assert_eq!(new.failure, None);
         assert!(changes.has_changed().unwrap());
-        resolver.suggest(NAME, address(3));
-        assert_eq!(resolver.remembered()[NAME], [address(2)]);
+        resolver.add_fallback_address(NAME, address(3));
+        assert_eq!(resolver.cached_addresses()[NAME], [address(2)]);
     }
 
     #[tokio::test]
     async fn a_failed_lookup_matters_only_without_a_remembered_address() {
         let resolver = Resolver::new(|_| Err(io::Error::other("down")));
         let failure = DnsFailure::Failed("down".to_owned());
-        assert_eq!(resolver.until_known("other:1").await, Err(failure));
-        resolver.suggest(NAME, address(1));
+        assert_eq!(resolver.until_resolved("other:1").await, Err(failure));
+        resolver.add_fallback_address(NAME, address(1));
         for name in [NAME, "10.0.0.1:7400"] {
             assert_eq!(resolver.resolve(name).await.addresses, [address(1)]);
         }

@@ -20,9 +20,9 @@ const SEND_WINDOW_BYTES: u64 = 16 << 20;
 const STREAMS_MAX: u32 = 64;
 /// The round trip time assumed until it is measured.
 const INITIAL_RTT: Duration = Duration::from_millis(50);
-const CLIENT_IDLE: Duration = Duration::from_secs(30);
+const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const CLIENT_KEEP_ALIVE: Duration = Duration::from_secs(10);
-const PEER_IDLE: Duration = Duration::from_secs(5);
+const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const PEER_KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// Buffer for datagrams that have not been read; the oldest are dropped first.
 const DATAGRAM_BUFFER_BYTES: usize = 256 << 10;
@@ -38,7 +38,7 @@ const UNACKNOWLEDGED_MAX: u32 = 7;
 /// congestion window below `UNACKNOWLEDGED_MAX` packets.
 const ACK_DELAY: Duration = Duration::from_millis(5);
 
-fn common(idle: Duration) -> TransportConfig {
+fn base_config(idle: Duration) -> TransportConfig {
     let mut config = TransportConfig::default();
     let idle = IdleTimeout::try_from(idle).expect("a few seconds are a valid timeout");
     let mut discovery = MtuDiscoveryConfig::default();
@@ -72,7 +72,7 @@ fn common(idle: Duration) -> TransportConfig {
 /// Settings for a connection from a client to a node.
 #[must_use]
 pub fn client() -> TransportConfig {
-    let mut config = common(CLIENT_IDLE);
+    let mut config = base_config(CLIENT_IDLE_TIMEOUT);
     config.keep_alive_interval(Some(CLIENT_KEEP_ALIVE));
     config
 }
@@ -80,7 +80,7 @@ pub fn client() -> TransportConfig {
 /// Settings for a connection between nodes.
 #[must_use]
 pub fn peer() -> TransportConfig {
-    let mut config = common(PEER_IDLE);
+    let mut config = base_config(PEER_IDLE_TIMEOUT);
     config.keep_alive_interval(Some(PEER_KEEP_ALIVE));
     config
 }
@@ -89,5 +89,5 @@ pub fn peer() -> TransportConfig {
 /// of both sides applies.
 #[must_use]
 pub fn server() -> TransportConfig {
-    common(CLIENT_IDLE)
+    base_config(CLIENT_IDLE_TIMEOUT)
 }

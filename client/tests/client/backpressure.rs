@@ -15,12 +15,12 @@ use quorate_wire::{BucketInfo, Mode, Request, Response, WriteReply};
 use tokio::runtime::{Builder, Runtime};
 
 use super::{
-    LONG, handler, storing,
+    LONG_TIMEOUT, handler, store_handler,
     support::{
-        server::{Cluster, Reaction, error},
+        server::{MockCluster, Reaction, error},
         wait_until,
     },
-    written,
+    write_ack,
 };
 
 fn runtime() -> Runtime {
@@ -29,7 +29,7 @@ fn runtime() -> Runtime {
 
 #[tokio::test]
 async fn a_full_queue_sends_nothing_more_but_releases_a_lock() {
-    let cluster = Cluster::start(
+    let cluster = MockCluster::start(
         1,
         handler(|_, request| match request {
             Request::Bucket(_) => Reaction::Answer(Response::Bucket(BucketInfo {
@@ -37,7 +37,7 @@ async fn a_full_queue_sends_nothing_more_but_releases_a_lock() {
                 ..BucketInfo::default()
             })),
             Request::Get(_) | Request::Wait(_) => Reaction::Silence,
-            _ => written(),
+            _ => write_ack(),
         }),
     );
     let client = Client::builder(&cluster.profile)
@@ -45,7 +45,7 @@ async fn a_full_queue_sends_nothing_more_but_releases_a_lock() {
         .connect()
         .await
         .unwrap();
-    let mut waiter = Box::pin(client.get("b", "k").unless(&None).wait(LONG).send());
+    let mut waiter = Box::pin(client.get("b", "k").unless(&None).wait(LONG_TIMEOUT).send());
     assert!((&mut waiter).now_or_never().is_none());
     client
         .put("b", "k", "v")
@@ -55,11 +55,11 @@ async fn a_full_queue_sends_nothing_more_but_releases_a_lock() {
         .unwrap();
     let lock = client
         .lock("b", "lock")
-        .lease(LONG)
+        .lease(LONG_TIMEOUT)
         .acquire()
         .await
         .unwrap();
-    let mut stuck = Box::pin(client.get("b", "k").timeout(LONG).send());
+    let mut stuck = Box::pin(client.get("b", "k").timeout(LONG_TIMEOUT).send());
     assert!((&mut stuck).now_or_never().is_none());
     let put = client.put("b", "k", "v");
     for queued in [put.clone().timeout(Duration::from_millis(50)), put.clone()] {
@@ -75,7 +75,7 @@ async fn a_full_queue_sends_nothing_more_but_releases_a_lock() {
 #[tokio::test]
 async fn a_moving_queue_may_take_longer_than_the_default_timeout() {
     let answer = Response::Written(WriteReply::default());
-    let cluster = Cluster::start(
+    let cluster = MockCluster::start(
         1,
         handler(move |_, _| Reaction::Late(Duration::from_millis(100), answer.clone())),
     );
@@ -92,14 +92,14 @@ async fn a_moving_queue_may_take_longer_than_the_default_timeout() {
 #[tokio::test]
 async fn an_overload_that_outlasts_the_retry_budget_fails_nothing() {
     let requests = AtomicUsize::new(0);
-    let cluster = Cluster::start(
+    let cluster = MockCluster::start(
         3,
         handler(move |_, _| match requests.fetch_add(1, Ordering::SeqCst) {
             0..1_300 => Reaction::Answer(error(ErrorCode::Overloaded)),
-            _ => written(),
+            _ => write_ack(),
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     for result in
         join_all((0..1_000).map(|key| client.put("b", format!("{key}"), "v").send())).await
     {
@@ -109,22 +109,22 @@ async fn an_overload_that_outlasts_the_retry_budget_fails_nothing() {
 
 #[test]
 fn a_client_outlives_its_first_runtime_and_closes_when_it_is_dropped() {
-    let asked = Arc::new(Mutex::new(BTreeSet::new()));
-    let seen = asked.clone();
-    let cluster = Cluster::start(
+    let contacted = Arc::new(Mutex::new(BTreeSet::new()));
+    let recorded = contacted.clone();
+    let cluster = MockCluster::start(
         3,
         handler(move |node, _| {
             // Routing may never choose a node whose handshake was slow. So each node accepts only one write,
             // which forces the client to connect to the next.
-            if seen.lock().unwrap().insert(node) {
-                written()
+            if recorded.lock().unwrap().insert(node) {
+                write_ack()
             } else {
                 Reaction::Answer(error(ErrorCode::Unavailable))
             }
         }),
     );
     let first = runtime();
-    let client = first.block_on(cluster.client(LONG));
+    let client = first.block_on(cluster.client(LONG_TIMEOUT));
     let put = async || client.put("b", "k", "v").send().await;
     runtime().block_on(put()).unwrap();
     drop(first);
@@ -134,26 +134,26 @@ fn a_client_outlives_its_first_runtime_and_closes_when_it_is_dropped() {
             async || put().await.is_ok(),
         ));
     }
-    assert_eq!(asked.lock().unwrap().len(), 3);
+    assert_eq!(contacted.lock().unwrap().len(), 3);
     drop(client);
     let all_closed = async || {
         cluster
             .nodes
             .iter()
-            .all(|node| node.ended.load(Ordering::SeqCst) > 0)
+            .all(|node| node.closed_connections.load(Ordering::SeqCst) > 0)
     };
     runtime().block_on(wait_until("all nodes are told", all_closed));
 }
 
 #[test]
 fn a_client_ends_with_a_runtime_that_it_was_given() {
-    let cluster = Cluster::start(1, storing());
-    let given = runtime();
+    let cluster = MockCluster::start(1, store_handler());
+    let borrowed = runtime();
     let builder = Client::builder(&cluster.profile)
-        .timeout(LONG)
-        .runtime(given.handle().clone());
-    let client = given.block_on(builder.connect()).unwrap();
-    drop(given);
+        .timeout(LONG_TIMEOUT)
+        .runtime(borrowed.handle().clone());
+    let client = borrowed.block_on(builder.connect()).unwrap();
+    drop(borrowed);
     let error = runtime()
         .block_on(client.put("b", "k", "v").send())
         .unwrap_err();

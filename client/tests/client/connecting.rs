@@ -14,9 +14,9 @@ use quorate_wire::{GetReply, Response};
 use tokio::{net::UdpSocket, time::sleep};
 
 use super::{
-    LONG, handler, storing,
+    LONG_TIMEOUT, handler, store_handler,
     support::{
-        server::{Cluster, Reaction},
+        server::{MockCluster, Reaction},
         wait_until,
     },
 };
@@ -50,9 +50,9 @@ async fn slow_relay(node: SocketAddr, delay_ms: Arc<AtomicU64>) -> String {
 
 #[tokio::test]
 async fn connecting_and_reconnecting_may_take_longer_than_a_failover() {
-    let mut cluster = Cluster::start(1, storing());
+    let mut cluster = MockCluster::start(1, store_handler());
     let relay = slow_relay(cluster.nodes[0].address, Arc::new(300.into())).await;
-    let builder = Client::builder(&cluster.profile).timeout(LONG).pin(relay);
+    let builder = Client::builder(&cluster.profile).timeout(LONG_TIMEOUT).pin(relay);
     let client = builder.connect().await.unwrap();
     cluster.kill(0);
     cluster.restart(0);
@@ -61,7 +61,7 @@ async fn connecting_and_reconnecting_may_take_longer_than_a_failover() {
 
 #[tokio::test]
 async fn errors_name_dns_or_the_network() {
-    let cluster = Cluster::start(1, storing());
+    let cluster = MockCluster::start(1, store_handler());
     let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let silent = silent.local_addr().unwrap().to_string();
     for (address, cause) in [(&*silent, "UDP is blocked"), ("db.invalid:1", "DNS")] {
@@ -74,15 +74,15 @@ async fn errors_name_dns_or_the_network() {
 #[tokio::test]
 async fn a_node_whose_handshake_was_slow_is_used_once_it_is_fast() {
     let is_used = Arc::new(AtomicBool::new(false));
-    let mark = is_used.clone();
+    let flag = is_used.clone();
     let react = handler(move |node, _| {
-        mark.fetch_or(node == 0, Ordering::SeqCst);
+        flag.fetch_or(node == 0, Ordering::SeqCst);
         Reaction::Answer(Response::Got(GetReply::default()))
     });
-    let mut cluster = Cluster::start(3, react);
+    let mut cluster = MockCluster::start(3, react);
     let delay_ms = Arc::new(AtomicU64::new(10));
     cluster.profile.nodes = vec![slow_relay(cluster.nodes[0].address, delay_ms.clone()).await];
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     // Let the client connect to the other nodes, and finish its path MTU discovery.
     tools::ring(&client).await.unwrap();
     sleep(Duration::from_secs(1)).await;

@@ -3,18 +3,18 @@
 use std::sync::mpsc::{Receiver, sync_channel};
 
 use quorate_client::Conflicts;
-use quorate_wire::{GetReply, Request, Response, Update, Version, WriteReply, WriteRequest};
+use quorate_wire::{GetReply, Request, Response, UpdateKind, Version, WriteReply, WriteRequest};
 use serde_json::{Value, json};
 
 use super::{
-    LONG, handler,
-    support::server::{Cluster, Reaction},
+    LONG_TIMEOUT, handler,
+    support::server::{MockCluster, Reaction},
 };
 
 const DOCUMENT: &str = r#"{"city":"Oslo","price":1.10}"#;
 
 /// Starts a node that answers everything with [`DOCUMENT`], and reports the writes that it gets.
-fn start() -> (Cluster, Receiver<WriteRequest>) {
+fn start() -> (MockCluster, Receiver<WriteRequest>) {
     let (sender, writes) = sync_channel(16);
     let react = handler(move |_, request| {
         let siblings = vec![Version {
@@ -28,7 +28,7 @@ fn start() -> (Cluster, Receiver<WriteRequest>) {
             Response::Written(WriteReply {
                 siblings,
                 context: "written".into(),
-                number: (write.update == Update::Patch).then_some(1),
+                number: (write.update == UpdateKind::Patch).then_some(1),
                 ..WriteReply::default()
             })
         } else {
@@ -39,19 +39,19 @@ fn start() -> (Cluster, Receiver<WriteRequest>) {
             })
         })
     });
-    (Cluster::start(1, react), writes)
+    (MockCluster::start(1, react), writes)
 }
 
 #[tokio::test]
 async fn a_patch_is_one_request_and_returns_the_merged_document() {
     let (cluster, writes) = start();
-    let bucket = cluster.client(LONG).await.bucket("b");
+    let bucket = cluster.client(LONG_TIMEOUT).await.bucket("b");
     let patch = bucket.patch_json("k", &json!({"phone": null})).unwrap();
     let written = patch.sort("s").send().await.unwrap();
     let sent = writes.try_recv().unwrap();
     assert_eq!(
         (sent.update, sent.context, sent.content_type),
-        (Update::Patch, None, None)
+        (UpdateKind::Patch, None, None)
     );
     assert_eq!([sent.sort, sent.value.unwrap()], ["s", r#"{"phone":null}"#]);
     assert_eq!(written.document().unwrap().value, DOCUMENT);
@@ -64,7 +64,7 @@ async fn a_patch_is_one_request_and_returns_the_merged_document() {
 #[tokio::test]
 async fn conflicts_hinder_neither_a_read_nor_an_edit() {
     let (cluster, writes) = start();
-    let bucket = cluster.client(LONG).await.bucket("b");
+    let bucket = cluster.client(LONG_TIMEOUT).await.bucket("b");
     let got = bucket.get("k").send().await.unwrap();
     assert_eq!(got.value().unwrap().unwrap(), DOCUMENT);
     assert_eq!(got.conflicts()["/city"], [r#""Bergen""#]);
@@ -78,7 +78,7 @@ async fn conflicts_hinder_neither_a_read_nor_an_edit() {
 #[tokio::test]
 async fn only_a_plain_put_replaces_fields_that_the_caller_has_not_read() {
     let (cluster, writes) = start();
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     let session = client.session().bucket("b");
     for (put, has_context, blind) in [
         (client.put("b", "k", "{}"), false, false),

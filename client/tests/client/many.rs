@@ -10,16 +10,16 @@ use quorate_client::{Batch, Client, Outcome, Retry, blocking};
 use quorate_wire::{ErrorCode, GetReply, Request, Response, WriteReply};
 
 use super::{
-    LONG, SHORT, handler, storing,
-    support::server::{Cluster, Reaction, error},
+    LONG_TIMEOUT, SHORT_TIMEOUT, handler, store_handler,
+    support::server::{MockCluster, Reaction, error},
 };
 
 #[tokio::test]
 async fn each_of_many_has_an_outcome_of_its_own() {
-    let seen = Arc::new(Mutex::new(Vec::new()));
-    let ids = seen.clone();
+    let recorded = Arc::new(Mutex::new(Vec::new()));
+    let ids = recorded.clone();
     let busy = Arc::new(AtomicUsize::new(0));
-    let cluster = Cluster::start(
+    let cluster = MockCluster::start(
         3,
         handler(move |_, request| match request {
             Request::Put(put) => {
@@ -40,18 +40,18 @@ async fn each_of_many_has_an_outcome_of_its_own() {
             _ => Reaction::Silence,
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     let bucket = client.bucket("b");
-    let named = client.op_id();
+    let explicit_id = client.op_id();
     let puts = ["a", "conflict", "silence", "b"].map(|key| bucket.put(key, "v"));
     let [a, conflict, silence, b] = puts;
-    let silence = silence.timeout(SHORT);
+    let silence = silence.timeout(SHORT_TIMEOUT);
     let puts = [
         a,
         conflict,
         silence,
         b,
-        bucket.put("named", "v").op_id(named),
+        bucket.put("named", "v").op_id(explicit_id),
     ];
     let many = Batch::from_iter(puts).concurrency(2).send().await;
     let outcomes: Vec<_> = many.iter().map(Result::is_ok).collect();
@@ -67,10 +67,10 @@ async fn each_of_many_has_an_outcome_of_its_own() {
     assert_eq!(error(2).retry(), Retry::SameOperation(ids[2]));
     let op = |id: quorate_client::OpId| Bytes::copy_from_slice(id.as_bytes());
     {
-        let seen = seen.lock().unwrap();
+        let recorded = recorded.lock().unwrap();
         // Only an operation id that the caller has chosen is flagged as possibly used before.
-        assert!(seen.contains(&(op(named), true)));
-        assert!(seen.contains(&(op(ids[0]), false)));
+        assert!(recorded.contains(&(op(explicit_id), true)));
+        assert!(recorded.contains(&(op(ids[0]), false)));
     }
     ids.sort_unstable();
     ids.dedup();
@@ -80,14 +80,14 @@ async fn each_of_many_has_an_outcome_of_its_own() {
         .get_many(["x", "absent", "y"])
         .send()
         .await;
-    let found: Vec<_> = got.iter().map(Result::is_ok).collect();
-    assert_eq!(found, [true, false, true]);
+    let succeeded: Vec<_> = got.iter().map(Result::is_ok).collect();
+    assert_eq!(succeeded, [true, false, true]);
 }
 
 #[tokio::test]
 async fn a_thousand_keys_are_written_and_read_in_order() {
-    let cluster = Cluster::start(3, storing());
-    let client = cluster.client(LONG).await;
+    let cluster = MockCluster::start(3, store_handler());
+    let client = cluster.client(LONG_TIMEOUT).await;
     let items = (0..1000_u32).map(|n| (n.to_be_bytes(), n.to_string()));
     let written = client.bucket("b").put_many(items).send().await;
     assert!(written.iter().all(Result::is_ok));
@@ -106,17 +106,17 @@ async fn a_thousand_keys_are_written_and_read_in_order() {
 
 #[tokio::test]
 async fn a_session_brings_along_what_it_has_seen() {
-    let brought = Arc::new(Mutex::new(Vec::new()));
-    let seen = brought.clone();
+    let sent_contexts = Arc::new(Mutex::new(Vec::new()));
+    let recorded = sent_contexts.clone();
     let count = AtomicUsize::new(0);
-    let cluster = Cluster::start(
+    let cluster = MockCluster::start(
         3,
         handler(move |_, request| {
             let number = count.fetch_add(1, Ordering::SeqCst);
             let context = Bytes::from(number.to_string());
             match request {
                 Request::Get(get) => {
-                    seen.lock().unwrap().push(get.seen.clone());
+                    recorded.lock().unwrap().push(get.session_contexts.clone());
                     Reaction::Answer(match number {
                         3 => error(ErrorCode::Stale),
                         6 => error(ErrorCode::BadContext),
@@ -127,8 +127,8 @@ async fn a_session_brings_along_what_it_has_seen() {
                     })
                 }
                 Request::Put(put) => {
-                    let had = put.context.clone();
-                    seen.lock().unwrap().push(had.into_iter().collect());
+                    let sent = put.context.clone();
+                    recorded.lock().unwrap().push(sent.into_iter().collect());
                     Reaction::Answer(Response::Written(WriteReply {
                         context,
                         ..WriteReply::default()
@@ -138,7 +138,7 @@ async fn a_session_brings_along_what_it_has_seen() {
             }
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     let session = client.session();
     let get = async || session.bucket("b").get("k").send().await;
     get().await.unwrap();
@@ -154,11 +154,11 @@ async fn a_session_brings_along_what_it_has_seen() {
     session.bucket("b").put("k", "v").send().await.ok();
     other.take_in(&session.to_text()).unwrap();
     assert!(other.take_in("AAAA").is_err() && other.take_in("!").is_err());
-    let brought = brought.lock().unwrap();
-    let texts: Vec<Vec<&str>> = brought
+    let sent_contexts = sent_contexts.lock().unwrap();
+    let texts: Vec<Vec<&str>> = sent_contexts
         .iter()
-        .map(|seen| {
-            seen.iter()
+        .map(|recorded| {
+            recorded.iter()
                 .map(|s| std::str::from_utf8(s).unwrap())
                 .collect()
         })
@@ -169,7 +169,7 @@ async fn a_session_brings_along_what_it_has_seen() {
 
 #[tokio::test]
 async fn a_session_that_nobody_can_satisfy_says_so() {
-    let cluster = Cluster::start(
+    let cluster = MockCluster::start(
         3,
         handler(|_, request| match request {
             Request::Put(_) => Reaction::Answer(Response::Written(WriteReply {
@@ -182,11 +182,11 @@ async fn a_session_that_nobody_can_satisfy_says_so() {
             _ => Reaction::Answer(error(ErrorCode::Stale)),
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     let session = client.session();
     for key in ["hinted", "lost"] {
         session.bucket("b").put(key, "v").send().await.unwrap();
-        let get = session.bucket("b").get(key).timeout(SHORT);
+        let get = session.bucket("b").get(key).timeout(SHORT_TIMEOUT);
         let error = get.send().await.unwrap_err();
         assert!(error.code() == ErrorCode::Stale, "{error:?}");
         assert_eq!(error.retry(), Retry::AfterPause);
@@ -197,8 +197,8 @@ async fn a_session_that_nobody_can_satisfy_says_so() {
 
 #[test]
 fn a_blocking_client_serves_several_threads() {
-    let cluster = Cluster::start(3, storing());
-    let builder = Client::builder(&cluster.profile).timeout(LONG);
+    let cluster = MockCluster::start(3, store_handler());
+    let builder = Client::builder(&cluster.profile).timeout(LONG_TIMEOUT);
     let client = blocking::Client::connect_with(builder).unwrap();
     let bucket = client.bucket("b");
     client

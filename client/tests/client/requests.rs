@@ -11,12 +11,12 @@ use std::{
 use bytes::Bytes;
 use quorate_client::{ErrorCode, Outcome, tools};
 use quorate_ring::{Placement, Token};
-use quorate_wire::{FeedReply, FoundItem, KeysReply, QueryReply, Request, Response};
+use quorate_wire::{FeedReply, QueryItem, KeysReply, QueryReply, Request, Response};
 
 use super::{
-    LONG, SHORT, handler, storing,
+    LONG_TIMEOUT, SHORT_TIMEOUT, handler, store_handler,
     support::{
-        server::{Cluster, Reaction, Store},
+        server::{MockCluster, Reaction, MockStore},
         wait_until,
     },
 };
@@ -26,23 +26,23 @@ const READS: usize = 1000;
 
 #[tokio::test]
 async fn a_request_that_is_dropped_is_cancelled() {
-    let asked = Arc::new(AtomicUsize::new(0));
-    let count = asked.clone();
-    let cluster = Cluster::start(
+    let requests = Arc::new(AtomicUsize::new(0));
+    let count = requests.clone();
+    let cluster = MockCluster::start(
         1,
         handler(move |_, _| {
             count.fetch_add(1, Ordering::SeqCst);
             Reaction::Silence
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     let mut tasks = tokio::task::JoinSet::new();
     for n in 0..10_u8 {
         let client = client.clone();
         tasks.spawn(async move { client.put("b", [n], "v").send().await });
     }
     wait_until("all requests have arrived", async || {
-        asked.load(Ordering::SeqCst) == 10
+        requests.load(Ordering::SeqCst) == 10
     })
     .await;
     tasks.shutdown().await;
@@ -55,8 +55,8 @@ async fn a_request_that_is_dropped_is_cancelled() {
 #[tokio::test]
 async fn an_answered_request_is_not_cancelled() {
     // Use a single node. With several, the client might hedge a slow get and cancel the slower request.
-    let cluster = Cluster::start(1, storing());
-    let client = cluster.client(LONG).await;
+    let cluster = MockCluster::start(1, store_handler());
+    let client = cluster.client(LONG_TIMEOUT).await;
     for n in 0..50_u8 {
         client.put("b", [n], "v").send().await.unwrap();
         client.get("b", [n]).send().await.unwrap();
@@ -67,34 +67,34 @@ async fn an_answered_request_is_not_cancelled() {
 
 #[tokio::test]
 async fn a_ring_that_a_node_tells_is_followed_at_once() {
-    let asked = Arc::new(Mutex::new(Vec::new()));
-    let seen = asked.clone();
-    let store = Store::default();
-    let cluster = Cluster::start(
+    let requests = Arc::new(Mutex::new(Vec::new()));
+    let recorded = requests.clone();
+    let store = MockStore::default();
+    let cluster = MockCluster::start(
         3,
         handler(move |node, request| {
-            seen.lock().unwrap().push(node);
+            recorded.lock().unwrap().push(node);
             Reaction::Answer(store.answer(request))
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     client.put("b", "k", "v").send().await.unwrap();
     // One of the three nodes leaves, and sends the new ring itself.
     let ring = tools::ring(&client).await.unwrap().ring;
     let token = Token::of(ring.seed(), "b", b"k");
-    let gone = ring.owners(token, Placement::new(1))[0];
-    let name = &ring.member(gone).unwrap().name;
+    let leaving = ring.owners(token, Placement::new(1))[0];
+    let name = &ring.member(leaving).unwrap().name;
     let number = name[1..].parse::<usize>().unwrap() - 1;
-    let rest = ring.members().iter().filter(|member| member.id != gone);
+    let rest = ring.members().iter().filter(|member| member.id != leaving);
     let next = ring.successor(rest.cloned().collect()).unwrap();
     let mut in_a_row = 0;
     wait_until("20 puts in a row avoid the node", async || {
         // A client that has just connected may have missed the first announcement of the ring.
-        cluster.tell_ring(number, &next);
-        asked.lock().unwrap().clear();
+        cluster.push_ring(number, &next);
+        requests.lock().unwrap().clear();
         client.put("b", "k", "v").send().await.unwrap();
-        let stayed = !asked.lock().unwrap().contains(&number);
-        in_a_row = if stayed { in_a_row + 1 } else { 0 };
+        let avoided = !requests.lock().unwrap().contains(&number);
+        in_a_row = if avoided { in_a_row + 1 } else { 0 };
         in_a_row == 20
     })
     .await;
@@ -106,8 +106,8 @@ async fn a_slow_node_is_gray_and_the_others_answer() {
     let counts = Arc::new([const { AtomicUsize::new(0) }; 3]);
     let chosen = slow.clone();
     let counted = counts.clone();
-    let store = Store::default();
-    let cluster = Cluster::start(
+    let store = MockStore::default();
+    let cluster = MockCluster::start(
         3,
         handler(move |node, request| {
             counted[node].fetch_add(1, Ordering::SeqCst);
@@ -119,7 +119,7 @@ async fn a_slow_node_is_gray_and_the_others_answer() {
             }
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     for n in 0..100_u8 {
         client.get("b", [n]).send().await.unwrap();
     }
@@ -132,16 +132,16 @@ async fn a_slow_node_is_gray_and_the_others_answer() {
         client.put("b", [n], "v").send().await.unwrap();
         client.get("b", [n]).send().await.unwrap();
     }
-    let asked = counts[1].load(Ordering::SeqCst) - before;
-    assert!(asked < 30, "the slow node was asked {asked} times");
+    let requests = counts[1].load(Ordering::SeqCst) - before;
+    assert!(requests < 30, "the slow node was asked {requests} times");
 }
 
 #[tokio::test]
 async fn stalled_reads_are_asked_of_another_node_and_then_cancelled() {
     let count = Arc::new(AtomicUsize::new(0));
     let counter = count.clone();
-    let store = Store::default();
-    let cluster = Cluster::start(
+    let store = MockStore::default();
+    let cluster = MockCluster::start(
         3,
         handler(move |_, request| {
             // One read in fifty gets no answer, on any node.
@@ -151,7 +151,7 @@ async fn stalled_reads_are_asked_of_another_node_and_then_cancelled() {
             }
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     for n in 0..READS {
         client.get("b", n.to_string()).send().await.unwrap();
     }
@@ -165,16 +165,16 @@ async fn stalled_reads_are_asked_of_another_node_and_then_cancelled() {
 
 #[tokio::test]
 async fn a_feed_leaves_the_nodes_whose_pages_are_stalled() {
-    let cluster = Cluster::start(
+    let cluster = MockCluster::start(
         5,
         handler(|node, _| {
-            Reaction::Answer(Response::Changes(FeedReply {
+            Reaction::Answer(Response::Feed(FeedReply {
                 stalled: node != 4,
                 ..FeedReply::default()
             }))
         }),
     );
-    let mut feed = cluster.client(LONG).await.feed("b");
+    let mut feed = cluster.client(LONG_TIMEOUT).await.feed("b");
     let mut stalled = 0;
     for _ in 0..100 {
         stalled += usize::from(feed.next().await.unwrap().stalled);
@@ -187,8 +187,8 @@ async fn a_feed_leaves_the_nodes_whose_pages_are_stalled() {
 async fn a_slow_listing_goes_to_one_node_only() {
     let listings = Arc::new(AtomicUsize::new(0));
     let count = listings.clone();
-    let store = Store::default();
-    let cluster = Cluster::start(
+    let store = MockStore::default();
+    let cluster = MockCluster::start(
         3,
         handler(move |_, request| {
             if !matches!(request, Request::Keys(_)) {
@@ -199,7 +199,7 @@ async fn a_slow_listing_goes_to_one_node_only() {
             Reaction::Late(Duration::from_millis(500), page)
         }),
     );
-    let client = cluster.client(LONG).await;
+    let client = cluster.client(LONG_TIMEOUT).await;
     // Send many fast gets first, so that the client expects a low latency from the nodes.
     for n in 0..READS {
         client.get("b", n.to_string()).send().await.unwrap();
@@ -219,8 +219,8 @@ async fn a_slow_listing_goes_to_one_node_only() {
 
 #[tokio::test]
 async fn a_query_passes_empty_pages_and_counts_what_it_has_fetched_already() {
-    let store = Store::default();
-    let cluster = Cluster::start(
+    let store = MockStore::default();
+    let cluster = MockCluster::start(
         1,
         handler(move |_, request| {
             let Request::Query(query) = request else {
@@ -230,12 +230,12 @@ async fn a_query_passes_empty_pages_and_counts_what_it_has_fetched_already() {
             if query.cursor.is_empty() {
                 page.cursor = Some("behind deleted items".into());
             } else {
-                page.items = vec![FoundItem::default(); 3];
+                page.items = vec![QueryItem::default(); 3];
             }
-            Reaction::Answer(Response::Found(page))
+            Reaction::Answer(Response::Query(page))
         }),
     );
-    let mut items = cluster.client(LONG).await.items("b", "k");
+    let mut items = cluster.client(LONG_TIMEOUT).await.items("b", "k");
     items.next().await.unwrap().unwrap();
     assert_eq!(items.count().await.unwrap(), 2);
 }
@@ -243,8 +243,8 @@ async fn a_query_passes_empty_pages_and_counts_what_it_has_fetched_already() {
 #[tokio::test]
 async fn one_node_that_takes_nothing_in_does_not_hold_up_the_others() {
     // Answers never arrive, so all requests stay unfinished.
-    let cluster = Cluster::start(1, handler(|_, _| Reaction::Silence));
-    let client = cluster.client(LONG).await;
+    let cluster = MockCluster::start(1, handler(|_, _| Reaction::Silence));
+    let client = cluster.client(LONG_TIMEOUT).await;
     let value = Bytes::from(vec![7; 3 << 20]);
     let mut tasks = tokio::task::JoinSet::new();
     for n in 0..30_u8 {
@@ -252,7 +252,7 @@ async fn one_node_that_takes_nothing_in_does_not_hold_up_the_others() {
         let value = value.clone();
         tasks.spawn(async move {
             let put = client.put("b", [n], value);
-            put.timeout(SHORT).send().await
+            put.timeout(SHORT_TIMEOUT).send().await
         });
     }
     let mut unknown = 0;

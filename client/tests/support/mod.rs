@@ -20,13 +20,13 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use tokio::time::Instant;
 
 /// The id of the cluster in most tests.
-pub const CLUSTER: u128 = 0xabcd;
+pub const CLUSTER_ID: u128 = 0xabcd;
 
 /// Polls until `condition` holds. The deadline only ends a test that hangs.
-pub async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_mins(1);
     while !condition().await {
-        assert!(Instant::now() < deadline, "waited a minute until {what}");
+        assert!(Instant::now() < deadline, "waited a minute until {description}");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -54,7 +54,7 @@ impl CertificateAuthority {
     pub fn issue(
         &self,
         uris: &[String],
-        usages: &[ExtendedKeyUsagePurpose],
+        key_usages: &[ExtendedKeyUsagePurpose],
         change: impl FnOnce(&mut CertificateParams),
     ) -> (rcgen::Certificate, KeyPair) {
         let mut params = CertificateParams::default();
@@ -62,7 +62,7 @@ impl CertificateAuthority {
             let uri = uri.as_str().try_into().unwrap();
             params.subject_alt_names.push(SanType::URI(uri));
         }
-        params.extended_key_usages = usages.to_vec();
+        params.extended_key_usages = key_usages.to_vec();
         change(&mut params);
         let key = KeyPair::generate().unwrap();
         (params.signed_by(&key, &self.0).unwrap(), key)
@@ -70,10 +70,10 @@ impl CertificateAuthority {
 
     /// Credentials like those from `quorate tls`, which accept this CA.
     pub fn credentials(&self, cluster: u128, role: Role, name: &str) -> Credentials {
-        self.changed_credentials(cluster, role, name, |_| {})
+        self.custom_credentials(cluster, role, name, |_| {})
     }
 
-    pub fn changed_credentials(
+    pub fn custom_credentials(
         &self,
         cluster: u128,
         role: Role,
@@ -88,7 +88,7 @@ impl CertificateAuthority {
             name,
         }
         .to_uri();
-        let (certificate, key) = self.issue(&[uri], usages(role), change);
+        let (certificate, key) = self.issue(&[uri], key_usages(role), change);
         credentials_of(self, &certificate, &key)
     }
 }
@@ -102,7 +102,7 @@ pub fn credentials_of(
     Credentials::new(vec![trusted.der()], vec![certificate.der().clone()], key).unwrap()
 }
 
-pub fn usages(role: Role) -> &'static [ExtendedKeyUsagePurpose] {
+pub fn key_usages(role: Role) -> &'static [ExtendedKeyUsagePurpose] {
     match role {
         Role::Node => &[
             ExtendedKeyUsagePurpose::ServerAuth,

@@ -25,7 +25,7 @@ use quorate_wire::{
 };
 use tokio::runtime::Runtime;
 
-use super::{CLUSTER, CertificateAuthority, usages};
+use super::{CLUSTER_ID, CertificateAuthority, key_usages};
 
 /// How a node reacts to a request.
 pub enum Reaction {
@@ -37,20 +37,20 @@ pub enum Reaction {
     /// Close the connection.
     HangUp,
     /// Send invalid bytes.
-    Garbage,
+    SendInvalidBytes,
 }
 
 /// Decides how a simulated node reacts. Its arguments are the node's index and the request.
 pub type Handler = Arc<dyn Fn(usize, &Request) -> Reaction + Send + Sync>;
 
 /// A simulated node. It has its own runtime, so that it can be killed.
-pub struct Node {
+pub struct MockNode {
     runtime: Option<Runtime>,
     pub address: SocketAddr,
     keys: EndpointKeys,
     pub connections: Arc<AtomicUsize>,
     /// The number of connections that their client has closed.
-    pub ended: Arc<AtomicUsize>,
+    pub closed_connections: Arc<AtomicUsize>,
     /// The number of requests that clients have cancelled.
     pub cancelled: Arc<AtomicUsize>,
     /// The cluster's time that the node reports with the ring; zero if it does not know the time.
@@ -62,8 +62,8 @@ pub struct Node {
 type Lanes = Arc<Mutex<Vec<tokio::sync::mpsc::Sender<Bytes>>>>;
 
 /// A cluster of simulated nodes, and a directory with a profile.
-pub struct Cluster {
-    pub nodes: Vec<Node>,
+pub struct MockCluster {
+    pub nodes: Vec<MockNode>,
     pub profile: Profile,
     ca: CertificateAuthority,
     handler: Handler,
@@ -71,18 +71,18 @@ pub struct Cluster {
     _dir: tempfile::TempDir,
 }
 
-impl Cluster {
+impl MockCluster {
     pub fn start(count: usize, handler: Handler) -> Self {
         let ca = CertificateAuthority::new();
         let ring = Arc::new(OnceLock::new());
-        let nodes: Vec<Node> = (0..count)
+        let nodes: Vec<MockNode> = (0..count)
             .map(|number| {
-                let mut node = Node {
+                let mut node = MockNode {
                     runtime: None,
                     address: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0),
                     keys: EndpointKeys::random().unwrap(),
                     connections: Arc::default(),
-                    ended: Arc::default(),
+                    closed_connections: Arc::default(),
                     cancelled: Arc::default(),
                     time_ms: Arc::default(),
                     lanes: Arc::default(),
@@ -91,7 +91,7 @@ impl Cluster {
                 node
             })
             .collect();
-        let member = |(number, node): (usize, &Node)| {
+        let member = |(number, node): (usize, &MockNode)| {
             let name = format!("n{}", number + 1);
             Member::new(&name, &node.address.to_string(), "z", 1).unwrap()
         };
@@ -126,7 +126,7 @@ impl Cluster {
     }
 
     /// Sends a ring to all clients of a node, unasked.
-    pub fn tell_ring(&self, number: usize, ring: &Ring) {
+    pub fn push_ring(&self, number: usize, ring: &Ring) {
         let response = Response::Ring(RingReply {
             ring: ring.to_bytes().into(),
             state: Phase::Stable,
@@ -155,7 +155,7 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
+impl Drop for MockCluster {
     fn drop(&mut self) {
         for node in &mut self.nodes {
             if let Some(runtime) = node.runtime.take() {
@@ -165,16 +165,16 @@ impl Drop for Cluster {
     }
 }
 
-fn write_profile(dir: &std::path::Path, ca: &CertificateAuthority, nodes: &[Node]) -> Profile {
+fn write_profile(dir: &std::path::Path, ca: &CertificateAuthority, nodes: &[MockNode]) -> Profile {
     use std::os::unix::fs::PermissionsExt;
 
     let identity = Identity {
         scoped: false,
-        cluster: CLUSTER,
+        cluster: CLUSTER_ID,
         role: Role::Admin,
         name: "tester".to_owned(),
     };
-    let (certificate, key) = ca.issue(&[identity.to_uri()], usages(Role::Admin), |_| {});
+    let (certificate, key) = ca.issue(&[identity.to_uri()], key_usages(Role::Admin), |_| {});
     let addresses = nodes.iter().map(|node| node.address.to_string());
     let [ca_file, cert, key_file] =
         ["ca.pem", "client.pem", "client.key"].map(|name| dir.join(name));
@@ -187,7 +187,7 @@ fn write_profile(dir: &std::path::Path, ca: &CertificateAuthority, nodes: &[Node
     profile
 }
 
-impl Node {
+impl MockNode {
     fn run(
         &mut self,
         number: usize,
@@ -195,7 +195,7 @@ impl Node {
         handler: Handler,
         ring: Arc<OnceLock<Ring>>,
     ) {
-        let credentials = ca.credentials(CLUSTER, Role::Node, &format!("n{}", number + 1));
+        let credentials = ca.credentials(CLUSTER_ID, Role::Node, &format!("n{}", number + 1));
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -213,7 +213,7 @@ impl Node {
         };
         self.address = endpoint.local_addr().unwrap();
         let connections = self.connections.clone();
-        let ended = self.ended.clone();
+        let closed_connections = self.closed_connections.clone();
         let cancelled = self.cancelled.clone();
         let lanes = self.lanes.clone();
         let time_ms = self.time_ms.clone();
@@ -223,7 +223,7 @@ impl Node {
                     continue;
                 };
                 connections.fetch_add(1, Ordering::SeqCst);
-                let served = Served {
+                let state = ConnectionContext {
                     number,
                     handler: handler.clone(),
                     ring: ring.clone(),
@@ -231,25 +231,25 @@ impl Node {
                     time_ms: time_ms.clone(),
                     lanes: lanes.clone(),
                 };
-                tokio::spawn(watch(connection.clone(), ended.clone()));
-                tokio::spawn(serve(connection, served));
+                tokio::spawn(count_client_close(connection.clone(), closed_connections.clone()));
+                tokio::spawn(serve(connection, state));
             }
         });
         self.runtime = Some(runtime);
     }
 }
 
-async fn watch(connection: Connection, ended: Arc<AtomicUsize>) {
+async fn count_client_close(connection: Connection, closed_connections: Arc<AtomicUsize>) {
     let code = transport::close::SHUTDOWN.into();
     if let ConnectionError::ApplicationClosed(close) = connection.closed().await
         && close.error_code == code
     {
-        ended.fetch_add(1, Ordering::SeqCst);
+        closed_connections.fetch_add(1, Ordering::SeqCst);
     }
 }
 
 /// The state that a simulated node needs to serve one connection.
-struct Served {
+struct ConnectionContext {
     number: usize,
     handler: Handler,
     ring: Arc<OnceLock<Ring>>,
@@ -258,8 +258,8 @@ struct Served {
     lanes: Lanes,
 }
 
-async fn serve(connection: Connection, served: Served) -> Option<()> {
-    let number = served.number;
+async fn serve(connection: Connection, state: ConnectionContext) -> Option<()> {
+    let number = state.number;
     tls::peer_identity(&connection).unwrap();
     let (mut send, mut receive) = connection.accept_bi().await.ok()?;
     let (queue, mut queued) = tokio::sync::mpsc::channel::<Bytes>(10_000);
@@ -269,12 +269,12 @@ async fn serve(connection: Connection, served: Served) -> Option<()> {
         }
         Some(())
     });
-    served.lanes.lock().unwrap().push(queue.clone());
+    state.lanes.lock().unwrap().push(queue.clone());
     let mut reader = FrameReader::new();
     loop {
         while let Some(frame) = reader.next_frame().unwrap() {
             let id = frame.id;
-            match react(&frame, &served) {
+            match react(&frame, &state) {
                 Reaction::Answer(response) => queue.send(encode(&response, id)).await.ok()?,
                 Reaction::Late(pause, response) => {
                     let queue = queue.clone();
@@ -285,7 +285,7 @@ async fn serve(connection: Connection, served: Served) -> Option<()> {
                 }
                 Reaction::Silence => {
                     if frame.kind == kind::HELLO {
-                        let reply = HelloReply::new(1, CLUSTER, format!("n{}", number + 1), 1);
+                        let reply = HelloReply::new(1, CLUSTER_ID, format!("n{}", number + 1), 1);
                         let mut out = BytesMut::new();
                         frame::append(&mut out, kind::HELLO_REPLY, 0, &reply).unwrap();
                         queue.send(out.freeze()).await.ok()?;
@@ -295,7 +295,7 @@ async fn serve(connection: Connection, served: Served) -> Option<()> {
                     connection.close(1_u32.into(), b"");
                     return None;
                 }
-                Reaction::Garbage => queue.send(Bytes::from_static(&[9; 64])).await.ok()?,
+                Reaction::SendInvalidBytes => queue.send(Bytes::from_static(&[9; 64])).await.ok()?,
             }
         }
         let chunk = receive.read_chunk(usize::MAX, true).await.ok()??;
@@ -303,23 +303,23 @@ async fn serve(connection: Connection, served: Served) -> Option<()> {
     }
 }
 
-fn react(frame: &Frame, served: &Served) -> Reaction {
+fn react(frame: &Frame, state: &ConnectionContext) -> Reaction {
     if frame.kind == kind::CANCEL {
-        served.cancelled.fetch_add(1, Ordering::SeqCst);
+        state.cancelled.fetch_add(1, Ordering::SeqCst);
         return Reaction::Silence;
     }
     if frame.kind == kind::HELLO {
         let hello: Hello = decode_body(&frame.body).unwrap();
-        hello.agree(CLUSTER).unwrap();
+        hello.negotiate(CLUSTER_ID).unwrap();
         return Reaction::Silence;
     }
     match Request::decode(frame.kind, &frame.body).unwrap() {
         Request::Ring => Reaction::Answer(Response::Ring(RingReply {
-            ring: served.ring.get().unwrap().to_bytes().into(),
+            ring: state.ring.get().unwrap().to_bytes().into(),
             state: Phase::Stable,
-            time_ms: served.time_ms.load(Ordering::SeqCst),
+            time_ms: state.time_ms.load(Ordering::SeqCst),
         })),
-        request => (served.handler)(served.number, &request),
+        request => (state.handler)(state.number, &request),
     }
 }
 
@@ -331,9 +331,9 @@ fn encode(response: &Response, id: u64) -> Bytes {
 
 /// The data of the simulated nodes: one value per key, shared by all. A write counter serves as the context.
 #[derive(Clone, Default)]
-pub struct Store(Arc<Mutex<BTreeMap<Bytes, (u64, Bytes)>>>);
+pub struct MockStore(Arc<Mutex<BTreeMap<Bytes, (u64, Bytes)>>>);
 
-impl Store {
+impl MockStore {
     pub fn answer(&self, request: &Request) -> Response {
         let mut values = self.0.lock().unwrap();
         match request {
@@ -341,7 +341,7 @@ impl Store {
                 Some((count, value)) => GetReply {
                     siblings: vec![version(value)],
                     context: Some(context(*count)),
-                    asked: 1,
+                    contacted: 1,
                     answered: 1,
                     ..GetReply::default()
                 },

@@ -1,13 +1,13 @@
 //! What clients do in a cluster: the busiest keys, and the slow requests.
 //!
-//! Keys and names in these reports are cut to [`SHOWN_BYTES_MAX`]. Clients choose them, so escape them
+//! Keys and names in these reports are cut to [`REPORT_FIELD_BYTES_MAX`]. Clients choose them, so escape them
 //! wherever they are shown.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// A report holds this many bytes of a key, a name or a message. `…` and a hash stand for the rest.
-pub const SHOWN_BYTES_MAX: usize = 256;
+pub const REPORT_FIELD_BYTES_MAX: usize = 256;
 /// The most requests in a [`SlowReport`].
 pub const SLOW_REQUESTS_MAX: u32 = 1_000;
 

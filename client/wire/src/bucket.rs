@@ -10,9 +10,9 @@ use crate::{
     version::is_zero,
 };
 
-use super::words::words;
+use super::words::string_enum;
 
-words! {
+string_enum! {
     /// How a bucket handles concurrent writes to one key.
     #[derive(Default)]
     pub enum Mode {
@@ -30,7 +30,7 @@ words! {
     }
 }
 
-words! {
+string_enum! {
     /// Which JSON values an index holds, and how it orders them.
     #[derive(Default)]
     pub enum TermKind {
@@ -98,14 +98,14 @@ pub enum BucketChange {
 impl BucketChange {
     /// Returns the request that makes this change to the named bucket.
     #[must_use]
-    pub fn of(self, name: impl Into<String>) -> BucketRequest {
+    pub fn for_bucket(self, name: impl Into<String>) -> BucketRequest {
         let name = name.into();
         BucketRequest::Change { name, change: self }
     }
 
     /// Returns the word for this change on the command line.
     #[must_use]
-    pub const fn verb(&self) -> &'static str {
+    pub const fn cli_command(&self) -> &'static str {
         match self {
             Self::Create(_) => "create",
             Self::Set(_) => "set",

@@ -1,8 +1,8 @@
 //! Typed causes, for programs that must distinguish failures without reading their messages.
 
-use super::words::words;
+use super::words::string_enum;
 
-words! {
+string_enum! {
     /// Why a request failed, where its error code and limit are not specific enough.
     #[non_exhaustive]
     pub enum Cause {
@@ -32,7 +32,7 @@ words! {
     }
 }
 
-words! {
+string_enum! {
     /// Why a node cannot connect to a peer. Causes that need an operator most urgently sort first.
     #[non_exhaustive]
     pub enum ConnectCause {

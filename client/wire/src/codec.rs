@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize, de::IgnoredAny};
 use super::{
     bucket::{BucketInfo, BucketRequest},
     frame::{self, EncodeError, kind},
-    query::Source,
+    query::QuerySource,
     request::Request,
     response::Response,
 };
@@ -62,7 +62,7 @@ fn check_structure(body: &[u8]) -> Result<(), DecodeError> {
 /// The body of a request without fields: an empty map, so that later releases can add fields.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Empty {}
+struct EmptyBody {}
 
 /// Wraps a list in a map, so that later releases can add fields to the body.
 #[derive(Serialize)]
@@ -71,7 +71,7 @@ struct BucketsBody<'a> {
 }
 
 #[derive(Deserialize)]
-struct BucketsOwned {
+struct OwnedBucketsBody {
     buckets: Vec<BucketInfo>,
 }
 
@@ -116,14 +116,14 @@ impl Request {
             Self::Bucket(body) => frame::append(out, kind, id, body),
             Self::RingChange(body) => frame::append(out, kind, id, body),
             Self::Access(body) => frame::append(out, kind, id, body),
-            Self::Ring | Self::Status => frame::append(out, kind, id, &Empty {}),
+            Self::Ring | Self::Status => frame::append(out, kind, id, &EmptyBody {}),
             Self::Maintenance(body) => frame::append(out, kind, id, body),
         }
     }
 
     /// The name of this request in traces, and the name of its bucket (empty if it has no bucket).
     #[must_use]
-    pub fn named(&self) -> (&'static str, &str) {
+    pub fn op_and_bucket(&self) -> (&'static str, &str) {
         match self {
             Self::Get(get) => ("get", &get.bucket[..]),
             Self::Put(write) => ("put", &write.bucket[..]),
@@ -134,8 +134,8 @@ impl Request {
             Self::Wait(wait) => ("wait", wait.watched.bucket()),
             Self::Feed(feed) => ("feed", &feed.bucket[..]),
             Self::Query(query) => match query.source {
-                Source::Items(_) => ("items", &query.bucket[..]),
-                Source::Index(_) => ("find", &query.bucket[..]),
+                QuerySource::Items(_) => ("items", &query.bucket[..]),
+                QuerySource::Index(_) => ("find", &query.bucket[..]),
             },
             Self::Explain(explain) => ("explain", &explain.bucket[..]),
             Self::Bucket(bucket) => match &bucket.action {
@@ -166,8 +166,8 @@ impl Request {
             kind::FEED => Self::Feed(decode_body(body)?),
             kind::EXPLAIN => Self::Explain(decode_body(body)?),
             kind::BUCKET => Self::Bucket(decode_body(body)?),
-            kind::RING => decode_body(body).map(|Empty {}| Self::Ring)?,
-            kind::STATUS => decode_body(body).map(|Empty {}| Self::Status)?,
+            kind::RING => decode_body(body).map(|EmptyBody {}| Self::Ring)?,
+            kind::STATUS => decode_body(body).map(|EmptyBody {}| Self::Status)?,
             kind::MAINTENANCE => Self::Maintenance(decode_body(body)?),
             kind::RING_CHANGE => Self::RingChange(decode_body(body)?),
             kind::ACCESS => Self::Access(decode_body(body)?),
@@ -181,22 +181,22 @@ impl Response {
     #[must_use]
     pub const fn kind(&self) -> u16 {
         match self {
-            Self::Got(_) => kind::GOT,
-            Self::Written(_) => kind::WRITTEN,
+            Self::Got(_) => kind::GET_REPLY,
+            Self::Written(_) => kind::WRITE_REPLY,
             Self::Page(_) => kind::PAGE_WRITTEN,
-            Self::Keys(_) => kind::KEYS_PAGE,
-            Self::Found(_) => kind::FOUND,
+            Self::Keys(_) => kind::KEYS_REPLY,
+            Self::Query(_) => kind::QUERY_REPLY,
             Self::Unchanged => kind::UNCHANGED,
-            Self::Changes(_) => kind::CHANGES,
-            Self::Explained(_) => kind::EXPLAINED,
-            Self::Bucket(_) => kind::BUCKET_IS,
-            Self::Plan(_) => kind::PLAN,
-            Self::Buckets(_) => kind::BUCKETS,
-            Self::Ring(_) => kind::RING_IS,
-            Self::Status(_) => kind::STATUS_IS,
-            Self::Maintenance(_) => kind::MAINTENANCE_IS,
-            Self::RingChange(_) => kind::RING_CHANGED,
-            Self::Access(_) => kind::ACCESS_IS,
+            Self::Feed(_) => kind::FEED_REPLY,
+            Self::Explained(_) => kind::EXPLAIN_REPLY,
+            Self::Bucket(_) => kind::BUCKET_REPLY,
+            Self::Plan(_) => kind::PLAN_REPLY,
+            Self::Buckets(_) => kind::BUCKETS_REPLY,
+            Self::Ring(_) => kind::RING_REPLY,
+            Self::Status(_) => kind::STATUS_REPLY,
+            Self::Maintenance(_) => kind::MAINTENANCE_REPLY,
+            Self::RingChange(_) => kind::RING_CHANGE_REPLY,
+            Self::Access(_) => kind::ACCESS_REPLY,
             Self::Error(_) => kind::ERROR,
         }
     }
@@ -209,9 +209,9 @@ impl Response {
             Self::Written(body) => frame::append(out, kind, id, body),
             Self::Keys(body) => frame::append(out, kind, id, body),
             Self::Page(body) => frame::append(out, kind, id, body),
-            Self::Found(body) => frame::append(out, kind, id, body),
-            Self::Unchanged => frame::append(out, kind, id, &Empty {}),
-            Self::Changes(body) => frame::append(out, kind, id, body),
+            Self::Query(body) => frame::append(out, kind, id, body),
+            Self::Unchanged => frame::append(out, kind, id, &EmptyBody {}),
+            Self::Feed(body) => frame::append(out, kind, id, body),
             Self::Explained(body) => frame::append(out, kind, id, body),
             Self::Bucket(body) => frame::append(out, kind, id, body),
             Self::Plan(body) => frame::append(out, kind, id, body),
@@ -228,24 +228,24 @@ impl Response {
     /// Decodes the body of an answer.
     pub fn decode(kind: u16, body: &[u8]) -> Result<Self, DecodeError> {
         Ok(match kind {
-            kind::GOT => Self::Got(decode_body(body)?),
-            kind::WRITTEN => Self::Written(decode_body(body)?),
+            kind::GET_REPLY => Self::Got(decode_body(body)?),
+            kind::WRITE_REPLY => Self::Written(decode_body(body)?),
             kind::PAGE_WRITTEN => Self::Page(decode_body(body)?),
-            kind::KEYS_PAGE => Self::Keys(decode_body(body)?),
-            kind::FOUND => Self::Found(decode_body(body)?),
-            kind::UNCHANGED => decode_body(body).map(|Empty {}| Self::Unchanged)?,
-            kind::CHANGES => Self::Changes(decode_body(body)?),
-            kind::EXPLAINED => Self::Explained(decode_body(body)?),
-            kind::BUCKET_IS => Self::Bucket(decode_body(body)?),
-            kind::PLAN => Self::Plan(decode_body(body)?),
-            kind::BUCKETS => {
-                Self::Buckets(decode_body(body).map(|body: BucketsOwned| body.buckets)?)
+            kind::KEYS_REPLY => Self::Keys(decode_body(body)?),
+            kind::QUERY_REPLY => Self::Query(decode_body(body)?),
+            kind::UNCHANGED => decode_body(body).map(|EmptyBody {}| Self::Unchanged)?,
+            kind::FEED_REPLY => Self::Feed(decode_body(body)?),
+            kind::EXPLAIN_REPLY => Self::Explained(decode_body(body)?),
+            kind::BUCKET_REPLY => Self::Bucket(decode_body(body)?),
+            kind::PLAN_REPLY => Self::Plan(decode_body(body)?),
+            kind::BUCKETS_REPLY => {
+                Self::Buckets(decode_body(body).map(|body: OwnedBucketsBody| body.buckets)?)
             }
-            kind::RING_IS => Self::Ring(decode_body(body)?),
-            kind::STATUS_IS => Self::Status(decode_body(body)?),
-            kind::MAINTENANCE_IS => Self::Maintenance(decode_body(body)?),
-            kind::RING_CHANGED => Self::RingChange(decode_body(body)?),
-            kind::ACCESS_IS => Self::Access(decode_body(body)?),
+            kind::RING_REPLY => Self::Ring(decode_body(body)?),
+            kind::STATUS_REPLY => Self::Status(decode_body(body)?),
+            kind::MAINTENANCE_REPLY => Self::Maintenance(decode_body(body)?),
+            kind::RING_CHANGE_REPLY => Self::RingChange(decode_body(body)?),
+            kind::ACCESS_REPLY => Self::Access(decode_body(body)?),
             kind::ERROR => Self::Error(decode_body(body)?),
             _ => return Err(DecodeError::UnknownKind { kind }),
         })

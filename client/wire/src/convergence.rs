@@ -12,7 +12,7 @@ use crate::maintenance::{PairStatus, RepairReport};
 const ROUNDS: u8 = 2;
 
 #[derive(Clone, Copy, Debug)]
-struct Round {
+struct RepairRound {
     number: u8,
     began: Duration,
     epoch: u64,
@@ -21,22 +21,22 @@ struct Round {
 /// One wait for the writes that were acknowledged before its first request.
 #[derive(Debug, Default)]
 pub struct ConvergenceWait {
-    round: Option<Round>,
-    wants_repair: bool,
+    round: Option<RepairRound>,
+    needs_repair: bool,
     last_digest: u64,
 }
 
 impl ConvergenceWait {
     /// True if the next request should start a repair. Else a round waits for the periodic comparisons.
     #[must_use]
-    pub const fn wants_repair(&self) -> bool {
-        self.wants_repair
+    pub const fn needs_repair(&self) -> bool {
+        self.needs_repair
     }
 
     /// Takes the next report, and returns true if the wait is over. `sent` and `received` are the times of
     /// the request and of its answer, on one monotonic clock. Pause before the next request.
-    pub fn is_over(&mut self, report: &RepairReport, sent: Duration, received: Duration) -> bool {
-        self.wants_repair = false;
+    pub fn has_converged(&mut self, report: &RepairReport, sent: Duration, received: Duration) -> bool {
+        self.needs_repair = false;
         let is_written_to =
             std::mem::replace(&mut self.last_digest, report.digest) != report.digest;
         if report.converged || !report.settled {
@@ -58,12 +58,12 @@ impl ConvergenceWait {
             }
             number += round.number;
         }
-        self.round = Some(Round {
+        self.round = Some(RepairRound {
             number,
             began: received,
             epoch: report.epoch,
         });
-        self.wants_repair = true;
+        self.needs_repair = true;
         false
     }
 }
@@ -74,7 +74,7 @@ mod tests {
 
     /// Returns the second at which a wait ends. It gets a report each second, in which one pair differs, and
     /// has just agreed, unless `change` says otherwise.
-    fn end(change: impl Fn(u64, &mut RepairReport)) -> Option<u64> {
+    fn converges_at(change: impl Fn(u64, &mut RepairReport)) -> Option<u64> {
         let mut wait = ConvergenceWait::default();
         (0..20).find(|second| {
             let pair = PairStatus {
@@ -89,24 +89,24 @@ mod tests {
             };
             change(*second, &mut report);
             let now = Duration::from_secs(*second);
-            wait.is_over(&report, now, now)
+            wait.has_converged(&report, now, now)
         })
     }
 
     #[test]
     fn a_wait_ends_with_equal_roots_or_two_rounds_after_the_last_hint_and_ring_change() {
-        assert_eq!(end(|_, report| report.converged = true), Some(0));
-        assert_eq!(end(|_, _| {}), Some(2));
-        assert_eq!(end(|second, report| report.settled = second >= 5), Some(7));
-        assert_eq!(end(|second, report| report.epoch = second.min(5)), Some(7));
+        assert_eq!(converges_at(|_, report| report.converged = true), Some(0));
+        assert_eq!(converges_at(|_, _| {}), Some(2));
+        assert_eq!(converges_at(|second, report| report.settled = second >= 5), Some(7));
+        assert_eq!(converges_at(|second, report| report.epoch = second.min(5)), Some(7));
     }
 
     #[test]
     fn an_old_comparison_and_a_difference_without_writes_end_no_wait() {
         assert_eq!(
-            end(|second, report| report.pairs[0].agreed_ms_ago = Some(second * 1_000)),
+            converges_at(|second, report| report.pairs[0].agreed_ms_ago = Some(second * 1_000)),
             None
         );
-        assert_eq!(end(|_, report| report.digest = 1), None);
+        assert_eq!(converges_at(|_, report| report.digest = 1), None);
     }
 }

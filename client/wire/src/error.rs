@@ -5,9 +5,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{cause::Cause, limit::Limit, words::words};
+use super::{cause::Cause, limit::Limit, words::string_enum};
 
-words! {
+string_enum! {
     /// The machine-readable kind of an error.
     #[non_exhaustive]
     pub enum ErrorCode {

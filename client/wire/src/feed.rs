@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::query::FoundItem;
+use super::query::QueryItem;
 
 /// A page of a feed waits for at most this many milliseconds. A waiter checks its replicas this often.
 pub const WAIT_MS_MAX: u32 = 5_000;
@@ -73,7 +73,7 @@ pub struct FeedRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FeedReply {
     /// Keys or items, each with its present state. One without siblings is deleted.
-    pub changes: Vec<FoundItem>,
+    pub changes: Vec<QueryItem>,
     /// Names the states in `changes`, for the next requests.
     pub digests: Vec<u64>,
     /// The cursor of the next page. It works on any node.

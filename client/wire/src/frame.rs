@@ -64,39 +64,39 @@ pub mod kind {
     /// Cancels the request whose id is in the frame header. The node sends no answer.
     pub const CANCEL: u16 = 41;
     /// [`Response::Got`](crate::Response::Got).
-    pub const GOT: u16 = 101;
+    pub const GET_REPLY: u16 = 101;
     /// [`Response::Written`](crate::Response::Written).
-    pub const WRITTEN: u16 = 102;
+    pub const WRITE_REPLY: u16 = 102;
     /// [`Response::Keys`](crate::Response::Keys).
-    pub const KEYS_PAGE: u16 = 103;
+    pub const KEYS_REPLY: u16 = 103;
     /// [`Response::Explained`](crate::Response::Explained).
-    pub const EXPLAINED: u16 = 104;
+    pub const EXPLAIN_REPLY: u16 = 104;
     /// [`Response::Buckets`](crate::Response::Buckets).
-    pub const BUCKETS: u16 = 105;
+    pub const BUCKETS_REPLY: u16 = 105;
     /// [`Response::Ring`](crate::Response::Ring).
-    pub const RING_IS: u16 = 106;
+    pub const RING_REPLY: u16 = 106;
     /// [`Response::Status`](crate::Response::Status).
-    pub const STATUS_IS: u16 = 107;
+    pub const STATUS_REPLY: u16 = 107;
     /// [`Response::Maintenance`](crate::Response::Maintenance).
-    pub const MAINTENANCE_IS: u16 = 123;
+    pub const MAINTENANCE_REPLY: u16 = 123;
     /// [`Response::Error`](crate::Response::Error).
     pub const ERROR: u16 = 108;
     /// [`Response::RingChange`](crate::Response::RingChange).
-    pub const RING_CHANGED: u16 = 131;
+    pub const RING_CHANGE_REPLY: u16 = 131;
     /// [`Response::Bucket`](crate::Response::Bucket).
-    pub const BUCKET_IS: u16 = 109;
-    /// [`Response::Found`](crate::Response::Found).
-    pub const FOUND: u16 = 110;
+    pub const BUCKET_REPLY: u16 = 109;
+    /// [`Response::Query`](crate::Response::Query).
+    pub const QUERY_REPLY: u16 = 110;
     /// [`Response::Unchanged`](crate::Response::Unchanged).
     pub const UNCHANGED: u16 = 111;
-    /// [`Response::Changes`](crate::Response::Changes).
-    pub const CHANGES: u16 = 112;
+    /// [`Response::Feed`](crate::Response::Feed).
+    pub const FEED_REPLY: u16 = 112;
     /// [`Response::Page`](crate::Response::Page).
     pub const PAGE_WRITTEN: u16 = 113;
     /// [`Response::Plan`](crate::Response::Plan).
-    pub const PLAN: u16 = 132;
+    pub const PLAN_REPLY: u16 = 132;
     /// [`Response::Access`](crate::Response::Access).
-    pub const ACCESS_IS: u16 = 133;
+    pub const ACCESS_REPLY: u16 = 133;
     /// Any message between nodes.
     pub const PEER_MESSAGE: u16 = 201;
     /// Several messages between nodes.
@@ -208,7 +208,7 @@ pub fn append<T: Serialize + ?Sized>(
     id: u64,
     body: &T,
 ) -> Result<(), EncodeError> {
-    or_undo(out, |out, start| {
+    truncate_on_error(out, |out, start| {
         out.put_bytes(0, HEADER_BYTES);
         rmp_serde::encode::write_named(&mut BodyWriter(out), body)?;
         put_header(out, start, kind, id)
@@ -224,7 +224,7 @@ pub fn append_list<T: Serialize>(
     is_positional: impl Fn(&T) -> bool,
 ) -> Result<(), EncodeError> {
     const ARRAY_32: u8 = 0xdd;
-    or_undo(out, |out, start| {
+    truncate_on_error(out, |out, start| {
         out.put_bytes(0, HEADER_BYTES);
         out.put_u8(ARRAY_32);
         // A longer list exceeds the size of a frame.
@@ -247,9 +247,9 @@ struct BodyWriter<'a>(&'a mut BytesMut);
 impl io::Write for BodyWriter<'_> {
     #[inline]
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        const ROOM: usize = 4 << 10;
-        if bytes.len() > ROOM {
-            self.0.reserve(bytes.len() + ROOM);
+        const SPARE_BYTES: usize = 4 << 10;
+        if bytes.len() > SPARE_BYTES {
+            self.0.reserve(bytes.len() + SPARE_BYTES);
         }
         self.0.extend_from_slice(bytes);
         Ok(bytes.len())
@@ -266,7 +266,7 @@ impl io::Write for BodyWriter<'_> {
 }
 
 /// Calls `append` with `out` and the length of `out`. If `append` fails, truncates `out` to that length.
-fn or_undo(
+fn truncate_on_error(
     out: &mut BytesMut,
     append: impl FnOnce(&mut BytesMut, usize) -> Result<(), EncodeError>,
 ) -> Result<(), EncodeError> {
@@ -281,7 +281,7 @@ fn or_undo(
 /// Writes the header of the frame that begins at `start`, once its body is complete.
 fn put_header(out: &mut BytesMut, start: usize, kind: u16, id: u64) -> Result<(), EncodeError> {
     let length = out.len() - start - HEADER_BYTES;
-    let body_max = if kind < kind::GOT && kind != kind::RESTORE {
+    let body_max = if kind < kind::GET_REPLY && kind != kind::RESTORE {
         BODY_BYTES_MAX
     } else {
         ANSWER_BYTES_MAX
@@ -326,12 +326,12 @@ pub struct FrameReader {
     body_max: usize,
     allows_restores: bool,
     input: VecDeque<Bytes>,
-    head: [u8; HEADER_BYTES],
-    head_filled: usize,
+    header_buffer: [u8; HEADER_BYTES],
+    header_filled: usize,
     header: Option<Header>,
     body: BytesMut,
     /// The bytes of a skipped frame that have yet to arrive.
-    unwanted: usize,
+    bytes_to_skip: usize,
 }
 
 impl Default for FrameReader {
@@ -358,11 +358,11 @@ impl FrameReader {
             body_max,
             allows_restores: false,
             input: VecDeque::new(),
-            head: [0; HEADER_BYTES],
-            head_filled: 0,
+            header_buffer: [0; HEADER_BYTES],
+            header_filled: 0,
             header: None,
             body: BytesMut::new(),
-            unwanted: 0,
+            bytes_to_skip: 0,
         }
     }
 
@@ -378,8 +378,8 @@ impl FrameReader {
 
     /// Gives the reader the next chunk of bytes received from the stream.
     pub fn feed(&mut self, mut chunk: Bytes) {
-        let skipped = self.unwanted.min(chunk.len());
-        self.unwanted -= skipped;
+        let skipped = self.bytes_to_skip.min(chunk.len());
+        self.bytes_to_skip -= skipped;
         chunk.advance(skipped);
         if !chunk.is_empty() {
             self.input.push_back(chunk);
@@ -389,20 +389,20 @@ impl FrameReader {
     /// True if no frame is incomplete, so that the stream may end here.
     #[must_use]
     pub fn is_at_boundary(&self) -> bool {
-        self.input.is_empty() && self.head_filled == 0 && self.unwanted == 0
+        self.input.is_empty() && self.header_filled == 0 && self.bytes_to_skip == 0
     }
 
     /// The length of the body that is arriving, once its header has been read.
     #[must_use]
-    pub fn awaited(&self) -> Option<usize> {
+    pub fn pending_body_len(&self) -> Option<usize> {
         self.header.map(|header| header.length as usize)
     }
 
     /// Discards the frame whose body is arriving, and returns its id. The rest of it takes no memory.
-    pub fn skip(&mut self) -> Option<u64> {
+    pub fn skip_frame(&mut self) -> Option<u64> {
         let header = self.header.take()?;
-        self.head_filled = 0;
-        self.unwanted = header.length as usize - std::mem::take(&mut self.body).len();
+        self.header_filled = 0;
+        self.bytes_to_skip = header.length as usize - std::mem::take(&mut self.body).len();
         for chunk in std::mem::take(&mut self.input) {
             self.feed(chunk);
         }
@@ -419,7 +419,7 @@ impl FrameReader {
             return Ok(None);
         };
         self.header = None;
-        self.head_filled = 0;
+        self.header_filled = 0;
         Ok(Some(Frame {
             kind: header.kind,
             flags: header.flags,
@@ -430,21 +430,21 @@ impl FrameReader {
 
     fn take_header(&mut self) -> Result<Option<Header>, FrameError> {
         if self.header.is_none() {
-            while self.head_filled < HEADER_BYTES {
+            while self.header_filled < HEADER_BYTES {
                 let Some(front) = self.input.front_mut() else {
                     return Ok(None);
                 };
-                let taken = front.len().min(HEADER_BYTES - self.head_filled);
-                let target = &mut self.head[self.head_filled..self.head_filled + taken];
+                let taken = front.len().min(HEADER_BYTES - self.header_filled);
+                let target = &mut self.header_buffer[self.header_filled..self.header_filled + taken];
                 front.copy_to_slice(target);
-                self.head_filled += taken;
-                self.drop_spent_front();
+                self.header_filled += taken;
+                self.pop_empty_chunk();
             }
-            let restore = Header::decode(self.head, ANSWER_BYTES_MAX)
+            let restore = Header::decode(self.header_buffer, ANSWER_BYTES_MAX)
                 .ok()
                 .filter(|header| self.allows_restores && header.kind == kind::RESTORE);
             self.header =
-                Some(restore.map_or_else(|| Header::decode(self.head, self.body_max), Ok)?);
+                Some(restore.map_or_else(|| Header::decode(self.header_buffer, self.body_max), Ok)?);
         }
         Ok(self.header)
     }
@@ -457,7 +457,7 @@ impl FrameReader {
             let front = self.input.front_mut()?;
             if front.len() >= length {
                 let body = front.split_to(length);
-                self.drop_spent_front();
+                self.pop_empty_chunk();
                 return Some(body);
             }
         }
@@ -470,12 +470,12 @@ impl FrameReader {
             }
             self.body.extend_from_slice(&front[..taken]);
             front.advance(taken);
-            self.drop_spent_front();
+            self.pop_empty_chunk();
         }
         Some(std::mem::take(&mut self.body).freeze())
     }
 
-    fn drop_spent_front(&mut self) {
+    fn pop_empty_chunk(&mut self) {
         if self.input.front().is_some_and(Bytes::is_empty) {
             self.input.pop_front();
         }
@@ -505,7 +505,7 @@ mod tests {
         reader.feed(out.split_to(HEADER_BYTES + 2).freeze());
         assert!(frames_of(&mut reader).is_empty());
         reader.feed(out.split_to(2).freeze());
-        assert_eq!(reader.skip(), Some(1));
+        assert_eq!(reader.skip_frame(), Some(1));
         assert!(!reader.is_at_boundary());
         reader.feed(out.freeze());
         assert_eq!(frames_of(&mut reader)[0].id, 2);
@@ -599,7 +599,7 @@ mod tests {
     fn an_answer_may_carry_several_of_the_largest_values() {
         let values = Bytes::from(vec![7; 3 * VALUE_BYTES_MAX]);
         let mut out = BytesMut::new();
-        append(&mut out, kind::GOT, 1, &values).unwrap();
+        append(&mut out, kind::GET_REPLY, 1, &values).unwrap();
         let mut reader = FrameReader::new();
         reader.feed(out.clone().freeze());
         assert_eq!(frames_of(&mut reader).len(), 1);

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::words::words;
+use super::words::string_enum;
 
-words! {
+string_enum! {
     /// The kind of a [`NodeCondition`].
     pub enum ConditionKind {
         /// A read or a sync of the node's disk does not complete.

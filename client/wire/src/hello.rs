@@ -28,7 +28,8 @@ pub struct Hello {
     pub ring_epoch: u64,
     /// True if a node opens this connection only to ask to join the cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub joins: bool,
+    #[serde(rename = "joins")]
+    pub is_join_request: bool,
     /// Sent only by nodes, and not by those of release 0.3.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<PeerHello>,
@@ -45,7 +46,8 @@ pub struct PeerHello {
     /// unless both are voting members in that configuration.
     pub expected_directory: Option<NodeUuid>,
     /// The data directory and boot counter by which gossip identifies the dialling process.
-    pub life: (NodeUuid, u64),
+    #[serde(rename = "life")]
+    pub process_identity: (NodeUuid, u64),
 }
 
 /// The accepting side's answer to a hello. That side may instead send an error and close the connection.
@@ -96,13 +98,13 @@ impl Hello {
             cluster: Bytes::copy_from_slice(&cluster.to_be_bytes()),
             name: name.into(),
             ring_epoch,
-            joins: false,
+            is_join_request: false,
             peer: None,
         }
     }
 
     /// Checks that the cluster id matches, and returns the newest protocol that both sides support.
-    pub fn agree(&self, cluster: u128) -> Result<u16, HelloError> {
+    pub fn negotiate(&self, cluster: u128) -> Result<u16, HelloError> {
         if self.cluster[..] != cluster.to_be_bytes() {
             return Err(HelloError::Cluster);
         }
@@ -153,9 +155,9 @@ mod tests {
     #[test]
     fn the_newest_common_protocol_is_spoken() {
         let mut hello = Hello::new(7, "n1", 3);
-        assert_eq!(hello.agree(7), Ok(PROTOCOL_MAX));
+        assert_eq!(hello.negotiate(7), Ok(PROTOCOL_MAX));
         hello.proto_max = u16::MAX;
-        assert_eq!(hello.agree(7), Ok(PROTOCOL_MAX));
+        assert_eq!(hello.negotiate(7), Ok(PROTOCOL_MAX));
     }
 
     #[test]
@@ -163,14 +165,14 @@ mod tests {
         let mut hello = Hello::new(7, "n1", 3);
         hello.proto_min = PROTOCOL_MAX + 1;
         hello.proto_max = PROTOCOL_MAX + 2;
-        assert!(matches!(hello.agree(7), Err(HelloError::Protocol { .. })));
+        assert!(matches!(hello.negotiate(7), Err(HelloError::Protocol { .. })));
         let reply = HelloReply::new(PROTOCOL_MAX + 1, 7, "n2", 3);
         assert!(matches!(reply.check(7), Err(HelloError::Protocol { .. })));
     }
 
     #[test]
     fn another_cluster_is_refused_by_both_sides() {
-        assert_eq!(Hello::new(7, "n1", 3).agree(8), Err(HelloError::Cluster));
+        assert_eq!(Hello::new(7, "n1", 3).negotiate(8), Err(HelloError::Cluster));
         let reply = HelloReply::new(1, 7, "n2", 3);
         assert_eq!(reply.check(8), Err(HelloError::Cluster));
         assert_eq!(reply.check(7), Ok(()));

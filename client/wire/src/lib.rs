@@ -82,13 +82,13 @@ pub use hello::{Hello, HelloError, HelloReply, PeerHello};
 pub use limit::Limit;
 pub use maintenance::*;
 pub use name::Name;
-pub use op_id::{IdParts, Writers};
+pub use op_id::{OpIdParts, WriterPool};
 pub use page::{PAGE_WRITES_MAX, PageOutcome, PageReply, PageRequest};
 pub use progress::{JobKind, JobProgress, NodeJob};
-pub use query::{FoundItem, QueryReply, QueryRequest, Range, Source};
+pub use query::{QueryItem, QueryReply, QueryRequest, QueryRange, QuerySource};
 pub use request::{
-    Condition, ExplainRequest, GetRequest, KeysRequest, Request, Timed, Update, WaitRequest,
-    Watched, WriteBasis, WriteGuard, WriteRequest,
+    Condition, ExplainRequest, GetRequest, KeysRequest, Request, WithTimeout, UpdateKind, WaitRequest,
+    WatchedRead, WriteBasis, WriteGuard, WriteRequest,
 };
 pub use response::{
     AgreementReport, ClusterStatus, CopyState, Explanation, GcBlocker, GetReply, HintReport,
@@ -97,7 +97,7 @@ pub use response::{
 };
 pub use restore::{Restore, RestoredSibling};
 pub use ring::{PlanMove, PlanNode, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow};
-pub use session::{SeenKey, SessionToken};
+pub use session::{KeyContexts, SessionToken};
 pub use sites::{BadSites, Sites};
 pub use version::{Conflicts, Version};
 pub use words::UnknownWord;

@@ -1,8 +1,8 @@
 //! The resource limits that a node or client library names when it refuses a request.
 
-use super::words::words;
+use super::words::string_enum;
 
-words! {
+string_enum! {
     /// The limit or temporary condition that caused a request to be refused.
     #[non_exhaustive]
     pub enum Limit {

@@ -9,7 +9,7 @@ use super::{
     activity::{SlowReport, TopReport},
     progress::JobProgress,
     version::Version,
-    words::words,
+    words::string_enum,
 };
 
 /// A maintenance request. Its answer is the variant of [`MaintenanceReply`] with the same name.
@@ -96,7 +96,7 @@ pub enum MaintenanceReply {
     /// The progress of each node's compaction, ordered by name.
     Compact(Vec<CompactionStatus>),
     /// The findings for one page of keys.
-    Verify(Box<Verified>),
+    Verify(Box<VerifyPage>),
     /// The hints of all nodes.
     Hints(HintsReport),
     /// One page of quarantined records.
@@ -229,21 +229,25 @@ pub struct HintsReport {
 pub enum QuarantineReason {
     /// The node was out of the ring while the others garbage-collected tombstones, so the record may
     /// have been deleted.
-    Away = 1,
+    #[serde(rename = "away")]
+    OutOfRing = 1,
     /// The node's data directory was restored, rolled back or copied, so the record may be outdated.
-    Old = 2,
+    #[serde(rename = "old")]
+    RolledBack = 2,
     /// The data directory had lost writes, which may have replaced the record: its log was truncated, or a
     /// block was corrupt.
-    Lossy = 3,
+    #[serde(rename = "lossy")]
+    LostWrites = 3,
     /// The node received the record before the members had agreed to rebuild it from other replicas.
-    Early = 4,
+    #[serde(rename = "early")]
+    BeforeRebuild = 4,
 }
 
 impl QuarantineReason {
     /// Returns the reason with this number: the reverse of `as u8`.
     #[must_use]
-    pub fn of(number: u8) -> Option<Self> {
-        let all = [Self::Away, Self::Old, Self::Lossy, Self::Early];
+    pub fn from_code(number: u8) -> Option<Self> {
+        let all = [Self::OutOfRing, Self::RolledBack, Self::LostWrites, Self::BeforeRebuild];
         all.into_iter().find(|why| *why as u8 == number)
     }
 
@@ -251,10 +255,10 @@ impl QuarantineReason {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Away => "was out of the ring",
-            Self::Old => "directory restored or copied",
-            Self::Lossy => "later writes may be lost",
-            Self::Early => "taken in too early",
+            Self::OutOfRing => "was out of the ring",
+            Self::RolledBack => "directory restored or copied",
+            Self::LostWrites => "later writes may be lost",
+            Self::BeforeRebuild => "taken in too early",
         }
     }
 }
@@ -275,7 +279,8 @@ pub struct QuarantineRow {
     /// When the record was quarantined, in Unix milliseconds by the node's clock.
     pub since_ms: u64,
     /// Why the record was quarantined; `None` if the entry is damaged.
-    pub why: Option<QuarantineReason>,
+    #[serde(rename = "why")]
+    pub reason: Option<QuarantineReason>,
     /// For a hint, the node that it was meant for; `None` for the node's own record.
     pub hint_for: Option<String>,
     /// The record's size in bytes.
@@ -352,7 +357,7 @@ pub struct CompactionStatus {
     pub failure: Option<String>,
 }
 
-words! {
+string_enum! {
     /// What is wrong with one node's copy of a key.
     pub enum Defect {
         /// The record cannot be read.
@@ -371,7 +376,7 @@ words! {
 
 /// A problem with one node's copy of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Difference {
+pub struct ReplicaDifference {
     /// The node.
     pub node: String,
     /// The bucket.
@@ -382,13 +387,14 @@ pub struct Difference {
     #[serde(default, skip_serializing_if = "Bytes::is_empty")]
     pub sort: Bytes,
     /// What is wrong with the copy.
-    pub what: Defect,
+    #[serde(rename = "what")]
+    pub defect: Defect,
 }
 
 /// The result of `verify` for one page of keys, over all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Verified {
+pub struct VerifyPage {
     /// The cursor for the next page; `None` after the last page.
     pub next: Option<Bytes>,
     /// The number of records that the nodes read for this page.
@@ -396,11 +402,13 @@ pub struct Verified {
     /// The number of bytes that the nodes read for this page.
     pub bytes: u64,
     /// Number of keys that could not be compared, because they changed during every attempt.
-    pub changing: u64,
+    #[serde(rename = "changing")]
+    pub changing_keys: u64,
     /// Nodes that are down or did not answer.
     pub silent: Vec<String>,
     /// Nodes whose store is so damaged that their keys cannot be listed.
-    pub unlisted: Vec<String>,
+    #[serde(rename = "unlisted")]
+    pub unlistable_nodes: Vec<String>,
     /// The problems found, ordered by token.
-    pub differences: Vec<Difference>,
+    pub differences: Vec<ReplicaDifference>,
 }

@@ -18,7 +18,7 @@ pub struct Name {
 
 impl From<&str> for Name {
     fn from(key: &str) -> Self {
-        Self::plain(key.to_owned())
+        Self::from_key(key.to_owned())
     }
 }
 
@@ -31,7 +31,7 @@ impl Name {
     }
 
     /// Returns the name with an empty sort key.
-    pub fn plain(key: impl Into<Bytes>) -> Self {
+    pub fn from_key(key: impl Into<Bytes>) -> Self {
         Self::new(key, Bytes::new())
     }
 
@@ -46,14 +46,14 @@ impl Name {
 /// sort key. Names are ordered as nodes store and list the items of one token, with each collection in one
 /// piece.
 #[must_use]
-pub fn of_item(key: &[u8], sort: &[u8]) -> Bytes {
+pub fn encode_item(key: &[u8], sort: &[u8]) -> Bytes {
     let length = u16::try_from(key.len()).unwrap_or(u16::MAX);
     [&length.to_be_bytes(), key, sort].concat().into()
 }
 
 /// Returns the key and the sort key in the name of an item. Bytes that are no such name are all key.
 #[must_use]
-pub fn split(name: &Bytes) -> (Bytes, Bytes) {
+pub fn split_item(name: &Bytes) -> (Bytes, Bytes) {
     let parts = name
         .split_first_chunk()
         .and_then(|(length, rest)| rest.split_at_checked(u16::from_be_bytes(*length).into()));

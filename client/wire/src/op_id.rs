@@ -19,13 +19,13 @@ const VERSION_AND_VARIANT: u128 = 0xf << 76 | 0b11 << 62;
 const VERSION_7: u128 = 7 << 76 | 0b10 << 62;
 const VERSION_8: u128 = 8 << 76 | 0b10 << 62;
 /// The bits that all ids of one writer share.
-const WRITER: u128 = (u64::MAX as u128) << 16;
+const WRITER_MASK: u128 = (u64::MAX as u128) << 16;
 
 /// What the bits of an operation id say. A hash may look like any of these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IdParts {
+pub enum OpIdParts {
     /// The id of a writer.
-    Numbered {
+    Sequenced {
         /// The cluster's time at the first attempt, in Unix milliseconds; zero if it was unknown.
         date_ms: u64,
         /// A random number that names the writer.
@@ -34,7 +34,7 @@ pub enum IdParts {
         number: u16,
     },
     /// A UUID of version 7.
-    Timed {
+    UuidV7 {
         /// What some clock showed when the id was made, in Unix milliseconds.
         clock_ms: u64,
     },
@@ -42,7 +42,7 @@ pub enum IdParts {
     Opaque,
 }
 
-impl IdParts {
+impl OpIdParts {
     /// Reads an id.
     #[must_use]
     #[expect(
@@ -52,12 +52,12 @@ impl IdParts {
     pub const fn of(id: u128) -> Self {
         let time_ms = (id >> DATE_SHIFT) as u64;
         match id & VERSION_AND_VARIANT {
-            VERSION_8 => Self::Numbered {
+            VERSION_8 => Self::Sequenced {
                 date_ms: time_ms,
                 writer: (id >> 16) as u64,
                 number: id as u16,
             },
-            VERSION_7 => Self::Timed { clock_ms: time_ms },
+            VERSION_7 => Self::UuidV7 { clock_ms: time_ms },
             _ => Self::Opaque,
         }
     }
@@ -65,12 +65,12 @@ impl IdParts {
 
 /// A pool of writers. It grows to the number of writes that were in progress at once.
 #[derive(Debug, Default)]
-pub struct Writers {
+pub struct WriterPool {
     /// The last id of each idle writer. The most recent one is used first, so that keys see few writers.
     idle: Vec<u128>,
 }
 
-impl Writers {
+impl WriterPool {
     /// Returns the id for a new write. `date_ms` is the cluster's time, or zero if that is unknown.
     /// `random` names a new writer if none is idle.
     pub fn begin(&mut self, date_ms: u64, random: impl FnOnce() -> u64) -> u128 {
@@ -84,15 +84,15 @@ impl Writers {
     /// Ends the write with an `id` from [`begin`](Self::begin). Its writer is used again if the write has
     /// had one effect, or has failed on its condition. A writer whose write is never ended is retired.
     pub fn end(&mut self, id: u128, answer: Result<&Response, &ErrorBody>) {
-        let is_settled = match answer {
+        let is_definite = match answer {
             Ok(Response::Written(reply)) => !reply.resent,
             Ok(Response::Error(error)) | Err(error) => {
                 matches!(error.code, ErrorCode::Conflict | ErrorCode::NotFound)
             }
             Ok(_) => false,
         };
-        let has_numbers = (id + 1) & WRITER == id & WRITER;
-        if is_settled && has_numbers {
+        let has_numbers_left = (id + 1) & WRITER_MASK == id & WRITER_MASK;
+        if is_definite && has_numbers_left {
             self.idle.push(id);
         }
     }
@@ -112,35 +112,35 @@ mod tests {
 
     #[test]
     fn a_writer_numbers_its_writes_until_the_numbers_end() {
-        let mut writers = Writers::default();
+        let mut writers = WriterPool::default();
         for number in 0..=0xffff {
             let id = writers.begin(0x0123_4567_89ab, || u64::MAX);
             assert_eq!(id, 0x0123_4567_89ab_8fff_bfff_ffff_ffff_0000 + number);
             writers.end(id, Ok(&written(false)));
         }
-        let fresh = IdParts::Numbered {
+        let fresh = OpIdParts::Sequenced {
             date_ms: 5,
             writer: 0x8000_8000_0000_0007,
             number: 0,
         };
-        assert_eq!(IdParts::of(writers.begin(5, || 7)), fresh);
+        assert_eq!(OpIdParts::of(writers.begin(5, || 7)), fresh);
     }
 
     #[test]
     fn a_writer_whose_write_may_be_repeated_is_retired() {
         let error = |code| Response::Error(ErrorBody::new(code, ""));
-        for (answer, goes_on) in [
+        for (answer, is_reused) in [
             (written(false), true),
             (error(ErrorCode::Conflict), true),
             (written(true), false),
             (error(ErrorCode::UnknownOutcome), false),
             (error(ErrorCode::Unavailable), false),
         ] {
-            let mut writers = Writers::default();
+            let mut writers = WriterPool::default();
             let id = writers.begin(1, || 1);
             assert_ne!(writers.begin(1, || 2), id + 1, "one write at a time");
             writers.end(id, Ok(&answer));
-            assert_eq!(writers.begin(1, || 3) == id + 1, goes_on, "{answer:?}");
+            assert_eq!(writers.begin(1, || 3) == id + 1, is_reused, "{answer:?}");
         }
     }
 }

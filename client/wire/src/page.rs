@@ -67,8 +67,8 @@ pub enum PageOutcome {
 
 /// Stops at the limit, because a decoded write can take many times the memory of its encoding.
 fn bounded_writes<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<WriteRequest>, D::Error> {
-    struct Writes;
-    impl<'de> Visitor<'de> for Writes {
+    struct WritesVisitor;
+    impl<'de> Visitor<'de> for WritesVisitor {
         type Value = Vec<WriteRequest>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -86,5 +86,5 @@ fn bounded_writes<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<WriteRequest
             Ok(writes)
         }
     }
-    from.deserialize_seq(Writes)
+    from.deserialize_seq(WritesVisitor)
 }

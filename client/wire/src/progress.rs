@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::words::words;
+use super::words::string_enum;
 
-words! {
+string_enum! {
     /// A long job that concerns all buckets of a node.
     pub enum JobKind {
         /// The node fetches its data again, after it has lost its directory.

@@ -12,10 +12,10 @@ pub struct QueryRequest {
     /// Name of the bucket.
     pub bucket: String,
     /// What is queried.
-    pub source: Source,
+    pub source: QuerySource,
     /// The sort keys or terms that are wanted.
     #[serde(default)]
-    pub range: Range,
+    pub range: QueryRange,
     /// True for descending order.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reverse: bool,
@@ -34,7 +34,7 @@ pub struct QueryRequest {
 /// What a query reads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Source {
+pub enum QuerySource {
     /// The collection of this key, in a sorted bucket.
     Items(Bytes),
     /// The index of this name.
@@ -45,7 +45,7 @@ pub enum Source {
 /// index of numbers, the bounds are decimal numbers, and there is no prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Range {
+pub struct QueryRange {
     /// Only this one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub eq: Option<Bytes>,
@@ -68,7 +68,7 @@ pub struct Range {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueryReply {
     /// The items that have a value.
-    pub items: Vec<FoundItem>,
+    pub items: Vec<QueryItem>,
     /// The cursor of the next page; absent only at the end.
     #[serde(default)]
     pub cursor: Option<Bytes>,
@@ -81,7 +81,7 @@ pub struct QueryReply {
 
 /// An item of a collection, or a hit in an index, as a get would return it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FoundItem {
+pub struct QueryItem {
     /// The key of a hit in an index, or of a change in a feed. Empty for the items of a collection.
     #[serde(default, skip_serializing_if = "Bytes::is_empty")]
     pub key: Bytes,
@@ -97,7 +97,7 @@ pub struct FoundItem {
     pub version: Option<u64>,
 }
 
-impl FoundItem {
+impl QueryItem {
     /// Returns about how many bytes the item adds to a page.
     #[must_use]
     pub fn bytes(&self) -> usize {

@@ -42,17 +42,17 @@ pub enum Request {
     /// Show the copy of each replica of a key.
     Explain(ExplainRequest),
     /// Create, change, show, list or drop buckets.
-    Bucket(Timed<BucketRequest>),
+    Bucket(WithTimeout<BucketRequest>),
     /// Get the current ring.
     Ring,
     /// Get the state of the cluster, as the node knows it.
     Status,
     /// Compare, scrub or verify replicas, manage hints and quarantine, or drain a node.
-    Maintenance(Timed<MaintenanceRequest>),
+    Maintenance(WithTimeout<MaintenanceRequest>),
     /// Query or change the ring.
-    RingChange(Timed<RingRequest>),
+    RingChange(WithTimeout<RingRequest>),
     /// List or change grants and revocations.
-    Access(Timed<AccessRequest>),
+    Access(WithTimeout<AccessRequest>),
 }
 
 /// Read a key from `r` replicas.
@@ -78,7 +78,8 @@ pub struct GetRequest {
     /// The causal contexts that the reader has already seen for this key. The answer is at least as
     /// new as each of them, or else a `stale` error.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub seen: Vec<Bytes>,
+    #[serde(rename = "seen")]
+    pub session_contexts: Vec<Bytes>,
     /// True for a read by a background job, such as a backup. The answer's `share` then tells the job
     /// what fraction of the time it may work.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -91,8 +92,8 @@ pub struct GetRequest {
     pub all_conflicts: bool,
 }
 
-/// The maximum number of contexts in [`GetRequest::seen`].
-pub const SEEN_MAX: usize = 16;
+/// The maximum number of contexts in [`GetRequest::session_contexts`].
+pub const SESSION_CONTEXTS_MAX: usize = 16;
 
 /// A precondition that the node checks before a write; if it fails, the write is not applied. In
 /// strong buckets, check and write are atomic. In other buckets, two racing writers may both succeed.
@@ -112,7 +113,7 @@ pub enum Condition {
 
 /// What a write does to the value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Update {
+pub enum UpdateKind {
     /// Replaces or deletes the value.
     #[default]
     #[serde(rename = "set")]
@@ -209,7 +210,7 @@ pub struct WriteRequest {
     pub condition: Condition,
     /// What the write does to the value.
     #[serde(default, skip_serializing_if = "is_set")]
-    pub update: Update,
+    pub update: UpdateKind,
     /// In strong buckets: refuse the write unless the key has this version. 0 means that the key
     /// does not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -272,8 +273,8 @@ const fn is_zero(number: &u64) -> bool {
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes it so")]
-fn is_set(update: &Update) -> bool {
-    *update == Update::Set
+fn is_set(update: &UpdateKind) -> bool {
+    *update == UpdateKind::Set
 }
 
 /// Asks for one page of a bucket's keys, in token order.
@@ -324,7 +325,7 @@ pub struct ExplainRequest {
 /// An operator's request, with its timeout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Timed<T> {
+pub struct WithTimeout<T> {
     /// What the operator asks for.
     pub action: T,
     /// Milliseconds left until the request's deadline.
@@ -334,36 +335,36 @@ pub struct Timed<T> {
 impl BucketRequest {
     /// Wraps this action in a request with a timeout of `timeout_ms` milliseconds.
     #[must_use]
-    pub const fn within(self, timeout_ms: u32) -> Request {
+    pub const fn with_timeout(self, timeout_ms: u32) -> Request {
         let action = self;
-        Request::Bucket(Timed { action, timeout_ms })
+        Request::Bucket(WithTimeout { action, timeout_ms })
     }
 }
 
 impl AccessRequest {
     /// Wraps this action in a request with a timeout of `timeout_ms` milliseconds.
     #[must_use]
-    pub const fn within(self, timeout_ms: u32) -> Request {
+    pub const fn with_timeout(self, timeout_ms: u32) -> Request {
         let action = self;
-        Request::Access(Timed { action, timeout_ms })
+        Request::Access(WithTimeout { action, timeout_ms })
     }
 }
 
 impl RingRequest {
     /// Wraps this action in a request with a timeout of `timeout_ms` milliseconds.
     #[must_use]
-    pub const fn within(self, timeout_ms: u32) -> Request {
+    pub const fn with_timeout(self, timeout_ms: u32) -> Request {
         let action = self;
-        Request::RingChange(Timed { action, timeout_ms })
+        Request::RingChange(WithTimeout { action, timeout_ms })
     }
 }
 
 impl MaintenanceRequest {
     /// Wraps this action in a request with a timeout of `timeout_ms` milliseconds.
     #[must_use]
-    pub const fn within(self, timeout_ms: u32) -> Request {
+    pub const fn with_timeout(self, timeout_ms: u32) -> Request {
         let action = self;
-        Request::Maintenance(Timed { action, timeout_ms })
+        Request::Maintenance(WithTimeout { action, timeout_ms })
     }
 }
 
@@ -372,7 +373,7 @@ impl MaintenanceRequest {
 #[serde(deny_unknown_fields)]
 pub struct WaitRequest {
     /// What is read.
-    pub watched: Watched,
+    pub watched: WatchedRead,
     /// How long to wait for a difference, in milliseconds. The node may answer earlier.
     pub wait_ms: u32,
     /// Milliseconds left until the request's deadline, the waiting included.
@@ -382,7 +383,7 @@ pub struct WaitRequest {
 /// A read, and the result that the caller has already. The read's own timeout is ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Watched {
+pub enum WatchedRead {
     /// One key or item.
     Key {
         /// The read.
@@ -400,7 +401,7 @@ pub enum Watched {
     },
 }
 
-impl Watched {
+impl WatchedRead {
     /// Returns the name of the bucket.
     #[must_use]
     pub fn bucket(&self) -> &str {

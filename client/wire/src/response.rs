@@ -15,10 +15,10 @@ use super::{
     maintenance::MaintenanceReply,
     name::Name,
     progress::{JobProgress, NodeJob},
-    query::{FoundItem, QueryReply},
+    query::{QueryItem, QueryReply},
     ring::{RingPlan, RingStatus},
     version::Version,
-    words::words,
+    words::string_enum,
 };
 
 /// An answer; the variant determines the kind of the frame.
@@ -31,11 +31,13 @@ pub enum Response {
     /// A page of keys.
     Keys(KeysReply),
     /// A page of a query.
-    Found(QueryReply),
+    #[serde(rename = "Found")]
+    Query(QueryReply),
     /// Nothing has changed while a request has waited.
     Unchanged,
     /// A page of a feed.
-    Changes(FeedReply),
+    #[serde(rename = "Changes")]
+    Feed(FeedReply),
     /// The copy of a key on each replica.
     Explained(Explanation),
     /// The bucket that was shown, created, changed or dropped.
@@ -69,14 +71,15 @@ pub struct GetReply {
     #[serde(default)]
     pub context: Option<Bytes>,
     /// Number of replicas that the coordinator asked.
-    pub asked: u8,
+    #[serde(rename = "asked")]
+    pub contacted: u8,
     /// The number of replicas that answered in time.
     pub answered: u8,
     /// How many of the `answered` replies came from fallback nodes, which answer from their hints.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub fallbacks: u8,
     /// For routing: the bucket's number of replicas in the responding node's site, if that exceeds
-    /// [`USUAL_REPLICAS`](Self::USUAL_REPLICAS).
+    /// [`DEFAULT_REPLICAS`](Self::DEFAULT_REPLICAS).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u8>,
     /// In strong buckets: the key's version, which rises by one with each write. 0 if never written.
@@ -85,7 +88,8 @@ pub struct GetReply {
     /// Set for a read by a background job, such as a backup: the fraction of the time that the job
     /// may work, in thousandths.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub share: Option<u32>,
+    #[serde(rename = "share")]
+    pub background_share: Option<u32>,
     /// Only within a node, of a read for a feed: names the state that was read.
     #[serde(skip)]
     pub digest: Option<u64>,
@@ -93,7 +97,7 @@ pub struct GetReply {
 
 impl GetReply {
     /// The number of replicas that clients assume for routing, unless a response reports more.
-    pub const USUAL_REPLICAS: u8 = 3;
+    pub const DEFAULT_REPLICAS: u8 = 3;
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
@@ -119,7 +123,7 @@ pub struct WriteReply {
     /// The operation id: 16 bytes, big-endian.
     pub op_id: Bytes,
     /// The cluster's time in unix milliseconds; zero if the node does not know it.
-    #[serde(default, skip_serializing_if = "is_no_count")]
+    #[serde(default, skip_serializing_if = "is_zero_u64")]
     pub time_ms: u64,
     /// In strong buckets: the key's version after the write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -171,7 +175,8 @@ pub struct KeyItem {
     /// In a listing with values: what a get would answer, without key and sort key. If it is absent there,
     /// the digest is zero or absent too, and only a get can tell whether the key has values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub found: Option<FoundItem>,
+    #[serde(rename = "found")]
+    pub values: Option<QueryItem>,
 }
 
 /// One page of keys.
@@ -182,12 +187,13 @@ pub struct KeysReply {
     /// The cursor of the next page; absent at the end.
     #[serde(default)]
     pub cursor: Option<Bytes>,
-    /// As [`GetReply::share`].
+    /// As [`GetReply::background_share`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub share: Option<u32>,
+    #[serde(rename = "share")]
+    pub background_share: Option<u32>,
 }
 
-words! {
+string_enum! {
     /// What a replica holds of a key.
     pub enum CopyState {
         /// The replica has a record.
@@ -288,16 +294,16 @@ pub struct RingReply {
     /// The step of the current ring change.
     pub state: Phase,
     /// The cluster's time in unix milliseconds; zero if the node does not know it.
-    #[serde(default, skip_serializing_if = "is_no_count")]
+    #[serde(default, skip_serializing_if = "is_zero_u64")]
     pub time_ms: u64,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
-fn is_no_count(value: &u64) -> bool {
+fn is_zero_u64(value: &u64) -> bool {
     *value == 0
 }
 
-words! {
+string_enum! {
     /// Whether a node is alive and is in the ring, as another node sees it.
     #[derive(Default)]
     pub enum NodeState {
@@ -359,11 +365,11 @@ pub struct NodeStatus {
     /// Corrupt records found since the node started.
     pub corrupt: u64,
     /// Corrupt records repaired since the node started, including some that were found earlier.
-    #[serde(skip_serializing_if = "is_no_count")]
+    #[serde(skip_serializing_if = "is_zero_u64")]
     pub repaired: u64,
     /// The number of unreadable disk blocks whose records the node has not yet fetched again from all
     /// other replicas.
-    #[serde(skip_serializing_if = "is_no_count")]
+    #[serde(skip_serializing_if = "is_zero_u64")]
     pub gaps: u64,
     /// Seconds since the node's last scrub pass ended; absent if none has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -397,7 +403,7 @@ pub struct NodeStatus {
     pub oldest_pair: Option<(String, u64)>,
     /// The number of records that the node has set aside because they might bring deleted data back.
     /// The `salvage` command lists them.
-    #[serde(skip_serializing_if = "is_no_count")]
+    #[serde(skip_serializing_if = "is_zero_u64")]
     pub quarantine: u64,
     /// True while the node is rebuilt after its store has lost data. Its copies do not count for
     /// reads.
@@ -409,7 +415,7 @@ pub struct NodeStatus {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unreachable_causes: Vec<(String, ConnectCause)>,
     /// The earliest expiry among the node's certificates, in Unix seconds; zero if unknown.
-    #[serde(skip_serializing_if = "is_no_count")]
+    #[serde(skip_serializing_if = "is_zero_u64")]
     pub certificate_expires: u64,
     /// The name of the CA that has signed the certificate which the node has loaded; empty if unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -491,7 +497,7 @@ impl KeyItem {
     /// Returns about how many bytes the item adds to a page.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.key.len() + self.sort.len() + self.found.as_ref().map_or(0, FoundItem::bytes)
+        self.key.len() + self.sort.len() + self.values.as_ref().map_or(0, QueryItem::bytes)
     }
 
     /// Returns the key with the sort key.

@@ -14,12 +14,12 @@ const VERSION: u8 = 1;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionToken {
     /// The keys that the session has seen, ordered by last use; the most recent comes last.
-    pub keys: Vec<SeenKey>,
+    pub keys: Vec<KeyContexts>,
 }
 
 /// The versions that a session has seen of one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SeenKey {
+pub struct KeyContexts {
     /// Name of the bucket.
     pub bucket: String,
     /// The key.
@@ -30,10 +30,12 @@ pub struct SeenKey {
     /// The causal contexts that the session has seen for this key; opaque to clients.
     pub contexts: Vec<Bytes>,
     /// True if the key's own replicas have these versions; false if perhaps only fallback nodes do.
-    pub settled: bool,
+    #[serde(rename = "settled")]
+    pub on_owners: bool,
     /// True if one of the contexts covers values that the application has not read. The session's
     /// writes must not replace those values.
-    pub unread: bool,
+    #[serde(rename = "unread")]
+    pub has_unread_values: bool,
 }
 
 impl SessionToken {

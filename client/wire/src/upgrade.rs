@@ -5,10 +5,10 @@ use quorate_ring::{ClusterVersion, RingEpoch};
 use crate::{
     error::{ErrorBody, ErrorCode},
     response::{ClusterStatus, NodeStatus},
-    words::words,
+    words::string_enum,
 };
 
-words! {
+string_enum! {
     /// How far a cluster is with the upgrade to this release.
     pub enum UpgradeState {
         /// Some node runs an older release, or has not responded.

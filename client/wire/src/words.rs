@@ -9,7 +9,7 @@ pub struct UnknownWord {
 }
 
 /// Declares a fieldless enum with a string per variant, and derives serde, `Display` and `FromStr`.
-macro_rules! words {
+macro_rules! string_enum {
     (
         $(#[$attribute:meta])*
         pub enum $name:ident { $($(#[$about:meta])* $variant:ident = $word:literal,)+ }
@@ -50,4 +50,4 @@ macro_rules! words {
         }
     };
 }
-pub(crate) use words;
+pub(crate) use string_enum;

@@ -22,18 +22,18 @@ fn a_revocation_and_its_answer_have_these_bytes() {
     reply.rules.revoked_credentials.insert(id);
     let mut out = BytesMut::new();
     AccessRequest::Change(change)
-        .within(7)
+        .with_timeout(7)
         .append_to(&mut out, 1)
         .unwrap();
     Response::Access(Box::new(reply))
         .append_to(&mut out, 1)
         .unwrap();
-    let mut found = String::new();
+    let mut hex = String::new();
     for byte in out {
-        write!(found, "{byte:02x}").unwrap();
+        write!(hex, "{byte:02x}").unwrap();
     }
     assert_eq!(
-        found,
+        hex,
         "5400000021000001010000000000000082a6616374696f6e81a66368616e676581a67265766f6b65\
          82a77375626a65637481aa63726564656e7469616cb030303030303030303030303030306162a865\
          76656e5f6f776ec2aa74696d656f75745f6d73076c00000085000001010000000000000083a57275\

@@ -1,13 +1,13 @@
 //! The bytes of patches, conflicts, restores and guards.
 
 use quorate_wire::{
-    Conflicts, Mode, Request, Restore, RestoredSibling, Update, Version, WriteGuard, WriteRequest,
+    Conflicts, Mode, Request, Restore, RestoredSibling, UpdateKind, Version, WriteGuard, WriteRequest,
 };
 
 #[test]
 fn documents_have_these_bytes() {
-    let words = rmp_serde::to_vec_named(&(Mode::Document, Update::Patch)).unwrap();
-    assert_eq!(words, b"\x92\xa8document\xa5patch");
+    let encoded = rmp_serde::to_vec_named(&(Mode::Document, UpdateKind::Patch)).unwrap();
+    assert_eq!(encoded, b"\x92\xa8document\xa5patch");
     let version = Version {
         conflicts: Conflicts::from([("/a".to_owned(), vec!["1.10".into()])]),
         ..Version::default()

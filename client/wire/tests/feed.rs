@@ -2,8 +2,8 @@
 
 use bytes::{Bytes, BytesMut};
 use quorate_wire::{
-    FeedPart, FeedReply, FeedRequest, FoundItem, GetRequest, Request, Response, WaitRequest,
-    Watched,
+    FeedPart, FeedReply, FeedRequest, QueryItem, GetRequest, Request, Response, WaitRequest,
+    WatchedRead,
 };
 
 const ID: u64 = 1;
@@ -12,14 +12,14 @@ fn bytes(text: &'static str) -> Bytes {
     text.into()
 }
 
-fn requests_that_wait() -> Vec<(Request, &'static str)> {
+fn long_poll_requests() -> Vec<(Request, &'static str)> {
     let get = GetRequest {
         bucket: "b".to_owned(),
         key: bytes("k"),
         ..GetRequest::default()
     };
     let wait = WaitRequest {
-        watched: Watched::Key {
+        watched: WatchedRead::Key {
             get,
             unless: Some(bytes("c")),
         },
@@ -53,7 +53,7 @@ fn requests_that_wait() -> Vec<(Request, &'static str)> {
 
 #[test]
 fn requests_have_these_bytes() {
-    for (request, golden) in requests_that_wait() {
+    for (request, golden) in long_poll_requests() {
         let mut out = BytesMut::new();
         request.append_to(&mut out, ID).unwrap();
         assert_eq!(format!("{out:x}"), golden);
@@ -62,11 +62,11 @@ fn requests_have_these_bytes() {
 
 #[test]
 fn a_page_has_these_bytes() {
-    let changes = Response::Changes(FeedReply {
-        changes: vec![FoundItem {
+    let changes = Response::Feed(FeedReply {
+        changes: vec![QueryItem {
             key: bytes("k"),
             context: bytes("c"),
-            ..FoundItem::default()
+            ..QueryItem::default()
         }],
         digests: vec![7],
         cursor: bytes("n"),

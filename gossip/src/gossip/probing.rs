@@ -8,10 +8,10 @@ use std::time::Duration;
 use quorate_ring::NodeId;
 use rand::{RngExt as _, seq::SliceRandom as _};
 
-use super::{Gossip, Probe, Relay};
+use super::{Gossip, Probe, RelayedPing};
 use crate::{
-    member::{State, Update},
-    message::Kind,
+    member::{MemberState, MemberUpdate},
+    message::MessageKind,
     time::Instant,
 };
 
@@ -20,67 +20,67 @@ const RELAYS_MAX: usize = 64;
 
 impl Gossip {
     pub(super) fn start_probe(&mut self, now: Instant, target: NodeId) {
-        self.number += 1;
-        let number = self.number;
-        if let Some(row) = self.rows.get_mut(&target) {
-            row.distance.pinged(now, number);
+        self.sequence += 1;
+        let sequence = self.sequence;
+        if let Some(row) = self.members.get_mut(&target) {
+            row.rtt.on_ping_sent(now, sequence);
         }
         self.probe = Some(Probe {
             target,
-            number,
-            sent: now,
-            indirect: false,
-            missing: 0,
+            sequence,
+            sent_at: now,
+            is_indirect: false,
+            missing_nacks: 0,
         });
-        self.send(target, Kind::Ping(number));
+        self.send(target, MessageKind::Ping(sequence));
     }
 
-    pub(super) fn acked(&mut self, number: u64) {
+    pub(super) fn on_ack(&mut self, sequence: u64) {
         if self
             .probe
             .as_ref()
-            .is_some_and(|probe| probe.number == number)
+            .is_some_and(|probe| probe.sequence == sequence)
         {
             self.answered();
         }
-        if let Some(relay) = self.relays.remove(&number) {
-            self.send(relay.for_node, Kind::Ack(relay.for_number));
+        if let Some(relay) = self.relays.remove(&sequence) {
+            self.send(relay.requester, MessageKind::Ack(relay.requester_sequence));
         }
     }
 
     /// Ends the probe in progress successfully.
     pub(super) fn answered(&mut self) {
         if let Some(probe) = self.probe.take()
-            && let Some(row) = self.rows.get_mut(&probe.target)
+            && let Some(row) = self.members.get_mut(&probe.target)
         {
-            row.missed = false;
-            self.health.better();
+            row.missed_last_probe = false;
+            self.health.improve();
         }
     }
 
-    pub(super) fn nacked(&mut self, number: u64) {
-        if let Some(probe) = self.probe.as_mut().filter(|probe| probe.number == number) {
-            probe.missing = probe.missing.saturating_sub(1);
+    pub(super) fn on_nack(&mut self, sequence: u64) {
+        if let Some(probe) = self.probe.as_mut().filter(|probe| probe.sequence == sequence) {
+            probe.missing_nacks = probe.missing_nacks.saturating_sub(1);
         }
     }
 
-    pub(super) fn relay(&mut self, now: Instant, from: NodeId, number: u64, target: NodeId) {
-        if !self.rows.contains_key(&target) || self.relays.len() >= RELAYS_MAX {
+    pub(super) fn on_ping_request(&mut self, now: Instant, from: NodeId, sequence: u64, target: NodeId) {
+        if !self.members.contains_key(&target) || self.relays.len() >= RELAYS_MAX {
             return;
         }
-        self.number += 1;
+        self.sequence += 1;
         // If the target stays silent, the asking member must hear that (a nack) before its own probe
         // ends, one probe interval after it began.
         let config = &self.config;
         let probe_timeout = config.probe_interval.saturating_sub(config.probe_timeout);
-        let relay = Relay {
-            for_node: from,
-            for_number: number,
+        let relay = RelayedPing {
+            requester: from,
+            requester_sequence: sequence,
             nack_at: Some(now + probe_timeout / 2),
-            until: now + self.config.probe_interval,
+            expires_at: now + self.config.probe_interval,
         };
-        self.relays.insert(self.number, relay);
-        self.send(target, Kind::Ping(self.number));
+        self.relays.insert(self.sequence, relay);
+        self.send(target, MessageKind::Ping(self.sequence));
     }
 
     pub(super) fn expire_relays(&mut self, now: Instant) {
@@ -88,152 +88,152 @@ impl Gossip {
         self.relays.retain(|_, relay| {
             if relay.nack_at.is_some_and(|at| at <= now) {
                 relay.nack_at = None;
-                silent.push((relay.for_node, relay.for_number));
+                silent.push((relay.requester, relay.requester_sequence));
             }
-            now < relay.until
+            now < relay.expires_at
         });
-        for (node, number) in silent {
-            self.send(node, Kind::Nack(number));
+        for (node, sequence) in silent {
+            self.send(node, MessageKind::Nack(sequence));
         }
     }
 
-    pub(super) fn indirect_at(&self, probe: &Probe) -> Instant {
-        probe.sent + self.health.scale(self.config.probe_timeout)
+    pub(super) fn indirect_probe_at(&self, probe: &Probe) -> Instant {
+        probe.sent_at + self.health.scale_timeout(self.config.probe_timeout)
     }
 
-    pub(super) fn probe_through_others(&mut self, now: Instant) {
-        let due = |probe: &&Probe| !probe.indirect && self.indirect_at(probe) <= now;
+    pub(super) fn probe_indirectly(&mut self, now: Instant) {
+        let due = |probe: &&Probe| !probe.is_indirect && self.indirect_probe_at(probe) <= now;
         let Some(probe) = self.probe.as_ref().filter(due) else {
             return;
         };
-        let number = probe.number;
+        let sequence = probe.sequence;
         let target = probe.target;
-        let helpers = self.helpers(target);
+        let helpers = self.choose_indirect_probers(target);
         let near = helpers
             .iter()
-            .filter(|node| !self.distant.contains(node))
+            .filter(|node| !self.remote_site_members.contains(node))
             .count();
         if let Some(probe) = &mut self.probe {
-            probe.indirect = true;
-            probe.missing = u32::try_from(near).unwrap_or(u32::MAX);
+            probe.is_indirect = true;
+            probe.missing_nacks = u32::try_from(near).unwrap_or(u32::MAX);
         }
         // Ping once more directly, since the first ping may have been lost.
-        self.send(target, Kind::Ping(number));
+        self.send(target, MessageKind::Ping(sequence));
         for helper in helpers {
-            self.send(helper, Kind::PingRequest { number, target });
+            self.send(helper, MessageKind::PingRequest { number: sequence, target });
         }
     }
 
     /// Handles an unanswered probe. After a member's first miss, returns the member so that it is
     /// probed again. After the second miss, suspects it.
-    pub(super) fn missed(&mut self, now: Instant, probe: &Probe) -> Option<NodeId> {
+    pub(super) fn on_probe_timeout(&mut self, now: Instant, probe: &Probe) -> Option<NodeId> {
         let target = probe.target;
         // If no other member was asked to ping the target, the fault may be ours. Count that as one
         // sign that this process is unhealthy.
-        let unheard = u32::from(!probe.indirect || self.rows.len() < 2);
-        let row = self.rows.get_mut(&target)?;
-        let silent = self.config.probe_interval <= now.since(row.heard);
-        if row.update.state == State::Down || !silent {
-            row.missed = false;
+        let unheard = u32::from(!probe.is_indirect || self.members.len() < 2);
+        let row = self.members.get_mut(&target)?;
+        let silent = self.config.probe_interval <= now.since(row.last_message_at);
+        if row.update.state == MemberState::Down || !silent {
+            row.missed_last_probe = false;
             return None;
         }
-        self.health.worse(probe.missing.max(unheard));
-        if row.update.state != State::Up {
+        self.health.degrade(probe.missing_nacks.max(unheard));
+        if row.update.state != MemberState::Up {
             return None;
         }
-        row.missed = !row.missed;
-        if row.missed {
+        row.missed_last_probe = !row.missed_last_probe;
+        if row.missed_last_probe {
             return Some(target);
         }
-        let update = Update {
-            state: State::Suspect,
+        let update = MemberUpdate {
+            state: MemberState::Suspect,
             ..row.update
         };
-        self.learn(now, update);
+        self.apply_update(now, update);
         // Ping the suspect at once: only the suspect itself can refute the suspicion.
-        self.number += 1;
-        self.send(target, Kind::Ping(self.number));
+        self.sequence += 1;
+        self.send(target, MessageKind::Ping(self.sequence));
         None
     }
 
     /// Time in which a suspect can refute. It grows with the logarithm of the cluster's size, as
     /// does the number of rounds that updates need to reach everybody.
-    pub(super) fn suspicion(&self) -> Duration {
-        let members = u32::try_from(self.rows.len() + 1).unwrap_or(u32::MAX);
+    pub(super) fn suspicion_timeout(&self) -> Duration {
+        let members = u32::try_from(self.members.len() + 1).unwrap_or(u32::MAX);
         self.config
-            .suspicion
+            .suspicion_timeout
             .mul_f64(f64::from(members).log10().max(1.0))
     }
 
     pub(super) fn expire_suspects(&mut self, now: Instant) {
-        let over = self.suspect_rows().filter(|row| row.refute_until <= now);
-        let down: Vec<Update> = over.map(|row| row.update).collect();
+        let expired = self.suspect_entries().filter(|row| row.suspicion_deadline <= now);
+        let down: Vec<MemberUpdate> = expired.map(|row| row.update).collect();
         for update in down {
-            let state = State::Down;
-            self.learn(now, Update { state, ..update });
+            let state = MemberState::Down;
+            self.apply_update(now, MemberUpdate { state, ..update });
         }
     }
 
     /// Postpones all deadlines if this process was paused. Answers may be waiting unread, and
     /// suspects could not refute while nobody read their messages.
-    pub(super) fn notice_delay(&mut self, now: Instant) {
+    pub(super) fn compensate_for_pause(&mut self, now: Instant) {
         let late = now.since(self.poll_timeout());
-        if self.config.health_max == 0 || late < self.config.probe_timeout {
+        if self.config.health_score_max == 0 || late < self.config.probe_timeout {
             return;
         }
-        self.health.worse(1);
+        self.health.degrade(1);
         self.next_probe = self.next_probe + late;
         self.next_sync = self.next_sync + late;
         if let Some(probe) = &mut self.probe {
-            probe.sent = probe.sent + late;
+            probe.sent_at = probe.sent_at + late;
         }
         for relay in self.relays.values_mut() {
             relay.nack_at = relay.nack_at.map(|at| at + late);
-            relay.until = relay.until + late;
+            relay.expires_at = relay.expires_at + late;
         }
-        for row in self.rows.values_mut() {
-            row.refute_until = row.refute_until + late;
+        for row in self.members.values_mut() {
+            row.suspicion_deadline = row.suspicion_deadline + late;
         }
     }
 
     /// Chooses the next member to probe. Each pass covers all neighbours that are not down, in random
     /// order (SWIM, section 4.3). In some rounds a member that is down is probed instead.
     pub(super) fn next_target(&mut self) -> Option<NodeId> {
-        self.round = self.round.wrapping_add(1);
-        if self.are_neighbours_stale || self.is_visit_over() {
+        self.probe_round = self.probe_round.wrapping_add(1);
+        if self.are_neighbours_stale || self.is_rotation_due() {
             self.choose_neighbours();
         }
         let down = self.down.len();
-        let revive = self.round.is_multiple_of(self.config.revive_every);
-        if down > 0 && (revive || down == self.rows.len()) {
+        let probes_down = self.probe_round.is_multiple_of(self.config.probe_down_every);
+        if down > 0 && (probes_down || down == self.members.len()) {
             let chosen = self.rng.random_range(0..down);
             return self.down.iter().nth(chosen).copied();
         }
         loop {
-            if self.order.is_empty() {
-                let mut live = self.neighbours_that_are(|state| state != State::Down);
+            if self.probe_order.is_empty() {
+                let mut live = self.neighbours_in_state(|state| state != MemberState::Down);
                 if live.is_empty() {
                     return None;
                 }
                 live.shuffle(&mut self.rng);
-                self.order = live.into();
+                self.probe_order = live.into();
             }
-            let target = self.order.pop_front()?;
-            if self.state(target) != Some(State::Down) {
+            let target = self.probe_order.pop_front()?;
+            if self.state(target) != Some(MemberState::Down) {
                 return Some(target);
             }
         }
     }
 
-    fn helpers(&mut self, target: NodeId) -> Vec<NodeId> {
-        let mut up = self.neighbours_that_are(|state| state == State::Up);
+    fn choose_indirect_probers(&mut self, target: NodeId) -> Vec<NodeId> {
+        let mut up = self.neighbours_in_state(|state| state == MemberState::Up);
         up.retain(|node| *node != target);
         // The nack of a distant helper would come too late, and this process would blame itself.
-        if up.iter().any(|node| !self.distant.contains(node)) {
-            up.retain(|node| !self.distant.contains(node));
+        if up.iter().any(|node| !self.remote_site_members.contains(node)) {
+            up.retain(|node| !self.remote_site_members.contains(node));
         }
         up.shuffle(&mut self.rng);
-        up.truncate(self.config.indirect);
+        up.truncate(self.config.indirect_probes);
         up
     }
 }

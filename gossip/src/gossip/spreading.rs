@@ -12,52 +12,52 @@ use std::collections::BTreeMap;
 use quorate_ring::NodeId;
 use rand::RngExt as _;
 
-use super::{Event, Gossip, Output, RETRY_PROBES, Row};
+use super::{Event, Gossip, Output, SYNC_RETRY_PROBES, MemberEntry};
 use crate::{
-    member::{State, Update},
-    message::{Kind, Message, PAGE_MAX, UPDATES_MAX},
+    member::{MemberState, MemberUpdate},
+    message::{MessageKind, Message, PAGE_MAX, UPDATES_MAX},
     time::Instant,
 };
 
-const LAST: NodeId = NodeId::new(u64::MAX);
+const NODE_ID_MAX: NodeId = NodeId::new(u64::MAX);
 
 impl Gossip {
     /// Applies a second-hand membership update. If it declares down a member that this node has just
     /// heard from, the member is only suspected, and has time to refute. This matters when a network
     /// partition ends: each side then reports the other side as down.
-    pub(super) fn hear_of(&mut self, now: Instant, mut update: Update) {
-        let suspicion = self.suspicion();
-        let lives = |row: &Row| {
-            row.update.state != State::Down
+    pub(super) fn apply_relayed_update(&mut self, now: Instant, mut update: MemberUpdate) {
+        let suspicion = self.suspicion_timeout();
+        let is_recently_alive = |row: &MemberEntry| {
+            row.update.state != MemberState::Down
                 && row.update.incarnation == update.incarnation
-                && now.since(row.heard) < suspicion
+                && now.since(row.last_message_at) < suspicion
         };
-        if update.state == State::Down && self.rows.get(&update.node).is_some_and(lives) {
-            update.state = State::Suspect;
+        if update.state == MemberState::Down && self.members.get(&update.node).is_some_and(is_recently_alive) {
+            update.state = MemberState::Suspect;
         }
-        self.learn(now, update);
+        self.apply_update(now, update);
     }
 
     /// Applies a membership update if it is newer than what this node knows, and gossips it on.
-    pub(super) fn learn(&mut self, now: Instant, update: Update) {
+    pub(super) fn apply_update(&mut self, now: Instant, update: MemberUpdate) {
         if update.node == self.me.node {
-            return self.outbid(update);
+            return self.refute(update);
         }
-        let suspicion = self.suspicion();
-        let Some(row) = self.rows.get_mut(&update.node) else {
+        let suspicion = self.suspicion_timeout();
+        let Some(row) = self.members.get_mut(&update.node) else {
             return;
         };
-        if !update.beats(&row.update) {
+        if !update.supersedes(&row.update) {
             return;
         }
         let before = row.update;
         row.update = update;
-        if update.state == State::Suspect {
-            row.refute_until = now + suspicion;
+        if update.state == MemberState::Suspect {
+            row.suspicion_deadline = now + suspicion;
         }
         for (state, nodes) in [
-            (State::Suspect, &mut self.suspects),
-            (State::Down, &mut self.down),
+            (MemberState::Suspect, &mut self.suspects),
+            (MemberState::Down, &mut self.down),
         ] {
             if update.state == state {
                 nodes.insert(update.node);
@@ -65,10 +65,10 @@ impl Gossip {
                 nodes.remove(&update.node);
             }
         }
-        self.are_neighbours_stale |= (before.state == State::Down) != (update.state == State::Down);
+        self.are_neighbours_stale |= (before.state == MemberState::Down) != (update.state == MemberState::Down);
         self.broadcasts.insert(update.node, 0);
         if (before.state, before.uuid, before.boot) != (update.state, update.uuid, update.boot) {
-            row.since = now;
+            row.state_since = now;
             self.outputs
                 .push_back(Output::Event(Event::Changed(update)));
         }
@@ -76,16 +76,16 @@ impl Gossip {
 
     /// Raises this node's incarnation number, to refute an update that suspects this process or
     /// describes an earlier process of this node.
-    fn outbid(&mut self, update: Update) {
+    fn refute(&mut self, update: MemberUpdate) {
         let other = (update.uuid, update.boot) != (self.me.uuid, self.me.boot);
         let above = self.me.incarnation < update.incarnation;
-        if update.state == State::Up && !above && (!other || update.incarnation == 0) {
+        if update.state == MemberState::Up && !above && (!other || update.incarnation == 0) {
             return;
         }
         if !other && self.me.incarnation <= update.incarnation {
             // A peer suspected this live process, so it must have answered too slowly. Worsen its own
             // health score, which lengthens its timeouts.
-            self.health.worse(1);
+            self.health.degrade(1);
         }
         self.me.incarnation = self
             .me
@@ -95,36 +95,36 @@ impl Gossip {
         self.broadcasts.insert(self.me.node, 0);
     }
 
-    pub(super) fn send(&mut self, to: NodeId, kind: Kind) {
+    pub(super) fn send(&mut self, to: NodeId, kind: MessageKind) {
         let mut updates = Vec::with_capacity(UPDATES_MAX);
         // If we consider the receiver suspect or down, or our row describes its previous process,
         // tell it that first: only the receiver can refute it.
-        if let Some(row) = self.rows.get(&to)
-            && (row.update.state != State::Up || row.process != (row.update.uuid, row.update.boot))
+        if let Some(row) = self.members.get(&to)
+            && (row.update.state != MemberState::Up || row.process != (row.update.uuid, row.update.boot))
         {
             updates.push(row.update);
         }
-        let often = 3 * (usize::BITS - self.rows.len().leading_zeros()) + 3;
+        let transmit_limit = 3 * (usize::BITS - self.members.len().leading_zeros()) + 3;
         // The updates about this node and about the receiver take no room.
-        for (sent, node) in self.broadcasts.freshest(UPDATES_MAX + 2) {
+        for (sent, node) in self.broadcasts.least_sent(UPDATES_MAX + 2) {
             if updates.len() >= UPDATES_MAX {
                 break;
             }
-            if let Some(row) = self.rows.get(&node)
+            if let Some(row) = self.members.get(&node)
                 && node != to
             {
                 updates.push(row.update);
             }
-            if often <= sent + 1 {
+            if transmit_limit <= sent + 1 {
                 self.broadcasts.remove(node);
             } else {
                 self.broadcasts.insert(node, sent + 1);
             }
         }
-        self.say(to, kind, updates);
+        self.send_with_updates(to, kind, updates);
     }
 
-    fn say(&mut self, to: NodeId, kind: Kind, updates: Vec<Update>) {
+    fn send_with_updates(&mut self, to: NodeId, kind: MessageKind, updates: Vec<MemberUpdate>) {
         let me = self.me;
         let message = Message { kind, me, updates };
         self.outputs.push_back(Output::Send { to, message });
@@ -132,57 +132,57 @@ impl Gossip {
 
     /// Sends the next page of the membership table to a random neighbour that is not down.
     pub(super) fn push_page(&mut self, now: Instant) {
-        let pause = if self.synced {
+        let pause = if self.is_sync_acked {
             self.config.sync_interval
         } else {
-            self.config.probe_interval * RETRY_PROBES
+            self.config.probe_interval * SYNC_RETRY_PROBES
         };
-        self.next_sync = now + self.health.scale(pause);
-        let live = self.neighbours_that_are(|state| state != State::Down);
+        self.next_sync = now + self.health.scale_timeout(pause);
+        let live = self.neighbours_in_state(|state| state != MemberState::Down);
         if live.is_empty() {
             return;
         }
-        let to = live[self.pages.random_range(0..live.len())];
-        let first = self.sync_from;
+        let to = live[self.sync_rng.random_range(0..live.len())];
+        let first = self.sync_cursor;
         let (last, next) = self.page_end(first);
-        self.sync_from = next;
-        self.synced = false;
-        let page = self.rows.range(first..=last);
-        let known = page.filter(|(_, row)| row.update.incarnation != 0);
-        let updates = known.map(|(_, row)| row.update).collect();
-        self.say(to, Kind::Push { first, last }, updates);
+        self.sync_cursor = next;
+        self.is_sync_acked = false;
+        let page = self.members.range(first..=last);
+        let initialised = page.filter(|(_, row)| row.update.incarnation != 0);
+        let updates = initialised.map(|(_, row)| row.update).collect();
+        self.send_with_updates(to, MessageKind::Push { first, last }, updates);
     }
 
     /// The last member of the page that begins at `first`, and the first member of the next page.
     fn page_end(&self, first: NodeId) -> (NodeId, NodeId) {
-        let mut rest = self.rows.range(first..).skip(PAGE_MAX - 1);
+        let mut rest = self.members.range(first..).skip(PAGE_MAX - 1);
         let last = rest.next().map(|(node, _)| *node);
         match (last, rest.next()) {
             (Some(last), Some((next, _))) => (last, *next),
-            _ => (LAST, NodeId::new(0)),
+            _ => (NODE_ID_MAX, NodeId::new(0)),
         }
     }
 
     /// Answers a peer's page of the membership table with the rows for which this node knows a newer state.
-    pub(super) fn pushed(&mut self, from: NodeId, first: NodeId, last: NodeId, updates: &[Update]) {
-        let told: BTreeMap<NodeId, &Update> = updates.iter().map(|u| (u.node, u)).collect();
-        let mut better = Vec::new();
+    pub(super) fn on_sync_push(&mut self, from: NodeId, first: NodeId, last: NodeId, updates: &[MemberUpdate]) {
+        let theirs: BTreeMap<NodeId, &MemberUpdate> = updates.iter().map(|u| (u.node, u)).collect();
+        let mut newer_updates = Vec::new();
         if first <= last {
-            let rows = self.rows.range(first..=last).map(|(_, row)| row.update);
-            let newer = rows.filter(|row| match told.get(&row.node) {
-                Some(told) => row.beats(told),
+            let rows = self.members.range(first..=last).map(|(_, row)| row.update);
+            let newer = rows.filter(|row| match theirs.get(&row.node) {
+                Some(theirs) => row.supersedes(theirs),
                 None => row.incarnation != 0 && row.node != from,
             });
-            better.extend(newer.take(PAGE_MAX));
+            newer_updates.extend(newer.take(PAGE_MAX));
         }
-        self.say(from, Kind::Pull, better);
+        self.send_with_updates(from, MessageKind::Pull, newer_updates);
     }
 
     /// Records that a peer has answered this node's last page of membership rows.
-    pub(super) fn pulled(&mut self, now: Instant) {
-        if !self.synced {
-            self.synced = true;
-            self.next_sync = now + self.health.scale(self.config.sync_interval);
+    pub(super) fn on_sync_reply(&mut self, now: Instant) {
+        if !self.is_sync_acked {
+            self.is_sync_acked = true;
+            self.next_sync = now + self.health.scale_timeout(self.config.sync_interval);
         }
     }
 }
@@ -196,8 +196,8 @@ mod tests {
     use super::*;
     use crate::config::Config;
 
-    fn update(node: u64, state: State) -> Update {
-        Update {
+    fn update(node: u64, state: MemberState) -> MemberUpdate {
+        MemberUpdate {
             node: NodeId::new(node),
             uuid: NodeUuid::new(node.into()),
             boot: 1,
@@ -207,10 +207,10 @@ mod tests {
     }
 
     /// Delivers a message in which member 2 reports `state` for member 3.
-    fn report(gossip: &mut Gossip, now: Instant, state: State) {
+    fn report(gossip: &mut Gossip, now: Instant, state: MemberState) {
         let message = Message {
-            kind: Kind::Ack(0),
-            me: update(2, State::Up),
+            kind: MessageKind::Ack(0),
+            me: update(2, MemberState::Up),
             updates: vec![update(3, state)],
         };
         gossip.handle_message(now, NodeId::new(2), message);
@@ -223,12 +223,12 @@ mod tests {
         let peers = [2, 3].map(NodeId::new);
         let me = NodeId::new(1);
         let mut gossip = Gossip::new(Config::lan(), me, process, peers, 1, start);
-        report(&mut gossip, start, State::Up);
+        report(&mut gossip, start, MemberState::Up);
         gossip.mark_alive(start, peers[1]);
-        report(&mut gossip, start, State::Down);
-        assert_eq!(gossip.state(peers[1]), Some(State::Suspect));
+        report(&mut gossip, start, MemberState::Down);
+        assert_eq!(gossip.state(peers[1]), Some(MemberState::Suspect));
         let later = start + Duration::from_mins(1);
-        report(&mut gossip, later, State::Down);
-        assert_eq!(gossip.state(peers[1]), Some(State::Down));
+        report(&mut gossip, later, MemberState::Down);
+        assert_eq!(gossip.state(peers[1]), Some(MemberState::Down));
     }
 }

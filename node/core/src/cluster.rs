@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use litemap::LiteMap;
-use quorate_gossip::{Gossip, Instant, Message as GossipMessage, State};
+use quorate_gossip::{Gossip, Instant, Message as GossipMessage, MemberState};
 use quorate_ring::{ClusterConfig, ClusterVersion, Member, NodeId, NodeUuid, Phase, Ring, Token};
 use quorate_wire::{Cause, ConditionKind, ErrorBody, ErrorCode, Limit, NodeCondition, name};
 
@@ -61,16 +61,16 @@ const NO_ADDRESS: &str = "0.0.0.0:0";
 
 /// The observations from which `health` derives conditions.
 #[derive(Debug, Default)]
-pub(crate) struct Health {
+pub(crate) struct HealthObservations {
     /// The conditions of this node that the server has observed.
-    pub(crate) of_host: Vec<NodeCondition>,
+    pub(crate) host_conditions: Vec<NodeCondition>,
     /// The obstacle in the last progress report of each peer that has one. It outlasts the epoch of the
     /// report, because a node whose disk hangs cannot adopt the next one.
-    obstacles: LiteMap<NodeId, ConditionKind>,
+    peer_blockers: LiteMap<NodeId, ConditionKind>,
     /// When each dead member last asked to join, which is its only sign of life.
-    removed_heard: LiteMap<NodeId, Instant>,
+    removed_last_seen: LiteMap<NodeId, Instant>,
     /// When each member last reported that its store cannot be opened, and its message.
-    unopenable: LiteMap<NodeId, (Instant, String)>,
+    unopenable_stores: LiteMap<NodeId, (Instant, String)>,
 }
 
 /// The facts that all parts of a node read. Only `node.rs` changes them.
@@ -80,7 +80,7 @@ pub(crate) struct Cluster {
     /// The time at which the node received the request, message or timeout that it is handling.
     pub(crate) now: Moment,
     pub(crate) limits: Limits,
-    pub(crate) started: Instant,
+    pub(crate) started_at: Instant,
     pub(crate) id: u128,
     pub(crate) name: String,
     pub(crate) context_key: ContextKey,
@@ -91,7 +91,7 @@ pub(crate) struct Cluster {
     /// The ring whose owners serve reads. During a ring change, first the old ring and then the new.
     pub(crate) ring: Arc<Ring>,
     /// During a ring change, the ring that does not serve reads. Writes need a quorum in it too.
-    pub(crate) other: Option<Arc<Ring>>,
+    pub(crate) second_ring: Option<Arc<Ring>>,
     /// The buckets of `config`, decoded.
     pub(crate) catalogue: Catalogue,
     /// The grants and revocations of `config`, decoded.
@@ -101,7 +101,7 @@ pub(crate) struct Cluster {
     /// The nodes whose join an admin has staged.
     staged_joins: BTreeSet<NodeId>,
     /// The nodes that may only ask to join; see `admission`.
-    barred: BTreeSet<NodeId>,
+    unadmitted: BTreeSet<NodeId>,
     /// Addresses of members that have moved, and nodes that were forgotten.
     pub(crate) addresses: AddressBook,
     pub(crate) gossip: Gossip,
@@ -111,11 +111,11 @@ pub(crate) struct Cluster {
     /// True once this node has reported that it is ready.
     pub(crate) ready: bool,
     /// When an operator began to drain this node.
-    pub(crate) drained: Option<Instant>,
+    pub(crate) drained_since: Option<Instant>,
     /// When this process began to shut down.
-    pub(crate) stopping: Option<Instant>,
+    pub(crate) stopping_since: Option<Instant>,
     pub(crate) host_status: HostStatus,
-    pub(crate) health: Health,
+    pub(crate) health: HealthObservations,
     /// The key ranges in which the store may lack records, because it has dropped damaged blocks. Sorted.
     pub(crate) gaps: Vec<Gap>,
 }
@@ -133,34 +133,34 @@ impl Cluster {
         let config = options.stored_ring.current_config(&founding);
         let catalogue = Catalogue::of_config(&config, founding.replicas_limit())?;
         let (ring, other) = read_and_second_rings(&config);
-        let life = (options.identity.uuid, options.identity.boot);
+        let process_id = (options.identity.uuid, options.identity.boot_count);
         let gossip = options.gossip.clone();
         let mut cluster = Self {
             me: options.me,
             now,
             limits: options.limits.clone(),
-            started: now.mono,
-            id: options.cluster,
+            started_at: now.mono,
+            id: options.cluster_id,
             name: options.cluster_name.clone(),
             context_key: options.context_key.clone(),
-            gossip: Gossip::new(gossip, options.me, life, config.concerned(), seed, now.mono),
+            gossip: Gossip::new(gossip, options.me, process_id, config.members_of_both_rings(), seed, now.mono),
             heartbeats: Heartbeats::new(seed, now.mono),
             access: Arc::new(AccessTable::of_config(&config)?),
             founding,
             config,
             ring,
-            other,
+            second_ring: other,
             catalogue,
             pending_members: LiteMap::new(),
             staged_joins: BTreeSet::new(),
-            barred: BTreeSet::new(),
+            unadmitted: BTreeSet::new(),
             addresses: AddressBook::default(),
             draining: BTreeSet::new(),
             ready: false,
-            drained: None,
-            stopping: None,
+            drained_since: None,
+            stopping_since: None,
             host_status: HostStatus::default(),
-            health: Health::default(),
+            health: HealthObservations::default(),
             gaps: Vec::new(),
         };
         cluster.update_remote_members();
@@ -174,9 +174,9 @@ impl Cluster {
 
     /// Tells gossip which members are in other sites.
     fn update_remote_members(&mut self) {
-        let mut distant = self.config.concerned();
+        let mut distant = self.config.members_of_both_rings();
         distant.retain(|node| self.is_in_remote_site(*node));
-        self.gossip.set_distant(distant);
+        self.gossip.set_remote_site_members(distant);
     }
 
     /// Returns the site of a node. An unknown node counts as one of this node's site.
@@ -190,7 +190,7 @@ impl Cluster {
             .or_else(pending)
             .or_else(|| self.config.member(node))
             .or_else(|| self.addresses.own_member());
-        member.map_or_else(|| self.ring.home(), |member| &member.site)
+        member.map_or_else(|| self.ring.home_site(), |member| &member.site)
     }
 
     /// Returns the site of this node.
@@ -201,8 +201,8 @@ impl Cluster {
     /// True if the old or the new ring has more than one site, or their sites differ.
     pub(crate) fn has_several_sites(&self) -> bool {
         let differs =
-            |other: &Arc<Ring>| other.has_several_sites() || other.home() != self.ring.home();
-        self.ring.has_several_sites() || self.other.as_ref().is_some_and(differs)
+            |other: &Arc<Ring>| other.has_several_sites() || other.home_site() != self.ring.home_site();
+        self.ring.has_several_sites() || self.second_ring.as_ref().is_some_and(differs)
     }
 
     /// True if `node` is in another site than this node.
@@ -217,13 +217,13 @@ impl Cluster {
         round_trips.max().unwrap_or_default()
     }
 
-    /// True if the members for which `is_one` holds are a majority of this node's site, and that site can
+    /// True if the members for which `counts` holds are a majority of this node's site, and that site can
     /// work alone: the ring has others, and it has three members or more.
-    pub(crate) fn is_majority_of_site(&self, is_one: impl Fn(NodeId) -> bool) -> bool {
+    pub(crate) fn is_majority_of_site(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let members = self.ring.members_in(self.site()).map(|member| member.id);
         self.ring.has_several_sites() && {
             let all = members.clone().count();
-            SITE_MEMBERS_MIN <= all && all < 2 * members.filter(|node| is_one(*node)).count()
+            SITE_MEMBERS_MIN <= all && all < 2 * members.filter(|node| counts(*node)).count()
         }
     }
 
@@ -241,7 +241,7 @@ impl Cluster {
             self.config.epoch < config.epoch,
             "the epoch in force only rises"
         );
-        (self.ring, self.other) = read_and_second_rings(config);
+        (self.ring, self.second_ring) = read_and_second_rings(config);
         let checked = "only a readable configuration is stored";
         if config.buckets != self.config.buckets || !self.ring.rules().is_empty() {
             let agreed =
@@ -260,8 +260,8 @@ impl Cluster {
     /// Returns the depth of the Merkle trees. It follows from the configuration, so nodes with the same epoch
     /// agree on it. This visits all members.
     pub(crate) fn tree_depth(&self) -> Depth {
-        let of = |ring: &Ring| Depth::for_members(ring.members(), self.limits.tree_deepens_at);
-        of(&self.ring).min(self.other.as_deref().map_or(Depth::MAX, of))
+        let of = |ring: &Ring| Depth::for_members(ring.members(), self.limits.tree_depth_thresholds);
+        of(&self.ring).min(self.second_ring.as_deref().map_or(Depth::MAX, of))
     }
 
     /// Handles gossip of another node.
@@ -281,23 +281,23 @@ impl Cluster {
 
     /// Begins to shut down. Returns the instant from which all requests are refused.
     pub(crate) fn begin_shutdown(&mut self) -> Instant {
-        let since = self.drained.unwrap_or(self.now.mono);
-        self.stopping = Some(since);
+        let since = self.drained_since.unwrap_or(self.now.mono);
+        self.stopping_since = Some(since);
         since + self.limits.drain_grace
     }
 
     /// Begins or ends draining. False if nothing changes.
     pub(crate) fn set_drained(&mut self, on: bool) -> bool {
-        let changes = self.drained.is_some() != on;
+        let changes = self.drained_since.is_some() != on;
         if changes {
-            self.drained = on.then_some(self.now.mono);
+            self.drained_since = on.then_some(self.now.mono);
         }
         changes
     }
 
     /// True while the process shuts down, or an operator drains the node.
     pub(crate) fn is_draining(&self) -> bool {
-        self.stopping.or(self.drained).is_some()
+        self.stopping_since.or(self.drained_since).is_some()
     }
 
     /// True if this node's copies of records may count towards a quorum in state `lifecycle`.
@@ -310,8 +310,8 @@ impl Cluster {
             Lifecycle::Serving | Lifecycle::ServingSite | Lifecycle::Isolated => true,
             Lifecycle::Unregistered | Lifecycle::Quarantining => false,
             Lifecycle::Rebuilding => {
-                let named = self.config.directory(self.me);
-                named.is_none_or(|named| named == NodeUuid::NONE)
+                let directory = self.config.directory(self.me);
+                directory.is_none_or(|directory| directory == NodeUuid::NONE)
             }
         }
     }
@@ -324,7 +324,7 @@ impl Cluster {
             None if self.config.strong_directory(self.me) == Some(identity.uuid) => false,
             // This is the only member, so no other node has records that it lacks.
             Some(_) if self.config.voters.len() == 1 => false,
-            Some(named) if named != NodeUuid::ANY => named != identity.uuid,
+            Some(directory) if directory != NodeUuid::ANY => directory != identity.uuid,
             Some(_) | None => identity.rebuilding,
         }
     }
@@ -345,8 +345,8 @@ impl Cluster {
 
     /// Returns the deadline for a client's timeout, which is capped at `timeout_max`.
     pub(crate) fn deadline(&self, timeout_ms: u32) -> Instant {
-        let wanted = Duration::from_millis(u64::from(timeout_ms));
-        self.now.mono + wanted.min(self.limits.timeout_max)
+        let timeout = Duration::from_millis(u64::from(timeout_ms));
+        self.now.mono + timeout.min(self.limits.timeout_max)
     }
 
     /// True unless `node` has stopped answering this node's heartbeats. Requests are routed to the
@@ -357,11 +357,11 @@ impl Cluster {
 
     /// True if the cluster has so many members that a message from each to each would be a burden.
     pub(crate) fn is_large(&self) -> bool {
-        self.config.voters.len() > self.limits.few_peers + 1
+        self.config.voters.len() > self.limits.small_cluster_peers + 1
     }
 
     /// True if this node tells a peer its news unasked: any peer, but in a large cluster only a neighbour.
-    pub(crate) fn keeps_in_touch_with(&self, node: NodeId) -> bool {
+    pub(crate) fn pushes_updates_to(&self, node: NodeId) -> bool {
         !self.is_large() || self.gossip.is_neighbour(node)
     }
 
@@ -369,7 +369,7 @@ impl Cluster {
     /// its neighbours.
     pub(crate) fn unreachable_members(&self) -> impl Iterator<Item = NodeId> + '_ {
         let members = self.ring.members().iter().map(|member| member.id);
-        let is_alone = self.heartbeats.is_alone();
+        let is_alone = self.heartbeats.is_isolated();
         members.filter(move |node| !self.reaches(*node) || (is_alone && *node != self.me))
     }
 
@@ -395,16 +395,16 @@ impl Cluster {
     /// Sends the heartbeats that are due.
     pub(crate) fn send_heartbeats(&mut self, out: &mut Outbox) {
         let mut peers = self.all_peers();
-        peers.retain(|node| !self.is_barred(*node));
+        peers.retain(|node| !self.is_unadmitted(*node));
         // Nodes outside the ring get heartbeats too, so they count here.
-        let is_large = peers.len() > self.limits.few_peers;
+        let is_large = peers.len() > self.limits.small_cluster_peers;
         self.heartbeats
             .on_timeout(out, self.now.mono, &peers, &self.gossip, is_large);
     }
 
     /// True unless the node is barred, or gossip thinks it is down. It may be up and still out of reach.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
-        node == self.me || (self.gossip.state(node) != Some(State::Down) && !self.is_barred(node))
+        node == self.me || (self.gossip.state(node) != Some(MemberState::Down) && !self.is_unadmitted(node))
     }
 
     pub(crate) fn name(&self, node: NodeId) -> String {
@@ -434,8 +434,8 @@ impl Cluster {
     /// Returns the ring that serves reads, with the current addresses of its members. Clients route
     /// their requests by this ring.
     pub(crate) fn routing_ring(&self) -> Ring {
-        self.ring.relocated(|node| {
-            if self.is_barred(node) {
+        self.ring.with_addresses(|node| {
+            if self.is_unadmitted(node) {
                 return Some(NO_ADDRESS);
             }
             self.addresses.address(node)
@@ -451,7 +451,7 @@ impl Cluster {
     /// Returns the record key for a client's key and sort key in a bucket.
     pub(crate) fn record_key(&self, bucket: &Bucket, key: &Bytes, sort: &[u8]) -> RecordKey {
         let token = Token::of(self.ring.seed(), &bucket.info.name, key);
-        let item = bucket.info.sorted.then(|| name::of_item(key, sort));
+        let item = bucket.info.sorted.then(|| name::encode_item(key, sort));
         RecordKey::new(token.get(), bucket.id, item.unwrap_or_else(|| key.clone()))
     }
 
@@ -485,20 +485,20 @@ impl Cluster {
         })
     }
 
-    /// Returns the error for a request that reaches too few owners. `what` is the name of the
+    /// Returns the error for a request that reaches too few owners. `option` is the name of the
     /// quorum option that cannot be met, such as "r".
     pub(crate) fn unavailable_error(
         &self,
         bucket: BucketId,
-        what: &str,
+        option: &str,
         needed: usize,
         replicas: &[NodeId],
     ) -> ErrorBody {
         let down = self.names(replicas.iter().copied().filter(|n| !self.reaches(*n)));
         let up = replicas.len() - down.len();
-        let is_read = what == "r";
+        let is_read = option == "r";
         let all = replicas.len();
-        let (cause, fewer) = if !self.is_in_this_site(bucket) && up == 0 && all > 0 {
+        let (cause, advice) = if !self.is_in_this_site(bucket) && up == 0 && all > 0 {
             (
                 None,
                 format!("; the bucket has no replicas in site {}", self.site()),
@@ -516,7 +516,7 @@ impl Cluster {
             };
             (
                 Some(cause),
-                format!(", or ask for fewer with a lower {what}"),
+                format!(", or ask for fewer with a lower {option}"),
             )
         } else {
             (None, String::new())
@@ -525,7 +525,7 @@ impl Cluster {
         let is_one_site =
             (replicas.iter()).all(|node| self.site_of(*node) == self.site_of(replicas[0]));
         let needed = if needed > 1 && is_one_site {
-            format!("{what}={needed}")
+            format!("{option}={needed}")
         } else {
             needed.to_string()
         };
@@ -539,7 +539,7 @@ impl Cluster {
             ..ErrorBody::new(ErrorCode::Unavailable, message)
         };
         let error = if is_read { error } else { error.not_applied() };
-        error.with_advice(&format!("{}{fewer}", self.unreachable_advice()))
+        error.with_advice(&format!("{}{advice}", self.unreachable_advice()))
     }
 }
 
@@ -554,5 +554,5 @@ pub(crate) fn is_ring_member(config: &ClusterConfig, node: NodeId) -> bool {
 /// Returns the ring that serves reads and, during a ring change, the second ring in which writes
 /// need a quorum.
 pub(crate) fn read_and_second_rings(config: &ClusterConfig) -> (Arc<Ring>, Option<Arc<Ring>>) {
-    (Arc::new(config.reading()), config.other().map(Arc::new))
+    (Arc::new(config.read_ring()), config.write_only_ring().map(Arc::new))
 }

@@ -35,13 +35,13 @@ use serde::{Deserialize, Serialize};
 
 pub use quorate_wire::CredentialId;
 
-pub use self::basics::{Class, Principal, ReplicaState, Role, RpcId, TraceParent, Verdict};
+pub use self::basics::{TrafficClass, Principal, ReplicaState, Role, RpcId, TraceParent, WriteAck};
 use self::{
     anti_entropy::TreeMessage,
     feed::WatchRequest,
-    fetch::{Fetch, Fetched, FindAbsent},
+    fetch::{Fetch, FetchReply, FindAbsent},
     gc::GcMessage,
-    handoff::{Handoff, Receipt},
+    handoff::{Handoff, HandoffReceipt},
     hint::HintMessage,
     maintenance::MaintenanceMessage,
     range::{PageRefusal, RangePage, ReadRange},
@@ -66,7 +66,7 @@ pub enum ClientProtocol {
     Redis,
 }
 
-/// The `HOST:PORT` at which a node serves each protocol.
+/// The `HOST:DEFAULT_PORT` at which a node serves each protocol.
 pub type ClientAddresses = BTreeMap<ClientProtocol, String>;
 
 /// A [`Message::Replicate`] that one owner passes on to the others of its site. Each answers the coordinator.
@@ -75,7 +75,8 @@ pub struct Relay {
     /// The node that coordinates the write.
     pub coordinator: NodeId,
     /// The owners to which the receiver passes the message on.
-    pub onward: Vec<NodeId>,
+    #[serde(rename = "onward")]
+    pub forward_to: Vec<NodeId>,
     /// As in `Replicate`.
     pub id: RpcId,
     /// The epoch of the coordinator's cluster configuration.
@@ -142,7 +143,7 @@ pub enum Message {
         /// The id of the [`Message::Replicate`] request that this answers.
         id: RpcId,
         /// Whether the record is stored, and how durably.
-        verdict: Verdict,
+        verdict: WriteAck,
     },
     /// The answer to a `Replicate` or an `Accept` with a delta whose base the replica does not include.
     /// Nothing was stored. It asks for the whole record.
@@ -166,7 +167,7 @@ pub enum Message {
         /// The id of the [`Message::Fetch`] request that this answers.
         id: RpcId,
         /// What the replica holds.
-        reply: Fetched,
+        reply: FetchReply,
     },
     /// Asks for one page of a range of the receiver's store.
     ReadRange {
@@ -185,7 +186,8 @@ pub enum Message {
         page: Box<Result<RangePage, PageRefusal>>,
     },
     /// Names index entries whose records did not have the term when a query read them. There is no answer.
-    StaleEntries {
+    #[serde(rename = "StaleEntries")]
+    StaleIndexEntries {
         /// The store keys of the entries.
         entries: Vec<Bytes>,
     },
@@ -246,7 +248,7 @@ pub enum Message {
         /// The id of the request.
         id: RpcId,
         /// What the owner has on disk.
-        reply: Receipt,
+        reply: HandoffReceipt,
     },
     /// Controls a node's maintenance: scrub, compaction, quarantine, drain.
     Maintenance {
@@ -296,11 +298,14 @@ pub enum Message {
     /// is repeated from time to time.
     Announce {
         /// The sender's data directory and the latest checkpoints of its history, which reveal a rollback.
-        who: Announcement,
+        #[serde(rename = "who")]
+        announcement: Announcement,
         /// A data directory that the process has abandoned because another process used it too.
-        left: Option<NodeUuid>,
+        #[serde(rename = "left")]
+        abandoned_uuid: Option<NodeUuid>,
         /// The latest checkpoints (incarnations) that the sender knows of other nodes' data directories.
-        heard: Vec<KnownIncarnation>,
+        #[serde(rename = "heard")]
+        peer_incarnations: Vec<KnownIncarnation>,
     },
     /// The answer to an `Announce`, sent once the answering node has stored the announcement durably.
     Announced(AnnounceAnswer),
@@ -361,7 +366,8 @@ pub struct LoadReport {
     /// Puts and deletes.
     pub writes: u32,
     /// Listings, queries, waits, and pages of feeds.
-    pub others: u32,
+    #[serde(rename = "others")]
+    pub other_requests: u32,
     /// Requests that ended with an error of the cluster.
     pub failed: u32,
     /// Requests that ended with an error of the caller.
@@ -371,7 +377,8 @@ pub struct LoadReport {
     /// The same for writes.
     pub write_times: Vec<(u8, u32)>,
     /// True if somebody looks at the sender's dashboard, so that it wants the reports of all nodes.
-    pub is_watching: bool,
+    #[serde(rename = "is_watching")]
+    pub is_dashboard_open: bool,
 }
 
 /// A client's write that another node has passed on.
@@ -382,7 +389,8 @@ pub struct ForwardRequest {
     /// The client that sent the request to the forwarding node.
     pub principal: Principal,
     /// Time left until the client's deadline.
-    pub budget: Duration,
+    #[serde(rename = "budget")]
+    pub time_left: Duration,
     /// The bucket that the write's name stands for at the sender.
     pub bucket: BucketId,
     /// The write; a delete if it has no value.
@@ -406,11 +414,14 @@ pub struct AnnounceAnswer {
     /// The sequence number of the data directory's checkpoint (incarnation) that was announced.
     pub number: u64,
     /// The random id of the announced checkpoint of the data directory. It tells diverged copies apart.
-    pub mark: u64,
+    #[serde(rename = "mark")]
+    pub nonce: u64,
     /// Whether the process may continue under the data directory's UUID.
-    pub opinion: DirectoryVerdict,
+    #[serde(rename = "opinion")]
+    pub verdict: DirectoryVerdict,
     /// The epoch of the answering node's cluster configuration.
     pub epoch: RingEpoch,
     /// True if the data of the node that answers counts towards read quorums.
-    pub counts: bool,
+    #[serde(rename = "counts")]
+    pub counts_for_reads: bool,
 }

@@ -32,21 +32,21 @@ use quorate_ring::{Member, NodeId};
 use quorate_wire::{ErrorBody, ErrorCode, NodeCondition, Request, Response};
 
 use crate::{
-    cluster::{buckets::BadCatalogue, pending::Welcome},
+    cluster::{buckets::BadCatalogue, pending::JoinResponse},
     effect::{
         activity::timeline::Timeline,
         api::{HostStatus, KnownMembers, Moment, Output, RequestId},
         event::Event,
     },
     message::{ClientProtocol, Message, Principal, TraceParent, maintenance::ScrubProgress},
-    node::parts::Parts,
-    runtime::context::Shared,
+    node::parts::Components,
+    runtime::context::SharedState,
     storage::{Completion, gap::Gap},
 };
 
 pub use crate::{
     cluster::{options::Options, pending::META_MEMBERS_KEY},
-    node::view::View,
+    node::view::StateView,
     storage::ring::{META_CONFIG_KEY, StoredRing},
 };
 
@@ -61,8 +61,8 @@ pub use crate::{
 #[derive(Debug)]
 pub struct Node {
     /// The state that all parts use.
-    pub(crate) shared: Shared,
-    pub(crate) parts: Parts,
+    pub(crate) shared: SharedState,
+    pub(crate) components: Components,
 }
 
 impl Node {
@@ -72,25 +72,25 @@ impl Node {
     ///
     /// If the stored catalogue cannot be read.
     pub fn new(options: Options, now: Moment) -> Result<Self, BadCatalogue> {
-        let mut shared = Shared::new(&options, now)?;
+        let mut shared = SharedState::new(&options, now)?;
         for state in &options.stored_ring.unreadable {
-            shared.out.event(Event::Unreadable(state));
+            shared.out.event(Event::UnreadableMetadata(state));
         }
         let unfinished = options.stored_ring.quarantine_reason();
-        let mut parts = Parts::new(options, &shared.cluster);
+        let mut components = Components::new(options, &shared.cluster);
         shared.replica.set_tree_depth(shared.cluster.tree_depth());
-        parts.derived().configure(&shared.cx());
+        components.derived_tables().configure(&shared.cx());
         if let Some(why) = unfinished {
-            parts.directory.resume_quarantine(&mut shared.cx(), why);
+            components.directory.resume_quarantine(&mut shared.cx(), why);
         }
         shared
             .cluster
-            .record_staged_joins(&mut shared.out, parts.staging.staged());
+            .record_staged_joins(&mut shared.out, components.staging.staged());
         shared.cluster.connect_to_members(&mut shared.out);
-        parts.directory.update_acceptance(&mut shared.cx());
+        components.directory.update_acceptance(&mut shared.cx());
         shared.cx().renew_stamp_lease();
-        parts.pump(&mut shared);
-        Ok(Self { shared, parts })
+        components.drain_queues(&mut shared);
+        Ok(Self { shared, components })
     }
 
     /// Handles a client's request. Exactly one [`Output::Reply`] follows.
@@ -103,21 +103,21 @@ impl Node {
     ) {
         self.shared.cluster.now = now;
         self.shared.out.activity.begin(now, id, principal, &request);
-        self.parts
+        self.components
             .handle_request(&mut self.shared, id, principal, request);
         self.shared.out.activity.leave();
-        self.parts.pump(&mut self.shared);
+        self.components.drain_queues(&mut self.shared);
     }
 
     /// Makes the next client's request a part of a distributed trace. When a get, write, listing or query has
     /// ended, [`poll_trace`](Self::poll_trace) returns its timeline.
     pub const fn trace_next_request(&mut self, parent: TraceParent) {
-        self.shared.out.activity.next_parent = Some(parent);
+        self.shared.out.activity.next_trace_parent = Some(parent);
     }
 
     /// Removes and returns the timeline of a traced request that has ended. A peer may have forwarded it.
     pub fn poll_trace(&mut self) -> Option<Timeline> {
-        self.shared.out.activity.traced.pop_front()
+        self.shared.out.activity.finished_traces.pop_front()
     }
 
     /// Shows a request in `top` and `slow` that the server has answered by itself. No output follows.
@@ -141,54 +141,54 @@ impl Node {
         for id in ids {
             self.shared.out.activity.on_cancel(*id);
         }
-        self.parts.operations.cancel(&mut self.shared.cx(), ids);
-        self.parts.pump(&mut self.shared);
+        self.components.operations.cancel(&mut self.shared.cx(), ids);
+        self.components.drain_queues(&mut self.shared);
     }
 
     /// Handles a message from another node. Messages from unknown and barred nodes are ignored.
     pub fn handle_message(&mut self, now: Moment, from: NodeId, message: Message) {
         self.shared.cluster.now = now;
         if !self.shared.cluster.is_known_node(from)
-            || self.shared.cluster.is_barred(from)
-            || self.parts.failed
+            || self.shared.cluster.is_unadmitted(from)
+            || self.components.store_failed
         {
             return;
         }
         self.shared.cluster.addresses.mark_peer_notified(from);
-        let Shared { cluster, out, .. } = &mut self.shared;
+        let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.heartbeats.on_message(out, now.mono, from, &message);
         // Heartbeats do not prove health: a node that receives nothing still sends them, yet is down.
         if !matches!(message, Message::Gossip(_) | Message::Heartbeat { .. }) {
             cluster.gossip.mark_alive(now.mono, from);
         }
-        self.parts.receive(&mut self.shared, from, message);
-        self.parts.pump(&mut self.shared);
+        self.components.receive(&mut self.shared, from, message);
+        self.components.drain_queues(&mut self.shared);
     }
 
     /// Handles the completion of a store command.
     pub fn handle_completion(&mut self, now: Moment, completion: Completion) {
         self.shared.cluster.now = now;
-        if self.parts.failed {
+        if self.components.store_failed {
             return;
         }
-        self.parts.handle_completion(&mut self.shared, completion);
-        self.parts.pump(&mut self.shared);
+        self.components.handle_completion(&mut self.shared, completion);
+        self.components.drain_queues(&mut self.shared);
     }
 
     /// Runs everything that is due. Early calls are harmless.
     pub fn handle_timeout(&mut self, now: Moment) {
         self.shared.cluster.now = now;
-        timer::fire_due(&mut self.parts, &mut self.shared);
-        self.parts.pump(&mut self.shared);
+        timer::fire_due(&mut self.components, &mut self.shared);
+        self.components.drain_queues(&mut self.shared);
     }
 
     /// The next instant at which [`handle_timeout`](Self::handle_timeout) wants to be called.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        if self.parts.failed {
+        if self.components.store_failed {
             return None;
         }
-        timer::next_timeout(&self.parts, &self.shared)
+        timer::next_timeout(&self.components, &self.shared)
     }
 
     /// Removes and returns the oldest queued output.
@@ -196,8 +196,8 @@ impl Node {
         loop {
             let output = self.shared.out.poll_output()?;
             // After a failure of the store, only events leave the node.
-            let is_muted = self.parts.failed && !matches!(output, Output::Event(_));
-            if !is_muted && !self.shared.cluster.targets_barred_node(&output) {
+            let is_muted = self.components.store_failed && !matches!(output, Output::Event(_));
+            if !is_muted && !self.shared.cluster.targets_unadmitted_node(&output) {
                 return Some(output);
             }
         }
@@ -205,7 +205,7 @@ impl Node {
 
     /// Passes in facts that only the server can observe, such as free disk space.
     pub fn handle_host_status(&mut self, host_status: HostStatus) {
-        let Shared { cluster, out, .. } = &mut self.shared;
+        let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.set_host_status(out, host_status);
     }
 
@@ -214,10 +214,10 @@ impl Node {
     pub fn handle_host_conditions(&mut self, now: Moment, conditions: Vec<NodeCondition>) {
         let cluster = &mut self.shared.cluster;
         cluster.now = now;
-        let before = cluster.obstacle(cluster.me);
-        cluster.health.of_host = conditions;
-        if cluster.obstacle(cluster.me) != before {
-            self.parts.broadcast_progress(&mut self.shared.cx());
+        let before = cluster.blocking_condition(cluster.me);
+        cluster.health.host_conditions = conditions;
+        if cluster.blocking_condition(cluster.me) != before {
+            self.components.broadcast_progress(&mut self.shared.cx());
         }
     }
 
@@ -225,56 +225,56 @@ impl Node {
     /// the completion of any scan that may have met a new gap. The node refills the gaps from other
     /// replicas, and then deletes their markers.
     pub fn handle_gaps(&mut self, gaps: Vec<Gap>) {
-        self.parts.record_gaps(&mut self.shared, gaps);
+        self.components.record_gaps(&mut self.shared, gaps);
     }
 
     /// Returns the number of the latest compaction request, once the scrub that precedes the compaction
     /// has ended and the store may begin to compact.
     #[must_use]
     pub fn compaction_due(&self) -> Option<u64> {
-        let wished = self.parts.compaction_wished;
-        (self.parts.anti_entropy.has_scrubbed(wished) && !self.parts.expiry.is_expiring())
-            .then_some(wished)
+        let requested = self.components.compaction_requested;
+        (self.components.anti_entropy.has_scrubbed(requested) && !self.components.expiry.is_expiring())
+            .then_some(requested)
     }
 
     /// Tells the node, at startup, its own address and the known nodes outside the ring.
-    pub fn handle_known(&mut self, known: &KnownMembers) {
-        let Shared { cluster, out, .. } = &mut self.shared;
+    pub fn handle_known_members(&mut self, known: &KnownMembers) {
+        let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.load_known_members(out, known);
         if let Some(incarnations) = &known.incarnations {
-            self.parts.directory.load_incarnations(incarnations);
+            self.components.directory.load_incarnations(incarnations);
         }
-        self.parts.pump(&mut self.shared);
-        let Shared { cluster, out, .. } = &mut self.shared;
-        cluster.set_own_address(out, known.own.clone());
+        self.components.drain_queues(&mut self.shared);
+        let SharedState { cluster, out, .. } = &mut self.shared;
+        cluster.set_own_address(out, known.local_member.clone());
         // A node outside the ring has only now learnt its site, whose clocks can confirm the time.
         self.shared.cx().update_clock_members();
-        self.parts.pump(&mut self.shared);
+        self.components.drain_queues(&mut self.shared);
     }
 
     /// Handles the answer to a repeated request to join. `from` must have answered at an address that the
     /// operator has configured. So a member catches up even if all members that it knew have been replaced.
-    pub fn handle_welcome(&mut self, now: Moment, from: NodeId, welcome: &Welcome) {
-        let Shared { cluster, out, .. } = &mut self.shared;
+    pub fn handle_join_response(&mut self, now: Moment, from: NodeId, response: &JoinResponse) {
+        let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.now = now;
         if cluster.config.removed.contains(&from) {
             return;
         }
-        cluster.merge_members(out, &welcome.members);
-        self.parts.agreement.learn_encoded_config(
+        cluster.merge_members(out, &response.members);
+        self.components.agreement.learn_encoded_config(
             &mut self.shared.cx(),
-            &mut self.parts.directory,
-            &welcome.config,
+            &mut self.components.directory,
+            &response.config,
         );
-        self.parts.pump(&mut self.shared);
+        self.components.drain_queues(&mut self.shared);
     }
 
     /// Records that a process at `address` has connected as `peer`, and no other process responds as `peer`.
     pub fn handle_new_process(&mut self, now: Moment, peer: NodeId, address: &str) {
-        let Shared { cluster, out, .. } = &mut self.shared;
+        let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.now = now;
         cluster.reclaim_address(out, peer, address);
-        self.parts.pump(&mut self.shared);
+        self.components.drain_queues(&mut self.shared);
     }
 
     /// Records a node's request to join, and returns what that node needs to start.
@@ -283,18 +283,18 @@ impl Node {
     ///
     /// `unavailable` while this node is not ready; `conflict` if a member of the ring is up at
     /// another address; `overloaded` if too many nodes are pending.
-    pub fn welcome(&mut self, now: Moment, member: &Member) -> Result<Welcome, ErrorBody> {
+    pub fn handle_join_request(&mut self, now: Moment, member: &Member) -> Result<JoinResponse, ErrorBody> {
         self.shared.cluster.now = now;
-        if !self.view().is_ready() || self.view().is_barred(self.shared.cluster.me) {
+        if !self.view().is_ready() || self.view().is_unadmitted(self.shared.cluster.me) {
             let message = "this node is not ready yet; try again, or try another node";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
-        let welcome = self
+        let response = self
             .shared
             .cluster
             .on_join_request(&mut self.shared.out, member)?;
-        self.parts.pump(&mut self.shared);
-        Ok(welcome)
+        self.components.drain_queues(&mut self.shared);
+        Ok(response)
     }
 
     /// Responds to a node whose store [cannot be opened](crate::cluster::unopenable), with a report on this
@@ -302,18 +302,18 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// As for [`welcome`](Self::welcome).
-    pub fn welcome_unopenable(
+    /// As for [`handle_join_request`](Self::handle_join_request).
+    pub fn handle_unopenable_report(
         &mut self,
         now: Moment,
         member: &Member,
         message: &str,
-    ) -> Result<Welcome, ErrorBody> {
-        let welcome = self.welcome(now, member);
+    ) -> Result<JoinResponse, ErrorBody> {
+        let response = self.handle_join_request(now, member);
         self.shared.cluster.record_unopenable(member.id, message);
-        Ok(Welcome {
+        Ok(JoinResponse {
             report: Some(self.view().replica_report()),
-            ..welcome?
+            ..response?
         })
     }
 
@@ -322,18 +322,18 @@ impl Node {
     pub fn shut_down(&mut self, now: Moment) -> Instant {
         self.shared.cluster.now = now;
         let refuses = self.shared.cluster.begin_shutdown();
-        self.parts.broadcast_progress(&mut self.shared.cx());
+        self.components.broadcast_progress(&mut self.shared.cx());
         refuses
     }
 
     /// Begins or ends draining, and returns true if that is a change. After a grace period, a
     /// draining node refuses clients' data requests as `draining`. It still serves other nodes.
     pub fn set_drained(&mut self, on: bool) -> bool {
-        self.parts.set_drained(&mut self.shared, on)
+        self.components.set_drained(&mut self.shared, on)
     }
 
-    /// Tells the peers where this node serves a protocol, as `HOST:PORT`, or that it does not now.
-    pub fn offer(&mut self, now: Moment, protocol: ClientProtocol, address: Option<String>) {
+    /// Tells the peers where this node serves a protocol, as `HOST:DEFAULT_PORT`, or that it does not now.
+    pub fn advertise_address(&mut self, now: Moment, protocol: ClientProtocol, address: Option<String>) {
         let heartbeats = &mut self.shared.cluster.heartbeats;
         heartbeats.advertise_address(now.mono, protocol, address);
     }
@@ -341,17 +341,17 @@ impl Node {
     /// Returns the progress of this node's scrub. `begin` first requests a new pass over all
     /// records.
     pub fn scrub(&mut self, begin: bool) -> ScrubProgress {
-        self.parts
+        self.components
             .anti_entropy
             .on_scrub_request(&self.shared.cx(), begin)
     }
 
     /// Returns a read-only view of the node's state, for the server and the simulator's oracles.
     #[must_use]
-    pub const fn view(&self) -> View<'_> {
-        View {
+    pub const fn view(&self) -> StateView<'_> {
+        StateView {
             shared: &self.shared,
-            parts: &self.parts,
+            components: &self.components,
         }
     }
 }

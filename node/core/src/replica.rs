@@ -53,15 +53,15 @@ use smallvec::SmallVec;
 use quorate_wire::Limit;
 
 use self::{
-    absence::{Watch, Watches},
+    absence::{RangeTracker, RangeTrackers},
     cache::RecordCache,
     counter::Counters,
     damage::Damages,
     expiry::expire,
     held::encode_record,
     hints::HintIndex,
-    job::{ActiveKey, NextWrite, StoreWork, Waits},
-    slice_state::{Load, Slice},
+    job::{ActiveKey, NextWrite, WritePurpose, JobWait},
+    slice_state::{Load, JobSlice},
 };
 use crate::{
     model::{gc_epoch::GcEpoch, limits::Limits, versions::Minter},
@@ -78,14 +78,14 @@ use crate::{
 
 pub(crate) use self::{
     damage::{Damage, DamageId},
-    held::{Held, Stored},
-    hints::HintSum,
+    held::{LocalRecord, StoredRecord},
+    hints::HintSummary,
     job::{
-        Caller, Done, FoldVote, GcRequest, Intent, Job, Merge, Omissions, OpHandle, RecordChange,
+        Caller, JobResult, FoldVote, GcRequest, WriteIntent, Job, Merge, FetchOptions, OpHandle, RecordChange,
         RecordWrite, Refusal,
     },
     location::Location,
-    vote::{PaxosDone, Proposal, Voted},
+    vote::{PaxosResult, Proposal, AcceptorVote},
 };
 
 #[expect(clippy::disallowed_types, reason = "it is never iterated")]
@@ -101,44 +101,44 @@ pub(crate) struct Replica {
     pub(crate) gc_epochs: GcEpochs,
     lifecycle: Lifecycle,
     /// How many records this process has quarantined: set aside, because they may hold deleted data.
-    quarantined: u64,
+    quarantined_count: u64,
     /// True if this node's data counts towards read quorums.
-    counts: bool,
+    counts_for_reads: bool,
     /// Number of writes sent to the store so far.
-    written: u64,
+    write_count: u64,
     /// True while the store persists a new reservation of actor epochs.
-    extending: bool,
+    is_extending_lease: bool,
     /// True if completed writes survive a power cut (`durability = sync`).
     durable_writes: bool,
-    entries: BTreeMap<Location, Box<ActiveKey>>,
+    active_keys: BTreeMap<Location, Box<ActiveKey>>,
     cache: RecordCache,
     hints: HintIndex,
     pub(crate) counters: Counters,
     /// The depth of the Merkle trees.
     depth: Depth,
     /// For each Merkle leaf, how many writes of its records are in progress.
-    writing: BTreeMap<u32, usize>,
+    writes_per_leaf: BTreeMap<u32, usize>,
     /// The store's writes in progress.
-    tickets: ByTicket<StoreWork>,
+    tickets: ByTicket<WritePurpose>,
     /// The store's reads in progress.
     loads: ByTicket<Load>,
-    slice: Slice,
-    pub(crate) watches: Watches,
+    slice: JobSlice,
+    pub(crate) range_trackers: RangeTrackers,
     /// The last write that the store has completed or refused.
-    last_ended: Ticket,
+    last_completed_write: Ticket,
     /// The last store command before the latest gap. Reads up to this one may return a lost record.
-    last_before_gap: Ticket,
-    store_bytes: usize,
+    last_io_before_gap: Ticket,
+    pending_write_bytes: usize,
     /// Total bytes of the values from other nodes that wait in queues, over all keys.
     /// Without a limit, a slow disk would fill the memory.
     queued_bytes: usize,
     commands: VecDeque<Command>,
-    done: VecDeque<(Caller, Location, Done)>,
+    job_results: VecDeque<(Caller, Location, JobResult)>,
     damaged: VecDeque<Damage>,
     damages: Damages,
     /// The gaps that are not known to be covered. A strong key's record there may be an outdated copy from a
     /// transfer, so this node must not vote on it.
-    pub(crate) abstains_in: Vec<Gap>,
+    pub(crate) non_voting_gaps: Vec<Gap>,
     changes: VecDeque<RecordChange>,
 }
 
@@ -154,30 +154,30 @@ impl Replica {
             identity,
             gc_epochs,
             lifecycle: Lifecycle::Unregistered,
-            quarantined: 0,
-            counts: false,
-            written: 0,
-            extending: false,
+            quarantined_count: 0,
+            counts_for_reads: false,
+            write_count: 0,
+            is_extending_lease: false,
             durable_writes,
-            entries: BTreeMap::new(),
-            cache: RecordCache::new(limits.recent_bytes_max),
+            active_keys: BTreeMap::new(),
+            cache: RecordCache::new(limits.cache_bytes_max),
             hints: HintIndex::new(limits),
             counters: Counters::new(limits),
             depth: Depth::MIN,
-            writing: BTreeMap::new(),
+            writes_per_leaf: BTreeMap::new(),
             tickets: <_>::default(),
             loads: <_>::default(),
-            slice: Slice::default(),
-            watches: Watches::default(),
-            last_ended: Ticket(0),
-            last_before_gap: Ticket(0),
-            store_bytes: 0,
+            slice: JobSlice::default(),
+            range_trackers: RangeTrackers::default(),
+            last_completed_write: Ticket(0),
+            last_io_before_gap: Ticket(0),
+            pending_write_bytes: 0,
             queued_bytes: 0,
             commands: VecDeque::new(),
-            done: VecDeque::new(),
+            job_results: VecDeque::new(),
             damaged: VecDeque::new(),
             damages: Damages::new(limits.damages_max),
-            abstains_in: Vec::new(),
+            non_voting_gaps: Vec::new(),
             changes: VecDeque::new(),
         }
     }
@@ -189,7 +189,7 @@ impl Replica {
     /// Returns the current GC epoch of the token's slot. Records carry it, so that replicas can refuse copies
     /// that were read before a collection.
     pub(crate) fn gc_epoch(&self, token: u64) -> GcEpoch {
-        self.gc_epochs.of(slot_of(token))
+        self.gc_epochs.of_slot(slot_of(token))
     }
 
     pub(crate) const fn lifecycle(&self) -> Lifecycle {
@@ -204,16 +204,16 @@ impl Replica {
 
     /// How many records this process has quarantined: set aside, because they may hold deleted data.
     pub(crate) const fn quarantined_count(&self) -> u64 {
-        self.quarantined
+        self.quarantined_count
     }
 
     /// True if this node's data counts towards read quorums.
     pub(crate) const fn counts_for_reads(&self) -> bool {
-        self.counts
+        self.counts_for_reads
     }
 
-    pub(crate) fn poll_done(&mut self) -> Option<(Caller, Location, Done)> {
-        self.done.pop_front()
+    pub(crate) fn poll_job_result(&mut self) -> Option<(Caller, Location, JobResult)> {
+        self.job_results.pop_front()
     }
 
     /// Takes the next damaged record that has to be recovered from the other replicas.
@@ -237,7 +237,7 @@ impl Replica {
     }
 
     /// True if the key is unreadable or suspect, and no other replica can restore it.
-    pub(crate) fn is_lost(&self, key: &RecordKey) -> bool {
+    pub(crate) fn is_unrecoverable(&self, key: &RecordKey) -> bool {
         self.damages.is_unrecoverable(key) && self.damage_id(key).is_some()
     }
 
@@ -253,7 +253,7 @@ impl Replica {
 
     /// Returns a number that changes whenever this node finds a damaged record.
     pub(crate) const fn last_damage(&self) -> DamageId {
-        self.damages.last()
+        self.damages.last_id()
     }
 
     /// Takes the next notification that the store has completed a write of a record.
@@ -266,9 +266,9 @@ impl Replica {
     pub(crate) fn active_durable_states(
         &self,
         tokens: RangeInclusive<u64>,
-    ) -> impl Iterator<Item = (&RecordKey, &Held)> {
+    ) -> impl Iterator<Item = (&RecordKey, &LocalRecord)> {
         let first = Location::own(RecordKey::first(*tokens.start()));
-        let entries = self.entries.range(first..);
+        let entries = self.active_keys.range(first..);
         entries
             .take_while(move |(location, _)| location.key.token <= *tokens.end())
             .filter(|(location, entry)| !entry.loading && !location.is_hint())
@@ -276,28 +276,28 @@ impl Replica {
     }
 
     /// Begins to watch a range of this node's own records. Scan the range afterwards.
-    pub(crate) fn watch(&mut self, keys: StoreRange) -> Watch {
+    pub(crate) fn track_range(&mut self, keys: StoreRange) -> RangeTracker {
         let active = self.active_durable_states(keys.tokens());
         let in_progress: Vec<Bytes> = active.map(|(key, _)| key.store_key()).collect();
-        self.watches.begin(keys, &in_progress)
+        self.range_trackers.begin(keys, &in_progress)
     }
 
     /// True if the key has no job in progress, no cached record and no known damage.
-    pub(crate) fn is_untouched(&self, key: &RecordKey) -> bool {
+    pub(crate) fn has_no_state_for(&self, key: &RecordKey) -> bool {
         let location = key.into();
-        !self.entries.contains_key(&location)
+        !self.active_keys.contains_key(&location)
             && self.cache.peek(&location).is_none()
             && self.damages.id(&location).is_none()
     }
 
     /// Caches that a watch has just proved the key absent, so that its next write needs no read.
-    pub(crate) fn remember_absence(&mut self, key: &RecordKey) {
+    pub(crate) fn cache_absence(&mut self, key: &RecordKey) {
         self.cache.insert_absence(&key.into());
     }
 
     /// True if the store may already show a state of this key that the node does not know to be durable.
     pub(crate) fn has_write_in_flight(&self, key: &RecordKey) -> bool {
-        let entry = self.entries.get(&key.into());
+        let entry = self.active_keys.get(&key.into());
         entry.is_some_and(|entry| !entry.writes.is_empty())
     }
 
@@ -308,7 +308,7 @@ impl Replica {
             for token in self.tokens_being_written() {
                 *writing.entry(depth.leaf_of(token)).or_default() += 1;
             }
-            self.writing = writing;
+            self.writes_per_leaf = writing;
             self.depth = depth;
         }
     }
@@ -316,7 +316,7 @@ impl Replica {
     /// Returns the token of each write in progress, except those of hints. This visits all active keys.
     pub(crate) fn tokens_being_written(&self) -> impl Iterator<Item = u64> {
         let own = self
-            .entries
+            .active_keys
             .iter()
             .filter(|(location, _)| !location.is_hint());
         own.flat_map(|(location, entry)| {
@@ -326,24 +326,24 @@ impl Replica {
 
     /// True if a record of this Merkle leaf is being written.
     pub(crate) fn is_writing_leaf(&self, leaf: u32) -> bool {
-        self.writing.contains_key(&leaf)
+        self.writes_per_leaf.contains_key(&leaf)
     }
 
     /// Decodes bytes that were read from the store. Reuses the cached record if it has the same
     /// bytes.
-    pub(crate) fn decode_with_cache(&self, location: &Location, bytes: &Bytes) -> Held {
+    pub(crate) fn decode_with_cache(&self, location: &Location, bytes: &Bytes) -> LocalRecord {
         match self.cache.peek_if_same_bytes(location, bytes) {
-            Some(stored) => Held::Present(Arc::clone(stored)),
-            None => Held::decode(&location.key, bytes),
+            Some(stored) => LocalRecord::Present(Arc::clone(stored)),
+            None => LocalRecord::decode(&location.key, bytes),
         }
     }
 
     /// Returns the number of keys with work in progress, and the bytes of uncompleted store writes.
     pub(crate) fn active_keys_and_bytes(&self) -> (usize, usize) {
-        (self.entries.len(), self.store_bytes)
+        (self.active_keys.len(), self.pending_write_bytes)
     }
 
-    /// Queues a job; its [`Done`] comes out of [`poll_done`](Self::poll_done).
+    /// Queues a job; its [`JobResult`] comes out of [`poll_job_result`](Self::poll_job_result).
     pub(crate) fn submit(
         &mut self,
         limits: &Limits,
@@ -352,37 +352,37 @@ impl Replica {
         caller: Caller,
         job: Job,
     ) {
-        self.quarantined += u64::from(matches!(job, Job::Quarantine(..)));
+        self.quarantined_count += u64::from(matches!(job, Job::Quarantine(..)));
         let writes = !matches!(job, Job::Read | Job::ReadDurable | Job::ReadLatest);
-        if writes && self.store_bytes >= limits.store_bytes_max {
+        if writes && self.pending_write_bytes >= limits.store_bytes_max {
             return self.refuse_at_limit(caller, location, Limit::StoreQueueBytes);
         }
-        if let Some(entry) = self.entries.remove(&location) {
+        if let Some(entry) = self.active_keys.remove(&location) {
             return self.submit_to_active(limits, tickets, location, entry, caller, job);
         }
-        let from_cache = self.cache.find(&location).map(Held::Present).or_else(|| {
-            if let Job::Drop(_, unchanged) = &job {
-                return unchanged.clone().map(Held::Present);
+        let from_cache = self.cache.find(&location).map(LocalRecord::Present).or_else(|| {
+            if let Job::DeleteIfUnchanged(_, unchanged) = &job {
+                return unchanged.clone().map(LocalRecord::Present);
             }
             let adds_versions = matches!(
                 job,
                 Job::Coordinate(_) | Job::Merge(_) | Job::MergeSynced(_)
             );
-            (adds_versions && self.cache.knows_absence(&location)).then_some(Held::Absent)
+            (adds_versions && self.cache.is_known_absent(&location)).then_some(LocalRecord::Absent)
         });
         match from_cache {
             // Answer a read of a cached record at once, without creating an `ActiveKey`.
-            Some(held) if matches!(job, Job::Read) => {
+            Some(record_state) if matches!(job, Job::Read) => {
                 self.extend_epoch_lease(tickets);
-                self.done.push_back((caller, location, Done::Read(held)));
+                self.job_results.push_back((caller, location, JobResult::Read(record_state)));
             }
-            _ if self.entries.len() >= limits.replica_keys_max => {
+            _ if self.active_keys.len() >= limits.replica_keys_max => {
                 self.refuse_at_limit(caller, location, Limit::ReplicaKeys);
             }
-            Some(held) => self.run_jobs(
+            Some(record_state) => self.run_jobs(
                 tickets,
                 location,
-                Box::new(ActiveKey::cached(held)),
+                Box::new(ActiveKey::cached(record_state)),
                 Some((caller, job)),
             ),
             None if matches!(&job, Job::Merge(merge) if merge.is_known_absent)
@@ -401,7 +401,7 @@ impl Replica {
                 }
                 self.load_key(tickets, location.clone(), caller.is_background(&job));
                 self.enqueue(&mut entry, caller, job);
-                self.entries.insert(location, entry);
+                self.active_keys.insert(location, entry);
             }
         }
     }
@@ -413,30 +413,30 @@ impl Replica {
 
     /// Refuses a job for the given reason.
     pub(crate) fn refuse_job(&mut self, caller: Caller, location: Location, why: Refusal) {
-        self.done.push_back((caller, location, Done::Refused(why)));
+        self.job_results.push_back((caller, location, JobResult::Refused(why)));
     }
 
     /// Empties the cache and ends all watches, because the store may have lost records.
-    pub(crate) fn forget_cached(&mut self) {
+    pub(crate) fn clear_cache(&mut self) {
         self.cache.clear();
-        self.watches = Watches::default();
+        self.range_trackers = RangeTrackers::default();
     }
 
     /// Stops relying on what the store has held so far. A lost record that still looked stored would never be
     /// refetched, so this clears the cache, and repeats the reads and writes in progress.
     pub(crate) fn on_gap_opened(&mut self, tickets: &mut u64) {
-        self.forget_cached();
+        self.clear_cache();
         // The lost records may have had the only trace of this node's latest dots.
         self.minter.retire_actors();
-        self.last_before_gap = Ticket(*tickets);
-        let mut entries = std::mem::take(&mut self.entries);
+        self.last_io_before_gap = Ticket(*tickets);
+        let mut entries = std::mem::take(&mut self.active_keys);
         for (location, entry) in &mut entries {
-            if !entry.writes.is_empty() && matches!(entry.latest, Held::Present(_)) {
+            if !entry.writes.is_empty() && matches!(entry.latest, LocalRecord::Present(_)) {
                 entry.invalidate_pieces();
                 self.store_latest_state(tickets, entry, location, None, <_>::default());
             }
         }
-        self.entries = entries;
+        self.active_keys = entries;
     }
 
     /// Runs the jobs that have waited for the store to read their key.
@@ -446,33 +446,33 @@ impl Replica {
         location: Location,
         value: Result<Option<Bytes>, Unreadable>,
     ) {
-        let mut held = match &value {
-            Ok(None) => Held::Absent,
+        let mut record_state = match &value {
+            Ok(None) => LocalRecord::Absent,
             Ok(Some(bytes)) => self.decode_with_cache(&location, bytes),
-            Err(_) => Held::Unreadable,
+            Err(_) => LocalRecord::Unreadable,
         };
-        if matches!(held, Held::Absent) {
+        if matches!(record_state, LocalRecord::Absent) {
             // A read from before a gap was closed may have reported this key as damaged.
             self.damages.on_recovered(&location);
         }
-        if location.is_hint() && matches!(held, Held::Unreadable) {
+        if location.is_hint() && matches!(record_state, LocalRecord::Unreadable) {
             // An unreadable hint holds nothing to recover, and nobody reads the key's state from a
             // hint. So treat it as absent.
             self.damaged.push_back(Damage::Unreadable(location.clone()));
-            held = Held::Absent;
+            record_state = LocalRecord::Absent;
         }
-        if let Some(mut entry) = self.entries.remove(&location) {
-            if held.is_suspect() && !location.is_hint() {
+        if let Some(mut entry) = self.active_keys.remove(&location) {
+            if record_state.is_suspect() && !location.is_hint() {
                 let location = location.clone();
-                let damage = match held {
-                    Held::Unreadable => Damage::Unreadable(location),
-                    Held::Absent | Held::Present(_) => Damage::Suspect(location),
+                let damage = match record_state {
+                    LocalRecord::Unreadable => Damage::Unreadable(location),
+                    LocalRecord::Absent | LocalRecord::Present(_) => Damage::Suspect(location),
                 };
                 self.damages.on_damage_found(&damage);
                 let id = self.damages.id(damage.location());
                 // Report the damage only if no merge that repairs it is queued already.
                 let recovery =
-                    |(_, job): &(_, Job)| matches!(job, Job::Merge(merge) if merge.recovers == id);
+                    |(_, job): &(_, Job)| matches!(job, Job::Merge(merge) if merge.repairs_corruption == id);
                 if !entry.queue.iter().any(recovery) {
                     self.damaged.push_back(damage);
                 }
@@ -486,9 +486,9 @@ impl Replica {
             entry.damaged = value
                 .ok()
                 .flatten()
-                .filter(|_| matches!(held, Held::Unreadable));
-            entry.latest = held.clone();
-            entry.durable = held;
+                .filter(|_| matches!(record_state, LocalRecord::Unreadable));
+            entry.latest = record_state.clone();
+            entry.durable = record_state;
             self.run_jobs(tickets, location, entry, None);
         }
     }
@@ -497,20 +497,20 @@ impl Replica {
     /// moves its record to the cache, unless the record may lack writes (is suspect).
     fn keep_active_or_cache(&mut self, location: Location, entry: Box<ActiveKey>) {
         if entry.loading || !entry.queue.is_empty() || !entry.writes.is_empty() {
-            self.entries.insert(location, entry);
+            self.active_keys.insert(location, entry);
             return;
         }
         debug_assert!(
             entry.latest.bytes() == entry.durable.bytes(),
             "an idle key has no change that is not stored"
         );
-        if let Held::Present(stored) = &entry.durable
+        if let LocalRecord::Present(stored) = &entry.durable
             && !stored.record.suspect
             && !entry.skips_cache
         {
             self.cache.insert(&location, stored);
         } else if entry.was_read
-            && matches!(entry.durable, Held::Absent)
+            && matches!(entry.durable, LocalRecord::Absent)
             && !entry.skips_cache
             && !location.is_hint()
         {
@@ -535,7 +535,7 @@ impl Replica {
         while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
             entry.skips_cache |= matches!(
                 caller,
-                Caller::Item(..) | Caller::Expiry(_) | Caller::Tree(_)
+                Caller::BulkItem(..) | Caller::Expiry(_) | Caller::AntiEntropy(_)
             );
             if location.is_hint()
                 && let Some(limit) = self.hints.refusing_limit(&job)
@@ -557,10 +557,10 @@ impl Replica {
             }
             let waits = self.run_job(tickets, &mut entry, &location, caller, job, &mut next);
             let (writes, vote) = match waits {
-                Waits::No => continue,
-                Waits::ForNextWrite => (true, None),
-                Waits::ForPendingWrites => (false, None),
-                Waits::ForVote(vote, writes) => (writes, Some(vote)),
+                JobWait::No => continue,
+                JobWait::ForNextWrite => (true, None),
+                JobWait::ForPendingWrites => (false, None),
+                JobWait::ForVote(vote, writes) => (writes, Some(vote)),
             };
             next.changed |= writes;
             // A job that changed nothing may have seen state that is not durable yet. Its caller then
@@ -571,12 +571,12 @@ impl Replica {
                 write.callers.push((caller, vote));
             } else {
                 let durable = self.durable_writes || location.is_hint();
-                let done = vote.map_or(Done::Stored { durable }, Done::voted);
-                self.done.push_back((caller, location.clone(), done));
+                let result = vote.map_or(JobResult::Stored { durable }, JobResult::voted);
+                self.job_results.push_back((caller, location.clone(), result));
             }
         }
         if next.changed
-            && let Held::Present(stored) = &entry.latest
+            && let LocalRecord::Present(stored) = &entry.latest
         {
             if stored.record.suspect {
                 self.damages.on_suspect_write(&location);
@@ -606,25 +606,25 @@ impl Replica {
         caller: Caller,
         job: Job,
         next: &mut NextWrite,
-    ) -> Waits {
+    ) -> JobWait {
         let is_idle = !next.changed && entry.writes.is_empty();
         match job {
             // These jobs compare with the durable record, so they would miss a pending change. Refuse them.
-            Job::Drop(..) | Job::Quarantine(..) | Job::Gc(_) if !is_idle => {
+            Job::DeleteIfUnchanged(..) | Job::Quarantine(..) | Job::Gc(_) if !is_idle => {
                 self.refuse_job(caller, location.clone(), Refusal::PreconditionFailed);
-                Waits::No
+                JobWait::No
             }
             Job::Read | Job::ReadDurable => {
                 entry.was_read = true;
                 next.changed |= matches!(job, Job::ReadDurable) && entry.invalidate_pieces();
-                let done = Done::Read(entry.durable.clone());
-                self.done.push_back((caller, location.clone(), done));
-                Waits::No
+                let result = JobResult::Read(entry.durable.clone());
+                self.job_results.push_back((caller, location.clone(), result));
+                JobWait::No
             }
             Job::ReadLatest => {
-                let done = Done::Read(entry.latest.clone());
-                self.done.push_back((caller, location.clone(), done));
-                Waits::No
+                let result = JobResult::Read(entry.latest.clone());
+                self.job_results.push_back((caller, location.clone(), result));
+                JobWait::No
             }
             Job::Merge(merge) => self.apply_merge(entry, location, caller, merge),
             Job::MergeSynced(merge) => {
@@ -634,39 +634,39 @@ impl Replica {
             }
             Job::Coordinate(intent) => self.coordinate(entry, location, caller, *intent),
             Job::Expire { before_ms } => expire(entry, location, before_ms),
-            Job::Drop(record, _) => {
+            Job::DeleteIfUnchanged(record, _) => {
                 self.drop_record(tickets, entry, location, caller, &record);
-                Waits::No
+                JobWait::No
             }
             Job::Quarantine(record, now_ms) => {
                 self.quarantine(tickets, entry, location, caller, &record, now_ms);
-                Waits::No
+                JobWait::No
             }
             Job::Remove => {
                 if !next.changed {
                     self.remove(tickets, entry, location);
                 }
-                Waits::ForPendingWrites
+                JobWait::ForPendingWrites
             }
             Job::EndRecovery { deletes_unreadable } => {
                 self.end_recovery(tickets, entry, location, deletes_unreadable)
             }
             Job::Gc(agreed) => {
                 self.collect_garbage(tickets, entry, location, caller, agreed);
-                Waits::No
+                JobWait::No
             }
             Job::VoteOnFold(vote) => match self.vote_on_fold(entry, location, caller, &vote) {
-                Waits::No => Waits::No,
-                waits @ (Waits::ForNextWrite | Waits::ForPendingWrites | Waits::ForVote(..)) => {
+                JobWait::No => JobWait::No,
+                waits @ (JobWait::ForNextWrite | JobWait::ForPendingWrites | JobWait::ForVote(..)) => {
                     self.require_fsync(waits, true, &mut next.must_sync)
                 }
             },
             Job::Fold(base) => self.commit_fold(entry, location, caller, *base),
-            Job::Unindex(stale, indexes) => {
+            Job::DeleteIndexEntry(stale, indexes) => {
                 if is_idle {
                     self.drop_stale_index_entry(tickets, entry, location, stale, &indexes);
                 }
-                Waits::No
+                JobWait::No
             }
             Job::Promise(round) => {
                 let voted = self.promise(entry, location, round);
@@ -677,13 +677,13 @@ impl Replica {
                 self.reply_when_vote_durable(location, caller, voted)
             }
             Job::Propose(proposal) => match self.propose(entry, location, *proposal) {
-                Ok((done, waits)) => {
-                    self.done.push_back((caller, location.clone(), done));
+                Ok((result, waits)) => {
+                    self.job_results.push_back((caller, location.clone(), result));
                     waits
                 }
                 Err(why) => {
                     self.refuse_job(caller, location.clone(), why);
-                    Waits::No
+                    JobWait::No
                 }
             },
             Job::Recover(damage, round, state) => {
@@ -698,17 +698,17 @@ impl Replica {
         entry: &mut ActiveKey,
         location: &Location,
         deletes_unreadable: bool,
-    ) -> Waits {
+    ) -> JobWait {
         match &entry.latest {
-            Held::Present(stored) if stored.record.suspect => {
+            LocalRecord::Present(stored) if stored.record.suspect => {
                 entry.latest =
                     encode_record(&location.key, stored.record.version_set.clone(), false);
-                return Waits::ForNextWrite;
+                return JobWait::ForNextWrite;
             }
-            Held::Unreadable if deletes_unreadable => self.remove(tickets, entry, location),
-            Held::Present(_) | Held::Unreadable | Held::Absent => {}
+            LocalRecord::Unreadable if deletes_unreadable => self.remove(tickets, entry, location),
+            LocalRecord::Present(_) | LocalRecord::Unreadable | LocalRecord::Absent => {}
         }
-        Waits::ForPendingWrites
+        JobWait::ForPendingWrites
     }
 
     /// Merges a state from another node into the key's latest state.
@@ -718,42 +718,42 @@ impl Replica {
         location: &Location,
         caller: Caller,
         mut merge: Merge,
-    ) -> Waits {
+    ) -> JobWait {
         let local = entry.latest.version_set();
-        if !merge.incoming.complete(&merge.base, local) {
+        if !merge.incoming.complete_delta(&merge.base, local) {
             self.refuse_job(caller, location.clone(), Refusal::BaseMissing);
-            return Waits::No;
+            return JobWait::No;
         }
-        if merge.incoming.ballot().is_some() || local.is_some_and(|held| held.ballot().is_some()) {
+        if merge.incoming.ballot().is_some() || local.is_some_and(|record_state| record_state.ballot().is_some()) {
             return self.store_repair_copy(entry, location, merge);
         }
         let received = match self.merge_received(location, local, merge.incoming) {
             Ok(received) => received,
             Err(error) => {
                 self.refuse_job(caller, location.clone(), error.into());
-                return Waits::No;
+                return JobWait::No;
             }
         };
         // After a merge over a damaged record, the record stays suspect (it may lack writes), unless the
         // merge brings the state of all other replicas.
-        let recovers = merge.recovers.is_some() && merge.recovers == self.damages.id(location);
+        let recovers = merge.repairs_corruption.is_some() && merge.repairs_corruption == self.damages.id(location);
         let replaces_loss = || received.changed && self.damages.is_unrecoverable(&location.key);
         let suspect = entry.latest.is_suspect() && !recovers && !replaces_loss();
         if !received.changed && suspect == entry.latest.is_suspect() {
-            return Waits::ForPendingWrites;
+            return JobWait::ForPendingWrites;
         }
         entry.latest = match merge.bytes {
-            Some(bytes) if !suspect && received.as_sent => {
+            Some(bytes) if !suspect && received.equals_incoming => {
                 let version_set = received.version_set;
                 let record = Record {
                     version_set,
                     suspect,
                     vote: None,
                 };
-                Held::Present(Arc::new(Stored::new(record, bytes)))
+                LocalRecord::Present(Arc::new(StoredRecord::new(record, bytes)))
             }
             Some(_) | None => encode_record(&location.key, received.version_set, suspect),
         };
-        Waits::ForNextWrite
+        JobWait::ForNextWrite
     }
 }

@@ -46,7 +46,7 @@ pub(crate) fn to_full_version(
 
 /// Fills in the versions of a record for `salvage`, as they are at the Unix time `now_ms`.
 pub fn describe_versions(row: &mut QuarantineRow, state: &VersionSet, now_ms: u64) {
-    for (dot, sibling) in state.at(now_ms).siblings() {
+    for (dot, sibling) in state.visible_at(now_ms).siblings() {
         // An expired value does not count as live.
         let live = sibling.expires_at_ms.is_none_or(|at| now_ms < at);
         let ttl = sibling.expires_at_ms.map(|at| at.saturating_sub(now_ms));
@@ -54,12 +54,12 @@ pub fn describe_versions(row: &mut QuarantineRow, state: &VersionSet, now_ms: u6
             .push(to_full_version(state, dot, sibling, live));
         row.ttls_ms.push(ttl);
     }
-    complete_conflicts(state, &mut row.versions);
+    add_omitted_conflicts(state, &mut row.versions);
     row.damaged = false;
 }
 
 /// Adds the conflicts that [`to_full_version`] has omitted, as far as a frame has room beside the values.
-pub(crate) fn complete_conflicts(state: &VersionSet, versions: &mut [Version]) {
+pub(crate) fn add_omitted_conflicts(state: &VersionSet, versions: &mut [Version]) {
     for version in versions
         .iter_mut()
         .filter(|version| version.omitted_conflicts > 0)
@@ -70,8 +70,8 @@ pub(crate) fn complete_conflicts(state: &VersionSet, versions: &mut [Version]) {
 
 fn list_conflicts(state: &VersionSet, version: &mut Version, pointer_bytes_max: usize) {
     let conflicts = state.rules().conflicts(pointer_bytes_max);
-    version.conflicts = conflicts.listed;
-    version.omitted_conflicts = conflicts.omitted;
+    version.conflicts = conflicts.by_pointer;
+    version.omitted_conflicts = conflicts.omitted_fields;
 }
 
 /// Converts a sibling to the version that clients see.

@@ -24,9 +24,9 @@ pub mod trie;
 
 pub use crate::model::key::{BucketId, RecordKey};
 pub use command::{
-    Command, Completion, DATA_LOSS_KEY, KEY_BYTES_MAX, SEAL_KEY, Table, Ticket, Unreadable, Write,
+    Command, Completion, DATA_LOSS_KEY, KEY_BYTES_MAX, MERKLE_SEAL_KEY, Table, Ticket, Unreadable, Write,
 };
-pub use scan::Bounds;
+pub use scan::ScanBounds;
 
 /// The result of a scan.
 pub(crate) type ScanResult<'a> = &'a Result<Vec<(Bytes, Bytes)>, Unreadable>;

@@ -17,15 +17,15 @@ mod table;
 pub use self::{
     blocking::BlockingPop,
     handler::{
-        Handler, InSorted, ItemCommand, KeyspaceCommand, RangeCommand, ScriptSource, ServerCommand,
-        Split, SubscriptionChange, Topic,
+        Handler, SortedSupport, ItemCommand, KeyspaceCommand, RangeCommand, ScriptSource, ServerCommand,
+        ArgSplit, SubscriptionChange, Topic,
     },
-    join::{Joined, SetOperation, join},
-    spec::{CommandSpec, Flag, KeyPositions, Scope},
+    join::{ReplyJoin, SetOperation, join},
+    spec::{CommandSpec, Flag, KeyPositions, AccessScope},
     step::KeyCommand,
     table::{COMMANDS, DEL, SMEMBERS, TYPE, find, lookup},
 };
 pub(crate) use self::{
-    spec::Cost,
-    step::{CausalPut, Shortcut},
+    spec::CostModel,
+    step::{CausalPut, KeyEffect},
 };

@@ -23,10 +23,10 @@ use rust_decimal::Decimal;
 use crate::{glob::Glob, resp::Reply, value::KeyState};
 
 /// The arguments of a command after its key.
-pub(crate) type Rest<'a> = &'a [Bytes];
+pub(crate) type Args<'a> = &'a [Bytes];
 /// The result of a command. An error is a reply too; `Err` only lets a command end early with `?`.
-pub(crate) type Replied = Result<Reply, Reply>;
-pub(crate) type Apply = fn(&mut KeyState, Rest<'_>, &mut Env) -> Replied;
+pub(crate) type CmdResult = Result<Reply, Reply>;
+pub(crate) type CommandFn = fn(&mut KeyState, Args<'_>, &mut Env) -> CmdResult;
 
 /// The end of the time that a server gives to scripts and transactions.
 pub trait Deadline: Debug + Send + Sync {
@@ -55,7 +55,7 @@ pub struct Env {
 
 /// Returns the error for a command that needs the cluster's time while the node does not know it.
 #[must_use]
-pub fn no_time() -> Reply {
+pub fn clock_unsynced() -> Reply {
     let message = "TRYAGAIN this node has not synchronized its clock with a majority of the nodes since it \
          started";
     Reply::Error(message.to_owned())
@@ -75,17 +75,17 @@ impl Env {
     }
 
     /// True if there is a deadline, and it has passed.
-    pub(crate) fn is_late(&self) -> bool {
+    pub(crate) fn is_past_deadline(&self) -> bool {
         self.deadline.as_deref().is_some_and(Deadline::has_passed)
     }
 
     /// Returns the cluster's time, or an error reply while the node does not know it.
     pub(crate) fn now_ms(&self) -> Result<u64, Reply> {
-        self.time_ms.ok_or_else(no_time)
+        self.time_ms.ok_or_else(clock_unsynced)
     }
 
     /// Returns a random index below `len`, which must not be zero.
-    pub(crate) fn index(&mut self, len: usize) -> usize {
+    pub(crate) fn random_index(&mut self, len: usize) -> usize {
         self.rng.random_range(0..len.max(1))
     }
 
@@ -95,7 +95,7 @@ impl Env {
     }
 }
 
-pub(crate) fn syntax() -> Reply {
+pub(crate) fn syntax_error() -> Reply {
     Reply::error("syntax error")
 }
 
@@ -116,18 +116,18 @@ pub(crate) fn index_range(start: i64, end: i64, len: usize) -> std::ops::Range<u
     index(start)..index(end).max(index(start))
 }
 
-pub(crate) fn integer_of(rest: &[Bytes], at: usize) -> Result<i64, Reply> {
-    integer(&rest[at])
+pub(crate) fn integer_at(args: &[Bytes], at: usize) -> Result<i64, Reply> {
+    integer(&args[at])
 }
 
 /// True if the argument is this word, in any case.
-pub(crate) fn is(argument: &[u8], word: &str) -> bool {
+pub(crate) fn is_keyword(argument: &[u8], word: &str) -> bool {
     argument.eq_ignore_ascii_case(word.as_bytes())
 }
 
 /// Parses the optional count argument of a command such as `LPOP`.
-pub(crate) fn some_count(rest: &[Bytes]) -> Result<Option<usize>, Reply> {
-    let Some(count) = rest.first() else {
+pub(crate) fn optional_count(args: &[Bytes]) -> Result<Option<usize>, Reply> {
+    let Some(count) = args.first() else {
         return Ok(None);
     };
     let count = parse_integer(count).and_then(|count| usize::try_from(count).ok());
@@ -158,21 +158,21 @@ pub(crate) fn parse_float(text: &[u8]) -> Option<f64> {
 /// Adds decimal numbers without the errors of binary fractions. `not_a_number` is the error if the
 /// stored value is not a number.
 pub(crate) fn add_decimals(
-    held: Option<&Bytes>,
+    current: Option<&Bytes>,
     by: &Bytes,
     not_a_number: &str,
 ) -> Result<Bytes, Reply> {
     let invalid = || Reply::error(not_a_number);
     let zero = Bytes::from_static(b"0");
-    let held = held.unwrap_or(&zero);
-    let first = parse_float(held).ok_or_else(invalid)?;
+    let current = current.unwrap_or(&zero);
+    let first = parse_float(current).ok_or_else(invalid)?;
     let second = parse_float(by).ok_or_else(|| Reply::error("value is not a valid float"))?;
     let exact = |bytes: &Bytes| {
         let text = std::str::from_utf8(bytes).ok()?;
         let number = text.parse::<Decimal>();
         number.or_else(|_| Decimal::from_scientific(text)).ok()
     };
-    let sum = exact(held).zip(exact(by));
+    let sum = exact(current).zip(exact(by));
     if let Some(sum) = sum.and_then(|(first, second)| first.checked_add(second)) {
         return Ok(sum.normalize().to_string().into());
     }
@@ -185,7 +185,7 @@ pub(crate) fn add_decimals(
 }
 
 /// The maximum number of random elements in one reply, if repetitions are allowed.
-const DRAWS_MAX: usize = 100_000;
+const SAMPLES_MAX: usize = 100_000;
 
 pub(crate) fn wrong_type() -> Reply {
     let message = "WRONGTYPE Operation against a key holding the wrong kind of value";
@@ -194,7 +194,7 @@ pub(crate) fn wrong_type() -> Reply {
 
 /// Random elements, as `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER` choose them: distinct ones, or as
 /// many as wanted with repetitions if the count is negative.
-pub(crate) fn draw<T: Clone>(
+pub(crate) fn sample<T: Clone>(
     mut items: Vec<T>,
     count: i64,
     env: &mut Env,
@@ -202,21 +202,21 @@ pub(crate) fn draw<T: Clone>(
     if items.is_empty() {
         return Ok(items);
     }
-    let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+    let size = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     if count >= 0 {
-        let wanted = wanted.min(items.len());
-        for at in 0..wanted {
-            let other = at + env.index(items.len() - at);
+        let size = size.min(items.len());
+        for at in 0..size {
+            let other = at + env.random_index(items.len() - at);
             items.swap(at, other);
         }
-        items.truncate(wanted);
+        items.truncate(size);
         return Ok(items);
     }
-    if wanted > DRAWS_MAX {
+    if size > SAMPLES_MAX {
         return Err(Reply::error("value is out of range"));
     }
-    Ok((0..wanted)
-        .map(|_| items[env.index(items.len())].clone())
+    Ok((0..size)
+        .map(|_| items[env.random_index(items.len())].clone())
         .collect())
 }
 
@@ -239,8 +239,8 @@ impl ScanOptions {
     /// # Errors
     ///
     /// If the cursor is no number, or an option is unknown or invalid.
-    pub fn parse(rest: &[Bytes]) -> Result<Self, Reply> {
-        let cursor = std::str::from_utf8(&rest[0])
+    pub fn parse(args: &[Bytes]) -> Result<Self, Reply> {
+        let cursor = std::str::from_utf8(&args[0])
             .ok()
             .and_then(|text| text.parse().ok());
         let mut parsed = Self {
@@ -248,19 +248,19 @@ impl ScanOptions {
             ..Self::default()
         };
         let mut pattern = None;
-        let mut options = rest[1..].iter();
+        let mut options = args[1..].iter();
         while let Some(option) = options.next() {
-            if is(option, "match") {
-                pattern = Some(options.next().ok_or_else(syntax)?);
-            } else if is(option, "count") {
-                parsed.count = integer(options.next().ok_or_else(syntax)?)?;
+            if is_keyword(option, "match") {
+                pattern = Some(options.next().ok_or_else(syntax_error)?);
+            } else if is_keyword(option, "count") {
+                parsed.count = integer(options.next().ok_or_else(syntax_error)?)?;
                 if parsed.count < 1 {
-                    return Err(syntax());
+                    return Err(syntax_error());
                 }
-            } else if is(option, "novalues") {
+            } else if is_keyword(option, "novalues") {
                 parsed.names_only = true;
             } else {
-                return Err(syntax());
+                return Err(syntax_error());
             }
         }
         parsed.pattern = pattern.map(|pattern| Glob::new(pattern)).transpose()?;
@@ -270,11 +270,11 @@ impl ScanOptions {
 
 /// Returns the reply to `HSCAN`, `SSCAN` or `ZSCAN`: all matching elements in one page, as Redis does
 /// for small collections.
-pub(crate) fn scanned(
-    rest: Rest<'_>,
+pub(crate) fn scan_reply(
+    args: Args<'_>,
     items: impl Iterator<Item = (Bytes, Option<Reply>)>,
 ) -> Result<Reply, Reply> {
-    let options = ScanOptions::parse(rest)?;
+    let options = ScanOptions::parse(args)?;
     let mut found = Vec::new();
     for (name, value) in items.filter(|_| options.cursor == 0) {
         if options

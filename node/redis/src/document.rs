@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 
 use crate::{
-    command::{KeyCommand, Shortcut},
+    command::{KeyCommand, KeyEffect},
     resp::Reply,
     value::Value,
 };
@@ -36,28 +36,28 @@ pub(crate) fn encode(value: &Value) -> Option<Bytes> {
             serde_json::to_vec(&fields).ok().map(Bytes::from)
         }
         Value::String(json) => decode(json).map(|_| json.clone()),
-        Value::Set(_) | Value::Sorted(_) | Value::List(_) => None,
+        Value::Set(_) | Value::Zset(_) | Value::List(_) => None,
     }
 }
 
 /// Refuses a step that a document cannot take. `name` is that of its command.
-pub(crate) fn check(name: &str, step: &KeyCommand) -> Result<(), Reply> {
+pub(crate) fn check_supported(name: &str, step: &KeyCommand) -> Result<(), Reply> {
     if !step.writes {
         return Ok(());
     }
     let words = step.arguments();
-    match step.shortcut {
-        Shortcut::SetsFields if !words.len().is_multiple_of(2) => Err(Reply::wrong_number(name)),
-        Shortcut::SetsFields if words.iter().any(|word| str::from_utf8(word).is_err()) => {
+    match step.effect {
+        KeyEffect::SetsFields if !words.len().is_multiple_of(2) => Err(Reply::wrong_arity(name)),
+        KeyEffect::SetsFields if words.iter().any(|word| str::from_utf8(word).is_err()) => {
             Err(Reply::error(
                 "the fields and values of a document must be UTF-8; nothing was applied. Encode binary \
              data, for example in base64",
             ))
         }
-        Shortcut::SetsFields | Shortcut::RemovesFields | Shortcut::Deletes | Shortcut::Renews => {
+        KeyEffect::SetsFields | KeyEffect::RemovesFields | KeyEffect::Deletes | KeyEffect::Renews => {
             Ok(())
         }
-        Shortcut::Nothing | Shortcut::Replaces | Shortcut::Presence | Shortcut::Adds(_) => {
+        KeyEffect::NeedsValue | KeyEffect::Replaces | KeyEffect::NeedsPresence | KeyEffect::Adds(_) => {
             Err(refusal(name))
         }
     }
@@ -77,10 +77,10 @@ pub(crate) fn patch<'a>(steps: impl Iterator<Item = &'a KeyCommand>) -> Bytes {
     let mut fields: BTreeMap<&str, Option<&str>> = BTreeMap::new();
     for step in steps {
         let words = step.arguments();
-        if step.shortcut == Shortcut::SetsFields {
+        if step.effect == KeyEffect::SetsFields {
             let pairs = words.chunks_exact(2);
             fields.extend(pairs.filter_map(|pair| Some((text(&pair[0])?, text(&pair[1])))));
-        } else if step.shortcut == Shortcut::RemovesFields {
+        } else if step.effect == KeyEffect::RemovesFields {
             fields.extend(words.iter().filter_map(text).map(|name| (name, None)));
         }
     }

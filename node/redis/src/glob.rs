@@ -10,7 +10,7 @@ use crate::resp::Reply;
 /// The maximum length of a pattern, in bytes.
 pub const PATTERN_BYTES_MAX: usize = 1 << 10;
 /// The states of one block.
-const STATES: usize = u64::BITS as usize;
+const BLOCK_STATES: usize = u64::BITS as usize;
 
 /// A compiled pattern. It takes 2 KiB for every 64 elements. An element matches one byte of the text.
 #[derive(Clone, Debug)]
@@ -23,30 +23,30 @@ pub struct Glob {
 #[derive(Clone, Debug)]
 struct StateBlock {
     /// For each byte: the states whose next element lists it.
-    listed: [u64; 256],
+    byte_masks: [u64; 256],
     /// The states whose next element matches the bytes that it does not list.
-    negated: u64,
+    negation_mask: u64,
     /// The states at a `*`, which last.
-    starred: u64,
+    star_mask: u64,
 }
 
 impl StateBlock {
     const EMPTY: Self = Self {
-        listed: [0; 256],
-        negated: 0,
-        starred: 0,
+        byte_masks: [0; 256],
+        negation_mask: 0,
+        star_mask: 0,
     };
 
-    fn list(&mut self, state: u64, bytes: RangeInclusive<u8>) {
+    fn add_bytes(&mut self, state: u64, bytes: RangeInclusive<u8>) {
         for byte in bytes {
-            self.listed[usize::from(byte)] |= state;
+            self.byte_masks[usize::from(byte)] |= state;
         }
     }
 
     /// Reads what follows a `[`, and returns the rest of the pattern.
-    fn class<'a>(&mut self, state: u64, mut pattern: &'a [u8]) -> &'a [u8] {
+    fn parse_class<'a>(&mut self, state: u64, mut pattern: &'a [u8]) -> &'a [u8] {
         if let [b'^', rest @ ..] = pattern {
-            self.negated |= state;
+            self.negation_mask |= state;
             pattern = rest;
         }
         loop {
@@ -56,7 +56,7 @@ impl StateBlock {
                 [first, b'-', last, rest @ ..] if *first != b'\\' => (first, last, rest),
                 [b'\\', single, rest @ ..] | [single, rest @ ..] => (single, single, rest),
             };
-            self.list(state, *first.min(last)..=*first.max(last));
+            self.add_bytes(state, *first.min(last)..=*first.max(last));
             pattern = rest;
         }
     }
@@ -74,31 +74,31 @@ impl Glob {
                 "a pattern must be at most {PATTERN_BYTES_MAX} bytes"
             )));
         }
-        let mut blocks = vec![StateBlock::EMPTY; pattern.len() / STATES + 1];
+        let mut blocks = vec![StateBlock::EMPTY; pattern.len() / BLOCK_STATES + 1];
         let mut elements = 0;
         loop {
-            let block = &mut blocks[elements / STATES];
-            let state = 1 << (elements % STATES);
+            let block = &mut blocks[elements / BLOCK_STATES];
+            let state = 1 << (elements % BLOCK_STATES);
             pattern = match pattern {
                 [] => break,
                 [b'*', rest @ ..] => {
-                    block.starred |= state;
+                    block.star_mask |= state;
                     pattern = rest;
                     continue;
                 }
                 [b'?', rest @ ..] => {
-                    block.negated |= state;
+                    block.negation_mask |= state;
                     rest
                 }
-                [b'[', rest @ ..] => block.class(state, rest),
+                [b'[', rest @ ..] => block.parse_class(state, rest),
                 [b'\\', byte, rest @ ..] | [byte, rest @ ..] => {
-                    block.list(state, *byte..=*byte);
+                    block.add_bytes(state, *byte..=*byte);
                     rest
                 }
             };
             elements += 1;
         }
-        blocks.truncate(elements / STATES + 1);
+        blocks.truncate(elements / BLOCK_STATES + 1);
         Ok(Self { blocks, elements })
     }
 
@@ -108,22 +108,22 @@ impl Glob {
         if text.len() < self.elements {
             return false;
         }
-        let mut active = [0_u64; PATTERN_BYTES_MAX / STATES + 1];
+        let mut active = [0_u64; PATTERN_BYTES_MAX / BLOCK_STATES + 1];
         active[0] = 1;
         for byte in text {
             let mut carry = 0;
             let mut any = 0;
             for (states, block) in active.iter_mut().zip(&self.blocks) {
-                let advancing = *states & (block.listed[usize::from(*byte)] ^ block.negated);
-                *states = (*states & block.starred) | (advancing << 1) | carry;
-                carry = advancing >> (STATES - 1);
+                let advancing = *states & (block.byte_masks[usize::from(*byte)] ^ block.negation_mask);
+                *states = (*states & block.star_mask) | (advancing << 1) | carry;
+                carry = advancing >> (BLOCK_STATES - 1);
                 any |= *states;
             }
             if any == 0 {
                 return false;
             }
         }
-        (active[self.elements / STATES] >> (self.elements % STATES)) & 1 == 1
+        (active[self.elements / BLOCK_STATES] >> (self.elements % BLOCK_STATES)) & 1 == 1
     }
 }
 

@@ -38,4 +38,4 @@ pub mod resp;
 pub mod script;
 pub mod value;
 
-pub use self::commands::{Deadline, Env, ScanOptions, no_time};
+pub use self::commands::{Deadline, Env, ScanOptions, clock_unsynced};

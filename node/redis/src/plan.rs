@@ -12,18 +12,18 @@ use quorate_wire::{
 
 use crate::{
     command::{
-        CommandSpec, Flag, Handler, InSorted, ItemCommand, Joined, KeyCommand, Shortcut, Split,
+        CommandSpec, Flag, Handler, SortedSupport, ItemCommand, ReplyJoin, KeyCommand, KeyEffect, ArgSplit,
     },
-    commands::{Apply, Env, Replied, Rest, keys, strings},
+    commands::{CommandFn, Env, CmdResult, Args, keys, strings},
     document,
     resp::Reply,
     value::{KeyState, Value},
 };
 
 /// The first byte of the sort keys of a hash's fields.
-pub const FIELD: &[u8] = b"h";
+pub const FIELD_PREFIX: &[u8] = b"h";
 /// The first byte of the sort keys of a set's members.
-pub const MEMBER: &[u8] = b"s";
+pub const MEMBER_PREFIX: &[u8] = b"s";
 
 /// The settings of a bucket that decide which commands it takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,11 +39,11 @@ pub type Steps<'a> = Box<dyn ExactSizeIterator<Item = (Name, KeyCommand)> + Send
 
 /// How a command is carried out.
 #[expect(missing_debug_implementations, reason = "the steps do not exist yet")]
-pub enum Plan<'a> {
+pub enum CommandPlan<'a> {
     /// By independent steps. Their replies are joined, unless the command always has one step.
-    Steps(Steps<'a>, Option<Joined>),
+    Steps(Steps<'a>, Option<ReplyJoin>),
     /// By queries of a collection, which the server sends.
-    Ranges,
+    RangeQueries,
 }
 
 /// Checks the length of a key.
@@ -66,32 +66,32 @@ impl BucketKind {
     /// # Errors
     ///
     /// If the bucket is sorted, or has counters or documents.
-    pub fn check_plain(self, name: &str) -> Result<(), Reply> {
+    pub fn check_whole_values(self, name: &str) -> Result<(), Reply> {
         match (self.is_sorted, self.mode) {
-            (true, _) => Err(not_in_sorted(name)),
-            (false, Mode::Counter) => Err(not_in_counters(name)),
+            (true, _) => Err(sorted_bucket_error(name)),
+            (false, Mode::Counter) => Err(counter_bucket_error(name)),
             (false, Mode::Document) => Err(document::refusal(name)),
             (false, Mode::Siblings | Mode::Lww | Mode::Strong) => Ok(()),
         }
     }
 
-    /// Plans a command on keys. `words` are its name and arguments.
+    /// Plans a command on keys. `argv` are its name and arguments.
     ///
     /// # Errors
     ///
     /// If the bucket does not take the command, or a key or member is too long. All are checked first, so
     /// that no other one has changed by then.
-    pub fn plan<'a>(self, command: &'a CommandSpec, words: &'a [Bytes]) -> Result<Plan<'a>, Reply> {
+    pub fn plan<'a>(self, command: &'a CommandSpec, argv: &'a [Bytes]) -> Result<CommandPlan<'a>, Reply> {
         let Handler::Key(apply, split) = command.handler else {
             return Err(Reply::error(
                 "this command does not operate on a single key",
             ));
         };
-        let parts = split.parts(&words[1..]);
+        let parts = split.parts(&argv[1..]);
         parts.clone().try_for_each(|part| check_key(&part[0]))?;
         if self.mode == Mode::Counter {
             if command.writes() && !command.has(Flag::Counter) {
-                return Err(not_in_counters(command.name));
+                return Err(counter_bucket_error(command.name));
             }
             if command.has(Flag::Hash) && !self.is_sorted {
                 return Err(Reply::error(
@@ -101,27 +101,27 @@ impl BucketKind {
         }
         let is_document = self.mode == Mode::Document;
         if is_document && let Some(first) = parts.clone().next() {
-            document::check(
+            document::check_supported(
                 command.name,
                 &command.partial_step(apply, first[1..].to_vec()),
             )?;
         }
         // A document has its fields in one record. Like a string, it is the item with the empty sort key.
         if self.is_sorted && !(is_document && command.has(Flag::Hash)) {
-            match command.in_sorted {
-                InSorted::Refused => return Err(not_in_sorted(command.name)),
-                InSorted::Range(_) => return Ok(Plan::Ranges),
-                InSorted::Items(item, split) => {
-                    return self.plan_items(command, item, split, words);
+            match command.sorted_support {
+                SortedSupport::Refused => return Err(sorted_bucket_error(command.name)),
+                SortedSupport::Range(_) => return Ok(CommandPlan::RangeQueries),
+                SortedSupport::Items(item, split) => {
+                    return self.plan_items(command, item, split, argv);
                 }
-                InSorted::Unchanged => {}
+                SortedSupport::Unchanged => {}
             }
         }
         let steps = parts.map(move |part| {
             let step = command.partial_step(apply, part[1..].to_vec());
-            (Name::plain(part[0].clone()), step)
+            (Name::from_key(part[0].clone()), step)
         });
-        Ok(Plan::Steps(Box::new(steps), split.joined()))
+        Ok(CommandPlan::Steps(Box::new(steps), split.reply_join()))
     }
 
     /// Plans a command on some fields of a hash, or members of a set.
@@ -129,9 +129,9 @@ impl BucketKind {
         self,
         command: &'a CommandSpec,
         item: ItemCommand,
-        split: Split,
-        words: &'a [Bytes],
-    ) -> Result<Plan<'a>, Reply> {
+        split: ArgSplit,
+        argv: &'a [Bytes],
+    ) -> Result<CommandPlan<'a>, Reply> {
         let name = command.name;
         let is_read_modify_write = matches!(
             item,
@@ -142,57 +142,57 @@ impl BucketKind {
                 "'{name}' needs a bucket in strong mode"
             )));
         }
-        let members = &words[2..];
-        if let Split::Each(count, _) = split
+        let members = &argv[2..];
+        if let ArgSplit::Each(count, _) = split
             && !members.len().is_multiple_of(count.into())
         {
-            return Err(Reply::wrong_number(name));
+            return Err(Reply::wrong_arity(name));
         }
-        let most = SORT_BYTES_MAX - 1;
-        if split.parts(members).any(|part| part[0].len() > most) {
+        let max = SORT_BYTES_MAX - 1;
+        if split.parts(members).any(|part| part[0].len() > max) {
             return Err(Reply::error(&format!(
-                "a field or member must be at most {most} bytes in this bucket"
+                "a field or member must be at most {max} bytes in this bucket"
             )));
         }
         let prefix = if command.has(Flag::Hash) {
-            FIELD
+            FIELD_PREFIX
         } else {
-            MEMBER
+            MEMBER_PREFIX
         };
         let steps = split.parts(members).map(move |part| {
-            let record = Name::new(words[1].clone(), [prefix, &part[0]].concat());
+            let record = Name::new(argv[1].clone(), [prefix, &part[0]].concat());
             (record, item_step(command, item, &part[1..]))
         });
-        Ok(Plan::Steps(Box::new(steps), split.joined()))
+        Ok(CommandPlan::Steps(Box::new(steps), split.reply_join()))
     }
 }
 
-fn not_in_sorted(name: &str) -> Reply {
+fn sorted_bucket_error(name: &str) -> Reply {
     Reply::error(&format!(
         "'{name}' is not possible in a sorted bucket, which changes one member at a time; nothing was applied"
     ))
 }
 
-fn not_in_counters(name: &str) -> Reply {
+fn counter_bucket_error(name: &str) -> Reply {
     Reply::error(&format!(
         "'{name}' is not possible in a counter bucket, whose keys can only be incremented or \
          deleted; nothing was applied"
     ))
 }
 
-/// Returns the step on the record of one field or member. `rest` are the arguments after its name.
-fn item_step(command: &CommandSpec, item: ItemCommand, rest: &[Bytes]) -> KeyCommand {
+/// Returns the step on the record of one field or member. `args` are the arguments after its name.
+fn item_step(command: &CommandSpec, item: ItemCommand, args: &[Bytes]) -> KeyCommand {
     let step =
-        |apply: Apply, shortcut| KeyCommand::new(apply, rest.to_vec(), command.writes(), shortcut);
+        |apply: CommandFn, effect| KeyCommand::new(apply, args.to_vec(), command.writes(), effect);
     match item {
-        ItemCommand::Del => step(keys::del, Shortcut::Deletes),
-        ItemCommand::Exists => step(keys::exists, Shortcut::Presence),
-        ItemCommand::Get => step(strings::get, Shortcut::Nothing),
-        ItemCommand::IncrBy => step(strings::incrby, Shortcut::of_incrby(rest)),
-        ItemCommand::IncrByFloat => step(strings::incrbyfloat, Shortcut::Nothing),
-        ItemCommand::Set => step(replace, Shortcut::Presence),
-        ItemCommand::SetNx => step(strings::setnx, Shortcut::Nothing),
-        ItemCommand::StrLen => step(strings::strlen, Shortcut::Nothing),
+        ItemCommand::Del => step(keys::del, KeyEffect::Deletes),
+        ItemCommand::Exists => step(keys::exists, KeyEffect::NeedsPresence),
+        ItemCommand::Get => step(strings::get, KeyEffect::NeedsValue),
+        ItemCommand::IncrBy => step(strings::incrby, KeyEffect::of_incrby(args)),
+        ItemCommand::IncrByFloat => step(strings::incrbyfloat, KeyEffect::NeedsValue),
+        ItemCommand::Set => step(replace, KeyEffect::NeedsPresence),
+        ItemCommand::SetNx => step(strings::setnx, KeyEffect::NeedsValue),
+        ItemCommand::StrLen => step(strings::strlen, KeyEffect::NeedsValue),
     }
 }
 
@@ -202,8 +202,8 @@ fn item_step(command: &CommandSpec, item: ItemCommand, rest: &[Bytes]) -> KeyCom
     clippy::unnecessary_wraps,
     reason = "all commands have the same signature"
 )]
-fn replace(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
+fn replace(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
     let is_new = !entry.delete();
-    entry.store(Value::String(rest.first().cloned().unwrap_or_default()));
+    entry.store(Value::String(args.first().cloned().unwrap_or_default()));
     Ok(Reply::flag(is_new))
 }

@@ -18,12 +18,12 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use quorate_wire::{
-    ErrorBody, ErrorCode, GetReply, GetRequest, Mode, Name, Request, Response, Update, Version,
+    ErrorBody, ErrorCode, GetReply, GetRequest, Mode, Name, Request, Response, UpdateKind, Version,
     WriteReply, WriteRequest,
 };
 
 use crate::{
-    command::{CausalPut, KeyCommand, Shortcut},
+    command::{CausalPut, KeyCommand, KeyEffect},
     commands::Env,
     document,
     resp::{ARGUMENT_BYTES_MAX, Reply},
@@ -31,14 +31,14 @@ use crate::{
 };
 
 /// The maximum number of submissions (commands or transactions) that share one write of the key.
-const JOBS_MAX: usize = 256;
+const BATCH_JOBS_MAX: usize = 256;
 /// The maximum number of retries of a conditional write that fails because another node wrote the key first.
 const CONFLICTS_MAX: u32 = 200;
 /// The longest time for such retries, in milliseconds.
 const RETRY_MS_MAX: u64 = 5_000;
 /// The most work (commands times bytes of value) that `advance` may do on a thread that serves
 /// requests. That takes a few milliseconds at most; heavier calls need a separate thread.
-const LIGHT_MAX: usize = 256 << 10;
+const INLINE_WORK_MAX: usize = 256 << 10;
 /// The most bytes of the replies of one transaction. Commands that share a write stop at this size too; the
 /// others get the next write.
 pub const REPLIES_BYTES_MAX: usize = 16 << 20;
@@ -59,12 +59,12 @@ pub struct Submission<W> {
     /// The commands, in order.
     pub steps: Vec<KeyCommand>,
     /// For a transaction after `WATCH`: the version that the key must still have.
-    pub watched: Option<u64>,
+    pub watched_version: Option<u64>,
 }
 
 /// Why a script or transaction was undone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shortage {
+pub enum DeferReason {
     /// The [deadline](Env::deadline) has passed.
     Time,
     /// There is no room for replies of this many bytes.
@@ -76,19 +76,19 @@ pub enum Shortage {
 pub struct QueueProgress<W> {
     /// The next read or write to send to the Quorate node; pass the response to
     /// [`KeyQueue::advance`]. `None` if no command waits, so the queue can be dropped.
-    pub ask: Option<Request>,
+    pub request: Option<Request>,
     /// The finished Redis commands and transactions: each one's recipient, with its replies.
     pub done: Vec<(W, Replies)>,
 }
 
 /// The state, version and context of a key before a batch of commands is applied.
 #[derive(Debug, Default)]
-struct Base {
+struct BaseState {
     entry: KeyState,
     version: Option<u64>,
     context: Option<Bytes>,
     /// The error for commands that need the value, if the key has siblings or a damaged value.
-    unreadable: Option<Reply>,
+    value_error: Option<Reply>,
 }
 
 #[derive(Debug)]
@@ -99,9 +99,9 @@ enum QueuePhase<W> {
     Writing(Vec<Submission<W>>, Vec<Replies>, KeyState),
     /// One combined increment for all these commands is in progress. The numbers are their individual
     /// amounts.
-    Adding(Vec<Submission<W>>, Vec<i64>),
+    Incrementing(Vec<Submission<W>>, Vec<i64>),
     /// A put with the client's own context is in progress, alone.
-    Putting(Vec<Submission<W>>),
+    CausalPutting(Vec<Submission<W>>),
 }
 
 /// The commands that wait for one key, on this node.
@@ -113,19 +113,19 @@ pub struct KeyQueue<W> {
     waiting: VecDeque<Submission<W>>,
     phase: QueuePhase<W>,
     /// The key's state after this queue's last write, which saves the next read.
-    cached: Option<Base>,
+    cached: Option<BaseState>,
     conflicts: u32,
     /// When the commands in progress first lost to another writer.
     first_conflict_ms: Option<u64>,
     /// How many of the next commands or transactions run one at a time instead of in a batch, to find
     /// the one that makes the value too large.
-    singly: usize,
+    unbatched_left: usize,
     /// The size in bytes of the last value that this queue read or wrote.
     value_bytes: usize,
     /// Takes the memory for a recipient's replies. Returns false if there is no room.
-    hold: fn(&mut W, usize) -> bool,
+    reserve: fn(&mut W, usize) -> bool,
     /// Why the submission that is being read for was deferred.
-    shortage: Option<Shortage>,
+    defer_reason: Option<DeferReason>,
 }
 
 impl<W> KeyQueue<W> {
@@ -141,42 +141,42 @@ impl<W> KeyQueue<W> {
             cached: None,
             conflicts: 0,
             first_conflict_ms: None,
-            singly: 0,
+            unbatched_left: 0,
             value_bytes: 0,
-            hold: |_, _| true,
-            shortage: None,
+            reserve: |_, _| true,
+            defer_reason: None,
         }
     }
 
-    /// Makes the queue ask `hold` whether a recipient may have replies of so many bytes. The queue asks after
+    /// Makes the queue ask `reserve` whether a recipient may have replies of so many bytes. The queue asks after
     /// each run of a script or transaction.
     #[must_use]
-    pub fn holding(self, hold: fn(&mut W, usize) -> bool) -> Self {
-        Self { hold, ..self }
+    pub fn with_reserve(self, reserve: fn(&mut W, usize) -> bool) -> Self {
+        Self { reserve, ..self }
     }
 
     /// Returns the recipient and the shortage of a submission that the last [`advance`](Self::advance) has
     /// deferred. The queue's request is then a read for that submission alone, and an error in answer fails
     /// it.
-    pub fn deferred(&mut self) -> Option<(&mut W, Shortage)> {
-        let (Some(shortage), QueuePhase::Reading(jobs)) = (self.shortage.take(), &mut self.phase)
+    pub fn deferred(&mut self) -> Option<(&mut W, DeferReason)> {
+        let (Some(reason), QueuePhase::Reading(jobs)) = (self.defer_reason.take(), &mut self.phase)
         else {
             return None;
         };
-        Some((&mut jobs.first_mut()?.waiter, shortage))
+        Some((&mut jobs.first_mut()?.waiter, reason))
     }
 
     /// Returns the recipient of the oldest submission.
     #[must_use]
-    pub fn first(&self) -> Option<&W> {
-        let begun = match &self.phase {
+    pub fn oldest_waiter(&self) -> Option<&W> {
+        let active = match &self.phase {
             QueuePhase::Idle => None,
             QueuePhase::Reading(jobs)
             | QueuePhase::Writing(jobs, ..)
-            | QueuePhase::Putting(jobs)
-            | QueuePhase::Adding(jobs, _) => jobs.first(),
+            | QueuePhase::CausalPutting(jobs)
+            | QueuePhase::Incrementing(jobs, _) => jobs.first(),
         };
-        begun
+        active
             .or_else(|| self.waiting.front())
             .map(|job| &job.waiter)
     }
@@ -190,39 +190,39 @@ impl<W> KeyQueue<W> {
     /// Returns true if [`advance`](Self::advance) with this response is cheap enough to run on a
     /// thread that serves requests.
     #[must_use]
-    pub fn is_light(&self, answer: Option<&Response>) -> bool {
+    pub fn is_cheap(&self, answer: Option<&Response>) -> bool {
         let mut bytes = self.value_bytes;
-        let mut begun = &[][..];
+        let mut active = &[][..];
         match (&self.phase, answer) {
             (QueuePhase::Reading(jobs), Some(Response::Got(reply))) => {
                 let values = reply.siblings.iter().filter_map(|only| only.value.as_ref());
                 bytes = values.map(Bytes::len).sum();
-                begun = jobs;
+                active = jobs;
             }
-            (QueuePhase::Writing(jobs, ..), Some(Response::Error(_))) => begun = jobs,
+            (QueuePhase::Writing(jobs, ..), Some(Response::Error(_))) => active = jobs,
             _ => {}
         }
-        let steps = begun.iter().chain(&self.waiting).flat_map(|job| &job.steps);
+        let steps = active.iter().chain(&self.waiting).flat_map(|job| &job.steps);
         steps.zip(1..).all(|(step, count)| {
-            bytes += 1 + step.bytes;
-            bytes * count <= LIGHT_MAX
+            bytes += 1 + step.cost_bytes;
+            bytes * count <= INLINE_WORK_MAX
         })
     }
 
     /// Handles the node's answer to the queue's last request. Returns the next request and finished replies.
     pub fn advance(&mut self, answer: Option<Response>, env: &mut Env) -> QueueProgress<W> {
         let mut done = Vec::new();
-        let mut ask = answer.and_then(|answer| self.answered(answer, env, &mut done));
-        while ask.is_none() && !self.waiting.is_empty() {
-            let most = if self.singly == 0 { JOBS_MAX } else { 1 };
-            self.singly = self.singly.saturating_sub(1);
-            let count = self.next_batch_len().min(most);
+        let mut request = answer.and_then(|answer| self.answered(answer, env, &mut done));
+        while request.is_none() && !self.waiting.is_empty() {
+            let max = if self.unbatched_left == 0 { BATCH_JOBS_MAX } else { 1 };
+            self.unbatched_left = self.unbatched_left.saturating_sub(1);
+            let count = self.next_batch_len().min(max);
             let jobs = self.waiting.drain(..count).collect();
             self.conflicts = 0;
             self.first_conflict_ms = None;
-            ask = self.begin(jobs, env, &mut done);
+            request = self.start_batch(jobs, env, &mut done);
         }
-        QueueProgress { ask, done }
+        QueueProgress { request, done }
     }
 
     /// Returns how many times in a row another writer has come before the commands in progress.
@@ -267,7 +267,7 @@ impl<W> KeyQueue<W> {
         let jobs = &*self.waiting.make_contiguous();
         let batchable = jobs
             .iter()
-            .take(JOBS_MAX)
+            .take(BATCH_JOBS_MAX)
             .take_while(|job| causal_put(job).is_none());
         let jobs = &jobs[..batchable.count().max(1)];
         if self.mode == Mode::Document {
@@ -280,18 +280,18 @@ impl<W> KeyQueue<W> {
         if self.mode != Mode::Counter {
             return jobs.len();
         }
-        let adds = |job: &Submission<W>| additions(std::slice::from_ref(job)).is_some();
+        let adds = |job: &Submission<W>| increment_amounts(std::slice::from_ref(job)).is_some();
         let batchable_run = jobs
             .chunk_by(|a, b| adds(a) == adds(b))
             .next()
             .unwrap_or_default();
         let mut counts = (1..=batchable_run.len()).rev();
         counts
-            .find(|count| !adds(&batchable_run[0]) || additions(&batchable_run[..*count]).is_some())
+            .find(|count| !adds(&batchable_run[0]) || increment_amounts(&batchable_run[..*count]).is_some())
             .unwrap_or(1)
     }
 
-    fn begin(
+    fn start_batch(
         &mut self,
         jobs: Vec<Submission<W>>,
         env: &mut Env,
@@ -299,24 +299,24 @@ impl<W> KeyQueue<W> {
     ) -> Option<Request> {
         if let Some(put) = jobs.first().and_then(causal_put).cloned() {
             self.cached = None;
-            self.phase = QueuePhase::Putting(jobs);
+            self.phase = QueuePhase::CausalPutting(jobs);
             return Some(Request::Put(WriteRequest {
                 value: Some(put.value),
                 context: put.context,
-                ..self.write()
+                ..self.write_template()
             }));
         }
-        let watched = jobs.iter().any(|job| job.watched.is_some());
+        let watched = jobs.iter().any(|job| job.watched_version.is_some());
         if let Some(base) = self.cached.take() {
             return self.apply(jobs, base, env, false, done);
         }
         if matches!(self.mode, Mode::Strong | Mode::Counter) && !watched {
-            if let Some(numbers) = additions(&jobs) {
-                return Some(self.add(jobs, numbers));
+            if let Some(amounts) = increment_amounts(&jobs) {
+                return Some(self.increment(jobs, amounts));
             }
             let first = jobs.first().and_then(|job| job.steps.first());
-            if first.is_some_and(|step| step.shortcut == Shortcut::Replaces) {
-                return self.apply(jobs, Base::default(), env, false, done);
+            if first.is_some_and(|step| step.effect == KeyEffect::Replaces) {
+                return self.apply(jobs, BaseState::default(), env, false, done);
             }
         }
         Some(self.read(jobs))
@@ -334,7 +334,7 @@ impl<W> KeyQueue<W> {
     }
 
     /// Returns the common part of writes. Whoever sends a write gives it its operation id.
-    fn write(&self) -> WriteRequest {
+    fn write_template(&self) -> WriteRequest {
         WriteRequest {
             bucket: self.bucket.clone(),
             key: self.name.key.clone(),
@@ -344,13 +344,13 @@ impl<W> KeyQueue<W> {
         }
     }
 
-    fn add(&mut self, jobs: Vec<Submission<W>>, numbers: Vec<i64>) -> Request {
-        let sum: i64 = numbers.iter().sum();
-        self.phase = QueuePhase::Adding(jobs, numbers);
+    fn increment(&mut self, jobs: Vec<Submission<W>>, amounts: Vec<i64>) -> Request {
+        let sum: i64 = amounts.iter().sum();
+        self.phase = QueuePhase::Incrementing(jobs, amounts);
         Request::Put(WriteRequest {
             value: Some(sum.to_string().into()),
-            update: Update::Increment,
-            ..self.write()
+            update: UpdateKind::Increment,
+            ..self.write_template()
         })
     }
 
@@ -360,7 +360,7 @@ impl<W> KeyQueue<W> {
     fn apply(
         &mut self,
         mut jobs: Vec<Submission<W>>,
-        base: Base,
+        base: BaseState,
         env: &mut Env,
         was_read: bool,
         done: &mut Vec<(W, Replies)>,
@@ -370,8 +370,8 @@ impl<W> KeyQueue<W> {
         // Check expiry by this node's clock only if the state is cached from our last write. After a
         // real read, the replicas have already decided whether the value has expired. Overruling them
         // could hide a value that another node still shows.
-        let is_over = |at| env.time_ms.is_some_and(|now_ms| at <= now_ms);
-        if !was_read && entry.expires_at_ms.is_some_and(is_over) {
+        let is_expired = |at| env.time_ms.is_some_and(|now_ms| at <= now_ms);
+        if !was_read && entry.expires_at_ms.is_some_and(is_expired) {
             entry = KeyState::default();
         }
         let mut answers = Vec::with_capacity(jobs.len());
@@ -389,7 +389,7 @@ impl<W> KeyQueue<W> {
             if is_invalid || bytes > REPLIES_BYTES_MAX {
                 break;
             }
-            if let Some(error) = &base.unreadable
+            if let Some(error) = &base.value_error
                 && !entry.changed
                 && needs_value(job, self.mode)
             {
@@ -399,30 +399,30 @@ impl<W> KeyQueue<W> {
             size_bound += job
                 .steps
                 .iter()
-                .map(|step| step.bytes + GROWTH_BYTES_MAX)
+                .map(|step| step.cost_bytes + GROWTH_BYTES_MAX)
                 .sum::<usize>();
             let is_same = |watched| base.version == Some(watched) && !entry.changed;
-            if job.watched.is_some_and(|watched| !is_same(watched)) {
+            if job.watched_version.is_some_and(|watched| !is_same(watched)) {
                 answers.push(Ok(None));
                 continue;
             }
-            let hold = |size| {
+            let reserve = |size| {
                 bytes += size;
-                (self.hold)(&mut job.waiter, size)
+                (self.reserve)(&mut job.waiter, size)
             };
-            let ran = if is_open_ended(&job.steps) {
-                attempt(&job.steps, &mut entry, env, hold)
+            let ran = if has_unbounded_cost(&job.steps) {
+                run_atomically(&job.steps, &mut entry, env, reserve)
             } else {
                 let replies = job.steps.iter().map(|step| step.run(&mut entry, env));
                 let replies: Vec<_> = replies.collect();
-                bytes += replies.iter().map(Reply::bytes).sum::<usize>();
+                bytes += replies.iter().map(Reply::memory_bytes).sum::<usize>();
                 Ok(Ok(Some(replies)))
             };
             match ran {
                 Ok(replies) => answers.push(replies),
-                Err(shortage) => {
+                Err(reason) => {
                     // A later submission may lack only what the earlier ones have used.
-                    self.shortage = answers.is_empty().then_some(shortage);
+                    self.defer_reason = answers.is_empty().then_some(reason);
                     break;
                 }
             }
@@ -467,17 +467,17 @@ impl<W> KeyQueue<W> {
         let mut write = WriteRequest {
             expires_at_ms: entry.expires_at_ms,
             context,
-            ..self.write()
+            ..self.write_template()
         };
         let is_delete = entry.value.is_none();
         let can_renew = matches!(self.mode, Mode::Siblings | Mode::Document);
         // A put of the same value would survive a concurrent delete.
         if can_renew && !is_delete && jobs.iter().all(only_renews) {
-            write.update = Update::Renew;
+            write.update = UpdateKind::Renew;
             write.value = Some(Bytes::new());
             write.ttl_ms = write.expires_at_ms.is_none().then_some(0);
         } else if self.mode == Mode::Document && !is_delete {
-            write.update = Update::Patch;
+            write.update = UpdateKind::Patch;
             write.value = Some(document::patch(jobs.iter().flat_map(|job| &job.steps)));
             // The node's own read is newer, so it leaves fewer conflicts.
             write.context = None;
@@ -499,7 +499,7 @@ impl<W> KeyQueue<W> {
         let phase = std::mem::replace(&mut self.phase, QueuePhase::Idle);
         match (phase, answer) {
             (QueuePhase::Reading(jobs), Response::Got(reply)) => {
-                let base = self.base(reply);
+                let base = self.base_state(reply);
                 return self.apply(jobs, base, env, true, done);
             }
             // `HSET` reads a document only for the count in its reply, so it goes on without that.
@@ -507,27 +507,27 @@ impl<W> KeyQueue<W> {
                 if self.mode == Mode::Document && error.code == ErrorCode::Unavailable =>
             {
                 let (patches, others) = jobs.into_iter().partition(sets_fields);
-                fail(others, &reply_of(&error), done);
-                return self.apply(patches, Base::default(), env, true, done);
+                fail(others, &error_reply(&error), done);
+                return self.apply(patches, BaseState::default(), env, true, done);
             }
             (QueuePhase::Writing(jobs, answers, entry), Response::Written(reply)) => {
-                self.cached = (self.mode == Mode::Strong).then(|| after(entry, &reply));
+                self.cached = (self.mode == Mode::Strong).then(|| state_after_write(entry, &reply));
                 done.extend(jobs.into_iter().map(|job| job.waiter).zip(answers));
             }
-            (QueuePhase::Adding(jobs, numbers), Response::Written(reply)) => {
+            (QueuePhase::Incrementing(jobs, amounts), Response::Written(reply)) => {
                 let mut sum = reply
                     .number
                     .unwrap_or_default()
-                    .wrapping_sub(numbers.iter().sum());
-                for (job, number) in jobs.into_iter().zip(numbers) {
+                    .wrapping_sub(amounts.iter().sum());
+                for (job, number) in jobs.into_iter().zip(amounts) {
                     sum = sum.wrapping_add(number);
                     done.push((job.waiter, Ok(Some(vec![Reply::Integer(sum)]))));
                 }
             }
-            (QueuePhase::Putting(jobs), Response::Written(_)) => {
+            (QueuePhase::CausalPutting(jobs), Response::Written(_)) => {
                 succeed(jobs, &Reply::flag(true), done);
             }
-            (QueuePhase::Putting(jobs), Response::Error(error))
+            (QueuePhase::CausalPutting(jobs), Response::Error(error))
                 if error.code == ErrorCode::Conflict =>
             {
                 succeed(jobs, &Reply::flag(false), done);
@@ -535,7 +535,7 @@ impl<W> KeyQueue<W> {
             // A concurrent write came first, or the value is not a number. Nothing was applied, so read
             // and retry.
             (
-                QueuePhase::Writing(jobs, ..) | QueuePhase::Adding(jobs, _),
+                QueuePhase::Writing(jobs, ..) | QueuePhase::Incrementing(jobs, _),
                 Response::Error(error),
             ) if matches!(error.code, ErrorCode::Conflict | ErrorCode::NotFound) => {
                 return self.retry_after_conflict(jobs, env, done);
@@ -545,21 +545,21 @@ impl<W> KeyQueue<W> {
             (QueuePhase::Writing(jobs, ..), Response::Error(error))
                 if error.code == ErrorCode::InvalidArgument && jobs.len() > 1 =>
             {
-                self.singly = jobs.len();
+                self.unbatched_left = jobs.len();
                 self.waiting = jobs.into_iter().chain(self.waiting.drain(..)).collect();
             }
             (
                 QueuePhase::Reading(jobs)
                 | QueuePhase::Writing(jobs, ..)
-                | QueuePhase::Putting(jobs)
-                | QueuePhase::Adding(jobs, _),
+                | QueuePhase::CausalPutting(jobs)
+                | QueuePhase::Incrementing(jobs, _),
                 Response::Error(error),
-            ) => fail(jobs, &reply_of(&error), done),
+            ) => fail(jobs, &error_reply(&error), done),
             (
                 QueuePhase::Reading(jobs)
                 | QueuePhase::Writing(jobs, ..)
-                | QueuePhase::Putting(jobs)
-                | QueuePhase::Adding(jobs, _),
+                | QueuePhase::CausalPutting(jobs)
+                | QueuePhase::Incrementing(jobs, _),
                 _,
             ) => {
                 fail(
@@ -574,8 +574,8 @@ impl<W> KeyQueue<W> {
     }
 
     /// Converts a read into the key's state.
-    fn base(&mut self, reply: GetReply) -> Base {
-        let mut unreadable = conflict(&self.name.sort, &reply.siblings);
+    fn base_state(&mut self, reply: GetReply) -> BaseState {
+        let mut value_error = siblings_error(&self.name.sort, &reply.siblings);
         let mut entry = KeyState::default();
         if let Some(first) = reply.siblings.into_iter().next() {
             self.value_bytes = first.value.as_ref().map_or(0, Bytes::len);
@@ -588,61 +588,61 @@ impl<W> KeyQueue<W> {
             entry.value = first.value.map(|bytes| {
                 decode(&bytes).unwrap_or_else(|| {
                     let message = "the value looks like a collection, but is corrupt";
-                    unreadable.get_or_insert_with(|| Reply::error(message));
+                    value_error.get_or_insert_with(|| Reply::error(message));
                     Value::String(bytes)
                 })
             });
         }
-        Base {
+        BaseState {
             entry,
             version: reply.version,
             context: reply.context.filter(|_| self.mode != Mode::Strong),
-            unreadable,
+            value_error,
         }
     }
 }
 
 /// True for a transaction, a script, or another command whose size says nothing about its cost.
-fn is_open_ended(steps: &[KeyCommand]) -> bool {
-    steps.len() > 1 || steps.iter().any(|step| step.bytes >= ARGUMENT_BYTES_MAX)
+fn has_unbounded_cost(steps: &[KeyCommand]) -> bool {
+    steps.len() > 1 || steps.iter().any(|step| step.cost_bytes >= ARGUMENT_BYTES_MAX)
 }
 
-/// Applies a script or transaction, and asks `hold` for the memory of its replies. A transaction whose
+/// Applies a script or transaction, and asks `reserve` for the memory of its replies. A transaction whose
 /// replies are too large changes nothing.
 ///
 /// # Errors
 ///
-/// If the deadline of `env` passes, or `hold` returns false. `entry` is then as it was.
-pub fn attempt(
+/// If the deadline of `env` passes, or `reserve` returns false. `entry` is then as it was.
+pub fn run_atomically(
     steps: &[KeyCommand],
     entry: &mut KeyState,
     env: &mut Env,
-    hold: impl FnOnce(usize) -> bool,
-) -> Result<Replies, Shortage> {
+    reserve: impl FnOnce(usize) -> bool,
+) -> Result<Replies, DeferReason> {
     let before = steps.iter().any(|step| step.writes).then(|| entry.clone());
     let mut replies = Vec::with_capacity(steps.len());
     let mut bytes = 0;
-    let is_unbounded = steps.len() > 1 || steps.iter().any(|step| step.repeats);
+    let is_unbounded = steps.len() > 1 || steps.iter().any(|step| step.repeats_elements);
     let is_too_large = |bytes| is_unbounded && bytes > REPLIES_BYTES_MAX;
     for step in steps {
-        if env.is_late() || is_too_large(bytes) {
+        if env.is_past_deadline() || is_too_large(bytes) {
             break;
         }
         let reply = step.run(entry, env);
-        bytes += reply.bytes();
+        bytes += reply.memory_bytes();
         replies.push(reply);
     }
-    let undone = if env.is_late() {
-        Err(Shortage::Time)
+    let undone = if env.is_past_deadline() {
+        Err(DeferReason::Time)
     } else if is_too_large(bytes) {
-        let most = REPLIES_BYTES_MAX >> 20;
+        let max = REPLIES_BYTES_MAX >> 20;
         Ok(Err(Reply::error(&format!(
-            "the replies exceed {most} MiB; nothing was applied"
+            "the replies exceed {max} MiB; nothing was applied"
         ))))
-    } else if hold(bytes) {
+    } else if reserve(bytes) {
         return Ok(Ok(Some(replies)));
     } else {
-        Err(Shortage::Memory(bytes))
+        Err(DeferReason::Memory(bytes))
     };
     if let Some(before) = before {
         *entry = before;
@@ -651,46 +651,46 @@ pub fn attempt(
 }
 
 fn sets_fields<W>(job: &Submission<W>) -> bool {
-    matches!(&job.steps[..], [step] if step.shortcut == Shortcut::SetsFields)
+    matches!(&job.steps[..], [step] if step.effect == KeyEffect::SetsFields)
 }
 
 /// Returns true if the submission changes at most when the key expires.
 fn only_renews<W>(job: &Submission<W>) -> bool {
     job.steps
         .iter()
-        .all(|step| !step.writes || step.shortcut == Shortcut::Renews)
+        .all(|step| !step.writes || step.effect == KeyEffect::Renews)
 }
 
 /// Returns true if the submission's first command is refused on siblings or a damaged value.
 fn needs_value<W>(job: &Submission<W>, mode: Mode) -> bool {
-    job.steps.first().is_none_or(|step| match step.shortcut {
-        Shortcut::Deletes | Shortcut::Presence => false,
+    job.steps.first().is_none_or(|step| match step.effect {
+        KeyEffect::Deletes | KeyEffect::NeedsPresence => false,
         // On a strong key, this command alone would not even read.
-        Shortcut::Replaces => mode != Mode::Strong,
-        Shortcut::Nothing
-        | Shortcut::Adds(_)
-        | Shortcut::Renews
-        | Shortcut::SetsFields
-        | Shortcut::RemovesFields => true,
+        KeyEffect::Replaces => mode != Mode::Strong,
+        KeyEffect::NeedsValue
+        | KeyEffect::Adds(_)
+        | KeyEffect::Renews
+        | KeyEffect::SetsFields
+        | KeyEffect::RemovesFields => true,
     })
 }
 
-/// Returns true if the encoded value has at most `most` bytes. Encoding is costly, so it happens only if
+/// Returns true if the encoded value has at most `max` bytes. Encoding is costly, so it happens only if
 /// `size_bound` is larger, and then makes that bound exact.
-fn fits(entry: &KeyState, size_bound: &mut usize, most: usize) -> bool {
-    if *size_bound > most {
+fn fits(entry: &KeyState, size_bound: &mut usize, max: usize) -> bool {
+    if *size_bound > max {
         *size_bound = entry.value.as_ref().map_or(0, |value| value.encode().len());
     }
-    *size_bound <= most
+    *size_bound <= max
 }
 
 /// Returns the error for a command that needs the value of a record with these siblings, if it has none. The
 /// siblings of a field or member are no conflict if they are equal.
 #[must_use]
-pub fn conflict(sort: &[u8], siblings: &[Version]) -> Option<Reply> {
+pub fn siblings_error(sort: &[u8], siblings: &[Version]) -> Option<Reply> {
     let count = siblings.len();
     let Some((_, field)) = sort.split_first() else {
-        return (count > 1).then(|| conflicting(count));
+        return (count > 1).then(|| key_siblings_error(count));
     };
     siblings
         .iter()
@@ -705,7 +705,7 @@ pub fn conflict(sort: &[u8], siblings: &[Version]) -> Option<Reply> {
 
 /// Returns the error for a command that finds siblings instead of one value.
 #[must_use]
-pub fn conflicting(count: usize) -> Reply {
+pub fn key_siblings_error(count: usize) -> Reply {
     Reply::Error(format!(
         "SIBLINGS the key has {count} conflicting values; read them with QUORATE.GET, and write the \
          merged one with QUORATE.PUT"
@@ -713,26 +713,26 @@ pub fn conflicting(count: usize) -> Reply {
 }
 
 /// Returns the key's state, version and context after a successful write.
-fn after(entry: KeyState, reply: &WriteReply) -> Base {
-    Base {
+fn state_after_write(entry: KeyState, reply: &WriteReply) -> BaseState {
+    BaseState {
         entry,
         version: reply.version,
-        ..Base::default()
+        ..BaseState::default()
     }
 }
 
 /// Returns the amounts to add, if all submissions are single increments with the same sign.
-fn additions<W>(jobs: &[Submission<W>]) -> Option<Vec<i64>> {
+fn increment_amounts<W>(jobs: &[Submission<W>]) -> Option<Vec<i64>> {
     let number = |job: &Submission<W>| match &job.steps[..] {
-        [step] if let Shortcut::Adds(number) = step.shortcut => Some(number),
+        [step] if let KeyEffect::Adds(number) = step.effect => Some(number),
         _ => None,
     };
-    let numbers: Vec<i64> = jobs.iter().map(number).collect::<Option<_>>()?;
-    let sum = numbers
+    let amounts: Vec<i64> = jobs.iter().map(number).collect::<Option<_>>()?;
+    let sum = amounts
         .iter()
         .try_fold(0_i64, |sum, number| sum.checked_add(*number));
-    let one_way = numbers.iter().all(|n| *n >= 0) || numbers.iter().all(|n| *n <= 0);
-    sum.filter(|_| one_way).map(|_| numbers)
+    let same_sign = amounts.iter().all(|n| *n >= 0) || amounts.iter().all(|n| *n <= 0);
+    sum.filter(|_| same_sign).map(|_| amounts)
 }
 
 fn causal_put<W>(job: &Submission<W>) -> Option<&CausalPut> {
@@ -750,7 +750,7 @@ fn succeed<W>(jobs: Vec<Submission<W>>, reply: &Reply, done: &mut Vec<(W, Replie
 fn fail<W>(jobs: Vec<Submission<W>>, error: &Reply, done: &mut Vec<(W, Replies)>) {
     for job in jobs {
         let writes = job.steps.iter().any(|step| step.writes);
-        let error = if !writes && error.is_unknown() {
+        let error = if !writes && error.is_unknown_outcome() {
             Reply::Error("CLUSTERDOWN the key could not be read in time".to_owned())
         } else {
             error.clone()
@@ -762,7 +762,7 @@ fn fail<W>(jobs: Vec<Submission<W>>, error: &Reply, done: &mut Vec<(W, Replies)>
 /// Converts a node's error into a Redis error, whose first word tells client libraries whether to
 /// retry.
 #[must_use]
-pub fn reply_of(error: &ErrorBody) -> Reply {
+pub fn error_reply(error: &ErrorBody) -> Reply {
     if error.code == ErrorCode::UnknownOutcome {
         // Replace the node's message, which mentions operation ids; Redis clients do not have those.
         let message = "UNKNOWN the command may have been applied: too few replicas responded in \

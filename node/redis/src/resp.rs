@@ -9,7 +9,7 @@ use std::slice;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 
-pub(crate) use self::reply::double;
+pub(crate) use self::reply::format_double;
 pub use self::reply::{Encoder, Reply};
 
 /// The maximum number of arguments of a command.
@@ -19,18 +19,18 @@ const LINE_MAX: usize = 64 << 10;
 /// Longest argument, in bytes.
 pub const ARGUMENT_BYTES_MAX: usize = 64 << 20;
 /// A longer word takes its buffer with it. Otherwise an idle connection would keep that memory.
-const OWN_BUFFER_BYTES: usize = 8 << 10;
+const LARGE_ARGUMENT_BYTES: usize = 8 << 10;
 /// The largest command, in bytes and in arguments, of a client that has not authenticated.
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
 const UNAUTHENTICATED_ARGUMENTS_MAX: i64 = 10;
 
 /// The name of a command and its arguments.
-pub type Words = Vec<Bytes>;
+pub type Argv = Vec<Bytes>;
 
 /// Returns the bytes of memory that a command's name and arguments occupy.
 #[must_use]
-pub fn held_by(words: &[Bytes]) -> usize {
-    words
+pub fn argv_bytes(argv: &[Bytes]) -> usize {
+    argv
         .iter()
         .map(|word| size_of::<Bytes>() + word.len())
         .sum()
@@ -38,8 +38,8 @@ pub fn held_by(words: &[Bytes]) -> usize {
 
 /// Returns copies of words that are kept for long. A parsed word keeps its whole buffer alive.
 #[must_use]
-pub fn detached(words: &[Bytes]) -> Words {
-    words
+pub fn deep_copy(argv: &[Bytes]) -> Argv {
+    argv
         .iter()
         .map(|word| Bytes::copy_from_slice(word))
         .collect()
@@ -50,13 +50,13 @@ pub fn detached(words: &[Bytes]) -> Words {
 pub struct Parser {
     buffer: BytesMut,
     /// A partly received command: the number of missing words, and the words so far.
-    open: Option<(i64, Words)>,
+    partial: Option<(i64, Argv)>,
     /// The memory that the words of the partly received command hold, in bytes.
-    held: usize,
+    partial_bytes: usize,
     /// The length in bytes of the next argument, once its RESP length header has arrived.
-    length: Option<usize>,
+    bulk_length: Option<usize>,
     /// True once the client has given a password. Until then, commands have to be short.
-    pub trusted: bool,
+    pub authenticated: bool,
 }
 
 impl Parser {
@@ -67,14 +67,14 @@ impl Parser {
 
     /// Returns the bytes of memory that a partly received command occupies.
     #[must_use]
-    pub fn held(&self) -> usize {
-        self.held + self.buffer.len()
+    pub fn buffered_bytes(&self) -> usize {
+        self.partial_bytes + self.buffer.len()
     }
 
     /// Returns the bytes that are missing of the word that is arriving.
     #[must_use]
-    pub fn missing(&self) -> usize {
-        let whole = self.length.map_or(0, |length| length + 2);
+    pub fn missing_bytes(&self) -> usize {
+        let whole = self.bulk_length.map_or(0, |length| length + 2);
         whole.saturating_sub(self.buffer.len())
     }
 
@@ -83,48 +83,48 @@ impl Parser {
     /// # Errors
     ///
     /// If the client does not speak the protocol. The connection must then be closed.
-    pub fn command(&mut self) -> Result<Option<Words>, String> {
+    pub fn next_command(&mut self) -> Result<Option<Argv>, String> {
         loop {
-            let Some((left, words)) = &mut self.open else {
-                match self.begin()? {
+            let Some((left, argv)) = &mut self.partial else {
+                match self.parse_first_line()? {
                     // No complete command yet: this was an empty line, or only the header of a RESP array.
-                    Some(words) if words.is_empty() => continue,
+                    Some(argv) if argv.is_empty() => continue,
                     begun => return Ok(begun),
                 }
             };
             if *left == 0 {
-                let words = std::mem::take(words);
-                self.open = None;
-                self.held = 0;
-                return Ok(Some(words));
+                let argv = std::mem::take(argv);
+                self.partial = None;
+                self.partial_bytes = 0;
+                return Ok(Some(argv));
             }
-            let length = match self.length {
+            let length = match self.bulk_length {
                 Some(length) => length,
                 None => match line(&mut self.buffer, "too big bulk count string")? {
                     None => return Ok(None),
-                    Some(line) => self.announced(&line)?,
+                    Some(line) => self.parse_bulk_length(&line)?,
                 },
             };
-            self.length = Some(length);
+            self.bulk_length = Some(length);
             if self.buffer.len() < length + 2 {
                 return Ok(None);
             }
             let word = self.buffer.split_to(length).freeze();
             self.buffer.advance(2);
-            if length > OWN_BUFFER_BYTES && self.buffer.len() < length {
+            if length > LARGE_ARGUMENT_BYTES && self.buffer.len() < length {
                 self.buffer = BytesMut::from(&self.buffer[..]);
             }
-            self.length = None;
-            if let Some((left, words)) = &mut self.open {
+            self.bulk_length = None;
+            if let Some((left, argv)) = &mut self.partial {
                 *left -= 1;
-                self.held += held_by(slice::from_ref(&word));
-                words.push(word);
+                self.partial_bytes += argv_bytes(slice::from_ref(&word));
+                argv.push(word);
             }
         }
     }
 
     /// Reads the first line of a command. Returns its words if it is a whole command.
-    fn begin(&mut self) -> Result<Option<Words>, String> {
+    fn parse_first_line(&mut self) -> Result<Option<Argv>, String> {
         match self.buffer.first() {
             None => Ok(None),
             Some(b'*') => {
@@ -133,25 +133,25 @@ impl Parser {
                 };
                 let count = number(&line[1..]).filter(|count| *count <= ARGUMENTS_MAX);
                 let count = count.ok_or("invalid multibulk length")?;
-                if !self.trusted && count > UNAUTHENTICATED_ARGUMENTS_MAX {
+                if !self.authenticated && count > UNAUTHENTICATED_ARGUMENTS_MAX {
                     return Err("unauthenticated multibulk length".to_owned());
                 }
                 if count > 0 {
-                    self.open = Some((count, Words::new()));
+                    self.partial = Some((count, Argv::new()));
                 }
-                Ok(Some(Words::new()))
+                Ok(Some(Argv::new()))
             }
             Some(_) => {
                 let Some(line) = line(&mut self.buffer, "too big inline request")? else {
                     return Ok(None);
                 };
-                let words = split(&line).ok_or("unbalanced quotes in request")?;
-                Ok(Some(words))
+                let argv = split_inline(&line).ok_or("unbalanced quotes in request")?;
+                Ok(Some(argv))
             }
         }
     }
 
-    fn announced(&self, line: &[u8]) -> Result<usize, String> {
+    fn parse_bulk_length(&self, line: &[u8]) -> Result<usize, String> {
         let Some((b'$', length)) = line.split_first() else {
             let found = line.first().copied().map_or(' ', char::from);
             return Err(format!("expected '$', got '{found}'"));
@@ -159,7 +159,7 @@ impl Parser {
         let length = number(length).and_then(|length| usize::try_from(length).ok());
         let length = length.filter(|length| *length <= ARGUMENT_BYTES_MAX);
         let length = length.ok_or("invalid bulk length")?;
-        if !self.trusted && UNAUTHENTICATED_BYTES_MAX < self.held + length {
+        if !self.authenticated && UNAUTHENTICATED_BYTES_MAX < self.partial_bytes + length {
             return Err("unauthenticated bulk length".to_owned());
         }
         Ok(length)
@@ -189,8 +189,8 @@ fn number(text: &[u8]) -> Option<i64> {
 
 /// Splits an inline command into words. Quotes hold a word together, and double quotes allow escapes.
 /// `None` if the quotes are not balanced.
-fn split(line: &[u8]) -> Option<Words> {
-    let mut words = Words::new();
+fn split_inline(line: &[u8]) -> Option<Argv> {
+    let mut argv = Argv::new();
     let mut rest = line.trim_ascii();
     while !rest.is_empty() {
         let mut word = Vec::new();
@@ -221,10 +221,10 @@ fn split(line: &[u8]) -> Option<Words> {
                 _ => word.push(first),
             }
         }
-        words.push(word.into());
+        argv.push(word.into());
         rest = rest.trim_ascii_start();
     }
-    Some(words)
+    Some(argv)
 }
 
 /// Decodes the escape sequence after a backslash into `word`, and returns the rest of the input.

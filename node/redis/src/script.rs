@@ -1,6 +1,6 @@
 //! Lua scripts on one key, as `EVAL` runs them.
 //!
-//! A [`Script`] is compiled once. A [`Call`] runs it on a copy of the key's state, and keeps the copy only if
+//! A [`Script`] is compiled once. A [`ScriptCall`] runs it on a copy of the key's state, and keeps the copy only if
 //! the script ends well. So a call is one atomic step, and may be repeated when its write loses a race.
 //!
 //! The language is Luau, a descendant of Lua 5.1 that is made for code which nobody trusts. `machine` builds
@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use self::meter::MEMORY;
-use self::{access::Access, machine::ScriptOutcome, meter::Meter};
+pub use self::meter::MEMORY_BYTES_MAX;
+use self::{access::KeyAccess, machine::ScriptOutcome, meter::Meter};
 use crate::{
     commands::{Deadline, Env},
     resp::Reply,
@@ -29,7 +29,7 @@ use crate::{
 /// The maximum size of a script's source, in bytes. The compiler has no other limit on its time and memory.
 pub const SOURCE_BYTES_MAX: usize = 64 << 10;
 
-/// The stack that a thread needs to run a [`Call`], in bytes. Luau nests at most 200 native calls; the
+/// The stack that a thread needs to run a [`ScriptCall`], in bytes. Luau nests at most 200 native calls; the
 /// innermost may be a pattern or JSON of 200 levels.
 pub const RUN_STACK_BYTES: usize = 4 << 20;
 /// The stack that the compiler gets for each byte of source. It recurses over the syntax tree. The parser
@@ -88,7 +88,7 @@ impl Script {
                 "a script must be text, not bytecode; write a zero byte as \\0",
             ));
         }
-        let (writes, body) = shebang(&source)?;
+        let (writes, body) = parse_shebang(&source)?;
         let bytecode = machine::compile(body).map_err(|why| invalid(&why))?;
         Ok(Self {
             sha: sha_of(&source),
@@ -112,7 +112,7 @@ impl Script {
 
 /// Reads the `#!` line, if there is one. Returns whether it lets the script write, and the rest of the
 /// source. The rest begins with the line break, so that the numbers of lines stay right.
-fn shebang(source: &[u8]) -> Result<(Option<bool>, &[u8]), Reply> {
+fn parse_shebang(source: &[u8]) -> Result<(Option<bool>, &[u8]), Reply> {
     if !source.starts_with(b"#!") {
         return Ok((None, source));
     }
@@ -141,7 +141,7 @@ fn shebang(source: &[u8]) -> Result<(Option<bool>, &[u8]), Reply> {
 
 /// A script with its arguments.
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct ScriptCall {
     /// The script.
     pub script: Arc<Script>,
     /// `KEYS`. The script may touch only the first.
@@ -152,7 +152,7 @@ pub struct Call {
     pub read_only: bool,
 }
 
-impl Call {
+impl ScriptCall {
     /// True if the call may change its key.
     #[must_use]
     pub fn writes(&self) -> bool {
@@ -184,7 +184,7 @@ impl Call {
         let mut own_env = Env::new(env.random());
         own_env.time_ms = env.time_ms;
         own_env.ttl_ms = env.ttl_ms;
-        let access = Access::new(self.keys.first(), entry, own_env, self.writes());
+        let access = KeyAccess::new(self.keys.first(), entry, own_env, self.writes());
         let deadline = env.deadline.clone();
         let is_late = move || is_late() || deadline.as_deref().is_some_and(Deadline::has_passed);
         let meter = Meter::new(self.script.bytecode.len(), Box::new(is_late));

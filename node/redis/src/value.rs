@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use serde::{Serialize, de::DeserializeOwned};
 
-const MARK: [u8; 2] = [0xc1, b'R'];
+const TYPE_PREFIX: [u8; 2] = [0xc1, b'R'];
 
 /// The value of a key.
 #[derive(Clone, Debug, PartialEq)]
@@ -22,7 +22,7 @@ pub enum Value {
     /// Distinct members.
     Set(BTreeSet<Bytes>),
     /// Distinct members, each with a score.
-    Sorted(BTreeMap<Bytes, f64>),
+    Zset(BTreeMap<Bytes, f64>),
     /// Elements in the order that the client gave them.
     List(VecDeque<Bytes>),
 }
@@ -34,15 +34,15 @@ impl Value {
         let [first, second, kind, rest @ ..] = &bytes[..] else {
             return Some(Self::String(bytes.clone()));
         };
-        if [*first, *second] != MARK {
+        if [*first, *second] != TYPE_PREFIX {
             return Some(Self::String(bytes.clone()));
         }
         match kind {
             b'=' => Some(Self::String(bytes.slice(3..))),
-            b'h' => read(rest).map(Self::Hash),
-            b's' => read(rest).map(Self::Set),
-            b'z' => read(rest).map(Self::Sorted),
-            b'l' => read(rest).map(Self::List),
+            b'h' => decode_collection(rest).map(Self::Hash),
+            b's' => decode_collection(rest).map(Self::Set),
+            b'z' => decode_collection(rest).map(Self::Zset),
+            b'l' => decode_collection(rest).map(Self::List),
             _ => None,
         }
     }
@@ -51,29 +51,29 @@ impl Value {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         match self {
-            Self::String(bytes) if bytes.starts_with(&MARK) => {
+            Self::String(bytes) if bytes.starts_with(&TYPE_PREFIX) => {
                 let mut out = BytesMut::with_capacity(bytes.len() + 3);
-                out.put_slice(&MARK);
+                out.put_slice(&TYPE_PREFIX);
                 out.put_u8(b'=');
                 out.put_slice(bytes);
                 out.freeze()
             }
             Self::String(bytes) => bytes.clone(),
-            Self::Hash(fields) => written(b'h', fields),
-            Self::Set(members) => written(b's', members),
-            Self::Sorted(members) => written(b'z', members),
-            Self::List(elements) => written(b'l', elements),
+            Self::Hash(fields) => encode_collection(b'h', fields),
+            Self::Set(members) => encode_collection(b's', members),
+            Self::Zset(members) => encode_collection(b'z', members),
+            Self::List(elements) => encode_collection(b'l', elements),
         }
     }
 
     /// Returns the name of the value's type, as `TYPE` reports it.
     #[must_use]
-    pub const fn kind(&self) -> &'static str {
+    pub const fn type_name(&self) -> &'static str {
         match self {
             Self::String(_) => "string",
             Self::Hash(_) => "hash",
             Self::Set(_) => "set",
-            Self::Sorted(_) => "zset",
+            Self::Zset(_) => "zset",
             Self::List(_) => "list",
         }
     }
@@ -84,7 +84,7 @@ impl Value {
             Self::String(_) => false,
             Self::Hash(fields) => fields.is_empty(),
             Self::Set(members) => members.is_empty(),
-            Self::Sorted(members) => members.is_empty(),
+            Self::Zset(members) => members.is_empty(),
             Self::List(elements) => elements.is_empty(),
         }
     }
@@ -129,12 +129,12 @@ impl KeyState {
     }
 }
 
-fn read<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+fn decode_collection<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     rmp_serde::from_slice(bytes).ok()
 }
 
-fn written(kind: u8, value: &impl Serialize) -> Bytes {
-    let mut out = vec![MARK[0], MARK[1], kind];
+fn encode_collection(kind: u8, value: &impl Serialize) -> Bytes {
+    let mut out = vec![TYPE_PREFIX[0], TYPE_PREFIX[1], kind];
     rmp_serde::encode::write(&mut out, value).expect("writing to memory succeeds");
     out.into()
 }
@@ -157,7 +157,7 @@ mod tests {
             Value::String(marked.clone()),
             Value::Hash([pair].into()),
             Value::Set([bytes("a"), bytes("\0")].into()),
-            Value::Sorted([(bytes("a"), f64::INFINITY), (bytes("b"), -0.5)].into()),
+            Value::Zset([(bytes("a"), f64::INFINITY), (bytes("b"), -0.5)].into()),
             Value::List([bytes("b"), bytes("a")].into()),
         ] {
             assert_eq!(Value::decode(&value.encode()), Some(value));

@@ -9,6 +9,6 @@ pub mod user;
 
 pub(crate) use self::{
     admission::PortFull,
-    connections::{Busy, Connections, Registration},
+    connections::{BusyGuard, Connections, ConnectionHandle},
     limits::{ConnectionLimits, Port},
 };

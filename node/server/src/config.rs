@@ -50,16 +50,16 @@ const DEFAULT_THREADS_MAX: usize = 8;
 pub struct NodeConfig {
     /// The node's name: the one in its certificate and in `members`.
     pub name: String,
-    /// The address for QUIC, `IP:PORT`. The default is on loopback.
+    /// The address for QUIC, `IP:DEFAULT_PORT`. The default is on loopback.
     #[serde(default = "default_listen")]
     pub listen: String,
     /// The address that other nodes and clients use, if it is not `listen`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// The address for HTTP and HTTPS, `IP:PORT`. The default is on loopback.
+    /// The address for HTTP and HTTPS, `IP:DEFAULT_PORT`. The default is on loopback.
     #[serde(default = "default_http")]
     pub http: String,
-    /// The address for Redis clients, `IP:PORT`. Without it there is no Redis interface.
+    /// The address for Redis clients, `IP:DEFAULT_PORT`. Without it there is no Redis interface.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis: Option<String>,
     /// The bucket names for Redis databases 0, 1, and so on. A database N beyond this list uses
@@ -157,7 +157,7 @@ pub struct NodeConfig {
     /// a cluster or founds one alone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<MemberConfig>,
-    /// Members through which this node joins the cluster, `HOST:PORT`.
+    /// Members through which this node joins the cluster, `HOST:DEFAULT_PORT`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub join: Vec<String>,
     /// The ids of the tokens and certificates that this node refuses. Reloaded at SIGHUP.
@@ -187,37 +187,37 @@ pub struct NodeConfig {
 }
 
 /// The default is twice the store's own reserve, so that deletes and repairs still have room.
-const fn disk_free_min() -> SizeSetting {
+const fn default_disk_free_min() -> SizeSetting {
     SizeSetting(1 << 30)
 }
 
-const fn table_size() -> SizeSetting {
+const fn default_table_size() -> SizeSetting {
     SizeSetting(32 << 20)
 }
 
 /// The default reads a terabyte in a day and a half, and puts almost no load on a disk.
-const fn scrub_per_second() -> SizeSetting {
+const fn default_scrub_per_second() -> SizeSetting {
     SizeSetting(8 << 20)
 }
 
 /// The default allows two or three health checks of a load balancer, and is shorter than the time
 /// after which supervisors kill a process.
-const fn drain_grace() -> TimeSetting {
+const fn default_drain_grace() -> TimeSetting {
     TimeSetting(Duration::from_secs(10))
 }
 
 /// The default frees disk space soon, and still leaves time to investigate what was deleted.
-const fn tombstone_age() -> TimeSetting {
+const fn default_tombstone_age() -> TimeSetting {
     TimeSetting(Duration::from_hours(1))
 }
 
 /// The default holds about 15 million changes.
-const fn feed_space() -> SizeSetting {
+const fn default_feed_space() -> SizeSetting {
     SizeSetting(1 << 30)
 }
 
 /// The default holds the writes that a node may miss in a night, and does not fill a disk.
-const fn hint_space() -> SizeSetting {
+const fn default_hint_space() -> SizeSetting {
     SizeSetting(1 << 30)
 }
 
@@ -298,7 +298,7 @@ pub struct DevDelay {
 pub struct MemberConfig {
     /// The node's name.
     pub name: String,
-    /// The node's address for QUIC, `HOST:PORT`.
+    /// The node's address for QUIC, `HOST:DEFAULT_PORT`.
     pub address: String,
     /// The node's site. Quorums count within a site.
     #[serde(default = "default_site")]
@@ -354,15 +354,15 @@ pub struct ParseError(String);
 
 /// All problems of a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problems(pub Vec<String>);
+pub struct ValidationErrors(pub Vec<String>);
 
-impl fmt::Display for Problems {
+impl fmt::Display for ValidationErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0.join("; "))
     }
 }
 
-impl std::error::Error for Problems {}
+impl std::error::Error for ValidationErrors {}
 
 impl NodeConfig {
     /// Parses the text of a configuration file in the directory `dir`. Does not validate the
@@ -403,9 +403,9 @@ impl NodeConfig {
 
     fn check_table_size(&self, problems: &mut Vec<String>) {
         let size = self.table_size.0;
-        if !(table_size().0..=1 << 30).contains(&size) {
+        if !(default_table_size().0..=1 << 30).contains(&size) {
             problems.push("table_size is 32MiB to 1GiB".to_owned());
-        } else if size > table_size().0 && self.disk_free_min.0 < 32 * size {
+        } else if size > default_table_size().0 && self.disk_free_min.0 < 32 * size {
             problems.push(
                 "compactions need free disk space: set disk_free_min to 32 times table_size"
                     .to_owned(),
@@ -472,7 +472,7 @@ impl NodeConfig {
     }
 
     /// Checks the configuration, and returns all problems at once.
-    pub fn validate(&self) -> Result<(), Problems> {
+    pub fn validate(&self) -> Result<(), ValidationErrors> {
         let mut problems = Vec::new();
         let redis = self.redis.iter().map(|address| ("redis", address));
         for (field, address) in [("listen", &self.listen), ("http", &self.http)]
@@ -541,7 +541,7 @@ impl NodeConfig {
         if problems.is_empty() {
             Ok(())
         } else {
-            Err(Problems(problems))
+            Err(ValidationErrors(problems))
         }
     }
 
@@ -663,7 +663,7 @@ impl MemberConfig {
 mod tests {
     use super::*;
 
-    const TEXT: &str = r#"
+    const SAMPLE_CONFIG: &str = r#"
         name = "n1"
         listen = "127.0.0.1:7400"
         [tls]
@@ -684,7 +684,7 @@ mod tests {
     "#;
 
     fn config() -> NodeConfig {
-        NodeConfig::parse(TEXT, Path::new("/etc/quorate")).unwrap()
+        NodeConfig::parse(SAMPLE_CONFIG, Path::new("/etc/quorate")).unwrap()
     }
 
     #[test]
@@ -702,8 +702,8 @@ mod tests {
     #[test]
     fn a_key_nobody_knows_is_refused_by_name() {
         for text in [
-            format!("datadir = \"x\"\n{TEXT}"),
-            TEXT.replace("weight = 3", "wieght = 3"),
+            format!("datadir = \"x\"\n{SAMPLE_CONFIG}"),
+            SAMPLE_CONFIG.replace("weight = 3", "wieght = 3"),
         ] {
             let error = NodeConfig::parse(&text, Path::new("")).unwrap_err();
             assert!(error.to_string().contains("unknown field"), "{error}");
@@ -712,7 +712,7 @@ mod tests {
 
     #[test]
     fn sizes_and_times_need_units() {
-        let with = |line: &str| NodeConfig::parse(&format!("{line}\n{TEXT}"), Path::new(""));
+        let with = |line: &str| NodeConfig::parse(&format!("{line}\n{SAMPLE_CONFIG}"), Path::new(""));
         let config = with("memory = \"1.5GiB\"\ndrain_grace = \"1m 30s\"").unwrap();
         assert_eq!(config.memory, Some(SizeSetting(3 << 29)));
         assert_eq!(config.drain_grace.0, Duration::from_secs(90));
@@ -738,7 +738,7 @@ mod tests {
         config.name = "n9".to_owned();
         config.members[1].address = "localhost".to_owned();
         config.http_allowed_hosts = vec!["db-1.example".to_owned(), "http://db-1:80".to_owned()];
-        let Problems(problems) = config.validate().unwrap_err();
+        let ValidationErrors(problems) = config.validate().unwrap_err();
         assert_eq!(problems.len(), 6, "{problems:?}");
     }
 
@@ -747,7 +747,7 @@ mod tests {
         let mut config = config();
         config.zone = Some("b".to_owned());
         config.weight = Some(2);
-        let Problems(problems) = config.validate().unwrap_err();
+        let ValidationErrors(problems) = config.validate().unwrap_err();
         assert_eq!(problems.len(), 2, "{problems:?}");
     }
 

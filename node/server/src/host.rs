@@ -39,15 +39,15 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use quorate_client::tls::{Alpn, Credentials, Expiry, TlsError};
+use quorate_client::tls::{Alpn, Credentials, CertificateExpiry, TlsError};
 use quorate_core::{
     cluster::access::AccessTable,
     effect::{
         activity::timeline::Timeline,
-        api::{Compaction, HostStatus, Moment, Output},
+        api::{CompactionProgress, HostStatus, Moment, Output},
         event::Event,
     },
-    message::{Class, Message, Principal},
+    message::{TrafficClass, Message, Principal},
     node::Node,
     storage::{Command, Completion},
 };
@@ -65,31 +65,31 @@ use crate::{
     access::{Connections, token::TokenVerifier},
     config::error::ServeError,
     disk::{
-        evidence::{Evidence, add_corrupt_records},
+        evidence::{CorruptionEvidence, add_corrupt_records},
         readers::{ReadResult, Readers},
-        store_thread::Store,
+        store_thread::StoreHandle,
         watchdog::Watchdog,
     },
-    net::{buffers::Buffers, clients::Clients, codec::send_response, link::Link},
+    net::{buffers::Buffers, clients::ConnectedClients, codec::send_response, link::Link},
     observe::{
         metrics::{Metrics, buckets::BucketLabels},
-        recent_events::{Names, RecentEvents},
-        report::report,
+        recent_events::{NameResolver, RecentEvents},
+        report::report_event,
         traces::Tracer,
     },
     os::{alarm::reschedule, clock::Clock},
 };
 
 /// The maximum number of group commits whose results are passed to the node's state machine at once.
-const GROUPS_MAX: usize = 16;
+const COMMIT_GROUPS_MAX: usize = 16;
 /// The maximum number of groups of disk reads that are passed to the node's state machine at once.
-const READS_MAX: usize = 64;
+const READ_GROUPS_MAX: usize = 64;
 
 /// The node's state machine, with the store, peer links and clock that carry out its outputs.
 pub(super) struct Host {
     inner: Mutex<HostState>,
     inbox: inbox::Inbox,
-    next_request: AtomicU64,
+    next_request_id: AtomicU64,
     /// Notified when a node that was able to serve clients may have become unable to.
     pub(super) service_changed: Notify,
     /// The node's access table, for those who do not hold the lock.
@@ -102,9 +102,9 @@ pub(super) struct Host {
     /// The setting `revoked_tokens`.
     pub(super) revoked_tokens: ArcSwap<BTreeSet<CredentialId>>,
     /// Wakes the timer task when the node's next timeout has moved.
-    rearm: Notify,
+    timer_changed: Notify,
     /// Wakes the task that submits the node's pending reads and writes to the store.
-    commands: Notify,
+    commands_ready: Notify,
     readers: Readers,
     pub(super) clock: Clock,
     pub(super) metrics: Metrics,
@@ -112,28 +112,28 @@ pub(super) struct Host {
     pub(super) recent_events: RecentEvents,
     /// Absent if no collector is set.
     pub(super) tracer: Option<Tracer>,
-    pub(super) clients: Clients,
+    pub(super) clients: ConnectedClients,
     pub(super) connections: Arc<Connections>,
     pub(super) cluster: u128,
     pub(super) name: String,
     pub(super) site: String,
-    disk: DiskSpace,
+    disk: DiskMonitor,
     dialler: Dialler,
-    relayed: relay::Receiver,
-    op_ids: op_ids::OpIds,
-    pub(super) process: process::Process,
+    broadcast_handler: relay::BroadcastHandler,
+    op_ids: op_ids::OpIdPool,
+    pub(super) process: process::ProcessIdentity,
     /// Cancelled when the node has to stop, for example because its store failed.
     pub(super) failed: CancellationToken,
 }
 
 struct HostState {
     node: Node,
-    store: Store,
+    store: StoreHandle,
     links: BTreeMap<NodeId, Arc<Link>>,
     /// Store reads and scans that have not been handed to the reader threads yet.
-    reads: Vec<Command>,
+    queued_reads: Vec<Command>,
     /// The number of reads and scans that have not completed.
-    reading: usize,
+    reads_in_flight: usize,
     /// The messages and answers that the node has produced under the lock, to be sent after it is released.
     outgoing: Vec<Outgoing>,
     /// True if the clients must get the ring, after the lock is released.
@@ -141,21 +141,21 @@ struct HostState {
     /// The state of the disk at the last check.
     disk: DiskState,
     /// The total time that the node's state machine has spent processing inputs.
-    busy: Duration,
-    open: OpenRequests,
+    busy_time: Duration,
+    open_requests: OpenRequests,
     /// Whether the node was ready after the last batch.
     was_ready: bool,
     quotas: quotas::RequestQuotas,
     bucket_labels: BucketLabels,
     /// The instant at which the timer task will next wake up.
-    armed: Option<Instant>,
+    timer_deadline: Option<Instant>,
     failure: Option<ServeError>,
 }
 
 /// A message or answer from the node's state machine, to be encoded and sent after the node's lock is
 /// released.
 enum Outgoing {
-    Message(Arc<Link>, Class, Message),
+    Message(Arc<Link>, TrafficClass, Message),
     Answer(OpenRequest, Response),
     /// A traced request that has ended, and the name of the node of each of its calls.
     Trace(Box<Timeline>, Vec<String>),
@@ -164,9 +164,9 @@ enum Outgoing {
 /// The arguments of `Host::new`.
 pub(super) struct HostParts {
     pub(super) node: Node,
-    pub(super) process: process::Process,
+    pub(super) process: process::ProcessIdentity,
     pub(super) tokens: TokenVerifier,
-    pub(super) store: Store,
+    pub(super) store: StoreHandle,
     pub(super) readers: Readers,
     pub(super) dialler: Dialler,
     pub(super) clock: Clock,
@@ -176,7 +176,7 @@ pub(super) struct HostParts {
     pub(super) cluster: u128,
     pub(super) name: String,
     pub(super) site: String,
-    pub(super) disk: DiskSpace,
+    pub(super) disk: DiskMonitor,
 }
 
 /// The credentials and hello with which this node opens links (outgoing connections) to peers.
@@ -211,7 +211,7 @@ impl Dialler {
 }
 
 /// The path of the data directory, how many bytes should stay free there, and whether its disk answers.
-pub(super) struct DiskSpace {
+pub(super) struct DiskMonitor {
     pub(super) dir: PathBuf,
     pub(super) free_min: u64,
     /// Wakes the health monitor after each check of the disk.
@@ -224,17 +224,17 @@ pub(super) struct DiskSpace {
 /// The result of the periodic disk check: used space, free space and compaction progress.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DiskState {
-    used: u64,
+    used_bytes: u64,
     /// Free bytes on the disk; `None` if the system does not report them.
-    free: Option<u64>,
-    compaction: Compaction,
+    free_bytes: Option<u64>,
+    compaction: CompactionProgress,
     /// True while commits wait for compactions.
     is_stalled: bool,
     /// The free bytes that the next compaction needs.
-    compaction_room: u64,
-    evidence: Evidence,
+    compaction_bytes: u64,
+    evidence: CorruptionEvidence,
     /// How many of the corrupt records that this process has found were added to the evidence.
-    corrupt_saved: u64,
+    saved_corrupt_count: u64,
 }
 
 impl Host {
@@ -243,38 +243,38 @@ impl Host {
             access: ArcSwap::new(parts.node.view().access().clone()),
             epoch: AtomicU64::default(),
             inbox: inbox::Inbox::default(),
-            next_request: AtomicU64::new(1),
+            next_request_id: AtomicU64::new(1),
             service_changed: Notify::new(),
             tokens: ArcSwap::from_pointee(parts.tokens),
             revoked_tokens: ArcSwap::default(),
             access_changed: watch::Sender::default(),
-            op_ids: op_ids::OpIds::default(),
+            op_ids: op_ids::OpIdPool::default(),
             inner: Mutex::new(HostState {
                 node: parts.node,
                 store: parts.store,
                 links: BTreeMap::new(),
-                reads: Vec::new(),
-                reading: 0,
+                queued_reads: Vec::new(),
+                reads_in_flight: 0,
                 outgoing: Vec::new(),
                 ring_changed: false,
                 disk: DiskState::default(),
-                busy: Duration::ZERO,
-                open: OpenRequests::default(),
+                busy_time: Duration::ZERO,
+                open_requests: OpenRequests::default(),
                 was_ready: false,
                 quotas: quotas::RequestQuotas::new(&parts.buffers.budget.core_limits()),
                 bucket_labels: BucketLabels::new(parts.metrics.buckets.clone()),
-                armed: None,
+                timer_deadline: None,
                 failure: None,
             }),
-            rearm: Notify::new(),
-            commands: Notify::new(),
+            timer_changed: Notify::new(),
+            commands_ready: Notify::new(),
             readers: parts.readers,
             clock: parts.clock,
             metrics: parts.metrics,
             buffers: parts.buffers,
             recent_events: RecentEvents::default(),
             tracer: Tracer::from_environment(&parts.name),
-            clients: Clients::default(),
+            clients: ConnectedClients::default(),
             connections: parts.connections,
             cluster: parts.cluster,
             name: parts.name,
@@ -282,7 +282,7 @@ impl Host {
             process: parts.process,
             disk: parts.disk,
             dialler: parts.dialler,
-            relayed: relay::Receiver::new(),
+            broadcast_handler: relay::BroadcastHandler::new(),
             failed: CancellationToken::new(),
         };
         host.drive_node(|_, _| ());
@@ -293,12 +293,12 @@ impl Host {
         self.inner.lock().expect("a panic ends the process")
     }
 
-    /// Locks the node's state machine, lets `feed` pass inputs to it, and then sends the resulting outputs.
-    fn drive_node<T>(&self, feed: impl FnOnce(&mut HostState, Moment) -> T) -> T {
+    /// Locks the node's state machine, lets `apply` pass inputs to it, and then sends the resulting outputs.
+    fn drive_node<T>(&self, apply: impl FnOnce(&mut HostState, Moment) -> T) -> T {
         let mut inner = self.inner();
         // The clock is read under the lock, so that the node's time never goes back.
         let now = self.clock.now();
-        let result = feed(&mut inner, now);
+        let result = apply(&mut inner, now);
         self.refresh_access_table(&mut inner, now);
         let epoch = inner.node.view().config().epoch.get();
         self.epoch.store(epoch, Ordering::Release);
@@ -307,11 +307,11 @@ impl Host {
         if mem::replace(&mut inner.was_ready, is_ready) != is_ready {
             self.service_changed.notify_one();
         }
-        let has_commands = inner.store.has_queued_writes() || inner.reading > 0;
+        let has_commands = inner.store.has_queued_writes() || inner.reads_in_flight > 0;
         let next = inner.node.poll_timeout();
-        let is_sooner = next.is_some_and(|next| inner.armed.is_none_or(|armed| next < armed));
+        let is_sooner = next.is_some_and(|next| inner.timer_deadline.is_none_or(|armed| next < armed));
         if is_sooner {
-            inner.armed = next;
+            inner.timer_deadline = next;
         }
         let outgoing = mem::take(&mut inner.outgoing);
         let ring_changed = mem::take(&mut inner.ring_changed);
@@ -323,7 +323,7 @@ impl Host {
                 .for_each(|link| link.require_version(version));
         }
         let end = self.clock.mono();
-        inner.busy += end.since(now.mono);
+        inner.busy_time += end.since(now.mono);
         drop(inner);
 
         if ring_changed {
@@ -332,17 +332,17 @@ impl Host {
         }
         self.send_all(outgoing, end);
         if has_commands {
-            self.commands.notify_one();
+            self.commands_ready.notify_one();
         }
         if is_sooner {
-            self.rearm.notify_one();
+            self.timer_changed.notify_one();
         }
         result
     }
 
     fn deliver_response(&self, request: OpenRequest, mut response: Response, now: Instant) {
         let op = request.op;
-        let took = now.since(request.since);
+        let took = now.since(request.started);
         if let Some(scope) = &request.scope {
             scope.filter_response(&self.access_table(), &mut response);
         }
@@ -353,15 +353,15 @@ impl Host {
             self.metrics.count_limit_reached(limit);
         }
         if let Some(bucket) = request.bucket {
-            self.buffers.sizes.record_response(bucket, &response);
+            self.buffers.response_sizes.record_response(bucket, &response);
         }
-        if let Some(series) = &request.series
-            && !matches!(request.recipient, Recipient::Nobody)
+        if let Some(series) = &request.bucket_metrics
+            && !matches!(request.recipient, Recipient::Cancelled)
         {
             series.count(op, &response, took);
         }
         match request.recipient {
-            Recipient::Nobody => self.metrics.count_cancelled(op, took),
+            Recipient::Cancelled => self.metrics.count_cancelled(op, took),
             Recipient::SendQueue { batch, frame } => {
                 batch.fit_response(&mut response, &self.metrics);
                 self.metrics.count_served(op, &response, took);
@@ -376,7 +376,7 @@ impl Host {
     }
 
     fn new_request_id(&self) -> u64 {
-        self.next_request.fetch_add(1, Ordering::Relaxed)
+        self.next_request_id.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Like [`submit_request`](Self::submit_request), but a read first waits for the memory that its answer
@@ -386,17 +386,17 @@ impl Host {
         request: Request,
         from: &Principal,
     ) -> Result<Response, oneshot::error::RecvError> {
-        let expected = self.buffers.sizes.estimate(&request);
+        let expected = self.buffers.response_sizes.estimate(&request);
         if let Request::Get(_)
         | Request::Query(_)
         | Request::Keys(_)
         | Request::Wait(_)
         | Request::Feed(_) = request
         {
-            let ask = |request| self.submit_request(request, from);
+            let submit = |request| self.submit_request(request, from);
             return self
                 .buffers
-                .read_with_reservation(&from.name, request, expected, &self.metrics, ask)
+                .read_with_reservation(&from.name, request, expected, &self.metrics, submit)
                 .await;
         }
         self.submit_request(request, from).await
@@ -405,14 +405,14 @@ impl Host {
     fn on_store_completions(&self, completions: impl Iterator<Item = Completion>) {
         self.drive_in_batches(completions, |inner, now, completion| {
             match completion {
-                Completion::Read { .. } | Completion::ReadMany { .. } => inner.reading -= 1,
+                Completion::Read { .. } | Completion::ReadMany { .. } => inner.reads_in_flight -= 1,
                 Completion::Scanned { .. } => {
-                    inner.reading -= 1;
+                    inner.reads_in_flight -= 1;
                     inner.node.handle_gaps(inner.store.reader().gaps());
                 }
                 // A write that has waited for a repair may rely on a piece that is lost now.
                 Completion::Written { .. } => inner.node.handle_gaps(inner.store.reader().gaps()),
-                Completion::Full { .. } | Completion::Failed { .. } => {}
+                Completion::DiskFull { .. } | Completion::Failed { .. } => {}
             }
             inner.node.handle_completion(now, completion);
         });
@@ -444,14 +444,14 @@ impl Host {
                     }
                 }
                 Output::Reply { id, response } => {
-                    if let Some(request) = inner.open.remove(id.0) {
+                    if let Some(request) = inner.open_requests.remove(id.0) {
                         inner.outgoing.push(Outgoing::Answer(request, response));
                     }
                 }
                 Output::Store(write @ Command::Write { .. }) => inner.store.queue_write(write),
                 Output::Store(read) => {
-                    inner.reading += 1;
-                    inner.reads.push(read);
+                    inner.reads_in_flight += 1;
+                    inner.queued_reads.push(read);
                 }
                 Output::Event(event) => {
                     inner.ring_changed |=
@@ -460,7 +460,7 @@ impl Host {
                         self.service_changed.notify_one();
                     }
                     let name = |node| inner.node.view().name_of(node);
-                    report(&event, &name, &self.metrics);
+                    report_event(&event, &name, &self.metrics);
                     // Check for buckets with more replicas than the ring has nodes. Creating a bucket
                     // also emits `RingChanged`, so new buckets are checked too.
                     if matches!(
@@ -474,7 +474,7 @@ impl Host {
                     {
                         tracing::warn!("{short}");
                     }
-                    let names = Names {
+                    let names = NameResolver {
                         node: &name,
                         bucket: &|bucket| inner.node.view().bucket_name(bucket),
                     };
@@ -496,7 +496,7 @@ impl Host {
     /// Creates a link (an outgoing connection) to a member, unless a link to its current address exists.
     fn ensure_link(&self, inner: &mut HostState, member: &Member) {
         let known = inner.links.get(&member.id);
-        if known.is_some_and(|link| link.leads_to_member(member)) {
+        if known.is_some_and(|link| link.is_to_member(member)) {
             return;
         }
         match self.dialler.create_link(member, &self.buffers) {
@@ -537,7 +537,7 @@ impl Host {
     }
 
     /// When this node's certificates expire.
-    pub(super) fn certificate_expiry(&self) -> Expiry {
+    pub(super) fn certificate_expiry(&self) -> CertificateExpiry {
         self.dialler.credentials().expiry()
     }
 
@@ -550,13 +550,13 @@ impl Host {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                () = self.rearm.notified() => {}
+                () = self.timer_changed.notified() => {}
                 () = sleep.as_mut() => self.drive_node(|inner, now| inner.node.handle_timeout(now)),
             }
             let next = {
                 let mut inner = self.inner();
-                inner.armed = inner.node.poll_timeout();
-                inner.armed
+                inner.timer_deadline = inner.node.poll_timeout();
+                inner.timer_deadline
             };
             match next {
                 Some(next) => reschedule(sleep.as_mut(), self.clock.to_tokio_instant(next)),
@@ -569,8 +569,8 @@ impl Host {
     /// probe. After each request, this would cost more than it saves.
     pub(super) fn postpone_timer(&self) {
         let inner = self.inner();
-        if inner.armed < inner.node.poll_timeout() {
-            self.rearm.notify_one();
+        if inner.timer_deadline < inner.node.poll_timeout() {
+            self.timer_changed.notify_one();
         }
     }
 
@@ -578,12 +578,12 @@ impl Host {
     /// requests from all connections share one disk sync, and lets messages to other replicas leave first.
     pub(super) async fn submit_store_commands(&self) {
         loop {
-            self.commands.notified().await;
+            self.commands_ready.notified().await;
             tokio::task::yield_now().await;
             let reads = {
                 let mut inner = self.inner();
                 inner.store.submit_writes();
-                mem::take(&mut inner.reads)
+                mem::take(&mut inner.queued_reads)
             };
             self.readers.submit(reads);
         }
@@ -591,8 +591,8 @@ impl Host {
 
     /// Passes the results of reads and scans to the node.
     pub(super) async fn forward_read_results(&self, mut results: mpsc::Receiver<Vec<ReadResult>>) {
-        let mut batch = Vec::with_capacity(READS_MAX);
-        while results.recv_many(&mut batch, READS_MAX).await != 0 {
+        let mut batch = Vec::with_capacity(READ_GROUPS_MAX);
+        while results.recv_many(&mut batch, READ_GROUPS_MAX).await != 0 {
             self.on_store_completions(
                 batch
                     .drain(..)
@@ -610,8 +610,8 @@ impl Host {
         &self,
         mut completions: mpsc::Receiver<Vec<Completion>>,
     ) {
-        let mut groups = Vec::with_capacity(GROUPS_MAX);
-        while completions.recv_many(&mut groups, GROUPS_MAX).await != 0 {
+        let mut groups = Vec::with_capacity(COMMIT_GROUPS_MAX);
+        while completions.recv_many(&mut groups, COMMIT_GROUPS_MAX).await != 0 {
             self.on_store_completions(groups.drain(..).flatten());
         }
     }
@@ -632,7 +632,7 @@ impl Host {
     pub(super) fn check_disk(&self) -> DiskState {
         let inner = self.inner();
         let store = inner.store.reader().clone();
-        let wish = inner.node.compaction_due();
+        let compaction = inner.node.compaction_due();
         drop(inner);
         // A read or a compaction can fail the store while the node has nothing to commit.
         if let Some(reason) = store.failure() {
@@ -641,28 +641,28 @@ impl Host {
         }
         let statistics = store.statistics();
         self.metrics.engine.update(&statistics);
-        if let Some(wish) = wish {
-            store.compact(wish);
+        if let Some(compaction) = compaction {
+            store.compact(compaction);
         }
         let free = self
             .disk
             .watchdog
             .watch(|| quorate_store::free_bytes(&self.disk.dir).ok());
-        self.coordinate_store(&store);
-        let found = self.metrics.corrupt.get();
-        let mut corrupt_saved = self.inner().disk.corrupt_saved;
+        self.schedule_store_pauses(&store);
+        let found = self.metrics.corrupt_records.get();
+        let mut saved_corrupt_count = self.inner().disk.saved_corrupt_count;
         // If the disk is full, the next check tries again.
-        if corrupt_saved < found
-            && add_corrupt_records(&self.disk.dir, found - corrupt_saved).is_ok()
+        if saved_corrupt_count < found
+            && add_corrupt_records(&self.disk.dir, found - saved_corrupt_count).is_ok()
         {
-            corrupt_saved = found;
+            saved_corrupt_count = found;
         }
         DiskState {
-            evidence: Evidence::read(&self.disk.dir),
-            corrupt_saved,
-            compaction_room: store.compaction_room(),
-            used: store.disk_bytes(),
-            free,
+            evidence: CorruptionEvidence::read(&self.disk.dir),
+            saved_corrupt_count,
+            compaction_bytes: store.compaction_headroom(),
+            used_bytes: store.disk_bytes(),
+            free_bytes: free,
             compaction: store.compaction(),
             is_stalled: statistics.is_stalled,
         }
@@ -672,7 +672,7 @@ impl Host {
     /// connections, and the expiry of certificates.
     pub(super) fn set_host_status(&self, disk: DiskState) {
         let in_use = self.credentials_in_use();
-        let free = disk.free;
+        let free = disk.free_bytes;
         let low = free.is_some_and(|free| free < self.disk.free_min);
         let credentials = self.credentials();
         let expiry = credentials.expiry();
@@ -686,7 +686,7 @@ impl Host {
                 compaction: disk.compaction.clone(),
                 corruption_findings: disk.evidence.findings,
                 credentials: in_use,
-                disk_bytes: disk.used,
+                disk_bytes: disk.used_bytes,
                 disk_free: free.unwrap_or(0),
                 disk_low: low,
                 engine: Some(inner.store.reader().engine().name()),

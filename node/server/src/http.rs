@@ -53,29 +53,29 @@ use tokio::{net::TcpListener, sync::watch};
 
 pub(super) use self::web::{HttpFrontend, HttpSettings};
 use self::{
-    refusal::{HttpError, Unaudited, Uncounted},
+    refusal::{HttpError, NeedsAuditEntry, NeedsErrorCount},
     target::KeyPath,
     web::HttpState,
 };
 use crate::{
     access::{
-        Registration,
-        transport::{NEEDS_TLS, TLS_ADVICE, Transport},
+        ConnectionHandle,
+        transport::{TLS_REQUIRED_MESSAGE, TLS_ADVICE, Transport},
     },
     config::files::PublicTls,
     observe::traces,
 };
 
-const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// The content security policy: only files from this node are used, no text becomes markup, and no
 /// other page may embed the dashboard in a frame.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+const DASHBOARD_CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                       img-src 'self' data:; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'; require-trusted-types-for 'script'; \
                       trusted-types 'none'";
 /// The policy for stored values, whose type their writer chooses: a page among them gets an origin of its
 /// own, and runs and loads nothing.
-const VALUE_POLICY: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
+const VALUE_CSP: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 
 /// Accepts connections until the node stops.
 pub(super) async fn serve(
@@ -92,59 +92,59 @@ pub(super) async fn serve(
 fn router(web: Arc<HttpFrontend>) -> Router {
     let open = Router::new()
         .route("/health/live", get(|| async { "live\n" }))
-        .route("/health/quorum", get(quorum))
+        .route("/health/quorum", get(health_quorum))
         .route("/metrics", get(metrics))
         .route("/openapi.json", get(openapi::document))
-        .route_layer(middleware::map_request(unused::parameters))
-        .route("/health/ready", get(ready))
-        .route_layer(middleware::map_request(unused::body));
+        .route_layer(middleware::map_request(unused::reject_params))
+        .route("/health/ready", get(health_ready))
+        .route_layer(middleware::map_request(unused::reject_body));
     page::routes(Router::new())
         .route("/v1/status", get(cluster::status))
         .route("/v1/nodes", get(cluster::nodes))
         .route("/v1/ring", get(cluster::ring))
         .route("/v1/plan", get(cluster::plan))
         .route("/v1/transfers", get(cluster::transfers))
-        .route("/v1/repair", get(cluster::sync))
+        .route("/v1/repair", get(cluster::repair_status))
         .route("/v1/buckets", get(cluster::buckets))
         .route(
             "/v1/buckets/{bucket}",
             get(buckets::show)
                 .put(buckets::put)
                 .delete(buckets::remove)
-                .fallback(|| async { not_allowed("GET, HEAD, PUT, DELETE") }),
+                .fallback(|| async { method_not_allowed("GET, HEAD, PUT, DELETE") }),
         )
         .route(
             "/v1/buckets/{bucket}/indexes/{index}",
             put(buckets::put_index)
                 .delete(buckets::remove_index)
-                .fallback(|| async { not_allowed("PUT, DELETE") }),
+                .fallback(|| async { method_not_allowed("PUT, DELETE") }),
         )
         .route("/v1/buckets/{bucket}/size", get(size::measure))
         .route("/v1/load", get(load::recent))
         .route("/v1/top", get(cluster::top))
         .route("/v1/events", get(events::recent))
         .route("/events", get(events::stream))
-        .route_layer(middleware::map_request(unused::parameters))
+        .route_layer(middleware::map_request(unused::reject_params))
         // The handlers below check their own parameters.
-        .route("/kv/_batch", post(batch::run).fallback(kv))
-        .route("/kv/{*path}", axum::routing::any(kv))
+        .route("/kv/_batch", post(batch::run).fallback(handle_kv))
+        .route("/kv/{*path}", axum::routing::any(handle_kv))
         .route("/items/{*path}", get(query::items))
         .route("/index/{*path}", get(query::find))
         .route("/feed/{*path}", get(feed::follow))
         .route("/v1/slow", get(cluster::slow))
         .route("/v1/explain/{*path}", get(cluster::explain))
-        .route_layer(middleware::map_request(unused::body))
-        .fallback(nothing)
+        .route_layer(middleware::map_request(unused::reject_body))
+        .fallback(not_found)
         .layer(DefaultBodyLimit::disable())
-        .layer(middleware::from_fn_with_state(web.clone(), guard))
+        .layer(middleware::from_fn_with_state(web.clone(), check_request))
         .merge(open)
         .method_not_allowed_fallback(wrong_method)
-        .layer(middleware::from_fn_with_state(web.clone(), finish))
+        .layer(middleware::from_fn_with_state(web.clone(), finalize_response))
         .with_state(web)
 }
 
 /// Handles every HTTP method on a key or a bucket under `/kv`.
-async fn kv(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
+async fn handle_kv(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
     let target = KeyPath::from_uri(request.uri(), "/kv/")?;
     if !request.method().is_safe() {
@@ -159,13 +159,13 @@ async fn kv(State(web): HttpState, request: Request) -> Result<Response, HttpErr
         Method::PUT | Method::POST | Method::PATCH | Method::DELETE => {
             Box::pin(write::handle_write(&web, &principal, target, request)).await
         }
-        _ => Err(not_allowed("GET, HEAD, PUT, POST, PATCH, DELETE")),
+        _ => Err(method_not_allowed("GET, HEAD, PUT, POST, PATCH, DELETE")),
     }
 }
 
 /// Returns the response to a health check if this node is not ready, apart from the `tolerated` condition.
 fn not_ready(web: &HttpFrontend, tolerated: Option<ConditionKind>) -> Option<(StatusCode, String)> {
-    let said = if web.host.is_ready() {
+    let text = if web.host.is_ready() {
         let condition = web.host.critical_condition();
         let kind = condition
             .filter(|found| Some(found.kind) != tolerated)?
@@ -174,83 +174,83 @@ fn not_ready(web: &HttpFrontend, tolerated: Option<ConditionKind>) -> Option<(St
     } else {
         "not ready\n".to_owned()
     };
-    Some((StatusCode::SERVICE_UNAVAILABLE, said))
+    Some((StatusCode::SERVICE_UNAVAILABLE, text))
 }
 
 /// A node that waits to be staged has finished starting, but serves nobody. So a load balancer adds
 /// `?admitted`.
-async fn ready(State(web): HttpState, request: Request) -> Result<(StatusCode, String), HttpError> {
+async fn health_ready(State(web): HttpState, request: Request) -> Result<(StatusCode, String), HttpError> {
     let must_be_admitted = request.uri().query() == Some("admitted");
     if !must_be_admitted {
-        unused::parameters(request).await?;
+        unused::reject_params(request).await?;
     }
     let tolerated = (!must_be_admitted).then_some(ConditionKind::NotAdmitted);
-    let said = if web.host.is_rebuilding() {
+    let text = if web.host.is_rebuilding() {
         "ready, rebuilding\n"
     } else {
         "ready\n"
     };
-    Ok(not_ready(&web, tolerated).unwrap_or_else(|| (StatusCode::OK, said.to_owned())))
+    Ok(not_ready(&web, tolerated).unwrap_or_else(|| (StatusCode::OK, text.to_owned())))
 }
 
 /// Tells a load balancer whether this node is ready and reaches a majority of the ring, or of its site if
 /// that can work alone.
-async fn quorum(State(web): HttpState) -> (StatusCode, String) {
+async fn health_quorum(State(web): HttpState) -> (StatusCode, String) {
     if let Some(refusal) = not_ready(&web, None) {
         return refusal;
     }
-    let (members, lost) = web.host.member_reachability();
-    let reached = members - lost.len();
-    let (status, verdict) = if reached > members / 2 {
+    let (members, unreachable) = web.host.member_reachability();
+    let reached = members - unreachable.len();
+    let (status, summary) = if reached > members / 2 {
         (StatusCode::OK, "quorum")
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "no quorum")
     };
-    let lost = if lost.is_empty() {
+    let unreachable = if unreachable.is_empty() {
         String::new()
     } else {
-        format!(" (unreachable: {})", lost.join(", "))
+        format!(" (unreachable: {})", unreachable.join(", "))
     };
-    let said = format!("{verdict}: reaches {reached} of {members} members{lost}\n");
-    (status, said)
+    let text = format!("{summary}: reaches {reached} of {members} members{unreachable}\n");
+    (status, text)
 }
 
 async fn metrics(State(web): HttpState) -> impl IntoResponse {
     (
-        [(header::CONTENT_TYPE, METRICS_TYPE)],
+        [(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)],
         web.host.metrics_text(),
     )
 }
 
-async fn nothing() -> HttpError {
+async fn not_found() -> HttpError {
     HttpError::new(StatusCode::NOT_FOUND, "not_found", "there is no such page")
 }
 
 async fn wrong_method() -> HttpError {
-    not_allowed("GET, HEAD")
+    method_not_allowed("GET, HEAD")
 }
 
-fn not_allowed(allowed: &str) -> HttpError {
+fn method_not_allowed(allowed: &str) -> HttpError {
     let message = format!("this method is not supported here, only {allowed}");
     HttpError::new(StatusCode::METHOD_NOT_ALLOWED, "invalid_argument", &message)
         .with_header(header::ALLOW, allowed)
 }
 
 /// Checks every request except those for health and metrics.
-async fn guard(
+async fn check_request(
     State(web): HttpState,
-    Extension(registration): Extension<Arc<Registration>>,
+    Extension(handle): Extension<Arc<ConnectionHandle>>,
     Extension(transport): Extension<Transport>,
     request: Request,
     next: Next,
 ) -> Response {
     // The dashboard's files too: the page would send its token in the same way.
-    if transport == Transport::Exposed {
-        return HttpError::new(StatusCode::FORBIDDEN, "denied", NEEDS_TLS)
+    if transport == Transport::UntrustedPlaintext {
+        return HttpError::new(StatusCode::FORBIDDEN, "denied", TLS_REQUIRED_MESSAGE)
             .not_applied(Some(TLS_ADVICE))
             .into_response();
     }
-    if transport == Transport::Plain && !access::has_allowed_host(&request, &web.settings.names) {
+    if transport == Transport::TrustedPlaintext && !access::has_allowed_host(&request, &web.settings.allowed_hosts) {
         let message = "this host name is not allowed: use the node's address, or add the name to \
             http_allowed_hosts in node.toml";
         return HttpError::new(StatusCode::FORBIDDEN, "denied", message).into_response();
@@ -261,17 +261,17 @@ async fn guard(
     if web.host.tracer.is_some()
         && let Some(parent) = traces::parent_in(request.headers())
     {
-        let work = web.run_while_valid(&registration, request, next);
+        let work = web.run_while_token_valid(&handle, request, next);
         return Box::pin(traces::with_parent(parent, work)).await;
     }
-    web.run_while_valid(&registration, request, next).await
+    web.run_while_token_valid(&handle, request, next).await
 }
 
 /// Adds the cluster's time, the site and security headers to every answer. While the node drains, also
 /// closes the connection.
-async fn finish(State(web): HttpState, request: Request, next: Next) -> Response {
+async fn finalize_response(State(web): HttpState, request: Request, next: Next) -> Response {
     let is_value = request.uri().path().starts_with("/kv/");
-    let policy = if is_value { VALUE_POLICY } else { POLICY };
+    let policy = if is_value { VALUE_CSP } else { DASHBOARD_CSP };
     let is_feed_stream = feed::wants_event_stream(&request);
     let origin = cors::Origin::from_request(&request, &web.settings.origins);
     let authorization = request.headers().get(header::AUTHORIZATION).cloned();
@@ -283,7 +283,7 @@ async fn finish(State(web): HttpState, request: Request, next: Next) -> Response
         Some(response) => response,
         None => next.run(request).await,
     };
-    if let Some(Unaudited(why)) = response.extensions().get() {
+    if let Some(NeedsAuditEntry(why)) = response.extensions().get() {
         let token = authorization
             .as_ref()
             .and_then(|given| Some(given.to_str().ok()?.split_once(' ')?.1));
@@ -294,7 +294,7 @@ async fn finish(State(web): HttpState, request: Request, next: Next) -> Response
     web.host
         .metrics
         .count_http_response(response.status().as_u16());
-    if response.extensions().get::<Uncounted>().is_some() {
+    if response.extensions().get::<NeedsErrorCount>().is_some() {
         web.host
             .metrics
             .load
@@ -302,7 +302,7 @@ async fn finish(State(web): HttpState, request: Request, next: Next) -> Response
     }
     // After the count, so that the metrics show a refused stream as refused.
     if is_feed_stream && response.status().is_server_error() {
-        response = feed::ask_to_reconnect(response).await;
+        response = feed::error_as_event_stream(response).await;
     }
     if let Some(time_ms) = web.host.cluster_time_ms() {
         response.headers_mut().insert(headers::TIME, time_ms.into());

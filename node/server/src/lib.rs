@@ -45,7 +45,7 @@ mod redis;
 pub mod view;
 
 pub use self::{
-    boot::run::{ExitReason, Stop, serve, serve_within},
+    boot::run::{ExitReason, StopHandle, serve, serve_embedded},
     config::{
         error::ServeError,
         files::{LoadError, load_config},

@@ -79,8 +79,8 @@ use tokio::{
 use self::connection::serve_connection;
 pub(super) use self::frontend::{RedisFrontend, RedisSettings};
 use crate::{
-    access::{Port, Registration, transport::Transport},
-    net::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE},
+    access::{Port, ConnectionHandle, transport::Transport},
+    net::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_BYTE},
     observe::audit,
 };
 
@@ -93,13 +93,13 @@ pub(super) async fn serve(frontend: Arc<RedisFrontend>, listener: TcpListener) {
         .spawn(frontend.stop.clone().run_until_cancelled_owned(watch));
     let mut listener = Some(listener);
     while let Some((stream, address)) = frontend.readiness.accept(&mut listener).await {
-        let registration = frontend.host.connections.admit(Port::Redis, address);
+        let handle = frontend.host.connections.admit(Port::Redis, address);
         frontend.stats.count_connection();
-        let one = frontend.clone();
+        let shared = frontend.clone();
         frontend
             .tasks
             .spawn(audit::with_remote_address(address, async move {
-                Box::pin(negotiate_tls(&one, stream, &registration)).await;
+                Box::pin(negotiate_tls(&shared, stream, &handle)).await;
             }));
     }
 }
@@ -108,26 +108,26 @@ pub(super) async fn serve(frontend: Arc<RedisFrontend>, listener: TcpListener) {
 async fn negotiate_tls(
     frontend: &Arc<RedisFrontend>,
     stream: TcpStream,
-    registration: &Arc<Registration>,
+    handle: &Arc<ConnectionHandle>,
 ) {
     let mut first = [0];
     let peeked = tokio::select! {
         biased;
         () = frontend.until_closing() => return,
-        () = registration.closing.cancelled() => return,
+        () = handle.closing.cancelled() => return,
         peeked = stream.peek(&mut first) => peeked,
     };
     match peeked {
-        Ok(1) if first == [TLS_HANDSHAKE] => {
+        Ok(1) if first == [TLS_HANDSHAKE_BYTE] => {
             let handshake = frontend.tls.borrow().redis.accept(stream);
-            let shaken = tokio::select! {
+            let result = tokio::select! {
                 biased;
-                () = registration.closing.cancelled() => return,
-                shaken = timeout(HANDSHAKE_TIMEOUT, handshake) => shaken,
+                () = handle.closing.cancelled() => return,
+                result = timeout(HANDSHAKE_TIMEOUT, handshake) => result,
             };
-            match shaken {
+            match result {
                 Ok(Ok(stream)) => {
-                    serve_connection(frontend, stream, Transport::Tls, registration).await;
+                    serve_connection(frontend, stream, Transport::Tls, handle).await;
                 }
                 Ok(Err(error)) => tracing::debug!(%error, "redis connection refused"),
                 Err(_) => {}
@@ -135,7 +135,7 @@ async fn negotiate_tls(
         }
         Ok(1) => {
             let transport = frontend.plaintext.classify_connection(&stream);
-            serve_connection(frontend, stream, transport, registration).await;
+            serve_connection(frontend, stream, transport, handle).await;
         }
         Ok(_) | Err(_) => {}
     }

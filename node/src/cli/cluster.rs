@@ -79,7 +79,7 @@ pub(crate) enum RingCommand {
     Show(ring_show::RingShowArgs),
     /// Stage a ring change, to review with `ring plan` and apply with `ring commit`.
     #[command(subcommand)]
-    Stage(ring::Stage),
+    Stage(ring::StageCommand),
     /// Show the effects and the cost of the staged changes.
     #[command(after_help = examples(&["ring plan"]))]
     Plan,

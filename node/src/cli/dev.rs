@@ -27,11 +27,11 @@ use crate::cli::{
     dispatch::ClusterConnections,
     failure::Failure,
     help::manual,
-    nodes::dev_options::{Dev, DevCommand, node_number},
+    nodes::dev_options::{DevArgs, DevCommand, node_number},
     shell::{
         Shell,
         complete::LineCompleter,
-        prompt::{Interrupt, Prompt},
+        prompt::{OnCtrlC, Prompt},
     },
     terminal::{
         output::{OutputFormat, exit_if_pipe_closed, line, note},
@@ -40,33 +40,33 @@ use crate::cli::{
 };
 
 /// The commands that only the prompt of `quorate dev` has, with their possible arguments.
-const OWN_WORDS: &[(&str, &[&str])] = &[
-    (":kill", NAMES),
-    (":start", NAMES),
-    (":stop", NAMES),
-    (":pause", NAMES),
-    (":resume", NAMES),
-    (":cut", NAMES),
+const PROMPT_COMMANDS: &[(&str, &[&str])] = &[
+    (":kill", NODE_NAMES),
+    (":start", NODE_NAMES),
+    (":stop", NODE_NAMES),
+    (":pause", NODE_NAMES),
+    (":resume", NODE_NAMES),
+    (":cut", NODE_NAMES),
     (":heal", &[]),
     (":quit", &[]),
 ];
-const NAMES: &[&str] = &["n1", "n2", "n3", "n4", "n5"];
+const NODE_NAMES: &[&str] = &["n1", "n2", "n3", "n4", "n5"];
 
 /// The files and processes that starting the dev cluster has created so far, to remove after a failure.
 #[derive(Default)]
-struct Rollback {
-    made: Option<DevDirectory>,
+struct StartupRollback {
+    created_dir: Option<DevDirectory>,
     started: Vec<DevNode>,
 }
 
-impl Rollback {
+impl StartupRollback {
     /// Kills the processes and removes the files. Ignores errors, because the original failure
     /// matters more.
     fn undo(self) {
         for node in &self.started {
-            let _ = node.end("KILL");
+            let _ = node.terminate("KILL");
         }
-        if let Some(layout) = self.made {
+        if let Some(layout) = self.created_dir {
             let _ = layout.remove();
         }
     }
@@ -77,17 +77,17 @@ struct ReadyCluster {
     nodes: Vec<DevNode>,
     took: Duration,
     /// Whether some nodes were running before this program started.
-    shared: bool,
+    was_running: bool,
 }
 
-impl Dev {
+impl DevArgs {
     pub(crate) async fn run(
         &self,
         connections: ClusterConnections,
         format: OutputFormat,
     ) -> Result<(), Failure> {
         match &self.verb {
-            None => self.cluster(connections, format).await,
+            None => self.run_cluster(connections, format).await,
             Some(DevCommand::Stop) => {
                 let stopped = stop_all(&self.dir)?;
                 let text = match stopped {
@@ -98,50 +98,50 @@ impl Dev {
             }
             Some(DevCommand::Add { site }) => self.add(site.as_deref(), format).await,
             Some(DevCommand::Node { action, number }) => {
-                let node = DevNode::numbered(&self.dir, *number)?;
-                node.act(action).await?;
+                let node = DevNode::by_number(&self.dir, *number)?;
+                node.run_action(action).await?;
                 let json = json!({ "node": node.name, "done": action });
                 answer(format, &json, &format!("{action} {}", node.name))
             }
             Some(DevCommand::Cut {
                 site: Some(site), ..
             }) => {
-                self.rewire(&DevNetwork::cut_site(&self.dir, site)?, format)
+                self.apply_network(&DevNetwork::cut_site(&self.dir, site)?, format)
                     .await
             }
             Some(DevCommand::Cut { numbers, .. }) => {
-                self.rewire(&DevNetwork::cut(&self.dir, numbers)?, format)
+                self.apply_network(&DevNetwork::cut(&self.dir, numbers)?, format)
                     .await
             }
-            Some(DevCommand::Heal) => self.rewire(&DevNetwork::whole(&self.dir)?, format).await,
+            Some(DevCommand::Heal) => self.apply_network(&DevNetwork::healed(&self.dir)?, format).await,
         }
     }
 
-    async fn rewire(&self, network: &DevNetwork, format: OutputFormat) -> Result<(), Failure> {
+    async fn apply_network(&self, network: &DevNetwork, format: OutputFormat) -> Result<(), Failure> {
         network.apply().await?;
-        let json = json!({ "sides": network.names() });
+        let json = json!({ "sides": network.names_by_side() });
         answer(format, &json, &self.describe(network))
     }
 
     fn describe(&self, network: &DevNetwork) -> String {
-        network.describe(&format!("{} dev heal{}", program(), self.at()))
+        network.describe(&format!("{} dev heal{}", program(), self.dir_option()))
     }
 
     async fn add(&self, site: Option<&str>, format: OutputFormat) -> Result<(), Failure> {
-        let _lock = DevLock::take(&self.dir)?;
-        let layout = DevDirectory::of(&self.dir)?;
+        let _lock = DevLock::acquire(&self.dir)?;
+        let layout = DevDirectory::open(&self.dir)?;
         let node = layout.add(site)?;
         let started = async {
             node.check_ports()?;
             // Put the new node on one side of any simulated network partition before it starts, or it
             // would bridge the sides.
-            DevNetwork::of(&self.dir)?.apply().await?;
+            DevNetwork::read(&self.dir)?.apply().await?;
             node.spawn()?;
             node.wait_ready().await
         };
         if let Err(failure) = started.await {
             // Ignore errors while clearing up: the original failure matters more.
-            let _ = node.end("KILL");
+            let _ = node.terminate("KILL");
             let _ = layout.undo_add(&node);
             return Err(failure);
         }
@@ -162,23 +162,23 @@ impl Dev {
         answer(format, &json, &text)
     }
 
-    async fn cluster(
+    async fn run_cluster(
         &self,
         connections: ClusterConnections,
         format: OutputFormat,
     ) -> Result<(), Failure> {
-        let mut end = StopSignals::watch()?;
-        let mut done = Rollback::default();
+        let mut signals = StopSignals::watch()?;
+        let mut rollback = StartupRollback::default();
         // Biased: a signal comes before anything else.
         let up = tokio::select! {
             biased;
-            () = end.wanted() => Err(Failure::usage("interrupted before the cluster was ready")),
-            up = self.up(&mut done) => up,
+            () = signals.recv() => Err(Failure::usage("interrupted before the cluster was ready")),
+            up = self.start_nodes(&mut rollback) => up,
         };
         let cluster = match up {
             Ok(cluster) => cluster,
             Err(failure) => {
-                done.undo();
+                rollback.undo();
                 return Err(failure);
             }
         };
@@ -190,7 +190,7 @@ impl Dev {
         if let Err(error) = written.and_then(|()| io::stdout().flush()) {
             // Printing the banner failed, so nobody knows that the cluster is running. Stop it,
             // unless it is meant to outlive this command.
-            if !self.detach && !cluster.shared {
+            if !self.detach && !cluster.was_running {
                 stop_all(&self.dir)?;
             }
             exit_if_pipe_closed(&error);
@@ -199,10 +199,10 @@ impl Dev {
         if self.detach {
             return Ok(());
         }
-        let prompted = self.prompt(connections, format, &mut end).await;
-        if cluster.shared {
+        let prompted = self.prompt(connections, format, &mut signals).await;
+        if cluster.was_running {
             let program = program();
-            let at = self.at();
+            let at = self.dir_option();
             note(&format!(
                 "the nodes were already running and are left running; stop them with {program} \
                  dev stop{at}"
@@ -212,20 +212,20 @@ impl Dev {
         stop_all(&self.dir).and(prompted)
     }
 
-    async fn up(&self, done: &mut Rollback) -> Result<ReadyCluster, Failure> {
+    async fn start_nodes(&self, rollback: &mut StartupRollback) -> Result<ReadyCluster, Failure> {
         let began = Instant::now();
-        let _lock = DevLock::take(&self.dir)?;
+        let _lock = DevLock::acquire(&self.dir)?;
         if !DevDirectory::exists(&self.dir) {
-            done.made = Some(DevDirectory::make(&self.dir, &self.shape)?);
+            rollback.created_dir = Some(DevDirectory::create(&self.dir, &self.shape)?);
         } else if self.fresh {
             let shape = self.shape.with_defaults_from(&DevNode::all(&self.dir)?);
             stop_all(&self.dir)?;
-            DevDirectory::of(&self.dir)?.remove()?;
-            done.made = Some(DevDirectory::make(&self.dir, &shape)?);
+            DevDirectory::open(&self.dir)?.remove()?;
+            rollback.created_dir = Some(DevDirectory::create(&self.dir, &shape)?);
         } else {
             self.shape.check(&DevNode::all(&self.dir)?)?;
         }
-        let network = DevNetwork::of(&self.dir)?;
+        let network = DevNetwork::read(&self.dir)?;
         if network.is_cut() {
             note(&self.describe(&network));
         }
@@ -235,10 +235,10 @@ impl Dev {
             node.check_ports()?;
         }
         let idle: Vec<&DevNode> = idle().collect();
-        let shared = idle.len() < nodes.len();
+        let was_running = idle.len() < nodes.len();
         for node in idle {
             node.spawn()?;
-            done.started.push(node.clone());
+            rollback.started.push(node.clone());
         }
         for node in &nodes {
             node.wait_ready().await?;
@@ -246,12 +246,12 @@ impl Dev {
         Ok(ReadyCluster {
             nodes,
             took: began.elapsed(),
-            shared,
+            was_running,
         })
     }
 
     /// Returns the `--dir` option for printed commands. It is empty for the default directory.
-    fn at(&self) -> String {
+    fn dir_option(&self) -> String {
         match self.dir.as_path() {
             dir if dir == Path::new("quorate-dev") => String::new(),
             dir => format!(" --dir {}", quote(dir.as_os_str().as_encoded_bytes())),
@@ -284,7 +284,7 @@ impl Dev {
             return Ok(format!("{json}\n"));
         }
         let program = program();
-        let at = self.at();
+        let at = self.dir_option();
         let shown = quote(dir.as_os_str().as_encoded_bytes());
         let profile = match at.as_str() {
             "" => String::new(),
@@ -345,15 +345,15 @@ impl Dev {
         &self,
         mut connections: ClusterConnections,
         format: OutputFormat,
-        end: &mut StopSignals,
+        signals: &mut StopSignals,
     ) -> Result<(), Failure> {
         note(
             "  :kill n2  :start n2  :pause n2  :resume n2  :cut n3  :heal  :quit   put, get, ... too",
         );
         connections.target.profile = Some(self.dir.join("client.toml"));
         let mut shell = Shell::new(connections, format);
-        let words = LineCompleter::new(manual::grammar(), OWN_WORDS);
-        let mut prompt = Prompt::start("dev> ", Interrupt::Ends, words);
+        let words = LineCompleter::new(manual::grammar(), PROMPT_COMMANDS);
+        let mut prompt = Prompt::start("dev> ", OnCtrlC::EndInput, words);
         let terminal = prompt.is_terminal();
         let commands = async {
             while let Some(text) = prompt.next().await {
@@ -367,7 +367,7 @@ impl Dev {
                         }
                     }
                     None if matches!(text, b"exit" | b"quit") => return,
-                    None => shell.run_typed(text).await,
+                    None => shell.run_interactive(text).await,
                 }
             }
             if !terminal {
@@ -378,7 +378,7 @@ impl Dev {
         // Biased: a signal comes before anything else.
         tokio::select! {
             biased;
-            () = end.wanted() => {
+            () = signals.recv() => {
                 if terminal {
                     // The line editor is still waiting for a key and cannot reset the terminal, so
                     // reset it with `stty`.
@@ -403,7 +403,7 @@ impl StopSignals {
         ]))
     }
 
-    async fn wanted(&mut self) {
+    async fn recv(&mut self) {
         let [interrupt, terminate, hangup] = &mut self.0;
         tokio::select! {
             biased;
@@ -416,20 +416,20 @@ impl StopSignals {
 
 fn stop_all(dir: &Path) -> Result<usize, Failure> {
     let nodes = DevNode::all(dir)?;
-    let running: Vec<&DevNode> = nodes.iter().filter(|node| node.ask_to_stop()).collect();
+    let running: Vec<&DevNode> = nodes.iter().filter(|node| node.request_stop()).collect();
     for node in &running {
-        node.end("TERM")?;
+        node.terminate("TERM")?;
     }
     Ok(running.len())
 }
 
 /// Runs a command that only the dev prompt has, such as `:kill`, and returns its output.
 async fn run_prompt_command(dir: &Path, text: &str) -> Result<String, Failure> {
-    let (action, who) = text.split_once(' ').unwrap_or((text, ""));
-    let words = who.split([' ', ',']).filter(|word| !word.is_empty());
+    let (action, nodes) = text.split_once(' ').unwrap_or((text, ""));
+    let words = nodes.split([' ', ',']).filter(|word| !word.is_empty());
     let numbers: Result<Vec<u16>, String> = words.map(node_number).collect();
     let network = match (action, &numbers.map_err(Failure::usage)?[..]) {
-        ("heal", []) => DevNetwork::whole(dir)?,
+        ("heal", []) => DevNetwork::healed(dir)?,
         ("heal", _) => {
             return Err(Failure::usage(
                 ":heal takes no arguments; it heals all network partitions",
@@ -437,7 +437,7 @@ async fn run_prompt_command(dir: &Path, text: &str) -> Result<String, Failure> {
         }
         ("cut", numbers @ [_, ..]) => DevNetwork::cut(dir, numbers)?,
         (_, [number]) => {
-            DevNode::numbered(dir, *number)?.act(action).await?;
+            DevNode::by_number(dir, *number)?.run_action(action).await?;
             return Ok("ok".to_owned());
         }
         _ => return Err(Failure::usage("name one node, for example :kill n2")),

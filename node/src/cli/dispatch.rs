@@ -39,20 +39,20 @@ impl From<&Cli> for ConnectTarget {
 
 impl ConnectTarget {
     /// Returns these connection settings, overridden by the options given on one line of `quorate shell`.
-    pub(crate) fn overridden(&self, cli: &Cli, matches: &ArgMatches) -> Self {
-        let said = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+    pub(crate) fn with_overrides(&self, cli: &Cli, matches: &ArgMatches) -> Self {
+        let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
         let line = Self::from(cli);
         let mut target = self.clone();
-        if said("profile") {
+        if is_given("profile") {
             target.profile = line.profile;
         }
-        if said("address") {
+        if is_given("address") {
             target.nodes = line.nodes;
         }
-        if said("pin") {
+        if is_given("pin") {
             target.pin = line.pin;
         }
-        if said("timeout") {
+        if is_given("timeout") {
             target.timeout = line.timeout;
         }
         target
@@ -157,7 +157,7 @@ impl ClusterConnections {
         command: &Command,
         out: &mut Out,
     ) -> Result<u8, Failure> {
-        if let Some(failure) = manual::unknown(command) {
+        if let Some(failure) = manual::unknown_command(command) {
             return Err(failure);
         }
         let timeout = target.timeout;
@@ -174,21 +174,21 @@ impl ClusterConnections {
                 "this command is not available inside `quorate shell` or at the `dev` prompt",
             )),
         };
-        ended.map_err(|failure| advised(failure, command))
+        ended.map_err(|failure| with_status_advice(failure, command))
     }
 }
 
 /// If too few nodes answered, suggests `cluster status`, unless the message already tells which
 /// nodes are up, or that a bulk load is the cause.
-fn advised(mut failure: Failure, command: &Command) -> Failure {
+fn with_status_advice(mut failure: Failure, command: &Command) -> Failure {
     let status = matches!(
         command,
         Command::Cluster(
             ClusterCommand::Status(_) | ClusterCommand::Cluster(HealthCommand::Status(_))
         )
     );
-    let told = matches!(failure.cause, Some(Cause::NoMajority | Cause::BulkLoad));
-    if failure.code == ErrorCode::Unavailable && !told && !status {
+    let is_explained = matches!(failure.cause, Some(Cause::NoMajority | Cause::BulkLoad));
+    if failure.code == ErrorCode::Unavailable && !is_explained && !status {
         let program = quoting::program();
         failure.advice = Some(format!(
             "`{program} cluster status` shows which nodes are up"

@@ -77,6 +77,6 @@ impl From<io::Error> for Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        tools::body(error).into()
+        tools::error_body(error).into()
     }
 }

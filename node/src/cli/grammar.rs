@@ -13,8 +13,8 @@ use crate::cli::{
 };
 
 /// Headings in help texts.
-const CONNECTION: &str = "Connection";
-const GENERAL: &str = "General";
+const CONNECTION_HEADING: &str = "Connection";
+const GENERAL_HEADING: &str = "General";
 
 /// A leaderless, Dynamo-style key-value store: server, client and administration tool.
 #[derive(Debug, Parser)]
@@ -29,7 +29,7 @@ pub(crate) struct Cli {
         default_value_t,
         value_name = "FORMAT",
         env = "QUORATE_OUTPUT",
-        help_heading = GENERAL
+        help_heading = GENERAL_HEADING
     )]
     pub(crate) output: OutputFormat,
     /// Client profile: addresses and certificates.
@@ -38,7 +38,7 @@ pub(crate) struct Cli {
         value_name = "FILE",
         global = true,
         env = "QUORATE_PROFILE",
-        help_heading = CONNECTION
+        help_heading = CONNECTION_HEADING
     )]
     pub(crate) profile: Option<PathBuf>,
     /// Address of a node, instead of those in the profile; may be given several times.
@@ -47,7 +47,7 @@ pub(crate) struct Cli {
         long = "node",
         value_name = "HOST:PORT",
         global = true,
-        help_heading = CONNECTION,
+        help_heading = CONNECTION_HEADING,
         env = "QUORATE_NODE",
         value_delimiter = ','
     )]
@@ -57,7 +57,7 @@ pub(crate) struct Cli {
         long,
         global = true,
         env = "QUORATE_PIN",
-        help_heading = CONNECTION,
+        help_heading = CONNECTION_HEADING,
         value_parser = FalseyValueParser::new()
     )]
     pub(crate) pin: bool,
@@ -68,7 +68,7 @@ pub(crate) struct Cli {
         global = true,
         value_parser = parse_timeout,
         env = "QUORATE_TIMEOUT",
-        help_heading = CONNECTION
+        help_heading = CONNECTION_HEADING
     )]
     pub(crate) timeout: Option<Duration>,
     /// Log more details to stderr.
@@ -77,7 +77,7 @@ pub(crate) struct Cli {
         long,
         global = true,
         env = "QUORATE_VERBOSE",
-        help_heading = GENERAL,
+        help_heading = GENERAL_HEADING,
         value_parser = FalseyValueParser::new()
     )]
     pub(crate) verbose: bool,
@@ -111,11 +111,11 @@ pub(crate) enum ToolCommand {
     #[command(after_help = examples(&["shell", "--node 127.0.0.1:7401 --pin shell"]))]
     Shell,
     #[command(flatten)]
-    Manual(Manual),
+    Manual(ManualCommand),
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Manual {
+pub(crate) enum ManualCommand {
     /// Show an example of every command.
     #[command(after_help = examples(&["cheat"]))]
     Cheat,

@@ -11,7 +11,7 @@ mod serve;
 pub(super) mod texts;
 mod tls;
 
-use self::dev_options::Dev;
+use self::dev_options::DevArgs;
 use crate::cli::examples::examples;
 
 #[derive(Debug, clap::Subcommand)]
@@ -32,8 +32,8 @@ pub(crate) enum NodeCommand {
         "dev --detach",
         "dev --sites eu=3,us=3 --delay 40ms",
     ]))]
-    Dev(Dev),
+    Dev(DevArgs),
     /// Create and renew certificates, and create access tokens.
     #[command(subcommand)]
-    Tls(tls::Tls),
+    Tls(tls::TlsCommand),
 }

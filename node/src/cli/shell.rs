@@ -15,7 +15,7 @@ use serde_json::{json, value::RawValue};
 
 use self::{
     complete::LineCompleter,
-    prompt::{Interrupt, Prompt},
+    prompt::{OnCtrlC, Prompt},
 };
 use crate::cli::{
     bulk::BulkCommand,
@@ -25,7 +25,7 @@ use crate::cli::{
     grammar::{Cli, Command},
     help::manual,
     terminal::{
-        output::{Out, OutputFormat, fail, line, note},
+        output::{Out, OutputFormat, print_failure, line, note},
         quoting,
     },
 };
@@ -36,8 +36,8 @@ pub(crate) async fn run(
     format: OutputFormat,
 ) -> Result<(), Failure> {
     let mut shell = Shell::new(connections, format);
-    let words = LineCompleter::new(manual::grammar(), &[("exit", &[]), ("quit", &[])]);
-    let mut prompt = Prompt::start("quorate> ", Interrupt::Clears, words);
+    let completer = LineCompleter::new(manual::grammar(), &[("exit", &[]), ("quit", &[])]);
+    let mut prompt = Prompt::start("quorate> ", OnCtrlC::ClearLine, completer);
     if prompt.is_terminal() {
         note(
             "type any command without the leading `quorate`; use Tab to complete, `help` to list \
@@ -56,7 +56,7 @@ pub(crate) async fn run(
             tokio::select! {
                 biased;
                 _ = tokio::signal::ctrl_c() => note("interrupted"),
-                () = shell.run_typed(&text) => {}
+                () = shell.run_interactive(&text) => {}
             }
         }
     }
@@ -73,12 +73,12 @@ pub(crate) struct Shell {
 
 /// What a line of the shell asks for.
 enum ShellLine {
-    Nothing,
+    Empty,
     Help(String),
-    Run(Box<Parsed>),
+    Run(Box<ParsedCommand>),
 }
 
-struct Parsed {
+struct ParsedCommand {
     command: Command,
     target: ConnectTarget,
     format: OutputFormat,
@@ -102,16 +102,16 @@ impl Shell {
 
     /// Runs a command for a program that drives the shell, and returns its JSON. `None` for an empty line.
     async fn answer(&mut self, text: &[u8]) -> Option<Box<RawValue>> {
-        let mut out = Out::keeping();
+        let mut out = Out::capturing();
         let result = match self.parse(text) {
-            Ok(ShellLine::Nothing) => return None,
+            Ok(ShellLine::Empty) => return None,
             Ok(ShellLine::Help(help)) => Ok((json_text(json!({ "help": help })), 0)),
             Ok(ShellLine::Run(parsed)) => {
                 let target = &parsed.target;
                 let run = self
                     .connections
                     .execute_at(target, &parsed.command, &mut out);
-                Box::pin(run).await.map(|exit| (out.kept(), exit))
+                Box::pin(run).await.map(|exit| (out.into_captured(), exit))
             }
             Err(failure) => Err(failure),
         };
@@ -124,9 +124,9 @@ impl Shell {
     }
 
     /// Runs a command typed at the terminal, and prints its output.
-    pub(crate) async fn run_typed(&mut self, text: &[u8]) {
+    pub(crate) async fn run_interactive(&mut self, text: &[u8]) {
         let (result, format) = match self.parse(text) {
-            Ok(ShellLine::Nothing) => return,
+            Ok(ShellLine::Empty) => return,
             Ok(ShellLine::Help(help)) => (line(&help), self.format),
             Ok(ShellLine::Run(parsed)) => {
                 let mut out = Out::stdout(parsed.format);
@@ -139,7 +139,7 @@ impl Shell {
             Err(failure) => (Err(failure), self.format),
         };
         if let Err(failure) = result {
-            fail(&failure, format);
+            print_failure(&failure, format);
         }
     }
 
@@ -147,7 +147,7 @@ impl Shell {
         let words = quoting::split(text);
         let words = words.ok_or_else(|| Failure::usage("a quote is not closed"))?;
         let words = match &words[..] {
-            [] => return Ok(ShellLine::Nothing),
+            [] => return Ok(ShellLine::Empty),
             [first, rest @ ..] if quoting::is_program(first) => rest,
             all => all,
         };
@@ -165,10 +165,10 @@ impl Shell {
                 specify a file name";
             return Err(Failure::usage(message));
         }
-        let said = matches.value_source("output") == Some(clap::parser::ValueSource::CommandLine);
-        Ok(ShellLine::Run(Box::new(Parsed {
-            target: self.connections.target.overridden(&cli, &matches),
-            format: if said { cli.output } else { self.format },
+        let is_given = matches.value_source("output") == Some(clap::parser::ValueSource::CommandLine);
+        Ok(ShellLine::Run(Box::new(ParsedCommand {
+            target: self.connections.target.with_overrides(&cli, &matches),
+            format: if is_given { cli.output } else { self.format },
             command: cli.command,
         })))
     }

@@ -28,11 +28,11 @@ use quorate_core::{
     model::key::successor,
     storage::{BucketId, RecordKey, Table, Write},
 };
-use quorate_store::{Bounds, DiskEngine, DiskOptions, DiskReader, Engine as _, Persist};
+use quorate_store::{ScanBounds, DiskEngine, DiskOptions, DiskReader, Engine as _, Persist};
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
 
-type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
+type TrialResult<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// The allocator of a node.
 #[global_allocator]
@@ -40,13 +40,13 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const MIB: u64 = 1 << 20;
 /// A tiny SSTable holds about this many values of 2 KiB.
-const TINY_RECORDS: u64 = 4;
-const TINY_BYTES: u64 = 8 << 10;
+const TINY_TABLE_RECORDS: u64 = 4;
+const TINY_TABLE_BYTES: u64 = 8 << 10;
 /// The trial of a size ends when compactions have changed the last level this often, or after `TRIAL_MAX`.
 const DEEP_COMPACTIONS: usize = 3;
 const TRIAL_MAX: Duration = Duration::from_mins(1);
 
-fn main() -> Outcome {
+fn main() -> TrialResult {
     let mut arguments = env::args().skip(1).peekable();
     let engine = arguments.peek().and_then(|name| name.parse().ok());
     arguments.next_if(|_| engine.is_some());
@@ -55,8 +55,8 @@ fn main() -> Outcome {
         ..DiskOptions::default()
     };
     let trial = match arguments.next().as_deref() {
-        Some("tables") => tables,
-        Some("buckets") => buckets,
+        Some("tables") => many_tables_trial,
+        Some("buckets") => many_buckets_trial,
         Some("load") => load,
         _ => {
             return Err("usage: engine_trial [fjall|rocksdb] tables|buckets|load NUMBER...".into());
@@ -65,11 +65,11 @@ fn main() -> Outcome {
     arguments.try_for_each(|number| trial(options, number.parse::<u64>()?.max(1)))
 }
 
-fn tables(options: DiskOptions, count: u64) -> Outcome {
+fn many_tables_trial(options: DiskOptions, count: u64) -> TrialResult {
     let dir = tempfile::tempdir()?;
     let options = DiskOptions {
-        table_bytes: TINY_BYTES,
-        memtable_bytes_max: TINY_BYTES,
+        table_bytes: TINY_TABLE_BYTES,
+        memtable_bytes_max: TINY_TABLE_BYTES,
         whole_compaction_bytes_max: u64::MAX,
         ..options
     };
@@ -77,11 +77,11 @@ fn tables(options: DiskOptions, count: u64) -> Outcome {
     let reader = engine.reader();
     let mut random = Pcg64Mcg::new(1);
     engine.commit(
-        &records(&mut random, count * TINY_RECORDS, 1, 2_048),
+        &random_puts(&mut random, count * TINY_TABLE_RECORDS, 1, 2_048),
         Persist::Now,
     )?;
     reader.compact(1);
-    while reader.compaction().fulfilled == 0 {
+    while reader.compaction().completed_request == 0 {
         thread::sleep(Duration::from_millis(50));
     }
     let began = Instant::now();
@@ -92,8 +92,8 @@ fn tables(options: DiskOptions, count: u64) -> Outcome {
         thread::sleep(Duration::from_millis(8));
         let now = reader.statistics().tables_by_level.pop();
         deep += usize::from(std::mem::replace(&mut last_level, now) != now);
-        let goes_on = deep < DEEP_COMPACTIONS && began.elapsed() < TRIAL_MAX;
-        goes_on.then(|| records(&mut random, 1, 1, 2_048))
+        let continues = deep < DEEP_COMPACTIONS && began.elapsed() < TRIAL_MAX;
+        continues.then(|| random_puts(&mut random, 1, 1, 2_048))
     });
     write_and_read(&mut engine, batches)?;
     drop((engine, reader));
@@ -103,7 +103,7 @@ fn tables(options: DiskOptions, count: u64) -> Outcome {
     Ok(())
 }
 
-fn load(options: DiskOptions, mib: u64) -> Outcome {
+fn load(options: DiskOptions, mib: u64) -> TrialResult {
     let dir = tempfile::tempdir()?;
     let options = DiskOptions {
         memtable_bytes_max: 32 * MIB,
@@ -111,7 +111,7 @@ fn load(options: DiskOptions, mib: u64) -> Outcome {
     };
     let (mut engine, _) = DiskEngine::open(dir.path(), options)?;
     let mut random = Pcg64Mcg::new(1);
-    let batches = (0..mib * 4).map(|_| records(&mut random, 256, 1, 1_024));
+    let batches = (0..mib * 4).map(|_| random_puts(&mut random, 256, 1, 1_024));
     let (loaded, took) = timed(|| write_and_read(&mut engine, batches));
     loaded?;
     println!("  loading takes {took}");
@@ -128,18 +128,18 @@ fn load(options: DiskOptions, mib: u64) -> Outcome {
     Ok(())
 }
 
-fn buckets(options: DiskOptions, count: u64) -> Outcome {
+fn many_buckets_trial(options: DiskOptions, count: u64) -> TrialResult {
     let dir = tempfile::tempdir()?;
     let (mut engine, _) = DiskEngine::open(dir.path(), options)?;
     let mut random = Pcg64Mcg::new(1);
     for _ in 0..200 {
-        engine.commit(&records(&mut random, 1_000, count, 200), Persist::Later)?;
+        engine.commit(&random_puts(&mut random, 1_000, count, 200), Persist::Later)?;
     }
     for (only, items_max) in [(None, 256), (None, 4_096), (Some(BucketId(0)), 256)] {
-        let bounds = Bounds {
+        let bounds = ScanBounds {
             items_max,
-            only,
-            ..Bounds::everything()
+            only_bucket: only,
+            ..ScanBounds::whole_table()
         };
         let (found, took) = timed(|| scan(&engine.reader(), bounds));
         let which = only.map_or("all", |_| "one");
@@ -151,7 +151,7 @@ fn buckets(options: DiskOptions, count: u64) -> Outcome {
     Ok(())
 }
 
-fn scan(reader: &DiskReader, mut bounds: Bounds) -> Outcome<usize> {
+fn scan(reader: &DiskReader, mut bounds: ScanBounds) -> TrialResult<usize> {
     let mut found = 0;
     loop {
         let page = reader.scan(Table::Objects, &bounds)?;
@@ -167,11 +167,11 @@ fn scan(reader: &DiskReader, mut bounds: Bounds) -> Outcome<usize> {
 fn write_and_read(
     engine: &mut DiskEngine,
     mut batches: impl Iterator<Item = Vec<Write>> + Send,
-) -> Outcome {
+) -> TrialResult {
     let reader = engine.reader();
     thread::scope(|scope| {
-        let writer = scope.spawn(|| -> Outcome<Took> {
-            let mut worst = Took::default();
+        let writer = scope.spawn(|| -> TrialResult<WallAndCpuTime> {
+            let mut worst = WallAndCpuTime::default();
             // Making a batch is timed too, because it may wait for the same locks.
             while let (Some(done), took) =
                 timed(|| Some(engine.commit(&batches.next()?, Persist::Later)))
@@ -181,7 +181,7 @@ fn write_and_read(
             }
             Ok(worst)
         });
-        let mut read = Took::default();
+        let mut read = WallAndCpuTime::default();
         let mut random = Pcg64Mcg::new(7);
         while !writer.is_finished() {
             let key = RecordKey::first(random.next_u64()).store_key();
@@ -199,7 +199,7 @@ fn write_and_read(
 }
 
 /// Returns puts with random tokens, whose values do not compress.
-fn records(random: &mut Pcg64Mcg, count: u64, buckets: u64, value_bytes: usize) -> Vec<Write> {
+fn random_puts(random: &mut Pcg64Mcg, count: u64, buckets: u64, value_bytes: usize) -> Vec<Write> {
     let put = |_| {
         let token = random.next_u64();
         let name = format!("key-{}", token >> 32);
@@ -215,12 +215,12 @@ fn records(random: &mut Pcg64Mcg, count: u64, buckets: u64, value_bytes: usize) 
 }
 
 #[derive(Clone, Copy, Default)]
-struct Took {
+struct WallAndCpuTime {
     wall: Duration,
     cpu_ms: u64,
 }
 
-impl Took {
+impl WallAndCpuTime {
     fn longest(self, other: Self) -> Self {
         Self {
             wall: self.wall.max(other.wall),
@@ -229,7 +229,7 @@ impl Took {
     }
 }
 
-impl fmt::Display for Took {
+impl fmt::Display for WallAndCpuTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -240,13 +240,13 @@ impl fmt::Display for Took {
     }
 }
 
-fn timed<T>(work: impl FnOnce() -> T) -> (T, Took) {
+fn timed<T>(work: impl FnOnce() -> T) -> (T, WallAndCpuTime) {
     let cpu_before = cpu_ms();
     let began = Instant::now();
     let result = work();
     let wall = began.elapsed();
     let cpu_ms = cpu_ms().saturating_sub(cpu_before);
-    (result, Took { wall, cpu_ms })
+    (result, WallAndCpuTime { wall, cpu_ms })
 }
 
 /// Returns the user and system time of this process, which Linux counts in steps of 10 ms.

@@ -13,11 +13,11 @@ use std::{
 
 use crate::{
     engine::{CommitError, Engine},
-    worker::{Durability, GROUP_BYTES_MAX, GROUP_COMMANDS_MAX, Worker},
+    worker::{Durability, GROUP_BYTES_MAX, GROUP_COMMANDS_MAX, CommitWorker},
 };
 
 /// The longest time between two syncs of the mark file, which holds the number of the last durable commit.
-const MARK_INTERVAL: Duration = Duration::from_millis(100);
+const MARKER_SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Executes commands until every sender is dropped, then makes everything durable.
 ///
@@ -28,13 +28,13 @@ const MARK_INTERVAL: Duration = Duration::from_millis(100);
 /// completes as failed; the loop still runs until all senders are dropped, and then returns the
 /// failure.
 pub fn run<E: Engine>(
-    worker: &mut Worker<E>,
+    worker: &mut CommitWorker<E>,
     commands: &Receiver<Vec<Command>>,
     mut sink: impl FnMut(Vec<Completion>),
 ) -> Result<(), CommitError> {
-    let every = match worker.durability() {
+    let interval = match worker.durability() {
         Durability::Interval { ms } => Duration::from_millis(ms),
-        Durability::Sync => MARK_INTERVAL,
+        Durability::Sync => MARKER_SYNC_INTERVAL,
     };
     let mut flushed_at = Instant::now();
     let mut dirty = false;
@@ -44,7 +44,7 @@ pub fn run<E: Engine>(
         let received = if !waiting.is_empty() {
             Ok(Vec::new())
         } else if dirty {
-            commands.recv_timeout(every.saturating_sub(flushed_at.elapsed()))
+            commands.recv_timeout(interval.saturating_sub(flushed_at.elapsed()))
         } else {
             commands.recv().map_err(RecvTimeoutError::from)
         };
@@ -61,7 +61,7 @@ pub fn run<E: Engine>(
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return worker.flush(),
         }
-        if every <= flushed_at.elapsed() {
+        if interval <= flushed_at.elapsed() {
             // The worker remembers a failure, and reports it with the next completions.
             let _ = worker.flush();
             dirty = false;
@@ -72,7 +72,7 @@ pub fn run<E: Engine>(
 /// Returns how many of the waiting commands go into the next group commit.
 fn group_len(waiting: &VecDeque<Command>) -> usize {
     let mut bytes = 0;
-    let has_room = |command: &&Command| {
+    let has_capacity = |command: &&Command| {
         let before = bytes;
         bytes += command.bytes();
         before < GROUP_BYTES_MAX
@@ -80,7 +80,7 @@ fn group_len(waiting: &VecDeque<Command>) -> usize {
     waiting
         .iter()
         .take(GROUP_COMMANDS_MAX)
-        .take_while(has_room)
+        .take_while(has_capacity)
         .count()
 }
 
@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn what_waits_is_cut_into_groups_and_made_durable_at_the_end() {
         let durability = Durability::Interval { ms: 3_600_000 };
-        let mut worker = Worker::new(MemoryEngine::new(), durability);
+        let mut worker = CommitWorker::new(MemoryEngine::new(), durability);
         let (sender, receiver) = sync_channel(9_000);
         for ticket in 0..9_000 {
             sender.send(vec![put(ticket)]).unwrap();
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn after_a_failure_every_command_still_gets_its_completion() {
-        let mut worker = Worker::new(MemoryEngine::new(), Durability::Sync);
+        let mut worker = CommitWorker::new(MemoryEngine::new(), Durability::Sync);
         worker.engine_mut().fail_next_sync();
         let (sender, receiver) = sync_channel(9_000);
         for ticket in 0..9_000 {

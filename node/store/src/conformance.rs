@@ -8,7 +8,7 @@ pub(crate) mod support;
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_core::{
-    model::versions::{Context, Coordinated, Minter, OpId, Retry, VersionWrite, coordinate},
+    model::versions::{Context, ApplyOutcome, Minter, OpId, RetryStatus, VersionWrite, coordinate},
     storage::{
         BucketId, Command, Completion, RecordKey, Table, Ticket, Unreadable, Write,
         format::{self, Record},
@@ -17,23 +17,23 @@ use quorate_core::{
 };
 
 use crate::{
-    engine::{Bounds, CommitError, Engine, Page, Persist},
+    engine::{ScanBounds, CommitError, Engine, Page, Persist},
     memory::MemoryEngine,
     options::EngineKind,
-    worker::{Durability, Worker},
+    worker::{Durability, CommitWorker},
 };
 
 /// An engine that can be stopped and started.
-trait Subject {
+trait EngineUnderTest {
     fn engine(&mut self) -> &mut dyn Engine;
     /// Kills the engine, as `kill -9` does, and opens it again.
     fn reopen(&mut self);
 }
 
 #[derive(Default)]
-struct Memory(MemoryEngine);
+struct MemoryFixture(MemoryEngine);
 
-impl Subject for Memory {
+impl EngineUnderTest for MemoryFixture {
     fn engine(&mut self) -> &mut dyn Engine {
         &mut self.0
     }
@@ -41,17 +41,17 @@ impl Subject for Memory {
     fn reopen(&mut self) {
         self.0.kill();
         let opened = self.0.reopen();
-        assert_eq!(opened.amnesia, None);
+        assert_eq!(opened.lost_writes, None);
     }
 }
 
-struct Disk {
+struct DiskFixture {
     kind: EngineKind,
     dir: tempfile::TempDir,
     engine: Option<crate::DiskEngine>,
 }
 
-impl Disk {
+impl DiskFixture {
     fn new(kind: EngineKind) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut subject = Self {
@@ -64,7 +64,7 @@ impl Disk {
     }
 }
 
-impl Subject for Disk {
+impl EngineUnderTest for DiskFixture {
     fn engine(&mut self) -> &mut dyn Engine {
         self.engine.as_mut().unwrap()
     }
@@ -77,7 +77,7 @@ impl Subject for Disk {
             ..Default::default()
         };
         let (engine, opened) = crate::DiskEngine::open(self.dir.path(), options).unwrap();
-        assert_eq!((opened.amnesia, opened.refused), (None, None));
+        assert_eq!((opened.lost_writes, opened.quarantined), (None, None));
         self.engine = Some(engine);
     }
 }
@@ -101,8 +101,8 @@ fn delete(table: Table, key: &str) -> Write {
     }
 }
 
-fn bounds(start: &str, end: &str, items_max: usize, bytes_max: usize) -> Bounds {
-    Bounds::new(bytes(start), bytes(end), items_max, bytes_max)
+fn bounds(start: &str, end: &str, items_max: usize, bytes_max: usize) -> ScanBounds {
+    ScanBounds::new(bytes(start), bytes(end), items_max, bytes_max)
 }
 
 fn keys(page: &Page) -> Vec<&str> {
@@ -112,7 +112,7 @@ fn keys(page: &Page) -> Vec<&str> {
         .collect()
 }
 
-fn what_was_written_is_read_also_after_a_kill(subject: &mut dyn Subject) {
+fn what_was_written_is_read_also_after_a_kill(subject: &mut dyn EngineUnderTest) {
     for (round, persist) in [Persist::Now, Persist::Later].into_iter().enumerate() {
         let key = format!("key{round}");
         let writes = [put(Table::Objects, &key, "a"), put(Table::Meta, &key, "b")];
@@ -132,14 +132,14 @@ fn what_was_written_is_read_also_after_a_kill(subject: &mut dyn Subject) {
     }
 }
 
-fn tables_do_not_see_each_other(subject: &mut dyn Subject) {
+fn tables_do_not_see_each_other(subject: &mut dyn EngineUnderTest) {
     let engine = subject.engine();
     engine
         .commit(&[put(Table::Objects, "key", "a")], Persist::Now)
         .unwrap();
     assert_eq!(engine.get(Table::Meta, b"key"), Ok(None));
     assert_eq!(
-        engine.scan(Table::Meta, &Bounds::everything()),
+        engine.scan(Table::Meta, &ScanBounds::whole_table()),
         Ok(Page::default())
     );
     engine
@@ -148,7 +148,7 @@ fn tables_do_not_see_each_other(subject: &mut dyn Subject) {
     assert_eq!(engine.get(Table::Objects, b"key"), Ok(Some(bytes("a"))));
 }
 
-fn within_a_batch_the_last_write_of_a_key_wins(subject: &mut dyn Subject) {
+fn within_a_batch_the_last_write_of_a_key_wins(subject: &mut dyn EngineUnderTest) {
     let writes = [
         put(Table::Objects, "a", "1"),
         delete(Table::Objects, "a"),
@@ -168,12 +168,12 @@ fn within_a_batch_the_last_write_of_a_key_wins(subject: &mut dyn Subject) {
     }
 }
 
-fn scans_are_ordered_and_keep_their_bounds(subject: &mut dyn Subject) {
+fn scans_are_ordered_and_keep_their_bounds(subject: &mut dyn EngineUnderTest) {
     let engine = subject.engine();
     let writes = ["b", "a", "ab", "c", "\u{7f}", "aa"].map(|key| put(Table::Objects, key, "12"));
     engine.commit(&writes, Persist::Now).unwrap();
     let scan = |bounds| engine.scan(Table::Objects, &bounds).unwrap();
-    let all = scan(Bounds::everything());
+    let all = scan(ScanBounds::whole_table());
     assert_eq!(
         (keys(&all), all.more),
         (vec!["a", "aa", "ab", "b", "c", "\u{7f}"], false)
@@ -197,7 +197,7 @@ fn scans_are_ordered_and_keep_their_bounds(subject: &mut dyn Subject) {
     }
 }
 
-fn a_deleted_key_is_absent_also_after_a_kill(subject: &mut dyn Subject) {
+fn a_deleted_key_is_absent_also_after_a_kill(subject: &mut dyn EngineUnderTest) {
     subject
         .engine()
         .commit(&[put(Table::Objects, "key", "a")], Persist::Now)
@@ -209,13 +209,13 @@ fn a_deleted_key_is_absent_also_after_a_kill(subject: &mut dyn Subject) {
     subject.engine().commit(&gone, Persist::Now).unwrap();
     for _ in 0..2 {
         assert_eq!(subject.engine().get(Table::Objects, b"key"), Ok(None));
-        let page = subject.engine().scan(Table::Objects, &Bounds::everything());
+        let page = subject.engine().scan(Table::Objects, &ScanBounds::whole_table());
         assert_eq!(page, Ok(Page::default()));
         subject.reopen();
     }
 }
 
-fn large_values_and_keys_come_back_whole(subject: &mut dyn Subject) {
+fn large_values_and_keys_come_back_whole(subject: &mut dyn EngineUnderTest) {
     let key = Bytes::from(vec![b'k'; 5000]);
     let value: Bytes = (0..3_000_000u32)
         .map(|n| (n.wrapping_mul(n) / 7).to_le_bytes()[1])
@@ -235,9 +235,9 @@ fn large_values_and_keys_come_back_whole(subject: &mut dyn Subject) {
     }
 }
 
-fn a_worker_serves_a_group_of_commands(subject: &mut dyn Subject) {
-    let mut worker = Worker::new(
-        Failing {
+fn a_worker_serves_a_group_of_commands(subject: &mut dyn EngineUnderTest) {
+    let mut worker = CommitWorker::new(
+        FailingEngine {
             engine: subject,
             commits: 1,
         },
@@ -280,17 +280,17 @@ fn a_worker_serves_a_group_of_commands(subject: &mut dyn Subject) {
 }
 
 /// An engine wrapper that fails every commit after the first `commits`.
-struct Failing<'a> {
-    engine: &'a mut dyn Subject,
+struct FailingEngine<'a> {
+    engine: &'a mut dyn EngineUnderTest,
     commits: usize,
 }
 
-impl Engine for Failing<'_> {
+impl Engine for FailingEngine<'_> {
     fn get(&self, _: Table, _: &[u8]) -> Result<Option<Bytes>, Unreadable> {
         Ok(Some(bytes("b")))
     }
 
-    fn scan(&self, _: Table, _: &Bounds) -> Result<Page, Unreadable> {
+    fn scan(&self, _: Table, _: &ScanBounds) -> Result<Page, Unreadable> {
         Ok(Page::default())
     }
 
@@ -311,7 +311,7 @@ impl Engine for Failing<'_> {
     }
 }
 
-fn a_record_is_read_and_scanned_with_its_pieces(subject: &mut dyn Subject) {
+fn a_record_is_read_and_scanned_with_its_pieces(subject: &mut dyn EngineUnderTest) {
     let write = VersionWrite {
         op: OpId {
             principal: 1,
@@ -323,19 +323,19 @@ fn a_record_is_read_and_scanned_with_its_pieces(subject: &mut dyn Subject) {
         written_at_ms: 1,
         expires_at_ms: None,
         stamp: None,
-        retry: Retry::No,
+        retry: RetryStatus::No,
         sent_ms: None,
         now_ms: 1,
         content_type: None,
     };
     let mut minter = Minter::new(quorate_ring::NodeUuid::new(1), 1, 9);
-    let Coordinated::Minted { version_set, .. } = coordinate(None, &mut minter, write) else {
+    let ApplyOutcome::Minted { version_set, .. } = coordinate(None, &mut minter, write) else {
         panic!("a first write is applied");
     };
     let record = format::encode(&RecordKey::first(0), &Record::of(version_set));
     let engine = subject.engine();
     for key in ["a", "b"] {
-        let writes = pieces::writes(bytes(key), Some(&record), [&[][..]].into_iter());
+        let writes = pieces::record_writes(bytes(key), Some(&record), [&[][..]].into_iter());
         engine.commit(&writes, Persist::Now).unwrap();
     }
     assert_eq!(engine.get(Table::Objects, b"a"), Ok(Some(record.clone())));
@@ -354,7 +354,7 @@ fn a_record_is_read_and_scanned_with_its_pieces(subject: &mut dyn Subject) {
         .unwrap();
     let head = engine.get(Table::Objects, b"a").unwrap().unwrap();
     assert!(head.len() < 200 && record.starts_with(&head));
-    let page = engine.scan(Table::Objects, &Bounds::everything()).unwrap();
+    let page = engine.scan(Table::Objects, &ScanBounds::whole_table()).unwrap();
     assert_eq!(page.items, [(bytes("a"), head), (bytes("b"), record)]);
 }
 
@@ -385,11 +385,11 @@ conformance! {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum EngineOp {
     Commit(Vec<Write>, Persist),
     Flush,
     Read(Table, Bytes),
-    Scan(Table, Bounds),
+    Scan(Table, ScanBounds),
     Reopen,
 }
 
@@ -426,39 +426,39 @@ fn any_write() -> impl Strategy<Value = Write> {
     ]
 }
 
-fn any_step() -> impl Strategy<Value = Step> {
+fn any_step() -> impl Strategy<Value = EngineOp> {
     let end = prop_oneof![Just(Bytes::new()), any_key()];
     let start = prop_oneof![Just(Bytes::new()), any_key()];
     let only = proptest::option::weighted(0.3, any_bucket());
     let bounds = (start, end, 0..9usize, 0..200usize, any::<bool>(), only);
-    let bounds = bounds.prop_map(|(start, end, items_max, bytes_max, reverse, only)| Bounds {
-        only,
+    let bounds = bounds.prop_map(|(start, end, items_max, bytes_max, reverse, only)| ScanBounds {
+        only_bucket: only,
         reverse,
-        ..Bounds::new(start, end, items_max, bytes_max)
+        ..ScanBounds::new(start, end, items_max, bytes_max)
     });
     let persist = prop_oneof![Just(Persist::Now), Just(Persist::Later)];
     prop_oneof![
         10 => (proptest::collection::vec(any_write(), 1..6), persist)
-            .prop_map(|(writes, persist)| Step::Commit(writes, persist)),
-        1 => Just(Step::Flush),
-        5 => (any_table(), any_key()).prop_map(|(table, key)| Step::Read(table, key)),
-        5 => (any_table(), bounds).prop_map(|(table, bounds)| Step::Scan(table, bounds)),
-        1 => Just(Step::Reopen),
+            .prop_map(|(writes, persist)| EngineOp::Commit(writes, persist)),
+        1 => Just(EngineOp::Flush),
+        5 => (any_table(), any_key()).prop_map(|(table, key)| EngineOp::Read(table, key)),
+        5 => (any_table(), bounds).prop_map(|(table, bounds)| EngineOp::Scan(table, bounds)),
+        1 => Just(EngineOp::Reopen),
     ]
 }
 
 /// Performs a step and returns everything that can be observed of it.
-fn perform(subject: &mut dyn Subject, step: &Step) -> String {
+fn perform(subject: &mut dyn EngineUnderTest, step: &EngineOp) -> String {
     let engine = subject.engine();
     match step {
-        Step::Commit(writes, persist) => format!("{:?}", engine.commit(writes, *persist)),
-        Step::Flush => format!("{:?}", engine.flush()),
-        Step::Read(table, key) => format!("{:?}", engine.get(*table, key)),
-        Step::Scan(table, bounds) => format!("{:?}", engine.scan(*table, bounds)),
-        Step::Reopen => {
+        EngineOp::Commit(writes, persist) => format!("{:?}", engine.commit(writes, *persist)),
+        EngineOp::Flush => format!("{:?}", engine.flush()),
+        EngineOp::Read(table, key) => format!("{:?}", engine.get(*table, key)),
+        EngineOp::Scan(table, bounds) => format!("{:?}", engine.scan(*table, bounds)),
+        EngineOp::Reopen => {
             subject.reopen();
             let engine = subject.engine();
-            let pages = Table::ALL.map(|table| engine.scan(table, &Bounds::everything()));
+            let pages = Table::ALL.map(|table| engine.scan(table, &ScanBounds::whole_table()));
             format!("{pages:?}")
         }
     }
@@ -469,10 +469,10 @@ proptest! {
 
     #[test]
     fn all_engines_answer_alike(steps in proptest::collection::vec(any_step(), 1..60)) {
-        for kind in EngineKind::ALL.into_iter().filter(|kind| kind.is_built()) {
-            let mut memory = Memory::default();
-            let mut disk = Disk::new(kind);
-            for step in steps.iter().chain([&Step::Reopen]) {
+        for kind in EngineKind::ALL.into_iter().filter(|kind| kind.is_compiled_in()) {
+            let mut memory = MemoryFixture::default();
+            let mut disk = DiskFixture::new(kind);
+            for step in steps.iter().chain([&EngineOp::Reopen]) {
                 prop_assert_eq!(perform(&mut memory, step), perform(&mut disk, step), "{}: {:?}", kind, step);
             }
         }
@@ -489,28 +489,28 @@ proptest! {
     ) {
         let mut engine = MemoryEngine::new();
         let page = |engine: &MemoryEngine| {
-            format!("{:?}", Table::ALL.map(|table| engine.scan(table, &Bounds::everything())))
+            format!("{:?}", Table::ALL.map(|table| engine.scan(table, &ScanBounds::whole_table())))
         };
         let mut allowed = vec![page(&engine)];
         for step in &steps {
-            perform(&mut Borrowed(&mut engine), step);
+            perform(&mut BorrowedEngine(&mut engine), step);
             match step {
-                Step::Commit(_, Persist::Later) => {}
-                Step::Commit(_, Persist::Now) | Step::Flush => allowed.clear(),
-                Step::Read(..) | Step::Scan(..) | Step::Reopen => continue,
+                EngineOp::Commit(_, Persist::Later) => {}
+                EngineOp::Commit(_, Persist::Now) | EngineOp::Flush => allowed.clear(),
+                EngineOp::Read(..) | EngineOp::Scan(..) | EngineOp::Reopen => continue,
             }
             allowed.push(page(&engine));
         }
         let mut rng = rand_pcg::Pcg64Mcg::new(u128::from(seed));
         engine.crash(&mut rng);
-        prop_assert_eq!(engine.reopen().amnesia, None);
+        prop_assert_eq!(engine.reopen().lost_writes, None);
         prop_assert!(allowed.contains(&page(&engine)));
     }
 }
 
-struct Borrowed<'a>(&'a mut MemoryEngine);
+struct BorrowedEngine<'a>(&'a mut MemoryEngine);
 
-impl Subject for Borrowed<'_> {
+impl EngineUnderTest for BorrowedEngine<'_> {
     fn engine(&mut self) -> &mut dyn Engine {
         self.0
     }

@@ -45,9 +45,9 @@ const FORMAT_V1: u32 = 3;
 const OLDEST_FORMAT: u32 = 4;
 
 const FORMAT_PREFIX: &str = "quorate store ";
-const REPAIRED: &str = "engine.repaired";
+const REPAIRED_DIR: &str = "engine.repaired";
 /// How the names in a data directory begin.
-const OWN_FILES: &[&str] = &[
+const OWN_FILE_PREFIXES: &[&str] = &[
     ".gitignore",
     ".tmp",
     "FORMAT",
@@ -78,7 +78,7 @@ pub enum OpenError {
          start a new cluster on empty directories, then run `quorate restore`",
         dir.display()
 )]
-    Older {
+    FormatTooOld {
         /// The path of the data directory.
         dir: PathBuf,
     },
@@ -93,7 +93,7 @@ pub enum OpenError {
         "the data directory {} has format {found}, but this version reads up to {FORMAT}",
         dir.display()
     )]
-    Newer {
+    FormatTooNew {
         /// The path of the data directory.
         dir: PathBuf,
         /// The format version that the directory's FORMAT file names.
@@ -106,7 +106,7 @@ pub enum OpenError {
          directory",
         dir.display()
     )]
-    OtherEngine {
+    EngineMismatch {
         /// The path of the data directory.
         dir: PathBuf,
         /// The engine that the directory records.
@@ -128,7 +128,7 @@ pub enum OpenError {
     },
     /// The directory has engine files, but no readable FORMAT file.
     #[error("{} is not a valid data directory: {reason}", dir.display())]
-    Foreign {
+    NotDataDirectory {
         /// The path of the data directory.
         dir: PathBuf,
         /// Why the directory's format could not be determined.
@@ -163,13 +163,13 @@ impl OpenError {
 
 /// A locked data directory. Dropping it releases the lock.
 #[derive(Debug)]
-pub(super) struct Directory {
+pub(super) struct DataDirectory {
     path: PathBuf,
     kind: EngineKind,
     _lock: File,
 }
 
-impl Directory {
+impl DataDirectory {
     /// Creates the directory if necessary, locks it, and checks its format and engine.
     pub(super) fn open(path: &Path, options: DiskOptions) -> Result<Self, OpenError> {
         let io = |error: io::Error| OpenError::io(path, &error);
@@ -215,33 +215,33 @@ impl Directory {
         self.kind
     }
 
-    pub(super) fn engine(&self) -> PathBuf {
+    pub(super) fn engine_path(&self) -> PathBuf {
         self.path.join("engine")
     }
 
-    pub(super) fn drafts(&self) -> PathBuf {
+    pub(super) fn drafts_path(&self) -> PathBuf {
         self.path.join("drafts")
     }
 
     pub(super) fn remove_drafts(&self) -> io::Result<()> {
-        remove_folder(&self.drafts())
+        remove_folder(&self.drafts_path())
     }
 
-    /// Replaces the closed engine by the one in [`drafts`](Self::drafts). If the process dies after the first
+    /// Replaces the closed engine by the one in [`drafts_path`](Self::drafts_path). If the process dies after the first
     /// rename, the next one completes the replacement.
     #[cfg(feature = "rocksdb")]
     pub(super) fn replace_engine_by_draft(&self) -> io::Result<()> {
-        File::open(self.drafts())?.sync_all()?;
-        fs::rename(self.drafts(), self.path.join(REPAIRED))?;
+        File::open(self.drafts_path())?.sync_all()?;
+        fs::rename(self.drafts_path(), self.path.join(REPAIRED_DIR))?;
         self.finish_replacing_engine()
     }
 
     fn finish_replacing_engine(&self) -> io::Result<()> {
-        let repaired = self.path.join(REPAIRED);
+        let repaired = self.path.join(REPAIRED_DIR);
         if repaired.try_exists()? {
             self.sync()?;
-            remove_folder(&self.engine())?;
-            fs::rename(repaired, self.engine())?;
+            remove_folder(&self.engine_path())?;
+            fs::rename(repaired, self.engine_path())?;
             self.sync()?;
         }
         Ok(())
@@ -250,16 +250,16 @@ impl Directory {
     /// Links a corrupt SSTable to `engine.damaged-N`, and returns that path. An empty file stands for an
     /// SSTable that is missing or cannot be linked.
     pub(super) fn keep_corrupt_table(&self, table: &Path) -> io::Result<PathBuf> {
-        let kept = self.unused("engine.damaged-");
-        fs::hard_link(table, &kept).or_else(|_| File::create_new(&kept).map(drop))?;
-        Ok(kept)
+        let saved_as = self.unused_path("engine.damaged-");
+        fs::hard_link(table, &saved_as).or_else(|_| File::create_new(&saved_as).map(drop))?;
+        Ok(saved_as)
     }
 
-    pub(super) fn meta_copy(&self) -> PathBuf {
+    pub(super) fn meta_copy_path(&self) -> PathBuf {
         self.path.join("engine.meta")
     }
 
-    pub(super) fn mark(&self) -> PathBuf {
+    pub(super) fn marker_path(&self) -> PathBuf {
         self.path.join("mark")
     }
 
@@ -269,14 +269,14 @@ impl Directory {
 
     /// Moves the engine's files aside, to `engine.refused-N`, and returns their new path.
     pub(super) fn quarantine_engine(&self) -> io::Result<PathBuf> {
-        let quarantined = self.unused(QUARANTINED);
-        fs::rename(self.engine(), &quarantined)?;
+        let quarantined = self.unused_path(QUARANTINED_PREFIX);
+        fs::rename(self.engine_path(), &quarantined)?;
         self.sync()?;
         Ok(quarantined)
     }
 
     /// The first unused path with this prefix and a number.
-    pub(super) fn unused(&self, prefix: &str) -> PathBuf {
+    pub(super) fn unused_path(&self, prefix: &str) -> PathBuf {
         let mut number = 1u32;
         loop {
             let path = self.path.join(format!("{prefix}{number}"));
@@ -336,17 +336,17 @@ impl EngineKind {
 }
 
 /// The name of a quarantined engine, without its number.
-const QUARANTINED: &str = "engine.refused-";
+const QUARANTINED_PREFIX: &str = "engine.refused-";
 
 /// True if `path` is an `engine.refused-N`.
 pub(super) fn is_quarantined(path: &Path) -> bool {
     path.file_name()
-        .and_then(|name| name.to_str()?.strip_prefix(QUARANTINED))
+        .and_then(|name| name.to_str()?.strip_prefix(QUARANTINED_PREFIX))
         .is_some_and(|number| number.parse::<u32>().is_ok())
 }
 
 /// Returns the path of the file in which an adapter reports corruption to the next start.
-pub(super) fn corruption_report(dir: &Path) -> PathBuf {
+pub(super) fn corruption_report_path(dir: &Path) -> PathBuf {
     dir.join("engine/CORRUPT")
 }
 
@@ -381,19 +381,19 @@ fn choose_engine(
     let dir = dir.to_owned();
     let engine = found.or(options.engine).unwrap_or(options.default_engine);
     match options.engine {
-        Some(requested) if requested != engine => Err(OpenError::OtherEngine {
+        Some(requested) if requested != engine => Err(OpenError::EngineMismatch {
             dir,
             found: engine,
             requested,
         }),
-        Some(_) | None if engine.is_built() => Ok(engine),
+        Some(_) | None if engine.is_compiled_in() => Ok(engine),
         Some(_) | None => Err(OpenError::MissingEngine { dir, engine }),
     }
 }
 
 fn read_format(dir: &Path) -> Result<Option<EngineKind>, OpenError> {
     let path = dir.join("FORMAT");
-    let foreign = |reason: &str| OpenError::Foreign {
+    let foreign = |reason: &str| OpenError::NotDataDirectory {
         dir: dir.to_owned(),
         reason: reason.to_owned(),
     };
@@ -423,9 +423,9 @@ fn read_format(dir: &Path) -> Result<Option<EngineKind>, OpenError> {
             .parse()
             .map(Some)
             .map_err(|_| foreign("its FORMAT file names an unknown engine")),
-        Some(found) if found > FORMAT => Err(OpenError::Newer { dir, found }),
+        Some(found) if found > FORMAT => Err(OpenError::FormatTooNew { dir, found }),
         Some(FORMAT_V1) => Err(OpenError::NotFinalized { dir }),
-        Some(_) => Err(OpenError::Older { dir }),
+        Some(_) => Err(OpenError::FormatTooOld { dir }),
         None => Err(foreign("its FORMAT file is invalid")),
     }
 }
@@ -441,7 +441,7 @@ fn make_private(path: &Path) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name();
         let name = name.to_string_lossy();
-        if !OWN_FILES.iter().any(|own| name.starts_with(own)) {
+        if !OWN_FILE_PREFIXES.iter().any(|own| name.starts_with(own)) {
             return Err(io::Error::other(format!(
                 "it has other files, such as {name:?}"
             )));
@@ -457,20 +457,20 @@ mod tests {
     #[test]
     fn a_directory_has_one_user_at_a_time() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Directory::open(dir.path(), DiskOptions::default()).unwrap();
-        let second = Directory::open(dir.path(), DiskOptions::default()).unwrap_err();
+        let first = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap();
+        let second = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap_err();
         assert!(matches!(second, OpenError::Locked { .. }), "{second}");
         drop(first);
-        Directory::open(dir.path(), DiskOptions::default()).unwrap();
+        DataDirectory::open(dir.path(), DiskOptions::default()).unwrap();
     }
 
     #[test]
     fn a_newer_format_is_refused_and_left_alone() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("FORMAT"), "quorate store 6\n").unwrap();
-        let error = Directory::open(dir.path(), DiskOptions::default()).unwrap_err();
+        let error = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap_err();
         assert!(
-            matches!(error, OpenError::Newer { found: 6, .. }),
+            matches!(error, OpenError::FormatTooNew { found: 6, .. }),
             "{error}"
         );
         let left = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
@@ -490,7 +490,7 @@ mod tests {
             ),
             ("4 other", None, "unknown engine"),
         ];
-        if !EngineKind::RocksDb.is_built() {
+        if !EngineKind::RocksDb.is_compiled_in() {
             cases.push(("4 rocksdb", None, "--features rocksdb"));
         }
         for (format, engine, expected) in cases {
@@ -501,7 +501,7 @@ mod tests {
                 engine,
                 ..DiskOptions::default()
             };
-            let error = Directory::open(dir.path(), options).unwrap_err();
+            let error = DataDirectory::open(dir.path(), options).unwrap_err();
             assert!(error.to_string().contains(expected), "{error}");
             assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
             assert_eq!(fs::read_to_string(dir.path().join("FORMAT")).unwrap(), text);
@@ -518,12 +518,12 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("data");
             assert_eq!(
-                Directory::open(&path, by_default(kind)).is_ok(),
-                kind.is_built()
+                DataDirectory::open(&path, by_default(kind)).is_ok(),
+                kind.is_compiled_in()
             );
-            assert_eq!(path.exists(), kind.is_built());
-            for other in EngineKind::ALL.into_iter().filter(|_| kind.is_built()) {
-                let directory = Directory::open(&path, by_default(other)).unwrap();
+            assert_eq!(path.exists(), kind.is_compiled_in());
+            for other in EngineKind::ALL.into_iter().filter(|_| kind.is_compiled_in()) {
+                let directory = DataDirectory::open(&path, by_default(other)).unwrap();
                 directory.write_format(FORMAT).unwrap();
                 assert_eq!(EngineKind::of_directory(&path).unwrap(), Some(kind));
             }
@@ -533,7 +533,7 @@ mod tests {
     #[test]
     fn a_new_directory_has_this_marker() {
         let dir = tempfile::tempdir().unwrap();
-        Directory::open(dir.path(), DiskOptions::default()).unwrap();
+        DataDirectory::open(dir.path(), DiskOptions::default()).unwrap();
         let marker = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
         assert_eq!(marker, "quorate store 4\n");
     }
@@ -545,8 +545,8 @@ mod tests {
         for (name, text) in files {
             fs::write(dir.path().join(name), text).unwrap();
         }
-        let error = Directory::open(dir.path(), DiskOptions::default()).unwrap_err();
-        assert!(matches!(error, OpenError::Older { .. }), "{error}");
+        let error = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap_err();
+        assert!(matches!(error, OpenError::FormatTooOld { .. }), "{error}");
         let message = error.to_string();
         assert!(message.contains("`quorate backup`") && message.contains("`quorate restore`"));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), files.len());
@@ -559,12 +559,12 @@ mod tests {
     fn an_illegible_or_missing_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("FORMAT"), [0xff, 0]).unwrap();
-        let error = Directory::open(dir.path(), DiskOptions::default()).unwrap_err();
-        assert!(matches!(error, OpenError::Foreign { .. }), "{error}");
+        let error = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap_err();
+        assert!(matches!(error, OpenError::NotDataDirectory { .. }), "{error}");
         fs::remove_file(dir.path().join("FORMAT")).unwrap();
         fs::create_dir(dir.path().join("engine")).unwrap();
-        let error = Directory::open(dir.path(), DiskOptions::default()).unwrap_err();
-        assert!(matches!(error, OpenError::Foreign { .. }), "{error}");
+        let error = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap_err();
+        assert!(matches!(error, OpenError::NotDataDirectory { .. }), "{error}");
     }
 
     #[test]
@@ -572,7 +572,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
         let mode_when_open = || {
-            let _open = Directory::open(&path, DiskOptions::default()).unwrap();
+            let _open = DataDirectory::open(&path, DiskOptions::default()).unwrap();
             fs::metadata(&path).unwrap().permissions().mode() & 0o777
         };
         let share = || fs::set_permissions(&path, Permissions::from_mode(0o755)).unwrap();
@@ -587,9 +587,9 @@ mod tests {
     #[test]
     fn nothing_quarantined_is_ever_overwritten() {
         let dir = tempfile::tempdir().unwrap();
-        let directory = Directory::open(dir.path(), DiskOptions::default()).unwrap();
+        let directory = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap();
         for expected in ["engine.refused-1", "engine.refused-2"] {
-            fs::create_dir(directory.engine()).unwrap();
+            fs::create_dir(directory.engine_path()).unwrap();
             let quarantined = directory.quarantine_engine().unwrap();
             assert_eq!(quarantined, dir.path().join(expected));
         }

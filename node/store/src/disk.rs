@@ -2,7 +2,7 @@
 //!
 //! Everything that does not depend on the engine is here: the key layout, pieces, commit numbers and the
 //! mark, the disk reserve, and setting aside files that do not open. An engine is reached only through its
-//! `Adapter`. There is one writer, and a commit is one batch with one `fdatasync`. Other threads read through
+//! `EngineAdapter`. There is one writer, and a commit is one batch with one `fdatasync`. Other threads read through
 //! a [`DiskReader`].
 //!
 //! Both engines handle a corrupt SSTable alike. The read or compaction that meets it reports to the
@@ -32,15 +32,15 @@ use bytes::Bytes;
 use quorate_core::storage::{DATA_LOSS_KEY, Table, Unreadable, Write};
 
 use self::{
-    lifecycle::{Maintain, MaintenanceThread, NotStarted, Started},
-    maintenance::{Halt, RepairError},
+    lifecycle::{MaintenanceFn, MaintenanceThread, EngineOpenError, OpenedEngine},
+    maintenance::{WriteError, RepairError},
     reader::{REPAIRS_MAX, RETRY_PAUSE},
     writer::{SharedWriter, Writer},
 };
 pub use self::{reader::DiskReader, statistics::Statistics};
 use crate::{
-    directory::{Directory, OpenError, corruption_report},
-    engine::{Bounds, CommitError, Engine, LostWrites, Opened, Page, Persist, Refused},
+    directory::{DataDirectory, OpenError, corruption_report_path},
+    engine::{ScanBounds, CommitError, Engine, LostWrites, OpenReport, Page, Persist, QuarantinedEngine},
     mark::{Mark, MarkContent},
     options::{DiskOptions, EngineKind},
 };
@@ -62,39 +62,39 @@ impl fmt::Debug for DiskEngine {
 impl DiskEngine {
     /// Opens the data directory `dir`, or creates it.
     ///
-    /// [`Opened`] reports every loss; the node decides what follows. After an error the directory
+    /// [`OpenReport`] reports every loss; the node decides what follows. After an error the directory
     /// cannot be used now, but nothing in it was given up.
-    pub fn open(dir: &Path, options: DiskOptions) -> Result<(Self, Opened), OpenError> {
+    pub fn open(dir: &Path, options: DiskOptions) -> Result<(Self, OpenReport), OpenError> {
         let reason = match Self::try_open(dir, options) {
-            Err(OpenError::Corrupt { reason, .. }) if options.may_set_aside => reason,
+            Err(OpenError::Corrupt { reason, .. }) if options.may_quarantine => reason,
             opened => return opened,
         };
-        let moved_to = Directory::open(dir, options)?.quarantine_engine();
+        let moved_to = DataDirectory::open(dir, options)?.quarantine_engine();
         let moved_to = moved_to
             .map_err(|error| OpenError::io(dir, &error))?
             .display()
             .to_string();
         let (engine, mut opened) = Self::try_open(dir, options)?;
-        opened.refused = Some(Refused { moved_to, reason });
+        opened.quarantined = Some(QuarantinedEngine { moved_to, reason });
         Ok((engine, opened))
     }
 
     /// Returns whether the store in `dir` has failed on corruption that it could not repair. If the error
     /// recurs, the next [`open`](Self::open) fails with [`OpenError::Corrupt`].
     pub fn is_marked_corrupt(dir: &Path) -> bool {
-        corruption_report(dir).exists()
+        corruption_report_path(dir).exists()
     }
 
     /// Returns whether `dir` contains a store that was set aside.
-    pub fn has_set_aside(dir: &Path) -> bool {
+    pub fn has_quarantined_engine(dir: &Path) -> bool {
         let mut entries = dir.read_dir().into_iter().flatten().flatten();
         entries.any(|entry| crate::directory::is_quarantined(&entry.path()))
     }
 
-    fn try_open(dir: &Path, options: DiskOptions) -> Result<(Self, Opened), OpenError> {
-        let directory = Directory::open(dir, options)?;
-        let existed = directory.engine().exists();
-        let mark_path = directory.mark();
+    fn try_open(dir: &Path, options: DiskOptions) -> Result<(Self, OpenReport), OpenError> {
+        let directory = DataDirectory::open(dir, options)?;
+        let existed = directory.engine_path().exists();
+        let mark_path = directory.marker_path();
         let mark_io = |error: io::Error| OpenError::io(&mark_path, &error);
         if !mark_path.try_exists().map_err(mark_io)? {
             // An empty mark is unreadable, so the loss is still reported if this start fails.
@@ -105,14 +105,14 @@ impl DiskEngine {
             };
             created.and_then(|()| directory.sync()).map_err(mark_io)?;
         }
-        let (mut mark, found) = Mark::open(&mark_path).map_err(mark_io)?;
-        let started = start(&directory, options, existed.then_some(found))?;
+        let (mut mark, content) = Mark::open(&mark_path).map_err(mark_io)?;
+        let started = open_engine(&directory, options, existed.then_some(content))?;
         // The engine may have created its directory.
         directory
             .sync()
             .map_err(|error| OpenError::io(dir, &error))?;
         let sequence = started.sequence;
-        let (reason, last) = match found {
+        let (reason, last) = match content {
             MarkContent::Damaged => (Some("its commit marker is unreadable".to_owned()), sequence),
             MarkContent::Sequence(mark) if sequence < mark => (
                 Some(format!(
@@ -129,12 +129,12 @@ impl DiskEngine {
         }
         let reader = DiskReader::new(started.adapter, directory.kind());
         let writer = Writer::new(reader, mark, last, options, directory);
-        let (engine, amnesia) = Self::begin(writer, started.maintain, reason.or(started.hole))?;
-        let opened = Opened {
+        let (engine, lost_writes) = Self::finish_open(writer, started.maintain, reason.or(started.missing_commits))?;
+        let opened = OpenReport {
             sequence: engine.writer.lock().sequence,
-            amnesia,
-            refused: None,
-            trimmed: started.trimmed,
+            lost_writes,
+            quarantined: None,
+            trimmed_journal: started.trimmed_journal,
         };
         Ok((engine, opened))
     }
@@ -147,16 +147,16 @@ impl DiskEngine {
 
     /// Starts the maintenance thread, and loads the `Meta` table. Stores `loss`, the reason for
     /// a loss of data, so that every start reports it until the node has dealt with it.
-    fn begin(
+    fn finish_open(
         writer: Writer,
-        maintain: Maintain,
+        maintain: MaintenanceFn,
         loss: Option<String>,
     ) -> Result<(Self, Option<LostWrites>), OpenError> {
-        let path = writer.directory.engine();
+        let path = writer.directory.engine_path();
         let dir = writer.directory.path().to_owned();
         let reader = writer.reader.clone();
-        if let Ok(report) = fs::read_to_string(corruption_report(&dir)) {
-            reader.queue().suspect(&[], &report);
+        if let Ok(report) = fs::read_to_string(corruption_report_path(&dir)) {
+            reader.queue().request_repair(&[], &report);
         }
         let writer = SharedWriter::new(writer);
         let maintenance = MaintenanceThread::start(maintain, writer.clone());
@@ -165,7 +165,7 @@ impl DiskEngine {
             reader,
             writer,
         };
-        let amnesia = engine.load_own_state(loss).map_err(|error| {
+        let lost_writes = engine.load_own_state(loss).map_err(|error| {
             match engine.reader.queue().await_repair() {
                 Err(RepairError::Unrepairable(reason)) => OpenError::Corrupt {
                     dir: dir.clone(),
@@ -175,8 +175,8 @@ impl DiskEngine {
             }
         })?;
         // Usually there is no report.
-        let _ = fs::remove_file(corruption_report(&dir));
-        Ok((engine, amnesia))
+        let _ = fs::remove_file(corruption_report_path(&dir));
+        Ok((engine, lost_writes))
     }
 
     /// Stores `loss`, and loads the `Meta` table after any necessary repairs. Returns the stored loss.
@@ -210,13 +210,13 @@ impl DiskEngine {
     }
 
     /// Calls `write`, and repeats it after the repair if a failed compaction blocks the database.
-    fn write(&self, write: impl Fn(&mut Writer) -> Result<(), Halt>) -> Result<(), CommitError> {
+    fn write(&self, write: impl Fn(&mut Writer) -> Result<(), WriteError>) -> Result<(), CommitError> {
         loop {
             let outcome = write(&mut self.writer.lock());
             match outcome {
                 Ok(()) => return Ok(()),
-                Err(Halt::Error(error)) => return Err(error),
-                Err(Halt::Poisoned) => match self.reader.queue().await_repair() {
+                Err(WriteError::Error(error)) => return Err(error),
+                Err(WriteError::NeedsRepair) => match self.reader.queue().await_repair() {
                     Ok(()) => {}
                     Err(RepairError::NoSpace) => return Err(CommitError::Full),
                     Err(_) => thread::sleep(RETRY_PAUSE),
@@ -231,7 +231,7 @@ impl Engine for DiskEngine {
         self.reader.get(table, key)
     }
 
-    fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<Page, Unreadable> {
         self.reader.scan(table, bounds)
     }
 
@@ -241,7 +241,7 @@ impl Engine for DiskEngine {
             writer
                 .directory
                 .raise_format_for(writes)
-                .map_err(Halt::Error)?;
+                .map_err(WriteError::Error)?;
             writer
                 .reader
                 .adapter
@@ -260,20 +260,20 @@ impl Engine for DiskEngine {
 }
 
 /// Opens or creates the engine. `mark` is `None` if the engine does not exist yet.
-fn start(
-    directory: &Directory,
+fn open_engine(
+    directory: &DataDirectory,
     options: DiskOptions,
     mark: Option<MarkContent>,
-) -> Result<Started, OpenError> {
+) -> Result<OpenedEngine, OpenError> {
     let was_used = mark.is_some_and(|mark| mark != MarkContent::Sequence(0));
-    let marked = match mark {
+    let marker_sequence = match mark {
         Some(MarkContent::Sequence(sequence)) => sequence,
         Some(MarkContent::Damaged) | None => 0,
     };
     let open = || match directory.kind() {
-        EngineKind::Fjall => crate::fjall::open(directory, options, marked),
+        EngineKind::Fjall => crate::fjall::open(directory, options, marker_sequence),
         #[cfg(feature = "rocksdb")]
-        EngineKind::RocksDb => crate::rocks::open(directory, options, marked),
+        EngineKind::RocksDb => crate::rocks::open(directory, options, marker_sequence),
         #[cfg(not(feature = "rocksdb"))]
         EngineKind::RocksDb => unreachable!("a directory opens only with an engine of this build"),
     };
@@ -286,21 +286,21 @@ fn start(
             return Err(corrupt("it opened empty".to_owned()));
         }
         Ok(started) => return Ok(started),
-        Err(NotStarted::Corrupt {
+        Err(EngineOpenError::Corrupt {
             reason,
             has_commits,
         }) if was_used || has_commits => return Err(corrupt(reason)),
-        Err(NotStarted::Corrupt { .. }) => {}
-        Err(NotStarted::Error(error)) => return Err(error),
+        Err(EngineOpenError::Corrupt { .. }) => {}
+        Err(EngineOpenError::Error(error)) => return Err(error),
     }
     // A crash during the engine's creation leaves files that do not open. They never had a commit, so report
     // no loss of data. Otherwise a power cut during a cluster's first start could leave several nodes waiting
     // to be rebuilt from each other.
-    let engine = directory.engine();
-    fs::rename(&engine, directory.unused("engine.unfinished-"))
+    let engine = directory.engine_path();
+    fs::rename(&engine, directory.unused_path("engine.unfinished-"))
         .map_err(|error| OpenError::io(&engine, &error))?;
     open().map_err(|again| match again {
-        NotStarted::Corrupt { reason, .. } => OpenError::io(&engine, &reason),
-        NotStarted::Error(error) => error,
+        EngineOpenError::Corrupt { reason, .. } => OpenError::io(&engine, &reason),
+        EngineOpenError::Error(error) => error,
     })
 }

@@ -5,7 +5,7 @@
 //! commits; this is called amnesia.
 
 use bytes::Bytes;
-pub use quorate_core::storage::Bounds;
+pub use quorate_core::storage::ScanBounds;
 use quorate_core::storage::{Table, Unreadable, Write};
 
 /// An ordered map of bytes per table.
@@ -17,7 +17,7 @@ pub trait Engine {
 
     /// Reads keys in order. A scan stops before the first damaged item; it fails only if
     /// the very first item is damaged.
-    fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable>;
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<Page, Unreadable>;
 
     /// Applies all writes or none, in order.
     fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError>;
@@ -50,7 +50,7 @@ pub struct Page {
 /// Takes the items of one page from `entries`, which are in the order of the scan. `size` returns the bytes
 /// of an item. The flag is true if the page has ended at a limit, or before an error.
 pub(crate) fn fill_page<V, T, E>(
-    bounds: &Bounds,
+    bounds: &ScanBounds,
     entries: impl Iterator<Item = Result<V, E>>,
     load: impl Fn(V) -> Result<Option<T>, E>,
     size: impl Fn(&T) -> usize,
@@ -76,7 +76,7 @@ pub(crate) fn fill_page<V, T, E>(
 
 /// Like [`fill_page`], for whole values. `load` returns `None` for an entry that has been deleted since.
 pub(crate) fn load_page<V, E>(
-    bounds: &Bounds,
+    bounds: &ScanBounds,
     entries: impl Iterator<Item = Result<V, E>>,
     load: impl Fn(V) -> Result<Option<(Bytes, Bytes)>, E>,
 ) -> Result<Page, E> {
@@ -87,7 +87,7 @@ pub(crate) fn load_page<V, E>(
 }
 
 /// Returns ascending entries in the order of a scan.
-pub(crate) fn in_order<I: DoubleEndedIterator>(
+pub(crate) fn in_scan_order<I: DoubleEndedIterator>(
     mut entries: I,
     reverse: bool,
 ) -> impl Iterator<Item = I::Item> {
@@ -113,17 +113,17 @@ pub enum CommitError {
 
 /// The result of opening an engine: its last commit, and any loss or damage that was found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Opened {
+pub struct OpenReport {
     /// The number of the last commit.
     pub sequence: u64,
     /// Set if acknowledged writes are lost. The node then needs a new identity, and the data of its
     /// peers. Reported at every start until the node deletes
     /// [`DATA_LOSS_KEY`](quorate_core::storage::DATA_LOSS_KEY).
-    pub amnesia: Option<LostWrites>,
+    pub lost_writes: Option<LostWrites>,
     /// Set if the engine's files did not open. They were moved aside, and an empty engine was created.
-    pub refused: Option<Refused>,
+    pub quarantined: Option<QuarantinedEngine>,
     /// Set if the journal ended in a partly written batch, which was cut off before the engine opened.
-    pub trimmed: Option<Trimmed>,
+    pub trimmed_journal: Option<TrimmedJournal>,
 }
 
 /// The engine has lost acknowledged writes.
@@ -136,7 +136,7 @@ pub struct LostWrites {
 
 /// Describes an engine whose files did not open.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
+pub struct QuarantinedEngine {
     /// The directory to which the engine's files were moved.
     pub moved_to: String,
     /// Why the engine did not open.
@@ -145,7 +145,7 @@ pub struct Refused {
 
 /// A journal whose torn end was cut off.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trimmed {
+pub struct TrimmedJournal {
     /// The file that holds the part that was cut off.
     pub saved_as: String,
     /// What was wrong with the end that was cut off.

@@ -28,36 +28,36 @@ mod space;
 use std::{io, sync::Arc};
 
 use self::{
-    adapter::Fjall,
+    adapter::FjallAdapter,
     database::{WORKERS, is_damage},
-    journal::Audit,
+    journal::JournalAudit,
 };
 use crate::{
-    directory::{Directory, OpenError},
+    directory::{DataDirectory, OpenError},
     disk::{
-        adapter::{Adapter as _, ReadError, read_number},
+        adapter::{EngineAdapter as _, ReadError, read_commit_number},
         layout::SEQUENCE_KEY,
-        lifecycle::{NotStarted, Started},
+        lifecycle::{EngineOpenError, OpenedEngine},
     },
-    engine::Trimmed,
+    engine::TrimmedJournal,
     options::DiskOptions,
 };
 
-/// Opens or creates the engine of a data directory. `marked` is the commit number in the mark.
+/// Opens or creates the engine of a data directory. `marker_sequence` is the commit number in the mark.
 pub(crate) fn open(
-    directory: &Directory,
+    directory: &DataDirectory,
     options: DiskOptions,
-    marked: u64,
-) -> Result<Started, NotStarted> {
-    let path = directory.engine();
+    marker_sequence: u64,
+) -> Result<OpenedEngine, EngineOpenError> {
+    let path = directory.engine_path();
     let existed = path.exists();
     let (audit, trimmed) = if existed {
-        audit(directory).map_err(NotStarted::Error)?
+        audit_and_trim_journals(directory).map_err(EngineOpenError::Error)?
     } else {
         Default::default()
     };
-    let has_commits = audit.last.is_some() || audit.tail.is_some();
-    let corrupt = |reason: &str| NotStarted::corrupt(reason, has_commits);
+    let has_commits = audit.last_commit.is_some() || audit.torn_tail.is_some();
+    let corrupt = |reason: &str| EngineOpenError::corrupt(reason, has_commits);
     // Without its version file, the engine would create itself anew among the old files.
     if existed && !path.join("version").exists() {
         return Err(corrupt("its version file is missing"));
@@ -65,65 +65,65 @@ pub(crate) fn open(
     let handles = match reindex::open(directory, options, WORKERS) {
         Some(Ok(handles)) => handles,
         Some(Err(error)) if is_damage(&error) => return Err(corrupt(&error.to_string())),
-        Some(Err(error)) => return Err(NotStarted::Error(OpenError::io(&path, &error))),
+        Some(Err(error)) => return Err(EngineOpenError::Error(OpenError::io(&path, &error))),
         None => return Err(corrupt("it panicked while opening")),
     };
-    let mut fjall = Fjall::new(handles, path.clone(), options);
-    let sequence = match read_number(&*fjall.view(), &SEQUENCE_KEY) {
+    let mut fjall = FjallAdapter::new(handles, path.clone(), options);
+    let sequence = match read_commit_number(&*fjall.view(), &SEQUENCE_KEY) {
         Ok(sequence) => sequence,
         // The commit of the repair stores a new number.
         Err(ReadError::Corrupt(reason)) => {
-            fjall.queue.suspect(&SEQUENCE_KEY, &reason);
-            audit.last.unwrap_or(marked)
+            fjall.queue.request_repair(&SEQUENCE_KEY, &reason);
+            audit.last_commit.unwrap_or(marker_sequence)
         }
-        Err(ReadError::Io(reason)) => return Err(NotStarted::Error(OpenError::io(&path, &reason))),
+        Err(ReadError::Io(reason)) => return Err(EngineOpenError::Error(OpenError::io(&path, &reason))),
     };
     // With files missing, fjall opens as if it were new, and restarts its sequence numbers. After the next
     // start, old entries would then hide newer ones.
-    if let Some(last) = audit.last.filter(|last| *last != sequence) {
+    if let Some(last) = audit.last_commit.filter(|last| *last != sequence) {
         return Err(corrupt(&format!(
             "it opened at commit {sequence}, but its journals end at {last}"
         )));
     }
-    fjall.journaled = sequence.into();
-    fjall.had_hole = audit.hole.is_some();
+    fjall.last_commit = sequence.into();
+    fjall.had_missing_commits = audit.missing_commits.is_some();
     let fjall = Arc::new(fjall);
-    Ok(Started {
+    Ok(OpenedEngine {
         adapter: fjall.clone(),
         maintain: Box::new(move |writer| maintenance::run(&fjall, writer)),
         sequence,
-        hole: audit.hole,
-        trimmed,
+        missing_commits: audit.missing_commits,
+        trimmed_journal: trimmed,
     })
 }
 
 /// Checks the journals for missing commits, and cuts a partly written batch off the end of the newest one.
-fn audit(directory: &Directory) -> Result<(Audit, Option<Trimmed>), OpenError> {
-    let engine = directory.engine();
+fn audit_and_trim_journals(directory: &DataDirectory) -> Result<(JournalAudit, Option<TrimmedJournal>), OpenError> {
+    let engine = directory.engine_path();
     let io = |error: io::Error| OpenError::io(&engine, &error);
     let audit = database::audit_journals(&engine).map_err(io)?;
-    let Some(tail) = &audit.tail else {
+    let Some(tail) = &audit.torn_tail else {
         return Ok((audit, None));
     };
     let mut trimmed = None;
-    if tail.worth_saving {
-        let copy = directory.unused("engine.tail-");
+    if tail.has_later_batch {
+        let copy = directory.unused_path("engine.tail-");
         tail.save(&copy)
             .and_then(|()| directory.sync())
             .map_err(io)?;
         let saved_as = copy.display().to_string();
-        trimmed = Some(Trimmed {
+        trimmed = Some(TrimmedJournal {
             saved_as,
             reason: tail.reason.to_owned(),
         });
     }
-    tail.cut().map_err(io)?;
+    tail.truncate().map_err(io)?;
     Ok((audit, trimmed))
 }
 
 /// Returns the adapter of a store on fjall.
 #[cfg(test)]
-fn adapter(engine: &crate::DiskEngine) -> Arc<Fjall> {
+fn adapter(engine: &crate::DiskEngine) -> Arc<FjallAdapter> {
     let adapter: Arc<dyn std::any::Any + Send + Sync> = engine.reader.adapter.clone();
     adapter.downcast().unwrap()
 }

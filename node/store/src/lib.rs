@@ -3,7 +3,7 @@
 //! An [`Engine`] is an ordered map with atomic batches. [`DiskEngine`] stores data on disk in a
 //! log-structured merge-tree (O'Neil et al., 1996), either fjall or RocksDB. [`MemoryEngine`] is the
 //! simulator's disk.
-//! [`Worker`] adds group commit, so that concurrent commands share one sync. All engines pass the same
+//! [`CommitWorker`] adds group commit, so that concurrent commands share one sync. All engines pass the same
 //! conformance tests, and guarantee that:
 //!
 //! - a batch is applied completely or not at all;
@@ -52,9 +52,9 @@ pub use self::{
     commit_loop::run,
     directory::{FORMAT, OpenError, free_bytes},
     disk::{DiskEngine, DiskReader, Statistics},
-    engine::{Bounds, CommitError, Engine, LostWrites, Opened, Page, Persist, Refused, Trimmed},
+    engine::{ScanBounds, CommitError, Engine, LostWrites, OpenReport, Page, Persist, QuarantinedEngine, TrimmedJournal},
     memory::MemoryEngine,
     options::{DiskOptions, EngineKind},
     probe::fdatasync_probe,
-    worker::{Durability, Worker},
+    worker::{Durability, CommitWorker},
 };

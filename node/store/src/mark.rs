@@ -36,7 +36,7 @@ pub(super) struct Mark {
     slot: u64,
     dirty: bool,
     /// The last commit number that this process has written.
-    written: u64,
+    last_sequence: u64,
     /// The hash of the copy of the node's own state, if that copy is current. It is stored mixed with the
     /// commit number, so that it turns invalid if release 0.4.0 overwrites only the number.
     pub(super) meta_hash: Option<u64>,
@@ -65,7 +65,7 @@ impl Mark {
             file,
             slot: 0,
             dirty: false,
-            written: 0,
+            last_sequence: 0,
             meta_hash: None,
         };
         mark.write(0)?;
@@ -78,7 +78,7 @@ impl Mark {
     /// Opens an existing mark file, and reads the commit number in it.
     pub(super) fn open(path: &Path) -> io::Result<(Self, MarkContent)> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
-        let slots = [read(&file, 0), read(&file, 1)];
+        let slots = [read_slot(&file, 0), read_slot(&file, 1)];
         let found = slots.iter().flatten().max().copied();
         // The file has two slots for the commit number. Write next to the slot that does not hold the
         // newest intact number.
@@ -92,7 +92,7 @@ impl Mark {
                 file,
                 slot,
                 dirty: false,
-                written: 0,
+                last_sequence: 0,
                 meta_hash,
             },
             found,
@@ -102,8 +102,8 @@ impl Mark {
     /// Writes the number of a durable commit to the mark file, without syncing the file.
     pub(super) fn write(&mut self, sequence: u64) -> io::Result<()> {
         // A lower mark would hide the loss of acknowledged writes.
-        assert!(self.written <= sequence, "the mark never falls");
-        self.written = sequence;
+        assert!(self.last_sequence <= sequence, "the mark never falls");
+        self.last_sequence = sequence;
         let mut record = [0; RECORD_BYTES];
         record[..8].copy_from_slice(&MAGIC);
         record[8..16].copy_from_slice(&sequence.to_le_bytes());
@@ -128,7 +128,7 @@ impl Mark {
 }
 
 /// Returns the commit number and the [hash](Mark::meta_hash) in a slot, if the slot is intact.
-fn read(file: &File, slot: u64) -> Option<(u64, Option<u64>)> {
+fn read_slot(file: &File, slot: u64) -> Option<(u64, Option<u64>)> {
     let mut record = [0; RECORD_BYTES];
     file.read_exact_at(&mut record, slot * SLOT_BYTES).ok()?;
     let (body, rest) = record.split_first_chunk::<16>()?;
@@ -172,7 +172,7 @@ mod tests {
         assert_eq!(found, MarkContent::Sequence(1));
         mark.write(3).unwrap();
         assert_eq!(
-            read(&mark.file, 0),
+            read_slot(&mark.file, 0),
             Some((1, None)),
             "the good slot was overwritten"
         );

@@ -23,41 +23,41 @@ use quorate_core::storage::{
 use rand::Rng;
 
 use crate::engine::{
-    self, Bounds, CommitError, Engine, LostWrites, Opened, Page, Persist, Refused,
+    self, ScanBounds, CommitError, Engine, LostWrites, OpenReport, Page, Persist, QuarantinedEngine,
 };
 
 /// The engine can undo at least this many synced commits, to simulate a crash that damages the journal.
-const HISTORY_MAX: usize = 64;
+const UNDO_HISTORY_MAX: usize = 64;
 
-type Map = BTreeMap<Bytes, Bytes>;
+type TableMap = BTreeMap<Bytes, Bytes>;
 
 /// An in-memory storage engine: the disk of a simulated node.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryEngine {
-    image: Image,
+    image: DiskImage,
     /// How to undo the latest commits, oldest first. The first `synced` of them are durable.
-    undo: Vec<Vec<Undo>>,
+    undo: Vec<Vec<UndoEntry>>,
     synced: usize,
     /// The writes of a commit whose sync failed. Reads do not see them, but they may survive a crash.
-    limbo: Option<Vec<Write>>,
-    dead: Option<String>,
-    armed: Armed,
+    failed_commit: Option<Vec<Write>>,
+    failure: Option<String>,
+    faults: PendingFaults,
     /// Every gap since the engine was opened, also the closed ones.
     earlier_gaps: BTreeSet<Gap>,
 }
 
 /// The content of a data directory. A clone of it is a copy of the directory.
 #[derive(Clone, Debug, Default)]
-pub struct Image {
+pub struct DiskImage {
     /// In the order of [`Table::ALL`].
-    tables: [Map; Table::ALL.len()],
+    tables: [TableMap; Table::ALL.len()],
     unreadable: BTreeSet<(Table, Bytes)>,
     sequence: u64,
     mark: u64,
     bytes: u64,
 }
 
-impl Image {
+impl DiskImage {
     /// Returns the value of `key` in this image's `Meta` table.
     pub fn meta(&self, key: &[u8]) -> Option<&Bytes> {
         self.table(Table::Meta).get(key)
@@ -65,7 +65,7 @@ impl Image {
 }
 
 #[derive(Clone, Debug)]
-struct Undo {
+struct UndoEntry {
     table: Table,
     key: Bytes,
     before: Option<Bytes>,
@@ -73,16 +73,16 @@ struct Undo {
 
 /// Faults that the simulator has injected, and that have not taken effect yet.
 #[derive(Clone, Debug, Default)]
-struct Armed {
+struct PendingFaults {
     sync_fails: bool,
     full: bool,
-    refuse_open: bool,
-    put: Option<Misdirection>,
+    open_fails: bool,
+    put: Option<PutFault>,
 }
 
 /// What a faulty disk does with a put that it acknowledges.
 #[derive(Clone, Copy, Debug)]
-enum Misdirection {
+enum PutFault {
     Lost,
     Misdirected,
 }
@@ -113,47 +113,47 @@ impl MemoryEngine {
     /// The engine must be [reopened](Self::reopen) before it is used again.
     pub fn crash(&mut self, rng: &mut impl Rng) {
         let unsynced = self.undo.len() - self.synced;
-        let kept = below(rng, unsynced + 1);
+        let kept = random_below(rng, unsynced + 1);
         self.undo_after(self.synced + kept);
-        if let Some(writes) = self.limbo.take()
+        if let Some(writes) = self.failed_commit.take()
             && self.synced + unsynced == self.undo.len()
-            && below(rng, 2) == 0
+            && random_below(rng, 2) == 0
         {
             self.apply(&writes);
         }
-        self.forget();
+        self.reset_process_state();
     }
 
     /// Simulates `kill -9`: the process ends, the operating system does not, and nothing is lost.
     pub fn kill(&mut self) {
-        if let Some(writes) = self.limbo.take() {
+        if let Some(writes) = self.failed_commit.take() {
             self.apply(&writes);
         }
-        self.forget();
+        self.reset_process_state();
     }
 
     /// Simulates a power cut that also damages the journal: some of the last synced commits are
     /// lost too. Returns false if there was no synced commit to lose.
     pub fn crash_with_damage(&mut self, rng: &mut impl Rng) -> bool {
         let any = self.synced != 0;
-        let kept = below(rng, self.synced.max(1));
-        self.limbo = None;
+        let kept = random_below(rng, self.synced.max(1));
+        self.failed_commit = None;
         self.undo_after(kept);
-        self.forget();
+        self.reset_process_state();
         any
     }
 
     /// Opens the engine again after a crash.
-    pub fn reopen(&mut self) -> Opened {
+    pub fn reopen(&mut self) -> OpenReport {
         self.earlier_gaps = self.gaps().collect();
-        let mut opened = Opened::default();
-        if std::mem::take(&mut self.armed.refuse_open) {
+        let mut opened = OpenReport::default();
+        if std::mem::take(&mut self.faults.open_fails) {
             let mark = self.image.mark;
-            self.image = Image {
+            self.image = DiskImage {
                 mark,
-                ..Image::default()
+                ..DiskImage::default()
             };
-            opened.refused = Some(Refused {
+            opened.quarantined = Some(QuarantinedEngine {
                 moved_to: "engine.refused-1".into(),
                 reason: "simulated damage".into(),
             });
@@ -171,9 +171,9 @@ impl MemoryEngine {
             self.image.sequence = mark;
         }
         self.image.mark = self.image.sequence;
-        self.forget();
+        self.reset_process_state();
         opened.sequence = self.image.sequence;
-        opened.amnesia = self
+        opened.lost_writes = self
             .image
             .table(Table::Meta)
             .get(DATA_LOSS_KEY)
@@ -184,13 +184,13 @@ impl MemoryEngine {
     }
 
     /// A copy of the directory as it is now, like a backup or a clone of the machine.
-    pub fn snapshot(&self) -> Image {
+    pub fn snapshot(&self) -> DiskImage {
         self.image.clone()
     }
 
     /// Replaces the simulated data directory with an old copy, including its record of the last durable
     /// commit. The engine must be reopened.
-    pub fn restore(&mut self, image: Image) {
+    pub fn restore(&mut self, image: DiskImage) {
         *self = Self {
             image,
             ..Self::default()
@@ -199,33 +199,33 @@ impl MemoryEngine {
 
     /// Makes the next sync fail. The commit may or may not survive the crash that has to follow.
     pub fn fail_next_sync(&mut self) {
-        self.armed.sync_fails = true;
+        self.faults.sync_fails = true;
     }
 
     /// Makes every commit fail for lack of disk space, or ends that.
     pub fn set_full(&mut self, full: bool) {
-        self.armed.full = full;
+        self.faults.full = full;
     }
 
     /// Makes the disk acknowledge the next put of an object without writing it.
     pub fn lose_next_put(&mut self) {
-        self.armed.put = Some(Misdirection::Lost);
+        self.faults.put = Some(PutFault::Lost);
     }
 
     /// Makes the disk write the next put of an object to a neighbouring key.
     pub fn misdirect_next_put(&mut self) {
-        self.armed.put = Some(Misdirection::Misdirected);
+        self.faults.put = Some(PutFault::Misdirected);
     }
 
     /// Makes the next [`reopen`](Self::reopen) quarantine the engine and start an empty one.
-    pub fn refuse_next_open(&mut self) {
-        self.armed.refuse_open = true;
+    pub fn fail_next_open(&mut self) {
+        self.faults.open_fails = true;
     }
 
     /// Damages the stored value of a random object, and returns its key, if there is any.
     pub fn rot(&mut self, rng: &mut impl Rng, rot: Rot) -> Option<Bytes> {
         let count = self.image.table(Table::Objects).len();
-        let nth = below(rng, count.max(1));
+        let nth = random_below(rng, count.max(1));
         let key = self.image.table(Table::Objects).keys().nth(nth)?.clone();
         self.rot_key(rng, Table::Objects, &key, rot).then_some(key)
     }
@@ -239,12 +239,12 @@ impl MemoryEngine {
             Rot::Flip | Rot::Truncate if value.is_empty() => return false,
             Rot::Flip => {
                 let mut bytes = value.to_vec();
-                let at = below(rng, value.len());
-                bytes[at] ^= 1 << below(rng, 8);
+                let at = random_below(rng, value.len());
+                bytes[at] ^= 1 << random_below(rng, 8);
                 self.image.put(table, key.clone(), Bytes::from(bytes));
             }
             Rot::Truncate => {
-                let len = below(rng, value.len());
+                let len = random_below(rng, value.len());
                 self.image
                     .put(table, key.clone(), Bytes::copy_from_slice(&value[..len]));
             }
@@ -269,7 +269,7 @@ impl MemoryEngine {
     /// real engine does with a damaged block.
     pub fn lose_block(&mut self, gap: Gap) {
         let is_lost = |key: &&Bytes| {
-            gap.overlaps(token_of(key), token_of(key)) && gap.affects(bucket_of(key))
+            gap.overlaps(token_of(key), token_of(key)) && gap.affects_bucket(bucket_of(key))
         };
         let lost = self
             .image
@@ -281,7 +281,7 @@ impl MemoryEngine {
         let mut writes: Vec<Write> = lost.map(|key| Write::Delete { table, key }).collect();
         let gaps = gap.distinct_from(&self.earlier_gaps);
         self.earlier_gaps.extend(&gaps);
-        writes.extend(gaps.into_iter().map(Gap::open));
+        writes.extend(gaps.into_iter().map(Gap::put_marker));
         self.apply(&writes);
         self.sync();
     }
@@ -324,23 +324,23 @@ impl MemoryEngine {
     }
 
     /// Discards all state that exists only in a running process.
-    fn forget(&mut self) {
+    fn reset_process_state(&mut self) {
         self.undo.clear();
         self.synced = 0;
-        self.limbo = None;
-        self.dead = None;
-        let refuse_open = self.armed.refuse_open;
-        self.armed = Armed {
-            refuse_open,
-            full: self.armed.full,
-            ..Armed::default()
+        self.failed_commit = None;
+        self.failure = None;
+        let open_fails = self.faults.open_fails;
+        self.faults = PendingFaults {
+            open_fails,
+            full: self.faults.full,
+            ..PendingFaults::default()
         };
     }
 
     fn apply(&mut self, writes: &[Write]) {
         let mut commit = Vec::with_capacity(writes.len());
         for write in writes {
-            let Some((table, key, value)) = self.aim(write) else {
+            let Some((table, key, value)) = self.apply_put_fault(write) else {
                 continue;
             };
             if table == Table::Meta {
@@ -350,7 +350,7 @@ impl MemoryEngine {
                 Some(value) => self.image.put(table, key.clone(), value),
                 None => self.image.delete(table, &key),
             };
-            commit.push(Undo { table, key, before });
+            commit.push(UndoEntry { table, key, before });
         }
         self.undo.push(commit);
         self.image.sequence += 1;
@@ -358,13 +358,13 @@ impl MemoryEngine {
 
     /// Returns the table, key and value that the disk really writes. A faulty disk may lose or
     /// misdirect a write.
-    fn aim(&mut self, write: &Write) -> Option<(Table, Bytes, Option<Bytes>)> {
+    fn apply_put_fault(&mut self, write: &Write) -> Option<(Table, Bytes, Option<Bytes>)> {
         match write {
             Write::Put { table, key, value } => {
-                let fault = self.armed.put.take_if(|_| *table == Table::Objects);
+                let fault = self.faults.put.take_if(|_| *table == Table::Objects);
                 let other = match fault {
-                    Some(Misdirection::Lost) => return None,
-                    Some(Misdirection::Misdirected) => self.image.neighbour(*table, key),
+                    Some(PutFault::Lost) => return None,
+                    Some(PutFault::Misdirected) => self.image.neighbour(*table, key),
                     None => None,
                 };
                 let key = other.unwrap_or_else(|| copy(key));
@@ -375,23 +375,23 @@ impl MemoryEngine {
     }
 
     fn sync(&mut self) {
-        let excess = self.undo.len().saturating_sub(HISTORY_MAX);
-        if excess >= HISTORY_MAX {
+        let excess = self.undo.len().saturating_sub(UNDO_HISTORY_MAX);
+        if excess >= UNDO_HISTORY_MAX {
             self.undo.drain(..excess);
         }
         self.synced = self.undo.len();
         self.image.mark = self.image.sequence;
     }
 
-    fn check(&self) -> Result<(), CommitError> {
-        self.dead
+    fn check_not_failed(&self) -> Result<(), CommitError> {
+        self.failure
             .clone()
             .map_or(Ok(()), |reason| Err(CommitError::Failed(reason)))
     }
 
-    fn die(&mut self) -> CommitError {
+    fn fail_sync(&mut self) -> CommitError {
         let reason = String::from("sync failed: simulated I/O error");
-        self.dead = Some(reason.clone());
+        self.failure = Some(reason.clone());
         CommitError::Failed(reason)
     }
 }
@@ -412,7 +412,7 @@ impl Engine for MemoryEngine {
         Ok(value.map(|value| self.image.with_pieces(table, key, value)))
     }
 
-    fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<Page, Unreadable> {
         if bounds.is_empty() || bounds.items_max == 0 {
             return Ok(Page::default());
         }
@@ -421,10 +421,10 @@ impl Engine for MemoryEngine {
             Bound::Included(bounds.start.clone()),
             end.map_or(Bound::Unbounded, Bound::Excluded),
         );
-        let entries = engine::in_order(self.image.table(table).range(range), bounds.reverse);
-        let wanted =
+        let entries = engine::in_scan_order(self.image.table(table).range(range), bounds.reverse);
+        let matching =
             entries.filter(|(key, _)| table != Table::Objects || bounds.has_bucket_of(key));
-        engine::load_page(bounds, wanted.map(Ok), |(key, value)| {
+        engine::load_page(bounds, matching.map(Ok), |(key, value)| {
             if self.image.is_unreadable(table, key) {
                 let reason = "simulated damage".into();
                 return Err(Unreadable { reason });
@@ -437,13 +437,13 @@ impl Engine for MemoryEngine {
     }
 
     fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError> {
-        self.check()?;
-        if self.armed.full {
+        self.check_not_failed()?;
+        if self.faults.full {
             return Err(CommitError::Full);
         }
-        if persist == Persist::Now && std::mem::take(&mut self.armed.sync_fails) {
-            self.limbo = Some(writes.to_vec());
-            return Err(self.die());
+        if persist == Persist::Now && std::mem::take(&mut self.faults.sync_fails) {
+            self.failed_commit = Some(writes.to_vec());
+            return Err(self.fail_sync());
         }
         self.apply(writes);
         if persist == Persist::Now {
@@ -453,9 +453,9 @@ impl Engine for MemoryEngine {
     }
 
     fn flush(&mut self) -> Result<(), CommitError> {
-        self.check()?;
-        if self.synced < self.undo.len() && std::mem::take(&mut self.armed.sync_fails) {
-            return Err(self.die());
+        self.check_not_failed()?;
+        if self.synced < self.undo.len() && std::mem::take(&mut self.faults.sync_fails) {
+            return Err(self.fail_sync());
         }
         self.sync();
         Ok(())
@@ -466,12 +466,12 @@ impl Engine for MemoryEngine {
     }
 }
 
-impl Image {
-    fn table(&self, table: Table) -> &Map {
+impl DiskImage {
+    fn table(&self, table: Table) -> &TableMap {
         &self.tables[table as usize - 1]
     }
 
-    fn table_mut(&mut self, table: Table) -> &mut Map {
+    fn table_mut(&mut self, table: Table) -> &mut TableMap {
         &mut self.tables[table as usize - 1]
     }
 
@@ -481,7 +481,7 @@ impl Image {
             let found = self.table(table).get(key).cloned();
             (!self.is_unreadable(table, key)).then_some(found).ok_or(())
         };
-        let whole = (table == Table::Objects).then(|| pieces::complete(key, value.clone(), get));
+        let whole = (table == Table::Objects).then(|| pieces::reassemble(key, value.clone(), get));
         whole
             .and_then(Result::ok)
             .flatten()
@@ -537,7 +537,7 @@ fn copy(bytes: &Bytes) -> Bytes {
 
 /// A uniform number below `bound`, which must not be zero. The algorithm is fixed, so that seeds
 /// stay reproducible.
-fn below(rng: &mut impl Rng, bound: usize) -> usize {
+fn random_below(rng: &mut impl Rng, bound: usize) -> usize {
     let wide = u128::from(rng.next_u64()) * bound as u128;
     usize::try_from(wide >> 64).expect("the product is below bound << 64")
 }
@@ -560,7 +560,7 @@ mod tests {
         engine.get(Table::Objects, key.as_bytes()).unwrap()
     }
 
-    fn synced(writes: &[Write]) -> MemoryEngine {
+    fn with_synced_writes(writes: &[Write]) -> MemoryEngine {
         let mut engine = MemoryEngine::new();
         for write in writes {
             engine
@@ -572,12 +572,12 @@ mod tests {
 
     #[test]
     fn a_damaged_journal_is_noticed_until_the_node_has_dealt_with_it() {
-        let mut engine = synced(&[put("a", "1"), put("a", "2"), put("b", "1")]);
+        let mut engine = with_synced_writes(&[put("a", "1"), put("a", "2"), put("b", "1")]);
         assert!(engine.crash_with_damage(&mut Pcg64Mcg::new(1)));
-        assert!(engine.reopen().amnesia.is_some());
+        assert!(engine.reopen().lost_writes.is_some());
         assert_eq!(get(&engine, "b"), None);
         engine.kill();
-        assert!(engine.reopen().amnesia.is_some());
+        assert!(engine.reopen().lost_writes.is_some());
         let key = Bytes::from_static(DATA_LOSS_KEY);
         engine
             .commit(
@@ -589,16 +589,16 @@ mod tests {
             )
             .unwrap();
         engine.crash(&mut Pcg64Mcg::new(1));
-        assert_eq!(engine.reopen().amnesia, None);
+        assert_eq!(engine.reopen().lost_writes, None);
     }
 
     #[test]
     fn a_refused_engine_starts_empty_and_says_so() {
-        let mut engine = synced(&[put("a", "1")]);
-        engine.refuse_next_open();
+        let mut engine = with_synced_writes(&[put("a", "1")]);
+        engine.fail_next_open();
         engine.kill();
         let opened = engine.reopen();
-        assert!(opened.refused.is_some() && opened.amnesia.is_some());
+        assert!(opened.quarantined.is_some() && opened.lost_writes.is_some());
         assert_eq!(get(&engine, "a"), None);
     }
 
@@ -606,13 +606,13 @@ mod tests {
     fn what_a_failed_sync_leaves_is_up_to_chance() {
         let mut found = BTreeSet::new();
         for seed in 0..32 {
-            let mut engine = synced(&[put("a", "1")]);
+            let mut engine = with_synced_writes(&[put("a", "1")]);
             engine.fail_next_sync();
             assert!(engine.commit(&[put("a", "2")], Persist::Now).is_err());
             assert!(engine.commit(&[put("a", "3")], Persist::Now).is_err());
             assert_eq!(get(&engine, "a"), Some("1".into()));
             engine.crash(&mut Pcg64Mcg::new(seed));
-            assert_eq!(engine.reopen().amnesia, None);
+            assert_eq!(engine.reopen().lost_writes, None);
             found.extend(get(&engine, "a"));
         }
         assert_eq!(found, BTreeSet::from(["1".into(), "2".into()]));
@@ -620,17 +620,17 @@ mod tests {
 
     #[test]
     fn an_old_copy_of_the_directory_does_not_know_that_it_is_old() {
-        let mut engine = synced(&[put("a", "1")]);
+        let mut engine = with_synced_writes(&[put("a", "1")]);
         let backup = engine.snapshot();
         engine.commit(&[put("a", "2")], Persist::Now).unwrap();
         engine.restore(backup);
-        assert_eq!(engine.reopen().amnesia, None);
+        assert_eq!(engine.reopen().lost_writes, None);
         assert_eq!(get(&engine, "a"), Some("1".into()));
     }
 
     #[test]
     fn a_faulty_disk_loses_and_misdirects_puts() {
-        let mut engine = synced(&[put("a", "1"), put("b", "1")]);
+        let mut engine = with_synced_writes(&[put("a", "1"), put("b", "1")]);
         engine.lose_next_put();
         engine.commit(&[put("a", "2")], Persist::Now).unwrap();
         assert_eq!(get(&engine, "a"), Some("1".into()));
@@ -650,7 +650,7 @@ mod tests {
             Rot::Unreadable,
         ];
         for rot in kinds {
-            let mut engine = synced(&[put("a", "1"), put("b", "2")]);
+            let mut engine = with_synced_writes(&[put("a", "1"), put("b", "2")]);
             let mut rng = Pcg64Mcg::new(3);
             let key = engine.rot(&mut rng, rot).unwrap();
             let before: Bytes = if key == "a" { "1".into() } else { "2".into() };

@@ -26,7 +26,7 @@ impl EngineKind {
     }
 
     /// Returns whether this build includes the engine.
-    pub const fn is_built(self) -> bool {
+    pub const fn is_compiled_in(self) -> bool {
         matches!(self, Self::Fjall) || cfg!(feature = "rocksdb")
     }
 }
@@ -74,7 +74,7 @@ pub struct DiskOptions {
     pub open_files_max: usize,
     /// Whether a store that is [corrupt beyond repair](crate::OpenError::Corrupt) may be moved to
     /// `engine.refused-N` and replaced by an empty one. By default, opening such a store fails.
-    pub may_set_aside: bool,
+    pub may_quarantine: bool,
 }
 
 impl Default for DiskOptions {
@@ -89,7 +89,7 @@ impl Default for DiskOptions {
             disk_low_bytes: 1024 * MIB,
             whole_compaction_bytes_max: 512 * MIB,
             open_files_max: 900,
-            may_set_aside: false,
+            may_quarantine: false,
         }
     }
 }

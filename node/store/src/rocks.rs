@@ -26,28 +26,28 @@ pub(crate) mod tests;
 use std::{path::Path, sync::Arc};
 
 use self::{
-    adapter::Rocks,
-    database::{COUNTER_KEY, Database, file_number},
+    adapter::RocksAdapter,
+    database::{COMMIT_COUNT_KEY, Database, file_number},
 };
 use crate::{
-    directory::{Directory, OpenError},
+    directory::{DataDirectory, OpenError},
     disk::{
-        adapter::{ReadError, read_number},
+        adapter::{ReadError, read_commit_number},
         layout::SEQUENCE_KEY,
-        lifecycle::{NotStarted, Started},
+        lifecycle::{EngineOpenError, OpenedEngine},
         sectors::BadSectors,
         wal::numbered_files,
     },
     options::DiskOptions,
 };
 
-/// Opens or creates the engine of a data directory. `marked` is the commit number in the mark.
+/// Opens or creates the engine of a data directory. `marker_sequence` is the commit number in the mark.
 pub(crate) fn open(
-    directory: &Directory,
+    directory: &DataDirectory,
     options: DiskOptions,
-    marked: u64,
-) -> Result<Started, NotStarted> {
-    let path = directory.engine();
+    marker_sequence: u64,
+) -> Result<OpenedEngine, EngineOpenError> {
+    let path = directory.engine_path();
     let is_bad_sector = |reason: &str| {
         fault::unreadable_file(reason).is_some_and(|name| {
             matches!(
@@ -56,25 +56,25 @@ pub(crate) fn open(
             )
         })
     };
-    let not_started = |error| match error {
+    let open_error = |error| match error {
         ReadError::Io(reason) if !is_bad_sector(&reason) => {
-            NotStarted::Error(OpenError::io(&path, &reason))
+            EngineOpenError::Error(OpenError::io(&path, &reason))
         }
-        ReadError::Corrupt(reason) | ReadError::Io(reason) => NotStarted::corrupt(&reason, false),
+        ReadError::Corrupt(reason) | ReadError::Io(reason) => EngineOpenError::corrupt(&reason, false),
     };
-    let (sequence, finding) = inspect(&path, options, marked).map_err(not_started)?;
-    let rocks = Arc::new(Rocks::new(directory, options, sequence));
-    match finding.map_or_else(|| rocks.reopen(), Err) {
+    let (sequence, table_error) = inspect_read_only(&path, options, marker_sequence).map_err(open_error)?;
+    let rocks = Arc::new(RocksAdapter::new(directory, options, sequence));
+    match table_error.map_or_else(|| rocks.reopen(), Err) {
         Ok(()) => {}
-        Err(error) if fault::needs_repair(&error) => drop(rocks.queue.suspect(&[], &error)),
-        Err(error) => return Err(not_started(error)),
+        Err(error) if fault::needs_repair(&error) => drop(rocks.queue.request_repair(&[], &error)),
+        Err(error) => return Err(open_error(error)),
     }
-    Ok(Started {
+    Ok(OpenedEngine {
         adapter: rocks.clone(),
         maintain: Box::new(move |writer| maintenance::run(&rocks, writer)),
         sequence,
-        hole: None,
-        trimmed: None,
+        missing_commits: None,
+        trimmed_journal: None,
     })
 }
 
@@ -82,10 +82,10 @@ pub(crate) fn open(
 ///
 /// This changes no file. Opening the database for writing deletes the SSTables that the MANIFEST does not
 /// list, which `salvage` needs if the MANIFEST is truncated.
-fn inspect(
+fn inspect_read_only(
     engine: &Path,
     options: DiskOptions,
-    marked: u64,
+    marker_sequence: u64,
 ) -> Result<(u64, Option<ReadError>), ReadError> {
     let io = |error: std::io::Error| ReadError::Io(error.to_string());
     let corrupt = |reason: &str| Err(ReadError::Corrupt(reason.to_owned()));
@@ -97,18 +97,18 @@ fn inspect(
     }
     let database = Database::open_read_only(engine, options)?;
     let incomplete = database.incomplete_tables()?;
-    let mut finding = incomplete
+    let mut table_error = incomplete
         .first()
         .map(|file| ReadError::Corrupt(format!("Corruption: missing or truncated: {}", file.name)));
-    let mut read_or = |key: &[u8], assumed| match read_number(&database, key) {
+    let mut read_or = |key: &[u8], assumed| match read_commit_number(&database, key) {
         Err(error) if fault::needs_repair(&error) => {
-            finding.get_or_insert(error);
+            table_error.get_or_insert(error);
             Ok(assumed)
         }
         number => number,
     };
-    let sequence = read_or(&SEQUENCE_KEY, marked)?;
-    let counted = read_or(&COUNTER_KEY, sequence)?;
+    let sequence = read_or(&SEQUENCE_KEY, marker_sequence)?;
+    let counted = read_or(&COMMIT_COUNT_KEY, sequence)?;
     if counted != sequence {
         return corrupt(&format!(
             "the engine holds {counted} of its {sequence} commits"
@@ -122,8 +122,8 @@ fn inspect(
     let lacks_table = incomplete
         .iter()
         .any(|file| !engine.join(&file.name).exists());
-    if newest_listed < newest_present && (sequence < marked || lacks_table) {
+    if newest_listed < newest_present && (sequence < marker_sequence || lacks_table) {
         return corrupt("data is missing, and its MANIFEST does not list the newest SSTables");
     }
-    Ok((sequence, finding))
+    Ok((sequence, table_error))
 }

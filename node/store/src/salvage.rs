@@ -12,23 +12,23 @@ use std::{collections::BTreeMap, convert::Infallible, io, iter, path::Path};
 use bytes::Bytes;
 use quorate_core::storage::{Table, pieces};
 
-use self::source::{Entry, Problems, Source, files};
+use self::source::{SalvagedEntry, FileErrors, SalvageSource, files_with_extensions};
 use crate::disk::layout::{engine_key, store_key};
 
 /// The readable parts of a store.
-pub struct Salvage {
-    sources: Vec<Box<dyn Source>>,
-    problems: Problems,
+pub struct SalvageReader {
+    sources: Vec<Box<dyn SalvageSource>>,
+    errors: FileErrors,
 }
 
-impl Salvage {
+impl SalvageReader {
     /// Opens an engine's directory, such as `engine.refused-1`. Reads every file once.
     pub fn open(engine: &Path) -> io::Result<Self> {
         let engine = &engine.canonicalize()?;
-        let problems = Problems::default();
-        let sources = if engine.join("keyspaces").exists() || !files(engine, &["jnl"])?.is_empty() {
-            fjall::open(engine, &problems)?
-        } else if files(engine, &["sst", "log"])?.is_empty() {
+        let errors = FileErrors::default();
+        let sources = if engine.join("keyspaces").exists() || !files_with_extensions(engine, &["jnl"])?.is_empty() {
+            fjall::open(engine, &errors)?
+        } else if files_with_extensions(engine, &["sst", "log"])?.is_empty() {
             return Err(io::Error::other(
                 "it contains no SSTable and no write-ahead log",
             ));
@@ -38,9 +38,9 @@ impl Salvage {
                 "it needs a build with the feature `rocksdb`",
             ));
             #[cfg(feature = "rocksdb")]
-            crate::rocks::salvage::open(engine, &problems)?
+            crate::rocks::salvage::open(engine, &errors)?
         };
-        Ok(Self { sources, problems })
+        Ok(Self { sources, errors })
     }
 
     /// Returns each store key of a table with its newest readable value, or with several values if their
@@ -52,7 +52,7 @@ impl Salvage {
             .map(|source| source.scan(table as u8))
             .collect();
         // The next entry of each scan, by key.
-        let mut heads = BTreeMap::<Bytes, Vec<(usize, Entry)>>::new();
+        let mut heads = BTreeMap::<Bytes, Vec<(usize, SalvagedEntry)>>::new();
         let mut consumed: Vec<usize> = (0..scans.len()).collect();
         let mut previous = Bytes::new();
         let rows = iter::from_fn(move || {
@@ -92,8 +92,8 @@ impl Salvage {
     }
 
     /// Returns the files that were found to be partly or wholly unreadable so far, each with the reason.
-    pub fn unreadable(&self) -> BTreeMap<String, String> {
-        self.problems.all()
+    pub fn unreadable_files(&self) -> BTreeMap<String, String> {
+        self.errors.all()
     }
 
     fn with_pieces(&self, table: Table, key: &[u8], head: Bytes) -> Bytes {
@@ -111,7 +111,7 @@ impl Salvage {
                 .iter()
                 .find_map(|source| Some(source.get(&key)?.1)))
         };
-        let Ok(record) = pieces::complete(key, head.clone(), get);
+        let Ok(record) = pieces::reassemble(key, head.clone(), get);
         record.unwrap_or(head)
     }
 }

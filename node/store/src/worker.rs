@@ -14,7 +14,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use quorate_core::storage::{Command, Completion, KEY_BYTES_MAX, Table, Ticket, Write};
 
-use crate::engine::{Bounds, CommitError, Engine, Persist};
+use crate::engine::{ScanBounds, CommitError, Engine, Persist};
 
 /// The maximum number of commands in one group commit.
 pub const GROUP_COMMANDS_MAX: usize = 4_096;
@@ -39,7 +39,7 @@ pub enum Durability {
 
 /// Executes commands on an engine.
 #[derive(Debug)]
-pub struct Worker<E> {
+pub struct CommitWorker<E> {
     engine: E,
     durability: Durability,
     poisoned: Option<String>,
@@ -47,15 +47,15 @@ pub struct Worker<E> {
 }
 
 /// A command of the current group commit that has no `Completion` yet.
-enum Uncompleted {
+enum PendingCommand {
     /// A write command, with the index range of its changes in the group's batch.
-    Written(Ticket, Range<usize>),
+    Write(Ticket, Range<usize>),
     Read(Ticket, Table, Bytes),
     ReadMany(Ticket, Vec<(Table, Bytes)>),
-    Scan(Ticket, Table, Bounds),
+    Scan(Ticket, Table, ScanBounds),
 }
 
-impl<E: Engine> Worker<E> {
+impl<E: Engine> CommitWorker<E> {
     /// Creates a worker for an open engine.
     pub fn new(engine: E, durability: Durability) -> Self {
         Self {
@@ -105,17 +105,17 @@ impl<E: Engine> Worker<E> {
                 Command::Write { ticket, writes } => {
                     let first = self.batch.len();
                     self.batch.extend(writes);
-                    Uncompleted::Written(ticket, first..self.batch.len())
+                    PendingCommand::Write(ticket, first..self.batch.len())
                 }
                 Command::Read {
                     ticket, table, key, ..
-                } => Uncompleted::Read(ticket, table, key),
-                Command::ReadMany { ticket, keys, .. } => Uncompleted::ReadMany(ticket, keys),
+                } => PendingCommand::Read(ticket, table, key),
+                Command::ReadMany { ticket, keys, .. } => PendingCommand::ReadMany(ticket, keys),
                 Command::Scan {
                     ticket,
                     table,
                     bounds,
-                } => Uncompleted::Scan(ticket, table, bounds),
+                } => PendingCommand::Scan(ticket, table, bounds),
             });
         }
         assert!(pending.len() <= GROUP_COMMANDS_MAX, "a group is bounded");
@@ -124,14 +124,14 @@ impl<E: Engine> Worker<E> {
                 assert!(key.len() <= KEY_BYTES_MAX, "a stored key is bounded");
             }
         }
-        let persist = self.persist();
+        let persist = self.persist_mode();
         let outcome = self.commit(0..self.batch.len(), persist);
         let mut completions = Vec::with_capacity(pending.len());
         for pending in pending {
             let outcome = match (&pending, &outcome) {
                 // On a full disk, each command is retried alone, so that a refused put does not block
                 // the deletes of its group.
-                (Uncompleted::Written(_, writes), Err(CommitError::Full)) => {
+                (PendingCommand::Write(_, writes), Err(CommitError::Full)) => {
                     self.commit(writes.clone(), persist)
                 }
                 _ => outcome.clone(),
@@ -158,7 +158,7 @@ impl<E: Engine> Worker<E> {
     /// The node's own metadata and its hints are always synced, whatever the durability of objects. If
     /// a power cut undid the node's reservation of version-vector ids, two processes of the node could
     /// create the same dot. And a hint may be the only copy of a write.
-    fn persist(&self) -> Persist {
+    fn persist_mode(&self) -> Persist {
         let own = || {
             self.batch
                 .iter()
@@ -192,34 +192,34 @@ impl<E: Engine> Worker<E> {
 
     fn complete(
         &self,
-        pending: Uncompleted,
+        pending: PendingCommand,
         outcome: &Result<(), CommitError>,
         persist: Persist,
     ) -> Completion {
         if let Err(CommitError::Failed(reason)) = outcome {
-            let (Uncompleted::Written(ticket, _)
-            | Uncompleted::Read(ticket, ..)
-            | Uncompleted::ReadMany(ticket, _)
-            | Uncompleted::Scan(ticket, ..)) = pending;
+            let (PendingCommand::Write(ticket, _)
+            | PendingCommand::Read(ticket, ..)
+            | PendingCommand::ReadMany(ticket, _)
+            | PendingCommand::Scan(ticket, ..)) = pending;
             return Completion::Failed {
                 ticket,
                 reason: reason.clone(),
             };
         }
         match pending {
-            Uncompleted::Written(ticket, _) if outcome.is_err() => Completion::Full { ticket },
-            Uncompleted::Written(ticket, _) => Completion::Written {
+            PendingCommand::Write(ticket, _) if outcome.is_err() => Completion::DiskFull { ticket },
+            PendingCommand::Write(ticket, _) => Completion::Written {
                 ticket,
                 durable: persist == Persist::Now,
             },
-            Uncompleted::Read(ticket, table, key) => Completion::Read {
+            PendingCommand::Read(ticket, table, key) => Completion::Read {
                 ticket,
                 value: self.engine.get(table, &key),
             },
-            Uncompleted::ReadMany(ticket, keys) => {
+            PendingCommand::ReadMany(ticket, keys) => {
                 Completion::read_many(ticket, &keys, |table, key| self.engine.get(table, key))
             }
-            Uncompleted::Scan(ticket, table, bounds) => match self.engine.scan(table, &bounds) {
+            PendingCommand::Scan(ticket, table, bounds) => match self.engine.scan(table, &bounds) {
                 Ok(page) => Completion::Scanned {
                     ticket,
                     items: Ok(page.items),
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn completions_come_in_the_order_of_the_commands() {
-        let mut worker = Worker::new(MemoryEngine::new(), Durability::Sync);
+        let mut worker = CommitWorker::new(MemoryEngine::new(), Durability::Sync);
         let completions = worker.execute([
             read(1),
             put(2, Table::Objects, b"a"),
@@ -280,7 +280,7 @@ mod tests {
     #[test]
     fn without_sync_only_the_nodes_own_facts_are_durable() {
         let durability = Durability::Interval { ms: 100 };
-        let mut worker = Worker::new(MemoryEngine::new(), durability);
+        let mut worker = CommitWorker::new(MemoryEngine::new(), durability);
         let object = worker.execute([put(1, Table::Objects, b"a")]);
         assert_eq!(
             object,
@@ -290,9 +290,9 @@ mod tests {
             }]
         );
         assert_eq!(worker.engine().unsynced(), 1);
-        let fact = worker.execute([put(2, Table::Meta, b"a")]);
+        let metadata = worker.execute([put(2, Table::Meta, b"a")]);
         assert_eq!(
-            fact,
+            metadata,
             [Completion::Written {
                 ticket: Ticket(2),
                 durable: true
@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn after_a_failed_sync_nothing_is_acknowledged() {
-        let mut worker = Worker::new(MemoryEngine::new(), Durability::Sync);
+        let mut worker = CommitWorker::new(MemoryEngine::new(), Durability::Sync);
         worker.engine_mut().fail_next_sync();
         let first = worker.execute([put(1, Table::Objects, b"a"), read(2)]);
         assert!(
@@ -323,7 +323,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_refuses_writes_and_serves_reads() {
-        let mut worker = Worker::new(MemoryEngine::new(), Durability::Sync);
+        let mut worker = CommitWorker::new(MemoryEngine::new(), Durability::Sync);
         worker.execute([put(1, Table::Objects, b"a")]);
         worker.engine_mut().set_full(true);
         let done = worker.execute([put(2, Table::Objects, b"b"), read(3)]);
@@ -331,7 +331,7 @@ mod tests {
         assert_eq!(
             done,
             [
-                Completion::Full { ticket: Ticket(2) },
+                Completion::DiskFull { ticket: Ticket(2) },
                 Completion::Read {
                     ticket: Ticket(3),
                     value

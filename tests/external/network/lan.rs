@@ -16,18 +16,18 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-use quorate_harness::{Dialogue, Ended, ended, print_log_tail, quorate, run_in, wait_until, words};
+use quorate_harness::{JsonRepl, CliResult, parse_output, print_log_tail, quorate, run_in, wait_until, words};
 use serde_json::Value;
 use tempfile::TempDir;
 
 /// The directory in which `ip netns` keeps the names of namespaces.
-const NAMESPACES: &str = "/run/netns";
+const NETNS_DIR: &str = "/run/netns";
 /// A hardware address that no device has.
-const NOWHERE: &str = "02:00:00:00:00:01";
-const PREFIX: &str = "quorate-test-";
+const BLACKHOLE_MAC: &str = "02:00:00:00:00:01";
+const NETNS_PREFIX: &str = "quorate-test-";
 
 /// A cluster of `n1`, `n2`, ... at 10.77.0.1, 10.77.0.2, ..., on a separate network.
-pub(crate) struct Lan {
+pub(crate) struct NetnsCluster {
     dir: TempDir,
     /// The prefix of the names of the cluster's network namespaces.
     name: String,
@@ -35,41 +35,41 @@ pub(crate) struct Lan {
     nodes: Vec<Child>,
 }
 
-impl Lan {
+impl NetnsCluster {
     /// Starts a cluster, and waits until all nodes are up.
-    pub(crate) fn of(nodes: usize) -> Self {
+    pub(crate) fn with_nodes(nodes: usize) -> Self {
         Self::in_sites(&vec!["main"; nodes], nodes)
     }
 
     /// Prepares a node for each entry of `sites`. Starts the first `founders` as a cluster, and waits until
-    /// they are up. The others wait for [`Self::add`].
+    /// they are up. The others wait for [`Self::start_nodes`].
     pub(crate) fn in_sites(sites: &[&str], founders: usize) -> Self {
         static LANS: AtomicU32 = AtomicU32::new(0);
         let number = LANS.fetch_add(1, Ordering::Relaxed);
         remove_orphans();
         let mut lan = Self {
             dir: tempfile::tempdir().expect("a directory for the test"),
-            name: format!("{PREFIX}{}-{number}", std::process::id()),
+            name: format!("{NETNS_PREFIX}{}-{number}", std::process::id()),
             nodes: Vec::new(),
         };
-        if let Err(problem) = lan.lay_cables(sites.len()) {
+        if let Err(problem) = lan.create_network(sites.len()) {
             panic!("this test needs root and `ip` (Debian: apt-get install iproute2): {problem}");
         }
-        lan.furnish(sites, founders);
-        lan.add(founders);
+        lan.write_configs(sites, founders);
+        lan.start_nodes(founders);
         lan.wait_until_all_are_up();
         // The second configuration names the data directories. Before it, a node that restarts in a network
         // partition cannot tell its directory from an empty replacement, and does not serve.
         for number in 1..=founders {
             wait_until(&format!("n{number} knows the data directories"), || {
-                lan.ask(number, &["ring", "show"]).json["epoch"].as_u64() >= Some(2)
+                lan.run(number, &["ring", "show"]).json["epoch"].as_u64() >= Some(2)
             });
         }
         lan
     }
 
     /// Starts the next `count` nodes.
-    pub(crate) fn add(&mut self, count: usize) {
+    pub(crate) fn start_nodes(&mut self, count: usize) {
         for _ in 0..count {
             self.nodes.push(self.serve(self.nodes.len() + 1));
         }
@@ -93,8 +93,8 @@ impl Lan {
 
     fn serve(&self, number: usize) -> Child {
         let mut options = fs::File::options();
-        let log = options.create(true).append(true).open(self.log(number));
-        self.within(number)
+        let log = options.create(true).append(true).open(self.log_path(number));
+        self.command_in_netns(number)
             .args(["serve", "--config", &format!("node{number}/node.toml")])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -106,30 +106,30 @@ impl Lan {
     /// Stops all packets between `side` and the other nodes.
     pub(crate) fn split(&self, side: &[usize]) {
         for number in side {
-            self.plug(*number, "far");
+            self.attach_to_bridge(*number, "far");
         }
     }
 
     /// Stops all packets between these two groups, without any error for the sender. Other nodes
     /// still reach both.
-    pub(crate) fn cut(&self, some: &[usize], others: &[usize]) {
+    pub(crate) fn cut_links(&self, some: &[usize], others: &[usize]) {
         for (senders, receivers) in [(some, others), (others, some)] {
             for (from, to) in senders
                 .iter()
                 .flat_map(|from| receivers.iter().map(move |to| (from, to)))
             {
-                let home = self.namespace(*from);
+                let netns = self.namespace(*from);
                 let host = format!("10.77.0.{to}");
                 let entry = [
                     "neighbour",
                     "replace",
                     &host,
                     "lladdr",
-                    NOWHERE,
+                    BLACKHOLE_MAC,
                     "dev",
                     "eth0",
                 ];
-                ip(&[&["-n", &home][..], &entry].concat()).expect("the entry is valid");
+                ip(&[&["-n", &netns][..], &entry].concat()).expect("the entry is valid");
             }
         }
     }
@@ -137,23 +137,23 @@ impl Lan {
     /// Connects all nodes again.
     pub(crate) fn heal(&self) {
         for number in 1..=self.nodes.len() {
-            self.plug(number, "near");
+            self.attach_to_bridge(number, "near");
             let flush = ["neighbour", "flush", "dev", "eth0", "nud", "all"];
             ip(&[&["-n", &self.namespace(number)][..], &flush].concat()).expect("the node exists");
         }
     }
 
-    fn plug(&self, number: usize, bridge: &str) {
-        let switch = self.switch();
-        let cable = format!("port{number}");
-        let plugged = ip(&["-n", &switch, "link", "set", &cable, "master", bridge]);
+    fn attach_to_bridge(&self, number: usize, bridge: &str) {
+        let switch = self.switch_namespace();
+        let veth = format!("port{number}");
+        let plugged = ip(&["-n", &switch, "link", "set", &veth, "master", bridge]);
         plugged.expect("the cable fits");
     }
 
     /// Returns a command that runs in the namespace of node `number`, and sends requests to that
     /// node only.
     pub(crate) fn quorate(&self, number: usize, args: &[&str]) -> Command {
-        let mut command = self.within(number);
+        let mut command = self.command_in_netns(number);
         command
             .args(["--node", &address(number), "--pin", "--output", "json"])
             .args(args);
@@ -161,33 +161,33 @@ impl Lan {
     }
 
     /// Runs a command through node `number`.
-    pub(crate) fn ask(&self, number: usize, args: &[&str]) -> Ended {
+    pub(crate) fn run(&self, number: usize, args: &[&str]) -> CliResult {
         let output = self.quorate(number, args).output().expect("it runs");
-        ended(&output)
+        parse_output(&output)
     }
 
     /// Runs a command through node `number`, checks that it succeeds, and returns its answer.
     pub(crate) fn ok(&self, number: usize, args: &[&str]) -> Value {
-        let Ended { exit, json } = self.ask(number, args);
+        let CliResult { exit, json } = self.run(number, args);
         assert_eq!(exit, 0, "{args:?} at n{number}: {json}");
         json
     }
 
     /// Starts a `quorate shell` that sends requests to node `number` only.
-    pub(crate) fn shell(&self, number: usize) -> Dialogue {
-        Dialogue::start(&mut self.quorate(number, &["shell"]))
+    pub(crate) fn shell(&self, number: usize) -> JsonRepl {
+        JsonRepl::start(&mut self.quorate(number, &["shell"]))
     }
 
     /// Waits until node `number` sees the nodes in `up` as up, and all others as down.
     pub(crate) fn wait_until_up(&self, number: usize, up: &[usize]) {
-        let wanted: Vec<String> = (1..=self.nodes.len())
+        let expected: Vec<String> = (1..=self.nodes.len())
             .map(|node| if up.contains(&node) { "up" } else { "down" }.to_owned())
             .collect();
-        wait_until(&format!("n{number} sees {wanted:?}"), || {
-            let status = self.ask(number, &["cluster", "status"]).result()?;
+        wait_until(&format!("n{number} sees {expected:?}"), || {
+            let status = self.run(number, &["cluster", "status"]).result()?;
             let rows = status["nodes"].as_array().into_iter().flatten();
             let seen: Vec<&str> = rows.filter_map(|row| row["state"].as_str()).collect();
-            (seen == wanted).then_some(()).ok_or(status)
+            (seen == expected).then_some(()).ok_or(status)
         });
     }
 
@@ -204,7 +204,7 @@ impl Lan {
         self.dir.path().join(format!("node{number}"))
     }
 
-    fn switch(&self) -> String {
+    fn switch_namespace(&self) -> String {
         format!("{}-switch", self.name)
     }
 
@@ -212,12 +212,12 @@ impl Lan {
         format!("{}-n{number}", self.name)
     }
 
-    fn log(&self, number: usize) -> PathBuf {
+    fn log_path(&self, number: usize) -> PathBuf {
         self.dir(number).join("node.log")
     }
 
     /// Returns a `quorate` command that runs in the namespace of node `number`.
-    fn within(&self, number: usize) -> Command {
+    fn command_in_netns(&self, number: usize) -> Command {
         let mut command = Command::new("ip");
         command
             .args(["netns", "exec", &self.namespace(number)])
@@ -227,23 +227,23 @@ impl Lan {
         command
     }
 
-    fn lay_cables(&self, nodes: usize) -> Result<(), String> {
-        let switch = self.switch();
+    fn create_network(&self, nodes: usize) -> Result<(), String> {
+        let switch = self.switch_namespace();
         ip(&["netns", "add", &switch])?;
         for bridge in ["near", "far"] {
             ip(&["-n", &switch, "link", "add", bridge, "type", "bridge"])?;
             ip(&["-n", &switch, "link", "set", bridge, "up"])?;
         }
         for number in 1..=nodes {
-            let home = self.namespace(number);
+            let netns = self.namespace(number);
             let port = format!("port{number}");
-            ip(&["netns", "add", &home])?;
-            let cable = ["link", "add", &port, "type", "veth", "peer", "eth0"];
-            ip(&[&["-n", &switch][..], &cable, &["netns", &home]].concat())?;
+            ip(&["netns", "add", &netns])?;
+            let veth = ["link", "add", &port, "type", "veth", "peer", "eth0"];
+            ip(&[&["-n", &switch][..], &veth, &["netns", &netns]].concat())?;
             let own = format!("10.77.0.{number}/24");
-            ip(&["-n", &home, "address", "add", &own, "dev", "eth0"])?;
+            ip(&["-n", &netns, "address", "add", &own, "dev", "eth0"])?;
             for device in ["lo", "eth0"] {
-                ip(&["-n", &home, "link", "set", device, "up"])?;
+                ip(&["-n", &netns, "link", "set", device, "up"])?;
             }
             ip(&["-n", &switch, "link", "set", &port, "master", "near", "up"])?;
         }
@@ -251,7 +251,7 @@ impl Lan {
     }
 
     /// Creates certificates and configuration files, as an operator does.
-    fn furnish(&self, sites: &[&str], founders: usize) {
+    fn write_configs(&self, sites: &[&str], founders: usize) {
         let at = self.dir.path();
         let make = |args: &[&str]| run_in(at, args).result().expect("the certificate is made");
         make(&["tls", "ca", "--out", "ca"]);
@@ -300,15 +300,15 @@ impl Lan {
     }
 }
 
-impl Drop for Lan {
+impl Drop for NetnsCluster {
     fn drop(&mut self) {
         self.kill_all();
         if std::thread::panicking() {
             for number in 1..=self.nodes.len() {
-                print_log_tail(&self.log(number));
+                print_log_tail(&self.log_path(number));
             }
         }
-        remove(|name| name.starts_with(&format!("{}-", self.name)));
+        remove_namespaces(|name| name.starts_with(&format!("{}-", self.name)));
     }
 }
 
@@ -322,22 +322,22 @@ fn ip(args: &[&str]) -> Result<(), String> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(format!("ip {}: {}", args.join(" "), said.trim()))
+    let printed = String::from_utf8_lossy(&output.stderr);
+    Err(format!("ip {}: {}", args.join(" "), printed.trim()))
 }
 
 /// Removes the namespaces of tests whose process no longer exists.
 fn remove_orphans() {
-    remove(|name| {
+    remove_namespaces(|name| {
         let process = name
-            .strip_prefix(PREFIX)
+            .strip_prefix(NETNS_PREFIX)
             .and_then(|rest| rest.split('-').next());
         process.is_some_and(|process| !Path::new("/proc").join(process).exists())
     });
 }
 
-fn remove(which: impl Fn(&str) -> bool) {
-    let names = fs::read_dir(NAMESPACES).into_iter().flatten().flatten();
+fn remove_namespaces(which: impl Fn(&str) -> bool) {
+    let names = fs::read_dir(NETNS_DIR).into_iter().flatten().flatten();
     for name in names.filter_map(|entry| entry.file_name().into_string().ok()) {
         if which(&name)
             && let Err(problem) = ip(&["netns", "delete", &name])

@@ -9,18 +9,18 @@ use std::{
     process::Stdio,
 };
 
-use quorate_harness::{Dialogue, Ended, ended, wait_until};
+use quorate_harness::{JsonRepl, CliResult, parse_output, wait_until};
 use serde_json::Value;
 
-use lan::Lan;
+use lan::NetnsCluster;
 
-const NEAR: [usize; 2] = [1, 2];
-const FAR: [usize; 3] = [3, 4, 5];
+const MINORITY: [usize; 2] = [1, 2];
+const MAJORITY: [usize; 3] = [3, 4, 5];
 const KEYS: usize = 30;
 
 /// Repeats a put until it is acknowledged, with the same operation id after an unknown outcome.
 /// Returns the new context, and whether a fallback kept a hint.
-fn put(shell: &mut Dialogue, key: &str, value: &str, context: Option<&str>) -> (String, bool) {
+fn put(shell: &mut JsonRepl, key: &str, value: &str, context: Option<&str>) -> (String, bool) {
     let seen = context.map_or_else(String::new, |context| format!(" --context {context}"));
     let line = format!("put default {key} {value} --timeout 1s{seen}");
     let mut id = None;
@@ -28,7 +28,7 @@ fn put(shell: &mut Dialogue, key: &str, value: &str, context: Option<&str>) -> (
         let again = id
             .as_ref()
             .map_or_else(String::new, |id| format!(" --op-id {id}"));
-        let answer = shell.ask(&format!("{line}{again}"));
+        let answer = shell.call(&format!("{line}{again}"));
         if answer["exit"] == 0 {
             let context = answer["context"].as_str().expect("a put leaves one");
             let hinted = answer["hinted"].as_u64().expect("a number");
@@ -51,8 +51,8 @@ fn values(answer: &Value) -> BTreeSet<String> {
 /// Writes through the `nodes` on one side of the network split, and returns how many writes needed a hint.
 /// Each key `seenN` is overwritten twice, starting from its context in `before`. Each key `blindN` is written
 /// without a context.
-fn write_on(lan: &Lan, nodes: &[usize], side: &str, before: &BTreeMap<String, String>) -> usize {
-    let mut shells: Vec<Dialogue> = nodes.iter().map(|number| lan.shell(*number)).collect();
+fn write_on_side(lan: &NetnsCluster, nodes: &[usize], side: &str, before: &BTreeMap<String, String>) -> usize {
+    let mut shells: Vec<JsonRepl> = nodes.iter().map(|number| lan.shell(*number)).collect();
     let mut hinted = 0;
     for number in 0..KEYS {
         let shell = &mut shells[number % nodes.len()];
@@ -69,7 +69,7 @@ fn write_on(lan: &Lan, nodes: &[usize], side: &str, before: &BTreeMap<String, St
 /// acknowledged, and nothing that was replaced.
 #[test]
 fn both_sides_of_a_split_take_writes_and_every_node_has_all_of_them_afterwards() {
-    let lan = Lan::of(5);
+    let lan = NetnsCluster::with_nodes(5);
     let mut shell = lan.shell(1);
     let before = (0..KEYS).map(|number| {
         let key = format!("seen{number}");
@@ -77,18 +77,18 @@ fn both_sides_of_a_split_take_writes_and_every_node_has_all_of_them_afterwards()
         (key, context)
     });
     let before: BTreeMap<String, String> = before.collect();
-    lan.split(&FAR);
+    lan.split(&MAJORITY);
     let (near, far) = std::thread::scope(|scope| {
-        let near = scope.spawn(|| write_on(&lan, &NEAR, "near", &before));
-        let far = scope.spawn(|| write_on(&lan, &FAR, "far", &before));
+        let near = scope.spawn(|| write_on_side(&lan, &MINORITY, "near", &before));
+        let far = scope.spawn(|| write_on_side(&lan, &MAJORITY, "far", &before));
         let joined = |side: std::thread::ScopedJoinHandle<'_, usize>| side.join().expect("written");
         (joined(near), joined(far))
     });
     eprintln!("with fallbacks: {near} writes on the near side, {far} on the far side");
     assert!(near > 0 && far > 0, "a side had all replicas of every key");
     // Neither side has seen writes of the other.
-    lan.wait_until_up(1, &NEAR);
-    lan.wait_until_up(3, &FAR);
+    lan.wait_until_up(1, &MINORITY);
+    lan.wait_until_up(3, &MAJORITY);
     let got = lan.ok(1, &["get", "default", "blind0", "--r", "1"]);
     assert!(!values(&got).contains("far"), "{got}");
     lan.heal();
@@ -102,26 +102,26 @@ fn both_sides_of_a_split_take_writes_and_every_node_has_all_of_them_afterwards()
     for node in 1..=5 {
         let mut shell = lan.shell(node);
         for number in 0..KEYS {
-            let seen = shell.ask(&format!("get default seen{number} --r 1"));
+            let seen = shell.call(&format!("get default seen{number} --r 1"));
             assert_eq!(values(&seen), set(["near-last", "far-last"]), "{seen}");
-            let blind = shell.ask(&format!("get default blind{number} --r 1"));
+            let blind = shell.call(&format!("get default blind{number} --r 1"));
             assert_eq!(values(&blind), set(["near", "far"]), "{blind}");
         }
     }
 }
 
 /// Keys that exist before a network partition, each with the nodes that hold it.
-type Old = BTreeMap<String, Vec<usize>>;
+type ReplicasByKey = BTreeMap<String, Vec<usize>>;
 
 /// Checks that a node still serves during a network partition: reads the keys in `old` through it, and writes
 /// new keys. Returns the new keys; each has its own name as its value.
-fn serve(lan: &Lan, (node, reached): (usize, &[usize]), old: &Old, cut: &str) -> Vec<String> {
+fn check_serves(lan: &NetnsCluster, (node, reached): (usize, &[usize]), old: &ReplicasByKey, cut: &str) -> Vec<String> {
     let mut shell = lan.shell(node);
     let mut written = Vec::new();
     for (key, replicas) in old {
         let is_in_reach = replicas.iter().any(|replica| reached.contains(replica));
         wait_until("a replica in reach answers", || {
-            let got = shell.ask(&format!("get default {key} --timeout 1s"));
+            let got = shell.call(&format!("get default {key} --timeout 1s"));
             let context = format!("n{node} reads {key} of {replicas:?} in the {cut} cut: {got}");
             if got["exit"] == 0 {
                 assert_eq!(values(&got), ["before".to_owned()].into(), "{context}");
@@ -137,10 +137,10 @@ fn serve(lan: &Lan, (node, reached): (usize, &[usize]), old: &Old, cut: &str) ->
     written
 }
 
-/// Runs `serve` on three nodes at once. Each node is given with the nodes that it can reach.
-fn serve_all(lan: &Lan, nodes: [(usize, &[usize]); 3], old: &Old, cut: &str) -> Vec<String> {
+/// Runs `check_serves` on three nodes at once. Each node is given with the nodes that it can reach.
+fn check_all_serve(lan: &NetnsCluster, nodes: [(usize, &[usize]); 3], old: &ReplicasByKey, cut: &str) -> Vec<String> {
     std::thread::scope(|scope| {
-        let clients = nodes.map(|node| scope.spawn(move || serve(lan, node, old, cut)));
+        let clients = nodes.map(|node| scope.spawn(move || check_serves(lan, node, old, cut)));
         let written = clients.map(|client| client.join().expect("all was served"));
         written.concat()
     })
@@ -151,13 +151,13 @@ fn serve_all(lan: &Lan, nodes: [(usize, &[usize]); 3], old: &Old, cut: &str) -> 
 /// report an existing key as missing, and accept writes. No write may be lost.
 #[test]
 fn both_sides_of_a_partitioned_network_read_and_write() {
-    let lan = Lan::of(5);
+    let lan = NetnsCluster::with_nodes(5);
     let mut shell = lan.shell(1);
-    let mut old = Old::new();
+    let mut old = ReplicasByKey::new();
     for number in 0..KEYS {
         let key = format!("old{number}");
         // The answer must name the replicas only. On a slow machine, fallbacks would be among its nodes.
-        let put = shell.ask(&format!(
+        let put = shell.call(&format!(
             "put default {key} before --w 3 --sloppy false --timeout 60s"
         ));
         let names = put["durable_on"]
@@ -176,35 +176,35 @@ fn both_sides_of_a_partitioned_network_read_and_write() {
     let far = &old["old0"][..];
     let near: Vec<usize> = (1..=5).filter(|node| !far.contains(node)).collect();
 
-    lan.cut(&near, &far[..2]);
+    lan.cut_links(&near, &far[..2]);
     let with_bridge = [&near[..], &far[2..]].concat();
     let reach = [
         (near[0], &with_bridge[..]),
         (far[0], far),
         (far[2], &[1, 2, 3, 4, 5]),
     ];
-    let mut written = serve_all(&lan, reach, &old, "partial");
+    let mut written = check_all_serve(&lan, reach, &old, "partial");
     lan.split(far);
     let reach = [(near[0], &near[..]), (near[1], &near[..]), (far[1], far)];
-    written.extend(serve_all(&lan, reach, &old, "whole"));
+    written.extend(check_all_serve(&lan, reach, &old, "whole"));
 
     lan.heal();
     lan.wait_until_all_are_up();
     lan.ok(1, &["cluster", "wait-converged", "--timeout", "120s"]);
     for key in written {
-        let got = shell.ask(&format!("get default {key} --r 3 --pr 3 --timeout 60s"));
+        let got = shell.call(&format!("get default {key} --r 3 --pr 3 --timeout 60s"));
         assert_eq!(values(&got), [key].into(), "{got}");
     }
 }
 
 /// Returns the weight of a node in the ring, as node `by` reports it.
-fn weight(lan: &Lan, by: usize, name: &str) -> Option<u64> {
+fn weight(lan: &NetnsCluster, by: usize, name: &str) -> Option<u64> {
     let status = lan.ok(by, &["cluster", "status"]);
     let mut rows = status["nodes"].as_array().into_iter().flatten();
     rows.find(|row| row["name"] == name)?["weight"].as_u64()
 }
 
-fn digest(lan: &Lan, by: usize) -> String {
+fn plan_digest(lan: &NetnsCluster, by: usize) -> String {
     let plan = lan.ok(by, &["ring", "plan"]);
     let digest = plan["digest"].as_str().expect("a plan has a digest");
     digest.to_owned()
@@ -214,10 +214,10 @@ fn digest(lan: &Lan, by: usize) -> String {
 /// the minority. After the network heals, its operator learns that the majority's change has won.
 #[test]
 fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_is_told() {
-    let lan = Lan::of(5);
+    let lan = NetnsCluster::with_nodes(5);
     lan.ok(1, &["ring", "stage", "weight", "n1", "2"]);
-    let lost = digest(&lan, 1);
-    lan.split(&FAR);
+    let lost = plan_digest(&lan, 1);
+    lan.split(&MAJORITY);
 
     // Commit at once, before any node knows that the other side is unreachable.
     let commit = ["ring", "commit", &lost, "--timeout", "110s"];
@@ -226,7 +226,7 @@ fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_i
         .stdout(Stdio::piped())
         .spawn()
         .expect("it runs");
-    let brief = lan.ask(2, &["ring", "commit", &lost, "--timeout", "1s"]);
+    let brief = lan.run(2, &["ring", "commit", &lost, "--timeout", "1s"]);
     assert_eq!(brief.exit, 4, "{}", brief.json);
     assert_eq!(
         brief.json["error"]["code"], "unknown_outcome",
@@ -237,13 +237,13 @@ fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_i
     lan.ok(3, &["ring", "unstage", "--timeout", "60s"]);
     let stage = ["ring", "stage", "weight", "n5", "2"];
     lan.ok(4, &[&stage[..], &["--timeout", "60s"]].concat());
-    let won = digest(&lan, 5);
+    let won = plan_digest(&lan, 5);
     let committed = lan.ok(3, &["ring", "commit", &won]);
     assert_eq!(committed["state"], "moving", "{committed}");
 
     // Now the node knows that it is in the minority, so it refuses without trying.
-    lan.wait_until_up(2, &NEAR);
-    let refused = lan.ask(2, &["ring", "commit", &lost]);
+    lan.wait_until_up(2, &MINORITY);
+    let refused = lan.run(2, &["ring", "commit", &lost]);
     assert_eq!(refused.exit, 5, "{}", refused.json);
     let message = refused.json["error"]["message"]
         .as_str()
@@ -256,9 +256,9 @@ fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_i
     lan.heal();
 
     let output = waiting.wait_with_output().expect("it ends");
-    let Ended { exit, json: told } = ended(&output);
-    assert_eq!((exit, &told["error"]["code"]), (6, &"conflict".into()));
-    let message = told["error"]["message"].as_str().expect("a message");
+    let CliResult { exit, json: result } = parse_output(&output);
+    assert_eq!((exit, &result["error"]["code"]), (6, &"conflict".into()));
+    let message = result["error"]["message"].as_str().expect("a message");
     assert!(
         message.contains("another change was committed first") && message.contains("weight n5 2"),
         "{message}"
@@ -277,7 +277,7 @@ fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_i
         assert_eq!(weights, (Some(1), Some(2)), "as n{by} sees it");
     }
     // The minority's plan was made for a ring that has since been replaced.
-    let late = lan.ask(1, &["ring", "commit", &lost]);
+    let late = lan.run(1, &["ring", "commit", &lost]);
     assert_eq!(late.exit, 6, "{}", late.json);
     assert_eq!(late.json["error"]["code"], "conflict", "{}", late.json);
 }

@@ -12,10 +12,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_harness::{Dialogue, files_with, wait_until, words};
+use quorate_harness::{JsonRepl, files_containing, wait_until, words};
 use serde_json::Value;
 
-use crate::{digest, lan::Lan, put, values};
+use crate::{plan_digest, lan::NetnsCluster, put, values};
 
 const SITES: [&str; 6] = ["eu", "eu", "eu", "us", "us", "us"];
 const EU: RangeInclusive<usize> = 1..=3;
@@ -23,27 +23,27 @@ const US: RangeInclusive<usize> = 4..=6;
 /// A value without repetitions, so that compression leaves it readable in the engine's files.
 const MARKER: &str = "Qz7xK2mWv9pLr4Tj";
 /// The pause between two writes of a client, which leaves the machine time for the change of the ring.
-const PACE: Duration = Duration::from_millis(100);
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs a command through a node until it succeeds. A repetition must do no harm.
-fn insist(lan: &Lan, node: usize, line: &str) -> Value {
+fn retry(lan: &NetnsCluster, node: usize, line: &str) -> Value {
     let line = format!("{line} --timeout 60s");
     wait_until(&format!("`{line}` succeeds at n{node}"), || {
-        lan.ask(node, &words(&line)).result()
+        lan.run(node, &words(&line)).result()
     })
 }
 
 /// Repeats a get until the node answers, and returns the values. A key that is not found has none.
-fn get(shell: &mut Dialogue, key: &str, quorum: &str) -> BTreeSet<String> {
+fn get(shell: &mut JsonRepl, key: &str, quorum: &str) -> BTreeSet<String> {
     wait_until(&format!("{key} can be read"), || {
-        let got = shell.ask(&format!("get default {key} {quorum}"));
+        let got = shell.call(&format!("get default {key} {quorum}"));
         let is_answered = got["exit"] == 0 || got["exit"] == 3;
         is_answered.then(|| values(&got)).ok_or(got)
     })
 }
 
 /// Checks that the site of `node` has each key, with the marker as its value.
-fn has_all(lan: &Lan, node: usize, keys: &[String]) {
+fn assert_has_keys(lan: &NetnsCluster, node: usize, keys: &[String]) {
     let mut shell = lan.shell(node);
     for key in keys {
         let found = get(&mut shell, key, "--r 2 --pr 2");
@@ -52,7 +52,7 @@ fn has_all(lan: &Lan, node: usize, keys: &[String]) {
 }
 
 /// Writes a few keys through each node of a site, and reads them at R = 2 through the next node.
-fn work(lan: &Lan, site: RangeInclusive<usize>, when: &str) -> Vec<String> {
+fn write_and_read(lan: &NetnsCluster, site: RangeInclusive<usize>, when: &str) -> Vec<String> {
     let mut written = Vec::new();
     for (node, next) in site.clone().zip(site.cycle().skip(1)) {
         let mut shell = lan.shell(node);
@@ -60,7 +60,7 @@ fn work(lan: &Lan, site: RangeInclusive<usize>, when: &str) -> Vec<String> {
         for key in &keys {
             put(&mut shell, key, MARKER, None);
         }
-        has_all(lan, next, &keys);
+        assert_has_keys(lan, next, &keys);
         written.extend(keys);
     }
     written
@@ -70,50 +70,50 @@ fn work(lan: &Lan, site: RangeInclusive<usize>, when: &str) -> Vec<String> {
 /// have every acknowledged write, although nobody asks for a repair.
 #[test]
 fn each_site_works_alone_in_a_network_partition_and_the_sites_become_equal_afterwards() {
-    let mut lan = Lan::in_sites(&SITES, 6);
+    let mut lan = NetnsCluster::in_sites(&SITES, 6);
     let (context, _) = put(&mut lan.shell(1), "both", "before", None);
-    insist(&lan, 1, "cluster wait-converged");
+    retry(&lan, 1, "cluster wait-converged");
 
     lan.split(&[4, 5, 6]);
-    let mut written = [EU, US].map(|site| work(&lan, site, "cut"));
+    let mut written = [EU, US].map(|site| write_and_read(&lan, site, "cut"));
     lan.restart_all();
     for (site, written) in [EU, US].into_iter().zip(&mut written) {
         lan.wait_until_up(*site.start(), &site.clone().collect::<Vec<_>>());
         site.clone()
-            .for_each(|node| drop(insist(&lan, node, "cluster status")));
+            .for_each(|node| drop(retry(&lan, node, "cluster status")));
         let node = *site.start();
         let name = SITES[site.start() - 1];
-        has_all(&lan, node, written);
-        written.extend(work(&lan, site, "restarted"));
+        assert_has_keys(&lan, node, written);
+        written.extend(write_and_read(&lan, site, "restarted"));
         let mut shell = lan.shell(node);
         put(&mut shell, "both", name, Some(&context));
         assert_eq!(get(&mut shell, "both", "--pr 2"), [name.to_owned()].into());
-        let far = shell.ask("get default both --sites all --timeout 1s");
+        let far = shell.call("get default both --sites all --timeout 1s");
         assert_eq!(far["error"]["code"], "unavailable", "{far}");
     }
 
     lan.heal();
     lan.wait_until_all_are_up();
-    insist(&lan, 4, "cluster wait-converged");
+    retry(&lan, 4, "cluster wait-converged");
     // A read asks only its own site, so it cannot fetch what the comparisons have missed.
     for node in [1, 4] {
-        has_all(&lan, node, &written.concat());
+        assert_has_keys(&lan, node, &written.concat());
         let both = get(&mut lan.shell(node), "both", "--pr 2");
         assert_eq!(both, ["eu", "us"].map(str::to_owned).into());
     }
 }
 
 /// Sets its flag when it is dropped, so that writers also stop if the test fails.
-struct Stop<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Stop<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// Stages changes and commits them, while a client of each site writes new keys. Returns these keys.
-fn change_under_load(lan: &Lan, name: &str, changes: &[&str]) -> Vec<String> {
+fn change_under_load(lan: &NetnsCluster, name: &str, changes: &[&str]) -> Vec<String> {
     let stop = AtomicBool::new(false);
     let written = Mutex::new(Vec::new());
     let count = || written.lock().expect("no writer has failed").len();
@@ -127,11 +127,11 @@ fn change_under_load(lan: &Lan, name: &str, changes: &[&str]) -> Vec<String> {
             let key = format!("{name}-{node}-{number}");
             put(&mut shell, &key, MARKER, None);
             written.lock().expect("no writer has failed").push(key);
-            thread::sleep(PACE);
+            thread::sleep(WRITE_INTERVAL);
         }
     };
     thread::scope(|scope| {
-        let _stop = Stop(&stop);
+        let _stop = StopOnDrop(&stop);
         scope.spawn(|| write(2));
         scope.spawn(|| write(5));
         progress();
@@ -144,17 +144,17 @@ fn change_under_load(lan: &Lan, name: &str, changes: &[&str]) -> Vec<String> {
     written.into_inner().expect("no writer has failed")
 }
 
-fn commit(lan: &Lan) {
-    lan.ok(1, &["ring", "commit", &digest(lan, 1), "--timeout", "60s"]);
+fn commit(lan: &NetnsCluster) {
+    lan.ok(1, &["ring", "commit", &plan_digest(lan, 1), "--timeout", "60s"]);
     lan.ok(1, &["ring", "wait", "--timeout", "5m"]);
 }
 
 /// Compacts all nodes, and returns for each whether it has the marker. The engine's journal does not count:
 /// it keeps deleted records until it is full.
-fn holders(lan: &Lan) -> [bool; 6] {
-    insist(lan, 1, "compact");
+fn nodes_with_marker(lan: &NetnsCluster) -> [bool; 6] {
+    retry(lan, 1, "compact");
     [1, 2, 3, 4, 5, 6].map(|node| {
-        let files = files_with(&lan.dir(node), MARKER);
+        let files = files_containing(&lan.dir(node), MARKER);
         let mut kinds = files.iter().map(|file| file.extension());
         kinds.any(|kind| kind.is_none_or(|kind| kind != "jnl"))
     })
@@ -164,24 +164,24 @@ fn holders(lan: &Lan) -> [bool; 6] {
 /// acknowledged, and keeps no record.
 #[test]
 fn a_site_is_added_and_removed_under_load() {
-    let mut lan = Lan::in_sites(&SITES, 3);
-    let mut written = work(&lan, EU, "before");
-    lan.add(3);
-    insist(&lan, 1, "ring stage join n4 n5 n6");
+    let mut lan = NetnsCluster::in_sites(&SITES, 3);
+    let mut written = write_and_read(&lan, EU, "before");
+    lan.start_nodes(3);
+    retry(&lan, 1, "ring stage join n4 n5 n6");
     for node in US {
-        insist(&lan, node, "cluster status");
+        retry(&lan, node, "cluster status");
     }
     let add = [
         "ring stage placement world eu=3,us=3",
         "bucket set default --placement world",
     ];
     written.extend(change_under_load(&lan, "adding", &add));
-    insist(&lan, 1, "cluster wait-converged");
-    assert_eq!(holders(&lan), [true; 6]);
+    retry(&lan, 1, "cluster wait-converged");
+    assert_eq!(nodes_with_marker(&lan), [true; 6]);
 
     lan.split(&[4, 5, 6]);
-    has_all(&lan, 4, &written);
-    written.extend(work(&lan, US, "cut"));
+    assert_has_keys(&lan, 4, &written);
+    written.extend(write_and_read(&lan, US, "cut"));
     lan.heal();
     lan.wait_until_all_are_up();
 
@@ -189,7 +189,7 @@ fn a_site_is_added_and_removed_under_load() {
     let remove = ["ring stage placement world eu=3"];
     written.extend(change_under_load(&lan, "removing", &remove));
     wait_until("only eu has records", || {
-        let found = holders(&lan);
+        let found = nodes_with_marker(&lan);
         (found == SITES.map(|site| site == "eu"))
             .then_some(())
             .ok_or(found)
@@ -202,5 +202,5 @@ fn a_site_is_added_and_removed_under_load() {
     }
     commit(&lan);
     lan.split(&[4, 5, 6]);
-    has_all(&lan, 1, &written);
+    assert_has_keys(&lan, 1, &written);
 }

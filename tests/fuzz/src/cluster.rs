@@ -13,27 +13,27 @@ use quorate_core::{
         api::{Moment, Output, RequestId},
         event::Event,
     },
-    message::{Class, Message, Principal, ReplicaState, Role},
+    message::{TrafficClass, Message, Principal, ReplicaState, Role},
     model::{limits::Limits, versions::ContextKey},
     node::{META_CONFIG_KEY, Node, Options, StoredRing},
     storage::identity,
 };
 use quorate_gossip::{Config, Instant};
-use quorate_ring::{BadRing, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Ring};
-use quorate_store::{Durability, MemoryEngine, Worker};
+use quorate_ring::{RingDecodeError, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Ring};
+use quorate_store::{Durability, MemoryEngine, CommitWorker};
 use quorate_wire::{BucketOptions, IndexInfo, Mode, Request, Response};
 
 use crate::requests::{self, BUCKETS, NOW_MS};
 
-const NAMES: [&str; 3] = ["n1", "n2", "n3"];
+const NODE_NAMES: [&str; 3] = ["n1", "n2", "n3"];
 /// Nodes that send more messages than this without a pause are in an endless exchange.
 const MESSAGES_MAX: usize = 20_000;
 
 /// The configuration with which each cluster is founded.
 pub(crate) static FOUNDING: LazyLock<ClusterConfig> = LazyLock::new(|| {
-    let members = NAMES.map(|name| Member::new(name, "127.0.0.1:7400", "default", 1).unwrap());
+    let members = NODE_NAMES.map(|name| Member::new(name, "127.0.0.1:7400", "default", 1).unwrap());
     let ring = Ring::founding(members.into(), Partitions::new(8).unwrap(), 1, 3).unwrap();
-    let author = NodeId::of_name(NAMES[0]);
+    let author = NodeId::of_name(NODE_NAMES[0]);
     let mut catalogue = Catalogue::founding(3);
     catalogue.ensure_incarnation(0);
     for (name, mode) in BUCKETS {
@@ -58,15 +58,15 @@ pub(crate) static FOUNDING: LazyLock<ClusterConfig> = LazyLock::new(|| {
 });
 
 /// A message on its way. Nodes are numbered from 0.
-pub(crate) struct InFlight {
+pub(crate) struct InFlightMessage {
     pub(crate) from: usize,
     pub(crate) to: usize,
     pub(crate) message: Message,
 }
 
 pub(crate) struct MemoryCluster {
-    nodes: [(Node, Worker<MemoryEngine>); 3],
-    pub(crate) network: VecDeque<InFlight>,
+    nodes: [(Node, CommitWorker<MemoryEngine>); 3],
+    pub(crate) network: VecDeque<InFlightMessage>,
     /// If set, this node gets the requests, and no node can send or fetch a record for a request.
     pub(crate) isolated: Option<usize>,
     /// The size of the largest record that a node has sent for a read, in bytes.
@@ -86,10 +86,10 @@ impl MemoryCluster {
 
     pub(crate) fn with_limits(limits: &Limits) -> Self {
         let mut cluster = Self {
-            nodes: NAMES.map(|name| {
+            nodes: NODE_NAMES.map(|name| {
                 (
-                    start(name, limits),
-                    Worker::new(MemoryEngine::new(), Durability::Sync),
+                    start_node(name, limits),
+                    CommitWorker::new(MemoryEngine::new(), Durability::Sync),
                 )
             }),
             network: VecDeque::new(),
@@ -102,22 +102,22 @@ impl MemoryCluster {
         };
         let is_ready = |node: &Node| node.view().is_ready() && node.view().is_tree_ready();
         while !cluster.nodes.iter().all(|(node, _)| is_ready(node)) {
-            cluster.pass(200);
+            cluster.advance_time(200);
         }
         for request in requests::first_writes() {
-            let response = cluster.ask(request);
+            let response = cluster.execute(request);
             assert!(matches!(response, Response::Written(_)), "{response:?}");
         }
         cluster
     }
 
-    pub(crate) fn ask(&mut self, request: Request) -> Response {
-        self.begin(request);
-        self.finish()
+    pub(crate) fn execute(&mut self, request: Request) -> Response {
+        self.start_request(request);
+        self.await_response()
     }
 
     /// Gives an administrator's request to the first node.
-    pub(crate) fn begin(&mut self, request: Request) {
+    pub(crate) fn start_request(&mut self, request: Request) {
         self.request.0 += 1;
         let principal = Principal::internal("fuzz", Role::Admin);
         let node = self.isolated.unwrap_or(0);
@@ -127,49 +127,49 @@ impl MemoryCluster {
             &principal,
             request,
         );
-        self.drain(node);
+        self.handle_outputs(node);
     }
 
     /// Waits for the answer, longer than any timeout that a request can have.
-    pub(crate) fn finish(&mut self) -> Response {
-        self.finish_unless_stopped()
+    pub(crate) fn await_response(&mut self) -> Response {
+        self.try_await_response()
             .expect("a node cannot read the configuration")
     }
 
-    /// Like `finish`, but returns `None` if the request's node stops, which closes the client's connection.
-    pub(crate) fn finish_unless_stopped(&mut self) -> Option<Response> {
-        self.settle();
+    /// Like `await_response`, but returns `None` if the request's node stops, which closes the client's connection.
+    pub(crate) fn try_await_response(&mut self) -> Option<Response> {
+        self.deliver_all();
         for doubling in 6..36 {
             if self.response.is_some() || self.stopped[self.isolated.unwrap_or(0)] {
                 return self.response.take();
             }
-            self.pass(1 << doubling);
+            self.advance_time(1 << doubling);
         }
         panic!("a request is never answered");
     }
 
     /// Moves the clocks ahead, and lets the nodes do what is due.
-    pub(crate) fn pass(&mut self, ms: u64) {
+    pub(crate) fn advance_time(&mut self, ms: u64) {
         self.elapsed_ms += ms;
-        for node in 0..NAMES.len() {
+        for node in 0..NODE_NAMES.len() {
             self.nodes[node].0.handle_timeout(moment(self.elapsed_ms));
-            self.drain(node);
+            self.handle_outputs(node);
         }
-        self.settle();
+        self.deliver_all();
     }
 
     /// Delivers the oldest message, if there is one.
     pub(crate) fn deliver(&mut self) {
-        if let Some(InFlight { from, to, message }) = self.network.pop_front() {
-            let from = NodeId::of_name(NAMES[from]);
+        if let Some(InFlightMessage { from, to, message }) = self.network.pop_front() {
+            let from = NodeId::of_name(NODE_NAMES[from]);
             self.nodes[to]
                 .0
                 .handle_message(moment(self.elapsed_ms), from, message);
-            self.drain(to);
+            self.handle_outputs(to);
         }
     }
 
-    fn settle(&mut self) {
+    fn deliver_all(&mut self) {
         for _ in 0..MESSAGES_MAX {
             if self.network.is_empty() {
                 return;
@@ -179,12 +179,12 @@ impl MemoryCluster {
         panic!("the nodes never fall silent: {:?}", self.network[0].message);
     }
 
-    fn drain(&mut self, from: usize) {
+    fn handle_outputs(&mut self, from: usize) {
         let (node, store) = &mut self.nodes[from];
         while let Some(output) = node.poll_output() {
             match output {
                 Output::Send {
-                    class: Class::Data, ..
+                    class: TrafficClass::Data, ..
                 } if self.isolated.is_some() => {}
                 Output::Send { to, message, .. } => {
                     if let Message::Fetched { reply, .. } = &message
@@ -192,9 +192,9 @@ impl MemoryCluster {
                     {
                         self.largest_record = self.largest_record.max(record.len());
                     }
-                    let to = NAMES.iter().position(|name| NodeId::of_name(name) == to);
+                    let to = NODE_NAMES.iter().position(|name| NodeId::of_name(name) == to);
                     self.network
-                        .extend(to.map(|to| InFlight { from, to, message }));
+                        .extend(to.map(|to| InFlightMessage { from, to, message }));
                 }
                 Output::Reply { id, response } => {
                     assert!(
@@ -215,16 +215,16 @@ impl MemoryCluster {
     }
 }
 
-fn start(name: &str, limits: &Limits) -> Node {
+fn start_node(name: &str, limits: &Limits) -> Node {
     let me = NodeId::of_name(name);
     let (identity, _) =
-        identity::start(None, 1, me, false, NodeUuid::new(me.get().into())).unwrap();
-    let read = |key| Ok::<_, BadRing>((key == META_CONFIG_KEY).then(|| FOUNDING.to_bytes().into()));
+        identity::for_startup(None, 1, me, false, NodeUuid::new(me.get().into())).unwrap();
+    let read = |key| Ok::<_, RingDecodeError>((key == META_CONFIG_KEY).then(|| FOUNDING.to_bytes().into()));
     let options = Options {
         me,
         ring: Arc::new(Ring::clone(&FOUNDING.ring)),
         stored_ring: StoredRing::read(read).unwrap(),
-        cluster: 1,
+        cluster_id: 1,
         cluster_name: "fuzzed".to_owned(),
         context_key: ContextKey::new([1; 32]),
         identity,

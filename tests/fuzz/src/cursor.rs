@@ -12,7 +12,7 @@ use quorate_core::{
         scan::{ScanOrder, StoreRange},
     },
 };
-use quorate_wire::{ErrorCode, FeedRequest, KeysRequest, QueryRequest, Range, Request, Response};
+use quorate_wire::{ErrorCode, FeedRequest, KeysRequest, QueryRequest, QueryRange, Request, Response};
 
 use crate::{
     cluster::{FOUNDING, MemoryCluster},
@@ -32,7 +32,7 @@ thread_local! {
 pub(crate) fn run(input: &[u8]) -> Option<()> {
     let (&kind, body) = input.split_first()?;
     let cursor = with_checksum(kind, body)?;
-    let ask = |cursor| CLUSTER.with_borrow_mut(|cluster| cluster.ask(request(kind, cursor)));
+    let ask = |cursor| CLUSTER.with_borrow_mut(|cluster| cluster.execute(request(kind, cursor)));
     let response = ask(cursor);
     if matches!(&response, Response::Error(error) if error.code == ErrorCode::InvalidArgument) {
         return None;
@@ -49,7 +49,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     for (kind, pages) in [(FEED, 4), (LISTING, 1), (QUERY, 1)] {
         let mut cursor = Bytes::new();
         for _ in 0..pages {
-            let response = cluster.ask(request(kind, cursor));
+            let response = cluster.execute(request(kind, cursor));
             cursor = next_cursor(response.clone())
                 .unwrap_or_else(|| panic!("no cursor in {response:?}"));
             seeds.push([&[kind], &cursor_position(&cursor)[..]].concat());
@@ -77,7 +77,7 @@ fn with_checksum(kind: u8, body: &[u8]) -> Option<Bytes> {
         QUERY => CursorScope::Query(&terms, ScanOrder::Ascending),
         _ => return None,
     };
-    Some(scope.seal(body))
+    Some(scope.encode_cursor(body))
 }
 
 fn request(kind: u8, cursor: Bytes) -> Request {
@@ -91,10 +91,10 @@ fn request(kind: u8, cursor: Bytes) -> Request {
             ..requests::keys()
         }),
         _ => {
-            let range = Range {
+            let range = QueryRange {
                 from: Some("a".into()),
                 to: Some("z".into()),
-                ..Range::default()
+                ..QueryRange::default()
             };
             Request::Query(QueryRequest {
                 cursor,
@@ -107,9 +107,9 @@ fn request(kind: u8, cursor: Bytes) -> Request {
 
 fn next_cursor(response: Response) -> Option<Bytes> {
     match response {
-        Response::Changes(page) => Some(page.cursor),
+        Response::Feed(page) => Some(page.cursor),
         Response::Keys(page) => page.cursor,
-        Response::Found(page) => page.cursor,
+        Response::Query(page) => page.cursor,
         _ => None,
     }
 }

@@ -14,23 +14,23 @@ use quorate_wire::{
 use serde::de::IgnoredAny;
 
 use crate::{
-    cluster::{InFlight, MemoryCluster},
+    cluster::{InFlightMessage, MemoryCluster},
     record, requests,
 };
 
 /// A frame of each kind of message.
-const GOLDEN: &str = include_str!("../../../node/core/src/message/tests/golden.txt");
+const GOLDEN_FRAMES: &str = include_str!("../../../node/core/src/message/tests/golden.txt");
 
 /// A stream has the same frames however it arrives. What is decoded survives another encoding.
-pub(crate) fn stream(input: &[u8]) -> Option<()> {
-    let whole = cut(input, usize::MAX);
-    assert_eq!(whole, cut(input, 7));
+pub(crate) fn fuzz_stream(input: &[u8]) -> Option<()> {
+    let whole = split_frames(input, usize::MAX);
+    assert_eq!(whole, split_frames(input, 7));
     for Frame { kind, body, .. } in whole.0 {
         match kind {
             kind::HELLO => drop(decode_body::<Hello>(&body).ok()?),
             kind::PEER_MESSAGE => drop(decode_message(&body)?),
             kind::PEER_BATCH => drop(decode_body::<Vec<Message>>(&body).ok()?),
-            kind::GOT.. => drop(encode_response(&Response::decode(kind, &body).ok()?)),
+            kind::GET_REPLY.. => drop(encode_response(&Response::decode(kind, &body).ok()?)),
             _ => drop(decode_request(kind, &body)?),
         }
     }
@@ -44,14 +44,14 @@ pub(crate) fn stream_seeds() -> Vec<Vec<u8>> {
     let mut cluster = MemoryCluster::new();
     for request in requests::samples() {
         seeds.push(encode_request(&request));
-        seeds.push(encode_response(&cluster.ask(request)));
+        seeds.push(encode_response(&cluster.execute(request)));
     }
-    seeds.extend(golden());
+    seeds.extend(golden_frames());
     seeds
 }
 
 /// A node answers each request once. The input is a sequence of requests: a byte for the kind, and the body.
-pub(crate) fn client(mut input: &[u8]) -> Option<()> {
+pub(crate) fn fuzz_client(mut input: &[u8]) -> Option<()> {
     let mut requests = Vec::new();
     while let Some((&kind, rest)) = input.split_first() {
         input = rest;
@@ -63,9 +63,9 @@ pub(crate) fn client(mut input: &[u8]) -> Option<()> {
     }
     let mut cluster = MemoryCluster::new();
     for request in requests {
-        encode_response(&cluster.ask(request));
+        encode_response(&cluster.execute(request));
     }
-    cluster.pass(1_000);
+    cluster.advance_time(1_000);
     Some(())
 }
 
@@ -85,13 +85,13 @@ pub(crate) fn client_seeds() -> Vec<Vec<u8>> {
 
 /// Nodes survive a forged message while they work on a request. The input is the number of a sample request,
 /// the number of messages that arrive first, and the body. It travels ahead of the next true message.
-pub(crate) fn peer(input: &[u8]) -> Option<()> {
+pub(crate) fn fuzz_peer(input: &[u8]) -> Option<()> {
     let (&[sample, earlier], body) = input.split_first_chunk()?;
     let mut message = decode_message(body)?;
     repair_checksums(&mut message);
     let request = requests::samples().into_iter().nth(sample.into())?;
     let mut cluster = MemoryCluster::new();
-    cluster.begin(request);
+    cluster.start_request(request);
     for _ in 0..earlier {
         cluster.deliver();
     }
@@ -99,22 +99,22 @@ pub(crate) fn peer(input: &[u8]) -> Option<()> {
         .network
         .front()
         .map_or((1, 0), |next| (next.from, next.to));
-    cluster.network.push_front(InFlight { from, to, message });
-    if let Some(response) = cluster.finish_unless_stopped() {
+    cluster.network.push_front(InFlightMessage { from, to, message });
+    if let Some(response) = cluster.try_await_response() {
         encode_response(&response);
     }
-    cluster.pass(1_000);
+    cluster.advance_time(1_000);
     Some(())
 }
 
 /// The true messages of a request have the ids that its nodes wait for.
 pub(crate) fn peer_seeds() -> Vec<Vec<u8>> {
     let seed = |head: [u8; 2], frame: &[u8]| [&head, &frame[HEADER_BYTES..]].concat();
-    let mut seeds: Vec<_> = golden().map(|frame| seed([0, 0], &frame)).collect();
+    let mut seeds: Vec<_> = golden_frames().map(|frame| seed([0, 0], &frame)).collect();
     let mut sizes = BTreeSet::new();
     for (sample, request) in (0..).zip(requests::samples()) {
         let mut cluster = MemoryCluster::new();
-        cluster.begin(request);
+        cluster.start_request(request);
         for earlier in 0..32 {
             let Some(next) = cluster.network.front() else {
                 break;
@@ -160,14 +160,14 @@ fn repair_checksums(message: &mut Message) {
     }
 }
 
-fn golden() -> impl Iterator<Item = Vec<u8>> {
-    GOLDEN
+fn golden_frames() -> impl Iterator<Item = Vec<u8>> {
+    GOLDEN_FRAMES
         .lines()
         .map(|line| HEXLOWER.decode(line.as_bytes()).unwrap())
 }
 
 /// Reads a stream in chunks of this size. Returns its frames, and any error that ends it.
-fn cut(input: &[u8], chunk_bytes: usize) -> (Vec<Frame>, Option<FrameError>) {
+fn split_frames(input: &[u8], chunk_bytes: usize) -> (Vec<Frame>, Option<FrameError>) {
     let mut reader = FrameReader::for_requests();
     let mut frames = Vec::new();
     for chunk in input.chunks(chunk_bytes) {

@@ -40,9 +40,9 @@ pub struct FuzzTarget {
 
 /// All targets.
 pub static TARGETS: [FuzzTarget; 12] = [
-    FuzzTarget::new("frames", frames::stream, frames::stream_seeds),
-    FuzzTarget::new("client", frames::client, frames::client_seeds),
-    FuzzTarget::new("peer", frames::peer, frames::peer_seeds),
+    FuzzTarget::new("frames", frames::fuzz_stream, frames::stream_seeds),
+    FuzzTarget::new("client", frames::fuzz_client, frames::client_seeds),
+    FuzzTarget::new("peer", frames::fuzz_peer, frames::peer_seeds),
     FuzzTarget::new("cursor", cursor::run, cursor::seeds),
     FuzzTarget::new("record", record::run, record::seeds),
     FuzzTarget::new("json", json::run, json::seeds),

@@ -11,7 +11,7 @@ use quorate_fuzz::{FuzzTarget, TARGETS};
 use serde::de::IgnoredAny;
 
 /// The targets whose inputs are sequences of MessagePack values.
-const PACKED: [&str; 3] = ["client", "peer", "cursor"];
+const MSGPACK_TARGETS: [&str; 3] = ["client", "peer", "cursor"];
 
 static TARGET: LazyLock<&FuzzTarget> = LazyLock::new(|| {
     let name = env::var("QUORATE_FUZZ").unwrap_or_default();
@@ -24,9 +24,9 @@ fuzz_target!(init: write_seeds(), |input: &[u8]| {
 });
 
 fuzz_mutator!(|data: &mut [u8], size: usize, size_max: usize, seed: u32| {
-    if PACKED.contains(&TARGET.name)
+    if MSGPACK_TARGETS.contains(&TARGET.name)
         && seed.is_multiple_of(2)
-        && let Some(changed) = change_value(&data[..size], seed as usize / 2)
+        && let Some(changed) = mutate_msgpack_value(&data[..size], seed as usize / 2)
         && changed.len() <= size_max
     {
         data[..changed.len()].copy_from_slice(&changed);
@@ -48,8 +48,8 @@ fn write_seeds() {
 }
 
 /// Replaces one value of MessagePack. libFuzzer alone rarely resizes a value without breaking the rest.
-fn change_value(input: &[u8], random: usize) -> Option<Vec<u8>> {
-    let values = values(input)?;
+fn mutate_msgpack_value(input: &[u8], random: usize) -> Option<Vec<u8>> {
+    let values = value_ranges(input)?;
     let range = values[random.checked_rem(values.len())?].clone();
     let random = random / values.len();
     let value = match input[range.start] {
@@ -83,7 +83,7 @@ fn change_value(input: &[u8], random: usize) -> Option<Vec<u8>> {
 }
 
 /// Returns the places of all numbers, booleans, nils and byte strings. Texts are mostly names of fields.
-fn values(input: &[u8]) -> Option<Vec<Range<usize>>> {
+fn value_ranges(input: &[u8]) -> Option<Vec<Range<usize>>> {
     let mut values = Vec::new();
     let mut rest = input;
     while let Some(&marker) = rest.first() {

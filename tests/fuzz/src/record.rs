@@ -46,7 +46,7 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
         let _ = (
             same.context_at(NOW_MS),
             same.without_values(),
-            same.compacted(),
+            same.with_pruned_vector(),
         );
         record.version_set.merge(&same).unwrap();
         record.version_set.expire(u64::MAX);
@@ -64,14 +64,14 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     }
     let mut cluster = MemoryCluster::new();
     for request in requests::samples() {
-        cluster.begin(request);
+        cluster.start_request(request);
         while let Some(next) = cluster.network.front() {
             if let Message::Replicate { record, .. } = &next.message {
                 seeds.push(record.to_vec());
             }
             cluster.deliver();
         }
-        cluster.finish();
+        cluster.await_response();
     }
     seeds
 }

@@ -7,9 +7,9 @@ use quorate_harness::workspace;
 use quorate_redis::{
     Env,
     command::{COMMANDS, find},
-    rdb::{SnapshotEntry, SnapshotReader, Target},
-    resp::{Encoder, Parser, Reply, Words},
-    script::{Call, Script},
+    rdb::{SnapshotEntry, SnapshotReader, ImportTarget},
+    resp::{Encoder, Parser, Reply, Argv},
+    script::{ScriptCall, Script},
     value::{KeyState, Value},
 };
 
@@ -23,9 +23,9 @@ pub(crate) fn resp(input: &[u8]) -> Option<()> {
     let whole = parse(input, usize::MAX);
     assert_eq!(whole, parse(input, 7));
     let mut state = KeyState::default();
-    for words in whole.0 {
-        let Ok(command) = find(&words) else { continue };
-        let Some(step) = words.get(2..).and_then(|rest| command.step(rest)) else {
+    for args in whole.0 {
+        let Ok(command) = find(&args) else { continue };
+        let Some(step) = args.get(2..).and_then(|rest| command.step(rest)) else {
             continue;
         };
         encode(step.run(&mut state, &mut env()));
@@ -48,7 +48,7 @@ pub(crate) fn resp_seeds() -> Vec<Vec<u8>> {
 
 /// A script ends, leaves a value that can be stored, and changes nothing if it may only read.
 pub(crate) fn lua(input: &[u8]) -> Option<()> {
-    let call = Call {
+    let call = ScriptCall {
         script: Arc::new(Script::compile(Bytes::copy_from_slice(input)).ok()?),
         keys: vec!["k".into()],
         args: vec!["1".into(), "text".into()],
@@ -64,7 +64,7 @@ pub(crate) fn lua(input: &[u8]) -> Option<()> {
 /// hides no code.
 pub(crate) fn rdb(input: &[u8]) -> Option<()> {
     let [plain, sorted] = [false, true].map(|is_sorted| {
-        let target = Target {
+        let target = ImportTarget {
             database: 0,
             is_sorted,
             is_document: false,
@@ -86,7 +86,7 @@ pub(crate) fn rdb_seeds() -> Vec<Vec<u8>> {
         .collect()
 }
 
-fn convert(snapshot: &[u8], target: Target) -> Option<()> {
+fn convert(snapshot: &[u8], target: ImportTarget) -> Option<()> {
     let mut reader = SnapshotReader::new(BufReader::with_capacity(61, snapshot)).ok()?;
     while let Some(entry) = reader.next_entry().ok()? {
         if let SnapshotEntry::Key(key) = entry {
@@ -101,15 +101,15 @@ fn convert(snapshot: &[u8], target: Target) -> Option<()> {
 }
 
 /// Parses a stream in chunks of this size. Returns the commands, and any error that ends the connection.
-fn parse(input: &[u8], chunk_bytes: usize) -> (Vec<Words>, Option<String>) {
+fn parse(input: &[u8], chunk_bytes: usize) -> (Vec<Argv>, Option<String>) {
     let mut parser = Parser::default();
-    parser.trusted = input.len().is_multiple_of(2);
+    parser.authenticated = input.len().is_multiple_of(2);
     let mut commands = Vec::new();
     for chunk in input.chunks(chunk_bytes) {
         parser.buffer().extend_from_slice(chunk);
-        while let Some(command) = parser.command().transpose() {
+        while let Some(command) = parser.next_command().transpose() {
             match command {
-                Ok(words) => commands.push(words),
+                Ok(args) => commands.push(args),
                 Err(error) => return (commands, Some(error)),
             }
         }

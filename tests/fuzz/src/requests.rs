@@ -4,8 +4,8 @@ use bytes::Bytes;
 use quorate_wire::{
     AccessChange, AccessRequest, BucketChange, BucketOptions, BucketRequest, CredentialId,
     ExplainRequest, FeedPart, FeedRequest, GetRequest, Grant, IndexInfo, KeysRequest,
-    MaintenanceRequest, Mode, QueryRequest, Range, Request, RingRequest, Source, StagedChange,
-    Subject, Timed, Update, WaitRequest, Watched, WriteRequest,
+    MaintenanceRequest, Mode, QueryRequest, QueryRange, Request, RingRequest, QuerySource, StagedChange,
+    Subject, WithTimeout, UpdateKind, WaitRequest, WatchedRead, WriteRequest,
 };
 
 /// When every input arrives, in Unix milliseconds.
@@ -26,14 +26,14 @@ pub(crate) fn first_writes() -> [Request; 5] {
     let item = |sort: &'static str| WriteRequest {
         sort: sort.into(),
         value: Some(r#"{"a":"x"}"#.into()),
-        ..write("a", Update::Set)
+        ..write("a", UpdateKind::Set)
     };
     let writes = [
         item("s"),
         item("t"),
-        write("b", Update::Set),
-        write("c", Update::Increment),
-        write("d", Update::Set),
+        write("b", UpdateKind::Set),
+        write("c", UpdateKind::Increment),
+        write("d", UpdateKind::Set),
     ];
     writes.map(|write| {
         Request::Put(WriteRequest {
@@ -47,10 +47,10 @@ pub(crate) fn first_writes() -> [Request; 5] {
 pub(crate) fn samples() -> Vec<Request> {
     let mut all = Vec::new();
     for (bucket, update) in [
-        ("a", Update::Set),
-        ("b", Update::Set),
-        ("c", Update::Increment),
-        ("d", Update::Increment),
+        ("a", UpdateKind::Set),
+        ("b", UpdateKind::Set),
+        ("c", UpdateKind::Increment),
+        ("d", UpdateKind::Increment),
     ] {
         let write = write(bucket, update);
         let bucket = write.bucket.clone();
@@ -64,7 +64,7 @@ pub(crate) fn samples() -> Vec<Request> {
         };
         let delete = WriteRequest {
             value: None,
-            update: Update::Set,
+            update: UpdateKind::Set,
             ..write.clone()
         };
         all.extend([
@@ -77,21 +77,21 @@ pub(crate) fn samples() -> Vec<Request> {
                 ..write
             }),
             Request::Put(WriteRequest {
-                update: Update::Renew,
+                update: UpdateKind::Renew,
                 ttl_ms: Some(9_000),
                 ..delete.clone()
             }),
             Request::Delete(delete),
-            wait(Watched::Key { get, unless: None }),
+            wait(WatchedRead::Key { get, unless: None }),
         ]);
     }
-    let range = Range {
+    let range = QueryRange {
         from: Some("a".into()),
         to: Some("z".into()),
-        ..Range::default()
+        ..QueryRange::default()
     };
     let items = QueryRequest {
-        source: Source::Items(KEY),
+        source: QuerySource::Items(KEY),
         range,
         reverse: true,
         ..query()
@@ -99,16 +99,16 @@ pub(crate) fn samples() -> Vec<Request> {
     all.extend([
         Request::Put(WriteRequest {
             if_version: Some(1),
-            ..write("d", Update::Append)
+            ..write("d", UpdateKind::Append)
         }),
         Request::Put(WriteRequest {
             value: Some(Bytes::new()),
-            ..write("a", Update::Add)
+            ..write("a", UpdateKind::Add)
         }),
         Request::Keys(keys()),
         Request::Query(query()),
         Request::Query(items.clone()),
-        wait(Watched::Items {
+        wait(WatchedRead::Items {
             query: items,
             unless: 1,
         }),
@@ -126,32 +126,32 @@ pub(crate) fn samples() -> Vec<Request> {
             timeout_ms: TIMEOUT_MS,
         }),
     ]);
-    all.extend(administration());
-    all.extend(access());
-    all.extend(documents());
+    all.extend(admin_requests());
+    all.extend(access_requests());
+    all.extend(document_writes());
     all
 }
 
 /// The blind put leaves a conflict.
-fn documents() -> [Request; 4] {
+fn document_writes() -> [Request; 4] {
     [
-        (3, "f", Update::Patch, r#"{"a":{"b":1.0,"c":[{}]},"d":"x"}"#),
-        (4, "f", Update::Set, r#"{"a":1,"d":null}"#),
-        (5, "f", Update::Patch, r#"{"a":{"b":null}}"#),
-        (6, "d", Update::Patch, r#"{"a":{"b":null}}"#),
+        (3, "f", UpdateKind::Patch, r#"{"a":{"b":1.0,"c":[{}]},"d":"x"}"#),
+        (4, "f", UpdateKind::Set, r#"{"a":1,"d":null}"#),
+        (5, "f", UpdateKind::Patch, r#"{"a":{"b":null}}"#),
+        (6, "d", UpdateKind::Patch, r#"{"a":{"b":null}}"#),
     ]
     .map(|(id, bucket, update, value)| {
         Request::Put(WriteRequest {
             key: "j".into(),
             value: Some(value.into()),
-            blind: update == Update::Set,
+            blind: update == UpdateKind::Set,
             op_id: vec![id; 16].into(),
             ..write(bucket, update)
         })
     })
 }
 
-fn administration() -> Vec<Request> {
+fn admin_requests() -> Vec<Request> {
     let node = || "n2".to_owned();
     let options = BucketOptions {
         feed_ms: Some(7_200_000),
@@ -228,14 +228,14 @@ fn administration() -> Vec<Request> {
             name: name.to_owned(),
             change,
         }
-        .within(TIMEOUT_MS)
+        .with_timeout(TIMEOUT_MS)
     }));
-    all.extend(maintenance.map(|action| action.within(TIMEOUT_MS)));
-    all.extend(ring.map(|action| action.within(TIMEOUT_MS)));
+    all.extend(maintenance.map(|action| action.with_timeout(TIMEOUT_MS)));
+    all.extend(ring.map(|action| action.with_timeout(TIMEOUT_MS)));
     all
 }
 
-fn access() -> [Request; 3] {
+fn access_requests() -> [Request; 3] {
     let grant = Grant {
         read: vec!["a*".to_owned()],
         write: vec!["b".to_owned()],
@@ -253,7 +253,7 @@ fn access() -> [Request; 3] {
         }),
     ];
     actions.map(|action| {
-        Request::Access(Timed {
+        Request::Access(WithTimeout {
             action,
             timeout_ms: TIMEOUT_MS,
         })
@@ -281,8 +281,8 @@ pub(crate) fn feed() -> FeedRequest {
 pub(crate) fn query() -> QueryRequest {
     QueryRequest {
         bucket: "a".to_owned(),
-        source: Source::Index("i".to_owned()),
-        range: Range::default(),
+        source: QuerySource::Index("i".to_owned()),
+        range: QueryRange::default(),
         reverse: false,
         cursor: Bytes::new(),
         limit: 1,
@@ -291,7 +291,7 @@ pub(crate) fn query() -> QueryRequest {
     }
 }
 
-fn wait(watched: Watched) -> Request {
+fn wait(watched: WatchedRead) -> Request {
     Request::Wait(Box::new(WaitRequest {
         watched,
         wait_ms: 100,
@@ -299,7 +299,7 @@ fn wait(watched: Watched) -> Request {
     }))
 }
 
-pub(crate) fn write(bucket: &str, update: Update) -> WriteRequest {
+pub(crate) fn write(bucket: &str, update: UpdateKind) -> WriteRequest {
     WriteRequest {
         bucket: bucket.to_owned(),
         key: KEY,

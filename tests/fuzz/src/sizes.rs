@@ -9,7 +9,7 @@ use quorate_core::{
     model::limits::{Limits, RECORD_METADATA_BYTES},
 };
 use quorate_wire::{
-    ExplainRequest, GetReply, GetRequest, Mode, Request, Response, Update, WriteRequest,
+    ExplainRequest, GetReply, GetRequest, Mode, Request, Response, UpdateKind, WriteRequest,
     version::POINTER_BYTES_MAX,
 };
 
@@ -54,22 +54,22 @@ fn document(number: u8, [depth, name, letter, width, length]: [u8; 5]) -> Bytes 
     .into()
 }
 
-struct Run {
+struct SizeCheck {
     cluster: MemoryCluster,
     mode: Mode,
     template: WriteRequest,
     /// The bytes of all writes so far, with their overhead.
-    written: usize,
+    written_bytes: usize,
     /// True if the record may be the merge of writes that different nodes have admitted.
     has_merged: bool,
 }
 
-impl Run {
-    fn ask(&mut self, request: Request) -> Response {
-        let response = self.cluster.ask(request);
+impl SizeCheck {
+    fn execute(&mut self, request: Request) -> Response {
+        let response = self.cluster.execute(request);
         let mut frame = BytesMut::new();
         response.append_to(&mut frame, 1).unwrap();
-        let bytes_max = 2 * self.written + POINTER_BYTES_MAX;
+        let bytes_max = 2 * self.written_bytes + POINTER_BYTES_MAX;
         assert!(
             frame.len() <= bytes_max,
             "a response has {} bytes",
@@ -90,7 +90,7 @@ impl Run {
             timeout_ms: 10_000,
             ..GetRequest::default()
         };
-        match self.ask(Request::Get(get)) {
+        match self.execute(Request::Get(get)) {
             Response::Got(got) => got,
             other => panic!("the key cannot be read: {other:?}"),
         }
@@ -98,14 +98,14 @@ impl Run {
 
     fn write(&mut self, number: u8, [update, flags, node, shape @ ..]: [u8; 8]) {
         let (update, value) = match update % 4 {
-            0 => (Update::Set, document(number, shape)),
-            1 => (Update::Patch, document(number, shape)),
-            2 => (Update::Append, document(number, shape)),
-            _ => (Update::Increment, "1".into()),
+            0 => (UpdateKind::Set, document(number, shape)),
+            1 => (UpdateKind::Patch, document(number, shape)),
+            2 => (UpdateKind::Append, document(number, shape)),
+            _ => (UpdateKind::Increment, "1".into()),
         };
         let has = |flag| flags & flag != 0;
         let is_isolated = has(ISOLATED) && self.mode != Mode::Strong;
-        self.written += value.len() + OVERHEAD_BYTES;
+        self.written_bytes += value.len() + OVERHEAD_BYTES;
         let write = WriteRequest {
             update,
             value: Some(value),
@@ -121,7 +121,7 @@ impl Run {
         };
         self.has_merged |= is_isolated;
         self.cluster.isolated = is_isolated.then_some(usize::from(node % 3));
-        self.ask(Request::Put(write));
+        self.execute(Request::Put(write));
         self.cluster.isolated = None;
     }
 
@@ -133,7 +133,7 @@ impl Run {
             timeout_ms,
             ..
         } = self.template.clone();
-        self.cluster.begin(Request::Explain(ExplainRequest {
+        self.cluster.start_request(Request::Explain(ExplainRequest {
             bucket,
             key,
             sort,
@@ -142,10 +142,10 @@ impl Run {
         // Make the replicas send their records with the values.
         for sent in &mut self.cluster.network {
             if let Message::Fetch { request, .. } = &mut sent.message {
-                request.full_max = None;
+                request.digest_threshold = None;
             }
         }
-        self.cluster.finish();
+        self.cluster.await_response();
         let bytes = self.cluster.largest_record;
         let values_max = if self.mode == Mode::Document {
             DOCUMENT_BYTES_MAX
@@ -154,7 +154,7 @@ impl Run {
         };
         let is_admissible = self.has_merged || bytes <= values_max + RECORD_METADATA_BYTES;
         assert!(
-            is_admissible && bytes <= RECORD_FACTOR * self.written,
+            is_admissible && bytes <= RECORD_FACTOR * self.written_bytes,
             "a record has {bytes} bytes"
         );
     }
@@ -167,11 +167,11 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
         siblings_bytes_max: SIBLINGS_BYTES_MAX,
         ..Limits::default()
     };
-    let mut run = Run {
+    let mut run = SizeCheck {
         cluster: MemoryCluster::with_limits(&limits),
         mode,
-        template: requests::write(bucket, Update::Set),
-        written: OVERHEAD_BYTES,
+        template: requests::write(bucket, UpdateKind::Set),
+        written_bytes: OVERHEAD_BYTES,
         has_merged: false,
     };
     for (number, write) in (0..).zip(writes.as_chunks().0.iter().take(WRITES_MAX)) {
@@ -183,7 +183,7 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
         context: run.read().context,
         ..run.template.clone()
     };
-    let response = run.ask(Request::Delete(delete));
+    let response = run.execute(Request::Delete(delete));
     assert!(matches!(response, Response::Written(_)), "{response:?}");
     (run.cluster.largest_record > 0).then_some(())
 }

@@ -2,7 +2,7 @@
 
 use std::{fs, io::Write as _, path::Path, process::Stdio};
 
-use quorate_harness::{Dev, output::export, spawn, wait_until, words};
+use quorate_harness::{DevCluster, output::export, spawn, wait_until, words};
 use serde_json::json;
 
 /// Backups carry data across changes of the nodes' formats, so every release must restore this
@@ -11,7 +11,7 @@ use serde_json::json;
 fn a_backup_of_format_1_is_restored() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("cli/backup-format-1/since");
     let fixture = fixture.to_str().unwrap();
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     assert_eq!(dev.ok(&["backup", "verify", fixture]).json["keys"], 5);
     let restored = dev.ok(&["restore", fixture]).json;
     assert!(
@@ -39,7 +39,7 @@ fn a_backup_of_format_1_is_restored() {
 #[test]
 fn a_backup_of_0_2_0_is_restored_with_all_modes_and_its_index() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("cli/backup-format-1/0.2.0");
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&["restore", fixture.to_str().unwrap()]);
 
     let chat = [
@@ -72,7 +72,7 @@ fn a_backup_of_0_2_0_is_restored_with_all_modes_and_its_index() {
 
 #[test]
 fn values_that_have_expired_since_replace_nothing() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     // On a busy machine, the value may expire before the backup reads it.
     for ttl in ["2s", "10s", "60s"] {
         dev.ok(&["put", "default", "session", "old", "--ttl", ttl]);
@@ -92,9 +92,9 @@ fn values_that_have_expired_since_replace_nothing() {
     dev.ok(&["put", "default", "session", "new"]);
     let restored = dev.ok(&["restore", "b", "--replace"]).json;
     assert_eq!(restored["buckets"][0]["expired"], 1);
-    let said = dev.plain(&["restore", "b", "--merge"]).output().unwrap();
-    let said = String::from_utf8(said.stdout).unwrap();
-    assert!(said.contains("nothing was restored: all 1 keys"), "{said}");
+    let printed = dev.text_command(&["restore", "b", "--merge"]).output().unwrap();
+    let printed = String::from_utf8(printed.stdout).unwrap();
+    assert!(printed.contains("nothing was restored: all 1 keys"), "{printed}");
     assert_eq!(
         dev.ok(&["import", "default", "b/default.1.jsonl.gz"]).json["expired"],
         1
@@ -104,7 +104,7 @@ fn values_that_have_expired_since_replace_nothing() {
 
 #[test]
 fn a_merge_keeps_a_resolved_conflict() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     for value in ["milk", "salt", "tea"] {
         dev.ok(&["put", "default", "cart", value, "--w", "3"]);
     }
@@ -120,7 +120,7 @@ fn a_merge_keeps_a_resolved_conflict() {
 
 #[test]
 fn a_bucket_that_is_dropped_during_a_backup_is_not_mixed_with_its_successor() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&["bucket", "create", "day", "--mode", "lww"]);
     dev.ok(&["put", "day", "old", "v"]);
     for name in ["gone", "named", "anew", "cut", "flipped"] {
@@ -153,7 +153,7 @@ fn a_bucket_that_is_dropped_during_a_backup_is_not_mixed_with_its_successor() {
 
 #[test]
 fn a_restore_keeps_the_settings_of_a_bucket_and_may_exceed_its_limits() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     for value in ["a", "b", "c"] {
         dev.ok(&["put", "default", "k", value]);
     }
@@ -177,17 +177,17 @@ fn a_restore_keeps_the_settings_of_a_bucket_and_may_exceed_its_limits() {
     let replace = ["restore", "b", "--as", "few", "--replace", "--dry-run"];
     dev.ok(&replace);
     assert_eq!(dev.ok(&["get", "few", "k"]).values(), ["precious"]);
-    dev.let_writes_age();
+    dev.sleep_past_restore_margin();
     dev.ok(&replace[..5]);
     assert_eq!(dev.ok(&["get", "few", "k"]).values(), ["a", "b", "c"]);
 }
 
 #[test]
 fn an_import_fails_at_an_open_quote_and_if_its_bucket_is_dropped() {
-    let dev = Dev::shared_with("quotes");
+    let dev = DevCluster::shared_with_bucket("quotes");
     let table = ["import", "quotes", "-", "--format=csv", "--key=id"];
-    assert!(dev.feed(&table, b"id,v\n0,\"a\n\"").status.success());
-    assert!(!dev.feed(&table, b"id,v\n1,\"a\n2,b\n").status.success());
+    assert!(dev.run_with_stdin(&table, b"id,v\n0,\"a\n\"").status.success());
+    assert!(!dev.run_with_stdin(&table, b"id,v\n1,\"a\n2,b\n").status.success());
     assert_eq!(export(&dev, "quotes").len(), 1);
 
     dev.ok(&["bucket", "create", "day"]);
@@ -209,7 +209,7 @@ fn an_import_fails_at_an_open_quote_and_if_its_bucket_is_dropped() {
 
 #[test]
 fn an_incremental_backup_leaves_out_the_expired_part_of_a_counter() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     for line in [
         "bucket create hits --mode counter --feed 1h",
         "increment hits home 100 --w 3",
@@ -228,7 +228,7 @@ fn an_incremental_backup_leaves_out_the_expired_part_of_a_counter() {
 
 #[test]
 fn a_partial_restore_changes_only_the_selected_keys_and_reports_missing_ones() {
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     dev.ok(&words("bucket create partly --mode lww"));
     let keys = ["a", "ab", "b1", "b2", "new"];
     let values = || keys.map(|key| dev.run(&["get", "partly", key]).values().concat());
@@ -257,7 +257,7 @@ fn a_partial_restore_changes_only_the_selected_keys_and_reports_missing_ones() {
 
 #[test]
 fn an_incremental_backup_of_a_bucket_that_became_sorted_has_no_old_keys() {
-    let dev = Dev::shared_with("resorted");
+    let dev = DevCluster::shared_with_bucket("resorted");
     for line in [
         "put resorted old v",
         "backup monday --bucket resorted",
@@ -273,7 +273,7 @@ fn an_incremental_backup_of_a_bucket_that_became_sorted_has_no_old_keys() {
 
 #[test]
 fn a_restore_adds_revocations_and_widens_grants_only_in_a_new_cluster() {
-    let [old, new] = [1, 1].map(Dev::of);
+    let [old, new] = [1, 1].map(DevCluster::with_nodes);
     let unknown = old.ok(&words("access revoke --id 0123456789abcdef")).json;
     assert!(unknown["warning"].is_string());
     for line in [
@@ -313,7 +313,7 @@ fn a_restore_adds_revocations_and_widens_grants_only_in_a_new_cluster() {
 
 #[test]
 fn a_base_backup_supplies_revocations_but_no_outdated_values() {
-    let [old, new] = [1, 1].map(Dev::of);
+    let [old, new] = [1, 1].map(DevCluster::with_nodes);
     for line in [
         "put default k old",
         "access revoke thief",
@@ -344,7 +344,7 @@ fn a_base_backup_supplies_revocations_but_no_outdated_values() {
 
 #[test]
 fn a_killed_restore_finishes_its_grants_but_never_opens_other_data() {
-    let [old, new] = [1, 1].map(Dev::of);
+    let [old, new] = [1, 1].map(DevCluster::with_nodes);
     for user in 0..20 {
         old.ok(&words(&format!("access grant u{user} --read *")));
     }
@@ -381,7 +381,7 @@ fn a_killed_restore_finishes_its_grants_but_never_opens_other_data() {
 
 #[test]
 fn a_strong_key_is_restored_without_a_change_of_its_bucket() {
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     dev.ok(&words("bucket create fenced --mode strong"));
     dev.ok(&words("put fenced k good"));
     dev.ok(&words("backup b --bucket fenced"));
@@ -392,7 +392,7 @@ fn a_strong_key_is_restored_without_a_change_of_its_bucket() {
             .unwrap()
     };
     let before = version();
-    dev.let_writes_age();
+    dev.sleep_past_restore_margin();
     dev.ok(&words("restore b --bucket fenced --key k --replace"));
     assert_eq!(version(), before + 1);
 }

@@ -7,30 +7,30 @@ use std::{
     process::Command,
 };
 
-use quorate_harness::{Dev, words};
+use quorate_harness::{DevCluster, words};
 use serde_json::{Value, json};
 
 /// Key pairs from `age-keygen`, which protect nothing.
-const ANNA: &str = "age1r08naf55tf3xa7lzln2q59hd6w9cytmaxd3aa8m4qa7g5eyh6ewsn94smv";
+const ANNA_PUBLIC: &str = "age1r08naf55tf3xa7lzln2q59hd6w9cytmaxd3aa8m4qa7g5eyh6ewsn94smv";
 #[cfg(feature = "encryption")]
-const ANNA_KEY: &str = "AGE-SECRET-KEY-1E5MZADYZDFRK4WF7QDT7DAEM4VZ6TUXNNQYK63G82RXYJSTG8LPS05ZS28";
+const ANNA_SECRET: &str = "AGE-SECRET-KEY-1E5MZADYZDFRK4WF7QDT7DAEM4VZ6TUXNNQYK63G82RXYJSTG8LPS05ZS28";
 #[cfg(feature = "encryption")]
-const BO: &str = "age1wl4c98eneedpa7wdllxfuazqlg07p9yxa8j54pt5482xw4f305eqrs7zmc";
+const BO_PUBLIC: &str = "age1wl4c98eneedpa7wdllxfuazqlg07p9yxa8j54pt5482xw4f305eqrs7zmc";
 #[cfg(feature = "encryption")]
-const BO_KEY: &str = "AGE-SECRET-KEY-1PSQW4AQF68VR5YFAX0Q44SNTZW4KZMDUJ0JQC8TPZML7LRFXGN6S2HW6ZH";
+const BO_SECRET: &str = "AGE-SECRET-KEY-1PSQW4AQF68VR5YFAX0Q44SNTZW4KZMDUJ0JQC8TPZML7LRFXGN6S2HW6ZH";
 
 /// Runs a command that must fail, say `why`, and print no escape character.
 #[track_caller]
-fn refused(dev: &Dev, line: &str, why: &str) {
-    let output = dev.plain(&words(line)).output().unwrap();
-    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+fn refused(dev: &DevCluster, line: &str, why: &str) {
+    let output = dev.text_command(&words(line)).output().unwrap();
+    let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(
         matches!(output.status.code(), Some(1 | 2)),
-        "{line}: {said}"
+        "{line}: {printed}"
     );
     assert!(
-        said.contains(why) && !said.contains('\x1b'),
-        "{line}: {said}"
+        printed.contains(why) && !printed.contains('\x1b'),
+        "{line}: {printed}"
     );
 }
 
@@ -39,7 +39,7 @@ fn files(dir: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Makes `forged` a copy of the backup `good`, with a changed manifest.
-fn forge(dev: &Dev, change: impl FnOnce(&mut Value)) -> PathBuf {
+fn forge_backup(dev: &DevCluster, change: impl FnOnce(&mut Value)) -> PathBuf {
     let forged = dev.dir.path().join("forged");
     let _ = fs::remove_dir_all(&forged);
     fs::create_dir(&forged).unwrap();
@@ -55,7 +55,7 @@ fn forge(dev: &Dev, change: impl FnOnce(&mut Value)) -> PathBuf {
 
 #[test]
 fn a_forged_backup_reaches_nothing_outside_its_directory() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     dev.ok(&words("put default k v"));
     dev.ok(&words("backup good"));
     let good = dev.dir.path().join("good");
@@ -75,7 +75,7 @@ fn a_forged_backup_reaches_nothing_outside_its_directory() {
         ("/chosen/0", json!("\x1b[2J")),
         ("/began", json!("\x1b[2J")),
     ] {
-        let forged = forge(&dev, |manifest| {
+        let forged = forge_backup(&dev, |manifest| {
             *manifest.pointer_mut(field).unwrap() = value;
         });
         refused(&dev, "backup show forged", "backup.json is damaged");
@@ -84,7 +84,7 @@ fn a_forged_backup_reaches_nothing_outside_its_directory() {
     }
 
     let since = |target: &str, id: &Value| {
-        forge(&dev, |manifest| {
+        forge_backup(&dev, |manifest| {
             manifest["since"] = json!({ "target": target, "id": id });
         })
     };
@@ -110,7 +110,7 @@ fn a_forged_backup_reaches_nothing_outside_its_directory() {
         ("default.1.keys.gz", "backup verify forged"),
         ("lock", "backup forged"),
     ] {
-        let file = forge(&dev, |_| {}).join(name);
+        let file = forge_backup(&dev, |_| {}).join(name);
         fs::remove_file(&file).unwrap();
         symlink(good.join(name), &file).unwrap();
         refused(&dev, line, name);
@@ -134,10 +134,10 @@ fn a_forged_backup_reaches_nothing_outside_its_directory() {
 #[cfg(not(feature = "encryption"))]
 #[test]
 fn without_the_feature_an_encrypted_backup_fails_and_writes_nothing() {
-    let dev = Dev::shared_with("secrets");
+    let dev = DevCluster::shared_with_bucket("secrets");
     dev.ok(&words("put secrets k v"));
-    fs::write(dev.dir.path().join("recipients"), ANNA).unwrap();
-    for option in [&format!("-r {ANNA}"), "-R recipients"] {
+    fs::write(dev.dir.path().join("recipients"), ANNA_PUBLIC).unwrap();
+    for option in [&format!("-r {ANNA_PUBLIC}"), "-R recipients"] {
         let backup = format!("backup monday --bucket secrets {option}");
         refused(&dev, &backup, "--features encryption");
         assert!(!dev.dir.path().join("monday").exists());
@@ -147,11 +147,11 @@ fn without_the_feature_an_encrypted_backup_fails_and_writes_nothing() {
 #[cfg(feature = "encryption")]
 #[test]
 fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let path = |name: &str| dev.dir.path().join(name);
-    fs::write(path("anna"), format!("# a comment\n{ANNA_KEY}\n")).unwrap();
-    fs::write(path("bo"), BO_KEY).unwrap();
-    fs::write(path("both"), format!("# a comment\n{ANNA}\n\n{BO}\n")).unwrap();
+    fs::write(path("anna"), format!("# a comment\n{ANNA_SECRET}\n")).unwrap();
+    fs::write(path("bo"), BO_SECRET).unwrap();
+    fs::write(path("both"), format!("# a comment\n{ANNA_PUBLIC}\n\n{BO_PUBLIC}\n")).unwrap();
     fs::write(path("nobody"), "# a comment\n").unwrap();
     dev.ok(&words("bucket create slow --r 3"));
     dev.ok(&words("put slow k v --w 3"));
@@ -176,7 +176,7 @@ fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key(
     refused(&dev, "backup monday -R both", "--identity");
     refused(
         &dev,
-        &format!("backup monday -r {BO} -i bo"),
+        &format!("backup monday -r {BO_PUBLIC} -i bo"),
         "other recipients",
     );
     dev.ok(&words("backup monday -R both -i bo"));
@@ -184,7 +184,7 @@ fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key(
     dev.ok(&words("put default new second"));
     refused(&dev, "backup tuesday --since monday -i bo", "--recipient");
     dev.ok(&words(&format!(
-        "backup tuesday --since monday -i bo -r {ANNA}"
+        "backup tuesday --since monday -i bo -r {ANNA_PUBLIC}"
     )));
     for file in files(&path("monday")).chain(files(&path("tuesday"))) {
         let bytes = fs::read(&file).unwrap();
@@ -214,7 +214,7 @@ fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key(
     // A forged manifest does not switch the encryption off.
     dev.ok(&words("backup plain"));
     let verified = dev
-        .plain(&words("backup verify plain -i anna"))
+        .text_command(&words("backup verify plain -i anna"))
         .output()
         .unwrap();
     assert!(String::from_utf8_lossy(&verified.stderr).contains("is not encrypted"));

@@ -1,31 +1,31 @@
 //! `quorate dev cut` and `heal`.
 
-use quorate_harness::Dev;
+use quorate_harness::DevCluster;
 use serde_json::json;
 
 /// Checks that a write of this node reaches no other node.
-fn is_alone(dev: &Dev, number: u16) {
+fn assert_isolated(dev: &DevCluster, number: u16) {
     let put = ["put", "default", "probe", "v", "--timeout", "2s"];
-    let put = dev.through(number, &put);
+    let put = dev.run_on(number, &put);
     assert!(matches!(put.exit, 4 | 5), "{}", put.json);
 }
 
 #[test]
 fn a_network_partition_separates_nodes_but_not_clients_and_outlasts_restarts() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let cut = dev.ok(&["dev", "cut", "n3"]);
     assert_eq!(cut.json["sides"], json!([["n1", "n2"], ["n3"]]));
     let near = ["put", "default", "k", "near"];
-    assert_eq!(dev.through(1, &near).exit, 0);
+    assert_eq!(dev.run_on(1, &near).exit, 0);
     let far = ["put", "default", "k", "far", "--w", "1"];
-    assert_eq!(dev.through(3, &far).json["durable_on"], json!(["n3"]));
-    is_alone(&dev, 3);
+    assert_eq!(dev.run_on(3, &far).json["durable_on"], json!(["n3"]));
+    assert_isolated(&dev, 3);
 
     dev.node("kill", 3);
     dev.node("start", 3);
-    is_alone(&dev, 3);
+    assert_isolated(&dev, 3);
     let get = ["get", "default", "k"];
-    assert_eq!(dev.through(2, &get).values(), ["near"]);
+    assert_eq!(dev.run_on(2, &get).values(), ["near"]);
 
     assert_eq!(
         dev.ok(&["dev", "heal"]).json["sides"],
@@ -33,25 +33,25 @@ fn a_network_partition_separates_nodes_but_not_clients_and_outlasts_restarts() {
     );
     dev.ok(&["repair", "--wait"]);
     for number in 1..=3 {
-        assert_eq!(dev.through(number, &get).values(), ["far", "near"]);
+        assert_eq!(dev.run_on(number, &get).values(), ["far", "near"]);
     }
 }
 
 #[test]
 fn cuts_add_up_and_a_new_node_joins_the_largest_side() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.refused(2, "invalid_argument", &["dev", "cut", "n1,n2,n3"]);
     dev.refused(2, "invalid_argument", &["dev", "cut", "n4"]);
     dev.ok(&["dev", "cut", "n3"]);
     dev.ok(&["dev", "add"]);
     let cut = dev.ok(&["dev", "cut", "n1"]);
     assert_eq!(cut.json["sides"], json!([["n2", "n4"], ["n1"], ["n3"]]));
-    is_alone(&dev, 1);
+    assert_isolated(&dev, 1);
 }
 
 #[test]
 fn a_node_that_other_machines_can_reach_cannot_be_cut() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.node("stop", 1);
     let listen = format!("0.0.0.0:{}", dev.ports.quic(1).port());
     let config = "quorate-dev/node1/node.toml";

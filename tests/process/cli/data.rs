@@ -1,19 +1,19 @@
 //! Collections and indexes on the command line and in imports.
 
-use quorate_harness::{Dev, ended, output::lines, words};
+use quorate_harness::{DevCluster, parse_output, output::json_lines, words};
 use serde_json::json;
 
 #[test]
 fn an_index_shows_what_it_has_skipped_until_the_column_is_imported_as_numbers() {
-    let dev = Dev::shared_with("cards");
+    let dev = DevCluster::shared_with_bucket("cards");
     let import = |options: &str| {
         let line = format!("import cards - --format csv {options}");
         let table =
             b"id,card\nanna,89490200001234567891\nbert,89490200001234567892\ncleo,\ndora,lost\n";
-        ended(&dev.feed(&words(&line), table)).json
+        parse_output(&dev.run_with_stdin(&words(&line), table)).json
     };
     let keys = |line| {
-        lines(&dev, line)
+        json_lines(&dev, line)
             .into_iter()
             .map(|hit| hit["key"].clone())
             .collect::<Vec<_>>()
@@ -22,7 +22,7 @@ fn an_index_shows_what_it_has_skipped_until_the_column_is_imported_as_numbers() 
     dev.ok(&words("index create cards by-card /card --number"));
     let built = dev.ok(&words("index wait cards by-card")).json;
     assert_eq!(built["skipped"], json!({ "count": 4, "exact": true }));
-    let found = dev.plain(&words("find cards by-card")).output().unwrap();
+    let found = dev.text_command(&words("find cards by-card")).output().unwrap();
     assert!(found.stdout.is_empty());
     assert!(String::from_utf8_lossy(&found.stderr).contains("--skipped"));
 
@@ -36,7 +36,7 @@ fn an_index_shows_what_it_has_skipped_until_the_column_is_imported_as_numbers() 
 
 #[test]
 fn a_variable_that_is_not_set_widens_nothing() {
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     dev.ok(&words("bucket create users --mode strong --sorted"));
     dev.ok(&words("index create users by-city /city"));
     dev.ok(&words("index wait users by-city"));

@@ -1,6 +1,6 @@
 //! Documents on the command line, over HTTP, and in exports and backups. The parts share one cluster.
 
-use quorate_harness::{Dev, ended, http::HttpClient, output::printed, words};
+use quorate_harness::{DevCluster, parse_output, http::HttpClient, output::stdout_of, words};
 use serde_json::json;
 
 const MERGE_PATCH: (&str, &str) = (
@@ -8,12 +8,12 @@ const MERGE_PATCH: (&str, &str) = (
     "application/merge-patch+json; charset=utf-8",
 );
 /// No floating-point number would be written like these.
-const NUMBERS: &str = "[1.10,1e999,18446744073709551617]";
-const SHOWN: &str = r#"{"a":{"b":3},"city":"Oslo","n":2.50}"#;
+const EXACT_NUMBERS: &str = "[1.10,1e999,18446744073709551617]";
+const WINNING_JSON: &str = r#"{"a":{"b":3},"city":"Oslo","n":2.50}"#;
 
 #[test]
 fn documents_and_their_conflicts_pass_through_every_interface() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     for bucket in [
         "users --mode document --sorted --feed 1h",
         "copy --mode document",
@@ -30,18 +30,18 @@ fn documents_and_their_conflicts_pass_through_every_interface() {
     restore_conflicts(&dev);
 }
 
-fn patch_on_the_command_line(dev: &Dev) {
+fn patch_on_the_command_line(dev: &DevCluster) {
     for key in ["users k --sort s", "exact k"] {
-        printed(
+        stdout_of(
             dev,
             &format!(r#"patch {key} {{"a":1.10,"b":2}} --if-absent --ttl 1h"#),
         );
-        let piped = dev.feed(
+        let piped = dev.run_with_stdin(
             &words(&format!("patch {key} -")),
             br#"{"b": null, "c": {"d": []}}"#,
         );
         assert!(piped.status.success(), "{piped:?}");
-        assert_eq!(ended(&piped).json.get("value"), None);
+        assert_eq!(parse_output(&piped).json.get("value"), None);
         dev.refused(2, "invalid_argument", &words(&format!("patch {key} [1]")));
         dev.refused(
             6,
@@ -49,7 +49,7 @@ fn patch_on_the_command_line(dev: &Dev) {
             &words(&format!("patch {key} {{}} --if-absent")),
         );
         assert_eq!(
-            printed(dev, &format!("get {key} --value")),
+            stdout_of(dev, &format!("get {key} --value")),
             r#"{"a":1.10,"c":{"d":[]}}"#
         );
     }
@@ -61,7 +61,7 @@ fn patch_on_the_command_line(dev: &Dev) {
         assert_eq!(dev.ok(&words(put)).values(), [words(put)[3]]);
     }
     let unread =
-        HttpClient::of(dev, 1).put("/kv/copy/k", br#"{"d":4}"#, &[("X-Quorate-Context", "")]);
+        HttpClient::new(dev, 1).put("/kv/copy/k", br#"{"d":4}"#, &[("X-Quorate-Context", "")]);
     assert_eq!(unread.json()["siblings"][0]["value"], r#"{"c":3,"d":4}"#);
     dev.ok(&words("delete copy k --blind"));
     assert_eq!(dev.run(&words("get copy k")).exit, 3);
@@ -70,21 +70,21 @@ fn patch_on_the_command_line(dev: &Dev) {
     assert!(other.json.to_string().contains("document"), "{other:?}");
 }
 
-fn patch_over_http(dev: &Dev) {
-    let web = HttpClient::of(dev, 1);
+fn patch_over_http(dev: &DevCluster) {
+    let web = HttpClient::new(dev, 1);
     for bucket in ["copy", "exact"] {
         let path = format!("/kv/{bucket}?key=web");
-        let untyped = web.ask("PATCH", &path, &[], b"{}");
+        let untyped = web.request("PATCH", &path, &[], b"{}");
         assert_eq!(untyped.status, 415);
         assert_eq!(
             untyped.header("accept-patch"),
             Some("application/merge-patch+json")
         );
-        let first = web.ask("PATCH", &path, &[MERGE_PATCH], br#"{"a":1}"#);
+        let first = web.request("PATCH", &path, &[MERGE_PATCH], br#"{"a":1}"#);
         let unchanged = [MERGE_PATCH, ("If-Match", first.header("etag").unwrap())];
         for status in [200, 412] {
             assert_eq!(
-                web.ask("PATCH", &path, &unchanged, br#"{"b":2}"#).status,
+                web.request("PATCH", &path, &unchanged, br#"{"b":2}"#).status,
                 status
             );
         }
@@ -96,7 +96,7 @@ fn patch_over_http(dev: &Dev) {
         for (value, status) in [(r#"{"c":3}"#, 200), (r#"{"d":1,"d":2}"#, 400)] {
             let operation =
                 json!({ "op": "patch", "bucket": bucket, "key": "web", "value": value });
-            assert_eq!(web.in_batch(&operation)["status"], status);
+            assert_eq!(web.send_in_batch(&operation)["status"], status);
         }
         let got = web.get(&path, &[]);
         assert_eq!(got.body, br#"{"b":2,"c":3}"#);
@@ -107,9 +107,9 @@ fn patch_over_http(dev: &Dev) {
     }
 }
 
-fn import_values(dev: &Dev) {
+fn import_values(dev: &DevCluster) {
     let import = |options: &str, input: &str| {
-        ended(&dev.feed(
+        parse_output(&dev.run_with_stdin(
             &words(&format!("import copy - --key id {options}")),
             input.as_bytes(),
         ))
@@ -121,19 +121,19 @@ fn import_values(dev: &Dev) {
     ];
     let bad = import("--format jsonl", &lines.join("\n"));
     assert_eq!((bad.exit, &bad.json["errors"][0]["line"]), (2, &json!(2)));
-    assert_eq!(printed(dev, "get copy 1 --value"), r#"{"c":null,"id":1}"#);
+    assert_eq!(stdout_of(dev, "get copy 1 --value"), r#"{"c":null,"id":1}"#);
     import("--format csv --number n --swap", "id,n\n1,1.10\n")
         .result()
         .unwrap();
-    assert_eq!(printed(dev, "get copy 1 --value"), r#"{"id":"1","n":1.10}"#);
+    assert_eq!(stdout_of(dev, "get copy 1 --value"), r#"{"id":"1","n":1.10}"#);
 }
 
 /// Patches with the same context are concurrent.
-fn make_conflicts(dev: &Dev) {
+fn make_conflicts(dev: &DevCluster) {
     let first = dev.ok(&words("put users ann {} --ttl 1h"));
-    let numbers = format!(r#"{{"a":1,"n":{NUMBERS}}}"#);
-    for patch in [&numbers, r#"{"a":{"b":2},"n":7}"#, SHOWN] {
-        printed(
+    let numbers = format!(r#"{{"a":1,"n":{EXACT_NUMBERS}}}"#);
+    for patch in [&numbers, r#"{"a":{"b":2},"n":7}"#, WINNING_JSON] {
+        stdout_of(
             dev,
             &format!(
                 "patch users ann {patch} --w 3 --context {}",
@@ -143,13 +143,13 @@ fn make_conflicts(dev: &Dev) {
     }
 }
 
-fn show_conflicts(dev: &Dev) {
-    let conflicts = format!(r#""conflicts":{{"/a":[1],"/a/b":[2],"/n":[7,{NUMBERS}]}}"#);
-    let has_them = |json: &[u8]| {
+fn show_conflicts(dev: &DevCluster) {
+    let conflicts = format!(r#""conflicts":{{"/a":[1],"/a/b":[2],"/n":[7,{EXACT_NUMBERS}]}}"#);
+    let assert_has_conflicts = |json: &[u8]| {
         let json = String::from_utf8_lossy(json);
         assert!(json.contains(&conflicts), "{json}");
     };
-    dev.insist(&words("find users by-city --count"));
+    dev.retry(&words("find users by-city --count"));
     let reads = [
         "get users ann",
         "items users ann",
@@ -157,9 +157,9 @@ fn show_conflicts(dev: &Dev) {
         "explain users ann",
     ];
     for read in reads {
-        let text = printed(dev, read);
+        let text = stdout_of(dev, read);
         assert!(
-            text.contains(&format!("conflict in /n: also 7, {NUMBERS}")),
+            text.contains(&format!("conflict in /n: also 7, {EXACT_NUMBERS}")),
             "{text}"
         );
     }
@@ -167,36 +167,36 @@ fn show_conflicts(dev: &Dev) {
         .into_iter()
         .chain(["export users", "feed users --until-current"])
     {
-        has_them(&dev.output(&words(read)).stdout);
-        has_them(&dev.feed(&["shell"], format!("{read}\n").as_bytes()).stdout);
+        assert_has_conflicts(&dev.output(&words(read)).stdout);
+        assert_has_conflicts(&dev.run_with_stdin(&["shell"], format!("{read}\n").as_bytes()).stdout);
     }
-    let web = HttpClient::of(dev, 2);
+    let web = HttpClient::new(dev, 2);
     for path in [
         "/kv/users/ann",
         "/items/users/ann",
         "/index/users/by-city",
         "/v1/explain/users/ann",
     ] {
-        has_them(&web.get(path, &[("Accept", "application/json")]).body);
+        assert_has_conflicts(&web.get(path, &[("Accept", "application/json")]).body);
     }
-    has_them(
+    assert_has_conflicts(
         &web.post(
             "/kv/_batch",
             br#"{"operations":[{"op":"get","bucket":"users","key":"ann"}]}"#,
         )
         .body,
     );
-    has_them(&web.post("/kv/users/ann?op=patch", b"{}").body);
+    assert_has_conflicts(&web.post("/kv/users/ann?op=patch", b"{}").body);
     let raw = web.get("/kv/users/ann", &[]);
     assert_eq!(
         (&raw.body[..], raw.header("x-quorate-conflicts")),
-        (SHOWN.as_bytes(), Some("3"))
+        (WINNING_JSON.as_bytes(), Some("3"))
     );
 }
 
-fn restore_conflicts(dev: &Dev) {
+fn restore_conflicts(dev: &DevCluster) {
     let export = |bucket: &str| {
-        let text = printed(dev, &format!("export {bucket}"));
+        let text = stdout_of(dev, &format!("export {bucket}"));
         let mut lines: Vec<_> = text.lines().map(str::to_owned).collect();
         lines.sort();
         lines
@@ -205,7 +205,7 @@ fn restore_conflicts(dev: &Dev) {
     dev.ok(&words("backup monday --bucket users"));
     dev.ok(&words("restore monday --as again"));
     assert_eq!(export("again"), monday);
-    let import = |line| ended(&dev.feed(&words(line), monday[0].as_bytes())).exit;
+    let import = |line| parse_output(&dev.run_with_stdin(&words(line), monday[0].as_bytes())).exit;
     assert_eq!(
         [import("import copy - --swap"), import("import default -")],
         [0, 2]
@@ -213,7 +213,7 @@ fn restore_conflicts(dev: &Dev) {
     assert_eq!(export("copy"), monday[..1]);
 
     // This changes only the conflicts.
-    printed(dev, &format!("patch users ann {SHOWN}"));
+    stdout_of(dev, &format!("patch users ann {WINNING_JSON}"));
     let tuesday = export("users");
     assert!(!tuesday[0].contains("conflicts"), "{tuesday:?}");
     dev.ok(&words("backup tuesday --bucket users --since monday"));
@@ -221,8 +221,8 @@ fn restore_conflicts(dev: &Dev) {
     assert_eq!(export("again"), tuesday);
     dev.ok(&words("restore monday --as again --merge"));
     assert_eq!(export("again"), tuesday, "the conflicts stay resolved");
-    printed(dev, r#"patch again ann {"n":0,"new":1}"#);
-    dev.let_writes_age();
+    stdout_of(dev, r#"patch again ann {"n":0,"new":1}"#);
+    dev.sleep_past_restore_margin();
     dev.ok(&words("restore monday --as again --replace"));
     assert_eq!(export("again"), monday);
 }

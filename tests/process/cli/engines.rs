@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use quorate_harness::{DEFAULT_ENGINE, Dev, bash, words};
+use quorate_harness::{DEFAULT_ENGINE, DevCluster, bash, words};
 
 /// Checks that n1 does not start, that the message contains `why`, and that no file changes.
-pub(super) fn check_refused(dev: &Dev, why: &str) {
+pub(super) fn check_refused(dev: &DevCluster, why: &str) {
     let files = || {
         let list = "find quorate-dev/node1 -printf '%p %s %T@\\n' | sort";
         String::from_utf8(bash(dev.dir.path(), list).output().unwrap().stdout).unwrap()
@@ -20,7 +20,7 @@ pub(super) fn check_refused(dev: &Dev, why: &str) {
 
 #[test]
 fn a_wrong_engine_stops_the_start_and_changes_nothing() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     assert_eq!(dev.engine(1), DEFAULT_ENGINE);
     dev.ok(&words("put default k v"));
     dev.refused(
@@ -29,16 +29,16 @@ fn a_wrong_engine_stops_the_start_and_changes_nothing() {
         &words("dev --fresh --engine bitcask"),
     );
     dev.node("stop", 1);
-    dev.set(1, "engine", Some("bitcask"));
+    dev.set_config(1, "engine", Some("bitcask"));
     check_refused(&dev, "rocksdb");
     let other = if DEFAULT_ENGINE == "fjall" {
         "rocksdb"
     } else {
         "fjall"
     };
-    dev.set(1, "engine", Some(other));
+    dev.set_config(1, "engine", Some(other));
     check_refused(&dev, other);
-    dev.set(1, "engine", None);
+    dev.set_config(1, "engine", None);
 
     if !cfg!(feature = "rocksdb") {
         dev.refused(

@@ -3,24 +3,24 @@
 use std::fs;
 
 use quorate_harness::{
-    Dev,
+    DevCluster,
     http::HttpClient,
-    redis::{Redis, begins},
+    redis::{RedisClient, has_prefix},
     signal, wait_until, words,
 };
 
 /// Waits until a command through n1 prints `text`, as output or as an error.
-fn says(dev: &Dev, line: &str, text: &str) {
+fn wait_for_output(dev: &DevCluster, line: &str, text: &str) {
     let line = format!("{line} --pin --node {}", dev.address(1));
     wait_until(text, || {
-        let output = dev.plain(&words(&line)).output().unwrap();
-        let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        said.contains(text).then_some(()).ok_or(said)
+        let output = dev.text_command(&words(&line)).output().unwrap();
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        printed.contains(text).then_some(()).ok_or(printed)
     });
 }
 
 /// Waits until a node has logged `condition`, and its health check and `PING` agree with `is_ready`.
-fn has(dev: &Dev, number: u16, condition: &str, is_ready: bool) {
+fn wait_for_condition(dev: &DevCluster, number: u16, condition: &str, is_ready: bool) {
     wait_until(condition, || {
         dev.log(number)
             .contains(&format!("condition=\"{condition}\""))
@@ -31,62 +31,62 @@ fn has(dev: &Dev, number: u16, condition: &str, is_ready: bool) {
         (503, "-CLUSTERDOWN use another node")
     };
     wait_until("the health check agrees", || {
-        HttpClient::of(dev, number).get("/health/ready", &[]).status == status
+        HttpClient::new(dev, number).get("/health/ready", &[]).status == status
     });
     wait_until(reply, || {
-        Redis::open(dev, number)
-            .try_ask("PING")
-            .is_some_and(|got| begins(&got, reply))
+        RedisClient::open(dev, number)
+            .try_call("PING")
+            .is_some_and(|got| has_prefix(&got, reply))
     });
 }
 
 #[test]
 fn a_full_disk_and_former_members_are_reported_wherever_they_matter() {
-    let dev = Dev::of(4);
+    let dev = DevCluster::with_nodes(4);
     dev.node("stop", 2);
     let config = dev.path("node2/node.toml");
     let text = fs::read_to_string(&config).unwrap();
     fs::write(&config, format!("disk_free_min = \"1000PiB\"\n{text}")).unwrap();
     dev.node("start", 2);
-    has(&dev, 2, "disk_full", true);
-    says(&dev, "cluster status", "! n2 has only");
-    says(
+    wait_for_condition(&dev, 2, "disk_full", true);
+    wait_for_output(&dev, "cluster status", "! n2 has only");
+    wait_for_output(
         &dev,
         "cluster check --down n3",
         "should not stop now: n2 has only",
     );
-    says(&dev, "cluster check --down n2", "next   quorate drain n2");
-    says(&dev, "drain n2", "next   restart n2");
-    says(&dev, "cluster check --down n2", "next   restart n2");
-    dev.insist(&words("drain n2 --undo"));
+    wait_for_output(&dev, "cluster check --down n2", "next   quorate drain n2");
+    wait_for_output(&dev, "drain n2", "next   restart n2");
+    wait_for_output(&dev, "cluster check --down n2", "next   restart n2");
+    dev.retry(&words("drain n2 --undo"));
 
-    dev.insist(&words("ring stage leave n4"));
-    says(
+    dev.retry(&words("ring stage leave n4"));
+    wait_for_output(
         &dev,
         "ring plan",
         "n2 will receive data, but its disk is nearly full",
     );
     dev.change_ring(&["leave", "n4"]);
     let left = "! n4 is running, but no longer in the ring";
-    says(&dev, "cluster status", left);
-    has(&dev, 4, "left_ring", true);
+    wait_for_output(&dev, "cluster status", left);
+    wait_for_condition(&dev, 4, "left_ring", true);
 
     dev.node("kill", 3);
-    dev.insist(&words("ring stage remove n3 --dead"));
+    dev.retry(&words("ring stage remove n3 --dead"));
     dev.change_ring(&["remove", "n3", "--dead"]);
     dev.node("start", 3);
-    has(&dev, 3, "removed", false);
-    says(
+    wait_for_condition(&dev, 3, "removed", false);
+    wait_for_output(
         &dev,
         "cluster status",
         "! n3 was removed from the ring as dead",
     );
-    says(&dev, "cluster status", left);
+    wait_for_output(&dev, "cluster status", left);
 }
 
 #[test]
 fn an_invalid_certificate_is_critical_only_if_peers_reject_it() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     let issue = |options: &str| {
         fs::remove_dir_all(dev.path("node1/tls")).unwrap();
         let line =
@@ -95,33 +95,33 @@ fn an_invalid_certificate_is_critical_only_if_peers_reject_it() {
         signal(dev.pid(1).unwrap(), "HUP");
     };
     issue("--host 127.0.0.9");
-    has(&dev, 1, "certificate_mismatch", true);
-    says(
+    wait_for_condition(&dev, 1, "certificate_mismatch", true);
+    wait_for_output(
         &dev,
         "cluster status",
         "does not cover its address 127.0.0.1",
     );
     issue("--host 127.0.0.1 --expires 1s");
-    has(&dev, 1, "certificate_expired", true);
+    wait_for_condition(&dev, 1, "certificate_expired", true);
     issue("--host 127.0.0.1");
     wait_until("the node is healthy again", || {
         dev.run(&["status"]).json["nodes"][0]["conditions"] == serde_json::json!([])
     });
 
     dev.ok(&["dev", "add"]);
-    dev.insist(&words("ring stage join n2"));
+    dev.retry(&words("ring stage join n2"));
     dev.change_ring(&["join", "n2"]);
     issue("--host 127.0.0.1 --expires 1s");
-    has(&dev, 1, "certificate_expired", false);
+    wait_for_condition(&dev, 1, "certificate_expired", false);
     issue("--host 127.0.0.1");
-    has(&dev, 1, "certificate_expired", true);
+    wait_for_condition(&dev, 1, "certificate_expired", true);
     // The node that coordinates a revocation learns of it, even though its peers then disconnect it.
     wait_until("n1 knows of its revocation", || {
-        dev.through(
+        dev.run_on(
             1,
             &words("access revoke --cert quorate-dev/node1/tls/node.pem"),
         );
         dev.log(1).contains("certificate_revoked")
     });
-    has(&dev, 1, "certificate_revoked", false);
+    wait_for_condition(&dev, 1, "certificate_revoked", false);
 }

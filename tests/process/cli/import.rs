@@ -6,18 +6,18 @@ use std::{
     net::TcpStream,
 };
 
-use quorate_harness::{Dev, Ended, ended, output::lines, words};
+use quorate_harness::{DevCluster, CliResult, parse_output, output::json_lines, words};
 use serde_json::json;
 
-const SNAPSHOT: &[u8] = include_bytes!("../../../node/redis/snapshots/valkey-9.1.rdb");
+const RDB_SNAPSHOT: &[u8] = include_bytes!("../../../node/redis/snapshots/valkey-9.1.rdb");
 
-fn import(dev: &Dev, args: &[&str], input: &[u8]) -> Ended {
-    ended(&dev.feed(&[&["import"], args, &["-"]].concat(), input))
+fn import(dev: &DevCluster, args: &[&str], input: &[u8]) -> CliResult {
+    parse_output(&dev.run_with_stdin(&[&["import"], args, &["-"]].concat(), input))
 }
 
 #[test]
 fn counters_are_imported_from_tables_and_restored_with_their_ends() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&words("bucket create quota --mode counter"));
     let value = |key| dev.ok(&["get", "quota", key]).values().concat();
     for _ in 0..2 {
@@ -47,7 +47,7 @@ fn counters_are_imported_from_tables_and_restored_with_their_ends() {
 
 #[test]
 fn a_repeated_import_renews_values_and_brings_back_those_that_were_changed() {
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     for mode in ["siblings", "lww", "strong"] {
         let again = || {
             assert_eq!(import(&dev, &[mode], b"price\t12\n").json["imported"], 1);
@@ -73,7 +73,7 @@ fn a_repeated_import_renews_values_and_brings_back_those_that_were_changed() {
 
 #[test]
 fn files_that_only_look_like_keys_and_values_are_refused() {
-    let dev = Dev::shared_with("formats");
+    let dev = DevCluster::shared_with_bucket("formats");
     let snapshot = b"REDIS0011\xfa\tredis-ver\x057.2.4\xfa\nredis-bits\xc0@\tx\n";
     for (args, input, why) in [
         (&["formats"][..], &snapshot[..], "Redis"),
@@ -116,7 +116,7 @@ fn files_that_only_look_like_keys_and_values_are_refused() {
 
 #[test]
 fn rows_may_leave_out_their_last_columns_but_have_no_more_than_are_named() {
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     for (format, separator) in [("csv", ","), ("tsv", "\t")] {
         dev.ok(&["bucket", "create", format]);
         let table = "city,id,zip\nOslo,1,0150\nRome,2\nBern\nRiga,4,1050,x\n";
@@ -131,7 +131,7 @@ fn rows_may_leave_out_their_last_columns_but_have_no_more_than_are_named() {
 
 #[test]
 fn doubtful_rows_get_a_warning_with_their_line() {
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     dev.ok(&words("bucket create doubts --sorted"));
     for (format, table, warning) in [
         ("csv", "k,s,v\na,9,x\na,10,x\n", "--sort-width"),
@@ -140,10 +140,10 @@ fn doubtful_rows_get_a_warning_with_their_line() {
         ("tsv", "k\ts\na\tb\na\t\"c\"\n", "no quoting"),
     ] {
         let line = format!("import doubts - --key k --sort s --format {format}");
-        let output = dev.feed(&words(&line), table.as_bytes());
-        let said = String::from_utf8_lossy(&output.stderr);
+        let output = dev.run_with_stdin(&words(&line), table.as_bytes());
+        let printed = String::from_utf8_lossy(&output.stderr);
         assert!(
-            output.status.success() && said.contains("line 3") && said.contains(warning),
+            output.status.success() && printed.contains("line 3") && printed.contains(warning),
             "{output:?}"
         );
     }
@@ -151,38 +151,38 @@ fn doubtful_rows_get_a_warning_with_their_line() {
 
 #[test]
 fn padded_sort_keys_are_listed_in_numeric_order() {
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     dev.ok(&words("bucket create revisions --sorted"));
     let input = [10, -2, 9, 100].map(|n| json!({ "k": "a", "n": n }).to_string());
     let args = words("revisions --key k --sort n --sort-width 2");
     let done = import(&dev, &args, input.join("\n").as_bytes());
     assert_eq!(done.json["errors"][0]["line"], 4);
-    let items = lines(&dev, "items revisions a");
+    let items = json_lines(&dev, "items revisions a");
     let sorts: Vec<_> = items.iter().map(|item| &item["sort"]).collect();
     assert_eq!(sorts, ["-97~", "09", "10"]);
 }
 
 #[test]
 fn hashes_of_a_snapshot_become_documents() {
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     for (bucket, option) in [("hashes", ""), ("sorted-hashes", " --sorted")] {
         dev.ok(&words(&format!(
             "bucket create {bucket} --mode document{option}"
         )));
-        let Ended { exit, json } = import(&dev, &[bucket], SNAPSHOT);
+        let CliResult { exit, json } = import(&dev, &[bucket], RDB_SNAPSHOT);
         assert_eq!([&json["imported"], &json["failed"]], [2, 0], "{json}");
         assert!(
             exit == 2 && json.to_string().contains("not_document"),
             "{json}"
         );
         let got = dev.output(&["get", bucket, "hash:small", "--value"]);
-        assert_eq!(ended(&got).json, json!({ "born": "1815", "name": "Ada" }));
+        assert_eq!(parse_output(&got).json, json!({ "born": "1815", "name": "Ada" }));
     }
 }
 
 /// Sends a command to a database through the Redis port. Returns the lines of the answer without those that
 /// state a length, joined by spaces.
-fn redis(dev: &Dev, database: u8, command: &str) -> String {
+fn redis_call(dev: &DevCluster, database: u8, command: &str) -> String {
     let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
     let token = dev.token();
     write!(
@@ -200,7 +200,7 @@ fn redis(dev: &Dev, database: u8, command: &str) -> String {
 
 #[test]
 fn redis_clients_read_an_imported_snapshot_with_its_types_and_expiry() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&words("bucket create redis --mode strong"));
     dev.ok(&words("bucket create redis-1 --mode strong --sorted"));
     dev.ok(&words("bucket create redis-3"));
@@ -211,13 +211,13 @@ fn redis_clients_read_an_imported_snapshot_with_its_types_and_expiry() {
         dev.run(&[&["import"], args, &[file.to_str().unwrap()]].concat())
     };
 
-    let last = SNAPSHOT.len() - 1;
-    let changed = [&SNAPSHOT[..last], &[!SNAPSHOT[last]]].concat();
+    let last = RDB_SNAPSHOT.len() - 1;
+    let changed = [&RDB_SNAPSHOT[..last], &[!RDB_SNAPSHOT[last]]].concat();
     for (bytes, bucket, why) in [
         (&changed[..], "redis", "checksum"),
-        (&SNAPSHOT[..last], "redis", "truncated"),
+        (&RDB_SNAPSHOT[..last], "redis", "truncated"),
         (b"", "redis", "truncated"),
-        (SNAPSHOT, "counters", "counters"),
+        (RDB_SNAPSHOT, "counters", "counters"),
     ] {
         let refused = import_file(bytes, &[bucket]);
         assert_eq!(refused.exit, 2);
@@ -226,7 +226,7 @@ fn redis_clients_read_an_imported_snapshot_with_its_types_and_expiry() {
     assert!(dev.output(&["keys", "redis"]).stdout.is_empty());
 
     dev.ok(&words("put redis string older"));
-    let Ended { exit, json } = import_file(SNAPSHOT, &["redis"]);
+    let CliResult { exit, json } = import_file(RDB_SNAPSHOT, &["redis"]);
     assert_eq!(exit, 2, "the stream has not moved");
     assert_eq!([&json["imported"], &json["failed"]], [19, 0], "{json}");
     let left_out = json["left_out"].as_array().unwrap().iter();
@@ -241,8 +241,8 @@ fn redis_clients_read_an_imported_snapshot_with_its_types_and_expiry() {
     ]);
     assert_eq!(left_out.collect::<serde_json::Value>(), expected);
     assert_eq!(json["left_out"][0]["examples"], json!(["stream"]));
-    assert_eq!(import_file(SNAPSHOT, &["redis-1"]).json["failed"], 0);
-    assert_eq!(import(&dev, &["redis-3", "--db", "3"], SNAPSHOT).exit, 0);
+    assert_eq!(import_file(RDB_SNAPSHOT, &["redis-1"]).json["failed"], 0);
+    assert_eq!(import(&dev, &["redis-3", "--db", "3"], RDB_SNAPSHOT).exit, 0);
 
     for (database, command, answer) in [
         (0, "GET string", "hello"),
@@ -259,13 +259,13 @@ fn redis_clients_read_an_imported_snapshot_with_its_types_and_expiry() {
         (1, "SISMEMBER set:small a", ":1"),
         (3, "KEYS *", "elsewhere"),
     ] {
-        assert_eq!(redis(&dev, database, command), answer, "{command}");
+        assert_eq!(redis_call(&dev, database, command), answer, "{command}");
     }
 }
 
 #[test]
 fn new_keys_are_imported_beside_existing_repeated_and_invalid_ones() {
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     for mode in ["siblings", "lww", "document"] {
         let bucket = &format!("paged-{mode}")[..];
         let create = format!("bucket create {bucket} --mode {mode} --value-bytes-max 100");

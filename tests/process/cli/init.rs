@@ -11,12 +11,12 @@ use std::{
 };
 
 use quorate_harness::{
-    Ended, Ports, copy_dir, print_log_tail, quorate_in, run_in, signal, wait_until, words,
+    CliResult, Ports, copy_dir, print_log_tail, quorate_in, run_in, signal, wait_until, words,
 };
 use quorate_server::load_config;
 use tempfile::TempDir;
 
-const HOLDERS: &str = "--ca cluster/ca cluster/n1/tls cluster/n2/tls cluster/n3/tls cluster/client";
+const ALL_TLS_DIRS: &str = "--ca cluster/ca cluster/n1/tls cluster/n2/tls cluster/n3/tls cluster/client";
 
 /// Three nodes from `quorate init`. Dropping this kills them.
 struct Founded {
@@ -58,7 +58,7 @@ impl Founded {
             let id = self.pid(number);
             let put = format!("--node {node} --pin put default probe v --w 3 --op-id {id:032}");
             wait_until("a write reaches all nodes", || {
-                self.ask("cluster", &put).result()
+                self.run_as("cluster", &put).result()
             });
         }
     }
@@ -83,20 +83,20 @@ impl Founded {
         self.path(&format!("n{number}.log"))
     }
 
-    fn ok(&self, line: &str) -> Ended {
-        let ended = run_in(self.dir.path(), &words(line));
-        assert_eq!(ended.exit, 0, "{line}: {}", ended.json);
-        ended
+    fn ok(&self, line: &str) -> CliResult {
+        let result = run_in(self.dir.path(), &words(line));
+        assert_eq!(result.exit, 0, "{line}: {}", result.json);
+        result
     }
 
     /// Runs a command with the profile in the directory `client`.
-    fn ask(&self, client: &str, line: &str) -> Ended {
+    fn run_as(&self, client: &str, line: &str) -> CliResult {
         let line = format!("--profile {client}/client.toml --timeout 60s {line}");
         run_in(self.dir.path(), &words(&line))
     }
 
     /// Copies the client's present files into a directory of their own.
-    fn hand_out(&self, client: &str) {
+    fn copy_client_files(&self, client: &str) {
         fs::create_dir(self.path(client)).unwrap();
         copy_dir(
             &self.path("cluster/client"),
@@ -127,7 +127,7 @@ impl Founded {
     }
 
     /// Returns the HTTP status with which each node answers the holder of a token.
-    fn statuses(&self, token: &str) -> [u16; 3] {
+    fn http_statuses(&self, token: &str) -> [u16; 3] {
         [1, 2, 3].map(|number| {
             let mut stream = TcpStream::connect(self.ports.http(number)).unwrap();
             let head = "GET /v1/buckets HTTP/1.1\r\nHost: localhost\r\nConnection: close";
@@ -150,9 +150,9 @@ impl Drop for Founded {
 }
 
 /// Sets a flag when it is dropped, also by a failed assertion.
-struct Done<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Done<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, SeqCst);
     }
@@ -170,15 +170,15 @@ fn rotate(cluster: &Founded, step: &str, client: &str) -> Vec<String> {
                 let key = format!("{client}-{}", keys.len());
                 let node = keys.len() % 3 + 1;
                 let node = cluster.ports.quic(node.try_into().unwrap());
-                let put = cluster.ask(client, &format!("--node {node} --pin put default {key} v"));
+                let put = cluster.run_as(client, &format!("--node {node} --pin put default {key} v"));
                 assert_eq!(put.exit, 0, "{key}: {}", put.json);
                 keys.push(key);
                 written.fetch_add(1, SeqCst);
             }
             keys
         });
-        let done = Done(&done);
-        cluster.ok(&format!("tls rotate {step} {HOLDERS}"));
+        let done = StopOnDrop(&done);
+        cluster.ok(&format!("tls rotate {step} {ALL_TLS_DIRS}"));
         for number in 1..=3 {
             cluster.reload(number);
             let enough = written.load(SeqCst) + 4;
@@ -195,33 +195,33 @@ fn rotate(cluster: &Founded, step: &str, client: &str) -> Vec<String> {
 fn the_ca_and_the_secret_of_tokens_are_replaced_under_load() {
     let mut cluster = Founded::start();
     let old_token = cluster.token();
-    let before = cluster.ask("cluster", "put default cart milk");
+    let before = cluster.run_as("cluster", "put default cart milk");
 
-    cluster.hand_out("old");
+    cluster.copy_client_files("old");
     let mut keys = rotate(&cluster, "trust --tokens", "old");
     let new_token = cluster.token();
-    cluster.hand_out("trusting");
+    cluster.copy_client_files("trusting");
     keys.extend(rotate(&cluster, "sign", "trusting"));
-    assert_eq!(cluster.statuses(&old_token), [200; 3]);
-    assert_eq!(cluster.statuses(&new_token), [200; 3]);
-    cluster.hand_out("signed");
+    assert_eq!(cluster.http_statuses(&old_token), [200; 3]);
+    assert_eq!(cluster.http_statuses(&new_token), [200; 3]);
+    cluster.copy_client_files("signed");
     keys.extend(rotate(&cluster, "retire", "signed"));
 
     // The client "trusting" accepts the nodes, but its own certificate is of the old CA.
     for client in ["old", "trusting"] {
-        let refused = cluster.ask(client, "get default cart");
+        let refused = cluster.run_as(client, "get default cart");
         assert_eq!(refused.code(), "denied", "{client}: {}", refused.json);
     }
-    assert_eq!(cluster.statuses(&old_token), [401; 3]);
-    assert_eq!(cluster.statuses(&new_token), [200; 3]);
+    assert_eq!(cluster.http_statuses(&old_token), [401; 3]);
+    assert_eq!(cluster.http_statuses(&new_token), [200; 3]);
 
     // The data directories, the new files and a context from before still fit each other.
     cluster.kill();
     cluster.serve();
     let replace = format!("put default cart tea --w 3 --context {}", before.context());
-    cluster.ask("cluster", &replace).result().unwrap();
-    assert_eq!(cluster.ask("cluster", "get default cart").values(), ["tea"]);
-    let listed = cluster.ask("cluster", "keys default").json;
+    cluster.run_as("cluster", &replace).result().unwrap();
+    assert_eq!(cluster.run_as("cluster", "get default cart").values(), ["tea"]);
+    let listed = cluster.run_as("cluster", "keys default").json;
     for key in keys {
         assert!(
             listed.as_str().unwrap().contains(&format!("\"{key}\"")),
@@ -234,7 +234,7 @@ fn the_ca_and_the_secret_of_tokens_are_replaced_under_load() {
 fn a_rotation_that_misses_a_node_is_noticed_before_it_locks_that_node_out() {
     let cluster = Founded::start();
     let step_without_n3 = |step: &str| {
-        cluster.ok(&format!("tls rotate {step} {HOLDERS}"));
+        cluster.ok(&format!("tls rotate {step} {ALL_TLS_DIRS}"));
         cluster.reload(1);
         cluster.reload(2);
     };
@@ -253,7 +253,7 @@ fn a_rotation_that_misses_a_node_is_noticed_before_it_locks_that_node_out() {
     });
     step_without_n3("sign");
     wait_until("n3 may not stop", || {
-        let refused = cluster.ask("cluster", &check);
+        let refused = cluster.run_as("cluster", &check);
         refused.exit == 6
             && refused
                 .json
@@ -261,7 +261,7 @@ fn a_rotation_that_misses_a_node_is_noticed_before_it_locks_that_node_out() {
                 .contains("n3 would be unable to reconnect to n1, n2")
     });
     cluster.reload(3);
-    wait_until("n3 may stop", || cluster.ask("cluster", &check).result());
+    wait_until("n3 may stop", || cluster.run_as("cluster", &check).result());
     wait_until("the warning is gone", || !status().contains("authorities"));
 }
 
@@ -276,19 +276,19 @@ fn the_steps_of_a_replacement_keep_their_order_and_can_be_repeated() {
     for _ in 0..2 {
         let old = read("ca/ca.pem");
         for (step, holders, missing) in [
-            ("sign", HOLDERS, Some("trust")),
+            ("sign", ALL_TLS_DIRS, Some("trust")),
             ("trust", some, None),
-            ("retire", HOLDERS, Some("sign")),
-            ("sign", HOLDERS, Some("trust")),
-            ("trust", HOLDERS, None),
+            ("retire", ALL_TLS_DIRS, Some("sign")),
+            ("sign", ALL_TLS_DIRS, Some("trust")),
+            ("trust", ALL_TLS_DIRS, None),
             ("sign", some, None),
-            ("trust", HOLDERS, Some("retire")),
-            ("retire", HOLDERS, Some("sign")),
-            ("sign", HOLDERS, None),
+            ("trust", ALL_TLS_DIRS, Some("retire")),
+            ("retire", ALL_TLS_DIRS, Some("sign")),
+            ("sign", ALL_TLS_DIRS, None),
             ("retire", some, None),
-            ("retire", HOLDERS, None),
+            ("retire", ALL_TLS_DIRS, None),
         ] {
-            let Ended { exit, json } = run(&format!("tls rotate {step} {holders}"));
+            let CliResult { exit, json } = run(&format!("tls rotate {step} {holders}"));
             assert_eq!(exit, missing.map_or(0, |_| 2), "{step}: {json}");
             let advice = missing.map(|step| format!("rotate {step}` first"));
             assert!(

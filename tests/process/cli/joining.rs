@@ -7,11 +7,11 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use quorate_harness::{Dev, Ended, Ports, ended, quorate_in, run_in, wait_until};
+use quorate_harness::{DevCluster, CliResult, Ports, parse_output, quorate_in, run_in, wait_until};
 use serde_json::json;
 use tempfile::TempDir;
 
-fn states(status: &serde_json::Value) -> Vec<(String, String)> {
+fn node_states(status: &serde_json::Value) -> Vec<(String, String)> {
     let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
     let nodes = status["nodes"].as_array().unwrap().iter();
     nodes
@@ -19,7 +19,7 @@ fn states(status: &serde_json::Value) -> Vec<(String, String)> {
         .collect()
 }
 
-fn pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
+fn to_string_pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
     let expected = expected.iter();
     expected
         .map(|(name, state)| ((*name).to_owned(), (*state).to_owned()))
@@ -28,14 +28,14 @@ fn pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
 
 #[test]
 fn a_node_added_to_a_running_cluster_takes_its_share_and_comes_back_after_a_kill() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     for number in 0..20 {
         dev.ok(&["put", "default", &format!("k{number}"), "v", "--w", "3"]);
     }
     let added = dev.ok(&["dev", "add"]);
     assert_eq!(added.json["node"], "n4");
-    let waiting = pairs(&[("n1", "up"), ("n2", "up"), ("n3", "up"), ("n4", "joining")]);
-    let refused = dev.through(4, &["get", "default", "k0", "--timeout", "2s"]);
+    let waiting = to_string_pairs(&[("n1", "up"), ("n2", "up"), ("n3", "up"), ("n4", "joining")]);
+    let refused = dev.run_on(4, &["get", "default", "k0", "--timeout", "2s"]);
     assert!(
         refused.json.to_string().contains("ring stage join n4"),
         "{}",
@@ -47,7 +47,7 @@ fn a_node_added_to_a_running_cluster_takes_its_share_and_comes_back_after_a_kill
     for number in 1..=3 {
         let node = ["--node", &dev.address(number), "--pin"];
         let status = dev.ok(&[&node[..], &["cluster", "status"]].concat());
-        assert_eq!(states(&status.json), waiting, "as n{number} sees it");
+        assert_eq!(node_states(&status.json), waiting, "as n{number} sees it");
     }
 
     // The cluster still knows the member that waits to enter the ring, after all nodes were killed.
@@ -76,7 +76,7 @@ fn a_node_added_to_a_running_cluster_takes_its_share_and_comes_back_after_a_kill
 struct ManualCluster {
     dir: TempDir,
     ports: Ports,
-    running: Vec<Child>,
+    processes: Vec<Child>,
 }
 
 impl ManualCluster {
@@ -92,7 +92,7 @@ impl ManualCluster {
             0
         );
         for number in 1..=3 {
-            Self::furnish(at, &ports, number, "ca");
+            Self::write_config(at, &ports, number, "ca");
         }
         let profile = format!(
             "nodes = [\"{first}\"]\nca = \"me/ca.pem\"\ncert = \"me/client.pem\"\n\
@@ -102,11 +102,11 @@ impl ManualCluster {
         Self {
             dir,
             ports,
-            running: Vec::new(),
+            processes: Vec::new(),
         }
     }
 
-    fn furnish(at: &Path, ports: &Ports, number: u16, ca: &str) {
+    fn write_config(at: &Path, ports: &Ports, number: u16, ca: &str) {
         let name = format!("m{number}");
         let out = format!("m{number}/tls");
         let made = run_in(
@@ -149,10 +149,10 @@ impl ManualCluster {
     fn start(&mut self, number: u16, flags: &[&str]) {
         let mut command = self.serve(number, flags);
         let child = command.stdout(Stdio::null()).spawn().unwrap();
-        self.running.push(child);
+        self.processes.push(child);
     }
 
-    fn client(&self, args: &[&str]) -> Ended {
+    fn run(&self, args: &[&str]) -> CliResult {
         run_in(
             self.dir.path(),
             &[&["--profile", "client.toml"], args].concat(),
@@ -160,10 +160,10 @@ impl ManualCluster {
     }
 
     /// Waits until the cluster shows these nodes in these states.
-    fn wait(&self, expected: &[(&str, &str)]) {
+    fn wait_for_states(&self, expected: &[(&str, &str)]) {
         wait_until(&format!("the nodes are {expected:?}"), || {
-            let status = self.client(&["cluster", "status"]).result()?;
-            (states(&status) == pairs(expected))
+            let status = self.run(&["cluster", "status"]).result()?;
+            (node_states(&status) == to_string_pairs(expected))
                 .then_some(())
                 .ok_or(status)
         });
@@ -172,7 +172,7 @@ impl ManualCluster {
 
 impl Drop for ManualCluster {
     fn drop(&mut self) {
-        for child in &mut self.running {
+        for child in &mut self.processes {
             // Ignore errors: the node may have exited already.
             let _ = child.kill();
             let _ = child.wait();
@@ -183,7 +183,7 @@ impl Drop for ManualCluster {
 #[test]
 fn a_cluster_is_founded_by_one_node_and_grows_by_those_that_join() {
     let mut nodes = ManualCluster::new();
-    let nothing = ended(&nodes.serve(1, &[]).output().unwrap());
+    let nothing = parse_output(&nodes.serve(1, &[]).output().unwrap());
     assert_eq!((nothing.exit, nothing.code()), (2, "invalid_argument"));
     nodes.start(
         1,
@@ -195,48 +195,48 @@ fn a_cluster_is_founded_by_one_node_and_grows_by_those_that_join() {
             "64",
         ],
     );
-    nodes.wait(&[("m1", "up")]);
+    nodes.wait_for_states(&[("m1", "up")]);
 
     // Quorums shrink to the single node, and the status reports the buckets as under-replicated.
-    let alone = nodes.client(&["put", "default", "k", "v"]);
+    let alone = nodes.run(&["put", "default", "k", "v"]);
     assert_eq!(alone.json["durable_on"], json!(["m1"]), "{}", alone.json);
-    let early = nodes.client(&["bucket", "create", "early", "--mode", "strong"]);
+    let early = nodes.run(&["bucket", "create", "early", "--mode", "strong"]);
     assert_eq!(early.json["n"], 3);
-    assert_eq!(nodes.client(&["put", "early", "k", "v"]).exit, 0);
+    assert_eq!(nodes.run(&["put", "early", "k", "v"]).exit, 0);
     let both = json!(["default", "early"]);
-    let status = nodes.client(&["cluster", "status"]);
+    let status = nodes.run(&["cluster", "status"]);
     assert_eq!(status.json["cluster"]["under_replicated"], both);
-    assert_eq!(nodes.client(&["verify"]).json["under_replicated"], both);
+    assert_eq!(nodes.run(&["verify"]).json["under_replicated"], both);
 
     let first = nodes.ports.quic(1).to_string();
     nodes.start(2, &["--join", &first]);
     nodes.start(3, &["--join", &first]);
-    nodes.wait(&[("m1", "up"), ("m2", "joining"), ("m3", "joining")]);
+    nodes.wait_for_states(&[("m1", "up"), ("m2", "joining"), ("m3", "joining")]);
     for name in ["m2", "m3"] {
-        let staged = nodes.client(&["ring", "stage", "join", name]);
+        let staged = nodes.run(&["ring", "stage", "join", name]);
         assert_eq!(staged.exit, 0, "{}", staged.json);
     }
-    let plan = nodes.client(&["ring", "plan"]);
+    let plan = nodes.run(&["ring", "plan"]);
     let digest = plan.json["digest"].as_str().unwrap().to_owned();
-    assert_eq!(nodes.client(&["ring", "commit", &digest]).exit, 0);
-    assert_eq!(nodes.client(&["ring", "wait"]).exit, 0);
-    nodes.wait(&[("m1", "up"), ("m2", "up"), ("m3", "up")]);
-    let status = nodes.client(&["cluster", "status"]);
+    assert_eq!(nodes.run(&["ring", "commit", &digest]).exit, 0);
+    assert_eq!(nodes.run(&["ring", "wait"]).exit, 0);
+    nodes.wait_for_states(&[("m1", "up"), ("m2", "up"), ("m3", "up")]);
+    let status = nodes.run(&["cluster", "status"]);
     assert_eq!(status.json["cluster"]["name"], "orders");
     assert_eq!(status.json["cluster"]["under_replicated"], json!([]));
-    assert_eq!(nodes.client(&["get", "early", "k"]).values(), ["v"]);
-    let put = nodes.client(&["put", "default", "other", "v", "--w", "3"]);
+    assert_eq!(nodes.run(&["get", "early", "k"]).values(), ["v"]);
+    let put = nodes.run(&["put", "default", "other", "v", "--w", "3"]);
     assert_eq!(put.json["durable_on"].as_array().unwrap().len(), 3);
     assert_eq!(
-        nodes.client(&["get", "default", "k", "--r", "3"]).values(),
+        nodes.run(&["get", "default", "k", "--r", "3"]).values(),
         ["v"]
     );
 
     // The node's directory contains the configuration, so no options are needed.
-    let third = nodes.running.pop().unwrap();
+    let third = nodes.processes.pop().unwrap();
     kill(third);
     nodes.start(3, &[]);
-    nodes.wait(&[("m1", "up"), ("m2", "up"), ("m3", "up")]);
+    nodes.wait_for_states(&[("m1", "up"), ("m2", "up"), ("m3", "up")]);
 }
 
 fn kill(mut child: Child) {
@@ -248,7 +248,7 @@ fn kill(mut child: Child) {
 fn who_has_another_name_address_or_cluster_does_not_get_in() {
     let mut nodes = ManualCluster::new();
     nodes.start(1, &["--bootstrap"]);
-    nodes.wait(&[("m1", "up")]);
+    nodes.wait_for_states(&[("m1", "up")]);
     let first = nodes.ports.quic(1).to_string();
 
     // If two processes claim the same name, the one that is already up stays the member.
@@ -264,12 +264,12 @@ fn who_has_another_name_address_or_cluster_does_not_get_in() {
         "--http",
         "127.0.0.1:0",
     ];
-    let twin = ended(&nodes.serve(1, &flags).output().unwrap());
+    let twin = parse_output(&nodes.serve(1, &flags).output().unwrap());
     assert_eq!(twin.exit, 1);
     let message = twin.json["error"]["message"].as_str().unwrap();
     assert!(message.contains("m1 is up at"), "{message}");
 
-    let both = ended(
+    let both = parse_output(
         &nodes
             .serve(2, &["--join", &first, "--bootstrap"])
             .output()
@@ -282,17 +282,17 @@ fn who_has_another_name_address_or_cluster_does_not_get_in() {
     let at = nodes.dir.path();
     assert_eq!(run_in(at, &["tls", "ca", "--out", "ca2"]).exit, 0);
     fs::remove_dir_all(at.join("m2")).unwrap();
-    ManualCluster::furnish(at, &nodes.ports, 2, "ca2");
-    let outsider = ended(&nodes.serve(2, &["--join", &first]).output().unwrap());
+    ManualCluster::write_config(at, &nodes.ports, 2, "ca2");
+    let outsider = parse_output(&nodes.serve(2, &["--join", &first]).output().unwrap());
     assert_eq!(outsider.exit, 1);
     let message = outsider.json["error"]["message"].as_str().unwrap();
     assert!(message.contains(&first), "{message}");
-    nodes.wait(&[("m1", "up")]);
+    nodes.wait_for_states(&[("m1", "up")]);
 }
 
 #[test]
 fn whether_nodes_may_stop_is_asked_before_they_are() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let one = dev.ok(&["cluster", "check", "--down", "n2"]);
     assert_eq!(one.json["ok"], true);
     let bucket = &one.json["buckets"][0];

@@ -1,8 +1,8 @@
 //! Commands for maintenance: verify, scrub, drain, and the check whether nodes may be stopped.
 
-use quorate_harness::Dev;
+use quorate_harness::DevCluster;
 
-fn draining(dev: &Dev) -> Vec<bool> {
+fn draining_flags(dev: &DevCluster) -> Vec<bool> {
     let status = dev.ok(&["cluster", "status"]);
     let nodes = status.json["nodes"].as_array().expect("nodes").iter();
     let flags = nodes.map(|node| node["draining"].as_bool().expect("a flag"));
@@ -11,7 +11,7 @@ fn draining(dev: &Dev) -> Vec<bool> {
 
 #[test]
 fn a_cluster_is_looked_after_by_the_command_line() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     for key in ["a", "b", "c"] {
         dev.ok(&["put", "default", key, "v", "--w", "3"]);
     }
@@ -38,14 +38,14 @@ fn a_cluster_is_looked_after_by_the_command_line() {
     );
 
     dev.ok(&["drain", "n2"]);
-    assert_eq!(draining(&dev), [false, true, false]);
+    assert_eq!(draining_flags(&dev), [false, true, false]);
     for number in 0..20 {
         let key = format!("k{number}");
         dev.ok(&["put", "default", &key, "v"]);
         dev.ok(&["get", "default", &key]);
     }
     dev.ok(&["drain", "n2", "--undo"]);
-    assert_eq!(draining(&dev), [false, false, false]);
+    assert_eq!(draining_flags(&dev), [false, false, false]);
 
     let staged = dev.ok(&["ring", "stage", "zone", "n3", "b"]).json;
     assert_eq!(staged["staged"], serde_json::json!(["zone n3 b"]));

@@ -9,7 +9,7 @@ use std::{
 use quorate_harness::{quorate, run_in, words};
 
 /// The output of a command that must succeed.
-fn said(args: &[&str]) -> String {
+fn stdout_of(args: &[&str]) -> String {
     let output = Command::new(quorate()).args(args).output().unwrap();
     assert!(output.status.success(), "{args:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -19,14 +19,14 @@ fn said(args: &[&str]) -> String {
 fn the_manual_and_the_completions_know_every_command() {
     let dir = tempfile::tempdir().unwrap();
     let pages = dir.path().join("man1");
-    said(&["man", pages.to_str().unwrap()]);
+    stdout_of(&["man", pages.to_str().unwrap()]);
     let page = fs::read_to_string(pages.join("quorate-ring-stage-join.1")).unwrap();
     assert!(page.contains("quorate ring stage join n4"), "{page}");
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-        let script = said(&["completions", shell]);
+        let script = stdout_of(&["completions", shell]);
         assert!(script.contains("wait-converged"), "{shell}: {script}");
     }
-    let cheat = said(&["cheat"]);
+    let cheat = stdout_of(&["cheat"]);
     assert!(cheat.contains("quorate put default cart milk"), "{cheat}");
     let mut titles: Vec<&str> = cheat.lines().filter(|l| !l.starts_with(' ')).collect();
     let all = titles.len();
@@ -34,11 +34,11 @@ fn the_manual_and_the_completions_know_every_command() {
     titles.dedup();
     assert_eq!(titles.len(), all, "each title is there once: {cheat}");
     for args in [["--help"], ["help"]] {
-        let help = said(&args);
+        let help = stdout_of(&args);
         assert!(help.contains("\nMaintenance:\n  repair "), "{help}");
     }
-    assert!(said(&["import", "--help"]).contains("If an import is interrupted"));
-    let help = said(&["get", "--help"]);
+    assert!(stdout_of(&["import", "--help"]).contains("If an import is interrupted"));
+    let help = stdout_of(&["get", "--help"]);
     assert!(
         help.contains("Examples:\n  quorate get default cart\n"),
         "{help}"
@@ -68,9 +68,9 @@ fn who_reads_no_further_ends_the_program_quietly() {
     let mut out = BufReader::with_capacity(16, child.stdout.take().unwrap());
     out.read_line(&mut line).unwrap();
     drop(out);
-    let ended = child.wait_with_output().unwrap();
-    assert_eq!(ended.status.code(), Some(0), "{ended:?}");
-    assert_eq!(String::from_utf8_lossy(&ended.stderr), "");
+    let result = child.wait_with_output().unwrap();
+    assert_eq!(result.status.code(), Some(0), "{result:?}");
+    assert_eq!(String::from_utf8_lossy(&result.stderr), "");
 }
 
 #[test]

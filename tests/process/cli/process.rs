@@ -7,14 +7,14 @@ use std::{
     process::Command,
 };
 
-use quorate_harness::{Dev, Dialogue, quorate, signal, spawn, wait_for_forks, wait_until};
+use quorate_harness::{DevCluster, JsonRepl, quorate, signal, spawn, wait_for_forks, wait_until};
 use serde_json::Value;
 
 #[test]
 fn a_cluster_that_cannot_start_leaves_nothing_and_can_be_tried_again() {
-    let dev = Dev::idle();
+    let dev = DevCluster::unstarted();
     let taken = UdpSocket::bind(dev.ports.quic(2)).unwrap();
-    let failed = dev.up();
+    let failed = dev.start_nodes();
     let message = failed.json["error"]["message"].as_str().unwrap();
     assert_eq!((failed.exit, failed.code()), (1, "internal"));
     assert!(
@@ -24,7 +24,7 @@ fn a_cluster_that_cannot_start_leaves_nothing_and_can_be_tried_again() {
     assert!(!dev.path("client.toml").exists() && !dev.path("node1").exists());
     drop(taken);
     wait_for_forks();
-    assert_eq!(dev.up().exit, 0);
+    assert_eq!(dev.start_nodes().exit, 0);
     dev.ok(&["put", "default", "k", "v"]);
     dev.refused(2, "invalid_argument", &["dev", "--detach", "--nodes", "5"]);
 
@@ -42,8 +42,8 @@ fn a_cluster_that_cannot_start_leaves_nothing_and_can_be_tried_again() {
 
 #[test]
 fn the_commands_that_dev_prints_work_as_they_are() {
-    let dev = Dev::idle();
-    let mut up = dev.launch(&["--detach"]);
+    let dev = DevCluster::unstarted();
+    let mut up = dev.dev_command(&["--detach"]);
     let printed = String::from_utf8(up.output().unwrap().stdout).unwrap();
     let program = quorate().to_str().unwrap();
     let commands = printed
@@ -56,61 +56,61 @@ fn the_commands_that_dev_prints_work_as_they_are() {
     for command in commands {
         let mut bash = Command::new("bash");
         let bash = bash.args(["-c", command]).current_dir(&dev.dir);
-        let ended = bash.env("XDG_STATE_HOME", dev.dir.path()).output().unwrap();
-        assert!(ended.status.success(), "{command}: {ended:?}");
+        let result = bash.env("XDG_STATE_HOME", dev.dir.path()).output().unwrap();
+        assert!(result.status.success(), "{command}: {result:?}");
     }
-    assert!(!dev.runs(1));
+    assert!(!dev.is_running(1));
     assert_eq!(fs::read_to_string(dev.path(".gitignore")).unwrap(), "*\n");
 }
 
 #[test]
 fn a_cluster_in_the_foreground_takes_commands_and_ends_with_its_program() {
-    let dev = Dev::idle();
-    let mut talk = Dialogue::start(&mut dev.launch(&["--output", "json"]));
-    assert_eq!(talk.answer()["ready"], true);
-    assert!((1..=3).all(|number| dev.runs(number)));
-    talk.say(":kill n2");
+    let dev = DevCluster::unstarted();
+    let mut repl = JsonRepl::start(&mut dev.dev_command(&["--output", "json"]));
+    assert_eq!(repl.answer()["ready"], true);
+    assert!((1..=3).all(|number| dev.is_running(number)));
+    repl.send_line(":kill n2");
     assert!(
-        2 <= talk.ask("put default k v")["durable_on"]
+        2 <= repl.call("put default k v")["durable_on"]
             .as_array()
             .unwrap()
             .len()
     );
-    assert!(!dev.runs(2));
-    talk.say(":start n2");
-    assert_eq!(talk.ask("get default k")["siblings"][0]["value"], "v");
-    assert!(dev.runs(2));
-    talk.say(":cut n1,n2");
-    assert!(talk.ask("put default k v --w 3 --timeout 1s")["error"].is_object());
-    talk.say(":heal");
-    assert!(talk.ask("repair --wait")["pairs"].is_array());
-    assert_eq!(talk.ask("frobnicate")["error"]["code"], "invalid_argument");
-    signal(talk.pid(), "TERM");
-    assert_eq!(talk.end(), Some(0));
-    assert!(!(1..=3).any(|number| dev.runs(number)));
+    assert!(!dev.is_running(2));
+    repl.send_line(":start n2");
+    assert_eq!(repl.call("get default k")["siblings"][0]["value"], "v");
+    assert!(dev.is_running(2));
+    repl.send_line(":cut n1,n2");
+    assert!(repl.call("put default k v --w 3 --timeout 1s")["error"].is_object());
+    repl.send_line(":heal");
+    assert!(repl.call("repair --wait")["pairs"].is_array());
+    assert_eq!(repl.call("frobnicate")["error"]["code"], "invalid_argument");
+    signal(repl.pid(), "TERM");
+    assert_eq!(repl.wait_for_exit(), Some(0));
+    assert!(!(1..=3).any(|number| dev.is_running(number)));
 }
 
 #[test]
 fn a_cluster_whose_output_nobody_reads_does_not_stay() {
-    let dev = Dev::idle();
-    let mut child = spawn(&mut dev.launch(&["--output", "json"]));
+    let dev = DevCluster::unstarted();
+    let mut child = spawn(&mut dev.dev_command(&["--output", "json"]));
     drop(child.stdout.take());
     let stdin = child.stdin.take();
     assert_eq!(child.wait().unwrap().code(), Some(0));
     drop(stdin);
-    let mut said = String::new();
-    child.stderr.unwrap().read_to_string(&mut said).unwrap();
+    let mut printed = String::new();
+    child.stderr.unwrap().read_to_string(&mut printed).unwrap();
     assert!(
-        said.lines().all(|line| line.contains("unoptimised")),
-        "{said}"
+        printed.lines().all(|line| line.contains("unoptimised")),
+        "{printed}"
     );
     assert!(dev.path("client.toml").exists());
-    assert!(!(1..=3).any(|number| dev.runs(number)));
+    assert!(!(1..=3).any(|number| dev.is_running(number)));
 }
 
 #[test]
 fn a_node_started_by_hand_is_the_same_node_and_stops_gracefully_at_sigterm() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     dev.node("stop", 1);
     let mut serve = dev.command(&["serve", "--config", "quorate-dev/node1/node.toml"]);
@@ -119,18 +119,18 @@ fn a_node_started_by_hand_is_the_same_node_and_stops_gracefully_at_sigterm() {
     // The process is running already, so this only waits until it is ready.
     dev.node("start", 1);
     let own = ["get", "default", "k", "--r", "1"];
-    assert_eq!(dev.through(1, &own).values(), ["v"]);
+    assert_eq!(dev.run_on(1, &own).values(), ["v"]);
     signal(serve.id(), "TERM");
     assert_eq!(serve.wait().unwrap().code(), Some(0));
     dev.node("start", 1);
-    assert_eq!(dev.through(1, &own).values(), ["v"]);
+    assert_eq!(dev.run_on(1, &own).values(), ["v"]);
 }
 
 #[test]
 fn options_come_from_the_environment_too_and_verbose_tells_more() {
-    let dev = Dev::shared_with("options");
+    let dev = DevCluster::shared_with_bucket("options");
     dev.ok(&["put", "options", "k", "v", "--w", "3"]);
-    let mut get = dev.plain(&[]);
+    let mut get = dev.text_command(&[]);
     get.current_dir("/")
         .args(["get", "options", "k", "--r", "1", "-v"])
         .env("QUORATE_OUTPUT", "json")
@@ -153,8 +153,8 @@ fn options_come_from_the_environment_too_and_verbose_tells_more() {
 
 #[test]
 fn what_is_watched_is_told_when_it_changes() {
-    let dev = Dev::start();
-    let mut watch = Dialogue::start(&mut dev.command(&["cluster", "status", "--watch"]));
+    let dev = DevCluster::start();
+    let mut watch = JsonRepl::start(&mut dev.command(&["cluster", "status", "--watch"]));
     let state = |status: &Value| status["nodes"][1]["state"].as_str().map(str::to_owned);
     assert_eq!(state(&watch.answer()).as_deref(), Some("up"));
     dev.node("kill", 2);
@@ -162,11 +162,11 @@ fn what_is_watched_is_told_when_it_changes() {
         state(&watch.answer()).as_deref() != Some("up")
     });
     // If the reader closes the pipe, the command ends without an error.
-    assert_eq!(watch.stop_reading(), Some(0));
+    assert_eq!(watch.close_stdout(), Some(0));
     dev.node("start", 2);
     // `--watch` never ends, so it is refused where each line must have one answer.
-    let mut shell = Dialogue::start(&mut dev.command(&["shell"]));
-    assert_eq!(shell.ask("cluster status --watch")["exit"], 2);
-    assert_eq!(shell.ask("ring transfers --watch")["state"], "stable");
-    assert_eq!(shell.end(), Some(0));
+    let mut shell = JsonRepl::start(&mut dev.command(&["shell"]));
+    assert_eq!(shell.call("cluster status --watch")["exit"], 2);
+    assert_eq!(shell.call("ring transfers --watch")["state"], "stable");
+    assert_eq!(shell.wait_for_exit(), Some(0));
 }

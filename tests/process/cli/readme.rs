@@ -5,24 +5,24 @@
 
 use std::path::Path;
 
-use quorate_harness::{Dev, Ports, bash};
+use quorate_harness::{DevCluster, Ports, bash};
 
 const README: &str = include_str!("../../../README.md");
-const DEPLOY: &str = include_str!("../../../node/docs/how-to/deploy.md");
-const CHANGE_RING: &str = include_str!("../../../node/docs/how-to/change-ring.md");
-const ACCESS: &str = include_str!("../../../node/docs/how-to/access.md");
-const DATA: &str = include_str!("../../../node/docs/how-to/model-data.md");
-const DATA_TYPES: &str = include_str!("../../../node/docs/concepts/data-types.md");
-const FEED: &str = include_str!("../../../node/docs/concepts/feeds.md");
-const SITES: &str = include_str!("../../../node/docs/how-to/sites.md");
-const RUST: &str = include_str!("../../../client/README.md");
-const LIBRARY: &str = include_str!("../../../client/src/lib.rs");
+const DEPLOY_DOC: &str = include_str!("../../../node/docs/how-to/deploy.md");
+const CHANGE_RING_DOC: &str = include_str!("../../../node/docs/how-to/change-ring.md");
+const ACCESS_DOC: &str = include_str!("../../../node/docs/how-to/access.md");
+const MODEL_DATA_DOC: &str = include_str!("../../../node/docs/how-to/model-data.md");
+const DATA_TYPES_DOC: &str = include_str!("../../../node/docs/concepts/data-types.md");
+const FEEDS_DOC: &str = include_str!("../../../node/docs/concepts/feeds.md");
+const SITES_DOC: &str = include_str!("../../../node/docs/how-to/sites.md");
+const CLIENT_README: &str = include_str!("../../../client/README.md");
+const CLIENT_LIB_SOURCE: &str = include_str!("../../../client/src/lib.rs");
 
 /// A command, and the expected lines of its output.
-pub(super) type Step<'a> = (String, Vec<&'a str>);
+pub(super) type ConsoleStep<'a> = (String, Vec<&'a str>);
 
-pub(super) fn steps(block: &str) -> Vec<Step<'_>> {
-    let mut steps: Vec<Step<'_>> = Vec::new();
+pub(super) fn parse_steps(block: &str) -> Vec<ConsoleStep<'_>> {
+    let mut steps: Vec<ConsoleStep<'_>> = Vec::new();
     for line in block.lines() {
         let more = line.strip_prefix("> ");
         match (line.strip_prefix("$ "), more, steps.last_mut()) {
@@ -39,7 +39,7 @@ pub(super) fn steps(block: &str) -> Vec<Step<'_>> {
 }
 
 /// True if `text` matches `shown`, where each `…` stands for any text.
-pub(super) fn looks_like(text: &str, shown: &str) -> bool {
+pub(super) fn matches_pattern(text: &str, shown: &str) -> bool {
     let mut parts = shown.split('…');
     let first = parts.next().unwrap();
     let Some(mut rest) = text.strip_prefix(first) else {
@@ -57,28 +57,28 @@ pub(super) fn looks_like(text: &str, shown: &str) -> bool {
 }
 
 /// Returns the commands of a section, with their expected output.
-fn story(document: &'static str, title: &str) -> Vec<Step<'static>> {
+fn story(document: &'static str, title: &str) -> Vec<ConsoleStep<'static>> {
     let section = document.split(&format!("\n## {title}\n")).nth(1).unwrap();
     let section = section.split("\n## ").next().unwrap();
     let blocks = section.split("```console\n").skip(1);
     let blocks = blocks.map(|block| block.split("```").next().unwrap());
-    let steps: Vec<Step<'_>> = blocks.flat_map(steps).collect();
+    let steps: Vec<ConsoleStep<'_>> = blocks.flat_map(parse_steps).collect();
     assert!(steps.len() > 5, "{steps:?}");
     steps
 }
 
 /// Returns the word after `before` in the output of a command.
-fn take<'a>(said: &'a str, before: &str) -> Option<&'a str> {
-    let line = said.lines().find_map(|line| line.split(before).nth(1))?;
+fn word_after<'a>(printed: &'a str, before: &str) -> Option<&'a str> {
+    let line = printed.lines().find_map(|line| line.split(before).nth(1))?;
     line.split_whitespace().next()
 }
 
-/// Runs the commands of a section of the documentation. `place` replaces their ports by free ones.
-pub(super) fn act(
+/// Runs the commands of a section of the documentation. `map_ports` replaces their ports by free ones.
+pub(super) fn run_steps(
     dir: &Path,
     profile: Option<&str>,
-    story: &[Step<'_>],
-    place: impl Fn(&str) -> String,
+    story: &[ConsoleStep<'_>],
+    map_ports: impl Fn(&str) -> String,
 ) {
     let mut digest = String::new();
     let mut profile = profile.map(str::to_owned);
@@ -87,81 +87,81 @@ pub(super) fn act(
             profile = Some(path.to_owned());
             continue;
         }
-        let command = place(command).replace("DIGEST", &digest);
+        let command = map_ports(command).replace("DIGEST", &digest);
         let output = bash(dir, &command)
             .envs(profile.iter().map(|path| ("QUORATE_PROFILE", path)))
             .output()
             .unwrap();
-        let said = String::from_utf8(output.stdout).unwrap();
-        let noted = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{command}: {said}{noted}");
-        if let Some(found) = take(&said, "ring commit ") {
+        let printed = String::from_utf8(output.stdout).unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{command}: {printed}{stderr}");
+        if let Some(found) = word_after(&printed, "ring commit ") {
             found.clone_into(&mut digest);
         }
-        let mut lines = said.lines();
+        let mut lines = printed.lines();
         for expected in shown {
             let expected = expected.replace("DIGEST", &digest);
             assert!(
-                lines.any(|line| looks_like(line, &expected)),
-                "{command} does not show {expected:?}:\n{said}"
+                lines.any(|line| matches_pattern(line, &expected)),
+                "{command} does not show {expected:?}:\n{printed}"
             );
         }
     }
 }
 
 /// Runs commands that name the nodes of `quorate dev` by their usual ports.
-fn act_on(dev: &Dev, story: &[Step<'_>]) {
-    let place = |command: &str| {
+fn run_on_dev(dev: &DevCluster, story: &[ConsoleStep<'_>]) {
+    let map_ports = |command: &str| {
         (1..=3).fold(command.to_owned(), |command, number| {
             let shown = format!("127.0.0.1:{}", 7_399 + number);
             command.replace(&shown, &dev.address(number))
         })
     };
-    act(dev.dir.path(), None, story, place);
+    run_steps(dev.dir.path(), None, story, map_ports);
 }
 
 #[test]
 fn the_story_in_the_readme_is_true() {
-    let dev = Dev::start();
-    act_on(&dev, &story(README, "Five minutes"));
-    act_on(&dev, &story(CHANGE_RING, "Change the ring"));
+    let dev = DevCluster::start();
+    run_on_dev(&dev, &story(README, "Five minutes"));
+    run_on_dev(&dev, &story(CHANGE_RING_DOC, "Change the ring"));
 }
 
 #[test]
 fn the_story_of_waiting_feeds_and_locks_is_true() {
-    act_on(&Dev::start(), &story(FEED, "Try it"));
+    run_on_dev(&DevCluster::start(), &story(FEEDS_DOC, "Try it"));
 }
 
 #[test]
 fn the_story_of_two_applications_is_true() {
-    act_on(
-        &Dev::start(),
-        &story(ACCESS, "Two applications on one cluster"),
+    run_on_dev(
+        &DevCluster::start(),
+        &story(ACCESS_DOC, "Two applications on one cluster"),
     );
 }
 
 #[test]
 fn the_story_of_two_sites_is_true() {
-    let dev = Dev::idle();
-    let mut up = dev.launch(&["--detach", "--sites", "eu=3,us=3", "--delay", "40ms"]);
+    let dev = DevCluster::unstarted();
+    let mut up = dev.dev_command(&["--detach", "--sites", "eu=3,us=3", "--delay", "40ms"]);
     let output = up.output().unwrap();
     assert!(output.status.success(), "{output:?}");
     dev.wait_until_settled();
-    act_on(&dev, &story(SITES, "Try it"));
+    run_on_dev(&dev, &story(SITES_DOC, "Try it"));
 }
 
 #[test]
 fn the_recipes_for_modelling_data_work() {
-    let dev = Dev::start();
-    act_on(&dev, &story(DATA, "A queue"));
-    act_on(&dev, &story(DATA_TYPES, "Documents"));
-    act_on(&dev, &story(DATA, "Five recipes"));
+    let dev = DevCluster::start();
+    run_on_dev(&dev, &story(MODEL_DATA_DOC, "A queue"));
+    run_on_dev(&dev, &story(DATA_TYPES_DOC, "Documents"));
+    run_on_dev(&dev, &story(MODEL_DATA_DOC, "Five recipes"));
 }
 
 /// Stops the processes that a failed test has left running, when it is dropped.
-struct Killer<'a>(&'a Path);
+struct KillOnDrop<'a>(&'a Path);
 
-impl Drop for Killer<'_> {
+impl Drop for KillOnDrop<'_> {
     fn drop(&mut self) {
         bash(self.0, "kill -9 $(cat pids)").output().unwrap();
     }
@@ -171,10 +171,10 @@ impl Drop for Killer<'_> {
 fn a_cluster_is_set_up_as_the_chapter_says() {
     let ports = Ports::reserve();
     let dir = tempfile::tempdir().unwrap();
-    let _killer = Killer(dir.path());
+    let _killer = KillOnDrop(dir.path());
     // Map the ports in the documentation to this test's reserved ports. Only the last digit is kept, because
     // reserved ports count up from a multiple of ten.
-    let place = |command: &str| {
+    let map_ports = |command: &str| {
         let http = format!("127.0.0.1:{}", ports.http(1).port() / 10);
         (1..=3).fold(command.replace("127.0.0.1:850", &http), |command, digit| {
             let quic = ports.quic(digit + 1);
@@ -185,8 +185,8 @@ fn a_cluster_is_set_up_as_the_chapter_says() {
             )
         })
     };
-    let set_up = story(DEPLOY, "Rehearse on one machine");
-    act(dir.path(), None, &set_up, place);
+    let set_up = story(DEPLOY_DOC, "Rehearse on one machine");
+    run_steps(dir.path(), None, &set_up, map_ports);
 }
 
 /// The README's program equals the one in the library's documentation, which the doc tests compile.
@@ -196,21 +196,21 @@ fn the_program_in_the_readme_is_the_one_in_the_library() {
     let program = program.split("```").next().unwrap();
     assert!(program.lines().count() > 5);
     for line in program.lines() {
-        assert!(LIBRARY.contains(line), "{line}");
+        assert!(CLIENT_LIB_SOURCE.contains(line), "{line}");
     }
 }
 
 #[test]
 fn the_code_on_the_page_about_rust_is_that_in_the_library() {
-    for block in RUST.split("```rust\n").skip(1) {
+    for block in CLIENT_README.split("```rust\n").skip(1) {
         for line in block.split("```").next().unwrap().lines() {
-            assert!(LIBRARY.contains(line), "{line}");
+            assert!(CLIENT_LIB_SOURCE.contains(line), "{line}");
         }
     }
 }
 
 #[test]
 fn an_ellipsis_is_anything() {
-    assert!(looks_like("abc", "a…c") && looks_like("abc", "…") && looks_like("abc", "ab…"));
-    assert!(!looks_like("abc", "a…b") && !looks_like("abc", "b…") && !looks_like("abc", "ab"));
+    assert!(matches_pattern("abc", "a…c") && matches_pattern("abc", "…") && matches_pattern("abc", "ab…"));
+    assert!(!matches_pattern("abc", "a…b") && !matches_pattern("abc", "b…") && !matches_pattern("abc", "ab"));
 }

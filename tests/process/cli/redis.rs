@@ -7,13 +7,13 @@ use std::{
     sync::Arc,
 };
 
-use quorate_harness::{Dev, signal, wait_until};
+use quorate_harness::{DevCluster, signal, wait_until};
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
-use crate::http::tls::certify;
+use crate::http::tls::install_certificate;
 
 /// Sends a command to the first node, and returns the first line of the answer.
-fn ask(dev: &Dev, client: &Arc<ClientConfig>, command: &str) -> io::Result<String> {
+fn call_over_tls(dev: &DevCluster, client: &Arc<ClientConfig>, command: &str) -> io::Result<String> {
     let tls = ClientConnection::new(client.clone(), "localhost".try_into().unwrap()).unwrap();
     let mut stream = StreamOwned::new(tls, TcpStream::connect(dev.ports.redis(1))?);
     write!(stream, "AUTH {}\r\n{command}\r\n", dev.token())?;
@@ -24,10 +24,10 @@ fn ask(dev: &Dev, client: &Arc<ClientConfig>, command: &str) -> io::Result<Strin
 
 #[test]
 fn redis_clients_get_the_configured_bucket_and_a_certificate_that_can_be_renewed() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&["bucket", "create", "redis-2026"]);
     dev.ok(&["put", "redis-2026", "k", "v"]);
-    let old = certify(&dev, "redis");
+    let old = install_certificate(&dev, "redis");
     let file = dev.path("node1/node.toml");
     let settings =
         "redis_buckets = ['default']\nredis_tls = { cert = 'redis.pem', key = 'redis.key' }";
@@ -39,28 +39,28 @@ fn redis_clients_get_the_configured_bucket_and_a_certificate_that_can_be_renewed
     dev.node("kill", 1);
     dev.node("start", 1);
     dev.ok(&["cluster", "wait-converged"]);
-    assert_eq!(ask(&dev, &old, "SET k v").unwrap(), "+OK");
+    assert_eq!(call_over_tls(&dev, &old, "SET k v").unwrap(), "+OK");
     assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
-    assert_eq!(ask(&dev, &old, "FLUSHALL").unwrap(), "+OK");
-    assert_eq!(ask(&dev, &old, "EXISTS k").unwrap(), ":0");
+    assert_eq!(call_over_tls(&dev, &old, "FLUSHALL").unwrap(), "+OK");
+    assert_eq!(call_over_tls(&dev, &old, "EXISTS k").unwrap(), ":0");
     assert_eq!(
         dev.ok(&["get", "redis-2026", "k"]).values(),
         ["v"],
         "it is no database"
     );
 
-    let new = certify(&dev, "redis");
-    ask(&dev, &new, "PING").unwrap_err();
+    let new = install_certificate(&dev, "redis");
+    call_over_tls(&dev, &new, "PING").unwrap_err();
     signal(dev.pid(1).unwrap(), "HUP");
     wait_until("the node uses the new certificate", || {
-        ask(&dev, &new, "PING")
+        call_over_tls(&dev, &new, "PING")
     });
-    ask(&dev, &old, "PING").unwrap_err();
+    call_over_tls(&dev, &old, "PING").unwrap_err();
 }
 
 #[test]
 fn a_database_is_created_only_by_an_admin_and_has_three_replicas_on_one_node() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     let ask = |role: &str, command: &str| {
         let ca = dev.path("ca");
         let token = dev.ok(&["tls", "token", "--ca", ca.to_str().unwrap(), "--role", role]);

@@ -2,11 +2,11 @@
 
 use std::fs;
 
-use quorate_harness::{Dev, ended, run_in};
+use quorate_harness::{DevCluster, parse_output, run_in};
 
 #[test]
 fn bad_input_is_refused_and_harms_nothing() {
-    let dev = Dev::shared_with("intact");
+    let dev = DevCluster::shared_with_bucket("intact");
     let kept = dev.ok(&["put", "intact", "kept", "v"]);
     let long = "k".repeat(4_097);
     let big = vec![b'x'; (1 << 20) + 1];
@@ -15,7 +15,7 @@ fn bad_input_is_refused_and_harms_nothing() {
     dev.refused(2, "invalid_argument", &["put", "intact", "", "v"]);
     dev.refused(2, "invalid_argument", &["get", "intact", &long]);
     dev.ok(&["put", "intact", &long[1..], "v"]);
-    let much = ended(&dev.feed(&["put", "intact", "big", "-"], &big));
+    let much = parse_output(&dev.run_with_stdin(&["put", "intact", "big", "-"], &big));
     assert_eq!(
         (much.exit, much.code()),
         (2, "invalid_argument"),
@@ -63,8 +63,8 @@ fn bad_input_is_refused_and_harms_nothing() {
 
 #[test]
 fn roles_decide_who_may_do_what() {
-    let dev = Dev::start();
-    let other = Dev::of(1);
+    let dev = DevCluster::start();
+    let other = DevCluster::with_nodes(1);
     let profile = |role: &str, ca: &str| {
         let out = dev.path(role);
         let name = format!("quorate-dev/{role}");
@@ -131,8 +131,8 @@ fn roles_decide_who_may_do_what() {
 
 #[test]
 fn a_node_refuses_what_is_not_its_own() {
-    let dev = Dev::start();
-    let other = Dev::of(1);
+    let dev = DevCluster::start();
+    let other = DevCluster::with_nodes(1);
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     let config = dev.path("node1/node.toml");
     let serve = |args: &[&str]| {
@@ -142,13 +142,13 @@ fn a_node_refuses_what_is_not_its_own() {
         )
     };
     let refused = |args: &[&str], why: &str| {
-        let ended = serve(args);
-        let message = ended.json["error"]["message"].as_str().unwrap_or_default();
+        let result = serve(args);
+        let message = result.json["error"]["message"].as_str().unwrap_or_default();
         assert_eq!(
-            (ended.exit, ended.code()),
+            (result.exit, result.code()),
             (1, "internal"),
             "{}",
-            ended.json
+            result.json
         );
         assert!(message.contains(why), "{why:?}: {message}");
     };
@@ -189,6 +189,6 @@ fn a_node_refuses_what_is_not_its_own() {
     }
     dev.node("start", 1);
     other.node("start", 1);
-    let own = dev.through(1, &["get", "default", "k", "--r", "1"]);
+    let own = dev.run_on(1, &["get", "default", "k", "--r", "1"]);
     assert_eq!(own.values(), ["v"]);
 }

@@ -4,14 +4,14 @@
 
 use std::{fs, path::Path, process::Command};
 
-use quorate_harness::{Dev, http::HttpClient, output::export, redis::Redis, wait_until, words};
+use quorate_harness::{DevCluster, http::HttpClient, output::export, redis::RedisClient, wait_until, words};
 use serde_json::{Value, json};
 
 const NODES: u16 = 4;
 
 /// Unpacks a fixture into the working directory of a cluster that has not started.
-fn unpack(release: &str) -> Dev {
-    let dev = Dev::idle();
+fn unpack(release: &str) -> DevCluster {
+    let dev = DevCluster::unstarted();
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("cli/releases");
     let mut tar = Command::new("tar");
     tar.arg("-xzf")
@@ -20,12 +20,12 @@ fn unpack(release: &str) -> Dev {
     dev
 }
 
-fn read(dev: &Dev, name: &str) -> String {
+fn read(dev: &DevCluster, name: &str) -> String {
     fs::read_to_string(dev.dir.path().join(name)).unwrap()
 }
 
 /// Replaces the addresses of the fixture's cluster in one of its files.
-fn use_own_ports(dev: &Dev, name: &str) {
+fn use_own_ports(dev: &DevCluster, name: &str) {
     let text = fs::read_to_string(dev.path(name)).unwrap();
     let own = |word: &str| {
         let port: u16 = word.strip_prefix("127.0.0.1:")?.parse().ok()?;
@@ -44,7 +44,7 @@ fn use_own_ports(dev: &Dev, name: &str) {
 }
 
 /// Checks that the cluster has the fixture's data, and that each mode can go on from there.
-fn check_data(dev: &Dev) {
+fn check_data(dev: &DevCluster) {
     for bucket in words("default chat pages locks hits users redis") {
         let exported = read(dev, &format!("exports/{bucket}"));
         let mut expected: Vec<_> = exported.lines().collect();
@@ -61,15 +61,15 @@ fn check_data(dev: &Dev) {
     let anna = dev.ok(&words("get users anna --r 3"));
     assert_eq!(anna.values(), [r#"{"city":"Oslo","price":1.10}"#]);
 
-    let mut redis = Redis::ready(dev, 1);
-    assert_eq!(redis.ask("HGET hash field"), "value");
-    assert_eq!(redis.ask("LRANGE list 0 -1"), json!(["a", "b"]));
-    assert_eq!(redis.ask("SMEMBERS set"), json!(["a"]));
-    assert_eq!(redis.ask("ZSCORE sorted a"), "1.5");
+    let mut redis = RedisClient::open_ready(dev, 1);
+    assert_eq!(redis.call("HGET hash field"), "value");
+    assert_eq!(redis.call("LRANGE list 0 -1"), json!(["a", "b"]));
+    assert_eq!(redis.call("SMEMBERS set"), json!(["a"]));
+    assert_eq!(redis.call("ZSCORE sorted a"), "1.5");
 }
 
 /// Unpacks the cluster of a fixture, and makes it ready to start.
-fn prepare(release: &str) -> Dev {
+fn prepare(release: &str) -> DevCluster {
     let dev = unpack(release);
     // The fixture will outlive its certificates.
     let renew = |holder: &str| {
@@ -87,9 +87,9 @@ fn prepare(release: &str) -> Dev {
     dev
 }
 
-fn start(release: &str) -> Dev {
+fn start(release: &str) -> DevCluster {
     let dev = prepare(release);
-    dev.up().result().unwrap();
+    dev.start_nodes().result().unwrap();
     dev.wait_until_settled();
     dev
 }
@@ -103,12 +103,12 @@ fn cluster_of_0_3_0_finalized_by_0_4_0_keeps_its_data_tokens_and_contexts() {
 }
 
 /// Checks the data, hints, contexts and tokens of a fixture's cluster that has just started.
-fn check_cluster(dev: &Dev) {
+fn check_cluster(dev: &DevCluster) {
     // Neither repair nor a rebuild may have covered for something that was misread.
     let nodes = wait_until("all nodes reach each other at their new addresses", || {
         let nodes = dev.ok(&words("cluster status")).json["nodes"].take();
-        let is_well = |node: &Value| node["state"] == "up" && node["unreachable"] == json!({});
-        if nodes.as_array().unwrap().iter().all(is_well) {
+        let is_healthy = |node: &Value| node["state"] == "up" && node["unreachable"] == json!({});
+        if nodes.as_array().unwrap().iter().all(is_healthy) {
             Ok(nodes)
         } else {
             Err(nodes)
@@ -120,7 +120,7 @@ fn check_cluster(dev: &Dev) {
         }
     }
     let metric = r#"quorate_hints_replayed_total{outcome="delivered"}"#;
-    let delivered = |number| HttpClient::of(dev, number).metrics()[metric];
+    let delivered = |number| HttpClient::new(dev, number).metrics()[metric];
     wait_until("the stored hints are delivered", || {
         (1..=NODES).any(|number| delivered(number) > 0.0)
     });
@@ -133,14 +133,14 @@ fn check_cluster(dev: &Dev) {
     check_token(dev);
 }
 
-fn check_token(dev: &Dev) {
-    let shop = HttpClient::of(dev, 1).with_token(read(dev, "shop.token").trim());
+fn check_token(dev: &DevCluster) {
+    let shop = HttpClient::new(dev, 1).with_token(read(dev, "shop.token").trim());
     assert_eq!(shop.get("/kv/users/anna", &[]).status, 200);
     assert_eq!(shop.get("/kv/default/cart", &[]).status, 403);
 }
 
 /// Checks that the directories keep the format of the previous release until the upgrade is finalized.
-fn finalize(dev: &Dev, engine_suffix: &str) {
+fn finalize(dev: &DevCluster, engine_suffix: &str) {
     let check = |upgrade: &str, version: u8| {
         let format = format!("quorate store {}{engine_suffix}\n", version + 2);
         wait_until("the status shows the state of the upgrade", || {
@@ -177,7 +177,7 @@ fn a_backup_of_0_3_0_is_restored_into_a_new_cluster() {
 fn check_backup(release: &str) {
     let dev = unpack(release);
     fs::remove_dir_all(dev.path("")).unwrap();
-    dev.up().result().unwrap();
+    dev.start_nodes().result().unwrap();
     dev.ok(&words("restore backup --merge"));
     check_data(&dev);
 }

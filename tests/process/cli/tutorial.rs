@@ -9,26 +9,26 @@ use std::{
     thread,
 };
 
-use quorate_harness::{Dev, bash, http::metrics, wait_until, words};
+use quorate_harness::{DevCluster, bash, http::metrics, wait_until, words};
 
-use super::readme::{Step, act, looks_like, steps};
+use super::readme::{ConsoleStep, run_steps, matches_pattern, parse_steps};
 
 const TUTORIAL: &str = include_str!("../../../node/docs/tutorial.md");
 
-const HINTED_HANDOFF: &str = "quorate_hints_replayed_total";
-const READ_REPAIR: &str = "quorate_read_repairs_total";
-const ANTI_ENTROPY: &str = "quorate_antientropy_keys_repaired_total";
+const HANDOFF_METRIC: &str = "quorate_hints_replayed_total";
+const READ_REPAIR_METRIC: &str = "quorate_read_repairs_total";
+const ANTI_ENTROPY_METRIC: &str = "quorate_antientropy_keys_repaired_total";
 
 /// Follows the tutorial one section at a time.
-struct Reader<'a> {
-    dev: &'a Dev,
+struct TutorialRunner<'a> {
+    dev: &'a DevCluster,
     sections: std::str::Split<'static, &'static str>,
     /// Shell assignments for the variables that have been set so far.
     variables: String,
 }
 
-impl<'a> Reader<'a> {
-    fn new(dev: &'a Dev) -> Self {
+impl<'a> TutorialRunner<'a> {
+    fn new(dev: &'a DevCluster) -> Self {
         let (_, sections) = TUTORIAL.split_once("\n## ").unwrap();
         Self {
             dev,
@@ -38,47 +38,47 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns a command with this cluster's ports and the current variables.
-    fn place(&self, command: &str) -> String {
+    fn expand_command(&self, command: &str) -> String {
         let command = format!("{}{command}", self.variables);
         (1..=4).fold(command, |command, number| {
-            let shown = format!("127.0.0.1:{}", 7_399 + number);
-            command.replace(&shown, &self.dev.address(number))
+            let expected = format!("127.0.0.1:{}", 7_399 + number);
+            command.replace(&expected, &self.dev.address(number))
         })
     }
 
     /// Runs a command once. Returns what it printed, or a description of its failure.
-    fn run(&self, command: &str, shown: &[&str]) -> Result<String, String> {
-        let mut shell = bash(self.dev.dir.path(), &self.place(command));
+    fn run(&self, command: &str, expected: &[&str]) -> Result<String, String> {
+        let mut shell = bash(self.dev.dir.path(), &self.expand_command(command));
         let output = shell.output().unwrap();
         let printed = String::from_utf8_lossy(&output.stdout);
         let mut lines = printed.lines();
-        let is_printed = |shown: &&str| lines.any(|line| looks_like(line, shown));
-        if output.status.success() && shown.iter().all(is_printed) {
+        let is_printed = |expected: &&str| lines.any(|line| matches_pattern(line, expected));
+        if output.status.success() && expected.iter().all(is_printed) {
             Ok(printed.into_owned())
         } else {
-            Err(format!("{command} should print {shown:?}: {output:?}"))
+            Err(format!("{command} should print {expected:?}: {output:?}"))
         }
     }
 
     /// Returns the commands of the next section, which must have this title.
-    fn next_section(&mut self, title: &str) -> Vec<Step<'static>> {
+    fn next_section(&mut self, title: &str) -> Vec<ConsoleStep<'static>> {
         let section = self.sections.next().unwrap();
         assert!(section.starts_with(title), "{section}");
         let blocks = section.split("```console\n").skip(1);
         blocks
-            .flat_map(|block| steps(block.split("```").next().unwrap()))
+            .flat_map(|block| parse_steps(block.split("```").next().unwrap()))
             .collect()
     }
 
-    fn follow(&mut self, title: &str) {
-        for (command, shown) in self.next_section(title) {
+    fn run_section(&mut self, title: &str) {
+        for (command, expected) in self.next_section(title) {
             if let Some((name, _)) = command.split_once("=$(") {
-                let declaration = self.run(&format!("{command} && declare -p {name}"), &shown);
+                let declaration = self.run(&format!("{command} && declare -p {name}"), &expected);
                 self.variables.push_str(&declaration.unwrap());
             } else if command.ends_with("# repeat") {
-                wait_until("the output matches", || self.run(&command, &shown));
+                wait_until("the output matches", || self.run(&command, &expected));
             } else {
-                self.run(&command, &shown).unwrap();
+                self.run(&command, &expected).unwrap();
             }
         }
     }
@@ -86,16 +86,16 @@ impl<'a> Reader<'a> {
     /// Follows a section, during which the counter `mechanism` must increase on `nodes`, and no other hint
     /// or read repair may be counted. Anti-entropy also runs between the nodes that are connected, so its
     /// counter may always increase; the network partition keeps it from repairing the key on n3.
-    fn follow_repair(&mut self, title: &str, mechanism: &str, nodes: &[u16]) {
+    fn run_repair_section(&mut self, title: &str, mechanism: &str, nodes: &[u16]) {
         let dev = self.dev;
-        let counters = [HINTED_HANDOFF, READ_REPAIR, mechanism];
-        let before = counters.map(|name| (name, total(dev, nodes, name)));
-        self.follow(title);
+        let counters = [HANDOFF_METRIC, READ_REPAIR_METRIC, mechanism];
+        let before = counters.map(|name| (name, metric_total(dev, nodes, name)));
+        self.run_section(title);
         // A repair is counted when it is acknowledged, slightly after it becomes visible.
         let increased = wait_until("a repair is counted", || {
             let increased: Vec<&str> = before
                 .iter()
-                .filter(|(name, before)| total(dev, nodes, name) > *before)
+                .filter(|(name, before)| metric_total(dev, nodes, name) > *before)
                 .map(|(name, _)| *name)
                 .collect();
             increased.contains(&mechanism).then_some(increased)
@@ -108,7 +108,7 @@ impl<'a> Reader<'a> {
 
     /// Follows a section while the tutorial's load generator runs. Short runs are repeated until the
     /// section ends, so the load lasts as long as the ring change on any machine.
-    fn follow_under_load(&mut self, title: &str) {
+    fn run_section_under_load(&mut self, title: &str) {
         let dev = self.dev;
         let line = |start| TUTORIAL.lines().find(|it| it.starts_with(start)).unwrap();
         let command = line("cargo run --bin quorate-bench");
@@ -123,7 +123,7 @@ impl<'a> Reader<'a> {
                 while stop.try_recv() == Err(TryRecvError::Empty) {
                     let output = dev.bench(&words(&args));
                     let report = String::from_utf8_lossy(&output.stdout);
-                    let is_verified = report.lines().any(|line| looks_like(line, verdict));
+                    let is_verified = report.lines().any(|line| matches_pattern(line, verdict));
                     assert!(output.status.success() && is_verified, "{output:?}");
                 }
             });
@@ -131,13 +131,13 @@ impl<'a> Reader<'a> {
                 let keys = dev.output(&["keys", "bench"]).stdout;
                 String::from_utf8_lossy(&keys).lines().count() >= 500
             });
-            act(dev.dir.path(), None, &story, |command| self.place(command));
+            run_steps(dev.dir.path(), None, &story, |command| self.expand_command(command));
         });
     }
 }
 
 /// Returns the sum of a metric over all its labels on these nodes.
-fn total(dev: &Dev, nodes: &[u16], name: &str) -> u64 {
+fn metric_total(dev: &DevCluster, nodes: &[u16], name: &str) -> u64 {
     let pages: String = nodes.iter().map(|node| metrics(dev, *node)).collect();
     let samples = pages.lines().filter(|line| line.starts_with(name));
     samples
@@ -147,21 +147,21 @@ fn total(dev: &Dev, nodes: &[u16], name: &str) -> u64 {
 
 #[test]
 fn each_section_of_the_tutorial_shows_the_mechanism_that_it_names() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.wait_until_settled();
-    let mut reader = Reader::new(&dev);
-    reader.follow("Locate a key");
-    reader.follow("Create and resolve siblings");
-    reader.follow_under_load("Add a node under load");
-    assert!(total(&dev, &[4], "quorate_transfer_bytes_total") > 0);
-    reader.follow("Detect a failure");
+    let mut runner = TutorialRunner::new(&dev);
+    runner.run_section("Locate a key");
+    runner.run_section("Create and resolve siblings");
+    runner.run_section_under_load("Add a node under load");
+    assert!(metric_total(&dev, &[4], "quorate_transfer_bytes_total") > 0);
+    runner.run_section("Detect a failure");
     wait_until("gossip marks n3 as down", || {
-        total(&dev, &[1], r#"quorate_members{state="down"}"#) == 1
+        metric_total(&dev, &[1], r#"quorate_members{state="down"}"#) == 1
     });
-    reader.follow_repair("Watch a hint", HINTED_HANDOFF, &[1, 2, 3, 4]);
-    reader.follow_repair("See a read repair", READ_REPAIR, &[1, 2, 3, 4]);
+    runner.run_repair_section("Watch a hint", HANDOFF_METRIC, &[1, 2, 3, 4]);
+    runner.run_repair_section("See a read repair", READ_REPAIR_METRIC, &[1, 2, 3, 4]);
     // This section kills n1.
-    reader.follow_repair("Let anti-entropy repair", ANTI_ENTROPY, &[2, 3, 4]);
-    reader.follow("Next steps");
-    assert_eq!(reader.sections.next(), None);
+    runner.run_repair_section("Let anti-entropy repair", ANTI_ENTROPY_METRIC, &[2, 3, 4]);
+    runner.run_section("Next steps");
+    assert_eq!(runner.sections.next(), None);
 }

@@ -1,11 +1,11 @@
 //! Hinted handoff: fallback nodes keep hints for killed replicas, and deliver them later.
 
 use quorate_client::Written;
-use quorate_harness::{Dev, wait_until, wait_until_async};
+use quorate_harness::{DevCluster, wait_until, wait_until_async};
 use serde_json::Value;
 
 /// Returns the numbers of the nodes that own a key.
-fn owners(dev: &Dev, key: &str) -> Vec<u16> {
+fn owners(dev: &DevCluster, key: &str) -> Vec<u16> {
     let shown = dev.ok(&["ring", "show", "--key", "default", key]).json;
     let names = shown["replicas"].as_array().expect("replicas").iter();
     let number = |name: &Value| name.as_str()?.strip_prefix('n')?.parse().ok();
@@ -14,13 +14,13 @@ fn owners(dev: &Dev, key: &str) -> Vec<u16> {
         .collect()
 }
 
-fn hints(dev: &Dev) -> u64 {
+fn hint_count(dev: &DevCluster) -> u64 {
     dev.ok(&["hints"]).json["total"].as_u64().expect("a number")
 }
 
 /// Puts a value through a node, and retries until it is acknowledged.
-async fn put(dev: &Dev, through: u16, key: &str, value: &str) -> Written {
-    let client = dev.pinned(through).await;
+async fn put(dev: &DevCluster, through: u16, key: &str, value: &str) -> Written {
+    let client = dev.pinned_client(through).await;
     let id = client.op_id();
     wait_until_async("the put is acknowledged", async || {
         let put = client.put("default", key, value.to_owned()).op_id(id).w(2);
@@ -30,10 +30,10 @@ async fn put(dev: &Dev, through: u16, key: &str, value: &str) -> Written {
 }
 
 /// Returns the values of a key in each owner's own store.
-async fn stored(dev: &Dev, owners: &[u16], key: &str) -> Vec<Vec<String>> {
+async fn stored_values(dev: &DevCluster, owners: &[u16], key: &str) -> Vec<Vec<String>> {
     let mut all = Vec::new();
     for owner in owners {
-        let client = dev.pinned(*owner).await;
+        let client = dev.pinned_client(*owner).await;
         let got = client.get("default", key).r(1).send().await;
         let got = got.expect("a replica answers from its own copy");
         let values = got.siblings.into_iter().map(|sibling| sibling.value);
@@ -45,7 +45,7 @@ async fn stored(dev: &Dev, owners: &[u16], key: &str) -> Vec<Vec<String>> {
     all
 }
 
-fn other_than(owners: &[u16]) -> Vec<u16> {
+fn non_owners(owners: &[u16]) -> Vec<u16> {
     (1..=5).filter(|number| !owners.contains(number)).collect()
 }
 
@@ -54,10 +54,10 @@ fn other_than(owners: &[u16]) -> Vec<u16> {
 /// request.
 #[test]
 fn hints_survive_the_killing_of_who_keeps_them_and_are_handed_over_without_traffic() {
-    let dev = Dev::of(5);
+    let dev = DevCluster::with_nodes(5);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let owners = owners(&dev, "cart");
-    let fallbacks = other_than(&owners);
+    let fallbacks = non_owners(&owners);
     for number in &owners[1..] {
         dev.node("kill", *number);
     }
@@ -66,22 +66,22 @@ fn hints_survive_the_killing_of_who_keeps_them_and_are_handed_over_without_traff
         written.hinted >= 1 && written.durable_on.len() >= 2,
         "{written:?}"
     );
-    let held = hints(&dev);
-    assert!(held >= 1, "{held}");
+    let hints_before = hint_count(&dev);
+    assert!(hints_before >= 1, "{hints_before}");
     for number in &fallbacks {
         dev.node("kill", *number);
         dev.node("start", *number);
     }
     wait_until("the fallbacks have their hints again", || {
-        hints(&dev) >= held
+        hint_count(&dev) >= hints_before
     });
     for number in &owners[1..] {
         dev.node("start", *number);
     }
     let converged = dev.ok(&["cluster", "wait-converged"]).json;
     assert_eq!(converged["converged"], true, "{converged}");
-    assert_eq!(hints(&dev), 0);
-    let stored = runtime.block_on(stored(&dev, &owners, "cart"));
+    assert_eq!(hint_count(&dev), 0);
+    let stored = runtime.block_on(stored_values(&dev, &owners, "cart"));
     assert!(
         stored.iter().all(|values| *values == ["milk"]),
         "{stored:?}"
@@ -92,10 +92,10 @@ fn hints_survive_the_killing_of_who_keeps_them_and_are_handed_over_without_traff
 /// the versions on the replicas.
 #[test]
 fn a_key_whose_replicas_are_all_down_is_written_and_read_all_the_same() {
-    let dev = Dev::of(5);
+    let dev = DevCluster::with_nodes(5);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let owners = owners(&dev, "cart");
-    let fallbacks = other_than(&owners);
+    let fallbacks = non_owners(&owners);
     runtime.block_on(put(&dev, owners[0], "cart", "milk"));
     // If a replica was slow, a fallback holds a hint of this value, and would return it below.
     dev.ok(&["cluster", "wait-converged"]);
@@ -109,7 +109,7 @@ fn a_key_whose_replicas_are_all_down_is_written_and_read_all_the_same() {
         "{written:?}"
     );
     let seen = runtime.block_on(async {
-        let client = dev.pinned(fallbacks[1]).await;
+        let client = dev.pinned_client(fallbacks[1]).await;
         // Retry the read: a node asks fallbacks only once gossip has declared the replicas down.
         let get = async || client.get("default", "cart").send().await;
         wait_until_async("the fallbacks answer the read", get)
@@ -122,7 +122,7 @@ fn a_key_whose_replicas_are_all_down_is_written_and_read_all_the_same() {
     }
     let converged = dev.ok(&["cluster", "wait-converged"]).json;
     assert_eq!(converged["converged"], true, "{converged}");
-    let stored = runtime.block_on(stored(&dev, &owners, "cart"));
+    let stored = runtime.block_on(stored_values(&dev, &owners, "cart"));
     assert!(
         stored.iter().all(|values| *values == ["eggs", "milk"]),
         "{stored:?}"

@@ -5,11 +5,11 @@ use std::{
     process::{Child, Stdio},
 };
 
-use quorate_harness::{Dev, wait_until};
+use quorate_harness::{DevCluster, wait_until};
 
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -18,7 +18,7 @@ impl Drop for Running {
 
 #[test]
 fn nodes_find_each_other_without_dns_if_one_remembers_the_other() {
-    let dev = Dev::idle();
+    let dev = DevCluster::unstarted();
     let name = |n| format!("db{n}.invalid:{}", dev.ports.quic(n).port());
     let founder = |n| format!("{},http={}", name(n), dev.ports.http(n).port());
     dev.ok(&["init", &founder(1), &founder(2)]);
@@ -29,8 +29,8 @@ fn nodes_find_each_other_without_dns_if_one_remembers_the_other() {
     fs::write(path("db1/data/net.addresses"), saved).unwrap();
 
     let _nodes = [1, 2].map(|n| {
-        let mut serve = dev.plain(&["serve", "--config", &format!("cluster/db{n}/node.toml")]);
-        Running(serve.stderr(Stdio::null()).spawn().unwrap())
+        let mut serve = dev.text_command(&["serve", "--config", &format!("cluster/db{n}/node.toml")]);
+        KillOnDrop(serve.stderr(Stdio::null()).spawn().unwrap())
     });
     wait_until("db2 has saved the address from which db1 connects", || {
         fs::read_to_string(path("db2/data/net.addresses")).is_ok_and(|text| text == line(1))
@@ -44,6 +44,6 @@ fn nodes_find_each_other_without_dns_if_one_remembers_the_other() {
             "v",
             "--w=2",
         ];
-        dev.through(2, &put).exit == 0
+        dev.run_on(2, &put).exit == 0
     });
 }

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use quorate_client::{Client, blocking};
-use quorate_harness::{Dev, WAIT_MAX, wait_until};
+use quorate_harness::{DevCluster, WAIT_MAX, wait_until};
 
 #[test]
 fn a_program_without_async_writes_reads_lists_and_deletes() {
-    let dev = Dev::shared_with("blocking");
+    let dev = DevCluster::shared_with_bucket("blocking");
     // A burst of 300 requests would delay the other tests on the shared cluster.
     let builder = Client::builder(&dev.profile())
         .max_in_flight(8)
@@ -31,7 +31,7 @@ fn a_program_without_async_writes_reads_lists_and_deletes() {
 
 #[test]
 fn no_write_replaces_a_value_that_the_program_has_not_read() {
-    let dev = Dev::shared_with("unread");
+    let dev = DevCluster::shared_with_bucket("unread");
     let client = blocking::Client::connect(&dev.profile()).expect("connects");
     let plain = client.bucket("unread");
     let session = client.session().bucket("unread");
@@ -53,10 +53,10 @@ fn no_write_replaces_a_value_that_the_program_has_not_read() {
 
 #[test]
 fn both_sides_of_a_network_partition_update_one_key_and_lose_nothing() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let add = |node: u16| {
-        let bucket = runtime.block_on(dev.pinned(node)).bucket("default");
+        let bucket = runtime.block_on(dev.pinned_client(node)).bucket("default");
         let with_node =
             |sets: Vec<BTreeSet<u16>>| sets.into_iter().flatten().chain([node]).collect();
         // Retrying is safe: adding to a set is idempotent, even if an earlier attempt took effect.

@@ -1,23 +1,23 @@
 //! The hash commands of the Redis port, on the top fields of documents.
 
 use quorate_harness::{
-    Dev,
-    redis::{Redis, begins},
+    DevCluster,
+    redis::{RedisClient, has_prefix},
     wait_until, words,
 };
 use serde_json::json;
 
 #[test]
 fn a_document_is_a_hash_of_its_top_fields() {
-    let dev = Dev::of(1);
-    dev.insist(&words("bucket create redis --mode document"));
-    dev.insist(&words("bucket create redis-1 --mode document --sorted"));
-    let mut redis = Redis::ready(&dev, 1);
+    let dev = DevCluster::with_nodes(1);
+    dev.retry(&words("bucket create redis --mode document"));
+    dev.retry(&words("bucket create redis-1 --mode document --sorted"));
+    let mut redis = RedisClient::open_ready(&dev, 1);
     wait_until("the node knows the time", || {
-        !begins(&redis.ask("EXPIRE k 9"), "-")
+        !has_prefix(&redis.call("EXPIRE k 9"), "-")
     });
     for database in ["1", "0"] {
-        redis.ask(&format!("SELECT {database}"));
+        redis.call(&format!("SELECT {database}"));
         for (command, reply) in [
             (
                 r#"QUORATE.PUT k {"n":1.10,"o":{"a":[1]},"s":"\u00e9","z":null}"#,
@@ -35,7 +35,7 @@ fn a_document_is_a_hash_of_its_top_fields() {
             ("HDEL other a", json!(1)),
             ("EXISTS k other", json!(1)),
         ] {
-            assert_eq!(redis.ask(command), reply, "{database}: {command}");
+            assert_eq!(redis.call(command), reply, "{database}: {command}");
         }
         for command in [
             "SET k v",
@@ -43,11 +43,11 @@ fn a_document_is_a_hash_of_its_top_fields() {
             "HSETNX k u 1",
             "EVAL return(1) 1 k",
         ] {
-            assert!(begins(&redis.ask(command), "-ERR"), "{command}");
+            assert!(has_prefix(&redis.call(command), "-ERR"), "{command}");
         }
-        assert!(begins(&redis.ask("GET k"), "-WRONGTYPE"));
+        assert!(has_prefix(&redis.call("GET k"), "-WRONGTYPE"));
         assert_eq!(
-            redis.ask("QUORATE.GET k")[0][0],
+            redis.call("QUORATE.GET k")[0][0],
             r#"{"n":1.10,"s":"5","t":"7"}"#
         );
     }
@@ -63,25 +63,25 @@ fn a_document_is_a_hash_of_its_top_fields() {
         ("HLEN k", 1),
         ("TTL k", -1),
     ] {
-        assert_eq!(redis.ask(command), reply, "{command}");
+        assert_eq!(redis.call(command), reply, "{command}");
     }
 }
 
 #[test]
 fn both_sides_of_a_network_partition_change_one_hash() {
-    let dev = Dev::start();
-    dev.insist(&words("bucket create redis --mode document --r 2 --w 1"));
-    dev.insist(&words(r#"patch redis k {"a":"0","b":"0","c":"0"} --w 3"#));
-    let mut west = Redis::ready(&dev, 1);
-    dev.insist(&words("dev cut n3"));
-    assert_eq!(west.ask("HDEL k a b"), 2);
-    assert_eq!(west.ask("HSET k c west"), 0);
+    let dev = DevCluster::start();
+    dev.retry(&words("bucket create redis --mode document --r 2 --w 1"));
+    dev.retry(&words(r#"patch redis k {"a":"0","b":"0","c":"0"} --w 3"#));
+    let mut west = RedisClient::open_ready(&dev, 1);
+    dev.retry(&words("dev cut n3"));
+    assert_eq!(west.call("HDEL k a b"), 2);
+    assert_eq!(west.call("HSET k c west"), 0);
     // This side is too small for a read, so its node closes the open connections once.
     wait_until("n3 takes a write", || {
-        Redis::open(&dev, 3).try_ask("HMSET k b 0 d east") == Some(json!("+OK"))
+        RedisClient::open(&dev, 3).try_call("HMSET k b 0 d east") == Some(json!("+OK"))
     });
-    dev.insist(&words("dev heal"));
+    dev.retry(&words("dev heal"));
     wait_until("the changes of both sides are there", || {
-        west.ask("HGETALL k") == json!(["b", "0", "c", "west", "d", "east"])
+        west.call("HGETALL k") == json!(["b", "0", "c", "west", "d", "east"])
     });
 }

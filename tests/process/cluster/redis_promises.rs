@@ -3,69 +3,69 @@
 use std::thread;
 
 use quorate_harness::{
-    Dev,
-    redis::{Redis, begins, encode},
+    DevCluster,
+    redis::{RedisClient, has_prefix, encode},
     wait_until, words,
 };
 use serde_json::{Value, json};
 
 /// Sends commands that are separated by commas, and returns the last reply.
-fn last_of(redis: &mut Redis, commands: &str) -> Value {
+fn last_reply(redis: &mut RedisClient, commands: &str) -> Value {
     let mut reply = Value::Null;
     for command in commands.split(", ") {
-        reply = redis.ask(command);
+        reply = redis.call(command);
     }
     reply
 }
 
-fn wait_for_blocked(redis: &mut Redis, count: usize) {
+fn wait_for_blocked(redis: &mut RedisClient, count: usize) {
     wait_until("so many clients are blocked", || {
-        redis.field("blocked_clients") == count.to_string()
+        redis.info_field("blocked_clients") == count.to_string()
     });
 }
 
 #[test]
 fn a_watch_and_a_scan_end_with_their_bucket() {
-    let dev = Dev::of(1);
-    let [mut present, mut absent, mut other] = [(); 3].map(|()| Redis::ready(&dev, 1));
-    (0..120).for_each(|key| assert_eq!(other.ask(&format!("SET {key} old")), "+OK"));
-    let scan = format!("SCAN {}", other.ask("SCAN 0")[0].as_str().unwrap());
-    assert!(other.ask(&scan).is_array());
-    assert_eq!(present.ask("WATCH 0"), "+OK");
-    assert_eq!(absent.ask("WATCH none"), "+OK");
+    let dev = DevCluster::with_nodes(1);
+    let [mut present, mut absent, mut other] = [(); 3].map(|()| RedisClient::open_ready(&dev, 1));
+    (0..120).for_each(|key| assert_eq!(other.call(&format!("SET {key} old")), "+OK"));
+    let scan = format!("SCAN {}", other.call("SCAN 0")[0].as_str().unwrap());
+    assert!(other.call(&scan).is_array());
+    assert_eq!(present.call("WATCH 0"), "+OK");
+    assert_eq!(absent.call("WATCH none"), "+OK");
     dev.ok(&words("bucket drop redis --yes"));
     dev.ok(&words("bucket create redis --mode strong"));
-    assert_eq!(other.ask("SET 0 new"), "+OK");
-    assert_eq!(last_of(&mut present, "MULTI, SET 0 x, EXEC"), Value::Null);
-    assert_eq!(last_of(&mut absent, "MULTI, SET none x, EXEC"), Value::Null);
-    assert!(begins(&other.ask(&scan), "-ERR invalid cursor"));
+    assert_eq!(other.call("SET 0 new"), "+OK");
+    assert_eq!(last_reply(&mut present, "MULTI, SET 0 x, EXEC"), Value::Null);
+    assert_eq!(last_reply(&mut absent, "MULTI, SET none x, EXEC"), Value::Null);
+    assert!(has_prefix(&other.call(&scan), "-ERR invalid cursor"));
 }
 
 #[test]
 fn a_scan_ends_in_the_contents_in_which_it_began() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     dev.ok(&words("bucket create redis --mode lww"));
-    let mut redis = Redis::ready(&dev, 1);
-    (0..150).for_each(|key| assert_eq!(redis.ask(&format!("SET {key} old")), "+OK"));
-    let first = redis.ask("SCAN 0");
+    let mut redis = RedisClient::open_ready(&dev, 1);
+    (0..150).for_each(|key| assert_eq!(redis.call(&format!("SET {key} old")), "+OK"));
+    let first = redis.call("SCAN 0");
     let scan = format!("SCAN {} TYPE string", first[0].as_str().unwrap());
-    let rest = redis.ask(&scan);
+    let rest = redis.call(&scan);
     assert!(rest[1][0].is_string(), "{rest}");
-    let swap = dev.feed(&words("import redis - --format tsv --swap"), b"new\t1\n");
+    let swap = dev.run_with_stdin(&words("import redis - --format tsv --swap"), b"new\t1\n");
     assert!(swap.status.success(), "{swap:?}");
-    assert_eq!(redis.ask(&scan), rest);
-    assert_eq!(redis.ask("SCAN 0"), json!(["0", ["new"]]));
-    assert_eq!(redis.ask("KEYS *"), json!(["new"]));
+    assert_eq!(redis.call(&scan), rest);
+    assert_eq!(redis.call("SCAN 0"), json!(["0", ["new"]]));
+    assert_eq!(redis.call("KEYS *"), json!(["new"]));
     dev.ok(&words("bucket free redis --yes"));
-    assert!(begins(&redis.ask(&scan), "-ERR invalid cursor"));
+    assert!(has_prefix(&redis.call(&scan), "-ERR invalid cursor"));
 }
 
 #[test]
 fn the_writes_of_a_pipeline_take_effect_in_order() {
     const ROUNDS: usize = 200;
-    let dev = Dev::shared();
-    let mut writer = Redis::select(&dev, 1, 5);
-    let mut reader = Redis::select(&dev, 2, 5);
+    let dev = DevCluster::shared();
+    let mut writer = RedisClient::select(&dev, 1, 5);
+    let mut reader = RedisClient::select(&dev, 2, 5);
     // Without the order, the short pointer would overtake its long document.
     let document = "x".repeat(20_000);
     thread::scope(|scope| {
@@ -77,8 +77,8 @@ fn the_writes_of_a_pipeline_take_effect_in_order() {
             (0..2 * ROUNDS).for_each(|_| assert_eq!(writer.read(), "+OK"));
         });
         while !writing.is_finished() {
-            if let Value::String(round) = reader.ask("GET pointer") {
-                assert_eq!(reader.ask(&format!("EXISTS document{round}")), 1, "{round}");
+            if let Value::String(round) = reader.call("GET pointer") {
+                assert_eq!(reader.call(&format!("EXISTS document{round}")), 1, "{round}");
             }
         }
     });
@@ -88,8 +88,8 @@ fn the_writes_of_a_pipeline_take_effect_in_order() {
 fn a_client_may_write_its_whole_pipeline_before_it_reads() {
     // 40 MB in each direction are more than the buffers of the sockets hold.
     const COMMANDS: usize = 400;
-    let dev = Dev::of(1);
-    let mut redis = Redis::ready(&dev, 1);
+    let dev = DevCluster::with_nodes(1);
+    let mut redis = RedisClient::open_ready(&dev, 1);
     let text = "x".repeat(100_000);
     (0..COMMANDS).for_each(|number| redis.send(&format!("ECHO {number}{text}")));
     (0..COMMANDS).for_each(|number| assert!(redis.read() == format!("{number}{text}")));
@@ -97,57 +97,57 @@ fn a_client_may_write_its_whole_pipeline_before_it_reads() {
 
 #[test]
 fn a_transaction_on_several_keys_is_refused_by_default() {
-    let dev = Dev::of(1);
-    let mut redis = Redis::ready(&dev, 1);
-    let mut other = Redis::ready(&dev, 1);
-    let refusal = last_of(&mut redis, "MULTI, SET a 1, SET b 1").to_string();
+    let dev = DevCluster::with_nodes(1);
+    let mut redis = RedisClient::open_ready(&dev, 1);
+    let mut other = RedisClient::open_ready(&dev, 1);
+    let refusal = last_reply(&mut redis, "MULTI, SET a 1, SET b 1").to_string();
     assert!(refusal.contains("redis_multi"), "{refusal}");
-    assert!(begins(&redis.ask("EXEC"), "-EXECABORT"));
-    assert_eq!(redis.ask("EXISTS a b"), 0);
+    assert!(has_prefix(&redis.call("EXEC"), "-EXECABORT"));
+    assert_eq!(redis.call("EXISTS a b"), 0);
 
     let watched = "WATCH a, MULTI, INCR a, PUBLISH news a, EXEC";
-    assert_eq!(last_of(&mut redis, watched), json!([1, 0]));
-    redis.ask("WATCH a");
-    assert_eq!(other.ask("INCR a"), 2);
-    assert_eq!(last_of(&mut redis, "MULTI, INCR a, EXEC"), Value::Null);
+    assert_eq!(last_reply(&mut redis, watched), json!([1, 0]));
+    redis.call("WATCH a");
+    assert_eq!(other.call("INCR a"), 2);
+    assert_eq!(last_reply(&mut redis, "MULTI, INCR a, EXEC"), Value::Null);
     // Many clients do not look at the reply to `WATCH`.
-    let unguarded = last_of(&mut redis, "WATCH a b, MULTI, INCR a, EXEC");
-    assert!(begins(&unguarded, "-EXECABORT"), "{unguarded}");
-    assert_eq!(redis.ask("GET a"), "2");
+    let unguarded = last_reply(&mut redis, "WATCH a b, MULTI, INCR a, EXEC");
+    assert!(has_prefix(&unguarded, "-EXECABORT"), "{unguarded}");
+    assert_eq!(redis.call("GET a"), "2");
 }
 
 #[test]
 fn with_the_setting_a_transaction_on_several_keys_is_a_batch_unless_it_watches() {
-    let dev = Dev::idle();
-    let mut up = dev.launch(&words("--detach --nodes 1 --redis-multi in-order"));
+    let dev = DevCluster::unstarted();
+    let mut up = dev.dev_command(&words("--detach --nodes 1 --redis-multi in-order"));
     assert!(up.output().unwrap().status.success());
-    let mut redis = Redis::ready(&dev, 1);
+    let mut redis = RedisClient::open_ready(&dev, 1);
     let batch = "MULTI, SET a 1, INCR a, SET b 5, LPOP a, MGET a b, EXEC";
-    let mut replies = last_of(&mut redis, batch);
-    assert!(begins(&replies[3].take(), "-WRONGTYPE"));
+    let mut replies = last_reply(&mut redis, batch);
+    assert!(has_prefix(&replies[3].take(), "-WRONGTYPE"));
     assert_eq!(replies, json!(["+OK", 2, "+OK", null, ["2", "5"]]));
-    let watched = last_of(&mut redis, "WATCH a, MULTI, INCR a, INCR b, EXEC");
-    assert!(begins(&watched, "-EXECABORT"), "{watched}");
-    assert_eq!(redis.ask("MGET a b"), json!(["2", "5"]));
+    let watched = last_reply(&mut redis, "WATCH a, MULTI, INCR a, INCR b, EXEC");
+    assert!(has_prefix(&watched, "-EXECABORT"), "{watched}");
+    assert_eq!(redis.call("MGET a b"), json!(["2", "5"]));
 }
 
 #[test]
 fn a_script_is_one_atomic_step_through_any_node() {
     const ROUNDS: u64 = 30;
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     let add = "local sum = (redis.call('GET', KEYS[1]) or 0) + 1 redis.call('SET', KEYS[1], sum) return sum";
-    let work = |mut redis: Redis| {
+    let work = |mut redis: RedisClient| {
         let mut once = || {
             redis.write(&encode(["EVAL", add, "1", "sum"])).unwrap();
             let reply = redis.read();
-            assert!(reply.is_u64() || begins(&reply, "-TRYAGAIN"), "{reply}");
+            assert!(reply.is_u64() || has_prefix(&reply, "-TRYAGAIN"), "{reply}");
             reply.as_u64()
         };
         (0..ROUNDS)
             .map(|_| wait_until("the script runs", &mut once))
             .collect::<Vec<_>>()
     };
-    let clients = [1, 2, 3, 1, 2, 3].map(|number| Redis::select(&dev, number, 6));
+    let clients = [1, 2, 3, 1, 2, 3].map(|number| RedisClient::select(&dev, number, 6));
     let mut sums = thread::scope(|scope| {
         let threads = clients.map(|redis| scope.spawn(move || work(redis)));
         threads.map(|thread| thread.join().unwrap()).concat()
@@ -155,21 +155,21 @@ fn a_script_is_one_atomic_step_through_any_node() {
     sums.sort_unstable();
     assert_eq!(sums, (1..=6 * ROUNDS).collect::<Vec<_>>());
 
-    let mut redis = Redis::select(&dev, 1, 6);
+    let mut redis = RedisClient::select(&dev, 1, 6);
     let both = "redis.call('SET', KEYS[1], 1) redis.call('SET', KEYS[2], 1)";
     redis.write(&encode(["EVAL", both, "2", "a", "b"])).unwrap();
-    assert!(begins(&redis.read(), "-ERR only one key changes"));
-    assert_eq!(redis.ask("EXISTS a b"), 0);
+    assert!(has_prefix(&redis.read(), "-ERR only one key changes"));
+    assert_eq!(redis.call("EXISTS a b"), 0);
 }
 
 #[test]
 fn blocked_clients_get_elements_from_other_nodes_in_order_and_one_that_has_left_gets_none() {
-    let dev = Dev::start();
-    let mut pusher = Redis::ready(&dev, 1);
-    let mut watcher = Redis::ready(&dev, 2);
-    assert_eq!(watcher.ask("BLPOP jobs 0.05"), Value::Null);
+    let dev = DevCluster::start();
+    let mut pusher = RedisClient::open_ready(&dev, 1);
+    let mut watcher = RedisClient::open_ready(&dev, 2);
+    assert_eq!(watcher.call("BLPOP jobs 0.05"), Value::Null);
     let [gone, mut first, mut second] = [1, 2, 3].map(|count| {
-        let mut redis = Redis::open(&dev, 2);
+        let mut redis = RedisClient::open(&dev, 2);
         redis.send("BLPOP other jobs 0");
         wait_for_blocked(&mut watcher, count);
         redis
@@ -177,51 +177,51 @@ fn blocked_clients_get_elements_from_other_nodes_in_order_and_one_that_has_left_
     drop(gone);
     wait_for_blocked(&mut watcher, 2);
     // A value of another type wakes nobody, and the clients of a list do not hold up others.
-    assert_eq!(pusher.ask("SET other text"), "+OK");
-    let mut third = Redis::open(&dev, 2);
+    assert_eq!(pusher.call("SET other text"), "+OK");
+    let mut third = RedisClient::open(&dev, 2);
     third.send("BZPOPMIN jobs 0");
     wait_for_blocked(&mut watcher, 3);
-    assert_eq!(pusher.ask("ZADD jobs 1 member"), 1);
+    assert_eq!(pusher.call("ZADD jobs 1 member"), 1);
     assert_eq!(third.read(), json!(["jobs", "member", "1"]));
-    assert_eq!(pusher.ask("RPUSH jobs a b c"), 3);
+    assert_eq!(pusher.call("RPUSH jobs a b c"), 3);
     assert_eq!(first.read(), json!(["jobs", "a"]));
     assert_eq!(second.read(), json!(["jobs", "b"]));
-    assert_eq!(pusher.ask("LRANGE jobs 0 -1"), json!(["c"]));
+    assert_eq!(pusher.call("LRANGE jobs 0 -1"), json!(["c"]));
 }
 
 #[test]
 fn a_blocking_pop_takes_nothing_for_a_client_that_left_before_its_first_attempt() {
-    let dev = Dev::of(1);
-    let mut gone = Redis::ready(&dev, 1);
-    let mut other = Redis::ready(&dev, 1);
-    assert_eq!(other.ask("RPUSH jobs job"), 1);
+    let dev = DevCluster::with_nodes(1);
+    let mut gone = RedisClient::open_ready(&dev, 1);
+    let mut other = RedisClient::open_ready(&dev, 1);
+    assert_eq!(other.call("RPUSH jobs job"), 1);
     // The first pop holds up the second until the node has seen that the client is gone.
     let commands = ["BLPOP empty 0", "BLPOP jobs 0", "SET done 1"];
     let commands = commands.map(|command| encode(command.split(' ')));
     gone.write(&commands.concat()).unwrap();
     drop(gone);
-    wait_until("the last command runs", || other.ask("EXISTS done") == 1);
-    assert_eq!(other.ask("LLEN jobs"), 1);
+    wait_until("the last command runs", || other.call("EXISTS done") == 1);
+    assert_eq!(other.call("LLEN jobs"), 1);
 }
 
 #[test]
 fn a_client_may_send_a_pipeline_and_close_without_reading() {
-    let dev = Dev::of(1);
-    let mut gone = Redis::ready(&dev, 1);
-    let mut other = Redis::ready(&dev, 1);
+    let dev = DevCluster::with_nodes(1);
+    let mut gone = RedisClient::open_ready(&dev, 1);
+    let mut other = RedisClient::open_ready(&dev, 1);
     let commands = (0..100).map(|number| encode(["SET", &number.to_string(), "v"]));
     gone.write(&commands.collect::<String>()).unwrap();
     drop(gone);
-    wait_until("all commands run", || other.ask("DBSIZE") == 100);
+    wait_until("all commands run", || other.call("DBSIZE") == 100);
 }
 
 #[test]
 fn the_next_command_of_a_write_sees_the_ttl_of_the_bucket() {
-    let dev = Dev::of(1);
-    dev.insist(&words("bucket create redis --mode strong --ttl 1h"));
-    let mut redis = Redis::ready(&dev, 1);
+    let dev = DevCluster::with_nodes(1);
+    dev.retry(&words("bucket create redis --mode strong --ttl 1h"));
+    let mut redis = RedisClient::open_ready(&dev, 1);
     let limiter = "MULTI, INCR calls, EXPIRE calls 10 NX, TTL calls, EXEC";
-    assert_eq!(last_of(&mut redis, limiter), json!([1, 0, 3600]));
+    assert_eq!(last_reply(&mut redis, limiter), json!([1, 0, 3600]));
     let script = "redis.call('SET', KEYS[1], 1) return redis.call('TTL', KEYS[1])";
     redis.write(&encode(["EVAL", script, "1", "key"])).unwrap();
     assert_eq!(redis.read(), 3600);

@@ -1,21 +1,21 @@
 //! No script ends a node by overflowing a native stack, neither in the compiler nor while it runs.
 
 use quorate_harness::{
-    Dev,
-    redis::{Redis, begins, encode},
+    DevCluster,
+    redis::{RedisClient, has_prefix, encode},
 };
 use serde_json::Value;
 
 /// Just below the maximum size of a script.
 const SOURCE_BYTES: usize = 65_000;
 
-fn ask(redis: &mut Redis, words: [&str; 3]) -> Value {
+fn call(redis: &mut RedisClient, words: [&str; 3]) -> Value {
     redis.write(&encode(words)).unwrap();
     redis.read()
 }
 
 /// Returns scripts with the deepest syntax trees that fit.
-fn deep_sources() -> Vec<String> {
+fn deeply_nested_scripts() -> Vec<String> {
     let mut sources = Vec::new();
     // The parser limits each chain, but not their sum.
     for link in [
@@ -53,14 +53,14 @@ fn deep_sources() -> Vec<String> {
 
 #[test]
 fn no_script_overflows_a_stack() {
-    let dev = Dev::of(1);
-    let redis = &mut Redis::ready(&dev, 1);
-    for source in deep_sources() {
-        let reply = ask(redis, ["SCRIPT", "LOAD", &source]);
+    let dev = DevCluster::with_nodes(1);
+    let redis = &mut RedisClient::open_ready(&dev, 1);
+    for source in deeply_nested_scripts() {
+        let reply = call(redis, ["SCRIPT", "LOAD", &source]);
         let is_sha = reply.as_str().is_some_and(|sha| sha.len() == 40);
         assert!(
             is_sha
-                || begins(
+                || has_prefix(
                     &reply,
                     "-ERR Error compiling script (new function): user_script"
                 ),
@@ -71,11 +71,11 @@ fn no_script_overflows_a_stack() {
     // An attribute would switch on the optimizer, whose recursion the size of the source does not bound.
     for attribute in ["@native", "@[native]"] {
         let source = format!("{attribute} local function f() end");
-        let reply = ask(redis, ["EVAL", &source, "0"]);
+        let reply = call(redis, ["EVAL", &source, "0"]);
         assert!(reply.to_string().contains("got '@'"), "{reply}");
     }
     assert_eq!(
-        ask(redis, ["EVAL", "return 'a@native' -- @", "0"]),
+        call(redis, ["EVAL", "return 'a@native' -- @", "0"]),
         "a@native"
     );
 
@@ -101,7 +101,7 @@ fn no_script_overflows_a_stack() {
             end
             f()"
         );
-        let reply = ask(redis, ["EVAL", &source, "0"]);
+        let reply = call(redis, ["EVAL", &source, "0"]);
         assert!(
             reply.to_string().contains("stack overflow"),
             "{callback}: {reply}"
@@ -116,6 +116,6 @@ fn no_script_overflows_a_stack() {
     ] {
         let source =
             format!("local t = {{}} for i = 1, 6e4 do local last = t t = {link} end return 1");
-        assert_eq!(ask(redis, ["EVAL", &source, "0"]), 1, "{link}");
+        assert_eq!(call(redis, ["EVAL", &source, "0"]), 1, "{link}");
     }
 }

@@ -1,36 +1,36 @@
 //! Messages that a Redis client publishes reach the subscribers on all nodes.
 
 use quorate_harness::{
-    Dev,
-    redis::{Redis, begins, publisher},
+    DevCluster,
+    redis::{RedisClient, has_prefix, publisher},
 };
 use serde_json::json;
 
 #[test]
 fn published_messages_reach_all_nodes_in_order() {
-    let dev = Dev::of(3);
+    let dev = DevCluster::with_nodes(3);
     let mut publisher = publisher(&dev);
-    let [mut near, mut old, mut new] = [1, 2, 3].map(|node| Redis::ready(&dev, node));
-    new.ask("HELLO 3");
+    let [mut near, mut old, mut new] = [1, 2, 3].map(|node| RedisClient::open_ready(&dev, node));
+    new.call("HELLO 3");
     assert_eq!(
-        near.ask("SUBSCRIBE news.a"),
+        near.call("SUBSCRIBE news.a"),
         json!(["subscribe", "news.a", 1])
     );
     assert_eq!(
-        old.ask("SUBSCRIBE news.a"),
+        old.call("SUBSCRIBE news.a"),
         json!(["subscribe", "news.a", 1])
     );
     assert_eq!(
-        new.ask("PSUBSCRIBE news.*"),
+        new.call("PSUBSCRIBE news.*"),
         json!([">", "psubscribe", "news.*", 1])
     );
     assert_eq!(
-        new.ask("SSUBSCRIBE orders"),
+        new.call("SSUBSCRIBE orders"),
         json!([">", "ssubscribe", "orders", 1])
     );
-    assert_eq!(old.ask("PING hello"), json!(["pong", "hello"]));
-    assert!(begins(&old.ask("ECHO no"), "-ERR Can't execute 'echo'"));
-    assert_eq!(new.ask("PUBSUB NUMPAT"), 1);
+    assert_eq!(old.call("PING hello"), json!(["pong", "hello"]));
+    assert!(has_prefix(&old.call("ECHO no"), "-ERR Can't execute 'echo'"));
+    assert_eq!(new.call("PUBSUB NUMPAT"), 1);
 
     // Small messages do not overtake large ones, and equal messages all arrive.
     let large = "x".repeat(300 << 10);
@@ -50,14 +50,14 @@ fn published_messages_reach_all_nodes_in_order() {
         assert!(new.read() == json!([">", "pmessage", "news.*", "news.a", payload]));
     }
     let refusal = publisher
-        .ask(&format!("PUBLISH news.a {}", large.repeat(4)))
+        .call(&format!("PUBLISH news.a {}", large.repeat(4)))
         .to_string();
     assert!(refusal.contains("nothing was published"), "{refusal}");
 
-    assert_eq!(old.ask("UNSUBSCRIBE"), json!(["unsubscribe", "news.a", 0]));
-    assert_eq!(old.ask("ECHO yes"), "yes");
+    assert_eq!(old.call("UNSUBSCRIBE"), json!(["unsubscribe", "news.a", 0]));
+    assert_eq!(old.call("ECHO yes"), "yes");
     dev.node("kill", 2);
-    assert_eq!(publisher.ask("PUBLISH orders unheard"), 0);
-    assert_eq!(publisher.ask("SPUBLISH orders one"), 0);
+    assert_eq!(publisher.call("PUBLISH orders unheard"), 0);
+    assert_eq!(publisher.call("SPUBLISH orders one"), 0);
     assert_eq!(new.read(), json!([">", "smessage", "orders", "one"]));
 }

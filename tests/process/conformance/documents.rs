@@ -23,7 +23,7 @@ fn collect_sentences(path: &Path, sentences: &mut Vec<String>) {
     }
 }
 
-fn says_a_client(sentence: &str) -> bool {
+fn mentions_a_client(sentence: &str) -> bool {
     let sentence = sentence.to_lowercase();
     let words: Vec<&str> = sentence.split(|it: char| !it.is_alphanumeric()).collect();
     words.windows(2).any(|pair| pair == ["a", "client"])
@@ -33,12 +33,12 @@ fn says_a_client(sentence: &str) -> bool {
 fn each_sentence_about_a_client_has_a_case() {
     let mut sentences = Vec::new();
     collect_sentences(workspace(), &mut sentences);
-    let quotes = cases::all().into_iter().flat_map(|case| case.quotes);
+    let quotes = cases::all().into_iter().flat_map(|case| case.doc_quotes);
     let mut quotes: Vec<String> = quotes
         .map(|quote| quote.trim_end_matches('.').to_owned())
         .collect();
     let mut unproven = sentences.clone();
-    unproven.retain(|sentence| says_a_client(sentence) && !quotes.contains(sentence));
+    unproven.retain(|sentence| mentions_a_client(sentence) && !quotes.contains(sentence));
     quotes.retain(|quote| !sentences.contains(quote));
     assert!(
         unproven.is_empty() && quotes.is_empty(),

@@ -35,14 +35,14 @@ use std::{
 
 use quorate_client::{ErrorCode, Got};
 use quorate_harness::{
-    Dev, on_each_engine, wait_until, wait_until_async,
-    writers::{hold, under_fire, writing},
+    DevCluster, on_each_engine, wait_until, wait_until_async,
+    writers::{sleep_during_fault, check_durability, with_writers},
 };
 
 on_each_engine!(acknowledged_writes_survive_the_killing_of_all_nodes_at_once);
 fn acknowledged_writes_survive_the_killing_of_all_nodes_at_once(engine: &str) {
-    let dev = Dev::with_engine(3, engine);
-    writing(&dev, |_| {
+    let dev = DevCluster::with_engine(3, engine);
+    with_writers(&dev, |_| {
         for _ in 0..2 {
             (1..=3).for_each(|number| dev.node("kill", number));
             (1..=3).for_each(|number| dev.node("start", number));
@@ -52,12 +52,12 @@ fn acknowledged_writes_survive_the_killing_of_all_nodes_at_once(engine: &str) {
 
 #[test]
 fn acknowledged_writes_survive_a_node_that_stands_still_and_comes_back() {
-    under_fire(|dev| {
+    check_durability(|dev| {
         dev.node("pause", 2);
         std::thread::sleep(Duration::from_secs(2));
         dev.node("resume", 2);
         dev.node("stop", 3);
-        hold();
+        sleep_during_fault();
         dev.node("start", 3);
     });
 }
@@ -80,7 +80,7 @@ fn package_index(count: usize) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_goes_through_while_a_node_is_killed_and_reads_back_from_every_node() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let index = package_index(3_000);
     let mut file = tempfile::NamedTempFile::new().unwrap();
     file.write_all(index.as_bytes()).unwrap();
@@ -91,7 +91,7 @@ async fn an_import_goes_through_while_a_node_is_killed_and_reads_back_from_every
         .stdout(std::process::Stdio::piped())
         .spawn()
         .unwrap();
-    let watcher = dev.pinned(3).await;
+    let watcher = dev.pinned_client(3).await;
     wait_until_async("the import has begun", async || {
         let got = watcher.get("packages", "package-200").send().await.unwrap();
         !got.siblings.is_empty()
@@ -123,7 +123,7 @@ async fn an_import_goes_through_while_a_node_is_killed_and_reads_back_from_every
         repaired.push((key, line));
     }
     for number in 1..=3 {
-        let client = dev.pinned(number).await;
+        let client = dev.pinned_client(number).await;
         for (key, line) in &repaired {
             let got = client.get("packages", key).r(1).send().await.unwrap();
             assert_eq!(
@@ -136,7 +136,7 @@ async fn an_import_goes_through_while_a_node_is_killed_and_reads_back_from_every
 }
 
 /// Returns the greatest number among the values, or zero if there is none.
-fn number(got: &Got) -> u64 {
+fn max_value(got: &Got) -> u64 {
     let values = got.siblings.iter().map(|sibling| &sibling.value);
     let numbers = values.filter_map(|value| std::str::from_utf8(value).ok()?.parse().ok());
     numbers.max().unwrap_or(0)
@@ -146,7 +146,7 @@ fn number(got: &Got) -> u64 {
 /// wrote, or gets an error, but never an older value.
 #[test]
 fn a_session_never_reads_backwards_while_nodes_die_and_come_back() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let stop = Arc::new(AtomicBool::new(false));
     let client = runtime.block_on(dev.client());
@@ -168,8 +168,8 @@ fn a_session_never_reads_backwards_while_nodes_die_and_come_back() {
                 let get = session.get("k").r(1);
                 match get.timeout(Duration::from_millis(300)).send().await {
                     Ok(got) => {
-                        assert!(written <= number(&got), "{written} was written: {got:?}");
-                        written = written.max(number(&got));
+                        assert!(written <= max_value(&got), "{written} was written: {got:?}");
+                        written = written.max(max_value(&got));
                         counted.fetch_add(1, Ordering::Relaxed);
                     }
                     Err(error) if error.code() == ErrorCode::Stale => stale += 1,
@@ -182,7 +182,7 @@ fn a_session_never_reads_backwards_while_nodes_die_and_come_back() {
     wait_until("enough reads have succeeded during the faults", || {
         for number in [1, 2, 3, 1, 2, 3] {
             dev.node("kill", number);
-            hold();
+            sleep_during_fault();
             dev.node("start", number);
         }
         reads.load(Ordering::Relaxed) > 100 || task.is_finished()

@@ -11,39 +11,39 @@ mod rust;
 use std::{env, process::Command, thread, time::Duration};
 
 use quorate_harness::{
-    Dev, Dialogue,
-    cases::{self, Case, Terms},
+    DevCluster, JsonRepl,
+    cases::{self, Case, StepArgs},
     wait_until, words, workspace,
 };
 use serde_json::{Map, Value, json};
 use tokio::runtime::Runtime;
 
-use self::{proxy::Proxy, rust::RustDriver};
+use self::{proxy::FaultProxy, rust::RustDriver};
 
 enum Driver {
     Rust(RustDriver),
     /// A program that answers each line of JSON with one.
-    Program(Dialogue),
+    Subprocess(JsonRepl),
 }
 
 /// One library on its way through the cases.
-struct Library<'a> {
+struct LibraryRunner<'a> {
     name: &'a str,
-    dev: &'a Dev,
+    dev: &'a DevCluster,
     runtime: &'a Runtime,
     driver: Driver,
-    /// A second user of the cluster, for the steps that begin with `other`.
-    other: RustDriver,
-    proxy: Proxy,
+    /// A second user of the cluster, for the steps that begin with `other_client`.
+    other_client: RustDriver,
+    proxy: FaultProxy,
     /// The last value of each field of the answers, for `$field`.
-    fields: Map<String, Value>,
+    last_fields: Map<String, Value>,
 }
 
 #[test]
 fn the_libraries_pass_all_cases() {
-    let dev = Dev::idle();
+    let dev = DevCluster::unstarted();
     let started = dev
-        .launch(&words("--detach --sites eu=3,us=1"))
+        .dev_command(&words("--detach --sites eu=3,us=1"))
         .output()
         .unwrap();
     assert!(started.status.success(), "{started:?}");
@@ -52,7 +52,7 @@ fn the_libraries_pass_all_cases() {
     let names = env::var("QUORATE_LIBRARIES").unwrap_or_else(|_| "rust".to_owned());
     let mut libraries: Vec<_> = names
         .split(' ')
-        .map(|name| Library::start(name, &dev, &runtime))
+        .map(|name| LibraryRunner::start(name, &dev, &runtime))
         .collect();
     let only = env::var("ONLY").unwrap_or_default();
     let mut cases = cases::all();
@@ -60,13 +60,13 @@ fn the_libraries_pass_all_cases() {
     assert!(cases.len() > 1, "no title contains {only:?}");
     let failures: Vec<String> = cases
         .iter()
-        .flat_map(|case| run(case, &dev, &mut libraries))
+        .flat_map(|case| run_case(case, &dev, &mut libraries))
         .collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 /// Runs a case, and returns the steps that have failed.
-fn run(case: &Case, dev: &Dev, libraries: &mut [Library<'_>]) -> Vec<String> {
+fn run_case(case: &Case, dev: &DevCluster, libraries: &mut [LibraryRunner<'_>]) -> Vec<String> {
     eprintln!("{}", case.title);
     let first_line = case.steps[0].0;
     let prelude =
@@ -74,7 +74,7 @@ fn run(case: &Case, dev: &Dev, libraries: &mut [Library<'_>]) -> Vec<String> {
     let mut failures = Vec::new();
     for (line, step) in prelude.iter().chain(&case.steps) {
         match step.split_once(' ') {
-            Some(("quorate", command)) => drop(dev.insist(&words(command))),
+            Some(("quorate", command)) => drop(dev.retry(&words(command))),
             Some(("sleep", seconds)) => {
                 thread::sleep(Duration::from_secs(seconds.parse().unwrap()));
             }
@@ -82,9 +82,9 @@ fn run(case: &Case, dev: &Dev, libraries: &mut [Library<'_>]) -> Vec<String> {
                 let mut threads = Vec::new();
                 for library in &mut *libraries {
                     let name = library.name;
-                    if case.except.as_deref() != Some(name) {
+                    if case.skipped_library.as_deref() != Some(name) {
                         let step = step.replace('@', &format!("{name}-{first_line}-"));
-                        threads.push((name, scope.spawn(move || library.take(&step))));
+                        threads.push((name, scope.spawn(move || library.run_step(&step))));
                     }
                 }
                 for (name, thread) in threads {
@@ -100,12 +100,12 @@ fn run(case: &Case, dev: &Dev, libraries: &mut [Library<'_>]) -> Vec<String> {
     failures
 }
 
-impl<'a> Library<'a> {
-    fn start(name: &'a str, dev: &'a Dev, runtime: &'a Runtime) -> Self {
+impl<'a> LibraryRunner<'a> {
+    fn start(name: &'a str, dev: &'a DevCluster, runtime: &'a Runtime) -> Self {
         let program = |program: &str, arguments: &str| {
             let mut command = Command::new(program);
             command.args(words(arguments)).arg(dev.path("http.token"));
-            Driver::Program(Dialogue::start(
+            Driver::Subprocess(JsonRepl::start(
                 command.current_dir(workspace().join("tests/conformance")),
             ))
         };
@@ -116,36 +116,36 @@ impl<'a> Library<'a> {
             "js" => program("node", "driver.mjs"),
             _ => panic!("there is no library {name:?}"),
         };
-        let mut other = RustDriver::new(dev.profile());
-        let node = Terms::parse(&format!("{} discover=false timeout=60", dev.address(1)));
-        runtime.block_on(other.ask("connect", node));
-        let proxy = runtime.block_on(Proxy::start(dev));
+        let mut other_client = RustDriver::new(dev.profile());
+        let node = StepArgs::parse(&format!("{} discover=false timeout=60", dev.address(1)));
+        runtime.block_on(other_client.execute("connect", node));
+        let proxy = runtime.block_on(FaultProxy::start(dev));
         Self {
             name,
             dev,
             runtime,
             driver,
-            other,
+            other_client,
             proxy,
-            fields: Map::new(),
+            last_fields: Map::new(),
         }
     }
 
     /// Takes a step. The error is the answer that the step does not allow.
-    fn take(&mut self, step: &str) -> Result<(), String> {
+    fn run_step(&mut self, step: &str) -> Result<(), String> {
         if let Some(step) = step.strip_prefix("until ") {
-            wait_until(step, || self.take(step));
+            wait_until(step, || self.run_step(step));
             return Ok(());
         }
         let mut step = step.to_owned();
-        for (name, value) in &self.fields {
+        for (name, value) in &self.last_fields {
             step = step.replace(&format!("${name}"), &value.to_string());
         }
         let (call, expected) = step.split_once(" -> ").unwrap_or((&step, "ok"));
         let answer = self.answer(call);
         if expected
             .split(" or ")
-            .any(|terms| Terms::parse(terms).describe(&answer))
+            .any(|args| StepArgs::parse(args).matches(&answer))
         {
             Ok(())
         } else {
@@ -155,35 +155,35 @@ impl<'a> Library<'a> {
 
     fn answer(&mut self, call: &str) -> Value {
         let (verb, rest) = call.split_once(' ').unwrap_or((call, ""));
-        let mut terms = Terms::parse(rest);
+        let mut args = StepArgs::parse(rest);
         match verb {
             "faults" => {
-                self.proxy.script(rest);
+                self.proxy.set_faults(rest);
                 return json!({});
             }
-            "sent" => return self.proxy.sent(),
+            "sent" => return self.proxy.attempt_counts(),
             "other" => {
-                let verb = terms.words.remove(0);
+                let verb = args.positional.remove(0);
                 return self
                     .runtime
-                    .block_on(self.other.ask(verb.as_str().unwrap(), terms));
+                    .block_on(self.other_client.execute(verb.as_str().unwrap(), args));
             }
             "connect" => {
-                terms.words = terms
-                    .words
+                args.positional = args
+                    .positional
                     .iter()
                     .map(|node| json!(self.address(node)))
                     .collect();
                 // The default timeouts are too short for a busy machine.
-                terms.options.entry("timeout").or_insert(json!(30));
+                args.options.entry("timeout").or_insert(json!(30));
             }
             _ => {}
         }
         let answer = match &mut self.driver {
-            Driver::Rust(driver) => self.runtime.block_on(driver.ask(verb, terms)),
-            Driver::Program(program) => program.ask(&json!([verb, terms.to_json()]).to_string()),
+            Driver::Rust(driver) => self.runtime.block_on(driver.execute(verb, args)),
+            Driver::Subprocess(program) => program.call(&json!([verb, args.to_json()]).to_string()),
         };
-        self.fields.extend(answer.as_object().unwrap().clone());
+        self.last_fields.extend(answer.as_object().unwrap().clone());
         answer
     }
 
@@ -198,7 +198,7 @@ impl<'a> Library<'a> {
         };
         match self.driver {
             Driver::Rust(_) => quic.to_string(),
-            Driver::Program(_) => format!("http://{http}"),
+            Driver::Subprocess(_) => format!("http://{http}"),
         }
     }
 }

@@ -5,11 +5,11 @@ mod memory;
 mod peers;
 mod quorums;
 
-use quorate_harness::Dev;
+use quorate_harness::DevCluster;
 
 #[test]
 fn nodes_with_several_threads_lose_nothing() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     for number in 1..=3 {
         dev.node("stop", number);
         let file = dev.path(&format!("node{number}/node.toml"));
@@ -33,32 +33,32 @@ fn nodes_with_several_threads_lose_nothing() {
     let log = std::fs::read_to_string(dev.path("node1/node.log")).unwrap();
     assert!(log.contains("threads=4"), "{log}");
     let load = "run --workload a --clients 32 --records 50 --duration 3s --verify --fault";
-    let (figures, text) = dev.figures(load, &["kill n2 @1s, start n2 @2s"]);
-    assert!(figures["ops"].as_u64() > Some(0), "{figures}");
+    let (stats, text) = dev.bench_report(load, &["kill n2 @1s, start n2 @2s"]);
+    assert!(stats["ops"].as_u64() > Some(0), "{stats}");
     for wrong in ["lost", "stale", "duplicated", "resurrected"] {
-        assert_eq!(figures[wrong], 0, "{wrong}: {text}");
+        assert_eq!(stats[wrong], 0, "{wrong}: {text}");
     }
 }
 
 #[test]
 fn an_open_loop_keeps_its_rate_while_a_node_is_killed_and_new_records_come() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let load =
         "run --workload d --clients 16 --records 50 --rate 200 --duration 4s --verify --fault";
-    let (figures, text) = dev.figures(load, &["kill n2 @1s, start n2 @2s"]);
+    let (stats, text) = dev.bench_report(load, &["kill n2 @1s, start n2 @2s"]);
     for wrong in ["lost", "duplicated", "resurrected"] {
-        assert_eq!(figures[wrong], 0, "{wrong}: {text}");
+        assert_eq!(stats[wrong], 0, "{wrong}: {text}");
     }
-    assert_eq!(figures["loop"], "open");
-    let started = figures["ops"].as_u64().unwrap() + figures["not_started"].as_u64().unwrap();
+    assert_eq!(stats["loop"], "open");
+    let started = stats["ops"].as_u64().unwrap() + stats["not_started"].as_u64().unwrap();
     // The bound has some slack: on a busy machine the run may end late, and the fixed rate schedules more
     // operations.
     assert!(started <= 900, "never more than what was due: {started}");
     assert!(
-        figures["latency_us"]["put"]["count"].as_u64() > Some(0),
+        stats["latency_us"]["put"]["count"].as_u64() > Some(0),
         "inserts"
     );
-    let events = figures["events"].as_array().unwrap();
+    let events = stats["events"].as_array().unwrap();
     let names: Vec<_> = events
         .iter()
         .map(|event| event["name"].as_str().unwrap())
@@ -72,13 +72,13 @@ fn an_open_loop_keeps_its_rate_while_a_node_is_killed_and_new_records_come() {
 
 #[test]
 fn range_reads_and_increments_are_measured_and_verified() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     for workload in ["e", "counter", "patch"] {
         let load = "run --clients 8 --records 50 --warm-up 1s --duration 1s --verify --workload";
-        let (figures, _) = dev.figures(load, &[workload]);
-        assert!(figures["ops"].as_u64() > Some(0), "{figures}");
+        let (stats, _) = dev.bench_report(load, &[workload]);
+        assert!(stats["ops"].as_u64() > Some(0), "{stats}");
         assert_eq!(
-            (&figures["lost"], &figures["verified"]),
+            (&stats["lost"], &stats["verified"]),
             (&0.into(), &true.into())
         );
     }

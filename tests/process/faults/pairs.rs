@@ -7,15 +7,15 @@ mod disk;
 
 use std::{fs, thread, time::Duration};
 
-use quorate_harness::{Dev, output::printed, wait_until, words};
+use quorate_harness::{DevCluster, output::stdout_of, wait_until, words};
 use serde_json::{Value, json};
 
 use self::{
     data::{
         Availability::{Optional, Required},
-        Data,
+        Workload,
     },
-    disk::{Disk, Fault},
+    disk::{FaultyDisk, Fault},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ table! {
 }
 
 /// The node that is dead or rebuilding.
-const OTHER: u16 = 3;
+const DOWN_NODE: u16 = 3;
 
 fn run(fault: Fault, state: State, engine: &str) {
     let loses_store =
@@ -77,26 +77,26 @@ fn run(fault: Fault, state: State, engine: &str) {
     } else {
         3 + u16::from(state == State::NodeDead)
     };
-    let dev = Dev::with_engine(nodes, engine);
-    let mut data = Data::new(&dev);
+    let dev = DevCluster::with_engine(nodes, engine);
+    let mut data = Workload::new(&dev);
     data.write(0, Required);
     dev.wait_until_settled();
     dev.ok(&["compact"]);
     data.write(1, Required);
     let victims = 1..=1 + u16::from(state == State::SecondNode);
     let mut disks: Vec<_> = victims
-        .map(|number| Disk::prepare(&dev, number, fault))
+        .map(|number| FaultyDisk::prepare(&dev, number, fault))
         .collect();
     dev.wait_until_settled();
 
-    strike(&dev, &mut disks, fault, state);
+    inject_fault_in_state(&dev, &mut disks, fault, state);
     for disk in &disks {
         data.check_node(&dev, disk.number);
     }
     let availability = if has_one_victim { Required } else { Optional };
     data.write(2, availability);
     poll_status(&dev, "the nodes have met the fault", |status| {
-        let is_met = disks.iter().all(|disk| disk.has_met_fault(status));
+        let is_met = disks.iter().all(|disk| disk.has_hit_fault(status));
         if !is_met {
             // Only a compaction reads a block whose rows are all overwritten.
             dev.run(&words("scrub --timeout 3s"));
@@ -107,14 +107,14 @@ fn run(fault: Fault, state: State, engine: &str) {
     data.check(2, availability);
 
     if fault.is_exhaustion() {
-        disks.iter_mut().for_each(Disk::free_space);
+        disks.iter_mut().for_each(FaultyDisk::free_space);
     }
     poll_status(&dev, "the cluster has recovered", |status| {
         for disk in &mut disks {
             // fjall stops when a write or a compaction fails.
             if engine == "fjall"
                 && (fault.is_exhaustion() || fault == Fault::ReadError)
-                && !dev.runs(disk.number)
+                && !dev.is_running(disk.number)
             {
                 disk.start();
             }
@@ -135,13 +135,13 @@ fn run(fault: Fault, state: State, engine: &str) {
         )
     });
     assert!(
-        loses_store || !disks.iter().any(Disk::has_given_up_store),
+        loses_store || !disks.iter().any(FaultyDisk::has_abandoned_store),
         "a node has given up its store"
     );
     dev.ok(&words("ring wait"));
     dev.wait_until_settled();
     // This comes before the reads, whose read repair would complete an incomplete recovery.
-    dev.insist(&["verify"]);
+    dev.retry(&["verify"]);
     data.check(3, Required);
     data.write(3, Required);
     dev.ok(&["compact"]);
@@ -149,10 +149,10 @@ fn run(fault: Fault, state: State, engine: &str) {
 }
 
 /// Injects the fault, and puts the cluster into the state, so that the two overlap.
-fn strike(dev: &Dev, disks: &mut [Disk<'_>], fault: Fault, state: State) {
+fn inject_fault_in_state(dev: &DevCluster, disks: &mut [FaultyDisk<'_>], fault: Fault, state: State) {
     if state == State::Joining {
         dev.ok(&words("dev add"));
-        dev.insist(&words("ring stage join n4"));
+        dev.retry(&words("ring stage join n4"));
     }
     for disk in &mut *disks {
         if !fault.is_exhaustion() {
@@ -166,7 +166,7 @@ fn strike(dev: &Dev, disks: &mut [Disk<'_>], fault: Fault, state: State) {
         State::Joining => {
             let epoch = || {
                 wait_until("n2 responds", || {
-                    dev.through(2, &words("ring show")).json["epoch"].as_u64()
+                    dev.run_on(2, &words("ring show")).json["epoch"].as_u64()
                 })
             };
             let before = epoch();
@@ -175,21 +175,21 @@ fn strike(dev: &Dev, disks: &mut [Disk<'_>], fault: Fault, state: State) {
                 epoch() > before
             });
         }
-        State::NodeDead | State::NodeRebuilding => dev.node("kill", OTHER),
+        State::NodeDead | State::NodeRebuilding => dev.node("kill", DOWN_NODE),
     }
     if !fault.is_exhaustion() {
-        disks.iter_mut().for_each(Disk::start);
+        disks.iter_mut().for_each(FaultyDisk::start);
     }
     if state == State::NodeRebuilding {
-        fs::remove_dir_all(dev.path(&format!("node{OTHER}/data"))).unwrap();
+        fs::remove_dir_all(dev.path(&format!("node{DOWN_NODE}/data"))).unwrap();
         // The node may not become ready while the fault lasts.
-        dev.run(&["dev", "node", "start", &OTHER.to_string()]);
+        dev.run(&["dev", "node", "start", &DOWN_NODE.to_string()]);
     }
 }
 
 /// Polls slowly, because the commands would otherwise take the processor from the nodes.
 #[track_caller]
-fn poll_status(dev: &Dev, what: &str, mut is_done: impl FnMut(&Value) -> bool) {
+fn poll_status(dev: &DevCluster, what: &str, mut is_done: impl FnMut(&Value) -> bool) {
     wait_until(what, || {
         let status = dev.run(&words("cluster status")).json;
         if is_done(&status) {
@@ -201,7 +201,7 @@ fn poll_status(dev: &Dev, what: &str, mut is_done: impl FnMut(&Value) -> bool) {
 }
 
 /// Where two gaps overlap, the nodes cannot know that the third replica had received every write.
-fn accept_loss_if_advised(dev: &Dev, status: &Value) {
+fn accept_loss_if_advised(dev: &DevCluster, status: &Value) {
     for node in ["n1", "n2"] {
         if status.to_string().contains(&format!("accept-loss {node}")) {
             dev.run(&["accept-loss", node, "--yes"]);
@@ -209,10 +209,10 @@ fn accept_loss_if_advised(dev: &Dev, status: &Value) {
     }
 }
 
-fn remove_dead_node_if_advised(dev: &Dev, status: &Value) {
-    let remedy = format!("ring stage remove n{OTHER} --dead");
+fn remove_dead_node_if_advised(dev: &DevCluster, status: &Value) {
+    let remedy = format!("ring stage remove n{DOWN_NODE} --dead");
     if status["cluster"]["ring_state"] == "stable"
-        && printed(dev, "cluster status").contains(&remedy)
+        && stdout_of(dev, "cluster status").contains(&remedy)
         && dev.run(&words(&remedy)).exit == 0
     {
         try_commit(dev);
@@ -220,9 +220,9 @@ fn remove_dead_node_if_advised(dev: &Dev, status: &Value) {
 }
 
 /// Commits the staged change through the healthy n2. A commit that times out may still take effect.
-fn try_commit(dev: &Dev) {
-    if let Some(digest) = dev.through(2, &words("ring plan")).json["digest"].as_str() {
-        dev.through(2, &["ring", "commit", digest]);
+fn try_commit(dev: &DevCluster) {
+    if let Some(digest) = dev.run_on(2, &words("ring plan")).json["digest"].as_str() {
+        dev.run_on(2, &["ring", "commit", digest]);
     }
 }
 

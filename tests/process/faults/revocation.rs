@@ -3,11 +3,11 @@
 use std::fs;
 
 use quorate_client::{Client, ErrorCode};
-use quorate_harness::{Dev, WAIT_MAX, signal, wait_until, words};
+use quorate_harness::{DevCluster, WAIT_MAX, signal, wait_until, words};
 
 #[tokio::test]
 async fn a_revoked_certificate_loses_its_connections_also_after_a_renewal() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&words(
         "tls client --ca quorate-dev/ca --role write --name app --scoped --out quorate-dev/app",
     ));
@@ -60,20 +60,20 @@ async fn a_revoked_certificate_loses_its_connections_also_after_a_renewal() {
     });
     wait_until("the status gives the reason", || {
         let line = format!("status --pin --node {}", dev.address(1));
-        let said = dev.plain(&words(&line)).output().unwrap().stdout;
-        String::from_utf8_lossy(&said)
+        let printed = dev.text_command(&words(&line)).output().unwrap().stdout;
+        String::from_utf8_lossy(&printed)
             .lines()
             .any(|line| line.contains("connect to n3") && line.contains("expired"))
     });
 
     // Without a majority, the error has the id for `revoked_tokens`.
     dev.node("kill", 2);
-    let failed = dev.through(
+    let failed = dev.run_on(
         1,
         &words("access revoke --cert quorate-dev/client/client.pem --yes --timeout 2s"),
     );
-    let said = failed.json.to_string();
-    let (before, _) = said.split_once("\\\" to revoked_tokens").expect(&said);
+    let printed = failed.json.to_string();
+    let (before, _) = printed.split_once("\\\" to revoked_tokens").expect(&printed);
     let id = before.rsplit('"').next().unwrap();
     let file = dev.path("node1/node.toml");
     let text = fs::read_to_string(&file).unwrap();
@@ -82,5 +82,5 @@ async fn a_revoked_certificate_loses_its_connections_also_after_a_renewal() {
     wait_until("the file is accepted", || {
         dev.log(1).contains("were reloaded")
     });
-    assert_eq!(dev.through(1, &words("bucket list")).exit, 7);
+    assert_eq!(dev.run_on(1, &words("bucket list")).exit, 7);
 }

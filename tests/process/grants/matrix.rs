@@ -7,26 +7,26 @@ use std::collections::BTreeSet;
 
 use quorate_client::tls::{Alpn, Credentials};
 use quorate_harness::{
-    Dev,
+    DevCluster,
     embedded::FrameClient,
     http::HttpClient,
-    redis::{Redis, begins},
+    redis::{RedisClient, has_prefix},
     words,
 };
 use quorate_wire::{
     AccessChange, AccessRequest, BucketChange, BucketOptions, BucketRequest, ErrorCode,
-    ExplainRequest, FeedRequest, GetRequest, KeysRequest, MaintenanceRequest, QueryRequest, Range,
-    Request, Response, RingRequest, Source, StagedChange, Subject, Timed, WaitRequest, Watched,
+    ExplainRequest, FeedRequest, GetRequest, KeysRequest, MaintenanceRequest, QueryRequest, QueryRange,
+    Request, Response, RingRequest, QuerySource, StagedChange, Subject, WithTimeout, WaitRequest, WatchedRead,
     WriteRequest,
 };
 
-use self::Need::{Admin, Login, Nothing, Read, ReadAll, Write, WriteAll};
+use self::Permission::{Admin, Login, Public, Read, ReadAll, Write, WriteAll};
 use super::{connect, token};
 
 /// What a request needs. `Read` and `Write` are about the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Need {
-    Nothing,
+enum Permission {
+    Public,
     Login,
     Read,
     Write,
@@ -36,54 +36,54 @@ enum Need {
 }
 
 /// Each user's name, role, grant, and what it may do.
-const USERS: [(&str, &str, &str, &[Need]); 9] = [
+const USERS: [(&str, &str, &str, &[Permission]); 9] = [
     (
         "root",
         "admin",
         "",
-        &[Nothing, Login, Read, Write, ReadAll, WriteAll, Admin],
+        &[Public, Login, Read, Write, ReadAll, WriteAll, Admin],
     ),
     (
         "writer",
         "write",
         "--read other",
-        &[Nothing, Login, Read, Write, ReadAll, WriteAll],
+        &[Public, Login, Read, Write, ReadAll, WriteAll],
     ),
     (
         "reader",
         "read",
         "--write *",
-        &[Nothing, Login, Read, ReadAll],
+        &[Public, Login, Read, ReadAll],
     ),
     (
         "owner",
         "write --scoped",
         "--write red*",
-        &[Nothing, Login, Read, Write],
+        &[Public, Login, Read, Write],
     ),
     (
         "guest",
         "write --scoped",
         "--read redis --write other",
-        &[Nothing, Login, Read],
+        &[Public, Login, Read],
     ),
     (
         "viewer",
         "read --scoped",
         "--write *",
-        &[Nothing, Login, Read],
+        &[Public, Login, Read],
     ),
     (
         "neighbour",
         "write --scoped",
         "--write red redis-* REDIS",
-        &[Nothing, Login],
+        &[Public, Login],
     ),
-    ("newcomer", "write --scoped", "", &[Nothing, Login]),
-    ("revoked", "admin", "", &[Nothing]),
+    ("newcomer", "write --scoped", "", &[Public, Login]),
+    ("revoked", "admin", "", &[Public]),
 ];
 
-const MS: u32 = 30_000;
+const TIMEOUT_MS: u32 = 30_000;
 
 /// Makes the rows for one type of request. The compiler refuses them unless they cover all variants.
 macro_rules! rows {
@@ -98,22 +98,22 @@ macro_rules! rows {
     }};
 }
 
-fn timed<T>(
-    rows: Vec<(Need, T)>,
-    wrap: fn(Timed<T>) -> Request,
-) -> impl Iterator<Item = (Need, Request)> {
-    rows.into_iter().map(move |(need, action)| {
+fn with_timeout<T>(
+    rows: Vec<(Permission, T)>,
+    wrap: fn(WithTimeout<T>) -> Request,
+) -> impl Iterator<Item = (Permission, Request)> {
+    rows.into_iter().map(move |(required, action)| {
         (
-            need,
-            wrap(Timed {
+            required,
+            wrap(WithTimeout {
                 action,
-                timeout_ms: MS,
+                timeout_ms: TIMEOUT_MS,
             }),
         )
     })
 }
 
-fn operator_rows() -> [Vec<(Need, Request)>; 4] {
+fn admin_request_rows() -> [Vec<(Permission, Request)>; 4] {
     use MaintenanceRequest::{
         Compact, Discard, Drain, Hints, Quarantine, Repair, Scrub, Slow, Top, TransferShare, Verify,
     };
@@ -122,7 +122,7 @@ fn operator_rows() -> [Vec<(Need, Request)>; 4] {
     let bucket = rows! { BucketRequest:
         BucketRequest::List => [(Login, BucketRequest::List)],
         BucketRequest::Show { .. } => [(Read, BucketRequest::Show { name: name() })],
-        BucketRequest::Change { .. } => [(Admin, BucketChange::Create(BucketOptions::default()).of(name()))],
+        BucketRequest::Change { .. } => [(Admin, BucketChange::Create(BucketOptions::default()).for_bucket(name()))],
     };
     let ring = rows! { RingRequest:
         RingRequest::Stage(_) => [(Admin, RingRequest::Stage(StagedChange::Leave { node: name() }))],
@@ -162,14 +162,14 @@ fn operator_rows() -> [Vec<(Need, Request)>; 4] {
         AccessRequest::Change(_) => [(Admin, AccessRequest::Change(reinstate))],
     };
     [
-        timed(bucket, Request::Bucket).collect(),
-        timed(ring, Request::RingChange).collect(),
-        timed(maintenance, Request::Maintenance).collect(),
-        timed(access, Request::Access).collect(),
+        with_timeout(bucket, Request::Bucket).collect(),
+        with_timeout(ring, Request::RingChange).collect(),
+        with_timeout(maintenance, Request::Maintenance).collect(),
+        with_timeout(access, Request::Access).collect(),
     ]
 }
 
-fn quic_rows() -> Vec<(Need, Request)> {
+fn quic_rows() -> Vec<(Permission, Request)> {
     let name = || "redis".to_owned();
     let get = GetRequest {
         bucket: name(),
@@ -194,21 +194,21 @@ fn quic_rows() -> Vec<(Need, Request)> {
     let query = |source| QueryRequest {
         bucket: name(),
         source,
-        range: Range::default(),
+        range: QueryRange::default(),
         reverse: false,
         cursor: "".into(),
         limit: 1,
         r: None,
-        timeout_ms: MS,
+        timeout_ms: TIMEOUT_MS,
     };
-    let items = query(Source::Items("k".into()));
-    let index = query(Source::Index(name()));
+    let items = query(QuerySource::Items("k".into()));
+    let index = query(QuerySource::Index(name()));
     let waits = [
-        Watched::Key {
+        WatchedRead::Key {
             get: get.clone(),
             unless: None,
         },
-        Watched::Items {
+        WatchedRead::Items {
             query: items.clone(),
             unless: 0,
         },
@@ -217,10 +217,10 @@ fn quic_rows() -> Vec<(Need, Request)> {
         Request::Wait(Box::new(WaitRequest {
             watched,
             wait_ms: 0,
-            timeout_ms: MS,
+            timeout_ms: TIMEOUT_MS,
         }))
     };
-    let [bucket, ring, maintenance, access] = operator_rows();
+    let [bucket, ring, maintenance, access] = admin_request_rows();
     rows! { Request:
         Request::Get(_) => [(Read, Request::Get(get))],
         Request::Put(_) => [(Write, Request::Put(write.clone()))],
@@ -241,15 +241,15 @@ fn quic_rows() -> Vec<(Need, Request)> {
     }
 }
 
-const ROUTER: &str = include_str!("../../../node/server/src/http.rs");
+const ROUTER_SOURCE: &str = include_str!("../../../node/server/src/http.rs");
 
 /// Each route of the router, its methods, and the text that stands for its parameters.
-const HTTP_ROWS: &[(Need, &str, &str, &str)] = &[
-    (Nothing, "/health/live", "GET", ""),
-    (Nothing, "/health/ready", "GET", ""),
-    (Nothing, "/health/quorum", "GET", ""),
-    (Nothing, "/metrics", "GET", ""),
-    (Nothing, "/openapi.json", "GET", ""),
+const HTTP_ROWS: &[(Permission, &str, &str, &str)] = &[
+    (Public, "/health/live", "GET", ""),
+    (Public, "/health/ready", "GET", ""),
+    (Public, "/health/quorum", "GET", ""),
+    (Public, "/metrics", "GET", ""),
+    (Public, "/openapi.json", "GET", ""),
     (Login, "/v1/status", "GET", ""),
     (Login, "/v1/nodes", "GET", ""),
     (Login, "/v1/ring", "GET", ""),
@@ -283,8 +283,8 @@ const HTTP_ROWS: &[(Need, &str, &str, &str)] = &[
     (Read, "/v1/explain/{*path}", "GET", "redis/k"),
 ];
 
-const REDIS_ROWS: [(Need, &str); 6] = [
-    (Nothing, "auth quit reset"),
+const REDIS_ROWS: [(Permission, &str); 6] = [
+    (Public, "auth quit reset"),
     (
         Login,
         "asking client cluster command config discard echo exec function hello info multi ping \
@@ -320,7 +320,7 @@ fn path(route: &str, parameters: &str) -> String {
 }
 
 fn check_all_routes_have_rows(admin: &HttpClient) {
-    let routes = ROUTER
+    let routes = ROUTER_SOURCE
         .split(".route(")
         .skip(1)
         .map(|call| call.split('"').nth(1).unwrap());
@@ -333,25 +333,25 @@ fn check_all_routes_have_rows(admin: &HttpClient) {
                 .iter()
                 .any(|row| row.1 == *route && row.2.contains(method));
             assert!(
-                has_row || super::status(admin, method, &path(route, parameters), 0) == 405,
+                has_row || super::http_status(admin, method, &path(route, parameters), 0) == 405,
                 "{method} {route} has no row"
             );
         }
     }
 }
 
-fn check_http(client: &HttpClient, user: &str, rights: &[Need]) {
+fn check_http(client: &HttpClient, user: &str, rights: &[Permission]) {
     let refusal = if rights.contains(&Login) { 403 } else { 401 };
-    for (need, route, methods, parameters) in HTTP_ROWS {
+    for (required, route, methods, parameters) in HTTP_ROWS {
         for method in words(methods) {
-            let is_allowed = rights.contains(need);
+            let is_allowed = rights.contains(required);
             // This body never arrives, so a refusal must come without it.
             let length = if !is_allowed && method.starts_with('P') {
                 100_000
             } else {
                 0
             };
-            let status = super::status(client, method, &path(route, parameters), length);
+            let status = super::http_status(client, method, &path(route, parameters), length);
             let refused = matches!(status, 401 | 403).then_some(status);
             assert_eq!(
                 refused,
@@ -361,15 +361,15 @@ fn check_http(client: &HttpClient, user: &str, rights: &[Need]) {
         }
     }
     if rights.contains(&Login) {
-        for (need, op) in [(Read, "get"), (Write, "put"), (Write, "delete")] {
+        for (required, op) in [(Read, "get"), (Write, "put"), (Write, "delete")] {
             let mut operation = serde_json::json!({ "op": op, "bucket": "redis", "key": "k" });
             if op == "put" {
                 operation["value"] = "v".into();
             }
-            let result = client.in_batch(&operation);
+            let result = client.send_in_batch(&operation);
             assert_eq!(
                 result["status"] != 403,
-                rights.contains(&need),
+                rights.contains(&required),
                 "{user}: {op}: {result}"
             );
         }
@@ -377,19 +377,19 @@ fn check_http(client: &HttpClient, user: &str, rights: &[Need]) {
 }
 
 /// Returns each command that the node knows, with the fewest arguments.
-fn redis_rows(admin: &mut Redis) -> Vec<(Need, String)> {
+fn redis_rows(admin: &mut RedisClient) -> Vec<(Permission, String)> {
     let row = |command: &serde_json::Value| {
         let name = command[0].as_str().unwrap();
         let count = usize::try_from(command[1].as_i64().unwrap().abs()).unwrap();
         let row = REDIS_ROWS
             .iter()
             .find(|(_, names)| words(names).contains(&name));
-        let (need, _) = row.unwrap_or_else(|| panic!("{name} has no row"));
+        let (required, _) = row.unwrap_or_else(|| panic!("{name} has no row"));
         let arguments = ["redis", "a", "b", "c", "d"][..count - 1].join(" ");
-        (*need, format!("{name} {arguments}").trim_end().to_owned())
+        (*required, format!("{name} {arguments}").trim_end().to_owned())
     };
     admin
-        .ask("COMMAND")
+        .call("COMMAND")
         .as_array()
         .unwrap()
         .iter()
@@ -397,36 +397,36 @@ fn redis_rows(admin: &mut Redis) -> Vec<(Need, String)> {
         .collect()
 }
 
-fn check_redis(dev: &Dev, token: &str, user: &str, rights: &[Need], rows: &[(Need, String)]) {
+fn check_redis(dev: &DevCluster, token: &str, user: &str, rights: &[Permission], rows: &[(Permission, String)]) {
     let refusal = if rights.contains(&Login) {
         format!("-NOPERM User {user} ")
     } else {
         "-NOAUTH".to_owned()
     };
     let admin = dev.token();
-    for (need, command) in rows {
+    for (required, command) in rows {
         // Nothing of the connection's earlier user may stay.
         let mut redis = connect(dev, &admin);
-        redis.ask("RESET");
-        redis.ask(&format!("AUTH {token}"));
-        let reply = redis.ask(command);
-        let is_right = if rights.contains(need) {
-            !begins(&reply, "-NOPERM") && !begins(&reply, "-NOAUTH")
+        redis.call("RESET");
+        redis.call(&format!("AUTH {token}"));
+        let reply = redis.call(command);
+        let is_right = if rights.contains(required) {
+            !has_prefix(&reply, "-NOPERM") && !has_prefix(&reply, "-NOAUTH")
         } else {
-            begins(&reply, &refusal)
+            has_prefix(&reply, &refusal)
         };
         assert!(is_right, "{user}: {command}: {reply}");
     }
 }
 
-async fn check_quic(dev: &Dev, user: &str, rights: &[Need]) {
+async fn check_quic(dev: &DevCluster, user: &str, rights: &[Permission]) {
     let [ca, certificate, key] =
         ["ca.pem", "client.pem", "client.key"].map(|file| dev.dir.path().join(user).join(file));
     let credentials = Credentials::load(&ca, &certificate, &key).unwrap();
     let mut client = FrameClient::try_connect(dev.ports.quic(1), &credentials, Alpn::Client).await;
-    for (need, request) in quic_rows() {
+    for (required, request) in quic_rows() {
         let answer = match &mut client {
-            Ok(client) => client.try_ask(&request).await.ok(),
+            Ok(client) => client.try_call(&request).await.ok(),
             Err(_) => None,
         };
         let is_allowed = match &answer {
@@ -438,7 +438,7 @@ async fn check_quic(dev: &Dev, user: &str, rights: &[Need]) {
         };
         assert_eq!(
             is_allowed,
-            rights.contains(&need),
+            rights.contains(&required),
             "{user}: {request:?}: {answer:?}"
         );
     }
@@ -446,11 +446,11 @@ async fn check_quic(dev: &Dev, user: &str, rights: &[Need]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_credential_may_send_exactly_its_requests() {
-    let dev = Dev::of(1);
-    let admin = HttpClient::of(&dev, 1);
-    let commands = redis_rows(&mut Redis::ready(&dev, 1));
+    let dev = DevCluster::with_nodes(1);
+    let admin = HttpClient::new(&dev, 1);
+    let commands = redis_rows(&mut RedisClient::open_ready(&dev, 1));
     check_all_routes_have_rows(&admin);
-    check_http(&admin.without_token(), "nobody", &[Nothing]);
+    check_http(&admin.without_token(), "nobody", &[Public]);
     dev.ok(&words("access revoke revoked"));
     for (user, role, grant, rights) in USERS {
         if !grant.is_empty() {
@@ -474,6 +474,6 @@ fn page(write: &WriteRequest, restore: Option<Box<quorate_wire::Restore>>) -> Re
             restore,
             ..write.clone()
         }],
-        timeout_ms: MS,
+        timeout_ms: TIMEOUT_MS,
     })
 }

@@ -12,9 +12,9 @@ pub struct Case {
     /// The first line of the case.
     pub title: String,
     /// The sentences of the documents that the case proves.
-    pub quotes: Vec<String>,
+    pub doc_quotes: Vec<String>,
     /// The library in which the case cannot be written.
-    pub except: Option<String>,
+    pub skipped_library: Option<String>,
     /// Each step with its line number.
     pub steps: Vec<(usize, String)>,
 }
@@ -36,8 +36,8 @@ pub fn all() -> Vec<Case> {
         };
         let case = cases.last_mut().unwrap();
         match line.split_once(' ') {
-            Some((">", quote)) => case.quotes.push(quote.to_owned()),
-            Some(("except", library)) => case.except = Some(library.to_owned()),
+            Some((">", quote)) => case.doc_quotes.push(quote.to_owned()),
+            Some(("except", library)) => case.skipped_library = Some(library.to_owned()),
             _ => case.steps.push((number, line.to_owned())),
         }
     }
@@ -46,69 +46,69 @@ pub fn all() -> Vec<Case> {
 
 /// One side of a step: the arguments of a call, or the answer that it must have.
 #[derive(Clone, Default)]
-pub struct Terms {
+pub struct StepArgs {
     /// The words without a name.
-    pub words: Vec<Value>,
+    pub positional: Vec<Value>,
     /// The words of the form `name=value`.
     pub options: Map<String, Value>,
     /// The parts behind each `|`.
-    pub entries: Vec<Self>,
+    pub batch_entries: Vec<Self>,
 }
 
-impl Terms {
+impl StepArgs {
     /// Parses one side of a step.
     pub fn parse(text: &str) -> Self {
         let value =
             |word: &str| serde_json::from_str::<Value>(word).unwrap_or_else(|_| json!(word));
-        let mut terms = Self::default();
+        let mut args = Self::default();
         let mut parts = text.split('|');
         for word in parts.next().unwrap().split_whitespace() {
             if let Some((name, word)) = word.split_once('=') {
-                terms.options.insert(name.to_owned(), value(word));
+                args.options.insert(name.to_owned(), value(word));
             } else {
-                terms.words.push(value(word));
+                args.positional.push(value(word));
             }
         }
         for part in parts {
             let (times, entry) = part.trim().split_once(" times ").unwrap_or(("1", part));
             for number in 0..times.parse::<usize>().unwrap() {
-                terms
-                    .entries
+                args
+                    .batch_entries
                     .push(Self::parse(&entry.replace('%', &number.to_string())));
             }
         }
-        terms
+        args
     }
 
     /// Returns the form that the drivers for Python and JavaScript read.
     pub fn to_json(&self) -> Value {
-        let entries: Vec<Value> = self.entries.iter().map(Self::to_json).collect();
-        json!({ "words": self.words, "options": self.options, "entries": entries })
+        let batch_entries: Vec<Value> = self.batch_entries.iter().map(Self::to_json).collect();
+        json!({ "words": self.positional, "options": self.options, "entries": batch_entries })
     }
 
     /// Returns true if these terms describe `answer`.
-    pub fn describe(&self, answer: &Value) -> bool {
+    pub fn matches(&self, answer: &Value) -> bool {
         let outcome = answer["error"].as_str().unwrap_or("ok");
-        let entries = answer["entries"].as_array().map_or(&[][..], Vec::as_slice);
-        outcome == self.words.first().and_then(Value::as_str).unwrap_or("ok")
+        let batch_entries = answer["entries"].as_array().map_or(&[][..], Vec::as_slice);
+        outcome == self.positional.first().and_then(Value::as_str).unwrap_or("ok")
             && (answer["maybe_applied"] == true) == (outcome == "unknown_outcome")
             && self
                 .options
                 .iter()
-                .all(|(name, wanted)| answer.get(name).is_some_and(|found| fits(wanted, found)))
-            && self.entries.len() == entries.len()
+                .all(|(name, expected)| answer.get(name).is_some_and(|actual| value_matches(expected, actual)))
+            && self.batch_entries.len() == batch_entries.len()
             && self
-                .entries
+                .batch_entries
                 .iter()
-                .zip(entries)
-                .all(|(terms, entry)| terms.describe(entry))
+                .zip(batch_entries)
+                .all(|(args, entry)| args.matches(entry))
     }
 }
 
-fn fits(wanted: &Value, found: &Value) -> bool {
-    let Some((low, high)) = wanted.as_str().and_then(|text| text.split_once("..")) else {
-        return wanted == found;
+fn value_matches(expected: &Value, actual: &Value) -> bool {
+    let Some((low, high)) = expected.as_str().and_then(|text| text.split_once("..")) else {
+        return expected == actual;
     };
     let range = low.parse::<u64>().map_or(0, |low| low + 1)..high.parse().unwrap_or(u64::MAX);
-    found.as_u64().is_some_and(|number| range.contains(&number))
+    actual.as_u64().is_some_and(|number| range.contains(&number))
 }

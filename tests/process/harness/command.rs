@@ -13,14 +13,14 @@ use crate::programs::quorate;
 
 /// The result of a command.
 #[derive(Debug)]
-pub struct Ended {
+pub struct CliResult {
     /// The exit code, or -1 if a signal ended the command.
     pub exit: i32,
     /// The standard output as JSON, or as a string if it is not one JSON value.
     pub json: Value,
 }
 
-impl Ended {
+impl CliResult {
     /// Returns the error code, or `"none"`.
     pub fn code(&self) -> &str {
         self.json["error"]["code"].as_str().unwrap_or("none")
@@ -55,9 +55,9 @@ impl Ended {
 }
 
 /// Parses the output of a command.
-pub fn ended(output: &Output) -> Ended {
+pub fn parse_output(output: &Output) -> CliResult {
     let text = String::from_utf8_lossy(&output.stdout);
-    Ended {
+    CliResult {
         exit: output.status.code().unwrap_or(-1),
         json: serde_json::from_str(&text).unwrap_or_else(|_| Value::String(text.into_owned())),
     }
@@ -69,7 +69,7 @@ pub fn words(line: &str) -> Vec<&str> {
 }
 
 /// Returns a command that runs in `dir`, and does not see the options, profile or state of the user.
-pub(crate) fn isolated(program: impl AsRef<Path>, dir: &Path) -> Command {
+pub(crate) fn isolated_command(program: impl AsRef<Path>, dir: &Path) -> Command {
     let mut command = Command::new(program.as_ref());
     command
         .current_dir(dir)
@@ -83,23 +83,23 @@ pub(crate) fn isolated(program: impl AsRef<Path>, dir: &Path) -> Command {
 
 /// Returns a `quorate` command that runs in `dir`.
 pub fn quorate_in(dir: &Path) -> Command {
-    isolated(quorate(), dir)
+    isolated_command(quorate(), dir)
 }
 
 /// Runs `quorate` in `dir`, with JSON output.
-pub fn run_in(dir: &Path, args: &[&str]) -> Ended {
+pub fn run_in(dir: &Path, args: &[&str]) -> CliResult {
     let output = quorate_in(dir)
         .args(["--output", "json"])
         .args(args)
         .output();
-    ended(&output.unwrap())
+    parse_output(&output.unwrap())
 }
 
 /// Returns a command that runs a line of Bash in `dir`, with `quorate` on its `PATH`.
 pub fn bash(dir: &Path, line: &str) -> Command {
     let programs = quorate().parent().unwrap().display();
     let path = format!("{programs}:{}", std::env::var("PATH").unwrap());
-    let mut command = isolated("bash", dir);
+    let mut command = isolated_command("bash", dir);
     command.args(["-c", line]).env("PATH", path);
     command
 }
@@ -122,13 +122,13 @@ pub fn copy_dir(from: &Path, to: &Path) {
 }
 
 /// Returns the files below `dir` that contain `text`.
-pub fn files_with(dir: &Path, text: &str) -> Vec<PathBuf> {
+pub fn files_containing(dir: &Path, text: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     // A compaction may remove a file at any time.
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         if path.is_dir() {
-            found.extend(files_with(&path, text));
+            found.extend(files_containing(&path, text));
         } else if String::from_utf8_lossy(&fs::read(&path).unwrap_or_default()).contains(text) {
             found.push(path);
         }
@@ -139,12 +139,12 @@ pub fn files_with(dir: &Path, text: &str) -> Vec<PathBuf> {
 /// A running program that reads lines and prints lines of JSON, such as `quorate shell`. Dropping it
 /// closes its pipes, which ends the program.
 #[derive(Debug)]
-pub struct Dialogue {
+pub struct JsonRepl {
     child: Child,
     answers: BufReader<ChildStdout>,
 }
 
-impl Dialogue {
+impl JsonRepl {
     /// Starts the program.
     pub fn start(command: &mut Command) -> Self {
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -159,7 +159,7 @@ impl Dialogue {
     }
 
     /// Sends a line.
-    pub fn say(&mut self, line: &str) {
+    pub fn send_line(&mut self, line: &str) {
         writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
     }
 
@@ -171,18 +171,18 @@ impl Dialogue {
     }
 
     /// Sends a line, and reads its answer.
-    pub fn ask(&mut self, line: &str) -> Value {
-        self.say(line);
+    pub fn call(&mut self, line: &str) -> Value {
+        self.send_line(line);
         self.answer()
     }
 
     /// Closes the program's input, waits for its end, and returns its exit code.
-    pub fn end(mut self) -> Option<i32> {
+    pub fn wait_for_exit(mut self) -> Option<i32> {
         self.child.wait().unwrap().code()
     }
 
     /// Closes the program's output, waits for its end, and returns its exit code.
-    pub fn stop_reading(mut self) -> Option<i32> {
+    pub fn close_stdout(mut self) -> Option<i32> {
         drop(self.answers);
         self.child.wait().unwrap().code()
     }

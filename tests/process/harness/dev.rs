@@ -15,7 +15,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::{
-    command::{Ended, ended, isolated, quorate_in, words},
+    command::{CliResult, parse_output, isolated_command, quorate_in, words},
     http::HttpClient,
     ports::Ports,
     programs::quorate_bench,
@@ -28,7 +28,7 @@ use crate::{
 /// Dropping it stops the nodes, unless they are [shared](Self::shared). If the test has failed, the ends of
 /// their logs are printed.
 #[derive(Debug)]
-pub struct Dev {
+pub struct DevCluster {
     /// The working directory of all commands. The cluster is in its subdirectory `quorate-dev`.
     pub dir: TempDir,
     /// The ports of the nodes.
@@ -39,15 +39,15 @@ pub struct Dev {
 }
 
 /// Starting, stopping and inspecting nodes.
-impl Dev {
+impl DevCluster {
     /// Returns the cluster of three nodes that all tests without faults share, with a new working directory.
     ///
     /// Other tests run at the same time. So create buckets with names that no other test uses, and leave the
     /// bucket `default`, the nodes and the ring alone.
     pub fn shared() -> Self {
         // A static is never dropped, so the watchdog removes this cluster.
-        static CLUSTER: LazyLock<Dev> = LazyLock::new(|| {
-            let cluster = Dev::start();
+        static CLUSTER: LazyLock<DevCluster> = LazyLock::new(|| {
+            let cluster = DevCluster::start();
             cluster.wait_until_settled();
             cluster
         });
@@ -61,7 +61,7 @@ impl Dev {
     }
 
     /// Returns the [shared](Self::shared) cluster, with a new bucket that has the default settings.
-    pub fn shared_with(bucket: &str) -> Self {
+    pub fn shared_with_bucket(bucket: &str) -> Self {
         let dev = Self::shared();
         dev.ok(&["bucket", "create", bucket]);
         dev
@@ -69,11 +69,11 @@ impl Dev {
 
     /// Starts three nodes, and waits until they are ready.
     pub fn start() -> Self {
-        Self::of(3)
+        Self::with_nodes(3)
     }
 
     /// Starts that many nodes, and waits until they are ready.
-    pub fn of(nodes: u16) -> Self {
+    pub fn with_nodes(nodes: u16) -> Self {
         Self::with_options(nodes, &[])
     }
 
@@ -83,16 +83,16 @@ impl Dev {
     }
 
     fn with_options(nodes: u16, options: &[&str]) -> Self {
-        let dev = Self::idle();
-        let mut up = dev.launch(&["--detach", "--nodes", &nodes.to_string()]);
+        let dev = Self::unstarted();
+        let mut up = dev.dev_command(&["--detach", "--nodes", &nodes.to_string()]);
         up.args(options)
-            .stdin(dev.watchdog.as_ref().unwrap().delay());
+            .stdin(dev.watchdog.as_ref().unwrap().keep_alive_stdin());
         let output = up.output().unwrap();
         assert!(output.status.success(), "the cluster starts: {output:?}");
         // On a loaded machine, a node may report that it is ready before it has heard from the others.
         for number in 1..=nodes {
             wait_until("the nodes have formed a cluster", || {
-                let status = HttpClient::of(&dev, number).get("/v1/status", &[]).json();
+                let status = HttpClient::new(&dev, number).get("/v1/status", &[]).json();
                 let mut rows = status["nodes"].as_array().into_iter().flatten();
                 let is_formed = status["cluster"]["epoch"].as_u64() >= Some(2)
                     && rows.all(|row| row["state"] == "up");
@@ -103,7 +103,7 @@ impl Dev {
     }
 
     /// Reserves a directory and ports, but starts nothing.
-    pub fn idle() -> Self {
+    pub fn unstarted() -> Self {
         let dir = tempfile::tempdir().unwrap();
         Self {
             watchdog: Some(Watchdog::start(dir.path())),
@@ -113,10 +113,10 @@ impl Dev {
     }
 
     /// Returns the command `quorate dev` with this cluster's ports and these further arguments.
-    pub fn launch(&self, args: &[&str]) -> Command {
+    pub fn dev_command(&self, args: &[&str]) -> Command {
         let quic = self.ports.quic(1).port();
         let http = self.ports.http(1).port();
-        let mut command = self.plain(&words(&format!(
+        let mut command = self.text_command(&words(&format!(
             "dev --base-port {quic} --base-http {http}"
         )));
         command.args(args);
@@ -124,10 +124,10 @@ impl Dev {
     }
 
     /// Starts the nodes in the background, whether or not they have run before.
-    pub fn up(&self) -> Ended {
-        ended(
+    pub fn start_nodes(&self) -> CliResult {
+        parse_output(
             &self
-                .launch(&["--detach", "--output", "json"])
+                .dev_command(&["--detach", "--output", "json"])
                 .output()
                 .unwrap(),
         )
@@ -139,7 +139,7 @@ impl Dev {
     }
 
     /// Changes or removes a text setting at the top level of a node's `node.toml`.
-    pub fn set(&self, number: u16, key: &str, value: Option<&str>) {
+    pub fn set_config(&self, number: u16, key: &str, value: Option<&str>) {
         let path = self.path(&format!("node{number}/node.toml"));
         let old = fs::read_to_string(&path).unwrap();
         let start = format!("{key} = ");
@@ -191,21 +191,21 @@ impl Dev {
     }
 
     /// Returns whether the process of a node runs.
-    pub fn runs(&self, number: u16) -> bool {
+    pub fn is_running(&self, number: u16) -> bool {
         self.pid(number).is_some()
     }
 
     /// Returns the resident memory of a node, in bytes.
     pub fn memory(&self, number: u16) -> usize {
-        self.status_bytes(number, "VmRSS:")
+        self.proc_status_bytes(number, "VmRSS:")
     }
 
     /// Returns the most resident memory that a node has had since its start, in bytes.
     pub fn peak_memory(&self, number: u16) -> usize {
-        self.status_bytes(number, "VmHWM:")
+        self.proc_status_bytes(number, "VmHWM:")
     }
 
-    fn status_bytes(&self, number: u16, label: &str) -> usize {
+    fn proc_status_bytes(&self, number: u16, label: &str) -> usize {
         let status = self.proc_file(number, "status");
         let line = status.lines().find_map(|line| line.strip_prefix(label));
         let kib = line.unwrap().trim().strip_suffix(" kB").unwrap();
@@ -219,9 +219,9 @@ impl Dev {
 }
 
 /// Commands of `quorate`.
-impl Dev {
+impl DevCluster {
     /// Returns a command with text output, as a person would type it.
-    pub fn plain(&self, args: &[&str]) -> Command {
+    pub fn text_command(&self, args: &[&str]) -> Command {
         assert!(
             self.watchdog.is_some() || !args.contains(&"dev"),
             "a test with faults needs its own cluster"
@@ -233,7 +233,7 @@ impl Dev {
 
     /// Returns a command with JSON output.
     pub fn command(&self, args: &[&str]) -> Command {
-        self.plain(&[&["--output", "json"], args].concat())
+        self.text_command(&[&["--output", "json"], args].concat())
     }
 
     /// Runs a command with JSON output, and returns its raw output.
@@ -242,7 +242,7 @@ impl Dev {
     }
 
     /// Runs a command with JSON output and `input` on its stdin, and returns its raw output.
-    pub fn feed(&self, args: &[&str], input: &[u8]) -> Output {
+    pub fn run_with_stdin(&self, args: &[&str], input: &[u8]) -> Output {
         let mut command = self.command(args);
         command
             .stdin(Stdio::piped())
@@ -254,46 +254,46 @@ impl Dev {
     }
 
     /// Runs a command that answers with one line of JSON.
-    pub fn run(&self, args: &[&str]) -> Ended {
-        ended(&self.output(args))
+    pub fn run(&self, args: &[&str]) -> CliResult {
+        parse_output(&self.output(args))
     }
 
     /// Runs a command that sends all its requests to node `number`, and parses its JSON answer.
-    pub fn through(&self, number: u16, args: &[&str]) -> Ended {
+    pub fn run_on(&self, number: u16, args: &[&str]) -> CliResult {
         self.run(&[&["--pin", "--node", &self.address(number)], args].concat())
     }
 
     /// Runs a command that must succeed. Its default timeout is [`WAIT_MAX`], so that the result does not
     /// depend on the speed of the machine.
     #[track_caller]
-    pub fn ok(&self, args: &[&str]) -> Ended {
+    pub fn ok(&self, args: &[&str]) -> CliResult {
         let mut command = self.command(args);
         command.env("QUORATE_TIMEOUT", format!("{}s", WAIT_MAX.as_secs()));
-        let ended = ended(&command.output().unwrap());
-        assert_eq!(ended.exit, 0, "{args:?}: {}", ended.json);
-        ended
+        let result = parse_output(&command.output().unwrap());
+        assert_eq!(result.exit, 0, "{args:?}: {}", result.json);
+        result
     }
 
     /// Runs a command that must fail with this exit code and error code, and with a message.
     #[track_caller]
-    pub fn refused(&self, exit: i32, code: &str, args: &[&str]) -> Ended {
-        let ended = self.run(args);
-        let json = &ended.json;
-        assert_eq!((ended.exit, ended.code()), (exit, code), "{args:?}: {json}");
+    pub fn refused(&self, exit: i32, code: &str, args: &[&str]) -> CliResult {
+        let result = self.run(args);
+        let json = &result.json;
+        assert_eq!((result.exit, result.code()), (exit, code), "{args:?}: {json}");
         let message = json["error"]["message"].as_str();
         assert!(message.is_some_and(|text| text.len() > 10), "{json}");
-        ended
+        result
     }
 
     /// Repeats a command until it succeeds, and returns its answer.
     #[track_caller]
-    pub fn insist(&self, args: &[&str]) -> Value {
+    pub fn retry(&self, args: &[&str]) -> Value {
         wait_until(&format!("{args:?} succeeds"), || self.run(args).result())
     }
 
     /// Plans the staged change of the ring, and returns the result of committing that plan.
     #[track_caller]
-    pub fn commit(&self) -> Ended {
+    pub fn commit_ring(&self) -> CliResult {
         let plan = self.ok(&["ring", "plan"]).json;
         self.run(&["ring", "commit", plan["digest"].as_str().unwrap()])
     }
@@ -302,7 +302,7 @@ impl Dev {
     #[track_caller]
     pub fn change_ring(&self, change: &[&str]) {
         self.ok(&[&["ring", "stage"], change].concat());
-        self.commit().result().unwrap();
+        self.commit_ring().result().unwrap();
         self.ok(&["ring", "wait", "--timeout", "4m"]);
     }
 
@@ -321,7 +321,7 @@ impl Dev {
     /// A node that writes raises its directory's incarnation number within two seconds, and tells the other
     /// nodes within two more. The guarantee under test depends on that age, so this sleeps instead of
     /// polling.
-    pub fn let_copy_age(&self) {
+    pub fn sleep_until_copy_is_stale(&self) {
         std::thread::sleep(Duration::from_secs(5));
     }
 
@@ -329,13 +329,13 @@ impl Dev {
     ///
     /// A restore keeps what was written after its start, and a delayed response makes it date that start too
     /// early.
-    pub fn let_writes_age(&self) {
+    pub fn sleep_past_restore_margin(&self) {
         std::thread::sleep(Duration::from_secs(1));
     }
 }
 
 /// Clients of the library, and the load generator.
-impl Dev {
+impl DevCluster {
     /// Returns the admin profile that `quorate dev` has written.
     pub fn profile(&self) -> Profile {
         Profile::load(self.path("client.toml")).unwrap()
@@ -348,7 +348,7 @@ impl Dev {
     }
 
     /// Connects a client that sends all requests to one node.
-    pub async fn pinned(&self, number: u16) -> Client {
+    pub async fn pinned_client(&self, number: u16) -> Client {
         let builder = || Client::builder(&self.profile()).pin(self.address(number));
         wait_until_async("the client has connected", async || {
             builder().connect().await
@@ -358,7 +358,7 @@ impl Dev {
 
     /// Returns a command that runs any program, such as an example, in the working directory.
     pub fn program(&self, path: &Path) -> Command {
-        isolated(path, self.dir.path())
+        isolated_command(path, self.dir.path())
     }
 
     /// Runs `quorate-bench`.
@@ -368,7 +368,7 @@ impl Dev {
 
     /// Runs `quorate-bench` with the words of `line` and with `more`. The run must find no errors.
     /// Returns its JSON report and its text.
-    pub fn figures(&self, line: &str, more: &[&str]) -> (Value, String) {
+    pub fn bench_report(&self, line: &str, more: &[&str]) -> (Value, String) {
         let output = self.bench(&[&words(line)[..], more, &["--json", "-"]].concat());
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(0), "{text}");
@@ -376,7 +376,7 @@ impl Dev {
     }
 }
 
-impl Drop for Dev {
+impl Drop for DevCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let logs = (1..).map(|number| self.path(&format!("node{number}/node.log")));

@@ -21,8 +21,8 @@ use quorate_client::{
 };
 use quorate_ring::Ring;
 use quorate_server::{
-    ExitReason, ServeError, Stop, access::token::SigningKey, config::NodeConfig, load_config,
-    serve_within, view::text::hex,
+    ExitReason, ServeError, StopHandle, access::token::SigningKey, config::NodeConfig, load_config,
+    serve_embedded, view::text::hex,
 };
 use quorate_wire::{
     Frame, FrameReader, Hello, HelloReply, Request, Response, RingReply, decode_body,
@@ -40,7 +40,7 @@ use crate::{
 };
 
 /// The cluster id in all certificates.
-pub const CLUSTER: u128 = 0x00ab_cdef_0123_4567_89ab_cdef_0123_4567;
+pub const CLUSTER_ID: u128 = 0x00ab_cdef_0123_4567_89ab_cdef_0123_4567;
 
 /// Directories, certificates and configurations of a cluster.
 pub struct EmbeddedCluster {
@@ -80,7 +80,7 @@ impl EmbeddedCluster {
 
     /// Returns the directory with a node's configuration, certificates and data.
     pub fn node_dir(&self, node: usize) -> PathBuf {
-        self.dir.path().join(name(node))
+        self.dir.path().join(node_name(node))
     }
 
     /// Returns the path of a node's configuration file.
@@ -99,14 +99,14 @@ impl EmbeddedCluster {
     }
 
     /// Replaces the certificates of a node by new ones for `cluster`.
-    pub fn certify(&self, node: usize, cluster: u128) {
+    pub fn write_certificates(&self, node: usize, cluster: u128) {
         let dir = self.node_dir(node);
-        let name = name(node);
+        let name = node_name(node);
         let (certificate, key) = self.issue(cluster, Role::Node, &name);
         fs::write(dir.join("ca.pem"), self.authority.pem()).unwrap();
         fs::write(dir.join("node.pem"), certificate.pem()).unwrap();
         write_secret(&dir.join("node.key"), &key.serialize_pem());
-        let public = hex(&self.token_key().public());
+        let public = hex(&self.token_key().public_key());
         write_secret(
             &dir.join("cluster.key"),
             &format!("{}\n{public}\n", "5a".repeat(32)),
@@ -122,11 +122,11 @@ impl EmbeddedCluster {
 
     fn write_node(&self, node: usize) {
         fs::create_dir(self.node_dir(node)).unwrap();
-        self.certify(node, CLUSTER);
+        self.write_certificates(node, CLUSTER_ID);
         let mut members = String::new();
         for node in 0..self.nodes {
             let address = self.address(node);
-            let name = name(node);
+            let name = node_name(node);
             writeln!(
                 members,
                 "[[members]]\nname = \"{name}\"\naddress = \"{address}\""
@@ -139,7 +139,7 @@ impl EmbeddedCluster {
              [tls]\nca = \"ca.pem\"\ncert = \"node.pem\"\nkey = \"node.key\"\n\
              cluster_key = \"cluster.key\"\n\
              [cluster]\nname = \"test\"\n{members}",
-            name(node),
+            node_name(node),
             self.address(node),
             self.http(node),
         );
@@ -166,7 +166,7 @@ impl EmbeddedCluster {
 
     /// Issues a certificate of this cluster.
     pub fn credentials(&self, role: Role, name: &str) -> Credentials {
-        let (certificate, key) = self.issue(CLUSTER, role, name);
+        let (certificate, key) = self.issue(CLUSTER_ID, role, name);
         let key = rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der()).into();
         let authority = self.authority.der().clone();
         Credentials::new(vec![authority], vec![certificate.der().clone()], key).unwrap()
@@ -179,7 +179,7 @@ impl EmbeddedCluster {
     }
 }
 
-fn name(node: usize) -> String {
+fn node_name(node: usize) -> String {
     format!("n{}", node + 1)
 }
 
@@ -190,7 +190,7 @@ fn write_secret(path: &Path, text: &str) {
 
 /// A node that runs on a thread of this process.
 pub struct EmbeddedNode {
-    stop: Stop,
+    stop: StopHandle,
     thread: Option<JoinHandle<Result<ExitReason, ServeError>>>,
 }
 
@@ -199,9 +199,9 @@ impl EmbeddedNode {
     pub fn start(config: NodeConfig) -> Self {
         // An earlier node of this test may have had the same ports and data directory.
         wait_for_forks();
-        let stop = Stop::default();
+        let stop = StopHandle::default();
         let stopped = stop.clone();
-        let thread = thread::spawn(move || serve_within(&config, &stopped));
+        let thread = thread::spawn(move || serve_embedded(&config, &stopped));
         Self {
             stop,
             thread: Some(thread),
@@ -209,19 +209,19 @@ impl EmbeddedNode {
     }
 
     /// Waits for a node that stops without being asked.
-    pub fn outcome(mut self) -> Result<ExitReason, ServeError> {
+    pub fn wait_for_exit(mut self) -> Result<ExitReason, ServeError> {
         self.thread.take().unwrap().join().unwrap()
     }
 
     /// Begins a graceful stop, as SIGTERM does.
-    pub fn ask_to_stop(&self) {
-        self.stop.gently();
+    pub fn request_stop(&self) {
+        self.stop.gracefully();
     }
 
     /// Stops the node gracefully, and waits for its end.
     pub fn stop(self) -> Result<ExitReason, ServeError> {
-        self.ask_to_stop();
-        self.outcome()
+        self.request_stop();
+        self.wait_for_exit()
     }
 }
 
@@ -242,7 +242,7 @@ pub struct FrameClient {
     send: SendStream,
     recv: RecvStream,
     reader: FrameReader,
-    next: u64,
+    last_request_id: u64,
 }
 
 impl FrameClient {
@@ -272,7 +272,7 @@ impl FrameClient {
             send,
             recv,
             reader: FrameReader::new(),
-            next: 0,
+            last_request_id: 0,
         };
         let mut out = BytesMut::new();
         let hello = Hello::new(credentials.identity().cluster, "tester", 0);
@@ -285,7 +285,7 @@ impl FrameClient {
         let reply: HelloReply = decode_body(&reply.body).unwrap();
         // An embedded cluster is at epoch 1, or at epoch 2 once it has recorded the ids of the members' data
         // directories. The first Redis write creates a bucket, which is one more.
-        if credentials.identity().cluster == CLUSTER {
+        if credentials.identity().cluster == CLUSTER_ID {
             assert!((1..=3).contains(&reply.ring_epoch));
         }
         Ok(client)
@@ -299,26 +299,26 @@ impl FrameClient {
     /// Reads the next answer. Skips announcements of rings, which a node may send at any time.
     pub async fn read(&mut self) -> Result<Frame, String> {
         loop {
-            let frame = self.frame().await?;
-            if (frame.id, frame.kind) != (0, kind::RING_IS) {
+            let frame = self.next_frame().await?;
+            if (frame.id, frame.kind) != (0, kind::RING_REPLY) {
                 return Ok(frame);
             }
         }
     }
 
-    /// Waits until the node announces a ring that is `wanted`, without asking for it.
-    pub async fn told(&mut self, wanted: impl Fn(&Ring) -> bool) {
+    /// Waits until the node announces a ring that is `is_expected`, without asking for it.
+    pub async fn wait_for_ring(&mut self, is_expected: impl Fn(&Ring) -> bool) {
         loop {
-            let frame = self.frame().await.unwrap();
-            assert_eq!((frame.id, frame.kind), (0, kind::RING_IS));
+            let frame = self.next_frame().await.unwrap();
+            assert_eq!((frame.id, frame.kind), (0, kind::RING_REPLY));
             let reply: RingReply = decode_body(&frame.body).unwrap();
-            if wanted(&Ring::from_bytes(&reply.ring).unwrap()) {
+            if is_expected(&Ring::from_bytes(&reply.ring).unwrap()) {
                 return;
             }
         }
     }
 
-    async fn frame(&mut self) -> Result<Frame, String> {
+    async fn next_frame(&mut self) -> Result<Frame, String> {
         loop {
             if let Some(frame) = self.reader.next_frame().unwrap() {
                 return Ok(frame);
@@ -332,18 +332,18 @@ impl FrameClient {
     }
 
     /// Sends a request, and reads its answer. `Err` means that the connection has ended.
-    pub async fn try_ask(&mut self, request: &Request) -> Result<Response, String> {
-        self.next += 1;
+    pub async fn try_call(&mut self, request: &Request) -> Result<Response, String> {
+        self.last_request_id += 1;
         let mut out = BytesMut::new();
-        request.append_to(&mut out, self.next).unwrap();
+        request.append_to(&mut out, self.last_request_id).unwrap();
         self.write(&out).await?;
         let frame = self.read().await?;
-        assert_eq!(frame.id, self.next);
+        assert_eq!(frame.id, self.last_request_id);
         Ok(Response::decode(frame.kind, &frame.body).unwrap())
     }
 
     /// Sends a request, and reads its answer. Panics if the connection ends.
-    pub async fn ask(&mut self, request: &Request) -> Response {
-        self.try_ask(request).await.unwrap()
+    pub async fn call(&mut self, request: &Request) -> Response {
+        self.try_call(request).await.unwrap()
     }
 }

@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::Value;
 
-use crate::{Dev, WAIT_MAX};
+use crate::{DevCluster, WAIT_MAX};
 
 /// The HTTP interface of one node, and the client's token.
 pub struct HttpClient {
@@ -46,7 +46,7 @@ impl HttpResponse {
 
 impl HttpClient {
     /// Returns a client of this node, with the admin token.
-    pub fn of(dev: &Dev, number: u16) -> Self {
+    pub fn new(dev: &DevCluster, number: u16) -> Self {
         Self {
             address: dev.ports.http(number).to_string(),
             token: dev.token(),
@@ -70,32 +70,32 @@ impl HttpClient {
 
     /// Sends a `GET` request.
     pub fn get(&self, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
-        self.ask("GET", path, headers, b"")
+        self.request("GET", path, headers, b"")
     }
 
     /// Sends a `PUT` request.
     pub fn put(&self, path: &str, body: &[u8], headers: &[(&str, &str)]) -> HttpResponse {
-        self.ask("PUT", path, headers, body)
+        self.request("PUT", path, headers, body)
     }
 
     /// Sends a `POST` request.
     pub fn post(&self, path: &str, body: &[u8]) -> HttpResponse {
-        self.ask("POST", path, &[], body)
+        self.request("POST", path, &[], body)
     }
 
     /// Returns the result of an operation that is alone in its batch.
-    pub fn in_batch(&self, operation: &Value) -> Value {
+    pub fn send_in_batch(&self, operation: &Value) -> Value {
         let body = format!(r#"{{"operations": [{operation}]}}"#);
         self.post("/kv/_batch", body.as_bytes()).json()["results"][0].take()
     }
 
     /// Sends a `DELETE` request.
     pub fn delete(&self, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
-        self.ask("DELETE", path, headers, b"")
+        self.request("DELETE", path, headers, b"")
     }
 
     /// Sends a request on a new connection, and reads the response.
-    pub fn ask(
+    pub fn request(
         &self,
         method: &str,
         path: &str,
@@ -103,14 +103,14 @@ impl HttpClient {
         body: &[u8],
     ) -> HttpResponse {
         let mut bytes = self
-            .head(method, path, headers, Some(body.len()))
+            .request_head(method, path, headers, Some(body.len()))
             .into_bytes();
         bytes.extend(body);
-        self.raw(&bytes)
+        self.send_raw(&bytes)
     }
 
     /// Returns the request line and headers. With a `length`, they ask the node to close the connection.
-    pub fn head(
+    pub fn request_head(
         &self,
         method: &str,
         path: &str,
@@ -140,7 +140,7 @@ impl HttpClient {
     }
 
     /// Sends these bytes unchanged. The node may close the connection before it has read them all.
-    pub fn raw(&self, bytes: &[u8]) -> HttpResponse {
+    pub fn send_raw(&self, bytes: &[u8]) -> HttpResponse {
         let stream = self.connect();
         let mut sending = stream.try_clone().unwrap();
         let bytes = bytes.to_vec();
@@ -155,10 +155,10 @@ impl HttpClient {
     /// Opens the stream of server-sent events, which begins by replaying earlier events.
     pub fn events(&self) -> EventStream {
         let mut stream = self.connect();
-        let head_bytes = self.head("GET", "/events", &[], None);
+        let head_bytes = self.request_head("GET", "/events", &[], None);
         stream.write_all(head_bytes.as_bytes()).unwrap();
         let mut reader = BufReader::new(stream);
-        let answer = head(&mut reader);
+        let answer = read_head(&mut reader);
         assert_eq!(answer.status, 200);
         assert_eq!(answer.header("content-type"), Some("text/event-stream"));
         EventStream(reader)
@@ -183,14 +183,14 @@ pub struct EventStream(BufReader<TcpStream>);
 
 impl EventStream {
     /// Waits for the first event that matches.
-    pub fn until(&mut self, is_it: impl Fn(&Value) -> bool) -> Value {
+    pub fn wait_for(&mut self, is_match: impl Fn(&Value) -> bool) -> Value {
         loop {
             let mut line = String::new();
             assert_ne!(self.0.read_line(&mut line).unwrap(), 0, "the stream ended");
             // Lines without `data:` are the framing of HTTP chunks.
             if let Some(data) = line.strip_prefix("data: ") {
                 let event: Value = serde_json::from_str(data).unwrap();
-                if is_it(&event) {
+                if is_match(&event) {
                     return event;
                 }
             }
@@ -200,7 +200,7 @@ impl EventStream {
 
 /// Reads the next response of a connection.
 pub fn read_response(reader: &mut BufReader<TcpStream>) -> HttpResponse {
-    let mut answer = head(reader);
+    let mut answer = read_head(reader);
     let length = answer
         .header("content-length")
         .map(|text| text.parse().unwrap());
@@ -215,7 +215,7 @@ pub fn read_response(reader: &mut BufReader<TcpStream>) -> HttpResponse {
     answer
 }
 
-fn head(reader: &mut BufReader<TcpStream>) -> HttpResponse {
+fn read_head(reader: &mut BufReader<TcpStream>) -> HttpResponse {
     let mut line = || {
         let mut line = String::new();
         reader.read_line(&mut line).unwrap();
@@ -243,6 +243,6 @@ fn head(reader: &mut BufReader<TcpStream>) -> HttpResponse {
 }
 
 /// Returns the metrics of a node.
-pub fn metrics(dev: &Dev, number: u16) -> String {
-    String::from_utf8(HttpClient::of(dev, number).get("/metrics", &[]).body).unwrap()
+pub fn metrics(dev: &DevCluster, number: u16) -> String {
+    String::from_utf8(HttpClient::new(dev, number).get("/metrics", &[]).body).unwrap()
 }

@@ -1,6 +1,6 @@
 //! The harness for tests with real processes.
 //!
-//! - [`Dev`] runs a cluster through `quorate dev`, and commands against it. Most tests need only this.
+//! - [`DevCluster`] runs a cluster through `quorate dev`, and commands against it. Most tests need only this.
 //! - [`http`] and [`redis`] are small clients for those ports, and [`writers`] checks durability.
 //! - [`embedded`] runs nodes on threads of the test, and sends raw frames to them.
 //! - [`wait_until`] waits for a state. A test sleeps only where the passing of time is its scenario.
@@ -28,10 +28,10 @@ mod watchdog;
 pub mod writers;
 
 pub use command::{
-    Dialogue, Ended, bash, copy_dir, ended, files_with, quorate_in, run_in, signal, spawn, words,
+    JsonRepl, CliResult, bash, copy_dir, parse_output, files_containing, quorate_in, run_in, signal, spawn, words,
 };
-pub use dev::{Dev, print_log_tail};
+pub use dev::{DevCluster, print_log_tail};
 pub use engines::DEFAULT_ENGINE;
 pub use ports::Ports;
 pub use programs::{example, quorate, quorate_bench, workspace};
-pub use wait::{Attempt, WAIT_MAX, wait_for_forks, wait_until, wait_until_async};
+pub use wait::{PollResult, WAIT_MAX, wait_for_forks, wait_until, wait_until_async};

@@ -2,10 +2,10 @@
 
 use serde_json::Value;
 
-use crate::{Dev, words};
+use crate::{DevCluster, words};
 
 /// Returns the sorted lines of an export.
-pub fn export(dev: &Dev, bucket: &str) -> Vec<String> {
+pub fn export(dev: &DevCluster, bucket: &str) -> Vec<String> {
     let exported = dev.output(&["export", bucket]);
     assert!(exported.status.success());
     let text = String::from_utf8(exported.stdout).unwrap();
@@ -15,7 +15,7 @@ pub fn export(dev: &Dev, bucket: &str) -> Vec<String> {
 }
 
 /// Runs a command that prints lines of JSON, and returns them.
-pub fn lines(dev: &Dev, line: &str) -> Vec<Value> {
+pub fn json_lines(dev: &DevCluster, line: &str) -> Vec<Value> {
     let output = dev.output(&words(line));
     assert!(output.status.success(), "{line}: {output:?}");
     let text = String::from_utf8(output.stdout).unwrap();
@@ -26,8 +26,8 @@ pub fn lines(dev: &Dev, line: &str) -> Vec<Value> {
 
 /// Runs a command that must succeed, and returns what it prints.
 #[track_caller]
-pub fn printed(dev: &Dev, line: &str) -> String {
-    let output = dev.plain(&words(line)).output().unwrap();
+pub fn stdout_of(dev: &DevCluster, line: &str) -> String {
+    let output = dev.text_command(&words(line)).output().unwrap();
     assert!(output.status.success(), "{line}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }

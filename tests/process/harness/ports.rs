@@ -11,12 +11,12 @@ use std::{
 
 /// The lowest test port. All lie below the ephemeral range, or an outgoing connection could take the
 /// port of a killed node before the node restarts.
-const FIRST: u16 = 11_000;
+const FIRST_PORT: u16 = 11_000;
 const BLOCKS: u32 = 1_000;
 const NODES_MAX: u16 = 10;
-const BLOCK_PORTS: u16 = 2 * NODES_MAX;
+const PORTS_PER_BLOCK: u16 = 2 * NODES_MAX;
 /// How far `quorate dev` puts its Redis ports below its QUIC ports.
-const REDIS_BELOW: u16 = 1_000;
+const REDIS_PORT_OFFSET: u16 = 1_000;
 
 /// The ports for up to ten nodes, which are numbered from 1. They are reserved as long as a clone exists.
 ///
@@ -33,10 +33,10 @@ impl Ports {
     /// Reserves a free block of ports.
     pub fn reserve() -> Self {
         // Take the next block, not the first free one: a finished test's nodes may still be stopping.
-        static NEXT: AtomicU32 = AtomicU32::new(0);
+        static NEXT_BLOCK: AtomicU32 = AtomicU32::new(0);
         let mut blocks = (0..BLOCKS).map(|_| {
-            let block = (std::process::id() + NEXT.fetch_add(1, Ordering::Relaxed)) % BLOCKS;
-            FIRST + u16::try_from(block).unwrap() * BLOCK_PORTS
+            let block = (std::process::id() + NEXT_BLOCK.fetch_add(1, Ordering::Relaxed)) % BLOCKS;
+            FIRST_PORT + u16::try_from(block).unwrap() * PORTS_PER_BLOCK
         });
         blocks
             .find_map(Self::try_reserve)
@@ -46,7 +46,7 @@ impl Ports {
     fn try_reserve(base: u16) -> Option<Self> {
         let ports = Self {
             base,
-            _reservation: UdpSocket::bind(loopback(base + BLOCK_PORTS - 1))
+            _reservation: UdpSocket::bind(loopback(base + PORTS_PER_BLOCK - 1))
                 .ok()?
                 .into(),
         };
@@ -56,7 +56,7 @@ impl Ports {
         let is_free = tcp.all(|address| TcpStream::connect(address).is_err());
         let udp = fs::read_to_string("/proc/net/udp").unwrap_or_default();
         let has_udp =
-            (base..base + BLOCK_PORTS - 1).any(|port| udp.contains(&format!(":{port:04X} ")));
+            (base..base + PORTS_PER_BLOCK - 1).any(|port| udp.contains(&format!(":{port:04X} ")));
         (is_free && !has_udp).then_some(ports)
     }
 
@@ -73,7 +73,7 @@ impl Ports {
 
     /// Returns the address on which a node of `quorate dev` serves Redis clients.
     pub fn redis(&self, number: u16) -> SocketAddr {
-        loopback(self.quic(number).port() - REDIS_BELOW)
+        loopback(self.quic(number).port() - REDIS_PORT_OFFSET)
     }
 }
 

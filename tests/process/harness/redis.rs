@@ -11,10 +11,10 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::{Dev, WAIT_MAX, wait_until};
+use crate::{DevCluster, WAIT_MAX, wait_until};
 
 /// A connection to the Redis port of a node.
-pub struct Redis(BufReader<TcpStream>);
+pub struct RedisClient(BufReader<TcpStream>);
 
 /// Returns the bytes of a command with these words.
 pub fn encode<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
@@ -24,41 +24,41 @@ pub fn encode<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
 }
 
 /// True if the reply is a string or an error that begins with `prefix`.
-pub fn begins(reply: &Value, prefix: &str) -> bool {
+pub fn has_prefix(reply: &Value, prefix: &str) -> bool {
     reply.as_str().is_some_and(|text| text.starts_with(prefix))
 }
 
-impl Redis {
+impl RedisClient {
     /// Connects and authenticates. Returns `None` if the node does not answer within `timeout`.
     pub fn connect(address: SocketAddr, token: &str, timeout: Duration) -> Option<Self> {
         let stream = TcpStream::connect(address).ok()?;
         stream.set_read_timeout(Some(timeout)).ok()?;
         stream.set_write_timeout(Some(timeout)).ok()?;
         let mut redis = Self(BufReader::new(stream));
-        (redis.try_ask(&format!("AUTH {token}"))? == "+OK").then_some(redis)
+        (redis.try_call(&format!("AUTH {token}"))? == "+OK").then_some(redis)
     }
 
     /// Waits until the node accepts a connection.
-    pub fn open(dev: &Dev, number: u16) -> Self {
+    pub fn open(dev: &DevCluster, number: u16) -> Self {
         wait_until("the node accepts a connection", || {
             Self::connect(dev.ports.redis(number), &dev.token(), WAIT_MAX)
         })
     }
 
     /// Waits until the node also serves database 0.
-    pub fn ready(dev: &Dev, number: u16) -> Self {
+    pub fn open_ready(dev: &DevCluster, number: u16) -> Self {
         wait_until("the node serves database 0", || {
             let mut redis = Self::open(dev, number);
-            (redis.try_ask("EXISTS nothing")? == 0).then_some(redis)
+            (redis.try_call("EXISTS nothing")? == 0).then_some(redis)
         })
     }
 
     /// Waits until the node serves a database. On the shared cluster, each test needs its own database.
-    pub fn select(dev: &Dev, number: u16, database: u8) -> Self {
+    pub fn select(dev: &DevCluster, number: u16, database: u8) -> Self {
         wait_until("the node serves the database", || {
             let mut redis = Self::open(dev, number);
-            redis.try_ask(&format!("SELECT {database}"))?;
-            (redis.try_ask("EXISTS nothing")? == 0).then_some(redis)
+            redis.try_call(&format!("SELECT {database}"))?;
+            (redis.try_call("EXISTS nothing")? == 0).then_some(redis)
         })
     }
 
@@ -102,14 +102,14 @@ impl Redis {
     }
 
     /// Returns `None` if the outcome is unknown.
-    pub fn try_ask(&mut self, command: &str) -> Option<Value> {
+    pub fn try_call(&mut self, command: &str) -> Option<Value> {
         self.write(&encode(command.split(' '))).ok()?;
         self.try_read()
     }
 
     /// Sends a command whose words are separated by spaces, and reads its reply.
-    pub fn ask(&mut self, command: &str) -> Value {
-        self.try_ask(command).expect("the connection is open")
+    pub fn call(&mut self, command: &str) -> Value {
+        self.try_call(command).expect("the connection is open")
     }
 
     /// Waits until the node closes the connection. Returns the number of bytes that were still unread.
@@ -120,8 +120,8 @@ impl Redis {
     }
 
     /// Returns a field of `INFO`.
-    pub fn field(&mut self, name: &str) -> String {
-        let info = self.ask("INFO");
+    pub fn info_field(&mut self, name: &str) -> String {
+        let info = self.call("INFO");
         let prefix = format!("{name}:");
         let mut lines = info.as_str().unwrap().lines();
         let value = lines.find_map(|line| line.strip_prefix(&prefix));
@@ -130,14 +130,14 @@ impl Redis {
 }
 
 /// Returns a client of node 1, once its messages reach the other nodes.
-pub fn publisher(dev: &Dev) -> Redis {
-    let mut publisher = Redis::ready(dev, 1);
+pub fn publisher(dev: &DevCluster) -> RedisClient {
+    let mut publisher = RedisClient::open_ready(dev, 1);
     for node in [2, 3] {
-        let mut probe = Redis::ready(dev, node);
-        probe.ask("SUBSCRIBE probe");
+        let mut probe = RedisClient::open_ready(dev, node);
+        probe.call("SUBSCRIBE probe");
         wait_until("the nodes are connected", || {
-            publisher.ask("PUBLISH probe x");
-            probe.ask("PING") == json!(["message", "probe", "x"])
+            publisher.call("PUBLISH probe x");
+            probe.call("PING") == json!(["message", "probe", "x"])
         });
     }
     publisher

@@ -12,7 +12,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The result of one poll. `true`, `Some` and `Ok` end the wait.
-pub trait Attempt {
+pub trait PollResult {
     /// What the wait returns.
     type Output;
 
@@ -20,7 +20,7 @@ pub trait Attempt {
     fn into_result(self) -> Result<Self::Output, String>;
 }
 
-impl Attempt for bool {
+impl PollResult for bool {
     type Output = ();
 
     fn into_result(self) -> Result<(), String> {
@@ -28,7 +28,7 @@ impl Attempt for bool {
     }
 }
 
-impl<T> Attempt for Option<T> {
+impl<T> PollResult for Option<T> {
     type Output = T;
 
     fn into_result(self) -> Result<T, String> {
@@ -36,7 +36,7 @@ impl<T> Attempt for Option<T> {
     }
 }
 
-impl<T, E: Debug> Attempt for Result<T, E> {
+impl<T, E: Debug> PollResult for Result<T, E> {
     type Output = T;
 
     fn into_result(self) -> Result<T, String> {
@@ -48,28 +48,28 @@ impl<T, E: Debug> Attempt for Result<T, E> {
 ///
 /// # Panics
 ///
-/// After [`WAIT_MAX`], with `what` and the result of the last poll.
+/// After [`WAIT_MAX`], with `description` and the result of the last poll.
 #[track_caller]
-pub fn wait_until<A: Attempt>(what: &str, mut poll: impl FnMut() -> A) -> A::Output {
+pub fn wait_until<A: PollResult>(description: &str, mut poll: impl FnMut() -> A) -> A::Output {
     let began = Instant::now();
     loop {
         match poll().into_result() {
             Ok(output) => return output,
-            Err(found) => std::thread::sleep(next_pause(began, what, &found)),
+            Err(found) => std::thread::sleep(next_pause(began, description, &found)),
         }
     }
 }
 
 /// Awaits `poll` until it succeeds, and returns its output: the async form of [`wait_until`].
-pub async fn wait_until_async<A: Attempt>(
-    what: &str,
+pub async fn wait_until_async<A: PollResult>(
+    description: &str,
     mut poll: impl AsyncFnMut() -> A,
 ) -> A::Output {
     let began = Instant::now();
     loop {
         match poll().await.into_result() {
             Ok(output) => return output,
-            Err(found) => tokio::time::sleep(next_pause(began, what, &found)).await,
+            Err(found) => tokio::time::sleep(next_pause(began, description, &found)).await,
         }
     }
 }
@@ -97,11 +97,11 @@ pub fn wait_for_forks() {
 /// Returns the pause before the next poll: a tenth of the time waited so far, so that short waits end
 /// promptly and long ones cost little.
 #[track_caller]
-fn next_pause(began: Instant, what: &str, found: &str) -> Duration {
+fn next_pause(began: Instant, description: &str, found: &str) -> Duration {
     let waited = began.elapsed();
     assert!(
         waited < WAIT_MAX,
-        "waited {waited:.0?} until {what}; the last poll found {found}"
+        "waited {waited:.0?} until {description}; the last poll found {found}"
     );
     (waited / 10).clamp(PAUSE_MIN, PAUSE_MAX)
 }

@@ -7,7 +7,7 @@ use std::{
     process::{Child, Stdio},
 };
 
-use crate::{command::isolated, programs::quorate};
+use crate::{command::isolated_command, programs::quorate};
 
 /// A shell that reads from a pipe, which the kernel closes when the test process ends. The shell then stops
 /// the nodes and deletes their directory. Dropping the watchdog cancels it.
@@ -20,7 +20,7 @@ pub(crate) struct Watchdog {
 impl Watchdog {
     pub(crate) fn start(dir: &Path) -> Self {
         let (reader, pipe) = io::pipe().unwrap();
-        let shell = isolated("sh", dir)
+        let shell = isolated_command("sh", dir)
             .args(["-c", r#"read -r line; "$0" dev stop; rm -rf "$1""#])
             .args([quorate(), dir])
             .stdin(reader)
@@ -34,7 +34,7 @@ impl Watchdog {
     }
 
     /// Returns a standard input for a command that starts nodes. The watchdog also waits for that command.
-    pub(crate) fn delay(&self) -> Stdio {
+    pub(crate) fn keep_alive_stdin(&self) -> Stdio {
         self.pipe.try_clone().unwrap().into()
     }
 }

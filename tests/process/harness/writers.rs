@@ -11,7 +11,7 @@ use std::{
 
 use quorate_client::{Client, Context, OpId, Outcome};
 
-use crate::{Dev, wait_until};
+use crate::{DevCluster, wait_until};
 
 /// A client that writes its own keys in turn. Each write replaces the one before.
 struct CheckedWriter {
@@ -78,7 +78,7 @@ impl CheckedWriter {
     }
 }
 
-async fn writers(dev: &Dev, count: usize) -> Vec<CheckedWriter> {
+async fn connect_writers(dev: &DevCluster, count: usize) -> Vec<CheckedWriter> {
     let mut writers = Vec::new();
     for name in 0..count {
         let client = dev.client().await;
@@ -89,19 +89,19 @@ async fn writers(dev: &Dev, count: usize) -> Vec<CheckedWriter> {
 }
 
 /// Runs `faults` while four clients write. Afterwards, everything acknowledged must be there.
-pub fn under_fire(faults: impl FnOnce(&Dev) + Send) {
-    let dev = Dev::start();
-    writing(&dev, |_| faults(&dev));
+pub fn check_durability(faults: impl FnOnce(&DevCluster) + Send) {
+    let dev = DevCluster::start();
+    with_writers(&dev, |_| faults(&dev));
 }
 
 /// Runs `faults` while clients write to the cluster `dev`, then checks all acknowledged writes.
 /// `faults` gets a function that waits for a given number of further acknowledged writes.
-pub fn writing(dev: &Dev, faults: impl FnOnce(&dyn Fn(u64))) {
+pub fn with_writers(dev: &DevCluster, faults: impl FnOnce(&dyn Fn(u64))) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let stop = Arc::new(AtomicBool::new(false));
     let acknowledged = Arc::new(AtomicU64::new(0));
     let tasks: Vec<_> = runtime
-        .block_on(writers(dev, 4))
+        .block_on(connect_writers(dev, 4))
         .into_iter()
         .map(|writer| runtime.spawn(writer.run(stop.clone(), acknowledged.clone())))
         .collect();
@@ -128,6 +128,6 @@ pub fn writing(dev: &Dev, faults: impl FnOnce(&dyn Fn(u64))) {
 }
 
 /// Sleeps while a fault lasts, so that clients run into the fault.
-pub fn hold() {
+pub fn sleep_during_fault() {
     std::thread::sleep(Duration::from_millis(300));
 }

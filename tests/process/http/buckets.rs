@@ -1,12 +1,12 @@
 //! Buckets and indexes are managed over HTTP.
 
-use quorate_harness::{Dev, http::HttpClient, wait_until};
+use quorate_harness::{DevCluster, http::HttpClient, wait_until};
 
 #[test]
 fn a_bucket_and_its_index_are_declared_changed_and_dropped() {
-    let dev = Dev::shared();
-    let web = HttpClient::of(&dev, 1);
-    let other = HttpClient::of(&dev, 2);
+    let dev = DevCluster::shared();
+    let web = HttpClient::new(&dev, 1);
+    let other = HttpClient::new(&dev, 2);
     let put =
         |path: &str, body: &str| web.put(&format!("/v1/buckets/{path}"), body.as_bytes(), &[]);
     let settings = r#"{"mode": "lww", "feed_ms": 3600000}"#;
@@ -19,7 +19,7 @@ fn a_bucket_and_its_index_are_declared_changed_and_dropped() {
     );
     assert_eq!(put("people", r#"{"r": 3}"#).json()["r"], 3);
     let shown = web.get("/v1/buckets/people", &[]).json();
-    assert_eq!(shown, dev.through(1, &["bucket", "show", "people"]).json);
+    assert_eq!(shown, dev.run_on(1, &["bucket", "show", "people"]).json);
     assert_eq!(shown["feed_ms"], 3_600_000);
     for wrong in [
         r#"{"mode": "strong"}"#,
@@ -60,8 +60,8 @@ fn a_bucket_and_its_index_are_declared_changed_and_dropped() {
 
 #[test]
 fn a_node_without_a_majority_accepts_the_declaration_of_what_exists() {
-    let dev = Dev::start();
-    let web = HttpClient::of(&dev, 1);
+    let dev = DevCluster::start();
+    let web = HttpClient::new(&dev, 1);
     let put = |path: &str, body: &str| {
         web.put(&format!("/v1/buckets/{path}"), body.as_bytes(), &[])
             .status

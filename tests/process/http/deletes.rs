@@ -1,14 +1,14 @@
 //! A delete without a context means the same alone, in a batch and on the command line.
 
-use quorate_harness::{Dev, http::HttpClient, words};
+use quorate_harness::{DevCluster, http::HttpClient, words};
 use serde_json::json;
 
 #[test]
 fn a_delete_without_a_context_removes_the_value_or_is_refused() {
-    let dev = Dev::of(1);
-    let web = HttpClient::of(&dev, 1);
+    let dev = DevCluster::with_nodes(1);
+    let web = HttpClient::new(&dev, 1);
     for mode in ["siblings", "lww", "counter", "strong"] {
-        dev.insist(&words(&format!("bucket create {mode} --mode {mode}")));
+        dev.retry(&words(&format!("bucket create {mode} --mode {mode}")));
         let path = format!("/kv/{mode}/k");
         let write = || {
             let verb = if mode == "counter" {
@@ -16,13 +16,13 @@ fn a_delete_without_a_context_removes_the_value_or_is_refused() {
             } else {
                 "put"
             };
-            dev.insist(&[verb, mode, "k", "1"]);
+            dev.retry(&[verb, mode, "k", "1"]);
         };
         let is_gone = || web.get(&path, &[]).status == 404;
         for blind in [false, true] {
             let single = || web.delete(&format!("{path}?blind={blind}"), &[]).json();
             let batch = || {
-                web.in_batch(&json!({ "op": "delete", "bucket": mode, "key": "k", "blind": blind }))
+                web.send_in_batch(&json!({ "op": "delete", "bucket": mode, "key": "k", "blind": blind }))
             };
             let command = || dev.run(&words(&format!("delete {mode} k"))).json;
             let ways = [&single as &dyn Fn() -> _, &batch, &command];
@@ -46,9 +46,9 @@ fn a_delete_without_a_context_removes_the_value_or_is_refused() {
     web.put("/kv/default/k", b"later", &[]);
     let mut delete =
         json!({ "op": "delete", "bucket": "default", "key": "k", "op_id": "07".repeat(16) });
-    assert_eq!(web.in_batch(&delete)["status"], 400);
+    assert_eq!(web.send_in_batch(&delete)["status"], 400);
     delete["context"] = json!("");
-    assert_eq!(web.in_batch(&delete)["status"], 200);
+    assert_eq!(web.send_in_batch(&delete)["status"], 200);
     assert_eq!(
         web.delete("/kv/default/k", &[("X-Quorate-Context", "")])
             .status,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_harness::{
-    Dev,
+    DevCluster,
     http::{HttpClient, metrics},
     wait_until, words,
 };
@@ -14,10 +14,10 @@ use serde_json::json;
 
 #[test]
 fn a_read_waits_until_its_entity_tag_differs() {
-    let dev = Dev::shared_with("tagged");
+    let dev = DevCluster::shared_with_bucket("tagged");
     dev.ok(&words("bucket create rooms --sorted"));
-    let web = HttpClient::of(&dev, 1);
-    let other = HttpClient::of(&dev, 2);
+    let web = HttpClient::new(&dev, 1);
+    let other = HttpClient::new(&dev, 2);
     for (read, write) in [
         ("/kv/tagged/k", "/kv/tagged/k"),
         ("/items/rooms/room", "/kv/rooms/room?sort=a"),
@@ -43,9 +43,9 @@ fn a_read_waits_until_its_entity_tag_differs() {
 }
 
 /// Opens a stream as a browser does, and returns its lines up to the first page that is current.
-fn streamed(web: &HttpClient, headers: &[(&str, &str)]) -> String {
+fn read_event_stream(web: &HttpClient, headers: &[(&str, &str)]) -> String {
     let path = format!("/feed/default?token={}", web.token);
-    let head = web.without_token().head(
+    let head = web.without_token().request_head(
         "GET",
         &path,
         &[headers, &[("Accept", "text/event-stream")]].concat(),
@@ -62,9 +62,9 @@ fn streamed(web: &HttpClient, headers: &[(&str, &str)]) -> String {
 
 #[test]
 fn a_feed_comes_as_pages_or_as_a_stream_that_resumes() {
-    let dev = Dev::start();
-    let web = HttpClient::of(&dev, 1);
-    let other = HttpClient::of(&dev, 2);
+    let dev = DevCluster::start();
+    let web = HttpClient::new(&dev, 1);
+    let other = HttpClient::new(&dev, 2);
     assert_eq!(web.get("/feed/default", &[]).status, 400);
     dev.ok(&words("bucket set default --feed 1h"));
     web.put("/kv/default/old?w=3", b"v", &[]);
@@ -73,7 +73,7 @@ fn a_feed_comes_as_pages_or_as_a_stream_that_resumes() {
         (&first["changes"][0]["key"], &first["snapshot_ends"]),
         (&json!("old"), &json!(true))
     );
-    let stream = streamed(&web, &[]);
+    let stream = read_event_stream(&web, &[]);
     assert!(
         stream.contains("event: snapshot") && stream.contains(r#""key":"old""#),
         "{stream}"
@@ -90,7 +90,7 @@ fn a_feed_comes_as_pages_or_as_a_stream_that_resumes() {
         .rev()
         .find_map(|line| line.strip_prefix("id: "))
         .unwrap();
-    let resumed = streamed(&other, &[("Last-Event-ID", id)]);
+    let resumed = read_event_stream(&other, &[("Last-Event-ID", id)]);
     assert!(
         resumed.contains(r#""key":"new""#) && !resumed.contains(r#""key":"old""#),
         "{resumed}"
@@ -104,12 +104,12 @@ fn a_feed_comes_as_pages_or_as_a_stream_that_resumes() {
     dev.ok(&words("bucket set default --feed 0s"));
     dev.ok(&words("bucket set default --feed 1h"));
     assert_eq!(other.get(&next, &[]).status, 410);
-    let again = streamed(&other, &[("Last-Event-ID", id)]);
+    let again = read_event_stream(&other, &[("Last-Event-ID", id)]);
     assert!(
         again.contains("event: resync") && again.contains(r#""key":"old""#),
         "{again}"
     );
-    let broken_off = streamed(&other, &[("Last-Event-ID", "snapshot")]);
+    let broken_off = read_event_stream(&other, &[("Last-Event-ID", "snapshot")]);
     assert!(
         again.contains("id: snapshot") && broken_off.contains(r#""key":"old""#),
         "{broken_off}"
@@ -126,9 +126,9 @@ fn a_feed_comes_as_pages_or_as_a_stream_that_resumes() {
             .status
             == 503
     });
-    let ended = streamed(&other, &[("Last-Event-ID", cursor)]);
+    let result = read_event_stream(&other, &[("Last-Event-ID", cursor)]);
     assert!(
-        ended.contains("event: error") && ended.contains("unavailable"),
-        "{ended}"
+        result.contains("event: error") && result.contains("unavailable"),
+        "{result}"
     );
 }

@@ -1,15 +1,15 @@
 //! Collections, counters and indexes over HTTP.
 
-use quorate_harness::{Dev, http::HttpClient, words};
+use quorate_harness::{DevCluster, http::HttpClient, words};
 use serde_json::{Value, json};
 
 #[test]
 fn items_are_written_paged_and_found() {
-    let dev = Dev::shared_with("unsorted");
+    let dev = DevCluster::shared_with_bucket("unsorted");
     dev.ok(&words("bucket create chat --sorted"));
     dev.ok(&words("index create chat by-author /by"));
-    let web = HttpClient::of(&dev, 1);
-    let other = HttpClient::of(&dev, 2);
+    let web = HttpClient::new(&dev, 1);
+    let other = HttpClient::new(&dev, 2);
     assert_eq!(
         web.put("/kv/chat/room?sort=a", br#"{"by":"bo"}"#, &[])
             .status,
@@ -77,10 +77,10 @@ fn items_are_written_paged_and_found() {
 /// The worker of "A queue" in `model-data.md`. Each job sorts before all that came earlier.
 #[test]
 fn a_worker_gets_every_job_of_a_queue_in_whatever_order_they_arrive() {
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     dev.ok(&words("bucket create jobs --sorted --mode strong"));
-    let producer = HttpClient::of(&dev, 1);
-    let worker = HttpClient::of(&dev, 2);
+    let producer = HttpClient::new(&dev, 1);
+    let worker = HttpClient::new(&dev, 2);
     let jobs: Vec<_> = (10..30).map(|number| number.to_string()).collect();
     let mut done = Vec::new();
     std::thread::scope(|scope| {
@@ -114,31 +114,31 @@ fn a_worker_gets_every_job_of_a_queue_in_whatever_order_they_arrive() {
 
 #[test]
 fn a_retried_increment_counts_once_across_a_network_partition() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&words("bucket create likes --mode counter"));
     dev.ok(&words("dev cut n3"));
     let id = [("X-Quorate-Op-Id", "000102030405060708090a0b0c0d0e0f")];
     for (node, retry) in [(1, false), (3, true)] {
         let path = format!("/kv/likes/post?op=increment&by=5&w=1&retry={retry}");
-        let answer = HttpClient::of(&dev, node).ask("POST", &path, &id, b"");
+        let answer = HttpClient::new(&dev, node).request("POST", &path, &id, b"");
         assert_eq!(answer.json()["value"], 5, "{answer:?}");
     }
     dev.ok(&words("dev heal"));
     dev.ok(&words("repair --wait"));
     assert_eq!(
-        HttpClient::of(&dev, 2).get("/kv/likes/post", &[]).body,
+        HttpClient::new(&dev, 2).get("/kv/likes/post", &[]).body,
         b"5"
     );
 }
 
 #[test]
 fn a_remove_that_cannot_read_gives_advice_that_works() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&words("bucket create sets --sorted"));
     dev.ok(&words("add sets k m --w 3"));
     dev.ok(&words("dev cut n3"));
-    let web = HttpClient::of(&dev, 3);
-    let run = |line| dev.through(3, &words(line));
+    let web = HttpClient::new(&dev, 3);
+    let run = |line| dev.run_on(3, &words(line));
     for refusal in [
         run("remove sets k m --w 1").json,
         web.delete("/kv/sets/k?sort=m&w=1", &[]).json(),

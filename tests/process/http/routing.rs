@@ -2,14 +2,14 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 
-use quorate_harness::{Dev, http::HttpClient, wait_until, words};
+use quorate_harness::{DevCluster, http::HttpClient, wait_until, words};
 use serde_json::json;
 
 #[test]
 fn a_key_may_be_a_parameter_and_no_empty_or_repeated_one_widens_a_request() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     dev.ok(&words("bucket create b --sorted --n 1 --feed 1h"));
-    let web = HttpClient::of(&dev, 1);
+    let web = HttpClient::new(&dev, 1);
     let item = "/kv/b?key=../a+%2B%ff&sort=s";
     assert_eq!(web.post(item, b"v").status, 200);
     assert_eq!(web.get("/kv/b/..%2Fa%20+%ff?sort=s", &[]).body, b"v");
@@ -48,11 +48,11 @@ fn a_key_may_be_a_parameter_and_no_empty_or_repeated_one_widens_a_request() {
 
 #[test]
 fn a_node_lists_all_nodes_and_serves_only_its_own_site_and_listed_origins() {
-    const SHOP: &str = "https://shop.example";
-    let dev = Dev::idle();
+    const SHOP_ORIGIN: &str = "https://shop.example";
+    let dev = DevCluster::unstarted();
     let launch = |origin| {
         let mut command =
-            dev.launch(&["--detach", "--sites", "eu=1,us=1", "--http-origins", origin]);
+            dev.dev_command(&["--detach", "--sites", "eu=1,us=1", "--http-origins", origin]);
         command.output().unwrap().status.code()
     };
     for wrong in [
@@ -62,8 +62,8 @@ fn a_node_lists_all_nodes_and_serves_only_its_own_site_and_listed_origins() {
     ] {
         assert_eq!(launch(wrong), Some(2), "{wrong}");
     }
-    assert_eq!(launch(SHOP), Some(0));
-    let web = HttpClient::of(&dev, 1);
+    assert_eq!(launch(SHOP_ORIGIN), Some(0));
+    let web = HttpClient::new(&dev, 1);
     for (number, site) in [(1, "eu"), (2, "us")] {
         let node =
             json!({ "name": format!("n{number}"), "site": site, "http": dev.ports.http(number) });
@@ -79,18 +79,18 @@ fn a_node_lists_all_nodes_and_serves_only_its_own_site_and_listed_origins() {
     let refused = web.put(
         "/kv/default/k",
         b"v",
-        &[("X-Quorate-Site", "us"), ("Origin", SHOP)],
+        &[("X-Quorate-Site", "us"), ("Origin", SHOP_ORIGIN)],
     );
     assert_eq!(refused.status, 421);
     assert_eq!(refused.code(), "wrong_site");
     assert_eq!(refused.header("x-quorate-site"), Some("eu"));
-    assert_eq!(refused.header("access-control-allow-origin"), Some(SHOP));
+    assert_eq!(refused.header("access-control-allow-origin"), Some(SHOP_ORIGIN));
     assert_eq!(
         web.get("/kv/default/k", &[("X-Quorate-Site", "eu")]).status,
         404
     );
 
-    let stream = web.head("GET", "/events", &[], None);
+    let stream = web.request_head("GET", "/events", &[], None);
     let mut connection = web.connect();
     connection.write_all(stream.as_bytes()).unwrap();
     let lines = BufReader::new(connection).lines().map(Result::unwrap);
@@ -98,13 +98,13 @@ fn a_node_lists_all_nodes_and_serves_only_its_own_site_and_listed_origins() {
     assert!(head.any(|line| line == "x-accel-buffering: no"));
 
     for (origin, status, allowed) in [
-        (SHOP, 204, Some(SHOP)),
+        (SHOP_ORIGIN, 204, Some(SHOP_ORIGIN)),
         ("https://shop.example.evil", 403, None),
     ] {
         let headers = [("Origin", origin), ("Access-Control-Request-Method", "PUT")];
         let answer = web
             .without_token()
-            .ask("OPTIONS", "/v1/buckets/b", &headers, b"");
+            .request("OPTIONS", "/v1/buckets/b", &headers, b"");
         assert_eq!(answer.status, status);
         assert_eq!(answer.header("access-control-allow-origin"), allowed);
     }

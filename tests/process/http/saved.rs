@@ -2,18 +2,18 @@
 
 use std::fs;
 
-use quorate_harness::{Dev, http::HttpClient, words};
+use quorate_harness::{DevCluster, http::HttpClient, words};
 
 /// What a client has saved of the bucket `flags`.
-struct Saved {
+struct EtagsAndCursors {
     /// Paths, each with its `ETag`.
-    tags: [(&'static str, String); 2],
+    etags: [(&'static str, String); 2],
     /// Paths with a cursor, each with the status that it gets from another bucket.
     cursors: [(String, u16); 4],
 }
 
 /// Creates and fills the bucket `flags`, always by the same steps.
-fn fill(dev: &Dev) -> Saved {
+fn fill(dev: &DevCluster) -> EtagsAndCursors {
     for line in [
         "bucket create flags --sorted --mode strong --feed 1h",
         "index create flags state /state",
@@ -21,10 +21,10 @@ fn fill(dev: &Dev) -> Saved {
         r#"put flags shop --sort b {"state":"on"}"#,
         "index wait flags state",
     ] {
-        dev.insist(&words(line));
+        dev.retry(&words(line));
     }
-    let web = HttpClient::of(dev, 1);
-    let tags = ["/items/flags/shop", "/kv/flags/shop?sort=a"].map(|path| {
+    let web = HttpClient::new(dev, 1);
+    let etags = ["/items/flags/shop", "/kv/flags/shop?sort=a"].map(|path| {
         let tag = web.get(path, &[]).header("etag").unwrap().to_owned();
         assert_eq!(web.get(path, &[("If-None-Match", &tag)]).status, 304);
         (path, tag)
@@ -41,19 +41,19 @@ fn fill(dev: &Dev) -> Saved {
         assert_eq!(web.get(&next, &[]).status, 200);
         (next, status)
     });
-    Saved { tags, cursors }
+    EtagsAndCursors { etags, cursors }
 }
 
-fn assert_void(dev: &Dev, saved: &Saved) {
-    let web = HttpClient::of(dev, 1);
-    for (path, tag) in &saved.tags {
+fn assert_invalidated(dev: &DevCluster, saved: &EtagsAndCursors) {
+    let web = HttpClient::new(dev, 1);
+    for (path, tag) in &saved.etags {
         assert_eq!(
             web.get(path, &[("If-None-Match", tag)]).status,
             200,
             "{path}"
         );
     }
-    let (path, tag) = &saved.tags[1];
+    let (path, tag) = &saved.etags[1];
     assert_eq!(
         web.put(path, b"", &[("If-Match", tag)]).code(),
         "bad_context"
@@ -65,20 +65,20 @@ fn assert_void(dev: &Dev, saved: &Saved) {
 
 #[test]
 fn no_tag_or_cursor_matches_after_a_drop_or_in_a_new_cluster_with_the_same_certificates() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     let first = fill(&dev);
     dev.ok(&words("bucket drop flags --yes"));
     let second = fill(&dev);
-    assert_void(&dev, &first);
+    assert_invalidated(&dev, &first);
     let follow = words("feed flags --cursor-file cursor --until-current");
     assert!(dev.output(&follow).status.success());
 
     dev.ok(&words("dev stop"));
     fs::remove_dir_all(dev.path("node1/data")).unwrap();
     fs::remove_file(dev.path("node1/node.joined")).unwrap();
-    assert_eq!(dev.up().exit, 0);
+    assert_eq!(dev.start_nodes().exit, 0);
     fill(&dev);
-    assert_void(&dev, &first);
-    assert_void(&dev, &second);
+    assert_invalidated(&dev, &first);
+    assert_invalidated(&dev, &second);
     assert_eq!(dev.output(&follow).status.code(), Some(6), "resync");
 }

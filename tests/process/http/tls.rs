@@ -8,14 +8,14 @@ use std::{
     sync::Arc,
 };
 
-use quorate_harness::{Dev, http::HttpClient, signal, wait_until};
+use quorate_harness::{DevCluster, http::HttpClient, signal, wait_until};
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned,
     crypto::ring,
     pki_types::{CertificateDer, pem::PemObject as _},
 };
 
-fn trusting(root: CertificateDer<'static>) -> Arc<ClientConfig> {
+fn client_config_trusting(root: CertificateDer<'static>) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(root).unwrap();
     let builder = ClientConfig::builder_with_provider(ring::default_provider().into());
@@ -28,17 +28,17 @@ fn trusting(root: CertificateDer<'static>) -> Arc<ClientConfig> {
 
 /// Gives the first node a new certificate for `localhost`, in `NAME.pem` and `NAME.key`. Returns a client
 /// configuration that trusts only that certificate.
-pub(crate) fn certify(dev: &Dev, name: &str) -> Arc<ClientConfig> {
+pub(crate) fn install_certificate(dev: &DevCluster, name: &str) -> Arc<ClientConfig> {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let key = dev.path(&format!("node1/{name}.key"));
     fs::write(dev.path(&format!("node1/{name}.pem")), made.cert.pem()).unwrap();
     fs::write(&key, made.signing_key.serialize_pem()).unwrap();
     fs::set_permissions(key, fs::Permissions::from_mode(0o600)).unwrap();
-    trusting(made.cert.der().clone())
+    client_config_trusting(made.cert.der().clone())
 }
 
 /// Reads the key `k` from the first node, whose certificate must have `name`. Returns the status line.
-fn get(dev: &Dev, client: &Arc<ClientConfig>, name: &'static str) -> io::Result<String> {
+fn get(dev: &DevCluster, client: &Arc<ClientConfig>, name: &'static str) -> io::Result<String> {
     let tls = ClientConnection::new(client.clone(), name.try_into().unwrap()).unwrap();
     let mut stream = StreamOwned::new(tls, TcpStream::connect(dev.ports.http(1))?);
     let token = dev.token();
@@ -52,16 +52,16 @@ fn get(dev: &Dev, client: &Arc<ClientConfig>, name: &'static str) -> io::Result<
 
 #[test]
 fn one_port_serves_http_and_https_with_a_certificate_that_can_be_renewed() {
-    let dev = Dev::of(1);
-    let plain = HttpClient::of(&dev, 1);
+    let dev = DevCluster::with_nodes(1);
+    let plain = HttpClient::new(&dev, 1);
     assert_eq!(plain.put("/kv/default/k", b"v", &[]).status, 200);
-    let authority = trusting(CertificateDer::from_pem_file(dev.path("ca/ca.pem")).unwrap());
+    let authority = client_config_trusting(CertificateDer::from_pem_file(dev.path("ca/ca.pem")).unwrap());
     assert_eq!(
         get(&dev, &authority, "127.0.0.1").unwrap(),
         "HTTP/1.1 200 OK"
     );
 
-    let other = certify(&dev, "http");
+    let other = install_certificate(&dev, "http");
     get(&dev, &other, "localhost").unwrap_err();
     let file = dev.path("node1/node.toml");
     let settings = fs::read_to_string(&file).unwrap();

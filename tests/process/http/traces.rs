@@ -13,16 +13,16 @@ use opentelemetry_proto::tonic::{
     collector::trace::v1::ExportTraceServiceRequest, trace::v1::Span,
 };
 use prost::Message as _;
-use quorate_harness::{Dev, http::HttpClient, wait_until};
+use quorate_harness::{DevCluster, http::HttpClient, wait_until};
 
-const CALLER: u64 = 0xca11;
+const CALLER_SPAN_ID: u64 = 0xca11;
 
 /// Starts a cluster that exports to `collector`.
-fn start(nodes: &str, collector: &TcpListener) -> Dev {
-    let dev = Dev::idle();
+fn start(nodes: &str, collector: &TcpListener) -> DevCluster {
+    let dev = DevCluster::unstarted();
     let endpoint = format!("http://{}", collector.local_addr().unwrap());
     let output = dev
-        .launch(&["--detach", "--nodes", nodes])
+        .dev_command(&["--detach", "--nodes", nodes])
         .env("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint)
         .env("OTEL_BSP_SCHEDULE_DELAY", "50")
         .output()
@@ -32,11 +32,11 @@ fn start(nodes: &str, collector: &TcpListener) -> Dev {
 }
 
 fn traceparent(trace: u128) -> String {
-    format!("00-{trace:032x}-{CALLER:016x}-01")
+    format!("00-{trace:032x}-{CALLER_SPAN_ID:016x}-01")
 }
 
 /// Reads one export, and confirms it.
-fn receive(stream: TcpStream) -> Option<Vec<Span>> {
+fn receive_spans(stream: TcpStream) -> Option<Vec<Span>> {
     let mut reader = BufReader::new(stream);
     let lines = reader.by_ref().lines().map_while(Result::ok);
     let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
@@ -62,7 +62,7 @@ fn children<'a>(spans: &'a [Span], parent: &[u8]) -> Vec<&'a Span> {
 }
 
 /// True if some request of the trace has a span for each of these replicas.
-fn has_replicas(spans: &[Span], trace: u128, replicas: &BTreeSet<&str>) -> bool {
+fn has_replica_spans(spans: &[Span], trace: u128, replicas: &BTreeSet<&str>) -> bool {
     let mut requests = spans
         .iter()
         .filter(|span| span.trace_id == trace.to_be_bytes());
@@ -81,7 +81,7 @@ fn a_traced_request_has_a_span_for_each_replica_even_if_it_is_forwarded() {
     let spans = Arc::new(Mutex::new(Vec::new()));
     let received = spans.clone();
     thread::spawn(move || {
-        for batch in collector.incoming().flatten().filter_map(receive) {
+        for batch in collector.incoming().flatten().filter_map(receive_spans) {
             received.lock().unwrap().extend(batch);
         }
     });
@@ -96,13 +96,13 @@ fn a_traced_request_has_a_span_for_each_replica_even_if_it_is_forwarded() {
         let replicas = place["replicas"].as_array().unwrap().iter();
         let replicas: BTreeSet<_> = replicas.map(|name| name.as_str().unwrap()).collect();
         let outsider = (1..=4).find(|number| !replicas.contains(&*format!("n{number}")));
-        let web = HttpClient::of(&dev, outsider.unwrap());
+        let web = HttpClient::new(&dev, outsider.unwrap());
         let path = format!("/kv/{bucket}/secret?{query}");
         let body = if method == "PUT" { "v" } else { "" };
         let unsampled = traceparent(7).replace("-01", "-00");
         for header in ["00-8-9-01", "nonsense", &unsampled, &traceparent(trace)] {
             wait_until("the request succeeds", || {
-                let answer = web.ask(method, &path, &[("traceparent", header)], body.as_bytes());
+                let answer = web.request(method, &path, &[("traceparent", header)], body.as_bytes());
                 answer.status <= 300
             });
         }
@@ -110,16 +110,16 @@ fn a_traced_request_has_a_span_for_each_replica_even_if_it_is_forwarded() {
             let spans = spans.lock().unwrap();
             let is_whole = spans.iter().all(|span| {
                 let is_parent = |other: &Span| other.span_id == span.parent_span_id;
-                span.parent_span_id == CALLER.to_be_bytes() || spans.iter().any(is_parent)
+                span.parent_span_id == CALLER_SPAN_ID.to_be_bytes() || spans.iter().any(is_parent)
             });
             let names: Vec<_> = spans.iter().map(|span| span.name.clone()).collect();
-            (is_whole && has_replicas(&spans, trace, &replicas))
+            (is_whole && has_replica_spans(&spans, trace, &replicas))
                 .then_some(())
                 .ok_or(names)
         });
     }
     let spans = spans.lock().unwrap();
-    let requests = children(&spans, &CALLER.to_be_bytes());
+    let requests = children(&spans, &CALLER_SPAN_ID.to_be_bytes());
     let names: BTreeSet<_> = requests.iter().map(|span| span.name.as_str()).collect();
     assert_eq!(names, ["get default", "put default", "put locks"].into());
     let traces: BTreeSet<_> = spans.iter().map(|span| span.trace_id[15]).collect();
@@ -137,12 +137,12 @@ fn a_traced_request_has_a_span_for_each_replica_even_if_it_is_forwarded() {
 fn a_collector_that_hangs_and_then_dies_holds_up_no_request_and_no_stop() {
     let collector = TcpListener::bind("127.0.0.1:0").unwrap();
     let dev = start("1", &collector);
-    let web = HttpClient::of(&dev, 1);
+    let web = HttpClient::new(&dev, 1);
     let header = traceparent(1);
     let read = |count: usize| {
         let operation = serde_json::json!({ "op": "get", "bucket": "default", "key": "k" });
         let batch = serde_json::json!({ "operations": vec![operation; count] }).to_string();
-        let answer = web.ask(
+        let answer = web.request(
             "POST",
             "/kv/_batch",
             &[("traceparent", &header)],

@@ -1,6 +1,6 @@
 //! Input that a request does not use is refused by name, and nothing is applied.
 
-use quorate_harness::{Dev, http::HttpClient, words};
+use quorate_harness::{DevCluster, http::HttpClient, words};
 use serde_json::{Value, json};
 
 #[track_caller]
@@ -16,16 +16,16 @@ fn assert_refused(answer: &Value, name: &str, case: &str) {
 }
 
 /// The routes come from the node's own description, so a new one is tested too.
-fn on_every_route(web: &HttpClient) {
+fn check_every_route(web: &HttpClient) {
     let document = web.get("/openapi.json", &[]).json();
     for (path, methods) in document["paths"].as_object().unwrap() {
         let path = path.replace(['{', '}'], "");
         for (method, operation) in methods.as_object().unwrap() {
             let method = method.to_uppercase();
             let case = format!("{method} {path}");
-            let answer = web.ask(&method, &format!("{path}?dry_run=true"), &[], b"");
+            let answer = web.request(&method, &format!("{path}?dry_run=true"), &[], b"");
             assert_refused(&answer.json(), "dry_run", &case);
-            let with_body = || web.ask(&method, &path, &[], br#"{"dry_run": true}"#).json();
+            let with_body = || web.request(&method, &path, &[], br#"{"dry_run": true}"#).json();
             if operation["requestBody"].is_null() {
                 assert_refused(&with_body(), "body", &case);
             } else if operation["requestBody"]["content"]["application/json"].is_object() {
@@ -35,7 +35,7 @@ fn on_every_route(web: &HttpClient) {
     }
 }
 
-fn in_single_requests(web: &HttpClient) {
+fn check_single_requests(web: &HttpClient) {
     for (method, path, name) in [
         ("POST", "/kv/bucket/key?op=increment", "body"),
         ("POST", "/kv/bucket/key?op=add", "body"),
@@ -50,19 +50,19 @@ fn in_single_requests(web: &HttpClient) {
     ] {
         let body = if name == "body" { "50" } else { "" };
         assert_refused(
-            &web.ask(method, path, &[], body.as_bytes()).json(),
+            &web.request(method, path, &[], body.as_bytes()).json(),
             name,
             path,
         );
     }
     let chunked = |method, chunks| {
-        let head = web.head(
+        let head = web.request_head(
             method,
             "/kv/bucket/key",
             &[("Transfer-Encoding", "chunked")],
             None,
         );
-        web.raw(format!("{head}{chunks}0\r\n\r\n").as_bytes())
+        web.send_raw(format!("{head}{chunks}0\r\n\r\n").as_bytes())
     };
     assert_refused(&chunked("DELETE", "1\r\na\r\n").json(), "body", "chunked");
     assert_eq!(chunked("GET", "").status, 200);
@@ -73,7 +73,7 @@ fn in_single_requests(web: &HttpClient) {
     );
 }
 
-fn in_batches(web: &HttpClient) {
+fn check_batches(web: &HttpClient) {
     let fields = json!({
         "value": "1", "value_base64": "MQ==", "content_type": "a/b", "by": 1, "blind": true, "ttl": "1h",
         "r": 1, "pr": 1, "w": 1, "pw": 1, "sloppy": false, "context": "AA", "if_match": "AA",
@@ -95,7 +95,7 @@ fn in_batches(web: &HttpClient) {
         for name in words(names) {
             let operation =
                 json!({ "op": op, "bucket": "bucket", "key": "key", name: fields[name] });
-            assert_refused(&web.in_batch(&operation), name, op);
+            assert_refused(&web.send_in_batch(&operation), name, op);
         }
     }
     let delete = json!({ "op": "delete", "bucket": "bucket", "key": "key" });
@@ -109,11 +109,11 @@ fn in_batches(web: &HttpClient) {
 
 #[test]
 fn unknown_and_unused_input_is_refused_by_name() {
-    let dev = Dev::shared();
-    let web = HttpClient::of(&dev, 1);
-    dev.insist(&words("bucket create bucket --mode strong --sorted"));
-    dev.insist(&words("index create bucket index /name"));
-    dev.insist(&words("put bucket key 1"));
+    let dev = DevCluster::shared();
+    let web = HttpClient::new(&dev, 1);
+    dev.retry(&words("bucket create bucket --mode strong --sorted"));
+    dev.retry(&words("index create bucket index /name"));
+    dev.retry(&words("put bucket key 1"));
     let state = || {
         let key = web
             .get("/kv/bucket/key", &[("Accept", "application/json")])
@@ -124,8 +124,8 @@ fn unknown_and_unused_input_is_refused_by_name() {
         )
     };
     let before = state();
-    on_every_route(&web);
-    in_single_requests(&web);
-    in_batches(&web);
+    check_every_route(&web);
+    check_single_requests(&web);
+    check_batches(&web);
     assert_eq!(state(), before);
 }

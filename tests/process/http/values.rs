@@ -1,17 +1,17 @@
 //! What a value has beside its bytes: a content type, and a time to live that can be renewed.
 
-use quorate_harness::{Dev, http::HttpClient, wait_until, words};
+use quorate_harness::{DevCluster, http::HttpClient, wait_until, words};
 use serde_json::json;
 
 const HTML: (&str, &str) = ("Content-Type", "text/html; charset=utf-8");
 
 #[test]
 fn a_value_keeps_its_content_type() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&words("bucket create last --mode lww"));
     dev.ok(&words("bucket create exact --mode strong"));
-    let web = HttpClient::of(&dev, 1);
-    let other = HttpClient::of(&dev, 2);
+    let web = HttpClient::new(&dev, 1);
+    let other = HttpClient::new(&dev, 2);
     let type_of = |path: &str| {
         other
             .get(path, &[])
@@ -32,7 +32,7 @@ fn a_value_keeps_its_content_type() {
     }
     let form = ("Content-Type", "application/x-www-form-urlencoded");
     assert_eq!(
-        web.ask("POST", "/kv/exact/page?op=append", &[form], b"1")
+        web.request("POST", "/kv/exact/page?op=append", &[form], b"1")
             .status,
         200
     );
@@ -94,13 +94,13 @@ fn a_value_keeps_its_content_type() {
 
 #[test]
 fn a_ttl_is_renewed_without_the_value() {
-    let dev = Dev::shared_with("renewed");
+    let dev = DevCluster::shared_with_bucket("renewed");
     dev.ok(&words("bucket create exact --mode strong"));
-    let web = HttpClient::of(&dev, 1);
-    let other = HttpClient::of(&dev, 2);
+    let web = HttpClient::new(&dev, 1);
+    let other = HttpClient::new(&dev, 2);
     for path in ["/kv/renewed/session", "/kv/exact/session"] {
         let renew = |ttl: &str, headers: &[(&str, &str)]| {
-            other.ask("POST", &format!("{path}?op=renew&ttl={ttl}"), headers, b"")
+            other.request("POST", &format!("{path}?op=renew&ttl={ttl}"), headers, b"")
         };
         let expiry = || {
             let got = web.get(path, &[]);
@@ -180,8 +180,8 @@ fn a_ttl_is_renewed_without_the_value() {
 
 #[test]
 fn the_command_line_and_batches_renew_and_keep_the_type() {
-    let dev = Dev::shared_with("pages");
-    let web = HttpClient::of(&dev, 1);
+    let dev = DevCluster::shared_with_bucket("pages");
+    let web = HttpClient::new(&dev, 1);
     let put = words("put pages page open --ttl 1h --content-type text/html");
     wait_until("the nodes know the time", || dev.run(&put).exit == 0);
     let expiry = || {

@@ -48,7 +48,7 @@ async fn clients_are_told_a_new_ring_without_asking() {
     // The first ring change of a new cluster would make the plan obsolete.
     super::wait_for_readiness(&cluster, 200).await;
     let mut ask =
-        async |request: RingRequest| match operator.ask(&request.within(super::TIMEOUT_MS)).await {
+        async |request: RingRequest| match operator.call(&request.with_timeout(super::TIMEOUT_MS)).await {
             Response::Error(error) => panic!("{error:?}"),
             answer => answer,
         };
@@ -63,7 +63,7 @@ async fn clients_are_told_a_new_ring_without_asking() {
         force: None,
     })
     .await;
-    listener.told(|ring| ring.members()[0].weight == 3).await;
+    listener.wait_for_ring(|ring| ring.members()[0].weight == 3).await;
 }
 
 #[tokio::test]
@@ -81,6 +81,6 @@ async fn clients_are_told_where_a_member_is_that_has_moved() {
     let _moved = EmbeddedNode::start(config);
     let is_there = |member: &Member| member.name == "n2" && member.address == address;
     listener
-        .told(|ring| ring.members().iter().any(is_there))
+        .wait_for_ring(|ring| ring.members().iter().any(is_there))
         .await;
 }

@@ -6,15 +6,15 @@ use std::{
 };
 
 use quorate_core::message::{Message as Carrier, wire};
-use quorate_gossip::{Config, Event, Gossip, Instant, Message, Output, State};
+use quorate_gossip::{Config, Event, Gossip, Instant, Message, Output, MemberState};
 use quorate_ring::{NodeId, NodeUuid};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
 /// Number of messages that the socket of a paused process buffers; further ones are lost.
-const BUFFER: usize = 4;
+const PAUSED_INBOX_MAX: usize = 4;
 
-enum Due {
+enum ScheduledEvent {
     Wake(usize),
     Deliver(usize, usize, Message),
 }
@@ -22,49 +22,49 @@ enum Due {
 /// A simulated cluster of failure detectors.
 pub(crate) struct GossipWorld {
     pub(crate) now: Instant,
-    pub(crate) loss: f64,
-    pub(crate) messages: u64,
-    pub(crate) bytes: u64,
+    pub(crate) loss_rate: f64,
+    pub(crate) messages_sent: u64,
+    pub(crate) bytes_sent: u64,
     nodes: Vec<Option<Gossip>>,
     /// Messages that have reached paused processes.
     paused: BTreeMap<usize, VecDeque<(usize, Message)>>,
     /// Processes that need a second or two for every message.
-    slow: BTreeSet<usize>,
-    queue: BTreeMap<(Instant, u64), Due>,
+    starved: BTreeSet<usize>,
+    queue: BTreeMap<(Instant, u64), ScheduledEvent>,
     sequence: u64,
     /// The distinct beliefs that live nodes have held about live nodes, as (subject node, its SWIM
     /// incarnation number, state).
-    opinions: BTreeSet<(usize, u64, State)>,
+    observed_states: BTreeSet<(usize, u64, MemberState)>,
     rng: Pcg64Mcg,
 }
 
-fn id(at: usize) -> NodeId {
+fn node_id(at: usize) -> NodeId {
     NodeId::new(at as u64 + 1)
 }
 
-fn at(id: NodeId) -> usize {
+fn node_index(id: NodeId) -> usize {
     usize::try_from(id.get()).unwrap() - 1
 }
 
 impl GossipWorld {
-    pub(crate) fn new(count: usize, loss: f64, config: Config, seed: u64) -> Self {
+    pub(crate) fn new(count: usize, loss_rate: f64, config: Config, seed: u64) -> Self {
         let node = |at: usize| {
             let process = (NodeUuid::new(at as u128 + 1), 1);
-            let peers = (0..count).map(id);
+            let peers = (0..count).map(node_id);
             let seed = seed * 1_000 + at as u64;
-            Gossip::new(config.clone(), id(at), process, peers, seed, Instant::START)
+            Gossip::new(config.clone(), node_id(at), process, peers, seed, Instant::START)
         };
         let mut world = Self {
             now: Instant::START,
-            loss,
-            messages: 0,
-            bytes: 0,
+            loss_rate,
+            messages_sent: 0,
+            bytes_sent: 0,
             nodes: (0..count).map(|at| Some(node(at))).collect(),
             paused: BTreeMap::new(),
-            slow: BTreeSet::new(),
+            starved: BTreeSet::new(),
             queue: BTreeMap::new(),
             sequence: 0,
-            opinions: BTreeSet::new(),
+            observed_states: BTreeSet::new(),
             rng: Pcg64Mcg::seed_from_u64(seed),
         };
         for at in 0..count {
@@ -80,12 +80,12 @@ impl GossipWorld {
 
     /// Starves a process: its timers fire, but each message waits a second or two.
     pub(crate) fn starve(&mut self, at: usize) {
-        self.slow.insert(at);
+        self.starved.insert(at);
     }
 
     /// Makes all slowed processes handle their messages promptly again.
-    pub(crate) fn feed(&mut self) {
-        self.slow.clear();
+    pub(crate) fn end_starvation(&mut self) {
+        self.starved.clear();
     }
 
     /// Pauses a process: its timers do not fire, and its messages wait.
@@ -109,12 +109,12 @@ impl GossipWorld {
             if end < first.key().0 {
                 break;
             }
-            let ((now, _), due) = first.remove_entry();
+            let ((now, _), event) = first.remove_entry();
             self.now = now;
-            match due {
-                Due::Wake(at) => self.wake(at),
-                Due::Deliver(from, to, message) => match self.paused.get_mut(&to) {
-                    Some(inbox) if inbox.len() < BUFFER => inbox.push_back((from, message)),
+            match event {
+                ScheduledEvent::Wake(at) => self.wake(at),
+                ScheduledEvent::Deliver(from, to, message) => match self.paused.get_mut(&to) {
+                    Some(inbox) if inbox.len() < PAUSED_INBOX_MAX => inbox.push_back((from, message)),
                     Some(_) => {}
                     None => self.deliver(from, to, message),
                 },
@@ -123,14 +123,14 @@ impl GossipWorld {
         self.now = end;
     }
 
-    fn push(&mut self, at: Instant, due: Due) {
+    fn schedule(&mut self, at: Instant, event: ScheduledEvent) {
         self.sequence += 1;
-        self.queue.insert((at, self.sequence), due);
+        self.queue.insert((at, self.sequence), event);
     }
 
     fn deliver(&mut self, from: usize, to: usize, message: Message) {
         if let Some(node) = &mut self.nodes[to] {
-            node.handle_message(self.now, id(from), message);
+            node.handle_message(self.now, node_id(from), message);
             self.handle_outputs(to);
         }
     }
@@ -154,53 +154,53 @@ impl GossipWorld {
         let next = self.nodes[at].as_ref().unwrap().poll_timeout();
         let soonest = self.now + Duration::from_millis(1);
         let latest = self.now + Duration::from_millis(50);
-        self.push(next.clamp(soonest, latest), Due::Wake(at));
+        self.schedule(next.clamp(soonest, latest), ScheduledEvent::Wake(at));
     }
 
     fn handle_outputs(&mut self, by: usize) {
         while let Some(output) = self.nodes[by].as_mut().unwrap().poll_output() {
             match output {
                 Output::Event(Event::Changed(update)) => {
-                    let about = at(update.node);
+                    let about = node_index(update.node);
                     if self.nodes[about].is_some() {
                         let opinion = (about, update.incarnation, update.state);
-                        self.opinions.insert(opinion);
+                        self.observed_states.insert(opinion);
                     }
                 }
                 Output::Send { to, message } => {
                     let carried = wire::encode(&Carrier::Gossip(message.clone())).unwrap();
-                    self.messages += 1;
-                    self.bytes += carried.len() as u64;
-                    if self.rng.random::<f64>() < self.loss {
+                    self.messages_sent += 1;
+                    self.bytes_sent += carried.len() as u64;
+                    if self.rng.random::<f64>() < self.loss_rate {
                         continue;
                     }
                     let mut delay = Duration::from_micros(self.rng.random_range(100..2_000));
-                    if self.slow.contains(&at(to)) {
+                    if self.starved.contains(&node_index(to)) {
                         delay *= 1_000;
                     }
-                    self.push(self.now + delay, Due::Deliver(by, at(to), message));
+                    self.schedule(self.now + delay, ScheduledEvent::Deliver(by, node_index(to), message));
                 }
             }
         }
     }
 
     /// Returns how many other nodes consider node `about` down.
-    pub(crate) fn seen_down(&self, about: usize) -> usize {
+    pub(crate) fn down_observer_count(&self, about: usize) -> usize {
         let others = self.nodes.iter().enumerate().filter(|(by, _)| *by != about);
-        let opinions = others.filter_map(|(_, node)| node.as_ref()?.state(id(about)));
-        opinions.filter(|state| *state == State::Down).count()
+        let opinions = others.filter_map(|(_, node)| node.as_ref()?.state(node_id(about)));
+        opinions.filter(|state| *state == MemberState::Down).count()
     }
 
     /// Returns how often other nodes believed the live node `about` to be in this state. Each of its SWIM
     /// incarnation numbers counts once.
-    pub(crate) fn accusations(&self, about: usize, state: State) -> usize {
-        let hit = |opinion: &&(usize, u64, State)| opinion.0 == about && opinion.2 == state;
-        self.opinions.iter().filter(hit).count()
+    pub(crate) fn times_marked(&self, about: usize, state: MemberState) -> usize {
+        let hit = |opinion: &&(usize, u64, MemberState)| opinion.0 == about && opinion.2 == state;
+        self.observed_states.iter().filter(hit).count()
     }
 
-    /// Returns the sum of `accusations` over all nodes.
-    pub(crate) fn accused(&self, state: State) -> usize {
+    /// Returns the sum of `times_marked` over all nodes.
+    pub(crate) fn total_times_marked(&self, state: MemberState) -> usize {
         let nodes = 0..self.nodes.len();
-        nodes.map(|about| self.accusations(about, state)).sum()
+        nodes.map(|about| self.times_marked(about, state)).sum()
     }
 }

@@ -4,61 +4,61 @@
 use quorate_wire::{BucketChange, BucketOptions, Mode, Request, Response};
 
 use crate::{
-    clients::{operator::OTHER, workload::Call},
+    clients::{operator::EXTRA_PLACEMENT, workload::Call},
     options::{
         Options,
         sites::{PLACEMENT, STRONG_PLACEMENT},
     },
     oracle::{
         CheckResult,
-        buckets::{Buckets, RequestedChange},
+        buckets::{BucketOracle, RequestedChange},
         tokens::BUCKETS,
     },
     world::{Event, World, rng::Rng},
 };
 
 /// How long a node may take to answer, in nanoseconds.
-const BUDGET: u64 = 4_000_000_000;
+const TIMEOUT: u64 = 4_000_000_000;
 /// Each change of a bucket sets one of its settings to a unique number, which identifies the change. This is
 /// the first such number; it is above all ordinary values of that setting.
-const FIRST_MARK: u32 = 70_000;
+const FIRST_CHANGE_ID: u32 = 70_000;
 
 /// Creates, alters and drops buckets at random, and records each of these requests for the oracle.
 #[derive(Debug)]
-pub(crate) struct BucketChanges {
+pub(crate) struct BucketChangeClient {
     rng: Rng,
     interval: Option<u64>,
     nodes: usize,
     /// The placements of new buckets. Empty if they have only an n.
     placements: &'static [&'static str],
-    mark: u32,
-    pub(crate) history: Buckets,
+    change_id: u32,
+    pub(crate) oracle: BucketOracle,
 }
 
-impl BucketChanges {
+impl BucketChangeClient {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
             rng: Rng::new(options.seed, 0xb0c4),
             interval: options.bucket_interval,
             nodes: options.nodes + options.spare,
-            placements: match options.sites.homes.len() {
+            placements: match options.sites.home_site_counts.len() {
                 _ if !options.sites.is_on() => &[],
-                0 => &[PLACEMENT, STRONG_PLACEMENT, OTHER],
+                0 => &[PLACEMENT, STRONG_PLACEMENT, EXTRA_PLACEMENT],
                 // If a site dies, the operator moves only these placements to another one.
                 homes => &BUCKETS[..homes],
             },
-            mark: FIRST_MARK,
-            history: Buckets::default(),
+            change_id: FIRST_CHANGE_ID,
+            oracle: BucketOracle::default(),
         }
     }
 
-    fn pause(&mut self) -> Option<u64> {
+    fn next_delay(&mut self) -> Option<u64> {
         let interval = self.interval?;
         Some(self.rng.exponential(interval))
     }
 
     /// Chooses the mode and the quorums of a new bucket.
-    fn some_settings(&mut self, mut options: BucketOptions, n: Option<u8>) -> BucketOptions {
+    fn random_settings(&mut self, mut options: BucketOptions, n: Option<u8>) -> BucketOptions {
         let n = n.unwrap_or_else(|| *self.rng.pick(&[1, 2, 3]));
         options.n = Some(n);
         options.mode =
@@ -88,67 +88,67 @@ impl BucketChanges {
     }
 
     /// Returns a random change, or with `n`, the creation of a bucket with that many replicas.
-    fn wish(&mut self, n: Option<u8>) -> Request {
-        self.mark += 1;
+    fn random_change(&mut self, n: Option<u8>) -> Request {
+        self.change_id += 1;
         let kind = if n.is_some() { 0 } else { self.rng.index(6) };
         let name = (*self.rng.pick(&BUCKETS)).to_owned();
         let options = BucketOptions {
-            value_bytes_max: Some(self.mark),
+            value_bytes_max: Some(self.change_id),
             ..BucketOptions::default()
         };
         let change = match kind {
-            0..=2 => BucketChange::Create(self.some_settings(options, n)),
+            0..=2 => BucketChange::Create(self.random_settings(options, n)),
             3 => BucketChange::Set(options),
             _ => BucketChange::Drop,
         };
-        self.history.asked(RequestedChange {
-            mark: self.mark,
+        self.oracle.record_request(RequestedChange {
+            change_id: self.change_id,
             change: change.clone(),
             name: name.clone(),
-            after: self.history.confirmed(),
+            after_epoch: self.oracle.confirmed_epoch(),
         });
-        change.of(name).within(3_000)
+        change.for_bucket(name).with_timeout(3_000)
     }
 }
 
 impl World {
-    pub(crate) fn plan_define(&mut self) {
-        if let Some(pause) = self.bucket_changes.pause() {
-            self.queue.plan(self.now + pause, Event::Define);
+    pub(crate) fn plan_bucket_change(&mut self) {
+        if let Some(pause) = self.bucket_changes.next_delay() {
+            self.queue.push(self.now + pause, Event::BucketChange);
         }
     }
 
-    pub(crate) fn define_some(&mut self) {
-        if !self.faulty {
+    pub(crate) fn step_bucket_changes(&mut self) {
+        if !self.faults_on {
             return;
         }
         let twice = self.bucket_changes.rng.chance(400_000);
         for _ in 0..=usize::from(twice) {
             let target = self.bucket_changes.rng.index(self.bucket_changes.nodes);
-            self.define(target, None);
+            self.send_bucket_change(target, None);
         }
-        self.plan_define();
+        self.plan_bucket_change();
     }
 
     pub(crate) fn create_single_replica_bucket(&mut self, target: usize) {
-        self.define(target, Some(1));
+        self.send_bucket_change(target, Some(1));
     }
 
     /// Sends one change of a bucket to a node.
-    fn define(&mut self, target: usize, n: Option<u8>) {
-        let request = self.bucket_changes.wish(n);
-        let call = Call::Define(self.bucket_changes.mark);
+    fn send_bucket_change(&mut self, target: usize, n: Option<u8>) {
+        let request = self.bucket_changes.random_change(n);
+        let call = Call::BucketChange(self.bucket_changes.change_id);
         let client = self.options.workload.clients;
-        let attempt = self.workload.attempt(client, target, BUDGET, call, request);
+        let attempt = self.workload.attempt(client, target, TIMEOUT, call, request);
         self.send_request(attempt);
     }
 
-    pub(crate) fn check_definition(&mut self, mark: u32, response: &Response) -> CheckResult {
-        let history = &mut self.bucket_changes.history;
+    pub(crate) fn check_bucket_change(&mut self, change_id: u32, response: &Response) -> CheckResult {
+        let oracle = &mut self.bucket_changes.oracle;
         if let Response::Error(error) = response {
-            return history.not_made(mark, error.code, self.now);
+            return oracle.check_rejected(change_id, error.code, self.now);
         }
-        history.made(mark, self.now)
+        oracle.check_confirmed(change_id, self.now)
     }
 
     /// Checks that all nodes know the buckets that were agreed on last.
@@ -157,8 +157,8 @@ impl World {
             if let Some(node) = &process.machine {
                 let name = &process.name;
                 let listed = node.view().buckets();
-                let history = &self.bucket_changes.history;
-                history.at_the_end(name, &listed, self.now)?;
+                let oracle = &self.bucket_changes.oracle;
+                oracle.check_final_state(name, &listed, self.now)?;
             }
         }
         Ok(())

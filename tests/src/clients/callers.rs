@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_wire::{Limit, Response, WriteRequest, Writers};
+use quorate_wire::{Limit, Response, WriteRequest, WriterPool};
 
 use crate::{
     options::Options,
@@ -18,27 +18,27 @@ const CLOCK_ERRORS_MS: [i64; 10] = [
 
 /// The id of a write, and how it was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CallerId {
+pub struct ClientOpId {
     /// The operation id.
     pub id: u128,
     /// True if an application has chosen the id, and sends it over HTTP. Otherwise a library has made it.
-    pub is_foreign: bool,
+    pub is_app_chosen: bool,
 }
 
-impl CallerId {
+impl ClientOpId {
     /// Returns the id that a library takes when a node has refused this one for its date.
     #[must_use]
-    pub fn after(self, response: &Response) -> Option<Self> {
+    pub fn without_rejected_date(self, response: &Response) -> Option<Self> {
         let is_early =
             matches!(response, Response::Error(error) if error.limit == Some(Limit::FutureDate));
         let id = self.id & u128::MAX >> 48;
-        (is_early && !self.is_foreign).then_some(Self { id, ..self })
+        (is_early && !self.is_app_chosen).then_some(Self { id, ..self })
     }
 
     /// Puts the id into an attempt. `is_resent` is true if an earlier attempt may have been applied.
-    pub fn mark(self, write: &mut WriteRequest, is_resent: bool) {
+    pub fn apply_to(self, write: &mut WriteRequest, is_resent: bool) {
         write.op_id = Bytes::copy_from_slice(&self.id.to_be_bytes());
-        write.retry = is_resent || self.is_foreign;
+        write.retry = is_resent || self.is_app_chosen;
         write.resent = is_resent;
     }
 }
@@ -46,72 +46,72 @@ impl CallerId {
 /// The habits of a group of clients. Every third client chooses its own ids, and every second stays with
 /// one node until that fails. Client 0, which scenarios use, does neither.
 #[derive(Debug)]
-pub struct Callers {
+pub struct ClientHabits {
     rng: Rng,
-    writers: Writers,
-    dates_ids: bool,
+    writers: WriterPool,
+    uses_dated_ids: bool,
     /// How far the libraries' estimate of cluster time is behind, in milliseconds.
     lag_ms: u64,
     /// The node that a client stays with.
-    nodes: BTreeMap<usize, usize>,
+    sticky_nodes: BTreeMap<usize, usize>,
 }
 
-impl Callers {
+impl ClientHabits {
     /// Returns clients that draw from the random `stream`.
     #[must_use]
     pub fn new(options: &Options, stream: u64) -> Self {
         Self {
             rng: Rng::new(options.seed, stream),
-            writers: Writers::default(),
-            dates_ids: options.dated_ids,
+            writers: WriterPool::default(),
+            uses_dated_ids: options.dated_ids,
             // A write can then be dated before the version that it replaces.
             lag_ms: if options.lww && options.focus.is_some() {
                 100
             } else {
                 0
             },
-            nodes: BTreeMap::new(),
+            sticky_nodes: BTreeMap::new(),
         }
     }
 
     /// Names a write that begins at `now`. The cluster's time is `shift_ms` ahead of the true one.
-    pub fn begin(&mut self, client: usize, now: u64, shift_ms: i64) -> CallerId {
+    pub fn begin_write(&mut self, client: usize, now: u64, shift_ms: i64) -> ClientOpId {
         let time_ms = unix_ms(now).saturating_add_signed(shift_ms);
-        let is_foreign = client % 3 == 2;
-        let random = self.rng.word();
-        let id = if !is_foreign {
-            let date_ms = if self.dates_ids {
+        let is_app_chosen = client % 3 == 2;
+        let random = self.rng.next_u64();
+        let id = if !is_app_chosen {
+            let date_ms = if self.uses_dated_ids {
                 time_ms - self.lag_ms
             } else {
                 0
             };
             self.writers.begin(date_ms, || random)
-        } else if self.rng.chance(250_000) || !self.dates_ids {
+        } else if self.rng.chance(250_000) || !self.uses_dated_ids {
             u128::from(random)
         } else {
             let clock_ms = time_ms.saturating_add_signed(*self.rng.pick(&CLOCK_ERRORS_MS));
             u128::from(clock_ms) << 80 | 7 << 76 | 0b10 << 62 | u128::from(random >> 2)
         };
-        CallerId { id, is_foreign }
+        ClientOpId { id, is_app_chosen }
     }
 
     /// Ends a write that was sent once, and will not be sent again.
-    pub fn end(&mut self, id: CallerId, response: &Response) {
-        if !id.is_foreign {
+    pub fn end_write(&mut self, id: ClientOpId, response: &Response) {
+        if !id.is_app_chosen {
             self.writers.end(id.id, Ok(response));
         }
     }
 
     /// Returns the node that a client asks: its usual one, or else `any`.
-    pub fn node(&mut self, client: usize, any: usize) -> usize {
+    pub fn choose_node(&mut self, client: usize, any: usize) -> usize {
         if client.is_multiple_of(2) {
             return any;
         }
-        *self.nodes.entry(client).or_insert(any)
+        *self.sticky_nodes.entry(client).or_insert(any)
     }
 
     /// Lets a client leave its node if that has given no answer, or could not serve the request.
-    pub fn heard(&mut self, client: usize, response: Option<&Response>) {
+    pub fn on_response(&mut self, client: usize, response: Option<&Response>) {
         let has_failed = |response: &Response| {
             let Response::Error(error) = response else {
                 return false;
@@ -119,7 +119,7 @@ impl Callers {
             matches!(error.code.exit_code(), 4 | 5)
         };
         if response.is_none_or(has_failed) {
-            self.nodes.remove(&client);
+            self.sticky_nodes.remove(&client);
         }
     }
 }

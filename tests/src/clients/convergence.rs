@@ -9,15 +9,15 @@ use quorate_wire::{ConvergenceWait, MaintenanceReply, MaintenanceRequest, Respon
 use crate::{
     clients::{
         history::{OpIndex, OpStatus, index_of},
-        workload::Heard,
+        workload::CallOutcome,
     },
-    oracle::{Broken, CheckResult, durability::SITE_LOST, excuse_if},
+    oracle::{Violation, CheckResult, durability::SITE_LOST, excuse_if},
     world::{Event, World, rng::Rng},
 };
 
-const PROMISE: &str = "wait-converged (P5)";
+const GUARANTEE: &str = "wait-converged (P5)";
 /// The pause between two requests, in nanoseconds.
-const PAUSE: u64 = 250_000_000;
+const POLL_INTERVAL: u64 = 250_000_000;
 
 /// The state of the operator's wait.
 #[derive(Debug)]
@@ -27,11 +27,11 @@ pub struct ConvergenceClient {
     /// When the wait sent its first request.
     began: Option<u64>,
     /// The writes that were acknowledged before this time are checked already.
-    checked: u64,
+    checked_until: u64,
     /// The serial number of the open request, and when it was sent.
-    open: Option<(u64, u64)>,
+    in_flight: Option<(u64, u64)>,
     /// How many waits have ended.
-    pub ended: u64,
+    pub completed_waits: u64,
 }
 
 impl ConvergenceClient {
@@ -40,9 +40,9 @@ impl ConvergenceClient {
             rng: Rng::new(seed, 0xc04e),
             wait: ConvergenceWait::default(),
             began: None,
-            checked: 0,
-            open: None,
-            ended: 0,
+            checked_until: 0,
+            in_flight: None,
+            completed_waits: 0,
         }
     }
 }
@@ -51,66 +51,66 @@ impl World {
     /// Starts the operator in a quarter of the runs. Its repairs would hide faults of the periodic ones.
     pub(crate) fn plan_convergence(&mut self) {
         if self.convergence.rng.chance(250_000) {
-            self.queue.plan(self.now + PAUSE, Event::Converge);
+            self.queue.push(self.now + POLL_INTERVAL, Event::PollConvergence);
         }
     }
 
     /// Sends the operator's next request. More follow by themselves until the faults end.
-    pub fn ask_whether_converged(&mut self) {
-        if !self.faulty {
+    pub fn poll_convergence(&mut self) {
+        if !self.faults_on {
             return;
         }
         let client = &mut self.convergence;
         client.began.get_or_insert(self.now);
         let request = MaintenanceRequest::Repair {
             bucket: None,
-            start: client.wait.wants_repair(),
+            start: client.wait.needs_repair(),
         };
         let node = client.rng.index(self.processes.len());
-        self.convergence.open = Some((self.ask_node(node, request.within(3_000)), self.now));
+        self.convergence.in_flight = Some((self.send_admin_to(node, request.with_timeout(3_000)), self.now));
     }
 
-    pub(crate) fn convergence_heard(&mut self, serial: u64, heard: &Heard) {
+    pub(crate) fn on_convergence_outcome(&mut self, serial: u64, outcome: &CallOutcome) {
         let client = &mut self.convergence;
-        let Some((_, sent)) = client.open.take_if(|(open, _)| *open == serial) else {
+        let Some((_, sent)) = client.in_flight.take_if(|(open, _)| *open == serial) else {
             return;
         };
-        self.queue.plan(self.now + PAUSE, Event::Converge);
+        self.queue.push(self.now + POLL_INTERVAL, Event::PollConvergence);
         let [sent, received] = [sent, self.now].map(Duration::from_nanos);
-        if let Heard::Answer(response, _) = heard
+        if let CallOutcome::Answer(response, _) = outcome
             && let Response::Maintenance(MaintenanceReply::Repair(report)) = &**response
-            && client.wait.is_over(report, sent, received)
+            && client.wait.has_converged(report, sent, received)
             && let Some(began) = client.began.take()
         {
             client.wait = ConvergenceWait::default();
-            client.ended += 1;
+            client.completed_waits += 1;
             // New owners get their data by a ring change, for which `ring wait` waits.
             if self.rings.is_stable() && self.rings.newest().epoch.get() == report.epoch {
-                self.rule(self.check_converged(began));
-                self.convergence.checked = began;
+                self.record_check(self.check_converged(began));
+                self.convergence.checked_until = began;
             }
         }
     }
 
     fn check_converged(&self, began: u64) -> CheckResult {
-        let unchecked = self.convergence.checked..began;
+        let unchecked = self.convergence.checked_until..began;
         for (index, op) in (0..).map(OpIndex).zip(&self.history.ops) {
             if !matches!(op.outcome, OpStatus::Acknowledged { at } if unchecked.contains(&at)) {
                 continue;
             }
             let owners = &self.layout.owners[index_of(op.key)];
-            if let Some(node) = owners.iter().find(|node| !self.covers(**node, index))
+            if let Some(node) = owners.iter().find(|node| !self.holds_write(**node, index))
                 && !owners
                     .iter()
-                    .any(|node| self.excuses_copy(PROMISE, *node, op.key, began))
-                && !excuse_if(op.may_be_lost(), PROMISE, SITE_LOST)
+                    .any(|node| self.excuses_copy(GUARANTEE, *node, op.key, began))
+                && !excuse_if(op.may_be_lost(), GUARANTEE, SITE_LOST)
             {
                 let name = &self.processes[*node].name;
                 let detail = format!(
                     "the wait began at {began}, and {name} lacks {index:?} of key {}",
                     op.key
                 );
-                return Err(Broken::new(PROMISE, self.now, detail));
+                return Err(Violation::new(GUARANTEE, self.now, detail));
             }
         }
         Ok(())

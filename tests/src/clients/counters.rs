@@ -14,20 +14,20 @@ use quorate_core::{
 };
 use quorate_ring::Token;
 use quorate_wire::{
-    ErrorCode, GetReply, GetRequest, Limit, Request, Response, Update, WriteRequest,
+    ErrorCode, GetReply, GetRequest, Limit, Request, Response, UpdateKind, WriteRequest,
 };
 
-use self::members::{Look, Members, SET_KEY};
+use self::members::{MemberRead, SetMembers, SET_KEY};
 use crate::{
     clients::{
-        callers::{CallerId, Callers},
-        workload::{Call, Heard},
+        callers::{ClientOpId, ClientHabits},
+        workload::{Call, CallOutcome},
     },
     faults::nemesis::Fault,
     options::{OperationMix, Options},
     oracle::{
-        Broken, CheckResult,
-        counter::{self, Counted, INCREMENTS_MAX, Increment},
+        Violation, CheckResult,
+        counter::{self, CounterRead, INCREMENTS_MAX, Increment},
         sets,
     },
     world::{
@@ -41,16 +41,16 @@ const SECOND: u64 = 1_000_000_000;
 /// The mean time between two operations, in nanoseconds.
 const INTERVAL: u64 = SECOND / 25;
 /// How many counters and how many members are in use at a time.
-const IN_USE: usize = 3;
+const ACTIVE_KEYS: usize = 3;
 /// A counter is in use for this many increments. The rest come one by one, after deletes and expiries.
-const BUSY_INCREMENTS: usize = 22;
+const INCREMENTS_WHILE_ACTIVE: usize = 22;
 const ATTEMPTS_MAX: u32 = 4;
 /// The operations take turns among this many clients.
 const CLIENTS: usize = 6;
 
 /// What an operation does, and to which counter or member.
 #[derive(Clone, Debug)]
-enum Action {
+enum CounterAction {
     /// The increment with this number.
     Increment(usize, usize),
     Read(usize),
@@ -58,16 +58,16 @@ enum Action {
     Reset(usize, i64),
     /// The add, put or renewal with this number.
     Add(usize, usize),
-    Look(usize),
-    Remove(Look),
+    ReadMember(usize),
+    Remove(MemberRead),
 }
 
 #[derive(Debug)]
 struct Operation {
-    action: Action,
+    action: CounterAction,
     request: Request,
     /// The id of a write, from its first attempt on.
-    id: Option<CallerId>,
+    id: Option<ClientOpId>,
     began: u64,
     attempts: u32,
     is_answered: bool,
@@ -77,32 +77,32 @@ struct Operation {
 #[derive(Debug)]
 pub(crate) struct CounterClients {
     rng: Rng,
-    callers: Callers,
+    callers: ClientHabits,
     operations: Vec<Operation>,
     /// The numbers of the writes by their ids.
-    named: BTreeMap<u128, usize>,
+    ops_by_id: BTreeMap<u128, usize>,
     counters: Vec<Vec<Increment>>,
-    in_use: [usize; IN_USE],
-    pub(crate) members: Members,
+    in_use: [usize; ACTIVE_KEYS],
+    pub(crate) members: SetMembers,
     /// Reads that a delete may use: the counter, its value and the context.
-    read: Vec<(usize, i64, Bytes)>,
+    recent_reads: Vec<(usize, i64, Bytes)>,
     /// `tombstone_age`, in nanoseconds.
-    age: u64,
+    tombstone_age: u64,
     /// The latest time that a node has guessed before it knew the cluster's time, in unix milliseconds.
-    guessed_ms: u64,
+    guessed_time_ms: u64,
     pub(crate) folds: u64,
     /// When each node last adopted a configuration.
     adopted_at: BTreeMap<usize, u64>,
 }
 
-pub(crate) fn name(counter: usize) -> String {
+pub(crate) fn key_name(counter: usize) -> String {
     format!("counter-{counter}")
 }
 
 /// Returns the bucket, the key and the sort key of a counter, or of a member.
-fn target(is_counter: bool, number: usize) -> (String, Bytes, Bytes) {
+fn key_parts(is_counter: bool, number: usize) -> (String, Bytes, Bytes) {
     if is_counter {
-        (COUNTER_BUCKET.to_owned(), name(number).into(), Bytes::new())
+        (COUNTER_BUCKET.to_owned(), key_name(number).into(), Bytes::new())
     } else {
         (
             SET_BUCKET.to_owned(),
@@ -116,29 +116,29 @@ impl CounterClients {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
             rng: Rng::new(options.seed, 0xc0c1),
-            callers: Callers::new(options, 0xc0c9),
+            callers: ClientHabits::new(options, 0xc0c9),
             operations: Vec::new(),
-            named: BTreeMap::new(),
-            counters: vec![Vec::new(); IN_USE],
+            ops_by_id: BTreeMap::new(),
+            counters: vec![Vec::new(); ACTIVE_KEYS],
             in_use: std::array::from_fn(|at| at),
             members: <_>::default(),
-            read: Vec::new(),
-            age: nanos(options.limits.tombstone_age),
-            guessed_ms: 0,
+            recent_reads: Vec::new(),
+            tombstone_age: nanos(options.limits.tombstone_age),
+            guessed_time_ms: 0,
             folds: 0,
             adopted_at: BTreeMap::new(),
         }
     }
 
     /// Returns the counts by name, for the summary.
-    pub(crate) fn named(&self) -> [(&'static str, u64); 3] {
+    pub(crate) fn counts_by_name(&self) -> [(&'static str, u64); 3] {
         let increments = || self.counters.iter().flatten();
         [
             ("increments", increments().count() as u64),
             (
                 "increments_applied_twice",
                 increments()
-                    .filter(|increment| increment.copies > 1)
+                    .filter(|increment| increment.times_applied > 1)
                     .count() as u64,
             ),
             ("folds", self.folds),
@@ -151,32 +151,32 @@ impl CounterClients {
     }
 
     fn operation(&self, op_id: u128) -> Option<&Operation> {
-        self.operations.get(*self.named.get(&op_id)?)
+        self.operations.get(*self.ops_by_id.get(&op_id)?)
     }
 
     /// Returns the increment with this operation id, and when it was first sent.
     fn increment(&mut self, op_id: u128) -> Option<(&mut Increment, u64)> {
         let operation = self.operation(op_id)?;
         let began = operation.began;
-        let Action::Increment(counter, k) = operation.action else {
+        let CounterAction::Increment(counter, k) = operation.action else {
             return None;
         };
         Some((&mut self.counters[counter][k], began))
     }
 
     /// Records the date that a node would give an increment, if it can only guess the time.
-    pub(crate) fn record_guess(&mut self, machine: &Node, now: Moment) {
+    pub(crate) fn record_guessed_time(&mut self, machine: &Node, now: Moment) {
         let view = machine.view();
         if view.time_ms(now).is_none() {
-            self.guessed_ms = self.guessed_ms.max(view.guessed_time_ms(now));
+            self.guessed_time_ms = self.guessed_time_ms.max(view.estimated_time_ms(now));
         }
     }
 
     /// Records that a node has applied an operation.
     pub(crate) fn minted(&mut self, op_id: u128, now: u64) {
-        let age = self.age;
+        let age = self.tombstone_age;
         if let Some((increment, began)) = self.increment(op_id) {
-            increment.copies += 1;
+            increment.times_applied += 1;
             increment.began = began;
             increment.is_late |= began + age / 10 * 9 <= now;
         }
@@ -195,41 +195,41 @@ impl CounterClients {
 
 impl World {
     /// Begins an operation on a counter or a set, and schedules the next.
-    pub(crate) fn count_some(&mut self) {
-        if !self.faulty || !self.options.data.counters {
+    pub(crate) fn step_counters(&mut self) {
+        if !self.faults_on || !self.options.data.counters {
             return;
         }
         let clients = &mut self.counters;
-        let position = clients.rng.index(IN_USE);
-        if clients.counters[clients.in_use[position]].len() >= BUSY_INCREMENTS {
+        let position = clients.rng.index(ACTIVE_KEYS);
+        if clients.counters[clients.in_use[position]].len() >= INCREMENTS_WHILE_ACTIVE {
             clients.in_use[position] = clients.counters.len();
             clients.counters.push(Vec::new());
         }
         let counter = clients.in_use[position];
         let any = clients.rng.index(clients.counters.len());
         let (action, request) = match OperationMix::new(&self.options).draw(&mut clients.rng, 40) {
-            0..6 => (Action::Read(counter), self.count_read(true, counter)),
-            6..10 => (Action::Read(any), self.count_read(true, any)),
-            10..14 => self.some_look(position),
-            14 if !clients.read.is_empty() => {
-                let (counter, value, context) = clients.rng.pick(&clients.read).clone();
+            0..6 => (CounterAction::Read(counter), self.counter_get(true, counter)),
+            6..10 => (CounterAction::Read(any), self.counter_get(true, any)),
+            10..14 => self.random_member_read(position),
+            14 if !clients.recent_reads.is_empty() => {
+                let (counter, value, context) = clients.rng.pick(&clients.recent_reads).clone();
                 for (increment, count) in clients.counters[counter]
                     .iter_mut()
-                    .zip(counter::digits(value))
+                    .zip(counter::increment_counts(value))
                 {
                     increment.may_be_deleted |= count > 0;
                 }
                 let context = Some(context);
                 (
-                    Action::Reset(counter, value),
+                    CounterAction::Reset(counter, value),
                     Request::Delete(WriteRequest {
                         context,
-                        ..self.count_write(true, counter)
+                        ..self.counter_write(true, counter)
                     }),
                 )
             }
-            15 | 16 if !clients.members.looks.is_empty() => self.some_remove(),
-            17..24 => self.some_add(position),
+            15 | 16 if !clients.members.recent_reads.is_empty() => self.random_remove(),
+            17..24 => self.random_add(position),
             _ => {
                 let is_late =
                     clients.rng.chance(250_000) && clients.counters[any].len() < INCREMENTS_MAX;
@@ -237,18 +237,18 @@ impl World {
                 let k = clients.counters[counter].len();
                 clients.counters[counter].push(Increment::default());
                 let value = Some(counter::amount(k).to_string().into());
-                let update = Update::Increment;
+                let update = UpdateKind::Increment;
                 (
-                    Action::Increment(counter, k),
+                    CounterAction::Increment(counter, k),
                     Request::Put(WriteRequest {
                         value,
                         update,
-                        ..self.count_write(true, counter)
+                        ..self.counter_write(true, counter)
                     }),
                 )
             }
         };
-        self.count_begin(action, request);
+        self.begin_counter_op(action, request);
         if self.options.classes.bit_rot && self.counters.rng.chance(10_000) {
             self.damage_counter(any);
         }
@@ -257,18 +257,18 @@ impl World {
         let pause = 1 + self
             .counters
             .rng
-            .bursty(self.options.operation_interval(INTERVAL));
-        self.queue.plan(self.now + pause, Event::Count);
+            .bursty_delay(self.options.operation_interval(INTERVAL));
+        self.queue.push(self.now + pause, Event::CounterOp);
     }
 
     pub(super) fn client_timeout_ms(&self) -> u32 {
         u32::try_from(self.options.workload.timeout.as_millis()).expect("budgets are short")
     }
 
-    fn count_read(&self, is_counter: bool, number: usize) -> Request {
-        let (bucket, key, sort) = target(is_counter, number);
+    fn counter_get(&self, is_counter: bool, number: usize) -> Request {
+        let (bucket, key, sort) = key_parts(is_counter, number);
         let timeout_ms = self.client_timeout_ms();
-        let r = (!self.faulty).then_some(self.options.replicas);
+        let r = (!self.faults_on).then_some(self.options.replicas);
         Request::Get(GetRequest {
             bucket,
             key,
@@ -280,8 +280,8 @@ impl World {
     }
 
     /// Returns the common part of the next operation's write.
-    fn count_write(&self, is_counter: bool, number: usize) -> WriteRequest {
-        let (bucket, key, sort) = target(is_counter, number);
+    fn counter_write(&self, is_counter: bool, number: usize) -> WriteRequest {
+        let (bucket, key, sort) = key_parts(is_counter, number);
         WriteRequest {
             bucket,
             key,
@@ -291,7 +291,7 @@ impl World {
         }
     }
 
-    fn count_begin(&mut self, action: Action, request: Request) -> usize {
+    fn begin_counter_op(&mut self, action: CounterAction, request: Request) -> usize {
         let op = self.counters.operations.len();
         let began = self.now;
         self.counters.operations.push(Operation {
@@ -302,11 +302,11 @@ impl World {
             attempts: 0,
             is_answered: false,
         });
-        self.count_attempt(op);
+        self.send_counter_attempt(op);
         op
     }
 
-    fn count_attempt(&mut self, op: usize) {
+    fn send_counter_attempt(&mut self, op: usize) {
         let clients = &mut self.counters;
         let budget = nanos(self.options.workload.timeout);
         let operation = &mut clients.operations[op];
@@ -314,72 +314,72 @@ impl World {
             let begin = || {
                 clients
                     .callers
-                    .begin(op % CLIENTS, self.now, self.options.wall_shift_ms)
+                    .begin_write(op % CLIENTS, self.now, self.options.wall_shift_ms)
             };
             let id = *operation.id.get_or_insert_with(begin);
-            id.mark(write, operation.attempts > 0);
-            clients.named.insert(id.id, op);
-            clients.members.named(&operation.action, &write.op_id);
+            id.apply_to(write, operation.attempts > 0);
+            clients.ops_by_id.insert(id.id, op);
+            clients.members.record_op_id(&operation.action, &write.op_id);
         }
         operation.attempts += 1;
-        if let Action::Increment(counter, k) = operation.action {
-            clients.counters[counter][k].open += 1;
+        if let CounterAction::Increment(counter, k) = operation.action {
+            clients.counters[counter][k].unrejected_attempts += 1;
         }
         let client = self.options.workload.clients;
         let node = clients.rng.index(self.processes.len());
-        let node = clients.callers.node(op % CLIENTS, node);
+        let node = clients.callers.choose_node(op % CLIENTS, node);
         let attempt = self.workload.attempt(
             client,
             node,
             budget,
-            Call::Count(op),
+            Call::Counter(op),
             operation.request.clone(),
         );
         self.send_request(attempt);
     }
 
     /// Lets a client repeat a write that has failed, and sometimes one that has not.
-    pub(crate) fn count_heard(&mut self, op: usize, heard: &Heard) {
-        self.counters.callers.heard(op % CLIENTS, heard.response());
+    pub(crate) fn on_counter_outcome(&mut self, op: usize, outcome: &CallOutcome) {
+        self.counters.callers.on_response(op % CLIENTS, outcome.response());
         let operation = &self.counters.operations[op];
         let work = &self.options.workload;
         let is_written = |response: &Response| matches!(response, Response::Written(_));
-        let is_done = matches!(heard, Heard::Answer(response, _) if is_written(response));
+        let is_done = matches!(outcome, CallOutcome::Answer(response, _) if is_written(response));
         let may =
             !matches!(operation.request, Request::Get(_)) && operation.attempts < ATTEMPTS_MAX;
         if may
-            && self.faulty
+            && self.faults_on
             && self.counters.rng.chance(if is_done {
-                work.needless_retry
+                work.retry_after_ack
             } else {
                 work.retry
             })
         {
-            self.count_attempt(op);
+            self.send_counter_attempt(op);
         } else if let (1, Some(id), Some(response)) =
-            (operation.attempts, operation.id, heard.response())
+            (operation.attempts, operation.id, outcome.response())
         {
-            self.counters.callers.end(id, response);
+            self.counters.callers.end_write(id, response);
         }
     }
 
     /// Checks a node's answer to an operation on a counter or a set.
-    pub(crate) fn check_count(&mut self, op: usize, response: &Response) -> CheckResult {
+    pub(crate) fn check_counter_response(&mut self, op: usize, response: &Response) -> CheckResult {
         self.counters.record_answer(response);
         let has_majority =
-            matches!(response, Response::Written(reply) if self.primaries_of_three(reply) >= 2);
+            matches!(response, Response::Written(reply) if self.effective_primaries(reply) >= 2);
         let clients = &mut self.counters;
         let now = self.now;
         let action = clients.operations[op].action.clone();
         if let Response::Got(got) = response {
-            return self.check_counted_read(op, got);
+            return self.check_counter_read(op, got);
         }
         if let Response::Error(error) = response {
-            if let Action::Increment(counter, k) = action {
-                clients.counters[counter][k].open -=
+            if let CounterAction::Increment(counter, k) = action {
+                clients.counters[counter][k].unrejected_attempts -=
                     u32::from(error.code != ErrorCode::UnknownOutcome);
                 if error.code == ErrorCode::CounterFull {
-                    return counter::full(
+                    return counter::check_counter_full(
                         self.most_shards(counter),
                         self.options.limits.counter_shards_max,
                         now,
@@ -387,15 +387,15 @@ impl World {
                 }
             }
             let request = &clients.operations[op].request;
-            let renews = matches!(request, Request::Put(put) if put.update == Update::Renew);
+            let renews = matches!(request, Request::Put(put) if put.update == UpdateKind::Renew);
             let is_expected = matches!(error.code.exit_code(), 4 | 5)
-                // `check_date` has judged this refusal.
+                // `check_op_id_date` has judged this refusal.
                 || error.limit == Some(Limit::FutureDate)
                 || renews && matches!(error.code, ErrorCode::NotFound | ErrorCode::TooManySiblings)
-                || matches!(action, Action::Reset(..)) && error.code == ErrorCode::Conflict;
+                || matches!(action, CounterAction::Reset(..)) && error.code == ErrorCode::Conflict;
             return is_expected.then_some(()).ok_or_else(|| {
-                Broken::new(
-                    sets::PROMISE,
+                Violation::new(
+                    sets::GUARANTEE,
                     now,
                     format!("{action:?} was answered {error}"),
                 )
@@ -404,63 +404,63 @@ impl World {
         let since = has_majority.then_some(now);
         let establish = |known: &mut Option<u64>| *known = known.or(since);
         match action {
-            Action::Increment(counter, k) => {
+            CounterAction::Increment(counter, k) => {
                 clients.operations[op].is_answered = true;
-                establish(&mut clients.counters[counter][k].owed_since);
+                establish(&mut clients.counters[counter][k].visible_since);
             }
-            Action::Reset(counter, value) => {
+            CounterAction::Reset(counter, value) => {
                 let seen = clients.counters[counter]
                     .iter_mut()
-                    .zip(counter::digits(value));
+                    .zip(counter::increment_counts(value));
                 for (increment, _) in seen.filter(|(_, count)| *count > 0) {
-                    establish(&mut increment.gone_since);
-                    for owner in owners_with(response) {
+                    establish(&mut increment.deleted_since);
+                    for owner in durable_owners(response) {
                         increment.deleted_on.entry(owner.clone()).or_insert(now);
                     }
                 }
             }
-            Action::Add(..) | Action::Remove(_) => {
+            CounterAction::Add(..) | CounterAction::Remove(_) => {
                 if has_majority && let Response::Written(reply) = response {
-                    clients.members.establish(&action, reply, now);
+                    clients.members.record_quorum_ack(&action, reply, now);
                 }
             }
-            Action::Read(_) | Action::Look(_) => {}
+            CounterAction::Read(_) | CounterAction::ReadMember(_) => {}
         }
         Ok(())
     }
 
-    fn check_counted_read(&mut self, op: usize, got: &GetReply) -> CheckResult {
+    fn check_counter_read(&mut self, op: usize, got: &GetReply) -> CheckResult {
         let during_ms = self.true_ms(self.counters.operations[op].began)..=self.true_ms(self.now);
         let clients = &mut self.counters;
         let at = self.now;
         let operation = &mut clients.operations[op];
         operation.is_answered = true;
         let is_sure = must_be_current(&operation.request, got);
-        let sure_before = if is_sure { operation.began } else { 0 };
+        let reflects_until = if is_sure { operation.began } else { 0 };
         let values: Vec<&[u8]> = got
             .siblings
             .iter()
             .filter_map(|version| version.value.as_deref())
             .collect();
-        if let Action::Look(member) = operation.action {
-            return self.check_look(member, got, sure_before);
+        if let CounterAction::ReadMember(member) = operation.action {
+            return self.check_member_read(member, got, reflects_until);
         }
-        let Action::Read(number) = operation.action else {
+        let CounterAction::Read(number) = operation.action else {
             return Ok(());
         };
         let value = values.first().map_or(0, |text| {
             String::from_utf8_lossy(text).parse().unwrap_or(i64::MAX)
         });
-        keep(
-            &mut clients.read,
+        remember_read(
+            &mut clients.recent_reads,
             got.context.clone().map(|context| (number, value, context)),
         );
-        let forgets = self.options.limits.counter_listed < INCREMENTS_MAX;
-        Counted {
-            key: &name(number),
+        let may_forget_ids = self.options.limits.recent_increments < INCREMENTS_MAX;
+        CounterRead {
+            key: &key_name(number),
             value,
-            sure_before,
-            forgets,
+            reflects_until,
+            may_forget_ids,
             during_ms,
             at,
         }
@@ -472,7 +472,7 @@ impl World {
         let config = self.rings.newest();
         let catalogue =
             quorate_core::cluster::buckets::Catalogue::from_bytes(&config.buckets).ok()?;
-        let token = Token::of(TOKEN_SEED, COUNTER_BUCKET, name(counter).as_bytes());
+        let token = Token::of(TOKEN_SEED, COUNTER_BUCKET, key_name(counter).as_bytes());
         let owners = config
             .ring
             .owners(token, catalogue.find(COUNTER_BUCKET).ok()?.info.placement());
@@ -482,14 +482,14 @@ impl World {
         let key = RecordKey::new(
             token.get(),
             catalogue.find(COUNTER_BUCKET).ok()?.id,
-            name(counter).into(),
+            key_name(counter).into(),
         );
         Some((key, owners.collect()))
     }
 
     /// Sometimes cuts a node off from the owners of a counter for long. It still reaches the other nodes.
     fn cut_from_owners(&mut self, counter: usize) {
-        if self.options.classes.odd_partitions
+        if self.options.classes.partial_partitions
             && self.counters.rng.chance(2_000)
             && let Some((_, owners)) = self.counter_key(counter)
         {
@@ -497,7 +497,7 @@ impl World {
             let others = owners.into_iter().filter(|owner| *owner != node);
             let links = others.flat_map(|owner| [(node, owner), (owner, node)]);
             let fault = Fault::Partition(links.collect(), 15 * SECOND);
-            self.trace.line(self.now, format_args!("fault: {fault:?}"));
+            self.trace.log(self.now, format_args!("fault: {fault:?}"));
             self.inject(fault);
         }
     }
@@ -523,11 +523,11 @@ impl World {
             let hints = process.disk.hints().into_iter();
             let hints = hints.filter_map(|hint| process.disk.synced(Table::Hints, &hint));
             // The checksum refuses the hints of other keys.
-            for held in hints
+            for stored in hints
                 .chain(record)
                 .filter_map(|bytes| format::decode(&key, &bytes).ok())
             {
-                for (actor, _) in held.version_set.version_vector().iter() {
+                for (actor, _) in stored.version_set.version_vector().iter() {
                     epochs.entry(actor.uuid).or_default().insert(actor.epoch);
                 }
             }
@@ -550,7 +550,7 @@ impl World {
                 is_large.then(|| {
                     format!(
                         "{} is not folded on n{}: {counter:?}",
-                        name(number),
+                        key_name(number),
                         node + 1
                     )
                 })
@@ -564,9 +564,9 @@ impl World {
     pub const fn fold_deadline(&self) -> u64 {
         let ahead_ms = self
             .counters
-            .guessed_ms
+            .guessed_time_ms
             .saturating_sub(self.true_ms(self.now));
-        self.now + ahead_ms * (SECOND / 1_000) + self.counters.age + 120 * SECOND
+        self.now + ahead_ms * (SECOND / 1_000) + self.counters.tombstone_age + 120 * SECOND
     }
 
     /// After all faults have ended: waits until the counters are folded, if tombstones are collected in this
@@ -576,11 +576,11 @@ impl World {
             return Ok(());
         }
         self.read_each_counter()?;
-        self.outlive_counters();
+        self.await_counter_expiry();
         let limit = self.fold_deadline();
         while let Some(detail) = self
             .unfolded_counter()
-            .filter(|_| self.counters.age < 60 * SECOND && self.broken.is_none())
+            .filter(|_| self.counters.tombstone_age < 60 * SECOND && self.violation.is_none())
         {
             if limit < self.now {
                 return Err(counter::not_converged(detail, self.now));
@@ -593,8 +593,8 @@ impl World {
             .iter()
             .filter(|operation| operation.is_answered)
         {
-            if let Action::Increment(counter, k) = operation.action {
-                clients.counters[counter][k].owed_since = Some(0);
+            if let CounterAction::Increment(counter, k) = operation.action {
+                clients.counters[counter][k].visible_since = Some(0);
             }
         }
         self.read_each_counter()
@@ -604,7 +604,7 @@ impl World {
         let mut open: Vec<usize> = (0..self.counters.counters.len()).collect();
         for _ in 0..30 {
             let read = |counter: &usize| {
-                self.count_begin(Action::Read(*counter), self.count_read(true, *counter))
+                self.begin_counter_op(CounterAction::Read(*counter), self.counter_get(true, *counter))
             };
             let mut reads = open.iter().map(read).collect::<Vec<_>>().into_iter();
             self.run_until(self.now + SECOND);
@@ -613,7 +613,7 @@ impl World {
                     .next()
                     .is_some_and(|op| !self.counters.operations[op].is_answered)
             });
-            if open.is_empty() || self.broken.is_some() {
+            if open.is_empty() || self.violation.is_some() {
                 return Ok(());
             }
         }
@@ -633,7 +633,7 @@ const fn must_be_current(request: &Request, got: &GetReply) -> bool {
 }
 
 /// Returns the names of owners that certainly have a write on their disks.
-fn owners_with(response: &Response) -> &[String] {
+fn durable_owners(response: &Response) -> &[String] {
     if let Response::Written(reply) = response
         && reply.hinted == 0
     {
@@ -644,7 +644,7 @@ fn owners_with(response: &Response) -> &[String] {
 }
 
 /// Keeps the last few reads.
-fn keep<T>(kept: &mut Vec<T>, read: Option<T>) {
+fn remember_read<T>(kept: &mut Vec<T>, read: Option<T>) {
     kept.extend(read);
     if kept.len() > 6 {
         kept.remove(0);
@@ -657,7 +657,7 @@ mod tests {
 
     #[test]
     fn only_a_final_read_must_be_current_without_two_owners() {
-        let judge = |r, fallbacks| {
+        let is_current = |r, fallbacks| {
             let request = Request::Get(GetRequest {
                 r,
                 ..GetRequest::default()
@@ -669,8 +669,8 @@ mod tests {
             };
             must_be_current(&request, &got)
         };
-        assert!(judge(None, 1));
-        assert!(!judge(None, 2));
-        assert!(judge(Some(3), 2));
+        assert!(is_current(None, 1));
+        assert!(!is_current(None, 2));
+        assert!(is_current(Some(3), 2));
     }
 }

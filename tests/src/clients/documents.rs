@@ -9,20 +9,20 @@ use bytes::Bytes;
 use quorate_core::storage::RecordKey;
 use quorate_ring::Token;
 use quorate_wire::{
-    GetRequest, Name, QueryRequest, Range, Request, Response, Source, Update, WriteRequest, name,
+    GetRequest, Name, QueryRequest, QueryRange, Request, Response, QuerySource, UpdateKind, WriteRequest, name,
 };
 use serde_json::{Value, json};
 
 use crate::{
     clients::{
-        callers::{CallerId, Callers},
-        workload::{Call, Heard},
+        callers::{ClientOpId, ClientHabits},
+        workload::{Call, CallOutcome},
     },
     options::{OperationMix, Options},
     oracle::{
         documents::{
-            Document, View, Write,
-            fields::{Change, Fields},
+            DocumentHistory, CheckedRead, DocumentWrite,
+            fields::{FieldChanges, Fields},
         },
         linear::merge_patch,
     },
@@ -36,35 +36,35 @@ use crate::{
 const MS: u64 = 1_000_000;
 const SECOND: u64 = 1_000 * MS;
 /// How many documents are in use at a time.
-const IN_USE: usize = 2;
+const ACTIVE_DOCUMENTS: usize = 2;
 /// A document gets at most this many writes. More would hide a lost value.
 const WRITES_MAX: usize = 30;
 /// The number of documents in a collection.
-const ITEMS: usize = 3;
+const ITEMS_PER_COLLECTION: usize = 3;
 const ATTEMPTS_MAX: u32 = 4;
 /// The operations take turns among this many clients.
 const CLIENTS: usize = 7;
 /// How many answers the clients keep for their contexts.
-const KEPT_MAX: usize = 10;
+const RECENT_READS_MAX: usize = 10;
 
 #[derive(Clone, Copy, Debug)]
-enum Action {
+enum DocumentAction {
     Get,
     /// The document's write with this number.
     Write(usize),
     /// Reads the document's collection.
     Query,
     /// Asks the index for this term.
-    Find(usize),
+    QueryIndex(usize),
 }
 
 #[derive(Debug)]
 struct Operation {
     document: usize,
-    action: Action,
+    action: DocumentAction,
     request: Request,
     /// The id of a write, until its client gives it back.
-    id: Option<CallerId>,
+    id: Option<ClientOpId>,
     began: u64,
     attempts: u32,
     is_answered: bool,
@@ -72,9 +72,9 @@ struct Operation {
 
 /// An answer on which a write may build.
 #[derive(Clone, Debug)]
-struct Kept {
+struct RecentRead {
     document: usize,
-    view: Rc<View>,
+    view: Rc<CheckedRead>,
     context: Option<Bytes>,
 }
 
@@ -82,33 +82,33 @@ struct Kept {
 #[derive(Debug)]
 pub(crate) struct DocumentClients {
     rng: Rng,
-    callers: Callers,
+    callers: ClientHabits,
     is_sorted: bool,
     mix: OperationMix,
     /// The chance per million that a document has a TTL.
-    expiring: u32,
+    ttl_chance: u32,
     /// The longer of the two TTLs, in nanoseconds.
     long_ttl: u64,
     operations: Vec<Operation>,
     /// The document and the number of each write, by its id.
-    named: BTreeMap<u128, (usize, usize)>,
-    all: Vec<Document>,
+    writes_by_id: BTreeMap<u128, (usize, usize)>,
+    all: Vec<DocumentHistory>,
     in_use: Vec<usize>,
-    kept: Vec<Kept>,
+    recent_reads: Vec<RecentRead>,
     /// Once all replicas agree: the first answer for each document.
-    settled: Option<BTreeMap<usize, Fields>>,
+    final_states: Option<BTreeMap<usize, Fields>>,
     /// How many answers had conflicts.
     conflicts: u64,
 }
 
 /// Returns a patch of few fields, all with the value `write`. Each may be a leaf, an object or a removal.
-fn some_patch(rng: &mut Rng, write: usize, depth: usize) -> Value {
+fn random_patch(rng: &mut Rng, write: usize, depth: usize) -> Value {
     let mut patch = json!({});
     for _ in 0..*rng.pick(&[0, 1, 1, 1, 2, 2, 3]) {
         let field = *rng.pick(&[DOCUMENT_INDEX, "b", "b", "c"]);
         let objects = if field == "b" { 8 } else { 1 };
         patch[field] = if depth < 2 && rng.below(10) < objects {
-            some_patch(rng, write, depth + 1)
+            random_patch(rng, write, depth + 1)
         } else {
             match rng.below(6) {
                 0 => Value::Null,
@@ -121,7 +121,7 @@ fn some_patch(rng: &mut Rng, write: usize, depth: usize) -> Value {
 }
 
 /// Extends a patch, so that it gives the value `write` to each leaf of `read` that it would leave alone.
-fn rewrite(patch: &mut Value, read: &Value, write: usize) {
+fn overwrite_leaves(patch: &mut Value, read: &Value, write: usize) {
     let (Value::Object(patch), Value::Object(read)) = (patch, read) else {
         return;
     };
@@ -131,7 +131,7 @@ fn rewrite(patch: &mut Value, read: &Value, write: usize) {
         } else {
             json!(write)
         };
-        rewrite(patch.entry(field.clone()).or_insert(new), old, write);
+        overwrite_leaves(patch.entry(field.clone()).or_insert(new), old, write);
     }
 }
 
@@ -139,31 +139,31 @@ impl DocumentClients {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
             rng: Rng::new(options.seed, 0xd0c1),
-            callers: Callers::new(options, 0xd0c2),
+            callers: ClientHabits::new(options, 0xd0c2),
             is_sorted: options.data.documents_sorted,
             mix: OperationMix::new(options),
-            expiring: match options.focus {
+            ttl_chance: match options.focus {
                 // The oracle must know when a TTL ends.
                 _ if !options.keeps_true_time() => 0,
-                Some(_) => options.workload.mortal,
+                Some(_) => options.workload.expiring,
                 None => 200_000,
             },
             long_ttl: options
                 .focus
                 .as_ref()
-                .map_or(6 * SECOND, |focus| 3 * SECOND + focus.scale),
+                .map_or(6 * SECOND, |focus| 3 * SECOND + focus.time_scale),
             operations: Vec::new(),
-            named: BTreeMap::new(),
+            writes_by_id: BTreeMap::new(),
             all: Vec::new(),
             in_use: Vec::new(),
-            kept: Vec::new(),
-            settled: None,
+            recent_reads: Vec::new(),
+            final_states: None,
             conflicts: 0,
         }
     }
 
     /// Returns the counts by name, for the summary.
-    pub(crate) fn named(&self) -> [(&'static str, u64); 3] {
+    pub(crate) fn counts_by_name(&self) -> [(&'static str, u64); 3] {
         let applied = |times: usize| {
             let writes = self.all.iter().flat_map(|document| &document.writes);
             writes.filter(|write| write.applied.len() >= times).count() as u64
@@ -182,7 +182,7 @@ impl DocumentClients {
 
     pub(crate) fn name(&self, document: usize) -> Name {
         let (key, sort) = if self.is_sorted {
-            (document / ITEMS, document.to_string())
+            (document / ITEMS_PER_COLLECTION, document.to_string())
         } else {
             (document, String::new())
         };
@@ -192,7 +192,7 @@ impl DocumentClients {
         }
     }
 
-    fn number(&self, key: &[u8], sort: &[u8]) -> Option<usize> {
+    fn find_by_key(&self, key: &[u8], sort: &[u8]) -> Option<usize> {
         (0..self.count()).find(|document| {
             let name = self.name(*document);
             name.key == key && name.sort == sort
@@ -201,45 +201,45 @@ impl DocumentClients {
 
     /// Records that a node has applied an operation, which may be a write of a document.
     pub(crate) fn minted(&mut self, op_id: u128, now: u64) {
-        if let Some(&(document, write)) = self.named.get(&op_id) {
+        if let Some(&(document, write)) = self.writes_by_id.get(&op_id) {
             self.all[document].writes[write].applied.push(now);
         }
     }
 
     /// Returns a document that takes more writes: mostly a busy one, sometimes one that has rested.
-    fn some_document(&mut self) -> usize {
-        let has_room = |document: &Document| document.writes.len() < WRITES_MAX;
+    fn pick_document(&mut self) -> usize {
+        let has_space = |document: &DocumentHistory| document.writes.len() < WRITES_MAX;
         let any = self.rng.index(self.all.len());
-        if self.rng.chance(100_000) && self.all.get(any).is_some_and(has_room) {
+        if self.rng.chance(100_000) && self.all.get(any).is_some_and(has_space) {
             return any;
         }
         self.in_use
             .retain(|used| self.all[*used].writes.len() < WRITES_MAX * 2 / 3);
-        while self.in_use.len() < IN_USE {
-            let expires = self.rng.chance(self.expiring);
+        while self.in_use.len() < ACTIVE_DOCUMENTS {
+            let expires = self.rng.chance(self.ttl_chance);
             self.in_use.push(self.all.len());
-            self.all.push(Document {
+            self.all.push(DocumentHistory {
                 ttl: expires.then(|| *self.rng.pick(&[300 * MS, self.long_ttl])),
-                ..Document::default()
+                ..DocumentHistory::default()
             });
         }
         *self.rng.pick(&self.in_use)
     }
 
     /// Makes a patch, a put or a delete of `request`.
-    fn some_write(&mut self, document: usize, mut request: WriteRequest) -> (Write, Request) {
+    fn random_write(&mut self, document: usize, mut request: WriteRequest) -> (DocumentWrite, Request) {
         let number = self.all[document].writes.len();
-        let mut patch = some_patch(&mut self.rng, number, 0);
+        let mut patch = random_patch(&mut self.rng, number, 0);
         if self.rng.chance(600_000) {
             // No other patch takes this field, so it shows which answers reflect the write.
             patch[format!("w{number}")] = json!(number);
         }
-        let kept: Vec<_> = self
-            .kept
+        let recent: Vec<_> = self
+            .recent_reads
             .iter()
-            .filter(|kept| kept.document == document)
+            .filter(|recent| recent.document == document)
             .collect();
-        let read = kept.get(self.rng.index(kept.len())).copied();
+        let read = recent.get(self.rng.index(recent.len())).copied();
         let kind = self.mix.draw(&mut self.rng, 40);
         let read = read.filter(|read| match kind {
             0 | 3..11 => true,
@@ -247,10 +247,10 @@ impl DocumentClients {
             _ => false,
         });
         request.context = read.and_then(|read| read.context.clone());
-        let write = |change| Write {
+        let write = |change| DocumentWrite {
             change,
             context: read.map(|read| Rc::clone(&read.view)),
-            ..Write::default()
+            ..DocumentWrite::default()
         };
         if kind < 2 {
             // Only a document that rests is collected.
@@ -258,24 +258,24 @@ impl DocumentClients {
                 self.in_use.retain(|used| *used != document);
             }
             request.blind = read.is_none();
-            return (write(Change::patch(&Value::Null)), Request::Delete(request));
+            return (write(FieldChanges::patch(&Value::Null)), Request::Delete(request));
         }
-        let mut value = read.map_or(Value::Null, |read| read.view.fields.shown.clone());
+        let mut value = read.map_or(Value::Null, |read| read.view.fields.json.clone());
         if kind < 11 && self.all[document].ttl.is_some() {
             // After an expiry, a put writes its unchanged fields too. Each value must still name its write.
-            rewrite(&mut patch, &value, number);
+            overwrite_leaves(&mut patch, &value, number);
         }
         merge_patch(&mut value, &patch);
         let change = match (kind, read) {
-            (2, _) => Change::put(&value),
+            (2, _) => FieldChanges::put(&value),
             (3..11, Some(read)) => {
                 request.blind = read.context.is_none();
-                Change::edit(&read.view.fields.shown, &patch)
+                FieldChanges::edit(&read.view.fields.json, &patch)
             }
             _ => {
-                request.update = Update::Patch;
+                request.update = UpdateKind::Patch;
                 value = patch;
-                Change::patch(&value)
+                FieldChanges::patch(&value)
             }
         };
         request.value = Some(value.to_string().into());
@@ -286,20 +286,20 @@ impl DocumentClients {
 
 impl World {
     /// Begins an operation on a document, and schedules the next.
-    pub(crate) fn use_some_document(&mut self) {
-        if !self.faulty || !self.options.data.documents {
+    pub(crate) fn step_documents(&mut self) {
+        if !self.faults_on || !self.options.data.documents {
             return;
         }
         let clients = &mut self.documents;
-        let document = clients.some_document();
+        let document = clients.pick_document();
         let any = clients.rng.index(clients.count());
         let writes = clients.all[document].writes.len();
         let term = writes.saturating_sub(1 + clients.rng.index(4));
         match clients.rng.below(40) {
-            0 => self.read_document(document, Action::Find(term)),
-            1 | 2 if clients.is_sorted => self.read_document(document, Action::Query),
-            1..10 => self.read_document(document, Action::Get),
-            10..13 => self.read_document(any, Action::Get),
+            0 => self.read_document(document, DocumentAction::QueryIndex(term)),
+            1 | 2 if clients.is_sorted => self.read_document(document, DocumentAction::Query),
+            1..10 => self.read_document(document, DocumentAction::Get),
+            10..13 => self.read_document(any, DocumentAction::Get),
             _ => self.write_document(document),
         }
         if self.options.classes.bit_rot && self.documents.rng.chance(10_000) {
@@ -308,20 +308,20 @@ impl World {
         let pause = 1 + self
             .documents
             .rng
-            .bursty(self.options.operation_interval(54 * MS));
-        self.queue.plan(self.now + pause, Event::Document);
+            .bursty_delay(self.options.operation_interval(54 * MS));
+        self.queue.push(self.now + pause, Event::Document);
     }
 
-    fn read_document(&mut self, document: usize, action: Action) {
+    fn read_document(&mut self, document: usize, action: DocumentAction) {
         let Name { key, sort } = self.documents.name(document);
         let timeout_ms = self.client_timeout_ms();
         let query = |source, eq| {
             Request::Query(QueryRequest {
                 bucket: DOCUMENT_BUCKET.to_owned(),
                 source,
-                range: Range {
+                range: QueryRange {
                     eq,
-                    ..Range::default()
+                    ..QueryRange::default()
                 },
                 reverse: false,
                 cursor: Bytes::new(),
@@ -331,16 +331,16 @@ impl World {
             })
         };
         let request = match action {
-            Action::Query => query(Source::Items(key), None),
-            Action::Find(term) => query(
-                Source::Index(DOCUMENT_INDEX.to_owned()),
+            DocumentAction::Query => query(QuerySource::Items(key), None),
+            DocumentAction::QueryIndex(term) => query(
+                QuerySource::Index(DOCUMENT_INDEX.to_owned()),
                 Some(term.to_string().into()),
             ),
-            Action::Get | Action::Write(_) => Request::Get(GetRequest {
+            DocumentAction::Get | DocumentAction::Write(_) => Request::Get(GetRequest {
                 bucket: DOCUMENT_BUCKET.to_owned(),
                 key,
                 sort,
-                r: (!self.faulty).then_some(self.options.replicas),
+                r: (!self.faults_on).then_some(self.options.replicas),
                 timeout_ms,
                 ..GetRequest::default()
             }),
@@ -359,35 +359,35 @@ impl World {
         };
         let clients = &mut self.documents;
         let op = clients.operations.len();
-        let (mut write, request) = clients.some_write(document, request);
+        let (mut write, request) = clients.random_write(document, request);
         write.began = self.now;
         if !self.options.sloppy {
             let sites = &self.options.sites;
-            write.reads_in = if sites.is_everywhere(op) {
+            write.read_sites = if sites.uses_all_sites(op) {
                 u8::MAX
             } else {
-                1 << sites.of_client(op)
+                1 << sites.client_site(op)
             };
         }
         let number = clients.all[document].writes.len();
         clients.all[document].writes.push(write);
         let id = clients
             .callers
-            .begin(op % CLIENTS, self.now, self.options.wall_shift_ms);
-        clients.named.insert(id.id, (document, number));
-        if clients.rng.chance(self.options.workload.cancellations) {
+            .begin_write(op % CLIENTS, self.now, self.options.wall_shift_ms);
+        clients.writes_by_id.insert(id.id, (document, number));
+        if clients.rng.chance(self.options.workload.hedged_writes) {
             let at = self.now + clients.rng.exponential(2 * MS);
-            self.queue.plan(at, Event::DocumentAgain(op));
+            self.queue.push(at, Event::DocumentRetry(op));
         }
-        self.begin_document(document, Action::Write(number), request, Some(id));
+        self.begin_document(document, DocumentAction::Write(number), request, Some(id));
     }
 
     fn begin_document(
         &mut self,
         document: usize,
-        action: Action,
+        action: DocumentAction,
         request: Request,
-        id: Option<CallerId>,
+        id: Option<ClientOpId>,
     ) {
         self.documents.operations.push(Operation {
             document,
@@ -403,7 +403,7 @@ impl World {
 
     pub(crate) fn repeat_document_write(&mut self, op: usize) {
         let operation = &self.documents.operations[op];
-        if self.faulty && operation.id.is_some() && operation.attempts < ATTEMPTS_MAX {
+        if self.faults_on && operation.id.is_some() && operation.attempts < ATTEMPTS_MAX {
             self.send_document_attempt(op);
         }
     }
@@ -411,15 +411,15 @@ impl World {
     fn send_document_attempt(&mut self, op: usize) {
         let clients = &mut self.documents;
         let operation = &mut clients.operations[op];
-        if let (Action::Write(number), Some(id)) = (operation.action, operation.id)
+        if let (DocumentAction::Write(number), Some(id)) = (operation.action, operation.id)
             && let Request::Put(write) | Request::Delete(write) = &mut operation.request
         {
-            id.mark(write, operation.attempts > 0);
-            clients.all[operation.document].writes[number].open += 1;
+            id.apply_to(write, operation.attempts > 0);
+            clients.all[operation.document].writes[number].unrejected_attempts += 1;
         }
         let mut node = clients.rng.index(self.processes.len());
         if operation.attempts == 0 {
-            node = clients.callers.node(op % CLIENTS, node);
+            node = clients.callers.choose_node(op % CLIENTS, node);
         }
         operation.attempts += 1;
         let work = &self.options.workload;
@@ -435,28 +435,28 @@ impl World {
     }
 
     /// Lets a client repeat a write that has failed, and sometimes one that has not.
-    pub(crate) fn document_heard(&mut self, op: usize, heard: &Heard) {
+    pub(crate) fn on_document_outcome(&mut self, op: usize, outcome: &CallOutcome) {
         let DocumentClients {
             rng,
             callers,
             operations,
             ..
         } = &mut self.documents;
-        callers.heard(op % CLIENTS, heard.response());
+        callers.on_response(op % CLIENTS, outcome.response());
         let operation = &mut operations[op];
         let Some(id) = operation.id else { return };
         let work = &self.options.workload;
-        let is_done = matches!(heard.response(), Some(Response::Written(_)));
+        let is_done = matches!(outcome.response(), Some(Response::Written(_)));
         if rng.chance(if is_done {
-            work.needless_retry
+            work.retry_after_ack
         } else {
             work.retry
         }) {
             let longest = *rng.pick(&[MS, 200 * MS, 3 * SECOND]);
             self.queue
-                .plan(self.now + rng.below(longest), Event::DocumentAgain(op));
-        } else if let (1, Some(response)) = (operation.attempts, heard.response()) {
-            callers.end(id, response);
+                .push(self.now + rng.below(longest), Event::DocumentRetry(op));
+        } else if let (1, Some(response)) = (operation.attempts, outcome.response()) {
+            callers.end_write(id, response);
             operation.id = None;
         }
     }
@@ -464,7 +464,7 @@ impl World {
     /// Records that a node has collected the tombstone of a record, which may be a document.
     pub(crate) fn document_collected(&mut self, key: &RecordKey) {
         let (key, sort) = key.parts();
-        if let Some(document) = self.documents.number(&key, &sort) {
+        if let Some(document) = self.documents.find_by_key(&key, &sort) {
             self.documents.all[document].collected_at = self.now;
         }
     }
@@ -474,15 +474,15 @@ impl World {
         let Name { key, sort } = self.documents.name(document);
         let token = Token::of(TOKEN_SEED, DOCUMENT_BUCKET, &key);
         let owners = self.owners_of_token(DOCUMENT_BUCKET, token);
-        let Some(bucket) = self.layout.documents.filter(|_| owners.len() > 2) else {
+        let Some(bucket) = self.layout.document_bucket.filter(|_| owners.len() > 2) else {
             return;
         };
         let stored = if bucket.is_sorted() {
-            name::of_item(&key, &sort)
+            name::encode_item(&key, &sort)
         } else {
             key
         };
         let record = RecordKey::new(token.get(), bucket, stored);
-        self.damage_one_copy(record, &owners, document / ITEMS);
+        self.damage_one_copy(record, &owners, document / ITEMS_PER_COLLECTION);
     }
 }

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use quorate_ring::{Phase, Token};
 use quorate_wire::{
     BucketChange, BucketOptions, ErrorCode, FeedPart, FeedReply, FeedRequest, GetRequest, Name,
-    Request, Response, Version, WaitRequest, Watched,
+    Request, Response, Version, WaitRequest, WatchedRead,
 };
 
 use crate::{
-    clients::workload::{Call, Heard},
+    clients::workload::{Call, CallOutcome},
     options::{Options, STRONG_BUCKET},
-    oracle::{CheckResult, feed, session::Read},
+    oracle::{CheckResult, feed, session::PendingRead},
     world::{
         Event, World,
         layout::{COUNTER_BUCKET, DOCUMENT_BUCKET, SET_BUCKET, TOKEN_SEED},
@@ -27,7 +27,7 @@ const SECOND: u64 = 1_000_000_000;
 #[derive(Clone, Debug)]
 pub(crate) struct MirrorRow {
     pub(crate) versions: Vec<Version>,
-    is_old: bool,
+    predates_snapshot: bool,
 }
 
 /// One consumer, and its copy of a part of a bucket.
@@ -35,16 +35,16 @@ pub(crate) struct MirrorRow {
 pub(crate) struct Consumer {
     pub(crate) request: FeedRequest,
     pub(crate) rows: BTreeMap<Name, MirrorRow>,
-    saved: Bytes,
+    saved_cursor: Bytes,
     /// When the last snapshot began: the count of retired directories, and of the feed's starts.
-    pub(crate) began: (u64, u32),
+    pub(crate) snapshot_baseline: (u64, u32),
     /// The simulated time at which that snapshot began.
-    pub(crate) began_at: u64,
+    pub(crate) snapshot_at: u64,
     /// True if a node has missed the first page of that snapshot, or was still receiving its records then.
-    pub(crate) lacked_a_head: bool,
+    pub(crate) missed_log_head: bool,
     /// True if the last page was current.
     is_current: bool,
-    is_asking: bool,
+    is_polling: bool,
     /// The node in use. `None` after a failure or a crash.
     node: Option<usize>,
 }
@@ -61,24 +61,24 @@ impl Consumer {
 
     fn crash(&mut self) {
         self.node = None;
-        self.request.cursor = self.saved.clone();
+        self.request.cursor = self.saved_cursor.clone();
         self.request.digests = Vec::new();
     }
 
     fn apply(&mut self, page: &FeedReply) {
         if self.request.cursor.is_empty() {
-            self.lacked_a_head |= !page.silent.is_empty();
+            self.missed_log_head |= !page.silent.is_empty();
         }
         for change in &page.changes {
             let row = MirrorRow {
                 versions: change.siblings.clone(),
-                is_old: false,
+                predates_snapshot: false,
             };
             self.rows
                 .insert(Name::new(change.key.clone(), change.sort.clone()), row);
         }
         self.rows
-            .retain(|_, row| !(row.versions.is_empty() || page.snapshot_ends && row.is_old));
+            .retain(|_, row| !(row.versions.is_empty() || page.snapshot_ends && row.predates_snapshot));
         let digests = &mut self.request.digests;
         digests.extend(&page.digests);
         digests.drain(..digests.len().saturating_sub(40));
@@ -89,9 +89,9 @@ impl Consumer {
 
 /// The request for one page: whose it is, and what a majority read of each key had to see when it was sent.
 #[derive(Debug)]
-pub struct Polled {
+pub struct FeedPoll {
     pub(crate) consumer: usize,
-    pub(crate) reads: Vec<Read>,
+    pub(crate) reads: Vec<PendingRead>,
 }
 
 /// All consumers, and counts of their work.
@@ -133,7 +133,7 @@ impl Consumers {
     }
 
     /// Returns the counts by name, for the summary.
-    pub(crate) const fn named(&self) -> [(&'static str, u64); 3] {
+    pub(crate) const fn counts_by_name(&self) -> [(&'static str, u64); 3] {
         [
             ("feed_changes", self.counts[0]),
             ("feed_current", self.counts[1]),
@@ -147,33 +147,33 @@ impl World {
     pub(crate) fn plan_consumers(&mut self) {
         for number in 0..self.consumers.all.len() {
             let start = *self.consumers.rng.pick(&[1, 3 * SECOND, 10 * SECOND]);
-            self.queue.plan(self.now + start, Event::Follow(number));
+            self.queue.push(self.now + start, Event::PollFeed(number));
         }
     }
 
     /// Lets a consumer ask for its next page. Sometimes it crashes or divides its work first, a client waits
     /// for a key, or an operator turns the feed off or on.
-    pub(crate) fn follow(&mut self, number: usize) {
-        if !self.faulty {
+    pub(crate) fn step_consumer(&mut self, number: usize) {
+        if !self.faults_on {
             return;
         }
         let Consumers { rng, all, .. } = &mut self.consumers;
         match rng.below(200) {
             0..6 => all[number].crash(),
-            6 | 7 if all[number].request.part.is_none() => self.divide(number),
+            6 | 7 if all[number].request.part.is_none() => self.split_consumer(number),
             8 if self.options.data.feed_toggles => self.set_feed(0),
             9..30
-                if self.options.data.feed_toggles && self.feed_of(self.options.bucket()).0 == 0 =>
+                if self.options.data.feed_toggles && self.feed_settings(self.options.bucket()).0 == 0 =>
             {
                 self.set_feed(self.options.data.feed_ms);
             }
-            30..50 => self.wait_for_some_key(),
+            30..50 => self.watch_random_key(),
             _ => {}
         }
-        self.poll(number);
+        self.poll_feed(number);
     }
 
-    fn divide(&mut self, number: usize) {
+    fn split_consumer(&mut self, number: usize) {
         let all = &mut self.consumers.all;
         all[number].crash();
         all.push(all[number].clone());
@@ -188,7 +188,7 @@ impl World {
                 .filter(|(name, _)| all[at].follows(&name.key))
                 .collect();
         }
-        self.queue.plan(self.now + 1, Event::Follow(last));
+        self.queue.push(self.now + 1, Event::PollFeed(last));
     }
 
     fn set_feed(&mut self, feed_ms: u64) {
@@ -196,14 +196,14 @@ impl World {
             feed_ms: Some(feed_ms),
             ..BucketOptions::default()
         };
-        self.ask_ring(
+        self.send_admin(
             BucketChange::Set(options)
-                .of(self.options.bucket())
-                .within(2_000),
+                .for_bucket(self.options.bucket())
+                .with_timeout(2_000),
         );
     }
 
-    fn wait_for_some_key(&mut self) {
+    fn watch_random_key(&mut self) {
         let key = u32::try_from(self.consumers.rng.index(self.options.workload.keys))
             .expect("a run has few keys");
         let Name { key, sort } = self.workload.name(key);
@@ -213,12 +213,12 @@ impl World {
             sort,
             ..GetRequest::default()
         };
-        let watched = Watched::Key { get, unless: None };
+        let watched = WatchedRead::Key { get, unless: None };
         let timeout_ms = self.client_timeout_ms();
         let node = self.consumers.rng.index(self.processes.len());
         self.send_for_consumer(
             node,
-            Call::Operate,
+            Call::Admin,
             Request::Wait(Box::new(WaitRequest {
                 watched,
                 wait_ms: 300,
@@ -227,24 +227,24 @@ impl World {
         );
     }
 
-    fn poll(&mut self, number: usize) {
-        let starts = self.feed_of(&self.consumers.all[number].request.bucket).1;
+    fn poll_feed(&mut self, number: usize) {
+        let starts = self.feed_settings(&self.consumers.all[number].request.bucket).1;
         let timeout_ms = self.client_timeout_ms();
         let r = self.options.replicas / 2 + 1;
         let Consumers { rng, all, .. } = &mut self.consumers;
         let consumer = &mut all[number];
         if consumer.request.cursor.is_empty() {
-            consumer.began_at = self.now;
-            consumer.began = (self.rings.newest().retired(None), starts);
-            consumer.lacked_a_head = self.rings.newest().phase == Phase::Moving;
-            consumer.rows.values_mut().for_each(|row| row.is_old = true);
+            consumer.snapshot_at = self.now;
+            consumer.snapshot_baseline = (self.rings.newest().retired_directories(None), starts);
+            consumer.missed_log_head = self.rings.newest().phase == Phase::Moving;
+            consumer.rows.values_mut().for_each(|row| row.predates_snapshot = true);
         }
-        consumer.is_asking = true;
+        consumer.is_polling = true;
         consumer.is_current = false;
         let node = *consumer
             .node
             .get_or_insert_with(|| rng.index(self.processes.len()));
-        let (limit, wait_ms) = if self.faulty {
+        let (limit, wait_ms) = if self.faults_on {
             (*rng.pick(&[1, 5, 100, 100]), *rng.pick(&[0, 300]))
         } else {
             (100, 0)
@@ -262,11 +262,11 @@ impl World {
         };
         let reads = (0..)
             .take(keys)
-            .map(|key| self.session.read(key, r, self.now))
+            .map(|key| self.read_oracle.begin_read(key, r, self.now))
             .collect();
         self.send_for_consumer(
             node,
-            Call::Feed(Rc::new(Polled {
+            Call::Feed(Rc::new(FeedPoll {
                 consumer: number,
                 reads,
             })),
@@ -281,14 +281,14 @@ impl World {
     }
 
     /// Lets a consumer apply a page, and perhaps save its cursor.
-    pub(crate) fn page_heard(&mut self, polled: &Polled, heard: &Heard) {
+    pub(crate) fn on_feed_outcome(&mut self, poll: &FeedPoll, outcome: &CallOutcome) {
         // A feed is current in its own site.
-        let site = self.options.sites.clients_in.first();
-        self.session.here = site.map_or(u8::MAX, |site| 1 << site);
+        let site = self.options.sites.client_sites.first();
+        self.read_oracle.current_sites = site.map_or(u8::MAX, |site| 1 << site);
         let Consumers { rng, all, counts } = &mut self.consumers;
-        let number = polled.consumer;
+        let number = poll.consumer;
         let consumer = &mut all[number];
-        consumer.is_asking = false;
+        consumer.is_polling = false;
         let node = consumer.node.take();
         let mean = if rng.chance(5_000) {
             8 * SECOND
@@ -296,54 +296,54 @@ impl World {
             SECOND / 12
         };
         self.queue
-            .plan(self.now + 1 + rng.exponential(mean), Event::Follow(number));
-        let Heard::Answer(response, _) = heard else {
+            .push(self.now + 1 + rng.exponential(mean), Event::PollFeed(number));
+        let CallOutcome::Answer(response, _) = outcome else {
             return;
         };
-        if let Response::Changes(page) = &**response {
-            let progress = feed::progress(consumer, page, self.now);
+        if let Response::Feed(page) = &**response {
+            let progress = feed::check_progress(consumer, page, self.now);
             consumer.node = node.filter(|_| !page.stalled);
             consumer.apply(page);
             if rng.chance(500_000) {
-                consumer.saved = page.cursor.clone();
+                consumer.saved_cursor = page.cursor.clone();
             }
             counts[0] += page.changes.len() as u64;
             counts[1] += u64::from(page.current);
-            let ruling = if page.current {
-                self.check_current(polled)
+            let result = if page.current {
+                self.check_caught_up(poll)
             } else {
                 progress
             };
-            self.rule(ruling);
+            self.record_check(result);
         } else if matches!(&**response, Response::Error(error) if error.code == ErrorCode::Resync) {
-            consumer.saved = Bytes::new();
+            consumer.saved_cursor = Bytes::new();
             consumer.crash();
             counts[2] += 1;
-            let ruling = self.check_resync(number, response);
-            self.rule(ruling);
+            let result = self.check_resync(number, response);
+            self.record_check(result);
         }
     }
 
     /// After all faults have ended: each consumer catches up, and must then have exactly its part of the
     /// bucket.
-    pub(crate) fn follow_to_the_end(&mut self) -> CheckResult {
+    pub(crate) fn check_final_mirrors(&mut self) -> CheckResult {
         for number in 0..self.consumers.all.len() {
             let limit = self.now + 200 * SECOND;
             let mut trouble = String::new();
-            while self.broken.is_none() {
+            while self.violation.is_none() {
                 if limit < self.now {
-                    return Err(feed::unequal(
+                    return Err(feed::mirror_differs(
                         &self.consumers.all[number],
                         &trouble,
                         self.now,
                     ));
                 }
-                if self.feed_of(self.options.bucket()).0 == 0 {
+                if self.feed_settings(self.options.bucket()).0 == 0 {
                     self.set_feed(self.options.data.feed_ms);
                     self.run_until(self.now + SECOND);
                 }
-                if !self.consumers.all[number].is_asking {
-                    self.poll(number);
+                if !self.consumers.all[number].is_polling {
+                    self.poll_feed(number);
                 }
                 self.run_until(self.now + SECOND / 10);
                 let consumer = &self.consumers.all[number];

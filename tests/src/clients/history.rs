@@ -12,13 +12,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::model::versions::{Dot, RECENT_MIN, SEEN_MAX, Stamp};
+use quorate_core::model::versions::{Dot, RECENT_MIN, SEEN_OPS_MAX, Stamp};
 use quorate_wire::{Condition, TermKind};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    clients::{callers::CallerId, terms},
-    oracle::{retries::RECOGNISED, session::Established},
+    clients::{callers::ClientOpId, terms},
+    oracle::{retries::RETRY_WINDOW, session::VisibleWrite},
 };
 
 /// Number of an operation in this run.
@@ -30,15 +30,15 @@ impl OpIndex {
     #[must_use]
     pub fn content_type(self) -> Option<quorate_wire::ContentType> {
         let text = self
-            .at()
+            .index()
             .is_multiple_of(3)
-            .then(|| format!("x/{}", self.at()));
+            .then(|| format!("x/{}", self.index()));
         text.and_then(|text| text.parse().ok())
     }
 
     /// Returns the index into [`History::ops`].
     #[must_use]
-    pub fn at(self) -> usize {
+    pub fn index(self) -> usize {
         index_of(self.0)
     }
 }
@@ -51,7 +51,7 @@ pub fn index_of(number: u32) -> usize {
 
 /// A causal context, and the writes that the client had seen when it received that context.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct ReadContext {
     /// The encoded causal context, as the node returned it.
     pub context: Bytes,
     /// The writes whose versions were returned with the causal context, and the deletes that the context
@@ -75,7 +75,7 @@ pub enum OpStatus {
 
 /// Whether an operation id was used for another write too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reuse {
+pub enum IdReuse {
     /// Clients have used the operation id for one write only.
     No,
     /// A client has also sent the operation id with a different write.
@@ -92,7 +92,7 @@ pub struct Op {
     /// The index of the written key among the keys of the run.
     pub key: u32,
     /// The operation id, from the first attempt on.
-    pub id: Option<CallerId>,
+    pub id: Option<ClientOpId>,
     /// True for a delete.
     pub delete: bool,
     /// The size of the written value, in bytes.
@@ -100,7 +100,7 @@ pub struct Op {
     /// The written value; `None` for a delete.
     pub value: Option<Bytes>,
     /// The causal context that the write carries; the same in every attempt.
-    pub seen: Option<Seen>,
+    pub seen: Option<ReadContext>,
     /// The time to live of the written value, in milliseconds. Zero means that the value never expires.
     pub ttl_ms: u64,
     /// The number of durable copies that the write asks for.
@@ -113,9 +113,9 @@ pub struct Op {
     pub condition: Condition,
     /// For a conditional write: the earlier writes that its precondition check has to see. These were
     /// acknowledged, or returned by a quorum read, before this write was first sent.
-    pub front: Vec<Established>,
+    pub frontier: Vec<VisibleWrite>,
     /// A forged context, issued by no node for this key. Nodes must refuse a write that carries one.
-    pub forged: Option<Bytes>,
+    pub forged_context: Option<Bytes>,
     /// When the client first sent the write, in simulated nanoseconds.
     pub started: u64,
     /// How many operation ids the key had received when this write got its first dot. A record remembers only
@@ -125,13 +125,13 @@ pub struct Op {
     pub cluster_ms: Option<u64>,
     /// True if one of the key's replicas acknowledged the write with a strict quorum, before the client
     /// retried.
-    pub prompt: bool,
+    pub acked_first_try: bool,
     /// True if the first acknowledgement counted hints, because fewer than `w` replicas had the write.
-    pub lent: bool,
+    pub acked_with_hints: bool,
     /// The sites of the nodes that its acknowledgements have counted, as bits.
-    pub acknowledged_in: u8,
+    pub acked_sites: u8,
     /// The bit of a lost site, if no other site had the write when that site died. Zero otherwise.
-    pub died_with: u8,
+    pub lost_site: u8,
     /// How often the client has sent this write, including retries.
     pub attempts: u32,
     /// The number of attempts that were refused and certainly had no effect.
@@ -139,7 +139,7 @@ pub struct Op {
     /// Whether the write is acknowledged, refused or still unknown.
     pub outcome: OpStatus,
     /// Whether a client used this write's operation id for another write.
-    pub reuse: Reuse,
+    pub reuse: IdReuse,
     /// The dots (unique version ids) that nodes created for this write. Retries can cause more than one.
     pub dots: Vec<Dot>,
     /// If the value has a ttl: the earliest and the latest time at which it may expire.
@@ -147,31 +147,31 @@ pub struct Op {
     /// In a last-write-wins bucket: the timestamps of this write's versions.
     pub stamps: Vec<Stamp>,
     /// True once an acknowledged write is known to have replaced this one.
-    pub settled: bool,
+    pub superseded: bool,
     /// The time and the `w` of the first acknowledged write that replaced this one.
     pub replaced: Option<(u64, u8, u8)>,
-    /// The number of the last call of [`History::ancestors`] that visited this write, so that each call
+    /// The number of the last call of [`History::visit_ancestors`] that visited this write, so that each call
     /// visits it only once.
-    pub visited: u32,
+    pub last_traversal: u32,
 }
 
 impl Op {
     /// Returns whether this write is a delete or has a ttl. A read may omit such a version even though no
     /// later write has replaced it.
     #[must_use]
-    pub const fn may_hide(&self) -> bool {
+    pub const fn may_vanish(&self) -> bool {
         self.delete || self.ttl_ms > 0
     }
 
     /// Returns whether only a lost site has acknowledged this write, and no other site had it then.
     #[must_use]
     pub const fn may_be_lost(&self) -> bool {
-        self.died_with != 0 && self.acknowledged_in == self.died_with
+        self.lost_site != 0 && self.acked_sites == self.lost_site
     }
 
     /// Returns whether this write is a delete or its value has expired, so that a coordinator may drop it.
     #[must_use]
-    pub const fn is_over(&self, now: u64) -> bool {
+    pub const fn is_deleted_or_expired(&self, now: u64) -> bool {
         self.delete || (self.ttl_ms > 0 && self.started + self.ttl_ms * 1_000_000 <= now)
     }
 }
@@ -185,7 +185,7 @@ pub struct History {
     pub dots: Vec<BTreeMap<Dot, OpIndex>>,
     /// Indexed by key: how many operation ids the key's record has received. A write brings its own id, and
     /// the ids of the writes that its client had read.
-    pub ids: Vec<usize>,
+    pub op_id_counts: Vec<usize>,
     /// Indexed by key: when the key's tombstone was last garbage-collected. Replicas forgot the key's
     /// operation ids then, although retries of these operations may still be in flight.
     pub collected: Vec<u64>,
@@ -195,10 +195,10 @@ pub struct History {
     /// Garbage-collected deletes and expired values.
     pub collected_ops: BTreeSet<OpIndex>,
     /// The operations by their ids.
-    pub named: BTreeMap<u128, OpIndex>,
+    pub ops_by_id: BTreeMap<u128, OpIndex>,
     /// If set, values are JSON with terms of this kind.
     pub term_kind: Option<TermKind>,
-    search: u32,
+    traversal: u32,
 }
 
 impl History {
@@ -207,7 +207,7 @@ impl History {
     pub fn new(keys: usize) -> Self {
         Self {
             dots: vec![BTreeMap::new(); keys],
-            ids: vec![0; keys],
+            op_id_counts: vec![0; keys],
             collected: vec![0; keys],
             ..Self::default()
         }
@@ -249,7 +249,7 @@ impl History {
     /// Returns the operation with this number.
     #[must_use]
     pub fn op(&self, index: OpIndex) -> &Op {
-        &self.ops[index.at()]
+        &self.ops[index.index()]
     }
 
     /// Returns whether a write with the causal context `seen` replaces every version of the operation
@@ -261,9 +261,9 @@ impl History {
     /// No version vector covers a garbage-collected tombstone any more, so it may return from a slow
     /// replica. That is harmless, and [`gc`](crate::oracle::gc) checks that no value returns with it.
     #[must_use]
-    pub fn replaces(&self, seen: &Seen, other: OpIndex) -> bool {
+    pub fn replaces(&self, seen: &ReadContext, other: OpIndex) -> bool {
         let op = self.op(other);
-        let named = seen.ops.len() < SEEN_MAX && !op.may_hide();
+        let named = seen.ops.len() < SEEN_OPS_MAX && !op.may_vanish();
         seen.ops.contains(&other)
             && (named || op.dots.len() < 2)
             && !self.collected_ops.contains(&other)
@@ -274,9 +274,9 @@ impl History {
     #[must_use]
     pub fn may_be_forgotten(&self, index: OpIndex, now: u64) -> bool {
         let op = self.op(index);
-        let since = self.ids[index_of(op.key)] - op.ids_before;
-        let has_jumped = |ms| ms + RECOGNISED / 1_000_000 < self.cluster_ms;
-        let old = op.started + RECOGNISED < now || op.cluster_ms.is_some_and(has_jumped);
+        let since = self.op_id_counts[index_of(op.key)] - op.ids_before;
+        let has_jumped = |ms| ms + RETRY_WINDOW / 1_000_000 < self.cluster_ms;
+        let old = op.started + RETRY_WINDOW < now || op.cluster_ms.is_some_and(has_jumped);
         let collected = op.started < self.collected[index_of(op.key)];
         op.dots.len() > 1 && (collected || (since > RECENT_MIN && old))
     }
@@ -284,33 +284,33 @@ impl History {
     /// Returns the operation with this operation id, if the workload issued the id.
     #[must_use]
     pub fn find(&self, op_id: &[u8]) -> Option<OpIndex> {
-        self.find_number(u128::from_be_bytes(op_id.try_into().ok()?))
+        self.find_by_id(u128::from_be_bytes(op_id.try_into().ok()?))
     }
 
     /// Returns the operation whose id is this number, if the workload issued the id.
     #[must_use]
-    pub fn find_number(&self, op_id: u128) -> Option<OpIndex> {
-        self.named.get(&op_id).copied()
+    pub fn find_by_id(&self, op_id: u128) -> Option<OpIndex> {
+        self.ops_by_id.get(&op_id).copied()
     }
 
     /// Walks the causal past of the writes in `from`: the writes that their clients had read, and so on,
     /// transitively. `visit` is called once for each write, and returns false to go no further on that path.
-    pub fn ancestors(&mut self, from: &[OpIndex], mut visit: impl FnMut(&mut Op, OpIndex) -> bool) {
-        self.search += 1;
-        let search = self.search;
+    pub fn visit_ancestors(&mut self, from: &[OpIndex], mut visit: impl FnMut(&mut Op, OpIndex) -> bool) {
+        self.traversal += 1;
+        let traversal = self.traversal;
         let mut stack: Vec<OpIndex> = from.to_vec();
         for index in from {
-            self.ops[index.at()].visited = search;
+            self.ops[index.index()].last_traversal = traversal;
         }
         while let Some(index) = stack.pop() {
-            let Some(seen) = self.ops[index.at()].seen.as_ref() else {
+            let Some(seen) = self.ops[index.index()].seen.as_ref() else {
                 continue;
             };
             let seen = Rc::clone(&seen.ops);
             for &parent in seen.iter() {
-                let op = &mut self.ops[parent.at()];
-                if op.visited != search {
-                    op.visited = search;
+                let op = &mut self.ops[parent.index()];
+                if op.last_traversal != traversal {
+                    op.last_traversal = traversal;
                     if visit(op, parent) {
                         stack.push(parent);
                     }
@@ -323,7 +323,7 @@ impl History {
     #[must_use]
     pub fn was_seen(&self, index: OpIndex) -> bool {
         let key = self.op(index).key;
-        let mut later = self.ops[index.at()..].iter().filter(|op| op.key == key);
+        let mut later = self.ops[index.index()..].iter().filter(|op| op.key == key);
         later.any(|op| {
             op.seen
                 .as_ref()
@@ -346,8 +346,8 @@ impl History {
 
     /// Returns whether the latest call of `ancestors` visited this operation or started from it.
     #[must_use]
-    pub fn met(&self, index: OpIndex) -> bool {
-        self.op(index).visited == self.search
+    pub fn was_visited(&self, index: OpIndex) -> bool {
+        self.op(index).last_traversal == self.traversal
     }
 }
 
@@ -375,7 +375,7 @@ mod tests {
         if ops.is_empty() {
             op
         } else {
-            op.having_seen(Bytes::new(), &ops)
+            op.with_context(Bytes::new(), &ops)
         }
     }
 
@@ -385,13 +385,13 @@ mod tests {
         for seen in [&[][..], &[0], &[], &[1]] {
             history.push(op(seen));
         }
-        let mut met = Vec::new();
-        history.ancestors(&[OpIndex(3)], |_, index| {
-            met.push(index);
+        let mut visited = Vec::new();
+        history.visit_ancestors(&[OpIndex(3)], |_, index| {
+            visited.push(index);
             true
         });
-        assert_eq!(met, [OpIndex(1), OpIndex(0)]);
-        assert!(history.met(OpIndex(0)) && !history.met(OpIndex(2)));
+        assert_eq!(visited, [OpIndex(1), OpIndex(0)]);
+        assert!(history.was_visited(OpIndex(0)) && !history.was_visited(OpIndex(2)));
     }
 
     #[test]

@@ -12,17 +12,17 @@ use std::collections::BTreeMap;
 use quorate_core::{cluster::buckets::Catalogue, storage::RecordKey};
 use quorate_ring::{NodeId, Ring};
 use quorate_wire::{
-    BucketOptions, Condition, ErrorCode, GetReply, GetRequest, Mode, Request, Response, Update,
+    BucketOptions, Condition, ErrorCode, GetReply, GetRequest, Mode, Request, Response, UpdateKind,
     WriteRequest,
 };
 use serde_json::json;
 
 use crate::{
-    clients::{callers::Callers, workload::Heard},
+    clients::{callers::ClientHabits, workload::CallOutcome},
     options::{OperationMix, Options, sites::STRONG_PLACEMENT},
     oracle::{
-        Broken,
-        lifetimes::{Action, Model, PROMISE, Period, Read, TOLERANCE_MS, Write},
+        Violation,
+        lifetimes::{WriteKind, KeyModel, GUARANTEE, Period, ModelRead, TOLERANCE_MS, ModelWrite},
     },
     world::{Event, World, rng::Rng},
 };
@@ -44,7 +44,7 @@ const MODES: [Mode; 8] = [
 const TTLS_MS: [u64; 6] = [200, 0, 5_000, 5_000, 9_000, 3_600_000];
 /// The ttl with which a lease begins, and those with which it is renewed.
 const LEASE_MS: u64 = 5_000;
-const EXTENSIONS_MS: [u64; 3] = [0, 9_000, 3_600_000];
+const RENEWAL_TTLS_MS: [u64; 3] = [0, 9_000, 3_600_000];
 const MS: u64 = 1_000_000;
 /// A client moves on after this many reads of a key, so that the key rests until the end of the run.
 const READS_MAX: usize = 10;
@@ -54,7 +54,7 @@ const WAIT_MAX_MS: u64 = 7_000;
 const TIMEOUT_MAX_MS: u32 = 2_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcome {
+enum WriteOutcome {
     Applied,
     /// The key's state did not admit the write.
     Rejected,
@@ -63,38 +63,38 @@ enum Outcome {
 }
 
 #[derive(Debug)]
-struct Sent {
-    write: Write,
+struct PendingWrite {
+    write: ModelWrite,
     id: u128,
-    outcome: Option<Outcome>,
+    outcome: Option<WriteOutcome>,
 }
 
 #[derive(Debug)]
-struct Key {
-    model: Model,
+struct ExpiringKey {
+    model: KeyModel,
     is_lease: bool,
-    reads: Vec<Option<Read>>,
+    reads: Vec<Option<ModelRead>>,
     /// True if the latest read has followed all writes.
-    is_read: bool,
+    is_verified: bool,
     /// False once the model may differ from the key.
-    is_known: bool,
+    is_model_exact: bool,
     /// When the open requests were sent, in unix milliseconds.
     began_ms: u64,
     /// The open write, after the renewal that races with it if there is one.
-    sent: Vec<Sent>,
+    pending: Vec<PendingWrite>,
     /// The ids of the open writes, in the order in which nodes have applied them.
     minted: Vec<u128>,
 }
 
 #[derive(Debug)]
-pub(crate) struct LifetimeClients {
+pub(crate) struct ExpiryClients {
     rng: Rng,
-    callers: Callers,
-    keys: Vec<Key>,
-    /// For the serial number of each open request: its key, and for a write its index in `sent`.
-    open: BTreeMap<u64, (usize, Option<usize>)>,
+    callers: ClientHabits,
+    keys: Vec<ExpiringKey>,
+    /// For the serial number of each open request: its key, and for a write its index in `pending`.
+    in_flight: BTreeMap<u64, (usize, Option<usize>)>,
     /// The key of each write that is not strong, by operation id.
-    written: BTreeMap<u128, usize>,
+    keys_by_op_id: BTreeMap<u128, usize>,
     reads: u64,
     writes: u64,
 }
@@ -112,11 +112,11 @@ pub(crate) fn create_buckets(
 ) {
     let mut modes = MODES.to_vec();
     modes.dedup();
-    for mode in modes.into_iter().filter(|_| run.data.lifetimes) {
+    for mode in modes.into_iter().filter(|_| run.data.expiring_keys) {
         let is_strong = mode == Mode::Strong;
         let options = BucketOptions {
             mode: Some(mode),
-            ttl_ms: Some(run.data.lifetimes_ttl_ms),
+            ttl_ms: Some(run.data.expiring_ttl_ms),
             placement: (is_strong && run.sites.is_on()).then(|| STRONG_PLACEMENT.to_owned()),
             sloppy: (!is_strong).then_some(false),
             ..BucketOptions::default()
@@ -127,20 +127,20 @@ pub(crate) fn create_buckets(
     }
 }
 
-fn renewal(ttl_ms: u64) -> Write {
-    Write {
-        action: Action::Renew,
+fn renewal(ttl_ms: u64) -> ModelWrite {
+    ModelWrite {
+        action: WriteKind::Renew,
         ttl_ms: Some(ttl_ms),
         condition: Condition::None,
         read: None,
     }
 }
 
-impl Outcome {
+impl WriteOutcome {
     /// Returns `None` if the outcome is unknown.
-    fn of(heard: &Heard) -> Option<Self> {
-        match heard.response() {
-            None => matches!(heard, Heard::Refused).then_some(Self::Failed),
+    fn of(result: &CallOutcome) -> Option<Self> {
+        match result.response() {
+            None => matches!(result, CallOutcome::Refused).then_some(Self::Failed),
             Some(Response::Error(error))
                 if matches!(error.code, ErrorCode::Conflict | ErrorCode::NotFound) =>
             {
@@ -154,26 +154,26 @@ impl Outcome {
     }
 }
 
-impl Key {
+impl ExpiringKey {
     /// Draws a write that the key's mode supports. Its value differs from all earlier ones.
-    fn some_write(&self, rng: &mut Rng, mix: OperationMix, is_race: bool) -> Write {
+    fn random_write(&self, rng: &mut Rng, mix: OperationMix, is_race: bool) -> ModelWrite {
         let mode = self.model.mode;
         let number = self.reads.len();
         let latest = self.reads.last().cloned().flatten();
         let field = *rng.pick(&["a", "a", "a", "b"]);
         let action = match (mode, mix.draw(rng, 10)) {
-            (_, 0) if latest.is_some() => Action::Delete,
-            (Mode::Counter, _) => Action::Put(json!(number)),
-            (Mode::Siblings | Mode::Document | Mode::Strong, 1..3) => Action::Renew,
-            (Mode::Document | Mode::Strong, 3..7) => Action::Patch(json!({field: number})),
-            _ => Action::Put(json!({field: number})),
+            (_, 0) if latest.is_some() => WriteKind::Delete,
+            (Mode::Counter, _) => WriteKind::Put(json!(number)),
+            (Mode::Siblings | Mode::Document | Mode::Strong, 1..3) => WriteKind::Renew,
+            (Mode::Document | Mode::Strong, 3..7) => WriteKind::Patch(json!({field: number})),
+            _ => WriteKind::Put(json!({field: number})),
         };
         let (has_ttl, needs_context) = match action {
-            Action::Renew => (true, false),
-            Action::Delete => (false, true),
-            Action::Patch(_) => (rng.chance(300_000), false),
+            WriteKind::Renew => (true, false),
+            WriteKind::Delete => (false, true),
+            WriteKind::Patch(_) => (rng.chance(300_000), false),
             // A blind put may lose to an earlier timestamp, or discard a value whose renewal it has missed.
-            Action::Put(_) => (
+            WriteKind::Put(_) => (
                 rng.chance(700_000),
                 mode == Mode::Lww
                     || mode == Mode::Siblings && (is_race || self.model.has_renewed_value)
@@ -186,7 +186,7 @@ impl Key {
             .nth_back(*rng.pick(&[0, 0, 1, 2]))
             .cloned()
             .flatten();
-        let creates = matches!(action, Action::Put(_) | Action::Patch(_));
+        let creates = matches!(action, WriteKind::Put(_) | WriteKind::Patch(_));
         let (condition, read) = match (mode, rng.below(10)) {
             (Mode::Counter, _) if creates => (Condition::IfAbsent, None),
             (Mode::Counter, _) => (Condition::None, latest),
@@ -200,7 +200,7 @@ impl Key {
             ),
         };
         let ttl_ms = has_ttl.then(|| *rng.pick(&TTLS_MS[usize::from(is_race)..]));
-        Write {
+        ModelWrite {
             action,
             ttl_ms,
             condition,
@@ -211,23 +211,23 @@ impl Key {
     fn check_read(&mut self, got: &GetReply) -> Result<(), String> {
         let read = self.model.check_read(got);
         self.reads
-            .push(read.map_err(|what| format!("{what} in {:?}", got.siblings))?);
-        self.is_read = true;
+            .push(read.map_err(|problem| format!("{problem} in {:?}", got.siblings))?);
+        self.is_verified = true;
         Ok(())
     }
 
     /// Checks the outcomes of the writes that were sent, and applies them to the model.
     fn check_writes(&mut self, during: &Period, has_exact_dates: bool) -> Result<(), String> {
         let races_with_delete =
-            matches!(&self.sent[..], [_, last] if last.write.action == Action::Delete);
+            matches!(&self.pending[..], [_, last] if last.write.action == WriteKind::Delete);
         let mut applied = Vec::new();
-        for Sent { write, outcome, .. } in &self.sent {
+        for PendingWrite { write, outcome, .. } in &self.pending {
             match (outcome, self.model.admits(write)) {
-                (Some(Outcome::Applied), Some(false)) => {
+                (Some(WriteOutcome::Applied), Some(false)) => {
                     return Err("a write had to be rejected".into());
                 }
-                (Some(Outcome::Applied), _) => applied.push(write),
-                (Some(Outcome::Rejected), Some(true)) if !races_with_delete => {
+                (Some(WriteOutcome::Applied), _) => applied.push(write),
+                (Some(WriteOutcome::Rejected), Some(true)) if !races_with_delete => {
                     return Err("a write was rejected without a reason".into());
                 }
                 _ => {}
@@ -236,33 +236,33 @@ impl Key {
         match applied[..] {
             [write] => self.model.apply(write, during),
             [renewal, write] => {
-                let may_be_last = !has_exact_dates || self.minted.last() != Some(&self.sent[1].id);
+                let may_be_last = !has_exact_dates || self.minted.last() != Some(&self.pending[1].id);
                 self.model.apply_race([renewal, write], may_be_last, during);
             }
             _ => {}
         }
-        self.sent.clear();
+        self.pending.clear();
         self.minted.clear();
         Ok(())
     }
 }
 
-impl LifetimeClients {
+impl ExpiryClients {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
             rng: Rng::new(options.seed, 0x11f1),
-            callers: Callers::new(options, 0x11f2),
+            callers: ClientHabits::new(options, 0x11f2),
             keys: Vec::new(),
-            open: BTreeMap::new(),
-            written: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+            keys_by_op_id: BTreeMap::new(),
             reads: 0,
             writes: 0,
         }
     }
 
     /// Returns the counts by name, for the summary.
-    pub(crate) fn named(&self) -> [(&'static str, u64); 3] {
-        let abandoned = self.keys.iter().filter(|key| !key.is_known).count();
+    pub(crate) fn counts_by_name(&self) -> [(&'static str, u64); 3] {
+        let abandoned = self.keys.iter().filter(|key| !key.is_model_exact).count();
         [
             ("timed_reads", self.reads),
             ("timed_writes", self.writes),
@@ -272,9 +272,9 @@ impl LifetimeClients {
 
     /// Records that a node has applied an operation. A forwarding node may have sent it to several.
     pub(crate) fn minted(&mut self, id: u128) {
-        if let Some(number) = self.written.get(&id) {
+        if let Some(number) = self.keys_by_op_id.get(&id) {
             let key = &mut self.keys[*number];
-            key.is_known &= key.sent.iter().any(|sent| sent.id == id) && !key.minted.contains(&id);
+            key.is_model_exact &= key.pending.iter().any(|sent| sent.id == id) && !key.minted.contains(&id);
             key.minted.push(id);
         }
     }
@@ -283,123 +283,123 @@ impl LifetimeClients {
     pub(crate) fn collected(&mut self, record: &RecordKey) {
         let name = str::from_utf8(&record.key).unwrap_or_default();
         if let Some(Ok(number)) = name.strip_prefix(PREFIX).map(str::parse::<usize>) {
-            self.keys[number].is_known = false;
+            self.keys[number].is_model_exact = false;
         }
     }
 }
 
 impl World {
     /// Starts the clients, if the run has them.
-    pub(crate) fn plan_lifetimes(&mut self) {
-        if self.options.data.lifetimes {
+    pub(crate) fn plan_expiring_keys(&mut self) {
+        if self.options.data.expiring_keys {
             let focus = self.options.focus.as_ref().map(|focus| focus.mode);
             for mode in MODES {
                 for is_lease in [false, true, true] {
-                    self.begin_timed_key(focus.unwrap_or(mode), is_lease);
+                    self.begin_expiring_key(focus.unwrap_or(mode), is_lease);
                 }
             }
         }
     }
 
-    fn begin_timed_key(&mut self, mode: Mode, is_lease: bool) {
-        let LifetimeClients { rng, keys, .. } = &mut self.lifetimes;
-        self.queue.plan(
+    fn begin_expiring_key(&mut self, mode: Mode, is_lease: bool) {
+        let ExpiryClients { rng, keys, .. } = &mut self.expiring_keys;
+        self.queue.push(
             self.now + rng.between(100, 700) * MS,
-            Event::Lifetime(keys.len()),
+            Event::ExpiringKeyOp(keys.len()),
         );
-        keys.push(Key {
-            model: Model::new(mode, self.options.data.lifetimes_ttl_ms),
+        keys.push(ExpiringKey {
+            model: KeyModel::new(mode, self.options.data.expiring_ttl_ms),
             is_lease,
             reads: vec![None],
-            is_read: true,
-            is_known: true,
+            is_verified: true,
+            is_model_exact: true,
             began_ms: 0,
-            sent: Vec::new(),
+            pending: Vec::new(),
             minted: Vec::new(),
         });
     }
 
     /// Lets the client of a key take its next step.
-    pub(crate) fn use_timed_key(&mut self, number: usize) {
-        if !self.faulty {
+    pub(crate) fn step_expiring_key(&mut self, number: usize) {
+        if !self.faults_on {
             return;
         }
         let now_ms = self.true_ms(self.now);
-        let LifetimeClients { rng, keys, .. } = &mut self.lifetimes;
+        let ExpiryClients { rng, keys, .. } = &mut self.expiring_keys;
         let key = &mut keys[number];
         let mode = key.model.mode;
         let is_certain = key.model.advance(&(now_ms..=now_ms + MARGIN_MS));
-        let doubt = key.model.next_doubt();
-        let can_wait = (now_ms..now_ms + WAIT_MAX_MS).contains(doubt.end());
+        let window = key.model.next_expiry_window();
+        let can_wait = (now_ms..now_ms + WAIT_MAX_MS).contains(window.end());
         let is_lease = key.is_lease;
         let is_used_up = key.reads.len() > if is_lease { 2 } else { READS_MAX };
-        if !key.is_known || is_used_up || !is_certain && !can_wait {
-            return self.begin_timed_key(mode, is_lease);
+        if !key.is_model_exact || is_used_up || !is_certain && !can_wait {
+            return self.begin_expiring_key(mode, is_lease);
         }
         let wants_expiry = key.model.value_count() > 1 || !is_lease && rng.chance(300_000);
-        if !is_certain || can_wait && key.is_read && wants_expiry {
+        if !is_certain || can_wait && key.is_verified && wants_expiry {
             let until_ms = if is_certain && rng.chance(300_000) {
-                doubt.start() - MARGIN_MS - 1
+                window.start() - MARGIN_MS - 1
             } else {
-                doubt.end() + 1
+                window.end() + 1
             };
-            key.is_read &= rng.chance(700_000);
-            return self.queue.plan(
+            key.is_verified &= rng.chance(700_000);
+            return self.queue.push(
                 self.now + 1 + (until_ms - now_ms) * MS,
-                Event::Lifetime(number),
+                Event::ExpiringKeyOp(number),
             );
         }
-        if !key.is_read {
-            return self.read_timed_key(number);
+        if !key.is_verified {
+            return self.read_expiring_key(number);
         }
-        key.is_read = false;
+        key.is_verified = false;
         key.began_ms = now_ms;
         let can_renew = !matches!(mode, Mode::Lww | Mode::Counter) && key.model.value_count() == 1;
         if is_lease && key.reads.len() == 1 && mode != Mode::Counter {
-            let put = Write {
-                action: Action::Put(json!({"a": 0, "b": 0})),
+            let put = ModelWrite {
+                action: WriteKind::Put(json!({"a": 0, "b": 0})),
                 ..renewal(LEASE_MS)
             };
-            return self.write_timed_key(number, put, self.now);
+            return self.write_expiring_key(number, put, self.now);
         }
         if is_lease && can_renew && rng.chance(600_000) {
-            let extension = renewal(*rng.pick(&EXTENSIONS_MS));
-            return self.write_timed_key(number, extension, self.now);
+            let extension = renewal(*rng.pick(&RENEWAL_TTLS_MS));
+            return self.write_expiring_key(number, extension, self.now);
         }
         let is_race = can_renew && rng.chance(300_000);
-        let write = key.some_write(rng, OperationMix::new(&self.options), is_race);
+        let write = key.random_write(rng, OperationMix::new(&self.options), is_race);
         if is_race {
             let rival = renewal(*rng.pick(&TTLS_MS[1..]));
-            self.write_timed_key(number, rival, self.now - 5 * MS);
+            self.write_expiring_key(number, rival, self.now - 5 * MS);
         }
-        self.write_timed_key(number, write, self.now);
+        self.write_expiring_key(number, write, self.now);
     }
 
-    fn read_timed_key(&mut self, number: usize) {
-        self.lifetimes.keys[number].began_ms = self.true_ms(self.now);
+    fn read_expiring_key(&mut self, number: usize) {
+        self.expiring_keys.keys[number].began_ms = self.true_ms(self.now);
         let get = GetRequest {
-            bucket: bucket_name(self.lifetimes.keys[number].model.mode),
+            bucket: bucket_name(self.expiring_keys.keys[number].model.mode),
             key: format!("{PREFIX}{number}").into(),
             timeout_ms: self.client_timeout_ms().min(TIMEOUT_MAX_MS),
             ..GetRequest::default()
         };
-        self.ask_about_timed_key(number, None, Request::Get(get));
+        self.send_expiry_request(number, None, Request::Get(get));
     }
 
     /// Sends a write whose operation id has the date `dated`, in simulated nanoseconds.
-    fn write_timed_key(&mut self, number: usize, write: Write, dated: u64) {
+    fn write_expiring_key(&mut self, number: usize, write: ModelWrite, dated: u64) {
         let timeout_ms = self.client_timeout_ms().min(TIMEOUT_MAX_MS);
-        let clients = &mut self.lifetimes;
+        let clients = &mut self.expiring_keys;
         let key = &mut clients.keys[number];
         let mode = key.model.mode;
         let (update, value) = match &write.action {
-            Action::Put(json) if mode == Mode::Counter => {
-                (Update::Increment, Some(json.to_string()))
+            WriteKind::Put(json) if mode == Mode::Counter => {
+                (UpdateKind::Increment, Some(json.to_string()))
             }
-            Action::Put(json) => (Update::Set, Some(json.to_string())),
-            Action::Patch(json) => (Update::Patch, Some(json.to_string())),
-            Action::Renew => (Update::Renew, Some(String::new())),
-            Action::Delete => (Update::Set, None),
+            WriteKind::Put(json) => (UpdateKind::Set, Some(json.to_string())),
+            WriteKind::Patch(json) => (UpdateKind::Patch, Some(json.to_string())),
+            WriteKind::Renew => (UpdateKind::Renew, Some(String::new())),
+            WriteKind::Delete => (UpdateKind::Set, None),
         };
         let read = write.read.as_ref();
         let mut request = WriteRequest {
@@ -418,13 +418,13 @@ impl World {
             request.condition = write.condition;
             request.context = read.map(|read| read.context.clone());
         }
-        let id = clients.callers.begin(0, dated, self.options.wall_shift_ms);
-        id.mark(&mut request, false);
+        let id = clients.callers.begin_write(0, dated, self.options.wall_shift_ms);
+        id.apply_to(&mut request, false);
         if mode != Mode::Strong {
-            clients.written.insert(id.id, number);
+            clients.keys_by_op_id.insert(id.id, number);
         }
-        let index = key.sent.len();
-        key.sent.push(Sent {
+        let index = key.pending.len();
+        key.pending.push(PendingWrite {
             write,
             id: id.id,
             outcome: None,
@@ -434,23 +434,23 @@ impl World {
         } else {
             Request::Delete(request)
         };
-        self.ask_about_timed_key(number, Some(index), request);
+        self.send_expiry_request(number, Some(index), request);
     }
 
-    fn ask_about_timed_key(&mut self, number: usize, index: Option<usize>, request: Request) {
+    fn send_expiry_request(&mut self, number: usize, index: Option<usize>, request: Request) {
         let sites = &self.options.sites;
-        let is_near = |node: &usize| sites.site(*node) == sites.of_client(number);
+        let is_near = |node: &usize| sites.site(*node) == sites.client_site(number);
         let nodes: Vec<_> = (0..self.processes.len()).filter(is_near).collect();
-        let node = *self.lifetimes.rng.pick(&nodes);
-        let serial = self.ask_node(node, request);
-        self.lifetimes.open.insert(serial, (number, index));
+        let node = *self.expiring_keys.rng.pick(&nodes);
+        let serial = self.send_admin_to(node, request);
+        self.expiring_keys.in_flight.insert(serial, (number, index));
     }
 
     /// Checks the result of a request, if one of these clients has sent it, and plans the next step.
-    pub(crate) fn lifetime_heard(&mut self, serial: u64, heard: &Heard) {
+    pub(crate) fn on_expiry_outcome(&mut self, serial: u64, result: &CallOutcome) {
         let now_ms = self.true_ms(self.now);
-        let clients = &mut self.lifetimes;
-        let Some((number, index)) = clients.open.remove(&serial) else {
+        let clients = &mut self.expiring_keys;
+        let Some((number, index)) = clients.in_flight.remove(&serial) else {
             return;
         };
         let key = &mut clients.keys[number];
@@ -458,46 +458,46 @@ impl World {
         let is_certain = key.model.advance(&during);
         let mut checked = Ok(());
         if let Some(index) = index {
-            let outcome = Outcome::of(heard);
-            key.sent[index].outcome = outcome;
+            let outcome = WriteOutcome::of(result);
+            key.pending[index].outcome = outcome;
             // In a slow race, the expiry that one write has set may pass before the other is applied.
-            let is_slow_race = key.sent.len() > 1 && key.began_ms + TOLERANCE_MS < now_ms;
-            key.is_known &= outcome.is_some() && is_certain && !is_slow_race;
-            if clients.open.values().any(|(other, _)| *other == number) {
+            let is_slow_race = key.pending.len() > 1 && key.began_ms + TOLERANCE_MS < now_ms;
+            key.is_model_exact &= outcome.is_some() && is_certain && !is_slow_race;
+            if clients.in_flight.values().any(|(other, _)| *other == number) {
                 return;
             }
-            if key.is_known {
-                clients.writes += key.sent.len() as u64;
+            if key.is_model_exact {
+                clients.writes += key.pending.len() as u64;
                 let has_exact_dates = self.options.dated_ids && !self.options.classes.clock;
                 checked = key.check_writes(&during, has_exact_dates);
             }
-        } else if let Some(Response::Got(got)) = heard.response()
-            && key.is_known
+        } else if let Some(Response::Got(got)) = result.response()
+            && key.is_model_exact
             && is_certain
         {
             clients.reads += 1;
             checked = key.check_read(got);
         }
-        let holds_lease = key.is_lease && key.is_read && key.reads.len() == 2;
-        let checked = checked.map_err(|what| {
-            let Key { model, sent, .. } = key;
-            let detail = format!("{PREFIX}{number} during {during:?}: {what}; {model:?}, {sent:?}");
-            Broken::new(PROMISE, self.now, detail)
+        let holds_lease = key.is_lease && key.is_verified && key.reads.len() == 2;
+        let checked = checked.map_err(|problem| {
+            let ExpiringKey { model, pending: sent, .. } = key;
+            let detail = format!("{PREFIX}{number} during {during:?}: {problem}; {model:?}, {sent:?}");
+            Violation::new(GUARANTEE, self.now, detail)
         });
         let pause = if holds_lease {
             clients.rng.between(LEASE_MS / 3, LEASE_MS * 3 / 5) * MS
         } else {
             50 * MS + clients.rng.exponential(100 * MS)
         };
-        self.queue.plan(self.now + pause, Event::Lifetime(number));
-        self.rule(checked);
+        self.queue.push(self.now + pause, Event::ExpiringKeyOp(number));
+        self.record_check(checked);
     }
 
     /// Reads each key once more, after the replicas have removed the expired values from their disks.
-    pub(crate) fn read_timed_keys(&mut self) {
-        for number in 0..self.lifetimes.keys.len() {
-            if self.lifetimes.keys[number].is_known {
-                self.read_timed_key(number);
+    pub(crate) fn read_expiring_keys(&mut self) {
+        for number in 0..self.expiring_keys.keys.len() {
+            if self.expiring_keys.keys[number].is_model_exact {
+                self.read_expiring_key(number);
                 self.run_until(self.now + MS);
             }
         }

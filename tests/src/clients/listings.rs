@@ -11,7 +11,7 @@ use crate::{
         history::index_of,
         workload::{Call, R_DEFAULT},
     },
-    oracle::{CheckResult, listing, session::Read},
+    oracle::{CheckResult, listing, session::PendingRead},
     world::{Event, World, rng::Rng},
 };
 
@@ -19,14 +19,14 @@ const TIMEOUT_MS: u32 = 1_000;
 
 impl World {
     /// Asks some node for the first page of keys, and schedules the next listing.
-    pub(crate) fn list_some(&mut self) {
-        let Some(interval) = self.options.listing_interval.filter(|_| self.faulty) else {
+    pub(crate) fn step_listings(&mut self) {
+        let Some(interval) = self.options.listing_interval.filter(|_| self.faults_on) else {
             return;
         };
         let mut rng = Rng::new(self.options.seed ^ self.now, 0x1158);
         let keys = (0..).take(self.options.workload.keys);
-        let reads: Rc<[Read]> = keys
-            .map(|key| self.session.read(key, R_DEFAULT, self.now))
+        let reads: Rc<[PendingRead]> = keys
+            .map(|key| self.read_oracle.begin_read(key, R_DEFAULT, self.now))
             .collect();
         let request = Request::Keys(KeysRequest {
             bucket: self.options.bucket().to_owned(),
@@ -43,15 +43,15 @@ impl World {
             .attempt(0, target, budget, Call::List(reads), request);
         self.send_request(attempt);
         self.queue
-            .plan(self.now + 1 + rng.exponential(interval), Event::List);
+            .push(self.now + 1 + rng.exponential(interval), Event::ListKeys);
     }
 
     /// Checks that a page of a key listing omits no key that lies within the page's range and must have a
     /// value. Listed values are checked as the answer to a get.
-    pub(crate) fn check_page(
+    pub(crate) fn check_listing_page(
         &mut self,
         request: &Request,
-        reads: &[Read],
+        reads: &[PendingRead],
         page: &KeysReply,
     ) -> CheckResult {
         let last_token = if let Request::Keys(keys) = request {
@@ -69,12 +69,12 @@ impl World {
                 .is_none_or(|end| cursor <= cursor_position(end))
                 && last_token.is_none_or(|last| record.token <= last);
             match page.items.iter().find(|item| item.name() == name) {
-                Some(_) if !is_within => listing::beyond_its_end(read, self.now)?,
+                Some(_) if !is_within => listing::key_beyond_page_end(read, self.now)?,
                 Some(KeyItem {
-                    found: Some(found), ..
+                    values: Some(found), ..
                 }) => self.check_item(read, found)?,
                 None if is_within => {
-                    listing::left_out(&self.history, &self.session, read, self.now)?;
+                    listing::check_omitted_key(&self.history, &self.read_oracle, read, self.now)?;
                 }
                 Some(_) | None => {}
             }

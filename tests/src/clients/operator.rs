@@ -11,7 +11,7 @@ use quorate_wire::{Request, Response, RingRequest, StagedChange};
 
 use crate::options::{
     SiteOptions,
-    sites::{OVERLAP, PLACEMENT, SITES, STRONG_PLACEMENT},
+    sites::{OVERLAP_BUCKET, PLACEMENT, SITES, STRONG_PLACEMENT},
 };
 use crate::{options::Options, world::rng::Rng};
 
@@ -21,7 +21,7 @@ const MEMBERS_MIN: usize = 3;
 /// The timeout of the simulated operator's ring requests, in milliseconds.
 const TIMEOUT_MS: u32 = 3_000;
 /// The placement that the operator may add during a run.
-pub(super) const OTHER: &str = "other";
+pub(super) const EXTRA_PLACEMENT: &str = "other";
 
 /// Chooses the operator's requests at random.
 #[derive(Debug)]
@@ -30,9 +30,9 @@ pub struct Operator {
     names: Vec<String>,
     /// How many replicas the operator has replaced so far. `None` unless the run replaces the replicas of one
     /// partition one after the other.
-    turns: Option<usize>,
+    replacements: Option<usize>,
     /// Whether the ring may shrink to one member.
-    is_small: bool,
+    may_shrink_to_one: bool,
     /// Whether the ring must keep enough members to outvote one wrong clock.
     has_wrong_clock: bool,
     sites: SiteOptions,
@@ -48,11 +48,11 @@ impl Operator {
         Self {
             interval: options.ring_interval.unwrap_or(0),
             names,
-            turns: options.replaces_in_turn.then_some(0),
-            is_small: options.nodes < MEMBERS_MIN,
+            replacements: options.replaces_all_owners.then_some(0),
+            may_shrink_to_one: options.nodes < MEMBERS_MIN,
             has_wrong_clock: options.classes.clock
-                && options.may_be_wrong(0)
-                && !options.may_be_wrong(1),
+                && options.may_skew_clock(0)
+                && !options.may_skew_clock(1),
             sites: options.sites.clone(),
             bucket: options.bucket(),
             rng: Rng::new(options.seed, 0x3077),
@@ -60,28 +60,28 @@ impl Operator {
     }
 
     /// Returns the time until the next request, in nanoseconds.
-    pub fn pause(&mut self) -> u64 {
+    pub fn next_delay(&mut self) -> u64 {
         self.rng.exponential(self.interval)
     }
 
     /// Returns the node that receives the next request.
-    pub fn target(&mut self) -> usize {
+    pub fn pick_node(&mut self) -> usize {
         self.rng.index(self.names.len())
     }
 
     /// Returns the operator's next request under this configuration, if any.
-    pub fn ask(&mut self, config: &ClusterConfig) -> Option<Request> {
+    pub fn next_request(&mut self, config: &ClusterConfig) -> Option<Request> {
         if config.phase != Phase::Stable {
             return self
                 .rng
                 .chance(150_000)
-                .then(|| RingRequest::Abort.within(TIMEOUT_MS));
+                .then(|| RingRequest::Abort.with_timeout(TIMEOUT_MS));
         }
-        if self.sites.overlap.is_some() && self.rng.chance(300_000) {
-            return Some(RingRequest::Stage(self.resize_overlap(config)).within(TIMEOUT_MS));
+        if self.sites.overlap_quorums.is_some() && self.rng.chance(300_000) {
+            return Some(RingRequest::Stage(self.resize_overlap(config)).with_timeout(TIMEOUT_MS));
         }
         if self.sites.is_on() && self.rng.chance(600_000) {
-            return Some(RingRequest::Stage(self.stage_placement(config)).within(TIMEOUT_MS));
+            return Some(RingRequest::Stage(self.stage_placement(config)).with_timeout(TIMEOUT_MS));
         }
         let members: BTreeSet<&str> = config
             .ring
@@ -92,15 +92,15 @@ impl Operator {
         let names = self.names.iter().cloned();
         let (inside, outside): (Vec<String>, Vec<String>) =
             names.partition(|name| members.contains(name.as_str()));
-        if let Some(turn) = self.turns.filter(|_| !outside.is_empty()) {
+        if let Some(turn) = self.replacements.filter(|_| !outside.is_empty()) {
             let owners = config
                 .ring
                 .partition_owners(Partition(0), Placement::new(3));
             let member = config.ring.member(owners[turn % owners.len()])?;
             let old = member.name.clone();
             let new = self.rng.pick(&outside).clone();
-            self.turns = Some(turn + 1);
-            return Some(RingRequest::Stage(StagedChange::Replace { old, new }).within(TIMEOUT_MS));
+            self.replacements = Some(turn + 1);
+            return Some(RingRequest::Stage(StagedChange::Replace { old, new }).with_timeout(TIMEOUT_MS));
         }
         let change = match self.rng.below(8) {
             0..=2 if !outside.is_empty() => StagedChange::Join {
@@ -108,7 +108,7 @@ impl Operator {
                 zone: None,
                 weight: None,
             },
-            3 | 4 if inside.len() > if self.is_small { 1 } else { MEMBERS_MIN } => {
+            3 | 4 if inside.len() > if self.may_shrink_to_one { 1 } else { MEMBERS_MIN } => {
                 StagedChange::Leave {
                     node: self.rng.pick(&inside).clone(),
                 }
@@ -130,9 +130,9 @@ impl Operator {
                 let partitions = if now < 64 { now * 2 } else { now / 2 };
                 StagedChange::Resize { partitions }
             }
-            _ => return Some(RingRequest::Plan.within(TIMEOUT_MS)),
+            _ => return Some(RingRequest::Plan.with_timeout(TIMEOUT_MS)),
         };
-        Some(RingRequest::Stage(change).within(TIMEOUT_MS))
+        Some(RingRequest::Stage(change).with_timeout(TIMEOUT_MS))
     }
 
     /// Returns any number of replicas in each site for the bucket with uneven quorums.
@@ -143,7 +143,7 @@ impl Operator {
         };
         let counts: Vec<String> = config.ring.sites().map(count).collect();
         StagedChange::Placement {
-            name: OVERLAP.to_owned(),
+            name: OVERLAP_BUCKET.to_owned(),
             counts: counts.join(",").parse().expect("each site has a count"),
         }
     }
@@ -152,9 +152,9 @@ impl Operator {
     fn stage_placement(&mut self, config: &ClusterConfig) -> StagedChange {
         let name = *self
             .rng
-            .pick(&[PLACEMENT, PLACEMENT, STRONG_PLACEMENT, OTHER, OTHER]);
-        if name == OTHER && config.ring.placement(OTHER).is_some() && self.rng.chance(700_000) {
-            let target = Target::Placement((*self.rng.pick(&[PLACEMENT, OTHER])).to_owned());
+            .pick(&[PLACEMENT, PLACEMENT, STRONG_PLACEMENT, EXTRA_PLACEMENT, EXTRA_PLACEMENT]);
+        if name == EXTRA_PLACEMENT && config.ring.placement(EXTRA_PLACEMENT).is_some() && self.rng.chance(700_000) {
+            let target = Target::Placement((*self.rng.pick(&[PLACEMENT, EXTRA_PLACEMENT])).to_owned());
             return StagedChange::Bucket {
                 name: self.bucket.to_owned(),
                 target,
@@ -202,23 +202,23 @@ impl Operator {
         } else {
             RingRequest::Stage(StagedChange::Remove { node })
         };
-        request.within(TIMEOUT_MS)
+        request.with_timeout(TIMEOUT_MS)
     }
 
     /// Returns the first request towards giving up a lost site. Its answer lists what is staged.
-    pub fn look_at_staged(&mut self) -> Request {
+    pub fn list_staged_request(&mut self) -> Request {
         // As in `next_removal_request`, earlier changes may be in the way.
         let request = if self.rng.chance(200_000) {
             RingRequest::Unstage
         } else {
             RingRequest::Transfers
         };
-        request.within(TIMEOUT_MS)
+        request.with_timeout(TIMEOUT_MS)
     }
 
     /// Returns the next request after this answer, if the operator wants to commit all `steps` together. Each
     /// step comes with the text by which nodes list it.
-    pub fn work_through(
+    pub fn next_staging_request(
         &mut self,
         steps: &[(String, StagedChange)],
         response: &Response,
@@ -231,13 +231,13 @@ impl Operator {
             return None;
         };
         match steps.iter().find(|(text, _)| !staged.contains(text)) {
-            Some((_, step)) => Some(RingRequest::Stage(step.clone()).within(TIMEOUT_MS)),
-            None => self.heard(response),
+            Some((_, step)) => Some(RingRequest::Stage(step.clone()).with_timeout(TIMEOUT_MS)),
+            None => self.follow_up(response),
         }
     }
 
     /// True if a staged change is the leave of a node in this site.
-    fn leaves(&self, change: &str, site: &str) -> bool {
+    fn is_leave_in_site(&self, change: &str, site: &str) -> bool {
         let node = self
             .names
             .iter()
@@ -246,7 +246,7 @@ impl Operator {
     }
 
     /// Returns the operator's next request after this answer, if any.
-    pub fn heard(&mut self, response: &Response) -> Option<Request> {
+    pub fn follow_up(&mut self, response: &Response) -> Option<Request> {
         if let Response::Plan(plan) = response {
             // Cancel a plan that would leave the ring with one member, because that ring would not survive
             // the loss of a data directory. Several staged leaves can add up to such a plan.
@@ -260,7 +260,7 @@ impl Operator {
             let leaves = |site| {
                 plan.staged
                     .iter()
-                    .filter(|it| self.leaves(it, site))
+                    .filter(|it| self.is_leave_in_site(it, site))
                     .count()
             };
             let shrinks = |site| leaves(site) > 0 && in_site(site) < MEMBERS_MIN + leaves(site);
@@ -272,20 +272,20 @@ impl Operator {
                 _ => self.sites.is_on() && (is_short || SITES.into_iter().any(shrinks)),
             };
             let lacks_clocks = self.has_wrong_clock && members < MEMBERS_MIN;
-            if is_too_small || lacks_clocks || (members == 1 && !self.is_small) {
-                return Some(RingRequest::Unstage.within(TIMEOUT_MS));
+            if is_too_small || lacks_clocks || (members == 1 && !self.may_shrink_to_one) {
+                return Some(RingRequest::Unstage.with_timeout(TIMEOUT_MS));
             }
             let digest = plan.digest.clone();
             let force = None;
-            return Some(RingRequest::Commit { digest, force }.within(TIMEOUT_MS));
+            return Some(RingRequest::Commit { digest, force }.with_timeout(TIMEOUT_MS));
         }
         let Response::RingChange(answer) = response else {
             return None;
         };
-        let gives_up = answer.staged.iter().any(|it| it.starts_with("remove"));
-        let wants = gives_up || (answer.state == Phase::Stable && !answer.staged.is_empty());
+        let removes_node = answer.staged.iter().any(|it| it.starts_with("remove"));
+        let wants = removes_node || (answer.state == Phase::Stable && !answer.staged.is_empty());
         // The operator does not always ask for the plan at once, so that one plan may hold several
         // changes.
-        (wants && self.rng.chance(700_000)).then(|| RingRequest::Plan.within(TIMEOUT_MS))
+        (wants && self.rng.chance(700_000)).then(|| RingRequest::Plan.with_timeout(TIMEOUT_MS))
     }
 }

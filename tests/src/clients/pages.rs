@@ -14,21 +14,21 @@ use quorate_wire::{
 use crate::{
     clients::{
         history::{OpIndex, index_of},
-        workload::{Attempt, Call, Heard},
+        workload::{Attempt, Call, CallOutcome},
     },
-    process::{CLUSTER, CONTEXT_SECRET},
+    process::{CLUSTER_ID, CONTEXT_SECRET},
     world::{Event, World, rng::Rng},
 };
 
 /// The chances per million that a page begins with an operation, and when a node adopts a configuration.
-pub(crate) const WITH_OPERATION: u32 = 15_000;
-pub(crate) const WITH_RING_CHANGE: u32 = 150_000;
+pub(crate) const CHANCE_PER_OP: u32 = 15_000;
+pub(crate) const CHANCE_PER_RING_CHANGE: u32 = 150_000;
 
 /// The pages of a run.
 #[derive(Debug)]
 pub struct PageClients {
     /// The pages that have no reply yet, by the serial numbers of their requests.
-    open: BTreeMap<u64, OpenPage>,
+    in_flight: BTreeMap<u64, OpenPage>,
     /// The write of each version that any node has created, in order.
     pub(crate) minted: Vec<OpIndex>,
     /// How many writes pages have applied or may have applied, and what has raced with them.
@@ -46,7 +46,7 @@ struct OpenPage {
 impl PageClients {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
-            open: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             minted: Vec::new(),
             counts: BTreeMap::new(),
             rng: Rng::new(seed, 0x0c7a),
@@ -57,7 +57,7 @@ impl PageClients {
 impl World {
     /// Sends a page of new and used keys, with this chance per million.
     pub(crate) fn maybe_write_page(&mut self, chance: u32) {
-        if !self.faulty || self.options.workload.paged_keys == 0 || !self.pages.rng.chance(chance) {
+        if !self.faults_on || self.options.workload.paged_keys == 0 || !self.pages.rng.chance(chance) {
             return;
         }
         let client = self.pages.rng.index(self.options.workload.clients);
@@ -68,21 +68,21 @@ impl World {
                 .pages
                 .rng
                 .chance(400_000)
-                .then(|| self.workload.release_key())
+                .then(|| self.workload.take_reserved_key())
                 .flatten();
             writes.push(self.workload.import_put(
                 self.now,
                 client,
                 key,
                 &mut self.history,
-                &self.session,
+                &self.read_oracle,
             ));
             let Some(key) = key else { continue };
             node = *self.pages.rng.pick(&self.layout.owners[index_of(key)]);
             if self.pages.rng.chance(400_000) {
                 let rival =
                     self.workload
-                        .rival_write(self.now, key, &mut self.history, &self.session);
+                        .racing_write(self.now, key, &mut self.history, &self.read_oracle);
                 let arrival = self.network.client_send(self.now);
                 let delay = self.pages.rng.below(5_000_000);
                 self.plan_request(rival, arrival.map(|at| at + delay));
@@ -92,7 +92,7 @@ impl World {
         let sites = self.options.sites.clone();
         for write in &mut writes {
             write.target = node;
-            self.steer(write);
+            self.route_to_client_site(write);
         }
         let (here, elsewhere): (Vec<_>, Vec<_>) = writes
             .into_iter()
@@ -111,26 +111,26 @@ impl World {
         let mut page = PageRequest {
             bucket: self.options.bucket().to_owned(),
             writes: Vec::new(),
-            timeout_ms: u32::try_from(first.budget / 1_000_000).expect("budgets are short"),
+            timeout_ms: u32::try_from(first.timeout / 1_000_000).expect("budgets are short"),
         };
-        let gives_up = self.now + self.workload.client_timeout();
+        let timeout_at = self.now + self.workload.client_timeout();
         for attempt in &attempts {
             let Request::Put(write) = &attempt.request else {
                 panic!("a page consists of puts")
             };
             page.writes.push(write.clone());
             self.queue
-                .plan(gives_up, Event::Hear(attempt.serial, Heard::Silence));
+                .push(timeout_at, Event::ClientOutcome(attempt.serial, CallOutcome::Silence));
         }
         let page = self.workload.attempt(
             first.client,
             node,
-            first.budget,
-            Call::Operate,
+            first.timeout,
+            Call::Admin,
             Request::Page(page),
         );
         let minted_before = self.pages.minted.len();
-        self.pages.open.insert(
+        self.pages.in_flight.insert(
             page.serial,
             OpenPage {
                 attempts,
@@ -148,7 +148,7 @@ impl World {
         serial: u64,
         response: &Response,
     ) -> bool {
-        let Some(page) = self.pages.open.remove(&serial) else {
+        let Some(page) = self.pages.in_flight.remove(&serial) else {
             return false;
         };
         for (position, attempt) in page.attempts.iter().enumerate() {
@@ -160,7 +160,7 @@ impl World {
             } else {
                 error(ErrorCode::Unavailable)
             };
-            self.check_counted(node, config, attempt, &single);
+            self.check_counted_replicas(node, config, attempt, &single);
             self.check_reply(node, attempt, single);
         }
         true
@@ -200,7 +200,7 @@ impl World {
             .collect();
         Response::Written(WriteReply {
             // A page shows its client no versions.
-            context: ContextKey::new(CONTEXT_SECRET).seal(CLUSTER, key, &Context::default()),
+            context: ContextKey::new(CONTEXT_SECRET).seal(CLUSTER_ID, key, &Context::default()),
             // A page uses no fallbacks, so it promises W replicas.
             primaries: op
                 .w

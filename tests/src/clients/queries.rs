@@ -5,18 +5,18 @@ use std::{collections::BTreeSet, rc::Rc};
 use bytes::Bytes;
 use quorate_core::message::RpcId;
 use quorate_wire::{
-    BucketChange, IndexInfo, QueryReply, QueryRequest, Range, Request, Response, Source, TermKind,
-    WaitRequest, Watched,
+    BucketChange, IndexInfo, QueryReply, QueryRequest, QueryRange, Request, Response, QuerySource, TermKind,
+    WaitRequest, WatchedRead,
 };
 
 use crate::{
     clients::{
         terms,
-        workload::{Call, Heard, R_DEFAULT},
+        workload::{Call, CallOutcome, R_DEFAULT},
     },
     oracle::{
-        Broken, CheckResult, index,
-        pages::{self, Asked},
+        Violation, CheckResult, index,
+        pages::{self, SentQuery},
     },
     world::{Event, World, rng::Rng},
 };
@@ -28,57 +28,57 @@ const INDEX: &str = "by-term";
 
 /// The state of the clients that send queries, and counts of their work.
 #[derive(Debug)]
-pub struct Queries {
+pub struct QueryClients {
     rng: Rng,
     /// The last page that a client has received.
-    last: Option<QueryReply>,
+    last_page: Option<QueryReply>,
     /// Pages that nodes have answered.
     pub pages: u64,
     /// Items in these pages.
     pub items: u64,
     /// The range reads that were for queries, by coordinator and id.
-    pub(crate) calls: BTreeSet<(usize, RpcId)>,
+    pub(crate) range_reads: BTreeSet<(usize, RpcId)>,
     /// Rows that owners have sent for queries.
     pub rows: usize,
     /// Keys that replicas have listed to each other in comparisons.
     pub leaf_keys: usize,
     /// Requests for the sums of chunks.
-    pub walks: u64,
+    pub leaf_walks: u64,
 }
 
-impl Queries {
+impl QueryClients {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             rng: Rng::new(seed, 0x9e41),
-            last: None,
+            last_page: None,
             pages: 0,
             items: 0,
-            calls: BTreeSet::new(),
+            range_reads: BTreeSet::new(),
             rows: 0,
             leaf_keys: 0,
-            walks: 0,
+            leaf_walks: 0,
         }
     }
 
-    pub(crate) fn some_node(&mut self, count: usize) -> usize {
+    pub(crate) fn random_node(&mut self, count: usize) -> usize {
         self.rng.index(count)
     }
 
     /// Returns the counts by name, for the summary.
-    pub(crate) const fn named(&self) -> [(&'static str, u64); 3] {
+    pub(crate) const fn counts_by_name(&self) -> [(&'static str, u64); 3] {
         [
             ("pages", self.pages),
             ("items_in_pages", self.items),
-            ("leaves_walked", self.walks),
+            ("leaves_walked", self.leaf_walks),
         ]
     }
 }
 
 impl World {
     /// Begins a query, and schedules the next. Sometimes creates or drops the index.
-    pub(crate) fn query_some(&mut self) {
+    pub(crate) fn step_queries(&mut self) {
         let data = self.options.data.clone();
-        if !self.faulty || data.collections == 0 && !data.indexed {
+        if !self.faults_on || data.collections == 0 && !data.indexed {
             return;
         }
         let has_index = self.index_id().is_some();
@@ -99,17 +99,17 @@ impl World {
             } else {
                 BucketChange::CreateIndex(index)
             };
-            self.ask_ring(change.of(self.options.bucket()).within(2_000));
+            self.send_admin(change.for_bucket(self.options.bucket()).with_timeout(2_000));
         }
         let of_index = data.collections == 0 || has_index && self.queries.rng.chance(500_000);
-        let mut request = self.some_query(of_index);
+        let mut request = self.random_query(of_index);
         request.r = *self.queries.rng.pick(&[None, None, None, Some(1), Some(3)]);
         self.send_query(request, None);
         let pause = 1 + self.queries.rng.exponential(INTERVAL);
-        self.queue.plan(self.now + pause, Event::Query);
+        self.queue.push(self.now + pause, Event::Query);
     }
 
-    fn some_query(&mut self, of_index: bool) -> QueryRequest {
+    fn random_query(&mut self, of_index: bool) -> QueryRequest {
         let timeout_ms = self.client_timeout_ms().min(1_000);
         let rng = &mut self.queries.rng;
         let workload = &self.workload;
@@ -130,35 +130,35 @@ impl World {
         };
         let [low, high] = bounds.map(Some);
         let range = match rng.below(7) {
-            0 => Range {
+            0 => QueryRange {
                 eq: high,
-                ..Range::default()
+                ..QueryRange::default()
             },
-            1 if !of_index || kind == TermKind::Text => Range {
+            1 if !of_index || kind == TermKind::Text => QueryRange {
                 prefix: high.map(|high| high.slice(..high.len().min(1 + rng.index(2)))),
-                ..Range::default()
+                ..QueryRange::default()
             },
-            2 => Range {
+            2 => QueryRange {
                 from: low,
                 to: high,
-                ..Range::default()
+                ..QueryRange::default()
             },
-            3 => Range {
+            3 => QueryRange {
                 to: high,
-                ..Range::default()
+                ..QueryRange::default()
             },
-            4 => Range {
+            4 => QueryRange {
                 skipped: of_index,
-                ..Range::default()
+                ..QueryRange::default()
             },
-            _ => Range::default(),
+            _ => QueryRange::default(),
         };
         QueryRequest {
             bucket: self.options.bucket().to_owned(),
             source: if of_index {
-                Source::Index(INDEX.to_owned())
+                QuerySource::Index(INDEX.to_owned())
             } else {
-                Source::Items(name(rng).key)
+                QuerySource::Items(name(rng).key)
             },
             range,
             reverse: rng.chance(500_000),
@@ -174,12 +174,12 @@ impl World {
         let keys = (0..).take(self.options.workload.keys);
         let r = request.r.unwrap_or(R_DEFAULT);
         let reads = keys
-            .map(|key| self.session.read(key, r, self.now))
+            .map(|key| self.read_oracle.begin_read(key, r, self.now))
             .collect();
-        let call = Call::Query(Rc::new(Asked {
+        let call = Call::Query(Rc::new(SentQuery {
             request: request.clone(),
             reads,
-            seen: seen.cloned(),
+            known_page: seen.cloned(),
         }));
         let target = self.queries.rng.index(self.processes.len());
         let budget = u64::from(request.timeout_ms) * 1_000_000;
@@ -188,7 +188,7 @@ impl World {
             Some(page) => Request::Wait(Box::new(WaitRequest {
                 wait_ms: 100,
                 timeout_ms: request.timeout_ms,
-                watched: Watched::Items {
+                watched: WatchedRead::Items {
                     query: request,
                     unless: page.digest,
                 },
@@ -199,26 +199,26 @@ impl World {
     }
 
     /// Lets a client that has received a page ask some node for the next one, wait for a change, or stop.
-    pub(crate) fn query_heard(&mut self, asked: &Asked, heard: &Heard) {
-        let Heard::Answer(response, _) = heard else {
+    pub(crate) fn on_query_outcome(&mut self, query: &SentQuery, outcome: &CallOutcome) {
+        let CallOutcome::Answer(response, _) = outcome else {
             return;
         };
-        let Response::Found(page) = &**response else {
+        let Response::Query(page) = &**response else {
             return;
         };
-        self.queries.last = Some(page.clone());
-        let may_wait = self.faulty && matches!(asked.request.source, Source::Items(_));
+        self.queries.last_page = Some(page.clone());
+        let may_wait = self.faults_on && matches!(query.request.source, QuerySource::Items(_));
         if may_wait && self.queries.rng.chance(250_000) {
-            self.send_query(asked.request.clone(), Some(page));
+            self.send_query(query.request.clone(), Some(page));
         } else if let Some(cursor) = page
             .cursor
             .clone()
-            .filter(|_| self.faulty && self.queries.rng.chance(700_000))
+            .filter(|_| self.faults_on && self.queries.rng.chance(700_000))
         {
             self.send_query(
                 QueryRequest {
                     cursor,
-                    ..asked.request.clone()
+                    ..query.request.clone()
                 },
                 None,
             );
@@ -229,18 +229,18 @@ impl World {
     /// and remove all stale entries.
     pub(crate) fn query_everything(&mut self) -> CheckResult {
         if self.options.data.collections > 0 {
-            self.query_all(false, Range::default())?;
+            self.query_all(false, QueryRange::default())?;
         }
         let mut fewest = usize::MAX;
         let mut idle = 0;
-        while self.options.data.indexed && self.broken.is_none() {
+        while self.options.data.indexed && self.violation.is_none() {
             if self.index_id().is_some() {
                 for skipped in [false, true] {
                     self.query_all(
                         true,
-                        Range {
+                        QueryRange {
                             skipped,
-                            ..Range::default()
+                            ..QueryRange::default()
                         },
                     )?;
                 }
@@ -253,34 +253,34 @@ impl World {
             fewest = surplus.len();
             match (fewest, idle) {
                 (0, _) => break,
-                (_, 8..) => return Err(index::left(&surplus, self.now)),
+                (_, 8..) => return Err(index::stale_entries_remain(&surplus, self.now)),
                 _ => {}
             }
         }
-        (0..self.processes.len()).for_each(|node| self.check_entries(node));
+        (0..self.processes.len()).for_each(|node| self.check_index_entries(node));
         Ok(())
     }
 
-    fn query_all(&mut self, of_index: bool, range: Range) -> Result<(), Broken> {
+    fn query_all(&mut self, of_index: bool, range: QueryRange) -> Result<(), Violation> {
         let r = Some(self.options.replicas);
         let mut request = QueryRequest {
             range,
             limit: 50,
             r,
-            ..self.some_query(of_index)
+            ..self.random_query(of_index)
         };
         let mut failures = 0;
-        while self.broken.is_none() {
-            self.queries.last = None;
+        while self.violation.is_none() {
+            self.queries.last_page = None;
             self.send_query(request.clone(), None);
             let limit = self.now + 2 * SECOND;
-            while self.queries.last.is_none() && self.now < limit && self.broken.is_none() {
+            while self.queries.last_page.is_none() && self.now < limit && self.violation.is_none() {
                 self.run_until(self.now + SECOND / 200);
             }
-            match self.queries.last.take().map(|page| page.cursor) {
+            match self.queries.last_page.take().map(|page| page.cursor) {
                 Some(Some(cursor)) => (request.cursor, failures) = (cursor, 0),
                 Some(None) => break,
-                None if failures == 20 => return Err(pages::endless(&request, self.now)),
+                None if failures == 20 => return Err(pages::query_never_finished(&request, self.now)),
                 None => failures += 1,
             }
         }

@@ -8,17 +8,17 @@ use quorate_redis::{
     Env,
     command::{KeyCommand, find},
     queue::{KeyQueue, Replies, Submission, TIMEOUT_MS},
-    resp::{Reply, Words},
+    resp::{Reply, Argv},
 };
-use quorate_wire::{Mode, Name, Request, Response, Writers};
+use quorate_wire::{Mode, Name, Request, Response, WriterPool};
 
 use crate::{
     clients::{
-        strong::{StrongOpId, name},
+        strong::{StrongOpId, key_name},
         workload::{Attempt, Call},
     },
     options::STRONG_BUCKET,
-    oracle::linear::{Action, Told, Wanted},
+    oracle::linear::{RegisterOp, OpResult, Precondition},
     process::Input,
     world::{Event, World},
 };
@@ -31,9 +31,9 @@ const WAIT_MAX: u64 = 6_000_000_000;
 pub struct RedisQueues {
     queues: BTreeMap<(usize, usize), KeyQueue<StrongOpId>>,
     env: Env,
-    writers: Writers,
+    writers: WriterPool,
     /// The operation id of the write that each queue waits for.
-    writing: BTreeMap<(usize, usize), u128>,
+    pending_op_ids: BTreeMap<(usize, usize), u128>,
     serial: u64,
 }
 
@@ -44,8 +44,8 @@ impl RedisQueues {
         Self {
             queues: BTreeMap::new(),
             env: Env::new(seed),
-            writers: Writers::default(),
-            writing: BTreeMap::new(),
+            writers: WriterPool::default(),
+            pending_op_ids: BTreeMap::new(),
             // Serial numbers of Redis requests start at 2^63, so they never collide with those of other
             // client requests, which start at 1.
             serial: 1 << 63,
@@ -53,90 +53,90 @@ impl RedisQueues {
     }
 
     /// Drops the queues of a node that has died.
-    pub(crate) fn forget(&mut self, node: usize) {
+    pub(crate) fn drop_node(&mut self, node: usize) {
         self.queues.retain(|(of, _), _| *of != node);
     }
 }
 
 /// Reduces an operation to one that the Redis protocol can express. Redis conditions cannot name a version.
-pub(crate) fn expressible(mut action: Action) -> Action {
+pub(crate) fn restrict_to_redis(mut action: RegisterOp) -> RegisterOp {
     match &mut action {
-        Action::Set(None, _) => return Action::Drop,
-        Action::Renew | Action::Patch(..) => return Action::Get,
-        Action::Set(Some(_), wanted) if *wanted != Wanted::Absent => *wanted = Wanted::Any,
-        Action::Set(..)
-        | Action::Get
-        | Action::Lend(_)
-        | Action::Drop
-        | Action::Increment(_)
-        | Action::Append(_) => {}
+        RegisterOp::Set(None, _) => return RegisterOp::DeleteIfPresent,
+        RegisterOp::Renew | RegisterOp::Patch(..) => return RegisterOp::Get,
+        RegisterOp::Set(Some(_), condition) if *condition != Precondition::Absent => *condition = Precondition::Any,
+        RegisterOp::Set(..)
+        | RegisterOp::Get
+        | RegisterOp::SetWithTtl(_)
+        | RegisterOp::DeleteIfPresent
+        | RegisterOp::Increment(_)
+        | RegisterOp::Append(_) => {}
     }
     action
 }
 
-fn words(action: &Action) -> Words {
+fn command_args(action: &RegisterOp) -> Argv {
     let number = |number: i64| Bytes::from(number.to_string());
     let text = |text: &'static str| Bytes::from_static(text.as_bytes());
     let key = Bytes::new();
     match action {
-        Action::Get => vec![text("get"), key],
-        Action::Renew | Action::Patch(..) => unreachable!("`expressible` has replaced it"),
-        Action::Drop | Action::Set(None, _) => vec![text("del"), key],
-        Action::Set(Some(value), Wanted::Absent) => {
+        RegisterOp::Get => vec![text("get"), key],
+        RegisterOp::Renew | RegisterOp::Patch(..) => unreachable!("`expressible` has replaced it"),
+        RegisterOp::DeleteIfPresent | RegisterOp::Set(None, _) => vec![text("del"), key],
+        RegisterOp::Set(Some(value), Precondition::Absent) => {
             vec![text("set"), key, value.clone(), text("nx")]
         }
-        Action::Set(Some(value), _) => vec![text("set"), key, value.clone()],
-        Action::Lend(value) => vec![text("set"), key, value.clone(), text("px"), number(70)],
-        Action::Increment(by) => vec![text("incrby"), key, number(*by)],
-        Action::Append(more) => vec![text("append"), key, more.clone()],
+        RegisterOp::Set(Some(value), _) => vec![text("set"), key, value.clone()],
+        RegisterOp::SetWithTtl(value) => vec![text("set"), key, value.clone(), text("px"), number(70)],
+        RegisterOp::Increment(by) => vec![text("incrby"), key, number(*by)],
+        RegisterOp::Append(more) => vec![text("append"), key, more.clone()],
     }
 }
 
-fn step(action: &Action) -> KeyCommand {
-    let words = words(action);
-    let command = find(&words).expect("the command exists");
+fn key_command(action: &RegisterOp) -> KeyCommand {
+    let args = command_args(action);
+    let command = find(&args).expect("the command exists");
     command
-        .step(&words[2..])
+        .step(&args[2..])
         .expect("the command is about one key")
 }
 
 /// Translates a Redis reply for the linearizability checker. Returns `None` if the reply does not show the
 /// outcome of the operation.
-fn told(action: &Action, reply: Reply) -> Option<Told> {
+fn to_op_result(action: &RegisterOp, reply: Reply) -> Option<OpResult> {
     match (action, reply) {
-        (Action::Get, Reply::Bulk(value)) => Some(Told::Value(Some(value), None)),
-        (Action::Get, Reply::Nil) => Some(Told::Value(None, None)),
-        (Action::Increment(_), Reply::Integer(sum)) => Some(Told::Done(None, Some(sum))),
-        (_, Reply::Nil) => Some(Told::Refused),
-        (_, Reply::Error(error)) if error.starts_with("ERR") => Some(Told::Refused),
+        (RegisterOp::Get, Reply::Bulk(value)) => Some(OpResult::Value(Some(value), None)),
+        (RegisterOp::Get, Reply::Nil) => Some(OpResult::Value(None, None)),
+        (RegisterOp::Increment(_), Reply::Integer(sum)) => Some(OpResult::Applied(None, Some(sum))),
+        (_, Reply::Nil) => Some(OpResult::Refused),
+        (_, Reply::Error(error)) if error.starts_with("ERR") => Some(OpResult::Refused),
         (_, Reply::Error(_)) => None,
-        _ => Some(Told::Done(None, None)),
+        _ => Some(OpResult::Applied(None, None)),
     }
 }
 
 impl World {
     /// Sends a client's operation to a random node as a Redis command.
     pub(crate) fn send_command(&mut self, waiter: StrongOpId, key: usize) {
-        let node = self.strong.some_node(self.processes.len());
+        let node = self.strong.random_node(self.processes.len());
         if let Some(at) = self.network.client_send(self.now) {
-            self.queue.plan(at, Event::Command(node, key, waiter));
+            self.queue.push(at, Event::RedisCommand(node, key, waiter));
         }
-        let gives_up = Event::ClientTimeout(waiter);
-        self.queue.plan(self.now + WAIT_MAX, gives_up);
+        let timeout_at = Event::ClientTimeout(waiter);
+        self.queue.push(self.now + WAIT_MAX, timeout_at);
     }
 
     /// Handles a Redis command that arrives at a node.
-    pub(crate) fn command(&mut self, node: usize, key: usize, waiter: StrongOpId) {
+    pub(crate) fn on_redis_command(&mut self, node: usize, key: usize, waiter: StrongOpId) {
         let Some(action) = self.strong.action(waiter) else {
             return;
         };
         if self.processes[node].machine.is_none() {
-            return self.strong_end(waiter, None, true);
+            return self.end_redis_op(waiter, None, true);
         }
         let job = Submission {
             waiter,
-            steps: vec![step(&action)],
-            watched: None,
+            steps: vec![key_command(&action)],
+            watched_version: None,
         };
         let mut is_new = false;
         let queue = self
@@ -147,7 +147,7 @@ impl World {
                 is_new = true;
                 KeyQueue::new(
                     STRONG_BUCKET.to_owned(),
-                    Name::plain(name(key)),
+                    Name::from_key(key_name(key)),
                     Mode::Strong,
                 )
             });
@@ -168,7 +168,7 @@ impl World {
             queues,
             env,
             writers,
-            writing,
+            pending_op_ids: writing,
             ..
         } = &mut self.redis_queues;
         let Some(queue) = queues.get_mut(&(node, key)) else {
@@ -178,33 +178,33 @@ impl World {
             writers.end(id, Ok(answer));
         }
         let mut turn = queue.advance(answer, env);
-        if let Some(Request::Put(write) | Request::Delete(write)) = &mut turn.ask {
+        if let Some(Request::Put(write) | Request::Delete(write)) = &mut turn.request {
             let id = writers.begin(env.time_ms.unwrap_or(0), || env.random());
             write.op_id = Bytes::copy_from_slice(&id.to_be_bytes());
             writing.insert((node, key), id);
         }
-        if turn.ask.is_none() {
+        if turn.request.is_none() {
             queues.remove(&(node, key));
         }
         for (waiter, answers) in turn.done {
             self.command_done(waiter, answers);
         }
-        if let Some(request) = turn.ask {
-            self.ask_for_queue(node, key, request);
+        if let Some(request) = turn.request {
+            self.send_queue_request(node, key, request);
         }
     }
 
-    fn ask_for_queue(&mut self, node: usize, key: usize, request: Request) {
+    fn send_queue_request(&mut self, node: usize, key: usize, request: Request) {
         self.redis_queues.serial += 1;
         let attempt = Attempt {
             serial: self.redis_queues.serial,
             client: self.options.workload.clients,
             target: node,
-            budget: u64::from(TIMEOUT_MS) * 1_000_000,
-            call: Call::Queue(key, self.processes[node].life),
+            timeout: u64::from(TIMEOUT_MS) * 1_000_000,
+            call: Call::RedisQueue(key, self.processes[node].boot_count),
             request,
         };
-        self.feed(node, Input::Request(Box::new(attempt)));
+        self.handle_input(node, Input::Request(Box::new(attempt)));
     }
 
     fn command_done(&mut self, waiter: StrongOpId, answers: Replies) {
@@ -217,8 +217,8 @@ impl World {
                 .unwrap_or(Reply::Nil),
             Err(error) => error,
         };
-        let is_unknown = reply.is_unknown();
-        let told = told(&action, reply);
-        self.strong_end(waiter, told, !is_unknown);
+        let is_unknown = reply.is_unknown_outcome();
+        let response = to_op_result(&action, reply);
+        self.end_redis_op(waiter, response, !is_unknown);
     }
 }

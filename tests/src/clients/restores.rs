@@ -13,18 +13,18 @@ use bytes::Bytes;
 use quorate_core::storage::RecordKey;
 use quorate_wire::{
     Condition, Conflicts, ErrorCode, GetReply, GetRequest, Mode, Request, Response, Restore,
-    RestoredSibling, Update, WriteGuard, WriteRequest,
+    RestoredSibling, UpdateKind, WriteGuard, WriteRequest,
 };
 use serde_json::{Value, json};
 
 use crate::{
-    clients::{callers::Callers, lifetimes::bucket_name, workload::Heard},
+    clients::{callers::ClientHabits, lifetimes::bucket_name, workload::CallOutcome},
     options::Options,
-    oracle::{Broken, excuse_if},
+    oracle::{Violation, excuse_if},
     world::{Event, World, rng::Rng},
 };
 
-const PROMISE: &str = "restores and rejected writes (P1, P6)";
+const GUARANTEE: &str = "restores and rejected writes (P1, P6)";
 const PREFIX: &str = "restored-";
 const MODES: [Mode; 6] = [
     Mode::Siblings,
@@ -35,7 +35,7 @@ const MODES: [Mode; 6] = [
     Mode::Strong,
 ];
 /// The approximate number of requests in a run.
-const REQUESTS: u64 = 150;
+const REQUESTS_PER_RUN: u64 = 150;
 const WRITES_PER_KEY: u64 = 6;
 const LARGE_DOCUMENT_FIELDS: u64 = 130;
 const TIMEOUT_MAX_MS: u32 = 1_000;
@@ -51,7 +51,7 @@ struct Contents {
 }
 
 #[derive(Debug)]
-struct Key {
+struct RestoredKey {
     mode: Mode,
     is_large: bool,
     contents: Contents,
@@ -61,22 +61,22 @@ struct Key {
     context: Option<Bytes>,
     outdated_context: Option<Bytes>,
     /// The first read of a large document, on which all edits are based.
-    original: Option<(Value, Option<Bytes>)>,
+    first_read: Option<(Value, Option<Bytes>)>,
     writes: u64,
-    is_read: bool,
+    is_verified: bool,
     /// For each operation id that a node has applied: the value of `writes` at that time.
     applied: BTreeMap<u128, u64>,
     /// The first write that two coordinators have applied. A later write may have seen only one copy.
-    duplicated: Option<u64>,
+    first_duplicate: Option<u64>,
 }
 
 #[derive(Debug)]
 pub(crate) struct RestoreClient {
     rng: Rng,
-    callers: Callers,
-    keys: Vec<Key>,
+    callers: ClientHabits,
+    keys: Vec<RestoredKey>,
     /// The open requests with the numbers of their keys, by serial number.
-    open: BTreeMap<u64, (usize, Request)>,
+    in_flight: BTreeMap<u64, (usize, Request)>,
     /// Counts for the summary of the run.
     pub(crate) counts: BTreeMap<&'static str, u64>,
 }
@@ -117,7 +117,7 @@ impl Contents {
     }
 }
 
-impl Key {
+impl RestoredKey {
     fn new(mode: Mode, is_large: bool) -> Self {
         Self {
             mode,
@@ -126,23 +126,23 @@ impl Key {
             pending: None,
             context: None,
             outdated_context: None,
-            original: None,
+            first_read: None,
             writes: 0,
-            is_read: true,
+            is_verified: true,
             applied: BTreeMap::new(),
-            duplicated: None,
+            first_duplicate: None,
         }
     }
 
     fn is_finished(&self) -> bool {
-        self.is_read
+        self.is_verified
             && (self.writes >= WRITES_PER_KEY
                 || self.pending.is_some()
-                || self.duplicated.is_some())
+                || self.first_duplicate.is_some())
     }
 
     /// Draws a backup whose values differ from those of all earlier writes.
-    fn some_backup(&self, rng: &mut Rng, now_ms: u64) -> Contents {
+    fn random_backup(&self, rng: &mut Rng, now_ms: u64) -> Contents {
         let first = 100 * self.writes;
         let others = first + 1..=first + rng.below(4);
         let mut expiry = || rng.chance(300_000).then_some(now_ms + TTL_MS);
@@ -173,7 +173,7 @@ impl Key {
     /// Completes `write` as the key's next write, and records the result that it must have.
     fn next_write(&mut self, rng: &mut Rng, mut write: WriteRequest, now_ms: u64) -> Request {
         self.writes += 1;
-        self.is_read = false;
+        self.is_verified = false;
         write.context.clone_from(&self.context);
         let choice = (!self.contents.values.is_empty()).then(|| rng.below(5));
         if choice == Some(0) {
@@ -181,10 +181,10 @@ impl Key {
         }
         if choice == Some(1) {
             write.context.clone_from(&self.outdated_context);
-            return self.some_backup(rng, now_ms).restore(write, now_ms);
+            return self.random_backup(rng, now_ms).restore(write, now_ms);
         }
-        let Some((mut document, context)) = self.original.clone() else {
-            let backup = self.some_backup(rng, now_ms);
+        let Some((mut document, context)) = self.first_read.clone() else {
+            let backup = self.random_backup(rng, now_ms);
             return self.pending.insert(backup).restore(write, now_ms);
         };
         let merged = self.pending.insert(self.contents.clone());
@@ -203,10 +203,10 @@ impl Key {
 
     fn check_read(&mut self, got: &GetReply) -> Result<(), String> {
         let found = Contents::of(got);
-        self.is_read = true;
+        self.is_verified = true;
         self.context.clone_from(&got.context);
-        if self.is_large && self.original.is_none() {
-            self.original = found
+        if self.is_large && self.first_read.is_none() {
+            self.first_read = found
                 .values
                 .first()
                 .map(|(value, _)| (value.clone(), got.context.clone()));
@@ -234,7 +234,7 @@ fn invalid_write(rng: &mut Rng, mode: Mode, mut write: WriteRequest) -> Request 
         (0, _) => return Request::Delete(write),
         (1, _) => write.value = None,
         (2, _) => write.restore = Some(Box::default()),
-        (3, _) => write.update = *rng.pick(&[Update::Renew, Update::Add, Update::Expire]),
+        (3, _) => write.update = *rng.pick(&[UpdateKind::Renew, UpdateKind::Add, UpdateKind::Expire]),
         (4, _) => {
             write.condition = Condition::IfMatch;
             write.context = None;
@@ -244,7 +244,7 @@ fn invalid_write(rng: &mut Rng, mode: Mode, mut write: WriteRequest) -> Request 
             write.value = Some((*rng.pick(&["[]", r#"{"a":"#, r#"{"a":1,"a":2}"#])).into());
         }
         // The values in these modes are numbers, so even a strong key cannot be patched.
-        (_, Mode::Siblings | Mode::Lww | Mode::Strong) => write.update = Update::Patch,
+        (_, Mode::Siblings | Mode::Lww | Mode::Strong) => write.update = UpdateKind::Patch,
         (_, Mode::Counter) => write.value = Some("1".into()),
     }
     Request::Put(write)
@@ -254,9 +254,9 @@ impl RestoreClient {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
             rng: Rng::new(options.seed, 0x4e51),
-            callers: Callers::new(options, 0x4e52),
+            callers: ClientHabits::new(options, 0x4e52),
             keys: Vec::new(),
-            open: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             counts: BTreeMap::new(),
         }
     }
@@ -268,7 +268,7 @@ impl RestoreClient {
             && let Some(key) = self.keys.get_mut(number)
         {
             let earlier = key.applied.insert(id, key.writes);
-            key.duplicated = key.duplicated.into_iter().chain(earlier).min();
+            key.first_duplicate = key.first_duplicate.into_iter().chain(earlier).min();
         }
     }
 }
@@ -276,18 +276,18 @@ impl RestoreClient {
 impl World {
     /// Schedules the client's next request. It uses the buckets of the expiring keys, if the run has them.
     pub(crate) fn plan_restore(&mut self) {
-        if self.faulty && self.options.data.lifetimes && !self.options.sites.is_on() {
+        if self.faults_on && self.options.data.expiring_keys && !self.options.sites.is_on() {
             let pause = 1 + self
                 .restores
                 .rng
-                .exponential(self.options.duration / REQUESTS);
-            self.queue.plan(self.now + pause, Event::Restore);
+                .exponential(self.options.duration / REQUESTS_PER_RUN);
+            self.queue.push(self.now + pause, Event::Restore);
         }
     }
 
     /// Sends the client's next request.
     pub(crate) fn continue_restores(&mut self) {
-        if !self.faulty {
+        if !self.faults_on {
             return;
         }
         let now_ms = self.true_ms(self.now);
@@ -295,12 +295,12 @@ impl World {
         let RestoreClient {
             rng, callers, keys, ..
         } = &mut self.restores;
-        if keys.last().is_none_or(Key::is_finished) {
+        if keys.last().is_none_or(RestoredKey::is_finished) {
             let focus = self.options.focus.as_ref();
             let mode = focus.map_or_else(|| *rng.pick(&MODES), |focus| focus.mode);
             let is_large =
-                mode == Mode::Document && self.options.has_usual_limits() && rng.chance(300_000);
-            keys.push(Key::new(mode, is_large));
+                mode == Mode::Document && self.options.has_default_limits() && rng.chance(300_000);
+            keys.push(RestoredKey::new(mode, is_large));
         }
         let number = keys.len() - 1;
         let key = &mut keys[number];
@@ -310,7 +310,7 @@ impl World {
             .iter()
             .filter_map(|process| process.machine.as_ref());
         let known = nodes.find_map(|node| node.view().find_bucket(&bucket));
-        let Some(known) = known.filter(|_| key.is_read) else {
+        let Some(known) = known.filter(|_| key.is_verified) else {
             return self.read_restored_key(number);
         };
         let mut write = WriteRequest {
@@ -321,10 +321,10 @@ impl World {
             ..WriteRequest::default()
         };
         callers
-            .begin(0, self.now, self.options.wall_shift_ms)
-            .mark(&mut write, false);
+            .begin_write(0, self.now, self.options.wall_shift_ms)
+            .apply_to(&mut write, false);
         let request = key.next_write(rng, write, now_ms);
-        self.ask_about_restored_key(number, request);
+        self.send_restore_request(number, request);
     }
 
     fn read_restored_key(&mut self, number: usize) {
@@ -335,21 +335,21 @@ impl World {
             all_conflicts: self.restores.rng.chance(500_000),
             ..GetRequest::default()
         };
-        self.ask_about_restored_key(number, Request::Get(get));
+        self.send_restore_request(number, Request::Get(get));
     }
 
-    fn ask_about_restored_key(&mut self, number: usize, request: Request) {
+    fn send_restore_request(&mut self, number: usize, request: Request) {
         let node = self.restores.rng.index(self.processes.len());
-        let serial = self.ask_node(node, request.clone());
-        self.restores.open.insert(serial, (number, request));
+        let serial = self.send_admin_to(node, request.clone());
+        self.restores.in_flight.insert(serial, (number, request));
     }
 
     /// Checks the result of a request, if this client has sent it, and plans the next one.
-    pub(crate) fn restore_heard(&mut self, serial: u64, heard: &Heard) {
+    pub(crate) fn on_restore_outcome(&mut self, serial: u64, outcome: &CallOutcome) {
         let RestoreClient {
             rng,
             keys,
-            open,
+            in_flight: open,
             counts,
             ..
         } = &mut self.restores;
@@ -357,16 +357,16 @@ impl World {
             return;
         };
         let key = &mut keys[number];
-        let is_rejected = matches!(heard, Heard::Refused)
-            || matches!(heard.response(), Some(Response::Error(error))
+        let is_rejected = matches!(outcome, CallOutcome::Refused)
+            || matches!(outcome.response(), Some(Response::Error(error))
                 if error.code != ErrorCode::UnknownOutcome);
-        let is_written = matches!(heard.response(), Some(Response::Written(_)));
+        let is_written = matches!(outcome.response(), Some(Response::Written(_)));
         let is_resent = matches!(&request, Request::Restore(write) if write.resent);
         // The attempts of a restore are certain to share an operation id only if they have the same date.
-        let may_resend = self.faulty && self.options.dated_ids && !self.options.classes.clock;
+        let may_resend = self.faults_on && self.options.dated_ids && !self.options.classes.clock;
         let mut count = |name| *counts.entry(name).or_default() += 1;
         let mut checked = Ok(());
-        if let Some(Response::Got(got)) = heard.response() {
+        if let Some(Response::Got(got)) = outcome.response() {
             count("restore_reads");
             checked = key.check_read(got);
         } else if let Request::Restore(write) = &mut request
@@ -379,9 +379,9 @@ impl World {
             count("restores_resent");
             write.retry = true;
             write.resent = true;
-            return self.ask_about_restored_key(number, request);
+            return self.send_restore_request(number, request);
         } else if is_written {
-            count(if key.original.is_some() {
+            count(if key.first_read.is_some() {
                 "large_document_edits"
             } else {
                 "restores"
@@ -390,15 +390,15 @@ impl World {
         } else if is_rejected && !is_resent && !matches!(request, Request::Get(_)) {
             key.pending = None;
         }
-        if let Err(what) = checked
+        if let Err(problem) = checked
             && !excuse_if(
-                key.duplicated.is_some_and(|write| write < key.writes),
-                PROMISE,
+                key.first_duplicate.is_some_and(|write| write < key.writes),
+                GUARANTEE,
                 "an earlier write was applied twice",
             )
         {
-            let detail = format!("{PREFIX}{number}: {what}; {key:?}");
-            self.rule(Err(Broken::new(PROMISE, self.now, detail)));
+            let detail = format!("{PREFIX}{number}: {problem}; {key:?}");
+            self.record_check(Err(Violation::new(GUARANTEE, self.now, detail)));
         }
         self.plan_restore();
     }

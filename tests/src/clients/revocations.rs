@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use quorate_wire::{AccessChange, AccessRequest, Request, Response, Subject};
 
 use crate::{
-    oracle::{Broken, CheckResult},
+    oracle::{Violation, CheckResult},
     world::{World, rng::Rng},
 };
 
-const PROMISE: &str = "revocations persist";
+const GUARANTEE: &str = "revocations persist";
 
 #[derive(Debug)]
 pub(crate) struct Revocations {
@@ -34,13 +34,13 @@ impl World {
     /// Sometimes revokes a new user. Call it with a ring request, so that both compete for the same epoch.
     pub(crate) fn maybe_revoke(&mut self) {
         let Revocations { rng, is_on, .. } = &mut self.revocations;
-        if *is_on && self.faulty && rng.chance(300_000) {
+        if *is_on && self.faults_on && rng.chance(300_000) {
             let node = rng.index(self.processes.len());
             let change = AccessChange::Revoke {
                 subject: Subject::User(format!("u{}", self.now)),
                 even_own: false,
             };
-            self.ask_node(node, AccessRequest::Change(change).within(3_000));
+            self.send_admin_to(node, AccessRequest::Change(change).with_timeout(3_000));
         }
     }
 
@@ -65,7 +65,7 @@ impl World {
             let mut expected = self.revocations.acknowledged.iter();
             if let Some(user) = expected.find(|user| !is_revoked(user)) {
                 let detail = format!("{} accepts the revoked user {user}", process.name);
-                return Err(Broken::new(PROMISE, self.now, detail));
+                return Err(Violation::new(GUARANTEE, self.now, detail));
             }
         }
         Ok(())

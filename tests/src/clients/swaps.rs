@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_wire::{
     BucketChange, BucketOptions, GetRequest, IndexInfo, KeysRequest, Mode, Request, Response,
-    TermKind, Update, WriteGuard, WriteRequest,
+    TermKind, UpdateKind, WriteGuard, WriteRequest,
     bulk_load::{BulkLoad, LoadChange},
 };
 
 use crate::{
-    clients::{callers::Callers, workload::Call},
+    clients::{callers::ClientHabits, workload::Call},
     faults::nemesis::Corruption,
     options::Options,
     oracle::{
@@ -34,12 +34,12 @@ const MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Document, Mode::Count
 #[derive(Debug)]
 pub(crate) struct SwapClients {
     rng: Rng,
-    callers: Callers,
+    callers: ClientHabits,
     is_on: bool,
     load: Option<BulkLoad>,
     mode: Mode,
     /// The ticket of the last swap that was requested.
-    swapped: Option<u64>,
+    last_swap_ticket: Option<u64>,
     /// The acknowledged writes of loads, as contents and key.
     loaded: BTreeSet<(String, Bytes)>,
     /// The owner sends no change before this time.
@@ -54,7 +54,7 @@ impl SwapClients {
             is_on: options.bucket_interval.is_some() && rng.chance(600_000)
                 || options.sites.is_on() && rng.chance(250_000),
             rng,
-            callers: Callers::new(options, 0x5a9c),
+            callers: ClientHabits::new(options, 0x5a9c),
             load: None,
             // In the other modes, a wrong cluster time can make every write look like a forgotten retry.
             mode: if options.keeps_true_time() {
@@ -62,7 +62,7 @@ impl SwapClients {
             } else {
                 Mode::Lww
             },
-            swapped: None,
+            last_swap_ticket: None,
             loaded: BTreeSet::new(),
             next_change: 0,
             oracle: Swaps::default(),
@@ -70,7 +70,7 @@ impl SwapClients {
     }
 
     /// Lets the owner learn from an answer.
-    pub(crate) fn heard(&mut self, request: &Request, response: &Response) {
+    pub(crate) fn on_response(&mut self, request: &Request, response: &Response) {
         if let (Request::Put(write), Response::Written(_)) = (request, response) {
             self.loaded
                 .insert((write.bucket.clone(), write.key.clone()));
@@ -80,14 +80,14 @@ impl SwapClients {
     }
 
     /// Returns a key that the load has yet to write, with the name of its contents.
-    fn missing(&self) -> Option<(String, &'static str)> {
+    fn next_missing_key(&self) -> Option<(String, &'static str)> {
         let contents = &self.load.as_ref()?.contents;
         let is_missing =
             |key: &&'static str| !self.loaded.contains(&(contents.clone(), Bytes::from(*key)));
         Some((contents.clone(), KEYS.into_iter().find(is_missing)?))
     }
 
-    fn change(&mut self) -> BucketChange {
+    fn random_change(&mut self) -> BucketChange {
         let Some(info) = self.oracle.bucket() else {
             return BucketChange::Create(BucketOptions {
                 mode: Some(self.mode),
@@ -107,7 +107,7 @@ impl SwapClients {
             });
         }
         let oldest = info.kept().last().map(|kept| kept.contents.clone());
-        let is_complete = self.missing().is_none();
+        let is_complete = self.next_missing_key().is_none();
         let ticket = self.load.as_ref().map(|load| load.ticket);
         BucketChange::Load(match (self.rng.index(10), ticket, oldest) {
             (0, _, Some(oldest)) => {
@@ -117,8 +117,8 @@ impl SwapClients {
             (1, Some(ticket), _) => LoadChange::Cancel(ticket),
             (1 | 4, None, to @ Some(_)) => LoadChange::Rollback(to),
             (2, _, Some(_)) | (3 | 5, None, Some(_)) => LoadChange::Rollback(None),
-            (6, None, Some(_)) => LoadChange::Swap(self.swapped.unwrap_or(0)),
-            (4.., Some(ticket), _) if is_complete => LoadChange::Swap(*self.swapped.insert(ticket)),
+            (6, None, Some(_)) => LoadChange::Swap(self.last_swap_ticket.unwrap_or(0)),
+            (4.., Some(ticket), _) if is_complete => LoadChange::Swap(*self.last_swap_ticket.insert(ticket)),
             (4.., Some(ticket), _) => LoadChange::Renew(ticket),
             _ => LoadChange::Begin {
                 source: self.rng.index(2).to_string(),
@@ -140,18 +140,18 @@ fn get(key: &'static str) -> Request {
 impl World {
     /// Sends a request, and schedules the next one.
     pub(crate) fn swap_some(&mut self) {
-        let swaps = &mut self.swaps;
-        if !self.faulty || !swaps.is_on {
+        let clients = &mut self.swaps;
+        if !self.faults_on || !clients.is_on {
             return;
         }
         self.queue
-            .plan(self.now + 1 + swaps.rng.exponential(INTERVAL), Event::Swap);
-        let request = match (swaps.rng.index(6), swaps.missing()) {
-            _ if swaps.next_change <= self.now => {
-                swaps.next_change = self.now + SECOND / 4 + swaps.rng.exponential(SECOND / 2);
-                let change = swaps.change();
-                swaps.oracle.rollbacks.requested(&change);
-                change.of(BUCKET).within(TIMEOUT_MS)
+            .push(self.now + 1 + clients.rng.exponential(INTERVAL), Event::Swap);
+        let request = match (clients.rng.index(6), clients.next_missing_key()) {
+            _ if clients.next_change <= self.now => {
+                clients.next_change = self.now + SECOND / 4 + clients.rng.exponential(SECOND / 2);
+                let change = clients.random_change();
+                clients.oracle.rollbacks.record_request(&change);
+                change.for_bucket(BUCKET).with_timeout(TIMEOUT_MS)
             }
             (0..=2, Some((contents, key))) => self.put_for_swaps(contents, key),
             (3, _) => self.put_for_swaps(BUCKET.to_owned(), CLIENTS_KEY),
@@ -161,7 +161,7 @@ impl World {
                 timeout_ms: TIMEOUT_MS,
                 ..KeysRequest::default()
             }),
-            _ => get(KEYS[swaps.rng.index(KEYS.len())]),
+            _ => get(KEYS[clients.rng.index(KEYS.len())]),
         };
         self.send_for_swaps(request);
         self.maybe_corrupt(Corruption::LoadedRecord);
@@ -169,13 +169,13 @@ impl World {
 
     /// Checks that an open load ends by itself after the faults, and that the bucket then serves again.
     pub(crate) fn abandon_last_load(&mut self) -> CheckResult {
-        self.swaps.oracle.expect_service();
+        self.swaps.oracle.reset_service_check();
         let limit = self.now + 60 * SECOND;
-        while self.broken.is_none()
-            && let Err(broken) = self.swaps.oracle.check_service(self.now)
+        while self.violation.is_none()
+            && let Err(violation) = self.swaps.oracle.check_service(self.now)
         {
             if limit < self.now {
-                return Err(broken);
+                return Err(violation);
             }
             let put = self.put_for_swaps(BUCKET.to_owned(), CLIENTS_KEY);
             for request in KEYS.map(get).into_iter().chain([put]) {
@@ -197,9 +197,9 @@ impl World {
             guard: load.map(|load| WriteGuard::LoadTicket(load.ticket)),
             value: Some(self.swaps.oracle.value_for(&bucket)),
             update: if self.swaps.oracle.has_counters() {
-                Update::Increment
+                UpdateKind::Increment
             } else {
-                Update::Set
+                UpdateKind::Set
             },
             bucket,
             key: key.into(),
@@ -209,8 +209,8 @@ impl World {
         let id = self
             .swaps
             .callers
-            .begin(0, self.now, self.options.wall_shift_ms);
-        id.mark(&mut write, false);
+            .begin_write(0, self.now, self.options.wall_shift_ms);
+        id.apply_to(&mut write, false);
         Request::Put(write)
     }
 

@@ -1,7 +1,7 @@
 //! The terms that simulated clients put into their values, and what an index must make of them.
 
 use bytes::Bytes;
-use quorate_wire::{Range, TermKind};
+use quorate_wire::{QueryRange, TermKind};
 
 /// Texts in ascending order. Some are prefixes of others.
 const TEXTS: [&str; 7] = ["", "a", "a\0", "a\0b", "ab", "b", "é"];
@@ -16,7 +16,7 @@ const NUMBERS: [&str; 7] = [
     "1e20",
 ];
 /// An element that no index holds.
-const MISFIT: &str = "true";
+const UNINDEXABLE: &str = "true";
 
 /// Returns all terms of a kind, in ascending order.
 pub(crate) const fn all(kind: TermKind) -> &'static [&'static str] {
@@ -32,19 +32,19 @@ pub(crate) fn json(kind: TermKind, op: u32, terms: &[&str]) -> String {
         TermKind::Text => format!("\"{}\"", term.replace('\0', "\\u0000")),
         TermKind::Number => (*term).to_owned(),
     });
-    let misfit = op.is_multiple_of(8).then(|| MISFIT.to_owned());
-    let elements: Vec<_> = written.chain(misfit).collect();
+    let unindexable = op.is_multiple_of(8).then(|| UNINDEXABLE.to_owned());
+    let elements: Vec<_> = written.chain(unindexable).collect();
     format!(r#"{{"op":{op},"terms":[{}]}}"#, elements.join(","))
 }
 
 /// True if an index must count a value as skipped: it is no JSON, or has a misfit.
 pub(crate) fn is_skipped(value: &[u8]) -> bool {
-    !value.starts_with(br#"{"op":"#) || String::from_utf8_lossy(value).contains(MISFIT)
+    !value.starts_with(br#"{"op":"#) || String::from_utf8_lossy(value).contains(UNINDEXABLE)
 }
 
 /// True if a term meets all conditions of a range. Terms are compared by their places in [`all`], so that
 /// the product's encoding does not judge itself.
-pub(crate) fn is_wanted(kind: TermKind, range: &Range, term: &str) -> bool {
+pub(crate) fn is_in_range(kind: TermKind, range: &QueryRange, term: &str) -> bool {
     let rank = |term: &[u8]| all(kind).iter().position(|known| known.as_bytes() == term);
     let order = |bound: &Bytes| rank(term.as_bytes()).cmp(&rank(bound));
     range.eq.iter().all(|eq| order(eq).is_eq())

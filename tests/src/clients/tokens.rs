@@ -4,11 +4,11 @@
 use quorate_wire::{GetRequest, Request, WriteRequest};
 
 use crate::{
-    clients::{callers::Callers, workload::Call},
+    clients::{callers::ClientHabits, workload::Call},
     options::Options,
     oracle::{
-        gaps::Losses,
-        tokens::{BUCKETS, Tokens},
+        gaps::UnrecoverableLosses,
+        tokens::{BUCKETS, FencingTokenOracle},
     },
     world::{Event, World, rng::Rng},
 };
@@ -19,10 +19,10 @@ const INTERVAL: u64 = 60_000_000;
 const TIMEOUT_MS: u32 = 1_000;
 
 #[derive(Clone, Copy, Debug)]
-enum Action {
+enum TokenAction {
     Put,
     /// A put on the condition of any version that the key ever had.
-    PutIfSaved,
+    PutIfOldVersion,
     /// A put with the context of the first write, which may belong to a dropped bucket.
     PutWithContext,
     Delete,
@@ -33,60 +33,60 @@ enum Action {
 #[derive(Debug)]
 pub(crate) struct TokenClients {
     rng: Rng,
-    callers: Callers,
+    callers: ClientHabits,
     pub(crate) is_on: bool,
-    pub(crate) oracle: Tokens,
-    pub(crate) losses: Losses,
+    pub(crate) oracle: FencingTokenOracle,
+    pub(crate) losses: UnrecoverableLosses,
 }
 
 impl TokenClients {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
             rng: Rng::new(options.seed, 0x70ce),
-            callers: Callers::new(options, 0x70cf),
-            is_on: options.bucket_interval.is_some() || !options.sites.homes.is_empty(),
-            oracle: Tokens::default(),
-            losses: Losses::default(),
+            callers: ClientHabits::new(options, 0x70cf),
+            is_on: options.bucket_interval.is_some() || !options.sites.home_site_counts.is_empty(),
+            oracle: FencingTokenOracle::default(),
+            losses: UnrecoverableLosses::default(),
         }
     }
 }
 
 impl World {
     /// Sends a request, and schedules the next one.
-    pub(crate) fn take_some_token(&mut self) {
-        if !self.faulty || !self.tokens.is_on {
+    pub(crate) fn step_fencing_tokens(&mut self) {
+        if !self.faults_on || !self.tokens.is_on {
             return;
         }
         let rng = &mut self.tokens.rng;
         let bucket = *rng.pick(&BUCKETS);
         let key = *rng.pick(&KEYS);
         let action = *rng.pick(&[
-            Action::Put,
-            Action::Put,
-            Action::PutIfSaved,
-            Action::PutWithContext,
-            Action::Delete,
-            Action::Get,
+            TokenAction::Put,
+            TokenAction::Put,
+            TokenAction::PutIfOldVersion,
+            TokenAction::PutWithContext,
+            TokenAction::Delete,
+            TokenAction::Get,
         ]);
         self.queue
-            .plan(self.now + 1 + rng.exponential(INTERVAL), Event::Token);
-        self.ask_for_token(bucket, key, action);
+            .push(self.now + 1 + rng.exponential(INTERVAL), Event::FencingTokenOp);
+        self.send_token_request(bucket, key, action);
     }
 
     /// Writes each key once more, because a lost site may be given up only after the faults have ended.
-    pub(crate) fn take_last_tokens(&mut self) {
+    pub(crate) fn write_final_tokens(&mut self) {
         if !self.tokens.is_on {
             return;
         }
         for bucket in BUCKETS {
             for key in KEYS {
-                self.ask_for_token(bucket, key, Action::Put);
+                self.send_token_request(bucket, key, TokenAction::Put);
             }
         }
         self.run_until(self.now + 2_000_000 * u64::from(TIMEOUT_MS));
     }
 
-    fn ask_for_token(&mut self, bucket: &'static str, key: &'static str, action: Action) {
+    fn send_token_request(&mut self, bucket: &'static str, key: &'static str, action: TokenAction) {
         let running: Vec<_> = (self.processes.iter().enumerate())
             .filter_map(|(node, process)| {
                 Some((node, process.machine.as_ref()?.view().config().epoch))
@@ -97,8 +97,8 @@ impl World {
         }
         let (target, epoch) = *self.tokens.rng.pick(&running);
         let oracle = &mut self.tokens.oracle;
-        oracle.adopted(self.rings.newest());
-        let number = oracle.sent(bucket, key, epoch, self.deaths);
+        oracle.record_config(self.rings.newest());
+        let number = oracle.record_request(bucket, key, epoch, self.crashes);
         let mut write = WriteRequest {
             bucket: bucket.to_owned(),
             key: key.into(),
@@ -109,19 +109,19 @@ impl World {
         let id = self
             .tokens
             .callers
-            .begin(0, self.now, self.options.wall_shift_ms);
-        id.mark(&mut write, false);
+            .begin_write(0, self.now, self.options.wall_shift_ms);
+        id.apply_to(&mut write, false);
         let request = match action {
-            Action::Put => Request::Put(write),
-            Action::PutWithContext => Request::Put(WriteRequest {
+            TokenAction::Put => Request::Put(write),
+            TokenAction::PutWithContext => Request::Put(WriteRequest {
                 context: oracle.first_context(bucket, key),
                 ..write
             }),
-            Action::Delete => Request::Delete(WriteRequest {
+            TokenAction::Delete => Request::Delete(WriteRequest {
                 value: None,
                 ..write
             }),
-            Action::PutIfSaved => {
+            TokenAction::PutIfOldVersion => {
                 let saved = oracle.versions(bucket, key);
                 let if_version = (!saved.is_empty()).then(|| *self.tokens.rng.pick(&saved));
                 Request::Put(WriteRequest {
@@ -129,7 +129,7 @@ impl World {
                     ..write
                 })
             }
-            Action::Get => Request::Get(GetRequest {
+            TokenAction::Get => Request::Get(GetRequest {
                 bucket: write.bucket,
                 key: write.key,
                 timeout_ms: TIMEOUT_MS,
@@ -140,7 +140,7 @@ impl World {
         let budget = u64::from(TIMEOUT_MS) * 1_000_000;
         let attempt = self
             .workload
-            .attempt(client, target, budget, Call::Token(number), request);
+            .attempt(client, target, budget, Call::FencingToken(number), request);
         self.send_request(attempt);
     }
 }

@@ -18,26 +18,26 @@ use quorate_wire::{MaintenanceReply, MaintenanceRequest, Response};
 use crate::{
     faults::nemesis::Fault,
     options::Options,
-    oracle::{Broken, CheckResult, formats},
+    oracle::{Violation, CheckResult, formats},
     world::{Event, World, rng::Rng},
 };
 
 const MS: u64 = 1_000_000;
 /// How often the operator may have to repeat the request once all faults have ended.
-const LAST_ATTEMPTS: usize = 10;
+const FINALIZE_ATTEMPTS_MAX: usize = 10;
 
 /// The state of a rolling upgrade. Nodes are identified by their index.
 #[derive(Debug)]
 pub struct Upgrade {
     rng: Rng,
     /// The nodes that run the previous release.
-    pub old: BTreeSet<usize>,
+    pub old_nodes: BTreeSet<usize>,
     /// The nodes that have ever reported the new release.
-    reported: BTreeSet<usize>,
+    reported_new: BTreeSet<usize>,
     /// The requests to raise a data directory that a node of the new release was sent.
-    asked: BTreeSet<(usize, RpcId)>,
+    raise_requests: BTreeSet<(usize, RpcId)>,
     /// The nodes that have confirmed such a request.
-    raised: BTreeSet<usize>,
+    raised_nodes: BTreeSet<usize>,
     /// True once a node has proposed the new version.
     is_proposed: bool,
 }
@@ -47,10 +47,10 @@ impl Upgrade {
         let nodes = 0..options.nodes + options.spare;
         Self {
             rng: Rng::new(options.seed, 0x0c76),
-            old: nodes.filter(|_| options.upgrades).collect(),
-            reported: BTreeSet::new(),
-            asked: BTreeSet::new(),
-            raised: BTreeSet::new(),
+            old_nodes: nodes.filter(|_| options.upgrades).collect(),
+            reported_new: BTreeSet::new(),
+            raise_requests: BTreeSet::new(),
+            raised_nodes: BTreeSet::new(),
             is_proposed: false,
         }
     }
@@ -66,28 +66,28 @@ impl World {
         if self.options.upgrades {
             let mean = self.options.duration / (4 * self.processes.len() as u64);
             let at = self.now + self.upgrade.rng.exponential(mean);
-            self.queue.plan(at, Event::Upgrade);
+            self.queue.push(at, Event::Upgrade);
         }
     }
 
     /// Upgrades a node or rolls one back, and tries to finalize, even if that is too early.
     pub(crate) fn continue_upgrade(&mut self) {
-        if !self.faulty || self.is_finalized() {
+        if !self.faults_on || self.is_finalized() {
             return;
         }
         let upgrade = &mut self.upgrade;
         let any = upgrade.rng.index(self.processes.len());
-        let may_roll_back = upgrade.asked.iter().all(|(node, _)| *node != any);
+        let may_roll_back = upgrade.raise_requests.iter().all(|(node, _)| *node != any);
         let restarted = if may_roll_back && upgrade.rng.chance(200_000) {
-            upgrade.old.insert(any).then_some(any)
+            upgrade.old_nodes.insert(any).then_some(any)
         } else {
-            upgrade.old.pop_first()
+            upgrade.old_nodes.pop_first()
         };
         if let Some(node) = restarted {
             self.plan_restart(node, 0);
         }
-        if !self.upgrade.old.contains(&any) {
-            self.ask_node(any, MaintenanceRequest::Finalize.within(2_500));
+        if !self.upgrade.old_nodes.contains(&any) {
+            self.send_admin_to(any, MaintenanceRequest::Finalize.with_timeout(2_500));
         }
         self.plan_upgrade();
     }
@@ -95,7 +95,7 @@ impl World {
     fn plan_restart(&mut self, node: usize, after: u64) {
         if self.options.classes.crash {
             let crash = Fault::Crash(vec![(node, self.upgrade.rng.between(1, 300) * MS)]);
-            self.queue.plan(self.now + after, Event::Fault(crash));
+            self.queue.push(self.now + after, Event::Fault(crash));
         }
     }
 
@@ -111,23 +111,23 @@ impl World {
 
     /// Checks that repeating the request completes the upgrade, once all nodes are healthy.
     pub(crate) fn complete_upgrade(&mut self) -> CheckResult {
-        self.upgrade.old.clear();
-        for attempt in 0..LAST_ATTEMPTS {
-            if self.is_finalized() || self.broken.is_some() {
+        self.upgrade.old_nodes.clear();
+        for attempt in 0..FINALIZE_ATTEMPTS_MAX {
+            if self.is_finalized() || self.violation.is_some() {
                 return Ok(());
             }
-            self.ask_node(
+            self.send_admin_to(
                 attempt % self.processes.len(),
-                MaintenanceRequest::Finalize.within(2_500),
+                MaintenanceRequest::Finalize.with_timeout(2_500),
             );
             self.run_until(self.now + 3_000 * MS);
         }
         let detail = "a healthy cluster cannot be finalized".to_owned();
-        Err(Broken::new(formats::PROMISE, self.now, detail))
+        Err(Violation::new(formats::GUARANTEE, self.now, detail))
     }
 
     /// Checks a node's output during an upgrade, and returns what the releases involved make of it.
-    pub(crate) fn pass_through_release(
+    pub(crate) fn emulate_release(
         &mut self,
         node: usize,
         machine: &Node,
@@ -142,10 +142,10 @@ impl World {
                 message: Message::StatusReport { status, .. },
                 ..
             } => {
-                if self.upgrade.old.contains(&node) {
+                if self.upgrade.old_nodes.contains(&node) {
                     status.supported_version = Some(ClusterVersion::OLDEST);
                 } else {
-                    self.upgrade.reported.insert(node);
+                    self.upgrade.reported_new.insert(node);
                 }
                 Ok(())
             }
@@ -154,14 +154,14 @@ impl World {
                 message:
                     Message::Ring {
                         id,
-                        message: RingMessage::RaiseDirectory(_),
+                        message: RingMessage::RaiseDirectoryVersion(_),
                     },
                 ..
             } => {
                 is_understood = self
-                    .number(*to)
-                    .is_some_and(|to| !self.upgrade.old.contains(&to));
-                self.check_raise(node, *to, *id)
+                    .node_index(*to)
+                    .is_some_and(|to| !self.upgrade.old_nodes.contains(&to));
+                self.check_version_raise(node, *to, *id)
             }
             Output::Send { message, .. } => {
                 self.check_upgrade_message(node, machine.view().config(), message)
@@ -169,7 +169,7 @@ impl World {
             Output::Store(Command::Write { writes, .. }) => {
                 // A sole member sends its proposal only to itself.
                 let is_sole = machine.view().config().voters.len() == 1;
-                let has_begun = is_sole || !self.upgrade.asked.is_empty();
+                let has_begun = is_sole || !self.upgrade.raise_requests.is_empty();
                 writes
                     .iter()
                     .try_for_each(|write| formats::check_write(write, has_begun))
@@ -188,24 +188,24 @@ impl World {
             | Output::Disconnect(_) => Ok(()),
         };
         let name = &self.processes[node].name;
-        let ruling = verdict
-            .map_err(|what| Broken::new(formats::PROMISE, self.now, format!("{name} {what}")));
-        self.rule(ruling);
+        let result = verdict
+            .map_err(|problem| Violation::new(formats::GUARANTEE, self.now, format!("{name} {problem}")));
+        self.record_check(result);
         is_understood.then_some(output)
     }
 
-    fn check_raise(&mut self, from: usize, to: NodeId, id: RpcId) -> Result<(), String> {
-        let Some(to) = self.number(to) else {
+    fn check_version_raise(&mut self, from: usize, to: NodeId, id: RpcId) -> Result<(), String> {
+        let Some(to) = self.node_index(to) else {
             return Ok(());
         };
         // The sender has also asked itself, so a rollback since the operator's request has failed.
-        self.upgrade.old.remove(&from);
+        self.upgrade.old_nodes.remove(&from);
         for node in [from, to] {
-            if !self.upgrade.old.contains(&node) && self.upgrade.asked.insert((node, id)) {
+            if !self.upgrade.old_nodes.contains(&node) && self.upgrade.raise_requests.insert((node, id)) {
                 self.disturb_finalization(node);
             }
         }
-        if self.upgrade.reported.contains(&to) {
+        if self.upgrade.reported_new.contains(&to) {
             return Ok(());
         }
         Err(format!(
@@ -224,7 +224,7 @@ impl World {
             id,
             message: RingMessage::Confirmed,
         } = message
-            && self.upgrade.asked.contains(&(node, *id))
+            && self.upgrade.raise_requests.contains(&(node, *id))
         {
             let stored = self.processes[node]
                 .disk
@@ -232,7 +232,7 @@ impl World {
             stored
                 .filter(|stored| stored[..] == ClusterVersion::NEWEST.get().to_le_bytes())
                 .ok_or("confirms a directory version that is not durable")?;
-            self.upgrade.raised.insert(node);
+            self.upgrade.raised_nodes.insert(node);
         }
         if let Message::Ring {
             message: RingMessage::Propose { value, .. },
@@ -245,9 +245,9 @@ impl World {
                 .ring
                 .members()
                 .iter()
-                .filter_map(|member| self.number(member.id));
+                .filter_map(|member| self.node_index(member.id));
             if let Some(other) =
-                members.find(|other| *other != node && !self.upgrade.raised.contains(other))
+                members.find(|other| *other != node && !self.upgrade.raised_nodes.contains(other))
             {
                 return Err(format!(
                     "proposes the new version while n{} can be rolled back",

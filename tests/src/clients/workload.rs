@@ -16,18 +16,18 @@ use quorate_wire::{
     Condition, ErrorCode, GetRequest, Name, Request, Response, Version, WriteRequest, name,
 };
 
-use self::names::{item, neighbours_first};
+use self::names::{item_name, shared_leaves_first};
 use crate::{
     clients::{
-        callers::Callers,
-        feeds::Polled,
-        history::{History, Op, OpIndex, OpStatus, Reuse, Seen, index_of},
+        callers::ClientHabits,
+        feeds::FeedPoll,
+        history::{History, Op, OpIndex, OpStatus, IdReuse, ReadContext, index_of},
         strong::StrongOpId,
     },
     options::{Options, WorkloadOptions},
     oracle::{
-        pages::Asked,
-        session::{Read, Session},
+        pages::SentQuery,
+        session::{PendingRead, ReadOracle},
     },
     world::rng::{Rng, nanos},
 };
@@ -42,35 +42,35 @@ const VALUE_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone, Debug)]
 pub enum Call {
     /// A get.
-    Read(Read),
+    Read(PendingRead),
     /// A listing of keys. For each key, it carries the writes that a quorum read had to see when the listing
     /// began.
-    List(Rc<[Read]>),
+    List(Rc<[PendingRead]>),
     /// A page of a collection or of an index.
-    Query(Rc<Asked>),
+    Query(Rc<SentQuery>),
     /// An operation on a counter or a set, with its number.
-    Count(usize),
+    Counter(usize),
     /// An operation on documents, with its number.
     Document(usize),
     /// A page of a feed.
-    Feed(Rc<Polled>),
+    Feed(Rc<FeedPoll>),
     /// A put or delete.
     Write(OpIndex),
     /// A different put that reuses the id of this acknowledged operation.
-    Reuse(OpIndex),
+    ReuseId(OpIndex),
     /// A request of the simulated operator, such as a ring change.
-    Operate,
+    Admin,
     /// A change of a bucket, with the unique number (mark) that identifies the change.
-    Define(u32),
+    BucketChange(u32),
     /// A request to a bucket whose history breaks, with its number.
-    Token(usize),
+    FencingToken(usize),
     /// A request about bulk loads, with the epoch of its node and the newest one when it was sent.
     Swap(u64, u64),
     /// An operation on a strong key: its client, and its number.
     Strong(usize, u32),
     /// A request that a node sends for its queued Redis commands. The fields are the index of the strong key,
     /// and how often the node's process has been started.
-    Queue(usize, u32),
+    RedisQueue(usize, u32),
 }
 
 /// One request of one client to one node.
@@ -83,7 +83,7 @@ pub struct Attempt {
     /// The index of the node that receives the request.
     pub target: usize,
     /// The timeout of the request, in nanoseconds.
-    pub budget: u64,
+    pub timeout: u64,
     /// The client operation for which the request is sent. Oracles use it to check the answer.
     pub call: Call,
     /// The request that the client sends.
@@ -92,17 +92,17 @@ pub struct Attempt {
 
 /// What a client observes after it has sent a request: an answer, a refused connection, or silence.
 #[derive(Clone, Debug)]
-pub enum Heard {
+pub enum CallOutcome {
     /// The node answered. For a read or an acknowledged write, the second field has the operations that
     /// the returned context covers.
-    Answer(Box<Response>, Option<Seen>),
+    Answer(Box<Response>, Option<ReadContext>),
     /// The node could not be reached, so it certainly did not receive the request.
     Refused,
     /// No answer before the client gave up.
     Silence,
 }
 
-impl Heard {
+impl CallOutcome {
     /// Returns the node's answer, if there was one.
     #[must_use]
     pub fn response(&self) -> Option<&Response> {
@@ -115,7 +115,7 @@ impl Heard {
 
 /// Counts of what clients did, for the summary of a run.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct WorkCounts {
+pub struct WorkloadCounts {
     /// The number of operations that clients have started.
     pub operations: u64,
     /// The number of client operations that succeeded.
@@ -123,41 +123,41 @@ pub struct WorkCounts {
     /// The number of requests that clients sent again.
     pub retries: u64,
     /// Retries that went to another node than the attempt before.
-    pub elsewhere: u64,
+    pub retries_elsewhere: u64,
     /// Retries that were sent before the first attempt could be answered.
-    pub cancellations: u64,
+    pub hedged_writes: u64,
     /// Operation ids used again for another write.
-    pub reused: u64,
+    pub reused_ids: u64,
     /// Writes with a precondition.
     pub conditional: u64,
     /// Writes with a forged context.
     pub forged: u64,
     /// Requests with a very short timeout.
-    pub hasty: u64,
+    pub short_timeouts: u64,
     /// Writes of values near the size limit.
-    pub huge: u64,
+    pub huge_values: u64,
     /// The number of puts without a context that were sent to fill a key with siblings.
-    pub uploads: u64,
+    pub sibling_puts: u64,
     /// The number of gets that carried a causal context, to ask for nothing older than it.
-    pub sessions: u64,
+    pub session_reads: u64,
     /// Cancelled requests.
     pub cancelled: u64,
 }
 
-impl WorkCounts {
+impl WorkloadCounts {
     /// Counts of misbehaviour and of special requests, by name.
     #[must_use]
     pub const fn faults(&self) -> [(&'static str, u64); 10] {
         [
-            ("elsewhere", self.elsewhere),
-            ("cancellations", self.cancellations),
-            ("reused_id", self.reused),
+            ("elsewhere", self.retries_elsewhere),
+            ("cancellations", self.hedged_writes),
+            ("reused_id", self.reused_ids),
             ("conditional", self.conditional),
             ("forged", self.forged),
-            ("hasty", self.hasty),
-            ("huge", self.huge),
-            ("uploads", self.uploads),
-            ("sessions", self.sessions),
+            ("hasty", self.short_timeouts),
+            ("huge", self.huge_values),
+            ("uploads", self.sibling_puts),
+            ("sessions", self.session_reads),
             ("cancelled", self.cancelled),
         ]
     }
@@ -173,29 +173,29 @@ pub struct Workload {
     sloppy: bool,
     is_sorted: bool,
     keys: Vec<Bytes>,
-    contexts: Vec<BTreeMap<u32, Seen>>,
+    contexts: Vec<BTreeMap<u32, ReadContext>>,
     waiting: BTreeMap<u64, Attempt>,
     serial: u64,
     rng: Rng,
     /// If set, all operations use this key.
-    aim: Option<u32>,
+    pinned_key: Option<u32>,
     /// In a focused run, the time after which other keys become hot, in nanoseconds.
     hot_period: Option<u64>,
     /// The random stream that chooses the quorum settings (`sloppy`, `pr`, `pw`) of each request.
-    demands: Rng,
+    quorum_rng: Rng,
     /// Random choices of which reads carry a context, and which requests are cancelled.
-    behaviour: Rng,
-    callers: Callers,
+    session_rng: Rng,
+    callers: ClientHabits,
     /// Difference between the cluster's time, which nodes tell to clients, and the true time.
     pub time_offset_ms: i64,
     /// Counts of what clients did, for the summary of a run.
-    pub counts: WorkCounts,
+    pub counts: WorkloadCounts,
 }
 
 impl Workload {
     /// Makes all further operations use this key; `None` allows all keys again.
-    pub const fn aim(&mut self, key: Option<u32>) {
-        self.aim = key;
+    pub const fn pin_key(&mut self, key: Option<u32>) {
+        self.pinned_key = key;
     }
 
     /// Returns the simulated clients for a run with these options.
@@ -205,19 +205,19 @@ impl Workload {
         let mut names: Vec<_> = (0..4_000)
             .map(|key| Bytes::from(format!("key-{key:04}")))
             .collect();
-        if work.neighbours {
-            neighbours_first(&mut names, options.bucket());
+        if work.shared_merkle_leaves {
+            shared_leaves_first(&mut names, options.bucket());
         }
         names.truncate(work.keys);
         let collections = options.data.collections;
         if collections > 0 {
             names = (0..work.keys)
-                .map(|number| item(number, collections))
+                .map(|number| item_name(number, collections))
                 .collect();
         }
         Self {
-            aim: None,
-            hot_period: options.focus.as_ref().map(|focus| focus.scale),
+            pinned_key: None,
+            hot_period: options.focus.as_ref().map(|focus| focus.time_scale),
             contexts: vec![BTreeMap::new(); work.clients],
             nodes: options.nodes + options.spare,
             replicas: options.replicas,
@@ -229,11 +229,11 @@ impl Workload {
             waiting: BTreeMap::new(),
             serial: 0,
             rng: Rng::new(options.seed, 0x3042),
-            demands: Rng::new(options.seed, 0x3048),
-            behaviour: Rng::new(options.seed, 0x3053),
-            callers: Callers::new(options, 0x3054),
+            quorum_rng: Rng::new(options.seed, 0x3048),
+            session_rng: Rng::new(options.seed, 0x3053),
+            callers: ClientHabits::new(options, 0x3054),
             time_offset_ms: options.wall_shift_ms,
-            counts: WorkCounts::default(),
+            counts: WorkloadCounts::default(),
         }
     }
 
@@ -244,9 +244,9 @@ impl Workload {
     }
 
     /// Returns a random pause before the next client operation, in nanoseconds.
-    pub fn pause(&mut self) -> u64 {
+    pub fn next_delay(&mut self) -> u64 {
         if self.hot_period.is_some() {
-            self.rng.bursty(self.options.interval)
+            self.rng.bursty_delay(self.options.interval)
         } else {
             self.rng.exponential(self.options.interval)
         }
@@ -264,7 +264,7 @@ impl Workload {
     }
 
     /// Returns the operation on a strong key to which a pending attempt belongs, if any.
-    pub(crate) fn strong(&self, serial: u64) -> Option<StrongOpId> {
+    pub(crate) fn strong_op(&self, serial: u64) -> Option<StrongOpId> {
         if let Call::Strong(client, op) = self.waiting.get(&serial)?.call {
             Some(StrongOpId { client, op })
         } else {
@@ -274,11 +274,11 @@ impl Workload {
 
     /// Makes clients behave well from now on, for the recovery phase at the end of a run.
     pub fn stop_misbehaving(&mut self) {
-        self.options.hasty = 0;
-        self.options.cancellations = 0;
-        self.options.reuse = 0;
-        self.options.forged = 0;
-        self.options.huge = 0;
+        self.options.short_timeouts = 0;
+        self.options.hedged_writes = 0;
+        self.options.reused_ids = 0;
+        self.options.forged_contexts = 0;
+        self.options.huge_values = 0;
         self.options.cancelled = 0;
     }
 
@@ -294,79 +294,79 @@ impl Workload {
     }
 
     /// Returns the next operation of some client.
-    pub fn next_op(&mut self, now: u64, history: &mut History, session: &Session) -> Attempt {
+    pub fn next_op(&mut self, now: u64, history: &mut History, session: &ReadOracle) -> Attempt {
         self.counts.operations += 1;
         let client = self.rng.index(self.options.clients);
-        let key = self.some_key(now);
-        let key = self.aim.unwrap_or(key);
+        let key = self.pick_key(now);
+        let key = self.pinned_key.unwrap_or(key);
         if self.rng.chance(self.options.gets) {
-            let r = if self.rng.chance(self.options.own_quorum) {
-                Some(self.quorum(1))
+            let r = if self.rng.chance(self.options.custom_quorum) {
+                Some(self.random_quorum(1))
             } else {
                 None
             };
-            let read = session.read(key, r.unwrap_or(R_DEFAULT), now);
-            let pr = self.primaries(read.r);
+            let read = session.begin_read(key, r.unwrap_or(R_DEFAULT), now);
+            let pr = self.random_primaries(read.r);
             let mut attempt = self.get(client, read, r);
             if let Request::Get(get) = &mut attempt.request {
                 get.pr = pr;
             }
-            let attempt = self.at_usual_node(attempt);
-            return self.within_session(attempt);
+            let attempt = self.use_sticky_node(attempt);
+            return self.maybe_add_session(attempt);
         }
-        let op = self.some_write(now, client, key, session);
+        let op = self.random_write(now, client, key, session);
         let op = history.push(op);
         let attempt = self.write(client, op, history);
-        self.at_usual_node(attempt)
+        self.use_sticky_node(attempt)
     }
 
-    fn at_usual_node(&mut self, attempt: Attempt) -> Attempt {
-        let target = self.callers.node(attempt.client, attempt.target);
+    fn use_sticky_node(&mut self, attempt: Attempt) -> Attempt {
+        let target = self.callers.choose_node(attempt.client, attempt.target);
         self.retarget(attempt, target)
     }
 
     /// Sometimes adds to a get the latest context that its client has for the key, and that of another client
     /// whose session it continues.
-    fn within_session(&mut self, attempt: Attempt) -> Attempt {
+    fn maybe_add_session(&mut self, attempt: Attempt) -> Attempt {
         let Call::Read(read) = &attempt.call else {
             return attempt;
         };
-        if self.options.sessions == 0 || !self.behaviour.chance(self.options.sessions) {
+        if self.options.sessions == 0 || !self.session_rng.chance(self.options.sessions) {
             return attempt;
         }
         let clients = [
             attempt.client,
-            self.behaviour.index(2 * self.contexts.len()),
+            self.session_rng.index(2 * self.contexts.len()),
         ];
         let contexts = clients.map(|client| self.contexts.get(client)?.get(&read.key).cloned());
         contexts
             .iter()
             .flatten()
-            .fold(attempt, |attempt, seen| self.having_seen(attempt, seen))
+            .fold(attempt, |attempt, seen| self.with_context(attempt, seen))
     }
 
     /// Adds a context to a get.
-    pub fn having_seen(&mut self, mut attempt: Attempt, seen: &Seen) -> Attempt {
+    pub fn with_context(&mut self, mut attempt: Attempt, seen: &ReadContext) -> Attempt {
         if let Request::Get(get) = &mut attempt.request {
-            self.counts.sessions += u64::from(get.seen.is_empty());
-            get.seen.push(seen.context.clone());
+            self.counts.session_reads += u64::from(get.session_contexts.is_empty());
+            get.session_contexts.push(seen.context.clone());
             self.waiting.insert(attempt.serial, attempt.clone());
         }
         attempt
     }
 
     /// Returns after how many nanoseconds a client cancels an attempt, if it does.
-    pub fn take_back_after(&mut self, attempt: &Attempt) -> Option<u64> {
+    pub fn cancel_delay(&mut self, attempt: &Attempt) -> Option<u64> {
         let may = matches!(attempt.call, Call::Read(_) | Call::Write(_));
-        if self.options.cancelled == 0 || !may || !self.behaviour.chance(self.options.cancelled) {
+        if self.options.cancelled == 0 || !may || !self.session_rng.chance(self.options.cancelled) {
             return None;
         }
         self.counts.cancelled += 1;
-        let longest = *self.behaviour.pick(&[1, 4, 32]);
-        Some(self.behaviour.below(longest * 1_000_000))
+        let longest = *self.session_rng.pick(&[1, 4, 32]);
+        Some(self.session_rng.below(longest * 1_000_000))
     }
 
-    fn some_key(&mut self, now: u64) -> u32 {
+    fn pick_key(&mut self, now: u64) -> u32 {
         // Keys must also rest: the next write would hide a lost one, and prevent garbage collection.
         if let Some(period) = self.hot_period.filter(|_| self.rng.chance(900_000)) {
             let hot = self.rng.index(self.options.hot_keys) as u64;
@@ -381,20 +381,20 @@ impl Workload {
         u32::try_from(self.rng.index(keys)).expect("a run has few keys")
     }
 
-    fn quorum(&mut self, least: u8) -> u8 {
+    fn random_quorum(&mut self, least: u8) -> u8 {
         let span = self.rng.between(u64::from(least), u64::from(self.replicas));
         u8::try_from(span).expect("between two bytes")
     }
 
-    fn some_write(&mut self, now: u64, client: usize, key: u32, session: &Session) -> Op {
+    fn random_write(&mut self, now: u64, client: usize, key: u32, session: &ReadOracle) -> Op {
         let delete = self.rng.chance(self.options.deletes);
-        let contextual = self.rng.chance(self.options.contextual);
+        let contextual = self.rng.chance(self.options.with_context);
         let seen = self.contexts[client]
             .get(&key)
             .filter(|_| contextual)
             .cloned();
-        let w = if self.rng.chance(self.options.own_quorum) {
-            self.quorum(self.options.w_min)
+        let w = if self.rng.chance(self.options.custom_quorum) {
+            self.random_quorum(self.options.w_min)
         } else {
             W_DEFAULT
         };
@@ -410,61 +410,61 @@ impl Workload {
             condition,
             ..Op::new(key, delete, now)
         };
-        if !delete && self.rng.chance(self.options.mortal) {
+        if !delete && self.rng.chance(self.options.expiring) {
             op.ttl_ms = self.rng.between(1, self.options.ttl_max_ms);
         }
         if op.condition != Condition::None {
             self.counts.conditional += 1;
-            op.front = session.read(key, w, now).front;
+            op.frontier = session.begin_read(key, w, now).frontier;
         }
-        self.demand(&mut op);
-        if self.rng.chance(self.options.huge) {
-            self.counts.huge += 1;
+        self.choose_quorum_options(&mut op);
+        if self.rng.chance(self.options.huge_values) {
+            self.counts.huge_values += 1;
             op.value_bytes = VALUE_BYTES_MAX - 1 + self.rng.index(3);
         }
-        if self.rng.chance(self.options.forged) {
+        if self.rng.chance(self.options.forged_contexts) {
             self.counts.forged += 1;
-            op.forged = Some(self.forge(client, key, op.seen.take()));
+            op.forged_context = Some(self.forge_context(client, key, op.seen.take()));
         }
         op
     }
 
     /// Returns a request that puts a value of `bytes` bytes without a causal context, and so adds a sibling.
-    pub fn upload(&mut self, now: u64, key: u32, bytes: usize, history: &mut History) -> Attempt {
+    pub fn sibling_put(&mut self, now: u64, key: u32, bytes: usize, history: &mut History) -> Attempt {
         self.counts.operations += 1;
-        self.counts.uploads += 1;
+        self.counts.sibling_puts += 1;
         let mut op = Op {
             value_bytes: bytes,
             ..Op::new(key, false, now)
         };
-        self.demand(&mut op);
-        let client = self.demands.index(self.options.clients);
+        self.choose_quorum_options(&mut op);
+        let client = self.quorum_rng.index(self.options.clients);
         let op = history.push(op);
         self.write(client, op, history)
     }
 
     /// Chooses whether fallbacks are allowed, and how many replicas must hold the write themselves.
-    fn demand(&mut self, op: &mut Op) {
-        op.sloppy = self.sloppy && !self.demands.chance(self.options.strict);
-        op.pw = self.primaries(op.w).unwrap_or(op.pw);
+    fn choose_quorum_options(&mut self, op: &mut Op) {
+        op.sloppy = self.sloppy && !self.quorum_rng.chance(self.options.strict);
+        op.pw = self.random_primaries(op.w).unwrap_or(op.pw);
     }
 
     /// Sometimes returns a PR or PW for this R or W.
-    fn primaries(&mut self, quorum: u8) -> Option<u8> {
-        self.demands.chance(self.options.primary).then(|| {
-            u8::try_from(self.demands.between(1, quorum.into())).expect("between two bytes")
+    fn random_primaries(&mut self, quorum: u8) -> Option<u8> {
+        self.quorum_rng.chance(self.options.primary_quorum).then(|| {
+            u8::try_from(self.quorum_rng.between(1, quorum.into())).expect("between two bytes")
         })
     }
 
     /// Returns after how many nanoseconds a client sends a write to a second node as well, if it does.
-    pub fn cancel_after(&mut self, attempt: &Attempt) -> Option<u64> {
-        let hurries = matches!(attempt.call, Call::Write(_));
-        (hurries && self.rng.chance(self.options.cancellations))
+    pub fn hedge_delay(&mut self, attempt: &Attempt) -> Option<u64> {
+        let is_write = matches!(attempt.call, Call::Write(_));
+        (is_write && self.rng.chance(self.options.hedged_writes))
             .then(|| self.rng.below(nanos(self.options.timeout) / 8))
     }
 
     /// Sends a write to a second node too, while its client still waits for the first attempt.
-    pub fn again(&mut self, serial: u64, history: &mut History) -> Option<Attempt> {
+    pub fn hedge_write(&mut self, serial: u64, history: &mut History) -> Option<Attempt> {
         let Attempt {
             client,
             target,
@@ -475,20 +475,20 @@ impl Workload {
             return None;
         };
         self.counts.retries += 1;
-        self.counts.cancellations += 1;
-        self.counts.elsewhere += 1;
+        self.counts.hedged_writes += 1;
+        self.counts.retries_elsewhere += 1;
         let next = self.write(client, index, history);
         let elsewhere = (target + 1 + self.rng.index(self.nodes - 1)) % self.nodes;
         Some(self.retarget(next, elsewhere))
     }
 
     /// Returns a different put that reuses the operation id of an acknowledged put.
-    fn reuse(&mut self, client: usize, index: OpIndex, history: &mut History) -> Attempt {
-        self.counts.reused += 1;
+    fn reuse_op_id(&mut self, client: usize, index: OpIndex, history: &mut History) -> Attempt {
+        self.counts.reused_ids += 1;
         let timeout_ms = self.timeout_ms();
-        let op = &mut history.ops[index.at()];
-        if op.reuse == Reuse::No {
-            op.reuse = Reuse::Tried;
+        let op = &mut history.ops[index.index()];
+        if op.reuse == IdReuse::No {
+            op.reuse = IdReuse::Tried;
         }
         let request = Request::Put(WriteRequest {
             bucket: self.bucket.to_owned(),
@@ -506,11 +506,11 @@ impl Workload {
         });
         let target = self.rng.index(self.nodes);
         let budget = u64::from(timeout_ms) * 1_000_000;
-        self.attempt(client, target, budget, Call::Reuse(index), request)
+        self.attempt(client, target, budget, Call::ReuseId(index), request)
     }
 
     /// Returns a context that no node issued for this key.
-    fn forge(&mut self, client: usize, key: u32, seen: Option<Seen>) -> Bytes {
+    fn forge_context(&mut self, client: usize, key: u32, seen: Option<ReadContext>) -> Bytes {
         let foreign = self.contexts[client].iter().find(|(of, _)| **of != key);
         let foreign = foreign.map(|(_, seen)| seen.context.clone());
         let made_up = || Bytes::from_static(b"no node ever said this, whatever it may mean");
@@ -529,7 +529,7 @@ impl Workload {
     }
 
     /// Returns the get request that `client` sends for `read`, with the read quorum `r`.
-    pub fn get(&mut self, client: usize, read: Read, r: Option<u8>) -> Attempt {
+    pub fn get(&mut self, client: usize, read: PendingRead, r: Option<u8>) -> Attempt {
         let timeout_ms = self.timeout_ms();
         let request = Request::Get(GetRequest {
             bucket: self.bucket.to_owned(),
@@ -538,7 +538,7 @@ impl Workload {
             r,
             pr: None,
             sites: None,
-            seen: Vec::new(),
+            session_contexts: Vec::new(),
             timeout_ms,
             background: false,
             all_conflicts: false,
@@ -551,15 +551,15 @@ impl Workload {
     /// Returns the request that `client` sends for the write `index`, for the first time or as a retry.
     pub fn write(&mut self, client: usize, index: OpIndex, history: &mut History) -> Attempt {
         let timeout_ms = self.timeout_ms();
-        let op = &mut history.ops[index.at()];
+        let op = &mut history.ops[index.index()];
         let retry = op.refused < op.attempts;
         op.attempts += 1;
         if op.outcome == OpStatus::NotApplied {
             op.outcome = OpStatus::Unknown;
         }
-        let begin = || self.callers.begin(client, op.started, self.time_offset_ms);
+        let begin = || self.callers.begin_write(client, op.started, self.time_offset_ms);
         let id = *op.id.get_or_insert_with(begin);
-        history.named.insert(id.id, index);
+        history.ops_by_id.insert(id.id, index);
         let mut write = WriteRequest {
             bucket: self.bucket.to_owned(),
             key: self.name(op.key).key,
@@ -575,7 +575,7 @@ impl Workload {
             timeout_ms,
             ..WriteRequest::default()
         };
-        id.mark(&mut write, retry);
+        id.apply_to(&mut write, retry);
         let request = if op.delete {
             Request::Delete(write)
         } else {
@@ -591,15 +591,15 @@ impl Workload {
     pub fn name(&self, key: u32) -> Name {
         let stored = &self.keys[index_of(key)];
         if !self.is_sorted {
-            return Name::plain(stored.clone());
+            return Name::from_key(stored.clone());
         }
-        let (key, sort) = name::split(stored);
+        let (key, sort) = name::split_item(stored);
         Name { key, sort }
     }
 
     fn timeout_ms(&mut self) -> u32 {
-        if self.rng.chance(self.options.hasty) {
-            self.counts.hasty += 1;
+        if self.rng.chance(self.options.short_timeouts) {
+            self.counts.short_timeouts += 1;
             return u32::try_from(self.rng.below(20)).expect("below 20");
         }
         u32::try_from(self.options.timeout.as_millis()).expect("budgets are short")
@@ -618,7 +618,7 @@ impl Workload {
             serial: self.serial,
             client,
             target,
-            budget,
+            timeout: budget,
             call,
             request,
         };
@@ -627,46 +627,46 @@ impl Workload {
     }
 
     /// Passes the result of an attempt to its client. Returns the client's next attempt, if any.
-    pub fn heard(&mut self, serial: u64, heard: Heard, history: &mut History) -> Option<Attempt> {
+    pub fn on_outcome(&mut self, serial: u64, outcome: CallOutcome, history: &mut History) -> Option<Attempt> {
         let attempt = self.waiting.remove(&serial)?;
-        self.callers.heard(attempt.client, heard.response());
-        let again = match &heard {
-            Heard::Answer(response, seen) => {
-                let well = !matches!(**response, Response::Error(_));
+        self.callers.on_response(attempt.client, outcome.response());
+        let chance = match &outcome {
+            CallOutcome::Answer(response, seen) => {
+                let is_ok = !matches!(**response, Response::Error(_));
                 if let Some(seen) = seen {
-                    self.remember(&attempt, seen.clone(), history);
+                    self.save_context(&attempt, seen.clone(), history);
                 }
-                if well {
+                if is_ok {
                     self.counts.acknowledged += 1;
                     if self.may_reuse(&attempt, history) {
                         let Call::Write(index) = attempt.call else {
                             return None;
                         };
-                        return Some(self.reuse(attempt.client, index, history));
+                        return Some(self.reuse_op_id(attempt.client, index, history));
                     }
-                    self.options.needless_retry
+                    self.options.retry_after_ack
                 } else {
-                    self.after_error(response)
+                    self.retry_chance(response)
                 }
             }
-            Heard::Refused | Heard::Silence => self.options.retry,
+            CallOutcome::Refused | CallOutcome::Silence => self.options.retry,
         };
         let Call::Write(index) = attempt.call else {
             return None;
         };
-        let op = &mut history.ops[index.at()];
+        let op = &mut history.ops[index.index()];
         if op.outcome == OpStatus::NotApplied
-            && let Some(undated) = heard.response().and_then(|response| op.id?.after(response))
+            && let Some(undated) = outcome.response().and_then(|response| op.id?.without_rejected_date(response))
         {
             op.id = Some(undated);
             return Some(self.write(attempt.client, index, history));
         }
-        if op.attempts >= ATTEMPTS_MAX || !self.rng.chance(again) {
+        if op.attempts >= ATTEMPTS_MAX || !self.rng.chance(chance) {
             // A scenario may repeat any write of client 0.
             if let (1.., 1, Some(id), Some(response)) =
-                (attempt.client, op.attempts, op.id, heard.response())
+                (attempt.client, op.attempts, op.id, outcome.response())
             {
-                self.callers.end(id, response);
+                self.callers.end_write(id, response);
             }
             return None;
         }
@@ -675,7 +675,7 @@ impl Workload {
         if self.rng.chance(300_000) {
             next = self.retarget(next, attempt.target);
         }
-        self.counts.elsewhere += u64::from(next.target != attempt.target);
+        self.counts.retries_elsewhere += u64::from(next.target != attempt.target);
         Some(next)
     }
 
@@ -686,7 +686,7 @@ impl Workload {
             return false;
         };
         let op = history.op(index);
-        op.seen.is_none() && !op.delete && self.rng.chance(self.options.reuse)
+        op.seen.is_none() && !op.delete && self.rng.chance(self.options.reused_ids)
     }
 
     /// Addresses an attempt to another node.
@@ -698,33 +698,33 @@ impl Workload {
 
     /// Returns the chance of a retry after this response, per million. Clients retry only if the
     /// outcome is unknown, or the node was unavailable or overloaded.
-    fn after_error(&self, response: &Response) -> u32 {
+    fn retry_chance(&self, response: &Response) -> u32 {
         let Response::Error(error) = response else {
             return 0;
         };
-        let worth = matches!(
+        let is_retryable = matches!(
             error.code,
             ErrorCode::UnknownOutcome | ErrorCode::Unavailable | ErrorCode::Overloaded
         );
-        if worth { self.options.retry } else { 0 }
+        if is_retryable { self.options.retry } else { 0 }
     }
 
-    fn remember(&mut self, attempt: &Attempt, seen: Seen, history: &History) {
+    fn save_context(&mut self, attempt: &Attempt, seen: ReadContext, history: &History) {
         let key = match &attempt.call {
             Call::Read(read) => read.key,
             Call::Write(index) => history.op(*index).key,
-            Call::Operate
-            | Call::Define(_)
-            | Call::Token(_)
+            Call::Admin
+            | Call::BucketChange(_)
+            | Call::FencingToken(_)
             | Call::Swap(..)
-            | Call::Reuse(_)
+            | Call::ReuseId(_)
             | Call::List(_)
             | Call::Query(_)
-            | Call::Count(_)
+            | Call::Counter(_)
             | Call::Document(_)
             | Call::Feed(_)
             | Call::Strong(..)
-            | Call::Queue(..) => {
+            | Call::RedisQueue(..) => {
                 return;
             }
         };
@@ -738,7 +738,7 @@ impl Workload {
 /// Returns the context that a write carries.
 fn context(op: &Op) -> Option<Bytes> {
     let seen = op.seen.as_ref().map(|seen| seen.context.clone());
-    op.forged.clone().or(seen)
+    op.forged_context.clone().or(seen)
 }
 
 /// Returns the versions of an answer, if it has any.
@@ -748,10 +748,10 @@ pub fn versions(response: &Response) -> Option<(&[Version], Option<&Bytes>)> {
         Response::Got(reply) => Some((&reply.siblings, reply.context.as_ref())),
         Response::Written(reply) => Some((&reply.siblings, Some(&reply.context))),
         Response::Keys(_)
-        | Response::Found(_)
+        | Response::Query(_)
         | Response::Unchanged
         | Response::Page(_)
-        | Response::Changes(_)
+        | Response::Feed(_)
         | Response::Explained(_)
         | Response::Bucket(_)
         | Response::Buckets(_)
@@ -781,35 +781,35 @@ impl Op {
             pw: 0,
             sloppy: false,
             condition: Condition::None,
-            front: Vec::new(),
-            forged: None,
+            frontier: Vec::new(),
+            forged_context: None,
             started,
 
             ids_before: 0,
             cluster_ms: None,
-            prompt: false,
-            lent: false,
-            acknowledged_in: 0,
-            died_with: 0,
+            acked_first_try: false,
+            acked_with_hints: false,
+            acked_sites: 0,
+            lost_site: 0,
             attempts: 0,
             refused: 0,
             outcome: OpStatus::Unknown,
-            reuse: Reuse::No,
+            reuse: IdReuse::No,
             dots: Vec::new(),
             expires: None,
             stamps: Vec::new(),
-            settled: false,
+            superseded: false,
             replaced: None,
-            visited: 0,
+            last_traversal: 0,
         }
     }
 
     /// Sets the context of the write, and the operations that its author had seen.
     #[must_use]
-    pub fn having_seen(self, context: Bytes, ops: &[OpIndex]) -> Self {
+    pub fn with_context(self, context: Bytes, ops: &[OpIndex]) -> Self {
         let ops = Rc::from(ops);
         Self {
-            seen: Some(Seen { context, ops }),
+            seen: Some(ReadContext { context, ops }),
             ..self
         }
     }

@@ -14,43 +14,43 @@ use quorate_store::memory::Rot;
 
 use crate::{
     faults::nemesis::{Corruption, Fault},
-    oracle::gaps::{Replicas, contains, overlap},
+    oracle::gaps::{ReplicaLocator, contains, overlap},
     world::{Event, World, rng::Rng},
 };
 
 const MS: u64 = 1_000_000;
 
-fn includes(copy: Option<VersionSet>, held: &VersionSet) -> bool {
-    matches!(copy.unwrap_or_default().merge(held), Ok(false))
+fn includes(copy: Option<VersionSet>, stored: &VersionSet) -> bool {
+    matches!(copy.unwrap_or_default().merge(stored), Ok(false))
 }
 
 impl World {
     /// Schedules corruption for the transfers, handoffs or refills that a new configuration starts.
-    pub(super) fn aim_corruption(&mut self, config: &ClusterConfig) {
+    pub(super) fn plan_transfer_corruption(&mut self, config: &ClusterConfig) {
         if !self.has_bit_rot() || self.options.ring_interval.is_none() {
             return;
         }
-        let rng = &mut self.nemesis.disks;
+        let rng = &mut self.nemesis.disk_rng;
         for _ in 0..rng.below(if config.phase == Phase::Stable { 3 } else { 7 }) {
             // Depending on the other faults, a phase lasts from milliseconds to seconds.
             let within = *rng.pick(&[5 * MS, 50 * MS, 500 * MS]);
             let fault = Event::Fault(Fault::Corruption(Corruption::AnyRecord));
-            self.queue.plan(self.now + rng.between(1, within), fault);
+            self.queue.push(self.now + rng.between(1, within), fault);
         }
     }
 
     /// Sometimes schedules corruption of the hints or bulk-loaded records that are being written.
     pub(crate) fn maybe_corrupt(&mut self, corruption: Corruption) {
-        if self.has_bit_rot() && self.nemesis.disks.chance(100_000) {
-            let rng = &mut self.nemesis.disks;
+        if self.has_bit_rot() && self.nemesis.disk_rng.chance(100_000) {
+            let rng = &mut self.nemesis.disk_rng;
             let within = *rng.pick(&[5 * MS, 500 * MS]);
             let fault = Event::Fault(Fault::Corruption(corruption));
-            self.queue.plan(self.now + rng.between(1, within), fault);
+            self.queue.push(self.now + rng.between(1, within), fault);
         }
     }
 
     fn has_bit_rot(&self) -> bool {
-        self.options.classes.bit_rot && !self.options.muted.contains(&"bit_rot")
+        self.options.classes.bit_rot && !self.options.disabled_faults.contains(&"bit_rot")
     }
 
     /// Corrupts or removes a random hint, if its writes keep two other copies.
@@ -62,26 +62,26 @@ impl World {
         if hints.is_empty() {
             return;
         }
-        let (node, hint) = self.nemesis.disks.pick(&hints).clone();
+        let (node, hint) = self.nemesis.disk_rng.pick(&hints).clone();
         let (owner, key) = RecordKey::parse_hint(&hint).expect("the keys of hints stay intact");
-        if let Some(held) = self.hint_on(node, owner, &key)
-            && self.has_two_copies_without(node, &key, &held)
+        if let Some(stored) = self.hint_on(node, owner, &key)
+            && self.has_two_copies_without(node, &key, &stored)
         {
             // The real engine drops the hints of a corrupt block, and opens no gap for them.
             let rot = *self
                 .nemesis
-                .disks
+                .disk_rng
                 .pick(&[Rot::Flip, Rot::Truncate, Rot::Remove]);
             self.processes[node].disk.rot_hint(&hint, rot);
             let name = &self.processes[node].name;
-            self.trace.line(
+            self.trace.log(
                 self.now,
                 format_args!("fault: a hint of {key} rots on {name}: {rot:?}"),
             );
             self.count_fault("corrupt_hints", true);
             self.damages[node]
                 .hints
-                .push((key, held.version_vector().clone()));
+                .push((key, stored.version_vector().clone()));
         }
     }
 
@@ -91,18 +91,18 @@ impl World {
         Some(format::decode(key, &bytes).ok()?.version_set)
     }
 
-    /// Returns whether two other nodes have all of `held`, as records of or hints for different replicas.
+    /// Returns whether two other nodes have all of `stored`, as records of or hints for different replicas.
     /// That is what a write is acknowledged with, so the other faults need not know about lost hints.
-    fn has_two_copies_without(&self, node: usize, key: &RecordKey, held: &VersionSet) -> bool {
+    fn has_two_copies_without(&self, node: usize, key: &RecordKey, stored: &VersionSet) -> bool {
         let mut copies = Vec::new();
-        for owner in Replicas::new(self.rings.newest()).serving(self, key) {
+        for owner in ReplicaLocator::new(self.rings.newest()).serving(self, key) {
             for holder in (0..self.processes.len()).filter(|holder| *holder != node) {
                 let copy = if holder == owner {
                     self.copy_on(owner, key).map(|record| record.version_set)
                 } else {
                     self.hint_on(holder, self.processes[owner].id, key)
                 };
-                if includes(copy, held) && self.is_intact(holder, key) {
+                if includes(copy, stored) && self.is_intact(holder, key) {
                     copies.push((owner, holder));
                 }
             }
@@ -116,14 +116,14 @@ impl World {
 
     /// Corrupts a random record of a random node, or the block that contains the record.
     pub(super) fn corrupt_any_record(&mut self) {
-        let node = self.nemesis.disks.index(self.processes.len());
-        let replicas = Replicas::new(self.rings.newest());
+        let node = self.nemesis.disk_rng.index(self.processes.len());
+        let replicas = ReplicaLocator::new(self.rings.newest());
         let mut keys = self.record_keys_on(node);
-        if self.nemesis.disks.chance(30_000) {
+        if self.nemesis.disk_rng.chance(30_000) {
             self.accept_losses();
         }
         if self.tokens.is_on
-            && self.nemesis.disks.chance(200_000)
+            && self.nemesis.disk_rng.chance(200_000)
             && self.lose_only_copy(&replicas, node)
         {
             return;
@@ -148,26 +148,26 @@ impl World {
         let step = self.options.duration / 12;
         for number in 0..12 {
             let fault = Event::Fault(Fault::Corruption(Corruption::OnlyCopy));
-            self.queue.plan(number * step + rng.between(1, step), fault);
+            self.queue.push(number * step + rng.between(1, step), fault);
         }
     }
 
     /// Destroys a block of a single-replica bucket, or creates such a bucket. Sometimes accepts the earlier
     /// losses instead.
     pub(super) fn lose_any_only_copy(&mut self) {
-        if self.nemesis.disks.chance(100_000) {
+        if self.nemesis.disk_rng.chance(100_000) {
             return self.accept_losses();
         }
-        let replicas = Replicas::new(self.rings.newest());
+        let replicas = ReplicaLocator::new(self.rings.newest());
         let count = self.processes.len();
-        let first = self.nemesis.disks.index(count);
+        let first = self.nemesis.disk_rng.index(count);
         if !(first..first + count).any(|node| self.lose_only_copy(&replicas, node % count)) {
             self.create_single_replica_bucket(first);
         }
     }
 
     /// Destroys a node's block of a single-replica bucket. Returns false if the fault is skipped.
-    fn lose_only_copy(&mut self, replicas: &Replicas, node: usize) -> bool {
+    fn lose_only_copy(&mut self, replicas: &ReplicaLocator, node: usize) -> bool {
         let keys = self.record_keys_on(node);
         let found = keys
             .iter()
@@ -187,8 +187,8 @@ impl World {
 
     /// Corrupts a record or a block of contents that are being loaded, served or retained.
     pub(super) fn corrupt_loaded_record(&mut self) {
-        let node = self.nemesis.disks.index(self.processes.len());
-        let replicas = Replicas::new(self.rings.newest());
+        let node = self.nemesis.disk_rng.index(self.processes.len());
+        let replicas = ReplicaLocator::new(self.rings.newest());
         let mut keys = self.record_keys_on(node);
         keys.retain(|key| replicas.is_bulk_loaded(key.bucket));
         let is_corrupt = self.corrupt_one_of(&replicas, node, &keys);
@@ -196,12 +196,12 @@ impl World {
     }
 
     /// Corrupts one of these records or its block. Returns false if the fault is skipped.
-    fn corrupt_one_of(&mut self, replicas: &Replicas, node: usize, keys: &[RecordKey]) -> bool {
+    fn corrupt_one_of(&mut self, replicas: &ReplicaLocator, node: usize, keys: &[RecordKey]) -> bool {
         if keys.is_empty() {
             return false;
         }
-        let key = self.nemesis.disks.pick(keys).clone();
-        if self.nemesis.disks.chance(500_000) {
+        let key = self.nemesis.disk_rng.pick(keys).clone();
+        if self.nemesis.disk_rng.chance(500_000) {
             let gap = self.block_around(&key, keys);
             if self.may_lose_block(replicas, node, gap) {
                 self.count_corruption(node, "lost_blocks");
@@ -218,14 +218,14 @@ impl World {
     /// Returns whether an uncovered gap must outlast ring changes. The previous release does not pass gaps
     /// on, and a dead node cannot.
     const fn keeps_uncovered_gaps(&self) -> bool {
-        !self.options.upgrades && self.options.loss.is_none()
+        !self.options.upgrades && self.options.node_loss.is_none()
     }
 
     /// Corrupts a node's copy of a record in such a way that scans can pass it.
     pub(super) fn corrupt_record(&mut self, node: usize, key: RecordKey) {
         if self.processes[node].disk.rot_readable(&key.store_key()) {
             self.trace
-                .line(self.now, format_args!("fault: {key} rots on n{}", node + 1));
+                .log(self.now, format_args!("fault: {key} rots on n{}", node + 1));
             self.count_corruption(node, "corrupt_records");
             if key.bucket != self.layout.bucket {
                 self.strong.harmed.insert(node);
@@ -236,18 +236,18 @@ impl World {
 
     /// Returns a random node whose copy of a record may be destroyed.
     pub(super) fn choose_victim(&mut self, key: &RecordKey) -> Option<usize> {
-        let replicas = Replicas::new(self.rings.newest());
+        let replicas = ReplicaLocator::new(self.rings.newest());
         let nodes: Vec<usize> = (0..self.processes.len())
             .filter(|node| self.copy_on(*node, key).is_some())
             .filter(|node| self.may_corrupt(&replicas, *node, key))
             .collect();
-        (!nodes.is_empty()).then(|| *self.nemesis.disks.pick(&nodes))
+        (!nodes.is_empty()).then(|| *self.nemesis.disk_rng.pick(&nodes))
     }
 
     /// Returns the range of a block that begins with `key`. As in a real store, the range extends to the
     /// neighbouring records, and so includes keys that do not exist.
     fn block_around(&mut self, key: &RecordKey, stored: &[RecordKey]) -> Gap {
-        let rng = &mut self.nemesis.disks;
+        let rng = &mut self.nemesis.disk_rng;
         // Other runs may create buckets whose writes have one copy.
         let has_fixed_buckets = !self.tokens.is_on && !self.options.sites.is_on();
         let bucket = (!has_fixed_buckets || rng.chance(750_000)).then_some(key.bucket);
@@ -264,7 +264,7 @@ impl World {
         }
     }
 
-    fn may_lose_block(&self, replicas: &Replicas, node: usize, gap: Gap) -> bool {
+    fn may_lose_block(&self, replicas: &ReplicaLocator, node: usize, gap: Gap) -> bool {
         let overlaps = |other: &Gap| overlap(gap, *other);
         // Look at the keys of all nodes, because a gap also makes absent keys unreadable.
         (0..self.processes.len()).all(|other| {
@@ -276,7 +276,7 @@ impl World {
     }
 
     /// Returns whether all other replicas of a record are intact, and no write depends on this node's copy.
-    fn may_corrupt(&self, replicas: &Replicas, node: usize, key: &RecordKey) -> bool {
+    fn may_corrupt(&self, replicas: &ReplicaLocator, node: usize, key: &RecordKey) -> bool {
         let dead = &self.node_loss.dead;
         // Two corrupt replicas of a strong key cannot recover. Any node may become a replica before it has
         // repaired its copy or closed its gap.
@@ -287,27 +287,27 @@ impl World {
         };
         others.retain(|other| *other != node && !dead.contains(other));
         if dead.contains(&node)
-            || !self.copies_are_spread()
+            || !self.has_multiple_owners()
             || !others.iter().all(|other| self.is_intact(*other, key))
         {
             return false;
         }
         // A write is acknowledged with two copies, so the first loss is always safe.
         let is_first_loss = dead.is_empty() && !self.was_damaged_elsewhere(node, key);
-        let held = self.copy_on(node, key).map(|record| record.version_set);
-        let held = held.unwrap_or_default();
+        let stored = self.copy_on(node, key).map(|record| record.version_set);
+        let stored = stored.unwrap_or_default();
         // The oracle of bulk loads excuses no missing key, so the repair must find the record at once.
         let is_repairable = !replicas.is_bulk_loaded(key.bucket)
             || replicas.serving(self, key).into_iter().any(|other| {
                 let copy = self.copy_on(other, key).map(|record| record.version_set);
-                other != node && includes(copy, &held)
+                other != node && includes(copy, &stored)
             });
-        is_first_loss && is_repairable || self.is_replicated_without(replicas, node, key, &held)
+        is_first_loss && is_repairable || self.is_replicated_without(replicas, node, key, &stored)
     }
 
     /// Returns whether a node may die permanently although other nodes have lost copies.
     pub(super) fn may_die(&self, node: usize) -> bool {
-        let replicas = Replicas::new(self.rings.newest());
+        let replicas = ReplicaLocator::new(self.rings.newest());
         let disk = &self.processes[node].disk;
         let records = disk.readable(Table::Objects).into_iter();
         let records = records.filter_map(|(key, bytes)| Some((RecordKey::parse(&key)?, bytes)));
@@ -320,8 +320,8 @@ impl World {
             })
             .filter(|(key, _)| self.was_damaged_elsewhere(node, key))
             .all(|(key, bytes)| {
-                let held = format::decode(&key, &bytes).map(|record| record.version_set);
-                self.is_replicated_without(&replicas, node, &key, &held.unwrap_or_default())
+                let stored = format::decode(&key, &bytes).map(|record| record.version_set);
+                self.is_replicated_without(&replicas, node, &key, &stored.unwrap_or_default())
             })
     }
 
@@ -330,14 +330,14 @@ impl World {
         damages.any(|(other, damage)| other != node && damage.has_ever_affected(key))
     }
 
-    /// Returns whether another replica is intact, and every such replica has all of `held`. A new owner is
+    /// Returns whether another replica is intact, and every such replica has all of `stored`. A new owner is
     /// exempt because its transfer will bring the record, unless it may have lost what was transferred.
     fn is_replicated_without(
         &self,
-        replicas: &Replicas,
+        replicas: &ReplicaLocator,
         node: usize,
         key: &RecordKey,
-        held: &VersionSet,
+        stored: &VersionSet,
     ) -> bool {
         let serving = replicas.serving(self, key);
         let mut others = replicas.in_any_ring(self, key);
@@ -349,7 +349,7 @@ impl World {
         others.iter().any(|other| serving.contains(other))
             && others.iter().all(|other| {
                 let copy = self.copy_on(*other, key).map(|record| record.version_set);
-                includes(copy, held)
+                includes(copy, stored)
             })
     }
 
@@ -362,7 +362,7 @@ impl World {
         for (name, applies) in [
             (name, true),
             ("corrupt_nodes_in_change", is_second && is_changing),
-            ("corrupt_in_removal", !self.awaited_dead().is_empty()),
+            ("corrupt_in_removal", !self.dead_members().is_empty()),
         ] {
             self.count_fault(name, applies);
         }

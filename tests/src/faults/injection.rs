@@ -14,201 +14,201 @@ use quorate_core::storage::{
     scan::{bucket_of, token_of},
 };
 use quorate_ring::{Member, NodeUuid, Phase, Voter};
-use quorate_store::memory::{Image, Rot};
+use quorate_store::memory::{DiskImage, Rot};
 
 use crate::{
-    clients::{history::index_of, workload::Heard},
+    clients::{history::index_of, workload::CallOutcome},
     faults::nemesis::{Corruption, Fault},
-    oracle::session::Session,
+    oracle::session::ReadOracle,
     process::{Input, PlannedCrash},
-    world::{Event, FaultEnd, REFUSAL, RESTART, World, disk::Disk},
+    world::{Event, FaultEnd, REFUSAL, RESTART_DELAY, World, disk::Disk},
 };
 
 /// The time between two client requests of the burst that precedes a power cut, in nanoseconds.
-const BROWNOUT_PACE: u64 = 500_000;
+const BROWNOUT_REQUEST_INTERVAL: u64 = 500_000;
 /// The shortest time for which a disk stays nearly full, in nanoseconds. It is long because in reality an
 /// operator has to free the space.
-const SPACE_MIN: u64 = 4_000_000_000;
-/// How to fill a key with siblings, as (number of puts, bytes per value). `LARGE` reaches the key's limit of
-/// bytes, `SMALL` its limit of siblings.
-const LARGE: (u64, usize) = (10, 1 << 20);
-const SMALL: (u64, usize) = (110, 40);
-const UPLOAD_PACE: u64 = 20_000_000;
+const DISK_LOW_DURATION_MIN: u64 = 4_000_000_000;
+/// How to fill a key with siblings, as (number of puts, bytes per value). `LARGE_SIBLINGS` reaches the key's limit of
+/// bytes, `SMALL_SIBLINGS` its limit of siblings.
+const LARGE_SIBLINGS: (u64, usize) = (10, 1 << 20);
+const SMALL_SIBLINGS: (u64, usize) = (110, 40);
+const SIBLING_PUT_INTERVAL: u64 = 20_000_000;
 
 impl World {
-    pub(crate) fn strike(&mut self) {
-        if !self.faulty {
+    pub(crate) fn inject_random_fault(&mut self) {
+        if !self.faults_on {
             return;
         }
         if let Some(fault) = self.nemesis.next_fault() {
-            self.trace.line(self.now, format_args!("fault: {fault:?}"));
+            self.trace.log(self.now, format_args!("fault: {fault:?}"));
             self.inject(fault);
         }
-        self.fill_a_disk();
-        self.crowd_a_key();
-        if let Some(pause) = self.nemesis.pause() {
-            self.queue.plan(self.now + pause, Event::Strike);
+        self.maybe_fill_disk();
+        self.maybe_flood_siblings();
+        if let Some(pause) = self.nemesis.next_delay() {
+            self.queue.push(self.now + pause, Event::RandomFault);
         }
     }
 
     /// Sometimes makes a disk nearly full, in addition to the other faults.
-    fn fill_a_disk(&mut self) {
-        if !self.options.classes.disk_low || !self.space.chance(250_000) {
+    fn maybe_fill_disk(&mut self) {
+        if !self.options.classes.disk_low || !self.disk_space_rng.chance(250_000) {
             return;
         }
-        let node = self.space.index(self.processes.len());
-        let longest = self.options.nemesis.lasts_max.max(SPACE_MIN);
-        let lasts = self.space.between(longest / 4, longest * 3);
-        self.inject(Fault::DiskLow(node, lasts));
+        let node = self.disk_space_rng.index(self.processes.len());
+        let longest = self.options.nemesis.duration_max.max(DISK_LOW_DURATION_MIN);
+        let duration = self.disk_space_rng.between(longest / 4, longest * 3);
+        self.inject(Fault::DiskLow(node, duration));
     }
 
     /// Sometimes fills a key up to a limit, with many small siblings or a few large ones.
-    fn crowd_a_key(&mut self) {
-        if !self.space.chance(self.options.workload.crowds) {
+    fn maybe_flood_siblings(&mut self) {
+        if !self.disk_space_rng.chance(self.options.workload.sibling_floods) {
             return;
         }
-        let key = self.space.index(self.options.workload.hot_keys);
+        let key = self.disk_space_rng.index(self.options.workload.hot_keys);
         let key = u32::try_from(key).expect("a run has few keys");
         // Fill at most one key per run with large values, and only if bandwidth is unlimited: they are slow
         // to simulate.
-        let large = self.options.net.bandwidth == 0 && !self.has_large;
-        self.has_large |= large;
-        let (count, bytes) = if large { LARGE } else { SMALL };
+        let large = self.options.net.bandwidth == 0 && !self.has_large_siblings;
+        self.has_large_siblings |= large;
+        let (count, bytes) = if large { LARGE_SIBLINGS } else { SMALL_SIBLINGS };
         for number in 0..count {
-            let upload = Event::Fault(Fault::Upload(key, bytes));
-            self.queue.plan(self.now + number * UPLOAD_PACE, upload);
+            let upload = Event::Fault(Fault::AddSibling(key, bytes));
+            self.queue.push(self.now + number * SIBLING_PUT_INTERVAL, upload);
         }
     }
 
     /// Carries out a fault.
     pub fn inject(&mut self, fault: Fault) {
-        self.carry_out(fault);
+        self.apply_fault(fault);
         self.record_health();
     }
 
-    fn carry_out(&mut self, fault: Fault) {
+    fn apply_fault(&mut self, fault: Fault) {
         match fault {
             Fault::Crash(nodes) => {
-                for (node, lasts) in nodes {
-                    self.crash(node, Some(lasts));
+                for (node, duration) in nodes {
+                    self.crash(node, Some(duration));
                 }
             }
-            Fault::CrashInStep(node, lasts) => {
-                self.processes[node].planned_crash = Some(PlannedCrash::InStep(lasts));
+            Fault::CrashOnCommit(node, duration) => {
+                self.processes[node].planned_crash = Some(PlannedCrash::OnCommit(duration));
             }
-            Fault::CrashAfter(node, inputs, lasts) => {
-                self.processes[node].planned_crash = Some(PlannedCrash::AfterInputs(inputs, lasts));
+            Fault::CrashAfterInputs(node, inputs, duration) => {
+                self.processes[node].planned_crash = Some(PlannedCrash::AfterInputs(inputs, duration));
             }
-            Fault::Pause(node, lasts) => {
+            Fault::Pause(node, duration) => {
                 if self.processes[node].is_up() {
                     self.pause(node);
-                    let fault_end = FaultEnd::Resume(node, self.processes[node].life);
+                    let fault_end = FaultEnd::Resume(node, self.processes[node].boot_count);
                     self.queue
-                        .plan(self.now + lasts, Event::FaultEnd(fault_end));
+                        .push(self.now + duration, Event::FaultEnd(fault_end));
                 }
             }
-            Fault::Partition(links, lasts) => {
+            Fault::Partition(links, duration) => {
                 for &(from, to) in &links {
                     self.network.set_cut(from, to, true);
                 }
                 let fault_end = FaultEnd::Heal(links);
                 self.queue
-                    .plan(self.now + lasts, Event::FaultEnd(fault_end));
+                    .push(self.now + duration, Event::FaultEnd(fault_end));
             }
-            Fault::Clock(node, offset_ms) => {
-                if self.options.may_be_wrong(node) {
+            Fault::ClockJump(node, offset_ms) => {
+                if self.options.may_skew_clock(node) {
                     self.processes[node].clock.set_offset(offset_ms);
                 }
             }
-            Fault::IsolatedStart(node, lasts, offset_ms) => {
-                self.start_isolated(node, lasts, offset_ms);
+            Fault::IsolatedStart(node, duration, offset_ms) => {
+                self.start_isolated(node, duration, offset_ms);
             }
-            Fault::SlowDisk(node, lasts) => {
+            Fault::SlowDisk(node, duration) => {
                 self.processes[node].disk.set_slow(true);
                 self.queue
-                    .plan(self.now + lasts, Event::FaultEnd(FaultEnd::Disk(node)));
+                    .push(self.now + duration, Event::FaultEnd(FaultEnd::SlowDisk(node)));
             }
-            Fault::HangingReads(node, lasts) => {
+            Fault::HangingReads(node, duration) => {
                 self.hang_reads(node);
                 self.queue
-                    .plan(self.now + lasts, Event::FaultEnd(FaultEnd::Reads(node)));
+                    .push(self.now + duration, Event::FaultEnd(FaultEnd::HangingReads(node)));
             }
-            Fault::FsyncError(node, lasts) => {
+            Fault::FsyncError(node, duration) => {
                 if self.processes[node].machine.is_some() {
                     self.processes[node].disk.fail_next_sync();
-                    self.processes[node].planned_crash = Some(PlannedCrash::OnStoreFailure(lasts));
+                    self.processes[node].planned_crash = Some(PlannedCrash::OnStoreFailure(duration));
                 }
             }
-            Fault::DiskFull(node, lasts) => {
+            Fault::DiskFull(node, duration) => {
                 self.processes[node].disk.set_full(true);
                 self.queue
-                    .plan(self.now + lasts, Event::FaultEnd(FaultEnd::Space(node)));
+                    .push(self.now + duration, Event::FaultEnd(FaultEnd::DiskFull(node)));
             }
-            Fault::DiskLow(node, lasts) => {
-                self.processes[node].set_low(true);
+            Fault::DiskLow(node, duration) => {
+                self.processes[node].set_disk_low(true);
                 self.queue
-                    .plan(self.now + lasts, Event::FaultEnd(FaultEnd::Room(node)));
+                    .push(self.now + duration, Event::FaultEnd(FaultEnd::DiskLow(node)));
             }
-            Fault::Clog(links, lasts) => {
+            Fault::StallLinks(links, duration) => {
                 for (from, to) in links {
-                    self.network.clog(from, to, self.now + lasts);
+                    self.network.stall(from, to, self.now + duration);
                 }
             }
-            Fault::Swizzle(cuts) => self.swizzle(cuts),
+            Fault::RollingPartition(cuts) => self.rolling_partition(cuts),
             Fault::Overload(requests) => {
                 for _ in 0..requests {
-                    self.one_operation();
+                    self.start_operation();
                 }
             }
-            Fault::Wanted(key) => {
-                self.workload.aim(Some(key));
-                self.one_operation();
-                self.workload.aim(None);
+            Fault::RequestKey(key) => {
+                self.workload.pin_key(Some(key));
+                self.start_operation();
+                self.workload.pin_key(None);
             }
-            Fault::Upload(key, bytes) => {
+            Fault::AddSibling(key, bytes) => {
                 let attempt = self
                     .workload
-                    .upload(self.now, key, bytes, &mut self.history);
+                    .sibling_put(self.now, key, bytes, &mut self.history);
                 self.send_request(attempt);
             }
-            Fault::Ambush(key, lasts) => self.ambush(key, lasts),
+            Fault::CorruptAmidPartitions(key, duration) => self.corrupt_amid_partitions(key, duration),
             Fault::LoseDisk(node) => self.lose_disk(node),
             Fault::LoseNode => self.lose_node(),
-            Fault::Brownout(down, lasts, requests) => self.brownout(down, lasts, requests),
-            Fault::Corruption(corruption) => self.corruption(corruption),
+            Fault::Brownout(down, duration, requests) => self.brownout(down, duration, requests),
+            Fault::Corruption(corruption) => self.apply_corruption(corruption),
         }
     }
 
-    fn start_isolated(&mut self, mut node: usize, lasts: u64, offset_ms: i64) {
+    fn start_isolated(&mut self, mut node: usize, duration: u64, offset_ms: i64) {
         if self.options.classes.clock {
-            if !self.options.may_be_wrong(node) {
+            if !self.options.may_skew_clock(node) {
                 node = 0;
             }
-            self.carry_out(Fault::Clock(node, offset_ms));
+            self.apply_fault(Fault::ClockJump(node, offset_ms));
         }
-        self.crash(node, Some(lasts / 20));
-        self.cut_off(node, 0, lasts);
+        self.crash(node, Some(duration / 20));
+        self.cut_off(node, 0, duration);
     }
 
-    fn swizzle(&mut self, cuts: Vec<(usize, u64, u64)>) {
-        for (node, after, lasts) in cuts {
-            self.cut_off(node, after, lasts);
+    fn rolling_partition(&mut self, cuts: Vec<(usize, u64, u64)>) {
+        for (node, after, duration) in cuts {
+            self.cut_off(node, after, duration);
         }
     }
 
-    pub(crate) fn cut_off(&mut self, node: usize, after: u64, lasts: u64) {
+    pub(crate) fn cut_off(&mut self, node: usize, after: u64, duration: u64) {
         let others = (0..self.processes.len()).filter(|other| *other != node);
         let links = others.flat_map(|other| [(node, other), (other, node)]);
-        let cut = Fault::Partition(links.collect(), lasts);
-        self.queue.plan(self.now + after, Event::Fault(cut));
+        let cut = Fault::Partition(links.collect(), duration);
+        self.queue.push(self.now + after, Event::Fault(cut));
     }
 
     /// Slows the disks before a power cut, so that many writes are in flight when it comes.
-    fn brownout(&mut self, down: Vec<(usize, u64)>, lasts: u64, requests: u32) {
-        let at = self.now + lasts;
+    fn brownout(&mut self, down: Vec<(usize, u64)>, duration: u64, requests: u32) {
+        let at = self.now + duration;
         for &(node, _) in &down {
             self.processes[node].disk.set_slow(true);
-            self.queue.plan(at, Event::FaultEnd(FaultEnd::Disk(node)));
+            self.queue.push(at, Event::FaultEnd(FaultEnd::SlowDisk(node)));
         }
         // Spread client requests over the time before the power cut, so that clients read what others have
         // just written. In half of these faults, all requests go to one key whose replicas all lose power.
@@ -217,28 +217,28 @@ impl World {
         let key = self.layout.owners.iter().position(doomed);
         let key = key.filter(|_| requests.is_multiple_of(2));
         for number in 0..u64::from(requests) {
-            let before = number * BROWNOUT_PACE;
+            let before = number * BROWNOUT_REQUEST_INTERVAL;
             let burst = key.map_or(Fault::Overload(1), |key| {
-                Fault::Wanted(u32::try_from(key).expect("a run has few keys"))
+                Fault::RequestKey(u32::try_from(key).expect("a run has few keys"))
             });
             let when = at.saturating_sub(before).max(self.now);
-            self.queue.plan(when, Event::Fault(burst));
+            self.queue.push(when, Event::Fault(burst));
         }
-        self.queue.plan(at, Event::Fault(Fault::Crash(down)));
+        self.queue.push(at, Event::Fault(Fault::Crash(down)));
     }
 
-    fn ambush(&mut self, key: usize, lasts: u64) {
+    fn corrupt_amid_partitions(&mut self, key: usize, duration: u64) {
         let owners = &self.layout.owners[key];
         let next = |by: usize| owners[(key + by) % owners.len()];
         let first = next(1);
         let second = next(2);
-        self.cut_off(first, 0, lasts);
-        self.cut_off(second, lasts, lasts);
+        self.cut_off(first, 0, duration);
+        self.cut_off(second, duration, duration);
         let rot = Fault::Corruption(Corruption::BitRot(key));
-        self.queue.plan(self.now + lasts, Event::Fault(rot));
+        self.queue.push(self.now + duration, Event::Fault(rot));
     }
 
-    fn corruption(&mut self, corruption: Corruption) {
+    fn apply_corruption(&mut self, corruption: Corruption) {
         match corruption {
             Corruption::AnyRecord => self.corrupt_any_record(),
             Corruption::OnlyCopy => self.lose_any_only_copy(),
@@ -255,7 +255,7 @@ impl World {
             }
             Corruption::SilentLoss(key) => {
                 if let Some((node, key)) = self.damageable(key) {
-                    self.lose(node, key);
+                    self.lose_record(node, key);
                 }
             }
             Corruption::Misdirected(key) => {
@@ -263,32 +263,32 @@ impl World {
                     self.misdirect(node, key);
                 }
             }
-            Corruption::Wipe(node, lasts) => {
-                if self.directories_may_go() {
-                    self.replace_directory(node, Some(lasts), Image::default());
+            Corruption::Wipe(node, duration) => {
+                if self.may_lose_directory() {
+                    self.replace_directory(node, Some(duration), DiskImage::default());
                 }
             }
-            Corruption::Restore(node, lasts) => self.restore(node, lasts),
+            Corruption::Restore(node, duration) => self.back_up_or_restore(node, duration),
             Corruption::LyingDisk(node) => {
                 self.record_possible_loss(node);
-                self.weaken(node, Session::weakened);
-                self.touched.insert(node);
+                self.record_lost_copies(node, ReadOracle::record_silent_loss);
+                self.tampered_dirs.insert(node);
                 self.processes[node].disk.lie_about_next_put();
             }
-            Corruption::DamagedJournal(node, lasts) => {
-                if self.directories_may_go() {
+            Corruption::DamagedJournal(node, duration) => {
+                if self.may_lose_directory() {
                     self.record_possible_loss(node);
-                    self.displaced.insert(node);
-                    self.touched.insert(node);
+                    self.stale_dirs.insert(node);
+                    self.tampered_dirs.insert(node);
                     self.processes[node].disk.damage_journal();
-                    self.crash(node, Some(lasts));
+                    self.crash(node, Some(duration));
                 }
             }
-            Corruption::Clone(node, other, lasts) => {
-                if self.directories_may_go() {
+            Corruption::CloneDirectory(node, other, duration) => {
+                if self.may_lose_directory() {
                     let image = self.processes[other].disk.snapshot();
-                    self.touched.insert(other);
-                    self.replace_directory(node, Some(lasts), image);
+                    self.tampered_dirs.insert(other);
+                    self.replace_directory(node, Some(duration), image);
                 }
             }
         }
@@ -297,18 +297,18 @@ impl World {
     /// Backs up a node's data directory, or restores the backup if there is one. A restore happens only if
     /// enough members know a newer incarnation (start number) of the directory to recognise the backup as
     /// outdated.
-    fn restore(&mut self, node: usize, lasts: u64) {
+    fn back_up_or_restore(&mut self, node: usize, duration: u64) {
         let Some(image) = self.backups.remove(&node) else {
             let image = self.processes[node].disk.snapshot();
             self.backups.insert(node, image);
             return;
         };
-        let may = self.options.workload.w_min > 1 || self.holds_nothing_alone(node);
-        if may && self.is_recognised(node, &image) && self.directories_may_go() {
-            self.weaken(node, Session::put_back);
-            self.replace_directory(node, Some(lasts), image);
+        let may = self.options.workload.w_min > 1 || self.has_no_sole_copies(node);
+        if may && self.is_rollback_detectable(node, &image) && self.may_lose_directory() {
+            self.record_lost_copies(node, ReadOracle::record_restore);
+            self.replace_directory(node, Some(duration), image);
             if self.options.classes.slow_restore {
-                self.say_it_late(node, lasts);
+                self.delay_rollback_detection(node, duration);
             }
         } else {
             self.backups.insert(node, image);
@@ -317,7 +317,7 @@ impl World {
 
     /// Returns whether the other members will recognise this image as an old state of the node's data
     /// directory.
-    pub fn is_recognised(&self, node: usize, image: &Image) -> bool {
+    pub fn is_rollback_detectable(&self, node: usize, image: &DiskImage) -> bool {
         let Some(old) = image.meta(META_IDENTITY_KEY) else {
             return false;
         };
@@ -330,19 +330,19 @@ impl World {
             let incarnations = disk.synced(Table::Meta, META_INCARNATIONS_KEY);
             incarnations.is_some_and(|incarnations| knows_later_incarnation(&incarnations, old))
         };
-        // A restarted node serves requests once `heard_by` other members have registered its start. Every
+        // A restarted node serves requests once `registrars` other members have registered its start. Every
         // such group must include a member that can tell that the restored directory is outdated.
-        let heard_by = if is_member(node) {
+        let registrars = if is_member(node) {
             members.len() / 2
         } else {
             members.len() / 2 + 1
         };
         let count = others.clone().count();
-        count - heard_by < others.filter(knows).count()
+        count - registrars < others.filter(knows).count()
     }
 
     /// Returns whether other nodes hold everything that is on a node's disk.
-    fn holds_nothing_alone(&self, node: usize) -> bool {
+    fn has_no_sole_copies(&self, node: usize) -> bool {
         let others = |key| {
             let others = (0..self.processes.len()).filter(|other| *other != node);
             others.filter_map(move |other| self.record(other, key))
@@ -359,16 +359,16 @@ impl World {
     /// Returns whether it is safe to inject the loss of a data directory. Other nodes must hold copies of the
     /// data. The cluster configuration must also record every member's directory id, or the loss would go
     /// unnoticed.
-    fn directories_may_go(&self) -> bool {
+    fn may_lose_directory(&self) -> bool {
         let newest = self.rings.newest();
         let named = |voter: &Voter| voter.uuid != NodeUuid::ANY;
-        self.copies_are_spread() && newest.voters.iter().all(named)
+        self.has_multiple_owners() && newest.voters.iter().all(named)
     }
 
     /// Returns whether every key has more than one owner. In a ring of one, that node has all copies.
-    pub(super) fn copies_are_spread(&self) -> bool {
+    pub(super) fn has_multiple_owners(&self) -> bool {
         let newest = self.rings.newest();
-        let old = newest.old.as_ref();
+        let old = newest.old_ring.as_ref();
         let old = old.filter(|_| newest.phase != Phase::Stable);
         let mut rings = old.into_iter().chain([&newest.ring]);
         rings.all(|ring| ring.members().len() > 1)
@@ -376,12 +376,12 @@ impl World {
 
     /// Tells the read-consistency (session) oracle that a node may have lost its copies, by calling `how` for
     /// each key that the node may own.
-    fn weaken(&mut self, node: usize, how: fn(&mut Session, u32, u64)) {
+    fn record_lost_copies(&mut self, node: usize, how: fn(&mut ReadOracle, u32, u64)) {
         let moves = self.options.ring_interval.is_some();
         for key in 0..self.layout.owners.len() {
             if moves || self.layout.owners[key].contains(&node) {
                 let key = u32::try_from(key).expect("a run has few keys");
-                how(&mut self.session, key, self.now);
+                how(&mut self.read_oracle, key, self.now);
             }
         }
     }
@@ -395,7 +395,7 @@ impl World {
             return Some((self.choose_victim(&record)?, number));
         }
         let owners = &self.layout.owners[key];
-        let spread = self.copies_are_spread();
+        let spread = self.has_multiple_owners();
         spread.then_some((owners[key % owners.len()], number))
     }
 
@@ -410,31 +410,31 @@ impl World {
         let node = owners[number % owners.len()];
         if self.processes[node].disk.rot(&key.store_key()) {
             self.trace
-                .line(self.now, format_args!("fault: {key} rots on n{}", node + 1));
+                .log(self.now, format_args!("fault: {key} rots on n{}", node + 1));
             self.strong.harmed.insert(node);
             self.record_damage(node, key);
         }
     }
 
-    /// Kills a node and gives it another data directory. The node restarts after `lasts` nanoseconds,
+    /// Kills a node and gives it another data directory. The node restarts after `duration` nanoseconds,
     /// if given.
-    pub fn replace_directory(&mut self, node: usize, lasts: Option<u64>, image: Image) {
+    pub fn replace_directory(&mut self, node: usize, duration: Option<u64>, image: DiskImage) {
         self.record_possible_loss(node);
-        self.displaced.insert(node);
-        self.processes[node].directories += 1;
-        let is_forgotten = self.processes[node].directories > DIRECTORIES_MAX;
+        self.stale_dirs.insert(node);
+        self.processes[node].directory_count += 1;
+        let is_forgotten = self.processes[node].directory_count > DIRECTORIES_MAX;
         if is_forgotten || image.meta(META_IDENTITY_KEY).is_some() {
-            self.touched.insert(node);
+            self.tampered_dirs.insert(node);
         }
-        self.crash(node, lasts);
+        self.crash(node, duration);
         self.processes[node].disk.restore(image);
     }
 
     /// Starts a stopped node after setting its store aside.
     pub fn start_without_store(&mut self, node: usize) {
         self.record_possible_loss(node);
-        self.displaced.insert(node);
-        self.processes[node].directories += 1;
+        self.stale_dirs.insert(node);
+        self.processes[node].directory_count += 1;
         self.processes[node].disk.set_store_aside();
         self.start(node);
     }
@@ -442,7 +442,7 @@ impl World {
     /// Tells the oracles that a node may have lost everything on its disk.
     fn record_possible_loss(&mut self, node: usize) {
         self.record_directory_damage(node);
-        self.message_oracle.lost(node, self.now);
+        self.message_oracle.record_directory_loss(node, self.now);
         // Go through all keys: the node may also hold keys that it no longer owns, or does not own yet.
         for key in 0..self.layout.owners.len() {
             let key = u32::try_from(key).expect("a run has few keys");
@@ -458,8 +458,8 @@ impl World {
                     self.start(node);
                 }
             }
-            FaultEnd::Resume(node, life) => {
-                if self.processes[node].life == life && self.processes[node].paused {
+            FaultEnd::Resume(node, boot) => {
+                if self.processes[node].boot_count == boot && self.processes[node].paused {
                     self.resume(node);
                 }
             }
@@ -471,10 +471,10 @@ impl World {
                     }
                 }
             }
-            FaultEnd::Disk(node) => self.processes[node].disk.set_slow(false),
-            FaultEnd::Reads(node) => self.resume_reads(node),
-            FaultEnd::Space(node) => self.processes[node].disk.set_full(false),
-            FaultEnd::Room(node) => self.processes[node].set_low(false),
+            FaultEnd::SlowDisk(node) => self.processes[node].disk.set_slow(false),
+            FaultEnd::HangingReads(node) => self.resume_reads(node),
+            FaultEnd::DiskFull(node) => self.processes[node].disk.set_full(false),
+            FaultEnd::DiskLow(node) => self.processes[node].set_disk_low(false),
         }
         self.record_health();
     }
@@ -488,60 +488,60 @@ impl World {
             // A node cannot start on a full disk, because it must first write to the disk to keep its dots
             // unique. Try again later.
             let fault_end = Event::FaultEnd(FaultEnd::Start(node));
-            self.queue.plan(self.now + RESTART, fault_end);
+            self.queue.push(self.now + RESTART_DELAY, fault_end);
             return;
         }
         self.trace
-            .line(self.now, format_args!("n{} starts", node + 1));
+            .log(self.now, format_args!("n{} starts", node + 1));
         // Only node 0 is told about the nodes that wait to join the ring; the others learn of them by gossip.
         // That stands for their request to join, which a dead node does not repeat. Founders stay listed.
         // Among two neighbours that takes long, so there the admitting member's broadcast reaches all.
-        let is_told = node == 0 || self.options.circles == 1;
+        let knows_pending = node == 0 || self.options.gossip_circles == 1;
         let is_listed = |member: &&Member| {
             let is_dead = |at: usize| self.node_loss.dead.contains(&at);
-            let is_founder = self.ring.member(member.id).is_some();
-            is_told && (is_founder || !self.number(member.id).is_some_and(is_dead))
+            let is_founder = self.initial_ring.member(member.id).is_some();
+            knows_pending && (is_founder || !self.node_index(member.id).is_some_and(is_dead))
         };
-        let known: Vec<Member> = self.known.iter().filter(is_listed).cloned().collect();
-        self.processes[node].start(self.now, &self.ring, &self.options, &known);
+        let known: Vec<Member> = self.members.iter().filter(is_listed).cloned().collect();
+        self.processes[node].start(self.now, &self.initial_ring, &self.options, &known);
         self.check_stored_tree(node);
-        self.check_entries(node);
+        self.check_index_entries(node);
         self.check_due_rows(node);
-        self.begin_life(node);
+        self.record_process_start(node);
         self.record_health();
         self.handle_outputs(node);
-        self.feed(node, Input::Timeout);
+        self.handle_input(node, Input::Timeout);
     }
 
-    /// Kills a node. It restarts after `lasts` nanoseconds, if given.
-    pub fn crash(&mut self, node: usize, lasts: Option<u64>) {
+    /// Kills a node. It restarts after `duration` nanoseconds, if given.
+    pub fn crash(&mut self, node: usize, duration: Option<u64>) {
         if self.processes[node].machine.is_none() {
             return;
         }
         self.trace
-            .line(self.now, format_args!("n{} dies", node + 1));
-        self.deaths += 1;
+            .log(self.now, format_args!("n{} dies", node + 1));
+        self.crashes += 1;
         let lost = self.processes[node].crash();
-        self.redis_queues.forget(node);
+        self.redis_queues.drop_node(node);
         self.record_health();
         self.check_hints(node);
         for waiting in lost {
             // The connection breaks, and the client notices soon.
             let serial = waiting.attempt.serial;
             self.queue
-                .plan(self.now + REFUSAL, Event::Hear(serial, Heard::Silence));
+                .push(self.now + REFUSAL, Event::ClientOutcome(serial, CallOutcome::Silence));
         }
-        if let Some(lasts) = lasts {
+        if let Some(duration) = duration {
             let fault_end = FaultEnd::Start(node);
             self.queue
-                .plan(self.now + lasts, Event::FaultEnd(fault_end));
+                .push(self.now + duration, Event::FaultEnd(fault_end));
         }
     }
 
     /// Pauses a node.
     pub fn pause(&mut self, node: usize) {
         self.trace
-            .line(self.now, format_args!("n{} stands still", node + 1));
+            .log(self.now, format_args!("n{} stands still", node + 1));
         self.processes[node].paused = true;
         self.record_health();
     }
@@ -549,19 +549,19 @@ impl World {
     /// Lets a paused node continue.
     pub fn resume(&mut self, node: usize) {
         self.trace
-            .line(self.now, format_args!("n{} goes on", node + 1));
+            .log(self.now, format_args!("n{} goes on", node + 1));
         let process = &mut self.processes[node];
         process.paused = false;
-        for waiting in process.waiting.values_mut() {
+        for waiting in process.open_requests.values_mut() {
             waiting.deadline = waiting.deadline.max(self.now);
         }
         let backlog = std::mem::take(&mut process.backlog);
         self.record_health();
         // When a real process resumes, its overdue timers race with its queued messages. Here the timers fire
         // first.
-        self.feed(node, Input::Timeout);
+        self.handle_input(node, Input::Timeout);
         for input in backlog {
-            self.feed(node, input);
+            self.handle_input(node, input);
         }
     }
 
@@ -579,7 +579,7 @@ impl World {
     }
 
     /// Flips a bit in a node's record of a key, which leaves the key listable; false if there is none.
-    pub fn flip(&mut self, node: usize, key: u32) -> bool {
+    pub fn flip_bit(&mut self, node: usize, key: u32) -> bool {
         self.damage_by(node, key, |disk, stored| disk.rot_as(stored, Rot::Flip))
     }
 
@@ -628,7 +628,7 @@ impl World {
     /// Destroys a node's records in a range, and opens a gap for it.
     pub fn lose_range(&mut self, node: usize, gap: Gap) {
         self.trace
-            .line(self.now, format_args!("fault: n{} loses {gap:?}", node + 1));
+            .log(self.now, format_args!("fault: n{} loses {gap:?}", node + 1));
         let stored = self.record_keys_on(node);
         let process = &mut self.processes[node];
         process.disk.lose_block(gap);
@@ -645,25 +645,25 @@ impl World {
 
     /// Returns the encoded record of a key on a node's synced disk.
     #[must_use]
-    pub fn stored(&self, node: usize, key: u32) -> Option<Bytes> {
-        self.bytes(node, key)
+    pub fn stored_record(&self, node: usize, key: u32) -> Option<Bytes> {
+        self.record_bytes(node, key)
     }
 
     /// Silently puts an old record of a key back onto a node's disk.
-    pub fn go_back(&mut self, node: usize, key: u32, old: Bytes) {
+    pub fn revert_record(&mut self, node: usize, key: u32, old: Bytes) {
         let stored = &self.layout.store_keys[index_of(key)];
         self.processes[node].disk.overwrite(stored, old);
         self.record_damage(node, self.layout.record_keys[index_of(key)].clone());
-        self.session.weakened(key, self.now);
+        self.read_oracle.record_silent_loss(key, self.now);
     }
 
     /// Silently removes a key from a node's disk; false if it is not there.
-    pub fn lose(&mut self, node: usize, key: u32) -> bool {
+    pub fn lose_record(&mut self, node: usize, key: u32) -> bool {
         let stored = &self.layout.store_keys[index_of(key)];
-        let lost = self.processes[node].disk.lose(stored);
+        let lost = self.processes[node].disk.lose_record(stored);
         if lost {
             self.record_damage(node, self.layout.record_keys[index_of(key)].clone());
-            self.session.weakened(key, self.now);
+            self.read_oracle.record_silent_loss(key, self.now);
         }
         lost
     }

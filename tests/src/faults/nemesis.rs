@@ -10,7 +10,7 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use crate::{
-    options::{Classes, Extras, Options},
+    options::{FaultClasses, DirFaults, Options},
     world::rng::Rng,
 };
 
@@ -25,15 +25,15 @@ pub enum Fault {
     /// These nodes crash at the same instant. Each entry is a node and the time until it restarts.
     Crash(Vec<(usize, u64)>),
     /// This process dies when its disk ends a commit, and stays down for the given time.
-    CrashInStep(usize, u64),
+    CrashOnCommit(usize, u64),
     /// This process dies after the given number of inputs, and stays down for the given time.
-    CrashAfter(usize, u32, u64),
+    CrashAfterInputs(usize, u32, u64),
     /// This process pauses for the given time.
     Pause(usize, u64),
     /// These directed links are cut for the given time.
     Partition(Vec<(usize, usize)>, u64),
     /// The wall clock of this node jumps to this offset from the true time, in milliseconds.
-    Clock(usize, i64),
+    ClockJump(usize, i64),
     /// This node restarts, and has no network for the given time. In a run with wrong clocks, its clock
     /// therefore has this offset, in milliseconds.
     IsolatedStart(usize, u64, i64),
@@ -51,20 +51,20 @@ pub enum Fault {
     DiskLow(usize, u64),
     /// These links, given as (sender, receiver), hold all messages back for the given time and then deliver
     /// them.
-    Clog(Vec<(usize, usize)>, u64),
+    StallLinks(Vec<(usize, usize)>, u64),
     /// These nodes are cut off from all others, one after another. Each entry has the node, the delay before
     /// its cut, and the duration of the cut.
-    Swizzle(Vec<(usize, u64, u64)>),
+    RollingPartition(Vec<(usize, u64, u64)>),
     /// This many client requests arrive at one instant.
     Overload(u32),
     /// A client puts a value without a causal context, which adds a sibling. The fields are the key and the
     /// size of the value in bytes.
-    Upload(u32, usize),
+    AddSibling(u32, usize),
     /// A client sends a request for this key.
-    Wanted(u32),
+    RequestKey(u32),
     /// One replica of this key is cut off for the given time. When it returns, another replica is cut
     /// off, and the record on the third is damaged.
-    Ambush(usize, u64),
+    CorruptAmidPartitions(usize, u64),
     /// The disks of these nodes become slow, and then the nodes lose power together. The fields are the nodes
     /// with their downtimes, how long the disks are slow, and how many client requests are sent meanwhile.
     Brownout(Vec<(usize, u64)>, u64, u32),
@@ -101,7 +101,7 @@ pub enum Corruption {
     /// too.
     DamagedJournal(usize, u64),
     /// This node restarts on a copy of the other node's data directory.
-    Clone(usize, usize, u64),
+    CloneDirectory(usize, usize, u64),
 }
 
 /// The classes of fault that the nemesis injects as a [`Fault`].
@@ -111,7 +111,7 @@ enum FaultClass {
     PowerCut,
     Pause,
     Partition,
-    Clock,
+    ClockJump,
     IsolatedStart,
     SlowDisk,
     HangingReads,
@@ -120,17 +120,17 @@ enum FaultClass {
     SilentLoss,
     Misdirected,
     DiskFull,
-    Clog,
-    Bridge,
-    Swizzle,
+    StallLinks,
+    BridgedPartition,
+    RollingPartition,
     Overload,
-    Ambush,
+    CorruptAmidPartitions,
     Brownout,
     Wipe,
     Restore,
     LyingDisk,
     DamagedJournal,
-    Clone,
+    CloneDirectory,
     Straggler,
     DiskLoss,
 }
@@ -140,19 +140,19 @@ enum FaultClass {
 pub struct Nemesis {
     classes: Vec<FaultClass>,
     interval: u64,
-    lasts_max: u64,
+    duration_max: u64,
     nodes: usize,
     keys: usize,
     hot_keys: usize,
     /// The one node whose whole data directory may be damaged.
     victim: usize,
     /// The chance per million that a fault strikes node 0 instead of a random node, so that faults overlap.
-    overlap: u32,
+    same_node_chance: u32,
     /// The period for which node 0 stays cut off, even if other partitions heal meanwhile.
     pub(super) long_outage: Range<u64>,
     /// Random choices for corruption in a run with ring changes.
-    pub(super) disks: Rng,
-    muted: Vec<&'static str>,
+    pub(super) disk_rng: Rng,
+    disabled: Vec<&'static str>,
     rng: Rng,
     /// How many faults were injected so far, by the name of their class.
     pub counts: BTreeMap<&'static str, u64>,
@@ -163,69 +163,69 @@ impl Nemesis {
     #[must_use]
     pub fn new(options: &Options) -> Self {
         Self {
-            classes: enabled(&options.classes, options.extras),
+            classes: enabled_classes(&options.classes, options.dir_faults),
             interval: options.nemesis.interval,
-            lasts_max: options.nemesis.lasts_max,
+            duration_max: options.nemesis.duration_max,
             nodes: options.nodes + options.spare,
             keys: options.workload.keys,
             hot_keys: options.workload.hot_keys,
-            victim: if options.classes.lost_joiner {
+            victim: if options.classes.wiped_joiner {
                 options.nodes
             } else {
                 Rng::new(options.seed, 0x0e32).index(options.nodes)
             },
-            overlap: if options.focus.is_some() { 400_000 } else { 0 },
+            same_node_chance: if options.focus.is_some() { 400_000 } else { 0 },
             long_outage: 0..0,
-            disks: Rng::new(options.seed, 0x0e36),
-            muted: options.muted.clone(),
+            disk_rng: Rng::new(options.seed, 0x0e36),
+            disabled: options.disabled_faults.clone(),
             rng: Rng::new(options.seed, 0x0e31),
             counts: BTreeMap::new(),
         }
     }
 
     /// Returns a random pause before the next fault, in nanoseconds; `None` if no class of fault is enabled.
-    pub fn pause(&mut self) -> Option<u64> {
+    pub fn next_delay(&mut self) -> Option<u64> {
         (!self.classes.is_empty()).then(|| self.rng.exponential(self.interval))
     }
 
-    /// Returns the next fault; none if its class is switched off in `Options::muted`.
+    /// Returns the next fault; none if its class is switched off in `Options::disabled_faults`.
     pub fn next_fault(&mut self) -> Option<Fault> {
         let class = *self.rng.pick(&self.classes);
-        let node = if self.rng.chance(self.overlap) {
+        let node = if self.rng.chance(self.same_node_chance) {
             0
         } else {
             self.rng.index(self.nodes)
         };
-        let lasts = self.rng.between(self.lasts_max / 20, self.lasts_max);
+        let duration = self.rng.between(self.duration_max / 20, self.duration_max);
         let (name, fault) = match class {
-            FaultClass::Crash => ("crash", self.crash(node, lasts)),
-            FaultClass::PowerCut => ("power_cut", Fault::Crash(self.several())),
+            FaultClass::Crash => ("crash", self.crash(node, duration)),
+            FaultClass::PowerCut => ("power_cut", Fault::Crash(self.pick_crash_victims())),
             FaultClass::Brownout => {
                 let slow = self.rng.between(BROWNOUT_MIN, BROWNOUT_MAX);
                 let requests = u32::try_from(self.rng.below(80)).expect("below 80");
-                ("brownout", Fault::Brownout(self.several(), slow, requests))
+                ("brownout", Fault::Brownout(self.pick_crash_victims(), slow, requests))
             }
-            FaultClass::Pause => ("pause", Fault::Pause(node, lasts)),
-            FaultClass::Partition => ("partition", Fault::Partition(self.cut(node), lasts)),
-            FaultClass::Clock => ("clock", Fault::Clock(node, self.clock_error_ms())),
+            FaultClass::Pause => ("pause", Fault::Pause(node, duration)),
+            FaultClass::Partition => ("partition", Fault::Partition(self.partition_links(node), duration)),
+            FaultClass::ClockJump => ("clock", Fault::ClockJump(node, self.clock_error_ms())),
             FaultClass::IsolatedStart => {
-                let fault = Fault::IsolatedStart(node, lasts, self.clock_error_ms());
+                let fault = Fault::IsolatedStart(node, duration, self.clock_error_ms());
                 ("isolated_start", fault)
             }
-            FaultClass::SlowDisk => ("slow_disk", Fault::SlowDisk(node, lasts)),
-            FaultClass::HangingReads => ("hanging_reads", Fault::HangingReads(node, lasts)),
-            FaultClass::FsyncError => ("fsync_error", Fault::FsyncError(node, lasts)),
-            FaultClass::DiskFull => ("disk_full", Fault::DiskFull(node, lasts)),
-            FaultClass::Clog => ("clog", Fault::Clog(self.cut(node), lasts)),
-            FaultClass::Bridge => ("bridge", Fault::Partition(self.bridge(node), lasts)),
-            FaultClass::Swizzle => ("swizzle", self.swizzle()),
+            FaultClass::SlowDisk => ("slow_disk", Fault::SlowDisk(node, duration)),
+            FaultClass::HangingReads => ("hanging_reads", Fault::HangingReads(node, duration)),
+            FaultClass::FsyncError => ("fsync_error", Fault::FsyncError(node, duration)),
+            FaultClass::DiskFull => ("disk_full", Fault::DiskFull(node, duration)),
+            FaultClass::StallLinks => ("clog", Fault::StallLinks(self.partition_links(node), duration)),
+            FaultClass::BridgedPartition => ("bridge", Fault::Partition(self.bridged_links(node), duration)),
+            FaultClass::RollingPartition => ("swizzle", self.rolling_partition()),
             FaultClass::Overload => {
                 let requests = u32::try_from(self.rng.between(20, 600)).expect("a small number");
                 ("overload", Fault::Overload(requests))
             }
             FaultClass::Straggler => ("straggler", self.straggler(node)),
             FaultClass::DiskLoss => ("disk_loss", Fault::LoseDisk(self.victim)),
-            FaultClass::Ambush => ("ambush", Fault::Ambush(self.some_key(), lasts)),
+            FaultClass::CorruptAmidPartitions => ("ambush", Fault::CorruptAmidPartitions(self.pick_key(), duration)),
             FaultClass::BitRot
             | FaultClass::SilentLoss
             | FaultClass::Misdirected
@@ -233,12 +233,12 @@ impl Nemesis {
             | FaultClass::Restore
             | FaultClass::LyingDisk
             | FaultClass::DamagedJournal
-            | FaultClass::Clone => {
-                let (name, corruption) = self.corruption(class, lasts);
+            | FaultClass::CloneDirectory => {
+                let (name, corruption) = self.corruption(class, duration);
                 (name, Fault::Corruption(corruption))
             }
         };
-        if self.muted.contains(&name) {
+        if self.disabled.contains(&name) {
             return None;
         }
         *self.counts.entry(name).or_default() += 1;
@@ -251,25 +251,25 @@ impl Nemesis {
         (self.rng.below(600_000).cast_signed() - 300_000) / self.rng.pick(&[1, 1, 1, 20, 200])
     }
 
-    fn corruption(&mut self, class: FaultClass, lasts: u64) -> (&'static str, Corruption) {
+    fn corruption(&mut self, class: FaultClass, duration: u64) -> (&'static str, Corruption) {
         let victim = self.victim;
         if class == FaultClass::SilentLoss {
-            ("silent_loss", Corruption::SilentLoss(self.some_key()))
+            ("silent_loss", Corruption::SilentLoss(self.pick_key()))
         } else if class == FaultClass::Misdirected {
-            ("misdirected", Corruption::Misdirected(self.some_key()))
+            ("misdirected", Corruption::Misdirected(self.pick_key()))
         } else if class == FaultClass::Wipe {
-            ("wipe", Corruption::Wipe(victim, lasts))
+            ("wipe", Corruption::Wipe(victim, duration))
         } else if class == FaultClass::Restore {
-            ("restore", Corruption::Restore(victim, lasts))
+            ("restore", Corruption::Restore(victim, duration))
         } else if class == FaultClass::LyingDisk {
             ("lying_disk", Corruption::LyingDisk(victim))
         } else if class == FaultClass::DamagedJournal {
-            ("damaged_journal", Corruption::DamagedJournal(victim, lasts))
-        } else if class == FaultClass::Clone {
+            ("damaged_journal", Corruption::DamagedJournal(victim, duration))
+        } else if class == FaultClass::CloneDirectory {
             let other = (victim + 1 + self.rng.index(self.nodes - 1)) % self.nodes;
-            ("clone", Corruption::Clone(victim, other, lasts))
+            ("clone", Corruption::CloneDirectory(victim, other, duration))
         } else {
-            ("bit_rot", Corruption::BitRot(self.some_key()))
+            ("bit_rot", Corruption::BitRot(self.pick_key()))
         }
     }
 
@@ -277,17 +277,17 @@ impl Nemesis {
     /// key takes.
     fn straggler(&mut self, node: usize) -> Fault {
         let other = (node + 1 + self.rng.index(self.nodes - 1)) % self.nodes;
-        let lasts = self.rng.between(self.lasts_max / 2, self.lasts_max * 2);
-        Fault::Clog(vec![(node, other)], lasts)
+        let duration = self.rng.between(self.duration_max / 2, self.duration_max * 2);
+        Fault::StallLinks(vec![(node, other)], duration)
     }
 
-    fn some_key(&mut self) -> usize {
+    fn pick_key(&mut self) -> usize {
         let hot = self.rng.chance(500_000);
         self.rng.index(if hot { self.hot_keys } else { self.keys })
     }
 
     /// Partitions the nodes into two sides that only one node connects.
-    fn bridge(&mut self, node: usize) -> Vec<(usize, usize)> {
+    fn bridged_links(&mut self, node: usize) -> Vec<(usize, usize)> {
         let side: Vec<bool> = (0..self.nodes).map(|_| self.rng.chance(500_000)).collect();
         let pairs = (0..self.nodes).flat_map(|from| (0..self.nodes).map(move |to| (from, to)));
         pairs
@@ -296,43 +296,43 @@ impl Nemesis {
     }
 
     /// Returns a fault that cuts some nodes off one after the other, and reconnects them in another order.
-    fn swizzle(&mut self) -> Fault {
+    fn rolling_partition(&mut self) -> Fault {
         let mut cuts = Vec::new();
         for node in 0..self.nodes {
             if self.rng.chance(500_000) {
-                let after = self.rng.below(self.lasts_max);
-                let lasts = self.rng.between(self.lasts_max / 20, self.lasts_max);
-                cuts.push((node, after, lasts));
+                let after = self.rng.below(self.duration_max);
+                let duration = self.rng.between(self.duration_max / 20, self.duration_max);
+                cuts.push((node, after, duration));
             }
         }
-        Fault::Swizzle(cuts)
+        Fault::RollingPartition(cuts)
     }
 
-    fn crash(&mut self, node: usize, lasts: u64) -> Fault {
+    fn crash(&mut self, node: usize, duration: u64) -> Fault {
         match self.rng.below(3) {
-            0 => Fault::Crash(vec![(node, lasts)]),
-            1 => Fault::CrashInStep(node, lasts),
+            0 => Fault::Crash(vec![(node, duration)]),
+            1 => Fault::CrashOnCommit(node, duration),
             _ => {
                 let inputs = u32::try_from(self.rng.below(40)).expect("below 40");
-                Fault::CrashAfter(node, inputs, lasts)
+                Fault::CrashAfterInputs(node, inputs, duration)
             }
         }
     }
 
     /// Chooses all nodes or about half of them, each with the time for which it stays down.
-    fn several(&mut self) -> Vec<(usize, u64)> {
+    fn pick_crash_victims(&mut self) -> Vec<(usize, u64)> {
         let all = self.rng.chance(500_000);
         (0..self.nodes)
             .filter_map(|node| {
-                let lasts = self.rng.between(self.lasts_max / 20, self.lasts_max);
-                (all || self.rng.chance(500_000)).then_some((node, lasts))
+                let duration = self.rng.between(self.duration_max / 20, self.duration_max);
+                (all || self.rng.chance(500_000)).then_some((node, duration))
             })
             .collect()
     }
 
     /// Returns the links of a partition: one node isolated, two sides, one direction only, or a single
     /// link.
-    fn cut(&mut self, node: usize) -> Vec<(usize, usize)> {
+    fn partition_links(&mut self, node: usize) -> Vec<(usize, usize)> {
         let kind = self.rng.below(4);
         let side: Vec<bool> = (0..self.nodes)
             .map(|other| {
@@ -361,13 +361,13 @@ impl Nemesis {
     }
 }
 
-fn enabled(classes: &Classes, extras: Extras) -> Vec<FaultClass> {
+fn enabled_classes(classes: &FaultClasses, extras: DirFaults) -> Vec<FaultClass> {
     [
         (classes.crash, FaultClass::Crash),
         (classes.power_cut, FaultClass::PowerCut),
         (classes.pause, FaultClass::Pause),
         (classes.partition, FaultClass::Partition),
-        (classes.clock, FaultClass::Clock),
+        (classes.clock, FaultClass::ClockJump),
         (
             classes.clock || classes.crash && classes.partition,
             FaultClass::IsolatedStart,
@@ -379,17 +379,17 @@ fn enabled(classes: &Classes, extras: Extras) -> Vec<FaultClass> {
         (classes.silent_loss, FaultClass::SilentLoss),
         (classes.misdirected, FaultClass::Misdirected),
         (classes.disk_full, FaultClass::DiskFull),
-        (classes.clog, FaultClass::Clog),
-        (classes.odd_partitions, FaultClass::Bridge),
-        (classes.odd_partitions, FaultClass::Swizzle),
+        (classes.stalled_links, FaultClass::StallLinks),
+        (classes.partial_partitions, FaultClass::BridgedPartition),
+        (classes.partial_partitions, FaultClass::RollingPartition),
         (classes.overload, FaultClass::Overload),
-        (classes.ambush, FaultClass::Ambush),
+        (classes.corrupt_amid_partitions, FaultClass::CorruptAmidPartitions),
         (classes.brownout, FaultClass::Brownout),
         (extras.wipe, FaultClass::Wipe),
         (extras.restore, FaultClass::Restore),
         (extras.lying_disk, FaultClass::LyingDisk),
         (extras.damaged_journal, FaultClass::DamagedJournal),
-        (extras.clone, FaultClass::Clone),
+        (extras.cloned_directory, FaultClass::CloneDirectory),
         (classes.straggler, FaultClass::Straggler),
         (classes.disk_loss, FaultClass::DiskLoss),
     ]

@@ -10,12 +10,12 @@
 use std::collections::BTreeSet;
 
 use quorate_ring::{ClusterConfig, Phase, Ring};
-use quorate_store::memory::Image;
+use quorate_store::memory::DiskImage;
 use quorate_wire::{RingRequest, StagedChange};
 
 use crate::{
     faults::nemesis::Fault,
-    options::{Loss, Options},
+    options::{LossTiming, Options},
     process::Process,
     world::{Event, World, rng::Rng},
 };
@@ -31,7 +31,7 @@ pub(crate) struct NodeLoss {
     /// The indexes of the permanently dead nodes: one, or all of a site. Empty until they have died.
     pub(crate) dead: BTreeSet<usize>,
     /// The step of the ring change at which the operator first asked to remove the dead node.
-    given_up_in: Option<Phase>,
+    removed_in_phase: Option<Phase>,
 }
 
 impl NodeLoss {
@@ -39,14 +39,14 @@ impl NodeLoss {
         Self {
             rng: Rng::new(options.seed, 0xdead),
             dead: BTreeSet::new(),
-            given_up_in: None,
+            removed_in_phase: None,
         }
     }
 
     /// Returns named counters for the run's summary. They say in which phase of a ring change the operator
     /// removed the dead node.
-    pub(crate) fn named(&self) -> [(&'static str, u64); 3] {
-        let count = |phase| u64::from(self.given_up_in == Some(phase));
+    pub(crate) fn counts_by_name(&self) -> [(&'static str, u64); 3] {
+        let count = |phase| u64::from(self.removed_in_phase == Some(phase));
         [
             ("given_up", count(Phase::Stable)),
             ("given_up_while_moving", count(Phase::Moving)),
@@ -57,20 +57,20 @@ impl NodeLoss {
 
 impl World {
     /// Schedules the death of a node, in runs where it dies at a random moment.
-    pub(crate) fn plan_loss(&mut self) {
-        if self.options.loss == Some(Loss::AnyTime) {
+    pub(crate) fn plan_node_loss(&mut self) {
+        if self.options.node_loss == Some(LossTiming::AnyTime) {
             let at = self.node_loss.rng.below(self.options.duration);
-            self.queue.plan(at, Event::Fault(Fault::LoseNode));
+            self.queue.push(at, Event::Fault(Fault::LoseNode));
         }
     }
 
     /// Perhaps kills a node for good in the step of a ring change that has just begun.
-    pub(crate) fn aim_loss(&mut self, config: &ClusterConfig) {
+    pub(crate) fn plan_loss_in_phase(&mut self, config: &ClusterConfig) {
         let rng = &mut self.node_loss.rng;
-        if self.options.loss == Some(Loss::In(config.phase)) && rng.chance(500_000) {
+        if self.options.node_loss == Some(LossTiming::InPhase(config.phase)) && rng.chance(500_000) {
             let after = *rng.pick(&[1, MS, 20 * MS]);
             self.queue
-                .plan(self.now + after, Event::Fault(Fault::LoseNode));
+                .push(self.now + after, Event::Fault(Fault::LoseNode));
         }
     }
 
@@ -81,17 +81,17 @@ impl World {
         }
         let sites = &self.options.sites;
         if sites.is_on() && !sites.loses_one_node {
-            return self.lose_some_site();
+            return self.lose_random_site();
         }
         let config = self.rings.newest();
         let is_small = |ring: &Ring| ring.members().len() < MEMBERS_MIN;
-        if config.old.iter().chain([&config.ring]).any(is_small) {
+        if config.old_ring.iter().chain([&config.ring]).any(is_small) {
             return;
         }
-        let mut candidates = config.concerned();
-        candidates.retain(|id| self.number(*id).is_some_and(|node| sites.site(node) == 0));
+        let mut candidates = config.members_of_both_rings();
+        candidates.retain(|id| self.node_index(*id).is_some_and(|node| sites.site(node) == 0));
         let id = *self.node_loss.rng.pick(&candidates);
-        let Some(node) = self.number(id) else {
+        let Some(node) = self.node_index(id) else {
             return;
         };
         if self.may_die(node) {
@@ -99,26 +99,26 @@ impl World {
             self.kill_permanently(node);
         } else {
             self.queue
-                .plan(self.now + 50 * MS, Event::Fault(Fault::LoseNode));
+                .push(self.now + 50 * MS, Event::Fault(Fault::LoseNode));
         }
     }
 
     /// Kills a node, and never starts it again.
     pub(crate) fn kill_permanently(&mut self, node: usize) {
         self.trace
-            .line(self.now, format_args!("n{} is lost for good", node + 1));
+            .log(self.now, format_args!("n{} is lost for good", node + 1));
         self.node_loss.dead.insert(node);
         self.crash(node, None);
     }
 
     /// Returns the names of the permanently dead nodes that the cluster configuration still includes.
-    pub(crate) fn awaited_dead(&self) -> Vec<String> {
+    pub(crate) fn dead_members(&self) -> Vec<String> {
         let dead = self
             .node_loss
             .dead
             .iter()
             .map(|node| &self.processes[*node]);
-        dead.filter(|dead| self.rings.newest().concerned().contains(&dead.id))
+        dead.filter(|dead| self.rings.newest().members_of_both_rings().contains(&dead.id))
             .map(|dead| dead.name.clone())
             .collect()
     }
@@ -126,34 +126,34 @@ impl World {
     /// Sends the operator's request to remove the dead node. Returns false if the cluster waits for no
     /// dead node.
     pub(crate) fn remove_dead_nodes(&mut self) -> bool {
-        let Some(name) = self.awaited_dead().pop() else {
+        let Some(name) = self.dead_members().pop() else {
             return false;
         };
         self.node_loss
-            .given_up_in
+            .removed_in_phase
             .get_or_insert(self.rings.newest().phase);
-        let request = if self.site_oracle.lost.is_some() {
-            self.operator.look_at_staged()
+        let request = if self.site_oracle.lost_site.is_some() {
+            self.operator.list_staged_request()
         } else {
             self.operator.next_removal_request(name)
         };
-        self.ask_ring(request);
+        self.send_admin(request);
         true
     }
 
     /// Tells each survivor to forget the nodes of a lost site that never entered the ring. Such a node may
     /// hold hints, so garbage collection waits for it until then.
     pub(crate) fn forget_dead_spares(&mut self) {
-        if self.site_oracle.lost.is_none() {
+        if self.site_oracle.lost_site.is_none() {
             return;
         }
         let dead = self.node_loss.dead.clone();
         for target in (0..self.processes.len()).filter(|node| !dead.contains(node)) {
             for &node in &dead {
                 let node = self.processes[node].name.clone();
-                self.ask_node(
+                self.send_admin_to(
                     target,
-                    RingRequest::Stage(StagedChange::Remove { node }).within(1_000),
+                    RingRequest::Stage(StagedChange::Remove { node }).with_timeout(1_000),
                 );
             }
         }
@@ -162,7 +162,7 @@ impl World {
     /// Discards the disks of the dead nodes, so that the final checks of the oracles ignore them.
     pub(crate) fn discard_dead_disks(&mut self) {
         for &node in &self.node_loss.dead {
-            self.processes[node].disk.restore(Image::default());
+            self.processes[node].disk.restore(DiskImage::default());
         }
     }
 

@@ -15,29 +15,29 @@ use crate::{clients::history::OpIndex, options::sites::SITES, oracle::tokens, wo
 
 /// True if the replicas in `site` answer the clients in `clients`.
 fn serves(ring: &Ring, placement: Placement, site: usize, clients: usize) -> bool {
-    let serving = ring.serving(Partition(0), placement, SITES[clients]);
+    let serving = ring.serving_owners(Partition(0), placement, SITES[clients]);
     serving.is_some_and(|owners| owners.site == SITES[site])
 }
 
 impl World {
     /// Returns the ring that serves reads, and during a change the other one.
-    fn rings_in_force(&self) -> Vec<Ring> {
+    fn active_rings(&self) -> Vec<Ring> {
         let config = self.rings.newest();
         config
-            .other()
+            .write_only_ring()
             .into_iter()
-            .chain([config.reading()])
+            .chain([config.read_ring()])
             .collect()
     }
 
     /// Kills a site that the cluster can do without, if there is one.
-    pub(super) fn lose_some_site(&mut self) {
+    pub(super) fn lose_random_site(&mut self) {
         let catalogue = Catalogue::from_bytes(&self.rings.newest().buckets);
-        let (Ok(catalogue), Some(&first)) = (catalogue, self.options.sites.clients_in.first())
+        let (Ok(catalogue), Some(&first)) = (catalogue, self.options.sites.client_sites.first())
         else {
             return;
         };
-        let rings = self.rings_in_force();
+        let rings = self.active_rings();
         let buckets = catalogue.list();
         let outlives = |ring: &Ring, site: usize| {
             let is_safe = |bucket: &BucketInfo| {
@@ -59,7 +59,7 @@ impl World {
                 && buckets.iter().all(is_safe)
         };
         let sites: Vec<usize> = (0..SITES.len())
-            .filter(|site| *site != first && self.options.sites.of_node.contains(site))
+            .filter(|site| *site != first && self.options.sites.node_sites.contains(site))
             .filter(|site| rings.iter().all(|ring| outlives(ring, *site)))
             .collect();
         if !sites.is_empty() {
@@ -72,25 +72,25 @@ impl World {
     pub fn lose_site(&mut self, site: usize) {
         let (dead, others): (Vec<usize>, Vec<usize>) =
             (0..self.processes.len()).partition(|node| self.options.sites.site(*node) == site);
-        self.site_oracle.lost = Some(site);
+        self.site_oracle.lost_site = Some(site);
         for node in dead {
             self.kill_permanently(node);
         }
         for (index, at) in (0..).map(OpIndex).zip(0..self.history.ops.len()) {
-            let is_only_there = !others.iter().any(|node| self.covers(*node, index));
-            self.history.ops[at].died_with = u8::from(is_only_there) << site;
+            let is_only_there = !others.iter().any(|node| self.holds_write(*node, index));
+            self.history.ops[at].lost_site = u8::from(is_only_there) << site;
         }
-        for ring in self.rings_in_force() {
+        for ring in self.active_rings() {
             let served = (0..SITES.len()).filter(|clients| {
                 *clients == site || serves(&ring, self.layout.placement, site, *clients)
             });
-            self.session.orphaned |= served.map(|clients| 1 << clients).sum::<u8>();
+            self.read_oracle.orphaned_sites |= served.map(|clients| 1 << clients).sum::<u8>();
         }
     }
 
     /// Returns what the operator must stage to give up a site, and the text by which nodes list each step.
-    pub(crate) fn steps_without(&self, site: usize) -> Vec<(String, StagedChange)> {
-        let ring = self.rings.newest().reading();
+    pub(crate) fn site_removal_steps(&self, site: usize) -> Vec<(String, StagedChange)> {
+        let ring = self.rings.newest().read_ring();
         let rules = ring.rules().values();
         let placements = rules
             .filter(|rule| rule.counts.in_site(SITES[site]) > 0)
@@ -112,7 +112,7 @@ impl World {
                 let text = Change::Placement(name.clone(), counts.clone()).describe();
                 Some((text, StagedChange::Placement { name, counts }))
             });
-        let removals = self.awaited_dead().into_iter().map(|node| {
+        let removals = self.dead_members().into_iter().map(|node| {
             let text = Change::Remove(node.clone()).describe();
             (text, StagedChange::Remove { node })
         });

@@ -9,34 +9,34 @@ use crate::{
 
 /// The shortest and the longest network partition of a site, in nanoseconds. Most are long enough for
 /// restarts within them.
-const CUT_LASTS: (u64, u64) = (1_000_000_000, 15_000_000_000);
+const PARTITION_DURATION: (u64, u64) = (1_000_000_000, 15_000_000_000);
 
 impl World {
     /// Plans the next network partition of a site, if the run has such network partitions.
-    pub(crate) fn plan_border(&mut self) {
-        if let Some(mean) = self.options.sites.cut_interval {
+    pub(crate) fn plan_site_partition(&mut self) {
+        if let Some(mean) = self.options.sites.partition_interval {
             let at = self.now + self.site_oracle.rng.exponential(mean);
-            self.queue.plan(at, Event::SitePartition(None));
+            self.queue.push(at, Event::SitePartition(None));
         }
     }
 
     /// Ends the network partition of a site, or begins one.
     pub(crate) fn partition_site(&mut self, cut: Option<usize>) {
-        if !self.faulty {
+        if !self.faults_on {
             return;
         }
         if let Some(site) = cut {
             self.cut_site(site, false, false);
-            return self.plan_border();
+            return self.plan_site_partition();
         }
         let rng = &mut self.site_oracle.rng;
-        let site = *rng.pick(&self.options.sites.of_node);
+        let site = *rng.pick(&self.options.sites.node_sites);
         let (outward, inward) =
             *rng.pick(&[(true, true), (true, true), (true, false), (false, true)]);
-        let end = self.now + rng.between(CUT_LASTS.0, CUT_LASTS.1);
-        self.site_oracle.cuts += 1;
+        let end = self.now + rng.between(PARTITION_DURATION.0, PARTITION_DURATION.1);
+        self.site_oracle.partition_count += 1;
         self.cut_site(site, outward, inward);
-        self.queue.plan(end, Event::SitePartition(Some(site)));
+        self.queue.push(end, Event::SitePartition(Some(site)));
     }
 
     /// Cuts or restores the links that leave a site, and those that enter it.
@@ -56,27 +56,27 @@ impl World {
 
     /// Sends a request to a node in its client's site, and makes some ask for all sites. All attempts of a
     /// write go to one site. So do all that only one client's memory can check, such as the pages of a feed.
-    pub(crate) fn steer(&self, attempt: &mut Attempt) {
+    pub(crate) fn route_to_client_site(&self, attempt: &mut Attempt) {
         let sites = &self.options.sites;
         let number = match attempt.call {
-            _ if sites.clients_in.is_empty() => return,
-            Call::Operate
-            | Call::Define(_)
-            | Call::Token(_)
+            _ if sites.client_sites.is_empty() => return,
+            Call::Admin
+            | Call::BucketChange(_)
+            | Call::FencingToken(_)
             | Call::Swap(..)
             | Call::Strong(..)
-            | Call::Queue(..) => return,
-            Call::Write(index) | Call::Reuse(index) => index.at(),
+            | Call::RedisQueue(..) => return,
+            Call::Write(index) | Call::ReuseId(index) => index.index(),
             Call::Document(op) => op,
             Call::Read(_) => usize::try_from(attempt.serial).unwrap_or(0),
-            Call::List(_) | Call::Query(_) | Call::Count(_) | Call::Feed(_) => 0,
+            Call::List(_) | Call::Query(_) | Call::Counter(_) | Call::Feed(_) => 0,
         };
-        let site = sites.of_client(number);
+        let site = sites.client_site(number);
         let nodes: Vec<_> = (0..self.processes.len())
             .filter(|node| sites.site(*node) == site)
             .collect();
         attempt.target = nodes[attempt.target % nodes.len()];
-        let is_everywhere = sites.is_everywhere(number);
+        let is_everywhere = sites.uses_all_sites(number);
         if let Request::Get(quorate_wire::GetRequest { sites, .. })
         | Request::Put(quorate_wire::WriteRequest { sites, .. })
         | Request::Delete(quorate_wire::WriteRequest { sites, .. }) = &mut attempt.request

@@ -20,47 +20,47 @@ use crate::{
 const MS: u64 = 1_000_000;
 /// How many client requests are sent for a key that a ring change moves: this many before its replica loses
 /// power, and as many afterwards.
-const WANTED: u64 = 60;
-const WANTED_AFTER: u64 = 3_000 * MS;
+const MOVED_KEY_REQUESTS: u64 = 60;
+const POST_CRASH_WINDOW: u64 = 3_000 * MS;
 /// How long a replica is made unreachable so that other nodes keep hints for it, in nanoseconds.
-const AWAY: u64 = 2_500 * MS;
+const OWNER_OUTAGE: u64 = 2_500 * MS;
 /// How long the other nodes' disks are slow after a node's data directory was restored from a backup, in
 /// nanoseconds.
-const LATE: u64 = 900 * MS;
+const SLOW_DISK_DURATION: u64 = 900 * MS;
 /// How many client requests are sent for each key that exists only in a restored backup, because the other
-/// nodes have garbage-collected it. `HAUNTED_PACE` is the time between two requests, in nanoseconds.
-const HAUNTED: u64 = 12;
-const HAUNTED_PACE: u64 = 15 * MS;
+/// nodes have garbage-collected it. `PURGED_KEY_INTERVAL` is the time between two requests, in nanoseconds.
+const PURGED_KEY_REQUESTS: u64 = 12;
+const PURGED_KEY_INTERVAL: u64 = 15 * MS;
 /// How long Paxos messages to a key's new replica are delayed after a ring change, in nanoseconds.
-const DEAF: u64 = 500 * MS;
+const PAXOS_DELAY_PERIOD: u64 = 500 * MS;
 /// Longer than a short TTL plus the ten seconds for which a replica keeps an expired value, in nanoseconds.
 const LONG_OUTAGE: u64 = 20_000 * MS;
 
 impl World {
     /// Perhaps injects a fault that targets the step of a ring change that has just begun.
-    pub(crate) fn turn(&mut self, config: &Arc<ClusterConfig>) {
-        self.aim_loss(config);
-        self.aim_corruption(config);
-        if self.options.classes.lost_joiner && self.faulty {
+    pub(crate) fn inject_ring_change_faults(&mut self, config: &Arc<ClusterConfig>) {
+        self.plan_loss_in_phase(config);
+        self.plan_transfer_corruption(config);
+        if self.options.classes.wiped_joiner && self.faults_on {
             self.wipe_joiner(config);
         }
-        if !self.options.classes.ring_steps || !self.faulty {
+        if !self.options.classes.ring_phase_faults || !self.faults_on {
             return;
         }
-        let Some(old) = &config.old else {
+        let Some(old) = &config.old_ring else {
             return;
         };
-        self.divide_votes(config.phase, old, &config.ring);
+        self.split_paxos_votes(config.phase, old, &config.ring);
         let left = old.members().iter().map(|member| member.id);
         let left = left.filter(|id| config.ring.member(*id).is_none());
-        let left: Vec<usize> = left.filter_map(|id| self.number(id)).collect();
-        let kind = self.turns.below(3);
+        let left: Vec<usize> = left.filter_map(|id| self.node_index(id)).collect();
+        let kind = self.ring_fault_rng.below(3);
         match config.phase {
-            Phase::Moving if kind == 0 => self.overtake(old, &config.ring),
-            Phase::Moving if !left.is_empty() => self.keep_apart(left[0], old, &config.ring),
+            Phase::Moving if kind == 0 => self.crash_lagging_owner(old, &config.ring),
+            Phase::Moving if !left.is_empty() => self.strand_hints_on_leaver(left[0], old, &config.ring),
             Phase::Stable if kind != 0 && !left.is_empty() => {
-                let lasts = self.turns.between(3_000, 12_000) * MS;
-                self.cut_off(left[0], 0, lasts);
+                let duration = self.ring_fault_rng.between(3_000, 12_000) * MS;
+                self.cut_off(left[0], 0, duration);
             }
             Phase::Moving | Phase::Switched | Phase::Stable => {}
         }
@@ -71,17 +71,17 @@ impl World {
         if !self.options.classes.long_outage {
             return;
         }
-        let after = self.turns.between(2_000, 8_000) * MS;
+        let after = self.ring_fault_rng.between(2_000, 8_000) * MS;
         self.cut_off(0, after, LONG_OUTAGE);
         self.nemesis.long_outage = self.now + after..self.now + after + LONG_OUTAGE;
     }
 
     /// Sometimes restarts a node that stores the cursor of a transfer, just before or after that is on disk.
     pub(crate) fn interrupt_transfer(&mut self, node: usize) {
-        if self.faulty && self.options.classes.crash && self.turns.chance(150_000) {
-            let after = self.turns.between(0, 30 * MS);
-            let crash = Fault::Crash(vec![(node, self.turns.between(1, 200) * MS)]);
-            self.queue.plan(self.now + after, Event::Fault(crash));
+        if self.faults_on && self.options.classes.crash && self.ring_fault_rng.chance(150_000) {
+            let after = self.ring_fault_rng.between(0, 30 * MS);
+            let crash = Fault::Crash(vec![(node, self.ring_fault_rng.between(1, 200) * MS)]);
+            self.queue.push(self.now + after, Event::Fault(crash));
         }
     }
 
@@ -93,15 +93,15 @@ impl World {
         let joins = config.phase == Phase::Moving
             && config.ring.member(id).is_some()
             && config.directory(id).is_none();
-        if joins && self.turns.chance(600_000) {
-            let after = self.turns.between(1, 200);
-            let down = self.turns.between(1, 100);
+        if joins && self.ring_fault_rng.chance(600_000) {
+            let after = self.ring_fault_rng.between(1, 200);
+            let down = self.ring_fault_rng.between(1, 100);
             let wipe = Fault::Corruption(Corruption::Wipe(node, down * MS));
-            self.queue.plan(self.now + after * MS, Event::Fault(wipe));
+            self.queue.push(self.now + after * MS, Event::Fault(wipe));
         }
     }
 
-    pub(crate) fn number(&self, id: NodeId) -> Option<usize> {
+    pub(crate) fn node_index(&self, id: NodeId) -> Option<usize> {
         self.processes.iter().position(|process| process.id == id)
     }
 
@@ -109,35 +109,35 @@ impl World {
     pub(crate) fn owners_in(&self, ring: &Ring, key: usize) -> Vec<usize> {
         let token = self.layout.record_keys[key].token;
         let owners = ring.owners(Token::new(token), self.layout.placement);
-        owners.iter().filter_map(|id| self.number(*id)).collect()
+        owners.iter().filter_map(|id| self.node_index(*id)).collect()
     }
 
     /// Delays Paxos messages for a strong key that gets new owners. During the change, all new owners
     /// but one receive them late. After the change, only the remaining new owner does.
-    fn divide_votes(&mut self, phase: Phase, old: &Ring, new: &Ring) {
+    fn split_paxos_votes(&mut self, phase: Phase, old: &Ring, new: &Ring) {
         let Some(name) = self.strong.first_key() else {
             return;
         };
         let token = Token::of(new.seed(), STRONG_BUCKET, &name);
         let owners = |ring: &Ring| {
             let owners = ring.owners(token, self.layout.strong_placement);
-            owners.iter().filter_map(|id| self.number(*id)).collect()
+            owners.iter().filter_map(|id| self.node_index(*id)).collect()
         };
         let (before, after): (Vec<usize>, Vec<usize>) = (owners(old), owners(new));
         let Some(alone) = after.iter().find(|node| before.contains(node)) else {
             return;
         };
         let is_over = phase == Phase::Stable;
-        let deaf = after.iter().filter(|node| (*node == alone) == is_over);
-        let lasts = if is_over { DEAF } else { DEAF * 10 };
+        let delayed = after.iter().filter(|node| (*node == alone) == is_over);
+        let duration = if is_over { PAXOS_DELAY_PERIOD } else { PAXOS_DELAY_PERIOD * 10 };
         self.strong
-            .delay_paxos_messages(deaf.copied(), self.now + lasts);
+            .delay_paxos_messages(delayed.copied(), self.now + duration);
     }
 
     /// Slows the disk of a replica of a key that the ring change moves, so that this replica adopts the new
     /// ring late. Then cuts its power, so that it loses the writes that it has accepted meanwhile.
-    fn overtake(&mut self, old: &Ring, new: &Ring) {
-        let first = self.turns.index(self.options.workload.keys);
+    fn crash_lagging_owner(&mut self, old: &Ring, new: &Ring) {
+        let first = self.ring_fault_rng.index(self.options.workload.keys);
         for at in 0..self.options.workload.keys {
             let key = (first + at) % self.options.workload.keys;
             let before = self.owners_in(old, key);
@@ -150,19 +150,19 @@ impl World {
             if stays.is_empty() || stays.len() == before.len() {
                 continue;
             }
-            let node = *self.turns.pick(&stays);
-            let lasts = self.turns.between(10, 150) * MS;
-            let down = self.turns.between(10, 300) * MS;
+            let node = *self.ring_fault_rng.pick(&stays);
+            let duration = self.ring_fault_rng.between(10, 150) * MS;
+            let down = self.ring_fault_rng.between(10, 300) * MS;
             let number = u32::try_from(key).expect("a run has few keys");
-            self.inject(Fault::SlowDisk(node, lasts));
+            self.inject(Fault::SlowDisk(node, duration));
             let crash = Fault::Crash(vec![(node, down)]);
-            self.queue.plan(self.now + lasts, Event::Fault(crash));
-            for request in 0..WANTED {
-                let early = self.now + request * (lasts / WANTED);
-                let late = self.now + lasts + request * (WANTED_AFTER / WANTED);
+            self.queue.push(self.now + duration, Event::Fault(crash));
+            for request in 0..MOVED_KEY_REQUESTS {
+                let early = self.now + request * (duration / MOVED_KEY_REQUESTS);
+                let late = self.now + duration + request * (POST_CRASH_WINDOW / MOVED_KEY_REQUESTS);
                 for when in [early, late] {
-                    let wanted = Event::Fault(Fault::Wanted(number));
-                    self.queue.plan(when, wanted);
+                    let event = Event::Fault(Fault::RequestKey(number));
+                    self.queue.push(when, event);
                 }
             }
             return;
@@ -171,23 +171,23 @@ impl World {
 
     /// Makes the leaving member hold hints that it cannot deliver. First a replica is cut off, so that other
     /// nodes keep hints for it. Then only the link from `leaver` to that replica stays cut, for a long time.
-    fn keep_apart(&mut self, leaver: usize, old: &Ring, new: &Ring) {
+    fn strand_hints_on_leaver(&mut self, leaver: usize, old: &Ring, new: &Ring) {
         let mut others: Vec<usize> = (0..self.processes.len()).collect();
-        others.retain(|other| *other != leaver && self.takes_nothing(*other, old, new));
+        others.retain(|other| *other != leaver && self.gains_no_partitions(*other, old, new));
         if others.is_empty() {
             return;
         }
-        let owner = *self.turns.pick(&others);
-        let lasts = self.turns.between(9_000, 18_000) * MS;
-        self.cut_off(owner, 0, AWAY);
+        let owner = *self.ring_fault_rng.pick(&others);
+        let duration = self.ring_fault_rng.between(9_000, 18_000) * MS;
+        self.cut_off(owner, 0, OWNER_OUTAGE);
         let links = vec![(leaver, owner), (owner, leaver)];
-        let apart = Event::Fault(Fault::Partition(links, lasts));
-        self.queue.plan(self.now + AWAY + 1, apart);
+        let apart = Event::Fault(Fault::Partition(links, duration));
+        self.queue.push(self.now + OWNER_OUTAGE + 1, apart);
     }
 
     /// Returns whether the change from the `old` ring to the `new` one gives this member no additional data
     /// to fetch.
-    fn takes_nothing(&self, node: usize, old: &Ring, new: &Ring) -> bool {
+    fn gains_no_partitions(&self, node: usize, old: &Ring, new: &Ring) -> bool {
         let id = self.processes[node].id;
         let position = |ring: &Ring, partition| {
             let owners = ring.partition_owners(partition, Placement::ALL);
@@ -205,19 +205,19 @@ impl World {
     /// Slows the disks of the other nodes after a data directory was restored, so that these nodes are
     /// late to report it as outdated. Meanwhile clients ask for keys that only this directory holds,
     /// because the other nodes have garbage-collected them.
-    pub(crate) fn say_it_late(&mut self, node: usize, after: u64) {
+    pub(crate) fn delay_rollback_detection(&mut self, node: usize, after: u64) {
         for other in (0..self.processes.len()).filter(|other| *other != node) {
-            let slow = Event::Fault(Fault::SlowDisk(other, LATE));
-            self.queue.plan(self.now + after, slow);
+            let slow = Event::Fault(Fault::SlowDisk(other, SLOW_DISK_DURATION));
+            self.queue.push(self.now + after, slow);
         }
         for key in 0..u32::try_from(self.options.workload.keys).expect("a run has few keys") {
             let mut others = (0..self.processes.len()).filter(|other| *other != node);
-            if self.bytes(node, key).is_none() || others.any(|o| self.bytes(o, key).is_some()) {
+            if self.record_bytes(node, key).is_none() || others.any(|o| self.record_bytes(o, key).is_some()) {
                 continue;
             }
-            for request in 0..HAUNTED {
-                let when = self.now + after + request * HAUNTED_PACE;
-                self.queue.plan(when, Event::Fault(Fault::Wanted(key)));
+            for request in 0..PURGED_KEY_REQUESTS {
+                let when = self.now + after + request * PURGED_KEY_INTERVAL;
+                self.queue.push(when, Event::Fault(Fault::RequestKey(key)));
             }
         }
     }

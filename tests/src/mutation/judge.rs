@@ -7,14 +7,14 @@ use std::{
     time::Duration,
 };
 
-use super::{StrengthError, mutant::SWITCH, scratch::Scratch};
+use super::{MutationError, mutant::MUTANT_ENV_VAR, scratch::ScratchWorkspace};
 
 /// The memory limit of one test process, in KiB. It is needed because a mutant may allocate without end.
 const MEMORY_KIB_MAX: u64 = 4 << 20;
 
 /// One test that may detect a mutant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Judge {
+pub enum Detector {
     /// A scenario, by its path.
     Scenario(String),
     /// A run of the simulator.
@@ -26,7 +26,7 @@ pub enum Judge {
     },
 }
 
-impl Judge {
+impl Detector {
     /// Returns the test that runs the simulator with this seed and variant 0, the seed's own run.
     #[must_use]
     pub const fn seed(seed: u64) -> Self {
@@ -35,7 +35,7 @@ impl Judge {
 }
 
 /// Names a test without its module, so that the name survives a move of the test.
-impl fmt::Display for Judge {
+impl fmt::Display for Detector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Scenario(path) => {
@@ -49,13 +49,13 @@ impl fmt::Display for Judge {
 
 /// The executables of the scenarios and the simulator, built from the sources with the mutants.
 #[derive(Debug)]
-pub(super) struct Programs {
+pub(super) struct TestBinaries {
     pub(super) scenarios: PathBuf,
     pub(super) simulator: PathBuf,
 }
 
-impl Programs {
-    pub(super) fn build(scratch: &Scratch) -> Result<Self, StrengthError> {
+impl TestBinaries {
+    pub(super) fn build(scratch: &ScratchWorkspace) -> Result<Self, MutationError> {
         Ok(Self {
             scenarios: scratch.build("test --no-run -p quorate-sim --test scenarios")?,
             // `--test scenarios` makes Cargo use the same features as for the scenarios, so that nothing is
@@ -65,19 +65,19 @@ impl Programs {
     }
 
     /// Returns all scenarios.
-    pub(super) fn tests(&self) -> io::Result<Vec<Judge>> {
+    pub(super) fn tests(&self) -> io::Result<Vec<Detector>> {
         let listed = Command::new(&self.scenarios).arg("--list").output()?;
         let listed = String::from_utf8_lossy(&listed.stdout);
         let paths = listed.lines().filter_map(|it| it.strip_suffix(": test"));
-        Ok(paths.map(|path| Judge::Scenario(path.to_owned())).collect())
+        Ok(paths.map(|path| Detector::Scenario(path.to_owned())).collect())
     }
 
-    /// Runs one test (`judge`) with the named mutant switched on; an empty name switches none on. `limit` is
+    /// Runs one test (`detector`) with the named mutant switched on; an empty name switches none on. `limit` is
     /// CPU time, so a busy machine does not make the test fail.
-    pub(super) fn run(&self, judge: &Judge, bug: &str, limit: Duration) -> io::Result<Output> {
-        let (program, arguments) = match judge {
-            Judge::Scenario(path) => (&self.scenarios, format!("--exact {path}")),
-            Judge::Seed { seed, variant } => (
+    pub(super) fn run(&self, detector: &Detector, mutant_name: &str, limit: Duration) -> io::Result<Output> {
+        let (program, arguments) = match detector {
+            Detector::Scenario(path) => (&self.scenarios, format!("--exact {path}")),
+            Detector::Seed { seed, variant } => (
                 &self.simulator,
                 format!("run --no-encode --seed {seed} --variant {variant}"),
             ),
@@ -88,7 +88,7 @@ impl Programs {
             .args(["-c", &format!("{limits}; exec \"$0\" \"$@\"")])
             .arg(program)
             .args(arguments.split(' '))
-            .env(SWITCH, bug)
+            .env(MUTANT_ENV_VAR, mutant_name)
             .env("RUST_BACKTRACE", "0")
             .stdin(Stdio::null())
             .output()

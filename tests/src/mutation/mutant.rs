@@ -23,7 +23,7 @@
 use std::{collections::BTreeMap, fmt::Write as _, fs, io, ops::Range, path::Path};
 
 /// The variable of the environment that switches a mutant on, by its name.
-pub const SWITCH: &str = "QUORATE_MUTANT";
+pub const MUTANT_ENV_VAR: &str = "QUORATE_MUTANT";
 
 /// A hand-written bug that is inserted into a copy of the sources, to check that the tests find it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct Mutant {
     /// The name of the mutant's file.
     pub name: String,
     /// What the mutant breaks, in a few words.
-    pub breaks: String,
+    pub description: String,
     /// True if only runs with sites can show the mutant.
     pub needs_sites: bool,
     /// The shell command that must fail with the mutant; none if the simulator runs the faulty code.
@@ -46,7 +46,7 @@ pub struct Edit {
     /// The path of the source file to edit, relative to the workspace root.
     pub file: String,
     /// The name of the function that contains the lines to find; none for the whole file.
-    pub within: Option<String>,
+    pub function: Option<String>,
     /// The lines to find.
     pub find: Vec<String>,
     /// The lines that replace those in `find`.
@@ -61,7 +61,7 @@ pub enum MutantError {
     Io(String, io::Error),
     /// The mutant's file does not have the format that the module's documentation shows.
     #[error("{0}: {1}")]
-    Form(String, &'static str),
+    Malformed(String, &'static str),
     /// The lines to replace do not occur exactly once.
     #[error("{name}: the lines to replace are in {file} {times} times:\n{lines}")]
     NotUnique {
@@ -107,7 +107,7 @@ impl Mutant {
     ///
     /// If the text does not have the format that the module's documentation shows.
     pub fn parse(name: &str, text: &str) -> Result<Self, MutantError> {
-        let wrong = |what| MutantError::Form(name.to_owned(), what);
+        let wrong = |problem| MutantError::Malformed(name.to_owned(), problem);
         let header = |title: &str| {
             let start = format!("# {title}: ");
             let line = text.lines().find_map(|line| line.strip_prefix(&start));
@@ -115,30 +115,30 @@ impl Mutant {
         };
         let mut edits: Vec<Edit> = Vec::new();
         let mut file = None;
-        let mut part = Section::Outside;
+        let mut part = PatchSection::Outside;
         for line in text.lines() {
             let edit = edits.last_mut();
             match (part, line) {
-                (Section::Outside, _) if line.starts_with('#') || line.is_empty() => {}
-                (Section::Outside, _) if line.starts_with("FILE ") => file = Some(&line[5..]),
-                (Section::Outside, _) if line == "FIND" || line.starts_with("FIND in ") => {
+                (PatchSection::Outside, _) if line.starts_with('#') || line.is_empty() => {}
+                (PatchSection::Outside, _) if line.starts_with("FILE ") => file = Some(&line[5..]),
+                (PatchSection::Outside, _) if line == "FIND" || line.starts_with("FIND in ") => {
                     let file = file.ok_or_else(|| wrong("FIND before FILE"))?;
-                    let within = line.strip_prefix("FIND in ").map(str::to_owned);
+                    let function = line.strip_prefix("FIND in ").map(str::to_owned);
                     edits.push(Edit {
                         file: file.to_owned(),
-                        within,
+                        function,
                         ..Edit::default()
                     });
-                    part = Section::Find;
+                    part = PatchSection::Find;
                 }
-                (Section::Find, "REPLACE") => part = Section::Replace,
-                (Section::Replace, "END") => part = Section::Outside,
-                (Section::Find, _) => edit.expect("begun").find.push(line.trim().to_owned()),
-                (Section::Replace, _) => edit.expect("begun").replace.push(line.to_owned()),
-                (Section::Outside, _) => return Err(wrong("a line outside of FIND and REPLACE")),
+                (PatchSection::Find, "REPLACE") => part = PatchSection::Replace,
+                (PatchSection::Replace, "END") => part = PatchSection::Outside,
+                (PatchSection::Find, _) => edit.expect("begun").find.push(line.trim().to_owned()),
+                (PatchSection::Replace, _) => edit.expect("begun").replace.push(line.to_owned()),
+                (PatchSection::Outside, _) => return Err(wrong("a line outside of FIND and REPLACE")),
             }
         }
-        if part != Section::Outside || edits.is_empty() {
+        if part != PatchSection::Outside || edits.is_empty() {
             return Err(wrong("an edit is missing or does not end"));
         }
         if edits.iter().any(|edit| edit.find.is_empty()) {
@@ -146,7 +146,7 @@ impl Mutant {
         }
         let mutant = Self {
             name: name.to_owned(),
-            breaks: header("Breaks").ok_or_else(|| wrong("no line `# Breaks: `"))?,
+            description: header("Breaks").ok_or_else(|| wrong("no line `# Breaks: `"))?,
             needs_sites: header("Needs").is_some_and(|needs| needs == "sites"),
             test: header("Test"),
             edits,
@@ -157,10 +157,10 @@ impl Mutant {
         Ok(mutant)
     }
 
-    /// Returns true if [`SWITCH`] turns the mutant on. Any other mutant is on as soon as it is inserted.
+    /// Returns true if [`MUTANT_ENV_VAR`] turns the mutant on. Any other mutant is on as soon as it is inserted.
     #[must_use]
     pub fn has_switch(&self) -> bool {
-        self.edits.iter().all(|edit| edit.within.is_some())
+        self.edits.iter().all(|edit| edit.function.is_some())
     }
 
     fn not_unique(&self, edit: &Edit, times: usize) -> MutantError {
@@ -174,17 +174,17 @@ impl Mutant {
 
     /// Returns the bodies of the functions that this mutant changes in a file, by the line at which they
     /// begin.
-    fn bodies(&self, file: &str, lines: &[&str]) -> Result<BTreeMap<usize, String>, MutantError> {
+    fn mutated_bodies(&self, file: &str, lines: &[&str]) -> Result<BTreeMap<usize, String>, MutantError> {
         let mut bodies = BTreeMap::new();
         for edit in self.edits.iter().filter(|edit| edit.file == file) {
             let lost = |times| self.not_unique(edit, times);
-            let Some(function) = &edit.within else {
+            let Some(function) = &edit.function else {
                 continue;
             };
-            let range = body(lines, function).ok_or_else(|| lost(0))?;
+            let range = function_body(lines, function).ok_or_else(|| lost(0))?;
             if lines[range.start - 1].contains("-> impl ") {
                 let why = "two bodies cannot return one `impl Trait`; change another function";
-                return Err(MutantError::Form(self.name.clone(), why));
+                return Err(MutantError::Malformed(self.name.clone(), why));
             }
             let text = bodies
                 .entry(range.start)
@@ -207,7 +207,7 @@ pub fn mutate(mutants: &[Mutant], root: &Path) -> Result<BTreeMap<String, String
         if !files.contains_key(file) {
             let text = fs::read_to_string(root.join(file))
                 .map_err(|error| MutantError::Io(file.clone(), error))?;
-            files.insert(file.clone(), mutated(mutants, file, &text)?);
+            files.insert(file.clone(), mutate_file(mutants, file, &text)?);
         }
     }
     Ok(files)
@@ -215,11 +215,11 @@ pub fn mutate(mutants: &[Mutant], root: &Path) -> Result<BTreeMap<String, String
 
 /// Returns the file's text with the mutants inserted: each affected function begins with its faulty bodies,
 /// each behind a run-time switch. The lines of a bare `FIND` are simply replaced.
-fn mutated(mutants: &[Mutant], file: &str, text: &str) -> Result<String, MutantError> {
+fn mutate_file(mutants: &[Mutant], file: &str, text: &str) -> Result<String, MutantError> {
     let mut text = text.to_owned();
     for mutant in mutants {
         for edit in &mutant.edits {
-            if edit.file == file && edit.within.is_none() {
+            if edit.file == file && edit.function.is_none() {
                 text = edit
                     .apply(&text)
                     .map_err(|times| mutant.not_unique(edit, times))?;
@@ -229,14 +229,14 @@ fn mutated(mutants: &[Mutant], file: &str, text: &str) -> Result<String, MutantE
     let lines: Vec<&str> = text.lines().collect();
     let mut new: Vec<String> = text.lines().map(str::to_owned).collect();
     for mutant in mutants {
-        for (first, body) in mutant.bodies(file, &lines)? {
+        for (first, body) in mutant.mutated_bodies(file, &lines)? {
             let name = &mutant.name;
             let head = &mut new[first - 1];
             *head = head.replacen("const fn", "fn", 1);
             let _ = write!(
                 head,
                 "\n{{ static ON: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| \
-                 std::env::var({SWITCH:?}).is_ok_and(|name| name == {name:?}));\n\
+                 std::env::var({MUTANT_ENV_VAR:?}).is_ok_and(|name| name == {name:?}));\n\
                  if *ON {{ return {{\n{body}}}; }} }}"
             );
         }
@@ -245,7 +245,7 @@ fn mutated(mutants: &[Mutant], file: &str, text: &str) -> Result<String, MutantE
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Section {
+enum PatchSection {
     Outside,
     Find,
     Replace,
@@ -256,13 +256,13 @@ impl Edit {
     /// exactly once.
     fn apply(&self, text: &str) -> Result<String, usize> {
         let lines: Vec<&str> = text.lines().collect();
-        let wanted = squeezed(&self.find);
+        let pattern = strip_formatting(&self.find);
         let found: Vec<(usize, usize)> = (0..lines.len())
             .filter(|at| !lines[*at].trim().is_empty())
             .filter_map(|at| {
                 let mut ends = at + 1..=lines.len();
-                ends.find(|last| wanted.len() <= squeezed(&lines[at..*last]).len())
-                    .filter(|last| wanted == squeezed(&lines[at..*last]))
+                ends.find(|last| pattern.len() <= strip_formatting(&lines[at..*last]).len())
+                    .filter(|last| pattern == strip_formatting(&lines[at..*last]))
                     .map(|last| (at, last))
             })
             .collect();
@@ -278,7 +278,7 @@ impl Edit {
 }
 
 /// Returns the code without what a formatter changes: white space, and commas before a closing bracket.
-fn squeezed(lines: &[impl AsRef<str>]) -> String {
+fn strip_formatting(lines: &[impl AsRef<str>]) -> String {
     let mut text = String::new();
     for char in lines.iter().flat_map(|line| line.as_ref().chars()) {
         if [')', ']', '}'].contains(&char) && text.ends_with(',') {
@@ -293,7 +293,7 @@ fn squeezed(lines: &[impl AsRef<str>]) -> String {
 
 /// Returns the lines between the braces of a formatted function: the body ends at the closing brace
 /// with the function's own indentation.
-fn body(lines: &[&str], name: &str) -> Option<Range<usize>> {
+fn function_body(lines: &[&str], name: &str) -> Option<Range<usize>> {
     let starts = |line: &&str| {
         line.find(name).is_some_and(|at| {
             let rest = &line[at + name.len()..];
@@ -321,12 +321,12 @@ mod tests {
         let mutant = Mutant::parse("all", TEXT).expect("it has the form");
         assert_eq!(mutant.edits[0].apply(CODE), Err(2));
         let mutants = [mutant];
-        let text = mutated(&mutants, "a.rs", CODE).expect("the lines are there");
+        let text = mutate_file(&mutants, "a.rs", CODE).expect("the lines are there");
         assert!(text.starts_with("fn one() {\n    return 1;\n}\nfn two() {\n{ static ON"));
         assert!(text.ends_with("if *ON { return {\n    return 2;\n}; } }\n    return 1;\n}"));
-        assert!(mutated(&mutants, "a.rs", "fn two() {}").is_err());
+        assert!(mutate_file(&mutants, "a.rs", "fn two() {}").is_err());
         assert!(
-            mutated(
+            mutate_file(
                 &mutants,
                 "a.rs",
                 &CODE.replace("two()", "two() -> impl Copy")

@@ -7,10 +7,10 @@ use std::{
     process::{Command, Stdio},
 };
 
-use super::{StrengthError, mutant::SWITCH};
+use super::{MutationError, mutant::MUTANT_ENV_VAR};
 
 /// The parts of the workspace that builds and tests need.
-const PARTS: [&str; 13] = [
+const COPIED_PATHS: [&str; 13] = [
     "Cargo.toml",
     "Cargo.lock",
     "rust-toolchain.toml",
@@ -28,11 +28,11 @@ const PARTS: [&str; 13] = [
 
 /// A copy of the workspace's sources, with mutants.
 #[derive(Debug)]
-pub struct Scratch {
+pub struct ScratchWorkspace {
     root: PathBuf,
 }
 
-impl Scratch {
+impl ScratchWorkspace {
     /// Copies the sources to `root`, or updates an old copy. Files named in `mutated` get the text
     /// given there.
     ///
@@ -44,7 +44,7 @@ impl Scratch {
             .into_iter()
             .map(|(file, text)| (source.join(file), text))
             .collect();
-        for part in PARTS {
+        for part in COPIED_PATHS {
             if source.join(part).exists() {
                 copy(&source.join(part), &root.join(part), &mutated)?;
             }
@@ -76,17 +76,17 @@ impl Scratch {
     /// # Errors
     ///
     /// If the compiler of Rust or TypeScript fails: then no test has seen the mutant.
-    pub fn passes(&self, command: &str, bug: &str) -> Result<bool, StrengthError> {
+    pub fn passes(&self, command: &str, mutant_name: &str) -> Result<bool, MutationError> {
         let output = Command::new("sh")
             .args(["-c", &format!("exec 2>&1; {command}")])
             .current_dir(&self.root)
             .env_remove("CARGO_TARGET_DIR")
             .env("CARGO_PROFILE_DEV_OPT_LEVEL", "1") // the command may name a test of the second tier
-            .env(SWITCH, bug)
+            .env(MUTANT_ENV_VAR, mutant_name)
             .output()?;
-        let said = String::from_utf8_lossy(&output.stdout);
-        if said.contains("error: could not compile") || said.contains(": error TS") {
-            return Err(StrengthError::Build(said.into_owned()));
+        let text = String::from_utf8_lossy(&output.stdout);
+        if text.contains("error: could not compile") || text.contains(": error TS") {
+            return Err(MutationError::Build(text.into_owned()));
         }
         Ok(output.status.success())
     }
@@ -96,7 +96,7 @@ impl Scratch {
     /// # Errors
     ///
     /// If the program does not compile.
-    pub fn build(&self, command: &str) -> Result<PathBuf, StrengthError> {
+    pub fn build(&self, command: &str) -> Result<PathBuf, MutationError> {
         let mut cargo = self.cargo(&command.split(' ').collect::<Vec<_>>());
         let output = cargo
             .arg("--message-format=json-render-diagnostics")
@@ -112,12 +112,12 @@ impl Scratch {
         if let Some(program) = program.filter(|_| output.status.success()) {
             return Ok(program);
         }
-        let said = String::from_utf8_lossy(&output.stderr);
-        let errors: Vec<&str> = said
+        let text = String::from_utf8_lossy(&output.stderr);
+        let errors: Vec<&str> = text
             .lines()
             .skip_while(|l| !l.starts_with("error"))
             .collect();
-        Err(StrengthError::Build(errors.join("\n")))
+        Err(MutationError::Build(errors.join("\n")))
     }
 }
 
@@ -143,14 +143,14 @@ fn copy(from: &Path, to: &Path, mutated: &BTreeMap<PathBuf, String>) -> io::Resu
         let entries = fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.file_name()));
         entries.collect()
     };
-    let wanted = names(from)?;
+    let source_names = names(from)?;
     for name in names(to)? {
         let path = to.join(&name);
-        if !wanted.contains(&name) && path.is_file() {
+        if !source_names.contains(&name) && path.is_file() {
             fs::remove_file(path)?;
         }
     }
-    for name in wanted
+    for name in source_names
         .iter()
         .filter(|name| *name != "target" && *name != "node_modules")
     {

@@ -20,26 +20,26 @@ use std::{
 };
 
 use super::{
-    StrengthError,
-    judge::{Judge, Programs},
+    MutationError,
+    judge::{Detector, TestBinaries},
     mutant::{self, Mutant},
-    scratch::Scratch,
-    table::Table,
+    scratch::ScratchWorkspace,
+    table::ResultsTable,
 };
 use crate::options::sites::FIRST_SEED_WITH_SITES;
 
 /// How many variants of the seed that last found a mutant are tried. A variant keeps the seed's options, but
 /// makes other random choices during the run.
-const VARIANTS: u64 = 10;
+const SEED_VARIANTS: u64 = 10;
 /// The CPU time after which a test counts as failed, because a mutant may cause an endless loop.
 const TIME_MAX: Duration = Duration::from_mins(1);
 /// The file in the scratch directory that names the mutants found so far, one on each line.
-const FOUND_FILE: &str = "found";
+const DETECTED_FILE: &str = "found";
 const POISONED: &str = "no search panics";
 
 /// Which mutants to insert, and how long to search for them.
 #[derive(Clone, Debug)]
-pub struct Strength {
+pub struct MutationOptions {
     /// The workspace whose sources are copied.
     pub source: PathBuf,
     /// Directory for the copy and its build. It is kept, so that the next build is faster.
@@ -58,40 +58,40 @@ pub struct Strength {
 
 /// The state that the threads of one run share.
 struct MutantSearch<'a, Say> {
-    options: &'a Strength,
-    say: Say,
-    programs: Programs,
-    tests: Vec<Judge>,
-    table: Mutex<Table>,
+    options: &'a MutationOptions,
+    print: Say,
+    programs: TestBinaries,
+    tests: Vec<Detector>,
+    table: Mutex<ResultsTable>,
     /// For each test that has failed with a mutant: whether that test passes with no mutant switched on.
-    sound: Mutex<BTreeMap<Judge, bool>>,
+    passes_unmutated: Mutex<BTreeMap<Detector, bool>>,
     /// The tests that have detected a mutant so far.
-    finders: Mutex<Vec<Judge>>,
+    detectors: Mutex<Vec<Detector>>,
 }
 
-/// Inserts the mutants and searches for each. Calls `say` with each result. Returns true if all mutants were
+/// Inserts the mutants and searches for each. Calls `print` with each result. Returns true if all mutants were
 /// found, and no test failed without a mutant.
 ///
 /// # Errors
 ///
 /// If a mutant cannot be inserted or built, or a file cannot be read or written.
-pub fn strength(options: &Strength, say: impl Fn(&str) + Sync) -> Result<bool, StrengthError> {
+pub fn run_mutants(options: &MutationOptions, print: impl Fn(&str) + Sync) -> Result<bool, MutationError> {
     let mutants = mutant::all(&options.source)?;
     for name in &options.only {
         if !mutants.iter().any(|mutant| mutant.name == *name) {
-            return Err(StrengthError::Unknown(name.clone()));
+            return Err(MutationError::UnknownMutant(name.clone()));
         }
     }
-    let mut table = Table::load(&options.source, &mutants)?;
+    let mut table = ResultsTable::load(&options.source, &mutants)?;
     let (tested, simulated): (Vec<_>, Vec<_>) = select(mutants.clone(), options)?
         .into_iter()
         .partition(|mutant| mutant.test.is_some());
-    let all_failed = run_named_tests(&tested, &mut table, options, &say)?;
+    let all_failed = run_named_tests(&tested, &mut table, options, &print)?;
     if simulated.is_empty() {
         return Ok(all_failed);
     }
-    let programs = Programs::build(&write_copy(options, None)?)?;
-    Ok(search_with(programs, table, &simulated, options, say)? && all_failed)
+    let programs = TestBinaries::build(&write_mutated_copy(options, None)?)?;
+    Ok(search_with(programs, table, &simulated, options, print)? && all_failed)
 }
 
 /// Writes the copy of the sources. It has all mutants with a switch, so that another selection needs no new
@@ -100,56 +100,56 @@ pub fn strength(options: &Strength, say: impl Fn(&str) + Sync) -> Result<bool, S
 /// # Errors
 ///
 /// If a mutant does not match its lines, or a file cannot be read or written.
-pub fn write_copy(
-    options: &Strength,
+pub fn write_mutated_copy(
+    options: &MutationOptions,
     unswitched: Option<&Mutant>,
-) -> Result<Scratch, StrengthError> {
+) -> Result<ScratchWorkspace, MutationError> {
     let mut mutants = mutant::all(&options.source)?;
     mutants.retain(Mutant::has_switch);
     mutants.extend(unswitched.cloned());
     let mutated = mutant::mutate(&mutants, &options.source)?;
-    Ok(Scratch::new(&options.source, &options.scratch, mutated)?)
+    Ok(ScratchWorkspace::new(&options.source, &options.scratch, mutated)?)
 }
 
 /// Runs the test command of each mutant, first without the mutant. Returns true if each command fails with
 /// its mutant.
 fn run_named_tests(
     mutants: &[Mutant],
-    table: &mut Table,
-    options: &Strength,
-    say: impl Fn(&str),
-) -> Result<bool, StrengthError> {
+    table: &mut ResultsTable,
+    options: &MutationOptions,
+    print: impl Fn(&str),
+) -> Result<bool, MutationError> {
     let mut all_failed = true;
     for mutant in mutants {
         let Some(test) = &mutant.test else { continue };
-        let bug = &mutant.name;
-        if !write_copy(options, None)?.passes(test, "")? {
-            return Err(StrengthError::Unsound(test.clone()));
+        let mutant_name = &mutant.name;
+        if !write_mutated_copy(options, None)?.passes(test, "")? {
+            return Err(MutationError::FailsWithoutMutant(test.clone()));
         }
         let unswitched = (!mutant.has_switch()).then_some(mutant);
-        let finder = format!("`{test}`");
-        if write_copy(options, unswitched)?.passes(test, bug)? {
-            say(&format!("{bug}: MISSED"));
-            table.record(bug, &finder, "**missed**")?;
+        let detector = format!("`{test}`");
+        if write_mutated_copy(options, unswitched)?.passes(test, mutant_name)? {
+            print(&format!("{mutant_name}: MISSED"));
+            table.record(mutant_name, &detector, "**missed**")?;
             all_failed = false;
         } else {
-            say(&format!("{bug}: found by {finder}"));
-            table.record(bug, &finder, "an assertion")?;
-            note_found(bug, options)?;
+            print(&format!("{mutant_name}: found by {detector}"));
+            table.record(mutant_name, &detector, "an assertion")?;
+            record_detected(mutant_name, options)?;
         }
     }
     Ok(all_failed)
 }
 
-fn note_found(bug: &str, options: &Strength) -> io::Result<()> {
-    let file = options.scratch.join(FOUND_FILE);
-    fs::write(&file, fs::read_to_string(&file)? + bug + "\n")
+fn record_detected(mutant_name: &str, options: &MutationOptions) -> io::Result<()> {
+    let file = options.scratch.join(DETECTED_FILE);
+    fs::write(&file, fs::read_to_string(&file)? + mutant_name + "\n")
 }
 
 /// Returns the mutants that this run must find.
-fn select(mut mutants: Vec<Mutant>, options: &Strength) -> io::Result<Vec<Mutant>> {
+fn select(mut mutants: Vec<Mutant>, options: &MutationOptions) -> io::Result<Vec<Mutant>> {
     fs::create_dir_all(&options.scratch)?;
-    let found_file = options.scratch.join(FOUND_FILE);
+    let found_file = options.scratch.join(DETECTED_FILE);
     if !options.resume || !found_file.exists() {
         fs::write(&found_file, "")?;
     }
@@ -161,33 +161,33 @@ fn select(mut mutants: Vec<Mutant>, options: &Strength) -> io::Result<Vec<Mutant
 }
 
 fn search_with(
-    programs: Programs,
-    table: Table,
+    programs: TestBinaries,
+    table: ResultsTable,
     mutants: &[Mutant],
-    options: &Strength,
-    say: impl Fn(&str) + Sync,
-) -> Result<bool, StrengthError> {
+    options: &MutationOptions,
+    print: impl Fn(&str) + Sync,
+) -> Result<bool, MutationError> {
     let search = MutantSearch {
         options,
-        say: &say,
+        print: &print,
         tests: programs.tests()?,
         programs,
         table: Mutex::new(table),
-        sound: Mutex::default(),
-        finders: Mutex::default(),
+        passes_unmutated: Mutex::default(),
+        detectors: Mutex::default(),
     };
     search.search_all(mutants)?;
-    let finders = search.finders.into_inner().expect(POISONED);
-    let is_seed = |judge: &&Judge| matches!(judge, Judge::Seed { .. });
-    let seeds = finders.iter().filter(is_seed).count();
-    let scenarios = finders.len() - seeds;
-    let missed = mutants.len() - finders.len();
-    say(&format!(
+    let detectors = search.detectors.into_inner().expect(POISONED);
+    let is_seed = |detector: &&Detector| matches!(detector, Detector::Seed { .. });
+    let seeds = detectors.iter().filter(is_seed).count();
+    let scenarios = detectors.len() - seeds;
+    let missed = mutants.len() - detectors.len();
+    print(&format!(
         "of {} mutants, seeds found {seeds} and scenarios {scenarios}; {missed} were missed",
         mutants.len()
     ));
-    let sound = search.sound.into_inner().expect(POISONED);
-    Ok(missed == 0 && sound.values().all(|passes| *passes))
+    let baseline = search.passes_unmutated.into_inner().expect(POISONED);
+    Ok(missed == 0 && baseline.values().all(|passes| *passes))
 }
 
 impl<Say: Fn(&str) + Sync> MutantSearch<'_, Say> {
@@ -204,61 +204,61 @@ impl<Say: Fn(&str) + Sync> MutantSearch<'_, Say> {
     }
 
     fn search(&self, mutant: &Mutant) -> io::Result<()> {
-        let bug = &mutant.name;
-        let last = self.table.lock().expect(POISONED).finder(bug);
-        let judges = judges(&last, self.options.seeds, mutant.needs_sites, &self.tests);
-        for (tries, judge) in (1..).zip(judges).take(self.options.tries) {
-            let output = self.programs.run(&judge, bug, TIME_MAX)?;
-            if output.status.success() || !self.is_sound(&judge)? {
+        let mutant_name = &mutant.name;
+        let last = self.table.lock().expect(POISONED).last_detector(mutant_name);
+        let detectors = ordered_detectors(&last, self.options.seeds, mutant.needs_sites, &self.tests);
+        for (tries, detector) in (1..).zip(detectors).take(self.options.tries) {
+            let output = self.programs.run(&detector, mutant_name, TIME_MAX)?;
+            if output.status.success() || !self.passes_without_mutant(&detector)? {
                 continue;
             }
-            let failure = failure(&output);
-            (self.say)(&format!(
-                "{bug}: found in try {tries} by {judge}: {failure}"
+            let failure = describe_failure(&output);
+            (self.print)(&format!(
+                "{mutant_name}: found in try {tries} by {detector}: {failure}"
             ));
-            return self.record(bug, judge, &failure);
+            return self.record(mutant_name, detector, &failure);
         }
-        (self.say)(&format!("{bug}: MISSED"));
+        (self.print)(&format!("{mutant_name}: MISSED"));
         // Mark the mutant as missed, but keep the test that last found it: the next search tries that test
         // first.
         let mut table = self.table.lock().expect(POISONED);
-        table.record(bug, &last, "**missed**")
+        table.record(mutant_name, &last, "**missed**")
     }
 
-    fn record(&self, bug: &str, judge: Judge, failure: &str) -> io::Result<()> {
+    fn record(&self, mutant_name: &str, detector: Detector, failure: &str) -> io::Result<()> {
         // The table's lock also guards the file of found mutants.
         let mut table = self.table.lock().expect(POISONED);
-        table.record(bug, &judge.to_string(), failure)?;
-        self.finders.lock().expect(POISONED).push(judge);
-        note_found(bug, self.options)
+        table.record(mutant_name, &detector.to_string(), failure)?;
+        self.detectors.lock().expect(POISONED).push(detector);
+        record_detected(mutant_name, self.options)
     }
 
-    /// Returns true if the test `judge` passes with no mutant. Otherwise its failure with a mutant proves
+    /// Returns true if the test `detector` passes with no mutant. Otherwise its failure with a mutant proves
     /// nothing.
-    fn is_sound(&self, judge: &Judge) -> io::Result<bool> {
-        if let Some(passes) = self.sound.lock().expect(POISONED).get(judge) {
+    fn passes_without_mutant(&self, detector: &Detector) -> io::Result<bool> {
+        if let Some(passes) = self.passes_unmutated.lock().expect(POISONED).get(detector) {
             return Ok(*passes);
         }
-        let passes = self.programs.run(judge, "", TIME_MAX)?.status.success();
+        let passes = self.programs.run(detector, "", TIME_MAX)?.status.success();
         if !passes {
-            (self.say)(&StrengthError::Unsound(judge.to_string()).to_string());
+            (self.print)(&MutationError::FailsWithoutMutant(detector.to_string()).to_string());
         }
-        let mut sound = self.sound.lock().expect(POISONED);
-        sound.insert(judge.clone(), passes);
+        let mut baseline = self.passes_unmutated.lock().expect(POISONED);
+        baseline.insert(detector.clone(), passes);
         Ok(passes)
     }
 }
 
 /// Returns the tests to run against one mutant, in the order in which they are tried. `last` is the name
 /// of the test that found the mutant last time.
-fn judges(last: &str, seeds: u64, needs_sites: bool, tests: &[Judge]) -> Vec<Judge> {
+fn ordered_detectors(last: &str, seeds: u64, needs_sites: bool, tests: &[Detector]) -> Vec<Detector> {
     let seed = last.strip_prefix("seed ").and_then(|rest| {
         let number = rest.split(',').next()?;
         number.parse::<u64>().ok()
     });
     let variants = seed
         .into_iter()
-        .flat_map(|seed| (0..=VARIANTS).map(move |variant| Judge::Seed { seed, variant }));
+        .flat_map(|seed| (0..=SEED_VARIANTS).map(move |variant| Detector::Seed { seed, variant }));
     let first = if needs_sites {
         FIRST_SEED_WITH_SITES
     } else {
@@ -266,24 +266,24 @@ fn judges(last: &str, seeds: u64, needs_sites: bool, tests: &[Judge]) -> Vec<Jud
     };
     let others = (first..first + seeds).filter(|other| Some(*other) != seed);
     let (early, late): (Vec<_>, Vec<_>) = tests.iter().cloned().partition(|test| {
-        needs_sites && matches!(test, Judge::Scenario(path) if path.starts_with("sites::"))
+        needs_sites && matches!(test, Detector::Scenario(path) if path.starts_with("sites::"))
     });
-    let mut judges: Vec<Judge> = variants
-        .chain(others.map(Judge::seed))
+    let mut detectors: Vec<Detector> = variants
+        .chain(others.map(Detector::seed))
         .chain(early)
         .chain(late)
         .collect();
-    judges.sort_by_cached_key(|judge| judge.to_string() != last);
-    judges
+    detectors.sort_by_cached_key(|detector| detector.to_string() != last);
+    detectors
 }
 
 /// Returns a short description of why a test failed: the guarantee that its output reports as broken, or else
 /// how the process ended.
-fn failure(output: &Output) -> String {
-    let said = String::from_utf8_lossy(&output.stdout);
-    let broken = said.lines().find_map(|line| line.split_once(" broken at "));
-    match (broken, output.status.code()) {
-        (Some((promise, _)), _) => promise.to_owned(),
+fn describe_failure(output: &Output) -> String {
+    let text = String::from_utf8_lossy(&output.stdout);
+    let violation = text.lines().find_map(|line| line.split_once(" broken at "));
+    match (violation, output.status.code()) {
+        (Some((guarantee, _)), _) => guarantee.to_owned(),
         (None, Some(_)) => "an assertion".to_owned(),
         (None, None) => "the limit of time or memory".to_owned(),
     }
@@ -297,7 +297,7 @@ mod tests {
 
     /// A script that stands in for the scenarios and the simulator. Seed 0 fails even
     /// without a mutant.
-    const PROGRAM: &str = r#"#!/bin/sh
+    const FAKE_TEST_SCRIPT: &str = r#"#!/bin/sh
 case "$QUORATE_MUTANT $*" in
   *--list) echo "module::check: test" ;;
   *"--seed 0 "* | "a "*"--seed 1 "*) echo "durability broken at 1.5: gone"; exit 1 ;;
@@ -313,17 +313,17 @@ esac
         let readme = root.join("tests/mutants/README.md");
         fs::create_dir_all(readme.parent().unwrap()).unwrap();
         fs::write(&readme, "").unwrap();
-        fs::write(&program, PROGRAM).unwrap();
+        fs::write(&program, FAKE_TEST_SCRIPT).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-        let bugs = ["a", "b", "c"].map(|name| Mutant {
+        let mutants = ["a", "b", "c"].map(|name| Mutant {
             name: name.to_owned(),
-            breaks: "all".to_owned(),
+            description: "all".to_owned(),
             needs_sites: false,
             test: None,
             edits: Vec::new(),
         });
         let run = |resume| {
-            let options = Strength {
+            let options = MutationOptions {
                 source: root.to_owned(),
                 scratch: root.to_owned(),
                 only: Vec::new(),
@@ -332,16 +332,16 @@ esac
                 tries: 4,
                 jobs: 2,
             };
-            let programs = Programs {
+            let programs = TestBinaries {
                 scenarios: program.clone(),
                 simulator: program.clone(),
             };
-            let table = Table::load(root, &bugs).unwrap();
-            let said = Mutex::new(Vec::new());
-            let say = |line: &str| said.lock().unwrap().push(line.to_owned());
-            let bugs = select(bugs.to_vec(), &options).unwrap();
-            assert!(!search_with(programs, table, &bugs, &options, say).unwrap());
-            said.into_inner().unwrap()
+            let table = ResultsTable::load(root, &mutants).unwrap();
+            let text = Mutex::new(Vec::new());
+            let print = |line: &str| text.lock().unwrap().push(line.to_owned());
+            let mutants = select(mutants.to_vec(), &options).unwrap();
+            assert!(!search_with(programs, table, &mutants, &options, print).unwrap());
+            text.into_inner().unwrap()
         };
         assert!(run(false).contains(&"seed 0 fails without a mutant".to_owned()));
         let rows = "| `a` | all | seed 1 | durability |\n\
@@ -358,7 +358,7 @@ esac
         fs::create_dir_all(&mutants).unwrap();
         fs::write(mutants.join("README.md"), "").unwrap();
         fs::write(dir.path().join("tests/program"), "exit 0\n").unwrap();
-        let options = Strength {
+        let options = MutationOptions {
             source: dir.path().to_owned(),
             scratch: dir.path().join("scratch"),
             only: Vec::new(),
@@ -374,24 +374,24 @@ esac
                 format!("# Breaks: all\n# Test: {test}\n{edit}"),
             )
             .unwrap();
-            strength(&options, |_| ())
+            run_mutants(&options, |_| ())
         };
         assert!(run("sh tests/program").unwrap());
         assert!(!run("true").unwrap());
-        assert!(matches!(run("false"), Err(StrengthError::Unsound(_))));
+        assert!(matches!(run("false"), Err(MutationError::FailsWithoutMutant(_))));
     }
 
     fn order(last: &str) -> Vec<String> {
-        let tests = [Judge::Scenario("a::b".into()), Judge::Scenario("c".into())];
-        let judges = judges(last, 2, false, &tests);
-        judges.iter().map(Judge::to_string).collect()
+        let tests = [Detector::Scenario("a::b".into()), Detector::Scenario("c".into())];
+        let detectors = ordered_detectors(last, 2, false, &tests);
+        detectors.iter().map(Detector::to_string).collect()
     }
 
     #[test]
     fn a_bug_that_needs_sites_meets_their_seeds_and_scenarios_first() {
-        let [other, site] = ["gc::a", "sites::b"].map(|path| Judge::Scenario(path.into()));
-        let judges = judges("", 1, true, &[other.clone(), site.clone()]);
-        assert_eq!(judges, [Judge::seed(FIRST_SEED_WITH_SITES), site, other]);
+        let [other, site] = ["gc::a", "sites::b"].map(|path| Detector::Scenario(path.into()));
+        let detectors = ordered_detectors("", 1, true, &[other.clone(), site.clone()]);
+        assert_eq!(detectors, [Detector::seed(FIRST_SEED_WITH_SITES), site, other]);
     }
 
     #[test]

@@ -5,8 +5,8 @@ use std::time::Duration;
 use quorate_core::model::limits::Limits;
 
 use super::{
-    Classes, DataOptions, DiskOptions, Extras, MS, NemesisOptions, NetOptions, Options,
-    StrongOptions, TreeOptions, US, WorkloadOptions,
+    FaultClasses, DataOptions, DiskOptions, DirFaults, MS, NemesisOptions, NetOptions, Options,
+    StrongOptions, AntiEntropyOptions, US, WorkloadOptions,
 };
 use crate::world::rng::Rng;
 
@@ -14,13 +14,13 @@ impl Options {
     /// Draws the basic options. All other faults and features are off.
     pub(super) fn basic(seed: u64) -> Self {
         let mut rng = Rng::new(seed, 0x0901);
-        let classes = classes(&mut rng);
+        let classes = draw_fault_classes(&mut rng);
         let w_min = if classes.bit_rot { 2 } else { 1 };
         Self {
             seed,
             focus: None,
             duration: 30_000 * MS,
-            encode: true,
+            encode_messages: true,
             nodes: *rng.pick(&[5, 5, 5, 5, 3, 4, 6, 7]),
             spare: 0,
             ring_interval: None,
@@ -29,69 +29,69 @@ impl Options {
             bucket_interval: None,
             replicas: 3,
             classes,
-            net: net(&mut rng),
+            net: draw_network(&mut rng),
             disk: DiskOptions {
                 sync_min: 200 * US,
                 sync_mean: rng.between(100, 900) * US,
-                tail: *rng.pick(&[0, 1_000, 20_000]),
+                tail_chance: *rng.pick(&[0, 1_000, 20_000]),
                 tail_max: 60 * MS,
-                group_max: *rng.pick(&[1, 4, 64, 64, 256]),
-                told_mean: 0,
+                group_commit_max: *rng.pick(&[1, 4, 64, 64, 256]),
+                completion_delay_mean: 0,
                 read_mean: 10 * US,
             },
-            workload: workload(&mut rng, w_min),
+            workload: draw_workload(&mut rng, w_min),
             nemesis: NemesisOptions {
                 interval: rng.between(500, 5_000) * MS,
-                lasts_max: rng.between(500, 8_000) * MS,
+                duration_max: rng.between(500, 8_000) * MS,
             },
-            trees: TreeOptions {
+            anti_entropy: AntiEntropyOptions {
                 interval: Duration::from_secs(2),
                 audit_pause: Duration::from_secs(2),
             },
-            circles: quorate_gossip::Config::sim().circles,
+            gossip_circles: quorate_gossip::Config::sim().neighbour_rings,
             limits: Limits::default(),
-            replaces_in_turn: false,
+            replaces_all_owners: false,
             wall_shift_ms: 0,
             dated_ids: true,
             lww: false,
             sloppy: false,
-            extras: Extras::NONE,
-            loss: None,
+            dir_faults: DirFaults::NONE,
+            node_loss: None,
             strong: StrongOptions::NONE,
             data: DataOptions::default(),
             sites: super::SiteOptions::default(),
             upgrades: false,
-            muted: Vec::new(),
+            disabled_faults: Vec::new(),
         }
     }
 
     /// Returns the options of a scenario: five nodes, reliable links, and no faults.
     #[must_use]
-    pub fn calm(seed: u64) -> Self {
+    pub fn fault_free(seed: u64) -> Self {
         let mut options = Self::basic(seed);
         options.nodes = 5;
-        options.classes = Classes::default();
+        options.classes = FaultClasses::default();
         options.net = NetOptions {
             delay_min: 200 * US,
             delay_mean: 100 * US,
-            tail: 0,
+            tail_chance: 0,
             tail_max: 0,
             loss: 0,
             duplicate: 0,
             reorder: false,
             client_loss: 0,
-            spread: 1,
-            busy: 0,
+            latency_spread: 1,
+            time_per_message: 0,
             bandwidth: 0,
         };
-        options.disk.tail = 0;
+        options.disk.tail_chance = 0;
         options
     }
 }
 
-fn classes(rng: &mut Rng) -> Classes {
+fn draw_fault_classes(rng: &mut Rng) -> FaultClasses {
     let mut on = |per_million| rng.chance(per_million);
-    Classes {
+    FaultClasses {
         crash: on(700_000),
         power_cut: on(300_000),
         pause: on(400_000),
@@ -100,57 +100,57 @@ fn classes(rng: &mut Rng) -> Classes {
         slow_disk: on(300_000),
         bit_rot: on(250_000),
         fsync_error: on(200_000),
-        ..Classes::default()
+        ..FaultClasses::default()
     }
 }
 
-fn net(rng: &mut Rng) -> NetOptions {
+fn draw_network(rng: &mut Rng) -> NetOptions {
     NetOptions {
         delay_min: rng.between(50, 500) * US,
         delay_mean: rng.between(50, 2_000) * US,
-        tail: *rng.pick(&[0, 1_000, 10_000, 50_000]),
+        tail_chance: *rng.pick(&[0, 1_000, 10_000, 50_000]),
         tail_max: rng.between(10, 2_000) * MS,
         loss: *rng.pick(&[0, 0, 1_000, 10_000, 50_000]),
         duplicate: *rng.pick(&[0, 0, 1_000, 20_000]),
         reorder: rng.chance(700_000),
         client_loss: *rng.pick(&[0, 1_000, 20_000]),
-        spread: 1,
-        busy: 0,
+        latency_spread: 1,
+        time_per_message: 0,
         bandwidth: 0,
     }
 }
 
-fn workload(rng: &mut Rng, w_min: u8) -> WorkloadOptions {
+fn draw_workload(rng: &mut Rng, w_min: u8) -> WorkloadOptions {
     let hot_keys = *rng.pick(&[1, 2, 4, 8]);
     WorkloadOptions {
         clients: *rng.pick(&[1, 4, 12, 12, 24]),
         interval: 10 * MS,
         hot_keys,
         keys: hot_keys + rng.index(300),
-        neighbours: false,
+        shared_merkle_leaves: false,
         gets: *rng.pick(&[200_000, 400_000, 500_000, 700_000]),
         deletes: *rng.pick(&[0, 50_000, 300_000]),
-        contextual: *rng.pick(&[500_000, 800_000, 950_000]),
+        with_context: *rng.pick(&[500_000, 800_000, 950_000]),
         conditional: *rng.pick(&[0, 50_000]),
         retry: *rng.pick(&[0, 500_000, 900_000]),
-        needless_retry: *rng.pick(&[0, 20_000, 200_000]),
-        own_quorum: *rng.pick(&[0, 100_000, 500_000]),
+        retry_after_ack: *rng.pick(&[0, 20_000, 200_000]),
+        custom_quorum: *rng.pick(&[0, 100_000, 500_000]),
         w_min,
         value_max: *rng.pick(&[32, 100, 1_000, 4_000]),
         timeout: Duration::from_millis(rng.between(300, 3_000)),
-        huge: 0,
-        forged: 0,
-        hasty: 0,
-        cancellations: 0,
-        reuse: 0,
+        huge_values: 0,
+        forged_contexts: 0,
+        short_timeouts: 0,
+        hedged_writes: 0,
+        reused_ids: 0,
         strict: 0,
-        primary: 0,
-        mortal: 0,
+        primary_quorum: 0,
+        expiring: 0,
         ttl_max_ms: 10_000,
         sessions: 0,
         batch_max: 0,
         paged_keys: 0,
         cancelled: 0,
-        crowds: 0,
+        sibling_floods: 0,
     }
 }

@@ -2,7 +2,7 @@
 
 use quorate_wire::TermKind;
 
-use super::{Extras, Options};
+use super::{DirFaults, Options};
 use crate::world::rng::Rng;
 
 /// The ttls that counters get, in milliseconds; zero is none.
@@ -33,9 +33,9 @@ pub struct DataOptions {
     /// True if these documents are the items of collections.
     pub documents_sorted: bool,
     /// True if further clients test expiry, renewals and conditions in a bucket of each mode.
-    pub lifetimes: bool,
+    pub expiring_keys: bool,
     /// The ttl of those buckets, in milliseconds; zero is none.
-    pub lifetimes_ttl_ms: u64,
+    pub expiring_ttl_ms: u64,
     /// If not zero, the buckets have feeds whose logs are kept for this many milliseconds, and consumers.
     pub feed_ms: u64,
     /// True if an operator turns the feed off and on.
@@ -45,14 +45,14 @@ pub struct DataOptions {
 impl Options {
     /// True if the cluster's time is the true time, within the tolerance.
     pub(crate) const fn keeps_true_time(&self) -> bool {
-        !(self.classes.clock && self.may_be_wrong(1))
+        !(self.classes.clock && self.may_skew_clock(1))
     }
 
     /// Adds the clients of expiring keys. Their model is exact, so no acknowledged copy may be lost.
-    pub(super) fn with_lifetimes(mut self) -> Self {
-        if self.keeps_true_time() && self.extras == Extras::NONE && self.loss.is_none() {
-            self.data.lifetimes = true;
-            self.data.lifetimes_ttl_ms = *Rng::new(self.seed, 0x11f0).pick(&[0, 0, 0, 6_000]);
+    pub(super) fn with_expiring_keys(mut self) -> Self {
+        if self.keeps_true_time() && self.dir_faults == DirFaults::NONE && self.node_loss.is_none() {
+            self.data.expiring_keys = true;
+            self.data.expiring_ttl_ms = *Rng::new(self.seed, 0x11f0).pick(&[0, 0, 0, 6_000]);
             // They take their share of the load from the main workload.
             self.workload.interval += self.workload.interval / 6;
         }
@@ -72,14 +72,14 @@ impl Options {
         self.data.term_kind =
             *Rng::new(self.seed, 0x7e63).pick(&[TermKind::Text, TermKind::Number]);
         let limits = &mut self.limits;
-        limits.query_step_max = *rng.pick(&[1, 4, 16, limits.query_step_max]);
+        limits.query_fetch_max = *rng.pick(&[1, 4, 16, limits.query_fetch_max]);
         limits.query_records_max = *rng.pick(&[4, 30, limits.query_records_max]);
         limits.chunk_records = *rng.pick(&[2, 4, 16, limits.chunk_records]);
         // Ring changes often cross the sizes 4 to 7.
-        let usual = limits.tree_deepens_at;
-        limits.tree_deepens_at =
+        let usual = limits.tree_depth_thresholds;
+        limits.tree_depth_thresholds =
             *Rng::new(self.seed, 0xdee9).pick(&[usual, usual, [1, 1], [4, 6], [5, 7]]);
-        limits.counter_listed = *rng.pick(&[1, 4, limits.counter_listed, limits.counter_listed]);
+        limits.recent_increments = *rng.pick(&[1, 4, limits.recent_increments, limits.recent_increments]);
         self.data.feed_ms = *rng.pick(&[
             0, 0, 0, 0, 0, 4_000, 20_000, 3_600_000, 3_600_000, 3_600_000,
         ]);

@@ -7,7 +7,7 @@
     clippy::struct_excessive_bools,
     reason = "each class of fault is there or not"
 )]
-pub struct Extras {
+pub struct DirFaults {
     /// A node's disk is replaced by an empty one.
     pub wipe: bool,
     /// A node's data directory returns to an earlier state, as from a backup.
@@ -18,17 +18,17 @@ pub struct Extras {
     /// The end of a journal is lost although it was synced.
     pub damaged_journal: bool,
     /// A node starts on a copy of another node's data directory.
-    pub clone: bool,
+    pub cloned_directory: bool,
 }
 
-impl Extras {
+impl DirFaults {
     /// No fault of a whole data directory.
     pub const NONE: Self = Self {
         wipe: false,
         restore: false,
         lying_disk: false,
         damaged_journal: false,
-        clone: false,
+        cloned_directory: false,
     };
 
     /// Returns the names of the enabled classes, as [`parse`](Self::parse) reads them; empty if there
@@ -40,7 +40,7 @@ impl Extras {
             (self.restore, "restore"),
             (self.lying_disk, "lying_disk"),
             (self.damaged_journal, "damaged_journal"),
-            (self.clone, "clone"),
+            (self.cloned_directory, "clone"),
         ];
         let on = all.into_iter().filter_map(|(on, name)| on.then_some(name));
         on.collect::<Vec<_>>().join(",")
@@ -49,17 +49,17 @@ impl Extras {
     /// Parses names separated by commas; none if a name is unknown.
     #[must_use]
     pub fn parse(names: &str) -> Option<Self> {
-        let mut extras = Self::NONE;
+        let mut faults = Self::NONE;
         for name in names.split(',').filter(|name| !name.is_empty()) {
             match name {
-                "wipe" => extras.wipe = true,
-                "restore" => extras.restore = true,
-                "lying_disk" => extras.lying_disk = true,
-                "damaged_journal" => extras.damaged_journal = true,
-                "clone" => extras.clone = true,
+                "wipe" => faults.wipe = true,
+                "restore" => faults.restore = true,
+                "lying_disk" => faults.lying_disk = true,
+                "damaged_journal" => faults.damaged_journal = true,
+                "clone" => faults.cloned_directory = true,
                 _ => return None,
             }
         }
-        Some(extras)
+        Some(faults)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_core::model::limits::Limits;
 use quorate_ring::Phase;
 
-use super::{Classes, Extras, Loss, MB, MS, Options, TreeOptions, US};
+use super::{FaultClasses, DirFaults, LossTiming, MB, MS, Options, AntiEntropyOptions, US};
 use crate::world::rng::Rng;
 
 impl Options {
@@ -16,19 +16,19 @@ impl Options {
         classes.silent_loss = rng.chance(200_000);
         classes.misdirected = rng.chance(150_000);
         classes.disk_full = rng.chance(250_000);
-        classes.clog = rng.chance(300_000);
-        classes.odd_partitions = rng.chance(400_000);
+        classes.stalled_links = rng.chance(300_000);
+        classes.partial_partitions = rng.chance(400_000);
         classes.overload = rng.chance(150_000);
         if classes.harm_records() {
             self.workload.w_min = 2;
         }
-        self.net.spread = *rng.pick(&[1, 1, 4, 16]);
-        self.net.busy = *rng.pick(&[0, 0, 0, 20 * US, 200 * US]);
-        self.workload.huge = *rng.pick(&[0, 0, 0, 0, 0, 0, 0, 500]);
-        self.workload.forged = *rng.pick(&[0, 0, 5_000, 50_000]);
-        self.workload.hasty = *rng.pick(&[0, 0, 20_000, 200_000]);
+        self.net.latency_spread = *rng.pick(&[1, 1, 4, 16]);
+        self.net.time_per_message = *rng.pick(&[0, 0, 0, 20 * US, 200 * US]);
+        self.workload.huge_values = *rng.pick(&[0, 0, 0, 0, 0, 0, 0, 500]);
+        self.workload.forged_contexts = *rng.pick(&[0, 0, 5_000, 50_000]);
+        self.workload.short_timeouts = *rng.pick(&[0, 0, 20_000, 200_000]);
         self.limits = limits(&mut rng);
-        self.classes.ambush = self.classes.bit_rot && rng.chance(500_000);
+        self.classes.corrupt_amid_partitions = self.classes.bit_rot && rng.chance(500_000);
         self
     }
 
@@ -37,16 +37,16 @@ impl Options {
         let mut rng = Rng::new(self.seed, 0x0904);
         self.classes.brownout = rng.chance(250_000);
         self.net.bandwidth = *rng.pick(&[0, 0, 0, 30 * MB, 3 * MB, MB / 2]);
-        self.workload.cancellations = *rng.pick(&[0, 0, 20_000, 200_000]);
-        self.workload.reuse = *rng.pick(&[0, 0, 10_000, 100_000]);
-        self.trees = TreeOptions {
+        self.workload.hedged_writes = *rng.pick(&[0, 0, 20_000, 200_000]);
+        self.workload.reused_ids = *rng.pick(&[0, 0, 10_000, 100_000]);
+        self.anti_entropy = AntiEntropyOptions {
             interval: Duration::from_secs(*rng.pick(&[1, 2, 4, 8])),
             audit_pause: Duration::from_millis(*rng.pick(&[2_000, 8_000, 16_000, 16_000])),
         };
         // Large values and many siblings cost most of a run's time and rarely find more bugs.
         self.workload.value_max = *rng.pick(&[32, 32, 100, 100, 100, 300, 1_000]);
         self.workload.gets = *rng.pick(&[200_000, 500_000, 500_000, 700_000]);
-        self.workload.contextual = *rng.pick(&[500_000, 800_000, 950_000, 950_000]);
+        self.workload.with_context = *rng.pick(&[500_000, 800_000, 950_000, 950_000]);
         self
     }
 
@@ -54,20 +54,20 @@ impl Options {
     pub(super) fn with_lost_directories(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0907);
         if !self.classes.harm_records() && rng.chance(500_000) {
-            self.extras = Extras {
+            self.dir_faults = DirFaults {
                 wipe: rng.chance(500_000),
                 restore: rng.chance(500_000),
                 damaged_journal: rng.chance(500_000),
-                clone: rng.chance(300_000),
+                cloned_directory: rng.chance(300_000),
                 lying_disk: false,
             };
-            if self.extras != Extras::NONE {
+            if self.dir_faults != DirFaults::NONE {
                 self.workload.w_min = 2;
             }
             // Sometimes switch all other faults off, so that many tombstones are garbage-collected between a
             // backup and its restore.
-            if self.extras.restore && rng.chance(400_000) {
-                self.classes = Classes::default();
+            if self.dir_faults.restore && rng.chance(400_000) {
+                self.classes = FaultClasses::default();
                 self.ring_interval = None;
                 self.nemesis.interval = self.nemesis.interval.max(3_000 * MS);
             }
@@ -77,12 +77,12 @@ impl Options {
 
     /// In some runs, lowers the limit on the total bytes of a key's siblings so far that a few siblings reach
     /// it.
-    pub(super) fn with_full_keys(mut self) -> Self {
+    pub(super) fn with_low_sibling_limit(mut self) -> Self {
         // Lower the limit only in runs without huge values, ttls or reduced queue limits. The same limit also
         // bounds how many expired values a node keeps, and by how much one record may overfill a queue.
         let usual = Limits::default();
-        let fits = self.workload.huge == 0
-            && self.workload.mortal == 0
+        let fits = self.workload.huge_values == 0
+            && self.workload.expiring == 0
             && self.limits.store_bytes_max == usual.store_bytes_max
             && self.limits.hint_bytes_max == usual.hint_bytes_max;
         if fits && Rng::new(self.seed, 0x0924).chance(200_000) {
@@ -92,12 +92,12 @@ impl Options {
     }
 
     /// In some runs, a joining node that votes on strong keys loses its data directory.
-    pub(super) fn with_lost_joiners(mut self) -> Self {
+    pub(super) fn with_wiped_joiners(mut self) -> Self {
         let joins = self.ring_interval.is_some() && self.spare > 0 && self.strong.clients > 0;
-        let is_sound = self.extras == Extras::NONE && !self.classes.harm_records();
+        let is_sound = self.dir_faults == DirFaults::NONE && !self.classes.harm_records();
         if joins && is_sound && Rng::new(self.seed, 0x0925).chance(400_000) {
-            self.classes.lost_joiner = true;
-            self.extras.wipe = true;
+            self.classes.wiped_joiner = true;
+            self.dir_faults.wipe = true;
             self.workload.w_min = 2;
         }
         self
@@ -107,19 +107,19 @@ impl Options {
     /// the others.
     pub(super) fn with_long_outages(mut self) -> Self {
         self.classes.long_outage = self.classes.partition
-            && (self.data.lifetimes || Rng::new(self.seed, 0x0987).chance(500_000));
+            && (self.data.expiring_keys || Rng::new(self.seed, 0x0987).chance(500_000));
         self
     }
 
     /// In some runs, processes outlive their first reservation of actor epochs.
     pub(super) fn with_short_leases(mut self) -> Self {
-        self.classes.short_lease =
-            self.extras == Extras::NONE && Rng::new(self.seed, 0x4e54).chance(250_000);
+        self.classes.short_epoch_lease =
+            self.dir_faults == DirFaults::NONE && Rng::new(self.seed, 0x4e54).chance(250_000);
         self
     }
 
     /// In most runs, a page of a transfer has only a few records, so that a range takes several pages.
-    pub(super) fn with_small_pages(mut self) -> Self {
+    pub(super) fn with_small_transfer_pages(mut self) -> Self {
         let sizes = [1, 600, 4_000, self.limits.transfer_page_bytes];
         // Each page takes a round trip. Between distant sites, a transfer of single records takes minutes.
         let least = if self.sites.delay > 20_000_000 {
@@ -133,11 +133,11 @@ impl Options {
 
     /// Adds corruption to some runs in which the ring changes while a node dies or strong keys are contended.
     pub(super) fn with_corrupt_transfers(mut self) -> Self {
-        let is_contended = self.ring_interval.is_some() && self.strong.late > 0;
-        let keeps_copies = self.extras == Extras::NONE
+        let is_contended = self.ring_interval.is_some() && self.strong.late_vote_chance > 0;
+        let keeps_copies = self.dir_faults == DirFaults::NONE
             && self.nodes >= 3
             && (!self.sites.is_on() || self.sites.loses_one_node);
-        if (is_contended || self.loss.is_some())
+        if (is_contended || self.node_loss.is_some())
             && keeps_copies
             && Rng::new(self.seed, 0x0986).chance(400_000)
         {
@@ -150,10 +150,10 @@ impl Options {
     /// In half of the runs with ring changes, a node dies for good, unless another disk loses data.
     pub(super) fn with_lost_nodes(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0932);
-        let is_sound = self.extras == Extras::NONE && !self.classes.harm_records();
+        let is_sound = self.dir_faults == DirFaults::NONE && !self.classes.harm_records();
         if self.ring_interval.is_some() && is_sound && rng.chance(500_000) {
-            let steps = [Phase::Moving, Phase::Switched, Phase::Stable].map(Loss::In);
-            self.loss = Some(*rng.pick(&[&steps[..], &[Loss::AnyTime]].concat()));
+            let steps = [Phase::Moving, Phase::Switched, Phase::Stable].map(LossTiming::InPhase);
+            self.node_loss = Some(*rng.pick(&[&steps[..], &[LossTiming::AnyTime]].concat()));
             self.workload.w_min = 2;
         }
         self
@@ -166,7 +166,7 @@ fn limits(rng: &mut Rng) -> Limits {
     let mut limits = Limits::default();
     // The record cache hides damage to the disk, so half of the runs have none.
     if rng.chance(500_000) {
-        limits.recent_bytes_max = 0;
+        limits.cache_bytes_max = 0;
     }
     if !rng.chance(750_000) {
         lower_limits(&mut limits, rng);
@@ -183,6 +183,6 @@ pub(super) fn lower_limits(limits: &mut Limits, rng: &mut Rng) {
     limits.key_queue_max = small(4, 32);
     limits.key_writes_max = 1 + limits.key_queue_max / 4;
     limits.repairs_max = small(32, 64);
-    limits.recent_bytes_max = small(0, 65_536);
+    limits.cache_bytes_max = small(0, 65_536);
     limits.listing_records_max = small(1, 32);
 }

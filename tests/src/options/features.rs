@@ -16,7 +16,7 @@ impl Options {
     pub(super) fn with_timestamps(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0905);
         self.lww = rng.chance(120_000);
-        self.workload.mortal = *rng.pick(&[0, 0, 0, 20_000, 300_000]);
+        self.workload.expiring = *rng.pick(&[0, 0, 0, 20_000, 300_000]);
         self.workload.ttl_max_ms = *rng.pick(&[10, 1_000, 10_000]);
         self
     }
@@ -47,7 +47,7 @@ impl Options {
 
     /// Makes nodes garbage-collect tombstones when no client can retry any more.
     pub(super) fn gc_after_retries(mut self) -> Self {
-        let longest = Duration::from_nanos(self.nemesis.lasts_max);
+        let longest = Duration::from_nanos(self.nemesis.duration_max);
         self.limits.tombstone_age = self.workload.timeout * 6 + longest + Duration::from_secs(2);
         self
     }
@@ -56,12 +56,12 @@ impl Options {
     pub(super) fn gc_at_once(mut self, rng: &mut Rng) -> Self {
         let work = &mut self.workload;
         self.limits.tombstone_age = Duration::from_millis(*rng.pick(&[0, 50, 300, 1_000]));
-        self.limits.closed_epochs_min = *rng.pick(&[1, 1, 4, 16]);
+        self.limits.prunable_actors_min = *rng.pick(&[1, 1, 4, 16]);
         work.retry = 0;
-        work.needless_retry = 0;
-        work.cancellations = 0;
-        work.reuse = 0;
-        self.trees.audit_pause = Duration::from_millis(*rng.pick(&[500, 1_000, 4_000]));
+        work.retry_after_ack = 0;
+        work.hedged_writes = 0;
+        work.reused_ids = 0;
+        self.anti_entropy.audit_pause = Duration::from_millis(*rng.pick(&[500, 1_000, 4_000]));
         work.keys = work.keys.min(work.hot_keys + 30);
         self
     }
@@ -71,7 +71,7 @@ impl Options {
         let mut rng = Rng::new(self.seed, 0x0906);
         self.sloppy = rng.chance(600_000);
         self.workload.strict = *rng.pick(&[0, 0, 50_000, 300_000]);
-        self.workload.primary = *rng.pick(&[0, 50_000, 300_000]);
+        self.workload.primary_quorum = *rng.pick(&[0, 50_000, 300_000]);
         if self.sloppy && rng.chance(200_000) {
             self.limits.hint_bytes_max =
                 usize::try_from(rng.between(2_000, 50_000)).expect("small");
@@ -104,8 +104,8 @@ impl Options {
     /// small.
     pub(super) fn with_digests(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0a5d);
-        let usual = Limits::default().full_max;
-        self.limits.full_max = *rng.pick(&[usual, usual, 0, 0, 16, 200]);
+        let usual = Limits::default().digest_threshold;
+        self.limits.digest_threshold = *rng.pick(&[usual, usual, 0, 0, 16, 200]);
         self
     }
 
@@ -116,19 +116,19 @@ impl Options {
     }
 
     /// In half of the runs, some keys share a leaf of the Merkle tree.
-    pub(super) fn with_neighbours(mut self) -> Self {
-        self.workload.neighbours = Rng::new(self.seed, 0x091e).chance(500_000);
+    pub(super) fn with_shared_merkle_leaves(mut self) -> Self {
+        self.workload.shared_merkle_leaves = Rng::new(self.seed, 0x091e).chance(500_000);
         self
     }
 
     /// In some runs, nodes keep in touch with only a few members, as they do in a large cluster.
-    pub(super) fn with_few_circles(mut self) -> Self {
+    pub(super) fn with_sparse_gossip(mut self) -> Self {
         if Rng::new(self.seed, 0x0c1c).chance(200_000) {
-            self.circles = 1;
+            self.gossip_circles = 1;
         }
         if LARGE_CLUSTER_SEEDS.contains(&self.seed) {
-            self.circles = 1;
-            self.limits.few_peers = 2;
+            self.gossip_circles = 1;
+            self.limits.small_cluster_peers = 2;
         }
         self
     }

@@ -2,7 +2,7 @@
 
 use quorate_ring::Phase;
 
-use super::{Extras, Loss, MS, Options};
+use super::{DirFaults, LossTiming, MS, Options};
 use crate::world::rng::Rng;
 
 /// The seeds from this one on have placements, and most of them several sites.
@@ -14,13 +14,13 @@ pub const PLACEMENT: &str = "data";
 /// The placement of the strong bucket.
 pub const STRONG_PLACEMENT: &str = "votes";
 /// The name of the bucket with uneven quorums, and of its placement.
-pub const OVERLAP: &str = "overlap";
+pub const OVERLAP_BUCKET: &str = "overlap";
 
 /// The sites of a run. By default it has one, and its buckets have only an n.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SiteOptions {
     /// The site of each node, spare ones included, as an index of [`SITES`]. Empty by default.
-    pub of_node: Vec<usize>,
+    pub node_sites: Vec<usize>,
     /// The number of zones, to which the nodes are assigned in turn. Zero puts all into the default zone.
     pub zones: usize,
     /// The counts of [`PLACEMENT`] at the start, such as `eu=3,us=3`.
@@ -29,19 +29,19 @@ pub struct SiteOptions {
     pub strong_counts: String,
     /// The counts of up to two more strong buckets, whose home sites may be lost. Each has a placement of its
     /// own name.
-    pub homes: Vec<String>,
+    pub home_site_counts: Vec<String>,
     /// How much longer a message takes between two sites, in nanoseconds.
     pub delay: u64,
     /// The sites whose nodes the clients ask. Empty if each request goes where a script sends it.
-    pub clients_in: Vec<usize>,
+    pub client_sites: Vec<usize>,
     /// One get or write in so many asks for all sites; zero for none.
-    pub everywhere: u64,
+    pub all_sites_one_in: u64,
     /// The mean time between two network partitions of a site, in nanoseconds; `None` if there are none.
-    pub cut_interval: Option<u64>,
+    pub partition_interval: Option<u64>,
     /// True if the operator gives a site other counts than three. Clients then take their bucket's quorums.
     pub changes_n: bool,
-    /// The R and the W of the bucket [`OVERLAP`] at the start, if it exists. Its n is R + W - 1.
-    pub overlap: Option<(u8, u8)>,
+    /// The R and the W of the bucket [`OVERLAP_BUCKET`] at the start, if it exists. Its n is R + W - 1.
+    pub overlap_quorums: Option<(u8, u8)>,
     /// True if one node of the first site dies permanently, instead of a whole site. No node leaves that
     /// site, so it keeps at least three.
     pub loses_one_node: bool,
@@ -56,7 +56,7 @@ impl SiteOptions {
             .enumerate()
             .flat_map(|(site, size)| vec![site; *size]);
         Self {
-            of_node: nodes.collect(),
+            node_sites: nodes.collect(),
             counts: counts.to_owned(),
             strong_counts: strong_counts.to_owned(),
             ..Self::default()
@@ -66,26 +66,26 @@ impl SiteOptions {
     /// True if the buckets have placements.
     #[must_use]
     pub const fn is_on(&self) -> bool {
-        !self.of_node.is_empty()
+        !self.node_sites.is_empty()
     }
 
     /// Returns the site to which the operation with this number is sent.
     #[must_use]
-    pub fn of_client(&self, number: usize) -> usize {
+    pub fn client_site(&self, number: usize) -> usize {
         number
-            .checked_rem(self.clients_in.len())
-            .map_or(0, |at| self.clients_in[at])
+            .checked_rem(self.client_sites.len())
+            .map_or(0, |at| self.client_sites[at])
     }
 
     /// True if the operation with this number asks for all sites.
-    pub(crate) fn is_everywhere(&self, number: usize) -> bool {
-        (number as u64 / 3).checked_rem(self.everywhere) == Some(1)
+    pub(crate) fn uses_all_sites(&self, number: usize) -> bool {
+        (number as u64 / 3).checked_rem(self.all_sites_one_in) == Some(1)
     }
 
     /// Returns the index of a node's site.
     #[must_use]
     pub fn site(&self, node: usize) -> usize {
-        self.of_node.get(node).copied().unwrap_or(0)
+        self.node_sites.get(node).copied().unwrap_or(0)
     }
 }
 
@@ -115,47 +115,47 @@ impl Options {
         let counts = *rng.pick(counts);
         let strong = *rng.pick(strong);
         let mut sites = SiteOptions::of(nodes_in, counts, strong);
-        self.nodes = sites.of_node.len();
+        self.nodes = sites.node_sites.len();
         self.spare = self.spare.min(2);
         sites
-            .of_node
+            .node_sites
             .extend((0..self.spare).map(|_| rng.index(nodes_in.len().min(2))));
         sites.delay = *rng.pick(&[0, 15, 15, 40, 75]) * MS;
-        sites.clients_in = if rng.chance(500_000) {
+        sites.client_sites = if rng.chance(500_000) {
             (0..nodes_in.len()).collect()
         } else {
             vec![rng.index(nodes_in.len())]
         };
-        sites.everywhere = *rng.pick(&[0, 20, 3]);
-        sites.cut_interval = rng.chance(600_000).then(|| rng.between(3_000, 12_000) * MS);
+        sites.all_sites_one_in = *rng.pick(&[0, 20, 3]);
+        sites.partition_interval = rng.chance(600_000).then(|| rng.between(3_000, 12_000) * MS);
         if rng.chance(400_000) {
             self.ring_interval = Some(rng.between(500, 3_000) * MS);
         }
         sites.changes_n = self.ring_interval.is_some() && nodes_in[0] > 3 && rng.chance(600_000);
         if sites.changes_n {
-            self.workload.own_quorum = 0;
-            self.workload.primary = 0;
+            self.workload.custom_quorum = 0;
+            self.workload.primary_quorum = 0;
         }
-        if sites.clients_in.len() > 1 {
+        if sites.client_sites.len() > 1 {
             // A condition sees only its own site.
             self.workload.conditional = 0;
         }
         // These would leave a site with fewer nodes than replicas.
-        self.loss = None;
-        self.replaces_in_turn = false;
+        self.node_loss = None;
+        self.replaces_all_owners = false;
         self.sites = sites;
-        self.with_lost_sites(nodes_in).with_overlap()
+        self.with_lost_sites(nodes_in).with_overlap_bucket()
     }
 
     /// Adds the bucket with uneven quorums if the ring changes. It may have one copy, so none may be lost.
-    fn with_overlap(mut self) -> Self {
-        let keeps_copies = self.extras == Extras::NONE
-            && self.loss.is_none()
+    fn with_overlap_bucket(mut self) -> Self {
+        let keeps_copies = self.dir_faults == DirFaults::NONE
+            && self.node_loss.is_none()
             && !self.classes.harm_records()
             && self.strong.corruption == 0;
         if self.ring_interval.is_some() && keeps_copies {
             let mut rng = Rng::new(self.seed, 0x0944);
-            self.sites.overlap = Some(*rng.pick(&[(1, 2), (2, 1), (1, 3), (3, 1)]));
+            self.sites.overlap_quorums = Some(*rng.pick(&[(1, 2), (2, 1), (1, 3), (3, 1)]));
         }
         self
     }
@@ -164,7 +164,7 @@ impl Options {
     /// disk loses data. In half of the other runs without data loss, one node of a larger site dies.
     fn with_lost_sites(mut self, nodes_in: &[usize]) -> Self {
         let mut rng = Rng::new(self.seed, 0x0943);
-        let is_sound = self.extras == Extras::NONE
+        let is_sound = self.dir_faults == DirFaults::NONE
             && !self.classes.harm_records()
             && self.strong.corruption == 0;
         let loses_site =
@@ -174,23 +174,23 @@ impl Options {
             self.workload.w_min = 2;
         }
         if loses_site || self.sites.loses_one_node {
-            let steps = [Phase::Moving, Phase::Switched, Phase::Stable].map(Loss::In);
-            self.loss = Some(*rng.pick(&[steps, [Loss::AnyTime; 3]].concat()));
+            let steps = [Phase::Moving, Phase::Switched, Phase::Stable].map(LossTiming::InPhase);
+            self.node_loss = Some(*rng.pick(&[steps, [LossTiming::AnyTime; 3]].concat()));
             let interval = rng.between(500, 3_000) * MS;
             self.ring_interval.get_or_insert(interval);
         }
         if loses_site {
             // Each site has clients, so the lost one has writes to lose. The first of them is never lost.
-            self.sites.clients_in = (0..nodes_in.len()).collect();
+            self.sites.client_sites = (0..nodes_in.len()).collect();
             self.sites
-                .clients_in
+                .client_sites
                 .rotate_left(rng.index(nodes_in.len() - 1));
             self.workload.conditional = 0;
-            let first = SITES[self.sites.clients_in[0]];
-            for &site in &self.sites.clients_in[1..] {
+            let first = SITES[self.sites.client_sites[0]];
+            for &site in &self.sites.client_sites[1..] {
                 let home = SITES[site];
                 self.sites
-                    .homes
+                    .home_site_counts
                     .push(if nodes_in[site] > 1 && rng.chance(600_000) {
                         format!("{home}=2,{first}=1")
                     } else {

@@ -10,7 +10,7 @@ use quorate_core::model::limits::Limits;
 use quorate_ring::Phase;
 use quorate_wire::Mode;
 
-use super::{Classes, DataOptions, Loss, MS, Options, StrongOptions, WorkloadOptions};
+use super::{FaultClasses, DataOptions, LossTiming, MS, Options, StrongOptions, WorkloadOptions};
 use crate::world::rng::Rng;
 
 /// The approximate number of operations in a focused run.
@@ -35,7 +35,7 @@ pub struct Focus {
     /// The mode of the bucket that gets almost all operations.
     pub mode: Mode,
     /// The typical length of a TTL, a delay or an outage, in nanoseconds.
-    pub scale: u64,
+    pub time_scale: u64,
     /// The names of the features that clients and operators use.
     pub features: Vec<&'static str>,
     /// The names of the kinds of fault.
@@ -44,16 +44,16 @@ pub struct Focus {
 
 /// A feature or a kind of fault: its name, its relative frequency, and the function that enables it for a
 /// time scale in nanoseconds.
-type Ingredient = (&'static str, usize, fn(&mut Options, &mut Rng, u64));
+type WeightedFeature = (&'static str, usize, fn(&mut Options, &mut Rng, u64));
 
 /// The features of every mode.
-const FEATURES: &[Ingredient] = &[
+const FEATURES: &[WeightedFeature] = &[
     ("ttl", 4, |run, _, scale| {
-        run.workload.mortal = 500_000;
+        run.workload.expiring = 500_000;
         run.workload.ttl_max_ms = 2 * scale / MS;
-        run.strong.mortal = 300_000;
+        run.strong.expiring = 300_000;
         run.data.counter_ttl_ms = (scale / MS).max(1_000);
-        run.data.lifetimes = true;
+        run.data.expiring_keys = true;
     }),
     ("deletes", 3, |run, _, _| {
         run.workload.deletes = 400_000;
@@ -61,13 +61,13 @@ const FEATURES: &[Ingredient] = &[
     }),
     ("retries", 4, |run, rng, scale| {
         run.workload.retry = 900_000;
-        run.workload.needless_retry = *rng.pick(&[0, 200_000]);
+        run.workload.retry_after_ack = *rng.pick(&[0, 200_000]);
         run.net.client_loss = 50_000;
         run.strong.retry = 900_000;
-        run.strong.linger = scale / 8;
+        run.strong.retry_delay_max = scale / 8;
     }),
     ("concurrent_retries", 2, |run, _, _| {
-        run.workload.cancellations = 400_000;
+        run.workload.hedged_writes = 400_000;
         run.strong.retry = 900_000;
         run.strong.cancellations = 300_000;
     }),
@@ -90,23 +90,23 @@ const FEATURES: &[Ingredient] = &[
 
 /// The further features of the siblings and last-write-wins modes. The clients of the other modes choose
 /// their operations with [`OperationMix`].
-const PLAIN_FEATURES: &[Ingredient] = &[
+const PLAIN_FEATURES: &[WeightedFeature] = &[
     ("blind_writes", 2, |run, _, _| {
-        run.workload.contextual = 500_000;
+        run.workload.with_context = 500_000;
     }),
     ("conditions", 2, |run, _, _| {
         run.workload.conditional = 400_000;
     }),
     ("quorums", 3, |run, _, _| {
-        run.workload.own_quorum = 700_000;
-        run.workload.primary = 300_000;
+        run.workload.custom_quorum = 700_000;
+        run.workload.primary_quorum = 300_000;
         run.workload.strict = 300_000;
     }),
     ("sessions", 2, |run, _, _| run.workload.sessions = 900_000),
     ("batches", 1, |run, _, _| run.workload.batch_max = 8),
     ("impatience", 1, |run, _, _| {
         run.workload.cancelled = 200_000;
-        run.workload.hasty = 200_000;
+        run.workload.short_timeouts = 200_000;
     }),
     ("listings", 1, |run, _, scale| {
         run.listing_interval = Some(scale / 4);
@@ -118,7 +118,7 @@ const PLAIN_FEATURES: &[Ingredient] = &[
 ];
 
 /// The faults that destroy no synced data.
-const FAULTS: &[Ingredient] = &[
+const FAULTS: &[WeightedFeature] = &[
     ("crash", 6, |run, _, _| run.classes.crash = true),
     ("power_cut", 2, |run, _, _| {
         run.classes.power_cut = true;
@@ -127,9 +127,9 @@ const FAULTS: &[Ingredient] = &[
     ("pause", 2, |run, _, _| run.classes.pause = true),
     ("partition", 8, |run, rng, _| {
         run.classes.partition = true;
-        run.classes.odd_partitions = rng.chance(400_000);
+        run.classes.partial_partitions = rng.chance(400_000);
     }),
-    ("clog", 3, |run, _, _| run.classes.clog = true),
+    ("clog", 3, |run, _, _| run.classes.stalled_links = true),
     ("clock", 4, |run, _, _| run.classes.clock = true),
     ("slow_disk", 2, |run, rng, _| {
         run.classes.slow_disk = true;
@@ -149,41 +149,41 @@ const FAULTS: &[Ingredient] = &[
     ("late_messages", 3, |run, _, scale| {
         run.net.reorder = true;
         run.net.duplicate = 50_000;
-        run.net.tail = 30_000;
+        run.net.tail_chance = 30_000;
         run.net.tail_max = scale;
-        run.strong.late = 100_000;
-        run.strong.late_max = scale.min(1_000 * MS);
+        run.strong.late_vote_chance = 100_000;
+        run.strong.vote_delay_max = scale.min(1_000 * MS);
     }),
     ("ring_changes", 6, |run, rng, scale| {
         run.enable_ring_changes(rng, scale);
-        run.classes.ring_steps = rng.chance(300_000);
+        run.classes.ring_phase_faults = rng.chance(300_000);
     }),
 ];
 
 /// The faults that destroy a copy. A run has at most one of them, because two could destroy the last copy.
-const DESTRUCTIVE_FAULTS: &[Ingredient] = &[
+const DESTRUCTIVE_FAULTS: &[WeightedFeature] = &[
     ("corruption", 3, |run, rng, _| {
         run.classes.bit_rot = true;
-        run.classes.ambush = rng.chance(300_000);
+        run.classes.corrupt_amid_partitions = rng.chance(300_000);
         run.classes.silent_loss = rng.chance(300_000);
         run.classes.misdirected = rng.chance(300_000);
         run.strong.corruption = 10_000;
         // The record cache would hide the corruption.
-        run.limits.recent_bytes_max = 0;
+        run.limits.cache_bytes_max = 0;
     }),
     ("lost_directory", 2, |run, rng, _| {
-        run.extras.wipe = true;
+        run.dir_faults.wipe = true;
         run.classes.crash_in_quarantine = rng.chance(400_000);
     }),
     ("old_directory", 2, |run, rng, _| {
-        run.extras.restore = true;
-        run.extras.damaged_journal = rng.chance(300_000);
-        run.extras.clone = rng.chance(300_000);
+        run.dir_faults.restore = true;
+        run.dir_faults.damaged_journal = rng.chance(300_000);
+        run.dir_faults.cloned_directory = rng.chance(300_000);
     }),
     ("dead_node", 1, |run, rng, scale| {
         run.enable_ring_changes(rng, scale);
-        let steps = [Phase::Moving, Phase::Switched, Phase::Stable].map(Loss::In);
-        run.loss = Some(*rng.pick(&[&steps[..], &[Loss::AnyTime]].concat()));
+        let steps = [Phase::Moving, Phase::Switched, Phase::Stable].map(LossTiming::InPhase);
+        run.node_loss = Some(*rng.pick(&[&steps[..], &[LossTiming::AnyTime]].concat()));
     }),
 ];
 
@@ -195,28 +195,28 @@ impl Options {
         let scale = *rng.pick(&SCALES_MS) * MS;
         let mut run = Self::minimal(seed, &mut rng, scale).with_clients_of(mode, &mut rng);
         let count = 2 + rng.index(2);
-        let mut features = run.enable_some(FEATURES, count, &mut rng, scale);
+        let mut features = run.enable_random(FEATURES, count, &mut rng, scale);
         if matches!(mode, Mode::Siblings | Mode::Lww) {
-            features.extend(run.enable_some(PLAIN_FEATURES, 2, &mut rng, scale));
+            features.extend(run.enable_random(PLAIN_FEATURES, 2, &mut rng, scale));
         }
         let destructive = usize::from(rng.chance(400_000));
         let count = *rng.pick(&[2, 3, 3]) - destructive;
-        let mut faults = run.enable_some(FAULTS, count, &mut rng, scale);
-        faults.extend(run.enable_some(DESTRUCTIVE_FAULTS, destructive, &mut rng, scale));
+        let mut faults = run.enable_random(FAULTS, count, &mut rng, scale);
+        faults.extend(run.enable_random(DESTRUCTIVE_FAULTS, destructive, &mut rng, scale));
         run.workload.w_min = if destructive == 0 { 1 } else { 2 };
         run.focus = Some(Focus {
             mode,
-            scale,
+            time_scale: scale,
             features,
             faults,
         });
-        let uses_ttls = std::mem::take(&mut run.data.lifetimes);
+        let uses_ttls = std::mem::take(&mut run.data.expiring_keys);
         run = run.with_sites().with_tombstone_age(&mut rng);
         if uses_ttls {
-            run = run.with_lifetimes();
+            run = run.with_expiring_keys();
         }
-        run.with_small_pages()
-            .with_few_circles()
+        run.with_small_transfer_pages()
+            .with_sparse_gossip()
             .with_short_leases()
             .with_upgrade()
             .with_zones()
@@ -227,25 +227,25 @@ impl Options {
     fn minimal(seed: u64, rng: &mut Rng, scale: u64) -> Self {
         let mut run = Self::basic(seed)
             .with_digests()
-            .with_neighbours()
+            .with_shared_merkle_leaves()
             .with_data();
         run.duration = (25 * scale).clamp(10_000 * MS, 120_000 * MS);
         run.nodes = *rng.pick(&[3, 4, 5, 5, 6]);
         run.sloppy = rng.chance(600_000);
-        run.classes = Classes::default();
+        run.classes = FaultClasses::default();
         run.nemesis.interval = rng.between(scale / 2, scale).max(300 * MS);
-        run.nemesis.lasts_max = 2 * scale;
-        run.net.tail = 0;
+        run.nemesis.duration_max = 2 * scale;
+        run.net.tail_chance = 0;
         run.net.loss = 0;
         run.net.duplicate = 0;
         run.net.client_loss = 0;
         run.disk.read_mean = *rng.pick(&[MS / 100, MS, 3 * MS]);
-        run.disk.told_mean = *rng.pick(&[0, 0, MS, 5 * MS]);
-        run.limits.recent_bytes_max = *rng.pick(&[0, Limits::default().recent_bytes_max]);
+        run.disk.completion_delay_mean = *rng.pick(&[0, 0, MS, 5 * MS]);
+        run.limits.cache_bytes_max = *rng.pick(&[0, Limits::default().cache_bytes_max]);
         // Slow anti-entropy lets replicas differ for long enough to meet the next fault.
         let interval = *rng.pick(&[scale, 8_000 * MS]);
-        run.trees.interval = Duration::from_nanos(interval.clamp(500 * MS, 8_000 * MS));
-        run.trees.audit_pause = Duration::from_secs(8);
+        run.anti_entropy.interval = Duration::from_nanos(interval.clamp(500 * MS, 8_000 * MS));
+        run.anti_entropy.audit_pause = Duration::from_secs(8);
         run.data = DataOptions {
             collections: 0,
             indexed: false,
@@ -260,11 +260,11 @@ impl Options {
             hot_keys: *rng.pick(&[1, 2, 3]),
             keys: *rng.pick(&[3, 6, 12]),
             deletes: 0,
-            contextual: 1_000_000,
+            with_context: 1_000_000,
             conditional: 0,
             retry: 0,
-            needless_retry: 0,
-            own_quorum: 0,
+            retry_after_ack: 0,
+            custom_quorum: 0,
             value_max: *rng.pick(&[32, 300]),
             timeout: Duration::from_millis(*rng.pick(&[1_000, 3_000, 3_000])),
             ..run.workload
@@ -289,7 +289,7 @@ impl Options {
                 self.strong = StrongOptions {
                     clients,
                     keys: *rng.pick(&[2, 3, 6]),
-                    key_life: *rng.pick(&[30, 200]),
+                    ops_per_key: *rng.pick(&[30, 200]),
                     interval: interval * clients as u64,
                     timeout_ms: *rng.pick(&[1_500, 3_000]),
                     deletes: 0,
@@ -303,15 +303,15 @@ impl Options {
     }
 
     /// Enables `count` different ingredients, and returns their names.
-    fn enable_some(
+    fn enable_random(
         &mut self,
-        ingredients: &[Ingredient],
+        features: &[WeightedFeature],
         count: usize,
         rng: &mut Rng,
         scale: u64,
     ) -> Vec<&'static str> {
-        let repeated = |ingredient: &Ingredient| vec![*ingredient; ingredient.1];
-        let mut remaining: Vec<_> = ingredients.iter().flat_map(repeated).collect();
+        let repeated = |feature: &WeightedFeature| vec![*feature; feature.1];
+        let mut remaining: Vec<_> = features.iter().flat_map(repeated).collect();
         let mut names = Vec::new();
         for _ in 0..count {
             let (name, _, enable) = *rng.pick(&remaining);
@@ -333,10 +333,10 @@ impl Options {
             return self;
         }
         // Nodes repeat a forwarded write of a strong key even if its client does not.
-        if self.workload.retry + self.workload.cancellations == 0 && self.strong.clients == 0 {
+        if self.workload.retry + self.workload.hedged_writes == 0 && self.strong.clients == 0 {
             return self.gc_at_once(rng);
         }
-        self.trees.audit_pause = Duration::from_secs(2);
+        self.anti_entropy.audit_pause = Duration::from_secs(2);
         self.gc_after_retries()
     }
 
@@ -356,20 +356,20 @@ impl Options {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OperationMix {
     /// The seed of a focused run, which determines its subset.
-    subset: Option<u64>,
+    subset_seed: Option<u64>,
 }
 
 impl OperationMix {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
-            subset: options.focus.as_ref().map(|_| options.seed),
+            subset_seed: options.focus.as_ref().map(|_| options.seed),
         }
     }
 
     /// Returns a number below `bound`. A focused run draws from at most eight numbers. These include the
     /// highest, which must stand for an ordinary write.
     pub(crate) fn draw(self, rng: &mut Rng, bound: u64) -> u64 {
-        match self.subset {
+        match self.subset_seed {
             None => rng.below(bound),
             Some(seed) => match rng.below(8) {
                 0 => bound - 1,

@@ -7,31 +7,31 @@
 
 use quorate_core::model::gc_epoch::GcEpoch;
 
-use super::Broken;
+use super::Violation;
 
-pub(crate) const PROMISE: &str = "age (P4, W11)";
+pub(crate) const GUARANTEE: &str = "age (P4, W11)";
 
 /// Reports that a node whose data directory is being rebuilt acknowledges a record that was read before
 /// the old directory was lost.
 #[must_use]
-pub fn too_old(node: &str, least: GcEpoch, at: u64) -> Broken {
+pub fn merged_stale_record(node: &str, least: GcEpoch, at: u64) -> Violation {
     let detail = format!("{node} is being rebuilt and merges what was read before {least:#x?}");
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }
 
 /// Reports that a node resent an outdated record with a newer GC epoch.
 #[must_use]
-pub fn renewed(node: &str, key: u32, before: GcEpoch, now: GcEpoch, at: u64) -> Broken {
+pub fn resent_stale_record(node: &str, key: u32, before: GcEpoch, now: GcEpoch, at: u64) -> Violation {
     let detail = format!(
         "{node} sent a state of key {key} under GC epoch {before:#x?} and sends it again under \
          {now:#x?}, though it holds another by now"
     );
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }
 
 /// Reports that a node answers before it has finished the quarantine (setting aside) of its outdated records.
 #[must_use]
-pub fn half_quarantined(node: &str, what: &str, at: u64) -> Broken {
-    let detail = format!("{node} {what} before all that it held was set aside");
-    Broken::new(PROMISE, at, detail)
+pub fn served_during_quarantine(node: &str, action: &str, at: u64) -> Violation {
+    let detail = format!("{node} {action} before all that it held was set aside");
+    Violation::new(GUARANTEE, at, detail)
 }

@@ -11,22 +11,22 @@
 
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, Limit};
 
-use super::{Broken, CheckResult};
+use super::{Violation, CheckResult};
 
-pub(crate) const PROMISE: &str = "availability";
+pub(crate) const GUARANTEE: &str = "availability";
 /// A request that takes longer than this many nanoseconds counts as having waited for an unreachable node.
-const STALL: u64 = 1_000_000_000;
+const STALL_THRESHOLD: u64 = 1_000_000_000;
 
 /// A number of nodes: either the healthy nodes, or the nodes that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Count {
+pub struct NodeCount {
     /// The number of nodes, counting both the key's replicas and fallback nodes.
     pub nodes: usize,
     /// How many of these nodes are replicas of the key.
     pub replicas: usize,
 }
 
-impl Count {
+impl NodeCount {
     /// Returns whether this count of healthy nodes reaches the `needed` count.
     #[must_use]
     pub const fn suffices(self, needed: Self) -> bool {
@@ -46,38 +46,38 @@ pub fn is_refusal(error: &ErrorBody) -> bool {
 
 /// Reports that a key cannot be read although all faults have ended.
 #[must_use]
-pub fn unreadable(node: &str, key: u32, error: &ErrorBody, at: u64) -> Broken {
+pub fn unreadable_key(node: &str, key: u32, error: &ErrorBody, at: u64) -> Violation {
     let code = error.code.as_str();
     let message = &error.message;
     let detail = format!("{node} cannot read key {key} after all faults: {code}: {message}");
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }
 
 /// Checks that a request did not wait for an unreachable node. The caller knows that enough nodes were
 /// healthy, and that none was slow.
-pub fn stalled(node: &str, key: u32, began: u64, at: u64) -> CheckResult {
-    if at - began <= STALL {
+pub fn check_not_stalled(node: &str, key: u32, began: u64, at: u64) -> CheckResult {
+    if at - began <= STALL_THRESHOLD {
         return Ok(());
     }
     let detail = format!("{node} took {} ns for a request for key {key}", at - began);
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// Checks that a read reports a key as absent only if a replica has answered.
-pub fn found(key: u32, reply: &GetReply, at: u64) -> CheckResult {
+pub fn check_absence(key: u32, reply: &GetReply, at: u64) -> CheckResult {
     if !reply.siblings.is_empty() || reply.answered > reply.fallbacks {
         return Ok(());
     }
     let detail = format!("key {key} is said to have no value, and no replica has answered");
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// Checks that a request was refused only because too few nodes were healthy.
 pub fn refused(
     node: &str,
     key: u32,
-    healthy: Count,
-    needed: Count,
+    healthy: NodeCount,
+    needed: NodeCount,
     error: &ErrorBody,
     at: u64,
 ) -> CheckResult {
@@ -89,5 +89,5 @@ pub fn refused(
         error.code.as_str(),
         error.message
     );
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }

@@ -3,38 +3,38 @@
 //!
 //! A paused process may answer late, by as long as it was paused.
 
-use quorate_core::cluster::hedging::Hedging;
+use quorate_core::cluster::hedging::HedgeBudget;
 
-use super::{Broken, CheckResult};
+use super::{Violation, CheckResult};
 
-const PROMISE: &str = "bounds (P7, W16)";
+const GUARANTEE: &str = "bounds (P7, W16)";
 
 /// How long after a request's deadline its answer may still come, in nanoseconds. This allows for the
 /// rounding of timers.
-pub const SLACK: u64 = 50_000_000;
+pub const DEADLINE_SLACK: u64 = 50_000_000;
 
 /// The most outputs that a node's state machine may produce for one input. More counts as an endless loop.
 pub const OUTPUTS_MAX: u32 = 100_000;
 
 /// By how many bytes one read may pass the limit of all requests: three replicas' records at the limit of
 /// siblings. The limit does not count a read's own records, so that a record of any size can be read.
-const ONE_READ: usize = 3 * (8 << 20);
+const ONE_READ_BYTES: usize = 3 * (8 << 20);
 
 /// The most events that the simulator's queue may hold. More counts as a message storm.
 const EVENTS_MAX: usize = 200_000;
 
 /// Checks that nodes cause no storm of messages. Without this check, such a run would never end.
-pub fn in_flight(events: usize, at: u64) -> CheckResult {
+pub fn check_event_count(events: usize, at: u64) -> CheckResult {
     if events <= EVENTS_MAX {
         return Ok(());
     }
     let detail = format!("more than {EVENTS_MAX} messages and timers are pending");
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// The size of one table or queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Level {
+pub struct QueueGauge {
     /// The name of the table or queue.
     pub name: &'static str,
     /// The present size.
@@ -44,15 +44,15 @@ pub struct Level {
 }
 
 /// Checks that no table or queue is above its maximum.
-pub fn levels(node: &str, levels: &[Level], at: u64) -> CheckResult {
-    for level in levels {
-        let own = usize::from(level.name == "request_bytes_in_flight") * ONE_READ;
-        if level.max + own < level.value {
+pub fn check_gauges(node: &str, gauges: &[QueueGauge], at: u64) -> CheckResult {
+    for gauge in gauges {
+        let own = usize::from(gauge.name == "request_bytes_in_flight") * ONE_READ_BYTES;
+        if gauge.max + own < gauge.value {
             let detail = format!(
                 "{node}: {} is {}, above {}",
-                level.name, level.value, level.max
+                gauge.name, gauge.value, gauge.max
             );
-            return Err(Broken::new(PROMISE, at, detail));
+            return Err(Violation::new(GUARANTEE, at, detail));
         }
     }
     Ok(())
@@ -61,16 +61,16 @@ pub fn levels(node: &str, levels: &[Level], at: u64) -> CheckResult {
 /// Reports that a node has sent more hedged reads (extra requests to cover a slow replica) than its budget
 /// allows.
 #[must_use]
-pub fn above_budget(node: &str, hedging: &Hedging, at: u64) -> Broken {
-    Broken::new(PROMISE, at, format!("{node} hedges too much: {hedging:?}"))
+pub fn excess_hedging(node: &str, hedging: &HedgeBudget, at: u64) -> Violation {
+    Violation::new(GUARANTEE, at, format!("{node} hedges too much: {hedging:?}"))
 }
 
 /// Checks that all tables of an idle node are empty.
-pub fn baseline(node: &str, levels: &[Level], at: u64) -> CheckResult {
-    for level in levels {
-        if level.value != 0 {
-            let detail = format!("{node}: {} is {} when idle", level.name, level.value);
-            return Err(Broken::new(PROMISE, at, detail));
+pub fn check_idle(node: &str, gauges: &[QueueGauge], at: u64) -> CheckResult {
+    for gauge in gauges {
+        if gauge.value != 0 {
+            let detail = format!("{node}: {} is {} when idle", gauge.name, gauge.value);
+            return Err(Violation::new(GUARANTEE, at, detail));
         }
     }
     Ok(())
@@ -78,21 +78,21 @@ pub fn baseline(node: &str, levels: &[Level], at: u64) -> CheckResult {
 
 /// Reports that a node produces outputs without end.
 #[must_use]
-pub fn endless(node: &str, at: u64) -> Broken {
+pub fn endless_outputs(node: &str, at: u64) -> Violation {
     let detail = format!("{node} wants more than {OUTPUTS_MAX} things done after one input");
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }
 
 /// Reports a second answer to a request, or an answer to no request.
 #[must_use]
-pub fn answered_twice(node: &str, request: u64, at: u64) -> Broken {
+pub fn answered_twice(node: &str, request: u64, at: u64) -> Violation {
     let detail = format!("{node} answered request {request}, which was not waiting");
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }
 
-/// Reports that a request is still unanswered `SLACK` after its deadline.
+/// Reports that a request is still unanswered `DEADLINE_SLACK` after its deadline.
 #[must_use]
-pub fn unanswered(node: &str, request: u64, deadline: u64, at: u64) -> Broken {
+pub fn unanswered(node: &str, request: u64, deadline: u64, at: u64) -> Violation {
     let detail = format!("{node} has not answered request {request}, due at {deadline}");
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }

@@ -10,28 +10,28 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::model::versions::{Dot, VersionVector};
 
-use super::{Broken, CheckResult, Listing, excuse_if, idempotence::FORGOTTEN};
+use super::{Violation, CheckResult, SiblingList, excuse_if, idempotence::OP_ID_FORGOTTEN};
 use crate::clients::history::{History, OpIndex, index_of};
 
-const PROMISE: &str = "causality (P2, W1, W4)";
+const GUARANTEE: &str = "causality (P2, W1, W4)";
 
 /// The latest version vector of each node's record of each key.
 #[derive(Debug, Default)]
-pub struct Causality {
+pub struct CausalityOracle {
     vectors: BTreeMap<(usize, u32), VersionVector>,
     /// The records, as (node, key), whose version vector may shrink once, because all replicas agreed to
     /// compact it.
-    agreed: BTreeSet<(usize, u32)>,
+    shrinkable: BTreeSet<(usize, u32)>,
 }
 
 /// Records a dot that a node has minted, and checks that no other operation has the same dot.
 pub fn minted(history: &mut History, key: u32, dot: Dot, op: OpIndex, at: u64) -> CheckResult {
     if let Some(before) = history.dots[index_of(key)].insert(dot, op) {
         let detail = format!("dot {dot:?} of key {key} minted for {before:?} and for {op:?}");
-        return Err(Broken::new(PROMISE, at, detail));
+        return Err(Violation::new(GUARANTEE, at, detail));
     }
-    let ids = &mut history.ids[index_of(key)];
-    let op = &mut history.ops[op.at()];
+    let ids = &mut history.op_id_counts[index_of(key)];
+    let op = &mut history.ops[op.index()];
     if op.dots.is_empty() {
         op.ids_before = *ids;
     }
@@ -42,7 +42,7 @@ pub fn minted(history: &mut History, key: u32, dot: Dot, op: OpIndex, at: u64) -
 
 /// Checks that an answer never returns a version together with a write that has replaced it. This must hold
 /// even if retries gave the replaced write several dots.
-pub fn listed(history: &History, listing: &Listing) -> CheckResult {
+pub fn check_siblings(history: &History, listing: &SiblingList) -> CheckResult {
     if listing.ops.len() < 2 {
         return Ok(());
     }
@@ -55,22 +55,22 @@ pub fn listed(history: &History, listing: &Listing) -> CheckResult {
                 && history.replaces(seen, other)
                 && !excuse_if(
                     history.may_be_forgotten(other, listing.at),
-                    PROMISE,
-                    FORGOTTEN,
+                    GUARANTEE,
+                    OP_ID_FORGOTTEN,
                 )
             {
                 let key = listing.key;
                 let detail = format!("key {key} lists {other:?} beside {index:?}, which saw it");
-                return Err(Broken::new(PROMISE, listing.at, detail));
+                return Err(Violation::new(GUARANTEE, listing.at, detail));
             }
         }
     }
     Ok(())
 }
 
-impl Causality {
+impl CausalityOracle {
     /// Checks that a key's version vector on a node's synced disk has not shrunk without agreement.
-    pub fn version_vector(
+    pub fn check_vector_grows(
         &mut self,
         node: usize,
         key: u32,
@@ -79,11 +79,11 @@ impl Causality {
     ) -> CheckResult {
         if let Some(before) = self.vectors.get(&(node, key))
             && !vector.dominates(before)
-            && !self.agreed.remove(&(node, key))
+            && !self.shrinkable.remove(&(node, key))
         {
             let detail =
                 format!("the version vector of key {key} shrank from {before:?} to {vector:?}");
-            return Err(Broken::new(PROMISE, at, detail));
+            return Err(Violation::new(GUARANTEE, at, detail));
         }
         self.vectors.insert((node, key), vector.clone());
         Ok(())
@@ -91,8 +91,8 @@ impl Causality {
 
     /// Allows a record's version vector to shrink once, because all owners have agreed to remove entries
     /// from it.
-    pub fn may_shrink(&mut self, node: usize, key: u32) {
-        self.agreed.insert((node, key));
+    pub fn allow_shrink(&mut self, node: usize, key: u32) {
+        self.shrinkable.insert((node, key));
     }
 
     /// Forgets the last known version vector of a damaged record, because the node may rebuild the record

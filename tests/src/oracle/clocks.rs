@@ -7,23 +7,23 @@ use quorate_core::{message::Message, node::Node};
 use quorate_ring::{NodeId, Ring};
 use quorate_wire::{GetReply, WriteReply};
 
-use super::{Broken, CheckResult, stamps};
+use super::{Violation, CheckResult, stamps};
 use crate::{
-    clients::history::{Op, Reuse},
+    clients::history::{Op, IdReuse},
     process::Input,
     world::{World, clock::unix_ms},
 };
 
-const PROMISE: &str = "cluster time";
+const GUARANTEE: &str = "cluster time";
 /// How closely the clocks of a majority must agree, in milliseconds.
-const AGREEMENT_MS: u64 = 1_000;
+const SKEW_MAX_MS: u64 = 1_000;
 /// How far cluster time may be behind, in milliseconds: a peer's reading may also be a second old.
-pub(super) const BEHIND_MAX_MS: u64 = AGREEMENT_MS + 1_100;
+pub(super) const BEHIND_MAX_MS: u64 = SKEW_MAX_MS + 1_100;
 
 /// What one process knows about the time.
 #[derive(Debug, Default)]
 pub(super) struct ClockReadings {
-    heard: BTreeSet<NodeId>,
+    responders: BTreeSet<NodeId>,
     is_confirmed: bool,
 }
 
@@ -36,7 +36,7 @@ impl World {
     /// Returns whether every majority of the clocks has always included a correct one.
     fn has_correct_time(&self) -> bool {
         self.wrong_clocks.is_empty()
-            || self.wrong_clocks.len() == 1 && self.rings.fewest_since(0) > 1
+            || self.wrong_clocks.len() == 1 && self.rings.min_size_since(0) > 1
     }
 
     /// Checks a node's cluster time before the node handles an input.
@@ -55,17 +55,17 @@ impl World {
             if let Input::Message(from, message) = input
                 && matches!(**message, Message::HeartbeatAnswer { .. })
             {
-                self.observers[node].clocks.heard.insert(*from);
+                self.observers[node].clocks.responders.insert(*from);
             }
             return Ok(());
         };
         let was_confirmed = std::mem::replace(&mut self.observers[node].clocks.is_confirmed, true);
         let config = machine.view().config();
-        let mut rings = config.old.iter().chain([&config.ring]);
+        let mut rings = config.old_ring.iter().chain([&config.ring]);
         // Monotonic clocks gain less than a millisecond per second.
         let plausible =
-            correct_ms - BEHIND_MAX_MS..=correct_ms + AGREEMENT_MS + self.now / 1_000_000_000;
-        let what = if !was_confirmed && !rings.any(|ring| self.has_heard_majority(node, ring)) {
+            correct_ms - BEHIND_MAX_MS..=correct_ms + SKEW_MAX_MS + self.now / 1_000_000_000;
+        let problem = if !was_confirmed && !rings.any(|ring| self.has_majority_readings(node, ring)) {
             "without a majority of the clocks"
         } else if !plausible.contains(&time_ms) && self.has_correct_time() {
             "although most clocks are correct"
@@ -73,20 +73,20 @@ impl World {
             return Ok(());
         };
         let detail = format!(
-            "{} trusts the time {time_ms} at {correct_ms}, {what}",
+            "{} trusts the time {time_ms} at {correct_ms}, {problem}",
             self.processes[node].name
         );
-        Err(Broken::new(PROMISE, self.now, detail))
+        Err(Violation::new(GUARANTEE, self.now, detail))
     }
 
     /// A majority of the node's site is enough, and the clocks of nodes outside the ring count too.
-    fn has_heard_majority(&self, node: usize, ring: &Ring) -> bool {
-        let heard = &self.observers[node].clocks.heard;
-        let me = &self.known[node];
-        let unheard = ring
+    fn has_majority_readings(&self, node: usize, ring: &Ring) -> bool {
+        let responders = &self.observers[node].clocks.responders;
+        let me = &self.members[node];
+        let missing = ring
             .members_in(&me.site)
-            .filter(|member| member.id != me.id && !heard.contains(&member.id));
-        unheard.count() <= heard.len()
+            .filter(|member| member.id != me.id && !responders.contains(&member.id));
+        missing.count() <= responders.len()
     }
 
     /// Checks that a read returns an expiring value only while its node knows that the value is live.
@@ -116,21 +116,21 @@ impl World {
             "{} has the time {time_ms:?}, and returns a value that expires at {expiry_ms}",
             process.name
         );
-        Err(Broken::new(PROMISE, self.now, detail))
+        Err(Violation::new(GUARANTEE, self.now, detail))
     }
 
     /// Checks the expiry time of the version that a write with a TTL has just created.
     pub(super) fn check_assigned_expiry(&self, op: &Op, reply: &WriteReply) -> CheckResult {
         let is_checked = op.ttl_ms > 0
-            && op.reuse == Reuse::No
+            && op.reuse == IdReuse::No
             && self.workload.time_offset_ms == self.options.wall_shift_ms;
         let Some(version) = super::phantom::created_value(reply).filter(|_| is_checked) else {
             return Ok(());
         };
         let date_ms = op.id.and_then(|id| stamps::date_ms(id.id));
         let latest_ms = date_ms
-            .map_or_else(|| self.correct_ms(self.now) + AGREEMENT_MS, |ms| ms + 1)
-            + stamps::PROMPT_MS;
+            .map_or_else(|| self.correct_ms(self.now) + SKEW_MAX_MS, |ms| ms + 1)
+            + stamps::DELAY_THRESHOLD_MS;
         let expected =
             self.correct_ms(op.started) - BEHIND_MAX_MS + op.ttl_ms..=latest_ms + op.ttl_ms;
         if version
@@ -143,6 +143,6 @@ impl World {
             "{version:?} of key {} must expire within {expected:?}",
             op.key
         );
-        Err(Broken::new(PROMISE, self.now, detail))
+        Err(Violation::new(GUARANTEE, self.now, detail))
     }
 }

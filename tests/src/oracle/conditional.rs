@@ -14,16 +14,16 @@
 use quorate_wire::{Condition, ErrorCode, WriteReply};
 
 use super::{
-    Broken, CheckResult, Listing, excuse_if, expiry,
+    Violation, CheckResult, SiblingList, excuse_if, expiry,
     phantom::created_value,
-    session::{MOOT, Session},
+    session::{LOST_DURING_READ, ReadOracle},
 };
 use crate::clients::history::{History, Op, OpIndex, index_of};
 
-const PROMISE: &str = "conditional writes (P6)";
+const GUARANTEE: &str = "conditional writes (P6)";
 
 /// Checks that a conditional put has left no other value on its coordinator, unless that can expire.
-pub(super) fn acknowledged(op: &Op, reply: &WriteReply, at: u64) -> CheckResult {
+pub(super) fn check_ack(op: &Op, reply: &WriteReply, at: u64) -> CheckResult {
     let mut lasting = reply
         .siblings
         .iter()
@@ -36,21 +36,21 @@ pub(super) fn acknowledged(op: &Op, reply: &WriteReply, at: u64) -> CheckResult 
             "{:?} has passed on key {} beside {}",
             op.condition, op.key, other.dot
         );
-        return Err(Broken::new(PROMISE, at, detail));
+        return Err(Violation::new(GUARANTEE, at, detail));
     }
     Ok(())
 }
 
 /// Checks that no conditional write among an answer's siblings should have been refused. A sibling that was
 /// acknowledged or read by a quorum before that write began was visible to its precondition check.
-pub fn listed(history: &History, session: &Session, listing: &Listing) -> CheckResult {
+pub fn check_siblings(history: &History, session: &ReadOracle, listing: &SiblingList) -> CheckResult {
     for &index in &listing.ops {
-        beside(history, session, index, listing)?;
+        check_precondition(history, session, index, listing)?;
     }
     Ok(())
 }
 
-fn beside(history: &History, session: &Session, index: OpIndex, listing: &Listing) -> CheckResult {
+fn check_precondition(history: &History, session: &ReadOracle, index: OpIndex, listing: &SiblingList) -> CheckResult {
     let op = history.op(index);
     // Check only conditional writes that were sent once with a strict quorum. A sloppy quorum may miss
     // earlier writes, and a retry may meet its own first attempt.
@@ -58,22 +58,22 @@ fn beside(history: &History, session: &Session, index: OpIndex, listing: &Listin
         return Ok(());
     }
     let n = session.n();
-    let asked = (n - op.w + 1).max(n / 2 + 1);
-    for known in &op.front {
+    let read_quorum = (n - op.w + 1).max(n / 2 + 1);
+    for known in &op.frontier {
         let other = history.op(known.op);
-        let once = other.dots.len() < 2 && !other.delete && !expiry::may_be_over(other, listing.at);
+        let once = other.dots.len() < 2 && !other.delete && !expiry::may_be_expired(other, listing.at);
         let lives = known.op != index && listing.ops.contains(&known.op);
         if once
             && lives
-            && session.reaches(op.key, asked, known)
-            && !excuse_if(session.forgot_since(op.key, op.started), PROMISE, MOOT)
+            && session.must_see(op.key, read_quorum, known)
+            && !excuse_if(session.lost_since(op.key, op.started), GUARANTEE, LOST_DURING_READ)
         {
             let detail = format!(
                 "{index:?} of key {} had the condition {:?} and was minted beside {:?}, \
                  established at {}",
                 op.key, op.condition, known.op, known.at
             );
-            return Err(Broken::new(PROMISE, listing.at, detail));
+            return Err(Violation::new(GUARANTEE, listing.at, detail));
         }
     }
     Ok(())
@@ -83,7 +83,7 @@ fn beside(history: &History, session: &Session, index: OpIndex, listing: &Listin
 /// false.
 pub fn refused(
     history: &mut History,
-    session: &Session,
+    session: &ReadOracle,
     index: OpIndex,
     code: ErrorCode,
     at: u64,
@@ -100,31 +100,31 @@ pub fn refused(
         Condition::IfMatch if op.sloppy => false,
         Condition::IfMatch => {
             let n = session.n();
-            let asked = (n - op.w + 1).max(n / 2 + 1);
+            let read_quorum = (n - op.w + 1).max(n / 2 + 1);
             let seen = op.seen.as_ref().map(|seen| &seen.ops[..]);
             let had_seen = |op: OpIndex| seen.is_some_and(|seen| seen.contains(&op));
             let lives = op
-                .front
+                .frontier
                 .iter()
-                .any(|known| had_seen(known.op) && session.reaches(key, asked, known));
-            let is_moot = session.forgot_since(key, op.started);
-            lives && saw_all(history, index) && !excuse_if(is_moot, PROMISE, MOOT)
+                .any(|known| had_seen(known.op) && session.must_see(key, read_quorum, known));
+            let raced_with_loss = session.lost_since(key, op.started);
+            lives && saw_all_writes(history, index) && !excuse_if(raced_with_loss, GUARANTEE, LOST_DURING_READ)
         }
     };
     if wrong {
         let detail = format!("{index:?} of key {key} is refused without a reason: {condition:?}");
-        return Err(Broken::new(PROMISE, at, detail));
+        return Err(Violation::new(GUARANTEE, at, detail));
     }
     Ok(())
 }
 
 /// Returns whether this write's client had seen all other writes to the key, so that `if-match` must succeed.
 /// Returns false if any write to the key is a delete, has a ttl, or got several dots.
-fn saw_all(history: &mut History, index: OpIndex) -> bool {
-    history.ancestors(&[index], |_, _| true);
+fn saw_all_writes(history: &mut History, index: OpIndex) -> bool {
+    history.visit_ancestors(&[index], |_, _| true);
     let mut minted = history.dots[index_of(history.op(index).key)].values();
     minted.all(|&other| {
         let op = history.op(other);
-        history.met(other) && !op.may_hide() && op.dots.len() == 1
+        history.was_visited(other) && !op.may_vanish() && op.dots.len() == 1
     })
 }

@@ -5,25 +5,25 @@
 
 use quorate_wire::ErrorCode;
 
-use super::{Broken, CheckResult};
+use super::{Violation, CheckResult};
 use crate::clients::history::{History, OpIndex};
 
-const PROMISE: &str = "contexts (P1, P2, W20)";
+const GUARANTEE: &str = "contexts (P1, P2, W20)";
 
 /// Checks that an operation that got a dot carries no forged context.
 pub fn minted(history: &History, index: OpIndex, at: u64) -> CheckResult {
-    if history.op(index).forged.is_none() {
+    if history.op(index).forged_context.is_none() {
         return Ok(());
     }
     let detail = format!("{index:?} is minted with a context that nobody gave out for its key");
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// Checks that a write was refused for its context only if the context was forged.
 pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {
-    if code != ErrorCode::BadContext || history.op(index).forged.is_some() {
+    if code != ErrorCode::BadContext || history.op(index).forged_context.is_some() {
         return Ok(());
     }
     let detail = format!("{index:?} is refused for a context that a node gave out");
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }

@@ -3,20 +3,20 @@
 //! Nobody needs to read the keys: the comparison of Merkle trees repairs stale replicas. Versions
 //! and version vectors must be equal. The operation ids that a record remembers may differ.
 
-use super::{Broken, CheckResult};
+use super::{Violation, CheckResult};
 
-const PROMISE: &str = "convergence (P5, W10)";
+const GUARANTEE: &str = "convergence (P5, W10)";
 
 /// How long replicas may take to become identical after all faults have ended, in simulated nanoseconds.
 pub const RECOVERY_MAX: u64 = 60_000_000_000;
 
 /// Reports that the replicas of a key still differ after `RECOVERY_MAX`.
-pub fn differs(key: u32, detail: &str, at: u64) -> CheckResult {
+pub fn replicas_differ(key: u32, detail: &str, at: u64) -> CheckResult {
     let detail = format!("the replicas of key {key} still differ: {detail}");
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// Reports that the cluster does not answer, although all faults have ended.
 pub fn silent(detail: &str, at: u64) -> CheckResult {
-    Err(Broken::new(PROMISE, at, detail.to_owned()))
+    Err(Violation::new(GUARANTEE, at, detail.to_owned()))
 }

@@ -8,11 +8,11 @@ use std::{
     ops::RangeInclusive,
 };
 
-use quorate_core::model::versions::counter::End;
+use quorate_core::model::versions::counter::WindowEnd;
 
-use super::{Broken, CheckResult, excuse_if, retries::RECOGNISED};
+use super::{Violation, CheckResult, excuse_if, retries::RETRY_WINDOW};
 
-const PROMISE: &str = "counter (P1, P4, P6)";
+const GUARANTEE: &str = "counter (P1, P4, P6)";
 /// A key takes this many increments, so that its value fits into 64 bits.
 pub const INCREMENTS_MAX: usize = 30;
 /// How far a node's view of the cluster's time may be off, in milliseconds: the timeout of its request for
@@ -23,32 +23,32 @@ const SKEW_MS: u64 = 2_000;
 #[derive(Clone, Debug, Default)]
 pub struct Increment {
     /// Attempts that are not known to have been refused.
-    pub open: u32,
+    pub unrejected_attempts: u32,
     /// When it was first sent.
     pub began: u64,
     /// How often nodes have applied it.
-    pub copies: u32,
+    pub times_applied: u32,
     /// True if some coordinator has acknowledged it, even if the answer was lost.
     pub is_acknowledged: bool,
     /// True if a node has applied it so late that it may have been folded or collected before.
     pub is_late: bool,
     /// Since when every read of two replicas must see it.
-    pub owed_since: Option<u64>,
+    pub visible_since: Option<u64>,
     /// True if a delete that has seen it was sent.
     pub may_be_deleted: bool,
     /// Since when no read of two replicas may see it.
-    pub gone_since: Option<u64>,
+    pub deleted_since: Option<u64>,
     /// The owners that have a delete of it on their disks, by name, and since when.
     pub deleted_on: BTreeMap<String, u64>,
     /// The ends of its copies.
-    pub ends: BTreeSet<End>,
+    pub expiries: BTreeSet<WindowEnd>,
 }
 
 /// A new copy of an increment.
 #[derive(Debug)]
-pub struct Applied<'a> {
+pub struct AppliedIncrement<'a> {
     /// The end that it got.
-    pub end: End,
+    pub expiry: WindowEnd,
     /// From its first attempt until now, in unix milliseconds.
     pub during_ms: RangeInclusive<u64>,
     /// The ttls that its coordinator may have used; zero is none.
@@ -59,7 +59,7 @@ pub struct Applied<'a> {
     pub knows_deletes_before: u64,
 }
 
-impl Applied<'_> {
+impl AppliedIncrement<'_> {
     /// Checks that the copy has a whole ttl, or has joined one of the `others` that still counts and ends
     /// sooner.
     pub fn check(&self, others: &[Increment], at: u64) -> CheckResult {
@@ -68,25 +68,25 @@ impl Applied<'_> {
         let may_count = |other: &Increment| {
             let deleted = other.deleted_on.get(self.node);
             // The second copy of a deleted increment keeps its window open, with a sum of zero.
-            other.copies > 1 || deleted.is_none_or(|since| self.knows_deletes_before <= *since)
+            other.times_applied > 1 || deleted.is_none_or(|since| self.knows_deletes_before <= *since)
         };
-        let mut window = others.iter().filter(|other| other.ends.contains(&self.end));
-        let joins = earliest_ms < self.end.0 && window.any(may_count);
+        let mut window = others.iter().filter(|other| other.expiries.contains(&self.expiry));
+        let joins = earliest_ms < self.expiry.0 && window.any(may_count);
         let fits = |ttl_ms: &u64| {
             let after = |ms: u64| {
                 if *ttl_ms == 0 {
-                    End::NEVER
+                    WindowEnd::NEVER
                 } else {
-                    End(ms + ttl_ms)
+                    WindowEnd(ms + ttl_ms)
                 }
             };
-            self.end <= after(latest_ms) && (joins || after(earliest_ms) <= self.end)
+            self.expiry <= after(latest_ms) && (joins || after(earliest_ms) <= self.expiry)
         };
         if self.ttls_ms.iter().any(fits) {
             return Ok(());
         }
         let detail = format!("an increment has a wrong end: {self:?}");
-        Err(Broken::new(PROMISE, at, detail))
+        Err(Violation::new(GUARANTEE, at, detail))
     }
 }
 
@@ -98,7 +98,7 @@ pub fn amount(k: usize) -> i64 {
 
 /// Returns how often a value counts each increment. A negative count shows as a wrong one.
 #[must_use]
-pub fn digits(mut value: i64) -> Vec<i64> {
+pub fn increment_counts(mut value: i64) -> Vec<i64> {
     let mut digits = Vec::new();
     while value != 0 {
         digits.push(value.rem_euclid(4));
@@ -109,49 +109,49 @@ pub fn digits(mut value: i64) -> Vec<i64> {
 
 /// A read of a counter.
 #[derive(Debug)]
-pub struct Counted<'a> {
+pub struct CounterRead<'a> {
     /// The key's name.
     pub key: &'a str,
     /// The value; zero if there is none.
     pub value: i64,
     /// The read must reflect what was established before this time.
-    pub sure_before: u64,
+    pub reflects_until: u64,
     /// True if shards list so few increments that they forget some.
-    pub forgets: bool,
+    pub may_forget_ids: bool,
     /// From the start of the read until its answer, in unix milliseconds.
     pub during_ms: RangeInclusive<u64>,
     /// When the read was answered.
     pub at: u64,
 }
 
-impl Counted<'_> {
+impl CounterRead<'_> {
     /// Checks the value against all increments of its key.
     pub fn check(&self, increments: &[Increment]) -> CheckResult {
-        let digits = digits(self.value);
+        let digits = increment_counts(self.value);
         let none = Increment::default();
-        let holds = |since: Option<u64>| since.is_some_and(|since| since < self.sure_before);
+        let holds = |since: Option<u64>| since.is_some_and(|since| since < self.reflects_until);
         for k in 0..digits.len().max(increments.len()) {
             let count = digits.get(k).copied().unwrap_or(0);
             let known = increments.get(k).unwrap_or(&none);
             let may_be_over = known
-                .ends
+                .expiries
                 .iter()
                 .any(|end| end.0 <= self.during_ms.end() + SKEW_MS);
             let is_over = known
-                .ends
+                .expiries
                 .iter()
                 .all(|end| end.0 < self.during_ms.start() - SKEW_MS);
-            let least = i64::from(holds(known.owed_since) && !known.may_be_deleted && !may_be_over);
-            let most = i64::from(known.open > 0 && known.copies > 0 && !holds(known.gone_since));
-            let is_repeated = known.open > 0 && known.copies > 1 && count <= known.copies.into();
+            let least = i64::from(holds(known.visible_since) && !known.may_be_deleted && !may_be_over);
+            let most = i64::from(known.unrejected_attempts > 0 && known.times_applied > 0 && !holds(known.deleted_since));
+            let is_repeated = known.unrejected_attempts > 0 && known.times_applied > 1 && count <= known.times_applied.into();
             let is_excused = || {
                 excuse_if(
                     known.is_late,
-                    PROMISE,
+                    GUARANTEE,
                     "an attempt arrived after tombstone_age",
                 ) || excuse_if(
-                    self.forgets && known.is_acknowledged && known.began + RECOGNISED < self.at,
-                    PROMISE,
+                    self.may_forget_ids && known.is_acknowledged && known.began + RETRY_WINDOW < self.at,
+                    GUARANTEE,
                     "a share forgot an acknowledged increment",
                 )
             };
@@ -163,7 +163,7 @@ impl Counted<'_> {
                     "increment {k} of {} counts {count} times: {known:?}",
                     self.key
                 );
-                return Err(Broken::new(PROMISE, self.at, detail));
+                return Err(Violation::new(GUARANTEE, self.at, detail));
             }
         }
         Ok(())
@@ -172,21 +172,21 @@ impl Counted<'_> {
 
 /// Checks that a counter is full only for a node with too many shards of its own. `stored` is the most that
 /// one node has on the disks; its newest may not be there yet.
-pub(crate) fn full(stored: usize, shards_max: usize, at: u64) -> CheckResult {
+pub(crate) fn check_counter_full(stored: usize, shards_max: usize, at: u64) -> CheckResult {
     if excuse_if(
         shards_max <= stored + 1,
-        PROMISE,
+        GUARANTEE,
         "a node has its maximum of shares",
     ) {
         return Ok(());
     }
     let detail = format!("a counter is full, and no node has more than {stored} shares");
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// Reports a counter that cannot be read, or is not folded, although all faults have ended.
-pub(crate) fn not_converged(detail: String, at: u64) -> Broken {
-    Broken::new(PROMISE, at, detail)
+pub(crate) fn not_converged(detail: String, at: u64) -> Violation {
+    Violation::new(GUARANTEE, at, detail)
 }
 
 #[cfg(test)]
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn a_value_shows_how_often_each_increment_counts() {
-        assert_eq!(digits(amount(0) + 2 * amount(1) + amount(3)), [1, 2, 0, 1]);
-        assert_eq!(digits(amount(INCREMENTS_MAX - 1)).len(), INCREMENTS_MAX);
+        assert_eq!(increment_counts(amount(0) + 2 * amount(1) + amount(3)), [1, 2, 0, 1]);
+        assert_eq!(increment_counts(amount(INCREMENTS_MAX - 1)).len(), INCREMENTS_MAX);
     }
 }

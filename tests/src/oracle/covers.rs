@@ -8,9 +8,9 @@
 
 use quorate_core::model::versions::{Actor, VersionVector};
 
-use super::{Broken, CheckResult, excuse_if};
+use super::{Violation, CheckResult, excuse_if};
 
-const PROMISE: &str = "sessions (P3)";
+const GUARANTEE: &str = "sessions (P3)";
 
 /// The causal contexts that a reader sent with a get, and what the node answered.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub struct SessionAnswer<'a> {
     /// The merged version vector of all contexts that the reader sent.
     pub seen: &'a VersionVector,
     /// The version vector of the answer's context; `None` if the answer has no context.
-    pub shown: Option<&'a VersionVector>,
+    pub returned: Option<&'a VersionVector>,
     /// The merged version vectors of the key's garbage-collected states.
     pub collected: Option<&'a VersionVector>,
     /// The number of nodes that answered the read.
@@ -34,24 +34,24 @@ pub struct SessionAnswer<'a> {
 /// Checks the answer to a read that carried contexts.
 pub fn answered(answer: &SessionAnswer<'_>, at: u64) -> CheckResult {
     let all = answer.replicas <= answer.answered;
-    let holds = match answer.shown {
+    let holds = match answer.returned {
         Some(shown) => {
             let mut seen = answer.seen.iter();
-            let later = |actor: Actor| all && actor.epoch < shown.highest(actor.uuid).0;
+            let later = |actor: Actor| all && actor.epoch < shown.newest_entry_of(actor.uuid).0;
             seen.all(|(actor, n)| n <= shown.get(actor) || later(actor))
         }
         None => answer.seen.is_empty() || answer.replicas + answer.fallbacks <= answer.answered,
     };
-    let known = [answer.shown, answer.collected];
+    let known = [answer.returned, answer.collected];
     let is_known = |(actor, n)| known.iter().flatten().any(|known| n <= known.get(actor));
     let reason = "no replica has a session's write, which is taken for collected";
     if holds {
-        excuse_if(!answer.seen.iter().all(is_known), PROMISE, reason);
+        excuse_if(!answer.seen.iter().all(is_known), GUARANTEE, reason);
         return Ok(());
     }
     let detail = format!(
         "a reader of key {} had seen {:?} and was shown {:?} by {} replicas",
-        answer.key, answer.seen, answer.shown, answer.answered
+        answer.key, answer.seen, answer.returned, answer.answered
     );
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }

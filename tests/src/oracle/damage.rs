@@ -16,7 +16,7 @@ use quorate_wire::Request;
 
 use super::{
     durability, excuse_if,
-    gaps::{LostRecord, Replicas, contains, overlap},
+    gaps::{LostRecord, ReplicaLocator, contains, overlap},
     merkle, swaps,
 };
 use crate::{
@@ -25,12 +25,12 @@ use crate::{
 };
 
 /// The time of a repair that has not happened yet.
-const PENDING: u64 = u64::MAX;
+const NOT_REPAIRED: u64 = u64::MAX;
 
 #[derive(Clone, Debug)]
 struct DamagedRecord {
     /// What the fault left on the disk.
-    remains: Option<Bytes>,
+    corrupt_bytes: Option<Bytes>,
     /// Whether the record was in a lost block. It may then rightly stay absent after the refill.
     was_in_gap: bool,
     repaired_at: u64,
@@ -42,7 +42,7 @@ pub(crate) struct Damage {
     records: BTreeMap<RecordKey, DamagedRecord>,
     /// The ranges of lost blocks, each with the time of its repair.
     gaps: Vec<(Gap, u64)>,
-    pub(super) lost: Vec<LostRecord>,
+    pub(super) lost_records: Vec<LostRecord>,
     /// The key and the version vector of each destroyed hint.
     pub(crate) hints: Vec<(RecordKey, VersionVector)>,
     /// When the node was last rebuilt; `None` if it has never lost its data directory.
@@ -74,7 +74,7 @@ impl Damage {
         let had_gap = self.gaps.iter().any(|(gap, repaired_at)| {
             since <= *repaired_at
                 && gap.overlaps(token, token)
-                && bucket.is_some_and(|bucket| gap.affects(bucket))
+                && bucket.is_some_and(|bucket| gap.affects_bucket(bucket))
         });
         had_gap
             || self.affects_directory(since)
@@ -90,7 +90,7 @@ impl World {
 
     /// Tells the oracles that a node has just lost a block. `stored` lists the records that it had before.
     pub(crate) fn record_gap(&mut self, node: usize, gap: Gap, stored: Vec<RecordKey>) {
-        self.damages[node].gaps.push((gap, PENDING));
+        self.damages[node].gaps.push((gap, NOT_REPAIRED));
         // Absent keys become unreadable too.
         let keys = stored.into_iter().chain(self.layout.record_keys.clone());
         let keys: BTreeSet<RecordKey> = keys.filter(|key| contains(gap, key)).collect();
@@ -111,7 +111,7 @@ impl World {
             lost.any(|(block, _)| overlap(gap, *block))
                 && gap
                     .bucket
-                    .is_some_and(|id| Replicas::new(self.rings.newest()).has_single_replica(id))
+                    .is_some_and(|id| ReplicaLocator::new(self.rings.newest()).has_single_replica(id))
         })
     }
 
@@ -129,14 +129,14 @@ impl World {
             .find(|(_, known)| **known == key)
         {
             self.causality.forget(node, number);
-            self.session.damaged(number, self.now);
+            self.read_oracle.damaged(number, self.now);
         }
         let record = DamagedRecord {
-            remains: self.processes[node]
+            corrupt_bytes: self.processes[node]
                 .disk
                 .synced(Table::Objects, &key.store_key()),
             was_in_gap,
-            repaired_at: PENDING,
+            repaired_at: NOT_REPAIRED,
         };
         self.damages[node].records.insert(key, record);
         self.damages[node].has_stale_tree = true;
@@ -144,8 +144,8 @@ impl World {
 
     /// Stops expecting that running refills bring the matching records to this node, or fetch them from it.
     fn forget_refills(&mut self, node: usize, matches: impl Fn(&RecordKey) -> bool) {
-        self.damages[node].lost.retain(|lost| !matches(&lost.key));
-        let lost = self.damages.iter_mut().flat_map(|damage| &mut damage.lost);
+        self.damages[node].lost_records.retain(|lost| !matches(&lost.key));
+        let lost = self.damages.iter_mut().flat_map(|damage| &mut damage.lost_records);
         for lost in lost.filter(|lost| matches(&lost.key)) {
             lost.copies.retain(|(holder, _)| *holder != node);
         }
@@ -153,11 +153,11 @@ impl World {
 
     /// Tells the oracles that a node's data directory is incomplete until the node has been rebuilt.
     pub(crate) fn record_directory_damage(&mut self, node: usize) {
-        self.damages[node].rebuilt_at = Some(PENDING);
+        self.damages[node].rebuilt_at = Some(NOT_REPAIRED);
         self.forget_refills(node, |_| true);
         for (key, names) in (0..).zip(&self.layout.owner_names) {
             if names.contains(&self.processes[node].name) {
-                self.session.damaged(key, self.now);
+                self.read_oracle.damaged(key, self.now);
             }
         }
     }
@@ -171,9 +171,9 @@ impl World {
             };
             let disk = &process.disk;
             // A joining node is rebuilt only after its ring change, and a lying disk goes unnoticed.
-            if damage.rebuilt_at == Some(PENDING)
+            if damage.rebuilt_at == Some(NOT_REPAIRED)
                 && self.rings.is_stable()
-                && !self.options.extras.lying_disk
+                && !self.options.dir_faults.lying_disk
                 && machine.view().config().epoch == self.rings.newest().epoch
                 && machine.view().is_authoritative()
                 && disk.synced(Table::Meta, META_QUARANTINE_KEY).is_none()
@@ -181,7 +181,7 @@ impl World {
                 damage.rebuilt_at = Some(now);
             }
             let open = disk.gaps();
-            for (gap, repaired_at) in damage.gaps.iter_mut().filter(|(_, at)| *at == PENDING) {
+            for (gap, repaired_at) in damage.gaps.iter_mut().filter(|(_, at)| *at == NOT_REPAIRED) {
                 if open.iter().any(|other| overlap(*gap, *other)) {
                     continue;
                 }
@@ -192,9 +192,9 @@ impl World {
                         && format::decode(&key, &bytes).is_ok_and(|record| record.suspect)
                     {
                         let record = DamagedRecord {
-                            remains: Some(bytes),
+                            corrupt_bytes: Some(bytes),
                             was_in_gap: true,
-                            repaired_at: PENDING,
+                            repaired_at: NOT_REPAIRED,
                         };
                         damage.records.insert(key, record);
                     }
@@ -203,12 +203,12 @@ impl World {
             for (key, record) in damage
                 .records
                 .iter_mut()
-                .filter(|(_, it)| it.repaired_at == PENDING)
+                .filter(|(_, it)| it.repaired_at == NOT_REPAIRED)
             {
                 let stored = disk.synced(Table::Objects, &key.store_key());
                 let is_sound =
                     |bytes: &Bytes| format::decode(key, bytes).is_ok_and(|it| !it.suspect);
-                if (record.was_in_gap || stored != record.remains)
+                if (record.was_in_gap || stored != record.corrupt_bytes)
                     && stored.as_ref().is_none_or(is_sound)
                     && !open.iter().any(|gap| contains(*gap, key))
                 {
@@ -220,7 +220,7 @@ impl World {
                 && !damage.affects_record(now, |_| true)
                 && machine.view().is_tree_ready()
                 && merkle::check_against_store(process, now).is_ok()
-                && merkle::stored_truth(process, now).is_ok()
+                && merkle::check_stored_tree(process, now).is_ok()
             {
                 damage.has_stale_tree = false;
             }
@@ -230,7 +230,7 @@ impl World {
     /// Returns whether a node is alive, and its copy of a record, or its lack of one, can be trusted.
     pub(crate) fn is_intact(&self, node: usize, key: &RecordKey) -> bool {
         let damage = self.damages[node].records.get(key);
-        damage.is_none_or(|record| record.repaired_at != PENDING)
+        damage.is_none_or(|record| record.repaired_at != NOT_REPAIRED)
             && !self.node_loss.dead.contains(&node)
             && !self.is_in_gap(node, key)
             && self.copy_on(node, key).is_none_or(|record| !record.suspect)
@@ -255,14 +255,14 @@ impl World {
     /// Returns whether damage explains why a node lacks a write that it received at `since` or later.
     pub(crate) fn excuses_copy(
         &self,
-        promise: &'static str,
+        guarantee: &'static str,
         node: usize,
         key: u32,
         since: u64,
     ) -> bool {
         excuse_if(
             self.is_damaged(node, key, since),
-            promise,
+            guarantee,
             "a copy was damaged",
         )
     }
@@ -277,9 +277,9 @@ impl World {
         });
         excuse_if(
             had_hint,
-            durability::PROMISE,
+            durability::GUARANTEE,
             "a hint with the write was corrupted",
-        ) || self.excuses_copy(durability::PROMISE, node, op.key, op.started)
+        ) || self.excuses_copy(durability::GUARANTEE, node, op.key, op.started)
     }
 
     /// Returns when the latest write that `vector` covers was first sent. No node had this state earlier.
@@ -296,20 +296,20 @@ impl World {
     pub(super) fn excuses_tree(&self, node: usize) -> bool {
         let damage = &self.damages[node];
         let applies = damage.has_stale_tree || damage.affects_directory(self.now);
-        excuse_if(applies, merkle::PROMISE, "the disk was damaged")
+        excuse_if(applies, merkle::GUARANTEE, "the disk was damaged")
     }
 
     /// Returns whether damage explains a missing or stray entry that belongs to a record that `matches`.
     /// Repairing the record does not repair such entries.
     pub(super) fn excuses_entry(
         &self,
-        promise: &'static str,
+        guarantee: &'static str,
         node: usize,
         matches: impl Fn(&RecordKey) -> bool,
     ) -> bool {
         let damage = &self.damages[node];
         let applies = damage.affects_record(0, matches) || damage.affects_directory(self.now);
-        excuse_if(applies, promise, "the disk was damaged")
+        excuse_if(applies, guarantee, "the disk was damaged")
     }
 
     /// Returns whether a lost directory explains a wrong response of `node` about the bulk-loaded bucket.
@@ -324,7 +324,7 @@ impl World {
                 .oracle
                 .bucket()
                 .is_some_and(|bucket| bucket.r == 1);
-        let applies = is_lost(&node) || needs_one && self.touched.iter().any(is_lost);
-        excuse_if(applies, swaps::PROMISE, "a node has lost its data")
+        let applies = is_lost(&node) || needs_one && self.tampered_dirs.iter().any(is_lost);
+        excuse_if(applies, swaps::GUARANTEE, "a node has lost its data")
     }
 }

@@ -16,10 +16,10 @@ mod tests;
 
 use std::{collections::BTreeSet, rc::Rc};
 
-use self::fields::{Change, Fields};
-use super::{Broken, excuse_if};
+use self::fields::{FieldChanges, Fields};
+use super::{Violation, excuse_if};
 
-pub(crate) const PROMISE: &str = "documents (P1 to P4, P6)";
+pub(crate) const GUARANTEE: &str = "documents (P1 to P4, P6)";
 /// How far a node's idea of the time may be off, in nanoseconds.
 const CLOCK_ERROR: u64 = 2_000_000_000;
 /// How far the dates of two simultaneous writes may differ, in nanoseconds. Callers' clocks may be fast.
@@ -27,43 +27,43 @@ const DATE_ERROR: u64 = 3_000_000_000;
 
 /// A quorum in some sites, as bits, at a time in simulated nanoseconds.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Quorum {
+pub(crate) struct TimedQuorum {
     pub(crate) at: u64,
     pub(crate) sites: u8,
 }
 
 /// An answer that has passed the checks. A later write may use its context.
 #[derive(Debug)]
-pub(crate) struct View {
+pub(crate) struct CheckedRead {
     pub(crate) fields: Fields,
     /// The numbers of the writes that it reflects.
-    reflected: BTreeSet<usize>,
+    visible_writes: BTreeSet<usize>,
 }
 
 /// A patch, a put or a delete. Times are in simulated nanoseconds.
 #[derive(Debug, Default)]
-pub(crate) struct Write {
-    pub(crate) change: Change,
+pub(crate) struct DocumentWrite {
+    pub(crate) change: FieldChanges,
     /// The answer whose context it has. Without one, its coordinator reads.
-    pub(crate) context: Option<Rc<View>>,
+    pub(crate) context: Option<Rc<CheckedRead>>,
     pub(crate) began: u64,
     /// The sites in which its coordinator must read a strict quorum, as bits; zero for none.
-    pub(crate) reads_in: u8,
+    pub(crate) read_sites: u8,
     /// When nodes have applied it.
     pub(crate) applied: Vec<u64>,
     /// How many of its attempts were not refused for certain.
-    pub(crate) open: u32,
+    pub(crate) unrejected_attempts: u32,
     /// The sites for which it was acknowledged, as bits.
-    pub(crate) acknowledged_in: u8,
+    pub(crate) acked_sites: u8,
     /// Since when a majority of the owners has it.
-    pub(crate) established: Quorum,
+    pub(crate) quorum_ack: TimedQuorum,
 }
 
 /// What is known of an answer besides its fields.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Reader {
+pub(crate) struct ReadInfo {
     /// When the request began, and where it has heard a majority of the owners.
-    pub(crate) quorum: Quorum,
+    pub(crate) quorum: TimedQuorum,
     /// The write that it acknowledges.
     pub(crate) write: Option<usize>,
     /// True if all replicas agree, so that each acknowledged write is owed.
@@ -73,111 +73,111 @@ pub(crate) struct Reader {
 
 /// The history of one document.
 #[derive(Debug, Default)]
-pub(crate) struct Document {
-    pub(crate) writes: Vec<Write>,
+pub(crate) struct DocumentHistory {
+    pub(crate) writes: Vec<DocumentWrite>,
     /// The ttl of all its writes, in nanoseconds.
     pub(crate) ttl: Option<u64>,
     /// When a node last collected its tombstone, and so forgot its operation ids.
     pub(crate) collected_at: u64,
     /// The sites whose clients a lost site has served, as bits. What only they were told is owed to nobody.
-    pub(crate) orphaned: u8,
+    pub(crate) orphaned_sites: u8,
 }
 
-impl Document {
+impl DocumentHistory {
     /// Checks an answer.
-    pub(crate) fn check(&self, fields: Fields, reader: Reader) -> Result<View, Broken> {
-        let owed = (0..self.writes.len()).filter(|write| self.is_owed(*write, reader));
+    pub(crate) fn check(&self, fields: Fields, reader: ReadInfo) -> Result<CheckedRead, Violation> {
+        let required = (0..self.writes.len()).filter(|write| self.must_be_visible(*write, reader));
         let visible = fields.values().map(|(_, write)| write);
-        let reflected = owed.chain(visible).chain(reader.write).collect();
-        let view = View { fields, reflected };
-        let complaint = self
-            .phantom(&view.fields, reader)
-            .or_else(|| self.lost(&view, reader.at))
-            .or_else(|| self.returned(&view))
-            .or_else(|| self.leftover(&view))
+        let visible_writes = required.chain(visible).chain(reader.write).collect();
+        let view = CheckedRead { fields, visible_writes };
+        let first_problem = self
+            .find_phantom(&view.fields, reader)
+            .or_else(|| self.find_lost_value(&view, reader.at))
+            .or_else(|| self.find_resurrected(&view))
+            .or_else(|| self.find_leftover_object(&view))
             .or_else(|| view.fields.mixed_winners());
-        match complaint {
+        match first_problem {
             None => Ok(view),
-            Some(what) => {
-                let detail = format!("{what}, in {:?} for {reader:?}", view.fields.leaves);
-                Err(Broken::new(PROMISE, reader.at, detail))
+            Some(problem) => {
+                let detail = format!("{problem}, in {:?} for {reader:?}", view.fields.leaves);
+                Err(Violation::new(GUARANTEE, reader.at, detail))
             }
         }
     }
 
     /// True if a reader must find the value of `write` at `path`, and no other.
-    pub(crate) fn must_show(&self, write: usize, path: &str, reader: Reader) -> bool {
-        let is_harmless = |(number, other): (usize, &Write)| {
+    pub(crate) fn must_show(&self, write: usize, path: &str, reader: ReadInfo) -> bool {
+        let is_harmless = |(number, other): (usize, &DocumentWrite)| {
             number == write
                 || other.applied.is_empty()
-                || !other.change.may_take(path)
-                || other.applied.len() == 1 && self.must_know(write, number)
+                || !other.change.may_replace(path)
+                || other.applied.len() == 1 && self.must_have_seen(write, number)
         };
-        self.is_owed(write, reader)
+        self.must_be_visible(write, reader)
             && self.writes[write].change.sets(path)
-            && !self.may_be_shortened(write, reader.at)
+            && !self.may_expire_early(write, reader.at)
             && self.writes.iter().enumerate().all(is_harmless)
     }
 
     /// Returns the time from which no read may find the document, if it has a ttl.
-    pub(crate) fn end(&self) -> Option<u64> {
+    pub(crate) fn expired_by(&self) -> Option<u64> {
         let last = self.writes.iter().flat_map(|write| &write.applied).max()?;
         Some(last + self.ttl? + CLOCK_ERROR)
     }
 
     /// True if the expiry that a write has set may have passed.
-    fn may_be_over(&self, write: &Write, at: u64) -> bool {
+    fn may_be_expired(&self, write: &DocumentWrite, at: u64) -> bool {
         self.ttl
             .is_some_and(|ttl| write.began + ttl <= at + CLOCK_ERROR)
     }
 
     /// True if an expiry may have passed that was set with `write` or after it, as by a late retry.
-    fn may_be_shortened(&self, write: usize, at: u64) -> bool {
+    fn may_expire_early(&self, write: usize, at: u64) -> bool {
         let may_win = |applied: &u64| self.writes[write].began <= applied + DATE_ERROR;
         let mut writes = self.writes.iter();
-        writes.any(|other| self.may_be_over(other, at) && other.applied.last().is_some_and(may_win))
+        writes.any(|other| self.may_be_expired(other, at) && other.applied.last().is_some_and(may_win))
     }
 
-    fn is_owed(&self, write: usize, reader: Reader) -> bool {
-        self.meets(write, reader.quorum)
-            || reader.is_final && self.writes[write].acknowledged_in & !self.orphaned != 0
+    fn must_be_visible(&self, write: usize, reader: ReadInfo) -> bool {
+        self.quorums_overlap(write, reader.quorum)
+            || reader.is_final && self.writes[write].acked_sites & !self.orphaned_sites != 0
     }
 
     /// True if a read of this quorum meets a replica that has the write.
-    fn meets(&self, write: usize, read: Quorum) -> bool {
-        let Quorum { at, sites } = self.writes[write].established;
-        at < read.at && sites & read.sites != 0 && sites & !self.orphaned != 0
+    fn quorums_overlap(&self, write: usize, read: TimedQuorum) -> bool {
+        let TimedQuorum { at, sites } = self.writes[write].quorum_ack;
+        at < read.at && sites & read.sites != 0 && sites & !self.orphaned_sites != 0
     }
 
     /// True if each node that has applied `later` knew of `earlier`.
-    fn must_know(&self, later: usize, earlier: usize) -> bool {
+    fn must_have_seen(&self, later: usize, earlier: usize) -> bool {
         let later = &self.writes[later];
-        let read = Quorum {
+        let read = TimedQuorum {
             at: later.began,
-            sites: later.reads_in,
+            sites: later.read_sites,
         };
         match &later.context {
-            Some(view) => view.reflected.contains(&earlier),
-            None => self.meets(earlier, read),
+            Some(view) => view.visible_writes.contains(&earlier),
+            None => self.quorums_overlap(earlier, read),
         }
     }
 
     /// True if a write was applied again when the key may have forgotten it.
     fn excuses_repeat(&self, write: usize) -> bool {
-        let Write { applied, began, .. } = &self.writes[write];
+        let DocumentWrite { applied, began, .. } = &self.writes[write];
         let is_late = applied.len() > 1 && *began < self.collected_at;
-        excuse_if(is_late, PROMISE, "a retry has outlasted the tombstone")
+        excuse_if(is_late, GUARANTEE, "a retry has outlasted the tombstone")
     }
 
-    /// True if `taker` may have replaced or removed the value of `write` at `path`.
-    fn may_take(&self, taker: usize, write: usize, path: &str) -> bool {
-        let Write {
+    /// True if `replacer` may have replaced or removed the value of `write` at `path`.
+    fn may_replace(&self, replacer: usize, write: usize, path: &str) -> bool {
+        let DocumentWrite {
             change,
             context,
             applied,
             ..
-        } = &self.writes[taker];
-        if applied.is_empty() || !change.may_take(path) {
+        } = &self.writes[replacer];
+        if applied.is_empty() || !change.may_replace(path) {
             return false;
         }
         if let Some(view) = context {
@@ -185,48 +185,48 @@ impl Document {
         }
         // A node that has a write which knew the taker recognises the taker's retry.
         self.writes[write].applied.first() <= applied.last()
-            && (!self.must_know(write, taker) || self.excuses_repeat(taker))
+            && (!self.must_have_seen(write, replacer) || self.excuses_repeat(replacer))
     }
 
-    fn phantom(&self, fields: &Fields, reader: Reader) -> Option<String> {
-        if !fields.shown.is_null() && self.end().is_some_and(|end| end < reader.quorum.at) {
+    fn find_phantom(&self, fields: &Fields, reader: ReadInfo) -> Option<String> {
+        if !fields.json.is_null() && self.expired_by().is_some_and(|end| end < reader.quorum.at) {
             return Some("the document has outlived its ttl".to_owned());
         }
         let (path, write) = fields.values().find(|(path, write)| {
             self.writes.get(*write).is_none_or(|write| {
-                write.open == 0 || write.applied.is_empty() || !write.change.sets(path)
+                write.unrejected_attempts == 0 || write.applied.is_empty() || !write.change.sets(path)
             })
         })?;
         Some(format!("{path} = {write} was never written, or refused"))
     }
 
-    fn lost(&self, view: &View, at: u64) -> Option<String> {
-        view.reflected.iter().find_map(|write| {
+    fn find_lost_value(&self, view: &CheckedRead, at: u64) -> Option<String> {
+        view.visible_writes.iter().find_map(|write| {
             let mut paths = self.writes[*write].change.leaves.iter();
-            let path = paths.find(|path| !self.is_explained(&view.fields, *write, path, at))?;
+            let path = paths.find(|path| !self.is_present_or_replaced(&view.fields, *write, path, at))?;
             Some(format!("{path} = {write} is lost"))
         })
     }
 
     /// True if a chain of replacements leads from a value to one that is there, to a removal or to an
     /// expiry. Two writes that replace each other explain nothing.
-    fn is_explained(&self, fields: &Fields, write: usize, path: &str, at: u64) -> bool {
+    fn is_present_or_replaced(&self, fields: &Fields, write: usize, path: &str, at: u64) -> bool {
         let mut chain = vec![(write, path)];
         let mut next = 0;
         while let Some(&(write, path)) = chain.get(next) {
-            if fields.has(path, write) || self.may_be_over(&self.writes[write], at) {
+            if fields.has(path, write) || self.may_be_expired(&self.writes[write], at) {
                 return true;
             }
-            for taker in (0..self.writes.len())
-                .filter(|taker| *taker != write && self.may_take(*taker, write, path))
+            for replacer in (0..self.writes.len())
+                .filter(|replacer| *replacer != write && self.may_replace(*replacer, write, path))
             {
-                let successors = self.writes[taker].change.in_place_of(path);
+                let successors = self.writes[replacer].change.replacements_at(path);
                 if successors.is_empty() {
                     return true;
                 }
                 for successor in successors {
-                    if !chain.contains(&(taker, successor)) {
-                        chain.push((taker, successor));
+                    if !chain.contains(&(replacer, successor)) {
+                        chain.push((replacer, successor));
                     }
                 }
             }
@@ -234,10 +234,10 @@ impl Document {
         }
         let is_shortened = chain
             .iter()
-            .any(|(write, _)| self.may_be_shortened(*write, at));
+            .any(|(write, _)| self.may_expire_early(*write, at));
         if excuse_if(
             is_shortened,
-            PROMISE,
+            GUARANTEE,
             "an older write may have set the expiry last",
         ) {
             return true;
@@ -247,46 +247,46 @@ impl Document {
             chain.iter().any(|&(other, inner)| {
                 outer != inner
                     && one != other
-                    && self.may_take(one, other, inner)
-                    && self.may_take(other, one, outer)
+                    && self.may_replace(one, other, inner)
+                    && self.may_replace(other, one, outer)
             })
         });
         excuse_if(
             are_crossed,
-            PROMISE,
+            GUARANTEE,
             "an object and a leaf, both applied twice, have replaced each other",
         )
     }
 
-    fn returned(&self, view: &View) -> Option<String> {
+    fn find_resurrected(&self, view: &CheckedRead) -> Option<String> {
         view.fields.values().find_map(|(path, write)| {
-            let taker = view.reflected.iter().find(|taker| {
-                let Write {
+            let replacer = view.visible_writes.iter().find(|replacer| {
+                let DocumentWrite {
                     change, context, ..
-                } = &self.writes[**taker];
-                change.must_take(path)
-                    && self.must_know(**taker, write)
+                } = &self.writes[**replacer];
+                change.must_replace(path)
+                    && self.must_have_seen(**replacer, write)
                     && context
                         .as_ref()
                         .is_none_or(|read| read.fields.has(path, write))
             })?;
             (!self.excuses_repeat(write))
-                .then(|| format!("{path} = {write} is back after write {taker}"))
+                .then(|| format!("{path} = {write} is back after write {replacer}"))
         })
     }
 
     /// Looks for an empty object that no write explains.
-    fn leftover(&self, view: &View) -> Option<String> {
+    fn find_leftover_object(&self, view: &CheckedRead) -> Option<String> {
         let stands = |number: usize, path: &String| {
             let write = &self.writes[number];
-            let has_cleared = |taker: &usize| {
-                self.writes[*taker].change.clears(path) && self.must_know(*taker, number)
+            let has_cleared = |replacer: &usize| {
+                self.writes[*replacer].change.clears(path) && self.must_have_seen(*replacer, number)
             };
             !write.applied.is_empty()
                 && write.change.objects.contains(path)
-                && (!view.reflected.iter().any(has_cleared) || self.excuses_repeat(number))
+                && (!view.visible_writes.iter().any(has_cleared) || self.excuses_repeat(number))
         };
-        let mut empty = view.fields.empty.iter();
+        let mut empty = view.fields.empty_objects.iter();
         let path = empty.find(|path| !(0..self.writes.len()).any(|write| stands(write, path)))?;
         Some(format!("the object at {path:?} is left over"))
     }

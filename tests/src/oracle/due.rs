@@ -5,25 +5,25 @@
 
 use quorate_core::storage::{
     RecordKey, Table,
-    due::{Kind, Need},
+    due::{DueKind, DueWork},
     format,
 };
 
-use super::Broken;
+use super::Violation;
 use crate::world::World;
 
-const PROMISE: &str = "due work (P4)";
+const GUARANTEE: &str = "due work (P4)";
 
 impl World {
     /// Checks that the records on a disk have their rows.
     pub(crate) fn check_due_rows(&mut self, node: usize) {
-        if let Some((need, key)) = self.missing_due_row(node) {
-            let detail = format!("{} lacks {need:?} for {key:?}", self.processes[node].name);
-            self.rule(Err(Broken::new(PROMISE, self.now, detail)));
+        if let Some((task, key)) = self.missing_due_row(node) {
+            let detail = format!("{} lacks {task:?} for {key:?}", self.processes[node].name);
+            self.record_check(Err(Violation::new(GUARANTEE, self.now, detail)));
         }
     }
 
-    fn missing_due_row(&self, node: usize) -> Option<(Need, RecordKey)> {
+    fn missing_due_row(&self, node: usize) -> Option<(DueWork, RecordKey)> {
         let disk = &self.processes[node].disk;
         disk.readable(Table::Objects)
             .iter()
@@ -32,21 +32,21 @@ impl World {
                 let state = format::decode(&key, bytes).ok()?.version_set;
                 let expiry = state
                     .expires_at_ms()
-                    .map(|ms| (Kind::Expiry, ms.div_ceil(1_000)));
+                    .map(|ms| (DueKind::Expiry, ms.div_ceil(1_000)));
                 let garbage = if state.is_all_tombstones() {
-                    Some((Kind::Tombstone, state.touched_at_ms() / 1_000))
+                    Some((DueKind::Tombstone, state.modified_at_ms() / 1_000))
                 } else {
                     let is_long =
-                        self.options.limits.closed_epochs_min <= state.closed_epochs().len();
-                    is_long.then_some((Kind::Compaction, 0))
+                        self.options.limits.prunable_actors_min <= state.prunable_actors().len();
+                    is_long.then_some((DueKind::Compaction, 0))
                 };
-                let mut needs = expiry
+                let mut tasks = expiry
                     .into_iter()
                     .chain(garbage)
-                    .map(|(kind, second)| Need { kind, second });
+                    .map(|(kind, second)| DueWork { kind, unix_second: second });
                 let missing =
-                    needs.find(|need| disk.synced(Table::Due, &need.row(&key)).is_none())?;
-                (!self.excuses_entry(PROMISE, node, |damaged| *damaged == key))
+                    tasks.find(|task| disk.synced(Table::DueWork, &task.row_key(&key)).is_none())?;
+                (!self.excuses_entry(GUARANTEE, node, |damaged| *damaged == key))
                     .then_some((missing, key))
             })
     }

@@ -9,10 +9,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{Broken, CheckResult, excuse_if};
+use super::{Violation, CheckResult, excuse_if};
 use crate::clients::history::{History, OpIndex, OpStatus};
 
-pub(crate) const PROMISE: &str = "durability (P1, W2)";
+pub(crate) const GUARANTEE: &str = "durability (P1, W2)";
 /// The reason that oracles record when they tolerate the loss of a write together with its site.
 pub(crate) const SITE_LOST: &str = "only a lost site had the write";
 
@@ -26,7 +26,7 @@ pub struct Ack<'a> {
     /// The names of the nodes that, according to the coordinator, have the write on disk.
     pub durable_on: &'a [String],
     /// Names of the key's owners.
-    pub preference: &'a [String],
+    pub owners: &'a [String],
     /// The nodes in `durable_on` whose synced disk does not hold the write.
     pub missing: Vec<String>,
     /// Number of fallbacks in `durable_on`.
@@ -40,59 +40,59 @@ pub struct Ack<'a> {
 
 /// Checks that the nodes which a write's acknowledgement counts really have the write on disk, and form a
 /// quorum.
-pub fn acknowledged(history: &History, ack: &Ack<'_>) -> CheckResult {
+pub fn check_ack(history: &History, ack: &Ack<'_>) -> CheckResult {
     let op = history.op(ack.op);
-    let broken = |what: &str| {
+    let violation = |problem: &str| {
         let detail = format!(
-            "{:?} of key {} acknowledged with durable_on {:?}: {what}",
+            "{:?} of key {} acknowledged with durable_on {:?}: {problem}",
             ack.op, op.key, ack.durable_on
         );
-        Err(Broken::new(PROMISE, ack.at, detail))
+        Err(Violation::new(GUARANTEE, ack.at, detail))
     };
     let distinct: BTreeSet<&String> = ack.durable_on.iter().collect();
     if distinct.len() != ack.durable_on.len() {
-        return broken("a node is named twice");
+        return violation("a node is named twice");
     }
     if distinct.len() < usize::from(op.w.min(ack.members)) {
-        return broken(&format!("fewer than w = {}", op.w));
+        return violation(&format!("fewer than w = {}", op.w));
     }
     if ack.primaries < op.pw.min(ack.members) {
-        return broken(&format!(
+        return violation(&format!(
             "{} replicas, fewer than pw = {}",
             ack.primaries, op.pw
         ));
     }
     let non_owners = distinct
         .iter()
-        .filter(|name| !ack.preference.contains(name));
+        .filter(|name| !ack.owners.contains(name));
     if usize::from(ack.hinted) < non_owners.count() || (ack.hinted > 0 && !op.sloppy) {
         let detail = format!(
             "only {} may be fallbacks, not all are in the preference list",
             ack.hinted
         );
-        return broken(&detail);
+        return violation(&detail);
     }
     if !ack.missing.is_empty() {
-        return broken(&format!("not on the synced disk of {:?}", ack.missing));
+        return violation(&format!("not on the synced disk of {:?}", ack.missing));
     }
     Ok(())
 }
 
 /// Checks at the end of a run that no acknowledged write is lost. Each must be in `live`, the writes whose
 /// versions or tombstones still exist, or in the causal past of one of those.
-pub fn at_the_end(history: &mut History, live: &[OpIndex], at: u64) -> CheckResult {
-    history.ancestors(live, |_, _| true);
+pub fn check_final_state(history: &mut History, live: &[OpIndex], at: u64) -> CheckResult {
+    history.visit_ancestors(live, |_, _| true);
     for (number, op) in (0_u32..).zip(&history.ops) {
         let index = OpIndex(number);
         if matches!(op.outcome, OpStatus::Acknowledged { .. })
-            && !history.met(index)
-            && !excuse_if(op.may_be_lost(), PROMISE, SITE_LOST)
+            && !history.was_visited(index)
+            && !excuse_if(op.may_be_lost(), GUARANTEE, SITE_LOST)
         {
             let detail = format!(
                 "{index:?} of key {} was acknowledged and is gone; its dots are {:?}",
                 op.key, op.dots
             );
-            return Err(Broken::new(PROMISE, at, detail));
+            return Err(Violation::new(GUARANTEE, at, detail));
         }
     }
     Ok(())

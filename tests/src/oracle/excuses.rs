@@ -8,24 +8,24 @@
 use std::{cell::RefCell, collections::BTreeMap, fmt};
 
 thread_local! {
-    static COUNTED: RefCell<Excuses> = RefCell::default();
+    static COUNTS: RefCell<Excuses> = RefCell::default();
 }
 
 /// How often oracles tolerated a wrong result because a fault may explain it, by guarantee and reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Excuses(BTreeMap<(&'static str, &'static str), u64>);
 
-/// Counts a wrong result that the oracle for the guarantee `promise` tolerates, because `reason` may explain
+/// Counts a wrong result that the oracle for the guarantee `guarantee` tolerates, because `reason` may explain
 /// it.
-pub(crate) fn excuse(promise: &'static str, reason: &'static str) {
-    COUNTED.with_borrow_mut(|counted| *counted.0.entry((promise, reason)).or_default() += 1);
+pub(crate) fn excuse(guarantee: &'static str, reason: &'static str) {
+    COUNTS.with_borrow_mut(|counted| *counted.0.entry((guarantee, reason)).or_default() += 1);
 }
 
 /// Returns `applies`, and if it is true, counts a wrong result that an oracle tolerates for `reason`. Call
 /// this last in a condition, so that it counts only cases that would otherwise fail the run.
-pub(crate) fn excuse_if(applies: bool, promise: &'static str, reason: &'static str) -> bool {
+pub(crate) fn excuse_if(applies: bool, guarantee: &'static str, reason: &'static str) -> bool {
     if applies {
-        excuse(promise, reason);
+        excuse(guarantee, reason);
     }
     applies
 }
@@ -34,7 +34,7 @@ impl Excuses {
     /// Returns this thread's counts of tolerated wrong results, and resets them.
     #[must_use]
     pub fn take() -> Self {
-        COUNTED.take()
+        COUNTS.take()
     }
 
     /// Adds the counts of other runs.
@@ -49,8 +49,8 @@ impl Excuses {
 impl fmt::Display for Excuses {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "oracles excused {} cases", self.0.values().sum::<u64>())?;
-        for ((promise, reason), count) in &self.0 {
-            write!(f, "\n{count:>9}  {promise}: {reason}")?;
+        for ((guarantee, reason), count) in &self.0 {
+            write!(f, "\n{count:>9}  {guarantee}: {reason}")?;
         }
         Ok(())
     }

@@ -5,21 +5,21 @@
 //! Other oracles check that an expired write does not bring back what it replaced: its version remains
 //! and covers the replaced versions.
 
-use quorate_core::model::versions::{SEEN_MAX, VersionSet};
+use quorate_core::model::versions::{SEEN_OPS_MAX, VersionSet};
 
-use super::{Broken, CheckResult, Listing, excuse_if};
-use crate::clients::history::{History, Op, OpIndex, Reuse};
+use super::{Violation, CheckResult, SiblingList, excuse_if};
+use crate::clients::history::{History, Op, OpIndex, IdReuse};
 
-const PROMISE: &str = "expiry (P4)";
+const GUARANTEE: &str = "expiry (P4)";
 /// How long a node may take to learn what the other nodes' clocks show, in nanoseconds. This is the timeout
 /// of its request for their time.
-const LATE: u64 = 2_000_000_000;
+const CLOCK_TOLERANCE: u64 = 2_000_000_000;
 
 /// Returns whether a write's value may have expired by the given time.
 #[must_use]
-pub fn may_be_over(op: &Op, at: u64) -> bool {
+pub fn may_be_expired(op: &Op, at: u64) -> bool {
     op.expires
-        .is_some_and(|(earliest, _)| earliest <= at + LATE)
+        .is_some_and(|(earliest, _)| earliest <= at + CLOCK_TOLERANCE)
 }
 
 /// Checks that a read returns no expired value, and hides no value before it expires. The read began at
@@ -28,41 +28,41 @@ pub fn may_be_over(op: &Op, at: u64) -> bool {
 pub fn answered(
     history: &History,
     started: u64,
-    listing: &Listing,
+    listing: &SiblingList,
     shown: &[OpIndex],
 ) -> CheckResult {
-    let broken = |index: &OpIndex, what: &str| {
+    let violation = |index: &OpIndex, problem: &str| {
         let op = history.op(*index);
         let detail = format!(
-            "{index:?} of key {}, sent at {} with a ttl of {} ms, {what}",
+            "{index:?} of key {}, sent at {} with a ttl of {} ms, {problem}",
             op.key, op.started, op.ttl_ms
         );
-        Err(Broken::new(PROMISE, listing.at, detail))
+        Err(Violation::new(GUARANTEE, listing.at, detail))
     };
     for index in &listing.ops {
         let op = history.op(*index);
         if op
             .expires
-            .is_some_and(|(_, latest)| latest.saturating_add(LATE) < started)
-            && !excuse_if(op.reuse == Reuse::Minted, PROMISE, "two values have one id")
+            .is_some_and(|(_, latest)| latest.saturating_add(CLOCK_TOLERANCE) < started)
+            && !excuse_if(op.reuse == IdReuse::Minted, GUARANTEE, "two values have one id")
         {
-            return broken(index, "is shown after its time");
+            return violation(index, "is shown after its time");
         }
     }
-    // No value may be hidden before it expires. Tolerate that if the context is full (`SEEN_MAX` operations),
+    // No value may be hidden before it expires. Tolerate that if the context is full (`SEEN_OPS_MAX` operations),
     // because `shown` may then include versions that were merely replaced.
     let hidden = shown.iter().filter(|index| !listing.ops.contains(index));
     for index in hidden {
         let op = history.op(*index);
         if op.expires.is_some()
-            && !may_be_over(op, listing.at)
+            && !may_be_expired(op, listing.at)
             && !excuse_if(
-                shown.len() >= SEEN_MAX,
-                PROMISE,
+                shown.len() >= SEEN_OPS_MAX,
+                GUARANTEE,
                 "a context cannot name all versions",
             )
         {
-            return broken(index, "is hidden before its time");
+            return violation(index, "is hidden before its time");
         }
     }
     Ok(())
@@ -70,23 +70,23 @@ pub fn answered(
 
 /// Checks a record that a node overwrites when the true time is `true_ms`. Unless the node has learned of a
 /// write, it must keep every value that has not expired, whatever its clock shows.
-pub fn stored(node: &str, [old, new]: [&VersionSet; 2], true_ms: u64, at: u64) -> CheckResult {
+pub fn check_no_early_removal(node: &str, [old, new]: [&VersionSet; 2], true_ms: u64, at: u64) -> CheckResult {
     let early = new.siblings().find(|(dot, version)| {
         version.value.is_none()
             && Some(true_ms) < version.expires_at_ms
             && old.version_vector() == new.version_vector()
             && old
                 .siblings()
-                .any(|(same, held)| same == *dot && held.value.is_some())
+                .any(|(same, stored)| same == *dot && stored.value.is_some())
     });
     early.map_or(Ok(()), |(_, version)| {
         let detail = format!("{node} removes the value of {version:?} at {true_ms}");
-        Err(Broken::new(PROMISE, at, detail))
+        Err(Violation::new(GUARANTEE, at, detail))
     })
 }
 
 /// Checks one record: it must not contain a value that expired before `before_ms`.
-pub fn record(
+pub fn check_expired_removed(
     history: &History,
     node: &str,
     key: u32,
@@ -95,20 +95,20 @@ pub fn record(
     at: u64,
 ) -> CheckResult {
     for (dot, version) in version_set.siblings() {
-        let broken = |what: &str| {
-            let detail = format!("{node} holds {dot:?} of key {key}, {what}");
-            Err(Broken::new(PROMISE, at, detail))
+        let violation = |problem: &str| {
+            let detail = format!("{node} holds {dot:?} of key {key}, {problem}");
+            Err(Violation::new(GUARANTEE, at, detail))
         };
         let expired = version.expires_at_ms.is_some_and(|at| at < before_ms);
         if expired && version.value.is_some() {
-            return broken("with a value whose time is over");
+            return violation("with a value whose time is over");
         }
-        let op = history.find_number(version.op.id);
+        let op = history.find_by_id(version.op.id);
         if let Some(index) = op
             && version.value.is_none()
-            && !history.op(index).may_hide()
+            && !history.op(index).may_vanish()
         {
-            return broken("without its value");
+            return violation("without its value");
         }
     }
     Ok(())

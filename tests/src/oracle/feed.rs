@@ -8,26 +8,26 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_core::{
     cluster::buckets::Catalogue,
-    storage::{RecordKey, Table, feed::META_FLOORS_KEY, format},
+    storage::{RecordKey, Table, feed::META_TRIM_POSITIONS_KEY, format},
 };
 use quorate_ring::Phase;
 use quorate_wire::{FeedReply, GetReply, Name, Response};
 
-use super::{Broken, CheckResult, excuse_if, session::MOOT};
+use super::{Violation, CheckResult, excuse_if, session::LOST_DURING_READ};
 use crate::{
-    clients::feeds::{Consumer, Polled},
+    clients::feeds::{Consumer, FeedPoll},
     world::{World, layout::DOCUMENT_BUCKET},
 };
 
-const MIRROR: &str = "feed: mirror (P1, P4)";
-const CURRENT: &str = "feed: current (P3)";
-pub(super) const PROGRESS: &str = "feed: progress";
-const RESYNC: &str = "feed: no needless resync";
+const MIRROR_GUARANTEE: &str = "feed: mirror (P1, P4)";
+const FRESHNESS_GUARANTEE: &str = "feed: current (P3)";
+pub(super) const PROGRESS_GUARANTEE: &str = "feed: progress";
+const RESYNC_GUARANTEE: &str = "feed: no needless resync";
 
 impl World {
     /// Returns for how long a bucket keeps its log in the newest configuration, and how often it has begun
     /// to.
-    pub(crate) fn feed_of(&self, bucket: &str) -> (u64, u32) {
+    pub(crate) fn feed_settings(&self, bucket: &str) -> (u64, u32) {
         let catalogue = Catalogue::from_bytes(&self.rings.newest().buckets).ok();
         let bucket = catalogue.and_then(|catalogue| catalogue.find(bucket).ok());
         bucket.map_or((0, 0), |bucket| {
@@ -36,17 +36,17 @@ impl World {
     }
 
     /// Checks the changes of a page as answers to gets.
-    pub(crate) fn check_changes(&mut self, polled: &Polled, page: &FeedReply) -> CheckResult {
-        let consumer = &mut self.consumers.all[polled.consumer];
+    pub(crate) fn check_changes(&mut self, poll: &FeedPoll, page: &FeedReply) -> CheckResult {
+        let consumer = &mut self.consumers.all[poll.consumer];
         // A snapshot begins with its first page, which may have waited until a ring change began.
-        consumer.lacked_a_head |=
+        consumer.missed_log_head |=
             consumer.request.cursor.is_empty() && self.rings.newest().phase == Phase::Moving;
         if consumer.request.bucket == DOCUMENT_BUCKET {
             return self.check_changed_documents(&page.changes);
         }
         for change in &page.changes {
             let name = Name::new(change.key.clone(), change.sort.clone());
-            let read = polled
+            let read = poll
                 .reads
                 .iter()
                 .find(|read| self.workload.name(read.key) == name);
@@ -62,16 +62,16 @@ impl World {
                     answered: self.as_answered(read).r,
                     ..GetReply::default()
                 };
-                self.check_got(read, &reply)?;
+                self.check_get_reply(read, &reply)?;
             }
         }
         Ok(())
     }
 
     /// Checks the copy of a consumer that has just applied a current page.
-    pub(crate) fn check_current(&self, polled: &Polled) -> CheckResult {
-        let consumer = &self.consumers.all[polled.consumer];
-        for read in &polled.reads {
+    pub(crate) fn check_caught_up(&self, poll: &FeedPoll) -> CheckResult {
+        let consumer = &self.consumers.all[poll.consumer];
+        for read in &poll.reads {
             let name = self.workload.name(read.key);
             let read = self.as_answered(read);
             let versions = consumer
@@ -84,16 +84,16 @@ impl World {
                     .any(|version| self.history.find(&version.op_id) == Some(*op))
             };
             let missing = self
-                .owed_values(&read, |op| consumer.follows(&name.key) && !is_there(&op))
+                .required_values(&read, |op| consumer.follows(&name.key) && !is_there(&op))
                 .next();
             if let Some(op) =
-                missing.filter(|_| !excuse_if(self.session.is_moot(&read), CURRENT, MOOT))
+                missing.filter(|_| !excuse_if(self.read_oracle.raced_with_loss(&read), FRESHNESS_GUARANTEE, LOST_DURING_READ))
             {
                 let detail = format!(
                     "a current consumer lacks {op:?} of key {}, and has {versions:?}",
                     read.key
                 );
-                return Err(Broken::new(CURRENT, self.now, detail));
+                return Err(Violation::new(FRESHNESS_GUARANTEE, self.now, detail));
             }
         }
         Ok(())
@@ -103,33 +103,33 @@ impl World {
     pub(crate) fn check_resync(&self, number: usize, response: &Response) -> CheckResult {
         let consumer = &self.consumers.all[number];
         let options = &self.options;
-        let (retired, starts) = consumer.began;
+        let (retired, starts) = consumer.snapshot_baseline;
         let mut disks = self.processes.iter().map(|process| &process.disk);
-        let owners = self.rings.fewest_since(0).min(options.replicas);
+        let owners = self.rings.min_size_since(0).min(options.replicas);
         let has_reason = options.data.feed_ms < 600_000
             || options.limits.feed_bytes_max < 1 << 20
             || disks.any(|disk| {
-                disk.synced(Table::Meta, META_FLOORS_KEY).is_some() || !disk.gaps().is_empty()
+                disk.synced(Table::Meta, META_TRIM_POSITIONS_KEY).is_some() || !disk.gaps().is_empty()
             })
-            || self.rings.newest().retired(None)
+            || self.rings.newest().retired_directories(None)
                 >= retired.saturating_sub(1) + u64::from(owners.div_ceil(2))
-            || self.feed_of(&consumer.request.bucket).1 > starts.min(1)
-            || consumer.lacked_a_head && starts > 0
+            || self.feed_settings(&consumer.request.bucket).1 > starts.min(1)
+            || consumer.missed_log_head && starts > 0
             || excuse_if(
-                self.site_oracle.has_moved,
-                RESYNC,
+                self.site_oracle.placement_changed,
+                RESYNC_GUARANTEE,
                 "a placement has changed",
             )
             || excuse_if(
                 self.damages
                     .iter()
-                    .any(|it| it.affects_directory(consumer.began_at)),
-                RESYNC,
+                    .any(|it| it.affects_directory(consumer.snapshot_at)),
+                RESYNC_GUARANTEE,
                 "a directory was lost since the snapshot",
             );
         has_reason
             .then_some(())
-            .ok_or_else(|| Broken::new(RESYNC, self.now, format!("{response:?}")))
+            .ok_or_else(|| Violation::new(RESYNC_GUARANTEE, self.now, format!("{response:?}")))
     }
 
     /// Describes a key whose values differ between a consumer's copy and the disks, if there is one.
@@ -163,8 +163,8 @@ impl World {
             let versions = stored
                 .get(name)
                 .into_iter()
-                .flat_map(|state| state.shown_values(0));
-            let wanted: Vec<&Bytes> = versions
+                .flat_map(|state| state.visible_values(0));
+            let expected: Vec<&Bytes> = versions
                 .filter_map(|(_, version)| version.value.as_ref())
                 .collect();
             let versions = consumer
@@ -178,17 +178,17 @@ impl World {
             let mut shown = stored
                 .get(name)
                 .into_iter()
-                .flat_map(|state| state.shown_values(0));
-            let misses_a_renewal = shown.any(|(_, held)| {
+                .flat_map(|state| state.visible_values(0));
+            let misses_a_renewal = shown.any(|(_, on_disk)| {
                 let mut mirrored = consumer
                     .rows
                     .get(name)
                     .into_iter()
                     .flat_map(|row| &row.versions);
-                held.renewed_at_ms > 0
-                    && mirrored.all(|copy| copy.expires_at_ms != held.expires_at_ms)
+                on_disk.renewed_at_ms > 0
+                    && mirrored.all(|copy| copy.expires_at_ms != on_disk.expires_at_ms)
             });
-            (wanted != copied || misses_a_renewal).then(|| {
+            (expected != copied || misses_a_renewal).then(|| {
                 format!(
                     "{name:?} is {:?}, and its copy {:?}",
                     stored.get(name),
@@ -200,19 +200,19 @@ impl World {
 }
 
 /// Reports a consumer that does not end with the bucket's state.
-pub(crate) fn unequal(consumer: &Consumer, detail: &str, at: u64) -> Broken {
-    Broken::new(
-        MIRROR,
+pub(crate) fn mirror_differs(consumer: &Consumer, detail: &str, at: u64) -> Violation {
+    Violation::new(
+        MIRROR_GUARANTEE,
         at,
         format!("in {}: {detail}", consumer.request.bucket),
     )
 }
 
 /// Checks that a page is current, has a change, or moves the consumer's cursor.
-pub(crate) fn progress(consumer: &Consumer, page: &FeedReply, at: u64) -> CheckResult {
+pub(crate) fn check_progress(consumer: &Consumer, page: &FeedReply, at: u64) -> CheckResult {
     if page.current || !page.changes.is_empty() || page.cursor != consumer.request.cursor {
         return Ok(());
     }
     let detail = format!("a page brings nothing, and is no error: {page:?}");
-    Err(Broken::new(PROGRESS, at, detail))
+    Err(Violation::new(PROGRESS_GUARANTEE, at, detail))
 }

@@ -12,11 +12,11 @@ use quorate_core::{
 
 pub(crate) use self::vocabulary::check_value;
 
-pub(crate) const PROMISE: &str = "rolling upgrade";
+pub(crate) const GUARANTEE: &str = "rolling upgrade";
 
 /// The keys of the node's own state, each with the magic and format version that its value begins with. A key
 /// that ends with a slash is a prefix.
-const META: [(&[u8], &[u8]); 21] = [
+const META_FORMATS: [(&[u8], &[u8]); 21] = [
     (b"aside-run", b"\x01"),
     (b"aside/", b"\x01"),
     (b"decree", b"QDCR\x04\0\x02"),
@@ -48,12 +48,12 @@ pub(crate) fn check_write(write: &Write, has_begun: bool) -> Result<(), String> 
     let is_known = match table {
         Table::Objects | Table::Hints => !vocabulary::is_new_record(value),
         Table::Meta if has_begun && [META_VERSION_KEY, META_CONFIG_KEY].contains(&&key[..]) => true,
-        Table::Meta => META.iter().any(|(known, format)| {
+        Table::Meta => META_FORMATS.iter().any(|(known, format)| {
             (key == known || (known.ends_with(b"/") && key.starts_with(known)))
                 && value.starts_with(format)
         }),
         // Rows of derived tables carry no format version.
-        Table::Trees | Table::Pieces | Table::Index | Table::Feed | Table::Due => true,
+        Table::Trees | Table::Pieces | Table::Index | Table::Feed | Table::DueWork => true,
     };
     if is_known {
         return Ok(());

@@ -19,10 +19,10 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, Placement, Ring, Token};
 use quorate_wire::{LostRange, MaintenanceRequest};
 
-use super::{Broken, CheckResult, convergence::RECOVERY_MAX, swaps, tokens};
+use super::{Violation, CheckResult, convergence::RECOVERY_MAX, swaps, tokens};
 use crate::world::World;
 
-const PROMISE: &str = "gaps (P1, P8)";
+const GUARANTEE: &str = "gaps (P1, P8)";
 const SECOND: u64 = 1_000_000_000;
 
 /// A record that a node has lost with a block, and whose gap is still open.
@@ -35,7 +35,7 @@ pub(super) struct LostRecord {
 
 /// The losses in buckets that have a single replica.
 #[derive(Debug, Default)]
-pub(crate) struct Losses {
+pub(crate) struct UnrecoverableLosses {
     /// The records whose only copy was destroyed.
     pub(crate) keys: BTreeSet<RecordKey>,
     /// The buckets for which the operator has sent `accept-loss`. The request may arrive at any later time.
@@ -43,21 +43,21 @@ pub(crate) struct Losses {
 }
 
 /// Finds the replicas of any record under one configuration.
-pub(crate) struct Replicas {
+pub(crate) struct ReplicaLocator {
     config: Arc<ClusterConfig>,
     catalogue: Catalogue,
-    reading: Ring,
-    other: Option<Ring>,
+    read_ring: Ring,
+    other_ring: Option<Ring>,
 }
 
-impl Replicas {
+impl ReplicaLocator {
     pub(crate) fn new(config: &Arc<ClusterConfig>) -> Self {
         Self {
             config: Arc::clone(config),
             catalogue: Catalogue::of_config(config, config.ring.replicas_limit())
                 .expect("nodes adopt only valid catalogues"),
-            reading: config.reading(),
-            other: config.other(),
+            read_ring: config.read_ring(),
+            other_ring: config.write_only_ring(),
         }
     }
 
@@ -90,36 +90,36 @@ impl Replicas {
 
     /// Returns the replicas that serve reads.
     pub(crate) fn serving(&self, world: &World, key: &RecordKey) -> Vec<usize> {
-        self.in_ring(world, &self.reading, key)
+        self.in_ring(world, &self.read_ring, key)
     }
 
     /// Returns the old and the new replicas. Those that stay are listed twice.
     pub(crate) fn in_any_ring(&self, world: &World, key: &RecordKey) -> Vec<usize> {
-        let rings = self.other.iter().chain([&self.reading]);
+        let rings = self.other_ring.iter().chain([&self.read_ring]);
         rings.flat_map(|it| self.in_ring(world, it, key)).collect()
     }
 
     /// Returns whether a node serves a key, and will still do so after the current ring change.
-    fn keeps(&self, world: &World, node: usize, key: &RecordKey) -> bool {
-        let mut rings = [&self.reading, &self.config.ring].into_iter();
+    fn stays_owner(&self, world: &World, node: usize, key: &RecordKey) -> bool {
+        let mut rings = [&self.read_ring, &self.config.ring].into_iter();
         rings.all(|ring| self.in_ring(world, ring, key).contains(&node))
     }
 
     fn in_ring(&self, world: &World, ring: &Ring, key: &RecordKey) -> Vec<usize> {
         let placement = self.catalogue.placement(key.bucket).into_iter();
         let owners = placement.flat_map(|it| ring.owners(Token::new(key.token), it));
-        owners.filter_map(|id| world.number(id)).collect()
+        owners.filter_map(|id| world.node_index(id)).collect()
     }
 }
 
 /// Returns whether a key lies within a gap.
 pub(crate) fn contains(gap: Gap, key: &RecordKey) -> bool {
-    gap.overlaps(key.token, key.token) && gap.affects(key.bucket)
+    gap.overlaps(key.token, key.token) && gap.affects_bucket(key.bucket)
 }
 
 /// Returns whether a key can lie within both gaps.
 pub(crate) fn overlap(one: Gap, other: Gap) -> bool {
-    one.overlaps(other.first, other.last) && other.bucket.is_none_or(|id| one.affects(id))
+    one.overlaps(other.first, other.last) && other.bucket.is_none_or(|id| one.affects_bucket(id))
 }
 
 impl World {
@@ -152,25 +152,25 @@ impl World {
     /// Records which values the refill of a record that `node` has just lost can find.
     pub(super) fn expect_refill(&mut self, node: usize, key: RecordKey) {
         let mut copies = Vec::new();
-        for other in Replicas::new(self.rings.newest()).serving(self, &key) {
+        for other in ReplicaLocator::new(self.rings.newest()).serving(self, &key) {
             let values = self.values_on(other, &key);
             copies.extend(values.into_iter().map(|dot| (other, dot)));
         }
-        self.damages[node].lost.push(LostRecord { key, copies });
+        self.damages[node].lost_records.push(LostRecord { key, copies });
     }
 
     /// Checks the lost records whose gaps a node's latest commit has closed.
     pub(crate) fn check_closed_gaps(&mut self, node: usize) {
-        if self.damages[node].lost.is_empty() {
+        if self.damages[node].lost_records.is_empty() {
             return;
         }
         let gaps = self.processes[node].disk.gaps();
-        let (open, closed): (Vec<_>, Vec<_>) = mem::take(&mut self.damages[node].lost)
+        let (open, closed): (Vec<_>, Vec<_>) = mem::take(&mut self.damages[node].lost_records)
             .into_iter()
             .partition(|lost| gaps.iter().any(|gap| contains(*gap, &lost.key)));
-        self.damages[node].lost = open;
+        self.damages[node].lost_records = open;
         for lost in closed {
-            self.rule(self.check_refilled(node, &lost));
+            self.record_check(self.check_refilled(node, &lost));
         }
     }
 
@@ -178,8 +178,8 @@ impl World {
         let Some(machine) = &self.processes[node].machine else {
             return Ok(());
         };
-        let replicas = Replicas::new(machine.view().config());
-        if !replicas.keeps(self, node, key) {
+        let replicas = ReplicaLocator::new(machine.view().config());
+        if !replicas.stays_owner(self, node, key) {
             return Ok(());
         }
         let record = self.copy_on(node, key);
@@ -191,25 +191,25 @@ impl World {
         };
         let missing = copies.iter().find(|(other, dot)| {
             !has(*dot)
-                && replicas.keeps(self, *other, key)
+                && replicas.stays_owner(self, *other, key)
                 && self.values_on(*other, key).contains(dot)
         });
         missing.map_or(Ok(()), |(other, dot)| {
             let [name, other] = [node, *other].map(|it| &self.processes[it].name);
             let detail = format!("{name} closed a gap without {dot:?} of {key}, which {other} has");
-            Err(Broken::new(PROMISE, self.now, detail))
+            Err(Violation::new(GUARANTEE, self.now, detail))
         })
     }
 
     /// Checks that the current replica of each irrecoverable record has a gap for it.
     pub(super) fn check_uncovered_gaps(&self) -> CheckResult {
-        let Losses { keys, accepted } = &self.tokens.losses;
+        let UnrecoverableLosses { keys, accepted } = &self.tokens.losses;
         for key in keys.iter().filter(|key| !accepted.contains(&key.bucket)) {
-            let serving = Replicas::new(self.rings.newest()).serving(self, key);
+            let serving = ReplicaLocator::new(self.rings.newest()).serving(self, key);
             if let Some(node) = serving.iter().find(|node| !self.is_in_gap(**node, key)) {
                 let name = &self.processes[*node].name;
                 let detail = format!("{name} has no gap for {key}, whose loss nobody has accepted");
-                return Err(Broken::new(PROMISE, self.now, detail));
+                return Err(Violation::new(GUARANTEE, self.now, detail));
             }
         }
         Ok(())
@@ -217,8 +217,8 @@ impl World {
 
     /// Sends `accept-loss` for the gaps of single-replica buckets. All other gaps must close by themselves.
     pub(crate) fn accept_losses(&mut self) {
-        self.rule(self.check_uncovered_gaps());
-        let replicas = Replicas::new(self.rings.newest());
+        self.record_check(self.check_uncovered_gaps());
+        let replicas = ReplicaLocator::new(self.rings.newest());
         for target in 0..self.processes.len() {
             let mut ranges = Vec::new();
             for Gap {
@@ -240,9 +240,9 @@ impl World {
             }
             if !ranges.is_empty() {
                 let node = self.processes[target].name.clone();
-                self.ask_node(
+                self.send_admin_to(
                     target,
-                    MaintenanceRequest::AcceptLoss { node, ranges }.within(1_000),
+                    MaintenanceRequest::AcceptLoss { node, ranges }.with_timeout(1_000),
                 );
             }
         }
@@ -251,13 +251,13 @@ impl World {
     /// Waits until all gaps have closed. Call it after faults and ring changes have ended.
     pub(crate) fn wait_for_refills(&mut self) -> CheckResult {
         let limit = self.now + RECOVERY_MAX;
-        while self.broken.is_none() {
+        while self.violation.is_none() {
             let Some(process) = self.survivors().find(|it| !it.disk.gaps().is_empty()) else {
                 break;
             };
             if limit < self.now {
                 let detail = format!("{} still has {:?}", process.name, process.disk.gaps());
-                return Err(Broken::new(PROMISE, self.now, detail));
+                return Err(Violation::new(GUARANTEE, self.now, detail));
             }
             self.accept_losses();
             self.run_until(self.now + SECOND);

@@ -22,9 +22,9 @@ use quorate_core::{
 };
 use quorate_ring::{ClusterConfig, NodeId, Phase};
 
-use super::{Broken, CheckResult};
+use super::{Violation, CheckResult};
 
-pub(crate) const PROMISE: &str = "tombstone GC (P4, W11)";
+pub(crate) const GUARANTEE: &str = "tombstone GC (P4, W11)";
 
 /// One garbage collection of a key: the deletion of its tombstone, or the compaction of its version vector.
 #[derive(Debug)]
@@ -41,73 +41,73 @@ pub struct Collected<'a> {
 
 impl Collected<'_> {
     /// Checks that a garbage-collected record had no live value.
-    pub fn is_dead(&self) -> CheckResult {
+    pub fn check_no_live_value(&self) -> CheckResult {
         let live = self.state.siblings().find(|(_, s)| s.value.is_some());
         match live {
             Some((dot, _)) if self.gone => {
                 let detail = format!("{dot:?} of key {} is collected with its value", self.key);
-                Err(Broken::new(PROMISE, self.at, detail))
+                Err(Violation::new(GUARANTEE, self.at, detail))
             }
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Checks that `held`, another copy of the key, has no live version that this garbage collection has
+    /// Checks that `stored`, another copy of the key, has no live version that this garbage collection has
     /// discarded. `holder` says where that copy is, for the error message.
-    pub fn is_nowhere(&self, held: &VersionSet, holder: &str) -> CheckResult {
+    pub fn check_not_live_in(&self, stored: &VersionSet, holder: &str) -> CheckResult {
         let kept: BTreeSet<Dot> = self.state.siblings().map(|(dot, _)| dot).collect();
         let vector = self.state.version_vector();
-        let live = held.siblings().find(|(dot, version)| {
-            let let_go = self.gone || !kept.contains(dot);
-            version.value.is_some() && vector.covers(*dot) && let_go
+        let live = stored.siblings().find(|(dot, version)| {
+            let is_discarded = self.gone || !kept.contains(dot);
+            version.value.is_some() && vector.covers(*dot) && is_discarded
         });
         let Some((dot, _)) = live else {
             return Ok(());
         };
-        let what = if self.gone {
+        let action = if self.gone {
             "collected"
         } else {
             "compacted in its version vector"
         };
         let detail = format!(
-            "key {} is {what}, and {holder} holds {dot:?} live",
+            "key {} is {action}, and {holder} holds {dot:?} live",
             self.key
         );
-        Err(Broken::new(PROMISE, self.at, detail))
+        Err(Violation::new(GUARANTEE, self.at, detail))
     }
 }
 
 /// Checks that a node's record has nothing live that was garbage-collected.
-pub fn is_not_back(
+pub fn check_not_resurrected(
     key: u32,
     dead: &VersionVector,
-    held: &VersionSet,
+    stored: &VersionSet,
     holder: &str,
     at: u64,
 ) -> CheckResult {
-    let mut live = held.siblings().filter(|(_, s)| s.value.is_some());
+    let mut live = stored.siblings().filter(|(_, s)| s.value.is_some());
     match live.find(|(dot, _)| dead.covers(*dot)) {
         None => Ok(()),
         Some((dot, _)) => {
             let detail = format!("{dot:?} of key {key} was collected, and {holder} holds it live");
-            Err(Broken::new(PROMISE, at, detail))
+            Err(Violation::new(GUARANTEE, at, detail))
         }
     }
 }
 
 /// The fences that one process has requested, each identified by its slot and GC epoch.
 #[derive(Debug, Default)]
-pub(super) struct Fences {
+pub(super) struct GcFences {
     requested: BTreeMap<RpcId, (u8, GcEpoch)>,
     confirmed: BTreeSet<(u8, GcEpoch, NodeId)>,
 }
 
-impl Fences {
+impl GcFences {
     pub(super) fn record_received(&mut self, from: NodeId, message: &Message) {
         if let Message::Gc {
             id,
             body: GcMessage::Fenced {
-                readiness: GcReadiness::Good,
+                readiness: GcReadiness::Ready,
             },
         } = message
             && let Some(&(slot, gc_epoch)) = self.requested.get(id)
@@ -149,7 +149,7 @@ impl Fences {
                     "slot {slot} is collected in phase {:?}, unconfirmed by {missing:?}",
                     config.phase
                 );
-                return Err(Broken::new(PROMISE, at, detail));
+                return Err(Violation::new(GUARANTEE, at, detail));
             }
         }
         Ok(())

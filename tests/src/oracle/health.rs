@@ -15,31 +15,31 @@ use quorate_core::{message::Message, node::Node};
 use quorate_ring::ClusterConfig;
 use quorate_wire::{Cause, Condition, ErrorBody, ErrorCode, Limit, Request, Response};
 
-use self::hindrance::{FailureCause, Refusals, Route, merging_key};
+use self::hindrance::{FailureCause, Refusals, RequestRoute, crdt_key};
 use crate::{
     clients::{
         history::{Op, index_of},
         workload::{Attempt, Call},
     },
     oracle::{
-        availability::{Count, PROMISE, is_refusal, refused, stalled, unreadable},
+        availability::{NodeCount, GUARANTEE, is_refusal, refused, check_not_stalled, unreadable_key},
         excuse, excuse_if,
-        session::Read,
+        session::PendingRead,
     },
-    process::Waiting,
+    process::OpenRequest,
     world::World,
 };
 
 /// How long after a node or a link has recovered every node must know that, in nanoseconds.
-const SETTLED: u64 = 8_000_000_000;
+const SETTLE_TIME: u64 = 8_000_000_000;
 /// The shortest request timeout for which availability is checked, in nanoseconds. With less, a node may not
 /// have the time to notice silent peers.
-const BUDGET_MIN: u64 = 2_500_000_000;
+const TIMEOUT_MIN: u64 = 2_500_000_000;
 
 /// How long a node may take to notice which nodes it cannot reach, in nanoseconds.
-const NOTICED: u64 = 3_000_000_000;
+const DETECTION_TIME: u64 = 3_000_000_000;
 
-const RECOVERED: &str = "a node or a link has just recovered";
+const JUST_RECOVERED: &str = "a node or a link has just recovered";
 
 /// The bucket's limit of siblings.
 const SIBLINGS_MAX: usize = 100;
@@ -49,15 +49,15 @@ const SIBLINGS_MAX: usize = 100;
 struct NodeHealth {
     /// Since when the process has run with a disk that syncs at its usual speed. Disk reads may hang: the
     /// node must then serve its clients from other replicas.
-    serves: Option<u64>,
-    /// Since when `serves` has held and the disk has also answered reads.
-    runs: Option<u64>,
-    /// Since when `runs` has held and the disk has also accepted writes.
-    stores: Option<u64>,
-    /// Since when `stores` has held and the disk has also had plenty of free space.
-    has_room: Option<u64>,
+    serving_since: Option<u64>,
+    /// Since when `serving_since` has held and the disk has also answered reads.
+    readable_since: Option<u64>,
+    /// Since when `readable_since` has held and the disk has also accepted writes.
+    writable_since: Option<u64>,
+    /// Since when `writable_since` has held and the disk has also had plenty of free space.
+    has_space_since: Option<u64>,
     /// The last time at which the node ran with a full or slow disk; `u64::MAX` while it does.
-    ails_until: u64,
+    degraded_until: u64,
     /// When the node last received an input while it was not registered.
     unregistered_at: Option<u64>,
 }
@@ -71,9 +71,9 @@ pub struct Health {
     /// When each node last reached one of its resource limits.
     refused_at: Vec<Option<u64>>,
     /// When the health of a node or a link last changed.
-    changed: u64,
+    changed_at: u64,
     /// When the ring last changed.
-    ring_changed: u64,
+    ring_changed_at: u64,
     /// For each node, when it adopted which cluster configuration.
     adoptions: Vec<BTreeMap<u64, Arc<ClusterConfig>>>,
     /// The serial numbers of the requests that clients have cancelled.
@@ -81,28 +81,28 @@ pub struct Health {
     /// By serial number of a write, the justified rejections that coordinators have sent to its node.
     rejections: BTreeMap<u64, Vec<String>>,
     /// The excused refusals that no success has followed yet.
-    refusals: BTreeMap<Route, Refusals>,
+    refusals: BTreeMap<RequestRoute, Refusals>,
     /// The number of requests that succeeded while enough nodes were healthy, so that a failure would have
     /// been a bug.
-    pub owed: u64,
+    pub required_successes: u64,
 }
 
 /// How healthy a node has to be. The degrees are the fields of `NodeHealth`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Degree {
-    Serves,
-    Runs,
-    Stores,
-    HasRoom,
+enum HealthLevel {
+    Serving,
+    Readable,
+    Writable,
+    HasSpace,
 }
 
 impl NodeHealth {
-    const fn since(self, degree: Degree) -> Option<u64> {
-        match degree {
-            Degree::Serves => self.serves,
-            Degree::Runs => self.runs,
-            Degree::Stores => self.stores,
-            Degree::HasRoom => self.has_room,
+    const fn since(self, level: HealthLevel) -> Option<u64> {
+        match level {
+            HealthLevel::Serving => self.serving_since,
+            HealthLevel::Readable => self.readable_since,
+            HealthLevel::Writable => self.writable_since,
+            HealthLevel::HasSpace => self.has_space_since,
         }
     }
 }
@@ -115,13 +115,13 @@ impl Health {
             nodes: vec![NodeHealth::default(); nodes],
             links: vec![vec![None; nodes]; nodes],
             refused_at: vec![None; nodes],
-            changed: 0,
-            ring_changed: 0,
+            changed_at: 0,
+            ring_changed_at: 0,
             adoptions: vec![BTreeMap::new(); nodes],
             cancelled: BTreeSet::new(),
             rejections: BTreeMap::new(),
             refusals: BTreeMap::new(),
-            owed: 0,
+            required_successes: 0,
         }
     }
 
@@ -132,7 +132,7 @@ impl Health {
 
     /// Records whether a node is registered. Call this before it handles an input.
     pub(crate) fn record_registration(&mut self, node: usize, machine: &Node, now: u64) {
-        if !machine.view().is_authoritative() && !machine.view().serves_its_site() {
+        if !machine.view().is_authoritative() && !machine.view().is_accepted_by_site_only() {
             self.nodes[node].unregistered_at = Some(now);
         }
     }
@@ -156,7 +156,7 @@ impl Health {
     }
 
     /// Records that a node has adopted a cluster configuration.
-    pub fn adopted(&mut self, node: usize, config: &Arc<ClusterConfig>, now: u64) {
+    pub fn record_config(&mut self, node: usize, config: &Arc<ClusterConfig>, now: u64) {
         self.adoptions[node].insert(now, Arc::clone(config));
     }
 
@@ -168,7 +168,7 @@ impl Health {
 
     /// Records that the ring has changed.
     pub const fn ring_changed(&mut self, now: u64) {
-        self.ring_changed = now;
+        self.ring_changed_at = now;
     }
 }
 
@@ -182,23 +182,23 @@ impl World {
             let serves = process.is_up() && !process.disk.is_slow();
             let runs = serves && !process.disk.hangs();
             let stores = runs && !process.disk.is_full();
-            let has_room = stores && !process.is_low;
+            let has_space = stores && !process.is_disk_low;
             let known = &mut self.health.nodes[node];
-            known.ails_until = if process.is_up() && !has_room {
+            known.degraded_until = if process.is_up() && !has_space {
                 u64::MAX
             } else {
-                known.ails_until.min(now)
+                known.degraded_until.min(now)
             };
-            for (well, since) in [
-                (serves, &mut known.serves),
-                (runs, &mut known.runs),
-                (stores, &mut known.stores),
-                (has_room, &mut known.has_room),
+            for (health, since) in [
+                (serves, &mut known.serving_since),
+                (runs, &mut known.readable_since),
+                (stores, &mut known.writable_since),
+                (has_space, &mut known.has_space_since),
             ] {
-                if well != since.is_some() {
-                    self.health.changed = now;
+                if health != since.is_some() {
+                    self.health.changed_at = now;
                 }
-                *since = well.then(|| since.unwrap_or(now));
+                *since = health.then(|| since.unwrap_or(now));
             }
             for other in 0..count {
                 let open = self.network.open_from(node, other);
@@ -206,53 +206,53 @@ impl World {
                 let before = *since;
                 *since = open.map(|from| since.unwrap_or(now).max(from));
                 if *since != before {
-                    self.health.changed = self.health.changed.max(since.unwrap_or(now));
+                    self.health.changed_at = self.health.changed_at.max(since.unwrap_or(now));
                 }
             }
         }
     }
 
     /// Returns whether two nodes could exchange messages ever since the given time.
-    fn hear_each_other(&self, one: usize, other: usize, since: u64) -> bool {
-        let hears = |from: usize, to: usize| {
+    fn are_connected(&self, one: usize, other: usize, since: u64) -> bool {
+        let is_connected = |from: usize, to: usize| {
             let open = self.health.links[from][to];
             from == to || open.is_some_and(|at| at <= since)
         };
-        hears(one, other) && hears(other, one)
+        is_connected(one, other) && is_connected(other, one)
     }
 
-    fn is_well(&self, node: usize, degree: Degree, since: u64) -> bool {
-        let well = self.health.nodes[node].since(degree);
+    fn is_healthy(&self, node: usize, level: HealthLevel, since: u64) -> bool {
+        let health = self.health.nodes[node].since(level);
         let machine = self.processes[node].machine.as_ref();
-        well.is_some_and(|at| at <= since)
+        health.is_some_and(|at| at <= since)
             && machine.is_none_or(|machine| {
                 // Require the newest ring, because a node that missed a ring change does not know the
                 // replicas of keys.
-                (machine.view().is_authoritative() || machine.view().serves_its_site())
+                (machine.view().is_authoritative() || machine.view().is_accepted_by_site_only())
                     && machine.view().config().epoch == self.rings.newest().epoch
             })
     }
 
     /// Returns a group of nodes that have been running and could all reach each other since the given
     /// time. The group grows from `node`, and prefers the key's replicas.
-    fn healthy_around(&self, node: usize, owners: &[usize], since: u64) -> Vec<usize> {
+    fn healthy_group(&self, node: usize, owners: &[usize], since: u64) -> Vec<usize> {
         let others = (0..self.processes.len())
-            .filter(|other| !owners.contains(other) && self.is_near(node, *other));
+            .filter(|other| !owners.contains(other) && self.is_same_site(node, *other));
         let mut healthy: Vec<usize> = Vec::new();
         for other in [node]
             .into_iter()
             .chain(owners.iter().copied())
             .chain(others)
         {
-            let hears = |known: &usize| self.hear_each_other(*known, other, since);
-            let degree = if other == node {
-                Degree::Serves
+            let is_connected = |known: &usize| self.are_connected(*known, other, since);
+            let level = if other == node {
+                HealthLevel::Serving
             } else {
-                Degree::Runs
+                HealthLevel::Readable
             };
             if !healthy.contains(&other)
-                && self.is_well(other, degree, since)
-                && healthy.iter().all(hears)
+                && self.is_healthy(other, level, since)
+                && healthy.iter().all(is_connected)
             {
                 healthy.push(other);
             }
@@ -263,22 +263,22 @@ impl World {
     /// Returns whether `node` and all owners of a key, in all sites, have been healthy and connected.
     fn reaches_all_copies(&self, node: usize, key: u32, since: u64) -> bool {
         let owners = &self.layout.owners[index_of(key)];
-        let healthy = self.healthy_around(node, owners, since);
+        let healthy = self.healthy_group(node, owners, since);
         healthy.contains(&node)
             && owners.iter().all(|owner| {
                 healthy.contains(owner)
-                    && self.is_well(*owner, Degree::HasRoom, since)
+                    && self.is_healthy(*owner, HealthLevel::HasSpace, since)
                     && !self.is_damaged(*owner, key, since)
             })
     }
 
     /// Returns whether a fault may have kept `node` from consulting an owner since the write `op` began.
     pub(super) fn is_disturbed(&self, node: usize, op: &Op) -> bool {
-        let since = op.started.saturating_sub(SETTLED);
+        let since = op.started.saturating_sub(SETTLE_TIME);
         let nodes = [&[node], &self.layout.owners[index_of(op.key)][..]].concat();
         !self.reaches_all_copies(node, op.key, since)
             || !self.rings.is_stable()
-            || since <= self.health.ring_changed
+            || since <= self.health.ring_changed_at
             || self.has_unreliable_link(&nodes, since)
             || nodes
                 .iter()
@@ -287,28 +287,28 @@ impl World {
 
     /// Returns whether no fault has given `node` a reason to do without `replica` for the write `op`.
     pub(super) fn is_undisturbed_pair(&self, node: usize, replica: usize, op: &Op) -> bool {
-        let since = op.started.saturating_sub(SETTLED);
+        let since = op.started.saturating_sub(SETTLE_TIME);
         let pair = [node, replica];
         self.rings.is_stable()
-            && self.health.ring_changed < since
-            && self.hear_each_other(node, replica, since)
+            && self.health.ring_changed_at < since
+            && self.are_connected(node, replica, since)
             && !self.has_unreliable_link(&pair, since)
             && pair.into_iter().all(|node| {
-                self.is_well(node, Degree::HasRoom, since)
+                self.is_healthy(node, HealthLevel::HasSpace, since)
                     && self.health.refused_at[node] < Some(since)
                     && !self.health.was_unregistered(node, since)
             })
     }
 
     /// Counts a refusal by a node that may not know the owners of keys.
-    pub(crate) fn excuse_outdated_node(&self, waiting: &Waiting, response: &Response) {
+    pub(crate) fn excuse_outdated_node(&self, waiting: &OpenRequest, response: &Response) {
         let attempt = &waiting.attempt;
         let is_checked = self.plain_key(&attempt.call).is_some()
-            || merging_key(&attempt.request).is_some()
+            || crdt_key(&attempt.request).is_some()
             || matches!(attempt.call, Call::Feed(_));
         if is_checked && matches!(response, Response::Error(error) if is_refusal(error)) {
             excuse(
-                PROMISE,
+                GUARANTEE,
                 "the asked node is not registered, or lacks the newest ring",
             );
         }
@@ -316,25 +316,25 @@ impl World {
 
     /// Checks the refusal of a request whose quorum `promised` does not model: a conditional write, or a
     /// request that needs another site. It must succeed soon if all owners are healthy.
-    fn check_wide_refusal(&mut self, node: usize, key: u32, waiting: &Waiting, error: &ErrorBody) {
+    fn check_wide_refusal(&mut self, node: usize, key: u32, waiting: &OpenRequest, error: &ErrorBody) {
         let since = waiting
             .deadline
-            .saturating_sub(waiting.attempt.budget + SETTLED);
-        if since == 0 || !self.reaches_all_copies(node, key, since) || self.is_crowded(key) {
+            .saturating_sub(waiting.attempt.timeout + SETTLE_TIME);
+        if since == 0 || !self.reaches_all_copies(node, key, since) || self.has_many_siblings(key) {
             return excuse(
-                PROMISE,
+                GUARANTEE,
                 "a conditional or cross-site request lacks a healthy owner",
             );
         }
-        let cause = self.hindrance(node, &self.layout.owners[index_of(key)], waiting);
-        let cause = cause.unwrap_or(FailureCause::Passing(
+        let cause = self.failure_cause(node, &self.layout.owners[index_of(key)], waiting);
+        let cause = cause.unwrap_or(FailureCause::Transient(
             "a conditional or cross-site request needs more rounds",
         ));
-        self.excuse_refusal(PROMISE, Route::of(node, key.into(), waiting), cause, error);
+        self.excuse_refusal(GUARANTEE, RequestRoute::of(node, key.into(), waiting), cause, error);
     }
 
     /// Checks a node's answer: a request may be refused only if too few nodes were healthy.
-    pub(crate) fn check_refusal_of(&mut self, node: usize, waiting: &Waiting, response: &Response) {
+    pub(crate) fn check_refusal_of(&mut self, node: usize, waiting: &OpenRequest, response: &Response) {
         let is_read = matches!(waiting.attempt.call, Call::Read(_));
         let error = if let Response::Error(error) = response {
             // This is the response that the client asked for.
@@ -343,17 +343,17 @@ impl World {
             {
                 return;
             }
-            if is_read && !self.faulty {
-                return self.check_unread(node, waiting, error);
+            if is_read && !self.faults_on {
+                return self.check_final_read_error(node, waiting, error);
             }
-            // `check_date` judges whether the key may have forgotten a write.
+            // `check_op_id_date` judges whether the key may have forgotten a write.
             if !is_refusal(error) || error.limit == Some(Limit::RememberedOperations) {
                 return;
             }
             let is_rejected = self.health.quotes_rejection(waiting.attempt.serial, error);
             if excuse_if(
                 is_rejected,
-                PROMISE,
+                GUARANTEE,
                 "one of several coordinators has rightly rejected the write",
             ) {
                 return;
@@ -362,20 +362,20 @@ impl World {
         } else {
             None
         };
-        if let Some(target) = merging_key(&waiting.attempt.request) {
+        if let Some(target) = crdt_key(&waiting.attempt.request) {
             return self.check_majority_refusal(node, target, waiting, error);
         }
         let Some(key) = self.plain_key(&waiting.attempt.call) else {
             return;
         };
-        let route = Route::of(node, key.into(), waiting);
+        let route = RequestRoute::of(node, key.into(), waiting);
         if error.is_none() {
             self.health.refusals.remove(&route);
         }
         // A site serves by itself what asks for no other site, in a bucket with three replicas there.
         let is_local = !self.options.sites.is_on()
             || self.sites_of(node, &waiting.attempt) != u8::MAX
-                && self.owners_near(node, key).len() == 3;
+                && self.local_owners(node, key).len() == 3;
         let has_condition = |index| self.history.op(index).condition != Condition::None;
         if !is_local || matches!(waiting.attempt.call, Call::Write(index) if has_condition(index)) {
             if let Some(error) = error {
@@ -384,11 +384,11 @@ impl World {
             return;
         }
         let enough = |settled| {
-            let counts = self.promised(node, key, waiting, settled);
+            let counts = self.healthy_and_needed(node, key, waiting, settled);
             counts.filter(|(healthy, needed)| healthy.suffices(*needed))
         };
         // Members that exchange heartbeats with all others notice a recovery without waiting for gossip.
-        let is_in_touch = self.options.circles > 1
+        let is_in_touch = self.options.gossip_circles > 1
             && !self.options.sites.is_on()
             && self
                 .rings
@@ -397,37 +397,37 @@ impl World {
                 .member(self.processes[node].id)
                 .is_some();
         let settled = if is_in_touch && error.is_some() {
-            NOTICED
+            DETECTION_TIME
         } else {
-            SETTLED
+            SETTLE_TIME
         };
         let Some((healthy, needed)) = enough(settled) else {
             if error.is_some() && enough(0).is_some() {
-                excuse(PROMISE, RECOVERED);
+                excuse(GUARANTEE, JUST_RECOVERED);
             }
             return;
         };
-        let hindrance = self.hindrance(node, &self.owners_near(node, key), waiting);
+        let cause = self.failure_cause(node, &self.local_owners(node, key), waiting);
         match error {
-            Some(error) if self.is_lost_in_a_crowd(&waiting.attempt, error) => {
+            Some(error) if self.may_exceed_siblings(&waiting.attempt, error) => {
                 excuse("availability", "the key has too many siblings");
             }
-            Some(_) if self.has_waited_for_its_session(node, key, waiting) => {
+            Some(_) if self.session_awaited_replica(node, key, waiting) => {
                 excuse(
                     "availability",
                     "a session has waited for a replica that was away",
                 );
             }
             Some(error) => {
-                if let Some(hindrance) = hindrance {
-                    return self.excuse_refusal(PROMISE, route, hindrance, error);
+                if let Some(cause) = cause {
+                    return self.excuse_refusal(GUARANTEE, route, cause, error);
                 }
                 let name = &self.processes[node].name;
-                let ruling = refused(name, key, healthy, needed, error, self.now);
-                self.rule(ruling);
+                let result = refused(name, key, healthy, needed, error, self.now);
+                self.record_check(result);
             }
-            None if hindrance.is_none() => {
-                self.health.owed += 1;
+            None if cause.is_none() => {
+                self.health.required_successes += 1;
                 self.check_stall(node, key, waiting);
             }
             None => {}
@@ -436,11 +436,11 @@ impl World {
 
     /// Returns whether a read with a context has seen a replica return while it waited. Only
     /// that replica may have had what the session has seen; without it, the answer would be `stale`.
-    fn has_waited_for_its_session(&self, node: usize, key: u32, waiting: &Waiting) -> bool {
-        let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
+    fn session_awaited_replica(&self, node: usize, key: u32, waiting: &OpenRequest) -> bool {
+        let began = waiting.deadline.saturating_sub(waiting.attempt.timeout);
         let has_returned = |owner: &usize| {
-            let is_old = self.is_well(*owner, Degree::Runs, began)
-                && self.hear_each_other(node, *owner, began);
+            let is_old = self.is_healthy(*owner, HealthLevel::Readable, began)
+                && self.are_connected(node, *owner, began);
             !self.is_away(node, *owner) && !is_old
         };
         has_session(&waiting.attempt.request)
@@ -449,25 +449,25 @@ impl World {
 
     /// Checks that a request did not wait for dead or unreachable nodes, unless their health changed
     /// recently.
-    fn check_stall(&mut self, node: usize, key: u32, waiting: &Waiting) {
-        let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
-        let ails = |well: &NodeHealth| began < well.ails_until;
+    fn check_stall(&mut self, node: usize, key: u32, waiting: &OpenRequest) {
+        let began = waiting.deadline.saturating_sub(waiting.attempt.timeout);
+        let is_degraded = |health: &NodeHealth| began < health.degraded_until;
         // No other replica may have what the session has seen, and nobody watches this one until it is asked.
         let is_far_and_away =
-            |owner: &usize| !self.is_near(node, *owner) && self.is_away(node, *owner);
+            |owner: &usize| !self.is_same_site(node, *owner) && self.is_away(node, *owner);
         let may_need_far_replica = has_session(&waiting.attempt.request)
             && self.layout.owners[index_of(key)]
                 .iter()
                 .any(is_far_and_away);
-        if self.health.changed + NOTICED <= began
-            && !self.health.nodes.iter().any(ails)
+        if self.health.changed_at + DETECTION_TIME <= began
+            && !self.health.nodes.iter().any(is_degraded)
             && !self.network.has_slow_links()
         {
             let name = &self.processes[node].name;
-            let ruling = stalled(name, key, began, self.now);
+            let result = check_not_stalled(name, key, began, self.now);
             let reason = "a session has waited for a replica in another site";
-            if ruling.is_err() && !excuse_if(may_need_far_replica, "availability", reason) {
-                self.rule(ruling);
+            if result.is_err() && !excuse_if(may_need_far_replica, "availability", reason) {
+                self.record_check(result);
             }
         }
     }
@@ -487,17 +487,17 @@ impl World {
 
     /// Returns the nodes that a read can count on: replicas that this node can reach, whether or not they can
     /// reach each other, and in a sloppy bucket one other member for each replica that is dead or cut off.
-    fn readers(&self, node: usize, read: &Read, began: u64, since: u64) -> Count {
+    fn readable_nodes(&self, node: usize, read: &PendingRead, began: u64, since: u64) -> NodeCount {
         // A majority read repairs stale replicas before it answers, so it needs replicas whose disks accept
         // writes.
-        let owners = &self.owners_near(node, read.key);
-        let degree = if owners.len() < 2 * usize::from(read.r) {
-            Degree::Stores
+        let owners = &self.local_owners(node, read.key);
+        let level = if owners.len() < 2 * usize::from(read.r) {
+            HealthLevel::Writable
         } else {
-            Degree::Runs
+            HealthLevel::Readable
         };
         let answers = |other: usize| {
-            self.hear_each_other(node, other, since) && self.is_well(other, degree, since)
+            self.are_connected(node, other, since) && self.is_healthy(other, level, since)
         };
         let is_sound = |owner: &&usize| {
             answers(**owner)
@@ -510,13 +510,13 @@ impl World {
             let is_member = ring.member(self.processes[*other].id).is_some();
             self.options.sloppy
                 && is_member
-                && self.is_near(node, *other)
+                && self.is_same_site(node, *other)
                 && !owners.contains(other)
                 && answers(*other)
         });
         let away = owners.iter().filter(|owner| self.is_away(node, **owner));
-        let away = away.count() * usize::from(self.health.changed <= began);
-        Count {
+        let away = away.count() * usize::from(self.health.changed_at <= began);
+        NodeCount {
             nodes: replicas + fallbacks.count().min(away),
             replicas,
         }
@@ -524,12 +524,12 @@ impl World {
 
     /// Returns whether a write may have exceeded the limit of siblings. After several attempts, that is
     /// reported as an unknown outcome.
-    fn is_lost_in_a_crowd(&self, attempt: &Attempt, error: &ErrorBody) -> bool {
+    fn may_exceed_siblings(&self, attempt: &Attempt, error: &ErrorBody) -> bool {
         let Call::Write(index) = &attempt.call else {
             return false;
         };
         let key = self.history.op(*index).key;
-        error.code == ErrorCode::UnknownOutcome && self.is_crowded(key)
+        error.code == ErrorCode::UnknownOutcome && self.has_many_siblings(key)
             || self.health.quotes_rejection(attempt.serial, error)
     }
 
@@ -543,12 +543,12 @@ impl World {
         else {
             return;
         };
-        for Waiting { attempt, .. } in self.processes[forwarder].waiting.values() {
+        for OpenRequest { attempt, .. } in self.processes[forwarder].open_requests.values() {
             let is_justified = if error.code == ErrorCode::TooManySiblings {
-                matches!(attempt.call, Call::Write(index) if self.is_crowded(self.history.op(index).key))
+                matches!(attempt.call, Call::Write(index) if self.has_many_siblings(self.history.op(index).key))
             } else {
                 error.limit == Some(Limit::FutureDate)
-                    && self.check_date(&attempt.request, response).is_ok()
+                    && self.check_op_id_date(&attempt.request, response).is_ok()
             };
             if is_justified {
                 let sent = self.health.rejections.entry(attempt.serial);
@@ -559,7 +559,7 @@ impl World {
 
     /// Returns whether a replica or a hint of a key holds so many siblings, or so large ones, that a further
     /// sibling may be refused.
-    fn is_crowded(&self, key: u32) -> bool {
+    fn has_many_siblings(&self, key: u32) -> bool {
         let owners = self.layout.owners[index_of(key)].iter();
         let records = owners.filter_map(|node| self.record(*node, key));
         let hints = (0..self.processes.len()).flat_map(|node| self.hints_of(node, key));
@@ -575,36 +575,36 @@ impl World {
 
     /// Checks a read that failed after all faults have ended. A key with a damaged or lost copy is
     /// exempt, because its repair may begin only with this read.
-    fn check_unread(&mut self, node: usize, waiting: &Waiting, error: &ErrorBody) {
+    fn check_final_read_error(&mut self, node: usize, waiting: &OpenRequest, error: &ErrorBody) {
         let Call::Read(read) = &waiting.attempt.call else {
             return;
         };
-        let is_auditor = waiting.attempt.client == self.options.workload.clients;
+        let is_final_check = waiting.attempt.client == self.options.workload.clients;
         let owners = &self.layout.owners[index_of(read.key)];
         // Nodes need time to reconnect after a partition has ended.
-        let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
-        let hears = |owner: &usize| self.hear_each_other(node, *owner, began);
+        let began = waiting.deadline.saturating_sub(waiting.attempt.timeout);
+        let is_connected = |owner: &usize| self.are_connected(node, *owner, began);
         // A node outside the ring is unknown to some members just after it starts.
         let id = self.processes[node].id;
         let is_member = self.rings.newest().ring.member(id).is_some();
         let harmed = |node: &usize| self.is_damaged(*node, read.key, began);
-        let is_busy = !self.options.has_usual_limits()
+        let is_busy = !self.options.has_default_limits()
             && self.health.refused_at.iter().any(|at| *at >= Some(began));
-        let has_cause = !is_auditor
+        let has_cause = !is_final_check
             || !is_member
             || is_busy
             || owners.iter().any(harmed)
-            || !owners.iter().all(hears);
+            || !owners.iter().all(is_connected);
         if error.code != ErrorCode::Overloaded
             && !excuse_if(
                 has_cause,
-                PROMISE,
+                GUARANTEE,
                 "a read fails while the last faults are repaired",
             )
         {
             let name = &self.processes[node].name;
-            let broken = unreadable(name, read.key, error, self.now);
-            self.rule(Err(broken));
+            let violation = unreadable_key(name, read.key, error, self.now);
+            self.record_check(Err(violation));
         }
     }
 
@@ -613,57 +613,57 @@ impl World {
         match call {
             Call::Read(read) => Some(read.key),
             Call::Write(index) => Some(self.history.op(*index).key),
-            Call::Reuse(_)
-            | Call::Operate
+            Call::ReuseId(_)
+            | Call::Admin
             | Call::List(_)
             | Call::Query(_)
-            | Call::Count(_)
+            | Call::Counter(_)
             | Call::Document(_)
             | Call::Feed(_)
-            | Call::Define(_)
-            | Call::Token(_)
+            | Call::BucketChange(_)
+            | Call::FencingToken(_)
             | Call::Swap(..)
             | Call::Strong(..)
-            | Call::Queue(..) => None,
+            | Call::RedisQueue(..) => None,
         }
     }
 
     /// Returns the nodes that were healthy from `settled` nanoseconds before a request on, and the nodes that
     /// it needs. Returns `None` if the request may fail whatever their health.
-    fn promised(
+    fn healthy_and_needed(
         &self,
         node: usize,
         key: u32,
-        waiting: &Waiting,
+        waiting: &OpenRequest,
         settled: u64,
-    ) -> Option<(Count, Count)> {
+    ) -> Option<(NodeCount, NodeCount)> {
         let attempt = &waiting.attempt;
-        let began = waiting.deadline.saturating_sub(attempt.budget);
+        let began = waiting.deadline.saturating_sub(attempt.timeout);
         let since = began.checked_sub(settled)?;
         let newest = self.rings.newest();
-        let all = self.healthy_around(node, &self.owners_near(node, key), since);
+        let all = self.healthy_group(node, &self.local_owners(node, key), since);
         if !all.contains(&node) {
             return None;
         }
         if let (Call::Read(read), Request::Get(get)) = (&attempt.call, &attempt.request) {
             let owners = self.layout.owners[index_of(key)].len();
-            let needed = Count {
+            let needed = NodeCount {
                 nodes: owners.min(read.r.into()),
                 replicas: owners.min(get.pr.unwrap_or(0).into()).max(1),
             };
-            return Some((self.readers(node, read, began, since), needed));
+            return Some((self.readable_nodes(node, read, began, since), needed));
         }
         let members = newest.ring.members();
         let is_member = |node: usize| {
             let id = self.processes[node].id;
             members.iter().any(|member| member.id == id)
         };
-        let owners = &self.owners_near(node, key);
-        let replicas = |degree: Degree| {
+        let owners = &self.local_owners(node, key);
+        let replicas = |level: HealthLevel| {
             let sound = |node: &&usize| {
                 owners.contains(node)
                     && !self.is_damaged(**node, key, since)
-                    && self.is_well(**node, degree, since)
+                    && self.is_healthy(**node, level, since)
             };
             all.iter().filter(sound).count()
         };
@@ -672,32 +672,32 @@ impl World {
         };
         let op = self.history.op(index);
         let [w, pw] = [op.w.max(op.pw), op.pw].map(|count| owners.len().min(count.into()));
-        let stored = replicas(Degree::Stores);
-        let roomy = replicas(Degree::HasRoom);
+        let stored = replicas(HealthLevel::Writable);
+        let with_space = replicas(HealthLevel::HasSpace);
         let others = all.iter().filter(|node| {
             !owners.contains(node)
                 && is_member(**node)
-                && self.is_well(**node, Degree::HasRoom, since)
+                && self.is_healthy(**node, HealthLevel::HasSpace, since)
         });
         let others = others.count();
         // A put needs a coordinator with plenty of disk space: a replica, or a fallback for a replica that is
         // down. Without one, the put may fail.
         let is_down = |owner: &usize| self.is_down(node, *owner);
         let stands_in = op.sloppy && others > 0 && owners.iter().any(is_down);
-        if roomy == 0 && !stands_in && !op.delete {
+        if with_space == 0 && !stands_in && !op.delete {
             return None;
         }
         // Fallback nodes stand in only for unreachable replicas, not for replicas that answer with a refusal.
         let is_there = |owner: usize| {
-            self.processes[owner].is_up() && began < self.health.nodes[owner].ails_until
+            self.processes[owner].is_up() && began < self.health.nodes[owner].degraded_until
         };
         let absent = owners.iter().filter(|owner| !all.contains(owner));
         let away = absent.filter(|owner| !is_there(**owner)).count();
-        let healthy = Count {
+        let healthy = NodeCount {
             nodes: stored + others.min(away),
             replicas: stored,
         };
-        let needed = Count {
+        let needed = NodeCount {
             nodes: w,
             replicas: if op.sloppy { pw } else { w },
         };
@@ -707,7 +707,7 @@ impl World {
 
 /// Returns whether a request is a get that must find what its session has seen.
 fn has_session(request: &Request) -> bool {
-    matches!(request, Request::Get(get) if !get.seen.is_empty())
+    matches!(request, Request::Get(get) if !get.session_contexts.is_empty())
 }
 
 #[cfg(test)]
@@ -718,34 +718,34 @@ mod tests {
 
     #[test]
     fn a_refusal_for_siblings_is_judged_by_the_siblings_when_it_was_sent() {
-        let mut options = Options::calm(1);
+        let mut options = Options::fault_free(1);
         options.limits.siblings_bytes_max = 400;
         let mut story = Story::with(options);
         let owners = &story.world.layout.owners[0];
         let forwarder = (0..5).find(|node| !owners.contains(node));
         let forwarder = forwarder.expect("three of five nodes are owners");
         let refused = (0..=super::SIBLINGS_MAX).find_map(|_| {
-            let op = story.prepare(0, false, None, Condition::None);
-            let serial = story.start(forwarder, op);
-            let code = story.hear(serial).code();
+            let op = story.prepare_write(0, false, None, Condition::None);
+            let serial = story.start_write(forwarder, op);
+            let code = story.await_result(serial).code();
             (code == Some(ErrorCode::TooManySiblings)).then_some((op, serial))
         });
         let (op, serial) = refused.expect("blind writes reach a limit");
-        let seen = story.get(forwarder, 0, 3).seen();
+        let seen = story.get(forwarder, 0, 3).context();
         assert_eq!(story.put(forwarder, 0, Some(seen)).1.code(), None);
         story.wait(1_000);
 
         let world = &mut story.world;
-        assert!(!world.is_crowded(0));
+        assert!(!world.has_many_siblings(0));
         let unknown =
             |text: &str| ErrorBody::new(ErrorCode::UnknownOutcome, format!("one reported: {text}"));
         let quoted = unknown(&world.health.rejections[&serial][0]);
         let mut attempt = world.workload.write(0, op, &mut world.history);
         attempt.serial = serial;
-        assert!(world.is_lost_in_a_crowd(&attempt, &quoted));
-        assert!(!world.is_lost_in_a_crowd(&attempt, &unknown("a timeout")));
+        assert!(world.may_exceed_siblings(&attempt, &quoted));
+        assert!(!world.may_exceed_siblings(&attempt, &unknown("a timeout")));
         attempt.serial += 1;
-        assert!(!world.is_lost_in_a_crowd(&attempt, &quoted));
+        assert!(!world.may_exceed_siblings(&attempt, &quoted));
     }
 
     #[test]
@@ -756,12 +756,12 @@ mod tests {
         story.world.start(restarted);
         story.wait(5_000);
         let world = &mut story.world;
-        let read = world.session.read(0, 2, world.now);
+        let read = world.read_oracle.begin_read(0, 2, world.now);
         let registered = world.health.nodes[restarted]
             .unregistered_at
             .expect("a process starts unregistered");
-        for asked in [restarted, other] {
-            let replicas = |began| world.readers(asked, &read, began, world.now).replicas;
+        for coordinator in [restarted, other] {
+            let replicas = |began| world.readable_nodes(coordinator, &read, began, world.now).replicas;
             assert_eq!(replicas(registered), 2);
             assert_eq!(replicas(registered + 1), 3);
         }

@@ -5,13 +5,13 @@
 //! The `durability` oracle checks at every acknowledgement that the counted hints are on disk. While the ring
 //! changes, a hint may go to other nodes than its owner; then any of them may cover it.
 
-use super::{Broken, CheckResult};
+use super::{Violation, CheckResult};
 
-pub(crate) const PROMISE: &str = "hint obligations (W6, W7)";
+pub(crate) const GUARANTEE: &str = "hint obligations (W6, W7)";
 
 /// A hint that a fallback has deleted.
 #[derive(Debug)]
-pub struct Gone<'a> {
+pub struct DeletedHint<'a> {
     /// The node that kept the hint.
     pub holder: &'a str,
     /// The owner for which the hint was meant.
@@ -21,35 +21,35 @@ pub struct Gone<'a> {
     /// The time of the deletion.
     pub at: u64,
     /// Whether the hint's contents are on the disks of the nodes that must have them.
-    pub covered: bool,
+    pub is_delivered: bool,
 }
 
 /// Checks that a deleted hint was delivered.
-pub fn gone(gone: &Gone<'_>) -> CheckResult {
-    if gone.covered {
+pub fn check_delivered(hint: &DeletedHint<'_>) -> CheckResult {
+    if hint.is_delivered {
         return Ok(());
     }
-    let Gone {
+    let DeletedHint {
         holder,
         owner,
         key,
         at,
         ..
-    } = gone;
+    } = hint;
     let detail = format!("{holder} deleted its hint of key {key} for {owner}, who lacks it");
-    Err(Broken::new(PROMISE, *at, detail))
+    Err(Violation::new(GUARANTEE, *at, detail))
 }
 
 /// Reports that a fallback was used for a replica that answers.
 #[must_use]
-pub fn for_overload(coordinator: &str, at: u64) -> Broken {
+pub fn hinted_despite_overload(coordinator: &str, at: u64) -> Violation {
     let detail = format!("{coordinator} used a fallback for a replica that is overloaded");
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }
 
 /// Reports that a node still keeps hints although all faults have ended.
 #[must_use]
-pub fn left(holder: &str, count: usize, at: u64) -> Broken {
+pub fn undelivered(holder: &str, count: usize, at: u64) -> Violation {
     let detail = format!("{holder} still keeps {count} hints");
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }

@@ -8,42 +8,42 @@ use std::collections::BTreeMap;
 
 use quorate_wire::{ErrorCode, WriteReply};
 
-use super::{Broken, CheckResult, Listing, excuse_if};
-use crate::clients::history::{History, OpIndex, Reuse, index_of};
+use super::{Violation, CheckResult, SiblingList, excuse_if};
+use crate::clients::history::{History, OpIndex, IdReuse, index_of};
 
-pub(crate) const PROMISE: &str = "idempotence (P6, W5)";
+pub(crate) const GUARANTEE: &str = "idempotence (P6, W5)";
 
 /// How many later operation ids a key may receive before its replicas need no longer recognise a retry. A
 /// record remembers twice as many ids.
-pub const WINDOW: usize = 32;
+pub const OP_ID_WINDOW: usize = 32;
 
 /// The reason that oracles record when they tolerate a replaced value that has come back through a late
 /// retry.
-pub(super) const FORGOTTEN: &str = "the id of a write that was applied twice may be forgotten";
+pub(super) const OP_ID_FORGOTTEN: &str = "the id of a write that was applied twice may be forgotten";
 
 /// Checks that a write is refused for a reused operation id only if the id was reused.
 pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {
-    if code != ErrorCode::OpIdReused || history.op(index).reuse != Reuse::No {
+    if code != ErrorCode::OpIdReused || history.op(index).reuse != IdReuse::No {
         return Ok(());
     }
     let detail = format!("{index:?} is refused as a reused id, and nobody reused it");
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// Checks that a coordinator which holds a value does not take another write with its id for a retry.
-pub(super) fn reused_beside_original(
+pub(super) fn check_reuse_of_live_id(
     history: &History,
     index: OpIndex,
     reply: &WriteReply,
     at: u64,
 ) -> CheckResult {
     let mut values = reply.siblings.iter().filter(|version| !version.tombstone);
-    if history.op(index).reuse == Reuse::Tried
+    if history.op(index).reuse == IdReuse::Tried
         && values.any(|version| history.find(&version.op_id) == Some(index))
     {
         let detail =
             format!("another write is acknowledged as a retry of {index:?}, which is still live");
-        return Err(Broken::new(PROMISE, at, detail));
+        return Err(Violation::new(GUARANTEE, at, detail));
     }
     Ok(())
 }
@@ -52,24 +52,24 @@ pub(super) fn reused_beside_original(
 /// nodes should refuse. It is tolerated if replicas may have forgotten the id, or if they know only the id
 /// and so take the second write for a retry. A retry also proceeds if no replica with the id responds:
 /// `is_disturbed` says whether a fault may have hidden one.
-pub fn reused(history: &History, index: OpIndex, is_disturbed: bool, at: u64) -> CheckResult {
+pub fn check_reused_id(history: &History, index: OpIndex, is_disturbed: bool, at: u64) -> CheckResult {
     let op = history.op(index);
-    let since = history.ids[index_of(op.key)] - op.ids_before;
+    let since = history.op_id_counts[index_of(op.key)] - op.ids_before;
     let was_seen =
-        op.replaced.is_some() || history.was_seen(index) || op.may_hide() || !op.stamps.is_empty();
+        op.replaced.is_some() || history.was_seen(index) || op.may_vanish() || !op.stamps.is_empty();
     if excuse_if(
         was_seen,
-        PROMISE,
+        GUARANTEE,
         "an id is reused after its write may have been replaced",
-    ) || excuse_if(since > WINDOW, PROMISE, "an id is reused after many others")
+    ) || excuse_if(since > OP_ID_WINDOW, GUARANTEE, "an id is reused after many others")
         || excuse_if(
             is_disturbed || op.w == 1,
-            PROMISE,
+            GUARANTEE,
             "an id is reused while a quorum may miss it",
         )
         || excuse_if(
-            !op.prompt,
-            PROMISE,
+            !op.acked_first_try,
+            GUARANTEE,
             "the id of a sloppy, forwarded or repeated write is reused",
         )
     {
@@ -79,37 +79,37 @@ pub fn reused(history: &History, index: OpIndex, is_disturbed: bool, at: u64) ->
         "another write under the id of {index:?} of key {} was acknowledged",
         op.key
     );
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// Checks that an answer lists no two siblings of one operation, unless the id was used for two writes.
-pub fn listed(history: &History, listing: &Listing) -> CheckResult {
+pub fn check_siblings(history: &History, listing: &SiblingList) -> CheckResult {
     let ops = listing.ops.iter().copied();
     let mut ops: Vec<_> = ops
-        .filter(|&op| history.op(op).reuse != Reuse::Minted)
+        .filter(|&op| history.op(op).reuse != IdReuse::Minted)
         .collect();
     ops.sort_unstable();
     if let Some([twice, _]) = ops.windows(2).find(|pair| pair[0] == pair[1]) {
         let detail = format!("key {} lists {twice:?} twice", listing.key);
-        return Err(Broken::new(PROMISE, listing.at, detail));
+        return Err(Violation::new(GUARANTEE, listing.at, detail));
     }
     Ok(())
 }
 
 /// Checks at the end of a run that no retry has brought back a write that another live write had replaced.
 /// `live` has the surviving writes of each key.
-pub fn at_the_end(
+pub fn check_final_state(
     history: &mut History,
     live: &BTreeMap<u32, Vec<OpIndex>>,
     at: u64,
 ) -> CheckResult {
     for (&key, ops) in live {
-        let listing = Listing {
+        let listing = SiblingList {
             key,
             at,
             ops: ops.clone(),
         };
-        listed(history, &listing)?;
+        check_siblings(history, &listing)?;
         for &index in ops {
             let Some(seen) = history.op(index).seen.clone() else {
                 continue;
@@ -117,10 +117,10 @@ pub fn at_the_end(
             if let Some(back) = ops
                 .iter()
                 .filter(|&&op| op != index && history.replaces(&seen, op))
-                .find(|&&op| !excuse_if(history.may_be_forgotten(op, at), PROMISE, FORGOTTEN))
+                .find(|&&op| !excuse_if(history.may_be_forgotten(op, at), GUARANTEE, OP_ID_FORGOTTEN))
             {
                 let detail = format!("key {key} still holds {back:?}, which {index:?} replaced");
-                return Err(Broken::new(PROMISE, at, detail));
+                return Err(Violation::new(GUARANTEE, at, detail));
             }
         }
     }

@@ -3,14 +3,14 @@
 //! Members accept a directory that continues from its last run, or replaces a lost one, however
 //! late they learn of it. Otherwise the writes that it alone has acknowledged would be quarantined.
 
-use super::Broken;
+use super::Violation;
 
-const PROMISE: &str = "identity (P1)";
+const GUARANTEE: &str = "identity (P1)";
 
 /// Reports that the members shut out (fenced) a node's data directory as outdated, although it was never
 /// restored, copied or truncated.
 #[must_use]
-pub fn refused(node: &str, at: u64) -> Broken {
+pub fn refused(node: &str, at: u64) -> Violation {
     let detail = format!("{node} is fenced, and goes on from its last life");
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }

@@ -12,19 +12,19 @@ use quorate_core::{
 use quorate_wire::{Name, QueryReply};
 
 use super::{
-    Broken, CheckResult, excuse_if,
-    pages::Asked,
-    session::{MOOT, Read},
+    Violation, CheckResult, excuse_if,
+    pages::SentQuery,
+    session::{LOST_DURING_READ, PendingRead},
 };
 use crate::{
     clients::{
-        history::{OpIndex, Reuse, index_of},
+        history::{OpIndex, IdReuse, index_of},
         terms,
     },
     world::World,
 };
 
-const ON_DISK: &str = "index on disk (P1)";
+const DISK_GUARANTEE: &str = "index on disk (P1)";
 const ANSWERS: &str = "index answers (P3)";
 
 impl World {
@@ -52,16 +52,16 @@ impl World {
             .into_iter()
             .filter(|_| !written.delete);
         terms.map(move |term| {
-            let encoded = index::term(self.options.data.term_kind, term.as_bytes());
+            let encoded = index::encode_term(self.options.data.term_kind, term.as_bytes());
             let encoded = encoded.expect("the terms of a run are of its kind");
-            (term, index::entry(id, &encoded, record))
+            (term, index::entry_key(id, &encoded, record))
         })
     }
 
     /// Returns the entry that marks a key's value as skipped, if it needs one.
     fn skipped_entry(&self, id: u64, key: u32, value: Option<&Bytes>) -> Option<Bytes> {
         let record = &self.layout.record_keys[index_of(key)];
-        terms::is_skipped(value?).then(|| index::entry(id, index::SKIPPED, record))
+        terms::is_skipped(value?).then(|| index::entry_key(id, index::SKIPPED_TERM, record))
     }
 
     /// Returns the entries that the records on a disk need. The operations say which terms they have.
@@ -73,7 +73,7 @@ impl World {
         {
             for (_, version) in record.version_set.siblings() {
                 needed.extend(self.skipped_entry(id, key, version.value.as_ref()));
-                let op = self.history.find_number(version.op.id);
+                let op = self.history.find_by_id(version.op.id);
                 let op = op.filter(|op| {
                     version.value.is_some() && version.value == self.history.op(*op).value
                 });
@@ -88,11 +88,11 @@ impl World {
     }
 
     /// Checks that a disk that calls the index built has all its entries.
-    pub(crate) fn check_entries(&mut self, node: usize) {
+    pub(crate) fn check_index_entries(&mut self, node: usize) {
         let disk = &self.processes[node].disk;
         let built = disk
             .synced(Table::Meta, index::META_BUILT_KEY)
-            .map(|value| index::parse_built(&value));
+            .map(|value| index::parse_built_indexes(&value));
         let Some(id) = built.and_then(|built| self.index_id().filter(|id| built.contains(id)))
         else {
             return;
@@ -100,7 +100,7 @@ impl World {
         let mut needed = self.needed_entries(node, id).into_iter();
         if let Some(missing) = needed.find(|entry| disk.synced(Table::Index, entry).is_none()) {
             let detail = format!("{} lacks the entry {missing:?}", self.processes[node].name);
-            self.rule(Err(Broken::new(ON_DISK, self.now, detail)));
+            self.record_check(Err(Violation::new(DISK_GUARANTEE, self.now, detail)));
         }
     }
 
@@ -109,7 +109,7 @@ impl World {
         let id = self.index_id();
         let is_of_other_index = |entry: &Bytes| {
             index::record_of(entry).is_some_and(|key| {
-                Some(key.bucket) == self.layout.documents || self.swaps.oracle.retains(key.bucket.0)
+                Some(key.bucket) == self.layout.document_bucket || self.swaps.oracle.retains(key.bucket.0)
             })
         };
         let mut surplus = Vec::new();
@@ -131,76 +131,76 @@ impl World {
     /// operation's own if a client has reused its id.
     fn positions(
         &self,
-        asked: &Asked,
+        query: &SentQuery,
         op: OpIndex,
         value: Option<&Bytes>,
     ) -> impl Iterator<Item = Bytes> {
-        let range = &asked.request.range;
+        let range = &query.request.range;
         let written = self.history.op(op);
-        let wanted = if range.skipped {
+        let matching = if range.skipped {
             Vec::from_iter(self.skipped_entry(0, written.key, value))
         } else {
             let kind = self.options.data.term_kind;
-            let wanted = self
+            let matching = self
                 .entries(0, op)
-                .filter(|(term, _)| terms::is_wanted(kind, range, term));
-            wanted.map(|(_, entry)| entry).collect()
+                .filter(|(term, _)| terms::is_in_range(kind, range, term));
+            matching.map(|(_, entry)| entry).collect()
         };
-        wanted
+        matching
             .into_iter()
             .map(|entry| entry.slice(size_of::<u64>()..))
     }
 
     /// Checks a page of an index.
-    pub(super) fn check_hits(&mut self, asked: &Asked, page: &QueryReply) -> CheckResult {
+    pub(super) fn check_index_hits(&mut self, query: &SentQuery, page: &QueryReply) -> CheckResult {
         let now = self.now;
-        let broken = |what: String| {
-            Err(Broken::new(
+        let violation = |problem: String| {
+            Err(Violation::new(
                 ANSWERS,
                 now,
-                format!("{what}: {:?} = {page:?}", asked.request),
+                format!("{problem}: {:?} = {page:?}", query.request),
             ))
         };
         let mut hits = BTreeSet::new();
         let mut last = None::<Bytes>;
         for item in &page.items {
             let name = Name::new(item.key.clone(), item.sort.clone());
-            let read = asked
+            let read = query
                 .reads
                 .iter()
                 .find(|read| self.workload.name(read.key) == name);
             let Some(read) = read.filter(|read| hits.insert(read.key)) else {
-                return broken(format!("{name:?} is there twice, or nobody has written it"));
+                return violation(format!("{name:?} is there twice, or nobody has written it"));
             };
             self.check_item(read, item)?;
             let ops = item.siblings.iter().filter_map(|version| {
                 Some((self.history.find(&version.op_id)?, version.value.as_ref()))
             });
             let is_next = |position: &Bytes| {
-                asked.spans(page, position)
+                query.page_covers(page, position)
                     && last
                         .as_ref()
-                        .is_none_or(|last| asked.precedes(last, position))
+                        .is_none_or(|last| query.precedes(last, position))
             };
             let positions = ops
-                .flat_map(|(op, value)| self.positions(asked, op, value))
+                .flat_map(|(op, value)| self.positions(query, op, value))
                 .filter(is_next);
-            last = if asked.request.reverse {
+            last = if query.request.reverse {
                 positions.max()
             } else {
                 positions.min()
             };
             if last.is_none() {
-                return broken(format!("{name:?} is a false hit, or out of order"));
+                return violation(format!("{name:?} is a false hit, or out of order"));
             }
         }
-        let mut others = asked.reads.iter().filter(|read| !hits.contains(&read.key));
-        match others.find(|read| self.is_owed(asked, page, &self.as_answered(read))) {
+        let mut others = query.reads.iter().filter(|read| !hits.contains(&read.key));
+        match others.find(|read| self.must_be_in_page(query, page, &self.as_answered(read))) {
             Some(read) => {
-                let owed: Vec<_> = self
-                    .owed_values(&self.as_answered(read), |_| true)
+                let required: Vec<_> = self
+                    .required_values(&self.as_answered(read), |_| true)
                     .collect();
-                broken(format!("key {} is missed, with {owed:?}", read.key))
+                violation(format!("key {} is missed, with {required:?}", read.key))
             }
             None => Ok(()),
         }
@@ -208,24 +208,24 @@ impl World {
 
     /// True if a page must have a key: a value that the read must see has a term in it, and nothing may have
     /// replaced that value. An earlier page may have had the key for another term.
-    fn is_owed(&self, asked: &Asked, page: &QueryReply, read: &Read) -> bool {
+    fn must_be_in_page(&self, query: &SentQuery, page: &QueryReply, read: &PendingRead) -> bool {
         let writes = self.history.dots[index_of(read.key)].values();
-        let positions = |op: OpIndex| self.positions(asked, op, self.history.op(op).value.as_ref());
-        self.owed_values(read, |op| {
-            positions(op).any(|position| asked.spans(page, &position))
+        let positions = |op: OpIndex| self.positions(query, op, self.history.op(op).value.as_ref());
+        self.required_values(read, |op| {
+            positions(op).any(|position| query.page_covers(page, &position))
         })
         .next()
         .is_some()
             && writes
                 .flat_map(|op| positions(*op))
-                .all(|position| asked.is_ahead(&position))
-            && !excuse_if(self.session.is_moot(read), ANSWERS, MOOT)
+                .all(|position| query.is_after_cursor(&position))
+            && !excuse_if(self.read_oracle.raced_with_loss(read), ANSWERS, LOST_DURING_READ)
     }
 
     /// Returns the missing values that a read must see, and that nothing may have replaced.
-    pub(super) fn owed_values(
+    pub(super) fn required_values(
         &self,
-        read: &Read,
+        read: &PendingRead,
         is_missing: impl Fn(OpIndex) -> bool,
     ) -> impl Iterator<Item = OpIndex> {
         let history = &self.history;
@@ -235,31 +235,31 @@ impl World {
                 *other != op && least.is_some() && least <= history.op(*other).stamps.iter().max()
             };
             // A client that sends another value under the same id may have replaced the first.
-            !history.op(op).may_hide()
-                && history.op(op).reuse != Reuse::Minted
+            !history.op(op).may_vanish()
+                && history.op(op).reuse != IdReuse::Minted
                 && !history.was_seen(op)
                 && !history.dots[index_of(read.key)].values().any(outranks)
         };
         let known = read
-            .front
+            .frontier
             .iter()
-            .chain(read.latest.iter().map(|(_, known)| known));
+            .chain(read.lww_frontier.iter().map(|(_, known)| known));
         known
             .filter(move |known| {
                 is_missing(known.op)
                     && stands(known.op)
-                    && self.session.reaches(read.key, read.r, known)
+                    && self.read_oracle.must_see(read.key, read.r, known)
             })
             .map(|known| known.op)
     }
 }
 
 /// Reports entries that neither queries nor the sweep have removed.
-pub(crate) fn left(surplus: &[(usize, Bytes)], at: u64) -> Broken {
+pub(crate) fn stale_entries_remain(surplus: &[(usize, Bytes)], at: u64) -> Violation {
     let detail = format!(
         "{} stale entries stay, such as {:?}",
         surplus.len(),
         surplus.first()
     );
-    Broken::new(ON_DISK, at, detail)
+    Violation::new(DISK_GUARANTEE, at, detail)
 }

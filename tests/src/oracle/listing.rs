@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use quorate_wire::Name;
 
 use super::{
-    Broken, CheckResult, excuse_if,
-    session::{MOOT, Read, Session},
+    Violation, CheckResult, excuse_if,
+    session::{LOST_DURING_READ, PendingRead, ReadOracle},
 };
 use crate::clients::history::{History, OpIndex, index_of};
 
-const PROMISE: &str = "listing (P1)";
+const GUARANTEE: &str = "listing (P1)";
 
 /// Compares the keys of a whole listing with the keys that it must contain, and those that it may contain.
 pub fn compare(
@@ -27,46 +27,46 @@ pub fn compare(
     }
     let twice = listed.len() - unique.len();
     let detail = format!("a listing lacks {missing:?}, has {extra:?} too many and {twice} twice");
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// Checks that a key listing was right to omit the key of `read`. The omission is wrong if a quorum read
 /// would have to return a value, unless a delete or an expiring value may have replaced that value.
-pub fn left_out(history: &History, session: &Session, read: &Read, at: u64) -> CheckResult {
+pub fn check_omitted_key(history: &History, session: &ReadOracle, read: &PendingRead, at: u64) -> CheckResult {
     let may_be_gone = |value: OpIndex| {
         let least = history.op(value).stamps.iter().min();
         history.dots[index_of(read.key)].values().any(|&index| {
             let other = history.op(index);
             let outranks = least.is_some() && least <= other.stamps.iter().max();
-            other.may_hide() && (value <= index || outranks)
+            other.may_vanish() && (value <= index || outranks)
         })
     };
     let mut known = read
-        .front
+        .frontier
         .iter()
-        .chain(read.latest.iter().map(|(_, known)| known));
-    let owed =
-        known.find(|known| !may_be_gone(known.op) && session.reaches(read.key, read.r, known));
-    match owed.filter(|_| !excuse_if(session.is_moot(read), PROMISE, MOOT)) {
+        .chain(read.lww_frontier.iter().map(|(_, known)| known));
+    let required =
+        known.find(|known| !may_be_gone(known.op) && session.must_see(read.key, read.r, known));
+    match required.filter(|_| !excuse_if(session.raced_with_loss(read), GUARANTEE, LOST_DURING_READ)) {
         Some(known) => {
             let key = read.key;
             let started = read.started;
             let detail =
                 format!("a listing started at {started} lacks key {key}, despite {known:?}");
-            Err(Broken::new(PROMISE, at, detail))
+            Err(Violation::new(GUARANTEE, at, detail))
         }
         None => Ok(()),
     }
 }
 
 /// Reports that a page has a key which the next page or range has again.
-pub fn beyond_its_end(read: &Read, at: u64) -> CheckResult {
+pub fn key_beyond_page_end(read: &PendingRead, at: u64) -> CheckResult {
     let detail = format!("a page has key {}, which lies beyond its end", read.key);
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// Reports that a listing of keys does not end.
-pub fn endless(at: u64) -> CheckResult {
+pub fn never_finished(at: u64) -> CheckResult {
     let detail = "no listing of all keys at rest".to_owned();
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }

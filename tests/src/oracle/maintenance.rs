@@ -1,31 +1,31 @@
 //! P8: the scrub finds damage that nobody reads, and `verify` finds nothing else wrong.
 
-use super::{Broken, CheckResult};
+use super::{Violation, CheckResult};
 
-const PROMISE: &str = "maintenance (P8)";
+const GUARANTEE: &str = "maintenance (P8)";
 
 /// The longest time for a scrub of all nodes, and for `verify`, in simulated nanoseconds.
-pub const PASS_MAX: u64 = 60_000_000_000;
+pub const SCRUB_TIME_MAX: u64 = 60_000_000_000;
 
 /// Reports that a scrub has missed a record that was damaged before the scrub began.
-pub fn overlooked(node: &str, key: u32, at: u64) -> CheckResult {
+pub fn scrub_missed_corruption(node: &str, key: u32, at: u64) -> CheckResult {
     let detail = format!("{node} has scrubbed, and not found the damage to key {key}");
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// Reports that a scrub does not end.
-pub fn endless(node: &str, at: u64) -> CheckResult {
+pub fn scrub_never_finished(node: &str, at: u64) -> CheckResult {
     let detail = format!("{node} was told to scrub and is not through");
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// Reports that the other replicas have not repaired a damaged record.
 pub fn unrepaired(key: u32, detail: &str, at: u64) -> CheckResult {
     let detail = format!("key {key} was not repaired after a scrub: {detail}");
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// Reports that `verify` finds a problem that does not exist, or does not end.
 pub fn false_alarm(detail: &str, at: u64) -> CheckResult {
-    Err(Broken::new(PROMISE, at, detail.to_owned()))
+    Err(Violation::new(GUARANTEE, at, detail.to_owned()))
 }

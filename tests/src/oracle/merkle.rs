@@ -4,10 +4,10 @@
 //! compared only when a node is idle, because a tree follows its store with a delay. The stored tree
 //! has no delay: it must match after every crash.
 
-use super::{Broken, CheckResult};
-use crate::{oracle::bounds::Level, process::Process};
+use super::{Violation, CheckResult};
+use crate::{oracle::bounds::QueueGauge, process::Process};
 
-pub(crate) const PROMISE: &str = "merkle truth (P5, W15)";
+pub(crate) const GUARANTEE: &str = "merkle truth (P5, W15)";
 
 /// Returns the first difference between the trees of two replicas; none if all agree.
 #[must_use]
@@ -21,10 +21,10 @@ pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Opt
         else {
             return Some(format!("{}: its tree is not ready", process.name));
         };
-        for pair in node.view().pairs() {
+        for pair in node.view().pair_reports() {
             let peer = processes.iter().find(|other| other.id == pair.peer);
             let peer = peer.and_then(|other| other.machine.as_ref());
-            let theirs = peer.map(|peer| peer.view().pairs()).unwrap_or_default();
+            let theirs = peer.map(|peer| peer.view().pair_reports()).unwrap_or_default();
             let theirs = theirs
                 .iter()
                 .find(|their| their.peer == process.id && their.placement == pair.placement);
@@ -42,8 +42,8 @@ pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Opt
 }
 
 /// Reports that the Merkle trees of two replicas still differ after the time allowed for recovery.
-pub fn differ(detail: &str, at: u64) -> CheckResult {
-    Err(Broken::new(PROMISE, at, detail.to_owned()))
+pub fn trees_differ(detail: &str, at: u64) -> CheckResult {
+    Err(Violation::new(GUARANTEE, at, detail.to_owned()))
 }
 
 /// Checks that a tree matches its store.
@@ -53,19 +53,19 @@ pub fn check_against_store(process: &Process, at: u64) -> CheckResult {
     };
     let Some(objects) = process.disk.objects() else {
         let detail = format!("{}: a record is still unreadable", process.name);
-        return Err(Broken::new(PROMISE, at, detail));
+        return Err(Violation::new(GUARANTEE, at, detail));
     };
     match node.view().audit_tree(&objects) {
         None => Ok(()),
         Some(detail) => {
             let detail = format!("{}: {detail}", process.name);
-            Err(Broken::new(PROMISE, at, detail))
+            Err(Violation::new(GUARANTEE, at, detail))
         }
     }
 }
 
 /// Checks that the tree that a process would load at its start matches its store.
-pub fn stored_truth(process: &Process, at: u64) -> CheckResult {
+pub fn check_stored_tree(process: &Process, at: u64) -> CheckResult {
     let (Some(node), Some(objects)) = (&process.machine, process.disk.objects()) else {
         return Ok(());
     };
@@ -74,27 +74,27 @@ pub fn stored_truth(process: &Process, at: u64) -> CheckResult {
         .audit_stored_tree(&objects, process.disk.trees());
     differs.map_or(Ok(()), |detail| {
         let detail = format!("{}, at its start: {detail}", process.name);
-        Err(Broken::new(PROMISE, at, detail))
+        Err(Violation::new(GUARANTEE, at, detail))
     })
 }
 
 /// Reports that a Merkle tree did not match its store, although no disk was damaged.
 pub fn mismatch(node: &str, leaves: u64, at: u64) -> CheckResult {
     let detail = format!("{node}: {leaves} leaves did not follow the store");
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// Reports that a comparison of Merkle trees does not end.
-pub fn endless(process: &Process, at: u64) -> CheckResult {
-    let levels: Vec<Level> = process.levels().into_iter().filter(is_ours).collect();
+pub fn comparison_never_finished(process: &Process, at: u64) -> CheckResult {
+    let levels: Vec<QueueGauge> = process.gauges().into_iter().filter(is_tree_gauge).collect();
     let detail = format!(
         "{} has been comparing for too long: {levels:?}",
         process.name
     );
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
-fn is_ours(level: &Level) -> bool {
+fn is_tree_gauge(level: &QueueGauge) -> bool {
     level.name.starts_with("tree_")
 }
 
@@ -102,23 +102,23 @@ fn is_ours(level: &Level) -> bool {
 #[must_use]
 pub fn comparisons(process: &Process) -> Vec<u64> {
     let node = process.machine.as_ref();
-    node.map(|node| node.view().comparisons())
+    node.map(|node| node.view().anti_entropy_sessions())
         .unwrap_or_default()
 }
 
 /// Returns whether one of the comparisons `begun` goes on, or the node works for another node's.
 #[must_use]
 pub fn is_comparing(process: &Process, begun: &[u64]) -> bool {
-    let mut levels = process.levels().into_iter();
-    levels.any(|level| is_ours(&level) && level.name != "tree_sessions" && level.value != 0)
+    let mut levels = process.gauges().into_iter();
+    levels.any(|level| is_tree_gauge(&level) && level.name != "tree_sessions" && level.value != 0)
         || comparisons(process).iter().any(|id| begun.contains(id))
 }
 
 /// Returns the sizes of a node's tables and queues, except those that are never empty for long: Merkle
 /// tree comparisons and GC candidates.
 #[must_use]
-pub fn without(process: &Process) -> Vec<Level> {
-    let levels = process.levels().into_iter();
-    let for_ever = |level: &Level| is_ours(level) || level.name.starts_with("gc_");
-    levels.filter(|level| !for_ever(level)).collect()
+pub fn foreground_gauges(process: &Process) -> Vec<QueueGauge> {
+    let levels = process.gauges().into_iter();
+    let is_background = |level: &QueueGauge| is_tree_gauge(level) || level.name.starts_with("gc_");
+    levels.filter(|level| !is_background(level)).collect()
 }

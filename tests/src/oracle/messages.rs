@@ -12,12 +12,12 @@ use std::{
 use quorate_core::{
     effect::event::Event as NodeEvent,
     message::{
-        Class, Message, ReplicaState, RpcId, Verdict,
+        TrafficClass, Message, ReplicaState, RpcId, WriteAck,
         anti_entropy::TreeMessage,
-        fetch::Fetched,
+        fetch::FetchReply,
         gc::{GcMessage, GcReadiness},
-        range::{PageAnnex, RangeKind},
-        ring::{Progress, RingMessage},
+        range::{PageExtra, RangeKind},
+        ring::{RingChangeProgress, RingMessage},
     },
     model::gc_epoch::GcEpoch,
     node::Node,
@@ -32,10 +32,10 @@ use crate::{
         pages,
         workload::{Attempt, Call},
     },
-    options::Extras,
+    options::DirFaults,
     oracle::{
         CheckResult, age, excuse_if, handover, observe::process::Observer, outside, rebuilt,
-        receipts, votes::Votes,
+        receipts, votes::VoteOracle,
     },
     world::{World, rng::nanos},
 };
@@ -43,16 +43,16 @@ use crate::{
 /// A replication request (a coordinator's write to a replica) that a node has received, perhaps several
 /// times.
 #[derive(Clone, Copy, Debug)]
-struct Taken {
+struct ReceivedWrite {
     /// The newest ring epoch that the sender or the receiver knew when the write arrived.
-    known: RingEpoch,
+    newest_epoch: RingEpoch,
     token: u64,
     /// Set if the node must refuse the write because it was read before the node lost its data directory.
     /// Holds the lowest GC epoch that the node may accept.
-    too_old: Option<GcEpoch>,
+    min_gc_epoch: Option<GcEpoch>,
     /// How many acknowledgements the node may still send for this write: its acceptable deliveries, minus the
     /// acknowledgements already sent.
-    sound: u32,
+    acks_allowed: u32,
 }
 
 /// The sender and the id of a request, and the position of a record in it.
@@ -60,24 +60,24 @@ type RecordInRequest = (NodeId, RpcId, usize);
 
 /// What the oracle knows of a node's process between one start and the next crash.
 #[derive(Debug, Default)]
-struct Life {
+struct ProcessState {
     began: u64,
     /// True once another node has answered this process's start-up announcement. The only member of a ring
     /// has nobody to ask, and stays accepted when the ring grows.
-    heard: bool,
+    is_registered: bool,
     /// True if the process started on a data directory whose outdated records were not all set aside
     /// (quarantined) yet.
     quarantining: bool,
-    taken: BTreeMap<RecordInRequest, Taken>,
+    received: BTreeMap<RecordInRequest, ReceivedWrite>,
     /// For each replication request that the process has sent: the GC epoch that the request last carried.
-    sent: BTreeMap<RpcId, GcEpoch>,
+    sent_gc_epochs: BTreeMap<RpcId, GcEpoch>,
 }
 
 /// What the message oracle remembers.
 #[derive(Debug, Default)]
 pub struct MessageOracle {
-    lives: BTreeMap<usize, Life>,
-    votes: Votes,
+    processes: BTreeMap<usize, ProcessState>,
+    votes: VoteOracle,
     /// For each write: the node that created its dot; `None` if several nodes did.
     minters: BTreeMap<OpIndex, Option<usize>>,
     /// When a node last lost its data directory, or the identity stored there.
@@ -85,12 +85,12 @@ pub struct MessageOracle {
 }
 
 impl MessageOracle {
-    fn life(&mut self, node: usize) -> &mut Life {
-        self.lives.entry(node).or_default()
+    fn process(&mut self, node: usize) -> &mut ProcessState {
+        self.processes.entry(node).or_default()
     }
 
     /// Records that a node has lost its data directory, or the identity stored there.
-    pub fn lost(&mut self, node: usize, at: u64) {
+    pub fn record_directory_loss(&mut self, node: usize, at: u64) {
         self.lost_at.insert(node, at);
     }
 
@@ -106,32 +106,32 @@ impl MessageOracle {
     }
 
     /// Forgets old Paxos votes when the configuration of an epoch is decided.
-    pub fn decided(&mut self, epoch: u64) {
-        self.votes.decided(epoch);
+    pub fn prune_votes(&mut self, epoch: u64) {
+        self.votes.prune(epoch);
     }
 
     /// Records that a node has finished its quarantine, or that its data directory was fenced as outdated.
     pub fn record(&mut self, node: usize, event: &NodeEvent, at: u64) {
         if let NodeEvent::Quarantined { .. } = event {
-            self.life(node).quarantining = false;
+            self.process(node).quarantining = false;
         }
-        if let NodeEvent::Fenced { .. } = event {
-            self.lost(node, at);
+        if let NodeEvent::DirectoryFenced { .. } = event {
+            self.record_directory_loss(node, at);
         }
     }
 }
 
 impl World {
     /// Records that a process starts.
-    pub(crate) fn begin_life(&mut self, node: usize) {
+    pub(crate) fn record_process_start(&mut self, node: usize) {
         let disk = &self.processes[node].disk;
-        let life = Life {
+        let state = ProcessState {
             began: self.now,
-            heard: self.rings.newest().concerned() == [self.processes[node].id],
+            is_registered: self.rings.newest().members_of_both_rings() == [self.processes[node].id],
             quarantining: disk.synced(Table::Meta, META_QUARANTINE_KEY).is_some(),
-            ..Life::default()
+            ..ProcessState::default()
         };
-        self.message_oracle.lives.insert(node, life);
+        self.message_oracle.processes.insert(node, state);
         self.observers[node] = Observer::default();
     }
 
@@ -141,7 +141,7 @@ impl World {
             return self.record_received(node, relay.coordinator, &relay.clone().into_replicate());
         }
         if let Message::Announced(_) = message {
-            self.message_oracle.life(node).heard = true;
+            self.message_oracle.process(node).is_registered = true;
         }
         if let Message::Replicate {
             id,
@@ -151,10 +151,10 @@ impl World {
             ..
         } = message
         {
-            self.record_taken(node, (from, *id, 0), *epoch, key.token, Some(*gc_epoch));
+            self.record_received_write(node, (from, *id, 0), *epoch, key.token, Some(*gc_epoch));
         } else if let Message::Handoff { id, epoch, request } = message {
             for (position, sent) in request.records.iter().enumerate() {
-                self.record_taken(
+                self.record_received_write(
                     node,
                     (from, *id, position),
                     *epoch,
@@ -167,15 +167,15 @@ impl World {
             // A digest names only its first record.
             && let Some(first) = RecordKey::parse(&request.keys.start)
         {
-            self.record_taken(node, (from, *id, 0), *epoch, first.token, None);
+            self.record_received_write(node, (from, *id, 0), *epoch, first.token, None);
         }
     }
 
     /// Records that a node is asked to store a record or, without a GC epoch, to confirm one that it has.
-    fn record_taken(
+    fn record_received_write(
         &mut self,
         node: usize,
-        asked: RecordInRequest,
+        position: RecordInRequest,
         epoch: RingEpoch,
         token: u64,
         gc_epoch: Option<GcEpoch>,
@@ -188,83 +188,83 @@ impl World {
         else {
             return;
         };
-        if epoch < config.epoch && !config.admits(epoch, Token::new(token)) {
+        if epoch < config.epoch && !config.accepts_epoch(epoch, Token::new(token)) {
             return;
         }
         // A node that lost its data directory must refuse records that were read before the loss.
-        let lost = self.rings.lost(process.id);
+        let lost = self.rings.current_loss(process.id);
         let least = lost.map(|lost| GcEpoch::first_in(RingEpoch::new(lost.epoch)));
         let least = least.filter(|least| {
-            config.suspends(process.id) && gc_epoch.is_some_and(|read| read < *least)
+            config.is_suspended(process.id) && gc_epoch.is_some_and(|read| read < *least)
         });
         let known = config.epoch.max(epoch);
-        let new = Taken {
-            known,
+        let new = ReceivedWrite {
+            newest_epoch: known,
             token,
-            too_old: None,
-            sound: 0,
+            min_gc_epoch: None,
+            acks_allowed: 0,
         };
         let entry = self
             .message_oracle
-            .life(node)
-            .taken
-            .entry(asked)
+            .process(node)
+            .received
+            .entry(position)
             .or_insert(new);
-        entry.known = entry.known.max(known);
-        entry.too_old = entry.too_old.or(least);
-        entry.sound += u32::from(least.is_none());
+        entry.newest_epoch = entry.newest_epoch.max(known);
+        entry.min_gc_epoch = entry.min_gc_epoch.or(least);
+        entry.acks_allowed += u32::from(least.is_none());
     }
 
     /// Records and checks a cluster configuration that a node has adopted.
-    pub(crate) fn adopted(&mut self, node: usize, config: &Arc<ClusterConfig>) {
-        self.health.adopted(node, config, self.now);
+    pub(crate) fn on_config_adopted(&mut self, node: usize, config: &Arc<ClusterConfig>) {
+        self.health.record_config(node, config, self.now);
         self.check_ring(config);
         self.crash_during_quarantine(node, config);
-        self.maybe_write_page(pages::WITH_RING_CHANGE);
+        self.maybe_write_page(pages::CHANCE_PER_RING_CHANGE);
     }
 
     /// Checks a message that a node sends, and then puts it on the network.
-    pub(crate) fn say(
+    pub(crate) fn check_and_send(
         &mut self,
         from: usize,
         machine: &Node,
         to: NodeId,
-        class: Class,
+        class: TrafficClass,
         message: Message,
     ) {
-        self.check_said(from, machine, to, &message);
-        let ruling = self.check_crossing(from, machine, to, &message);
-        self.rule(ruling);
-        let ruling = self.observe_message(from, machine, to, &message);
-        self.rule(ruling);
+        self.check_sent_message(from, machine, to, &message);
+        let result = self.check_site_traffic(from, machine, to, &message);
+        self.record_check(result);
+        let result = self.observe_message(from, machine, to, &message);
+        self.record_check(result);
         self.send(from, to, class, message);
     }
 
     /// Checks a message that a node sends.
-    fn check_said(&mut self, node: usize, machine: &Node, to: NodeId, what: &Message) {
+    fn check_sent_message(&mut self, node: usize, machine: &Node, to: NodeId, message: &Message) {
         #[expect(
             clippy::wildcard_enum_match_arm,
             reason = "the rest is nothing that a node has to stand by"
         )]
-        let ruling = match what {
+        let result = match message {
             Message::Replicated {
                 id,
-                verdict: Verdict::Durable | Verdict::Stored,
-            } => self.receipt(node, machine.view().config(), (to, *id, 0)),
+                verdict: WriteAck::Durable | WriteAck::Stored,
+            } => self.check_replica_ack(node, machine.view().config(), (to, *id, 0)),
             Message::Receipt { id, reply } => {
                 let verdicts = reply.verdicts.iter().enumerate();
                 verdicts
-                    .filter(|(_, (verdict, _))| *verdict == Verdict::Durable)
+                    .filter(|(_, (verdict, _))| *verdict == WriteAck::Durable)
                     .try_for_each(|(position, _)| {
-                        self.receipt(node, machine.view().config(), (to, *id, position))
+                        self.check_replica_ack(node, machine.view().config(), (to, *id, position))
                     })
             }
             Message::RangePage { id, page }
                 if page
                     .iter()
-                    .any(|page| matches!(page.annex, Some(PageAnnex::Digest { .. }))) =>
+                    .any(|page| matches!(page.extra, Some(PageExtra::Digest { .. }))) =>
             {
-                self.receipt(node, machine.view().config(), (to, *id, 0))
+                self.check_replica_ack(node, machine.view().config(), (to, *id, 0))
             }
             Message::Forwarded { response, .. } => {
                 self.counters.record_answer(response);
@@ -273,29 +273,29 @@ impl World {
             Message::Tree {
                 body: TreeMessage::Push { .. } | TreeMessage::Pulled { .. },
                 ..
-            } => self.speaks(node, machine.view().config(), "spreads records"),
-            Message::Replicate { .. } => self.sends(node, machine.view().config(), what),
-            Message::Relay(relay) if relay.coordinator == self.processes[node].id => self.sends(
+            } => self.check_registered(node, machine.view().config(), "spreads records"),
+            Message::Replicate { .. } => self.check_resent_record(node, machine.view().config(), message),
+            Message::Relay(relay) if relay.coordinator == self.processes[node].id => self.check_resent_record(
                 node,
                 machine.view().config(),
                 &relay.clone().into_replicate(),
             ),
             Message::Fetched {
                 reply:
-                    Fetched {
-                        state: ReplicaState::Present(_) | ReplicaState::Known,
+                    FetchReply {
+                        state: ReplicaState::Present(_) | ReplicaState::NotModified,
                         ..
                     },
                 ..
-            } => self.has_quarantined(node, machine.view().config(), "shows a record"),
+            } => self.check_quarantine_done(node, machine.view().config(), "shows a record"),
             Message::Gc {
                 body:
                     GcMessage::Voted {
-                        readiness: GcReadiness::Good,
+                        readiness: GcReadiness::Ready,
                         ..
                     },
                 ..
-            } => self.speaks(node, machine.view().config(), "agrees to collect"),
+            } => self.check_registered(node, machine.view().config(), "agrees to collect"),
             Message::Ring {
                 message:
                     RingMessage::Voted {
@@ -306,7 +306,7 @@ impl World {
                 ..
             } => {
                 let name = &self.processes[node].name;
-                self.message_oracle.votes.voted(
+                self.message_oracle.votes.check_vote(
                     node,
                     &name[..],
                     epoch.get(),
@@ -316,72 +316,72 @@ impl World {
                 )
             }
             Message::Ring {
-                message: RingMessage::Beat(progress),
+                message: RingMessage::ProgressReport(progress),
                 ..
-            } => self.says_how_far(node, machine.view().config(), progress),
+            } => self.check_progress_report(node, machine.view().config(), progress),
             _ => Ok(()),
         };
-        self.rule(ruling);
+        self.record_check(result);
     }
 
-    fn receipt(
+    fn check_replica_ack(
         &mut self,
         node: usize,
         config: &ClusterConfig,
-        asked: RecordInRequest,
+        position: RecordInRequest,
     ) -> CheckResult {
-        self.speaks(node, config, "gives a receipt")?;
-        let known = &mut self.message_oracle.life(node).taken;
-        let Some(taken) = known.get(&asked).copied() else {
+        self.check_registered(node, config, "gives a receipt")?;
+        let known = &mut self.message_oracle.process(node).received;
+        let Some(received) = known.get(&position).copied() else {
             return Ok(());
         };
-        if taken.sound <= 1 {
-            known.remove(&asked);
-        } else if let Some(taken) = known.get_mut(&asked) {
-            taken.sound -= 1;
+        if received.acks_allowed <= 1 {
+            known.remove(&position);
+        } else if let Some(received) = known.get_mut(&position) {
+            received.acks_allowed -= 1;
         }
         let name = &self.processes[node].name;
-        if taken.known < config.epoch && config.fences(Token::new(taken.token)) {
-            return Err(receipts::across(name, taken.known, config.epoch, self.now));
+        if received.newest_epoch < config.epoch && config.fences_older_epochs(Token::new(received.token)) {
+            return Err(receipts::acked_across_ring_change(name, received.newest_epoch, config.epoch, self.now));
         }
-        let is_clone = self.options.extras.clone && self.touched.contains(&node);
+        let is_clone = self.options.dir_faults.cloned_directory && self.tampered_dirs.contains(&node);
         let reason = "a copied directory may not know of the loss";
-        match taken
-            .too_old
-            .filter(|_| taken.sound == 0 && !excuse_if(is_clone, age::PROMISE, reason))
+        match received
+            .min_gc_epoch
+            .filter(|_| received.acks_allowed == 0 && !excuse_if(is_clone, age::GUARANTEE, reason))
         {
-            Some(least) => Err(age::too_old(name, least, self.now)),
+            Some(least) => Err(age::merged_stale_record(name, least, self.now)),
             None => Ok(()),
         }
     }
 
     /// Checks that a process may acknowledge writes: another node has answered its start-up
     /// announcement, and no quarantine of its data directory is in progress.
-    fn speaks(&mut self, node: usize, config: &ClusterConfig, what: &str) -> CheckResult {
+    fn check_registered(&mut self, node: usize, config: &ClusterConfig, action: &str) -> CheckResult {
         let me = self.processes[node].id;
-        let life = self.message_oracle.life(node);
+        let state = self.message_oracle.process(node);
         // After this time, a node may serve although nobody has answered its start-up announcement.
-        let client_timeout = nanos(self.options.limits.ready_wait) / 10 * 9;
-        let is_new = self.now < life.began + client_timeout;
-        let unheard = is_new && !life.heard && config.concerned().iter().any(|other| *other != me);
-        if unheard {
+        let client_timeout = nanos(self.options.limits.registration_wait) / 10 * 9;
+        let is_new = self.now < state.began + client_timeout;
+        let is_unregistered = is_new && !state.is_registered && config.members_of_both_rings().iter().any(|other| *other != me);
+        if is_unregistered {
             let name = &self.processes[node].name;
-            return Err(receipts::unheard(name, what, self.now));
+            return Err(receipts::acked_before_registration(name, action, self.now));
         }
-        self.has_quarantined(node, config, what)
+        self.check_quarantine_done(node, config, action)
     }
 
-    fn has_quarantined(&mut self, node: usize, config: &ClusterConfig, what: &str) -> CheckResult {
-        if self.message_oracle.life(node).quarantining && config.voters.len() != 1 {
+    fn check_quarantine_done(&mut self, node: usize, config: &ClusterConfig, action: &str) -> CheckResult {
+        if self.message_oracle.process(node).quarantining && config.voters.len() != 1 {
             let name = &self.processes[node].name;
-            return Err(age::half_quarantined(name, what, self.now));
+            return Err(age::served_during_quarantine(name, action, self.now));
         }
         Ok(())
     }
 
     /// Checks a replication request that a node sends again. It may carry a newer GC epoch only if the node
     /// has read the record from its disk again.
-    fn sends(&mut self, node: usize, config: &ClusterConfig, message: &Message) -> CheckResult {
+    fn check_resent_record(&mut self, node: usize, config: &ClusterConfig, message: &Message) -> CheckResult {
         let Message::Replicate {
             id,
             key,
@@ -394,21 +394,21 @@ impl World {
         };
         let first = *self
             .message_oracle
-            .life(node)
-            .sent
+            .process(node)
+            .sent_gc_epochs
             .entry(*id)
             .or_insert(*gc_epoch);
         if *gc_epoch <= first {
             return Ok(());
         }
-        self.message_oracle.life(node).sent.insert(*id, *gc_epoch);
+        self.message_oracle.process(node).sent_gc_epochs.insert(*id, *gc_epoch);
         let number = self
             .layout
             .record_keys
             .iter()
             .position(|known| known == key);
         let number = number.and_then(|number| u32::try_from(number).ok());
-        let ring = config.reading();
+        let ring = config.read_ring();
         let owners = ring.owners(Token::new(key.token), self.layout.placement);
         let (Some(number), true) = (number, owners.contains(&self.processes[node].id)) else {
             return Ok(());
@@ -418,7 +418,7 @@ impl World {
         };
         let vector = sent.version_set.version_vector();
         let is_current = match self.record(node, number) {
-            Some(held) => vector.dominates(held.version_set.version_vector()),
+            Some(stored) => vector.dominates(stored.version_set.version_vector()),
             // The sender's disk has no record. That is fine if the record is not written yet, but not if it
             // was garbage-collected.
             None => {
@@ -428,7 +428,7 @@ impl World {
         };
         if is_current
             || self.excuses_copy(
-                age::PROMISE,
+                age::GUARANTEE,
                 node,
                 number,
                 self.latest_write_in(number, vector),
@@ -437,21 +437,21 @@ impl World {
             return Ok(());
         }
         let name = &self.processes[node].name;
-        Err(age::renewed(name, number, first, *gc_epoch, self.now))
+        Err(age::resent_stale_record(name, number, first, *gc_epoch, self.now))
     }
 
-    fn says_how_far(
+    fn check_progress_report(
         &self,
         node: usize,
         config: &ClusterConfig,
-        progress: &Progress,
+        progress: &RingChangeProgress,
     ) -> CheckResult {
         let process = &self.processes[node];
         let is_in = match config.phase {
             Phase::Stable => config.ring.member(process.id).is_some(),
             Phase::Moving | Phase::Switched => config.member(process.id).is_some(),
         };
-        if is_in || !progress.clean || progress.epoch != config.epoch.get() {
+        if is_in || !progress.is_cleaned_up || progress.epoch != config.epoch.get() {
             return Ok(());
         }
         let hints = process.disk.hints().len();
@@ -459,7 +459,7 @@ impl World {
         if hints == 0 && records == 0 {
             return Ok(());
         }
-        Err(outside::holds(
+        Err(outside::still_holds_data(
             &process.name,
             progress.epoch,
             records,
@@ -469,21 +469,21 @@ impl World {
     }
 
     /// Checks records that a node has deleted: the other owners must hold them.
-    pub(crate) fn check_delivered(&mut self, node: usize) {
-        let gone = self.processes[node].disk.take_objects_gone();
+    pub(crate) fn check_deleted_records(&mut self, node: usize) {
+        let gone = self.processes[node].disk.take_deleted_records();
         if gone.is_empty() || !self.processes[node].is_up() {
             return;
         }
         for (stored, value) in gone {
             let key = self.layout.store_keys.iter().position(|key| *key == stored);
             if let Some(key) = key {
-                let ruling = self.handed(node, key, &value);
-                self.rule(ruling);
+                let result = self.check_handoff(node, key, &value);
+                self.record_check(result);
             }
         }
     }
 
-    fn handed(&self, node: usize, key: usize, value: &bytes::Bytes) -> CheckResult {
+    fn check_handoff(&self, node: usize, key: usize, value: &bytes::Bytes) -> CheckResult {
         let number = u32::try_from(key).expect("a run has few keys");
         let Some(machine) = self.processes[node].machine.as_ref() else {
             return Ok(());
@@ -506,7 +506,7 @@ impl World {
         let known = machine.view().config();
         let newest = self.rings.newest();
         let rings = [known, newest].into_iter();
-        let rings = rings.flat_map(|config| [Some(&config.ring), config.old.as_ref()]);
+        let rings = rings.flat_map(|config| [Some(&config.ring), config.old_ring.as_ref()]);
         let lacking = |ring: &Ring| -> Vec<usize> {
             let owners = self.owners_in(ring, key).into_iter();
             owners.filter(|owner| !has(*owner)).collect()
@@ -523,7 +523,7 @@ impl World {
         };
         if excuse_if(
             lacks.iter().any(is_lost),
-            handover::PROMISE,
+            handover::GUARANTEE,
             "a copy was damaged",
         ) {
             return Ok(());
@@ -532,12 +532,12 @@ impl World {
         let names = lacking.iter().map(|other| &self.processes[*other].name[..]);
         let names: Vec<&str> = names.collect();
         let holder = &self.processes[node].name;
-        Err(handover::early(holder, number, &names, self.now))
+        Err(handover::deleted_too_early(holder, number, &names, self.now))
     }
 
     /// Checks that the replicas which a coordinator counts for a write's quorum really hold the write. If the
     /// coordinator knows that a replica lost its data directory, only that replica's new directory counts.
-    pub(crate) fn check_counted(
+    pub(crate) fn check_counted_replicas(
         &mut self,
         node: usize,
         config: &ClusterConfig,
@@ -545,27 +545,27 @@ impl World {
         response: &Response,
     ) {
         if let (Call::Write(index), Response::Written(reply)) = (&attempt.call, response) {
-            let ruling = self.counted(node, config, *index, &reply.durable_on);
-            self.rule(ruling);
+            let result = self.check_holders(node, config, *index, &reply.durable_on);
+            self.record_check(result);
         }
     }
 
-    fn counted(
+    fn check_holders(
         &self,
         node: usize,
         config: &ClusterConfig,
         index: OpIndex,
         named: &[String],
     ) -> CheckResult {
-        let no_loss = self.options.extras == Extras::NONE || self.options.extras.lying_disk;
+        let no_loss = self.options.dir_faults == DirFaults::NONE || self.options.dir_faults.lying_disk;
         if no_loss || !self.message_oracle.is_only_minter(node, index) {
             return Ok(());
         }
         for name in named {
             let holder = self.layout.names.iter().position(|known| known == name);
-            let is_doubted = |holder: &usize| *holder == node || self.is_lost(config, *holder);
-            let holder = holder.filter(is_doubted);
-            let Some(holder) = holder.filter(|holder| !self.covers(*holder, index)) else {
+            let may_be_wiped = |holder: &usize| *holder == node || self.is_directory_lost(config, *holder);
+            let holder = holder.filter(may_be_wiped);
+            let Some(holder) = holder.filter(|holder| !self.holds_write(*holder, index)) else {
                 continue;
             };
             let key = self.history.op(index).key;
@@ -574,75 +574,75 @@ impl World {
             // nodes still hold the write, or have lost it where the coordinator cannot know that.
             if holder == node || !self.layout.owners[index_of(key)].contains(&holder) {
                 let all = 0..self.processes.len();
-                let (held, lacking): (Vec<_>, Vec<_>) =
-                    all.partition(|node| self.covers(*node, index));
+                let (stored, lacking): (Vec<_>, Vec<_>) =
+                    all.partition(|node| self.holds_write(*node, index));
                 let lost_unnoticed = lacking.iter().filter(|other| {
                     let lost_at = self.message_oracle.lost_at.get(other);
                     named.contains(&self.processes[**other].name)
-                        && !is_doubted(other)
+                        && !may_be_wiped(other)
                         && lost_at.is_some_and(|at| self.history.op(index).started < *at)
                 });
-                let missing = usize::from(w).saturating_sub(held.len());
+                let missing = usize::from(w).saturating_sub(stored.len());
                 let reason =
                     "a replica has lost its directory, and the coordinator cannot know yet";
                 if missing == 0
-                    || excuse_if(missing <= lost_unnoticed.count(), receipts::PROMISE, reason)
+                    || excuse_if(missing <= lost_unnoticed.count(), receipts::GUARANTEE, reason)
                 {
                     continue;
                 }
             }
             let coordinator = &self.processes[node].name;
-            return Err(receipts::lost(coordinator, key, name, self.now));
+            return Err(receipts::counted_lost_copy(coordinator, key, name, self.now));
         }
         Ok(())
     }
 
     /// Returns whether the configuration says that a node's data directory is lost, and the directory
     /// was not lost again since.
-    fn is_lost(&self, config: &ClusterConfig, node: usize) -> bool {
+    fn is_directory_lost(&self, config: &ClusterConfig, node: usize) -> bool {
         let id = self.processes[node].id;
         let again = self.message_oracle.lost_at.get(&node);
-        let lost = self.rings.lost(id);
+        let lost = self.rings.current_loss(id);
         let once = lost.is_some_and(|lost| again.is_none_or(|again| *again < lost.at));
-        once && config.suspends(id)
+        once && config.is_suspended(id)
     }
 
     /// Returns whether a node's synced disk has this write, or one that replaced it, in a record or a hint.
     /// Also true if the write was garbage-collected.
-    pub(crate) fn covers(&self, node: usize, index: OpIndex) -> bool {
+    pub(crate) fn holds_write(&self, node: usize, index: OpIndex) -> bool {
         let op = self.history.op(index);
         let record = self.record(node, op.key);
         let covers = record.is_some_and(|record| {
             let vector = record.version_set.version_vector();
             op.dots.iter().any(|&dot| vector.covers(dot))
         });
-        covers || self.is_kept(node, index) || self.was_collected(index)
+        covers || self.is_in_hint(node, index) || self.was_collected(index)
     }
 
     /// Checks that a member's new data directory has been refilled from the other replicas by the time the
     /// cluster configuration accepts it in place of the lost one.
-    pub(crate) fn check_named(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
+    pub(crate) fn check_rebuilds(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
         for node in 0..self.processes.len() {
             let id = self.processes[node].id;
-            if before.suspends(id) && !config.suspends(id) && config.directory(id).is_some() {
-                let ruling = self.named(node, before);
-                self.rule(ruling);
+            if before.is_suspended(id) && !config.is_suspended(id) && config.directory(id).is_some() {
+                let result = self.check_rebuilt_node(node, before);
+                self.record_check(result);
             }
         }
     }
 
-    fn named(&self, node: usize, before: &ClusterConfig) -> CheckResult {
+    fn check_rebuilt_node(&self, node: usize, before: &ClusterConfig) -> CheckResult {
         let id = self.processes[node].id;
-        let Some(lost) = self.rings.lost_before(id) else {
+        let Some(lost) = self.rings.latest_loss(id) else {
             return Ok(());
         };
         let again = self.message_oracle.lost_at.get(&node);
         let again = again.is_some_and(|again| lost.at <= *again);
         let is_excused = || {
-            excuse_if(again, rebuilt::PROMISE, "the directory was lost again")
+            excuse_if(again, rebuilt::GUARANTEE, "the directory was lost again")
                 || excuse_if(
-                    lost.ring != before.ring.hash(),
-                    rebuilt::PROMISE,
+                    lost.ring_hash != before.ring.hash(),
+                    rebuilt::GUARANTEE,
                     "the ring has changed since the loss",
                 )
         };
@@ -656,7 +656,7 @@ impl World {
             let index = OpIndex(number);
             // Skip writes whose quorum counted hints: they may reach the other replicas only after the
             // rebuilt node has copied their data.
-            if !early || op.lent || !owned_by.contains(&op.key) || self.covers(node, index) {
+            if !early || op.acked_with_hints || !owned_by.contains(&op.key) || self.holds_write(node, index) {
                 continue;
             }
             owned_by.remove(&op.key);
@@ -666,12 +666,12 @@ impl World {
                 **other != node && again.is_none_or(|again| *again < lost.at)
             };
             let mut others = others.filter(sound);
-            if let Some(other) = others.find(|other| self.covers(**other, index))
+            if let Some(other) = others.find(|other| self.holds_write(**other, index))
                 && !is_excused()
             {
                 let name = &self.processes[node].name;
                 let other = &self.processes[*other].name;
-                return Err(rebuilt::lacks(name, op.key, index, other, self.now));
+                return Err(rebuilt::rebuilt_node_lacks_write(name, op.key, index, other, self.now));
             }
         }
         Ok(())
@@ -688,7 +688,7 @@ mod tests {
     use super::*;
     use crate::story::{
         Story,
-        admin::{Stage, commit},
+        admin::{NodeChange, commit},
     };
 
     /// Returns the promise that an owner breaks if it confirms a digest that arrived before `meanwhile`.
@@ -699,7 +699,7 @@ mod tests {
         let id = RpcId(u64::MAX);
         let kind = RangeKind::Digest {
             expected: 0,
-            only: None,
+            only_bucket: None,
         };
         let keys = StoreRange {
             start: story.world.layout.record_keys[0].store_key(),
@@ -712,29 +712,29 @@ mod tests {
             .record_received(owner, holder, &Message::ReadRange { id, epoch, request });
         meanwhile(&mut story, owner);
         let page = Box::new(Ok(RangePage {
-            annex: Some(PageAnnex::Digest {
+            extra: Some(PageExtra::Digest {
                 hashes: vec![0],
-                share: 0,
+                time_share: 0,
             }),
             ..RangePage::default()
         }));
         let machine = story.world.processes[owner].machine.take().unwrap();
         story
             .world
-            .check_said(owner, &machine, holder, &Message::RangePage { id, page });
-        story.world.broken.as_ref().map(|broken| broken.promise)
+            .check_sent_message(owner, &machine, holder, &Message::RangePage { id, page });
+        story.world.violation.as_ref().map(|violation| violation.guarantee)
     }
 
     #[test]
     fn the_reply_to_a_digest_is_checked_as_a_receipt() {
         assert_eq!(confirm_digest_after(|story, _| story.wait(100)), None);
         let after_leaving = confirm_digest_after(|story, owner| {
-            let digest = story.stage(owner, &[(Stage::Leave, owner)]);
-            story.ring(owner, commit(&digest)).unwrap();
+            let digest = story.stage(owner, &[(NodeChange::Leave, owner)]);
+            story.ring_request(owner, commit(&digest)).unwrap();
             story.wait_until_settled();
         });
-        assert_eq!(after_leaving, Some(receipts::PROMISE));
-        let unregistered = confirm_digest_after(|story, owner| story.world.begin_life(owner));
-        assert_eq!(unregistered, Some(receipts::PROMISE));
+        assert_eq!(after_leaving, Some(receipts::GUARANTEE));
+        let unregistered = confirm_digest_after(|story, owner| story.world.record_process_start(owner));
+        assert_eq!(unregistered, Some(receipts::GUARANTEE));
     }
 }

@@ -7,20 +7,20 @@ use quorate_core::model::versions::{ContextKey, VersionVector};
 use quorate_ring::NodeId;
 use quorate_wire::GetReply;
 
-use super::{Broken, CheckResult, session::Read};
+use super::{Violation, CheckResult, session::PendingRead};
 use crate::{
     clients::history::index_of,
-    process::{CLUSTER, CONTEXT_SECRET},
+    process::{CLUSTER_ID, CONTEXT_SECRET},
     world::World,
 };
 
-const PROMISE: &str = "monotonic reads (P3)";
+const GUARANTEE: &str = "monotonic reads (P3)";
 
 impl World {
     /// Checks that half of each group of replicas holds the result of a read.
     pub(super) fn check_monotonic<'a>(
         &self,
-        read: &Read,
+        read: &PendingRead,
         reply: &GetReply,
         groups: impl Iterator<Item = &'a [NodeId]>,
     ) -> CheckResult {
@@ -29,7 +29,7 @@ impl World {
         let Some(Ok(context)) = reply
             .context
             .as_ref()
-            .map(|sealed| secret.open(CLUSTER, key, sealed))
+            .map(|sealed| secret.open(CLUSTER_ID, key, sealed))
         else {
             return Ok(());
         };
@@ -38,12 +38,12 @@ impl World {
         for owners in groups {
             let mut needed = owners.len().div_ceil(2);
             let mut lacking = Vec::new();
-            for node in owners.iter().filter_map(|owner| self.number(*owner)) {
+            for node in owners.iter().filter_map(|owner| self.node_index(*owner)) {
                 if needed == 0 {
                     break;
                 }
-                let bytes = Some(self.bytes(node, read.key));
-                if bytes == sufficient || self.holds(node, read.key, &context.vector) {
+                let bytes = Some(self.record_bytes(node, read.key));
+                if bytes == sufficient || self.holds_vector(node, read.key, &context.vector) {
                     sufficient = bytes;
                     needed -= 1;
                 } else {
@@ -51,7 +51,7 @@ impl World {
                 }
             }
             let is_excused =
-                |node: &&usize| self.excuses_copy(PROMISE, **node, read.key, read.started);
+                |node: &&usize| self.excuses_copy(GUARANTEE, **node, read.key, read.started);
             if lacking.iter().filter(is_excused).take(needed).count() < needed {
                 let names: Vec<_> = lacking
                     .iter()
@@ -61,19 +61,19 @@ impl World {
                     "a majority read of key {} returns {:?}, which is not on {names:?}",
                     read.key, context.vector
                 );
-                return Err(Broken::new(PROMISE, self.now, detail));
+                return Err(Violation::new(GUARANTEE, self.now, detail));
             }
         }
         Ok(())
     }
 
     /// Returns whether a node's disk covers all of `vector` that was not garbage-collected.
-    fn holds(&self, node: usize, key: u32, vector: &VersionVector) -> bool {
+    fn holds_vector(&self, node: usize, key: u32, vector: &VersionVector) -> bool {
         let record = self.record(node, key);
-        let held = record
+        let stored = record
             .as_ref()
             .map(|record| record.version_set.version_vector());
-        let known = [held, self.collected_vectors.get(&key)];
+        let known = [stored, self.collected_vectors.get(&key)];
         vector
             .iter()
             .all(|(actor, n)| known.iter().flatten().any(|known| n <= known.get(actor)))

@@ -16,30 +16,30 @@ use std::{rc::Rc, sync::Arc};
 use bytes::Bytes;
 use quorate_core::{
     effect::event::{Event as NodeEvent, Mark},
-    model::versions::{ContextKey, Dot, OpId, SEEN_MAX},
+    model::versions::{ContextKey, Dot, OpId, SEEN_OPS_MAX},
     storage::{
         Table,
         format::{self, Record},
     },
 };
 use quorate_wire::{
-    ErrorCode, GetReply, MaintenanceReply, QuarantineReason, Response, Verified, WriteReply,
+    ErrorCode, GetReply, MaintenanceReply, QuarantineReason, Response, VerifyPage, WriteReply,
 };
 
 use quorate_ring::ClusterConfig;
 
 use crate::{
     clients::{
-        history::{OpIndex, OpStatus, Reuse, Seen, index_of},
+        history::{OpIndex, OpStatus, IdReuse, ReadContext, index_of},
         strong::StrongOpId,
         workload::{Attempt, Call, versions},
     },
     oracle::{
-        Broken, CheckResult, Listing, availability, bounds, causality, conditional, contexts,
+        Violation, CheckResult, SiblingList, availability, bounds, causality, conditional, contexts,
         durability, excuse_if, idempotence, identity, merkle, outcome, phantom, pieces,
-        session::Read, sizes,
+        session::PendingRead, sizes,
     },
-    process::{CLUSTER, CONTEXT_SECRET},
+    process::{CLUSTER_ID, CONTEXT_SECRET},
     world::{Event, World},
 };
 
@@ -49,10 +49,10 @@ const W_BUCKET: u8 = 2;
 
 impl World {
     /// Records the violation in an oracle's verdict, if there is one. A run keeps only its first violation.
-    pub(crate) fn rule(&mut self, ruling: CheckResult) {
-        if let Err(broken) = ruling {
-            self.trace.line(self.now, format_args!("{broken}"));
-            self.broken.get_or_insert(broken);
+    pub(crate) fn record_check(&mut self, result: CheckResult) {
+        if let Err(violation) = result {
+            self.trace.log(self.now, format_args!("{violation}"));
+            self.violation.get_or_insert(violation);
         }
     }
 
@@ -60,7 +60,7 @@ impl World {
     fn record_event(&mut self, node: usize, event: &NodeEvent) {
         if self.trace.prints() {
             let name = &self.processes[node].name;
-            self.trace.line(self.now, format_args!("{name}: {event:?}"));
+            self.trace.log(self.now, format_args!("{name}: {event:?}"));
         }
         if let Some(events) = &mut self.events {
             events.push((node, event.clone()));
@@ -68,7 +68,7 @@ impl World {
         self.message_oracle.record(node, event, self.now);
         if matches!(
             event,
-            NodeEvent::Fenced { .. } | NodeEvent::Rebuilding { .. }
+            NodeEvent::DirectoryFenced { .. } | NodeEvent::Rebuilding { .. }
         ) {
             self.record_directory_damage(node);
         }
@@ -82,13 +82,13 @@ impl World {
                 self.counters.minted(op.id, self.now);
                 self.counters.members.minted(key, op.id);
                 self.documents.minted(op.id, self.now);
-                self.lifetimes.minted(op.id);
+                self.expiring_keys.minted(op.id);
                 self.restores.minted(key, op.id);
                 false
             }
-            NodeEvent::Reached(mark) => {
+            NodeEvent::Covered(mark) => {
                 self.counters.folds += u64::from(*mark == Mark::FoldAgreed);
-                self.queries.walks += u64::from(*mark == Mark::LeafWalked);
+                self.queries.leaf_walks += u64::from(*mark == Mark::WideLeafCompared);
                 if *mark == Mark::TransferCursorStored {
                     self.interrupt_transfer(node);
                 }
@@ -101,8 +101,8 @@ impl World {
                 stamp,
                 ..
             } => {
-                if let (Some(stamp), Some(index)) = (stamp, self.history.find_number(op.id)) {
-                    self.rule(self.check_stamp_order(node, index, *stamp));
+                if let (Some(stamp), Some(index)) = (stamp, self.history.find_by_id(op.id)) {
+                    self.record_check(self.check_stamp_order(node, index, *stamp));
                     self.check_stamp(index, *stamp);
                 }
                 self.check_minted(node, &key.key, *dot, *op);
@@ -114,59 +114,59 @@ impl World {
                 self.health.refuses(node, self.now);
                 false
             }
-            NodeEvent::TreeCorrected { leaves } => self.check_corrected(node, *leaves),
+            NodeEvent::TreeCorrected { leaves } => self.check_tree_correction(node, *leaves),
             NodeEvent::CorruptRecord { key } => {
-                self.reported.insert((node, key.key.clone()));
+                self.reported_corrupt.insert((node, key.key.clone()));
                 false
             }
-            NodeEvent::EqualDotsDiffer { .. } => self.never("causality (P2, W1, W4)", event),
+            NodeEvent::EqualDotsDiffer { .. } => self.fail_on_event("causality (P2, W1, W4)", event),
             // The simulated network never corrupts messages, so a damaged message means that its sender
             // passed on bad data.
-            NodeEvent::DamagedMessage { .. } => self.never("no phantom (P8)", event),
-            NodeEvent::UnreadableConfig { .. } | NodeEvent::Unreadable(_) => {
-                self.never(super::formats::PROMISE, event)
+            NodeEvent::DamagedMessage { .. } => self.fail_on_event("no phantom (P8)", event),
+            NodeEvent::UnreadableConfig { .. } | NodeEvent::UnreadableMetadata(_) => {
+                self.fail_on_event(super::formats::GUARANTEE, event)
             }
-            NodeEvent::RingFork { .. } => self.never("single ring history (W8)", event),
+            NodeEvent::RingFork { .. } => self.fail_on_event("single ring history (W8)", event),
             NodeEvent::FallbackUsed { .. }
             | NodeEvent::HintDelivered { .. }
             | NodeEvent::HintLost { .. } => {
-                self.kept.record(event);
+                self.hint_counts.record(event);
                 false
             }
             NodeEvent::Collected { .. } => {
                 self.check_collected(node, event);
                 false
             }
-            NodeEvent::Fenced { .. } => self.check_fenced(node),
+            NodeEvent::DirectoryFenced { .. } => self.check_fenced(node),
             // A rejoining node must have no old records to set aside (quarantine), because it handed all over
             // when it left the ring. The exception is a node that was restored from a backup.
             NodeEvent::Quarantined { records: 1.., why }
-                if *why == QuarantineReason::Away && !self.displaced.contains(&node) =>
+                if *why == QuarantineReason::OutOfRing && !self.stale_dirs.contains(&node) =>
             {
-                self.never("handover (P1, W7)", event)
+                self.fail_on_event("handover (P1, W7)", event)
             }
             // The outdated records of a restored data directory are gone now, and can do no more harm.
             // A quarantine without records may have left them to the one that follows it at once.
             NodeEvent::Quarantined { records: 1.., .. } | NodeEvent::Rebuilt => {
-                self.displaced.remove(&node);
+                self.stale_dirs.remove(&node);
                 false
             }
             NodeEvent::RingChanged { .. }
             | NodeEvent::Quarantined { .. }
             | NodeEvent::ClocksCorrected { .. }
             | NodeEvent::StampAhead { .. }
-            | NodeEvent::Agreement { .. }
+            | NodeEvent::Paxos { .. }
             | NodeEvent::GcBlocked { .. }
-            | NodeEvent::DroppedRemoved { .. }
-            | NodeEvent::RefillWaits { .. }
-            | NodeEvent::Refilled
+            | NodeEvent::DroppedBucketsPurged { .. }
+            | NodeEvent::GapRefillBlocked { .. }
+            | NodeEvent::GapRefilled
             | NodeEvent::RingForced { .. }
             | NodeEvent::Scrubbed { .. }
             | NodeEvent::Rebuilding { .. }
             | NodeEvent::ReadRepair { .. }
             | NodeEvent::ManySiblings { .. }
             | NodeEvent::ManyItems { .. }
-            | NodeEvent::Compared { .. }
+            | NodeEvent::ReplicasCompared { .. }
             | NodeEvent::Membership(_)
             | NodeEvent::OutOfReach { .. }
             | NodeEvent::WithinReach { .. }
@@ -180,9 +180,9 @@ impl World {
 
     /// Checks that the Merkle tree that a starting node loads matches its store.
     pub(crate) fn check_stored_tree(&mut self, node: usize) {
-        let ruling = merkle::stored_truth(&self.processes[node], self.now);
-        if ruling.is_err() && !self.excuses_tree(node) {
-            self.rule(ruling);
+        let result = merkle::check_stored_tree(&self.processes[node], self.now);
+        if result.is_err() && !self.excuses_tree(node) {
+            self.record_check(result);
         }
     }
 
@@ -193,7 +193,7 @@ impl World {
             .enumerate()
             .try_for_each(|(node, process)| {
                 let is_excused = |piece: &Bytes| {
-                    self.excuses_entry(pieces::PROMISE, node, |key| {
+                    self.excuses_entry(pieces::GUARANTEE, node, |key| {
                         piece.starts_with(&key.store_key())
                     })
                 };
@@ -203,86 +203,86 @@ impl World {
 
     /// Handles a node's report that its Merkle tree differed from its stored records. That fails the run,
     /// unless the node's disk was damaged.
-    fn check_corrected(&mut self, node: usize, leaves: u64) -> bool {
+    fn check_tree_correction(&mut self, node: usize, leaves: u64) -> bool {
         if !self.excuses_tree(node) {
-            let ruling = merkle::mismatch(&self.processes[node].name, leaves, self.now);
-            self.rule(ruling);
+            let result = merkle::mismatch(&self.processes[node].name, leaves, self.now);
+            self.record_check(result);
         }
         false
     }
 
     /// Checks that the members fence a node's data directory as outdated only if it may really be outdated.
     fn check_fenced(&mut self, node: usize) -> bool {
-        if !self.touched.contains(&node) {
+        if !self.tampered_dirs.contains(&node) {
             let name = &self.processes[node].name;
-            self.rule(Err(identity::refused(name, self.now)));
+            self.record_check(Err(identity::refused(name, self.now)));
         }
         false
     }
 
     /// Reports an event that must never happen.
-    fn never(&mut self, promise: &'static str, event: &NodeEvent) -> bool {
-        self.rule(Err(Broken::new(promise, self.now, format!("{event:?}"))));
+    fn fail_on_event(&mut self, guarantee: &'static str, event: &NodeEvent) -> bool {
+        self.record_check(Err(Violation::new(guarantee, self.now, format!("{event:?}"))));
         false
     }
 
     /// Checks the dot that a node gave to an operation.
     fn check_minted(&mut self, node: usize, key: &Bytes, dot: Dot, op: OpId) {
-        let Some(index) = self.history.find_number(op.id) else {
+        let Some(index) = self.history.find_by_id(op.id) else {
             let detail = format!("a dot was minted for {op:?}, nobody's operation");
-            self.rule(Err(Broken::new("no phantom (P8)", self.now, detail)));
+            self.record_check(Err(Violation::new("no phantom (P8)", self.now, detail)));
             return;
         };
         self.message_oracle.minted(node, index);
         self.pages.minted.push(index);
-        self.time_value(index);
+        self.record_expiry_window(index);
         let number = self.history.op(index).key;
         let is_owner = self.layout.owners[index_of(number)].contains(&node);
-        self.kept.coordinated += u64::from(!is_owner);
-        if self.history.op(index).may_hide() {
-            self.deleted.insert(number);
+        self.hint_counts.fallback_writes += u64::from(!is_owner);
+        if self.history.op(index).may_vanish() {
+            self.deleted_keys.insert(number);
         }
         let at = self.now;
         if *key != self.workload.keys()[index_of(number)] {
             let detail = format!("{index:?} was minted for {key:?}");
-            self.rule(Err(Broken::new("no phantom (P8)", at, detail)));
+            self.record_check(Err(Violation::new("no phantom (P8)", at, detail)));
         }
-        let ruling = outcome::minted(&self.history, index, at);
-        self.rule(ruling);
-        let ruling = contexts::minted(&self.history, index, at);
-        self.rule(ruling);
-        let op = &mut self.history.ops[index.at()];
-        if op.reuse == Reuse::Tried {
-            op.reuse = Reuse::Minted;
+        let result = outcome::minted(&self.history, index, at);
+        self.record_check(result);
+        let result = contexts::minted(&self.history, index, at);
+        self.record_check(result);
+        let op = &mut self.history.ops[index.index()];
+        if op.reuse == IdReuse::Tried {
+            op.reuse = IdReuse::Minted;
         }
-        let ruling = causality::minted(&mut self.history, number, dot, index, at);
-        self.rule(ruling);
+        let result = causality::minted(&mut self.history, number, dot, index, at);
+        self.record_check(result);
     }
 
     /// Checks a cluster configuration that a node has adopted.
     pub(crate) fn check_ring(&mut self, config: &Arc<ClusterConfig>) {
         let before = Arc::clone(self.rings.newest());
-        match self.rings.adopted(config, self.now) {
+        match self.rings.record_config(config, self.now) {
             Ok(true) => {
                 self.health.ring_changed(self.now);
-                self.check_named(&before, config);
-                self.check_moved(&before, config);
-                self.message_oracle.decided(config.epoch.get());
-                self.layout.follow(config);
-                self.site_oracle.adopted(config);
-                self.tokens.oracle.adopted(config);
-                let ruling = self.swaps.oracle.adopted(config, self.now);
-                self.rule(ruling);
-                self.strong.adopted(config, self.now);
+                self.check_rebuilds(&before, config);
+                self.check_transfers(&before, config);
+                self.message_oracle.prune_votes(config.epoch.get());
+                self.layout.update_owners(config);
+                self.site_oracle.record_config(config);
+                self.tokens.oracle.record_config(config);
+                let result = self.swaps.oracle.record_config(config, self.now);
+                self.record_check(result);
+                self.strong.record_config(config, self.now);
                 // Otherwise, only ring changes alter the buckets.
                 if !self.options.sites.is_on() || self.options.bucket_interval.is_some() {
-                    let ruling = self.bucket_changes.history.adopted(config, self.now);
-                    self.rule(ruling);
+                    let result = self.bucket_changes.oracle.record_config(config, self.now);
+                    self.record_check(result);
                 }
-                self.turn(config);
+                self.inject_ring_change_faults(config);
             }
             Ok(false) => {}
-            Err(broken) => self.rule(Err(broken)),
+            Err(violation) => self.record_check(Err(violation)),
         }
     }
 
@@ -292,27 +292,27 @@ impl World {
             let name = &self.processes[node].name;
             let serial = attempt.serial;
             self.trace
-                .line(self.now, format_args!("{name}: {serial} = {response:?}"));
+                .log(self.now, format_args!("{name}: {serial} = {response:?}"));
         }
         self.record_revocation(&attempt.request, &response);
         self.record_progress(&attempt.call, &response);
         if let Response::Maintenance(MaintenanceReply::Verify(verified)) = &response {
-            self.verified = Some(Verified::clone(verified));
+            self.verify_reply = Some(VerifyPage::clone(verified));
         }
-        if let (Call::Operate, Response::Keys(reply)) = (&attempt.call, &response) {
-            self.listed = Some(reply.clone());
+        if let (Call::Admin, Response::Keys(reply)) = (&attempt.call, &response) {
+            self.listing_reply = Some(reply.clone());
         }
-        if !matches!(attempt.call, Call::Operate) {
-            self.rule(self.check_date(&attempt.request, &response));
+        if !matches!(attempt.call, Call::Admin) {
+            self.record_check(self.check_op_id_date(&attempt.request, &response));
         }
-        if let Call::Queue(key, life) = attempt.call {
-            let answer = Event::Answer(node, life, key, Box::new(response));
-            return self.queue.plan(self.now + 1, answer);
+        if let Call::RedisQueue(key, boot) = attempt.call {
+            let answer = Event::Answer(node, boot, key, Box::new(response));
+            return self.queue.push(self.now + 1, answer);
         }
-        self.session.here = self.sites_of(node, attempt);
+        self.read_oracle.current_sites = self.sites_of(node, attempt);
         let checked = self.check_response(node, attempt, &response);
-        let seen = checked.unwrap_or_else(|broken| {
-            self.rule(Err(broken));
+        let seen = checked.unwrap_or_else(|violation| {
+            self.record_check(Err(violation));
             None
         });
         self.send_answer(attempt.serial, response, seen);
@@ -323,13 +323,13 @@ impl World {
         node: usize,
         attempt: &Attempt,
         response: &Response,
-    ) -> Result<Option<Seen>, Broken> {
+    ) -> Result<Option<ReadContext>, Violation> {
         match (&attempt.call, response) {
             (Call::Write(index), Response::Error(error)) => {
                 contexts::refused(&self.history, *index, error.code, self.now)?;
                 idempotence::refused(&self.history, *index, error.code, self.now)?;
                 let history = &mut self.history;
-                let session = &self.session;
+                let session = &self.read_oracle;
                 conditional::refused(history, session, *index, error.code, self.now)?;
                 if error.code != ErrorCode::UnknownOutcome {
                     outcome::refused(&mut self.history, *index, error.code, self.now)?;
@@ -340,60 +340,60 @@ impl World {
                 self.check_strong(attempt, StrongOpId { client, op }, response)?;
                 Ok(None)
             }
-            (Call::Define(mark), _) => {
-                self.check_definition(*mark, response)?;
+            (Call::BucketChange(change_id), _) => {
+                self.check_bucket_change(*change_id, response)?;
                 Ok(None)
             }
             (&Call::Swap(known, newest), _) => self
                 .check_swap(known, newest, &attempt.request, response)
-                .or_else(|broken| {
+                .or_else(|violation| {
                     let is_excused = self.excuses_swap(node, &attempt.request, newest);
-                    is_excused.then_some(()).ok_or(broken)
+                    is_excused.then_some(()).ok_or(violation)
                 })
                 .map(|()| None),
-            (Call::Token(number), _) => self
+            (Call::FencingToken(number), _) => self
                 .check_token(*number, &attempt.request, response)
                 .map(|()| None),
             (Call::List(reads), Response::Keys(page)) => self
-                .check_page(&attempt.request, reads, page)
+                .check_listing_page(&attempt.request, reads, page)
                 .map(|()| None),
-            (Call::Query(asked), Response::Found(page)) => {
-                self.check_found(asked, page).map(|()| None)
+            (Call::Query(query), Response::Query(page)) => {
+                self.check_query_page(query, page).map(|()| None)
             }
-            (Call::Query(asked), Response::Unchanged) => self.check_unchanged(asked).map(|()| None),
-            (Call::Feed(polled), Response::Changes(page)) => {
-                self.check_changes(polled, page).map(|()| None)
+            (Call::Query(query), Response::Unchanged) => self.check_unchanged(query).map(|()| None),
+            (Call::Feed(poll), Response::Feed(page)) => {
+                self.check_changes(poll, page).map(|()| None)
             }
             (Call::Document(op), _) => self
-                .check_document(*op, self.session.here, response)
+                .check_document(*op, self.read_oracle.current_sites, response)
                 .map(|()| None),
-            (Call::Count(op), _) => self.check_count(*op, response).map(|()| None),
+            (Call::Counter(op), _) => self.check_counter_response(*op, response).map(|()| None),
             (
-                Call::Read(_) | Call::List(_) | Call::Query(_) | Call::Feed(_) | Call::Reuse(_),
+                Call::Read(_) | Call::List(_) | Call::Query(_) | Call::Feed(_) | Call::ReuseId(_),
                 Response::Error(_),
             )
-            | (Call::Operate | Call::Queue(..), _) => Ok(None),
-            (Call::Reuse(index), Response::Written(reply)) => {
-                idempotence::reused_beside_original(&self.history, *index, reply, self.now)?;
+            | (Call::Admin | Call::RedisQueue(..), _) => Ok(None),
+            (Call::ReuseId(index), Response::Written(reply)) => {
+                idempotence::check_reuse_of_live_id(&self.history, *index, reply, self.now)?;
                 let is_disturbed = self.is_disturbed(node, self.history.op(*index));
-                idempotence::reused(&self.history, *index, is_disturbed, self.now)?;
+                idempotence::check_reused_id(&self.history, *index, is_disturbed, self.now)?;
                 Ok(None)
             }
             (Call::Write(index), Response::Written(reply)) => {
-                let listing = self.listing(self.history.op(*index).key, response)?;
+                let listing = self.sibling_list(self.history.op(*index).key, response)?;
                 self.check_ack(node, *index, reply)?;
-                super::stamps::replaced_its_context(&self.history, *index, &listing)?;
+                super::stamps::check_beats_context(&self.history, *index, &listing)?;
                 self.check_local_quorum(node, attempt, *index, reply)?;
                 self.check_assigned_expiry(self.history.op(*index), reply)?;
-                conditional::acknowledged(self.history.op(*index), reply, self.now)?;
+                conditional::check_ack(self.history.op(*index), reply, self.now)?;
                 let bytes_max = self.options.limits.siblings_bytes_max;
-                sizes::acknowledged(self.history.op(*index), reply, bytes_max, self.now)?;
-                Ok(self.seen(&listing, Some(&reply.context)))
+                sizes::check_ack(self.history.op(*index), reply, bytes_max, self.now)?;
+                Ok(self.read_context(&listing, Some(&reply.context)))
             }
             (Call::Read(read), Response::Got(reply)) => {
-                self.check_cover(attempt, reply)?;
-                availability::found(read.key, reply, self.now)?;
-                self.check_got(read, reply)
+                self.check_session_read(attempt, reply)?;
+                availability::check_absence(read.key, reply, self.now)?;
+                self.check_get_reply(read, reply)
             }
             (
                 Call::Read(_)
@@ -401,29 +401,29 @@ impl World {
                 | Call::Query(_)
                 | Call::Feed(_)
                 | Call::Write(_)
-                | Call::Reuse(_),
+                | Call::ReuseId(_),
                 _,
             ) => {
                 let detail = format!("{:?} was answered by {response:?}", attempt.call);
-                Err(Broken::new("no phantom (P8)", self.now, detail))
+                Err(Violation::new("no phantom (P8)", self.now, detail))
             }
         }
     }
 
     /// Checks what a get or a query has shown of one key.
-    pub(crate) fn check_got(
+    pub(crate) fn check_get_reply(
         &mut self,
-        read: &Read,
+        read: &PendingRead,
         reply: &GetReply,
-    ) -> Result<Option<Seen>, Broken> {
-        let listing = self.listing(read.key, &Response::Got(reply.clone()))?;
-        let seen = self.seen(&listing, reply.context.as_ref());
+    ) -> Result<Option<ReadContext>, Violation> {
+        let listing = self.sibling_list(read.key, &Response::Got(reply.clone()))?;
+        let seen = self.read_context(&listing, reply.context.as_ref());
         let mut primaries = reply.answered - reply.fallbacks;
         if self.options.sites.is_on() {
             // A session's read may also count answers from other sites, which are no part of its quorum.
             primaries = primaries.min(read.r.saturating_sub(reply.fallbacks));
         }
-        self.kept.read += u64::from(reply.fallbacks > 0);
+        self.hint_counts.fallback_reads += u64::from(reply.fallbacks > 0);
         self.check_expiry(read.started, &listing, seen.as_ref())?;
         self.check_read(read, primaries, reply.fallbacks, &listing, seen.as_ref())?;
         Ok(seen)
@@ -431,36 +431,36 @@ impl World {
 
     /// Maps each sibling in an answer to the write that created it, and runs the checks that apply to every
     /// list of siblings.
-    fn listing(&self, key: u32, response: &Response) -> Result<Listing, Broken> {
+    fn sibling_list(&self, key: u32, response: &Response) -> Result<SiblingList, Violation> {
         let at = self.now;
         let (versions, _) = versions(response).unwrap_or_default();
         let with_value = matches!(response, Response::Got(_));
         let mut ops = Vec::with_capacity(versions.len());
         for version in versions {
-            let index = phantom::recognise(&self.history, key, version, with_value, at)?;
+            let index = phantom::identify_write(&self.history, key, version, with_value, at)?;
             phantom::minted(&self.history, index, at)?;
             ops.push(index);
         }
-        let listing = Listing { key, at, ops };
-        causality::listed(&self.history, &listing)?;
-        outcome::listed(&self.history, &listing)?;
-        idempotence::listed(&self.history, &listing)?;
-        conditional::listed(&self.history, &self.session, &listing)?;
+        let listing = SiblingList { key, at, ops };
+        causality::check_siblings(&self.history, &listing)?;
+        outcome::check_siblings(&self.history, &listing)?;
+        idempotence::check_siblings(&self.history, &listing)?;
+        conditional::check_siblings(&self.history, &self.read_oracle, &listing)?;
         Ok(listing)
     }
 
     fn check_read(
         &mut self,
-        read: &Read,
+        read: &PendingRead,
         primaries: u8,
         fallbacks: u8,
-        listing: &Listing,
-        seen: Option<&Seen>,
+        listing: &SiblingList,
+        seen: Option<&ReadContext>,
     ) -> CheckResult {
         let shown = seen.map_or(&listing.ops[..], |seen| &seen.ops);
         // Count only the key's own replicas towards the read quorum: fallback nodes need not hold
         // acknowledged writes.
-        let read = &Read {
+        let read = &PendingRead {
             r: if self.is_whole_ring(primaries) {
                 read.r
             } else {
@@ -468,20 +468,20 @@ impl World {
             },
             ..read.clone()
         };
-        self.session
+        self.read_oracle
             .answered(&mut self.history, read, listing, shown)?;
         // Later reads must see what this read returned, unless a fallback has answered. A sloppy read may
         // also do without the second ring of a ring change, if that is out of reach.
         let is_spread = self.rings.is_stable() || !self.options.sloppy;
-        let lasts = is_spread && fallbacks == 0 && !self.session.is_moot(read);
-        if self.options.replicas < read.r + W_BUCKET && lasts {
+        let is_durable = is_spread && fallbacks == 0 && !self.read_oracle.raced_with_loss(read);
+        if self.options.replicas < read.r + W_BUCKET && is_durable {
             for &index in shown {
-                if self.is_forgotten(read, index) {
+                if self.is_lost_to_corruption(read, index) {
                     continue;
                 }
                 let history = &mut self.history;
                 let at = self.now;
-                self.session.established(history, index, W_BUCKET, at);
+                self.read_oracle.record_visible(history, index, W_BUCKET, at);
             }
         }
         Ok(())
@@ -496,18 +496,18 @@ impl World {
     /// Returns whether a replica's disk was damaged, and does not hold this operation again yet. The
     /// replica's cache may still show the operation, so a quorum read that returns it does not prove
     /// that W disks hold it.
-    fn is_forgotten(&self, read: &Read, index: OpIndex) -> bool {
+    fn is_lost_to_corruption(&self, read: &PendingRead, index: OpIndex) -> bool {
         let owners = &self.layout.owner_names[index_of(read.key)];
         (0..self.processes.len()).any(|node| {
             self.is_damaged(node, read.key, read.started)
                 && owners.contains(&self.layout.names[node])
-                && !self.covers(node, index)
+                && !self.holds_write(node, index)
         })
     }
 
     /// Returns the replicas that have acknowledged a write. The oracles reckon with three replicas. Of more,
     /// two are no majority: there, each hint stands for a replica that the majority lacks.
-    pub(crate) fn primaries_of_three(&self, reply: &WriteReply) -> u8 {
+    pub(crate) fn effective_primaries(&self, reply: &WriteReply) -> u8 {
         if self.options.sites.changes_n {
             reply
                 .primaries
@@ -518,30 +518,30 @@ impl World {
     }
 
     fn check_ack(&mut self, node: usize, index: OpIndex, reply: &WriteReply) -> CheckResult {
-        self.kept.counted += u64::from(reply.hinted > 0);
-        let op = &mut self.history.ops[index.at()];
-        let members = self.rings.fewest_since(op.started);
+        self.hint_counts.acks_with_hints += u64::from(reply.hinted > 0);
+        let op = &mut self.history.ops[index.index()];
+        let members = self.rings.min_size_since(op.started);
         let key = op.key;
         let started = op.started;
-        let wanted = op.w;
+        let requested = op.w;
         let w = op.w.min(members);
         if !matches!(op.outcome, OpStatus::Acknowledged { .. }) {
             let owner = self.layout.owners[index_of(key)].contains(&node);
-            op.prompt = op.attempts == 1 && owner && !op.sloppy;
-            op.lent = reply.primaries < w;
+            op.acked_first_try = op.attempts == 1 && owner && !op.sloppy;
+            op.acked_with_hints = reply.primaries < w;
             op.outcome = OpStatus::Acknowledged { at: self.now };
-            self.stamps.acknowledged(&self.history, index);
+            self.stamps.record_ack(&self.history, index);
         }
         let mut missing = Vec::new();
         let mut holders = 0_usize;
         let mut last = None;
         for name in &reply.durable_on {
             let node = self.layout.names.iter().position(|known| known == name);
-            self.history.ops[index.at()].acknowledged_in |=
+            self.history.ops[index.index()].acked_sites |=
                 node.map_or(0, |node| 1 << self.options.sites.site(node));
             if node.is_some_and(|node| self.is_on_disk(node, index, &mut last)) {
                 holders += 1;
-            } else if !node.is_some_and(|node| self.is_kept(node, index))
+            } else if !node.is_some_and(|node| self.is_in_hint(node, index))
                 && !node.is_some_and(|node| self.excuses_acknowledged_copy(node, index))
             {
                 missing.push(name.clone());
@@ -558,7 +558,7 @@ impl World {
             holders = own.len();
             // A node that received the copy may have lost it since.
             let (kept, not): (Vec<usize>, Vec<usize>) =
-                not.into_iter().partition(|node| self.is_kept(*node, index));
+                not.into_iter().partition(|node| self.is_in_hint(*node, index));
             let lacking = usize::from(w).saturating_sub(holders + kept.len());
             let excused = not
                 .iter()
@@ -570,7 +570,7 @@ impl World {
         let holders = u8::try_from(holders).unwrap_or(u8::MAX);
         // A copy may have been damaged between its sync and this answer. Then later reads can rely on
         // one copy fewer.
-        let w = w.min(holders).min(self.primaries_of_three(reply));
+        let w = w.min(holders).min(self.effective_primaries(reply));
         // If the only replica is damaged, only fallbacks may be left with the write, and reads need not ask
         // those. `Session::damaged` allows for later damage.
         let alone = reply.primaries == 1 && reply.hinted > 0;
@@ -579,23 +579,23 @@ impl World {
                 && reply.durable_on.contains(&self.layout.names[node])
         });
         let reason = "the only replica that holds a write may lose it";
-        let is_excused = excuse_if(alone && may_lose, durability::PROMISE, reason);
+        let is_excused = excuse_if(alone && may_lose, durability::GUARANTEE, reason);
         let w = if is_excused { 0 } else { w };
-        let w = if self.is_whole_ring(w) { wanted } else { w };
+        let w = if self.is_whole_ring(w) { requested } else { w };
         let ack = durability::Ack {
             op: index,
             at: self.now,
             durable_on: &reply.durable_on,
-            preference: &self.layout.owner_names[index_of(key)],
+            owners: &self.layout.owner_names[index_of(key)],
             missing,
             hinted: reply.hinted,
             primaries: reply.primaries,
             members,
         };
-        durability::acknowledged(&self.history, &ack)?;
-        self.session
-            .established(&mut self.history, index, w, self.now);
-        self.session.replaces(&mut self.history, index, w, self.now);
+        durability::check_ack(&self.history, &ack)?;
+        self.read_oracle
+            .record_visible(&mut self.history, index, w, self.now);
+        self.read_oracle.record_replacement(&mut self.history, index, w, self.now);
         Ok(())
     }
 
@@ -608,7 +608,7 @@ impl World {
         last: &mut Option<(Bytes, Record)>,
     ) -> bool {
         let key = self.history.op(index).key;
-        let Some(bytes) = self.bytes(node, key) else {
+        let Some(bytes) = self.record_bytes(node, key) else {
             return self.was_collected(index);
         };
         if last.as_ref().is_none_or(|(known, _)| *known != bytes) {
@@ -622,7 +622,7 @@ impl World {
         let covered = dots.any(|&dot| vector.covers(dot)) || self.was_collected(index);
         // If a node deleted a key and received it again, the record's version vector may legitimately be
         // smaller than before.
-        for deleted in self.processes[node].disk.take_deleted() {
+        for deleted in self.processes[node].disk.take_deleted_keys() {
             let number = self
                 .layout
                 .store_keys
@@ -632,8 +632,8 @@ impl World {
                 self.causality.forget(node, number);
             }
         }
-        let ruling = self.causality.version_vector(node, key, vector, self.now);
-        self.rule(ruling);
+        let result = self.causality.check_vector_grows(node, key, vector, self.now);
+        self.record_check(result);
         covered
     }
 
@@ -649,11 +649,11 @@ impl World {
     /// Returns the record of a key on a node's synced disk, if it exists and is readable.
     #[must_use]
     pub fn record(&self, node: usize, key: u32) -> Option<Record> {
-        let bytes = self.bytes(node, key)?;
+        let bytes = self.record_bytes(node, key)?;
         self.decode(key, &bytes)
     }
 
-    pub(crate) fn bytes(&self, node: usize, key: u32) -> Option<Bytes> {
+    pub(crate) fn record_bytes(&self, node: usize, key: u32) -> Option<Bytes> {
         let stored = &self.layout.store_keys[index_of(key)];
         self.processes[node].disk.synced(Table::Objects, stored)
     }
@@ -665,39 +665,39 @@ impl World {
     /// Returns the writes that an answer's causal context covers: the returned siblings, plus deletes and
     /// expired values, which answers never return. The context lists the ids of some of these hidden writes;
     /// the rest are derived from its version vector.
-    fn seen(&self, listing: &Listing, context: Option<&Bytes>) -> Option<Seen> {
+    fn read_context(&self, listing: &SiblingList, context: Option<&Bytes>) -> Option<ReadContext> {
         let context = context?;
         let mut ops = listing.ops.clone();
-        if self.deleted.contains(&listing.key) {
+        if self.deleted_keys.contains(&listing.key) {
             let key = &self.layout.record_keys[index_of(listing.key)];
             let secret = ContextKey::new(CONTEXT_SECRET);
-            let opened = secret.open(CLUSTER, key, context).ok()?;
-            let named = opened.seen.len();
-            for op in opened.seen {
-                if let Some(index) = self.history.find_number(op.id)
-                    && self.history.op(index).may_hide()
+            let opened = secret.open(CLUSTER_ID, key, context).ok()?;
+            let named = opened.seen_ops.len();
+            for op in opened.seen_ops {
+                if let Some(index) = self.history.find_by_id(op.id)
+                    && self.history.op(index).may_vanish()
                     && !ops.contains(&index)
                 {
                     ops.push(index);
                 }
             }
-            if named >= SEEN_MAX {
+            if named >= SEEN_OPS_MAX {
                 for (&dot, &index) in &self.history.dots[index_of(listing.key)] {
                     if opened.vector.covers(dot)
-                        && self.history.op(index).may_hide()
+                        && self.history.op(index).may_vanish()
                         && !ops.contains(&index)
                     {
                         ops.push(index);
                     }
                 }
             }
-            for index in self.dropped(listing.key, &opened.vector) {
+            for index in self.covered_tombstones(listing.key, &opened.vector) {
                 if !ops.contains(&index) {
                     ops.push(index);
                 }
             }
         }
-        Some(Seen {
+        Some(ReadContext {
             context: context.clone(),
             ops: Rc::from(ops),
         })
@@ -707,48 +707,48 @@ impl World {
     pub(crate) fn check_refusal(&mut self, attempt: &Attempt) {
         if let Call::Write(index) = attempt.call {
             let code = ErrorCode::Unavailable;
-            let ruling = outcome::refused(&mut self.history, index, code, self.now);
-            self.rule(ruling);
+            let result = outcome::refused(&mut self.history, index, code, self.now);
+            self.record_check(result);
         }
     }
 
     /// Reports that a node has answered a request twice.
-    pub(crate) fn check_second_reply(&mut self, node: usize, request: u64) {
+    pub(crate) fn fail_on_second_reply(&mut self, node: usize, request: u64) {
         let name = &self.processes[node].name;
-        let broken = bounds::answered_twice(name, request, self.now);
-        self.rule(Err(broken));
+        let violation = bounds::answered_twice(name, request, self.now);
+        self.record_check(Err(violation));
     }
 
     /// Checks the invariants that hold at any time.
-    pub(crate) fn audit(&mut self) {
+    pub(crate) fn check_invariants(&mut self) {
         self.record_repairs();
-        self.rule(self.check_uncovered_gaps());
-        if self.faulty {
-            let node = self.queries.some_node(self.processes.len());
-            self.check_entries(node);
+        self.record_check(self.check_uncovered_gaps());
+        if self.faults_on {
+            let node = self.queries.random_node(self.processes.len());
+            self.check_index_entries(node);
             self.check_due_rows(node);
         }
-        let mut rulings = Vec::new();
+        let mut results = Vec::new();
         for process in self.processes.iter().filter(|process| process.is_up()) {
-            rulings.push(bounds::levels(&process.name, &process.levels(), self.now));
+            results.push(bounds::check_gauges(&process.name, &process.gauges(), self.now));
             if let Some(node) = &process.machine
                 && !node.view().hedging().is_within_budget()
             {
                 let hedging = node.view().hedging();
-                rulings.push(Err(bounds::above_budget(&process.name, &hedging, self.now)));
+                results.push(Err(bounds::excess_hedging(&process.name, &hedging, self.now)));
             }
             let overdue = process
-                .waiting
+                .open_requests
                 .iter()
-                .find(|(_, waiting)| waiting.deadline + bounds::SLACK < self.now);
+                .find(|(_, waiting)| waiting.deadline + bounds::DEADLINE_SLACK < self.now);
             if let Some((request, waiting)) = overdue {
                 let name = &process.name;
                 let due = waiting.deadline;
-                rulings.push(Err(bounds::unanswered(name, *request, due, self.now)));
+                results.push(Err(bounds::unanswered(name, *request, due, self.now)));
             }
         }
-        for ruling in rulings {
-            self.rule(ruling);
+        for result in results {
+            self.record_check(result);
         }
     }
 }

@@ -5,15 +5,15 @@
 
 use quorate_wire::ErrorCode;
 
-use super::{Broken, CheckResult, Listing};
+use super::{Violation, CheckResult, SiblingList};
 use crate::clients::history::{History, OpIndex, OpStatus};
 
-const PROMISE: &str = "unknown outcome (P6, W17)";
+const GUARANTEE: &str = "unknown outcome (P6, W17)";
 
 /// Records an attempt that was answered with an error other than `unknown_outcome`, and checks that a
 /// refused operation has no dot.
 pub fn refused(history: &mut History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {
-    let op = &mut history.ops[index.at()];
+    let op = &mut history.ops[index.index()];
     op.refused += 1;
     if op.refused < op.attempts || op.outcome != OpStatus::Unknown {
         return Ok(());
@@ -28,24 +28,24 @@ pub fn refused(history: &mut History, index: OpIndex, code: ErrorCode, at: u64) 
         code.as_str(),
         op.dots
     );
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// Checks that no node creates a version (dot) for a write that was reported to its client as not applied.
 pub fn minted(history: &History, index: OpIndex, at: u64) -> CheckResult {
     if history.op(index).outcome == OpStatus::NotApplied {
         let detail = format!("{index:?} is minted after it was refused for certain");
-        return Err(Broken::new(PROMISE, at, detail));
+        return Err(Violation::new(GUARANTEE, at, detail));
     }
     Ok(())
 }
 
 /// Checks that an answer lists no refused operation.
-pub fn listed(history: &History, listing: &Listing) -> CheckResult {
+pub fn check_siblings(history: &History, listing: &SiblingList) -> CheckResult {
     for &index in &listing.ops {
         if history.op(index).outcome == OpStatus::NotApplied {
             let detail = format!("{index:?} is listed after it was refused for certain");
-            return Err(Broken::new(PROMISE, listing.at, detail));
+            return Err(Violation::new(GUARANTEE, listing.at, detail));
         }
     }
     Ok(())

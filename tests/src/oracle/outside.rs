@@ -3,16 +3,16 @@
 //! The owners hold everything that the node had. From then on, garbage collection does not wait for
 //! this node, so nothing may come back from it.
 
-use super::Broken;
+use super::Violation;
 
-const PROMISE: &str = "outside (P4, W11)";
+const GUARANTEE: &str = "outside (P4, W11)";
 
 /// Reports a node that claims to be empty, and is not.
 #[must_use]
-pub fn holds(node: &str, epoch: u64, records: usize, hints: usize, at: u64) -> Broken {
+pub fn still_holds_data(node: &str, epoch: u64, records: usize, hints: usize, at: u64) -> Violation {
     let detail = format!(
         "{node}, outside of ring {epoch}, says that it holds nothing, and has {records} records \
          and {hints} hints on disk"
     );
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }

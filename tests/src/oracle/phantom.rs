@@ -5,47 +5,47 @@
 
 use quorate_wire::{Version, WriteReply};
 
-use super::{Broken, CheckResult};
-use crate::clients::history::{History, OpIndex, Reuse};
+use super::{Violation, CheckResult};
+use crate::clients::history::{History, OpIndex, IdReuse};
 
-const PROMISE: &str = "no phantom (P8)";
+const GUARANTEE: &str = "no phantom (P8)";
 
 /// Returns the write that created a version in an answer, and checks that a client really sent that write.
 /// Values are compared only if `with_value` is set, because answers to writes may leave them out.
-pub fn recognise(
+pub fn identify_write(
     history: &History,
     key: u32,
     version: &Version,
     with_value: bool,
     at: u64,
-) -> Result<OpIndex, Broken> {
-    let broken = |what: &str| {
-        let detail = format!("key {key} lists dot {}: {what}", version.dot);
-        Broken::new(PROMISE, at, detail)
+) -> Result<OpIndex, Violation> {
+    let violation = |problem: &str| {
+        let detail = format!("key {key} lists dot {}: {problem}", version.dot);
+        Violation::new(GUARANTEE, at, detail)
     };
     let index = history
         .find(&version.op_id)
-        .ok_or_else(|| broken("nobody's operation"))?;
+        .ok_or_else(|| violation("nobody's operation"))?;
     let op = history.op(index);
     if op.key != key {
-        return Err(broken(&format!("{index:?} belongs to key {}", op.key)));
+        return Err(violation(&format!("{index:?} belongs to key {}", op.key)));
     }
     let expired = op.ttl_ms > 0 && version.tombstone;
     if op.delete != version.tombstone && !expired {
-        return Err(broken(&format!("{index:?} is not of that kind")));
+        return Err(violation(&format!("{index:?} is not of that kind")));
     }
     if !version.tombstone
-        && op.reuse != Reuse::Minted
+        && op.reuse != IdReuse::Minted
         && version.content_type != index.content_type()
     {
-        return Err(broken(&format!("{index:?} wrote another content type")));
+        return Err(violation(&format!("{index:?} wrote another content type")));
     }
     match &version.value {
-        Some(_) if op.delete => Err(broken("a tombstone with a value")),
-        Some(_) if version.value != op.value && op.reuse != Reuse::Minted => {
-            Err(broken(&format!("{index:?} wrote other bytes")))
+        Some(_) if op.delete => Err(violation("a tombstone with a value")),
+        Some(_) if version.value != op.value && op.reuse != IdReuse::Minted => {
+            Err(violation(&format!("{index:?} wrote other bytes")))
         }
-        None if with_value && !op.delete => Err(broken(&format!("{index:?} lost its value"))),
+        None if with_value && !op.delete => Err(violation(&format!("{index:?} lost its value"))),
         Some(_) | None => Ok(index),
     }
 }
@@ -54,7 +54,7 @@ pub fn recognise(
 pub fn minted(history: &History, index: OpIndex, at: u64) -> CheckResult {
     if history.op(index).dots.is_empty() {
         let detail = format!("{index:?} is listed, and no node has minted it");
-        return Err(Broken::new(PROMISE, at, detail));
+        return Err(Violation::new(GUARANTEE, at, detail));
     }
     Ok(())
 }

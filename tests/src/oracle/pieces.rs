@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_core::storage::{Table, pieces};
 
-use super::{Broken, CheckResult};
+use super::{Violation, CheckResult};
 use crate::process::Process;
 
-pub(super) const PROMISE: &str = "pieces (P1)";
+pub(super) const GUARANTEE: &str = "pieces (P1)";
 
 /// Checks the pieces on the disk of a process. `is_excused` receives the key of each missing or stray piece.
 pub fn match_records(
@@ -31,5 +31,5 @@ pub fn match_records(
         "{}: {missing} pieces are missing, {stray} have no record",
         process.name
     );
-    Err(Broken::new(PROMISE, at, detail))
+    Err(Violation::new(GUARANTEE, at, detail))
 }

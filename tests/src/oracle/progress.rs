@@ -2,10 +2,10 @@
 
 use quorate_wire::{Mode, Response};
 
-use super::Broken;
+use super::Violation;
 use crate::{clients::workload::Call, world::World};
 
-const PROMISE: &str = "progress of a focused run";
+const GUARANTEE: &str = "progress of a focused run";
 const WRITES_MIN: u64 = 30;
 /// The simulated time up to which the faults go on if too few writes have succeeded, in nanoseconds.
 const DURATION_MAX: u64 = 160_000_000_000;
@@ -19,23 +19,23 @@ impl World {
         };
         let is_in_focus = match focus.mode {
             Mode::Siblings | Mode::Lww => matches!(call, Call::Write(_)),
-            Mode::Counter => matches!(call, Call::Count(_)),
+            Mode::Counter => matches!(call, Call::Counter(_)),
             Mode::Document => matches!(call, Call::Document(_)),
-            Mode::Strong => matches!(call, Call::Strong(..) | Call::Queue(..)),
+            Mode::Strong => matches!(call, Call::Strong(..) | Call::RedisQueue(..)),
         };
         let is_written = matches!(response, Response::Written(_));
-        self.focused_writes += u64::from(self.faulty && is_in_focus && is_written);
+        self.focused_writes += u64::from(self.faults_on && is_in_focus && is_written);
     }
 
     /// Prolongs a focused run in which too few writes have succeeded, and fails it if that does not help.
     pub(crate) fn require_progress(&mut self) {
         while self.options.focus.is_some()
             && self.focused_writes < WRITES_MIN
-            && self.broken.is_none()
+            && self.violation.is_none()
         {
             if DURATION_MAX <= self.now {
                 let detail = format!("only {} writes have succeeded", self.focused_writes);
-                self.rule(Err(Broken::new(PROMISE, self.now, detail)));
+                self.record_check(Err(Violation::new(GUARANTEE, self.now, detail)));
             }
             self.run_until(self.now + SECOND);
         }
@@ -49,12 +49,12 @@ mod tests {
 
     #[test]
     fn a_focused_run_fails_if_no_request_reaches_a_node() {
-        let mut options = Options::calm(1);
+        let mut options = Options::fault_free(1);
         options.focus = Options::from_seed(1).focus;
         options.nodes = 1;
         options.workload.interval = SECOND;
         options.net.client_loss = 1_000_000;
-        let broken = crate::run(options, false).broken;
-        assert_eq!(broken.map(|broken| broken.promise), Some(PROMISE));
+        let violation = crate::run(options, false).violation;
+        assert_eq!(violation.map(|violation| violation.guarantee), Some(GUARANTEE));
     }
 }

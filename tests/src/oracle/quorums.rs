@@ -23,18 +23,18 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, SiteOwners, Token};
 use quorate_wire::{Condition, GetReply, Mode, Request, Response, Sites, WriteReply, WriteRequest};
 
-use super::{Broken, CheckResult, excuse_if};
+use super::{Violation, CheckResult, excuse_if};
 use crate::{
     clients::workload::{Attempt, Call},
     process::Input,
     world::{World, layout::TOKEN_SEED},
 };
 
-const PROMISE: &str = "quorums (P1, P3)";
+const GUARANTEE: &str = "quorums (P1, P3)";
 
 /// The recipient of a coordinator's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Origin {
+enum RequestOrigin {
     /// The attempt with this serial number.
     Client(u64),
     Forwarder(NodeId, RpcId),
@@ -42,7 +42,7 @@ enum Origin {
 
 /// The quorum that a request asks for.
 #[derive(Debug)]
-struct Demand {
+struct RequestedQuorum {
     arrived: u64,
     epoch: RingEpoch,
     bucket: Bucket,
@@ -60,7 +60,7 @@ struct Demand {
 
 /// The replicas of a key in one site and ring, and how many of them a request needs.
 #[derive(Debug)]
-struct Group<'a> {
+struct ReplicaGroup<'a> {
     owners: SiteOwners<'a>,
     total: usize,
     primaries: usize,
@@ -68,7 +68,7 @@ struct Group<'a> {
 
 /// The latest messages that a node has exchanged with one peer about one token.
 #[derive(Clone, Copy, Debug, Default)]
-struct Contact {
+struct PeerExchange {
     /// When the node sent a read that the peer has answered with a record or with its hints.
     read: Option<u64>,
     /// The same, if the response counts as a primary's.
@@ -79,15 +79,15 @@ struct Contact {
 /// The requests that one process coordinates, and the messages that it has exchanged for them.
 #[derive(Debug, Default)]
 pub(super) struct Coordinator {
-    open: BTreeMap<Origin, Demand>,
+    in_flight: BTreeMap<RequestOrigin, RequestedQuorum>,
     /// The token and the time of each read that was sent to a peer.
     reads: BTreeMap<RpcId, (u64, u64)>,
-    contacts: BTreeMap<u64, BTreeMap<NodeId, Contact>>,
+    contacts: BTreeMap<u64, BTreeMap<NodeId, PeerExchange>>,
     /// The epoch before the current input. `None` if that input is another coordinator's response.
     epoch: Option<RingEpoch>,
 }
 
-impl Demand {
+impl RequestedQuorum {
     fn new(machine: &Node, bucket: &str, key: &Bytes, now: u64) -> Option<Self> {
         let bucket = machine.view().find_bucket(bucket)?;
         (bucket.info.mode != Mode::Strong).then(|| Self {
@@ -134,9 +134,9 @@ impl Demand {
 
     /// Returns the groups for a client in `site`: those of the ring that serves reads, and those of the other
     /// ring of a ring change.
-    fn groups<'a>(&self, config: &'a ClusterConfig, site: &str) -> [Vec<Group<'a>>; 2] {
+    fn groups<'a>(&self, config: &'a ClusterConfig, site: &str) -> [Vec<ReplicaGroup<'a>>; 2] {
         let new = self.groups_in(&config.ring, site, true);
-        match (config.phase, &config.old) {
+        match (config.phase, &config.old_ring) {
             (Phase::Moving, Some(old)) => [self.groups_in(old, site, true), new],
             (Phase::Switched, Some(old)) => [new, self.groups_in(old, site, false)],
             _ => [new, Vec::new()],
@@ -145,10 +145,10 @@ impl Demand {
 
     /// Of a setting for another N, the oracle knows only that a majority stays one. Even that is unknown for
     /// a ring whose settings are not `current` any more.
-    fn groups_in<'a>(&self, ring: &'a Ring, site: &str, current: bool) -> Vec<Group<'a>> {
+    fn groups_in<'a>(&self, ring: &'a Ring, site: &str, current: bool) -> Vec<ReplicaGroup<'a>> {
         let info = &self.bucket.info;
         let partition = ring.partitions().of(self.token);
-        let serving = ring.serving(partition, info.placement(), site);
+        let serving = ring.serving_owners(partition, info.placement(), site);
         let (total, primaries) = if self.op_id.is_some() {
             (info.w, info.pw)
         } else {
@@ -169,7 +169,7 @@ impl Demand {
                     .min(requested.unwrap_or(inherited).into())
             };
             let primaries = needed(self.primaries, primaries);
-            Group {
+            ReplicaGroup {
                 owners,
                 total: needed(self.total, total).max(primaries),
                 primaries,
@@ -182,7 +182,7 @@ impl Demand {
     }
 }
 
-impl Group<'_> {
+impl ReplicaGroup<'_> {
     /// Checks the quorum, given the nodes that count as `primaries` if they are replicas. Of `all` nodes that
     /// took part, at most `fallbacks` others count.
     fn check(&self, primaries: &BTreeSet<NodeId>, all: usize, fallbacks: u8) -> Result<(), String> {
@@ -208,11 +208,11 @@ impl Coordinator {
         if let Input::Message(from, message) = input {
             self.record_received(machine, *from, message, now);
         } else if let Input::Request(attempt) = input
-            && let Some(demand) = Demand::of_request(machine, &attempt.request, now)
+            && let Some(quorum) = RequestedQuorum::of_request(machine, &attempt.request, now)
         {
-            self.open
-                .entry(Origin::Client(attempt.serial))
-                .or_insert(demand);
+            self.in_flight
+                .entry(RequestOrigin::Client(attempt.serial))
+                .or_insert(quorum);
         }
     }
 
@@ -223,10 +223,10 @@ impl Coordinator {
     fn record_received(&mut self, machine: &Node, from: NodeId, message: &Message, now: u64) {
         match message {
             Message::Forward(forward) => {
-                if let Some(demand) = Demand::of_write(machine, &forward.write, now) {
-                    self.open
-                        .entry(Origin::Forwarder(from, forward.id))
-                        .or_insert(demand);
+                if let Some(quorum) = RequestedQuorum::of_write(machine, &forward.write, now) {
+                    self.in_flight
+                        .entry(RequestOrigin::Forwarder(from, forward.id))
+                        .or_insert(quorum);
                 }
             }
             Message::Forwarded { .. } => self.epoch = None,
@@ -235,7 +235,7 @@ impl Coordinator {
             }
             Message::Hint {
                 id,
-                body: HintMessage::Held(_),
+                body: HintMessage::Fetched(_),
             } => self.record_response(from, *id, false),
             _ => {}
         }
@@ -254,7 +254,7 @@ impl Coordinator {
             self.reads.insert(*id, (request.key.token, now));
         } else if let Message::Hint {
             id,
-            body: HintMessage::Ask(request),
+            body: HintMessage::Fetch(request),
         } = message
         {
             self.reads.insert(*id, (request.key.token, now));
@@ -263,7 +263,7 @@ impl Coordinator {
         }
     }
 
-    fn contact(&mut self, token: u64, peer: NodeId) -> &mut Contact {
+    fn contact(&mut self, token: u64, peer: NodeId) -> &mut PeerExchange {
         self.contacts
             .entry(token)
             .or_default()
@@ -272,11 +272,11 @@ impl Coordinator {
     }
 
     /// Ends a request. Returns it if this node has coordinated it, under a known ring and known settings.
-    fn close(&mut self, machine: &Node, origin: Origin) -> Option<Demand> {
-        let demand = self.open.remove(&origin)?;
-        let bucket = machine.view().find_bucket(&demand.bucket.info.name)?;
-        let is_same = bucket.id == demand.bucket.id && bucket.info == demand.bucket.info;
-        (is_same && self.epoch == Some(machine.view().config().epoch)).then_some(demand)
+    fn close(&mut self, machine: &Node, origin: RequestOrigin) -> Option<RequestedQuorum> {
+        let quorum = self.in_flight.remove(&origin)?;
+        let bucket = machine.view().find_bucket(&quorum.bucket.info.name)?;
+        let is_same = bucket.id == quorum.bucket.id && bucket.info == quorum.bucket.info;
+        (is_same && self.epoch == Some(machine.view().config().epoch)).then_some(quorum)
     }
 }
 
@@ -292,14 +292,14 @@ impl World {
         let coordinator = &mut self.observers[node].coordinator;
         coordinator.record_sent(to, message, self.now);
         if let Message::Forwarded { id, response } = message
-            && let Some(demand) = coordinator.close(machine, Origin::Forwarder(to, *id))
+            && let Some(quorum) = coordinator.close(machine, RequestOrigin::Forwarder(to, *id))
             && let Response::Written(reply) = response
-            && demand.op_id.as_ref() == Some(&reply.op_id)
+            && quorum.op_id.as_ref() == Some(&reply.op_id)
             // A fallback may have replaced a remote client's site with its own.
-            && self.number(to).is_some_and(|to| self.is_near(node, to))
+            && self.node_index(to).is_some_and(|to| self.is_same_site(node, to))
         {
-            let result = self.check_write_quorum(node, machine.view().config(), &demand, reply);
-            return result.map_err(|what| self.short_quorum(node, &demand, &what));
+            let result = self.check_write_quorum(node, machine.view().config(), &quorum, reply);
+            return result.map_err(|problem| self.quorum_violation(node, &quorum, &problem));
         }
         Ok(())
     }
@@ -313,22 +313,22 @@ impl World {
         response: &Response,
     ) -> CheckResult {
         let coordinator = &mut self.observers[node].coordinator;
-        let Some(demand) = coordinator.close(machine, Origin::Client(attempt.serial)) else {
+        let Some(quorum) = coordinator.close(machine, RequestOrigin::Client(attempt.serial)) else {
             return Ok(());
         };
         let config = machine.view().config();
-        let broken = |what: String| self.short_quorum(node, &demand, &what);
+        let violation = |problem: String| self.quorum_violation(node, &quorum, &problem);
         if let Response::Written(reply) = response {
             return self
-                .check_write_quorum(node, config, &demand, reply)
-                .map_err(broken);
+                .check_write_quorum(node, config, &quorum, reply)
+                .map_err(violation);
         }
         let Response::Got(reply) = response else {
             return Ok(());
         };
-        let [reading, other] = demand.groups(config, &self.known[node].site);
-        self.check_read_quorum(node, &demand, &reading, reply)
-            .map_err(broken)?;
+        let [reading, other] = quorum.groups(config, &self.members[node].site);
+        self.check_read_quorum(node, &quorum, &reading, reply)
+            .map_err(violation)?;
         if let Call::Read(read) = &attempt.call
             && reply.fallbacks == 0
             && config.epoch == self.rings.newest().epoch
@@ -339,32 +339,32 @@ impl World {
             // A sloppy read does without the other ring if that is unreachable.
             let groups = reading
                 .iter()
-                .chain(other.iter().filter(|_| !demand.is_sloppy));
+                .chain(other.iter().filter(|_| !quorum.is_sloppy));
             return self.check_monotonic(read, reply, groups.map(|group| group.owners.nodes));
         }
         Ok(())
     }
 
-    fn short_quorum(&self, node: usize, demand: &Demand, what: &str) -> Broken {
-        let detail = format!("{} {what}: {demand:?}", self.processes[node].name);
-        Broken::new(PROMISE, self.now, detail)
+    fn quorum_violation(&self, node: usize, quorum: &RequestedQuorum, problem: &str) -> Violation {
+        let detail = format!("{} {problem}: {quorum:?}", self.processes[node].name);
+        Violation::new(GUARANTEE, self.now, detail)
     }
 
     /// Returns the peers with this kind of contact since a request arrived, and the coordinator itself.
     fn contacted(
         &self,
         node: usize,
-        demand: &Demand,
-        kind: fn(&Contact) -> Option<u64>,
+        quorum: &RequestedQuorum,
+        kind: fn(&PeerExchange) -> Option<u64>,
     ) -> BTreeSet<NodeId> {
         let contacts = self.observers[node]
             .coordinator
             .contacts
-            .get(&demand.token.get());
+            .get(&quorum.token.get());
         contacts
             .into_iter()
             .flatten()
-            .filter(|(_, contact)| kind(contact) >= Some(demand.arrived))
+            .filter(|(_, contact)| kind(contact) >= Some(quorum.arrived))
             .map(|(peer, _)| *peer)
             .chain([self.processes[node].id])
             .collect()
@@ -373,22 +373,22 @@ impl World {
     fn check_responses(
         &self,
         node: usize,
-        demand: &Demand,
-        group: &Group<'_>,
+        quorum: &RequestedQuorum,
+        group: &ReplicaGroup<'_>,
         fallbacks: u8,
     ) -> Result<(), String> {
-        let primaries = self.contacted(node, demand, |contact| contact.read_as_primary);
-        let all = self.contacted(node, demand, |contact| contact.read);
+        let primaries = self.contacted(node, quorum, |contact| contact.read_as_primary);
+        let all = self.contacted(node, quorum, |contact| contact.read);
         group
             .check(&primaries, all.len(), fallbacks)
-            .map_err(|what| format!("ends a read that {what}"))
+            .map_err(|problem| format!("ends a read that {problem}"))
     }
 
     fn check_read_quorum(
         &self,
         node: usize,
-        demand: &Demand,
-        groups: &[Group<'_>],
+        quorum: &RequestedQuorum,
+        groups: &[ReplicaGroup<'_>],
         reply: &GetReply,
     ) -> Result<(), String> {
         let GetReply {
@@ -398,13 +398,13 @@ impl World {
         } = *reply;
         for group in groups {
             if usize::from(answered) < group.total.max(group.primaries + usize::from(fallbacks))
-                || fallbacks > 0 && !demand.is_sloppy
+                || fallbacks > 0 && !quorum.is_sloppy
             {
                 return Err(format!(
                     "reports {answered} responses with {fallbacks} fallbacks for {group:?}"
                 ));
             }
-            self.check_responses(node, demand, group, fallbacks)?;
+            self.check_responses(node, quorum, group, fallbacks)?;
         }
         Ok(())
     }
@@ -413,29 +413,29 @@ impl World {
         &self,
         node: usize,
         config: &ClusterConfig,
-        demand: &Demand,
+        quorum: &RequestedQuorum,
         reply: &WriteReply,
     ) -> Result<(), String> {
-        let site = &self.known[node].site;
-        let [reading, other] = demand.groups(config, site);
+        let site = &self.members[node].site;
+        let [reading, other] = quorum.groups(config, site);
         let holders: BTreeSet<_> = reply
             .durable_on
             .iter()
             .map(|name| NodeId::of_name(name))
             .collect();
-        let hinted = if demand.is_sloppy { reply.hinted } else { 0 };
+        let hinted = if quorum.is_sloppy { reply.hinted } else { 0 };
         for group in reading.iter().chain(&other) {
             group
                 .check(&holders, holders.len(), hinted)
-                .map_err(|what| format!("acknowledges a write that {what}"))?;
+                .map_err(|problem| format!("acknowledges a write that {problem}"))?;
         }
         // The earlier steps of the write may have used another ring.
         let is_local =
-            |group: &&Group<'_>| group.owners.site == site && demand.epoch == config.epoch;
+            |group: &&ReplicaGroup<'_>| group.owners.site == site && quorum.epoch == config.epoch;
         let Some(local) = reading.iter().find(is_local) else {
             return Ok(());
         };
-        let sent_to = self.contacted(node, demand, |contact| contact.replicated);
+        let sent_to = self.contacted(node, quorum, |contact| contact.replicated);
         if other.is_empty()
             && !local
                 .owners
@@ -445,43 +445,43 @@ impl World {
         {
             return Err(format!("has sent a write only to {sent_to:?} of {local:?}"));
         }
-        self.check_preliminary_read(node, demand, local)
+        self.check_preliminary_read(node, quorum, local)
     }
 
     fn check_preliminary_read(
         &self,
         node: usize,
-        demand: &Demand,
-        written: &Group<'_>,
+        quorum: &RequestedQuorum,
+        written: &ReplicaGroup<'_>,
     ) -> Result<(), String> {
-        let Group {
+        let ReplicaGroup {
             owners,
             total,
             primaries,
         } = *written;
         // If PW is as large as the total, W may be smaller.
         let is_majority = primaries < total && usize::from(owners.replicas) < 2 * total;
-        let needs_stamp = demand.bucket.info.mode == Mode::Lww && !demand.is_sloppy && is_majority;
-        if !demand.has_condition && !needs_stamp {
+        let needs_stamp = quorum.bucket.info.mode == Mode::Lww && !quorum.is_sloppy && is_majority;
+        if !quorum.has_condition && !needs_stamp {
             return Ok(());
         }
-        let majority = Group {
+        let majority = ReplicaGroup {
             owners,
             total: owners.nodes.len() / 2 + 1,
             primaries: 0,
         };
-        let fallbacks = if demand.is_sloppy { u8::MAX } else { 0 };
-        self.check_responses(node, demand, &majority, fallbacks)
-            .or_else(|what| {
-                let is_lost = !demand.has_condition
+        let fallbacks = if quorum.is_sloppy { u8::MAX } else { 0 };
+        self.check_responses(node, quorum, &majority, fallbacks)
+            .or_else(|problem| {
+                let is_lost = !quorum.has_condition
                     && self.damages[node].affects_token(
-                        Some(demand.bucket.id),
-                        demand.token.get(),
-                        demand.arrived,
+                        Some(quorum.bucket.id),
+                        quorum.token.get(),
+                        quorum.arrived,
                     );
-                excuse_if(is_lost, PROMISE, "a write replaces a corrupt record")
+                excuse_if(is_lost, GUARANTEE, "a write replaces a corrupt record")
                     .then_some(())
-                    .ok_or(what)
+                    .ok_or(problem)
             })
     }
 }

@@ -6,15 +6,15 @@
 //! this node. Writes that were acknowledged with hints are not promised to reads, and may reach any
 //! owner later.
 
-use super::Broken;
+use super::Violation;
 use crate::clients::history::OpIndex;
 
-pub(crate) const PROMISE: &str = "rebuilt (P3)";
+pub(crate) const GUARANTEE: &str = "rebuilt (P3)";
 
 /// Reports a rebuilt data directory that counts in quorums again, but lacks a write.
 #[must_use]
-pub fn lacks(node: &str, key: u32, op: OpIndex, other: &str, at: u64) -> Broken {
+pub fn rebuilt_node_lacks_write(node: &str, key: u32, op: OpIndex, other: &str, at: u64) -> Violation {
     let detail =
         format!("{node} is named as rebuilt and lacks {op:?} of key {key}; {other} has it");
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }

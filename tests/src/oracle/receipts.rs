@@ -8,31 +8,31 @@
 
 use quorate_ring::RingEpoch;
 
-use super::Broken;
+use super::Violation;
 
-pub(crate) const PROMISE: &str = "receipts (P1, W8, W9)";
+pub(crate) const GUARANTEE: &str = "receipts (P1, W8, W9)";
 
 /// Reports that a replica acknowledges a write that arrived under an older ring, although the key has
 /// moved since.
 #[must_use]
-pub fn across(node: &str, known: RingEpoch, now: RingEpoch, at: u64) -> Broken {
+pub fn acked_across_ring_change(node: &str, known: RingEpoch, now: RingEpoch, at: u64) -> Violation {
     let detail = format!("{node} gives a receipt under ring {now} for what came under {known}");
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }
 
 /// Reports an acknowledgement or a Paxos vote from a process whose start no other member has registered.
 #[must_use]
-pub fn unheard(node: &str, what: &str, at: u64) -> Broken {
-    let detail = format!("{node} {what} before any member has taken note of its process");
-    Broken::new(PROMISE, at, detail)
+pub fn acked_before_registration(node: &str, action: &str, at: u64) -> Violation {
+    let detail = format!("{node} {action} before any member has taken note of its process");
+    Violation::new(GUARANTEE, at, detail)
 }
 
 /// Reports that a client's acknowledgement counts a copy that was lost with its data directory.
 #[must_use]
-pub fn lost(coordinator: &str, key: u32, holder: &str, at: u64) -> Broken {
+pub fn counted_lost_copy(coordinator: &str, key: u32, holder: &str, at: u64) -> Violation {
     let detail = format!(
         "{coordinator} counts {holder} for a write to key {key}, knows that its directory was \
          lost, and the write is not in what it has now"
     );
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }

@@ -2,26 +2,26 @@
 //! clocks of other clients show. Only a write's own date can make a node refuse it.
 
 use quorate_core::{effect::event::Event, node::Node};
-use quorate_wire::{IdParts, Limit, Request, Response};
+use quorate_wire::{OpIdParts, Limit, Request, Response};
 
-use super::{Broken, CheckResult, excuse_if, swaps};
+use super::{Violation, CheckResult, excuse_if, swaps};
 use crate::world::{World, clock::unix_ms, layout::COUNTER_BUCKET, rng::nanos};
 
-const PROMISE: &str = "definite retry (P6)";
+const GUARANTEE: &str = "definite retry (P6)";
 /// For how long a key must recognise a retry, in nanoseconds.
-pub const RECOGNISED: u64 = 30_000_000_000;
+pub const RETRY_WINDOW: u64 = 30_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
 
 impl World {
     const fn may_most_clocks_be_wrong(&self) -> bool {
-        self.options.classes.clock && self.options.may_be_wrong(1) || self.clocks_were_wrong
+        self.options.classes.clock && self.options.may_skew_clock(1) || self.clocks_were_wrong
     }
 
     /// Returns the median of the members' wall clocks in unix milliseconds, which defines cluster time.
     fn median_clock_ms(&self) -> u64 {
         let members = self.rings.newest().ring.members().iter();
         let mut clocks: Vec<u64> = members
-            .filter_map(|member| self.number(member.id))
+            .filter_map(|member| self.node_index(member.id))
             .map(|node| self.processes[node].clock.moment(self.now).wall_ms)
             .collect();
         clocks.sort_unstable();
@@ -32,37 +32,37 @@ impl World {
     pub(crate) fn record_cluster_time(&mut self, node: usize, machine: &Node, event: &Event) {
         if let Event::Minted { op, .. } = event
             && self.may_most_clocks_be_wrong()
-            && let Some(index) = self.history.find_number(op.id)
+            && let Some(index) = self.history.find_by_id(op.id)
             && let Some(ms) = machine
                 .view()
                 .time_ms(self.processes[node].clock.moment(self.now))
         {
-            self.history.ops[index.at()].cluster_ms.get_or_insert(ms);
+            self.history.ops[index.index()].cluster_ms.get_or_insert(ms);
             self.history.cluster_ms = self.history.cluster_ms.max(ms);
         }
     }
 
     /// Checks an answer that refuses a write for its date, or says that its key has forgotten it.
-    pub(crate) fn check_date(&self, request: &Request, response: &Response) -> CheckResult {
+    pub(crate) fn check_op_id_date(&self, request: &Request, response: &Response) -> CheckResult {
         let (Request::Put(write) | Request::Delete(write), Response::Error(error)) =
             (request, response)
         else {
             return Ok(());
         };
         let id = write.op_id[..].try_into().map_or(0, u128::from_be_bytes);
-        let in_id_ms = match IdParts::of(id) {
-            IdParts::Numbered { date_ms: ms, .. } | IdParts::Timed { clock_ms: ms } => ms,
-            IdParts::Opaque => write.issued_ms,
+        let in_id_ms = match OpIdParts::of(id) {
+            OpIdParts::Sequenced { date_ms: ms, .. } | OpIdParts::UuidV7 { clock_ms: ms } => ms,
+            OpIdParts::Opaque => write.issued_ms,
         };
         let time_ms = |at| unix_ms(at).saturating_add_signed(self.options.wall_shift_ms);
         let lacks_time = || {
             excuse_if(
                 self.may_most_clocks_be_wrong(),
-                PROMISE,
+                GUARANTEE,
                 "most nodes have wrong clocks",
             )
         };
-        let is_right = if error.limit == Some(Limit::FutureDate) {
+        let is_valid = if error.limit == Some(Limit::FutureDate) {
             // A node may still follow an earlier reading of any clock, but no clock explains an older date.
             let mut offsets_ms = self
                 .processes
@@ -76,20 +76,20 @@ impl World {
             let folds_after = nanos(self.options.limits.tombstone_age);
             let is_counter = write.bucket.starts_with(COUNTER_BUCKET)
                 || write.bucket.starts_with(swaps::BUCKET) && self.swaps.oracle.has_counters();
-            let is_folded = is_counter && folds_after < RECOGNISED;
-            let kept = if is_folded { folds_after } else { RECOGNISED };
+            let is_folded = is_counter && folds_after < RETRY_WINDOW;
+            let window = if is_folded { folds_after } else { RETRY_WINDOW };
             // A node that does not know the time yet dates a write by its own clock, and an increment by
             // the caller's. And a counter's shard without increments is folded at once.
-            let has_old_writes = kept <= self.now || self.options.classes.clock || is_counter;
-            let recent_ms = time_ms(self.now) - kept / 1_000_000..time_ms(self.now) + HOUR_MS;
+            let has_old_writes = window <= self.now || self.options.classes.clock || is_counter;
+            let recent_ms = time_ms(self.now) - window / 1_000_000..time_ms(self.now) + HOUR_MS;
             let is_old = has_old_writes && !recent_ms.contains(&in_id_ms);
-            excuse_if(is_old, PROMISE, "an id has no date of the last 30 seconds") || lacks_time()
+            excuse_if(is_old, GUARANTEE, "an id has no date of the last 30 seconds") || lacks_time()
         } else {
             true
         };
         let detail = || format!("the write {id:032x} at {}: {error}", time_ms(self.now));
-        is_right
+        is_valid
             .then_some(())
-            .ok_or_else(|| Broken::new(PROMISE, self.now, detail()))
+            .ok_or_else(|| Violation::new(GUARANTEE, self.now, detail()))
     }
 }

@@ -9,36 +9,36 @@ use std::{
 
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement};
 
-use super::{Broken, CheckResult};
+use super::{Violation, CheckResult};
 
-const PROMISE: &str = "single ring history (W8)";
+const GUARANTEE: &str = "single ring history (W8)";
 
 /// Every cluster configuration that a node has adopted.
 #[derive(Debug)]
-pub struct Rings {
+pub struct RingHistory {
     hashes: BTreeMap<u64, u128>,
     newest: Arc<ClusterConfig>,
     /// The earlier cluster configurations, each with the simulated time at which the next one replaced it.
     earlier: Vec<(Arc<ClusterConfig>, u64)>,
     changes: u64,
     moving_since: u64,
-    lost: BTreeMap<NodeId, Lost>,
+    directory_losses: BTreeMap<NodeId, DirectoryLoss>,
 }
 
 /// The members' agreement that one member's data directory is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lost {
+pub struct DirectoryLoss {
     /// The epoch of the configuration that declares the loss.
     pub epoch: u64,
     /// When that configuration was first adopted by any node.
     pub at: u64,
     /// The hash of the ring when the loss of the data directory was declared.
-    pub ring: u128,
+    pub ring_hash: u128,
     /// True until a new data directory has replaced the lost one.
-    pub now: bool,
+    pub is_current: bool,
 }
 
-impl Rings {
+impl RingHistory {
     /// Returns a history that begins with this configuration.
     #[must_use]
     pub fn new(founding: ClusterConfig) -> Self {
@@ -48,7 +48,7 @@ impl Rings {
             earlier: Vec::new(),
             changes: 0,
             moving_since: 0,
-            lost: BTreeMap::new(),
+            directory_losses: BTreeMap::new(),
         }
     }
 
@@ -83,8 +83,8 @@ impl Rings {
 
     /// Returns the number of members in the smallest ring in force since the given time.
     #[must_use]
-    pub fn fewest_since(&self, at: u64) -> u8 {
-        let least = self.since(at).map(|config| fewest(config)).min();
+    pub fn min_size_since(&self, at: u64) -> u8 {
+        let least = self.since(at).map(|config| min_size(config)).min();
         least
             .and_then(|least| u8::try_from(least).ok())
             .unwrap_or(u8::MAX)
@@ -105,15 +105,15 @@ impl Rings {
     /// Returns the agreed loss of a member's data directory, unless a new directory has replaced the
     /// lost one.
     #[must_use]
-    pub fn lost(&self, node: NodeId) -> Option<&Lost> {
-        self.lost.get(&node).filter(|lost| lost.now)
+    pub fn current_loss(&self, node: NodeId) -> Option<&DirectoryLoss> {
+        self.directory_losses.get(&node).filter(|lost| lost.is_current)
     }
 
     /// Returns the latest loss of a member's data directory, even if a new directory has replaced the
     /// lost one.
     #[must_use]
-    pub fn lost_before(&self, node: NodeId) -> Option<&Lost> {
-        self.lost.get(&node)
+    pub fn latest_loss(&self, node: NodeId) -> Option<&DirectoryLoss> {
+        self.directory_losses.get(&node)
     }
 
     /// Records and checks a configuration that a node has adopted. Returns true if it is the newest so far.
@@ -122,41 +122,41 @@ impl Rings {
     ///
     /// If there is another configuration for the epoch, or a partition has the wrong number of
     /// owners.
-    pub fn adopted(&mut self, config: &Arc<ClusterConfig>, at: u64) -> Result<bool, Broken> {
+    pub fn record_config(&mut self, config: &Arc<ClusterConfig>, at: u64) -> Result<bool, Violation> {
         let epoch = config.epoch.get();
         let hash = config.hash();
         let known = *self.hashes.entry(epoch).or_insert(hash);
         if known != hash {
             let detail = format!("two decrees for epoch {epoch}, one is {:?}", config.note);
-            return Err(Broken::new(PROMISE, at, detail));
+            return Err(Violation::new(GUARANTEE, at, detail));
         }
         let before = self.hashes.get(&(epoch - 1));
-        if before.is_some_and(|before| *before != config.previous) {
+        if before.is_some_and(|before| *before != config.previous_hash) {
             let detail = format!("the decree of epoch {epoch} follows another than that before it");
-            return Err(Broken::new(PROMISE, at, detail));
+            return Err(Violation::new(GUARANTEE, at, detail));
         }
         if epoch <= self.newest.epoch.get() {
             return Ok(false);
         }
-        covered(config, at)?;
+        check_partition_owners(config, at)?;
         self.changes += u64::from(config.phase == Phase::Stable);
         if config.phase == Phase::Moving && self.newest.phase != Phase::Moving {
             self.moving_since = at;
         }
         for voter in &config.voters {
-            let before = self.newest.suspends(voter.node);
-            let now = config.suspends(voter.node);
+            let before = self.newest.is_suspended(voter.node);
+            let now = config.is_suspended(voter.node);
             if now && !before {
                 let ring = config.ring.hash();
-                let lost = Lost {
+                let lost = DirectoryLoss {
                     epoch,
                     at,
-                    ring,
-                    now,
+                    ring_hash: ring,
+                    is_current: now,
                 };
-                self.lost.insert(voter.node, lost);
-            } else if let Some(lost) = self.lost.get_mut(&voter.node) {
-                lost.now = now;
+                self.directory_losses.insert(voter.node, lost);
+            } else if let Some(lost) = self.directory_losses.get_mut(&voter.node) {
+                lost.is_current = now;
             }
         }
         let before = std::mem::replace(&mut self.newest, Arc::clone(config));
@@ -167,13 +167,13 @@ impl Rings {
 
 /// Returns the number of ring members. During a ring change, this is the smaller count of the old and the new
 /// ring.
-fn fewest(config: &ClusterConfig) -> usize {
-    let old = config.old.iter().filter(|_| config.phase != Phase::Stable);
+fn min_size(config: &ClusterConfig) -> usize {
+    let old = config.old_ring.iter().filter(|_| config.phase != Phase::Stable);
     let sizes = old.map(|ring| ring.members().len());
     sizes.fold(config.ring.members().len(), usize::min)
 }
 
-fn covered(config: &ClusterConfig, at: u64) -> CheckResult {
+fn check_partition_owners(config: &ClusterConfig, at: u64) -> CheckResult {
     let ring = &config.ring;
     let in_site = |site| {
         ring.members_in(site)
@@ -184,10 +184,10 @@ fn covered(config: &ClusterConfig, at: u64) -> CheckResult {
     for partition in (0..ring.partitions().count()).map(Partition) {
         let owners = ring.partition_owners(partition, Placement::ALL);
         let distinct: BTreeSet<_> = owners.iter().collect();
-        let strange = owners.iter().any(|node| ring.member(*node).is_none());
-        if distinct.len() != want || owners.len() != want || strange {
+        let has_non_member = owners.iter().any(|node| ring.member(*node).is_none());
+        if distinct.len() != want || owners.len() != want || has_non_member {
             let detail = format!("{partition:?} of epoch {} has {owners:?}", config.epoch);
-            return Err(Broken::new(PROMISE, at, detail));
+            return Err(Violation::new(GUARANTEE, at, detail));
         }
     }
     Ok(())
@@ -195,7 +195,7 @@ fn covered(config: &ClusterConfig, at: u64) -> CheckResult {
 
 /// Reports that a node holds a record that it does not own after all changes have ended.
 #[must_use]
-pub fn stray(node: &str, key: u32, at: u64) -> Broken {
+pub fn stray_record(node: &str, key: u32, at: u64) -> Violation {
     let detail = format!("{node} still holds key {key}, which it does not own");
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }

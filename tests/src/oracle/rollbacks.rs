@@ -11,24 +11,24 @@ use quorate_wire::{
     bulk_load::{KeptContents, LoadChange},
 };
 
-use super::{Broken, CheckResult, swaps::served};
+use super::{Violation, CheckResult, swaps::served};
 
-const PROMISE: &str = "rollback";
+const GUARANTEE: &str = "rollback";
 
 /// The bucket in one configuration.
 #[derive(Debug)]
-struct State {
+struct BucketState {
     bucket: Bucket,
     /// The contents to which a rollback without a name must return.
     previous: Option<String>,
     /// The arguments of the rollbacks that lead to this configuration from the one before.
-    reached_by: Vec<Option<String>>,
+    rollback_args: Vec<Option<String>>,
 }
 
 /// The history of the bucket's contents.
 #[derive(Debug, Default)]
-pub(crate) struct Rollbacks {
-    by_epoch: BTreeMap<u64, State>,
+pub(crate) struct RollbackOracle {
+    by_epoch: BTreeMap<u64, BucketState>,
     /// The arguments of the rollbacks that were requested.
     requested: BTreeSet<Option<String>>,
     /// The contents of each load, by its ticket.
@@ -37,8 +37,8 @@ pub(crate) struct Rollbacks {
     indexes: BTreeMap<u64, String>,
 }
 
-impl State {
-    fn kept(&self, contents: &str) -> Option<&KeptContents> {
+impl BucketState {
+    fn retained(&self, contents: &str) -> Option<&KeptContents> {
         self.bucket
             .info
             .kept()
@@ -48,7 +48,7 @@ impl State {
 
     /// Returns the contents to which a rollback with this argument leads. `None` if it must be rejected.
     fn target(&self, to: Option<&String>) -> Option<&String> {
-        let kept = self.kept(to.or(self.previous.as_ref())?)?;
+        let kept = self.retained(to.or(self.previous.as_ref())?)?;
         self.bucket
             .info
             .open_load()
@@ -57,7 +57,7 @@ impl State {
     }
 
     /// Completes this state from the one `before` it, or says why it cannot follow that one.
-    fn follow(&mut self, before: &Self, freed: &BTreeSet<String>) -> Result<(), &'static str> {
+    fn check_transition(&mut self, before: &Self, freed: &BTreeSet<String>) -> Result<(), &'static str> {
         let (old, new) = (served(&before.bucket), served(&self.bucket));
         let swapped = before
             .bucket
@@ -66,7 +66,7 @@ impl State {
             .filter(|load| load.contents == new);
         let is_gone = |kept: &KeptContents| {
             kept.contents != new
-                && self.kept(&kept.contents).is_none()
+                && self.retained(&kept.contents).is_none()
                 && !freed.contains(&kept.contents)
         };
         if swapped.is_none() && before.bucket.info.kept().iter().any(is_gone) {
@@ -76,11 +76,11 @@ impl State {
             self.previous = before
                 .previous
                 .clone()
-                .filter(|previous| self.kept(previous).is_some());
+                .filter(|previous| self.retained(previous).is_some());
             return Ok(());
         }
         let left = self
-            .kept(&old)
+            .retained(&old)
             .ok_or("the contents that were served are not retained")?;
         if !left.may_have_late_writes && swapped.is_none_or(|load| !load.confirmed) {
             return Err("contents that nodes may still write are not marked");
@@ -92,34 +92,34 @@ impl State {
             self.previous = Some(old);
             return Ok(());
         }
-        self.reached_by = vec![None, Some(new.clone())];
-        self.reached_by
+        self.rollback_args = vec![None, Some(new.clone())];
+        self.rollback_args
             .retain(|to| before.target(to.as_ref()) == Some(&new));
-        if self.reached_by.is_empty() {
+        if self.rollback_args.is_empty() {
             return Err("no rollback may lead to these contents");
         }
         Ok(())
     }
 }
 
-impl Rollbacks {
+impl RollbackOracle {
     /// Returns the number of rollbacks.
     pub(crate) fn count(&self) -> u64 {
         self.by_epoch
             .values()
-            .filter(|state| !state.reached_by.is_empty())
+            .filter(|state| !state.rollback_args.is_empty())
             .count() as u64
     }
 
     /// Records that the operator has requested a change.
-    pub(crate) fn requested(&mut self, change: &BucketChange) {
+    pub(crate) fn record_request(&mut self, change: &BucketChange) {
         if let BucketChange::Load(LoadChange::Rollback(to)) = change {
             self.requested.insert(to.clone());
         }
     }
 
     /// Checks the bucket in the newest configuration. The operator has asked to delete the `freed` contents.
-    pub(super) fn adopted(
+    pub(super) fn record_config(
         &mut self,
         epoch: u64,
         bucket: &Bucket,
@@ -127,28 +127,28 @@ impl Rollbacks {
         at: u64,
     ) -> CheckResult {
         let before = self.by_epoch.values().next_back();
-        let broken = |what: &str| {
-            Broken::new(
-                PROMISE,
+        let violation = |problem: &str| {
+            Violation::new(
+                GUARANTEE,
                 at,
-                format!("{what}: {bucket:?} follows {before:?}"),
+                format!("{problem}: {bucket:?} follows {before:?}"),
             )
         };
-        let mut state = State {
+        let mut state = BucketState {
             bucket: bucket.clone(),
             previous: None,
-            reached_by: Vec::new(),
+            rollback_args: Vec::new(),
         };
         if let Some(before) = before {
-            state.follow(before, freed).map_err(broken)?;
+            state.check_transition(before, freed).map_err(violation)?;
         }
-        if !state.reached_by.is_empty()
+        if !state.rollback_args.is_empty()
             && !state
-                .reached_by
+                .rollback_args
                 .iter()
                 .any(|to| self.requested.contains(to))
         {
-            return Err(broken("nobody has requested this rollback"));
+            return Err(violation("nobody has requested this rollback"));
         }
         let contents = served(bucket);
         let is_wrong = |kept: &KeptContents| {
@@ -156,7 +156,7 @@ impl Rollbacks {
                 || kept.previous != (state.previous.as_ref() == Some(&kept.contents))
         };
         if bucket.info.kept().iter().any(is_wrong) {
-            return Err(broken("the wrong contents are offered for a rollback"));
+            return Err(violation("the wrong contents are offered for a rollback"));
         }
         for index in &bucket.info.indexes {
             if *self
@@ -165,7 +165,7 @@ impl Rollbacks {
                 .or_insert_with(|| contents.clone())
                 != contents
             {
-                return Err(broken("the index belongs to other contents"));
+                return Err(violation("the index belongs to other contents"));
             }
         }
         let load = bucket.info.open_load();
@@ -194,9 +194,9 @@ impl Rollbacks {
             return Ok(());
         };
         let since = |epoch: u64| self.by_epoch.range(epoch..).map(|(_, state)| state);
-        let is_right = match (change, response) {
+        let is_valid = match (change, response) {
             (LoadChange::Rollback(to), Response::Bucket(_)) => {
-                since(known + 1).any(|state| state.reached_by.contains(to))
+                since(known + 1).any(|state| state.rollback_args.contains(to))
             }
             (LoadChange::Rollback(to), Response::Error(error))
                 if error.code == ErrorCode::Conflict =>
@@ -209,8 +209,8 @@ impl Rollbacks {
             _ => true,
         };
         let detail = || format!("{change:?}, sent to a node in epoch {known}, got {response:?}");
-        is_right
+        is_valid
             .then_some(())
-            .ok_or_else(|| Broken::new(PROMISE, at, detail()))
+            .ok_or_else(|| Violation::new(GUARANTEE, at, detail()))
     }
 }

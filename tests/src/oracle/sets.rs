@@ -5,13 +5,13 @@
 use bytes::Bytes;
 use quorate_wire::Version;
 
-use super::{Broken, CheckResult, excuse_if};
+use super::{Violation, CheckResult, excuse_if};
 
-pub(crate) const PROMISE: &str = "sets (P1, P2, P4)";
+pub(crate) const GUARANTEE: &str = "sets (P1, P2, P4)";
 
 /// What a write leaves in an item.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Left {
+pub enum WriteEffect {
     /// An add leaves the empty value.
     #[default]
     Member,
@@ -23,28 +23,28 @@ pub enum Left {
 
 /// An add, a put of a value, or a renewal, of one item. Times are in simulated nanoseconds.
 #[derive(Clone, Debug, Default)]
-pub struct Added {
+pub struct MemberWrite {
     /// Its operation id.
     pub op_id: Bytes,
     /// When it was first sent.
     pub began: u64,
     /// What it leaves.
-    pub left: Left,
+    pub effect: WriteEffect,
     /// How often nodes have applied it.
-    pub copies: u32,
+    pub times_applied: u32,
     /// Since when every read of two replicas must see it.
-    pub owed_since: Option<u64>,
+    pub visible_since: Option<u64>,
     /// Since when no read of two replicas may show it.
-    pub gone_since: Option<u64>,
+    pub deleted_since: Option<u64>,
     /// The renewals of its value that two replicas have acknowledged: when each began, and when it ended.
     pub renewals: Vec<(u64, u64)>,
 }
 
 /// The history of one item.
 #[derive(Clone, Debug, Default)]
-pub struct Member {
+pub struct MemberHistory {
     /// Its adds, puts and renewals.
-    pub added: Vec<Added>,
+    pub writes: Vec<MemberWrite>,
     /// When the newest read ended whose context a remove has used. Later adds are certainly unseen.
     pub removed_until: u64,
     /// When a node last collected its tombstone, and so forgot its operation ids.
@@ -53,29 +53,29 @@ pub struct Member {
 
 /// The answer to a read of an item.
 #[derive(Clone, Copy, Debug)]
-pub struct Shown<'a> {
+pub struct MemberResponse<'a> {
     /// The values.
     pub versions: &'a [Version],
     /// The answer must reflect what was established before this time.
-    pub sure_before: u64,
+    pub reflects_until: u64,
     /// True if each renewal has read the earlier ones, because quorums are strict.
     pub is_strict: bool,
     /// When the answer was given.
     pub at: u64,
 }
 
-impl Shown<'_> {
+impl MemberResponse<'_> {
     fn reflects(&self, since: Option<u64>) -> bool {
-        since.is_some_and(|since| since < self.sure_before)
+        since.is_some_and(|since| since < self.reflects_until)
     }
 
-    fn broken(&self, what: &str) -> CheckResult {
-        let detail = format!("{what} in {:?}", self.versions);
-        Err(Broken::new(PROMISE, self.at, detail))
+    fn violation(&self, problem: &str) -> CheckResult {
+        let detail = format!("{problem} in {:?}", self.versions);
+        Err(Violation::new(GUARANTEE, self.at, detail))
     }
 }
 
-impl Left {
+impl WriteEffect {
     fn of(version: &Version) -> Self {
         if version.value.as_ref().is_some_and(Bytes::is_empty) {
             Self::Member
@@ -85,76 +85,76 @@ impl Left {
     }
 }
 
-impl Member {
+impl MemberHistory {
     /// Checks the values that a read has shown.
-    pub fn check(&self, shown: Shown<'_>) -> CheckResult {
-        let count = |left| {
-            shown
+    pub fn check(&self, read: MemberResponse<'_>) -> CheckResult {
+        let count = |effect| {
+            read
                 .versions
                 .iter()
-                .filter(|version| Left::of(version) == left)
+                .filter(|version| WriteEffect::of(version) == effect)
                 .count()
         };
-        for added in &self.added {
-            let is_owed = self.removed_until < added.began && shown.reflects(added.owed_since);
-            if is_owed && !matches!(added.left, Left::Expiry(_)) && count(added.left) == 0 {
-                return shown.broken(&format!("{added:?} is missing"));
+        for write in &self.writes {
+            let is_required = self.removed_until < write.began && read.reflects(write.visible_since);
+            if is_required && !matches!(write.effect, WriteEffect::Expiry(_)) && count(write.effect) == 0 {
+                return read.violation(&format!("{write:?} is missing"));
             }
         }
-        if count(Left::Member) > 1 {
-            return shown.broken("the member is shown twice");
+        if count(WriteEffect::Member) > 1 {
+            return read.violation("the member is shown twice");
         }
-        shown
+        read
             .versions
             .iter()
-            .try_for_each(|version| self.check_value(version, shown))
+            .try_for_each(|version| self.check_value(version, read))
     }
 
     /// Checks that a value is not removed, and has the expiry of its latest renewal.
-    fn check_value(&self, version: &Version, shown: Shown<'_>) -> CheckResult {
+    fn check_value(&self, version: &Version, read: MemberResponse<'_>) -> CheckResult {
         let wrote =
-            |added: &&Added| added.op_id == version.op_id && added.left == Left::of(version);
-        let Some(added) = self.added.iter().find(wrote) else {
-            return shown.broken("no add or put has written a value");
+            |write: &&MemberWrite| write.op_id == version.op_id && write.effect == WriteEffect::of(version);
+        let Some(write) = self.writes.iter().find(wrote) else {
+            return read.violation("no add or put has written a value");
         };
-        let expiry = version.expires_at_ms.map(Left::Expiry);
+        let expiry = version.expires_at_ms.map(WriteEffect::Expiry);
         let renewal = self
-            .added
+            .writes
             .iter()
-            .find(|renewal| Some(renewal.left) == expiry);
+            .find(|renewal| Some(renewal.effect) == expiry);
         let is_undone = |&(began, ended): &(u64, u64)| {
-            let is_earlier = |renewal: &Added| {
-                shown.is_strict
-                    && renewal.copies == 1
-                    && renewal.owed_since.is_some_and(|since| since < began)
+            let is_earlier = |renewal: &MemberWrite| {
+                read.is_strict
+                    && renewal.times_applied == 1
+                    && renewal.visible_since.is_some_and(|since| since < began)
             };
-            shown.reflects(Some(ended)) && renewal.is_none_or(is_earlier)
+            read.reflects(Some(ended)) && renewal.is_none_or(is_earlier)
         };
-        let wrong = if shown.reflects(added.gone_since) {
+        let wrong = if read.reflects(write.deleted_since) {
             "is back after its removal"
-        } else if added.renewals.iter().any(is_undone) {
+        } else if write.renewals.iter().any(is_undone) {
             "has lost a renewal"
         } else {
             return Ok(());
         };
-        let is_late = added.copies > 1 && added.began < self.collected_at;
-        if excuse_if(is_late, PROMISE, "a retry has outlasted the tombstone") {
+        let is_late = write.times_applied > 1 && write.began < self.collected_at;
+        if excuse_if(is_late, GUARANTEE, "a retry has outlasted the tombstone") {
             return Ok(());
         }
-        shown.broken(&format!("{added:?} {wrong}"))
+        read.violation(&format!("{write:?} {wrong}"))
     }
 
     /// Returns the numbers of the writes that a remove with the context of this answer must end.
     #[must_use]
-    pub fn seen(&self, shown: Shown<'_>) -> Vec<usize> {
+    pub fn observed_writes(&self, read: MemberResponse<'_>) -> Vec<usize> {
         let is_seen = |number: &usize| {
-            let added = &self.added[*number];
-            shown.reflects(added.owed_since)
-                || shown
+            let write = &self.writes[*number];
+            read.reflects(write.visible_since)
+                || read
                     .versions
                     .iter()
-                    .any(|version| version.op_id == added.op_id)
+                    .any(|version| version.op_id == write.op_id)
         };
-        (0..self.added.len()).filter(is_seen).collect()
+        (0..self.writes.len()).filter(is_seen).collect()
     }
 }

@@ -29,7 +29,7 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, RingEpoch};
 use quorate_wire::{Request, WriteReply};
 
-use super::{Broken, CheckResult, excuse_if};
+use super::{Violation, CheckResult, excuse_if};
 use crate::{
     clients::{
         history::{OpIndex, index_of},
@@ -40,24 +40,24 @@ use crate::{
 };
 
 const RESIDENCY: &str = "residency";
-const LOCAL: &str = "local quorums";
+const LOCAL_QUORUMS: &str = "local quorums";
 const RELAY: &str = "relays";
 
 /// What the oracles of sites remember, and the state of the network partitions.
 #[derive(Debug)]
 pub struct SiteOracle {
     /// For each bucket, the sites that any configuration so far has named.
-    named: BTreeMap<BucketId, BTreeSet<String>>,
+    allowed_sites: BTreeMap<BucketId, BTreeSet<String>>,
     /// What coordinators have sent to relays: by coordinator, id, and the relay's site.
     relayed: BTreeMap<(NodeId, RpcId, usize), (RingEpoch, GcEpoch)>,
     /// True once a placement has had other counts, or a bucket another placement.
-    pub(crate) has_moved: bool,
+    pub(crate) placement_changed: bool,
     pub(crate) rng: Rng,
-    pub(crate) cuts: u64,
+    pub(crate) partition_count: u64,
     /// The site that has died for good.
-    pub(crate) lost: Option<usize>,
+    pub(crate) lost_site: Option<usize>,
     /// How many messages with the record of a write or a repair have crossed between sites.
-    pub crossings: u64,
+    pub cross_site_records: u64,
 }
 
 /// Returns the bucket of the record to which an entry of the store belongs.
@@ -66,7 +66,7 @@ pub(super) fn bucket_of(table: Table, key: &Bytes) -> Option<BucketId> {
         Table::Objects => RecordKey::parse(key).map(|key| key.bucket),
         Table::Hints => RecordKey::parse_hint(key).map(|(_, key)| key.bucket),
         Table::Index => index::record_of(key).map(|key| key.bucket),
-        Table::Due => quorate_core::storage::due::Need::parse(key).map(|(_, key)| key.bucket),
+        Table::DueWork => quorate_core::storage::due::DueWork::parse(key).map(|(_, key)| key.bucket),
         Table::Feed => LogPosition::parse(key).map(|(bucket, _)| bucket),
         // Pieces are written and deleted with their records.
         Table::Meta | Table::Trees | Table::Pieces => None,
@@ -87,13 +87,13 @@ fn sites_of_buckets(config: &ClusterConfig) -> Vec<(BucketId, String)> {
             .collect::<Vec<_>>()
     });
     let old = config
-        .old
+        .old_ring
         .as_ref()
         .filter(|_| config.phase != Phase::Stable);
     let sites = buckets.flat_map(|bucket| {
         let placement = bucket.info.placement();
         let rings = old.into_iter().chain([&config.ring]);
-        let sites = rings.flat_map(move |ring| ring.counts(placement));
+        let sites = rings.flat_map(move |ring| ring.site_counts(placement));
         sites.map(move |(site, _)| (bucket.id, site.to_owned()))
     });
     sites.collect()
@@ -102,40 +102,40 @@ fn sites_of_buckets(config: &ClusterConfig) -> Vec<(BucketId, String)> {
 impl SiteOracle {
     pub(crate) fn new(options: &Options, founding: &ClusterConfig) -> Self {
         let mut site_oracle = Self {
-            named: BTreeMap::new(),
+            allowed_sites: BTreeMap::new(),
             relayed: BTreeMap::new(),
-            has_moved: false,
+            placement_changed: false,
             rng: Rng::new(options.seed, 0x0e42),
-            cuts: 0,
-            lost: None,
-            crossings: 0,
+            partition_count: 0,
+            lost_site: None,
+            cross_site_records: 0,
         };
-        site_oracle.adopted(founding);
+        site_oracle.record_config(founding);
         site_oracle
     }
 
-    pub(crate) fn adopted(&mut self, config: &ClusterConfig) {
-        self.has_moved |= config
-            .old
+    pub(crate) fn record_config(&mut self, config: &ClusterConfig) {
+        self.placement_changed |= config
+            .old_ring
             .as_ref()
             .is_some_and(|old| old.rules() != config.ring.rules());
         for (bucket, site) in sites_of_buckets(config) {
-            self.named.entry(bucket).or_default().insert(site);
+            self.allowed_sites.entry(bucket).or_default().insert(site);
         }
     }
 
-    pub(crate) fn named(&self) -> [(&'static str, u64); 4] {
+    pub(crate) fn counts_by_name(&self) -> [(&'static str, u64); 4] {
         [
-            ("site_cuts", self.cuts),
-            ("sites_lost", self.lost.is_some().into()),
-            ("site_crossings", self.crossings),
-            ("placements_changed", self.has_moved.into()),
+            ("site_cuts", self.partition_count),
+            ("sites_lost", self.lost_site.is_some().into()),
+            ("site_crossings", self.cross_site_records),
+            ("placements_changed", self.placement_changed.into()),
         ]
     }
 }
 
 impl World {
-    pub(crate) fn is_near(&self, one: usize, other: usize) -> bool {
+    pub(crate) fn is_same_site(&self, one: usize, other: usize) -> bool {
         self.options.sites.site(one) == self.options.sites.site(other)
     }
 
@@ -144,45 +144,45 @@ impl World {
         let sites = &self.options.sites;
         let ring = &self.rings.newest().ring;
         let serving = sites
-            .clients_in
+            .client_sites
             .first()
-            .and_then(|site| ring.serving(Partition(0), self.layout.placement, SITES[*site]));
+            .and_then(|site| ring.serving_owners(Partition(0), self.layout.placement, SITES[*site]));
         serving.is_none_or(|owners| owners.site == SITES[sites.site(node)])
     }
 
     /// Returns the owners of a key in the site of `node`.
-    pub(crate) fn owners_near(&self, node: usize, key: u32) -> Vec<usize> {
+    pub(crate) fn local_owners(&self, node: usize, key: u32) -> Vec<usize> {
         let owners = self.layout.owners[index_of(key)].iter().copied();
-        owners.filter(|owner| self.is_near(node, *owner)).collect()
+        owners.filter(|owner| self.is_same_site(node, *owner)).collect()
     }
 
     /// Returns the sites for which the answer of `node` speaks, as bits.
     #[expect(clippy::wildcard_enum_match_arm, reason = "no other request has sites")]
     pub(crate) fn sites_of(&self, node: usize, attempt: &Attempt) -> u8 {
-        let asked = match &attempt.request {
+        let requested = match &attempt.request {
             Request::Get(get) => get.sites,
             Request::Put(write) | Request::Delete(write) => write.sites,
             _ => None,
         };
-        asked.map_or_else(|| 1 << self.options.sites.site(node), |_| u8::MAX)
+        requested.map_or_else(|| 1 << self.options.sites.site(node), |_| u8::MAX)
     }
 
-    fn may_hold(&self, node: usize, bucket: BucketId, what: &str) -> CheckResult {
+    fn check_site_allowed(&self, node: usize, bucket: BucketId, action: &str) -> CheckResult {
         let site = SITES[self.options.sites.site(node)];
         if !self.options.sites.is_on()
             || self
                 .site_oracle
-                .named
+                .allowed_sites
                 .get(&bucket)
                 .is_none_or(|named| named.contains(site))
         {
             return Ok(());
         }
         let detail = format!(
-            "{} in {site} {what} of {bucket:?}",
+            "{} in {site} {action} of {bucket:?}",
             self.processes[node].name
         );
-        Err(Broken::new(RESIDENCY, self.now, detail))
+        Err(Violation::new(RESIDENCY, self.now, detail))
     }
 
     /// Checks a command for a node's store.
@@ -196,11 +196,11 @@ impl World {
         });
         buckets
             .into_iter()
-            .try_for_each(|bucket| self.may_hold(node, bucket, "stores something"))
+            .try_for_each(|bucket| self.check_site_allowed(node, bucket, "stores something"))
     }
 
     /// Checks at the end of a run that no site holds anything of a bucket that has left it.
-    pub(crate) fn check_vacated(&self) -> CheckResult {
+    pub(crate) fn check_vacated_sites(&self) -> CheckResult {
         let named = sites_of_buckets(self.rings.newest());
         for (node, process) in self
             .processes
@@ -220,7 +220,7 @@ impl World {
                 {
                     let detail =
                         format!("{} in {site} keeps {bucket:?} in {table:?}", process.name);
-                    return Err(Broken::new(RESIDENCY, self.now, detail));
+                    return Err(Violation::new(RESIDENCY, self.now, detail));
                 }
             }
         }
@@ -240,14 +240,14 @@ impl World {
         if !self.options.sites.is_on() {
             return Ok(());
         }
-        let serving = ring.serving(
+        let serving = ring.serving_owners(
             Partition(0),
             placement,
             SITES[self.options.sites.site(node)],
         );
-        let is_asked =
+        let is_required =
             |owners: &_| self.sites_of(node, attempt) == u8::MAX || Some(*owners) == serving;
-        for owners in ring.site_owners(Partition(0), placement).filter(is_asked) {
+        for owners in ring.site_owners(Partition(0), placement).filter(is_required) {
             let nodes = self.layout.names.iter().enumerate();
             let there = nodes.filter(|(node, name)| {
                 SITES[self.options.sites.site(*node)] == owners.site
@@ -256,7 +256,7 @@ impl World {
             if there.count() < owners.nodes.len().min(self.history.op(index).w.into())
                 && !excuse_if(
                     self.may_follow_other_placement(index, reply),
-                    LOCAL,
+                    LOCAL_QUORUMS,
                     "the placement changes",
                 )
             {
@@ -264,7 +264,7 @@ impl World {
                     "{index:?} has too few copies in {}: {:?}",
                     owners.site, reply.durable_on
                 );
-                return Err(Broken::new(LOCAL, self.now, detail));
+                return Err(Violation::new(LOCAL_QUORUMS, self.now, detail));
             }
         }
         Ok(())
@@ -278,7 +278,7 @@ impl World {
         let mut configs = self
             .rings
             .since(self.rings.adopted_at(epochs.min().unwrap_or(0)));
-        self.site_oracle.has_moved && configs.any(|config| config.phase != Phase::Stable)
+        self.site_oracle.placement_changed && configs.any(|config| config.phase != Phase::Stable)
     }
 
     /// Checks a message that a node sends.
@@ -286,28 +286,28 @@ impl World {
         clippy::wildcard_enum_match_arm,
         reason = "nothing else carries records or votes"
     )]
-    pub(crate) fn check_crossing(
+    pub(crate) fn check_site_traffic(
         &mut self,
         from: usize,
         machine: &Node,
         to: NodeId,
         message: &Message,
     ) -> CheckResult {
-        let (Some(to), true) = (self.number(to), self.options.sites.is_on()) else {
+        let (Some(to), true) = (self.node_index(to), self.options.sites.is_on()) else {
             return Ok(());
         };
         let me = self.processes[from].id;
-        let is_near = self.is_near(from, to);
+        let is_same_site = self.is_same_site(from, to);
         let at = self.now;
-        let broken = |promise, what: &str| {
-            Err(Broken::new(
-                promise,
+        let violation = |guarantee, action: &str| {
+            Err(Violation::new(
+                guarantee,
                 at,
-                format!("n{} {what}: {message:?}", from + 1),
+                format!("n{} {action}: {message:?}", from + 1),
             ))
         };
         let is_record = matches!(message, Message::Relay(_) | Message::Replicate { .. });
-        self.site_oracle.crossings += u64::from(is_record && !is_near);
+        self.site_oracle.cross_site_records += u64::from(is_record && !is_same_site);
         let transferred;
         let keys: Vec<&RecordKey> = match message {
             Message::Relay(relay) => {
@@ -321,16 +321,16 @@ impl World {
                         .insert(name, sent)
                         .is_some_and(|(epoch, _)| epoch == relay.epoch)
                     {
-                        return broken(RELAY, "sends a write to a site twice");
+                        return violation(RELAY, "sends a write to a site twice");
                     }
-                } else if !is_near
+                } else if !is_same_site
                     || self
                         .site_oracle
                         .relayed
                         .get(&name)
                         .is_none_or(|known| *known != sent && known.0 <= sent.0)
                 {
-                    return broken(RELAY, "does not pass a write on as it is, within its site");
+                    return violation(RELAY, "does not pass a write on as it is, within its site");
                 }
                 vec![&relay.key]
             }
@@ -339,13 +339,13 @@ impl World {
                 ..
             } => {
                 if self
-                    .number(*owner)
-                    .is_some_and(|owner| !self.is_near(owner, to))
+                    .node_index(*owner)
+                    .is_some_and(|owner| !self.is_same_site(owner, to))
                 {
-                    return broken(LOCAL, "sends a hint out of its owner's site");
+                    return violation(LOCAL_QUORUMS, "sends a hint out of its owner's site");
                 }
-                if !is_near && self.options.sites.everywhere == 0 && !self.site_oracle.has_moved {
-                    return broken(LOCAL, "sends a hint to a site for which no write waits");
+                if !is_same_site && self.options.sites.all_sites_one_in == 0 && !self.site_oracle.placement_changed {
+                    return violation(LOCAL_QUORUMS, "sends a hint to a site for which no write waits");
                 }
                 vec![key]
             }
@@ -375,16 +375,16 @@ impl World {
             | Message::Gc {
                 body:
                     GcMessage::Voted {
-                        readiness: GcReadiness::Good,
+                        readiness: GcReadiness::Ready,
                         ..
                     },
                 ..
-            } if machine.view().serves_its_site() => {
-                return broken(LOCAL, "votes, though only its site has accepted it");
+            } if machine.view().is_accepted_by_site_only() => {
+                return violation(LOCAL_QUORUMS, "votes, though only its site has accepted it");
             }
             _ => Vec::new(),
         };
         keys.into_iter()
-            .try_for_each(|key| self.may_hold(to, key.bucket, "is sent a record"))
+            .try_for_each(|key| self.check_site_allowed(to, key.bucket, "is sent a record"))
     }
 }

@@ -6,11 +6,11 @@
 use bytes::Bytes;
 use quorate_wire::WriteReply;
 
-use super::{Broken, CheckResult, phantom::created_value};
+use super::{Violation, CheckResult, phantom::created_value};
 use crate::clients::history::Op;
 
 /// Checks that an acknowledged write has not taken its key beyond the limit of bytes.
-pub fn acknowledged(op: &Op, reply: &WriteReply, bytes_max: usize, at: u64) -> CheckResult {
+pub fn check_ack(op: &Op, reply: &WriteReply, bytes_max: usize, at: u64) -> CheckResult {
     // Check only writes that added a sibling without a context. A write with a context may remove as many
     // bytes as it adds.
     if op.seen.is_some() || created_value(reply).is_none() {
@@ -29,5 +29,5 @@ pub fn acknowledged(op: &Op, reply: &WriteReply, bytes_max: usize, at: u64) -> C
         "key {} has {others} bytes, and takes {} more; its limit is {bytes_max}",
         op.key, op.value_bytes
     );
-    Err(Broken::new("sizes (P7)", at, detail))
+    Err(Violation::new("sizes (P7)", at, detail))
 }

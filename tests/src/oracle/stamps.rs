@@ -18,24 +18,24 @@ use quorate_core::{
     model::versions::{ContextKey, Stamp},
     node::Node,
 };
-use quorate_wire::{IdParts, Request};
+use quorate_wire::{OpIdParts, Request};
 
-use super::{Broken, CheckResult, Listing};
+use super::{Violation, CheckResult, SiblingList};
 use crate::{
-    clients::history::{History, OpIndex, OpStatus, Reuse, index_of},
-    process::{CLUSTER, CONTEXT_SECRET, Input},
+    clients::history::{History, OpIndex, OpStatus, IdReuse, index_of},
+    process::{CLUSTER_ID, CONTEXT_SECRET, Input},
     world::World,
 };
 
-const PROMISE: &str = "stamps (P1)";
+const GUARANTEE: &str = "stamps (P1)";
 /// A write counts as delayed if a node starts to execute it this many nanoseconds after the client sent it.
-const PROMPT: u64 = PROMPT_MS * 1_000_000;
-pub(super) const PROMPT_MS: u64 = 250;
+const DELAY_THRESHOLD: u64 = DELAY_THRESHOLD_MS * 1_000_000;
+pub(super) const DELAY_THRESHOLD_MS: u64 = 250;
 /// A replica that cannot create a version within this many nanoseconds may forward the write, and retry it.
 const FORWARDS_AFTER: u64 = 90_000_000;
 /// How long a node may take to learn what the other nodes' clocks show, in nanoseconds. This is the timeout
 /// of its request for their time.
-const LATE: u64 = 2_000_000_000;
+const CLOCK_TOLERANCE: u64 = 2_000_000_000;
 /// The tolerance for timestamps, which count in milliseconds and may run ahead in a burst of writes.
 const ROUNDING_MS: u64 = 10;
 
@@ -43,7 +43,7 @@ const ROUNDING_MS: u64 = 10;
 #[derive(Clone, Copy, Debug, Default)]
 struct KeyStamps {
     /// Among the key's acknowledged writes, the one that was first sent most recently.
-    last: Option<OpIndex>,
+    last_acked: Option<OpIndex>,
     /// The greatest timestamp that a write to the key has received.
     greatest: Option<Stamp>,
 }
@@ -65,7 +65,7 @@ pub struct Minted {
     pub time_ms: Option<u64>,
     /// True if the coordinator read from a majority before it wrote, and no earlier attempt of the write was
     /// executed. Such a write may get its timestamp as late as the end of that read.
-    pub asks_first: bool,
+    pub reads_first: bool,
 }
 
 impl Stamps {
@@ -78,9 +78,9 @@ impl Stamps {
     }
 
     /// Records that a write was acknowledged.
-    pub fn acknowledged(&mut self, history: &History, index: OpIndex) {
+    pub fn record_ack(&mut self, history: &History, index: OpIndex) {
         let op = history.op(index);
-        let last = &mut self.keys[index_of(op.key)].last;
+        let last = &mut self.keys[index_of(op.key)].last_acked;
         if last.is_none_or(|last| history.op(last).started < op.started) {
             *last = Some(index);
         }
@@ -101,38 +101,38 @@ impl Stamps {
         let floor = seen.filter_map(|&seen| history.op(seen).stamps.iter().min());
         if let Some(floor) = floor.max()
             && stamp <= *floor
-            && op.reuse == Reuse::No
+            && op.reuse == IdReuse::No
         {
             let detail = format!("{index:?} is stamped {stamp}, and its author had seen {floor}");
-            return Err(Broken::new(PROMISE, at, detail));
+            return Err(Violation::new(GUARANTEE, at, detail));
         }
         let Some(time_ms) = minted.time_ms else {
             return Ok(());
         };
         let most = before.map_or(0, Stamp::ms).max(time_ms) + ROUNDING_MS;
-        let oldest = time_ms - (at.saturating_sub(op.started) + LATE) / 1_000_000;
+        let oldest = time_ms - (at.saturating_sub(op.started) + CLOCK_TOLERANCE) / 1_000_000;
         if !(oldest..=most).contains(&stamp.ms()) {
             let detail = format!(
                 "{index:?} of key {} is stamped {stamp} at {time_ms}, after {before:?}",
                 op.key
             );
-            return Err(Broken::new(PROMISE, at, detail));
+            return Err(Violation::new(GUARANTEE, at, detail));
         }
         // Skip writes that reuse an operation id: the history has the send time of the id's first write only.
         let Some(last) = known
-            .last
-            .filter(|last| *last != index && op.reuse == Reuse::No)
+            .last_acked
+            .filter(|last| *last != index && op.reuse == IdReuse::No)
         else {
             return Ok(());
         };
         let other = history.op(last);
-        let is_late = op.started + PROMPT + LATE < other.started && !minted.asks_first;
+        let is_late = op.started + DELAY_THRESHOLD + CLOCK_TOLERANCE < other.started && !minted.reads_first;
         let winner = other.stamps.iter().min().copied();
         let seen = op.seen.iter().flat_map(|seen| seen.ops.iter());
         let seen = seen.flat_map(|&seen| &history.op(seen).stamps).max();
         // Only its date shows that a write is delayed.
         if is_late
-            && op.id.is_some_and(|id| !id.is_foreign)
+            && op.id.is_some_and(|id| !id.is_app_chosen)
             && matches!(other.outcome, OpStatus::Acknowledged { .. })
             && winner.is_some_and(|winner| winner < stamp && seen < Some(&winner))
         {
@@ -141,7 +141,7 @@ impl Stamps {
                  acknowledged and sent at {} with {winner:?}",
                 op.key, op.started, other.started
             );
-            return Err(Broken::new(PROMISE, at, detail));
+            return Err(Violation::new(GUARANTEE, at, detail));
         }
         Ok(())
     }
@@ -149,10 +149,10 @@ impl Stamps {
 
 /// Checks that an acknowledged write has not lost against a version that its author had seen. Unlike
 /// [`Stamps::minted`], this does not rely on the timestamp that the node reports.
-pub(super) fn replaced_its_context(
+pub(super) fn check_beats_context(
     history: &History,
     index: OpIndex,
-    listing: &Listing,
+    listing: &SiblingList,
 ) -> CheckResult {
     let op = history.op(index);
     let mut seen = op.seen.iter().flat_map(|seen| seen.ops.iter());
@@ -161,13 +161,13 @@ pub(super) fn replaced_its_context(
         seen.find(|seen| listing.ops.contains(seen) && history.op(**seen).stamps.len() == 1);
     winner.map_or(Ok(()), |winner| {
         let detail = format!("{index:?} has lost against {winner:?}, which its author had seen");
-        Err(Broken::new(PROMISE, listing.at, detail))
+        Err(Violation::new(GUARANTEE, listing.at, detail))
     })
 }
 
 /// How the attempts of a write have reached one process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Arrival {
+pub(super) enum WriteArrival {
     /// One prompt attempt, from the client to a replica that has no reason to forward it.
     First,
     /// Only attempts that are marked as resent, or are late by the node's time.
@@ -175,11 +175,11 @@ pub(super) enum Arrival {
     Other,
 }
 
-pub(super) type Arrivals = BTreeMap<OpIndex, Arrival>;
+pub(super) type WriteArrivals = BTreeMap<OpIndex, WriteArrival>;
 
 /// Returns the date that a library has put into an operation id, in Unix milliseconds.
 pub(super) fn date_ms(op_id: u128) -> Option<u64> {
-    let IdParts::Numbered { date_ms, .. } = IdParts::of(op_id) else {
+    let OpIdParts::Sequenced { date_ms, .. } = OpIdParts::of(op_id) else {
         return None;
     };
     (date_ms != 0).then_some(date_ms)
@@ -207,9 +207,9 @@ impl World {
         let time_ms = machine.view().time_ms(process.clock.moment(self.now));
         // If the node's time is off, its correction can make a waiting write late.
         let coordinates = is_direct
-            && time_ms.is_some_and(|ms| ms.abs_diff(self.correct_ms(self.now)) < PROMPT_MS / 10)
-            && !process.is_low
-            && self.options.has_usual_limits()
+            && time_ms.is_some_and(|ms| ms.abs_diff(self.correct_ms(self.now)) < DELAY_THRESHOLD_MS / 10)
+            && !process.is_disk_low
+            && self.options.has_default_limits()
             && machine.view().config().epoch == self.rings.newest().epoch;
         for write in writes {
             let Some(index) = self.history.find(&write.op_id) else {
@@ -224,22 +224,22 @@ impl World {
             let age_ms = time_ms
                 .zip(sent_ms)
                 .map_or(0, |(now, sent)| now.saturating_sub(sent));
-            let arrival = if sent_ms.is_some() && (write.resent || PROMPT_MS < age_ms) {
-                Arrival::Repeated
+            let arrival = if sent_ms.is_some() && (write.resent || DELAY_THRESHOLD_MS < age_ms) {
+                WriteArrival::Repeated
             } else if coordinates
-                && age_ms < PROMPT_MS / 2
+                && age_ms < DELAY_THRESHOLD_MS / 2
                 && self.layout.owners[index_of(op.key)].contains(&node)
             {
-                Arrival::First
+                WriteArrival::First
             } else {
-                Arrival::Other
+                WriteArrival::Other
             };
             let known = self.observers[node]
                 .arrivals
                 .entry(index)
                 .or_insert(arrival);
             if *known != arrival {
-                *known = Arrival::Other;
+                *known = WriteArrival::Other;
             }
         }
     }
@@ -255,9 +255,9 @@ impl World {
         let arrival = self.observers[node]
             .arrivals
             .get(&index)
-            .filter(|_| op.reuse == Reuse::No);
+            .filter(|_| op.reuse == IdReuse::No);
         let violated = match arrival {
-            Some(Arrival::First)
+            Some(WriteArrival::First)
                 if op.attempts == 1
                     && self.now < op.started + FORWARDS_AFTER
                     && self.rings.is_stable()
@@ -265,32 +265,32 @@ impl World {
                     && !self.is_damaged(node, op.key, op.started) =>
             {
                 let collected = self
-                    .session
-                    .latest
+                    .read_oracle
+                    .lww
                     .as_ref()
                     .and_then(|latest| latest.forgotten(op.key));
-                let held = self
+                let stored = self
                     .record(node, op.key)
                     .and_then(|record| record.version_set.stamp());
-                held.filter(|held| stamp <= *held && collected < Some(*held))
+                stored.filter(|stored| stamp <= *stored && collected < Some(*stored))
             }
-            Some(Arrival::Repeated) => {
+            Some(WriteArrival::Repeated) => {
                 let key = &self.layout.record_keys[index_of(op.key)];
                 let secret = ContextKey::new(CONTEXT_SECRET);
                 let seen = op
                     .seen
                     .as_ref()
-                    .and_then(|seen| secret.open(CLUSTER, key, &seen.context).ok()?.stamp);
+                    .and_then(|seen| secret.open(CLUSTER_ID, key, &seen.context).ok()?.stamp);
                 let original = op.id.and_then(|id| date_ms(id.id)).map(Stamp::at_ms);
                 original.filter(|original| *original < stamp && seen.map(Stamp::next) < Some(stamp))
             }
-            Some(Arrival::First | Arrival::Other) | None => None,
+            Some(WriteArrival::First | WriteArrival::Other) | None => None,
         };
         violated.map_or(Ok(()), |bound| {
             let detail = format!(
                 "{index:?} has arrived as {arrival:?}, and is stamped {stamp} despite {bound}"
             );
-            Err(Broken::new(PROMISE, self.now, detail))
+            Err(Violation::new(GUARANTEE, self.now, detail))
         })
     }
 }

@@ -8,9 +8,9 @@
 use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Token};
 use quorate_wire::ErrorBody;
 
-use super::Broken;
+use super::Violation;
 
-pub(crate) const PROMISE: &str = "availability (strong keys)";
+pub(crate) const GUARANTEE: &str = "availability (strong keys)";
 
 /// Returns whether the `healthy` nodes include a majority of the owners in each ring of a
 /// configuration. A member that is being rebuilt does not vote.
@@ -21,9 +21,9 @@ pub fn has_majorities(
     placement: Placement,
     healthy: &[NodeId],
 ) -> bool {
-    let votes = |node: &&NodeId| healthy.contains(node) && !config.suspends(**node);
+    let votes = |node: &&NodeId| healthy.contains(node) && !config.is_suspended(**node);
     let old = config
-        .old
+        .old_ring
         .as_ref()
         .filter(|_| config.phase != Phase::Stable);
     old.into_iter().chain([&config.ring]).all(|ring| {
@@ -40,7 +40,7 @@ pub fn refused(
     config: &ClusterConfig,
     error: &ErrorBody,
     at: u64,
-) -> Broken {
+) -> Violation {
     let detail = format!(
         "{node} refused a request for {} in epoch {} ({}: {}): {}: {}",
         key.escape_ascii(),
@@ -50,12 +50,12 @@ pub fn refused(
         error.code.as_str(),
         error.message
     );
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }
 
 /// Reports that a key does not answer after all faults have ended.
 #[must_use]
-pub fn silent(key: usize, at: u64) -> Broken {
+pub fn silent(key: usize, at: u64) -> Violation {
     let detail = format!("strong key {key} does not answer after all faults");
-    Broken::new(PROMISE, at, detail)
+    Violation::new(GUARANTEE, at, detail)
 }

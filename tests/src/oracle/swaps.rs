@@ -19,9 +19,9 @@ use quorate_wire::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Broken, CheckResult, excuses::excuse_if, rollbacks::Rollbacks};
+use super::{Violation, CheckResult, excuses::excuse_if, rollbacks::RollbackOracle};
 use crate::{
-    process::{CLUSTER, CONTEXT_SECRET},
+    process::{CLUSTER_ID, CONTEXT_SECRET},
     world::{World, clock::unix_ms, layout::TOKEN_SEED},
 };
 
@@ -31,7 +31,7 @@ pub(crate) const BUCKET: &str = "loaded";
 pub(crate) const KEYS: [&str; 3] = ["a", "b", "c"];
 /// The key that ordinary clients write.
 pub(crate) const CLIENTS_KEY: &str = "w";
-pub(super) const PROMISE: &str = "bulk load";
+pub(super) const GUARANTEE: &str = "bulk load";
 /// Clocks that are this close to the true time must agree with each other.
 const CLOCK_ERROR_MAX_MS: u64 = 100;
 
@@ -42,8 +42,8 @@ pub(crate) struct Swaps {
     /// The contents that the operator has asked to free.
     pub(crate) freed: BTreeSet<String>,
     /// The number of swaps and rollbacks.
-    pub(crate) count: u64,
-    pub(crate) rollbacks: Rollbacks,
+    pub(crate) swap_count: u64,
+    pub(crate) rollbacks: RollbackOracle,
     has_read: bool,
     has_written: bool,
 }
@@ -53,15 +53,15 @@ pub(super) fn served(bucket: &Bucket) -> String {
 }
 
 /// Returns the number that a load of these contents writes to its keys.
-fn mark_of(contents: &str) -> u64 {
+fn marker_value(contents: &str) -> u64 {
     1 + (xxh3_64(contents.as_bytes()) >> 32)
 }
 
 /// True if a value was loaded into the contents that `bucket` serves. A counter adds up repeated writes.
-fn is_from(value: &[u8], bucket: &Bucket) -> bool {
+fn is_from_served(value: &[u8], bucket: &Bucket) -> bool {
     let json: serde_json::Value = serde_json::from_slice(value).unwrap_or_default();
     let number = json.get("mark").unwrap_or(&json).as_u64();
-    number.is_some_and(|number| number != 0 && number.is_multiple_of(mark_of(&served(bucket))))
+    number.is_some_and(|number| number != 0 && number.is_multiple_of(marker_value(&served(bucket))))
 }
 
 /// True if a write to these contents would stay until an operator knows of it.
@@ -90,7 +90,7 @@ impl Swaps {
 
     /// Returns the value, or the increment, that identifies these contents.
     pub(crate) fn value_for(&self, contents: &str) -> Bytes {
-        let mark = mark_of(contents);
+        let mark = marker_value(contents);
         if self.has_counters() {
             mark.to_string().into()
         } else {
@@ -99,7 +99,7 @@ impl Swaps {
     }
 
     /// Checks the newest configuration.
-    pub(crate) fn adopted(&mut self, config: &ClusterConfig, at: u64) -> CheckResult {
+    pub(crate) fn record_config(&mut self, config: &ClusterConfig, at: u64) -> CheckResult {
         let catalogue = Catalogue::from_bytes(&config.buckets).ok();
         let Some((bucket, catalogue)) =
             catalogue.and_then(|all| Some((all.find(BUCKET).ok()?, all)))
@@ -107,7 +107,7 @@ impl Swaps {
             return Ok(());
         };
         if let Some((_, before)) = self.by_epoch.last_key_value() {
-            self.count += u64::from(before.id != bucket.id);
+            self.swap_count += u64::from(before.id != bucket.id);
             let marked = before
                 .info
                 .kept()
@@ -118,8 +118,8 @@ impl Swaps {
                 .chain([served(before)])
             {
                 if catalogue.find(&contents).is_err() && !self.freed.contains(&contents) {
-                    return Err(Broken::new(
-                        PROMISE,
+                    return Err(Violation::new(
+                        GUARANTEE,
                         at,
                         format!("nobody has freed {contents}"),
                     ));
@@ -127,13 +127,13 @@ impl Swaps {
             }
         }
         self.rollbacks
-            .adopted(config.epoch.get(), &bucket, &self.freed, at)?;
+            .record_config(config.epoch.get(), &bucket, &self.freed, at)?;
         self.by_epoch.insert(config.epoch.get(), bucket);
         Ok(())
     }
 
     /// Forgets the successes so far.
-    pub(crate) const fn expect_service(&mut self) {
+    pub(crate) const fn reset_service_check(&mut self) {
         (self.has_read, self.has_written) = (false, false);
     }
 
@@ -141,8 +141,8 @@ impl Swaps {
     pub(crate) fn check_service(&self, at: u64) -> CheckResult {
         match self.bucket() {
             Some(info) if info.open_load().is_some() || !self.has_read || !self.has_written => {
-                Err(Broken::new(
-                    PROMISE,
+                Err(Violation::new(
+                    GUARANTEE,
                     at,
                     format!("{info:?} does not serve after the faults"),
                 ))
@@ -162,12 +162,12 @@ impl Swaps {
     }
 
     /// True if a write that was sent in `epoch`, and answered with `context`, leaves a trace.
-    fn is_traced(&self, epoch: u64, context: &[u8]) -> bool {
+    fn is_write_retained(&self, epoch: u64, context: &[u8]) -> bool {
         let token = Token::of(TOKEN_SEED, BUCKET, CLIENTS_KEY.as_bytes()).get();
         let has_answered = |bucket: &&Bucket| {
             let key = RecordKey::new(token, bucket.id, CLIENTS_KEY.into());
             ContextKey::new(CONTEXT_SECRET)
-                .open(CLUSTER, &key, context)
+                .open(CLUSTER_ID, &key, context)
                 .is_ok()
         };
         self.since(0)
@@ -184,7 +184,7 @@ impl Swaps {
 
 impl World {
     /// True if the right clocks are no majority in the ring. Only then may last-write-wins refuse all writes.
-    fn lacks_right_clocks(&self) -> bool {
+    fn lacks_correct_clocks(&self) -> bool {
         let time_ms = unix_ms(self.now).saturating_add_signed(self.options.wall_shift_ms);
         let config = self.rings.newest();
         let right = self.processes.iter().filter(|process| {
@@ -203,12 +203,12 @@ impl World {
         request: &Request,
         response: &Response,
     ) -> CheckResult {
-        self.swaps.heard(request, response);
+        self.swaps.on_response(request, response);
         let rollbacks = &self.swaps.oracle.rollbacks;
         rollbacks.check_response(known, request, response, self.now)?;
-        let are_wrong = !self.faulty && self.lacks_right_clocks();
+        let are_wrong = !self.faults_on && self.lacks_correct_clocks();
         let oracle = &mut self.swaps.oracle;
-        let is_right = match (request, response) {
+        let is_valid = match (request, response) {
             (_, Response::Got(got)) => {
                 oracle.has_read = true;
                 match got
@@ -216,7 +216,7 @@ impl World {
                     .first()
                     .and_then(|sibling| sibling.value.as_ref())
                 {
-                    Some(value) => oracle.since(known).any(|bucket| is_from(value, bucket)),
+                    Some(value) => oracle.since(known).any(|bucket| is_from_served(value, bucket)),
                     None => oracle.may_be_empty(known),
                 }
             }
@@ -233,12 +233,12 @@ impl World {
                 loaded.clone().count() == KEYS.len()
                     || oracle.may_be_empty(known)
                         && loaded.all(|item| {
-                            excuse_if(is_corrupt(item), PROMISE, "an absent key is corrupt")
+                            excuse_if(is_corrupt(item), GUARANTEE, "an absent key is corrupt")
                         })
             }
             (Request::Put(write), Response::Written(reply)) if write.bucket == BUCKET => {
                 oracle.has_written = true;
-                oracle.is_traced(newest, &reply.context)
+                oracle.is_write_retained(newest, &reply.context)
             }
             (Request::Put(write), Response::Error(error)) if write.bucket == BUCKET => {
                 // Clocks stay wrong after the faults. A node looks at them only if no load stops the write.
@@ -249,7 +249,7 @@ impl World {
                 );
                 oracle.has_written |= excuse_if(
                     lacks_time && are_wrong,
-                    PROMISE,
+                    GUARANTEE,
                     "most nodes have wrong clocks",
                 );
                 true
@@ -260,12 +260,12 @@ impl World {
             }
             _ => true,
         };
-        if is_right {
+        if is_valid {
             return Ok(());
         }
         let detail =
             format!("{request:?}, sent in epoch {newest} to a node in {known}, got {response:?}");
-        Err(Broken::new(PROMISE, self.now, detail))
+        Err(Violation::new(GUARANTEE, self.now, detail))
     }
 }
 
@@ -280,7 +280,7 @@ mod tests {
     fn a_refusal_is_excused_only_while_most_clocks_are_wrong() {
         let mut story = Story::begin(1);
         let world = &mut story.world;
-        world.faulty = false;
+        world.faults_on = false;
         let put = Request::Put(WriteRequest {
             bucket: BUCKET.to_owned(),
             ..WriteRequest::default()

@@ -16,35 +16,35 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, RingEpoch, Token};
 use quorate_wire::{Request, Response};
 
-use super::{Broken, CheckResult, sites::bucket_of};
+use super::{Violation, CheckResult, sites::bucket_of};
 use crate::{
-    process::{CLUSTER, CONTEXT_SECRET},
+    process::{CLUSTER_ID, CONTEXT_SECRET},
     world::{World, layout::TOKEN_SEED},
 };
 
 /// The names of the buckets whose history breaks.
 pub(crate) const BUCKETS: [&str; 2] = ["b0", "b1"];
-const RISE: &str = "fencing tokens rise";
-const GONE: &str = "a dropped bucket is gone (P4)";
+const MONOTONIC_GUARANTEE: &str = "fencing tokens rise";
+const DROP_GUARANTEE: &str = "a dropped bucket is gone (P4)";
 
 /// A request of a client.
 #[derive(Clone, Copy, Debug)]
-struct Sent {
+struct SentRequest {
     bucket: &'static str,
     key: &'static str,
     /// The epoch of its node when it was sent.
     epoch: RingEpoch,
     /// How many processes had died by then.
-    deaths: u64,
+    crashes: u64,
     /// How many tokens its key had given out by then.
-    earlier: usize,
+    tokens_before: usize,
     /// The creation of the bucket that has acknowledged it.
-    written_in: Option<RingEpoch>,
+    bucket_epoch: Option<RingEpoch>,
 }
 
 /// A version that a write was answered with.
 #[derive(Clone, Copy, Debug)]
-struct Given {
+struct IssuedToken {
     version: u64,
     /// The creation of its bucket.
     created: RingEpoch,
@@ -52,19 +52,19 @@ struct Given {
 
 /// The buckets that each name has stood for, and the tokens of their keys.
 #[derive(Debug, Default)]
-pub(crate) struct Tokens {
+pub(crate) struct FencingTokenOracle {
     epoch: RingEpoch,
     /// The name of each bucket, and the epoch of its creation.
     buckets: BTreeMap<BucketId, (&'static str, RingEpoch)>,
-    requests: Vec<Sent>,
-    given: BTreeMap<(&'static str, &'static str), Vec<Given>>,
+    requests: Vec<SentRequest>,
+    issued: BTreeMap<(&'static str, &'static str), Vec<IssuedToken>>,
     /// For each bucket name and key, the context of the first write and the creation of its bucket.
     contexts: BTreeMap<(&'static str, &'static str), (RingEpoch, Bytes)>,
 }
 
-impl Tokens {
+impl FencingTokenOracle {
     /// Records the buckets of the newest configuration.
-    pub(crate) fn adopted(&mut self, config: &ClusterConfig) {
+    pub(crate) fn record_config(&mut self, config: &ClusterConfig) {
         if std::mem::replace(&mut self.epoch, config.epoch) == config.epoch {
             return;
         }
@@ -80,44 +80,44 @@ impl Tokens {
 
     /// Records a request to a node that has adopted `epoch`. Returns its number, which a put has as its
     /// value.
-    pub(crate) fn sent(
+    pub(crate) fn record_request(
         &mut self,
         bucket: &'static str,
         key: &'static str,
         epoch: RingEpoch,
-        deaths: u64,
+        crashes: u64,
     ) -> usize {
-        let earlier = self.given.entry((bucket, key)).or_default().len();
-        self.requests.push(Sent {
+        let tokens_before = self.issued.entry((bucket, key)).or_default().len();
+        self.requests.push(SentRequest {
             bucket,
             key,
             epoch,
-            deaths,
-            earlier,
-            written_in: None,
+            crashes,
+            tokens_before,
+            bucket_epoch: None,
         });
         self.requests.len() - 1
     }
 
     /// Returns the tokens that a key has given out.
     pub(crate) fn versions(&self, bucket: &'static str, key: &'static str) -> Vec<u64> {
-        let given = self.given.get(&(bucket, key)).into_iter().flatten();
-        given.map(|given| given.version).collect()
+        let issued = self.issued.get(&(bucket, key)).into_iter().flatten();
+        issued.map(|issued| issued.version).collect()
     }
 
     /// Returns how many tokens were checked.
     pub(crate) fn count(&self) -> u64 {
-        self.given.values().map(|given| given.len() as u64).sum()
+        self.issued.values().map(|issued| issued.len() as u64).sum()
     }
 
     /// Returns the creation of the bucket that has answered with `context`. Fails if the node knew better.
     fn answering(
         &self,
-        sent: Sent,
+        sent: SentRequest,
         context: &[u8],
-        deaths: u64,
+        crashes: u64,
         at: u64,
-    ) -> Result<RingEpoch, Broken> {
+    ) -> Result<RingEpoch, Violation> {
         let token = Token::of(TOKEN_SEED, sent.bucket, sent.key.as_bytes()).get();
         let secret = ContextKey::new(CONTEXT_SECRET);
         let mut named = self
@@ -126,50 +126,50 @@ impl Tokens {
             .filter(|(_, (name, _))| *name == sent.bucket);
         let found = named.clone().find(|(id, _)| {
             let key = RecordKey::new(token, **id, sent.key.into());
-            secret.open(CLUSTER, &key, context).is_ok()
+            secret.open(CLUSTER_ID, &key, context).is_ok()
         });
         let Some((_, &(_, created))) = found else {
-            return Err(Broken::new(
-                GONE,
+            return Err(Violation::new(
+                DROP_GUARANTEE,
                 at,
                 format!("{sent:?} got a context of no bucket"),
             ));
         };
         // A node that has died since may have started with an older directory.
-        if sent.deaths == deaths
+        if sent.crashes == crashes
             && named.any(|(_, (_, later))| created < *later && *later <= sent.epoch)
         {
             let detail = format!("{sent:?} was answered by the dropped bucket of epoch {created}");
-            return Err(Broken::new(GONE, at, detail));
+            return Err(Violation::new(DROP_GUARANTEE, at, detail));
         }
         Ok(created)
     }
 
     fn check_version(
         &mut self,
-        sent: Sent,
-        new: Given,
+        sent: SentRequest,
+        new: IssuedToken,
         condition: Option<u64>,
         at: u64,
     ) -> CheckResult {
-        let given = self.given.entry((sent.bucket, sent.key)).or_default();
-        for old in &given[..sent.earlier] {
+        let issued = self.issued.entry((sent.bucket, sent.key)).or_default();
+        for old in &issued[..sent.tokens_before] {
             if old.created <= new.created && new.version <= old.version {
-                return Err(Broken::new(
-                    RISE,
+                return Err(Violation::new(
+                    MONOTONIC_GUARANTEE,
                     at,
                     format!("{sent:?} got {new:?} after {old:?}"),
                 ));
             }
             if old.created < new.created && condition == Some(old.version) {
-                return Err(Broken::new(
-                    GONE,
+                return Err(Violation::new(
+                    DROP_GUARANTEE,
                     at,
                     format!("{sent:?} has matched {old:?}"),
                 ));
             }
         }
-        given.push(new);
+        issued.push(new);
         Ok(())
     }
 
@@ -181,7 +181,7 @@ impl Tokens {
     /// Checks that only the bucket which has issued that context acknowledges a write with it.
     fn check_context(
         &mut self,
-        sent: Sent,
+        sent: SentRequest,
         has_context: bool,
         new: (RingEpoch, Bytes),
         at: u64,
@@ -191,12 +191,12 @@ impl Tokens {
         if has_context && *issuer != created {
             let detail =
                 format!("{sent:?} was accepted with a context of the bucket of epoch {issuer}");
-            return Err(Broken::new(GONE, at, detail));
+            return Err(Violation::new(DROP_GUARANTEE, at, detail));
         }
         Ok(())
     }
 
-    fn writer_of(&self, value: &Bytes) -> Option<&Sent> {
+    fn writer_of(&self, value: &Bytes) -> Option<&SentRequest> {
         let number: usize = std::str::from_utf8(value).ok()?.parse().ok()?;
         self.requests.get(number)
     }
@@ -215,8 +215,8 @@ impl World {
         if let (Request::Put(write) | Request::Delete(write), Response::Written(reply)) =
             (request, response)
         {
-            let created = oracle.answering(sent, &reply.context, self.deaths, self.now)?;
-            oracle.requests[number].written_in = Some(created);
+            let created = oracle.answering(sent, &reply.context, self.crashes, self.now)?;
+            oracle.requests[number].bucket_epoch = Some(created);
             oracle.check_context(
                 sent,
                 write.context.is_some(),
@@ -226,7 +226,7 @@ impl World {
             if let Some(version) = reply.version {
                 oracle.check_version(
                     sent,
-                    Given { version, created },
+                    IssuedToken { version, created },
                     write.if_version,
                     self.now,
                 )?;
@@ -235,18 +235,18 @@ impl World {
         if let Response::Got(got) = response
             && let Some(context) = &got.context
         {
-            let created = oracle.answering(sent, context, self.deaths, self.now)?;
+            let created = oracle.answering(sent, context, self.crashes, self.now)?;
             for value in got
                 .siblings
                 .iter()
                 .filter_map(|sibling| sibling.value.as_ref())
             {
                 let writer = oracle.writer_of(value);
-                if writer.is_none_or(|writer| writer.written_in.is_some_and(|then| then != created))
+                if writer.is_none_or(|writer| writer.bucket_epoch.is_some_and(|then| then != created))
                 {
                     let detail =
                         format!("the bucket of epoch {created} has the value of {writer:?}");
-                    return Err(Broken::new(GONE, self.now, detail));
+                    return Err(Violation::new(DROP_GUARANTEE, self.now, detail));
                 }
             }
         }
@@ -254,7 +254,7 @@ impl World {
     }
 
     /// Checks that no disk keeps anything of a dropped bucket.
-    pub(crate) fn check_dropped(&self) -> CheckResult {
+    pub(crate) fn check_dropped_buckets(&self) -> CheckResult {
         let Ok(catalogue) = Catalogue::from_bytes(&self.rings.newest().buckets) else {
             return Ok(());
         };
@@ -264,7 +264,7 @@ impl World {
                 let mut buckets = keys.iter().filter_map(|key| bucket_of(table, key));
                 if let Some(bucket) = buckets.find(|bucket| catalogue.is_dropped(*bucket)) {
                     let detail = format!("{} keeps {bucket:?} in {table:?}", process.name);
-                    return Err(Broken::new(GONE, self.now, detail));
+                    return Err(Violation::new(DROP_GUARANTEE, self.now, detail));
                 }
             }
         }

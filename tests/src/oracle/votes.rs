@@ -10,29 +10,29 @@ use std::collections::BTreeMap;
 
 use quorate_core::message::paxos::{Ballot, Vote};
 
-use super::{Broken, CheckResult};
+use super::{Violation, CheckResult};
 
-const PROMISE: &str = "votes (P1, W8)";
+const GUARANTEE: &str = "votes (P1, W8)";
 
 /// The Paxos promises and accepted ballots of each voter, by configuration epoch and node.
 #[derive(Debug, Default)]
-pub struct Votes {
-    said: BTreeMap<(u64, usize), Said>,
+pub struct VoteOracle {
+    acceptors: BTreeMap<(u64, usize), AcceptorState>,
 }
 
 #[derive(Debug, Default)]
-struct Said {
+struct AcceptorState {
     promised: Ballot,
     accepted: Option<Ballot>,
 }
 
-impl Votes {
+impl VoteOracle {
     /// Records and checks a voter's answer to a Paxos ballot for a configuration epoch.
     ///
     /// # Errors
     ///
     /// If the answer breaks an earlier promise.
-    pub fn voted(
+    pub fn check_vote(
         &mut self,
         voter: usize,
         name: &str,
@@ -41,31 +41,31 @@ impl Votes {
         vote: &Vote,
         at: u64,
     ) -> CheckResult {
-        let said = self.said.entry((epoch, voter)).or_default();
+        let acceptor = self.acceptors.entry((epoch, voter)).or_default();
         let known = match vote {
             Vote::Refused(_) => return Ok(()),
             Vote::Promise(accepted) => accepted.as_ref().map(|(ballot, _)| *ballot),
             Vote::Accepted => Some(ballot),
         };
-        let broken = |what: &str| {
-            let detail = format!("{name} votes in {ballot:?} for epoch {epoch} {what}: {said:?}");
-            Err(Broken::new(PROMISE, at, detail))
+        let violation = |problem: &str| {
+            let detail = format!("{name} votes in {ballot:?} for epoch {epoch} {problem}: {acceptor:?}");
+            Err(Violation::new(GUARANTEE, at, detail))
         };
-        if ballot < said.promised {
-            return broken("and has promised a higher one");
+        if ballot < acceptor.promised {
+            return violation("and has promised a higher one");
         }
-        if known < said.accepted {
-            return broken("and keeps what it has accepted to itself");
+        if known < acceptor.accepted {
+            return violation("and keeps what it has accepted to itself");
         }
-        said.promised = ballot;
-        said.accepted = known;
+        acceptor.promised = ballot;
+        acceptor.accepted = known;
         Ok(())
     }
 
     /// Forgets old Paxos votes when the configuration of an epoch is decided.
-    pub fn decided(&mut self, epoch: u64) {
+    pub fn prune(&mut self, epoch: u64) {
         // A voter that has not heard of the decision may still be asked, so keep the votes of the last
         // eight epochs.
-        self.said = self.said.split_off(&(epoch.saturating_sub(8), 0));
+        self.acceptors = self.acceptors.split_off(&(epoch.saturating_sub(8), 0));
     }
 }

@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 use quorate_ring::NodeId;
 use quorate_wire::Response;
 
-use super::{Broken, CheckResult};
+use super::{Violation, CheckResult};
 use crate::{
     clients::{history::index_of, workload::Call},
-    process::Waiting,
+    process::OpenRequest,
     world::World,
 };
 
-const PROMISE: &str = "zones of a sloppy quorum (P1)";
+const GUARANTEE: &str = "zones of a sloppy quorum (P1)";
 const WAIT_MAX: u64 = 1_000_000_000;
 
 impl World {
@@ -21,7 +21,7 @@ impl World {
     pub(crate) fn check_zones(
         &self,
         node: usize,
-        waiting: &Waiting,
+        waiting: &OpenRequest,
         response: &Response,
     ) -> CheckResult {
         let (Call::Write(index), Response::Written(reply)) = (&waiting.attempt.call, response)
@@ -30,7 +30,7 @@ impl World {
         };
         let op = self.history.op(*index);
         // A tenth of the wait allows for clock drift and for the time that a node reserves for its response.
-        let has_waited = op.started + WAIT_MAX.min(waiting.attempt.budget / 4) / 10 * 9 <= self.now;
+        let has_waited = op.started + WAIT_MAX.min(waiting.attempt.timeout / 4) / 10 * 9 <= self.now;
         let is_coordinator = op.attempts == 1 && self.message_oracle.is_only_minter(node, *index);
         if op.w <= reply.primaries || has_waited || !is_coordinator || self.options.sites.is_on() {
             return Ok(());
@@ -48,7 +48,7 @@ impl World {
             let copies = &reply.stored_on;
             let detail =
                 format!("{index:?} was acknowledged on {copies:?}, without waiting for {name}");
-            Err(Broken::new(PROMISE, self.now, detail))
+            Err(Violation::new(GUARANTEE, self.now, detail))
         })
     }
 }

@@ -6,20 +6,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::model::versions::ContextKey;
-use quorate_wire::{Request, Response, Update, WriteRequest};
+use quorate_wire::{Request, Response, UpdateKind, WriteRequest};
 
 use super::SECOND;
 use crate::{
     clients::{
-        callers::CallerId,
+        callers::ClientOpId,
         counters::{self, members::SET_KEY},
         history::{Op, index_of},
         strong,
-        workload::{Attempt, Call, Heard},
+        workload::{Attempt, Call, CallOutcome},
     },
     options::STRONG_BUCKET,
-    oracle::{Broken, CheckResult, availability},
-    process::{CLUSTER, CONTEXT_SECRET},
+    oracle::{Violation, CheckResult, availability},
+    process::{CLUSTER_ID, CONTEXT_SECRET},
     world::{
         World,
         layout::{COUNTER_BUCKET, DOCUMENT_BUCKET, SET_BUCKET},
@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// How many writes are sent together.
-const BATCH: usize = 32;
+const BATCH_SIZE: usize = 32;
 /// How often a write is repeated alone. A batch may exceed the small limits of some runs.
 const REPEATS_MAX: u64 = 5;
 /// The upper 64 bits of the operation ids.
@@ -36,7 +36,7 @@ const ID_TAG: u128 = 0x4c61_7374_2020_2020 << 64;
 
 /// A key, by its kind and number.
 #[derive(Clone, Copy, Debug)]
-enum Target {
+enum TargetKey {
     Plain(u32),
     Strong(usize),
     Member(usize),
@@ -48,38 +48,38 @@ impl World {
     /// Writes each key through each node that is not lost for good.
     pub(super) fn write_everything(&mut self) -> CheckResult {
         // An operator's request to drain a node may have arrived after the faults had ended.
-        self.let_back();
+        self.undrain_all();
         let plain: BTreeSet<u32> = self.history.ops.iter().map(|op| op.key).collect();
-        let mut targets: Vec<_> = plain.into_iter().map(Target::Plain).collect();
-        if self.layout.strong.is_some() {
-            targets.extend((0..self.strong.key_count()).map(Target::Strong));
+        let mut targets: Vec<_> = plain.into_iter().map(TargetKey::Plain).collect();
+        if self.layout.strong_bucket.is_some() {
+            targets.extend((0..self.strong.key_count()).map(TargetKey::Strong));
         }
         if self.options.data.counters {
-            targets.extend((0..self.counters.members.count()).map(Target::Member));
-            targets.extend((0..self.counters.count()).map(Target::Counter));
+            targets.extend((0..self.counters.members.count()).map(TargetKey::Member));
+            targets.extend((0..self.counters.count()).map(TargetKey::Counter));
         }
-        targets.extend((0..self.documents.count()).map(Target::Document));
+        targets.extend((0..self.documents.count()).map(TargetKey::Document));
         for node in 0..self.processes.len() {
             if self.node_loss.dead.contains(&node) {
                 continue;
             }
-            for batch in targets.chunks(BATCH) {
+            for batch in targets.chunks(BATCH_SIZE) {
                 for (target, _) in self.write_batch(node, batch) {
-                    self.write_alone(node, target)?;
+                    self.retry_write(node, target)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn write_alone(&mut self, node: usize, target: Target) -> CheckResult {
+    fn retry_write(&mut self, node: usize, target: TargetKey) -> CheckResult {
         let mut repeats = 0;
-        while let Some((_, heard)) = self.write_batch(node, &[target]).pop() {
+        while let Some((_, outcome)) = self.write_batch(node, &[target]).pop() {
             repeats += 1;
             if repeats == REPEATS_MAX {
                 let name = &self.processes[node].name;
-                let detail = format!("{name} cannot write {target:?} after all faults: {heard:?}");
-                return Err(Broken::new(availability::PROMISE, self.now, detail));
+                let detail = format!("{name} cannot write {target:?} after all faults: {outcome:?}");
+                return Err(Violation::new(availability::GUARANTEE, self.now, detail));
             }
             self.run_until(self.now + repeats * SECOND / 2);
         }
@@ -87,28 +87,28 @@ impl World {
     }
 
     /// Writes the keys through a node, and returns those that failed.
-    fn write_batch(&mut self, node: usize, batch: &[Target]) -> Vec<(Target, Heard)> {
-        self.heard = Some(BTreeMap::new());
+    fn write_batch(&mut self, node: usize, batch: &[TargetKey]) -> Vec<(TargetKey, CallOutcome)> {
+        self.outcomes = Some(BTreeMap::new());
         let mut sent = Vec::new();
         for target in batch {
-            let attempt = self.last_write(node, *target);
+            let attempt = self.final_write(node, *target);
             sent.push((*target, attempt.serial));
             self.send_request(attempt);
         }
         let mut failed = Vec::new();
         for (target, serial) in sent {
-            while self.broken.is_none() && self.workload.call(serial).is_some() {
+            while self.violation.is_none() && self.workload.call(serial).is_some() {
                 self.step();
             }
-            match self.heard.as_mut().and_then(|all| all.remove(&serial)) {
-                Some(Heard::Answer(answer, _)) if matches!(*answer, Response::Written(_)) => {}
-                heard => failed.extend(heard.map(|heard| (target, heard))),
+            match self.outcomes.as_mut().and_then(|all| all.remove(&serial)) {
+                Some(CallOutcome::Answer(answer, _)) if matches!(*answer, Response::Written(_)) => {}
+                outcome => failed.extend(outcome.map(|outcome| (target, outcome))),
             }
         }
         failed
     }
 
-    fn last_write(&mut self, node: usize, target: Target) -> Attempt {
+    fn final_write(&mut self, node: usize, target: TargetKey) -> Attempt {
         let timeout = self.options.workload.timeout;
         let id = ID_TAG + u128::from(self.now);
         let mut write = WriteRequest {
@@ -118,62 +118,62 @@ impl World {
             ..WriteRequest::default()
         };
         match target {
-            Target::Plain(key) => return self.last_put(node, key),
-            Target::Strong(number) => {
+            TargetKey::Plain(key) => return self.final_put(node, key),
+            TargetKey::Strong(number) => {
                 STRONG_BUCKET.clone_into(&mut write.bucket);
-                write.key = strong::name(number);
+                write.key = strong::key_name(number);
             }
-            Target::Counter(number) => {
+            TargetKey::Counter(number) => {
                 COUNTER_BUCKET.clone_into(&mut write.bucket);
-                write.key = counters::name(number).into();
+                write.key = counters::key_name(number).into();
                 write.value = Some("0".into());
-                write.update = Update::Increment;
+                write.update = UpdateKind::Increment;
             }
-            Target::Document(number) => {
+            TargetKey::Document(number) => {
                 let name = self.documents.name(number);
                 DOCUMENT_BUCKET.clone_into(&mut write.bucket);
                 write.key = name.key;
                 write.sort = name.sort;
                 write.value = Some(r#"{"last":true}"#.into());
-                write.update = Update::Patch;
+                write.update = UpdateKind::Patch;
             }
-            Target::Member(number) => {
+            TargetKey::Member(number) => {
                 SET_BUCKET.clone_into(&mut write.bucket);
                 write.key = SET_KEY.into();
                 write.sort = number.to_string().into();
-                write.update = Update::Add;
+                write.update = UpdateKind::Add;
             }
         }
-        let auditor = self.options.workload.clients;
+        let checker_client = self.options.workload.clients;
         self.workload.attempt(
-            auditor,
+            checker_client,
             node,
             nanos(timeout),
-            Call::Operate,
+            Call::Admin,
             Request::Put(write),
         )
     }
 
     /// Returns a put that replaces the stored values, because a key may be full of siblings.
-    fn last_put(&mut self, node: usize, key: u32) -> Attempt {
+    fn final_put(&mut self, node: usize, key: u32) -> Attempt {
         let mut op = Op::new(key, false, self.now);
         // Like the other last writes, it has no date: the clocks of the nodes may have stayed wrong.
-        op.id = Some(CallerId {
+        op.id = Some(ClientOpId {
             id: ID_TAG + ((self.history.ops.len() as u128) << 48),
-            is_foreign: false,
+            is_app_chosen: false,
         });
         if let Some(record) = self.record(self.layout.owners[index_of(key)][0], key) {
             let address = &self.layout.record_keys[index_of(key)];
             let context = record.version_set.context();
-            op = op.having_seen(
-                ContextKey::new(CONTEXT_SECRET).seal(CLUSTER, address, &context),
+            op = op.with_context(
+                ContextKey::new(CONTEXT_SECRET).seal(CLUSTER_ID, address, &context),
                 &[],
             );
         }
         let index = self.history.push(op);
         let mut attempt = self.workload.write(0, index, &mut self.history);
         // The operator's requests reach the nodes of every site.
-        attempt.call = Call::Operate;
+        attempt.call = Call::Admin;
         self.workload.retarget(attempt, node)
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_core::storage::{Table, trie::Depth};
-use quorate_wire::{Defect, MaintenanceRequest, Request, Verified};
+use quorate_wire::{Defect, MaintenanceRequest, Request, VerifyPage};
 
 use crate::{
     clients::{history::index_of, lifetimes},
@@ -28,14 +28,14 @@ const DAMAGED_MAX: usize = 6;
 
 /// An operator who drains random nodes, puts them back into service, and changes the transfer share.
 #[derive(Debug)]
-pub(crate) struct Drains {
+pub(crate) struct DrainOperator {
     rng: Rng,
     /// Mean time between two requests; none if the run has no such operator.
     interval: Option<u64>,
     nodes: usize,
 }
 
-impl Drains {
+impl DrainOperator {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
             rng: Rng::new(options.seed, 0xd4a1),
@@ -44,7 +44,7 @@ impl Drains {
         }
     }
 
-    fn pause(&mut self) -> Option<u64> {
+    fn next_delay(&mut self) -> Option<u64> {
         let interval = self.interval?;
         Some(self.rng.exponential(interval))
     }
@@ -52,31 +52,31 @@ impl Drains {
     fn request(&mut self) -> Request {
         if self.rng.chance(200_000) {
             let percent = Some(*self.rng.pick(&[1, 25, 100]));
-            return MaintenanceRequest::TransferShare { percent }.within(3_000);
+            return MaintenanceRequest::TransferShare { percent }.with_timeout(3_000);
         }
         let on = *self.rng.pick(&[true, false, false]);
         let node = format!("n{}", 1 + self.rng.index(self.nodes));
-        MaintenanceRequest::Drain { node, on }.within(3_000)
+        MaintenanceRequest::Drain { node, on }.with_timeout(3_000)
     }
 }
 
 impl World {
     pub(crate) fn plan_drain(&mut self) {
-        if let Some(pause) = self.drains.pause() {
-            self.queue.plan(self.now + pause, Event::Drain);
+        if let Some(pause) = self.drains.next_delay() {
+            self.queue.push(self.now + pause, Event::Drain);
         }
     }
 
-    pub(crate) fn drain_some(&mut self) {
-        if self.faulty {
+    pub(crate) fn step_drains(&mut self) {
+        if self.faults_on {
             let request = self.drains.request();
-            self.ask_ring(request);
+            self.send_admin(request);
             self.plan_drain();
         }
     }
 
     /// Ends the drain of every node.
-    pub(crate) fn let_back(&mut self) {
+    pub(crate) fn undrain_all(&mut self) {
         for node in 0..self.processes.len() {
             let machine = self.processes[node].machine.as_mut();
             if machine.is_some_and(|machine| machine.set_drained(false)) {
@@ -93,20 +93,20 @@ impl World {
     /// If damage is not found or not repaired in time.
     pub(crate) fn scrub_everything(&mut self) -> CheckResult {
         // After a lying disk, more damage could destroy the last copy.
-        if self.broken.is_some() || self.options.extras.lying_disk {
+        if self.violation.is_some() || self.options.dir_faults.lying_disk {
             return Ok(());
         }
         let damaged = self.damage_some();
-        self.reported.clear();
-        let limit = self.now + maintenance::PASS_MAX;
+        self.reported_corrupt.clear();
+        let limit = self.now + maintenance::SCRUB_TIME_MAX;
         for node in 0..self.processes.len() {
-            let wish = self.wish(node);
-            while self.fulfilled(node) < wish {
+            let requested = self.request_scrub(node);
+            while self.completed_scrubs(node) < requested {
                 if limit < self.now {
-                    return maintenance::endless(&self.processes[node].name, self.now);
+                    return maintenance::scrub_never_finished(&self.processes[node].name, self.now);
                 }
                 self.run_until(self.now + SECOND / 20);
-                if self.broken.is_some() {
+                if self.violation.is_some() {
                     return Ok(());
                 }
             }
@@ -114,12 +114,12 @@ impl World {
                 // Allow five more seconds: a node that has the record in its cache overwrites the damage
                 // without reporting it.
                 let soon = self.now + 5 * SECOND;
-                while self.is_overlooked(node, key) {
+                while self.is_missed_by_scrub(node, key) {
                     if soon < self.now {
-                        return maintenance::overlooked(&self.processes[node].name, key, self.now);
+                        return maintenance::scrub_missed_corruption(&self.processes[node].name, key, self.now);
                     }
                     self.run_until(self.now + SECOND / 20);
-                    if self.broken.is_some() {
+                    if self.violation.is_some() {
                         return Ok(());
                     }
                 }
@@ -130,7 +130,7 @@ impl World {
                 return maintenance::unrepaired(key, &detail, self.now);
             }
             self.run_until(self.now + SECOND / 4);
-            if self.broken.is_some() {
+            if self.violation.is_some() {
                 return Ok(());
             }
         }
@@ -139,10 +139,10 @@ impl World {
 
     /// Returns whether a damaged record still exists and its node has not reported it. Garbage
     /// collection or the compaction of its clock may have replaced the record.
-    fn is_overlooked(&self, node: usize, key: u32) -> bool {
+    fn is_missed_by_scrub(&self, node: usize, key: u32) -> bool {
         let name = &self.workload.keys()[index_of(key)];
-        let is_there = self.bytes(node, key).is_some() && self.record(node, key).is_none();
-        is_there && !self.reported.contains(&(node, name.clone()))
+        let is_there = self.record_bytes(node, key).is_some() && self.record(node, key).is_none();
+        is_there && !self.reported_corrupt.contains(&(node, name.clone()))
     }
 
     /// Damages some records. Returns the copies that the scrub must find. The other damaged copies can
@@ -161,7 +161,7 @@ impl World {
             let repairable = owners.len() > 1;
             let key = u32::try_from(key).expect("a run has few keys");
             let twice = owners.len() > 2 && second.chance(500_000);
-            if twice && owners.iter().all(|&owner| self.keeps_a_value(owner, key)) {
+            if twice && owners.iter().all(|&owner| self.has_permanent_value(owner, key)) {
                 nodes.extend(owners.iter().find(|owner| **owner != nodes[0]));
             }
             // Damage at most one key per Merkle leaf. Once a leaf's records cannot be listed, the scrub
@@ -171,7 +171,7 @@ impl World {
                 continue;
             }
             for node in nodes {
-                if self.damage_repairably(node, key) && self.bytes(node, key).is_some() {
+                if self.damage_repairably(node, key) && self.record_bytes(node, key).is_some() {
                     damaged.insert((node, key));
                 }
             }
@@ -182,21 +182,21 @@ impl World {
     /// Returns whether a key has a value that does not expire, so that it cannot be garbage-collected.
     /// Only such keys get two damaged copies: if the third copy disappeared, they could never be
     /// repaired.
-    fn keeps_a_value(&self, node: usize, key: u32) -> bool {
+    fn has_permanent_value(&self, node: usize, key: u32) -> bool {
         self.record(node, key).is_some_and(|record| {
             let mut siblings = record.version_set.siblings();
             siblings.any(|(_, sibling)| sibling.value.is_some() && sibling.expires_at_ms.is_none())
         })
     }
 
-    fn wish(&mut self, node: usize) -> u64 {
+    fn request_scrub(&mut self, node: usize) -> u64 {
         let machine = self.processes[node].machine.as_mut();
-        let wish = machine.map_or(0, |machine| machine.scrub(true).wished);
+        let requested = machine.map_or(0, |machine| machine.scrub(true).requested);
         self.handle_outputs(node);
-        wish
+        requested
     }
 
-    fn fulfilled(&mut self, node: usize) -> u64 {
+    fn completed_scrubs(&mut self, node: usize) -> u64 {
         let machine = self.processes[node].machine.as_mut();
         machine.map_or(0, |machine| machine.scrub(false).fulfilled)
     }
@@ -207,12 +207,12 @@ impl World {
     ///
     /// If `verify` finds a problem, or does not look at every record.
     pub(crate) fn verify_everything(&mut self) -> CheckResult {
-        let limit = self.now + maintenance::PASS_MAX;
+        let limit = self.now + maintenance::SCRUB_TIME_MAX;
         let before = self.records_stored();
         let began = self.now;
         let mut after = Bytes::new();
         let mut records = 0;
-        while self.broken.is_none() {
+        while self.violation.is_none() {
             if limit < self.now {
                 return maintenance::false_alarm("no answer to verify", self.now);
             }
@@ -224,7 +224,7 @@ impl World {
             // round.
             let mut found = page.differences.iter();
             let waits = found.any(|found| {
-                found.what == Defect::Suspect
+                found.defect == Defect::Suspect
                     || found.bucket.starts_with(lifetimes::PREFIX)
                     || found.bucket.starts_with(swaps::BUCKET) && self.swaps.oracle.has_counters()
                     || tokens::BUCKETS.contains(&&found.bucket[..])
@@ -254,7 +254,7 @@ impl World {
         // collection goes on meanwhile.
         let now = self.records_stored();
         let stored = now.min(before)..=now.max(before);
-        if self.broken.is_none() && !stored.contains(&records) {
+        if self.violation.is_none() && !stored.contains(&records) {
             // Records may have been both collected and created meanwhile. Then only another pass can tell.
             if self.collected_at >= began {
                 return self.verify_everything();
@@ -272,17 +272,17 @@ impl World {
     }
 
     /// Asks for one page of `verify`; none if no answer comes.
-    pub fn verify_page(&mut self, after: Bytes) -> Option<Verified> {
-        self.verified = None;
+    pub fn verify_page(&mut self, after: Bytes) -> Option<VerifyPage> {
+        self.verify_reply = None;
         let after = Some(after).filter(|after| !after.is_empty());
-        self.ask_ring(MaintenanceRequest::Verify { after }.within(8_000));
+        self.send_admin(MaintenanceRequest::Verify { after }.with_timeout(8_000));
         for _ in 0..100 {
             self.run_until(self.now + SECOND / 10);
-            if self.verified.is_some() || self.broken.is_some() {
+            if self.verify_reply.is_some() || self.violation.is_some() {
                 break;
             }
         }
-        self.verified.take()
+        self.verify_reply.take()
     }
 }
 
@@ -297,12 +297,12 @@ mod tests {
         story.put(node, 0, None);
         story.wait(1_000);
         let world = &mut story.world;
-        let sound = world.bytes(node, 0).expect("it is there");
+        let sound = world.record_bytes(node, 0).expect("it is there");
         for (other, copies) in [(second, 2), (third, 1)] {
-            assert!(world.lose(other, 0));
+            assert!(world.lose_record(other, 0));
             let mut unlistable = false;
             for _ in 0..64 {
-                world.go_back(node, 0, sound.clone());
+                world.revert_record(node, 0, sound.clone());
                 assert!(world.damage_repairably(node, 0));
                 assert_eq!(world.records_stored(), copies);
                 unlistable |= world.processes[node].disk.objects().is_none();

@@ -6,13 +6,13 @@
 use std::fmt;
 
 use crate::{
-    options::{Extras, Options},
-    run::without::Without,
+    options::{DirFaults, Options},
+    run::without::DisabledFaults,
 };
 
 /// Everything that determines a run, except the build.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct RunSpec {
     /// The seed.
     pub seed: u64,
     /// Zero for the seed's own run. Any other number keeps the seed's options, and changes all random
@@ -23,9 +23,9 @@ pub struct Plan {
     /// Whether messages are serialised and parsed in transit, as on a real network.
     pub encode: bool,
     /// The faults that are switched off to make a failing run simpler.
-    pub without: Without,
+    pub disabled: DisabledFaults,
     /// Faults of whole data directories, as requested by the caller.
-    pub extras: Extras,
+    pub dir_faults: DirFaults,
 }
 
 /// Why a line cannot be replayed.
@@ -33,20 +33,20 @@ pub struct Plan {
 pub enum ReplayError {
     /// The line has no `seed=`, or a malformed value.
     #[error("not a replay line: {0}")]
-    NotALine(String),
+    Malformed(String),
     /// This build draws other options from the seed.
-    #[error("this build draws other options from seed {seed}: {found:016x}, not {wanted:016x}")]
-    OtherOptions {
+    #[error("this build draws other options from seed {seed}: {found:016x}, not {expected:016x}")]
+    OptionsMismatch {
         /// The seed.
         seed: u64,
         /// Hash of the options in the line.
-        wanted: u64,
+        expected: u64,
         /// Hash of the options in this build.
         found: u64,
     },
 }
 
-impl Plan {
+impl RunSpec {
     /// Returns the plan that runs a seed with its own options, without overrides.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
@@ -55,18 +55,18 @@ impl Plan {
             variant: 0,
             seconds: None,
             encode: true,
-            without: Without::NOTHING,
-            extras: Extras::NONE,
+            disabled: DisabledFaults::NONE,
+            dir_faults: DirFaults::NONE,
         }
     }
 
     /// Returns the options of this plan.
     #[must_use]
     pub fn options(&self) -> Options {
-        let mut options = Options::from_seed(self.seed).with_extras(self.extras);
+        let mut options = Options::from_seed(self.seed).with_dir_faults(self.dir_faults);
         options.seed ^= self.variant.rotate_right(16);
-        self.without.apply(&mut options);
-        options.encode = self.encode;
+        self.disabled.apply(&mut options);
+        options.encode_messages = self.encode;
         if let Some(seconds) = self.seconds {
             options.duration = seconds * 1_000_000_000;
         }
@@ -81,10 +81,10 @@ impl Plan {
     pub fn from_line(line: &str) -> Result<Self, ReplayError> {
         let mut plan = Self::new(0);
         let mut seed = None;
-        let mut wanted = None;
+        let mut expected = None;
         let number = |text: &str| {
             text.parse::<u64>()
-                .map_err(|_| ReplayError::NotALine(text.to_owned()))
+                .map_err(|_| ReplayError::Malformed(text.to_owned()))
         };
         for word in line.split(|c: char| c.is_whitespace() || c == '\'' || c == '"') {
             match word.split_once('=') {
@@ -93,26 +93,26 @@ impl Plan {
                 Some(("encode", value)) => plan.encode = value != "no",
                 Some(("variant", value)) => plan.variant = number(value)?,
                 Some(("without", value)) => {
-                    let set = Without::parse(value);
-                    plan.without = set.ok_or_else(|| ReplayError::NotALine(value.to_owned()))?;
+                    let set = DisabledFaults::parse(value);
+                    plan.disabled = set.ok_or_else(|| ReplayError::Malformed(value.to_owned()))?;
                 }
                 Some(("extras", value)) => {
-                    let set = Extras::parse(value);
-                    plan.extras = set.ok_or_else(|| ReplayError::NotALine(value.to_owned()))?;
+                    let set = DirFaults::parse(value);
+                    plan.dir_faults = set.ok_or_else(|| ReplayError::Malformed(value.to_owned()))?;
                 }
                 Some(("options", value)) => {
                     let parsed = u64::from_str_radix(value, 16);
-                    wanted = Some(parsed.map_err(|_| ReplayError::NotALine(value.to_owned()))?);
+                    expected = Some(parsed.map_err(|_| ReplayError::Malformed(value.to_owned()))?);
                 }
                 Some(_) | None => {}
             }
         }
-        plan.seed = seed.ok_or_else(|| ReplayError::NotALine(line.to_owned()))?;
+        plan.seed = seed.ok_or_else(|| ReplayError::Malformed(line.to_owned()))?;
         let found = plan.options().hash();
-        match wanted {
-            Some(wanted) if wanted != found => Err(ReplayError::OtherOptions {
+        match expected {
+            Some(expected) if expected != found => Err(ReplayError::OptionsMismatch {
                 seed: plan.seed,
-                wanted,
+                expected,
                 found,
             }),
             Some(_) | None => Ok(plan),
@@ -120,7 +120,7 @@ impl Plan {
     }
 }
 
-impl fmt::Display for Plan {
+impl fmt::Display for RunSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "quorate-sim replay 'seed={}", self.seed)?;
         if let Some(seconds) = self.seconds {
@@ -132,11 +132,11 @@ impl fmt::Display for Plan {
         if self.variant > 0 {
             write!(f, " variant={}", self.variant)?;
         }
-        if !self.without.is_empty() {
-            write!(f, " without={}", self.without)?;
+        if !self.disabled.is_empty() {
+            write!(f, " without={}", self.disabled)?;
         }
-        if self.extras != Extras::NONE {
-            write!(f, " extras={}", self.extras.names())?;
+        if self.dir_faults != DirFaults::NONE {
+            write!(f, " extras={}", self.dir_faults.names())?;
         }
         write!(f, " options={:016x}'", self.options().hash())
     }
@@ -148,21 +148,21 @@ mod tests {
 
     #[test]
     fn a_line_plays_the_run_that_wrote_it() {
-        let plan = Plan {
+        let plan = RunSpec {
             seconds: Some(7),
             encode: false,
             variant: 2,
-            without: Without::parse("crash,loss").expect("they exist"),
-            extras: Extras::parse("wipe").expect("it exists"),
-            ..Plan::new(77)
+            disabled: DisabledFaults::parse("crash,loss").expect("they exist"),
+            dir_faults: DirFaults::parse("wipe").expect("it exists"),
+            ..RunSpec::new(77)
         };
-        assert_eq!(Plan::from_line(&plan.to_string()), Ok(plan));
+        assert_eq!(RunSpec::from_line(&plan.to_string()), Ok(plan));
     }
 
     #[test]
     fn a_variant_keeps_the_options_and_changes_the_random_choices() {
-        let plan = Plan::new(77);
-        let mut options = Plan { variant: 1, ..plan }.options();
+        let plan = RunSpec::new(77);
+        let mut options = RunSpec { variant: 1, ..plan }.options();
         assert_ne!(options.seed, 77);
         options.seed = 77;
         assert_eq!(options, plan.options());
@@ -171,8 +171,8 @@ mod tests {
     #[test]
     fn other_options_are_noticed() {
         let line = "quorate-sim replay 'seed=3 options=0000000000000001'";
-        let error = Plan::from_line(line).expect_err("those are not its options");
-        assert!(matches!(error, ReplayError::OtherOptions { seed: 3, .. }));
-        assert!(Plan::from_line("no line at all").is_err());
+        let error = RunSpec::from_line(line).expect_err("those are not its options");
+        assert!(matches!(error, ReplayError::OptionsMismatch { seed: 3, .. }));
+        assert!(RunSpec::from_line("no line at all").is_err());
     }
 }

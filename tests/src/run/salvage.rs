@@ -9,17 +9,17 @@ use quorate_core::{
     node::META_CONFIG_KEY,
     storage::{
         Table, format,
-        quarantine::{self, Quarantined},
+        quarantine::{self, QuarantineKey},
     },
 };
 use quorate_wire::{MaintenanceReply, MaintenanceRequest, QuarantineRow, Response};
 
 use crate::{
-    oracle::{Broken, CheckResult, excuse},
+    oracle::{Violation, CheckResult, excuse},
     world::World,
 };
 
-const PROMISE: &str = "salvage (P1)";
+const GUARANTEE: &str = "salvage (P1)";
 
 impl World {
     pub(super) fn salvage_quarantines(&mut self) -> CheckResult {
@@ -28,7 +28,7 @@ impl World {
                 && let Err(problem) = self.salvage(node)
             {
                 let detail = format!("{} {problem}", self.processes[node].name);
-                return Err(Broken::new(PROMISE, self.now, detail));
+                return Err(Violation::new(GUARANTEE, self.now, detail));
             }
         }
         Ok(())
@@ -36,7 +36,7 @@ impl World {
 
     fn salvage(&mut self, node: usize) -> Result<(), String> {
         let mut stored = self.processes[node].disk.keys(Table::Meta);
-        stored.retain(|id| Quarantined::parse(id).is_some());
+        stored.retain(|id| QuarantineKey::parse(id).is_some());
         if stored.is_empty() {
             return Ok(());
         }
@@ -83,9 +83,9 @@ impl World {
             return true;
         };
         let Some(row) = row else { return false };
-        let record = Quarantined::parse(id)
+        let record = QuarantineKey::parse(id)
             .filter(|it| it.key.bucket == self.layout.bucket)
-            .and_then(|it| format::decode(&it.key, &quarantine::unwrap(&bytes)?.1).ok());
+            .and_then(|it| format::decode(&it.key, &quarantine::decode_value(&bytes)?.1).ok());
         record.is_none_or(|record| {
             record.version_set.siblings().all(|(_, sibling)| {
                 sibling.value.is_none()
@@ -127,16 +127,16 @@ impl World {
         node: usize,
         request: MaintenanceRequest,
     ) -> Option<MaintenanceReply> {
-        self.heard = Some(BTreeMap::new());
-        let serial = self.ask_node(node, request.within(3_000));
-        while self.broken.is_none() && self.workload.call(serial).is_some() {
+        self.outcomes = Some(BTreeMap::new());
+        let serial = self.send_admin_to(node, request.with_timeout(3_000));
+        while self.violation.is_none() && self.workload.call(serial).is_some() {
             self.step();
         }
-        let heard = self.heard.as_mut()?.remove(&serial)?;
-        if let Some(Response::Maintenance(reply)) = heard.response() {
+        let outcome = self.outcomes.as_mut()?.remove(&serial)?;
+        if let Some(Response::Maintenance(reply)) = outcome.response() {
             return Some(reply.clone());
         }
-        excuse(PROMISE, "the request has failed");
+        excuse(GUARANTEE, "the request has failed");
         None
     }
 }

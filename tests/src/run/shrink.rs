@@ -5,24 +5,24 @@
 
 use std::time::{Duration, Instant};
 
-use crate::run::{Report, replay::Plan, soak::guarded, without::Without};
+use crate::run::{Report, replay::RunSpec, soak::run_catching_panics, without::DisabledFaults};
 
 const SECOND: u64 = 1_000_000_000;
 
 /// Returns the smallest failing run found within the wall time `most`, and its report.
 #[must_use]
-pub fn shrink(plan: Plan, report: Report, most: Duration) -> (Plan, Report) {
+pub fn shrink(plan: RunSpec, report: Report, most: Duration) -> (RunSpec, Report) {
     let mut shrinker = Shrinker {
         plan,
         report,
         until: Instant::now() + most,
     };
     shrinker.shorten();
-    for knob in Without::each() {
-        let without = shrinker.plan.without.and(knob);
-        if without != shrinker.plan.without {
-            shrinker.attempt(Plan {
-                without,
+    for knob in DisabledFaults::singletons() {
+        let without = shrinker.plan.disabled.union(knob);
+        if without != shrinker.plan.disabled {
+            shrinker.attempt(RunSpec {
+                disabled: without,
                 ..shrinker.plan
             });
         }
@@ -32,7 +32,7 @@ pub fn shrink(plan: Plan, report: Report, most: Duration) -> (Plan, Report) {
 }
 
 struct Shrinker {
-    plan: Plan,
+    plan: RunSpec,
     report: Report,
     until: Instant,
 }
@@ -40,13 +40,13 @@ struct Shrinker {
 impl Shrinker {
     /// Runs the simpler `plan`, and keeps it if it still violates the same guarantee. Returns whether it was
     /// kept.
-    fn attempt(&mut self, plan: Plan) -> bool {
+    fn attempt(&mut self, plan: RunSpec) -> bool {
         if self.until <= Instant::now() || plan.options() == self.plan.options() {
             return false;
         }
-        let report = guarded(plan, false);
-        let promise = |report: &Report| report.broken.as_ref().map(|broken| broken.promise);
-        let same = promise(&report) == promise(&self.report);
+        let report = run_catching_panics(plan, false);
+        let guarantee = |report: &Report| report.violation.as_ref().map(|violation| violation.guarantee);
+        let same = guarantee(&report) == guarantee(&self.report);
         if same {
             self.plan = plan;
             self.report = report;
@@ -57,11 +57,11 @@ impl Shrinker {
     /// Shortens the phase with faults: to the time of the failure, then again and again by a half
     /// or a quarter.
     fn shorten(&mut self) {
-        let at = self.report.broken.as_ref().map_or(0, |broken| broken.at);
+        let at = self.report.violation.as_ref().map_or(0, |violation| violation.at);
         let now = self.plan.options().duration / SECOND;
         let seconds = at / SECOND + 1;
         if seconds > 1 && seconds < now {
-            self.attempt(Plan {
+            self.attempt(RunSpec {
                 seconds: Some(seconds),
                 ..self.plan
             });
@@ -72,11 +72,11 @@ impl Shrinker {
             let shorter = halves
                 .into_iter()
                 .filter(|&seconds| seconds > 0 && seconds < now);
-            let done = shorter.map(|seconds| Plan {
+            let done = shorter.map(|seconds| RunSpec {
                 seconds: Some(seconds),
                 ..self.plan
             });
-            let plans: Vec<Plan> = done.collect();
+            let plans: Vec<RunSpec> = done.collect();
             if !plans.into_iter().any(|plan| self.attempt(plan)) {
                 return;
             }

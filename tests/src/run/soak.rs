@@ -18,8 +18,8 @@ use std::{
 };
 
 use crate::{
-    oracle::{Broken, Excuses},
-    run::{Report, replay::Plan},
+    oracle::{Violation, Excuses},
+    run::{Report, replay::RunSpec},
 };
 
 /// Sums over all runs.
@@ -30,7 +30,7 @@ pub struct Summary {
     /// The simulated time of all runs together, in nanoseconds.
     pub simulated: u64,
     /// Wall time of all runs together.
-    pub wall: Duration,
+    pub wall_time: Duration,
     /// The number of operations that clients started, over all runs.
     pub operations: u64,
     /// Operations that succeeded.
@@ -42,72 +42,72 @@ pub struct Summary {
     /// Counts of the wrong results that oracles tolerated because a fault may explain them.
     pub excuses: Excuses,
     /// The violated guarantees, each with the plan (seed and overrides) that repeats its run.
-    pub broken: Vec<(Plan, Broken)>,
+    pub violations: Vec<(RunSpec, Violation)>,
     /// The longest time that any run needed after its faults until all replicas agreed, in simulated seconds.
-    pub recovery_rounds_max: u64,
-    encoded: Speed,
-    plain: Speed,
+    pub recovery_seconds_max: u64,
+    encoded_speed: Speed,
+    unencoded_speed: Speed,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Speed {
     simulated: u64,
-    busy: Duration,
+    cpu_time: Duration,
 }
 
 impl Speed {
     fn add(&mut self, simulated: u64, busy: Duration) {
         self.simulated += simulated;
-        self.busy += busy;
+        self.cpu_time += busy;
     }
 
     fn per_second(self) -> u128 {
-        u128::from(self.simulated) / self.busy.as_nanos().max(1)
+        u128::from(self.simulated) / self.cpu_time.as_nanos().max(1)
     }
 }
 
 impl Summary {
     /// Runs one simulation, and adds its results to this summary.
-    pub fn run(&mut self, plan: Plan, print: bool) -> Report {
+    pub fn run(&mut self, plan: RunSpec, print: bool) -> Report {
         let before = cpu_time();
-        let report = guarded(plan, print);
+        let report = run_catching_panics(plan, print);
         let busy = cpu_time().saturating_sub(before);
         let speed = if plan.encode {
-            &mut self.encoded
+            &mut self.encoded_speed
         } else {
-            &mut self.plain
+            &mut self.unencoded_speed
         };
-        speed.add(report.simulated, busy);
+        speed.add(report.simulated_ns, busy);
         self.seeds += 1;
-        self.simulated += report.simulated;
+        self.simulated += report.simulated_ns;
         self.operations += report.operations;
         self.acknowledged += report.acknowledged;
         self.retries += report.retries;
-        self.recovery_rounds_max = self.recovery_rounds_max.max(report.recovery_rounds);
+        self.recovery_seconds_max = self.recovery_seconds_max.max(report.recovery_seconds);
         for (name, count) in &report.faults {
             *self.faults.entry(name).or_default() += count;
         }
         self.excuses.add(&report.excuses);
-        if let Some(broken) = &report.broken {
-            self.broken.push((plan, broken.clone()));
+        if let Some(violation) = &report.violation {
+            self.violations.push((plan, violation.clone()));
         }
         report
     }
 
     /// Repeats a simulation without serialising its messages, and checks that the run's hash stays the same.
-    pub fn run_plain(&mut self, plan: Plan, report: &Report) {
-        let unencoded = Plan {
+    pub fn rerun_unencoded(&mut self, plan: RunSpec, report: &Report) {
+        let unencoded = RunSpec {
             encode: false,
             ..plan
         };
         let before = cpu_time();
-        let second = guarded(unencoded, false);
+        let second = run_catching_panics(unencoded, false);
         let busy = cpu_time().saturating_sub(before);
-        self.plain.add(second.simulated, busy);
-        if second.hash != report.hash && report.broken.is_none() {
+        self.unencoded_speed.add(second.simulated_ns, busy);
+        if second.hash != report.hash && report.violation.is_none() {
             let detail = "encoding changes what happens".to_owned();
-            let broken = Broken::new("determinism (W18)", second.simulated, detail);
-            self.broken.push((plan, broken));
+            let violation = Violation::new("determinism (W18)", second.simulated_ns, detail);
+            self.violations.push((plan, violation));
         }
     }
 
@@ -117,23 +117,23 @@ impl Summary {
         self.operations += other.operations;
         self.acknowledged += other.acknowledged;
         self.retries += other.retries;
-        self.recovery_rounds_max = self.recovery_rounds_max.max(other.recovery_rounds_max);
+        self.recovery_seconds_max = self.recovery_seconds_max.max(other.recovery_seconds_max);
         for (name, count) in other.faults {
             *self.faults.entry(name).or_default() += count;
         }
         self.excuses.add(&other.excuses);
-        self.broken.extend(other.broken);
-        self.encoded
-            .add(other.encoded.simulated, other.encoded.busy);
-        self.plain.add(other.plain.simulated, other.plain.busy);
+        self.violations.extend(other.violations);
+        self.encoded_speed
+            .add(other.encoded_speed.simulated, other.encoded_speed.cpu_time);
+        self.unencoded_speed.add(other.unencoded_speed.simulated, other.unencoded_speed.cpu_time);
     }
 }
 
 /// Runs one simulation. A panic is reported as a violated guarantee; its message goes to stderr.
-pub(crate) fn guarded(plan: Plan, print: bool) -> Report {
+pub(crate) fn run_catching_panics(plan: RunSpec, print: bool) -> Report {
     panic::catch_unwind(|| super::run(plan.options(), print)).unwrap_or_else(|_| Report {
         seed: plan.seed,
-        broken: Some(Broken::new(
+        violation: Some(Violation::new(
             "no panic (P8)",
             0,
             "a node or the simulator panicked".into(),
@@ -145,7 +145,7 @@ pub(crate) fn guarded(plan: Plan, print: bool) -> Report {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = self.simulated / 1_000_000_000;
-        let wall = self.wall.as_secs_f64();
+        let wall = self.wall_time.as_secs_f64();
         write!(
             f,
             "seeds {}, simulated {seconds} s, wall {wall:.1} s, operations {}, acknowledged {}, \
@@ -159,9 +159,9 @@ impl fmt::Display for Summary {
         write!(
             f,
             "}}, simulated s per s of a core: {} encoded, {} not, broken promises {}",
-            self.encoded.per_second(),
-            self.plain.per_second(),
-            self.broken.len()
+            self.encoded_speed.per_second(),
+            self.unencoded_speed.per_second(),
+            self.violations.len()
         )
     }
 }
@@ -176,7 +176,7 @@ fn cpu_time() -> Duration {
 
 /// How many seeds a soak test runs, for how long, and on how many threads.
 #[derive(Clone, Copy, Debug)]
-pub struct Soak {
+pub struct SoakOptions {
     /// The wall time after which no further seed is started.
     pub time: Duration,
     /// The maximum number of seeds to run.
@@ -184,14 +184,14 @@ pub struct Soak {
     /// The number of threads that run seeds in parallel.
     pub jobs: usize,
     /// First seed.
-    pub first: u64,
+    pub first_seed: u64,
 }
 
 /// Runs seed after seed until the time or the seeds are used up, or a promise is broken. `progress`
 /// is called after every run.
-pub fn soak(soak: Soak, progress: impl Fn(&Report) + Sync) -> Summary {
+pub fn soak(soak: SoakOptions, progress: impl Fn(&Report) + Sync) -> Summary {
     let started = Instant::now();
-    let next = AtomicU64::new(soak.first);
+    let next = AtomicU64::new(soak.first_seed);
     let stop = AtomicU64::new(0);
     let total = Mutex::new(Summary::default());
     thread::scope(|scope| {
@@ -200,16 +200,16 @@ pub fn soak(soak: Soak, progress: impl Fn(&Report) + Sync) -> Summary {
                 let mut own = Summary::default();
                 while started.elapsed() < soak.time && stop.load(Ordering::Relaxed) == 0 {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if soak.seeds <= seed - soak.first {
+                    if soak.seeds <= seed - soak.first_seed {
                         break;
                     }
-                    let plan = Plan::new(seed);
+                    let plan = RunSpec::new(seed);
                     let report = own.run(plan, false);
                     if plan.seed.is_multiple_of(10) {
-                        own.run_plain(plan, &report);
+                        own.rerun_unencoded(plan, &report);
                     }
                     progress(&report);
-                    if !own.broken.is_empty() {
+                    if !own.violations.is_empty() {
                         stop.store(1, Ordering::Relaxed);
                     }
                 }
@@ -218,7 +218,7 @@ pub fn soak(soak: Soak, progress: impl Fn(&Report) + Sync) -> Summary {
         }
     });
     let mut total = total.into_inner().expect("no run panicked");
-    total.wall = started.elapsed();
+    total.wall_time = started.elapsed();
     total
 }
 
@@ -235,7 +235,7 @@ pub fn hashes(seeds: Range<u64>, jobs: usize) -> BTreeMap<u64, u64> {
                     if seeds.end <= seed {
                         break;
                     }
-                    let hash = guarded(Plan::new(seed), false).hash;
+                    let hash = run_catching_panics(RunSpec::new(seed), false).hash;
                     found.lock().expect("no run panicked").insert(seed, hash);
                 }
             });

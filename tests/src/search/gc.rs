@@ -22,17 +22,17 @@ use std::{
 };
 
 use quorate_core::model::versions::{
-    Coordinated, Minter, OpId, Retry, VersionSet, VersionWrite, coordinate, receive,
+    ApplyOutcome, Minter, OpId, RetryStatus, VersionSet, VersionWrite, coordinate, receive,
 };
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::pool::{HashedSet, Id, Pool, WriteSet};
+use super::pool::{PrehashedSet, PoolId, Pool, WriteSet};
 
 const NODES: usize = 3;
 const OWNERS: std::ops::Range<u8> = 0..2;
-const OTHER: u8 = 2;
-const BOTH: u8 = 0b011;
+const NON_OWNER: u8 = 2;
+const BOTH_OWNERS: u8 = 0b011;
 const MESSAGES: usize = 1;
 
 /// The rules of garbage collection.
@@ -49,10 +49,10 @@ pub enum GcRule {
     Fence,
     /// Members begin to refuse old in-flight records (they raise their GC epoch) only after all
     /// replicas have agreed to the garbage collection.
-    FenceLast,
+    FenceAfterVotes,
     /// A record that an operation sends is dated by the operation's start, not its end. So the record is
     /// refused if a garbage collection began in between.
-    OldAsBegun,
+    EpochFromReadStart,
     /// A read also ignores replicas' answers that date from before its node began to refuse old records for a
     /// garbage collection.
     AnswersToo,
@@ -67,8 +67,8 @@ impl GcRule {
         Self::AllOwners,
         Self::NoHints,
         Self::Fence,
-        Self::FenceLast,
-        Self::OldAsBegun,
+        Self::FenceAfterVotes,
+        Self::EpochFromReadStart,
         Self::AnswersToo,
         Self::SameAtCommit,
     ];
@@ -84,11 +84,11 @@ pub enum GcStep {
     Deliver { slot: u8, to: u8 },
     HandOff { to: u8 },
     DropHint,
-    Begin { node: u8 },
+    BeginRead { node: u8 },
     Fetch { from: u8 },
-    Take,
+    MergeResponse,
     Repair { to: u8 },
-    Ask { node: u8 },
+    Propose { node: u8 },
     Vote { node: u8 },
     Fence { node: u8 },
     Commit { node: u8 },
@@ -96,7 +96,7 @@ pub enum GcStep {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct GcNode {
-    store: Id,
+    store: PoolId,
     /// How many times the node has started a new dot epoch, that is, a new actor id in the key's version
     /// vector.
     epochs: u8,
@@ -106,7 +106,7 @@ struct GcNode {
 impl GcNode {
     /// Stores the key's new state at this node, if a step produced one. The flag in `made` says whether the
     /// step started a new dot epoch.
-    fn take(&mut self, made: Option<(Id, bool)>) {
+    fn store_result(&mut self, made: Option<(PoolId, bool)>) {
         if let Some((id, epoch)) = made {
             self.store = id;
             self.epochs += u8::from(epoch);
@@ -117,27 +117,27 @@ impl GcNode {
 /// A key's state in a message, and whether it was read after the sender's fence: the garbage collection step
 /// from which older states are refused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-struct Carried {
-    state: Id,
-    late: bool,
+struct SentState {
+    state: PoolId,
+    after_fence: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct GcState {
     nodes: [GcNode; NODES],
-    messages: [Carried; MESSAGES],
+    messages: [SentState; MESSAGES],
     /// The node that reads, plus one; zero if no read is in progress.
     reader: u8,
-    read: Carried,
-    answer: Carried,
+    read: SentState,
+    answer: SentState,
     answered: bool,
     writes: u8,
     /// The set of writes that are puts, not deletes.
     values: WriteSet,
     /// The pool id of the key's state that is proposed for garbage collection; zero before the collection
     /// starts.
-    wanted: Id,
-    yes: u8,
+    proposed: PoolId,
+    yes_votes: u8,
     committed: u8,
 }
 
@@ -145,23 +145,23 @@ struct GcState {
 #[derive(Debug)]
 pub struct GcResult {
     /// The garbage collection rule that this search left out, if any.
-    pub without: Option<GcRule>,
+    pub omitted_rule: Option<GcRule>,
     /// The number of distinct model states that the search visited.
     pub states: usize,
     /// The wall time that the search took, in seconds.
     pub seconds: f64,
     /// A shortest history that breaks a promise, with that promise.
-    pub broken: Option<(&'static str, Vec<GcStep>)>,
+    pub violation: Option<(&'static str, Vec<GcStep>)>,
 }
 
 impl fmt::Display for GcResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} states, {:.1} s", self.states, self.seconds)?;
-        if let Some(need) = self.without {
-            write!(f, ", without {need:?}")?;
+        if let Some(rule) = self.omitted_rule {
+            write!(f, ", without {rule:?}")?;
         }
-        if let Some((what, steps)) = &self.broken {
-            write!(f, "; {what} after {} steps: {steps:?}", steps.len())?;
+        if let Some((problem, steps)) = &self.violation {
+            write!(f, "; {problem} after {} steps: {steps:?}", steps.len())?;
         }
         Ok(())
     }
@@ -169,75 +169,75 @@ impl fmt::Display for GcResult {
 
 struct GcSearch {
     writes: u8,
-    without: Option<GcRule>,
+    omitted_rule: Option<GcRule>,
     pool: Pool,
 }
 
 /// Searches all histories of one key with up to `writes` writes and one round of garbage
-/// collection. `without` leaves out a rule.
+/// collection. `omitted_rule` leaves out a rule.
 ///
 /// # Panics
 ///
 /// If there are more than four thousand million states.
 #[must_use]
-pub fn gc(writes: u8, without: Option<GcRule>) -> GcResult {
+pub fn gc(writes: u8, omitted_rule: Option<GcRule>) -> GcResult {
     let begun = Instant::now();
     let mut search = GcSearch {
         writes,
-        without,
+        omitted_rule,
         pool: Pool::default(),
     };
-    let mut known = HashedSet::default();
-    known.insert(GcState::default().name());
+    let mut known = PrehashedSet::default();
+    known.insert(GcState::default().fingerprint());
     let mut states = vec![GcState::default()];
     let mut origins: Vec<(u32, GcStep)> = vec![(0, GcStep::DropHint)];
     let mut at = 0;
     let mut steps = Vec::new();
-    let mut broken = None;
-    while at < states.len() && broken.is_none() {
+    let mut violation = None;
+    while at < states.len() && violation.is_none() {
         let state = states[at];
-        search.steps(&state, &mut steps);
+        search.enabled_steps(&state, &mut steps);
         for &step in &steps {
             let mut next = state;
-            let lost = search.take(&mut next, step);
-            if !known.insert(next.name()) {
+            let lost = search.apply(&mut next, step);
+            if !known.insert(next.fingerprint()) {
                 continue;
             }
             states.push(next);
             origins.push((u32::try_from(at).expect("memory ends first"), step));
-            let back = search.is_back(&next).then_some("a deleted value is back");
-            if let Some(what) = lost.or(back) {
-                broken = Some((what, way(&origins)));
+            let back = search.is_resurrected(&next).then_some("a deleted value is back");
+            if let Some(problem) = lost.or(back) {
+                violation = Some((problem, trace_back(&origins)));
                 break;
             }
         }
         at += 1;
     }
     GcResult {
-        without,
+        omitted_rule,
         states: states.len(),
         seconds: begun.elapsed().as_secs_f64(),
-        broken,
+        violation,
     }
 }
 
 impl GcSearch {
-    fn needs(&self, need: GcRule) -> bool {
-        self.without != Some(need)
+    fn uses_rule(&self, rule: GcRule) -> bool {
+        self.omitted_rule != Some(rule)
     }
 
-    fn steps(&self, state: &GcState, steps: &mut Vec<GcStep>) {
+    fn enabled_steps(&self, state: &GcState, steps: &mut Vec<GcStep>) {
         steps.clear();
-        let held = |node: u8| state.nodes[usize::from(node)].store;
-        let fits = |carried: Carried, to: u8| carried.state != 0 && self.takes(state, carried, to);
+        let stored = |node: u8| state.nodes[usize::from(node)].store;
+        let fits = |sent: SentState, to: u8| sent.state != 0 && self.accepts(state, sent, to);
         for node in OWNERS {
             if state.writes < self.writes {
                 steps.push(GcStep::Put { node });
-                if held(node) != 0 {
+                if stored(node) != 0 {
                     steps.push(GcStep::Delete { node });
                 }
             }
-            if held(node) != 0 {
+            if stored(node) != 0 {
                 steps.extend((0..1).map(|slot| GcStep::Send { node, slot }));
             }
         }
@@ -245,63 +245,63 @@ impl GcSearch {
             let to = (0..3).filter(|to| fits(message, *to));
             steps.extend(to.map(|to| GcStep::Deliver { slot, to }));
         }
-        if held(OTHER) != 0 {
-            let late = state.nodes[usize::from(OTHER)].fenced;
-            let state_of = held(OTHER);
-            let hint = Carried {
+        if stored(NON_OWNER) != 0 {
+            let after_fence = state.nodes[usize::from(NON_OWNER)].fenced;
+            let state_of = stored(NON_OWNER);
+            let hint = SentState {
                 state: state_of,
-                late,
+                after_fence,
             };
             let to = OWNERS.filter(|to| fits(hint, *to));
             steps.extend(to.map(|to| GcStep::HandOff { to }));
             steps.push(GcStep::DropHint);
         }
         if state.reader == 0 {
-            steps.extend((0..3).map(|node| GcStep::Begin { node }));
+            steps.extend((0..3).map(|node| GcStep::BeginRead { node }));
         } else {
             // A read restarts when its node passes the fence, the garbage collection step from which older
             // states are refused. It may still receive answers to its earlier requests.
             let node = state.reader - 1;
-            if state.nodes[usize::from(node)].fenced && !state.read.late {
-                steps.push(GcStep::Begin { node });
+            if state.nodes[usize::from(node)].fenced && !state.read.after_fence {
+                steps.push(GcStep::BeginRead { node });
             }
             steps.extend(OWNERS.map(|from| GcStep::Fetch { from }));
             if state.answered {
-                steps.push(GcStep::Take);
+                steps.push(GcStep::MergeResponse);
             }
-            let to = OWNERS.filter(|to| fits(self.as_sent(state), *to));
+            let to = OWNERS.filter(|to| fits(self.repair_message(state), *to));
             steps.extend(to.map(|to| GcStep::Repair { to }));
         }
-        self.agreement(state, steps);
+        self.agreement_steps(state, steps);
     }
 
-    fn agreement(&self, state: &GcState, steps: &mut Vec<GcStep>) {
-        let held = |node: u8| state.nodes[usize::from(node)].store;
-        if state.wanted == 0 {
-            let asks = OWNERS.filter(|node| self.is_dead(held(*node)));
-            steps.extend(asks.map(|node| GcStep::Ask { node }));
+    fn agreement_steps(&self, state: &GcState, steps: &mut Vec<GcStep>) {
+        let stored = |node: u8| state.nodes[usize::from(node)].store;
+        if state.proposed == 0 {
+            let asks = OWNERS.filter(|node| self.is_dead(stored(*node)));
+            steps.extend(asks.map(|node| GcStep::Propose { node }));
             return;
         }
         let says_yes = |node: &u8| {
-            let same = held(*node) == state.wanted;
-            state.yes & 1 << node == 0 && (same || !self.needs(GcRule::SameState))
+            let same = stored(*node) == state.proposed;
+            state.yes_votes & 1 << node == 0 && (same || !self.uses_rule(GcRule::SameState))
         };
         steps.extend(OWNERS.filter(says_yes).map(|node| GcStep::Vote { node }));
-        let agreed = if self.needs(GcRule::AllOwners) {
-            state.yes == BOTH
+        let agreed = if self.uses_rule(GcRule::AllOwners) {
+            state.yes_votes == BOTH_OWNERS
         } else {
-            state.yes != 0
+            state.yes_votes != 0
         };
         let open = |node: &u8| !state.nodes[usize::from(*node)].fenced;
-        if agreed || !self.needs(GcRule::FenceLast) {
+        if agreed || !self.uses_rule(GcRule::FenceAfterVotes) {
             let free =
-                |node: &u8| *node != OTHER || held(OTHER) == 0 || !self.needs(GcRule::NoHints);
+                |node: &u8| *node != NON_OWNER || stored(NON_OWNER) == 0 || !self.uses_rule(GcRule::NoHints);
             let may = (0..3).filter(|node| open(node) && free(node));
             steps.extend(may.map(|node| GcStep::Fence { node }));
         }
         if agreed && !(0..3).any(|node| open(&node)) {
             let may = |node: &u8| {
-                let same = held(*node) == state.wanted || !self.needs(GcRule::SameAtCommit);
+                let same = stored(*node) == state.proposed || !self.uses_rule(GcRule::SameAtCommit);
                 same && state.committed & 1 << node == 0
             };
             steps.extend(OWNERS.filter(may).map(|node| GcStep::Commit { node }));
@@ -309,61 +309,61 @@ impl GcSearch {
     }
 
     /// Returns whether a node accepts a state that is sent to it.
-    fn takes(&self, state: &GcState, carried: Carried, to: u8) -> bool {
-        carried.late || !state.nodes[usize::from(to)].fenced || !self.needs(GcRule::Fence)
+    fn accepts(&self, state: &GcState, sent: SentState, to: u8) -> bool {
+        sent.after_fence || !state.nodes[usize::from(to)].fenced || !self.uses_rule(GcRule::Fence)
     }
 
     /// Returns the key's state that the read in progress would send to a replica as a read repair now.
-    fn as_sent(&self, state: &GcState) -> Carried {
+    fn repair_message(&self, state: &GcState) -> SentState {
         let node = state.nodes[usize::from(state.reader.max(1) - 1)];
-        let late = state.read.late || (node.fenced && !self.needs(GcRule::OldAsBegun));
-        Carried { late, ..state.read }
+        let after_fence = state.read.after_fence || (node.fenced && !self.uses_rule(GcRule::EpochFromReadStart));
+        SentState { after_fence, ..state.read }
     }
 
     /// Applies a step to the state. Returns a description of the loss if the step lost a value.
-    fn take(&mut self, state: &mut GcState, step: GcStep) -> Option<&'static str> {
+    fn apply(&mut self, state: &mut GcState, step: GcStep) -> Option<&'static str> {
         match step {
             GcStep::Put { node } => self.write(state, node, true),
             GcStep::Delete { node } => self.write(state, node, false),
             GcStep::Send { node, slot } => {
                 let node = state.nodes[usize::from(node)];
-                let held = node.store;
-                let late = node.fenced;
-                state.messages[usize::from(slot)] = Carried { state: held, late };
+                let stored = node.store;
+                let after_fence = node.fenced;
+                state.messages[usize::from(slot)] = SentState { state: stored, after_fence };
             }
             GcStep::Deliver { slot, to } => {
                 let message = state.messages[usize::from(slot)].state;
                 self.merge(state, to, message);
             }
             GcStep::HandOff { to } => {
-                let hint = state.nodes[usize::from(OTHER)].store;
+                let hint = state.nodes[usize::from(NON_OWNER)].store;
                 self.merge(state, to, hint);
             }
-            GcStep::DropHint => state.nodes[usize::from(OTHER)].store = 0,
-            GcStep::Begin { node } => {
+            GcStep::DropHint => state.nodes[usize::from(NON_OWNER)].store = 0,
+            GcStep::BeginRead { node } => {
                 state.reader = node + 1;
-                state.read = Carried {
+                state.read = SentState {
                     state: 0,
-                    late: state.nodes[usize::from(node)].fenced,
+                    after_fence: state.nodes[usize::from(node)].fenced,
                 };
             }
             GcStep::Fetch { from } => {
                 let node = state.nodes[usize::from(from)];
-                let held = node.store;
-                let late = node.fenced;
-                state.answer = Carried { state: held, late };
+                let stored = node.store;
+                let after_fence = node.fenced;
+                state.answer = SentState { state: stored, after_fence };
                 state.answered = true;
             }
-            GcStep::Take => self.take_answer(state),
+            GcStep::MergeResponse => self.take_answer(state),
             GcStep::Repair { to } => self.merge(state, to, state.read.state),
-            GcStep::Ask { node } => state.wanted = state.nodes[usize::from(node)].store,
-            GcStep::Vote { node } => state.yes |= 1 << node,
+            GcStep::Propose { node } => state.proposed = state.nodes[usize::from(node)].store,
+            GcStep::Vote { node } => state.yes_votes |= 1 << node,
             GcStep::Fence { node } => state.nodes[usize::from(node)].fenced = true,
             GcStep::Commit { node } => {
                 let store = &mut state.nodes[usize::from(node)].store;
                 let gone = std::mem::take(store);
                 state.committed |= 1 << node;
-                return self.lost(state, gone);
+                return self.lost_value(state, gone);
             }
         }
         None
@@ -373,31 +373,31 @@ impl GcSearch {
         let answer = std::mem::take(&mut state.answer);
         state.answered = false;
         let reader = usize::from(state.reader - 1);
-        let old = state.nodes[reader].fenced && !answer.late;
-        if old && self.needs(GcRule::AnswersToo) {
+        let old = state.nodes[reader].fenced && !answer.after_fence;
+        if old && self.uses_rule(GcRule::AnswersToo) {
             return;
         }
         let read = self.pool.merge(state.read.state, answer.state);
         state.read.state = read.expect("dots are used once");
     }
 
-    fn merge(&mut self, state: &mut GcState, to: u8, incoming: Id) {
+    fn merge(&mut self, state: &mut GcState, to: u8, incoming: PoolId) {
         let node = &mut state.nodes[usize::from(to)];
         let ids = [node.store, incoming];
         let made = self
             .pool
-            .make(ids, [0, to, node.epochs, 0, 0, 0, 0, 0], |pool| {
+            .memoize(ids, [0, to, node.epochs, 0, 0, 0, 0, 0], |pool| {
                 let [local, incoming] = ids.map(|id| pool.version_set(id));
                 let received = receive(local, incoming?.clone(), &mut minter(to, node.epochs));
                 let received = received.expect("there are epochs left");
-                let events = ids.map(|id| pool.events(id));
+                let events = ids.map(|id| pool.writes(id));
                 Some((
                     received.version_set,
                     events[0] | events[1],
                     received.took_new_actor,
                 ))
             });
-        node.take(made);
+        node.store_result(made);
     }
 
     /// Writes at a node. A delete carries the context of the node's state, and a put carries none.
@@ -407,7 +407,7 @@ impl GcSearch {
         state.values |= u8::from(value) << at;
         let GcNode { store, epochs, .. } = state.nodes[usize::from(node)];
         let call = [1, node, epochs, at, value.into(), 0, 0, 0];
-        let made = self.pool.make([store, 0], call, |pool| {
+        let made = self.pool.memoize([store, 0], call, |pool| {
             let local = pool.version_set(store);
             let context = local.filter(|_| !value).map(VersionSet::context);
             let write = VersionWrite {
@@ -421,49 +421,49 @@ impl GcSearch {
                 written_at_ms: 0,
                 expires_at_ms: None,
                 stamp: None,
-                retry: Retry::No,
+                retry: RetryStatus::No,
                 sent_ms: None,
                 now_ms: 0,
                 content_type: None,
             };
-            let Coordinated::Minted {
+            let ApplyOutcome::Minted {
                 version_set, rule, ..
             } = coordinate(local, &mut minter(node, epochs), write)
             else {
                 return None;
             };
-            Some((version_set, 1 << at | pool.events(store), rule.is_some()))
+            Some((version_set, 1 << at | pool.writes(store), rule.is_some()))
         });
-        state.nodes[usize::from(node)].take(made);
+        state.nodes[usize::from(node)].store_result(made);
     }
 
     /// Returns the writes whose values are live in a state.
-    fn live(&self, state: Id) -> WriteSet {
+    fn live_writes(&self, state: PoolId) -> WriteSet {
         self.pool.get(state).map_or(0, |known| known.live)
     }
 
-    fn is_dead(&self, state: Id) -> bool {
-        state != 0 && self.live(state) == 0
+    fn is_dead(&self, state: PoolId) -> bool {
+        state != 0 && self.live_writes(state) == 0
     }
 
     /// Returns whether a deleted record had a live value that no other node holds.
-    fn lost(&self, state: &GcState, gone: Id) -> Option<&'static str> {
-        let held = state.nodes.iter().map(|node| self.live(node.store));
-        let elsewhere = held.fold(0, |all, live| all | live);
-        (self.live(gone) & !elsewhere != 0).then_some("a value that nobody deleted is gone")
+    fn lost_value(&self, state: &GcState, gone: PoolId) -> Option<&'static str> {
+        let stored = state.nodes.iter().map(|node| self.live_writes(node.store));
+        let elsewhere = stored.fold(0, |all, live| all | live);
+        (self.live_writes(gone) & !elsewhere != 0).then_some("a value that nobody deleted is gone")
     }
 
     /// Returns whether an owner has a live value that was garbage-collected.
-    fn is_back(&self, state: &GcState) -> bool {
-        let collected = self.pool.events(state.wanted);
-        let owners = OWNERS.map(|node| self.live(state.nodes[usize::from(node)].store));
+    fn is_resurrected(&self, state: &GcState) -> bool {
+        let collected = self.pool.writes(state.proposed);
+        let owners = OWNERS.map(|node| self.live_writes(state.nodes[usize::from(node)].store));
         state.committed != 0 && owners.fold(0, |all, live| all | live) & collected != 0
     }
 }
 
 impl GcState {
     /// Returns a hash that identifies the state.
-    fn name(&self) -> u64 {
+    fn fingerprint(&self) -> u64 {
         let mut hasher = Xxh3Default::new();
         self.hash(&mut hasher);
         hasher.finish()
@@ -474,13 +474,13 @@ impl GcState {
 fn minter(node: u8, used: u8) -> Minter {
     let mut minter = Minter::new(NodeUuid::new(1 + u128::from(node)), 1, 100);
     for _ in 0..used {
-        minter.take().expect("a hundred epochs");
+        minter.allocate_epoch().expect("a hundred epochs");
     }
     minter
 }
 
 /// Returns the steps that lead from the initial state to the last state found.
-fn way(origins: &[(u32, GcStep)]) -> Vec<GcStep> {
+fn trace_back(origins: &[(u32, GcStep)]) -> Vec<GcStep> {
     let mut steps = Vec::new();
     let mut at = origins.len() - 1;
     while at != 0 {

@@ -20,109 +20,109 @@ use xxhash_rust::xxh3::xxh3_128;
 
 /// Marks a cached result as that of a merge. Other tags mark the results of a node's write, or of its
 /// receiving a state.
-const MERGED: u8 = u8::MAX;
+const MERGE_TAG: u8 = u8::MAX;
 
 /// A set of writes as a bit mask: bit i stands for write number i.
 pub(super) type WriteSet = u8;
 
 /// The number of a version set in the pool. Zero means that the key is absent.
-pub(super) type Id = u32;
+pub(super) type PoolId = u32;
 
 /// A version set, and the writes that it includes according to the model.
 #[derive(Debug)]
-pub(super) struct Pooled {
+pub(super) struct PoolEntry {
     pub(super) version_set: VersionSet,
-    pub(super) events: WriteSet,
+    pub(super) writes: WriteSet,
     /// The writes whose values are live.
     pub(super) live: WriteSet,
     /// True if one write has two versions.
-    pub(super) twice: bool,
+    pub(super) has_duplicate: bool,
 }
 
 /// The result of a step: the key's new versions and version vector, the writes that they include, and
 /// whether the node started a new dot epoch (actor id).
-pub(super) type Made = (VersionSet, WriteSet, bool);
+pub(super) type StepResult = (VersionSet, WriteSet, bool);
 
 /// A map whose keys are hashes already.
-type Hashes<T> = HashMap<u128, T, BuildHasherDefault<Hashed>>;
+type PrehashedMap<T> = HashMap<u128, T, BuildHasherDefault<IdentityHasher>>;
 
 /// All distinct version sets that the search has produced, each stored once.
 #[derive(Debug, Default)]
 pub(super) struct Pool {
-    known: Vec<Pooled>,
-    ids: Hashes<Id>,
-    made: Hashes<Option<(Id, bool)>>,
+    entries: Vec<PoolEntry>,
+    ids: PrehashedMap<PoolId>,
+    cache: PrehashedMap<Option<(PoolId, bool)>>,
 }
 
 impl Pool {
-    pub(super) fn get(&self, id: Id) -> Option<&Pooled> {
+    pub(super) fn get(&self, id: PoolId) -> Option<&PoolEntry> {
         let index = usize::try_from(id).expect("ids fit").checked_sub(1)?;
-        Some(&self.known[index])
+        Some(&self.entries[index])
     }
 
-    pub(super) fn version_set(&self, id: Id) -> Option<&VersionSet> {
+    pub(super) fn version_set(&self, id: PoolId) -> Option<&VersionSet> {
         self.get(id).map(|known| &known.version_set)
     }
 
     /// Returns the writes that a version set includes; empty if there is no version set.
-    pub(super) fn events(&self, id: Id) -> WriteSet {
-        self.get(id).map_or(0, |known| known.events)
+    pub(super) fn writes(&self, id: PoolId) -> WriteSet {
+        self.get(id).map_or(0, |known| known.writes)
     }
 
     /// Returns the result of `compute`, from the cache if possible. The result must depend only on
     /// these version sets and numbers.
-    pub(super) fn make(
+    pub(super) fn memoize(
         &mut self,
-        from: [Id; 2],
+        from: [PoolId; 2],
         and: [u8; 8],
-        compute: impl FnOnce(&Self) -> Option<Made>,
-    ) -> Option<(Id, bool)> {
+        compute: impl FnOnce(&Self) -> Option<StepResult>,
+    ) -> Option<(PoolId, bool)> {
         let [a, b] = from.map(u64::from);
         let name = [a << 32 | b, u64::from_le_bytes(and)];
         let name = xxh3_128(name.map(u64::to_le_bytes).as_flattened());
-        if let Some(made) = self.made.get(&name) {
+        if let Some(made) = self.cache.get(&name) {
             return *made;
         }
         let made = compute(self);
-        let made = made.map(|(version_set, events, epoch)| (self.add(version_set, events), epoch));
-        self.made.insert(name, made);
+        let made = made.map(|(version_set, writes, epoch)| (self.add(version_set, writes), epoch));
+        self.cache.insert(name, made);
         made
     }
 
     /// Merges two version sets. `None` if two writes have the same dot.
-    pub(super) fn merge(&mut self, one: Id, other: Id) -> Option<Id> {
+    pub(super) fn merge(&mut self, one: PoolId, other: PoolId) -> Option<PoolId> {
         if one == 0 || other == 0 || one == other {
             return Some(one.max(other));
         }
-        let merged = self.make([one, other], [MERGED; 8], |pool| {
+        let merged = self.memoize([one, other], [MERGE_TAG; 8], |pool| {
             let mut union = pool.version_set(one)?.clone();
             union.merge(pool.version_set(other)?).ok()?;
-            Some((union, pool.events(one) | pool.events(other), false))
+            Some((union, pool.writes(one) | pool.writes(other), false))
         });
         merged.map(|(id, _)| id)
     }
 
-    fn add(&mut self, version_set: VersionSet, events: WriteSet) -> Id {
+    fn add(&mut self, version_set: VersionSet, writes: WriteSet) -> PoolId {
         let record = Record::of(version_set);
         let bytes = format::encode(&RecordKey::first(0), &record);
-        let hash = xxh3_128(&bytes) ^ u128::from(events);
-        let next = Id::try_from(self.known.len() + 1).expect("memory ends before ids do");
+        let hash = xxh3_128(&bytes) ^ u128::from(writes);
+        let next = PoolId::try_from(self.entries.len() + 1).expect("memory ends before ids do");
         let id = *self.ids.entry(hash).or_insert(next);
         if id == next {
             let mut live = 0;
             let mut met = 0;
-            let mut twice = false;
+            let mut has_duplicate = false;
             for (_, version) in record.version_set.siblings() {
                 let write = 1 << version.op.id;
-                twice |= met & write != 0;
+                has_duplicate |= met & write != 0;
                 met |= write;
                 live |= if version.value.is_some() { write } else { 0 };
             }
-            self.known.push(Pooled {
+            self.entries.push(PoolEntry {
                 version_set: record.version_set,
-                events,
+                writes,
                 live,
-                twice,
+                has_duplicate,
             });
         }
         id
@@ -130,13 +130,13 @@ impl Pool {
 }
 
 /// A set of numbers that are already hashes.
-pub(super) type HashedSet = HashSet<u64, BuildHasherDefault<Hashed>>;
+pub(super) type PrehashedSet = HashSet<u64, BuildHasherDefault<IdentityHasher>>;
 
 /// A hasher for keys that are hashes already: it takes some of their bits.
 #[derive(Debug, Default)]
-pub(super) struct Hashed(u64);
+pub(super) struct IdentityHasher(u64);
 
-impl Hasher for Hashed {
+impl Hasher for IdentityHasher {
     fn finish(&self) -> u64 {
         self.0
     }

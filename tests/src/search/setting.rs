@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_core::model::versions::Rule;
+use quorate_core::model::versions::NewActorRule;
 
 /// Which last-write-wins timestamp a version gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,14 +10,14 @@ pub enum StampChoice {
     /// No timestamps: concurrent writes become siblings.
     None,
     /// The time when the request was first sent, which is the same at every coordinator.
-    OfTheRequest,
+    RequestTime,
     /// The time of execution. Then a late request wins over writes that have replaced it.
-    OfTheExecution,
+    ExecutionTime,
 }
 
 /// Which faults a search tries, and how deep it goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Faults {
+pub struct FaultFamily {
     /// The name of this combination of faults, for reports.
     pub name: &'static str,
     /// The fallback accepts writes, delivers its copy to a primary, and drops it.
@@ -27,7 +27,7 @@ pub struct Faults {
     pub losses: u8,
     /// Number of power cuts. If there are any, a write may leave its coordinator before it is on
     /// disk there.
-    pub cuts: u8,
+    pub power_cuts: u8,
     /// Whether requests are retried at any node.
     pub retries: bool,
     /// Which last-write-wins timestamp a version gets.
@@ -36,38 +36,38 @@ pub struct Faults {
     pub writes: u8,
     /// How many steps less deep than requested these faults are searched, so that they do not take most of
     /// the time.
-    pub shorter: usize,
+    pub depth_reduction: usize,
 }
 
-impl Faults {
+impl FaultFamily {
     const NONE: Self = Self {
         name: "none",
         hand_off: false,
         losses: 0,
-        cuts: 0,
+        power_cuts: 0,
         retries: false,
         stamps: StampChoice::None,
         writes: 4,
-        shorter: 1,
+        depth_reduction: 1,
     };
     /// The search in which a fallback node hands its copy over to a primary replica, and then deletes it.
     pub const HAND_OFF: Self = Self {
         name: "hand-off and drop",
         hand_off: true,
-        shorter: 2,
+        depth_reduction: 2,
         ..Self::NONE
     };
     /// The search in which one node loses its record of the key.
     pub const LOSS: Self = Self {
         name: "key lost at a node",
         losses: 1,
-        shorter: 0,
+        depth_reduction: 0,
         ..Self::NONE
     };
     /// The search with one power cut, which may strike after a write was sent but before it was synced.
-    pub const CUT: Self = Self {
+    pub const POWER_CUT: Self = Self {
         name: "power cut between send and fsync",
-        cuts: 1,
+        power_cuts: 1,
         ..Self::NONE
     };
     /// All faults together.
@@ -75,8 +75,8 @@ impl Faults {
         name: "all faults",
         hand_off: true,
         losses: 1,
-        cuts: 1,
-        shorter: 3,
+        power_cuts: 1,
+        depth_reduction: 3,
         ..Self::NONE
     };
     /// Retried requests. No replica loses the key here: a replica that alone knew the operation ids
@@ -85,48 +85,48 @@ impl Faults {
         name: "requests repeated elsewhere",
         hand_off: true,
         retries: true,
-        shorter: 2,
+        depth_reduction: 2,
         writes: 3,
         ..Self::NONE
     };
     /// Retried requests with last-write-wins.
-    pub const LATEST: Self = Self {
+    pub const LWW_RETRIES: Self = Self {
         name: "requests repeated elsewhere, last write wins",
-        stamps: StampChoice::OfTheRequest,
+        stamps: StampChoice::RequestTime,
         ..Self::RETRIES
     };
     /// The combinations of faults that test the rules which keep dots unique.
-    pub const FAMILIES: [Self; 4] = [Self::HAND_OFF, Self::LOSS, Self::CUT, Self::ALL];
+    pub const FAMILIES: [Self; 4] = [Self::HAND_OFF, Self::LOSS, Self::POWER_CUT, Self::ALL];
 
     /// Returns the combination of faults under which a write is lost if this rule for unique dots is left
     /// out.
     #[must_use]
-    pub const fn against(rule: Rule) -> Self {
+    pub const fn requiring_rule(rule: NewActorRule) -> Self {
         match rule {
-            Rule::Restart => Self::CUT,
-            Rule::Absent => Self::HAND_OFF,
-            Rule::LostWrites | Rule::Received => Self::LOSS,
+            NewActorRule::Restart => Self::POWER_CUT,
+            NewActorRule::Absent => Self::HAND_OFF,
+            NewActorRule::LostWrites | NewActorRule::ReceivedOwnDot => Self::LOSS,
         }
     }
 }
 
 /// The parameters of one search.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Setting<'a> {
-    pub(super) faults: Faults,
-    pub(super) rules_off: &'a [Rule],
+pub(super) struct SearchParams<'a> {
+    pub(super) faults: FaultFamily,
+    pub(super) rules_off: &'a [NewActorRule],
 }
 
 /// One step of a history. Nodes 0 to 2 are primaries, 3 is the fallback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are node, client and write numbers")]
-pub enum Action {
+pub enum ModelStep {
     /// A client writes without a context. The write is on disk at once.
-    Blind { node: u8 },
+    BlindPut { node: u8 },
     /// A client writes with the context that it read last. The write is on disk at once.
     Put { client: u8, node: u8 },
     /// A client writes without a context. The write is not yet on the coordinator's disk.
-    BlindUnsynced { node: u8 },
+    BlindPutUnsynced { node: u8 },
     /// A client writes with the context that it read last. The write is not yet on the coordinator's disk.
     PutUnsynced { client: u8, node: u8 },
     /// A client retries a write.
@@ -135,7 +135,7 @@ pub enum Action {
     Get { client: u8, node: u8 },
     /// A client takes its causal context from the answer to a write. That context covers all that the
     /// coordinator holds, including versions that are not on its disk yet.
-    Hear { client: u8, node: u8 },
+    TakeWriteContext { client: u8, node: u8 },
     /// A node sends its state to another, which merges it and syncs.
     Replicate { from: u8, to: u8 },
     /// The fallback's state is merged by a primary, then dropped by the fallback.
@@ -145,31 +145,31 @@ pub enum Action {
     /// A node restarts and loses what was not on its disk.
     PowerCut { node: u8 },
     /// A node loses the key, but keeps its identity.
-    Lose { node: u8 },
+    LoseKey { node: u8 },
 }
 
-impl fmt::Display for Action {
+impl fmt::Display for ModelStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fn name(node: u8) -> char {
             ['A', 'B', 'C', 'F'][usize::from(node)]
         }
         match *self {
-            Self::Blind { node } => write!(f, "put at {}", name(node)),
+            Self::BlindPut { node } => write!(f, "put at {}", name(node)),
             Self::Put { client, node } => {
                 write!(f, "c{client} puts with context at {}", name(node))
             }
-            Self::BlindUnsynced { node } => write!(f, "put at {}, unsynced", name(node)),
+            Self::BlindPutUnsynced { node } => write!(f, "put at {}, unsynced", name(node)),
             Self::PutUnsynced { client, node } => {
                 write!(f, "c{client} puts with context at {}, unsynced", name(node))
             }
             Self::Retry { write, node } => write!(f, "v{write} repeated at {}", name(node)),
             Self::Get { client, node } => write!(f, "c{client} gets at {}", name(node)),
-            Self::Hear { client, node } => write!(f, "c{client} is answered by {}", name(node)),
+            Self::TakeWriteContext { client, node } => write!(f, "c{client} is answered by {}", name(node)),
             Self::Replicate { from, to } => write!(f, "{} -> {}", name(from), name(to)),
             Self::HandOff { to } => write!(f, "F hands off to {} and drops", name(to)),
             Self::Sync { node } => write!(f, "{} syncs", name(node)),
             Self::PowerCut { node } => write!(f, "power cut at {}", name(node)),
-            Self::Lose { node } => write!(f, "{} loses the key", name(node)),
+            Self::LoseKey { node } => write!(f, "{} loses the key", name(node)),
         }
     }
 }

@@ -22,10 +22,10 @@ use std::{
 
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::pool::HashedSet;
+use super::pool::PrehashedSet;
 
 const NODES: usize = 5;
-const OLD: NodeSet = 0b00111;
+const OLD_OWNERS: NodeSet = 0b00111;
 const N: u32 = 3;
 const STABLE: u8 = 1;
 const MOVING: u8 = 2;
@@ -83,7 +83,7 @@ pub struct OwnerChange {
     /// Whether a node may lose its disk.
     pub loss: bool,
     /// The rule of ring changes that the search leaves out, to show that it is needed.
-    pub without: Option<TransitionRule>,
+    pub omitted_rule: Option<TransitionRule>,
 }
 
 /// One step of a history.
@@ -93,9 +93,9 @@ pub enum TransitionStep {
     Commit,
     Abort,
     Adopt { node: u8, epoch: u8 },
-    Lose { node: u8 },
-    Forget { node: u8 },
-    Begin { epoch: u8 },
+    LoseDisk { node: u8 },
+    ForgetRing { node: u8 },
+    BeginWrite { epoch: u8 },
     Replan { epoch: u8 },
     Write { node: u8 },
     Pull { by: u8, from: u8 },
@@ -106,7 +106,7 @@ pub enum TransitionStep {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 struct TransitionState {
     /// The epoch of the newest ring that the members agreed on.
-    chosen: u8,
+    agreed_epoch: u8,
     aborted: bool,
     /// For each node: the epoch of the ring that it has adopted.
     adopted: [u8; NODES],
@@ -117,7 +117,7 @@ struct TransitionState {
     /// For each node: the old replicas from which it has copied the key's data.
     pulled: [NodeSet; NODES],
     /// The epoch of the ring that the write's coordinator knows; zero before the write begins.
-    view: u8,
+    writer_epoch: u8,
     /// The nodes that have confirmed the write.
     acks: NodeSet,
     acked: bool,
@@ -133,7 +133,7 @@ pub struct TransitionResult {
     /// The wall time that the search took, in seconds.
     pub seconds: f64,
     /// A shortest history that breaks a promise, with that promise.
-    pub broken: Option<(&'static str, Vec<TransitionStep>)>,
+    pub violation: Option<(&'static str, Vec<TransitionStep>)>,
 }
 
 impl fmt::Display for TransitionResult {
@@ -144,16 +144,16 @@ impl fmt::Display for TransitionResult {
             "r = {r}, w = {w}, {replaced} of 3 owners replaced: {} states, {:.1} s",
             self.states, self.seconds
         )?;
-        if let Some((what, steps)) = &self.broken {
-            write!(f, "; {what} after {} steps: {steps:?}", steps.len())?;
+        if let Some((problem, steps)) = &self.violation {
+            write!(f, "; {problem} after {} steps: {steps:?}", steps.len())?;
         }
         Ok(())
     }
 }
 
-/// Searches ring changes with the usual quorums. `without` leaves out a rule.
+/// Searches ring changes with the usual quorums. `omitted_rule` leaves out a rule.
 #[must_use]
-pub fn transitions(without: Option<TransitionRule>) -> Vec<TransitionResult> {
+pub fn transitions(omitted_rule: Option<TransitionRule>) -> Vec<TransitionResult> {
     let quorums = [(2, 2), (3, 1), (1, 3)];
     let changes = [1, 2].into_iter().flat_map(|replaced| {
         quorums.into_iter().map(move |(r, w)| OwnerChange {
@@ -161,7 +161,7 @@ pub fn transitions(without: Option<TransitionRule>) -> Vec<TransitionResult> {
             w,
             replaced,
             loss: replaced == 1,
-            without,
+            omitted_rule,
         })
     });
     changes.map(|change| change.search()).collect()
@@ -177,30 +177,30 @@ impl OwnerChange {
     pub fn search(&self) -> TransitionResult {
         let begun = Instant::now();
         let first = TransitionState {
-            chosen: STABLE,
+            agreed_epoch: STABLE,
             adopted: [STABLE; NODES],
             ..TransitionState::default()
         };
-        let mut known = HashedSet::default();
-        known.insert(first.name());
+        let mut known = PrehashedSet::default();
+        known.insert(first.fingerprint());
         let mut states = vec![first];
         let mut origins: Vec<(u32, TransitionStep)> = vec![(0, TransitionStep::Commit)];
         let mut at = 0;
         let mut steps = Vec::new();
-        let mut broken = None;
-        while at < states.len() && broken.is_none() {
+        let mut violation = None;
+        while at < states.len() && violation.is_none() {
             let state = states[at];
-            self.steps(&state, &mut steps);
+            self.enabled_steps(&state, &mut steps);
             for &step in &steps {
                 let mut next = state;
-                self.take(&mut next, step);
-                if !known.insert(next.name()) {
+                self.apply(&mut next, step);
+                if !known.insert(next.fingerprint()) {
                     continue;
                 }
                 states.push(next);
                 origins.push((u32::try_from(at).expect("memory ends first"), step));
-                if let Some(what) = self.check(&next) {
-                    broken = Some((what, way(&origins)));
+                if let Some(problem) = self.check(&next) {
+                    violation = Some((problem, trace_back(&origins)));
                     break;
                 }
             }
@@ -210,88 +210,88 @@ impl OwnerChange {
             change: *self,
             states: states.len(),
             seconds: begun.elapsed().as_secs_f64(),
-            broken,
+            violation,
         }
     }
 
-    fn needs(&self, need: TransitionRule) -> bool {
-        self.without != Some(need)
+    fn uses_rule(&self, rule: TransitionRule) -> bool {
+        self.omitted_rule != Some(rule)
     }
 
-    fn coming(&self) -> NodeSet {
-        OLD << self.replaced
+    fn new_owners(&self) -> NodeSet {
+        OLD_OWNERS << self.replaced
     }
 
     /// Returns the owners of the key after the change.
-    fn last(&self, state: &TransitionState) -> NodeSet {
-        if state.aborted { OLD } else { self.coming() }
+    fn final_owners(&self, state: &TransitionState) -> NodeSet {
+        if state.aborted { OLD_OWNERS } else { self.new_owners() }
     }
 
     /// Returns the two sets of owners in which a write needs its quorum under this ring.
-    fn writing(&self, state: &TransitionState, epoch: u8) -> (NodeSet, NodeSet) {
+    fn write_owners(&self, state: &TransitionState, epoch: u8) -> (NodeSet, NodeSet) {
         match epoch {
-            STABLE => (OLD, OLD),
-            SWITCHED if state.aborted => (OLD, OLD),
-            MOVING | SWITCHED => (OLD, self.coming()),
-            _ => (self.coming(), self.coming()),
+            STABLE => (OLD_OWNERS, OLD_OWNERS),
+            SWITCHED if state.aborted => (OLD_OWNERS, OLD_OWNERS),
+            MOVING | SWITCHED => (OLD_OWNERS, self.new_owners()),
+            _ => (self.new_owners(), self.new_owners()),
         }
     }
 
-    fn reading(&self, state: &TransitionState, epoch: u8) -> NodeSet {
+    fn read_owners(&self, state: &TransitionState, epoch: u8) -> NodeSet {
         match epoch {
-            STABLE | MOVING => OLD,
-            SWITCHED if state.aborted => OLD,
-            _ => self.coming(),
+            STABLE | MOVING => OLD_OWNERS,
+            SWITCHED if state.aborted => OLD_OWNERS,
+            _ => self.new_owners(),
         }
     }
 
-    fn steps(&self, state: &TransitionState, steps: &mut Vec<TransitionStep>) {
+    fn enabled_steps(&self, state: &TransitionState, steps: &mut Vec<TransitionStep>) {
         steps.clear();
         if self.may_commit(state) {
             steps.push(TransitionStep::Commit);
         }
-        if state.chosen == MOVING {
+        if state.agreed_epoch == MOVING {
             steps.push(TransitionStep::Abort);
         }
-        for node in each(OLD | self.coming()) {
+        for node in nodes_in(OLD_OWNERS | self.new_owners()) {
             let own = state.adopted[usize::from(node)];
             steps.extend(
-                (own + 1..=state.chosen).map(|epoch| TransitionStep::Adopt { node, epoch }),
+                (own + 1..=state.agreed_epoch).map(|epoch| TransitionStep::Adopt { node, epoch }),
             );
-            if own != STABLE && !self.needs(TransitionRule::DurableAdoption) {
-                steps.push(TransitionStep::Forget { node });
+            if own != STABLE && !self.uses_rule(TransitionRule::DurableAdoption) {
+                steps.push(TransitionStep::ForgetRing { node });
             }
             if self.loss && state.lost == 0 {
-                steps.push(TransitionStep::Lose { node });
+                steps.push(TransitionStep::LoseDisk { node });
             }
             if self.may_delete(state, node) {
                 steps.push(TransitionStep::Delete { node });
             }
         }
-        if state.view == 0 {
-            steps.extend((STABLE..=state.chosen).map(|epoch| TransitionStep::Begin { epoch }));
+        if state.writer_epoch == 0 {
+            steps.extend((STABLE..=state.agreed_epoch).map(|epoch| TransitionStep::BeginWrite { epoch }));
         } else if !state.acked {
             steps.extend(
-                (state.view + 1..=state.chosen).map(|epoch| TransitionStep::Replan { epoch }),
+                (state.writer_epoch + 1..=state.agreed_epoch).map(|epoch| TransitionStep::Replan { epoch }),
             );
-            let (one, other) = self.writing(state, state.view);
+            let (one, other) = self.write_owners(state, state.writer_epoch);
             let open = (one | other) & !state.acks;
-            let takes = |node: &u8| !self.is_fenced(state, *node, state.view);
+            let takes = |node: &u8| !self.is_fenced(state, *node, state.writer_epoch);
             steps.extend(
-                each(open)
+                nodes_in(open)
                     .filter(takes)
                     .map(|node| TransitionStep::Write { node }),
             );
         }
-        for by in each(self.coming() & !OLD) {
+        for by in nodes_in(self.new_owners() & !OLD_OWNERS) {
             if state.adopted[usize::from(by)] == MOVING {
                 let ready = |from: &u8| {
                     let adopted = MOVING <= state.adopted[usize::from(*from)];
-                    adopted || !self.needs(TransitionRule::PullFromAdopted)
+                    adopted || !self.uses_rule(TransitionRule::PullFromAdopted)
                 };
-                let open = OLD & !state.pulled[usize::from(by)] & !state.lost;
+                let open = OLD_OWNERS & !state.pulled[usize::from(by)] & !state.lost;
                 steps.extend(
-                    each(open)
+                    nodes_in(open)
                         .filter(ready)
                         .map(|from| TransitionStep::Pull { by, from }),
                 );
@@ -302,11 +302,11 @@ impl OwnerChange {
 
     /// A former owner sends its record to the owners that lack it.
     fn deliveries(&self, state: &TransitionState, steps: &mut Vec<TransitionStep>) {
-        let last = self.last(state);
+        let last = self.final_owners(state);
         let over = if state.aborted { SWITCHED } else { SETTLED };
-        for from in each(state.holders & !last) {
+        for from in nodes_in(state.holders & !last) {
             if state.adopted[usize::from(from)] == over {
-                let lacking = each(last & !state.holders);
+                let lacking = nodes_in(last & !state.holders);
                 steps.extend(lacking.map(|to| TransitionStep::Deliver { from, to }));
             }
         }
@@ -314,72 +314,72 @@ impl OwnerChange {
 
     fn may_commit(&self, state: &TransitionState) -> bool {
         let adopted = |nodes: NodeSet, epoch: u8| {
-            let nodes = each(nodes).filter(|node| epoch <= state.adopted[usize::from(*node)]);
+            let nodes = nodes_in(nodes).filter(|node| epoch <= state.adopted[usize::from(*node)]);
             u32::try_from(nodes.count()).expect("a few nodes")
         };
-        match state.chosen {
+        match state.agreed_epoch {
             STABLE => true,
             MOVING => {
-                let enough = if self.needs(TransitionRule::PullFromEnough) {
+                let enough = if self.uses_rule(TransitionRule::PullFromEnough) {
                     N - self.w + 1
                 } else {
                     0
                 };
                 let full = |node| enough <= state.pulled[usize::from(node)].count_ones();
-                each(self.coming() & !OLD).all(full)
+                nodes_in(self.new_owners() & !OLD_OWNERS).all(full)
             }
             SWITCHED if !state.aborted => {
-                let known = N - self.r < adopted(OLD, SWITCHED);
-                known || !self.needs(TransitionRule::AwaitReaders)
+                let known = N - self.r < adopted(OLD_OWNERS, SWITCHED);
+                known || !self.uses_rule(TransitionRule::AwaitReaders)
             }
             _ => false,
         }
     }
 
     fn may_delete(&self, state: &TransitionState, node: u8) -> bool {
-        let last = self.last(state);
+        let last = self.final_owners(state);
         let bit = 1 << node;
         if state.holders & bit == 0 || last & bit != 0 {
             return false;
         }
-        let over = match (state.aborted, self.needs(TransitionRule::DeleteLast)) {
+        let over = match (state.aborted, self.uses_rule(TransitionRule::DeleteLast)) {
             (true, true) => SWITCHED,
             (false, true) => SETTLED,
             (_, false) => MOVING,
         };
         let all_have = last & !state.holders == 0;
         over <= state.adopted[usize::from(node)]
-            && (all_have || !self.needs(TransitionRule::DeliverFirst))
+            && (all_have || !self.uses_rule(TransitionRule::DeliverFirst))
     }
 
     fn is_fenced(&self, state: &TransitionState, node: u8, view: u8) -> bool {
-        self.needs(TransitionRule::Fencing) && view < state.adopted[usize::from(node)]
+        self.uses_rule(TransitionRule::Fencing) && view < state.adopted[usize::from(node)]
     }
 
-    fn take(&self, state: &mut TransitionState, step: TransitionStep) {
+    fn apply(&self, state: &mut TransitionState, step: TransitionStep) {
         match step {
-            TransitionStep::Commit => state.chosen += 1,
-            TransitionStep::Abort => (state.chosen, state.aborted) = (SWITCHED, true),
+            TransitionStep::Commit => state.agreed_epoch += 1,
+            TransitionStep::Abort => (state.agreed_epoch, state.aborted) = (SWITCHED, true),
             TransitionStep::Adopt { node, epoch } => state.adopted[usize::from(node)] = epoch,
-            TransitionStep::Lose { node } => {
+            TransitionStep::LoseDisk { node } => {
                 state.lost |= 1 << node;
                 state.holders &= !(1 << node);
             }
-            TransitionStep::Forget { node } => state.adopted[usize::from(node)] = STABLE,
-            TransitionStep::Begin { epoch } => state.view = epoch,
+            TransitionStep::ForgetRing { node } => state.adopted[usize::from(node)] = STABLE,
+            TransitionStep::BeginWrite { epoch } => state.writer_epoch = epoch,
             TransitionStep::Replan { epoch } => {
-                state.view = epoch;
-                let (one, other) = self.writing(state, epoch);
+                state.writer_epoch = epoch;
+                let (one, other) = self.write_owners(state, epoch);
                 state.acks &= one | other;
-                self.count(state);
+                self.count_acks(state);
             }
             TransitionStep::Write { node } => {
                 // A node with an older ring adopts the coordinator's ring first.
                 let own = &mut state.adopted[usize::from(node)];
-                *own = (*own).max(state.view);
+                *own = (*own).max(state.writer_epoch);
                 state.holders |= 1 << node;
                 state.acks |= 1 << node;
-                self.count(state);
+                self.count_acks(state);
             }
             TransitionStep::Pull { by, from } => {
                 state.pulled[usize::from(by)] |= 1 << from;
@@ -392,10 +392,10 @@ impl OwnerChange {
         }
     }
 
-    fn count(&self, state: &mut TransitionState) {
-        let (one, other) = self.writing(state, state.view);
+    fn count_acks(&self, state: &mut TransitionState) {
+        let (one, other) = self.write_owners(state, state.writer_epoch);
         let within = |set: NodeSet| self.w <= (state.acks & set).count_ones();
-        state.acked = if self.needs(TransitionRule::TwoQuorums) {
+        state.acked = if self.uses_rule(TransitionRule::TwoQuorums) {
             within(one) && within(other)
         } else {
             within(one | other)
@@ -409,9 +409,9 @@ impl OwnerChange {
         if state.holders == 0 && state.acks & !state.lost != 0 {
             return Some("an acknowledged write is lost");
         }
-        let overlooked = (STABLE..=state.chosen).any(|view| {
-            let asked = each(self.reading(state, view) & !state.holders & !state.lost);
-            let answer = asked.filter(|node| !self.is_fenced(state, *node, view));
+        let overlooked = (STABLE..=state.agreed_epoch).any(|view| {
+            let requested = nodes_in(self.read_owners(state, view) & !state.holders & !state.lost);
+            let answer = requested.filter(|node| !self.is_fenced(state, *node, view));
             self.r <= u32::try_from(answer.count()).expect("a few nodes")
         });
         overlooked.then_some("a quorum read overlooks an acknowledged write")
@@ -420,19 +420,19 @@ impl OwnerChange {
 
 impl TransitionState {
     /// Returns a hash that identifies the state.
-    fn name(&self) -> u64 {
+    fn fingerprint(&self) -> u64 {
         let mut hasher = Xxh3Default::new();
         self.hash(&mut hasher);
         hasher.finish()
     }
 }
 
-fn each(nodes: NodeSet) -> impl Iterator<Item = u8> {
+fn nodes_in(nodes: NodeSet) -> impl Iterator<Item = u8> {
     (0..8).filter(move |node| nodes & 1 << node != 0)
 }
 
 /// Returns the steps that lead from the initial state to the last state found.
-fn way(origins: &[(u32, TransitionStep)]) -> Vec<TransitionStep> {
+fn trace_back(origins: &[(u32, TransitionStep)]) -> Vec<TransitionStep> {
     let mut steps = Vec::new();
     let mut at = origins.len() - 1;
     while at != 0 {

@@ -13,7 +13,7 @@ use quorate_wire::{
 };
 
 use crate::{
-    clients::workload::{Call, Heard},
+    clients::workload::{Call, CallOutcome},
     story::Story,
 };
 
@@ -23,7 +23,7 @@ const RING_TIMEOUT_MS: u32 = 1_000;
 
 /// A ring change for one node, which a scripted test can stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stage {
+pub enum NodeChange {
     /// The node joins the ring.
     Join,
     /// The node leaves the ring.
@@ -39,15 +39,15 @@ pub type RingResult = Result<RingStatus, Option<ErrorBody>>;
 
 impl Story {
     /// Sends an operator's request to a node without waiting. Pass the returned number to
-    /// [`hear_ring`](Self::hear_ring).
+    /// [`await_ring`](Self::await_ring).
     pub fn start_ring(&mut self, node: usize, request: RingRequest) -> u64 {
-        self.send_operator(node, request.within(RING_TIMEOUT_MS), RING_TIMEOUT_MS)
+        self.start_admin(node, request.with_timeout(RING_TIMEOUT_MS), RING_TIMEOUT_MS)
     }
 
     /// Asks a node to create or change a bucket without waiting. Pass the returned number to
-    /// [`hear_bucket`](Self::hear_bucket).
+    /// [`await_bucket`](Self::await_bucket).
     pub fn start_bucket(&mut self, node: usize, request: BucketRequest) -> u64 {
-        self.send_operator(node, request.within(5_000), 5_000)
+        self.start_admin(node, request.with_timeout(5_000), 5_000)
     }
 
     /// Waits for the answer about a bucket.
@@ -55,8 +55,8 @@ impl Story {
     /// # Errors
     ///
     /// The node's error, or none if there was no answer.
-    pub fn hear_bucket(&mut self, serial: u64) -> Result<BucketInfo, Option<ErrorBody>> {
-        match self.hear_operator(serial) {
+    pub fn await_bucket(&mut self, serial: u64) -> Result<BucketInfo, Option<ErrorBody>> {
+        match self.await_admin(serial) {
             Some(Response::Bucket(bucket)) => Ok(bucket),
             Some(Response::Error(error)) => Err(Some(error)),
             _ => Err(None),
@@ -76,7 +76,7 @@ impl Story {
             n: Some(n),
             ..BucketOptions::default()
         };
-        let create = BucketChange::Create(options).of(name).within(timeout_ms);
+        let create = BucketChange::Create(options).for_bucket(name).with_timeout(timeout_ms);
         let puts = (0..keys).map(|number| {
             Request::Put(WriteRequest {
                 bucket: name.to_owned(),
@@ -88,55 +88,55 @@ impl Story {
             })
         });
         for request in std::iter::once(create).chain(puts) {
-            let answer = self.ask(node, request, timeout_ms);
+            let answer = self.request(node, request, timeout_ms);
             let is_done = matches!(answer, Some(Response::Bucket(_) | Response::Written(_)));
             assert!(is_done, "{answer:?}");
         }
     }
 
     /// Sends a request to a node, and waits for the answer, which no oracle checks.
-    pub fn ask(&mut self, node: usize, request: Request, timeout_ms: u32) -> Option<Response> {
-        let serial = self.send_operator(node, request, timeout_ms);
-        self.hear_operator(serial)
+    pub fn request(&mut self, node: usize, request: Request, timeout_ms: u32) -> Option<Response> {
+        let serial = self.start_admin(node, request, timeout_ms);
+        self.await_admin(serial)
     }
 
     /// Sends a request that no oracle checks, without waiting. Pass the returned number to
-    /// [`hear`](Self::hear).
-    pub fn send_operator(&mut self, node: usize, request: Request, timeout_ms: u32) -> u64 {
+    /// [`await_result`](Self::await_result).
+    pub fn start_admin(&mut self, node: usize, request: Request, timeout_ms: u32) -> u64 {
         let world = &mut self.world;
         let client = world.options.workload.clients;
         // Wait a second longer than the request's timeout, so that the node's own timeout error can arrive.
         let budget = u64::from(timeout_ms + 1_000) * MS;
         let workload = &mut world.workload;
-        let attempt = workload.attempt(client, node, budget, Call::Operate, request);
+        let attempt = workload.attempt(client, node, budget, Call::Admin, request);
         let serial = attempt.serial;
         world.send_request(attempt);
         serial
     }
 
     /// Waits for the answer about the ring.
-    pub fn hear_ring(&mut self, serial: u64) -> RingResult {
-        match self.hear_operator(serial) {
+    pub fn await_ring(&mut self, serial: u64) -> RingResult {
+        match self.await_admin(serial) {
             Some(Response::RingChange(answer)) => Ok(*answer),
             Some(Response::Error(error)) => Err(Some(error)),
             _ => Err(None),
         }
     }
 
-    /// Waits for the answer to [`send_operator`](Self::send_operator).
-    pub fn hear_operator(&mut self, serial: u64) -> Option<Response> {
-        self.hear(serial);
-        let heard = self.world.heard.as_ref().and_then(|all| all.get(&serial));
-        let Some(Heard::Answer(response, _)) = heard else {
+    /// Waits for the answer to [`start_admin`](Self::start_admin).
+    pub fn await_admin(&mut self, serial: u64) -> Option<Response> {
+        self.await_result(serial);
+        let outcome = self.world.outcomes.as_ref().and_then(|all| all.get(&serial));
+        let Some(CallOutcome::Answer(response, _)) = outcome else {
             return None;
         };
         Some(Response::clone(response))
     }
 
     /// Sends the operator's request to a node, and waits for the answer.
-    pub fn ring(&mut self, node: usize, request: RingRequest) -> RingResult {
+    pub fn ring_request(&mut self, node: usize, request: RingRequest) -> RingResult {
         let serial = self.start_ring(node, request);
-        self.hear_ring(serial)
+        self.await_ring(serial)
     }
 
     /// Stages ring changes through a node, given as pairs of change and node. Returns the digest of the plan.
@@ -144,27 +144,27 @@ impl Story {
     /// # Panics
     ///
     /// If the node refuses one of the changes.
-    pub fn stage(&mut self, by: usize, changes: &[(Stage, usize)]) -> String {
+    pub fn stage(&mut self, by: usize, changes: &[(NodeChange, usize)]) -> String {
         for (stage, node) in changes {
             let node = format!("n{}", node + 1);
-            let asked = RingRequest::Stage(match stage {
-                Stage::Join => StagedChange::Join {
+            let request = RingRequest::Stage(match stage {
+                NodeChange::Join => StagedChange::Join {
                     nodes: vec![node],
                     zone: None,
                     weight: None,
                 },
-                Stage::Leave => StagedChange::Leave { node },
-                Stage::Remove => StagedChange::Remove { node },
-                Stage::Weight => StagedChange::Weight { node, weight: 2 },
+                NodeChange::Leave => StagedChange::Leave { node },
+                NodeChange::Remove => StagedChange::Remove { node },
+                NodeChange::Weight => StagedChange::Weight { node, weight: 2 },
             });
-            let mut told = self.ring(by, asked.clone());
+            let mut result = self.ring_request(by, request.clone());
             // If messages are lost, not all nodes may have confirmed the staged change in time.
             let unknown =
                 |it: &RingResult| matches!(it, Err(Some(e)) if e.code == ErrorCode::UnknownOutcome);
-            while unknown(&told) {
-                told = self.ring(by, asked.clone());
+            while unknown(&result) {
+                result = self.ring_request(by, request.clone());
             }
-            assert!(told.is_ok(), "{asked:?}: {told:?}");
+            assert!(result.is_ok(), "{request:?}: {result:?}");
         }
         self.plan_digest(by).expect("a plan")
     }
@@ -173,7 +173,7 @@ impl Story {
     /// the node has no plan.
     pub fn plan_digest(&mut self, node: usize) -> Option<String> {
         let serial = self.start_ring(node, RingRequest::Plan);
-        let Response::Plan(plan) = self.hear_operator(serial)? else {
+        let Response::Plan(plan) = self.await_admin(serial)? else {
             return None;
         };
         Some(plan.digest)
@@ -201,13 +201,13 @@ impl Story {
 
     /// Returns true if node `by` reports that the ring change has ended, and that all nodes have handed over
     /// their records.
-    pub fn is_told_done(&mut self, by: usize) -> bool {
-        let told = self.ring(by, RingRequest::Transfers);
+    pub fn reports_change_done(&mut self, by: usize) -> bool {
+        let result = self.ring_request(by, RingRequest::Transfers);
         let done = |answer: RingStatus| {
             let mut rows = answer.transfers.iter();
             answer.state == Phase::Stable && rows.all(|row| row.adopted && row.clean)
         };
-        told.is_ok_and(done)
+        result.is_ok_and(done)
     }
 
     /// Waits until the ring is settled. Returns how long that took, in milliseconds.

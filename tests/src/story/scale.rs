@@ -6,7 +6,7 @@ use quorate_ring::{Partition, Placement};
 
 use super::{
     MS, Story,
-    admin::{Stage, commit},
+    admin::{NodeChange, commit},
 };
 use crate::options::Options;
 
@@ -28,14 +28,14 @@ impl Options {
     /// Returns the options of a calm cluster with the product's own intervals of anti-entropy.
     #[must_use]
     pub fn large(seed: u64, nodes: usize, spare: usize) -> Self {
-        let mut options = Self::calm(seed);
+        let mut options = Self::fault_free(seed);
         options.nodes = nodes;
         options.spare = spare;
         options.sloppy = true;
         options.workload.keys = KEYS as usize;
         options.workload.timeout = Duration::from_secs(5);
-        options.trees.interval = options.limits.anti_entropy_interval;
-        options.trees.audit_pause = Duration::from_secs(20);
+        options.anti_entropy.interval = options.limits.anti_entropy_interval;
+        options.anti_entropy.audit_pause = Duration::from_secs(20);
         options
     }
 }
@@ -66,7 +66,7 @@ impl Story {
         let mut next = || nodes.next().expect("there are nodes");
         for key in 0..KEYS {
             let read = self.get(next(), key, 2);
-            let seen = (!read.ops().is_empty()).then(|| read.seen());
+            let seen = (!read.ops().is_empty()).then(|| read.context());
             let (op, answer) = self.put(next(), key, seen);
             assert_eq!(answer.ops(), [op]);
             assert_eq!(self.get(next(), key, 2).ops(), [op]);
@@ -90,12 +90,12 @@ impl Story {
         live.retain(|node| !victims.contains(node));
         self.use_all_keys(&live);
         self.wait(30_000);
-        let removals = victims.iter().map(|node| (Stage::Remove, *node));
-        let joins = (nodes..nodes + spare).map(|node| (Stage::Join, node));
+        let removals = victims.iter().map(|node| (NodeChange::Remove, *node));
+        let joins = (nodes..nodes + spare).map(|node| (NodeChange::Join, node));
         let changes: Vec<_> = removals.chain(joins).collect();
         let digest = self.stage(live[0], &changes);
         let began = self.world.now;
-        self.ring(live[0], commit(&digest))
+        self.ring_request(live[0], commit(&digest))
             .expect("it is agreed on");
         self.use_all_keys(&live);
         self.wait_until_settled();

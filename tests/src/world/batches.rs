@@ -7,19 +7,19 @@ use std::collections::BTreeMap;
 
 use bytes::BytesMut;
 use quorate_core::message::{
-    Class, Message,
-    batch::{self, Packer},
+    TrafficClass, Message,
+    batch::{self, FramePacker},
 };
 
 use crate::{
     clients::{pages, workload::Attempt},
-    world::{Event, Payload, World, codec::CODEC, rng::Rng, trace::weight},
+    world::{Event, Payload, World, codec::MUST_ROUND_TRIP, rng::Rng, trace::approx_bytes},
 };
 
 /// How long a node gathers the messages for a peer, in nanoseconds. A server does so while it holds its lock.
-const GATHERING: u64 = 200_000;
+const COALESCE_DELAY: u64 = 200_000;
 /// The chance per million that a client's next request is a batch.
-const BATCHES: u32 = 200_000;
+const BATCH_CHANCE: u32 = 200_000;
 
 /// The state of a run's batches.
 #[derive(Debug)]
@@ -49,10 +49,10 @@ impl Batches {
 impl World {
     /// Begins one random operation or a batch of them, and returns how many.
     pub(super) fn begin_operations(&mut self) -> usize {
-        self.maybe_write_page(pages::WITH_OPERATION);
+        self.maybe_write_page(pages::CHANCE_PER_OP);
         let most = self.options.workload.batch_max;
-        if most == 0 || !self.batches.rng.chance(BATCHES) {
-            self.one_operation();
+        if most == 0 || !self.batches.rng.chance(BATCH_CHANCE) {
+            self.start_operation();
             return 1;
         }
         let count = 1 + self.batches.rng.index(most);
@@ -71,19 +71,19 @@ impl World {
     }
 
     /// Puts a message on the network, alone or with those that follow it.
-    pub(super) fn transmit(&mut self, from: usize, to: usize, class: Class, message: Message) {
-        if class != Class::Data || self.options.workload.batch_max == 0 {
+    pub(super) fn transmit(&mut self, from: usize, to: usize, class: TrafficClass, message: Message) {
+        if class != TrafficClass::Data || self.options.workload.batch_max == 0 {
             return self.send_frame(from, to, vec![message]);
         }
         let unsent = self.batches.unsent.entry((from, to)).or_default();
         if unsent.is_empty() {
-            self.queue.plan(self.now + GATHERING, Event::Pack(from, to));
+            self.queue.push(self.now + COALESCE_DELAY, Event::FlushFrames(from, to));
         }
         unsent.push(message);
     }
 
-    pub(super) fn pack(&mut self, from: usize, to: usize) {
-        let mut packer = Packer::default();
+    pub(super) fn flush_frames(&mut self, from: usize, to: usize) {
+        let mut packer = FramePacker::default();
         for message in self.batches.unsent.remove(&(from, to)).unwrap_or_default() {
             packer.push(message);
         }
@@ -97,7 +97,7 @@ impl World {
         let bytes = if self.options.net.bandwidth == 0 {
             0
         } else {
-            messages.iter().map(weight).sum()
+            messages.iter().map(approx_bytes).sum()
         };
         let arrivals = self.network.send(self.now, from, to, bytes);
         let Some(first) = arrivals.first else {
@@ -123,13 +123,13 @@ impl World {
     fn plan_delivery(&mut self, at: u64, from: usize, to: usize, mut messages: Vec<Message>) {
         let payload = match messages.len() {
             0 => return,
-            1 if !self.options.encode => Payload::Plain(Box::new(messages.remove(0))),
+            1 if !self.options.encode_messages => Payload::Plain(Box::new(messages.remove(0))),
             _ => {
                 let mut frame = BytesMut::new();
-                batch::append(&messages, &mut frame).expect(CODEC);
+                batch::append(&messages, &mut frame).expect(MUST_ROUND_TRIP);
                 Payload::Encoded(frame.freeze())
             }
         };
-        self.queue.plan(at, Event::Deliver { from, to, payload });
+        self.queue.push(at, Event::Deliver { from, to, payload });
     }
 }

@@ -27,7 +27,7 @@ pub struct Clock {
 }
 
 /// A bias that is added to each clock offset, so that the stored offset is never negative.
-const OFFSET_ZERO_MS: u64 = 1 << 32;
+const OFFSET_BIAS_MS: u64 = 1 << 32;
 
 impl Clock {
     /// Returns a clock that gains `drift_ppm` millionths and is `wall_offset_ms` ahead of the true
@@ -37,7 +37,7 @@ impl Clock {
         let mut clock = Self {
             booted_at: 0,
             drift_ppm,
-            wall_offset_ms: OFFSET_ZERO_MS,
+            wall_offset_ms: OFFSET_BIAS_MS,
             offset_min_ms: wall_offset_ms,
         };
         clock.set_offset(wall_offset_ms);
@@ -52,7 +52,7 @@ impl Clock {
     /// Sets how far the wall clock is ahead of the true time.
     pub fn set_offset(&mut self, offset_ms: i64) {
         self.offset_min_ms = self.offset_min_ms.min(offset_ms);
-        self.wall_offset_ms = OFFSET_ZERO_MS.saturating_add_signed(offset_ms);
+        self.wall_offset_ms = OFFSET_BIAS_MS.saturating_add_signed(offset_ms);
     }
 
     /// What the node's clocks show at the world's time `now`.
@@ -63,7 +63,7 @@ impl Clock {
         let wall = unix_ms(now) + self.wall_offset_ms;
         Moment {
             mono: Instant::from_nanos(mono),
-            wall_ms: wall.saturating_sub(OFFSET_ZERO_MS),
+            wall_ms: wall.saturating_sub(OFFSET_BIAS_MS),
         }
     }
 

@@ -6,28 +6,28 @@ use quorate_wire::{
     frame::{Frame, FrameReader},
 };
 
-pub(super) const CODEC: &str =
+pub(super) const MUST_ROUND_TRIP: &str =
     "the codec takes every message of the product, and reads what it wrote";
 
 /// Encodes and decodes a request with the product's codec, as the network does.
 pub(super) fn reencode_request(request: &Request) -> Request {
     let mut out = BytesMut::new();
-    request.append_to(&mut out, 1).expect(CODEC);
+    request.append_to(&mut out, 1).expect(MUST_ROUND_TRIP);
     let frame = one_frame(out);
-    Request::decode(frame.kind, &frame.body).expect(CODEC)
+    Request::decode(frame.kind, &frame.body).expect(MUST_ROUND_TRIP)
 }
 
 /// Encodes and decodes an answer with the product's codec, as the network does.
 pub(super) fn reencode_response(response: &Response) -> Response {
     let mut out = BytesMut::new();
-    response.append_to(&mut out, 1).expect(CODEC);
+    response.append_to(&mut out, 1).expect(MUST_ROUND_TRIP);
     let frame = one_frame(out);
-    Response::decode(frame.kind, &frame.body).expect(CODEC)
+    Response::decode(frame.kind, &frame.body).expect(MUST_ROUND_TRIP)
 }
 
 fn one_frame(bytes: BytesMut) -> Frame {
     let mut reader = FrameReader::new();
     reader.feed(bytes.freeze());
-    let frame = reader.next_frame().expect(CODEC);
-    frame.expect(CODEC)
+    let frame = reader.next_frame().expect(MUST_ROUND_TRIP);
+    frame.expect(MUST_ROUND_TRIP)
 }

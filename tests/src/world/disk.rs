@@ -17,8 +17,8 @@ use quorate_core::storage::{
     quarantine::{META_QUARANTINE_KEY, QUARANTINE_PREFIX},
 };
 use quorate_store::{
-    Bounds, Durability, Engine, MemoryEngine, Opened, Persist, Worker,
-    memory::{Image, Rot},
+    ScanBounds, Durability, Engine, MemoryEngine, OpenReport, Persist, CommitWorker,
+    memory::{DiskImage, Rot},
 };
 use rand::SeedableRng;
 use rand_pcg::Pcg64Mcg;
@@ -34,52 +34,52 @@ const SLOWDOWN: u64 = 40;
 /// One disk.
 #[derive(Debug)]
 pub struct Disk {
-    worker: Worker<MemoryEngine>,
+    worker: CommitWorker<MemoryEngine>,
     options: DiskOptions,
     waiting: VecDeque<Command>,
-    group: Vec<Command>,
+    commit_group: Vec<Command>,
     slow: bool,
     hangs: bool,
     /// The simulator events of hanging disk reads, which are held back until the fault ends.
-    held: Vec<Event>,
+    hung_reads: Vec<Event>,
     full: bool,
     slow_commits: u64,
     /// How many values reads and scans have returned, of any table.
     pub values_read: usize,
     /// The simulated time at which the node learns of the last finished commit.
-    told: u64,
-    deleted: BTreeSet<Bytes>,
-    /// Hints deleted since the last call of `take_hints_gone`, with their contents.
-    hints_gone: Vec<(Bytes, Bytes)>,
-    /// Records deleted since the last call of `take_objects_gone`, with their contents, except those
+    last_completion_at: u64,
+    deleted_keys: BTreeSet<Bytes>,
+    /// Hints deleted since the last call of `take_deleted_hints`, with their contents.
+    deleted_hints: Vec<(Bytes, Bytes)>,
+    /// Records deleted since the last call of `take_deleted_records`, with their contents, except those
     /// deleted in a crash.
-    objects_gone: Vec<(Bytes, Bytes)>,
+    deleted_records: Vec<(Bytes, Bytes)>,
     rng: Rng,
-    chance: Pcg64Mcg,
+    engine_rng: Pcg64Mcg,
 }
 
 impl Disk {
     /// Returns an empty disk.
     #[must_use]
     pub fn new(options: DiskOptions, mut rng: Rng) -> Self {
-        let chance = Pcg64Mcg::seed_from_u64(rng.word());
+        let engine_rng = Pcg64Mcg::seed_from_u64(rng.next_u64());
         Self {
-            worker: Worker::new(MemoryEngine::new(), Durability::Sync),
+            worker: CommitWorker::new(MemoryEngine::new(), Durability::Sync),
             options,
             waiting: VecDeque::new(),
-            group: Vec::new(),
+            commit_group: Vec::new(),
             slow: false,
             hangs: false,
-            held: Vec::new(),
+            hung_reads: Vec::new(),
             full: false,
             slow_commits: 0,
             values_read: 0,
-            told: 0,
-            deleted: BTreeSet::new(),
-            hints_gone: Vec::new(),
-            objects_gone: Vec::new(),
+            last_completion_at: 0,
+            deleted_keys: BTreeSet::new(),
+            deleted_hints: Vec::new(),
+            deleted_records: Vec::new(),
             rng,
-            chance,
+            engine_rng,
         }
     }
 
@@ -109,12 +109,12 @@ impl Disk {
 
     /// Returns a random duration for half of a disk read, in nanoseconds. One half passes before the read
     /// accesses the data, the other before the node gets the result.
-    pub fn half_a_read(&mut self) -> u64 {
+    pub fn half_read_latency(&mut self) -> u64 {
         if self.options.read_mean == 0 {
             return 0;
         }
         let mut time = self.rng.exponential(self.options.read_mean / 2);
-        if self.rng.chance(self.options.tail / 2) {
+        if self.rng.chance(self.options.tail_chance / 2) {
             time += self.rng.below(self.options.tail_max / 2);
         }
         if self.slow { time * SLOWDOWN } else { time }
@@ -134,50 +134,50 @@ impl Disk {
 
     /// Decides at random whether a read hangs after it has fetched its data, and so returns stale data, or
     /// before.
-    pub fn hangs_after_looking(&mut self) -> bool {
+    pub fn hangs_after_access(&mut self) -> bool {
         self.rng.chance(500_000)
     }
 
     /// Holds back the next event of a disk read, until reads no longer hang.
-    pub(super) fn hold(&mut self, step: Event) {
-        self.held.push(step);
+    pub(super) fn suspend_read(&mut self, step: Event) {
+        self.hung_reads.push(step);
     }
 
     /// Stops reads from hanging, and returns the events of the reads that were held back.
-    pub(super) fn release(&mut self) -> Vec<Event> {
+    pub(super) fn release_reads(&mut self) -> Vec<Event> {
         self.hangs = false;
-        mem::take(&mut self.held)
+        mem::take(&mut self.hung_reads)
     }
 
     /// Returns when the node learns of a commit that ends now. Nodes learn of commits in their order.
-    pub fn told_at(&mut self, now: u64) -> u64 {
-        if self.options.told_mean != 0 {
-            let after = self.rng.exponential(self.options.told_mean);
-            self.told = self.told.max(now + after);
+    pub fn completion_time(&mut self, now: u64) -> u64 {
+        if self.options.completion_delay_mean != 0 {
+            let after = self.rng.exponential(self.options.completion_delay_mean);
+            self.last_completion_at = self.last_completion_at.max(now + after);
         }
-        self.told.max(now)
+        self.last_completion_at.max(now)
     }
 
     /// Returns when the node will have learned of all finished commits, or `None` if it has already.
     #[must_use]
-    pub fn is_ahead(&self, now: u64) -> Option<u64> {
-        (now < self.told).then_some(self.told)
+    pub fn pending_completion(&self, now: u64) -> Option<u64> {
+        (now < self.last_completion_at).then_some(self.last_completion_at)
     }
 
     /// Queues a store command. Returns when the commit ends, if this command begins one.
     pub fn submit(&mut self, now: u64, command: Command) -> Option<u64> {
         self.waiting.push_back(command);
-        self.begin(now)
+        self.begin_commit(now)
     }
 
-    fn begin(&mut self, now: u64) -> Option<u64> {
-        if !self.group.is_empty() || self.waiting.is_empty() {
+    fn begin_commit(&mut self, now: u64) -> Option<u64> {
+        if !self.commit_group.is_empty() || self.waiting.is_empty() {
             return None;
         }
-        let count = self.waiting.len().min(self.options.group_max);
-        self.group.extend(self.waiting.drain(..count));
+        let count = self.waiting.len().min(self.options.group_commit_max);
+        self.commit_group.extend(self.waiting.drain(..count));
         let mut time = self.options.sync_min + self.rng.exponential(self.options.sync_mean);
-        if self.rng.chance(self.options.tail) {
+        if self.rng.chance(self.options.tail_chance) {
             time += self.rng.below(self.options.tail_max);
             self.slow_commits += 1;
         }
@@ -189,60 +189,60 @@ impl Disk {
     }
 
     /// Ends a commit. Returns its completions, and when the next commit ends.
-    pub fn finish(&mut self, now: u64) -> (Vec<Completion>, Option<u64>) {
-        let group = mem::take(&mut self.group);
-        self.deleted.extend(group.iter().flat_map(deleted).cloned());
+    pub fn finish_commit(&mut self, now: u64) -> (Vec<Completion>, Option<u64>) {
+        let group = mem::take(&mut self.commit_group);
+        self.deleted_keys.extend(group.iter().flat_map(deleted).cloned());
         self.record_hints(&group);
-        let gone = self.gone(&group, Table::Objects);
-        self.objects_gone.extend(gone);
+        let gone = self.deleted_entries(&group, Table::Objects);
+        self.deleted_records.extend(gone);
         let completions = self.worker.execute(group);
-        (completions, self.begin(now))
+        (completions, self.begin_commit(now))
     }
 
     /// Simulates a power cut. Synced commits stay; the seed decides whether unsynced writes survive.
     pub fn crash(&mut self) {
-        let group = mem::take(&mut self.group);
+        let group = mem::take(&mut self.commit_group);
         self.waiting.clear();
         let reached = self.worker.poisoned().is_none() && self.rng.chance(500_000);
         if reached {
-            self.deleted.extend(group.iter().flat_map(deleted).cloned());
+            self.deleted_keys.extend(group.iter().flat_map(deleted).cloned());
             self.record_hints(&group);
             let writes: Vec<Write> = group.into_iter().flat_map(writes).collect();
             // Ignore an error: the writes then never reached the disk, which is also a valid outcome of a
             // crash.
             let _ = self.worker.engine_mut().commit(&writes, Persist::Later);
         }
-        self.worker.engine_mut().crash(&mut self.chance);
+        self.worker.engine_mut().crash(&mut self.engine_rng);
     }
 
     /// Returns the store keys of the records deleted since the last call.
-    pub fn take_deleted(&mut self) -> BTreeSet<Bytes> {
-        mem::take(&mut self.deleted)
+    pub fn take_deleted_keys(&mut self) -> BTreeSet<Bytes> {
+        mem::take(&mut self.deleted_keys)
     }
 
     /// Remembers the contents of hints that a group of store commands is about to delete.
     fn record_hints(&mut self, group: &[Command]) {
-        let gone = self.gone(group, Table::Hints);
-        self.hints_gone.extend(gone);
+        let gone = self.deleted_entries(group, Table::Hints);
+        self.deleted_hints.extend(gone);
     }
 
     /// Returns the entries that a group of store commands is about to delete from a table, except those
     /// that it quarantines.
-    fn gone(&self, group: &[Command], table: Table) -> Vec<(Bytes, Bytes)> {
+    fn deleted_entries(&self, group: &[Command], table: Table) -> Vec<(Bytes, Bytes)> {
         let kept = group.iter().filter(|command| !quarantining(command));
         let keys = kept.flat_map(|command| deleted_in(command, table));
-        let held = keys.filter_map(|key| Some((key.clone(), self.synced(table, key)?)));
-        held.collect()
+        let stored = keys.filter_map(|key| Some((key.clone(), self.synced(table, key)?)));
+        stored.collect()
     }
 
     /// Returns the records deleted since the last call, with their contents.
-    pub fn take_objects_gone(&mut self) -> Vec<(Bytes, Bytes)> {
-        mem::take(&mut self.objects_gone)
+    pub fn take_deleted_records(&mut self) -> Vec<(Bytes, Bytes)> {
+        mem::take(&mut self.deleted_records)
     }
 
     /// Returns the hints deleted since the last call, with their contents.
-    pub fn take_hints_gone(&mut self) -> Vec<(Bytes, Bytes)> {
-        mem::take(&mut self.hints_gone)
+    pub fn take_deleted_hints(&mut self) -> Vec<(Bytes, Bytes)> {
+        mem::take(&mut self.deleted_hints)
     }
 
     /// Returns the keys of all hints.
@@ -258,20 +258,20 @@ impl Disk {
     }
 
     /// Opens the store again, as a starting process does.
-    pub fn reopen(&mut self) -> Opened {
+    pub fn reopen(&mut self) -> OpenReport {
         let old = mem::replace(
             &mut self.worker,
-            Worker::new(MemoryEngine::new(), Durability::Sync),
+            CommitWorker::new(MemoryEngine::new(), Durability::Sync),
         );
         let mut engine = old.into_engine();
         let opened = engine.reopen();
-        self.worker = Worker::new(engine, Durability::Sync);
+        self.worker = CommitWorker::new(engine, Durability::Sync);
         opened
     }
 
     /// Makes the next start replace the store with an empty one.
     pub fn set_store_aside(&mut self) {
-        self.worker.engine_mut().refuse_next_open();
+        self.worker.engine_mut().fail_next_open();
     }
 
     /// Commits a store command at once. A process uses this for the writes at its start.
@@ -307,7 +307,7 @@ impl Disk {
         let page = self
             .worker
             .engine()
-            .scan(Table::Objects, &Bounds::everything());
+            .scan(Table::Objects, &ScanBounds::whole_table());
         page.ok().filter(|page| !page.more).map(|page| page.items)
     }
 
@@ -336,7 +336,7 @@ impl Disk {
     /// Returns whether a write of this record has reached the disk, and is not committed yet.
     #[must_use]
     pub fn is_writing(&self, key: &Bytes) -> bool {
-        let commands = self.group.iter().chain(&self.waiting).cloned();
+        let commands = self.commit_group.iter().chain(&self.waiting).cloned();
         commands.flat_map(writes).any(|write| write.key() == key)
     }
 
@@ -365,21 +365,21 @@ impl Disk {
 
     /// Returns a backup of the data directory in its present state.
     #[must_use]
-    pub fn snapshot(&self) -> Image {
+    pub fn snapshot(&self) -> DiskImage {
         self.worker.engine().snapshot()
     }
 
     /// Replaces the data directory by a backup. The caller must then reopen the store.
-    pub fn restore(&mut self, image: Image) {
+    pub fn restore(&mut self, image: DiskImage) {
         self.worker.engine_mut().restore(image);
     }
 
     /// Simulates a power cut that also destroys synced commits at the end of the journal.
     pub fn damage_journal(&mut self) {
-        self.group.clear();
+        self.commit_group.clear();
         self.waiting.clear();
         let engine = self.worker.engine_mut();
-        engine.crash_with_damage(&mut self.chance);
+        engine.crash_with_damage(&mut self.engine_rng);
     }
 
     /// Damages one stored object, or one of its pieces; false if it is not there.
@@ -401,13 +401,13 @@ impl Disk {
     /// Damages one stored object in this way; false if it is not there.
     pub fn rot_as(&mut self, key: &Bytes, rot: Rot) -> bool {
         let engine = self.worker.engine_mut();
-        engine.rot_key(&mut self.chance, Table::Objects, key, rot)
+        engine.rot_key(&mut self.engine_rng, Table::Objects, key, rot)
     }
 
     /// Corrupts one hint in this way.
     pub fn rot_hint(&mut self, key: &Bytes, rot: Rot) {
         let engine = self.worker.engine_mut();
-        engine.rot_key(&mut self.chance, Table::Hints, key, rot);
+        engine.rot_key(&mut self.engine_rng, Table::Hints, key, rot);
     }
 
     /// Damages the first piece of a stored object; false if it has none.
@@ -416,7 +416,7 @@ impl Disk {
         let rot = *self.rng.pick(&[Rot::Flip, Rot::Remove, Rot::Unreadable]);
         let engine = self.worker.engine_mut();
         let first = pieces::keys(key, &record).next();
-        first.is_some_and(|piece| engine.rot_key(&mut self.chance, Table::Pieces, &piece, rot))
+        first.is_some_and(|piece| engine.rot_key(&mut self.engine_rng, Table::Pieces, &piece, rot))
     }
 
     /// Simulates a destroyed disk block: the records in the range `gap` are lost.
@@ -433,7 +433,7 @@ impl Disk {
     /// Replaces one stored object by the value of another; false if it is not there.
     pub fn misdirect(&mut self, key: &Bytes) -> bool {
         let engine = self.worker.engine_mut();
-        engine.rot_key(&mut self.chance, Table::Objects, key, Rot::Misdirect)
+        engine.rot_key(&mut self.engine_rng, Table::Objects, key, Rot::Misdirect)
     }
 
     /// Silently replaces one stored object.
@@ -448,9 +448,9 @@ impl Disk {
     }
 
     /// Silently removes one stored object; false if it is not there.
-    pub fn lose(&mut self, key: &Bytes) -> bool {
+    pub fn lose_record(&mut self, key: &Bytes) -> bool {
         let engine = self.worker.engine_mut();
-        engine.rot_key(&mut self.chance, Table::Objects, key, Rot::Remove)
+        engine.rot_key(&mut self.engine_rng, Table::Objects, key, Rot::Remove)
     }
 }
 
@@ -458,13 +458,13 @@ fn deleted(command: &Command) -> impl Iterator<Item = &Bytes> {
     deleted_in(command, Table::Objects)
 }
 
-fn deleted_in(command: &Command, wanted: Table) -> impl Iterator<Item = &Bytes> {
+fn deleted_in(command: &Command, target: Table) -> impl Iterator<Item = &Bytes> {
     let writes = match command {
         Command::Write { writes, .. } => &writes[..],
         Command::Read { .. } | Command::ReadMany { .. } | Command::Scan { .. } => &[],
     };
     writes.iter().filter_map(move |write| match write {
-        Write::Delete { table, key } if *table == wanted => Some(key),
+        Write::Delete { table, key } if *table == target => Some(key),
         Write::Delete { .. } | Write::Put { .. } => None,
     })
 }
@@ -506,7 +506,7 @@ mod tests {
             let mut disk = Disk::new(Options::from_seed(1).disk, Rng::new(1, 0));
             let engine = disk.worker.engine_mut();
             assert_eq!(engine.commit(&puts, Persist::Now), Ok(()));
-            assert!(engine.rot_key(&mut disk.chance, table, damaged, Rot::Unreadable));
+            assert!(engine.rot_key(&mut disk.engine_rng, table, damaged, Rot::Unreadable));
             assert_eq!(disk.keys(table), keys);
             let readable = disk.readable(table);
             let others = keys.iter().filter(|key| *key != damaged);

@@ -14,35 +14,35 @@ use crate::{
 impl World {
     /// Carries out a store command of a node.
     pub(crate) fn store(&mut self, node: usize, command: Command) {
-        let ruling = self.check_residency(node, &command);
-        self.rule(ruling);
-        self.rule(self.check_removals(node, &command));
+        let result = self.check_residency(node, &command);
+        self.record_check(result);
+        self.record_check(self.check_removals(node, &command));
         let process = &mut self.processes[node];
         if !matches!(command, Command::Write { .. }) {
-            let at = self.now + process.disk.half_a_read();
+            let at = self.now + process.disk.half_read_latency();
             self.queue
-                .plan(at, Event::Read(node, process.life, Box::new(command)));
+                .push(at, Event::DiskRead(node, process.boot_count, Box::new(command)));
         } else if let Some(at) = process.disk.submit(self.now, command) {
-            self.queue.plan(at, Event::Disk(node, process.life));
+            self.queue.push(at, Event::DiskCommit(node, process.boot_count));
         }
     }
 
     /// Executes a disk read or scan at its scheduled time, unless the process that asked for it has crashed
     /// since.
-    pub(crate) fn read(&mut self, node: usize, life: u32, command: Command) {
+    pub(crate) fn read(&mut self, node: usize, boot: u32, command: Command) {
         let process = &mut self.processes[node];
-        if process.life != life || process.machine.is_none() {
+        if process.boot_count != boot || process.machine.is_none() {
             return;
         }
         let disk = &mut process.disk;
-        if disk.hangs() && !disk.hangs_after_looking() {
-            return disk.hold(Event::Read(node, life, Box::new(command)));
+        if disk.hangs() && !disk.hangs_after_access() {
+            return disk.suspend_read(Event::DiskRead(node, boot, Box::new(command)));
         }
-        let told = Event::Told(node, life, disk.read(command));
+        let event = Event::DiskCompletions(node, boot, disk.read(command));
         if disk.hangs() {
-            disk.hold(told);
+            disk.suspend_read(event);
         } else {
-            self.queue.plan(self.now + disk.half_a_read(), told);
+            self.queue.push(self.now + disk.half_read_latency(), event);
         }
     }
 
@@ -55,45 +55,45 @@ impl World {
     /// Lets the hanging reads of a node's disk go on, in any order.
     pub fn resume_reads(&mut self, node: usize) {
         let disk = &mut self.processes[node].disk;
-        for step in disk.release() {
-            self.queue.plan(self.now + disk.half_a_read(), step);
+        for step in disk.release_reads() {
+            self.queue.push(self.now + disk.half_read_latency(), step);
         }
         self.record_health();
     }
 
     /// Ends the current commit of a node's disk, unless the process that began it has died.
-    pub(crate) fn commit(&mut self, node: usize, life: u32) {
+    pub(crate) fn commit(&mut self, node: usize, boot: u32) {
         let process = &mut self.processes[node];
-        if process.life != life || process.machine.is_none() {
+        if process.boot_count != boot || process.machine.is_none() {
             return;
         }
-        if let Some(PlannedCrash::InStep(lasts)) = process.planned_crash {
-            self.crash(node, Some(lasts));
+        if let Some(PlannedCrash::OnCommit(duration)) = process.planned_crash {
+            self.crash(node, Some(duration));
             return;
         }
-        let (completions, next) = process.disk.finish(self.now);
-        let told = process.disk.told_at(self.now);
+        let (completions, next) = process.disk.finish_commit(self.now);
+        let completes_at = process.disk.completion_time(self.now);
         if let Some(at) = next {
-            self.queue.plan(at, Event::Disk(node, life));
+            self.queue.push(at, Event::DiskCommit(node, boot));
         }
         self.check_hints(node);
         self.check_closed_gaps(node);
         self.record_inherited_gaps(node);
-        if told <= self.now {
-            self.tell(node, life, completions);
+        if completes_at <= self.now {
+            self.deliver_completions(node, boot, completions);
         } else {
-            self.queue.plan(told, Event::Told(node, life, completions));
+            self.queue.push(completes_at, Event::DiskCompletions(node, boot, completions));
         }
     }
 
     /// Passes the results of store commands from a node's disk to the node.
-    pub(crate) fn tell(&mut self, node: usize, life: u32, completions: Vec<Completion>) {
-        if self.processes[node].life != life {
+    pub(crate) fn deliver_completions(&mut self, node: usize, boot: u32, completions: Vec<Completion>) {
+        if self.processes[node].boot_count != boot {
             return;
         }
         for completion in completions {
-            self.feed(node, Input::Completion(completion));
+            self.handle_input(node, Input::Completion(completion));
         }
-        self.check_delivered(node);
+        self.check_deleted_records(node);
     }
 }

@@ -7,11 +7,11 @@ use quorate_core::{
 };
 use quorate_wire::Response;
 
-use super::codec::CODEC;
+use super::codec::MUST_ROUND_TRIP;
 use crate::{
     clients::{
         strong::StrongOpId,
-        workload::{Attempt, Heard},
+        workload::{Attempt, CallOutcome},
     },
     faults::nemesis::Fault,
 };
@@ -31,58 +31,58 @@ pub enum Event {
         payload: Payload,
     },
     /// The first node packs the messages that it has for the second, and sends them.
-    Pack(usize, usize),
+    FlushFrames(usize, usize),
     /// A client's request arrives.
     Request(Box<Attempt>),
     /// A client receives the answer to one of its attempts, or an error.
-    Hear(u64, Heard),
+    ClientOutcome(u64, CallOutcome),
     /// A node's timer fires. The second field counts the node's starts, so that a timer from before a restart
     /// is ignored.
     Timer(usize, u32),
     /// A node's disk finishes a commit. The second field counts the node's starts, so that a commit from
     /// before a restart is ignored.
-    Disk(usize, u32),
+    DiskCommit(usize, u32),
     /// A node's disk carries out a read or a scan. The second field counts the node's starts, so that a read
     /// from before a restart is ignored.
-    Read(usize, u32, Box<Command>),
+    DiskRead(usize, u32, Box<Command>),
     /// A node receives the results of store commands from its disk. The second field counts the node's
     /// starts, so that results from before a restart are ignored.
-    Told(usize, u32, Vec<Completion>),
+    DiskCompletions(usize, u32, Vec<Completion>),
     /// A client begins an operation.
     Operation,
     /// A client that still awaits the answer to a write sends the same write to a second node. The field is
     /// the serial number of the first request.
-    Again(u64),
+    HedgeWrite(u64),
     /// A client lists keys.
-    List,
+    ListKeys,
     /// The operator requests a report.
     Monitor,
     /// A client begins a query.
     Query,
     /// A client begins an operation on a counter or a set.
-    Count,
+    CounterOp,
     /// A client begins an operation on a document.
     Document,
     /// A client repeats the write of a document that has this number.
-    DocumentAgain(usize),
+    DocumentRetry(usize),
     /// The client of the expiring key with this number takes its next step.
-    Lifetime(usize),
+    ExpiringKeyOp(usize),
     /// The client that restores backups sends its next request.
     Restore,
     /// The consumer with this number asks for a page of its feed.
-    Follow(usize),
+    PollFeed(usize),
     /// The operator asks whether the replicas have converged.
-    Converge,
+    PollConvergence,
     /// A client writes or reads the bucket with uneven quorums.
-    Overlap,
+    QuorumOverlapOp,
     /// The nemesis chooses a fault.
-    Strike,
+    RandomFault,
     /// A planned fault begins.
     Fault(Fault),
     /// A fault ends.
     FaultEnd(FaultEnd),
     /// The oracles check the invariants that must hold at any time.
-    Audit,
+    CheckInvariants,
     /// An operator changes the ring.
     Operator,
     /// A node learns that a client cancels an attempt.
@@ -92,15 +92,15 @@ pub enum Event {
     /// An operator drains a node, or puts it back into service.
     Drain,
     /// A client creates, changes or drops a bucket.
-    Define,
+    BucketChange,
     /// A client uses a bucket whose history breaks.
-    Token,
+    FencingTokenOp,
     /// A client loads, reads or writes the bucket that is swapped.
     Swap,
     /// A client begins an operation on a strong key.
     Strong(usize),
     /// A Redis command for a strong key arrives at a node.
-    Command(usize, usize, StrongOpId),
+    RedisCommand(usize, usize, StrongOpId),
     /// A node answers a request that it made for its queued Redis commands. The fields are the node, how
     /// often it has been started, the key, and the response.
     Answer(usize, u32, usize, Box<Response>),
@@ -123,7 +123,7 @@ impl Payload {
         match self {
             Self::Plain(message) => vec![*message],
             Self::Encoded(bytes) => {
-                batch::decode_frame(&wire::only_frame(&bytes).expect(CODEC)).expect(CODEC)
+                batch::decode_frame(&wire::parse_single_frame(&bytes).expect(MUST_ROUND_TRIP)).expect(MUST_ROUND_TRIP)
             }
         }
     }
@@ -139,11 +139,11 @@ pub enum FaultEnd {
     /// The links work again.
     Heal(Vec<(usize, usize)>),
     /// The disk has its usual speed again.
-    Disk(usize),
+    SlowDisk(usize),
     /// The reads of the disk no longer hang.
-    Reads(usize),
+    HangingReads(usize),
     /// A full disk accepts writes again.
-    Space(usize),
+    DiskFull(usize),
     /// A nearly full disk has plenty of space again.
-    Room(usize),
+    DiskLow(usize),
 }

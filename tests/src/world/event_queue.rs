@@ -7,8 +7,8 @@ use std::{cmp::Reverse, collections::BinaryHeap};
 pub struct EventQueue<E> {
     order: BinaryHeap<Reverse<(u64, u64, usize)>>,
     events: Vec<Option<E>>,
-    free: Vec<usize>,
-    planned: u64,
+    free_slots: Vec<usize>,
+    sequence: u64,
 }
 
 impl<E> Default for EventQueue<E> {
@@ -16,23 +16,23 @@ impl<E> Default for EventQueue<E> {
         Self {
             order: BinaryHeap::new(),
             events: Vec::new(),
-            free: Vec::new(),
-            planned: 0,
+            free_slots: Vec::new(),
+            sequence: 0,
         }
     }
 }
 
 impl<E> EventQueue<E> {
     /// Schedules an event for the given time.
-    pub fn plan(&mut self, at: u64, event: E) {
-        let slot = self.free.pop().unwrap_or(self.events.len());
+    pub fn push(&mut self, at: u64, event: E) {
+        let slot = self.free_slots.pop().unwrap_or(self.events.len());
         if slot == self.events.len() {
             self.events.push(Some(event));
         } else {
             self.events[slot] = Some(event);
         }
-        self.planned += 1;
-        self.order.push(Reverse((at, self.planned, slot)));
+        self.sequence += 1;
+        self.order.push(Reverse((at, self.sequence, slot)));
     }
 
     /// All planned events, in no particular order.
@@ -55,7 +55,7 @@ impl<E> EventQueue<E> {
     /// Takes the next event.
     pub fn pop(&mut self) -> Option<(u64, E)> {
         let Reverse((at, _, slot)) = self.order.pop()?;
-        self.free.push(slot);
+        self.free_slots.push(slot);
         let event = self.events[slot].take();
         event.map(|event| (at, event))
     }
@@ -69,7 +69,7 @@ mod tests {
     fn events_come_in_order_of_time_then_of_planning() {
         let mut queue = EventQueue::default();
         for (at, name) in [(5, "c"), (1, "a"), (5, "d"), (2, "b")] {
-            queue.plan(at, name);
+            queue.push(at, name);
         }
         assert_eq!(queue.next_at(), Some(1));
         let order: Vec<&str> = std::iter::from_fn(|| queue.pop().map(|(_, name)| name)).collect();

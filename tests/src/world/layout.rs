@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::options::{
     SiteOptions,
-    sites::{OVERLAP, PLACEMENT, SITES, STRONG_PLACEMENT},
+    sites::{OVERLAP_BUCKET, PLACEMENT, SITES, STRONG_PLACEMENT},
 };
 use bytes::Bytes;
 use quorate_core::{
@@ -14,7 +14,7 @@ use quorate_core::{
 };
 use quorate_ring::{
     BucketPlacements, Change, ClusterConfig, ClusterVersion, Member, NodeId, Partitions, Placement,
-    Plan, Ring, Staged, Token,
+    ChangePlan, Ring, StagedChanges, Token,
 };
 use quorate_wire::{BucketOptions, IndexInfo, Mode, TermKind, name};
 
@@ -39,7 +39,7 @@ const REPLICAS_MAX: u8 = 5;
 
 /// The ring, and the owners and record key of every key of the run.
 #[derive(Debug)]
-pub struct Layout {
+pub struct KeyLayout {
     ring: Arc<Ring>,
     /// The bucket of all keys.
     pub bucket: BucketId,
@@ -50,9 +50,9 @@ pub struct Layout {
     /// Names of all nodes.
     pub names: Vec<String>,
     /// The strong bucket, if there is one.
-    pub strong: Option<BucketId>,
+    pub strong_bucket: Option<BucketId>,
     /// The bucket of documents, if there is one.
-    pub documents: Option<BucketId>,
+    pub document_bucket: Option<BucketId>,
     /// Per key: its owners in order of preference, as indexes of nodes.
     pub owners: Vec<Vec<usize>>,
     /// Per key: the names of its owners.
@@ -65,7 +65,7 @@ pub struct Layout {
     pub store_keys: Vec<Bytes>,
 }
 
-impl Layout {
+impl KeyLayout {
     /// Returns the layout of these keys on the founding members.
     ///
     /// # Panics
@@ -83,8 +83,8 @@ impl Layout {
             strong_placement: ring
                 .placement(STRONG_PLACEMENT)
                 .unwrap_or_else(|| Placement::new(options.replicas)),
-            strong: buckets.find(STRONG_BUCKET).map(|bucket| bucket.id).ok(),
-            documents: buckets.find(DOCUMENT_BUCKET).map(|bucket| bucket.id).ok(),
+            strong_bucket: buckets.find(STRONG_BUCKET).map(|bucket| bucket.id).ok(),
+            document_bucket: buckets.find(DOCUMENT_BUCKET).map(|bucket| bucket.id).ok(),
             names: names.to_vec(),
             owners: Vec::new(),
             owner_names: Vec::new(),
@@ -124,8 +124,8 @@ impl Layout {
     pub fn strong_record_key(&self, key: &[u8]) -> (Vec<usize>, RecordKey) {
         let token = Token::of(self.ring.seed(), STRONG_BUCKET, key);
         let owners = self.ring.owners(token, self.strong_placement);
-        let bucket = self.strong.expect("the run has strong keys");
-        let item = bucket.is_sorted().then(|| name::of_item(key, &[]));
+        let bucket = self.strong_bucket.expect("the run has strong keys");
+        let item = bucket.is_sorted().then(|| name::encode_item(key, &[]));
         (
             owners.iter().map(|id| self.index(*id)).collect(),
             RecordKey::new(
@@ -145,7 +145,7 @@ impl Layout {
 
     /// Updates the owners of all keys for a new ring. Former owners stay in `owner_names`, because
     /// answers in flight may still name them.
-    pub fn follow(&mut self, config: &ClusterConfig) {
+    pub fn update_owners(&mut self, config: &ClusterConfig) {
         let ring = &config.ring;
         let buckets = Catalogue::from_bytes(&config.buckets).ok();
         self.placement = buckets
@@ -201,7 +201,7 @@ pub fn founding(ring: &Ring, run: &Options) -> ClusterConfig {
     ClusterConfig {
         buckets: catalogue(ring, run).to_bytes().into(),
         // With a predecessor, the cluster counts as one that the previous release has founded.
-        previous: run.upgrades.into(),
+        previous_hash: run.upgrades.into(),
         version: if run.upgrades {
             ClusterVersion::OLDEST
         } else {
@@ -288,19 +288,19 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
         index_documents(&mut catalogue, author);
     }
     lifetimes::create_buckets(&mut catalogue, author, ring, run);
-    if let Some((r, w)) = run.sites.overlap {
+    if let Some((r, w)) = run.sites.overlap_quorums {
         let options = BucketOptions {
-            placement: Some(OVERLAP.to_owned()),
+            placement: Some(OVERLAP_BUCKET.to_owned()),
             r: Some(r),
             w: Some(w),
             sloppy: Some(false),
             ..BucketOptions::default()
         };
         catalogue
-            .create(author, OVERLAP, &options, ring)
+            .create(author, OVERLAP_BUCKET, &options, ring)
             .expect("the quorums fit the placement");
     }
-    for name in tokens::BUCKETS.into_iter().take(run.sites.homes.len()) {
+    for name in tokens::BUCKETS.into_iter().take(run.sites.home_site_counts.len()) {
         let options = BucketOptions {
             mode: Some(Mode::Strong),
             placement: Some(name.to_owned()),
@@ -326,7 +326,7 @@ fn index_documents(catalogue: &mut Catalogue, author: NodeId) {
 }
 
 fn found(names: &[String], sites: &SiteOptions) -> Ring {
-    let members = names.iter().map(|name| Layout::member_in(name, sites));
+    let members = names.iter().map(|name| KeyLayout::member_in(name, sites));
     let nodes = u32::try_from(names.len()).expect("a ring has few members");
     let partitions = Partitions::new(PARTITIONS_MIN.max(nodes.next_power_of_two()))
         .expect("a power of two in range");
@@ -335,21 +335,21 @@ fn found(names: &[String], sites: &SiteOptions) -> Ring {
     if !sites.is_on() {
         return ring;
     }
-    let mut staged = Staged::new(ring.epoch());
+    let mut staged = StagedChanges::new(ring.epoch());
     let overlap = sites
-        .overlap
+        .overlap_quorums
         .map(|(r, w)| format!("{}={}", SITES[0], r + w - 1));
     let placements = [
         (PLACEMENT, &sites.counts),
         (STRONG_PLACEMENT, &sites.strong_counts),
     ];
-    let overlap = overlap.iter().map(|counts| (OVERLAP, counts));
-    let homes = tokens::BUCKETS.into_iter().zip(&sites.homes);
+    let overlap = overlap.iter().map(|counts| (OVERLAP_BUCKET, counts));
+    let homes = tokens::BUCKETS.into_iter().zip(&sites.home_site_counts);
     for (name, counts) in placements.into_iter().chain(overlap).chain(homes) {
         let counts = counts.parse().expect("the counts of a run are good");
         staged.stage(NodeId::new(0), Change::Placement(name.to_owned(), counts));
     }
-    let plan = Plan::new(
+    let plan = ChangePlan::new(
         &ClusterConfig::founding(ring.clone()),
         &staged,
         BucketPlacements::default(),

@@ -18,24 +18,24 @@ pub struct NetCounts {
     /// The number of messages that were lost because their link was cut.
     pub cut: u64,
     /// The number of messages that were delivered twice.
-    pub doubled: u64,
+    pub duplicated: u64,
     /// The number of messages that got an extra delay.
     pub late: u64,
     /// The number of messages that arrived before one that was sent earlier on the same link.
-    pub overtaking: u64,
+    pub reordered: u64,
     /// The number of messages that a clogged link held back and delivered later.
-    pub clogged: u64,
+    pub stalled: u64,
     /// The number of messages that had to wait while their link transmitted earlier ones.
     pub queued: u64,
     /// The number of messages that were dropped because their link's queue was full.
-    pub crowded: u64,
+    pub queue_drops: u64,
     /// The number of client requests, and answers to clients, that were lost.
     pub client_lost: u64,
 }
 
 /// When the copies of one message arrive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Arrivals {
+pub struct ArrivalTimes {
     /// When the message arrives; none if it was lost.
     pub first: Option<u64>,
     /// When the duplicate arrives, if there is one.
@@ -45,13 +45,13 @@ pub struct Arrivals {
 #[derive(Clone, Debug, Default)]
 struct Link {
     cut: bool,
-    clogged_until: u64,
+    stalled_until: u64,
     free_at: u64,
-    slowness: u64,
+    latency_factor: u64,
     /// The additional delay between two sites.
-    distance: u64,
+    site_delay: u64,
     /// The factor by which the link is slower than usual at present.
-    burden: u64,
+    slowdown: u64,
     last_arrival: u64,
     last_sent: u64,
     /// The time until which held-back messages still arrive after the link was restored. Without
@@ -68,7 +68,7 @@ pub(crate) enum Trouble {
     Loss,
     /// It got an extra delay.
     Delay,
-    /// Queueing and transmission took longer than `CONGESTED`.
+    /// Queueing and transmission took longer than `CONGESTION_THRESHOLD`.
     Congestion,
 }
 
@@ -80,11 +80,11 @@ impl Link {
 }
 
 /// A link is congested while it needs more than this many nanoseconds to transmit its queue.
-const CONGESTED: u64 = 50_000_000;
+const CONGESTION_THRESHOLD: u64 = 50_000_000;
 
 /// The longest time that a message may wait for its link, in nanoseconds. Beyond that, the link drops the
 /// message, as a full queue does.
-const QUEUE_MAX: u64 = 1_000_000_000;
+const QUEUE_DELAY_MAX: u64 = 1_000_000_000;
 
 /// All links.
 #[derive(Debug)]
@@ -103,8 +103,8 @@ impl Network {
     pub fn new(nodes: usize, options: NetOptions, seed: u64) -> Self {
         let mut speeds = Rng::new(seed, 0x0e71);
         let mut link = || Link {
-            slowness: speeds.between(1, options.spread),
-            burden: 1,
+            latency_factor: speeds.between(1, options.latency_spread),
+            slowdown: 1,
             ..Link::default()
         };
         Self {
@@ -124,42 +124,42 @@ impl Network {
     }
 
     /// Lengthens the links between sites.
-    pub fn set_distances(&mut self, sites: &crate::options::SiteOptions) {
+    pub fn set_site_delays(&mut self, sites: &crate::options::SiteOptions) {
         for (at, link) in self.links.iter_mut().enumerate() {
             let is_near = sites.site(at / self.nodes) == sites.site(at % self.nodes);
-            link.distance = if is_near { 0 } else { sites.delay };
+            link.site_delay = if is_near { 0 } else { sites.delay };
         }
     }
 
     /// Sends a message of this many bytes from one node to another.
-    pub fn send(&mut self, now: u64, from: usize, to: usize, bytes: usize) -> Arrivals {
+    pub fn send(&mut self, now: u64, from: usize, to: usize, bytes: usize) -> ArrivalTimes {
         self.counts.sent += 1;
         let link = &mut self.links[from * self.nodes + to];
         link.last_sent = now;
         if link.cut {
             self.counts.cut += 1;
-            return Arrivals::default();
+            return ArrivalTimes::default();
         }
-        if now + QUEUE_MAX < link.free_at {
-            self.counts.crowded += 1;
-            return Arrivals::default();
+        if now + QUEUE_DELAY_MAX < link.free_at {
+            self.counts.queue_drops += 1;
+            return ArrivalTimes::default();
         }
         if self.rng.chance(self.options.loss) {
             self.counts.lost += 1;
             link.record(Trouble::Loss, now);
-            return Arrivals::default();
+            return ArrivalTimes::default();
         }
-        let takes = self.options.busy + self.transmission(bytes);
+        let takes = self.options.time_per_message + self.transmit_time(bytes);
         let first = Some(self.arrival(now, from, to, takes));
         let second = self.rng.chance(self.options.duplicate).then(|| {
-            self.counts.doubled += 1;
+            self.counts.duplicated += 1;
             self.arrival(now, from, to, takes)
         });
-        Arrivals { first, second }
+        ArrivalTimes { first, second }
     }
 
     /// Returns how long a link needs to transmit this many bytes.
-    fn transmission(&self, bytes: usize) -> u64 {
+    fn transmit_time(&self, bytes: usize) -> u64 {
         let nanos = bytes as u64 * 1_000_000_000;
         nanos.checked_div(self.options.bandwidth).unwrap_or(0)
     }
@@ -170,18 +170,18 @@ impl Network {
         let counts = &mut self.counts;
         counts.late += u64::from(tail != 0);
         counts.queued += u64::from(now < link.free_at);
-        counts.clogged += u64::from(now < link.clogged_until);
+        counts.stalled += u64::from(now < link.stalled_until);
         link.free_at = link.free_at.max(now) + takes;
-        let delay = delay * link.slowness * link.burden + tail + link.distance;
-        let at = link.free_at.max(link.clogged_until) + delay;
-        if now + CONGESTED < link.free_at {
+        let delay = delay * link.latency_factor * link.slowdown + tail + link.site_delay;
+        let at = link.free_at.max(link.stalled_until) + delay;
+        if now + CONGESTION_THRESHOLD < link.free_at {
             link.record(Trouble::Congestion, at);
         }
         if tail != 0 {
             link.record(Trouble::Delay, at);
         }
         if self.options.reorder {
-            counts.overtaking += u64::from(at < link.last_arrival);
+            counts.reordered += u64::from(at < link.last_arrival);
             link.last_arrival = at.max(link.last_arrival);
             return at;
         }
@@ -192,7 +192,7 @@ impl Network {
     /// Draws the delay of one message, in nanoseconds: the usual part, and an extra part that is mostly zero.
     fn delay(&mut self) -> (u64, u64) {
         let delay = self.options.delay_min + self.rng.exponential(self.options.delay_mean);
-        let long = self.rng.chance(self.options.tail);
+        let long = self.rng.chance(self.options.tail_chance);
         let tail = if long {
             self.rng.below(self.options.tail_max)
         } else {
@@ -223,7 +223,7 @@ impl Network {
     }
 
     /// Returns whether a link between two of `nodes` has had this trouble at any time from `since` on.
-    pub(crate) fn has_had(&self, trouble: Trouble, nodes: &[usize], since: u64) -> bool {
+    pub(crate) fn had_fault(&self, trouble: Trouble, nodes: &[usize], since: u64) -> bool {
         let mut links = nodes.iter().flat_map(|from| {
             nodes
                 .iter()
@@ -240,13 +240,13 @@ impl Network {
     /// Returns whether some links are slower than usual.
     #[must_use]
     pub fn has_slow_links(&self) -> bool {
-        self.links.iter().any(|link| link.burden > 1)
+        self.links.iter().any(|link| link.slowdown > 1)
     }
 
     /// Holds back messages from one node to another until the given time.
-    pub fn clog(&mut self, from: usize, to: usize, until: u64) {
+    pub fn stall(&mut self, from: usize, to: usize, until: u64) {
         let link = &mut self.links[from * self.nodes + to];
-        link.clogged_until = link.clogged_until.max(until);
+        link.stalled_until = link.stalled_until.max(until);
     }
 
     /// Returns the time from which a link delivers without holding messages back, or `None` while it is
@@ -254,15 +254,15 @@ impl Network {
     #[must_use]
     pub fn open_from(&self, from: usize, to: usize) -> Option<u64> {
         let link = &self.links[from * self.nodes + to];
-        (!link.cut && link.burden == 1).then_some(link.clogged_until.max(link.held_until))
+        (!link.cut && link.slowdown == 1).then_some(link.stalled_until.max(link.held_until))
     }
 
     /// Slows the links from and to this node by a factor. All other links get their usual speed.
-    pub fn slow(&mut self, node: Option<usize>, times: u64) {
+    pub fn slow_down(&mut self, node: Option<usize>, times: u64) {
         let nodes = self.nodes;
         for (at, link) in self.links.iter_mut().enumerate() {
             let its = [Some(at / nodes), Some(at % nodes)].contains(&node);
-            link.burden = if its { times } else { 1 };
+            link.slowdown = if its { times } else { 1 };
         }
     }
 
@@ -270,7 +270,7 @@ impl Network {
     /// Zero if messages may overtake each other, or none is late.
     #[must_use]
     pub fn head_of_line_delay(&self, now: u64, one: usize, other: usize) -> u64 {
-        if self.options.reorder || self.options.tail == 0 {
+        if self.options.reorder || self.options.tail_chance == 0 {
             return 0;
         }
         let wait = |from: usize, to: usize| {
@@ -284,7 +284,7 @@ impl Network {
     pub fn restore_links(&mut self) {
         for link in &mut self.links {
             link.cut = false;
-            link.clogged_until = 0;
+            link.stalled_until = 0;
             if !self.options.reorder {
                 link.held_until = link.last_arrival;
             }
@@ -296,13 +296,13 @@ impl Network {
         self.restore_links();
         for link in &mut self.links {
             link.free_at = 0;
-            link.burden = 1;
+            link.slowdown = 1;
         }
         self.options.bandwidth = 0;
         self.options.loss = 0;
         self.options.duplicate = 0;
-        self.options.tail = 0;
-        self.options.busy = 0;
+        self.options.tail_chance = 0;
+        self.options.time_per_message = 0;
         self.options.client_loss = 0;
     }
 }
@@ -314,9 +314,9 @@ mod tests {
 
     #[test]
     fn a_cut_link_is_cut_in_one_direction() {
-        let mut net = Network::new(3, Options::calm(1).net, 1);
+        let mut net = Network::new(3, Options::fault_free(1).net, 1);
         net.set_cut(0, 1, true);
-        assert_eq!(net.send(5, 0, 1, 9), Arrivals::default());
+        assert_eq!(net.send(5, 0, 1, 9), ArrivalTimes::default());
         assert!(net.send(5, 1, 0, 9).first.is_some_and(|at| at > 5));
         net.heal();
         assert!(net.send(5, 0, 1, 9).first.is_some());
@@ -324,8 +324,8 @@ mod tests {
 
     #[test]
     fn a_clogged_link_delivers_when_it_is_free_again() {
-        let mut net = Network::new(2, Options::calm(1).net, 1);
-        net.clog(0, 1, 1_000_000_000);
+        let mut net = Network::new(2, Options::fault_free(1).net, 1);
+        net.stall(0, 1, 1_000_000_000);
         assert!(
             net.send(5, 0, 1, 9)
                 .first
@@ -340,7 +340,7 @@ mod tests {
 
     #[test]
     fn without_reordering_messages_arrive_in_order() {
-        let mut options = Options::calm(1).net;
+        let mut options = Options::fault_free(1).net;
         options.delay_mean = 1_000_000;
         let mut net = Network::new(2, options, 1);
         let mut last = 0;
@@ -356,15 +356,15 @@ mod tests {
 
     #[test]
     fn a_narrow_link_takes_its_time_for_every_byte_and_drops_what_it_cannot_hold() {
-        let mut options = Options::calm(1).net;
+        let mut options = Options::fault_free(1).net;
         options.bandwidth = 1_000;
         let mut net = Network::new(2, options, 1);
         let at = net.send(0, 0, 1, 500).first;
         assert!(at.is_some_and(|at| at > 500_000_000 && at < 510_000_000));
         let at = net.send(0, 0, 1, 600).first;
         assert!(at.is_some_and(|at| at > 1_100_000_000 && at < 1_110_000_000));
-        assert_eq!(net.send(0, 0, 1, 1), Arrivals::default());
-        assert_eq!(net.counts.crowded, 1);
+        assert_eq!(net.send(0, 0, 1, 1), ArrivalTimes::default());
+        assert_eq!(net.counts.queue_drops, 1);
         assert!(net.send(0, 1, 0, 9).first.is_some_and(|at| at < 20_000_000));
     }
 }

@@ -24,13 +24,13 @@ impl Rng {
             increment: (stream << 1) | 1,
         };
         for _ in 0..4 {
-            rng.word();
+            rng.next_u64();
         }
         rng
     }
 
     /// 64 random bits.
-    pub fn word(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         let old = self.state;
         self.state = old.wrapping_mul(MULTIPLIER).wrapping_add(self.increment);
         let word = ((old >> ((old >> 59) + 5)) ^ old).wrapping_mul(12_605_985_483_714_917_081);
@@ -39,7 +39,7 @@ impl Rng {
 
     /// Returns a number in `0..bound`; zero if `bound` is zero.
     pub fn below(&mut self, bound: u64) -> u64 {
-        let wide = u128::from(self.word()) * u128::from(bound);
+        let wide = u128::from(self.next_u64()) * u128::from(bound);
         u64::try_from(wide >> 64).expect("the high half of a 128-bit product has 64 bits")
     }
 
@@ -66,7 +66,7 @@ impl Rng {
 
     /// Returns an exponentially distributed number with this mean, computed with whole numbers only.
     pub fn exponential(&mut self, mean: u64) -> u64 {
-        let word = self.word() | 1;
+        let word = self.next_u64() | 1;
         let zeros = u64::from(word.leading_zeros());
         let fraction = (word << (zeros + 1).min(63)) >> 48;
         let log2 = ((zeros + 1) << 16) - fraction;
@@ -76,7 +76,7 @@ impl Rng {
 
     /// Returns a pause of about `mean` nanoseconds on average. Half of the pauses are about a millisecond, so
     /// that operations overlap even on a fast network.
-    pub fn bursty(&mut self, mean: u64) -> u64 {
+    pub fn bursty_delay(&mut self, mean: u64) -> u64 {
         let mean = *self.pick(&[1_000_000, 2 * mean]);
         self.exponential(mean)
     }
@@ -104,14 +104,14 @@ mod tests {
     #[test]
     fn the_generator_is_frozen() {
         let mut rng = Rng::new(7, 1);
-        let first: Vec<u64> = (0..4).map(|_| rng.word()).collect();
+        let first: Vec<u64> = (0..4).map(|_| rng.next_u64()).collect();
         let mut again = Rng::new(7, 1);
-        let second: Vec<u64> = (0..4).map(|_| again.word()).collect();
+        let second: Vec<u64> = (0..4).map(|_| again.next_u64()).collect();
         assert_eq!(first, second);
-        assert_eq!(first, FROZEN);
+        assert_eq!(first, GOLDEN);
     }
 
-    const FROZEN: [u64; 4] = [
+    const GOLDEN: [u64; 4] = [
         1_316_796_984_502_728_510,
         11_342_687_426_672_326_874,
         6_607_261_059_568_073_546,
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn streams_of_one_seed_differ() {
-        assert_ne!(Rng::new(1, 1).word(), Rng::new(1, 2).word());
-        assert_ne!(Rng::new(1, 1).word(), Rng::new(2, 1).word());
+        assert_ne!(Rng::new(1, 1).next_u64(), Rng::new(1, 2).next_u64());
+        assert_ne!(Rng::new(1, 1).next_u64(), Rng::new(2, 1).next_u64());
     }
 }

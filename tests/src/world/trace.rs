@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate_core::message::ForwardRequest;
 use quorate_core::message::{
     AnnounceAnswer,
-    fetch::{Fetch, Fetched},
+    fetch::{Fetch, FetchReply},
 };
 use quorate_core::message::{Message, ReplicaState, RpcId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -42,16 +42,16 @@ impl Trace {
     }
 
     /// Adds one event to the hash.
-    pub fn mix(&mut self, time: u64, position: u64, what: u64) {
+    pub fn hash_event(&mut self, time: u64, position: u64, content: u64) {
         self.events += 1;
         let mut hash = self.hash ^ time;
         hash = hash.wrapping_mul(0xff51_afd7_ed55_8ccd).rotate_left(29) ^ position;
-        hash = hash.wrapping_mul(0xc4ce_b9fe_1a85_ec53).rotate_left(31) ^ what;
+        hash = hash.wrapping_mul(0xc4ce_b9fe_1a85_ec53).rotate_left(31) ^ content;
         self.hash = hash.wrapping_mul(0x9fb2_1c65_1e98_df25);
     }
 
     /// Prints a line if tracing is on.
-    pub fn line(&self, time: u64, line: fmt::Arguments<'_>) {
+    pub fn log(&self, time: u64, line: fmt::Arguments<'_>) {
         if self.print {
             let seconds = time / 1_000_000_000;
             let nanos = time % 1_000_000_000;
@@ -77,74 +77,74 @@ impl Trace {
 #[must_use]
 pub fn fingerprint(message: &Message) -> u64 {
     match message {
-        Message::Forward(ForwardRequest { id, write, .. }) => name(1, *id, &write.op_id),
-        Message::Forwarded { id, .. } => name(2, *id, &[]),
-        Message::Replicate { id, record, .. } => name(3, *id, record),
-        Message::Handoff { id, request, .. } => name(
+        Message::Forward(ForwardRequest { id, write, .. }) => hash_parts(1, *id, &write.op_id),
+        Message::Forwarded { id, .. } => hash_parts(2, *id, &[]),
+        Message::Replicate { id, record, .. } => hash_parts(3, *id, record),
+        Message::Handoff { id, request, .. } => hash_parts(
             60,
             *id,
             request.records.first().map_or(&[][..], |sent| &sent.record),
         ),
-        Message::FindAbsent { id, .. } => name(70, *id, &[]),
-        Message::FoundAbsent { id, .. } => name(71, *id, &[]),
-        Message::Receipt { id, .. } => name(61, *id, &[]),
-        Message::Replicated { id, .. } => name(4, *id, &[]),
-        Message::BaseMissing { id, key } => name(34, *id, &key.key),
+        Message::FindAbsent { id, .. } => hash_parts(70, *id, &[]),
+        Message::FoundAbsent { id, .. } => hash_parts(71, *id, &[]),
+        Message::Receipt { id, .. } => hash_parts(61, *id, &[]),
+        Message::Replicated { id, .. } => hash_parts(4, *id, &[]),
+        Message::BaseMissing { id, key } => hash_parts(34, *id, &key.key),
         Message::Fetch {
             id,
             request: Fetch { key, .. },
             ..
-        } => name(5, *id, &key.key),
+        } => hash_parts(5, *id, &key.key),
         Message::Fetched {
             id,
-            reply: Fetched { state, .. },
+            reply: FetchReply { state, .. },
         } => match state {
-            ReplicaState::Absent => name(6, *id, &[]),
-            ReplicaState::Present(record) => name(7, *id, record),
-            ReplicaState::Known => name(35, *id, &[]),
-            ReplicaState::Unreadable => name(8, *id, &[]),
+            ReplicaState::Absent => hash_parts(6, *id, &[]),
+            ReplicaState::Present(record) => hash_parts(7, *id, record),
+            ReplicaState::NotModified => hash_parts(35, *id, &[]),
+            ReplicaState::Unreadable => hash_parts(8, *id, &[]),
         },
-        Message::ReadRange { id, request, .. } => name(9, *id, &request.keys.start),
-        Message::RangePage { id, page } => name(10, *id, &head(page)),
-        Message::Status { id, .. } => name(13, *id, &[]),
-        Message::StatusReport { id, .. } => name(14, *id, &[]),
+        Message::ReadRange { id, request, .. } => hash_parts(9, *id, &request.keys.start),
+        Message::RangePage { id, page } => hash_parts(10, *id, &head(page)),
+        Message::Status { id, .. } => hash_parts(13, *id, &[]),
+        Message::StatusReport { id, .. } => hash_parts(14, *id, &[]),
         Message::Tree { id, body } => {
-            let weight = body.weight() as u64;
-            name(25, *id, &weight.to_le_bytes())
+            let weight = body.estimated_size() as u64;
+            hash_parts(25, *id, &weight.to_le_bytes())
         }
         Message::Hint { id, body } => {
-            let weight = body.weight() as u64;
-            name(27, *id, &weight.to_le_bytes())
+            let weight = body.estimated_size() as u64;
+            hash_parts(27, *id, &weight.to_le_bytes())
         }
         Message::Maintenance { id, body } => {
-            let weight = body.weight() as u64;
-            name(28, *id, &weight.to_le_bytes())
+            let weight = body.estimated_size() as u64;
+            hash_parts(28, *id, &weight.to_le_bytes())
         }
-        Message::StaleEntries { entries } => name(36, RpcId(0), &head(entries)),
-        Message::Watch { id, request } => name(37, *id, &head(request)),
-        Message::Watching { id } => name(11, *id, &[]),
-        Message::Notify { id } => name(12, *id, &[]),
-        Message::Gc { id, body } => name(29, *id, &head(body)),
-        Message::Strong { id, request, .. } => name(31, *id, &head(request)),
-        Message::StrongVoted { id, vote } => name(45, *id, &head(vote)),
-        Message::Members { members } => name(26, RpcId(0), members),
-        Message::Announce { who, .. } => {
-            name(27, RpcId(0), &who.incarnations.newest().1.to_le_bytes())
+        Message::StaleIndexEntries { entries } => hash_parts(36, RpcId(0), &head(entries)),
+        Message::Watch { id, request } => hash_parts(37, *id, &head(request)),
+        Message::Watching { id } => hash_parts(11, *id, &[]),
+        Message::Notify { id } => hash_parts(12, *id, &[]),
+        Message::Gc { id, body } => hash_parts(29, *id, &head(body)),
+        Message::Strong { id, request, .. } => hash_parts(31, *id, &head(request)),
+        Message::StrongVoted { id, vote } => hash_parts(45, *id, &head(vote)),
+        Message::Members { members } => hash_parts(26, RpcId(0), members),
+        Message::Announce { announcement: who, .. } => {
+            hash_parts(27, RpcId(0), &who.incarnations.newest().1.to_le_bytes())
         }
-        Message::Announced(AnnounceAnswer { mark, .. }) => name(28, RpcId(0), &mark.to_le_bytes()),
-        Message::Relay(relay) => name(39, relay.id, &relay.record),
+        Message::Announced(AnnounceAnswer { nonce: mark, .. }) => hash_parts(28, RpcId(0), &mark.to_le_bytes()),
+        Message::Relay(relay) => hash_parts(39, relay.id, &relay.record),
         Message::Gossip(_) => 15,
-        Message::Redis { note } => name(38, RpcId(0), note),
-        Message::Load(report) => name(40, RpcId(report.second), &[]),
-        Message::Heartbeat { id, .. } => name(32, *id, &[]),
-        Message::HeartbeatAnswer { id, .. } => name(33, *id, &[]),
-        Message::Ring { id, .. } => name(16, *id, &[]),
+        Message::Redis { note } => hash_parts(38, RpcId(0), note),
+        Message::Load(report) => hash_parts(40, RpcId(report.second), &[]),
+        Message::Heartbeat { id, .. } => hash_parts(32, *id, &[]),
+        Message::HeartbeatAnswer { id, .. } => hash_parts(33, *id, &[]),
+        Message::Ring { id, .. } => hash_parts(16, *id, &[]),
     }
 }
 
 /// Returns a hash of a message's kind, its id, and a prefix of its payload. The prefix is enough, because a
 /// record begins with a checksum of all its bytes.
-fn name(kind: u64, id: RpcId, bytes: &[u8]) -> u64 {
+fn hash_parts(kind: u64, id: RpcId, bytes: &[u8]) -> u64 {
     let head = &bytes[..bytes.len().min(HEAD_BYTES)];
     xxh3_64_with_seed(
         head,
@@ -168,14 +168,14 @@ fn head(value: &impl serde::Serialize) -> [u8; HEAD_BYTES] {
     clippy::wildcard_enum_match_arm,
     reason = "all that carries no record is about equally small"
 )]
-pub fn weight(message: &Message) -> usize {
+pub fn approx_bytes(message: &Message) -> usize {
     HEAD_BYTES
         + match message {
             Message::Relay(relay) => relay.key.key.len() + relay.record.len(),
             Message::Replicate { key, record, .. } => key.key.len() + record.len(),
             Message::Fetched {
                 reply:
-                    Fetched {
+                    FetchReply {
                         state: ReplicaState::Present(record),
                         ..
                     },
@@ -189,8 +189,8 @@ pub fn weight(message: &Message) -> usize {
                 .iter()
                 .map(|page| page.bytes() + 12 * page.rows.len())
                 .sum(),
-            Message::Tree { body, .. } => body.weight(),
-            Message::Hint { body, .. } => body.weight(),
+            Message::Tree { body, .. } => body.estimated_size(),
+            Message::Hint { body, .. } => body.estimated_size(),
             Message::Handoff { request, .. } => request
                 .records
                 .iter()
@@ -201,7 +201,7 @@ pub fn weight(message: &Message) -> usize {
                 .iter()
                 .map(|(_, vector)| 26 * vector.len())
                 .sum(),
-            Message::Maintenance { body, .. } => body.weight(),
+            Message::Maintenance { body, .. } => body.estimated_size(),
             _ => HEAD_BYTES,
         }
 }

@@ -8,11 +8,11 @@ use bytes::{Bytes, BytesMut};
 use quorate_ring::Phase;
 use quorate_wire::{
     BucketChange, BucketInfo, BucketOptions, ClusterStatus, Condition, CopyState, DecodeError,
-    ErrorBody, ErrorCode, ExplainRequest, Explanation, FoundItem, FrameReader, GetReply,
+    ErrorBody, ErrorCode, ExplainRequest, Explanation, QueryItem, FrameReader, GetReply,
     GetRequest, Hello, HelloReply, KeyItem, KeysReply, KeysRequest, Limit, MaintenanceReply,
-    MaintenanceRequest, Mode, NodeStatus, PairStatus, QueryReply, QueryRequest, Range,
-    RepairReport, ReplicaReport, Request, Response, RingReply, RingRequest, SeenKey, SessionToken,
-    Source, StagedChange, Update, Version, WriteReply, WriteRequest, decode_body, frame,
+    MaintenanceRequest, Mode, NodeStatus, PairStatus, QueryReply, QueryRequest, QueryRange,
+    RepairReport, ReplicaReport, Request, Response, RingReply, RingRequest, KeyContexts, SessionToken,
+    QuerySource, StagedChange, UpdateKind, Version, WriteReply, WriteRequest, decode_body, frame,
     frame::kind,
 };
 
@@ -75,10 +75,10 @@ fn write() -> WriteRequest {
 fn requests() -> Vec<(Request, &'static str)> {
     let query = Request::Query(QueryRequest {
         bucket: "b".to_owned(),
-        source: Source::Items(bytes("k")),
-        range: Range {
+        source: QuerySource::Items(bytes("k")),
+        range: QueryRange {
             prefix: Some(bytes("p")),
-            ..Range::default()
+            ..QueryRange::default()
         },
         reverse: true,
         cursor: Bytes::new(),
@@ -108,7 +108,7 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
                 key: bytes("k"),
                 r: Some(2),
                 pr: None,
-                seen: Vec::new(),
+                session_contexts: Vec::new(),
                 timeout_ms: 500,
                 background: false,
                 all_conflicts: false,
@@ -125,7 +125,7 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
                 key: bytes("k"),
                 r: None,
                 pr: None,
-                seen: vec![bytes("c"), bytes("d")],
+                session_contexts: vec![bytes("c"), bytes("d")],
                 timeout_ms: 500,
                 background: false,
                 all_conflicts: false,
@@ -167,13 +167,13 @@ fn a_request_is_taken_back_under_its_id() {
 #[test]
 fn what_a_session_has_seen_has_these_bytes() {
     let token = SessionToken {
-        keys: vec![SeenKey {
+        keys: vec![KeyContexts {
             sort: Bytes::new(),
             bucket: "b".to_owned(),
             key: bytes("k"),
             contexts: vec![bytes("c")],
-            settled: true,
-            unread: false,
+            on_owners: true,
+            has_unread_values: false,
         }],
     };
     let bytes = frame_of(|out| token.append_to(out));
@@ -218,8 +218,8 @@ fn requests_for_buckets_and_nodes() -> Vec<(Request, &'static str)> {
                 mode: Some(Mode::Lww),
                 ..BucketOptions::default()
             })
-            .of("b")
-            .within(500),
+            .for_bucket("b")
+            .with_timeout(500),
             "8e000000060000010100000000000000\
              82a6616374696f6e81a66368616e676582a46e616d65a162a66368616e676581a6637265\
              6174658ba16e03a172c0a177c0a27072c0a27077c0a6736c6f707079c0a46d6f6465a36c\
@@ -236,13 +236,13 @@ fn requests_for_buckets_and_nodes() -> Vec<(Request, &'static str)> {
                 bucket: Some("b".to_owned()),
                 start: false,
             }
-            .within(7),
+            .with_timeout(7),
             "2d000000170000010100000000000000\
              82a6616374696f6e81a672657061697282a66275636b6574a162a57374617274c2aa7469\
              6d656f75745f6d7307",
         ),
         (
-            RingRequest::Plan.within(7),
+            RingRequest::Plan.with_timeout(7),
             "190000001f0000010100000000000000\
              82a6616374696f6ea4706c616eaa74696d656f75745f6d7307",
         ),
@@ -252,7 +252,7 @@ fn requests_for_buckets_and_nodes() -> Vec<(Request, &'static str)> {
                 zone: None,
                 weight: Some(2),
             })
-            .within(7),
+            .with_timeout(7),
             "3d0000001f0000010100000000000000\
              82a6616374696f6e81a5737461676581a46a6f696e83a56e6f64657392a26e34a26e35a4\
              7a6f6e65c0a677656967687402aa74696d656f75745f6d7307",
@@ -292,12 +292,12 @@ fn bucket() -> BucketInfo {
 }
 
 fn responses() -> Vec<(Response, &'static str)> {
-    let found = Response::Found(QueryReply {
-        items: vec![FoundItem {
+    let query = Response::Query(QueryReply {
+        items: vec![QueryItem {
             sort: bytes("s"),
             siblings: vec![version()],
             context: bytes("c"),
-            ..FoundItem::default()
+            ..QueryItem::default()
         }],
         cursor: None,
         examined: 2,
@@ -311,7 +311,7 @@ fn responses() -> Vec<(Response, &'static str)> {
     [
         answers_for_keys(),
         answers_for_buckets_and_nodes(),
-        vec![(found, golden)],
+        vec![(query, golden)],
     ]
     .concat()
 }
@@ -322,12 +322,12 @@ fn answers_for_keys() -> Vec<(Response, &'static str)> {
             Response::Got(GetReply {
                 siblings: vec![version()],
                 context: Some(bytes("c")),
-                asked: 3,
+                contacted: 3,
                 answered: 2,
                 fallbacks: 0,
                 replicas: None,
                 version: None,
-                share: None,
+                background_share: None,
                 digest: None,
             }),
             "6b000000650000010100000000000000\
@@ -514,20 +514,20 @@ fn every_kind_has_a_number_of_its_own() {
         (kind::BUCKET, 6),
         (kind::RING, 7),
         (kind::STATUS, 8),
-        (kind::GOT, 101),
-        (kind::WRITTEN, 102),
-        (kind::KEYS_PAGE, 103),
-        (kind::EXPLAINED, 104),
-        (kind::BUCKETS, 105),
-        (kind::RING_IS, 106),
-        (kind::STATUS_IS, 107),
+        (kind::GET_REPLY, 101),
+        (kind::WRITE_REPLY, 102),
+        (kind::KEYS_REPLY, 103),
+        (kind::EXPLAIN_REPLY, 104),
+        (kind::BUCKETS_REPLY, 105),
+        (kind::RING_REPLY, 106),
+        (kind::STATUS_REPLY, 107),
         (kind::ERROR, 108),
-        (kind::BUCKET_IS, 109),
+        (kind::BUCKET_REPLY, 109),
         (kind::MAINTENANCE, 23),
-        (kind::MAINTENANCE_IS, 123),
+        (kind::MAINTENANCE_REPLY, 123),
         (kind::RING_CHANGE, 31),
-        (kind::RING_CHANGED, 131),
-        (kind::PLAN, 132),
+        (kind::RING_CHANGE_REPLY, 131),
+        (kind::PLAN_REPLY, 132),
         (kind::HELLO, 1000),
         (kind::HELLO_REPLY, 1001),
     ];
@@ -554,8 +554,8 @@ fn bytes_travel_as_bytes_and_cost_almost_nothing() {
 #[test]
 fn an_unknown_kind_is_named() {
     assert!(matches!(
-        Request::decode(kind::GOT, &[0x80]),
-        Err(DecodeError::UnknownKind { kind: kind::GOT })
+        Request::decode(kind::GET_REPLY, &[0x80]),
+        Err(DecodeError::UnknownKind { kind: kind::GET_REPLY })
     ));
     assert!(matches!(
         Response::decode(9999, &[0x80]),
@@ -642,7 +642,7 @@ fn deep_nesting_is_refused() {
         let mut body = b"\x82\xa5items\x90\xa5later".to_vec();
         body.extend(std::iter::repeat_n(0x91, depth));
         body.push(0xc0);
-        Response::decode(kind::KEYS_PAGE, &body)
+        Response::decode(kind::KEYS_REPLY, &body)
     };
     assert!(nested(10).is_ok());
     assert!(matches!(nested(40), Err(DecodeError::Body(_))));
@@ -664,8 +664,8 @@ fn announced_lengths_are_not_believed() {
             Err(DecodeError::Body(_))
         ));
     }
-    assert!(Response::decode(kind::GOT, b"\x81\xa8siblings\xdd\xff\xff\xff\xff").is_err());
-    assert!(Response::decode(kind::BUCKETS, b"\xdf\xff\xff\xff\xff").is_err());
+    assert!(Response::decode(kind::GET_REPLY, b"\x81\xa8siblings\xdd\xff\xff\xff\xff").is_err());
+    assert!(Response::decode(kind::BUCKETS_REPLY, b"\xdf\xff\xff\xff\xff").is_err());
 }
 
 /// Generates any message kind number, known or unknown.

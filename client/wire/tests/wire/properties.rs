@@ -48,7 +48,7 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
                     ttl_ms,
                     expires_at_ms: ttl_ms,
                     condition: [Condition::None, Condition::IfMatch, Condition::IfAbsent][id.1],
-                    update: [Update::Set, Update::Increment, Update::Append][update],
+                    update: [UpdateKind::Set, UpdateKind::Increment, UpdateKind::Append][update],
                     if_version,
                     timeout_ms,
                     basis: None,
@@ -58,7 +58,7 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
         )
 }
 
-fn any_got() -> impl Strategy<Value = GetReply> {
+fn any_get_reply() -> impl Strategy<Value = GetReply> {
     let version = (
         ".{0,40}",
         prop::option::of(any_bytes(300)),
@@ -70,7 +70,7 @@ fn any_got() -> impl Strategy<Value = GetReply> {
         any::<(u8, u8, u8, Option<u64>)>(),
     )
         .prop_map(
-            |(siblings, context, (asked, answered, fallbacks, version))| GetReply {
+            |(siblings, context, (contacted, answered, fallbacks, version))| GetReply {
                 siblings: siblings
                     .into_iter()
                     .map(|(dot, value, (tombstone, written_at_ms))| Version {
@@ -85,12 +85,12 @@ fn any_got() -> impl Strategy<Value = GetReply> {
                     })
                     .collect(),
                 context,
-                asked,
+                contacted,
                 answered,
                 fallbacks,
                 replicas: None,
                 version,
-                share: None,
+                background_share: None,
                 digest: None,
             },
         )
@@ -110,7 +110,7 @@ proptest! {
     }
 
     #[test]
-    fn an_answer_comes_back_as_it_went(got in any_got()) {
+    fn an_answer_comes_back_as_it_went(got in any_get_reply()) {
         let response = Response::Got(got);
         let encoded = response_bytes(&response);
         prop_assert_eq!(Response::decode(response.kind(), &encoded[16..]).unwrap(), response);

@@ -254,10 +254,10 @@ impl AccessTable {
             | Response::Got(_)
             | Response::Written(_)
             | Response::Keys(_)
-            | Response::Found(_)
+            | Response::Query(_)
             | Response::Unchanged
             | Response::Page(_)
-            | Response::Changes(_)
+            | Response::Feed(_)
             | Response::Explained(_)
             | Response::Bucket(_)
             | Response::Ring(_)
@@ -274,7 +274,7 @@ impl AccessTable {
     ///
     /// `invalid_argument` for a bad name or pattern; `conflict` for a grant to a revoked name, or if the
     /// table is full.
-    pub fn changed(&self, change: &AccessChange) -> Result<Self, ErrorBody> {
+    pub fn with_change(&self, change: &AccessChange) -> Result<Self, ErrorBody> {
         let mut rules = self.0.clone();
         match change {
             AccessChange::Grant { user, grant } => {

@@ -15,23 +15,23 @@ use quorate_ring::{MEMBERS_MAX, Member, NodeId};
 
 /// The time when a node was last heard from. It may lie before the start of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LastHeard {
-    at: Instant,
-    before: Duration,
+pub(crate) struct LastSeen {
+    recorded_at: Instant,
+    age: Duration,
 }
 
-impl LastHeard {
+impl LastSeen {
     pub(crate) const fn now(now: Instant) -> Self {
         Self::ago(now, Duration::ZERO)
     }
 
-    pub(crate) const fn ago(now: Instant, before: Duration) -> Self {
-        Self { at: now, before }
+    pub(crate) const fn ago(now: Instant, age: Duration) -> Self {
+        Self { recorded_at: now, age }
     }
 
     /// Returns how long ago the node was heard from.
     pub(crate) fn elapsed(self, now: Instant) -> Duration {
-        now.since(self.at).saturating_add(self.before)
+        now.since(self.recorded_at).saturating_add(self.age)
     }
 
     /// Returns the more recent of two times.
@@ -56,33 +56,33 @@ struct AnnouncedAddress {
 pub(crate) struct ForgottenNode {
     pub(crate) member: Member,
     pub(crate) version: u64,
-    pub(crate) since: LastHeard,
+    pub(crate) since: LastSeen,
 }
 
 /// The address book of the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct AddressBook {
-    moved: LiteMap<NodeId, AnnouncedAddress>,
-    gone: LiteMap<NodeId, ForgottenNode>,
+    announced: LiteMap<NodeId, AnnouncedAddress>,
+    forgotten: LiteMap<NodeId, ForgottenNode>,
     /// This node's own entry, as announced to others.
-    own: Option<Member>,
+    own_member: Option<Member>,
     /// Peers that may not know this node's current address.
-    unaware: BTreeSet<NodeId>,
+    peers_to_notify: BTreeSet<NodeId>,
 }
 
 impl AddressBook {
     /// Returns the address that a member has announced in place of its address in the ring, if any.
     pub(crate) fn address(&self, node: NodeId) -> Option<&str> {
-        self.moved
+        self.announced
             .get(&node)
             .map(|announced| announced.address.as_str())
     }
 
     /// Returns the highest known version of a node's address; zero if the node has never moved.
     pub(crate) fn version(&self, node: NodeId) -> u64 {
-        let moved = self.moved.get(&node).map(|announced| announced.version);
-        let gone = self.gone.get(&node).map(|gone| gone.version);
-        moved.max(gone).unwrap_or(0)
+        let moved = self.announced.get(&node).map(|announced| announced.version);
+        let forgotten = self.forgotten.get(&node).map(|forgotten| forgotten.version);
+        moved.max(forgotten).unwrap_or(0)
     }
 
     /// Records a member's address. True if it is new. If two addresses have the same version, the
@@ -93,11 +93,11 @@ impl AddressBook {
             address: address.to_owned(),
         };
         let rank = |announced: &AnnouncedAddress| (announced.version, announced.address.clone());
-        match self.moved.get(&node) {
+        match self.announced.get(&node) {
             Some(known) if rank(&announced) <= rank(known) => false,
-            None if self.moved.len() >= MEMBERS_MAX => false,
+            None if self.announced.len() >= MEMBERS_MAX => false,
             Some(_) | None => {
-                self.moved.insert(node, announced);
+                self.announced.insert(node, announced);
                 true
             }
         }
@@ -105,78 +105,78 @@ impl AddressBook {
 
     /// Removes a member's address from the address book.
     pub(crate) fn remove_address(&mut self, node: NodeId) {
-        self.moved.remove(&node);
+        self.announced.remove(&node);
     }
 
     /// Members that announced a new address: id, address and version.
     pub(crate) fn moved_members(&self) -> impl Iterator<Item = (NodeId, &str, u64)> {
-        let hints = |(_, announced): &(&NodeId, &AnnouncedAddress)| announced.version != 0;
-        let said = self.moved.iter().filter(hints);
-        said.map(|(node, announced)| (*node, announced.address.as_str(), announced.version))
+        let is_announced = |(_, announced): &(&NodeId, &AnnouncedAddress)| announced.version != 0;
+        let entries = self.announced.iter().filter(is_announced);
+        entries.map(|(node, announced)| (*node, announced.address.as_str(), announced.version))
     }
 
     /// Records that an operator has removed a node. True if the address book has changed.
-    pub(crate) fn record_removal(&mut self, gone: ForgottenNode) -> bool {
-        let id = gone.member.id;
-        let known = self.gone.get(&id).map(|known| known.version);
-        if known.is_some_and(|version| gone.version <= version)
-            || self.gone.len() >= MEMBERS_MAX && known.is_none()
+    pub(crate) fn record_removal(&mut self, forgotten: ForgottenNode) -> bool {
+        let id = forgotten.member.id;
+        let known = self.forgotten.get(&id).map(|known| known.version);
+        if known.is_some_and(|version| forgotten.version <= version)
+            || self.forgotten.len() >= MEMBERS_MAX && known.is_none()
         {
             return false;
         }
-        self.gone.insert(id, gone);
+        self.forgotten.insert(id, forgotten);
         true
     }
 
     /// True if an operator has removed the node, and `version` (of the node's description) is from before the
     /// removal. A later version means that the node has joined again, and cancels the removal.
     pub(crate) fn is_forgotten(&mut self, node: NodeId, version: u64) -> bool {
-        let gone = self.gone.get(&node).map(|gone| gone.version);
-        let outlived = gone.is_some_and(|gone| gone < version);
-        if outlived {
-            self.gone.remove(&node);
+        let forgotten = self.forgotten.get(&node).map(|forgotten| forgotten.version);
+        let has_rejoined = forgotten.is_some_and(|forgotten| forgotten < version);
+        if has_rejoined {
+            self.forgotten.remove(&node);
         }
-        gone.is_some() && !outlived
+        forgotten.is_some() && !has_rejoined
     }
 
     /// Cancels the removal of a node that is a member of the ring again.
     pub(crate) fn cancel_removal(&mut self, node: NodeId) {
-        self.gone.remove(&node);
+        self.forgotten.remove(&node);
     }
 
     /// Returns the nodes that an operator has removed from the cluster.
     pub(crate) fn removed_nodes(&self) -> impl Iterator<Item = &ForgottenNode> {
-        self.gone.values()
+        self.forgotten.values()
     }
 
     /// Drops the entries of nodes that an operator removed at least `after` ago. By then no node
     /// gossips about them.
     pub(crate) fn forget_removed_nodes(&mut self, now: Instant, after: Duration) {
-        self.gone.retain(|_, gone| gone.since.elapsed(now) < after);
+        self.forgotten.retain(|_, forgotten| forgotten.since.elapsed(now) < after);
     }
 
     /// Sets the name and address that this node announces for itself.
     pub(crate) fn set_own_address(&mut self, own: Member) {
-        self.own = Some(own);
+        self.own_member = Some(own);
     }
 
     pub(crate) const fn own_member(&self) -> Option<&Member> {
-        self.own.as_ref()
+        self.own_member.as_ref()
     }
 
     /// Marks peers that may not know this node's current address.
     pub(crate) fn mark_peers_to_notify(&mut self, peers: impl IntoIterator<Item = NodeId>) {
-        self.unaware.extend(peers);
+        self.peers_to_notify.extend(peers);
     }
 
     /// Records that a peer has reached this node, and so knows its address.
     pub(crate) fn mark_peer_notified(&mut self, by: NodeId) {
-        self.unaware.remove(&by);
+        self.peers_to_notify.remove(&by);
     }
 
     /// The peers that may not know this node's current address.
     pub(crate) fn peers_to_notify(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.unaware.iter().copied()
+        self.peers_to_notify.iter().copied()
     }
 }
 
@@ -188,9 +188,9 @@ mod tests {
 
     const NODE: NodeId = NodeId::new(4);
 
-    fn gone(version: u64) -> ForgottenNode {
+    fn forgotten_node(version: u64) -> ForgottenNode {
         let member = Member::new("n4", "h:1", "z", 1).unwrap();
-        let since = LastHeard::now(Instant::START);
+        let since = LastSeen::now(Instant::START);
         ForgottenNode {
             member: Member { id: NODE, ..member },
             version,
@@ -202,8 +202,8 @@ mod tests {
     fn what_was_heard_before_the_process_began_counts() {
         let hour = Duration::from_hours(1);
         let early = Instant::from_nanos(5);
-        let old = LastHeard::ago(early, hour);
-        let new = LastHeard::now(early);
+        let old = LastSeen::ago(early, hour);
+        let new = LastSeen::now(early);
         assert_eq!(old.elapsed(early + hour), hour * 2);
         assert_eq!(old.latest(new, early), new);
         assert_eq!(new.latest(old, early), new);
@@ -212,8 +212,8 @@ mod tests {
     #[test]
     fn who_was_forgotten_stays_so_until_it_joins_again_or_long_after() {
         let mut addresses = AddressBook::default();
-        assert!(addresses.record_removal(gone(3)));
-        assert!(!addresses.record_removal(gone(3)));
+        assert!(addresses.record_removal(forgotten_node(3)));
+        assert!(!addresses.record_removal(forgotten_node(3)));
         assert!(
             addresses.is_forgotten(NODE, 3),
             "told by one who did not hear"
@@ -222,7 +222,7 @@ mod tests {
         assert!(!addresses.is_forgotten(NODE, 4), "it has joined again");
         assert!(!addresses.is_forgotten(NODE, 3));
         let day = Duration::from_hours(24);
-        addresses.record_removal(gone(5));
+        addresses.record_removal(forgotten_node(5));
         addresses.forget_removed_nodes(Instant::START + day, day);
         assert_eq!(addresses.removed_nodes().count(), 0);
     }
@@ -245,7 +245,7 @@ mod tests {
             mut announcements in prop::collection::vec((0_u64..4, 0_u64..4, 1_u64..5), 1..20),
             turn in any::<prop::sample::Index>(),
         ) {
-            let told = |announcements: &[(u64, u64, u64)]| {
+            let merged = |announcements: &[(u64, u64, u64)]| {
                 let mut addresses = AddressBook::default();
                 for (node, port, version) in announcements {
                     addresses.update(NodeId::new(*node), &format!("h:{port}"), *version);
@@ -254,11 +254,11 @@ mod tests {
                 let all = moved.map(|(node, address, version)| (node, address.to_owned(), version));
                 all.collect::<Vec<_>>()
             };
-            let first = told(&announcements);
+            let first = merged(&announcements);
             let at = turn.index(announcements.len());
             announcements.rotate_left(at);
             announcements.reverse();
-            prop_assert_eq!(told(&announcements), first);
+            prop_assert_eq!(merged(&announcements), first);
         }
     }
 }

@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use quorate_ring::{NodeId, Staged};
+use quorate_ring::{NodeId, StagedChanges};
 use quorate_wire::{ErrorBody, Limit};
 
 use crate::{
@@ -22,19 +22,19 @@ pub(super) const APPLICANT_SILENCE_MAX: Duration = Duration::from_mins(1);
 
 impl Cluster {
     /// True if `node` may do nothing but ask to join. That can be this node itself.
-    pub(crate) fn is_barred(&self, node: NodeId) -> bool {
-        self.barred.contains(&node)
+    pub(crate) fn is_unadmitted(&self, node: NodeId) -> bool {
+        self.unadmitted.contains(&node)
     }
 
     /// True if a node outside the ring has lately asked to join. Gossip does not watch applicants.
     pub(crate) fn recently_asked_to_join(&self, node: NodeId) -> bool {
         let pending = self.pending_members.get(&node);
-        pending.is_some_and(|pending| pending.heard.elapsed(self.now.mono) < APPLICANT_SILENCE_MAX)
+        pending.is_some_and(|pending| pending.last_seen.elapsed(self.now.mono) < APPLICANT_SILENCE_MAX)
     }
 
     /// Refuses a request if this node is barred. The error makes the libraries use another node.
     pub(crate) fn check_admitted(&self) -> Result<(), ErrorBody> {
-        if !self.is_barred(self.me) {
+        if !self.is_unadmitted(self.me) {
             return Ok(());
         }
         let name = self.name(self.me);
@@ -48,19 +48,19 @@ impl Cluster {
     }
 
     /// Lets in the nodes whose join is staged, and bars those whose join was withdrawn.
-    pub(crate) fn record_staged_joins(&mut self, out: &mut Outbox, staged: &Staged) {
+    pub(crate) fn record_staged_joins(&mut self, out: &mut Outbox, staged: &StagedChanges) {
         self.staged_joins = staged.joining().collect();
-        self.update_barred(out);
+        self.update_unadmitted(out);
     }
 
     /// Works out anew who is barred, and ends or begins the contact with each node for which that changes.
-    pub(super) fn update_barred(&mut self, out: &mut Outbox) {
-        let mut barred: BTreeSet<NodeId> = self.config.removed.iter().copied().collect();
+    pub(super) fn update_unadmitted(&mut self, out: &mut Outbox) {
+        let mut unadmitted: BTreeSet<NodeId> = self.config.removed.iter().copied().collect();
         for (&node, pending) in &self.pending_members {
             if !pending.applicant || self.config.member(node).is_some() {
                 continue;
             }
-            barred.insert(node);
+            unadmitted.insert(node);
             if self.staged_joins.contains(&node) {
                 self.gossip.add(self.now.mono, node);
             } else {
@@ -73,11 +73,11 @@ impl Cluster {
                 self.gossip.add(self.now.mono, node);
             }
         }
-        barred.retain(|node| !self.staged_joins.contains(node));
-        for &node in barred.difference(&self.barred) {
+        unadmitted.retain(|node| !self.staged_joins.contains(node));
+        for &node in unadmitted.difference(&self.unadmitted) {
             out.push(Output::Disconnect(node));
         }
-        for &node in self.barred.difference(&barred) {
+        for &node in self.unadmitted.difference(&unadmitted) {
             let pending = || Some(self.pending_members.get(&node)?.member.clone());
             let in_ring = self
                 .config
@@ -87,14 +87,14 @@ impl Cluster {
                 out.push(Output::Connect(member));
             }
         }
-        self.barred = barred;
+        self.unadmitted = unadmitted;
     }
 
     /// True if `output` would reach a barred node.
-    pub(crate) fn targets_barred_node(&self, output: &Output) -> bool {
+    pub(crate) fn targets_unadmitted_node(&self, output: &Output) -> bool {
         match output {
-            Output::Send { to, .. } => self.is_barred(*to),
-            Output::Connect(member) => self.is_barred(member.id),
+            Output::Send { to, .. } => self.is_unadmitted(*to),
+            Output::Connect(member) => self.is_unadmitted(member.id),
             Output::Disconnect(_) | Output::Reply { .. } | Output::Store(_) | Output::Event(_) => {
                 false
             }

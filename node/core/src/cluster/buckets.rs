@@ -44,7 +44,7 @@ use crate::{
         quorum::QuorumSettings,
         versions::{
             mode::{self, BucketRules},
-            strong::apply::BucketFloor,
+            strong::apply::BucketVersionFloor,
         },
     },
 };
@@ -55,14 +55,14 @@ pub const BUCKETS_MAX: usize = 1_024;
 pub const DEFAULT_BUCKET: &str = "default";
 
 /// How many replicas a bucket has unless its creator gives another number.
-pub const REPLICAS: u8 = 3;
+pub const DEFAULT_REPLICAS: u8 = 3;
 
-const FORMAT: u16 = 1;
+const FORMAT_VERSION: u16 = 1;
 /// The id of the default bucket. It is above the ids of all created buckets.
-const DEFAULT_ID: u64 = CREATORS_MAX << COUNT_BITS | 1;
+const DEFAULT_ID: u64 = CREATORS_MAX << ID_COUNTER_BITS | 1;
 /// Number of low bits of a bucket id that hold a counter. The bits above hold a number that stands
 /// for the node that created the bucket.
-const COUNT_BITS: u32 = 40;
+const ID_COUNTER_BITS: u32 = 40;
 /// A bucket id includes a number for the node that created the bucket. There are only this many such numbers,
 /// to keep the catalogue small. Nodes may share one, because buckets are created one at a time.
 const CREATORS_MAX: u64 = 256;
@@ -106,7 +106,8 @@ struct Hidden {
     /// The id of each hidden contents, and the ids of its indexes by name.
     contents: BTreeMap<u64, BTreeMap<String, u64>>,
     /// The epoch that has stopped writes, while its confirmation can still be recorded.
-    stopped_in: Option<RingEpoch>,
+    #[serde(rename = "stopped_in")]
+    writes_stopped_in: Option<RingEpoch>,
     /// The ticket of the load whose swap has brought the served contents.
     swapped_by: Option<u64>,
 }
@@ -115,7 +116,7 @@ struct Hidden {
 struct CatalogueEntry {
     #[serde(rename = "b")]
     id: u64,
-    /// See [`BucketFloor::gc_epoch`].
+    /// See [`BucketVersionFloor::gc_epoch`].
     #[serde(rename = "g")]
     floor_gc_epoch: u64,
     /// The bucket's name and settings, shared with the requests in progress.
@@ -139,17 +140,17 @@ impl CatalogueEntry {
         }
     }
 
-    fn floor(&self) -> BucketFloor {
-        BucketFloor {
+    fn floor(&self) -> BucketVersionFloor {
+        BucketVersionFloor {
             version: self.info.version_floor.unwrap_or(0),
             gc_epoch: self.floor_gc_epoch,
         }
     }
 
-    /// Raises the version floor to at least `wanted`.
-    fn raise_version_floor(&mut self, history: &mut VersionHistory, wanted: Option<u64>) {
-        if let Some(wanted) = wanted.filter(|wanted| self.floor().version < *wanted) {
-            let floor = history.raise_floor(self.floor(), wanted);
+    /// Raises the version floor to at least `minimum`.
+    fn raise_version_floor(&mut self, history: &mut VersionHistory, minimum: Option<u64>) {
+        if let Some(minimum) = minimum.filter(|minimum| self.floor().version < *minimum) {
+            let floor = history.raise_floor(self.floor(), minimum);
             Arc::make_mut(&mut self.info).version_floor = Some(floor.version);
             self.floor_gc_epoch = floor.gc_epoch;
         }
@@ -161,11 +162,12 @@ fn shared<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<BucketInfo>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Encoded {
+struct EncodedCatalogue {
     format: u16,
     incarnation: Option<u64>,
     history: VersionHistory,
-    made: BTreeMap<u64, u64>,
+    #[serde(rename = "made")]
+    id_counters: BTreeMap<u64, u64>,
     entries: Vec<CatalogueEntry>,
 }
 
@@ -174,7 +176,7 @@ struct Encoded {
 pub struct Catalogue {
     entries: BTreeMap<String, CatalogueEntry>,
     /// Maps the number of each node that has created buckets to the counter in the last id that it assigned.
-    made: BTreeMap<u64, u64>,
+    id_counters: BTreeMap<u64, u64>,
     /// Tells this cluster from all others. The first change of a bucket chooses it.
     incarnation: Option<u64>,
     history: VersionHistory,
@@ -196,7 +198,7 @@ fn default_info(name: &str) -> BucketInfo {
     BucketInfo {
         id: None,
         name: name.to_owned(),
-        n: REPLICAS,
+        n: DEFAULT_REPLICAS,
         placed: None,
         r: 2,
         w: 2,
@@ -251,21 +253,21 @@ impl Catalogue {
         let n = info.n.min(replicas_limit.max(1));
         set_replica_count(&mut info, n);
         let entry = CatalogueEntry::new(DEFAULT_ID, info);
-        Self::of(vec![entry], BTreeMap::new())
+        Self::from_entries(vec![entry], BTreeMap::new())
     }
 
     /// Decodes the catalogue of a cluster configuration. If no bucket was ever changed, returns the
     /// catalogue of a new cluster for `replicas_limit`. Each bucket has the counts of the ring that serves
     /// reads.
     pub fn of_config(config: &ClusterConfig, replicas_limit: u8) -> Result<Self, BadCatalogue> {
-        let ring = config.reading();
+        let ring = config.read_ring();
         if !config.buckets.is_empty() {
             let mut catalogue = Self::from_bytes(&config.buckets)?;
             // Only a placement can change a bucket's n.
             if config.phase == Phase::Switched && !ring.rules().is_empty() {
                 catalogue.in_old_ring = catalogue.by_id.clone();
             }
-            catalogue.set_placements(&ring, &catalogue.by_name());
+            catalogue.set_placements(&ring, &catalogue.placements_by_name());
             return Ok(catalogue);
         }
         // A commit that brings the first rule also stores the catalogue. So this rule is the founding ring's.
@@ -279,7 +281,7 @@ impl Catalogue {
 
     /// Returns the placement of each bucket.
     #[must_use]
-    pub fn by_name(&self) -> BucketPlacements {
+    pub fn placements_by_name(&self) -> BucketPlacements {
         let placements = self
             .entries
             .iter()
@@ -313,12 +315,12 @@ impl Catalogue {
             .map(|info| QuorumSettings::of(info))
     }
 
-    fn of(entries: Vec<CatalogueEntry>, made: BTreeMap<u64, u64>) -> Self {
+    fn from_entries(entries: Vec<CatalogueEntry>, id_counters: BTreeMap<u64, u64>) -> Self {
         let named = entries.into_iter();
         let entries = named.map(|entry| (entry.info.name.clone(), entry));
         let mut catalogue = Self {
             entries: entries.collect(),
-            made,
+            id_counters,
             incarnation: None,
             history: VersionHistory::default(),
             by_id: BTreeMap::new(),
@@ -395,9 +397,9 @@ impl Catalogue {
     /// True if this catalogue includes the creation of the bucket with this id, even if it was
     /// dropped since.
     fn was_ever_created(&self, id: u64) -> bool {
-        let maker = (id & !BucketId::SORTED) >> COUNT_BITS;
-        let last = self.made.get(&maker).copied().unwrap_or(0);
-        id == DEFAULT_ID || id & ((1 << COUNT_BITS) - 1) <= last
+        let creator = (id & !BucketId::SORTED) >> ID_COUNTER_BITS;
+        let last = self.id_counters.get(&creator).copied().unwrap_or(0);
+        id == DEFAULT_ID || id & ((1 << ID_COUNTER_BITS) - 1) <= last
     }
 
     /// Returns a bucket's placement (its replication factor). None if the bucket is unknown or was dropped.
@@ -421,7 +423,7 @@ impl Catalogue {
     }
 
     /// Returns a strongly consistent bucket's version floor: every write to a key gets a higher version.
-    pub(crate) fn version_floor(&self, id: BucketId) -> BucketFloor {
+    pub(crate) fn version_floor(&self, id: BucketId) -> BucketVersionFloor {
         let entry = self.name(id).and_then(|name| self.entries.get(name));
         entry.map(CatalogueEntry::floor).unwrap_or_default()
     }
@@ -490,7 +492,7 @@ impl Catalogue {
                 ),
             ));
         }
-        self.check_room()?;
+        self.check_bucket_limit()?;
         let mut info = default_info(name);
         let n = options.n.unwrap_or_else(|| info.n.min(replicas_limit));
         set_replica_count(&mut info, n);
@@ -506,7 +508,7 @@ impl Catalogue {
         let sorted = if info.sorted { BucketId::SORTED } else { 0 };
         let mut entry = CatalogueEntry::new(self.new_id(author) | sorted, info);
         let is_successor =
-            mode::of(&entry.info).numbers_versions && self.history.may_have_used_name(name);
+            mode::of(&entry.info).has_version_numbers && self.history.may_have_used_name(name);
         let ceiling = is_successor.then(|| self.history.ceiling());
         entry.raise_version_floor(&mut self.history, options.version_floor.max(ceiling));
         let info = BucketInfo::clone(&entry.info);
@@ -516,7 +518,7 @@ impl Catalogue {
     }
 
     /// Fails if there is no room for another bucket. Hidden contents count as buckets.
-    fn check_room(&self) -> Result<(), ErrorBody> {
+    fn check_bucket_limit(&self) -> Result<(), ErrorBody> {
         if self.by_id.len() >= BUCKETS_MAX {
             let message = format!("a cluster can have at most {BUCKETS_MAX} buckets");
             return Err(ErrorBody::overloaded(Limit::Buckets, message));
@@ -559,11 +561,11 @@ impl Catalogue {
 
     /// Returns an id that no bucket and no index has had.
     fn new_id(&mut self, author: NodeId) -> u64 {
-        let maker = author.get() % CREATORS_MAX;
+        let creator = author.get() % CREATORS_MAX;
         let first = self.incarnation();
-        let made = self.made.entry(maker).or_insert(first);
-        *made += 1;
-        maker << COUNT_BITS | *made
+        let counter = self.id_counters.entry(creator).or_insert(first);
+        *counter += 1;
+        creator << ID_COUNTER_BITS | *counter
     }
 
     /// Adds an index to a bucket, under a new id.
@@ -619,7 +621,7 @@ impl Catalogue {
     /// Returns the buckets that have a feed, each with how long its log is kept, in milliseconds.
     pub(crate) fn feed_retentions(&self) -> BTreeMap<BucketId, u64> {
         let feeds = self.by_id.iter().map(|(id, info)| (*id, info.feed_ms));
-        feeds.filter(|(_, kept_ms)| *kept_ms > 0).collect()
+        feeds.filter(|(_, retention_ms)| *retention_ms > 0).collect()
     }
 
     fn replace_bucket(&mut self, info: BucketInfo) -> BucketInfo {
@@ -685,7 +687,7 @@ impl Catalogue {
         if name == DEFAULT_BUCKET {
             return Err(invalid("the bucket \"default\" cannot be dropped"));
         }
-        if mode::of(&info).numbers_versions {
+        if mode::of(&info).has_version_numbers {
             self.history.record_drop(name);
         }
         self.entries.remove(name);
@@ -706,11 +708,11 @@ impl Catalogue {
     /// Never: writing to memory cannot fail.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
-        let encoded = Encoded {
-            format: FORMAT,
+        let encoded = EncodedCatalogue {
+            format: FORMAT_VERSION,
             incarnation: self.incarnation,
             history: self.history.clone(),
-            made: self.made.clone(),
+            id_counters: self.id_counters.clone(),
             entries: self.entries.values().cloned().collect(),
         };
         rmp_serde::to_vec_named(&encoded)
@@ -724,9 +726,9 @@ impl Catalogue {
     ///
     /// If the bytes are damaged, have too many entries, or another format.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, BadCatalogue> {
-        let encoded = decode_body::<Encoded>(bytes).map_err(|_| BadCatalogue)?;
-        let many = encoded.entries.len() > BUCKETS_MAX || CREATORS_MAX < encoded.made.len() as u64;
-        if encoded.format != FORMAT || many {
+        let encoded = decode_body::<EncodedCatalogue>(bytes).map_err(|_| BadCatalogue)?;
+        let many = encoded.entries.len() > BUCKETS_MAX || CREATORS_MAX < encoded.id_counters.len() as u64;
+        if encoded.format != FORMAT_VERSION || many {
             return Err(BadCatalogue);
         }
         for entry in &encoded.entries {
@@ -740,7 +742,7 @@ impl Catalogue {
         Ok(Self {
             incarnation: encoded.incarnation,
             history: encoded.history,
-            ..Self::of(encoded.entries, encoded.made)
+            ..Self::from_entries(encoded.entries, encoded.id_counters)
         })
     }
 }

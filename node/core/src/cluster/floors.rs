@@ -18,13 +18,13 @@ use std::collections::BTreeSet;
 use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
-use crate::model::versions::strong::apply::BucketFloor;
+use crate::model::versions::strong::apply::BucketVersionFloor;
 
 /// The highest floor that a client or a clock can cause. That leaves a million epochs until 2^53, above which
 /// the numbers of JavaScript are not exact.
 pub(super) const FLOOR_MAX: u64 = 1 << 52;
 /// How many names of dropped strong buckets the cluster remembers.
-pub(super) const DROPPED_MAX: usize = 256;
+pub(super) const DROPPED_NAMES_MAX: usize = 256;
 
 /// What bounds all versions that the cluster has given out. The members agree on it with the buckets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,11 +36,14 @@ pub(super) struct VersionHistory {
     /// What restores have added to the ceiling.
     offset: u64,
     /// The names of dropped strong buckets.
-    dropped: BTreeSet<String>,
+    #[serde(rename = "dropped")]
+    dropped_names: BTreeSet<String>,
     /// True if `dropped` may lack names.
-    has_forgotten: bool,
+    #[serde(rename = "has_forgotten")]
+    has_forgotten_names: bool,
     /// The first epoch that the last forced change has skipped; zero if there was none.
-    pub(super) forced_in: RingEpoch,
+    #[serde(rename = "forced_in")]
+    pub(super) last_forced_epoch: RingEpoch,
 }
 
 impl VersionHistory {
@@ -58,14 +61,14 @@ impl VersionHistory {
             .saturating_add(self.offset)
     }
 
-    /// Returns a floor of at least `wanted` that replaces `old`, and lifts the ceiling to it.
-    pub(super) fn raise_floor(&mut self, old: BucketFloor, wanted: u64) -> BucketFloor {
+    /// Returns a floor of at least `minimum` that replaces `old`, and lifts the ceiling to it.
+    pub(super) fn raise_floor(&mut self, old: BucketVersionFloor, minimum: u64) -> BucketVersionFloor {
         let above_collected = old
             .version
             .saturating_add(self.gc_epoch.saturating_sub(old.gc_epoch));
-        let version = wanted.max(above_collected);
+        let version = minimum.max(above_collected);
         self.offset += version.saturating_sub(self.ceiling());
-        BucketFloor {
+        BucketVersionFloor {
             version,
             gc_epoch: self.gc_epoch,
         }
@@ -73,25 +76,25 @@ impl VersionHistory {
 
     /// Records that a strong bucket is dropped.
     pub(super) fn record_drop(&mut self, name: &str) {
-        self.dropped.insert(name.to_owned());
-        if self.dropped.len() > DROPPED_MAX {
+        self.dropped_names.insert(name.to_owned());
+        if self.dropped_names.len() > DROPPED_NAMES_MAX {
             self.forget_dropped_names();
         }
     }
 
     /// Records a forced change. The lost majority may have had buckets that no survivor knows.
     pub(super) fn record_forced_change(&mut self, epoch: RingEpoch) {
-        self.forced_in = epoch;
+        self.last_forced_epoch = epoch;
         self.forget_dropped_names();
     }
 
     fn forget_dropped_names(&mut self) {
-        self.dropped.clear();
-        self.has_forgotten = true;
+        self.dropped_names.clear();
+        self.has_forgotten_names = true;
     }
 
     /// True if an earlier bucket of this name may have given out versions.
     pub(super) fn may_have_used_name(&self, name: &str) -> bool {
-        self.has_forgotten || self.dropped.contains(name)
+        self.has_forgotten_names || self.dropped_names.contains(name)
     }
 }

@@ -11,14 +11,14 @@ use quorate_wire::{ConditionKind, NodeCondition};
 use super::{Cluster, admission::APPLICANT_SILENCE_MAX, is_ring_member};
 
 /// How long the status shows a member's report that its store cannot be opened. The member repeats it sooner.
-const UNOPENABLE_SHOWN: Duration = Duration::from_secs(15);
+const UNOPENABLE_REPORT_TTL: Duration = Duration::from_secs(15);
 const MESSAGE_CHARS_MAX: usize = 2_000;
 
 impl Cluster {
     /// Records a member's report that its store cannot be opened. It responds to no status request.
     pub(crate) fn record_unopenable(&mut self, node: NodeId, message: &str) {
         let printable = message.chars().filter(|char| !char.is_control());
-        let reports = &mut self.health.unopenable;
+        let reports = &mut self.health.unopenable_stores;
         reports.insert(
             node,
             (self.now.mono, printable.take(MESSAGE_CHARS_MAX).collect()),
@@ -28,27 +28,27 @@ impl Cluster {
 
     /// Returns the condition of a member that has recently reported that its store cannot be opened.
     pub(crate) fn unopenable_condition(&self, node: NodeId) -> Option<NodeCondition> {
-        let (at, message) = self.health.unopenable.get(&node)?;
-        (self.now.mono.since(*at) < UNOPENABLE_SHOWN)
+        let (at, message) = self.health.unopenable_stores.get(&node)?;
+        (self.now.mono.since(*at) < UNOPENABLE_REPORT_TTL)
             .then(|| NodeCondition::critical(ConditionKind::StoreUnopenable, message.clone()))
     }
 
     /// Returns all conditions of this node.
     pub(crate) fn conditions(&self) -> Vec<NodeCondition> {
-        let mut all = self.health.of_host.clone();
+        let mut all = self.health.host_conditions.clone();
         all.extend(self.membership_condition(self.me));
         all
     }
 
     /// Returns the condition that a running node has because it is outside the ring.
     pub(crate) fn membership_condition(&self, node: NodeId) -> Option<NodeCondition> {
-        let is_barred = self.is_barred(node);
-        if !is_barred && !self.has_departed(node) {
+        let is_unadmitted = self.is_unadmitted(node);
+        if !is_unadmitted && !self.has_departed(node) {
             return None;
         }
         let own = self.addresses.own_member().filter(|own| own.id == node);
         let name = own.map_or_else(|| self.name(node), |own| own.name.clone());
-        Some(if !is_barred {
+        Some(if !is_unadmitted {
             let message = format!(
                 "{name} is running, but no longer in the ring: stop it once quorate ring wait has \
                  succeeded"
@@ -74,36 +74,36 @@ impl Cluster {
         let pending = self.pending_members.get(&node);
         !is_ring_member(&self.config, node)
             && !self.staged_joins.contains(&node)
-            && pending.map_or_else(was_member, |pending| pending.left)
+            && pending.map_or_else(was_member, |pending| pending.has_left)
     }
 
     /// Returns a node's *obstacle*: its worst condition among those that can stall a ring change.
-    pub(crate) fn obstacle(&self, node: NodeId) -> Option<ConditionKind> {
+    pub(crate) fn blocking_condition(&self, node: NodeId) -> Option<ConditionKind> {
         if node != self.me {
             return self
                 .health
-                .obstacles
+                .peer_blockers
                 .get(&node)
                 .copied()
                 .filter(|_| self.is_up(node));
         }
-        let own = self.health.of_host.iter();
+        let own = self.health.host_conditions.iter();
         own.filter(|condition| condition.critical || condition.kind == ConditionKind::DiskFull)
             .max_by_key(|condition| condition.critical)
             .map(|condition| condition.kind)
     }
 
     /// Records the obstacle in a peer's progress report.
-    pub(crate) fn set_obstacle(&mut self, node: NodeId, obstacle: Option<ConditionKind>) {
-        match obstacle.filter(|_| self.is_known_node(node)) {
-            Some(kind) => self.health.obstacles.insert(node, kind),
-            None => self.health.obstacles.remove(&node),
+    pub(crate) fn set_blocking_condition(&mut self, node: NodeId, blocker: Option<ConditionKind>) {
+        match blocker.filter(|_| self.is_known_node(node)) {
+            Some(kind) => self.health.peer_blockers.insert(node, kind),
+            None => self.health.peer_blockers.remove(&node),
         };
     }
 
     /// Lists nodes for an error message, as in "n2, n3 (the disk hangs)".
-    pub(crate) fn names_with_obstacles(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
-        let describe = |node| match self.obstacle(node) {
+    pub(crate) fn names_with_conditions(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
+        let describe = |node| match self.blocking_condition(node) {
             Some(kind) => format!("{} ({})", self.name(node), kind.summary()),
             None => self.name(node),
         };
@@ -114,16 +114,16 @@ impl Cluster {
 
     /// Records that `node` has asked to join, if the last ring change removed it as dead. After another
     /// change, such a node becomes an applicant instead.
-    pub(super) fn record_sign_of_life(&mut self, node: NodeId) {
-        let heard = &mut self.health.removed_heard;
-        heard.insert(node, self.now.mono);
-        heard.retain(|node, _| self.config.dead.contains(node));
+    pub(super) fn record_removed_node_seen(&mut self, node: NodeId) {
+        let last_seen = &mut self.health.removed_last_seen;
+        last_seen.insert(node, self.now.mono);
+        last_seen.retain(|node, _| self.config.dead.contains(node));
     }
 
     /// Returns the names of the dead members that have asked this node to join within the last minute.
     pub(crate) fn removed_but_running(&self) -> Vec<String> {
-        let heard = self.health.removed_heard.iter();
-        let recent = heard.filter(|(_, at)| self.now.mono.since(**at) < APPLICANT_SILENCE_MAX);
+        let last_seen = self.health.removed_last_seen.iter();
+        let recent = last_seen.filter(|(_, at)| self.now.mono.since(**at) < APPLICANT_SILENCE_MAX);
         self.names(recent.map(|(node, _)| *node))
     }
 }

@@ -23,12 +23,12 @@
 use std::time::Duration;
 
 use litemap::LiteMap;
-use quorate_gossip::{Gossip, Instant, State};
+use quorate_gossip::{Gossip, Instant, MemberState};
 use quorate_ring::NodeId;
 
 use crate::{
     effect::{event::Event, notice::InternalEvent, outbox::Outbox},
-    message::{Class, ClientAddresses, ClientProtocol, Message, RpcId},
+    message::{TrafficClass, ClientAddresses, ClientProtocol, Message, RpcId},
 };
 
 /// Time between two heartbeats to a peer that answers, or that is out of reach.
@@ -39,9 +39,9 @@ const RESEND_INTERVAL: Duration = Duration::from_millis(125);
 /// are lost, that happens by chance to one series in a thousand.
 const UNANSWERED_MAX: u32 = 10;
 /// A heartbeat answer that took more milliseconds than this is not used to estimate the peer's clock.
-const FRESH_MS: u64 = 1_000;
+const CLOCK_SAMPLE_AGE_MAX_MS: u64 = 1_000;
 /// A peer's clock has jumped if two answers differ by more milliseconds than this, which no delay explains.
-const JUMP_MS: u64 = 2 * FRESH_MS;
+const CLOCK_JUMP_MS: u64 = 2 * CLOCK_SAMPLE_AGE_MAX_MS;
 /// A peer gets heartbeats for this many intervals after the last request that has used it.
 const ROUNDS_AFTER_USE: u8 = 5;
 /// In a large cluster, it gets them for this many intervals after it was found out of reach.
@@ -56,9 +56,9 @@ struct PeerHeartbeats {
     /// Heartbeats since the peer's last answer.
     unanswered: u32,
     /// When a message from this unreachable peer last prompted an extra heartbeat to it.
-    prompted: Option<Instant>,
+    extra_sent_at: Option<Instant>,
     /// The peer's boot counter, as last announced. A new value shows that the peer has restarted.
-    boot: Option<u64>,
+    boot_count: Option<u64>,
     /// For how many more intervals the peer gets heartbeats, even if it is no neighbour.
     rounds_left: u8,
     /// The peer's wall clock minus the id of the heartbeat that it has answered last, in milliseconds.
@@ -66,7 +66,7 @@ struct PeerHeartbeats {
     /// True if the peer is out of reach only because gossip calls it down.
     is_presumed_lost: bool,
     /// True once the peer has got a heartbeat, with this node's addresses.
-    is_greeted: bool,
+    knows_our_addresses: bool,
     /// True if the peer gets one heartbeat in the next interval.
     is_due: bool,
 }
@@ -76,7 +76,7 @@ impl PeerHeartbeats {
         self.unanswered > UNANSWERED_MAX || self.is_presumed_lost
     }
 
-    const fn is_awaited(self) -> bool {
+    const fn is_response_pending(self) -> bool {
         self.unanswered > 0 && !self.is_unreachable()
     }
 
@@ -88,16 +88,16 @@ impl PeerHeartbeats {
         gossip: &Gossip,
         is_large: bool,
     ) -> bool {
-        let is_down = gossip.state(node) == Some(State::Down);
-        let is_doubted = !is_down && self.unanswered > UNANSWERED_MAX;
+        let is_down = gossip.state(node) == Some(MemberState::Down);
+        let is_up_but_unreachable = !is_down && self.unanswered > UNANSWERED_MAX;
         let is_watched = self.rounds_left > 0
             || gossip.is_neighbour(node)
-            || (!is_large && (is_doubted || self.is_due));
+            || (!is_large && (is_up_but_unreachable || self.is_due));
         self.rounds_left = self.rounds_left.saturating_sub(1);
         if is_watched && is_down && !self.is_unreachable() {
             // Gossip may be wrong. Heartbeats decide until it agrees with them.
             self.rounds_left = self.rounds_left.max(1);
-        } else if (self.is_presumed_lost && !is_down) || (is_doubted && !is_watched) {
+        } else if (self.is_presumed_lost && !is_down) || (is_up_but_unreachable && !is_watched) {
             self.mark_reached(out, node);
         } else if is_down && !is_watched && self.unanswered == 0 && !self.is_presumed_lost {
             self.is_presumed_lost = true;
@@ -130,7 +130,7 @@ impl PeerHeartbeats {
     fn record_clock(&mut self, id: RpcId, wall_ms: u64) -> bool {
         let offset = wall_ms.wrapping_sub(id.0);
         let before = self.clock_offset.replace(offset).unwrap_or(offset);
-        JUMP_MS < offset.wrapping_sub(before).cast_signed().unsigned_abs()
+        CLOCK_JUMP_MS < offset.wrapping_sub(before).cast_signed().unsigned_abs()
     }
 }
 
@@ -143,7 +143,7 @@ pub(crate) struct Heartbeats {
     first_id: u64,
     /// Counts intervals from a random number on, so that the nodes do not all ask the same peer.
     rounds: u64,
-    is_alone: bool,
+    is_isolated: bool,
     next_round: Instant,
     next_timeout: Instant,
     /// Where this node serves clients now.
@@ -159,7 +159,7 @@ impl Heartbeats {
             peers: LiteMap::new(),
             first_id,
             rounds: first_id,
-            is_alone: false,
+            is_isolated: false,
             next_round: now,
             next_timeout: now,
             own_addresses: ClientAddresses::new(),
@@ -188,28 +188,28 @@ impl Heartbeats {
             Some(address) => self.own_addresses.insert(protocol, address),
             None => self.own_addresses.remove(&protocol),
         };
-        self.ask_everybody();
+        self.schedule_all_peers();
         self.next_round = now;
         self.next_timeout = now;
     }
 
     /// Gives every peer another heartbeat in the next interval.
-    fn ask_everybody(&mut self) {
+    fn schedule_all_peers(&mut self) {
         for (_, peer) in &mut self.peers {
-            peer.is_due |= peer.is_greeted;
+            peer.is_due |= peer.knows_our_addresses;
         }
     }
 
     /// Gives each peer a heartbeat now and then. An old reading of its clock runs on with this node's
     /// monotonic clock, so most readings would drift together, and outvote the neighbours.
-    fn ask_next_in_turn(&mut self, gossip: &Gossip) {
+    fn schedule_clock_sample(&mut self, gossip: &Gossip) {
         self.rounds = self.rounds.wrapping_add(1);
         let turn = (self.rounds / ROUNDS_PER_CLOCK_READ).checked_rem(self.peers.len() as u64);
         if self.rounds.is_multiple_of(ROUNDS_PER_CLOCK_READ)
             && let Some(turn) = turn.and_then(|turn| usize::try_from(turn).ok())
             && let Some((node, peer)) = self.peers.iter_mut().nth(turn)
         {
-            peer.is_due |= gossip.state(*node) != Some(State::Down);
+            peer.is_due |= gossip.state(*node) != Some(MemberState::Down);
         }
     }
 
@@ -253,14 +253,14 @@ impl Heartbeats {
         if is_round {
             self.next_round = now + INTERVAL;
             self.update_peers(out, peers, is_large);
-            self.ask_next_in_turn(gossip);
+            self.schedule_clock_sample(gossip);
         }
         let id = self.heartbeat_id_at(now);
         let mut has_lost_neighbour = false;
         for (&node, peer) in &mut self.peers {
             let is_watched = is_round && peer.begin_round(out, node, gossip, is_large);
             let is_due = is_round && std::mem::take(&mut peer.is_due);
-            if is_watched || peer.is_awaited() {
+            if is_watched || peer.is_response_pending() {
                 let was_reached = !peer.is_unreachable();
                 peer.count_heartbeat(out, node);
                 let is_lost = was_reached && peer.is_unreachable();
@@ -271,14 +271,14 @@ impl Heartbeats {
             } else if !is_due {
                 continue;
             }
-            peer.is_greeted = true;
+            peer.knows_our_addresses = true;
             let addresses = self.own_addresses.clone();
-            out.send(node, Class::Gossip, Message::Heartbeat { id, addresses });
+            out.send(node, TrafficClass::Gossip, Message::Heartbeat { id, addresses });
         }
         if has_lost_neighbour {
             self.on_neighbour_lost(gossip, is_large);
         }
-        let awaits = self.peers.values().any(|peer| peer.is_awaited());
+        let awaits = self.peers.values().any(|peer| peer.is_response_pending());
         // While some peer's heartbeat is being retried, delay the regular heartbeats until the next
         // retry. Otherwise a heartbeat that was only just sent would count as unanswered.
         self.next_timeout = if awaits {
@@ -298,16 +298,16 @@ impl Heartbeats {
             .filter(|(_, peer)| peer.is_unreachable())
             .count();
         if is_large {
-            self.is_alone |= lost == neighbours.count();
+            self.is_isolated |= lost == neighbours.count();
         } else if lost >= PARTITION_NEIGHBOURS {
-            self.ask_everybody();
+            self.schedule_all_peers();
         }
     }
 
     /// True if this node of a large cluster has lost all its neighbours, and no peer has answered since.
     /// Gossip needs long to call most members down.
-    pub(crate) const fn is_alone(&self) -> bool {
-        self.is_alone
+    pub(crate) const fn is_isolated(&self) -> bool {
+        self.is_isolated
     }
 
     /// Adds new peers, forgets former ones, and notes which of them requests have used.
@@ -337,32 +337,32 @@ impl Heartbeats {
         out: &mut Outbox,
         now: Instant,
         from: NodeId,
-        what: &Message,
+        message: &Message,
     ) {
         let id = self.heartbeat_id_at(now);
         if let Message::Heartbeat { addresses, .. } | Message::HeartbeatAnswer { addresses, .. } =
-            what
+            message
         {
             self.addresses.insert(from, addresses.clone());
         }
         // The cluster's time is that of most clocks, so it follows them only if all are read again.
-        if let Message::HeartbeatAnswer { id, wall_ms, .. } = what
+        if let Message::HeartbeatAnswer { id, wall_ms, .. } = message
             && self.is_fresh(*id, now)
             && let Some(peer) = self.peers.get_mut(&from)
             && peer.record_clock(*id, *wall_ms)
         {
-            self.ask_everybody();
+            self.schedule_all_peers();
         }
         // Gossip has called many peers down meanwhile, and each must refute that.
-        if matches!(what, Message::HeartbeatAnswer { .. }) && std::mem::take(&mut self.is_alone) {
-            self.ask_everybody();
+        if matches!(message, Message::HeartbeatAnswer { .. }) && std::mem::take(&mut self.is_isolated) {
+            self.schedule_all_peers();
             self.next_round = now;
             self.next_timeout = now;
         }
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
-        let is_reached = match what {
+        let is_reached = match message {
             // Answers to requests count too: a busy link may drop heartbeat datagrams while its
             // streams still work.
             Message::HeartbeatAnswer { .. }
@@ -371,8 +371,8 @@ impl Heartbeats {
             | Message::Forwarded { .. } => true,
             // A restarted peer counts as within reach again. It may report that it is ready before
             // it has answered its first heartbeat.
-            Message::Announce { who, .. } => {
-                peer.boot.replace(who.boot) != Some(who.boot) && peer.is_unreachable()
+            Message::Announce { announcement: who, .. } => {
+                peer.boot_count.replace(who.boot) != Some(who.boot) && peer.is_unreachable()
             }
             _ => false,
         };
@@ -384,22 +384,22 @@ impl Heartbeats {
         }
         // A message from an unreachable peer shows that the link may work again. And in a large cluster, the
         // first heartbeat uses the links that an announcement has opened.
-        let is_prompt = if peer.is_unreachable() {
-            peer.prompted.is_none_or(|at| at + RESEND_INTERVAL <= now)
+        let needs_extra = if peer.is_unreachable() {
+            peer.extra_sent_at.is_none_or(|at| at + RESEND_INTERVAL <= now)
         } else {
-            !peer.is_greeted && !peer.is_due
+            !peer.knows_our_addresses && !peer.is_due
         };
-        if is_prompt {
-            peer.prompted = Some(now);
-            peer.is_greeted = true;
+        if needs_extra {
+            peer.extra_sent_at = Some(now);
+            peer.knows_our_addresses = true;
             let addresses = self.own_addresses.clone();
-            out.send(from, Class::Gossip, Message::Heartbeat { id, addresses });
+            out.send(from, TrafficClass::Gossip, Message::Heartbeat { id, addresses });
         }
     }
 
-    /// True if this process has sent the heartbeat with this id within the last `FRESH_MS`.
+    /// True if this process has sent the heartbeat with this id within the last `CLOCK_SAMPLE_AGE_MAX_MS`.
     pub(crate) const fn is_fresh(&self, id: RpcId, now: Instant) -> bool {
-        self.heartbeat_id_at(now).0.wrapping_sub(id.0) <= FRESH_MS
+        self.heartbeat_id_at(now).0.wrapping_sub(id.0) <= CLOCK_SAMPLE_AGE_MAX_MS
     }
 
     const fn heartbeat_id_at(&self, now: Instant) -> RpcId {
@@ -419,7 +419,7 @@ mod tests {
     use quorate_ring::NodeUuid;
 
     use super::*;
-    use crate::node::fixture::{node, sent};
+    use crate::node::fixture::{node, sent_messages};
 
     fn heartbeat_id(message: &Message) -> RpcId {
         let Message::Heartbeat { id, .. } = message else {
@@ -428,13 +428,13 @@ mod tests {
         *id
     }
 
-    struct Test {
+    struct Harness {
         heartbeats: Heartbeats,
         out: Outbox,
         now: Instant,
     }
 
-    impl Test {
+    impl Harness {
         fn new() -> Self {
             Self {
                 heartbeats: Heartbeats::new(7 << 40, Instant::START),
@@ -444,18 +444,18 @@ mod tests {
         }
 
         /// Runs the next timeout, `late_ms` too late. Returns the heartbeat to n2, if there is one.
-        fn wake(&mut self, late_ms: u64) -> Option<RpcId> {
+        fn run_timeout(&mut self, late_ms: u64) -> Option<RpcId> {
             self.now = self.heartbeats.next_timeout() + Duration::from_millis(late_ms);
-            let life = (NodeUuid::ANY, 1);
-            let gossip = Gossip::new(Config::lan(), node(1), life, [node(2)], 1, self.now);
+            let process_id = (NodeUuid::ANY, 1);
+            let gossip = Gossip::new(Config::lan(), node(1), process_id, [node(2)], 1, self.now);
             self.heartbeats
                 .on_timeout(&mut self.out, self.now, &[node(2)], &gossip, false);
-            sent(&mut self.out)
+            sent_messages(&mut self.out)
                 .pop()
                 .map(|(_, message)| heartbeat_id(&message))
         }
 
-        fn hear(&mut self, message: &Message) {
+        fn receive(&mut self, message: &Message) {
             self.heartbeats
                 .on_message(&mut self.out, self.now, node(2), message);
         }
@@ -475,31 +475,31 @@ mod tests {
 
     #[test]
     fn a_peer_that_sends_but_does_not_answer_is_out_of_reach_until_it_answers() {
-        let mut test = Test::new();
-        let first = test.wake(0).unwrap();
-        test.hear(&answer(first));
+        let mut test = Harness::new();
+        let first = test.run_timeout(0).unwrap();
+        test.receive(&answer(first));
         while test.reaches() {
-            let id = test.wake(0).unwrap_or(first);
-            test.hear(&Message::Heartbeat {
+            let id = test.run_timeout(0).unwrap_or(first);
+            test.receive(&Message::Heartbeat {
                 id,
                 addresses: ClientAddresses::new(),
             });
         }
         assert_eq!(test.now.since(Instant::START).as_millis(), 2_250);
-        let prompted = sent(&mut test.out);
+        let prompted = sent_messages(&mut test.out);
         assert_eq!(prompted.len(), 1, "its message prompts a heartbeat");
-        test.hear(&answer(heartbeat_id(&prompted[0].1)));
+        test.receive(&answer(heartbeat_id(&prompted[0].1)));
         assert!(test.reaches());
     }
 
     #[test]
     fn an_address_for_redis_clients_counts_until_it_is_withdrawn_or_its_node_is_lost() {
-        let mut test = Test::new();
+        let mut test = Harness::new();
         let mut peer = Heartbeats::new(0, Instant::START);
-        let id = test.wake(0).unwrap();
+        let id = test.run_timeout(0).unwrap();
         for address in [Some("b:6379"), None, Some("b:6380")] {
             peer.advertise_address(test.now, ClientProtocol::Redis, address.map(str::to_owned));
-            test.hear(&peer.answer(id, 1));
+            test.receive(&peer.answer(id, 1));
             assert_eq!(test.heartbeats.redis_address_of(node(2)), address);
         }
         test.heartbeats.mark_unreachable(node(2));
@@ -508,8 +508,8 @@ mod tests {
 
     #[test]
     fn only_a_changed_address_brings_the_next_heartbeat_forward() {
-        let mut test = Test::new();
-        test.wake(0);
+        let mut test = Harness::new();
+        test.run_timeout(0);
         test.heartbeats
             .advertise_address(test.now, ClientProtocol::Redis, None);
         assert!(test.now < test.heartbeats.next_timeout());
@@ -519,14 +519,14 @@ mod tests {
             Some("a:6379".to_owned()),
         );
         assert_eq!(test.now, test.heartbeats.next_timeout());
-        assert!(test.wake(0).is_some());
+        assert!(test.run_timeout(0).is_some());
     }
 
     #[test]
     fn a_pause_of_this_process_is_no_network_partition() {
-        let mut test = Test::new();
-        let before = test.wake(0).unwrap();
-        let after = test.wake(60_000).unwrap();
+        let mut test = Harness::new();
+        let before = test.run_timeout(0).unwrap();
+        let after = test.run_timeout(60_000).unwrap();
         assert!(test.reaches());
         assert!(!test.heartbeats.is_fresh(before, test.now));
         assert!(test.heartbeats.is_fresh(after, test.now));
@@ -535,27 +535,27 @@ mod tests {
     #[test]
     fn each_clock_of_a_large_cluster_is_read_again_and_again() {
         let peers: Vec<NodeId> = (2..40).map(node).collect();
-        let mut test = Test::new();
-        let life = (NodeUuid::ANY, 1);
-        let gossip = Gossip::new(Config::lan(), node(1), life, peers.clone(), 1, test.now);
-        let mut asked = LiteMap::<NodeId, usize>::new();
+        let mut test = Harness::new();
+        let process_id = (NodeUuid::ANY, 1);
+        let gossip = Gossip::new(Config::lan(), node(1), process_id, peers.clone(), 1, test.now);
+        let mut sent_counts = LiteMap::<NodeId, usize>::new();
         let end = test.now + Duration::from_secs(2 * ROUNDS_PER_CLOCK_READ * peers.len() as u64);
         while test.heartbeats.next_timeout() < end {
             let now = test.heartbeats.next_timeout();
             test.heartbeats
                 .on_timeout(&mut test.out, now, &peers, &gossip, true);
-            for (to, heartbeat) in sent(&mut test.out) {
-                *asked.entry(to).or_default() += 1;
+            for (to, heartbeat) in sent_messages(&mut test.out) {
+                *sent_counts.entry(to).or_default() += 1;
                 let answer = answer(heartbeat_id(&heartbeat));
                 test.heartbeats.on_message(&mut test.out, now, to, &answer);
             }
         }
-        assert!(peers.iter().all(|peer| asked[peer] >= 2), "{asked:?}");
+        assert!(peers.iter().all(|peer| sent_counts[peer] >= 2), "{sent_counts:?}");
     }
 
     #[test]
     fn an_answer_to_another_process_is_not_fresh() {
-        let id = Test::new().wake(0).unwrap();
+        let id = Harness::new().run_timeout(0).unwrap();
         let other = Heartbeats::new(9 << 40, Instant::START);
         assert!(!other.is_fresh(id, Instant::START));
     }

@@ -8,23 +8,23 @@
 
 /// The budget that each read adds, in hundredths of a hedge.
 const DEPOSIT_PER_READ: u32 = 5;
-const PRICE: u32 = 100;
-const FIRST: u32 = 10 * PRICE;
-const MOST: u32 = 50 * PRICE;
+const HEDGE_COST: u32 = 100;
+const INITIAL_CREDIT: u32 = 10 * HEDGE_COST;
+const CREDIT_MAX: u32 = 50 * HEDGE_COST;
 
 /// The budget for hedged reads, and counts of the hedges that it allowed and denied.
 #[derive(Clone, Copy, Debug)]
-pub struct Hedging {
+pub struct HedgeBudget {
     credit: u32,
     reads: u64,
     hedged: u64,
     denied: u64,
 }
 
-impl Default for Hedging {
+impl Default for HedgeBudget {
     fn default() -> Self {
         Self {
-            credit: FIRST,
+            credit: INITIAL_CREDIT,
             reads: 0,
             hedged: 0,
             denied: 0,
@@ -32,20 +32,20 @@ impl Default for Hedging {
     }
 }
 
-impl Hedging {
+impl HedgeBudget {
     /// Records the start of a read, which adds to the budget.
     pub(crate) fn record_read(&mut self) {
         self.reads += 1;
-        self.credit = MOST.min(self.credit + DEPOSIT_PER_READ);
+        self.credit = CREDIT_MAX.min(self.credit + DEPOSIT_PER_READ);
     }
 
     /// Takes a hedge from the budget. False if the budget is exhausted.
     pub(crate) const fn try_hedge(&mut self) -> bool {
-        if self.credit < PRICE {
+        if self.credit < HEDGE_COST {
             self.denied += 1;
             return false;
         }
-        self.credit -= PRICE;
+        self.credit -= HEDGE_COST;
         self.hedged += 1;
         true
     }
@@ -65,8 +65,8 @@ impl Hedging {
     /// True if there were no more hedges than the reads have paid for.
     #[must_use]
     pub fn is_within_budget(&self) -> bool {
-        let paid = u64::from(FIRST) + self.reads * u64::from(DEPOSIT_PER_READ);
-        self.hedged * u64::from(PRICE) <= paid
+        let paid = u64::from(INITIAL_CREDIT) + self.reads * u64::from(DEPOSIT_PER_READ);
+        self.hedged * u64::from(HEDGE_COST) <= paid
     }
 }
 
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn a_twentieth_of_all_reads_may_be_hedged_and_a_few_at_once() {
-        let mut hedging = Hedging::default();
+        let mut hedging = HedgeBudget::default();
         for _ in 0..10_000 {
             hedging.record_read();
             hedging.try_hedge();

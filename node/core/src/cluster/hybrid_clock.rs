@@ -50,14 +50,14 @@ const STAMP_AHEAD_MAX_MS: u64 = 20_000;
 /// cluster's time.
 const BOUND_AHEAD_MS: u64 = 5_000;
 /// The stored upper bound on timestamps is raised once the cluster's time is within this many milliseconds.
-const BOUND_LOW_MS: u64 = 3_000;
+const BOUND_RENEWAL_MARGIN_MS: u64 = 3_000;
 /// If this node's timestamps are already ahead of the cluster's time, their stored upper bound is
 /// set only this many milliseconds above them. A restart continues from that bound, so a larger
 /// margin would push timestamps further ahead each time.
 const BOUND_AHEAD_OF_STAMPS_MS: u64 = 200;
 
 #[derive(Debug)]
-enum Bound {
+enum TimestampBound {
     /// The stored upper bound on the timestamps that earlier processes issued has not been read yet.
     Unread(Option<Ticket>),
     /// The upper bound on timestamps is on disk: this node may issue timestamps below `ms`.
@@ -73,13 +73,13 @@ struct BoundWrite {
     ms: u64,
 }
 
-const WHY_NO_TIME: &str = "this request needs cluster time, but this node has not synchronized \
+const UNKNOWN_TIME_REASON: &str = "this request needs cluster time, but this node has not synchronized \
      its clock with a majority of the nodes since it started: they are unreachable, or their \
      clocks differ by more than a second";
 
 /// Returns the error for a request that needs the cluster's time while that is unknown.
 pub(crate) fn unknown_time_error() -> ErrorBody {
-    ErrorBody::overloaded(Limit::ClocksCompared, WHY_NO_TIME)
+    ErrorBody::overloaded(Limit::ClocksCompared, UNKNOWN_TIME_REASON)
         .not_applied()
         .with_advice("Try another node, or correct the clocks")
 }
@@ -92,7 +92,7 @@ pub(crate) fn unknown_time_error() -> ErrorBody {
 )]
 pub(crate) const fn explain_clock_limit(limit: Limit) -> Option<&'static str> {
     match limit {
-        Limit::ClocksCompared => Some(WHY_NO_TIME),
+        Limit::ClocksCompared => Some(UNKNOWN_TIME_REASON),
         Limit::ClockSkew => Some(
             "this last-write-wins bucket needs synchronized clocks, but no majority of the nodes \
              agrees on the time",
@@ -108,23 +108,23 @@ pub(crate) const fn explain_clock_limit(limit: Limit) -> Option<&'static str> {
 #[derive(Debug)]
 pub(crate) struct HybridClock {
     /// The last known wall clock of each peer, minus this node's monotonic clock, in milliseconds.
-    heard: LiteMap<NodeId, i64>,
+    peer_offsets: LiteMap<NodeId, i64>,
     /// When each of them was read, by this node's monotonic clock, in milliseconds.
-    read_at: LiteMap<NodeId, i64>,
-    /// The values of `heard` in ascending order. Kept sorted, because every request needs the time.
+    sampled_at: LiteMap<NodeId, i64>,
+    /// The values of `peer_offsets` in ascending order. Kept sorted, because every request needs the time.
     offsets: Vec<i64>,
     /// The other members of the ring.
     members: Vec<NodeId>,
     /// The other members of this node's site, if it can work alone.
-    site: Vec<NodeId>,
-    /// The values of `heard` for these, in ascending order.
+    site_members: Vec<NodeId>,
+    /// The values of `peer_offsets` for these, in ascending order.
     site_offsets: Vec<i64>,
     /// How many of `members` have not reported their clock.
-    unheard: usize,
+    unreported: usize,
     /// The last time that a majority of clocks agreed on, minus this node's monotonic clock, in milliseconds.
-    confirmed: Option<i64>,
-    last: Stamp,
-    bound: Bound,
+    confirmed_offset: Option<i64>,
+    last_timestamp: Stamp,
+    bound: TimestampBound,
 }
 
 /// The node's monotonic time in milliseconds.
@@ -162,10 +162,10 @@ fn nth_clock_offset(offsets: &[i64], position: usize, now: Moment) -> i64 {
 }
 
 /// Returns the median of this node's wall clock and the ascending `offsets` of others, if a majority confirms
-/// it. The `unheard` clocks count against it.
-fn agreed_offset(offsets: &[i64], unheard: usize, now: Moment) -> Option<i64> {
+/// it. The `unreported` clocks count against it.
+fn agreed_offset(offsets: &[i64], unreported: usize, now: Moment) -> Option<i64> {
     let known = offsets.len() + 1;
-    let majority = usize::midpoint(known, unheard) + 1;
+    let majority = usize::midpoint(known, unreported) + 1;
     let earliest = nth_clock_offset(offsets, known.checked_sub(majority)?, now);
     let latest = nth_clock_offset(offsets, majority - 1, now);
     (latest.abs_diff(earliest) <= UNCERTAINTY_MAX_MS)
@@ -175,16 +175,16 @@ fn agreed_offset(offsets: &[i64], unheard: usize, now: Moment) -> Option<i64> {
 impl HybridClock {
     pub(crate) fn new() -> Self {
         Self {
-            heard: LiteMap::new(),
-            read_at: LiteMap::new(),
+            peer_offsets: LiteMap::new(),
+            sampled_at: LiteMap::new(),
             offsets: Vec::new(),
             members: Vec::new(),
-            site: Vec::new(),
+            site_members: Vec::new(),
             site_offsets: Vec::new(),
-            unheard: 0,
-            confirmed: None,
-            last: Stamp::at_ms(0),
-            bound: Bound::Unread(None),
+            unreported: 0,
+            confirmed_offset: None,
+            last_timestamp: Stamp::at_ms(0),
+            bound: TimestampBound::Unread(None),
         }
     }
 
@@ -195,32 +195,32 @@ impl HybridClock {
     /// for each second since the last. No clock drifts faster.
     pub(crate) fn record_peer_clock(&mut self, peer: NodeId, wall_ms: u64, now: Moment) {
         let read = offset_from_monotonic(wall_ms, now);
-        let old = self.heard.get(&peer).copied();
+        let old = self.peer_offsets.get(&peer).copied();
         let is_delayed = |known: &i64| read < *known && *known - read < DELAY_MAX_MS;
-        let since = self.read_at.insert(peer, mono_ms(now)).unwrap_or(0);
+        let since = self.sampled_at.insert(peer, mono_ms(now)).unwrap_or(0);
         let drift = ((mono_ms(now) - since) / 1_000).max(1);
         let new = old
             .filter(is_delayed)
             .map_or(read, |known| read.max(known - drift));
-        self.heard.insert(peer, new);
+        self.peer_offsets.insert(peer, new);
         replace_sorted(&mut self.offsets, old, new);
-        if self.site.contains(&peer) {
+        if self.site_members.contains(&peer) {
             replace_sorted(&mut self.site_offsets, old, new);
         }
-        self.unheard -= usize::from(old.is_none() && self.members.contains(&peer));
-        self.confirmed = self.majority_offset(now).or(self.confirmed);
+        self.unreported -= usize::from(old.is_none() && self.members.contains(&peer));
+        self.confirmed_offset = self.majority_offset(now).or(self.confirmed_offset);
     }
 
     fn rebuild_offsets(&mut self) {
         self.offsets.clear();
-        self.offsets.extend(self.heard.values());
+        self.offsets.extend(self.peer_offsets.values());
         self.offsets.sort_unstable();
         self.site_offsets.clear();
         self.site_offsets
-            .extend(self.site.iter().filter_map(|peer| self.heard.get(peer)));
+            .extend(self.site_members.iter().filter_map(|peer| self.peer_offsets.get(peer)));
         self.site_offsets.sort_unstable();
-        let is_unheard = |member: &&NodeId| !self.heard.contains_key(member);
-        self.unheard = self.members.iter().filter(is_unheard).count();
+        let is_unreported = |member: &&NodeId| !self.peer_offsets.contains_key(member);
+        self.unreported = self.members.iter().filter(is_unreported).count();
     }
 
     /// Sets the other members of the ring. A majority of clocks is counted among all of them,
@@ -233,15 +233,15 @@ impl HybridClock {
     /// Sets the other members of this node's site. A majority of their clocks is enough while no majority of
     /// all agrees.
     pub(crate) fn set_site_members(&mut self, members: Vec<NodeId>) {
-        self.site = members;
+        self.site_members = members;
         self.rebuild_offsets();
     }
 
     /// Forgets the clocks of nodes that are no longer peers.
     pub(crate) fn retain(&mut self, is_peer: impl Fn(NodeId) -> bool) {
-        self.heard.retain(|peer, _| is_peer(*peer));
-        if self.heard.len() < self.offsets.len() {
-            self.read_at.retain(|peer, _| is_peer(*peer));
+        self.peer_offsets.retain(|peer, _| is_peer(*peer));
+        if self.peer_offsets.len() < self.offsets.len() {
+            self.sampled_at.retain(|peer, _| is_peer(*peer));
             self.rebuild_offsets();
         }
     }
@@ -252,25 +252,25 @@ impl HybridClock {
 
     /// True if the clocks of a majority are known, our own included.
     pub(crate) const fn has_majority(&self) -> bool {
-        self.offsets.len() >= self.unheard
-            || (!self.site.is_empty() && 2 * self.site_offsets.len() >= self.site.len())
+        self.offsets.len() >= self.unreported
+            || (!self.site_members.is_empty() && 2 * self.site_offsets.len() >= self.site_members.len())
     }
 
     /// Returns the median wall clock as an offset from the monotonic clock, if a majority of all clocks, or
     /// else of this site's, confirms it now.
     fn majority_offset(&self, now: Moment) -> Option<i64> {
         let in_site = || {
-            let unheard = self.site.len() - self.site_offsets.len();
-            agreed_offset(&self.site_offsets, unheard, now)
+            let unreported = self.site_members.len() - self.site_offsets.len();
+            agreed_offset(&self.site_offsets, unreported, now)
         };
-        agreed_offset(&self.offsets, self.unheard, now)
-            .or_else(|| (!self.site.is_empty()).then(in_site)?)
+        agreed_offset(&self.offsets, self.unreported, now)
+            .or_else(|| (!self.site_members.is_empty()).then(in_site)?)
     }
 
     /// Returns the cluster's time in unix milliseconds. None if no majority has confirmed it since
     /// the start.
     pub(crate) fn confirmed_ms(&self, now: Moment) -> Option<u64> {
-        let offset = self.majority_offset(now).or(self.confirmed)?;
+        let offset = self.majority_offset(now).or(self.confirmed_offset)?;
         Some(wall_ms(offset, now))
     }
 
@@ -311,7 +311,7 @@ impl HybridClock {
     pub(crate) fn observe(&mut self, stamp: Stamp, now: Moment) -> bool {
         let follows = !self.is_too_far_ahead(stamp, now);
         if follows {
-            self.last = self.last.max(stamp);
+            self.last_timestamp = self.last_timestamp.max(stamp);
         }
         follows
     }
@@ -321,18 +321,18 @@ impl HybridClock {
     /// ahead. None if there is nothing to correct, or if the clocks do not agree yet.
     pub(crate) fn rewind_if_ahead(&mut self, now: Moment) -> Option<u64> {
         let bound_ms = match self.bound {
-            Bound::Unread(_) => 0,
-            Bound::Known { ms, .. } => ms,
+            TimestampBound::Unread(_) => 0,
+            TimestampBound::Known { ms, .. } => ms,
         };
-        let latest_ms = self.last.ms().max(bound_ms.saturating_sub(BOUND_AHEAD_MS));
+        let latest_ms = self.last_timestamp.ms().max(bound_ms.saturating_sub(BOUND_AHEAD_MS));
         if !self.is_too_far_ahead(Stamp::at_ms(latest_ms), now) || !self.is_agreed(now) {
             return None;
         }
         let time_ms = self.estimated_time_ms(now);
         // Stay above all timestamps that correct clocks may have issued.
-        self.last = Stamp::at_ms(time_ms.saturating_add(SKEW_MAX_MS));
-        if let Bound::Known { ms, .. } = &mut self.bound {
-            let least = self.last.ms().saturating_add(BOUND_AHEAD_OF_STAMPS_MS);
+        self.last_timestamp = Stamp::at_ms(time_ms.saturating_add(SKEW_MAX_MS));
+        if let TimestampBound::Known { ms, .. } = &mut self.bound {
+            let least = self.last_timestamp.ms().saturating_add(BOUND_AHEAD_OF_STAMPS_MS);
             *ms = least.min(*ms);
         }
         Some(latest_ms - time_ms)
@@ -341,37 +341,37 @@ impl HybridClock {
     /// Returns the timestamp for a new write, above all earlier ones. `Err` says why none can be issued now.
     pub(crate) fn next_stamp(&mut self, now: Moment) -> Result<Stamp, Limit> {
         let time_ms = self.confirmed_ms(now).ok_or(Limit::ClocksCompared)?;
-        let stamp = Stamp::at_ms(time_ms).max(self.last.next());
+        let stamp = Stamp::at_ms(time_ms).max(self.last_timestamp.next());
         if self.is_too_far_ahead(stamp, now) {
             return Err(Limit::ClockSkew);
         }
-        let Bound::Known { ms, .. } = self.bound else {
+        let TimestampBound::Known { ms, .. } = self.bound else {
             return Err(Limit::StampLease);
         };
         if ms <= stamp.ms() {
             return Err(Limit::StampLease);
         }
-        self.last = stamp;
+        self.last_timestamp = stamp;
         Ok(stamp)
     }
 
     /// True if this node has not yet asked the store for the saved upper bound on its timestamps.
     /// [`begin_bound_read`](Self::begin_bound_read) records that request.
     pub(crate) const fn needs_stored_bound(&self) -> bool {
-        matches!(self.bound, Bound::Unread(None))
+        matches!(self.bound, TimestampBound::Unread(None))
     }
 
     /// True while the store reads or raises the upper bound on timestamps.
     pub(crate) const fn is_renewing_bound(&self) -> bool {
         match &self.bound {
-            Bound::Unread(reading) => reading.is_some(),
-            Bound::Known { writing, .. } => writing.is_some(),
+            TimestampBound::Unread(reading) => reading.is_some(),
+            TimestampBound::Known { writing, .. } => writing.is_some(),
         }
     }
 
     /// Records the ticket (id) of the store command that reads the saved upper bound on timestamps.
     pub(crate) fn begin_bound_read(&mut self, ticket: Ticket) {
-        self.bound = Bound::Unread(Some(ticket));
+        self.bound = TimestampBound::Unread(Some(ticket));
     }
 
     /// Takes the bound on timestamps that the store has read. False if `ticket` belongs to another
@@ -382,7 +382,7 @@ impl HybridClock {
         value: &Result<Option<Bytes>, Unreadable>,
         now: Moment,
     ) -> bool {
-        if !matches!(self.bound, Bound::Unread(Some(reading)) if reading == ticket) {
+        if !matches!(self.bound, TimestampBound::Unread(Some(reading)) if reading == ticket) {
             return false;
         }
         let ms = match value {
@@ -391,23 +391,23 @@ impl HybridClock {
                 .unwrap_or_else(|| self.estimated_time_ms(now) + BOUND_AHEAD_MS),
             Err(_) => self.estimated_time_ms(now) + BOUND_AHEAD_MS,
         };
-        self.last = self.last.max(Stamp::at_ms(ms));
-        self.bound = Bound::Known { ms, writing: None };
+        self.last_timestamp = self.last_timestamp.max(Stamp::at_ms(ms));
+        self.bound = TimestampBound::Known { ms, writing: None };
         true
     }
 
     /// Returns the store write that raises the bound on timestamps, if the time is about to reach it.
     pub(crate) fn extend_stamp_bound(&mut self, now: Moment, ticket: Ticket) -> Option<Write> {
         let time = self.estimated_time_ms(now);
-        let taken = self.last.ms();
-        let Bound::Known { ms, writing } = &mut self.bound else {
+        let issued_ms = self.last_timestamp.ms();
+        let TimestampBound::Known { ms, writing } = &mut self.bound else {
             return None;
         };
-        let least = taken.saturating_add(BOUND_AHEAD_OF_STAMPS_MS / 2);
-        if writing.is_some() || time.saturating_add(BOUND_LOW_MS).max(least) < *ms {
+        let least = issued_ms.saturating_add(BOUND_AHEAD_OF_STAMPS_MS / 2);
+        if writing.is_some() || time.saturating_add(BOUND_RENEWAL_MARGIN_MS).max(least) < *ms {
             return None;
         }
-        let least = taken.saturating_add(BOUND_AHEAD_OF_STAMPS_MS);
+        let least = issued_ms.saturating_add(BOUND_AHEAD_OF_STAMPS_MS);
         let ms = time.saturating_add(BOUND_AHEAD_MS).max(least);
         *writing = Some(BoundWrite { ticket, ms });
         Some(Write::Put {
@@ -420,7 +420,7 @@ impl HybridClock {
     /// Handles the store's result of writing a new bound on timestamps; `stored` is false if the
     /// disk was full. Returns false if `ticket` belongs to another store command.
     pub(crate) fn on_bound_written(&mut self, ticket: Ticket, stored: bool) -> bool {
-        let Bound::Known { ms, writing } = &mut self.bound else {
+        let TimestampBound::Known { ms, writing } = &mut self.bound else {
             return false;
         };
         let Some(done) = writing.take_if(|writing| writing.ticket == ticket) else {
@@ -551,7 +551,7 @@ mod tests {
     #[test]
     fn without_a_majority_of_clocks_no_stamp_is_taken() {
         let mut clock = clock();
-        clock.confirmed = None;
+        clock.confirmed_offset = None;
         clock.set_ring_members((2..=6).map(peer).collect());
         assert_eq!(
             clock.next_stamp(at(1, START_MS)),
@@ -661,7 +661,7 @@ mod tests {
 
     /// Sets all clocks an hour ahead for a moment, in which `clock` issues a timestamp and raises
     /// its bound.
-    fn excursion(clock: &mut HybridClock) -> Write {
+    fn jump_clocks_ahead(clock: &mut HybridClock) -> Write {
         let now = at(1_000, START_MS + HOUR_MS);
         for id in [2, 3] {
             clock.record_peer_clock(peer(id), now.wall_ms, now);
@@ -676,7 +676,7 @@ mod tests {
     fn stamps_come_back_when_most_clocks_were_ahead_and_are_right_again() {
         let mut clock = clock();
         let before = clock.next_stamp(at(900, START_MS + 900)).unwrap();
-        excursion(&mut clock);
+        jump_clocks_ahead(&mut clock);
         let now = at(5_000, START_MS + 5_000);
         assert_eq!(
             clock.rewind_if_ahead(now),
@@ -696,7 +696,7 @@ mod tests {
 
     #[test]
     fn a_bound_from_a_time_of_wrong_clocks_does_not_bind_the_next_process() {
-        let Write::Put { value, .. } = excursion(&mut clock()) else {
+        let Write::Put { value, .. } = jump_clocks_ahead(&mut clock()) else {
             unreachable!("a bound is put")
         };
         let mut second = HybridClock::new();

@@ -11,7 +11,7 @@ use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Voter};
 
 /// Who says that this node's cluster is a second one, which determines how far that can be trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Witness {
+pub enum EarlierClusterWitness {
     /// Another founder, which has never taken part in this cluster.
     Founder,
     /// A node outside the ring.
@@ -26,17 +26,17 @@ pub fn witness_of_earlier_cluster(
     me: Voter,
     caller: NodeId,
     expected: NodeUuid,
-) -> Option<Witness> {
+) -> Option<EarlierClusterWitness> {
     // A sole member takes part in every change, so it cannot have missed that the caller has joined.
     let is_alone = config.voters.iter().all(|voter| voter.node == me.node);
     let is_another = config.voters.contains(&me) && ![me.uuid, NodeUuid::ANY].contains(&expected);
-    if config.retired(None) != 0 || !(is_alone || is_another) {
+    if config.retired_directories(None) != 0 || !(is_alone || is_another) {
         return None;
     }
     if config.member(caller).is_none() {
-        return Some(Witness::Outsider);
+        return Some(EarlierClusterWitness::Outsider);
     }
-    (config.directory(caller) == Some(NodeUuid::ANY)).then_some(Witness::Founder)
+    (config.directory(caller) == Some(NodeUuid::ANY)).then_some(EarlierClusterWitness::Founder)
 }
 
 /// True if `newer` cannot be a successor of `ours`, because it has never named this node's data directory.
@@ -50,18 +50,18 @@ pub(crate) fn is_of_second_cluster(
             .directory(me)
             .is_some_and(|uuid| uuid != NodeUuid::ANY)
     };
-    names_me(ours) && !names_me(newer) && newer.retired(None) == 0
+    names_me(ours) && !names_me(newer) && newer.retired_directories(None) == 0
 }
 
 #[cfg(test)]
 mod tests {
     use super::{
-        Witness::{Founder, Outsider},
+        EarlierClusterWitness::{Founder, Outsider},
         *,
     };
     use crate::node::fixture::{Fixture, node, shared};
 
-    const LOST: NodeUuid = NodeUuid::new(99);
+    const LOST_DIRECTORY: NodeUuid = NodeUuid::new(99);
 
     fn voter(number: usize) -> Voter {
         Voter {
@@ -76,7 +76,7 @@ mod tests {
         shared(founders)
             .cluster
             .config
-            .naming(&named, String::new())
+            .with_directories(&named, String::new())
     }
 
     #[test]
@@ -88,18 +88,18 @@ mod tests {
             founded(3, &[1, 2, 3]),
         );
         let rebuilt = two
-            .suspending(&[node(1)], String::new())
-            .naming(&[voter(1)], String::new());
+            .with_suspended(&[node(1)], String::new())
+            .with_directories(&[voter(1)], String::new());
         for (case, config, caller, expected, witness) in [
-            ("replaced", &one, 2, LOST, Some(Outsider)),
+            ("replaced", &one, 2, LOST_DIRECTORY, Some(Outsider)),
             ("rolled back", &one, 2, own, Some(Outsider)),
-            ("two replaced", &two, 3, LOST, Some(Founder)),
-            ("all replaced", &all, 4, LOST, Some(Outsider)),
+            ("two replaced", &two, 3, LOST_DIRECTORY, Some(Founder)),
+            ("all replaced", &all, 4, LOST_DIRECTORY, Some(Outsider)),
             ("late founder", &two, 3, NodeUuid::ANY, None),
             ("missed a join", &all, 4, own, None),
-            ("wiped", &founded(3, &[]), 2, LOST, None),
-            ("called by a second cluster", &all, 2, LOST, None),
-            ("caller missed a rebuild", &rebuilt, 3, LOST, None),
+            ("wiped", &founded(3, &[]), 2, LOST_DIRECTORY, None),
+            ("called by a second cluster", &all, 2, LOST_DIRECTORY, None),
+            ("caller missed a rebuild", &rebuilt, 3, LOST_DIRECTORY, None),
         ] {
             let found = witness_of_earlier_cluster(config, voter(1), node(caller), expected);
             assert_eq!(found, witness, "{case}");
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn a_member_ignores_the_configuration_of_a_second_cluster_with_a_higher_epoch() {
         let mut fixture = Fixture::new(3);
-        fixture.name_directories();
+        fixture.register_directories();
         let before = fixture.config();
         let second = (0..9).fold(founded(3, &[2, 3]), |config, _| {
             config.with_access(Vec::new())

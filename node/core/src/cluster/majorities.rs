@@ -19,14 +19,14 @@ const RANGES_MAX: usize = 64;
 
 /// The distinct majorities of ranges of partitions, in one configuration.
 #[derive(Debug, Default)]
-pub(crate) struct Majorities {
+pub(crate) struct MajorityCache {
     config: Weak<ClusterConfig>,
     ranges: BTreeMap<(BucketId, u32, u32), Arc<BTreeSet<Quorum>>>,
 }
 
-impl Majorities {
+impl MajorityCache {
     /// Returns the majorities of the partitions from `first` to `last`, which is included.
-    pub(crate) fn of(
+    pub(crate) fn for_partitions(
         &mut self,
         cluster: &Cluster,
         bucket: &Bucket,

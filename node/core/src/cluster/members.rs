@@ -12,16 +12,16 @@
 use std::{sync::Arc, time::Duration};
 
 use litemap::LiteMap;
-use quorate_gossip::State;
+use quorate_gossip::MemberState;
 use quorate_ring::{ClusterConfig, MEMBERS_MAX, Member, NodeId, Ring};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
 use crate::{
     cluster::{
         Cluster,
-        addresses::{ForgottenNode, LastHeard},
+        addresses::{ForgottenNode, LastSeen},
         pending::{
-            META_MEMBERS_KEY, MemberRecord, PendingMember, Welcome, records_from_bytes,
+            META_MEMBERS_KEY, MemberRecord, PendingMember, JoinResponse, records_from_bytes,
             records_to_bytes,
         },
     },
@@ -30,14 +30,14 @@ use crate::{
         event::Event,
         outbox::{Continuation, Outbox},
     },
-    message::{Class, Message},
+    message::{TrafficClass, Message},
     storage::Write,
 };
 
 /// Decodes a member list. A corrupt one is reported and skipped, because other nodes send theirs again.
 fn decode_members(out: &mut Outbox, bytes: &[u8]) -> Vec<MemberRecord> {
     records_from_bytes(bytes).unwrap_or_else(|| {
-        out.event(Event::Unreadable("a list of members"));
+        out.event(Event::UnreadableMetadata("a list of members"));
         Vec::new()
     })
 }
@@ -53,7 +53,7 @@ impl Cluster {
     /// Adds as pending members the nodes outside the ring that the configuration file lists, or
     /// that an earlier process has stored on disk.
     pub(crate) fn load_known_members(&mut self, out: &mut Outbox, known: &KnownMembers) {
-        for member in &known.listed {
+        for member in &known.configured {
             // The file lists a founder for ever. If one has left the ring and still matters, the stored list
             // has it. Otherwise garbage collection would wait for it again after each restart.
             let id = member.id;
@@ -69,7 +69,7 @@ impl Cluster {
 
     /// Adds a pending member: a node that has joined the cluster, but is not in the ring yet.
     pub(crate) fn add_peer(&mut self, out: &mut Outbox, member: Member) {
-        let heard = LastHeard::now(self.now.mono);
+        let last_seen = LastSeen::now(self.now.mono);
         let id = member.id;
         if self.config.member(id).is_some() {
             self.set_provisional_address(out, id, &member.address);
@@ -80,8 +80,8 @@ impl Cluster {
             PendingMember {
                 member,
                 version: 0,
-                heard,
-                left: false,
+                last_seen,
+                has_left: false,
                 applicant: false,
             },
         );
@@ -90,9 +90,9 @@ impl Cluster {
     /// Restores the nodes that an earlier process knew. It is unknown when they were last heard
     /// from, so they are forgotten soon unless another node has heard from them.
     pub(crate) fn restore_members(&mut self, out: &mut Outbox, members: &[u8]) {
-        let long = self.limits.forget_after.as_secs();
+        let forget_after_s = self.limits.pending_member_ttl.as_secs();
         for mut record in decode_members(out, members) {
-            record.away_s = record.away_s.max(long - long / 8);
+            record.last_seen_ago_s = record.last_seen_ago_s.max(forget_after_s - forget_after_s / 8);
             self.upsert_record(out, &record);
         }
     }
@@ -102,13 +102,13 @@ impl Cluster {
         &mut self,
         out: &mut Outbox,
         member: &Member,
-    ) -> Result<Welcome, ErrorBody> {
+    ) -> Result<JoinResponse, ErrorBody> {
         match self.config.member(member.id) {
             Some(known) => self.readmit(out, &known.clone(), member)?,
             None => self.admit_pending(out, member)?,
         }
-        self.record_sign_of_life(member.id);
-        Ok(Welcome {
+        self.record_removed_node_seen(member.id);
+        Ok(JoinResponse {
             cluster_name: self.name.clone(),
             ring: self.founding.to_bytes().into(),
             config: self.config.to_bytes().into(),
@@ -120,9 +120,9 @@ impl Cluster {
     fn admit_pending(&mut self, out: &mut Outbox, member: &Member) -> Result<(), ErrorBody> {
         if let Some(known) = self.pending_members.get_mut(&member.id)
             && known.member == *member
-            && !known.left
+            && !known.has_left
         {
-            known.heard = LastHeard::now(self.now.mono);
+            known.last_seen = LastSeen::now(self.now.mono);
             return Ok(());
         }
         let known = self.pending_members.get(&member.id);
@@ -137,8 +137,8 @@ impl Cluster {
         let pending = PendingMember {
             member: member.clone(),
             version: version.saturating_add(1),
-            heard: LastHeard::now(self.now.mono),
-            left: false,
+            last_seen: LastSeen::now(self.now.mono),
+            has_left: false,
             applicant,
         };
         if self.upsert_pending(out, pending) {
@@ -153,31 +153,31 @@ impl Cluster {
         &mut self,
         out: &mut Outbox,
         known: &Member,
-        asks: &Member,
+        requester: &Member,
     ) -> Result<(), ErrorBody> {
-        if known.site != asks.site {
+        if known.site != requester.site {
             let message = format!(
                 "{} is in site {}, not {}: correct its site setting. To move a node to another \
                  site, remove it from the ring and join it under a new name",
-                known.name, known.site, asks.site
+                known.name, known.site, requester.site
             );
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
         let at = self.with_current_address(known).address;
-        if at == asks.address {
+        if at == requester.address {
             return Ok(());
         }
         if known.id == self.me || self.is_seen_alive(known.id) {
             let name = &known.name;
-            let says = &asks.address;
+            let new_address = &requester.address;
             let message = format!(
-                "{name} is up at {at}: stop that process before starting it at {says}, or give \
+                "{name} is up at {at}: stop that process before starting it at {new_address}, or give \
                  this node another name"
             );
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
         let version = self.addresses.version(known.id).saturating_add(1);
-        if self.update_member_address(out, known.id, &asks.address, version) {
+        if self.update_member_address(out, known.id, &requester.address, version) {
             self.broadcast_members(out);
         }
         Ok(())
@@ -214,8 +214,8 @@ impl Cluster {
             }
             let pending = PendingMember {
                 version: known.version.max(version).saturating_add(1),
-                heard: LastHeard::now(self.now.mono),
-                left: known.left,
+                last_seen: LastSeen::now(self.now.mono),
+                has_left: known.has_left,
                 applicant: known.applicant,
                 member: own,
             };
@@ -265,38 +265,38 @@ impl Cluster {
         let config = Arc::clone(&self.config);
         let listed = config.member(node);
         let moved = listed.is_some_and(|member| member.address != address);
-        if moved && config.previous == 0 && node != self.me {
+        if moved && config.previous_hash == 0 && node != self.me {
             self.update_member_address(out, node, address, 0);
         }
     }
 
     /// True if gossip has heard from the node and does not consider it down.
     pub(crate) fn is_seen_alive(&self, node: NodeId) -> bool {
-        let row = self.gossip.row(node);
-        row.is_some_and(|(row, _)| row.state != State::Down && row.incarnation != 0)
+        let row = self.gossip.member(node);
+        row.is_some_and(|(row, _)| row.state != MemberState::Down && row.incarnation != 0)
     }
 
-    /// Forgets nodes outside the ring that no node has heard from for `forget_after`.
+    /// Forgets nodes outside the ring that no node has heard from for `pending_member_ttl`.
     pub(crate) fn expire_pending_members(&mut self, out: &mut Outbox) {
         let now = self.now.mono;
-        let after = self.limits.forget_after;
+        let after = self.limits.pending_member_ttl;
         self.addresses.forget_removed_nodes(now, after);
         let all: Vec<NodeId> = self.pending_members.keys().copied().collect();
-        let mut lost = Vec::new();
+        let mut expired = Vec::new();
         for node in all {
-            let heard = self.is_seen_alive(node) || node == self.me;
+            let is_alive = self.is_seen_alive(node) || node == self.me;
             if let Some(pending) = self.pending_members.get_mut(&node) {
-                if heard {
-                    pending.heard = LastHeard::now(now);
-                } else if after <= pending.heard.elapsed(now) {
-                    lost.push(node);
+                if is_alive {
+                    pending.last_seen = LastSeen::now(now);
+                } else if after <= pending.last_seen.elapsed(now) {
+                    expired.push(node);
                 }
             }
         }
-        for node in &lost {
+        for node in &expired {
             self.disconnect(out, *node);
         }
-        if !lost.is_empty() {
+        if !expired.is_empty() {
             self.store_members(out);
         }
     }
@@ -309,7 +309,7 @@ impl Cluster {
         if let Some(pending) = self.pending_members.remove(&node) {
             let name = pending.member.name;
             out.event(Event::MemberForgotten { name });
-            self.update_barred(out);
+            self.update_unadmitted(out);
         }
     }
 
@@ -320,20 +320,20 @@ impl Cluster {
         out: &mut Outbox,
         member: Member,
         version: u64,
-        since: LastHeard,
+        since: LastSeen,
     ) -> bool {
         let id = member.id;
         let known = self.pending_members.get(&id);
-        let stands = known.is_some_and(|known| version < known.version);
-        if stands || id == self.me || self.config.member(id).is_some() {
+        let has_rejoined = known.is_some_and(|known| version < known.version);
+        if has_rejoined || id == self.me || self.config.member(id).is_some() {
             return false;
         }
-        let gone = ForgottenNode {
+        let forgotten = ForgottenNode {
             member,
             version,
             since,
         };
-        let has_changed = self.addresses.record_removal(gone);
+        let has_changed = self.addresses.record_removal(forgotten);
         if has_changed {
             self.disconnect(out, id);
         }
@@ -352,7 +352,7 @@ impl Cluster {
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
         if let Some(pending) = self.pending_members.get(&id).cloned() {
-            let since = LastHeard::now(self.now.mono);
+            let since = LastSeen::now(self.now.mono);
             let version = pending.version.saturating_add(1);
             if !self.apply_removal(out, pending.member, version, since) {
                 let message = "too many pending nodes were removed recently; try again later";
@@ -380,10 +380,10 @@ impl Cluster {
             return false;
         };
         let version = record.version;
-        let away = Duration::from_secs(record.away_s);
-        let heard = LastHeard::ago(self.now.mono, away);
-        if record.gone {
-            return self.apply_removal(out, member, version, heard);
+        let away = Duration::from_secs(record.last_seen_ago_s);
+        let last_seen = LastSeen::ago(self.now.mono, away);
+        if record.is_forgotten {
+            return self.apply_removal(out, member, version, last_seen);
         }
         if self.config.member(member.id).is_some() {
             return version != 0
@@ -394,8 +394,8 @@ impl Cluster {
             PendingMember {
                 member,
                 version,
-                heard,
-                left: record.left,
+                last_seen,
+                has_left: record.has_left,
                 applicant: record.applicant,
             },
         )
@@ -411,27 +411,27 @@ impl Cluster {
         let full = self.pending_members.len() >= MEMBERS_MAX;
         match self.pending_members.get_mut(&id) {
             Some(known) if !pending.replaces(known) => {
-                known.heard = known.heard.latest(pending.heard, now);
+                known.last_seen = known.last_seen.latest(pending.last_seen, now);
                 return false;
             }
             None if full => return false,
-            None if pending.heard.elapsed(now) >= self.limits.forget_after => return false,
+            None if pending.last_seen.elapsed(now) >= self.limits.pending_member_ttl => return false,
             Some(_) | None => {}
         }
         self.gossip.add(now, id);
         if id != self.me {
-            let upsert_pending = Output::Connect(pending.member.clone());
-            out.push(upsert_pending);
+            let connect = Output::Connect(pending.member.clone());
+            out.push(connect);
         }
         self.pending_members.insert(id, pending);
-        self.update_barred(out);
+        self.update_unadmitted(out);
         true
     }
 
     /// Updates the pending members (known nodes outside the ring) after a ring change. Adds the nodes that
     /// have left the ring, unless they were declared dead, and removes those that have entered it.
     pub(crate) fn retain_departed_members(&mut self, out: &mut Outbox, before: &ClusterConfig) {
-        let heard = LastHeard::now(self.now.mono);
+        let last_seen = LastSeen::now(self.now.mono);
         self.remove_dead_members(out, before);
         for member in surviving_members(before, &self.config.dead.clone()) {
             if self.config.member(member.id).is_none() {
@@ -445,20 +445,20 @@ impl Cluster {
                     PendingMember {
                         member,
                         version,
-                        heard,
-                        left: true,
+                        last_seen,
+                        has_left: true,
                         applicant: false,
                     },
                 );
             }
         }
-        for node in self.config.concerned() {
+        for node in self.config.members_of_both_rings() {
             self.gossip.add(self.now.mono, node);
             self.addresses.cancel_removal(node);
             let removed = self.pending_members.remove(&node);
-            let ringed = self.config.member(node);
-            if let (Some(removed), Some(ringed)) = (removed, ringed)
-                && removed.member.address != ringed.address
+            let in_ring = self.config.member(node);
+            if let (Some(removed), Some(in_ring)) = (removed, in_ring)
+                && removed.member.address != in_ring.address
             {
                 self.addresses
                     .update(node, &removed.member.address, removed.version);
@@ -474,7 +474,7 @@ impl Cluster {
         let mut changed = false;
         for member in dead.into_iter().filter_map(|id| before.member(id)) {
             let version = self.addresses.version(member.id).saturating_add(1);
-            let since = LastHeard::now(self.now.mono);
+            let since = LastSeen::now(self.now.mono);
             changed |= self.apply_removal(out, member.clone(), version, since);
         }
         if changed {
@@ -484,7 +484,7 @@ impl Cluster {
 
     /// Asks for a connection to each member of the ring, including those that join or leave.
     pub(crate) fn connect_to_members(&self, out: &mut Outbox) {
-        let old = self.config.old.iter().flat_map(Ring::members);
+        let old = self.config.old_ring.iter().flat_map(Ring::members);
         let all = self.config.ring.members().iter().chain(old);
         let others = all.filter(|member| member.id != self.me);
         let others: Vec<_> = others
@@ -497,7 +497,7 @@ impl Cluster {
 
     /// Returns all other nodes of the cluster, whether they are in the ring or not.
     pub(crate) fn all_peers(&self) -> Vec<NodeId> {
-        let mut peers = self.config.concerned();
+        let mut peers = self.config.members_of_both_rings();
         peers.extend(self.pending_members.keys().copied());
         peers.retain(|node| *node != self.me);
         peers
@@ -513,7 +513,7 @@ impl Cluster {
         let me = self.me;
         for to in peers.iter().filter(|to| **to != me) {
             let members = members.clone();
-            out.send(*to, Class::Control, Message::Members { members });
+            out.send(*to, TrafficClass::Control, Message::Members { members });
         }
     }
 
@@ -544,14 +544,14 @@ impl Cluster {
     fn member_records(&self, after: &ClusterConfig) -> Vec<MemberRecord> {
         let now = self.now.mono;
         let mut all: LiteMap<NodeId, MemberRecord> = LiteMap::new();
-        for gone in self.addresses.removed_nodes() {
+        for forgotten in self.addresses.removed_nodes() {
             let record = MemberRecord {
-                version: gone.version,
-                away_s: gone.since.elapsed(now).as_secs(),
-                gone: true,
-                ..MemberRecord::from(&gone.member)
+                version: forgotten.version,
+                last_seen_ago_s: forgotten.since.elapsed(now).as_secs(),
+                is_forgotten: true,
+                ..MemberRecord::from(&forgotten.member)
             };
-            all.insert(gone.member.id, record);
+            all.insert(forgotten.member.id, record);
         }
         let is_listed = |id: &NodeId| after.member(*id).is_some() && !after.dead.contains(id);
         let before = (after.epoch != self.config.epoch).then_some(&self.config);
@@ -560,7 +560,7 @@ impl Cluster {
             .flat_map(|before| surviving_members(before, &after.dead));
         for member in survivors.filter(|member| !is_listed(&member.id)) {
             let record = MemberRecord {
-                left: true,
+                has_left: true,
                 ..MemberRecord::from(&self.with_current_address(member))
             };
             all.insert(member.id, record);
@@ -568,8 +568,8 @@ impl Cluster {
         for (id, pending) in &self.pending_members {
             let record = MemberRecord {
                 version: pending.version,
-                away_s: pending.heard.elapsed(now).as_secs(),
-                left: pending.left,
+                last_seen_ago_s: pending.last_seen.elapsed(now).as_secs(),
+                has_left: pending.has_left,
                 applicant: pending.applicant,
                 ..MemberRecord::from(&pending.member)
             };
@@ -596,7 +596,7 @@ fn surviving_members<'a>(
     config: &'a ClusterConfig,
     dead: &[NodeId],
 ) -> impl Iterator<Item = &'a Member> {
-    let old = config.old.iter().flat_map(Ring::members);
+    let old = config.old_ring.iter().flat_map(Ring::members);
     let all = config.ring.members().iter().chain(old);
     all.filter(|member| !config.dead.contains(&member.id) && !dead.contains(&member.id))
 }

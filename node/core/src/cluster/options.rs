@@ -21,12 +21,12 @@ pub struct Options {
     /// The stored state of the ring.
     pub stored_ring: StoredRing,
     /// Id of the cluster.
-    pub cluster: u128,
+    pub cluster_id: u128,
     /// Name of the cluster, for people.
     pub cluster_name: String,
     /// The secret that authenticates clients' causal contexts; the same on every node.
     pub context_key: ContextKey,
-    /// The identity from `identity::start`. It must be durable already.
+    /// The identity from `identity::for_startup`. It must be durable already.
     pub identity: Identity,
     /// True if the store syncs a write before it reports it as complete (`durability = "sync"`).
     pub durable_writes: bool,

@@ -29,7 +29,7 @@ pub(crate) struct Zone<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SiteScope {
     /// The node that has taken the request from its client. The site that serves it comes first.
-    pub(crate) via: NodeId,
+    pub(crate) entry_node: NodeId,
     /// How many sites. A placement may have fewer.
     pub(crate) count: u8,
 }
@@ -37,7 +37,7 @@ pub(crate) struct SiteScope {
 impl SiteScope {
     /// Returns the scope of the one site that serves the clients of `via`.
     pub(crate) const fn local(via: NodeId) -> Self {
-        Self { via, count: 1 }
+        Self { entry_node: via, count: 1 }
     }
 
     /// Checks a request's `sites`, and returns their number.
@@ -136,7 +136,7 @@ impl Cluster {
         };
         // A node that has not switched yet reads the old ring with the old R, which overlaps only the old W.
         let old = self.catalogue.old_quorums(record_key.bucket);
-        let threshold = old.map_or(threshold, |old| threshold.inheriting(old));
+        let threshold = old.map_or(threshold, |old| threshold.with_settings(old));
         first.joint(self.quorum_in(ring, record_key, threshold, scope))
     }
 
@@ -193,11 +193,11 @@ impl Cluster {
             return Quorum::all_of([]);
         };
         let partition = ring.partitions().of(Token::new(record_key.token));
-        let site = self.site_of(scope.via);
+        let site = self.site_of(scope.entry_node);
         if scope.count == 1 || !mode::of(bucket).has_tunable_quorums() {
             return Quorum::for_site(threshold, ring, partition, bucket, site);
         }
-        let first = ring.serving(partition, bucket.placement(), site);
+        let first = ring.serving_owners(partition, bucket.placement(), site);
         let mut sites: Vec<_> = self.owners_in(ring, record_key).collect();
         let takes_all = sites.len() <= scope.count.into();
         sites.sort_by_cached_key(|owners| {
@@ -217,8 +217,8 @@ impl Cluster {
     }
 
     fn second_ring(&self, record_key: &RecordKey) -> Option<&Ring> {
-        let ring = self.other.as_deref();
-        ring.filter(|_| self.config.moved(Token::new(record_key.token)))
+        let ring = self.second_ring.as_deref();
+        ring.filter(|_| self.config.changes_owners(Token::new(record_key.token)))
     }
 
     fn owners_in<'a>(
@@ -231,14 +231,14 @@ impl Cluster {
         placement.flat_map(move |placement| ring.site_owners(partition, placement))
     }
 
-    /// Returns the nodes that may keep hints for the key's owners in the sites for which `is_wanted` holds,
+    /// Returns the nodes that may keep hints for the key's owners in the sites for which `includes_site` holds,
     /// in order of preference. Owners in either ring are excluded.
     fn fallbacks_in(
         &self,
         record_key: &RecordKey,
-        is_wanted: impl Fn(&str) -> bool,
+        includes_site: impl Fn(&str) -> bool,
     ) -> Vec<NodeId> {
-        let mut found = Vec::new();
+        let mut fallbacks = Vec::new();
         let holders = self.owners_in_both_rings(record_key);
         for ring in [&*self.ring]
             .into_iter()
@@ -247,16 +247,16 @@ impl Cluster {
             let partition = ring.partitions().of(Token::new(record_key.token));
             for owners in self
                 .owners_in(ring, record_key)
-                .filter(|owners| is_wanted(owners.site))
+                .filter(|owners| includes_site(owners.site))
             {
                 for node in ring.fallbacks_for(partition, owners).take(FALLBACKS_MAX) {
-                    if !holders.contains(&node) && !found.contains(&node) {
-                        found.push(node);
+                    if !holders.contains(&node) && !fallbacks.contains(&node) {
+                        fallbacks.push(node);
                     }
                 }
             }
         }
-        found
+        fallbacks
     }
 
     /// Returns the key's fallbacks in the site of `owner`. A hint never leaves its owner's site.
@@ -314,9 +314,9 @@ impl Cluster {
     /// Returns a bucket's number of replicas in this site, if it is more than clients assume.
     pub(crate) fn replicas_to_report(&self, bucket: BucketId) -> Option<u8> {
         let placement = self.catalogue.placement(bucket)?;
-        let mut counts = self.ring.counts(placement);
+        let mut counts = self.ring.site_counts(placement);
         counts
-            .find(|(site, count)| *count > GetReply::USUAL_REPLICAS && *site == self.site())
+            .find(|(site, count)| *count > GetReply::DEFAULT_REPLICAS && *site == self.site())
             .map(|(_, count)| count)
     }
 
@@ -327,10 +327,10 @@ impl Cluster {
 
     /// True if the bucket has replicas in `site`, in the old or the new ring.
     pub(crate) fn is_in_site(&self, bucket: BucketId, site: &str) -> bool {
-        let mut rings = [&self.ring].into_iter().chain(&self.other);
+        let mut rings = [&self.ring].into_iter().chain(&self.second_ring);
         let placement = self.catalogue.placement(bucket);
         placement.is_some_and(|placement| {
-            rings.any(|ring| ring.counts(placement).any(|(name, _)| name == site))
+            rings.any(|ring| ring.site_counts(placement).any(|(name, _)| name == site))
         })
     }
 
@@ -346,7 +346,7 @@ impl Cluster {
     pub(crate) fn serving_site(&self, bucket: &BucketInfo) -> Option<&str> {
         let serving = self
             .ring
-            .serving(Partition(0), bucket.placement(), self.site());
+            .serving_owners(Partition(0), bucket.placement(), self.site());
         serving
             .filter(|_| mode::of(bucket).has_tunable_quorums())
             .map(|owners| owners.site)

@@ -17,14 +17,14 @@ use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use crate::{cluster::hedging::Hedging, message::RpcId, model::limits::Limits};
+use crate::{cluster::hedging::HedgeBudget, message::RpcId, model::limits::Limits};
 
 /// Assumed latency of a peer that has not answered yet.
 const INITIAL_LATENCY: Duration = Duration::from_millis(50);
 /// A peer's *usual time* is the read latency that only one read in this many exceeds.
 const READS_PER_SLOW_READ: u64 = 50;
 /// Each fast read lowers the estimate of a peer's usual read latency by the fraction `1 / STEP`.
-const STEP: u64 = 512;
+const TAIL_DECAY_DIVISOR: u64 = 512;
 /// A peer that got no request for this long is sent one, only to measure its latency.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -43,24 +43,24 @@ struct Probe {
 
 /// Latencies of all peers.
 #[derive(Debug, Default)]
-pub(crate) struct Peers {
+pub(crate) struct PeerLatencies {
     latency: LiteMap<NodeId, RoundTrip>,
     /// For each peer, the time within which it answers nearly all reads, in nanoseconds.
-    usual: LiteMap<NodeId, u64>,
+    tail_ns: LiteMap<NodeId, u64>,
     /// When each peer was last sent a request whose answer is timed.
-    asked: LiteMap<NodeId, Instant>,
+    last_request_at: LiteMap<NodeId, Instant>,
     /// When the request was sent whose reply gave each peer's latest sample.
-    sampled: LiteMap<NodeId, Instant>,
+    last_sample_at: LiteMap<NodeId, Instant>,
     probes: LiteMap<NodeId, Probe>,
     /// How many reads may be hedged.
-    pub(crate) hedging: Hedging,
+    pub(crate) hedging: HedgeBudget,
 }
 
-impl Peers {
+impl PeerLatencies {
     /// Records the reply to a request. A batch gives one sample: many equal ones would make the deviation
     /// zero, and the next batch would be sent again if it took only a little longer.
     pub(crate) fn record_reply(&mut self, peer: NodeId, sent: Instant, now: Instant) {
-        if self.sampled.insert(peer, sent) != Some(sent) {
+        if self.last_sample_at.insert(peer, sent) != Some(sent) {
             self.record_latency(peer, now.since(sent));
         }
     }
@@ -79,15 +79,15 @@ impl Peers {
 
     /// Records that a peer is sent a request whose answer will be timed.
     pub(crate) fn record_request(&mut self, peer: NodeId, now: Instant) {
-        self.asked.insert(peer, now);
+        self.last_request_at.insert(peer, now);
     }
 
     /// Returns the first of these peers that got no request for a while, so that its latency should
     /// be measured again.
     pub(crate) fn due_for_probe(&self, peers: &[NodeId], now: Instant) -> Option<NodeId> {
         let is_due_for_probe = |peer: &NodeId| {
-            let asked = self.asked.get(peer);
-            asked.is_none_or(|asked| now.since(*asked) >= PROBE_INTERVAL)
+            let sent_at = self.last_request_at.get(peer);
+            sent_at.is_none_or(|sent_at| now.since(*sent_at) >= PROBE_INTERVAL)
         };
         peers.iter().copied().find(is_due_for_probe)
     }
@@ -134,21 +134,21 @@ impl Peers {
     /// Lowers the estimate of a peer's usual read latency slightly, after a read that was faster than that.
     pub(crate) fn record_fast_read(&mut self, peer: NodeId, elapsed: Duration, limits: &Limits) {
         let first = || nanos(elapsed).saturating_mul(4);
-        let usual = self.usual.entry(peer).or_insert_with(first);
-        *usual = clamp_tail_latency(*usual - *usual / STEP, limits);
+        let tail = self.tail_ns.entry(peer).or_insert_with(first);
+        *tail = clamp_tail_latency(*tail - *tail / TAIL_DECAY_DIVISOR, limits);
     }
 
     /// Raises the estimate of a peer's usual read latency, after a read that was slower than that.
     pub(crate) fn record_slow_read(&mut self, peer: NodeId, limits: &Limits) {
-        let usual = nanos(self.tail_latency(peer, limits));
-        let longer = usual + usual / STEP * (READS_PER_SLOW_READ - 1);
-        self.usual.insert(peer, clamp_tail_latency(longer, limits));
+        let tail = nanos(self.tail_latency(peer, limits));
+        let longer = tail + tail / TAIL_DECAY_DIVISOR * (READS_PER_SLOW_READ - 1);
+        self.tail_ns.insert(peer, clamp_tail_latency(longer, limits));
     }
 
     /// Returns the time within which a peer answers nearly all reads.
     pub(crate) fn tail_latency(&self, peer: NodeId, limits: &Limits) -> Duration {
-        let usual = self.usual.get(&peer).copied().map(Duration::from_nanos);
-        usual.unwrap_or(INITIAL_LATENCY).max(limits.hedge_min)
+        let tail = self.tail_ns.get(&peer).copied().map(Duration::from_nanos);
+        tail.unwrap_or(INITIAL_LATENCY).max(limits.hedge_min)
     }
 
     /// Returns the timeout after which another replica should be tried.
@@ -158,12 +158,12 @@ impl Peers {
             .map_or(INITIAL_LATENCY * 2, |l| {
                 Duration::from_micros(l.smooth_us + 4 * l.deviation_us)
             })
-            .clamp(limits.replica_limit_min, limits.replica_limit_max)
+            .clamp(limits.replica_timeout_min, limits.replica_timeout_max)
     }
 }
 
-fn clamp_tail_latency(usual: u64, limits: &Limits) -> u64 {
-    usual.clamp(nanos(limits.hedge_min), nanos(limits.replica_limit_max))
+fn clamp_tail_latency(tail: u64, limits: &Limits) -> u64 {
+    tail.clamp(nanos(limits.hedge_min), nanos(limits.replica_timeout_max))
 }
 
 fn nanos(duration: Duration) -> u64 {
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn the_replies_to_one_batch_leave_a_margin_in_the_timeout() {
-        let mut peers = Peers::default();
+        let mut peers = PeerLatencies::default();
         let peer = NodeId::new(1);
         let took = Duration::from_millis(40);
         for _ in 0..100 {
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn what_a_peer_usually_takes_is_exceeded_by_one_in_fifty() {
         let limits = Limits::default();
-        let mut peers = Peers::default();
+        let mut peers = PeerLatencies::default();
         let peer = NodeId::new(1);
         let mut long = 0;
         // The latencies are evenly distributed from 2 to 12 ms, in mixed order.
@@ -202,17 +202,17 @@ mod tests {
             }
         }
         assert!((150..=250).contains(&long), "of 10,000: {long}");
-        let usual = peers.tail_latency(peer, &limits);
-        assert!((10..13).contains(&usual.as_millis()), "{usual:?}");
+        let tail = peers.tail_latency(peer, &limits);
+        assert!((10..13).contains(&tail.as_millis()), "{tail:?}");
         for _ in 0..100 {
             peers.record_slow_read(peer, &limits);
         }
-        assert_eq!(peers.tail_latency(peer, &limits), limits.replica_limit_max);
+        assert_eq!(peers.tail_latency(peer, &limits), limits.replica_timeout_max);
     }
 
     #[test]
     fn a_peer_that_nobody_asks_is_tried_and_recovers_its_place() {
-        let mut peers = Peers::default();
+        let mut peers = PeerLatencies::default();
         let slow = NodeId::new(1);
         let quick = NodeId::new(2);
         let ms = Duration::from_millis;
@@ -245,7 +245,7 @@ mod tests {
     #[test]
     fn a_peer_that_slows_down_gets_a_longer_limit_and_recovers() {
         let limits = Limits::default();
-        let mut peers = Peers::default();
+        let mut peers = PeerLatencies::default();
         let peer = NodeId::new(1);
         for _ in 0..50 {
             peers.record_latency(peer, Duration::from_millis(1));

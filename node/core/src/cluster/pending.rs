@@ -12,7 +12,7 @@ use quorate_ring::{MAIN_SITE, Member, MemberError};
 use quorate_wire::decode_body;
 use serde::{Deserialize, Serialize};
 
-use super::addresses::LastHeard;
+use super::addresses::LastSeen;
 
 /// A node that has joined the cluster but is not in the ring. Of several descriptions of one node,
 /// the highest version counts.
@@ -21,9 +21,9 @@ pub(crate) struct PendingMember {
     pub(crate) member: Member,
     pub(crate) version: u64,
     /// When any node last heard from this member.
-    pub(crate) heard: LastHeard,
+    pub(crate) last_seen: LastSeen,
     /// True if the member has left the ring, and has not asked to return since.
-    pub(crate) left: bool,
+    pub(crate) has_left: bool,
     /// True if the cluster knows the node only from its own request to join.
     pub(crate) applicant: bool,
 }
@@ -40,7 +40,7 @@ impl PendingMember {
                 weight,
                 ..
             } = &pending.member;
-            let Self { version, left, .. } = pending;
+            let Self { version, has_left: left, .. } = pending;
             (
                 *version,
                 *left,
@@ -76,13 +76,16 @@ pub struct MemberRecord {
     pub version: u64,
     /// Seconds since any node last heard from this member.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub away_s: u64,
+    #[serde(rename = "away_s")]
+    pub last_seen_ago_s: u64,
     /// True if an operator made the cluster forget the node, `away_s` seconds ago.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub gone: bool,
+    #[serde(rename = "gone")]
+    pub is_forgotten: bool,
     /// True if the member has left the ring and does not ask to return.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub left: bool,
+    #[serde(rename = "left")]
+    pub has_left: bool,
     /// True if the cluster knows the node only from its own request to join.
     #[serde(default, skip_serializing_if = "is_default")]
     pub applicant: bool,
@@ -120,17 +123,17 @@ impl From<&Member> for MemberRecord {
             zone: member.zone.clone(),
             weight: member.weight,
             version: 0,
-            away_s: 0,
-            gone: false,
+            last_seen_ago_s: 0,
+            is_forgotten: false,
             applicant: false,
-            left: false,
+            has_left: false,
         }
     }
 }
 
 /// The state of the cluster that a joining node receives from the member that admits it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Welcome {
+pub struct JoinResponse {
     /// Name of the cluster, for people.
     pub cluster_name: String,
     /// The ring with which the cluster was founded, encoded by `Ring::to_bytes`.
@@ -182,13 +185,13 @@ mod tests {
 
     fn pending(address: &str, version: u64) -> PendingMember {
         let member = Member::new("n4", address, "z1", 1).unwrap();
-        let heard = LastHeard::now(Instant::START);
+        let last_seen = LastSeen::now(Instant::START);
         PendingMember {
             applicant: false,
             member,
             version,
-            heard,
-            left: false,
+            last_seen,
+            has_left: false,
         }
     }
 
@@ -203,7 +206,7 @@ mod tests {
     #[test]
     fn one_of_two_records_replaces_the_other_whichever_comes_first() {
         let left = PendingMember {
-            left: true,
+            has_left: true,
             ..pending("h:1", 1)
         };
         let records = [

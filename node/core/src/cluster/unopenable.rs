@@ -13,12 +13,12 @@ use quorate_ring::{ClusterConfig, NodeId, Partition, Phase};
 
 use super::{
     buckets::Catalogue,
-    pending::{ReplicaReport, Welcome},
+    pending::{ReplicaReport, JoinResponse},
 };
 
 /// Why a store must stay in place. Nodes are given by their names.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Obstacle {
+pub enum RebuildBlocker {
     /// Not even the configuration is known.
     #[error("no other member has responded; start the other members")]
     NoResponse,
@@ -61,45 +61,45 @@ pub enum Obstacle {
 /// # Errors
 ///
 /// One obstacle. Those that waiting cannot remove have precedence.
-pub fn check_rebuild(me: NodeId, responses: &BTreeMap<NodeId, Welcome>) -> Result<(), Obstacle> {
+pub fn check_rebuild(me: NodeId, responses: &BTreeMap<NodeId, JoinResponse>) -> Result<(), RebuildBlocker> {
     let others = responses.iter().filter(|(node, _)| **node != me);
     let decoded: Vec<_> = others
-        .filter_map(|(node, welcome)| {
-            let config = ClusterConfig::from_bytes(&welcome.config).ok()?;
-            Some((*node, config, welcome.report.as_ref()))
+        .filter_map(|(node, response)| {
+            let config = ClusterConfig::from_bytes(&response.config).ok()?;
+            Some((*node, config, response.report.as_ref()))
         })
         .collect();
     let newest = decoded.iter().max_by_key(|(_, config, _)| config.epoch);
-    let (_, config, _) = newest.ok_or(Obstacle::NoResponse)?;
+    let (_, config, _) = newest.ok_or(RebuildBlocker::NoResponse)?;
     if config.phase != Phase::Stable {
-        return Err(Obstacle::RingChange);
+        return Err(RebuildBlocker::RingChange);
     }
     let ring = &config.ring;
     if ring.members().iter().all(|member| member.id != me) {
-        return Err(Obstacle::NotInRing);
+        return Err(RebuildBlocker::NotInRing);
     }
     let catalogue =
-        Catalogue::of_config(config, ring.replicas_limit()).map_err(|_| Obstacle::NoResponse)?;
+        Catalogue::of_config(config, ring.replicas_limit()).map_err(|_| RebuildBlocker::NoResponse)?;
     // A node with an older configuration may not know that it has been suspended.
     let current = decoded.iter().filter(|(_, theirs, _)| theirs == config);
     let reports: BTreeMap<_, _> = current.map(|(node, _, report)| (*node, *report)).collect();
 
-    let sources = sources(config, &catalogue, me)?;
+    let sources = rebuild_sources(config, &catalogue, me)?;
     for member in ring
         .members()
         .iter()
         .filter(|member| sources.contains(&member.id))
     {
-        let obstacle = match reports.get(&member.id) {
-            None => Obstacle::Unresponsive,
-            Some(None) => Obstacle::OldRelease,
-            Some(Some(report)) if !report.is_serving => Obstacle::NotServing,
+        let blocker = match reports.get(&member.id) {
+            None => RebuildBlocker::Unresponsive,
+            Some(None) => RebuildBlocker::OldRelease,
+            Some(Some(report)) if !report.is_serving => RebuildBlocker::NotServing,
             Some(Some(report)) if has_shared_gap(config, &catalogue, [me, member.id], report) => {
-                Obstacle::Gap
+                RebuildBlocker::Gap
             }
             Some(Some(_)) => continue,
         };
-        return Err(obstacle(member.name.clone()));
+        return Err(blocker(member.name.clone()));
     }
     let voters = config
         .voters
@@ -108,17 +108,17 @@ pub fn check_rebuild(me: NodeId, responses: &BTreeMap<NodeId, Welcome>) -> Resul
     let serving = voters.filter(|report| report.is_serving).count();
     let members = config.voters.len();
     if 2 * serving <= members {
-        return Err(Obstacle::NoMajority { serving, members });
+        return Err(RebuildBlocker::NoMajority { serving, members });
     }
     Ok(())
 }
 
 /// Returns the nodes that share a range with `me`. Fails if a range has no other replica.
-fn sources(
+fn rebuild_sources(
     config: &ClusterConfig,
     catalogue: &Catalogue,
     me: NodeId,
-) -> Result<BTreeSet<NodeId>, Obstacle> {
+) -> Result<BTreeSet<NodeId>, RebuildBlocker> {
     let mut sources = BTreeSet::new();
     for placement in catalogue.placements() {
         for partition in (0..config.ring.partitions().count()).map(Partition) {
@@ -128,7 +128,7 @@ fn sources(
                     .list()
                     .into_iter()
                     .find(|info| info.placement() == placement);
-                return Err(Obstacle::OnlyReplica(
+                return Err(RebuildBlocker::OnlyReplica(
                     bucket.map(|info| info.name).unwrap_or_default(),
                 ));
             }

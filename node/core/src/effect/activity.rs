@@ -23,8 +23,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use self::{
     slow::SlowLog,
-    timeline::{CallKind, Summary, Timeline, Trace},
-    top::Top,
+    timeline::{CallKind, RequestSummary, Timeline, Trace},
+    top::TopTracker,
 };
 use crate::{
     effect::api::{Moment, RequestId},
@@ -37,11 +37,11 @@ const TIMELINES_MAX: usize = 16_384;
 /// The most operations of one request whose calls are recorded. A query starts one for each record.
 const OPERATIONS_MAX: usize = 256;
 /// The most requests that get the calls of one operation. The writes of a strong key share a proposer.
-const SHARERS_MAX: usize = 64;
+const REQUESTS_PER_OP_MAX: usize = 64;
 /// The most timelines of traced requests that wait for the server. Further ones are dropped.
-const TRACED_MAX: usize = 4_096;
+const FINISHED_TRACES_MAX: usize = 4_096;
 /// A timeline is dropped at this age, which no request reaches. A forwarded one may end without an answer.
-const AGE_MAX: Duration = Duration::from_mins(11);
+const TIMELINE_AGE_MAX: Duration = Duration::from_mins(11);
 const SWEEP_EVERY: Duration = Duration::from_mins(1);
 
 /// Identifies a request among the open ones.
@@ -52,31 +52,31 @@ enum Requester {
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenRequest {
     timeline: Timeline,
     operations: SmallVec<[OpHandle; 2]>,
 }
 
 /// The open requests, and what is remembered of the finished ones.
 #[derive(Debug)]
-pub(crate) struct Activity {
+pub(crate) struct RequestTracker {
     me: NodeId,
     now: Moment,
     /// The request for which the node works at this moment.
-    current: Option<Requester>,
-    open: FxHashMap<Requester, Box<Open>>,
+    current_request: Option<Requester>,
+    open: FxHashMap<Requester, Box<OpenRequest>>,
     by_operation: FxHashMap<OpHandle, SmallVec<[Requester; 1]>>,
     next_sweep: Instant,
     /// The span that has caused the next request of a client.
-    pub(crate) next_parent: Option<TraceParent>,
-    spans: u64,
+    pub(crate) next_trace_parent: Option<TraceParent>,
+    span_count: u64,
     /// The traced requests that have ended.
-    pub(crate) traced: VecDeque<Timeline>,
-    pub(crate) top: Top,
+    pub(crate) finished_traces: VecDeque<Timeline>,
+    pub(crate) top: TopTracker,
     pub(crate) slow: SlowLog,
 }
 
-impl Activity {
+impl RequestTracker {
     pub(crate) fn new(me: NodeId) -> Self {
         Self {
             me,
@@ -84,23 +84,23 @@ impl Activity {
                 mono: Instant::START,
                 wall_ms: 0,
             },
-            current: None,
+            current_request: None,
             open: FxHashMap::default(),
             by_operation: FxHashMap::default(),
             next_sweep: Instant::START,
-            next_parent: None,
-            spans: 0,
-            traced: VecDeque::new(),
-            top: Top::default(),
+            next_trace_parent: None,
+            span_count: 0,
+            finished_traces: VecDeque::new(),
+            top: TopTracker::default(),
             slow: SlowLog::default(),
         }
     }
 
     /// Counts a client's request, and makes it current until [`leave`](Self::leave).
-    pub(crate) fn begin(&mut self, now: Moment, id: RequestId, who: &Principal, request: &Request) {
+    pub(crate) fn begin(&mut self, now: Moment, id: RequestId, principal: &Principal, request: &Request) {
         self.now = now;
-        let parent = self.next_parent.take();
-        let Some(summary) = Summary::of(request, who) else {
+        let parent = self.next_trace_parent.take();
+        let Some(summary) = RequestSummary::of(request, principal) else {
             return;
         };
         let is_sampled = self.top.count(now.mono, &summary);
@@ -119,7 +119,7 @@ impl Activity {
         now: Moment,
         from: NodeId,
         id: RpcId,
-        who: &Principal,
+        principal: &Principal,
         write: &WriteRequest,
         parent: Option<TraceParent>,
     ) {
@@ -127,22 +127,22 @@ impl Activity {
             return self.enter(now, OpHandle::of(id));
         }
         self.now = now;
-        let mut timeline = Timeline::new(Summary::of_forwarded(write, who), now);
+        let mut timeline = Timeline::new(RequestSummary::of_forwarded(write, principal), now);
         timeline.forwarded_by = Some(from);
         timeline.trace = parent.map(|parent| self.new_span(parent));
         self.insert(Requester::Peer(from, id), timeline);
     }
 
     fn new_span(&mut self, parent: TraceParent) -> Trace {
-        self.spans += 1;
-        let parts = [self.me.get(), self.now.wall_ms, self.spans];
+        self.span_count += 1;
+        let parts = [self.me.get(), self.now.wall_ms, self.span_count];
         let span_id = xxh3_64(parts.map(u64::to_le_bytes).as_flattened()).max(1);
         Trace { parent, span_id }
     }
 
     /// Returns the span of the current request, if that is traced.
     pub(crate) fn current_span(&self) -> Option<TraceParent> {
-        let trace = self.open.get(&self.current?)?.timeline.trace?;
+        let trace = self.open.get(&self.current_request?)?.timeline.trace?;
         Some(TraceParent {
             span_id: trace.span_id,
             ..trace.parent
@@ -153,36 +153,36 @@ impl Activity {
         let now = self.now.mono;
         if self.next_sweep <= now {
             self.next_sweep = now + SWEEP_EVERY;
-            let is_old = |open: &Open| now.since(open.timeline.began.mono) > AGE_MAX;
+            let is_old = |open: &OpenRequest| now.since(open.timeline.began.mono) > TIMELINE_AGE_MAX;
             let old = self.open.iter().filter(|(_, open)| is_old(open));
             for requester in old.map(|(requester, _)| *requester).collect::<Vec<_>>() {
                 self.remove(requester);
             }
         }
         if self.open.len() < TIMELINES_MAX {
-            let open = Box::new(Open {
+            let open = Box::new(OpenRequest {
                 timeline,
                 operations: SmallVec::new(),
             });
             if let Some(replaced) = self.open.insert(requester, open) {
                 self.detach(requester, &replaced);
             }
-            self.current = Some(requester);
+            self.current_request = Some(requester);
         }
     }
 
-    fn remove(&mut self, requester: Requester) -> Option<Box<Open>> {
+    fn remove(&mut self, requester: Requester) -> Option<Box<OpenRequest>> {
         let open = self.open.remove(&requester)?;
         self.detach(requester, &open);
         Some(open)
     }
 
-    fn detach(&mut self, requester: Requester, open: &Open) {
+    fn detach(&mut self, requester: Requester, open: &OpenRequest) {
         for operation in &open.operations {
-            if let Some(mut sharers) = self.by_operation.remove(operation) {
-                sharers.retain(|sharer| *sharer != requester);
-                if !sharers.is_empty() {
-                    self.by_operation.insert(*operation, sharers);
+            if let Some(mut requesters) = self.by_operation.remove(operation) {
+                requesters.retain(|other| *other != requester);
+                if !requesters.is_empty() {
+                    self.by_operation.insert(*operation, requesters);
                 }
             }
         }
@@ -191,23 +191,23 @@ impl Activity {
     /// Makes the request of an operation current, until [`leave`](Self::leave).
     pub(crate) fn enter(&mut self, now: Moment, operation: OpHandle) {
         self.now = now;
-        let sharers = self.by_operation.get(&operation);
-        self.current = sharers.and_then(|sharers| sharers.first().copied());
+        let requesters = self.by_operation.get(&operation);
+        self.current_request = requesters.and_then(|requesters| requesters.first().copied());
     }
 
     pub(crate) const fn leave(&mut self) {
-        self.current = None;
+        self.current_request = None;
     }
 
     /// Records that an operation works for the current request, if there is one.
     pub(crate) fn attach(&mut self, operation: OpHandle) {
-        if let Some(requester) = self.current
+        if let Some(requester) = self.current_request
             && let Some(open) = self.open.get_mut(&requester)
             && open.operations.len() < OPERATIONS_MAX
         {
-            let sharers = self.by_operation.entry(operation).or_default();
-            if sharers.len() < SHARERS_MAX {
-                sharers.push(requester);
+            let requesters = self.by_operation.entry(operation).or_default();
+            if requesters.len() < REQUESTS_PER_OP_MAX {
+                requesters.push(requester);
                 open.operations.push(operation);
             }
         }
@@ -224,7 +224,7 @@ impl Activity {
     /// Records that an operation has asked a node, or this node's disk.
     pub(crate) fn on_call(&mut self, operation: OpHandle, node: NodeId, kind: CallKind) {
         let now = self.now.mono;
-        self.for_each_timeline(operation, |timeline| timeline.ask(node, kind, now));
+        self.for_each_timeline(operation, |timeline| timeline.record_call(node, kind, now));
     }
 
     /// Records the answer to a call.
@@ -249,7 +249,7 @@ impl Activity {
             self.finish(Requester::Peer(to, *id), response);
         } else if let Message::Ring {
             id,
-            message: RingMessage::Stale(_),
+            message: RingMessage::StaleEpoch(_),
         } = message
         {
             self.remove(Requester::Peer(to, *id));
@@ -274,10 +274,10 @@ impl Activity {
         };
         let timeline = &mut open.timeline;
         timeline.end(self.now.mono, response);
-        self.top.measure(timeline, response);
-        self.slow.offer(timeline);
-        if timeline.trace.is_some() && self.traced.len() < TRACED_MAX {
-            self.traced.push_back(open.timeline);
+        self.top.record_size(timeline, response);
+        self.slow.record_if_slow_or_failed(timeline);
+        if timeline.trace.is_some() && self.finished_traces.len() < FINISHED_TRACES_MAX {
+            self.finished_traces.push_back(open.timeline);
         }
     }
 }

@@ -10,7 +10,7 @@ use quorate_wire::{ConnectCause, CredentialUse, Response};
 
 use crate::{
     effect::event::Event,
-    message::{Class, Message},
+    message::{TrafficClass, Message},
     storage::Command,
 };
 
@@ -39,7 +39,7 @@ pub enum Output {
         /// The receiver.
         to: NodeId,
         /// The traffic class, which selects the send queue.
-        class: Class,
+        class: TrafficClass,
         /// The message.
         message: Message,
     },
@@ -88,7 +88,7 @@ pub struct HostStatus {
     /// The names of the CAs that this node trusts, sorted.
     pub trusted_issuers: Vec<String>,
     /// How far the store is with the compaction that an operator has requested.
-    pub compaction: Compaction,
+    pub compaction: CompactionProgress,
     /// The credentials that have connections to this node.
     pub credentials: Vec<CredentialUse>,
 }
@@ -96,9 +96,9 @@ pub struct HostStatus {
 /// The store's progress with the compactions requested through
 /// [`Node::compaction_due`](crate::node::Node::compaction_due).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Compaction {
+pub struct CompactionProgress {
     /// The number of the last request whose compaction has ended.
-    pub fulfilled: u64,
+    pub completed_request: u64,
     /// Progress of the current compaction, in percent.
     pub percent: u8,
     /// The reason if the last compaction failed.
@@ -125,12 +125,12 @@ impl HostStatus {
 #[derive(Clone, Debug)]
 pub struct KnownMembers {
     /// The members that the node's configuration file lists.
-    pub listed: Vec<Member>,
+    pub configured: Vec<Member>,
     /// The nodes that an earlier process knew, from
     /// [`META_MEMBERS_KEY`](crate::node::META_MEMBERS_KEY).
     pub stored: Option<Bytes>,
     /// The table of the members' known data directories that an earlier process stored, to detect rollbacks.
     pub incarnations: Option<Bytes>,
     /// This node with its current address, which it announces to members that know another address.
-    pub own: Member,
+    pub local_member: Member,
 }

@@ -7,7 +7,7 @@ use quorate_wire::{Limit, QuarantineReason};
 use crate::{
     model::{
         gc_epoch::GcEpoch,
-        versions::{Dot, OpId, Rule, Stamp, VersionSet, counter::End},
+        versions::{Dot, OpId, NewActorRule, Stamp, VersionSet, counter::WindowEnd},
     },
     storage::RecordKey,
 };
@@ -26,9 +26,9 @@ pub enum Event {
         /// The version's timestamp, in last-write-wins buckets.
         stamp: Option<Stamp>,
         /// The end of the dot's shard, in buckets of counters.
-        end: Option<End>,
+        window_end: Option<WindowEnd>,
         /// Why the write needed a new actor (epoch) in the key's version vector; `None` if it did not.
-        rule: Option<Rule>,
+        rule: Option<NewActorRule>,
     },
     /// A stored record failed its checksum, or the engine could not read it.
     CorruptRecord {
@@ -85,9 +85,9 @@ pub enum Event {
         stamp: Stamp,
     },
     /// This node's Paxos for a strongly consistent key has taken a step.
-    Agreement {
+    Paxos {
         /// What happened.
-        step: AgreementStep,
+        step: PaxosStep,
     },
     /// This node delivered a hint to its owner, and deleted the hint.
     HintDelivered {
@@ -104,7 +104,7 @@ pub enum Event {
         /// The replica.
         owner: NodeId,
         /// The fallback.
-        holder: NodeId,
+        fallback: NodeId,
     },
     /// Gossip changed its view of a member.
     Membership(MembershipEvent),
@@ -119,7 +119,7 @@ pub enum Event {
         node: NodeId,
     },
     /// A comparison of replicas with a peer has ended.
-    Compared {
+    ReplicasCompared {
         /// The peer.
         peer: NodeId,
         /// True if no difference is left.
@@ -141,12 +141,12 @@ pub enum Event {
         state: Box<VersionSet>,
     },
     /// This node cannot refill a damaged block of its store yet, because another replica is down.
-    RefillWaits {
+    GapRefillBlocked {
         /// A replica that is down.
         node: NodeId,
     },
     /// This node has refilled a damaged block of its store with the records of all other replicas.
-    Refilled,
+    GapRefilled,
     /// This node has built an index, so its answers count for queries.
     IndexBuilt {
         /// Name of the bucket.
@@ -159,12 +159,12 @@ pub enum Event {
         /// Records looked at.
         examined: u64,
         /// How many of them needed a read of their own.
-        read: u64,
+        point_reads: u64,
         /// Items in the page.
-        found: u64,
+        returned: u64,
     },
     /// A cleanup pass removed records of dropped buckets.
-    DroppedRemoved {
+    DroppedBucketsPurged {
         /// Number of records.
         records: u64,
     },
@@ -223,7 +223,7 @@ pub enum Event {
     },
     /// This data directory must not continue under its identity: it was restored, rolled back or
     /// copied.
-    Fenced {
+    DirectoryFenced {
         /// The directory's UUID.
         uuid: NodeUuid,
         /// How the directory was found to be outdated.
@@ -250,7 +250,7 @@ pub enum Event {
         reason: String,
     },
     /// The node has discarded this undecodable state, which it can compute or learn again.
-    Unreadable(&'static str),
+    UnreadableMetadata(&'static str),
     /// The store failed. The node must stop with a non-zero exit status.
     StoreFailed {
         /// The store's error.
@@ -259,7 +259,7 @@ pub enum Event {
     /// The node is ready to serve requests.
     Ready,
     /// The node has taken a rare path. Only tests look at this event.
-    Reached(Mark),
+    Covered(Mark),
 }
 
 /// A rare code path that no other event reveals. A test scenario asserts that the mark was reported, so
@@ -277,35 +277,35 @@ pub enum Mark {
     /// A read asked a fallback, but then got its quorum from the owners, and now waits for a read repair.
     ReadOutranFallback,
     /// Two replicas compare a wide Merkle leaf by the sums of its chunks.
-    LeafWalked,
+    WideLeafCompared,
     /// A comparison has left a wide Merkle leaf alone, because it was walked a moment ago.
-    LeafBacksOff,
+    WideLeafSkipped,
     /// The owners of a counter have agreed on a fold.
     FoldAgreed,
 }
 
 /// A step of Paxos for a key of a strongly consistent bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AgreementStep {
+pub enum PaxosStep {
     /// A node has run Paxos phase 1. A node skips that phase while it is the key's only proposer.
     Prepared,
     /// A quorum has accepted a state.
     Agreed,
     /// Another node's Paxos proposal pre-empted this node's, which starts again.
-    Lost,
+    Preempted,
     /// A read found no majority for one state, and wrote the newest state back.
-    ReadUnsettled,
+    ReadWroteBack,
 }
 
-impl AgreementStep {
+impl PaxosStep {
     /// Returns the step's label in metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Prepared => "prepared",
             Self::Agreed => "agreed",
-            Self::Lost => "lost",
-            Self::ReadUnsettled => "read_unsettled",
+            Self::Preempted => "lost",
+            Self::ReadWroteBack => "read_unsettled",
         }
     }
 }

@@ -9,10 +9,10 @@ use quorate_wire::{ErrorBody, Limit, Response};
 
 use crate::{
     message::RpcId,
-    message::range::Missing,
+    message::range::MissingRanges,
     model::{gc_epoch::GcEpoch, versions::VersionSet},
-    replica::{Done, OpHandle, Stored},
-    storage::{RecordKey, Ticket, Unreadable, Write, gap::Loss},
+    replica::{JobResult, OpHandle, StoredRecord},
+    storage::{RecordKey, Ticket, Unreadable, Write, gap::RecordLoss},
 };
 
 /// The result of a read, for the operation that needs it.
@@ -27,17 +27,17 @@ pub(crate) enum ReadOutcome {
 #[derive(Debug)]
 pub(crate) enum Notice {
     /// The local replica has finished a job.
-    Local(Done),
+    JobDone(JobResult),
     /// The local replica has finished the job to which the operation gave this number.
-    Item(u32, Done),
+    BulkItemDone(u32, JobResult),
     /// A read that the operation needs has ended.
     Read(ReadOutcome),
     /// A replica could not apply a delta that the operation has sent.
     MissingBase(MissingBase),
     /// A repair that the operation waits for has ended.
-    Repaired(Repaired),
+    Repaired(RepairOutcome),
     /// A page of this node's records that the operation has asked for.
-    Page {
+    ScanPage {
         ticket: Ticket,
         records: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         /// True if the scan has stopped before the end of its range.
@@ -48,7 +48,7 @@ pub(crate) enum Notice {
     /// The answer to a read that the operation has started, with the number that it gave that read.
     Answered(usize, Box<Response>),
     /// A queued waiter or page of a feed has got its permit to read.
-    Permit,
+    ReadPermit,
 }
 
 /// A replica lacks the state on which a delta builds, and needs the whole record.
@@ -58,12 +58,12 @@ pub(crate) struct MissingBase {
     /// The id of the request with the delta.
     pub(crate) id: RpcId,
     /// This node's latest record of the key, if it may be sent.
-    pub(crate) latest: Option<Arc<Stored>>,
+    pub(crate) latest: Option<Arc<StoredRecord>>,
 }
 
 /// How a repair of one replica ended.
 #[derive(Debug)]
-pub(crate) struct Repaired {
+pub(crate) struct RepairOutcome {
     pub(crate) replica: NodeId,
     /// Why the replica refused the repair; none if the replica stored it.
     pub(crate) refusal: Option<RepairFailure>,
@@ -87,13 +87,13 @@ pub(crate) enum InternalEvent {
         transfer: OpHandle,
         bytes: u64,
         /// The store key at which the next page begins; `None` after the last page.
-        next: Option<Bytes>,
-        missing: Missing,
+        next_key: Option<Bytes>,
+        missing: MissingRanges,
     },
     /// A transfer is complete.
-    Pulled(OpHandle),
+    TransferDone(OpHandle),
     /// A handoff has ended.
-    HandoffEnded(OpHandle, HandoffEnd),
+    HandoffEnded(OpHandle, HandoffResult),
     /// A peer that was out of reach answers again.
     Reached(NodeId),
     /// The members have refused this node's data directory as outdated. Its completed transfers no
@@ -107,14 +107,14 @@ pub(crate) enum InternalEvent {
     QuarantineEnded,
     /// This batch deletes the store's marker of a loss. The node completes it for the derived tables, and
     /// stores it.
-    LossEnding(Loss, Vec<Write>),
+    ClearLossMarker(RecordLoss, Vec<Write>),
     /// Paxos must run again for this strongly consistent key: its value has expired, or a proposer has died.
-    Unsettled(RecordKey),
+    NeedsPaxosRound(RecordKey),
 }
 
 /// How the handoff of a page has ended.
 #[derive(Debug)]
-pub(crate) struct HandoffEnd {
+pub(crate) struct HandoffResult {
     /// In the order of the page's records.
     pub(crate) outcomes: Vec<HandoffOutcome>,
     /// When the governor allows the next page.

@@ -14,33 +14,33 @@ use quorate_wire::Limit;
 
 use crate::{
     effect::{
-        activity::Activity,
+        activity::RequestTracker,
         api::Output,
         event::Event,
         notice::{InternalEvent, Notice},
     },
     message::{
-        Class, Message, RpcId,
+        TrafficClass, Message, RpcId,
         range::{EpochFence, RangePage},
     },
     model::gc_epoch::GcEpoch,
-    replica::{Done, OpHandle, Refusal},
+    replica::{JobResult, OpHandle, Refusal},
     storage::{Command, Ticket, Write, gap::GapChange, identity::Identity},
 };
 
 /// Why a part of the node reads pages of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum ScanPurpose {
     /// To fill the index of hints.
     Hints,
     /// To build or check the Merkle trees.
     Trees,
     /// To answer a range read.
-    Page,
+    RangeRead,
     /// To maintain a derived table.
-    Derived,
+    DerivedTable,
     /// To find out which records of a transfer or of a page of writes this node already holds.
-    Comparison(OpHandle),
+    ExistingRecords(OpHandle),
     /// To find records of other owners.
     Cleanup,
     Quarantine,
@@ -54,18 +54,18 @@ pub(crate) enum Continuation {
     /// Send this message, which relies on the stored state, as a Paxos vote does.
     Send(NodeId, Box<Message>),
     /// Send this digest, if it still holds.
-    Digest(Box<DigestReceipt>),
+    SendDigest(Box<PendingDigest>),
     /// Put this cluster configuration into force.
-    Adopt(Arc<ClusterConfig>),
-    Staged(StagedWaiter),
+    AdoptConfig(Arc<ClusterConfig>),
+    ChangesStaged(StagedChangesWaiter),
     Identity(Identity),
     /// Record that this version of the table of known data directories is on disk, and answer the
     /// peer that announced its directory.
     IncarnationTable(u64, NodeId, Box<Message>),
-    Raised(GcEpochRaise),
+    GcEpochRaised(GcEpochRaise),
     /// Report to the members soon: this node has recorded on disk that it holds no data. Contains
     /// the epoch in which it left the ring.
-    AwayCleared(RingEpoch),
+    LeftRingCleared(RingEpoch),
     /// Continue the quarantine, now that its start, a batch of moved records, or its end is on disk.
     Quarantine,
     /// Update the node's list of gaps (token ranges with lost records).
@@ -75,13 +75,13 @@ pub(crate) enum Continuation {
     /// Let the hybrid clock issue last-write-wins timestamps up to the bound that was just stored.
     Stamps,
     /// Go on with the maintenance of a derived table.
-    Derived,
+    DerivedTable,
     Nothing,
 }
 
 /// A digest that waits until the records that it confirms are durable.
 #[derive(Debug)]
-pub(crate) struct DigestReceipt {
+pub(crate) struct PendingDigest {
     pub(crate) to: NodeId,
     pub(crate) id: RpcId,
     /// The ring epoch of the request.
@@ -92,7 +92,7 @@ pub(crate) struct DigestReceipt {
 
 /// Who waits for staged ring changes to become durable on this node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum StagedWaiter {
+pub(crate) enum StagedChangesWaiter {
     Peer(NodeId, RpcId),
     Nobody,
 }
@@ -118,15 +118,15 @@ pub(crate) struct Outbox {
     notices: VecDeque<(OpHandle, Notice)>,
     internal_events: VecDeque<InternalEvent>,
     /// Urgent events, which the node handles before all other queued work.
-    first: VecDeque<InternalEvent>,
+    urgent_events: VecDeque<InternalEvent>,
     /// Completed local writes whose operations are notified once this node may acknowledge them.
-    unacknowledged: Vec<(OpHandle, Done)>,
+    delayed_acks: Vec<(OpHandle, JobResult)>,
     tickets: u64,
-    reads: BTreeMap<Ticket, Purpose>,
-    writes: BTreeMap<Ticket, Continuation>,
+    scan_purposes: BTreeMap<Ticket, ScanPurpose>,
+    continuations: BTreeMap<Ticket, Continuation>,
     next_op: u64,
     /// Sees the calls and replies that leave.
-    pub(crate) activity: Activity,
+    pub(crate) activity: RequestTracker,
 }
 
 impl Outbox {
@@ -139,13 +139,13 @@ impl Outbox {
             peers_in_use: BTreeSet::new(),
             notices: VecDeque::new(),
             internal_events: VecDeque::new(),
-            first: VecDeque::new(),
-            unacknowledged: Vec::new(),
+            urgent_events: VecDeque::new(),
+            delayed_acks: Vec::new(),
             tickets: 0,
-            reads: BTreeMap::new(),
-            writes: BTreeMap::new(),
+            scan_purposes: BTreeMap::new(),
+            continuations: BTreeMap::new(),
             next_op: first_op,
-            activity: Activity::new(me),
+            activity: RequestTracker::new(me),
         }
     }
 
@@ -163,13 +163,13 @@ impl Outbox {
     }
 
     /// Sends a message. This node receives its own messages after the current input.
-    pub(crate) fn send(&mut self, to: NodeId, class: Class, message: Message) {
+    pub(crate) fn send(&mut self, to: NodeId, class: TrafficClass, message: Message) {
         self.activity.on_send(to, &message);
         if to == self.me {
             self.loopback.push_back(message);
             return;
         }
-        if class == Class::Data {
+        if class == TrafficClass::Data {
             self.peers_in_use.insert(to);
         }
         self.push(Output::Send { to, class, message });
@@ -203,26 +203,26 @@ impl Outbox {
 
     /// Queues an internal event like [`emit`](Self::emit), but ahead of all other queued work.
     pub(crate) fn emit_urgent(&mut self, event: InternalEvent) {
-        self.first.push_back(event);
+        self.urgent_events.push_back(event);
     }
 
     /// Delays the result of a local write until this node may acknowledge it.
-    pub(crate) fn delay_ack(&mut self, op: OpHandle, done: Done) {
-        self.unacknowledged.push((op, done));
+    pub(crate) fn delay_ack(&mut self, op: OpHandle, result: JobResult) {
+        self.delayed_acks.push((op, result));
     }
 
     /// Passes the results of the delayed local writes to their operations.
     pub(crate) fn release_delayed_acks(&mut self) {
-        for (op, done) in std::mem::take(&mut self.unacknowledged) {
-            self.notify(op, Notice::Local(done));
+        for (op, result) in std::mem::take(&mut self.delayed_acks) {
+            self.notify(op, Notice::JobDone(result));
         }
     }
 
     /// Fails the delayed local writes, because a quarantine removes their records.
     pub(crate) fn fail_delayed_acks(&mut self, limit: Limit) {
-        for (op, _) in std::mem::take(&mut self.unacknowledged) {
-            let refused = Done::Refused(Refusal::Limit(limit));
-            self.notify(op, Notice::Local(refused));
+        for (op, _) in std::mem::take(&mut self.delayed_acks) {
+            let refused = JobResult::Refused(Refusal::Limit(limit));
+            self.notify(op, Notice::JobDone(refused));
         }
     }
 
@@ -242,9 +242,9 @@ impl Outbox {
     }
 
     /// Queues a store command that scans one page, and remembers its purpose. `command` must be a scan.
-    pub(crate) fn scan(&mut self, purpose: Purpose, command: Command) {
+    pub(crate) fn scan(&mut self, purpose: ScanPurpose, command: Command) {
         if let Command::Scan { ticket, .. } | Command::ReadMany { ticket, .. } = &command {
-            self.reads.insert(*ticket, purpose);
+            self.scan_purposes.insert(*ticket, purpose);
         }
         self.push(Output::Store(command));
     }
@@ -253,26 +253,26 @@ impl Outbox {
     pub(crate) fn persist(&mut self, writes: Vec<Write>, then: Continuation) {
         let ticket = self.new_ticket();
         self.push(Output::Store(Command::Write { ticket, writes }));
-        self.writes.insert(ticket, then);
+        self.continuations.insert(ticket, then);
     }
 
     /// Removes and returns the purpose of the completed store scan with this ticket.
-    pub(crate) fn take_scan_purpose(&mut self, ticket: Ticket) -> Option<Purpose> {
-        self.reads.remove(&ticket)
+    pub(crate) fn take_scan_purpose(&mut self, ticket: Ticket) -> Option<ScanPurpose> {
+        self.scan_purposes.remove(&ticket)
     }
 
     /// True if a scan that was requested before the command `ticket` is still in progress.
     pub(crate) fn is_scanning_since_before(&self, ticket: Ticket) -> bool {
-        self.reads.range(..ticket).next().is_some()
+        self.scan_purposes.range(..ticket).next().is_some()
     }
 
     /// Removes and returns the action that waits for the completed store write with this ticket. `None`
     /// if the local replica issued the write.
     pub(crate) fn take_continuation(&mut self, ticket: Ticket) -> Option<Continuation> {
-        let then = self.writes.remove(&ticket)?;
+        let then = self.continuations.remove(&ticket)?;
         // Otherwise an older identity, promise or configuration could be the one on disk.
         assert!(
-            self.writes.range(..ticket).next().is_none(),
+            self.continuations.range(..ticket).next().is_none(),
             "writes complete in order"
         );
         Some(then)
@@ -280,13 +280,13 @@ impl Outbox {
 
     /// True if a store write is in progress whose follow-up action matches `kind`.
     pub(crate) fn is_writing(&self, kind: impl Fn(&Continuation) -> bool) -> bool {
-        self.writes.values().any(kind)
+        self.continuations.values().any(kind)
     }
 
     /// The newest configuration that is on its way to the disk.
     pub(crate) fn config_being_stored(&self) -> Option<&Arc<ClusterConfig>> {
-        let configs = self.writes.values().filter_map(|then| {
-            if let Continuation::Adopt(config) = then {
+        let configs = self.continuations.values().filter_map(|then| {
+            if let Continuation::AdoptConfig(config) = then {
                 Some(config)
             } else {
                 None
@@ -297,8 +297,8 @@ impl Outbox {
 
     /// True if this GC epoch of `slot`, or a higher one, is on its way to the disk.
     pub(crate) fn is_storing_gc_epoch(&self, slot: u8, gc_epoch: GcEpoch) -> bool {
-        self.writes.values().any(|then| {
-            matches!(then, Continuation::Raised(raise) if raise.slot == slot && gc_epoch <= raise.gc_epoch)
+        self.continuations.values().any(|then| {
+            matches!(then, Continuation::GcEpochRaised(raise) if raise.slot == slot && gc_epoch <= raise.gc_epoch)
         })
     }
 
@@ -321,7 +321,7 @@ impl Outbox {
     }
 
     pub(crate) fn poll_urgent_event(&mut self) -> Option<InternalEvent> {
-        self.first.pop_front()
+        self.urgent_events.pop_front()
     }
 
     pub(crate) fn poll_internal_event(&mut self) -> Option<InternalEvent> {

@@ -38,7 +38,7 @@ use self::voting::Voting;
 use crate::{
     cluster::{Cluster, lineage::is_of_second_cluster},
     effect::{event::Event, notice::InternalEvent, outbox::Continuation},
-    maintain::lifecycle::{directory::Directory, gc_epochs::mark_away_if_leaving},
+    maintain::lifecycle::{directory::DirectoryState, gc_epochs::mark_left_ring_if_leaving},
     message::{
         Message, RpcId,
         paxos::{Ballot, Vote},
@@ -56,7 +56,7 @@ use crate::{
 pub(crate) struct Agreement {
     voting: Voting,
     /// The operator who waits for the open proposal, if any.
-    operator: Option<Operator>,
+    operator: Option<OperatorRequest>,
     /// The operator request to answer once a configuration that was forced without a vote is on disk.
     forced_by: Option<Origin>,
     /// The version of the data directory. It is ahead of the cluster's while an upgrade is being finalized.
@@ -65,10 +65,10 @@ pub(crate) struct Agreement {
 
 /// An operator's request that waits for a decision.
 #[derive(Debug)]
-struct Operator {
+struct OperatorRequest {
     origin: Origin,
     /// The configuration to propose next for the same request, once the open proposal is chosen.
-    then: Option<ClusterConfig>,
+    follow_up: Option<ClusterConfig>,
 }
 
 impl Agreement {
@@ -106,7 +106,7 @@ impl Agreement {
     fn propose_for(
         &mut self,
         cx: &mut Cx<'_>,
-        operator: Operator,
+        operator: OperatorRequest,
         config: &ClusterConfig,
         deadline: Instant,
     ) {
@@ -136,7 +136,7 @@ impl Agreement {
     pub(crate) fn on_ballot(
         &mut self,
         cx: &mut Cx<'_>,
-        directory: &Directory,
+        directory: &DirectoryState,
         from: NodeId,
         epoch: RingEpoch,
         ballot: Ballot,
@@ -146,7 +146,7 @@ impl Agreement {
             cx.send_config(from);
         } else if may_vote(cx, directory, epoch) {
             self.voting.yield_to(cx, from);
-            if value.as_ref().is_none_or(|next| is_valid(cx, epoch, next)) {
+            if value.as_ref().is_none_or(|next| is_valid_successor(cx, epoch, next)) {
                 self.voting.vote(cx, from, epoch, ballot, value);
             }
         }
@@ -156,7 +156,7 @@ impl Agreement {
     pub(crate) fn on_vote(
         &mut self,
         cx: &mut Cx<'_>,
-        directory: &mut Directory,
+        directory: &mut DirectoryState,
         from: NodeId,
         epoch: RingEpoch,
         ballot: Ballot,
@@ -173,7 +173,7 @@ impl Agreement {
     pub(crate) fn learn_encoded_config(
         &self,
         cx: &mut Cx<'_>,
-        directory: &mut Directory,
+        directory: &mut DirectoryState,
         bytes: &Bytes,
     ) {
         if let Some(config) = decode_chosen(cx, bytes) {
@@ -185,16 +185,16 @@ impl Agreement {
     pub(crate) fn learn_config(
         &self,
         cx: &mut Cx<'_>,
-        directory: &mut Directory,
+        directory: &mut DirectoryState,
         config: ClusterConfig,
     ) {
         let ours = &cx.cluster.config;
-        let known = cx.out.config_being_stored().unwrap_or(ours);
+        let latest = cx.out.config_being_stored().unwrap_or(ours);
         if config.ring.seed() != ours.ring.seed() {
             return;
         }
-        if config.epoch <= known.epoch {
-            let fork = config.epoch == known.epoch && config != **known;
+        if config.epoch <= latest.epoch {
+            let fork = config.epoch == latest.epoch && config != **latest;
             if fork {
                 cx.out.event(Event::RingFork {
                     epoch: config.epoch,
@@ -202,9 +202,9 @@ impl Agreement {
             }
             return;
         }
-        let next = config.epoch.get() == known.epoch.get() + 1;
-        if (next && config.previous != known.hash())
-            || is_of_second_cluster(known, &config, cx.cluster.me)
+        let next = config.epoch.get() == latest.epoch.get() + 1;
+        if (next && config.previous_hash != latest.hash())
+            || is_of_second_cluster(latest, &config, cx.cluster.me)
         {
             let epoch = config.epoch;
             cx.out.event(Event::RingFork { epoch });
@@ -227,9 +227,9 @@ impl Agreement {
                 config.version.max(self.directory_version),
             ));
         }
-        writes.extend(mark_away_if_leaving(cx, &config));
+        writes.extend(mark_left_ring_if_leaving(cx, &config));
         writes.extend(directory.prepare_declared_loss(cx, &config));
-        let adopt = Continuation::Adopt(Arc::new(config));
+        let adopt = Continuation::AdoptConfig(Arc::new(config));
         cx.out.persist(writes, adopt);
     }
 
@@ -237,7 +237,7 @@ impl Agreement {
     fn force_commit(
         &mut self,
         cx: &mut Cx<'_>,
-        directory: &mut Directory,
+        directory: &mut DirectoryState,
         origin: Origin,
         mut config: ClusterConfig,
     ) {
@@ -280,7 +280,7 @@ impl Agreement {
                 config.note,
             );
             Response::Error(ErrorBody::new(ErrorCode::Conflict, message))
-        } else if let Some(next) = operator.then.take() {
+        } else if let Some(next) = operator.follow_up.take() {
             return self.propose_for(cx, operator, &next, deadline);
         } else {
             Response::RingChange(Box::new(status(cx)))
@@ -303,7 +303,7 @@ impl Agreement {
             }
             return true;
         }
-        if let Some(value) = self.voting.orphan(cx)
+        if let Some(value) = self.voting.orphaned_value(cx)
             && let Ok(config) = ClusterConfig::from_bytes(value)
             && config.epoch.get() == cx.cluster.config.epoch.get() + 1
         {
@@ -318,7 +318,7 @@ impl Agreement {
     }
 
     /// Raises the version of this node's data directory, and confirms once that is durable.
-    pub(crate) fn raise_directory(
+    pub(crate) fn raise_directory_version(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
@@ -336,7 +336,7 @@ impl Agreement {
     }
 }
 
-fn may_vote(cx: &Cx<'_>, directory: &Directory, epoch: RingEpoch) -> bool {
+fn may_vote(cx: &Cx<'_>, directory: &DirectoryState, epoch: RingEpoch) -> bool {
     let identity = cx.replica.identity();
     let config = &cx.cluster.config;
     let alone = config.voters.len() == 1;
@@ -347,18 +347,18 @@ fn may_vote(cx: &Cx<'_>, directory: &Directory, epoch: RingEpoch) -> bool {
 }
 
 /// True if `value` may follow the current configuration. An unreadable one would stop every node.
-fn is_valid(cx: &Cx<'_>, epoch: RingEpoch, value: &[u8]) -> bool {
+fn is_valid_successor(cx: &Cx<'_>, epoch: RingEpoch, value: &[u8]) -> bool {
     ClusterConfig::from_bytes(value).is_ok_and(|config| {
         cx.cluster.check_readable(&config).is_ok()
             && config.epoch == epoch
-            && config.previous == cx.cluster.config.hash()
+            && config.previous_hash == cx.cluster.config.hash()
     })
 }
 
 /// Sends the chosen configuration to every member.
 fn broadcast_decision(cx: &mut Cx<'_>, config: &ClusterConfig) {
     let bytes: Bytes = config.to_bytes().into();
-    for node in config.concerned() {
+    for node in config.members_of_both_rings() {
         if node != cx.cluster.me {
             let message = RingMessage::ClusterConfig(bytes.clone());
             cx.send_ring_message(node, RpcId(0), message);

@@ -45,13 +45,13 @@ use quorate_ring::NodeId;
 
 use self::{
     answer::PendingAnswer,
-    drops::{DROP_TASK, Drops},
-    layout::{Layout, PairKey},
-    merkle::{forest::Forest, sections::Sections},
-    rebuild::RebuildWatch,
-    scrub::{REREAD_TASK, Scrub},
+    drops::{DELETE_TASK_ID, BucketDeleter},
+    layout::{SharedRanges, PairKey},
+    merkle::{forest::MerkleForest, sections::Sections},
+    rebuild::RebuildMonitor,
+    scrub::{REREAD_TASK_ID, Scrub},
     session::{Session, SessionStatus},
-    trees::Trees,
+    trees::TreeContext,
 };
 use crate::{
     cluster::Cluster,
@@ -61,8 +61,8 @@ use crate::{
         RpcId,
         anti_entropy::{AskRoots, TreeMessage, TreeReadiness},
     },
-    replica::{Done, Refusal, hash::Hasher},
-    runtime::{context::Cx, resend::Resend},
+    replica::{JobResult, Refusal, hash::RecordHasher},
+    runtime::{context::Cx, resend::ResendTimer},
     storage::{RecordKey, ScanResult, Ticket},
 };
 
@@ -82,29 +82,29 @@ const BACKOFF_FACTOR: u32 = 20;
 
 /// The state of anti-entropy with one peer, for the buckets with one replica count (placement).
 #[derive(Debug)]
-struct Pair {
-    next: Instant,
+struct PairState {
+    next_session_at: Instant,
     /// The pause after a failed comparison.
-    after_failure: Resend,
-    agreed: Option<Instant>,
+    backoff: ResendTimer,
+    in_sync_at: Option<Instant>,
     repair_seq: u64,
-    behind: u64,
+    behind_keys: u64,
     moved_keys: u64,
     moved_bytes: u64,
     trouble: &'static str,
     /// The wide leaves that were walked a moment ago, and until when they are left alone. They all have the
     /// same backoff, so that one session compares them all again.
-    backed_off: Option<(BTreeSet<u32>, Instant)>,
+    backed_off_leaves: Option<(BTreeSet<u32>, Instant)>,
 }
 
 /// Anti-entropy with Merkle trees.
 #[derive(Debug)]
 pub(crate) struct AntiEntropy {
-    pub(crate) forest: Forest,
+    pub(crate) forest: MerkleForest,
     pub(crate) sections: Sections,
-    pub(crate) rebuild: RebuildWatch,
-    layout: Layout,
-    pairs: BTreeMap<PairKey, Pair>,
+    pub(crate) rebuild: RebuildMonitor,
+    shared_ranges: SharedRanges,
+    pairs: BTreeMap<PairKey, PairState>,
     sessions: BTreeMap<u64, Session>,
     answers: BTreeMap<u64, PendingAnswer>,
     next_task: u64,
@@ -112,15 +112,15 @@ pub(crate) struct AntiEntropy {
     /// The background scan of the local store pauses until this instant.
     scan_paused_until: Instant,
     /// When the background scan requested its current page from the store.
-    scan_begun: Instant,
+    scan_started_at: Instant,
     /// Schedules the scrub: the periodic scan of all records for disk damage.
     scrub: Scrub,
-    drops: Drops,
+    bucket_deleter: BucketDeleter,
     /// How many times operators have requested anti-entropy with all peers.
     repair_seq: u64,
     /// The number of keys known to differ from a peer. Also the peer whose last successful
     /// comparison is the oldest, and the time of that comparison.
-    behind: (u64, Option<(NodeId, Instant)>),
+    repair_backlog: (u64, Option<(NodeId, Instant)>),
 }
 
 impl AntiEntropy {
@@ -128,28 +128,28 @@ impl AntiEntropy {
     pub(crate) fn new(cluster: &Cluster, scrub: Option<&Bytes>) -> Self {
         let now = cluster.now.mono;
         let scrub = Scrub::new(scrub, now);
-        let life = cluster.gossip.life();
-        let mut forest = Forest::new(&cluster.context_key, cluster.me, life, cluster.tree_depth());
+        let process_id = cluster.gossip.process_identity();
+        let mut forest = MerkleForest::new(&cluster.context_key, cluster.me, process_id, cluster.tree_depth());
         forest.move_audit_to(scrub.next_token());
         Self {
             forest,
             sections: Sections::new(
-                Hasher::new(&cluster.context_key, cluster.me),
+                RecordHasher::new(&cluster.context_key, cluster.me),
                 cluster.limits.chunk_records,
             ),
-            rebuild: RebuildWatch::default(),
-            layout: Layout::default(),
+            rebuild: RebuildMonitor::default(),
+            shared_ranges: SharedRanges::default(),
             pairs: BTreeMap::new(),
             sessions: BTreeMap::new(),
             answers: BTreeMap::new(),
             next_task: 0,
             next_tick: now,
             scan_paused_until: now,
-            scan_begun: now,
+            scan_started_at: now,
             scrub,
-            drops: Drops::default(),
+            bucket_deleter: BucketDeleter::default(),
             repair_seq: 0,
-            behind: (0, None),
+            repair_backlog: (0, None),
         }
     }
 
@@ -161,7 +161,7 @@ impl AntiEntropy {
     /// Updates which peers this node compares Merkle trees with, after a change of the ring or the buckets.
     fn refresh_pairs(&mut self, cx: &mut Cx<'_>) {
         let placements = cx.cluster.catalogue.placements();
-        if !self.layout.refresh(
+        if !self.shared_ranges.refresh(
             &cx.cluster.ring,
             self.forest.depth(),
             cx.cluster.me,
@@ -170,22 +170,22 @@ impl AntiEntropy {
             return;
         }
         let mut before = std::mem::take(&mut self.pairs);
-        let keys: Vec<PairKey> = self.layout.pairs().collect();
+        let keys: Vec<PairKey> = self.shared_ranges.pairs().collect();
         for key in keys {
-            let pair = before.remove(&key).unwrap_or_else(|| Pair {
-                next: cx.now.mono + cx.jitter(Duration::from_secs(1)),
-                after_failure: Resend::new(RETRY_MIN).with_max_pause(RETRY_MAX),
-                agreed: None,
+            let pair = before.remove(&key).unwrap_or_else(|| PairState {
+                next_session_at: cx.now.mono + cx.jitter(Duration::from_secs(1)),
+                backoff: ResendTimer::new(RETRY_MIN).with_max_pause(RETRY_MAX),
+                in_sync_at: None,
                 repair_seq: 0,
-                behind: 0,
+                behind_keys: 0,
                 moved_keys: 0,
                 moved_bytes: 0,
                 trouble: "",
-                backed_off: None,
+                backed_off_leaves: None,
             });
             self.pairs.insert(key, pair);
         }
-        let layout = &self.layout;
+        let layout = &self.shared_ranges;
         self.sessions.retain(|_, session| {
             !layout
                 .shared_leaves((session.peer, session.placement))
@@ -203,14 +203,14 @@ impl AntiEntropy {
         self.next_tick = now + TICK;
         self.refresh_pairs(cx);
         self.scrub.save_if_due(cx);
-        let started = cx.cluster.started;
+        let started = cx.cluster.started_at;
         let led = self
             .pairs
             .iter()
             .filter(|((peer, _), _)| cx.cluster.me < *peer);
-        let agreed = led.map(|((peer, _), pair)| (*peer, pair.agreed.unwrap_or(started)));
-        self.behind = (
-            self.pairs.values().map(|pair| pair.behind).sum(),
+        let agreed = led.map(|((peer, _), pair)| (*peer, pair.in_sync_at.unwrap_or(started)));
+        self.repair_backlog = (
+            self.pairs.values().map(|pair| pair.behind_keys).sum(),
             agreed.min_by_key(|(_, agreed)| *agreed),
         );
         if !self.forest.is_built() {
@@ -224,18 +224,18 @@ impl AntiEntropy {
         let due = self.pairs.iter().filter(|((peer, placement), pair)| {
             let running = |s: &Session| s.peer == *peer && s.placement == *placement;
             cx.cluster.me < *peer
-                && pair.next <= now
+                && pair.next_session_at <= now
                 && self.forest.is_comparable(*placement)
                 && cx.cluster.reaches(*peer)
                 && !self.sessions.values().any(running)
         });
-        let mut due: Vec<(Instant, PairKey)> = due.map(|(key, pair)| (pair.next, *key)).collect();
+        let mut due: Vec<(Instant, PairKey)> = due.map(|(key, pair)| (pair.next_session_at, *key)).collect();
         due.sort_unstable();
         for (_, pair) in due {
-            let is_alike = |session: &&Session| {
+            let has_same_locality = |session: &&Session| {
                 cx.cluster.is_in_remote_site(session.peer) == cx.cluster.is_in_remote_site(pair.0)
             };
-            if self.sessions.values().filter(is_alike).count() >= SESSIONS_MAX {
+            if self.sessions.values().filter(has_same_locality).count() >= SESSIONS_MAX {
                 continue;
             }
             let id = self.new_task_id();
@@ -245,9 +245,9 @@ impl AntiEntropy {
                 .get_mut(&pair)
                 .filter(|state| state.repair_seq == self.repair_seq);
             let backed_off = state.map(|state| {
-                state.backed_off.take_if(|(_, until)| *until <= now);
+                state.backed_off_leaves.take_if(|(_, until)| *until <= now);
                 state
-                    .backed_off
+                    .backed_off_leaves
                     .clone()
                     .map(|(leaves, _)| leaves)
                     .unwrap_or_default()
@@ -267,25 +267,25 @@ impl AntiEntropy {
         &mut self,
         cx: &mut Cx<'_>,
         id: u64,
-        act: impl FnOnce(&mut Session, &mut Cx<'_>, &mut Trees<'_>) -> SessionStatus,
+        act: impl FnOnce(&mut Session, &mut Cx<'_>, &mut TreeContext<'_>) -> SessionStatus,
     ) {
         let Some(mut session) = self.sessions.remove(&id) else {
             return;
         };
-        let mut trees = Trees {
+        let mut trees = TreeContext {
             forest: &mut self.forest,
             sections: &self.sections,
-            layout: &self.layout,
+            shared_ranges: &self.shared_ranges,
         };
         let mut outcome = if session.depth == trees.forest.depth() {
             act(&mut session, cx, &mut trees)
         } else {
             SessionStatus::Failed("the Merkle trees are being rebuilt with a different depth")
         };
-        if outcome == SessionStatus::Going {
+        if outcome == SessionStatus::InProgress {
             outcome = session.advance(cx, &mut trees);
         }
-        if outcome == SessionStatus::Going {
+        if outcome == SessionStatus::InProgress {
             self.sessions.insert(id, session);
         } else {
             self.on_session_ended(cx, &session, outcome);
@@ -307,36 +307,36 @@ impl AntiEntropy {
         let Some(pair) = self.pairs.get_mut(&(session.peer, session.placement)) else {
             return;
         };
-        let tally = session.tally;
+        let stats = session.stats;
         if !session.walked.is_empty() {
             let (leaves, until) = pair
-                .backed_off
+                .backed_off_leaves
                 .get_or_insert_with(|| (BTreeSet::new(), now));
             leaves.extend(&session.walked);
-            *until = now.max(*until) + session.read_for * BACKOFF_FACTOR;
+            *until = now.max(*until) + session.read_time * BACKOFF_FACTOR;
         }
-        pair.moved_keys += tally.moved_keys;
-        pair.moved_bytes += tally.moved_bytes;
-        pair.behind = tally.behind;
-        if let SessionStatus::Failed(why) = outcome {
-            pair.trouble = why;
+        pair.moved_keys += stats.moved_keys;
+        pair.moved_bytes += stats.moved_bytes;
+        pair.behind_keys = stats.behind_keys;
+        if let SessionStatus::Failed(reason) = outcome {
+            pair.trouble = reason;
             // An overloaded peer still accepts some records in each session. Backing off further would only
             // prolong the repair.
-            if tally.moved_keys > 0 {
-                pair.after_failure.reset();
+            if stats.moved_keys > 0 {
+                pair.backoff.reset();
             }
-            let wait = pair.after_failure.double_pause();
-            pair.next = now + wait.min(interval) + jitter / 4;
+            let wait = pair.backoff.double_pause();
+            pair.next_session_at = now + wait.min(interval) + jitter / 4;
         } else {
             pair.trouble = "";
-            pair.after_failure.reset();
-            pair.behind = 0;
-            pair.agreed = Some(session.begun);
+            pair.backoff.reset();
+            pair.behind_keys = 0;
+            pair.in_sync_at = Some(session.started_at);
             pair.repair_seq = session.repair_seq;
-            pair.next = now + interval * 3 / 4 + jitter;
+            pair.next_session_at = now + interval * 3 / 4 + jitter;
             if cx.cluster.is_in_remote_site(session.peer) {
                 let ms_ago =
-                    u64::try_from(now.since(session.begun).as_millis()).unwrap_or(u64::MAX);
+                    u64::try_from(now.since(session.started_at).as_millis()).unwrap_or(u64::MAX);
                 answer::send(
                     cx,
                     session.peer,
@@ -349,13 +349,13 @@ impl AntiEntropy {
             }
         }
         if session.repair_seq < self.repair_seq {
-            pair.next = now + RETRY_MIN / 4;
+            pair.next_session_at = now + RETRY_MIN / 4;
         }
-        cx.out.event(Event::Compared {
+        cx.out.event(Event::ReplicasCompared {
             peer: session.peer,
-            agreed: outcome == SessionStatus::Agreed,
-            moved_keys: tally.moved_keys,
-            moved_bytes: tally.moved_bytes,
+            agreed: outcome == SessionStatus::InSync,
+            moved_keys: stats.moved_keys,
+            moved_bytes: stats.moved_bytes,
         });
     }
 
@@ -369,11 +369,11 @@ impl AntiEntropy {
     ) {
         self.refresh_pairs(cx);
         match message {
-            TreeMessage::Ask { .. } => self.answer_hash_request(cx, from, id, &message),
+            TreeMessage::CompareHashes { .. } => self.answer_hash_request(cx, from, id, &message),
             // In another epoch, the leaves may have other numbers.
             TreeMessage::AskLeaves { epoch, .. } if epoch != cx.cluster.ring.epoch() => {
                 let body = TreeMessage::Sums {
-                    readiness: TreeReadiness::OtherRing,
+                    readiness: TreeReadiness::EpochMismatch,
                     differing: Vec::new(),
                 };
                 answer::send(cx, from, id, body);
@@ -385,7 +385,7 @@ impl AntiEntropy {
                 self.start_answer(cx, from, id, message);
             }
             TreeMessage::Agreed { placement, ms_ago } => {
-                self.record_peer_agreement(cx, (from, placement), ms_ago);
+                self.record_peer_in_sync(cx, (from, placement), ms_ago);
             }
             TreeMessage::AskRoots(AskRoots { compare }) => {
                 self.on_roots_request(cx, from, id, compare);
@@ -413,15 +413,15 @@ impl AntiEntropy {
         cx: &mut Cx<'_>,
         task: u64,
         record_key: &RecordKey,
-        done: Done,
+        done: JobResult,
     ) {
-        if task == DROP_TASK {
-            return self.drops.on_job_done(cx, &done);
+        if task == DELETE_TASK_ID {
+            return self.bucket_deleter.on_job_done(cx, &done);
         }
-        if task == REREAD_TASK {
+        if task == REREAD_TASK_ID {
             return self.scrub.handle_reread(cx, record_key, &done);
         }
-        if matches!(done, Done::Refused(Refusal::EqualDotsDiffer)) {
+        if matches!(done, JobResult::Refused(Refusal::EqualDotsDiffer)) {
             let session = self.sessions.get(&task).map(|session| session.peer);
             let from = session.or_else(|| self.answers.get(&task).map(|answer| answer.from));
             cx.out.event(Event::EqualDotsDiffer {
@@ -436,7 +436,7 @@ impl AntiEntropy {
         } else {
             self.with_session(cx, task, |session, _, _| {
                 session.on_job_done(record_key, &done, gc_epoch);
-                SessionStatus::Going
+                SessionStatus::InProgress
             });
         }
     }
@@ -451,18 +451,18 @@ impl AntiEntropy {
         items: ScanResult<'_>,
         more: bool,
     ) {
-        if self.drops.is_waiting_for(ticket) {
+        if self.bucket_deleter.is_waiting_for(ticket) {
             return self
-                .drops
+                .bucket_deleter
                 .on_page_scanned(cx, &mut self.forest, items, more);
         }
         if self.forest.is_waiting_for(ticket) {
             return self.on_tree_scan_page(cx, expiry, recovering, ticket, items, more);
         }
-        let mut trees = Trees {
+        let mut trees = TreeContext {
             forest: &mut self.forest,
             sections: &self.sections,
-            layout: &self.layout,
+            shared_ranges: &self.shared_ranges,
         };
         for (task, answer) in &mut self.answers {
             match answer.on_page_scanned(cx, &mut trees, ticket, items, more) {
@@ -496,8 +496,8 @@ impl AntiEntropy {
     pub(crate) fn on_peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
         for (_, pair) in self.pairs.iter_mut().filter(|((node, _), _)| *node == peer) {
             let soon = cx.now.mono + cx.jitter(Duration::from_secs(1));
-            pair.next = pair.next.min(soon);
-            pair.after_failure.reset();
+            pair.next_session_at = pair.next_session_at.min(soon);
+            pair.backoff.reset();
         }
     }
 
@@ -510,7 +510,7 @@ impl AntiEntropy {
         }
         self.scrub.reread_damaged(cx, recovering);
         self.scan_next_page(cx);
-        self.drops.on_timeout(cx, &self.forest);
+        self.bucket_deleter.on_timeout(cx, &self.forest);
         let due = |session: &&Session| session.next_timeout().is_some_and(|wake| wake <= now);
         let due: Vec<u64> = self
             .sessions
@@ -529,7 +529,7 @@ impl AntiEntropy {
             .sessions
             .values()
             .filter_map(Session::next_timeout)
-            .chain(self.drops.next_timeout())
+            .chain(self.bucket_deleter.next_timeout())
             .min();
         let mut next = next_timeout.map_or(self.next_tick, |wake| wake.min(self.next_tick));
         if !self.forest.is_scanning() {
@@ -566,7 +566,7 @@ impl AntiEntropy {
     /// The number of keys known to differ from a peer. Also the peer whose last successful
     /// comparison is the oldest, and the time of that comparison.
     pub(crate) fn repair_backlog(&self) -> (u64, Option<(NodeId, Instant)>) {
-        self.behind
+        self.repair_backlog
     }
 
     /// Checks the Merkle trees against all records of a store, and describes a difference. None if they
@@ -596,8 +596,8 @@ impl AntiEntropy {
         objects: &[(Bytes, Bytes)],
         stored: Vec<(Bytes, Bytes)>,
     ) -> Option<String> {
-        let life = self.forest.next_life_to_trust_seal();
-        let mut next = Forest::new(&cluster.context_key, cluster.me, life, cluster.tree_depth());
+        let process_id = self.forest.next_process_to_trust_seal();
+        let mut next = MerkleForest::new(&cluster.context_key, cluster.me, process_id, cluster.tree_depth());
         next.load_hash_page(&Ok(stored), false, &cluster.catalogue);
         next.is_built()
             .then(|| {

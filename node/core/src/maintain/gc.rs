@@ -100,7 +100,7 @@ mod rules;
 mod voter;
 
 pub(crate) use self::{
-    queue::WAITING_MAX,
+    queue::CANDIDATES_MAX,
     round::TombstoneGc,
     rules::{cutoff_ms, has_long_vector, owner_directories, proposal},
 };

@@ -25,12 +25,12 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
-use self::compare::Comparison;
+use self::compare::DigestComparison;
 use crate::{
     cluster::Cluster,
-    effect::notice::{HandoffEnd, HandoffOutcome, InternalEvent, Notice},
+    effect::notice::{HandoffResult, HandoffOutcome, InternalEvent, Notice},
     message::{
-        Verdict,
+        WriteAck,
         handoff::{Handoff, HandoffRecord},
     },
     model::{
@@ -39,14 +39,14 @@ use crate::{
         versions::{VersionSet, VersionVector},
     },
     replica::{
-        Caller, Done, Held, Job, Location, OpHandle, Refusal, Stored, absence::Watch, hash::Hasher,
+        Caller, JobResult, LocalRecord, Job, Location, OpHandle, Refusal, StoredRecord, absence::RangeTracker, hash::RecordHasher,
     },
     runtime::{
         context::Cx,
         gather::Gather,
         governor::{PageWork, SHARE_ALL},
         operation::{Flow, Input, Operation, Reply},
-        resend::Resend,
+        resend::ResendTimer,
     },
     storage::{RecordKey, gc_epochs::slot_of},
 };
@@ -85,7 +85,7 @@ pub(crate) fn recipients(
 
 /// Returns the hash by which an owner recognises a record that it has already.
 pub(crate) fn record_hash(cluster: &Cluster, key: &RecordKey, record: &[u8]) -> u64 {
-    Hasher::new(&cluster.context_key, cluster.me).hash_stored_bytes(&key.store_key(), record)
+    RecordHasher::new(&cluster.context_key, cluster.me).hash_stored_bytes(&key.store_key(), record)
 }
 
 /// The handoff of one page. It ends with [`InternalEvent::HandoffEnded`].
@@ -93,17 +93,17 @@ pub(crate) fn record_hash(cluster: &Cluster, key: &RecordKey, record: &[u8]) -> 
 pub(crate) struct HandoffOp {
     handle: OpHandle,
     hint_for: Option<NodeId>,
-    copies: Vec<HeldCopy>,
+    copies: Vec<LocalCopy>,
     step: HandoffStep,
     /// The number of local reads or removals that have not ended.
-    open_jobs: usize,
+    pending_jobs: usize,
     /// Notes the writes since the scan that has found the records. Hints have none.
-    watch: Option<Watch>,
-    comparison: Comparison,
+    write_watch: Option<RangeTracker>,
+    comparison: DigestComparison,
     receipts: Gather<Handoff, ()>,
     /// The lowest share of time that a recipient has granted.
     peer_share: u32,
-    begun: Instant,
+    started_at: Instant,
     deadline: Instant,
 }
 
@@ -117,22 +117,22 @@ enum HandoffStep {
 
 /// This node's copy of one record of the page.
 #[derive(Debug)]
-struct HeldCopy {
+struct LocalCopy {
     /// The replica deletes the copy only if it still has these bytes.
-    read: HandoffRecord,
+    snapshot: HandoffRecord,
     /// What each receipt must confirm.
-    held: Held,
+    decoded: LocalRecord,
     /// The nodes that must send a receipt.
     recipients: Vec<NodeId>,
     /// The recipients that have not confirmed the record, by a digest or a receipt. A deletion is decided by
     /// the absence of rejections and timeouts, and is checked against this list.
     unconfirmed: Nodes,
     /// `None` until all receipts are in, or something else has decided.
-    fate: Option<Fate>,
+    disposition: Option<Disposition>,
 }
 
 #[derive(Debug)]
-enum Fate {
+enum Disposition {
     Keep(HandoffOutcome),
     Delete(HandoffOutcome),
     Quarantine,
@@ -160,18 +160,18 @@ impl HandoffOp {
     pub(crate) fn start_for_unowned(
         cx: &mut Cx<'_>,
         records: &[HandoffRecord],
-        watch: Option<Watch>,
+        watch: Option<RangeTracker>,
     ) -> OpHandle {
         let mut op = Self::new(cx, records.iter().cloned(), None);
-        op.watch = watch;
+        op.write_watch = watch;
         for copy in &mut op.copies {
-            match Held::decode(&copy.read.key, &copy.read.record) {
+            match LocalRecord::decode(&copy.snapshot.key, &copy.snapshot.record) {
                 // The owners have its versions from the other replicas.
-                Held::Absent | Held::Unreadable => {
-                    copy.fate = Some(Fate::Delete(HandoffOutcome::Unreadable));
+                LocalRecord::Absent | LocalRecord::Unreadable => {
+                    copy.disposition = Some(Disposition::Delete(HandoffOutcome::Unreadable));
                 }
-                Held::Present(_) if copy.has_missed_gc(cx) => copy.fate = Some(Fate::Quarantine),
-                held @ Held::Present(_) => copy.held = held,
+                LocalRecord::Present(_) if copy.has_missed_gc(cx) => copy.disposition = Some(Disposition::Quarantine),
+                decoded @ LocalRecord::Present(_) => copy.decoded = decoded,
             }
         }
         op.spawn(cx)
@@ -183,31 +183,31 @@ impl HandoffOp {
         hint_for: Option<NodeId>,
     ) -> Self {
         let handle = cx.out.new_handle();
-        let copy = |read| HeldCopy {
-            read,
-            held: Held::Absent,
+        let copy = |snapshot| LocalCopy {
+            snapshot,
+            decoded: LocalRecord::Absent,
             recipients: Vec::new(),
             unconfirmed: Nodes::new(),
-            fate: None,
+            disposition: None,
         };
         Self {
             handle,
             hint_for,
             copies: records.map(copy).collect(),
             step: HandoffStep::Reading,
-            open_jobs: 0,
-            watch: None,
-            comparison: Comparison::new(handle),
+            pending_jobs: 0,
+            write_watch: None,
+            comparison: DigestComparison::new(handle),
             receipts: Gather::new(handle),
             peer_share: SHARE_ALL,
-            begun: cx.now.mono,
+            started_at: cx.now.mono,
             deadline: cx.now.mono + HINT_TIMEOUT,
         }
     }
 
     fn spawn(mut self, cx: &mut Cx<'_>) -> OpHandle {
         let handle = self.handle;
-        if self.advance(cx) != Flow::Over {
+        if self.advance(cx) != Flow::Finished {
             cx.spawn(handle, self);
         }
         handle
@@ -215,7 +215,7 @@ impl HandoffOp {
 
     /// Takes the steps that have nothing to wait for.
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if self.step == HandoffStep::Reading && self.open_jobs == 0 {
+        if self.step == HandoffStep::Reading && self.pending_jobs == 0 {
             self.compare(cx);
         }
         if self.step == HandoffStep::Comparing && self.comparison.calls.is_complete() {
@@ -224,14 +224,14 @@ impl HandoffOp {
         if self.step == HandoffStep::Sending && !self.awaits_receipts() {
             self.remove_copies(cx);
         }
-        if self.step == HandoffStep::Removing && self.open_jobs == 0 {
+        if self.step == HandoffStep::Removing && self.pending_jobs == 0 {
             return self.end(cx);
         }
         self.wait()
     }
 
     fn begin_step(&mut self, cx: &Cx<'_>, step: HandoffStep) {
-        assert_eq!(self.open_jobs, 0, "a step begins after the last one's jobs");
+        assert_eq!(self.pending_jobs, 0, "a step begins after the last one's jobs");
         self.step = step;
         self.deadline = cx.now.mono + self.hint_for.map_or(RECORD_TIMEOUT, |_| HINT_TIMEOUT);
     }
@@ -239,17 +239,17 @@ impl HandoffOp {
     fn submit_jobs(
         &mut self,
         cx: &mut Cx<'_>,
-        job: impl Fn(&mut Cx<'_>, &HeldCopy) -> Option<Job>,
+        job: impl Fn(&mut Cx<'_>, &LocalCopy) -> Option<Job>,
     ) {
-        cx.together(|cx| {
+        cx.batch_jobs(|cx| {
             for (number, copy) in (0..).zip(&self.copies) {
                 if let Some(job) = job(cx, copy) {
                     cx.submit_for(
-                        Caller::Item(self.handle, number),
+                        Caller::BulkItem(self.handle, number),
                         copy.location(self.hint_for),
                         job,
                     );
-                    self.open_jobs += 1;
+                    self.pending_jobs += 1;
                 }
             }
         });
@@ -257,13 +257,13 @@ impl HandoffOp {
 
     /// Chooses the recipients of each record, and asks them which records they have.
     fn compare(&mut self, cx: &mut Cx<'_>) {
-        for copy in self.copies.iter_mut().filter(|copy| copy.fate.is_none()) {
+        for copy in self.copies.iter_mut().filter(|copy| copy.disposition.is_none()) {
             // A strong key's record may hold only this node's Paxos promise, which no owner would store.
-            let has_no_versions = copy.held.version_set() == Some(&VersionSet::new());
-            match recipients(cx.cluster, &copy.read.key, self.hint_for) {
-                None => copy.fate = Some(Fate::Keep(HandoffOutcome::Interrupted)),
+            let has_no_versions = copy.decoded.version_set() == Some(&VersionSet::new());
+            match recipients(cx.cluster, &copy.snapshot.key, self.hint_for) {
+                None => copy.disposition = Some(Disposition::Keep(HandoffOutcome::Interrupted)),
                 Some(nodes) if nodes.is_empty() || has_no_versions => {
-                    copy.fate = Some(Fate::Delete(HandoffOutcome::Discarded));
+                    copy.disposition = Some(Disposition::Delete(HandoffOutcome::Discarded));
                 }
                 Some(nodes) => {
                     copy.unconfirmed = Nodes::from_slice(&nodes);
@@ -275,7 +275,7 @@ impl HandoffOp {
             let page = self
                 .copies
                 .iter()
-                .map(|copy| (&copy.read, &copy.recipients[..]));
+                .map(|copy| (&copy.snapshot, &copy.recipients[..]));
             self.comparison.begin(cx, page);
         }
         self.begin_step(cx, HandoffStep::Comparing);
@@ -283,7 +283,7 @@ impl HandoffOp {
 
     fn on_compared(&mut self, cx: &mut Cx<'_>, reply: Reply) {
         if let Some(confirmed) = self.comparison.on_reply(cx, reply) {
-            self.peer_share = self.peer_share.min(confirmed.share);
+            self.peer_share = self.peer_share.min(confirmed.time_share);
             for position in confirmed.positions {
                 let copy = &mut self.copies[position];
                 copy.recipients.retain(|node| *node != confirmed.owner);
@@ -294,25 +294,25 @@ impl HandoffOp {
 
     fn send(&mut self, cx: &mut Cx<'_>) {
         let mut pages: LiteMap<NodeId, Vec<HandoffRecord>> = LiteMap::new();
-        for copy in self.copies.iter().filter(|copy| copy.fate.is_none()) {
+        for copy in self.copies.iter().filter(|copy| copy.disposition.is_none()) {
             for node in &copy.recipients {
-                pages.entry(*node).or_default().push(copy.read.clone());
+                pages.entry(*node).or_default().push(copy.snapshot.clone());
             }
         }
         for (node, records) in pages {
-            self.receipts.ask(cx, node, Handoff { records });
+            self.receipts.call(cx, node, Handoff { records });
         }
         self.receipts
-            .set_timer(cx, Resend::new(cx.limits.replica_limit_max / 2));
+            .set_timer(cx, ResendTimer::new(cx.limits.replica_timeout_max / 2));
         self.begin_step(cx, HandoffStep::Sending);
     }
 
     fn awaits_receipts(&self) -> bool {
         // After backpressure the others are still awaited, so that the next page finds their queues drained.
-        let awaits = |copy: &HeldCopy| {
+        let awaits = |copy: &LocalCopy| {
             matches!(
-                copy.fate,
-                None | Some(Fate::Keep(HandoffOutcome::Overloaded(..)))
+                copy.disposition,
+                None | Some(Disposition::Keep(HandoffOutcome::Overloaded(..)))
             )
         };
         !self.receipts.is_complete() && self.copies.iter().any(awaits)
@@ -323,7 +323,7 @@ impl HandoffOp {
             return;
         };
         self.receipts.record(from, ());
-        self.peer_share = self.peer_share.min(receipt.share);
+        self.peer_share = self.peer_share.min(receipt.time_share);
         let mut verdicts = receipt.verdicts.into_iter();
         for copy in self
             .copies
@@ -333,11 +333,11 @@ impl HandoffOp {
             // A receipt that is too short confirms nothing beyond its end.
             let (verdict, vector) = verdicts
                 .next()
-                .unwrap_or((Verdict::Stored, VersionVector::new()));
-            if copy.fate.is_none() {
-                copy.fate = copy.fate_after_refusal(cx, from, verdict, &vector);
+                .unwrap_or((WriteAck::Stored, VersionVector::new()));
+            if copy.disposition.is_none() {
+                copy.disposition = copy.disposition_after(cx, from, verdict, &vector);
             }
-            if copy.fate.is_none() {
+            if copy.disposition.is_none() {
                 copy.unconfirmed.retain(|node| *node != from);
             }
         }
@@ -347,50 +347,50 @@ impl HandoffOp {
     fn remove_copies(&mut self, cx: &mut Cx<'_>) {
         for copy in &mut self.copies {
             let is_silent = |node: &&NodeId| !self.receipts.has_answered(**node);
-            copy.fate
+            copy.disposition
                 .get_or_insert_with(|| match copy.recipients.iter().find(is_silent) {
-                    Some(node) => Fate::Keep(HandoffOutcome::TimedOut(*node)),
-                    None => Fate::Delete(HandoffOutcome::Delivered),
+                    Some(node) => Disposition::Keep(HandoffOutcome::TimedOut(*node)),
+                    None => Disposition::Delete(HandoffOutcome::Delivered),
                 });
         }
         self.receipts.restart();
         self.begin_step(cx, HandoffStep::Removing);
-        let watch = self.watch.take();
-        self.submit_jobs(cx, |cx, copy| match copy.fate.as_ref()? {
-            Fate::Keep(_) => None,
-            Fate::Delete(_) => {
+        let watch = self.write_watch.take();
+        self.submit_jobs(cx, |cx, copy| match copy.disposition.as_ref()? {
+            Disposition::Keep(_) => None,
+            Disposition::Delete(_) => {
                 assert!(
                     copy.unconfirmed.is_empty(),
                     "nothing is deleted before its new replicas have confirmed it"
                 );
                 let unchanged = watch
                     .as_ref()
-                    .and_then(|watch| copy.if_unchanged(cx, watch));
-                Some(Job::Drop(copy.read.record.clone(), unchanged))
+                    .and_then(|watch| copy.record_if_unchanged(cx, watch));
+                Some(Job::DeleteIfUnchanged(copy.snapshot.record.clone(), unchanged))
             }
-            Fate::Quarantine => Some(cx.quarantine_job(copy.read.record.clone())),
+            Disposition::Quarantine => Some(cx.quarantine_job(copy.snapshot.record.clone())),
         });
     }
 
     /// Handles the end of a local read or removal.
-    fn on_job_done(&mut self, cx: &Cx<'_>, number: u32, done: Done) {
-        self.open_jobs -= 1;
+    fn on_job_done(&mut self, cx: &Cx<'_>, number: u32, done: JobResult) {
+        self.pending_jobs -= 1;
         let copy = &mut self.copies[number as usize];
-        copy.fate = Some(match done {
-            Done::Read(Held::Present(stored)) => {
-                copy.read.record = stored.bytes.clone();
-                copy.read.gc_epoch = cx.replica.gc_epoch(copy.read.key.token);
-                copy.held = Held::Present(stored);
+        copy.disposition = Some(match done {
+            JobResult::Read(LocalRecord::Present(stored)) => {
+                copy.snapshot.record = stored.bytes.clone();
+                copy.snapshot.gc_epoch = cx.replica.gc_epoch(copy.snapshot.key.token);
+                copy.decoded = LocalRecord::Present(stored);
                 return;
             }
-            Done::Stored { .. } => return,
+            JobResult::Stored { .. } => return,
             // The hint is damaged, or was deleted while the node was indexing its hints.
-            Done::Read(_) => Fate::Delete(HandoffOutcome::Unreadable),
-            Done::Refused(Refusal::Limit(limit)) => {
-                Fate::Keep(HandoffOutcome::Overloaded(cx.cluster.me, limit))
+            JobResult::Read(_) => Disposition::Delete(HandoffOutcome::Unreadable),
+            JobResult::Refused(Refusal::Limit(limit)) => {
+                Disposition::Keep(HandoffOutcome::Overloaded(cx.cluster.me, limit))
             }
-            Done::Refused(_) | Done::Coordinated { .. } | Done::GcRequest(_) | Done::Strong(_) => {
-                Fate::Keep(HandoffOutcome::Interrupted)
+            JobResult::Refused(_) | JobResult::Coordinated { .. } | JobResult::GcStarted(_) | JobResult::Strong(_) => {
+                Disposition::Keep(HandoffOutcome::Interrupted)
             }
         });
     }
@@ -403,8 +403,8 @@ impl HandoffOp {
                 .replica
                 .cancel_queued_jobs(copy.location(self.hint_for), self.handle)
             {
-                copy.fate = Some(Fate::Keep(HandoffOutcome::Interrupted));
-                self.open_jobs -= 1;
+                copy.disposition = Some(Disposition::Keep(HandoffOutcome::Interrupted));
+                self.pending_jobs -= 1;
             }
         }
         self.deadline = cx.now.mono + RECORD_TIMEOUT;
@@ -413,21 +413,21 @@ impl HandoffOp {
     fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
         let work = PageWork {
             records: self.copies.len(),
-            bytes: self.copies.iter().map(|copy| copy.read.record.len()).sum(),
-            begun: self.begun,
+            bytes: self.copies.iter().map(|copy| copy.snapshot.record.len()).sum(),
+            started_at: self.started_at,
             peer_share: self.peer_share,
         };
-        let outcomes = self.copies.drain(..).map(|copy| match copy.fate {
-            Some(Fate::Keep(outcome) | Fate::Delete(outcome)) => outcome,
-            Some(Fate::Quarantine) => HandoffOutcome::Discarded,
+        let outcomes = self.copies.drain(..).map(|copy| match copy.disposition {
+            Some(Disposition::Keep(outcome) | Disposition::Delete(outcome)) => outcome,
+            Some(Disposition::Quarantine) => HandoffOutcome::Discarded,
             None => HandoffOutcome::Interrupted,
         });
-        let end = HandoffEnd {
+        let end = HandoffResult {
             outcomes: outcomes.collect(),
             next_page: cx.now.mono + cx.governor.pause_after_page(cx.now.mono, work),
         };
         cx.out.emit(InternalEvent::HandoffEnded(self.handle, end));
-        Flow::Over
+        Flow::Finished
     }
 }
 
@@ -438,7 +438,7 @@ impl Operation for HandoffOp {
         match input {
             Input::Reply(reply) if is_comparing => self.on_compared(cx, reply),
             Input::Reply(reply) => self.on_receipt(cx, reply),
-            Input::Notice(Notice::Item(number, done)) => self.on_job_done(cx, number, done),
+            Input::Notice(Notice::BulkItemDone(number, done)) => self.on_job_done(cx, number, done),
             Input::Timeout if is_comparing && cx.now.mono < self.deadline => {
                 self.comparison.calls.resend_if_due(cx);
             }
@@ -447,13 +447,13 @@ impl Operation for HandoffOp {
             Input::Timeout if is_sending => self.remove_copies(cx),
             Input::Timeout => self.cancel_waiting_jobs(cx),
             // The new ring may name other recipients. A deletion goes on: the old ones have the record.
-            Input::Replan if is_comparing || is_sending => {
+            Input::ConfigChanged if is_comparing || is_sending => {
                 self.comparison.calls.restart();
                 for copy in &mut self.copies {
-                    copy.fate = Some(Fate::Keep(HandoffOutcome::Interrupted));
+                    copy.disposition = Some(Disposition::Keep(HandoffOutcome::Interrupted));
                 }
             }
-            Input::Replan | Input::Notice(_) | Input::Cancel | Input::Refresh => {}
+            Input::ConfigChanged | Input::Notice(_) | Input::Cancel | Input::GcEpochRaised => {}
         }
         self.advance(cx)
     }
@@ -466,51 +466,51 @@ impl Operation for HandoffOp {
     }
 }
 
-impl HeldCopy {
+impl LocalCopy {
     fn location(&self, hint_for: Option<NodeId>) -> Location {
         Location {
-            key: self.read.key.clone(),
+            key: self.snapshot.key.clone(),
             hint_for,
         }
     }
 
     /// Returns the record if the store certainly still has it as the scan has found it.
-    fn if_unchanged(&self, cx: &mut Cx<'_>, watch: &Watch) -> Option<Arc<Stored>> {
-        let Held::Present(stored) = &self.held else {
+    fn record_if_unchanged(&self, cx: &mut Cx<'_>, watch: &RangeTracker) -> Option<Arc<StoredRecord>> {
+        let LocalRecord::Present(stored) = &self.decoded else {
             return None;
         };
-        let key = &self.read.key;
+        let key = &self.snapshot.key;
         let is_sound =
             cx.replica.damage_id(key).is_none() && !cx.cluster.catalogue.is_dropped(key.bucket);
-        (is_sound && cx.replica.watches.prove_unchanged(watch, key.store_key()))
+        (is_sound && cx.replica.range_trackers.prove_unchanged(watch, key.store_key()))
             .then(|| Arc::clone(stored))
     }
 
     /// Returns what becomes of the copy after a recipient's verdict; `None` if that confirms the record.
-    fn fate_after_refusal(
+    fn disposition_after(
         &self,
         cx: &Cx<'_>,
         from: NodeId,
-        verdict: Verdict,
+        verdict: WriteAck,
         vector: &VersionVector,
-    ) -> Option<Fate> {
+    ) -> Option<Disposition> {
         let is_confirmed = self
-            .held
+            .decoded
             .version_set()
             .is_some_and(|sent| sent.is_confirmed_by(vector));
-        Some(Fate::Keep(match verdict {
-            Verdict::Durable if is_confirmed => return None,
-            Verdict::Durable | Verdict::Stored => HandoffOutcome::Failed(
+        Some(Disposition::Keep(match verdict {
+            WriteAck::Durable if is_confirmed => return None,
+            WriteAck::Durable | WriteAck::Stored => HandoffOutcome::Failed(
                 from,
                 "it has not stored all the versions that were sent".to_owned(),
             ),
-            Verdict::Failed(why) => HandoffOutcome::Failed(from, why),
-            Verdict::Overloaded(Limit::GcEpoch) if self.has_missed_gc(cx) => {
-                return Some(Fate::Quarantine);
+            WriteAck::Failed(reason) => HandoffOutcome::Failed(from, reason),
+            WriteAck::Overloaded(Limit::GcEpoch) if self.has_missed_gc(cx) => {
+                return Some(Disposition::Quarantine);
             }
             // Tombstone GC has run since the copy was read. The next handoff reads it again.
-            Verdict::Overloaded(Limit::GcEpoch) => HandoffOutcome::Interrupted,
-            Verdict::Overloaded(limit) => HandoffOutcome::Overloaded(from, limit),
+            WriteAck::Overloaded(Limit::GcEpoch) => HandoffOutcome::Interrupted,
+            WriteAck::Overloaded(limit) => HandoffOutcome::Overloaded(from, limit),
         }))
     }
 
@@ -519,6 +519,6 @@ impl HeldCopy {
     fn has_missed_gc(&self, cx: &Cx<'_>) -> bool {
         cx.replica
             .gc_epochs
-            .is_slot_refused(slot_of(self.read.key.token))
+            .is_slot_refused(slot_of(self.snapshot.key.token))
     }
 }

@@ -26,20 +26,20 @@ use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use self::inquiry::Inquiries;
+use self::inquiry::HintLookups;
 use crate::{
     cluster::Cluster,
     effect::{
         event::Event,
-        notice::{HandoffEnd, HandoffOutcome},
-        outbox::Purpose,
+        notice::{HandoffResult, HandoffOutcome},
+        outbox::ScanPurpose,
     },
-    maintain::handoff::{self, HandoffOp, recipients, window::Window},
+    maintain::handoff::{self, HandoffOp, recipients, window::CongestionWindow},
     message::hint::HintTotals,
     model::key::successor,
-    replica::{HintSum, OpHandle, Replica},
-    runtime::{context::Cx, resend::Resend},
-    storage::{Bounds, Command, RecordKey, ScanResult, Table},
+    replica::{HintSummary, OpHandle, Replica},
+    runtime::{context::Cx, resend::ResendTimer},
+    storage::{ScanBounds, Command, RecordKey, ScanResult, Table},
 };
 
 /// Maximum number of pages on their way to all replicas.
@@ -61,21 +61,21 @@ const PAGE_BYTES: usize = 1 << 20;
 
 /// Schedules the delivery of hints.
 #[derive(Debug)]
-pub(crate) struct Hints {
+pub(crate) struct HintedHandoff {
     /// True while the store reads a page of stored hints for the in-memory hint index.
     is_scanning: bool,
     /// The store key at which the next page of stored hints begins.
-    next: Bytes,
+    next_scan_key: Bytes,
     destinations: LiteMap<NodeId, Destination>,
     pages: BTreeMap<OpHandle, NodeId>,
     /// The replica that has got the last page.
     last_owner: Option<NodeId>,
     paused_until: Instant,
     next_tick: Instant,
-    inquiries: Inquiries,
+    lookups: HintLookups,
 }
 
-impl Hints {
+impl HintedHandoff {
     /// Sends the next page of hints to a replica that is reachable again. After a restart, also continues to
     /// index the stored hints.
     pub(crate) fn deliver(&mut self, cx: &mut Cx<'_>) {
@@ -87,15 +87,15 @@ impl Hints {
         if !cx.replica.hints().is_complete() {
             self.scan_next_page(cx);
         }
-        let kept: BTreeSet<NodeId> = cx.replica.hints().owners().collect();
-        self.destinations.retain(|owner, _| kept.contains(owner));
-        if kept.is_empty() && cx.replica.hints().is_complete() {
+        let hinted: BTreeSet<NodeId> = cx.replica.hints().owners().collect();
+        self.destinations.retain(|owner, _| hinted.contains(owner));
+        if hinted.is_empty() && cx.replica.hints().is_complete() {
             self.next_tick = now + IDLE_INTERVAL;
         }
         if now < self.paused_until {
             self.next_tick = self.next_tick.min(self.paused_until);
         } else if self.pages.len() < PAGES_MAX {
-            self.start_next_page(cx, kept.into_iter().collect());
+            self.start_next_page(cx, hinted.into_iter().collect());
         }
     }
 
@@ -130,7 +130,7 @@ impl Hints {
     }
 
     /// Handles the end of a handoff, if it was one of hints, and schedules the next.
-    pub(crate) fn on_handoff_ended(&mut self, cx: &mut Cx<'_>, handle: OpHandle, end: &HandoffEnd) {
+    pub(crate) fn on_handoff_ended(&mut self, cx: &mut Cx<'_>, handle: OpHandle, end: &HandoffResult) {
         let Some(owner) = self.pages.remove(&handle) else {
             return;
         };
@@ -160,8 +160,8 @@ impl Hints {
                 HandoffOutcome::Overloaded(node, limit) => {
                     destination.back_off(cx, *node, &format!("reports: limit {limit} is reached"));
                 }
-                HandoffOutcome::Failed(node, why) => {
-                    destination.back_off(cx, *node, &format!("reports: {why}"));
+                HandoffOutcome::Failed(node, reason) => {
+                    destination.back_off(cx, *node, &format!("reports: {reason}"));
                 }
             }
         }
@@ -172,13 +172,13 @@ impl Hints {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             is_scanning: false,
-            next: Bytes::from_static(&[0]),
+            next_scan_key: Bytes::from_static(&[0]),
             destinations: LiteMap::new(),
             pages: BTreeMap::new(),
             last_owner: None,
             paused_until: now,
             next_tick: now,
-            inquiries: Inquiries::default(),
+            lookups: HintLookups::default(),
         }
     }
 
@@ -186,14 +186,14 @@ impl Hints {
     /// requests in progress are kept.
     pub(crate) fn reset_deliveries(&mut self, now: Instant) {
         *self = Self {
-            inquiries: std::mem::take(&mut self.inquiries),
+            lookups: std::mem::take(&mut self.lookups),
             ..Self::new(now)
         };
     }
 
     /// Returns the number of peers' requests for hints in progress, and the limit on that number.
     pub(crate) fn inquiries_load(&self) -> (usize, usize) {
-        self.inquiries.load()
+        self.lookups.load()
     }
 
     /// The time at which the node must next call [`deliver`](Self::deliver).
@@ -227,9 +227,9 @@ impl Hints {
         let command = Command::Scan {
             ticket,
             table: Table::Hints,
-            bounds: Bounds::new(self.next.clone(), Bytes::new(), PAGE_ITEMS, PAGE_BYTES),
+            bounds: ScanBounds::new(self.next_scan_key.clone(), Bytes::new(), PAGE_ITEMS, PAGE_BYTES),
         };
-        cx.out.scan(Purpose::Hints, command);
+        cx.out.scan(ScanPurpose::Hints, command);
     }
 
     /// Handles a page of the startup scan that indexes the stored hints, and requests the next page.
@@ -241,7 +241,7 @@ impl Hints {
         };
         match items.last() {
             Some((last, _)) if more => {
-                self.next = successor(last);
+                self.next_scan_key = successor(last);
                 self.scan_next_page(cx);
             }
             Some(_) | None => self.next_tick = cx.now.mono,
@@ -254,24 +254,24 @@ impl Hints {
         cluster: &Cluster,
         replica: &Replica,
     ) -> Vec<(NodeId, HintTotals)> {
-        let sums = replica.hints().totals_by_owner();
-        sums.map(|sum| (sum.owner, self.owner_totals(cluster, sum)))
+        let all_totals = replica.hints().totals_by_owner();
+        all_totals.map(|totals| (totals.owner, self.owner_totals(cluster, totals)))
             .collect()
     }
 
-    fn owner_totals(&self, cluster: &Cluster, sum: HintSum) -> HintTotals {
-        let destination = self.destinations.get(&sum.owner);
-        let known = sum.oldest_ms.filter(|since| *since != 0);
-        let down = cluster.config.member(sum.owner).is_some() && !cluster.reaches(sum.owner);
+    fn owner_totals(&self, cluster: &Cluster, totals: HintSummary) -> HintTotals {
+        let destination = self.destinations.get(&totals.owner);
+        let oldest = totals.oldest_ms.filter(|since| *since != 0);
+        let down = cluster.config.member(totals.owner).is_some() && !cluster.reaches(totals.owner);
         let trouble = match destination {
-            _ if down => format!("{} is down", cluster.name(sum.owner)),
+            _ if down => format!("{} is down", cluster.name(totals.owner)),
             Some(destination) => destination.trouble.clone(),
             None => String::new(),
         };
         HintTotals {
-            count: sum.count as u64,
-            bytes: sum.bytes as u64,
-            oldest_ms: known.map_or(0, |since| cluster.now.wall_ms.saturating_sub(since)),
+            count: totals.count as u64,
+            bytes: totals.bytes as u64,
+            oldest_ms: oldest.map_or(0, |since| cluster.now.wall_ms.saturating_sub(since)),
             per_minute: destination.map_or(0, |destination| destination.per_minute),
             trouble,
         }
@@ -282,48 +282,48 @@ impl Hints {
 #[derive(Debug)]
 struct Destination {
     /// The last key examined for the previous page; the next page continues after it.
-    after: Option<RecordKey>,
-    window: Window,
+    last_key: Option<RecordKey>,
+    window: CongestionWindow,
     /// Keeps the node from examining the same hints again at once.
     idle_until: Instant,
-    backoff: Resend,
+    backoff: ResendTimer,
     /// Why hints are not delivered; empty if they are.
     trouble: String,
-    /// Hints delivered since `since`.
+    /// Hints delivered since `rate_since`.
     delivered: u64,
-    since: Instant,
+    rate_since: Instant,
     per_minute: u64,
 }
 
 impl Destination {
     const fn new(now: Instant) -> Self {
         Self {
-            after: None,
-            window: Window::new(),
+            last_key: None,
+            window: CongestionWindow::new(),
             idle_until: now,
-            backoff: Resend::new(BACK_OFF_MIN).with_max_pause(BACK_OFF_MAX),
+            backoff: ResendTimer::new(BACK_OFF_MIN).with_max_pause(BACK_OFF_MAX),
             trouble: String::new(),
             delivered: 0,
-            since: now,
+            rate_since: now,
             per_minute: 0,
         }
     }
 
     fn update_rate(&mut self, now: Instant) {
-        let took = now.since(self.since);
+        let took = now.since(self.rate_since);
         if took >= RATE_INTERVAL {
             let seconds = took.as_secs().max(1);
             self.per_minute = self.delivered * 60 / seconds;
             self.delivered = 0;
-            self.since = now;
+            self.rate_since = now;
         }
     }
 
     /// True if another page may start, while `pages` are on their way.
     fn can_start_page(&self, now: Instant, pages: usize) -> bool {
         // A new round through the hints would choose those again that are on their way.
-        let has_room = pages == 0 || (self.after.is_some() && pages < self.window.pages_max());
-        has_room && self.idle_until <= now && self.backoff.is_due(now)
+        let has_capacity = pages == 0 || (self.last_key.is_some() && pages < self.window.pages_max());
+        has_capacity && self.idle_until <= now && self.backoff.is_due(now)
     }
 
     /// Returns the keys of the next hints for `owner` whose recipients are all up.
@@ -337,14 +337,14 @@ impl Destination {
         let mut bytes = 0;
         let mut chosen = Vec::new();
         let index = cx.replica.hints();
-        let mut last = self.after.take();
+        let mut last = self.last_key.take();
         let mut blocked = None;
         for (examined, (record_key, size)) in
             index.keys_after(owner, last.clone().as_ref()).enumerate()
         {
             let is_full = chosen.len() == records_max || bytes >= handoff::PAGE_BYTES;
             if is_full || examined - chosen.len() == skips_max {
-                self.after = last;
+                self.last_key = last;
                 return chosen;
             }
             match recipients(cx.cluster, record_key, Some(owner)) {
@@ -366,8 +366,8 @@ impl Destination {
     }
 
     /// Delays the next page, and keeps what has gone wrong with `node` for the operator.
-    fn back_off(&mut self, cx: &mut Cx<'_>, node: NodeId, what: &str) {
-        self.trouble = format!("{} {what}", cx.cluster.name(node));
+    fn back_off(&mut self, cx: &mut Cx<'_>, node: NodeId, problem: &str) {
+        self.trouble = format!("{} {problem}", cx.cluster.name(node));
         let now = cx.now.mono;
         if self.backoff.is_due(now) {
             let pause = self.backoff.pause();

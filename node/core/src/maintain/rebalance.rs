@@ -19,24 +19,24 @@ use quorate_ring::{ClusterConfig, Phase, RingEpoch};
 use quorate_wire::JobProgress;
 
 use self::{
-    cleanup::{Cleanup, store_clean_mark},
+    cleanup::{Cleanup, store_clean_epoch},
     refill::Refill,
 };
 use crate::{
     cluster::{Cluster, is_ring_member},
     effect::{
         event::Event,
-        notice::HandoffEnd,
+        notice::HandoffResult,
         outbox::{Continuation, Outbox},
     },
     maintain::{
         lifecycle::gc_epochs,
         transfer::{
-            plan::{self, Reason},
+            plan::{self, TransferReason},
             queue::TransferQueue,
         },
     },
-    message::ring::Progress,
+    message::ring::RingChangeProgress,
     model::gate::TRANSFER_STALLS,
     replica::{OpHandle, Replica},
     runtime::{context::Cx, governor::Governor, operation::Operations},
@@ -57,11 +57,11 @@ pub(crate) struct Rebalancer {
 impl Rebalancer {
     pub(crate) fn new(stored: &StoredRing, cluster: &Cluster, identity: &Identity) -> Self {
         let config = &cluster.config;
-        let was_cleaned = stored.clean.as_deref() == Some(&config.epoch.get().to_le_bytes()[..]);
+        let was_cleaned = stored.cleanup_state.as_deref() == Some(&config.epoch.get().to_le_bytes()[..]);
         // A data directory that has to be rebuilt may hold records of other owners.
-        let is_clean = !identity.rebuilding && (was_cleaned || config.old.is_none());
+        let is_clean = !identity.rebuilding && (was_cleaned || config.old_ring.is_none());
         Self {
-            transfers: TransferQueue::resume(cluster, identity.uuid, stored.pulled.as_deref()),
+            transfers: TransferQueue::resume(cluster, identity.uuid, stored.transfer_checkpoint.as_deref()),
             refill: Refill::default(),
             cleanup: (!is_clean).then(Cleanup::new),
             rebuild_planned_for: None,
@@ -78,7 +78,7 @@ impl Rebalancer {
         let me = cx.cluster.me;
         self.transfers.reset_for_new_epoch(operations);
         self.transfers.plan_ring_change(cx, operations);
-        if !before.suspends(me) {
+        if !before.is_suspended(me) {
             // Only transfers after the suspension count: until then, writes could rely on the lost copies.
             self.cancel_rebuild(operations);
         }
@@ -92,13 +92,13 @@ impl Rebalancer {
         // A data directory that has to be rebuilt may hold records of other owners.
         if cx.must_rebuild() {
             self.cleanup = Some(Cleanup::new());
-        } else if config.old.is_none() {
+        } else if config.old_ring.is_none() {
             self.cleanup = None;
         } else if !(keeps_owners(before, config) || (stays_outside && self.is_clean())) {
             self.cleanup = Some(Cleanup::new());
         }
-        if self.is_clean() && config.old.is_some() {
-            store_clean_mark(cx);
+        if self.is_clean() && config.old_ring.is_some() {
+            store_clean_epoch(cx);
         }
     }
 
@@ -115,7 +115,7 @@ impl Rebalancer {
     pub(crate) fn start_transfers(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
         self.refill.drive(cx, operations, &mut self.transfers);
         self.transfers
-            .start_transfers(cx, operations, Reason::RingChange);
+            .start_transfers(cx, operations, TransferReason::RingChange);
     }
 
     /// Fetches this node's token ranges from the other owners. True once it holds those, and no others.
@@ -126,17 +126,17 @@ impl Rebalancer {
         if planned_for != Some(config.epoch) {
             let transfers = plan::rebuild(&config.ring, node, &cx.cluster.catalogue.placements());
             self.transfers
-                .replace_plan(cx, operations, Reason::Rebuild, transfers);
+                .replace_plan(cx, operations, TransferReason::Rebuild, transfers);
         }
         if planned_for.is_none() {
-            let progress = self.transfers.progress(Reason::Rebuild);
+            let progress = self.transfers.progress(TransferReason::Rebuild);
             cx.out.event(Event::Rebuilding {
                 transfers: progress.total - progress.done,
             });
         }
-        if !self.transfers.is_complete(Reason::Rebuild) {
+        if !self.transfers.is_complete(TransferReason::Rebuild) {
             self.transfers
-                .start_transfers(cx, operations, Reason::Rebuild);
+                .start_transfers(cx, operations, TransferReason::Rebuild);
             return false;
         }
         self.is_clean()
@@ -144,7 +144,7 @@ impl Rebalancer {
 
     fn cancel_rebuild(&mut self, operations: &mut Operations) {
         self.rebuild_planned_for = None;
-        self.transfers.cancel_plan(operations, Reason::Rebuild);
+        self.transfers.cancel_plan(operations, TransferReason::Rebuild);
     }
 
     /// Continues the cleanup. Returns true if it has just ended.
@@ -169,7 +169,7 @@ impl Rebalancer {
     }
 
     /// Handles the end of a handoff, if the cleanup has started it.
-    pub(crate) fn on_handoff_ended(&mut self, cx: &Cx<'_>, handle: OpHandle, end: &HandoffEnd) {
+    pub(crate) fn on_handoff_ended(&mut self, cx: &Cx<'_>, handle: OpHandle, end: &HandoffResult) {
         if let Some(cleanup) = &mut self.cleanup {
             cleanup.on_handoff_ended(cx.now.mono, handle, end);
         }
@@ -177,11 +177,11 @@ impl Rebalancer {
 
     /// Records on disk that this node is empty, if it has left the ring and handed over all its records and
     /// hints. It accepts no records outside the ring, so it can later rejoin like a new node.
-    pub(crate) fn clear_away_if_empty(&self, cx: &mut Cx<'_>) {
+    pub(crate) fn clear_left_ring_if_empty(&self, cx: &mut Cx<'_>) {
         let outside = !is_ring_member(&cx.cluster.config, cx.cluster.me);
         let is_empty = outside && self.is_clean() && !cx.replica.holds_hint_in(&(0..=u64::MAX));
         if is_empty && cx.replica.gc_epochs.has_left_ring() {
-            gc_epochs::clear_away_mark(cx);
+            gc_epochs::clear_left_ring_flag(cx);
         }
     }
 
@@ -202,41 +202,41 @@ impl Rebalancer {
         out: &Outbox,
         governor: &Governor,
         staged_hash: u64,
-    ) -> Progress {
+    ) -> RingChangeProgress {
         let outside = !is_ring_member(&cluster.config, cluster.me);
         // A node outside the ring reports that it holds no data only once it has delivered its
         // hints, and has recorded on disk that it is empty.
-        let coming = |then: &Continuation| matches!(then, Continuation::AwayCleared(_));
-        let is_away = replica.gc_epochs.has_left_ring() || out.is_writing(coming);
-        let waits = outside && (is_away || replica.holds_hint_in(&(0..=u64::MAX)));
-        let pulled = self.transfers.progress(Reason::RingChange);
+        let clears_flag = |then: &Continuation| matches!(then, Continuation::LeftRingCleared(_));
+        let has_left = replica.gc_epochs.has_left_ring() || out.is_writing(clears_flag);
+        let waits = outside && (has_left || replica.holds_hint_in(&(0..=u64::MAX)));
+        let pulled = self.transfers.progress(TransferReason::RingChange);
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        Progress {
+        RingChangeProgress {
             epoch: cluster.config.epoch.get(),
             uuid: replica.identity().uuid.get(),
-            staged: staged_hash,
+            staged_hash,
             done: count(pulled.done),
             total: count(pulled.total),
             bytes: pulled.bytes,
             disk_bytes: cluster.host_status.disk_bytes,
             disk_free: cluster.host_status.disk_free,
-            clean: self.is_clean() && !waits,
+            is_cleaned_up: self.is_clean() && !waits,
             draining: cluster.is_draining(),
             job: self
-                .transfer_progress(Reason::RingChange, cluster.now.mono)
+                .transfer_progress(TransferReason::RingChange, cluster.now.mono)
                 .or_else(|| self.cleanup_progress(cluster.now.mono)),
             share: governor.transfer_share,
-            obstacle: cluster.obstacle(cluster.me),
+            blocking_condition: cluster.blocking_condition(cluster.me),
             unreachable_source: self.transfers.unreachable_source(cluster),
             stall: self
                 .transfers
-                .stall(Reason::RingChange, cluster.now.mono)
+                .stall(TransferReason::RingChange, cluster.now.mono)
                 .filter(|_| TRANSFER_STALLS.is_open(cluster.version())),
         }
     }
 
     /// Returns the progress of the transfers for `reason`, while any are left.
-    pub(crate) fn transfer_progress(&self, reason: Reason, now: Instant) -> Option<JobProgress> {
+    pub(crate) fn transfer_progress(&self, reason: TransferReason, now: Instant) -> Option<JobProgress> {
         self.transfers
             .job_progress(reason, now)
             .filter(|_| !self.transfers.is_complete(reason))
@@ -251,7 +251,7 @@ impl Rebalancer {
 /// True if no ring change lies between two configurations, not even one that has led back to the same ring.
 fn keeps_owners(before: &ClusterConfig, config: &ClusterConfig) -> bool {
     let has_missed_none =
-        before.epoch.get() + 1 == config.epoch.get() || config.base < before.epoch;
+        before.epoch.get() + 1 == config.epoch.get() || config.base_epoch < before.epoch;
     let is_stable = before.phase == Phase::Stable && config.phase == Phase::Stable;
     is_stable && has_missed_none && before.ring == config.ring
 }

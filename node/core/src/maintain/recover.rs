@@ -38,14 +38,14 @@ pub(crate) fn recover(
         return;
     }
     if is_hint || matches!(damage, Damage::Unreadable(_)) {
-        totals.found += u64::from(!cx.replica.is_lost(record_key));
+        totals.found += u64::from(!cx.replica.is_unrecoverable(record_key));
         // A gap is reported as a whole, because it may contain any number of keys.
         if is_hint || !in_gaps(&cx.cluster.gaps, record_key.bucket, record_key.token) {
             cx.out.event(Event::CorruptRecord {
                 key: record_key.clone(),
             });
         }
-    } else if cx.replica.is_lost(record_key) {
+    } else if cx.replica.is_unrecoverable(record_key) {
         let job = Job::EndRecovery {
             deletes_unreadable: false,
         };

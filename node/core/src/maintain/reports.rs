@@ -15,10 +15,10 @@ use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Phase, Ring};
 
 use crate::{
     cluster::{Cluster, is_ring_member},
-    maintain::{lifecycle::directory::Directory, transfer::plan},
+    maintain::{lifecycle::directory::DirectoryState, transfer::plan},
     message::{
         RpcId,
-        ring::{Progress, RingMessage},
+        ring::{RingChangeProgress, RingMessage},
     },
     runtime::context::Cx,
 };
@@ -32,12 +32,12 @@ const BROADCAST_TIME: Duration = Duration::from_secs(1);
 
 /// What the other nodes have reported, and when this node reports next.
 #[derive(Debug)]
-pub(crate) struct Reports {
-    latest: LiteMap<NodeId, Progress>,
+pub(crate) struct ProgressReports {
+    latest: LiteMap<NodeId, RingChangeProgress>,
     /// The members for which the current or last ring change waits.
     participants: BTreeSet<NodeId>,
     /// Nodes outside the ring that have reported that they hold no records or hints.
-    empty_outside: BTreeSet<NodeId>,
+    empty_nonmembers: BTreeSet<NodeId>,
     /// Whether this node was clean in its last progress report.
     reported_clean: bool,
     /// Until when progress reports go to all neighbours, because `reported_clean` has changed.
@@ -60,12 +60,12 @@ impl VotersUp {
     }
 }
 
-impl Reports {
+impl ProgressReports {
     pub(crate) fn new(cluster: &Cluster, is_clean: bool) -> Self {
         Self {
             latest: LiteMap::new(),
             participants: participants(cluster),
-            empty_outside: BTreeSet::new(),
+            empty_nonmembers: BTreeSet::new(),
             reported_clean: is_clean,
             broadcast_until: cluster.now.mono,
             next_report: cluster.now.mono,
@@ -86,11 +86,11 @@ impl Reports {
         // Forget that a node reported holding no data once it joins the ring. If this node has
         // missed a ring change, any node may have joined, so forget all such reports.
         let has_missed_a_change =
-            before.epoch.get() + 1 < config.epoch.get() && before.epoch <= config.base;
-        self.empty_outside
+            before.epoch.get() + 1 < config.epoch.get() && before.epoch <= config.base_epoch;
+        self.empty_nonmembers
             .retain(|node| !has_missed_a_change && !is_ring_member(config, *node));
         // The members forget all reports at a new epoch. After a ring change, they need this one soon.
-        self.reported_clean = is_clean && config.old.is_none();
+        self.reported_clean = is_clean && config.old_ring.is_none();
         self.report_soon(cx.now.mono);
     }
 
@@ -105,9 +105,9 @@ impl Reports {
     }
 
     /// Sends the periodic report. `is_clean` says whether the cleanup has ended.
-    pub(crate) fn send(&mut self, cx: &mut Cx<'_>, progress: &Progress, is_clean: bool) {
-        if self.reported_clean != progress.clean {
-            self.reported_clean = progress.clean;
+    pub(crate) fn send(&mut self, cx: &mut Cx<'_>, progress: &RingChangeProgress, is_clean: bool) {
+        if self.reported_clean != progress.is_cleaned_up {
+            self.reported_clean = progress.is_cleaned_up;
             self.broadcast_until = cx.now.mono + BROADCAST_TIME;
         }
         let busy = cx.cluster.config.phase != Phase::Stable
@@ -120,7 +120,7 @@ impl Reports {
         peers.sort_unstable();
         peers.dedup();
         for node in &peers {
-            cx.send_ring_message(*node, RpcId(0), RingMessage::Beat(*progress));
+            cx.send_ring_message(*node, RpcId(0), RingMessage::ProgressReport(*progress));
         }
         cx.cluster.send_members(cx.out, &peers);
     }
@@ -139,17 +139,17 @@ impl Reports {
         // Reports never stop, because a peer ignores them until it has heard of this node.
         self.next_peer = (self.next_peer + 1) % peers.len();
         let next = peers.swap_remove(self.next_peer);
-        let has_news = cx.now.mono < self.broadcast_until;
+        let is_broadcasting = cx.now.mono < self.broadcast_until;
         peers.retain(|node| {
             // A peer answers the first report that it takes.
-            outside && cluster.reaches(*node) && (has_news || !self.latest.contains_key(node))
+            outside && cluster.reaches(*node) && (is_broadcasting || !self.latest.contains_key(node))
         });
         peers.push(next);
         peers
     }
 
     /// Records a peer's report. Returns true if it is the first from that peer.
-    pub(crate) fn record(&mut self, cx: &Cx<'_>, from: NodeId, progress: &Progress) -> bool {
+    pub(crate) fn record(&mut self, cx: &Cx<'_>, from: NodeId, progress: &RingChangeProgress) -> bool {
         assert_eq!(
             progress.epoch,
             cx.cluster.config.epoch.get(),
@@ -157,8 +157,8 @@ impl Reports {
         );
         // An empty node stays empty: it merges nothing before it rejoins the ring.
         if !is_ring_member(&cx.cluster.config, from) {
-            let empty = &mut self.empty_outside;
-            if progress.clean {
+            let empty = &mut self.empty_nonmembers;
+            if progress.is_cleaned_up {
                 empty.retain(|node| cx.cluster.is_known_node(*node));
                 empty.insert(from);
             } else {
@@ -169,12 +169,12 @@ impl Reports {
     }
 
     /// Returns a peer's latest report in this epoch.
-    pub(crate) fn of(&self, node: NodeId) -> Option<&Progress> {
+    pub(crate) fn latest_from(&self, node: NodeId) -> Option<&RingChangeProgress> {
         self.latest.get(&node)
     }
 
     /// Returns all reports of this epoch, together with this node's `own`.
-    pub(crate) fn with_own(&self, cx: &Cx<'_>, own: &Progress) -> LiteMap<NodeId, Progress> {
+    pub(crate) fn with_own(&self, cx: &Cx<'_>, own: &RingChangeProgress) -> LiteMap<NodeId, RingChangeProgress> {
         let mut all = self.latest.clone();
         all.insert(cx.cluster.me, *own);
         all
@@ -186,7 +186,7 @@ impl Reports {
 
     /// True if `node` has reported from outside the ring that it holds no records or hints.
     pub(crate) fn is_empty_nonmember(&self, node: NodeId) -> bool {
-        self.empty_outside.contains(&node)
+        self.empty_nonmembers.contains(&node)
     }
 
     /// Returns any node outside the ring that has not yet reported that it holds no records or hints.
@@ -194,29 +194,29 @@ impl Reports {
         let config = &cx.cluster.config;
         let outside = cx.cluster.pending_members.keys().copied();
         // A barred node cannot report, and must not be able to stop tombstone GC by asking to join.
-        let outside = outside.filter(|node| !cx.cluster.is_barred(*node));
+        let outside = outside.filter(|node| !cx.cluster.is_unadmitted(*node));
         let former = config
-            .old
+            .old_ring
             .iter()
             .flat_map(Ring::members)
             .map(|member| member.id);
         let mut outside = outside.chain(former.filter(|node| !config.dead.contains(node)));
-        let unclean =
-            |node: &NodeId| !is_ring_member(config, *node) && !self.empty_outside.contains(node);
-        outside.find(unclean)
+        let may_have_data =
+            |node: &NodeId| !is_ring_member(config, *node) && !self.empty_nonmembers.contains(node);
+        outside.find(may_have_data)
     }
 
     /// The uuid of the data directory that a member last reported or announced; zero if unknown.
     pub(crate) fn directory_uuid_of(
         &self,
         cx: &Cx<'_>,
-        directory: &Directory,
+        directory: &DirectoryState,
         node: NodeId,
     ) -> NodeUuid {
         if node == cx.cluster.me {
             return cx.replica.identity().uuid;
         }
-        let reported = self.of(node).map(|report| NodeUuid::new(report.uuid));
+        let reported = self.latest_from(node).map(|report| NodeUuid::new(report.uuid));
         let known = reported.or_else(|| directory.last_uuid_of(node));
         known.unwrap_or(NodeUuid::ANY)
     }
@@ -225,7 +225,7 @@ impl Reports {
     pub(crate) fn voters_up(
         &self,
         cx: &Cx<'_>,
-        directory: &Directory,
+        directory: &DirectoryState,
         config: &ClusterConfig,
     ) -> VotersUp {
         let up = config.voters.iter().filter(|voter| {
@@ -247,8 +247,8 @@ impl Reports {
 /// returns all members.
 fn participants(cluster: &Cluster) -> BTreeSet<NodeId> {
     let config = &cluster.config;
-    let Some(old) = &config.old else {
-        return config.concerned().into_iter().collect();
+    let Some(old) = &config.old_ring else {
+        return config.members_of_both_rings().into_iter().collect();
     };
     let mut nodes = plan::participants(old, &config.ring, &cluster.catalogue.placements());
     nodes.retain(|node| !config.dead.contains(node));

@@ -33,7 +33,7 @@ pub struct BatchLimits {
 
 impl BatchLimits {
     /// Within a site: small, so that clients hardly notice a comparison.
-    pub const NEAR: Self = Self {
+    pub const SAME_SITE: Self = Self {
         branches: 64,
         leaves: 256,
         chunks_listed: 1,
@@ -41,7 +41,7 @@ impl BatchLimits {
         batch_bytes: 512 << 10,
     };
     /// Between sites: large, because each request costs a long round trip.
-    pub const FAR: Self = Self {
+    pub const CROSS_SITE: Self = Self {
         branches: 1_024,
         leaves: 2_048,
         chunks_listed: 16,
@@ -52,7 +52,7 @@ impl BatchLimits {
 
 /// A subtree of the Merkle tree, with its hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Branch {
+pub struct SubtreeHash {
     /// The token prefix that identifies the subtree.
     pub prefix: Prefix,
     /// The subtree's hash at the node that asks.
@@ -61,7 +61,7 @@ pub struct Branch {
 
 /// A subtree whose hashes differ, with the hashes of its children at the node that answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Differing {
+pub struct DifferingSubtree {
     /// The token prefix that identifies the subtree.
     pub prefix: Prefix,
     /// The children's hashes, in ascending order of their prefixes.
@@ -76,7 +76,8 @@ pub enum TreeReadiness {
     /// The answering node is still building its Merkle tree.
     Building,
     /// The two nodes have different versions (epochs) of the cluster configuration.
-    OtherRing,
+    #[serde(rename = "OtherRing")]
+    EpochMismatch,
 }
 
 /// A summary of a node's record of a key.
@@ -100,7 +101,8 @@ pub struct LeafKey {
     /// The key.
     pub record_key: RecordKey,
     /// A summary of the node's record of the key.
-    pub holds: RecordSummary,
+    #[serde(rename = "holds")]
+    pub summary: RecordSummary,
 }
 
 /// A range of keys. An absent bound is open.
@@ -114,7 +116,7 @@ pub struct KeyRange {
 
 /// The state of anti-entropy with one peer, for all buckets with one placement (replication factor).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PairReport {
+pub struct PeerSyncReport {
     /// The peer.
     pub peer: NodeId,
     /// The placement (replication factor) of the buckets whose keys are compared.
@@ -122,7 +124,8 @@ pub struct PairReport {
     /// This node's Merkle root hash over all keys that both nodes own.
     pub root: u64,
     /// True if this node starts the comparisons with this peer.
-    pub leads: bool,
+    #[serde(rename = "leads")]
+    pub is_initiator: bool,
     /// The sequence number of the last operator request for a comparison that is fulfilled for this
     /// peer. Only valid if `leads` is true.
     pub repair_seq: u64,
@@ -155,23 +158,25 @@ pub struct Roots {
     /// The sequence number of the latest operator request to compare the replicas.
     pub repair_seq: u64,
     /// One report for each peer and replication factor.
-    pub pairs: Vec<PairReport>,
+    pub pairs: Vec<PeerSyncReport>,
 }
 
 /// Requests and answers about Merkle trees.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TreeMessage {
     /// Asks a peer to compare the hashes of Merkle subtrees.
-    Ask {
+    #[serde(rename = "Ask")]
+    CompareHashes {
         /// The epoch of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The placement (replication factor) of the buckets whose keys are compared.
         placement: Placement,
         /// The subtrees to compare, each with the sender's hash.
-        branches: Vec<Branch>,
+        branches: Vec<SubtreeHash>,
         /// Merkle leaves whose hashes differed between the two nodes although all their records
         /// matched. The receiver recomputes these hashes from its store.
-        doubtful: Vec<u32>,
+        #[serde(rename = "doubtful")]
+        suspect_leaves: Vec<u32>,
     },
     /// Tells a peer in another site that a comparison with it has agreed.
     Agreed {
@@ -185,7 +190,7 @@ pub enum TreeMessage {
         /// Whether the receiver could compare.
         readiness: TreeReadiness,
         /// The subtrees whose hashes differ, in the order of the request.
-        differing: Vec<Differing>,
+        differing: Vec<DifferingSubtree>,
     },
     /// Asks for the keys of these leaves.
     AskLeaves {
@@ -205,7 +210,8 @@ pub enum TreeMessage {
         /// True if there are more keys after the last one.
         more: bool,
         /// True if keys are missing, because a part of the store cannot be listed.
-        blind: bool,
+        #[serde(rename = "blind")]
+        is_incomplete: bool,
     },
     /// Asks for the sums of consecutive ranges of keys (*chunks*) in these leaves, which have too many keys
     /// to list them all.
@@ -253,19 +259,19 @@ pub enum TreeMessage {
 impl TreeMessage {
     /// Approximate size of the message in bytes.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub fn estimated_size(&self) -> usize {
         let record_key = |record_key: &RecordKey| 28 + record_key.key.len();
         20 + match self {
-            Self::Ask {
-                branches, doubtful, ..
-            } => 20 + branches.len() * 17 + doubtful.len() * 5,
+            Self::CompareHashes {
+                branches, suspect_leaves, ..
+            } => 20 + branches.len() * 17 + suspect_leaves.len() * 5,
             Self::Sums { differing, .. } => {
                 let sums = differing.iter().map(|part| 12 + part.sums.len() * 9);
                 8 + sums.sum::<usize>()
             }
             Self::AskLeaves { leaves, .. } => 40 + leaves.len() * 5,
             Self::Leaves { entries, .. } => {
-                let entries = entries.iter().map(|entry| match &entry.holds {
+                let entries = entries.iter().map(|entry| match &entry.summary {
                     RecordSummary::Record { vector, .. } => {
                         record_key(&entry.record_key) + 16 + 26 * vector.len()
                     }
@@ -282,7 +288,7 @@ impl TreeMessage {
             Self::Pulled { records } => {
                 let records = records.iter().map(|(at, state, _)| match state {
                     ReplicaState::Present(bytes) => record_key(at) + 8 + bytes.len(),
-                    ReplicaState::Absent | ReplicaState::Known | ReplicaState::Unreadable => {
+                    ReplicaState::Absent | ReplicaState::NotModified | ReplicaState::Unreadable => {
                         record_key(at) + 4
                     }
                 });

@@ -25,7 +25,7 @@ impl RpcId {
 
 /// Traffic classes. Each has its own send queue, so that bulk transfers cannot delay control messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Class {
+pub enum TrafficClass {
     /// SWIM probes. Unreliable; the oldest is dropped first.
     Gossip = 0,
     /// Small messages about the cluster.
@@ -105,14 +105,15 @@ pub enum ReplicaState {
     /// The replica's record, in the format of `storage::format`.
     Present(Bytes),
     /// The replica's record is the one that the `Fetch` named as `known`.
-    Known,
+    #[serde(rename = "Known")]
+    NotModified,
     /// The replica's record fails its checksum, so the key counts as neither present nor absent.
     Unreadable,
 }
 
 /// The result of a write at a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verdict {
+pub enum WriteAck {
     /// Merged and fsynced.
     Durable,
     /// Merged, but not fsynced: the replica's durability is `interval`.

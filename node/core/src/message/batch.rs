@@ -30,25 +30,25 @@ const VERSION_BYTES: usize = 128;
 
 /// Divides the messages for one peer into frames.
 #[derive(Debug, Default)]
-pub struct Packer {
+pub struct FramePacker {
     frames: Vec<Vec<Message>>,
     /// The bytes that the last frame can still take. `None` if its message goes alone.
-    room: Option<usize>,
+    bytes_left: Option<usize>,
 }
 
-impl Packer {
+impl FramePacker {
     /// Adds a message to the last frame, or begins another.
     pub fn push(&mut self, message: Message) {
         let bytes = payload_bytes(&message).unwrap_or(usize::MAX);
-        self.room = self.room.and_then(|room| room.checked_sub(bytes));
+        self.bytes_left = self.bytes_left.and_then(|bytes_left| bytes_left.checked_sub(bytes));
         if let Some(last) = self.frames.last_mut()
-            && self.room.is_some()
+            && self.bytes_left.is_some()
             && last.len() < MESSAGES_MAX
         {
             last.push(message);
         } else {
             self.frames.push(vec![message]);
-            self.room = PAYLOAD_BYTES_MAX.checked_sub(bytes);
+            self.bytes_left = PAYLOAD_BYTES_MAX.checked_sub(bytes);
         }
     }
 
@@ -80,7 +80,7 @@ fn payload_bytes(message: &Message) -> Option<usize> {
         Message::Fetch { request, .. } => request.key.key.len(),
         Message::Fetched { reply, .. } => match &reply.state {
             ReplicaState::Present(record) => record.len(),
-            ReplicaState::Absent | ReplicaState::Known | ReplicaState::Unreadable => 0,
+            ReplicaState::Absent | ReplicaState::NotModified | ReplicaState::Unreadable => 0,
         },
         Message::StrongVoted {
             vote: StrongVote::Promised { record, .. },
@@ -105,7 +105,7 @@ fn payload_bytes(message: &Message) -> Option<usize> {
     })
 }
 
-/// Appends one frame of a [`Packer`]. If it would exceed its limit, `out` is left unchanged.
+/// Appends one frame of a [`FramePacker`]. If it would exceed its limit, `out` is left unchanged.
 pub fn append(messages: &[Message], out: &mut BytesMut) -> Result<(), EncodeError> {
     if let [message] = messages {
         return wire::append(message, out);

@@ -11,19 +11,19 @@ use quorate_wire::{
 };
 
 use crate::message::{
-    Class, Message, RpcId,
+    TrafficClass, Message, RpcId,
     anti_entropy::{AskRoots, Roots, TreeMessage},
     feed::WatchRequest,
-    fetch::{Fetch, Fetched, FindAbsent},
+    fetch::{Fetch, FetchReply, FindAbsent},
     gc::GcMessage,
-    handoff::{Handoff, Receipt},
-    hint::{FetchHints, HeldHints, HintCounts, HintMessage},
+    handoff::{Handoff, HandoffReceipt},
+    hint::{FetchHints, StoredHints, HintCounts, HintMessage},
     maintenance::{
-        AcceptLoss, AskCompaction, AskScrub, AskSlow, Discard, Drain, MaintenanceMessage,
+        AcceptLoss, AskCompaction, AskScrub, AskSlow, DiscardQuarantined, Drain, MaintenanceMessage,
         ScrubProgress,
     },
     range::{PageRefusal, RangePage, ReadRange},
-    ring::{Confirm, RingMessage},
+    ring::{ConfirmEpoch, RingMessage},
     strong::{StrongRequest, StrongVote},
 };
 use crate::model::transfer_share::TransferShare;
@@ -34,7 +34,7 @@ pub(crate) trait Call: Debug + Send + 'static {
     type Reply: Debug + Send;
 
     /// Returns the traffic class of the request.
-    fn class(&self) -> Class;
+    fn class(&self) -> TrafficClass;
 
     /// Returns the request as a message. `epoch` is the sender's at this moment, so a repeated request may
     /// have a later one.
@@ -62,16 +62,16 @@ pub(crate) struct AskTop;
 
 /// Asks a node to merge these staged ring changes into its own, and to store the result.
 #[derive(Clone, Debug)]
-pub(crate) struct StoreStaged(pub(crate) Bytes);
+pub(crate) struct StoreStagedChanges(pub(crate) Bytes);
 
 /// Asks a node to raise the version of its data directory.
 #[derive(Clone, Debug)]
-pub(crate) struct RaiseDirectory(pub(crate) ClusterVersion);
+pub(crate) struct RaiseDirectoryVersion(pub(crate) ClusterVersion);
 
 impl Call for ReadRange {
     type Reply = Result<RangePage, PageRefusal>;
 
-    fn class(&self) -> Class {
+    fn class(&self) -> TrafficClass {
         self.kind.class()
     }
 
@@ -99,8 +99,8 @@ macro_rules! calls {
         impl Call for $call {
             type Reply = $reply;
 
-            fn class(&self) -> Class {
-                Class::$class
+            fn class(&self) -> TrafficClass {
+                TrafficClass::$class
             }
 
             fn message(&self, $id: RpcId, $epoch: RingEpoch) -> Message {
@@ -116,7 +116,7 @@ macro_rules! calls {
 }
 
 calls! {
-    Fetch => Fetched, Data,
+    Fetch => FetchReply, Data,
         |id, epoch, request| Message::Fetch { id, epoch, request },
         Message::Fetched { reply, .. } => reply;
 
@@ -124,11 +124,11 @@ calls! {
         |id, epoch, request| Message::FindAbsent { id, epoch, request },
         Message::FoundAbsent { absent, .. } => absent;
 
-    FetchHints => HeldHints, Data,
-        |id, _, request| Message::Hint { id, body: HintMessage::Ask(request) },
-        Message::Hint { body: HintMessage::Held(reply), .. } => reply;
+    FetchHints => StoredHints, Data,
+        |id, _, request| Message::Hint { id, body: HintMessage::Fetch(request) },
+        Message::Hint { body: HintMessage::Fetched(reply), .. } => reply;
 
-    Handoff => Receipt, Bulk,
+    Handoff => HandoffReceipt, Bulk,
         |id, epoch, request| Message::Handoff { id, epoch, request },
         Message::Receipt { reply, .. } => reply;
 
@@ -145,16 +145,16 @@ calls! {
         |id, _, body| Message::Gc { id, body },
         Message::Gc { body, .. } => body;
 
-    StoreStaged => (), Control,
+    StoreStagedChanges => (), Control,
         |id, _, request| Message::Ring { id, message: RingMessage::Staged(request.0) },
-        Message::Ring { message: RingMessage::StagedIs(_), .. } => ();
+        Message::Ring { message: RingMessage::StagedAck(_), .. } => ();
 
-    Confirm => (), Control,
+    ConfirmEpoch => (), Control,
         |id, _, request| Message::Ring { id, message: RingMessage::Confirm(request) },
         Message::Ring { message: RingMessage::Confirmed, .. } => ();
 
-    RaiseDirectory => (), Control,
-        |id, _, request| Message::Ring { id, message: RingMessage::RaiseDirectory(request.0) },
+    RaiseDirectoryVersion => (), Control,
+        |id, _, request| Message::Ring { id, message: RingMessage::RaiseDirectoryVersion(request.0) },
         Message::Ring { message: RingMessage::Confirmed, .. } => ();
 
     AskStatus => NodeStatus, Control,
@@ -179,13 +179,13 @@ calls! {
 
     TransferShare => TransferShare, Control,
         |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::SetShare(request) },
-        Message::Maintenance { body: MaintenanceMessage::ShareIs(reply), .. } => reply;
+        Message::Maintenance { body: MaintenanceMessage::CurrentShare(reply), .. } => reply;
 
     Drain => (), Control,
         |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::Drain(request) },
         Message::Maintenance { body: MaintenanceMessage::Drained { .. }, .. } => ();
 
-    Discard => u64, Control,
+    DiscardQuarantined => u64, Control,
         |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::Discard(request) },
         Message::Maintenance { body: MaintenanceMessage::Discarded { count }, .. } => count;
 

@@ -5,21 +5,21 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::storage::{
     BucketId,
-    feed::{LogPosition, LoggedName},
+    feed::{LogPosition, LoggedChange},
 };
 
 /// Asks a node to notify the sender once, at its next durable change of such a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WatchRequest {
     /// Begins the watch. There is no reply if the node has too many watchers.
-    Begin(Interest),
+    Begin(WatchScope),
     /// Prolongs the watch with the same id. If that has ended, the node notifies at once.
-    Renew(Interest),
+    Renew(WatchScope),
 }
 
 /// The records of a bucket in a range of tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Interest {
+pub struct WatchScope {
     /// The bucket.
     pub bucket: BucketId,
     /// The first token.
@@ -55,7 +55,7 @@ impl NamePrefix {
     }
 }
 
-impl Interest {
+impl WatchScope {
     /// True if the range includes this token.
     #[must_use]
     pub const fn covers(&self, token: u64) -> bool {
@@ -67,11 +67,12 @@ impl Interest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogRequest {
     /// The records whose entries are wanted.
-    pub interest: Interest,
+    pub interest: WatchScope,
     /// The last position that the consumer has passed; `None` to begin at the head.
     pub after: Option<LogPosition>,
     /// True if this request also begins a watch.
-    pub watches: bool,
+    #[serde(rename = "watches")]
+    pub starts_watch: bool,
 }
 
 /// The reply to a [`LogRequest`].
@@ -80,9 +81,10 @@ pub struct LogPage {
     /// A short hash of the id of the node's data directory, to which the positions belong.
     pub directory: u64,
     /// The wanted entries up to `reached`, ascending.
-    pub entries: Vec<(LogPosition, LoggedName)>,
+    pub entries: Vec<(LogPosition, LoggedChange)>,
     /// How far the log was read.
-    pub reached: LogPosition,
+    #[serde(rename = "reached")]
+    pub read_up_to: LogPosition,
     /// True if that was its head when the request arrived.
     pub is_head: bool,
 }

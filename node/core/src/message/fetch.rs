@@ -11,15 +11,17 @@ pub struct Fetch {
     /// The record's key.
     pub key: RecordKey,
     /// If the values exceed this many bytes, the replica may leave them out. None asks for a full read.
-    pub full_max: Option<u32>,
+    #[serde(rename = "full_max")]
+    pub digest_threshold: Option<u32>,
     /// The XXH3 hash of a record that the sender has. A replica with the same bytes does not send them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub known: Option<u64>,
+    #[serde(rename = "known")]
+    pub cached_hash: Option<u64>,
 }
 
 /// A replica's reply to a [`Fetch`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fetched {
+pub struct FetchReply {
     /// The record or its absence.
     pub state: ReplicaState,
     /// True if this replica may have lost an earlier state of the key. Its answer must not

@@ -10,7 +10,7 @@ use crate::{
 
 /// What garbage collection does with a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Goal {
+pub enum GcAction {
     /// Delete the record, which holds only tombstones.
     Collect,
     /// Keep the record, but drop the obsolete entries (closed epochs) from its version vector.
@@ -27,48 +27,54 @@ pub struct Candidate {
     /// Digest of the record's versions and version vector; for a fold, of the part that is folded.
     pub digest: u128,
     /// What happens to the record.
-    pub goal: Goal,
+    #[serde(rename = "goal")]
+    pub action: GcAction,
 }
 
 /// Whether a member allows garbage collection in a slot (1/256 of the token space), or why not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum GcReadiness {
     /// The member allows garbage collection.
-    Good = 1,
+    #[serde(rename = "Good")]
+    Ready = 1,
     /// The member has another ring, is moving data, or holds records that it does not own.
-    Moving = 2,
+    #[serde(rename = "Moving")]
+    MovingData = 2,
     /// The member lost data and has not recovered all of it. Or it has just started, and the other
     /// members have not yet confirmed that its data directory is up to date.
     Rebuilding = 3,
     /// The member was out of the ring, and may still hold data from its previous membership.
-    Away = 4,
+    #[serde(rename = "Away")]
+    LeftRing = 4,
     /// The member holds a hint for a key in the key range (slot) that is being collected.
-    Hints = 5,
+    #[serde(rename = "Hints")]
+    HasHints = 5,
     /// The member's GC epoch for this key range is already as high as the proposed one.
-    Behind = 6,
+    #[serde(rename = "Behind")]
+    StaleGcEpoch = 6,
 }
 
 impl GcReadiness {
     /// All variants.
     pub const ALL: [Self; 6] = [
-        Self::Good,
-        Self::Moving,
+        Self::Ready,
+        Self::MovingData,
         Self::Rebuilding,
-        Self::Away,
-        Self::Hints,
-        Self::Behind,
+        Self::LeftRing,
+        Self::HasHints,
+        Self::StaleGcEpoch,
     ];
 
     /// Describes this readiness in words, for operators.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Good => "is ready",
-            Self::Moving => "is moving data",
+            Self::Ready => "is ready",
+            Self::MovingData => "is moving data",
             Self::Rebuilding => "is rebuilding, or has just been started",
-            Self::Away => "was out of the ring and may hold old data",
-            Self::Hints => "holds hints",
-            Self::Behind => "received a concurrent request from another node",
+            Self::LeftRing => "was out of the ring and may hold old data",
+            Self::HasHints => "holds hints",
+            Self::StaleGcEpoch => "received a concurrent request from another node",
         }
     }
 }
@@ -86,7 +92,8 @@ pub enum GcMessage {
         candidates: Vec<Candidate>,
         /// True for the second vote, which only counters need, after the fence.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        again: bool,
+        #[serde(rename = "again")]
+        is_second_vote: bool,
     },
     /// The answer to `Vote`.
     Voted {
@@ -130,7 +137,8 @@ pub enum GcMessage {
     },
     /// Reports that the sender refused a record that was read under an outdated GC epoch. The receiver must
     /// adopt the sender's GC epoch and read the record again.
-    Behind {
+    #[serde(rename = "Behind")]
+    StaleGcEpoch {
         /// The slot that this message is about.
         slot: u8,
         /// The current GC epoch of the node that refused the record.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::basics::Verdict;
+use super::basics::WriteAck;
 use crate::{
     model::{gc_epoch::GcEpoch, versions::VersionVector},
     storage::RecordKey,
@@ -35,10 +35,11 @@ pub struct HandoffRecord {
 
 /// The reply to a [`Handoff`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Receipt {
+pub struct HandoffReceipt {
     /// For each record, whether it is merged and synced, and the version vector of the owner's durable
     /// record.
-    pub verdicts: Vec<(Verdict, VersionVector)>,
+    pub verdicts: Vec<(WriteAck, VersionVector)>,
     /// The share of its time that the owner grants to handoffs, in thousandths.
-    pub share: u32,
+    #[serde(rename = "share")]
+    pub time_share: u32,
 }

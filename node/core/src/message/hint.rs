@@ -33,7 +33,7 @@ pub struct FetchHints {
 
 /// The hints that a node keeps for one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldHints {
+pub struct StoredHints {
     /// False if the node may have further hints of the key.
     pub complete: bool,
     /// The owner and record of each hint.
@@ -48,7 +48,8 @@ pub struct HintCounts {
     /// False while the node is still building its index of hints.
     pub complete: bool,
     /// The totals for each owner.
-    pub kept: Vec<(NodeId, HintTotals)>,
+    #[serde(rename = "kept")]
+    pub by_owner: Vec<(NodeId, HintTotals)>,
 }
 
 /// Requests and answers about hints.
@@ -69,9 +70,11 @@ pub enum HintMessage {
         gc_epoch: GcEpoch,
     },
     /// Asks a node for all hints that it keeps for a key.
-    Ask(FetchHints),
+    #[serde(rename = "Ask")]
+    Fetch(FetchHints),
     /// The answer to `Ask`.
-    Held(HeldHints),
+    #[serde(rename = "Held")]
+    Fetched(StoredHints),
     /// Asks a node for the number and size of the hints that it keeps for each owner.
     Count,
     /// The answer to `Count`.
@@ -81,16 +84,16 @@ pub enum HintMessage {
 impl HintMessage {
     /// Approximate size of the message in bytes.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub fn estimated_size(&self) -> usize {
         20 + match self {
             Self::Store { key, record, .. } => 40 + key.key.len() + record.len(),
-            Self::Ask(FetchHints { key, .. }) => 40 + key.key.len(),
-            Self::Held(HeldHints { hints, .. }) => {
+            Self::Fetch(FetchHints { key, .. }) => 40 + key.key.len(),
+            Self::Fetched(StoredHints { hints, .. }) => {
                 let records = hints.iter().map(|(_, record)| 12 + record.len());
                 records.sum()
             }
             Self::Count => 0,
-            Self::Counted(HintCounts { kept, .. }) => 60 * kept.len(),
+            Self::Counted(HintCounts { by_owner: kept, .. }) => 60 * kept.len(),
         }
     }
 }

@@ -20,7 +20,8 @@ pub const LOST_RANGES_MAX: usize = 4_096;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScrubProgress {
     /// Number of scrub passes that operators have requested.
-    pub wished: u64,
+    #[serde(rename = "wished")]
+    pub requested: u64,
     /// The sequence number of the latest operator request for a scrub that a complete pass has fulfilled.
     pub fulfilled: u64,
     /// Scrub passes completed since the node started.
@@ -28,7 +29,8 @@ pub struct ScrubProgress {
     /// True if a pass is in progress.
     pub running: bool,
     /// The part of the token space that this pass has covered, in millionths.
-    pub reached_millionths: u32,
+    #[serde(rename = "reached_millionths")]
+    pub progress_ppm: u32,
     /// Records read by this pass, or by the last one if none is in progress.
     pub records: u64,
     /// Total size of the records read, in bytes.
@@ -64,7 +66,7 @@ pub struct Drain {
 
 /// A request to delete quarantined records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Discard {
+pub struct DiscardQuarantined {
     /// The store keys of the records to delete.
     pub keys: Vec<Bytes>,
 }
@@ -98,7 +100,7 @@ pub enum MaintenanceMessage {
         on: bool,
     },
     /// Asks a node to delete these quarantined records.
-    Discard(Discard),
+    Discard(DiscardQuarantined),
     /// Confirms that the records are durably deleted.
     Discarded {
         /// Number of deleted records.
@@ -111,7 +113,8 @@ pub enum MaintenanceMessage {
     /// Asks a node to adopt this transfer share, unless it has a later one.
     SetShare(TransferShare),
     /// The answer to `SetShare`: what the node has on disk now.
-    ShareIs(TransferShare),
+    #[serde(rename = "ShareIs")]
+    CurrentShare(TransferShare),
     /// Asks which credentials have connections to the receiver.
     ListCredentials,
     /// The answer to `ListCredentials`.
@@ -133,10 +136,10 @@ pub enum MaintenanceMessage {
 impl MaintenanceMessage {
     /// Approximate size of the message in bytes.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub fn estimated_size(&self) -> usize {
         20 + match self {
-            Self::Scrubbing(_) | Self::Compacting(_) | Self::SetShare(_) | Self::ShareIs(_) => 60,
-            Self::Discard(Discard { keys }) => keys.iter().map(|key| 4 + key.len()).sum(),
+            Self::Scrubbing(_) | Self::Compacting(_) | Self::SetShare(_) | Self::CurrentShare(_) => 60,
+            Self::Discard(DiscardQuarantined { keys }) => keys.iter().map(|key| 4 + key.len()).sum(),
             Self::Scrub(_)
             | Self::Compact(_)
             | Self::Drain(_)

@@ -10,7 +10,7 @@ use quorate_ring::{ClusterConfig, Placement, RingEpoch, Token};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    basics::Class,
+    basics::TrafficClass,
     feed::{LogPage, LogRequest},
 };
 use crate::{
@@ -73,7 +73,7 @@ impl EpochFence {
     pub(crate) fn admits(self, config: &ClusterConfig, epoch: RingEpoch) -> bool {
         match self {
             Self::Off => true,
-            Self::Token(token) => config.admits(epoch, Token::new(token)),
+            Self::Token(token) => config.accepts_epoch(epoch, Token::new(token)),
             Self::Ring => config.epoch == epoch,
         }
     }
@@ -107,45 +107,49 @@ pub enum RangeKind {
     },
     /// For a query: the keys of the entries of the index with this id.
     Index(u64),
-    /// For a feed: the digests of a bucket's records, and a [`PageAnnex::Log`] that was read before them.
+    /// For a feed: the digests of a bucket's records, and a [`PageExtra::Log`] that was read before them.
     Changes(LogRequest),
-    /// For `verify`: the Merkle hashes of all records, and a [`PageAnnex::Inspection`].
+    /// For `verify`: the Merkle hashes of all records, and a [`PageExtra::Inspection`].
     Inspection,
-    /// For a new owner: whole records, and a [`PageAnnex::Transfer`].
+    /// For a new owner: whole records, and a [`PageExtra::Transfer`].
     Transfer {
         /// The hashes of the records that the new owner has already. They are left out.
-        held: BTreeSet<u64>,
+        #[serde(rename = "held")]
+        existing_hashes: BTreeSet<u64>,
         /// The placements whose records the new owner does not need in this range. They are left out too.
-        unwanted: Vec<Placement>,
+        #[serde(rename = "unwanted")]
+        skipped_placements: Vec<Placement>,
         /// The only bucket to read, for the refill of its gap.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        only: Option<BucketId>,
+        #[serde(rename = "only")]
+        only_bucket: Option<BucketId>,
         /// The source stops its scan after about this many bytes.
         bytes_max: usize,
     },
     /// For an operator: quarantined records, as they are stored.
     Quarantine,
-    /// For a former owner: no rows, but a [`PageAnnex::Digest`] of the records that the receiver owns and the
+    /// For a former owner: no rows, but a [`PageExtra::Digest`] of the records that the receiver owns and the
     /// sender does not. The receiver replies only once these records are on its disk.
     Digest {
         /// The sum of the hashes of the sender's records, modulo 2^64.
         expected: u64,
         /// The only bucket to read; `None` for all.
-        only: Option<BucketId>,
+        #[serde(rename = "only")]
+        only_bucket: Option<BucketId>,
     },
 }
 
 impl RangeKind {
     /// Returns the priority of the request and of its reply.
-    pub(crate) const fn class(&self) -> Class {
+    pub(crate) const fn class(&self) -> TrafficClass {
         match self {
             Self::Keys { .. }
             | Self::Records { .. }
             | Self::Items { .. }
             | Self::Index(_)
-            | Self::Changes(_) => Class::Data,
+            | Self::Changes(_) => TrafficClass::Data,
             Self::Inspection | Self::Transfer { .. } | Self::Quarantine | Self::Digest { .. } => {
-                Class::Bulk
+                TrafficClass::Bulk
             }
         }
     }
@@ -158,9 +162,11 @@ pub struct RangePage {
     pub rows: Vec<Row>,
     /// The last store key that the page covers; `None` if it covers the whole range. The number of rows
     /// says nothing about that.
-    pub stop: Option<Bytes>,
+    #[serde(rename = "stop")]
+    pub last_key: Option<Bytes>,
     /// What the page has besides its rows.
-    pub annex: Option<PageAnnex>,
+    #[serde(rename = "annex")]
+    pub extra: Option<PageExtra>,
 }
 
 impl RangePage {
@@ -173,7 +179,7 @@ impl RangePage {
     /// Returns the records that the page transfers. Pages of other kinds have none.
     #[must_use]
     pub fn transferred(&self) -> Vec<TransferredRecord> {
-        let Some(PageAnnex::Transfer { gc_epochs, .. }) = &self.annex else {
+        let Some(PageExtra::Transfer { gc_epochs, .. }) = &self.extra else {
             return Vec::new();
         };
         let record_of = |row: &Row| {
@@ -221,7 +227,7 @@ impl Row {
 
 /// What some kinds of pages have besides their rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PageAnnex {
+pub enum PageExtra {
     /// The next entries of the node's log.
     Log(LogPage),
     /// How an inspection went.
@@ -229,37 +235,40 @@ pub enum PageAnnex {
         /// The bytes that the node has read from its disk.
         bytes: u64,
         /// The part of the page that may lack rows, because of damage.
-        unlisted: Option<StoreRange>,
+        #[serde(rename = "unlisted")]
+        unreadable_range: Option<StoreRange>,
     },
     /// What a new owner needs to merge the rows, and to pace itself.
     Transfer {
         /// The slots of the range with their GC epochs from before the scan. Initial ones are left out.
         gc_epochs: Vec<(u8, GcEpoch)>,
         /// The share of its time that the source grants to background work, in thousandths.
-        share: u32,
+        #[serde(rename = "share")]
+        time_share: u32,
         /// What the source may lack in the range. Needs the gate `GAP_REPORTS`.
-        #[serde(default, skip_serializing_if = "Missing::is_empty")]
-        missing: Missing,
+        #[serde(default, skip_serializing_if = "MissingRanges::is_empty")]
+        missing: MissingRanges,
     },
     /// The records that an owner has on disk.
     Digest {
         /// The hash of each record, or only their sum if that is the expected one.
         hashes: Vec<u64>,
         /// The share of its time that the owner grants to background work, in thousandths.
-        share: u32,
+        #[serde(rename = "share")]
+        time_share: u32,
     },
 }
 
 /// The records that the source of a transfer may lack although it has acknowledged them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Missing {
+pub struct MissingRanges {
     /// Its gaps that overlap the requested tokens, in any bucket.
     pub gaps: Vec<Gap>,
     /// True if it may lack any record: it is being rebuilt, or the members have not accepted its directory.
     pub is_incomplete: bool,
 }
 
-impl Missing {
+impl MissingRanges {
     pub(crate) const fn is_empty(&self) -> bool {
         self.gaps.is_empty() && !self.is_incomplete
     }

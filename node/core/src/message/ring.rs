@@ -14,13 +14,14 @@ use crate::{
 
 /// A node's progress with the current ring change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
+pub struct RingChangeProgress {
     /// The ring epoch that the node has adopted durably.
     pub epoch: u64,
     /// The UUID of the node's data directory.
     pub uuid: u128,
     /// Hash of the staged ring changes that the node knows.
-    pub staged: u64,
+    #[serde(rename = "staged")]
+    pub staged_hash: u64,
     /// Number of token range transfers that the node has completed in this ring change.
     pub done: u32,
     /// Number of token range transfers that the node has to make in this ring change.
@@ -32,7 +33,8 @@ pub struct Progress {
     /// Free bytes on the store's disk; zero if unknown.
     pub disk_free: u64,
     /// True if the node holds only records that it owns.
-    pub clean: bool,
+    #[serde(rename = "clean")]
+    pub is_cleaned_up: bool,
     /// True while the node is draining.
     pub draining: bool,
     /// The progress of the transfers, or else of the cleanup, while they run.
@@ -41,18 +43,19 @@ pub struct Progress {
     pub share: TransferShare,
     /// A health condition of the node that can stall a ring change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub obstacle: Option<ConditionKind>,
+    #[serde(rename = "obstacle")]
+    pub blocking_condition: Option<ConditionKind>,
     /// The unreachable source of an unfinished transfer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreachable_source: Option<NodeId>,
     /// Why the transfers make no progress. Needs the gate `TRANSFER_STALLS`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stall: Option<Stall>,
+    pub stall: Option<TransferStall>,
 }
 
 /// What a transfer that makes no progress is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stall {
+pub struct TransferStall {
     /// The node from which the transfer pulls.
     pub source: NodeId,
     /// Why no page is stored.
@@ -84,7 +87,7 @@ pub enum StallCause {
 
 /// A request that a node answers once it has adopted a cluster configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Confirm {
+pub struct ConfirmEpoch {
     /// The epoch of the cluster configuration to wait for.
     pub epoch: RingEpoch,
 }
@@ -122,21 +125,26 @@ pub enum RingMessage {
     ClusterConfig(Bytes),
     /// Refuses a request that was sent under a different cluster configuration, and carries the
     /// refusing node's own. The request was not carried out, or its result does not count.
-    Stale(Bytes),
+    #[serde(rename = "Stale")]
+    StaleEpoch(Bytes),
     /// Asks for the receiver's cluster configuration.
-    Want,
+    #[serde(rename = "Want")]
+    FetchConfig,
     /// Asks the receiver to answer once it has adopted the cluster configuration of this epoch, or
     /// a later one.
-    Confirm(Confirm),
+    Confirm(ConfirmEpoch),
     /// Asks the receiver to mark its data directory, so that only releases that support this cluster version
     /// open it. It is sent only after all nodes have reported that they support the version.
-    RaiseDirectory(ClusterVersion),
-    /// The answer to `Confirm` and `RaiseDirectory`.
+    #[serde(rename = "RaiseDirectory")]
+    RaiseDirectoryVersion(ClusterVersion),
+    /// The answer to `ConfirmEpoch` and `RaiseDirectory`.
     Confirmed,
     /// Reports the sender's progress with the current ring change.
-    Beat(Progress),
+    #[serde(rename = "Beat")]
+    ProgressReport(RingChangeProgress),
     /// Asks the receiver to merge these staged ring changes into its own, and to answer with `StagedIs`.
     Staged(Bytes),
     /// Confirms that staged changes are merged and durable, with the hash of the result.
-    StagedIs(u64),
+    #[serde(rename = "StagedIs")]
+    StagedAck(u64),
 }

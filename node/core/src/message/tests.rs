@@ -17,9 +17,9 @@ use self::samples::{record_key, samples};
 use crate::{
     message::{
         BucketId, ForwardRequest, Message, Principal, ReplicaState, Role, RpcId, TraceParent,
-        Verdict,
-        anti_entropy::{Branch, TreeMessage},
-        fetch::Fetched,
+        WriteAck,
+        anti_entropy::{SubtreeHash, TreeMessage},
+        fetch::FetchReply,
         range::{RangePage, Row},
         wire::{decode, decode_frame, encode},
     },
@@ -90,7 +90,7 @@ fn a_cut_or_padded_frame_is_refused() {
 #[test]
 fn an_unknown_field_is_skipped_and_an_unknown_variant_is_refused() {
     let id = RpcId(1);
-    let verdict = Verdict::Durable;
+    let verdict = WriteAck::Durable;
     let later = b"\x81\xaaReplicated\x83\xa2id\x01\xa7verdict\xa7Durable\xa5later\x92\x01\x02";
     assert_eq!(
         decode_body(later).unwrap(),
@@ -140,11 +140,11 @@ fn hostile_lengths_are_refused() {
 fn prefixes_that_do_not_exist_are_refused() {
     for (depth, bits) in [(29, 0), (8, 256), (255, 1)] {
         let prefix = Prefix { depth, bits };
-        let body = TreeMessage::Ask {
+        let body = TreeMessage::CompareHashes {
             epoch: RingEpoch::FIRST,
             placement: Placement::new(3),
-            branches: vec![Branch { prefix, sum: 0 }],
-            doubtful: Vec::new(),
+            branches: vec![SubtreeHash { prefix, sum: 0 }],
+            suspect_leaves: Vec::new(),
         };
         let id = RpcId(1);
         assert!(decode(&encode(&Message::Tree { id, body }).unwrap()).is_err());
@@ -166,7 +166,7 @@ fn messages() -> impl Strategy<Value = Message> {
     let fetched = fetched.prop_map(
         |((id, suspect, state, gc_epoch), record)| Message::Fetched {
             id: RpcId(id),
-            reply: Fetched {
+            reply: FetchReply {
                 suspect,
                 digest: state % 3 == 1 && gc_epoch % 2 == 1,
                 gc_epoch: GcEpoch::new(gc_epoch),
@@ -194,8 +194,8 @@ fn messages() -> impl Strategy<Value = Message> {
         id: RpcId(id),
         page: Box::new(Ok(RangePage {
             rows,
-            stop,
-            annex: None,
+            last_key: stop,
+            extra: None,
         })),
     });
     let forward = (any::<(u64, u32, u32)>(), any::<String>(), bytes());
@@ -204,7 +204,7 @@ fn messages() -> impl Strategy<Value = Message> {
             id: RpcId(id),
             principal: Principal::internal(name, Role::Admin),
             bucket: BucketId(1),
-            budget: Duration::from_micros(u64::from(budget)),
+            time_left: Duration::from_micros(u64::from(budget)),
             trace: (id % 2 == 0).then(|| {
                 Box::new(TraceParent {
                     trace_id: u128::from(id) << 40,

@@ -55,11 +55,11 @@ pub fn decode_frame(frame: &Frame) -> Result<Message, DecodeError> {
 
 /// Decodes bytes that are exactly one frame, such as a datagram.
 pub fn decode(bytes: &Bytes) -> Result<Message, BadMessage> {
-    Ok(decode_frame(&only_frame(bytes)?)?)
+    Ok(decode_frame(&parse_single_frame(bytes)?)?)
 }
 
 /// Returns the frame of which the bytes consist.
-pub fn only_frame(bytes: &Bytes) -> Result<Frame, BadMessage> {
+pub fn parse_single_frame(bytes: &Bytes) -> Result<Frame, BadMessage> {
     let mut reader = FrameReader::new();
     reader.feed(bytes.clone());
     let frame = reader.next_frame()?.ok_or(BadMessage::NotOneFrame)?;

@@ -7,16 +7,16 @@ use quorate_wire::{ErrorBody, ErrorCode};
 
 /// A change of a message or of a stored format that an older release does not understand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Gate {
-    since: ClusterVersion,
+pub struct FormatGate {
+    min_version: ClusterVersion,
     /// What users cannot do while the gate is closed, as the subject of a sentence.
     feature: &'static str,
 }
 
-impl Gate {
+impl FormatGate {
     const fn v3(feature: &'static str) -> Self {
         Self {
-            since: ClusterVersion::V3,
+            min_version: ClusterVersion::V3,
             feature,
         }
     }
@@ -24,7 +24,7 @@ impl Gate {
     /// True if a cluster at `version` may use this format.
     #[must_use]
     pub fn is_open(self, version: ClusterVersion) -> bool {
-        self.since <= version
+        self.min_version <= version
     }
 
     /// Checks that a cluster at `version` may execute a request that needs this format.
@@ -36,7 +36,7 @@ impl Gate {
         if self.is_open(version) {
             return Ok(());
         }
-        let Self { since, feature } = self;
+        let Self { min_version: since, feature } = self;
         let message = format!(
             "{feature} needs cluster version {since}, but this cluster is at version {version}"
         );
@@ -47,10 +47,10 @@ impl Gate {
 }
 
 /// The field of a progress report that says what its transfers are waiting for.
-pub const TRANSFER_STALLS: Gate = Gate::v3("reporting why a transfer is stalled");
+pub const TRANSFER_STALLS: FormatGate = FormatGate::v3("reporting why a transfer is stalled");
 
 /// The gaps in a page of a transfer, and the call that accepts their loss.
-pub const GAP_REPORTS: Gate = Gate::v3("accepting a loss through another node");
+pub const GAP_REPORTS: FormatGate = FormatGate::v3("accepting a loss through another node");
 
 /// The cause, problem and advice in the error of a forwarded write.
-pub const ERROR_CAUSES: Gate = Gate::v3("reporting the cause of an error to another node");
+pub const ERROR_CAUSES: FormatGate = FormatGate::v3("reporting the cause of an error to another node");

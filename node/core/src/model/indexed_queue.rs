@@ -14,8 +14,8 @@ pub(crate) struct IndexedQueue<K, T> {
     /// An item before all others. Most queues never have a second one, and so allocate nothing.
     front: Option<(K, T)>,
     /// The other items, by their position.
-    rest: BTreeMap<i64, (K, T)>,
-    /// The key and the position of each item in `rest`.
+    by_position: BTreeMap<i64, (K, T)>,
+    /// The key and the position of each item in `by_position`.
     index: BTreeSet<(K, i64)>,
 }
 
@@ -23,13 +23,13 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
     pub(crate) const fn new() -> Self {
         Self {
             front: None,
-            rest: BTreeMap::new(),
+            by_position: BTreeMap::new(),
             index: BTreeSet::new(),
         }
     }
 
     pub(crate) fn len(&self) -> usize {
-        usize::from(self.front.is_some()) + self.rest.len()
+        usize::from(self.front.is_some()) + self.by_position.len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -39,14 +39,14 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.front
             .iter()
-            .chain(self.rest.values())
+            .chain(self.by_position.values())
             .map(|(_, item)| item)
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.front
             .iter_mut()
-            .chain(self.rest.values_mut())
+            .chain(self.by_position.values_mut())
             .map(|(_, item)| item)
     }
 
@@ -59,7 +59,7 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
         if self.is_empty() {
             self.front = Some((key, item));
         } else {
-            let position = self.rest.last_key_value().map_or(0, |(last, _)| last + 1);
+            let position = self.by_position.last_key_value().map_or(0, |(last, _)| last + 1);
             self.insert(position, key, item);
         }
     }
@@ -67,7 +67,7 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
     pub(crate) fn push_front(&mut self, key: K, item: T) {
         if let Some((key, item)) = self.front.replace((key, item)) {
             let position = self
-                .rest
+                .by_position
                 .first_key_value()
                 .map_or(0, |(first, _)| first - 1);
             self.insert(position, key, item);
@@ -78,14 +78,14 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
         if let Some((_, item)) = self.front.take() {
             return Some(item);
         }
-        let (position, (key, item)) = self.rest.pop_first()?;
+        let (position, (key, item)) = self.by_position.pop_first()?;
         self.index.remove(&(key, position));
         Some(item)
     }
 
     /// Empties the queue, and returns its items in order.
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = T> + use<K, T> {
-        let Self { front, rest, .. } = std::mem::replace(self, Self::new());
+        let Self { front, by_position: rest, .. } = std::mem::replace(self, Self::new());
         front
             .into_iter()
             .chain(rest.into_values())
@@ -99,7 +99,7 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
         let found = self
             .index
             .extract_if((first, i64::MIN)..=(last, i64::MAX), |_| true);
-        let rest = found.filter_map(|(_, position)| self.rest.remove(&position));
+        let rest = found.filter_map(|(_, position)| self.by_position.remove(&position));
         front
             .into_iter()
             .chain(rest)
@@ -109,7 +109,7 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
 
     fn insert(&mut self, position: i64, key: K, item: T) {
         self.index.insert((key, position));
-        self.rest.insert(position, (key, item));
+        self.by_position.insert(position, (key, item));
     }
 }
 

@@ -12,9 +12,9 @@ mod tree;
 
 pub use self::{
     conflicts::conflict_layers,
-    reader::{BadDocument, DEPTH_MAX, FIELDS_MAX, NAME_BYTES_MAX, parse, parse_within},
+    reader::{BadDocument, DEPTH_MAX, FIELDS_MAX, NAME_BYTES_MAX, parse, parse_with_limit},
     tree::{Json, Object, content_type, count_fields, merge_patch, pointer, render, write_name},
 };
 
 /// Merges can make a document outgrow its limits. A put may write back this many times the fields.
-pub const OUTGROWN_FACTOR: u8 = 4;
+pub const OVERSIZE_FACTOR: u8 = 4;

@@ -42,12 +42,12 @@ pub struct RecordKey {
     /// The bucket.
     #[serde(rename = "b")]
     pub bucket: BucketId,
-    /// The key that the client chose. In a sorted bucket, the [name](name::of_item) of the item.
-    #[serde(rename = "k", deserialize_with = "bounded_key")]
+    /// The key that the client chose. In a sorted bucket, the [name](name::encode_item) of the item.
+    #[serde(rename = "k", deserialize_with = "deserialize_bounded_key")]
     pub key: Bytes,
 }
 
-fn bounded_key<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
+fn deserialize_bounded_key<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
     let key = Bytes::deserialize(deserializer)?;
     if key.len() > RECORD_KEY_BYTES_MAX {
         return Err(D::Error::invalid_length(key.len(), &"the key of a record"));
@@ -72,7 +72,7 @@ impl RecordKey {
     #[must_use]
     pub fn parts(&self) -> (Bytes, Bytes) {
         if self.bucket.is_sorted() {
-            name::split(&self.key)
+            name::split_item(&self.key)
         } else {
             (self.key.clone(), Bytes::new())
         }
@@ -167,7 +167,7 @@ pub fn successor(key: &[u8]) -> Bytes {
 /// Returns the lowest store key above all that begin with `prefix`. Empty, which stands for the end of a
 /// table, if there is none.
 #[must_use]
-pub fn past_prefix(prefix: &[u8]) -> Bytes {
+pub fn prefix_upper_bound(prefix: &[u8]) -> Bytes {
     let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else {
         return Bytes::new();
     };
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_key_that_is_too_long_for_the_store_is_malformed() {
-        let longest_item = name::of_item(&[0; name::KEY_BYTES_MAX], &[0; name::SORT_BYTES_MAX]);
+        let longest_item = name::encode_item(&[0; name::KEY_BYTES_MAX], &[0; name::SORT_BYTES_MAX]);
         for (key, is_valid) in [(longest_item, true), (vec![0; 1 << 16].into(), false)] {
             let key = RecordKey::new(1, BucketId(1), key);
             let sent = rmp_serde::to_vec_named(&key).unwrap();

@@ -26,7 +26,7 @@ pub struct Limits {
     pub store_bytes_max: usize,
     /// Bytes of cached records; zero disables the cache. It should hold the records in frequent
     /// use. The store has its own cache for the rest.
-    pub recent_bytes_max: usize,
+    pub cache_bytes_max: usize,
     /// Jobs that may wait for one key (`key_queue`), so that a hot key cannot occupy all memory.
     pub key_queue_max: usize,
     /// Store writes of one key in flight, beyond which its puts wait and share a write. A full disk may
@@ -58,7 +58,7 @@ pub struct Limits {
     /// it returns a cursor, even with no item.
     pub query_records_max: usize,
     /// Records that a query asks of an owner at once.
-    pub query_step_max: usize,
+    pub query_fetch_max: usize,
     /// Pages that this node reads at once for queries (`queries`), and for feeds (`log_reads`).
     pub queries_max: usize,
     /// Records in one chunk. Two replicas compare a wide Merkle leaf by the sums of its chunks. It is
@@ -66,40 +66,40 @@ pub struct Limits {
     pub chunk_records: usize,
     /// The numbers of nodes at which the Merkle trees get another level; the same on all nodes. With three
     /// replicas, the default gives each node between 2^16 and 2^20 leaves.
-    pub tree_deepens_at: [u32; 2],
+    pub tree_depth_thresholds: [u32; 2],
     /// How many of its last increments a shard of a counter lists, to recognise their retries.
-    pub counter_listed: usize,
+    pub recent_increments: usize,
     /// Shards of one node in one counter. That node then refuses increments that need another.
     pub counter_shards_max: usize,
     /// Requests that wait for a change, or for a page of a feed (`waiters`).
     pub waiters_max: usize,
     /// Those of them that read at once. The others queue.
-    pub awake_max: usize,
+    pub waiter_reads_max: usize,
     /// Operations of all nodes that this node rings at its next change.
     pub watchers_max: usize,
     /// Bytes of the logs of all feeds. Beyond that, the largest log loses its oldest entries.
     pub feed_bytes_max: usize,
     /// If a record's values exceed this many bytes, a replica may leave them out of its answer to a
     /// digest read. A read of several replicas sends one full read, and digest reads to the others.
-    pub full_max: u32,
+    pub digest_threshold: u32,
     /// Total bytes of a key's live versions. A write that would add a sibling beyond that is
     /// refused. A bucket may allow more: see [`siblings_bytes`](Self::siblings_bytes).
     pub siblings_bytes_max: usize,
     /// A cluster is *large* if a member has more peers than this.
-    pub few_peers: usize,
+    pub small_cluster_peers: usize,
     /// The longest timeout that a client may set for a request.
     pub timeout_max: Duration,
     /// The shortest time after which a silent replica counts as slow and a read may be hedged.
     pub hedge_min: Duration,
     /// Lower bound of the adaptive timeout for each replica.
-    pub replica_limit_min: Duration,
+    pub replica_timeout_min: Duration,
     /// Upper bound of the adaptive timeout for each replica.
-    pub replica_limit_max: Duration,
+    pub replica_timeout_max: Duration,
     /// A node that has joined but is not in the ring is forgotten if no node has heard from it for this long.
-    pub forget_after: Duration,
+    pub pending_member_ttl: Duration,
     /// How long a starting node waits for the other members to accept its data directory before it
     /// serves without them.
-    pub ready_wait: Duration,
+    pub registration_wait: Duration,
     /// How long a draining node still serves requests, so that load balancers can notice first that
     /// it is not ready.
     pub drain_grace: Duration,
@@ -111,7 +111,7 @@ pub struct Limits {
     /// The time over which the scrub spreads a pass, unless an operator requested it.
     pub scrub_period: Duration,
     /// The scrub's pause between two passes, and its longest pause between two pages.
-    pub audit_pause: Duration,
+    pub scrub_pause: Duration,
     /// Pause between two searches for the keys that are due for garbage collection.
     pub gc_interval: Duration,
     /// Maximum bytes per second that the scrub reads, unless an operator requested the pass.
@@ -121,14 +121,14 @@ pub struct Limits {
     /// may be applied twice, but no value is lost.
     pub tombstone_age: Duration,
     /// Garbage collection compacts a record's version vector once it has this many obsolete entries.
-    pub closed_epochs_min: usize,
+    pub prunable_actors_min: usize,
 }
 
 impl Limits {
     /// Returns how many jobs make a *slice*: those that a caller submits to the replica at once. More would
     /// hold the node's lock for too long, or crowd out other callers.
     #[must_use]
-    pub fn slice_keys(&self) -> usize {
+    pub fn keys_per_slice(&self) -> usize {
         (self.replica_keys_max / 8).clamp(1, 256)
     }
 
@@ -148,7 +148,7 @@ impl Default for Limits {
             request_bytes_max: 128 << 20,
             replica_keys_max: 65_536,
             store_bytes_max: 256 << 20,
-            recent_bytes_max: 32 << 20,
+            cache_bytes_max: 32 << 20,
             key_queue_max: 4_096,
             key_writes_max: 64,
             repairs_max: 1_024,
@@ -161,34 +161,34 @@ impl Default for Limits {
             listing_records_max: 50_000,
             listing_bytes_max: 32 << 20,
             query_records_max: 10_000,
-            query_step_max: 1_000,
+            query_fetch_max: 1_000,
             queries_max: 1_024,
             chunk_records: 512,
-            tree_deepens_at: [48, 768],
-            counter_listed: 128,
+            tree_depth_thresholds: [48, 768],
+            recent_increments: 128,
             counter_shards_max: 256,
             waiters_max: 16_384,
-            awake_max: 256,
+            waiter_reads_max: 256,
             watchers_max: 65_536,
             feed_bytes_max: 1 << 30,
-            full_max: 4 << 10,
+            digest_threshold: 4 << 10,
             siblings_bytes_max: 2 * VALUE_BYTES_MAX,
-            few_peers: 16,
+            small_cluster_peers: 16,
             timeout_max: Duration::from_mins(10),
             hedge_min: Duration::from_millis(2),
-            replica_limit_min: Duration::from_millis(20),
-            replica_limit_max: Duration::from_secs(1),
-            forget_after: Duration::from_hours(7 * 24),
-            ready_wait: Duration::from_secs(1),
+            replica_timeout_min: Duration::from_millis(20),
+            replica_timeout_max: Duration::from_secs(1),
+            pending_member_ttl: Duration::from_hours(7 * 24),
+            registration_wait: Duration::from_secs(1),
             drain_grace: Duration::ZERO,
             status_wait: Duration::from_secs(1),
             anti_entropy_interval: Duration::from_secs(30),
             scrub_period: Duration::from_hours(30 * 24),
-            audit_pause: Duration::from_mins(10),
+            scrub_pause: Duration::from_mins(10),
             gc_interval: Duration::from_mins(5),
             scrub_bytes_per_second: 8 << 20,
             tombstone_age: Duration::from_hours(1),
-            closed_epochs_min: 16,
+            prunable_actors_min: 16,
         }
     }
 }

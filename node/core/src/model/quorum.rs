@@ -16,7 +16,7 @@ use quorate_ring::{NodeId, Partition, Placement, Ring, SiteOwners};
 use quorate_wire::BucketInfo;
 use smallvec::SmallVec;
 
-pub use self::threshold::{Inherited, QuorumSettings, Threshold};
+pub use self::threshold::{BucketDefaults, QuorumSettings, Threshold};
 use crate::model::versions::mode;
 
 /// A few nodes, such as the owners of a key.
@@ -30,11 +30,11 @@ pub struct Quorum {
     owners: Nodes,
     /// During a ring change, the key's owners in the ring that does not serve reads. Empty unless
     /// the quorum must be met in both rings.
-    second: Nodes,
-    /// The threshold among `second`. While n changes, each ring has its own settings.
-    second_threshold: Threshold,
+    joint_owners: Nodes,
+    /// The threshold among `joint_owners`. While n changes, each ring has its own settings.
+    joint_threshold: Threshold,
     /// Never empty. The first is among `owners`.
-    groups: SmallVec<[Group; 2]>,
+    groups: SmallVec<[VoterGroup; 2]>,
 }
 
 impl Quorum {
@@ -49,7 +49,7 @@ impl Quorum {
             let n = owners.len();
             let primaries = count_votes(owners, &agreed);
             let replaced = match usable_fallbacks(owners) {
-                SloppyFallbacks::For(covered) => {
+                SloppyFallbacks::Replacing(covered) => {
                     count_votes(owners, |node| !agreed(node) && covered.contains(&node))
                 }
                 SloppyFallbacks::Spare(fallbacks) => fallbacks.len().min(n - primaries),
@@ -121,7 +121,7 @@ impl Quorum {
         placement: Placement,
     ) -> Self {
         let replicas = ring
-            .counts(placement)
+            .site_counts(placement)
             .fold(0, |sum: u8, (_, count)| sum.saturating_add(count));
         Self::of_groups(
             threshold,
@@ -153,7 +153,7 @@ impl Quorum {
         if !mode::of(bucket).has_tunable_quorums() {
             return Self::new(threshold, ring, partition, bucket.placement());
         }
-        Self::in_sites(threshold, ring.serving(partition, bucket.placement(), site))
+        Self::in_sites(threshold, ring.serving_owners(partition, bucket.placement(), site))
     }
 
     /// Returns the quorum that needs every one of these nodes.
@@ -172,9 +172,9 @@ impl Quorum {
         for (nodes, replicas) in all {
             let start = length(&owners);
             owners.extend_from_slice(nodes);
-            groups.push(Group {
-                is_second: false,
-                nodes: (start, length(&owners)),
+            groups.push(VoterGroup {
+                in_other_ring: false,
+                index_range: (start, length(&owners)),
                 replicas,
             });
         }
@@ -184,8 +184,8 @@ impl Quorum {
         Self {
             threshold,
             owners,
-            second: Nodes::new(),
-            second_threshold: threshold,
+            joint_owners: Nodes::new(),
+            joint_threshold: threshold,
             groups,
         }
     }
@@ -202,32 +202,32 @@ impl Quorum {
             .groups
             .into_iter()
             .filter(|_| !second.owners.is_empty());
-        self.groups.extend(groups.map(|group| Group {
-            is_second: true,
+        self.groups.extend(groups.map(|group| VoterGroup {
+            in_other_ring: true,
             ..group
         }));
         Self {
-            second: second.owners,
-            second_threshold: second.threshold,
+            joint_owners: second.owners,
+            joint_threshold: second.threshold,
             ..self
         }
     }
 
     /// Returns this quorum for the ring that serves reads only, without the other ring of a ring change.
     #[must_use]
-    pub fn first_ring(&self) -> Self {
+    pub fn for_read_ring(&self) -> Self {
         let mut first = self.clone();
-        first.second.clear();
-        first.groups.retain(|group| !group.is_second);
+        first.joint_owners.clear();
+        first.groups.retain(|group| !group.in_other_ring);
         first
     }
 
     /// Returns the quorum among the same owners with another threshold.
     #[must_use]
-    pub fn with(&self, threshold: Threshold) -> Self {
+    pub fn with_threshold(&self, threshold: Threshold) -> Self {
         Self {
             threshold,
-            second_threshold: threshold,
+            joint_threshold: threshold,
             ..self.clone()
         }
     }
@@ -237,7 +237,7 @@ impl Quorum {
     pub fn without_primaries(&self) -> Self {
         Self {
             threshold: self.threshold.without_primaries(),
-            second_threshold: self.second_threshold.without_primaries(),
+            joint_threshold: self.joint_threshold.without_primaries(),
             ..self.clone()
         }
     }
@@ -250,7 +250,7 @@ impl Quorum {
 
     /// Returns the key's owners, each once. During a ring change, these are the old and the new owners.
     pub fn voters(&self) -> impl Iterator<Item = NodeId> + '_ {
-        let second = self.second.iter();
+        let second = self.joint_owners.iter();
         let only_second = second.filter(|node| !self.owners.contains(node));
         self.owners.iter().chain(only_second).copied()
     }
@@ -258,19 +258,19 @@ impl Quorum {
     /// True if `node` is an owner of the key; during a ring change, an old or a new owner.
     #[must_use]
     pub fn has_voter(&self, node: NodeId) -> bool {
-        self.owners.contains(&node) || self.second.contains(&node)
+        self.owners.contains(&node) || self.joint_owners.contains(&node)
     }
 
     /// True if the quorum spans the old and the new ring of a ring change.
     #[must_use]
     pub fn is_joint(&self) -> bool {
-        !self.second.is_empty()
+        !self.joint_owners.is_empty()
     }
 
     /// Returns the number of votes needed in all its sites; during a ring change, only those in the ring that
     /// serves reads.
     #[must_use]
-    pub fn needed(&self) -> usize {
+    pub fn votes_needed(&self) -> usize {
         self.sum_over_sites(false, |threshold, owners| {
             threshold.votes_needed(owners.len())
         })
@@ -295,14 +295,14 @@ impl Quorum {
     }
 
     /// Returns the key's owners that have not agreed; during a ring change, both old and new owners.
-    pub fn missing(&self, agreed: impl Fn(NodeId) -> bool) -> impl Iterator<Item = NodeId> {
+    pub fn missing_voters(&self, agreed: impl Fn(NodeId) -> bool) -> impl Iterator<Item = NodeId> {
         self.voters().filter(move |node| !agreed(*node))
     }
 
     /// Returns how many more votes the quorum needs. During a ring change, that is the larger of
     /// the numbers for the old and the new ring.
     #[must_use]
-    pub fn lacking(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
+    pub fn votes_missing(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
         let lacks = |threshold: Threshold, group: &[NodeId]| {
             let needed = threshold.votes_needed(group.len());
             needed.saturating_sub(count_votes(group, &agreed))
@@ -314,22 +314,22 @@ impl Quorum {
     /// Returns how many votes fallbacks must supply if only the `usable` owners vote. A fallback
     /// never supplies the vote of a required primary.
     #[must_use]
-    pub fn room_for_stand_ins(&self, usable: impl Fn(NodeId) -> bool) -> usize {
-        let room = |threshold: Threshold, group: &[NodeId]| {
+    pub fn fallbacks_needed(&self, usable: impl Fn(NodeId) -> bool) -> usize {
+        let needed = |threshold: Threshold, group: &[NodeId]| {
             let of_owners =
                 count_votes(group, &usable).max(threshold.primary_votes_needed(group.len()));
             threshold
                 .votes_needed(group.len())
                 .saturating_sub(of_owners)
         };
-        self.sum_over_sites(false, room)
-            .max(self.sum_over_sites(true, room))
+        self.sum_over_sites(false, needed)
+            .max(self.sum_over_sites(true, needed))
     }
 
     /// Returns how many of the key's owners have agreed, not counting fallbacks. That is the lowest count
     /// among the sites and rings, but ignores those whose owners have all agreed.
     #[must_use]
-    pub fn primaries(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
+    pub fn primary_votes(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
         let incomplete = self.groups().filter_map(|(_, group)| {
             Some(count_votes(group, &agreed)).filter(|agreed| *agreed < group.len())
         });
@@ -339,7 +339,7 @@ impl Quorum {
 
     /// Returns the shortest prefix of `candidates` that meets the quorum, or all if none does.
     #[must_use]
-    pub fn first_enough(&self, mut candidates: Nodes) -> Nodes {
+    pub fn shortest_quorum(&self, mut candidates: Nodes) -> Nodes {
         let is_enough = |length: &usize| self.is_met(|node| candidates[..*length].contains(&node));
         if let Some(length) = (1..candidates.len()).find(is_enough) {
             candidates.truncate(length);
@@ -350,14 +350,14 @@ impl Quorum {
     /// Returns the owners in each site and ring, with the threshold that they must reach by themselves.
     fn groups(&self) -> impl Iterator<Item = (Threshold, &[NodeId])> {
         self.groups.iter().map(|group| {
-            let (threshold, nodes) = if group.is_second {
-                (self.second_threshold, &self.second)
+            let (threshold, nodes) = if group.in_other_ring {
+                (self.joint_threshold, &self.joint_owners)
             } else {
                 (self.threshold, &self.owners)
             };
             (
                 threshold.for_replica_count(group.replicas),
-                &nodes[group.nodes.0.into()..group.nodes.1.into()],
+                &nodes[group.index_range.0.into()..group.index_range.1.into()],
             )
         })
     }
@@ -365,11 +365,11 @@ impl Quorum {
     /// Adds up a number over the sites of one ring.
     fn sum_over_sites(
         &self,
-        is_second: bool,
+        in_other_ring: bool,
         number: impl Fn(Threshold, &[NodeId]) -> usize,
     ) -> usize {
         let groups = self.groups.iter().zip(self.groups());
-        let of_ring = groups.filter(|(group, _)| group.is_second == is_second);
+        let of_ring = groups.filter(|(group, _)| group.in_other_ring == in_other_ring);
         of_ring
             .map(|(_, (threshold, owners))| number(threshold, owners))
             .sum()
@@ -381,14 +381,14 @@ impl Quorum {
 #[derive(Clone, Copy, Debug)]
 pub enum SloppyFallbacks<'a> {
     /// The owners in whose place a fallback has agreed.
-    For(&'a [NodeId]),
+    Replacing(&'a [NodeId]),
     /// Fallbacks, each of which can take the place of any one owner.
     Spare(&'a [NodeId]),
 }
 
 impl SloppyFallbacks<'_> {
     /// No fallbacks: the quorum is strict.
-    pub const NONE: Self = Self::For(&[]);
+    pub const NONE: Self = Self::Replacing(&[]);
 }
 
 /// Why a quorum is not met: the first ring in which too few nodes have agreed.
@@ -404,11 +404,11 @@ pub struct Shortfall<'a> {
 
 /// Some owners that must reach the threshold by themselves: those of one site, in one ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Group {
-    /// True if the nodes are among `Quorum::second`, and not among `Quorum::owners`.
-    is_second: bool,
+struct VoterGroup {
+    /// True if the nodes are among `Quorum::joint_owners`, and not among `Quorum::owners`.
+    in_other_ring: bool,
     /// Where the nodes begin there, and where they end.
-    nodes: (u16, u16),
+    index_range: (u16, u16),
     /// The number of replicas that the placement asks for.
     replicas: u8,
 }

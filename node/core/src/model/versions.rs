@@ -36,24 +36,24 @@ mod version_set;
 mod version_vector;
 mod writers;
 
-pub(crate) use admission::{Admission, Precondition, Refusal};
+pub(crate) use admission::{WriteChecks, Precondition, Refusal};
 pub(crate) use digest::digest;
-pub use digest::listed_digest;
+pub use digest::listing_digest;
 pub(crate) use version_set::RecentOps;
 
-pub use context::{BadContext, Context, ContextKey, SEEN_MAX};
+pub use context::{BadContext, Context, ContextKey, SEEN_OPS_MAX};
 pub use dot::{Actor, Dot, OpHash, OpId};
 pub use mint::{
-    Coordinated, EPOCH_LEASE, LeaseExhausted, Minter, ReceiveError, Received, VersionWrite,
-    coordinate, coordinate_under, receive, receive_under,
+    ApplyOutcome, EPOCH_LEASE, LeaseExhausted, Minter, ReceiveError, MergeOutcome, VersionWrite,
+    coordinate, coordinate_with_rule, receive, receive_with_rule,
 };
 pub use mode::{counter, strong};
-pub use retry::Retry;
-pub use rules::Rule;
+pub use retry::RetryStatus;
+pub use rules::NewActorRule;
 pub use stamp::Stamp;
 pub use version_set::{
     Delta, EqualDotsDiffer, ModeState, RECENT_BURST_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS,
     RecentOp, Sibling, VersionSet,
 };
 pub use version_vector::VersionVector;
-pub use writers::{WRITER_KEPT_MS, WRITERS_MAX};
+pub use writers::{WRITER_RETENTION_MS, WRITERS_MAX};

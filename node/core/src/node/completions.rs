@@ -1,6 +1,6 @@
 //! Routes the store's completions to the parts that have issued the commands.
 //!
-//! The outbox remembers a [`Purpose`] for each scan, and a [`Continuation`] for each write of the node's own
+//! The outbox remembers a [`ScanPurpose`] for each scan, and a [`Continuation`] for each write of the node's own
 //! state. Any other write is the replica's.
 
 use bytes::Bytes;
@@ -10,21 +10,21 @@ use crate::{
     effect::{
         event::Event,
         notice::Notice,
-        outbox::{Continuation, Purpose},
+        outbox::{Continuation, ScanPurpose},
     },
-    maintain::lifecycle::gc_epochs::{apply_stored_gc_epoch, restore_away_mark},
-    message::Class,
-    node::parts::Parts,
-    runtime::context::Shared,
+    maintain::lifecycle::gc_epochs::{apply_stored_gc_epoch, restore_left_ring_flag},
+    message::TrafficClass,
+    node::parts::Components,
+    runtime::context::SharedState,
     serve::range::{kinds::PageSources, server::send_digest},
     storage::{
         Completion, Ticket, Unreadable,
-        gap::{Gap, GapChange, Loss},
+        gap::{Gap, GapChange, RecordLoss},
     },
 };
 
-impl Parts {
-    pub(super) fn handle_completion(&mut self, shared: &mut Shared, completion: Completion) {
+impl Components {
+    pub(super) fn handle_completion(&mut self, shared: &mut SharedState, completion: Completion) {
         match completion {
             Completion::Read { ticket, value } => {
                 if shared
@@ -39,7 +39,7 @@ impl Parts {
                 }
             }
             Completion::ReadMany { ticket, values } => {
-                if let Some(Purpose::Comparison(handle)) = shared.out.take_scan_purpose(ticket) {
+                if let Some(ScanPurpose::ExistingRecords(handle)) = shared.out.take_scan_purpose(ticket) {
                     return shared.out.notify(handle, Notice::Records(values));
                 }
                 shared
@@ -47,32 +47,32 @@ impl Parts {
                     .handle_read(shared.out.ticket_counter(), ticket, values);
             }
             Completion::Written { ticket, durable } => match shared.out.take_continuation(ticket) {
-                Some(then) => self.run_continuation(shared, ticket, then),
+                Some(continuation) => self.run_continuation(shared, ticket, continuation),
                 None => shared
                     .replica
                     .handle_written(shared.out.ticket_counter(), ticket, durable),
             },
-            Completion::Full { ticket } => self.on_write_refused(shared, ticket),
+            Completion::DiskFull { ticket } => self.on_write_refused(shared, ticket),
             Completion::Scanned {
                 ticket,
                 items,
                 more,
             } => self.route_page(shared, ticket, items, more),
             Completion::Failed { reason, .. } => {
-                self.failed = true;
+                self.store_failed = true;
                 shared.out.event(Event::StoreFailed { reason });
             }
         }
     }
 
     /// Runs the action that has waited for a write of the node's own state to become durable.
-    fn run_continuation(&mut self, shared: &mut Shared, ticket: Ticket, then: Continuation) {
+    fn run_continuation(&mut self, shared: &mut SharedState, ticket: Ticket, continuation: Continuation) {
         let cx = &mut shared.cx();
-        match then {
-            Continuation::Send(to, message) => cx.out.send(to, Class::Control, *message),
-            Continuation::Digest(receipt) => send_digest(cx, *receipt),
-            Continuation::Adopt(config) => self.adopt_config(shared, &config),
-            Continuation::Staged(waiter) => {
+        match continuation {
+            Continuation::Send(to, message) => cx.out.send(to, TrafficClass::Control, *message),
+            Continuation::SendDigest(receipt) => send_digest(cx, *receipt),
+            Continuation::AdoptConfig(config) => self.adopt_config(shared, &config),
+            Continuation::ChangesStaged(waiter) => {
                 self.staging.on_stored(cx, waiter);
                 shared
                     .cluster
@@ -81,7 +81,7 @@ impl Parts {
             Continuation::Identity(identity) => {
                 if identity.uuid != self.directory.uuid() {
                     let gossip = &mut shared.cluster.gossip;
-                    gossip.rename(identity.uuid, identity.boot);
+                    gossip.set_process_identity(identity.uuid, identity.boot_count);
                 }
                 self.directory
                     .on_identity_stored(&mut shared.cx(), identity);
@@ -90,7 +90,7 @@ impl Parts {
                 self.directory
                     .on_incarnations_stored(cx, version, to, *answer);
             }
-            Continuation::Raised(raise) => {
+            Continuation::GcEpochRaised(raise) => {
                 let first = apply_stored_gc_epoch(cx, raise);
                 self.gc
                     .on_fence_stored(cx, self.rebalance.is_clean(), raise, first);
@@ -98,7 +98,7 @@ impl Parts {
                     self.on_gc_epoch_raised(shared, [raise.slot]);
                 }
             }
-            Continuation::AwayCleared(_) => self.reports.report_soon(cx.now.mono),
+            Continuation::LeftRingCleared(_) => self.reports.report_soon(cx.now.mono),
             Continuation::Quarantine => self.directory.on_quarantine_written(cx),
             Continuation::Discarded(to, id, count) => {
                 self.directory.on_quarantined_dropped(cx, to, id, count);
@@ -107,34 +107,34 @@ impl Parts {
                 shared.clock.on_bound_written(ticket, true);
             }
             Continuation::Gaps(change) => self.on_gaps_stored(shared, change),
-            Continuation::Derived => self.derived().on_batch_written(cx, ticket),
+            Continuation::DerivedTable => self.derived_tables().on_batch_written(cx, ticket),
             Continuation::Nothing => {}
         }
     }
 
     /// Handles a write that a full disk has refused. Nothing of it was applied.
-    fn on_write_refused(&mut self, shared: &mut Shared, ticket: Ticket) {
+    fn on_write_refused(&mut self, shared: &mut SharedState, ticket: Ticket) {
         shared.out.event(Event::Refused {
             limit: Limit::DiskFull,
         });
-        let then = shared.out.take_continuation(ticket);
+        let continuation = shared.out.take_continuation(ticket);
         let cx = &mut shared.cx();
-        match then {
+        match continuation {
             Some(Continuation::Identity(identity)) => {
                 self.directory.on_identity_disk_full(cx, identity);
             }
             Some(Continuation::Quarantine) => {
                 self.directory.on_quarantine_disk_full(cx);
             }
-            Some(Continuation::AwayCleared(left)) => restore_away_mark(cx, left),
+            Some(Continuation::LeftRingCleared(left)) => restore_left_ring_flag(cx, left),
             Some(Continuation::Stamps) => {
                 shared.clock.on_bound_written(ticket, false);
             }
-            Some(Continuation::Derived) => self.derived().on_batch_refused(cx, ticket),
+            Some(Continuation::DerivedTable) => self.derived_tables().on_batch_refused(cx, ticket),
             Some(_) => {}
             None => {
                 for _ in cx.replica.record_writes(ticket) {
-                    self.derived().on_write_finished(cx, None);
+                    self.derived_tables().on_write_finished(cx, None);
                 }
                 shared
                     .replica
@@ -146,7 +146,7 @@ impl Parts {
     /// Passes a scanned page of the store to the part that requested the scan.
     fn route_page(
         &mut self,
-        shared: &mut Shared,
+        shared: &mut SharedState,
         ticket: Ticket,
         page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         more: bool,
@@ -154,11 +154,11 @@ impl Parts {
         let purpose = shared.out.take_scan_purpose(ticket);
         let cx = &mut shared.cx();
         match purpose {
-            Some(Purpose::Hints) => {
+            Some(ScanPurpose::Hints) => {
                 shared.replica.index_hints(&page, more);
                 self.hints.on_page_scanned(&mut shared.cx(), &page, more);
             }
-            Some(Purpose::Trees) => {
+            Some(ScanPurpose::Trees) => {
                 let recovering = self.operations.recoveries().len();
                 self.anti_entropy.on_page_scanned(
                     cx,
@@ -169,43 +169,43 @@ impl Parts {
                     more,
                 );
             }
-            Some(Purpose::Page) => {
+            Some(ScanPurpose::RangeRead) => {
                 let sources = PageSources {
                     indexes: &self.indexes,
-                    logs: &self.logs,
+                    logs: &self.feed_logs,
                 };
-                self.pages.on_scan_result(cx, sources, ticket, &page, more);
+                self.range_server.on_scan_result(cx, sources, ticket, &page, more);
             }
-            Some(Purpose::Derived) => self.derived().on_page_scanned(cx, ticket, &page, more),
-            Some(Purpose::Comparison(handle)) => {
+            Some(ScanPurpose::DerivedTable) => self.derived_tables().on_page_scanned(cx, ticket, &page, more),
+            Some(ScanPurpose::ExistingRecords(handle)) => {
                 self.operations.deliver_notice(
                     cx,
                     handle,
-                    Notice::Page {
+                    Notice::ScanPage {
                         ticket,
                         records: page,
                         more,
                     },
                 );
             }
-            Some(Purpose::Cleanup) => {
+            Some(ScanPurpose::Cleanup) => {
                 self.rebalance.on_cleanup_page(cx, ticket, page, more);
                 self.drive_cleanup(cx);
             }
-            Some(Purpose::Quarantine) => self.directory.on_quarantine_page(cx, ticket, page, more),
-            Some(Purpose::Salvage) => self.directory.on_salvage_page(cx, ticket, page, more),
+            Some(ScanPurpose::Quarantine) => self.directory.on_quarantine_page(cx, ticket, page, more),
+            Some(ScanPurpose::Salvage) => self.directory.on_count_page(cx, ticket, page, more),
             None => {}
         }
     }
 
-    fn on_gaps_stored(&mut self, shared: &mut Shared, change: GapChange) {
+    fn on_gaps_stored(&mut self, shared: &mut SharedState, change: GapChange) {
         for gap in &change.closed {
             shared.cluster.gaps.retain(|open| open != gap);
             shared.replica.on_gap_closed(*gap);
         }
         if change.opened.is_empty() {
             self.damage_totals.repaired += change.closed.len() as u64;
-            shared.out.event(Event::Refilled);
+            shared.out.event(Event::GapRefilled);
         }
         self.record_gaps(shared, change.opened);
         self.directory.schedule_quarantine_trim();
@@ -213,18 +213,18 @@ impl Parts {
     }
 
     /// Records the gaps of the store: token ranges in which damaged blocks were dropped.
-    pub(super) fn record_gaps(&mut self, shared: &mut Shared, gaps: Vec<Gap>) {
+    pub(super) fn record_gaps(&mut self, shared: &mut SharedState, gaps: Vec<Gap>) {
         let known = shared.cluster.gaps.len();
         for gap in gaps {
             if let Err(at) = shared.cluster.gaps.binary_search(&gap) {
                 shared.cluster.gaps.insert(at, gap);
-                shared.replica.abstains_in.push(gap);
+                shared.replica.non_voting_gaps.push(gap);
                 // Once is enough for all gaps of one report.
                 if shared.cluster.gaps.len() == known + 1 {
                     shared.replica.on_gap_opened(shared.out.ticket_counter());
                 }
-                self.derived().invalidate(&shared.cx(), Loss::Gap(gap));
-                self.damage_totals.found += u64::from(!self.rebalance.refill.knows(gap));
+                self.derived_tables().invalidate(&shared.cx(), RecordLoss::Gap(gap));
+                self.damage_totals.found += u64::from(!self.rebalance.refill.is_known_gap(gap));
                 // The store has moved the readable rows that may be outdated into the quarantine.
                 self.directory.schedule_quarantine_count();
                 self.reports.report_soon(shared.cluster.now.mono);

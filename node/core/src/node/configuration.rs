@@ -9,14 +9,14 @@ use quorate_ring::ClusterConfig;
 use crate::{
     effect::event::Event,
     maintain::agreement::{buckets::resolve_pending_changes, status::ring_status},
-    node::parts::Parts,
-    runtime::context::Shared,
+    node::parts::Components,
+    runtime::context::SharedState,
     serve::peers::resend_after_stale_epoch,
 };
 
-impl Parts {
+impl Components {
     /// Puts a cluster configuration into force, after it has been stored.
-    pub(super) fn adopt_config(&mut self, shared: &mut Shared, config: &Arc<ClusterConfig>) {
+    pub(super) fn adopt_config(&mut self, shared: &mut SharedState, config: &Arc<ClusterConfig>) {
         // Several configurations may be written at once. Never go back to an older one.
         if config.epoch <= shared.cluster.config.epoch {
             return;
@@ -25,7 +25,7 @@ impl Parts {
         // clock: its peers may have changed, and a new last-write-wins bucket may need timestamps.
         let before = shared.cluster.adopt_config(config);
         shared.replica.set_tree_depth(shared.cluster.tree_depth());
-        self.derived().configure(&shared.cx());
+        self.derived_tables().configure(&shared.cx());
         shared.cx().update_clock_members();
         shared.cx().renew_stamp_lease();
         shared.out.event(Event::RingChanged {
@@ -87,7 +87,7 @@ impl Parts {
     /// so drops their read repairs and makes operations reread.
     pub(super) fn on_gc_epoch_raised(
         &mut self,
-        shared: &mut Shared,
+        shared: &mut SharedState,
         slots: impl IntoIterator<Item = u8>,
     ) {
         for slot in slots {

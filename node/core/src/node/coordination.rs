@@ -5,26 +5,26 @@
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, Response, RingRequest, Timed};
+use quorate_wire::{ErrorBody, Response, RingRequest, WithTimeout};
 
 use crate::{
     effect::outbox::Continuation,
     maintain::{
         agreement::{buckets, commands::RingCommand},
         rebalance::{phases, rebuilding},
-        transfer::plan::Reason,
+        transfer::plan::TransferReason,
     },
     message::{
         Message, Principal, RpcId,
-        ring::{Progress, RingMessage},
+        ring::{RingChangeProgress, RingMessage},
     },
-    node::parts::Parts,
+    node::parts::Components,
     replica::OpHandle,
     runtime::context::{Cx, Origin},
     serve::admin::maintenance::share,
 };
 
-impl Parts {
+impl Components {
     /// Starts the transfers, the cleanup, the rebuild or the next phase of a ring change, wherever
     /// their conditions hold.
     pub(super) fn start_due_work(&mut self, cx: &mut Cx<'_>) {
@@ -39,7 +39,7 @@ impl Parts {
             return;
         }
         self.drive_cleanup(cx);
-        self.rebalance.clear_away_if_empty(cx);
+        self.rebalance.clear_left_ring_if_empty(cx);
         phases::propose_next_phase(
             cx,
             &mut self.agreement,
@@ -79,7 +79,7 @@ impl Parts {
 
     /// Handles the end of a transfer, and starts the next ones.
     pub(super) fn on_transfer_done(&mut self, cx: &mut Cx<'_>, handle: OpHandle) {
-        if self.rebalance.transfers.end_transfer(handle) == Some(Reason::RingChange) {
+        if self.rebalance.transfers.end_transfer(handle) == Some(TransferReason::RingChange) {
             self.reports.report_soon(cx.now.mono);
         }
         if !cx.replica.is_quarantining() {
@@ -132,13 +132,13 @@ impl Parts {
         cx: &mut Cx<'_>,
         origin: Origin,
         principal: &Principal,
-        request: &Timed<RingRequest>,
+        request: &WithTimeout<RingRequest>,
     ) -> Result<(), ErrorBody> {
         let command = RingCommand {
             origin,
             principal,
             deadline: cx.cluster.deadline(request.timeout_ms),
-            own: &self.own_progress(cx),
+            own_progress: &self.own_progress(cx),
             staging: &mut self.staging,
             agreement: &mut self.agreement,
             directory: &mut self.directory,
@@ -174,7 +174,7 @@ impl Parts {
             RingMessage::ClusterConfig(bytes) => {
                 agreement.learn_encoded_config(cx, directory, &bytes);
             }
-            RingMessage::Stale(bytes) => {
+            RingMessage::StaleEpoch(bytes) => {
                 let fencing = &mut self.fencing;
                 if let Some(newer) = fencing.on_stale_refusal(cx, operations, from, id, &bytes) {
                     agreement.learn_config(cx, directory, newer);
@@ -182,19 +182,19 @@ impl Parts {
             }
             // No check is needed: `fencing` holds this request back until this node has adopted its epoch.
             RingMessage::Confirm(_) => cx.send_ring_message(from, id, RingMessage::Confirmed),
-            RingMessage::RaiseDirectory(version) => {
-                agreement.raise_directory(cx, from, id, version);
+            RingMessage::RaiseDirectoryVersion(version) => {
+                agreement.raise_directory_version(cx, from, id, version);
             }
-            RingMessage::Want => cx.send_config(from),
-            RingMessage::Beat(progress) => {
+            RingMessage::FetchConfig => cx.send_config(from),
+            RingMessage::ProgressReport(progress) => {
                 // A report with an id is a poll. The first report of an epoch is answered anyway.
-                if id != RpcId(0) && self.reports.of(from).is_some() {
+                if id != RpcId(0) && self.reports.latest_from(from).is_some() {
                     self.send_progress(cx, from);
                 }
                 self.on_report(cx, from, &progress);
             }
             RingMessage::Staged(bytes) => self.staging.merge(cx, from, id, &bytes),
-            RingMessage::StagedIs(_) | RingMessage::Confirmed => {
+            RingMessage::StagedAck(_) | RingMessage::Confirmed => {
                 operations.deliver_reply(cx, from, id, Message::Ring { id, message });
                 // The last confirmation of a load or of an upgrade is followed by another change.
                 operations.register_spawned(cx);
@@ -203,7 +203,7 @@ impl Parts {
         }
     }
 
-    fn on_report(&mut self, cx: &mut Cx<'_>, from: NodeId, progress: &Progress) {
+    fn on_report(&mut self, cx: &mut Cx<'_>, from: NodeId, progress: &RingChangeProgress) {
         if progress.share > cx.governor.transfer_share {
             share::adopt(cx, progress.share, Continuation::Nothing);
         }
@@ -212,9 +212,9 @@ impl Parts {
             return cx.send_config(from);
         }
         if ours < progress.epoch {
-            return cx.send_ring_message(from, RpcId(0), RingMessage::Want);
+            return cx.send_ring_message(from, RpcId(0), RingMessage::FetchConfig);
         }
-        self.staging.reconcile(cx, from, progress.staged);
+        self.staging.reconcile(cx, from, progress.staged_hash);
         if cx.cluster.is_known_node(from) && self.reports.record(cx, from, progress) {
             // The peer may have adopted this configuration only after our last report, so report again.
             self.send_progress(cx, from);
@@ -222,7 +222,7 @@ impl Parts {
         self.start_due_work(cx);
     }
 
-    pub(super) fn own_progress(&self, cx: &Cx<'_>) -> Progress {
+    pub(super) fn own_progress(&self, cx: &Cx<'_>) -> RingChangeProgress {
         let staged = self.staging.hash();
         self.rebalance
             .own_progress(cx.cluster, cx.replica, cx.out, cx.governor, staged)
@@ -231,17 +231,17 @@ impl Parts {
     /// Sends this node's ring change progress to a peer that may not have it yet.
     pub(super) fn send_progress(&self, cx: &mut Cx<'_>, node: NodeId) {
         let progress = self.own_progress(cx);
-        cx.send_ring_message(node, RpcId(0), RingMessage::Beat(progress));
+        cx.send_ring_message(node, RpcId(0), RingMessage::ProgressReport(progress));
     }
 
     /// Reports this node's progress to all others at once.
     pub(super) fn broadcast_progress(&self, cx: &mut Cx<'_>) {
         let progress = self.own_progress(cx);
-        let mut peers = cx.cluster.config.concerned();
+        let mut peers = cx.cluster.config.members_of_both_rings();
         peers.extend(cx.cluster.pending_members.keys().copied());
         peers.retain(|node| *node != cx.cluster.me);
         for node in peers {
-            cx.send_ring_message(node, RpcId(0), RingMessage::Beat(progress));
+            cx.send_ring_message(node, RpcId(0), RingMessage::ProgressReport(progress));
         }
     }
 }

@@ -19,9 +19,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_gossip::{Config as GossipConfig, Instant, Kind, State, Update};
+use quorate_gossip::{Config as GossipConfig, Instant, MessageKind, MemberState, MemberUpdate};
 use quorate_ring::{
-    BadRing, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Ring, RingEpoch, Voter,
+    RingDecodeError, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Ring, RingEpoch, Voter,
 };
 use quorate_wire::{
     GetReply, GetRequest, NodeStatus, Request, Response, RingRequest, RingStatus, WriteReply,
@@ -36,7 +36,7 @@ use crate::{
         outbox::Outbox,
     },
     message::{
-        AnnounceAnswer, Message, Principal, Role, RpcId, Verdict, handoff::Receipt, range::Row,
+        AnnounceAnswer, Message, Principal, Role, RpcId, WriteAck, handoff::HandoffReceipt, range::Row,
         ring::RingMessage,
     },
     model::{
@@ -47,7 +47,7 @@ use crate::{
         },
     },
     node::{Node, Options, StoredRing},
-    runtime::context::Shared,
+    runtime::context::SharedState,
     storage::{
         BucketId, Command, Completion, RecordKey, Table, Unreadable, Write,
         format::{self, Record},
@@ -62,7 +62,7 @@ use crate::{
 };
 
 /// The UUID of the tested node's data directory at its first start.
-pub(crate) const OWN: NodeUuid = NodeUuid::new(1);
+pub(crate) const OWN_UUID: NodeUuid = NodeUuid::new(1);
 const START_MS: u64 = 1_750_000_000_000;
 const START: Moment = Moment {
     mono: Instant::START,
@@ -76,7 +76,7 @@ pub(crate) struct Fixture {
     members: usize,
     disk: BTreeMap<(Table, Bytes), Bytes>,
     /// Completions that the simulated disk withholds until the test releases them.
-    pub(crate) held: Option<VecDeque<Completion>>,
+    pub(crate) held_completions: Option<VecDeque<Completion>>,
     /// True while the disk has no room for a write.
     pub(crate) is_disk_full: bool,
     /// How many records of each bucket the scans have returned.
@@ -90,14 +90,14 @@ pub(crate) struct Fixture {
     /// Peers that are down, and answer nothing.
     down: BTreeSet<NodeId>,
     /// How often the test has restarted the stopped peers.
-    returns: u64,
+    peer_restarts: u64,
     pub(crate) events: Vec<Event>,
     /// Messages of the node that the test has not taken yet.
     pub(crate) sent: VecDeque<(NodeId, Message)>,
     replies: BTreeMap<u64, Response>,
-    requests: u64,
+    request_count: u64,
     /// The verdict that the simulated peers give on the node's data directory; `None` if they do not answer.
-    pub(crate) opinion: Option<DirectoryVerdict>,
+    pub(crate) directory_verdict: Option<DirectoryVerdict>,
     /// The epoch that the peers report when they answer an announcement.
     pub(crate) peers_epoch: RingEpoch,
 }
@@ -120,19 +120,19 @@ fn options(members: usize) -> Options {
         me: node(1),
         ring: Arc::new(ring),
         stored_ring: StoredRing::default(),
-        cluster: 1,
+        cluster_id: 1,
         cluster_name: "test".to_owned(),
         context_key: ContextKey::new([1; 32]),
         identity: Identity {
             cluster: 1,
             node: node(1),
-            uuid: OWN,
-            boot: 1,
-            starts: 1,
+            uuid: OWN_UUID,
+            boot_count: 1,
+            total_starts: 1,
             lease_start: 1,
             lease_end: 1 << 20,
             rebuilding: false,
-            incarnations: Incarnations::default().and(1),
+            incarnations: Incarnations::default().with_next(1),
         },
         durable_writes: true,
         limits: Limits::default(),
@@ -142,8 +142,8 @@ fn options(members: usize) -> Options {
 }
 
 /// Builds the shared state of node `n1`, to test one component without the others.
-pub(crate) fn shared(members: usize) -> Shared {
-    Shared::new(&options(members), START).expect("there is no stored catalogue")
+pub(crate) fn shared(members: usize) -> SharedState {
+    SharedState::new(&options(members), START).expect("there is no stored catalogue")
 }
 
 /// The address of a key in the default bucket.
@@ -159,7 +159,7 @@ pub(crate) fn record(key: &RecordKey, version_set: VersionSet) -> Bytes {
 }
 
 /// Drains the outbox and returns the messages in it. Drops all other outputs.
-pub(crate) fn sent(out: &mut Outbox) -> Vec<(NodeId, Message)> {
+pub(crate) fn sent_messages(out: &mut Outbox) -> Vec<(NodeId, Message)> {
     let outputs = std::iter::from_fn(|| out.poll_output());
     let messages = outputs.filter_map(|output| match output {
         Output::Send { to, message, .. } => Some((to, message)),
@@ -170,25 +170,25 @@ pub(crate) fn sent(out: &mut Outbox) -> Vec<(NodeId, Message)> {
 
 /// The configuration after `config`, in which these nodes are the members of the ring, and no data
 /// is moving any more.
-pub(crate) fn settled(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
+pub(crate) fn stable_config(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
     let uuid = |_| NodeUuid::ANY;
-    moving(config, members).switched(uuid).settled(uuid)
+    moving_config(config, members).switch_reads(uuid).complete_change(uuid)
 }
 
 /// The configuration after `config`, in which data moves to a ring with these members.
-pub(crate) fn moving(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
+pub(crate) fn moving_config(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
     let members = members.iter().copied().map(member).collect();
     let ring = config.ring.successor(members).expect("there are members");
-    config.moving(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY)
+    config.begin_change(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY)
 }
 
 impl Fixture {
     /// Starts node `n1` in a ring of `members` nodes, and lets its peers accept its data directory.
     pub(crate) fn new(members: usize) -> Self {
-        Self::with(members, Some(DirectoryVerdict::Welcome))
+        Self::with_verdict(members, Some(DirectoryVerdict::Accepted))
     }
 
-    pub(crate) fn with(members: usize, opinion: Option<DirectoryVerdict>) -> Self {
+    pub(crate) fn with_verdict(members: usize, directory_verdict: Option<DirectoryVerdict>) -> Self {
         let options = options(members);
         let identity = options.identity.to_write();
         let mut fixture = Self {
@@ -196,26 +196,26 @@ impl Fixture {
             now: START,
             members,
             disk: BTreeMap::new(),
-            held: None,
+            held_completions: None,
             is_disk_full: false,
             holds_reads: false,
             fails_scans: false,
             store_log: None,
             scanned: BTreeMap::new(),
             down: BTreeSet::new(),
-            returns: 0,
+            peer_restarts: 0,
             events: Vec::new(),
             sent: VecDeque::new(),
             replies: BTreeMap::new(),
-            requests: 0,
+            request_count: 0,
             peers_epoch: RingEpoch::FIRST,
-            opinion,
+            directory_verdict,
         };
         fixture.write(vec![identity]);
-        fixture.settle();
-        fixture.pass(500);
-        if opinion == Some(DirectoryVerdict::Welcome) && members > 1 {
-            fixture.name_directories();
+        fixture.drain_outputs();
+        fixture.advance_ms(500);
+        if directory_verdict == Some(DirectoryVerdict::Accepted) && members > 1 {
+            fixture.register_directories();
         }
         fixture.sent.clear();
         fixture.events.clear();
@@ -223,13 +223,13 @@ impl Fixture {
     }
 
     /// Makes the node adopt a configuration that lists each member's data directory, as a new cluster does.
-    pub(crate) fn name_directories(&mut self) {
+    pub(crate) fn register_directories(&mut self) {
         let voters = (1..=self.members).map(|number| Voter {
             node: node(number),
             uuid: NodeUuid::new(number as u128),
         });
         let voters: Vec<Voter> = voters.collect();
-        let config = self.config().naming(&voters, "named".to_owned());
+        let config = self.config().with_directories(&voters, "named".to_owned());
         self.adopt(&config);
     }
 
@@ -240,35 +240,35 @@ impl Fixture {
         let stored = meta(META_IDENTITY_KEY).expect("it was stored at the first start");
         let random = u128::from(self.now.mono.as_nanos()) << 64 | 7;
         let (identity, writes) =
-            identity::start(Some(&stored), 1, node(1), false, NodeUuid::new(random))
+            identity::for_startup(Some(&stored), 1, node(1), false, NodeUuid::new(random))
                 .expect("it is readable");
-        let stored_ring = StoredRing::read(|key| Ok::<_, BadRing>(meta(key)));
+        let stored_ring = StoredRing::read(|key| Ok::<_, RingDecodeError>(meta(key)));
         let known = KnownMembers {
-            listed: Vec::new(),
+            configured: Vec::new(),
             stored: meta(META_MEMBERS_KEY),
             incarnations: meta(META_INCARNATIONS_KEY),
-            own: member(1),
+            local_member: member(1),
         };
         let options = Options {
             identity,
             stored_ring: stored_ring.expect("it is readable"),
-            seed: identity.boot,
+            seed: identity.boot_count,
             ..options(self.members)
         };
         self.write(writes);
-        self.held = None;
+        self.held_completions = None;
         self.node = Node::new(options, self.now).expect("the catalogue is readable");
-        self.node.handle_known(&known);
-        self.settle();
+        self.node.handle_known_members(&known);
+        self.drain_outputs();
     }
 
     /// Advances the clock by `ms` milliseconds, and runs the node's timeouts as they fall due.
-    pub(crate) fn pass(&mut self, ms: u64) {
+    pub(crate) fn advance_ms(&mut self, ms: u64) {
         let until = self.now.mono + Duration::from_millis(ms);
         while let Some(wake) = self.node.poll_timeout().filter(|wake| *wake <= until) {
             self.set_time(wake.max(self.now.mono + Duration::from_micros(1)));
             self.node.handle_timeout(self.now);
-            self.settle();
+            self.drain_outputs();
         }
         self.set_time(until.max(self.now.mono));
     }
@@ -283,47 +283,47 @@ impl Fixture {
 
     /// Makes the simulated disk withhold the completions of writes and scans from now on.
     pub(crate) fn hold_disk(&mut self) {
-        self.held = Some(VecDeque::new());
+        self.held_completions = Some(VecDeque::new());
     }
 
     /// Delivers the oldest withheld disk completion to the node.
     pub(crate) fn release_one(&mut self) {
-        let oldest = self.held.as_mut().and_then(VecDeque::pop_front);
+        let oldest = self.held_completions.as_mut().and_then(VecDeque::pop_front);
         self.node
             .handle_completion(self.now, oldest.expect("something is held"));
-        self.settle();
+        self.drain_outputs();
     }
 
     /// Stops withholding completions. Those withheld so far never arrive; returns their number.
-    pub(crate) fn lose_held(&mut self) -> usize {
-        self.held.take().map_or(0, |held| held.len())
+    pub(crate) fn drop_held_completions(&mut self) -> usize {
+        self.held_completions.take().map_or(0, |held| held.len())
     }
 
     /// Delivers all withheld disk completions to the node, and stops withholding new ones.
     pub(crate) fn release_disk(&mut self) {
-        for completion in self.held.take().into_iter().flatten() {
+        for completion in self.held_completions.take().into_iter().flatten() {
             self.node.handle_completion(self.now, completion);
         }
-        self.settle();
+        self.drain_outputs();
     }
 
     /// Delivers a message to the node from the peer with this number.
-    pub(crate) fn hear(&mut self, from: usize, message: Message) {
+    pub(crate) fn receive(&mut self, from: usize, message: Message) {
         self.answer(node(from), message);
     }
 
-    /// Delivers a message to the node from the peer with this id; [`hear`](Self::hear) takes a number.
+    /// Delivers a message to the node from the peer with this id; [`receive`](Self::receive) takes a number.
     pub(crate) fn answer(&mut self, from: NodeId, message: Message) {
         self.node.handle_message(self.now, from, message);
-        self.settle();
+        self.drain_outputs();
     }
 
     /// Makes the peers answer each of the node's range transfer requests with these records, until
     /// it sends no more. Returns which token ranges were requested, and from whom.
-    pub(crate) fn transfer(&mut self, records: &[Row]) -> Vec<(NodeId, RangeInclusive<u64>)> {
+    pub(crate) fn serve_transfers(&mut self, records: &[Row]) -> Vec<(NodeId, RangeInclusive<u64>)> {
         let mut requested = Vec::new();
         loop {
-            let pulls = self.range_reads();
+            let pulls = self.take_range_reads();
             if pulls.is_empty() {
                 return requested;
             }
@@ -335,7 +335,7 @@ impl Fixture {
                 self.send_page(&pull, Ok(page));
                 requested.push((pull.to, pull.request.keys.tokens()));
             }
-            self.pass(300);
+            self.advance_ms(300);
         }
     }
 
@@ -348,36 +348,36 @@ impl Fixture {
     pub(crate) fn adopt(&mut self, config: &ClusterConfig) {
         let message = RingMessage::ClusterConfig(config.to_bytes().into());
         let id = RpcId(0);
-        self.hear(2, Message::Ring { id, message });
+        self.receive(2, Message::Ring { id, message });
     }
 
     /// Stops a peer, and lets another peer report it as down.
-    pub(crate) fn stop(&mut self, peer: NodeId) {
+    pub(crate) fn stop_peer(&mut self, peer: NodeId) {
         self.down.insert(peer);
         self.node.shared.cluster.heartbeats.mark_unreachable(peer);
         let witness = node(if peer == node(2) { 3 } else { 2 });
-        let row = self.row(peer);
+        let row = self.gossip_update(peer);
         // Raise the incarnation: otherwise gossip would only suspect a peer that it has just heard from.
-        let down = Update {
-            state: State::Down,
+        let down = MemberUpdate {
+            state: MemberState::Down,
             incarnation: row.incarnation + 1,
             ..row
         };
         let message = quorate_gossip::Message {
-            kind: Kind::Nack(0),
-            me: self.row(witness),
+            kind: MessageKind::Nack(0),
+            me: self.gossip_update(witness),
             updates: vec![down],
         };
         self.answer(witness, Message::Gossip(message));
     }
 
     /// Brings all stopped peers back up.
-    pub(crate) fn start_all(&mut self) {
-        self.returns += 1;
+    pub(crate) fn restart_peers(&mut self) {
+        self.peer_restarts += 1;
         for from in std::mem::take(&mut self.down) {
             let message = quorate_gossip::Message {
-                kind: Kind::Nack(0),
-                me: self.row(from),
+                kind: MessageKind::Nack(0),
+                me: self.gossip_update(from),
                 updates: Vec::new(),
             };
             self.answer(from, Message::Gossip(message));
@@ -395,18 +395,18 @@ impl Fixture {
     }
 
     /// Returns the gossip update in which a peer reports itself as up.
-    fn row(&self, of: NodeId) -> Update {
-        Update {
+    fn gossip_update(&self, of: NodeId) -> MemberUpdate {
+        MemberUpdate {
             node: of,
             uuid: NodeUuid::new(u128::from(of.get())),
             boot: 1,
-            incarnation: 1 + 2 * self.returns,
-            state: State::Up,
+            incarnation: 1 + 2 * self.peer_restarts,
+            state: MemberState::Up,
         }
     }
 
     /// Carries out the outputs of the node until there are none.
-    fn settle(&mut self) {
+    fn drain_outputs(&mut self) {
         while let Some(output) = self.node.poll_output() {
             match output {
                 Output::Send { to, message, .. } => self.deliver(to, message),
@@ -431,21 +431,21 @@ impl Fixture {
             {
                 return;
             }
-            Message::Announce { who, .. } => {
-                let Some(opinion) = self.opinion else { return };
+            Message::Announce { announcement: process, .. } => {
+                let Some(directory_verdict) = self.directory_verdict else { return };
                 // A refused data directory gets a new UUID, so the peers see it as another data directory.
-                let opinion = match who.uuid {
-                    OWN => opinion,
-                    _ => DirectoryVerdict::Another,
+                let directory_verdict = match process.uuid {
+                    OWN_UUID => directory_verdict,
+                    _ => DirectoryVerdict::AcceptedReplacement,
                 };
-                let (number, mark) = who.incarnations.newest();
+                let (number, mark) = process.incarnations.newest();
                 Message::Announced(AnnounceAnswer {
-                    uuid: who.uuid,
+                    uuid: process.uuid,
                     number,
-                    mark,
-                    opinion,
+                    nonce: mark,
+                    verdict: directory_verdict,
                     epoch: self.peers_epoch,
-                    counts: true,
+                    counts_for_reads: true,
                 })
             }
             Message::Status { id, .. } => Message::StatusReport {
@@ -459,14 +459,14 @@ impl Fixture {
             },
             Message::Gossip(message) => {
                 let kind = match message.kind {
-                    Kind::Ping(number) => Kind::Ack(number),
-                    Kind::PingRequest { number, .. } => Kind::Nack(number),
-                    Kind::Push { .. } => Kind::Pull,
-                    Kind::Ack(_) | Kind::Nack(_) | Kind::Pull => return,
+                    MessageKind::Ping(number) => MessageKind::Ack(number),
+                    MessageKind::PingRequest { number, .. } => MessageKind::Nack(number),
+                    MessageKind::Push { .. } => MessageKind::Pull,
+                    MessageKind::Ack(_) | MessageKind::Nack(_) | MessageKind::Pull => return,
                 };
                 Message::Gossip(quorate_gossip::Message {
                     kind,
-                    me: self.row(to),
+                    me: self.gossip_update(to),
                     updates: Vec::new(),
                 })
             }
@@ -490,14 +490,14 @@ impl Fixture {
     }
 
     /// Puts these bytes on the disk as the record of a key, without the knowledge of the node.
-    pub(crate) fn plant(&mut self, key: &str, record: Bytes) {
+    pub(crate) fn store_raw(&mut self, key: &str, record: Bytes) {
         let record_key = self.record_key(key);
         let at = (Table::Objects, record_key.store_key());
         self.disk.insert(at, record);
     }
 
     /// The bytes that the disk has for a key.
-    pub(crate) fn raw(&self, key: &str) -> Option<Bytes> {
+    pub(crate) fn read_raw(&self, key: &str) -> Option<Bytes> {
         self.read(Table::Objects, &self.record_key(key).store_key())
     }
 
@@ -508,7 +508,7 @@ impl Fixture {
         if table != Table::Objects {
             return Some(value);
         }
-        pieces::complete::<()>(key, value, |table, key| Ok(get(table, key))).ok()?
+        pieces::reassemble::<()>(key, value, |table, key| Ok(get(table, key))).ok()?
     }
 
     /// Returns all keys and values in one table of the simulated disk.
@@ -520,36 +520,36 @@ impl Fixture {
 
     /// The record of a key on the disk.
     pub(crate) fn stored(&self, key: &str) -> Option<Record> {
-        let record = format::decode(&self.record_key(key), &self.raw(key)?);
+        let record = format::decode(&self.record_key(key), &self.read_raw(key)?);
         Some(record.expect("the record is readable"))
     }
 
     /// The number of quarantined records on the disk.
-    pub(crate) fn quarantined(&self) -> usize {
+    pub(crate) fn quarantined_count(&self) -> usize {
         let keys = self.disk.keys();
         keys.filter(|(table, key)| *table == Table::Meta && key.starts_with(QUARANTINE_PREFIX))
             .count()
     }
 
     /// Sends a client's request, and returns its number.
-    pub(crate) fn ask(&mut self, request: Request) -> u64 {
-        self.ask_as(Role::Admin, request)
+    pub(crate) fn request(&mut self, request: Request) -> u64 {
+        self.request_as(Role::Admin, request)
     }
 
-    pub(crate) fn ask_as(&mut self, role: Role, request: Request) -> u64 {
-        self.requests += 1;
+    pub(crate) fn request_as(&mut self, role: Role, request: Request) -> u64 {
+        self.request_count += 1;
         let principal = Principal::internal("test", role);
-        let id = RequestId(self.requests);
+        let id = RequestId(self.request_count);
         self.node.handle_request(self.now, id, &principal, request);
-        self.settle();
-        self.requests
+        self.drain_outputs();
+        self.request_count
     }
 
     /// Cancels a client's request, as if the client had stopped waiting.
     pub(crate) fn cancel(&mut self, request: u64) {
         let ids = BTreeSet::from([RequestId(request)]);
         self.node.handle_cancel(self.now, &ids);
-        self.settle();
+        self.drain_outputs();
     }
 
     pub(crate) fn put(&mut self, key: &str, change: impl FnOnce(&mut WriteRequest)) -> u64 {
@@ -557,20 +557,20 @@ impl Fixture {
             bucket: "default".to_owned(),
             key: Bytes::copy_from_slice(key.as_bytes()),
             value: Some(Bytes::from_static(b"value")),
-            op_id: Bytes::copy_from_slice(&u128::from(self.requests + 1).to_be_bytes()),
+            op_id: Bytes::copy_from_slice(&u128::from(self.request_count + 1).to_be_bytes()),
             timeout_ms: 5_000,
             ..WriteRequest::default()
         };
         change(&mut write);
-        self.ask(Request::Put(write))
+        self.request(Request::Put(write))
     }
 
     /// Deletes the versions of a key that this context covers.
     pub(crate) fn delete(&mut self, key: &str, context: Option<Bytes>) -> u64 {
-        self.ask(Request::Delete(WriteRequest {
+        self.request(Request::Delete(WriteRequest {
             bucket: "default".to_owned(),
             key: Bytes::copy_from_slice(key.as_bytes()),
-            op_id: Bytes::copy_from_slice(&u128::from(self.requests + 1).to_be_bytes()),
+            op_id: Bytes::copy_from_slice(&u128::from(self.request_count + 1).to_be_bytes()),
             context,
             w: Some(1),
             timeout_ms: 5_000,
@@ -579,7 +579,7 @@ impl Fixture {
     }
 
     pub(crate) fn get(&mut self, key: &str, r: u8) -> u64 {
-        self.ask(Request::Get(GetRequest {
+        self.request(Request::Get(GetRequest {
             bucket: "default".to_owned(),
             key: Bytes::copy_from_slice(key.as_bytes()),
             r: Some(r),
@@ -588,8 +588,8 @@ impl Fixture {
         }))
     }
 
-    pub(crate) fn ring(&mut self, request: RingRequest) -> u64 {
-        self.ask(request.within(5_000))
+    pub(crate) fn ring_request(&mut self, request: RingRequest) -> u64 {
+        self.request(request.with_timeout(5_000))
     }
 
     /// The answer to a request, if there is one.
@@ -597,21 +597,21 @@ impl Fixture {
         self.replies.get(&request)
     }
 
-    pub(crate) fn written(&self, request: u64) -> &WriteReply {
+    pub(crate) fn expect_written(&self, request: u64) -> &WriteReply {
         match self.reply(request) {
             Some(Response::Written(reply)) => reply,
             other => panic!("not written: {other:?}"),
         }
     }
 
-    pub(crate) fn got(&self, request: u64) -> &GetReply {
+    pub(crate) fn expect_read(&self, request: u64) -> &GetReply {
         match self.reply(request) {
             Some(Response::Got(reply)) => reply,
             other => panic!("nothing read: {other:?}"),
         }
     }
 
-    pub(crate) fn changed(&self, request: u64) -> &RingStatus {
+    pub(crate) fn expect_ring_status(&self, request: u64) -> &RingStatus {
         match self.reply(request) {
             Some(Response::RingChange(answer)) => answer,
             other => panic!("no answer about the ring: {other:?}"),
@@ -619,7 +619,7 @@ impl Fixture {
     }
 
     /// The code of the error with which a request ended.
-    pub(crate) fn code(&self, request: u64) -> &'static str {
+    pub(crate) fn error_code(&self, request: u64) -> &'static str {
         match self.reply(request) {
             Some(Response::Error(error)) => error.code.as_str(),
             other => panic!("no error: {other:?}"),
@@ -627,7 +627,7 @@ impl Fixture {
     }
 
     /// Removes and returns the node's sent messages for which `kind` returns `Some`, with their receivers.
-    pub(crate) fn take<T>(&mut self, kind: impl Fn(&Message) -> Option<T>) -> Vec<(NodeId, T)> {
+    pub(crate) fn take_sent<T>(&mut self, kind: impl Fn(&Message) -> Option<T>) -> Vec<(NodeId, T)> {
         let mut found = Vec::new();
         self.sent.retain(|(to, message)| match kind(message) {
             Some(matched) => {
@@ -640,41 +640,41 @@ impl Fixture {
     }
 
     /// Takes the `Replicate` messages that the node has sent, and returns the receiver and id of each.
-    pub(crate) fn copies(&mut self) -> Vec<(NodeId, RpcId)> {
-        self.take(|message| match message {
+    pub(crate) fn take_replicates(&mut self) -> Vec<(NodeId, RpcId)> {
+        self.take_sent(|message| match message {
             Message::Replicate { id, .. } => Some(*id),
             _ => None,
         })
     }
 
     /// Takes the handoffs that the node has sent, and returns the recipient and id of each.
-    pub(crate) fn handoffs(&mut self) -> Vec<(NodeId, RpcId)> {
+    pub(crate) fn take_handoffs(&mut self) -> Vec<(NodeId, RpcId)> {
         self.refuse_digests();
-        self.take(|message| match message {
+        self.take_sent(|message| match message {
             Message::Handoff { id, .. } => Some(*id),
             _ => None,
         })
     }
 
     /// Delivers the receipt for a handoff of one record, from a recipient that has `vector` on disk.
-    pub(crate) fn receipt(
+    pub(crate) fn ack_handoff(
         &mut self,
         from: NodeId,
         id: RpcId,
-        verdict: Verdict,
+        verdict: WriteAck,
         vector: &VersionVector,
     ) {
         let verdicts = vec![(verdict, vector.clone())];
-        let reply = Receipt {
+        let reply = HandoffReceipt {
             verdicts,
-            share: 1_000,
+            time_share: 1_000,
         };
         self.answer(from, Message::Receipt { id, reply });
     }
 
     /// Delivers a replica's acknowledgement that a record is durable.
-    pub(crate) fn durable(&mut self, from: NodeId, id: RpcId) {
-        let verdict = Verdict::Durable;
+    pub(crate) fn ack_durable(&mut self, from: NodeId, id: RpcId) {
+        let verdict = WriteAck::Durable;
         self.answer(from, Message::Replicated { id, verdict });
     }
 

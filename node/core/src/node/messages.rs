@@ -9,18 +9,18 @@ use crate::{
     effect::{activity::timeline::CallKind, outbox::Continuation},
     maintain::{
         handoff,
-        lifecycle::{gc_epochs::store_gc_epoch, quarantine::reads_the_store},
+        lifecycle::{gc_epochs::store_gc_epoch, quarantine::reads_store},
     },
     message::{
-        Class, Message, RpcId, Verdict,
+        TrafficClass, Message, RpcId, WriteAck,
         anti_entropy::TreeMessage,
         gc::GcMessage,
-        maintenance::{AskCompaction, AskScrub, AskSlow, Discard, Drain, MaintenanceMessage},
+        maintenance::{AskCompaction, AskScrub, AskSlow, DiscardQuarantined, Drain, MaintenanceMessage},
         ring::RingMessage,
     },
-    node::{parts::Parts, view::View},
+    node::{parts::Components, view::StateView},
     replica::OpHandle,
-    runtime::context::{Cx, Shared},
+    runtime::context::{Cx, SharedState},
     serve::{
         admin::maintenance::share,
         begin::begin_forwarded,
@@ -31,24 +31,24 @@ use crate::{
     },
 };
 
-impl Parts {
+impl Components {
     /// Routes a peer's message to the part that handles it. Drops the message if it would read
     /// records that are being set aside as outdated (quarantined). Refuses or postpones it if it
     /// was sent under another cluster configuration.
-    pub(super) fn receive(&mut self, shared: &mut Shared, from: NodeId, message: Message) {
+    pub(super) fn receive(&mut self, shared: &mut SharedState, from: NodeId, message: Message) {
         // A relayed or postponed message may be of a node that has been barred since.
-        if shared.cluster.is_barred(from) && from != shared.cluster.me {
+        if shared.cluster.is_unadmitted(from) && from != shared.cluster.me {
             return;
         }
         if let Message::Relay(mut relay) = message {
-            for node in std::mem::take(&mut relay.onward) {
+            for node in std::mem::take(&mut relay.forward_to) {
                 shared
                     .out
-                    .send(node, Class::Data, Message::Relay(relay.clone()));
+                    .send(node, TrafficClass::Data, Message::Relay(relay.clone()));
             }
             return self.receive(shared, relay.coordinator, relay.into_replicate());
         }
-        let reads = !shared.replica.is_quarantining() || !reads_the_store(&message);
+        let reads = !shared.replica.is_quarantining() || !reads_store(&message);
         if reads
             && self
                 .fencing
@@ -58,14 +58,14 @@ impl Parts {
         }
     }
 
-    fn route(&mut self, shared: &mut Shared, from: NodeId, message: Message) {
+    fn route(&mut self, shared: &mut SharedState, from: NodeId, message: Message) {
         let cx = &mut shared.cx();
         let operations = &mut self.operations;
         match message {
             Message::Ring { id, message } => {
-                if let RingMessage::Beat(progress) = &message {
+                if let RingMessage::ProgressReport(progress) = &message {
                     shared.cluster.set_draining(from, progress.draining);
-                    shared.cluster.set_obstacle(from, progress.obstacle);
+                    shared.cluster.set_blocking_condition(from, progress.blocking_condition);
                 }
                 self.route_ring_message(&mut shared.cx(), from, id, message);
             }
@@ -94,19 +94,19 @@ impl Parts {
                 lookup::serve(cx, operations, from, id, request);
             }
             Message::Fetched { id, .. } => {
-                cx.peers.record_probe_reply(from, id, cx.now.mono);
+                cx.latencies.record_probe_reply(from, id, cx.now.mono);
                 operations.deliver_reply(cx, from, id, message);
             }
             Message::ReadRange { id, epoch, request } => {
                 let sources = PageSources {
                     indexes: &self.indexes,
-                    logs: &self.logs,
+                    logs: &self.feed_logs,
                 };
                 let caller = PageCaller { from, id, epoch };
-                self.pages
+                self.range_server
                     .serve(cx, sources, &mut self.watchers, caller, *request);
             }
-            Message::StaleEntries { entries } => delete_stale_entries(cx, entries),
+            Message::StaleIndexEntries { entries } => delete_stale_entries(cx, entries),
             Message::Watch { id, request } => self.watchers.on_watch_request(cx, from, id, request),
             Message::Status { id } => self.report_status(shared, from, id),
             // The server takes out Redis notes and load reports before. `receive` has opened a relay.
@@ -118,7 +118,7 @@ impl Parts {
             Message::Hint { id, body } => self.hints.on_message(cx, operations, from, id, body),
             Message::Maintenance { id, body } => self.route_maintenance(shared, from, id, body),
             Message::Gc {
-                body: GcMessage::Behind { slot, gc_epoch },
+                body: GcMessage::StaleGcEpoch { slot, gc_epoch },
                 ..
             } => self.directory.adopt_peer_gc_epoch(cx, slot, gc_epoch),
             Message::Gc { id, body } => {
@@ -133,9 +133,9 @@ impl Parts {
             Message::Members { members } => {
                 shared.cluster.merge_members(&mut shared.out, &members);
             }
-            Message::Announce { who, left, heard } => {
+            Message::Announce { announcement: process, abandoned_uuid: left, peer_incarnations: known } => {
                 self.directory
-                    .handle_announcement(cx, from, &who, left, &heard);
+                    .handle_announcement(cx, from, &process, left, &known);
             }
             Message::Announced(answer) => self.directory.on_announce_answer(cx, from, answer),
             Message::Heartbeat { id, .. } => cx.send_wall_clock(from, id),
@@ -145,7 +145,7 @@ impl Parts {
     }
 
     /// Routes a replica's verdict to its read repair, which is not an operation, or else to its write.
-    fn route_verdict(&mut self, shared: &mut Shared, from: NodeId, id: RpcId, verdict: Verdict) {
+    fn route_verdict(&mut self, shared: &mut SharedState, from: NodeId, id: RpcId, verdict: WriteAck) {
         let cx = &mut shared.cx();
         if cx.repairs.on_verdict(cx.out, from, id, &verdict) {
             cx.out
@@ -174,22 +174,22 @@ impl Parts {
         }
     }
 
-    fn report_status(&self, shared: &mut Shared, to: NodeId, id: RpcId) {
+    fn report_status(&self, shared: &mut SharedState, to: NodeId, id: RpcId) {
         let status = Box::new(
-            View {
+            StateView {
                 shared,
-                parts: self,
+                components: self,
             }
             .status(),
         );
         let report = Message::StatusReport { id, status };
-        shared.out.send(to, Class::Control, report);
+        shared.out.send(to, TrafficClass::Control, report);
     }
 
     /// Answers a maintenance request about this node, or routes a maintenance answer to its operation.
     fn route_maintenance(
         &mut self,
-        shared: &mut Shared,
+        shared: &mut SharedState,
         from: NodeId,
         id: RpcId,
         body: MaintenanceMessage,
@@ -206,12 +206,12 @@ impl Parts {
                 self.set_drained(shared, on);
                 MaintenanceMessage::Drained { on }
             }
-            MaintenanceMessage::Discard(Discard { keys }) => {
+            MaintenanceMessage::Discard(DiscardQuarantined { keys }) => {
                 return self.directory.drop_quarantined(cx, from, id, keys);
             }
             MaintenanceMessage::SetShare(theirs) => {
                 let latest = theirs.max(cx.governor.transfer_share);
-                let body = MaintenanceMessage::ShareIs(latest);
+                let body = MaintenanceMessage::CurrentShare(latest);
                 let answer = Box::new(Message::Maintenance { id, body });
                 return share::adopt(cx, latest, Continuation::Send(from, answer));
             }
@@ -236,7 +236,7 @@ impl Parts {
             | MaintenanceMessage::Top(_)
             | MaintenanceMessage::Slow(_)
             | MaintenanceMessage::Credentials(_)
-            | MaintenanceMessage::ShareIs(_)
+            | MaintenanceMessage::CurrentShare(_)
             | MaintenanceMessage::Compacting(_)
             | MaintenanceMessage::Discarded { .. }
             | MaintenanceMessage::Drained { .. } => {
@@ -249,7 +249,7 @@ impl Parts {
             }
         };
         let message = Message::Maintenance { id, body: answer };
-        shared.out.send(from, Class::Control, message);
+        shared.out.send(from, TrafficClass::Control, message);
     }
 
     /// Returns the progress of the compaction; `begin` requests one. A scrub runs first, because it
@@ -257,16 +257,16 @@ impl Parts {
     fn start_or_poll_compaction(&mut self, cx: &Cx<'_>, begin: bool) -> CompactionStatus {
         let scrub = self.anti_entropy.on_scrub_request(cx, begin);
         if begin {
-            self.compaction_wished = scrub.wished;
+            self.compaction_requested = scrub.requested;
         }
         let host_status = &cx.cluster.host_status;
-        let scrubbing = scrub.fulfilled < self.compaction_wished;
+        let scrubbing = scrub.fulfilled < self.compaction_requested;
         CompactionStatus {
-            wished: self.compaction_wished,
-            fulfilled: host_status.compaction.fulfilled,
+            wished: self.compaction_requested,
+            fulfilled: host_status.compaction.completed_request,
             scrubbing,
             percent: if scrubbing {
-                u8::try_from(scrub.reached_millionths / 10_000).unwrap_or(100)
+                u8::try_from(scrub.progress_ppm / 10_000).unwrap_or(100)
             } else {
                 host_status.compaction.percent
             },
@@ -277,7 +277,7 @@ impl Parts {
     }
 
     /// Begins or ends draining, and tells the members. True if this changed anything.
-    pub(super) fn set_drained(&mut self, shared: &mut Shared, on: bool) -> bool {
+    pub(super) fn set_drained(&mut self, shared: &mut SharedState, on: bool) -> bool {
         let changed = shared.cluster.set_drained(on);
         if changed {
             self.broadcast_progress(&mut shared.cx());

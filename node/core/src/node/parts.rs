@@ -14,21 +14,21 @@ use crate::{
         anti_entropy::{AntiEntropy, lags::SiteLags},
         expiry::Expiry,
         gc::TombstoneGc,
-        hints::Hints,
-        lifecycle::directory::Directory,
+        hints::HintedHandoff,
+        lifecycle::directory::DirectoryState,
         rebalance::Rebalancer,
         recover::DamageTotals,
-        reports::{Reports, polling::Polling},
+        reports::{ProgressReports, polling::ProgressPoller},
     },
     runtime::{
-        derived::{Derived, DerivedTables, MaintenanceSchedule},
+        derived::{DerivedTable, DerivedTables, MaintenanceSchedule},
         operation::Operations,
     },
     serve::{
-        feed::{log::Logs, watchers::Watchers},
+        feed::{log::FeedLogs, watchers::Watchers},
         indexes::Indexes,
         put::forward::ForwardDedup,
-        range::server::PageServer,
+        range::server::RangeServer,
     },
 };
 
@@ -37,53 +37,53 @@ pub(super) const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The state machines of a node. What they all use is in `Shared`.
 #[derive(Debug)]
-pub(crate) struct Parts {
+pub(crate) struct Components {
     /// The requests that this node coordinates, and its own work that waits for peers.
     pub(crate) operations: Operations,
     /// Serves ranges of this node's store, page by page.
-    pub(crate) pages: PageServer,
+    pub(crate) range_server: RangeServer,
     pub(crate) indexes: Indexes,
     /// When each derived table goes on with its background work.
     pub(crate) derived_schedule: MaintenanceSchedule,
     #[cfg(test)]
-    pub(crate) test_table: Option<Box<dyn Derived>>,
+    pub(crate) test_table: Option<Box<dyn DerivedTable>>,
     /// The change logs that feeds read.
-    pub(crate) logs: Logs,
+    pub(crate) feed_logs: FeedLogs,
     /// Who waits for the next change of a record on this node.
     pub(crate) watchers: Watchers,
     /// Recognises duplicates of forwarded writes.
     pub(crate) forward_dedup: ForwardDedup,
     /// Hinted handoff.
-    pub(crate) hints: Hints,
+    pub(crate) hints: HintedHandoff,
     pub(crate) anti_entropy: AntiEntropy,
     /// How far the other sites may be behind.
-    pub(crate) lags: SiteLags,
+    pub(crate) site_lags: SiteLags,
     /// Removes expired values, and finds the candidates of `gc`.
     pub(crate) expiry: Expiry,
     pub(crate) gc: TombstoneGc,
     /// The life cycle of the data directory, which the members may refuse as outdated.
-    pub(crate) directory: Directory,
+    pub(crate) directory: DirectoryState,
     /// Chooses and stores the next cluster configuration.
     pub(crate) agreement: Agreement,
     pub(crate) staging: Staging,
     pub(crate) leases: Leases,
     pub(crate) fencing: Fencing,
     /// The progress that the other members have reported.
-    pub(crate) reports: Reports,
-    pub(crate) polling: Polling,
+    pub(crate) reports: ProgressReports,
+    pub(crate) polling: ProgressPoller,
     /// Moves data to its new owners.
     pub(crate) rebalance: Rebalancer,
     pub(crate) damage_totals: DamageTotals,
     /// A scrub runs before each compaction. This is the number of the scrub request that the latest
     /// compaction waits for; zero if there is none.
-    pub(crate) compaction_wished: u64,
+    pub(crate) compaction_requested: u64,
     /// When the node next drops expired entries from its tables.
     pub(crate) next_upkeep: Instant,
     /// True once the store has failed.
-    pub(crate) failed: bool,
+    pub(crate) store_failed: bool,
 }
 
-impl Parts {
+impl Components {
     pub(super) fn new(options: Options, cluster: &Cluster) -> Self {
         let now = cluster.now.mono;
         let identity = options.identity;
@@ -91,41 +91,41 @@ impl Parts {
         let rebalance = Rebalancer::new(&stored, cluster, &identity);
         Self {
             operations: Operations::default(),
-            pages: PageServer::default(),
-            indexes: Indexes::new(stored.indexes.as_ref()),
+            range_server: RangeServer::default(),
+            indexes: Indexes::new(stored.built_indexes.as_ref()),
             derived_schedule: MaintenanceSchedule::default(),
             #[cfg(test)]
             test_table: None,
-            logs: Logs::new(cluster, identity.starts, stored.floors.as_ref()),
+            feed_logs: FeedLogs::new(cluster, identity.total_starts, stored.feed_trim_positions.as_ref()),
             watchers: Watchers::default(),
             forward_dedup: ForwardDedup::default(),
-            hints: Hints::new(now),
-            anti_entropy: AntiEntropy::new(cluster, stored.scrub.as_ref()),
-            lags: SiteLags::new(stored.agreed.as_ref(), now),
-            expiry: Expiry::new(stored.due.as_ref(), now),
+            hints: HintedHandoff::new(now),
+            anti_entropy: AntiEntropy::new(cluster, stored.scrub_progress.as_ref()),
+            site_lags: SiteLags::new(stored.site_sync_times.as_ref(), now),
+            expiry: Expiry::new(stored.due_work_state.as_ref(), now),
             gc: TombstoneGc::new(now),
-            directory: Directory::new(identity, now),
+            directory: DirectoryState::new(identity, now),
             agreement: Agreement::new(&stored, cluster),
             staging: Staging::new(stored.staged, cluster.config.epoch),
             leases: Leases::default(),
             fencing: Fencing::default(),
-            reports: Reports::new(cluster, rebalance.is_clean()),
-            polling: Polling::default(),
+            reports: ProgressReports::new(cluster, rebalance.is_clean()),
+            polling: ProgressPoller::default(),
             rebalance,
             damage_totals: DamageTotals::default(),
-            compaction_wished: 0,
+            compaction_requested: 0,
             next_upkeep: now + UPKEEP_INTERVAL,
-            failed: false,
+            store_failed: false,
         }
     }
 
     /// The list of derived tables.
-    pub(crate) fn derived(&mut self) -> DerivedTables<'_> {
-        let tables: [&mut dyn Derived; _] = [
+    pub(crate) fn derived_tables(&mut self) -> DerivedTables<'_> {
+        let tables: [&mut dyn DerivedTable; _] = [
             &mut self.anti_entropy.forest,
             &mut self.anti_entropy.sections,
             &mut self.indexes,
-            &mut self.logs,
+            &mut self.feed_logs,
             &mut self.expiry,
         ];
         let tables = tables.into_iter();

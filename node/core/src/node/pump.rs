@@ -2,7 +2,7 @@
 //!
 //! No part calls another one back. So each finishes its step before it sees what that step has caused.
 
-use quorate_gossip::{Event as MemberEvent, State};
+use quorate_gossip::{Event as MemberEvent, MemberState};
 use quorate_wire::Limit;
 
 use crate::{
@@ -12,19 +12,19 @@ use crate::{
         notice::{InternalEvent, Notice},
         outbox::Continuation,
     },
-    maintain::{anti_entropy::AntiEntropy, gc::queue::Queue, recover::recover},
-    message::{Class, Message},
-    node::parts::Parts,
-    replica::{Caller, Done, Location, RecordChange},
-    runtime::context::Shared,
-    serve::{page, peers, put, range::server::PageServer, strong},
+    maintain::{anti_entropy::AntiEntropy, gc::queue::GcQueue, recover::recover},
+    message::{TrafficClass, Message},
+    node::parts::Components,
+    replica::{Caller, JobResult, Location, RecordChange},
+    runtime::context::SharedState,
+    serve::{page, peers, put, range::server::RangeServer, strong},
     storage::{
         Command,
-        gap::{GapChange, Loss},
+        gap::{GapChange, RecordLoss},
     },
 };
 
-impl Parts {
+impl Components {
     /// Passes queued work between the parts of the node until every queue is empty.
     ///
     /// The queues are not merged, because they have priorities. After each item the loop starts
@@ -44,21 +44,21 @@ impl Parts {
     ///
     /// Correctness relies on the order of 1 to 4. The rest finishes current work before it starts
     /// new work, and is fixed so that runs are repeatable.
-    pub(super) fn pump(&mut self, shared: &mut Shared) {
+    pub(super) fn drain_queues(&mut self, shared: &mut SharedState) {
         loop {
             while let Some(change) = shared.replica.poll_change() {
                 self.on_record_changed(shared, &change);
             }
             while let Some(mut command) = shared.replica.poll_command() {
                 if let Command::Write { ticket, writes } = &mut command {
-                    self.derived()
+                    self.derived_tables()
                         .add_rows_to_batch(&mut shared.cx(), *ticket, writes);
                 }
                 shared.out.push(Output::Store(command));
             }
             if let Some(event) = shared.out.poll_urgent_event() {
                 self.route_internal_event(shared, event);
-            } else if let Some((caller, location, done)) = shared.replica.poll_done() {
+            } else if let Some((caller, location, done)) = shared.replica.poll_job_result() {
                 self.route_job_result(shared, caller, &location, done);
             } else if let Some((handle, notice)) = shared.out.poll_notice() {
                 self.operations
@@ -79,10 +79,10 @@ impl Parts {
             } else if let Some(output) = shared.cluster.gossip.poll_output() {
                 self.route_gossip(shared, output);
             } else if let Some(handle) = shared
-                .wakeups
-                .grant_next_permit(shared.cluster.now.mono, shared.cluster.limits.awake_max)
+                .wake_permits
+                .grant_next_permit(shared.cluster.now.mono, shared.cluster.limits.waiter_reads_max)
             {
-                shared.out.notify(handle, Notice::Permit);
+                shared.out.notify(handle, Notice::ReadPermit);
             } else {
                 break;
             }
@@ -98,7 +98,7 @@ impl Parts {
     }
 
     /// Tells the parts that the store has written a record or a hint.
-    fn on_record_changed(&mut self, shared: &mut Shared, change: &RecordChange) {
+    fn on_record_changed(&mut self, shared: &mut SharedState, change: &RecordChange) {
         if change.location.is_hint() {
             self.hints.on_hints_changed(shared.cluster.now.mono);
         } else {
@@ -106,20 +106,20 @@ impl Parts {
                 self.damage_totals.repaired += 1;
             }
             self.watchers.notify_of_change(&mut shared.cx(), change);
-            self.derived().on_write_finished(&shared.cx(), Some(change));
+            self.derived_tables().on_write_finished(&shared.cx(), Some(change));
         }
     }
 
     /// Passes the result of a local replica job to the part that submitted the job.
     fn route_job_result(
         &mut self,
-        shared: &mut Shared,
+        shared: &mut SharedState,
         caller: Caller,
         location: &Location,
-        done: Done,
+        done: JobResult,
     ) {
         let record_key = &location.key;
-        let is_stored = matches!(done, Done::Stored { .. } | Done::Strong(_));
+        let is_stored = matches!(done, JobResult::Stored { .. } | JobResult::Strong(_));
         let cx = &mut shared.cx();
         // Do not acknowledge a peer's write that began under an earlier ring if its key has moved since. Call
         // `is_fenced` even if the write failed, because the call also stops tracking the write.
@@ -131,42 +131,42 @@ impl Parts {
         }
         match caller {
             Caller::Nobody => {}
-            Caller::Tree(task) => self.anti_entropy.on_job_done(cx, task, record_key, done),
-            Caller::Inquiry(number) => self.hints.on_hint_read(cx, number, location, done),
+            Caller::AntiEntropy(task) => self.anti_entropy.on_job_done(cx, task, record_key, done),
+            Caller::HintLookup(number) => self.hints.on_hint_read(cx, number, location, done),
             Caller::Expiry(position) => {
                 self.expiry
                     .on_job_done(cx, &mut self.gc.candidates, position, record_key, done);
             }
             Caller::Gc(task) => self.gc.voter.on_job_done(cx, task, record_key, done),
             Caller::Op(handle)
-                if is_stored && !cx.may_acknowledge() && self.operations.counts_copies(handle) =>
+                if is_stored && !cx.may_acknowledge() && self.operations.counts_local_acks(handle) =>
             {
                 cx.out.delay_ack(handle, done);
             }
-            Caller::Op(handle) => cx.out.notify(handle, Notice::Local(done)),
-            Caller::Item(handle, number) => cx.out.notify(handle, Notice::Item(number, done)),
+            Caller::Op(handle) => cx.out.notify(handle, Notice::JobDone(done)),
+            Caller::BulkItem(handle, number) => cx.out.notify(handle, Notice::BulkItemDone(number, done)),
             Caller::Peer(node, id) => peers::send_write_verdict(cx, node, id, record_key, done),
             Caller::Proposer(node, id) => {
                 strong::serve::on_vote_stored(cx, node, id, record_key, done);
             }
-            Caller::Reader(node, id, omissions) => {
+            Caller::PeerRead(node, id, omissions) => {
                 peers::answer_fetch(cx, node, id, omissions, record_key, done);
             }
-            Caller::Lagging(node, id) => {
+            Caller::LaggingPeer(node, id) => {
                 peers::send_whole_record(cx, &mut self.operations, node, id, record_key, &done);
             }
         }
     }
 
     /// Passes an event from one part of the node to the parts that must act on it.
-    fn route_internal_event(&mut self, shared: &mut Shared, event: InternalEvent) {
+    fn route_internal_event(&mut self, shared: &mut SharedState, event: InternalEvent) {
         let now = shared.cluster.now.mono;
         let operations = &mut self.operations;
         match event {
             InternalEvent::PageStored {
                 transfer,
                 bytes,
-                next,
+                next_key: next,
                 missing,
             } => {
                 self.rebalance.transfers.on_page_stored(
@@ -180,14 +180,14 @@ impl Parts {
                     .rebuild
                     .on_page_stored(shared.cluster.now.mono);
             }
-            InternalEvent::Pulled(handle) => self.on_transfer_done(&mut shared.cx(), handle),
+            InternalEvent::TransferDone(handle) => self.on_transfer_done(&mut shared.cx(), handle),
             InternalEvent::HandoffEnded(handle, end) => {
                 let cx = &mut shared.cx();
                 self.hints.on_handoff_ended(cx, handle, &end);
                 self.rebalance.on_handoff_ended(cx, handle, &end);
                 self.drive_cleanup(cx);
             }
-            InternalEvent::Unsettled(key) => {
+            InternalEvent::NeedsPaxosRound(key) => {
                 strong::begin::repropose_state(&mut shared.cx(), operations, &key);
             }
             InternalEvent::Reached(node) => {
@@ -195,7 +195,7 @@ impl Parts {
                 self.hints.on_peer_up(&mut shared.cx(), node);
             }
             InternalEvent::UnreadableConfig(reason) => {
-                self.failed = true;
+                self.store_failed = true;
                 shared.out.event(Event::UnreadableConfig { reason });
             }
             InternalEvent::DirectoryRefused => {
@@ -204,26 +204,26 @@ impl Parts {
             InternalEvent::QuarantineBegan => {
                 // The node's records are being set aside as outdated, so stop all work that reads or counts
                 // them. Stop transfers too, because the records that they have merged are also set aside.
-                self.pages = PageServer::default();
+                self.range_server = RangeServer::default();
                 self.rebalance.restart_moves(&shared.cx(), operations);
                 shared.out.fail_delayed_acks(Limit::Quarantining);
-                put::forget_local_copies(operations, shared.cluster.me);
+                put::forget_local_acks(operations, shared.cluster.me);
                 page::abandon_all(&mut shared.cx(), operations);
             }
-            InternalEvent::LossEnding(loss, mut batch) => {
-                self.derived().invalidate_on_disk(loss, &mut batch);
-                let then = match loss {
-                    Loss::Gap(_) => Continuation::Gaps(GapChange::of(&batch)),
-                    Loss::Quarantine => Continuation::Quarantine,
+            InternalEvent::ClearLossMarker(loss, mut batch) => {
+                self.derived_tables().invalidate_on_disk(loss, &mut batch);
+                let continuation = match loss {
+                    RecordLoss::Gap(_) => Continuation::Gaps(GapChange::of(&batch)),
+                    RecordLoss::Quarantine => Continuation::Quarantine,
                 };
-                shared.out.persist(batch, then);
+                shared.out.persist(batch, continuation);
             }
             InternalEvent::QuarantineEnded => {
                 // Discard the Merkle trees and all other state derived from the quarantined
                 // records, before the node serves again.
                 self.anti_entropy = AntiEntropy::new(&shared.cluster, None);
-                self.gc.candidates = Queue::default();
-                self.derived().invalidate(&shared.cx(), Loss::Quarantine);
+                self.gc.candidates = GcQueue::default();
+                self.derived_tables().invalidate(&shared.cx(), RecordLoss::Quarantine);
                 self.hints.reset_deliveries(now);
                 self.on_gc_epoch_raised(shared, 0..=u8::MAX);
                 self.directory.update_lifecycle(&mut shared.cx());
@@ -234,19 +234,19 @@ impl Parts {
     }
 
     /// Sends gossip, or tells the parts that a member has changed its state.
-    fn route_gossip(&mut self, shared: &mut Shared, output: quorate_gossip::Output) {
+    fn route_gossip(&mut self, shared: &mut SharedState, output: quorate_gossip::Output) {
         match output {
             quorate_gossip::Output::Send { to, message } => {
                 let message = Message::Gossip(message);
-                shared.out.send(to, Class::Gossip, message);
+                shared.out.send(to, TrafficClass::Gossip, message);
             }
             quorate_gossip::Output::Event(event @ MemberEvent::Changed(update)) => {
-                if update.state == State::Up {
+                if update.state == MemberState::Up {
                     shared.cluster.set_draining(update.node, false);
                     self.hints.on_peer_up(&mut shared.cx(), update.node);
                 }
                 // All nodes hear when a slow peer refutes a suspicion. Their handshakes would make it slower.
-                if update.state == State::Up && shared.cluster.keeps_in_touch_with(update.node) {
+                if update.state == MemberState::Up && shared.cluster.pushes_updates_to(update.node) {
                     self.anti_entropy.on_peer_up(&mut shared.cx(), update.node);
                     self.directory
                         .announce_directory(&mut shared.cx(), update.node);

@@ -10,26 +10,26 @@ use crate::{
         api::{Output, RequestId},
         event::Event,
     },
-    maintain::agreement::{access, buckets, define::DefineOp, finalize, status::ring_status},
+    maintain::agreement::{access, buckets, define::ConfigChangeOp, finalize, status::ring_status},
     message::Principal,
-    node::parts::Parts,
-    runtime::context::{Origin, Shared},
-    serve::begin::{admit, begin, classify_pace, overload_error},
+    node::parts::Components,
+    runtime::context::{Origin, SharedState},
+    serve::begin::{admit, dispatch_request, classify_urgency, overload_error},
 };
 
-impl Parts {
+impl Components {
     /// Starts a request, or replies with its refusal.
     pub(super) fn handle_request(
         &mut self,
-        shared: &mut Shared,
+        shared: &mut SharedState,
         id: RequestId,
         principal: &Principal,
         request: Request,
     ) {
-        match admit(&shared.cx(), &request, self.failed) {
+        match admit(&shared.cx(), &request, self.store_failed) {
             Ok(bytes) => {
-                let pace = classify_pace(&shared.cx(), &request);
-                let origin = shared.load.begin(id, bytes, pace);
+                let urgency = classify_urgency(&shared.cx(), &request);
+                let origin = shared.load.begin(id, bytes, urgency);
                 if let Err(error) = self.route_request(shared, origin, principal, request) {
                     shared.cx().reply(origin, Response::Error(error));
                 }
@@ -45,7 +45,7 @@ impl Parts {
     /// Routes a client's request to the part that serves it.
     fn route_request(
         &mut self,
-        shared: &mut Shared,
+        shared: &mut SharedState,
         origin: Origin,
         principal: &Principal,
         request: Request,
@@ -89,12 +89,12 @@ impl Parts {
             | Request::Ring
             | Request::Status
             | Request::Maintenance(_) => {
-                return begin(cx, &mut self.operations, origin, principal, request);
+                return dispatch_request(cx, &mut self.operations, origin, principal, request);
             }
         };
         if let Some((definition, deadline)) = change {
             let handle = cx.out.new_handle();
-            let op = DefineOp::new(handle, origin, definition, deadline);
+            let op = ConfigChangeOp::new(handle, origin, definition, deadline);
             self.operations.register(handle, op);
             self.propose_waiting_change(cx);
         }
@@ -104,11 +104,11 @@ impl Parts {
     /// Forgets a node outside the ring that will not return.
     fn forget_member(
         &mut self,
-        shared: &mut Shared,
+        shared: &mut SharedState,
         origin: Origin,
         name: &str,
     ) -> Result<(), ErrorBody> {
-        let Shared { cluster, out, .. } = shared;
+        let SharedState { cluster, out, .. } = shared;
         cluster.forget_node(out, name)?;
         let own = self.own_progress(&shared.cx());
         let mut answer = ring_status(&shared.cx(), self.staging.staged(), &self.reports, &own);

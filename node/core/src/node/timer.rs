@@ -9,16 +9,16 @@
 use quorate_gossip::Instant;
 
 use crate::{
-    node::parts::{Parts, UPKEEP_INTERVAL},
-    runtime::context::Shared,
+    node::parts::{Components, UPKEEP_INTERVAL},
+    runtime::context::SharedState,
 };
 
 struct Timer {
     /// Returns when the timer is due, or `None` while it is stopped. It runs after every input, so its cost
     /// must not depend on the node's load.
-    deadline: fn(&Parts, &Shared) -> Option<Instant>,
+    deadline: fn(&Components, &SharedState) -> Option<Instant>,
     /// Does the work that is due, which must move the deadline.
-    fire: fn(&mut Parts, &mut Shared),
+    fire: fn(&mut Components, &mut SharedState),
 }
 
 /// Timers that are due together fire in this order.
@@ -28,80 +28,80 @@ const TIMERS: &[Timer] = &[
         fire: |_, shared| shared.cluster.send_heartbeats(&mut shared.out),
     },
     Timer {
-        deadline: |parts, _| parts.operations.next_timeout(),
-        fire: |parts, shared| parts.operations.wake_due(&mut shared.cx()),
+        deadline: |components, _| components.operations.next_timeout(),
+        fire: |components, shared| components.operations.wake_due(&mut shared.cx()),
     },
     Timer {
         // A barred node probes nobody. It would take all members for down, and spread that once it is let in.
-        deadline: |_, Shared { cluster, .. }| {
-            (!cluster.is_barred(cluster.me)).then(|| cluster.gossip.poll_timeout())
+        deadline: |_, SharedState { cluster, .. }| {
+            (!cluster.is_unadmitted(cluster.me)).then(|| cluster.gossip.poll_timeout())
         },
-        fire: |_, Shared { cluster, .. }| cluster.gossip.handle_timeout(cluster.now.mono),
+        fire: |_, SharedState { cluster, .. }| cluster.gossip.handle_timeout(cluster.now.mono),
     },
     Timer {
-        deadline: |parts, shared| unless_quarantining(shared, parts.anti_entropy.poll_timeout()),
+        deadline: |components, shared| unless_quarantining(shared, components.anti_entropy.poll_timeout()),
         fire: run_anti_entropy,
     },
     Timer {
-        deadline: |parts, shared| unless_quarantining(shared, parts.hints.poll_timeout()),
-        fire: |parts, shared| parts.hints.deliver(&mut shared.cx()),
+        deadline: |components, shared| unless_quarantining(shared, components.hints.poll_timeout()),
+        fire: |components, shared| components.hints.deliver(&mut shared.cx()),
     },
     Timer {
-        deadline: |parts, _| parts.derived_schedule.next_timeout(),
-        fire: |parts, shared| {
-            parts.expiry.gc_has_room = parts.gc.candidates.has_room();
-            parts.derived().on_timeout(&mut shared.cx());
+        deadline: |components, _| components.derived_schedule.next_timeout(),
+        fire: |components, shared| {
+            components.expiry.gc_has_capacity = components.gc.candidates.has_capacity();
+            components.derived_tables().on_timeout(&mut shared.cx());
         },
     },
     Timer {
-        deadline: |parts, shared| unless_quarantining(shared, parts.gc.next_timeout()),
-        fire: |parts, shared| {
-            let unclean = parts.reports.departed_node_with_data(&shared.cx());
-            parts.gc.on_timeout(&mut shared.cx(), unclean);
+        deadline: |components, shared| unless_quarantining(shared, components.gc.next_timeout()),
+        fire: |components, shared| {
+            let unclean = components.reports.departed_node_with_data(&shared.cx());
+            components.gc.on_timeout(&mut shared.cx(), unclean);
         },
     },
     Timer {
-        deadline: |parts, shared| {
+        deadline: |components, shared| {
             let now = shared.cluster.now.mono;
-            let directory = parts.directory.next_timeout(&shared.replica, now);
-            Some(parts.next_coordination_timeout().min(directory))
+            let directory = components.directory.next_timeout(&shared.replica, now);
+            Some(components.next_coordination_timeout().min(directory))
         },
         fire: run_coordination,
     },
     Timer {
-        deadline: |parts, _| Some(parts.next_upkeep),
+        deadline: |components, _| Some(components.next_upkeep),
         fire: expire_and_renew,
     },
 ];
 
 /// Returns the earliest deadline of all timers.
-pub(super) fn next_timeout(parts: &Parts, shared: &Shared) -> Option<Instant> {
+pub(super) fn next_timeout(components: &Components, shared: &SharedState) -> Option<Instant> {
     TIMERS
         .iter()
-        .filter_map(|timer| (timer.deadline)(parts, shared))
+        .filter_map(|timer| (timer.deadline)(components, shared))
         .min()
 }
 
 /// Fires each timer that is due, once.
-pub(super) fn fire_due(parts: &mut Parts, shared: &mut Shared) {
+pub(super) fn fire_due(components: &mut Components, shared: &mut SharedState) {
     let now = shared.cluster.now.mono;
     for timer in TIMERS {
-        if (timer.deadline)(parts, shared).is_some_and(|deadline| deadline <= now) {
-            (timer.fire)(parts, shared);
+        if (timer.deadline)(components, shared).is_some_and(|deadline| deadline <= now) {
+            (timer.fire)(components, shared);
         }
     }
 }
 
 /// Stops a timer whose work reads records, while the node sets its records aside as outdated.
-fn unless_quarantining(shared: &Shared, deadline: Instant) -> Option<Instant> {
+fn unless_quarantining(shared: &SharedState, deadline: Instant) -> Option<Instant> {
     (!shared.replica.is_quarantining()).then_some(deadline)
 }
 
-fn run_anti_entropy(parts: &mut Parts, shared: &mut Shared) {
+fn run_anti_entropy(components: &mut Components, shared: &mut SharedState) {
     let now = shared.cluster.now.mono;
     // The governor sets the pace of background work, so it samples the load before a tick starts any.
-    if parts.anti_entropy.next_tick_at() <= now {
-        let Shared {
+    if components.anti_entropy.next_tick_at() <= now {
+        let SharedState {
             cluster,
             governor,
             load,
@@ -110,27 +110,27 @@ fn run_anti_entropy(parts: &mut Parts, shared: &mut Shared) {
         governor.set_max_round_trip(cluster.gossip.round_trip_max());
         governor.tick(now, load.requests, cluster.limits.requests_max);
     }
-    let recovering = parts.operations.recoveries().len();
-    parts.anti_entropy.on_timeout(&mut shared.cx(), recovering);
-    parts
-        .lags
-        .persist_if_due(&mut shared.cx(), &parts.anti_entropy);
+    let recovering = components.operations.recoveries().len();
+    components.anti_entropy.on_timeout(&mut shared.cx(), recovering);
+    components
+        .site_lags
+        .persist_if_due(&mut shared.cx(), &components.anti_entropy);
 }
 
-fn run_coordination(parts: &mut Parts, shared: &mut Shared) {
-    if parts.reports.next_report_at() <= shared.cluster.now.mono {
+fn run_coordination(components: &mut Components, shared: &mut SharedState) {
+    if components.reports.next_report_at() <= shared.cluster.now.mono {
         shared.cluster.expire_pending_members(&mut shared.out);
     }
-    parts.on_coordination_timeout(&mut shared.cx());
+    components.on_coordination_timeout(&mut shared.cx());
 }
 
 /// Drops expired entries from the node's tables, and renews its lease of last-write-wins timestamps.
-fn expire_and_renew(parts: &mut Parts, shared: &mut Shared) {
+fn expire_and_renew(components: &mut Components, shared: &mut SharedState) {
     let now = shared.cluster.now.mono;
     shared.repairs.expire(&mut shared.out, now);
-    shared.wakeups.expire_permits(now);
-    parts.watchers.expire(now);
+    shared.wake_permits.expire_permits(now);
+    components.watchers.expire(now);
     shared.cx().forget_departed_clocks();
     shared.cx().renew_stamp_lease();
-    parts.next_upkeep = now + UPKEEP_INTERVAL;
+    components.next_upkeep = now + UPKEEP_INTERVAL;
 }

@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_gossip::State;
+use quorate_gossip::MemberState;
 use quorate_ring::{
     ClusterConfig, ClusterVersion, Member, NodeId, Partition, Phase, Placement, Voter,
 };
@@ -15,24 +15,24 @@ use quorate_wire::{
 };
 
 use crate::{
-    cluster::{access::AccessTable, hedging::Hedging, pending::ReplicaReport},
+    cluster::{access::AccessTable, hedging::HedgeBudget, pending::ReplicaReport},
     effect::api::{Gauges, Moment},
-    maintain::transfer::{plan::Reason, stall},
-    message::{BucketId, anti_entropy::PairReport, hint::HintTotals, ring::Progress},
-    node::parts::Parts,
-    runtime::context::Shared,
+    maintain::transfer::{plan::TransferReason, stall},
+    message::{BucketId, anti_entropy::PeerSyncReport, hint::HintTotals, ring::RingChangeProgress},
+    node::parts::Components,
+    runtime::context::SharedState,
     serve::{admin::status, range::kinds::ReadPool},
     storage::identity::state::Lifecycle,
 };
 
 /// A read-only view of a node's state.
 #[derive(Clone, Copy, Debug)]
-pub struct View<'a> {
-    pub(super) shared: &'a Shared,
-    pub(super) parts: &'a Parts,
+pub struct StateView<'a> {
+    pub(super) shared: &'a SharedState,
+    pub(super) components: &'a Components,
 }
 
-impl<'a> View<'a> {
+impl<'a> StateView<'a> {
     /// The cluster configuration in force on this node.
     #[must_use]
     pub const fn config(self) -> &'a Arc<ClusterConfig> {
@@ -49,7 +49,7 @@ impl<'a> View<'a> {
     /// waiting for members that are down. False while it is draining.
     #[must_use]
     pub fn is_ready(self) -> bool {
-        self.shared.cluster.ready && !self.is_draining() && !self.parts.failed
+        self.shared.cluster.ready && !self.is_draining() && !self.components.store_failed
     }
 
     /// The health of this node: its conditions, with those that the server has observed first.
@@ -57,7 +57,7 @@ impl<'a> View<'a> {
     pub fn conditions(self) -> Vec<NodeCondition> {
         let cluster = &self.shared.cluster;
         let mut all = cluster.conditions();
-        all.extend(self.parts.rebalance.refill.condition(cluster));
+        all.extend(self.components.rebalance.refill.condition(cluster));
         all
     }
 
@@ -77,7 +77,7 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn is_drained(self, now: Moment) -> bool {
         let cluster = &self.shared.cluster;
-        let since = cluster.stopping.or(cluster.drained);
+        let since = cluster.stopping_since.or(cluster.drained_since);
         since.is_some_and(|since| since + cluster.limits.drain_grace <= now.mono)
     }
 
@@ -86,14 +86,14 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn redis_peers(self) -> Vec<(String, String)> {
         let cluster = &self.shared.cluster;
-        let offer = |member: &Member| {
+        let with_address = |member: &Member| {
             let address = cluster.heartbeats.redis_address_of(member.id)?;
             Some((member.name.clone(), address.to_owned()))
         };
         cluster
             .ring
             .members_in(cluster.site())
-            .filter_map(offer)
+            .filter_map(with_address)
             .collect()
     }
 
@@ -119,8 +119,8 @@ impl<'a> View<'a> {
 
     /// Returns the number of transfers that remain until this node is rebuilt.
     #[must_use]
-    pub fn rebuild_left(self) -> usize {
-        let progress = self.parts.rebalance.transfers.progress(Reason::Rebuild);
+    pub fn rebuild_transfers_left(self) -> usize {
+        let progress = self.components.rebalance.transfers.progress(TransferReason::Rebuild);
         progress.total - progress.done
     }
 
@@ -129,7 +129,7 @@ impl<'a> View<'a> {
     pub const fn own_directory(self) -> Voter {
         Voter {
             node: self.shared.cluster.me,
-            uuid: self.parts.directory.uuid(),
+            uuid: self.components.directory.uuid(),
         }
     }
 
@@ -137,9 +137,9 @@ impl<'a> View<'a> {
     /// configuration lists no other directory for the node.
     #[must_use]
     pub fn is_authoritative(self) -> bool {
-        let named = self.shared.cluster.config.directory(self.shared.cluster.me);
+        let directory = self.shared.cluster.config.directory(self.shared.cluster.me);
         let uuid = self.shared.replica.identity().uuid;
-        self.parts.directory.is_accepted() && named.is_none_or(|named| named == uuid)
+        self.components.directory.is_accepted() && directory.is_none_or(|directory| directory == uuid)
     }
 
     pub(super) fn replica_report(self) -> ReplicaReport {
@@ -152,27 +152,27 @@ impl<'a> View<'a> {
 
     /// True while only a majority of its site has accepted this process. Its answers count all the same.
     #[must_use]
-    pub fn serves_its_site(self) -> bool {
+    pub fn is_accepted_by_site_only(self) -> bool {
         self.shared.replica.lifecycle() == Lifecycle::ServingSite
     }
 
     /// The number of unanswered client requests, including those that other nodes forwarded.
     #[must_use]
     pub fn in_flight(self) -> usize {
-        self.shared.load.requests + self.parts.operations.forwarded_count()
+        self.shared.load.requests + self.components.operations.forwarded_count()
     }
 
     /// True if no ring change, cleanup or quarantine is in progress on this node.
     #[must_use]
     pub fn is_settled(self) -> bool {
         let moving =
-            self.shared.cluster.config.phase != Phase::Stable || !self.parts.rebalance.is_clean();
+            self.shared.cluster.config.phase != Phase::Stable || !self.components.rebalance.is_clean();
         !moving && !self.shared.replica.is_quarantining()
     }
 
     /// The state of a member according to gossip.
     #[must_use]
-    pub fn member_state(self, node: NodeId) -> Option<State> {
+    pub fn member_state(self, node: NodeId) -> Option<MemberState> {
         self.shared.cluster.gossip.state(node)
     }
 
@@ -186,8 +186,8 @@ impl<'a> View<'a> {
 
     /// True if `node` may only ask to join: it is new or was removed, and no admin has staged its join.
     #[must_use]
-    pub fn is_barred(self, node: NodeId) -> bool {
-        self.shared.cluster.is_barred(node)
+    pub fn is_unadmitted(self, node: NodeId) -> bool {
+        self.shared.cluster.is_unadmitted(node)
     }
 
     /// True if this node has left the ring, and does not wait for a new place.
@@ -198,20 +198,20 @@ impl<'a> View<'a> {
 
     /// The progress of this node in a ring change.
     #[must_use]
-    pub fn progress_of_moves(self) -> Progress {
-        self.parts.rebalance.own_progress(
+    pub fn ring_change_progress(self) -> RingChangeProgress {
+        self.components.rebalance.own_progress(
             &self.shared.cluster,
             &self.shared.replica,
             &self.shared.out,
             &self.shared.governor,
-            self.parts.staging.hash(),
+            self.components.staging.hash(),
         )
     }
 
     /// The bytes that transfers have received since this node started.
     #[must_use]
     pub const fn received_bytes(self) -> u64 {
-        self.parts.rebalance.transfers.total_bytes
+        self.components.rebalance.transfers.total_bytes
     }
 
     /// Returns the placements that buckets use.
@@ -272,16 +272,16 @@ impl<'a> View<'a> {
 
     /// Returns the data directory and boot counter by which gossip identifies this process.
     #[must_use]
-    pub const fn life(self) -> (quorate_ring::NodeUuid, u64) {
-        self.shared.cluster.gossip.life()
+    pub const fn process_id(self) -> (quorate_ring::NodeUuid, u64) {
+        self.shared.cluster.gossip.process_identity()
     }
 
-    /// Returns the [`life`](Self::life) of the process that gossip sees running as `node`, directly or
+    /// Returns the [`process_identity`](Self::process_identity) of the process that gossip sees running as `node`, directly or
     /// through other members.
     #[must_use]
-    pub fn running_life(self, node: NodeId) -> Option<(quorate_ring::NodeUuid, u64)> {
+    pub fn running_process_id(self, node: NodeId) -> Option<(quorate_ring::NodeUuid, u64)> {
         let cluster = &self.shared.cluster;
-        let (row, _) = cluster.gossip.row(node)?;
+        let (row, _) = cluster.gossip.member(node)?;
         cluster.is_seen_alive(node).then_some((row.uuid, row.boot))
     }
 
@@ -294,7 +294,7 @@ impl<'a> View<'a> {
     /// Returns the members of which this node must reach a majority to serve its clients: those of its site,
     /// if that can work alone, and else all.
     #[must_use]
-    pub fn needed_members(self) -> Vec<NodeId> {
+    pub fn members_for_majority(self) -> Vec<NodeId> {
         let cluster = &self.shared.cluster;
         let works_alone = cluster.is_majority_of_site(|_| true);
         let members = cluster.ring.members().iter();
@@ -315,8 +315,8 @@ impl<'a> View<'a> {
         }
         // The same rules as in `Cx::may_vote`, as far as this node knows the state of the others.
         let abstains = |node| {
-            cluster.config.suspends(node)
-                || node == cluster.me && self.serves_its_site() && bucket.info.site_count() > 1
+            cluster.config.is_suspended(node)
+                || node == cluster.me && self.is_accepted_by_site_only() && bucket.info.site_count() > 1
         };
         let usable =
             |node| cluster.reaches(node) && !(bucket.rules().uses_consensus() && abstains(node));
@@ -326,8 +326,8 @@ impl<'a> View<'a> {
     /// Returns how far this node and its partners in each other site may differ.
     #[must_use]
     pub fn site_lags(self) -> Vec<quorate_wire::SiteLag> {
-        let lags = self.parts.anti_entropy.site_lags(&self.shared.cluster);
-        self.parts.lags.fill_in_stored_lags(
+        let lags = self.components.anti_entropy.site_lags(&self.shared.cluster);
+        self.components.site_lags.fill_in_stored_lags(
             lags,
             self.shared.clock.confirmed_ms(self.shared.cluster.now),
         )
@@ -341,28 +341,28 @@ impl<'a> View<'a> {
 
     /// Returns the number of damaged records that were repaired since the start.
     #[must_use]
-    pub fn repaired(self) -> u64 {
-        self.parts.damage_totals.repaired
+    pub fn repaired_records(self) -> u64 {
+        self.components.damage_totals.repaired
     }
 
     /// The state of replication between this node and each of its peers.
     #[must_use]
-    pub fn pairs(self) -> Vec<PairReport> {
-        self.parts
+    pub fn pair_reports(self) -> Vec<PeerSyncReport> {
+        self.components
             .anti_entropy
             .pair_reports(self.shared.cluster.me, self.shared.cluster.now.mono)
     }
 
     /// Returns the ids of the comparisons of Merkle trees that this node leads now.
     #[must_use]
-    pub fn comparisons(self) -> Vec<u64> {
-        self.parts.anti_entropy.session_ids().collect()
+    pub fn anti_entropy_sessions(self) -> Vec<u64> {
+        self.components.anti_entropy.session_ids().collect()
     }
 
     /// Returns the bytes of the logs of all feeds, and the time of their oldest entry in unix milliseconds.
     #[must_use]
-    pub fn logs(self) -> (usize, Option<u64>) {
-        self.parts.logs.size_and_oldest_time()
+    pub fn feed_log_stats(self) -> (usize, Option<u64>) {
+        self.components.feed_logs.size_and_oldest_time()
     }
 
     /// Returns how many requests wait for a change, or for a page of a feed.
@@ -379,7 +379,7 @@ impl<'a> View<'a> {
 
     /// How long the steps of each background job have taken since the start.
     #[must_use]
-    pub fn background_spent(self) -> Vec<(&'static str, Duration)> {
+    pub fn background_time_by_job(self) -> Vec<(&'static str, Duration)> {
         self.shared.governor.time_spent_by_job().to_vec()
     }
 
@@ -387,28 +387,28 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn tombstones(self) -> (u64, usize) {
         (
-            self.parts.expiry.tombstones(),
-            self.parts.gc.candidates.waiting_count(),
+            self.components.expiry.tombstones(),
+            self.components.gc.candidates.waiting_count(),
         )
     }
 
     /// Returns who keeps this node from collecting the tombstones that are due, if anybody does.
     #[must_use]
     pub fn gc_blocker(self) -> Option<GcBlocker> {
-        self.parts.gc.blocker(&self.shared.cluster)
+        self.components.gc.blocker(&self.shared.cluster)
     }
 
     /// True if this node's Merkle tree covers all its stored records.
     #[must_use]
     pub fn is_tree_ready(self) -> bool {
-        self.parts.anti_entropy.is_ready()
+        self.components.anti_entropy.is_ready()
     }
 
     /// Checks this node's Merkle tree against all its stored records, and describes a difference.
     /// Returns `None` if they agree, or if the tree is not ready.
     #[must_use]
     pub fn audit_tree(self, objects: &[(Bytes, Bytes)]) -> Option<String> {
-        self.parts
+        self.components
             .anti_entropy
             .audit_trees(&self.shared.cluster, objects)
     }
@@ -425,7 +425,7 @@ impl<'a> View<'a> {
         trees: Vec<(Bytes, Bytes)>,
     ) -> Option<String> {
         let cluster = &self.shared.cluster;
-        self.parts
+        self.components
             .anti_entropy
             .audit_stored_hashes(cluster, objects, trees)
     }
@@ -443,12 +443,12 @@ impl<'a> View<'a> {
     /// The hint totals for each owner, and the limit on the bytes of all hints.
     #[must_use]
     pub fn hints_by_owner(self) -> (Vec<(NodeId, HintTotals)>, usize) {
-        let most = self.shared.replica.hints().bytes_used_and_limit().1;
+        let bytes_max = self.shared.replica.hints().bytes_used_and_limit().1;
         (
-            self.parts
+            self.components
                 .hints
                 .totals_by_owner(&self.shared.cluster, &self.shared.replica),
-            most,
+            bytes_max,
         )
     }
 
@@ -462,14 +462,14 @@ impl<'a> View<'a> {
 
     /// The number and total bytes of records set aside as outdated (quarantined), as of the last count.
     #[must_use]
-    pub fn quarantine(self) -> (u64, u64) {
-        self.parts.directory.quarantine_totals()
+    pub fn quarantine_totals(self) -> (u64, u64) {
+        self.components.directory.quarantine_totals()
     }
 
     /// How many reads were hedged.
     #[must_use]
-    pub fn hedging(self) -> Hedging {
-        self.shared.peers.hedging
+    pub fn hedging(self) -> HedgeBudget {
+        self.shared.latencies.hedging
     }
 
     /// The ring that requests are routed by.
@@ -490,7 +490,7 @@ impl<'a> View<'a> {
 
     /// The cluster's time in unix milliseconds, or else the guess with which this node dates writes.
     #[must_use]
-    pub fn guessed_time_ms(self, now: Moment) -> u64 {
+    pub fn estimated_time_ms(self, now: Moment) -> u64 {
         self.shared.clock.estimated_time_ms(now)
     }
 
@@ -498,9 +498,9 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn gauges(self) -> Gauges {
         let (keys, store_bytes) = self.shared.replica.active_keys_and_bytes();
-        let postponed = self.parts.fencing.postponed_load();
+        let postponed = self.components.fencing.postponed_load();
         let hints = self.shared.replica.hints().bytes_used_and_limit();
-        let inquiries = self.parts.hints.inquiries_load();
+        let inquiries = self.components.hints.inquiries_load();
         let mut gauges = vec![
             (
                 "requests_in_flight",
@@ -536,7 +536,7 @@ impl<'a> View<'a> {
             ),
             (
                 "listeners",
-                self.parts.watchers.len(),
+                self.components.watchers.len(),
                 self.shared.cluster.limits.watchers_max,
             ),
             ("ring_stash", postponed.0, postponed.1),
@@ -549,7 +549,7 @@ impl<'a> View<'a> {
             ("hint_inquiries", inquiries.0, inquiries.1),
             (
                 "recoveries",
-                self.parts.operations.recoveries().len(),
+                self.components.operations.recoveries().len(),
                 self.shared.cluster.limits.recoveries_max,
             ),
             (
@@ -558,18 +558,18 @@ impl<'a> View<'a> {
                 self.shared.cluster.limits.damages_max,
             ),
         ];
-        let (tasks, tasks_max) = self.parts.gc.voter.load();
+        let (tasks, tasks_max) = self.components.gc.voter.load();
         gauges.push(("gc_tasks", tasks, tasks_max));
-        let waiting = self.parts.gc.candidates.waiting_count();
-        gauges.push(("gc_waiting", waiting, crate::maintain::gc::WAITING_MAX));
+        let waiting = self.components.gc.candidates.waiting_count();
+        gauges.push(("gc_waiting", waiting, crate::maintain::gc::CANDIDATES_MAX));
         for (pool, name) in ReadPool::ALL {
             gauges.push((
                 name,
-                self.parts.pages.reads_in_progress(pool),
+                self.components.range_server.reads_in_progress(pool),
                 pool.max_concurrent_reads(&self.shared.cluster.limits),
             ));
         }
-        gauges.extend(self.parts.anti_entropy.load());
+        gauges.extend(self.components.anti_entropy.load());
         gauges
     }
 
@@ -578,9 +578,9 @@ impl<'a> View<'a> {
     pub fn status(self) -> NodeStatus {
         // The server's count survives restarts, but lags by a few seconds.
         let stored = self.shared.cluster.host_status.corruption_findings;
-        let corrupt = self.parts.damage_totals.found.max(stored);
-        let repaired = self.parts.damage_totals.repaired;
-        let (behind_keys, oldest) = self.parts.anti_entropy.repair_backlog();
+        let corrupt = self.components.damage_totals.found.max(stored);
+        let repaired = self.components.damage_totals.repaired;
+        let (behind_keys, oldest) = self.components.anti_entropy.repair_backlog();
         // The server's list is seconds old, and heartbeats show sooner that a connection works again.
         let failures = self.shared.cluster.host_status.unreachable.iter();
         let (unreachable, unreachable_causes) = failures
@@ -602,11 +602,11 @@ impl<'a> View<'a> {
             repaired,
             gaps: self.shared.cluster.gaps.len() as u64,
             scrubbed_seconds_ago: self
-                .parts
+                .components
                 .anti_entropy
                 .ms_since_scrub(self.shared.cluster.now)
                 .map(|ms| ms / 1_000),
-            quarantine: self.parts.directory.quarantine_totals().0,
+            quarantine: self.components.directory.quarantine_totals().0,
             disk_bytes: self.shared.cluster.host_status.disk_bytes,
             disk_low: self.free_bytes_if_low(),
             unreachable,
@@ -617,23 +617,23 @@ impl<'a> View<'a> {
             version: Some(self.shared.cluster.host_status.version().to_owned()),
             engine: self.shared.cluster.host_status.engine.map(str::to_owned),
             supported_version: Some(ClusterVersion::NEWEST),
-            directory_version: Some(self.parts.agreement.directory_version()),
-            draining: self.shared.cluster.drained.is_some(),
+            directory_version: Some(self.components.agreement.directory_version()),
+            draining: self.shared.cluster.drained_since.is_some(),
             uptime_seconds: self
                 .shared
                 .cluster
                 .now
                 .mono
-                .since(self.shared.cluster.started)
+                .since(self.shared.cluster.started_at)
                 .as_secs(),
             rebuilding,
             behind_keys,
             site_lags: self.site_lags(),
-            building: self.parts.indexes.builds_in_progress(&self.shared.cluster),
+            building: self.components.indexes.builds_in_progress(&self.shared.cluster),
             jobs: self.jobs(),
             stalls: stall::report(
                 &self.shared.cluster,
-                &self.parts.rebalance.transfers,
+                &self.components.rebalance.transfers,
                 rebuilding,
             ),
             gc_blocker: self.gc_blocker(),
@@ -649,13 +649,13 @@ impl<'a> View<'a> {
 
     fn jobs(self) -> Vec<NodeJob> {
         let now = self.shared.cluster.now.mono;
-        let transfers = |reason| self.parts.rebalance.transfer_progress(reason, now);
+        let transfers = |reason| self.components.rebalance.transfer_progress(reason, now);
         let jobs = [
-            (JobKind::Rebuild, transfers(Reason::Rebuild)),
-            (JobKind::Refill, transfers(Reason::Refill)),
-            (JobKind::Transfer, transfers(Reason::RingChange)),
-            (JobKind::Cleanup, self.parts.rebalance.cleanup_progress(now)),
-            (JobKind::Scrub, self.parts.anti_entropy.scrub_progress(now)),
+            (JobKind::Rebuild, transfers(TransferReason::Rebuild)),
+            (JobKind::Refill, transfers(TransferReason::Refill)),
+            (JobKind::Transfer, transfers(TransferReason::RingChange)),
+            (JobKind::Cleanup, self.components.rebalance.cleanup_progress(now)),
+            (JobKind::Scrub, self.components.anti_entropy.scrub_progress(now)),
         ];
         jobs.into_iter()
             .filter_map(|(kind, progress)| {
@@ -669,8 +669,8 @@ impl<'a> View<'a> {
 
     /// The number of hints that this node holds for each replica.
     fn hint_counts_by_owner(self) -> Vec<(String, u64)> {
-        let sums = self.shared.replica.hints().totals_by_owner();
-        sums.map(|sum| (self.shared.cluster.name(sum.owner), sum.count as u64))
+        let totals = self.shared.replica.hints().totals_by_owner();
+        totals.map(|total| (self.shared.cluster.name(total.owner), total.count as u64))
             .collect()
     }
 }

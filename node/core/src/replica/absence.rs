@@ -21,36 +21,36 @@ use super::location::Location;
 use crate::storage::{RecordKey, gap::Gap, scan::StoreRange};
 
 /// A watch ends when it has noted more keys than this.
-pub(crate) const WATCHED_KEYS_MAX: usize = 4_096;
+pub(crate) const TRACKED_KEYS_MAX: usize = 4_096;
 
 /// The handle of a watch. The watch ends with the last clone, so a cancelled operation leaves none behind.
 #[derive(Clone, Debug)]
-pub(crate) struct Watch(Arc<()>);
+pub(crate) struct RangeTracker(Arc<()>);
 
 /// What a watch knows.
 #[derive(Debug)]
-struct Watched {
+struct TrackedRange {
     handle: Weak<()>,
     keys: StoreRange,
     /// Nothing is known up to this key. So the transfer's own writes need not be noted.
-    passed: Bytes,
-    written: BTreeSet<u64>,
+    cursor: Bytes,
+    written_hashes: BTreeSet<u64>,
     /// The keys that the scan has found, sorted. `None` until it has succeeded.
-    found: Option<Vec<u64>>,
+    scanned_hashes: Option<Vec<u64>>,
 }
 
-impl Watched {
+impl TrackedRange {
     fn covers(&self, store_key: &[u8]) -> bool {
-        self.passed < store_key && self.keys.contains(store_key)
+        self.cursor < store_key && self.keys.contains(store_key)
     }
 
     /// Notes a write. Returns false if the watch has ended.
     fn note_write(&mut self, store_key: &[u8]) -> bool {
         if self.covers(store_key) {
-            if self.written.len() >= WATCHED_KEYS_MAX {
+            if self.written_hashes.len() >= TRACKED_KEYS_MAX {
                 return false;
             }
-            self.written.insert(xxh3_64(store_key));
+            self.written_hashes.insert(xxh3_64(store_key));
         }
         self.handle.strong_count() > 0
     }
@@ -58,92 +58,92 @@ impl Watched {
 
 /// The watches of a replica: at most three for each running transfer, and one for each page of writes.
 #[derive(Debug, Default)]
-pub(crate) struct Watches(Vec<Watched>);
+pub(crate) struct RangeTrackers(Vec<TrackedRange>);
 
-impl Watches {
+impl RangeTrackers {
     /// Begins a watch. `in_progress` are the store keys that are being written, which a scan may miss.
-    pub(super) fn begin(&mut self, keys: StoreRange, in_progress: &[Bytes]) -> Watch {
-        self.0.retain(|watched| watched.handle.strong_count() > 0);
-        let watch = Watch(Arc::new(()));
-        let mut watched = Watched {
-            handle: Arc::downgrade(&watch.0),
+    pub(super) fn begin(&mut self, keys: StoreRange, in_progress: &[Bytes]) -> RangeTracker {
+        self.0.retain(|range| range.handle.strong_count() > 0);
+        let tracker = RangeTracker(Arc::new(()));
+        let mut range = TrackedRange {
+            handle: Arc::downgrade(&tracker.0),
             keys,
-            passed: Bytes::new(),
-            written: BTreeSet::new(),
-            found: None,
+            cursor: Bytes::new(),
+            written_hashes: BTreeSet::new(),
+            scanned_hashes: None,
         };
-        let has_room = in_progress.iter().all(|key| watched.note_write(key));
-        self.0.extend(has_room.then_some(watched));
-        watch
+        let fits = in_progress.iter().all(|key| range.note_write(key));
+        self.0.extend(fits.then_some(range));
+        tracker
     }
 
     /// Tells a watch that its scan has found exactly these records in `covered`, the start of its range.
-    pub(crate) fn on_watch_scanned(
+    pub(crate) fn on_range_scanned(
         &mut self,
-        watch: &Watch,
+        tracker: &RangeTracker,
         covered: &StoreRange,
         records: &[(Bytes, Bytes)],
     ) {
-        if let Some(watched) = self.watched_mut(watch) {
+        if let Some(range) = self.range_mut(tracker) {
             let mut found: Vec<u64> = records.iter().map(|(key, _)| xxh3_64(key)).collect();
             found.sort_unstable();
-            watched.found = Some(found);
-            watched.keys.end = covered.end.clone();
+            range.scanned_hashes = Some(found);
+            range.keys.end = covered.end.clone();
         }
     }
 
     /// True if the watch can still prove something: its scan has succeeded, and it has not overflowed.
-    pub(crate) fn is_watching(&mut self, watch: &Watch) -> bool {
-        self.watched_mut(watch)
-            .is_some_and(|watched| watched.found.is_some())
+    pub(crate) fn is_tracking(&mut self, tracker: &RangeTracker) -> bool {
+        self.range_mut(tracker)
+            .is_some_and(|range| range.scanned_hashes.is_some())
     }
 
     /// True if the key is known absent. That holds until the next job, and only if keys are asked for in
     /// ascending order.
     pub(crate) fn prove_absent(
         &mut self,
-        watch: &Watch,
+        tracker: &RangeTracker,
         gaps: &[Gap],
         key: &RecordKey,
         store_key: &Bytes,
     ) -> bool {
-        let Some(watched) = self
-            .watched_mut(watch)
-            .filter(|watched| watched.covers(store_key))
+        let Some(range) = self
+            .range_mut(tracker)
+            .filter(|range| range.covers(store_key))
         else {
             return false;
         };
-        watched.passed = store_key.clone();
+        range.cursor = store_key.clone();
         let hash = xxh3_64(store_key);
         let is_missed = |found: &Vec<u64>| found.binary_search(&hash).is_err();
         // Only a point read reports that a record may have been lost.
         let is_in_gap = gaps.iter().any(|gap| gap.overlaps(key.token, key.token));
-        let is_written = watched.written.contains(&hash);
-        watched.found.as_ref().is_some_and(is_missed) && !is_written && !is_in_gap
+        let is_written = range.written_hashes.contains(&hash);
+        range.scanned_hashes.as_ref().is_some_and(is_missed) && !is_written && !is_in_gap
     }
 
     /// True if the key has not been written since before the scan. The conditions of
     /// [`prove_absent`](Self::prove_absent) apply.
-    pub(crate) fn prove_unchanged(&mut self, watch: &Watch, store_key: Bytes) -> bool {
-        let Some(watched) = self
-            .watched_mut(watch)
-            .filter(|watched| watched.covers(&store_key))
+    pub(crate) fn prove_unchanged(&mut self, tracker: &RangeTracker, store_key: Bytes) -> bool {
+        let Some(range) = self
+            .range_mut(tracker)
+            .filter(|range| range.covers(&store_key))
         else {
             return false;
         };
-        let is_unchanged = !watched.written.contains(&xxh3_64(&store_key));
-        watched.passed = store_key;
+        let is_unchanged = !range.written_hashes.contains(&xxh3_64(&store_key));
+        range.cursor = store_key;
         is_unchanged
     }
 
     pub(super) fn on_write(&mut self, location: &Location, store_key: &[u8]) {
         if !location.is_hint() {
-            self.0.retain_mut(|watched| watched.note_write(store_key));
+            self.0.retain_mut(|range| range.note_write(store_key));
         }
     }
 
-    fn watched_mut(&mut self, watch: &Watch) -> Option<&mut Watched> {
-        let mut watches = self.0.iter_mut();
-        watches.find(|watched| watched.handle.as_ptr() == Arc::as_ptr(&watch.0))
+    fn range_mut(&mut self, tracker: &RangeTracker) -> Option<&mut TrackedRange> {
+        let mut ranges = self.0.iter_mut();
+        ranges.find(|range| range.handle.as_ptr() == Arc::as_ptr(&tracker.0))
     }
 }

@@ -6,11 +6,11 @@ use bytes::Bytes;
 
 use super::{
     Replica,
-    held::{Held, Stored},
-    job::Omissions,
+    held::{LocalRecord, StoredRecord},
+    job::FetchOptions,
 };
 use crate::{
-    message::{Message, ReplicaState, RpcId, fetch::Fetched},
+    message::{Message, ReplicaState, RpcId, fetch::FetchReply},
     storage::{
         RecordKey,
         format::{self, Record},
@@ -19,39 +19,39 @@ use crate::{
 
 /// A reader names its own record only if that remembers this many operations. A shorter list is not
 /// worth hashing the record on both nodes.
-const KNOWN_OPS_MIN: usize = 8;
+const CACHED_HASH_OPS_MIN: usize = 8;
 
 impl Replica {
     /// Returns a cached record that a read of this key should name, so that replicas with the same bytes
     /// need not send them. It may be outdated: it is used only if a replica answers that it has these bytes.
-    pub(crate) fn cached_record_for_read(&self, key: &RecordKey) -> Option<Arc<Stored>> {
+    pub(crate) fn cached_record_for_read(&self, key: &RecordKey) -> Option<Arc<StoredRecord>> {
         let stored = self.cache.peek(&key.into())?;
-        (stored.record.version_set.remembered() >= KNOWN_OPS_MIN).then(|| Arc::clone(stored))
+        (stored.record.version_set.recent_op_count() >= CACHED_HASH_OPS_MIN).then(|| Arc::clone(stored))
     }
 
     /// Builds the answer to a peer's read. The answer omits the values (a digest) if they exceed
-    /// `full_max` bytes. A suspect record, which may lack writes, is always sent whole: it does not
+    /// `digest_threshold` bytes. A suspect record, which may lack writes, is always sent whole: it does not
     /// count towards the quorum, but the reader needs its values. `accepted` says whether this replica
     /// has accepted a strong key's state in Paxos.
     pub(crate) fn build_read_reply(
         &self,
         id: RpcId,
         key: &RecordKey,
-        held: &Held,
-        Omissions { full_max, known }: Omissions,
+        local: &LocalRecord,
+        FetchOptions { digest_threshold, cached_hash }: FetchOptions,
         accepted: bool,
     ) -> Message {
-        let doubtful = !self.counts;
+        let is_incomplete = !self.counts_for_reads;
         let mut digest = false;
-        let (state, suspect) = match held {
-            Held::Absent => (ReplicaState::Absent, doubtful),
-            Held::Unreadable => (ReplicaState::Unreadable, true),
-            Held::Present(stored) if known.is_some_and(|known| known == stored.fingerprint()) => {
-                (ReplicaState::Known, doubtful || stored.record.suspect)
+        let (state, suspect) = match local {
+            LocalRecord::Absent => (ReplicaState::Absent, is_incomplete),
+            LocalRecord::Unreadable => (ReplicaState::Unreadable, true),
+            LocalRecord::Present(stored) if cached_hash.is_some_and(|cached_hash| cached_hash == stored.fingerprint()) => {
+                (ReplicaState::NotModified, is_incomplete || stored.record.suspect)
             }
-            Held::Present(stored) => {
-                let suspect = doubtful || stored.record.suspect;
-                digest = !suspect && full_max.is_some_and(|max| values_exceed(stored, max));
+            LocalRecord::Present(stored) => {
+                let suspect = is_incomplete || stored.record.suspect;
+                digest = !suspect && digest_threshold.is_some_and(|max| values_exceed(stored, max));
                 let bytes = if digest {
                     without_values(key, &stored.record)
                 } else {
@@ -62,7 +62,7 @@ impl Replica {
         };
         Message::Fetched {
             id,
-            reply: Fetched {
+            reply: FetchReply {
                 state,
                 suspect,
                 digest,
@@ -74,7 +74,7 @@ impl Replica {
 }
 
 /// True if the record's values are larger than `max` bytes.
-fn values_exceed(stored: &Stored, max: u32) -> bool {
+fn values_exceed(stored: &StoredRecord, max: u32) -> bool {
     let max = usize::try_from(max).unwrap_or(usize::MAX);
     let values = || {
         let siblings = stored.record.version_set.siblings();

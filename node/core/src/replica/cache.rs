@@ -18,13 +18,13 @@ use quorate_ring::NodeId;
 use rustc_hash::FxBuildHasher;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{held::Stored, location::Location};
+use super::{held::StoredRecord, location::Location};
 use crate::storage::RecordKey;
 
 /// Approximate memory of a cached record, in addition to its key and its encoded bytes.
-const RECORD_BYTES: usize = 1_200;
+const RECORD_OVERHEAD_BYTES: usize = 1_200;
 /// A record is not cached if it is larger than the cache's capacity divided by this number.
-const SHARE: usize = 16;
+const RECORD_SIZE_DIVISOR: usize = 16;
 
 /// The key of the cache's hash map: a hash of the record's key and, for a hint, the replica it is meant for.
 /// Unlike a `Location`, it needs no allocation. On a collision, the later record replaces the earlier.
@@ -42,12 +42,12 @@ struct CachedRecord {
     /// The record's key, in a buffer of its own: a `Location`'s key may keep a large network frame alive.
     key: RecordKey,
     /// None if the record was removed from the cache. The entry stays until CLOCK eviction reaches it.
-    stored: Option<Arc<Stored>>,
+    stored: Option<Arc<StoredRecord>>,
     /// The memory of `stored` when it was cached. A record grows when its index entries are computed.
     stored_bytes: usize,
     /// True if the store had no record at the last read, and the key was not changed since.
     is_absent: bool,
-    used: bool,
+    recently_used: bool,
 }
 
 impl CachedRecord {
@@ -57,7 +57,7 @@ impl CachedRecord {
             stored: None,
             stored_bytes: 0,
             is_absent: false,
-            used: false,
+            recently_used: false,
         }
     }
 
@@ -79,7 +79,7 @@ pub(super) struct RecordCache {
     bytes: usize,
     records: Records,
     /// The order in which CLOCK eviction visits the cached records. Contains each record's cache key once.
-    hand: VecDeque<CacheKey>,
+    eviction_queue: VecDeque<CacheKey>,
 }
 
 impl RecordCache {
@@ -88,7 +88,7 @@ impl RecordCache {
             bytes_max,
             bytes: 0,
             records: Records::with_hasher(FxBuildHasher),
-            hand: VecDeque::new(),
+            eviction_queue: VecDeque::new(),
         }
     }
 
@@ -97,14 +97,14 @@ impl RecordCache {
     }
 
     /// Returns the cached record, and marks it as used.
-    pub(super) fn find(&mut self, location: &Location) -> Option<Arc<Stored>> {
+    pub(super) fn find(&mut self, location: &Location) -> Option<Arc<StoredRecord>> {
         let entry = self.entry_mut(location)?;
-        entry.used = true;
+        entry.recently_used = true;
         entry.stored.clone()
     }
 
     /// Returns the cached record. Does not mark it as used.
-    pub(super) fn peek(&self, location: &Location) -> Option<&Arc<Stored>> {
+    pub(super) fn peek(&self, location: &Location) -> Option<&Arc<StoredRecord>> {
         let entry = self.records.get(&cache_key(location))?;
         entry.stored.as_ref().filter(|_| entry.is_at(location))
     }
@@ -115,7 +115,7 @@ impl RecordCache {
         &self,
         location: &Location,
         bytes: &Bytes,
-    ) -> Option<&Arc<Stored>> {
+    ) -> Option<&Arc<StoredRecord>> {
         self.peek(location).filter(|stored| stored.has_bytes(bytes))
     }
 
@@ -125,7 +125,7 @@ impl RecordCache {
     }
 
     /// Caches a record, and replaces the previous one at that location.
-    pub(super) fn insert(&mut self, location: &Location, stored: &Arc<Stored>) {
+    pub(super) fn insert(&mut self, location: &Location, stored: &Arc<StoredRecord>) {
         self.replace(location, Some(stored));
     }
 
@@ -135,15 +135,15 @@ impl RecordCache {
     }
 
     /// True if the store is known to have no record at this location.
-    pub(super) fn knows_absence(&self, location: &Location) -> bool {
+    pub(super) fn is_known_absent(&self, location: &Location) -> bool {
         let entry = self.records.get(&cache_key(location));
         entry.is_some_and(|entry| entry.is_absent && entry.is_at(location))
     }
 
-    fn replace(&mut self, location: &Location, stored: Option<&Arc<Stored>>) {
+    fn replace(&mut self, location: &Location, stored: Option<&Arc<StoredRecord>>) {
         let stored_bytes = stored.map_or(0, |stored| stored.memory_bytes());
         let size = size(&location.key, stored_bytes);
-        if size * SHARE > self.bytes_max {
+        if size * RECORD_SIZE_DIVISOR > self.bytes_max {
             return self.remove(location);
         }
         let cache_key = cache_key(location);
@@ -152,7 +152,7 @@ impl RecordCache {
             .entry(cache_key)
             .and_modify(|entry| self.bytes -= self::size(&entry.key, entry.stored_bytes))
             .or_insert_with(|| {
-                self.hand.push_back(cache_key);
+                self.eviction_queue.push_back(cache_key);
                 CachedRecord::empty(location)
             });
         if !entry.is_at(location) {
@@ -179,10 +179,10 @@ impl RecordCache {
 
     /// One step of CLOCK eviction: evicts the next record, unless it was used since the last visit.
     fn evict_next(&mut self) {
-        let cache_key = self.hand.pop_front().expect("bytes are those of records");
+        let cache_key = self.eviction_queue.pop_front().expect("bytes are those of records");
         let entry = self.records.get_mut(&cache_key).expect("each record once");
-        if std::mem::take(&mut entry.used) {
-            self.hand.push_back(cache_key);
+        if std::mem::take(&mut entry.recently_used) {
+            self.eviction_queue.push_back(cache_key);
         } else if let Some(gone) = self.records.remove(&cache_key) {
             self.bytes -= size(&gone.key, gone.stored_bytes);
         }
@@ -190,7 +190,7 @@ impl RecordCache {
 }
 
 const fn size(key: &RecordKey, stored_bytes: usize) -> usize {
-    RECORD_BYTES + key.key.len() + stored_bytes
+    RECORD_OVERHEAD_BYTES + key.key.len() + stored_bytes
 }
 
 #[cfg(test)]
@@ -208,20 +208,20 @@ mod tests {
         ))
     }
 
-    fn stored(bytes: &'static [u8]) -> Arc<Stored> {
-        Arc::new(Stored::new(Record::default(), Bytes::from_static(bytes)))
+    fn stored(bytes: &'static [u8]) -> Arc<StoredRecord> {
+        Arc::new(StoredRecord::new(Record::default(), Bytes::from_static(bytes)))
     }
 
     #[test]
     fn an_absence_ends_with_any_write_of_its_key_and_holds_for_no_other() {
-        let mut cache = RecordCache::new(RECORD_BYTES * SHARE + 100);
+        let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * RECORD_SIZE_DIVISOR + 100);
         let mut other = location(1);
         other.key.key = Bytes::from_static(b"other");
         for written in [stored(b"small"), stored(&[0; 100])] {
             cache.insert_absence(&location(1));
-            assert!(cache.knows_absence(&location(1)) && !cache.knows_absence(&other));
+            assert!(cache.is_known_absent(&location(1)) && !cache.is_known_absent(&other));
             cache.insert(&location(1), &written);
-            assert!(!cache.knows_absence(&location(1)));
+            assert!(!cache.is_known_absent(&location(1)));
         }
     }
 
@@ -233,10 +233,10 @@ mod tests {
         assert_eq!(cache.find(&location(1)).unwrap().bytes, "new");
         cache.remove(&location(1));
         assert!(cache.find(&location(1)).is_none());
-        assert_eq!((cache.bytes, cache.hand.len()), (RECORD_BYTES + 1, 1));
+        assert_eq!((cache.bytes, cache.eviction_queue.len()), (RECORD_OVERHEAD_BYTES + 1, 1));
         cache.insert(&location(1), &stored(b"again"));
         assert_eq!(cache.find(&location(1)).unwrap().bytes, "again");
-        assert_eq!(cache.hand.len(), 1);
+        assert_eq!(cache.eviction_queue.len(), 1);
     }
 
     #[test]
@@ -263,13 +263,13 @@ mod tests {
         cache.insert(&other, &stored(b"another"));
         assert!(cache.find(&location(1)).is_none());
         assert_eq!(cache.find(&other).unwrap().bytes, "another");
-        assert_eq!(cache.bytes, RECORD_BYTES + 5 + 7);
-        assert_eq!(cache.hand.len(), 1);
+        assert_eq!(cache.bytes, RECORD_OVERHEAD_BYTES + 5 + 7);
+        assert_eq!(cache.eviction_queue.len(), 1);
     }
 
     #[test]
     fn one_too_large_to_keep_takes_its_predecessor_with_it() {
-        let mut cache = RecordCache::new(RECORD_BYTES * SHARE + 100);
+        let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * RECORD_SIZE_DIVISOR + 100);
         cache.insert(&location(1), &stored(b"small"));
         assert!(cache.find(&location(1)).is_some());
         cache.insert(&location(1), &stored(&[0; 100]));
@@ -278,12 +278,12 @@ mod tests {
 
     #[test]
     fn it_stays_within_its_bytes_and_keeps_what_is_used() {
-        let mut cache = RecordCache::new(RECORD_BYTES * 20);
+        let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * 20);
         for key in 0..200 {
             cache.insert(&location(key), &stored(b"value"));
             assert!(cache.find(&location(0)).is_some(), "{key}");
             assert!(cache.bytes <= cache.bytes_max);
-            assert_eq!(cache.records.len(), cache.hand.len());
+            assert_eq!(cache.records.len(), cache.eviction_queue.len());
         }
         assert!(cache.find(&location(199)).is_some());
         assert!(cache.find(&location(100)).is_none());

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::{
     Replica,
-    held::{Held, encode_record},
-    job::{ActiveKey, Caller, Done, GcRequest, Refusal},
+    held::{LocalRecord, encode_record},
+    job::{ActiveKey, Caller, JobResult, GcRequest, Refusal},
     location::Location,
 };
 use crate::model::versions::digest;
@@ -20,35 +20,35 @@ impl Replica {
         entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
-        agreed: GcRequest,
+        request: GcRequest,
     ) {
         assert!(
             entry.writes.is_empty(),
             "garbage collection overtakes no write"
         );
         let stored = match &entry.durable {
-            Held::Present(stored) if !stored.record.suspect => Arc::clone(stored),
-            Held::Present(_) | Held::Absent | Held::Unreadable => {
+            LocalRecord::Present(stored) if !stored.record.suspect => Arc::clone(stored),
+            LocalRecord::Present(_) | LocalRecord::Absent | LocalRecord::Unreadable => {
                 return self.refuse_gc(location, caller);
             }
         };
         let version_set = &stored.record.version_set;
-        if stored.record.has_open_round() {
+        if stored.record.has_pending_promise() {
             return self.refuse_gc(location, caller);
         }
         // The record has changed since the owners voted to collect it. Collecting it would lose that write.
-        if digest(version_set) != agreed.digest {
+        if digest(version_set) != request.digest {
             return self.refuse_gc(location, caller);
         }
-        entry.latest = match agreed.deletes {
+        entry.latest = match request.deletes {
             true if !version_set.is_all_tombstones() => {
                 return self.refuse_gc(location, caller);
             }
-            true => Held::Absent,
-            false => encode_record(&location.key, version_set.compacted(), false),
+            true => LocalRecord::Absent,
+            false => encode_record(&location.key, version_set.with_pruned_vector(), false),
         };
-        let done = Done::GcRequest(stored);
-        self.done.push_back((caller, location.clone(), done));
+        let result = JobResult::GcStarted(stored);
+        self.job_results.push_back((caller, location.clone(), result));
         self.store_latest_state(tickets, entry, location, None, [(caller, None)].into());
     }
 

@@ -10,21 +10,21 @@ use smallvec::SmallVec;
 
 use super::{
     Replica,
-    held::{Held, encode_record},
-    job::{ActiveKey, Caller, Done, Intent, Refusal, Waits},
+    held::{LocalRecord, encode_record},
+    job::{ActiveKey, Caller, JobResult, WriteIntent, Refusal, JobWait},
     location::Location,
     size::check_record_size,
 };
 use crate::{
     model::versions::{
-        Admission, Coordinated, OpId, ReceiveError, Received, VersionSet, VersionWrite,
-        counter::{Answer, Counting},
+        WriteChecks, ApplyOutcome, OpId, ReceiveError, MergeOutcome, VersionSet, VersionWrite,
+        counter::{Answer, IncrementArgs},
         mode::{
-            Effect, document, lww,
-            restore::{self, Restoration, Shape},
+            WriteEffect, document, lww,
+            restore::{self, RestorePayload, RestoreAs},
             set, siblings,
         },
-        receive, receive_under,
+        receive, receive_with_rule,
     },
     storage::format,
 };
@@ -35,16 +35,16 @@ impl Replica {
         entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
-        intent: Intent,
-    ) -> Waits {
+        intent: WriteIntent,
+    ) -> JobWait {
         match self.try_coordinate(entry, location, intent) {
-            Ok((done, waits)) => {
-                self.done.push_back((caller, location.clone(), done));
+            Ok((result, waits)) => {
+                self.job_results.push_back((caller, location.clone(), result));
                 waits
             }
             Err(refusal) => {
                 self.refuse_job(caller, location.clone(), refusal);
-                Waits::No
+                JobWait::No
             }
         }
     }
@@ -53,8 +53,8 @@ impl Replica {
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
-        mut intent: Intent,
-    ) -> Result<(Done, Waits), Refusal> {
+        mut intent: WriteIntent,
+    ) -> Result<(JobResult, JobWait), Refusal> {
         if location.is_hint() {
             let gc_epoch = self.gc_epoch(location.key.token);
             self.counters
@@ -62,7 +62,7 @@ impl Replica {
         }
         let suspect = entry.latest.is_suspect() && !self.damages.is_unrecoverable(&location.key);
         let merged = match (&entry.latest, &intent.base) {
-            (Held::Unreadable, None) if suspect => return Err(Refusal::Unreadable),
+            (LocalRecord::Unreadable, None) if suspect => return Err(Refusal::Unreadable),
             (latest, Some(base)) => {
                 let received = self.merge_received(location, latest.version_set(), base.clone())?;
                 // If the key is absent here and the other replicas' state is empty too, the key stays
@@ -79,19 +79,19 @@ impl Replica {
         let seen = local.as_deref();
         let write = &intent.write;
         let replaces = intent.effect.rules().replaces_context;
-        let is_known = seen.is_some_and(|local| local.knows(write.op).is_some());
+        let is_known = seen.is_some_and(|local| local.find_op(write.op).is_some());
         let retry = (is_known && replaces).then(|| write.clone());
-        let mut named = SmallVec::<[OpId; 2]>::new();
+        let mut op_ids = SmallVec::<[OpId; 2]>::new();
         if replaces {
-            named.extend_from_slice(&write.context.seen);
+            op_ids.extend_from_slice(&write.context.seen_ops);
         }
-        named.push(write.op);
+        op_ids.push(write.op);
         let counted_at_ms = intent.effect.rules().counts_changes.then_some(write.now_ms);
         // A delta would lack the operation ids of all but the first value of a restore.
-        let has_one_op = !matches!(intent.effect, Effect::Restore(_));
+        let has_one_op = !matches!(intent.effect, WriteEffect::Restore(_));
         let (bytes_max, now_ms) = (intent.record_bytes_max(), write.now_ms);
         match self.apply_effect(location, seen, intent)? {
-            Coordinated::Minted {
+            ApplyOutcome::Minted {
                 dot,
                 version_set,
                 rule,
@@ -100,20 +100,20 @@ impl Replica {
                 let before =
                     seen.filter(|_| !location.is_hint() && !version_set.rules().computes_vector());
                 let delta = before.filter(|_| has_one_op).map(|before| {
-                    let mut delta = version_set.since(before, &named);
+                    let mut delta = version_set.delta_since(before, &op_ids);
                     delta.outline.omit_unchanged_fields(before);
                     delta
                 });
                 let count = counted_at_ms
                     .and_then(|now_ms| version_set.rules().count_changes(seen, now_ms));
                 let new = encode_record(&location.key, version_set, suspect);
-                let Held::Present(stored) = &new else {
+                let LocalRecord::Present(stored) = &new else {
                     unreachable!("just encoded")
                 };
                 // A rejected increment has never left this node, so it needs no tracking.
                 check_record_size(&location.key, seen, stored, bytes_max, now_ms)
                     .inspect_err(|_| self.counters.record_outcome(dot, Answer::Acknowledged))?;
-                let done = Done::Coordinated {
+                let result = JobResult::Coordinated {
                     dot: Some(dot),
                     changes: count,
                     rule,
@@ -123,9 +123,9 @@ impl Replica {
                     }),
                 };
                 entry.latest = new;
-                Ok((done, Waits::ForNextWrite))
+                Ok((result, JobWait::ForNextWrite))
             }
-            Coordinated::AlreadyApplied => {
+            ApplyOutcome::AlreadyApplied => {
                 let mut known = local.expect("the key knows the operation").into_owned();
                 if let Some(retry) = retry {
                     let issued_ms = retry.written_at_ms;
@@ -135,10 +135,10 @@ impl Replica {
                 if changed {
                     entry.latest = encode_record(&location.key, known, suspect);
                 }
-                let Held::Present(stored) = &entry.latest else {
+                let LocalRecord::Present(stored) = &entry.latest else {
                     unreachable!("the operation was found in it")
                 };
-                let done = Done::Coordinated {
+                let result = JobResult::Coordinated {
                     dot: None,
                     rule: None,
                     stored: Arc::clone(stored),
@@ -146,15 +146,15 @@ impl Replica {
                     changes: None,
                 };
                 let waits = if changed {
-                    Waits::ForNextWrite
+                    JobWait::ForNextWrite
                 } else {
-                    Waits::ForPendingWrites
+                    JobWait::ForPendingWrites
                 };
-                Ok((done, waits))
+                Ok((result, waits))
             }
-            Coordinated::OpIdReused => Err(Refusal::OpIdReused),
-            Coordinated::TooOld => Err(Refusal::TooOld),
-            Coordinated::LeaseExhausted => Err(Refusal::Limit(Limit::EpochLease)),
+            ApplyOutcome::OpIdReused => Err(Refusal::OpIdReused),
+            ApplyOutcome::TooOld => Err(Refusal::TooOld),
+            ApplyOutcome::LeaseExhausted => Err(Refusal::Limit(Limit::EpochLease)),
         }
     }
 
@@ -163,28 +163,28 @@ impl Replica {
         &mut self,
         location: &Location,
         local: Option<&VersionSet>,
-        intent: Intent,
-    ) -> Result<Coordinated, Refusal> {
+        intent: WriteIntent,
+    ) -> Result<ApplyOutcome, Refusal> {
         let write = intent.write;
         let admission = &intent.admission;
         let minter = &mut self.minter;
         match intent.effect {
-            Effect::AddSibling => siblings::put(local, minter, write, admission),
-            Effect::UpdateSiblings => siblings::renewal::update(local, minter, write, admission),
-            Effect::Renew => siblings::renewal::renew(local, minter, write, admission),
-            Effect::AddMember => set::add(local, minter, write, admission),
-            Effect::Overwrite => lww::put(local, minter, write, admission),
-            Effect::EditDocument(edit) => {
+            WriteEffect::AddSibling => siblings::put(local, minter, write, admission),
+            WriteEffect::UpdateSiblings => siblings::renewal::put_keeping_expiry(local, minter, write, admission),
+            WriteEffect::Renew => siblings::renewal::renew(local, minter, write, admission),
+            WriteEffect::AddSetMember => set::add(local, minter, write, admission),
+            WriteEffect::Overwrite => lww::put(local, minter, write, admission),
+            WriteEffect::EditDocument(edit) => {
                 document::write::apply(local, minter, write, admission, edit)
             }
-            Effect::Increment(counting) => {
-                self.apply_counter_write(location, local, &write, admission, Some(counting))
+            WriteEffect::Increment(increment) => {
+                self.apply_counter_write(location, local, &write, admission, Some(increment))
             }
-            Effect::DeleteCounter => {
+            WriteEffect::DeleteCounter => {
                 self.apply_counter_write(location, local, &write, admission, None)
             }
-            Effect::Restore(restoration) => {
-                self.restore(location, local, write, admission, &restoration)
+            WriteEffect::Restore(payload) => {
+                self.restore(location, local, write, admission, &payload)
             }
         }
     }
@@ -194,13 +194,13 @@ impl Replica {
         location: &Location,
         local: Option<&VersionSet>,
         write: &VersionWrite,
-        admission: &Admission,
-        counting: Option<Counting>,
-    ) -> Result<Coordinated, Refusal> {
+        admission: &WriteChecks,
+        increment: Option<IncrementArgs>,
+    ) -> Result<ApplyOutcome, Refusal> {
         admission.check(local, write)?;
         let gc_epoch = self.gc_epoch(location.key.token);
         self.counters
-            .apply(&mut self.minter, location, gc_epoch, local, write, counting)
+            .apply(&mut self.minter, location, gc_epoch, local, write, increment)
     }
 
     /// Merges a received state into the local one. The hint of a counter needs no new actor for that: a
@@ -210,9 +210,9 @@ impl Replica {
         location: &Location,
         local: Option<&VersionSet>,
         incoming: VersionSet,
-    ) -> Result<Received, ReceiveError> {
+    ) -> Result<MergeOutcome, ReceiveError> {
         if location.is_hint() && incoming.counter().is_some() {
-            return receive_under(None, local, incoming, &mut self.minter);
+            return receive_with_rule(None, local, incoming, &mut self.minter);
         }
         receive(local, incoming, &mut self.minter)
     }
@@ -223,21 +223,21 @@ impl Replica {
         location: &Location,
         local: Option<&VersionSet>,
         mut write: VersionWrite,
-        admission: &Admission,
-        restoration: &Restoration,
-    ) -> Result<Coordinated, Refusal> {
-        if local.is_some_and(|local| restoration.is_applied(local, &write)) {
-            return Ok(Coordinated::AlreadyApplied);
+        admission: &WriteChecks,
+        payload: &RestorePayload,
+    ) -> Result<ApplyOutcome, Refusal> {
+        if local.is_some_and(|local| payload.is_applied(local, &write)) {
+            return Ok(ApplyOutcome::AlreadyApplied);
         }
-        restoration.check(local, &write, admission)?;
+        payload.check(local, &write, admission)?;
         // The key is unchanged, so it cannot have applied and forgotten an earlier attempt.
         write.sent_ms = None;
-        match &restoration.shape {
-            Shape::Versions => Ok(restoration.put_versions(local, &mut self.minter, write)),
-            Shape::Document(layers) => {
-                restoration.put_document(local, &mut self.minter, &write, layers)
+        match &payload.restore_as {
+            RestoreAs::Versions => Ok(payload.put_versions(local, &mut self.minter, write)),
+            RestoreAs::Document(layers) => {
+                payload.put_document(local, &mut self.minter, &write, layers)
             }
-            Shape::Counter(counting) => {
+            RestoreAs::Counter(increment) => {
                 let cleared = local
                     .map(|local| restore::cleared_counter(local, &write.context))
                     .transpose()?;
@@ -246,7 +246,7 @@ impl Replica {
                     cleared.as_ref(),
                     &write,
                     &restore::UNLIMITED,
-                    Some(*counting),
+                    Some(*increment),
                 )
             }
         }

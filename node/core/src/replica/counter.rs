@@ -6,15 +6,15 @@ use quorate_wire::Limit;
 
 use super::{
     fallback_shards::{FallbackShards, LastWrite},
-    job::{Intent, Refusal},
+    job::{WriteIntent, Refusal},
     location::Location,
 };
 use crate::model::{
     gc_epoch::GcEpoch,
     limits::Limits,
     versions::{
-        Actor, Coordinated, Dot, Minter, Rule, VersionSet, VersionWrite,
-        counter::{Answer, Counter, CounterRefusal, Counting, End, Increment},
+        Actor, ApplyOutcome, Dot, Minter, NewActorRule, VersionSet, VersionWrite,
+        counter::{Answer, Counter, CounterRefusal, IncrementArgs, WindowEnd, Increment},
     },
 };
 
@@ -27,8 +27,8 @@ pub(crate) struct Counters {
     /// so they must become duplicates when they leave the list of their shard.
     unanswered: BTreeMap<Dot, Answer>,
     pub(crate) fallback_shards: FallbackShards,
-    /// See [`Limits::counter_listed`].
-    listed: usize,
+    /// See [`Limits::recent_increments`].
+    recent_increments: usize,
     /// See [`Limits::counter_shards_max`].
     shards_max: usize,
 }
@@ -38,12 +38,12 @@ impl Counters {
         Self {
             unanswered: BTreeMap::new(),
             fallback_shards: FallbackShards::new(limits.hints_max),
-            listed: limits.counter_listed,
+            recent_increments: limits.recent_increments,
             shards_max: limits.counter_shards_max,
         }
     }
 
-    /// Applies an increment, or a delete if there is no `counting`, to the merged state of the key.
+    /// Applies an increment, or a delete if there is no `args`, to the merged state of the key.
     pub(super) fn apply(
         &mut self,
         minter: &mut Minter,
@@ -51,19 +51,19 @@ impl Counters {
         gc_epoch: GcEpoch,
         local: Option<&VersionSet>,
         write: &VersionWrite,
-        counting: Option<Counting>,
-    ) -> Result<Coordinated, Refusal> {
+        args: Option<IncrementArgs>,
+    ) -> Result<ApplyOutcome, Refusal> {
         let mut counter = local
             .and_then(VersionSet::counter)
             .cloned()
             .unwrap_or_default();
-        let increment = counting.map(|counting| Increment {
+        let increment = args.map(|args| Increment {
             op: write.op.hash(),
-            amount: counting.amount,
+            amount: args.amount,
         });
         let at_ms = write.written_at_ms;
         let admitted = match (increment, &write.context.counter) {
-            (Some(increment), _) => counter.admit(
+            (Some(increment), _) => counter.check_retry(
                 increment,
                 write.sent_ms.unwrap_or(at_ms),
                 write.sent_ms.is_some(),
@@ -72,8 +72,8 @@ impl Counters {
             // As in other buckets, a delete without a context removes nothing.
             (None, None) => Ok(()),
         };
-        if admitted == Err(CounterRefusal::Known) {
-            return Ok(Coordinated::AlreadyApplied);
+        if admitted == Err(CounterRefusal::AlreadyApplied) {
+            return Ok(ApplyOutcome::AlreadyApplied);
         }
         admitted.map_err(Refusal::from)?;
         if self.unanswered.len() >= UNANSWERED_MAX {
@@ -82,26 +82,26 @@ impl Counters {
             self.unanswered.clear();
         }
         counter.expire(write.now_ms);
-        let fresh = counting.map_or(End::NEVER, |counting| {
-            counter.fresh_end(write.now_ms, counting.lifetime)
+        let new_end = args.map_or(WindowEnd::NEVER, |args| {
+            counter.new_window_end(write.now_ms, args.lifetime)
         });
         let (actor, rule) =
-            self.choose_actor(minter, location, gc_epoch, local, &counter, fresh)?;
+            self.choose_actor(minter, location, gc_epoch, local, &counter, new_end)?;
         let dot = if let Some(increment) = increment {
             if write.now_ms == 0 && local.is_some_and(VersionSet::can_expire) {
                 // This increment might join a window that has ended.
                 return Err(Refusal::Limit(Limit::ClocksCompared));
             }
-            if !counter.has_room_for(actor, self.shards_max) {
+            if !counter.within_shard_limit(actor, self.shards_max) {
                 return Err(Refusal::CounterFull);
             }
-            counter.enter_window(actor, fresh);
-            let dot = counter.count(
+            counter.enter_window(actor, new_end);
+            let dot = counter.apply_increment(
                 actor,
                 increment,
                 at_ms,
                 write.retry.is_resent(),
-                self.listed,
+                self.recent_increments,
                 |dot| self.increment_outcome(dot),
             )?;
             self.unanswered.insert(dot, Answer::Open);
@@ -120,14 +120,14 @@ impl Counters {
                 .record_hinted_write(&location.key, last);
         }
         let version_set = VersionSet::of_counter(counter);
-        Ok(Coordinated::Minted {
+        Ok(ApplyOutcome::Minted {
             dot,
             version_set,
             rule,
         })
     }
 
-    /// Returns the actor of a write that must end by `fresh`, and why it is a new one.
+    /// Returns the actor of a write that must end by `new_end`, and why it is a new one.
     fn choose_actor(
         &self,
         minter: &mut Minter,
@@ -135,8 +135,8 @@ impl Counters {
         gc_epoch: GcEpoch,
         local: Option<&VersionSet>,
         counter: &Counter,
-        fresh: End,
-    ) -> Result<(Actor, Option<Rule>), Refusal> {
+        new_end: WindowEnd,
+    ) -> Result<(Actor, Option<NewActorRule>), Refusal> {
         let proof;
         let vector = if location.is_hint() {
             proof = local.and_then(|hint| {
@@ -149,14 +149,14 @@ impl Counters {
         };
         let uuid = minter.uuid();
         let vector = vector.filter(|vector| {
-            let (epoch, _) = vector.highest(uuid);
+            let (epoch, _) = vector.newest_entry_of(uuid);
             let actor = Actor { uuid, epoch };
             // A shard that cannot make its duplicates ends, and keeps its list instead.
-            let lacks_duplicates =
-                counter.lacks_duplicates_for(actor, |dot| self.increment_outcome(dot));
-            !lacks_duplicates && !counter.outlasts(actor, fresh)
+            let nears_limit =
+                counter.nears_duplicate_limit(actor, |dot| self.increment_outcome(dot));
+            !nears_limit && !counter.shard_ends_after(actor, new_end)
         });
-        let actor = minter.actor(vector);
+        let actor = minter.actor_for_write(vector);
         actor.map_err(|_| Refusal::Limit(Limit::EpochLease))
     }
 
@@ -170,15 +170,15 @@ impl Counters {
         &self,
         location: &Location,
         gc_epoch: GcEpoch,
-        intent: &mut Intent,
+        intent: &mut WriteIntent,
     ) {
         let at_ms = intent.write.written_at_ms;
-        let kept = self
+        let hint = self
             .fallback_shards
             .delivered_hint(&location.key, gc_epoch, at_ms);
-        if let Some(kept) = kept.and_then(VersionSet::counter) {
+        if let Some(hint) = hint.and_then(VersionSet::counter) {
             let base = intent.base.get_or_insert_default();
-            base.change_counter(|counter| counter.merge(kept));
+            base.change_counter(|counter| counter.merge(hint));
         }
     }
 
@@ -193,12 +193,12 @@ impl Counters {
 impl From<CounterRefusal> for Refusal {
     fn from(why: CounterRefusal) -> Self {
         match why {
-            CounterRefusal::Known | CounterRefusal::Reused => Self::OpIdReused,
+            CounterRefusal::AlreadyApplied | CounterRefusal::OpIdReused => Self::OpIdReused,
             CounterRefusal::TooOld => Self::TooOld,
-            CounterRefusal::Full => Self::CounterFull,
-            CounterRefusal::Busy => Self::Limit(Limit::KeyQueue),
-            CounterRefusal::Behind => Self::BehindContext,
-            CounterRefusal::Outdated => Self::OutdatedContext,
+            CounterRefusal::TooManyDuplicates => Self::CounterFull,
+            CounterRefusal::TooManyInFlight => Self::Limit(Limit::KeyQueue),
+            CounterRefusal::BehindContext => Self::BehindContext,
+            CounterRefusal::OutdatedContext => Self::OutdatedContext,
         }
     }
 }

@@ -47,16 +47,16 @@ impl Damage {
 struct TrackedDamage {
     id: DamageId,
     /// True if a new record has overwritten the unreadable one.
-    written: bool,
+    overwritten: bool,
 }
 
 /// The damaged records that this node has found and not yet repaired.
 #[derive(Debug)]
 pub(super) struct Damages {
-    max: usize,
-    last: u64,
-    known: BTreeMap<Location, TrackedDamage>,
-    order: BTreeMap<DamageId, Location>,
+    capacity: usize,
+    last_id: u64,
+    by_location: BTreeMap<Location, TrackedDamage>,
+    by_id: BTreeMap<DamageId, Location>,
     /// The gaps for which no other replica has anything more. A new state in them replaces the lost one.
     pub(super) unrecoverable: Vec<Gap>,
 }
@@ -64,10 +64,10 @@ pub(super) struct Damages {
 impl Damages {
     pub(super) const fn new(max: usize) -> Self {
         Self {
-            max,
-            last: 0,
-            known: BTreeMap::new(),
-            order: BTreeMap::new(),
+            capacity: max,
+            last_id: 0,
+            by_location: BTreeMap::new(),
+            by_id: BTreeMap::new(),
             unrecoverable: Vec::new(),
         }
     }
@@ -77,71 +77,71 @@ impl Damages {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.known.len()
+        self.by_location.len()
     }
 
     /// Returns the id of the newest damage.
-    pub(super) const fn last(&self) -> DamageId {
-        DamageId(self.last)
+    pub(super) const fn last_id(&self) -> DamageId {
+        DamageId(self.last_id)
     }
 
     /// Returns the id of the record's damage, or `None` if no damage is known.
     pub(super) fn id(&self, location: &Location) -> Option<DamageId> {
-        self.known.get(location).map(|known| known.id)
+        self.by_location.get(location).map(|tracked| tracked.id)
     }
 
     /// Records that a record was read and is damaged.
     pub(super) fn on_damage_found(&mut self, damage: &Damage) {
         let location = damage.location();
-        let (again, written) = match damage {
-            Damage::Unreadable(_) => (self.known.get(location).is_some_and(|k| k.written), false),
+        let (again, overwritten) = match damage {
+            Damage::Unreadable(_) => (self.by_location.get(location).is_some_and(|k| k.overwritten), false),
             Damage::Suspect(_) => (false, true),
         };
         if again {
             self.on_recovered(location);
         }
-        if self.known.contains_key(location) {
+        if self.by_location.contains_key(location) {
             return;
         }
-        if self.known.len() >= self.max
-            && let Some((_, oldest)) = self.order.pop_first()
+        if self.by_location.len() >= self.capacity
+            && let Some((_, oldest)) = self.by_id.pop_first()
         {
-            self.known.remove(&oldest);
+            self.by_location.remove(&oldest);
         }
-        self.last += 1;
-        let id = DamageId(self.last);
-        self.order.insert(id, location.clone());
-        self.known
-            .insert(location.clone(), TrackedDamage { id, written });
+        self.last_id += 1;
+        let id = DamageId(self.last_id);
+        self.by_id.insert(id, location.clone());
+        self.by_location
+            .insert(location.clone(), TrackedDamage { id, overwritten });
     }
 
     /// Records that a damaged record is being overwritten, but may still lack writes (it stays suspect).
     pub(super) fn on_suspect_write(&mut self, location: &Location) {
-        if let Some(known) = self.known.get_mut(location) {
-            known.written = true;
+        if let Some(tracked) = self.by_location.get_mut(location) {
+            tracked.overwritten = true;
         }
     }
 
     /// Forgets the keys that were unreadable within a gap that is now closed. Most are simply absent, so no
     /// write would ever repair them. If one is damaged, the next access finds that again.
     pub(super) fn on_gap_closed(&mut self, gap: Gap) {
-        self.retain(|key, written| {
-            written || !(gap.overlaps(key.token, key.token) && gap.affects(key.bucket))
+        self.retain(|key, overwritten| {
+            overwritten || !(gap.overlaps(key.token, key.token) && gap.affects_bucket(key.bucket))
         });
     }
 
     /// Tracks only the keys that `keeps` accepts. Its second argument says if the record was overwritten.
     pub(super) fn retain(&mut self, keeps: impl Fn(&RecordKey, bool) -> bool) {
-        self.known
-            .retain(|location, known| keeps(&location.key, known.written));
-        self.order
-            .retain(|_, location| self.known.contains_key(location));
+        self.by_location
+            .retain(|location, tracked| keeps(&location.key, tracked.overwritten));
+        self.by_id
+            .retain(|_, location| self.by_location.contains_key(location));
     }
 
     /// Records that a complete record is being written, which repairs the damage.
     pub(super) fn on_recovered(&mut self, location: &Location) {
-        if let Some(known) = self.known.remove(location) {
-            self.order.remove(&known.id);
+        if let Some(tracked) = self.by_location.remove(location) {
+            self.by_id.remove(&tracked.id);
         }
     }
 }
@@ -198,6 +198,6 @@ mod tests {
         }
         assert_eq!(damages.id(&location(1)), None);
         assert!(damages.id(&location(2)).is_some() && damages.id(&location(3)).is_some());
-        assert_eq!((damages.len(), damages.order.len()), (2, 2));
+        assert_eq!((damages.len(), damages.by_id.len()), (2, 2));
     }
 }

@@ -11,13 +11,13 @@ use quorate_wire::IndexInfo;
 
 use super::{
     Replica,
-    held::{Held, IndexEntries, Stored},
+    held::{LocalRecord, IndexEntries, StoredRecord},
     job::ActiveKey,
     location::Location,
 };
 use crate::storage::{RecordKey, index};
 
-impl Held {
+impl LocalRecord {
     /// Returns the entries of all values, expired ones included. A value that `previous`, an earlier state of
     /// the key, has too is not parsed again.
     pub(crate) fn index_entries(
@@ -31,9 +31,9 @@ impl Held {
         };
         let compute = || {
             let entries_of = |value: &Bytes| {
-                let known =
+                let cached =
                     previous.and_then(|previous| previous.cached_index_entries(indexes, value));
-                known.unwrap_or_else(|| index::entries_of_value(indexes, key, value))
+                cached.unwrap_or_else(|| index::entries_of_value(indexes, key, value))
             };
             IndexEntries {
                 indexes: Arc::clone(indexes),
@@ -55,16 +55,16 @@ impl Held {
         let Self::Present(stored) = self else {
             return None;
         };
-        let known = stored
+        let cached = stored
             .index_entries
             .get()
-            .filter(|known| known.indexes == *indexes)?;
+            .filter(|cached| cached.indexes == *indexes)?;
         let position = values(stored).position(|own| own == value)?;
-        Some(known.by_value[position].clone())
+        Some(cached.by_value[position].clone())
     }
 }
 
-fn values(stored: &Stored) -> impl Iterator<Item = &Bytes> {
+fn values(stored: &StoredRecord) -> impl Iterator<Item = &Bytes> {
     let siblings = stored.record.version_set.siblings();
     siblings.filter_map(|(_, sibling)| sibling.value.as_ref())
 }

@@ -2,18 +2,18 @@
 
 use super::{
     held::encode_record,
-    job::{ActiveKey, Waits},
+    job::{ActiveKey, JobWait},
     location::Location,
 };
 
 /// Removes a key's values that expired at or before `before_ms`, in unix milliseconds.
-pub(super) fn expire(entry: &mut ActiveKey, location: &Location, before_ms: u64) -> Waits {
+pub(super) fn expire(entry: &mut ActiveKey, location: &Location, before_ms: u64) -> JobWait {
     let Some(mut version_set) = entry.latest.version_set().cloned() else {
-        return Waits::ForPendingWrites;
+        return JobWait::ForPendingWrites;
     };
     if !version_set.expire(before_ms) {
-        return Waits::ForPendingWrites;
+        return JobWait::ForPendingWrites;
     }
     entry.latest = encode_record(&location.key, version_set, entry.latest.is_suspect());
-    Waits::ForNextWrite
+    JobWait::ForNextWrite
 }

@@ -42,11 +42,11 @@ pub(super) struct LastWrite {
 #[derive(Debug, Default)]
 pub(crate) struct FallbackShards {
     /// The writes that are in a hint.
-    hinted: BTreeMap<RecordKey, LastWrite>,
+    hinted_writes: BTreeMap<RecordKey, LastWrite>,
     hinted_max: usize,
     /// The writes whose hint was delivered, each with that hint.
-    delivered: BTreeMap<RecordKey, (LastWrite, VersionSet)>,
-    /// The bytes that have entered `delivered` since it was last cleared.
+    delivered_hints: BTreeMap<RecordKey, (LastWrite, VersionSet)>,
+    /// The bytes that have entered `delivered_hints` since it was last cleared.
     delivered_bytes: usize,
 }
 
@@ -66,26 +66,26 @@ impl FallbackShards {
 
     /// Remembers a write that has just entered a hint.
     pub(super) fn record_hinted_write(&mut self, key: &RecordKey, write: LastWrite) {
-        self.delivered.remove(key);
-        self.hinted.insert(key.deep_copy(), write);
-        if self.hinted.len() > self.hinted_max {
-            self.hinted.pop_first();
+        self.delivered_hints.remove(key);
+        self.hinted_writes.insert(key.deep_copy(), write);
+        if self.hinted_writes.len() > self.hinted_max {
+            self.hinted_writes.pop_first();
         }
     }
 
     /// Keeps a hint of this many `bytes` that leaves the disk, if it has the last write of its key.
     pub(super) fn keep_delivered_hint(&mut self, key: &RecordKey, hint: &VersionSet, bytes: usize) {
-        let last = self.hinted.get(key).copied();
+        let last = self.hinted_writes.get(key).copied();
         let Some(last) = last.filter(|last| hint.version_vector().covers(last.dot)) else {
             return;
         };
-        self.hinted.remove(key);
+        self.hinted_writes.remove(key);
         if self.delivered_bytes > DELIVERED_BYTES_MAX {
-            self.delivered.clear();
+            self.delivered_hints.clear();
             self.delivered_bytes = 0;
         }
         self.delivered_bytes += ENTRY_BYTES + key.key.len() + bytes;
-        self.delivered.insert(key.deep_copy(), (last, hint.clone()));
+        self.delivered_hints.insert(key.deep_copy(), (last, hint.clone()));
     }
 
     /// Returns the delivered hint on which a write from `at_ms` can build.
@@ -96,7 +96,7 @@ impl FallbackShards {
         at_ms: u64,
     ) -> Option<&VersionSet> {
         let last = self.last_write(key, gc_epoch)?;
-        let (_, hint) = self.delivered.get(key)?;
+        let (_, hint) = self.delivered_hints.get(key)?;
         (at_ms.saturating_sub(last.at_ms) <= IDLE_MAX_MS).then_some(hint)
     }
 
@@ -114,8 +114,8 @@ impl FallbackShards {
     }
 
     fn last_write(&self, key: &RecordKey, gc_epoch: GcEpoch) -> Option<&LastWrite> {
-        let delivered = self.delivered.get(key).map(|(last, _)| last);
-        let last = self.hinted.get(key).or(delivered)?;
+        let delivered = self.delivered_hints.get(key).map(|(last, _)| last);
+        let last = self.hinted_writes.get(key).or(delivered)?;
         (last.gc_epoch == gc_epoch).then_some(last)
     }
 }

@@ -3,7 +3,7 @@
 use super::{
     Replica,
     held::encode_record,
-    job::{ActiveKey, Caller, FoldVote, Refusal, Waits},
+    job::{ActiveKey, Caller, FoldVote, Refusal, JobWait},
     location::Location,
 };
 use crate::model::versions::{
@@ -16,7 +16,7 @@ impl Replica {
     /// than all that it has. `None` if there is none now.
     pub(crate) fn next_fold_number(&mut self) -> Option<u64> {
         let is_own = self.minter.uuid() == self.identity.uuid;
-        is_own.then(|| self.minter.take().ok())?
+        is_own.then(|| self.minter.allocate_epoch().ok())?
     }
 
     /// Votes for a fold, if this replica has the same part. The vote counts once it is on disk.
@@ -26,15 +26,15 @@ impl Replica {
         location: &Location,
         caller: Caller,
         vote: &FoldVote,
-    ) -> Waits {
+    ) -> JobWait {
         let base = &vote.base;
         let uuid = self.minter.uuid();
         self.update_intact_counter(entry, location, caller, |counter| {
             let is_counting = counter
-                .newest_of(uuid)
-                .is_some_and(|own| base.names.contains(&own));
+                .newest_actor_of(uuid)
+                .is_some_and(|own| base.actors.contains(&own));
             let is_in_turn =
-                counter.voted == base.round || counter.voted < base.round && vote.is_first;
+                counter.voted == base.round || counter.voted < base.round && vote.is_first_vote;
             let agrees = is_in_turn && !is_counting && counter.part(base) == Some(vote.part);
             counter.voted = base.round;
             agrees
@@ -48,7 +48,7 @@ impl Replica {
         location: &Location,
         caller: Caller,
         base: Base,
-    ) -> Waits {
+    ) -> JobWait {
         self.update_intact_counter(entry, location, caller, |counter| counter.commit(base))
     }
 
@@ -59,7 +59,7 @@ impl Replica {
         location: &Location,
         caller: Caller,
         change: impl FnOnce(&mut Counter) -> bool,
-    ) -> Waits {
+    ) -> JobWait {
         let sound = entry
             .latest
             .version_set()
@@ -67,12 +67,12 @@ impl Replica {
         let mut counter = sound.and_then(VersionSet::counter).cloned();
         let Some(counter) = counter.take_if(change) else {
             self.refuse_job(caller, location.clone(), Refusal::PreconditionFailed);
-            return Waits::No;
+            return JobWait::No;
         };
         if sound.and_then(VersionSet::counter) == Some(&counter) {
-            return Waits::ForPendingWrites;
+            return JobWait::ForPendingWrites;
         }
         entry.latest = encode_record(&location.key, VersionSet::of_counter(counter), false);
-        Waits::ForNextWrite
+        JobWait::ForNextWrite
     }
 }

@@ -16,28 +16,28 @@ use xxhash_rust::xxh3::xxh3_64_with_secret;
 
 use crate::{
     model::versions::{ContextKey, Stamp, VersionSet, codec},
-    replica::Held,
+    replica::LocalRecord,
     storage::{RecordKey, format, trie::Depth},
 };
 
 const SECRET_BYTES: usize = 192;
 /// Values longer than this many bytes are hashed separately, not copied into the record's hash input.
-const INLINE_MAX: usize = 512;
+const INLINE_VALUE_BYTES_MAX: usize = 512;
 
 /// Hashes records with a secret of the cluster.
-pub(crate) struct Hasher {
+pub(crate) struct RecordHasher {
     secret: [u8; SECRET_BYTES],
     me: NodeId,
     scratch: BytesMut,
 }
 
-impl fmt::Debug for Hasher {
+impl fmt::Debug for RecordHasher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Hasher").finish_non_exhaustive()
     }
 }
 
-impl Hasher {
+impl RecordHasher {
     pub(crate) fn new(cluster: &ContextKey, me: NodeId) -> Self {
         let mut secret = [0; SECRET_BYTES];
         cluster.derive("leaf hashes", &mut secret);
@@ -49,11 +49,11 @@ impl Hasher {
     }
 
     /// The hash that a key's record adds to its leaf.
-    pub(crate) fn hash_record(&mut self, key: &RecordKey, held: &Held) -> u64 {
-        match held {
-            Held::Absent => 0,
-            Held::Unreadable => self.hash_damaged_record(key),
-            Held::Present(stored) => *stored.sum.get_or_init(|| {
+    pub(crate) fn hash_record(&mut self, key: &RecordKey, local: &LocalRecord) -> u64 {
+        match local {
+            LocalRecord::Absent => 0,
+            LocalRecord::Unreadable => self.hash_damaged_record(key),
+            LocalRecord::Present(stored) => *stored.sum.get_or_init(|| {
                 let state = self.hash_version_set(key, &stored.record.version_set);
                 if stored.record.suspect {
                     state.wrapping_add(self.hash_damaged_record(key))
@@ -72,8 +72,8 @@ impl Hasher {
         self.begin_record(key);
         codec::put_version_vector(&mut self.scratch, version_set.version_vector());
         for (dot, sibling) in version_set.siblings() {
-            let lasts = sibling.expires_at_ms.is_none();
-            let value = sibling.value.as_ref().filter(|_| lasts);
+            let never_expires = sibling.expires_at_ms.is_none();
+            let value = sibling.value.as_ref().filter(|_| never_expires);
             let out = &mut self.scratch;
             out.put_u128_le(dot.actor.uuid.get());
             out.put_u64_le(dot.actor.epoch);
@@ -89,7 +89,7 @@ impl Hasher {
             }
             out.put_u64_le(value.map_or(u64::MAX, |value| value.len() as u64));
             match value {
-                Some(value) if value.len() <= INLINE_MAX => out.put_slice(value),
+                Some(value) if value.len() <= INLINE_VALUE_BYTES_MAX => out.put_slice(value),
                 Some(value) => out.put_u64_le(xxh3_64_with_secret(value, &self.secret)),
                 None => {}
             }

@@ -12,13 +12,13 @@ use crate::{
     model::versions::VersionSet,
     storage::{
         RecordKey,
-        format::{self, KeyVote, Record},
+        format::{self, AcceptorState, Record},
     },
 };
 
 /// A record with its encoded bytes.
 #[derive(Debug)]
-pub(crate) struct Stored {
+pub(crate) struct StoredRecord {
     pub(crate) record: Record,
     pub(crate) bytes: Bytes,
     /// The hash that the record contributes to its Merkle leaf. Computed on first use and cached: it is
@@ -39,7 +39,7 @@ pub(super) struct IndexEntries {
 /// Approximate memory of a cached index entry, in addition to its bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
-impl Stored {
+impl StoredRecord {
     pub(crate) const fn new(record: Record, bytes: Bytes) -> Self {
         Self {
             record,
@@ -80,17 +80,17 @@ impl Stored {
 
 /// The local state of a key.
 #[derive(Clone, Debug)]
-pub(crate) enum Held {
+pub(crate) enum LocalRecord {
     Absent,
-    Present(Arc<Stored>),
+    Present(Arc<StoredRecord>),
     Unreadable,
 }
 
-impl Held {
+impl LocalRecord {
     /// Decodes bytes that were read from the store.
     pub(crate) fn decode(key: &RecordKey, bytes: &Bytes) -> Self {
         match format::decode(key, bytes) {
-            Ok(record) => Self::Present(Arc::new(Stored::new(record, bytes.clone()))),
+            Ok(record) => Self::Present(Arc::new(StoredRecord::new(record, bytes.clone()))),
             Err(_) => Self::Unreadable,
         }
     }
@@ -121,7 +121,7 @@ impl Held {
 
 /// Encodes a key's versions and version vector (`version_set`) as its record, and returns that as its new
 /// state.
-pub(crate) fn encode_record(key: &RecordKey, version_set: VersionSet, suspect: bool) -> Held {
+pub(crate) fn encode_record(key: &RecordKey, version_set: VersionSet, suspect: bool) -> LocalRecord {
     encode_with_vote(key, version_set, suspect, None)
 }
 
@@ -131,15 +131,15 @@ pub(crate) fn encode_with_vote(
     key: &RecordKey,
     version_set: VersionSet,
     suspect: bool,
-    vote: Option<KeyVote>,
-) -> Held {
+    vote: Option<AcceptorState>,
+) -> LocalRecord {
     let mut record = Record {
         version_set,
         suspect,
         vote,
     };
     let bytes = format::encode_reusing_buffer(key, &mut record);
-    Held::Present(Arc::new(Stored::new(record, bytes)))
+    LocalRecord::Present(Arc::new(StoredRecord::new(record, bytes)))
 }
 
 #[cfg(test)]
@@ -151,7 +151,7 @@ mod tests {
     fn a_value_is_in_memory_once() {
         let key = RecordKey::new(1, BucketId(2), "key".into());
         let version_set = sample::put(None, &mut sample::minter(1), 1, &[], Some("value"));
-        let Held::Present(stored) = encode_record(&key, version_set, false) else {
+        let LocalRecord::Present(stored) = encode_record(&key, version_set, false) else {
             panic!("a record is held");
         };
         let (_, sibling) = stored.record.version_set.siblings().next().unwrap();
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn every_byte_and_the_length_are_compared() {
-        let stored = Stored::new(Record::of(VersionSet::new()), vec![0; 40].into());
+        let stored = StoredRecord::new(Record::of(VersionSet::new()), vec![0; 40].into());
         for length in 0..60 {
             assert_eq!(stored.has_bytes(&vec![0; length]), length == 40);
         }

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use super::{
     Replica,
     hints::{HintBacklog, HintIndex},
-    job::Waits,
+    job::JobWait,
     location::Location,
 };
 use crate::storage::{RecordKey, ScanResult, format};
@@ -39,16 +39,16 @@ impl Replica {
     pub(crate) fn holds_hint_in(&self, tokens: &RangeInclusive<u64>) -> bool {
         let within = |key: &RecordKey| key.token <= *tokens.end();
         let first = RecordKey::first(*tokens.start());
-        let indexed = |owed: &HintBacklog| {
-            let next = owed.keys.range(&first..).next();
+        let indexed = |backlog: &HintBacklog| {
+            let next = backlog.keys.range(&first..).next();
             next.is_some_and(|(key, _)| within(key))
         };
         let mut busy = self
-            .entries
+            .active_keys
             .range(Location::from(&first)..)
             .map(|(location, _)| location);
         !self.hints.complete
-            || self.hints.owners.values().any(indexed)
+            || self.hints.by_owner.values().any(indexed)
             || busy
                 .by_ref()
                 .take_while(|location| within(&location.key))
@@ -57,15 +57,15 @@ impl Replica {
 
     /// Makes a merge that must be durable (`Job::MergeSynced`) wait for a write with fsync. Forces a
     /// write even if the merge changed nothing, since the stored record may never have been synced.
-    pub(super) fn require_fsync(&self, waits: Waits, present: bool, sync: &mut bool) -> Waits {
+    pub(super) fn require_fsync(&self, waits: JobWait, present: bool, sync: &mut bool) -> JobWait {
         if self.durable_writes || !present {
             return waits;
         }
         match waits {
-            Waits::No | Waits::ForVote(..) => waits,
-            Waits::ForPendingWrites | Waits::ForNextWrite => {
+            JobWait::No | JobWait::ForVote(..) => waits,
+            JobWait::ForPendingWrites | JobWait::ForNextWrite => {
                 *sync = true;
-                Waits::ForNextWrite
+                JobWait::ForNextWrite
             }
         }
     }

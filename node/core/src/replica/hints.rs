@@ -15,7 +15,7 @@ use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
 use super::{
-    held::{Held, Stored},
+    held::{LocalRecord, StoredRecord},
     job::Job,
     location::Location,
 };
@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Overhead of a hint, in bytes, counted in addition to its record and key.
-const HINT_BYTES: usize = 256;
+const HINT_OVERHEAD_BYTES: usize = 256;
 const SYNC_MARKER_KEY: &[u8] = b"hint-sync_marker";
 
 /// What the index knows of one hint.
@@ -46,10 +46,10 @@ pub(super) struct HintBacklog {
 /// The index of stored hints.
 #[derive(Debug)]
 pub(crate) struct HintIndex {
-    pub(super) owners: LiteMap<NodeId, HintBacklog>,
+    pub(super) by_owner: LiteMap<NodeId, HintBacklog>,
     bytes: usize,
     /// Total bytes of the hint writes that the store has not completed.
-    in_flight: usize,
+    bytes_in_flight: usize,
     bytes_max: usize,
     count_max: usize,
     pub(super) complete: bool,
@@ -57,7 +57,7 @@ pub(crate) struct HintIndex {
 
 /// Totals of the hints that this node keeps for one other replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct HintSum {
+pub(crate) struct HintSummary {
     pub(crate) owner: NodeId,
     pub(crate) count: usize,
     pub(crate) bytes: usize,
@@ -77,9 +77,9 @@ pub(super) fn sync_marker() -> Write {
 impl HintIndex {
     pub(super) const fn new(limits: &Limits) -> Self {
         Self {
-            owners: LiteMap::new(),
+            by_owner: LiteMap::new(),
             bytes: 0,
-            in_flight: 0,
+            bytes_in_flight: 0,
             bytes_max: limits.hint_bytes_max,
             count_max: limits.hints_max,
             complete: false,
@@ -99,25 +99,25 @@ impl HintIndex {
 
     /// Returns the bytes that hints use, and their limit.
     pub(crate) const fn bytes_used_and_limit(&self) -> (usize, usize) {
-        (self.bytes + self.in_flight, self.bytes_max)
+        (self.bytes + self.bytes_in_flight, self.bytes_max)
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.owners.values().map(|owed| owed.keys.len()).sum()
+        self.by_owner.values().map(|backlog| backlog.keys.len()).sum()
     }
 
     pub(crate) fn owners(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.owners.keys().copied()
+        self.by_owner.keys().copied()
     }
 
     /// Returns the totals of the stored hints, for each replica that they are meant for.
-    pub(crate) fn totals_by_owner(&self) -> impl Iterator<Item = HintSum> + '_ {
-        self.owners.iter().map(|(owner, owed)| HintSum {
+    pub(crate) fn totals_by_owner(&self) -> impl Iterator<Item = HintSummary> + '_ {
+        self.by_owner.iter().map(|(owner, backlog)| HintSummary {
             owner: *owner,
-            count: owed.keys.len(),
-            bytes: owed.bytes,
+            count: backlog.keys.len(),
+            bytes: backlog.bytes,
             // The hints are ordered by key, not by age. So estimate the oldest from the first thousand.
-            oldest_ms: owed.keys.values().take(1_000).map(|k| k.since_ms).min(),
+            oldest_ms: backlog.keys.values().take(1_000).map(|k| k.since_ms).min(),
         })
     }
 
@@ -128,8 +128,8 @@ impl HintIndex {
         after: Option<&'a RecordKey>,
     ) -> impl Iterator<Item = (&'a RecordKey, usize)> + 'a {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let owed = self.owners.get(&owner);
-        let keys = owed.map(|owed| owed.keys.range((start, Bound::Unbounded)));
+        let backlog = self.by_owner.get(&owner);
+        let keys = backlog.map(|backlog| backlog.keys.range((start, Bound::Unbounded)));
         keys.into_iter()
             .flatten()
             .map(|(key, hint)| (key, hint.bytes))
@@ -137,8 +137,8 @@ impl HintIndex {
 
     /// Returns the replicas for which this node keeps a hint of the key.
     pub(crate) fn owners_hinted_for(&self, key: &RecordKey) -> Vec<NodeId> {
-        let kept = |(_, owed): &(&NodeId, &HintBacklog)| owed.keys.contains_key(key);
-        let owners = self.owners.iter().filter(kept);
+        let has_key = |(_, backlog): &(&NodeId, &HintBacklog)| backlog.keys.contains_key(key);
+        let owners = self.by_owner.iter().filter(has_key);
         owners.map(|(owner, _)| *owner).collect()
     }
 
@@ -150,72 +150,72 @@ impl HintIndex {
         bytes: usize,
         record: Option<&Record>,
     ) {
-        let known = self.owners.get(&owner);
-        if !known.is_some_and(|owed| owed.keys.contains_key(key)) {
+        let existing = self.by_owner.get(&owner);
+        if !existing.is_some_and(|backlog| backlog.keys.contains_key(key)) {
             self.put(owner, key, bytes, record.map_or(0, written_ms));
         }
     }
 
     fn put(&mut self, owner: NodeId, key: &RecordKey, bytes: usize, since_ms: u64) {
-        let bytes = bytes + key.key.len() + HINT_BYTES;
-        let owed = self.owners.entry(owner).or_default();
+        let bytes = bytes + key.key.len() + HINT_OVERHEAD_BYTES;
+        let backlog = self.by_owner.entry(owner).or_default();
 
-        let known = owed
+        let existing = backlog
             .keys
             .entry(key.deep_copy())
             .or_insert(IndexedHint { bytes: 0, since_ms });
-        let before = std::mem::replace(&mut known.bytes, bytes);
-        owed.bytes = owed.bytes - before + bytes;
+        let before = std::mem::replace(&mut existing.bytes, bytes);
+        backlog.bytes = backlog.bytes - before + bytes;
         self.bytes = self.bytes - before + bytes;
         debug_assert_eq!(
             self.bytes,
-            self.owners.values().map(|owed| owed.bytes).sum::<usize>(),
+            self.by_owner.values().map(|backlog| backlog.bytes).sum::<usize>(),
             "the limit on hints covers those for every replica"
         );
     }
 
     fn remove(&mut self, owner: NodeId, key: &RecordKey) {
-        let Some(owed) = self.owners.get_mut(&owner) else {
+        let Some(backlog) = self.by_owner.get_mut(&owner) else {
             return;
         };
-        if let Some(known) = owed.keys.remove(key) {
-            owed.bytes -= known.bytes;
-            self.bytes -= known.bytes;
+        if let Some(existing) = backlog.keys.remove(key) {
+            backlog.bytes -= existing.bytes;
+            self.bytes -= existing.bytes;
         }
-        if owed.keys.is_empty() {
-            assert_eq!(owed.bytes, 0, "every hint releases the bytes that it took");
-            self.owners.remove(&owner);
+        if backlog.keys.is_empty() {
+            assert_eq!(backlog.bytes, 0, "every hint releases the bytes that it took");
+            self.by_owner.remove(&owner);
         }
     }
 
     /// Updates the index of hints after the store has completed a write at `location`.
-    pub(super) fn on_written(&mut self, location: &Location, state: &Held) {
+    pub(super) fn on_written(&mut self, location: &Location, state: &LocalRecord) {
         let Some(owner) = location.hint_for else {
             return;
         };
         match state {
-            Held::Present(stored) => {
-                let Stored { record, bytes, .. } = &**stored;
+            LocalRecord::Present(stored) => {
+                let StoredRecord { record, bytes, .. } = &**stored;
                 self.put(owner, &location.key, bytes.len(), written_ms(record));
             }
-            Held::Absent | Held::Unreadable => self.remove(owner, &location.key),
+            LocalRecord::Absent | LocalRecord::Unreadable => self.remove(owner, &location.key),
         }
     }
 
     pub(super) const fn add_bytes_in_flight(&mut self, location: &Location, bytes: usize) {
         if location.is_hint() {
-            self.in_flight += bytes;
+            self.bytes_in_flight += bytes;
         }
     }
 
     pub(super) const fn release_bytes_in_flight(&mut self, location: &Location, bytes: usize) {
         if location.is_hint() {
-            self.in_flight -= bytes;
+            self.bytes_in_flight -= bytes;
         }
     }
 
     fn is_full(&self) -> bool {
-        self.bytes + self.in_flight >= self.bytes_max || self.count() >= self.count_max
+        self.bytes + self.bytes_in_flight >= self.bytes_max || self.count() >= self.count_max
     }
 
     /// Returns the resource limit for which the node must refuse this job on a hint, if any.
@@ -232,7 +232,7 @@ impl HintIndex {
             | Job::Gc(_)
             | Job::VoteOnFold(_)
             | Job::Fold(_)
-            | Job::Unindex(..)
+            | Job::DeleteIndexEntry(..)
             | Job::Remove
             | Job::EndRecovery { .. }
             | Job::MergeSynced(_)
@@ -241,7 +241,7 @@ impl HintIndex {
             | Job::Accept(..)
             | Job::Propose(_)
             | Job::Recover(..)
-            | Job::Drop(..) => None,
+            | Job::DeleteIfUnchanged(..) => None,
         }
     }
 }

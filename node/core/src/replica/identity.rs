@@ -11,7 +11,7 @@ use super::{
     Replica,
     damage::Damages,
     hints::HintIndex,
-    job::{StoreWork, next_ticket},
+    job::{WritePurpose, next_ticket},
 };
 use crate::{
     model::{
@@ -53,13 +53,13 @@ impl Replica {
 
     /// Sets whether this node's data counts towards read quorums.
     pub(crate) fn set_counts_for_reads(&mut self, counts: bool) {
-        self.counts = counts;
+        self.counts_for_reads = counts;
     }
 
-    /// Adds a checkpoint (an incarnation) with the random number `mark` to the data directory's identity.
+    /// Adds a checkpoint (an incarnation) with the random number `nonce` to the data directory's identity.
     /// Peers use it to detect a rolled-back or copied directory. The caller must store the returned identity.
-    pub(crate) fn next_incarnation(&mut self, mark: u64) -> Identity {
-        self.identity.incarnations = self.identity.incarnations.and(mark);
+    pub(crate) fn next_incarnation(&mut self, nonce: u64) -> Identity {
+        self.identity.incarnations = self.identity.incarnations.with_next(nonce);
         self.identity_to_store()
     }
 
@@ -78,10 +78,10 @@ impl Replica {
     /// Clears all caches and indexes. No data may be left in the store, and no job in progress.
     pub(crate) fn clear_caches_and_indexes(&mut self, limits: &Limits) {
         assert!(
-            self.entries.is_empty(),
+            self.active_keys.is_empty(),
             "no record in memory outlives a quarantine"
         );
-        self.forget_cached();
+        self.clear_cache();
         self.hints = HintIndex::new(limits);
         self.damages = Damages::new(limits.damages_max);
         self.damaged.clear();
@@ -89,14 +89,14 @@ impl Replica {
 
     /// Number of writes sent to the store so far.
     pub(crate) const fn store_write_count(&self) -> u64 {
-        self.written
+        self.write_count
     }
 
     /// Returns the data directory's identity for writing to disk. The identity says how many actor epochs
     /// are reserved. A reservation that is still being written is included, so that storing the identity
     /// cannot undo it.
     fn identity_to_store(&self) -> Identity {
-        let ahead = if self.extending { EPOCH_LEASE } else { 0 };
+        let ahead = if self.is_extending_lease { EPOCH_LEASE } else { 0 };
         Identity {
             lease_end: self.identity.lease_end + ahead,
             ..self.identity
@@ -105,13 +105,13 @@ impl Replica {
 
     /// Reserves more actor epochs on disk before the reserved ones run out.
     pub(super) fn extend_epoch_lease(&mut self, tickets: &mut u64) {
-        if self.extending {
+        if self.is_extending_lease {
             return;
         }
-        let Some(end) = self.minter.wants_extension() else {
+        let Some(end) = self.minter.next_lease_end() else {
             return;
         };
-        self.extending = true;
+        self.is_extending_lease = true;
         let ticket = next_ticket(tickets);
         let uuid = self.identity.uuid;
         let identity = Identity {
@@ -123,15 +123,15 @@ impl Replica {
             writes: vec![identity.to_write()],
         });
         self.slice.close_batch();
-        self.tickets.insert(ticket, StoreWork::Lease { uuid, end });
+        self.tickets.insert(ticket, WritePurpose::EpochLease { uuid, end });
     }
 
     pub(super) fn on_epoch_lease_stored(&mut self, uuid: NodeUuid, end: u64) {
-        self.extending = false;
+        self.is_extending_lease = false;
         if self.identity.uuid == uuid {
             self.identity.lease_end = end;
             if self.minter.uuid() == uuid {
-                self.minter.extended(end);
+                self.minter.extend_lease(end);
             }
         }
     }

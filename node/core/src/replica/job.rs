@@ -9,9 +9,9 @@ use smallvec::SmallVec;
 
 use super::{
     damage::DamageId,
-    held::{Held, Stored},
+    held::{LocalRecord, StoredRecord},
     location::Location,
-    vote::{PaxosDone, Proposal, Voted},
+    vote::{PaxosResult, Proposal, AcceptorVote},
 };
 pub(crate) use crate::model::versions::Refusal;
 use crate::{
@@ -21,9 +21,9 @@ use crate::{
         indexed_queue::IndexedQueue,
         limits::RECORD_METADATA_BYTES,
         versions::{
-            Admission, Dot, Rule, VersionSet, VersionVector, VersionWrite,
+            WriteChecks, Dot, NewActorRule, VersionSet, VersionVector, VersionWrite,
             counter::Base,
-            mode::{Effect, document::edit::EditKind},
+            mode::{WriteEffect, document::edit::EditKind},
             strong::Round,
         },
     },
@@ -51,9 +51,9 @@ impl OpHandle {
 pub(crate) struct RecordWrite<'a> {
     pub(crate) key: &'a RecordKey,
     /// The state that is written; absent if the record is deleted.
-    pub(crate) new: &'a Held,
+    pub(crate) new: &'a LocalRecord,
     /// The state after the key's last completed write.
-    pub(crate) durable: &'a Held,
+    pub(crate) durable: &'a LocalRecord,
     /// False if a record of the same Merkle leaf that is not in this batch is being written too.
     pub(crate) is_alone_in_leaf: bool,
     /// False if the next write of this batch is in the same Merkle leaf.
@@ -65,7 +65,7 @@ pub(crate) struct RecordWrite<'a> {
 impl<'a> RecordWrite<'a> {
     /// Returns each state that this write may replace on disk, oldest first. There are several, because a
     /// full disk may refuse any write that has not completed.
-    pub(crate) fn possible_prior_states(self) -> impl Iterator<Item = &'a Held> {
+    pub(crate) fn possible_prior_states(self) -> impl Iterator<Item = &'a LocalRecord> {
         std::iter::once(self.durable).chain(self.pending.iter().map(|write| &write.state))
     }
 }
@@ -74,8 +74,8 @@ impl<'a> RecordWrite<'a> {
 #[derive(Debug)]
 pub(crate) struct RecordChange {
     pub(crate) location: Location,
-    pub(crate) old: Held,
-    pub(crate) new: Held,
+    pub(crate) old: LocalRecord,
+    pub(crate) new: LocalRecord,
 }
 
 /// The recipient of a job's result.
@@ -83,16 +83,16 @@ pub(crate) struct RecordChange {
 pub(crate) enum Caller {
     Op(OpHandle),
     /// One of many jobs of an operation in the background, with its number there. Its record is not cached.
-    Item(OpHandle, u32),
+    BulkItem(OpHandle, u32),
     Peer(NodeId, RpcId),
     /// A peer's read, and what the answer may leave out.
-    Reader(NodeId, RpcId, Omissions),
+    PeerRead(NodeId, RpcId, FetchOptions),
     /// A peer that lacks the base of a delta, and gets the whole record instead.
-    Lagging(NodeId, RpcId),
+    LaggingPeer(NodeId, RpcId),
     /// An anti-entropy task: a comparison of Merkle trees, started by this node or by a peer.
-    Tree(u64),
+    AntiEntropy(u64),
     /// A request for all hints that this node keeps of one key.
-    Inquiry(u64),
+    HintLookup(u64),
     /// Tombstone garbage collection. Its job either reads a record to decide whether it may be
     /// collected, or collects it.
     Gc(u64),
@@ -107,15 +107,15 @@ pub(crate) enum Caller {
 /// What the answer to a peer's read may leave out. [`Message::Fetch`](crate::message::Message::Fetch)
 /// describes the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Omissions {
-    pub(crate) full_max: Option<u32>,
-    pub(crate) known: Option<u64>,
+pub(crate) struct FetchOptions {
+    pub(crate) digest_threshold: Option<u32>,
+    pub(crate) cached_hash: Option<u64>,
 }
 
 impl Caller {
     /// Returns the caller's handle, if it is an operation of this node.
     pub(super) const fn operation(self) -> Option<OpHandle> {
-        if let Self::Op(handle) | Self::Item(handle, _) = self {
+        if let Self::Op(handle) | Self::BulkItem(handle, _) = self {
             Some(handle)
         } else {
             None
@@ -127,13 +127,13 @@ impl Caller {
         match self {
             // An operation's job is background work if it merges a record for a range transfer, or
             // removes a record in the cleanup after a ring change.
-            Self::Op(_) => matches!(job, Job::Merge(_) | Job::Drop(..) | Job::Quarantine(..)),
+            Self::Op(_) => matches!(job, Job::Merge(_) | Job::DeleteIfUnchanged(..) | Job::Quarantine(..)),
             Self::Peer(..)
-            | Self::Reader(..)
-            | Self::Lagging(..)
-            | Self::Inquiry(_)
+            | Self::PeerRead(..)
+            | Self::LaggingPeer(..)
+            | Self::HintLookup(_)
             | Self::Proposer(..) => false,
-            Self::Item(..) | Self::Tree(_) | Self::Expiry(_) | Self::Gc(_) | Self::Nobody => true,
+            Self::BulkItem(..) | Self::AntiEntropy(_) | Self::Expiry(_) | Self::Gc(_) | Self::Nobody => true,
         }
     }
 
@@ -143,11 +143,11 @@ impl Caller {
         match self {
             Self::Peer(node, id) | Self::Proposer(node, id) => Some((node, id)),
             Self::Op(_)
-            | Self::Item(..)
-            | Self::Reader(..)
-            | Self::Lagging(..)
-            | Self::Tree(_)
-            | Self::Inquiry(_)
+            | Self::BulkItem(..)
+            | Self::PeerRead(..)
+            | Self::LaggingPeer(..)
+            | Self::AntiEntropy(_)
+            | Self::HintLookup(_)
             | Self::Expiry(_)
             | Self::Gc(_)
             | Self::Nobody => None,
@@ -157,34 +157,34 @@ impl Caller {
 
 /// A client's write that this node coordinates, with the limits that it must respect.
 #[derive(Debug)]
-pub(crate) struct Intent {
+pub(crate) struct WriteIntent {
     pub(crate) write: VersionWrite,
-    pub(crate) effect: Effect,
+    pub(crate) effect: WriteEffect,
     /// The key's state, merged from a quorum of replicas. None if the caller has not read the key first.
     pub(crate) base: Option<VersionSet>,
     /// The GC epoch when `base` was read. Collecting tombstones raises this counter, so an
     /// older value shows that `base` may hold deleted data.
     pub(crate) gc_epoch: GcEpoch,
-    pub(crate) admission: Admission,
+    pub(crate) admission: WriteChecks,
     /// As [`Merge::is_known_absent`].
     pub(crate) is_known_absent: bool,
 }
 
-impl Intent {
+impl WriteIntent {
     /// Returns the limit `record_bytes` for this write. Only ordinary writes that add data have one.
     pub(super) fn record_bytes_max(&self) -> usize {
         let mut values_max = self.admission.siblings_bytes_max;
-        let adds_data = if let Effect::EditDocument(edit) = self.effect {
+        let adds_data = if let WriteEffect::EditDocument(edit) = self.effect {
             values_max = values_max.max(edit.bytes_max as usize);
             edit.kind != EditKind::Renew
         } else {
             matches!(
                 self.effect,
-                Effect::AddSibling
-                    | Effect::UpdateSiblings
-                    | Effect::AddMember
-                    | Effect::Overwrite
-                    | Effect::Increment(_)
+                WriteEffect::AddSibling
+                    | WriteEffect::UpdateSiblings
+                    | WriteEffect::AddSetMember
+                    | WriteEffect::Overwrite
+                    | WriteEffect::Increment(_)
             )
         };
         if adds_data && self.write.value.is_some() {
@@ -202,7 +202,7 @@ pub(crate) struct FoldVote {
     /// The hash of the part that the initiator would fold.
     pub(crate) part: u128,
     /// False for the vote after the fence.
-    pub(crate) is_first: bool,
+    pub(crate) is_first_vote: bool,
 }
 
 /// A job on one key.
@@ -218,7 +218,7 @@ pub(crate) enum Job {
     /// Merges a handed-off hint, and syncs the write whatever the node's durability setting, because the
     /// sender deletes its hint afterwards.
     MergeSynced(Merge),
-    Coordinate(Box<Intent>),
+    Coordinate(Box<WriteIntent>),
     /// Replaces the values that expired at or before `before_ms` (unix milliseconds) by tombstones.
     Expire {
         before_ms: u64,
@@ -228,7 +228,7 @@ pub(crate) enum Job {
     ///
     /// The decoded record is present if a [watch](super::absence) has just proved that the store still has
     /// it. The key is then not read.
-    Drop(Bytes, Option<Arc<Stored>>),
+    DeleteIfUnchanged(Bytes, Option<Arc<StoredRecord>>),
     /// Moves the record into quarantine if it still has these bytes. The number is the current time in
     /// unix milliseconds. The record is so old that tombstones of its key may have been collected
     /// since, so no node would merge it.
@@ -242,12 +242,12 @@ pub(crate) enum Job {
     /// Carries out garbage collection, if the record is still in the state that the owners agreed
     /// on.
     Gc(GcRequest),
-    /// Votes on the fold of a counter. [`Done::Stored`] means yes.
+    /// Votes on the fold of a counter. [`JobResult::Stored`] means yes.
     VoteOnFold(Box<FoldVote>),
     /// Gives a counter the base that its owners have agreed on.
     Fold(Box<Base>),
     /// Deletes this entry, unless the record has it in one of its bucket's indexes. There is no result.
-    Unindex(Bytes, Arc<[IndexInfo]>),
+    DeleteIndexEntry(Bytes, Arc<[IndexInfo]>),
     /// Paxos phase 1 on a strong key: promises to ignore rounds below this one.
     Promise(Round),
     /// Paxos phase 2 on a strong key: accepts a proposed state. The version vector is its base, as in
@@ -271,7 +271,7 @@ pub(crate) struct Merge {
     pub(crate) bytes: Option<Bytes>,
     /// Identifies the damage to the local record that this merge repairs. Set only if `incoming`
     /// contains the state of every other replica, read after the damage was found.
-    pub(crate) recovers: Option<DamageId>,
+    pub(crate) repairs_corruption: Option<DamageId>,
     /// The sender's GC epoch when it read or created the state. Collecting tombstones raises
     /// this counter, and this replica refuses states with an older value.
     pub(crate) gc_epoch: GcEpoch,
@@ -289,7 +289,7 @@ impl Merge {
             base: VersionVector::new(),
             // A suspect record's bytes cannot be stored as they are: that flag describes the sender's copy.
             bytes: (!record.suspect).then_some(bytes),
-            recovers: None,
+            repairs_corruption: None,
             gc_epoch,
             may_vote: false,
             is_known_absent: false,
@@ -309,14 +309,14 @@ impl Merge {
 
 /// The result of a job.
 #[derive(Debug)]
-pub(crate) enum Done {
-    Read(Held),
+pub(crate) enum JobResult {
+    Read(LocalRecord),
     /// The coordinator has created the new version `dot` in memory; `dot` is none if the write was a
-    /// duplicate. [`Done::Stored`] follows once the version is durable.
+    /// duplicate. [`JobResult::Stored`] follows once the version is durable.
     Coordinated {
         dot: Option<Dot>,
-        rule: Option<Rule>,
-        stored: Arc<Stored>,
+        rule: Option<NewActorRule>,
+        stored: Arc<StoredRecord>,
         /// The encoded delta, if it is worth sending instead of the record.
         delta: Option<Bytes>,
         /// How much the write has changed, if its mode counts that.
@@ -325,10 +325,10 @@ pub(crate) enum Done {
     Stored {
         durable: bool,
     },
-    /// Garbage collection of this record has begun. [`Done::Stored`] follows.
-    GcRequest(Arc<Stored>),
+    /// Garbage collection of this record has begun. [`JobResult::Stored`] follows.
+    GcStarted(Arc<StoredRecord>),
     /// The result of a Paxos job on a strong key.
-    Strong(PaxosDone),
+    Strong(PaxosResult),
     Refused(Refusal),
 }
 
@@ -336,13 +336,13 @@ pub(crate) enum Done {
 #[derive(Debug)]
 pub(crate) struct WriteInFlight {
     pub(crate) ticket: Ticket,
-    pub(crate) state: Held,
+    pub(crate) state: LocalRecord,
     pub(crate) callers: Callers,
 }
 
 /// The callers to answer when a write completes. A caller that is listed with a Paxos vote gets that vote;
-/// the others get [`Done::Stored`].
-pub(crate) type Callers = SmallVec<[(Caller, Option<Voted>); 1]>;
+/// the others get [`JobResult::Stored`].
+pub(crate) type Callers = SmallVec<[(Caller, Option<AcceptorVote>); 1]>;
 
 /// A key that has jobs or writes in progress.
 #[derive(Debug)]
@@ -359,8 +359,8 @@ pub(crate) struct ActiveKey {
     pub(crate) queue: IndexedQueue<Option<OpHandle>, (Caller, Job)>,
     /// Total bytes of the values from other nodes in the queue.
     pub(crate) queued_bytes: usize,
-    pub(crate) latest: Held,
-    pub(crate) durable: Held,
+    pub(crate) latest: LocalRecord,
+    pub(crate) durable: LocalRecord,
     /// The writes that the store has not completed, oldest first.
     pub(crate) writes: SmallVec<[WriteInFlight; 1]>,
     /// What damage may have left of the record on disk; empty if that is unknown. The next write relies on no
@@ -370,7 +370,7 @@ pub(crate) struct ActiveKey {
 
 impl ActiveKey {
     /// Makes the `ActiveKey` for a key whose record is cached, so that jobs can run at once.
-    pub(crate) fn cached(held: Held) -> Self {
+    pub(crate) fn cached(local: LocalRecord) -> Self {
         Self {
             loading: false,
             from_cache: true,
@@ -378,8 +378,8 @@ impl ActiveKey {
             was_read: false,
             queue: IndexedQueue::new(),
             queued_bytes: 0,
-            latest: held.clone(),
-            durable: held,
+            latest: local.clone(),
+            durable: local,
             writes: SmallVec::new(),
             damaged: None,
         }
@@ -394,8 +394,8 @@ impl ActiveKey {
             was_read: false,
             queued_bytes: 0,
             queue: IndexedQueue::new(),
-            latest: Held::Absent,
-            durable: Held::Absent,
+            latest: LocalRecord::Absent,
+            durable: LocalRecord::Absent,
             writes: SmallVec::new(),
             damaged: None,
         }
@@ -409,7 +409,7 @@ impl ActiveKey {
             .iter()
             .map(|write| &write.state)
             .chain([&self.durable]);
-        let records = states.map(|held| held.bytes().map_or(&[][..], |bytes| bytes));
+        let records = states.map(|local| local.bytes().map_or(&[][..], |bytes| bytes));
         records.chain(self.damaged.as_deref())
     }
 
@@ -419,12 +419,12 @@ impl ActiveKey {
         let has_pieces = self
             .latest
             .bytes()
-            .is_some_and(|record| pieces::has_any(record));
-        let is_doubted = has_pieces && !self.writes.is_empty();
-        if is_doubted {
+            .is_some_and(|record| pieces::is_chunked(record));
+        let is_unverified = has_pieces && !self.writes.is_empty();
+        if is_unverified {
             self.damaged = Some(Bytes::new());
         }
-        is_doubted
+        is_unverified
     }
 
     /// True if the record must be read from disk before this job, although it is cached. A peer may
@@ -435,10 +435,10 @@ impl ActiveKey {
             return false;
         }
         match (job, self.latest.version_set()) {
-            (Job::ReadDurable | Job::Unindex(..), _) => true,
-            (Job::Drop(record, _), _) => self.latest.bytes() != Some(record),
-            (Job::Merge(merge) | Job::MergeSynced(merge), Some(held)) => {
-                held.includes(&merge.incoming)
+            (Job::ReadDurable | Job::DeleteIndexEntry(..), _) => true,
+            (Job::DeleteIfUnchanged(record, _), _) => self.latest.bytes() != Some(record),
+            (Job::Merge(merge) | Job::MergeSynced(merge), Some(local)) => {
+                local.includes(&merge.incoming)
             }
             _ => false,
         }
@@ -447,13 +447,13 @@ impl ActiveKey {
 
 /// What a write of the store is for: records, or reserving more actor epochs on disk.
 #[derive(Debug)]
-pub(crate) enum StoreWork {
+pub(crate) enum WritePurpose {
     Records {
         /// Each record with the bytes that it counts as. They are sorted once the command has left.
         records: SmallVec<[(Location, usize); 1]>,
         derived_bytes: usize,
     },
-    Lease {
+    EpochLease {
         uuid: NodeUuid,
         end: u64,
     },
@@ -469,7 +469,7 @@ pub(crate) struct NextWrite {
 }
 
 /// What the answer to a job has to wait for.
-pub(crate) enum Waits {
+pub(crate) enum JobWait {
     /// Nothing: the job is already answered, or needs no answer.
     No,
     /// The job changed the record, and waits for the write of that change.
@@ -478,7 +478,7 @@ pub(crate) enum Waits {
     ForPendingWrites,
     /// The job's caller gets this Paxos vote once the vote is on disk. The flag is true if the vote has
     /// changed the record.
-    ForVote(Voted, bool),
+    ForVote(AcceptorVote, bool),
 }
 
 pub(crate) fn next_ticket(tickets: &mut u64) -> Ticket {
@@ -526,7 +526,7 @@ impl Job {
             | Self::ReadDurable
             | Self::ReadLatest
             | Self::Expire { .. }
-            | Self::Drop(..)
+            | Self::DeleteIfUnchanged(..)
             | Self::Quarantine(..)
             | Self::Remove
             | Self::EndRecovery { .. }
@@ -534,7 +534,7 @@ impl Job {
             | Self::Recover(..)
             | Self::VoteOnFold(_)
             | Self::Fold(_)
-            | Self::Unindex(..)
+            | Self::DeleteIndexEntry(..)
             | Self::Gc(_) => None,
         }
     }
@@ -543,6 +543,6 @@ impl Job {
 impl RecordChange {
     /// True if an unreadable record became readable.
     pub(crate) fn repairs_damage(&self) -> bool {
-        matches!(self.old, Held::Unreadable) && !matches!(self.new, Held::Unreadable)
+        matches!(self.old, LocalRecord::Unreadable) && !matches!(self.new, LocalRecord::Unreadable)
     }
 }

@@ -12,7 +12,7 @@ use quorate_wire::QuarantineReason;
 
 use super::{
     Replica,
-    held::Held,
+    held::LocalRecord,
     hints::sync_marker,
     job::{ActiveKey, Caller, Job, Refusal},
     location::Location,
@@ -21,7 +21,7 @@ use crate::{
     message::RpcId,
     storage::{
         RecordKey, Table, Write, format,
-        quarantine::{self, Quarantined},
+        quarantine::{self, QuarantineKey},
     },
 };
 
@@ -29,7 +29,7 @@ impl Replica {
     /// Returns the locations that have jobs or writes in progress. A scan of the store may not see
     /// their latest state.
     pub(crate) fn active_locations(&self) -> impl Iterator<Item = &Location> {
-        self.entries.keys()
+        self.active_keys.keys()
     }
 
     /// True if one of this node's own records with these tokens is about to be removed. A scan may still see
@@ -37,15 +37,15 @@ impl Replica {
     pub(crate) fn is_removing(&self, tokens: RangeInclusive<u64>) -> bool {
         let first = Location::own(RecordKey::first(*tokens.start()));
         let mut own = self
-            .entries
+            .active_keys
             .range(first..)
             .take_while(|(location, _)| location.key.token <= *tokens.end())
             .filter(|(location, _)| !location.is_hint());
         own.any(|(_, entry)| {
-            let removes = |(_, job): &(_, Job)| matches!(job, Job::Drop(..) | Job::Quarantine(..));
+            let removes = |(_, job): &(_, Job)| matches!(job, Job::DeleteIfUnchanged(..) | Job::Quarantine(..));
             let mut writes = entry.writes.iter();
             entry.queue.iter().any(removes)
-                || writes.any(|write| matches!(write.state, Held::Absent))
+                || writes.any(|write| matches!(write.state, LocalRecord::Absent))
         })
     }
 
@@ -60,7 +60,7 @@ impl Replica {
     /// Returns the peers' write requests that this replica has accepted but not yet acknowledged.
     pub(crate) fn unacked_peer_writes(&self) -> Vec<(NodeId, RpcId)> {
         let mut peers = Vec::new();
-        for entry in self.entries.values() {
+        for entry in self.active_keys.values() {
             let queued = entry.queue.iter().filter(|(_, job)| is_write(job));
             peers.extend(queued.filter_map(|(caller, _)| caller.peer_awaiting_ack()));
             for write in &entry.writes {
@@ -102,29 +102,29 @@ impl Replica {
         record: &Bytes,
         since_ms: u64,
     ) {
-        let quarantined = Quarantined {
+        let quarantined = QuarantineKey {
             key: location.key.clone(),
             hint_for: location.hint_for,
             since_ms,
         };
-        let kept = Write::Put {
+        let put = Write::Put {
             table: Table::Meta,
             key: quarantined.store_key(),
-            value: quarantine::wrap(QuarantineReason::Away, record),
+            value: quarantine::encode_value(QuarantineReason::OutOfRing, record),
         };
-        self.delete_if_unchanged(tickets, entry, location, caller, record, Some(kept));
+        self.delete_if_unchanged(tickets, entry, location, caller, record, Some(put));
     }
 
     /// Deletes the record, whatever its state.
     pub(super) fn remove(&mut self, tickets: &mut u64, entry: &mut ActiveKey, location: &Location) {
-        if matches!(entry.latest, Held::Absent) {
+        if matches!(entry.latest, LocalRecord::Absent) {
             return;
         }
-        entry.latest = Held::Absent;
+        entry.latest = LocalRecord::Absent;
         self.store_latest_state(tickets, entry, location, None, <_>::default());
     }
 
-    /// Deletes a record, in one batch with the write `with`. Does so only if the record's durable bytes
+    /// Deletes a record, in one batch with the write `extra`. Does so only if the record's durable bytes
     /// still equal `record`, or if both are unreadable.
     fn delete_if_unchanged(
         &mut self,
@@ -133,7 +133,7 @@ impl Replica {
         location: &Location,
         caller: Caller,
         record: &Bytes,
-        with: Option<Write>,
+        extra: Option<Write>,
     ) {
         assert!(
             entry.writes.is_empty(),
@@ -141,15 +141,15 @@ impl Replica {
         );
         // A record that changed since the caller read it may contain writes that no other node has.
         let same = match &entry.durable {
-            Held::Present(held) => held.bytes == *record,
-            Held::Absent => record.is_empty(),
-            Held::Unreadable => format::decode(&location.key, record).is_err(),
+            LocalRecord::Present(stored) => stored.bytes == *record,
+            LocalRecord::Absent => record.is_empty(),
+            LocalRecord::Unreadable => format::decode(&location.key, record).is_err(),
         };
         if !same {
             return self.refuse_job(caller, location.clone(), Refusal::PreconditionFailed);
         }
-        entry.latest = Held::Absent;
-        self.store_latest_state(tickets, entry, location, with, [(caller, None)].into());
+        entry.latest = LocalRecord::Absent;
+        self.store_latest_state(tickets, entry, location, extra, [(caller, None)].into());
     }
 }
 

@@ -11,13 +11,13 @@ use quorate_wire::Limit;
 
 use super::{
     Replica,
-    job::{ActiveKey, Caller, Done, Job, OpHandle},
+    job::{ActiveKey, Caller, JobResult, Job, OpHandle},
     location::Location,
 };
 use crate::model::limits::Limits;
 
 /// Queued values from other nodes take at most `store_bytes_max` divided by this number.
-const QUEUED_SHARE: usize = 4;
+const QUEUED_BYTES_DIVISOR: usize = 4;
 
 impl Replica {
     /// Starts, queues or refuses a job for a key that has work in progress.
@@ -38,13 +38,13 @@ impl Replica {
             Some(limit) if entry.loading => self.refuse_at_limit(caller, location.clone(), limit),
             // The queued jobs cannot change what is durable now, so a read need not start them.
             _ if is_hot && matches!(job, Job::Read) => {
-                let done = Done::Read(entry.durable.clone());
-                self.done.push_back((caller, location.clone(), done));
+                let result = JobResult::Read(entry.durable.clone());
+                self.job_results.push_back((caller, location.clone(), result));
             }
             // A hot key refuses nothing. Its queue starts early if it is full, or for any other job.
             _ => return self.run_jobs(tickets, location, entry, Some((caller, job))),
         }
-        self.entries.insert(location, entry);
+        self.active_keys.insert(location, entry);
     }
 
     /// Returns the limit that keeps a job out of a key's queue, if there is one.
@@ -57,7 +57,7 @@ impl Replica {
         if entry.queue.len() >= limits.key_queue_max {
             return Some(Limit::KeyQueue);
         }
-        let bytes_max = limits.store_bytes_max / QUEUED_SHARE;
+        let bytes_max = limits.store_bytes_max / QUEUED_BYTES_DIVISOR;
         // One key whose read hangs must leave room for the others.
         let is_full = self.queued_bytes > bytes_max || entry.queued_bytes > bytes_max / 2;
         (is_full && job.peer_value_bytes() > 0).then_some(Limit::StoreQueueBytes)
@@ -92,7 +92,7 @@ impl Replica {
         location: impl Into<Location>,
         op: OpHandle,
     ) -> bool {
-        let Some(entry) = self.entries.get_mut(&location.into()) else {
+        let Some(entry) = self.active_keys.get_mut(&location.into()) else {
             return false;
         };
         !entry.queue.remove(Some(op)..=Some(op)).is_empty()

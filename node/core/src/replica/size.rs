@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use super::{held::Stored, job::Refusal};
+use super::{held::StoredRecord, job::Refusal};
 use crate::{
     model::versions::VersionSet,
     storage::{
@@ -25,17 +25,17 @@ struct RecordSize {
     /// The encoding, without expired siblings. A client cannot remove those, and they have their own limit.
     encoded: usize,
     /// The values and conflicts of a complete read, as a backup stores them.
-    shown: usize,
+    visible: usize,
 }
 
 impl RecordSize {
     fn of(state: &VersionSet, encoded: usize, now_ms: u64) -> Self {
-        let shown = state.rules().conflicts(0).total_bytes;
-        let mut size = Self { encoded, shown };
+        let visible = state.rules().conflicts(0).total_bytes;
+        let mut size = Self { encoded, visible };
         for (_, sibling) in state.siblings() {
             let bytes = sibling.value.as_ref().map_or(0, Bytes::len);
             if sibling.is_live_value(now_ms) || state.rules().computes_version() {
-                size.shown += bytes;
+                size.visible += bytes;
             } else {
                 size.encoded -= bytes;
             }
@@ -48,12 +48,12 @@ impl RecordSize {
 pub(super) fn check_record_size(
     key: &RecordKey,
     before: Option<&VersionSet>,
-    after: &Stored,
+    after: &StoredRecord,
     bytes_max: usize,
     now_ms: u64,
 ) -> Result<(), Refusal> {
     let new = RecordSize::of(&after.record.version_set, after.bytes.len(), now_ms);
-    let bytes = new.encoded.max(new.shown);
+    let bytes = new.encoded.max(new.visible);
     if bytes <= bytes_max {
         return Ok(());
     }
@@ -62,8 +62,8 @@ pub(super) fn check_record_size(
         RecordSize::of(before, encoded.len(), now_ms)
     });
     let shows_less =
-        new.shown < old.shown && new.encoded <= bytes_max.max(old.encoded + WRITE_OVERHEAD_BYTES);
-    let stores_less = new.encoded < old.encoded && new.shown <= bytes_max.max(old.shown);
+        new.visible < old.visible && new.encoded <= bytes_max.max(old.encoded + WRITE_OVERHEAD_BYTES);
+    let stores_less = new.encoded < old.encoded && new.visible <= bytes_max.max(old.visible);
     if shows_less || stores_less {
         return Ok(());
     }

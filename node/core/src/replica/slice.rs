@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::{
     Replica,
-    job::{ActiveKey, StoreWork, next_ticket},
+    job::{ActiveKey, WritePurpose, next_ticket},
     location::Location,
     slice_state::{OpenBatch, WriteKind},
 };
@@ -20,13 +20,13 @@ const BATCH_BYTES: usize = 2 << 20;
 impl Replica {
     /// Begins a slice. It must end before the next [`poll_command`](Self::poll_command).
     pub(crate) const fn begin_slice(&mut self) {
-        self.slice.depth += 1;
+        self.slice.nesting_depth += 1;
     }
 
     /// Ends a slice, and reads the keys that it needs.
     pub(crate) fn end_slice(&mut self, tickets: &mut u64) {
-        self.slice.depth -= 1;
-        if self.slice.depth > 0 {
+        self.slice.nesting_depth -= 1;
+        if self.slice.nesting_depth > 0 {
             return;
         }
         self.slice.close_batch();
@@ -60,9 +60,9 @@ impl Replica {
     }
 
     pub(crate) fn poll_command(&mut self) -> Option<Command> {
-        assert_eq!(self.slice.depth, 0, "a command leaves after its slice");
+        assert_eq!(self.slice.nesting_depth, 0, "a command leaves after its slice");
         let command = self.commands.pop_front()?;
-        if let Some(StoreWork::Records { records, .. }) = self.tickets.get_mut(&command.ticket()) {
+        if let Some(WritePurpose::Records { records, .. }) = self.tickets.get_mut(&command.ticket()) {
             // The records of a Merkle leaf must be adjacent.
             records.sort_unstable();
         }
@@ -90,7 +90,7 @@ impl Replica {
         let mut values = values.into_iter();
         self.begin_slice();
         for location in load.locations {
-            match values.next().filter(|_| self.last_before_gap < ticket) {
+            match values.next().filter(|_| self.last_io_before_gap < ticket) {
                 Some(value) => self.on_key_loaded(tickets, location, value),
                 None => self.load_key(tickets, location, !load.is_urgent),
             }
@@ -113,7 +113,7 @@ impl Replica {
             // The derived tables expect a key once in a batch.
             && entry.writes.last().is_none_or(|last| last.ticket != open.ticket)
             && let Some(Command::Write { writes: batch, .. }) = self.commands.get_mut(open.position)
-            && let Some(StoreWork::Records { records, .. }) = self.tickets.get_mut(&open.ticket)
+            && let Some(WritePurpose::Records { records, .. }) = self.tickets.get_mut(&open.ticket)
         {
             open.bytes += bytes;
             batch.extend(writes);
@@ -122,7 +122,7 @@ impl Replica {
         }
         let ticket = next_ticket(tickets);
         let position = self.commands.len();
-        self.slice.batch = (self.slice.depth > 0).then_some(OpenBatch {
+        self.slice.batch = (self.slice.nesting_depth > 0).then_some(OpenBatch {
             ticket,
             position,
             kind,
@@ -132,7 +132,7 @@ impl Replica {
         let records = [(location, bytes)].into();
         self.tickets.insert(
             ticket,
-            StoreWork::Records {
+            WritePurpose::Records {
                 records,
                 derived_bytes: 0,
             },

@@ -6,9 +6,9 @@ use crate::{replica::location::Location, storage::Ticket};
 
 /// The store commands that the current slice is filling.
 #[derive(Debug, Default)]
-pub(super) struct Slice {
+pub(super) struct JobSlice {
     /// How many slices have begun and not ended. Inner ones are part of the outermost.
-    pub(super) depth: usize,
+    pub(super) nesting_depth: usize,
     pub(super) load: Load,
     pub(super) batch: Option<OpenBatch>,
 }
@@ -40,7 +40,7 @@ pub(super) enum WriteKind {
     Move,
 }
 
-impl Slice {
+impl JobSlice {
     /// Makes the next record begin a new batch, so that it overtakes no other write.
     pub(super) const fn close_batch(&mut self) {
         self.batch = None;

@@ -17,10 +17,10 @@ use quorate_wire::Limit;
 use super::{
     Replica,
     damage::DamageId,
-    held::{Held, encode_with_vote},
-    job::{ActiveKey, Caller, Done, Merge, Refusal, Waits},
+    held::{LocalRecord, encode_with_vote},
+    job::{ActiveKey, Caller, JobResult, Merge, Refusal, JobWait},
     location::Location,
-    vote::{PaxosDone, Proposal, Voted},
+    vote::{PaxosResult, Proposal, AcceptorVote},
 };
 use crate::{
     model::versions::{
@@ -29,23 +29,23 @@ use crate::{
     },
     storage::{
         RecordKey,
-        format::{self, KeyVote},
+        format::{self, AcceptorState},
         gc_epochs::slot_of,
     },
 };
 
-impl Done {
-    pub(super) const fn voted(voted: Voted) -> Self {
-        Self::Strong(PaxosDone::Voted(voted))
+impl JobResult {
+    pub(super) const fn voted(voted: AcceptorVote) -> Self {
+        Self::Strong(PaxosResult::Voted(voted))
     }
 }
 
 /// A strong key's record on which this replica may vote, because it is undamaged and lacks no writes.
-/// `bound` is the lowest Paxos round in which the replica may still vote.
-struct Votable {
+/// `round_min` is the lowest Paxos round in which the replica may still vote.
+struct AcceptorRecord {
     version_set: VersionSet,
-    vote: Option<KeyVote>,
-    bound: Round,
+    vote: Option<AcceptorState>,
+    round_min: Round,
 }
 
 impl Replica {
@@ -61,7 +61,7 @@ impl Replica {
             stamp: Stamp::new(stamp),
             actor: Actor {
                 uuid: self.minter.uuid(),
-                epoch: self.minter.take()?,
+                epoch: self.minter.allocate_epoch()?,
             },
         })
     }
@@ -70,30 +70,30 @@ impl Replica {
     pub(crate) fn last_proposer(&self, key: &RecordKey) -> Option<Actor> {
         let location = &Location::from(key);
         let latest = |entry: &ActiveKey| entry.latest.version_set().and_then(VersionSet::ballot);
-        let ballot = match self.entries.get(location) {
+        let ballot = match self.active_keys.get(location) {
             Some(entry) => latest(entry),
             None => self.cache.peek(location)?.record.version_set.ballot(),
         };
         ballot.map(|ballot| ballot.round.actor)
     }
 
-    fn acceptor_state(&self, entry: &ActiveKey, location: &Location) -> Option<Votable> {
+    fn acceptor_state(&self, entry: &ActiveKey, location: &Location) -> Option<AcceptorRecord> {
         let (version_set, vote) = match &entry.latest {
-            Held::Unreadable => return None,
-            Held::Present(stored) if stored.record.suspect => return None,
-            Held::Present(stored) => (stored.record.version_set.clone(), stored.record.vote),
-            Held::Absent => (VersionSet::new(), None),
+            LocalRecord::Unreadable => return None,
+            LocalRecord::Present(stored) if stored.record.suspect => return None,
+            LocalRecord::Present(stored) => (stored.record.version_set.clone(), stored.record.vote),
+            LocalRecord::Absent => (VersionSet::new(), None),
         };
         // Garbage collection may have deleted the record together with its Paxos promise. Each collection
         // raises the GC epoch above all such promises. So never vote in a round below it.
-        let gc_epoch = self.gc_epochs.of(slot_of(location.key.token));
-        let held = version_set.ballot().map(|ballot| ballot.round);
-        let held = held.unwrap_or_else(|| Round::first(gc_epoch.get()));
-        let bound = vote.map_or(held, |vote| vote.promised.max(held));
-        Some(Votable {
+        let gc_epoch = self.gc_epochs.of_slot(slot_of(location.key.token));
+        let local = version_set.ballot().map(|ballot| ballot.round);
+        let local = local.unwrap_or_else(|| Round::first(gc_epoch.get()));
+        let round_min = vote.map_or(local, |vote| vote.promised.max(local));
+        Some(AcceptorRecord {
             version_set,
             vote,
-            bound,
+            round_min,
         })
     }
 
@@ -102,13 +102,13 @@ impl Replica {
         &mut self,
         location: &Location,
         caller: Caller,
-        voted: Result<(Voted, bool), Refusal>,
-    ) -> Waits {
+        voted: Result<(AcceptorVote, bool), Refusal>,
+    ) -> JobWait {
         match voted {
-            Ok((voted, changed)) => Waits::ForVote(voted, changed),
+            Ok((voted, changed)) => JobWait::ForVote(voted, changed),
             Err(why) => {
                 self.refuse_job(caller, location.clone(), why);
-                Waits::No
+                JobWait::No
             }
         }
     }
@@ -119,26 +119,26 @@ impl Replica {
         entry: &mut ActiveKey,
         location: &Location,
         round: Round,
-    ) -> Result<(Voted, bool), Refusal> {
-        let held = self
+    ) -> Result<(AcceptorVote, bool), Refusal> {
+        let local = self
             .acceptor_state(entry, location)
             .ok_or(Refusal::Unreadable)?;
-        if round < held.bound {
-            return Ok((Voted::Refused(held.bound), false));
+        if round < local.round_min {
+            return Ok((AcceptorVote::Refused(local.round_min), false));
         }
-        let accepted = held.vote.is_some_and(|vote| vote.accepted);
-        let vote = Some(KeyVote {
+        let accepted = local.vote.is_some_and(|vote| vote.accepted);
+        let vote = Some(AcceptorState {
             promised: round,
             accepted,
         });
-        let changed = vote != held.vote;
+        let changed = vote != local.vote;
         if changed {
-            set_vote(entry, location, held.version_set, vote);
+            set_vote(entry, location, local.version_set, vote);
         }
-        let Held::Present(stored) = &entry.latest else {
+        let LocalRecord::Present(stored) = &entry.latest else {
             unreachable!("a promise makes a record")
         };
-        Ok((Voted::Promised(Arc::clone(stored)), changed))
+        Ok((AcceptorVote::Promised(Arc::clone(stored)), changed))
     }
 
     /// Paxos phase 2: accepts a proposed state, unless a higher round was promised. `base` is empty unless
@@ -149,36 +149,36 @@ impl Replica {
         location: &Location,
         mut incoming: VersionSet,
         base: &VersionVector,
-    ) -> Result<(Voted, bool), Refusal> {
-        let held = self
+    ) -> Result<(AcceptorVote, bool), Refusal> {
+        let local = self
             .acceptor_state(entry, location)
             .ok_or(Refusal::Unreadable)?;
         let proposed = incoming.ballot().ok_or(Refusal::PreconditionFailed)?;
-        if proposed.round < held.bound {
-            return Ok((Voted::Refused(held.bound), false));
+        if proposed.round < local.round_min {
+            return Ok((AcceptorVote::Refused(local.round_min), false));
         }
         // The replica may already hold this state, or a later one of the same round.
-        let later = held.version_set.ballot().filter(|ours| proposed <= *ours);
+        let later = local.version_set.ballot().filter(|ours| proposed <= *ours);
         assert!(
             later.is_none_or(|ours| ours.round == proposed.round),
             "no state is accepted over one of a higher round"
         );
         let state = if later.is_some() {
-            held.version_set
-        } else if incoming.complete(base, Some(&held.version_set)) {
+            local.version_set
+        } else if incoming.complete_delta(base, Some(&local.version_set)) {
             incoming
         } else {
             return Err(Refusal::BaseMissing);
         };
-        let vote = Some(KeyVote {
+        let vote = Some(AcceptorState {
             promised: proposed.round,
             accepted: true,
         });
-        let changed = vote != held.vote || state.ballot() != ballot_of(entry);
+        let changed = vote != local.vote || state.ballot() != ballot_of(entry);
         if changed {
             set_vote(entry, location, state, vote);
         }
-        Ok((Voted::Accepted(later.unwrap_or(proposed)), changed))
+        Ok((AcceptorVote::Accepted(later.unwrap_or(proposed)), changed))
     }
 
     /// Applies a proposal's operations to a strong key, and accepts the new state locally, before the
@@ -188,26 +188,26 @@ impl Replica {
         entry: &mut ActiveKey,
         location: &Location,
         proposal: Proposal,
-    ) -> Result<(Done, Waits), Refusal> {
-        let held = self
+    ) -> Result<(JobResult, JobWait), Refusal> {
+        let local = self
             .acceptor_state(entry, location)
             .ok_or(Refusal::Unreadable)?;
-        let promised = held.vote.map(|vote| vote.promised);
+        let promised = local.vote.map(|vote| vote.promised);
         let is_prepared = proposal.prepared.is_some();
-        let known = apply::ballot_hashes(&held.version_set);
+        let ballot_hashes = apply::ballot_hashes(&local.version_set);
         let (round, base, n) = match proposal.prepared {
             // Phase 1 has succeeded. Its round is usable only if this replica has promised no other since.
             Some((round, base, _)) if promised == Some(round) => (round, base, 0),
-            None if self.may_skip_prepare(&held, proposal.epoch_min, proposal.above) => {
-                let ballot = held.version_set.ballot();
+            None if self.may_skip_prepare(&local, proposal.epoch_min, proposal.highest_round) => {
+                let ballot = local.version_set.ballot();
                 let n = ballot.map_or(0, |ballot| ballot.n);
-                (held.bound, held.version_set, n)
+                (local.round_min, local.version_set, n)
             }
             _ => {
-                let above = held.bound.max(proposal.above.unwrap_or(held.bound));
+                let above = local.round_min.max(proposal.highest_round.unwrap_or(local.round_min));
                 return Ok((
-                    Done::Strong(PaxosDone::Unprepared { above, known }),
-                    Waits::No,
+                    JobResult::Strong(PaxosResult::NeedsPrepare { highest_round: above, ballot_hashes }),
+                    JobWait::No,
                 ));
             }
         };
@@ -218,7 +218,7 @@ impl Replica {
         );
         // A trusted wall clock is needed to decide whether the value has expired, and whether a retry
         // is older than the operation ids that the key still remembers.
-        let has_forgotten = base.strong().is_some_and(|strong| strong.forgotten_ms > 0);
+        let has_forgotten = base.strong().is_some_and(|strong| strong.dedup_horizon_ms > 0);
         let is_repeated = proposal
             .commands
             .iter()
@@ -227,7 +227,7 @@ impl Replica {
             return Err(Refusal::Limit(Limit::ClocksCompared));
         }
         let ballot = Ballot { round, n: n + 1 };
-        let version_min = self.gc_epochs.of(slot_of(location.key.token)).get();
+        let version_min = self.gc_epochs.of_slot(slot_of(location.key.token)).get();
         let floor = proposal.version_floor.of_key(version_min);
         let (next, answers) =
             apply::apply(&base, ballot, floor, &proposal.commands, proposal.now_ms);
@@ -237,49 +237,49 @@ impl Replica {
             "each operation has one outcome"
         );
         let next = next.or_else(|| {
-            is_prepared.then(|| apply::reproposed(&base, ballot, floor, proposal.now_ms))
+            is_prepared.then(|| apply::with_new_ballot(&base, ballot, floor, proposal.now_ms))
         });
         let changed = next.is_some();
-        let delta = next.as_ref().map(|next| next.since(&base, &[]));
+        let delta = next.as_ref().map(|next| next.delta_since(&base, &[]));
         // If the operations changed nothing, the proposer asks the other owners to accept the present
         // state.
         if let Some(next) = next {
-            let vote = KeyVote {
+            let vote = AcceptorState {
                 promised: round,
                 accepted: true,
             };
             set_vote(entry, location, next, Some(vote));
         }
-        let Held::Present(stored) = &entry.latest else {
+        let LocalRecord::Present(stored) = &entry.latest else {
             unreachable!("a proposal makes a record")
         };
         let stored = Arc::clone(stored);
         let ballot = stored.record.version_set.ballot().unwrap_or(ballot);
         let delta =
             delta.and_then(|delta| format::encode_delta(&location.key, delta, stored.bytes.len()));
-        let done = Done::Strong(PaxosDone::Proposed {
+        let result = JobResult::Strong(PaxosResult::Proposed {
             stored,
             delta,
             answers,
-            known,
+            ballot_hashes,
         });
-        Ok((done, Waits::ForVote(Voted::Accepted(ballot), changed)))
+        Ok((result, JobWait::ForVote(AcceptorVote::Accepted(ballot), changed)))
     }
 
     /// True if the proposer may skip Paxos phase 1: this process has proposed and accepted the state
     /// that it holds, and no replica is known to have promised a higher round.
-    fn may_skip_prepare(&self, held: &Votable, epoch_min: RingEpoch, above: Option<Round>) -> bool {
-        let Some(ballot) = held.version_set.ballot() else {
+    fn may_skip_prepare(&self, local: &AcceptorRecord, epoch_min: RingEpoch, above: Option<Round>) -> bool {
+        let Some(ballot) = local.version_set.ballot() else {
             return false;
         };
         let round = ballot.round;
         let own =
             round.actor.uuid == self.minter.uuid() && self.minter.boot_epoch() <= round.actor.epoch;
-        let accepted = KeyVote {
+        let accepted = AcceptorState {
             promised: round,
             accepted: true,
         };
-        own && held.vote == Some(accepted)
+        own && local.vote == Some(accepted)
             && epoch_min <= round.epoch()
             && above.is_none_or(|above| above <= round)
     }
@@ -291,33 +291,33 @@ impl Replica {
         entry: &mut ActiveKey,
         location: &Location,
         merge: Merge,
-    ) -> Waits {
-        let Some(held) = self.acceptor_state(entry, location) else {
+    ) -> JobWait {
+        let Some(local) = self.acceptor_state(entry, location) else {
             return overwrite_damaged_record(entry, location, merge.incoming);
         };
-        let ours = held.version_set.ballot();
+        let ours = local.version_set.ballot();
         let theirs = merge.incoming.ballot();
-        let may = merge.may_vote && theirs.is_some_and(|ballot| held.bound <= ballot.round);
-        let accepted = held.vote.is_some_and(|vote| vote.accepted);
+        let may_accept = merge.may_vote && theirs.is_some_and(|ballot| local.round_min <= ballot.round);
+        let accepted = local.vote.is_some_and(|vote| vote.accepted);
         let newer = ours < theirs;
-        if !newer && (ours != theirs || accepted || !may) {
-            return Waits::ForPendingWrites;
+        if !newer && (ours != theirs || accepted || !may_accept) {
+            return JobWait::ForPendingWrites;
         }
-        let vote = if may {
-            theirs.map(|ballot| KeyVote {
+        let vote = if may_accept {
+            theirs.map(|ballot| AcceptorState {
                 promised: ballot.round,
                 accepted: true,
             })
         } else {
-            let promised = held.vote.map(|vote| vote.promised);
-            promised.map(|promised| KeyVote {
+            let promised = local.vote.map(|vote| vote.promised);
+            promised.map(|promised| AcceptorState {
                 promised,
                 accepted: false,
             })
         };
         assert!(ours <= theirs, "a repair never lowers the ballot");
         set_vote(entry, location, merge.incoming, vote);
-        Waits::ForNextWrite
+        JobWait::ForNextWrite
     }
 
     /// Replaces a strong key's damaged record with the newest state of the other owners. They have all
@@ -330,29 +330,29 @@ impl Replica {
         damage: DamageId,
         round: Round,
         state: VersionSet,
-    ) -> Waits {
+    ) -> JobWait {
         if self.damages.id(location) != Some(damage) || !entry.latest.is_suspect() {
-            return Waits::No;
+            return JobWait::No;
         }
         let newest = match entry.latest.version_set() {
             Some(copied) if state.ballot() < copied.ballot() => copied.clone(),
             Some(_) | None => state,
         };
-        let vote = KeyVote {
+        let vote = AcceptorState {
             promised: round,
             accepted: false,
         };
         set_vote(entry, location, newest, Some(vote));
-        Waits::ForNextWrite
+        JobWait::ForNextWrite
     }
 }
 
 /// Makes this state and this vote the key's latest record.
-fn set_vote(entry: &mut ActiveKey, location: &Location, state: VersionSet, vote: Option<KeyVote>) {
-    if let Held::Present(before) = &entry.latest
+fn set_vote(entry: &mut ActiveKey, location: &Location, state: VersionSet, vote: Option<AcceptorState>) {
+    if let LocalRecord::Present(before) = &entry.latest
         && !before.record.suspect
     {
-        let promised = |vote: Option<KeyVote>| vote.map(|vote| vote.promised);
+        let promised = |vote: Option<AcceptorState>| vote.map(|vote| vote.promised);
         assert!(
             promised(before.record.vote) <= promised(vote),
             "a promise never falls"
@@ -371,10 +371,10 @@ fn overwrite_damaged_record(
     entry: &mut ActiveKey,
     location: &Location,
     incoming: VersionSet,
-) -> Waits {
-    if matches!(entry.latest, Held::Present(_)) && incoming.ballot() <= ballot_of(entry) {
-        return Waits::ForPendingWrites;
+) -> JobWait {
+    if matches!(entry.latest, LocalRecord::Present(_)) && incoming.ballot() <= ballot_of(entry) {
+        return JobWait::ForPendingWrites;
     }
     entry.latest = encode_with_vote(&location.key, incoming, true, None);
-    Waits::ForNextWrite
+    JobWait::ForNextWrite
 }

@@ -1,12 +1,12 @@
 //! A broken invariant stops the replica, and no record of a peer does.
 
-use quorate_wire::{BucketChange, BucketOptions, GetRequest, Mode, Request, Update};
+use quorate_wire::{BucketChange, BucketOptions, GetRequest, Mode, Request, UpdateKind};
 
 use super::{Caller, Job, Merge};
 use crate::{
     model::versions::VersionSet,
     node::fixture::{self, Fixture},
-    runtime::context::Shared,
+    runtime::context::SharedState,
     storage::{
         Command, RecordKey, Table,
         format::{self, Record},
@@ -15,7 +15,7 @@ use crate::{
 
 const MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Counter, Mode::Strong];
 
-fn merge(shared: &mut Shared, key: &RecordKey, state: VersionSet) {
+fn merge(shared: &mut SharedState, key: &RecordKey, state: VersionSet) {
     let record = Record::of(state);
     let bytes = format::encode(key, &record);
     let merge = Merge::of(record, bytes, shared.replica.gc_epoch(key.token));
@@ -34,7 +34,7 @@ fn write(fixture: &mut Fixture, mode: Mode, key: &str) -> u64 {
         write.bucket = bucket(mode);
         write.value = Some("1".into());
         if mode == Mode::Counter {
-            write.update = Update::Increment;
+            write.update = UpdateKind::Increment;
         }
     })
 }
@@ -42,17 +42,17 @@ fn write(fixture: &mut Fixture, mode: Mode, key: &str) -> u64 {
 /// Returns a node with a bucket of each mode, and a state of each mode.
 fn node_with_all_modes() -> (Fixture, Vec<VersionSet>) {
     let mut fixture = Fixture::new(1);
-    fixture.pass(5_000);
+    fixture.advance_ms(5_000);
     for mode in MODES {
         let options = BucketOptions {
             mode: Some(mode),
             ..BucketOptions::default()
         };
-        fixture.ask(BucketChange::Create(options).of(bucket(mode)).within(0));
-        fixture.pass(1_000);
+        fixture.request(BucketChange::Create(options).for_bucket(bucket(mode)).with_timeout(0));
+        fixture.advance_ms(1_000);
         for _ in 0..2 {
             let request = write(&mut fixture, mode, "sample");
-            fixture.written(request);
+            fixture.expect_written(request);
         }
     }
     let states = fixture
@@ -115,12 +115,12 @@ fn records_of_the_wrong_mode_reach_no_assertion() {
                     key: key.key.clone(),
                     ..GetRequest::default()
                 };
-                requests.push(fixture.ask(Request::Get(get)));
+                requests.push(fixture.request(Request::Get(get)));
                 requests.push(write(&mut fixture, mode, &name));
             }
         }
     }
-    fixture.pass(6_000);
+    fixture.advance_ms(6_000);
     assert!(
         requests
             .into_iter()

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_ring::RingEpoch;
 
-use super::held::Stored;
+use super::held::StoredRecord;
 use crate::model::{
     gc_epoch::GcEpoch,
     versions::{
         VersionSet,
         strong::{
             Ballot, Round,
-            apply::{BucketFloor, OpAnswer, StrongCommand},
+            apply::{BucketVersionFloor, OpAnswer, StrongCommand},
         },
     },
 };
@@ -27,9 +27,9 @@ pub(crate) struct Proposal {
     /// The proposer must not use a Paxos round that began in a ring epoch below this one.
     pub(crate) epoch_min: RingEpoch,
     /// The highest Paxos round that another replica is known to have promised.
-    pub(crate) above: Option<Round>,
+    pub(crate) highest_round: Option<Round>,
     /// The bucket's lower bound for version numbers.
-    pub(crate) version_floor: BucketFloor,
+    pub(crate) version_floor: BucketVersionFloor,
     pub(crate) now_ms: u64,
     /// False if the node cannot trust its wall clock. The replica then refuses proposals that need
     /// `now_ms`.
@@ -38,9 +38,9 @@ pub(crate) struct Proposal {
 
 /// A replica's answer to a proposer.
 #[derive(Clone, Debug)]
-pub(crate) enum Voted {
+pub(crate) enum AcceptorVote {
     /// The replica has promised the Paxos round. Contains its record at the time of the promise.
-    Promised(Arc<Stored>),
+    Promised(Arc<StoredRecord>),
     /// The replica has accepted the state with this ballot: the proposed one, or a later one of its round.
     Accepted(Ballot),
     /// The replica refuses, because it has promised this higher round.
@@ -49,19 +49,19 @@ pub(crate) enum Voted {
 
 /// The result of a job on a strong key.
 #[derive(Debug)]
-pub(crate) enum PaxosDone {
+pub(crate) enum PaxosResult {
     /// This replica's vote. A promise or an accepted state is on disk.
-    Voted(Voted),
+    Voted(AcceptorVote),
     /// The local replica has computed the new state, and an answer for each operation. Its Paxos vote
-    /// on that state follows separately. `known` identifies, by ballot hash, the earlier operations
+    /// on that state follows separately. `ballot_hashes` identifies, by ballot hash, the earlier operations
     /// that the record remembered.
     Proposed {
-        stored: Arc<Stored>,
+        stored: Arc<StoredRecord>,
         /// The encoded delta, if it is worth sending instead of the record.
         delta: Option<Bytes>,
         answers: Vec<OpAnswer>,
-        known: Arc<[u64]>,
+        ballot_hashes: Arc<[u64]>,
     },
-    /// Nothing was applied: the proposer must first collect promises for a round higher than `above`.
-    Unprepared { above: Round, known: Arc<[u64]> },
+    /// Nothing was applied: the proposer must first collect promises for a round higher than `highest_round`.
+    NeedsPrepare { highest_round: Round, ballot_hashes: Arc<[u64]> },
 }

@@ -11,8 +11,8 @@ use smallvec::SmallVec;
 
 use super::{
     Replica,
-    held::Held,
-    job::{ActiveKey, Callers, Done, RecordChange, RecordWrite, StoreWork, WriteInFlight},
+    held::LocalRecord,
+    job::{ActiveKey, Callers, JobResult, RecordChange, RecordWrite, WritePurpose, WriteInFlight},
     location::Location,
     slice_state::WriteKind,
 };
@@ -20,23 +20,23 @@ use crate::storage::{BucketId, RecordKey, Ticket, Write, pieces};
 
 impl Replica {
     /// Sends the key's latest state to the store: writes its record, or deletes it if it is absent. The
-    /// batch also has the write `with`. `callers` are answered when it completes.
+    /// batch also has the write `extra`. `callers` are answered when it completes.
     pub(super) fn store_latest_state(
         &mut self,
         tickets: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
-        with: Option<Write>,
+        extra: Option<Write>,
         callers: Callers,
     ) {
         assert!(!entry.loading, "a key is read before it is written");
         assert!(
-            !matches!(entry.latest, Held::Unreadable),
+            !matches!(entry.latest, LocalRecord::Unreadable),
             "an unreadable record is not stored as absent"
         );
         let table = location.table();
         let key = location.store_key();
-        self.watches.on_write(location, &key);
+        self.range_trackers.on_write(location, &key);
         let new = entry.latest.bytes();
         let mut writes = match new {
             // A hint is stored whole. It lives briefly, and is read to be sent.
@@ -45,32 +45,32 @@ impl Replica {
                 vec![Write::Put { table, key, value }]
             }
             None if location.is_hint() => vec![Write::Delete { table, key }],
-            Some(_) | None => pieces::writes(key, new, entry.possible_disk_records()),
+            Some(_) | None => pieces::record_writes(key, new, entry.possible_disk_records()),
         };
         entry.damaged = None;
-        if matches!(entry.latest, Held::Absent) {
+        if matches!(entry.latest, LocalRecord::Absent) {
             self.damages.on_recovered(location);
         }
         if !location.is_hint() {
             *self
-                .writing
+                .writes_per_leaf
                 .entry(self.depth.leaf_of(location.key.token))
                 .or_default() += 1;
         }
-        let kind = match (new, &with) {
+        let kind = match (new, &extra) {
             (Some(_), _) => WriteKind::Put,
             (None, None) => WriteKind::Removal,
             (None, Some(_)) => WriteKind::Move,
         };
-        writes.extend(with);
+        writes.extend(extra);
         // The whole record stays in memory until the write completes, however little of it is written. So
         // does the durable one that it replaces.
         let is_first = entry.writes.is_empty() && !location.is_hint();
         let replaced = entry.durable.bytes().filter(|_| is_first);
         let written: usize = writes.iter().map(Write::bytes).sum();
         let size = written.max(new.map_or(0, Bytes::len)) + replaced.map_or(0, Bytes::len);
-        self.written += 1;
-        self.store_bytes += size;
+        self.write_count += 1;
+        self.pending_write_bytes += size;
         self.hints.add_bytes_in_flight(location, size);
         let ticket = self.add_to_batch(tickets, entry, (location.clone(), size), kind, writes);
         entry.writes.push(WriteInFlight {
@@ -83,8 +83,8 @@ impl Replica {
     /// Returns this node's own records that the store command `ticket` writes. Hints are not among them.
     pub(crate) fn record_writes(&self, ticket: Ticket) -> impl Iterator<Item = RecordWrite<'_>> {
         let records = match self.tickets.get(&ticket) {
-            Some(StoreWork::Records { records, .. }) => &records[..],
-            Some(StoreWork::Lease { .. }) | None => &[],
+            Some(WritePurpose::Records { records, .. }) => &records[..],
+            Some(WritePurpose::EpochLease { .. }) | None => &[],
         };
         records
             .chunk_by(|(left, _), (right, _)| {
@@ -102,11 +102,11 @@ impl Replica {
         let own: SmallVec<[(&RecordKey, &ActiveKey); 4]> = records
             .iter()
             .filter(|(location, _)| !location.is_hint())
-            .map(|(location, _)| (&location.key, &*self.entries[location]))
+            .map(|(location, _)| (&location.key, &*self.active_keys[location]))
             .collect();
         let in_flight: usize = own.iter().map(|(_, entry)| entry.writes.len()).sum();
         let leaf = self.depth.leaf_of(records[0].0.key.token);
-        let is_alone_in_leaf = self.writing.get(&leaf) == Some(&in_flight);
+        let is_alone_in_leaf = self.writes_per_leaf.get(&leaf) == Some(&in_flight);
         let count = own.len();
         own.into_iter()
             .enumerate()
@@ -125,24 +125,24 @@ impl Replica {
 
     /// True if a record of this bucket has a job or a write in progress. It visits all active keys.
     pub(crate) fn has_jobs_in(&self, bucket: BucketId) -> bool {
-        self.entries
+        self.active_keys
             .keys()
             .any(|location| location.key.bucket == bucket && !location.is_hint())
     }
 
     /// Counts the derived rows in the store command `ticket` towards the limit of the store's queue.
     pub(crate) fn count_derived_bytes(&mut self, ticket: Ticket, bytes: usize) {
-        if let Some(StoreWork::Records { derived_bytes, .. }) = self.tickets.get_mut(&ticket) {
+        if let Some(WritePurpose::Records { derived_bytes, .. }) = self.tickets.get_mut(&ticket) {
             *derived_bytes += bytes;
-            self.store_bytes += bytes;
+            self.pending_write_bytes += bytes;
         }
     }
 
     /// Handles a write of the replica that the store has completed.
     pub(crate) fn handle_written(&mut self, tickets: &mut u64, ticket: Ticket, durable: bool) {
         let records = match self.release_write_ticket(ticket) {
-            StoreWork::Lease { uuid, end } => return self.on_epoch_lease_stored(uuid, end),
-            StoreWork::Records { records, .. } => records,
+            WritePurpose::EpochLease { uuid, end } => return self.on_epoch_lease_stored(uuid, end),
+            WritePurpose::Records { records, .. } => records,
         };
         self.begin_slice();
         for (location, _) in records {
@@ -156,8 +156,8 @@ impl Replica {
                 new,
             });
             for (caller, voted) in write.callers {
-                let done = voted.map_or(Done::Stored { durable }, Done::voted);
-                self.done.push_back((caller, location.clone(), done));
+                let result = voted.map_or(JobResult::Stored { durable }, JobResult::voted);
+                self.job_results.push_back((caller, location.clone(), result));
             }
             self.resume_queued_jobs(tickets, location, entry);
         }
@@ -170,8 +170,8 @@ impl Replica {
     /// replicas. So every key must continue under a new actor id, or that dot could be minted twice.
     pub(crate) fn on_disk_full(&mut self, tickets: &mut u64, ticket: Ticket) {
         self.minter.retire_actors();
-        let StoreWork::Records { records, .. } = self.release_write_ticket(ticket) else {
-            self.extending = false;
+        let WritePurpose::Records { records, .. } = self.release_write_ticket(ticket) else {
+            self.is_extending_lease = false;
             return;
         };
         for (location, _) in records {
@@ -187,28 +187,28 @@ impl Replica {
     }
 
     /// Stops counting a write that the store has completed or refused, and returns what it was for.
-    fn release_write_ticket(&mut self, ticket: Ticket) -> StoreWork {
+    fn release_write_ticket(&mut self, ticket: Ticket) -> WritePurpose {
         // The head of a feed's log and the build of an index rely on the order across keys.
-        assert!(self.last_ended < ticket, "writes complete in order");
-        self.last_ended = ticket;
+        assert!(self.last_completed_write < ticket, "writes complete in order");
+        self.last_completed_write = ticket;
         let work = self
             .tickets
             .remove(&ticket)
             .expect("only issued writes complete");
-        let StoreWork::Records {
+        let WritePurpose::Records {
             records,
             derived_bytes,
         } = &work
         else {
             return work;
         };
-        self.store_bytes -= derived_bytes;
+        self.pending_write_bytes -= derived_bytes;
         for (location, bytes) in records {
-            self.store_bytes -= bytes;
+            self.pending_write_bytes -= bytes;
             self.hints.release_bytes_in_flight(location, *bytes);
             if !location.is_hint()
                 && let Entry::Occupied(mut count) =
-                    self.writing.entry(self.depth.leaf_of(location.key.token))
+                    self.writes_per_leaf.entry(self.depth.leaf_of(location.key.token))
             {
                 *count.get_mut() -= 1;
                 if *count.get() == 0 {
@@ -226,7 +226,7 @@ impl Replica {
         ticket: Ticket,
     ) -> (Box<ActiveKey>, WriteInFlight) {
         let mut entry = self
-            .entries
+            .active_keys
             .remove(location)
             .expect("a key is active until its writes end");
         let write = entry.writes.remove(0);

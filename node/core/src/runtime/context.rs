@@ -1,23 +1,23 @@
 //! The context that each component of a node receives: cluster state, the local replica, and the outbox.
 //!
-//! [`Shared`] owns this state. [`Cx`] borrows it for one call into one part.
+//! [`SharedState`] owns this state. [`Cx`] borrows it for one call into one part.
 
 mod stamps;
 
 use std::{any::Any, fmt::Debug, time::Duration};
 
 use bytes::Bytes;
-use quorate_gossip::State;
+use quorate_gossip::MemberState;
 use quorate_ring::{NodeId, NodeUuid, Token};
 use quorate_wire::{ErrorBody, Limit, Response, compat};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
-pub(crate) use super::origin::{OpenRequests, Origin, RequestPace};
+pub(crate) use super::origin::{OpenRequests, Origin, RequestUrgency};
 use crate::{
     cluster::{
-        Cluster, buckets::BadCatalogue, hybrid_clock::HybridClock, majorities::Majorities,
-        options::Options, peers::Peers,
+        Cluster, buckets::BadCatalogue, hybrid_clock::HybridClock, majorities::MajorityCache,
+        options::Options, peers::PeerLatencies,
     },
     effect::{
         activity::timeline::CallKind,
@@ -26,7 +26,7 @@ use crate::{
         notice::Notice,
         outbox::Outbox,
     },
-    message::{Class, Message, RpcId, gc::GcMessage, ring::RingMessage},
+    message::{TrafficClass, Message, RpcId, gc::GcMessage, ring::RingMessage},
     model::{
         gate::ERROR_CAUSES,
         gc_epoch::GcEpoch,
@@ -34,12 +34,12 @@ use crate::{
         quorum::Nodes,
         versions::{Stamp, VersionSet, strong::Round},
     },
-    replica::{Caller, Held, Job, Location, OpHandle, Refusal, Replica, Stored},
+    replica::{Caller, LocalRecord, Job, Location, OpHandle, Refusal, Replica, StoredRecord},
     runtime::{
         governor::{Governor, RequestKind},
-        read_repair::Repairs,
-        step::{Flow, Input, Tags},
-        wakeups::Wakeups,
+        read_repair::ReadRepairs,
+        step::{Flow, Input, OpTags},
+        wakeups::WakePermits,
     },
     storage::{RecordKey, gap::in_gaps, gc_epochs::slot_of, identity::state::Lifecycle},
 };
@@ -55,8 +55,8 @@ pub(crate) trait Operation: Any + Debug + Send {
     fn wait(&self) -> Flow;
 
     /// Returns what the operation is indexed by. It is asked once, when it starts.
-    fn tags(&self) -> Tags {
-        Tags::default()
+    fn tags(&self) -> OpTags {
+        OpTags::default()
     }
 }
 
@@ -69,41 +69,41 @@ pub(crate) struct Cx<'a> {
     /// This node's stored records. Submit jobs with [`Cx::submit`], which checks each job first.
     pub(crate) replica: &'a mut Replica,
     /// The read repairs in progress.
-    pub(crate) repairs: &'a mut Repairs,
+    pub(crate) repairs: &'a mut ReadRepairs,
     /// How long peers take to answer.
-    pub(crate) peers: &'a mut Peers,
+    pub(crate) latencies: &'a mut PeerLatencies,
     /// Decides which values have expired, and creates last-write-wins timestamps.
     clock: &'a mut HybridClock,
     /// Paces background work.
     pub(crate) governor: &'a mut Governor,
-    pub(crate) wakeups: &'a mut Wakeups,
-    pub(crate) majorities: &'a mut Majorities,
+    pub(crate) wake_permits: &'a mut WakePermits,
+    pub(crate) majorities: &'a mut MajorityCache,
     /// The client requests in progress.
     load: &'a mut OpenRequests,
     pub(crate) rng: &'a mut Pcg64Mcg,
     pub(crate) out: &'a mut Outbox,
     /// New operations, on their way into the node's table.
-    pub(super) starting: &'a mut Vec<(OpHandle, Box<dyn Operation>)>,
+    pub(super) spawned: &'a mut Vec<(OpHandle, Box<dyn Operation>)>,
 }
 
 /// The state that all components of a node share. [`cx`](Self::cx) lends it to one component at a time.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct SharedState {
     pub(crate) cluster: Cluster,
     pub(crate) replica: Replica,
-    pub(crate) repairs: Repairs,
-    pub(crate) peers: Peers,
+    pub(crate) repairs: ReadRepairs,
+    pub(crate) latencies: PeerLatencies,
     pub(crate) clock: HybridClock,
     pub(crate) governor: Governor,
-    pub(crate) wakeups: Wakeups,
-    majorities: Majorities,
+    pub(crate) wake_permits: WakePermits,
+    majorities: MajorityCache,
     pub(crate) load: OpenRequests,
     pub(crate) rng: Pcg64Mcg,
     pub(crate) out: Outbox,
-    starting: Vec<(OpHandle, Box<dyn Operation>)>,
+    spawned: Vec<(OpHandle, Box<dyn Operation>)>,
 }
 
-impl Shared {
+impl SharedState {
     /// # Errors
     ///
     /// If the stored catalogue cannot be read.
@@ -118,19 +118,19 @@ impl Shared {
         let mut shared = Self {
             cluster,
             replica,
-            repairs: Repairs::default(),
-            peers: Peers::default(),
+            repairs: ReadRepairs::default(),
+            latencies: PeerLatencies::default(),
             clock: HybridClock::new(),
             governor: Governor::new(options.stored_ring.transfer_share),
-            wakeups: Wakeups::default(),
-            majorities: Majorities::default(),
+            wake_permits: WakePermits::default(),
+            majorities: MajorityCache::default(),
             load: OpenRequests::default(),
             // The first handle is in the lower half of their range, so that they never run out.
             out: Outbox::new(
                 options.me,
                 rng.random::<u64>() >> (u64::BITS - RpcId::OPERATION_BITS + 1),
             ),
-            starting: Vec::new(),
+            spawned: Vec::new(),
             rng,
         };
         shared.cx().update_clock_members();
@@ -144,15 +144,15 @@ impl Shared {
             cluster: &self.cluster,
             replica: &mut self.replica,
             repairs: &mut self.repairs,
-            peers: &mut self.peers,
+            latencies: &mut self.latencies,
             clock: &mut self.clock,
             governor: &mut self.governor,
-            wakeups: &mut self.wakeups,
+            wake_permits: &mut self.wake_permits,
             majorities: &mut self.majorities,
             load: &mut self.load,
             rng: &mut self.rng,
             out: &mut self.out,
-            starting: &mut self.starting,
+            spawned: &mut self.spawned,
         }
     }
 }
@@ -168,7 +168,7 @@ impl Cx<'_> {
     pub(crate) fn reserve_record_memory(
         &mut self,
         origin: &mut Origin,
-        record: &Stored,
+        record: &StoredRecord,
     ) -> Result<(), ErrorBody> {
         self.reserve_memory(origin, record.bytes.len())
     }
@@ -184,7 +184,7 @@ impl Cx<'_> {
         size: usize,
     ) -> Result<(), ErrorBody> {
         if let Origin::Client { bytes, .. } | Origin::Query { bytes, .. } = origin
-            && size > self.limits.full_max as usize
+            && size > self.limits.digest_threshold as usize
         {
             // Reads leave a quarter free, so that a flood of large ones refuses no write and no small read.
             let reads_max = self.limits.request_bytes_max - self.limits.request_bytes_max / 4;
@@ -198,7 +198,7 @@ impl Cx<'_> {
     pub(crate) fn reserve_memory_for_write(
         &mut self,
         reserved: &mut usize,
-        record: &Stored,
+        record: &StoredRecord,
     ) -> Result<(), ErrorBody> {
         const UNCOUNTED_BYTES: usize = 64 << 10;
         if record.bytes.len() <= UNCOUNTED_BYTES {
@@ -234,19 +234,19 @@ impl Cx<'_> {
     /// Replies to a client or a peer. A client's request no longer counts towards the limits.
     pub(crate) fn reply(&mut self, origin: Origin, mut response: Response) {
         match origin {
-            Origin::Client { id, bytes, pace } => {
+            Origin::Client { id, bytes, urgency } => {
                 // Report only the latency of gets and writes to the governor, which paces background work.
                 // Other requests wait for many nodes, so their latency does not show this node's load.
-                if let (RequestPace::Urgent(since), Some(asked)) =
-                    (pace, RequestKind::of(&response))
+                if let (RequestUrgency::Urgent(since), Some(kind)) =
+                    (urgency, RequestKind::of(&response))
                 {
                     self.governor
-                        .record_latency(asked, self.now.mono.since(since));
-                } else if let (RequestPace::Background, Response::Got(got)) = (pace, &mut response)
+                        .record_latency(kind, self.now.mono.since(since));
+                } else if let (RequestUrgency::Background, Response::Got(got)) = (urgency, &mut response)
                 {
-                    got.share = Some(self.governor.grant_share_to_peer());
+                    got.background_share = Some(self.governor.grant_share_to_peer());
                 }
-                *self.load.counter_mut(pace) -= 1;
+                *self.load.counter_mut(urgency) -= 1;
                 self.load.bytes -= bytes;
                 self.out.push(Output::Reply { id, response });
             }
@@ -257,7 +257,7 @@ impl Cx<'_> {
                     compat::downgrade(error);
                 }
                 self.out
-                    .send(node, Class::Data, Message::Forwarded { id: rpc, response });
+                    .send(node, TrafficClass::Data, Message::Forwarded { id: rpc, response });
             }
             Origin::Query {
                 query,
@@ -274,7 +274,7 @@ impl Cx<'_> {
     /// Ends an operation with this response.
     pub(crate) fn finish(&mut self, origin: Origin, response: Response) -> Flow {
         self.reply(origin, response);
-        Flow::Over
+        Flow::Finished
     }
 
     /// Ends an operation with this error.
@@ -284,12 +284,12 @@ impl Cx<'_> {
 
     /// Starts an operation. It enters the node's table before any operation gets another input.
     pub(crate) fn spawn(&mut self, handle: OpHandle, operation: impl Operation) {
-        self.starting.push((handle, Box::new(operation)));
+        self.spawned.push((handle, Box::new(operation)));
     }
 
     /// Runs `submit`, whose jobs share their read of the store and their write. Each job keeps its own checks
-    /// and its own result. Submit at most [`Limits::slice_keys`] jobs.
-    pub(crate) fn together<T>(&mut self, submit: impl FnOnce(&mut Self) -> T) -> T {
+    /// and its own result. Submit at most [`Limits::keys_per_slice`] jobs.
+    pub(crate) fn batch_jobs<T>(&mut self, submit: impl FnOnce(&mut Self) -> T) -> T {
         self.replica.begin_slice();
         let result = submit(self);
         self.replica.end_slice(self.out.ticket_counter());
@@ -318,7 +318,7 @@ impl Cx<'_> {
                 .refuse_at_limit(caller, location, Limit::Quarantining);
         }
         // Bucket ids are never reused. A late write must not bring a dropped bucket back.
-        let brings = matches!(
+        let stores_data = matches!(
             job,
             Job::Merge(_)
                 | Job::MergeSynced(_)
@@ -327,7 +327,7 @@ impl Cx<'_> {
                 | Job::Accept(..)
                 | Job::Propose(_)
         );
-        if brings && self.cluster.catalogue.is_dropped(record_key.bucket) {
+        if stores_data && self.cluster.catalogue.is_dropped(record_key.bucket) {
             return self
                 .replica
                 .refuse_at_limit(caller, location, Limit::BucketDropped);
@@ -362,7 +362,7 @@ impl Cx<'_> {
     pub(crate) fn delete_stale_index_entry(&mut self, key: &RecordKey, entry: Bytes) {
         let bucket = self.cluster.catalogue.info(key.bucket);
         let indexes = bucket.map_or(&[][..], |bucket| &bucket.indexes);
-        self.submit_for(Caller::Nobody, key, Job::Unindex(entry, indexes.into()));
+        self.submit_for(Caller::Nobody, key, Job::DeleteIndexEntry(entry, indexes.into()));
     }
 
     /// Whether copies on this node may count towards a quorum.
@@ -373,7 +373,7 @@ impl Cx<'_> {
     /// Whether this node may act as a Paxos acceptor for a strongly consistent key: the cluster
     /// configuration lists its current data directory, and that directory has lost no data.
     pub(crate) fn may_vote(&self, record_key: &RecordKey) -> bool {
-        let named = self.cluster.config.strong_directory(self.cluster.me);
+        let directory = self.cluster.config.strong_directory(self.cluster.me);
         let is_local = || {
             !self
                 .cluster
@@ -383,10 +383,10 @@ impl Cx<'_> {
         };
         let lifecycle = self.replica.lifecycle();
         (lifecycle == Lifecycle::Serving || (lifecycle == Lifecycle::ServingSite && is_local()))
-            && named == Some(self.replica.identity().uuid)
+            && directory == Some(self.replica.identity().uuid)
             && self.cluster.is_owned_here(record_key)
             && !in_gaps(
-                &self.replica.abstains_in,
+                &self.replica.non_voting_gaps,
                 record_key.bucket,
                 record_key.token,
             )
@@ -395,15 +395,15 @@ impl Cx<'_> {
     /// True if this Paxos round is still valid for the key: no ring change has ended it.
     pub(crate) fn is_paxos_round_valid(&self, record_key: &RecordKey, round: Round) -> bool {
         let token = Token::new(record_key.token);
-        self.cluster.config.admits(round.epoch(), token)
+        self.cluster.config.accepts_epoch(round.epoch(), token)
     }
 
     /// True if this node's copy of a strongly consistent key may count in a read quorum as Paxos-accepted.
-    pub(crate) fn counts_as_accepted(&self, record_key: &RecordKey, held: &Held) -> bool {
-        let accepted = match held {
-            Held::Unreadable => false,
-            Held::Absent => true,
-            Held::Present(stored) => {
+    pub(crate) fn counts_as_accepted(&self, record_key: &RecordKey, state: &LocalRecord) -> bool {
+        let accepted = match state {
+            LocalRecord::Unreadable => false,
+            LocalRecord::Absent => true,
+            LocalRecord::Present(stored) => {
                 let record = &stored.record;
                 let accepted = record.vote.is_some_and(|vote| vote.accepted);
                 let ballot = record.version_set.ballot();
@@ -429,11 +429,11 @@ impl Cx<'_> {
     /// Tells a peer that its record was read under an outdated GC epoch, and sends it the current one.
     pub(crate) fn send_gc_epoch(&mut self, to: NodeId, token: u64) {
         let slot = slot_of(token);
-        let gc_epoch = self.replica.gc_epochs.of(slot);
+        let gc_epoch = self.replica.gc_epochs.of_slot(slot);
         if to != self.cluster.me {
-            let body = GcMessage::Behind { slot, gc_epoch };
+            let body = GcMessage::StaleGcEpoch { slot, gc_epoch };
             self.out
-                .send(to, Class::Bulk, Message::Gc { id: RpcId(0), body });
+                .send(to, TrafficClass::Bulk, Message::Gc { id: RpcId(0), body });
         }
     }
 
@@ -456,14 +456,14 @@ impl Cx<'_> {
             .collect();
         order.sort_by_key(|node| {
             let own = *node != self.cluster.me;
-            let suspect = self.cluster.gossip.state(*node) == Some(State::Suspect);
+            let suspect = self.cluster.gossip.state(*node) == Some(MemberState::Suspect);
             let draining = self.cluster.draining.contains(node);
             (
                 own,
                 suspect,
                 draining,
                 self.cluster.is_in_remote_site(*node),
-                self.peers.expected_latency(*node),
+                self.latencies.expected_latency(*node),
             )
         });
         order
@@ -471,15 +471,15 @@ impl Cx<'_> {
 
     /// Returns how long to wait for a node before another one is tried.
     pub(crate) fn rpc_timeout(&self, node: NodeId) -> Duration {
-        let limit = self.peers.replica_timeout(node, self.limits);
+        let limit = self.latencies.replica_timeout(node, self.limits);
         if !self.cluster.is_in_remote_site(node) {
             return limit;
         }
         // Few answers from another site are timed, but gossip knows how far away it is. A link that was
         // stalled seems seconds long.
-        let travel = self.cluster.gossip.round_trip(node);
-        let travel = travel.min(self.limits.replica_limit_max);
-        limit.max(travel + travel / 4 + self.limits.replica_limit_min)
+        let round_trip = self.cluster.gossip.round_trip(node);
+        let round_trip = round_trip.min(self.limits.replica_timeout_max);
+        limit.max(round_trip + round_trip / 4 + self.limits.replica_timeout_min)
     }
 
     /// A random duration below `bound`, to keep retries apart.
@@ -502,7 +502,7 @@ impl Cx<'_> {
     }
 
     /// The cluster's time, or else a guess that may be hours off. For labels and pacing only.
-    pub(crate) fn guessed_time_ms(&self) -> u64 {
+    pub(crate) fn estimated_time_ms(&self) -> u64 {
         self.clock.estimated_time_ms(self.now)
     }
 
@@ -519,7 +519,7 @@ impl Cx<'_> {
 
     pub(crate) fn send_ring_message(&mut self, to: NodeId, id: RpcId, message: RingMessage) {
         self.out
-            .send(to, Class::Control, Message::Ring { id, message });
+            .send(to, TrafficClass::Control, Message::Ring { id, message });
     }
 
     /// Sends the current cluster configuration to a peer.
@@ -530,8 +530,8 @@ impl Cx<'_> {
 
     /// Refuses a message that was planned under another configuration.
     pub(crate) fn refuse_stale_epoch(&mut self, to: NodeId, id: RpcId) {
-        let message = RingMessage::Stale(self.cluster.config.to_bytes().into());
+        let message = RingMessage::StaleEpoch(self.cluster.config.to_bytes().into());
         self.out
-            .send(to, Class::Data, Message::Ring { id, message });
+            .send(to, TrafficClass::Data, Message::Ring { id, message });
     }
 }

@@ -1,7 +1,7 @@
 //! The life cycle of derived tables: data that a node computes from its own records, and stores beside them.
 //! Today these are the Merkle sums, the secondary indexes, the logs of the change feed, and the due work.
 //!
-//! A table implements [`Derived`], which holds only its rule. [`DerivedTables`] gives every table the same
+//! A table implements [`DerivedTable`], which holds only its rule. [`DerivedTables`] gives every table the same
 //! guarantees:
 //!
 //! - **Atomicity.** A table's rows are in the batch of their record, whoever has changed that: a client, a
@@ -9,11 +9,11 @@
 //! - **Order.** Each staged write is finished exactly once, in the order of staging. Tables see records and
 //!   no batches, so a batch may have any number of records.
 //! - **Full disks.** The store may refuse any batch, and still apply later ones. The table hears of it.
-//! - **Losses.** A table hears of each [`Loss`]. The store keeps a marker of the loss, and the batch that
+//! - **Losses.** A table hears of each [`RecordLoss`]. The store keeps a marker of the loss, and the batch that
 //!   deletes the marker also invalidates the table on disk. So no crash leaves a table that looks complete.
 //! - **Maintenance.** A table has one store command in progress, and rests during a quarantine.
 //!
-//! To add a table, implement the trait, give it a [`Table`], and list it in `Parts::derived`.
+//! To add a table, implement the trait, give it a [`Table`], and list it in `Components::derived_tables`.
 //! `derived/tests.rs` has a small example.
 
 use std::{fmt, time::Duration};
@@ -23,39 +23,39 @@ use quorate_gossip::Instant;
 use smallvec::SmallVec;
 
 use crate::{
-    effect::outbox::{Continuation, Purpose},
+    effect::outbox::{Continuation, ScanPurpose},
     replica::{RecordChange, RecordWrite},
     runtime::context::Cx,
-    storage::{Bounds, Command, ScanResult, Table, Ticket, Write, gap::Loss},
+    storage::{ScanBounds, Command, ScanResult, Table, Ticket, Write, gap::RecordLoss},
 };
 
 /// How long maintenance waits if it cannot go on, because of a full disk or of damage.
 pub(crate) const BACKOFF: Duration = Duration::from_secs(1);
 
 /// A table whose rows follow from this node's records.
-pub(crate) trait Derived: fmt::Debug {
+pub(crate) trait DerivedTable: fmt::Debug {
     /// Takes the table's settings from the cluster configuration: at the start, and after each change.
     fn configure(&mut self, _cx: &Cx<'_>) {}
 
     /// Adds the table's rows to the batch that writes a record. They must be right whichever of the
     /// [earlier](RecordWrite::possible_prior_states) states the disk holds.
-    fn stage(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>);
+    fn stage_rows(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>);
 
     /// Handles the end of the oldest staged write. `change` is `None` if a full disk has refused it.
-    fn finished(&mut self, _cx: &Cx<'_>, _change: Option<&RecordChange>) {}
+    fn on_write_finished(&mut self, _cx: &Cx<'_>, _change: Option<&RecordChange>) {}
 
     /// Stops trusting what the loss may have made wrong. A page that is being read will not be delivered.
-    fn invalidate(&mut self, cx: &Cx<'_>, loss: Loss);
+    fn invalidate(&mut self, cx: &Cx<'_>, loss: RecordLoss);
 
     /// Returns the write after which a later process does not trust it either. `None` if none is needed.
-    fn invalidate_on_disk(&self, loss: Loss) -> Option<Write>;
+    fn invalidate_on_disk(&self, loss: RecordLoss) -> Option<Write>;
 
     /// Takes one step of background work, such as a build or a trim. `busy` is the time since the last
     /// [`Trigger::Due`], by which a table paces itself.
-    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> Maintenance;
+    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> MaintenanceStep;
 }
 
-/// Why [`Derived::maintain`] is called.
+/// Why [`DerivedTable::maintain`] is called.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Trigger<'a> {
     /// The table's wait is over, or it was configured or invalidated.
@@ -70,8 +70,8 @@ pub(crate) enum Trigger<'a> {
 
 /// What the background work of a table needs next.
 #[derive(Debug)]
-pub(crate) enum Maintenance {
-    Scan(Table, Bounds),
+pub(crate) enum MaintenanceStep {
+    Scan(Table, ScanBounds),
     /// A batch. Unless it is empty, it completes after all writes that were staged before it.
     Write(Vec<Write>),
     Wait(Duration),
@@ -81,7 +81,7 @@ pub(crate) enum Maintenance {
 
 /// What the maintenance of a table waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Awaited {
+enum WaitingFor {
     Time,
     Scan(Ticket),
     Write(Ticket),
@@ -89,7 +89,7 @@ enum Awaited {
 
 #[derive(Clone, Copy, Debug)]
 struct MaintenanceTask {
-    awaits: Awaited,
+    awaits: WaitingFor,
     /// When the task is due next; or when it last was, while it awaits the store.
     due: Instant,
 }
@@ -97,7 +97,7 @@ struct MaintenanceTask {
 impl MaintenanceTask {
     const fn at(due: Instant) -> Self {
         Self {
-            awaits: Awaited::Time,
+            awaits: WaitingFor::Time,
             due,
         }
     }
@@ -110,11 +110,11 @@ pub(crate) struct MaintenanceSchedule(LiteMap<usize, MaintenanceTask>);
 impl MaintenanceSchedule {
     /// When [`DerivedTables::on_timeout`] should be called next.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        let waiting = self.0.values().filter(|task| task.awaits == Awaited::Time);
+        let waiting = self.0.values().filter(|task| task.awaits == WaitingFor::Time);
         waiting.map(|task| task.due).min()
     }
 
-    fn awaited_by_table(&self, position: usize) -> Option<Awaited> {
+    fn awaited_by_table(&self, position: usize) -> Option<WaitingFor> {
         self.0.get(&position).map(|task| task.awaits)
     }
 }
@@ -122,7 +122,7 @@ impl MaintenanceSchedule {
 /// All derived tables of a node, borrowed for one event.
 pub(crate) struct DerivedTables<'a> {
     /// The order must be the same for each event.
-    pub(crate) tables: SmallVec<[&'a mut dyn Derived; 8]>,
+    pub(crate) tables: SmallVec<[&'a mut dyn DerivedTable; 8]>,
     pub(crate) schedule: &'a mut MaintenanceSchedule,
 }
 
@@ -133,7 +133,7 @@ impl DerivedTables<'_> {
             table.configure(cx);
             if matches!(
                 self.schedule.awaited_by_table(position),
-                Some(Awaited::Time) | None
+                Some(WaitingFor::Time) | None
             ) {
                 self.schedule
                     .0
@@ -152,7 +152,7 @@ impl DerivedTables<'_> {
         let first_row = batch.len();
         for write in cx.replica.record_writes(ticket) {
             for table in &mut self.tables {
-                table.stage(cx, write, batch);
+                table.stage_rows(cx, write, batch);
             }
         }
         let bytes = batch[first_row..].iter().map(Write::bytes).sum();
@@ -162,17 +162,17 @@ impl DerivedTables<'_> {
     /// Passes on the end of the oldest staged write. `change` is `None` if a full disk has refused it.
     pub(crate) fn on_write_finished(self, cx: &Cx<'_>, change: Option<&RecordChange>) {
         for table in self.tables {
-            table.finished(cx, change);
+            table.on_write_finished(cx, change);
         }
     }
 
     /// Passes on a loss, and abandons the scans in progress: they may show what was lost.
-    pub(crate) fn invalidate(self, cx: &Cx<'_>, loss: Loss) {
+    pub(crate) fn invalidate(self, cx: &Cx<'_>, loss: RecordLoss) {
         for (position, table) in self.tables.into_iter().enumerate() {
             table.invalidate(cx, loss);
             if !matches!(
                 self.schedule.awaited_by_table(position),
-                Some(Awaited::Write(_))
+                Some(WaitingFor::Write(_))
             ) {
                 self.schedule
                     .0
@@ -182,7 +182,7 @@ impl DerivedTables<'_> {
     }
 
     /// Completes the batch that deletes the store's marker of a loss.
-    pub(crate) fn invalidate_on_disk(self, loss: Loss, batch: &mut Vec<Write>) {
+    pub(crate) fn invalidate_on_disk(self, loss: RecordLoss, batch: &mut Vec<Write>) {
         batch.extend(
             self.tables
                 .iter()
@@ -192,7 +192,7 @@ impl DerivedTables<'_> {
 
     /// Runs the maintenance that is due.
     pub(crate) fn on_timeout(self, cx: &mut Cx<'_>) {
-        self.resume_maintenance(cx, Trigger::Due, Awaited::Time);
+        self.resume_maintenance(cx, Trigger::Due, WaitingFor::Time);
     }
 
     /// Passes a page to the table that has requested it.
@@ -203,21 +203,21 @@ impl DerivedTables<'_> {
         page: ScanResult<'_>,
         more: bool,
     ) {
-        self.resume_maintenance(cx, Trigger::Scanned { page, more }, Awaited::Scan(ticket));
+        self.resume_maintenance(cx, Trigger::Scanned { page, more }, WaitingFor::Scan(ticket));
     }
 
     /// Tells a table that the store has applied its batch.
     pub(crate) fn on_batch_written(self, cx: &mut Cx<'_>, ticket: Ticket) {
-        self.resume_maintenance(cx, Trigger::Written, Awaited::Write(ticket));
+        self.resume_maintenance(cx, Trigger::Written, WaitingFor::Write(ticket));
     }
 
     /// Tells a table that a full disk has refused its batch.
     pub(crate) fn on_batch_refused(self, cx: &mut Cx<'_>, ticket: Ticket) {
-        self.resume_maintenance(cx, Trigger::Refused, Awaited::Write(ticket));
+        self.resume_maintenance(cx, Trigger::Refused, WaitingFor::Write(ticket));
     }
 
     /// Runs the next step of each table that has waited for `arrived`.
-    fn resume_maintenance(self, cx: &mut Cx<'_>, trigger: Trigger<'_>, arrived: Awaited) {
+    fn resume_maintenance(self, cx: &mut Cx<'_>, trigger: Trigger<'_>, arrived: WaitingFor) {
         let now = cx.now.mono;
         for (position, table) in self.tables.into_iter().enumerate() {
             let Some(task) = self
@@ -229,9 +229,9 @@ impl DerivedTables<'_> {
                 continue;
             };
             let began = match arrived {
-                Awaited::Time if now < task.due => continue,
-                Awaited::Time => now,
-                Awaited::Scan(_) | Awaited::Write(_) => task.due,
+                WaitingFor::Time if now < task.due => continue,
+                WaitingFor::Time => now,
+                WaitingFor::Scan(_) | WaitingFor::Write(_) => task.due,
             };
             match run_maintenance_step(table, cx, trigger, began) {
                 Some(next) => self.schedule.0.insert(position, next),
@@ -243,7 +243,7 @@ impl DerivedTables<'_> {
 
 /// Runs one step of a table's maintenance, and starts what it asks for.
 fn run_maintenance_step(
-    table: &mut dyn Derived,
+    table: &mut dyn DerivedTable,
     cx: &mut Cx<'_>,
     trigger: Trigger<'_>,
     began: Instant,
@@ -255,28 +255,28 @@ fn run_maintenance_step(
     let now = cx.now.mono;
     let awaiting = |awaits| Some(MaintenanceTask { awaits, due: began });
     match table.maintain(cx, trigger, now.since(began)) {
-        Maintenance::Scan(table, bounds) => {
+        MaintenanceStep::Scan(table, bounds) => {
             let ticket = cx.out.new_ticket();
             cx.out.scan(
-                Purpose::Derived,
+                ScanPurpose::DerivedTable,
                 Command::Scan {
                     ticket,
                     table,
                     bounds,
                 },
             );
-            awaiting(Awaited::Scan(ticket))
+            awaiting(WaitingFor::Scan(ticket))
         }
-        Maintenance::Write(batch) if batch.is_empty() => {
+        MaintenanceStep::Write(batch) if batch.is_empty() => {
             run_maintenance_step(table, cx, Trigger::Written, began)
         }
-        Maintenance::Write(batch) => {
+        MaintenanceStep::Write(batch) => {
             let ticket = cx.out.peek_ticket();
-            cx.out.persist(batch, Continuation::Derived);
-            awaiting(Awaited::Write(ticket))
+            cx.out.persist(batch, Continuation::DerivedTable);
+            awaiting(WaitingFor::Write(ticket))
         }
-        Maintenance::Wait(pause) => Some(MaintenanceTask::at(now + pause)),
-        Maintenance::Idle => None,
+        MaintenanceStep::Wait(pause) => Some(MaintenanceTask::at(now + pause)),
+        MaintenanceStep::Idle => None,
     }
 }
 

@@ -16,7 +16,7 @@ use quorate_ring::NodeId;
 
 use super::{
     context::Cx,
-    resend::Resend,
+    resend::ResendTimer,
     step::{Flow, Reply, ReplyBody},
 };
 use crate::{
@@ -27,15 +27,15 @@ use crate::{
 
 /// A request that has no answer yet.
 #[derive(Debug)]
-pub(crate) struct Pending<C> {
+pub(crate) struct PendingCall<C> {
     pub(crate) call: C,
     /// When the node was asked. Resending does not change it.
-    pub(crate) since: Instant,
+    pub(crate) sent_at: Instant,
 }
 
 #[derive(Debug)]
-enum Progress<C, A> {
-    Pending(Pending<C>),
+enum CallState<C, A> {
+    Pending(PendingCall<C>),
     Answered(A),
 }
 
@@ -44,8 +44,8 @@ enum Progress<C, A> {
 #[derive(Debug)]
 pub(crate) struct Gather<C: Call, A = <C as Call>::Reply> {
     id: RpcId,
-    nodes: LiteMap<NodeId, Progress<C, A>>,
-    timer: Option<Resend>,
+    nodes: LiteMap<NodeId, CallState<C, A>>,
+    timer: Option<ResendTimer>,
 }
 
 impl<C: Call, A> Gather<C, A> {
@@ -76,13 +76,13 @@ impl<C: Call, A> Gather<C, A> {
 
     /// Sends a request to a node, which may be this one. Replaces the node's earlier request or answer. A
     /// reply to that request may still be accepted, since both are of one round.
-    pub(crate) fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, call: C) {
+    pub(crate) fn call(&mut self, cx: &mut Cx<'_>, node: NodeId, call: C) {
         self.send(cx, node, &call);
         self.mark_pending(cx, node, call);
     }
 
     /// Sends the same request to each of the nodes.
-    pub(crate) fn ask_all(
+    pub(crate) fn call_all(
         &mut self,
         cx: &mut Cx<'_>,
         nodes: impl IntoIterator<Item = NodeId>,
@@ -91,15 +91,15 @@ impl<C: Call, A> Gather<C, A> {
         C: Clone,
     {
         for node in nodes {
-            self.ask(cx, node, call.clone());
+            self.call(cx, node, call.clone());
         }
     }
 
-    /// Like [`ask`](Self::ask) for a node that was asked in another way. `call` is sent only as a repetition.
+    /// Like [`call`](Self::call) for a node that was asked in another way. `call` is sent only as a repetition.
     pub(crate) fn mark_pending(&mut self, cx: &Cx<'_>, node: NodeId, call: C) {
-        let since = cx.now.mono;
+        let sent_at = cx.now.mono;
         self.nodes
-            .insert(node, Progress::Pending(Pending { call, since }));
+            .insert(node, CallState::Pending(PendingCall { call, sent_at }));
     }
 
     fn send(&self, cx: &mut Cx<'_>, node: NodeId, call: &C) {
@@ -114,7 +114,7 @@ impl<C: Call, A> Gather<C, A> {
         let pending = self
             .pending_request(from)
             .filter(|_| self.is_current_rpc(reply.id))?;
-        if matches!(reply.body, ReplyBody::Stale) {
+        if matches!(reply.body, ReplyBody::StaleEpoch) {
             self.send(cx, from, &pending.call);
         }
         Some((from, reply.into_reply_to::<C>()?))
@@ -122,11 +122,11 @@ impl<C: Call, A> Gather<C, A> {
 
     /// Sets a node's answer. The node need not have been asked: the local replica answers without a message.
     pub(crate) fn record(&mut self, node: NodeId, answer: A) {
-        self.nodes.insert(node, Progress::Answered(answer));
+        self.nodes.insert(node, CallState::Answered(answer));
     }
 
     /// Starts the timer of this round.
-    pub(crate) fn set_timer(&mut self, cx: &Cx<'_>, timer: Resend) {
+    pub(crate) fn set_timer(&mut self, cx: &Cx<'_>, timer: ResendTimer) {
         self.timer.insert(timer).start(cx.now.mono);
     }
 
@@ -143,7 +143,7 @@ impl<C: Call, A> Gather<C, A> {
 
     /// Lets the operation sleep until the [next timeout](Self::next_timeout).
     pub(crate) fn wait(&self, deadline: Instant) -> Flow {
-        Flow::Until(self.next_timeout(deadline))
+        Flow::WaitUntil(self.next_timeout(deadline))
     }
 
     /// Returns true if the timer is due, and then sets it again with backoff.
@@ -183,7 +183,7 @@ impl<C: Call, A> Gather<C, A> {
     }
 
     /// True if the node is pending or has answered.
-    pub(crate) fn is_asked(&self, node: NodeId) -> bool {
+    pub(crate) fn was_called(&self, node: NodeId) -> bool {
         self.nodes.contains_key(&node)
     }
 
@@ -202,7 +202,7 @@ impl<C: Call, A> Gather<C, A> {
     }
 
     /// Returns the nodes that are pending or have answered. All iterators are in the order of node ids.
-    pub(crate) fn asked(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn called_nodes(&self) -> impl Iterator<Item = NodeId> {
         self.nodes.keys().copied()
     }
 
@@ -212,27 +212,27 @@ impl<C: Call, A> Gather<C, A> {
     }
 
     /// Returns the request to a node, if that node is pending.
-    pub(crate) fn pending_request(&self, node: NodeId) -> Option<&Pending<C>> {
+    pub(crate) fn pending_request(&self, node: NodeId) -> Option<&PendingCall<C>> {
         match self.nodes.get(&node)? {
-            Progress::Pending(pending) => Some(pending),
-            Progress::Answered(_) => None,
+            CallState::Pending(pending) => Some(pending),
+            CallState::Answered(_) => None,
         }
     }
 
     /// Returns the pending nodes with their requests.
-    pub(crate) fn pending_requests(&self) -> impl Iterator<Item = (NodeId, &Pending<C>)> {
+    pub(crate) fn pending_requests(&self) -> impl Iterator<Item = (NodeId, &PendingCall<C>)> {
         self.nodes
             .iter()
             .filter_map(|(node, progress)| match progress {
-                Progress::Pending(pending) => Some((*node, pending)),
-                Progress::Answered(_) => None,
+                CallState::Pending(pending) => Some((*node, pending)),
+                CallState::Answered(_) => None,
             })
     }
 
     pub(crate) fn answer(&self, node: NodeId) -> Option<&A> {
         match self.nodes.get(&node)? {
-            Progress::Pending(_) => None,
-            Progress::Answered(answer) => Some(answer),
+            CallState::Pending(_) => None,
+            CallState::Answered(answer) => Some(answer),
         }
     }
 
@@ -240,8 +240,8 @@ impl<C: Call, A> Gather<C, A> {
         self.nodes
             .iter()
             .filter_map(|(node, progress)| match progress {
-                Progress::Pending(_) => None,
-                Progress::Answered(answer) => Some((*node, answer)),
+                CallState::Pending(_) => None,
+                CallState::Answered(answer) => Some((*node, answer)),
             })
     }
 
@@ -250,8 +250,8 @@ impl<C: Call, A> Gather<C, A> {
         self.timer = None;
         let nodes = std::mem::take(&mut self.nodes).into_iter();
         let answers = nodes.filter_map(|(node, progress)| match progress {
-            Progress::Pending(_) => None,
-            Progress::Answered(answer) => Some((node, answer)),
+            CallState::Pending(_) => None,
+            CallState::Answered(answer) => Some((node, answer)),
         });
         answers.collect()
     }

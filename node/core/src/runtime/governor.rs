@@ -32,27 +32,27 @@ use crate::model::transfer_share::TransferShare;
 
 /// The share of time that background work may take is given in thousandths; this is all of the time.
 pub(crate) const SHARE_ALL: u32 = 1_000;
-const SHARE_LEAST: u32 = 20;
+const SHARE_MIN: u32 = 20;
 /// How much background work's share of the time grows in each measurement window without overload,
 /// in thousandths. It rises from its minimum to half of the time in 30 s.
 const SHARE_STEP: u32 = 3;
 const WINDOW: Duration = Duration::from_millis(200);
-/// The length of a cycle, in measurement windows. All background jobs pause in the first `SILENT`
+/// The length of a cycle, in measurement windows. All background jobs pause in the first `PAUSED_WINDOWS`
 /// windows of each cycle, so that request latency can be measured without them.
-const ROUND: u32 = 16;
-const SILENT: u32 = 2;
+const CYCLE_WINDOWS: u32 = 16;
+const PAUSED_WINDOWS: u32 = 2;
 /// A background job's step can still slow down requests for this many measurement windows afterwards.
-const AFTERMATH: u32 = 1;
+const COOLDOWN_WINDOWS: u32 = 1;
 /// The node is idle after this many measurement windows in which it answered no request.
-const IDLE: u32 = 25;
+const IDLE_WINDOWS: u32 = 25;
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The most network round trips that a request needs without contention: forwarding, Paxos phase 1,
 /// and the write.
 const REQUEST_ROUND_TRIPS: u32 = 3;
 
 /// The time that a page is charged for each record and each KiB: about what the storage engine needs.
-const RECORD_TIME: Duration = Duration::from_micros(6);
-const KIB_TIME: Duration = Duration::from_micros(6);
+const COST_PER_RECORD: Duration = Duration::from_micros(6);
+const COST_PER_KIB: Duration = Duration::from_micros(6);
 
 /// A page that a rebuild, a ring change or hinted handoff has moved.
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +60,7 @@ pub(crate) struct PageWork {
     pub(crate) records: usize,
     pub(crate) bytes: usize,
     /// When the work on the page began. The time since then counts towards the pause.
-    pub(crate) begun: Instant,
+    pub(crate) started_at: Instant,
     /// The share of its time that the other node grants, in thousandths.
     pub(crate) peer_share: u32,
 }
@@ -100,9 +100,9 @@ impl RequestKind {
 
 /// The background job that did a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Work {
+pub(crate) enum BackgroundJob {
     /// Comparing records with other replicas.
-    Compare = 0,
+    AntiEntropy = 0,
     /// Reading all stored records, to build Merkle trees and to find damage.
     Scrub = 1,
     /// Removing expired values.
@@ -113,8 +113,8 @@ pub(crate) enum Work {
     Index = 4,
 }
 
-/// Names of the jobs, indexed by `Work`.
-pub(crate) const WORKS: [&str; 5] = ["compare", "scrub", "expiry", "transfer", "index"];
+/// Names of the jobs, indexed by `BackgroundJob`.
+pub(crate) const JOB_NAMES: [&str; 5] = ["compare", "scrub", "expiry", "transfer", "index"];
 
 /// Measures the latency of client requests, and limits background work accordingly.
 #[derive(Debug)]
@@ -125,19 +125,19 @@ pub(crate) struct Governor {
     /// The pages moved so far have used up their share of the time until then.
     next_page: Instant,
     /// The round trip to the farthest member.
-    distance: Duration,
-    asked: [RequestLatency; 4],
-    ends: Option<Instant>,
+    round_trip_max: Duration,
+    latencies: [RequestLatency; 4],
+    window_end: Option<Instant>,
     /// Number of measurement windows so far; decides in which windows all background jobs pause.
     windows: u32,
     /// True if a background job has worked in the current measurement window.
-    worked: bool,
+    job_ran_in_window: bool,
     /// Measurement windows since a background job last worked.
-    paused: u32,
+    windows_since_job: u32,
     /// Measurement windows since the node last answered a request.
-    idle: u32,
+    idle_windows: u32,
     /// Total time of the steps of each job, in microseconds.
-    spent_us: [u64; WORKS.len()],
+    spent_us: [u64; JOB_NAMES.len()],
 }
 
 impl Default for Governor {
@@ -146,14 +146,14 @@ impl Default for Governor {
             share: SHARE_ALL,
             transfer_share: TransferShare::default(),
             next_page: Instant::START,
-            distance: Duration::ZERO,
-            asked: std::array::from_fn(|_| RequestLatency::new()),
-            ends: None,
+            round_trip_max: Duration::ZERO,
+            latencies: std::array::from_fn(|_| RequestLatency::new()),
+            window_end: None,
             windows: 0,
-            worked: false,
-            paused: 0,
-            idle: IDLE,
-            spent_us: [0; WORKS.len()],
+            job_ran_in_window: false,
+            windows_since_job: 0,
+            idle_windows: IDLE_WINDOWS,
+            spent_us: [0; JOB_NAMES.len()],
         }
     }
 }
@@ -167,39 +167,39 @@ impl Governor {
     }
 
     /// Records the latency of a client's request.
-    pub(crate) fn record_latency(&mut self, asked: RequestKind, took: Duration) {
-        self.asked[asked as usize].observe(took);
+    pub(crate) fn record_latency(&mut self, kind: RequestKind, took: Duration) {
+        self.latencies[kind as usize].observe(took);
     }
 
     /// Records the round trip to the farthest member.
     pub(crate) const fn set_max_round_trip(&mut self, round_trip: Duration) {
-        self.distance = round_trip;
+        self.round_trip_max = round_trip;
     }
 
     /// Ends the latency measurement window if it is over, and adjusts the share of time for background work.
     /// `in_flight` is the number of requests in progress, and `max` the limit on that number.
     pub(crate) fn tick(&mut self, now: Instant, in_flight: usize, max: usize) {
-        let ends = *self.ends.get_or_insert(now + WINDOW);
+        let ends = *self.window_end.get_or_insert(now + WINDOW);
         if now < ends {
             return;
         }
-        self.ends = Some(now + WINDOW);
-        self.paused = if std::mem::take(&mut self.worked) {
+        self.window_end = Some(now + WINDOW);
+        self.windows_since_job = if std::mem::take(&mut self.job_ran_in_window) {
             0
         } else {
-            self.paused.saturating_add(1)
+            self.windows_since_job.saturating_add(1)
         };
         let mut any = false;
-        for asked in &mut self.asked {
-            any |= asked.close_window(self.paused > AFTERMATH, self.distance * REQUEST_ROUND_TRIPS);
+        for latency in &mut self.latencies {
+            any |= latency.close_window(self.windows_since_job > COOLDOWN_WINDOWS, self.round_trip_max * REQUEST_ROUND_TRIPS);
         }
-        self.idle = if any { 0 } else { self.idle.saturating_add(1) };
-        let crowded = max < 4 * in_flight;
-        if !crowded && self.idle >= IDLE {
+        self.idle_windows = if any { 0 } else { self.idle_windows.saturating_add(1) };
+        let is_busy = max < 4 * in_flight;
+        if !is_busy && self.idle_windows >= IDLE_WINDOWS {
             self.share = SHARE_ALL;
-        } else if crowded || self.asked.iter().any(RequestLatency::is_still_slow) {
-            self.share = (self.share / 2).max(SHARE_LEAST);
-        } else if !self.asked.iter().any(RequestLatency::is_slow) {
+        } else if is_busy || self.latencies.iter().any(RequestLatency::is_still_slow) {
+            self.share = (self.share / 2).max(SHARE_MIN);
+        } else if !self.latencies.iter().any(RequestLatency::is_slow) {
             self.share = (self.share + SHARE_STEP).min(SHARE_ALL / 2);
         }
         self.windows = self.windows.wrapping_add(1);
@@ -208,11 +208,11 @@ impl Governor {
     /// How long all background jobs must pause from now on, so that latency can be measured; zero if no
     /// such pause is due.
     fn measurement_pause(&self) -> Duration {
-        let window = self.windows % ROUND;
+        let window = self.windows % CYCLE_WINDOWS;
         let left = match window {
             _ if self.share == SHARE_ALL => 0,
-            0..SILENT => SILENT - window,
-            _ if window + 1 == ROUND => SILENT + 1,
+            0..PAUSED_WINDOWS => PAUSED_WINDOWS - window,
+            _ if window + 1 == CYCLE_WINDOWS => PAUSED_WINDOWS + 1,
             _ => 0,
         };
         WINDOW * left
@@ -226,16 +226,16 @@ impl Governor {
     /// Returns the share of time, in thousandths, that another node's background job may use on
     /// this node. Call it after each step of that job.
     pub(crate) fn grant_share_to_peer(&mut self) -> u32 {
-        self.worked = true;
+        self.job_ran_in_window = true;
         if self.measurement_pause().is_zero() {
             self.share
         } else {
-            SHARE_LEAST
+            SHARE_MIN
         }
     }
 
     /// Returns how long a background job must pause after a step of this duration.
-    pub(crate) fn pause_after_step(&mut self, work: Work, step: Duration) -> Duration {
+    pub(crate) fn pause_after_step(&mut self, work: BackgroundJob, step: Duration) -> Duration {
         self.count_step(work, step);
         self.untracked_pause(step)
     }
@@ -244,9 +244,9 @@ impl Governor {
     /// have one budget, however many move at once.
     pub(crate) fn pause_after_page(&mut self, now: Instant, page: PageWork) -> Duration {
         let times = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        let cost = RECORD_TIME * times(page.records) + KIB_TIME * times(page.bytes >> 10);
-        self.count_step(Work::Transfer, cost);
-        self.worked = true;
+        let cost = COST_PER_RECORD * times(page.records) + COST_PER_KIB * times(page.bytes >> 10);
+        self.count_step(BackgroundJob::Transfer, cost);
+        self.job_ran_in_window = true;
         let share = self
             .share
             .min(page.peer_share)
@@ -256,8 +256,8 @@ impl Governor {
         }
         // The pauses for measurements must not come out of the share. They begin a window early, and may
         // end a window late.
-        let period = cost * SHARE_ALL / share * (ROUND - SILENT - 2) / ROUND;
-        self.next_page = self.next_page.max(page.begun) + period;
+        let period = cost * SHARE_ALL / share * (CYCLE_WINDOWS - PAUSED_WINDOWS - 2) / CYCLE_WINDOWS;
+        self.next_page = self.next_page.max(page.started_at) + period;
         if self.next_page <= now {
             // The job gets less than its share as it is.
             return Duration::ZERO;
@@ -265,22 +265,22 @@ impl Governor {
         self.next_page.since(now).max(self.measurement_pause())
     }
 
-    fn count_step(&mut self, work: Work, step: Duration) {
+    fn count_step(&mut self, work: BackgroundJob, step: Duration) {
         let us = u64::try_from(step.as_micros()).unwrap_or(u64::MAX);
         let spent = &mut self.spent_us[work as usize];
         *spent = spent.saturating_add(us);
     }
 
     /// The total time that each job has worked.
-    pub(crate) fn time_spent_by_job(&self) -> [(&'static str, Duration); WORKS.len()] {
+    pub(crate) fn time_spent_by_job(&self) -> [(&'static str, Duration); JOB_NAMES.len()] {
         let micros = self.spent_us.map(Duration::from_micros);
-        std::array::from_fn(|at| (WORKS[at], micros[at]))
+        std::array::from_fn(|at| (JOB_NAMES[at], micros[at]))
     }
 
     /// Returns how long to pause after a background step of this duration, without adding it to any
     /// job's total.
     pub(crate) fn untracked_pause(&mut self, step: Duration) -> Duration {
-        self.worked = true;
+        self.job_ran_in_window = true;
         pause_at_share(self.share, step).max(self.measurement_pause())
     }
 }
@@ -304,24 +304,24 @@ mod tests {
     /// Returns the percentage of a minute for which an overloaded node moves pages, if each takes `page_ms`.
     fn percent_for_pages(percent: u8, page_ms: u64) -> u128 {
         let mut governor = Governor {
-            share: SHARE_LEAST,
+            share: SHARE_MIN,
             ..Governor::default()
         };
         governor.transfer_share = TransferShare { stamp: 1, percent };
-        let mut begun = after(0);
+        let mut started_at = after(0);
         for now in (0..60_000).map(after) {
             governor.tick(now, 100, 100);
-            if begun + Duration::from_millis(page_ms) <= now {
+            if started_at + Duration::from_millis(page_ms) <= now {
                 let page = PageWork {
                     records: 1_000,
                     bytes: 0,
-                    begun,
-                    peer_share: SHARE_LEAST,
+                    started_at,
+                    peer_share: SHARE_MIN,
                 };
-                begun = now + governor.pause_after_page(now, page);
+                started_at = now + governor.pause_after_page(now, page);
             }
         }
-        governor.time_spent_by_job()[Work::Transfer as usize]
+        governor.time_spent_by_job()[BackgroundJob::Transfer as usize]
             .1
             .as_millis()
             .div_ceil(600)
@@ -341,7 +341,7 @@ mod tests {
         let page = PageWork {
             records: 100_000,
             bytes: 1 << 30,
-            begun: after(0),
+            started_at: after(0),
             peer_share: SHARE_ALL,
         };
         assert_eq!(
@@ -374,7 +374,7 @@ mod tests {
         let busy = governor.background_share();
         assert!(busy < SHARE_ALL / 4, "{busy}");
         assert!(Duration::from_millis(30) < governor.untracked_pause(Duration::from_millis(10)));
-        for window in 14..14 + u64::from(IDLE) {
+        for window in 14..14 + u64::from(IDLE_WINDOWS) {
             assert!(governor.background_share() < SHARE_ALL);
             governor.tick(after(window * 200), 0, 100);
         }
@@ -384,8 +384,8 @@ mod tests {
     #[test]
     fn what_each_job_takes_is_told() {
         let mut governor = Governor::default();
-        governor.pause_after_step(Work::Scrub, Duration::from_millis(3));
-        governor.pause_after_step(Work::Scrub, Duration::from_millis(4));
+        governor.pause_after_step(BackgroundJob::Scrub, Duration::from_millis(3));
+        governor.pause_after_step(BackgroundJob::Scrub, Duration::from_millis(4));
         let spent = governor.time_spent_by_job();
         assert_eq!(spent[1], ("scrub", Duration::from_millis(7)));
         assert_eq!(spent[3], ("transfer", Duration::ZERO));
@@ -397,14 +397,14 @@ mod tests {
         for window in 0..50 {
             governor.tick(after(window * 200), 90, 100);
         }
-        assert_eq!(governor.background_share(), SHARE_LEAST);
+        assert_eq!(governor.background_share(), SHARE_MIN);
         assert!(governor.untracked_pause(Duration::from_mins(1)) <= PAUSE_MAX);
     }
 
     /// Simulates a node with an endless background job. Requests take `base` without the job; while
-    /// it works, they take longer by `harm` times `base`. Returns the mean latency of the last 200
+    /// it works, they take longer by `slowdown` times `base`. Returns the mean latency of the last 200
     /// windows in multiples of `base`, and the part of the time in which the job worked.
-    fn beside_a_job(base: u64, harm: f64, seed: u64) -> (f64, f64) {
+    fn simulate_background_job(base: u64, slowdown: f64, seed: u64) -> (f64, f64) {
         let mut governor = Governor::default();
         let mut rng = Pcg64Mcg::seed_from_u64(seed);
         let mut begins = 0;
@@ -420,8 +420,8 @@ mod tests {
             let checked = ms >= 160_000;
             if ms % 4 == 0 {
                 let noise = 0.7 + 0.6 * rng.random::<f64>();
-                let harm = if works { 1.0 + harm } else { 1.0 };
-                let took = Duration::from_micros(base).mul_f64(noise * harm);
+                let slowdown = if works { 1.0 + slowdown } else { 1.0 };
+                let took = Duration::from_micros(base).mul_f64(noise * slowdown);
                 governor.record_latency(RequestKind::Get, took);
                 if checked {
                     sum += took.as_secs_f64() * 1e6;
@@ -449,9 +449,9 @@ mod tests {
     fn a_job_that_harms_gets_little_for_ever_and_one_that_does_not_gets_much() {
         for seed in 0..4 {
             for base in [3_000, 20_000, 80_000] {
-                let (slower, share) = beside_a_job(base, 0.1, seed);
+                let (slower, share) = simulate_background_job(base, 0.1, seed);
                 assert!(slower < 1.1 && share > 0.3, "{base}: {slower} {share}");
-                let (slower, share) = beside_a_job(base, 5.0, seed);
+                let (slower, share) = simulate_background_job(base, 5.0, seed);
                 assert!(slower < 1.15 && share > 0.019, "{base}: {slower} {share}");
             }
         }
@@ -468,7 +468,7 @@ mod tests {
                     governor.record_latency(RequestKind::Put, Duration::from_millis(ms));
                 }
                 // At the minimum share of time, the job pauses for longer than a measurement window.
-                if window % 10 == 0 || governor.background_share() > SHARE_LEAST {
+                if window % 10 == 0 || governor.background_share() > SHARE_MIN {
                     governor.untracked_pause(Duration::from_millis(30));
                 }
                 governor.tick(after(at), 1, 100);
@@ -476,7 +476,7 @@ mod tests {
             governor.background_share()
         };
         assert_eq!(windows(&mut governor, 64, 5), SHARE_ALL / 2);
-        assert_eq!(windows(&mut governor, 5, 40), SHARE_LEAST);
+        assert_eq!(windows(&mut governor, 5, 40), SHARE_MIN);
         assert_eq!(windows(&mut governor, 400, 40), SHARE_ALL / 2);
     }
 
@@ -498,7 +498,7 @@ mod tests {
             governor.background_share()
         };
         assert_eq!(share_after(0..50, 5), SHARE_ALL / 2);
-        assert_eq!(share_after(50..70, 100), SHARE_LEAST);
+        assert_eq!(share_after(50..70, 100), SHARE_MIN);
     }
 
     #[test]
@@ -509,7 +509,7 @@ mod tests {
             let page = PageWork {
                 records: 1_000,
                 bytes: 0,
-                begun: after(ms),
+                started_at: after(ms),
                 peer_share,
             };
             governor.pause_after_page(after(ms), page).as_millis()

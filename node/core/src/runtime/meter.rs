@@ -16,11 +16,11 @@ const MILLION: u32 = 1_000_000;
 
 /// The progress of one job.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Meter {
+pub(crate) struct ProgressMeter {
     latest: Sample,
     /// The rate is measured from this sample on.
-    base: Sample,
-    next_base: Sample,
+    rate_start: Sample,
+    next_rate_start: Sample,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,7 @@ struct Sample {
     millionths: u32,
 }
 
-impl Meter {
+impl ProgressMeter {
     /// Begins to measure a job that has come this far: zeros, unless it resumes.
     pub(crate) const fn new(now: Instant, bytes: u64, millionths: u32) -> Self {
         let sample = Sample {
@@ -40,8 +40,8 @@ impl Meter {
         };
         Self {
             latest: sample,
-            base: sample,
-            next_base: sample,
+            rate_start: sample,
+            next_rate_start: sample,
         }
     }
 
@@ -52,8 +52,8 @@ impl Meter {
             bytes: self.latest.bytes.saturating_add(bytes),
             millionths,
         };
-        if now.since(self.next_base.at) >= INTERVAL {
-            self.base = std::mem::replace(&mut self.next_base, self.latest);
+        if now.since(self.next_rate_start.at) >= INTERVAL {
+            self.rate_start = std::mem::replace(&mut self.next_rate_start, self.latest);
         }
     }
 
@@ -67,7 +67,7 @@ impl Meter {
     }
 
     pub(crate) fn progress(&self, now: Instant) -> JobProgress {
-        let Self { latest, base, .. } = self;
+        let Self { latest, rate_start: base, .. } = self;
         let ms = now.since(base.at).as_millis();
         let rate = (u128::from(latest.bytes - base.bytes) * 1_000).checked_div(ms);
         let covered = u128::from(latest.millionths.saturating_sub(base.millionths));
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn work_before_a_restart_counts_as_done_but_not_for_the_rate() {
-        let mut meter = Meter::new(at(0), 5_000, 500_000);
+        let mut meter = ProgressMeter::new(at(0), 5_000, 500_000);
         assert_eq!(meter.progress(at(0)).seconds_left, None);
         meter.advance(at(10), 1_000, 600_000);
         let expected = JobProgress {
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn the_rate_follows_a_change_of_pace_and_falls_during_a_stall() {
-        let mut meter = Meter::new(at(0), 0, 0);
+        let mut meter = ProgressMeter::new(at(0), 0, 0);
         for second in 1..=100 {
             meter.advance(at(second), if second < 70 { 1_000 } else { 10 }, second);
         }

@@ -19,7 +19,7 @@ use quorate_ring::NodeId;
 
 pub(crate) use super::{
     context::Operation,
-    step::{Claim, Flow, Input, Reply, ReplyBody, Slots, Tags, cancelled_error},
+    step::{ExclusiveRole, Flow, Input, Reply, ReplyBody, GcSlots, OpTags, cancelled_error},
 };
 use crate::{
     effect::{api::RequestId, notice::Notice},
@@ -32,15 +32,15 @@ use crate::{
 /// The shortest time between two timeouts of an operation. One that asks for a past instant would spin.
 const TIMEOUT_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// The most operations that are woken at once. Other inputs get their turn before the next slice.
-const SLICE: usize = 512;
+const WAKE_BATCH_MAX: usize = 512;
 
 #[derive(Debug)]
-struct Running {
+struct OperationEntry {
     operation: Box<dyn Operation>,
     timeout: Instant,
-    tags: Tags,
+    tags: OpTags,
     /// The number of configurations that the operation has been told of.
-    configs: u64,
+    config_changes: u64,
 }
 
 /// Operations, ordered by one of their properties.
@@ -58,20 +58,20 @@ fn kind_of(operation: &dyn Any) -> TypeId {
 /// All operations in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Operations {
-    running: BTreeMap<OpHandle, Running>,
+    running: BTreeMap<OpHandle, OperationEntry>,
     by_timeout: Index<Instant>,
     by_request: Index<RequestId>,
     /// The order of the types differs between builds, and must not reach an output.
-    by_kind: LiteMap<TypeId, Index<Slots>>,
+    by_kind: LiteMap<TypeId, Index<GcSlots>>,
     proposers: BTreeMap<RecordKey, OpHandle>,
     recoveries: BTreeMap<RecordKey, OpHandle>,
-    forwarded: usize,
+    forwarded_count: usize,
     /// How often the cluster configuration has changed.
-    configs: u64,
+    config_changes: u64,
     /// From this handle on, waiters may not know the newest configuration.
     replan_from: Option<OpHandle>,
     /// When the next slice begins, if the last one has left work.
-    next_slice: Option<Instant>,
+    next_batch_at: Option<Instant>,
 }
 
 impl Operations {
@@ -82,31 +82,31 @@ impl Operations {
 
     /// Adds the operations that were started with [`Cx::spawn`].
     pub(crate) fn register_spawned(&mut self, cx: &mut Cx<'_>) {
-        while let Some((handle, operation)) = cx.starting.pop() {
+        while let Some((handle, operation)) = cx.spawned.pop() {
             self.insert(handle, operation);
         }
     }
 
     fn insert(&mut self, handle: OpHandle, operation: Box<dyn Operation>) {
-        let Flow::Until(timeout) = operation.wait() else {
+        let Flow::WaitUntil(timeout) = operation.wait() else {
             return;
         };
         let tags = operation.tags();
         self.by_timeout.insert((timeout, handle));
         self.by_request.extend(tags.request.map(|id| (id, handle)));
         let of_kind = self.by_kind.entry(kind_of(&*operation)).or_default();
-        of_kind.insert((tags.slots, handle));
-        match &tags.claim {
-            Some(Claim::Proposer(key)) => self.proposers.insert(key.clone(), handle),
-            Some(Claim::Recovery(key)) => self.recoveries.insert(key.clone(), handle),
+        of_kind.insert((tags.gc_slots, handle));
+        match &tags.role {
+            Some(ExclusiveRole::Proposer(key)) => self.proposers.insert(key.clone(), handle),
+            Some(ExclusiveRole::Recovery(key)) => self.recoveries.insert(key.clone(), handle),
             None => None,
         };
-        self.forwarded += usize::from(tags.is_forwarded);
-        let running = Running {
+        self.forwarded_count += usize::from(tags.is_forwarded);
+        let running = OperationEntry {
             operation,
             timeout,
             tags,
-            configs: self.configs,
+            config_changes: self.config_changes,
         };
         self.running.insert(handle, running);
     }
@@ -121,19 +121,19 @@ impl Operations {
             self.by_request.remove(&(id, handle));
         }
         if let Some(of_kind) = self.by_kind.get_mut(&kind_of(&*running.operation)) {
-            of_kind.remove(&(tags.slots, handle));
+            of_kind.remove(&(tags.gc_slots, handle));
         }
-        match &tags.claim {
-            Some(Claim::Proposer(key)) => self.proposers.remove(key),
-            Some(Claim::Recovery(key)) => self.recoveries.remove(key),
+        match &tags.role {
+            Some(ExclusiveRole::Proposer(key)) => self.proposers.remove(key),
+            Some(ExclusiveRole::Recovery(key)) => self.recoveries.remove(key),
             None => None,
         };
-        self.forwarded -= usize::from(tags.is_forwarded);
+        self.forwarded_count -= usize::from(tags.is_forwarded);
     }
 
     /// Removes an operation, or sets its next timeout.
     pub(crate) fn reschedule_or_remove(&mut self, handle: OpHandle, flow: Flow) {
-        let Flow::Until(timeout) = flow else {
+        let Flow::WaitUntil(timeout) = flow else {
             return self.remove(handle);
         };
         if let Some(running) = self.running.get_mut(&handle)
@@ -156,7 +156,7 @@ impl Operations {
             return;
         };
         let is_timeout = matches!(input, Input::Timeout);
-        if running.configs != self.configs {
+        if running.config_changes != self.config_changes {
             self.replan(cx, handle);
             // The new plan has its own timeout.
             if !is_timeout {
@@ -167,7 +167,7 @@ impl Operations {
         cx.out.activity.enter(cx.now, handle);
         let mut flow = running.operation.step(cx, input);
         cx.out.activity.leave();
-        if is_timeout && let Flow::Until(next) = &mut flow {
+        if is_timeout && let Flow::WaitUntil(next) = &mut flow {
             *next = (*next).max(cx.now.mono + TIMEOUT_INTERVAL_MIN);
         }
         self.reschedule_or_remove(handle, flow);
@@ -185,9 +185,9 @@ impl Operations {
         self.step(cx, OpHandle::of(id), Input::Reply(Reply { from, id, body }));
     }
 
-    /// Tells an operation that a node has refused the request `id` as [stale](ReplyBody::Stale).
+    /// Tells an operation that a node has refused the request `id` as [stale](ReplyBody::StaleEpoch).
     pub(crate) fn deliver_stale_epoch(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId) {
-        let body = ReplyBody::Stale;
+        let body = ReplyBody::StaleEpoch;
         self.step(cx, OpHandle::of(id), Input::Reply(Reply { from, id, body }));
     }
 
@@ -199,13 +199,13 @@ impl Operations {
     /// Returns the earliest timeout of all operations.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
         let first = self.by_timeout.first().map(|(timeout, _)| *timeout);
-        self.next_slice.or(first)
+        self.next_batch_at.or(first)
     }
 
     /// Wakes a slice of the operations that are due.
     pub(crate) fn wake_due(&mut self, cx: &mut Cx<'_>) {
-        self.replan_slice(cx);
-        for _ in 0..SLICE {
+        self.replan_batch(cx);
+        for _ in 0..WAKE_BATCH_MAX {
             match self.by_timeout.first() {
                 Some(&(timeout, handle)) if timeout <= cx.now.mono => {
                     self.step(cx, handle, Input::Timeout);
@@ -213,7 +213,7 @@ impl Operations {
                 Some(_) | None => return,
             }
         }
-        self.next_slice = Some(cx.now.mono + TIMEOUT_INTERVAL_MIN);
+        self.next_batch_at = Some(cx.now.mono + TIMEOUT_INTERVAL_MIN);
     }
 
     /// Cancels client requests. Each of them still gets exactly one reply, now or later.
@@ -231,8 +231,8 @@ impl Operations {
     /// Tells every operation that the cluster configuration has changed.
     pub(crate) fn on_config_changed(&mut self, cx: &mut Cx<'_>) {
         self.register_spawned(cx);
-        self.configs += 1;
-        let is_urgent = |(_, handle): &&(Slots, OpHandle)| !self.running[handle].tags.is_waiter;
+        self.config_changes += 1;
+        let is_urgent = |(_, handle): &&(GcSlots, OpHandle)| !self.running[handle].tags.is_waiter;
         let urgent = self
             .by_kind
             .values()
@@ -241,28 +241,28 @@ impl Operations {
             self.replan(cx, handle);
         }
         self.replan_from = Some(OpHandle(0));
-        self.replan_slice(cx);
+        self.replan_batch(cx);
     }
 
-    fn replan_slice(&mut self, cx: &mut Cx<'_>) {
+    fn replan_batch(&mut self, cx: &mut Cx<'_>) {
         if let Some(from) = self.replan_from {
             let mut rest = self.running.range(from..).map(|(handle, _)| *handle);
-            let slice: Vec<_> = rest.by_ref().take(SLICE).collect();
+            let batch: Vec<_> = rest.by_ref().take(WAKE_BATCH_MAX).collect();
             self.replan_from = rest.next();
-            for handle in slice {
+            for handle in batch {
                 self.replan(cx, handle);
             }
         }
-        self.next_slice = self.replan_from.map(|_| cx.now.mono + TIMEOUT_INTERVAL_MIN);
+        self.next_batch_at = self.replan_from.map(|_| cx.now.mono + TIMEOUT_INTERVAL_MIN);
     }
 
     /// Tells an operation of the newest configuration, unless it knows that.
     fn replan(&mut self, cx: &mut Cx<'_>, handle: OpHandle) {
         if let Some(running) = self.running.get_mut(&handle)
-            && running.configs != self.configs
+            && running.config_changes != self.config_changes
         {
-            running.configs = self.configs;
-            self.step(cx, handle, Input::Replan);
+            running.config_changes = self.config_changes;
+            self.step(cx, handle, Input::ConfigChanged);
         }
     }
 
@@ -271,11 +271,11 @@ impl Operations {
         self.register_spawned(cx);
         let mut handles = BTreeSet::new();
         for of_kind in self.by_kind.values() {
-            handles.extend(lookup(of_kind, Slots::One(slot)));
-            handles.extend(lookup(of_kind, Slots::All));
+            handles.extend(lookup(of_kind, GcSlots::One(slot)));
+            handles.extend(lookup(of_kind, GcSlots::All));
         }
         for handle in handles {
-            self.step(cx, handle, Input::Refresh);
+            self.step(cx, handle, Input::GcEpochRaised);
         }
     }
 
@@ -307,15 +307,15 @@ impl Operations {
         self.running.contains_key(&handle)
     }
 
-    /// See [`Tags::counts_copies`].
-    pub(crate) fn counts_copies(&self, handle: OpHandle) -> bool {
+    /// See [`OpTags::counts_local_acks`].
+    pub(crate) fn counts_local_acks(&self, handle: OpHandle) -> bool {
         let running = self.running.get(&handle);
-        running.is_some_and(|running| running.tags.counts_copies)
+        running.is_some_and(|running| running.tags.counts_local_acks)
     }
 
     /// Returns how many operations serve the clients of other nodes.
     pub(crate) const fn forwarded_count(&self) -> usize {
-        self.forwarded
+        self.forwarded_count
     }
 }
 

@@ -11,7 +11,7 @@ pub(crate) enum Origin {
     Client {
         id: RequestId,
         bytes: usize,
-        pace: RequestPace,
+        urgency: RequestUrgency,
     },
     Peer {
         node: NodeId,
@@ -27,13 +27,13 @@ pub(crate) enum Origin {
 
 /// What the duration of a client's request says about this node's load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RequestPace {
+pub(crate) enum RequestUrgency {
     /// The client wants an answer at once. The request arrived at this instant.
     Urgent(Instant),
     /// Nobody waits for this request.
     Background,
     /// The request mostly waits for a change, and has a limit of its own.
-    Waiting,
+    LongPoll,
 }
 
 /// The number and size of the client requests in progress.
@@ -46,16 +46,16 @@ pub(crate) struct OpenRequests {
 
 impl OpenRequests {
     /// Counts a new client request as in progress, and returns the `Origin` to reply to.
-    pub(crate) const fn begin(&mut self, id: RequestId, bytes: usize, pace: RequestPace) -> Origin {
-        *self.counter_mut(pace) += 1;
+    pub(crate) const fn begin(&mut self, id: RequestId, bytes: usize, urgency: RequestUrgency) -> Origin {
+        *self.counter_mut(urgency) += 1;
         self.bytes += bytes;
-        Origin::Client { id, bytes, pace }
+        Origin::Client { id, bytes, urgency }
     }
 
-    pub(super) const fn counter_mut(&mut self, pace: RequestPace) -> &mut usize {
-        match pace {
-            RequestPace::Urgent(_) | RequestPace::Background => &mut self.requests,
-            RequestPace::Waiting => &mut self.waiters,
+    pub(super) const fn counter_mut(&mut self, urgency: RequestUrgency) -> &mut usize {
+        match urgency {
+            RequestUrgency::Urgent(_) | RequestUrgency::Background => &mut self.requests,
+            RequestUrgency::LongPoll => &mut self.waiters,
         }
     }
 }

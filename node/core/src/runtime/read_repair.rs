@@ -16,10 +16,10 @@ use crate::{
     cluster::Cluster,
     effect::{
         event::Event,
-        notice::{Notice, RepairFailure, Repaired},
+        notice::{Notice, RepairFailure, RepairOutcome},
         outbox::Outbox,
     },
-    message::{Class, RpcId, Verdict},
+    message::{TrafficClass, RpcId, WriteAck},
     model::{gc_epoch::GcEpoch, versions::VersionSet},
     replica::OpHandle,
     storage::{
@@ -47,21 +47,21 @@ struct PendingRepair {
     /// The GC epoch when `version_set` was read.
     gc_epoch: GcEpoch,
     rpc: RpcId,
-    waiting: BTreeSet<OpHandle>,
+    waiters: BTreeSet<OpHandle>,
     /// After this instant the repair message may be lost, so the next read that needs this repair
     /// resends it.
-    again: Instant,
-    until: Instant,
+    resend_at: Instant,
+    expires_at: Instant,
 }
 
 /// The repairs in progress.
 #[derive(Debug, Default)]
-pub(crate) struct Repairs {
+pub(crate) struct ReadRepairs {
     running: BTreeMap<(RecordKey, NodeId), PendingRepair>,
     rpcs: BTreeMap<(NodeId, RpcId), RecordKey>,
 }
 
-impl Repairs {
+impl ReadRepairs {
     pub(crate) fn len(&self) -> usize {
         self.running.len()
     }
@@ -87,19 +87,19 @@ impl Repairs {
         if let Some(repair) = self.running.get_mut(&slot)
             && repair.version_set.includes(merged)
         {
-            repair.waiting.extend(waiter);
+            repair.waiters.extend(waiter);
             let rpc = repair.rpc;
-            if repair.again <= cluster.now.mono {
+            if repair.resend_at <= cluster.now.mono {
                 self.resend(cluster, out, replica, rpc, rpc_timeout);
             }
             return;
         }
         // Repairs that nobody waits for must leave room for those that hold up a read.
-        let room = cluster
+        let limit = cluster
             .limits
             .repairs_max
             .div_ceil(if waiter.is_some() { 1 } else { 2 });
-        if self.running.len() >= room && !self.running.contains_key(&slot) {
+        if self.running.len() >= limit && !self.running.contains_key(&slot) {
             notify_waiters(
                 out,
                 replica,
@@ -120,14 +120,14 @@ impl Repairs {
             // data into it, so that it serves those reads too.
             if version_set.merge(&old.version_set).is_ok() {
                 gc_epoch = gc_epoch.min(old.gc_epoch);
-                waiting = old.waiting;
+                waiting = old.waiters;
                 let record = Record::of(version_set.clone());
                 bytes = format::encode(record_key, &record);
             } else {
                 notify_waiters(
                     out,
                     replica,
-                    old.waiting,
+                    old.waiters,
                     Some(&RepairFailure::Other(
                         "different versions have the same dot".to_owned(),
                     )),
@@ -139,9 +139,9 @@ impl Repairs {
             version_set,
             gc_epoch,
             rpc,
-            waiting,
-            again: cluster.now.mono + rpc_timeout,
-            until: cluster.now.mono + rpc_timeout * 8,
+            waiters: waiting,
+            resend_at: cluster.now.mono + rpc_timeout,
+            expires_at: cluster.now.mono + rpc_timeout * 8,
         };
         self.running.insert(slot, repair);
         self.rpcs.insert((replica, rpc), record_key.clone());
@@ -150,7 +150,7 @@ impl Repairs {
             blocking: waiter.is_some(),
         });
         let message = cluster.replicate_message(record_key, rpc, &bytes, gc_epoch);
-        out.send(replica, Class::Data, message);
+        out.send(replica, TrafficClass::Data, message);
     }
 
     /// Handles a replica's verdict on a repair. False if `id` belongs to no repair in progress.
@@ -159,7 +159,7 @@ impl Repairs {
         out: &mut Outbox,
         from: NodeId,
         rpc: RpcId,
-        verdict: &Verdict,
+        verdict: &WriteAck,
     ) -> bool {
         let Some(record_key) = self.rpcs.remove(&(from, rpc)) else {
             return false;
@@ -168,11 +168,11 @@ impl Repairs {
             return true;
         };
         let refusal = match verdict {
-            Verdict::Durable | Verdict::Stored => None,
-            Verdict::Overloaded(limit) => Some(RepairFailure::Limit(*limit)),
-            Verdict::Failed(reason) => Some(RepairFailure::Other(reason.clone())),
+            WriteAck::Durable | WriteAck::Stored => None,
+            WriteAck::Overloaded(limit) => Some(RepairFailure::Limit(*limit)),
+            WriteAck::Failed(reason) => Some(RepairFailure::Other(reason.clone())),
         };
-        notify_waiters(out, from, repair.waiting, refusal.as_ref());
+        notify_waiters(out, from, repair.waiters, refusal.as_ref());
         true
     }
 
@@ -197,31 +197,31 @@ impl Repairs {
                 out,
                 to,
                 rpc,
-                &Verdict::Failed("no longer a replica".to_owned()),
+                &WriteAck::Failed("no longer a replica".to_owned()),
             );
         }
-        let again = cluster.now.mono + rpc_timeout;
+        let resend_at = cluster.now.mono + rpc_timeout;
         if let Some(repair) = self.running.get_mut(&(record_key.clone(), to)) {
-            repair.again = again;
+            repair.resend_at = resend_at;
             let record = Record::of(repair.version_set.clone());
             let gc_epoch = repair.gc_epoch;
             let bytes = format::encode(&record_key, &record);
             let message = cluster.replicate_message(&record_key, rpc, &bytes, gc_epoch);
-            out.send(to, Class::Data, message);
+            out.send(to, TrafficClass::Data, message);
         }
         true
     }
 
     /// Fails the repairs that got no answer in time.
     pub(crate) fn expire(&mut self, out: &mut Outbox, now: Instant) {
-        let stale = self.running.extract_if(.., |_, repair| repair.until <= now);
+        let stale = self.running.extract_if(.., |_, repair| repair.expires_at <= now);
         let stale: Vec<_> = stale.map(|((_, node), repair)| (node, repair)).collect();
         for (node, repair) in stale {
             self.rpcs.remove(&(node, repair.rpc));
             notify_waiters(
                 out,
                 node,
-                repair.waiting,
+                repair.waiters,
                 Some(&RepairFailure::Other("no response".to_owned())),
             );
         }
@@ -231,7 +231,7 @@ impl Repairs {
     pub(crate) fn remove_waiter(&mut self, key: &RecordKey, op: OpHandle) {
         let repairs = self.running.range_mut((key.clone(), NodeId::new(0))..);
         for (_, repair) in repairs.take_while(|((other, _), _)| other == key) {
-            repair.waiting.remove(&op);
+            repair.waiters.remove(&op);
         }
     }
 
@@ -258,7 +258,7 @@ fn notify_waiters(
 ) {
     for op in waiting {
         let refusal = refusal.cloned();
-        let repaired = Repaired { replica, refusal };
+        let repaired = RepairOutcome { replica, refusal };
         out.notify(op, Notice::Repaired(repaired));
     }
 }

@@ -10,21 +10,21 @@ use quorate_gossip::Instant;
 /// [`back_off`](Self::back_off) with each repetition. A caller that adds jitter computes the
 /// instant from [`double_pause`](Self::double_pause), and sets it with [`set_due`](Self::set_due).
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Resend {
-    first: Duration,
-    floor: Duration,
-    ceiling: Duration,
+pub(crate) struct ResendTimer {
+    first_pause: Duration,
+    pause_min: Duration,
+    pause_max: Duration,
     pause: Duration,
     due: Instant,
 }
 
-impl Resend {
+impl ResendTimer {
     /// Returns a timer whose first pause is `first`. The timer is due until it is started.
     pub(crate) const fn new(first: Duration) -> Self {
         Self {
-            first,
-            floor: Duration::ZERO,
-            ceiling: Duration::MAX,
+            first_pause: first,
+            pause_min: Duration::ZERO,
+            pause_max: Duration::MAX,
             pause: first,
             due: Instant::START,
         }
@@ -36,13 +36,13 @@ impl Resend {
     }
 
     /// Sets the shortest pause after a repetition. The first pause may be shorter.
-    pub(crate) const fn with_min_pause(self, floor: Duration) -> Self {
-        Self { floor, ..self }
+    pub(crate) const fn with_min_pause(self, pause_min: Duration) -> Self {
+        Self { pause_min, ..self }
     }
 
     /// Sets the longest pause after a repetition. An operation with a deadline needs no ceiling.
-    pub(crate) const fn with_max_pause(self, ceiling: Duration) -> Self {
-        Self { ceiling, ..self }
+    pub(crate) const fn with_max_pause(self, pause_max: Duration) -> Self {
+        Self { pause_max, ..self }
     }
 
     /// Makes the timer due after the current pause.
@@ -58,13 +58,13 @@ impl Resend {
     /// Doubles the pause and returns it. Does not change when the timer is due.
     pub(crate) fn double_pause(&mut self) -> Duration {
         let doubled = self.pause.saturating_mul(2);
-        self.pause = doubled.max(self.floor).min(self.ceiling);
+        self.pause = doubled.max(self.pause_min).min(self.pause_max);
         self.pause
     }
 
     /// Goes back to the first pause. Does not change when the timer is due.
     pub(crate) const fn reset(&mut self) {
-        self.pause = self.first;
+        self.pause = self.first_pause;
     }
 
     /// Makes the timer due at `due`. Does not change the pause.
@@ -96,7 +96,7 @@ mod tests {
     }
 
     /// Starts the timer, repeats whenever it is due, and returns the pauses in milliseconds.
-    fn pauses(resend: &mut Resend) -> [u128; 5] {
+    fn pauses(resend: &mut ResendTimer) -> [u128; 5] {
         let mut now = Instant::START;
         resend.start(now);
         [(); 5].map(|()| {
@@ -110,9 +110,9 @@ mod tests {
 
     #[test]
     fn the_pause_doubles_between_its_floor_and_its_ceiling() {
-        let mut free = Resend::new(ms(3));
+        let mut free = ResendTimer::new(ms(3));
         assert_eq!(pauses(&mut free), [3, 6, 12, 24, 48]);
-        let mut bounded = Resend::new(ms(3))
+        let mut bounded = ResendTimer::new(ms(3))
             .with_min_pause(ms(20))
             .with_max_pause(ms(50));
         assert_eq!(pauses(&mut bounded), [3, 20, 40, 50, 50]);
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn a_reset_restores_the_first_pause_and_keeps_the_due_time() {
-        let mut resend = Resend::new(ms(3));
+        let mut resend = ResendTimer::new(ms(3));
         let first = pauses(&mut resend);
         let due = resend.due();
         resend.reset();
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn a_pause_without_a_ceiling_does_not_overflow() {
-        let mut resend = Resend::new(ms(1));
+        let mut resend = ResendTimer::new(ms(1));
         for _ in 0..200 {
             resend.back_off(Instant::START + ms(1));
         }

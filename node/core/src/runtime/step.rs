@@ -8,7 +8,7 @@ use super::origin::Origin;
 use crate::{
     effect::{activity::timeline::CallKind, api::RequestId, notice::Notice},
     message::{Message, RpcId, call::Call},
-    replica::{Done, PaxosDone},
+    replica::{JobResult, PaxosResult},
     storage::{RecordKey, gc_epochs::slot_of},
 };
 
@@ -28,10 +28,10 @@ pub(crate) enum Input {
     /// The client no longer waits. It must still get exactly one response, now or later.
     Cancel,
     /// The node has adopted a new cluster configuration, so keys may have other owners.
-    Replan,
-    /// The GC epoch has risen in the operation's [`Slots`]. Records that it has read may hold deleted values,
+    ConfigChanged,
+    /// The GC epoch has risen in the operation's [`GcSlots`]. Records that it has read may hold deleted values,
     /// and peers refuse them.
-    Refresh,
+    GcEpochRaised,
 }
 
 impl Input {
@@ -41,17 +41,17 @@ impl Input {
             Self::Reply(reply) => match &reply.body {
                 ReplyBody::Message(message) => Some((reply.from, CallKind::of_reply(message)?)),
                 // Other calls are repeated to the same node, whose next reply ends them.
-                ReplyBody::Stale => Some((reply.from, CallKind::Forward)),
+                ReplyBody::StaleEpoch => Some((reply.from, CallKind::Forward)),
             },
-            Self::Notice(Notice::Local(done)) => {
+            Self::Notice(Notice::JobDone(done)) => {
                 let is_syncing = matches!(
                     done,
-                    Done::Coordinated { .. } | Done::Strong(PaxosDone::Proposed { .. })
+                    JobResult::Coordinated { .. } | JobResult::Strong(PaxosResult::Proposed { .. })
                 );
                 (!is_syncing).then_some((me, CallKind::Disk))
             }
             Self::Notice(Notice::Repaired(repaired)) => Some((repaired.replica, CallKind::Write)),
-            Self::Notice(_) | Self::Timeout | Self::Cancel | Self::Replan | Self::Refresh => None,
+            Self::Notice(_) | Self::Timeout | Self::Cancel | Self::ConfigChanged | Self::GcEpochRaised => None,
         }
     }
 }
@@ -74,8 +74,8 @@ pub(crate) struct Reply {
 pub(crate) enum ReplyBody {
     Message(Message),
     /// The node has refused the request, because their configurations differed. This node has the newer one
-    /// by now, and the operation has had its [`Input::Replan`].
-    Stale,
+    /// by now, and the operation has had its [`Input::ConfigChanged`].
+    StaleEpoch,
 }
 
 impl Reply {
@@ -83,7 +83,7 @@ impl Reply {
     pub(crate) fn into_reply_to<C: Call>(self) -> Option<C::Reply> {
         match self.body {
             ReplyBody::Message(message) => C::reply(message),
-            ReplyBody::Stale => None,
+            ReplyBody::StaleEpoch => None,
         }
     }
 }
@@ -92,29 +92,29 @@ impl Reply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flow {
     /// It goes on, and wants a timeout at this instant.
-    Until(Instant),
-    Over,
+    WaitUntil(Instant),
+    Finished,
 }
 
 /// What the node must know of an operation in order to find it without a search.
 #[derive(Debug, Default)]
-pub(crate) struct Tags {
+pub(crate) struct OpTags {
     /// The client's request whose cancellation causes an [`Input::Cancel`].
     pub(crate) request: Option<RequestId>,
-    /// The slots whose GC epochs cause an [`Input::Refresh`].
-    pub(crate) slots: Slots,
-    pub(crate) claim: Option<Claim>,
+    /// The slots whose GC epochs cause an [`Input::GcEpochRaised`].
+    pub(crate) gc_slots: GcSlots,
+    pub(crate) role: Option<ExclusiveRole>,
     /// True if the operation serves another node's client. A node that shuts down waits for it.
     pub(crate) is_forwarded: bool,
     /// True if local writes count towards a quorum. Their results are then held back while the node may not
     /// acknowledge writes.
-    pub(crate) counts_copies: bool,
-    /// True for all operations of a type that mostly sleeps. Their [`Input::Replan`] may come a moment late,
+    pub(crate) counts_local_acks: bool,
+    /// True for all operations of a type that mostly sleeps. Their [`Input::ConfigChanged`] may come a moment late,
     /// but before any other input.
     pub(crate) is_waiter: bool,
 }
 
-impl Tags {
+impl OpTags {
     /// Returns the tags of an operation that `origin` can cancel, if that is a client.
     pub(crate) fn cancellable(origin: Origin) -> Self {
         let request = if let Origin::Client { id, .. } = origin {
@@ -131,14 +131,14 @@ impl Tags {
 
 /// The slots (256ths of the token space, each with its own GC epoch) from which an operation holds records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Slots {
+pub(crate) enum GcSlots {
     #[default]
     None,
     One(u8),
     All,
 }
 
-impl Slots {
+impl GcSlots {
     /// Returns the slot of one token.
     pub(crate) const fn of(token: u64) -> Self {
         Self::One(slot_of(token))
@@ -147,7 +147,7 @@ impl Slots {
 
 /// A role that only one operation of a node has for a key.
 #[derive(Debug)]
-pub(crate) enum Claim {
+pub(crate) enum ExclusiveRole {
     /// The Paxos proposer of a strong key.
     Proposer(RecordKey),
     /// The recovery of a damaged record.

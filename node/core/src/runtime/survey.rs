@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Starts a survey. At its end, `report` builds the response; the silent nodes are still pending then.
-pub(crate) fn survey<C: Call + Clone>(
+pub(crate) fn poll_nodes<C: Call + Clone>(
     cx: &mut Cx<'_>,
     origin: Origin,
     nodes: impl IntoIterator<Item = NodeId>,
@@ -29,31 +29,31 @@ pub(crate) fn survey<C: Call + Clone>(
 ) {
     let handle = cx.out.new_handle();
     let mut answers = Gather::new(handle);
-    answers.ask_all(cx, nodes, call);
-    let survey = Survey {
+    answers.call_all(cx, nodes, call);
+    let op = PollNodesOp {
         origin,
         answers,
         report: Box::new(report),
         deadline,
     };
-    cx.spawn(handle, survey);
+    cx.spawn(handle, op);
 }
 
-type Report<C> = dyn Fn(&Cx<'_>, &Gather<C>) -> Response + Send;
+type ReportFn<C> = dyn Fn(&Cx<'_>, &Gather<C>) -> Response + Send;
 
-struct Survey<C: Call> {
+struct PollNodesOp<C: Call> {
     origin: Origin,
     answers: Gather<C>,
-    report: Box<Report<C>>,
+    report: Box<ReportFn<C>>,
     deadline: Instant,
 }
 
-impl<C: Call> Operation for Survey<C> {
+impl<C: Call> Operation for PollNodesOp<C> {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.answers.record_reply(cx, reply),
             Input::Timeout => {}
-            Input::Notice(_) | Input::Cancel | Input::Replan | Input::Refresh => {
+            Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {
                 return self.wait();
             }
         }
@@ -65,11 +65,11 @@ impl<C: Call> Operation for Survey<C> {
     }
 
     fn wait(&self) -> Flow {
-        Flow::Until(self.deadline)
+        Flow::WaitUntil(self.deadline)
     }
 }
 
-impl<C: Call> fmt::Debug for Survey<C> {
+impl<C: Call> fmt::Debug for PollNodesOp<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Survey").field(&self.answers).finish()
     }

@@ -13,23 +13,23 @@ use quorate_gossip::Instant;
 use crate::replica::OpHandle;
 
 /// After this time a permit may be revoked, so that silent replicas do not block the readers of others.
-const PERMIT_TIME: Duration = Duration::from_secs(1);
+const PERMIT_TTL: Duration = Duration::from_secs(1);
 
 /// The waiting operations that are awake, and those that want to be.
 #[derive(Debug, Default)]
-pub(crate) struct Wakeups {
+pub(crate) struct WakePermits {
     /// The holders of permits, and when they got them.
-    awake: BTreeMap<OpHandle, Instant>,
+    holders: BTreeMap<OpHandle, Instant>,
     queued: BTreeSet<OpHandle>,
     /// The order of `queued`. Operations that have ended are skipped when they reach the front.
     order: VecDeque<OpHandle>,
 }
 
-impl Wakeups {
+impl WakePermits {
     /// Returns true if the operation has one of the `max` permits now. If not, it is queued.
     pub(crate) fn acquire(&mut self, handle: OpHandle, now: Instant, max: usize) -> bool {
-        if self.awake.contains_key(&handle) || self.queued.is_empty() && self.awake.len() < max {
-            self.awake.entry(handle).or_insert(now);
+        if self.holders.contains_key(&handle) || self.queued.is_empty() && self.holders.len() < max {
+            self.holders.entry(handle).or_insert(now);
             return true;
         }
         if self.queued.insert(handle) {
@@ -40,16 +40,16 @@ impl Wakeups {
 
     /// Ends the operation's permit, or removes it from the queue.
     pub(crate) fn release(&mut self, handle: OpHandle) {
-        self.awake.remove(&handle);
+        self.holders.remove(&handle);
         self.queued.remove(&handle);
     }
 
     /// Gives a free permit to the first operation in the queue, and returns that operation.
     pub(crate) fn grant_next_permit(&mut self, now: Instant, max: usize) -> Option<OpHandle> {
-        while self.awake.len() < max {
+        while self.holders.len() < max {
             let key = self.order.pop_front()?;
             if self.queued.remove(&key) {
-                self.awake.insert(key, now);
+                self.holders.insert(key, now);
                 return Some(key);
             }
         }
@@ -58,6 +58,6 @@ impl Wakeups {
 
     /// Revokes old permits. Their holders go on without one.
     pub(crate) fn expire_permits(&mut self, now: Instant) {
-        self.awake.retain(|_, since| now < *since + PERMIT_TIME);
+        self.holders.retain(|_, since| now < *since + PERMIT_TTL);
     }
 }

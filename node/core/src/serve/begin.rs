@@ -15,7 +15,7 @@ use quorate_wire::{
 use crate::{
     message::{BucketId, ForwardRequest, Principal, RpcId},
     runtime::{
-        context::{Cx, Origin, RequestPace},
+        context::{Cx, Origin, RequestUrgency},
         operation::Operations,
     },
     serve::{
@@ -28,7 +28,7 @@ use crate::{
         },
         range::{listing::ListingOp, query::QueryOp},
         strong,
-        validate::{Arrival, EventualWrite, ValidWrite, invalid, resolve_key, validate},
+        validate::{WriteSource, EventualWrite, ValidWrite, invalid, resolve_key, validate},
     },
 };
 
@@ -38,11 +38,11 @@ pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usiz
     let refuses = |drains: Option<Instant>| {
         drains.is_some_and(|since| since + cx.limits.drain_grace <= cx.now.mono)
     };
-    let drained = refuses(cx.cluster.drained) && is_data_request(request);
-    if failed || drained || refuses(cx.cluster.stopping) {
+    let drained = refuses(cx.cluster.drained_since) && is_data_request(request);
+    if failed || drained || refuses(cx.cluster.stopping_since) {
         return Err(Limit::Draining);
     }
-    let waits = classify_pace(cx, request) == RequestPace::Waiting;
+    let waits = classify_urgency(cx, request) == RequestUrgency::LongPoll;
     if waits && cx.open_requests().waiters >= cx.limits.waiters_max {
         return Err(Limit::Waiters);
     }
@@ -56,15 +56,15 @@ pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usiz
 }
 
 /// Returns what the duration of a request that arrives now says about the load.
-pub(crate) const fn classify_pace(cx: &Cx<'_>, request: &Request) -> RequestPace {
+pub(crate) const fn classify_urgency(cx: &Cx<'_>, request: &Request) -> RequestUrgency {
     if matches!(request, Request::Wait(_) | Request::Feed(_)) {
-        RequestPace::Waiting
+        RequestUrgency::LongPoll
     } else if matches!(request, Request::Get(get) if get.background)
         || matches!(request, Request::Keys(keys) if keys.background)
     {
-        RequestPace::Background
+        RequestUrgency::Background
     } else {
-        RequestPace::Urgent(cx.now.mono)
+        RequestUrgency::Urgent(cx.now.mono)
     }
 }
 
@@ -125,14 +125,14 @@ const fn is_data_request(request: &Request) -> bool {
 }
 
 /// Starts the operation of a request.
-pub(crate) fn begin(
+pub(crate) fn dispatch_request(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     origin: Origin,
     principal: &Principal,
     request: Request,
 ) -> Result<(), ErrorBody> {
-    let mut client_write = |request: WriteRequest, arrival| {
+    let mut client_write = |request: WriteRequest, source| {
         let deadline = cx.cluster.deadline(request.timeout_ms);
         let principal = principal.clone();
         begin_write(
@@ -140,7 +140,7 @@ pub(crate) fn begin(
             operations,
             origin,
             ClientWrite { principal, request },
-            arrival,
+            source,
             deadline,
         )
     };
@@ -151,9 +151,9 @@ pub(crate) fn begin(
             &request,
             cx.cluster.deadline(request.timeout_ms),
         ),
-        Request::Put(write) => client_write(write, Arrival::Put),
-        Request::Delete(write) => client_write(write, Arrival::Delete),
-        Request::Restore(write) => client_write(write, Arrival::Restore),
+        Request::Put(write) => client_write(write, WriteSource::Put),
+        Request::Delete(write) => client_write(write, WriteSource::Delete),
+        Request::Restore(write) => client_write(write, WriteSource::Restore),
         Request::Page(request) => {
             page::begin(cx, operations, origin, principal, request);
             Ok(())
@@ -270,8 +270,8 @@ pub(crate) fn begin_forwarded(
     let ForwardRequest {
         id: rpc,
         principal,
-        budget,
-        bucket: meant,
+        time_left: budget,
+        bucket: bucket_id,
         write,
         is_fallback,
         gc_epoch,
@@ -283,8 +283,8 @@ pub(crate) fn begin_forwarded(
     let deadline = cx.now.mono + budget.min(cx.limits.timeout_max);
     let origin = Origin::Peer { node: from, rpc };
     if let Ok(bucket) = cx.cluster.catalogue.find(&write.bucket) {
-        if bucket.id != meant {
-            return refuse_bucket_mismatch(cx, from, rpc, meant);
+        if bucket.id != bucket_id {
+            return refuse_bucket_mismatch(cx, from, rpc, bucket_id);
         }
         let token = cx.cluster.record_key(&bucket, &write.key, &[]).token;
         // The sender's GC epoch is outdated: it has missed a tombstone collection. Refuse the
@@ -306,20 +306,20 @@ pub(crate) fn begin_forwarded(
         principal,
         request: write,
     };
-    let arrival = Arrival::Forwarded { is_fallback };
-    if let Err(error) = begin_write(cx, operations, origin, write, arrival, deadline) {
+    let source = WriteSource::Forwarded { is_fallback };
+    if let Err(error) = begin_write(cx, operations, origin, write, source, deadline) {
         cx.reply(origin, Response::Error(error));
     }
     cx.out.activity.leave();
 }
 
-/// Refuses a forwarded write for the bucket `meant`, whose name stands for another bucket here. A late write
+/// Refuses a forwarded write for the bucket `bucket_id`, whose name stands for another bucket here. A late write
 /// must not enter the successor of its bucket, and a new one must not be lost with the predecessor.
-fn refuse_bucket_mismatch(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, meant: BucketId) {
-    if cx.cluster.catalogue.info(meant).is_some() {
+fn refuse_bucket_mismatch(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, bucket_id: BucketId) {
+    if cx.cluster.catalogue.info(bucket_id).is_some() {
         // One of the two nodes has not heard of a swap yet.
         cx.send_config(from);
-    } else if !cx.cluster.catalogue.is_dropped(meant) {
+    } else if !cx.cluster.catalogue.is_dropped(bucket_id) {
         return cx.refuse_stale_epoch(from, rpc);
     }
     let message = "the bucket was dropped and recreated, or swapped";
@@ -335,17 +335,17 @@ fn begin_write(
     operations: &mut Operations,
     origin: Origin,
     mut original: ClientWrite,
-    arrival: Arrival,
+    source: WriteSource,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
-    let write = match validate(cx, &original.principal, &mut original.request, arrival)? {
+    let write = match validate(cx, &original.principal, &mut original.request, source)? {
         ValidWrite::Eventual(write) => write,
         ValidWrite::Strong(write) => {
             return strong::begin::write(cx, operations, origin, write, original, deadline);
         }
     };
     let handle = cx.out.new_handle();
-    let role = match (coordinator_role(cx, &write, arrival), origin) {
+    let role = match (coordinator_role(cx, &write, source), origin) {
         (Some(CoordinatorRole::FallbackFor(_)), Origin::Peer { node, .. })
             if should_try_owners_first(cx, &write, node) =>
         {
@@ -388,7 +388,7 @@ fn should_try_owners_first(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -
 fn coordinator_role(
     cx: &Cx<'_>,
     write: &EventualWrite,
-    arrival: Arrival,
+    source: WriteSource,
 ) -> Option<CoordinatorRole> {
     let cluster = cx.cluster;
     let me = cx.cluster.me;
@@ -399,18 +399,18 @@ fn coordinator_role(
             .then(|| cluster.fallbacks_for(&write.record_key, me));
         fallbacks.unwrap_or_default()
     };
-    match arrival {
-        Arrival::Put | Arrival::Delete | Arrival::Restore => {
+    match source {
+        WriteSource::Put | WriteSource::Delete | WriteSource::Restore => {
             // Prefer another coordinator if this node's disk is nearly full, or if the write needs the
             // cluster's time and this node does not know it yet.
-            let lacks_room = cluster.host_status.disk_low && write.value.is_some();
+            let is_disk_low = cluster.host_status.disk_low && write.value.is_some();
             let is_other = |node: &NodeId| *node != me && cluster.reaches(*node);
-            let hands_on = (lacks_room || write.timing.lacks_time)
+            let forwards = (is_disk_low || write.timing.lacks_cluster_time)
                 && (owners.iter().any(is_other) || fallbacks().iter().any(is_other));
-            (owners.contains(&me) && !hands_on).then_some(CoordinatorRole::Owner)
+            (owners.contains(&me) && !forwards).then_some(CoordinatorRole::Owner)
         }
-        Arrival::Forwarded { .. } if owners.contains(&me) => Some(CoordinatorRole::Owner),
-        Arrival::Forwarded { is_fallback }
+        WriteSource::Forwarded { .. } if owners.contains(&me) => Some(CoordinatorRole::Owner),
+        WriteSource::Forwarded { is_fallback }
             if is_fallback
                 && fallbacks().contains(&me)
                 && !owners.iter().any(|node| cluster.is_in_remote_site(*node)) =>
@@ -422,7 +422,7 @@ fn coordinator_role(
                 .copied()
                 .map(CoordinatorRole::FallbackFor)
         }
-        Arrival::Forwarded { .. } => None,
+        WriteSource::Forwarded { .. } => None,
     }
 }
 

@@ -19,7 +19,7 @@ use crate::{
     },
     runtime::context::{Cx, Origin},
     serve::{
-        get::plain::{ReadFor, ReadOp, ReadRules},
+        get::plain::{ReadRequester, ReadOp, ReadRules},
         strong,
         validate::{quorum_options_error, resolve_key, session_vector},
     },
@@ -48,7 +48,7 @@ pub(crate) fn read_rules(
         threshold,
         scope: SiteScope::local(cx.cluster.me),
         sloppy: info.sloppy,
-        trusts_absence: true,
+        must_prove_absence: true,
         all_conflicts: false,
     })
 }
@@ -88,7 +88,7 @@ pub(crate) fn start_for_feed(
         threshold: Threshold::Majority,
         scope: SiteScope::local(cx.cluster.me),
         sloppy: false,
-        trusts_absence: true,
+        must_prove_absence: true,
         all_conflicts: false,
     };
     start_with_notifiers(
@@ -134,7 +134,7 @@ fn start_with_notifiers(
         return strong::begin::read(cx, origin, bucket, record_key, notifiers, deadline);
     }
     let handle = cx.out.new_handle();
-    let reader = ReadFor::Client {
+    let reader = ReadRequester::Client {
         origin,
         seen,
         notifiers,

@@ -25,17 +25,17 @@ use quorate_wire::{IndexBuild, IndexInfo, JobProgress};
 use crate::{
     cluster::Cluster,
     effect::event::Event,
-    model::key::{past_prefix, successor},
-    replica::{Caller, Held, Job, RecordWrite},
+    model::key::{prefix_upper_bound, successor},
+    replica::{Caller, LocalRecord, Job, RecordWrite},
     runtime::{
         context::Cx,
-        derived::{BACKOFF, Derived, Maintenance, Trigger},
-        governor::Work,
-        meter::{Meter, millionths_below},
+        derived::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
+        governor::BackgroundJob,
+        meter::{ProgressMeter, millionths_below},
     },
     storage::{
-        Bounds, BucketId, RecordKey, Table, Write,
-        gap::Loss,
+        ScanBounds, BucketId, RecordKey, Table, Write,
+        gap::RecordLoss,
         index::{self, BuildCursor},
         scan::token_of,
     },
@@ -45,17 +45,17 @@ const PAGE_BYTES: usize = 256 << 10;
 
 /// The indexes of one bucket that one scan builds.
 #[derive(Clone, Debug)]
-struct Build {
+struct BuildJob {
     bucket: BucketId,
     indexes: Arc<[IndexInfo]>,
-    meter: Meter,
+    meter: ProgressMeter,
 }
 
-impl Build {
+impl BuildJob {
     fn cursor_at(&self, next: &Bytes) -> BuildCursor {
         BuildCursor {
             indexes: self.indexes.iter().map(|index| index.id).collect(),
-            next: next.clone(),
+            next_key: next.clone(),
             bytes: self.meter.bytes(),
         }
     }
@@ -63,11 +63,11 @@ impl Build {
 
 /// The next step of the work.
 #[derive(Clone, Debug)]
-enum Step {
+enum IndexTask {
     /// Scan the bucket's records from this store key on.
-    Read(Build, Bytes),
+    Scan(BuildJob, Bytes),
     /// The indexes are stored as built.
-    Finish(Build),
+    Finish(BuildJob),
     /// Look for entries of indexes that are dropped or not built, from this one on.
     Sweep(Bytes),
 }
@@ -82,10 +82,10 @@ pub(crate) struct Indexes {
     cursor: Option<BuildCursor>,
     /// True if the store may have entries of dropped indexes, or of lost records.
     must_sweep: bool,
-    step: Option<Step>,
+    step: Option<IndexTask>,
 }
 
-impl Derived for Indexes {
+impl DerivedTable for Indexes {
     fn configure(&mut self, cx: &Cx<'_>) {
         let before = self.ids();
         let buckets = cx.cluster.locally_indexed_buckets().into_iter();
@@ -99,7 +99,7 @@ impl Derived for Indexes {
             cursor.indexes.retain(|id| ids.contains(id));
         }
         self.cursor.take_if(|cursor| cursor.indexes.is_empty());
-        if let Some(Step::Read(build, _) | Step::Finish(build)) = &self.step
+        if let Some(IndexTask::Scan(build, _) | IndexTask::Finish(build)) = &self.step
             && build.indexes.iter().any(|index| !ids.contains(&index.id))
         {
             self.step = None;
@@ -107,7 +107,7 @@ impl Derived for Indexes {
     }
 
     /// Puts all entries of the new state, and deletes all others that the disk may hold.
-    fn stage(&mut self, _cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
+    fn stage_rows(&mut self, _cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
         let Some(indexes) = self.defined.get(&write.key.bucket) else {
             return;
         };
@@ -126,22 +126,22 @@ impl Derived for Indexes {
         batch.extend(new.into_iter().map(index::put));
     }
 
-    fn invalidate(&mut self, _cx: &Cx<'_>, _loss: Loss) {
+    fn invalidate(&mut self, _cx: &Cx<'_>, _loss: RecordLoss) {
         self.must_sweep = true;
         self.built.clear();
         self.cursor = None;
         self.step = None;
     }
 
-    fn invalidate_on_disk(&self, loss: Loss) -> Option<Write> {
+    fn invalidate_on_disk(&self, loss: RecordLoss) -> Option<Write> {
         Some(match loss {
             // Whatever is built now was built after the gap had opened.
-            Loss::Gap(_) => index::store_built_indexes(&self.built, self.cursor.as_ref()),
-            Loss::Quarantine => index::store_built_indexes(&BTreeSet::new(), None),
+            RecordLoss::Gap(_) => index::store_built_indexes(&self.built, self.cursor.as_ref()),
+            RecordLoss::Quarantine => index::store_built_indexes(&BTreeSet::new(), None),
         })
     }
 
-    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> Maintenance {
+    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> MaintenanceStep {
         match trigger {
             Trigger::Due => self.next_step(cx),
             Trigger::Scanned {
@@ -149,18 +149,18 @@ impl Derived for Indexes {
                 more,
             } => self.on_page_scanned(cx, page, more),
             // The store replaces a damaged file by itself.
-            Trigger::Scanned { page: Err(_), .. } => Maintenance::Wait(BACKOFF),
+            Trigger::Scanned { page: Err(_), .. } => MaintenanceStep::Wait(BACKOFF),
             Trigger::Written => {
-                if let Some(Step::Read(build, next)) = &self.step {
+                if let Some(IndexTask::Scan(build, next)) = &self.step {
                     self.cursor = Some(build.cursor_at(next));
                 }
                 self.finish_build(cx);
-                Maintenance::Wait(cx.governor.pause_after_step(Work::Index, busy))
+                MaintenanceStep::Wait(cx.governor.pause_after_step(BackgroundJob::Index, busy))
             }
             // The sweep begins again, and the build returns to its cursor.
             Trigger::Refused => {
-                self.must_sweep |= matches!(self.step.take(), Some(Step::Sweep(_)) | None);
-                Maintenance::Wait(BACKOFF)
+                self.must_sweep |= matches!(self.step.take(), Some(IndexTask::Sweep(_)) | None);
+                MaintenanceStep::Wait(BACKOFF)
             }
         }
     }
@@ -171,7 +171,7 @@ impl Indexes {
     pub(crate) fn new(stored: Option<&Bytes>) -> Self {
         Self {
             defined: BTreeMap::new(),
-            built: stored.map_or_else(BTreeSet::new, |value| index::parse_built(value)),
+            built: stored.map_or_else(BTreeSet::new, |value| index::parse_built_indexes(value)),
             cursor: stored.and_then(|value| index::parse_build_cursor(value)),
             must_sweep: stored.is_some(),
             step: None,
@@ -186,7 +186,7 @@ impl Indexes {
     /// Returns the indexes that this node has not built, with its progress.
     pub(crate) fn builds_in_progress(&self, cluster: &Cluster) -> Vec<IndexBuild> {
         let progress = |index: &IndexInfo| match &self.step {
-            Some(Step::Read(build, _) | Step::Finish(build)) if build.indexes.contains(index) => {
+            Some(IndexTask::Scan(build, _) | IndexTask::Finish(build)) if build.indexes.contains(index) => {
                 build.meter.progress(cluster.now.mono)
             }
             Some(_) | None => JobProgress::default(),
@@ -211,42 +211,42 @@ impl Indexes {
         indexes.map(|index| index.id).collect()
     }
 
-    fn next_step(&mut self, cx: &Cx<'_>) -> Maintenance {
+    fn next_step(&mut self, cx: &Cx<'_>) -> MaintenanceStep {
         // A build must not take the last disk space.
         let is_blocked = cx.cluster.host_status.disk_low;
         match &self.step {
-            Some(Step::Read(..)) if is_blocked => Maintenance::Wait(BACKOFF),
-            Some(Step::Read(build, from)) => {
+            Some(IndexTask::Scan(..)) if is_blocked => MaintenanceStep::Wait(BACKOFF),
+            Some(IndexTask::Scan(build, from)) => {
                 let only = Some(build.bucket);
-                Maintenance::Scan(
+                MaintenanceStep::Scan(
                     Table::Objects,
-                    Bounds {
-                        only,
+                    ScanBounds {
+                        only_bucket: only,
                         ..page_bounds(cx, from.clone())
                     },
                 )
             }
-            Some(Step::Sweep(from)) => {
-                Maintenance::Scan(Table::Index, page_bounds(cx, from.clone()))
+            Some(IndexTask::Sweep(from)) => {
+                MaintenanceStep::Scan(Table::Index, page_bounds(cx, from.clone()))
             }
-            Some(Step::Finish(_)) | None => self.begin_sweep_or_build(cx, is_blocked),
+            Some(IndexTask::Finish(_)) | None => self.begin_sweep_or_build(cx, is_blocked),
         }
     }
 
     /// Begins a sweep, or else resumes the unfinished build, or builds the next bucket's new indexes.
-    fn begin_sweep_or_build(&mut self, cx: &Cx<'_>, is_blocked: bool) -> Maintenance {
+    fn begin_sweep_or_build(&mut self, cx: &Cx<'_>, is_blocked: bool) -> MaintenanceStep {
         let cursor = self.cursor.as_ref();
         let (from, bytes) = cursor.map_or((Bytes::new(), 0), |cursor| {
-            (cursor.next.clone(), cursor.bytes)
+            (cursor.next_key.clone(), cursor.bytes)
         });
-        let meter = Meter::new(cx.now.mono, bytes, millionths_below(token_of(&from)));
+        let meter = ProgressMeter::new(cx.now.mono, bytes, millionths_below(token_of(&from)));
         let is_next = |index: &&IndexInfo| match cursor {
             Some(cursor) => cursor.indexes.contains(&index.id),
             None => !self.is_built(index.id),
         };
         let builds = self.defined.iter().map(|(&bucket, indexes)| {
             let indexes = indexes.iter().filter(is_next).cloned().collect();
-            Build {
+            BuildJob {
                 bucket,
                 indexes,
                 meter,
@@ -255,21 +255,21 @@ impl Indexes {
         // A build would miss the records in a gap, so other buckets go first.
         let builds = builds.filter(|build| !build.indexes.is_empty());
         let step = match builds.min_by_key(|build| has_gap(cx, build.bucket)) {
-            _ if self.must_sweep => Step::Sweep(Bytes::new()),
+            _ if self.must_sweep => IndexTask::Sweep(Bytes::new()),
             Some(build) if is_blocked || has_gap(cx, build.bucket) => {
-                return Maintenance::Wait(BACKOFF);
+                return MaintenanceStep::Wait(BACKOFF);
             }
-            Some(build) => Step::Read(build, from),
-            None => return Maintenance::Idle,
+            Some(build) => IndexTask::Scan(build, from),
+            None => return MaintenanceStep::Idle,
         };
         self.step = Some(step);
         self.must_sweep = false;
-        Maintenance::Write(vec![index::store_built_indexes(&self.built, cursor)])
+        MaintenanceStep::Write(vec![index::store_built_indexes(&self.built, cursor)])
     }
 
     /// Lets the indexes of a build answer queries, if its last batch was the one that is now stored.
     fn finish_build(&mut self, cx: &mut Cx<'_>) {
-        let Some(Step::Finish(build)) = self.step.take_if(|step| matches!(step, Step::Finish(_)))
+        let Some(IndexTask::Finish(build)) = self.step.take_if(|step| matches!(step, IndexTask::Finish(_)))
         else {
             return;
         };
@@ -294,12 +294,12 @@ impl Indexes {
         cx: &mut Cx<'_>,
         page: &[(Bytes, Bytes)],
         more: bool,
-    ) -> Maintenance {
+    ) -> MaintenanceStep {
         let (writes, step) = match self.step.clone() {
-            Some(Step::Read(build, from)) => match self.index_records(cx, build, page, more) {
-                (_, Step::Read(_, next)) if next == from => return Maintenance::Wait(BACKOFF),
+            Some(IndexTask::Scan(build, from)) => match self.index_records(cx, build, page, more) {
+                (_, IndexTask::Scan(_, next)) if next == from => return MaintenanceStep::Wait(BACKOFF),
                 (mut writes, step) => {
-                    if let Step::Read(build, next) = &step {
+                    if let IndexTask::Scan(build, next) = &step {
                         writes.push(index::store_built_indexes(
                             &self.built,
                             Some(&build.cursor_at(next)),
@@ -308,86 +308,86 @@ impl Indexes {
                     (writes, Some(step))
                 }
             },
-            Some(Step::Sweep(_)) => {
+            Some(IndexTask::Sweep(_)) => {
                 let mut live = self.built.clone();
                 live.extend(self.cursor.iter().flat_map(|cursor| &cursor.indexes));
                 sweep_dropped_entries(&live, page)
             }
             // An index of the build was dropped meanwhile.
-            Some(Step::Finish(_)) | None => return self.next_step(cx),
+            Some(IndexTask::Finish(_)) | None => return self.next_step(cx),
         };
         self.step = step;
-        Maintenance::Write(writes)
+        MaintenanceStep::Write(writes)
     }
 
     /// Returns the entries of a page of records, and the next step.
     fn index_records(
         &self,
         cx: &mut Cx<'_>,
-        mut build: Build,
+        mut build: BuildJob,
         page: &[(Bytes, Bytes)],
         more: bool,
-    ) -> (Vec<Write>, Step) {
+    ) -> (Vec<Write>, IndexTask) {
         let mut writes = Vec::new();
         let mut bytes = 0;
         for (store_key, value) in page {
             // Each entry repeats its record's key, so entries may be far larger than their records.
             if bytes >= PAGE_BYTES {
-                return (writes, Step::Read(build, store_key.clone()));
+                return (writes, IndexTask::Scan(build, store_key.clone()));
             }
             let Some(key) = RecordKey::parse(store_key).filter(|key| key.bucket == build.bucket)
             else {
                 continue;
             };
-            let held = Held::decode(&key, value);
+            let state = LocalRecord::decode(&key, value);
             let is_shared = cx.cluster.is_owned_here(&key) && cx.cluster.owners(&key).len() > 1;
-            if held.is_suspect() && is_shared {
+            if state.is_suspect() && is_shared {
                 // This node's answers would lack the terms of lost versions. Wait for their recovery.
                 cx.submit_for(Caller::Nobody, &key, Job::ReadDurable);
-                return (writes, Step::Read(build, store_key.clone()));
+                return (writes, IndexTask::Scan(build, store_key.clone()));
             }
             build
                 .meter
                 .advance(cx.now.mono, value.len() as u64, millionths_below(key.token));
-            let entries = held.index_entries(&key, &build.indexes, None);
+            let entries = state.index_entries(&key, &build.indexes, None);
             bytes += entries.iter().map(Bytes::len).sum::<usize>();
             writes.extend(entries.into_iter().map(index::put));
         }
         if let Some((last, _)) = page.last().filter(|_| more) {
-            return (writes, Step::Read(build, successor(last)));
+            return (writes, IndexTask::Scan(build, successor(last)));
         }
         let new = build.indexes.iter().map(|index| index.id);
         writes.push(index::store_built_indexes(
             &self.built.iter().copied().chain(new).collect(),
             None,
         ));
-        (writes, Step::Finish(build))
+        (writes, IndexTask::Finish(build))
     }
 }
 
 fn has_gap(cx: &Cx<'_>, bucket: BucketId) -> bool {
-    cx.cluster.gaps.iter().any(|gap| gap.affects(bucket))
+    cx.cluster.gaps.iter().any(|gap| gap.affects_bucket(bucket))
 }
 
-fn page_bounds(cx: &Cx<'_>, from: Bytes) -> Bounds {
-    Bounds::new(from, Bytes::new(), 2 * cx.limits.slice_keys(), PAGE_BYTES)
+fn page_bounds(cx: &Cx<'_>, from: Bytes) -> ScanBounds {
+    ScanBounds::new(from, Bytes::new(), 2 * cx.limits.keys_per_slice(), PAGE_BYTES)
 }
 
 /// Returns the deletes of a page's entries, and the next step. It skips the indexes in `live`.
 fn sweep_dropped_entries(
     live: &BTreeSet<u64>,
     page: &[(Bytes, Bytes)],
-) -> (Vec<Write>, Option<Step>) {
+) -> (Vec<Write>, Option<IndexTask>) {
     let live_id = |entry: &Bytes| index::index_of(entry).filter(|id| live.contains(id));
     let dropped = page.iter().filter(|(entry, _)| live_id(entry).is_none());
     let writes = dropped
         .map(|(entry, _)| index::delete(entry.clone()))
         .collect();
     let next = page.last().map(|(last, _)| match live_id(last) {
-        Some(id) => past_prefix(&id.to_be_bytes()),
+        Some(id) => prefix_upper_bound(&id.to_be_bytes()),
         None => successor(last),
     });
-    (writes, next.map(Step::Sweep))
+    (writes, next.map(IndexTask::Sweep))
 }
 
 #[cfg(test)]

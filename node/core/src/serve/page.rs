@@ -17,15 +17,15 @@ use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{
-    PAGE_WRITES_MAX, PageOutcome, PageReply, PageRequest, Response, Update, WriteRequest,
+    PAGE_WRITES_MAX, PageOutcome, PageReply, PageRequest, Response, UpdateKind, WriteRequest,
 };
 
-use self::lookup::Lookup;
+use self::lookup::AbsenceCheck;
 use crate::{
     cluster::owners::SiteScope,
     effect::{event::Event, notice::Notice},
     message::{
-        Principal, Verdict,
+        Principal, WriteAck,
         fetch::FindAbsent,
         handoff::{HANDOFF_RECORDS_MAX, Handoff, HandoffRecord},
     },
@@ -34,16 +34,16 @@ use crate::{
         quorum::{Nodes, Quorum, Threshold},
         versions::{Dot, VersionSet, counter::Answer},
     },
-    replica::{Caller, Done, Job, OpHandle},
+    replica::{Caller, JobResult, Job, OpHandle},
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        operation::{Flow, Input, Operation, Operations, Reply, Tags},
-        resend::Resend,
+        operation::{Flow, Input, Operation, Operations, Reply, OpTags},
+        resend::ResendTimer,
     },
     serve::{
         put::READ_AGE_MAX,
-        validate::{Arrival, EventualWrite, ValidWrite, validate},
+        validate::{WriteSource, EventualWrite, ValidWrite, validate},
     },
 };
 
@@ -65,7 +65,7 @@ struct Entry {
     /// The GC epoch when the page began.
     gc_epoch: GcEpoch,
     /// The replicas that lack the key, or after the lookup, those that have stored the write.
-    votes: Nodes,
+    acks: Nodes,
     /// True if the write is certain to create no version.
     is_skipped: bool,
     dot: Option<Dot>,
@@ -80,12 +80,12 @@ impl Entry {
         position: usize,
         mut request: WriteRequest,
     ) -> Option<Self> {
-        let arrival = if request.restore.is_some() {
-            Arrival::Restore
+        let source = if request.restore.is_some() {
+            WriteSource::Restore
         } else {
-            Arrival::Put
+            WriteSource::Put
         };
-        let Ok(ValidWrite::Eventual(write)) = validate(cx, principal, &mut request, arrival) else {
+        let Ok(ValidWrite::Eventual(write)) = validate(cx, principal, &mut request, source) else {
             return None;
         };
         let (cluster, key) = (cx.cluster, &write.record_key);
@@ -99,7 +99,7 @@ impl Entry {
                 .owners_in_both_rings(key)
                 .iter()
                 .any(|node| cluster.is_in_remote_site(*node));
-        let fits = request.update == Update::Set
+        let fits = request.update == UpdateKind::Set
             && request.context.is_none()
             && quorum.owners().contains(&cluster.me)
             && quorum.is_met(reaches);
@@ -109,7 +109,7 @@ impl Entry {
             write,
             quorum,
             gc_epoch,
-            votes: Nodes::new(),
+            acks: Nodes::new(),
             is_skipped: false,
             dot: None,
             record: bytes::Bytes::new(),
@@ -125,20 +125,20 @@ impl Entry {
         .into_iter()
         .all(|threshold| {
             self.quorum
-                .with(threshold)
-                .is_met(|node| self.votes.contains(&node))
+                .with_threshold(threshold)
+                .is_met(|node| self.acks.contains(&node))
         })
     }
 
     fn has_write_quorum(&self) -> bool {
-        self.quorum.is_met(|node| self.votes.contains(&node))
+        self.quorum.is_met(|node| self.acks.contains(&node))
     }
 }
 
 #[derive(Debug)]
 enum PagePhase {
     /// The replicas look for the keys. Their answers are too old from this instant on.
-    Looking(Lookup, Instant),
+    CheckingAbsence(AbsenceCheck, Instant),
     /// The local replica has yet to create or reject this many versions.
     Minting(usize),
     Replicating,
@@ -153,7 +153,7 @@ struct PageOp {
     /// In the order of their keys.
     entries: Vec<Entry>,
     /// For each replica, the indexes of the entries that the current step concerns.
-    shares: LiteMap<NodeId, Vec<usize>>,
+    entries_by_node: LiteMap<NodeId, Vec<usize>>,
     phase: PagePhase,
     lookups: Gather<FindAbsent, ()>,
     copies: Gather<Handoff, ()>,
@@ -185,8 +185,8 @@ pub(super) fn begin(
     let handle = cx.out.new_handle();
     let keys = entries.iter().map(|entry| entry.write.record_key.clone());
     // A page counts as one request, but costs a scan and many writes.
-    let has_room = operations.handles_of_type::<PageOp>().len() < cx.limits.scans_max;
-    let lookup = has_room.then(|| Lookup::start(cx, handle, keys.collect()));
+    let has_capacity = operations.handles_of_type::<PageOp>().len() < cx.limits.scans_max;
+    let lookup = has_capacity.then(|| AbsenceCheck::start(cx, handle, keys.collect()));
     let Some(lookup) = lookup.flatten() else {
         let outcomes = vec![PageOutcome::Skipped; count];
         cx.reply(
@@ -202,21 +202,21 @@ pub(super) fn begin(
         handle,
         origin,
         count,
-        shares: shares(&entries),
+        entries_by_node: entries_by_node(&entries),
         entries,
-        phase: PagePhase::Looking(lookup, cx.now.mono + READ_AGE_MAX),
+        phase: PagePhase::CheckingAbsence(lookup, cx.now.mono + READ_AGE_MAX),
         lookups: Gather::new(handle),
         copies: Gather::secondary(handle),
         open_jobs: 0,
         stragglers_until: None,
         deadline: cx.cluster.deadline(request.timeout_ms),
     };
-    for (node, share) in op.shares.iter().filter(|(node, _)| **node != cx.cluster.me) {
-        let keys = share
+    for (node, indexes) in op.entries_by_node.iter().filter(|(node, _)| **node != cx.cluster.me) {
+        let keys = indexes
             .iter()
             .map(|index| op.entries[*index].write.record_key.clone())
             .collect();
-        op.lookups.ask(cx, *node, FindAbsent { keys });
+        op.lookups.call(cx, *node, FindAbsent { keys });
     }
     operations.register(handle, op);
 }
@@ -231,28 +231,28 @@ pub(crate) fn abandon_all(cx: &mut Cx<'_>, operations: &mut Operations) {
     }
 }
 
-fn shares(entries: &[Entry]) -> LiteMap<NodeId, Vec<usize>> {
-    let mut shares: LiteMap<_, Vec<_>> = LiteMap::new();
+fn entries_by_node(entries: &[Entry]) -> LiteMap<NodeId, Vec<usize>> {
+    let mut entries_by_node: LiteMap<_, Vec<_>> = LiteMap::new();
     for (index, entry) in entries
         .iter()
         .enumerate()
         .filter(|(_, entry)| !entry.is_skipped)
     {
         for node in entry.quorum.voters() {
-            shares.entry(node).or_default().push(index);
+            entries_by_node.entry(node).or_default().push(index);
         }
     }
-    shares
+    entries_by_node
 }
 
 impl PageOp {
     fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) {
-        if matches!(self.phase, PagePhase::Looking(..)) {
+        if matches!(self.phase, PagePhase::CheckingAbsence(..)) {
             if let Some((node, absent)) = self.lookups.accept(cx, reply) {
                 self.lookups.record(node, ());
-                for (index, is_absent) in self.shares[&node].iter().zip(absent) {
+                for (index, is_absent) in self.entries_by_node[&node].iter().zip(absent) {
                     self.entries[*index].is_skipped |= !is_absent;
-                    self.entries[*index].votes.push(node);
+                    self.entries[*index].acks.push(node);
                 }
             }
         } else if let Some((node, receipt)) = self.copies.accept(cx, reply) {
@@ -260,13 +260,13 @@ impl PageOp {
             let is_overloaded = receipt
                 .verdicts
                 .iter()
-                .any(|(verdict, _)| matches!(verdict, Verdict::Overloaded(_)));
+                .any(|(verdict, _)| matches!(verdict, WriteAck::Overloaded(_)));
             if !is_overloaded {
                 self.copies.record(node, ());
             }
-            for (index, (verdict, _)) in self.shares[&node].iter().zip(receipt.verdicts) {
-                if verdict == Verdict::Durable && !self.entries[*index].votes.contains(&node) {
-                    self.entries[*index].votes.push(node);
+            for (index, (verdict, _)) in self.entries_by_node[&node].iter().zip(receipt.verdicts) {
+                if verdict == WriteAck::Durable && !self.entries[*index].acks.contains(&node) {
+                    self.entries[*index].acks.push(node);
                 }
             }
         }
@@ -276,11 +276,11 @@ impl PageOp {
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
         let reaches = |node| cx.cluster.reaches(node);
         match self.phase {
-            PagePhase::Looking(_, stale_at) if stale_at <= cx.now.mono => return self.finish(cx),
-            PagePhase::Looking(..) if self.lookups.has_answered(cx.cluster.me) => {
+            PagePhase::CheckingAbsence(_, stale_at) if stale_at <= cx.now.mono => return self.finish(cx),
+            PagePhase::CheckingAbsence(..) if self.lookups.has_answered(cx.cluster.me) => {
                 let is_complete = !self.lookups.pending().any(reaches);
                 if is_complete || self.has_waited_enough(cx, Entry::has_read_quorum) {
-                    cx.together(|cx| self.mint(cx));
+                    cx.batch_jobs(|cx| self.mint(cx));
                     return self.advance(cx);
                 }
             }
@@ -294,7 +294,7 @@ impl PageOp {
                     return self.finish(cx);
                 }
             }
-            PagePhase::Looking(..) | PagePhase::Minting(_) => {}
+            PagePhase::CheckingAbsence(..) | PagePhase::Minting(_) => {}
         }
         self.wait()
     }
@@ -314,7 +314,7 @@ impl PageOp {
 
     /// Creates the versions. The keys are idle and need no read, so no job can be left waiting in a queue.
     fn mint(&mut self, cx: &mut Cx<'_>) {
-        let PagePhase::Looking(lookup, _) = &self.phase else {
+        let PagePhase::CheckingAbsence(lookup, _) = &self.phase else {
             return;
         };
         for (number, entry) in (0..).zip(&mut self.entries) {
@@ -324,12 +324,12 @@ impl PageOp {
                 && let Ok(mut intent) =
                     entry
                         .write
-                        .intent(cx, Some(VersionSet::new()), entry.gc_epoch)
+                        .build_intent(cx, Some(VersionSet::new()), entry.gc_epoch)
             {
                 intent.is_known_absent = true;
                 let job = Job::Coordinate(Box::new(intent));
                 cx.submit_for(
-                    Caller::Item(self.handle, number),
+                    Caller::BulkItem(self.handle, number),
                     &entry.write.record_key,
                     job,
                 );
@@ -337,20 +337,20 @@ impl PageOp {
             } else {
                 entry.is_skipped = true;
             }
-            entry.votes.clear();
+            entry.acks.clear();
         }
         self.stragglers_until = None;
         self.phase = PagePhase::Minting(self.open_jobs);
     }
 
-    fn on_job_done(&mut self, cx: &mut Cx<'_>, index: usize, done: &Done) {
+    fn on_job_done(&mut self, cx: &mut Cx<'_>, index: usize, done: &JobResult) {
         let entry = &mut self.entries[index];
         if let PagePhase::Minting(left) = &mut self.phase
             && entry.record.is_empty()
         {
             *left -= 1;
         }
-        if let Done::Coordinated {
+        if let JobResult::Coordinated {
             dot, rule, stored, ..
         } = done
         {
@@ -363,7 +363,7 @@ impl PageOp {
                     dot,
                     op: entry.write.op,
                     stamp: state.stamp(),
-                    end: state.rules().window_end(dot),
+                    window_end: state.rules().window_end(dot),
                     rule: *rule,
                 });
             }
@@ -372,20 +372,20 @@ impl PageOp {
         self.open_jobs -= 1;
         // If the disk rejects a version that exists already, other replicas may still store it.
         entry.is_skipped = entry.record.is_empty();
-        if matches!(done, Done::Stored { .. }) && cx.may_acknowledge() {
-            entry.votes.push(cx.cluster.me);
+        if matches!(done, JobResult::Stored { .. }) && cx.may_acknowledge() {
+            entry.acks.push(cx.cluster.me);
         }
     }
 
     fn replicate(&mut self, cx: &mut Cx<'_>) {
         self.phase = PagePhase::Replicating;
-        self.shares = shares(&self.entries);
-        for (node, share) in self
-            .shares
+        self.entries_by_node = entries_by_node(&self.entries);
+        for (node, indexes) in self
+            .entries_by_node
             .iter()
             .filter(|(node, _)| **node != cx.cluster.me)
         {
-            let records = share.iter().map(|index| {
+            let records = indexes.iter().map(|index| {
                 let entry = &self.entries[*index];
                 HandoffRecord {
                     key: entry.write.record_key.clone(),
@@ -394,7 +394,7 @@ impl PageOp {
                     gc_epoch: entry.gc_epoch,
                 }
             });
-            self.copies.ask(
+            self.copies.call(
                 cx,
                 *node,
                 Handoff {
@@ -402,20 +402,20 @@ impl PageOp {
                 },
             );
         }
-        self.copies.set_timer(cx, Resend::new(RESEND_PAUSE));
+        self.copies.set_timer(cx, ResendTimer::new(RESEND_PAUSE));
     }
 
     /// Responds without counting any copy, because the nodes that have them may lose them.
     fn abandon(&mut self, cx: &mut Cx<'_>) -> Flow {
         for entry in &mut self.entries {
-            entry.votes.clear();
+            entry.acks.clear();
         }
         self.finish(cx)
     }
 
     fn finish(&self, cx: &mut Cx<'_>) -> Flow {
         let mut outcomes = vec![PageOutcome::Skipped; self.count];
-        let has_minted = !matches!(self.phase, PagePhase::Looking(..));
+        let has_minted = !matches!(self.phase, PagePhase::CheckingAbsence(..));
         for entry in self
             .entries
             .iter()
@@ -423,9 +423,9 @@ impl PageOp {
         {
             let (outcome, answer) = if entry.has_write_quorum() {
                 let holders = entry
-                    .votes
+                    .acks
                     .iter()
-                    .filter_map(|node| self.shares.find_index(node).ok());
+                    .filter_map(|node| self.entries_by_node.find_index(node).ok());
                 (
                     PageOutcome::Written(holders.collect()),
                     Answer::Acknowledged,
@@ -439,7 +439,7 @@ impl PageOp {
             }
         }
         let replicas = self
-            .shares
+            .entries_by_node
             .keys()
             .map(|node| cx.cluster.name(*node))
             .collect();
@@ -454,7 +454,7 @@ impl Operation for PageOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(Notice::Item(number, done)) => {
+            Input::Notice(Notice::BulkItemDone(number, done)) => {
                 self.on_job_done(cx, number as usize, &done);
                 // Checking all quorums after every job would take quadratic time.
                 if matches!(self.phase, PagePhase::Replicating) && self.open_jobs > 0 {
@@ -462,23 +462,23 @@ impl Operation for PageOp {
                 }
             }
             Input::Notice(notice) => {
-                if let PagePhase::Looking(lookup, _) = &mut self.phase
+                if let PagePhase::CheckingAbsence(lookup, _) = &mut self.phase
                     && lookup.on_notice(cx, notice)
                 {
                     // `mint` checks this node's own answer, at the last moment.
                     self.lookups.record(cx.cluster.me, ());
                     for entry in &mut self.entries {
-                        entry.votes.push(cx.cluster.me);
+                        entry.acks.push(cx.cluster.me);
                     }
                 }
             }
             Input::Timeout if self.deadline <= cx.now.mono => return self.finish(cx),
             Input::Timeout => self.copies.resend_if_due(cx),
-            Input::Cancel if matches!(self.phase, PagePhase::Looking(..)) => {
+            Input::Cancel if matches!(self.phase, PagePhase::CheckingAbsence(..)) => {
                 return self.finish(cx);
             }
-            Input::Replan => return self.abandon(cx),
-            Input::Cancel | Input::Refresh => {}
+            Input::ConfigChanged => return self.abandon(cx),
+            Input::Cancel | Input::GcEpochRaised => {}
         }
         self.advance(cx)
     }
@@ -488,13 +488,13 @@ impl Operation for PageOp {
             .stragglers_until
             .map_or(self.deadline, |until| until.min(self.deadline));
         match self.phase {
-            PagePhase::Looking(_, stale_at) => Flow::Until(until.min(stale_at)),
+            PagePhase::CheckingAbsence(_, stale_at) => Flow::WaitUntil(until.min(stale_at)),
             PagePhase::Minting(_) | PagePhase::Replicating => self.copies.wait(until),
         }
     }
 
-    fn tags(&self) -> Tags {
-        Tags::cancellable(self.origin)
+    fn tags(&self) -> OpTags {
+        OpTags::cancellable(self.origin)
     }
 }
 

@@ -12,20 +12,20 @@ use crate::{
         event::Event,
         notice::{MissingBase, Notice},
     },
-    message::{Class, Message, RpcId, Verdict, fetch::Fetch},
+    message::{TrafficClass, Message, RpcId, WriteAck, fetch::Fetch},
     model::gc_epoch::GcEpoch,
-    replica::{Caller, Done, Held, Job, Merge, Omissions, OpHandle, Refusal},
+    replica::{Caller, JobResult, LocalRecord, Job, Merge, FetchOptions, OpHandle, Refusal},
     runtime::{context::Cx, operation::Operations, read_repair::RepairRecord},
     storage::{RecordKey, format},
 };
 
 /// Starts to read this node's record of a key for a coordinator on another node.
 pub(crate) fn on_fetch(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: &Fetch) {
-    let omissions = Omissions {
-        full_max: request.full_max,
-        known: request.known,
+    let omissions = FetchOptions {
+        digest_threshold: request.digest_threshold,
+        cached_hash: request.cached_hash,
     };
-    cx.submit_for(Caller::Reader(from, id, omissions), &request.key, Job::Read);
+    cx.submit_for(Caller::PeerRead(from, id, omissions), &request.key, Job::Read);
 }
 
 /// Merges a record or a delta that another node has sent.
@@ -44,9 +44,9 @@ pub(crate) fn merge_from_peer(
         }
         Err(_) => {
             cx.out.event(Event::DamagedMessage { from });
-            let verdict = Verdict::Failed("the record was corrupt on arrival".to_owned());
+            let verdict = WriteAck::Failed("the record was corrupt on arrival".to_owned());
             cx.out
-                .send(from, Class::Data, Message::Replicated { id, verdict });
+                .send(from, TrafficClass::Data, Message::Replicated { id, verdict });
         }
     }
 }
@@ -57,47 +57,47 @@ pub(crate) fn send_write_verdict(
     node: NodeId,
     id: RpcId,
     record_key: &RecordKey,
-    done: Done,
+    done: JobResult,
 ) {
     let message = match done {
         // The cluster has not accepted this node's data directory yet, so its copies must not count
         // towards a quorum. A refusal makes the coordinator retry.
-        Done::Stored { .. } if !cx.may_acknowledge() => {
-            verdict_message(id, Verdict::Overloaded(Limit::Unregistered))
+        JobResult::Stored { .. } if !cx.may_acknowledge() => {
+            verdict_message(id, WriteAck::Overloaded(Limit::Unregistered))
         }
-        Done::Stored { durable: true } => verdict_message(id, Verdict::Durable),
-        Done::Stored { durable: false } => verdict_message(id, Verdict::Stored),
-        Done::Refused(Refusal::Limit(limit)) => {
+        JobResult::Stored { durable: true } => verdict_message(id, WriteAck::Durable),
+        JobResult::Stored { durable: false } => verdict_message(id, WriteAck::Stored),
+        JobResult::Refused(Refusal::Limit(limit)) => {
             cx.out.event(Event::Refused { limit });
-            verdict_message(id, Verdict::Overloaded(limit))
+            verdict_message(id, WriteAck::Overloaded(limit))
         }
         // The record was read before a tombstone collection. The sender must read it again.
-        Done::Refused(Refusal::StaleGcEpoch) => {
+        JobResult::Refused(Refusal::StaleGcEpoch) => {
             cx.send_gc_epoch(node, record_key.token);
-            verdict_message(id, Verdict::Overloaded(Limit::GcEpoch))
+            verdict_message(id, WriteAck::Overloaded(Limit::GcEpoch))
         }
-        Done::Refused(Refusal::BaseMissing) => Message::BaseMissing {
+        JobResult::Refused(Refusal::BaseMissing) => Message::BaseMissing {
             id,
             key: record_key.clone(),
         },
-        Done::Refused(refusal) => {
+        JobResult::Refused(refusal) => {
             if refusal == Refusal::EqualDotsDiffer {
                 cx.out.event(Event::EqualDotsDiffer {
                     key: record_key.clone(),
                     from: node,
                 });
             }
-            verdict_message(id, Verdict::Failed(refusal.name()))
+            verdict_message(id, WriteAck::Failed(refusal.name()))
         }
-        Done::Read(_) | Done::Coordinated { .. } | Done::GcRequest(_) | Done::Strong(_) => return,
+        JobResult::Read(_) | JobResult::Coordinated { .. } | JobResult::GcStarted(_) | JobResult::Strong(_) => return,
     };
-    cx.out.send(node, Class::Data, message);
+    cx.out.send(node, TrafficClass::Data, message);
 }
 
 /// Starts to read this node's latest record for a replica that lacks the base of a delta. An older record
 /// would not do on a busy key: the deltas that follow build on the latest.
 pub(crate) fn on_missing_base(cx: &mut Cx<'_>, from: NodeId, id: RpcId, key: &RecordKey) {
-    cx.submit_for(Caller::Lagging(from, id), key, Job::ReadLatest);
+    cx.submit_for(Caller::LaggingPeer(from, id), key, Job::ReadLatest);
 }
 
 /// Sends the whole record to a replica that lacks the base of a delta. `done` is the read of that record.
@@ -107,11 +107,11 @@ pub(crate) fn send_whole_record(
     node: NodeId,
     id: RpcId,
     record_key: &RecordKey,
-    done: &Done,
+    done: &JobResult,
 ) {
     // A record in a directory that is not accepted, or on a former owner, may hold a deleted value.
     let is_current = cx.may_acknowledge() && cx.cluster.is_owned_here(record_key);
-    let latest = if let Done::Read(Held::Present(stored)) = done
+    let latest = if let JobResult::Read(LocalRecord::Present(stored)) = done
         && is_current
     {
         Some(Arc::clone(stored))
@@ -155,27 +155,27 @@ pub(crate) fn answer_fetch(
     cx: &mut Cx<'_>,
     node: NodeId,
     id: RpcId,
-    omissions: Omissions,
+    omissions: FetchOptions,
     record_key: &RecordKey,
-    done: Done,
+    done: JobResult,
 ) {
     let message = match done {
-        Done::Read(held) => {
-            let accepted = cx.counts_as_accepted(record_key, &held);
+        JobResult::Read(state) => {
+            let accepted = cx.counts_as_accepted(record_key, &state);
             cx.replica
-                .build_read_reply(id, record_key, &held, omissions, accepted)
+                .build_read_reply(id, record_key, &state, omissions, accepted)
         }
-        Done::Refused(Refusal::Limit(limit)) => {
+        JobResult::Refused(Refusal::Limit(limit)) => {
             cx.out.event(Event::Refused { limit });
-            verdict_message(id, Verdict::Overloaded(limit))
+            verdict_message(id, WriteAck::Overloaded(limit))
         }
-        Done::Refused(_)
-        | Done::Stored { .. }
-        | Done::Coordinated { .. }
-        | Done::GcRequest(_)
-        | Done::Strong(_) => return,
+        JobResult::Refused(_)
+        | JobResult::Stored { .. }
+        | JobResult::Coordinated { .. }
+        | JobResult::GcStarted(_)
+        | JobResult::Strong(_) => return,
     };
-    cx.out.send(node, Class::Data, message);
+    cx.out.send(node, TrafficClass::Data, message);
 }
 
 /// Repeats a repair or a request that a peer has refused because their rings differed.
@@ -192,7 +192,7 @@ pub(crate) fn resend_after_stale_epoch(
     }
 }
 
-fn verdict_message(id: RpcId, verdict: Verdict) -> Message {
+fn verdict_message(id: RpcId, verdict: WriteAck) -> Message {
     Message::Replicated { id, verdict }
 }
 

@@ -3,7 +3,7 @@
 use quorate_ring::NodeId;
 
 use crate::{
-    message::{Class, call::Call as _, fetch::Fetch},
+    message::{TrafficClass, call::Call as _, fetch::Fetch},
     model::quorum::{Nodes, Quorum},
     runtime::context::Cx,
     storage::RecordKey,
@@ -14,16 +14,16 @@ pub(super) fn probe_slow_replica(cx: &mut Cx<'_>, record_key: &RecordKey, quorum
     let now = cx.now.mono;
     let is_up = |node: &NodeId| *node != cx.cluster.me && cx.cluster.reaches(*node);
     let up: Nodes = quorum.voters().filter(is_up).collect();
-    let Some(node) = cx.peers.due_for_probe(&up, now) else {
+    let Some(node) = cx.latencies.due_for_probe(&up, now) else {
         return;
     };
     let rpc = cx.out.new_detached_handle().first_rpc_id();
-    cx.peers.record_probe(node, rpc, now);
+    cx.latencies.record_probe(node, rpc, now);
     let fetch = Fetch {
         key: record_key.clone(),
-        full_max: Some(0),
-        known: None,
+        digest_threshold: Some(0),
+        cached_hash: None,
     };
     let message = fetch.message(rpc, cx.cluster.ring.epoch());
-    cx.out.send(node, Class::Data, message);
+    cx.out.send(node, TrafficClass::Data, message);
 }

@@ -30,11 +30,11 @@ use quorate_wire::{ErrorBody, Response};
 
 use self::{
     apply::LocalWrite,
-    coordinator::{Next, ReadResult},
+    coordinator::{NextStep, ReadResult},
     forward::ForwardOp,
     prepare::Preparation,
     replicate::{Replication, Routes},
-    response::Applied,
+    response::AppliedWrite,
 };
 pub(crate) use self::{
     coordinator::{Coordinator, CoordinatorRole},
@@ -42,10 +42,10 @@ pub(crate) use self::{
 };
 use crate::{
     effect::{event::Event, notice::Notice},
-    replica::{Done, Held, Job, Refusal},
+    replica::{JobResult, LocalRecord, Job, Refusal},
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, Operation, Operations, Slots, Tags},
+        operation::{Flow, Input, Operation, Operations, GcSlots, OpTags},
     },
 };
 
@@ -64,7 +64,7 @@ pub(crate) struct WriteOp {
 enum WritePhase {
     Preparing(Preparation),
     Applying(LocalWrite),
-    Replicating(Replication, Applied),
+    Replicating(Replication, AppliedWrite),
 }
 
 /// Starts a write that `begin_write` has validated. Its further inputs arrive in [`WriteOp::step`].
@@ -93,7 +93,7 @@ fn apply(cx: &mut Cx<'_>, coordinator: &Coordinator, read: ReadResult) -> WriteP
 fn replicate(
     cx: &mut Cx<'_>,
     coordinator: &Coordinator,
-    applied: Applied,
+    applied: AppliedWrite,
     delta: Option<&Bytes>,
 ) -> WritePhase {
     let write = &coordinator.write;
@@ -101,7 +101,7 @@ fn replicate(
     let routes = Routes::new(cx, coordinator.first_rpc, write.record_key.clone(), record);
     let quorum = coordinator.quorum.clone();
     let mut replication = Replication::new(routes, quorum, write.sloppy, coordinator.deadline);
-    if let Some(owner) = coordinator.stands_in_for {
+    if let Some(owner) = coordinator.fallback_for {
         replication.assign_fallback(cx.cluster.me, owner);
     }
     replication.replicate(cx, delta);
@@ -116,7 +116,7 @@ impl WriteOp {
         {
             let reply = applied.acknowledge(cx, &self.coordinator, replication.acks());
             cx.reply(self.coordinator.origin, Response::Written(reply));
-            return Flow::Over;
+            return Flow::Finished;
         }
         self.wait()
     }
@@ -129,26 +129,26 @@ impl WriteOp {
                 let next = preparation.on_read(cx, coordinator, outcome);
                 return self.proceed(cx, next);
             }
-            (WritePhase::Applying(_), Notice::Local(done)) => return self.on_applied(cx, done),
-            (WritePhase::Replicating(replication, applied), Notice::Local(done)) => match done {
-                Done::Stored { .. } if coordinator.has_obsolete_hint() => {}
-                Done::Stored { durable } => {
+            (WritePhase::Applying(_), Notice::JobDone(done)) => return self.on_applied(cx, done),
+            (WritePhase::Replicating(replication, applied), Notice::JobDone(done)) => match done {
+                JobResult::Stored { .. } if coordinator.has_obsolete_hint() => {}
+                JobResult::Stored { durable } => {
                     replication.record_ack(cx.cluster.me, durable);
                     return self.reply_if_quorum_met(cx);
                 }
                 // The local disk has rejected the record, but W other nodes may still store it.
-                Done::Refused(Refusal::Limit(limit)) => cx.out.event(Event::Refused { limit }),
-                Done::Read(Held::Present(latest)) if applied.is_in(&latest) => {
+                JobResult::Refused(Refusal::Limit(limit)) => cx.out.event(Event::Refused { limit }),
+                JobResult::Read(LocalRecord::Present(latest)) if applied.is_included_in(&latest) => {
                     replication.resend_newer_record(cx, &latest.bytes);
                 }
-                Done::Coordinated { .. } => unreachable!("a write creates at most one version"),
-                Done::Read(_) | Done::Refused(_) | Done::GcRequest(_) | Done::Strong(_) => {}
+                JobResult::Coordinated { .. } => unreachable!("a write creates at most one version"),
+                JobResult::Read(_) | JobResult::Refused(_) | JobResult::GcStarted(_) | JobResult::Strong(_) => {}
             },
             (WritePhase::Replicating(replication, applied), Notice::MissingBase(missing)) => {
                 let newer = missing
                     .latest
                     .as_ref()
-                    .filter(|latest| applied.is_in(latest));
+                    .filter(|latest| applied.is_included_in(latest));
                 replication.on_missing_base(cx, &missing, newer.map(|newer| &newer.bytes));
             }
             _ => {}
@@ -157,8 +157,8 @@ impl WriteOp {
     }
 
     /// Starts replication if the local replica has created the version.
-    fn on_applied(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
-        if let Done::Coordinated {
+    fn on_applied(&mut self, cx: &mut Cx<'_>, done: JobResult) -> Flow {
+        if let JobResult::Coordinated {
             dot,
             rule,
             stored,
@@ -166,9 +166,9 @@ impl WriteOp {
             changes,
         } = done
         {
-            let applied = Applied::new(cx, &self.coordinator.write, stored, dot, rule, changes);
+            let applied = AppliedWrite::new(cx, &self.coordinator.write, stored, dot, rule, changes);
             self.phase = replicate(cx, &self.coordinator, applied, delta.as_ref());
-        } else if let Done::Refused(refusal) = done {
+        } else if let JobResult::Refused(refusal) = done {
             let next = apply::on_rejected(cx, &mut self.coordinator, &refusal);
             return self.proceed(cx, next);
         }
@@ -176,25 +176,25 @@ impl WriteOp {
     }
 
     /// Takes the step that one of the first two phases has chosen.
-    fn proceed(&mut self, cx: &mut Cx<'_>, next: Next) -> Flow {
+    fn proceed(&mut self, cx: &mut Cx<'_>, next: NextStep) -> Flow {
         let has_version = matches!(self.phase, WritePhase::Replicating(..));
         assert!(!has_version, "a replicated write never starts again");
         let coordinator = &mut self.coordinator;
         match next {
-            Next::Wait => {}
-            Next::Read => {
+            NextStep::Wait => {}
+            NextStep::Read => {
                 coordinator.needs_read = true;
                 match prepare(cx, coordinator) {
                     Ok(phase) => self.phase = phase,
                     Err(error) => return cx.fail(coordinator.origin, error),
                 }
             }
-            Next::Apply(read) => self.phase = apply(cx, coordinator, read),
-            Next::Forward(request, to) => {
+            NextStep::Apply(read) => self.phase = apply(cx, coordinator, read),
+            NextStep::Forward(request, to) => {
                 let (origin, deadline) = (coordinator.origin, coordinator.deadline);
                 return ForwardOp::forward_instead(cx, origin, *request, to, deadline);
             }
-            Next::Fail(error) => return cx.fail(coordinator.origin, error),
+            NextStep::Fail(error) => return cx.fail(coordinator.origin, error),
         }
         self.wait()
     }
@@ -223,7 +223,7 @@ impl WriteOp {
         let error = match &self.phase {
             WritePhase::Preparing(Preparation::Reading { .. }) => errors::read_timeout(coordinator),
             WritePhase::Replicating(replication, applied) => {
-                applied.give_up(cx);
+                applied.record_unknown_outcome(cx);
                 errors::unknown_outcome(cx, coordinator, Some(replication))
             }
             WritePhase::Applying(_) if !self.try_cancel(cx) => {
@@ -274,16 +274,16 @@ impl Operation for WriteOp {
             }
             Input::Notice(notice) => self.on_notice(cx, notice),
             Input::Timeout => self.on_timeout(cx),
-            Input::Replan => self.on_config_changed(cx),
+            Input::ConfigChanged => self.on_config_changed(cx),
             Input::Cancel if self.try_cancel(cx) => {
                 cx.fail(coordinator.origin, errors::cancelled())
             }
             // Replicas reject a record that was read before tombstone GC, so read it again.
-            Input::Refresh if matches!(self.phase, WritePhase::Replicating(..)) => {
+            Input::GcEpochRaised if matches!(self.phase, WritePhase::Replicating(..)) => {
                 cx.submit(coordinator.handle, coordinator.location(), Job::ReadLatest);
                 self.wait()
             }
-            Input::Cancel | Input::Refresh => self.wait(),
+            Input::Cancel | Input::GcEpochRaised => self.wait(),
         }
     }
 
@@ -294,21 +294,21 @@ impl Operation for WriteOp {
             WritePhase::Replicating(replication, _) => replication.next_timeout(),
         };
         let deadline = self.coordinator.deadline;
-        Flow::Until(next.map_or(deadline, |next| next.min(deadline)))
+        Flow::WaitUntil(next.map_or(deadline, |next| next.min(deadline)))
     }
 
-    fn tags(&self) -> Tags {
-        Tags {
-            slots: Slots::of(self.coordinator.write.record_key.token),
+    fn tags(&self) -> OpTags {
+        OpTags {
+            gc_slots: GcSlots::of(self.coordinator.write.record_key.token),
             is_forwarded: matches!(self.coordinator.origin, Origin::Peer { .. }),
-            counts_copies: true,
-            ..Tags::cancellable(self.coordinator.origin)
+            counts_local_acks: true,
+            ..OpTags::cancellable(self.coordinator.origin)
         }
     }
 }
 
 /// Makes all writes stop counting the copy of this node, `me`, because its records are quarantined.
-pub(crate) fn forget_local_copies(operations: &mut Operations, me: NodeId) {
+pub(crate) fn forget_local_acks(operations: &mut Operations, me: NodeId) {
     for handle in operations.handles_of_type::<WriteOp>() {
         if let Some(write) = operations.get::<WriteOp>(handle)
             && let WritePhase::Replicating(replication, _) = &mut write.phase

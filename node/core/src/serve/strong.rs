@@ -33,17 +33,17 @@ pub(crate) mod serve;
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, ErrorCode, GetReply, Update, WriteRequest};
+use quorate_wire::{ErrorBody, ErrorCode, GetReply, UpdateKind, WriteRequest};
 
 use crate::{
     cluster::{buckets::Bucket, owners::SiteScope},
-    effect::event::{AgreementStep, Event},
+    effect::event::{PaxosStep, Event},
     message::{Principal, Role},
     model::{
         quorum::{Quorum, SloppyFallbacks, Threshold},
         versions::{Context, Stamp, VersionSet},
     },
-    runtime::{context::Cx, resend::Resend},
+    runtime::{context::Cx, resend::ResendTimer},
     serve::{put::forward::ClientWrite, to_client_version},
     storage::RecordKey,
 };
@@ -58,10 +58,10 @@ pub(crate) fn paxos_quorum(cx: &Cx<'_>, record_key: &RecordKey) -> Quorum {
 }
 
 /// Returns the timer by which a Paxos request to these acceptors is repeated.
-fn resend_timer(cx: &Cx<'_>, acceptors: impl Iterator<Item = NodeId>) -> Resend {
+fn resend_timer(cx: &Cx<'_>, acceptors: impl Iterator<Item = NodeId>) -> ResendTimer {
     let reached = acceptors.filter(|node| cx.cluster.reaches(*node));
     let slowest = reached.map(|node| cx.rpc_timeout(node)).max();
-    Resend::new(slowest.unwrap_or(cx.limits.replica_limit_max) * 2)
+    ResendTimer::new(slowest.unwrap_or(cx.limits.replica_timeout_max) * 2)
 }
 
 /// Fails if this node cannot reach a Paxos quorum of the key's owners.
@@ -94,7 +94,7 @@ fn check_quorum_reachable(cx: &Cx<'_>, record_key: &RecordKey) -> Result<(), Err
 fn internal_write(
     bucket: &Bucket,
     record_key: &RecordKey,
-    update: Update,
+    update: UpdateKind,
     if_version: Option<u64>,
 ) -> ClientWrite {
     let principal = Principal::internal(String::new(), Role::Write);
@@ -111,8 +111,8 @@ fn internal_write(
     ClientWrite { principal, request }
 }
 
-fn report_paxos_step(cx: &mut Cx<'_>, step: AgreementStep) {
-    cx.out.event(Event::Agreement { step });
+fn report_paxos_step(cx: &mut Cx<'_>, step: PaxosStep) {
+    cx.out.event(Event::Paxos { step });
 }
 
 /// Returns the signed causal context for a client, which holds a strong key's version number.
@@ -127,7 +127,7 @@ pub(crate) fn to_get_reply(
     cx: &Cx<'_>,
     key: &RecordKey,
     state: &VersionSet,
-    asked: usize,
+    contacted: usize,
     answered: usize,
 ) -> GetReply {
     // Show a value even if it has expired during the read. It is gone only once the owners have
@@ -142,12 +142,12 @@ pub(crate) fn to_get_reply(
             .map(|(dot, sibling)| to_client_version(dot, sibling, true))
             .collect(),
         context: Some(sign_context(cx, key, number)),
-        asked: count(asked),
+        contacted: count(contacted),
         answered: count(answered),
         fallbacks: 0,
         replicas: cx.cluster.replicas_to_report(key.bucket),
         version: Some(number),
-        share: None,
+        background_share: None,
         digest: None,
     }
 }

@@ -24,27 +24,27 @@ use quorate_wire::{BucketOptions, Condition, GetRequest, Limit, Request, Respons
 
 use crate::{
     cluster::buckets::tests::ring_for,
-    message::fetch::{Fetch, Fetched},
+    message::fetch::{Fetch, FetchReply},
 };
 use crate::{
     message::{
-        ForwardRequest, Message, ReplicaState, RpcId, Verdict, gc::GcMessage, hint::HintMessage,
+        ForwardRequest, Message, ReplicaState, RpcId, WriteAck, gc::GcMessage, hint::HintMessage,
     },
     model::{
         gc_epoch::GcEpoch,
         versions::tests::sample::{minter, put},
     },
-    node::fixture::{Fixture, node, record, record_key, settled},
+    node::fixture::{Fixture, node, record, record_key, stable_config},
     storage::{Table, gc_epochs::slot_of},
 };
 
 /// Takes the `Fetch` requests that the node has sent, except those that only measure the latency of
 /// a replica.
-fn fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
-    fixture.take(|message| match message {
+fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
+    fixture.take_sent(|message| match message {
         Message::Fetch {
             id,
-            request: Fetch { full_max, .. },
+            request: Fetch { digest_threshold: full_max, .. },
             ..
         } if *full_max != Some(0) => Some(*id),
         _ => None,
@@ -52,11 +52,11 @@ fn fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
 }
 
 /// The peers answer each get with the node's own record. Returns the number of gets.
-fn agree_on_gets(fixture: &mut Fixture) -> usize {
+fn respond_to_fetches(fixture: &mut Fixture) -> usize {
     let mut gets = BTreeSet::new();
     loop {
-        let fetches = fixture.take(|message| match message {
-            Message::Fetch { id, request, .. } if request.full_max != Some(0) => {
+        let fetches = fixture.take_sent(|message| match message {
+            Message::Fetch { id, request, .. } if request.digest_threshold != Some(0) => {
                 Some((*id, request.key.store_key()))
             }
             _ => None,
@@ -64,31 +64,31 @@ fn agree_on_gets(fixture: &mut Fixture) -> usize {
         if fetches.is_empty() {
             return gets.len();
         }
-        for (from, (id, wanted)) in fetches {
+        for (from, (id, store_key)) in fetches {
             let stored = fixture
                 .table(Table::Objects)
                 .into_iter()
-                .find(|(key, _)| *key == wanted);
+                .find(|(key, _)| *key == store_key);
             let state = stored.map_or(ReplicaState::Absent, |(_, record)| {
                 ReplicaState::Present(record)
             });
-            fixture.answer(from, fetched(id, state));
+            fixture.answer(from, fetch_reply(id, state));
             gets.insert(id);
         }
     }
 }
 
 /// Takes the writes that the node has forwarded.
-fn forwards(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, WriteRequest))> {
-    fixture.take(|message| match message {
+fn take_forwards(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, WriteRequest))> {
+    fixture.take_sent(|message| match message {
         Message::Forward(ForwardRequest { id, write, .. }) => Some((*id, write.clone())),
         _ => None,
     })
 }
 
 /// Takes the hints that the node has sent, each with the replica that it is for.
-fn hints(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, NodeId))> {
-    fixture.take(|message| match message {
+fn take_hints(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, NodeId))> {
+    fixture.take_sent(|message| match message {
         Message::Hint {
             id,
             body: HintMessage::Store { owner, .. },
@@ -114,32 +114,32 @@ fn with_options(mode: &str, options: BucketOptions) -> Fixture {
         .create(node(2), mode, &options, &ring_for(3))
         .unwrap();
     let buckets = catalogue.to_bytes().into();
-    fixture.adopt(&fixture.config().defining(buckets, String::new()));
+    fixture.adopt(&fixture.config().with_buckets(buckets, String::new()));
     fixture
 }
 
 /// Tells the node that tombstones were collected in a token range (slot): the range that holds `key`,
 /// or the one `further` ranges after it.
 fn fence(fixture: &mut Fixture, key: &str, further: u8) {
-    let body = GcMessage::Behind {
+    let body = GcMessage::StaleGcEpoch {
         slot: slot_of(fixture.record_key(key).token).wrapping_add(further),
         gc_epoch: GcEpoch::ZERO.next(fixture.config().epoch),
     };
-    fixture.hear(2, Message::Gc { id: RpcId(0), body });
+    fixture.receive(2, Message::Gc { id: RpcId(0), body });
 }
 
 fn stop_other_owners(fixture: &mut Fixture, key: &str) {
     let cluster = &fixture.node.shared.cluster;
     let owners = cluster.owners(&record_key(cluster, key));
     for owner in owners.into_iter().filter(|owner| *owner != node(1)) {
-        fixture.stop(owner);
+        fixture.stop_peer(owner);
     }
 }
 
-fn fetched(id: RpcId, state: ReplicaState) -> Message {
+fn fetch_reply(id: RpcId, state: ReplicaState) -> Message {
     Message::Fetched {
         id,
-        reply: Fetched {
+        reply: FetchReply {
             state,
             suspect: false,
             digest: false,
@@ -155,13 +155,13 @@ fn a_put_is_answered_when_w_nodes_have_it_on_disk() {
     let key = fixture.key(true);
     fixture.hold_disk();
     let put = fixture.put(&key, |write| write.w = Some(2));
-    let copies = fixture.copies();
+    let copies = fixture.take_replicates();
     assert_eq!(copies.len(), 2, "both other replicas get a copy at once");
-    fixture.durable(copies[0].0, copies[0].1);
-    fixture.durable(copies[0].0, copies[0].1);
+    fixture.ack_durable(copies[0].0, copies[0].1);
+    fixture.ack_durable(copies[0].0, copies[0].1);
     assert!(fixture.reply(put).is_none(), "one node counts once");
     fixture.release_disk();
-    assert_eq!(fixture.written(put).durable_on.len(), 2);
+    assert_eq!(fixture.expect_written(put).durable_on.len(), 2);
 }
 
 #[test]
@@ -169,29 +169,29 @@ fn a_copy_that_was_refused_does_not_count() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let put = fixture.put(&key, |write| write.w = Some(2));
-    let copies = fixture.copies();
+    let copies = fixture.take_replicates();
     let (from, id) = copies[0];
-    let verdict = Verdict::Overloaded(Limit::StoreQueueBytes);
+    let verdict = WriteAck::Overloaded(Limit::StoreQueueBytes);
     fixture.answer(from, Message::Replicated { id, verdict });
     assert!(fixture.reply(put).is_none());
-    fixture.durable(copies[1].0, copies[1].1);
-    assert_eq!(fixture.written(put).durable_on.len(), 2);
+    fixture.ack_durable(copies[1].0, copies[1].1);
+    assert_eq!(fixture.expect_written(put).durable_on.len(), 2);
 }
 
 #[test]
 fn a_write_without_a_quorum_says_why_each_replica_is_missing() {
     let mut fixture = Fixture::new(3);
     let put = fixture.put(&fixture.key(true), |write| write.timeout_ms = 1_000);
-    let (from, id) = fixture.copies()[0];
-    let verdict = Verdict::Overloaded(Limit::DiskFull);
+    let (from, id) = fixture.take_replicates()[0];
+    let verdict = WriteAck::Overloaded(Limit::DiskFull);
     fixture.answer(from, Message::Replicated { id, verdict });
-    fixture.pass(1_500);
+    fixture.advance_ms(1_500);
     let Some(Response::Error(error)) = fixture.reply(put) else {
         panic!("one copy is too few");
     };
-    let says = |why| error.message.matches(why).count() == 1;
+    let mentions = |why| error.message.matches(why).count() == 1;
     assert!(
-        says(": disk_full") && says(": no response"),
+        mentions(": disk_full") && mentions(": no response"),
         "{}",
         error.message
     );
@@ -202,14 +202,14 @@ fn a_fallback_keeps_a_hint_for_a_silent_replica() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(true);
     let put = fixture.put(&key, |write| write.w = Some(3));
-    let copies = fixture.copies();
-    fixture.durable(copies[0].0, copies[0].1);
-    fixture.pass(2_000);
-    let (fallback, (id, owner)) = hints(&mut fixture)[0];
+    let copies = fixture.take_replicates();
+    fixture.ack_durable(copies[0].0, copies[0].1);
+    fixture.advance_ms(2_000);
+    let (fallback, (id, owner)) = take_hints(&mut fixture)[0];
     assert_eq!(owner, copies[1].0, "the hint is for the silent replica");
     assert!(!copies.iter().any(|(replica, _)| *replica == fallback));
-    fixture.durable(fallback, id);
-    assert_eq!(fixture.written(put).hinted, 1);
+    fixture.ack_durable(fallback, id);
+    assert_eq!(fixture.expect_written(put).hinted, 1);
 }
 
 #[test]
@@ -219,17 +219,17 @@ fn a_fallback_is_used_again_if_its_replica_answers_after_all() {
         write.w = Some(3);
         write.timeout_ms = 20_000;
     });
-    fixture.pass(1_500);
-    let (fallback, (first, slow)) = hints(&mut fixture)[0];
-    fixture.durable(fallback, first);
-    fixture.durable(slow, first);
-    fixture.pass(5_000);
-    let (to, (second, silent)) = hints(&mut fixture)[0];
+    fixture.advance_ms(1_500);
+    let (fallback, (first, slow)) = take_hints(&mut fixture)[0];
+    fixture.ack_durable(fallback, first);
+    fixture.ack_durable(slow, first);
+    fixture.advance_ms(5_000);
+    let (to, (second, silent)) = take_hints(&mut fixture)[0];
     assert!(to == fallback && silent != slow);
-    fixture.durable(fallback, first);
+    fixture.ack_durable(fallback, first);
     assert!(fixture.reply(put).is_none(), "that is the old receipt");
-    fixture.durable(fallback, second);
-    assert_eq!(fixture.written(put).durable_on.len(), 3);
+    fixture.ack_durable(fallback, second);
+    assert_eq!(fixture.expect_written(put).durable_on.len(), 3);
 }
 
 #[test]
@@ -239,27 +239,27 @@ fn a_fallback_that_has_left_the_ring_gets_no_second_hint() {
         write.w = Some(3);
         write.timeout_ms = 20_000;
     });
-    fixture.pass(1_500);
-    let (fallback, (first, slow)) = hints(&mut fixture)[0];
-    fixture.durable(fallback, first);
-    fixture.durable(slow, first);
+    fixture.advance_ms(1_500);
+    let (fallback, (first, slow)) = take_hints(&mut fixture)[0];
+    fixture.ack_durable(fallback, first);
+    fixture.ack_durable(slow, first);
     let others: Vec<usize> = (1..=4).filter(|other| node(*other) != fallback).collect();
-    fixture.adopt(&settled(&fixture.config(), &others));
-    fixture.pass(5_000);
-    assert_eq!(hints(&mut fixture), []);
+    fixture.adopt(&stable_config(&fixture.config(), &others));
+    fixture.advance_ms(5_000);
+    assert_eq!(take_hints(&mut fixture), []);
 }
 
 #[test]
 fn a_fallback_is_asked_again_under_a_new_configuration() {
     let mut fixture = Fixture::new(4);
     let put = fixture.put(&fixture.key(true), |write| write.w = Some(2));
-    fixture.pass(1_500);
-    assert!(!hints(&mut fixture).is_empty());
-    fixture.adopt(&fixture.config().naming(&[], String::new()));
-    fixture.pass(1_500);
-    let (fallback, (id, _)) = hints(&mut fixture)[0];
-    fixture.durable(fallback, id);
-    assert_eq!(fixture.written(put).hinted, 1);
+    fixture.advance_ms(1_500);
+    assert!(!take_hints(&mut fixture).is_empty());
+    fixture.adopt(&fixture.config().with_directories(&[], String::new()));
+    fixture.advance_ms(1_500);
+    let (fallback, (id, _)) = take_hints(&mut fixture)[0];
+    fixture.ack_durable(fallback, id);
+    assert_eq!(fixture.expect_written(put).hinted, 1);
 }
 
 #[test]
@@ -270,12 +270,12 @@ fn a_strict_write_knows_no_fallbacks() {
         write.w = Some(3);
         write.sloppy = Some(false);
     });
-    fixture.copies();
-    fixture.pass(6_000);
-    let hints = fixture.take(|message| matches!(message, Message::Hint { .. }).then_some(()));
+    fixture.take_replicates();
+    fixture.advance_ms(6_000);
+    let hints = fixture.take_sent(|message| matches!(message, Message::Hint { .. }).then_some(()));
     assert!(hints.is_empty());
     assert_eq!(
-        fixture.code(put),
+        fixture.error_code(put),
         "unknown_outcome",
         "copies are on their way"
     );
@@ -286,11 +286,11 @@ fn a_write_goes_to_a_replica_and_after_a_while_to_the_next() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(false);
     let put = fixture.put(&key, |_| {});
-    let first = forwards(&mut fixture);
+    let first = take_forwards(&mut fixture);
     assert_eq!(first.len(), 1);
     assert!(!first[0].1.1.retry);
-    fixture.pass(2_500);
-    let second = forwards(&mut fixture);
+    fixture.advance_ms(2_500);
+    let second = take_forwards(&mut fixture);
     let (to, (id, write)) = &second[0];
     assert_ne!(*to, first[0].0);
     assert!(write.retry, "the first replica may have applied it");
@@ -298,24 +298,24 @@ fn a_write_goes_to_a_replica_and_after_a_while_to_the_next() {
     let response = Response::Written(quorate_wire::WriteReply::default());
     let answer = Message::Forwarded { id: *id, response };
     fixture.answer(*to, answer);
-    fixture.written(put);
+    fixture.expect_written(put);
 }
 
 #[test]
 fn a_write_on_a_damaged_record_goes_to_another_replica() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
-    fixture.plant(&key, Bytes::from_static(b"rotten"));
+    fixture.store_raw(&key, Bytes::from_static(b"rotten"));
     let put = fixture.put(&key, |write| write.w = Some(1));
-    assert!(forwards(&mut fixture).is_empty(), "a quorum may replace it");
-    fixture.pass(2_000);
-    let handed_on = forwards(&mut fixture);
-    let (to, (id, write)) = &handed_on[0];
+    assert!(take_forwards(&mut fixture).is_empty(), "a quorum may replace it");
+    fixture.advance_ms(2_000);
+    let forwarded = take_forwards(&mut fixture);
+    let (to, (id, write)) = &forwarded[0];
     assert!(!write.retry, "nobody has applied it");
     let response = Response::Written(quorate_wire::WriteReply::default());
     fixture.answer(*to, Message::Forwarded { id: *id, response });
-    fixture.written(put);
-    assert!(fixture.copies().is_empty());
+    fixture.expect_written(put);
+    assert!(fixture.take_replicates().is_empty());
 }
 
 #[test]
@@ -330,15 +330,15 @@ fn a_read_reports_only_an_unusual_number_of_replicas() {
         catalogue
             .create(node(2), "wide", &options, &ring_for(n))
             .unwrap();
-        let get = fixture.ask(Request::Get(GetRequest {
+        let get = fixture.request(Request::Get(GetRequest {
             bucket: "wide".to_owned(),
             key: "k".into(),
             r: Some(1),
             timeout_ms: 1_000,
             ..Default::default()
         }));
-        agree_on_gets(&mut fixture);
-        assert_eq!(fixture.got(get).replicas, reported);
+        respond_to_fetches(&mut fixture);
+        assert_eq!(fixture.expect_read(get).replicas, reported);
     }
 }
 
@@ -348,13 +348,13 @@ fn a_read_asks_as_many_replicas_as_it_needs() {
     let key = fixture.key(true);
     let alone = fixture.get(&key, 1);
     assert!(
-        fixture.got(alone).siblings.is_empty(),
+        fixture.expect_read(alone).siblings.is_empty(),
         "this node is enough"
     );
-    fetches(&mut fixture);
+    take_fetches(&mut fixture);
     let two = fixture.get(&key, 2);
-    let asked = fetches(&mut fixture);
-    assert_eq!(asked.len(), 1, "this node is the other one");
+    let sent = take_fetches(&mut fixture);
+    assert_eq!(sent.len(), 1, "this node is the other one");
     assert!(fixture.reply(two).is_none());
 }
 
@@ -363,17 +363,17 @@ fn a_majority_read_repairs_before_it_answers() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let get = fixture.get(&key, 2);
-    let (from, id) = fetches(&mut fixture)[0];
+    let (from, id) = take_fetches(&mut fixture)[0];
     let state = ReplicaState::Present(fixture.record(&key, "newer"));
     fixture.hold_disk();
-    fixture.answer(from, fetched(id, state));
+    fixture.answer(from, fetch_reply(id, state));
     assert!(
         fixture.reply(get).is_none(),
         "this node does not have it on disk yet"
     );
     fixture.release_disk();
     assert_eq!(
-        fixture.got(get).siblings[0].value.as_deref(),
+        fixture.expect_read(get).siblings[0].value.as_deref(),
         Some(&b"newer"[..])
     );
 }
@@ -383,21 +383,21 @@ fn a_read_that_begins_again_does_not_count_the_repair_with_its_previous_result()
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let get = fixture.get(&key, 2);
-    let (from, id) = fetches(&mut fixture)[0];
+    let (from, id) = take_fetches(&mut fixture)[0];
     fixture.hold_disk();
-    fixture.adopt(&settled(&fixture.config(), &[1, 2, 3]));
+    fixture.adopt(&stable_config(&fixture.config(), &[1, 2, 3]));
     let first = put(None, &mut minter(9), 1, &[], Some("first"));
     let second = put(Some(&first), &mut minter(8), 2, &[], Some("second"));
     let record_key = fixture.record_key(&key);
     let state = |version_set| ReplicaState::Present(record(&record_key, version_set));
-    fixture.answer(from, fetched(id, state(first)));
+    fixture.answer(from, fetch_reply(id, state(first)));
     fixture.release_one(); // The new ring: the read begins again.
-    let (from, id) = fetches(&mut fixture)[0];
-    fixture.answer(from, fetched(id, state(second)));
+    let (from, id) = take_fetches(&mut fixture)[0];
+    fixture.answer(from, fetch_reply(id, state(second)));
     fixture.release_one(); // The first repair.
     assert!(fixture.reply(get).is_none());
     fixture.release_disk();
-    assert_eq!(fixture.got(get).siblings.len(), 2);
+    assert_eq!(fixture.expect_read(get).siblings.len(), 2);
 }
 
 #[test]
@@ -405,11 +405,11 @@ fn an_unreadable_record_is_no_absent_key() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let get = fixture.get(&key, 2);
-    let (from, id) = fetches(&mut fixture)[0];
-    let damaged = fetched(id, ReplicaState::Unreadable);
+    let (from, id) = take_fetches(&mut fixture)[0];
+    let damaged = fetch_reply(id, ReplicaState::Unreadable);
     fixture.answer(from, damaged);
     assert!(fixture.reply(get).is_none());
-    let next = fetches(&mut fixture);
+    let next = take_fetches(&mut fixture);
     assert_eq!(next.len(), 1, "another replica is asked instead");
     assert_ne!(next[0].0, from);
 }
@@ -418,15 +418,15 @@ fn an_unreadable_record_is_no_absent_key() {
 fn a_write_replaces_what_its_context_covers_and_nothing_else() {
     let mut fixture = Fixture::new(1);
     let first = fixture.put("cart", |write| write.w = Some(1));
-    let seen = fixture.written(first).context.clone();
+    let seen = fixture.expect_written(first).context.clone();
     let blind = fixture.put("cart", |write| write.w = Some(1));
-    assert_eq!(fixture.written(blind).siblings.len(), 2);
+    assert_eq!(fixture.expect_written(blind).siblings.len(), 2);
     let merged = fixture.put("cart", |write| {
         write.w = Some(1);
         write.context = Some(seen);
     });
     assert_eq!(
-        fixture.written(merged).siblings.len(),
+        fixture.expect_written(merged).siblings.len(),
         2,
         "the blind write stays"
     );
@@ -440,9 +440,9 @@ fn a_precondition_is_checked_before_the_write() {
         write.condition = Condition::IfAbsent;
     };
     let first = fixture.put("lock", absent);
-    fixture.written(first);
+    fixture.expect_written(first);
     let second = fixture.put("lock", absent);
-    assert_eq!(fixture.code(second), "conflict");
+    assert_eq!(fixture.error_code(second), "conflict");
 }
 
 #[test]
@@ -454,12 +454,12 @@ fn a_retry_is_applied_once() {
         write.op_id = op_id.clone();
     };
     let first = fixture.put("cart", again);
-    let dot = fixture.written(first).siblings[0].dot.clone();
+    let dot = fixture.expect_written(first).siblings[0].dot.clone();
     let second = fixture.put("cart", |write| {
         again(write);
         write.retry = true;
     });
-    let siblings = &fixture.written(second).siblings;
+    let siblings = &fixture.expect_written(second).siblings;
     assert_eq!(siblings.len(), 1);
     assert_eq!(siblings[0].dot, dot);
 }
@@ -468,7 +468,7 @@ fn a_retry_is_applied_once() {
 fn a_retry_asks_the_other_replicas_before_it_writes() {
     let mut fixture = Fixture::new(3);
     fixture.put("cart", |write| write.retry = true);
-    assert!(!fetches(&mut fixture).is_empty());
+    assert!(!take_fetches(&mut fixture).is_empty());
     assert!(fixture.stored("cart").is_none(), "they may have applied it");
 }
 
@@ -476,7 +476,7 @@ fn a_retry_asks_the_other_replicas_before_it_writes() {
 fn the_time_in_an_id_of_the_caller_does_not_date_its_version() {
     let mut fixture = Fixture::new(1);
     let now_ms = fixture.now.wall_ms;
-    fixture.pass(60_000);
+    fixture.advance_ms(60_000);
     // Build an operation id that is a version 7 UUID with the current time.
     let id = u128::from(now_ms) << 80 | 7 << 76 | 0b10 << 62;
     let again = fixture.put("cart", |write| {
@@ -485,7 +485,7 @@ fn the_time_in_an_id_of_the_caller_does_not_date_its_version() {
         write.retry = true;
     });
     assert_eq!(
-        fixture.written(again).siblings[0].written_at_ms,
+        fixture.expect_written(again).siblings[0].written_at_ms,
         now_ms + 60_000
     );
 }
@@ -503,21 +503,21 @@ fn what_cannot_be_right_is_refused_at_once() {
         fixture.put("k", |write| write.condition = Condition::IfMatch),
         fixture.get("k", 0),
     ] {
-        assert_eq!(fixture.code(request), "invalid_argument");
+        assert_eq!(fixture.error_code(request), "invalid_argument");
     }
     let forged = fixture.put("k", |write| write.context = Some(Bytes::from_static(b"x")));
-    assert_eq!(fixture.code(forged), "bad_context");
+    assert_eq!(fixture.error_code(forged), "bad_context");
     let nowhere = fixture.put("k", |write| write.bucket = "nowhere".to_owned());
-    assert_eq!(fixture.code(nowhere), "unknown_bucket");
-    assert!(fixture.copies().is_empty());
+    assert_eq!(fixture.error_code(nowhere), "unknown_bucket");
+    assert!(fixture.take_replicates().is_empty());
 }
 
 #[test]
 fn background_reads_get_all_the_time_until_other_clients_come() {
     let mut fixture = Fixture::new(3);
     let mut share = |background| {
-        fixture.pass(300);
-        let get = fixture.ask(Request::Get(GetRequest {
+        fixture.advance_ms(300);
+        let get = fixture.request(Request::Get(GetRequest {
             bucket: "default".to_owned(),
             key: "k".into(),
             r: Some(1),
@@ -525,7 +525,7 @@ fn background_reads_get_all_the_time_until_other_clients_come() {
             timeout_ms: 1_000,
             ..GetRequest::default()
         }));
-        fixture.got(get).share
+        fixture.expect_read(get).background_share
     };
     assert_eq!([true; 5].map(&mut share), [Some(1_000); 5]);
     assert_eq!([false; 5].map(&mut share), [None; 5]);

@@ -9,8 +9,8 @@ mod restore;
 
 use bytes::Bytes;
 use quorate_wire::{
-    BucketInfo, Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Sites, Update,
-    WriteBasis, WriteGuard, WriteRequest, name::SORT_BYTES_MAX, request::SEEN_MAX,
+    BucketInfo, Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Sites, UpdateKind,
+    WriteBasis, WriteGuard, WriteRequest, name::SORT_BYTES_MAX, request::SESSION_CONTEXTS_MAX,
 };
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -25,18 +25,18 @@ use crate::{
         quorum::Threshold,
         versions::{
             Context, OpId, Precondition, VersionVector,
-            mode::{self, Effect, Protocol, TtlStart},
+            mode::{self, WriteEffect, Protocol, TtlStart},
             strong::{self, apply},
         },
     },
     runtime::context::Cx,
-    serve::put::timing::Timing,
+    serve::put::timing::WriteTiming,
     storage::{BucketId, RecordKey},
 };
 
 /// How a write has reached this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Arrival {
+pub(crate) enum WriteSource {
     /// As a client's put.
     Put,
     /// As a client's delete.
@@ -65,9 +65,9 @@ pub(crate) struct EventualWrite {
     /// The value to write; none for a delete.
     pub(crate) value: Option<Bytes>,
     pub(crate) content_type: Option<ContentType>,
-    pub(crate) effect: Effect,
+    pub(crate) effect: WriteEffect,
     pub(crate) precondition: Precondition,
-    pub(crate) timing: Timing,
+    pub(crate) timing: WriteTiming,
     /// W and PW.
     pub(crate) threshold: Threshold,
     /// W when the write began.
@@ -86,16 +86,16 @@ pub(crate) struct StrongWrite {
     pub(crate) command: apply::StrongCommand,
     /// True if the value has a ttl, but this node does not know the cluster's time. This node can
     /// then forward the write, but not propose it.
-    pub(crate) lacks_time: bool,
+    pub(crate) lacks_cluster_time: bool,
 }
 
 /// The parts of a validated write that do not depend on its bucket's consistency mode.
-struct CommonParts {
+struct CommonWriteFields {
     bucket: Bucket,
     record_key: RecordKey,
     op: OpId,
     context: Context,
-    timing: Timing,
+    timing: WriteTiming,
     guard: Option<WriteGuard>,
 }
 
@@ -105,12 +105,12 @@ pub(crate) fn validate(
     cx: &Cx<'_>,
     principal: &Principal,
     request: &mut WriteRequest,
-    arrival: Arrival,
+    source: WriteSource,
 ) -> Result<ValidWrite, ErrorBody> {
-    restore::check_request(cx, request, arrival)?;
-    match (arrival, &request.value) {
-        (Arrival::Put, None) => return Err(invalid("a put needs a value")),
-        (Arrival::Delete, Some(_)) => return Err(invalid("a delete cannot have a value")),
+    restore::check_request(cx, request, source)?;
+    match (source, &request.value) {
+        (WriteSource::Put, None) => return Err(invalid("a put needs a value")),
+        (WriteSource::Delete, Some(_)) => return Err(invalid("a delete cannot have a value")),
         _ => {}
     }
     let (bucket, record_key) = resolve_key(cx, &request.bucket, &request.key, &request.sort)?;
@@ -119,7 +119,7 @@ pub(crate) fn validate(
         .catalogue
         .check_writable(&request.bucket, &bucket)?
     {
-        require_ticket(request, arrival)?;
+        require_ticket(request, source)?;
         if bucket.info.site_count() > 1 {
             // Every site serves the loaded contents from the swap on.
             request.sites = Some(Sites::All);
@@ -128,7 +128,7 @@ pub(crate) fn validate(
     let guard = request.guard;
     cx.cluster.catalogue.check_guard(&bucket, guard)?;
     resolve_basis(&bucket, request);
-    if request.update == Update::Add {
+    if request.update == UpdateKind::Add {
         if !bucket.info.sorted {
             return Err(unsorted_bucket_error(&bucket));
         }
@@ -136,11 +136,11 @@ pub(crate) fn validate(
             return Err(invalid("a set member cannot have a value"));
         }
     }
-    if request.content_type.is_some() && (request.update != Update::Set || request.value.is_none())
+    if request.content_type.is_some() && (request.update != UpdateKind::Set || request.value.is_none())
     {
         return Err(invalid("only a put can have a content type"));
     }
-    if request.update == Update::Renew {
+    if request.update == UpdateKind::Renew {
         if request.value.as_ref().is_none_or(|value| !value.is_empty()) {
             return Err(invalid("a ttl renewal cannot have a value"));
         }
@@ -153,7 +153,7 @@ pub(crate) fn validate(
         }
         // A forgotten ttl must not make a session last for ever.
         let has_ttl = request.ttl_ms.or(request.expires_at_ms).is_some() || bucket.info.ttl_ms != 0;
-        if !has_ttl && bucket.rules().takes_renewals {
+        if !has_ttl && bucket.rules().supports_renewals {
             return Err(invalid(
                 "the bucket has no ttl, so a renewal needs one; 0 means no expiry",
             ));
@@ -163,7 +163,7 @@ pub(crate) fn validate(
     let id = id.map_err(|_| invalid("an operation id must be 16 bytes long"))?;
     let context = match &request.context {
         Some(sealed) => decode_context(cx, &record_key, sealed)
-            .map_err(|error| swapped_error(cx, request, &record_key, sealed).unwrap_or(error))?,
+            .map_err(|error| bucket_swapped_error(cx, request, &record_key, sealed).unwrap_or(error))?,
         None if request.condition == Condition::IfMatch && request.if_version.is_none() => {
             return Err(invalid(
                 "a write on the condition that the key is unchanged needs a context",
@@ -175,10 +175,10 @@ pub(crate) fn validate(
         principal: xxh3_64(principal.name.as_bytes()),
         id: u128::from_be_bytes(id),
     };
-    let is_forwarded = matches!(arrival, Arrival::Forwarded { .. });
-    let timing = Timing::from_request(cx, &bucket, request, op.id, is_forwarded)?;
+    let is_forwarded = matches!(source, WriteSource::Forwarded { .. });
+    let timing = WriteTiming::from_request(cx, &bucket, request, op.id, is_forwarded)?;
     timing.set_issue_time(cx, request);
-    let parts = CommonParts {
+    let parts = CommonWriteFields {
         bucket,
         record_key,
         op,
@@ -187,13 +187,13 @@ pub(crate) fn validate(
         guard,
     };
     if request.restore.is_some() {
-        return restore::validate(parts, request, arrival);
+        return restore::validate(parts, request, source);
     }
     match parts.bucket.rules().protocol {
         Protocol::Eventual(effect_of) => {
             validate_eventual(parts, request, effect_of).map(ValidWrite::Eventual)
         }
-        Protocol::Consensus => validate_strong(parts, request, arrival).map(ValidWrite::Strong),
+        Protocol::Consensus => validate_strong(parts, request, source).map(ValidWrite::Strong),
     }
 }
 
@@ -210,9 +210,9 @@ fn resolve_basis(bucket: &Bucket, request: &mut WriteRequest) {
 }
 
 /// Rejects a client's write to the contents of an open load if it has no ticket.
-fn require_ticket(request: &WriteRequest, arrival: Arrival) -> Result<(), ErrorBody> {
+fn require_ticket(request: &WriteRequest, source: WriteSource) -> Result<(), ErrorBody> {
     // A 0.4 node that has yet to learn the cluster version removes the ticket when it forwards a write.
-    if matches!(arrival, Arrival::Forwarded { .. })
+    if matches!(source, WriteSource::Forwarded { .. })
         || matches!(request.guard, Some(WriteGuard::LoadTicket(_)))
     {
         return Ok(());
@@ -226,7 +226,7 @@ fn require_ticket(request: &WriteRequest, arrival: Arrival) -> Result<(), ErrorB
 }
 
 /// Returns the error for a context from other contents of the bucket. A condition on it has simply failed.
-fn swapped_error(
+fn bucket_swapped_error(
     cx: &Cx<'_>,
     request: &WriteRequest,
     key: &RecordKey,
@@ -259,9 +259,9 @@ pub(crate) fn check_not_dropped(cx: &Cx<'_>, bucket: BucketId) -> Result<(), Err
 }
 
 fn validate_eventual(
-    parts: CommonParts,
+    parts: CommonWriteFields,
     request: &mut WriteRequest,
-    effect_of: impl FnOnce(&BucketInfo, &WriteRequest) -> Result<Effect, ErrorBody>,
+    effect_of: impl FnOnce(&BucketInfo, &WriteRequest) -> Result<WriteEffect, ErrorBody>,
 ) -> Result<EventualWrite, ErrorBody> {
     let info = &parts.bucket.info;
     let rules = parts.bucket.rules();
@@ -272,7 +272,7 @@ fn validate_eventual(
         ));
     }
     let is_blind = request.blind && request.context.is_none() && request.value.is_none();
-    if is_blind && !rules.takes_blind_deletes {
+    if is_blind && !rules.supports_blind_deletes {
         let why = "deletes only versions that were read, so a blind delete would remove nothing: omit \
              blind";
         return Err(mode::bucket_error(info, why));
@@ -323,9 +323,9 @@ fn validate_eventual(
 }
 
 fn validate_strong(
-    parts: CommonParts,
+    parts: CommonWriteFields,
     request: &WriteRequest,
-    arrival: Arrival,
+    source: WriteSource,
 ) -> Result<StrongWrite, ErrorBody> {
     if request.w.is_some()
         || request.pw.is_some()
@@ -334,8 +334,8 @@ fn validate_strong(
     {
         return Err(quorum_options_error(&parts.bucket));
     }
-    let is_from_client = !matches!(arrival, Arrival::Forwarded { .. });
-    if is_from_client && matches!(request.update, Update::Read | Update::Expire) {
+    let is_from_client = !matches!(source, WriteSource::Forwarded { .. });
+    if is_from_client && matches!(request.update, UpdateKind::Read | UpdateKind::Expire) {
         return Err(invalid(
             "this update type is internal; use a get to read a key",
         ));
@@ -354,17 +354,17 @@ fn validate_strong(
         // The size of an append's result is known only when the proposer applies the append.
         value_bytes_max: parts.bucket.info.value_bytes_max as usize,
         may_run_elsewhere: timing.retry.is_possible(),
-        anchor: if timing.retry.is_possible() {
-            apply::Anchor::Nothing
+        dedup_proof: if timing.retry.is_possible() {
+            apply::DedupProof::SendTimeOnly
         } else {
-            apply::Anchor::Now
+            apply::DedupProof::StateUnchanged
         },
         sent_ms: timing.sent_ms.unwrap_or(0),
     };
     Ok(StrongWrite {
         record_key: parts.record_key,
         command,
-        lacks_time: timing.lacks_time,
+        lacks_cluster_time: timing.lacks_cluster_time,
     })
 }
 
@@ -439,14 +439,14 @@ pub(crate) fn session_vector(
     record_key: &RecordKey,
     get: &GetRequest,
 ) -> Result<VersionVector, ErrorBody> {
-    if get.seen.len() > SEEN_MAX {
-        let count = get.seen.len();
+    if get.session_contexts.len() > SESSION_CONTEXTS_MAX {
+        let count = get.session_contexts.len();
         return Err(invalid(format!(
-            "a get accepts at most {SEEN_MAX} contexts, not {count}"
+            "a get accepts at most {SESSION_CONTEXTS_MAX} contexts, not {count}"
         )));
     }
     let mut seen = VersionVector::new();
-    for sealed in &get.seen {
+    for sealed in &get.session_contexts {
         seen.join(&decode_context(cx, record_key, sealed)?.vector);
     }
     Ok(seen)

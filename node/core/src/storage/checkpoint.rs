@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use quorate_ring::{NodeId, NodeUuid};
 
-use super::{Table, Write, metadata::Format, ring::META_PULLED_KEY};
+use super::{Table, Write, metadata::MetadataFormat, ring::META_CHECKPOINT_KEY};
 
-const FORMAT: Format = Format {
+const FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QTRF",
     version: 1,
 };
@@ -19,11 +19,11 @@ const FORMAT: Format = Format {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Checkpoint {
     /// A hash of the plan, and of the parts of the configuration on which it relies.
-    pub(crate) plan: u64,
+    pub(crate) plan_hash: u64,
     /// The data directories of this node and of the sources.
     pub(crate) directories: BTreeMap<NodeId, NodeUuid>,
     /// The bytes received so far.
-    pub(crate) bytes: u64,
+    pub(crate) received_bytes: u64,
     /// The transfers that have begun, by their number in the plan: the store key at which each goes on, or
     /// no bytes if it is complete.
     pub(crate) cursors: Vec<(u32, Bytes)>,
@@ -31,14 +31,14 @@ pub(crate) struct Checkpoint {
 
 impl Checkpoint {
     pub(crate) fn to_write(&self) -> Write {
-        Write::meta(META_PULLED_KEY, self.encode())
+        Write::meta(META_CHECKPOINT_KEY, self.encode())
     }
 
     fn encode(&self) -> Bytes {
         let length = |length: usize| u32::try_from(length).expect("rings and messages are bounded");
         FORMAT.encode(|out| {
-            out.put_u64_le(self.plan);
-            out.put_u64_le(self.bytes);
+            out.put_u64_le(self.plan_hash);
+            out.put_u64_le(self.received_bytes);
             out.put_u32_le(length(self.directories.len()));
             for (node, directory) in &self.directories {
                 out.put_u64_le(node.get());
@@ -56,8 +56,8 @@ impl Checkpoint {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut rest = FORMAT.decode(bytes).ok()?;
         let mut checkpoint = Self {
-            plan: rest.try_get_u64_le().ok()?,
-            bytes: rest.try_get_u64_le().ok()?,
+            plan_hash: rest.try_get_u64_le().ok()?,
+            received_bytes: rest.try_get_u64_le().ok()?,
             directories: BTreeMap::new(),
             cursors: Vec::new(),
         };
@@ -79,7 +79,7 @@ impl Checkpoint {
 pub(crate) const fn delete() -> Write {
     Write::Delete {
         table: Table::Meta,
-        key: Bytes::from_static(META_PULLED_KEY),
+        key: Bytes::from_static(META_CHECKPOINT_KEY),
     }
 }
 
@@ -90,8 +90,8 @@ mod tests {
     #[test]
     fn a_checkpoint_has_these_bytes() {
         let checkpoint = Checkpoint {
-            plan: 1,
-            bytes: 2,
+            plan_hash: 1,
+            received_bytes: 2,
             directories: [(NodeId::new(3), NodeUuid::new(4))].into(),
             cursors: vec![(5, Bytes::new()), (6, "k".into())],
         };

@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use super::scan::Bounds;
+use super::scan::ScanBounds;
 
 /// Key in [`Table::Meta`] that marks a loss of data. The store sets it as soon as it notices the
 /// loss, so that a crash cannot hide it. Delete it in the batch that stores the node's new
@@ -27,7 +27,7 @@ pub struct Ticket(pub u64);
 
 /// The key in [`Table::Trees`] of the *seal*: an entry which declares that the stored Merkle leaf
 /// hashes match the records. Without the seal, a starting node ignores the table.
-pub const SEAL_KEY: &[u8] = &[0];
+pub const MERKLE_SEAL_KEY: &[u8] = &[0];
 
 /// An ordered map with its own keys. A batch can write to several tables atomically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -49,7 +49,7 @@ pub enum Table {
     /// The logs of [feeds](super::feed), written in the same batches as the records.
     Feed = 7,
     /// The records that will [need housekeeping](super::due), written in the same batches as the records.
-    Due = 8,
+    DueWork = 8,
 }
 
 impl Table {
@@ -62,7 +62,7 @@ impl Table {
         Self::Pieces,
         Self::Index,
         Self::Feed,
-        Self::Due,
+        Self::DueWork,
     ];
 
     /// True if the table's values are records.
@@ -73,7 +73,7 @@ impl Table {
     /// True if the node computes the table's rows from its records.
     pub const fn is_derived(self) -> bool {
         match self {
-            Self::Trees | Self::Index | Self::Feed | Self::Due => true,
+            Self::Trees | Self::Index | Self::Feed | Self::DueWork => true,
             Self::Objects | Self::Meta | Self::Hints | Self::Pieces => false,
         }
     }
@@ -170,7 +170,7 @@ pub enum Command {
         /// The table to scan.
         table: Table,
         /// The range, its direction, and the size of the page.
-        bounds: Bounds,
+        bounds: ScanBounds,
     },
 }
 
@@ -241,7 +241,7 @@ pub enum Completion {
         more: bool,
     },
     /// The batch was refused because the disk is full, and was not applied. The store still works.
-    Full {
+    DiskFull {
         /// The id of the refused write command.
         ticket: Ticket,
     },
@@ -285,7 +285,7 @@ impl Completion {
             | Self::ReadMany { ticket, .. }
             | Self::Written { ticket, .. }
             | Self::Scanned { ticket, .. }
-            | Self::Full { ticket }
+            | Self::DiskFull { ticket }
             | Self::Failed { ticket, .. } => *ticket,
         }
     }

@@ -1,4 +1,4 @@
-//! The rows of [`Table::Due`], which lists the records that will need housekeeping, ordered by time.
+//! The rows of [`Table::DueWork`], which lists the records that will need housekeeping, ordered by time.
 //!
 //! A row's key is `kind | unix second, big-endian | the record's store key`. Its value is the record's size,
 //! so that a worker knows how many records it can load at once.
@@ -13,7 +13,7 @@ pub(crate) const META_BUILT_KEY: &[u8] = b"due-built";
 /// What a record needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-pub enum Kind {
+pub enum DueKind {
     /// A value must be removed. The row has the second by which the first value has expired.
     Expiry = 0,
     /// A long version vector must be pruned, or a counter folded. The row's second is zero.
@@ -22,57 +22,57 @@ pub enum Kind {
     Tombstone = 2,
 }
 
-impl Kind {
+impl DueKind {
     /// All kinds, in the order of their numbers.
     pub(crate) const ALL: [Self; 3] = [Self::Expiry, Self::Compaction, Self::Tombstone];
 }
 
 /// What a record needs, and when. With the record's key, it makes a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Need {
+pub struct DueWork {
     /// The work to do.
-    pub kind: Kind,
+    pub kind: DueKind,
     /// A unix time in seconds, whose meaning depends on the kind.
-    pub second: u64,
+    pub unix_second: u64,
 }
 
-impl Need {
+impl DueWork {
     /// Returns the lowest key of all rows with this need.
     pub(crate) fn prefix(self) -> Bytes {
-        [&[self.kind as u8][..], &self.second.to_be_bytes()]
+        [&[self.kind as u8][..], &self.unix_second.to_be_bytes()]
             .concat()
             .into()
     }
 
     /// Returns the key of a record's row.
     #[must_use]
-    pub fn row(self, key: &RecordKey) -> Bytes {
+    pub fn row_key(self, key: &RecordKey) -> Bytes {
         [
             &[self.kind as u8][..],
-            &self.second.to_be_bytes(),
+            &self.unix_second.to_be_bytes(),
             &key.store_key(),
         ]
         .concat()
         .into()
     }
 
-    /// Reverses [`row`](Self::row). Returns `None` for any other bytes.
+    /// Reverses [`row_key`](Self::row_key). Returns `None` for any other bytes.
     #[must_use]
     pub fn parse(row: &Bytes) -> Option<(Self, RecordKey)> {
         let (kind, rest) = row.split_first()?;
         let (second, key) = rest.split_first_chunk()?;
-        let need = Self {
-            kind: *Kind::ALL.get(usize::from(*kind))?,
-            second: u64::from_be_bytes(*second),
+        let work = Self {
+            kind: *DueKind::ALL.get(usize::from(*kind))?,
+            unix_second: u64::from_be_bytes(*second),
         };
-        Some((need, RecordKey::parse(&row.slice_ref(key))?))
+        Some((work, RecordKey::parse(&row.slice_ref(key))?))
     }
 }
 
 pub(crate) fn put(row: Bytes, record_bytes: usize) -> Write {
     let size = u32::try_from(record_bytes).unwrap_or(u32::MAX);
     Write::Put {
-        table: Table::Due,
+        table: Table::DueWork,
         key: row,
         value: Bytes::copy_from_slice(&size.to_le_bytes()),
     }
@@ -80,7 +80,7 @@ pub(crate) fn put(row: Bytes, record_bytes: usize) -> Write {
 
 pub(crate) const fn delete(row: Bytes) -> Write {
     Write::Delete {
-        table: Table::Due,
+        table: Table::DueWork,
         key: row,
     }
 }
@@ -98,16 +98,16 @@ mod tests {
     #[test]
     fn a_row_has_these_bytes() {
         let key = RecordKey::new(4, BucketId(5), "k".into());
-        let need = Need {
-            kind: Kind::Tombstone,
-            second: 3,
+        let work = DueWork {
+            kind: DueKind::Tombstone,
+            unix_second: 3,
         };
-        let row = need.row(&key);
+        let row = work.row_key(&key);
         assert_eq!(
             &row[..],
             b"\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x05k"
         );
-        assert_eq!(Need::parse(&row), Some((need, key)));
-        assert_eq!(Need::parse(&need.prefix()), None);
+        assert_eq!(DueWork::parse(&row), Some((work, key)));
+        assert_eq!(DueWork::parse(&work.prefix()), None);
     }
 }

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     command::{Table, Write},
-    metadata::Format,
+    metadata::MetadataFormat,
 };
 use crate::model::{
     key::{BucketId, RecordKey},
@@ -21,9 +21,9 @@ use crate::model::{
 };
 
 /// The key in [`Table::Meta`] of the floors.
-pub const META_FLOORS_KEY: &[u8] = b"feed";
+pub const META_TRIM_POSITIONS_KEY: &[u8] = b"feed";
 
-const FLOORS: Format = Format {
+const TRIM_POSITIONS_FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QFED",
     version: 1,
 };
@@ -57,7 +57,7 @@ impl LogPosition {
 
 /// The name of a record, and the [digest](state_digest) of a state that a node has held.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LoggedName(pub RecordKey, pub u64);
+pub struct LoggedChange(pub RecordKey, pub u64);
 
 /// Returns a hash of a record's name and state. Zero if it has no state.
 #[must_use]
@@ -96,7 +96,7 @@ pub struct LogEntry {
     /// When it was written, in unix milliseconds.
     pub at_ms: u64,
     /// What has changed.
-    pub name: LoggedName,
+    pub change: LoggedChange,
 }
 
 impl LogEntry {
@@ -107,33 +107,33 @@ impl LogEntry {
         let (words, key) = value.split_first_chunk::<24>()?;
         let [at_ms, digest, token] =
             std::array::from_fn(|at| u64::from_be_bytes(words.as_chunks().0[at]));
-        let name = LoggedName(
+        let change = LoggedChange(
             RecordKey::new(token, bucket, Bytes::copy_from_slice(key)),
             digest,
         );
         Some(Self {
             position,
             at_ms,
-            name,
+            change,
         })
     }
 }
 
 /// For each bucket, the last position whose entry may be gone.
-pub type Floors = BTreeMap<BucketId, LogPosition>;
+pub type TrimPositions = BTreeMap<BucketId, LogPosition>;
 
 /// Returns the write that stores the floors.
-pub(crate) fn store_floors(floors: &Floors) -> Write {
-    let keys = floors
+pub(crate) fn store_trim_positions(positions: &TrimPositions) -> Write {
+    let keys = positions
         .iter()
-        .flat_map(|(bucket, floor)| floor.store_key(*bucket));
-    Write::meta(META_FLOORS_KEY, FLOORS.encode(|out| out.extend(keys)))
+        .flat_map(|(bucket, position)| position.store_key(*bucket));
+    Write::meta(META_TRIM_POSITIONS_KEY, TRIM_POSITIONS_FORMAT.encode(|out| out.extend(keys)))
 }
 
 /// Reads the floors. `None` if they are damaged.
 #[must_use]
-pub fn parse_floors(value: &[u8]) -> Option<Floors> {
-    FLOORS
+pub fn parse_trim_positions(value: &[u8]) -> Option<TrimPositions> {
+    TRIM_POSITIONS_FORMAT
         .decode(value)
         .ok()?
         .chunks(24)

@@ -26,7 +26,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quorate_wire::ContentType;
 use smallvec::SmallVec;
 
-pub use self::strong::KeyVote;
+pub use self::strong::AcceptorState;
 use super::pieces::{self, FLAG_PIECES, HEADER_BYTES, MAGIC, RecordLayout};
 use crate::model::{
     key::RecordKey,
@@ -34,7 +34,7 @@ use crate::model::{
         Actor, Delta, Dot, ModeState, OpHash, OpId, RecentOp, RecentOps, Sibling, Stamp,
         VersionSet, VersionVector,
         codec::{self, Malformed, Reader},
-        strong::Strong,
+        strong::StrongState,
     },
 };
 
@@ -44,8 +44,8 @@ pub const RECORD_VERSION: u8 = 2;
 const FLAG_SUSPECT: u8 = 1;
 /// Flag bit: the record has dropped old ids from its list of recent operations. The body then includes
 /// the time up to which ids were dropped.
-const FLAG_FORGOTTEN: u8 = 2;
-/// Flag bit: the record's body ends with the replica's Paxos acceptor state, a [`KeyVote`].
+const FLAG_DEDUP_HORIZON: u8 = 2;
+/// Flag bit: the record's body ends with the replica's Paxos acceptor state, a [`AcceptorState`].
 const FLAG_VOTE: u8 = 4;
 /// The bytes are a delta, and the body ends with its base.
 const FLAG_DELTA: u8 = 8;
@@ -75,11 +75,11 @@ const SIBLING_BYTES_MIN: usize = 36;
 /// Typical encoded size of a version without its value, in bytes.
 const SIBLING_BYTES: usize = 33 + 2 + 2 + 6 + 6 + 3;
 /// Minimum and typical encoded size, in bytes, of an entry in a record's list of recent operations.
-const RECENT_BYTES_MIN: usize = OpHash::BYTES + 4 + 1;
-const RECENT_BYTES: usize = OpHash::BYTES + 4 + 2;
+const RECENT_OP_BYTES_MIN: usize = OpHash::BYTES + 4 + 1;
+const RECENT_OP_BYTES: usize = OpHash::BYTES + 4 + 2;
 /// A delta is sent only if it saves this many bytes, and a fifth of the record. Otherwise the second
 /// encoding, and the risk of a missing base, cost more than it gains.
-const DELTA_SAVES_MIN: usize = 128;
+const DELTA_SAVINGS_MIN: usize = 128;
 
 /// The record of a key on a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -91,15 +91,15 @@ pub struct Record {
     pub suspect: bool,
     /// This replica's Paxos acceptor state, for a strongly consistent key. Other replicas ignore it
     /// when they receive the record.
-    pub vote: Option<KeyVote>,
+    pub vote: Option<AcceptorState>,
 }
 
 impl Record {
     /// True if this replica has promised a Paxos round above its state's, so a proposer is about to replace
     /// that state. Deleting the record would lose the promise.
-    pub(crate) fn has_open_round(&self) -> bool {
-        let held = self.version_set.ballot().map(|ballot| ballot.round);
-        self.vote.is_some_and(|vote| held < Some(vote.promised))
+    pub(crate) fn has_pending_promise(&self) -> bool {
+        let round = self.version_set.ballot().map(|ballot| ballot.round);
+        self.vote.is_some_and(|vote| round < Some(vote.promised))
     }
 
     /// Wraps a key's state in a record to send to other replicas: not marked as possibly incomplete
@@ -150,7 +150,7 @@ pub fn encode_delta(key: &RecordKey, delta: Delta, record_bytes: usize) -> Optio
     let Delta { base, outline } = delta;
     let bytes = estimated_size(&outline) + codec::vector_bytes(&base);
     let is_worth =
-        !base.is_empty() && bytes + DELTA_SAVES_MIN.max(record_bytes / 5) <= record_bytes;
+        !base.is_empty() && bytes + DELTA_SAVINGS_MIN.max(record_bytes / 5) <= record_bytes;
     is_worth.then(|| encode_with_base(key, &Record::of(outline), &base).bytes)
 }
 
@@ -172,7 +172,7 @@ pub(crate) fn without_vote(store_key: &Bytes, bytes: &Bytes) -> Option<Bytes> {
 /// Encodes a record like [`encode`], and replaces its values and its page of operation ids by slices of the
 /// result. Otherwise each would keep alive the buffer of the request or older record that it came from.
 pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Bytes {
-    let Encoded { bytes, head, ends } = encode_with_base(key, record, &VersionVector::new());
+    let EncodedRecord { bytes, head_bytes: head, version_ends: ends } = encode_with_base(key, record, &VersionVector::new());
     let siblings = record.version_set.siblings().len();
     let mut next_piece = head;
     for (value, end) in record.version_set.values_mut().zip(ends) {
@@ -193,12 +193,12 @@ pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Byt
 }
 
 /// An encoded record, with the offsets of its values.
-struct Encoded {
+struct EncodedRecord {
     bytes: Bytes,
     /// The offset of the first piece.
-    head: usize,
+    head_bytes: usize,
     /// The offset at which each version ends. A value that is no piece is the last field of its version.
-    ends: SmallVec<[usize; 4]>,
+    version_ends: SmallVec<[usize; 4]>,
 }
 
 /// True if a value is stored as a piece, in a record with this many siblings.
@@ -229,17 +229,17 @@ fn pieces_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
 }
 
 /// Encodes a record. `base` is empty unless the record is the outline of a delta.
-fn encode_with_base(key: &RecordKey, record: &Record, base: &VersionVector) -> Encoded {
+fn encode_with_base(key: &RecordKey, record: &Record, base: &VersionVector) -> EncodedRecord {
     let version_set = &record.version_set;
     let pieces = pieces_of(version_set);
     let mut out = BytesMut::with_capacity(estimated_size(version_set) + codec::vector_bytes(base));
     out.put_u8(MAGIC);
     out.put_u8(RECORD_VERSION);
     let suspect = if record.suspect { FLAG_SUSPECT } else { 0 };
-    let forgotten = if version_set.forgotten_ms() == 0 {
+    let horizon = if version_set.dedup_horizon_ms() == 0 {
         0
     } else {
-        FLAG_FORGOTTEN
+        FLAG_DEDUP_HORIZON
     };
 
     let vote = if record.vote.is_some() { FLAG_VOTE } else { 0 };
@@ -247,7 +247,7 @@ fn encode_with_base(key: &RecordKey, record: &Record, base: &VersionVector) -> E
     out.put_u8(0);
     out.put_u32_le(0);
     if !pieces.is_empty() {
-        pieces::put_list(&mut out, &pieces);
+        pieces::put_chunk_list(&mut out, &pieces);
     }
     let nothing = VersionSet::new();
     let versions = if version_set.rules().computes_version() {
@@ -268,11 +268,11 @@ fn encode_with_base(key: &RecordKey, record: &Record, base: &VersionVector) -> E
         ends.push(out.len());
     }
     put_recent_ops(&mut out, version_set.recent_ops().parts().1);
-    if forgotten != 0 {
-        codec::put_varint(&mut out, version_set.forgotten_ms());
+    if horizon != 0 {
+        codec::put_varint(&mut out, version_set.dedup_horizon_ms());
     }
     let mode = put_mode(&mut out, version_set.mode(), vector);
-    out[2] = mode | suspect | forgotten | vote;
+    out[2] = mode | suspect | horizon | vote;
     if let Some(vote) = record.vote {
         strong::put_vote(&mut out, vote);
     }
@@ -288,7 +288,7 @@ fn encode_with_base(key: &RecordKey, record: &Record, base: &VersionVector) -> E
     let crc = checksum(key, &out[..head]);
     out[3..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     let bytes = out.freeze();
-    Encoded { bytes, head, ends }
+    EncodedRecord { bytes, head_bytes: head, version_ends: ends }
 }
 
 /// Estimates the size of the encoded record, to allocate its buffer. Excess capacity would stay
@@ -303,14 +303,14 @@ fn estimated_size(version_set: &VersionSet) -> usize {
         .siblings()
         .filter_map(|(_, sibling)| sibling.content_type.as_ref());
     let values = values + types.map(|text| 2 + text.as_str().len()).sum::<usize>();
-    let forgotten = if version_set.forgotten_ms() == 0 {
+    let horizon = if version_set.dedup_horizon_ms() == 0 {
         0
     } else {
         6
     };
     let (page, tail) = version_set.recent_ops().parts();
     let page = if page.is_empty() { 0 } else { page.len() + 16 };
-    let recent = page + tail.len() * RECENT_BYTES + 8 + forgotten;
+    let recent = page + tail.len() * RECENT_OP_BYTES + 8 + horizon;
     let mode = 8 + match version_set.mode() {
         ModeState::Siblings | ModeState::Lww { .. } => 0,
         ModeState::Strong { state, .. } => strong::estimated_size(state),
@@ -321,7 +321,7 @@ fn estimated_size(version_set: &VersionSet) -> usize {
 }
 
 /// Returns the state of a mode that lists its operations itself, and so fills the record's page of them.
-fn state_with_op_page(mode: &ModeState) -> Option<&Strong> {
+fn state_with_op_page(mode: &ModeState) -> Option<&StrongState> {
     match mode {
         ModeState::Siblings
         | ModeState::Lww { .. }
@@ -433,14 +433,14 @@ fn put_sibling(out: &mut BytesMut, version_set: &VersionSet, dot: Dot, sibling: 
 /// Encodes the tail of the recent operations. Times are stored as differences from the newest.
 fn put_recent_ops(out: &mut BytesMut, recent: &[RecentOp]) {
     codec::put_count(out, recent.len());
-    let Some(newest) = recent.iter().map(|known| known.at_ms).max() else {
+    let Some(newest) = recent.iter().map(|entry| entry.at_ms).max() else {
         return;
     };
     codec::put_varint(out, newest);
-    for known in recent {
-        out.put_slice(&known.op.to_bytes());
-        out.put_u32_le(known.request_hash);
-        codec::put_varint(out, newest - known.at_ms);
+    for entry in recent {
+        out.put_slice(&entry.op.to_bytes());
+        out.put_u32_le(entry.request_hash);
+        codec::put_varint(out, newest - entry.at_ms);
     }
 }
 
@@ -481,12 +481,12 @@ fn verify_checksums(key: &RecordKey, bytes: &[u8]) -> Result<(u8, RecordLayout),
     if version != RECORD_VERSION {
         return Err(CorruptRecord::UnknownVersion(version));
     }
-    let division = RecordLayout::read(bytes).map_err(|Malformed| CorruptRecord::Checksum)?;
-    let head = &bytes[..division.body.end];
-    if u32::from_le_bytes(crc) != checksum(key, head) || !division.has_intact_pieces(bytes) {
+    let layout = RecordLayout::read(bytes).map_err(|Malformed| CorruptRecord::Checksum)?;
+    let head = &bytes[..layout.body.end];
+    if u32::from_le_bytes(crc) != checksum(key, head) || !layout.has_intact_pieces(bytes) {
         return Err(CorruptRecord::Checksum);
     }
-    Ok((flags, division))
+    Ok((flags, layout))
 }
 
 /// Decodes a record, or the outline and the base of a [`Delta`]. The base of a whole record is empty.
@@ -498,17 +498,17 @@ pub fn decode_with_base(
     key: &RecordKey,
     bytes: &Bytes,
 ) -> Result<(Record, VersionVector), CorruptRecord> {
-    let (flags, division) = verify_checksums(key, bytes)?;
-    let mut pieces = division
+    let (flags, layout) = verify_checksums(key, bytes)?;
+    let mut pieces = layout
         .pieces
         .into_iter()
         .map(|piece| bytes.slice(piece.range));
-    let mut reader = Reader::new(&bytes[division.body]);
+    let mut reader = Reader::new(&bytes[layout.body]);
     let vector = reader.version_vector()?;
     let siblings = read_siblings(&mut reader, &vector, bytes, &mut pieces)?;
     let mut page = pieces.next().unwrap_or_default();
     let tail = read_recent_ops(&mut reader)?;
-    let forgotten_ms = match flags & FLAG_FORGOTTEN {
+    let horizon_ms = match flags & FLAG_DEDUP_HORIZON {
         0 => 0,
         _ => Some(reader.varint()?)
             .filter(|at| *at != 0)
@@ -528,7 +528,7 @@ pub fn decode_with_base(
     };
     reader.expect_end()?;
     let recent =
-        RecentOps::from_parts(page, tail, forgotten_ms).filter(|_| pieces.next().is_none());
+        RecentOps::from_parts(page, tail, horizon_ms).filter(|_| pieces.next().is_none());
     let version_set = recent
         .and_then(|recent| VersionSet::from_parts(mode, siblings, vector, recent))
         .ok_or(Malformed)?;
@@ -607,7 +607,7 @@ fn read_content_type(reader: &mut Reader<'_>) -> Result<ContentType, Malformed> 
 }
 
 fn read_recent_ops(reader: &mut Reader<'_>) -> Result<Vec<RecentOp>, Malformed> {
-    let count = reader.count(RECENT_BYTES_MIN)?;
+    let count = reader.count(RECENT_OP_BYTES_MIN)?;
     if count == 0 {
         return Ok(Vec::new());
     }

@@ -40,7 +40,7 @@ pub struct Gap {
 
 /// A way in which records leave the store without a write of the replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Loss {
+pub(crate) enum RecordLoss {
     /// The store has dropped a damaged block. That may have held records of this range, and any derived rows.
     Gap(Gap),
     /// A quarantine has set aside all records that have another owner.
@@ -70,7 +70,7 @@ impl GapChange {
 /// True if one of the gaps contains this token of this bucket.
 pub(crate) fn in_gaps(gaps: &[Gap], bucket: BucketId, token: u64) -> bool {
     gaps.iter()
-        .any(|gap| gap.overlaps(token, token) && gap.affects(bucket))
+        .any(|gap| gap.overlaps(token, token) && gap.affects_bucket(bucket))
 }
 
 impl Gap {
@@ -86,7 +86,7 @@ impl Gap {
 
     /// True if this bucket may have lost records.
     #[must_use]
-    pub fn affects(self, bucket: BucketId) -> bool {
+    pub fn affects_bucket(self, bucket: BucketId) -> bool {
         self.bucket.is_none_or(|only| only == bucket)
     }
 
@@ -108,7 +108,7 @@ impl Gap {
 
     /// Returns the write that records this range of lost records in the `Meta` table.
     #[must_use]
-    pub fn open(self) -> Write {
+    pub fn put_marker(self) -> Write {
         Write::Put {
             table: Table::Meta,
             key: self.key(),
@@ -140,7 +140,7 @@ impl Gap {
     /// Returns the write that closes this gap. Missing keys in its token range then count as absent again,
     /// not as unreadable.
     #[must_use]
-    pub fn close(self) -> Write {
+    pub fn delete_marker(self) -> Write {
         Write::Delete {
             table: Table::Meta,
             key: self.key(),
@@ -154,7 +154,7 @@ impl Gap {
     /// If the key's token lies in this range of lost records.
     pub fn check_absent(self, object_key: &[u8]) -> Result<(), Unreadable> {
         let token = token_of(object_key);
-        if self.overlaps(token, token) && self.affects(bucket_of(object_key)) {
+        if self.overlaps(token, token) && self.affects_bucket(bucket_of(object_key)) {
             let reason = "the record may have been in a corrupt block".to_owned();
             return Err(Unreadable { reason });
         }
@@ -186,7 +186,7 @@ mod tests {
     #[test]
     fn a_gap_has_these_bytes() {
         let golden = b"gap/\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x04";
-        assert_eq!(&GAP.open().key()[..], golden);
+        assert_eq!(&GAP.put_marker().key()[..], golden);
         assert_eq!(Gap::parse(golden), Some(GAP));
         assert_eq!(Gap::parse(&golden[..19]), None);
     }

@@ -5,18 +5,18 @@
 
 use bytes::{BufMut as _, Bytes};
 use litemap::LiteMap;
-use quorate_ring::{BadRing, RingEpoch};
+use quorate_ring::{RingDecodeError, RingEpoch};
 
 use crate::{
     model::gc_epoch::GcEpoch,
-    storage::metadata::{BadMetadata, Format},
+    storage::metadata::{BadMetadata, MetadataFormat},
 };
 
 /// The key in [`Table::Meta`](crate::storage::Table::Meta) that stores the GC epochs.
 pub(crate) const META_GC_EPOCHS_KEY: &[u8] = b"generations";
 
 const SLOTS: usize = 256;
-const FORMAT: Format = Format {
+const FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QGEN",
     version: 1,
 };
@@ -31,12 +31,12 @@ pub const fn slot_of(token: u64) -> u8 {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GcEpochs {
     /// The GC epoch in force for each slot. All are on disk.
-    values: Vec<GcEpoch>,
-    /// The next GC epoch for each slot. Each replaces its entry in `values` once it is on disk.
-    planned: Vec<GcEpoch>,
+    durable: Vec<GcEpoch>,
+    /// The next GC epoch for each slot. Each replaces its entry in `durable` once it is on disk.
+    pending: Vec<GcEpoch>,
     /// The ring epoch at which this node left the ring, as long as it may still hold records from
     /// before. Zero if it holds no such records.
-    away: u64,
+    left_ring_at: u64,
     /// The slots in which tombstones were collected since this node left the ring, each with the GC epoch
     /// that another node reported. Other nodes refuse this node's old records in these slots.
     refused: LiteMap<u8, GcEpoch>,
@@ -45,55 +45,55 @@ pub(crate) struct GcEpochs {
 impl Default for GcEpochs {
     fn default() -> Self {
         Self {
-            values: vec![GcEpoch::ZERO; SLOTS],
-            planned: vec![GcEpoch::ZERO; SLOTS],
-            away: 0,
+            durable: vec![GcEpoch::ZERO; SLOTS],
+            pending: vec![GcEpoch::ZERO; SLOTS],
+            left_ring_at: 0,
             refused: LiteMap::new(),
         }
     }
 }
 
 impl GcEpochs {
-    pub(crate) fn of(&self, slot: u8) -> GcEpoch {
-        self.values[usize::from(slot)]
+    pub(crate) fn of_slot(&self, slot: u8) -> GcEpoch {
+        self.durable[usize::from(slot)]
     }
 
     pub(crate) const fn has_left_ring(&self) -> bool {
-        self.away != 0
+        self.left_ring_at != 0
     }
 
     /// Records that this node is not in the ring from this epoch on.
     pub(crate) fn mark_left_ring(&mut self, epoch: RingEpoch) {
-        if self.away == 0 {
-            self.away = epoch.get();
+        if self.left_ring_at == 0 {
+            self.left_ring_at = epoch.get();
         }
     }
 
     /// Returns the first ring epoch after this node left the ring. Returns epoch 0 if the node is in the
     /// ring, or has no old data.
     pub(crate) const fn left_at(&self) -> RingEpoch {
-        RingEpoch::new(self.away)
+        RingEpoch::new(self.left_ring_at)
     }
 
     /// Records that this node holds no data from its previous membership any more.
     pub(crate) fn clear_left_ring(&mut self) {
-        self.away = 0;
+        self.left_ring_at = 0;
         self.refused.clear();
     }
 
     /// Records that tombstones were collected in `slot` since this node left the ring. Other nodes therefore
     /// refuse its old records in that slot.
     pub(crate) fn mark_slot_refused(&mut self, slot: u8, gc_epoch: GcEpoch) {
-        let told = self.refused.entry(slot).or_default();
-        *told = gc_epoch.max(*told);
+        let reported = self.refused.entry(slot).or_default();
+        *reported = gc_epoch.max(*reported);
     }
 
     /// Returns the GC epoch to send with a forwarded client request for `slot`. A request carries none of
     /// this node's old records, so a node that has left the ring may use the newer value that others
     /// reported.
     pub(crate) fn epoch_for_requests(&self, slot: u8) -> GcEpoch {
-        let told = self.refused.get(&slot).copied().unwrap_or_default();
-        self.of(slot).max(told)
+        let reported = self.refused.get(&slot).copied().unwrap_or_default();
+        self.of_slot(slot).max(reported)
     }
 
     /// True if other nodes refuse this node's old records in `slot`, because they have collected tombstones
@@ -105,22 +105,22 @@ impl GcEpochs {
     /// True if this node may adopt another node's GC epoch. It may if it has not
     /// left the ring, or if no tombstones were collected since it left.
     pub(crate) const fn may_adopt(&self, gc_epoch: GcEpoch) -> bool {
-        self.away == 0 || gc_epoch.last_gc_ring_epoch().get() < self.away
+        self.left_ring_at == 0 || gc_epoch.last_gc_ring_epoch().get() < self.left_ring_at
     }
 
     /// Prepares to raise the GC epoch of `slot` to `gc_epoch`. Returns all GC epochs, encoded. The caller
     /// must store them durably before it calls `raise`.
     pub(crate) fn prepare_raise(&mut self, slot: u8, gc_epoch: GcEpoch) -> Bytes {
-        let planned = &mut self.planned[usize::from(slot)];
-        *planned = gc_epoch.max(*planned);
+        let pending = &mut self.pending[usize::from(slot)];
+        *pending = gc_epoch.max(*pending);
         self.to_bytes()
     }
 
     /// Prepares to raise the GC epochs of all slots, because a member was suspended in this
     /// ring epoch. Returns the encoded GC epochs, which the caller must store durably before `raise_all`.
     pub(crate) fn prepare_raise_all(&mut self, epoch: RingEpoch) -> Bytes {
-        for planned in &mut self.planned {
-            *planned = planned.after_suspension(epoch).max(*planned);
+        for pending in &mut self.pending {
+            *pending = pending.after_suspension(epoch).max(*pending);
         }
         self.to_bytes()
     }
@@ -129,14 +129,14 @@ impl GcEpochs {
     /// Returns the slots whose GC epoch has risen.
     pub(crate) fn raise_all(&mut self, epoch: RingEpoch) -> Vec<u8> {
         let mut slots: Vec<u8> = (0..=u8::MAX).collect();
-        slots.retain(|slot| self.raise(*slot, self.of(*slot).after_suspension(epoch)));
+        slots.retain(|slot| self.raise(*slot, self.of_slot(*slot).after_suspension(epoch)));
         slots
     }
 
     /// Puts the new GC epoch of `slot` into force; it must already be on disk. Returns true if the GC epoch
     /// has risen.
     pub(crate) fn raise(&mut self, slot: u8, gc_epoch: GcEpoch) -> bool {
-        let value = &mut self.values[usize::from(slot)];
+        let value = &mut self.durable[usize::from(slot)];
         let higher = *value < gc_epoch;
         *value = gc_epoch.max(*value);
         higher
@@ -144,8 +144,8 @@ impl GcEpochs {
 
     pub(crate) fn to_bytes(&self) -> Bytes {
         FORMAT.encode(|out| {
-            out.put_u64_le(self.away);
-            for value in &self.planned {
+            out.put_u64_le(self.left_ring_at);
+            for value in &self.pending {
                 out.put_u64_le(value.get());
             }
         })
@@ -155,22 +155,22 @@ impl GcEpochs {
     ///
     /// If the record is damaged or was written by a newer release. The node cannot start without it: it
     /// would not know which incoming records predate a tombstone collection.
-    pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Self, BadRing> {
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let body = FORMAT.decode(bytes).map_err(|bad| match bad {
-            BadMetadata::Damaged => BadRing::Damaged,
-            BadMetadata::Newer(version) => BadRing::OtherFormat(version),
+            BadMetadata::Damaged => RingDecodeError::Damaged,
+            BadMetadata::NewerVersion(version) => RingDecodeError::UnsupportedFormat(version),
         })?;
         if body.len() != 8 * (1 + SLOTS) {
-            return Err(BadRing::Damaged);
+            return Err(RingDecodeError::Damaged);
         }
         let numbers = body.as_chunks::<8>().0.iter();
         let mut numbers = numbers.map(|bytes| u64::from_le_bytes(*bytes));
-        let away = numbers.next().ok_or(BadRing::Damaged)?;
-        let values: Vec<GcEpoch> = numbers.map(GcEpoch::new).collect();
+        let left_ring_at = numbers.next().ok_or(RingDecodeError::Damaged)?;
+        let durable: Vec<GcEpoch> = numbers.map(GcEpoch::new).collect();
         Ok(Self {
-            planned: values.clone(),
-            values,
-            away,
+            pending: durable.clone(),
+            durable,
+            left_ring_at,
             refused: LiteMap::new(),
         })
     }
@@ -184,11 +184,11 @@ mod tests {
     fn a_gc_epoch_counts_once_it_is_durable() {
         let mut gc_epochs = GcEpochs::default();
         let record = gc_epochs.prepare_raise(7, GcEpoch::new(5));
-        assert_eq!(gc_epochs.of(7).get(), 0);
-        assert_eq!(GcEpochs::from_bytes(&record).unwrap().of(7).get(), 5);
+        assert_eq!(gc_epochs.of_slot(7).get(), 0);
+        assert_eq!(GcEpochs::from_bytes(&record).unwrap().of_slot(7).get(), 5);
         assert!(gc_epochs.raise(7, GcEpoch::new(5)));
         assert!(!gc_epochs.raise(7, GcEpoch::new(4)));
-        assert_eq!((gc_epochs.of(7).get(), gc_epochs.of(8).get()), (5, 0));
+        assert_eq!((gc_epochs.of_slot(7).get(), gc_epochs.of_slot(8).get()), (5, 0));
     }
 
     #[test]
@@ -197,7 +197,7 @@ mod tests {
         gc_epochs.prepare_raise(7, GcEpoch::new(5));
         let record = gc_epochs.prepare_raise(8, GcEpoch::new(3));
         let read = GcEpochs::from_bytes(&record).unwrap();
-        assert_eq!((read.of(7).get(), read.of(8).get()), (5, 3));
+        assert_eq!((read.of_slot(7).get(), read.of_slot(8).get()), (5, 3));
     }
 
     #[test]
@@ -207,7 +207,7 @@ mod tests {
         gc_epochs.prepare_raise(7, high);
         let record = gc_epochs.prepare_raise_all(RingEpoch::new(4));
         let read = GcEpochs::from_bytes(&record).unwrap();
-        assert_eq!((read.of(7), read.of(8).get()), (high, 4 << 32));
+        assert_eq!((read.of_slot(7), read.of_slot(8).get()), (high, 4 << 32));
         assert_eq!(gc_epochs.raise_all(RingEpoch::new(4)).len(), SLOTS);
         assert!(gc_epochs.raise_all(RingEpoch::new(4)).is_empty());
     }
@@ -236,13 +236,13 @@ mod tests {
             gc_epochs.raise(7, before);
             gc_epochs.raise_all(RingEpoch::new(5));
             gc_epochs.raise_all(RingEpoch::new(6));
-            gc_epochs.of(7)
+            gc_epochs.of_slot(7)
         };
         assert!(gc_epochs.may_adopt(suspended(before)));
         assert!(!gc_epochs.may_adopt(suspended(since)));
         gc_epochs.mark_slot_refused(7, since);
         assert_eq!(
-            (gc_epochs.of(7), gc_epochs.epoch_for_requests(7)),
+            (gc_epochs.of_slot(7), gc_epochs.epoch_for_requests(7)),
             (GcEpoch::ZERO, since)
         );
         gc_epochs.clear_left_ring();

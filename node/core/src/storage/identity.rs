@@ -26,7 +26,7 @@ use crate::{
     model::versions::EPOCH_LEASE,
     storage::{
         DATA_LOSS_KEY, Table, Write,
-        metadata::{BadMetadata, Format},
+        metadata::{BadMetadata, MetadataFormat},
         quarantine, trees,
     },
 };
@@ -37,7 +37,7 @@ pub use self::incarnations::{INCARNATIONS_MAX, Incarnations};
 pub const META_IDENTITY_KEY: &[u8] = b"identity";
 
 const VERSION: u16 = 1;
-const FORMAT: Format = Format {
+const FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QIDN",
     version: VERSION,
 };
@@ -53,10 +53,10 @@ pub struct Identity {
     /// UUID of the data directory. It names the node in dots and version vectors.
     pub uuid: NodeUuid,
     /// How many times a process has started on this data directory under its present UUID.
-    pub boot: u64,
+    pub boot_count: u64,
     /// How many times a process has started on these files, under any UUID. Positions in the logs of feeds
     /// begin with it: their entries outlast a change of the UUID, and new ones must come after them.
-    pub starts: u64,
+    pub total_starts: u64,
     /// The first epoch that this process may use for a new version vector actor. Earlier processes
     /// may have used lower ones.
     pub lease_start: u64,
@@ -91,18 +91,18 @@ pub enum IdentityError {
 /// Returns the identity for a process that starts on a data directory, and the writes that store it.
 ///
 /// `stored` is the value under [`META_IDENTITY_KEY`], if any; `node` is the member that starts. A
-/// new directory gets `fresh_uuid`. So does a directory after `amnesia`, and one that was copied
+/// new directory gets `fresh_uuid`. So does a directory after `lost_data`, and one that was copied
 /// from another member; these have to be rebuilt. `fresh_uuid` must be random at every start. The
 /// returned writes must be durable, as one batch, before a node is created with the identity.
 ///
 /// # Errors
 ///
 /// If the record is damaged, newer than this release, or of another cluster.
-pub fn start(
+pub fn for_startup(
     stored: Option<&[u8]>,
     cluster: u128,
     node: NodeId,
-    amnesia: bool,
+    lost_data: bool,
     fresh_uuid: NodeUuid,
 ) -> Result<(Identity, Vec<Write>), IdentityError> {
     let before = stored.map(decode).transpose()?;
@@ -115,36 +115,36 @@ pub fn start(
         });
     }
     let copied = before.is_some_and(|before| before.node != node);
-    let mark = incarnation_mark(fresh_uuid);
-    let starts = before.map_or(1, |before| before.starts + 1);
+    let nonce = incarnation_nonce(fresh_uuid);
+    let starts = before.map_or(1, |before| before.total_starts + 1);
     let identity = match before {
-        Some(before) if !amnesia && !copied => Identity {
+        Some(before) if !lost_data && !copied => Identity {
             node,
-            boot: before.boot + 1,
-            starts,
+            boot_count: before.boot_count + 1,
+            total_starts: starts,
             lease_start: before.lease_end,
             lease_end: before.lease_end + EPOCH_LEASE,
-            incarnations: before.incarnations.and(mark),
+            incarnations: before.incarnations.with_next(nonce),
             ..before
         },
         _ => Identity {
-            rebuilding: amnesia || copied,
-            starts,
+            rebuilding: lost_data || copied,
+            total_starts: starts,
             ..Identity::for_first_boot(cluster, node, fresh_uuid)
         },
     };
     let mut writes = vec![identity.to_write()];
-    if amnesia || copied {
+    if lost_data || copied {
         // The stored records are outdated or another member's, so set them aside (quarantine) before serving.
-        writes.push(quarantine::begin(if copied {
-            QuarantineReason::Old
+        writes.push(quarantine::put_marker(if copied {
+            QuarantineReason::RolledBack
         } else {
-            QuarantineReason::Lossy
+            QuarantineReason::LostWrites
         }));
         // Any write may be among the lost ones, so the stored Merkle trees may not match the records.
         writes.push(trees::invalidate_trees());
     }
-    if amnesia {
+    if lost_data {
         // The store has lost data, but under the new UUID no dot can be issued twice. So delete the
         // store's data-loss marker; the identity's `rebuilding` flag now records the loss.
         writes.push(Write::Delete {
@@ -155,7 +155,7 @@ pub fn start(
     Ok((identity, writes))
 }
 
-fn incarnation_mark(random: NodeUuid) -> u64 {
+fn incarnation_nonce(random: NodeUuid) -> u64 {
     (random.get() >> 64) as u64
 }
 
@@ -165,12 +165,12 @@ impl Identity {
             cluster,
             node,
             uuid,
-            boot: 1,
-            starts: 1,
+            boot_count: 1,
+            total_starts: 1,
             lease_start: 1,
             lease_end: 1 + EPOCH_LEASE,
             rebuilding: false,
-            incarnations: Incarnations::default().and(incarnation_mark(uuid)),
+            incarnations: Incarnations::default().with_next(incarnation_nonce(uuid)),
         }
     }
 
@@ -179,17 +179,17 @@ impl Identity {
     /// # Errors
     ///
     /// If the record is damaged or newer than this release.
-    pub fn stored(bytes: &[u8]) -> Result<Self, IdentityError> {
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, IdentityError> {
         decode(bytes)
     }
 
     /// Returns this identity with a new UUID, for a data directory that must not continue under its old
     /// one.
     #[must_use]
-    pub fn renamed(&self, uuid: NodeUuid) -> Self {
+    pub fn with_new_uuid(&self, uuid: NodeUuid) -> Self {
         Self {
             rebuilding: true,
-            starts: self.starts,
+            total_starts: self.total_starts,
             ..Self::for_first_boot(self.cluster, self.node, uuid)
         }
     }
@@ -226,8 +226,8 @@ fn encode(identity: &Identity) -> Bytes {
     FORMAT.encode(|out| {
         out.put_u128_le(identity.cluster);
         out.put_u128_le(identity.uuid.get());
-        out.put_u64_le(identity.boot);
-        out.put_u64_le(identity.starts);
+        out.put_u64_le(identity.boot_count);
+        out.put_u64_le(identity.total_starts);
         out.put_u64_le(identity.lease_end);
         out.put_u8(u8::from(identity.rebuilding));
         out.put_u64_le(identity.node.get());
@@ -238,7 +238,7 @@ fn encode(identity: &Identity) -> Bytes {
 fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
     let mut rest = FORMAT.decode(bytes).map_err(|bad| match bad {
         BadMetadata::Damaged => IdentityError::Damaged,
-        BadMetadata::Newer(version) => IdentityError::NewerFormat(version),
+        BadMetadata::NewerVersion(version) => IdentityError::NewerFormat(version),
     })?;
     let cluster = u128::from_le_bytes(take(&mut rest)?);
     let uuid = NodeUuid::new(u128::from_le_bytes(take(&mut rest)?));
@@ -250,8 +250,8 @@ fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
         cluster,
         node: NodeId::new(u64::from_le_bytes(take(&mut rest)?)),
         uuid,
-        boot,
-        starts,
+        boot_count: boot,
+        total_starts: starts,
         lease_start: lease_end,
         lease_end,
         rebuilding: rebuilding != 0,
@@ -295,7 +295,7 @@ mod tests {
                 ..Identity::for_first_boot(1, ME, UUID)
             });
             assert_eq!(
-                start(Some(&bytes), 1, ME, false, OTHER),
+                for_startup(Some(&bytes), 1, ME, false, OTHER),
                 Err(IdentityError::Damaged)
             );
         }
@@ -303,48 +303,48 @@ mod tests {
 
     #[test]
     fn every_start_moves_the_lease_past_the_last_one() {
-        let (first, write) = start(None, 1, ME, false, UUID).unwrap();
-        let (second, _) = start(Some(&stored(&write)), 1, ME, false, OTHER).unwrap();
+        let (first, write) = for_startup(None, 1, ME, false, UUID).unwrap();
+        let (second, _) = for_startup(Some(&stored(&write)), 1, ME, false, OTHER).unwrap();
         assert_eq!(second.uuid, UUID);
-        assert_eq!(second.boot, first.boot + 1);
+        assert_eq!(second.boot_count, first.boot_count + 1);
         assert_eq!(second.lease_start, first.lease_end);
         assert!(second.lease_start < second.lease_end);
     }
 
     #[test]
     fn amnesia_takes_a_new_uuid_and_rebuilds() {
-        let (_, write) = start(None, 1, ME, false, UUID).unwrap();
-        let (identity, write) = start(Some(&stored(&write)), 1, ME, true, OTHER).unwrap();
+        let (_, write) = for_startup(None, 1, ME, false, UUID).unwrap();
+        let (identity, write) = for_startup(Some(&stored(&write)), 1, ME, true, OTHER).unwrap();
         assert_eq!(identity.uuid, OTHER);
         assert!(identity.rebuilding);
-        let (later, _) = start(Some(&stored(&write)), 1, ME, false, UUID).unwrap();
+        let (later, _) = for_startup(Some(&stored(&write)), 1, ME, false, UUID).unwrap();
         assert!(later.rebuilding, "rebuilding survives a restart");
     }
 
     #[test]
     fn a_copy_of_another_members_directory_takes_a_new_uuid_and_rebuilds() {
-        let (_, write) = start(None, 1, ME, false, UUID).unwrap();
-        let (copy, _) = start(Some(&stored(&write)), 1, NodeId::new(4), false, OTHER).unwrap();
+        let (_, write) = for_startup(None, 1, ME, false, UUID).unwrap();
+        let (copy, _) = for_startup(Some(&stored(&write)), 1, NodeId::new(4), false, OTHER).unwrap();
         assert_eq!((copy.uuid, copy.rebuilding), (OTHER, true));
     }
 
     #[test]
     fn starts_are_counted_on_under_a_new_uuid() {
-        let (_, write) = start(None, 1, ME, false, UUID).unwrap();
-        let (copy, _) = start(Some(&stored(&write)), 1, NodeId::new(4), false, OTHER).unwrap();
-        let renamed = stored(&[copy.renamed(UUID).to_write()]);
-        let (next, _) = start(Some(&renamed), 1, NodeId::new(4), false, OTHER).unwrap();
+        let (_, write) = for_startup(None, 1, ME, false, UUID).unwrap();
+        let (copy, _) = for_startup(Some(&stored(&write)), 1, NodeId::new(4), false, OTHER).unwrap();
+        let renamed = stored(&[copy.with_new_uuid(UUID).to_write()]);
+        let (next, _) = for_startup(Some(&renamed), 1, NodeId::new(4), false, OTHER).unwrap();
         assert_eq!(
-            [(copy.boot, copy.starts), (next.boot, next.starts)],
+            [(copy.boot_count, copy.total_starts), (next.boot_count, next.total_starts)],
             [(1, 2), (2, 3)]
         );
     }
 
     #[test]
     fn an_identity_has_these_bytes() {
-        let (identity, write) = start(None, 1, ME, false, UUID).unwrap();
+        let (identity, write) = for_startup(None, 1, ME, false, UUID).unwrap();
         let later = Identity {
-            incarnations: identity.incarnations.and(0x0102),
+            incarnations: identity.incarnations.with_next(0x0102),
             ..identity
         };
         let hex = |bytes: &[u8]| {
@@ -368,9 +368,9 @@ mod tests {
 
     #[test]
     fn a_directory_of_another_cluster_is_refused() {
-        let (_, write) = start(None, 1, ME, false, UUID).unwrap();
+        let (_, write) = for_startup(None, 1, ME, false, UUID).unwrap();
         assert!(matches!(
-            start(Some(&stored(&write)), 2, ME, false, OTHER),
+            for_startup(Some(&stored(&write)), 2, ME, false, OTHER),
             Err(IdentityError::ForeignCluster {
                 found: 1,
                 expected: 2
@@ -380,13 +380,13 @@ mod tests {
 
     #[test]
     fn any_damage_is_noticed() {
-        let (_, write) = start(None, 1, ME, false, UUID).unwrap();
+        let (_, write) = for_startup(None, 1, ME, false, UUID).unwrap();
         let good = stored(&write);
         for at in 0..good.len() {
             let mut bad = good.to_vec();
             bad[at] ^= 0x10;
-            assert!(start(Some(&bad), 1, ME, false, OTHER).is_err(), "byte {at}");
-            assert!(start(Some(&good[..at]), 1, ME, false, OTHER).is_err());
+            assert!(for_startup(Some(&bad), 1, ME, false, OTHER).is_err(), "byte {at}");
+            assert!(for_startup(Some(&good[..at]), 1, ME, false, OTHER).is_err());
         }
     }
 }

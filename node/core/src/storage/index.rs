@@ -7,7 +7,7 @@
 //! A zero in a term is written as `0 ff`, so entries are ordered by term, and then as their records are.
 //! Entries are local to their node: they are never sent, hashed, hinted or backed up.
 //!
-//! A value that the index cannot hold whole gets the term [`SKIPPED`]. So an ordinary query counts and shows
+//! A value that the index cannot hold whole gets the term [`SKIPPED_TERM`]. So an ordinary query counts and shows
 //! such values, with all its promises.
 //!
 //! The one invariant: once a node has built an index, it has *at least* the entries of all values that it
@@ -22,7 +22,7 @@ use serde_json::value::RawValue;
 use super::{
     command::{Table, Write},
     json,
-    metadata::Format,
+    metadata::MetadataFormat,
 };
 use crate::model::key::RecordKey;
 
@@ -33,7 +33,7 @@ pub const TERM_BYTES_MAX: usize = 256;
 /// Larger values are skipped.
 pub const VALUE_BYTES_MAX: usize = 256 << 10;
 /// The term of skipped values. It lies above all others: neither UTF-8 nor a number begins with this byte.
-pub const SKIPPED: &[u8] = &[0xff];
+pub const SKIPPED_TERM: &[u8] = &[0xff];
 
 // The first byte of the term of a number.
 const NEGATIVE: u8 = 1;
@@ -43,7 +43,7 @@ const POSITIVE: u8 = 3;
 /// The key in [`Table::Meta`] of the ids of the indexes that this node has built.
 pub const META_BUILT_KEY: &[u8] = b"indexes-built";
 
-const BUILT: Format = Format {
+const BUILT_INDEXES_FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QIDX",
     version: 2,
 };
@@ -53,7 +53,7 @@ const BUILT: Format = Format {
 pub(crate) struct BuildCursor {
     pub(crate) indexes: BTreeSet<u64>,
     /// The records before this store key have their entries.
-    pub(crate) next: Bytes,
+    pub(crate) next_key: Bytes,
     /// The bytes of those records.
     pub(crate) bytes: u64,
 }
@@ -65,30 +65,30 @@ pub(crate) fn store_built_indexes(ids: &BTreeSet<u64>, cursor: Option<&BuildCurs
         let numbers = std::iter::once(ids.len() as u64).chain(ids.iter().copied());
         numbers.flat_map(u64::to_le_bytes).collect()
     };
-    let value = BUILT.encode(|out| {
+    let value = BUILT_INDEXES_FORMAT.encode(|out| {
         out.extend(encode(ids));
         if let Some(cursor) = cursor {
             out.extend(encode(&cursor.indexes));
             out.extend(cursor.bytes.to_le_bytes());
-            out.extend_from_slice(&cursor.next);
+            out.extend_from_slice(&cursor.next_key);
         }
     });
     Write::meta(META_BUILT_KEY, value)
 }
 
 /// Reads the ids of the built indexes. If that is damaged, no index is built.
-pub fn parse_built(value: &[u8]) -> BTreeSet<u64> {
-    take_ids(&mut BUILT.decode(value).unwrap_or_default()).unwrap_or_default()
+pub fn parse_built_indexes(value: &[u8]) -> BTreeSet<u64> {
+    take_ids(&mut BUILT_INDEXES_FORMAT.decode(value).unwrap_or_default()).unwrap_or_default()
 }
 
 /// Reads the cursor that is stored with the built indexes, if there is one.
 pub(crate) fn parse_build_cursor(value: &[u8]) -> Option<BuildCursor> {
-    let mut body = BUILT.decode(value).ok()?;
+    let mut body = BUILT_INDEXES_FORMAT.decode(value).ok()?;
     take_ids(&mut body)?;
     Some(BuildCursor {
         indexes: take_ids(&mut body)?,
         bytes: body.try_get_u64_le().ok()?,
-        next: Bytes::copy_from_slice(body),
+        next_key: Bytes::copy_from_slice(body),
     })
 }
 
@@ -110,7 +110,7 @@ fn terms_by_index(indexes: &[IndexInfo], value: &[u8]) -> Vec<Vec<Vec<u8>>> {
         return vec![Vec::new(); indexes.len()];
     }
     if value.len() > VALUE_BYTES_MAX {
-        return vec![vec![SKIPPED.into()]; indexes.len()];
+        return vec![vec![SKIPPED_TERM.into()]; indexes.len()];
     }
     let pointers: Vec<&str> = indexes.iter().map(|index| index.pointer.as_str()).collect();
     let fields = json::extract_fields(value, &pointers);
@@ -128,7 +128,7 @@ fn array_elements(json: &RawValue) -> Option<Vec<&RawValue>> {
 /// A field that is missing or null has no term, and does not count as skipped.
 fn terms_of(index: &IndexInfo, field: &json::Field<'_>) -> Vec<Vec<u8>> {
     let Ok(field) = *field else {
-        return vec![SKIPPED.into()];
+        return vec![SKIPPED_TERM.into()];
     };
     let mut fields = field
         .and_then(array_elements)
@@ -140,13 +140,13 @@ fn terms_of(index: &IndexInfo, field: &json::Field<'_>) -> Vec<Vec<u8>> {
     };
     let mut terms: Vec<_> = fields.iter().filter_map(term).take(TERMS_MAX).collect();
     if terms.len() < fields.len() {
-        terms.push(SKIPPED.into());
+        terms.push(SKIPPED_TERM.into());
     }
     terms
 }
 
 /// Returns the term for a bound of a query. `None` if an index of numbers is given something else.
-pub fn term(kind: TermKind, bound: &[u8]) -> Option<Vec<u8>> {
+pub fn encode_term(kind: TermKind, bound: &[u8]) -> Option<Vec<u8>> {
     match kind {
         TermKind::Text => Some(bound.into()),
         TermKind::Number => number_term(serde_json::from_slice(bound).ok()?),
@@ -183,7 +183,7 @@ fn number_term(json: &RawValue) -> Option<Vec<u8>> {
 }
 
 /// Returns the beginning of all entries whose terms begin with `term`, or with as much of it as they keep.
-pub fn prefix(index: u64, term: &[u8]) -> Vec<u8> {
+pub fn partial_term_prefix(index: u64, term: &[u8]) -> Vec<u8> {
     let mut out = index.to_be_bytes().to_vec();
     for byte in term.iter().take(TERM_BYTES_MAX) {
         out.push(*byte);
@@ -194,13 +194,13 @@ pub fn prefix(index: u64, term: &[u8]) -> Vec<u8> {
 
 /// Returns the beginning of all entries of one term.
 pub fn term_prefix(index: u64, term: &[u8]) -> Vec<u8> {
-    let mut out = prefix(index, term);
+    let mut out = partial_term_prefix(index, term);
     out.extend([0, 0]);
     out
 }
 
 /// Returns the entry that says that a record has a term.
-pub fn entry(index: u64, term: &[u8], record: &RecordKey) -> Bytes {
+pub fn entry_key(index: u64, term: &[u8], record: &RecordKey) -> Bytes {
     let mut out = term_prefix(index, term);
     out.extend_from_slice(&record.store_key());
     out.into()
@@ -223,7 +223,7 @@ pub fn record_of(entry: &Bytes) -> Option<RecordKey> {
 pub(crate) fn entries_of_value(indexes: &[IndexInfo], key: &RecordKey, value: &[u8]) -> Vec<Bytes> {
     let mut entries = Vec::new();
     for (index, terms) in indexes.iter().zip(terms_by_index(indexes, value)) {
-        entries.extend(terms.iter().map(|term| entry(index.id, term, key)));
+        entries.extend(terms.iter().map(|term| entry_key(index.id, term, key)));
     }
     entries
 }
@@ -251,7 +251,7 @@ mod tests {
     use crate::storage::BucketId;
 
     fn number(text: &str) -> Vec<u8> {
-        term(TermKind::Number, text.as_bytes()).unwrap()
+        encode_term(TermKind::Number, text.as_bytes()).unwrap()
     }
 
     #[test]
@@ -262,7 +262,7 @@ mod tests {
         let terms: Vec<_> = ascending.split(' ').map(number).collect();
         assert!(terms.is_sorted_by(|a, b| a < b));
         assert_eq!((number("5.0"), number("-0.0")), (number("5"), number("0")));
-        assert_eq!(term(TermKind::Number, b"five"), None);
+        assert_eq!(encode_term(TermKind::Number, b"five"), None);
     }
 
     #[test]
@@ -275,7 +275,7 @@ mod tests {
         assert_eq!(of(r#"{"a":{"b":"x"}}"#), [b"x"]);
         assert_eq!(
             of(r#"{"a":{"b":["x",1,null,["z"],"y"]}}"#),
-            [b"x", b"y", SKIPPED]
+            [b"x", b"y", SKIPPED_TERM]
         );
         for absent in [
             r#"{"a":{"b":null}}"#,
@@ -298,11 +298,11 @@ mod tests {
             &"[".repeat(9_999),
             &(" ".repeat(VALUE_BYTES_MAX) + "{}"),
         ] {
-            assert_eq!(of(unfit), [SKIPPED], "{unfit}");
+            assert_eq!(of(unfit), [SKIPPED_TERM], "{unfit}");
         }
         let array = |count| of(&format!(r#"{{"a":{{"b":{:?}}}}}"#, vec!["x"; count]));
         assert_eq!(array(TERMS_MAX), [b"x"; TERMS_MAX]);
-        assert_eq!(array(TERMS_MAX + 6)[TERMS_MAX..], [SKIPPED]);
+        assert_eq!(array(TERMS_MAX + 6)[TERMS_MAX..], [SKIPPED_TERM]);
     }
 
     proptest! {
@@ -322,7 +322,7 @@ mod tests {
             tokens in prop::array::uniform2(select(vec![0, u64::MAX])),
         ) {
             let keys = tokens.map(|token| RecordKey::new(token, BucketId(1), "k".into()));
-            let entries = [0, 1].map(|at| entry(7, &terms[at], &keys[at]));
+            let entries = [0, 1].map(|at| entry_key(7, &terms[at], &keys[at]));
             let expected = (&terms[0], &keys[0]).cmp(&(&terms[1], &keys[1]));
             prop_assert_eq!(entries[0].cmp(&entries[1]), expected);
             prop_assert_eq!(record_of(&entries[0]), Some(keys[0].clone()));
@@ -332,7 +332,7 @@ mod tests {
     #[test]
     fn an_entry_with_too_long_a_term_names_no_record() {
         let key = RecordKey::new(1, BucketId(1), "k".into());
-        let longest = entry(7, &[0; 1_000], &key);
+        let longest = entry_key(7, &[0; 1_000], &key);
         assert_eq!(record_of(&longest), Some(key));
         assert_eq!(
             record_of(&[&longest[..8], b"x", &longest[8..]].concat().into()),
@@ -349,6 +349,6 @@ mod tests {
         let deep = "[".repeat(500) + &"]".repeat(500);
         let value =
             format!(r#" {{"bio":"\ud83d","n":1e400,"deep":{deep},"a/b":[0, ["x", 5, "y"]]}}"#);
-        assert_eq!(terms(&index, value.as_bytes()), [b"x", b"y", SKIPPED]);
+        assert_eq!(terms(&index, value.as_bytes()), [b"x", b"y", SKIPPED_TERM]);
     }
 }

@@ -56,15 +56,15 @@ pub(crate) fn extract_fields<'a>(document: &'a [u8], pointers: &[&str]) -> Vec<F
 
 /// The pointers that lead through one child of an object or array.
 #[derive(Default)]
-struct Branch<'a, 'p> {
+struct PointerGroup<'a, 'p> {
     name: String,
     /// The name as a position in an array, if it is a number.
     position: Option<usize>,
     child: Option<&'a RawValue>,
     /// Where each pointer's result belongs.
-    slots: Vec<usize>,
+    result_indexes: Vec<usize>,
     /// What is left of each pointer below the child.
-    rests: Vec<&'p str>,
+    suffixes: Vec<&'p str>,
 }
 
 /// Recurses once for each name of the longest pointer, however deep the document is.
@@ -81,13 +81,13 @@ fn resolve_pointers<'a>(json: &'a str, pointers: &[&str]) -> Vec<Field<'a>> {
     let parsed = find_children(json, &mut branches).map_err(BadJson::new);
     for branch in branches {
         let found = match parsed.clone().map(|()| branch.child) {
-            Ok(Some(child)) => resolve_pointers(child.get(), &branch.rests),
+            Ok(Some(child)) => resolve_pointers(child.get(), &branch.suffixes),
             Ok(None) if !can_enter(json, &branch) => {
-                vec![Err(BadJson::NotAnObject); branch.slots.len()]
+                vec![Err(BadJson::NotAnObject); branch.result_indexes.len()]
             }
-            nothing @ (Ok(None) | Err(_)) => vec![nothing; branch.slots.len()],
+            nothing @ (Ok(None) | Err(_)) => vec![nothing; branch.result_indexes.len()],
         };
-        for (slot, field) in branch.slots.into_iter().zip(found) {
+        for (slot, field) in branch.result_indexes.into_iter().zip(found) {
             fields[slot] = field;
         }
     }
@@ -95,7 +95,7 @@ fn resolve_pointers<'a>(json: &'a str, pointers: &[&str]) -> Vec<Field<'a>> {
 }
 
 /// False if the valid `json` holds data in a shape that the branch cannot address.
-fn can_enter(json: &str, branch: &Branch<'_, '_>) -> bool {
+fn can_enter(json: &str, branch: &PointerGroup<'_, '_>) -> bool {
     let json = json.trim();
     match json.strip_prefix('[') {
         Some(elements) => branch.position.is_some() || elements.trim_start() == "]",
@@ -104,8 +104,8 @@ fn can_enter(json: &str, branch: &Branch<'_, '_>) -> bool {
 }
 
 /// Groups the pointers by their first name.
-fn group_pointers<'a, 'p>(pointers: &[&'p str]) -> Vec<Branch<'a, 'p>> {
-    let mut branches: Vec<Branch<'a, 'p>> = Vec::new();
+fn group_pointers<'a, 'p>(pointers: &[&'p str]) -> Vec<PointerGroup<'a, 'p>> {
+    let mut branches: Vec<PointerGroup<'a, 'p>> = Vec::new();
     for (slot, pointer) in pointers.iter().enumerate() {
         let Some(path) = pointer.strip_prefix('/') else {
             continue;
@@ -114,21 +114,21 @@ fn group_pointers<'a, 'p>(pointers: &[&'p str]) -> Vec<Branch<'a, 'p>> {
         let name = name.replace("~1", "/").replace("~0", "~");
         let known = branches.iter().position(|branch| branch.name == name);
         let at = known.unwrap_or_else(|| {
-            branches.push(Branch {
+            branches.push(PointerGroup {
                 position: name.parse().ok(),
                 name,
-                ..Branch::default()
+                ..PointerGroup::default()
             });
             branches.len() - 1
         });
-        branches[at].slots.push(slot);
-        branches[at].rests.push(rest);
+        branches[at].result_indexes.push(slot);
+        branches[at].suffixes.push(rest);
     }
     branches
 }
 
 /// Checks the syntax of `json`, and gives each branch its child.
-fn find_children<'a>(json: &'a str, branches: &mut [Branch<'a, '_>]) -> serde_json::Result<()> {
+fn find_children<'a>(json: &'a str, branches: &mut [PointerGroup<'a, '_>]) -> serde_json::Result<()> {
     let mut parser = Deserializer::from_str(json);
     if json.trim_start().starts_with(['{', '[']) {
         parser.deserialize_any(ChildFinder(branches))?;
@@ -142,7 +142,7 @@ fn find_children<'a>(json: &'a str, branches: &mut [Branch<'a, '_>]) -> serde_js
 #[derive(Deserialize)]
 struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
 
-struct ChildFinder<'b, 'a, 'p>(&'b mut [Branch<'a, 'p>]);
+struct ChildFinder<'b, 'a, 'p>(&'b mut [PointerGroup<'a, 'p>]);
 
 impl<'a> Visitor<'a> for ChildFinder<'_, 'a, '_> {
     type Value = ();

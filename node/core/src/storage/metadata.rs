@@ -4,7 +4,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 
 /// The magic bytes and format version of one kind of metadata record that a node stores.
 #[derive(Debug)]
-pub(crate) struct Format {
+pub(crate) struct MetadataFormat {
     pub(crate) magic: [u8; 4],
     /// The version that this release reads and writes.
     pub(crate) version: u16,
@@ -15,10 +15,10 @@ pub(crate) struct Format {
 pub(crate) enum BadMetadata {
     Damaged,
     /// A later release wrote the record, in this format version.
-    Newer(u16),
+    NewerVersion(u16),
 }
 
-impl Format {
+impl MetadataFormat {
     /// Encodes a metadata record: magic, version, the body that `write` appends, and a checksum.
     pub(crate) fn encode(&self, write: impl FnOnce(&mut BytesMut)) -> Bytes {
         let mut out = BytesMut::from(&self.magic[..]);
@@ -35,7 +35,7 @@ impl Format {
         };
         // Check the version before the checksum: a later release may use another checksum.
         match split(bytes) {
-            Some((version, _)) if version > self.version => Err(BadMetadata::Newer(version)),
+            Some((version, _)) if version > self.version => Err(BadMetadata::NewerVersion(version)),
             _ => match verify_checksum(bytes).and_then(split) {
                 Some((version, body)) if version == self.version => Ok(body),
                 Some(_) | None => Err(BadMetadata::Damaged),
@@ -62,14 +62,14 @@ mod tests {
 
     #[test]
     fn only_intact_facts_of_this_version_are_read() {
-        let format = |version| Format {
+        let format = |version| MetadataFormat {
             magic: *b"TEST",
             version,
         };
         let bytes = format(2).encode(|out| out.put_slice(b"body"));
         assert_eq!(format(2).decode(&bytes), Ok(&b"body"[..]));
         assert_eq!(format(3).decode(&bytes), Err(BadMetadata::Damaged));
-        assert_eq!(format(1).decode(&bytes), Err(BadMetadata::Newer(2)));
+        assert_eq!(format(1).decode(&bytes), Err(BadMetadata::NewerVersion(2)));
         for at in 0..bytes.len() {
             let mut flipped = bytes.to_vec();
             flipped[at] ^= 1;

@@ -78,7 +78,7 @@ impl RecordLayout {
     fn of(bytes: &[u8]) -> Option<Self> {
         Self::read(bytes)
             .ok()
-            .filter(|division| !division.pieces.is_empty())
+            .filter(|layout| !layout.pieces.is_empty())
     }
 
     /// True if `bytes` end with exactly the listed pieces.
@@ -93,7 +93,7 @@ impl RecordLayout {
 }
 
 /// Appends the list of pieces to a header. [`append`] must follow after the body.
-pub(super) fn put_list(out: &mut BytesMut, pieces: &[Bytes]) {
+pub(super) fn put_chunk_list(out: &mut BytesMut, pieces: &[Bytes]) {
     out.put_u32_le(0);
     codec::put_count(out, pieces.len());
     for piece in pieces {
@@ -112,7 +112,7 @@ pub(super) fn append(out: &mut BytesMut, pieces: &[Bytes]) {
 }
 
 /// True if a record has pieces.
-pub(crate) fn has_any(record: &[u8]) -> bool {
+pub(crate) fn is_chunked(record: &[u8]) -> bool {
     RecordLayout::of(record).is_some()
 }
 
@@ -124,23 +124,23 @@ pub fn keys(key: &[u8], record: &[u8]) -> impl Iterator<Item = Bytes> {
 }
 
 fn listed_pieces(record: &[u8]) -> SmallVec<[Piece; 2]> {
-    RecordLayout::read(record).map_or_else(|_| SmallVec::new(), |division| division.pieces)
+    RecordLayout::read(record).map_or_else(|_| SmallVec::new(), |layout| layout.pieces)
 }
 
 /// Returns the writes that store the record `new` under `key`, or delete the record if `new` is `None`.
 ///
 /// `earlier` has every record that the disk may hold when these writes are applied: the durable one, and
 /// those of writes in progress, which a full disk may refuse. Empty bytes stand for no record.
-pub fn writes<'a>(
+pub fn record_writes<'a>(
     key: Bytes,
     new: Option<&Bytes>,
     earlier: impl Iterator<Item = &'a [u8]>,
 ) -> Vec<Write> {
     let earlier: SmallVec<[_; 2]> = earlier.map(listed_pieces).collect();
-    let division = new.and_then(|new| RecordLayout::of(new));
-    let pieces = division
+    let layout = new.and_then(|new| RecordLayout::of(new));
+    let pieces = layout
         .as_ref()
-        .map_or(&[][..], |division| &division.pieces);
+        .map_or(&[][..], |layout| &layout.pieces);
     let lists = |pieces: &[Piece], one: &Piece| pieces.iter().any(|piece| piece.hash == one.hash);
     // Leave room for the new sum of the record's Merkle leaf, which the `anti_entropy` module adds to the
     // batch.
@@ -169,9 +169,9 @@ pub fn writes<'a>(
             writes.push(Write::Put { table, key, value });
         }
     }
-    let head = division
+    let head = layout
         .as_ref()
-        .map_or(new.len(), |division| division.body.end);
+        .map_or(new.len(), |layout| layout.body.end);
     let table = Table::Objects;
     let value = new.slice(..head);
     writes.push(Write::Put { table, key, value });
@@ -186,14 +186,14 @@ pub fn writes<'a>(
 /// # Errors
 ///
 /// If `get` fails.
-pub fn complete<E>(
+pub fn reassemble<E>(
     key: &[u8],
     mut head: Bytes,
     get: impl Fn(Table, &[u8]) -> Result<Option<Bytes>, E>,
 ) -> Result<Option<Bytes>, E> {
-    while let Some(division) = RecordLayout::of(&head).filter(|parts| parts.body.end == head.len())
+    while let Some(layout) = RecordLayout::of(&head).filter(|parts| parts.body.end == head.len())
     {
-        let found = division
+        let found = layout
             .pieces
             .iter()
             .map(|piece| get(Table::Pieces, &piece.key(key)));

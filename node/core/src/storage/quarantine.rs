@@ -27,11 +27,11 @@ pub const META_QUARANTINE_KEY: &[u8] = b"aside-run";
 const FORMAT: u8 = 1;
 /// Length in bytes of the suffix of a quarantined record's store key: the replica that a hint was meant
 /// for, and the time of the quarantine.
-const TAIL_BYTES: usize = 16;
+const KEY_SUFFIX_BYTES: usize = 16;
 
 /// Identifies a quarantined record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Quarantined {
+pub struct QuarantineKey {
     /// The record's key.
     pub key: RecordKey,
     /// The replica that the record was kept for, if it was a hint.
@@ -40,12 +40,12 @@ pub struct Quarantined {
     pub since_ms: u64,
 }
 
-impl Quarantined {
+impl QuarantineKey {
     /// The record's key in the `Meta` table.
     #[must_use]
     pub fn store_key(&self) -> Bytes {
         let object = self.key.store_key();
-        let mut out = BytesMut::with_capacity(QUARANTINE_PREFIX.len() + object.len() + TAIL_BYTES);
+        let mut out = BytesMut::with_capacity(QUARANTINE_PREFIX.len() + object.len() + KEY_SUFFIX_BYTES);
         out.put_slice(QUARANTINE_PREFIX);
         out.put_slice(&object);
         out.put_u64(self.hint_for.map_or(0, NodeId::get));
@@ -69,19 +69,19 @@ impl Quarantined {
 }
 
 /// Returns the write which records that the node is moving all its records into quarantine. After a
-/// restart, the node continues the move until it has stored the write from `end`.
+/// restart, the node continues the move until it has stored the write from `delete_marker`.
 #[must_use]
-pub fn begin(why: QuarantineReason) -> Write {
+pub fn put_marker(why: QuarantineReason) -> Write {
     Write::Put {
         table: Table::Meta,
         key: Bytes::from_static(META_QUARANTINE_KEY),
-        value: wrap(why, b""),
+        value: encode_value(why, b""),
     }
 }
 
 /// Returns the write which records that the node has finished moving all its records into quarantine.
 #[must_use]
-pub const fn end() -> Write {
+pub const fn delete_marker() -> Write {
     Write::Delete {
         table: Table::Meta,
         key: Bytes::from_static(META_QUARANTINE_KEY),
@@ -106,7 +106,7 @@ pub fn move_record(
     let Some((hint_for, key)) = parsed else {
         return Vec::new();
     };
-    let quarantined = Quarantined {
+    let quarantined = QuarantineKey {
         key,
         hint_for,
         since_ms,
@@ -115,7 +115,7 @@ pub fn move_record(
         Write::Put {
             table: Table::Meta,
             key: quarantined.store_key(),
-            value: wrap(why, record),
+            value: encode_value(why, record),
         },
         Write::Delete {
             table,
@@ -129,9 +129,9 @@ pub fn move_record(
     writes
 }
 
-/// Encodes the reason and the record's bytes as the value to store in quarantine. Also used by [`begin`].
+/// Encodes the reason and the record's bytes as the value to store in quarantine. Also used by [`put_marker`].
 #[must_use]
-pub fn wrap(why: QuarantineReason, record: &[u8]) -> Bytes {
+pub fn encode_value(why: QuarantineReason, record: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(2 + record.len());
     out.put_u8(FORMAT);
     out.put_u8(why as u8);
@@ -139,12 +139,12 @@ pub fn wrap(why: QuarantineReason, record: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// Decodes a value from [`wrap`] into the reason and the record's bytes. None if the value is damaged or
+/// Decodes a value from [`encode_value`] into the reason and the record's bytes. None if the value is damaged or
 /// has a newer format. The record itself has its own checksum.
 #[must_use]
-pub fn unwrap(value: &Bytes) -> Option<(QuarantineReason, Bytes)> {
+pub fn decode_value(value: &Bytes) -> Option<(QuarantineReason, Bytes)> {
     match value[..] {
-        [FORMAT, why, ..] => Some((QuarantineReason::of(why)?, value.slice(2..))),
+        [FORMAT, why, ..] => Some((QuarantineReason::from_code(why)?, value.slice(2..))),
         _ => None,
     }
 }
@@ -154,8 +154,8 @@ mod tests {
     use super::*;
     use crate::storage::BucketId;
 
-    fn quarantined() -> Quarantined {
-        Quarantined {
+    fn quarantined() -> QuarantineKey {
+        QuarantineKey {
             key: RecordKey::new(0x0102, BucketId(3), "milk".into()),
             hint_for: Some(NodeId::new(4)),
             since_ms: 5,
@@ -165,10 +165,10 @@ mod tests {
     #[test]
     fn a_key_says_what_it_was_made_of() {
         let key = quarantined().store_key();
-        assert_eq!(Quarantined::parse(&key), Some(quarantined()));
+        assert_eq!(QuarantineKey::parse(&key), Some(quarantined()));
         assert!(key.starts_with(QUARANTINE_PREFIX) && &key[..] < QUARANTINE_END);
         for short in 0..QUARANTINE_PREFIX.len() + 32 {
-            assert_eq!(Quarantined::parse(&key.slice(..short)), None);
+            assert_eq!(QuarantineKey::parse(&key.slice(..short)), None);
         }
     }
 
@@ -178,18 +178,18 @@ mod tests {
         let golden = b"aside/\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\x03milk\
             \0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x05";
         assert_eq!(&key[..], golden);
-        let value = wrap(QuarantineReason::Old, b"record");
+        let value = encode_value(QuarantineReason::RolledBack, b"record");
         assert_eq!(&value[..], b"\x01\x02record");
         assert_eq!(
-            unwrap(&value),
-            Some((QuarantineReason::Old, Bytes::from_static(b"record")))
+            decode_value(&value),
+            Some((QuarantineReason::RolledBack, Bytes::from_static(b"record")))
         );
     }
 
     #[test]
     fn what_is_no_record_is_none() {
         for bytes in [&b""[..], b"\x01", b"\x02\x01x", b"\x01\x09x"] {
-            assert_eq!(unwrap(&Bytes::copy_from_slice(bytes)), None);
+            assert_eq!(decode_value(&Bytes::copy_from_slice(bytes)), None);
         }
     }
 }

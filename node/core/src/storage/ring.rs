@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use quorate_ring::{BadRing, ClusterConfig, ClusterVersion, Ring, Staged};
+use quorate_ring::{RingDecodeError, ClusterConfig, ClusterVersion, Ring, StagedChanges};
 use quorate_wire::QuarantineReason;
 
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
         Table, Write,
         gc_epochs::{GcEpochs, META_GC_EPOCHS_KEY},
         identity::table::META_INCARNATIONS_KEY,
-        metadata::{Format, verify_checksum},
+        metadata::{MetadataFormat, verify_checksum},
         quarantine::{self, META_QUARANTINE_KEY},
     },
 };
@@ -24,12 +24,12 @@ pub(crate) const META_ACCEPTOR_KEY: &[u8] = b"decree-vote";
 
 pub(crate) const META_STAGED_KEY: &[u8] = b"decree-staged";
 
-pub(crate) const META_PULLED_KEY: &[u8] = b"decree-pulled-by";
+pub(crate) const META_CHECKPOINT_KEY: &[u8] = b"decree-pulled-by";
 
-pub(crate) const META_CLEAN_KEY: &[u8] = b"decree-clean";
+pub(crate) const META_CLEANUP_KEY: &[u8] = b"decree-clean";
 
 /// The key of the times at which this node last agreed with the other sites.
-pub(crate) const META_AGREED_KEY: &[u8] = b"sites-agreed";
+pub(crate) const META_SITE_SYNC_KEY: &[u8] = b"sites-agreed";
 
 /// The key of the scrub's progress.
 pub(crate) const META_SCRUB_KEY: &[u8] = b"scrub";
@@ -38,22 +38,22 @@ pub(crate) const META_SCRUB_KEY: &[u8] = b"scrub";
 pub const META_VERSION_KEY: &[u8] = b"directory-version";
 
 /// The checksummed state that a node can do without, or compute or learn again, with its name in the log.
-const RECOVERABLE: [(&[u8], &str); 8] = [
+const RECOVERABLE_KEYS: [(&[u8], &str); 8] = [
     (META_ACCEPTOR_KEY, "the vote on the next configuration"),
-    (META_PULLED_KEY, "the progress of transfers"),
-    (META_SHARE_KEY, "the transfer share"),
-    (META_AGREED_KEY, "the lag of other sites"),
+    (META_CHECKPOINT_KEY, "the progress of transfers"),
+    (META_TRANSFER_SHARE_KEY, "the transfer share"),
+    (META_SITE_SYNC_KEY, "the lag of other sites"),
     (META_SCRUB_KEY, "the progress of the scrub"),
     (
         META_INCARNATIONS_KEY,
         "the table of peers' data directories",
     ),
-    (super::feed::META_FLOORS_KEY, "the start of the feed logs"),
+    (super::feed::META_TRIM_POSITIONS_KEY, "the start of the feed logs"),
     (super::index::META_BUILT_KEY, "the list of built indexes"),
 ];
 
-const META_SHARE_KEY: &[u8] = b"transfer-share";
-const SHARE: Format = Format {
+const META_TRANSFER_SHARE_KEY: &[u8] = b"transfer-share";
+const TRANSFER_SHARE_FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QSHR",
     version: 1,
 };
@@ -63,20 +63,20 @@ const SHARE: Format = Format {
 pub struct StoredRing {
     pub(crate) config: Option<ClusterConfig>,
     pub(crate) acceptor: Option<Bytes>,
-    pub(crate) staged: Option<Staged>,
-    pub(crate) pulled: Option<Bytes>,
-    pub(crate) clean: Option<Bytes>,
+    pub(crate) staged: Option<StagedChanges>,
+    pub(crate) transfer_checkpoint: Option<Bytes>,
+    pub(crate) cleanup_state: Option<Bytes>,
     pub(crate) transfer_share: TransferShare,
     pub(crate) gc_epochs: GcEpochs,
     /// The list of built indexes, if this node has ever had an index.
-    pub(crate) indexes: Option<Bytes>,
+    pub(crate) built_indexes: Option<Bytes>,
     /// The floors of the logs, if this node has ever trimmed one.
-    pub(crate) floors: Option<Bytes>,
+    pub(crate) feed_trim_positions: Option<Bytes>,
     /// When this node last agreed with the other sites, if there are any.
-    pub(crate) agreed: Option<Bytes>,
+    pub(crate) site_sync_times: Option<Bytes>,
     /// Which records may lack their rows in the table of due work.
-    pub(crate) due: Option<Bytes>,
-    pub(crate) scrub: Option<Bytes>,
+    pub(crate) due_work_state: Option<Bytes>,
+    pub(crate) scrub_progress: Option<Bytes>,
     pub(crate) quarantine: Option<QuarantineReason>,
     pub(crate) directory_version: ClusterVersion,
     /// The names of the recoverable state that is corrupt.
@@ -91,7 +91,7 @@ impl StoredRing {
     ///
     /// If the configuration, the staged changes or the GC epochs are damaged or of a newer
     /// release, or if `get` fails.
-    pub fn read<E: From<BadRing>>(
+    pub fn read<E: From<RingDecodeError>>(
         mut get: impl FnMut(&'static [u8]) -> Result<Option<Bytes>, E>,
     ) -> Result<Self, E> {
         let config = get(META_CONFIG_KEY)?;
@@ -102,9 +102,9 @@ impl StoredRing {
         // the key's value, the reason, is damaged.
         let quarantine = get(META_QUARANTINE_KEY)?;
         let why =
-            |bytes| quarantine::unwrap(&bytes).map_or(QuarantineReason::Lossy, |(why, _)| why);
+            |bytes| quarantine::decode_value(&bytes).map_or(QuarantineReason::LostWrites, |(why, _)| why);
         let mut unreadable = Vec::new();
-        for (key, name) in RECOVERABLE {
+        for (key, name) in RECOVERABLE_KEYS {
             if get(key)?.is_some_and(|bytes| verify_checksum(&bytes).is_none()) {
                 unreadable.push(name);
             }
@@ -112,25 +112,25 @@ impl StoredRing {
         Ok(Self {
             unreadable,
             directory_version: match get(META_VERSION_KEY)? {
-                Some(bytes) => parse_version(&bytes).ok_or(BadRing::Damaged)?,
+                Some(bytes) => parse_version(&bytes).ok_or(RingDecodeError::Damaged)?,
                 None => ClusterVersion::V1,
             },
             quarantine: quarantine.map(why),
             config: config
                 .map(|bytes| ClusterConfig::from_bytes(&bytes))
                 .transpose()?,
-            staged: staged.map(|bytes| Staged::from_bytes(&bytes)).transpose()?,
+            staged: staged.map(|bytes| StagedChanges::from_bytes(&bytes)).transpose()?,
             acceptor: get(META_ACCEPTOR_KEY)?,
-            pulled: get(META_PULLED_KEY)?,
-            clean: get(META_CLEAN_KEY)?,
-            transfer_share: get(META_SHARE_KEY)?
+            transfer_checkpoint: get(META_CHECKPOINT_KEY)?,
+            cleanup_state: get(META_CLEANUP_KEY)?,
+            transfer_share: get(META_TRANSFER_SHARE_KEY)?
                 .and_then(|bytes| parse_transfer_share(&bytes))
                 .unwrap_or_default(),
-            agreed: get(META_AGREED_KEY)?,
-            due: get(super::due::META_BUILT_KEY)?,
-            scrub: get(META_SCRUB_KEY)?,
-            floors: get(super::feed::META_FLOORS_KEY)?,
-            indexes: get(super::index::META_BUILT_KEY)?,
+            site_sync_times: get(META_SITE_SYNC_KEY)?,
+            due_work_state: get(super::due::META_BUILT_KEY)?,
+            scrub_progress: get(META_SCRUB_KEY)?,
+            feed_trim_positions: get(super::feed::META_TRIM_POSITIONS_KEY)?,
+            built_indexes: get(super::index::META_BUILT_KEY)?,
             gc_epochs: gc_epochs.transpose()?.unwrap_or_default(),
         })
     }
@@ -187,16 +187,16 @@ fn parse_version(bytes: &[u8]) -> Option<ClusterVersion> {
 }
 
 pub(crate) fn store_transfer_share(share: TransferShare) -> Write {
-    let value = SHARE.encode(|out| {
+    let value = TRANSFER_SHARE_FORMAT.encode(|out| {
         out.put_u64_le(share.stamp);
         out.put_u8(share.percent);
     });
-    Write::meta(META_SHARE_KEY, value)
+    Write::meta(META_TRANSFER_SHARE_KEY, value)
 }
 
 /// Returns `None` if the setting is damaged. The node then learns it from its peers.
 fn parse_transfer_share(bytes: &[u8]) -> Option<TransferShare> {
-    let mut body = SHARE.decode(bytes).ok()?;
+    let mut body = TRANSFER_SHARE_FORMAT.decode(bytes).ok()?;
     Some(TransferShare {
         stamp: body.try_get_u64_le().ok()?,
         percent: body.try_get_u8().ok()?,

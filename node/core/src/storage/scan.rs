@@ -93,7 +93,7 @@ impl StoreRange {
 
 /// Which part of a table to scan, and how.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Bounds {
+pub struct ScanBounds {
     /// The first key, included.
     pub start: Bytes,
     /// The key to stop before; empty means the end of the table.
@@ -105,15 +105,15 @@ pub struct Bounds {
     /// True to read from the end of the range downwards.
     pub reverse: bool,
     /// Restricts a scan of records to one bucket. The store then reads no others.
-    pub only: Option<BucketId>,
+    pub only_bucket: Option<BucketId>,
     /// True if a client waits for this scan, and it is short.
     pub is_urgent: bool,
     /// Lets the engine stop after about this many of its own markers for deleted keys. The last item may then
     /// be a deleted key with an empty value, which shows how far the scan has come.
-    pub markers_max: Option<usize>,
+    pub delete_markers_max: Option<usize>,
 }
 
-impl Bounds {
+impl ScanBounds {
     /// Returns the bounds of an ascending scan in the background.
     pub const fn new(start: Bytes, end: Bytes, items_max: usize, bytes_max: usize) -> Self {
         Self {
@@ -122,14 +122,14 @@ impl Bounds {
             items_max,
             bytes_max,
             reverse: false,
-            only: None,
+            only_bucket: None,
             is_urgent: false,
-            markers_max: None,
+            delete_markers_max: None,
         }
     }
 
     /// Returns bounds that scan the whole table.
-    pub const fn everything() -> Self {
+    pub const fn whole_table() -> Self {
         Self::new(Bytes::new(), Bytes::new(), usize::MAX, usize::MAX)
     }
 
@@ -140,7 +140,7 @@ impl Bounds {
 
     /// True if the scan includes the bucket of this key of the `Objects` table.
     pub fn has_bucket_of(&self, object_key: &[u8]) -> bool {
-        self.only.is_none_or(|only| only == bucket_of(object_key))
+        self.only_bucket.is_none_or(|only| only == bucket_of(object_key))
     }
 }
 

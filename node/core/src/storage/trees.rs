@@ -14,7 +14,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_ring::Placement;
 
-use super::{RecordKey, SEAL_KEY, Table, Write};
+use super::{RecordKey, MERKLE_SEAL_KEY, Table, Write};
 
 const VERSION: u8 = 2;
 const SUM_BYTES: usize = 9;
@@ -23,7 +23,7 @@ pub(crate) const SECTIONS_START: &[u8] = &[u8::MAX];
 
 /// A decoded entry of the `Trees` table, which stores the leaves of the Merkle trees.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum TreeItem {
+pub(crate) enum TreeRow {
     /// Declares the stored Merkle leaves valid. Contains a hash that identifies the process which wrote
     /// this entry, and the id and placement of each bucket whose records the leaves include.
     Seal(u64, Vec<(u64, Placement)>),
@@ -65,7 +65,7 @@ pub(crate) fn mark_trees_valid(
     }
     Write::Put {
         table: Table::Trees,
-        key: Bytes::from_static(SEAL_KEY),
+        key: Bytes::from_static(MERKLE_SEAL_KEY),
         value: value.freeze(),
     }
 }
@@ -75,20 +75,20 @@ pub(crate) fn mark_trees_valid(
 pub(crate) fn invalidate_trees() -> Write {
     Write::Delete {
         table: Table::Trees,
-        key: Bytes::from_static(SEAL_KEY),
+        key: Bytes::from_static(MERKLE_SEAL_KEY),
     }
 }
 
 /// Decodes an entry of the `Trees` table. None if it is a seal of another format version, or malformed.
-pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<TreeItem> {
-    if key == SEAL_KEY {
+pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<TreeRow> {
+    if key == MERKLE_SEAL_KEY {
         let is_ours =
             !value.is_empty() && value.len().is_multiple_of(9) && value.get_u8() == VERSION;
         return is_ours.then(|| {
             let check = value.get_u64_le();
             let bucket =
                 |mut bytes: &[u8]| (bytes.get_u64_le(), Placement::from_id(bytes.get_u8()));
-            TreeItem::Seal(check, value.chunks_exact(9).map(bucket).collect())
+            TreeRow::Seal(check, value.chunks_exact(9).map(bucket).collect())
         });
     }
     let leaf = u32::from_be_bytes(key.try_into().ok()?);
@@ -98,7 +98,7 @@ pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<TreeItem> {
     });
     // If the entry is damaged, treat the leaf's hashes as unknown.
     let sums = sums.collect::<Option<_>>().unwrap_or_default();
-    Some(TreeItem::Leaf(leaf, sums))
+    Some(TreeRow::Leaf(leaf, sums))
 }
 
 fn section_key(end: &RecordKey) -> Bytes {
@@ -153,7 +153,7 @@ mod tests {
         assert_eq!(key[..], [0, 1, 2, 3]);
         let sums = [2, 5, 0, 0, 0, 0, 0, 0, 0, 3, 2, 1, 0, 0, 0, 0, 0, 0];
         assert_eq!(value[..], sums);
-        let item = TreeItem::Leaf(0x1_0203, by_placement.to_vec());
+        let item = TreeRow::Leaf(0x1_0203, by_placement.to_vec());
         assert_eq!(parse(&key, &value), Some(item));
         let (key, value) = stored(mark_trees_valid(7, [(9, Placement::new(3))].into_iter()));
         assert_eq!(key[..], [0]);
@@ -163,7 +163,7 @@ mod tests {
         );
         assert_eq!(
             parse(&key, &value),
-            Some(TreeItem::Seal(7, vec![(9, Placement::new(3))]))
+            Some(TreeRow::Seal(7, vec![(9, Placement::new(3))]))
         );
     }
 
@@ -187,9 +187,9 @@ mod tests {
     fn damage_is_unknown_and_a_newer_seal_is_none() {
         assert_eq!(
             parse(&[0, 0, 0, 1], &[1; 10]),
-            Some(TreeItem::Leaf(1, vec![]))
+            Some(TreeRow::Leaf(1, vec![]))
         );
-        assert_eq!(parse(&[0, 0, 0, 1], &[]), Some(TreeItem::Leaf(1, vec![])));
+        assert_eq!(parse(&[0, 0, 0, 1], &[]), Some(TreeRow::Leaf(1, vec![])));
         assert_eq!(parse(&[0], &[3, 7, 0, 0, 0, 0, 0, 0, 0]), None);
         assert_eq!(parse(&[0], &[]), None);
         assert_eq!(parse(&[1, 2], &[]), None);

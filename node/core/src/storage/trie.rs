@@ -67,8 +67,8 @@ impl Depth {
 
     /// Returns the span of all leaves.
     #[must_use]
-    pub const fn all(self) -> Span {
-        self.span(Prefix::ROOT)
+    pub const fn all_leaves(self) -> LeafRange {
+        self.leaf_range(Prefix::ROOT)
     }
 
     /// Returns the number of the leaf that covers a token.
@@ -85,7 +85,7 @@ impl Depth {
 
     /// Returns the tokens of a span that is not empty.
     #[must_use]
-    pub fn tokens(self, span: Span) -> RangeInclusive<u64> {
+    pub fn tokens(self, span: LeafRange) -> RangeInclusive<u64> {
         let last = self.first_token(span.end).map_or(u64::MAX, |end| end - 1);
         self.first_token(span.first).unwrap_or(u64::MAX)..=last
     }
@@ -99,13 +99,13 @@ impl Depth {
 
     /// Returns the leaves below a prefix. There are none if the prefix is longer than a leaf's.
     #[must_use]
-    pub const fn span(self, prefix: Prefix) -> Span {
+    pub const fn leaf_range(self, prefix: Prefix) -> LeafRange {
         match self.0.checked_sub(prefix.depth) {
-            Some(width) => Span {
+            Some(width) => LeafRange {
                 first: prefix.bits << width,
                 end: (prefix.bits + 1) << width,
             },
-            None => Span { first: 0, end: 0 },
+            None => LeafRange { first: 0, end: 0 },
         }
     }
 
@@ -133,7 +133,7 @@ impl Depth {
 
 /// The leaves from `first` up to, but not including, `end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Span {
+pub struct LeafRange {
     /// The first leaf.
     pub first: u32,
     /// The leaf after the last.
@@ -180,38 +180,38 @@ impl Prefix {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Block {
+struct LeafBlock {
     sum: u64,
     /// One bit for each leaf in this block: set if the leaf's sum of record hashes is not zero.
-    used: [u64; BLOCK_LEAVES as usize / 64],
+    nonzero_bitmap: [u64; BLOCK_LEAVES as usize / 64],
     leaves: [u64; BLOCK_LEAVES as usize],
 }
 
-impl Block {
+impl LeafBlock {
     const EMPTY: Self = Self {
         sum: 0,
-        used: [0; BLOCK_LEAVES as usize / 64],
+        nonzero_bitmap: [0; BLOCK_LEAVES as usize / 64],
         leaves: [0; BLOCK_LEAVES as usize],
     };
 
-    fn set(&mut self, within: usize, sum: u64) {
-        let old = std::mem::replace(&mut self.leaves[within], sum);
+    fn set(&mut self, offset: usize, sum: u64) {
+        let old = std::mem::replace(&mut self.leaves[offset], sum);
         self.sum = self.sum.wrapping_sub(old).wrapping_add(sum);
-        let bit = 1 << (within % 64);
+        let bit = 1 << (offset % 64);
         if sum == 0 {
-            self.used[within / 64] &= !bit;
+            self.nonzero_bitmap[offset / 64] &= !bit;
         } else {
-            self.used[within / 64] |= bit;
+            self.nonzero_bitmap[offset / 64] |= bit;
         }
     }
 
     fn is_empty(&self) -> bool {
-        self.used.iter().all(|bits| *bits == 0)
+        self.nonzero_bitmap.iter().all(|bits| *bits == 0)
     }
 
     /// Returns this block's leaves whose sum of record hashes is not zero, in ascending order.
     fn nonzero_leaves(&self) -> impl Iterator<Item = (u32, u64)> + '_ {
-        let words = (0_u32..).step_by(64).zip(self.used);
+        let words = (0_u32..).step_by(64).zip(self.nonzero_bitmap);
         let used = words.flat_map(|(first, mut bits)| {
             std::iter::from_fn(move || {
                 let next = bits.trailing_zeros();
@@ -219,24 +219,24 @@ impl Block {
                 (next < 64).then_some(first + next)
             })
         });
-        used.map(|within| (within, self.leaves[within as usize]))
+        used.map(|offset| (offset, self.leaves[offset as usize]))
     }
 }
 
 /// A sparse Merkle tree that holds the sum of record hashes for every token prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Trie {
+pub struct MerkleTrie {
     /// The blocks by their first leaf.
-    blocks: BTreeMap<u32, Box<Block>>,
+    blocks: BTreeMap<u32, Box<LeafBlock>>,
 }
 
 /// Returns the first leaf of a leaf's block, and the leaf's index in the block.
-const fn position(leaf: u32) -> (u32, usize) {
-    let within = leaf % BLOCK_LEAVES;
-    (leaf - within, within as usize)
+const fn block_position(leaf: u32) -> (u32, usize) {
+    let offset = leaf % BLOCK_LEAVES;
+    (leaf - offset, offset as usize)
 }
 
-impl Trie {
+impl MerkleTrie {
     /// Adds `delta` to the sum of a leaf: the new hash of a record minus its old one.
     pub fn add(&mut self, leaf: u32, delta: u64) {
         self.set(leaf, self.leaf(leaf).wrapping_add(delta));
@@ -244,12 +244,12 @@ impl Trie {
 
     /// Sets one leaf's sum of record hashes.
     pub fn set(&mut self, leaf: u32, sum: u64) {
-        let (at, within) = position(leaf);
+        let (at, offset) = block_position(leaf);
         let block = self
             .blocks
             .entry(at)
-            .or_insert_with(|| Box::new(Block::EMPTY));
-        block.set(within, sum);
+            .or_insert_with(|| Box::new(LeafBlock::EMPTY));
+        block.set(offset, sum);
         if block.is_empty() {
             self.blocks.remove(&at);
         }
@@ -258,13 +258,13 @@ impl Trie {
     /// Returns the sum of the record hashes in one leaf.
     #[must_use]
     pub fn leaf(&self, leaf: u32) -> u64 {
-        let (at, within) = position(leaf);
-        self.blocks.get(&at).map_or(0, |block| block.leaves[within])
+        let (at, offset) = block_position(leaf);
+        self.blocks.get(&at).map_or(0, |block| block.leaves[offset])
     }
 
     /// Returns the sum of the record hashes in a range of leaves.
     #[must_use]
-    pub fn sum(&self, span: Span) -> u64 {
+    pub fn sum(&self, span: LeafRange) -> u64 {
         let parts = self.blocks_in(span).map(|(at, block)| {
             let first = span.first.saturating_sub(*at) as usize;
             let end = (span.end - at).min(BLOCK_LEAVES) as usize;
@@ -279,19 +279,19 @@ impl Trie {
         parts.fold(0, u64::wrapping_add)
     }
 
-    fn blocks_in(&self, span: Span) -> impl Iterator<Item = (&u32, &Block)> {
-        let blocks = self.blocks.range(position(span.first).0..span.end);
+    fn blocks_in(&self, span: LeafRange) -> impl Iterator<Item = (&u32, &LeafBlock)> {
+        let blocks = self.blocks.range(block_position(span.first).0..span.end);
         blocks.map(|(at, block)| (at, &**block))
     }
 
     /// Returns the sum of the record hashes in the leaves that lie both in `all` and in one of
     /// `spans`. The spans must be in ascending order.
     #[must_use]
-    pub fn sum_within(&self, all: Span, spans: &[Span]) -> u64 {
+    pub fn sum_within(&self, all: LeafRange, spans: &[LeafRange]) -> u64 {
         let from = spans.partition_point(|span| span.end <= all.first);
         let below = spans[from..].iter().take_while(|span| span.first < all.end);
         below.fold(0_u64, |sum, span| {
-            let part = Span {
+            let part = LeafRange {
                 first: span.first.max(all.first),
                 end: span.end.min(all.end),
             };
@@ -300,18 +300,18 @@ impl Trie {
     }
 
     /// Returns the leaves in `span` whose sum of record hashes is not zero, in ascending order.
-    pub fn used(&self, span: Span) -> impl Iterator<Item = (u32, u64)> + '_ {
+    pub fn nonzero_leaves(&self, span: LeafRange) -> impl Iterator<Item = (u32, u64)> + '_ {
         let leaves = self.blocks_in(span).flat_map(|(at, block)| {
             let used = block.nonzero_leaves();
-            used.map(move |(within, sum)| (at + within, sum))
+            used.map(move |(offset, sum)| (at + offset, sum))
         });
         leaves.filter(move |(leaf, _)| span.first <= *leaf && *leaf < span.end)
     }
 
     /// Memory used, in bytes.
     #[must_use]
-    pub fn bytes(&self) -> usize {
-        self.blocks.len() * (size_of::<(u32, Box<Block>)>() + size_of::<Block>())
+    pub fn memory_bytes(&self) -> usize {
+        self.blocks.len() * (size_of::<(u32, Box<LeafBlock>)>() + size_of::<LeafBlock>())
     }
 }
 
@@ -323,7 +323,7 @@ mod tests {
     use crate::model::limits::Limits;
 
     const DEPTH: Depth = Depth::MIN;
-    const ALL: Span = DEPTH.all();
+    const ALL: LeafRange = DEPTH.all_leaves();
 
     /// Generates a (token, record hash) pair. Tokens often fall into the same leaf or block of leaves.
     fn record() -> impl Strategy<Value = (u64, u64)> {
@@ -331,15 +331,15 @@ mod tests {
         (token, 1..u64::MAX)
     }
 
-    fn naive(records: &BTreeMap<u64, u64>, span: Span) -> u64 {
+    fn naive_hash(records: &BTreeMap<u64, u64>, span: LeafRange) -> u64 {
         let inside = records
             .iter()
             .filter(|(token, _)| (span.first..span.end).contains(&DEPTH.leaf_of(**token)));
         inside.fold(0, |sum: u64, (_, hash)| sum.wrapping_add(*hash))
     }
 
-    fn built(records: &BTreeMap<u64, u64>) -> Trie {
-        let mut trie = Trie::default();
+    fn build_trie(records: &BTreeMap<u64, u64>) -> MerkleTrie {
+        let mut trie = MerkleTrie::default();
         for (token, hash) in records {
             trie.add(DEPTH.leaf_of(*token), *hash);
         }
@@ -353,21 +353,21 @@ mod tests {
             depth in 0_u8..=20,
         ) {
             let mut records = BTreeMap::new();
-            let mut trie = Trie::default();
+            let mut trie = MerkleTrie::default();
             for ((token, hash), removes) in writes {
                 let new = if removes { 0 } else { hash };
                 let old = if removes { records.remove(&token) } else { records.insert(token, new) };
                 trie.add(DEPTH.leaf_of(token), new.wrapping_sub(old.unwrap_or(0)));
             }
-            prop_assert_eq!(&trie, &built(&records));
+            prop_assert_eq!(&trie, &build_trie(&records));
             let last = (1_u32 << depth) - 1;
             for bits in [0, last / 2, last] {
                 let prefix = Prefix::new(depth, bits).unwrap();
-                prop_assert_eq!(trie.sum(DEPTH.span(prefix)), naive(&records, DEPTH.span(prefix)));
-                let children = DEPTH.children(prefix).map(|child| trie.sum(DEPTH.span(child)));
+                prop_assert_eq!(trie.sum(DEPTH.leaf_range(prefix)), naive_hash(&records, DEPTH.leaf_range(prefix)));
+                let children = DEPTH.children(prefix).map(|child| trie.sum(DEPTH.leaf_range(child)));
                 if !DEPTH.is_leaf(prefix) && depth % 4 == 0 {
                     let sum = children.fold(0, u64::wrapping_add);
-                    prop_assert_eq!(sum, trie.sum(DEPTH.span(prefix)));
+                    prop_assert_eq!(sum, trie.sum(DEPTH.leaf_range(prefix)));
                 }
             }
         }
@@ -377,12 +377,12 @@ mod tests {
             first in prop::collection::btree_map(record().prop_map(|r| r.0), 1..u64::MAX, 0..20),
             second in prop::collection::btree_map(record().prop_map(|r| r.0), 1..u64::MAX, 0..20),
         ) {
-            let backwards = first.iter().rev().fold(Trie::default(), |mut trie, (token, hash)| {
+            let backwards = first.iter().rev().fold(MerkleTrie::default(), |mut trie, (token, hash)| {
                 trie.add(DEPTH.leaf_of(*token), *hash);
                 trie
             });
-            prop_assert_eq!(&backwards, &built(&first));
-            let same = built(&first).sum(ALL) == built(&second).sum(ALL);
+            prop_assert_eq!(&backwards, &build_trie(&first));
+            let same = build_trie(&first).sum(ALL) == build_trie(&second).sum(ALL);
             prop_assert_eq!(same, first == second);
         }
 
@@ -391,18 +391,18 @@ mod tests {
             records in prop::collection::btree_map(record().prop_map(|r| r.0), 1..u64::MAX, 0..40),
             bits in 3_u32..=16,
         ) {
-            let trie = built(&records);
+            let trie = build_trie(&records);
             let width = u32::from(DEPTH.bits()) - bits;
-            let spans: Vec<Span> = (0..1_u32 << bits)
-                .map(|p| Span { first: p << width, end: (p + 1) << width })
+            let spans: Vec<LeafRange> = (0..1_u32 << bits)
+                .map(|p| LeafRange { first: p << width, end: (p + 1) << width })
                 .collect();
             prop_assert_eq!(trie.sum_within(ALL, &spans), trie.sum(ALL));
-            let half: Vec<Span> = spans.iter().step_by(2).copied().collect();
+            let half: Vec<LeafRange> = spans.iter().step_by(2).copied().collect();
             let expected = half.iter().fold(0, |sum: u64, span| {
-                sum.wrapping_add(naive(&records, *span))
+                sum.wrapping_add(naive_hash(&records, *span))
             });
             prop_assert_eq!(trie.sum_within(ALL, &half), expected);
-            let parts = DEPTH.children(Prefix::ROOT).map(|child| trie.sum_within(DEPTH.span(child), &half));
+            let parts = DEPTH.children(Prefix::ROOT).map(|child| trie.sum_within(DEPTH.leaf_range(child), &half));
             prop_assert_eq!(parts.fold(0, u64::wrapping_add), expected);
         }
     }
@@ -413,7 +413,7 @@ mod tests {
     }
 
     fn depth_of(members: &[Member]) -> Depth {
-        Depth::for_members(members, Limits::default().tree_deepens_at)
+        Depth::for_members(members, Limits::default().tree_depth_thresholds)
     }
 
     #[test]
@@ -435,7 +435,7 @@ mod tests {
     fn a_prefix_of_a_deeper_tree_has_no_leaves_and_no_children() {
         let prefix = Prefix::new(24, 7).unwrap();
         assert_eq!(
-            built(&[(0, 1)].into()).sum_within(DEPTH.span(prefix), &[ALL]),
+            build_trie(&[(0, 1)].into()).sum_within(DEPTH.leaf_range(prefix), &[ALL]),
             0
         );
         assert_eq!(DEPTH.children(prefix).len(), 0);
@@ -443,25 +443,25 @@ mod tests {
 
     #[test]
     fn a_million_keys_take_less_than_nine_bytes_each() {
-        let mut trie = Trie::default();
+        let mut trie = MerkleTrie::default();
         for (thousand, tokens) in [(1, 0..1_000), (1_000, 1_000..1_000_000_u64)] {
             for n in tokens {
                 let token = n.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
                 trie.add(DEPTH.leaf_of(token ^ (token >> 29)), n + 1);
             }
-            eprintln!("{thousand} thousand keys: {} KiB", trie.bytes() >> 10);
+            eprintln!("{thousand} thousand keys: {} KiB", trie.memory_bytes() >> 10);
         }
-        assert!(trie.bytes() < 9_000_000);
+        assert!(trie.memory_bytes() < 9_000_000);
     }
 
     #[test]
     fn an_empty_trie_takes_no_blocks_and_an_emptied_one_gives_them_back() {
-        let mut trie = Trie::default();
-        let empty = trie.bytes();
+        let mut trie = MerkleTrie::default();
+        let empty = trie.memory_bytes();
         trie.add(7, 5);
-        assert!(empty < trie.bytes());
+        assert!(empty < trie.memory_bytes());
         trie.add(7, 0_u64.wrapping_sub(5));
-        assert_eq!(trie.bytes(), empty);
-        assert_eq!(trie, Trie::default());
+        assert_eq!(trie.memory_bytes(), empty);
+        assert_eq!(trie, MerkleTrie::default());
     }
 }

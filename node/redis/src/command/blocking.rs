@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::step::KeyCommand;
 use crate::{
-    commands::{Apply, lists, parse_float, sorted},
+    commands::{CommandFn, lists, parse_float, sorted},
     resp::Reply,
 };
 
@@ -36,9 +36,9 @@ impl BlockingPop {
     /// # Errors
     ///
     /// If the last argument is no number of seconds.
-    pub fn arguments(rest: &[Bytes]) -> Result<(&[Bytes], Option<Duration>), Reply> {
+    pub fn parse_args(args: &[Bytes]) -> Result<(&[Bytes], Option<Duration>), Reply> {
         let no_number = || Reply::error("timeout is not a float or out of range");
-        let (seconds, keys) = rest.split_last().ok_or_else(no_number)?;
+        let (seconds, keys) = args.split_last().ok_or_else(no_number)?;
         let seconds = parse_float(seconds).ok_or_else(no_number)?;
         if seconds < 0.0 {
             return Err(Reply::error("timeout is negative"));
@@ -52,7 +52,7 @@ impl BlockingPop {
     /// Returns one attempt on `key`. It replies with the key and the element, or with `NilArray`.
     #[must_use]
     pub fn attempt(self, key: Bytes) -> KeyCommand {
-        let pop: Apply = match self {
+        let pop: CommandFn = match self {
             Self::Left => lists::lpop,
             Self::Right => lists::rpop,
             Self::Min => sorted::zpopmin,
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn only_zero_waits_for_ever() {
         let wait =
-            |text: &'static str| BlockingPop::arguments(&[text.into()]).map(|(_, wait)| wait);
+            |text: &'static str| BlockingPop::parse_args(&[text.into()]).map(|(_, wait)| wait);
         assert_eq!(wait("0"), Ok(None));
         assert_eq!(wait("0.5"), Ok(Some(Duration::from_millis(500))));
         assert_eq!(wait("1e-30"), Ok(Some(Duration::ZERO)));

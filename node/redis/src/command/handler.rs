@@ -6,15 +6,15 @@ use bytes::Bytes;
 
 use super::{
     blocking::BlockingPop,
-    join::{Joined, SetOperation},
+    join::{ReplyJoin, SetOperation},
 };
-use crate::commands::Apply;
+use crate::commands::CommandFn;
 
 /// What carries out a command.
 #[derive(Clone, Copy, Debug)]
 pub enum Handler {
     /// A function of a key's value. It runs in the queue of each key.
-    Key(Apply, Split),
+    Key(CommandFn, ArgSplit),
     /// Attempts in the queues of its keys, between which the server waits.
     Pop(BlockingPop),
     /// A Lua script. It runs in the queue of its first key.
@@ -33,14 +33,14 @@ pub enum Handler {
 
 /// How the arguments of a command divide among its keys, or among the members of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Split {
+pub enum ArgSplit {
     /// There is one key or member: the first argument.
     One,
     /// Each has this many arguments, including itself: 1 in `DEL`, 2 in `MSET`.
-    Each(u8, Joined),
+    Each(u8, ReplyJoin),
 }
 
-impl Split {
+impl ArgSplit {
     /// Returns each key or member, followed by its own arguments. `arguments` must not be empty.
     pub(crate) fn parts(self, arguments: &[Bytes]) -> Chunks<'_, Bytes> {
         match self {
@@ -50,23 +50,23 @@ impl Split {
     }
 
     /// Returns how the replies of the parts are combined, if there can be several.
-    pub(crate) const fn joined(self) -> Option<Joined> {
+    pub(crate) const fn reply_join(self) -> Option<ReplyJoin> {
         match self {
             Self::One => None,
-            Self::Each(_, joined) => Some(joined),
+            Self::Each(_, join) => Some(join),
         }
     }
 }
 
 /// What a command on keys does in a sorted bucket, where each field or member is a record of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum InSorted {
+pub enum SortedSupport {
     /// It is refused, because it needs the whole collection in one value.
     Refused,
     /// It works on the key's string, as in other buckets.
     Unchanged,
     /// It works on the records of the fields or members that it names.
-    Items(ItemCommand, Split),
+    Items(ItemCommand, ArgSplit),
     /// The server carries it out by range queries.
     Range(RangeCommand),
 }

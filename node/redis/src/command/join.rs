@@ -6,7 +6,7 @@ use crate::resp::Reply;
 
 /// How a multi-key command combines the replies for its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Joined {
+pub enum ReplyJoin {
     /// The sum of the keys' replies.
     Sum,
     /// An array of the keys' replies.
@@ -18,10 +18,10 @@ pub enum Joined {
 /// Combines the replies for the keys of a multi-key command. The first error wins. If other keys may
 /// have been written, it is reported as `UNKNOWN`.
 #[must_use]
-pub fn join(mut replies: Vec<Reply>, joined: Joined, writes: bool) -> Reply {
+pub fn join(mut replies: Vec<Reply>, joined: ReplyJoin, writes: bool) -> Reply {
     let is_error = |reply: &Reply| matches!(reply, Reply::Error(_));
     if let Some(first) = replies.iter().position(is_error) {
-        let some_changed = replies.iter().any(|r| !is_error(r) || r.is_unknown());
+        let some_changed = replies.iter().any(|r| !is_error(r) || r.is_unknown_outcome());
         let error = replies.swap_remove(first);
         if let Reply::Error(error) = &error
             && writes
@@ -34,9 +34,9 @@ pub fn join(mut replies: Vec<Reply>, joined: Joined, writes: bool) -> Reply {
         return error;
     }
     match joined {
-        Joined::Array => Reply::Array(replies),
-        Joined::Ok => Reply::OK,
-        Joined::Sum => {
+        ReplyJoin::Array => Reply::Array(replies),
+        ReplyJoin::Ok => Reply::OK,
+        ReplyJoin::Sum => {
             let number = |reply| {
                 if let Reply::Integer(number) = reply {
                     number
@@ -61,12 +61,12 @@ pub enum SetOperation {
 }
 
 impl SetOperation {
-    /// Computes the result from the members of each set; at most `most` members.
+    /// Computes the result from the members of each set; at most `limit` members.
     ///
     /// # Errors
     ///
     /// If one of the sets could not be read.
-    pub fn apply(self, sets: Vec<Reply>, most: usize) -> Result<Reply, Reply> {
+    pub fn apply(self, sets: Vec<Reply>, limit: usize) -> Result<Reply, Reply> {
         let text = |reply| {
             if let Reply::Bulk(bytes) = reply {
                 Some(bytes)
@@ -96,7 +96,7 @@ impl SetOperation {
             }
         }
         Ok(Reply::Set(
-            result.into_iter().take(most).map(Reply::Bulk).collect(),
+            result.into_iter().take(limit).map(Reply::Bulk).collect(),
         ))
     }
 }
@@ -108,10 +108,10 @@ mod tests {
     #[test]
     fn an_error_for_one_key_does_not_deny_what_happened_to_others() {
         let error = || Reply::Error("CLUSTERDOWN nothing was applied".to_owned());
-        let some = join(vec![Reply::OK, error()], Joined::Ok, true);
-        assert!(some.is_unknown(), "{some:?}");
-        assert_eq!(join(vec![error(), error()], Joined::Ok, true), error());
+        let some = join(vec![Reply::OK, error()], ReplyJoin::Ok, true);
+        assert!(some.is_unknown_outcome(), "{some:?}");
+        assert_eq!(join(vec![error(), error()], ReplyJoin::Ok, true), error());
         let read = vec![Reply::Nil, error()];
-        assert_eq!(join(read, Joined::Array, false), error());
+        assert_eq!(join(read, ReplyJoin::Array, false), error());
     }
 }

@@ -5,13 +5,13 @@
 use bytes::Bytes;
 
 use super::{
-    handler::{Handler, InSorted, Split},
-    join::Joined,
-    step::{KeyCommand, Shortcut},
+    handler::{Handler, SortedSupport, ArgSplit},
+    join::ReplyJoin,
+    step::{KeyCommand, KeyEffect},
 };
 use crate::{
-    commands::Apply,
-    resp::{ARGUMENT_BYTES_MAX, Words},
+    commands::CommandFn,
+    resp::{ARGUMENT_BYTES_MAX, Argv},
 };
 
 /// All that is known of a Redis command.
@@ -25,16 +25,16 @@ pub struct CommandSpec {
     /// Which of its words are keys.
     pub keys: KeyPositions,
     /// On what the user needs a right: the right to write if the command may write, otherwise to read.
-    pub scope: Scope,
+    pub scope: AccessScope,
     /// What carries it out.
     pub handler: Handler,
     /// What replaces a [`Handler::Key`] in a sorted bucket.
-    pub in_sorted: InSorted,
-    pub(crate) cost: Cost,
+    pub sorted_support: SortedSupport,
+    pub(crate) cost: CostModel,
     /// Takes the arguments after the key.
-    pub(super) shortcut: fn(&[Bytes]) -> Shortcut,
+    pub(super) effect: fn(&[Bytes]) -> KeyEffect,
     /// The row that applies instead if the source and the destination are the same key.
-    pub(super) same_key: Option<&'static Self>,
+    pub(super) if_same_key: Option<&'static Self>,
 }
 
 /// A property of a command.
@@ -47,11 +47,11 @@ pub enum Flag {
     /// It works on a hash.
     Hash,
     /// It removes a key's expiry, so a bucket with a time to live refuses it.
-    Persists,
+    RemovesTtl,
     /// It is allowed before the client has authenticated.
     NoAuth,
     /// It is allowed on a RESP2 connection that has subscriptions.
-    Subscribed,
+    WhileSubscribed,
     /// It is refused after `MULTI`.
     NoMulti,
     /// It runs at once after `MULTI`, instead of being queued.
@@ -64,7 +64,7 @@ pub enum Flag {
 
 /// The resource on which a command needs a right.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scope {
+pub enum AccessScope {
     /// No data and no messages: every user may run it.
     Public,
     /// The selected database.
@@ -86,7 +86,7 @@ pub enum Scope {
 
 /// With what the work of a command grows, besides the sizes of its arguments and of the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cost {
+pub(crate) enum CostModel {
     /// With nothing else.
     Linear,
     /// With the bits of the value.
@@ -129,13 +129,13 @@ impl CommandSpec {
     }
 
     /// True if a call may have this many words, including the name.
-    pub(super) fn accepts(&self, word_count: usize) -> bool {
-        let least = self.arity.unsigned_abs() as usize;
+    pub(super) fn accepts_arity(&self, word_count: usize) -> bool {
+        let min = self.arity.unsigned_abs() as usize;
         let step = match self.keys {
             KeyPositions::Range { step, .. } => step.into(),
             KeyPositions::None | KeyPositions::Counted(_) => 1,
         };
-        let fits = word_count == least || (self.arity < 0 && word_count > least);
+        let fits = word_count == min || (self.arity < 0 && word_count > min);
         fits && (word_count - 1).is_multiple_of(step)
     }
 
@@ -143,31 +143,31 @@ impl CommandSpec {
     #[must_use]
     pub fn keys_of<'a>(
         &self,
-        words: &'a [Bytes],
+        argv: &'a [Bytes],
     ) -> Option<impl Iterator<Item = &'a Bytes> + use<'a>> {
         Some(match self.keys {
             KeyPositions::None => [].iter().step_by(1),
             KeyPositions::Range { last, step } => {
-                let from_end = || words.len().checked_add_signed(last.into());
+                let from_end = || argv.len().checked_add_signed(last.into());
                 let last = usize::try_from(last).ok().or_else(from_end)?;
-                words.get(1..=last)?.iter().step_by(step.into())
+                argv.get(1..=last)?.iter().step_by(step.into())
             }
             KeyPositions::Counted(at) => {
-                let (count, rest) = words.get(usize::from(at)..)?.split_first()?;
+                let (count, args) = argv.get(usize::from(at)..)?.split_first()?;
                 let count: usize = std::str::from_utf8(count).ok()?.parse().ok()?;
-                rest.get(..count)?.iter().step_by(1)
+                args.get(..count)?.iter().step_by(1)
             }
         })
     }
 
     /// Returns the key of a call that is one step in that key's queue.
     #[must_use]
-    pub fn queue_key<'a>(&self, words: &'a [Bytes]) -> Option<&'a Bytes> {
-        let mut keys = self.keys_of(words)?;
+    pub fn queue_key<'a>(&self, argv: &'a [Bytes]) -> Option<&'a Bytes> {
+        let mut keys = self.keys_of(argv)?;
         let first = keys.next()?;
         match self.handler {
-            Handler::Key(_, Split::One) | Handler::Script(_) => Some(first),
-            Handler::Key(_, Split::Each(..)) | Handler::Pop(_) => {
+            Handler::Key(_, ArgSplit::One) | Handler::Script(_) => Some(first),
+            Handler::Key(_, ArgSplit::Each(..)) | Handler::Pop(_) => {
                 keys.next().is_none().then_some(first)
             }
             Handler::Exec
@@ -178,27 +178,27 @@ impl CommandSpec {
         }
     }
 
-    /// Returns the step for a call with one key, and the arguments `rest` after it. Its reply is that of the
+    /// Returns the step for a call with one key, and the arguments `args` after it. Its reply is that of the
     /// whole command. `None` unless the handler is a [`Handler::Key`].
     #[must_use]
-    pub fn step(&self, rest: &[Bytes]) -> Option<KeyCommand> {
+    pub fn step(&self, args: &[Bytes]) -> Option<KeyCommand> {
         let Handler::Key(apply, split) = self.handler else {
             return None;
         };
-        let mut step = self.partial_step(apply, rest.to_vec());
-        step.wraps_reply = split.joined() == Some(Joined::Array);
+        let mut step = self.partial_step(apply, args.to_vec());
+        step.wraps_reply = split.reply_join() == Some(ReplyJoin::Array);
         Some(step)
     }
 
     /// Returns the step for one of the command's keys. The caller joins the replies.
-    pub(crate) fn partial_step(&self, apply: Apply, rest: Words) -> KeyCommand {
-        let shortcut = (self.shortcut)(&rest);
-        let mut step = KeyCommand::new(apply, rest, self.writes(), shortcut);
-        step.repeats = self.cost == Cost::Count;
+    pub(crate) fn partial_step(&self, apply: CommandFn, args: Argv) -> KeyCommand {
+        let effect = (self.effect)(&args);
+        let mut step = KeyCommand::new(apply, args, self.writes(), effect);
+        step.repeats_elements = self.cost == CostModel::Count;
         match self.cost {
-            Cost::Linear | Cost::Bits => {}
+            CostModel::Linear | CostModel::Bits => {}
             // A tiny argument can cause any amount of work, so assume the most.
-            Cost::Offset | Cost::Count | Cost::Pattern => step.bytes = ARGUMENT_BYTES_MAX,
+            CostModel::Offset | CostModel::Count | CostModel::Pattern => step.cost_bytes = ARGUMENT_BYTES_MAX,
         }
         step
     }

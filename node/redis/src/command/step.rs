@@ -5,8 +5,8 @@ use std::{fmt, sync::Arc};
 use bytes::Bytes;
 
 use crate::{
-    commands::{Apply, Env, integer, is},
-    resp::{Reply, Words, held_by},
+    commands::{CommandFn, Env, integer, is_keyword},
+    resp::{Reply, Argv, argv_bytes},
     value::{KeyState, Value},
 };
 
@@ -17,22 +17,22 @@ pub struct KeyCommand {
     /// True if the command may write.
     pub writes: bool,
     /// The command's effect, if it can be carried out without reading the key first.
-    pub(crate) shortcut: Shortcut,
+    pub(crate) effect: KeyEffect,
     /// An estimate of the bytes that this command has to process, not counting the key's stored value.
-    pub(crate) bytes: usize,
+    pub(crate) cost_bytes: usize,
     /// True if the command's reply must be wrapped in a one-element array.
     pub(super) wraps_reply: bool,
     /// True if a count can make the reply far larger than the value.
-    pub(crate) repeats: bool,
+    pub(crate) repeats_elements: bool,
 }
 
-type Function = dyn Fn(&mut KeyState, &mut Env) -> Reply + Send + Sync;
+type CustomFn = dyn Fn(&mut KeyState, &mut Env) -> Reply + Send + Sync;
 
 #[derive(Clone)]
 enum KeyAction {
     /// A command of the table, with the arguments after the key.
-    Builtin(Apply, Words),
-    Custom(Arc<Function>),
+    Builtin(CommandFn, Argv),
+    Custom(Arc<CustomFn>),
     CausalPut(Box<CausalPut>),
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct CausalPut {
 impl fmt::Debug for KeyAction {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Builtin(_, rest) => rest.fmt(out),
+            Self::Builtin(_, args) => args.fmt(out),
             Self::Custom(_) => out.write_str("custom"),
             Self::CausalPut(put) => put.fmt(out),
         }
@@ -56,15 +56,15 @@ impl fmt::Debug for KeyAction {
 /// The effect of a command that does not depend on the key's present value, so that the queue can skip
 /// the read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Shortcut {
+pub(crate) enum KeyEffect {
     /// No shortcut: the command must read the key's present value.
-    Nothing,
+    NeedsValue,
     /// The command overwrites the key, whatever its present value is.
     Replaces,
     /// The command deletes the key, whatever its present value is.
     Deletes,
     /// The command needs to know only whether the key has a value, so siblings do not stop it.
-    Presence,
+    NeedsPresence,
     /// The command changes only when the value expires.
     Renews,
     /// The command adds this amount to a number.
@@ -75,45 +75,45 @@ pub(crate) enum Shortcut {
     RemovesFields,
 }
 
-impl Shortcut {
+impl KeyEffect {
     /// Returns the shortcut of `SET` with these arguments after the key.
-    pub(super) fn of_set(rest: &[Bytes]) -> Self {
-        match rest {
+    pub(super) fn of_set(args: &[Bytes]) -> Self {
+        match args {
             [_] => Self::Replaces,
-            [_, unit, _] if is(unit, "ex") || is(unit, "px") => Self::of_setex(&rest[2..]),
-            _ => Self::Nothing,
+            [_, unit, _] if is_keyword(unit, "ex") || is_keyword(unit, "px") => Self::of_setex(&args[2..]),
+            _ => Self::NeedsValue,
         }
     }
 
     /// The read is skipped only if the time to live is certainly valid. With an invalid one the command
     /// fails, and the old value stays.
-    pub(super) fn of_setex(rest: &[Bytes]) -> Self {
-        match integer(&rest[0]) {
+    pub(super) fn of_setex(args: &[Bytes]) -> Self {
+        match integer(&args[0]) {
             Ok(ttl) if (1..1 << 40).contains(&ttl) => Self::Replaces,
-            Ok(_) | Err(_) => Self::Nothing,
+            Ok(_) | Err(_) => Self::NeedsValue,
         }
     }
 
-    pub(crate) fn of_incrby(rest: &[Bytes]) -> Self {
-        integer(&rest[0]).map_or(Self::Nothing, Self::Adds)
+    pub(crate) fn of_incrby(args: &[Bytes]) -> Self {
+        integer(&args[0]).map_or(Self::NeedsValue, Self::Adds)
     }
 
-    pub(super) fn of_decrby(rest: &[Bytes]) -> Self {
-        let amount = integer(&rest[0]).ok().and_then(i64::checked_neg);
-        amount.map_or(Self::Nothing, Self::Adds)
+    pub(super) fn of_decrby(args: &[Bytes]) -> Self {
+        let amount = integer(&args[0]).ok().and_then(i64::checked_neg);
+        amount.map_or(Self::NeedsValue, Self::Adds)
     }
 }
 
 impl KeyCommand {
-    /// Returns a step that calls `apply` with `rest`, the arguments after the key.
-    pub(crate) fn new(apply: Apply, rest: Words, writes: bool, shortcut: Shortcut) -> Self {
+    /// Returns a step that calls `apply` with `args`, the arguments after the key.
+    pub(crate) fn new(apply: CommandFn, args: Argv, writes: bool, effect: KeyEffect) -> Self {
         Self {
-            bytes: held_by(&rest),
-            action: KeyAction::Builtin(apply, rest),
+            cost_bytes: argv_bytes(&args),
+            action: KeyAction::Builtin(apply, args),
             writes,
-            shortcut,
+            effect,
             wraps_reply: false,
-            repeats: false,
+            repeats_elements: false,
         }
     }
 
@@ -122,19 +122,19 @@ impl KeyCommand {
     #[must_use]
     pub fn causal_put(value: Bytes, context: Option<Bytes>) -> Self {
         Self {
-            bytes: 0,
+            cost_bytes: 0,
             action: KeyAction::CausalPut(Box::new(CausalPut { value, context })),
             writes: true,
-            shortcut: Shortcut::Nothing,
+            effect: KeyEffect::NeedsValue,
             wraps_reply: false,
-            repeats: false,
+            repeats_elements: false,
         }
     }
 
     /// Returns the arguments after the key. Only a command of the table has any.
     pub(crate) fn arguments(&self) -> &[Bytes] {
         match &self.action {
-            KeyAction::Builtin(_, rest) => rest,
+            KeyAction::Builtin(_, args) => args,
             KeyAction::Custom(_) | KeyAction::CausalPut(_) => &[],
         }
     }
@@ -156,10 +156,10 @@ impl KeyCommand {
         Self {
             action: KeyAction::Custom(Arc::new(function)),
             writes,
-            shortcut: Shortcut::Nothing,
-            bytes,
+            effect: KeyEffect::NeedsValue,
+            cost_bytes: bytes,
             wraps_reply: false,
-            repeats: false,
+            repeats_elements: false,
         }
     }
 
@@ -181,8 +181,8 @@ impl KeyCommand {
 
     /// Applies the command to the key's state, and returns its reply.
     pub fn run(&self, entry: &mut KeyState, env: &mut Env) -> Reply {
-        let replied = match &self.action {
-            KeyAction::Builtin(apply, rest) => apply(entry, rest, env),
+        let result = match &self.action {
+            KeyAction::Builtin(apply, args) => apply(entry, args, env),
             KeyAction::Custom(function) => Ok(function(entry, env)),
             KeyAction::CausalPut(_) => Err(Reply::error("a put with a context must run alone")),
         };
@@ -191,7 +191,7 @@ impl KeyCommand {
             let times = env.time_ms.zip(env.ttl_ms);
             entry.expires_at_ms = times.map(|(now_ms, ttl_ms)| now_ms.saturating_add(ttl_ms));
         }
-        match replied {
+        match result {
             Ok(reply) if self.wraps_reply => Reply::Array(vec![reply]),
             Ok(reply) | Err(reply) => reply,
         }

@@ -6,28 +6,28 @@ use bytes::Bytes;
 use super::{
     blocking::BlockingPop,
     handler::{
-        Handler, InSorted, ItemCommand as Item, KeyspaceCommand as Keyspace, RangeCommand as Range,
+        Handler, SortedSupport, ItemCommand as Item, KeyspaceCommand as Keyspace, RangeCommand as Range,
         ScriptSource, ServerCommand as Server,
-        Split::{self, Each, One},
+        ArgSplit::{self, Each, One},
         SubscriptionChange, Topic,
     },
     join::{
-        Joined::{self, Array, Sum},
+        ReplyJoin::{self, Array, Sum},
         SetOperation::{Difference, Intersection, Union},
     },
     spec::{
-        CommandSpec, Cost,
+        CommandSpec, CostModel,
         Flag::{
-            self, Counter, Hash, Immediate, NoAuth, NoData, NoMulti, Persists, Subscribed,
+            self, Counter, Hash, Immediate, NoAuth, NoData, NoMulti, RemovesTtl, WhileSubscribed,
             Unordered, Write,
         },
         KeyPositions::{self, Counted},
-        Scope::{self, Public},
+        AccessScope::{self, Public},
     },
-    step::Shortcut::{self, Adds, Deletes, Renews, Replaces},
+    step::KeyEffect::{self, Adds, Deletes, Renews, Replaces},
 };
 use crate::{
-    commands::{Apply, hashes, keys, lists, sets, sorted, strings},
+    commands::{CommandFn, hashes, keys, lists, sets, sorted, strings},
     resp::Reply,
 };
 
@@ -37,7 +37,7 @@ pub static COMMANDS: &[CommandSpec] = &[
     string("append", 3, &[Write], strings::append),
     server("asking", 1, &[Unordered], Server::Routing).scope(Public),
     server("auth", -2, &[NoAuth, NoMulti], Server::Auth).scope(Public),
-    string("bitcount", -2, &[], strings::bitcount).cost(Cost::Bits),
+    string("bitcount", -2, &[], strings::bitcount).cost(CostModel::Bits),
     cross_key("blmove", FIRST_TWO),
     pop("blpop", BlockingPop::Left),
     pop("brpop", BlockingPop::Right),
@@ -48,10 +48,10 @@ pub static COMMANDS: &[CommandSpec] = &[
     server("cluster", -2, &[NoData], Server::Cluster).scope(Public),
     server("command", -1, &[NoData], Server::Command).scope(Public),
     server("config", -2, &[NoData], Server::Config).scope(Public),
-    keyspace("copy", -3, &[Write], Keyspace::Copy).scope(Scope::SourceDatabase).keys(FIRST_TWO),
+    keyspace("copy", -3, &[Write], Keyspace::Copy).scope(AccessScope::SourceDatabase).keys(FIRST_TWO),
     keyspace("dbsize", 1, &[], Keyspace::DbSize),
-    string("decr", 2, &[Write, Counter], strings::decr).shortcut(|_| Adds(-1)),
-    string("decrby", 3, &[Write, Counter], strings::decrby).shortcut(Shortcut::of_decrby),
+    string("decr", 2, &[Write, Counter], strings::decr).effect(|_| Adds(-1)),
+    string("decrby", 3, &[Write, Counter], strings::decrby).effect(KeyEffect::of_decrby),
     DEL,
     string("delifeq", 3, &[Write], strings::delifeq),
     server("discard", 1, &[Immediate, Unordered], Server::Discard).scope(Public),
@@ -61,21 +61,21 @@ pub static COMMANDS: &[CommandSpec] = &[
     script("evalsha", &[Write, NoData], ScriptSource::Sha),
     script("evalsha_ro", &[NoData], ScriptSource::Sha),
     row("exec", 1, &[Immediate], Handler::Exec).scope(Public),
-    key("exists", -2, &[], keys::exists).each(1, Sum).range(Range::Exists),
-    key("expire", -3, &[Write], keys::expire).shortcut(|_| Renews),
-    key("expireat", -3, &[Write], keys::expireat).shortcut(|_| Renews),
+    key("exists", -2, &[], keys::exists).per_key(1, Sum).range(Range::Exists),
+    key("expire", -3, &[Write], keys::expire).effect(|_| Renews),
+    key("expireat", -3, &[Write], keys::expireat).effect(|_| Renews),
     key("expiretime", 2, &[], keys::expiretime),
-    keyspace("flushall", -1, &[Write], Keyspace::FlushAll).scope(Scope::AllDatabases),
+    keyspace("flushall", -1, &[Write], Keyspace::FlushAll).scope(AccessScope::AllDatabases),
     keyspace("flushdb", -1, &[Write], Keyspace::FlushDb),
     server("function", -2, &[], Server::Function).scope(Public),
     string("get", 2, &[], strings::get),
     string("getbit", 3, &[], strings::getbit),
     string("getdel", 2, &[Write], strings::getdel),
-    key("getex", -2, &[Write], strings::getex).shortcut(|_| Renews),
+    key("getex", -2, &[Write], strings::getex).effect(|_| Renews),
     string("getrange", 4, &[], strings::getrange),
     string("getset", 3, &[Write], strings::getset),
     key("hdel", -3, &[Write, Hash, Counter], hashes::hdel).items(Item::Del, Each(1, Sum))
-        .shortcut(|_| Shortcut::RemovesFields),
+        .effect(|_| KeyEffect::RemovesFields),
     server("hello", -1, &[NoAuth, NoMulti], Server::Hello).scope(Public),
     key("hexists", 3, &[Hash], hashes::hexists).items(Item::Exists, One),
     key("hget", 3, &[Hash], hashes::hget).items(Item::Get, One),
@@ -85,17 +85,17 @@ pub static COMMANDS: &[CommandSpec] = &[
     key("hkeys", 2, &[Hash], hashes::hkeys).range(Range::HKeys),
     key("hlen", 2, &[Hash], hashes::hlen).range(Range::HLen),
     key("hmget", -3, &[Hash], hashes::hmget).items(Item::Get, Each(1, Array)),
-    key("hmset", -4, &[Write, Hash], hashes::hmset).items(Item::Set, Each(2, Joined::Ok))
-        .shortcut(|_| Shortcut::SetsFields),
-    key("hrandfield", -2, &[Hash], hashes::hrandfield).cost(Cost::Count),
-    key("hscan", -3, &[Hash], hashes::hscan).cost(Cost::Pattern).range(Range::HScan),
+    key("hmset", -4, &[Write, Hash], hashes::hmset).items(Item::Set, Each(2, ReplyJoin::Ok))
+        .effect(|_| KeyEffect::SetsFields),
+    key("hrandfield", -2, &[Hash], hashes::hrandfield).cost(CostModel::Count),
+    key("hscan", -3, &[Hash], hashes::hscan).cost(CostModel::Pattern).range(Range::HScan),
     key("hset", -4, &[Write, Hash], hashes::hset).items(Item::Set, Each(2, Sum))
-        .shortcut(|_| Shortcut::SetsFields),
+        .effect(|_| KeyEffect::SetsFields),
     key("hsetnx", 4, &[Write, Hash], hashes::hsetnx).items(Item::SetNx, One),
     key("hstrlen", 3, &[Hash], hashes::hstrlen).items(Item::StrLen, One),
     key("hvals", 2, &[Hash], hashes::hvals).range(Range::HVals),
-    string("incr", 2, &[Write, Counter], strings::incr).shortcut(|_| Adds(1)),
-    string("incrby", 3, &[Write, Counter], strings::incrby).shortcut(Shortcut::of_incrby),
+    string("incr", 2, &[Write, Counter], strings::incr).effect(|_| Adds(1)),
+    string("incrby", 3, &[Write, Counter], strings::incrby).effect(KeyEffect::of_incrby),
     string("incrbyfloat", 3, &[Write], strings::incrbyfloat),
     server("info", -1, &[NoData], Server::Info).scope(Public),
     keyspace("keys", 2, &[], Keyspace::Keys),
@@ -112,23 +112,23 @@ pub static COMMANDS: &[CommandSpec] = &[
     key("lset", 4, &[Write], lists::lset),
     key("ltrim", 4, &[Write], lists::ltrim),
     server("memory", -2, &[], Server::Memory),
-    string("mget", -2, &[], strings::get_any).each(1, Array),
-    string("mset", -3, &[Write], strings::set_plain).each(2, Joined::Ok).shortcut(|_| Replaces),
+    string("mget", -2, &[], strings::get_or_nil).per_key(1, Array),
+    string("mset", -3, &[Write], strings::set_plain).per_key(2, ReplyJoin::Ok).effect(|_| Replaces),
     cross_key("msetnx", PAIRS),
     server("multi", 1, &[Immediate, Unordered], Server::Multi).scope(Public),
     server("object", -2, &[], Server::Object),
-    key("persist", 2, &[Write, Persists], keys::persist).shortcut(|_| Renews),
-    key("pexpire", -3, &[Write], keys::pexpire).shortcut(|_| Renews),
-    key("pexpireat", -3, &[Write], keys::pexpireat).shortcut(|_| Renews),
+    key("persist", 2, &[Write, RemovesTtl], keys::persist).effect(|_| Renews),
+    key("pexpire", -3, &[Write], keys::pexpire).effect(|_| Renews),
+    key("pexpireat", -3, &[Write], keys::pexpireat).effect(|_| Renews),
     key("pexpiretime", 2, &[], keys::pexpiretime),
-    server("ping", -1, &[Subscribed, NoData, Unordered], Server::Ping).scope(Public),
-    string("psetex", 4, &[Write], strings::psetex).shortcut(Shortcut::of_setex),
+    server("ping", -1, &[WhileSubscribed, NoData, Unordered], Server::Ping).scope(Public),
+    string("psetex", 4, &[Write], strings::psetex).effect(KeyEffect::of_setex),
     subscribe("psubscribe", Topic::Pattern),
     key("pttl", 2, &[], keys::pttl),
-    server("publish", 3, &[Write, NoData], Server::Publish(Topic::Channel)).scope(Scope::FirstChannel),
-    server("pubsub", -2, &[NoData], Server::PubSub).scope(Scope::NumSub),
+    server("publish", 3, &[Write, NoData], Server::Publish(Topic::Channel)).scope(AccessScope::FirstChannel),
+    server("pubsub", -2, &[NoData], Server::PubSub).scope(AccessScope::NumSub),
     unsubscribe("punsubscribe", Topic::Pattern),
-    server("quit", -1, &[NoAuth, Subscribed, Immediate], Server::Quit).scope(Public),
+    server("quit", -1, &[NoAuth, WhileSubscribed, Immediate], Server::Quit).scope(Public),
     server("quorate.get", 2, &[], Server::QuorateGet).keys(FIRST),
     server("quorate.put", -3, &[Write], Server::QuoratePut).keys(FIRST),
     keyspace("randomkey", 1, &[], Keyspace::RandomKey),
@@ -136,7 +136,7 @@ pub static COMMANDS: &[CommandSpec] = &[
     server("readwrite", 1, &[], Server::Routing).scope(Public),
     cross_key("rename", FIRST_TWO),
     cross_key("renamenx", FIRST_TWO),
-    server("reset", 1, &[NoAuth, Subscribed, Immediate], Server::Reset).scope(Public),
+    server("reset", 1, &[NoAuth, WhileSubscribed, Immediate], Server::Reset).scope(Public),
     server("role", 1, &[NoData], Server::Role).scope(Public),
     key("rpop", -2, &[Write], lists::rpop),
     cross_key("rpoplpush", FIRST_TWO)
@@ -151,24 +151,24 @@ pub static COMMANDS: &[CommandSpec] = &[
     cross_key("sdiffstore", ALL),
     server("select", 2, &[NoMulti, Unordered], Server::Select).scope(Public),
     server("sentinel", -2, &[], Server::Sentinel).scope(Public),
-    string("set", -3, &[Write], strings::set).shortcut(Shortcut::of_set),
-    string("setbit", 4, &[Write], strings::setbit).cost(Cost::Offset),
-    string("setex", 4, &[Write], strings::setex).shortcut(Shortcut::of_setex),
+    string("set", -3, &[Write], strings::set).effect(KeyEffect::of_set),
+    string("setbit", 4, &[Write], strings::setbit).cost(CostModel::Offset),
+    string("setex", 4, &[Write], strings::setex).effect(KeyEffect::of_setex),
     string("setnx", 3, &[Write], strings::setnx),
-    string("setrange", 4, &[Write], strings::setrange).cost(Cost::Offset),
+    string("setrange", 4, &[Write], strings::setrange).cost(CostModel::Offset),
     keyspace("sinter", -2, &[], Keyspace::Combine(Intersection)).keys(ALL),
     keyspace("sintercard", -3, &[], Keyspace::SInterCard).keys(Counted(1)),
     cross_key("sinterstore", ALL),
     key("sismember", 3, &[], sets::sismember).items(Item::Exists, One),
-    server("slowlog", -2, &[NoData], Server::SlowLog).scope(Scope::Admin),
+    server("slowlog", -2, &[NoData], Server::SlowLog).scope(AccessScope::Admin),
     SMEMBERS,
     key("smismember", -3, &[], sets::smismember).items(Item::Exists, Each(1, Array)),
     cross_key("smove", FIRST_TWO),
     key("spop", -2, &[Write], sets::spop),
-    server("spublish", 3, &[Write, NoData], Server::Publish(Topic::Shard)).scope(Scope::FirstChannel),
-    key("srandmember", -2, &[], sets::srandmember).cost(Cost::Count),
+    server("spublish", 3, &[Write, NoData], Server::Publish(Topic::Shard)).scope(AccessScope::FirstChannel),
+    key("srandmember", -2, &[], sets::srandmember).cost(CostModel::Count),
     key("srem", -3, &[Write], sets::srem).items(Item::Del, Each(1, Sum)),
-    key("sscan", -3, &[], sets::sscan).cost(Cost::Pattern).range(Range::SScan),
+    key("sscan", -3, &[], sets::sscan).cost(CostModel::Pattern).range(Range::SScan),
     subscribe("ssubscribe", Topic::Shard),
     string("strlen", 2, &[], strings::strlen),
     subscribe("subscribe", Topic::Channel),
@@ -177,10 +177,10 @@ pub static COMMANDS: &[CommandSpec] = &[
     cross_key("sunionstore", ALL),
     unsubscribe("sunsubscribe", Topic::Shard),
     server("time", 1, &[NoData], Server::Time).scope(Public),
-    key("touch", -2, &[], keys::exists).each(1, Sum).range(Range::Exists),
+    key("touch", -2, &[], keys::exists).per_key(1, Sum).range(Range::Exists),
     key("ttl", 2, &[], keys::ttl),
     TYPE,
-    key("unlink", -2, &[Write, Counter], keys::del).each(1, Sum).shortcut(|_| Deletes).range(Range::Del),
+    key("unlink", -2, &[Write, Counter], keys::del).per_key(1, Sum).effect(|_| Deletes).range(Range::Del),
     unsubscribe("unsubscribe", Topic::Channel),
     server("unwatch", 1, &[NoData, Unordered], Server::Unwatch).scope(Public),
     server("wait", 3, &[NoData], Server::Wait),
@@ -193,7 +193,7 @@ pub static COMMANDS: &[CommandSpec] = &[
     key("zmscore", -3, &[], sorted::zmscore),
     key("zpopmax", -2, &[Write], sorted::zpopmax),
     key("zpopmin", -2, &[Write], sorted::zpopmin),
-    key("zrandmember", -2, &[], sorted::zrandmember).cost(Cost::Count),
+    key("zrandmember", -2, &[], sorted::zrandmember).cost(CostModel::Count),
     key("zrange", -4, &[], sorted::zrange),
     key("zrangebylex", -4, &[], sorted::zrangebylex),
     key("zrangebyscore", -4, &[], sorted::zrangebyscore),
@@ -206,19 +206,19 @@ pub static COMMANDS: &[CommandSpec] = &[
     key("zrevrangebylex", -4, &[], sorted::zrevrangebylex),
     key("zrevrangebyscore", -4, &[], sorted::zrevrangebyscore),
     key("zrevrank", -3, &[], sorted::zrevrank),
-    key("zscan", -3, &[], sorted::zscan).cost(Cost::Pattern),
+    key("zscan", -3, &[], sorted::zscan).cost(CostModel::Pattern),
     key("zscore", 3, &[], sorted::zscore),
 ];
 
 /// `DEL`, which the server also runs as a part of other commands.
 pub const DEL: CommandSpec = key("del", -2, &[Write, Counter], keys::del)
-    .each(1, Sum)
-    .shortcut(|_| Deletes)
+    .per_key(1, Sum)
+    .effect(|_| Deletes)
     .range(Range::Del);
 /// `SMEMBERS`, which the server also runs as a part of other commands.
 pub const SMEMBERS: CommandSpec = key("smembers", 2, &[], sets::smembers).range(Range::SMembers);
 /// `TYPE`, which the server also runs as a part of other commands.
-pub const TYPE: CommandSpec = key("type", 2, &[], keys::kind).range(Range::Type);
+pub const TYPE: CommandSpec = key("type", 2, &[], keys::key_type).range(Range::Type);
 
 /// Returns the command of this name, in any case.
 #[must_use]
@@ -233,26 +233,26 @@ pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
 /// # Errors
 ///
 /// If there is no such command, or it needs another number of arguments.
-pub fn find(words: &[Bytes]) -> Result<&'static CommandSpec, Reply> {
-    let named = words.first().and_then(|name| lookup(name));
-    let named = named.ok_or_else(|| unknown(words))?;
-    let same_key = named.same_key.filter(|_| words.get(1) == words.get(2));
+pub fn find(argv: &[Bytes]) -> Result<&'static CommandSpec, Reply> {
+    let named = argv.first().and_then(|name| lookup(name));
+    let named = named.ok_or_else(|| unknown_command(argv))?;
+    let same_key = named.if_same_key.filter(|_| argv.get(1) == argv.get(2));
     let command = same_key.unwrap_or(named);
-    if command.accepts(words.len()) {
+    if command.accepts_arity(argv.len()) {
         Ok(command)
     } else {
-        Err(Reply::wrong_number(command.name))
+        Err(Reply::wrong_arity(command.name))
     }
 }
 
-fn unknown(words: &[Bytes]) -> Reply {
+fn unknown_command(argv: &[Bytes]) -> Reply {
     let excerpt =
         |word: &Bytes| -> String { String::from_utf8_lossy(word).chars().take(128).collect() };
     let quoted = |word| format!("'{}' ", excerpt(word));
-    let name = words.first().map(excerpt).unwrap_or_default();
-    let rest: String = words.iter().skip(1).take(8).map(quoted).collect();
+    let name = argv.first().map(excerpt).unwrap_or_default();
+    let args: String = argv.iter().skip(1).take(8).map(quoted).collect();
     Reply::error(&format!(
-        "unknown command '{name}', with args beginning with: {rest}"
+        "unknown command '{name}', with args beginning with: {args}"
     ))
 }
 
@@ -275,15 +275,15 @@ const fn row(
         flags,
         handler,
         keys: KeyPositions::None,
-        scope: Scope::Database,
-        in_sorted: InSorted::Refused,
-        cost: Cost::Linear,
-        shortcut: |_| Shortcut::Nothing,
-        same_key: None,
+        scope: AccessScope::Database,
+        sorted_support: SortedSupport::Refused,
+        cost: CostModel::Linear,
+        effect: |_| KeyEffect::NeedsValue,
+        if_same_key: None,
     }
 }
 
-const fn key(name: &'static str, arity: i32, flags: &'static [Flag], apply: Apply) -> CommandSpec {
+const fn key(name: &'static str, arity: i32, flags: &'static [Flag], apply: CommandFn) -> CommandSpec {
     row(name, arity, flags, Handler::Key(apply, One)).keys(FIRST)
 }
 
@@ -292,10 +292,10 @@ const fn string(
     name: &'static str,
     arity: i32,
     flags: &'static [Flag],
-    apply: Apply,
+    apply: CommandFn,
 ) -> CommandSpec {
     CommandSpec {
-        in_sorted: InSorted::Unchanged,
+        sorted_support: SortedSupport::Unchanged,
         ..key(name, arity, flags, apply)
     }
 }
@@ -328,12 +328,12 @@ const fn script(name: &'static str, flags: &'static [Flag], source: ScriptSource
 
 const fn subscribe(name: &'static str, topic: Topic) -> CommandSpec {
     let handler = Handler::Subscription(SubscriptionChange::Subscribe(topic));
-    row(name, -2, &[Subscribed, NoMulti], handler).scope(Scope::Channels)
+    row(name, -2, &[WhileSubscribed, NoMulti], handler).scope(AccessScope::Channels)
 }
 
 const fn unsubscribe(name: &'static str, topic: Topic) -> CommandSpec {
     let handler = Handler::Subscription(SubscriptionChange::Unsubscribe(topic));
-    row(name, -1, &[Subscribed, NoMulti], handler).scope(Public)
+    row(name, -1, &[WhileSubscribed, NoMulti], handler).scope(Public)
 }
 
 const fn cross_key(name: &'static str, keys: KeyPositions) -> CommandSpec {
@@ -342,7 +342,7 @@ const fn cross_key(name: &'static str, keys: KeyPositions) -> CommandSpec {
 
 impl CommandSpec {
     /// Makes the command take any number of keys, with `step` arguments each.
-    const fn each(mut self, step: u8, joined: Joined) -> Self {
+    const fn per_key(mut self, step: u8, joined: ReplyJoin) -> Self {
         let Handler::Key(_, split) = &mut self.handler else {
             panic!("only a command on a key's value can be split");
         };
@@ -354,30 +354,30 @@ impl CommandSpec {
         Self { keys, ..self }
     }
 
-    const fn scope(self, scope: Scope) -> Self {
+    const fn scope(self, scope: AccessScope) -> Self {
         Self { scope, ..self }
     }
 
-    const fn cost(self, cost: Cost) -> Self {
+    const fn cost(self, cost: CostModel) -> Self {
         Self { cost, ..self }
     }
 
-    const fn shortcut(self, shortcut: fn(&[Bytes]) -> Shortcut) -> Self {
-        Self { shortcut, ..self }
+    const fn effect(self, effect: fn(&[Bytes]) -> KeyEffect) -> Self {
+        Self { effect, ..self }
     }
 
-    const fn items(mut self, command: Item, split: Split) -> Self {
-        self.in_sorted = InSorted::Items(command, split);
+    const fn items(mut self, command: Item, split: ArgSplit) -> Self {
+        self.sorted_support = SortedSupport::Items(command, split);
         self
     }
 
     const fn range(mut self, command: Range) -> Self {
-        self.in_sorted = InSorted::Range(command);
+        self.sorted_support = SortedSupport::Range(command);
         self
     }
 
     const fn same_key(mut self, command: &'static Self) -> Self {
-        self.same_key = Some(command);
+        self.if_same_key = Some(command);
         self
     }
 }
@@ -387,18 +387,18 @@ mod tests {
     use super::*;
     use crate::{
         Env,
-        resp::Words,
+        resp::Argv,
         value::{KeyState, Value},
     };
 
     #[test]
     fn the_table_is_sorted_and_knows_how_many_arguments_there_are() {
         assert!(COMMANDS.is_sorted_by(|a, b| a.name < b.name));
-        let words = |text: &'static str| -> Words {
+        let argv = |text: &'static str| -> Argv {
             text.split(' ').map(|word| word.as_bytes().into()).collect()
         };
-        assert_eq!(find(&words("GeT a")).unwrap().name, "get");
-        let error = |text| match find(&words(text)) {
+        assert_eq!(find(&argv("GeT a")).unwrap().name, "get");
+        let error = |text| match find(&argv(text)) {
             Err(Reply::Error(error)) => error,
             other => panic!("{other:?}"),
         };
@@ -414,19 +414,19 @@ mod tests {
 
     #[test]
     fn a_list_can_be_turned_but_not_moved_to_another_key() {
-        let words = |text: &str| -> Words {
-            let words = text.split(' ');
-            words.map(|word| word.as_bytes().to_vec().into()).collect()
+        let argv = |text: &str| -> Argv {
+            let argv = text.split(' ');
+            argv.map(|word| word.as_bytes().to_vec().into()).collect()
         };
         let elements = ["a", "b", "c"].map(Bytes::from);
         let mut entry = KeyState::default();
         entry.store(Value::List(elements.into()));
         let mut run = |text: &str| {
-            let words = words(text);
-            let Handler::Key(apply, _) = find(&words).unwrap().handler else {
+            let argv = argv(text);
+            let Handler::Key(apply, _) = find(&argv).unwrap().handler else {
                 panic!("{text} changes two keys");
             };
-            apply(&mut entry, &words[2..], &mut Env::new(0))
+            apply(&mut entry, &argv[2..], &mut Env::new(0))
         };
         assert_eq!(run("RPOPLPUSH l l"), Ok(Reply::text("c")));
         assert_eq!(run("LMOVE l l LEFT right"), Ok(Reply::text("c")));
@@ -437,9 +437,9 @@ mod tests {
             Ok(Reply::strings(&["a", "b", "c"].map(Bytes::from)))
         );
         assert!(matches!(
-            find(&words("RPOPLPUSH l m")).unwrap().handler,
+            find(&argv("RPOPLPUSH l m")).unwrap().handler,
             Handler::CrossKey
         ));
-        assert!(find(&words("LMOVE l l LEFT")).is_err());
+        assert!(find(&argv("LMOVE l l LEFT")).is_err());
     }
 }

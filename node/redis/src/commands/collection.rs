@@ -48,7 +48,7 @@ macro_rules! collection {
 
 collection!(Hash, BTreeMap<Bytes, Bytes>);
 collection!(Set, BTreeSet<Bytes>);
-collection!(Sorted, BTreeMap<Bytes, f64>);
+collection!(Zset, BTreeMap<Bytes, f64>);
 collection!(List, VecDeque<Bytes>);
 
 /// Returns the key's collection, or an empty one if the key does not exist. Fails with `WRONGTYPE` if the
@@ -62,22 +62,22 @@ pub(super) fn view<T: Collection>(entry: &KeyState) -> Result<Cow<'_, T>, Reply>
 
 /// A collection that is taken out of its key. A command that changes it must call [`store`](Self::store).
 /// Otherwise it goes back when it is dropped, and the key counts as unchanged.
-pub(super) struct Edit<'a, T: Collection> {
+pub(super) struct EditGuard<'a, T: Collection> {
     entry: Option<&'a mut KeyState>,
     contents: T,
 }
 
 /// Like [`view`], for a command that may change the collection.
-pub(super) fn edit<T: Collection>(entry: &mut KeyState) -> Result<Edit<'_, T>, Reply> {
+pub(super) fn edit<T: Collection>(entry: &mut KeyState) -> Result<EditGuard<'_, T>, Reply> {
     let contents = match &mut entry.value {
         None => T::default(),
         Some(value) => take(T::of_mut(value).ok_or_else(wrong_type)?),
     };
     let entry = Some(entry);
-    Ok(Edit { entry, contents })
+    Ok(EditGuard { entry, contents })
 }
 
-impl<T: Collection> Edit<'_, T> {
+impl<T: Collection> EditGuard<'_, T> {
     pub(super) fn store(mut self) {
         if let Some(entry) = self.entry.take() {
             entry.store(take(&mut self.contents).into_value());
@@ -85,7 +85,7 @@ impl<T: Collection> Edit<'_, T> {
     }
 }
 
-impl<T: Collection> Drop for Edit<'_, T> {
+impl<T: Collection> Drop for EditGuard<'_, T> {
     fn drop(&mut self) {
         if let Some(value) = self.entry.take().and_then(|entry| entry.value.as_mut()) {
             *value = take(&mut self.contents).into_value();
@@ -93,7 +93,7 @@ impl<T: Collection> Drop for Edit<'_, T> {
     }
 }
 
-impl<T: Collection> Deref for Edit<'_, T> {
+impl<T: Collection> Deref for EditGuard<'_, T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -101,7 +101,7 @@ impl<T: Collection> Deref for Edit<'_, T> {
     }
 }
 
-impl<T: Collection> DerefMut for Edit<'_, T> {
+impl<T: Collection> DerefMut for EditGuard<'_, T> {
     fn deref_mut(&mut self) -> &mut T {
         &mut self.contents
     }

@@ -4,7 +4,7 @@ use std::slice::Iter;
 
 use bytes::Bytes;
 
-use super::{Env, Replied, Rest, integer, integer_of, is, syntax};
+use super::{Env, CmdResult, Args, integer, integer_at, is_keyword, syntax_error};
 use crate::{
     resp::Reply,
     value::{KeyState, Value},
@@ -25,10 +25,10 @@ impl ExpiryOption {
     }
 
     /// Parses one expiry option and its value. Returns false if the option is not about expiry.
-    pub(crate) fn take(
+    pub(crate) fn parse_next(
         &mut self,
         option: &Bytes,
-        rest: &mut Iter<'_, Bytes>,
+        args: &mut Iter<'_, Bytes>,
         command: &str,
         env: &Env,
     ) -> Result<bool, Reply> {
@@ -38,11 +38,11 @@ impl ExpiryOption {
             ("exat", 1_000, false),
             ("pxat", 1, false),
         ];
-        let unit = units.into_iter().find(|(name, ..)| is(option, name));
+        let unit = units.into_iter().find(|(name, ..)| is_keyword(option, name));
         let Some((_, factor, is_relative)) = unit.filter(|_| !self.is_given()) else {
             return Ok(false);
         };
-        let time = integer(rest.next().ok_or_else(syntax)?)?;
+        let time = integer(args.next().ok_or_else(syntax_error)?)?;
         let base = if is_relative { env.now_ms()? } else { 0 };
         let at = (time > 0)
             .then(|| absolute_ms(time, factor, base))
@@ -60,29 +60,29 @@ fn absolute_ms(time: i64, factor: i64, base: u64) -> Option<u64> {
     Some(u64::try_from(at).unwrap_or(0))
 }
 
-pub(crate) fn del(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
+pub(crate) fn del(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
     Ok(Reply::flag(entry.delete()))
 }
 
-pub(crate) fn exists(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
+pub(crate) fn exists(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
     Ok(Reply::flag(entry.value.is_some()))
 }
 
-pub(crate) fn kind(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
+pub(crate) fn key_type(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
     Ok(Reply::Simple(
-        entry.value.as_ref().map_or("none", Value::kind),
+        entry.value.as_ref().map_or("none", Value::type_name),
     ))
 }
 
 fn expire_at(
     entry: &mut KeyState,
-    rest: Rest<'_>,
+    args: Args<'_>,
     env: &Env,
     name: &str,
     factor: i64,
     is_relative: bool,
-) -> Replied {
-    let time = integer_of(rest, 0)?;
+) -> CmdResult {
+    let time = integer_at(args, 0)?;
     let now_ms = env.now_ms()?;
     let base = if is_relative { now_ms } else { 0 };
     let invalid = || Reply::error(&format!("invalid expire time in '{name}' command"));
@@ -91,7 +91,7 @@ fn expire_at(
     let mut if_some = false;
     let mut if_later = false;
     let mut if_sooner = false;
-    for option in &rest[1..] {
+    for option in &args[1..] {
         match &option.to_ascii_lowercase()[..] {
             b"nx" => if_none = true,
             b"xx" => if_some = true,
@@ -130,25 +130,25 @@ fn expire_at(
     Ok(Reply::flag(true))
 }
 
-pub(crate) fn expire(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
-    expire_at(entry, rest, env, "expire", 1_000, true)
+pub(crate) fn expire(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+    expire_at(entry, args, env, "expire", 1_000, true)
 }
 
-pub(crate) fn pexpire(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
-    expire_at(entry, rest, env, "pexpire", 1, true)
+pub(crate) fn pexpire(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+    expire_at(entry, args, env, "pexpire", 1, true)
 }
 
-pub(crate) fn expireat(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
-    expire_at(entry, rest, env, "expireat", 1_000, false)
+pub(crate) fn expireat(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+    expire_at(entry, args, env, "expireat", 1_000, false)
 }
 
-pub(crate) fn pexpireat(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
-    expire_at(entry, rest, env, "pexpireat", 1, false)
+pub(crate) fn pexpireat(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+    expire_at(entry, args, env, "pexpireat", 1, false)
 }
 
 /// Replies with the key's expiry time, converted by `time` from Unix milliseconds. As in Redis,
 /// replies -2 if there is no such key, and -1 if it does not expire.
-fn time_of(entry: &KeyState, time: impl Fn(u64) -> u64) -> Replied {
+fn expiry_reply(entry: &KeyState, time: impl Fn(u64) -> u64) -> CmdResult {
     let number = match (&entry.value, entry.expires_at_ms) {
         (None, _) => -2,
         (Some(_), None) => -1,
@@ -157,26 +157,26 @@ fn time_of(entry: &KeyState, time: impl Fn(u64) -> u64) -> Replied {
     Ok(Reply::Integer(number))
 }
 
-pub(crate) fn ttl(entry: &mut KeyState, _: Rest<'_>, env: &mut Env) -> Replied {
+pub(crate) fn ttl(entry: &mut KeyState, _: Args<'_>, env: &mut Env) -> CmdResult {
     let now_ms = env.now_ms()?;
-    time_of(entry, |at| (at.saturating_sub(now_ms) + 500) / 1_000)
+    expiry_reply(entry, |at| (at.saturating_sub(now_ms) + 500) / 1_000)
 }
 
-pub(crate) fn pttl(entry: &mut KeyState, _: Rest<'_>, env: &mut Env) -> Replied {
+pub(crate) fn pttl(entry: &mut KeyState, _: Args<'_>, env: &mut Env) -> CmdResult {
     let now_ms = env.now_ms()?;
-    time_of(entry, |at| at.saturating_sub(now_ms))
+    expiry_reply(entry, |at| at.saturating_sub(now_ms))
 }
 
-pub(crate) fn expiretime(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
-    time_of(entry, |at| at / 1_000)
+pub(crate) fn expiretime(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+    expiry_reply(entry, |at| at / 1_000)
 }
 
-pub(crate) fn pexpiretime(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
-    time_of(entry, |at| at)
+pub(crate) fn pexpiretime(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+    expiry_reply(entry, |at| at)
 }
 
-pub(crate) fn persist(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
-    let expired = entry.value.is_some() && entry.expires_at_ms.take().is_some();
-    entry.changed |= expired;
-    Ok(Reply::flag(expired))
+pub(crate) fn persist(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+    let had_expiry = entry.value.is_some() && entry.expires_at_ms.take().is_some();
+    entry.changed |= had_expiry;
+    Ok(Reply::flag(had_expiry))
 }

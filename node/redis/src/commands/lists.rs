@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::{
-    Env, Replied, Rest,
+    Env, CmdResult, Args,
     collection::{edit, view},
-    index_range, integer, integer_of, is, some_count, syntax,
+    index_range, integer, integer_at, is_keyword, optional_count, syntax_error,
 };
 use crate::{
     resp::Reply,
@@ -23,20 +23,20 @@ enum Side {
 }
 
 impl Side {
-    fn named(word: &Bytes) -> Result<Self, Reply> {
+    fn parse(word: &Bytes) -> Result<Self, Reply> {
         let sides = [("left", Self::Left), ("right", Self::Right)];
-        let named = sides.into_iter().find(|(name, _)| is(word, name));
-        named.map(|(_, side)| side).ok_or_else(syntax)
+        let named = sides.into_iter().find(|(name, _)| is_keyword(word, name));
+        named.map(|(_, side)| side).ok_or_else(syntax_error)
     }
 
-    fn put(self, elements: &mut Elements, element: Bytes) {
+    fn push(self, elements: &mut Elements, element: Bytes) {
         match self {
             Self::Left => elements.push_front(element),
             Self::Right => elements.push_back(element),
         }
     }
 
-    fn take(self, elements: &mut Elements) -> Option<Bytes> {
+    fn pop(self, elements: &mut Elements) -> Option<Bytes> {
         match self {
             Self::Left => elements.pop_front(),
             Self::Right => elements.pop_back(),
@@ -53,104 +53,104 @@ fn position(index: i64, len: usize) -> Option<usize> {
         .filter(|position| *position < len)
 }
 
-fn push(entry: &mut KeyState, items: Rest<'_>, side: Side) -> Replied {
+fn push(entry: &mut KeyState, items: Args<'_>, side: Side) -> CmdResult {
     let mut elements = edit::<Elements>(entry)?;
     for item in items {
-        side.put(&mut elements, item.clone());
+        side.push(&mut elements, item.clone());
     }
     let length = elements.len();
     elements.store();
     Ok(Reply::count(length))
 }
 
-fn push_if_there(entry: &mut KeyState, items: Rest<'_>, side: Side) -> Replied {
+fn push_if_exists(entry: &mut KeyState, items: Args<'_>, side: Side) -> CmdResult {
     if entry.value.is_none() {
         return Ok(Reply::count(0));
     }
     push(entry, items, side)
 }
 
-pub(crate) fn lpush(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    push(entry, rest, Side::Left)
+pub(crate) fn lpush(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    push(entry, args, Side::Left)
 }
 
-pub(crate) fn rpush(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    push(entry, rest, Side::Right)
+pub(crate) fn rpush(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    push(entry, args, Side::Right)
 }
 
-pub(crate) fn lpushx(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    push_if_there(entry, rest, Side::Left)
+pub(crate) fn lpushx(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    push_if_exists(entry, args, Side::Left)
 }
 
-pub(crate) fn rpushx(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    push_if_there(entry, rest, Side::Right)
+pub(crate) fn rpushx(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    push_if_exists(entry, args, Side::Right)
 }
 
-fn pop(entry: &mut KeyState, rest: Rest<'_>, side: Side) -> Replied {
-    if rest.len() > 1 {
+fn pop(entry: &mut KeyState, args: Args<'_>, side: Side) -> CmdResult {
+    if args.len() > 1 {
         let name = if side == Side::Left { "lpop" } else { "rpop" };
-        return Err(Reply::wrong_number(name));
+        return Err(Reply::wrong_arity(name));
     }
-    let count = some_count(rest)?;
+    let count = optional_count(args)?;
     let mut elements = edit::<Elements>(entry)?;
     if elements.is_empty() {
         return Ok(count.map_or(Reply::Nil, |_| Reply::NilArray));
     }
-    let take = |_| side.take(&mut elements);
+    let take = |_| side.pop(&mut elements);
     let taken: Vec<Bytes> = (0..count.unwrap_or(1)).map_while(take).collect();
     if !taken.is_empty() {
         elements.store();
     }
     if count.is_none() {
-        return Ok(Reply::maybe(taken.first()));
+        return Ok(Reply::or_nil(taken.first()));
     }
     Ok(Reply::strings(&taken))
 }
 
-pub(crate) fn lpop(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    pop(entry, rest, Side::Left)
+pub(crate) fn lpop(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    pop(entry, args, Side::Left)
 }
 
-pub(crate) fn rpop(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    pop(entry, rest, Side::Right)
+pub(crate) fn rpop(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    pop(entry, args, Side::Right)
 }
 
 /// Pops an element from one end of a list, and pushes it onto an end of the same list.
-fn rotate(entry: &mut KeyState, from: Side, to: Side) -> Replied {
+fn rotate(entry: &mut KeyState, from: Side, to: Side) -> CmdResult {
     let mut elements = edit::<Elements>(entry)?;
-    let Some(element) = from.take(&mut elements) else {
+    let Some(element) = from.pop(&mut elements) else {
         return Ok(Reply::Nil);
     };
-    to.put(&mut elements, element.clone());
+    to.push(&mut elements, element.clone());
     elements.store();
     Ok(Reply::Bulk(element))
 }
 
 /// `LMOVE` within one list. The first argument is the destination, which equals the key.
-pub(crate) fn lmove(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    rotate(entry, Side::named(&rest[1])?, Side::named(&rest[2])?)
+pub(crate) fn lmove(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    rotate(entry, Side::parse(&args[1])?, Side::parse(&args[2])?)
 }
 
-pub(crate) fn rpoplpush(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
+pub(crate) fn rpoplpush(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
     rotate(entry, Side::Right, Side::Left)
 }
 
-pub(crate) fn llen(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
+pub(crate) fn llen(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
     Ok(Reply::count(view::<Elements>(entry)?.len()))
 }
 
-pub(crate) fn lindex(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let index = integer_of(rest, 0)?;
+pub(crate) fn lindex(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let index = integer_at(args, 0)?;
     let elements = view::<Elements>(entry)?;
     let position = position(index, elements.len());
-    Ok(Reply::maybe(
+    Ok(Reply::or_nil(
         position.and_then(|position| elements.get(position)),
     ))
 }
 
-pub(crate) fn lrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let start = integer_of(rest, 0)?;
-    let end = integer_of(rest, 1)?;
+pub(crate) fn lrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let start = integer_at(args, 0)?;
+    let end = integer_at(args, 1)?;
     let elements = view::<Elements>(entry)?;
     Ok(Reply::strings(elements.range(index_range(
         start,
@@ -159,9 +159,9 @@ pub(crate) fn lrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Repli
     ))))
 }
 
-pub(crate) fn ltrim(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let start = integer_of(rest, 0)?;
-    let end = integer_of(rest, 1)?;
+pub(crate) fn ltrim(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let start = integer_at(args, 0)?;
+    let end = integer_at(args, 1)?;
     let elements = view::<Elements>(entry)?;
     let kept = index_range(start, end, elements.len());
     if kept.len() < elements.len() {
@@ -170,48 +170,48 @@ pub(crate) fn ltrim(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replie
     Ok(Reply::OK)
 }
 
-pub(crate) fn lset(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
+pub(crate) fn lset(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
     let mut elements = edit::<Elements>(entry)?;
     if elements.is_empty() {
         return Err(Reply::error("no such key"));
     }
-    let position = position(integer_of(rest, 0)?, elements.len());
+    let position = position(integer_at(args, 0)?, elements.len());
     let position = position.ok_or_else(|| Reply::error("index out of range"))?;
-    elements[position] = rest[1].clone();
+    elements[position] = args[1].clone();
     elements.store();
     Ok(Reply::OK)
 }
 
-pub(crate) fn linsert(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let after = is(&rest[0], "after");
-    if !after && !is(&rest[0], "before") {
-        return Err(syntax());
+pub(crate) fn linsert(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let after = is_keyword(&args[0], "after");
+    if !after && !is_keyword(&args[0], "before") {
+        return Err(syntax_error());
     }
     let mut elements = edit::<Elements>(entry)?;
     if elements.is_empty() {
         return Ok(Reply::count(0));
     }
-    let Some(pivot) = elements.iter().position(|element| *element == rest[1]) else {
+    let Some(pivot) = elements.iter().position(|element| *element == args[1]) else {
         return Ok(Reply::Integer(-1));
     };
-    elements.insert(pivot + usize::from(after), rest[2].clone());
+    elements.insert(pivot + usize::from(after), args[2].clone());
     let length = elements.len();
     elements.store();
     Ok(Reply::count(length))
 }
 
-pub(crate) fn lrem(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let count = integer_of(rest, 0)?;
+pub(crate) fn lrem(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let count = integer_at(args, 0)?;
     let mut elements = edit::<Elements>(entry)?;
-    let most = match usize::try_from(count.unsigned_abs()) {
+    let max = match usize::try_from(count.unsigned_abs()) {
         Ok(0) | Err(_) => usize::MAX,
-        Ok(most) => most,
+        Ok(max) => max,
     };
-    let mut gone = 0;
+    let mut removed = 0;
     let mut keep = |element: &Bytes| {
-        let goes = gone < most && *element == rest[1];
-        gone += usize::from(goes);
-        !goes
+        let removes = removed < max && *element == args[1];
+        removed += usize::from(removes);
+        !removes
     };
     if count < 0 {
         let mut kept: Elements = elements.drain(..).rev().filter(|e| keep(e)).collect();
@@ -220,39 +220,39 @@ pub(crate) fn lrem(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied
     } else {
         elements.retain(|element| keep(element));
     }
-    if gone > 0 {
+    if removed > 0 {
         elements.store();
     }
-    Ok(Reply::count(gone))
+    Ok(Reply::count(removed))
 }
 
-pub(crate) fn lpos(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
+pub(crate) fn lpos(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
     let mut rank = 1;
     let mut count = None;
-    let mut most = usize::MAX;
-    let mut options = rest[1..].iter();
+    let mut max = usize::MAX;
+    let mut options = args[1..].iter();
     while let Some(option) = options.next() {
-        let number = integer(options.next().ok_or_else(syntax)?)?;
+        let number = integer(options.next().ok_or_else(syntax_error)?)?;
         let positive = |name: &str| {
             let message = format!("{name} can't be negative");
             usize::try_from(number).map_err(|_| Reply::error(&message))
         };
-        if is(option, "rank") {
+        if is_keyword(option, "rank") {
             rank = number;
             if rank == 0 || rank == i64::MIN {
                 let message = "RANK can't be zero: use 1 to start from the first match, 2 from the \
                                second ... or use negative to start from the end of the list";
                 return Err(Reply::error(message));
             }
-        } else if is(option, "count") {
+        } else if is_keyword(option, "count") {
             count = Some(positive("COUNT")?);
-        } else if is(option, "maxlen") {
-            most = match positive("MAXLEN")? {
+        } else if is_keyword(option, "maxlen") {
+            max = match positive("MAXLEN")? {
                 0 => usize::MAX,
-                most => most,
+                max => max,
             };
         } else {
-            return Err(syntax());
+            return Err(syntax_error());
         }
     }
     let elements = view::<Elements>(entry)?;
@@ -263,12 +263,12 @@ pub(crate) fn lpos(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied
         Some(count) => count,
     };
     let all = elements.iter().enumerate();
-    let is_it = |(_, element): &(usize, &Bytes)| **element == rest[0];
+    let is_match = |(_, element): &(usize, &Bytes)| **element == args[0];
     let found: Vec<usize> = if rank < 0 {
-        let found = all.rev().take(most).filter(is_it).skip(skip).take(limit);
+        let found = all.rev().take(max).filter(is_match).skip(skip).take(limit);
         found.map(|(at, _)| at).collect()
     } else {
-        let found = all.take(most).filter(is_it).skip(skip).take(limit);
+        let found = all.take(max).filter(is_match).skip(skip).take(limit);
         found.map(|(at, _)| at).collect()
     };
     if count.is_none() {

@@ -5,9 +5,9 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::Range};
 use bytes::Bytes;
 
 use super::{
-    Env, Replied, Rest,
+    Env, CmdResult, Args,
     collection::{edit, view},
-    draw, index_range, integer, integer_of, is, parse_float, scanned, some_count, syntax,
+    sample, index_range, integer, integer_at, is_keyword, parse_float, scan_reply, optional_count, syntax_error,
 };
 use crate::{
     resp::Reply,
@@ -15,10 +15,10 @@ use crate::{
 };
 
 type Scores = BTreeMap<Bytes, f64>;
-type Ordered = Vec<(Bytes, f64)>;
+type RankedMembers = Vec<(Bytes, f64)>;
 
-fn ordered(members: Scores) -> Ordered {
-    let mut all: Ordered = members.into_iter().collect();
+fn ranked(members: Scores) -> RankedMembers {
+    let mut all: RankedMembers = members.into_iter().collect();
     // -0 and 0 are the same score.
     all.sort_by(|a, b| {
         let score = a.1.partial_cmp(&b.1).unwrap_or(Ordering::Equal);
@@ -27,12 +27,12 @@ fn ordered(members: Scores) -> Ordered {
     all
 }
 
-fn score(text: &[u8]) -> Result<f64, Reply> {
+fn parse_score(text: &[u8]) -> Result<f64, Reply> {
     parse_float(text).ok_or_else(|| Reply::error("value is not a valid float"))
 }
 
 /// Returns the reply that lists these members, with their scores if `with_scores`.
-fn shown(members: Ordered, with_scores: bool) -> Reply {
+fn members_reply(members: RankedMembers, with_scores: bool) -> Reply {
     let members = members.into_iter();
     if !with_scores {
         return Reply::Array(members.map(|(member, _)| Reply::Bulk(member)).collect());
@@ -46,14 +46,14 @@ fn shown(members: Ordered, with_scores: bool) -> Reply {
     clippy::struct_excessive_bools,
     reason = "these are the options of ZADD"
 )]
-struct Adding {
+struct ZaddOptions {
     if_absent: bool,
     if_present: bool,
     if_greater: bool,
     if_less: bool,
 }
 
-impl Adding {
+impl ZaddOptions {
     fn allows(self, before: Option<f64>, after: f64) -> bool {
         before.map_or(!self.if_present, |before| {
             !self.if_absent
@@ -63,33 +63,33 @@ impl Adding {
     }
 }
 
-pub(crate) fn zadd(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let mut adding = Adding::default();
+pub(crate) fn zadd(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let mut options = ZaddOptions::default();
     let mut counts_changes = false;
     let mut increments = false;
     let mut first = 0;
-    for option in rest {
+    for option in args {
         match &option.to_ascii_lowercase()[..] {
-            b"nx" => adding.if_absent = true,
-            b"xx" => adding.if_present = true,
-            b"gt" => adding.if_greater = true,
-            b"lt" => adding.if_less = true,
+            b"nx" => options.if_absent = true,
+            b"xx" => options.if_present = true,
+            b"gt" => options.if_greater = true,
+            b"lt" => options.if_less = true,
             b"ch" => counts_changes = true,
             b"incr" => increments = true,
             _ => break,
         }
         first += 1;
     }
-    let pairs = &rest[first..];
+    let pairs = &args[first..];
     if pairs.is_empty() || !pairs.len().is_multiple_of(2) {
-        return Err(syntax());
+        return Err(syntax_error());
     }
-    if adding.if_absent && adding.if_present {
+    if options.if_absent && options.if_present {
         let message = "XX and NX options at the same time are not compatible";
         return Err(Reply::error(message));
     }
-    let compares = usize::from(adding.if_greater) + usize::from(adding.if_less);
-    if 1 < compares + usize::from(adding.if_absent) {
+    let compares = usize::from(options.if_greater) + usize::from(options.if_less);
+    if 1 < compares + usize::from(options.if_absent) {
         let message = "GT, LT, and/or NX options at the same time are not compatible";
         return Err(Reply::error(message));
     }
@@ -98,7 +98,7 @@ pub(crate) fn zadd(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied
             "INCR option supports a single increment-element pair",
         ));
     }
-    let scores = pairs.chunks_exact(2).map(|pair| score(&pair[0]));
+    let scores = pairs.chunks_exact(2).map(|pair| parse_score(&pair[0]));
     let scores: Vec<f64> = scores.collect::<Result<_, _>>()?;
     let mut members = edit::<Scores>(entry)?;
     let mut new = 0;
@@ -114,7 +114,7 @@ pub(crate) fn zadd(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied
         if after.is_nan() {
             return Err(Reply::error("resulting score is not a number (NaN)"));
         }
-        if !adding.allows(before, after) {
+        if !options.allows(before, after) {
             continue;
         }
         last = Some(after);
@@ -135,37 +135,37 @@ pub(crate) fn zadd(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied
     }))
 }
 
-pub(crate) fn zincrby(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
+pub(crate) fn zincrby(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
     let words = [
         Bytes::from_static(b"incr"),
-        rest[0].clone(),
-        rest[1].clone(),
+        args[0].clone(),
+        args[1].clone(),
     ];
     zadd(entry, &words, env)
 }
 
-pub(crate) fn zrem(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
+pub(crate) fn zrem(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
     let mut members = edit::<Scores>(entry)?;
-    let gone = rest
+    let removed = args
         .iter()
         .filter(|member| members.remove(*member).is_some());
-    let gone = gone.count();
-    if gone > 0 {
+    let removed = removed.count();
+    if removed > 0 {
         members.store();
     }
-    Ok(Reply::count(gone))
+    Ok(Reply::count(removed))
 }
 
-pub(crate) fn zcard(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
+pub(crate) fn zcard(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
     Ok(Reply::count(view::<Scores>(entry)?.len()))
 }
 
-pub(crate) fn zscore(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let score = view::<Scores>(entry)?.get(&rest[0]).copied();
+pub(crate) fn zscore(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let score = view::<Scores>(entry)?.get(&args[0]).copied();
     Ok(score.map_or(Reply::Nil, Reply::Double))
 }
 
-pub(crate) fn zmscore(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
+pub(crate) fn zmscore(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
     let members = view::<Scores>(entry)?;
     let score = |member| {
         members
@@ -173,17 +173,17 @@ pub(crate) fn zmscore(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Repl
             .copied()
             .map_or(Reply::Nil, Reply::Double)
     };
-    Ok(Reply::Array(rest.iter().map(score).collect()))
+    Ok(Reply::Array(args.iter().map(score).collect()))
 }
 
-fn rank(entry: &KeyState, rest: Rest<'_>, reverse: bool) -> Replied {
-    let with_score = match rest {
+fn rank(entry: &KeyState, args: Args<'_>, reverse: bool) -> CmdResult {
+    let with_score = match args {
         [_] => false,
-        [_, option] if is(option, "withscore") => true,
-        _ => return Err(syntax()),
+        [_, option] if is_keyword(option, "withscore") => true,
+        _ => return Err(syntax_error()),
     };
-    let all = ordered(view::<Scores>(entry)?.into_owned());
-    let Some(at) = all.iter().position(|(member, _)| *member == rest[0]) else {
+    let all = ranked(view::<Scores>(entry)?.into_owned());
+    let Some(at) = all.iter().position(|(member, _)| *member == args[0]) else {
         return Ok(if with_score {
             Reply::NilArray
         } else {
@@ -197,29 +197,29 @@ fn rank(entry: &KeyState, rest: Rest<'_>, reverse: bool) -> Replied {
     Ok(rank)
 }
 
-pub(crate) fn zrank(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    rank(entry, rest, false)
+pub(crate) fn zrank(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    rank(entry, args, false)
 }
 
-pub(crate) fn zrevrank(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    rank(entry, rest, true)
+pub(crate) fn zrevrank(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    rank(entry, args, true)
 }
 
 /// What the bounds of a range refer to: rank, score or member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum By {
+enum RangeBy {
     Rank,
     Score,
-    Bytes,
+    Lex,
 }
 
 /// Returns the indices of a range among the members in ascending order.
-fn range(all: &Ordered, by: By, min: &Bytes, max: &Bytes) -> Result<Range<usize>, Reply> {
+fn range(all: &RankedMembers, by: RangeBy, min: &Bytes, max: &Bytes) -> Result<Range<usize>, Reply> {
     let (start, end) = match by {
-        By::Rank => {
+        RangeBy::Rank => {
             return Ok(index_range(integer(min)?, integer(max)?, all.len()));
         }
-        By::Score => {
+        RangeBy::Score => {
             let bound = |text: &Bytes| {
                 let (open, text) = text
                     .strip_prefix(b"(")
@@ -236,7 +236,7 @@ fn range(all: &Ordered, by: By, min: &Bytes, max: &Bytes) -> Result<Range<usize>
                 all.partition_point(|(_, score)| within(*score)),
             )
         }
-        By::Bytes => {
+        RangeBy::Lex => {
             let invalid = || Reply::error("min or max not valid string range item");
             // Counts the members below the bound, and those equal to it if `included`.
             let under = |bound: &Bytes, included: bool| {
@@ -256,50 +256,50 @@ fn range(all: &Ordered, by: By, min: &Bytes, max: &Bytes) -> Result<Range<usize>
     Ok(start..end.max(start))
 }
 
-/// Implements `ZRANGE` and its older variants. Only `ZRANGE` itself (`is_new`) takes `REV`, `BYSCORE`
+/// Implements `ZRANGE` and its older variants. Only `ZRANGE` itself (`is_zrange`) takes `REV`, `BYSCORE`
 /// and `BYLEX`.
-fn show(entry: &KeyState, rest: Rest<'_>, mut by: By, mut reverse: bool, is_new: bool) -> Replied {
+fn range_reply(entry: &KeyState, args: Args<'_>, mut by: RangeBy, mut reverse: bool, is_zrange: bool) -> CmdResult {
     let mut with_scores = false;
     let mut limit = None;
-    let mut options = rest[2..].iter();
+    let mut options = args[2..].iter();
     while let Some(option) = options.next() {
-        if is(option, "withscores") {
+        if is_keyword(option, "withscores") {
             with_scores = true;
-        } else if is(option, "limit") {
-            let mut number = || integer(options.next().ok_or_else(syntax)?);
+        } else if is_keyword(option, "limit") {
+            let mut number = || integer(options.next().ok_or_else(syntax_error)?);
             limit = Some((number()?, number()?));
-        } else if is_new && is(option, "rev") {
+        } else if is_zrange && is_keyword(option, "rev") {
             reverse = true;
-        } else if is_new && is(option, "byscore") {
-            by = By::Score;
-        } else if is_new && is(option, "bylex") {
-            by = By::Bytes;
+        } else if is_zrange && is_keyword(option, "byscore") {
+            by = RangeBy::Score;
+        } else if is_zrange && is_keyword(option, "bylex") {
+            by = RangeBy::Lex;
         } else {
-            return Err(syntax());
+            return Err(syntax_error());
         }
     }
-    if by == By::Rank && limit.is_some() {
+    if by == RangeBy::Rank && limit.is_some() {
         let message = "syntax error, LIMIT is only supported in combination with either BYSCORE or \
                        BYLEX";
         return Err(Reply::error(message));
     }
-    if by == By::Bytes && with_scores {
+    if by == RangeBy::Lex && with_scores {
         let message = "syntax error, WITHSCORES not supported in combination with BYLEX";
         return Err(Reply::error(message));
     }
-    let mut all = ordered(view::<Scores>(entry)?.into_owned());
-    let mut chosen = if by == By::Rank {
+    let mut all = ranked(view::<Scores>(entry)?.into_owned());
+    let mut chosen = if by == RangeBy::Rank {
         if reverse {
             all.reverse();
         }
-        let index_range = range(&all, by, &rest[0], &rest[1])?;
+        let index_range = range(&all, by, &args[0], &args[1])?;
         all[index_range].to_vec()
     } else {
         // In reverse, the first bound is the greater one.
         let (min, max) = if reverse {
-            (&rest[1], &rest[0])
+            (&args[1], &args[0])
         } else {
-            (&rest[0], &rest[1])
+            (&args[0], &args[1])
         };
         let index_range = range(&all, by, min, max)?;
         let mut chosen = all[index_range].to_vec();
@@ -315,116 +315,116 @@ fn show(entry: &KeyState, rest: Rest<'_>, mut by: By, mut reverse: bool, is_new:
         chosen.drain(..skip);
         chosen.truncate(usize::try_from(count).unwrap_or(usize::MAX));
     }
-    Ok(shown(chosen, with_scores))
+    Ok(members_reply(chosen, with_scores))
 }
 
-pub(crate) fn zrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    show(entry, rest, By::Rank, false, true)
+pub(crate) fn zrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    range_reply(entry, args, RangeBy::Rank, false, true)
 }
 
-pub(crate) fn zrevrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    show(entry, rest, By::Rank, true, false)
+pub(crate) fn zrevrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    range_reply(entry, args, RangeBy::Rank, true, false)
 }
 
-pub(crate) fn zrangebyscore(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    show(entry, rest, By::Score, false, false)
+pub(crate) fn zrangebyscore(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    range_reply(entry, args, RangeBy::Score, false, false)
 }
 
-pub(crate) fn zrevrangebyscore(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    show(entry, rest, By::Score, true, false)
+pub(crate) fn zrevrangebyscore(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    range_reply(entry, args, RangeBy::Score, true, false)
 }
 
-pub(crate) fn zrangebylex(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    show(entry, rest, By::Bytes, false, false)
+pub(crate) fn zrangebylex(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    range_reply(entry, args, RangeBy::Lex, false, false)
 }
 
-pub(crate) fn zrevrangebylex(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    show(entry, rest, By::Bytes, true, false)
+pub(crate) fn zrevrangebylex(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    range_reply(entry, args, RangeBy::Lex, true, false)
 }
 
-fn count(entry: &KeyState, rest: Rest<'_>, by: By) -> Replied {
-    let all = ordered(view::<Scores>(entry)?.into_owned());
-    Ok(Reply::count(range(&all, by, &rest[0], &rest[1])?.len()))
+fn count_range(entry: &KeyState, args: Args<'_>, by: RangeBy) -> CmdResult {
+    let all = ranked(view::<Scores>(entry)?.into_owned());
+    Ok(Reply::count(range(&all, by, &args[0], &args[1])?.len()))
 }
 
-pub(crate) fn zcount(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    count(entry, rest, By::Score)
+pub(crate) fn zcount(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    count_range(entry, args, RangeBy::Score)
 }
 
-pub(crate) fn zlexcount(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    count(entry, rest, By::Bytes)
+pub(crate) fn zlexcount(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    count_range(entry, args, RangeBy::Lex)
 }
 
-fn remove(entry: &mut KeyState, rest: Rest<'_>, by: By) -> Replied {
-    let mut all = ordered(view::<Scores>(entry)?.into_owned());
-    let index_range = range(&all, by, &rest[0], &rest[1])?;
-    let gone = all.drain(index_range).count();
-    if gone > 0 {
-        entry.store(Value::Sorted(all.into_iter().collect()));
+fn remove_range(entry: &mut KeyState, args: Args<'_>, by: RangeBy) -> CmdResult {
+    let mut all = ranked(view::<Scores>(entry)?.into_owned());
+    let index_range = range(&all, by, &args[0], &args[1])?;
+    let removed = all.drain(index_range).count();
+    if removed > 0 {
+        entry.store(Value::Zset(all.into_iter().collect()));
     }
-    Ok(Reply::count(gone))
+    Ok(Reply::count(removed))
 }
 
-pub(crate) fn zremrangebyrank(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    remove(entry, rest, By::Rank)
+pub(crate) fn zremrangebyrank(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    remove_range(entry, args, RangeBy::Rank)
 }
 
-pub(crate) fn zremrangebyscore(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    remove(entry, rest, By::Score)
+pub(crate) fn zremrangebyscore(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    remove_range(entry, args, RangeBy::Score)
 }
 
-pub(crate) fn zremrangebylex(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    remove(entry, rest, By::Bytes)
+pub(crate) fn zremrangebylex(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    remove_range(entry, args, RangeBy::Lex)
 }
 
-fn pop(entry: &mut KeyState, rest: Rest<'_>, greatest: bool) -> Replied {
-    let count = some_count(rest)?;
-    let wanted = count.unwrap_or(1);
-    let mut all = ordered(view::<Scores>(entry)?.into_owned());
+fn pop(entry: &mut KeyState, args: Args<'_>, greatest: bool) -> CmdResult {
+    let count = optional_count(args)?;
+    let limit = count.unwrap_or(1);
+    let mut all = ranked(view::<Scores>(entry)?.into_owned());
     if greatest {
         all.reverse();
     }
-    let taken: Ordered = all.drain(..wanted.min(all.len())).collect();
+    let taken: RankedMembers = all.drain(..limit.min(all.len())).collect();
     if !taken.is_empty() {
-        entry.store(Value::Sorted(all.into_iter().collect()));
+        entry.store(Value::Zset(all.into_iter().collect()));
     }
     match (count, taken.first()) {
         (None, Some((member, score))) => {
             let pair = vec![Reply::Bulk(member.clone()), Reply::Double(*score)];
             Ok(Reply::Array(pair))
         }
-        _ => Ok(shown(taken, true)),
+        _ => Ok(members_reply(taken, true)),
     }
 }
 
-pub(crate) fn zpopmin(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    pop(entry, rest, false)
+pub(crate) fn zpopmin(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    pop(entry, args, false)
 }
 
-pub(crate) fn zpopmax(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    pop(entry, rest, true)
+pub(crate) fn zpopmax(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    pop(entry, args, true)
 }
 
-pub(crate) fn zrandmember(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
-    let all = ordered(view::<Scores>(entry)?.into_owned());
-    let with_scores = match rest {
+pub(crate) fn zrandmember(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+    let all = ranked(view::<Scores>(entry)?.into_owned());
+    let with_scores = match args {
         [] => {
-            let one = draw(all, 1, env)?.pop();
-            return Ok(Reply::maybe(one.map(|(member, _)| member).as_ref()));
+            let one = sample(all, 1, env)?.pop();
+            return Ok(Reply::or_nil(one.map(|(member, _)| member).as_ref()));
         }
         [_] => false,
-        [_, option] if is(option, "withscores") => true,
-        _ => return Err(syntax()),
+        [_, option] if is_keyword(option, "withscores") => true,
+        _ => return Err(syntax_error()),
     };
-    Ok(shown(draw(all, integer_of(rest, 0)?, env)?, with_scores))
+    Ok(members_reply(sample(all, integer_at(args, 0)?, env)?, with_scores))
 }
 
-pub(crate) fn zscan(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
+pub(crate) fn zscan(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
     let members = view::<Scores>(entry)?.into_owned().into_iter();
-    let shown = |score: f64| Reply::text(crate::resp::double(score));
-    scanned(
-        rest,
-        members.map(|(member, score)| (member, Some(shown(score)))),
+    let score_reply = |score: f64| Reply::text(crate::resp::format_double(score));
+    scan_reply(
+        args,
+        members.map(|(member, score)| (member, Some(score_reply(score)))),
     )
 }
 
@@ -434,7 +434,7 @@ mod tests {
 
     #[test]
     fn ranges_include_their_bounds_unless_told_otherwise() {
-        let all: Ordered = (0..5_u8)
+        let all: RankedMembers = (0..5_u8)
             .map(|at| (Bytes::from(vec![b'a' + at]), f64::from(at)))
             .collect();
         let of = |by, min: &'static str, max: &'static str| {
@@ -445,13 +445,13 @@ mod tests {
                 &Bytes::from_static(max.as_bytes()),
             )
         };
-        assert_eq!(of(By::Score, "1", "3"), Ok(1..4));
-        assert_eq!(of(By::Score, "(1", "(3"), Ok(2..3));
-        assert_eq!(of(By::Score, "-inf", "+inf"), Ok(0..5));
-        assert_eq!(of(By::Bytes, "[b", "(d"), Ok(1..3));
-        assert_eq!(of(By::Bytes, "-", "[c"), Ok(0..3));
-        assert_eq!(of(By::Bytes, "(b", "+"), Ok(2..5));
-        assert_eq!(of(By::Rank, "-2", "-1"), Ok(3..5));
-        assert!(of(By::Bytes, "b", "+").is_err());
+        assert_eq!(of(RangeBy::Score, "1", "3"), Ok(1..4));
+        assert_eq!(of(RangeBy::Score, "(1", "(3"), Ok(2..3));
+        assert_eq!(of(RangeBy::Score, "-inf", "+inf"), Ok(0..5));
+        assert_eq!(of(RangeBy::Lex, "[b", "(d"), Ok(1..3));
+        assert_eq!(of(RangeBy::Lex, "-", "[c"), Ok(0..3));
+        assert_eq!(of(RangeBy::Lex, "(b", "+"), Ok(2..5));
+        assert_eq!(of(RangeBy::Rank, "-2", "-1"), Ok(3..5));
+        assert!(of(RangeBy::Lex, "b", "+").is_err());
     }
 }

@@ -3,8 +3,8 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    Env, Replied, Rest, add_decimals, index_range, integer, integer_of, is, keys::ExpiryOption,
-    parse_integer, syntax, wrong_type,
+    Env, CmdResult, Args, add_decimals, index_range, integer, integer_at, is_keyword, keys::ExpiryOption,
+    parse_integer, syntax_error, wrong_type,
 };
 use crate::{
     resp::{ARGUMENT_BYTES_MAX, Reply},
@@ -20,13 +20,13 @@ fn string(entry: &KeyState) -> Result<Option<&Bytes>, Reply> {
     match &entry.value {
         None => Ok(None),
         Some(Value::String(bytes)) => Ok(Some(bytes)),
-        Some(Value::Hash(_) | Value::Set(_) | Value::Sorted(_) | Value::List(_)) => {
+        Some(Value::Hash(_) | Value::Set(_) | Value::Zset(_) | Value::List(_)) => {
             Err(wrong_type())
         }
     }
 }
 
-fn bytes(entry: &KeyState) -> Result<Bytes, Reply> {
+fn string_or_empty(entry: &KeyState) -> Result<Bytes, Reply> {
     Ok(string(entry)?.cloned().unwrap_or_default())
 }
 
@@ -35,45 +35,45 @@ fn replace(entry: &mut KeyState, value: &Bytes) {
     entry.expires_at_ms = None;
 }
 
-pub(crate) fn get(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
-    Ok(Reply::maybe(string(entry)?))
+pub(crate) fn get(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+    Ok(Reply::or_nil(string(entry)?))
 }
 
 /// Reads a string for `MGET`: unlike in `GET`, a key that holds a collection counts as missing.
-pub(crate) fn get_any(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
-    Ok(string(entry).map_or(Reply::Nil, Reply::maybe))
+pub(crate) fn get_or_nil(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+    Ok(string(entry).map_or(Reply::Nil, Reply::or_nil))
 }
 
-pub(crate) fn set_plain(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    replace(entry, &rest[0]);
+pub(crate) fn set_plain(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    replace(entry, &args[0]);
     Ok(Reply::OK)
 }
 
-pub(crate) fn set(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
+pub(crate) fn set(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
     let mut expiry = ExpiryOption::default();
     let mut if_absent = false;
     let mut if_present = false;
-    let mut keeps = false;
+    let mut keeps_ttl = false;
     let mut gets = false;
     let mut if_equal = None;
-    let mut options = rest[1..].iter();
+    let mut options = args[1..].iter();
     while let Some(option) = options.next() {
-        if is(option, "nx") && !if_present && if_equal.is_none() {
+        if is_keyword(option, "nx") && !if_present && if_equal.is_none() {
             if_absent = true;
-        } else if is(option, "xx") && !if_absent && if_equal.is_none() {
+        } else if is_keyword(option, "xx") && !if_absent && if_equal.is_none() {
             if_present = true;
-        } else if is(option, "ifeq") && !if_absent && !if_present && if_equal.is_none() {
-            if_equal = Some(options.next().ok_or_else(syntax)?);
-        } else if is(option, "get") {
+        } else if is_keyword(option, "ifeq") && !if_absent && !if_present && if_equal.is_none() {
+            if_equal = Some(options.next().ok_or_else(syntax_error)?);
+        } else if is_keyword(option, "get") {
             gets = true;
-        } else if is(option, "keepttl") && !expiry.is_given() {
-            keeps = true;
-        } else if keeps || !expiry.take(option, &mut options, "set", env)? {
-            return Err(syntax());
+        } else if is_keyword(option, "keepttl") && !expiry.is_given() {
+            keeps_ttl = true;
+        } else if keeps_ttl || !expiry.parse_next(option, &mut options, "set", env)? {
+            return Err(syntax_error());
         }
     }
     let before = if gets {
-        Some(Reply::maybe(string(entry)?))
+        Some(Reply::or_nil(string(entry)?))
     } else {
         None
     };
@@ -81,99 +81,99 @@ pub(crate) fn set(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replie
     if differs || (if_absent && entry.value.is_some()) || (if_present && entry.value.is_none()) {
         return Ok(before.unwrap_or(Reply::Nil));
     }
-    let kept = entry.expires_at_ms.filter(|_| keeps);
-    replace(entry, &rest[0]);
-    entry.expires_at_ms = kept;
+    let old_expiry = entry.expires_at_ms.filter(|_| keeps_ttl);
+    replace(entry, &args[0]);
+    entry.expires_at_ms = old_expiry;
     if expiry.is_given() {
         entry.expire(expiry.at_ms(), env.time_ms);
     }
     Ok(before.unwrap_or(Reply::OK))
 }
 
-pub(crate) fn setnx(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
+pub(crate) fn setnx(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
     let is_new = entry.value.is_none();
     if is_new {
-        replace(entry, &rest[0]);
+        replace(entry, &args[0]);
     }
     Ok(Reply::flag(is_new))
 }
 
-pub(crate) fn setex(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
-    expiring(entry, rest, "ex", "setex", env)
+pub(crate) fn setex(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+    set_with_ttl(entry, args, "ex", "setex", env)
 }
 
-pub(crate) fn psetex(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
-    expiring(entry, rest, "px", "psetex", env)
+pub(crate) fn psetex(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+    set_with_ttl(entry, args, "px", "psetex", env)
 }
 
-fn expiring(
+fn set_with_ttl(
     entry: &mut KeyState,
-    rest: Rest<'_>,
+    args: Args<'_>,
     unit: &'static str,
     name: &str,
     env: &Env,
-) -> Replied {
+) -> CmdResult {
     let mut expiry = ExpiryOption::default();
     let unit = Bytes::from_static(unit.as_bytes());
-    expiry.take(&unit, &mut rest[..1].iter(), name, env)?;
-    replace(entry, &rest[1]);
+    expiry.parse_next(&unit, &mut args[..1].iter(), name, env)?;
+    replace(entry, &args[1]);
     entry.expires_at_ms = expiry.at_ms();
     Ok(Reply::OK)
 }
 
-pub(crate) fn getset(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let before = Reply::maybe(string(entry)?);
-    replace(entry, &rest[0]);
+pub(crate) fn getset(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let before = Reply::or_nil(string(entry)?);
+    replace(entry, &args[0]);
     Ok(before)
 }
 
-pub(crate) fn getdel(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
-    let before = Reply::maybe(string(entry)?);
+pub(crate) fn getdel(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+    let before = Reply::or_nil(string(entry)?);
     entry.delete();
     Ok(before)
 }
 
-pub(crate) fn delifeq(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let is_equal = string(entry)? == Some(&rest[0]);
+pub(crate) fn delifeq(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let is_equal = string(entry)? == Some(&args[0]);
     Ok(Reply::flag(is_equal && entry.delete()))
 }
 
-pub(crate) fn getex(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
+pub(crate) fn getex(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
     let mut expiry = ExpiryOption::default();
     let mut persists = false;
-    let mut options = rest.iter();
+    let mut options = args.iter();
     while let Some(option) = options.next() {
-        if is(option, "persist") && !expiry.is_given() {
+        if is_keyword(option, "persist") && !expiry.is_given() {
             persists = true;
-        } else if persists || !expiry.take(option, &mut options, "getex", env)? {
-            return Err(syntax());
+        } else if persists || !expiry.parse_next(option, &mut options, "getex", env)? {
+            return Err(syntax_error());
         }
     }
-    let value = Reply::maybe(string(entry)?);
+    let value = Reply::or_nil(string(entry)?);
     if entry.value.is_some() && (expiry.is_given() || persists) {
         entry.expire(expiry.at_ms(), env.time_ms);
     }
     Ok(value)
 }
 
-pub(crate) fn append(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let held = bytes(entry)?;
-    let length = held.len() + rest[0].len();
+pub(crate) fn append(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let current = string_or_empty(entry)?;
+    let length = current.len() + args[0].len();
     if length > ARGUMENT_BYTES_MAX {
         return Err(too_large());
     }
-    if !rest[0].is_empty() || entry.value.is_none() {
-        entry.store(Value::String([&held[..], &rest[0][..]].concat().into()));
+    if !args[0].is_empty() || entry.value.is_none() {
+        entry.store(Value::String([&current[..], &args[0][..]].concat().into()));
     }
     Ok(Reply::count(length))
 }
 
-pub(crate) fn strlen(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
-    Ok(Reply::count(bytes(entry)?.len()))
+pub(crate) fn strlen(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+    Ok(Reply::count(string_or_empty(entry)?.len()))
 }
 
 /// Like [`index_range`], but an end before the start of the string means its first byte, as in `GETRANGE`.
-fn part(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
+fn substring_range(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     if start < 0 && end < start {
         return 0..0;
     }
@@ -181,62 +181,62 @@ fn part(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     index_range(start, end.max(first), len)
 }
 
-pub(crate) fn getrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let start = integer_of(rest, 0)?;
-    let end = integer_of(rest, 1)?;
-    let held = bytes(entry)?;
-    Ok(Reply::Bulk(held.slice(part(start, end, held.len()))))
+pub(crate) fn getrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let start = integer_at(args, 0)?;
+    let end = integer_at(args, 1)?;
+    let current = string_or_empty(entry)?;
+    Ok(Reply::Bulk(current.slice(substring_range(start, end, current.len()))))
 }
 
-pub(crate) fn setrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let offset = usize::try_from(integer_of(rest, 0)?);
+pub(crate) fn setrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let offset = usize::try_from(integer_at(args, 0)?);
     let offset = offset.map_err(|_| Reply::error("offset is out of range"))?;
-    let held = bytes(entry)?;
-    if rest[1].is_empty() {
-        return Ok(Reply::count(held.len()));
+    let current = string_or_empty(entry)?;
+    if args[1].is_empty() {
+        return Ok(Reply::count(current.len()));
     }
-    let end = offset.saturating_add(rest[1].len());
+    let end = offset.saturating_add(args[1].len());
     if end > ARGUMENT_BYTES_MAX {
         return Err(too_large());
     }
-    let mut held = BytesMut::from(&held[..]);
-    held.resize(held.len().max(end), 0);
-    held[offset..end].copy_from_slice(&rest[1]);
-    let length = held.len();
-    entry.store(Value::String(held.freeze()));
+    let mut current = BytesMut::from(&current[..]);
+    current.resize(current.len().max(end), 0);
+    current[offset..end].copy_from_slice(&args[1]);
+    let length = current.len();
+    entry.store(Value::String(current.freeze()));
     Ok(Reply::count(length))
 }
 
-fn add(entry: &mut KeyState, by: i64) -> Replied {
-    let held = string(entry)?.map_or(Ok(0), integer)?;
-    let sum = held.checked_add(by);
+fn add(entry: &mut KeyState, by: i64) -> CmdResult {
+    let current = string(entry)?.map_or(Ok(0), integer)?;
+    let sum = current.checked_add(by);
     let sum = sum.ok_or_else(|| Reply::error("increment or decrement would overflow"))?;
     entry.store(Value::String(sum.to_string().into()));
     Ok(Reply::Integer(sum))
 }
 
-pub(crate) fn incr(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
+pub(crate) fn incr(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
     add(entry, 1)
 }
 
-pub(crate) fn decr(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
+pub(crate) fn decr(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
     add(entry, -1)
 }
 
-pub(crate) fn incrby(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    add(entry, integer_of(rest, 0)?)
+pub(crate) fn incrby(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    add(entry, integer_at(args, 0)?)
 }
 
-pub(crate) fn decrby(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let by = integer_of(rest, 0)?.checked_neg();
+pub(crate) fn decrby(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let by = integer_at(args, 0)?.checked_neg();
     add(
         entry,
         by.ok_or_else(|| Reply::error("decrement would overflow"))?,
     )
 }
 
-pub(crate) fn incrbyfloat(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let sum = add_decimals(string(entry)?, &rest[0], "value is not a valid float")?;
+pub(crate) fn incrbyfloat(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let sum = add_decimals(string(entry)?, &args[0], "value is not a valid float")?;
     entry.store(Value::String(sum.clone()));
     Ok(Reply::Bulk(sum))
 }
@@ -247,56 +247,56 @@ fn bit_offset(text: &Bytes) -> Result<usize, Reply> {
     offset.ok_or_else(|| Reply::error("bit offset is not an integer or out of range"))
 }
 
-pub(crate) fn setbit(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let offset = bit_offset(&rest[0])?;
-    let bit = match &rest[1][..] {
+pub(crate) fn setbit(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let offset = bit_offset(&args[0])?;
+    let bit = match &args[1][..] {
         b"0" => 0,
         b"1" => 1_u8,
         _ => return Err(Reply::error("bit is not an integer or out of range")),
     };
-    let held = bytes(entry)?;
+    let current = string_or_empty(entry)?;
     let byte = offset / 8;
     let shift = 7 - offset % 8;
     if byte >= ARGUMENT_BYTES_MAX {
         return Err(too_large());
     }
-    let mut held = BytesMut::from(&held[..]);
-    held.resize(held.len().max(byte + 1), 0);
-    let before = held[byte] >> shift & 1;
-    held[byte] = held[byte] & !(1 << shift) | bit << shift;
-    entry.store(Value::String(held.freeze()));
+    let mut current = BytesMut::from(&current[..]);
+    current.resize(current.len().max(byte + 1), 0);
+    let before = current[byte] >> shift & 1;
+    current[byte] = current[byte] & !(1 << shift) | bit << shift;
+    entry.store(Value::String(current.freeze()));
     Ok(Reply::Integer(before.into()))
 }
 
-pub(crate) fn getbit(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let offset = bit_offset(&rest[0])?;
-    let held = bytes(entry)?;
-    let byte = held.get(offset / 8).copied().unwrap_or(0);
+pub(crate) fn getbit(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let offset = bit_offset(&args[0])?;
+    let current = string_or_empty(entry)?;
+    let byte = current.get(offset / 8).copied().unwrap_or(0);
     Ok(Reply::Integer((byte >> (7 - offset % 8) & 1).into()))
 }
 
-pub(crate) fn bitcount(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let held = bytes(entry)?;
+pub(crate) fn bitcount(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+    let current = string_or_empty(entry)?;
     let ones = |bytes: &[u8]| {
         bytes
             .iter()
             .map(|byte| byte.count_ones() as usize)
             .sum::<usize>()
     };
-    let (by_bit, range) = match rest {
-        [] => return Ok(Reply::count(ones(&held))),
+    let (by_bit, range) = match args {
+        [] => return Ok(Reply::count(ones(&current))),
         [start, end] => (false, (start, end)),
-        [start, end, unit] if is(unit, "bit") => (true, (start, end)),
-        [start, end, unit] if is(unit, "byte") => (false, (start, end)),
-        _ => return Err(syntax()),
+        [start, end, unit] if is_keyword(unit, "bit") => (true, (start, end)),
+        [start, end, unit] if is_keyword(unit, "byte") => (false, (start, end)),
+        _ => return Err(syntax_error()),
     };
     let start = integer(range.0)?;
     let end = integer(range.1)?;
     if !by_bit {
-        return Ok(Reply::count(ones(&held[part(start, end, held.len())])));
+        return Ok(Reply::count(ones(&current[substring_range(start, end, current.len())])));
     }
-    let bits = part(start, end, held.len() * 8);
-    let set = bits.filter(|bit| held[bit / 8] >> (7 - bit % 8) & 1 == 1);
+    let bits = substring_range(start, end, current.len() * 8);
+    let set = bits.filter(|bit| current[bit / 8] >> (7 - bit % 8) & 1 == 1);
     Ok(Reply::count(set.count()))
 }
 
@@ -304,9 +304,9 @@ pub(crate) fn bitcount(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Rep
 mod tests {
     use super::*;
 
-    fn run(apply: super::super::Apply, entry: &mut KeyState, rest: &'static str) -> Reply {
-        let rest: Vec<Bytes> = rest.split(' ').map(Bytes::from).collect();
-        apply(entry, &rest, &mut Env::new(0)).unwrap_or_else(|error| error)
+    fn run(apply: super::super::CommandFn, entry: &mut KeyState, args: &'static str) -> Reply {
+        let args: Vec<Bytes> = args.split(' ').map(Bytes::from).collect();
+        apply(entry, &args, &mut Env::new(0)).unwrap_or_else(|error| error)
     }
 
     #[test]
@@ -321,8 +321,8 @@ mod tests {
         assert_eq!(run(set, entry, "b ifeq a PXAT 5"), Reply::OK);
         assert_eq!(entry.expires_at_ms, Some(5));
         assert_eq!(run(set, entry, "c GET IFEQ b"), Reply::text("b"));
-        for rest in ["d IFEQ", "d IFEQ c NX", "d XX IFEQ c", "d IFEQ c IFEQ c"] {
-            assert_eq!(run(set, entry, rest), syntax(), "{rest}");
+        for args in ["d IFEQ", "d IFEQ c NX", "d XX IFEQ c", "d IFEQ c IFEQ c"] {
+            assert_eq!(run(set, entry, args), syntax_error(), "{args}");
         }
         assert_eq!(run(delifeq, entry, "b"), Reply::Integer(0));
         assert_eq!(run(delifeq, entry, "c"), Reply::Integer(1));

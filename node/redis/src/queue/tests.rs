@@ -18,13 +18,13 @@ const VALUE_BYTES_MAX: usize = 10_000;
 
 /// A model of one key of a strong bucket, which stands in for the cluster.
 #[derive(Default)]
-struct Register {
+struct FakeStrongKey {
     value: Option<Bytes>,
     expires_at_ms: Option<u64>,
     version: u64,
 }
 
-impl Register {
+impl FakeStrongKey {
     fn answer(&mut self, request: &Request) -> Response {
         match request {
             Request::Get(_) => {
@@ -68,11 +68,11 @@ impl Register {
             return Response::Error(ErrorBody::new(ErrorCode::InvalidArgument, "too large"));
         }
         let mut number = None;
-        if write.update == Update::Increment {
+        if write.update == UpdateKind::Increment {
             let parse = |value: &Bytes| String::from_utf8_lossy(value).parse::<i64>().ok();
-            let held = self.value.as_ref().map_or(Some(0), parse);
+            let stored = self.value.as_ref().map_or(Some(0), parse);
             let by = write.value.as_ref().and_then(parse);
-            let Some(sum) = held.zip(by).and_then(|(held, by)| held.checked_add(by)) else {
+            let Some(sum) = stored.zip(by).and_then(|(stored, by)| stored.checked_add(by)) else {
                 return conflict();
             };
             number = Some(sum);
@@ -96,29 +96,29 @@ fn job(waiter: usize, text: &str) -> Submission<usize> {
     Submission {
         waiter,
         steps: vec![command.step(&words[2..]).unwrap()],
-        watched: None,
+        watched_version: None,
     }
 }
 
 #[test]
 fn with_siblings_a_new_expiry_is_a_renewal_and_a_racing_delete_wins() {
     for (command, update) in [
-        ("expire k 9", Update::Renew),
-        ("getex k ex 9", Update::Renew),
-        ("persist k", Update::Renew),
-        ("set k v ex 9", Update::Set),
+        ("expire k 9", UpdateKind::Renew),
+        ("getex k ex 9", UpdateKind::Renew),
+        ("persist k", UpdateKind::Renew),
+        ("set k v ex 9", UpdateKind::Set),
     ] {
-        let mut register = Register::default();
+        let mut register = FakeStrongKey::default();
         run(&mut register, &["set k v ex 5"]);
         let mut env = Env::new(1);
         env.time_ms = Some(1_000);
         let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Siblings);
         queue.push(job(0, command));
-        let read = queue.advance(None, &mut env).ask.unwrap();
-        let write = queue.advance(Some(register.answer(&read)), &mut env).ask;
+        let read = queue.advance(None, &mut env).request.unwrap();
+        let write = queue.advance(Some(register.answer(&read)), &mut env).request;
         assert!(matches!(write, Some(Request::Put(put)) if put.update == update));
         let deleted = Response::Error(ErrorBody::new(ErrorCode::NotFound, "no value"));
-        assert_eq!(queue.advance(Some(deleted), &mut env).ask, Some(read));
+        assert_eq!(queue.advance(Some(deleted), &mut env).request, Some(read));
     }
 }
 
@@ -129,13 +129,13 @@ fn a_causal_put_keeps_its_position_in_the_queue_and_is_sent_alone() {
     queue.push(Submission {
         waiter: 1,
         steps: vec![KeyCommand::causal_put("b".into(), Some("seen".into()))],
-        watched: None,
+        watched_version: None,
     });
     queue.push(job(2, "append k c"));
-    let mut register = Register::default();
+    let mut register = FakeStrongKey::default();
     let mut puts = Vec::new();
     let mut answer = None;
-    while let Some(request) = queue.advance(answer, &mut Env::new(1)).ask {
+    while let Some(request) = queue.advance(answer, &mut Env::new(1)).request {
         answer = Some(register.answer(&request));
         if let Request::Put(put) = request {
             puts.push((put.value.unwrap(), put.context));
@@ -149,7 +149,7 @@ fn a_causal_put_keeps_its_position_in_the_queue_and_is_sent_alone() {
 }
 
 /// Runs commands one after the other.
-fn run(register: &mut Register, commands: &[&str]) -> Vec<Reply> {
+fn run(register: &mut FakeStrongKey, commands: &[&str]) -> Vec<Reply> {
     let mut env = Env::new(1);
     env.time_ms = Some(1_000);
     let mut replies = Vec::new();
@@ -161,7 +161,7 @@ fn run(register: &mut Register, commands: &[&str]) -> Vec<Reply> {
             for (_, answers) in progress.done {
                 replies.extend(answers.unwrap().unwrap());
             }
-            let Some(request) = progress.ask else { break };
+            let Some(request) = progress.request else { break };
             progress = queue.advance(Some(register.answer(&request)), &mut env);
         }
     }
@@ -169,13 +169,13 @@ fn run(register: &mut Register, commands: &[&str]) -> Vec<Reply> {
 }
 
 /// Queues all commands at once and runs them. Returns their replies, and the number of node requests.
-fn together(register: &mut Register, commands: &[&str]) -> (Vec<Replies>, usize) {
-    together_at(Some(1_000), register, commands)
+fn run_batch(register: &mut FakeStrongKey, commands: &[&str]) -> (Vec<Replies>, usize) {
+    run_batch_at(Some(1_000), register, commands)
 }
 
-fn together_at(
+fn run_batch_at(
     time_ms: Option<u64>,
-    register: &mut Register,
+    register: &mut FakeStrongKey,
     commands: &[&str],
 ) -> (Vec<Replies>, usize) {
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
@@ -191,7 +191,7 @@ fn together_at(
     loop {
         let progress = queue.advance(response, &mut env);
         answers.extend(progress.done.into_iter().map(|(_, answers)| answers));
-        let Some(request) = progress.ask else {
+        let Some(request) = progress.request else {
             return (answers, requests);
         };
         requests += 1;
@@ -201,9 +201,9 @@ fn together_at(
 
 #[test]
 fn a_value_that_is_too_large_fails_no_other_command() {
-    let mut register = Register::default();
+    let mut register = FakeStrongKey::default();
     let commands = ["append k a", "setrange k 20000 x", "append k b", "get k"];
-    let (answers, _) = together(&mut register, &commands);
+    let (answers, _) = run_batch(&mut register, &commands);
     let passed: Vec<bool> = answers.iter().map(Result::is_ok).collect();
     assert_eq!(passed, [true, false, true, true]);
     assert_eq!(register.value.unwrap(), "ab");
@@ -212,7 +212,7 @@ fn a_value_that_is_too_large_fails_no_other_command() {
 #[test]
 fn the_owners_decide_when_a_value_has_expired() {
     let get = |expires_at_ms| {
-        let mut register = Register {
+        let mut register = FakeStrongKey {
             value: Some("v".into()),
             expires_at_ms,
             version: 1,
@@ -224,31 +224,31 @@ fn the_owners_decide_when_a_value_has_expired() {
 
 #[test]
 fn a_value_with_a_valid_expiry_is_written_without_a_read() {
-    let mut register = Register::default();
+    let mut register = FakeStrongKey::default();
     for command in ["set k a EX 10", "psetex k 10 a", "setex k 1099511627775 a"] {
         let done = vec![Ok(Some(vec![Reply::OK]))];
-        assert_eq!(together(&mut register, &[command]), (done, 1));
+        assert_eq!(run_batch(&mut register, &[command]), (done, 1));
     }
-    together(&mut register, &["set k x EX 0", "append k b"]);
+    run_batch(&mut register, &["set k x EX 0", "append k b"]);
     assert_eq!(register.value.unwrap(), "ab");
 }
 
 #[test]
 fn many_steps_large_values_and_patterns_are_heavy() {
-    let is_light = |command, times, bytes| {
+    let is_cheap = |command, times, bytes| {
         let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
         (0..times).for_each(|_| queue.push(job(0, command)));
-        let read = queue.advance(None, &mut Env::new(1)).ask.unwrap();
-        let mut register = Register {
+        let read = queue.advance(None, &mut Env::new(1)).request.unwrap();
+        let mut register = FakeStrongKey {
             value: Some(vec![0; bytes].into()),
-            ..Register::default()
+            ..FakeStrongKey::default()
         };
-        queue.is_light(Some(&register.answer(&read)))
+        queue.is_cheap(Some(&register.answer(&read)))
     };
-    assert!(is_light("bitcount k", 1, 10_000));
-    assert!(!is_light("bitcount k", 100, 10_000));
-    assert!(!is_light("bitcount k", 1, 1_000_000));
-    assert!(!is_light("sscan k 0 match *a", 1, 10));
+    assert!(is_cheap("bitcount k", 1, 10_000));
+    assert!(!is_cheap("bitcount k", 100, 10_000));
+    assert!(!is_cheap("bitcount k", 1, 1_000_000));
+    assert!(!is_cheap("sscan k 0 match *a", 1, 10));
 }
 
 #[test]
@@ -265,7 +265,7 @@ fn conflicting_and_damaged_values_can_only_be_deleted() {
         let mut queue = KeyQueue::new("redis-2".to_owned(), "k".into(), Mode::Siblings);
         queue.push(job(0, command));
         assert!(matches!(
-            queue.advance(None, &mut env).ask,
+            queue.advance(None, &mut env).request,
             Some(Request::Get(_))
         ));
         let found = GetReply {
@@ -279,21 +279,21 @@ fn conflicting_and_damaged_values_can_only_be_deleted() {
             let progress = run(command, siblings);
             let error = progress.done[0].1.clone().unwrap_err();
             assert!(
-                progress.ask.is_none() && shown(&error).starts_with(start),
+                progress.request.is_none() && format_reply(&error).starts_with(start),
                 "{command}"
             );
         }
     }
     for siblings in [&both[..], &damaged] {
         assert!(matches!(
-            run("del k", siblings).ask,
+            run("del k", siblings).request,
             Some(Request::Delete(_))
         ));
     }
 }
 
 /// An answer as `redis-cli` shows it, more or less.
-fn shown(reply: &Reply) -> String {
+fn format_reply(reply: &Reply) -> String {
     let mut out = BytesMut::new();
     Encoder::new(reply.clone(), 2).fill(&mut out, usize::MAX);
     let text = String::from_utf8_lossy(&out).into_owned();
@@ -355,27 +355,27 @@ fn commands_answer_as_redis_does() {
         ("set k 1, expire k -1, type k", "+OK, :1, +none"),
     ] {
         let commands: Vec<&str> = commands.split(", ").collect();
-        let replies = run(&mut Register::default(), &commands);
-        let replies: Vec<String> = replies.iter().map(shown).collect();
+        let replies = run(&mut FakeStrongKey::default(), &commands);
+        let replies: Vec<String> = replies.iter().map(format_reply).collect();
         assert_eq!(replies.join(", "), expected, "{commands:?}");
     }
 }
 
 #[test]
 fn a_transaction_runs_only_if_the_watched_version_is_still_there() {
-    let mut register = Register::default();
+    let mut register = FakeStrongKey::default();
     let mut env = Env::new(1);
     run(&mut register, &["set k 1"]);
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     for watched in [1, 1] {
         let mut transaction = job(0, "append k x");
-        transaction.watched = Some(watched);
+        transaction.watched_version = Some(watched);
         queue.push(transaction);
     }
-    let read = queue.advance(None, &mut env).ask.unwrap();
+    let read = queue.advance(None, &mut env).request.unwrap();
     let written = queue
         .advance(Some(register.answer(&read)), &mut env)
-        .ask
+        .request
         .unwrap();
     let done = queue
         .advance(Some(register.answer(&written)), &mut env)
@@ -397,11 +397,11 @@ proptest! {
             "rpush k a", "ttl k",
         ]), 2..6),
     ) {
-        let register = || Register { value: Some(first.into()), ..Register::default() };
+        let register = || FakeStrongKey { value: Some(first.into()), ..FakeStrongKey::default() };
         let mut shared = register();
         let mut single = register();
-        let (replies, _) = together_at(time_ms, &mut shared, &commands);
-        let alone = commands.chunks(1).flat_map(|one| together_at(time_ms, &mut single, one).0);
+        let (replies, _) = run_batch_at(time_ms, &mut shared, &commands);
+        let alone = commands.chunks(1).flat_map(|one| run_batch_at(time_ms, &mut single, one).0);
         prop_assert_eq!(replies, alone.collect::<Vec<_>>());
         prop_assert_eq!(shared.value, single.value);
         prop_assert_eq!(shared.expires_at_ms, single.expires_at_ms);
@@ -410,24 +410,24 @@ proptest! {
     /// Two nodes push to one list and add to its length. Answers may be lost.
     #[test]
     fn each_command_takes_effect_once(choices in proptest::collection::vec(0_u8..12, 1..200)) {
-        let mut register = Register::default();
+        let mut register = FakeStrongKey::default();
         let mut env = Env::new(3);
         let mut queues: Vec<KeyQueue<usize>> =
             (0..2).map(|_| KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong)).collect();
-        let mut asked: [Option<Request>; 2] = [None, None];
+        let mut pending: [Option<Request>; 2] = [None, None];
         let mut sent = 0;
         let mut acknowledged = Vec::new();
-        let mut doubtful = Vec::new();
+        let mut unknown = Vec::new();
         for choice in choices.into_iter().chain([9, 10].repeat(10)) {
             let node = usize::from(choice % 2);
             let progress = if choice < 7 {
                 queues[node].push(job(sent, &format!("rpush k {sent}")));
                 sent += 1;
-                if asked[node].is_some() {
+                if pending[node].is_some() {
                     continue;
                 }
                 queues[node].advance(None, &mut env)
-            } else if let Some(request) = asked[node].take() {
+            } else if let Some(request) = pending[node].take() {
                 let mut answer = register.answer(&request);
                 if choice == 8 && matches!(answer, Response::Written(_)) {
                     answer = Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, "lost"));
@@ -436,59 +436,59 @@ proptest! {
             } else {
                 continue;
             };
-            asked[node] = progress.ask;
+            pending[node] = progress.request;
             for (waiter, answers) in progress.done {
                 match answers {
                     Ok(_) => acknowledged.push(waiter),
-                    Err(_) => doubtful.push(waiter),
+                    Err(_) => unknown.push(waiter),
                 }
             }
         }
-        let held = register.value.as_ref().map(|bytes| Value::decode(bytes).unwrap());
-        let Some(Value::List(held)) = held else {
+        let stored = register.value.as_ref().map(|bytes| Value::decode(bytes).unwrap());
+        let Some(Value::List(stored)) = stored else {
             prop_assert!(acknowledged.is_empty());
             return Ok(());
         };
-        let mut held: Vec<usize> =
-            held.iter().map(|item| String::from_utf8_lossy(item).parse().unwrap()).collect();
-        held.sort_unstable();
-        acknowledged.extend(doubtful.iter().filter(|waiter| held.contains(waiter)));
+        let mut stored: Vec<usize> =
+            stored.iter().map(|item| String::from_utf8_lossy(item).parse().unwrap()).collect();
+        stored.sort_unstable();
+        acknowledged.extend(unknown.iter().filter(|waiter| stored.contains(waiter)));
         acknowledged.sort_unstable();
-        prop_assert_eq!(held, acknowledged);
+        prop_assert_eq!(stored, acknowledged);
     }
 }
 
 #[test]
 fn without_the_time_no_expiry_is_computed() {
     let mut queue = KeyQueue::new("b".to_owned(), "k".into(), Mode::Strong);
-    let mut register = Register::default();
+    let mut register = FakeStrongKey::default();
     let mut env = Env::new(1);
     queue.push(job(0, "set k a EX 10"));
     let mut progress = queue.advance(None, &mut env);
-    while let Some(request) = progress.ask {
+    while let Some(request) = progress.request {
         progress = queue.advance(Some(register.answer(&request)), &mut env);
     }
-    assert_eq!(progress.done, [(0, Ok(Some(vec![crate::no_time()])))]);
+    assert_eq!(progress.done, [(0, Ok(Some(vec![crate::clock_unsynced()])))]);
     assert_eq!(register.value, None);
 }
 
 #[test]
 fn a_queue_that_always_loses_gives_up_in_time_and_applies_nothing() {
     for (step_ms, attempts) in [(0, CONFLICTS_MAX + 1), (2_000, 4)] {
-        let mut register = Register::default();
+        let mut register = FakeStrongKey::default();
         let mut env = Env::new(1);
         env.time_ms = Some(1_000);
         let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
         queue.push(job(0, "RPUSH k a"));
         let mut progress = queue.advance(None, &mut env);
-        while let Some(request) = progress.ask {
+        while let Some(request) = progress.request {
             if let Request::Put(_) = request {
                 register.version += 1;
                 env.time_ms = env.time_ms.map(|now_ms| now_ms + step_ms);
             }
             progress = queue.advance(Some(register.answer(&request)), &mut env);
         }
-        let error = shown(progress.done[0].1.as_ref().unwrap_err());
+        let error = format_reply(progress.done[0].1.as_ref().unwrap_err());
         assert!(error.contains("TRYAGAIN") && error.contains("nothing was applied"));
         assert_eq!((queue.conflicts(), register.value), (attempts, None));
     }
@@ -496,16 +496,16 @@ fn a_queue_that_always_loses_gives_up_in_time_and_applies_nothing() {
 
 #[test]
 fn a_write_that_was_not_sent_is_made_anew() {
-    let mut register = Register::default();
+    let mut register = FakeStrongKey::default();
     let mut env = Env::new(1);
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     queue.push(job(0, "RPUSH k b"));
-    let read = queue.advance(None, &mut env).ask.unwrap();
+    let read = queue.advance(None, &mut env).request.unwrap();
     queue.advance(Some(register.answer(&read)), &mut env);
     run(&mut register, &["RPUSH k a"]);
     let read = queue.read_again().unwrap();
     let write = queue.advance(Some(register.answer(&read)), &mut env);
-    let progress = queue.advance(Some(register.answer(&write.ask.unwrap())), &mut env);
+    let progress = queue.advance(Some(register.answer(&write.request.unwrap())), &mut env);
     assert_eq!(progress.done, [(0, Ok(Some(vec![Reply::Integer(2)])))]);
 }
 
@@ -522,14 +522,14 @@ fn replies_beyond_their_limit_undo_a_transaction_and_delay_single_commands() {
         queue.push(Submission {
             waiter,
             steps: vec![large.clone()],
-            watched: None,
+            watched_version: None,
         });
     }
-    let mut register = Register::default();
+    let mut register = FakeStrongKey::default();
     let mut env = Env::new(1);
     let mut progress = queue.advance(None, &mut env);
     let mut done = Vec::new();
-    while let Some(request) = progress.ask {
+    while let Some(request) = progress.request {
         progress = queue.advance(Some(register.answer(&request)), &mut env);
         let large = progress.done.iter().filter(|(_, replies)| replies.is_ok());
         assert!(large.count() <= REPLIES_BYTES_MAX >> 20);
@@ -545,23 +545,23 @@ fn replies_beyond_their_limit_undo_a_transaction_and_delay_single_commands() {
 
 /// A deadline that a step can make pass.
 #[derive(Debug, Default)]
-struct Alarm(AtomicBool);
+struct ManualDeadline(AtomicBool);
 
-impl Deadline for Alarm {
+impl Deadline for ManualDeadline {
     fn has_passed(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-type Done = Vec<(usize, Replies)>;
+type FinishedJobs = Vec<(usize, Replies)>;
 
 /// Runs the queue until it is idle or puts a submission off. Returns who is done, and the read that is next.
 fn until_deferred(
     queue: &mut KeyQueue<usize>,
-    register: &mut Register,
+    register: &mut FakeStrongKey,
     mut answer: Option<Response>,
-    alarm: Option<&Arc<Alarm>>,
-) -> (Done, Option<(Shortage, Request)>) {
+    alarm: Option<&Arc<ManualDeadline>>,
+) -> (FinishedJobs, Option<(DeferReason, Request)>) {
     let mut env = Env::new(1);
     let mut done = Vec::new();
     loop {
@@ -571,9 +571,9 @@ fn until_deferred(
         });
         let progress = queue.advance(answer, &mut env);
         done.extend(progress.done);
-        match (progress.ask, queue.deferred()) {
+        match (progress.request, queue.deferred()) {
             (None, _) => return (done, None),
-            (Some(read), Some((_, shortage))) => return (done, Some((shortage, read))),
+            (Some(read), Some((_, reason))) => return (done, Some((reason, read))),
             (Some(request), None) => answer = Some(register.answer(&request)),
         }
     }
@@ -581,8 +581,8 @@ fn until_deferred(
 
 #[test]
 fn a_slow_transaction_is_undone_and_keeps_its_place() {
-    let alarm = Arc::new(Alarm::default());
-    let mut register = Register::default();
+    let alarm = Arc::new(ManualDeadline::default());
+    let mut register = FakeStrongKey::default();
     let mut slow = job(1, "append k b");
     let ringing = alarm.clone();
     slow.steps.push(KeyCommand::custom(false, 0, move |_, _| {
@@ -594,8 +594,8 @@ fn a_slow_transaction_is_undone_and_keeps_its_place() {
         queue.push(job);
     }
     let (done, deferred) = until_deferred(&mut queue, &mut register, None, Some(&alarm));
-    let (shortage, read) = deferred.unwrap();
-    assert_eq!((done.len(), shortage), (1, Shortage::Time));
+    let (reason, read) = deferred.unwrap();
+    assert_eq!((done.len(), reason), (1, DeferReason::Time));
     assert_eq!(register.value, Some("a".into()));
 
     let answer = Some(register.answer(&read));
@@ -607,16 +607,16 @@ fn a_slow_transaction_is_undone_and_keeps_its_place() {
 #[test]
 fn a_transaction_without_room_for_its_replies_is_undone_and_fails_alone() {
     let mut greedy = job(0, "append k lost");
-    let mut register = Register::default();
+    let mut register = FakeStrongKey::default();
     greedy.steps.extend(job(0, "get k").steps);
     let queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
-    let mut queue = queue.holding(|_, _| false);
+    let mut queue = queue.with_reserve(|_, _| false);
     queue.push(greedy);
     queue.push(job(1, "append k kept"));
     let (_, deferred) = until_deferred(&mut queue, &mut register, None, None);
     assert_eq!(
         deferred.unwrap().0,
-        Shortage::Memory(2 * size_of::<Reply>() + 4)
+        DeferReason::Memory(2 * size_of::<Reply>() + 4)
     );
 
     let refusal = Response::Error(ErrorBody::new(ErrorCode::Overloaded, "full"));
@@ -626,24 +626,24 @@ fn a_transaction_without_room_for_its_replies_is_undone_and_fails_alone() {
 }
 
 /// Returns the last reply to commands that share a write.
-fn last_of(commands: &[&str]) -> Reply {
-    let (mut answers, _) = together(&mut Register::default(), commands);
+fn last_reply(commands: &[&str]) -> Reply {
+    let (mut answers, _) = run_batch(&mut FakeStrongKey::default(), commands);
     answers.pop().unwrap().unwrap().unwrap().remove(0)
 }
 
 #[test]
 fn an_expiry_in_the_past_ends_a_key_before_the_next_command() {
-    assert_eq!(last_of(&["set k 5 pxat 1000", "incr k"]), Reply::Integer(1));
-    assert_eq!(last_of(&["set k 5 pxat 1001", "incr k"]), Reply::Integer(6));
-    assert_eq!(last_of(&["set k v", "getex k pxat 1", "get k"]), Reply::Nil);
+    assert_eq!(last_reply(&["set k 5 pxat 1000", "incr k"]), Reply::Integer(1));
+    assert_eq!(last_reply(&["set k 5 pxat 1001", "incr k"]), Reply::Integer(6));
+    assert_eq!(last_reply(&["set k v", "getex k pxat 1", "get k"]), Reply::Nil);
 }
 
 #[test]
 fn a_score_has_one_zero_and_does_not_overflow() {
     assert_eq!(
-        last_of(&["zadd k 0 a -0 b", "zrank k a"]),
+        last_reply(&["zadd k 0 a -0 b", "zrank k a"]),
         Reply::Integer(0)
     );
-    assert_eq!(last_of(&["zadd k -inf a"]), Reply::Integer(1));
-    assert!(matches!(last_of(&["zadd k 1e400 a"]), Reply::Error(_)));
+    assert_eq!(last_reply(&["zadd k -inf a"]), Reply::Integer(1));
+    assert!(matches!(last_reply(&["zadd k 1e400 a"]), Reply::Error(_)));
 }

@@ -9,7 +9,7 @@ use quorate_wire::frame::VALUE_BYTES_MAX;
 /// Longer strings are skipped. One string may pack a whole collection, less tightly than a record does.
 const STRING_BYTES_MAX: u64 = 4 * VALUE_BYTES_MAX as u64;
 /// LZF turns three bytes into 264 at most.
-const EXPANSION_MAX: u64 = 88;
+const LZF_RATIO_MAX: u64 = 88;
 
 static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
@@ -28,10 +28,10 @@ pub struct SnapshotError {
 pub enum Damage {
     /// The header is missing.
     #[error("it does not begin with REDIS or VALKEY and a version")]
-    Header,
+    MissingHeader,
     /// The format has this version, which is older than that of Redis 5.
     #[error("its version {0} is too old: load it into Redis 6 or later, and save it again")]
-    Old(u32),
+    OldVersion(u32),
     /// The input ends within the snapshot.
     #[error("it is truncated")]
     Truncated,
@@ -46,7 +46,7 @@ pub enum Damage {
     UnknownType(u8),
     /// The input goes on after the checksum.
     #[error("more data follows its end, as in an append-only file")]
-    Trailing,
+    TrailingData,
     /// The snapshot says that it is the first of the files of an append-only file.
     #[error("it is only the base of an append-only file, and lacks the later writes")]
     AppendOnlyBase,
@@ -66,13 +66,13 @@ impl From<io::Error> for Damage {
 }
 
 /// The bytes of a snapshot, with the count and the checksum of those that were read.
-pub(super) struct Input<R> {
+pub(super) struct RdbInput<R> {
     source: R,
     digest: Digest<'static, u64, Table<16>>,
     offset: u64,
 }
 
-impl<R: BufRead> Input<R> {
+impl<R: BufRead> RdbInput<R> {
     pub(super) fn new(source: R) -> Self {
         Self {
             source,
@@ -141,10 +141,10 @@ impl<R: BufRead> Input<R> {
     /// Reads a length or another number, which takes 1 to 9 bytes.
     pub(super) fn number(&mut self) -> Result<u64, Damage> {
         let first = self.byte()?;
-        self.number_after(first)
+        self.finish_number(first)
     }
 
-    fn number_after(&mut self, first: u8) -> Result<u64, Damage> {
+    fn finish_number(&mut self, first: u8) -> Result<u64, Damage> {
         Ok(match first {
             0..0x40 => first.into(),
             0x40..0x80 => u16::from_be_bytes([first & 0x3f, self.byte()?]).into(),
@@ -167,7 +167,7 @@ impl<R: BufRead> Input<R> {
             0xc2 => i32::from_le_bytes(self.array()?),
             0xc3 => return self.compressed(),
             first => {
-                let length = self.number_after(first)?;
+                let length = self.finish_number(first)?;
                 return Ok(self.bytes(length)?.map(Bytes::from));
             }
         };
@@ -188,7 +188,7 @@ impl<R: BufRead> Input<R> {
         let length = self.number()?;
         let invalid = Damage::Invalid("a compressed string");
         // Otherwise a damaged length would pass for a value that is only too large.
-        if length > stored.saturating_mul(EXPANSION_MAX) {
+        if length > stored.saturating_mul(LZF_RATIO_MAX) {
             return Err(invalid);
         }
         let Some(stored) = self.bytes(stored)?.filter(|_| length <= STRING_BYTES_MAX) else {

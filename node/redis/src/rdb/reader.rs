@@ -5,7 +5,7 @@ use std::io::BufRead;
 use bytes::Bytes;
 
 use super::{
-    input::{Damage, Input, SnapshotError},
+    input::{Damage, RdbInput, SnapshotError},
     values::{Dialect, Element, ValueReader, skip_module},
 };
 
@@ -13,25 +13,25 @@ use super::{
 const VERSION_MIN: u32 = 9;
 const HEADER_BYTES: usize = 9;
 /// The length of the hexadecimal mark that `redis-cli --rdb -` prints after a snapshot.
-const MARK_BYTES: usize = 40;
+const EOF_MARK_BYTES: usize = 40;
 
 // The first bytes of the entries that are not keys.
-const SLOT_SIZES: u8 = 0xf4;
-const FUNCTIONS: u8 = 0xf5;
-const MODULE_DATA: u8 = 0xf7;
-const IDLE_TIME: u8 = 0xf8;
-const FREQUENCY: u8 = 0xf9;
-const PROPERTY: u8 = 0xfa;
-const DATABASE_SIZES: u8 = 0xfb;
-const EXPIRY: u8 = 0xfc;
-const DATABASE: u8 = 0xfe;
-const END: u8 = 0xff;
+const OPCODE_SLOT_INFO: u8 = 0xf4;
+const OPCODE_FUNCTION: u8 = 0xf5;
+const OPCODE_MODULE_AUX: u8 = 0xf7;
+const OPCODE_IDLE: u8 = 0xf8;
+const OPCODE_FREQ: u8 = 0xf9;
+const OPCODE_AUX: u8 = 0xfa;
+const OPCODE_RESIZE_DB: u8 = 0xfb;
+const OPCODE_EXPIRY_MS: u8 = 0xfc;
+const OPCODE_SELECT_DB: u8 = 0xfe;
+const OPCODE_EOF: u8 = 0xff;
 /// No key has a type above this one.
 const KEY_TYPE_MAX: u8 = 0x7f;
 
 /// Whether the bytes begin with the header of a snapshot.
-pub fn is_snapshot(begin: &[u8]) -> bool {
-    begin.first_chunk().copied().and_then(header).is_some()
+pub fn is_snapshot(head: &[u8]) -> bool {
+    head.first_chunk().copied().and_then(header).is_some()
 }
 
 fn header(bytes: [u8; HEADER_BYTES]) -> Option<(Dialect, u32)> {
@@ -66,31 +66,31 @@ pub struct SnapshotKey {
 
 /// Reads the entries of a snapshot in order.
 pub struct SnapshotReader<R> {
-    input: Input<R>,
+    input: RdbInput<R>,
     dialect: Dialect,
     database: u16,
     /// The type of the last key's value, until the value has been read.
-    unread: Option<u8>,
+    unread_type: Option<u8>,
     is_verified: bool,
-    is_of_one_shard: bool,
+    is_cluster_shard: bool,
 }
 
 impl<R: BufRead> SnapshotReader<R> {
     /// Reads the header.
     pub fn new(source: R) -> Result<Self, SnapshotError> {
-        let mut input = Input::new(source);
+        let mut input = RdbInput::new(source);
         let dialect = input.array().and_then(|bytes| match header(bytes) {
             Some((dialect, VERSION_MIN..)) => Ok(dialect),
-            Some((_, version)) => Err(Damage::Old(version)),
-            None => Err(Damage::Header),
+            Some((_, version)) => Err(Damage::OldVersion(version)),
+            None => Err(Damage::MissingHeader),
         });
         Ok(Self {
             dialect: dialect.map_err(|damage| input.error(damage))?,
             input,
             database: 0,
-            unread: None,
+            unread_type: None,
             is_verified: false,
-            is_of_one_shard: false,
+            is_cluster_shard: false,
         })
     }
 
@@ -107,17 +107,17 @@ impl<R: BufRead> SnapshotReader<R> {
     }
 
     /// Whether the entries so far show a node of a Redis Cluster. Redis before 7.4 leaves no such sign.
-    pub const fn is_of_one_shard(&self) -> bool {
-        self.is_of_one_shard
+    pub const fn is_cluster_shard(&self) -> bool {
+        self.is_cluster_shard
     }
 
     /// Passes the elements of the last key's value to `each`.
     pub(super) fn elements(&mut self, each: &mut dyn FnMut(Element)) -> Result<(), SnapshotError> {
-        let Some(kind) = self.unread.take() else {
+        let Some(kind) = self.unread_type.take() else {
             return Ok(());
         };
         let input = &mut self.input;
-        let read = ValueReader { input, each }.read(kind, self.dialect);
+        let read = ValueReader { input, on_element: each }.read(kind, self.dialect);
         read.map_err(|damage| self.input.error(damage))
     }
 
@@ -126,35 +126,35 @@ impl<R: BufRead> SnapshotReader<R> {
         let mut expires_at_ms = None;
         let entry = loop {
             match input.byte()? {
-                END => return self.end().map(|()| None),
-                DATABASE => {
+                OPCODE_EOF => return self.read_trailer().map(|()| None),
+                OPCODE_SELECT_DB => {
                     let number = input.number()?.try_into();
                     self.database =
                         number.map_err(|_| Damage::Invalid("the number of a database"))?;
                 }
-                EXPIRY => expires_at_ms = Some(input.time_ms()?.unwrap_or(0)),
-                IDLE_TIME => input.skip_numbers(1)?,
-                DATABASE_SIZES => input.skip_numbers(2)?,
-                SLOT_SIZES => {
-                    self.is_of_one_shard = true;
+                OPCODE_EXPIRY_MS => expires_at_ms = Some(input.time_ms()?.unwrap_or(0)),
+                OPCODE_IDLE => input.skip_numbers(1)?,
+                OPCODE_RESIZE_DB => input.skip_numbers(2)?,
+                OPCODE_SLOT_INFO => {
+                    self.is_cluster_shard = true;
                     input.skip_numbers(3)?;
                 }
-                FREQUENCY => input.skip(1)?,
-                PROPERTY => {
+                OPCODE_FREQ => input.skip(1)?,
+                OPCODE_AUX => {
                     let name = input.string()?.unwrap_or_default();
                     let value = input.string()?.unwrap_or_default();
                     if name == "aof-base" && value != "0" {
                         return Err(Damage::AppendOnlyBase);
                     }
-                    self.is_of_one_shard |= name == "slot-info";
+                    self.is_cluster_shard |= name == "slot-info";
                 }
-                MODULE_DATA => break SnapshotEntry::ModuleData(skip_module(input)?),
-                FUNCTIONS => {
+                OPCODE_MODULE_AUX => break SnapshotEntry::ModuleData(skip_module(input)?),
+                OPCODE_FUNCTION => {
                     let code = input.string()?.unwrap_or_default();
                     break SnapshotEntry::Functions(library_name(&code));
                 }
                 kind @ ..=KEY_TYPE_MAX => {
-                    self.unread = Some(kind);
+                    self.unread_type = Some(kind);
                     break SnapshotEntry::Key(SnapshotKey {
                         database: self.database,
                         name: input.string()?.unwrap_or_default(),
@@ -167,7 +167,7 @@ impl<R: BufRead> SnapshotReader<R> {
         Ok(Some(entry))
     }
 
-    fn end(&mut self) -> Result<(), Damage> {
+    fn read_trailer(&mut self) -> Result<(), Damage> {
         let computed = self.input.checksum();
         match u64::from_le_bytes(self.input.array()?) {
             0 => {}
@@ -178,13 +178,13 @@ impl<R: BufRead> SnapshotReader<R> {
             return Ok(());
         }
         // An append-only file begins with a snapshot. To ignore the rest would lose its newest writes.
-        let mark = self.input.array::<MARK_BYTES>();
+        let mark = self.input.array::<EOF_MARK_BYTES>();
         if mark.is_ok_and(|mark| mark.iter().all(u8::is_ascii_hexdigit))
             && self.input.is_at_end()?
         {
             return Ok(());
         }
-        Err(Damage::Trailing)
+        Err(Damage::TrailingData)
     }
 }
 

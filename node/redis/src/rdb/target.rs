@@ -15,13 +15,13 @@ use super::{
 };
 use crate::{
     document,
-    plan::{FIELD, MEMBER},
+    plan::{FIELD_PREFIX, MEMBER_PREFIX},
     value::Value,
 };
 
 /// Why a key of a snapshot does not move into a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Obstacle {
+pub enum SkipReason {
     /// The value is a stream.
     Stream,
     /// The value is an array.
@@ -31,7 +31,7 @@ pub enum Obstacle {
     /// Fields of the hash expire, and the bucket is not sorted.
     FieldExpiry,
     /// The value is a list or a sorted set, and the bucket is sorted.
-    Ordered,
+    ListOrZset,
     /// The bucket stores documents, and the value cannot become one.
     NotDocument,
     /// The value exceeds the bucket's limits. In a sorted bucket, the fields and members that fit do move.
@@ -41,7 +41,7 @@ pub enum Obstacle {
     /// The key has expired, or has no element that is still there.
     Expired,
     /// The key is in another database, which has this number.
-    Database(u16),
+    OtherDatabase(u16),
 }
 
 /// A value to write: that of a key, or in a sorted bucket that of an item.
@@ -57,7 +57,7 @@ pub struct SnapshotRecord {
 
 /// Which keys of a snapshot are wanted, and what their bucket takes.
 #[derive(Clone, Copy, Debug)]
-pub struct Target {
+pub struct ImportTarget {
     /// The number of the database in the snapshot.
     pub database: u16,
     /// True if the bucket stores each field and member as an item.
@@ -70,7 +70,7 @@ pub struct Target {
     pub now_ms: u64,
 }
 
-impl Target {
+impl ImportTarget {
     /// Reads the value of `key`, which `reader` has just returned, and passes its records to `write`.
     /// Returns the obstacle if the key does not move, or not all of it.
     pub fn convert(
@@ -78,70 +78,70 @@ impl Target {
         reader: &mut SnapshotReader<impl BufRead>,
         key: &SnapshotKey,
         mut write: impl FnMut(SnapshotRecord),
-    ) -> Result<Option<Obstacle>, SnapshotError> {
+    ) -> Result<Option<SkipReason>, SnapshotError> {
         if key.database != self.database {
-            return Ok(Some(Obstacle::Database(key.database)));
+            return Ok(Some(SkipReason::OtherDatabase(key.database)));
         }
-        if self.has_passed(key.expires_at_ms) {
-            return Ok(Some(Obstacle::Expired));
+        if self.is_expired(key.expires_at_ms) {
+            return Ok(Some(SkipReason::Expired));
         }
         if key.name.is_empty() || key.name.len() > KEY_BYTES_MAX {
-            return Ok(Some(Obstacle::KeyLength));
+            return Ok(Some(SkipReason::KeyLength));
         }
-        let mut obstacle = None;
+        let mut skip_reason = None;
         let mut is_live = false;
-        let mut whole = WholeValue::default();
+        let mut builder = ValueBuilder::default();
         reader.elements(&mut |element| {
             let added = match element {
-                Element::Field(_, _, expires_at_ms) if self.has_passed(expires_at_ms) => return,
-                Element::Field(_, _, Some(_)) if self.is_document => Err(Obstacle::NotDocument),
+                Element::Field(_, _, expires_at_ms) if self.is_expired(expires_at_ms) => return,
+                Element::Field(_, _, Some(_)) if self.is_document => Err(SkipReason::NotDocument),
                 Element::Field(name, value, expires_at_ms) if self.is_sorted => self
-                    .item(key, [FIELD, &name], value, expires_at_ms)
+                    .item(key, [FIELD_PREFIX, &name], value, expires_at_ms)
                     .map(&mut write),
                 Element::Member(name) if self.is_sorted => self
-                    .item(key, [MEMBER, &name], Bytes::new(), None)
+                    .item(key, [MEMBER_PREFIX, &name], Bytes::new(), None)
                     .map(&mut write),
-                Element::Scored(..) | Element::Listed(_) if self.is_sorted => {
-                    Err(Obstacle::Ordered)
+                Element::ZsetMember(..) | Element::ListItem(_) if self.is_sorted => {
+                    Err(SkipReason::ListOrZset)
                 }
                 Element::String(_)
                 | Element::Field(..)
                 | Element::Member(_)
-                | Element::Scored(..)
-                | Element::Listed(_)
+                | Element::ZsetMember(..)
+                | Element::ListItem(_)
                 | Element::TooLarge
                 | Element::Stream
                 | Element::Array
-                | Element::Module => whole.add(element, self.value_bytes_max),
+                | Element::Module => builder.add(element, self.value_bytes_max),
             };
-            obstacle = obstacle.or_else(|| added.err());
+            skip_reason = skip_reason.or_else(|| added.err());
             is_live = true;
         })?;
         if !is_live {
-            return Ok(Some(Obstacle::Expired));
+            return Ok(Some(SkipReason::Expired));
         }
-        if let (None, Some(value)) = (obstacle, whole.value) {
+        if let (None, Some(value)) = (skip_reason, builder.value) {
             let encoded = if self.is_document {
                 document::encode(&value)
             } else {
                 Some(value.encode())
             };
             let Some(value) = encoded else {
-                return Ok(Some(Obstacle::NotDocument));
+                return Ok(Some(SkipReason::NotDocument));
             };
             if value.len() > self.value_bytes_max {
-                return Ok(Some(Obstacle::TooLarge));
+                return Ok(Some(SkipReason::TooLarge));
             }
             write(SnapshotRecord {
-                name: Name::plain(key.name.clone()),
+                name: Name::from_key(key.name.clone()),
                 value,
                 expires_at_ms: key.expires_at_ms,
             });
         }
-        Ok(obstacle)
+        Ok(skip_reason)
     }
 
-    fn has_passed(&self, expires_at_ms: Option<u64>) -> bool {
+    fn is_expired(&self, expires_at_ms: Option<u64>) -> bool {
         expires_at_ms.is_some_and(|at| at <= self.now_ms)
     }
 
@@ -152,11 +152,11 @@ impl Target {
         sort: [&[u8]; 2],
         value: Bytes,
         expires_at_ms: Option<u64>,
-    ) -> Result<SnapshotRecord, Obstacle> {
+    ) -> Result<SnapshotRecord, SkipReason> {
         let sort = sort.concat();
         let value = Value::String(value).encode();
         if sort.len() > SORT_BYTES_MAX || value.len() > self.value_bytes_max {
-            return Err(Obstacle::TooLarge);
+            return Err(SkipReason::TooLarge);
         }
         Ok(SnapshotRecord {
             name: Name::new(key.name.clone(), sort),
@@ -168,39 +168,39 @@ impl Target {
 
 /// The elements of a key that is stored as one value.
 #[derive(Default)]
-struct WholeValue {
+struct ValueBuilder {
     value: Option<Value>,
     /// The encoded value has at least this many bytes.
     bytes: usize,
 }
 
-impl WholeValue {
+impl ValueBuilder {
     /// Adds an element, if one value can hold it and has not outgrown `bytes_max`.
-    fn add(&mut self, element: Element, bytes_max: usize) -> Result<(), Obstacle> {
+    fn add(&mut self, element: Element, bytes_max: usize) -> Result<(), SkipReason> {
         if self.bytes > bytes_max {
-            return Err(Obstacle::TooLarge);
+            return Err(SkipReason::TooLarge);
         }
         // `MessagePack` puts two bytes or more before each string.
         self.bytes += 2 + element.bytes();
         match (element, &mut self.value) {
-            (Element::Stream, _) => return Err(Obstacle::Stream),
-            (Element::Array, _) => return Err(Obstacle::Array),
-            (Element::Module, _) => return Err(Obstacle::Module),
-            (Element::TooLarge, _) => return Err(Obstacle::TooLarge),
-            (Element::Field(_, _, Some(_)), _) => return Err(Obstacle::FieldExpiry),
+            (Element::Stream, _) => return Err(SkipReason::Stream),
+            (Element::Array, _) => return Err(SkipReason::Array),
+            (Element::Module, _) => return Err(SkipReason::Module),
+            (Element::TooLarge, _) => return Err(SkipReason::TooLarge),
+            (Element::Field(_, _, Some(_)), _) => return Err(SkipReason::FieldExpiry),
             (Element::Field(name, text, _), Some(Value::Hash(hash))) => _ = hash.insert(name, text),
             (Element::Member(name), Some(Value::Set(set))) => _ = set.insert(name),
-            (Element::Scored(name, score), Some(Value::Sorted(set))) => _ = set.insert(name, score),
-            (Element::Listed(text), Some(Value::List(list))) => list.push_back(text),
+            (Element::ZsetMember(name, score), Some(Value::Zset(set))) => _ = set.insert(name, score),
+            (Element::ListItem(text), Some(Value::List(list))) => list.push_back(text),
             (Element::String(text), first) => *first = Some(Value::String(text)),
             (Element::Field(name, text, _), first) => {
                 *first = Some(Value::Hash([(name, text)].into()));
             }
             (Element::Member(name), first) => *first = Some(Value::Set([name].into())),
-            (Element::Scored(name, score), first) => {
-                *first = Some(Value::Sorted([(name, score)].into()));
+            (Element::ZsetMember(name, score), first) => {
+                *first = Some(Value::Zset([(name, score)].into()));
             }
-            (Element::Listed(text), first) => *first = Some(Value::List([text].into())),
+            (Element::ListItem(text), first) => *first = Some(Value::List([text].into())),
         }
         Ok(())
     }

@@ -18,54 +18,54 @@ const ALL: [&[u8]; 6] = [REDIS_6, REDIS_7_0, REDIS_7_2, REDIS_7_4, REDIS_8, VALK
 const WITH_FIELD_EXPIRY: [&[u8]; 3] = [REDIS_7_4, REDIS_8, VALKEY_9];
 
 const YEAR_2100: u64 = 4_102_444_800_000;
-const PLAIN: Target = Target {
+const PLAIN: ImportTarget = ImportTarget {
     database: 0,
     is_sorted: false,
     is_document: false,
     value_bytes_max: 1 << 20,
     now_ms: YEAR_2100 - 1,
 };
-const SORTED: Target = Target {
+const SORTED: ImportTarget = ImportTarget {
     is_sorted: true,
     ..PLAIN
 };
 
 /// What becomes of a snapshot. Records are found by key and sort key.
 #[derive(Debug, Default)]
-struct Converted {
+struct Conversion {
     records: BTreeMap<(Bytes, Bytes), (Value, Option<u64>)>,
-    obstacles: BTreeMap<Bytes, Obstacle>,
-    others: Vec<SnapshotEntry>,
+    skipped: BTreeMap<Bytes, SkipReason>,
+    non_key_entries: Vec<SnapshotEntry>,
 }
 
-impl Converted {
+impl Conversion {
     fn get(&self, key: &str, sort: &str) -> Option<(Value, Option<u64>)> {
         self.records.get(&(bytes(key), bytes(sort))).cloned()
     }
 
-    fn obstacle(&self, key: &str) -> Option<Obstacle> {
-        self.obstacles.get(key.as_bytes()).copied()
+    fn skip_reason(&self, key: &str) -> Option<SkipReason> {
+        self.skipped.get(key.as_bytes()).copied()
     }
 }
 
-fn convert(snapshot: &[u8], target: Target) -> Result<Converted, SnapshotError> {
+fn convert(snapshot: &[u8], target: ImportTarget) -> Result<Conversion, SnapshotError> {
     // A small buffer splits numbers and strings.
     let mut reader = SnapshotReader::new(BufReader::with_capacity(7, snapshot))?;
-    let mut found = Converted::default();
+    let mut found = Conversion::default();
     while let Some(entry) = reader.next_entry()? {
         let SnapshotEntry::Key(key) = entry else {
-            found.others.push(entry);
+            found.non_key_entries.push(entry);
             continue;
         };
-        let obstacle = target.convert(&mut reader, &key, |record| {
+        let reason = target.convert(&mut reader, &key, |record| {
             let value = (Value::decode(&record.value).unwrap(), record.expires_at_ms);
             found
                 .records
                 .insert((record.name.key, record.name.sort), value);
         })?;
         found
-            .obstacles
-            .extend(obstacle.map(|obstacle| (key.name, obstacle)));
+            .skipped
+            .extend(reason.map(|reason| (key.name, reason)));
     }
     Ok(found)
 }
@@ -104,8 +104,8 @@ fn hash(names: &str, values: &str) -> Value {
     )
 }
 
-fn scored(members: &str, scores: &[f64]) -> Value {
-    Value::Sorted(
+fn zset(members: &str, scores: &[f64]) -> Value {
+    Value::Zset(
         members
             .split(' ')
             .map(bytes)
@@ -149,11 +149,11 @@ fn every_type_and_encoding_of_every_server_is_read() {
         ),
         (
             "zset:small",
-            scored("low half 7 high", &[-infinity, 1.5, 3.0, infinity]),
+            zset("low half 7 high", &[-infinity, 1.5, 3.0, infinity]),
         ),
         (
             "zset:large",
-            scored("a b c d e", &[-infinity, -0.25, 0.0, 1e100, infinity]),
+            zset("a b c d e", &[-infinity, -0.25, 0.0, 1e100, infinity]),
         ),
     ];
     for snapshot in ALL {
@@ -171,29 +171,29 @@ fn every_type_and_encoding_of_every_server_is_read() {
 #[test]
 fn what_does_not_move_is_named() {
     for snapshot in ALL {
-        let mut obstacles = vec![
-            ("stream", Obstacle::Stream),
-            ("expired", Obstacle::Expired),
-            ("", Obstacle::KeyLength),
-            ("elsewhere", Obstacle::Database(3)),
+        let mut skipped = vec![
+            ("stream", SkipReason::Stream),
+            ("expired", SkipReason::Expired),
+            ("", SkipReason::KeyLength),
+            ("elsewhere", SkipReason::OtherDatabase(3)),
         ];
         if WITH_FIELD_EXPIRY.contains(&snapshot) {
-            obstacles
-                .extend(["fields:small", "fields:large"].map(|key| (key, Obstacle::FieldExpiry)));
+            skipped
+                .extend(["fields:small", "fields:large"].map(|key| (key, SkipReason::FieldExpiry)));
         }
         if snapshot == REDIS_8 {
-            obstacles.extend([("vectors", Obstacle::Module), ("array", Obstacle::Array)]);
+            skipped.extend([("vectors", SkipReason::Module), ("array", SkipReason::Array)]);
         }
         let found = convert(snapshot, PLAIN).unwrap();
         assert!(
-            obstacles
+            skipped
                 .iter()
                 .all(|(key, _)| found.get(key, "").is_none())
         );
-        let obstacles = obstacles.into_iter().map(|(key, why)| (bytes(key), why));
-        assert_eq!(found.obstacles, obstacles.collect());
+        let skipped = skipped.into_iter().map(|(key, why)| (bytes(key), why));
+        assert_eq!(found.skipped, skipped.collect());
         let library = (snapshot != REDIS_6).then(|| SnapshotEntry::Functions(bytes("tools")));
-        assert_eq!(found.others, Vec::from_iter(library));
+        assert_eq!(found.non_key_entries, Vec::from_iter(library));
     }
 }
 
@@ -201,7 +201,7 @@ fn what_does_not_move_is_named() {
 fn another_database_can_be_chosen() {
     let found = convert(
         REDIS_6,
-        Target {
+        ImportTarget {
             database: 3,
             ..PLAIN
         },
@@ -225,14 +225,14 @@ fn a_value_moves_exactly_if_it_fits_the_bucket() {
         for (value_bytes_max, fits) in [(size, true), (size - 1, false), (1, false)] {
             let found = convert(
                 REDIS_7_2,
-                Target {
+                ImportTarget {
                     value_bytes_max,
                     ..PLAIN
                 },
             )
             .unwrap();
             assert_eq!(found.get(key, "").is_some(), fits, "{key}");
-            assert_eq!(found.obstacle(key), (!fits).then_some(Obstacle::TooLarge));
+            assert_eq!(found.skip_reason(key), (!fits).then_some(SkipReason::TooLarge));
         }
     }
 }
@@ -256,9 +256,9 @@ fn in_a_sorted_bucket_fields_and_members_are_items_with_their_own_expiry() {
                 "{key} {sort}"
             );
         }
-        assert_eq!(found.obstacle("set:large"), Some(Obstacle::TooLarge));
-        assert_eq!(found.obstacle("list"), Some(Obstacle::Ordered));
-        assert_eq!(found.obstacle("zset:small"), Some(Obstacle::Ordered));
+        assert_eq!(found.skip_reason("set:large"), Some(SkipReason::TooLarge));
+        assert_eq!(found.skip_reason("list"), Some(SkipReason::ListOrZset));
+        assert_eq!(found.skip_reason("zset:small"), Some(SkipReason::ListOrZset));
     }
 }
 
@@ -267,7 +267,7 @@ fn a_hash_moves_without_the_fields_that_have_expired() {
     for snapshot in WITH_FIELD_EXPIRY {
         let found = convert(
             snapshot,
-            Target {
+            ImportTarget {
                 now_ms: YEAR_2100,
                 ..PLAIN
             },
@@ -277,7 +277,7 @@ fn a_hash_moves_without_the_fields_that_have_expired() {
             found.get("fields:small", ""),
             Some((hash("stays", "1"), None))
         );
-        assert_eq!(found.obstacle("fields:large"), Some(Obstacle::FieldExpiry));
+        assert_eq!(found.skip_reason("fields:large"), Some(SkipReason::FieldExpiry));
     }
 }
 
@@ -288,7 +288,7 @@ fn the_data_of_a_module_is_skipped_and_named() {
     let snapshot = snapshot_of(&[b"\xf7\x81", &id, b"\x02\x02\x03four\x04eight...\x05\x01x\0"]);
     let found = convert(&snapshot, PLAIN).unwrap();
     assert_eq!(
-        found.others,
+        found.non_key_entries,
         [SnapshotEntry::ModuleData(bytes("BAAAAAAA_"))]
     );
 }
@@ -356,7 +356,7 @@ fn a_hash_whose_fields_have_all_expired_is_named() {
     let snapshot = snapshot_of(&[b"\x18\x01k", &5_u64.to_le_bytes(), b"\x01\x01\x01f\x01v"]);
     for target in [PLAIN, SORTED] {
         let found = convert(&snapshot, target).unwrap();
-        assert_eq!(found.obstacle("k"), Some(Obstacle::Expired));
+        assert_eq!(found.skip_reason("k"), Some(SkipReason::Expired));
     }
 }
 
@@ -367,8 +367,8 @@ fn a_huge_string_is_not_expanded() {
     let [before, after] = [300_002_u32, 26_400_001].map(u32::to_be_bytes);
     let snapshot = snapshot_of(&[b"\0\x01k\xc3\x80", &before, b"\x80", &after, &stored]);
     assert_eq!(
-        convert(&snapshot, PLAIN).unwrap().obstacle("k"),
-        Some(Obstacle::TooLarge)
+        convert(&snapshot, PLAIN).unwrap().skip_reason("k"),
+        Some(SkipReason::TooLarge)
     );
 }
 
@@ -391,7 +391,7 @@ proptest! {
             *at.get_mut(&mut changed) = byte;
         }
         changed.extend([0; 8]);
-        let converted = convert(&changed, Target { is_sorted, ..PLAIN });
+        let converted = convert(&changed, ImportTarget { is_sorted, ..PLAIN });
         prop_assert_eq!(check(&changed).is_ok(), converted.is_ok());
     }
 }
@@ -400,7 +400,7 @@ proptest! {
 fn a_snapshot_that_has_only_a_part_of_the_data_is_recognised() {
     let base = snapshot_of(&[b"\xfa\x08aof-base\xc0\x01"]);
     assert!(matches!(check(&base), Err(Damage::AppendOnlyBase)));
-    for (entry, is_of_one_shard) in [
+    for (entry, is_cluster_shard) in [
         (&b"\xfa\x08aof-base\xc0\x00"[..], false),
         (b"\xf4\x07\x01\x00", true),
         (b"\xfa\x09slot-info\x057,1,0", true),
@@ -408,6 +408,6 @@ fn a_snapshot_that_has_only_a_part_of_the_data_is_recognised() {
         let snapshot = snapshot_of(&[entry]);
         let mut reader = SnapshotReader::new(&snapshot[..]).unwrap();
         assert_eq!(reader.next_entry().unwrap(), None);
-        assert_eq!(reader.is_of_one_shard(), is_of_one_shard);
+        assert_eq!(reader.is_cluster_shard(), is_cluster_shard);
     }
 }

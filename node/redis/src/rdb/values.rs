@@ -5,7 +5,7 @@ use std::io::BufRead;
 use bytes::Bytes;
 
 use super::{
-    input::{Damage, Input},
+    input::{Damage, RdbInput},
     packed::Packing,
 };
 
@@ -29,9 +29,9 @@ pub(super) enum Element {
     /// A member of a set.
     Member(Bytes),
     /// A member of a sorted set.
-    Scored(Bytes, f64),
+    ZsetMember(Bytes, f64),
     /// An element of a list.
-    Listed(Bytes),
+    ListItem(Bytes),
     /// One or more elements that no bucket could store.
     TooLarge,
     /// A whole stream.
@@ -48,8 +48,8 @@ impl Element {
         match self {
             Self::String(text)
             | Self::Member(text)
-            | Self::Scored(text, _)
-            | Self::Listed(text) => text.len(),
+            | Self::ZsetMember(text, _)
+            | Self::ListItem(text) => text.len(),
             Self::Field(name, value, _) => name.len() + value.len(),
             Self::TooLarge | Self::Stream | Self::Array | Self::Module => 0,
         }
@@ -58,8 +58,8 @@ impl Element {
 
 /// Reads one value, and passes its elements on. It holds one string of the snapshot at a time.
 pub(super) struct ValueReader<'a, R> {
-    pub(super) input: &'a mut Input<R>,
-    pub(super) each: &'a mut dyn FnMut(Element),
+    pub(super) input: &'a mut RdbInput<R>,
+    pub(super) on_element: &'a mut dyn FnMut(Element),
 }
 
 impl<R: BufRead> ValueReader<'_, R> {
@@ -67,37 +67,37 @@ impl<R: BufRead> ValueReader<'_, R> {
     pub(super) fn read(&mut self, kind: u8, dialect: Dialect) -> Result<(), Damage> {
         use Packing::{Intset, Listpack, Ziplist};
         let member = |[member]: [Bytes; 1]| Ok(Element::Member(member));
-        let listed = |[element]: [Bytes; 1]| Ok(Element::Listed(element));
+        let list_item = |[element]: [Bytes; 1]| Ok(Element::ListItem(element));
         let field = |[name, value]: [Bytes; 2]| Ok(Element::Field(name, value, None));
-        let scored = |[member, score]: [Bytes; 2]| scored(member, parse(&score)?);
+        let scored = |[member, score]: [Bytes; 2]| zset_member(member, parse(&score)?);
         match (kind, dialect) {
-            (0, _) => self.single(Element::String),
-            (2, _) => self.repeat(|this| this.single(Element::Member)),
-            (11, _) => self.packed(Intset, member),
-            (20, _) => self.packed(Listpack, member),
+            (0, _) => self.read_single(Element::String),
+            (2, _) => self.repeat(|this| this.read_single(Element::Member)),
+            (11, _) => self.read_packed(Intset, member),
+            (20, _) => self.read_packed(Listpack, member),
             (4, _) => self.repeat(|this| this.field(|_| Ok(None))),
-            (13, _) => self.packed(Ziplist, field),
-            (16, _) => self.packed(Listpack, field),
-            (22, Dialect::Valkey) => self.repeat(|this| this.field(Input::time_ms)),
+            (13, _) => self.read_packed(Ziplist, field),
+            (16, _) => self.read_packed(Listpack, field),
+            (22, Dialect::Valkey) => self.repeat(|this| this.field(RdbInput::time_ms)),
             (24, Dialect::Redis) => self.expiring_fields(),
             (25, Dialect::Redis) => self.packed_expiring_fields(),
             (5, _) => self.repeat(Self::scored_member),
-            (12, _) => self.packed(Ziplist, scored),
-            (17, _) => self.packed(Listpack, scored),
-            (14, _) => self.repeat(|this| this.packed(Ziplist, listed)),
+            (12, _) => self.read_packed(Ziplist, scored),
+            (17, _) => self.read_packed(Listpack, scored),
+            (14, _) => self.repeat(|this| this.read_packed(Ziplist, list_item)),
             // A part of a list is either one large element, or packed.
             (18, _) => self.repeat(|this| match this.input.number()? {
-                1 => this.single(Element::Listed),
-                2 => this.packed(Listpack, listed),
+                1 => this.read_single(Element::ListItem),
+                2 => this.read_packed(Listpack, list_item),
                 _ => Err(Damage::Invalid("a part of a list")),
             }),
-            (15, _) => self.stream(1),
-            (19, _) => self.stream(2),
-            (21, _) => self.stream(3),
-            (26, Dialect::Redis) => self.stream(4),
-            (27, Dialect::Redis) => self.stream(5),
-            (28, Dialect::Redis) => self.array(),
-            (7, _) => skip_module(self.input).map(|_| (self.each)(Element::Module)),
+            (15, _) => self.skip_stream(1),
+            (19, _) => self.skip_stream(2),
+            (21, _) => self.skip_stream(3),
+            (26, Dialect::Redis) => self.skip_stream(4),
+            (27, Dialect::Redis) => self.skip_stream(5),
+            (28, Dialect::Redis) => self.skip_array(),
+            (7, _) => skip_module(self.input).map(|_| (self.on_element)(Element::Module)),
             _ => Err(Damage::UnknownType(kind)),
         }
     }
@@ -108,43 +108,43 @@ impl<R: BufRead> ValueReader<'_, R> {
         (0..self.input.number()?).try_for_each(|_| part(self))
     }
 
-    fn pass(&mut self, element: Option<Element>) {
-        (self.each)(element.unwrap_or(Element::TooLarge));
+    fn emit(&mut self, element: Option<Element>) {
+        (self.on_element)(element.unwrap_or(Element::TooLarge));
     }
 
-    fn single(&mut self, element: fn(Bytes) -> Element) -> Result<(), Damage> {
+    fn read_single(&mut self, element: fn(Bytes) -> Element) -> Result<(), Damage> {
         let string = self.input.string()?;
-        self.pass(string.map(element));
+        self.emit(string.map(element));
         Ok(())
     }
 
-    fn packed<const N: usize>(
+    fn read_packed<const N: usize>(
         &mut self,
         packing: Packing,
         element: impl Fn([Bytes; N]) -> Result<Element, Damage>,
     ) -> Result<(), Damage> {
         let Some(packed) = self.input.string()? else {
-            self.pass(None);
+            self.emit(None);
             return Ok(());
         };
-        packing.unpack(packed, |group| element(group).map(&mut *self.each))
+        packing.unpack(packed, |group| element(group).map(&mut *self.on_element))
     }
 
     fn scored_member(&mut self) -> Result<(), Damage> {
         let member = self.input.string()?;
         let score = f64::from_le_bytes(self.input.array()?);
-        self.pass(member.map(|member| scored(member, score)).transpose()?);
+        self.emit(member.map(|member| zset_member(member, score)).transpose()?);
         Ok(())
     }
 
     /// Reads a field and its value. `expiry` then gives the field's expiry.
     fn field(
         &mut self,
-        expiry: impl Fn(&mut Input<R>) -> Result<Option<u64>, Damage>,
+        expiry: impl Fn(&mut RdbInput<R>) -> Result<Option<u64>, Damage>,
     ) -> Result<(), Damage> {
         let pair = self.input.string()?.zip(self.input.string()?);
         let expires_at_ms = expiry(self.input)?;
-        self.pass(pair.map(|(name, value)| Element::Field(name, value, expires_at_ms)));
+        self.emit(pair.map(|(name, value)| Element::Field(name, value, expires_at_ms)));
         Ok(())
     }
 
@@ -159,14 +159,14 @@ impl<R: BufRead> ValueReader<'_, R> {
 
     fn packed_expiring_fields(&mut self) -> Result<(), Damage> {
         self.input.time_ms()?;
-        self.packed(Packing::Listpack, |[name, value, expiry]| {
+        self.read_packed(Packing::Listpack, |[name, value, expiry]| {
             let expires_at_ms = Some(parse(&expiry)?).filter(|at| *at > 0);
             Ok(Element::Field(name, value, expires_at_ms))
         })
     }
 
     /// Skips a stream. Each `revision` of the encoding has added to the one before.
-    fn stream(&mut self, revision: u8) -> Result<(), Damage> {
+    fn skip_stream(&mut self, revision: u8) -> Result<(), Damage> {
         // The blocks of entries, each with its first id; then the length, ids and counters.
         self.repeat(|this| {
             this.input
@@ -175,7 +175,7 @@ impl<R: BufRead> ValueReader<'_, R> {
                 .map(drop)
         })?;
         self.input.skip_numbers(if revision >= 2 { 8 } else { 3 })?;
-        self.repeat(|this| this.consumer_group(revision))?;
+        self.repeat(|this| this.skip_consumer_group(revision))?;
         if revision >= 4 {
             // What recognises repeated adds: two limits, the adds of each producer, and two counters.
             self.input.skip_numbers(2)?;
@@ -185,11 +185,11 @@ impl<R: BufRead> ValueReader<'_, R> {
             })?;
             self.input.skip_numbers(2)?;
         }
-        (self.each)(Element::Stream);
+        (self.on_element)(Element::Stream);
         Ok(())
     }
 
-    fn consumer_group(&mut self, revision: u8) -> Result<(), Damage> {
+    fn skip_consumer_group(&mut self, revision: u8) -> Result<(), Damage> {
         let ids = |this: &mut Self| this.repeat(|this| this.input.skip(STREAM_ID_BYTES));
         // The name and the position.
         self.input.string()?;
@@ -210,7 +210,7 @@ impl<R: BufRead> ValueReader<'_, R> {
     }
 
     /// Skips an array: a count, perhaps a cursor, and elements with an index and a type.
-    fn array(&mut self) -> Result<(), Damage> {
+    fn skip_array(&mut self) -> Result<(), Damage> {
         let count = self.input.number()?;
         if self.input.number()? != 0 {
             self.input.number()?;
@@ -223,14 +223,14 @@ impl<R: BufRead> ValueReader<'_, R> {
                 _ => return Err(Damage::Invalid("an array")),
             }
         }
-        (self.each)(Element::Array);
+        (self.on_element)(Element::Array);
         Ok(())
     }
 }
 
 /// Skips the data of a module, in which each number and string follows its type. Returns the name that the
 /// module has given to its data.
-pub(super) fn skip_module(input: &mut Input<impl BufRead>) -> Result<Bytes, Damage> {
+pub(super) fn skip_module(input: &mut RdbInput<impl BufRead>) -> Result<Bytes, Damage> {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     // Nine letters of six bits, and a version of ten bits.
     let id = input.number()?;
@@ -247,11 +247,11 @@ pub(super) fn skip_module(input: &mut Input<impl BufRead>) -> Result<Bytes, Dama
     }
 }
 
-fn scored(member: Bytes, score: f64) -> Result<Element, Damage> {
+fn zset_member(member: Bytes, score: f64) -> Result<Element, Damage> {
     if score.is_nan() {
         return Err(Damage::Invalid("a score"));
     }
-    Ok(Element::Scored(member, score))
+    Ok(Element::ZsetMember(member, score))
 }
 
 fn parse<T: std::str::FromStr>(text: &[u8]) -> Result<T, Damage> {

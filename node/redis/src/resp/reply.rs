@@ -49,13 +49,13 @@ impl Reply {
 
     /// The error for a command that lacks arguments, or has too many.
     #[must_use]
-    pub fn wrong_number(name: &str) -> Self {
+    pub fn wrong_arity(name: &str) -> Self {
         Self::error(&format!("wrong number of arguments for '{name}' command"))
     }
 
     /// True for the error of a command that may have taken effect.
     #[must_use]
-    pub fn is_unknown(&self) -> bool {
+    pub fn is_unknown_outcome(&self) -> bool {
         matches!(self, Self::Error(error) if error.starts_with("UNKNOWN"))
     }
 
@@ -79,22 +79,22 @@ impl Reply {
 
     /// Returns a bulk string reply, or nil for `None`.
     #[must_use]
-    pub fn maybe(value: Option<&Bytes>) -> Self {
+    pub fn or_nil(value: Option<&Bytes>) -> Self {
         value.map_or(Self::Nil, |value| Self::Bulk(value.clone()))
     }
 
     /// Returns the bytes of memory that the reply keeps alive. Shared strings count each time.
     #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         let inner = match self {
             Self::Simple(_) | Self::Integer(_) | Self::Double(_) | Self::Nil | Self::NilArray => 0,
             Self::Status(text) | Self::Error(text) => text.len(),
             Self::Bulk(bytes) => bytes.len(),
             Self::Array(all) | Self::Set(all) | Self::Push(all) => {
-                all.iter().map(Self::bytes).sum()
+                all.iter().map(Self::memory_bytes).sum()
             }
             Self::Map(all) | Self::Pairs(all) => {
-                all.iter().map(|(a, b)| a.bytes() + b.bytes()).sum()
+                all.iter().map(|(a, b)| a.memory_bytes() + b.memory_bytes()).sum()
             }
         };
         size_of::<Self>() + inner
@@ -112,10 +112,10 @@ impl Reply {
 #[derive(Debug)]
 pub struct Encoder {
     /// A stack of the parts that are not encoded yet.
-    left: Vec<Reply>,
-    is_new: bool,
+    pending: Vec<Reply>,
+    is_resp3: bool,
     /// What is not encoded yet of a long string.
-    rest: Bytes,
+    bulk_tail: Bytes,
 }
 
 impl Encoder {
@@ -123,67 +123,67 @@ impl Encoder {
     #[must_use]
     pub fn new(reply: Reply, version: u8) -> Self {
         Self {
-            rest: Bytes::new(),
-            left: vec![reply],
-            is_new: version == 3,
+            bulk_tail: Bytes::new(),
+            pending: vec![reply],
+            is_resp3: version == 3,
         }
     }
 
     /// Encodes more of the reply into `out`, until `out` has at least `bytes`. True if the reply is complete.
     pub fn fill(&mut self, out: &mut BytesMut, bytes: usize) -> bool {
         while out.len() < bytes {
-            if !self.rest.is_empty() {
-                out.put_slice(&self.rest.split_to(self.rest.len().min(PIECE_BYTES)));
-                if self.rest.is_empty() {
+            if !self.bulk_tail.is_empty() {
+                out.put_slice(&self.bulk_tail.split_to(self.bulk_tail.len().min(PIECE_BYTES)));
+                if self.bulk_tail.is_empty() {
                     out.put_slice(b"\r\n");
                 }
-            } else if let Some(part) = self.left.pop() {
+            } else if let Some(part) = self.pending.pop() {
                 self.write(part, out);
             } else {
                 break;
             }
         }
-        self.left.is_empty() && self.rest.is_empty()
+        self.pending.is_empty() && self.bulk_tail.is_empty()
     }
 
     fn write(&mut self, part: Reply, out: &mut BytesMut) {
-        let is_new = self.is_new;
+        let is_resp3 = self.is_resp3;
         let flat =
             |pairs: Vec<(Reply, Reply)>| pairs.into_iter().flat_map(<[_; 2]>::from).collect();
-        let (mark, count, items) = match part {
+        let (prefix, count, items) = match part {
             Reply::Simple(text) => return line(out, b'+', text),
             Reply::Status(text) => return line(out, b'+', &text),
             Reply::Error(text) => return line(out, b'-', &text.replace(['\r', '\n'], " ")),
             Reply::Integer(number) => return line(out, b':', &number.to_string()),
-            Reply::Double(number) if is_new => return line(out, b',', &double(number)),
-            Reply::Double(number) => return bulk(out, double(number).as_bytes()),
+            Reply::Double(number) if is_resp3 => return line(out, b',', &format_double(number)),
+            Reply::Double(number) => return bulk(out, format_double(number).as_bytes()),
             Reply::Bulk(bytes) if bytes.len() > PIECE_BYTES => {
-                self.rest = bytes;
-                return line(out, b'$', &self.rest.len().to_string());
+                self.bulk_tail = bytes;
+                return line(out, b'$', &self.bulk_tail.len().to_string());
             }
             Reply::Bulk(bytes) => return bulk(out, &bytes),
-            Reply::Nil | Reply::NilArray if is_new => return out.put_slice(b"_\r\n"),
+            Reply::Nil | Reply::NilArray if is_resp3 => return out.put_slice(b"_\r\n"),
             Reply::Nil => return out.put_slice(b"$-1\r\n"),
             Reply::NilArray => return out.put_slice(b"*-1\r\n"),
-            Reply::Set(items) if is_new => (b'~', items.len(), items),
-            Reply::Push(items) if is_new => (b'>', items.len(), items),
+            Reply::Set(items) if is_resp3 => (b'~', items.len(), items),
+            Reply::Push(items) if is_resp3 => (b'>', items.len(), items),
             Reply::Array(items) | Reply::Set(items) | Reply::Push(items) => {
                 (b'*', items.len(), items)
             }
-            Reply::Map(pairs) if is_new => (b'%', pairs.len(), flat(pairs)),
-            Reply::Pairs(pairs) if is_new => {
+            Reply::Map(pairs) if is_resp3 => (b'%', pairs.len(), flat(pairs)),
+            Reply::Pairs(pairs) if is_resp3 => {
                 let nested = |(key, value)| Reply::Array(vec![key, value]);
                 (b'*', pairs.len(), pairs.into_iter().map(nested).collect())
             }
             Reply::Map(pairs) | Reply::Pairs(pairs) => (b'*', pairs.len() * 2, flat(pairs)),
         };
-        line(out, mark, &count.to_string());
-        self.left.extend(items.into_iter().rev());
+        line(out, prefix, &count.to_string());
+        self.pending.extend(items.into_iter().rev());
     }
 }
 
-fn line(out: &mut BytesMut, mark: u8, text: &str) {
-    out.put_u8(mark);
+fn line(out: &mut BytesMut, prefix: u8, text: &str) {
+    out.put_u8(prefix);
     out.put_slice(text.as_bytes());
     out.put_slice(b"\r\n");
 }
@@ -195,7 +195,7 @@ fn bulk(out: &mut BytesMut, bytes: &[u8]) {
 }
 
 /// Formats a float as the shortest text that parses back to the same number.
-pub(crate) fn double(number: f64) -> String {
+pub(crate) fn format_double(number: f64) -> String {
     if number.is_infinite() {
         return if number < 0.0 { "-inf" } else { "inf" }.to_owned();
     }
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn a_long_string_is_encoded_in_pieces() {
         let long = "x".repeat(3 * PIECE_BYTES + 1);
-        for (version, mark) in [(2, '*'), (3, '>')] {
+        for (version, prefix) in [(2, '*'), (3, '>')] {
             let push = Reply::Push(vec![Reply::text(long.clone()), Reply::Integer(1)]);
             let mut encoder = Encoder::new(push, version);
             let mut all = Vec::new();
@@ -230,7 +230,7 @@ mod tests {
                 assert!(out.len() <= PIECE_BYTES + 2);
                 all.extend(out);
             }
-            let expected = format!("{mark}2\r\n${}\r\n{long}\r\n:1\r\n", long.len());
+            let expected = format!("{prefix}2\r\n${}\r\n{long}\r\n:1\r\n", long.len());
             assert!(all == expected.as_bytes());
         }
     }

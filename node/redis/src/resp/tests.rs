@@ -6,17 +6,17 @@ use super::*;
 
 fn parser(bytes: &[u8]) -> Parser {
     let mut parser = Parser {
-        trusted: true,
+        authenticated: true,
         ..Parser::default()
     };
     parser.buffer().extend_from_slice(bytes);
     parser
 }
 
-fn all(bytes: &[u8]) -> Result<Vec<Words>, String> {
+fn parse_all(bytes: &[u8]) -> Result<Vec<Argv>, String> {
     let mut parser = parser(bytes);
     let mut commands = Vec::new();
-    while let Some(words) = parser.command()? {
+    while let Some(words) = parser.next_command()? {
         commands.push(words);
     }
     Ok(commands)
@@ -25,7 +25,7 @@ fn all(bytes: &[u8]) -> Result<Vec<Words>, String> {
 #[test]
 fn commands_are_arrays_or_lines() {
     let bytes = b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n\r\n*-1\r\n*0\r\nset k \"a b\\x00\\n\"\nPING\r\n";
-    let commands = all(bytes).unwrap();
+    let commands = parse_all(bytes).unwrap();
     let expected: [&[&[u8]]; 3] = [&[b"GET", b"k"], &[b"set", b"k", b"a b\0\n"], &[b"PING"]];
     assert_eq!(commands, expected);
 }
@@ -35,10 +35,10 @@ fn a_command_may_arrive_in_any_pieces() {
     let bytes = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4\r\na\r\nb\r\n";
     let mut parser = parser(b"");
     for (at, byte) in bytes.iter().enumerate() {
-        assert_eq!(parser.command(), Ok(None), "{at}");
+        assert_eq!(parser.next_command(), Ok(None), "{at}");
         parser.buffer().extend_from_slice(&[*byte]);
     }
-    assert_eq!(parser.command().unwrap().unwrap()[2], b"a\r\nb"[..]);
+    assert_eq!(parser.next_command().unwrap().unwrap()[2], b"a\r\nb"[..]);
 }
 
 #[test]
@@ -52,14 +52,14 @@ fn what_is_not_the_protocol_is_refused_by_name() {
         (b"set \"\"\"k\"\"\" v\r\n", "unbalanced quotes in request"),
         (&vec![b'a'; LINE_MAX], "too big inline request"),
     ] {
-        assert_eq!(all(bytes), Err(error.to_owned()));
+        assert_eq!(parse_all(bytes), Err(error.to_owned()));
     }
     let mut unauthenticated = Parser::default();
     unauthenticated
         .buffer()
         .extend_from_slice(b"*1\r\n$100000\r\n");
     assert_eq!(
-        unauthenticated.command(),
+        unauthenticated.next_command(),
         Err("unauthenticated bulk length".to_owned())
     );
 }
@@ -70,11 +70,11 @@ fn an_unauthenticated_client_cannot_divide_a_large_command_into_small_words() {
     let word = [&b"$9000\r\n"[..], &[b'x'; 9_000], b"\r\n"].concat();
     unauthenticated.buffer().extend_from_slice(b"*9\r\n");
     unauthenticated.buffer().extend_from_slice(&word);
-    assert_eq!(unauthenticated.command(), Ok(None));
-    assert!((9_000..9_100).contains(&unauthenticated.held()));
+    assert_eq!(unauthenticated.next_command(), Ok(None));
+    assert!((9_000..9_100).contains(&unauthenticated.buffered_bytes()));
     unauthenticated.buffer().extend_from_slice(&word);
     assert_eq!(
-        unauthenticated.command(),
+        unauthenticated.next_command(),
         Err("unauthenticated bulk length".to_owned())
     );
 }
@@ -118,7 +118,7 @@ fn numbers_are_written_as_redis_writes_them() {
         (1e-7, "1e-7"),
         (f64::NEG_INFINITY, "-inf"),
     ] {
-        assert_eq!(double(number), text);
+        assert_eq!(format_double(number), text);
     }
 }
 
@@ -138,14 +138,14 @@ proptest! {
         )
     ) {
         let whole = pieces.concat();
-        let at_once = all(&whole);
+        let at_once = parse_all(&whole);
         let mut parser = parser(b"");
         let mut commands = Vec::new();
         let mut ended = Ok(());
         for piece in pieces {
             parser.buffer().extend_from_slice(&piece);
             loop {
-                match parser.command() {
+                match parser.next_command() {
                     Ok(Some(words)) => commands.push(words),
                     Ok(None) => break,
                     Err(error) => {

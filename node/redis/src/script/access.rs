@@ -5,11 +5,11 @@ use mlua::{Error, Lua, MultiValue, Result, Value as LuaValue};
 
 use super::{
     convert::Converter,
-    meter::{Allowance, MEMORY, Meter, STEP_BYTES},
+    meter::{ByteBudget, MEMORY_BYTES_MAX, Meter, STEP_BYTES},
 };
 use crate::{
-    command::{self, BlockingPop, CommandSpec, Cost, Handler, KeyCommand, ServerCommand},
-    commands::{Env, no_time},
+    command::{self, BlockingPop, CommandSpec, CostModel, Handler, KeyCommand, ServerCommand},
+    commands::{Env, clock_unsynced},
     resp::Reply,
     value::{KeyState, Value},
 };
@@ -18,7 +18,7 @@ use crate::{
 const CALLS_MAX: usize = 100_000;
 
 /// A script's access to its key.
-pub(super) struct Access {
+pub(super) struct KeyAccess {
     key: Option<Bytes>,
     /// The copy. It counts as changed only if this script has written.
     pub(super) state: KeyState,
@@ -27,10 +27,10 @@ pub(super) struct Access {
     /// True after `redis.setresp(3)`.
     pub(super) is_resp3: bool,
     calls: usize,
-    moved: Allowance,
+    command_budget: ByteBudget,
 }
 
-impl Access {
+impl KeyAccess {
     pub(super) fn new(key: Option<&Bytes>, state: &KeyState, env: Env, writes: bool) -> Self {
         Self {
             key: key.cloned(),
@@ -42,7 +42,7 @@ impl Access {
             writes,
             is_resp3: false,
             calls: 0,
-            moved: Allowance::new("commands and their replies"),
+            command_budget: ByteBudget::new("commands and their replies"),
         }
     }
 
@@ -55,77 +55,77 @@ impl Access {
     ) -> Result<LuaValue> {
         self.calls += 1;
         if self.calls > CALLS_MAX {
-            return Err(meter.exceed(&format!("{CALLS_MAX} commands")));
+            return Err(meter.limit_error(&format!("{CALLS_MAX} commands")));
         }
         let mut converter = self.converter(lua, meter);
-        let words = args.iter().map(|value| converter.word(value));
-        let reply = match words.collect::<Result<Option<Vec<_>>>>()? {
+        let argv = args.iter().map(|value| converter.argument(value));
+        let reply = match argv.collect::<Result<Option<Vec<_>>>>()? {
             None => Reply::error("Lua redis lib command arguments must be strings or integers"),
-            Some(words) if words.is_empty() => {
+            Some(argv) if argv.is_empty() => {
                 Reply::error("Please specify at least one argument for this redis lib call")
             }
-            Some(words) => self.command(&words, meter)?,
+            Some(argv) => self.command(&argv, meter)?,
         };
         // A script that went on without the time could grant a lock that never expires.
         if let Reply::Error(error) = &reply
-            && reply == no_time()
+            && reply == clock_unsynced()
         {
-            return Err(meter.stop(format!("{error}; nothing was applied.")));
+            return Err(meter.abort(format!("{error}; nothing was applied.")));
         }
-        self.converter(lua, meter).value(reply)
+        self.converter(lua, meter).lua_value(reply)
     }
 
     fn converter<'a>(&'a mut self, lua: &'a Lua, meter: &'a mut Meter) -> Converter<'a> {
         Converter {
             lua,
             meter,
-            allowance: &mut self.moved,
+            budget: &mut self.command_budget,
             is_resp3: self.is_resp3,
         }
     }
 
-    fn command(&mut self, words: &[Bytes], meter: &mut Meter) -> Result<Reply> {
-        let command = match command::find(words) {
+    fn command(&mut self, argv: &[Bytes], meter: &mut Meter) -> Result<Reply> {
+        let command = match command::find(argv) {
             Ok(command) => command,
             Err(_)
-                if words
+                if argv
                     .first()
                     .and_then(|name| command::lookup(name))
                     .is_none() =>
             {
                 return Ok(Reply::error("Unknown Redis command called from script"));
             }
-            Err(_) => return Ok(wrong_number()),
+            Err(_) => return Ok(wrong_arity()),
         };
-        let rest = &words[1..];
+        let args = &argv[1..];
         let is_forbidden = command.writes() && !self.writes;
         match command.handler {
             Handler::Key(apply, split) => {
-                self.check_keys(split.parts(rest).map(|part| &part[0]), meter)?;
+                self.check_keys(split.parts(args).map(|part| &part[0]), meter)?;
                 if is_forbidden {
                     return Ok(read_only());
                 }
                 let mut replies = Vec::new();
-                for part in split.parts(rest) {
+                for part in split.parts(args) {
                     let step = command.partial_step(apply, part[1..].to_vec());
                     replies.push(self.run(&step, self.cost(command, &part[1..]), meter)?);
                 }
-                Ok(match split.joined() {
+                Ok(match split.reply_join() {
                     Some(joined) => command::join(replies, joined, false),
                     None => replies.swap_remove(0),
                 })
             }
             // A script cannot wait, so a blocking pop makes one attempt.
             Handler::Pop(pop) => {
-                self.check_keys(command.keys_of(words).into_iter().flatten(), meter)?;
-                if let Err(error) = BlockingPop::arguments(rest) {
+                self.check_keys(command.keys_of(argv).into_iter().flatten(), meter)?;
+                if let Err(error) = BlockingPop::parse_args(args) {
                     return Ok(error);
                 }
                 if is_forbidden {
                     return Ok(read_only());
                 }
                 self.run(
-                    &pop.attempt(rest[0].clone()),
+                    &pop.attempt(args[0].clone()),
                     self.cost(command, &[]),
                     meter,
                 )
@@ -134,7 +134,7 @@ impl Access {
                 &format!("'{}' uses several keys", command.name),
                 meter,
             )),
-            Handler::Server(command) => Ok(self.without_key(command, rest)),
+            Handler::Server(command) => Ok(self.run_keyless(command, args)),
             Handler::Script(_) | Handler::Exec | Handler::Subscription(_) => Ok(not_allowed()),
         }
     }
@@ -143,27 +143,27 @@ impl Access {
         meter.spend(cost)?;
         let reply = step.run(&mut self.state, &mut self.env);
         // `SETRANGE` and `SETBIT` make a large string from short arguments.
-        if matches!(&self.state.value, Some(Value::String(bytes)) if bytes.len() > MEMORY) {
+        if matches!(&self.state.value, Some(Value::String(bytes)) if bytes.len() > MEMORY_BYTES_MAX) {
             return Err(meter.out_of_memory());
         }
         Ok(reply)
     }
 
     /// Estimates the steps of a command. Most commands go through the whole value.
-    fn cost(&self, command: &CommandSpec, rest: &[Bytes]) -> usize {
+    fn cost(&self, command: &CommandSpec, args: &[Bytes]) -> usize {
         let (elements, bytes) = match &self.state.value {
             None => (0, 0),
             Some(Value::String(bytes)) => (0, bytes.len()),
             Some(Value::Hash(fields)) => (fields.len(), fields.keys().map(Bytes::len).sum()),
             Some(Value::Set(members)) => (members.len(), members.iter().map(Bytes::len).sum()),
-            Some(Value::Sorted(members)) => (members.len(), members.keys().map(Bytes::len).sum()),
+            Some(Value::Zset(members)) => (members.len(), members.keys().map(Bytes::len).sum()),
             Some(Value::List(elements)) => (elements.len(), elements.iter().map(Bytes::len).sum()),
         };
         let passes = match command.cost {
             // Each byte of a pattern may be tried on each byte of a name.
-            Cost::Pattern => rest.iter().map(Bytes::len).sum(),
-            Cost::Bits => 64,
-            Cost::Linear | Cost::Offset | Cost::Count => 1,
+            CostModel::Pattern => args.iter().map(Bytes::len).sum(),
+            CostModel::Bits => 64,
+            CostModel::Linear | CostModel::Offset | CostModel::Count => 1,
         };
         elements + bytes.saturating_mul(passes) / STEP_BYTES
     }
@@ -180,12 +180,12 @@ impl Access {
         Err(refuse(&format!("this one touched '{other}'"), meter))
     }
 
-    fn without_key(&self, command: ServerCommand, rest: &[Bytes]) -> Reply {
-        match (command, rest) {
+    fn run_keyless(&self, command: ServerCommand, args: &[Bytes]) -> Reply {
+        match (command, args) {
             (ServerCommand::Ping, []) => Reply::Simple("PONG"),
             (ServerCommand::Ping | ServerCommand::Echo, [text]) => Reply::Bulk(text.clone()),
-            (ServerCommand::Ping, _) => wrong_number(),
-            (ServerCommand::Time, _) => self.env.time_ms.map_or_else(no_time, |now_ms| {
+            (ServerCommand::Ping, _) => wrong_arity(),
+            (ServerCommand::Time, _) => self.env.time_ms.map_or_else(clock_unsynced, |now_ms| {
                 let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
                 Reply::Array(parts.map(|part| Reply::text(part.to_string())).into())
             }),
@@ -202,13 +202,13 @@ fn read_only() -> Reply {
     Reply::error("Write commands are not allowed from read-only scripts.")
 }
 
-fn wrong_number() -> Reply {
+fn wrong_arity() -> Reply {
     Reply::error("Wrong number of args calling Redis command from script")
 }
 
 /// Ends a script that wants another key than its own.
 fn refuse(why: &str, meter: &mut Meter) -> Error {
-    meter.stop(format!(
+    meter.abort(format!(
         "ERR only one key changes at a time: a script may use only KEYS[1], but {why}; nothing \
          was applied."
     ))

@@ -19,17 +19,17 @@ type CodeWord = [u8; 4];
 
 /// What an instruction means for the time between two steps.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Timing {
+enum OpcodeCost {
     Constant,
     /// Its time depends on its operands.
-    Operator,
+    Variable,
     /// Luau reports it.
-    Step,
+    Interruptible,
 }
 
 /// What this module needs to know about an opcode.
 struct Opcode {
-    timing: Timing,
+    cost: OpcodeCost,
     words: usize,
     jumps: bool,
 }
@@ -37,8 +37,8 @@ struct Opcode {
 impl Opcode {
     /// `None` for an opcode that only the optimizer emits.
     fn of(code: u8) -> Option<Self> {
-        use Timing::{Constant, Operator, Step};
-        let (timing, words, jumps) = match code {
+        use OpcodeCost::{Constant, Variable, Interruptible};
+        let (cost, words, jumps) = match code {
             // Loads, upvalues, closures, logic, DUPTABLE and `...`. LOADB skips at most another LOADB.
             0 | 2..=6 | 9..=11 | 19 | 45..=48 | 50 | 54 | 63..=65 | 70 => (Constant, 1, false),
             // GETGLOBAL, SETGLOBAL, NEWTABLE, SETLIST, LOADKX.
@@ -48,23 +48,23 @@ impl Opcode {
             // Comparisons with a constant.
             77..=80 => (Constant, 2, true),
             // Indexing, arithmetic, CONCAT and LENGTH.
-            13 | 14 | 17 | 18 | 33..=44 | 49 | 51 | 52 | 71 | 72 | 81 | 82 => (Operator, 1, false),
+            13 | 14 | 17 | 18 | 33..=44 | 49 | 51 | 52 | 71 | 72 | 81 | 82 => (Variable, 1, false),
             // Indexing by a name, and NAMECALL.
-            15 | 16 | 20 => (Operator, 2, false),
+            15 | 16 | 20 => (Variable, 2, false),
             // FORNPREP, which converts strings to numbers.
-            56 => (Operator, 1, true),
+            56 => (Variable, 1, true),
             // Other comparisons.
-            27..=32 => (Operator, 2, true),
+            27..=32 => (Variable, 2, true),
             // CALL, RETURN.
-            21 | 22 => (Step, 1, false),
+            21 | 22 => (Interruptible, 1, false),
             // JUMPBACK, FORNLOOP.
-            24 | 57 | JUMPX => (Step, 1, true),
+            24 | 57 | JUMPX => (Interruptible, 1, true),
             // FORGLOOP.
-            58 => (Step, 2, true),
+            58 => (Interruptible, 2, true),
             _ => return None,
         };
         Some(Self {
-            timing,
+            cost,
             words,
             jumps,
         })
@@ -73,16 +73,16 @@ impl Opcode {
 
 /// Returns the bytecode with checkpoints. `None` if a jump becomes too long, or the format is unknown.
 pub(super) fn insert(bytecode: &[u8]) -> Option<Vec<u8>> {
-    let mut input = Unread(bytecode.strip_prefix(&VERSIONS)?);
+    let mut input = BytecodeReader(bytecode.strip_prefix(&VERSIONS)?);
     for _string in 0..input.varint()? {
-        input.sized()?;
+        input.length_prefixed()?;
     }
     // No names of userdata types.
-    input.literal(&[0])?;
+    input.expect_bytes(&[0])?;
     let functions = input.varint()?;
-    let mut out = input.since(bytecode).to_vec();
+    let mut out = input.consumed_since(bytecode).to_vec();
     for _ in 0..functions {
-        let function = rewrite_function(input.sized()?)?;
+        let function = rewrite_function(input.length_prefixed()?)?;
         put_varint(&mut out, function.len());
         out.extend(function);
     }
@@ -91,10 +91,10 @@ pub(super) fn insert(bytecode: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn rewrite_function(function: &[u8]) -> Option<Vec<u8>> {
-    let mut input = Unread(function);
+    let mut input = BytecodeReader(function);
     let _header = input.take(5)?;
-    let _types = input.sized()?;
-    let mut out = input.since(function).to_vec();
+    let _types = input.length_prefixed()?;
+    let mut out = input.consumed_since(function).to_vec();
 
     let count = input.varint()?;
     let (code, _) = input.take(4 * count)?.as_chunks();
@@ -104,14 +104,14 @@ fn rewrite_function(function: &[u8]) -> Option<Vec<u8>> {
 
     let unchanged = input.0;
     for _ in 0..input.varint()? {
-        input.constant()?;
+        input.skip_constant()?;
     }
     // The inner functions, the first line, and the name.
     for _ in 0..input.varint()? + 2 {
         input.varint()?;
     }
     let has_lines = input.byte()? == 1;
-    out.extend(input.since(unchanged));
+    out.extend(input.consumed_since(unchanged));
 
     if has_lines {
         let lines = input.lines(count)?;
@@ -125,7 +125,7 @@ fn rewrite_function(function: &[u8]) -> Option<Vec<u8>> {
     }
     out.extend(input.0);
     // No names of locals and no feedback slots, which would refer to positions in the code.
-    input.literal(&[0, 0])?;
+    input.expect_bytes(&[0, 0])?;
     Some(out)
 }
 
@@ -143,11 +143,11 @@ fn rewrite_code(code: &[CodeWord]) -> Option<Vec<(CodeWord, usize)>> {
         let opcode = Opcode::of(word[0])?;
         new_positions[at] = out.len();
         operators = operators.max(arriving[at]);
-        match opcode.timing {
-            Timing::Constant => {}
-            Timing::Step => operators = 0,
-            Timing::Operator if operators < OPERATORS_MAX => operators += 1,
-            Timing::Operator => {
+        match opcode.cost {
+            OpcodeCost::Constant => {}
+            OpcodeCost::Interruptible => operators = 0,
+            OpcodeCost::Variable if operators < OPERATORS_MAX => operators += 1,
+            OpcodeCost::Variable => {
                 out.push(([JUMPX, 0, 0, 0], at));
                 operators = 1;
             }
@@ -193,11 +193,11 @@ fn put_varint(out: &mut Vec<u8>, mut number: usize) {
 }
 
 /// The rest of some bytecode.
-struct Unread<'a>(&'a [u8]);
+struct BytecodeReader<'a>(&'a [u8]);
 
-impl<'a> Unread<'a> {
+impl<'a> BytecodeReader<'a> {
     /// Returns what was read since the rest was `earlier`.
-    fn since(&self, earlier: &'a [u8]) -> &'a [u8] {
+    fn consumed_since(&self, earlier: &'a [u8]) -> &'a [u8] {
         &earlier[..earlier.len() - self.0.len()]
     }
 
@@ -209,7 +209,7 @@ impl<'a> Unread<'a> {
         self.0.split_off_first().copied()
     }
 
-    fn literal(&mut self, expected: &[u8]) -> Option<()> {
+    fn expect_bytes(&mut self, expected: &[u8]) -> Option<()> {
         (self.take(expected.len())? == expected).then_some(())
     }
 
@@ -220,12 +220,12 @@ impl<'a> Unread<'a> {
     }
 
     /// Reads a length, and so many bytes.
-    fn sized(&mut self) -> Option<&'a [u8]> {
+    fn length_prefixed(&mut self) -> Option<&'a [u8]> {
         let bytes = self.varint()?;
         self.take(bytes)
     }
 
-    fn constant(&mut self) -> Option<()> {
+    fn skip_constant(&mut self) -> Option<()> {
         match self.byte()? {
             // Nil, a boolean, a number.
             0 => Some(()),

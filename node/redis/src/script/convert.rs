@@ -5,8 +5,8 @@
 use bytes::Bytes;
 use mlua::{IntoLua, Lua, LuaString, Result, Value};
 
-use super::meter::{Allowance, Meter};
-use crate::resp::{Reply, double};
+use super::meter::{ByteBudget, Meter};
+use crate::resp::{Reply, format_double};
 
 /// The maximum depth of the tables in a script's reply.
 const DEPTH_MAX: usize = 100;
@@ -21,7 +21,7 @@ pub(super) fn number(value: &Value) -> Option<f64> {
 }
 
 /// Formats a number as C's `%.{digits}g` does.
-pub(super) fn general(number: f64, digits: u8) -> String {
+pub(super) fn format_printf_g(number: f64, digits: u8) -> String {
     let scientific = format!("{number:.*e}", usize::from(digits - 1));
     let parts = scientific.split_once('e');
     let Some((mantissa, Ok(power))) = parts.map(|(left, right)| (left, right.parse::<i32>()))
@@ -42,7 +42,7 @@ pub(super) fn general(number: f64, digits: u8) -> String {
 }
 
 /// Returns a string as the text of an error or a status, which is one line.
-pub(super) fn line(text: &LuaString) -> String {
+pub(super) fn single_line(text: &LuaString) -> String {
     let bytes = text.as_bytes();
     String::from_utf8_lossy(&bytes[..bytes.len().min(LINE_BYTES_MAX)]).replace(['\r', '\n'], " ")
 }
@@ -51,41 +51,41 @@ pub(super) fn line(text: &LuaString) -> String {
 pub(super) struct Converter<'a> {
     pub(super) lua: &'a Lua,
     pub(super) meter: &'a mut Meter,
-    pub(super) allowance: &'a mut Allowance,
+    pub(super) budget: &'a mut ByteBudget,
     /// True after `redis.setresp(3)`.
     pub(super) is_resp3: bool,
 }
 
 impl Converter<'_> {
     /// Converts an argument of `redis.call`. `None` if it is neither a string nor a number.
-    pub(super) fn word(&mut self, value: &Value) -> Result<Option<Bytes>> {
+    pub(super) fn argument(&mut self, value: &Value) -> Result<Option<Bytes>> {
         if let Some(text) = value.as_string() {
             return self.bytes(text).map(Some);
         }
-        self.allowance.take(0, self.meter)?;
+        self.budget.charge(0, self.meter)?;
         let whole = value.as_integer().map(|whole| whole.to_string());
-        let text = whole.or_else(|| number(value).map(|number| double(number).to_lowercase()));
+        let text = whole.or_else(|| number(value).map(|number| format_double(number).to_lowercase()));
         Ok(text.map(Bytes::from))
     }
 
     fn bytes(&mut self, text: &LuaString) -> Result<Bytes> {
         let bytes = text.as_bytes();
-        self.allowance.take(bytes.len(), self.meter)?;
+        self.budget.charge(bytes.len(), self.meter)?;
         Ok(Bytes::copy_from_slice(&bytes))
     }
 
     /// Converts the reply of a command.
-    pub(super) fn value(&mut self, reply: Reply) -> Result<Value> {
-        self.allowance.take(0, self.meter)?;
+    pub(super) fn lua_value(&mut self, reply: Reply) -> Result<Value> {
+        self.budget.charge(0, self.meter)?;
         match reply {
-            Reply::Simple(text) => self.tagged("ok", text),
-            Reply::Status(text) => self.tagged("ok", text),
-            Reply::Error(text) => self.tagged("err", text),
+            Reply::Simple(text) => self.tagged_table("ok", text),
+            Reply::Status(text) => self.tagged_table("ok", text),
+            Reply::Error(text) => self.tagged_table("err", text),
             Reply::Integer(number) => Ok(Value::Integer(number)),
-            Reply::Double(number) if self.is_resp3 => self.tagged("double", number),
-            Reply::Double(number) => double(number).into_lua(self.lua),
+            Reply::Double(number) if self.is_resp3 => self.tagged_table("double", number),
+            Reply::Double(number) => format_double(number).into_lua(self.lua),
             Reply::Bulk(bytes) => {
-                self.allowance.take(bytes.len(), self.meter)?;
+                self.budget.charge(bytes.len(), self.meter)?;
                 self.lua.create_string(bytes).map(Value::String)
             }
             Reply::Nil | Reply::NilArray if self.is_resp3 => Ok(Value::Nil),
@@ -93,16 +93,16 @@ impl Converter<'_> {
             Reply::Set(members) if self.is_resp3 => {
                 let set = self.lua.create_table()?;
                 for member in members {
-                    set.raw_set(self.value(member)?, true)?;
+                    set.raw_set(self.lua_value(member)?, true)?;
                 }
-                self.tagged("set", set)
+                self.tagged_table("set", set)
             }
             Reply::Map(pairs) if self.is_resp3 => {
                 let map = self.lua.create_table()?;
                 for (key, value) in pairs {
-                    map.raw_set(self.value(key)?, self.value(value)?)?;
+                    map.raw_set(self.lua_value(key)?, self.lua_value(value)?)?;
                 }
-                self.tagged("map", map)
+                self.tagged_table("map", map)
             }
             Reply::Pairs(pairs) if self.is_resp3 => {
                 let nested = |(key, value)| Reply::Array(vec![key, value]);
@@ -115,14 +115,14 @@ impl Converter<'_> {
         }
     }
 
-    fn tagged(&self, tag: &str, value: impl IntoLua) -> Result<Value> {
+    fn tagged_table(&self, tag: &str, value: impl IntoLua) -> Result<Value> {
         self.lua.create_table_from([(tag, value)]).map(Value::Table)
     }
 
     fn sequence(&mut self, items: Vec<Reply>) -> Result<Value> {
         let table = self.lua.create_table_with_capacity(items.len(), 0)?;
         for (item, position) in items.into_iter().zip(1..) {
-            table.raw_seti(position, self.value(item)?)?;
+            table.raw_seti(position, self.lua_value(item)?)?;
         }
         Ok(Value::Table(table))
     }
@@ -132,7 +132,7 @@ impl Converter<'_> {
         if let Some(text) = value.as_string() {
             return self.bytes(text).map(Reply::Bulk);
         }
-        self.allowance.take(0, self.meter)?;
+        self.budget.charge(0, self.meter)?;
         if let Some(number) = number(value) {
             #[expect(clippy::cast_possible_truncation, reason = "Redis drops the fraction")]
             return Ok(Reply::Integer(number as i64));
@@ -143,12 +143,12 @@ impl Converter<'_> {
         };
         if depth >= DEPTH_MAX {
             let limit = format!("{DEPTH_MAX} nested tables in its reply");
-            return Err(self.meter.exceed(&limit));
+            return Err(self.meter.limit_error(&limit));
         }
         for (tag, kind) in [("err", Reply::Error as fn(_) -> _), ("ok", Reply::Status)] {
             if let Value::String(text) = table.raw_get(tag)? {
-                let text = line(&text);
-                self.allowance.take(text.len(), self.meter)?;
+                let text = single_line(&text);
+                self.budget.charge(text.len(), self.meter)?;
                 return Ok(kind(text));
             }
         }

@@ -5,8 +5,8 @@
 use mlua::{Error, Lua, Result, Table, Value};
 
 use super::{
-    convert::{general, number},
-    meter::{Allowance, Meter, STEP_BYTES},
+    convert::{format_printf_g, number},
+    meter::{ByteBudget, Meter, STEP_BYTES},
 };
 
 /// The maximum depth of arrays and objects. It bounds the recursion.
@@ -27,7 +27,7 @@ const ESCAPES: [(u8, u8); 8] = [
 pub(super) fn encode(value: &Value, meter: &mut Meter) -> Result<Vec<u8>> {
     let mut writer = Writer {
         out: Vec::new(),
-        allowance: Allowance::new("JSON"),
+        budget: ByteBudget::new("JSON"),
         meter,
     };
     writer.value(value, 0)?;
@@ -36,17 +36,17 @@ pub(super) fn encode(value: &Value, meter: &mut Meter) -> Result<Vec<u8>> {
 
 struct Writer<'a> {
     out: Vec<u8>,
-    allowance: Allowance,
+    budget: ByteBudget,
     meter: &'a mut Meter,
 }
 
-fn cannot(what: &str) -> Error {
+fn encode_error(what: &str) -> Error {
     Error::runtime(format!("Cannot serialise {what}"))
 }
 
 impl Writer<'_> {
     fn put(&mut self, bytes: &[u8]) -> Result<()> {
-        self.allowance.take(bytes.len(), self.meter)?;
+        self.budget.charge(bytes.len(), self.meter)?;
         self.out.extend_from_slice(bytes);
         Ok(())
     }
@@ -56,10 +56,10 @@ impl Writer<'_> {
             self.string(&text.as_bytes())
         } else if let Some(number) = number(value) {
             if !number.is_finite() {
-                return Err(cannot("number: must not be NaN or Inf"));
+                return Err(encode_error("number: must not be NaN or Inf"));
             }
             self.meter.spend(10)?;
-            self.put(general(number, 14).as_bytes())
+            self.put(format_printf_g(number, 14).as_bytes())
         } else if let Some(table) = value.as_table() {
             self.table(table, depth + 1)
         } else if let Some(yes) = value.as_boolean() {
@@ -68,20 +68,20 @@ impl Writer<'_> {
             self.put(b"null")
         } else {
             let kind = value.type_name();
-            Err(cannot(&format!("{kind}: type not supported")))
+            Err(encode_error(&format!("{kind}: type not supported")))
         }
     }
 
     fn string(&mut self, text: &[u8]) -> Result<()> {
         let is_special = |byte: &u8| byte.is_ascii_control() || b"\"\\/".contains(byte);
         let specials = text.iter().filter(|byte| is_special(byte)).count();
-        self.allowance.take(text.len() + 5 * specials, self.meter)?;
+        self.budget.charge(text.len() + 5 * specials, self.meter)?;
         self.meter.spend(specials + text.len() / 16)?;
         self.out.push(b'"');
         for byte in text {
             if !is_special(byte) {
                 self.out.push(*byte);
-            } else if let Some((letter, _)) = ESCAPES.iter().find(|(_, meant)| meant == byte) {
+            } else if let Some((letter, _)) = ESCAPES.iter().find(|(_, unescaped)| unescaped == byte) {
                 self.out.extend([b'\\', *letter]);
             } else {
                 self.out.extend(format!("\\u{byte:04x}").bytes());
@@ -104,7 +104,7 @@ impl Writer<'_> {
             last = last.max(position);
         }
         if last > 10 && last > 2 * count {
-            return Err(cannot("table: excessively sparse array"));
+            return Err(encode_error("table: excessively sparse array"));
         }
         Ok(last)
     }
@@ -132,8 +132,8 @@ impl Writer<'_> {
                 self.string(&text.as_bytes())?;
             } else {
                 let key =
-                    number(&key).ok_or_else(|| cannot("a key that is not a number or string"))?;
-                self.string(general(key, 14).as_bytes())?;
+                    number(&key).ok_or_else(|| encode_error("a key that is not a number or string"))?;
+                self.string(format_printf_g(key, 14).as_bytes())?;
             }
             self.out.push(b':');
             self.value(&value, depth)?;
@@ -264,8 +264,8 @@ impl Reader<'_> {
                 None => return Err(self.expected("the end of the string")),
                 Some(b'"') => return self.lua.create_string(out).map(Value::String),
                 Some(b'\\') => {
-                    let meant = self.escape().ok_or_else(|| self.expected("escape code"))?;
-                    out.extend(meant.encode_utf8(&mut [0; 4]).bytes());
+                    let unescaped = self.escape().ok_or_else(|| self.expected("escape code"))?;
+                    out.extend(unescaped.encode_utf8(&mut [0; 4]).bytes());
                 }
                 Some(byte) => out.push(byte),
             }
@@ -276,8 +276,8 @@ impl Reader<'_> {
     fn escape(&mut self) -> Option<char> {
         let letter = self.byte()?;
         if letter != b'u' {
-            let (_, meant) = ESCAPES.iter().find(|(known, _)| *known == letter)?;
-            return Some(char::from(*meant));
+            let (_, unescaped) = ESCAPES.iter().find(|(known, _)| *known == letter)?;
+            return Some(char::from(*unescaped));
         }
         let first = self.code_unit()?;
         if let Some(whole) = char::from_u32(first.into()) {

@@ -14,23 +14,23 @@ use mlua::{
 };
 
 use super::{
-    access::Access,
+    access::KeyAccess,
     checkpoints,
     convert::{self, Converter},
     json,
-    meter::{Allowance, MEMORY, Meter, STEP_BYTES},
+    meter::{ByteBudget, MEMORY_BYTES_MAX, Meter, STEP_BYTES},
 };
 use crate::{resp::Reply, value::KeyState};
 
 /// A machine whose heap is larger after a script is dropped, so that an idle thread holds little memory.
-const KEPT_BYTES_MAX: usize = 4 << 20;
+const IDLE_HEAP_BYTES_MAX: usize = 4 << 20;
 /// The error that Luau raises when the limit of memory refuses an allocation.
 const NO_MEMORY: &str = "not enough memory";
 /// The steps that a caught error counts. Luau raises errors as exceptions of C++, which are slow.
 const CATCH_STEPS: usize = 200;
 
 thread_local! {
-    static IDLE: RefCell<Option<Machine>> = const { RefCell::new(None) };
+    static IDLE: RefCell<Option<LuaVm>> = const { RefCell::new(None) };
 }
 
 pub(super) fn sha1_hex(bytes: &[u8]) -> String {
@@ -80,57 +80,57 @@ pub(super) fn run(
     bytecode: &[u8],
     keys: &[Bytes],
     args: &[Bytes],
-    access: Access,
+    access: KeyAccess,
     meter: Meter,
 ) -> ScriptOutcome {
     // The machine is taken out while it runs, so that a panic drops it.
-    let machine = IDLE.take().unwrap_or_else(|| {
-        Machine::new().expect("the library is valid, and has no limit of memory yet")
+    let vm = IDLE.take().unwrap_or_else(|| {
+        LuaVm::new().expect("the library is valid, and has no limit of memory yet")
     });
-    machine.running.replace(Some(Run {
+    vm.running.replace(Some(RunState {
         access,
         meter,
         line: None,
     }));
-    let returned = machine.call(bytecode, keys, args);
-    let mut run = machine
+    let returned = vm.call(bytecode, keys, args);
+    let mut run = vm
         .running
         .take()
         .expect("only this function takes the run");
     let result = returned.and_then(|(is_ok, value)| {
         if is_ok {
-            run.reply(&machine.lua, &value).map(Ok)
+            run.reply(&vm.lua, &value).map(Ok)
         } else {
             run.error(&value).map(Err)
         }
     });
     // Luau itself fails only for lack of memory. All other limits have stopped the meter before.
     let result = result.unwrap_or_else(|_| Err(run.meter.out_of_memory().to_string()));
-    let is_clean = machine.set_arguments(Value::Nil, Value::Nil).is_ok();
-    if is_clean && run.meter.stopped.is_none() && machine.lua.used_memory() <= KEPT_BYTES_MAX {
-        IDLE.set(Some(machine));
+    let is_clean = vm.set_arguments(Value::Nil, Value::Nil).is_ok();
+    if is_clean && run.meter.abort_error.is_none() && vm.lua.used_memory() <= IDLE_HEAP_BYTES_MAX {
+        IDLE.set(Some(vm));
     }
     ScriptOutcome {
-        result: run.meter.stopped.map_or(result, Err),
+        result: run.meter.abort_error.map_or(result, Err),
         line: run.line,
         state: run.access.state,
     }
 }
 
 /// The state of the script that is running.
-struct Run {
-    access: Access,
+struct RunState {
+    access: KeyAccess,
     meter: Meter,
     /// The line of the error that the script has not caught.
     line: Option<usize>,
 }
 
-impl Run {
+impl RunState {
     fn reply(&mut self, lua: &Lua, value: &Value) -> Result<Reply> {
         let mut converter = Converter {
             lua,
             meter: &mut self.meter,
-            allowance: &mut Allowance::new("reply"),
+            budget: &mut ByteBudget::new("reply"),
             is_resp3: self.access.is_resp3,
         };
         converter.reply(value, 0)
@@ -151,9 +151,9 @@ impl Run {
         if let Some(table) = error.as_table()
             && let Value::String(text) = table.raw_get("err")?
         {
-            return Ok(convert::line(&text));
+            return Ok(convert::single_line(&text));
         }
-        let text = error.as_string().map(convert::line);
+        let text = error.as_string().map(convert::single_line);
         let text = text.unwrap_or_else(|| "unknown error".to_owned());
         // Redis has this message with a capital.
         let text = text.replace(
@@ -164,23 +164,23 @@ impl Run {
     }
 }
 
-type Running = Rc<RefCell<Option<Run>>>;
+type SharedRunState = Rc<RefCell<Option<RunState>>>;
 
-struct Machine {
+struct LuaVm {
     /// The global variables of scripts.
     globals: Table,
     /// Takes a script and a seed, and returns what `xpcall` returns.
-    launch: Function,
-    running: Running,
+    launcher: Function,
+    running: SharedRunState,
     lua: Lua,
 }
 
-impl Machine {
+impl LuaVm {
     fn new() -> Result<Self> {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::BIT;
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
-        let running = Running::default();
-        let natives = Natives {
+        let running = SharedRunState::default();
+        let natives = NativeFunctions {
             lua: &lua,
             running: &running,
             table: lua.create_table()?,
@@ -189,9 +189,9 @@ impl Machine {
         // The library has no numbers of lines, so that errors name the line of the script.
         let compiler = Compiler::new().set_optimization_level(0).set_debug_level(0);
         let library = lua.load(include_str!("library.lua")).set_name("=library");
-        let (globals, launch) = library.set_compiler(compiler).call(natives.table)?;
+        let (globals, launcher) = library.set_compiler(compiler).call(natives.table)?;
         lua.gc_stop();
-        lua.set_memory_limit(MEMORY)?;
+        lua.set_memory_limit(MEMORY_BYTES_MAX)?;
         let metered = Rc::clone(&running);
         lua.set_interrupt(move |lua| {
             if let Some(run) = &mut *metered.borrow_mut() {
@@ -201,7 +201,7 @@ impl Machine {
         });
         Ok(Self {
             globals,
-            launch,
+            launcher,
             running,
             lua,
         })
@@ -239,24 +239,24 @@ impl Machine {
         let chunk = chunk
             .set_name("@user_script")
             .set_environment(self.globals.clone());
-        self.launch.call((chunk.into_function()?, seed))
+        self.launcher.call((chunk.into_function()?, seed))
     }
 }
 
 /// Collects the functions that `library.lua` gets from Rust.
-struct Natives<'a> {
+struct NativeFunctions<'a> {
     lua: &'a Lua,
-    running: &'a Running,
+    running: &'a SharedRunState,
     table: Table,
 }
 
-impl Natives<'_> {
+impl NativeFunctions<'_> {
     /// Adds a function, which must not call Lua code. In Lua, it returns its value, or nil and an error. It
     /// does not raise the error: that would be an object with memory outside the machine's limit.
     fn add<A: FromLuaMulti, R: IntoLua>(
         &self,
         name: &str,
-        native: impl Fn(&Lua, &mut Run, A) -> Result<R> + 'static,
+        native: impl Fn(&Lua, &mut RunState, A) -> Result<R> + 'static,
     ) -> Result<()> {
         let running = Rc::clone(self.running);
         let function = self.lua.create_function(move |lua, args: MultiValue| {
@@ -306,10 +306,10 @@ impl Natives<'_> {
             json::decode(lua, &text.as_bytes(), &mut run.meter)
         })?;
         self.add("spend", |_, run, steps| {
-            run.meter.spend(count(steps)).map(|()| true)
+            run.meter.spend(saturating_steps(steps)).map(|()| true)
         })?;
         self.add("weigh", |_, run, steps| {
-            run.meter.weigh(count(steps));
+            run.meter.raise_step_cost(saturating_steps(steps));
             Ok(true)
         })?;
         self.add("caught", |_, run, error: Value| {
@@ -331,7 +331,7 @@ impl Natives<'_> {
     clippy::cast_sign_loss,
     reason = "the cast saturates"
 )]
-fn count(steps: f64) -> usize {
+fn saturating_steps(steps: f64) -> usize {
     if steps.is_nan() {
         usize::MAX
     } else {

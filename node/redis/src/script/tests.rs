@@ -8,7 +8,7 @@ use super::*;
 const NOW_MS: u64 = 1_700_000_000_123;
 
 /// The key `k`, and a clock.
-struct Key {
+struct TestKey {
     state: KeyState,
     env: Env,
 }
@@ -22,8 +22,8 @@ fn compile(source: &str) -> Result<Script, Reply> {
     Script::compile(source.to_owned().into())
 }
 
-fn call(source: &str, args: &str) -> Call {
-    Call {
+fn call(source: &str, args: &str) -> ScriptCall {
+    ScriptCall {
         script: Arc::new(compile(source).unwrap()),
         keys: words("k other"),
         args: words(args),
@@ -45,7 +45,7 @@ fn show(reply: &Reply) -> String {
     String::from_utf8_lossy(&out).trim().replace("\r\n", " ")
 }
 
-impl Key {
+impl TestKey {
     fn new() -> Self {
         let mut env = Env::new(7);
         env.time_ms = Some(NOW_MS);
@@ -55,7 +55,7 @@ impl Key {
         }
     }
 
-    fn run(&mut self, call: &Call) -> String {
+    fn run(&mut self, call: &ScriptCall) -> String {
         show(&call.run(&mut self.state, &mut self.env))
     }
 
@@ -65,20 +65,20 @@ impl Key {
 }
 
 fn eval(source: &str) -> String {
-    Key::new().eval(source, "")
+    TestKey::new().eval(source, "")
 }
 
 /// Checks lines of the form `script => reply`.
 #[track_caller]
-fn replies(cases: &str) {
-    check(cases, |found, wanted| found == wanted);
+fn assert_replies(cases: &str) {
+    check(cases, |actual, expected| actual == expected);
 }
 
 /// Checks lines of the form `script => part of its error`.
 #[track_caller]
-fn errors(cases: &str) {
-    check(cases, |found, wanted| {
-        found.starts_with('-') && found.contains(wanted)
+fn assert_errors(cases: &str) {
+    check(cases, |actual, expected| {
+        actual.starts_with('-') && actual.contains(expected)
     });
 }
 
@@ -86,10 +86,10 @@ fn errors(cases: &str) {
 fn check(cases: &str, fits: impl Fn(&str, &str) -> bool) {
     let mut wrong = Vec::new();
     for case in cases.trim().lines() {
-        let (source, wanted) = case.trim().split_once(" => ").unwrap();
-        let found = eval(source);
-        if !fits(&found, wanted) {
-            wrong.push(format!("{case}\n  but: {found:.300}"));
+        let (source, expected) = case.trim().split_once(" => ").unwrap();
+        let actual = eval(source);
+        if !fits(&actual, expected) {
+            wrong.push(format!("{case}\n  but: {actual:.300}"));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -97,7 +97,7 @@ fn check(cases: &str, fits: impl Fn(&str, &str) -> bool) {
 
 #[test]
 fn values_become_replies() {
-    replies(
+    assert_replies(
         r"
         return => _
         return 3.99, 5 => :3
@@ -122,7 +122,7 @@ fn values_become_replies() {
 
 #[test]
 fn replies_become_values() {
-    replies(
+    assert_replies(
         r"
         return redis.call('set', 'k', 1).ok => OK
         return type(redis.call('incr', 'k')) => number
@@ -144,7 +144,7 @@ fn replies_become_values() {
 
 #[test]
 fn numbers_are_written_as_in_redis() {
-    replies(
+    assert_replies(
         r"
         return redis.call('echo', 19.99) => 19.99
         return redis.call('echo', 1e15 + 1) => 1000000000000001
@@ -160,7 +160,7 @@ fn numbers_are_written_as_in_redis() {
 
 #[test]
 fn the_libraries_of_lua_5_1_are_there() {
-    replies(
+    assert_replies(
         r"
         return {table.getn({1, 2}), math.mod(7, 4), table.maxn({[9] = 1}), unpack({5, 6})} => [:2 :3 :9 :5 :6]
         local t = {} for w in string.gfind('a b', '%a') do table.insert(t, 1, w) end return t => [b a]
@@ -185,7 +185,7 @@ fn the_libraries_of_lua_5_1_are_there() {
 
 #[test]
 fn json_survives_both_ways() {
-    replies(
+    assert_replies(
         r#"
         return cjson.encode({1, 0.1, 'a/"\n\1', true, cjson.null, {}}) => [1,0.1,"a\/\"\n\u0001",true,null,{}]
         return {cjson.encode({a = {[2] = 1}}), cjson.encode({[0] = 1})} => [{"a":[null,1]} {"0":1}]
@@ -196,7 +196,7 @@ fn json_survives_both_ways() {
         return type(select(2, pcall(cjson.decode, {}))) => string
         "#,
     );
-    errors(
+    assert_errors(
         r#"
         cjson.decode('') => user_script:1: Expected value
         cjson.decode('[1,]') => Expected value
@@ -214,17 +214,17 @@ fn json_survives_both_ways() {
 
 #[test]
 fn errors_name_their_line_and_undo_the_writes() {
-    let mut key = Key::new();
+    let mut key = TestKey::new();
     let failing = call("redis.call('set', 'k', 'a')\n\nredis.call('incr', 'k')", "");
-    let wanted = format!(
+    let expected = format!(
         "-ERR value is not an integer or out of range script: {}, on @user_script:3. Its writes were undone.",
         failing.script.sha()
     );
-    assert_eq!(key.run(&failing), wanted);
+    assert_eq!(key.run(&failing), expected);
     assert_eq!(key.state, KeyState::default());
     assert!(eval("#!lua\nerror('boom')").starts_with("-ERR user_script:2: boom script: "));
     assert!(eval("\nstring.find()").ends_with("on @user_script:2."));
-    errors(
+    assert_errors(
         r"
         return x => user_script:1: Script attempted to access nonexistent global variable 'x'
         x = 1 => Attempt to modify a readonly table
@@ -266,11 +266,11 @@ fn a_source_is_checked() {
 
 #[test]
 fn a_read_only_script_cannot_write() {
-    let read_only = |source| Call {
+    let read_only = |source| ScriptCall {
         read_only: true,
         ..call(source, "")
     };
-    let mut key = Key::new();
+    let mut key = TestKey::new();
     let refused = "not allowed from read-only scripts";
     assert!(
         key.run(&read_only("redis.call('del', 'k')"))
@@ -302,26 +302,26 @@ fn a_script_that_touches_another_key_is_refused_as_a_whole() {
         "redis.pcall('sunion', 'k', 'other')",
         "redis.pcall('flushall')",
     ] {
-        let mut key = Key::new();
+        let mut key = TestKey::new();
         let error = key.eval(&format!("redis.call('set', 'k', 1) {touch} return 1"), "");
         assert!(error.starts_with("-ERR only one key changes"), "{error}");
         assert!(error.contains("nothing was applied"), "{error}");
         assert_eq!(key.state, KeyState::default());
     }
-    let keyless = |source| Call {
+    let keyless = |source| ScriptCall {
         keys: Vec::new(),
         ..call(source, "")
     };
     assert_eq!(
-        Key::new().run(&keyless("return redis.call('echo', 'a')")),
+        TestKey::new().run(&keyless("return redis.call('echo', 'a')")),
         "a"
     );
     assert!(
-        Key::new()
+        TestKey::new()
             .run(&keyless("redis.call('get', 'k')"))
             .starts_with("-ERR only one key")
     );
-    replies(
+    assert_replies(
         r"
         redis.call('mset', 'k', 1, 'k', 2) return redis.call('mget', 'k', 'k') => [2 2]
         local r = redis.call r('incr', 'k') return {r('exists', 'k', 'k'), r('del', 'k', 'k')} => [:2 :1]
@@ -331,7 +331,7 @@ fn a_script_that_touches_another_key_is_refused_as_a_whole() {
 
 #[test]
 fn a_blocking_pop_does_not_wait() {
-    replies(
+    assert_replies(
         r"
         return {redis.call('blpop', 'k', 0), redis.call('bzpopmin', 'k', 0)} => [_ _]
         redis.call('rpush', 'k', 'a', 'b') return redis.call('BRPOP', 'k', 'k', 0) => [k b]
@@ -343,7 +343,7 @@ fn a_blocking_pop_does_not_wait() {
 
 #[test]
 fn a_script_that_needs_an_unknown_time_is_refused() {
-    let mut key = Key::new();
+    let mut key = TestKey::new();
     key.env.time_ms = None;
     let error = key.eval("redis.call('incr', 'k') redis.pcall('expire', 'k', 1)", "");
     assert!(error.starts_with("-TRYAGAIN"), "{error}");
@@ -355,7 +355,7 @@ fn random_numbers_depend_only_on_the_seed() {
     let draw = "return {math.random(1e9), math.random(1e9)}";
     let first = eval(draw);
     eval("math.randomseed(1)");
-    let mut key = Key::new();
+    let mut key = TestKey::new();
     assert_eq!(key.eval(draw, ""), first);
     assert_ne!(key.eval(draw, ""), first);
 }

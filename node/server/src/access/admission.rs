@@ -33,14 +33,14 @@ const TIMER_PAUSES_MAX: u8 = 2;
 const ADDRESS_ALLOWANCE: usize = 8;
 /// The time to authenticate that a connection has even on a full port. Without it, the connections of a burst
 /// would only evict each other.
-const GRACE: Duration = Duration::from_secs(1);
+const EVICTION_GRACE: Duration = Duration::from_secs(1);
 /// The same for a TCP connection beyond the allowance of its address. Others wait behind it in the backlog.
-const SHORT_GRACE: Duration = Duration::from_millis(100);
+const SHORT_EVICTION_GRACE: Duration = Duration::from_millis(100);
 /// A user's new HTTP connection does not replace one that was used within this time, because its client
 /// would only reconnect.
 const IDLE_MIN: Duration = Duration::from_secs(1);
 /// This many idle connections, unauthenticated ones, and waiters are admitted even while memory is short.
-const ALWAYS_ADMITTED: usize = 1_024;
+const ADMITTED_MIN: usize = 1_024;
 
 /// A port has no slot for another connection of this user.
 #[derive(Debug, thiserror::Error)]
@@ -62,25 +62,25 @@ pub(super) struct CloseSignals {
 
 /// The address or user against whose quota a connection counts.
 #[derive(Debug)]
-enum Account {
+enum QuotaAccount {
     Address,
     User(Arc<str>),
     /// The connection is a member's, or has been aborted.
-    Nobody,
+    Exempt,
 }
 
 #[derive(Debug)]
-struct Admitted {
+struct AdmittedConnection {
     port: Port,
     network: IpAddr,
-    account: Account,
+    account: QuotaAccount,
     /// The number of requests and answers in progress.
-    busy: usize,
+    busy_count: usize,
     /// When it began to count for its address, or was last used by its user.
     since: Instant,
     timer_pauses: u8,
     /// Since when the login timer is paused.
-    waits_since: Option<Instant>,
+    paused_since: Option<Instant>,
     signals: CloseSignals,
 }
 
@@ -102,7 +102,7 @@ struct Accounts<K> {
 
 #[derive(Debug, Default)]
 struct PortAccounts {
-    open: usize,
+    open_count: usize,
     addresses: Accounts<IpAddr>,
     users: Accounts<Arc<str>>,
 }
@@ -112,7 +112,7 @@ struct PortAccounts {
 pub(super) struct Admission {
     limits: ConnectionLimits,
     last_id: u64,
-    admitted: FxHashMap<ConnectionId, Admitted>,
+    admitted: FxHashMap<ConnectionId, AdmittedConnection>,
     ports: [PortAccounts; 3],
     /// True while the process has nearly reached its `memory`.
     pub(super) is_short_of_memory: bool,
@@ -142,41 +142,41 @@ impl Admission {
     }
 
     pub(super) const fn lacks_memory(&self, present: usize) -> bool {
-        present >= ALWAYS_ADMITTED && self.is_short_of_memory
+        present >= ADMITTED_MIN && self.is_short_of_memory
     }
 
     /// The user whose slot a connection has.
     pub(super) fn user(&self, id: ConnectionId) -> Option<&Arc<str>> {
         match &self.admitted[&id].account {
-            Account::User(name) => Some(name),
-            Account::Address | Account::Nobody => None,
+            QuotaAccount::User(name) => Some(name),
+            QuotaAccount::Address | QuotaAccount::Exempt => None,
         }
     }
 
     pub(super) fn is_busy(&self, id: ConnectionId) -> bool {
-        self.admitted[&id].busy > 0
+        self.admitted[&id].busy_count > 0
     }
 
     /// True if a TCP port may accept a connection now. Otherwise tries to free a socket.
     pub(super) fn make_room_for_socket(&mut self, port: Port, now: Instant) -> bool {
-        let crowded = self.ports_out_of_sockets(port);
-        if let Some((count, oldest)) = self.largest_account(crowded, |port| &port.addresses) {
+        let full_ports = self.ports_out_of_sockets(port);
+        if let Some((count, oldest)) = self.largest_account(full_ports, |port| &port.addresses) {
             let grace = if count > ADDRESS_ALLOWANCE {
-                SHORT_GRACE
+                SHORT_EVICTION_GRACE
             } else {
-                GRACE
+                EVICTION_GRACE
             };
             if oldest.since + grace <= now {
                 self.abort(oldest.id);
             }
         }
-        crowded.is_empty()
+        full_ports.is_empty()
     }
 
     /// True if a QUIC handshake may begin, if need be in place of another.
     pub(super) fn make_room_for_handshake(&mut self, address: IpAddr, now: Instant) -> bool {
-        let crowded = self.ports_out_of_sockets(Port::Quic);
-        let Some((count, oldest)) = self.largest_account(crowded, |port| &port.addresses) else {
+        let full_ports = self.ports_out_of_sockets(Port::Quic);
+        let Some((count, oldest)) = self.largest_account(full_ports, |port| &port.addresses) else {
             return true;
         };
         let own = self
@@ -185,7 +185,7 @@ impl Admission {
             .ranks
             .get(&network_prefix(address))
             .map_or(0, BTreeSet::len);
-        let replaces = own < count.min(ADDRESS_ALLOWANCE) || oldest.since + GRACE <= now;
+        let replaces = own < count.min(ADDRESS_ALLOWANCE) || oldest.since + EVICTION_GRACE <= now;
         if replaces {
             self.abort(oldest.id);
         }
@@ -195,8 +195,8 @@ impl Admission {
     /// The ports of which one must close a connection before `port` accepts another.
     fn ports_out_of_sockets(&self, port: Port) -> &'static [Port] {
         let spare = self.limits.unauthenticated_extra(port);
-        let sockets = self.port(Port::Http).open + self.port(Port::Redis).open;
-        if self.port(port).open >= self.limits.max_for_port(port) + spare
+        let sockets = self.port(Port::Http).open_count + self.port(Port::Redis).open_count;
+        if self.port(port).open_count >= self.limits.max_for_port(port) + spare
             || self.lacks_memory(self.unauthenticated_count(port))
         {
             port.as_slice()
@@ -248,14 +248,14 @@ impl Admission {
             closing: aborted.child_token(),
             aborted,
         };
-        let admitted = Admitted {
+        let admitted = AdmittedConnection {
             port,
             network: network_prefix(address),
-            account: Account::Address,
-            busy: 0,
+            account: QuotaAccount::Address,
+            busy_count: 0,
             since: now,
             timer_pauses: 0,
-            waits_since: None,
+            paused_since: None,
             signals: signals.clone(),
         };
         self.ports[port as usize].insert(id, &admitted);
@@ -278,13 +278,13 @@ impl Admission {
     ) -> Result<(), PortFull> {
         let admitted = &self.admitted[&id];
         match &admitted.account {
-            Account::User(name) if **name == *user => return Ok(()),
-            Account::User(_) => {}
-            Account::Address => self.make_room_for_user(admitted.port, user, now)?,
-            Account::Nobody => return Err(PortFull),
+            QuotaAccount::User(name) if **name == *user => return Ok(()),
+            QuotaAccount::User(_) => {}
+            QuotaAccount::Address => self.make_room_for_user(admitted.port, user, now)?,
+            QuotaAccount::Exempt => return Err(PortFull),
         }
         self.update(id, |admitted| {
-            admitted.account = Account::User(user.into());
+            admitted.account = QuotaAccount::User(user.into());
             admitted.since = now;
         });
         Ok(())
@@ -295,10 +295,10 @@ impl Admission {
         let Some((most, first)) = self.largest_account(full, |port| &port.users) else {
             return Ok(());
         };
-        let held = full
+        let user_ranks = full
             .iter()
             .filter_map(|port| self.port(*port).users.ranks.get(user));
-        let own: usize = held.map(BTreeSet::len).sum();
+        let own: usize = user_ranks.map(BTreeSet::len).sum();
         let evicted = if most > own + 1 {
             first
         } else {
@@ -332,22 +332,22 @@ impl Admission {
     /// Takes a connection's slot away. If it is slow to close, it is aborted like any unauthenticated one.
     pub(super) fn release_user_slot(&mut self, id: ConnectionId, now: Instant) {
         self.update(id, |admitted| {
-            admitted.account = Account::Address;
+            admitted.account = QuotaAccount::Address;
             admitted.since = now;
         });
     }
 
     /// Takes a member's connection out of all limits.
     pub(super) fn exempt_from_limits(&mut self, id: ConnectionId) {
-        self.update(id, |admitted| admitted.account = Account::Nobody);
+        self.update(id, |admitted| admitted.account = QuotaAccount::Exempt);
     }
 
     /// Adds `change` to the requests and answers in progress on a connection.
     pub(super) fn adjust_busy_count(&mut self, id: ConnectionId, change: isize, now: Instant) {
         self.update(id, |admitted| {
-            admitted.busy = admitted.busy.saturating_add_signed(change);
+            admitted.busy_count = admitted.busy_count.saturating_add_signed(change);
             // Requests without a token must not extend the time to authenticate.
-            if let Account::User(_) = admitted.account {
+            if let QuotaAccount::User(_) = admitted.account {
                 admitted.since = now;
             }
         });
@@ -358,14 +358,14 @@ impl Admission {
         self.update(id, |admitted| {
             if admitted.timer_pauses < TIMER_PAUSES_MAX {
                 admitted.timer_pauses += 1;
-                admitted.waits_since = Some(now);
+                admitted.paused_since = Some(now);
             }
         });
     }
 
     pub(super) fn resume_login_timer(&mut self, id: ConnectionId, now: Instant) {
         self.update(id, |admitted| {
-            if let Some(began) = admitted.waits_since.take() {
+            if let Some(began) = admitted.paused_since.take() {
                 admitted.since += now - began;
             }
         });
@@ -378,9 +378,9 @@ impl Admission {
             .iter()
             .flat_map(|port| port.addresses.ranks.values().flatten());
         for rank in unauthenticated.filter(|rank| rank.since + LOGIN_TIMEOUT <= now) {
-            let Admitted {
+            let AdmittedConnection {
                 signals,
-                waits_since: None,
+                paused_since: None,
                 ..
             } = &self.admitted[&rank.id]
             else {
@@ -396,19 +396,19 @@ impl Admission {
 
     fn abort(&mut self, id: ConnectionId) {
         self.update(id, |admitted| {
-            let Admitted {
+            let AdmittedConnection {
                 port,
                 network,
                 account,
                 ..
             } = &*admitted;
             tracing::debug!(?port, %network, ?account, "connection aborted");
-            admitted.account = Account::Nobody;
+            admitted.account = QuotaAccount::Exempt;
             admitted.signals.aborted.cancel();
         });
     }
 
-    fn update(&mut self, id: ConnectionId, change: impl FnOnce(&mut Admitted)) {
+    fn update(&mut self, id: ConnectionId, change: impl FnOnce(&mut AdmittedConnection)) {
         let admitted = self
             .admitted
             .get_mut(&id)
@@ -420,10 +420,10 @@ impl Admission {
     }
 }
 
-impl Admitted {
+impl AdmittedConnection {
     const fn eviction_rank(&self, id: ConnectionId) -> EvictionRank {
         EvictionRank {
-            is_busy: self.busy > 0 && matches!(self.account, Account::User(_)),
+            is_busy: self.busy_count > 0 && matches!(self.account, QuotaAccount::User(_)),
             since: self.since,
             id,
         }
@@ -431,25 +431,25 @@ impl Admitted {
 }
 
 impl PortAccounts {
-    fn insert(&mut self, id: ConnectionId, admitted: &Admitted) {
-        self.open += 1;
+    fn insert(&mut self, id: ConnectionId, admitted: &AdmittedConnection) {
+        self.open_count += 1;
         match &admitted.account {
-            Account::Address => self
+            QuotaAccount::Address => self
                 .addresses
                 .insert(admitted.network, admitted.eviction_rank(id)),
-            Account::User(name) => self.users.insert(name.clone(), admitted.eviction_rank(id)),
-            Account::Nobody => {}
+            QuotaAccount::User(name) => self.users.insert(name.clone(), admitted.eviction_rank(id)),
+            QuotaAccount::Exempt => {}
         }
     }
 
-    fn remove(&mut self, id: ConnectionId, admitted: &Admitted) {
-        self.open -= 1;
+    fn remove(&mut self, id: ConnectionId, admitted: &AdmittedConnection) {
+        self.open_count -= 1;
         match &admitted.account {
-            Account::Address => self
+            QuotaAccount::Address => self
                 .addresses
                 .remove(&admitted.network, admitted.eviction_rank(id)),
-            Account::User(name) => self.users.remove(name, admitted.eviction_rank(id)),
-            Account::Nobody => {}
+            QuotaAccount::User(name) => self.users.remove(name, admitted.eviction_rank(id)),
+            QuotaAccount::Exempt => {}
         }
     }
 }
@@ -507,10 +507,10 @@ mod tests {
     use super::*;
     use crate::memory::budget::MemoryBudget;
 
-    const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    const THERE: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
+    const IPV4_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    const IPV6_CLIENT: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
-    fn with_files(files: usize) -> (Admission, Instant) {
+    fn with_file_limit(files: usize) -> (Admission, Instant) {
         let budget = MemoryBudget::new(None, None).unwrap();
         (
             Admission::new(ConnectionLimits::new(budget, files)),
@@ -519,14 +519,14 @@ mod tests {
     }
 
     /// Opens connections of a user until one is refused.
-    fn fill(
+    fn fill_port(
         all: &mut Admission,
         port: Port,
         user: &str,
         now: Instant,
     ) -> Vec<(ConnectionId, CloseSignals)> {
         let open = || {
-            let (id, signals) = all.open(port, HERE, now);
+            let (id, signals) = all.open(port, IPV4_CLIENT, now);
             all.claim_user_slot(id, user, now)
                 .inspect_err(|_| all.close(id))
                 .ok()?;
@@ -538,12 +538,12 @@ mod tests {
     #[test]
     fn a_user_alone_fills_a_port_and_gives_half_to_another() {
         for port in [Port::Http, Port::Redis, Port::Quic] {
-            let (mut all, now) = with_files(1_024);
+            let (mut all, now) = with_file_limit(1_024);
             let limit = all.limits.max_for_port(port);
-            let first = fill(&mut all, port, "first", now);
+            let first = fill_port(&mut all, port, "first", now);
             assert_eq!(first.len(), limit);
-            assert_eq!(fill(&mut all, port, "second", now).len(), limit / 2);
-            assert!(fill(&mut all, port, "first", now).is_empty());
+            assert_eq!(fill_port(&mut all, port, "second", now).len(), limit / 2);
+            assert!(fill_port(&mut all, port, "first", now).is_empty());
             let closed = first
                 .iter()
                 .filter(|(_, signals)| signals.closing.is_cancelled());
@@ -556,11 +556,11 @@ mod tests {
 
     #[test]
     fn a_user_replaces_only_its_idle_http_connections() {
-        let (mut all, now) = with_files(1_024);
-        let open = fill(&mut all, Port::Http, "user", now);
+        let (mut all, now) = with_file_limit(1_024);
+        let open = fill_port(&mut all, Port::Http, "user", now);
         all.adjust_busy_count(open[0].0, 1, now);
         assert_eq!(
-            fill(&mut all, Port::Http, "user", now + IDLE_MIN).len(),
+            fill_port(&mut all, Port::Http, "user", now + IDLE_MIN).len(),
             open.len() - 1
         );
         assert!(!open[0].1.closing.is_cancelled());
@@ -569,12 +569,12 @@ mod tests {
 
     #[test]
     fn the_ports_share_the_files_and_the_address_with_the_most_gives_way() {
-        let (mut all, now) = with_files(1_024);
-        let (_, modest) = all.open(Port::Http, THERE, now);
-        let (id, oldest) = all.open(Port::Redis, HERE, now);
+        let (mut all, now) = with_file_limit(1_024);
+        let (_, other_client) = all.open(Port::Http, IPV6_CLIENT, now);
+        let (id, oldest) = all.open(Port::Redis, IPV4_CLIENT, now);
         for port in [Port::Redis, Port::Http] {
             while all.make_room_for_socket(port, now) {
-                all.open(port, HERE, now);
+                all.open(port, IPV4_CLIENT, now);
             }
         }
         assert_eq!(
@@ -582,34 +582,34 @@ mod tests {
             all.limits.sockets + 2 * all.limits.unauthenticated_extra(Port::Http)
         );
         assert!(!oldest.closing.is_cancelled());
-        assert!(!all.make_room_for_socket(Port::Http, now + GRACE));
-        assert!(oldest.aborted.is_cancelled() && !modest.closing.is_cancelled());
+        assert!(!all.make_room_for_socket(Port::Http, now + EVICTION_GRACE));
+        assert!(oldest.aborted.is_cancelled() && !other_client.closing.is_cancelled());
         all.close(id);
-        assert!(all.make_room_for_socket(Port::Http, now + GRACE));
+        assert!(all.make_room_for_socket(Port::Http, now + EVICTION_GRACE));
     }
 
     #[test]
     fn unfinished_handshakes_keep_out_no_other_address_and_their_own_only_briefly() {
-        let (mut all, now) = with_files(1_024);
-        fill(&mut all, Port::Quic, "user", now);
-        while all.make_room_for_handshake(HERE, now) {
-            all.open(Port::Quic, HERE, now);
+        let (mut all, now) = with_file_limit(1_024);
+        fill_port(&mut all, Port::Quic, "user", now);
+        while all.make_room_for_handshake(IPV4_CLIENT, now) {
+            all.open(Port::Quic, IPV4_CLIENT, now);
         }
         assert_eq!(
             all.unauthenticated_count(Port::Quic),
             all.limits.unauthenticated_extra(Port::Quic)
         );
         assert!(
-            all.make_room_for_handshake(THERE, now)
-                && all.make_room_for_handshake(HERE, now + GRACE)
+            all.make_room_for_handshake(IPV6_CLIENT, now)
+                && all.make_room_for_handshake(IPV4_CLIENT, now + EVICTION_GRACE)
         );
     }
 
     #[test]
     fn requests_do_not_extend_the_time_to_authenticate() {
-        let (mut all, now) = with_files(1_024);
+        let (mut all, now) = with_file_limit(1_024);
         let [unauthenticated_client, user, member] =
-            [(); 3].map(|()| all.open(Port::Quic, HERE, now));
+            [(); 3].map(|()| all.open(Port::Quic, IPV4_CLIENT, now));
         all.claim_user_slot(user.0, "user", now).unwrap();
         all.exempt_from_limits(member.0);
         all.adjust_busy_count(unauthenticated_client.0, 1, now + LOGIN_TIMEOUT);
@@ -625,8 +625,8 @@ mod tests {
 
     #[test]
     fn only_the_first_waits_for_a_busy_node_pause_the_login_timer() {
-        let (mut all, mut now) = with_files(1_024);
-        let (id, signals) = all.open(Port::Http, HERE, now);
+        let (mut all, mut now) = with_file_limit(1_024);
+        let (id, signals) = all.open(Port::Http, IPV4_CLIENT, now);
         for is_closed in [false, false, true] {
             all.pause_login_timer(id, now);
             now += LOGIN_TIMEOUT;
@@ -639,11 +639,11 @@ mod tests {
 
     #[test]
     fn only_idle_connections_stop_growing_while_memory_is_short() {
-        let (mut all, now) = with_files(1 << 20);
+        let (mut all, now) = with_file_limit(1 << 20);
         all.is_short_of_memory = true;
         for _ in 0..2 {
-            let idle = fill(&mut all, Port::Http, "user", now);
-            assert_eq!(idle.len(), ALWAYS_ADMITTED);
+            let idle = fill_port(&mut all, Port::Http, "user", now);
+            assert_eq!(idle.len(), ADMITTED_MIN);
             for (id, _) in idle {
                 all.adjust_busy_count(id, 1, now);
             }

@@ -3,7 +3,7 @@
 //! `admission.rs` decides which of them stay when there are too many.
 //!
 //! The registry only asks a connection to close. The connection's task does that in the way of its protocol,
-//! and then drops its [`Registration`].
+//! and then drops its [`ConnectionHandle`].
 
 use std::{
     net::SocketAddr,
@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     admission::{Admission, ConnectionId, PortFull},
     limits::{ConnectionLimits, Port},
-    user::{BadCredential, Proof, User},
+    user::{BadCredential, AuthMethod, User},
 };
 
 /// How often a port without sockets looks for a connection whose grace has ended.
@@ -33,7 +33,7 @@ pub(crate) struct Connections {
     pub(crate) limits: ConnectionLimits,
     table: Mutex<ConnectionTable>,
     /// Wakes the acceptors when a connection has ended.
-    ended: Notify,
+    connection_ended: Notify,
 }
 
 #[derive(Debug)]
@@ -55,8 +55,8 @@ struct ConnectionEntry {
 
 /// One connection in the registry. Dropping it removes the connection.
 #[derive(Debug)]
-pub(crate) struct Registration {
-    all: Arc<Connections>,
+pub(crate) struct ConnectionHandle {
+    registry: Arc<Connections>,
     id: ConnectionId,
     /// Cancelled when the connection must give up its socket at once. That also cancels `closing`.
     pub(crate) aborted: CancellationToken,
@@ -66,7 +66,7 @@ pub(crate) struct Registration {
 
 /// Marks a connection on which a request or an answer is in progress.
 #[derive(Debug)]
-pub(crate) struct Busy(Arc<Registration>);
+pub(crate) struct BusyGuard(Arc<ConnectionHandle>);
 
 impl Connections {
     pub(crate) fn new(limits: ConnectionLimits) -> Arc<Self> {
@@ -76,7 +76,7 @@ impl Connections {
                 entries: FxHashMap::default(),
                 admission: Admission::new(limits),
             }),
-            ended: Notify::new(),
+            connection_ended: Notify::new(),
         })
     }
 
@@ -102,7 +102,7 @@ impl Connections {
             .values()
             .filter_map(|entry| entry.user.as_ref());
         users
-            .filter(|user| user.proof == Proof::NodeCertificate)
+            .filter(|user| user.auth_method == AuthMethod::NodeCertificate)
             .count()
     }
 
@@ -127,9 +127,9 @@ impl Connections {
         let ConnectionTable { entries, admission } = &mut *self.table();
         admission.expire_unauthenticated(now);
         // Thousands of connections share one token, which is checked once.
-        let mut verdicts = FxHashMap::default();
+        let mut results = FxHashMap::default();
         let mut refusal = |user: &Arc<User>| {
-            verdicts
+            results
                 .entry(Arc::as_ptr(user))
                 .or_insert_with(|| check(user).err())
                 .clone()
@@ -163,7 +163,7 @@ impl Connections {
     /// clients wait in the listener's backlog. Cancel-safe; for one task on each port.
     pub(crate) async fn wait_for_socket(&self, port: Port) {
         loop {
-            let ended = self.ended.notified();
+            let ended = self.connection_ended.notified();
             if self
                 .table()
                 .admission
@@ -183,7 +183,7 @@ impl Connections {
     }
 
     /// Registers a new connection, for which the caller has made room.
-    pub(crate) fn admit(self: &Arc<Self>, port: Port, address: SocketAddr) -> Arc<Registration> {
+    pub(crate) fn admit(self: &Arc<Self>, port: Port, address: SocketAddr) -> Arc<ConnectionHandle> {
         let mut table = self.table();
         let (id, signals) = table.admission.open(port, address.ip(), Instant::now());
         let entry = ConnectionEntry {
@@ -194,8 +194,8 @@ impl Connections {
             closing: signals.closing.clone(),
         };
         table.entries.insert(id, entry);
-        Arc::new(Registration {
-            all: self.clone(),
+        Arc::new(ConnectionHandle {
+            registry: self.clone(),
             id,
             aborted: signals.aborted,
             closing: signals.closing,
@@ -203,16 +203,16 @@ impl Connections {
     }
 }
 
-impl Registration {
+impl ConnectionHandle {
     fn table(&self) -> MutexGuard<'_, ConnectionTable> {
-        self.all.table()
+        self.registry.table()
     }
 
     /// Records who uses the connection, in place of an earlier user. Returns [`Self::access_ended`]. Fails if
     /// the user has its share of a full port, but never for a member.
     pub(crate) fn authenticate(&self, user: Arc<User>) -> Result<CancellationToken, PortFull> {
         let mut table = self.table();
-        if user.proof == Proof::NodeCertificate {
+        if user.auth_method == AuthMethod::NodeCertificate {
             table.admission.exempt_from_limits(self.id);
         } else {
             table
@@ -227,12 +227,12 @@ impl Registration {
         Ok(entry.access_ended.clone())
     }
 
-    /// Awaits `turn`, a delay that the node imposes. It does not count towards the time to authenticate.
-    pub(crate) async fn pause_login_timer<T>(&self, turn: impl Future<Output = T>) -> T {
+    /// Awaits `delay`, a delay that the node imposes. It does not count towards the time to authenticate.
+    pub(crate) async fn pause_login_timer<T>(&self, delay: impl Future<Output = T>) -> T {
         self.table()
             .admission
             .pause_login_timer(self.id, Instant::now());
-        let outcome = turn.await;
+        let outcome = delay.await;
         self.table()
             .admission
             .resume_login_timer(self.id, Instant::now());
@@ -258,11 +258,11 @@ impl Registration {
     }
 
     /// Marks the connection as busy until the guard is dropped.
-    pub(crate) fn mark_busy(self: &Arc<Self>) -> Busy {
+    pub(crate) fn mark_busy(self: &Arc<Self>) -> BusyGuard {
         self.table()
             .admission
             .adjust_busy_count(self.id, 1, Instant::now());
-        Busy(self.clone())
+        BusyGuard(self.clone())
     }
 
     pub(crate) fn is_busy(&self) -> bool {
@@ -270,7 +270,7 @@ impl Registration {
     }
 }
 
-impl Drop for Busy {
+impl Drop for BusyGuard {
     fn drop(&mut self) {
         self.0
             .table()
@@ -279,25 +279,25 @@ impl Drop for Busy {
     }
 }
 
-impl Drop for Registration {
+impl Drop for ConnectionHandle {
     fn drop(&mut self) {
         let mut table = self.table();
         table.entries.remove(&self.id);
         table.admission.close(self.id);
         drop(table);
-        self.all.ended.notify_waiters();
+        self.registry.connection_ended.notify_waiters();
     }
 }
 
 #[cfg(test)]
 impl Connections {
     /// Returns the registry of a node with the least memory, and this many files.
-    pub(crate) fn with_files(files: usize) -> Arc<Self> {
+    pub(crate) fn with_file_limit(files: usize) -> Arc<Self> {
         let budget = crate::memory::budget::MemoryBudget::new(None, None).unwrap();
         Self::new(ConnectionLimits::new(budget, files))
     }
 
-    pub(crate) fn admit_local(self: &Arc<Self>, port: Port) -> Arc<Registration> {
+    pub(crate) fn admit_local(self: &Arc<Self>, port: Port) -> Arc<ConnectionHandle> {
         self.admit(port, ([127, 0, 0, 1], 1).into())
     }
 }

@@ -5,9 +5,9 @@
 use crate::memory::budget::MemoryBudget;
 
 /// The files for journals, compactions, listeners, certificates and `/proc`.
-const OTHER_FILES: usize = 128;
+const RESERVED_FILES: usize = 128;
 /// The most unauthenticated connections on a port that users have filled.
-const SPARE_MAX: usize = 512;
+const SPARE_SOCKETS_MAX: usize = 512;
 
 /// A kind of port on which a node accepts connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,20 +40,20 @@ pub(crate) struct ConnectionLimits {
     /// The most connections of HTTP and Redis together.
     pub(super) sockets: usize,
     /// The further sockets of each of these two ports, for connections that have no user.
-    spare: usize,
+    spare_sockets: usize,
 }
 
 impl ConnectionLimits {
     /// Divides the `files` that the process may open.
     pub(crate) fn new(budget: MemoryBudget, files: usize) -> Self {
         let store_files = budget.store_options().open_files_max.min(files / 2);
-        let left = files.saturating_sub(store_files + OTHER_FILES);
-        let spare = (left / 16).min(SPARE_MAX);
+        let left = files.saturating_sub(store_files + RESERVED_FILES);
+        let spare_sockets = (left / 16).min(SPARE_SOCKETS_MAX);
         Self {
             budget,
             store_files,
-            sockets: left - 2 * spare,
-            spare,
+            sockets: left - 2 * spare_sockets,
+            spare_sockets,
         }
     }
 
@@ -70,8 +70,8 @@ impl ConnectionLimits {
     /// How many unauthenticated connections a port takes beyond its limit.
     pub(super) const fn unauthenticated_extra(self, port: Port) -> usize {
         match port {
-            Port::Http | Port::Redis => self.spare,
-            Port::Quic => SPARE_MAX,
+            Port::Http | Port::Redis => self.spare_sockets,
+            Port::Quic => SPARE_SOCKETS_MAX,
         }
     }
 
@@ -92,7 +92,7 @@ mod tests {
         for files in [1_024, 4_096, 16_384, 1 << 20] {
             let limits = ConnectionLimits::new(budget, files);
             assert!(limits.store_files >= 512);
-            assert!(limits.sockets + 2 * limits.spare + limits.store_files < files);
+            assert!(limits.sockets + 2 * limits.spare_sockets + limits.store_files < files);
             assert!(limits.http_waiters_max() < budget.core_limits().waiters_max / 3 * 2);
         }
     }

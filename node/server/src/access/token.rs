@@ -24,7 +24,7 @@ use quorate_core::message::{Principal, Role};
 use quorate_wire::CredentialId;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 
-use super::user::{Proof, User};
+use super::user::{AuthMethod, User};
 use crate::{
     config::{error::ServeError, files::read_key_file},
     os::random::random,
@@ -36,9 +36,9 @@ pub const PREFIX: &str = "quorate1.";
 const SIGNATURE_BYTES: usize = 64;
 const TOKEN_CHARS_MAX: usize = 256;
 /// The most tokens that a node remembers as checked.
-const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("it is not zero");
+const CACHED_TOKENS_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("it is not zero");
 /// The expiry of a token that has none.
-const NEVER: u64 = u64::MAX;
+const NO_EXPIRY: u64 = u64::MAX;
 
 /// What a new token says about its holder.
 #[derive(Clone, Copy, Debug)]
@@ -64,13 +64,13 @@ pub struct Token {
 /// The private key that signs tokens.
 pub struct SigningKey {
     seed: [u8; 32],
-    pair: Ed25519KeyPair,
+    key_pair: Ed25519KeyPair,
 }
 
 impl SigningKey {
     fn from_seed(seed: [u8; 32]) -> Self {
         let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("any 32 bytes are a seed");
-        Self { seed, pair }
+        Self { seed, key_pair: pair }
     }
 
     /// Makes a new key. Fails if the system has no randomness.
@@ -89,9 +89,9 @@ impl SigningKey {
     }
 
     /// Returns the public key, which nodes need.
-    pub fn public(&self) -> [u8; 32] {
+    pub fn public_key(&self) -> [u8; 32] {
         let mut public = [0; 32];
-        public.copy_from_slice(self.pair.public_key().as_ref());
+        public.copy_from_slice(self.key_pair.public_key().as_ref());
         public
     }
 
@@ -100,12 +100,12 @@ impl SigningKey {
         let id: [u8; 8] = random().map_err(io::Error::other)?;
         let mut bytes = vec![claims.role as u8, u8::from(claims.scoped)];
         bytes.extend(id);
-        bytes.extend(claims.expires.unwrap_or(NEVER).to_le_bytes());
+        bytes.extend(claims.expires.unwrap_or(NO_EXPIRY).to_le_bytes());
         bytes.extend(claims.name.as_bytes());
-        let signature = self.pair.sign(&bytes);
+        let signature = self.key_pair.sign(&bytes);
         bytes.extend(signature.as_ref());
         Ok(Token {
-            text: encode(&self.public(), &bytes),
+            text: encode(&self.public_key(), &bytes),
             id: CredentialId::Token(u64::from_le_bytes(id)),
         })
     }
@@ -127,7 +127,7 @@ pub struct TokenVerifier {
     /// There are two while the signing key is being replaced.
     keys: Vec<[u8; 32]>,
     /// By the hash of the token, so that the time of a lookup tells nothing about the tokens of others.
-    checked: Mutex<LruCache<[u8; 32], Arc<User>>>,
+    cache: Mutex<LruCache<[u8; 32], Arc<User>>>,
 }
 
 impl TokenVerifier {
@@ -135,7 +135,7 @@ impl TokenVerifier {
     pub fn new(keys: Vec<[u8; 32]>) -> Self {
         Self {
             keys,
-            checked: Mutex::new(LruCache::new(CACHED_MAX)),
+            cache: Mutex::new(LruCache::new(CACHED_TOKENS_MAX)),
         }
     }
 
@@ -150,11 +150,11 @@ impl TokenVerifier {
         }
         let text = token.strip_prefix(PREFIX)?;
         let hash = *blake3::hash(text.as_bytes()).as_bytes();
-        if let Some(user) = self.checked.lock().ok()?.get(&hash) {
+        if let Some(user) = self.cache.lock().ok()?.get(&hash) {
             return Some(user.clone());
         }
         let user = Arc::new(self.verify(text)?);
-        self.checked.lock().ok()?.put(hash, user.clone());
+        self.cache.lock().ok()?.put(hash, user.clone());
         Some(user)
     }
 
@@ -179,8 +179,8 @@ impl TokenVerifier {
                 scoped: scoped != 0,
                 credential: CredentialId::Token(u64::from_le_bytes(*id)),
             },
-            proof: Proof::Token { signer: *key },
-            expires: Some(u64::from_le_bytes(*expires)).filter(|end| *end != NEVER),
+            auth_method: AuthMethod::Token { signer: *key },
+            expires: Some(u64::from_le_bytes(*expires)).filter(|end| *end != NO_EXPIRY),
         })
     }
 }
@@ -189,7 +189,7 @@ impl TokenVerifier {
 mod tests {
     use super::*;
 
-    const SHOP: Claims<'_> = Claims {
+    const SHOP_CLAIMS: Claims<'_> = Claims {
         name: "shop",
         role: Role::Write,
         scoped: true,
@@ -198,7 +198,7 @@ mod tests {
 
     fn keys(seed: u8) -> (SigningKey, TokenVerifier) {
         let key = SigningKey::from_seed([seed; 32]);
-        let verifier = TokenVerifier::new(vec![key.public()]);
+        let verifier = TokenVerifier::new(vec![key.public_key()]);
         (key, verifier)
     }
 
@@ -208,7 +208,7 @@ mod tests {
         let name = "n".repeat(quorate_ring::NAME_BYTES_MAX);
         let claims = Claims {
             name: &name,
-            ..SHOP
+            ..SHOP_CLAIMS
         };
         let token = key.sign(&claims).unwrap();
         assert_ne!(token.id, key.sign(&claims).unwrap().id);
@@ -231,21 +231,21 @@ mod tests {
     #[test]
     fn a_thief_of_the_public_key_cannot_change_a_token() {
         let (key, verifier) = keys(7);
-        let token = key.sign(&SHOP).unwrap().text;
+        let token = key.sign(&SHOP_CLAIMS).unwrap().text;
         let mut signed = URL_SAFE_NO_PAD.decode(&token[PREFIX.len()..]).unwrap();
         signed.truncate(signed.len() - size_of::<u64>());
-        assert!(verifier.user(&encode(&key.public(), &signed)).is_some());
+        assert!(verifier.user(&encode(&key.public_key(), &signed)).is_some());
         assert!(verifier.user(&encode(&[0; 32], &signed)).is_none());
         for at in 0..signed.len() {
             let mut changed = signed.clone();
             changed[at] ^= 1;
             for forged in [&changed[..], &signed[..at]] {
                 assert!(
-                    verifier.user(&encode(&key.public(), forged)).is_none(),
+                    verifier.user(&encode(&key.public_key(), forged)).is_none(),
                     "byte {at}"
                 );
             }
         }
-        assert_eq!(verifier.checked.lock().unwrap().len(), 1);
+        assert_eq!(verifier.cache.lock().unwrap().len(), 1);
     }
 }

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use tokio::net::TcpStream;
 
-/// Why a request on an [exposed](Transport::Exposed) connection is rejected.
-pub(crate) const NEEDS_TLS: &str = "this node accepts tokens without TLS only from loopback";
-/// What to do about [`NEEDS_TLS`].
+/// Why a request on an [exposed](Transport::UntrustedPlaintext) connection is rejected.
+pub(crate) const TLS_REQUIRED_MESSAGE: &str = "this node accepts tokens without TLS only from loopback";
+/// What to do about [`TLS_REQUIRED_MESSAGE`].
 pub(crate) const TLS_ADVICE: &str = "Use TLS on the same port (https:// or rediss://). If a \
      proxy or a service mesh protects the traffic, set plaintext = true in node.toml";
 
@@ -15,19 +15,19 @@ pub(crate) const TLS_ADVICE: &str = "Use TLS on the same port (https:// or redis
 pub(crate) enum Transport {
     Tls,
     /// Without TLS, over loopback or a network that the operator trusts.
-    Plain,
+    TrustedPlaintext,
     /// Without TLS, where others may listen. Only what needs no token is served.
-    Exposed,
+    UntrustedPlaintext,
 }
 
 /// From where a node takes tokens without TLS: the setting `plaintext`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Plaintext {
+pub(crate) enum PlaintextPolicy {
     FromLoopback,
     FromAnywhere,
 }
 
-impl From<bool> for Plaintext {
+impl From<bool> for PlaintextPolicy {
     fn from(setting: bool) -> Self {
         if setting {
             Self::FromAnywhere
@@ -37,13 +37,13 @@ impl From<bool> for Plaintext {
     }
 }
 
-impl Plaintext {
+impl PlaintextPolicy {
     /// Judges a connection that does not use TLS.
     pub(crate) fn classify_connection(self, stream: &TcpStream) -> Transport {
         if stream.peer_addr().is_ok_and(|peer| self.allows(peer.ip())) {
-            Transport::Plain
+            Transport::TrustedPlaintext
         } else {
-            Transport::Exposed
+            Transport::UntrustedPlaintext
         }
     }
 
@@ -68,8 +68,8 @@ mod tests {
             ("fe80::1", false),
         ] {
             let peer = peer.parse().unwrap();
-            assert_eq!(Plaintext::FromLoopback.allows(peer), is_local, "{peer}");
-            assert!(Plaintext::FromAnywhere.allows(peer));
+            assert_eq!(PlaintextPolicy::FromLoopback.allows(peer), is_local, "{peer}");
+            assert!(PlaintextPolicy::FromAnywhere.allows(peer));
         }
     }
 }

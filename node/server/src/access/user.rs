@@ -12,14 +12,14 @@ use rustls::{pki_types::CertificateDer, server::ParsedCertificate};
 #[derive(Debug)]
 pub struct User {
     pub(crate) principal: Principal,
-    pub(crate) proof: Proof,
+    pub(crate) auth_method: AuthMethod,
     /// The end of the credential, in Unix seconds.
     pub(crate) expires: Option<u64>,
 }
 
 /// What a user has authenticated with.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Proof {
+pub(crate) enum AuthMethod {
     /// A bearer token, which this public key has verified.
     Token {
         signer: [u8; 32],
@@ -33,7 +33,7 @@ pub(crate) enum Proof {
 pub(crate) enum BadCredential {
     /// The token is malformed, forged, or signed with a key that this node does not trust.
     #[error("the token is not valid for this cluster")]
-    Foreign,
+    Invalid,
     #[error("the {0} has expired")]
     Expired(String),
     #[error("the {0} has been revoked")]
@@ -42,19 +42,19 @@ pub(crate) enum BadCredential {
 
 impl User {
     /// Returns the other side of a QUIC connection, whose certificate the handshake has verified.
-    pub(crate) fn of_connection(connection: &Connection) -> Result<Self, TlsError> {
+    pub(crate) fn from_connection(connection: &Connection) -> Result<Self, TlsError> {
         let chain = connection.peer_identity().ok_or(TlsError::Nobody)?;
         let chain = chain.downcast_ref::<Vec<CertificateDer<'static>>>();
         let certificate = chain
             .and_then(|chain| chain.first())
             .ok_or(TlsError::Nobody)?;
         let identity = Identity::of(certificate)?;
-        let (role, proof) = match identity.role {
-            CertificateRole::Read => (Role::Read, Proof::ClientCertificate),
-            CertificateRole::Write => (Role::Write, Proof::ClientCertificate),
-            CertificateRole::Admin => (Role::Admin, Proof::ClientCertificate),
+        let (role, auth_method) = match identity.role {
+            CertificateRole::Read => (Role::Read, AuthMethod::ClientCertificate),
+            CertificateRole::Write => (Role::Write, AuthMethod::ClientCertificate),
+            CertificateRole::Admin => (Role::Admin, AuthMethod::ClientCertificate),
             // A node's role is never used: the handshake refuses it for the protocol of clients.
-            CertificateRole::Node => (Role::Read, Proof::NodeCertificate),
+            CertificateRole::Node => (Role::Read, AuthMethod::NodeCertificate),
         };
         Ok(Self {
             principal: Principal {
@@ -63,7 +63,7 @@ impl User {
                 scoped: identity.scoped,
                 credential: certificate_id(certificate).ok_or(TlsError::Nobody)?,
             },
-            proof,
+            auth_method,
             expires: Some(Identity::expiry(certificate)?),
         })
     }
@@ -82,9 +82,9 @@ pub fn certificate_id(certificate: &CertificateDer<'_>) -> Option<CredentialId> 
 
 impl fmt::Display for User {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = match self.proof {
-            Proof::Token { .. } => "token",
-            Proof::ClientCertificate | Proof::NodeCertificate => "certificate",
+        let kind = match self.auth_method {
+            AuthMethod::Token { .. } => "token",
+            AuthMethod::ClientCertificate | AuthMethod::NodeCertificate => "certificate",
         };
         write!(f, "{kind} of {}", self.principal.name)
     }

@@ -1,7 +1,7 @@
 //! Keeps the IP addresses of the peers' host names in the data directory, so that a node can restart while
 //! DNS is down.
 //!
-//! The file is only a cache, and may be deleted. Each line holds a `HOST:PORT` and one of its addresses.
+//! The file is only a cache, and may be deleted. Each line holds a `HOST:DEFAULT_PORT` and one of its addresses.
 
 use std::{
     fmt::Write as _,
@@ -17,8 +17,8 @@ use crate::config::files::write_durably;
 
 const FILE: &str = "net.addresses";
 /// The shortest time between two writes. A node of a large cluster resolves many names when it starts.
-const SAVE_PAUSE: Duration = Duration::from_millis(200);
-const RETRY_PAUSE: Duration = Duration::from_mins(1);
+const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_mins(1);
 
 /// Passes the saved addresses to the resolver.
 pub(super) fn load(data_dir: &Path) {
@@ -32,7 +32,7 @@ pub(super) fn load(data_dir: &Path) {
         if let Some((name, address)) = line.split_once(' ')
             && let Ok(address) = address.parse()
         {
-            Resolver::system().suggest(name, address);
+            Resolver::system().add_fallback_address(name, address);
         } else {
             tracing::warn!(line, "skipping an invalid line of {FILE}");
         }
@@ -40,12 +40,12 @@ pub(super) fn load(data_dir: &Path) {
 }
 
 /// Saves the resolver's addresses now and whenever they change. Drop the future when the node stops.
-pub(super) async fn keep_saved(data_dir: PathBuf) {
+pub(super) async fn save_on_change(data_dir: PathBuf) {
     let mut changes = Resolver::system().changes();
     changes.mark_changed();
     while changes.changed().await.is_ok() {
         let mut text = String::new();
-        for (name, addresses) in Resolver::system().remembered() {
+        for (name, addresses) in Resolver::system().cached_addresses() {
             for address in addresses {
                 let _ = writeln!(text, "{name} {address}");
             }
@@ -58,8 +58,8 @@ pub(super) async fn keep_saved(data_dir: PathBuf) {
         if let Ok(Err(error)) = saved.await {
             tracing::warn!(%error, "cannot save {FILE}: after a restart, this node may need DNS");
             changes.mark_changed();
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
-        sleep(SAVE_PAUSE).await;
+        sleep(SAVE_INTERVAL_MIN).await;
     }
 }

@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 use quorate_core::{
-    cluster::pending::Welcome,
+    cluster::pending::JoinResponse,
     node::{META_CONFIG_KEY, META_MEMBERS_KEY},
     storage::{Table, Write, ring::store_directory_version},
 };
@@ -19,7 +19,7 @@ use quorate_store::{DiskEngine, Engine as _, OpenError, Persist};
 use super::record::MembershipFile;
 use crate::{
     config::{MemberConfig, NodeConfig, error::ServeError},
-    dev::cut::Cut,
+    dev::cut::NetworkPartition,
     quic::join::Joiner,
 };
 
@@ -36,13 +36,13 @@ pub(super) struct Bootstrap {
     pub(super) founding: Ring,
     pub(super) cluster_name: String,
     /// True if the name and the founding ring are already on disk.
-    pub(super) stored: bool,
+    pub(super) is_stored: bool,
 }
 
 impl Bootstrap {
     /// Returns the writes that store the name and the founding ring; none if they are stored already.
     pub(super) fn pending_writes(&self) -> Vec<Write> {
-        if self.stored {
+        if self.is_stored {
             return Vec::new();
         }
         vec![
@@ -69,11 +69,11 @@ pub(super) fn bind_site(
 ) -> Result<Option<Write>, ServeError> {
     match read_meta(config, engine, META_SITE_KEY)? {
         None => Ok(Some(meta_write(META_SITE_KEY, site.to_owned().into()))),
-        Some(was) if was == site => Ok(None),
-        Some(was) => Err(ServeError::OtherSite {
+        Some(stored_site) if stored_site == site => Ok(None),
+        Some(stored_site) => Err(ServeError::SiteMismatch {
             dir: config.data_dir.clone(),
-            was: String::from_utf8_lossy(&was).into_owned(),
-            is: site.to_owned(),
+            stored: String::from_utf8_lossy(&stored_site).into_owned(),
+            configured: site.to_owned(),
         }),
     }
 }
@@ -99,15 +99,15 @@ pub(super) fn discover_cluster(
     engine: &mut DiskEngine,
     cluster: u128,
     joiner: &Joiner,
-    record: &MembershipFile,
-    mut welcome: Option<Welcome>,
+    membership_file: &MembershipFile,
+    mut welcome: Option<JoinResponse>,
 ) -> Result<Bootstrap, ServeError> {
     let stored = stored_ring(config, engine)?;
     if stored.is_none() && welcome.is_none() {
-        welcome = join_unless_founding(config, joiner, record)?;
+        welcome = join_unless_founding(config, joiner, membership_file)?;
     }
     if let Some(welcome) = welcome.filter(|_| stored.is_none()) {
-        return adopt_welcome(config, engine, welcome);
+        return adopt_join_response(config, engine, welcome);
     }
     // A founder that is told to join never founds a cluster.
     if !config.members.is_empty() && (stored.is_some() || config.join.is_empty()) {
@@ -115,7 +115,7 @@ pub(super) fn discover_cluster(
     }
     if let Some(ring) = stored {
         if ring.seed() != ring_seed(cluster) {
-            // Only warn here: `identity::start` refuses this data directory later, before anything is
+            // Only warn here: `identity::for_startup` refuses this data directory later, before anything is
             // written.
             tracing::warn!("the data directory belongs to another cluster");
         }
@@ -124,14 +124,14 @@ pub(super) fn discover_cluster(
         return Ok(Bootstrap {
             founding: ring,
             cluster_name: name.unwrap_or_else(|| config.cluster.name.clone()),
-            stored: true,
+            is_stored: true,
         });
     }
     tracing::info!(cluster = config.cluster.name, "founding a cluster");
     Ok(Bootstrap {
         founding: founding_ring(config, cluster)?,
         cluster_name: config.cluster.name.clone(),
-        stored: false,
+        is_stored: false,
     })
 }
 
@@ -139,10 +139,10 @@ pub(super) fn discover_cluster(
 fn join_unless_founding(
     config: &NodeConfig,
     joiner: &Joiner,
-    record: &MembershipFile,
-) -> Result<Option<Welcome>, ServeError> {
-    if record.exists() {
-        return recover_from_peers(config, joiner, record).map(Some);
+    membership_file: &MembershipFile,
+) -> Result<Option<JoinResponse>, ServeError> {
+    if membership_file.exists() {
+        return recover_from_peers(config, joiner, membership_file).map(Some);
     }
     if config.bootstrap || !config.members.is_empty() {
         return Ok(None);
@@ -161,22 +161,22 @@ fn join_unless_founding(
 fn recover_from_peers(
     config: &NodeConfig,
     joiner: &Joiner,
-    record: &MembershipFile,
-) -> Result<Welcome, ServeError> {
+    membership_file: &MembershipFile,
+) -> Result<JoinResponse, ServeError> {
     let dir = &config.data_dir;
-    let (cause, remedy) = if DiskEngine::has_set_aside(dir) {
+    let (cause, remedy) = if DiskEngine::has_quarantined_engine(dir) {
         ("its corrupt store was moved to engine.refused-N.", "Start")
     } else {
         ("is the volume mounted?", "Mount the volume, start")
     };
     tracing::warn!(dir = %dir.display(), "the data directory has no store, although this node is \
          a member of the cluster: {cause} The node will be rebuilt from the other members");
-    match with_recorded_members(config, joiner, record).join_via_any_member(true) {
-        Err(ServeError::NotJoined { problems }) => Err(ServeError::NoData {
+    match with_recorded_members(config, joiner, membership_file).join_via_any_member(true) {
+        Err(ServeError::JoinFailed { problems }) => Err(ServeError::MissingStore {
             dir: dir.clone(),
             cause,
             remedy,
-            record: record.path(),
+            record: membership_file.path(),
             problems,
         }),
         other => other,
@@ -187,11 +187,11 @@ fn recover_from_peers(
 pub(super) fn with_recorded_members(
     config: &NodeConfig,
     joiner: &Joiner,
-    record: &MembershipFile,
+    membership_file: &MembershipFile,
 ) -> Joiner {
     let mut seed_addresses = joiner.seed_addresses.clone();
     seed_addresses.extend(
-        record
+        membership_file
             .addresses()
             .filter(|at| !joiner.seed_addresses.contains(at)),
     );
@@ -199,28 +199,28 @@ pub(super) fn with_recorded_members(
         credentials: joiner.credentials.clone(),
         me: joiner.me.clone(),
         seed_addresses,
-        cut: Cut::from_config(config),
+        partition: NetworkPartition::from_config(config),
     }
 }
 
-pub(super) fn adopt_welcome(
+pub(super) fn adopt_join_response(
     config: &NodeConfig,
     engine: &mut DiskEngine,
-    welcome: Welcome,
+    welcome: JoinResponse,
 ) -> Result<Bootstrap, ServeError> {
-    let strange = |error: &dyn std::fmt::Display| ServeError::NotJoined {
+    let invalid_response = |error: &dyn std::fmt::Display| ServeError::JoinFailed {
         problems: vec![format!("the response is invalid: {error}")],
     };
-    let founding = Ring::from_bytes(&welcome.ring).map_err(|error| strange(&error))?;
+    let founding = Ring::from_bytes(&welcome.ring).map_err(|error| invalid_response(&error))?;
     let cluster_config =
-        ClusterConfig::from_bytes(&welcome.config).map_err(|error| strange(&error))?;
+        ClusterConfig::from_bytes(&welcome.config).map_err(|error| invalid_response(&error))?;
     cluster_config
         .check_version()
         .map_err(|error| ServeError::config(&format!("this node has not joined: {error}")))?;
     let bootstrap = Bootstrap {
         founding,
         cluster_name: welcome.cluster_name,
-        stored: false,
+        is_stored: false,
     };
     let mut writes = bootstrap.pending_writes();
     writes.push(meta_write(META_MEMBERS_KEY, welcome.members));
@@ -232,7 +232,7 @@ pub(super) fn adopt_welcome(
         .commit(&writes, Persist::Now)
         .map_err(|error| ServeError::store(&config.data_dir, &error))?;
     Ok(Bootstrap {
-        stored: true,
+        is_stored: true,
         ..bootstrap
     })
 }
@@ -291,7 +291,7 @@ fn from_configured_members(
     let bootstrap = |founding, stored| Bootstrap {
         founding,
         cluster_name: config.cluster.name.clone(),
-        stored,
+        is_stored: stored,
     };
     // A stored cluster configuration means that the ring has changed since its founding. The file's
     // `members` then lists only the founders, so it is not compared with the ring.
@@ -300,7 +300,7 @@ fn from_configured_members(
         return Ok(bootstrap(founding, changed));
     };
     if ring.seed() != founding.seed() {
-        // The data directory belongs to another cluster, and `identity::start` will refuse it.
+        // The data directory belongs to another cluster, and `identity::for_startup` will refuse it.
         return Ok(bootstrap(founding, true));
     }
     let mut differences = Vec::new();
@@ -327,7 +327,7 @@ fn from_configured_members(
     if differences.is_empty() {
         Ok(bootstrap(ring, true))
     } else {
-        Err(ServeError::OtherRing {
+        Err(ServeError::RingMismatch {
             dir: config.data_dir.clone(),
             differences,
         })

@@ -2,7 +2,7 @@
 //!
 //! Locks and opens the data directory, determines the node's identity, and makes it durable before the
 //! node sends anything. A data directory of another cluster or with other members is refused and left
-//! unchanged. If the store has lost data, this module logs that once, and `identity::start` decides
+//! unchanged. If the store has lost data, this module logs that once, and `identity::for_startup` decides
 //! which identity the node gets.
 
 use std::{net::SocketAddr, path::Path, sync::Arc};
@@ -17,8 +17,8 @@ use quorate_core::{
         identity::{self, Identity, META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
     },
 };
-use quorate_ring::{BadRing, Member, NodeId, NodeUuid, Ring};
-use quorate_store::{DiskEngine, DiskOptions, Durability, Engine, EngineKind, Opened, Persist};
+use quorate_ring::{RingDecodeError, Member, NodeId, NodeUuid, Ring};
+use quorate_store::{DiskEngine, DiskOptions, Durability, Engine, EngineKind, OpenReport, Persist};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -33,8 +33,8 @@ use crate::{
         error::ServeError,
         files::{KeyFile, endpoint_keys, load_credentials, read_key_file},
     },
-    dev::cut::Cut,
-    host::process::Process,
+    dev::cut::NetworkPartition,
+    host::process::ProcessIdentity,
     memory::budget::{MemoryBudget, available_memory},
     os::{clock::Clock, process, random::random},
     quic::join::Joiner,
@@ -45,7 +45,7 @@ use crate::{
 const CONTEXT_KEY_PURPOSE: &str = "quorate 2026 context mac";
 
 /// A node that has not sent anything yet, and what the server needs to run it.
-pub(super) struct Booted {
+pub(super) struct BootedNode {
     pub(super) node: Node,
     pub(super) engine: DiskEngine,
     pub(super) budget: MemoryBudget,
@@ -55,11 +55,11 @@ pub(super) struct Booted {
     pub(super) joiner: Joiner,
     pub(super) me: NodeId,
     pub(super) site: String,
-    pub(super) process: Process,
-    pub(super) keys: EndpointKeys,
+    pub(super) process: ProcessIdentity,
+    pub(super) endpoint_keys: EndpointKeys,
     pub(super) connection_limits: ConnectionLimits,
     pub(super) tokens: TokenVerifier,
-    pub(super) record: MembershipFile,
+    pub(super) membership_file: MembershipFile,
 }
 
 /// Returns the engine of the data directory. A new directory gets RocksDB by default, if this binary has it.
@@ -69,7 +69,7 @@ fn choose_engine(config: &NodeConfig) -> Result<EngineKind, ServeError> {
     Ok(
         match EngineKind::of_directory(&config.data_dir)?.or(setting) {
             Some(kind) => kind,
-            None if EngineKind::RocksDb.is_built() => EngineKind::RocksDb,
+            None if EngineKind::RocksDb.is_compiled_in() => EngineKind::RocksDb,
             None => EngineKind::Fjall,
         },
     )
@@ -85,14 +85,14 @@ pub(super) fn boot(
     clock: Clock,
     before_wait: impl FnOnce() -> CancellationToken,
     store_opened: impl FnOnce(),
-) -> Result<Booted, ServeError> {
+) -> Result<BootedNode, ServeError> {
     config.validate()?;
     let budget = MemoryBudget::new(config.memory.map(|size| size.0), available_memory())
         .map_err(|problem| ServeError::config(&problem))?;
     let files = usize::try_from(process::raise_open_file_limit()?).unwrap_or(usize::MAX);
     let credentials = load_credentials(config)?;
     let cluster = credentials.identity().cluster;
-    let KeyFile { secret, tokens } = read_key_file(&config.tls.cluster_key)?;
+    let KeyFile { secret, token_keys: tokens } = read_key_file(&config.tls.cluster_key)?;
     let me = config
         .own_member()
         .map_err(|error| ServeError::config(&error))?;
@@ -101,52 +101,52 @@ pub(super) fn boot(
         credentials: credentials.clone(),
         me: me.clone(),
         seed_addresses: seed_addresses(config),
-        cut: Cut::from_config(config),
+        partition: NetworkPartition::from_config(config),
     };
-    let mut record = MembershipFile::read(config, cluster);
+    let mut membership_file = MembershipFile::read(config, cluster);
     let kind = choose_engine(config)?;
     let budget = budget.with_engine(kind);
     let connection_limits = ConnectionLimits::new(budget, files);
     let store_options = store_options(config, budget, connection_limits.store_files);
     let (mut engine, opened, welcome) =
-        store::open(config, &joiner, &mut record, store_options, before_wait)?;
+        store::open(config, &joiner, &mut membership_file, store_options, before_wait)?;
     store_opened();
     log_store_recovery(&config.data_dir, &opened);
     bootstrap::check_stored_version(config, &engine)?;
     rejoin::refuse_clone(&config.data_dir)?;
-    rejoin::settle_claim(config, &mut engine, &joiner, clock.now().wall_ms)?;
+    rejoin::resolve_cluster_claim(config, &mut engine, &joiner, clock.now().wall_ms)?;
     let site = bootstrap::bind_site(config, &engine, &me.site)?;
-    let known =
-        bootstrap::discover_cluster(config, &mut engine, cluster, &joiner, &record, welcome)?;
-    let founded_ms = (!known.stored).then(|| clock.now().wall_ms);
+    let discovered =
+        bootstrap::discover_cluster(config, &mut engine, cluster, &joiner, &membership_file, welcome)?;
+    let founded_ms = (!discovered.is_stored).then(|| clock.now().wall_ms);
     let founding = rejoin::founding(&config.data_dir, founded_ms)?;
-    let writes = known.pending_writes().into_iter().chain(site).collect();
+    let writes = discovered.pending_writes().into_iter().chain(site).collect();
     let identity = establish_identity(config, &mut engine, cluster, me.id, &opened, writes, clock)?;
-    if !record.exists() {
-        record.save(&joiner.seed_addresses);
+    if !membership_file.exists() {
+        membership_file.save(&joiner.seed_addresses);
     }
     let stored_ring =
         StoredRing::read(|key| read_meta(config, &engine, key).map_err(StoredRingError::Store))
-            .map_err(|unread| unread.into_serve_error(config))?;
+            .map_err(|error| error.into_serve_error(config))?;
     let ring = match stored_ring.config() {
-        Some(cluster_config) => Arc::new(cluster_config.reading()),
-        None => Arc::new(known.founding.clone()),
+        Some(cluster_config) => Arc::new(cluster_config.read_ring()),
+        None => Arc::new(discovered.founding.clone()),
     };
     tracing::info!(
         name = config.name,
         engine = kind.name(),
         uuid = %identity.uuid,
-        boot = identity.boot,
+        boot = identity.boot_count,
         rebuilding = identity.rebuilding,
         epoch = %ring.epoch(),
         "opened the data directory"
     );
     let options = Options {
         me: me.id,
-        ring: Arc::new(known.founding),
+        ring: Arc::new(discovered.founding),
         stored_ring,
-        cluster,
-        cluster_name: known.cluster_name,
+        cluster_id: cluster,
+        cluster_name: discovered.cluster_name,
         context_key: ContextKey::new(blake3::derive_key(CONTEXT_KEY_PURPOSE, &secret)),
         identity,
         durable_writes: config.store_durability() == Durability::Sync,
@@ -156,14 +156,14 @@ pub(super) fn boot(
     };
     let mut node = Node::new(options, clock.now())
         .map_err(|error| ServeError::store(&config.data_dir, &error))?;
-    node.handle_known(&known_members(config, &engine, &me)?);
+    node.handle_known_members(&known_members(config, &engine, &me)?);
     node.handle_host_status(HostStatus {
         engine: Some(kind.name()),
         ..HostStatus::default()
     });
     let keys = endpoint_keys(&config.data_dir.join("net.keys"))?;
-    Ok(Booted {
-        process: Process::new(u64::from_le_bytes(random()?), me.address, founding),
+    Ok(BootedNode {
+        process: ProcessIdentity::new(u64::from_le_bytes(random()?), me.address, founding),
         connection_limits,
         node,
         engine,
@@ -173,9 +173,9 @@ pub(super) fn boot(
         joiner,
         me: me.id,
         site: me.site,
-        keys,
+        endpoint_keys: keys,
         tokens: TokenVerifier::new(tokens),
-        record,
+        membership_file,
     })
 }
 
@@ -210,24 +210,24 @@ fn seed_addresses(config: &NodeConfig) -> Vec<String> {
 }
 
 /// Determines the id under which this node runs on its data directory. Stores it durably, together
-/// with the writes in `more`.
+/// with the writes in `extra_writes`.
 fn establish_identity(
     config: &NodeConfig,
     engine: &mut DiskEngine,
     cluster: u128,
     node: NodeId,
-    opened: &Opened,
-    more: Vec<Write>,
+    opened: &OpenReport,
+    extra_writes: Vec<Write>,
     clock: Clock,
 ) -> Result<Identity, ServeError> {
-    let lost = opened.amnesia.is_some() || opened.refused.is_some();
+    let lost = opened.lost_writes.is_some() || opened.quarantined.is_some();
     // An unreadable identity record counts as data loss, not as a first start: the node gets a new identity.
     let stored = engine.get(Table::Meta, META_IDENTITY_KEY);
     let unreadable = stored.is_err();
     if let Err(error) = &stored {
         tracing::error!(%error, "cannot read the data directory's identity; assigning a new one");
     }
-    let (mut identity, mut writes) = identity::start(
+    let (mut identity, mut writes) = identity::for_startup(
         stored.ok().flatten().as_deref(),
         cluster,
         node,
@@ -242,7 +242,7 @@ fn establish_identity(
         tracing::warn!("accepting outdated data directories; omit --from-snapshot next time");
         writes.extend(identity.resume_from_snapshot(clock.now().wall_ms));
     }
-    writes.extend(more);
+    writes.extend(extra_writes);
     engine
         .commit(&writes, Persist::Now)
         .map_err(|error| ServeError::store(&config.data_dir, &error))?;
@@ -262,10 +262,10 @@ fn known_members(
         listed.push(own.clone());
     }
     Ok(KnownMembers {
-        listed,
+        configured: listed,
         stored: read_meta(config, engine, META_MEMBERS_KEY)?,
         incarnations: read_meta(config, engine, META_INCARNATIONS_KEY)?,
-        own: own.clone(),
+        local_member: own.clone(),
     })
 }
 
@@ -295,12 +295,12 @@ fn gossip_timing(config: &NodeConfig) -> quorate_gossip::Config {
 /// Why the stored ring cannot be used.
 enum StoredRingError {
     Store(ServeError),
-    Bad(BadRing),
+    InvalidRing(RingDecodeError),
 }
 
-impl From<BadRing> for StoredRingError {
-    fn from(error: BadRing) -> Self {
-        Self::Bad(error)
+impl From<RingDecodeError> for StoredRingError {
+    fn from(error: RingDecodeError) -> Self {
+        Self::InvalidRing(error)
     }
 }
 
@@ -308,25 +308,25 @@ impl StoredRingError {
     fn into_serve_error(self, config: &NodeConfig) -> ServeError {
         match self {
             Self::Store(error) => error,
-            Self::Bad(error) => ServeError::store(&config.data_dir, &error),
+            Self::InvalidRing(error) => ServeError::store(&config.data_dir, &error),
         }
     }
 }
 
-fn log_store_recovery(dir: &Path, opened: &Opened) {
+fn log_store_recovery(dir: &Path, opened: &OpenReport) {
     let dir = dir.display();
-    if let Some(refused) = &opened.refused {
+    if let Some(refused) = &opened.quarantined {
         tracing::error!(%dir, ?refused, "the store cannot be opened: it was moved aside");
     }
-    if let Some(amnesia) = &opened.amnesia {
+    if let Some(data_loss) = &opened.lost_writes {
         tracing::error!(
             %dir,
-            reason = amnesia.reason,
+            reason = data_loss.reason,
             "the store has lost acknowledged writes: this node does not count towards read \
              quorums until it has been rebuilt"
         );
     }
-    if let Some(trimmed) = &opened.trimmed {
+    if let Some(trimmed) = &opened.trimmed_journal {
         tracing::warn!(%dir, ?trimmed, "the incomplete end of the journal was truncated");
     }
 }

@@ -1,7 +1,7 @@
 //! Keeps an evicted node from starting, and returns one that has founded a second cluster to the original
 //! one.
 //!
-//! The running node writes the reason to a file in its data directory, and stops. Once a [`Claim`] is
+//! The running node writes the reason to a file in its data directory, and stops. Once a [`ClusterClaim`] is
 //! confirmed, the node asks a member for the ring, quarantines all its records, and deletes the rest of its
 //! state. It is then rebuilt like a node that has lost its disk. The file is deleted last, so a crash repeats
 //! these steps.
@@ -14,10 +14,10 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{
-    cluster::pending::Welcome,
+    cluster::pending::JoinResponse,
     model::key::successor,
     storage::{
-        Bounds, Table, Write,
+        ScanBounds, Table, Write,
         quarantine::{self, QUARANTINE_PREFIX},
     },
 };
@@ -26,15 +26,15 @@ use quorate_store::{DiskEngine, Engine as _, Persist};
 use quorate_wire::QuarantineReason;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::bootstrap::adopt_welcome;
+use super::bootstrap::adopt_join_response;
 use crate::{
     config::{NodeConfig, error::ServeError, files::write_durably},
-    dev::cut::Cut,
-    host::process::{Claim, Eviction, Founding},
+    dev::cut::NetworkPartition,
+    host::process::{ClusterClaim, EvictionReason, Founding},
     quic::join::Joiner,
 };
 
-/// Holds a [`Claim`].
+/// Holds a [`ClusterClaim`].
 const CLAIM_FILE: &str = "second-cluster.toml";
 /// Holds the [`Founding`].
 const FOUNDING_FILE: &str = "founding.toml";
@@ -45,16 +45,16 @@ const BATCH_ITEMS: usize = 1_024;
 const BATCH_BYTES: usize = 4 << 20;
 
 /// Stores what the next start must know of an eviction, and returns the error with which this process ends.
-pub(super) fn record_eviction(dir: &Path, eviction: Eviction) -> ServeError {
+pub(super) fn record_eviction(dir: &Path, eviction: EvictionReason) -> ServeError {
     match eviction {
-        Eviction::Duplicate(reason) => {
+        EvictionReason::DuplicateNode(reason) => {
             let file = dir.join(CLONE_FILE);
             match write_durably(&file, reason.as_bytes(), 0o600) {
-                Ok(()) => ServeError::Duplicate { reason, file },
+                Ok(()) => ServeError::DuplicateNode { reason, file },
                 Err(error) => ServeError::io(&file, error),
             }
         }
-        Eviction::SecondCluster(claim) => match save(&dir.join(CLAIM_FILE), &claim) {
+        EvictionReason::SecondCluster(claim) => match write_toml(&dir.join(CLAIM_FILE), &claim) {
             Ok(()) if claim.rejoin_via.is_empty() => ServeError::SecondCluster(claim.witness),
             Ok(()) => ServeError::MustRejoin,
             Err(error) => error,
@@ -65,18 +65,18 @@ pub(super) fn record_eviction(dir: &Path, eviction: Eviction) -> ServeError {
 /// Fails if the data directory was once refused as a clone.
 pub(super) fn refuse_clone(dir: &Path) -> Result<(), ServeError> {
     let file = dir.join(CLONE_FILE);
-    read(&file)?.map_or(Ok(()), |reason| Err(ServeError::Duplicate { reason, file }))
+    read_if_exists(&file)?.map_or(Ok(()), |reason| Err(ServeError::DuplicateNode { reason, file }))
 }
 
 /// Returns the directory's [`Founding`]. If it is founding a cluster now, `at_ms` is the time, and is stored.
 pub(super) fn founding(dir: &Path, at_ms: Option<u64>) -> Result<Founding, ServeError> {
     let file = dir.join(FOUNDING_FILE);
     if at_ms.is_some() {
-        save(
+        write_toml(
             &file,
             &Founding {
                 at_ms,
-                is_kept: false,
+                keeps_cluster: false,
             },
         )?;
     }
@@ -85,7 +85,7 @@ pub(super) fn founding(dir: &Path, at_ms: Option<u64>) -> Result<Founding, Serve
 
 /// Acts on the claim that has stopped an earlier process, if any: keeps this cluster, rejoins the original
 /// one, or fails. Changes no data unless a member of the original cluster responds.
-pub(super) fn settle_claim(
+pub(super) fn resolve_cluster_claim(
     config: &NodeConfig,
     engine: &mut DiskEngine,
     joiner: &Joiner,
@@ -93,13 +93,13 @@ pub(super) fn settle_claim(
 ) -> Result<(), ServeError> {
     let dir = &config.data_dir;
     let file = dir.join(CLAIM_FILE);
-    let Some(mut claim) = load::<Claim>(&file)? else {
+    let Some(mut claim) = load::<ClusterClaim>(&file)? else {
         return Ok(());
     };
-    let is_open = claim.rejoin_via.is_empty();
-    let is_kept = is_open && config.keep_cluster;
-    if !is_kept {
-        if is_open && config.join.is_empty() {
+    let is_undecided = claim.rejoin_via.is_empty();
+    let keeps_cluster = is_undecided && config.keep_cluster;
+    if !keeps_cluster {
+        if is_undecided && config.join.is_empty() {
             return Err(ServeError::SecondCluster(claim.witness));
         }
         tracing::warn!(
@@ -115,23 +115,23 @@ pub(super) fn settle_claim(
             credentials: joiner.credentials.clone(),
             me: joiner.me.clone(),
             seed_addresses: claim.rejoin_via.clone(),
-            cut: Cut::from_config(config),
+            partition: NetworkPartition::from_config(config),
         };
         let welcome =
-            joiner.join_if(true, |welcome| check_welcome(welcome, joiner.me.id, &claim))?;
+            joiner.join_with_check(true, |welcome| check_join_response(welcome, joiner.me.id, &claim))?;
         // From here on, the second cluster can no longer be kept.
-        save(&file, &claim)?;
+        write_toml(&file, &claim)?;
         // `Objects` comes before `Pieces`, which holds parts of its records.
         for table in Table::ALL {
-            clear(dir, engine, table, now_ms)?;
+            quarantine_table(dir, engine, table, now_ms)?;
         }
-        adopt_welcome(config, engine, welcome)?;
+        adopt_join_response(config, engine, welcome)?;
     }
-    save(
+    write_toml(
         &dir.join(FOUNDING_FILE),
         &Founding {
             at_ms: None,
-            is_kept,
+            keeps_cluster,
         },
     )?;
     fs::remove_file(&file)
@@ -140,7 +140,7 @@ pub(super) fn settle_claim(
 }
 
 /// Checks that `welcome` can be adopted, lists this node, and does not come from the second cluster itself.
-fn check_welcome(welcome: &Welcome, me: NodeId, claim: &Claim) -> Result<(), String> {
+fn check_join_response(welcome: &JoinResponse, me: NodeId, claim: &ClusterClaim) -> Result<(), String> {
     let config = Ring::from_bytes(&welcome.ring)
         .and_then(|_| ClusterConfig::from_bytes(&welcome.config))
         .map_err(|error| format!("the response is invalid: {error}"))?;
@@ -151,7 +151,7 @@ fn check_welcome(welcome: &Welcome, me: NodeId, claim: &Claim) -> Result<(), Str
     let is_second = match (&claim.directory, config.directory(me)) {
         (None, _) => config.voters.iter().all(|voter| voter.node == me),
         (Some(own), Some(named)) if named != NodeUuid::ANY => named.to_string() == *own,
-        (Some(_), _) => config.retired(None) == 0,
+        (Some(_), _) => config.retired_directories(None) == 0,
     };
     if is_second {
         return Err(
@@ -161,7 +161,7 @@ fn check_welcome(welcome: &Welcome, me: NodeId, claim: &Claim) -> Result<(), Str
     Ok(())
 }
 
-fn read(file: &Path) -> Result<Option<String>, ServeError> {
+fn read_if_exists(file: &Path) -> Result<Option<String>, ServeError> {
     match fs::read_to_string(file) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -170,11 +170,11 @@ fn read(file: &Path) -> Result<Option<String>, ServeError> {
 }
 
 fn load<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, ServeError> {
-    let parsed = read(file)?.map(|text| toml::from_str(&text)).transpose();
+    let parsed = read_if_exists(file)?.map(|text| toml::from_str(&text)).transpose();
     parsed.map_err(|error| ServeError::io(file, io::Error::other(error)))
 }
 
-fn save(file: &Path, value: &impl Serialize) -> Result<(), ServeError> {
+fn write_toml(file: &Path, value: &impl Serialize) -> Result<(), ServeError> {
     toml::to_string(value)
         .map_err(io::Error::other)
         .and_then(|text| write_durably(file, text.as_bytes(), 0o600))
@@ -182,8 +182,8 @@ fn save(file: &Path, value: &impl Serialize) -> Result<(), ServeError> {
 }
 
 /// Moves the records of a table into the quarantine, and deletes its other rows.
-fn clear(dir: &Path, engine: &mut DiskEngine, table: Table, now_ms: u64) -> Result<(), ServeError> {
-    let mut bounds = Bounds::new(successor(&[]), Bytes::new(), BATCH_ITEMS, BATCH_BYTES);
+fn quarantine_table(dir: &Path, engine: &mut DiskEngine, table: Table, now_ms: u64) -> Result<(), ServeError> {
+    let mut bounds = ScanBounds::new(successor(&[]), Bytes::new(), BATCH_ITEMS, BATCH_BYTES);
     loop {
         let page = engine.scan(table, &bounds);
         let page = page.map_err(|error| ServeError::store(dir, &error))?;
@@ -191,7 +191,7 @@ fn clear(dir: &Path, engine: &mut DiskEngine, table: Table, now_ms: u64) -> Resu
         for (key, value) in page.items {
             bounds.start = successor(&key);
             if table.holds_records() {
-                let why = QuarantineReason::Early;
+                let why = QuarantineReason::BeforeRebuild;
                 writes.extend(quarantine::move_record(why, now_ms, table, &key, &value));
             } else if table != Table::Meta || !key.starts_with(QUARANTINE_PREFIX) {
                 writes.push(Write::Delete { table, key });

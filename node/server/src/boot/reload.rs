@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Reloads certificates and revoked tokens from the configuration file into the running server.
-pub(super) struct Reload {
+pub(super) struct Reloader {
     pub(super) file: PathBuf,
     /// The node's name at its start. A reload ignores a changed name in the configuration file.
     pub(super) name: String,
@@ -37,7 +37,7 @@ pub(super) struct Reload {
 
 /// Why a reload has failed.
 #[derive(Debug, thiserror::Error)]
-enum Unusable {
+enum ReloadError {
     #[error(transparent)]
     Load(#[from] LoadError),
     #[error(transparent)]
@@ -48,7 +48,7 @@ enum Unusable {
     OtherCluster,
 }
 
-impl Reload {
+impl Reloader {
     /// Reloads certificates and revoked tokens at every SIGHUP, until the node stops.
     /// `earlier` holds any SIGHUP that has arrived during startup.
     pub(super) async fn run(self, earlier: Option<Signal>, ended: CancellationToken) {
@@ -71,7 +71,7 @@ impl Reload {
         }
     }
 
-    fn reload(&self) -> Result<(), Unusable> {
+    fn reload(&self) -> Result<(), ReloadError> {
         // Revocations come first, and only a good file takes one back.
         let text = fs::read(&self.file).unwrap_or_default();
         let mut revoked = parse_revoked_leniently(&String::from_utf8_lossy(&text));
@@ -83,9 +83,9 @@ impl Reload {
         config.validate().map_err(ServeError::from)?;
         let credentials = load_credentials(&config)?;
         if credentials.identity().cluster != self.host.cluster {
-            return Err(Unusable::OtherCluster);
+            return Err(ReloadError::OtherCluster);
         }
-        let tokens = TokenVerifier::new(read_key_file(&config.tls.cluster_key)?.tokens);
+        let tokens = TokenVerifier::new(read_key_file(&config.tls.cluster_key)?.token_keys);
         let server = server_config(&credentials, self.host.buffers.budget)?;
         let public = PublicTls::load(&config)?;
         self.host.renew_credentials(Arc::new(credentials))?;

@@ -30,21 +30,21 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     addresses,
-    open::{self, Booted},
+    open::{self, BootedNode},
     record::MembershipFile,
     rejoin,
-    reload::{self, Reload},
+    reload::{self, Reloader},
 };
 use crate::{
     access::{Connections, Port},
     config::{NodeConfig, build::UNOPTIMISED_WARNING, error::ServeError, files},
-    dev::{cut::Cut, delay},
+    dev::{cut::NetworkPartition, delay},
     disk::{
         readers::{ReadResult, Readers},
-        store_thread::{self, StoreJoin, StoreThread},
+        store_thread::{self, StoreJoinHandle, StoreThread},
         watchdog::Watchdog,
     },
-    host::{Dialler, DiskSpace, Host, HostParts, health::HealthMonitor, resident},
+    host::{Dialler, DiskMonitor, Host, HostParts, health::HealthMonitor, resident},
     http::{self, HttpFrontend},
     net::{
         address,
@@ -57,15 +57,15 @@ use crate::{
     os::{alarm::QuicRuntime, clock::Clock, random},
     quic::{
         accept::{self, QuicAcceptor},
-        incumbents::Incumbents,
+        incumbents::PeerProcesses,
         join::Joiner,
     },
     redis::{self, RedisFrontend},
     view::text,
 };
 
-const LOG: &str = "info,fjall=warn,lsm_tree=warn";
-const LOG_VERBOSE: &str = "info,fjall=warn,lsm_tree=warn,quorate_server=debug,quorate_client=debug";
+const LOG_FILTER: &str = "info,fjall=warn,lsm_tree=warn";
+const VERBOSE_LOG_FILTER: &str = "info,fjall=warn,lsm_tree=warn,quorate_server=debug,quorate_client=debug";
 /// How long a graceful stop waits for requests in progress.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a graceful stop waits for peers and clients to learn that their connections are closed.
@@ -78,25 +78,25 @@ pub enum ExitReason {
     /// The node answered all requests in progress.
     Graceful,
     /// The node stopped before it had answered all requests: after a second signal, or a timeout.
-    Cut,
+    Forced,
 }
 
 /// Stops a node from within its process, as signals do.
 #[derive(Clone, Debug, Default)]
-pub struct Stop {
-    gently: CancellationToken,
+pub struct StopHandle {
+    gracefully: CancellationToken,
     now: CancellationToken,
 }
 
-impl Stop {
+impl StopHandle {
     /// Makes the node finish the requests in progress, and then stop.
-    pub fn gently(&self) {
-        self.gently.cancel();
+    pub fn gracefully(&self) {
+        self.gracefully.cancel();
     }
 
     /// Makes the node stop at once.
     pub fn now(&self) {
-        self.gently.cancel();
+        self.gracefully.cancel();
         self.now.cancel();
     }
 }
@@ -104,49 +104,49 @@ impl Stop {
 /// Runs a node as this process. Logs to standard error (debug lines too if `verbose`), stops at
 /// SIGTERM or SIGINT, and aborts at a panic.
 pub fn serve(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeError> {
-    telemetry::init(if verbose { LOG_VERBOSE } else { LOG });
+    telemetry::init(if verbose { VERBOSE_LOG_FILTER } else { LOG_FILTER });
     traces::check_supported()?;
     if let Some(warning) = UNOPTIMISED_WARNING {
         tracing::warn!("{warning}");
     }
-    run(config, &Stop::default(), ProcessUse::Own)
+    run(config, &StopHandle::default(), ProcessMode::Standalone)
 }
 
 /// Runs a node within a process that also does other things, until the caller triggers `stop`. The caller
 /// handles panics, and must not let the node go on after one.
-pub fn serve_within(config: &NodeConfig, stop: &Stop) -> Result<ExitReason, ServeError> {
-    run(config, stop, ProcessUse::Shared)
+pub fn serve_embedded(config: &NodeConfig, stop: &StopHandle) -> Result<ExitReason, ServeError> {
+    run(config, stop, ProcessMode::Embedded)
 }
 
 /// Whether the node has the process to itself. Only then may it handle signals and panics.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ProcessUse {
-    Own,
-    Shared,
+enum ProcessMode {
+    Standalone,
+    Embedded,
 }
 
-fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReason, ServeError> {
+fn run(config: &NodeConfig, stop: &StopHandle, process: ProcessMode) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
     addresses::load(&config.data_dir);
     let mut early_signals = None;
     let before_wait = || {
-        if process == ProcessUse::Own {
+        if process == ProcessMode::Standalone {
             early_signals = handle_signals_early(stop)
                 .inspect_err(|error| tracing::warn!(%error, "cannot install signal handlers"))
                 .ok();
         }
-        stop.gently.clone()
+        stop.gracefully.clone()
     };
     let booted = open::boot(config, clock, before_wait, || {
-        if process == ProcessUse::Own {
+        if process == ProcessMode::Standalone {
             telemetry::abort_on_panic();
         }
     });
-    if early_signals.is_some() && stop.gently.is_cancelled() {
+    if early_signals.is_some() && stop.gracefully.is_cancelled() {
         tracing::info!("stopped during startup");
         return Ok(ExitReason::Graceful);
     }
-    let booted = booted.map_err(ServeError::diagnose)?;
+    let booted = booted.map_err(ServeError::detect_corruption)?;
     let (_signal_runtime, hangup) = early_signals.unzip();
     let sockets = Sockets::bind(config)?;
     let runtime = build_runtime(config.threads()).map_err(ServeError::Start)?;
@@ -196,7 +196,7 @@ impl Sockets {
         let parse = |address: &str| {
             let parsed = address.parse::<SocketAddr>();
             parsed
-                .map(listener::bindable)
+                .map(listener::with_ipv4_fallback)
                 .map_err(std::io::Error::other)
         };
         let quic = parse(&config.listen)
@@ -229,7 +229,7 @@ struct Server {
     links: mpsc::UnboundedReceiver<Arc<Link>>,
     joiner: Joiner,
     me: NodeId,
-    record: MembershipFile,
+    membership_file: MembershipFile,
     store: StoreThread,
     reads: mpsc::Receiver<Vec<ReadResult>>,
 }
@@ -257,11 +257,11 @@ impl HttpTasks {
 
 async fn run_node(
     config: &NodeConfig,
-    booted: Booted,
+    booted: BootedNode,
     sockets: Sockets,
     clock: Clock,
-    stop: &Stop,
-    process: ProcessUse,
+    stop: &StopHandle,
+    process: ProcessMode,
     hangup: Option<Signal>,
 ) -> Result<ExitReason, ServeError> {
     let server = build_server(config, booted, sockets, clock)?;
@@ -269,14 +269,14 @@ async fn run_node(
     let endpoint = server.endpoint.clone();
     let tasks = TaskTracker::new();
     let ended = CancellationToken::new();
-    if process == ProcessUse::Own {
+    if process == ProcessMode::Standalone {
         let buffers = &host.buffers;
         let pools = [&buffers.requests, &buffers.answers, &buffers.reads].map(Arc::clone);
         resident::spawn_memory_monitor(buffers.budget.total(), pools, host.connections.clone())
             .map_err(ServeError::Start)?;
         tasks.spawn(handle_stop_signals(stop.clone()));
         if let Some(file) = config.file.clone() {
-            let reload = Reload {
+            let reload = Reloader {
                 file,
                 name: config.name.clone(),
                 host: host.clone(),
@@ -286,13 +286,13 @@ async fn run_node(
             tasks.spawn(reload.run(hangup, ended.clone()));
         }
     }
-    let saving = addresses::keep_saved(config.data_dir.clone());
+    let saving = addresses::save_on_change(config.data_dir.clone());
     tasks.spawn(ended.clone().run_until_cancelled_owned(saving));
     let http_tasks = HttpTasks::default();
     let (completing, thread) = server.spawn(&tasks, &http_tasks, &ended);
     tracing::info!(
         name = config.name,
-        memory = text::size(host.buffers.budget.total() as u64),
+        memory = text::format_size(host.buffers.budget.total() as u64),
         listen = config.listen,
         http = config.http,
         http_connections = host.connections.limits.max_for_port(Port::Http),
@@ -312,7 +312,7 @@ async fn run_node(
     let forced = async {
         stop.now.cancelled().await;
         // A process that goes on needs its data directory back.
-        sleep(if process == ProcessUse::Own {
+        sleep(if process == ProcessMode::Standalone {
             CLOSE_TIMEOUT
         } else {
             STOP_TIMEOUT
@@ -344,28 +344,28 @@ async fn run_node(
     let flushed = is_closed.then(|| thread.join().expect("a panic ends the process"));
     let flush_failure = || Some(ServeError::store(&config.data_dir, &flushed?.err()?));
     if let Some(error) = host.take_failure().or_else(flush_failure) {
-        let error = error.diagnose();
+        let error = error.detect_corruption();
         tracing::error!("{error}");
         return Err(error);
     }
-    evicted.map_or(Ok(if is_closed { reason } else { ExitReason::Cut }), Err)
+    evicted.map_or(Ok(if is_closed { reason } else { ExitReason::Forced }), Err)
 }
 
 fn build_quic_endpoint(
     config: &NodeConfig,
-    booted: &Booted,
+    booted: &BootedNode,
     udp: UdpSocket,
 ) -> Result<Endpoint, ServeError> {
     let socket = QuicRuntime
         .wrap_udp_socket(udp)
         .map_err(ServeError::Start)?;
     let socket = delay::wrap_socket(config, socket);
-    let socket = match Cut::from_config(config) {
+    let socket = match NetworkPartition::from_config(config) {
         Some(cut) => cut.wrap_socket(socket),
         None => socket,
     };
     Endpoint::new_with_abstract_socket(
-        booted.keys.endpoint_config(),
+        booted.endpoint_keys.endpoint_config(),
         Some(accept::server_config(&booted.credentials, booted.budget)?),
         socket,
         Arc::new(QuicRuntime),
@@ -375,7 +375,7 @@ fn build_quic_endpoint(
 
 fn build_server(
     config: &NodeConfig,
-    booted: Booted,
+    booted: BootedNode,
     sockets: Sockets,
     clock: Clock,
 ) -> Result<Server, ServeError> {
@@ -409,7 +409,7 @@ fn build_server(
         None => None,
     };
     let cluster = booted.credentials.identity().cluster;
-    let (links, made) = mpsc::unbounded_channel();
+    let (links, new_links) = mpsc::unbounded_channel();
     let dialler = Dialler {
         hello: Hello::new(cluster, &config.name, booted.ring.epoch().get()),
         credentials: booted.credentials.into(),
@@ -419,7 +419,7 @@ fn build_server(
     let durability = config.store_durability();
     let watchdog = Arc::new(Watchdog::default());
     let commit_watchdog = Arc::new(Watchdog::default());
-    let syncs = metrics.syncs.clone();
+    let syncs = metrics.sync_latency.clone();
     let (commands, store) =
         store_thread::start(booted.engine, durability, syncs, commit_watchdog.clone())
             .map_err(ServeError::Start)?;
@@ -442,7 +442,7 @@ fn build_server(
         cluster,
         name: config.name.clone(),
         site: booted.site,
-        disk: DiskSpace {
+        disk: DiskMonitor {
             dir: config.data_dir.clone(),
             free_min: config.disk_free_min.0,
             checked: Notify::new(),
@@ -458,15 +458,15 @@ fn build_server(
         redis,
         public_tls,
         http_settings: http::HttpSettings {
-            names: config.http_allowed_hosts.clone(),
+            allowed_hosts: config.http_allowed_hosts.clone(),
             origins: config.http_origins.clone(),
             plaintext: config.plaintext.into(),
             address: address::OwnAddress::new(http_bound, &member.address),
         },
-        links: made,
+        links: new_links,
         joiner: booted.joiner,
         me: booted.me,
-        record: booted.record,
+        membership_file: booted.membership_file,
         store,
         reads,
     })
@@ -480,7 +480,7 @@ impl Server {
         tasks: &TaskTracker,
         http_tasks: &HttpTasks,
         ended: &CancellationToken,
-    ) -> (JoinHandle<()>, StoreJoin) {
+    ) -> (JoinHandle<()>, StoreJoinHandle) {
         let host = self.host;
         let joiner = Arc::new(self.joiner);
         let running = run_links(
@@ -496,7 +496,7 @@ impl Server {
         let acceptor = QuicAcceptor {
             host: host.clone(),
             me: self.me,
-            incumbents: Arc::new(Incumbents::new(self.endpoint.clone())),
+            peer_processes: Arc::new(PeerProcesses::new(self.endpoint.clone())),
             tasks: tasks.clone(),
             stop: ended.clone(),
         };
@@ -526,7 +526,7 @@ impl Server {
         http_tasks
             .tasks
             .spawn(http::serve(web, self.http, self.public_tls.subscribe()));
-        tasks.spawn(host_status_ticker(host.clone(), self.record, ended.clone()));
+        tasks.spawn(host_status_ticker(host.clone(), self.membership_file, ended.clone()));
         let reading = host.clone();
         let stop = ended.clone();
         tasks.spawn(async move {
@@ -581,19 +581,19 @@ async fn run_links(
                 () = link.until_replaced() => {}
                 () = host.stop_if_duplicate(&link) => {}
                 () = link.run(endpoint, &redials, introduce, |peer| host.check_user(peer)) => {}
-                () = joiner.learn_of_removal(&host, &link) => {}
+                () = joiner.fetch_config_on_removal(&host, &link) => {}
             }
         });
     }
 }
 
 /// Waits until the node is told to stop, then until the requests in progress are answered.
-async fn until_stopped(host: &Host, stop: &Stop) -> ExitReason {
+async fn until_stopped(host: &Host, stop: &StopHandle) -> ExitReason {
     // Biased: a failed store stops the node at once.
     tokio::select! {
         biased;
-        () = host.failed.cancelled() => return ExitReason::Cut,
-        () = stop.gently.cancelled() => {}
+        () = host.failed.cancelled() => return ExitReason::Forced,
+        () = stop.gracefully.cancelled() => {}
     }
     let refuses = host.begin_stop();
     tracing::info!(
@@ -605,8 +605,8 @@ async fn until_stopped(host: &Host, stop: &Stop) -> ExitReason {
     // and send their requests elsewhere.
     tokio::select! {
         biased;
-        () = host.failed.cancelled() => return ExitReason::Cut,
-        () = stop.now.cancelled() => return ExitReason::Cut,
+        () = host.failed.cancelled() => return ExitReason::Forced,
+        () = stop.now.cancelled() => return ExitReason::Forced,
         () = sleep_until(refuses) => {}
     }
     let answered = async {
@@ -618,16 +618,16 @@ async fn until_stopped(host: &Host, stop: &Stop) -> ExitReason {
     };
     tokio::select! {
         biased;
-        () = host.failed.cancelled() => ExitReason::Cut,
-        () = stop.now.cancelled() => ExitReason::Cut,
+        () = host.failed.cancelled() => ExitReason::Forced,
+        () = stop.now.cancelled() => ExitReason::Forced,
         answered = timeout(STOP_TIMEOUT, answered) => match answered {
             Ok(()) => ExitReason::Graceful,
-            Err(_) => ExitReason::Cut,
+            Err(_) => ExitReason::Forced,
         },
     }
 }
 
-async fn host_status_ticker(host: Arc<Host>, mut record: MembershipFile, ended: CancellationToken) {
+async fn host_status_ticker(host: Arc<Host>, mut membership_file: MembershipFile, ended: CancellationToken) {
     let clock = host.clock;
     while !ended.is_cancelled() {
         let host = host.clone();
@@ -635,14 +635,14 @@ async fn host_status_ticker(host: Arc<Host>, mut record: MembershipFile, ended: 
         let check = spawn_blocking(move || {
             host.set_host_status(host.check_disk());
             if let Some(others) = host.peer_addresses() {
-                record.save(&others);
+                membership_file.save(&others);
             }
-            record
+            membership_file
         });
         let Some(Ok(checked)) = ended.run_until_cancelled(check).await else {
             return;
         };
-        record = checked;
+        membership_file = checked;
         ended
             .run_until_cancelled(clock.tick(HOST_STATUS_EVERY))
             .await;
@@ -651,7 +651,7 @@ async fn host_status_ticker(host: Arc<Host>, mut record: MembershipFile, ended: 
 
 /// Handles stop signals before the node's runtime exists, and defers SIGHUP to the returned stream. Handlers
 /// cannot be uninstalled, so the returned runtime must live on, or signals would be lost.
-fn handle_signals_early(stop: &Stop) -> std::io::Result<(Runtime, Signal)> {
+fn handle_signals_early(stop: &StopHandle) -> std::io::Result<(Runtime, Signal)> {
     let runtime = Builder::new_multi_thread()
         .worker_threads(1)
         .enable_io()
@@ -662,7 +662,7 @@ fn handle_signals_early(stop: &Stop) -> std::io::Result<(Runtime, Signal)> {
 }
 
 /// The first signal stops the node gracefully, the second at once.
-async fn handle_stop_signals(stop: Stop) {
+async fn handle_stop_signals(stop: StopHandle) {
     let (Ok(mut terminate), Ok(mut interrupt)) = (
         signal(SignalKind::terminate()),
         signal(SignalKind::interrupt()),
@@ -670,7 +670,7 @@ async fn handle_stop_signals(stop: Stop) {
         tracing::warn!("cannot install signal handlers: graceful shutdown is not possible");
         return;
     };
-    for then in [Stop::gently, Stop::now] {
+    for then in [StopHandle::gracefully, StopHandle::now] {
         tokio::select! {
             biased;
             _ = terminate.recv() => {}

@@ -11,11 +11,11 @@ use std::{
 };
 
 use quorate_core::cluster::{
-    pending::{Welcome, records_from_bytes},
-    unopenable::{Obstacle, check_rebuild},
+    pending::{JoinResponse, records_from_bytes},
+    unopenable::{RebuildBlocker, check_rebuild},
 };
 use quorate_ring::ClusterConfig;
-use quorate_store::{DiskEngine, DiskOptions, OpenError, Opened};
+use quorate_store::{DiskEngine, DiskOptions, OpenError, OpenReport};
 use tokio_util::sync::CancellationToken;
 
 use super::{bootstrap, record::MembershipFile};
@@ -27,7 +27,7 @@ use crate::{
 /// The file with which an operator gives up the store. It moves away with that store, so unlike a flag or a
 /// setting, it cannot also apply to the next one.
 const ABANDON_FILE: &str = "engine/ABANDON";
-const ASK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Opens the store. If it had to be replaced, also returns a member's response, if there was any.
 ///
@@ -35,25 +35,25 @@ const ASK_EVERY: Duration = Duration::from_secs(2);
 pub(super) fn open(
     config: &NodeConfig,
     joiner: &Joiner,
-    record: &mut MembershipFile,
+    membership_file: &mut MembershipFile,
     mut options: DiskOptions,
     before_wait: impl FnOnce() -> CancellationToken,
-) -> Result<(DiskEngine, Opened, Option<Welcome>), ServeError> {
+) -> Result<(DiskEngine, OpenReport, Option<JoinResponse>), ServeError> {
     let dir = &config.data_dir;
     let mut opened = DiskEngine::open(dir, options);
     let mut welcome = None;
     let mut is_alone = false;
     if let Err(OpenError::Corrupt { reason, .. }) = &opened {
-        let joiner = bootstrap::with_recorded_members(config, joiner, record);
+        let joiner = bootstrap::with_recorded_members(config, joiner, membership_file);
         is_alone = joiner.seed_addresses.is_empty();
-        welcome = wait_for_permission(dir, reason, joiner, &before_wait())?;
-        options.may_set_aside = true;
+        welcome = await_rebuild_permission(dir, reason, joiner, &before_wait())?;
+        options.may_quarantine = true;
         opened = DiskEngine::open(dir, options);
     }
     let (engine, opened) = opened?;
-    if is_alone && opened.refused.is_some() {
+    if is_alone && opened.quarantined.is_some() {
         // The only copy of the cluster's configuration was in that store.
-        record.delete()?;
+        membership_file.delete()?;
     }
     // If the store has opened after all, the permission must not outlive the fault.
     let _ = fs::remove_file(dir.join(ABANDON_FILE));
@@ -61,12 +61,12 @@ pub(super) fn open(
 }
 
 /// Blocks until the store may be set aside, and returns the response with the newest configuration.
-fn wait_for_permission(
+fn await_rebuild_permission(
     dir: &Path,
     reason: &str,
     mut joiner: Joiner,
     stop: &CancellationToken,
-) -> Result<Option<Welcome>, ServeError> {
+) -> Result<Option<JoinResponse>, ServeError> {
     let mut message = format!(
         "the store of {} cannot be opened ({reason})",
         joiner.me.name
@@ -77,21 +77,21 @@ fn wait_for_permission(
         let rejected = |rejection| {
             rejections.insert(rejection);
         };
-        joiner.ask_running_members(&message, rejected, |from, welcome| {
+        joiner.probe_members(&message, rejected, |from, welcome| {
             responses.insert(from, welcome);
         })?;
-        let verdict = check_rebuild(joiner.me.id, &responses);
+        let result = check_rebuild(joiner.me.id, &responses);
         let (config, welcome) = responses
             .into_values()
             .filter_map(|welcome| Some((ClusterConfig::from_bytes(&welcome.config).ok()?, welcome)))
             .max_by_key(|(config, _)| config.epoch)
             .unzip();
-        let Err(obstacle) = verdict else {
+        let Err(blocker) = result else {
             tracing::warn!("the other replicas have confirmed that they can rebuild this node");
             return Ok(welcome);
         };
         if dir.join(ABANDON_FILE).exists() {
-            tracing::warn!(%obstacle, "giving up the store, as {ABANDON_FILE} requests");
+            tracing::warn!(%blocker, "giving up the store, as {ABANDON_FILE} requests");
             return Ok(welcome);
         }
         // The membership file may be missing or outdated.
@@ -101,14 +101,14 @@ fn wait_for_permission(
         let recorded = records
             .iter()
             .flatten()
-            .filter(|record| !record.gone && !record.left);
+            .filter(|record| !record.is_forgotten && !record.has_left);
         for (name, address) in in_ring.chain(recorded.map(|record| (&record.name, &record.address)))
         {
             if *name != joiner.me.name && !joiner.seed_addresses.contains(address) {
                 joiner.seed_addresses.push(address.clone());
             }
         }
-        let mut advice = advice(dir, reason, &joiner, &obstacle);
+        let mut advice = unopenable_store_message(dir, reason, &joiner, &blocker);
         for rejection in &rejections {
             advice.extend([". Its request was rejected at ", rejection]);
         }
@@ -116,14 +116,14 @@ fn wait_for_permission(
             tracing::error!("{advice}");
             message = advice;
         }
-        thread::sleep(ASK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
     let (dir, reason) = (dir.to_owned(), reason.to_owned());
     Err(OpenError::Corrupt { dir, reason }.into())
 }
 
 /// Describes why the node does not serve, and the operator's options.
-fn advice(dir: &Path, reason: &str, joiner: &Joiner, obstacle: &Obstacle) -> String {
+fn unopenable_store_message(dir: &Path, reason: &str, joiner: &Joiner, blocker: &RebuildBlocker) -> String {
     let name = &joiner.me.name;
     let file = dir.join(ABANDON_FILE);
     let file = path::absolute(&file).unwrap_or(file);
@@ -133,7 +133,7 @@ fn advice(dir: &Path, reason: &str, joiner: &Joiner, obstacle: &Obstacle) -> Str
             .to_owned()
     } else {
         format!(
-            "{obstacle}. It rebuilds automatically once that is resolved. To give up the store now, as if \
+            "{blocker}. It rebuilds automatically once that is resolved. To give up the store now, as if \
              its disk were lost"
         )
     };

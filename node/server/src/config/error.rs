@@ -9,7 +9,7 @@ use quorate_client::tls::{Role, TlsError};
 use quorate_core::storage::identity::IdentityError;
 use quorate_store::{DiskEngine, OpenError};
 
-use super::Problems;
+use super::ValidationErrors;
 
 /// Why a node does not start, or stopped.
 #[derive(Debug, thiserror::Error)]
@@ -17,7 +17,7 @@ use super::Problems;
 pub enum ServeError {
     /// The configuration has problems.
     #[error("the configuration cannot be used: {0}")]
-    Config(#[from] Problems),
+    Config(#[from] ValidationErrors),
     /// A certificate or key cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -42,7 +42,7 @@ pub enum ServeError {
         "{} is accessible to other users (mode {mode:03o}): run chmod 600 on it",
         path.display()
     )]
-    KeyIsOpen {
+    InsecureKeyFile {
         /// The file.
         path: PathBuf,
         /// The file's Unix permission bits.
@@ -80,7 +80,7 @@ pub enum ServeError {
         dir.display(),
         differences.join(", ")
     )]
-    OtherRing {
+    RingMismatch {
         /// The data directory.
         dir: PathBuf,
         /// The settings in which the configuration differs from the stored ring.
@@ -88,18 +88,18 @@ pub enum ServeError {
     },
     /// The node was in another site when its data directory was made.
     #[error(
-        "{} belongs to site {was}, but the configuration says site {is}; nothing was changed. \
-         Set site = {was:?} again. To move a node to another site, remove it from the ring and \
+        "{} belongs to site {stored}, but the configuration says site {configured}; nothing was changed. \
+         Set site = {stored:?} again. To move a node to another site, remove it from the ring and \
          join it with a new name and an empty directory",
         dir.display()
     )]
-    OtherSite {
+    SiteMismatch {
         /// The data directory.
         dir: PathBuf,
         /// The site that the data directory names.
-        was: String,
+        stored: String,
         /// The site that the configuration names.
-        is: String,
+        configured: String,
     },
     /// The store has failed.
     #[error(
@@ -145,7 +145,7 @@ pub enum ServeError {
         format_problems(problems),
         record.display()
     )]
-    NoData {
+    MissingStore {
         /// The data directory.
         dir: PathBuf,
         /// The likely reason, as the end of a sentence.
@@ -164,7 +164,7 @@ pub enum ServeError {
          empty data directory",
         file.display()
     )]
-    Duplicate {
+    DuplicateNode {
         /// Which member reaches the other process, and where.
         reason: String,
         /// The file that keeps this node from starting.
@@ -182,7 +182,7 @@ pub enum ServeError {
     SecondCluster(String),
     /// No member admitted this node.
     #[error("cannot join the cluster: {}", problems.join("; "))]
-    NotJoined {
+    JoinFailed {
         /// For each member that was asked to admit this node: its refusal, or why it could not be reached.
         problems: Vec<String>,
     },
@@ -204,7 +204,7 @@ pub enum ServeError {
         "this process may open {limit} files, but a node needs {needed}: raise the limit \
          (`ulimit -Hn`, LimitNOFILE= of a systemd unit, --ulimit nofile= of a container)"
     )]
-    FewFiles {
+    FileLimitTooLow {
         /// The process's hard limit of open files.
         limit: u64,
         /// The number of open files that a node needs.
@@ -225,7 +225,7 @@ impl ServeError {
     }
 
     /// Tells corruption from other failures of the store. Reads the data directory.
-    pub(crate) fn diagnose(self) -> Self {
+    pub(crate) fn detect_corruption(self) -> Self {
         if let Self::Store { dir, reason } = &self
             && DiskEngine::is_marked_corrupt(dir)
         {
@@ -243,7 +243,7 @@ impl ServeError {
 
     /// Creates the error for a configuration with a single problem.
     pub(crate) fn config(error: &dyn std::fmt::Display) -> Self {
-        Problems(vec![error.to_string()]).into()
+        ValidationErrors(vec![error.to_string()]).into()
     }
 
     pub(crate) fn io(path: &Path, source: io::Error) -> Self {
@@ -261,27 +261,27 @@ impl ServeError {
             | Self::NoCluster { .. }
             | Self::Tls(_)
             | Self::Open(
-                OpenError::OtherEngine { .. }
+                OpenError::EngineMismatch { .. }
                 | OpenError::MissingEngine { .. }
                 | OpenError::NotFinalized { .. },
             )
             | Self::WrongCertificate { .. }
-            | Self::KeyIsOpen { .. }
-            | Self::Duplicate { .. }
+            | Self::InsecureKeyFile { .. }
+            | Self::DuplicateNode { .. }
             | Self::SecondCluster(_)
-            | Self::OtherSite { .. }
-            | Self::OtherRing { .. } => 2,
+            | Self::SiteMismatch { .. }
+            | Self::RingMismatch { .. } => 2,
             Self::Io { .. }
             | Self::Open(_)
             | Self::Identity { .. }
-            | Self::NoData { .. }
+            | Self::MissingStore { .. }
             | Self::MustRejoin
-            | Self::NotJoined { .. }
+            | Self::JoinFailed { .. }
             | Self::UnreadableConfig(_)
             | Self::Store { .. }
             | Self::CorruptStore { .. }
             | Self::Bind { .. }
-            | Self::FewFiles { .. }
+            | Self::FileLimitTooLow { .. }
             | Self::Start(_)
             | Self::NoRandomness => 1,
         }

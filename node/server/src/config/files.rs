@@ -10,7 +10,7 @@ use std::{
 
 use data_encoding::HEXLOWER_PERMISSIVE;
 use quorate_client::{
-    tls::{Credentials, Role, is_private, open_server_config},
+    tls::{Credentials, Role, has_private_permissions, config_without_client_auth},
     transport::EndpointKeys,
 };
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
@@ -110,7 +110,7 @@ fn load_tls_acceptor(
     let (cert, key) = other.map_or((&config.tls.cert, &config.tls.key), |other| {
         (&other.cert, &other.key)
     });
-    let tls = open_server_config(cert, key).map_err(|error| {
+    let tls = config_without_client_auth(cert, key).map_err(|error| {
         ServeError::io(cert, io::Error::other(format!("for {setting}: {error}")))
     })?;
     let der = CertificateDer::from_pem_file(cert)
@@ -124,7 +124,7 @@ pub(crate) struct KeyFile {
     /// The first line.
     pub(crate) secret: [u8; KEY_BYTES],
     /// The other lines of `cluster.key`: the public keys that check tokens.
-    pub(crate) tokens: Vec<[u8; KEY_BYTES]>,
+    pub(crate) token_keys: Vec<[u8; KEY_BYTES]>,
 }
 
 /// Reads lines of 64 hex digits from a private file.
@@ -140,23 +140,23 @@ pub(crate) fn read_key_file(path: &Path) -> Result<KeyFile, ServeError> {
             .ok()
     };
     let lines: Option<Vec<[u8; KEY_BYTES]>> = text.split_whitespace().map(decode).collect();
-    let Some((&secret, tokens)) = lines.as_deref().and_then(<[_]>::split_first) else {
+    let Some((&secret, token_keys)) = lines.as_deref().and_then(<[_]>::split_first) else {
         let text = "it does not hold 64 hex digits";
         return Err(io(io::Error::new(io::ErrorKind::InvalidData, text)));
     };
     Ok(KeyFile {
         secret,
-        tokens: tokens.to_vec(),
+        token_keys: token_keys.to_vec(),
     })
 }
 
 fn check_file_is_private(path: &Path) -> Result<(), ServeError> {
     let metadata = fs::metadata(path).map_err(|source| ServeError::io(path, source))?;
     let mode = metadata.permissions().mode() & 0o777;
-    if is_private(mode, metadata.uid()) {
+    if has_private_permissions(mode, metadata.uid()) {
         Ok(())
     } else {
-        Err(ServeError::KeyIsOpen {
+        Err(ServeError::InsecureKeyFile {
             path: path.to_owned(),
             mode,
         })
@@ -193,12 +193,12 @@ pub(crate) fn endpoint_keys(path: &Path) -> Result<EndpointKeys, ServeError> {
 pub(crate) fn write_durably(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     let dir = dir.unwrap_or_else(|| Path::new("."));
-    let mut draft = tempfile::Builder::new()
+    let mut temp_file = tempfile::Builder::new()
         .permissions(fs::Permissions::from_mode(mode))
         .tempfile_in(dir)?;
-    draft.write_all(bytes)?;
+    temp_file.write_all(bytes)?;
     // Sync the content before the rename, and the directory after it.
-    draft.as_file().sync_all()?;
-    draft.persist(path)?;
+    temp_file.as_file().sync_all()?;
+    temp_file.persist(path)?;
     File::open(dir)?.sync_all()
 }

@@ -25,6 +25,6 @@ pub enum RedisPipeline {
 }
 
 /// Scripts are on by default, because the libraries for locks and rate limits need them.
-pub(super) const fn scripts() -> bool {
+pub(super) const fn default_scripts() -> bool {
     true
 }

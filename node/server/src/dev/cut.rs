@@ -1,6 +1,6 @@
 //! Simulates network partitions between the nodes of `quorate dev`, without root.
 //!
-//! `quorate dev cut` writes the [`Sides`] into a file. Each node drops the packets that it would send to a
+//! `quorate dev cut` writes the [`PartitionSides`] into a file. Each node drops the packets that it would send to a
 //! node on another side, so they vanish in both directions, and QUIC and the protocols above it see what
 //! they see in a real network partition. Clients are on no side, and reach every node.
 //!
@@ -27,14 +27,14 @@ use crate::config::NodeConfig;
 
 /// How long a node caches the file that describes a simulated network partition. After this time, a
 /// change of the file applies on all nodes, even on nodes that were paused.
-pub const READING_AGE_MAX: Duration = Duration::from_millis(100);
+pub const FILE_CACHE_TTL: Duration = Duration::from_millis(100);
 
 /// The sides of a simulated network partition: groups of nodes that reach only each other. Each line of
 /// the cut file lists the addresses of one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Sides(pub Vec<Vec<SocketAddr>>);
+pub struct PartitionSides(pub Vec<Vec<SocketAddr>>);
 
-impl Sides {
+impl PartitionSides {
     /// Reads the file that describes a simulated network partition. If it does not exist, all nodes
     /// reach each other.
     pub fn read(file: &Path) -> io::Result<Self> {
@@ -53,7 +53,7 @@ impl Sides {
     }
 }
 
-impl fmt::Display for Sides {
+impl fmt::Display for PartitionSides {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for side in &self.0 {
             let addresses: Vec<String> = side.iter().map(ToString::to_string).collect();
@@ -65,14 +65,14 @@ impl fmt::Display for Sides {
 
 /// One node's cached copy of the cut file, which describes a simulated network partition.
 #[derive(Debug)]
-pub(crate) struct Cut {
+pub(crate) struct NetworkPartition {
     file: PathBuf,
     me: SocketAddr,
     /// The sides of the simulated network partition as last read from the file, and when to read it again.
-    reading: Mutex<(Sides, Instant)>,
+    cache: Mutex<(PartitionSides, Instant)>,
 }
 
-impl Cut {
+impl NetworkPartition {
     /// Returns the state for simulating network partitions, or `None` if `dev_cut_file` is not configured.
     pub(crate) fn from_config(config: &NodeConfig) -> Option<Self> {
         Self::from_file(config, config.dev_cut_file.clone()?)
@@ -83,18 +83,18 @@ impl Cut {
         Some(Self {
             file,
             me: config.listen.parse().ok()?,
-            reading: Mutex::new((Sides::default(), Instant::now())),
+            cache: Mutex::new((PartitionSides::default(), Instant::now())),
         })
     }
 
     /// Whether this address is on another side than this node.
     pub(crate) fn is_cut_off_from(&self, address: SocketAddr) -> bool {
-        let mut reading = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
-        let (sides, due) = &mut *reading;
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let (sides, due) = &mut *cache;
         let now = Instant::now();
         if now >= *due {
-            *due = now + READING_AGE_MAX;
-            match Sides::read(&self.file) {
+            *due = now + FILE_CACHE_TTL;
+            match PartitionSides::read(&self.file) {
                 Ok(read) if read == *sides => {}
                 Ok(read) => {
                     tracing::info!(sides = ?read.0, "`quorate dev` changed the simulated network partition");
@@ -114,37 +114,37 @@ impl Cut {
         self.divert_crossing_packets(socket, |_| {})
     }
 
-    /// Wraps the node's UDP socket so that it gives the packets for another side to `across`.
+    /// Wraps the node's UDP socket so that it gives the packets for another side to `on_crossing`.
     pub(crate) fn divert_crossing_packets(
         self,
         socket: Arc<dyn AsyncUdpSocket>,
-        across: impl Fn(&Transmit<'_>) + Send + Sync + 'static,
+        on_crossing: impl Fn(&Transmit<'_>) + Send + Sync + 'static,
     ) -> Arc<dyn AsyncUdpSocket> {
-        Arc::new(CutSocket {
+        Arc::new(PartitionedSocket {
             socket,
-            cut: self,
-            across,
+            partition: self,
+            on_crossing,
         })
     }
 }
 
-/// A socket that gives the packets for another side to `across`, and reports them as sent.
-struct CutSocket<F> {
+/// A socket that gives the packets for another side to `on_crossing`, and reports them as sent.
+struct PartitionedSocket<F> {
     socket: Arc<dyn AsyncUdpSocket>,
-    cut: Cut,
-    across: F,
+    partition: NetworkPartition,
+    on_crossing: F,
 }
 
-impl<F> fmt::Debug for CutSocket<F> {
+impl<F> fmt::Debug for PartitionedSocket<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.cut.fmt(f)
+        self.partition.fmt(f)
     }
 }
 
-impl<F: Fn(&Transmit<'_>) + Send + Sync + 'static> AsyncUdpSocket for CutSocket<F> {
+impl<F: Fn(&Transmit<'_>) + Send + Sync + 'static> AsyncUdpSocket for PartitionedSocket<F> {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if self.cut.is_cut_off_from(transmit.destination) {
-            (self.across)(transmit);
+        if self.partition.is_cut_off_from(transmit.destination) {
+            (self.on_crossing)(transmit);
             return Ok(());
         }
         self.socket.try_send(transmit)

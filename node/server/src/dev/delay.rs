@@ -1,6 +1,6 @@
 //! Delays the packets between the sites of `quorate dev`, without root.
 //!
-//! A file lists the addresses of each site, in the format of [`Sides`](crate::dev::cut::Sides). Each node
+//! A file lists the addresses of each site, in the format of [`PartitionSides`](crate::dev::cut::PartitionSides). Each node
 //! holds back the packets that it sends to another site. Clients are in no site, and see no delay.
 
 use std::{
@@ -17,11 +17,11 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::cut::Cut;
+use super::cut::NetworkPartition;
 use crate::config::NodeConfig;
 
 /// The most sends that are held back. Further ones are lost, as in a router whose queue is full.
-const HELD_MAX: usize = 8_192;
+const DELAYED_PACKETS_MAX: usize = 8_192;
 
 /// Wraps the node's UDP socket if `dev_delay` is configured. Needs a runtime.
 pub(crate) fn wrap_socket(
@@ -31,16 +31,16 @@ pub(crate) fn wrap_socket(
     let Some(delay) = &config.dev_delay else {
         return socket;
     };
-    let Some(sites) = Cut::from_file(config, delay.sites_file.clone()) else {
+    let Some(sites) = NetworkPartition::from_file(config, delay.sites_file.clone()) else {
         return socket;
     };
-    let (held, due) = mpsc::channel(HELD_MAX);
+    let (queue, due) = mpsc::channel(DELAYED_PACKETS_MAX);
     // The task ends when the wrapper is dropped, and its queue is empty.
     tokio::spawn(send_when_due(due, socket.clone()));
     let delay = delay.each_way.0;
     sites.divert_crossing_packets(socket, move |transmit| {
-        if let Ok(room) = held.try_reserve() {
-            room.send(HeldSend {
+        if let Ok(permit) = queue.try_reserve() {
+            permit.send(DelayedPacket {
                 due: Instant::now() + delay,
                 destination: transmit.destination,
                 ecn: transmit.ecn,
@@ -54,7 +54,7 @@ pub(crate) fn wrap_socket(
 
 /// A send that waits for its time.
 #[derive(Debug)]
-struct HeldSend {
+struct DelayedPacket {
     due: Instant,
     destination: SocketAddr,
     ecn: Option<EcnCodepoint>,
@@ -64,8 +64,8 @@ struct HeldSend {
 }
 
 /// Sends each packet when it is due. All have the same delay, so they are due in order.
-async fn send_when_due(mut held: mpsc::Receiver<HeldSend>, socket: Arc<dyn AsyncUdpSocket>) {
-    while let Some(send) = held.recv().await {
+async fn send_when_due(mut queue: mpsc::Receiver<DelayedPacket>, socket: Arc<dyn AsyncUdpSocket>) {
+    while let Some(send) = queue.recv().await {
         if Instant::now() < send.due {
             sleep_until(send.due).await;
         }

@@ -8,17 +8,17 @@ use std::{
 
 use quorate_wire::{ConditionKind, NodeCondition};
 
-use crate::{config::files::write_durably, view::text::size};
+use crate::{config::files::write_durably, view::text::format_size};
 
 /// Holds the number of records that have failed their checksum. Their repair leaves no other trace.
-const RECORDS_FILE: &str = "engine.corrupt-records";
+const RECORD_COUNT_FILE: &str = "engine.corrupt-records";
 const DAMAGED_PREFIX: &str = "engine.damaged-";
 const REFUSED_PREFIX: &str = "engine.refused-";
-const NAMES_SHOWN: usize = 4;
+const LISTED_NAMES_MAX: usize = 4;
 
 /// The entries of a data directory that corruption has left.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Evidence {
+pub(crate) struct CorruptionEvidence {
     /// The number of corrupt records, files and stores.
     pub(crate) findings: u64,
     dir: PathBuf,
@@ -26,7 +26,7 @@ pub(crate) struct Evidence {
     bytes: u64,
 }
 
-impl Evidence {
+impl CorruptionEvidence {
     pub(crate) fn read(dir: &Path) -> Self {
         let mut evidence = Self {
             dir: path::absolute(dir).unwrap_or_else(|_| dir.to_owned()),
@@ -34,8 +34,8 @@ impl Evidence {
         };
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            if name == RECORDS_FILE {
-                evidence.findings += u64::from(stored_records(dir).max(1));
+            if name == RECORD_COUNT_FILE {
+                evidence.findings += u64::from(read_record_count(dir).max(1));
             } else if name.starts_with(DAMAGED_PREFIX) || name.starts_with(REFUSED_PREFIX) {
                 evidence.findings += 1;
             } else {
@@ -50,10 +50,10 @@ impl Evidence {
     }
 
     /// Returns the warning for node `name`. `lacks_space` is true if it is rebuilding on a nearly full disk.
-    pub(crate) fn condition(&self, name: &str, lacks_space: bool) -> Option<NodeCondition> {
+    pub(crate) fn health_condition(&self, name: &str, lacks_space: bool) -> Option<NodeCondition> {
         let has_store = self.names.first()?.starts_with(REFUSED_PREFIX);
-        let mut names = self.names[..self.names.len().min(NAMES_SHOWN)].join(", ");
-        if self.names.len() > NAMES_SHOWN {
+        let mut names = self.names[..self.names.len().min(LISTED_NAMES_MAX)].join(", ");
+        if self.names.len() > LISTED_NAMES_MAX {
             names.push_str(" and others");
         }
         let advice = match (has_store, lacks_space) {
@@ -74,7 +74,7 @@ impl Evidence {
             "{name} has found corrupt data, and keeps these files in {}: {names} ({}). \
              {advice}",
             self.dir.display(),
-            size(self.bytes)
+            format_size(self.bytes)
         );
         Some(NodeCondition::warning(
             ConditionKind::CorruptionFound,
@@ -85,12 +85,12 @@ impl Evidence {
 
 /// Adds to the stored number of corrupt records.
 pub(crate) fn add_corrupt_records(dir: &Path, count: u64) -> io::Result<()> {
-    let text = format!("{}\n", u64::from(stored_records(dir)) + count);
-    write_durably(&dir.join(RECORDS_FILE), text.as_bytes(), 0o600)
+    let text = format!("{}\n", u64::from(read_record_count(dir)) + count);
+    write_durably(&dir.join(RECORD_COUNT_FILE), text.as_bytes(), 0o600)
 }
 
-fn stored_records(dir: &Path) -> u32 {
-    let text = fs::read_to_string(dir.join(RECORDS_FILE)).unwrap_or_default();
+fn read_record_count(dir: &Path) -> u32 {
+    let text = fs::read_to_string(dir.join(RECORD_COUNT_FILE)).unwrap_or_default();
     text.trim().parse().unwrap_or(0)
 }
 
@@ -113,16 +113,16 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path();
         fs::write(dir.join("engine.tail-1"), "a power cut is not corruption").unwrap();
-        assert_eq!(Evidence::read(dir).condition("n1", true), None);
+        assert_eq!(CorruptionEvidence::read(dir).health_condition("n1", true), None);
 
         add_corrupt_records(dir, 2).unwrap();
         add_corrupt_records(dir, 3).unwrap();
         fs::write(dir.join("engine.damaged-1"), "").unwrap();
         fs::create_dir(dir.join("engine.refused-1")).unwrap();
         fs::write(dir.join("engine.refused-1/table"), [0; 100]).unwrap();
-        let evidence = Evidence::read(dir);
+        let evidence = CorruptionEvidence::read(dir);
         assert_eq!((evidence.findings, evidence.bytes), (7, 102));
-        let message = evidence.condition("n1", true).unwrap().message;
+        let message = evidence.health_condition("n1", true).unwrap().message;
         assert!(message.contains("rebuild needs that space"), "{message}");
     }
 }

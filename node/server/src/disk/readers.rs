@@ -33,16 +33,16 @@ const CLIENT_THREADS: usize = 64;
 const BACKGROUND_THREADS: usize = 8;
 /// If the average read takes longer than this, reads are going to the disk instead of the page cache,
 /// and each gets its own thread.
-const SLOW: Duration = Duration::from_micros(50);
+const SLOW_READ_TIME: Duration = Duration::from_micros(50);
 /// A read that takes this long counts as blocked, and the reads queued behind it get another thread. Samples
 /// for the average are capped at this time, so that one preempted thread does not make the disk seem slow.
-const BLOCKED: Duration = Duration::from_micros(500);
+const BLOCKED_READ_TIME: Duration = Duration::from_micros(500);
 /// The moving average of read durations covers about this many reads.
-const SAMPLES: u32 = 32;
+const LATENCY_SAMPLES: u32 = 32;
 /// The maximum number of groups of results that may wait for the node.
-const RESULTS_MAX: usize = 64;
+const QUEUED_GROUPS_MAX: usize = 64;
 /// The most results in a group.
-const GROUP_MAX: usize = 128;
+const GROUP_RESULTS_MAX: usize = 128;
 /// A read holds its record twice: in the store's block, and as the result.
 const READ_COPIES: usize = 2;
 /// A scan holds one record of each file that it merges.
@@ -58,8 +58,8 @@ type ReadFn = dyn Fn(Command) -> Completion + Send + Sync;
 
 /// The threads that carry out the node's reads and scans. They complete in any order.
 pub(crate) struct Readers {
-    clients: Arc<Pool>,
-    background: Arc<Pool>,
+    clients: Arc<ReaderPool>,
+    background: Arc<ReaderPool>,
 }
 
 impl Readers {
@@ -68,14 +68,14 @@ impl Readers {
         memory: &Arc<BytePool>,
         read: impl Fn(Command) -> Completion + Send + Sync + 'static,
     ) -> (Self, mpsc::Receiver<Vec<ReadResult>>) {
-        let (results, received) = mpsc::channel(RESULTS_MAX);
+        let (results, received) = mpsc::channel(QUEUED_GROUPS_MAX);
         let read: Arc<ReadFn> = Arc::new(read);
-        let pool = |threads_max, copies| {
-            Arc::new(Pool {
+        let pool = |threads_max, record_copies| {
+            Arc::new(ReaderPool {
                 state: Mutex::new(PoolState::new()),
-                work: Condvar::new(),
+                work_available: Condvar::new(),
                 threads_max,
-                copies,
+                record_copies,
                 memory: memory.clone(),
                 read: read.clone(),
                 results: results.clone(),
@@ -100,7 +100,7 @@ impl Readers {
     pub(crate) async fn close(&self) {
         for pool in [&self.clients, &self.background] {
             pool.state().is_closed = true;
-            pool.work.notify_all();
+            pool.work_available.notify_all();
             // Each reader thread holds a clone of this `Arc`, so all have ended when the count is 1.
             while Arc::strong_count(pool) > 1 {
                 sleep(Duration::from_millis(1)).await;
@@ -110,13 +110,13 @@ impl Readers {
 }
 
 /// A queue of reads, and its threads.
-struct Pool {
+struct ReaderPool {
     state: Mutex<PoolState>,
     /// Wakes idle reader threads; notified once for each thread that is needed.
-    work: Condvar,
+    work_available: Condvar,
     threads_max: usize,
     /// How many records one thread holds while it reads.
-    copies: usize,
+    record_copies: usize,
     memory: Arc<BytePool>,
     read: Arc<ReadFn>,
     results: mpsc::Sender<Vec<ReadResult>>,
@@ -128,15 +128,15 @@ struct PoolState {
     finished: Vec<ReadResult>,
     threads: usize,
     /// The number of reader threads that are working, or have been woken to work.
-    awake: usize,
+    awake_threads: usize,
     /// The number of reader threads that have been woken, but are not running yet.
-    waking: usize,
+    waking_threads: usize,
     /// When the latest read began.
-    begun: Instant,
+    last_read_start: Instant,
     /// The moving average of the reads' durations.
-    mean: Duration,
+    mean_latency: Duration,
     /// The size of the largest recent record.
-    largest: usize,
+    largest_record: usize,
     is_closed: bool,
 }
 
@@ -146,29 +146,29 @@ impl PoolState {
             queue: VecDeque::new(),
             finished: Vec::new(),
             threads: 0,
-            awake: 0,
-            waking: 0,
-            begun: Instant::now(),
-            mean: Duration::ZERO,
-            largest: 0,
+            awake_threads: 0,
+            waking_threads: 0,
+            last_read_start: Instant::now(),
+            mean_latency: Duration::ZERO,
+            largest_record: 0,
             is_closed: false,
         }
     }
 
     /// Returns how many more threads the waiting reads need.
     fn extra_threads_needed(&self) -> usize {
-        let wanted = if self.mean > SLOW {
+        let needed = if self.mean_latency > SLOW_READ_TIME {
             self.queue.len()
         } else if self.queue.is_empty() {
             0
         } else {
-            usize::from(self.awake == 0 || self.begun.elapsed() > BLOCKED)
+            usize::from(self.awake_threads == 0 || self.last_read_start.elapsed() > BLOCKED_READ_TIME)
         };
-        wanted.saturating_sub(self.waking)
+        needed.saturating_sub(self.waking_threads)
     }
 }
 
-impl Pool {
+impl ReaderPool {
     fn state(&self) -> MutexGuard<'_, PoolState> {
         self.state.lock().expect("a panic ends the process")
     }
@@ -176,9 +176,9 @@ impl Pool {
     /// Returns how many threads may read now. One always may, unless the node has results to take, after
     /// which it calls `submit` again.
     fn threads_allowed(&self, state: &PoolState) -> usize {
-        let room = self.memory.max().saturating_sub(self.memory.used());
-        let each = (self.copies * state.largest).max(1);
-        room.div_ceil(each).min(self.threads_max)
+        let free_bytes = self.memory.max().saturating_sub(self.memory.used());
+        let each = (self.record_copies * state.largest_record).max(1);
+        free_bytes.div_ceil(each).min(self.threads_max)
     }
 
     fn submit(self: &Arc<Self>, commands: Vec<Command>) {
@@ -186,20 +186,20 @@ impl Pool {
         state.queue.extend(commands);
         // A group does not wait for a read that hangs.
         if !state.finished.is_empty()
-            && state.begun.elapsed() > BLOCKED
-            && let Ok(room) = self.results.try_reserve()
+            && state.last_read_start.elapsed() > BLOCKED_READ_TIME
+            && let Ok(permit) = self.results.try_reserve()
         {
-            room.send(mem::take(&mut state.finished));
+            permit.send(mem::take(&mut state.finished));
         }
-        let spare = self.threads_allowed(&state).saturating_sub(state.awake);
+        let spare = self.threads_allowed(&state).saturating_sub(state.awake_threads);
         let count = state.extra_threads_needed().min(spare);
-        state.awake += count;
-        state.waking += count;
-        let new = state.awake.saturating_sub(state.threads);
+        state.awake_threads += count;
+        state.waking_threads += count;
+        let new = state.awake_threads.saturating_sub(state.threads);
         state.threads += new;
         drop(state);
         for _ in new..count {
-            self.work.notify_one();
+            self.work_available.notify_one();
         }
         for _ in 0..new {
             self.start_thread();
@@ -213,11 +213,11 @@ impl Pool {
             tracing::debug!(%error, "cannot start another reader thread");
             let mut state = self.state();
             // Undo the counts for the thread that failed to start; the next `submit` tries again.
-            // `waking` may already be zero, if another thread has consumed the wake-up.
+            // `waking_threads` may already be zero, if another thread has consumed the wake-up.
             state.threads -= 1;
-            if state.waking > 0 {
-                state.waking -= 1;
-                state.awake -= 1;
+            if state.waking_threads > 0 {
+                state.waking_threads -= 1;
+                state.awake_threads -= 1;
             }
         }
     }
@@ -225,30 +225,30 @@ impl Pool {
     fn run(&self) {
         let mut state = self.state();
         loop {
-            let sleeps = |state: &mut PoolState| state.waking == 0 && !state.is_closed;
-            let woken = self.work.wait_while(state, sleeps);
+            let sleeps = |state: &mut PoolState| state.waking_threads == 0 && !state.is_closed;
+            let woken = self.work_available.wait_while(state, sleeps);
             state = woken.expect("a panic ends the process");
             if state.is_closed {
                 return;
             }
-            state.waking -= 1;
-            while (!state.finished.is_empty() || state.awake <= self.threads_allowed(&state))
+            state.waking_threads -= 1;
+            while (!state.finished.is_empty() || state.awake_threads <= self.threads_allowed(&state))
                 && let Some(command) = state.queue.pop_front()
             {
                 let begun = Instant::now();
-                state.begun = begun;
+                state.last_read_start = begun;
                 drop(state);
                 let completion = (self.read)(command);
-                let took = (begun.elapsed() / point_reads(&completion)).min(BLOCKED);
+                let took = (begun.elapsed() / point_reads(&completion)).min(BLOCKED_READ_TIME);
                 let (bytes, largest) = record_sizes(&completion);
                 let result = (completion, self.memory.charge(bytes));
                 state = self.state();
-                state.mean = (state.mean * (SAMPLES - 1) + took) / SAMPLES;
-                state.largest = largest.max(state.largest - state.largest / SIZE_DECAY);
+                state.mean_latency = (state.mean_latency * (LATENCY_SAMPLES - 1) + took) / LATENCY_SAMPLES;
+                state.largest_record = largest.max(state.largest_record - state.largest_record / SIZE_DECAY);
                 state.finished.push(result);
-                let goes_on =
-                    !state.queue.is_empty() && state.awake <= self.threads_allowed(&state);
-                if goes_on && took.max(state.mean) <= SLOW && state.finished.len() < GROUP_MAX {
+                let continues =
+                    !state.queue.is_empty() && state.awake_threads <= self.threads_allowed(&state);
+                if continues && took.max(state.mean_latency) <= SLOW_READ_TIME && state.finished.len() < GROUP_RESULTS_MAX {
                     continue;
                 }
                 let group = mem::take(&mut state.finished);
@@ -259,7 +259,7 @@ impl Pool {
                 }
                 state = self.state();
             }
-            state.awake -= 1;
+            state.awake_threads -= 1;
         }
     }
 }
@@ -307,23 +307,23 @@ mod tests {
     use super::*;
 
     /// In these tests, a read whose id (ticket) is at least this number simulates a hanging disk.
-    const HANGING: u64 = 1_000;
+    const HANGING_ID: u64 = 1_000;
 
-    const MEMORY: usize = 6_000;
+    const POOL_BYTES: usize = 6_000;
 
     /// A disk whose reads hang while `gate` is locked for writing.
     #[derive(Default)]
-    struct Disk {
+    struct FakeDisk {
         gate: RwLock<()>,
         hanging: AtomicUsize,
         record: Option<Bytes>,
     }
 
-    fn readers(disk: &Arc<Disk>) -> (Readers, mpsc::Receiver<Vec<ReadResult>>) {
+    fn readers(disk: &Arc<FakeDisk>) -> (Readers, mpsc::Receiver<Vec<ReadResult>>) {
         let disk = disk.clone();
-        Readers::new(&BytePool::new(MEMORY), move |command| {
+        Readers::new(&BytePool::new(POOL_BYTES), move |command| {
             let ticket = command.ticket();
-            if ticket.0 >= HANGING {
+            if ticket.0 >= HANGING_ID {
                 disk.hanging.fetch_add(1, Ordering::SeqCst);
                 drop(disk.gate.read());
             }
@@ -343,20 +343,20 @@ mod tests {
     }
 
     /// Calls `submit` repeatedly, as the server does after each input, until `is_done` returns true.
-    fn drive(readers: &Readers, mut is_done: impl FnMut() -> bool) {
+    fn submit_until(readers: &Readers, mut is_done: impl FnMut() -> bool) {
         while !is_done() {
             readers.submit(Vec::new());
-            thread::sleep(BLOCKED);
+            thread::sleep(BLOCKED_READ_TIME);
         }
     }
 
-    fn completed(
+    fn completed_ids(
         readers: &Readers,
         results: &mut mpsc::Receiver<Vec<ReadResult>>,
         count: usize,
     ) -> Vec<u64> {
         let mut tickets = Vec::new();
-        drive(readers, || {
+        submit_until(readers, || {
             tickets.extend(
                 std::iter::from_fn(|| results.try_recv().ok())
                     .flatten()
@@ -373,8 +373,8 @@ mod tests {
         let disk = Arc::default();
         let (readers, mut results) = readers(&disk);
         let _gate = disk.gate.write();
-        readers.submit(reads(HANGING - 50..HANGING + 1, false));
-        assert_eq!(completed(&readers, &mut results, 50).len(), 50);
+        readers.submit(reads(HANGING_ID - 50..HANGING_ID + 1, false));
+        assert_eq!(completed_ids(&readers, &mut results, 50).len(), 50);
     }
 
     #[test]
@@ -382,42 +382,42 @@ mod tests {
         let disk = Arc::default();
         let (readers, mut results) = readers(&disk);
         let gate = disk.gate.write();
-        readers.submit(reads(HANGING..HANGING + 1, false));
+        readers.submit(reads(HANGING_ID..HANGING_ID + 1, false));
         readers.submit(reads(0..500, false));
         assert!(
-            completed(&readers, &mut results, 500)
+            completed_ids(&readers, &mut results, 500)
                 .into_iter()
                 .eq(0..500)
         );
         drop(gate);
-        assert_eq!(completed(&readers, &mut results, 1), [HANGING]);
+        assert_eq!(completed_ids(&readers, &mut results, 1), [HANGING_ID]);
     }
 
     #[test]
     fn large_records_are_read_by_few_threads_and_wait_for_the_node() {
-        let record = Some(Bytes::from(vec![0; MEMORY / READ_COPIES / 3]));
-        let disk = Arc::new(Disk {
+        let record = Some(Bytes::from(vec![0; POOL_BYTES / READ_COPIES / 3]));
+        let disk = Arc::new(FakeDisk {
             record,
-            ..Disk::default()
+            ..FakeDisk::default()
         });
         let (readers, mut results) = readers(&disk);
         readers.submit(reads(0..100, false));
-        drive(&readers, || {
+        submit_until(&readers, || {
             let state = readers.clients.state();
-            readers.clients.memory.is_full() && state.awake == 0
+            readers.clients.memory.is_full() && state.awake_threads == 0
         });
         assert!(!readers.clients.state().queue.is_empty());
-        completed(&readers, &mut results, 100);
+        completed_ids(&readers, &mut results, 100);
         // A thread that was woken for those reads may not have run yet, and would be counted below.
-        drive(&readers, || readers.clients.state().awake == 0);
+        submit_until(&readers, || readers.clients.state().awake_threads == 0);
         let gate = disk.gate.write();
-        readers.submit(reads(HANGING..HANGING + 100, false));
-        drive(&readers, || 3 <= disk.hanging.load(Ordering::SeqCst));
-        thread::sleep(2 * BLOCKED);
+        readers.submit(reads(HANGING_ID..HANGING_ID + 100, false));
+        submit_until(&readers, || 3 <= disk.hanging.load(Ordering::SeqCst));
+        thread::sleep(2 * BLOCKED_READ_TIME);
         readers.submit(Vec::new());
-        assert_eq!(readers.clients.state().awake, 3);
+        assert_eq!(readers.clients.state().awake_threads, 3);
         drop(gate);
-        completed(&readers, &mut results, 100);
+        completed_ids(&readers, &mut results, 100);
     }
 
     #[test]
@@ -426,10 +426,10 @@ mod tests {
         let (readers, mut results) = readers(&disk);
         let hanging = || disk.hanging.load(Ordering::SeqCst);
         let gate = disk.gate.write();
-        readers.submit(reads(HANGING..HANGING + 100, true));
-        drive(&readers, || hanging() == BACKGROUND_THREADS);
-        readers.submit(reads(HANGING + 100..HANGING + 200, false));
-        drive(&readers, || {
+        readers.submit(reads(HANGING_ID..HANGING_ID + 100, true));
+        submit_until(&readers, || hanging() == BACKGROUND_THREADS);
+        readers.submit(reads(HANGING_ID + 100..HANGING_ID + 200, false));
+        submit_until(&readers, || {
             hanging() == BACKGROUND_THREADS + CLIENT_THREADS
         });
         assert_eq!(
@@ -438,9 +438,9 @@ mod tests {
         );
         drop(gate);
         assert!(
-            completed(&readers, &mut results, 200)
+            completed_ids(&readers, &mut results, 200)
                 .into_iter()
-                .eq(HANGING..HANGING + 200)
+                .eq(HANGING_ID..HANGING_ID + 200)
         );
     }
 }

@@ -15,7 +15,7 @@ use std::{
 use prometheus_client::metrics::histogram::Histogram;
 use quorate_core::storage::{Command, Completion, Table, Unreadable, Write};
 use quorate_store::{
-    self, Bounds, CommitError, DiskEngine, DiskReader, Durability, Engine, Page, Persist, Worker,
+    self, ScanBounds, CommitError, DiskEngine, DiskReader, Durability, Engine, Page, Persist, CommitWorker,
 };
 use tokio::sync::mpsc;
 
@@ -26,49 +26,49 @@ const COMPLETIONS_MAX: usize = 64;
 
 /// The handle through which the node queues writes for the store's thread.
 #[derive(Debug)]
-pub(crate) struct Store {
+pub(crate) struct StoreHandle {
     commands: Option<Sender<Vec<Command>>>,
-    waiting: Vec<Command>,
+    queued_writes: Vec<Command>,
     reader: DiskReader,
 }
 
 /// The join handle of the store's thread. Joining returns the error of the last flush, if any.
-pub(crate) type StoreJoin = JoinHandle<Result<(), CommitError>>;
+pub(crate) type StoreJoinHandle = JoinHandle<Result<(), CommitError>>;
 
 /// The handle through which the server receives finished writes from the store's thread, and joins it.
 #[derive(Debug)]
 pub(crate) struct StoreThread {
     pub(crate) completions: mpsc::Receiver<Vec<Completion>>,
-    pub(crate) thread: StoreJoin,
+    pub(crate) thread: StoreJoinHandle,
 }
 
 /// Starts the store's thread.
 pub(crate) fn start(
     engine: DiskEngine,
     durability: Durability,
-    syncs: Histogram,
+    sync_latency: Histogram,
     watchdog: Arc<Watchdog>,
-) -> io::Result<(Store, StoreThread)> {
+) -> io::Result<(StoreHandle, StoreThread)> {
     let (commands, received) = channel();
     let (done, completions) = mpsc::channel(COMPLETIONS_MAX);
     let reader = engine.reader();
     let engine = TimedEngine {
         engine,
-        syncs,
+        sync_latency,
         watchdog,
     };
     let thread = thread::Builder::new()
         .name("store".to_owned())
         .spawn(move || {
-            let mut worker = Worker::new(engine, durability);
+            let mut worker = CommitWorker::new(engine, durability);
             // Ignore a send error: nobody receives the results only while the process is shutting down.
             quorate_store::run(&mut worker, &received, |group| {
                 let _ = done.blocking_send(group);
             })
         })?;
-    let store = Store {
+    let store = StoreHandle {
         commands: Some(commands),
-        waiting: Vec::new(),
+        queued_writes: Vec::new(),
         reader,
     };
     let thread = StoreThread {
@@ -106,10 +106,10 @@ pub(crate) fn read(reader: &DiskReader, command: Command) -> Completion {
     }
 }
 
-impl Store {
+impl StoreHandle {
     /// Queues a write until [`submit_writes`](Self::submit_writes) is called.
     pub(crate) fn queue_write(&mut self, command: Command) {
-        self.waiting.push(command);
+        self.queued_writes.push(command);
     }
 
     pub(crate) const fn reader(&self) -> &DiskReader {
@@ -117,7 +117,7 @@ impl Store {
     }
 
     pub(crate) const fn has_queued_writes(&self) -> bool {
-        !self.waiting.is_empty()
+        !self.queued_writes.is_empty()
     }
 
     /// Passes the waiting writes to the store's thread.
@@ -126,7 +126,7 @@ impl Store {
             && self.has_queued_writes()
         {
             // Sending cannot fail: the store's thread ends only when this sender is dropped.
-            let _ = commands.send(mem::take(&mut self.waiting));
+            let _ = commands.send(mem::take(&mut self.queued_writes));
         }
     }
 
@@ -142,7 +142,7 @@ impl Store {
 #[derive(Debug)]
 struct TimedEngine {
     engine: DiskEngine,
-    syncs: Histogram,
+    sync_latency: Histogram,
     watchdog: Arc<Watchdog>,
 }
 
@@ -151,7 +151,7 @@ impl Engine for TimedEngine {
         self.engine.get(table, key)
     }
 
-    fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<Page, Unreadable> {
         self.engine.scan(table, bounds)
     }
 
@@ -159,7 +159,7 @@ impl Engine for TimedEngine {
         let start = Instant::now();
         let outcome = self.watchdog.watch(|| self.engine.commit(writes, persist));
         if persist == Persist::Now {
-            self.syncs.observe(start.elapsed().as_secs_f64());
+            self.sync_latency.observe(start.elapsed().as_secs_f64());
         }
         outcome
     }

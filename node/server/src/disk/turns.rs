@@ -8,7 +8,7 @@ use quorate_ring::{NodeId, Ring};
 /// The length of a turn, in milliseconds.
 const TURN_MS: u64 = 20_000;
 /// A pause may begin only in the first milliseconds of a turn, so that it ends within the turn.
-const BEGIN_MS: u64 = 5_000;
+const START_WINDOW_MS: u64 = 5_000;
 /// In a site with more members, they share turns, or each would wait too long for its own.
 const TURNS_MAX: usize = 6;
 
@@ -20,7 +20,7 @@ pub(crate) fn is_turn_to_reopen(ring: &Ring, me: NodeId, time_ms: u64) -> bool {
     let members = ring.members_in(&own.site);
     let turns = members.clone().count().min(TURNS_MAX) as u64;
     let place = members.take_while(|member| member.id != me).count() as u64;
-    turns == 1 || (time_ms / TURN_MS % turns == place % turns && time_ms % TURN_MS < BEGIN_MS)
+    turns == 1 || (time_ms / TURN_MS % turns == place % turns && time_ms % TURN_MS < START_WINDOW_MS)
 }
 
 #[cfg(test)]

@@ -6,33 +6,33 @@ use std::{
 };
 
 /// A read or a commit that takes longer than this hangs.
-pub(crate) const HANGS_AFTER: Duration = Duration::from_secs(10);
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Knows when each running call of the store has begun. There is at most one for each thread.
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
-    begun: Mutex<Vec<Instant>>,
+    call_starts: Mutex<Vec<Instant>>,
 }
 
 impl Watchdog {
-    fn begun(&self) -> MutexGuard<'_, Vec<Instant>> {
-        self.begun.lock().expect("a panic ends the process")
+    fn call_starts(&self) -> MutexGuard<'_, Vec<Instant>> {
+        self.call_starts.lock().expect("a panic ends the process")
     }
 
     /// Runs a call that may block on the disk.
     pub(crate) fn watch<T>(&self, call: impl FnOnce() -> T) -> T {
         let start = Instant::now();
-        self.begun().push(start);
+        self.call_starts().push(start);
         let result = call();
-        let mut begun = self.begun();
-        if let Some(own) = begun.iter().position(|at| *at == start) {
-            begun.swap_remove(own);
+        let mut call_starts = self.call_starts();
+        if let Some(own) = call_starts.iter().position(|at| *at == start) {
+            call_starts.swap_remove(own);
         }
         result
     }
 
     /// True while a call hangs.
     pub(crate) fn has_hanging_call(&self) -> bool {
-        self.begun().iter().any(|at| at.elapsed() > HANGS_AFTER)
+        self.call_starts().iter().any(|at| at.elapsed() > HANG_TIMEOUT)
     }
 }

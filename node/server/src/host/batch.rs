@@ -13,8 +13,8 @@ use std::{
 use quorate_core::{
     effect::api::Moment,
     message::{
-        Class, Message, Principal,
-        batch::{self, Packer},
+        TrafficClass, Message, Principal,
+        batch::{self, FramePacker},
     },
 };
 use quorate_gossip::Instant;
@@ -31,17 +31,17 @@ use crate::{
 const INPUTS_MAX: usize = batch::MESSAGES_MAX;
 
 impl Host {
-    /// Lets `feed` pass each input to the node, in as few batches as possible.
+    /// Lets `apply` pass each input to the node, in as few batches as possible.
     pub(super) fn drive_in_batches<T>(
         &self,
         inputs: impl IntoIterator<Item = T>,
-        mut feed: impl FnMut(&mut HostState, Moment, T),
+        mut apply: impl FnMut(&mut HostState, Moment, T),
     ) {
         let mut inputs = inputs.into_iter().peekable();
         while inputs.peek().is_some() {
             self.drive_node(|inner, now| {
                 for input in inputs.by_ref().take(INPUTS_MAX) {
-                    feed(inner, now, input);
+                    apply(inner, now, input);
                     self.process_outputs(inner);
                 }
             });
@@ -53,10 +53,10 @@ impl Host {
         let mut packers = BTreeMap::new();
         for outgoing in outgoing {
             match outgoing {
-                Outgoing::Message(link, Class::Data, message) => {
+                Outgoing::Message(link, TrafficClass::Data, message) => {
                     let (_, packer) = packers
                         .entry(Arc::as_ptr(&link))
-                        .or_insert_with(|| (link, Packer::default()));
+                        .or_insert_with(|| (link, FramePacker::default()));
                     packer.push(message);
                 }
                 Outgoing::Message(link, class, message) => {
@@ -74,7 +74,7 @@ impl Host {
         }
         for (link, packer) in packers.into_values() {
             for messages in packer.into_frames() {
-                link.send_frame(Class::Data, &messages, &self.metrics);
+                link.send_frame(TrafficClass::Data, &messages, &self.metrics);
             }
         }
     }
@@ -109,7 +109,7 @@ impl Host {
         });
         if !cancelled.is_empty() {
             self.drive_node(|inner, now| {
-                let cancel = |frame: &u64| inner.open.cancel_frame(&batch.send_queue, *frame);
+                let cancel = |frame: &u64| inner.open_requests.cancel_frame(&batch.send_queue, *frame);
                 let ids: BTreeSet<_> = cancelled.keys().flat_map(cancel).collect();
                 self.metrics.cancels.inc_by(ids.len() as u64);
                 inner.node.handle_cancel(now, &ids);

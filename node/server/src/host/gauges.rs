@@ -1,11 +1,11 @@
 //! Reads the state of the node for its metrics, when they are asked for.
 
-use quorate_gossip::{Instant, State};
+use quorate_gossip::{Instant, MemberState};
 use quorate_ring::NodeId;
 
 use super::Host;
 use crate::{
-    observe::metrics::{ClusterState, Snapshot},
+    observe::metrics::{ClusterState, GaugeSnapshot},
     os::process,
 };
 
@@ -15,11 +15,11 @@ impl Host {
         let inner = self.inner();
         let node = &inner.node;
         let config = node.view().config().clone();
-        let pairs = node.view().pairs();
+        let pairs = node.view().pair_reports();
         let placements = node.view().placements();
-        let progress = node.view().progress_of_moves();
-        let rebuilding = (node.view().is_rebuilding(), node.view().rebuild_left());
-        let quarantine = node.view().quarantine();
+        let progress = node.view().ring_change_progress();
+        let rebuilding = (node.view().is_rebuilding(), node.view().rebuild_transfers_left());
+        let quarantine = node.view().quarantine_totals();
         let received_bytes = node.view().received_bytes();
         let site_lags = node.view().site_lags();
         let gc_blocker = node.view().gc_blocker();
@@ -32,9 +32,9 @@ impl Host {
         let links = inner.links.values();
         let rtt = links.filter_map(|link| link.round_trip_time());
         let rtt = rtt.map(|(name, rtt)| (name, rtt.as_secs_f64())).collect();
-        let (kept, most) = node.view().hints_by_owner();
+        let (hints, hint_bytes_max) = node.view().hints_by_owner();
         let name = |id| node.view().name_of(id);
-        self.metrics.hints.update_gauges(&kept, most, &name);
+        self.metrics.hints.update_gauges(&hints, hint_bytes_max, &name);
         let findings = i64::try_from(inner.disk.evidence.findings);
         self.metrics
             .corruption_findings
@@ -52,10 +52,10 @@ impl Host {
             received_bytes,
             rebuilding,
             quarantine,
-            pairs: &pairs,
+            replica_pairs: &pairs,
             wall_ms: self.clock.now().wall_ms,
             rtt,
-            expiry: self.certificate_expiry(),
+            certificate_expiry: self.certificate_expiry(),
         });
     }
 
@@ -70,23 +70,23 @@ impl Host {
                     .node
                     .view()
                     .member_state(member.id)
-                    .unwrap_or(State::Up);
-                members[state as usize - State::Up as usize] += 1;
+                    .unwrap_or(MemberState::Up);
+                members[state as usize - MemberState::Up as usize] += 1;
             }
-            Snapshot {
+            GaugeSnapshot {
                 in_flight: inner.node.view().in_flight(),
                 epoch: inner.node.view().config().epoch.get(),
                 members,
                 out_of_reach: inner.node.view().out_of_reach().len(),
                 uptime: self.clock.mono().since(Instant::START),
-                busy: inner.busy,
-                reading: inner.reading,
-                disk_bytes: inner.disk.used,
-                disk_free: inner.disk.free.unwrap_or(0),
-                share: inner.node.view().background_share(),
-                repaired: inner.node.view().repaired(),
-                spent: inner.node.view().background_spent(),
-                logs: inner.node.view().logs(),
+                busy_time: inner.busy_time,
+                reads_in_flight: inner.reads_in_flight,
+                disk_bytes: inner.disk.used_bytes,
+                disk_free: inner.disk.free_bytes.unwrap_or(0),
+                background_share: inner.node.view().background_share(),
+                repaired_records: inner.node.view().repaired_records(),
+                job_times: inner.node.view().background_time_by_job(),
+                feed_logs: inner.node.view().feed_log_stats(),
                 waiters: inner.node.view().waiters(),
                 tombstones: inner.node.view().tombstones(),
                 hedging: inner.node.view().hedging(),

@@ -27,13 +27,13 @@ impl Host {
         self.access.store(access.clone());
         self.access_changed.send_replace(());
         let refused: Vec<_> = inner
-            .open
+            .open_requests
             .iter()
             .filter_map(|(id, open)| Some((*id, open.scope.as_ref()?.access_error(&access)?)))
             .collect();
         let ids: BTreeSet<_> = refused.iter().map(|(id, _)| RequestId(*id)).collect();
         for (id, error) in refused {
-            if let Some(open) = inner.open.remove(id) {
+            if let Some(open) = inner.open_requests.remove(id) {
                 inner
                     .outgoing
                     .push(Outgoing::Answer(open, Response::Error(error)));

@@ -23,17 +23,17 @@ use super::Host;
 use crate::{
     access::user::certificate_id,
     config::files::{PublicCertificate, PublicTls},
-    disk::watchdog::HANGS_AFTER,
+    disk::watchdog::HANG_TIMEOUT,
     net::address::OwnAddress,
     view::{
-        health::{RENEW, disk_full, expiry},
-        text::size,
+        health::{RENEW_ADVICE, disk_full, expiry_warning},
+        text::format_size,
     },
 };
 
-const OBSERVE_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a lasting condition is logged again.
-const REMIND_EVERY: Duration = Duration::from_hours(24);
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_hours(24);
 /// The most data for fjall. Its pauses grow quadratically with the number of its files.
 const FJALL_BYTES_MAX: u64 = 30_000_000_000;
 
@@ -62,7 +62,7 @@ impl HealthMonitor {
             tokio::select! {
                 biased;
                 () = self.host.disk.checked.notified() => {}
-                () = self.host.clock.tick(OBSERVE_EVERY) => {}
+                () = self.host.clock.tick(CHECK_INTERVAL) => {}
             }
         }
     }
@@ -74,26 +74,26 @@ impl HealthMonitor {
         let is_commit_late = disk.commit_watchdog.has_hanging_call();
         if disk.watchdog.has_hanging_call() || (is_commit_late && !inner.disk.is_stalled) {
             let message = format!(
-                "the disk of {name} hangs (no response for over {HANGS_AFTER:?}): stop the node, and \
+                "the disk of {name} hangs (no response for over {HANG_TIMEOUT:?}): stop the node, and \
                  repair or replace the disk"
             );
             all.push(NodeCondition::critical(ConditionKind::DiskHanging, message));
         } else if is_commit_late {
             let message = format!(
-                "writes on {name} have waited over {HANGS_AFTER:?} for compactions: reduce the write \
+                "writes on {name} have waited over {HANG_TIMEOUT:?} for compactions: reduce the write \
                  load, add nodes, or use a faster disk"
             );
             all.push(NodeCondition::warning(ConditionKind::WriteStall, message));
         }
-        all.extend(engine_limit(
+        all.extend(engine_size_warning(
             name,
             inner.store.reader().engine(),
-            inner.disk.used,
+            inner.disk.used_bytes,
         ));
-        let needed = disk.free_min.saturating_add(inner.disk.compaction_room);
+        let needed = disk.free_min.saturating_add(inner.disk.compaction_bytes);
         let lacks_space =
-            inner.node.view().is_rebuilding() && inner.disk.free.is_some_and(|free| free < needed);
-        all.extend(inner.disk.evidence.condition(name, lacks_space));
+            inner.node.view().is_rebuilding() && inner.disk.free_bytes.is_some_and(|free| free < needed);
+        all.extend(inner.disk.evidence.health_condition(name, lacks_space));
         let free = inner.node.view().free_bytes_if_low();
         all.extend(free.map(|free| disk_full(name, free)));
         all
@@ -104,7 +104,7 @@ impl HealthMonitor {
         let name = &self.host.name;
         let credentials = self.host.credentials();
         let end = credentials.expiry();
-        let own = expiry(&format!("a certificate of {name}"), end.own, RENEW);
+        let own = expiry_warning(&format!("a certificate of {name}"), end.own, RENEW_ADVICE);
         let has_peers = self
             .host
             .config()
@@ -127,17 +127,17 @@ impl HealthMonitor {
                 ),
             });
         }
-        all.extend(expiry(
+        all.extend(expiry_warning(
             &format!("the CA certificate of {name}"),
             end.ca,
-            RENEW,
+            RENEW_ADVICE,
         ));
         if let Some(issuer) = credentials.issuer()
             && !credentials.trusted_issuers().contains(&issuer)
         {
             let message = format!(
                 "the certificate of {name} was issued by a CA that is missing from its CA file: \
-                 {RENEW}, copy both files, then send the node SIGHUP"
+                 {RENEW_ADVICE}, copy both files, then send the node SIGHUP"
             );
             all.push(NodeCondition::warning(
                 ConditionKind::CertificateMismatch,
@@ -151,9 +151,9 @@ impl HealthMonitor {
     fn front_end_conditions(&self) -> Vec<NodeCondition> {
         let name = &self.host.name;
         let tls = self.tls.borrow();
-        let mut all = Vec::from_iter(check_public(name, &tls.http_certificate, &self.http));
+        let mut all = Vec::from_iter(check_public_certificate(name, &tls.http_certificate, &self.http));
         if let Some(address) = &self.redis {
-            all.extend(check_public(name, &tls.redis_certificate, address));
+            all.extend(check_public_certificate(name, &tls.redis_certificate, address));
         }
         all.dedup();
         all
@@ -161,20 +161,20 @@ impl HealthMonitor {
 }
 
 /// Warns when the store of node `name` has reached four fifths of what its engine handles well.
-fn engine_limit(name: &str, engine: EngineKind, bytes: u64) -> Option<NodeCondition> {
+fn engine_size_warning(name: &str, engine: EngineKind, bytes: u64) -> Option<NodeCondition> {
     (engine == EngineKind::Fjall && bytes >= FJALL_BYTES_MAX / 5 * 4).then(|| {
         let message = format!(
             "{name} stores {} with the fjall engine, which delays requests beyond {}: add nodes, or \
              rebuild {name} with engine = \"rocksdb\"",
-            size(bytes),
-            size(FJALL_BYTES_MAX)
+            format_size(bytes),
+            format_size(FJALL_BYTES_MAX)
         );
         NodeCondition::warning(ConditionKind::EngineLimit, message)
     })
 }
 
 /// Checks the certificate that node `name` shows to the clients at `address`.
-fn check_public(
+fn check_public_certificate(
     name: &str,
     certificate: &PublicCertificate,
     address: &OwnAddress,
@@ -182,14 +182,14 @@ fn check_public(
     // A separate certificate may be meant for the name of a load balancer, which the node does not know.
     if let Some(setting) = certificate.setting {
         let subject = format!("the {setting} certificate of {name}");
-        return expiry(
+        return expiry_warning(
             &subject,
             Identity::expiry(&certificate.der).ok()?,
             "replace it",
         );
     }
     let host = &address.host;
-    (address.advertised().is_some() && !covers(&certificate.der, host)).then(|| {
+    (address.advertised().is_some() && !certificate_covers(&certificate.der, host)).then(|| {
         let message = format!(
             "the certificate of {name} does not cover its address {host}, so HTTPS and Redis TLS \
              clients reject it there: issue a new one (quorate tls node --name {name} --host \
@@ -199,7 +199,7 @@ fn check_public(
     })
 }
 
-fn covers(certificate: &CertificateDer<'_>, host: &str) -> bool {
+fn certificate_covers(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let parsed = ParsedCertificate::try_from(certificate).ok();
     let both = parsed.zip(ServerName::try_from(host).ok());
     both.is_some_and(|(parsed, host)| verify_server_name(&parsed, &host).is_ok())
@@ -220,7 +220,7 @@ impl ConditionLog {
         } in conditions
         {
             let key = (*kind, *critical);
-            let recent = before.get(&key).filter(|at| at.elapsed() < REMIND_EVERY);
+            let recent = before.get(&key).filter(|at| at.elapsed() < LOG_REPEAT_INTERVAL);
             self.0
                 .insert(key, recent.copied().unwrap_or_else(Instant::now));
             if recent.is_some() {
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn only_fjall_warns_of_its_size_and_it_does_so_before_the_limit() {
-        let at = |engine, gigabytes: u64| engine_limit("n1", engine, gigabytes * 1_000_000_000);
+        let at = |engine, gigabytes: u64| engine_size_warning("n1", engine, gigabytes * 1_000_000_000);
         assert_eq!(at(EngineKind::Fjall, 23), None);
         assert!(at(EngineKind::Fjall, 24).is_some_and(|condition| !condition.critical));
         assert_eq!(at(EngineKind::RocksDb, 1_000), None);

@@ -18,12 +18,12 @@ use crate::observe::metrics::Op;
 /// The requests that the node has not seen yet, in the order of their submission.
 #[derive(Default)]
 pub(super) struct Inbox {
-    queue: Mutex<Queue>,
-    pub(super) filled: Notify,
+    queue: Mutex<InboxQueue>,
+    pub(super) not_empty: Notify,
 }
 
 #[derive(Default)]
-pub(super) struct Queue {
+pub(super) struct InboxQueue {
     pub(super) submissions: Vec<Submission>,
     /// True once the node is stopping. Requests then bypass the queue, so that a connection which is about to
     /// close reports a refusal instead of an unknown outcome.
@@ -37,12 +37,12 @@ pub(super) struct Submission {
     pub(super) from: Principal,
     pub(super) op: Op,
     pub(super) address: Option<SocketAddr>,
-    pub(super) parent: Option<TraceParent>,
+    pub(super) trace_parent: Option<TraceParent>,
     pub(super) answer: oneshot::Sender<Response>,
 }
 
 impl Inbox {
-    pub(super) fn queue(&self) -> MutexGuard<'_, Queue> {
+    pub(super) fn queue(&self) -> MutexGuard<'_, InboxQueue> {
         self.queue.lock().expect("a panic ends the process")
     }
 }

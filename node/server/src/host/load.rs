@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_core::message::{Class, LoadReport, Message};
+use quorate_core::message::{TrafficClass, LoadReport, Message};
 use quorate_ring::NodeId;
 use tokio::time::sleep;
 
@@ -14,8 +14,8 @@ impl Host {
     /// without requests is not reported, because peers infer it from silence. A watcher reports to all.
     pub(crate) async fn report_load(&self) {
         loop {
-            sleep(until_tick(self.load_time_ms(), Duration::from_secs(1))).await;
-            let ended = (self.load_time_ms() / 1_000).saturating_sub(1);
+            sleep(until_tick(self.report_time_ms(), Duration::from_secs(1))).await;
+            let ended = (self.report_time_ms() / 1_000).saturating_sub(1);
             let load = &self.metrics.load;
             let mut report = load.take_report(ended);
             self.record_load(NodeId::of_name(&self.name), &report);
@@ -30,12 +30,12 @@ impl Host {
                 load.publish(&report)
             };
             let is_watching = load.is_watching(ended);
-            report.is_watching = is_watching;
+            report.is_dashboard_open = is_watching;
             let message = Message::Load(Box::new(report));
-            let now = self.load_time_ms() / 1_000;
+            let now = self.report_time_ms() / 1_000;
             for (peer, link, is_neighbour) in self.links_within_reach() {
                 if (is_neighbour && !is_empty) || is_watching || watchers.contains(&peer) {
-                    link.send(Class::Data, &message, &self.metrics);
+                    link.send(TrafficClass::Data, &message, &self.metrics);
                 }
                 load.record_report(now, peer, &empty);
             }
@@ -54,9 +54,9 @@ impl Host {
     }
 
     pub(super) fn record_load(&self, from: NodeId, report: &LoadReport) {
-        let now = self.load_time_ms() / 1_000;
+        let now = self.report_time_ms() / 1_000;
         self.metrics.load.record_report(now, from, report);
-        if !report.is_watching {
+        if !report.is_dashboard_open {
             return;
         }
         let missed = self.metrics.load.add_watcher(now, from);
@@ -67,13 +67,13 @@ impl Host {
         for (_, link, _) in links.filter(|(peer, ..)| *peer == from) {
             for report in &missed {
                 let message = Message::Load(Box::new(report.clone()));
-                link.send(Class::Data, &message, &self.metrics);
+                link.send(TrafficClass::Data, &message, &self.metrics);
             }
         }
     }
 
     /// The clock of load reports in Unix milliseconds: the cluster's, or this node's while that is unknown.
-    pub(crate) fn load_time_ms(&self) -> u64 {
+    pub(crate) fn report_time_ms(&self) -> u64 {
         self.cluster_time_ms()
             .unwrap_or_else(|| self.clock.now().wall_ms)
     }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::cluster::pending::Welcome;
+use quorate_core::cluster::pending::JoinResponse;
 use quorate_ring::{Member, NodeId};
 use quorate_wire::ErrorBody;
 
@@ -23,20 +23,20 @@ impl Host {
         &self,
         member: &Member,
         unopenable: Option<&str>,
-    ) -> Result<Welcome, ErrorBody> {
+    ) -> Result<JoinResponse, ErrorBody> {
         self.drive_node(|inner, now| match unopenable {
             Some(message) => {
                 // The periodic disk check may not have passed on the newest gaps yet.
                 inner.node.handle_gaps(inner.store.reader().gaps());
-                inner.node.welcome_unopenable(now, member, message)
+                inner.node.handle_unopenable_report(now, member, message)
             }
-            None => inner.node.welcome(now, member),
+            None => inner.node.handle_join_request(now, member),
         })
     }
 
     /// Passes the node the answer of `from` to a repeated request to join.
-    pub(crate) fn on_join_reply(&self, from: NodeId, welcome: &Welcome) {
-        self.drive_node(|inner, now| inner.node.handle_welcome(now, from, welcome));
+    pub(crate) fn on_join_reply(&self, from: NodeId, welcome: &JoinResponse) {
+        self.drive_node(|inner, now| inner.node.handle_join_response(now, from, welcome));
     }
 
     /// Whether this node has a connection to any other node.
@@ -65,18 +65,18 @@ impl Host {
     }
 
     /// True while this node may only ask to join.
-    pub(crate) fn is_barred(&self) -> bool {
+    pub(crate) fn is_unadmitted(&self) -> bool {
         self.inner()
             .node
             .view()
-            .is_barred(NodeId::of_name(&self.name))
+            .is_unadmitted(NodeId::of_name(&self.name))
     }
 
     /// True if `node` waits to be staged, and was never removed.
     pub(crate) fn is_pending_member(&self, node: NodeId) -> bool {
         let inner = self.inner();
         let view = inner.node.view();
-        view.is_barred(node) && !view.config().removed.contains(&node)
+        view.is_unadmitted(node) && !view.config().removed.contains(&node)
     }
 
     /// True if the configuration lists `node` as removed.

@@ -4,27 +4,27 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use quorate_core::date_in_id;
-use quorate_wire::{Request, Response, Writers};
+use quorate_wire::{Request, Response, WriterPool};
 
 use crate::os::random::random;
 
 /// The node's pool of [writers](quorate_wire::op_id). Clones share it.
 #[derive(Clone, Default)]
-pub(super) struct OpIds(Arc<Mutex<Writers>>);
+pub(super) struct OpIdPool(Arc<Mutex<WriterPool>>);
 
 /// The id of a write in progress. If the node has made it, dropping this retires its writer.
-pub(super) struct OpenWrite {
+pub(super) struct PendingOpId {
     pub(super) id: u128,
-    pool: Option<OpIds>,
+    pool: Option<OpIdPool>,
 }
 
-impl OpIds {
+impl OpIdPool {
     /// Completes a write's `op_id` and `retry`. Returns `None` for other requests.
     pub(super) fn assign_op_id(
         &self,
         request: &mut Request,
         time_ms: impl FnOnce() -> Option<u64>,
-    ) -> Option<OpenWrite> {
+    ) -> Option<PendingOpId> {
         let (Request::Put(write) | Request::Delete(write)) = request else {
             return None;
         };
@@ -33,21 +33,21 @@ impl OpIds {
             let id = u128::from_be_bytes(named);
             // A library marks its retries. Any other id may have been sent before.
             write.retry = write.resent || date_in_id(id, time_ms).is_none();
-            return Some(OpenWrite { id, pool: None });
+            return Some(PendingOpId { id, pool: None });
         }
         let writer = || u64::from_le_bytes(random().expect("there was randomness at the start"));
         let mut writers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let id = writers.begin(time_ms, writer);
         write.op_id = Bytes::copy_from_slice(&id.to_be_bytes());
         let pool = Some(self.clone());
-        Some(OpenWrite { id, pool })
+        Some(PendingOpId { id, pool })
     }
 }
 
-impl OpenWrite {
+impl PendingOpId {
     /// Returns the writer id to the pool, if the answer shows that it is safe to reuse.
     pub(super) fn release_writer_id(self, answer: &Response) {
-        if let Some(OpIds(writers)) = self.pool {
+        if let Some(OpIdPool(writers)) = self.pool {
             let mut writers = writers.lock().unwrap_or_else(PoisonError::into_inner);
             writers.end(self.id, Ok(answer));
         }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use quorate_core::{
-    cluster::lineage::{Witness, witness_of_earlier_cluster},
+    cluster::lineage::{EarlierClusterWitness, witness_of_earlier_cluster},
     message::Principal,
 };
 use quorate_ring::NodeId;
@@ -18,19 +18,19 @@ use super::Host;
 use crate::net::link::Link;
 
 /// For this long after its founding, a cluster counts as young. Members call a replaced node within seconds.
-const PROBATION: Duration = Duration::from_mins(10);
+const YOUNG_CLUSTER_AGE: Duration = Duration::from_mins(10);
 /// How long a claim remains a health condition after it was last made.
-const CLAIM_SHOWN: Duration = Duration::from_mins(1);
+const CLAIM_WARNING_TTL: Duration = Duration::from_mins(1);
 
 /// This run of the node.
-pub(crate) struct Process {
+pub(crate) struct ProcessIdentity {
     /// See [`PeerHello::process`].
     pub(crate) id: u64,
     address: String,
     founding: Founding,
     /// The time and the witness of the last claim that has not stopped this node.
     last_claim: Mutex<Option<(Instant, String)>>,
-    eviction: OnceLock<Eviction>,
+    eviction: OnceLock<EvictionReason>,
 }
 
 /// What a data directory records about the founding of its cluster.
@@ -40,13 +40,14 @@ pub(crate) struct Founding {
     /// When this directory founded the cluster, in Unix milliseconds. `None` if it has joined, or is from
     /// 0.3.0.
     pub(crate) at_ms: Option<u64>,
-    /// True if an operator has decided to keep this cluster, so that no [`Claim`] stops the node.
-    pub(crate) is_kept: bool,
+    /// True if an operator has decided to keep this cluster, so that no [`ClusterClaim`] stops the node.
+    #[serde(rename = "is_kept")]
+    pub(crate) keeps_cluster: bool,
 }
 
 /// Another node's statement that this node belongs to an earlier cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Claim {
+pub(crate) struct ClusterClaim {
     /// The name, certificate id and socket address of that node.
     pub(crate) witness: String,
     /// The id of this node's data directory, if the second cluster has other members, which know it by this
@@ -58,13 +59,13 @@ pub(crate) struct Claim {
 
 /// Why this process must not continue as its node.
 #[derive(Clone, Debug)]
-pub(crate) enum Eviction {
+pub(crate) enum EvictionReason {
     /// A member still reaches another process of this node, and has given this reason.
-    Duplicate(String),
-    SecondCluster(Claim),
+    DuplicateNode(String),
+    SecondCluster(ClusterClaim),
 }
 
-impl Process {
+impl ProcessIdentity {
     pub(crate) const fn new(id: u64, address: String, founding: Founding) -> Self {
         Self {
             id,
@@ -75,13 +76,13 @@ impl Process {
         }
     }
 
-    pub(crate) fn eviction(&self) -> Option<Eviction> {
+    pub(crate) fn eviction(&self) -> Option<EvictionReason> {
         self.eviction.get().cloned()
     }
 
-    fn is_on_probation(&self, now_ms: u64) -> bool {
+    fn is_cluster_young(&self, now_ms: u64) -> bool {
         let age = self.founding.at_ms.and_then(|at| now_ms.checked_sub(at));
-        age.is_some_and(|age| Duration::from_millis(age) < PROBATION)
+        age.is_some_and(|age| Duration::from_millis(age) < YOUNG_CLUSTER_AGE)
     }
 
     fn last_claim(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
@@ -100,7 +101,7 @@ impl Host {
             process: self.process.id,
             address: self.process.address.clone(),
             expected_directory: directory(&self.name).and_then(|_| directory(name)),
-            life: self.inner().node.view().life(),
+            process_identity: self.inner().node.view().process_id(),
         }
     }
 
@@ -126,13 +127,13 @@ impl Host {
             return false;
         };
         // Different names can have the same id.
-        let is_founder = kind == Witness::Founder
+        let is_founder = kind == EarlierClusterWitness::Founder
             && config.member(id).is_some_and(|member| member.name == *name);
-        let is_young = self.process.is_on_probation(self.clock.now().wall_ms);
+        let is_young = self.process.is_cluster_young(self.clock.now().wall_ms);
         let is_alone = config.voters.len() == 1;
         let witness = format!("node {name:?} (certificate {credential}) at {from}");
-        if !self.process.founding.is_kept && (is_founder || is_young || is_alone) {
-            self.evict(Eviction::SecondCluster(Claim {
+        if !self.process.founding.keeps_cluster && (is_founder || is_young || is_alone) {
+            self.evict(EvictionReason::SecondCluster(ClusterClaim {
                 witness,
                 directory: (!is_alone).then(|| me.uuid.to_string()),
                 // A node certificate alone must not be enough to choose this node's cluster.
@@ -144,7 +145,7 @@ impl Host {
         true
     }
 
-    /// Returns a warning while this node keeps serving despite a [`Claim`].
+    /// Returns a warning while this node keeps serving despite a [`ClusterClaim`].
     pub(super) fn second_cluster_condition(&self) -> Option<NodeCondition> {
         let (at, witness) = self.process.last_claim().clone()?;
         let message = format!(
@@ -153,38 +154,38 @@ impl Host {
              cluster and start its nodes with empty data directories and --join",
             self.name
         );
-        (at.elapsed() < CLAIM_SHOWN)
+        (at.elapsed() < CLAIM_WARNING_TTL)
             .then(|| NodeCondition::warning(ConditionKind::SecondCluster, message))
     }
 
     /// Stops the node when the peer of `link` refuses it as a clone. Never returns.
     pub(crate) async fn stop_if_duplicate(&self, link: &Link) {
         loop {
-            let reason = link.until_told_duplicate().await;
+            let reason = link.until_duplicate_notice().await;
             // During a partition, some members may have accepted a clone. They must not stop the original.
             let is_registered = self.inner().node.view().is_authoritative();
             if is_registered && self.has_inbound_connection() {
                 tracing::error!("{reason}: stop that process, which is a clone of this node");
             } else {
-                self.evict(Eviction::Duplicate(reason));
+                self.evict(EvictionReason::DuplicateNode(reason));
             }
         }
     }
 
-    fn evict(&self, eviction: Eviction) {
+    fn evict(&self, eviction: EvictionReason) {
         self.process.eviction.get_or_init(|| eviction);
         self.failed.cancel();
     }
 
     /// False once `peer` has not responded to heartbeats for a few seconds.
-    pub(crate) fn has_heartbeats_of(&self, peer: NodeId) -> bool {
+    pub(crate) fn is_peer_reachable(&self, peer: NodeId) -> bool {
         self.inner().node.view().reaches(peer)
     }
 
     /// True if gossip sees `peer` running, as a process other than the one that has sent `hello`.
     pub(crate) fn sees_other_process(&self, peer: NodeId, hello: &PeerHello) -> bool {
-        let running = self.inner().node.view().running_life(peer);
-        running.is_some_and(|life| life != hello.life)
+        let running = self.inner().node.view().running_process_id(peer);
+        running.is_some_and(|running| running != hello.process_identity)
     }
 
     /// Tells the node that a new process of `peer` was admitted.

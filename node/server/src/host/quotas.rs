@@ -21,23 +21,23 @@ use crate::{
 
 /// A permit for each request that has no answer yet.
 pub(super) struct RequestQuotas {
-    running: Permits,
-    waiting: Permits,
+    request_permits: Permits,
+    waiter_permits: Permits,
 }
 
 impl RequestQuotas {
     pub(super) fn new(limits: &Limits) -> Self {
         Self {
-            running: Permits::with_hard_limit(limits.requests_max),
-            waiting: Permits::with_hard_limit(limits.waiters_max),
+            request_permits: Permits::with_hard_limit(limits.requests_max),
+            waiter_permits: Permits::with_hard_limit(limits.waiters_max),
         }
     }
 
     fn admit(&self, user: &str, request: &Request) -> Result<Permit, Limit> {
         if let Request::Wait(_) | Request::Feed(_) = request {
-            self.waiting.try_acquire(user).ok_or(Limit::Waiters)
+            self.waiter_permits.try_acquire(user).ok_or(Limit::Waiters)
         } else {
-            self.running
+            self.request_permits
                 .try_acquire(user)
                 .ok_or(Limit::RequestsInFlight)
         }
@@ -61,8 +61,8 @@ impl HostState {
             permit: self.quotas.admit(&from.name, &request),
             op,
             bucket: BucketSlot::for_request(&request),
-            series: self.bucket_labels.series_for(&request, exists),
-            since: now.mono,
+            bucket_metrics: self.bucket_labels.series_for(&request, exists),
+            started: now.mono,
             audit: AuditEntry::begin_for_request(self.node.view().access(), from, &request),
             scope: ScopedRequest::for_request(from, &request),
         };
@@ -73,7 +73,7 @@ impl HostState {
             self.outgoing.push(Outgoing::Answer(open, response));
             return;
         }
-        self.open.insert(id, open);
+        self.open_requests.insert(id, open);
         self.node.handle_request(now, RequestId(id), from, request);
     }
 }

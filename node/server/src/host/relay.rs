@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::message::{Class, Message};
+use quorate_core::message::{TrafficClass, Message};
 use quorate_ring::NodeId;
 
 use super::Host;
@@ -18,7 +18,7 @@ use crate::net::link::Link;
 const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The function that takes the broadcasts of peers. A node without a Redis interface has none.
-pub(super) type Receiver = OnceLock<Box<dyn Fn(NodeId, Bytes) + Send + Sync>>;
+pub(super) type BroadcastHandler = OnceLock<Box<dyn Fn(NodeId, Bytes) + Send + Sync>>;
 
 impl Host {
     /// Passes the broadcasts of peers to `receive` from now on. It must not wait. Only the first call
@@ -27,7 +27,7 @@ impl Host {
         &self,
         receive: impl Fn(NodeId, Bytes) + Send + Sync + 'static,
     ) {
-        self.relayed.get_or_init(|| Box::new(receive));
+        self.broadcast_handler.get_or_init(|| Box::new(receive));
     }
 
     /// Hands a broadcast to the Redis interface, and a load report to the history. Returns any other
@@ -40,7 +40,7 @@ impl Host {
         let Message::Redis { note: payload } = message else {
             return Some(message);
         };
-        if let Some(receive) = self.relayed.get() {
+        if let Some(receive) = self.broadcast_handler.get() {
             receive(from, payload);
         }
         None
@@ -50,7 +50,7 @@ impl Host {
     pub(crate) fn broadcast(&self, payload: Bytes) {
         let message = Message::Redis { note: payload };
         for (_, link) in self.peer_links() {
-            link.send(Class::Data, &message, &self.metrics);
+            link.send(TrafficClass::Data, &message, &self.metrics);
         }
     }
 
@@ -72,7 +72,7 @@ impl Host {
     pub(super) fn peer_links(&self) -> Vec<(NodeId, Arc<Link>)> {
         let inner = self.inner();
         let links = inner.links.iter();
-        let others = links.filter(|(_, link)| !link.leads_to(&self.name));
+        let others = links.filter(|(_, link)| !link.is_to_node(&self.name));
         others.map(|(peer, link)| (*peer, link.clone())).collect()
     }
 }

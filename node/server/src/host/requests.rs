@@ -29,8 +29,8 @@ pub(super) struct OpenRequest {
     pub(super) op: Op,
     pub(super) bucket: Option<BucketSlot>,
     /// The metrics of its bucket.
-    pub(super) series: Option<Arc<BucketSeries>>,
-    pub(super) since: Instant,
+    pub(super) bucket_metrics: Option<Arc<BucketSeries>>,
+    pub(super) started: Instant,
     pub(super) audit: Option<Box<AuditEntry>>,
     pub(super) scope: Option<Box<ScopedRequest>>,
 }
@@ -41,7 +41,7 @@ impl OpenRequest {
             Recipient::SendQueue { batch, frame } => {
                 Some(ClientFrame::new(&batch.send_queue, *frame))
             }
-            Recipient::Task(_) | Recipient::Nobody => None,
+            Recipient::Task(_) | Recipient::Cancelled => None,
         }
     }
 
@@ -58,7 +58,7 @@ pub(super) enum Recipient {
     },
     Task(oneshot::Sender<Response>),
     /// The request was cancelled, so nobody gets the answer.
-    Nobody,
+    Cancelled,
 }
 
 /// Names a frame of a QUIC client. Connection and stream are addresses in memory, which stay unique because
@@ -127,7 +127,7 @@ impl OpenRequests {
     /// Lets the answer to a request go to nobody. Returns `None` if the request is not open.
     pub(super) fn cancel(&mut self, id: u64) -> Option<RequestId> {
         let mut request = self.remove(id)?;
-        request.recipient = Recipient::Nobody;
+        request.recipient = Recipient::Cancelled;
         self.insert(id, request);
         Some(RequestId(id))
     }
@@ -174,8 +174,8 @@ mod tests {
             recipient: Recipient::SendQueue { batch, frame },
             op: Op::Admin,
             bucket: None,
-            series: None,
-            since: Instant::START,
+            bucket_metrics: None,
+            started: Instant::START,
             audit: None,
             scope: None,
         }
@@ -202,7 +202,7 @@ mod tests {
         );
         assert!(matches!(
             open.remove(4).unwrap().recipient,
-            Recipient::Nobody
+            Recipient::Cancelled
         ));
         assert!(matches!(
             open.remove(5).unwrap().recipient,

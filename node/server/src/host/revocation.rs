@@ -11,7 +11,7 @@ use quorate_wire::{CredentialId, CredentialUse};
 
 use super::Host;
 use crate::{
-    access::user::{BadCredential, Proof, User},
+    access::user::{BadCredential, AuthMethod, User},
     net::send_queue::SendQueue,
     observe::audit,
 };
@@ -19,23 +19,23 @@ use crate::{
 /// The time between two sweeps. It leaves most of the promised two seconds to a busy node.
 const SWEEP_EVERY: Duration = Duration::from_millis(500);
 /// The most credentials that a node reports as in use.
-const IN_USE_MAX: usize = 1_024;
+const REPORTED_CREDENTIALS_MAX: usize = 1_024;
 
 impl Host {
     /// Returns the user of a token that is valid now.
     pub(crate) fn authenticate_token(&self, token: &str) -> Result<Arc<User>, BadCredential> {
-        let user = self.token_owner(token).ok_or(BadCredential::Foreign)?;
+        let user = self.token_user(token).ok_or(BadCredential::Invalid)?;
         self.check_user(&user)?;
         Ok(user)
     }
 
-    fn token_owner(&self, token: &str) -> Option<Arc<User>> {
+    fn token_user(&self, token: &str) -> Option<Arc<User>> {
         self.tokens.load().user(token.trim())
     }
 
     /// Writes a refusal to the audit log. Names the token's user also if it is revoked or has expired.
     pub(crate) fn audit_refusal(&self, token: &str, action: &str, why: &str) {
-        let owner = self.token_owner(token);
+        let owner = self.token_user(token);
         audit::log_refusal(owner.as_ref().map(|user| &user.principal), action, why);
     }
 
@@ -49,13 +49,13 @@ impl Host {
         }
         let access = self.access_table();
         let id = &user.principal.credential;
-        let is_revoked = match &user.proof {
-            Proof::Token { signer } if !self.tokens.load().trusts(signer) => {
-                return Err(BadCredential::Foreign);
+        let is_revoked = match &user.auth_method {
+            AuthMethod::Token { signer } if !self.tokens.load().trusts(signer) => {
+                return Err(BadCredential::Invalid);
             }
-            Proof::Token { .. } | Proof::ClientCertificate => access.is_revoked(&user.principal),
+            AuthMethod::Token { .. } | AuthMethod::ClientCertificate => access.is_revoked(&user.principal),
             // A revoked user may have the name of a node.
-            Proof::NodeCertificate => access.rules().revoked_credentials.contains(id),
+            AuthMethod::NodeCertificate => access.rules().revoked_credentials.contains(id),
         };
         if is_revoked || self.revoked_tokens.load().contains(id) {
             return Err(BadCredential::Revoked(user.to_string()));
@@ -79,7 +79,7 @@ impl Host {
             } else {
                 "reinstate"
             };
-            tracing::info!(target: audit::TARGET, credential = id.to_string(), action, "revoked_tokens");
+            tracing::info!(target: audit::LOG_TARGET, credential = id.to_string(), action, "revoked_tokens");
         }
     }
 
@@ -115,13 +115,13 @@ impl Host {
 
     /// True if the admin at `address` waits for the answer to a revocation that may be its own.
     pub(crate) fn awaits_own_revocation(&self, address: SocketAddr) -> bool {
-        self.inner().open.has_own_revocation(address)
+        self.inner().open_requests.has_own_revocation(address)
     }
 
     /// Cancels the requests on all streams of the QUIC connection that `send_queue` belongs to.
     pub(crate) fn cancel_connection(&self, send_queue: &SendQueue) {
         self.drive_node(|inner, now| {
-            let ids = inner.open.cancel_connection(send_queue);
+            let ids = inner.open_requests.cancel_connection(send_queue);
             inner.node.handle_cancel(now, &ids);
         });
     }
@@ -132,7 +132,7 @@ impl Host {
         let users = self.connections.users();
         for user in users
             .iter()
-            .filter(|user| user.proof != Proof::NodeCertificate)
+            .filter(|user| user.auth_method != AuthMethod::NodeCertificate)
         {
             let principal = &user.principal;
             let used = all
@@ -148,6 +148,6 @@ impl Host {
                 });
             used.connections += 1;
         }
-        all.into_values().take(IN_USE_MAX).collect()
+        all.into_values().take(REPORTED_CREDENTIALS_MAX).collect()
     }
 }

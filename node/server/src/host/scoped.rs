@@ -10,7 +10,7 @@ use quorate_wire::{ErrorBody, Request, Response};
 pub(super) struct ScopedRequest {
     principal: Principal,
     /// The bucket that the request waits on.
-    watched: Option<String>,
+    watched_bucket: Option<String>,
 }
 
 impl ScopedRequest {
@@ -20,13 +20,13 @@ impl ScopedRequest {
             return None;
         }
         let waits = matches!(request, Request::Wait(_) | Request::Feed(_));
-        let watched = match Right::of(request).resource {
+        let watched_bucket = match Right::of(request).resource {
             Resource::Public => None,
             Resource::Bucket(bucket) if waits => Some(bucket.to_owned()),
             Resource::Bucket(_) | Resource::Channel(_) | Resource::Cluster => return None,
         };
         let principal = principal.clone();
-        Some(Box::new(Self { principal, watched }))
+        Some(Box::new(Self { principal, watched_bucket }))
     }
 
     /// Removes from the answer what the user may not read.
@@ -37,7 +37,7 @@ impl ScopedRequest {
     /// Returns an error if the user may no longer read the bucket that the request waits on.
     pub(super) fn access_error(&self, access: &AccessTable) -> Option<ErrorBody> {
         access
-            .check(&self.principal, Right::read(self.watched.as_ref()?))
+            .check(&self.principal, Right::read(self.watched_bucket.as_ref()?))
             .err()
     }
 }

@@ -21,7 +21,7 @@ pub(crate) enum ServiceStage {
 
 /// What decides whether the node can serve clients.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Service {
+pub(crate) struct ServiceStatus {
     pub(crate) stage: ServiceStage,
     /// The number of members of the ring.
     pub(crate) members: usize,
@@ -30,7 +30,7 @@ pub(crate) struct Service {
 }
 
 impl Host {
-    pub(crate) fn service_status(&self) -> Service {
+    pub(crate) fn service_status(&self) -> ServiceStatus {
         let inner = self.inner();
         let view = inner.node.view();
         let stage = if view.is_ready() {
@@ -42,7 +42,7 @@ impl Host {
         } else {
             ServiceStage::Starting
         };
-        Service {
+        ServiceStatus {
             stage,
             members: view.ring_size(),
             reached: view.ring_size() - view.out_of_reach().len(),
@@ -54,14 +54,14 @@ impl Host {
     pub(crate) fn member_reachability(&self) -> (usize, Vec<String>) {
         let inner = self.inner();
         let view = inner.node.view();
-        let near = view.needed_members();
-        let lost = view
+        let needed = view.members_for_majority();
+        let unreachable = view
             .out_of_reach()
             .into_iter()
-            .filter(|id| near.contains(id));
-        let mut names: Vec<_> = lost.map(|id| view.name_of(id)).collect();
+            .filter(|id| needed.contains(id));
+        let mut names: Vec<_> = unreachable.map(|id| view.name_of(id)).collect();
         names.sort_unstable();
-        (near.len(), names)
+        (needed.len(), names)
     }
 
     /// Returns whether this node can read or write most keys in one of these buckets. `None` if none exists.
@@ -86,7 +86,7 @@ impl Host {
     /// has shown last is still valid.
     fn is_trusted_member(&self, name: &str) -> bool {
         if name == self.name {
-            return !self.is_barred();
+            return !self.is_unadmitted();
         }
         // A barred node has no link.
         let peer = self
@@ -111,6 +111,6 @@ impl Host {
 
     /// Tells the peers where this node serves a protocol, or that it does not now.
     pub(crate) fn advertise_address(&self, protocol: ClientProtocol, address: Option<String>) {
-        self.drive_node(|inner, now| inner.node.offer(now, protocol, address));
+        self.drive_node(|inner, now| inner.node.advertise_address(now, protocol, address));
     }
 }

@@ -12,7 +12,7 @@ use quorate_core::message::Principal;
 use quorate_wire::{Request, Response};
 use tokio::{sync::oneshot, task::yield_now};
 
-use super::{Host, Recipient, inbox::Submission, op_ids::OpenWrite};
+use super::{Host, Recipient, inbox::Submission, op_ids::PendingOpId};
 use crate::observe::{audit, metrics::Op, traces};
 
 /// The future answer to a request from an HTTP or Redis task. Dropping it cancels the request.
@@ -20,7 +20,7 @@ pub(crate) struct PendingResponse {
     host: Arc<Host>,
     id: u64,
     answer: oneshot::Receiver<Response>,
-    write: Option<OpenWrite>,
+    write: Option<PendingOpId>,
 }
 
 impl PendingResponse {
@@ -81,7 +81,7 @@ impl Host {
             from: from.clone(),
             op,
             address: audit::remote_address(),
-            parent: traces::current_parent(),
+            trace_parent: traces::current_parent(),
             answer: sender,
         };
         let mut queue = self.inbox.queue();
@@ -91,7 +91,7 @@ impl Host {
         } else {
             queue.submissions.push(submission);
             if queue.submissions.len() == 1 {
-                self.inbox.filled.notify_one();
+                self.inbox.not_empty.notify_one();
             }
         }
         PendingResponse {
@@ -105,19 +105,19 @@ impl Host {
     /// Passes the submitted requests to the node. Never returns.
     pub(crate) async fn run_inbox(self: Arc<Self>) {
         loop {
-            self.inbox.filled.notified().await;
+            self.inbox.not_empty.notified().await;
             yield_now().await;
-            self.empty_inbox();
+            self.drain_inbox();
         }
     }
 
     /// Starts the submitted requests, and makes later ones start immediately.
     pub(super) fn close_inbox(&self) {
         self.inbox.queue().is_closed = true;
-        self.empty_inbox();
+        self.drain_inbox();
     }
 
-    fn empty_inbox(&self) {
+    fn drain_inbox(&self) {
         let submissions = mem::take(&mut self.inbox.queue().submissions);
         self.start_submissions(submissions);
     }
@@ -130,7 +130,7 @@ impl Host {
                 from,
                 op,
                 address,
-                parent,
+                trace_parent: parent,
                 answer,
             } = submission;
             // Checked under the node's lock, so a later cancellation finds the request open.
@@ -149,7 +149,7 @@ impl Host {
     /// Cancels a request because no task waits for its answer.
     fn cancel(&self, id: u64) {
         self.drive_node(|inner, now| {
-            if let Some(id) = inner.open.cancel(id) {
+            if let Some(id) = inner.open_requests.cancel(id) {
                 self.metrics.cancels.inc();
                 inner.node.handle_cancel(now, &BTreeSet::from([id]));
             }

@@ -8,13 +8,13 @@ use crate::disk::turns::is_turn_to_reopen;
 
 impl Host {
     /// Part of the periodic disk check.
-    pub(super) fn coordinate_store(&self, store: &DiskReader) {
+    pub(super) fn schedule_store_pauses(&self, store: &DiskReader) {
         let me = NodeId::of_name(&self.name);
         let config = self.inner().node.view().config().clone();
-        let is_turn = is_turn_to_reopen(&config.ring, me, self.load_time_ms());
+        let is_turn = is_turn_to_reopen(&config.ring, me, self.report_time_ms());
         store.set_reopen_allowed(is_turn);
         // During a rebuild, a quorum may need all other replicas, so none of them should pause.
         let mut members = config.ring.members().iter();
-        store.defer_reclaiming(members.any(|member| config.suspends(member.id)));
+        store.defer_reclaiming(members.any(|member| config.is_suspended(member.id)));
     }
 }

@@ -39,7 +39,7 @@ fn quality(headers: &HeaderMap, kind: &str) -> f32 {
     let ranges = lines
         .filter_map(|line| line.to_str().ok())
         .flat_map(|line| line.split(','));
-    let fitting = ranges.filter_map(|range| {
+    let matching = ranges.filter_map(|range| {
         let range = range.to_ascii_lowercase();
         let mut parts = range.split(';').map(str::trim);
         let range = parts.next()?;
@@ -52,7 +52,7 @@ fn quality(headers: &HeaderMap, kind: &str) -> f32 {
         let weight = parts.find_map(|part| part.strip_prefix("q="));
         Some((specific, weight.map_or(Ok(1.0), str::parse).unwrap_or(1.0)))
     });
-    fitting
+    matching
         .max_by_key(|(specific, _)| *specific)
         .map_or(0.0, |(_, weight)| weight)
 }
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn a_value_is_answered_as_it_is_unless_json_is_clearly_preferred() {
-        for (accept, wanted) in [
+        for (accept, expected) in [
             // The `Accept` header that curl, fetch and Python's requests send.
             ("*/*", ResponseFormat::Value),
             // The `Accept` header that axios and Angular send.
@@ -100,7 +100,7 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(header::ACCEPT, accept.parse().unwrap());
-            assert_eq!(ResponseFormat::negotiate(&headers), wanted, "{accept}");
+            assert_eq!(ResponseFormat::negotiate(&headers), expected, "{accept}");
         }
         assert_eq!(
             ResponseFormat::negotiate(&HeaderMap::new()),

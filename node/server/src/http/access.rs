@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{headers::SITE, refusal::HttpError, web::HttpFrontend};
 use crate::{
-    access::{Registration, user::User},
+    access::{ConnectionHandle, user::User},
     net::address::host_of,
 };
 
@@ -22,34 +22,34 @@ impl HttpFrontend {
     /// Enters the user of a request in the registry. The result is cancelled when its access ends.
     pub(super) fn register_user(
         &self,
-        registration: &Registration,
+        handle: &ConnectionHandle,
         headers: &HeaderMap,
     ) -> Result<CancellationToken, HttpError> {
-        self.register_connection(registration, self.authenticate(headers)?)
+        self.register_connection(handle, self.authenticate(headers)?)
     }
 
     fn register_connection(
         &self,
-        registration: &Registration,
+        handle: &ConnectionHandle,
         user: Arc<User>,
     ) -> Result<CancellationToken, HttpError> {
-        registration.authenticate(user).map_err(|_| {
+        handle.authenticate(user).map_err(|_| {
             self.host.metrics.count_refused(Limit::HttpConnections);
             HttpError::overloaded(Limit::HttpConnections).with_header(header::CONNECTION, "close")
         })
     }
 
     /// Runs a request until it has an answer, or its token is no longer valid.
-    pub(super) async fn run_while_valid(
+    pub(super) async fn run_while_token_valid(
         &self,
-        registration: &Registration,
+        handle: &ConnectionHandle,
         request: Request,
         next: Next,
     ) -> Response {
         // Without a valid token nothing is cancelled: the handlers refuse what needs one.
         let user = self.authenticate(request.headers()).ok();
         let ended = match user
-            .map(|user| self.register_connection(registration, user))
+            .map(|user| self.register_connection(handle, user))
             .transpose()
         {
             Ok(ended) => ended.unwrap_or_default(),
@@ -70,14 +70,14 @@ impl HttpFrontend {
     /// Refuses a request that is meant for another site, where the client would not see its own writes.
     pub(super) fn check_site(&self, headers: &HeaderMap) -> Result<(), HttpError> {
         let own = self.host.site.as_str();
-        let Some(wanted) = headers
+        let Some(requested) = headers
             .get_all(SITE)
             .iter()
             .find(|site| site.as_bytes() != own.as_bytes())
         else {
             return Ok(());
         };
-        let message = format!("this node is in site {own:?}, not in {wanted:?}");
+        let message = format!("this node is in site {own:?}, not in {requested:?}");
         Err(
             HttpError::new(StatusCode::MISDIRECTED_REQUEST, "wrong_site", &message)
                 .not_applied(Some("Use a node of that site")),

@@ -29,7 +29,7 @@ use super::{
     refusal::{HttpError, http_status, invalid},
     target, unused,
     web::{HttpFrontend, HttpState},
-    write_spec::{Precondition, Translated, WriteKind, WriteSpec},
+    write_spec::{Precondition, NodeRequest, WriteKind, WriteSpec},
 };
 use crate::{
     memory::{estimates::response_bytes, pool::ByteLease},
@@ -130,11 +130,11 @@ impl BatchOperation {
         name: Name,
         timeout_ms: u32,
         find_bucket: impl FnOnce(&str) -> Option<Bucket>,
-    ) -> Result<Translated, ErrorBody> {
+    ) -> Result<NodeRequest, ErrorBody> {
         match self.op {
             BatchVerb::Get => self
                 .to_get_request(name, timeout_ms)
-                .map(Translated::from_get),
+                .map(NodeRequest::from_get),
             BatchVerb::Write(kind) => self
                 .to_write_spec(kind, name, timeout_ms)?
                 .into_request(find_bucket),
@@ -189,7 +189,7 @@ impl BatchOperation {
                 self.value.as_deref(),
                 self.value_base64.as_deref(),
             )?,
-            value_input: if self.value.is_some() {
+            value_field_name: if self.value.is_some() {
                 "value"
             } else {
                 "value_base64"
@@ -249,13 +249,13 @@ type Answer = Result<(quorate_wire::Response, Option<String>), ErrorBody>;
 /// Executes a batch.
 pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
-    let (head, body) = unused::parameters(request).await?.into_parts();
-    let (body, _held) = receive(&web, &principal, &head.headers, body).await?;
+    let (head, body) = unused::reject_params(request).await?.into_parts();
+    let (body, _lease) = receive(&web, &principal, &head.headers, body).await?;
     let batch: BatchBody = serde_json::from_slice(&body)
-        .map_err(|error| HttpError::bad(format!("invalid batch: {error}")))?;
+        .map_err(|error| HttpError::bad_request(format!("invalid batch: {error}")))?;
     if batch.operations.len() > OPERATIONS_MAX {
         web.host.metrics.count_limit_reached(Limit::BatchOperations);
-        return Err(HttpError::bad(format!(
+        return Err(HttpError::bad_request(format!(
             "a batch can have at most {OPERATIONS_MAX} operations (limit batch_operations), not {}",
             batch.operations.len()
         )));
@@ -263,12 +263,12 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
     let timeout_ms = target::parse_timeout_ms(batch.timeout.as_deref())?;
     detect_disconnect(&web).await;
     let mut waiting = FuturesOrdered::new();
-    let mut results = Results {
+    let mut results = BatchResponse {
         body: br#"{"results":["#.to_vec(),
-        held: web.host.buffers.answers.of(&principal.name).charge(0),
+        lease: web.host.buffers.answers.user_share(&principal.name).charge(0),
     };
     // Like a QUIC connection, a batch starts only the operations whose answers fit its part of the memory.
-    let room = web.host.buffers.answers.max() / ANSWER_PARTS;
+    let bytes_max = web.host.buffers.answers.max() / ANSWER_PARTS;
     let mut expected_bytes = 0;
     let mut operations = batch.operations.into_iter();
     loop {
@@ -276,18 +276,18 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
         let refills = waiting.len() <= IN_FLIGHT_MAX / 2;
         while refills
             && waiting.len() < IN_FLIGHT_MAX
-            && expected_bytes < room
+            && expected_bytes < bytes_max
             && let Some(operation) = operations.next()
         {
-            let (begun, answer) = start_operation(&web, &principal, operation, timeout_ms);
-            expected_bytes += begun.expected_bytes;
-            waiting.push_back(answer.map(|answer| (begun, answer)));
+            let (pending_op, answer) = start_operation(&web, &principal, operation, timeout_ms);
+            expected_bytes += pending_op.expected_bytes;
+            waiting.push_back(answer.map(|answer| (pending_op, answer)));
         }
-        let Some((begun, answer)) = waiting.next().await else {
+        let Some((pending_op, answer)) = waiting.next().await else {
             break;
         };
-        expected_bytes -= begun.expected_bytes;
-        results.push(&web, &begun, answer);
+        expected_bytes -= pending_op.expected_bytes;
+        results.push(&web, &pending_op, answer);
     }
     Ok(results.into_response())
 }
@@ -314,14 +314,14 @@ enum ResultBody<'a> {
 }
 
 /// The answer to a batch. Each result is followed by a comma.
-struct Results {
+struct BatchResponse {
     body: Vec<u8>,
     /// The memory of `body`.
-    held: ByteLease,
+    lease: ByteLease,
 }
 
 /// Appends to the answer, and fails at [`ANSWER_BYTES_MAX`].
-impl io::Write for Results {
+impl io::Write for BatchResponse {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.body.len() + bytes.len() > ANSWER_BYTES_MAX {
             return Err(io::ErrorKind::QuotaExceeded.into());
@@ -334,31 +334,31 @@ impl io::Write for Results {
     }
 }
 
-impl Results {
-    fn push(&mut self, web: &HttpFrontend, begun: &PendingOperation, answer: Answer) {
+impl BatchResponse {
+    fn push(&mut self, web: &HttpFrontend, pending_op: &PendingOperation, answer: Answer) {
         let (mut answer, op_id) =
             answer.unwrap_or_else(|error| (quorate_wire::Response::Error(error), None));
         let op_id = op_id.as_deref();
         let start = self.body.len();
         let fits = start + response_bytes(&answer) <= ANSWER_BYTES_MAX
-            && serde_json::to_writer(&mut *self, &BatchResult::new(begun, &answer, op_id)).is_ok();
+            && serde_json::to_writer(&mut *self, &BatchResult::new(pending_op, &answer, op_id)).is_ok();
         if !fits {
             self.body.truncate(start);
             shorten_response(&mut answer, Limit::BatchAnswerBytes, |limit| {
                 web.host.metrics.count_refused(limit);
             });
-            serde_json::to_writer(&mut self.body, &BatchResult::new(begun, &answer, op_id))
+            serde_json::to_writer(&mut self.body, &BatchResult::new(pending_op, &answer, op_id))
                 .expect("names of fields are text");
         }
         self.body.push(b',');
-        self.held.grow(self.body.len() - start);
+        self.lease.grow(self.body.len() - start);
     }
 
     fn into_response(mut self) -> Response {
         self.body.pop_if(|last| *last == b',');
         self.body.extend(b"]}");
         let body = self
-            .held
+            .lease
             .attach_to_bytes(self.body.into_boxed_slice().into());
         ([(header::CONTENT_TYPE, "application/json")], body).into_response()
     }
@@ -366,12 +366,12 @@ impl Results {
 
 impl<'a> BatchResult<'a> {
     fn new(
-        begun: &'a PendingOperation,
+        pending_op: &'a PendingOperation,
         answer: &'a quorate_wire::Response,
         op_id: Option<&'a str>,
     ) -> Self {
-        let bucket = &begun.bucket;
-        let key = &begun.key;
+        let bucket = &pending_op.bucket;
+        let key = &pending_op.key;
         let (status, body) = match answer {
             quorate_wire::Response::Got(reply) => {
                 let status = match reply.siblings.len() {
@@ -386,16 +386,16 @@ impl<'a> BatchResult<'a> {
                 ResultBody::Write(WriteView::new(bucket, key, reply)),
             ),
             quorate_wire::Response::Error(error) => {
-                let unmet = begun.is_conditional && error.code == ErrorCode::Conflict;
+                let unmet = pending_op.is_conditional && error.code == ErrorCode::Conflict;
                 let (status, json) = error_result(error);
                 let unmet = unmet.then_some(StatusCode::PRECONDITION_FAILED);
                 (unmet.unwrap_or(status), json)
             }
             other @ (quorate_wire::Response::Keys(_)
-            | quorate_wire::Response::Found(_)
+            | quorate_wire::Response::Query(_)
             | quorate_wire::Response::Unchanged
             | quorate_wire::Response::Page(_)
-            | quorate_wire::Response::Changes(_)
+            | quorate_wire::Response::Feed(_)
             | quorate_wire::Response::Explained(_)
             | quorate_wire::Response::Bucket(_)
             | quorate_wire::Response::Buckets(_)
@@ -441,11 +441,11 @@ fn start_operation(
         .clone()
         .and_then(|name| operation.node_request(name, timeout_ms, find_bucket));
     let valid = translated.as_ref().ok();
-    let begun = PendingOperation {
+    let pending_op = PendingOperation {
         bucket: operation.bucket,
         key: name.unwrap_or_default(),
         is_conditional: valid.is_some_and(|valid| valid.is_conditional),
-        expected_bytes: valid.map_or(0, |valid| web.host.buffers.sizes.estimate(&valid.request)),
+        expected_bytes: valid.map_or(0, |valid| web.host.buffers.response_sizes.estimate(&valid.request)),
     };
     let answer = async move {
         let mut request = translated?.prepare_request(web, principal).await?;
@@ -462,7 +462,7 @@ fn start_operation(
         let response = buffers.charge_response(&principal.name, response, &web.host.metrics);
         Ok((response, op_id))
     };
-    (begun, answer)
+    (pending_op, answer)
 }
 
 fn decode_text_or_base64(
@@ -483,14 +483,14 @@ fn decode_text_or_base64(
 
 #[cfg(test)]
 mod tests {
-    use quorate_wire::{Condition, Update};
+    use quorate_wire::{Condition, UpdateKind};
 
     use super::*;
 
     fn parse(json: &str) -> Result<quorate_wire::Request, ErrorCode> {
         let operation: BatchOperation = serde_json::from_str(json).unwrap();
         let key = Bytes::from_static(b"k");
-        let translated = operation.node_request(Name::plain(key), 7, |_| None);
+        let translated = operation.node_request(Name::from_key(key), 7, |_| None);
         translated
             .map(|valid| valid.request)
             .map_err(|error| error.code)
@@ -513,7 +513,7 @@ mod tests {
         };
         assert_eq!(
             (add.value.as_deref(), add.update),
-            (Some(&b"-2"[..]), Update::Increment)
+            (Some(&b"-2"[..]), UpdateKind::Increment)
         );
         let blind = parse(r#"{"op":"delete","bucket":"b","blind":true}"#);
         assert!(matches!(blind, Ok(quorate_wire::Request::Delete(_))));

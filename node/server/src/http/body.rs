@@ -14,7 +14,7 @@ use tokio::{task::yield_now, time::timeout};
 
 use super::{refusal::HttpError, web::HttpFrontend};
 use crate::{
-    memory::pool::{ByteLease, SMALL_BYTES},
+    memory::pool::{ByteLease, SMALL_LEASE_BYTES},
     net::buffers::{MEMORY_WAIT, refuse_for_memory},
 };
 
@@ -42,7 +42,7 @@ pub(super) async fn receive(
     if length > BODY_BYTES_MAX {
         return Err(too_long_error());
     }
-    let pool = web.host.buffers.requests.of(&principal.name);
+    let pool = web.host.buffers.requests.user_share(&principal.name);
     let received = timeout(BODY_TIMEOUT, collect(web, pool.charge(0), body, length));
     let Some(received) = web.stop.run_until_cancelled(Box::pin(received)).await else {
         return Err(web.refuse(Limit::Draining).into());
@@ -55,10 +55,10 @@ pub(super) async fn receive(
     })
 }
 
-/// Makes `held` grow as the body arrives, so an announcement alone costs nothing. A small body never waits.
+/// Makes `lease` grow as the body arrives, so an announcement alone costs nothing. A small body never waits.
 async fn collect(
     web: &HttpFrontend,
-    mut held: ByteLease,
+    mut lease: ByteLease,
     mut body: Body,
     length: usize,
 ) -> Result<(Bytes, ByteLease), HttpError> {
@@ -68,29 +68,29 @@ async fn collect(
             &web.host.metrics,
         ))
     };
-    let mut whole = Vec::new();
+    let mut buffer = Vec::new();
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|_| HttpError::bad("the request body is truncated"))?;
+        let frame = frame.map_err(|_| HttpError::bad_request("the request body is truncated"))?;
         // Ignore trailers.
         let Ok(data) = frame.into_data() else {
             continue;
         };
-        if BODY_BYTES_MAX < whole.len() + data.len() {
+        if BODY_BYTES_MAX < buffer.len() + data.len() {
             return Err(too_long_error());
         }
-        let arrived = whole.len() + data.len();
-        if SMALL_BYTES < arrived {
-            timeout(MEMORY_WAIT, held.grow_to_cover(arrived, length))
+        let arrived = buffer.len() + data.len();
+        if SMALL_LEASE_BYTES < arrived {
+            timeout(MEMORY_WAIT, lease.grow_to_cover(arrived, length))
                 .await
                 .map_err(refuse)?;
         }
-        if whole.capacity() < arrived {
-            whole.reserve_exact((4 * arrived).min(length).max(arrived) - whole.len());
+        if buffer.capacity() < arrived {
+            buffer.reserve_exact((4 * arrived).min(length).max(arrived) - buffer.len());
         }
-        whole.extend_from_slice(&data);
+        buffer.extend_from_slice(&data);
     }
-    held.grow(whole.len().saturating_sub(held.bytes()));
-    Ok((whole.into(), held))
+    lease.grow(buffer.len().saturating_sub(lease.bytes()));
+    Ok((buffer.into(), lease))
 }
 
 /// Ends the request here if its client has already disconnected, as far as the node can tell.

@@ -23,7 +23,7 @@ use crate::view::{self, cluster::BucketView};
 /// A change needs a majority of the members, and may wait for another change.
 const TIMEOUT_MS: u32 = 10_000;
 
-pub(super) type Names<T> = Result<Path<T>, PathRejection>;
+pub(super) type PathParams<T> = Result<Path<T>, PathRejection>;
 
 /// What an index holds.
 #[derive(Deserialize, JsonSchema)]
@@ -37,7 +37,7 @@ pub(super) struct IndexBody {
 
 pub(super) async fn show(
     State(web): HttpState,
-    name: Names<String>,
+    name: PathParams<String>,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
     let principal = web.principal(&headers)?;
@@ -55,14 +55,14 @@ pub(super) async fn show(
 /// Creates the bucket, or changes the given settings if it exists.
 pub(super) async fn put(
     State(web): HttpState,
-    name: Names<String>,
+    name: PathParams<String>,
     request: Request,
 ) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
     let name = path_params(name)?;
     web.require_right(&principal, Right::ADMIN)?;
     let options: BucketOptions = read_json_body(&web, request).await?;
-    let create = BucketChange::Create(options.clone()).of(&name);
+    let create = BucketChange::Create(options.clone()).for_bucket(&name);
     let error = match send_bucket_request(&web, &principal, create).await {
         Ok(bucket) => return Ok(bucket_response(StatusCode::CREATED, bucket)),
         Err(error) if error.is_conflict() || error.is_transient() => error,
@@ -73,7 +73,7 @@ pub(super) async fn put(
         // This needs no majority, so an application can also start on the small side of a network partition.
         Ok(bucket) if has_settings(&bucket, &options) => bucket,
         Ok(_) if error.is_conflict() => {
-            send_bucket_request(&web, &principal, BucketChange::Set(options).of(name)).await?
+            send_bucket_request(&web, &principal, BucketChange::Set(options).for_bucket(name)).await?
         }
         Ok(_) | Err(_) => return Err(error),
     };
@@ -82,11 +82,11 @@ pub(super) async fn put(
 
 pub(super) async fn remove(
     State(web): HttpState,
-    name: Names<String>,
+    name: PathParams<String>,
     headers: HeaderMap,
 ) -> Result<StatusCode, HttpError> {
     let principal = web.principal(&headers)?;
-    let request = BucketChange::Drop.of(path_params(name)?).within(TIMEOUT_MS);
+    let request = BucketChange::Drop.for_bucket(path_params(name)?).with_timeout(TIMEOUT_MS);
     web.send_request(request, &principal).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -94,7 +94,7 @@ pub(super) async fn remove(
 /// Creates the index, unless the same one exists.
 pub(super) async fn put_index(
     State(web): HttpState,
-    path: Names<(String, String)>,
+    path: PathParams<(String, String)>,
     request: Request,
 ) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
@@ -107,7 +107,7 @@ pub(super) async fn put_index(
         kind,
         id: 0,
     };
-    let create = BucketChange::CreateIndex(index.clone()).of(&bucket);
+    let create = BucketChange::CreateIndex(index.clone()).for_bucket(&bucket);
     let error = match send_bucket_request(&web, &principal, create).await {
         Ok(bucket) => return Ok(bucket_response(StatusCode::CREATED, bucket)),
         Err(error) if error.is_conflict() || error.is_transient() => error,
@@ -130,28 +130,28 @@ pub(super) async fn put_index(
 
 pub(super) async fn remove_index(
     State(web): HttpState,
-    path: Names<(String, String)>,
+    path: PathParams<(String, String)>,
     headers: HeaderMap,
 ) -> Result<StatusCode, HttpError> {
     let principal = web.principal(&headers)?;
     let (bucket, name) = path_params(path)?;
-    send_bucket_request(&web, &principal, BucketChange::DropIndex(name).of(bucket)).await?;
+    send_bucket_request(&web, &principal, BucketChange::DropIndex(name).for_bucket(bucket)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 fn has_settings(bucket: &BucketInfo, options: &BucketOptions) -> bool {
-    let mut has = view::json(BucketView::new(bucket));
-    let wanted = view::json(options);
+    let mut current = view::json(BucketView::new(bucket));
+    let requested = view::json(options);
     // The view leaves these out if they are off.
-    has["sorted"] = bucket.sorted.into();
-    has["feed_ms"] = bucket.feed_ms.into();
-    let mut wanted = wanted.as_object().into_iter().flatten();
-    wanted.all(|(setting, value)| value.is_null() || has[setting] == *value)
+    current["sorted"] = bucket.sorted.into();
+    current["feed_ms"] = bucket.feed_ms.into();
+    let mut requested = requested.as_object().into_iter().flatten();
+    requested.all(|(setting, value)| value.is_null() || current[setting] == *value)
 }
 
-pub(super) fn path_params<T>(path: Names<T>) -> Result<T, HttpError> {
+pub(super) fn path_params<T>(path: PathParams<T>) -> Result<T, HttpError> {
     path.map(|path| path.0)
-        .map_err(|error| HttpError::bad(error.body_text()))
+        .map_err(|error| HttpError::bad_request(error.body_text()))
 }
 
 /// Reads a JSON body. An empty one counts as `{}`.
@@ -161,10 +161,10 @@ async fn read_json_body<T: DeserializeOwned>(
 ) -> Result<T, HttpError> {
     let (head, body) = request.into_parts();
     let principal = web.principal(&head.headers)?;
-    let (body, _held) = receive(web, &principal, &head.headers, body).await?;
+    let (body, _lease) = receive(web, &principal, &head.headers, body).await?;
     let json = if body.is_empty() { b"{}" } else { &body[..] };
     serde_json::from_slice(json)
-        .map_err(|error| HttpError::bad(format!("invalid request body: {error}")))
+        .map_err(|error| HttpError::bad_request(format!("invalid request body: {error}")))
 }
 
 async fn send_bucket_request(
@@ -173,7 +173,7 @@ async fn send_bucket_request(
     request: BucketRequest,
 ) -> Result<BucketInfo, HttpError> {
     let quorate_wire::Response::Bucket(bucket) = web
-        .send_request(request.within(TIMEOUT_MS), principal)
+        .send_request(request.with_timeout(TIMEOUT_MS), principal)
         .await?
     else {
         return Err(HttpError::unexpected_answer());
@@ -182,10 +182,10 @@ async fn send_bucket_request(
 }
 
 fn bucket_response(status: StatusCode, bucket: BucketInfo) -> Response {
-    let shown = BucketInfo {
+    let public = BucketInfo {
         id: None,
         version_bound: None,
         ..bucket
     };
-    (status, Json(view::json(BucketView::new(&shown)))).into_response()
+    (status, Json(view::json(BucketView::new(&public)))).into_response()
 }

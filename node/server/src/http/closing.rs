@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::{headers::SITE, refusal::HttpError, web::HttpFrontend};
-use crate::access::Registration;
+use crate::access::ConnectionHandle;
 
 /// How long a closing connection waits for a request that may be on its way.
 pub(super) const IN_FLIGHT_GRACE: Duration = Duration::from_millis(100);
@@ -27,13 +27,13 @@ const LINGER: Duration = Duration::from_secs(2);
 pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     refusal: Option<Limit>,
-    registration: &Registration,
+    handle: &ConnectionHandle,
     web: &HttpFrontend,
 ) {
     let closing = async {
         if let Some(limit) = refusal {
             stream
-                .write_all(refusal_text(limit, registration, web).as_bytes())
+                .write_all(refusal_text(limit, handle, web).as_bytes())
                 .await?;
             stream.shutdown().await?;
         }
@@ -47,11 +47,11 @@ pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
     let _: Result<io::Result<u64>, _> = timeout(LINGER, closing).await;
 }
 
-fn refusal_text(limit: Limit, registration: &Registration, web: &HttpFrontend) -> String {
+fn refusal_text(limit: Limit, handle: &ConnectionHandle, web: &HttpFrontend) -> String {
     // A browser may read this long after, on a connection that it has opened in advance. After 408 it sends
     // its request again. Any other status would close an `EventSource` for good.
     // Probes and proxies also expect 408 on a connection that they have left unused.
-    let is_unused = limit == Limit::HttpConnections && !registration.is_authenticated();
+    let is_unused = limit == Limit::HttpConnections && !handle.is_authenticated();
     let status = if web.settings.origins.is_empty() && !is_unused {
         StatusCode::SERVICE_UNAVAILABLE
     } else {

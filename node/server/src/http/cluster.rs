@@ -21,14 +21,14 @@ use super::{
     web::{HttpFrontend, HttpState},
 };
 use crate::{
-    access::transport::{Plaintext, Transport},
+    access::transport::{PlaintextPolicy, Transport},
     net::address::is_loopback,
     view::{
         self,
-        activity::{SLOW_SHOWN, SlowView, TopView},
+        activity::{DEFAULT_SLOW_LIMIT, SlowView, TopView},
         cluster::{BucketsView, StatusView, SyncView},
         data::ExplainView,
-        ring::{MovingView, PlanView, RingView, TransfersView, moving},
+        ring::{MovingView, PlanView, RingView, TransfersView, moving_partitions},
     },
 };
 
@@ -75,7 +75,7 @@ pub(super) struct NodesBody {
 struct NodeAddress {
     name: String,
     site: String,
-    /// `HOST:PORT`.
+    /// `HOST:DEFAULT_PORT`.
     http: String,
 }
 
@@ -93,13 +93,13 @@ pub(super) async fn nodes(
     let is_local_caller = host.is_some_and(is_loopback);
     // A caller without TLS would show its token to the network, and then be refused.
     let may_leave_host =
-        transport == Transport::Tls || web.settings.plaintext == Plaintext::FromAnywhere;
+        transport == Transport::Tls || web.settings.plaintext == PlaintextPolicy::FromAnywhere;
     let members = web.host.http_addresses().into_iter();
-    let nodes = members.filter_map(|(member, offered)| {
+    let nodes = members.filter_map(|(member, advertised)| {
         let http = if member.name == web.host.name {
             web.settings.address.advertised()?
         } else {
-            offered?
+            advertised?
         };
         let is_usable = if is_loopback(&http) {
             is_local_caller
@@ -119,12 +119,12 @@ pub(super) async fn nodes(
 }
 
 /// `/v1/repair`: reports whether the replicas agree, in the JSON of `repair --wait`. Does not start a repair.
-pub(super) async fn sync(State(web): HttpState, headers: HeaderMap) -> JsonResult {
+pub(super) async fn repair_status(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let request = MaintenanceRequest::Repair {
         bucket: None,
         start: false,
     }
-    .within(TIMEOUT_MS);
+    .with_timeout(TIMEOUT_MS);
     let quorate_wire::Response::Maintenance(MaintenanceReply::Repair(reply)) =
         authenticate_and_send(&web, &headers, request).await?
     else {
@@ -135,7 +135,7 @@ pub(super) async fn sync(State(web): HttpState, headers: HeaderMap) -> JsonResul
 
 /// `/v1/top`: the output of `top --once`.
 pub(super) async fn top(State(web): HttpState, headers: HeaderMap) -> JsonResult {
-    let request = MaintenanceRequest::Top.within(TIMEOUT_MS);
+    let request = MaintenanceRequest::Top.with_timeout(TIMEOUT_MS);
     let quorate_wire::Response::Maintenance(MaintenanceReply::Top(report)) =
         authenticate_and_send(&web, &headers, request).await?
     else {
@@ -155,8 +155,8 @@ pub(super) struct SlowQuery {
 /// `/v1/slow`: the output of `slow`.
 pub(super) async fn slow(State(web): HttpState, uri: Uri, headers: HeaderMap) -> JsonResult {
     let principal = web.principal(&headers)?;
-    let limit = parse_query::<SlowQuery>(&uri)?.limit.unwrap_or(SLOW_SHOWN);
-    let request = MaintenanceRequest::Slow { limit }.within(TIMEOUT_MS);
+    let limit = parse_query::<SlowQuery>(&uri)?.limit.unwrap_or(DEFAULT_SLOW_LIMIT);
+    let request = MaintenanceRequest::Slow { limit }.with_timeout(TIMEOUT_MS);
     let quorate_wire::Response::Maintenance(MaintenanceReply::Slow(report)) =
         web.send_request(request, &principal).await?
     else {
@@ -182,7 +182,7 @@ pub(super) async fn ring(State(web): HttpState, headers: HeaderMap) -> JsonResul
         return Err(HttpError::unexpected_answer());
     };
     let ring = Ring::from_bytes(&reply.ring);
-    let ring = ring.map_err(|error| HttpError::bad(error.to_string()))?;
+    let ring = ring.map_err(|error| HttpError::bad_request(error.to_string()))?;
     // Report the largest n of any bucket, because the ring's preference lists may be longer than that.
     let buckets = list_buckets(&web, &headers).await?;
     let mut placements: Vec<_> = buckets.iter().map(BucketInfo::placement).collect();
@@ -190,13 +190,13 @@ pub(super) async fn ring(State(web): HttpState, headers: HeaderMap) -> JsonResul
     placements.dedup();
     let counts = placements
         .iter()
-        .flat_map(|placement| ring.counts(*placement));
+        .flat_map(|placement| ring.site_counts(*placement));
     let here = counts.filter(|(site, _)| *site == web.host.site);
     let n = here.map(|(_, count)| count).max().unwrap_or(1);
     Ok(Json(view::json(RingBody {
         ring: RingView::new(&ring, reply.state),
         n,
-        moving: moving(&web.host.config(), &placements),
+        moving: moving_partitions(&web.host.config(), &placements),
     })))
 }
 
@@ -204,7 +204,7 @@ async fn list_buckets(
     web: &HttpFrontend,
     headers: &HeaderMap,
 ) -> Result<Vec<BucketInfo>, HttpError> {
-    let request = BucketRequest::List.within(TIMEOUT_MS);
+    let request = BucketRequest::List.with_timeout(TIMEOUT_MS);
     let quorate_wire::Response::Buckets(list) =
         authenticate_and_send(web, headers, request).await?
     else {
@@ -265,7 +265,7 @@ pub(super) struct TransfersBody<'a> {
 
 /// `/v1/transfers`: the output of `ring transfers`, and the staged changes.
 pub(super) async fn transfers(State(web): HttpState, headers: HeaderMap) -> JsonResult {
-    let request = RingRequest::Transfers.within(TIMEOUT_MS);
+    let request = RingRequest::Transfers.with_timeout(TIMEOUT_MS);
     let quorate_wire::Response::RingChange(answer) =
         authenticate_and_send(&web, &headers, request).await?
     else {
@@ -279,7 +279,7 @@ pub(super) async fn transfers(State(web): HttpState, headers: HeaderMap) -> Json
 
 /// `/v1/plan`: the output of `ring plan`.
 pub(super) async fn plan(State(web): HttpState, headers: HeaderMap) -> JsonResult {
-    let request = RingRequest::Plan.within(TIMEOUT_MS);
+    let request = RingRequest::Plan.with_timeout(TIMEOUT_MS);
     let quorate_wire::Response::Plan(plan) = authenticate_and_send(&web, &headers, request).await?
     else {
         return Err(HttpError::unexpected_answer());

@@ -26,8 +26,8 @@ impl Origin {
         let Some(origin) = request.headers().get(header::ORIGIN) else {
             return Self::Absent;
         };
-        let is_it = |entry: &String| entry == "*" || entry.as_bytes() == origin.as_bytes();
-        if allowed.iter().any(is_it) {
+        let matches = |entry: &String| entry == "*" || entry.as_bytes() == origin.as_bytes();
+        if allowed.iter().any(matches) {
             Self::Allowed(origin.clone())
         } else {
             Self::Unlisted
@@ -37,9 +37,9 @@ impl Origin {
     /// Answers the request if it is a preflight. That needs no token and meets no limit, because a page
     /// could not see why its preflight was refused.
     pub(super) fn answer_preflight(&self, request: &Request) -> Option<Response> {
-        let asked = request.headers();
+        let request_headers = request.headers();
         if request.method() != Method::OPTIONS
-            || !asked.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
+            || !request_headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
         {
             return None;
         }
@@ -54,7 +54,7 @@ impl Origin {
             header::ACCESS_CONTROL_MAX_AGE,
             PREFLIGHT_SECONDS,
         );
-        if let Some(names) = asked.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
+        if let Some(names) = request_headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
             headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
         }
         Some((StatusCode::NO_CONTENT, headers).into_response())

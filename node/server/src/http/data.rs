@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quorate_client::{Context, Cursor, TextError};
 use quorate_core::message::Principal;
 use quorate_wire::{
-    ContentType, ErrorBody, ErrorCode, GetRequest, KeysReply, KeysRequest, Version, Watched,
+    ContentType, ErrorBody, ErrorCode, GetRequest, KeysReply, KeysRequest, Version, WatchedRead,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
@@ -37,14 +37,14 @@ use crate::view::{
     text::{hex, rfc3339},
 };
 
-const EXPECT: HeaderName = HeaderName::from_static("x-quorate-expect");
-const REPLICAS: HeaderName = HeaderName::from_static("x-quorate-replicas");
-const WRITTEN_AT: HeaderName = HeaderName::from_static("x-quorate-written-at");
-const EXPIRES_AT: HeaderName = HeaderName::from_static("x-quorate-expires-at");
-const DOT: HeaderName = HeaderName::from_static("x-quorate-dot");
-const BYTES: &str = "application/octet-stream";
+const EXPECT_HEADER: HeaderName = HeaderName::from_static("x-quorate-expect");
+const REPLICAS_HEADER: HeaderName = HeaderName::from_static("x-quorate-replicas");
+const WRITTEN_AT_HEADER: HeaderName = HeaderName::from_static("x-quorate-written-at");
+const EXPIRES_AT_HEADER: HeaderName = HeaderName::from_static("x-quorate-expires-at");
+const DOT_HEADER: HeaderName = HeaderName::from_static("x-quorate-dot");
+const OCTET_STREAM: &str = "application/octet-stream";
 /// The size of a page, unless the request has a `limit`.
-pub(super) const PAGE_LIMIT: u32 = 100;
+pub(super) const DEFAULT_PAGE_LIMIT: u32 = 100;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -94,7 +94,7 @@ pub(super) async fn get(
             let timeout_ms = get.timeout_ms;
             web.long_poll(
                 || web.principal(headers),
-                Watched::Key { get, unless },
+                WatchedRead::Key { get, unless },
                 parse_wait(wait)?.min(wait_max),
                 timeout_ms,
             )
@@ -104,24 +104,24 @@ pub(super) async fn get(
     let quorate_wire::Response::Got(got) = answer else {
         return Ok(StatusCode::NOT_MODIFIED.into_response());
     };
-    let wanted = ResponseFormat::negotiate(headers);
+    let format = ResponseFormat::negotiate(headers);
     let as_json = |status: StatusCode| {
         let json = ReadView::new(&target.bucket, &key, &got);
         (status, web.json_response(principal, &json)).into_response()
     };
     let mut response = match got.siblings.as_slice() {
         [] => as_json(StatusCode::NOT_FOUND),
-        [one] if wanted != ResponseFormat::Json => single_value_response(one),
+        [one] if format != ResponseFormat::Json => single_value_response(one),
         [_] => as_json(StatusCode::OK),
-        _ if headers.get(EXPECT).is_some_and(|expect| expect == "one") => {
+        _ if headers.get(EXPECT_HEADER).is_some_and(|expect| expect == "one") => {
             as_json(StatusCode::PRECONDITION_FAILED)
         }
-        many if wanted == ResponseFormat::Multipart => multipart_response(web, principal, many),
+        many if format == ResponseFormat::Multipart => multipart_response(web, principal, many),
         _ => as_json(StatusCode::MULTIPLE_CHOICES),
     };
     let headers = response.headers_mut();
-    let answered = format!("{}/{}", got.answered, got.asked);
-    set(headers, REPLICAS, &answered);
+    let answered = format!("{}/{}", got.answered, got.contacted);
+    set(headers, REPLICAS_HEADER, &answered);
     set_sibling_count(headers, &got.siblings);
     set_version(headers, got.version);
     if let Some(context) = &got.context.map(Context::from_bytes) {
@@ -154,7 +154,7 @@ fn build_get_request(
         r: query.r,
         pr: query.pr,
         sites: parse_sites(query.sites.as_deref())?,
-        seen,
+        session_contexts: seen,
         timeout_ms: parse_timeout_ms(query.timeout.as_deref())?,
         background: false,
         all_conflicts: false,
@@ -165,17 +165,17 @@ fn content_type_of(version: &Version) -> &str {
     version
         .content_type
         .as_ref()
-        .map_or(BYTES, ContentType::as_str)
+        .map_or(OCTET_STREAM, ContentType::as_str)
 }
 
 fn single_value_response(version: &Version) -> Response {
     let value = version.value.clone().unwrap_or_default();
     let mut response = ([(header::CONTENT_TYPE, content_type_of(version))], value).into_response();
     let headers = response.headers_mut();
-    set(headers, DOT, &version.dot);
-    set(headers, WRITTEN_AT, &rfc3339(version.written_at_ms));
+    set(headers, DOT_HEADER, &version.dot);
+    set(headers, WRITTEN_AT_HEADER, &rfc3339(version.written_at_ms));
     if let Some(at) = version.expires_at_ms {
-        set(headers, EXPIRES_AT, &rfc3339(at));
+        set(headers, EXPIRES_AT_HEADER, &rfc3339(at));
     }
     set(headers, OP_ID, &hex(&version.op_id));
     response
@@ -191,7 +191,7 @@ fn multipart_response(web: &HttpFrontend, to: &Principal, versions: &[Version]) 
     let mut body = Vec::new();
     for version in versions {
         let head = format!(
-            "--{boundary}\r\nContent-Type: {}\r\n{DOT}: {}\r\n{WRITTEN_AT}: {}\r\n\
+            "--{boundary}\r\nContent-Type: {}\r\n{DOT_HEADER}: {}\r\n{WRITTEN_AT_HEADER}: {}\r\n\
              {OP_ID}: {}\r\n\r\n",
             content_type_of(version),
             version.dot,
@@ -240,7 +240,7 @@ pub(super) async fn list_keys(
         bucket: bucket.clone(),
         prefix: param_bytes_or_empty(uri, "prefix")?,
         cursor: parse_cursor(&query.cursor)?,
-        limit: query.limit.unwrap_or(PAGE_LIMIT),
+        limit: query.limit.unwrap_or(DEFAULT_PAGE_LIMIT),
         r: None,
         timeout_ms: parse_timeout_ms(query.timeout.as_deref())?,
         ..KeysRequest::default()
@@ -253,7 +253,7 @@ pub(super) async fn list_keys(
 
 /// Parses the parameter `cursor`, which is empty for the first page.
 pub(super) fn parse_cursor(text: &str) -> Result<Bytes, HttpError> {
-    let cursor = Cursor::from_text(text).map_err(|_| HttpError::bad("invalid cursor"))?;
+    let cursor = Cursor::from_text(text).map_err(|_| HttpError::bad_request("invalid cursor"))?;
     Ok(cursor.as_bytes().clone())
 }
 

@@ -23,15 +23,15 @@ use super::{
     refusal::HttpError,
     web::{HttpFrontend, HttpState},
 };
-use crate::{access::Registration, host::Host};
+use crate::{access::ConnectionHandle, host::Host};
 
 /// The number of events that may wait to be sent to one HTTP client.
-const QUEUE: usize = 16;
+const QUEUED_EVENTS_MAX: usize = 16;
 const KEEP_ALIVE: &str = ": still here\n\n";
 /// The interval between keep-alive comments in the event stream.
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
 /// How long the stream pauses before it fetches new events, so that rapid repeats arrive as one entry.
-const PAUSE: Duration = Duration::from_millis(200);
+const COALESCE_DELAY: Duration = Duration::from_millis(200);
 /// A reader that accepts no data for this time is disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -62,8 +62,8 @@ pub(super) async fn recent(
     headers: HeaderMap,
 ) -> Result<Json<Value>, HttpError> {
     let principal = authorize(&web, &headers).await?;
-    let kept = web.host.recent_events.since(0).into_iter();
-    let entries: Vec<Value> = kept
+    let events = web.host.recent_events.since(0).into_iter();
+    let entries: Vec<Value> = events
         .map(|entry| entry.json)
         .filter(|event| may_see(&web.host, &principal, event))
         .collect();
@@ -73,24 +73,24 @@ pub(super) async fn recent(
 /// `/events`: the latest events, followed by new ones as they happen.
 pub(super) async fn stream(
     State(web): HttpState,
-    Extension(registration): Extension<Arc<Registration>>,
+    Extension(handle): Extension<Arc<ConnectionHandle>>,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
-    let ended = web.register_user(&registration, &headers)?;
+    let ended = web.register_user(&handle, &headers)?;
     let principal = authorize(&web, &headers).await?;
-    let Some(permit) = web.streams.try_acquire(&principal.name) else {
+    let Some(permit) = web.stream_permits.try_acquire(&principal.name) else {
         web.host.metrics.count_refused(Limit::HttpEventStreams);
         return Err(HttpError::overloaded(Limit::HttpEventStreams));
     };
     let after = headers.get("last-event-id");
     let after = after.and_then(|after| after.to_str().ok()?.parse().ok());
-    let (sender, body) = Channel::<Bytes, Infallible>::new(QUEUE);
+    let (sender, body) = Channel::<Bytes, Infallible>::new(QUEUED_EVENTS_MAX);
     let host = web.host.clone();
     let stop = web.stop.clone();
     web.tasks.spawn(async move {
-        let told = Box::pin(send_events(sender, &host, &principal, after.unwrap_or(0)));
+        let sending = Box::pin(send_events(sender, &host, &principal, after.unwrap_or(0)));
         let _ = stop
-            .run_until_cancelled(ended.run_until_cancelled(told))
+            .run_until_cancelled(ended.run_until_cancelled(sending))
             .await;
         drop(permit);
     });
@@ -119,7 +119,7 @@ async fn send_events(
             };
             send(&mut sender, text).await?;
         }
-        sleep(PAUSE).await;
+        sleep(COALESCE_DELAY).await;
         while timeout(KEEP_ALIVE_EVERY, changes.changed()).await.is_err() {
             send(&mut sender, KEEP_ALIVE).await?;
         }

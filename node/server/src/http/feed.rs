@@ -19,7 +19,7 @@ use serde_json::json;
 
 use super::{
     access::access_ended_error,
-    data::{PAGE_LIMIT, parse_cursor},
+    data::{DEFAULT_PAGE_LIMIT, parse_cursor},
     events::send,
     headers::{EVENT_STREAM, set},
     query::parse_optional,
@@ -29,16 +29,16 @@ use super::{
     web::{HttpFrontend, HttpState},
 };
 use crate::{
-    access::Registration,
+    access::ConnectionHandle,
     view::{self, data::ItemView},
 };
 
 /// Tells an `EventSource` to reconnect one second after its stream has ended.
-const RETRY: &str = "retry: 1000\n\n";
+const SSE_RETRY_FIELD: &str = "retry: 1000\n\n";
 /// The id of a `resync` event. A client that reconnects with it gets a snapshot, whatever its URL says.
-const SNAPSHOT: &str = "snapshot";
+const RESYNC_EVENT_ID: &str = "snapshot";
 /// The backoff of a stream after a transient failure to read a page.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
 /// The parameters of a page. An empty one counts as missing, except `part`.
 #[derive(Default, Deserialize, JsonSchema)]
@@ -76,13 +76,13 @@ pub(super) struct FeedView<'a> {
 
 pub(super) async fn follow(
     State(web): HttpState,
-    Extension(registration): Extension<Arc<Registration>>,
+    Extension(handle): Extension<Arc<ConnectionHandle>>,
     request: Request,
 ) -> Result<Response, HttpError> {
-    let given: FeedParameters = parse_query(request.uri())?;
+    let params: FeedParameters = parse_query(request.uri())?;
     let mut headers = request.headers().clone();
     let is_stream = wants_event_stream(&request);
-    let token = given
+    let token = params
         .token
         .as_ref()
         .and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok());
@@ -91,42 +91,42 @@ pub(super) async fn follow(
             .filter(|_| is_stream)
             .map(|token| (header::AUTHORIZATION, token)),
     );
-    let ended = web.register_user(&registration, &headers)?;
+    let ended = web.register_user(&handle, &headers)?;
     unused::refuse_inputs(
         "a page of a feed",
-        &[("token", !is_stream && given.token.is_some())],
+        &[("token", !is_stream && params.token.is_some())],
     )?;
     let target = KeyPath::from_uri(request.uri(), "/feed/")?;
-    if target.key.is_some() || !matches!(&given.from[..], "" | "now") {
-        return Err(HttpError::bad(
+    if target.key.is_some() || !matches!(&params.from[..], "" | "now") {
+        return Err(HttpError::bad_request(
             "a feed covers a whole bucket (/feed/BUCKET), and the only valid value of from is now",
         ));
     }
     let last = headers
         .get("last-event-id")
         .and_then(|last| last.to_str().ok());
-    let wait_ms = u32::try_from(parse_wait(&given.wait)?.as_millis())
+    let wait_ms = u32::try_from(parse_wait(&params.wait)?.as_millis())
         .map_or(WAIT_MS_MAX, |ms| ms.min(WAIT_MS_MAX));
     let mut request = FeedRequest {
         bucket: target.bucket,
         cursor: match last {
-            Some(SNAPSHOT) => Bytes::new(),
-            last => parse_cursor(last.unwrap_or(&given.cursor))?,
+            Some(RESYNC_EVENT_ID) => Bytes::new(),
+            last => parse_cursor(last.unwrap_or(&params.cursor))?,
         },
-        from_now: given.from == "now" && last != Some(SNAPSHOT),
-        part: match given.part.as_deref() {
+        from_now: params.from == "now" && last != Some(RESYNC_EVENT_ID),
+        part: match params.part.as_deref() {
             // A consumer whose part is unset by mistake must not get the keys of all the others.
             Some("") => {
-                return Err(HttpError::bad(
+                return Err(HttpError::bad_request(
                     "`part` is empty: give one such as 1/4, or leave it out",
                 ));
             }
             part => parse_optional("part", part.unwrap_or_default())?,
         },
         digests: Vec::new(),
-        limit: parse_optional("limit", &given.limit)?.unwrap_or(PAGE_LIMIT),
+        limit: parse_optional("limit", &params.limit)?.unwrap_or(DEFAULT_PAGE_LIMIT),
         wait_ms: if is_stream { 0 } else { wait_ms },
-        timeout_ms: parse_timeout_ms(given.timeout.as_deref())?.saturating_add(WAIT_MS_MAX),
+        timeout_ms: parse_timeout_ms(params.timeout.as_deref())?.saturating_add(WAIT_MS_MAX),
     };
     let principal = web.principal(&headers)?;
     let permit = (is_stream || wait_ms > 0)
@@ -155,7 +155,7 @@ pub(super) async fn follow(
     request.wait_ms = WAIT_MS_MAX;
     let (mut sender, body) = Channel::<Bytes, Infallible>::new(1);
     web.clone().tasks.spawn(async move {
-        let told = Box::pin(send_events(
+        let sending = Box::pin(send_events(
             &web,
             &principal.name,
             &headers,
@@ -164,7 +164,7 @@ pub(super) async fn follow(
             first,
         ));
         let outcome = ended
-            .run_until_cancelled(web.stop.run_until_cancelled(told))
+            .run_until_cancelled(web.stop.run_until_cancelled(sending))
             .await;
         if outcome.is_none() {
             let text = format!("event: error\ndata: {}\n\n", access_ended_error().json());
@@ -196,7 +196,7 @@ pub(super) fn wants_event_stream(request: &Request) -> bool {
 
 /// Turns a refusal into a stream that ends after one `error` event. An `EventSource` then reconnects, whereas
 /// any status but 200 would close it for good.
-pub(super) async fn ask_to_reconnect(refusal: Response) -> Response {
+pub(super) async fn error_as_event_stream(refusal: Response) -> Response {
     let (mut head, body) = refusal.into_parts();
     let error = to_bytes(body, usize::MAX).await.unwrap_or_default();
     let error = String::from_utf8_lossy(&error);
@@ -206,7 +206,7 @@ pub(super) async fn ask_to_reconnect(refusal: Response) -> Response {
     set(&mut head.headers, header::CONNECTION, "close");
     Response::from_parts(
         head,
-        Body::from(format!("{RETRY}event: error\ndata: {error}\n\n")),
+        Body::from(format!("{SSE_RETRY_FIELD}event: error\ndata: {error}\n\n")),
     )
 }
 
@@ -218,7 +218,7 @@ async fn read_page(
 ) -> Result<FeedReply, HttpError> {
     let request = quorate_wire::Request::Feed(request.clone());
     let principal = web.principal(headers)?;
-    let quorate_wire::Response::Changes(page) = web.send_request(request, &principal).await? else {
+    let quorate_wire::Response::Feed(page) = web.send_request(request, &principal).await? else {
         return Err(HttpError::unexpected_answer());
     };
     web.principal(headers).map(|_| page)
@@ -234,7 +234,7 @@ async fn send_events(
     mut request: FeedRequest,
     mut next: Result<FeedReply, HttpError>,
 ) -> Option<()> {
-    let mut text = RETRY.to_owned();
+    let mut text = SSE_RETRY_FIELD.to_owned();
     let mut last_digests = Vec::new();
     loop {
         match next {
@@ -258,7 +258,7 @@ async fn send_events(
             Err(error) if error.needs_feed_resync() => {
                 write!(
                     text,
-                    "event: resync\nid: {SNAPSHOT}\ndata: {}\n\n",
+                    "event: resync\nid: {RESYNC_EVENT_ID}\ndata: {}\n\n",
                     error.json()
                 )
                 .ok()?;
@@ -271,7 +271,7 @@ async fn send_events(
                 if error.is_transient() && !error.is_unavailable() && !web.host.is_draining() =>
             {
                 text.push_str(": waiting\n\n");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_BACKOFF).await;
             }
             Err(error) => {
                 write!(text, "event: error\ndata: {}\n\n", error.json()).ok()?;

@@ -14,7 +14,7 @@ pub(super) async fn recent(
 ) -> Result<Json<LoadView>, HttpError> {
     authorize(&web, &headers).await?;
     let host = &web.host;
-    let now = host.load_time_ms() / 1_000;
+    let now = host.report_time_ms() / 1_000;
     let history = host.metrics.load.watch(now);
     Ok(Json(LoadView::new(&history, now, host.member_names())))
 }

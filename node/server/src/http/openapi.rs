@@ -11,7 +11,7 @@ use schemars::{JsonSchema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
 
 use super::{
-    METRICS_TYPE,
+    METRICS_CONTENT_TYPE,
     batch::BatchBody,
     buckets::IndexBody,
     cluster::{ExplainQuery, NodesBody, RingBody, SlowQuery, StatusBody, TransfersBody},
@@ -32,8 +32,8 @@ use crate::view::{
 
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain";
-const EVENTS: &str = "text/event-stream";
-const KEY: &str = "/kv/{bucket}/{key}";
+const EVENT_STREAM: &str = "text/event-stream";
+const KEY_PATH: &str = "/kv/{bucket}/{key}";
 
 pub(super) async fn document() -> impl IntoResponse {
     static TEXT: LazyLock<String> = LazyLock::new(|| build_document().to_string());
@@ -44,7 +44,7 @@ fn build_document() -> Value {
     let settings = SchemaSettings::draft2020_12().with(|settings| {
         settings.definitions_path = "/components/schemas".into();
     });
-    let mut api = Api {
+    let mut api = ApiBuilder {
         paths: Map::new(),
         answers: settings.for_serialize().into_generator(),
     };
@@ -83,10 +83,10 @@ fn build_document() -> Value {
     })
 }
 
-fn add_key_operations(api: &mut Api) {
+fn add_key_operations(api: &mut ApiBuilder) {
     let read = api.answers.subschema_for::<ReadView<'_>>();
     let error = error_schema();
-    api.add("get", KEY, "get", "Reads a key")
+    api.add("get", KEY_PATH, "get", "Reads a key")
         .query_params::<GetQuery>()
         .header("If-None-Match", "The `ETag` of an earlier response")
         .header(
@@ -124,7 +124,7 @@ fn add_key_operations(api: &mut Api) {
         ("delete", "delete", "Deletes a key", &["by", "op", "ttl"]),
     ] {
         let write = api
-            .add(method, KEY, id, summary)
+            .add(method, KEY_PATH, id, summary)
             .query_params::<WriteQuery>()
             .without_params(unused)
             .header(
@@ -179,7 +179,7 @@ fn add_key_operations(api: &mut Api) {
     );
 }
 
-fn add_paged_operations(api: &mut Api) {
+fn add_paged_operations(api: &mut ApiBuilder) {
     api.add("get", "/kv/{bucket}", "keys", "Lists keys")
         .query_params::<KeysQuery>()
         .json::<KeysPage<'_>>(200, "A page");
@@ -213,13 +213,13 @@ fn add_paged_operations(api: &mut Api) {
     .response(
         200,
         "A page, or a stream if `Accept` asks for one",
-        EVENTS,
+        EVENT_STREAM,
         json!({}),
     )
     .errors(&[410]);
 }
 
-fn add_bucket_operations(api: &mut Api) {
+fn add_bucket_operations(api: &mut ApiBuilder) {
     const BUCKET: &str = "/v1/buckets/{bucket}";
     const INDEX: &str = "/v1/buckets/{bucket}/indexes/{index}";
     api.add("get", "/v1/buckets", "buckets", "Lists the buckets")
@@ -266,7 +266,7 @@ fn add_bucket_operations(api: &mut Api) {
     .errors(&[409]);
 }
 
-fn add_activity_operations(api: &mut Api) {
+fn add_activity_operations(api: &mut ApiBuilder) {
     let summary = "Shows the busiest keys, buckets and users (role `admin`)";
     api.add("get", "/v1/top", "top", summary)
         .json::<TopView<'_>>(200, "As `quorate top --once`");
@@ -276,7 +276,7 @@ fn add_activity_operations(api: &mut Api) {
         .json::<SlowView<'_>>(200, "As `quorate slow`");
 }
 
-fn add_cluster_operations(api: &mut Api) {
+fn add_cluster_operations(api: &mut ApiBuilder) {
     api.add("get", "/v1/status", "status", "Shows the nodes")
         .json::<StatusBody<'_>>(200, "The same data as `quorate cluster status`");
     api.add(
@@ -322,7 +322,7 @@ fn add_cluster_operations(api: &mut Api) {
     api.add("get", "/v1/events", "events", "Lists the latest events")
         .response(200, "The events, oldest first", JSON, events);
     api.add("get", "/events", "event_stream", "Streams the events")
-        .response(200, "Server-sent events", EVENTS, json!({}));
+        .response(200, "Server-sent events", EVENT_STREAM, json!({}));
     for (path, id, summary, kind) in [
         ("/health/live", "live", "The process is running", TEXT),
         (
@@ -341,7 +341,7 @@ fn add_cluster_operations(api: &mut Api) {
             "/metrics",
             "metrics",
             "The metrics, for Prometheus",
-            METRICS_TYPE,
+            METRICS_CONTENT_TYPE,
         ),
         ("/openapi.json", "openapi", "This document", JSON),
     ] {
@@ -356,21 +356,21 @@ fn add_cluster_operations(api: &mut Api) {
 }
 
 /// The paths so far, and the schemas that their answers refer to.
-struct Api {
+struct ApiBuilder {
     paths: Map<String, Value>,
     answers: SchemaGenerator,
 }
 
 /// One method on one path, while it is being described.
-struct Operation<'a> {
+struct OperationBuilder<'a> {
     json: &'a mut Value,
     answers: &'a mut SchemaGenerator,
     /// The status of the answer that was described last.
-    last: u16,
+    last_status: u16,
 }
 
-impl Api {
-    fn add(&mut self, method: &str, path: &str, id: &str, summary: &str) -> Operation<'_> {
+impl ApiBuilder {
+    fn add(&mut self, method: &str, path: &str, id: &str, summary: &str) -> OperationBuilder<'_> {
         let names = path
             .split('/')
             .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
@@ -380,16 +380,16 @@ impl Api {
             .collect();
         let json = &mut self.paths.entry(path).or_insert(Value::Null)[method];
         *json = json!({ "operationId": id, "summary": summary, "parameters": parameters });
-        let operation = Operation {
+        let operation = OperationBuilder {
             json,
             answers: &mut self.answers,
-            last: 0,
+            last_status: 0,
         };
         operation.errors(&[400, 401, 403, 404, 421, 503])
     }
 }
 
-impl Operation<'_> {
+impl OperationBuilder<'_> {
     fn add_parameter(&mut self, parameter: Value) {
         if let Some(all) = self.json["parameters"].as_array_mut() {
             all.push(parameter);
@@ -411,8 +411,8 @@ impl Operation<'_> {
             if let Some(fields) = schema.as_object_mut() {
                 fields.retain(|field, value| field != "default" && !value.is_null());
             }
-            if let Some(words) = schema.get_mut("enum").and_then(Value::as_array_mut) {
-                words.retain(|word| !word.is_null());
+            if let Some(variants) = schema.get_mut("enum").and_then(Value::as_array_mut) {
+                variants.retain(|word| !word.is_null());
             }
             self.add_parameter(json!({ "name": name, "in": "query", "schema": schema }));
         }
@@ -430,10 +430,10 @@ impl Operation<'_> {
         self
     }
 
-    fn header(mut self, name: &str, about: &str) -> Self {
+    fn header(mut self, name: &str, description: &str) -> Self {
         let schema = json!({ "type": "string" });
         self.add_parameter(
-            json!({ "name": name, "in": "header", "description": about, "schema": schema }),
+            json!({ "name": name, "in": "header", "description": description, "schema": schema }),
         );
         self
     }
@@ -444,26 +444,26 @@ impl Operation<'_> {
         self.errors(&[408, 413])
     }
 
-    fn empty_response(mut self, status: u16, about: &str) -> Self {
-        self.json["responses"][status.to_string()]["description"] = about.into();
-        self.last = status;
+    fn empty_response(mut self, status: u16, description: &str) -> Self {
+        self.json["responses"][status.to_string()]["description"] = description.into();
+        self.last_status = status;
         self
     }
 
-    fn response(self, status: u16, about: &str, kind: &str, schema: Value) -> Self {
+    fn response(self, status: u16, description: &str, kind: &str, schema: Value) -> Self {
         self.json["responses"][status.to_string()]["content"][kind]["schema"] = schema;
-        self.empty_response(status, about)
+        self.empty_response(status, description)
     }
 
-    fn json<T: JsonSchema>(self, status: u16, about: &str) -> Self {
+    fn json<T: JsonSchema>(self, status: u16, description: &str) -> Self {
         let schema = self.answers.subschema_for::<T>();
-        self.response(status, about, JSON, schema.into())
+        self.response(status, description, JSON, schema.into())
     }
 
     /// Adds the headers of a key's state to the last answer.
     fn with_context_headers(self) -> Self {
-        let header = |about, kind| json!({ "description": about, "schema": { "type": kind } });
-        self.json["responses"][self.last.to_string()]["headers"] = json!({
+        let header = |description, kind| json!({ "description": description, "schema": { "type": kind } });
+        self.json["responses"][self.last_status.to_string()]["headers"] = json!({
             "X-Quorate-Context": header("Causal context for the next write to this key", "string"),
             "ETag": header("The context, in quotes", "string"),
             "X-Quorate-Siblings": header("The number of values", "integer"),
@@ -475,7 +475,7 @@ impl Operation<'_> {
 
     fn errors(self, statuses: &[u16]) -> Self {
         statuses.iter().fold(self, |operation, &status| {
-            let about = match status {
+            let description = match status {
                 400 => "The request is invalid",
                 401 => "The token is missing or invalid",
                 403 => "The role or the host name is not permitted",
@@ -489,7 +489,7 @@ impl Operation<'_> {
                 421 => "The node is not in the site that `X-Quorate-Site` names",
                 _ => "Too few replicas responded, or the node is overloaded",
             };
-            operation.response(status, about, JSON, error_schema())
+            operation.response(status, description, JSON, error_schema())
         })
     }
 }
@@ -524,11 +524,11 @@ mod tests {
         let routes: Vec<_> = routes.filter_map(|rest| rest.split('"').nth(1)).collect();
         assert!(routes.len() > 15, "{routes:?}");
         for route in routes {
-            let is_it = |path: &String| match route.strip_suffix("{*path}") {
+            let matches = |path: &String| match route.strip_suffix("{*path}") {
                 Some(prefix) => path.starts_with(prefix),
                 None => path == route,
             };
-            assert!(paths.keys().any(is_it), "{route}");
+            assert!(paths.keys().any(matches), "{route}");
         }
     }
 }

@@ -75,9 +75,9 @@ mod tests {
     #[test]
     fn every_file_is_used_and_every_file_used_is_there() {
         let here: BTreeSet<&str> = FILES.iter().map(|(path, ..)| file_name(path)).collect();
-        let words = FILES.iter().flat_map(|(_, _, text)| text.split('"'));
+        let strings = FILES.iter().flat_map(|(_, _, text)| text.split('"'));
         // Only a relative path works under the prefix of a proxy.
-        let names = words.filter(|word| word.starts_with("./")).map(file_name);
+        let names = strings.filter(|word| word.starts_with("./")).map(file_name);
         let used: BTreeSet<&str> = names
             .filter(|name| name.contains('.'))
             .chain([""])

@@ -9,12 +9,12 @@ use axum::{
 };
 use bytes::Bytes;
 use quorate_client::Cursor;
-use quorate_wire::{QueryRequest, Range, Source, Watched};
+use quorate_wire::{QueryRequest, QueryRange, QuerySource, WatchedRead};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 
 use super::{
-    data::{PAGE_LIMIT, parse_cursor},
+    data::{DEFAULT_PAGE_LIMIT, parse_cursor},
     headers::{if_none_match_etag, set},
     proxy,
     refusal::HttpError,
@@ -81,8 +81,8 @@ pub(super) async fn items(State(web): HttpState, request: Request) -> Result<Res
     let target = KeyPath::from_uri(request.uri(), "/items/")?;
     let key = target
         .key
-        .ok_or_else(|| HttpError::bad("this request needs a key: /items/BUCKET?key=KEY"))?;
-    answer_query(&web, target.bucket, Source::Items(key), request).await
+        .ok_or_else(|| HttpError::bad_request("this request needs a key: /items/BUCKET?key=KEY"))?;
+    answer_query(&web, target.bucket, QuerySource::Items(key), request).await
 }
 
 pub(super) async fn find(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
@@ -93,42 +93,42 @@ pub(super) async fn find(State(web): HttpState, request: Request) -> Result<Resp
     let target = KeyPath::from_uri(request.uri(), "/index/")?;
     let name = target
         .key
-        .ok_or_else(|| HttpError::bad("this request needs an index: /index/BUCKET/NAME"))?;
+        .ok_or_else(|| HttpError::bad_request("this request needs an index: /index/BUCKET/NAME"))?;
     let name = String::from_utf8_lossy(&name).into_owned();
-    answer_query(&web, target.bucket, Source::Index(name), request).await
+    answer_query(&web, target.bucket, QuerySource::Index(name), request).await
 }
 
 async fn answer_query(
     web: &HttpFrontend,
     bucket: String,
-    source: Source,
+    source: QuerySource,
     request: Request,
 ) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
-    let given: Parameters = parse_query(request.uri())?;
+    let params: Parameters = parse_query(request.uri())?;
     let query = QueryRequest {
         bucket,
         source: source.clone(),
         range: parse_range(
             request.uri(),
-            parse_optional("skipped", &given.skipped)?.unwrap_or(false),
+            parse_optional("skipped", &params.skipped)?.unwrap_or(false),
         )?,
-        reverse: parse_optional("reverse", &given.reverse)?.unwrap_or(false),
-        cursor: parse_cursor(&given.cursor)?,
-        limit: parse_optional("limit", &given.limit)?.unwrap_or(PAGE_LIMIT),
-        r: parse_optional("r", &given.r)?,
-        timeout_ms: parse_timeout_ms(given.timeout.as_deref())?,
+        reverse: parse_optional("reverse", &params.reverse)?.unwrap_or(false),
+        cursor: parse_cursor(&params.cursor)?,
+        limit: parse_optional("limit", &params.limit)?.unwrap_or(DEFAULT_PAGE_LIMIT),
+        r: parse_optional("r", &params.r)?,
+        timeout_ms: parse_timeout_ms(params.timeout.as_deref())?,
     };
     let headers = request.headers();
-    let is_of_items = matches!(source, Source::Items(_));
+    let is_of_items = matches!(source, QuerySource::Items(_));
     unused::refuse_inputs(
         "an index",
-        &[("wait", !is_of_items && !given.wait.is_empty())],
+        &[("wait", !is_of_items && !params.wait.is_empty())],
     )?;
     let wait_max = proxy::wait_max(&request);
     let answer = match (
         if_none_match_etag(headers)?.filter(|_| is_of_items),
-        &given.wait[..],
+        &params.wait[..],
     ) {
         (None, "") => {
             web.send_request(quorate_wire::Request::Query(query), &principal)
@@ -139,14 +139,14 @@ async fn answer_query(
             let timeout_ms = query.timeout_ms;
             web.long_poll(
                 || web.principal(headers),
-                Watched::Items { query, unless },
+                WatchedRead::Items { query, unless },
                 parse_wait(wait)?.min(wait_max),
                 timeout_ms,
             )
             .await?
         }
     };
-    let quorate_wire::Response::Found(reply) = answer else {
+    let quorate_wire::Response::Query(reply) = answer else {
         return Ok(StatusCode::NOT_MODIFIED.into_response());
     };
     let mut response = web.json_response(
@@ -174,14 +174,14 @@ async fn answer_query(
     Ok(response)
 }
 
-fn parse_range(uri: &axum::http::Uri, skipped: bool) -> Result<Range, HttpError> {
+fn parse_range(uri: &axum::http::Uri, skipped: bool) -> Result<QueryRange, HttpError> {
     let prefix = param_bytes(uri, "prefix")?;
     let from = param_bytes(uri, "from")?;
     let to = param_bytes(uri, "to")?;
     let given = |bound: &Bytes| !bound.is_empty();
     // An empty `eq` alone asks for the empty term. A lookup of an empty input must not find everything.
     let is_alone = ![&prefix, &from, &to].into_iter().flatten().any(given);
-    Ok(Range {
+    Ok(QueryRange {
         eq: param_bytes(uri, "eq")?.filter(|eq| is_alone || given(eq)),
         prefix: prefix.filter(given),
         from: from.filter(given),
@@ -195,5 +195,5 @@ pub(super) fn parse_optional<T: FromStr<Err: std::fmt::Display>>(
     text: &str,
 ) -> Result<Option<T>, HttpError> {
     let value = (!text.is_empty()).then(|| text.parse()).transpose();
-    value.map_err(|error| HttpError::bad(format!("{name}: {error}")))
+    value.map_err(|error| HttpError::bad_request(format!("{name}: {error}")))
 }

@@ -17,11 +17,11 @@ use crate::{net::buffers::overloaded, view::error::error_json};
 
 /// Marks the answer to a bad request that has not reached the node, and so is not in its load yet.
 #[derive(Clone, Copy)]
-pub(super) struct Uncounted;
+pub(super) struct NeedsErrorCount;
 
 /// Marks a refusal that has not reached the node, and so is not in the audit log yet. Holds its message.
 #[derive(Clone)]
-pub(super) struct Unaudited(pub(super) String);
+pub(super) struct NeedsAuditEntry(pub(super) String);
 
 /// An error as an HTTP answer.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl HttpError {
     }
 
     /// Returns the error for an invalid request, which would fail again if repeated.
-    pub(super) fn bad(message: impl Into<String>) -> Self {
+    pub(super) fn bad_request(message: impl Into<String>) -> Self {
         Self::from(ErrorBody::new(ErrorCode::InvalidArgument, message))
     }
 
@@ -187,7 +187,7 @@ impl IntoResponse for HttpError {
             let message = self.json["error"]["message"].as_str().unwrap_or_default();
             response
                 .extensions_mut()
-                .insert(Unaudited(message.to_owned()));
+                .insert(NeedsAuditEntry(message.to_owned()));
         }
         response.headers_mut().extend(self.headers);
         // Browsers ask for pages that do not exist, such as icons.
@@ -195,7 +195,7 @@ impl IntoResponse for HttpError {
             && self.status.is_client_error()
             && self.status != StatusCode::NOT_FOUND
         {
-            response.extensions_mut().insert(Uncounted);
+            response.extensions_mut().insert(NeedsErrorCount);
         }
         response
     }

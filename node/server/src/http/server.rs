@@ -35,10 +35,10 @@ use super::{
     web::HttpFrontend,
 };
 use crate::{
-    access::{Port, Registration, transport::Transport},
+    access::{Port, ConnectionHandle, transport::Transport},
     config::files::PublicTls,
     memory::pool::Permits,
-    net::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE, accept},
+    net::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_BYTE, accept},
     observe::audit,
 };
 
@@ -53,10 +53,10 @@ const HEADER_BYTES_MAX: usize = 32 << 10;
 /// A client that accepts no data for this time is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a closing connection may take to finish its TLS handshake.
-const LAST_HANDSHAKE: Duration = Duration::from_secs(2);
+const CLOSING_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most requests that start before all other tasks have run. Without this limit, a burst on thousands of
 /// connections would delay the heartbeats and answers of peers, until these count as lost.
-const STARTING_MAX: usize = 128;
+const REQUEST_BURST_MAX: usize = 128;
 /// For at most this time, a stopping node takes connections from the backlog.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -65,7 +65,7 @@ struct HttpServer {
     web: Arc<HttpFrontend>,
     router: TowerToHyperService<Router>,
     tls: watch::Receiver<PublicTls>,
-    starting: Permits,
+    start_permits: Permits,
 }
 
 /// Accepts connections until the node stops.
@@ -79,7 +79,7 @@ pub(super) async fn serve(
         web: web.clone(),
         router: TowerToHyperService::new(router),
         tls,
-        starting: Permits::new(STARTING_MAX),
+        start_permits: Permits::new(REQUEST_BURST_MAX),
     });
     let next = || accept(&listener, &web.host.connections, Port::Http);
     while let Some((stream, address)) = web.stop.run_until_cancelled(next()).await {
@@ -111,7 +111,7 @@ fn copy_request_head(request: &mut Request<Incoming>) {
 
 impl HttpServer {
     fn spawn(self: Arc<Self>, stream: TcpStream, address: SocketAddr) {
-        let registration = self.web.host.connections.admit(Port::Http, address);
+        let handle = self.web.host.connections.admit(Port::Http, address);
         self.web
             .tasks
             .clone()
@@ -119,34 +119,34 @@ impl HttpServer {
                 // Biased: an aborted connection still sends its refusal, if that needs no waiting.
                 tokio::select! {
                     biased;
-                    () = self.negotiate_and_serve(stream, &registration) => {}
-                    () = registration.aborted.cancelled() => {}
+                    () = self.negotiate_and_serve(stream, &handle) => {}
+                    () = handle.aborted.cancelled() => {}
                 }
             }));
     }
 
-    async fn negotiate_and_serve(&self, stream: TcpStream, registration: &Arc<Registration>) {
+    async fn negotiate_and_serve(&self, stream: TcpStream, handle: &Arc<ConnectionHandle>) {
         // Each stage is boxed, so that a connection holds the memory of only one.
-        let greeted = Box::pin(self.negotiate_tls(stream, registration)).await;
-        match greeted {
+        let negotiated = Box::pin(self.negotiate_tls(stream, handle)).await;
+        match negotiated {
             Ok(Either::Left(plain)) => {
                 let transport = self.web.settings.plaintext.classify_connection(&plain);
-                Box::pin(self.serve_connection(plain, transport, registration)).await;
+                Box::pin(self.serve_connection(plain, transport, handle)).await;
             }
             Ok(Either::Right(tls)) => {
-                Box::pin(self.serve_connection(tls, Transport::Tls, registration)).await;
+                Box::pin(self.serve_connection(tls, Transport::Tls, handle)).await;
             }
             Err(error) => tracing::debug!(%error, "http connection refused"),
         }
     }
 
     /// Waits until a connection is to close, and returns the reason.
-    async fn wait_for_close_reason(&self, registration: &Registration) -> Limit {
+    async fn wait_for_close_reason(&self, handle: &ConnectionHandle) -> Limit {
         // Biased: a stop is the better reason. All branches are cancel-safe.
         tokio::select! {
             biased;
             () = self.web.stop.cancelled() => Limit::Draining,
-            () = registration.closing.cancelled() => Limit::HttpConnections,
+            () = handle.closing.cancelled() => Limit::HttpConnections,
         }
     }
 
@@ -154,42 +154,42 @@ impl HttpServer {
     async fn negotiate_tls(
         &self,
         stream: TcpStream,
-        registration: &Registration,
+        handle: &ConnectionHandle,
     ) -> io::Result<Either<TcpStream, Box<TlsStream<TcpStream>>>> {
         let closed_after = |grace: Duration| async move {
-            self.wait_for_close_reason(registration).await;
-            registration.aborted.run_until_cancelled(sleep(grace)).await;
+            self.wait_for_close_reason(handle).await;
+            handle.aborted.run_until_cancelled(sleep(grace)).await;
         };
         let mut first = [0];
         // Biased, here and below: what the client has sent comes first.
-        let has_spoken = tokio::select! {
+        let has_input = tokio::select! {
             biased;
             peeked = timeout(HEADERS_TIMEOUT, stream.peek(&mut first)) => peeked.is_ok(),
             () = closed_after(IN_FLIGHT_GRACE) => false,
         };
-        if !has_spoken {
-            registration.closing.cancel();
+        if !has_input {
+            handle.closing.cancel();
         }
-        if first != [TLS_HANDSHAKE] {
+        if first != [TLS_HANDSHAKE_BYTE] {
             return Ok(Either::Left(stream));
         }
         let tls: TlsAcceptor = self.tls.borrow().http.clone();
-        self.throttle_request(registration).await;
+        self.throttle_request(handle).await;
         let handshake = Box::pin(tls.accept(stream));
         tokio::select! {
             biased;
-            shaken = timeout(HANDSHAKE_TIMEOUT, handshake) => Ok(Either::Right(Box::new(shaken??))),
-            () = closed_after(LAST_HANDSHAKE) => Err(io::ErrorKind::TimedOut.into()),
+            result = timeout(HANDSHAKE_TIMEOUT, handshake) => Ok(Either::Right(Box::new(result??))),
+            () = closed_after(CLOSING_HANDSHAKE_TIMEOUT) => Err(io::ErrorKind::TimedOut.into()),
         }
     }
 
-    /// Waits, behind its user's other requests, while [`STARTING_MAX`] others have just started.
-    async fn throttle_request(&self, registration: &Registration) {
-        let user = registration.user_name();
+    /// Waits, behind its user's other requests, while [`REQUEST_BURST_MAX`] others have just started.
+    async fn throttle_request(&self, handle: &ConnectionHandle) {
+        let user = handle.user_name();
         let permit = if user.is_empty() {
-            Box::pin(registration.pause_login_timer(self.starting.acquire(&user))).await
+            Box::pin(handle.pause_login_timer(self.start_permits.acquire(&user))).await
         } else {
-            self.starting.acquire(&user).await
+            self.start_permits.acquire(&user).await
         };
         // A task of its own returns the permit, so that a slow request delays nobody.
         self.web.tasks.spawn(async move {
@@ -202,13 +202,13 @@ impl HttpServer {
         &self,
         stream: S,
         transport: Transport,
-        registration: &Arc<Registration>,
+        handle: &Arc<ConnectionHandle>,
     ) {
-        let mut stream = WriteTimeout::new(stream, WRITE_TIMEOUT, registration.clone());
+        let mut stream = WriteTimeout::new(stream, WRITE_TIMEOUT, handle.clone());
         let refusal = self
-            .serve_requests(&mut stream, transport, registration)
+            .serve_requests(&mut stream, transport, handle)
             .await;
-        close(&mut stream, refusal, registration, &self.web).await;
+        close(&mut stream, refusal, handle, &self.web).await;
     }
 
     /// Answers the requests of a connection. Returns a reason if it ends while the client may send another.
@@ -216,15 +216,15 @@ impl HttpServer {
         &self,
         stream: &mut S,
         transport: Transport,
-        registration: &Arc<Registration>,
+        handle: &Arc<ConnectionHandle>,
     ) -> Option<Limit> {
         let service = service_fn(|mut request: Request<Incoming>| {
-            let busy = registration.mark_busy();
+            let busy = handle.mark_busy();
             copy_request_head(&mut request);
-            request.extensions_mut().insert(registration.clone());
+            request.extensions_mut().insert(handle.clone());
             request.extensions_mut().insert(transport);
             Box::pin(async move {
-                self.throttle_request(registration).await;
+                self.throttle_request(handle).await;
                 let response = self.router.call(request).await?;
                 // The body owns the guard, so a stream is busy until its end.
                 let keep_busy = move |error: axum::Error| {
@@ -249,10 +249,10 @@ impl HttpServer {
         let ended = tokio::select! {
             biased;
             ended = connection.as_mut() => ended,
-            reason = self.wait_for_close_reason(registration) => {
+            reason = self.wait_for_close_reason(handle) => {
                 // Without a user, a request in progress has had no effect.
-                let is_harmless = registration.aborted.is_cancelled() && !registration.is_authenticated();
-                if is_harmless || !registration.is_busy() {
+                let is_harmless = handle.aborted.is_cancelled() && !handle.is_authenticated();
+                if is_harmless || !handle.is_busy() {
                     return Some(reason);
                 }
                 connection.as_mut().graceful_shutdown();

@@ -14,7 +14,7 @@ use quorate_wire::{GetRequest, KeyItem, KeysRequest, Request, Response, Version}
 use tokio::time::Instant;
 
 use super::{
-    buckets::{Names, path_params},
+    buckets::{PathParams, path_params},
     refusal::HttpError,
     web::{HttpFrontend, HttpState},
 };
@@ -26,17 +26,17 @@ use crate::{
 const TIMEOUT_MS: u32 = 5_000;
 const PAGE_ITEMS: u32 = 1_000;
 /// No further page is listed after this many items, or after this time.
-const LISTED_MAX: usize = 5_000;
+const LISTED_ITEMS_MAX: usize = 5_000;
 const LISTING_TIME: Duration = Duration::from_secs(2);
 /// No further item is read after this many, or after this many bytes.
 const READS_MAX: usize = 100;
 const READ_BYTES_MAX: usize = 16 << 20;
-const READS_AT_ONCE: usize = 4;
+const CONCURRENT_READS: usize = 4;
 
 /// `/v1/buckets/NAME/size`: the keys, items and bytes of a bucket, each exact or marked as not.
 pub(super) async fn measure(
     State(web): HttpState,
-    name: Names<String>,
+    name: PathParams<String>,
     headers: HeaderMap,
 ) -> Result<Json<SizeView>, HttpError> {
     let principal = web.principal(&headers)?;
@@ -70,7 +70,7 @@ impl BucketReader<'_> {
         let mut listed = Vec::new();
         let mut cursor = Bytes::new();
         let began = Instant::now();
-        while listed.len() < LISTED_MAX && began.elapsed() < LISTING_TIME {
+        while listed.len() < LISTED_ITEMS_MAX && began.elapsed() < LISTING_TIME {
             let request = Request::Keys(KeysRequest {
                 bucket: self.bucket.to_owned(),
                 prefix: Bytes::new(),
@@ -96,7 +96,7 @@ impl BucketReader<'_> {
     async fn sample_sizes(&self, listed: &[KeyItem]) -> Result<Vec<usize>, HttpError> {
         let count = listed.len().min(READS_MAX);
         let reads = (0..count).map(|at| self.read_item_size(&listed[at * listed.len() / count]));
-        let mut reads = stream::iter(reads).buffered(READS_AT_ONCE);
+        let mut reads = stream::iter(reads).buffered(CONCURRENT_READS);
         let mut sizes = Vec::new();
         while sizes.iter().sum::<usize>() < READ_BYTES_MAX
             && let Some(size) = reads.next().await
@@ -123,11 +123,11 @@ impl BucketReader<'_> {
 
     async fn send_request(&self, request: Request) -> Result<Response, HttpError> {
         let host = &self.web.host;
-        let expected = host.buffers.sizes.estimate(&request);
-        let ask = |request| host.submit_counted_as(Op::Admin, request, self.principal);
+        let expected = host.buffers.response_sizes.estimate(&request);
+        let submit = |request| host.submit_counted_as(Op::Admin, request, self.principal);
         let answer = host
             .buffers
-            .read_with_reservation(&self.principal.name, request, expected, &host.metrics, ask)
+            .read_with_reservation(&self.principal.name, request, expected, &host.metrics, submit)
             .await;
         let response = answer.map_err(|_| HttpError::stopping())?;
         if let Response::Error(error) = response {

@@ -15,27 +15,27 @@ use tokio::{
 };
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use crate::access::{Busy, Registration};
+use crate::access::{BusyGuard, ConnectionHandle};
 
 /// A stream with a timeout for writes.
 pub(super) struct WriteTimeout<S> {
     stream: S,
     max_wait: Duration,
-    alarm: Pin<Box<Sleep>>,
-    registration: Arc<Registration>,
+    timer: Pin<Box<Sleep>>,
+    handle: Arc<ConnectionHandle>,
     /// Marks the connection as busy while the other side accepts no data. The end of its user's access ends
     /// the wait, so that a slow reader does not keep its answer.
-    waiting: Option<(Busy, Pin<Box<WaitForCancellationFutureOwned>>)>,
+    stalled: Option<(BusyGuard, Pin<Box<WaitForCancellationFutureOwned>>)>,
 }
 
 impl<S> WriteTimeout<S> {
-    pub(super) fn new(stream: S, max_wait: Duration, registration: Arc<Registration>) -> Self {
+    pub(super) fn new(stream: S, max_wait: Duration, handle: Arc<ConnectionHandle>) -> Self {
         Self {
             stream,
             max_wait,
-            alarm: Box::pin(sleep(max_wait)),
-            registration,
-            waiting: None,
+            timer: Box::pin(sleep(max_wait)),
+            handle,
+            stalled: None,
         }
     }
 
@@ -45,20 +45,20 @@ impl<S> WriteTimeout<S> {
         poll: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if poll.is_ready() {
-            self.waiting = None;
+            self.stalled = None;
             return poll;
         }
-        if self.waiting.is_none() {
-            let ended = Box::pin(self.registration.access_ended().cancelled_owned());
-            self.waiting = Some((self.registration.mark_busy(), ended));
-            self.alarm.as_mut().reset(Instant::now() + self.max_wait);
+        if self.stalled.is_none() {
+            let ended = Box::pin(self.handle.access_ended().cancelled_owned());
+            self.stalled = Some((self.handle.mark_busy(), ended));
+            self.timer.as_mut().reset(Instant::now() + self.max_wait);
         }
-        if let Some((_, ended)) = &mut self.waiting
+        if let Some((_, ended)) = &mut self.stalled
             && ended.as_mut().poll(context).is_ready()
         {
             return Poll::Ready(Err(io::ErrorKind::PermissionDenied.into()));
         }
-        match self.alarm.as_mut().poll(context) {
+        match self.timer.as_mut().poll(context) {
             Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
             Poll::Pending => Poll::Pending,
         }
@@ -116,7 +116,7 @@ mod tests {
         let mut near = WriteTimeout::new(
             near,
             Duration::from_millis(1),
-            Connections::with_files(1_024).admit_local(Port::Http),
+            Connections::with_file_limit(1_024).admit_local(Port::Http),
         );
         let error = near.write_all(b"too much for it").await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);

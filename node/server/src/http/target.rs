@@ -14,9 +14,9 @@ use serde::de::DeserializeOwned;
 use super::refusal::HttpError;
 use crate::view::text::{parse_duration, parse_timeout};
 
-const BROKEN: &str = "invalid percent-encoding: % must be followed by two hex digits";
+const BAD_ESCAPE_MESSAGE: &str = "invalid percent-encoding: % must be followed by two hex digits";
 /// The timeout of a request that does not set one.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A bucket, and the key if the request has one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ impl KeyPath {
             Some((bucket, key)) => (bucket, Some(key)),
             None => (path, None),
         };
-        let broken = || HttpError::bad(BROKEN);
+        let broken = || HttpError::bad_request(BAD_ESCAPE_MESSAGE);
         let bucket = String::from_utf8(percent_decode(bucket).ok_or_else(broken)?);
         let key = key
             .map(|key| percent_decode(key).ok_or_else(broken))
@@ -43,15 +43,15 @@ impl KeyPath {
         let key = match (key, param_bytes(uri, "key")?) {
             (Some(_), Some(_)) => {
                 let message = "give the key in the path or as `key`, not both";
-                return Err(HttpError::bad(message).not_applied(None));
+                return Err(HttpError::bad_request(message).not_applied(None));
             }
             (None, Some(key)) if key.is_empty() => {
-                return Err(HttpError::bad("`key` is empty").not_applied(None));
+                return Err(HttpError::bad_request("`key` is empty").not_applied(None));
             }
             (in_path, in_query) => in_path.map(Bytes::from).or(in_query),
         };
         Ok(Self {
-            bucket: bucket.map_err(|_| HttpError::bad("a bucket name must be valid UTF-8"))?,
+            bucket: bucket.map_err(|_| HttpError::bad_request("a bucket name must be valid UTF-8"))?,
             key,
             sort: param_bytes_or_empty(uri, "sort")?,
         })
@@ -63,7 +63,7 @@ impl KeyPath {
             .key
             .clone()
             .map(|key| Name::new(key, self.sort.clone()));
-        name.ok_or_else(|| HttpError::bad("this request needs a key: /kv/BUCKET/KEY"))
+        name.ok_or_else(|| HttpError::bad_request("this request needs a key: /kv/BUCKET/KEY"))
     }
 }
 
@@ -89,27 +89,27 @@ pub(super) fn parse_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, HttpError
     let query = axum::extract::Query::<T>::try_from_uri(uri);
     match query {
         Ok(query) => Ok(query.0),
-        Err(error) => Err(HttpError::bad(error.body_text()).not_applied(None)),
+        Err(error) => Err(HttpError::bad_request(error.body_text()).not_applied(None)),
     }
 }
 
 /// Parses the parameter `wait`, which is zero if it is empty.
 pub(super) fn parse_wait(text: &str) -> Result<Duration, HttpError> {
     let wait = (!text.is_empty()).then(|| parse_duration(text)).transpose();
-    Ok(wait.map_err(HttpError::bad)?.unwrap_or_default())
+    Ok(wait.map_err(HttpError::bad_request)?.unwrap_or_default())
 }
 
 /// Parses the parameter `sites`.
 pub(super) fn parse_sites(text: Option<&str>) -> Result<Option<Sites>, HttpError> {
     let sites = text.map(str::parse::<Sites>).transpose();
-    sites.map_err(|error| HttpError::bad(error.to_string()))
+    sites.map_err(|error| HttpError::bad_request(error.to_string()))
 }
 
 /// Parses a timeout into milliseconds.
 pub(super) fn parse_timeout_ms(text: Option<&str>) -> Result<u32, HttpError> {
-    let timeout = text.map_or(Ok(TIMEOUT), parse_timeout);
-    let timeout = timeout.map_err(HttpError::bad)?;
-    u32::try_from(timeout.as_millis()).map_err(|_| HttpError::bad("that timeout is too long"))
+    let timeout = text.map_or(Ok(DEFAULT_TIMEOUT), parse_timeout);
+    let timeout = timeout.map_err(HttpError::bad_request)?;
+    u32::try_from(timeout.as_millis()).map_err(|_| HttpError::bad_request("that timeout is too long"))
 }
 
 /// The bytes of a query parameter, in which a `+` is a space. Empty if the parameter is missing.
@@ -126,7 +126,7 @@ pub(super) fn param_bytes(uri: &Uri, name: &str) -> Result<Option<Bytes>, HttpEr
         (percent_decode(given)? == name.as_bytes()).then_some(value)
     });
     let bytes =
-        |text: &str| percent_decode(&text.replace('+', " ")).ok_or_else(|| HttpError::bad(BROKEN));
+        |text: &str| percent_decode(&text.replace('+', " ")).ok_or_else(|| HttpError::bad_request(BAD_ESCAPE_MESSAGE));
     Ok(value.map(bytes).transpose()?.map(Bytes::from))
 }
 
@@ -134,17 +134,17 @@ pub(super) fn param_bytes(uri: &Uri, name: &str) -> Result<Option<Bytes>, HttpEr
 mod tests {
     use super::*;
 
-    fn of(path: &str) -> Result<KeyPath, HttpError> {
+    fn parse_path(path: &str) -> Result<KeyPath, HttpError> {
         KeyPath::from_uri(&path.parse().unwrap(), "/kv/")
     }
 
     #[test]
     fn a_key_is_any_bytes() {
-        let target = of("/kv/b%20c/a/b%00%ff+?r=1").unwrap();
+        let target = parse_path("/kv/b%20c/a/b%00%ff+?r=1").unwrap();
         assert_eq!(target.bucket, "b c");
         assert_eq!(target.key.unwrap(), &b"a/b\x00\xff+"[..]);
-        assert_eq!(of("/kv/b").unwrap().key, None);
-        assert_eq!(of("/kv/b/").unwrap().key, Some(Bytes::new()));
+        assert_eq!(parse_path("/kv/b").unwrap().key, None);
+        assert_eq!(parse_path("/kv/b/").unwrap().key, Some(Bytes::new()));
     }
 
     #[test]
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn broken_escapes_are_refused() {
         for path in ["/kv/b/%", "/kv/b/%f", "/kv/b/%zz", "/kv/%ff/k"] {
-            assert!(of(path).is_err(), "{path}");
+            assert!(parse_path(path).is_err(), "{path}");
         }
     }
 }

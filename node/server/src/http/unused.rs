@@ -26,7 +26,7 @@ pub(super) fn refuse_inputs(operation: &str, inputs: &[(&str, bool)]) -> Result<
 }
 
 /// Refuses every query parameter.
-pub(super) async fn parameters(request: Request) -> Result<Request, HttpError> {
+pub(super) async fn reject_params(request: Request) -> Result<Request, HttpError> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct NoParameters {}
@@ -36,7 +36,7 @@ pub(super) async fn parameters(request: Request) -> Result<Request, HttpError> {
 }
 
 /// Refuses the body of a `GET`, `HEAD` or `DELETE`.
-pub(super) async fn body(request: Request) -> Result<Request, HttpError> {
+pub(super) async fn reject_body(request: Request) -> Result<Request, HttpError> {
     if matches!(
         *request.method(),
         Method::GET | Method::HEAD | Method::DELETE

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_core::message::Principal;
-use quorate_wire::{Limit, Request, Response, WaitRequest, Watched};
+use quorate_wire::{Limit, Request, Response, WaitRequest, WatchedRead};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{refusal::HttpError, web::HttpFrontend};
@@ -19,7 +19,7 @@ impl HttpFrontend {
     pub(super) async fn long_poll(
         &self,
         principal: impl Fn() -> Result<Principal, HttpError>,
-        watched: Watched,
+        watched: WatchedRead,
         wait: Duration,
         timeout_ms: u32,
     ) -> Result<Response, HttpError> {
@@ -36,7 +36,7 @@ impl HttpFrontend {
     async fn until_changed(
         &self,
         from: &Principal,
-        watched: Watched,
+        watched: WatchedRead,
         wait: Duration,
         timeout_ms: u32,
     ) -> Result<Response, HttpError> {
@@ -69,7 +69,7 @@ impl HttpFrontend {
                     ) =>
                 {
                     sleep(BACKOFF).await;
-                    let pool = self.large_answers.of(&from.name);
+                    let pool = self.large_answers.user_share(&from.name);
                     let reserve = timeout(left(), pool.reserve(LARGE_ANSWER_BYTES));
                     memory = self
                         .stop

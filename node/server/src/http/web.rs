@@ -16,7 +16,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::refusal::HttpError;
 use crate::{
-    access::transport::Plaintext,
+    access::transport::PlaintextPolicy,
     host::{Host, submit::PendingResponse},
     memory::pool::{BytePool, Permit, Permits},
     net::{
@@ -26,19 +26,19 @@ use crate::{
 };
 
 /// The maximum number of readers of `/events`.
-const STREAMS_MAX: usize = 32;
+const EVENT_STREAMS_MAX: usize = 32;
 /// HTTP may use the node's requests in flight divided by this number. Its other requests queue.
-const REQUEST_PARTS: usize = 4;
+const REQUEST_SHARE_DIVISOR: usize = 4;
 /// Waiters that queue for the memory of answers get one of this many parts of it.
 const LARGE_ANSWER_PARTS: usize = 2;
 
 /// What the node's configuration says about HTTP.
 pub(crate) struct HttpSettings {
     /// The host names that requests may use in their `Host` header.
-    pub(crate) names: Vec<String>,
+    pub(crate) allowed_hosts: Vec<String>,
     /// The origins whose pages may use this node.
     pub(crate) origins: Vec<String>,
-    pub(crate) plaintext: Plaintext,
+    pub(crate) plaintext: PlaintextPolicy,
     pub(crate) address: OwnAddress,
 }
 
@@ -48,8 +48,8 @@ pub(crate) struct HttpFrontend {
     pub(super) settings: HttpSettings,
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
-    pub(super) streams: Permits,
-    waiting: Permits,
+    pub(super) stream_permits: Permits,
+    waiter_permits: Permits,
     in_flight: Permits,
     pub(super) large_answers: Arc<BytePool>,
 }
@@ -64,14 +64,14 @@ impl HttpFrontend {
         stop: CancellationToken,
     ) -> Self {
         Self {
-            waiting: Permits::new(host.connections.limits.http_waiters_max()),
-            in_flight: Permits::new(host.buffers.budget.core_limits().requests_max / REQUEST_PARTS),
+            waiter_permits: Permits::new(host.connections.limits.http_waiters_max()),
+            in_flight: Permits::new(host.buffers.budget.core_limits().requests_max / REQUEST_SHARE_DIVISOR),
             large_answers: host.buffers.answers.sub_pool(LARGE_ANSWER_PARTS),
             host,
             settings,
             tasks,
             stop,
-            streams: Permits::new(STREAMS_MAX),
+            stream_permits: Permits::new(EVENT_STREAMS_MAX),
         }
     }
 
@@ -91,11 +91,11 @@ impl HttpFrontend {
         if self
             .host
             .connections
-            .lacks_memory(self.waiting.held_by(&from.name))
+            .lacks_memory(self.waiter_permits.held_by(&from.name))
         {
             return Err(self.refuse(Limit::Waiters).into());
         }
-        self.waiting
+        self.waiter_permits
             .try_acquire(&from.name)
             .ok_or_else(|| self.refuse(Limit::Waiters).into())
     }

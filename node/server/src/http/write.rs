@@ -26,7 +26,7 @@ use super::{
     web::{HttpFrontend, response_to_result},
     write_spec::{Operand, Precondition, WriteKind, WriteSpec},
 };
-use crate::{memory::pool::SMALL_BYTES, net::buffers::reserve_with_timeout, view::data::WriteView};
+use crate::{memory::pool::SMALL_LEASE_BYTES, net::buffers::reserve_with_timeout, view::data::WriteView};
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -88,7 +88,7 @@ pub(super) async fn handle_write(
         bucket: &target.bucket,
         name: target.key_name()?,
         value: None,
-        value_input: "body",
+        value_field_name: "body",
         content_type: None,
         by: query.by,
         ttl: query.ttl.as_deref(),
@@ -96,7 +96,7 @@ pub(super) async fn handle_write(
             None => false,
             Some("true") => true,
             Some(_) => {
-                return Err(HttpError::bad(
+                return Err(HttpError::bad_request(
                     "X-Quorate-Keep-Ttl must be true, or omitted",
                 ));
             }
@@ -134,7 +134,7 @@ fn resolve_write_kind(method: &Method, op: Option<WriteKind>) -> Result<WriteKin
             unused::refuse_inputs("a patch", &[("op", op.is_some())])?;
             Ok(WriteKind::Patch)
         }
-        (_, Some(_)) => Err(HttpError::bad(
+        (_, Some(_)) => Err(HttpError::bad_request(
             "op needs POST, because PUT must be idempotent",
         )),
         (_, None) => Ok(WriteKind::Put),
@@ -165,20 +165,20 @@ fn header_text<'a>(
 ) -> Result<Option<&'a str>, HttpError> {
     let value = headers.get(name).map(|value| value.to_str());
     let value = value.transpose();
-    value.map_err(|_| HttpError::bad(format!("the header {name} is not text")))
+    value.map_err(|_| HttpError::bad_request(format!("the header {name} is not text")))
 }
 
 fn parse_precondition(
     headers: &HeaderMap,
     if_version: Option<u64>,
 ) -> Result<Precondition<'_>, HttpError> {
-    let bad_tag = || HttpError::bad("If-Match must be one quoted entity tag, as returned in ETag");
+    let bad_tag = || HttpError::bad_request("If-Match must be one quoted entity tag, as returned in ETag");
     let if_match =
         header_text(headers, &header::IF_MATCH)?.map(|tag| parse_etag(tag).ok_or_else(bad_tag));
     let if_absent = match header_text(headers, &header::IF_NONE_MATCH)? {
         None => false,
         Some("*") => true,
-        Some(_) => return Err(HttpError::bad("If-None-Match on a write must be *")),
+        Some(_) => return Err(HttpError::bad_request("If-None-Match on a write must be *")),
     };
     Ok(Precondition {
         context: header_text(headers, &CONTEXT)?,
@@ -207,9 +207,9 @@ async fn execute_write(
     let _permit = web.admit(&mut request, principal).await?;
     let (buffers, metrics) = (&web.host.buffers, &web.host.metrics);
     // This only paces writes with large responses. If the wait fails, the response is shortened instead.
-    let _expected = match buffers.sizes.estimate(&request) {
-        0..=SMALL_BYTES => None,
-        bytes => reserve_with_timeout(&buffers.answers.of(&principal.name), bytes).await,
+    let _expected = match buffers.response_sizes.estimate(&request) {
+        0..=SMALL_LEASE_BYTES => None,
+        bytes => reserve_with_timeout(&buffers.answers.user_share(&principal.name), bytes).await,
     };
     detect_disconnect(web).await;
     let pending = web.host.submit_request(request, principal);

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_client::{Context, OpId, tools};
 use quorate_core::{cluster::buckets::Bucket, message::Principal};
 use quorate_wire::{
-    Condition, ErrorBody, ErrorCode, GetRequest, Mode, Name, Request, Response, Sites, Update,
+    Condition, ErrorBody, ErrorCode, GetRequest, Mode, Name, Request, Response, Sites, UpdateKind,
     WriteBasis, WriteGuard, WriteRequest,
 };
 use schemars::JsonSchema;
@@ -51,32 +51,32 @@ pub(super) enum Operand {
 /// How a kind of write is translated.
 pub(super) struct WriteShape {
     /// Begins the error for an input that this kind does not take.
-    subject: &'static str,
-    update: Update,
+    error_prefix: &'static str,
+    update: UpdateKind,
     pub(super) operand: Operand,
 }
 
 impl WriteKind {
     pub(super) const fn shape(self) -> WriteShape {
-        let (subject, update, operand) = match self {
-            Self::Put => ("a put", Update::Set, Operand::TypedValue),
-            Self::Delete => ("a delete", Update::Set, Operand::Tombstone),
+        let (error_prefix, update, operand) = match self {
+            Self::Put => ("a put", UpdateKind::Set, Operand::TypedValue),
+            Self::Delete => ("a delete", UpdateKind::Set, Operand::Tombstone),
             Self::Increment => (
                 "an increment adds `by`, and",
-                Update::Increment,
+                UpdateKind::Increment,
                 Operand::Amount,
             ),
-            Self::Patch => ("a patch", Update::Patch, Operand::Value),
-            Self::Append => ("an append", Update::Append, Operand::Value),
+            Self::Patch => ("a patch", UpdateKind::Patch, Operand::Value),
+            Self::Append => ("an append", UpdateKind::Append, Operand::Value),
             Self::Add => (
                 "an add names its member in `sort`, and",
-                Update::Add,
+                UpdateKind::Add,
                 Operand::Empty,
             ),
-            Self::Renew => ("a renewal", Update::Renew, Operand::Empty),
+            Self::Renew => ("a renewal", UpdateKind::Renew, Operand::Empty),
         };
         WriteShape {
-            subject,
+            error_prefix,
             update,
             operand,
         }
@@ -136,7 +136,7 @@ pub(super) struct WriteSpec<'a> {
     pub(super) name: Name,
     pub(super) value: Option<Bytes>,
     /// The name of the input that held the value, for errors.
-    pub(super) value_input: &'static str,
+    pub(super) value_field_name: &'static str,
     pub(super) content_type: Option<&'a str>,
     pub(super) by: Option<i64>,
     pub(super) ttl: Option<&'a str>,
@@ -159,20 +159,20 @@ impl WriteSpec<'_> {
     pub(super) fn into_request(
         self,
         find_bucket: impl FnOnce(&str) -> Option<Bucket>,
-    ) -> Result<Translated, ErrorBody> {
+    ) -> Result<NodeRequest, ErrorBody> {
         self.check_inputs()?;
         let shape = self.kind.shape();
-        let given = &self.precondition;
-        let (context, mut condition) = given.parse()?;
+        let precondition = &self.precondition;
+        let (context, mut condition) = precondition.parse()?;
         // In a strong bucket, a context is a condition. The empty one has seen no value, so it requires that
         // there is none. Otherwise, a caller that has lost its context would write unconditionally.
-        let saw_nothing = given.context == Some("") && !given.has_condition();
-        let bucket = saw_nothing.then(|| find_bucket(self.bucket)).flatten();
+        let has_empty_context = precondition.context == Some("") && !precondition.has_condition();
+        let bucket = has_empty_context.then(|| find_bucket(self.bucket)).flatten();
         // The request may queue for a while, and the bucket may be replaced meanwhile.
         let guard = bucket
             .as_ref()
             .map(|bucket| WriteGuard::BucketId(bucket.id.0));
-        if saw_nothing && bucket.is_none_or(|bucket| bucket.info.mode == Mode::Strong) {
+        if has_empty_context && bucket.is_none_or(|bucket| bucket.info.mode == Mode::Strong) {
             condition = Condition::IfAbsent;
         }
         let op_id = self
@@ -197,10 +197,10 @@ impl WriteSpec<'_> {
             ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
             context,
             condition,
-            if_version: given.if_version,
+            if_version: precondition.if_version,
             // A caller whose read found nothing must not replace a document that was written meanwhile.
             blind: self.blind
-                || (matches!(self.kind, WriteKind::Put | WriteKind::Patch) && saw_nothing),
+                || (matches!(self.kind, WriteKind::Put | WriteKind::Patch) && has_empty_context),
             op_id: op_id.map_or_else(Bytes::new, |id| Bytes::copy_from_slice(id.as_bytes())),
             // If the client chose the operation id, this may be a retry, so the node must check for an
             // earlier attempt.
@@ -216,9 +216,9 @@ impl WriteSpec<'_> {
             ..WriteRequest::default()
         };
         let deletes = shape.operand == Operand::Tombstone;
-        Ok(Translated {
-            is_conditional: condition != Condition::None || given.if_version.is_some(),
-            needs_read: deletes && !self.blind && given.is_missing(),
+        Ok(NodeRequest {
+            is_conditional: condition != Condition::None || precondition.if_version.is_some(),
+            needs_read: deletes && !self.blind && precondition.is_missing(),
             request: if deletes {
                 Request::Delete(write)
             } else {
@@ -230,11 +230,11 @@ impl WriteSpec<'_> {
     /// Refuses the inputs that this write would ignore.
     fn check_inputs(&self) -> Result<(), ErrorBody> {
         let WriteShape {
-            subject, operand, ..
+            error_prefix, operand, ..
         } = self.kind.shape();
         let inputs = [
             (
-                self.value_input,
+                self.value_field_name,
                 self.value.is_some() && !operand.is_value(),
             ),
             (
@@ -249,7 +249,7 @@ impl WriteSpec<'_> {
                 self.keeps_ttl && self.kind != WriteKind::Put,
             ),
         ];
-        unused::refuse_inputs(subject, &inputs)?;
+        unused::refuse_inputs(error_prefix, &inputs)?;
         if !self.precondition.is_missing() {
             unused::refuse_inputs(
                 "a delete with a context or condition",
@@ -271,7 +271,7 @@ impl WriteSpec<'_> {
 }
 
 /// A checked request to the node.
-pub(super) struct Translated {
+pub(super) struct NodeRequest {
     pub(super) request: Request,
     /// True if a conflict has the status 412.
     pub(super) is_conditional: bool,
@@ -279,7 +279,7 @@ pub(super) struct Translated {
     needs_read: bool,
 }
 
-impl Translated {
+impl NodeRequest {
     pub(super) const fn from_get(get: GetRequest) -> Self {
         Self {
             request: Request::Get(get),
@@ -322,7 +322,7 @@ async fn fetch_delete_context(
     let began = Instant::now();
     let seen = match web.host.reserve_and_submit(get, principal).await {
         Ok(Response::Got(seen)) => seen,
-        Ok(Response::Error(error)) => return Err(tools::before_delete(error.into())),
+        Ok(Response::Error(error)) => return Err(tools::with_delete_advice(error.into())),
         Ok(_) | Err(_) => {
             let message = "the node stopped before it had read the key";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message).not_applied());

@@ -8,7 +8,7 @@ use std::{fs, path::Path};
 use quorate_core::model::limits::Limits;
 use quorate_store::{DiskOptions, EngineKind};
 
-use crate::view::text::size;
+use crate::view::text::format_size;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
@@ -17,7 +17,7 @@ const MIB: usize = 1 << 20;
 const TOTAL_MIN: usize = 512 * MIB;
 /// The memory that does not depend on the budget: the program, its threads, the Merkle trees,
 /// and the blocks that compactions and scans read.
-const FIXED_BYTES: usize = 96 * MIB;
+const FIXED_OVERHEAD_BYTES: usize = 96 * MIB;
 /// The memtables in memory: one is filled, one is written to disk, and compactions keep older ones.
 const MEMTABLES: usize = 4;
 
@@ -32,22 +32,22 @@ impl MemoryBudget {
     /// Checks the setting against the memory that is `available`, if that is known. The default is half
     /// of it, because the operating system needs the other half to cache the store's files.
     pub(crate) fn new(setting: Option<u64>, available: Option<u64>) -> Result<Self, String> {
-        let least = TOTAL_MIN as u64;
-        let total = setting.unwrap_or_else(|| (available.unwrap_or(0) / 2).max(least));
-        let shown = size(total);
-        let least_shown = size(least);
+        let minimum = TOTAL_MIN as u64;
+        let total = setting.unwrap_or_else(|| (available.unwrap_or(0) / 2).max(minimum));
+        let total_text = format_size(total);
+        let minimum_text = format_size(minimum);
         match available {
-            _ if total < least => Err(format!(
-                "memory = \"{shown}\" is too little: a node needs at least {least_shown}"
+            _ if total < minimum => Err(format!(
+                "memory = \"{total_text}\" is too little: a node needs at least {minimum_text}"
             )),
-            Some(available) if available < least => Err(format!(
-                "a node needs {least_shown} of memory, and this machine or its cgroup allows only {}",
-                size(available)
+            Some(available) if available < minimum => Err(format!(
+                "a node needs {minimum_text} of memory, and this machine or its cgroup allows only {}",
+                format_size(available)
             )),
             Some(available) if available < total => Err(format!(
-                "memory = \"{shown}\" is more than the {} that this machine or its cgroup allows: lower \
+                "memory = \"{total_text}\" is more than the {} that this machine or its cgroup allows: lower \
                  it, or leave it out to use half of that",
-                size(available)
+                format_size(available)
             )),
             Some(_) | None => Ok(Self {
                 total: usize::try_from(total).unwrap_or(usize::MAX),
@@ -81,7 +81,7 @@ impl MemoryBudget {
     }
 
     /// The most bytes of messages that wait to be sent, for all peers together.
-    pub(crate) fn peer_bytes(self) -> usize {
+    pub(crate) fn peer_queue_bytes(self) -> usize {
         self.fraction(8, 256 * MIB)
     }
 
@@ -110,13 +110,13 @@ impl MemoryBudget {
     }
 
     /// The most bytes of published messages that Redis subscribers have not read.
-    pub(crate) fn backlog_bytes(self) -> usize {
+    pub(crate) fn pubsub_backlog_bytes(self) -> usize {
         self.fraction(32, 128 * MIB)
     }
 
     /// The most bytes of published messages that wait to be sent to peers. As many may wait after their
     /// arrival.
-    pub(crate) fn relay_bytes(self) -> usize {
+    pub(crate) fn pubsub_relay_bytes(self) -> usize {
         self.fraction(64, 64 * MIB)
     }
 
@@ -149,7 +149,7 @@ impl MemoryBudget {
     /// The most bytes of both caches together.
     fn cache_bytes(self) -> usize {
         // A quarter is for connections, reads, the index of hints, and memory that the allocator keeps.
-        let reserve = FIXED_BYTES + self.total / 4;
+        let reserve = FIXED_OVERHEAD_BYTES + self.total / 4;
         // The queues for the peers and the store are full at different times: a coordinator waits for
         // the slower one.
         let queues = self.request_bytes() + self.answer_bytes() + self.store_queue_bytes();
@@ -168,37 +168,37 @@ impl MemoryBudget {
 
     /// The limits of the core that concern memory; the others have their defaults.
     pub(crate) fn core_limits(self) -> Limits {
-        let usual = Limits::default();
+        let defaults = Limits::default();
         Limits {
-            requests_max: self.fraction(64 * KIB, usual.requests_max),
+            requests_max: self.fraction(64 * KIB, defaults.requests_max),
             // The server paces requests by their expected size. This limit holds if it is mistaken.
             // Only writes get the last quarter, and their bytes are in the pool of requests already.
             request_bytes_max: (2 * self.request_bytes() + self.answer_bytes()) / 3 * 4,
-            replica_keys_max: self.fraction(32 * KIB, usual.replica_keys_max),
+            replica_keys_max: self.fraction(32 * KIB, defaults.replica_keys_max),
             store_bytes_max: self.store_queue_bytes(),
-            transfer_page_bytes: self.fraction(KIB, usual.transfer_page_bytes),
-            recent_bytes_max: self.cache_bytes() - self.block_cache_bytes(),
+            transfer_page_bytes: self.fraction(KIB, defaults.transfer_page_bytes),
+            cache_bytes_max: self.cache_bytes() - self.block_cache_bytes(),
             waiters_max: self.fraction(32 * KIB, 131_072),
             // A replica has watchers for the long polls of all nodes.
             watchers_max: self.fraction(4 * KIB, 1 << 20),
             hints_max: self.total / (4 * KIB),
-            ..usual
+            ..defaults
         }
     }
 
     /// The settings of the store that concern memory; the others have their defaults.
     pub(crate) fn store_options(self) -> DiskOptions {
-        let usual = DiskOptions::default();
+        let defaults = DiskOptions::default();
         DiskOptions {
             default_engine: self.engine,
             cache_bytes: self.block_cache_bytes() as u64,
             open_files_max: match self.engine {
-                EngineKind::Fjall => usual.open_files_max,
+                EngineKind::Fjall => defaults.open_files_max,
                 // Each open file takes a few KiB of the reserve.
                 EngineKind::RocksDb => self.fraction(256 * KIB, 65_536),
             },
             memtable_bytes_max: self.memtable_bytes() as u64,
-            ..usual
+            ..defaults
         }
     }
 }

@@ -10,13 +10,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_wire::{FoundItem, KeyItem, KeysRequest, Request, Response, Update, Version};
+use quorate_wire::{QueryItem, KeyItem, KeysRequest, Request, Response, UpdateKind, Version};
 use rustc_hash::FxBuildHasher;
 
 /// Buckets are hashed to this many estimates of each kind. Those that share one get their common mean.
-const SLOTS: usize = 1_024;
+const BUCKET_SLOTS: usize = 1_024;
 /// The estimate for gets in a bucket that has shown no value yet. It is high, so that they begin slowly.
-const FIRST_ESTIMATE: usize = 1 << 20;
+const INITIAL_ESTIMATE: usize = 1 << 20;
 /// The estimate for a get of all conflicts. It fills the smallest pool for answers without exhausting it.
 const ALL_CONFLICTS_ESTIMATE: usize = 32 << 20;
 /// An estimate is the mean of about this many values, while it falls and while it rises. An estimate that
@@ -51,7 +51,7 @@ impl BucketSlot {
             | Request::RingChange(_) => return None,
         };
         let hash = FxBuildHasher.hash_one(bucket);
-        Some(Self(usize::try_from(hash % SLOTS as u64).ok()?))
+        Some(Self(usize::try_from(hash % BUCKET_SLOTS as u64).ok()?))
     }
 }
 
@@ -65,10 +65,10 @@ pub(crate) struct AnswerSizes {
 
 impl AnswerSizes {
     pub(crate) fn new() -> Self {
-        let all = |first| (0..SLOTS).map(|_| AtomicUsize::new(first)).collect();
+        let all = |first| (0..BUCKET_SLOTS).map(|_| AtomicUsize::new(first)).collect();
         Self {
-            reads: all(FIRST_ESTIMATE),
-            pages: all(FIRST_ESTIMATE),
+            reads: all(INITIAL_ESTIMATE),
+            pages: all(INITIAL_ESTIMATE),
             writes: all(0),
         }
     }
@@ -82,7 +82,7 @@ impl AnswerSizes {
             return ALL_CONFLICTS_ESTIMATE;
         }
         if let Request::Put(write) = request
-            && write.update != Update::Patch
+            && write.update != UpdateKind::Patch
         {
             add_sample(
                 &self.reads[slot],
@@ -114,8 +114,8 @@ impl AnswerSizes {
     pub(crate) fn record_response(&self, BucketSlot(slot): BucketSlot, response: &Response) {
         if let Response::Got(got) = response {
             add_sample(&self.reads[slot], total_value_bytes(&got.siblings));
-        } else if matches!(response, Response::Found(_))
-            || matches!(response, Response::Keys(page) if page.items.iter().any(|item| item.found.is_some()))
+        } else if matches!(response, Response::Query(_))
+            || matches!(response, Response::Keys(page) if page.items.iter().any(|item| item.values.is_some()))
         {
             add_sample(&self.pages[slot], response_bytes(response));
         } else if let Response::Written(written) = response {
@@ -151,12 +151,12 @@ pub(crate) fn response_bytes(response: &Response) -> usize {
             .map(|replica| &replica.versions[..]);
         let hints = explained.hints.iter().map(|hint| &hint.versions[..]);
         replicas.chain(hints).map(total_value_bytes).sum()
-    } else if let Response::Found(page) = response {
-        page.items.iter().map(FoundItem::bytes).sum()
+    } else if let Response::Query(page) = response {
+        page.items.iter().map(QueryItem::bytes).sum()
     } else if let Response::Keys(page) = response {
         page.items.iter().map(KeyItem::bytes).sum()
-    } else if let Response::Changes(page) = response {
-        page.changes.iter().map(FoundItem::bytes).sum()
+    } else if let Response::Feed(page) = response {
+        page.changes.iter().map(QueryItem::bytes).sum()
     } else {
         0
     }

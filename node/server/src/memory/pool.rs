@@ -21,11 +21,11 @@ use tokio::sync::{Notify, Semaphore};
 
 /// A connection may hold this many bytes even if the node's pool is full. So clients with large values
 /// do not hold up those with small ones.
-pub(crate) const SMALL_BYTES: usize = 16 << 10;
+pub(crate) const SMALL_LEASE_BYTES: usize = 16 << 10;
 
 /// A sub-pool does not count as full below this many bytes, even if the node's pool is. So one slow peer
 /// does not make the send queues to the others drop their messages.
-const FLOOR_BYTES: usize = 512 << 10;
+const SUB_POOL_FLOOR_BYTES: usize = 512 << 10;
 
 /// If there are many permits, this many tasks of a user may take theirs in one round of the scheduler.
 /// Otherwise a long queue would move by only one task a round, however many permits are free.
@@ -37,13 +37,13 @@ pub(crate) struct BytePool {
     max: usize,
     used: AtomicUsize,
     /// The bytes that users hold beyond half of this pool. Racing updates may make it negative for a moment.
-    borrowed: AtomicIsize,
+    over_share_bytes: AtomicIsize,
     parent: Parent,
     /// The shares that are in use, by the name of their user.
     shares: Mutex<FxHashMap<Box<str>, Weak<Self>>>,
-    /// Held by the first `turns` waiting tasks. The semaphore is fair, so tasks get their bytes in order.
-    turn: Semaphore,
-    turns: usize,
+    /// Held by the first `wakeups_max` waiting tasks. The semaphore is fair, so tasks get their bytes in order.
+    wait_queue: Semaphore,
+    wakeups_max: usize,
     freed: Notify,
 }
 
@@ -51,8 +51,8 @@ pub(crate) struct BytePool {
 #[derive(Debug)]
 enum Parent {
     None,
-    ShareOf(Arc<BytePool>),
-    PartOf(Arc<BytePool>),
+    UserShareOf(Arc<BytePool>),
+    SubPoolOf(Arc<BytePool>),
 }
 
 /// A semaphore of which each user gets a fair share.
@@ -67,12 +67,12 @@ pub(crate) struct Permit {
 
 impl Permits {
     pub(crate) fn new(count: usize) -> Self {
-        let turns = if count > PERMIT_WAKEUPS {
+        let wakeups_max = if count > PERMIT_WAKEUPS {
             PERMIT_WAKEUPS
         } else {
             1
         };
-        Self(BytePool::with_parent(count, Parent::None, turns))
+        Self(BytePool::with_parent(count, Parent::None, wakeups_max))
     }
 
     /// Returns a semaphore that never grants more than `limit`, although fair shares may overdraw its size.
@@ -83,20 +83,20 @@ impl Permits {
     /// Waits behind the earlier tasks of the same user. Cancel-safe.
     pub(crate) async fn acquire(&self, user: &str) -> Permit {
         Permit {
-            _lease: self.0.of(user).reserve(1).await,
+            _lease: self.0.user_share(user).reserve(1).await,
         }
     }
 
     /// Returns a permit if the user's share has one, even if tasks wait for it.
     pub(crate) fn try_acquire(&self, user: &str) -> Option<Permit> {
-        let share = self.0.of(user);
+        let share = self.0.user_share(user);
         (!share.is_full()).then(|| Permit {
             _lease: share.charge(1),
         })
     }
 
     pub(crate) fn held_by(&self, user: &str) -> usize {
-        self.0.of(user).used()
+        self.0.user_share(user).used()
     }
 }
 
@@ -112,23 +112,23 @@ impl BytePool {
         Self::with_parent(max, Parent::None, 1)
     }
 
-    /// Returns a sub-pool for one connection or purpose, which may use one of this many `parts` of this
+    /// Returns a sub-pool for one connection or purpose, which may use one of this many `divisor` of this
     /// pool.
-    pub(crate) fn sub_pool(self: &Arc<Self>, parts: usize) -> Arc<Self> {
-        Self::with_parent(self.max / parts, Parent::PartOf(self.clone()), self.turns)
+    pub(crate) fn sub_pool(self: &Arc<Self>, divisor: usize) -> Arc<Self> {
+        Self::with_parent(self.max / divisor, Parent::SubPoolOf(self.clone()), self.wakeups_max)
     }
 
     /// Returns a user's share of this pool. If this is a sub-pool, the result is a sub-pool of the user's
     /// share of the parent.
-    pub(crate) fn of(self: &Arc<Self>, user: &str) -> Arc<Self> {
+    pub(crate) fn user_share(self: &Arc<Self>, user: &str) -> Arc<Self> {
         let mut shares = self.shares.lock().expect("a panic ends the process");
         if let Some(share) = shares.get(user).and_then(Weak::upgrade) {
             return share;
         }
         let parent = match &self.parent {
-            Parent::None => Parent::ShareOf(self.clone()),
-            Parent::PartOf(whole) => Parent::PartOf(whole.of(user)),
-            Parent::ShareOf(whole) => return whole.of(user),
+            Parent::None => Parent::UserShareOf(self.clone()),
+            Parent::SubPoolOf(whole) => Parent::SubPoolOf(whole.user_share(user)),
+            Parent::UserShareOf(whole) => return whole.user_share(user),
         };
         if shares.len() == shares.capacity() {
             shares.retain(|_, share| share.strong_count() > 0);
@@ -136,20 +136,20 @@ impl BytePool {
             let live = shares.len();
             shares.reserve(live);
         }
-        let share = Self::with_parent(self.max, parent, self.turns);
+        let share = Self::with_parent(self.max, parent, self.wakeups_max);
         shares.insert(user.into(), Arc::downgrade(&share));
         share
     }
 
-    fn with_parent(max: usize, parent: Parent, turns: usize) -> Arc<Self> {
+    fn with_parent(max: usize, parent: Parent, wakeups_max: usize) -> Arc<Self> {
         Arc::new(Self {
             max,
             used: AtomicUsize::new(0),
-            borrowed: AtomicIsize::new(0),
+            over_share_bytes: AtomicIsize::new(0),
             parent,
             shares: Mutex::default(),
-            turn: Semaphore::new(turns),
-            turns,
+            wait_queue: Semaphore::new(wakeups_max),
+            wakeups_max,
             freed: Notify::new(),
         })
     }
@@ -165,10 +165,10 @@ impl BytePool {
     /// The bytes that count against `max`: all but those that other users have borrowed.
     fn counted_bytes(&self) -> usize {
         let (pool, own) = match &self.parent {
-            Parent::ShareOf(whole) => (&**whole, self.bytes_above_half(self.used())),
-            Parent::None | Parent::PartOf(_) => (self, 0),
+            Parent::UserShareOf(whole) => (&**whole, self.bytes_above_half(self.used())),
+            Parent::None | Parent::SubPoolOf(_) => (self, 0),
         };
-        let by_others = pool.borrowed.load(Ordering::Relaxed) - own;
+        let by_others = pool.over_share_bytes.load(Ordering::Relaxed) - own;
         pool.used().saturating_sub(by_others.max(0).cast_unsigned())
     }
 
@@ -179,22 +179,22 @@ impl BytePool {
     /// The pool or share of which this is a part.
     fn parent_of_sub_pool(&self) -> Option<&Self> {
         match &self.parent {
-            Parent::PartOf(whole) => Some(whole),
-            Parent::None | Parent::ShareOf(_) => None,
+            Parent::SubPoolOf(whole) => Some(whole),
+            Parent::None | Parent::UserShareOf(_) => None,
         }
     }
 
     /// The pool of which this is a share, or else itself.
     fn shared_pool(&self) -> &Self {
         match &self.parent {
-            Parent::ShareOf(whole) => whole,
-            Parent::None | Parent::PartOf(_) => self,
+            Parent::UserShareOf(whole) => whole,
+            Parent::None | Parent::SubPoolOf(_) => self,
         }
     }
 
     pub(crate) fn is_full(&self) -> bool {
         self.max <= self.counted_bytes()
-            || (FLOOR_BYTES < self.used() && self.parent_of_sub_pool().is_some_and(Self::is_full))
+            || (SUB_POOL_FLOOR_BYTES < self.used() && self.parent_of_sub_pool().is_some_and(Self::is_full))
     }
 
     /// True if bytes that were charged without waiting have filled the node's pool twice over, or three
@@ -206,21 +206,21 @@ impl BytePool {
 
     /// True if a task waits for bytes.
     pub(crate) fn has_waiters(&self) -> bool {
-        self.turn.available_permits() < self.turns
+        self.wait_queue.available_permits() < self.wakeups_max
     }
 
     /// Waits until the pool is not full, and takes `bytes`. Cancel-safe.
     pub(crate) async fn reserve(self: &Arc<Self>, bytes: usize) -> ByteLease {
         let _own = self.await_turn().await;
         let _whole = match self.parent_of_sub_pool() {
-            Some(whole) if SMALL_BYTES < self.used() + bytes => Some(whole.await_turn().await),
+            Some(whole) if SMALL_LEASE_BYTES < self.used() + bytes => Some(whole.await_turn().await),
             Some(_) | None => None,
         };
         self.charge(bytes)
     }
 
     async fn await_turn(&self) -> impl Send + Sized {
-        let turn = self.turn.acquire().await;
+        let turn = self.wait_queue.acquire().await;
         loop {
             // Made before the check, so that it misses no release.
             let freed = self.shared_pool().freed.notified();
@@ -254,12 +254,12 @@ impl BytePool {
             .fetch_add(change.cast_unsigned(), Ordering::SeqCst);
         match &self.parent {
             Parent::None => {}
-            Parent::PartOf(whole) => whole.adjust_used(change),
-            Parent::ShareOf(whole) => {
+            Parent::SubPoolOf(whole) => whole.adjust_used(change),
+            Parent::UserShareOf(whole) => {
                 let borrowed = self.bytes_above_half(before.wrapping_add_signed(change))
                     - self.bytes_above_half(before);
                 if borrowed != 0 {
-                    whole.borrowed.fetch_add(borrowed, Ordering::SeqCst);
+                    whole.over_share_bytes.fetch_add(borrowed, Ordering::SeqCst);
                 }
                 whole.adjust_used(change);
             }
@@ -296,18 +296,18 @@ impl ByteLease {
     /// Like [`grow_to_cover`](Self::grow_to_cover), but returns false where that would reserve the rest.
     pub(crate) fn try_grow_to_cover(&mut self, arrived: usize) -> bool {
         let more = arrived.saturating_sub(self.bytes);
-        let has_room = more == 0 || self.pool.counted_bytes() + more < self.pool.max / 2;
-        if has_room {
+        let has_capacity = more == 0 || self.pool.counted_bytes() + more < self.pool.max / 2;
+        if has_capacity {
             self.grow(more);
         }
-        has_room
+        has_capacity
     }
 
     /// Takes further bytes, unless other leases fill the pool. As in `reserve`, a small lease always passes.
     pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
-        let is_small = self.bytes + bytes <= SMALL_BYTES && !self.pool.is_exhausted();
-        let has_room = |pool: &BytePool| pool.counted_bytes() < pool.max + self.bytes;
-        let may_grow = is_small || self.pool.self_and_parent().all(has_room);
+        let is_small = self.bytes + bytes <= SMALL_LEASE_BYTES && !self.pool.is_exhausted();
+        let has_capacity = |pool: &BytePool| pool.counted_bytes() < pool.max + self.bytes;
+        let may_grow = is_small || self.pool.self_and_parent().all(has_capacity);
         if may_grow {
             self.grow(bytes);
         }
@@ -346,7 +346,7 @@ mod tests {
 
     use super::*;
 
-    fn granted(reserving: Pin<&mut impl Future<Output = ByteLease>>) -> Option<ByteLease> {
+    fn poll_lease(reserving: Pin<&mut impl Future<Output = ByteLease>>) -> Option<ByteLease> {
         match reserving.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(lease) => Some(lease),
             Poll::Pending => None,
@@ -356,19 +356,19 @@ mod tests {
     #[test]
     fn tasks_wait_in_order_until_the_last_slice_is_dropped() {
         let pool = BytePool::new(10);
-        let lease = granted(pin!(pool.reserve(100))).expect("any size fits into an empty pool");
+        let lease = poll_lease(pin!(pool.reserve(100))).expect("any size fits into an empty pool");
         let slice = lease
             .attach_to_bytes(Bytes::from_static(b"value"))
             .slice(1..2);
         let mut first = pin!(pool.reserve(10));
         let mut second = pin!(pool.reserve(1));
-        assert!(granted(first.as_mut()).is_none() && granted(second.as_mut()).is_none());
+        assert!(poll_lease(first.as_mut()).is_none() && poll_lease(second.as_mut()).is_none());
         drop(slice);
-        assert!(granted(second.as_mut()).is_none());
-        let lease = granted(first).unwrap();
-        assert!(granted(second.as_mut()).is_none());
+        assert!(poll_lease(second.as_mut()).is_none());
+        let lease = poll_lease(first).unwrap();
+        assert!(poll_lease(second.as_mut()).is_none());
         drop(lease);
-        assert!(granted(second).is_some());
+        assert!(poll_lease(second).is_some());
         assert_eq!(pool.used(), 0);
     }
 
@@ -382,44 +382,44 @@ mod tests {
             (first.len(), second.len(), take_all("third").len()),
             (8, 4, 0)
         );
-        let share = permits.0.of("first");
+        let share = permits.0.user_share("first");
         let mut waiting = pin!(share.reserve(1));
         first.truncate(4);
-        assert!(granted(waiting.as_mut()).is_none());
+        assert!(poll_lease(waiting.as_mut()).is_none());
         drop(second);
-        assert!(granted(waiting).is_some());
+        assert!(poll_lease(waiting).is_some());
     }
 
     #[test]
     fn a_request_holds_what_has_arrived_until_half_of_the_pool_is_in_use() {
         use futures_util::FutureExt as _;
         let pool = BytePool::new(100);
-        let mut lease = pool.of("user").charge(0);
-        for (arrived, held) in [(10, 10), (40, 40), (60, 90), (90, 90)] {
+        let mut lease = pool.user_share("user").charge(0);
+        for (arrived, used) in [(10, 10), (40, 40), (60, 90), (90, 90)] {
             lease.grow_to_cover(arrived, 90).now_or_never().unwrap();
-            assert_eq!(pool.used(), held);
+            assert_eq!(pool.used(), used);
         }
     }
 
     #[test]
     fn only_one_lease_grows_beyond_a_part() {
-        let part = BytePool::new(16 * SMALL_BYTES).sub_pool(4);
+        let part = BytePool::new(16 * SMALL_LEASE_BYTES).sub_pool(4);
         let [mut large, mut small] = [0; 2].map(|bytes| part.charge(bytes));
-        assert!((0..8).all(|_| large.try_grow(SMALL_BYTES)));
-        assert!(small.try_grow(SMALL_BYTES) && !small.try_grow(1) && !part.has_waiters());
+        assert!((0..8).all(|_| large.try_grow(SMALL_LEASE_BYTES)));
+        assert!(small.try_grow(SMALL_LEASE_BYTES) && !small.try_grow(1) && !part.has_waiters());
         let mut waiting = pin!(part.reserve(1));
-        assert!(granted(waiting.as_mut()).is_none() && part.has_waiters());
+        assert!(poll_lease(waiting.as_mut()).is_none() && part.has_waiters());
     }
 
     #[test]
     fn a_connection_gets_only_its_part_and_always_a_little() {
-        let whole = BytePool::new(8 * SMALL_BYTES);
+        let whole = BytePool::new(8 * SMALL_LEASE_BYTES);
         let [one, two, three] = [(); 3].map(|()| whole.sub_pool(2));
-        let _one = one.charge(4 * SMALL_BYTES);
-        assert!(one.is_full() && granted(pin!(one.reserve(1))).is_none());
-        let _two = granted(pin!(two.reserve(4 * SMALL_BYTES))).unwrap();
+        let _one = one.charge(4 * SMALL_LEASE_BYTES);
+        assert!(one.is_full() && poll_lease(pin!(one.reserve(1))).is_none());
+        let _two = poll_lease(pin!(two.reserve(4 * SMALL_LEASE_BYTES))).unwrap();
         assert!(whole.is_full() && !three.is_full() && !three.is_exhausted());
-        assert!(granted(pin!(three.reserve(SMALL_BYTES))).is_some());
-        assert!(granted(pin!(three.reserve(SMALL_BYTES + 1))).is_none());
+        assert!(poll_lease(pin!(three.reserve(SMALL_LEASE_BYTES))).is_some());
+        assert!(poll_lease(pin!(three.reserve(SMALL_LEASE_BYTES + 1))).is_none());
     }
 }

@@ -11,11 +11,11 @@ pub(crate) struct OwnAddress {
     pub(crate) host: String,
     /// False if the socket is on loopback while the cluster is not. The clients of other nodes would
     /// look for this node on their own machines.
-    is_shared: bool,
+    is_advertised: bool,
 }
 
 impl OwnAddress {
-    /// `advertised` is the `HOST:PORT` at which other nodes reach this one. Its host stands in for a socket
+    /// `advertised` is the `HOST:DEFAULT_PORT` at which other nodes reach this one. Its host stands in for a socket
     /// that listens on every address.
     pub(crate) fn new(bound: SocketAddr, advertised: &str) -> Self {
         let host = if bound.ip().is_unspecified() {
@@ -26,21 +26,21 @@ impl OwnAddress {
         Self {
             bound,
             host,
-            is_shared: is_loopback(advertised) || !bound.ip().is_loopback(),
+            is_advertised: is_loopback(advertised) || !bound.ip().is_loopback(),
         }
     }
 
     /// The address that the other nodes pass on to their clients.
     pub(crate) fn advertised(&self) -> Option<String> {
         let port = self.bound.port();
-        self.is_shared.then(|| match self.host.parse() {
+        self.is_advertised.then(|| match self.host.parse() {
             Ok(ip) => SocketAddr::new(ip, port).to_string(),
             Err(_) => format!("{}:{port}", self.host),
         })
     }
 }
 
-/// Returns the host of `HOST` or `HOST:PORT`. An IPv6 address loses its brackets.
+/// Returns the host of `HOST` or `HOST:DEFAULT_PORT`. An IPv6 address loses its brackets.
 pub(crate) fn host_of(address: &str) -> &str {
     let split = match address.strip_prefix('[') {
         Some(rest) => rest.split_once(']'),
@@ -49,7 +49,7 @@ pub(crate) fn host_of(address: &str) -> &str {
     split.map_or(address, |(host, _)| host)
 }
 
-/// Whether `HOST` or `HOST:PORT` means the machine of whoever uses it.
+/// Whether `HOST` or `HOST:DEFAULT_PORT` means the machine of whoever uses it.
 pub(crate) fn is_loopback(address: &str) -> bool {
     let host = host_of(address);
     host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())

@@ -17,7 +17,7 @@ use crate::{
     memory::{
         budget::MemoryBudget,
         estimates::{AnswerSizes, response_bytes},
-        pool::{ByteLease, BytePool, Permits, SMALL_BYTES},
+        pool::{ByteLease, BytePool, Permits, SMALL_LEASE_BYTES},
     },
     observe::metrics::Metrics,
 };
@@ -25,7 +25,7 @@ use crate::{
 /// How long a request waits for memory before it is rejected. An HTTP read with a long timeout waits longer.
 pub(crate) const MEMORY_WAIT: Duration = Duration::from_secs(2);
 /// An answer up to this size is never refused: the refusal would save nothing.
-pub(crate) const TINY_BYTES: usize = 1 << 10;
+pub(crate) const TINY_RESPONSE_BYTES: usize = 1 << 10;
 
 /// The node's pools of memory for its connections.
 #[derive(Debug)]
@@ -34,11 +34,11 @@ pub(crate) struct Buffers {
     pub(crate) requests: Arc<BytePool>,
     pub(crate) answers: Arc<BytePool>,
     pub(crate) peers: Arc<BytePool>,
-    pub(crate) relay: Arc<BytePool>,
+    pub(crate) pubsub_relay: Arc<BytePool>,
     pub(crate) reads: Arc<BytePool>,
     /// The streams of QUIC clients beyond the first of each. Each may buffer a small frame.
-    pub(crate) streams: Permits,
-    pub(crate) sizes: AnswerSizes,
+    pub(crate) stream_permits: Permits,
+    pub(crate) response_sizes: AnswerSizes,
 }
 
 impl Buffers {
@@ -47,39 +47,39 @@ impl Buffers {
             budget,
             requests: BytePool::new(budget.request_bytes()),
             answers: BytePool::new(budget.answer_bytes()),
-            peers: BytePool::new(budget.peer_bytes()),
-            relay: BytePool::new(budget.relay_bytes()),
+            peers: BytePool::new(budget.peer_queue_bytes()),
+            pubsub_relay: BytePool::new(budget.pubsub_relay_bytes()),
             reads: BytePool::new(budget.read_bytes()),
-            streams: Permits::new(budget.quic_connections()),
-            sizes: AnswerSizes::new(),
+            stream_permits: Permits::new(budget.quic_connections()),
+            response_sizes: AnswerSizes::new(),
         }
     }
 
-    /// Calls [`shorten_response`] if `pool` has no room for a response, or if it would exceed the `room` of
+    /// Calls [`shorten_response`] if `pool` has no room for a response, or if it would exceed the `bytes_max` of
     /// its connection.
     pub(crate) fn fit_response(
         pool: &BytePool,
         response: &mut Response,
-        room: usize,
+        bytes_max: usize,
         count: impl FnOnce(Limit),
     ) {
-        if room.min(ANSWER_BYTES_MAX) < response_bytes(response) || pool.is_exhausted() {
+        if bytes_max.min(ANSWER_BYTES_MAX) < response_bytes(response) || pool.is_exhausted() {
             shorten_response(response, Limit::AnswerBytes, count);
         }
     }
 
     /// Counts a large part of an answer for HTTP or Redis, until its last slice is dropped.
     pub(crate) fn charge_answer(&self, user: &str, data: Bytes) -> Bytes {
-        if data.len() <= TINY_BYTES {
+        if data.len() <= TINY_RESPONSE_BYTES {
             return data;
         }
         self.answers
-            .of(user)
+            .user_share(user)
             .charge(data.len())
             .attach_to_bytes(data)
     }
 
-    /// Reserves the `expected` bytes for a get or query from HTTP or Redis, runs `ask`, and counts the
+    /// Reserves the `expected` bytes for a get or query from HTTP or Redis, runs `submit`, and counts the
     /// response. The request may spend a third of its timeout waiting, and at least [`MEMORY_WAIT`].
     pub(crate) async fn read_with_reservation<E, F: Future<Output = Result<Response, E>>>(
         &self,
@@ -87,9 +87,9 @@ impl Buffers {
         mut request: Request,
         expected: usize,
         metrics: &Metrics,
-        ask: impl FnOnce(Request) -> F,
+        submit: impl FnOnce(Request) -> F,
     ) -> Result<Response, E> {
-        let pool = self.answers.of(user);
+        let pool = self.answers.user_share(user);
         let timeout_ms = queueing_timeout_ms(&mut request);
         let share_ms = timeout_ms.as_deref().map_or(0, |ms| ms / 3);
         let wait = MEMORY_WAIT.max(Duration::from_millis(share_ms.into()));
@@ -104,7 +104,7 @@ impl Buffers {
             *timeout_ms -=
                 u32::try_from(began.elapsed().as_millis()).map_or(share_ms, |ms| ms.min(share_ms));
         }
-        let response = ask(request).await?;
+        let response = submit(request).await?;
         Ok(self.charge_response(user, response, metrics))
     }
 
@@ -115,7 +115,7 @@ impl Buffers {
         mut response: Response,
         metrics: &Metrics,
     ) -> Response {
-        let pool = &self.answers.of(user);
+        let pool = &self.answers.user_share(user);
         Self::fit_response(pool, &mut response, usize::MAX, |limit| {
             metrics.count_refused(limit);
         });
@@ -125,7 +125,7 @@ impl Buffers {
             for sibling in siblings {
                 // The conflicts live as long as the value.
                 let bytes = sibling.value_bytes();
-                if let Some(value) = sibling.value.take_if(|_| TINY_BYTES < bytes) {
+                if let Some(value) = sibling.value.take_if(|_| TINY_RESPONSE_BYTES < bytes) {
                     sibling.value = Some(pool.charge(bytes).attach_to_bytes(value));
                 }
             }
@@ -137,7 +137,7 @@ impl Buffers {
 /// Handles a response that exceeds `limit`, for all ports. A write keeps its outcome and omits its values. A
 /// read is rejected, and `count` is called. A tiny response stays as it is.
 pub(crate) fn shorten_response(response: &mut Response, limit: Limit, count: impl FnOnce(Limit)) {
-    if response_bytes(response) < TINY_BYTES {
+    if response_bytes(response) < TINY_RESPONSE_BYTES {
         return;
     }
     if let Response::Written(written) = response {
@@ -160,7 +160,7 @@ pub(crate) async fn reserve_with_timeout(pool: &Arc<BytePool>, bytes: usize) -> 
 }
 
 async fn reserve_within(pool: &Arc<BytePool>, bytes: usize, wait: Duration) -> Option<ByteLease> {
-    if bytes <= SMALL_BYTES && !pool.is_exhausted() {
+    if bytes <= SMALL_LEASE_BYTES && !pool.is_exhausted() {
         return Some(pool.charge(bytes));
     }
     timeout(wait, pool.reserve(bytes)).await.ok()

@@ -14,9 +14,9 @@ use super::send_queue::SendQueue;
 
 /// The connected clients, each represented by its first send queue.
 #[derive(Debug, Default)]
-pub(crate) struct Clients(Mutex<Vec<Weak<SendQueue>>>);
+pub(crate) struct ConnectedClients(Mutex<Vec<Weak<SendQueue>>>);
 
-impl Clients {
+impl ConnectedClients {
     /// Adds a client. `send_queue` belongs to the stream on which the client sent its hello.
     pub(crate) fn add(&self, send_queue: &Arc<SendQueue>) {
         let mut send_queues = self.0.lock().expect("a panic ends the process");
@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn everyone_who_is_there_is_told_and_nobody_else_is_remembered() {
-        let clients = Clients::default();
+        let clients = ConnectedClients::default();
         let send_queue = || {
             let send_queue = Arc::new(SendQueue::new(BytePool::new(1 << 20)));
             send_queue.open();

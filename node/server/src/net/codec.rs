@@ -51,8 +51,8 @@ impl ClientBatch {
         let pool = &self.send_queue.pool;
         let reserved = self.leases.as_ref().map_or(0, |[own, _]| own.bytes());
         match pool.used().saturating_sub(reserved) {
-            held if held < pool.max() => usize::MAX,
-            held => (ANSWER_PARTS_MAX * pool.max()).saturating_sub(held),
+            used if used < pool.max() => usize::MAX,
+            used => (ANSWER_PARTS_MAX * pool.max()).saturating_sub(used),
         }
     }
 }
@@ -61,8 +61,8 @@ impl ClientBatch {
 fn reject_omitted_conflicts(response: &mut Response) {
     let omits = |siblings: &[Version]| siblings.iter().any(|it| it.omitted_conflicts > 0);
     if matches!(response, Response::Got(got) if omits(&got.siblings))
-        || matches!(response, Response::Found(page) if page.items.iter().any(|it| omits(&it.siblings)))
-        || matches!(response, Response::Changes(page) if page.changes.iter().any(|it| omits(&it.siblings)))
+        || matches!(response, Response::Query(page) if page.items.iter().any(|it| omits(&it.siblings)))
+        || matches!(response, Response::Feed(page) if page.changes.iter().any(|it| omits(&it.siblings)))
     {
         let text = "a document has too many conflicts for one response; use a client of release 0.4 or later";
         *response = Response::Error(ErrorBody::new(ErrorCode::InvalidArgument, text));
@@ -115,7 +115,7 @@ pub(crate) fn decode_request(frame: &Frame, send_queue: &SendQueue) -> Option<Re
 /// Decodes a peer's frame. If it is invalid, counts it in the metrics and returns no message.
 pub(crate) fn decode_messages(frame: &Frame, metrics: &Metrics) -> Vec<Message> {
     batch::decode_frame(frame).unwrap_or_else(|error| {
-        let count = metrics.undecodable.inc() + 1;
+        let count = metrics.undecodable_messages.inc() + 1;
         // A peer may send thousands a second.
         if count.is_power_of_two() {
             tracing::warn!(kind = frame.kind, %error, count, "dropped an undecodable message from a peer");
@@ -126,7 +126,7 @@ pub(crate) fn decode_messages(frame: &Frame, metrics: &Metrics) -> Vec<Message> 
 
 #[cfg(test)]
 mod tests {
-    use quorate_wire::{FeedReply, FoundItem, GetReply, QueryReply};
+    use quorate_wire::{FeedReply, QueryItem, GetReply, QueryReply};
 
     use super::*;
 
@@ -135,21 +135,21 @@ mod tests {
             omitted_conflicts,
             ..Version::default()
         }];
-        let item = FoundItem {
+        let item = QueryItem {
             siblings: siblings.clone(),
-            ..FoundItem::default()
+            ..QueryItem::default()
         };
-        let items = vec![FoundItem::default(), item];
+        let items = vec![QueryItem::default(), item];
         [
             Response::Got(GetReply {
                 siblings,
                 ..GetReply::default()
             }),
-            Response::Changes(FeedReply {
+            Response::Feed(FeedReply {
                 changes: items.clone(),
                 ..FeedReply::default()
             }),
-            Response::Found(QueryReply {
+            Response::Query(QueryReply {
                 items,
                 ..QueryReply::default()
             }),

@@ -33,17 +33,17 @@ pub(crate) enum ReceiveError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     #[error("the stream ended within a frame")]
-    Torn,
+    Truncated,
     #[error("a partly received frame stalled for {STALL_TIMEOUT:?}")]
     Stalled,
 }
 
 /// What a stream has delivered.
-pub(crate) enum Arrived {
+pub(crate) enum StreamEvent {
     /// At least one complete frame.
     Frames,
     /// The header of a large frame, whose body has this length.
-    Header(usize),
+    LargeHeader(usize),
     End,
 }
 
@@ -57,7 +57,7 @@ pub(crate) enum HandshakeError {
     #[error("invalid handshake message: {0}")]
     Decode(#[from] DecodeError),
     #[error("{0}")]
-    Disagree(#[from] HelloError),
+    Incompatible(#[from] HelloError),
     #[error(
         "{0} runs an older release, but the cluster is finalized at version {1}; upgrade that node"
     )]
@@ -69,13 +69,13 @@ pub(crate) enum HandshakeError {
 }
 
 /// Reads frames from the receiving half of a QUIC stream.
-pub(crate) struct Frames {
+pub(crate) struct FrameStream {
     stream: RecvStream,
     reader: FrameReader,
     chunks: Vec<Bytes>,
 }
 
-impl Frames {
+impl FrameStream {
     pub(crate) fn new(stream: RecvStream) -> Self {
         Self {
             stream,
@@ -99,7 +99,7 @@ impl Frames {
     /// Cancel-safe: no data that was read is lost.
     pub(crate) async fn receive(&mut self, frames: &mut Vec<Frame>) -> Result<bool, ReceiveError> {
         let arrived = self.receive_up_to(usize::MAX, frames).await?;
-        Ok(matches!(arrived, Arrived::Frames))
+        Ok(matches!(arrived, StreamEvent::Frames))
     }
 
     /// Like [`receive`](Self::receive), but does not wait for a body of more than `bytes`.
@@ -107,16 +107,16 @@ impl Frames {
         &mut self,
         bytes: usize,
         frames: &mut Vec<Frame>,
-    ) -> Result<Arrived, ReceiveError> {
+    ) -> Result<StreamEvent, ReceiveError> {
         while !self.take_complete_frames(frames)? {
-            if let Some(length) = self.reader.awaited().filter(|length| bytes < *length) {
-                return Ok(Arrived::Header(length));
+            if let Some(length) = self.reader.pending_body_len().filter(|length| bytes < *length) {
+                return Ok(StreamEvent::LargeHeader(length));
             }
             if self.read().await?.is_none() {
-                return Ok(Arrived::End);
+                return Ok(StreamEvent::End);
             }
         }
-        Ok(Arrived::Frames)
+        Ok(StreamEvent::Frames)
     }
 
     /// Waits for more of the frame whose header has arrived, and returns how many bytes came. Once the frame
@@ -128,14 +128,14 @@ impl Frames {
         let read = timeout(STALL_TIMEOUT, self.read()).await;
         let bytes = read
             .map_err(|_| ReceiveError::Stalled)??
-            .ok_or(ReceiveError::Torn)?;
+            .ok_or(ReceiveError::Truncated)?;
         self.take_complete_frames(frames)?;
         Ok(bytes)
     }
 
     /// Discards the frame whose header has arrived, and returns its id.
     pub(crate) fn skip_body(&mut self) -> Option<u64> {
-        self.reader.skip()
+        self.reader.skip_frame()
     }
 
     /// Appends the complete frames. Returns false if there is none.
@@ -157,7 +157,7 @@ impl Frames {
                 Ok(Some(bytes))
             }
             None if self.reader.is_at_boundary() => Ok(None),
-            None => Err(ReceiveError::Torn),
+            None => Err(ReceiveError::Truncated),
         }
     }
 
@@ -211,7 +211,7 @@ impl Frames {
             return Err(HandshakeError::NoHello);
         }
         let hello: Hello = decode_body(&frame.body)?;
-        let agreed = match hello.agree(cluster) {
+        let agreed = match hello.negotiate(cluster) {
             Ok(proto) if proto < oldest.get() => {
                 tracing::warn!(
                     node = hello.name,

@@ -24,9 +24,9 @@ use bytes::{Buf as _, Bytes};
 use quinn::{Connection, Endpoint};
 use quorate_client::{
     tls::TlsError,
-    transport::{ConnectFailure, Resolver, close, connect, rejection},
+    transport::{ConnectFailure, Resolver, close, connect, certificate_rejection},
 };
-use quorate_core::message::{Class, Message, batch, wire};
+use quorate_core::message::{TrafficClass, Message, batch, wire};
 use quorate_ring::{ClusterVersion, Member};
 use quorate_wire::{ConnectCause, Hello, PeerHello};
 use tokio::{
@@ -37,14 +37,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     buffers::Buffers,
-    frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, quic_close_code},
+    frames::{FrameStream, HANDSHAKE_TIMEOUT, HandshakeError, quic_close_code},
     send_queue::{PushError, SendQueue},
 };
 use crate::{
     access::user::{BadCredential, User},
     memory::pool::BytePool,
     observe::metrics::Metrics,
-    os::clock::sleep_about,
+    os::clock::sleep_coalesced,
 };
 
 /// The size of the send queue for control messages, which are small and few.
@@ -52,9 +52,9 @@ const CONTROL_BYTES_MAX: usize = 4 << 20;
 /// The send queues for requests and for background copies may each fill this part of the memory for all
 /// peers. So one slow peer leaves room for the others. If it fills its send queue, requests use other
 /// replicas.
-const SEND_QUEUE_PARTS: usize = 3;
+const SEND_QUEUE_DIVISOR: usize = 3;
 /// A larger data message uses the bulk stream, so that small messages need not wait behind it.
-const LARGE_BYTES: usize = 128 << 10;
+const LARGE_MESSAGE_BYTES: usize = 128 << 10;
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// How many links of a node may try again at once, after a handshake that has timed out.
@@ -62,7 +62,7 @@ pub(crate) const REDIALS_MAX: usize = 4;
 /// A connection is closed after one to two of these intervals without a message.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3);
 /// How long operators are shown a failure to connect. A link that is not needed again never corrects it.
-const FAILURE_SHOWN: Duration = Duration::from_secs(30);
+const CONNECT_ERROR_TTL: Duration = Duration::from_secs(30);
 /// How long data waits for a connection. A dead peer must not fill the memory of all links.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -81,24 +81,24 @@ pub(crate) struct Link {
     bulk: SendQueue,
     /// Messages that Redis clients have published. With a stream and memory of their own, they stay in
     /// order whatever their size, and take no room from replication.
-    published: SendQueue,
+    pubsub: SendQueue,
     connection: Mutex<Option<Connection>>,
     peer: Mutex<Option<Arc<User>>>,
     /// Where the peer has last connected from. Nodes dial from the socket on which they listen.
-    seen_at: Mutex<Option<SocketAddr>>,
+    last_peer_address: Mutex<Option<SocketAddr>>,
     /// When and why the last attempt to connect failed.
-    failure: Mutex<Option<(Instant, ConnectCause, String)>>,
+    last_error: Mutex<Option<(Instant, ConnectCause, String)>>,
     /// True if there was a message to send since the link has last looked.
     is_used: AtomicBool,
     /// Notified when `is_used` becomes true.
-    used: Notify,
-    back: Notify,
+    became_used: Notify,
+    peer_connected: Notify,
     /// Makes the link check the certificate of its peer again.
-    swept: Notify,
+    recheck_requested: Notify,
     /// Notified when the peer says that this node was removed from the ring.
-    removed: Notify,
+    removal_notice: Notify,
     /// Gets the reason whenever the peer refuses this process as a clone.
-    duplicate: watch::Sender<String>,
+    duplicate_notice: watch::Sender<String>,
     /// Cancelled when a newer outgoing connection to the same peer replaces this one.
     replaced: CancellationToken,
 }
@@ -146,19 +146,19 @@ impl Link {
             peer_version: Mutex::default(),
             cluster,
             control: SendQueue::new(BytePool::new(CONTROL_BYTES_MAX)),
-            data: SendQueue::new(buffers.peers.sub_pool(SEND_QUEUE_PARTS)),
-            bulk: SendQueue::new(buffers.peers.sub_pool(SEND_QUEUE_PARTS)),
-            published: SendQueue::new(buffers.relay.sub_pool(SEND_QUEUE_PARTS)),
+            data: SendQueue::new(buffers.peers.sub_pool(SEND_QUEUE_DIVISOR)),
+            bulk: SendQueue::new(buffers.peers.sub_pool(SEND_QUEUE_DIVISOR)),
+            pubsub: SendQueue::new(buffers.pubsub_relay.sub_pool(SEND_QUEUE_DIVISOR)),
             connection: Mutex::new(None),
             peer: Mutex::new(None),
-            seen_at: Mutex::new(None),
-            failure: Mutex::new(None),
+            last_peer_address: Mutex::new(None),
+            last_error: Mutex::new(None),
             is_used: AtomicBool::new(false),
-            used: Notify::new(),
-            back: Notify::new(),
-            swept: Notify::new(),
-            removed: Notify::new(),
-            duplicate: watch::Sender::default(),
+            became_used: Notify::new(),
+            peer_connected: Notify::new(),
+            recheck_requested: Notify::new(),
+            removal_notice: Notify::new(),
+            duplicate_notice: watch::Sender::default(),
             replaced: CancellationToken::new(),
         };
         link.send_queues().into_iter().for_each(SendQueue::open);
@@ -166,7 +166,7 @@ impl Link {
     }
 
     const fn send_queues(&self) -> [&SendQueue; 4] {
-        [&self.control, &self.data, &self.bulk, &self.published]
+        [&self.control, &self.data, &self.bulk, &self.pubsub]
     }
 
     /// Drops the messages that wait, and all further ones until there is a connection.
@@ -177,20 +177,20 @@ impl Link {
     /// Makes the link connect, or keep its connection.
     fn mark_used(&self) {
         if !self.is_used.swap(true, Ordering::Relaxed) {
-            self.used.notify_one();
+            self.became_used.notify_one();
         }
     }
 
     async fn until_used(&self) {
         while !self.is_used.swap(false, Ordering::Relaxed) {
-            self.used.notified().await;
+            self.became_used.notified().await;
         }
     }
 
     /// Waits until nothing was sent for a while, and the peer has acknowledged everything.
     async fn until_idle(&self) {
         loop {
-            sleep_about(IDLE_INTERVAL).await;
+            sleep_coalesced(IDLE_INTERVAL).await;
             let is_empty = |send_queue: &&SendQueue| send_queue.pool.used() == 0;
             if !self.is_used.swap(false, Ordering::Relaxed)
                 && self.send_queues().iter().all(is_empty)
@@ -201,7 +201,7 @@ impl Link {
     }
 
     /// Whether this link leads to the current address of `member`.
-    pub(crate) fn leads_to_member(&self, member: &Member) -> bool {
+    pub(crate) fn is_to_member(&self, member: &Member) -> bool {
         self.name == member.name && self.address == member.address
     }
 
@@ -231,34 +231,34 @@ impl Link {
     }
 
     /// Whether this link leads to the node called `name`.
-    pub(crate) fn leads_to(&self, name: &str) -> bool {
+    pub(crate) fn is_to_node(&self, name: &str) -> bool {
         self.name == name
     }
 
     /// Sends a message to the peer. If that is not possible, drops the message and counts the drop.
-    pub(crate) fn send(&self, class: Class, message: &Message, metrics: &Metrics) {
+    pub(crate) fn send(&self, class: TrafficClass, message: &Message, metrics: &Metrics) {
         self.send_frame(class, std::slice::from_ref(message), metrics);
     }
 
-    /// Like [`send`](Self::send), for messages that a [`batch::Packer`] has put into one frame.
-    pub(crate) fn send_frame(&self, class: Class, messages: &[Message], metrics: &Metrics) {
+    /// Like [`send`](Self::send), for messages that a [`batch::FramePacker`] has put into one frame.
+    pub(crate) fn send_frame(&self, class: TrafficClass, messages: &[Message], metrics: &Metrics) {
         self.mark_used();
         let (send_queue, name) = match class {
-            Class::Gossip => {
+            TrafficClass::Gossip => {
                 for message in messages {
                     self.send_gossip(message, metrics);
                 }
                 return;
             }
-            Class::Control => (&self.control, "control"),
-            Class::Data => (&self.data, "data"),
-            Class::Bulk => (&self.bulk, "bulk"),
+            TrafficClass::Control => (&self.control, "control"),
+            TrafficClass::Data => (&self.data, "data"),
+            TrafficClass::Bulk => (&self.bulk, "bulk"),
         };
         let mut large = None;
         let pushed = send_queue.try_push(|buffer| {
             let start = buffer.len();
             batch::append(messages, buffer)?;
-            if class != Class::Control && LARGE_BYTES < buffer.len() - start {
+            if class != TrafficClass::Control && LARGE_MESSAGE_BYTES < buffer.len() - start {
                 // The earlier frames are copied, so that they do not keep the large buffer alive.
                 let mut frame = std::mem::take(buffer);
                 buffer.extend_from_slice(&frame[..start]);
@@ -272,7 +272,7 @@ impl Link {
             None => pushed,
         };
         match pushed {
-            Ok(()) => drop(metrics.sent.inc()),
+            Ok(()) => drop(metrics.messages_sent.inc()),
             Err(PushError::Closed | PushError::Full) => metrics.count_dropped_message(name),
             Err(PushError::Encode(error)) => {
                 metrics.count_dropped_message(name);
@@ -281,7 +281,7 @@ impl Link {
         }
     }
 
-    /// Sends a published message. Drops it unless the send queue [has room](SendQueue::wait_for_room) in
+    /// Sends a published message. Drops it unless the send queue [has room](SendQueue::wait_for_capacity) in
     /// time.
     pub(crate) async fn publish(
         &self,
@@ -290,16 +290,16 @@ impl Link {
         metrics: &Metrics,
     ) {
         self.mark_used();
-        let send_queue = &self.published;
+        let send_queue = &self.pubsub;
         // Not `offer`: another publisher may fill the send queue meanwhile, and that must not cost this
         // message.
-        let pushed = if send_queue.wait_for_room(max_wait).await {
+        let pushed = if send_queue.wait_for_capacity(max_wait).await {
             send_queue.push(|buffer| wire::append(message, buffer))
         } else {
             Err(PushError::Full)
         };
         match pushed {
-            Ok(()) => drop(metrics.sent.inc()),
+            Ok(()) => drop(metrics.messages_sent.inc()),
             Err(_) => metrics.count_dropped_message("published"),
         }
     }
@@ -346,9 +346,9 @@ impl Link {
 
     /// The peer's name and the error, if the last attempt to connect has failed lately.
     pub(crate) fn last_connect_error(&self) -> Option<(String, ConnectCause, String)> {
-        let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
+        let failure = self.last_error.lock().unwrap_or_else(PoisonError::into_inner);
         let (at, cause, why) = failure.as_ref()?;
-        (at.elapsed() < FAILURE_SHOWN).then(|| (self.name.clone(), *cause, why.clone()))
+        (at.elapsed() < CONNECT_ERROR_TTL).then(|| (self.name.clone(), *cause, why.clone()))
     }
 
     /// The certificate that the peer has shown last, also if it was refused or the connection has ended.
@@ -361,22 +361,22 @@ impl Link {
 
     fn set_connect_error(&self, why: Option<(ConnectCause, String)>) {
         let failure = why.map(|(cause, why)| (Instant::now(), cause, why));
-        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = failure;
+        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = failure;
     }
 
     /// Tries a failed link again at once, because the peer has just connected to this node.
     pub(crate) fn reconnect_now(&self, mut from: SocketAddr) {
         from.set_ip(from.ip().to_canonical());
-        *self.seen_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(from);
+        *self.last_peer_address.lock().unwrap_or_else(PoisonError::into_inner) = Some(from);
         if self.last_connect_error().is_some() {
             self.mark_used();
         }
-        self.back.notify_one();
+        self.peer_connected.notify_one();
     }
 
     /// Ends the connection if the peer's certificate is no longer valid.
     pub(crate) fn recheck_certificate(&self) {
-        self.swept.notify_one();
+        self.recheck_requested.notify_one();
     }
 
     /// Keeps the link connected while it is used, and `check` accepts the peer's certificate. Never returns;
@@ -385,32 +385,32 @@ impl Link {
         &self,
         endpoint: Endpoint,
         redials: &Semaphore,
-        introduce: impl Fn(&str) -> PeerHello,
+        make_hello: impl Fn(&str) -> PeerHello,
         check: impl Fn(&User) -> Result<(), BadCredential>,
     ) {
         let mut backoff = BACKOFF_FIRST;
-        let mut told = false;
+        let mut has_logged = false;
         let mut was_idle = false;
         let mut has_timed_out = false;
         loop {
             self.until_used().await;
             // A peer that has just connected to us will answer, so its link needs no turn.
-            let turn = tokio::select! {
+            let permit = tokio::select! {
                 biased;
-                () = self.back.notified(), if has_timed_out => None,
-                turn = redials.acquire(), if has_timed_out => turn.ok(),
+                () = self.peer_connected.notified(), if has_timed_out => None,
+                permit = redials.acquire(), if has_timed_out => permit.ok(),
                 else => None,
             };
             let began = Instant::now();
-            let dialled = self.dial(&endpoint, introduce(&self.name)).await.and_then(
+            let dialled = self.dial(&endpoint, make_hello(&self.name)).await.and_then(
                 |(connection, control)| {
-                    let peer = Arc::new(User::of_connection(&connection)?);
+                    let peer = Arc::new(User::from_connection(&connection)?);
                     *self.peer.lock().unwrap_or_else(PoisonError::into_inner) = Some(peer.clone());
                     check(&peer)?;
                     Ok((connection, control, peer))
                 },
             );
-            drop(turn);
+            drop(permit);
             has_timed_out = dialled.is_err() && QUEUE_TIMEOUT <= began.elapsed();
             match dialled {
                 Ok((connection, control, peer)) => {
@@ -423,7 +423,7 @@ impl Link {
                     let failure = self
                         .send_until_closed(connection, send, frames, || check(&peer))
                         .await;
-                    told = false;
+                    has_logged = false;
                     was_idle = failure.is_none();
                     if since.elapsed() > BACKOFF_MAX {
                         backoff = BACKOFF_FIRST;
@@ -436,12 +436,12 @@ impl Link {
                 Err(error) => {
                     was_idle = false;
                     // Log the first failure only; the following ones are usually the same.
-                    if told {
+                    if has_logged {
                         tracing::debug!(peer = self.name, %error, "no link");
                     } else {
                         tracing::info!(peer = self.name, address = self.address, %error, "no link");
                     }
-                    told = true;
+                    has_logged = true;
                     self.set_connect_error(Some((
                         error.kind(),
                         format!("{}: {error}", self.address),
@@ -453,7 +453,7 @@ impl Link {
             // Wait out the backoff, unless the peer connects to us first. Both branches are cancel-safe.
             tokio::select! {
                 biased;
-                () = self.back.notified() => has_timed_out = false,
+                () = self.peer_connected.notified() => has_timed_out = false,
                 () = sleep(pause) => {}
             }
             backoff = (backoff * 2).min(BACKOFF_MAX);
@@ -482,18 +482,18 @@ impl Link {
         &self,
         endpoint: &Endpoint,
         peer: PeerHello,
-    ) -> Result<(Connection, (quinn::SendStream, Frames)), DialError> {
+    ) -> Result<(Connection, (quinn::SendStream, FrameStream)), DialError> {
         // While DNS is down, this is the only way to find a peer that is new or has moved.
-        let seen_at = *self.seen_at.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(seen_at) = seen_at.filter(|_| self.last_connect_error().is_some()) {
-            Resolver::system().suggest(&self.address, seen_at);
+        let last_peer_address = *self.last_peer_address.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(last_peer_address) = last_peer_address.filter(|_| self.last_connect_error().is_some()) {
+            Resolver::system().add_fallback_address(&self.address, last_peer_address);
         }
         let mut opened = None;
         let dialled = async {
             let connection = connect(endpoint, &self.config(), &self.address).await?;
             opened = Some(connection.clone());
             let (mut send, recv) = connection.open_bi().await?;
-            let mut frames = Frames::new(recv);
+            let mut frames = FrameStream::new(recv);
             let mut hello = self.hello.lock().expect("a panic ends the process").clone();
             hello.peer = Some(peer);
             frames
@@ -505,7 +505,7 @@ impl Link {
         let silence = async {
             sleep(QUEUE_TIMEOUT).await;
             // Control messages have memory of their own. Without them, a slow handshake would be in vain.
-            for send_queue in [&self.data, &self.bulk, &self.published] {
+            for send_queue in [&self.data, &self.bulk, &self.pubsub] {
                 send_queue.close();
             }
             sleep(HANDSHAKE_TIMEOUT.saturating_sub(QUEUE_TIMEOUT)).await;
@@ -515,7 +515,7 @@ impl Link {
             dialled = dialled => dialled,
             () = silence => Err(ConnectFailure::timed_out(&self.address).into()),
         };
-        let rejection = opened.as_ref().and_then(rejection);
+        let rejection = opened.as_ref().and_then(certificate_rejection);
         rejection.map_or(result, |why| Err(why.into()))
     }
 
@@ -525,7 +525,7 @@ impl Link {
         &self,
         connection: Connection,
         mut control: quinn::SendStream,
-        mut frames: Frames,
+        mut frames: FrameStream,
         check: impl Fn() -> Result<(), BadCredential>,
     ) -> Option<String> {
         let open = || connection.open_uni();
@@ -542,7 +542,7 @@ impl Link {
         let _ = data.set_priority(1);
         let _ = bulk.set_priority(1);
         self.set_connection(Some(connection.clone()));
-        let nothing = async {
+        let unexpected_input = async {
             let mut unexpected = Vec::new();
             match frames.receive(&mut unexpected).await {
                 Ok(_) => "the peer sent data on a one-way link".to_owned(),
@@ -554,7 +554,7 @@ impl Link {
                 if let Err(why) = check() {
                     return why.to_string();
                 }
-                self.swept.notified().await;
+                self.recheck_requested.notified().await;
             }
         };
         let failure = tokio::select! {
@@ -563,8 +563,8 @@ impl Link {
             error = self.control.write_to(&mut control) => Some(error.to_string()),
             error = self.data.write_to(&mut data) => Some(error.to_string()),
             error = self.bulk.write_to(&mut bulk) => Some(error.to_string()),
-            error = self.published.write_to(&mut published) => Some(error.to_string()),
-            reason = nothing => Some(reason),
+            error = self.pubsub.write_to(&mut published) => Some(error.to_string()),
+            reason = unexpected_input => Some(reason),
             reason = connection.closed() => Some(reason.to_string()),
             () = self.until_idle() => None,
         };
@@ -582,7 +582,7 @@ impl Link {
         if let Some(quinn::ConnectionError::ApplicationClosed(closed)) = connection.close_reason()
             && closed.error_code == quic_close_code(close::REMOVED)
         {
-            self.removed.notify_one();
+            self.removal_notice.notify_one();
         }
     }
 
@@ -592,26 +592,26 @@ impl Link {
             && closed.error_code == quic_close_code(close::DUPLICATE)
         {
             let reason = String::from_utf8_lossy(&closed.reason);
-            self.duplicate
+            self.duplicate_notice
                 .send_replace(format!("{} reports that {reason}", self.name));
         }
     }
 
     /// Waits until the peer next refuses this process as a clone, and returns its reason.
-    pub(crate) async fn until_told_duplicate(&self) -> String {
+    pub(crate) async fn until_duplicate_notice(&self) -> String {
         // This cannot fail, because the link owns the sender.
-        let _ = self.duplicate.subscribe().changed().await;
-        self.duplicate.borrow().clone()
+        let _ = self.duplicate_notice.subscribe().changed().await;
+        self.duplicate_notice.borrow().clone()
     }
 
-    /// The `HOST:PORT` that this link dials.
+    /// The `HOST:DEFAULT_PORT` that this link dials.
     pub(crate) fn address(&self) -> &str {
         &self.address
     }
 
     /// Waits until the peer says that this node was removed from the ring. Returns the peer's address.
-    pub(crate) async fn until_told_removed(&self) -> &str {
-        self.removed.notified().await;
+    pub(crate) async fn until_removal_notice(&self) -> &str {
+        self.removal_notice.notified().await;
         &self.address
     }
 

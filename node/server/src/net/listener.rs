@@ -15,7 +15,7 @@ use tokio::{
 use crate::access::{Connections, Port};
 
 /// The first byte of a TLS handshake. No Redis command and no HTTP request begins with this byte.
-pub(crate) const TLS_HANDSHAKE: u8 = 0x16;
+pub(crate) const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most connections that wait to be accepted. The system may allow fewer (`net.core.somaxconn`).
 pub(crate) const BACKLOG: u16 = u16::MAX;
@@ -26,7 +26,7 @@ pub(crate) const BACKLOG: u16 = u16::MAX;
 const UNSENT_BYTES: u32 = 128 << 10;
 
 /// Replaces `[::]`, which stands for all IPv6 and IPv4 addresses, by `0.0.0.0` if the kernel lacks IPv6.
-pub(crate) fn bindable(address: SocketAddr) -> SocketAddr {
+pub(crate) fn with_ipv4_fallback(address: SocketAddr) -> SocketAddr {
     if address.ip() == Ipv6Addr::UNSPECIFIED
         && Socket::new(Domain::IPV6, Type::DGRAM, None).is_err()
     {

@@ -20,7 +20,7 @@ use super::frames::STALL_TIMEOUT;
 use crate::memory::pool::BytePool;
 
 /// The first size of a chunk.
-const FIRST_BYTES: usize = 4 << 10;
+const INITIAL_CHUNK_BYTES: usize = 4 << 10;
 /// A chunk of this size takes no further frame. So memory returns piece by piece, and growing a chunk
 /// copies little.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -29,7 +29,7 @@ const CHUNK_BYTES: usize = 32 << 10;
 #[derive(Debug)]
 pub(crate) struct SendQueue {
     state: Mutex<SendQueueState>,
-    filled: Notify,
+    not_empty: Notify,
     pub(crate) pool: Arc<BytePool>,
     /// The protocol version that was negotiated with the receiver.
     pub(crate) protocol: u16,
@@ -37,12 +37,12 @@ pub(crate) struct SendQueue {
 
 #[derive(Debug, Default)]
 struct SendQueueState {
-    complete: VecDeque<Bytes>,
+    full_chunks: VecDeque<Bytes>,
     /// The chunk that takes new frames.
     buffer: BytesMut,
     /// The large frames, which live until the other side has acknowledged them.
-    large: Vec<Weak<Bytes>>,
-    open: bool,
+    large_frames: Vec<Weak<Bytes>>,
+    is_open: bool,
     /// True from a wait for room that timed out until the queue is half empty.
     is_stalled: bool,
 }
@@ -81,7 +81,7 @@ impl SendQueue {
     pub(crate) fn new(pool: Arc<BytePool>) -> Self {
         Self {
             state: Mutex::default(),
-            filled: Notify::new(),
+            not_empty: Notify::new(),
             pool,
             protocol: quorate_wire::hello::PROTOCOL_MAX,
         }
@@ -93,7 +93,7 @@ impl SendQueue {
 
     /// Returns whether the queue has room, after waiting at most `max_wait` for that. Once a wait has timed
     /// out, returns false at once until the queue is half empty, so a stall delays senders only once.
-    pub(crate) async fn wait_for_room(&self, max_wait: impl FnOnce() -> Duration) -> bool {
+    pub(crate) async fn wait_for_capacity(&self, max_wait: impl FnOnce() -> Duration) -> bool {
         let pool = &self.pool;
         if self.state().is_stalled {
             if pool.is_full() || pool.used() > pool.max() / 2 {
@@ -110,9 +110,9 @@ impl SendQueue {
             return false;
         }
         // The wait also fails if only the send queues to other peers stay full, so look again.
-        let has_room = timeout(max_wait, pool.reserve(0)).await.is_ok() || !pool.is_full();
-        self.state().is_stalled = !has_room;
-        has_room
+        let has_capacity = timeout(max_wait, pool.reserve(0)).await.is_ok() || !pool.is_full();
+        self.state().is_stalled = !has_capacity;
+        has_capacity
     }
 
     /// Like [`push`](Self::push), but refuses the frames if the send queue's pool is full.
@@ -130,12 +130,12 @@ impl SendQueue {
     /// Protocols repeat a message sooner than a large one arrives, and its copies would fill the send queue.
     pub(crate) fn try_push_large(&self, frame: Bytes) -> Result<(), PushError> {
         let mut state = self.state();
-        if !state.open {
+        if !state.is_open {
             return Err(PushError::Closed);
         }
-        state.large.retain(|sent| sent.strong_count() > 0);
-        let mut on_their_way = state.large.iter().filter_map(Weak::upgrade);
-        if on_their_way.any(|sent| *sent == frame) {
+        state.large_frames.retain(|sent| sent.strong_count() > 0);
+        let mut in_flight = state.large_frames.iter().filter_map(Weak::upgrade);
+        if in_flight.any(|sent| *sent == frame) {
             return Ok(());
         }
         if self.pool.is_full() {
@@ -143,16 +143,16 @@ impl SendQueue {
         }
         let lease = self.pool.charge(frame.len());
         let frame = Arc::new(frame);
-        state.large.push(Arc::downgrade(&frame));
+        state.large_frames.push(Arc::downgrade(&frame));
         if !state.buffer.is_empty() {
             // Earlier frames go first, or a flow of large ones would keep them waiting.
             let earlier = self.freeze_buffer(&mut state.buffer);
-            state.complete.push_back(earlier);
+            state.full_chunks.push_back(earlier);
         }
         let chunk = lease.attach_to_bytes(Bytes::from_owner(SharedFrame(frame)));
-        state.complete.push_back(chunk);
+        state.full_chunks.push_back(chunk);
         drop(state);
-        self.filled.notify_one();
+        self.not_empty.notify_one();
         Ok(())
     }
 
@@ -162,21 +162,21 @@ impl SendQueue {
         encode: impl FnOnce(&mut BytesMut) -> Result<(), EncodeError>,
     ) -> Result<(), PushError> {
         let mut state = self.state();
-        if !state.open {
+        if !state.is_open {
             return Err(PushError::Closed);
         }
         let idle = state.buffer.is_empty();
         if idle {
-            state.buffer.reserve(FIRST_BYTES);
+            state.buffer.reserve(INITIAL_CHUNK_BYTES);
         }
         encode(&mut state.buffer).map_err(PushError::Encode)?;
         if CHUNK_BYTES <= state.buffer.len() {
             let chunk = self.freeze_buffer(&mut state.buffer);
-            state.complete.push_back(chunk);
+            state.full_chunks.push_back(chunk);
         }
         drop(state);
         if idle {
-            self.filled.notify_one();
+            self.not_empty.notify_one();
         }
         Ok(())
     }
@@ -186,7 +186,7 @@ impl SendQueue {
         self.open();
         loop {
             let Some(chunk) = self.pop_chunk() else {
-                self.filled.notified().await;
+                self.not_empty.notified().await;
                 continue;
             };
             if let Err(error) = write(stream, chunk).await {
@@ -203,13 +203,13 @@ impl SendQueue {
 
     /// Makes the buffer accept frames, even before the writer task has started.
     pub(crate) fn open(&self) {
-        self.state().open = true;
+        self.state().is_open = true;
     }
 
     /// Removes the oldest chunk.
     pub(crate) fn pop_chunk(&self) -> Option<Bytes> {
         let mut state = self.state();
-        let oldest = state.complete.pop_front();
+        let oldest = state.full_chunks.pop_front();
         oldest.or_else(|| (!state.buffer.is_empty()).then(|| self.freeze_buffer(&mut state.buffer)))
     }
 
@@ -234,7 +234,7 @@ async fn write(stream: &mut SendStream, chunk: Bytes) -> Result<(), SendQueueErr
 mod tests {
     use super::*;
 
-    fn offer(send_queue: &SendQueue, bytes: &[u8]) -> Result<(), PushError> {
+    fn push_bytes(send_queue: &SendQueue, bytes: &[u8]) -> Result<(), PushError> {
         send_queue.try_push(|buffer| {
             buffer.extend_from_slice(bytes);
             Ok(())
@@ -244,17 +244,17 @@ mod tests {
     #[test]
     fn frames_pack_and_fill_the_queue_until_they_are_acknowledged() {
         let send_queue = SendQueue::new(BytePool::new(CHUNK_BYTES));
-        assert!(matches!(offer(&send_queue, b"ab"), Err(PushError::Closed)));
+        assert!(matches!(push_bytes(&send_queue, b"ab"), Err(PushError::Closed)));
         send_queue.open();
-        offer(&send_queue, b"ab").unwrap();
-        offer(&send_queue, b"cd").unwrap();
+        push_bytes(&send_queue, b"ab").unwrap();
+        push_bytes(&send_queue, b"cd").unwrap();
         assert_eq!(send_queue.pop_chunk().unwrap(), &b"abcd"[..]);
-        offer(&send_queue, &vec![0; CHUNK_BYTES]).unwrap();
-        assert!(matches!(offer(&send_queue, b"ef"), Err(PushError::Full)));
+        push_bytes(&send_queue, &vec![0; CHUNK_BYTES]).unwrap();
+        assert!(matches!(push_bytes(&send_queue, b"ef"), Err(PushError::Full)));
         let unacknowledged = send_queue.pop_chunk();
-        assert!(matches!(offer(&send_queue, b"ef"), Err(PushError::Full)));
+        assert!(matches!(push_bytes(&send_queue, b"ef"), Err(PushError::Full)));
         drop(unacknowledged);
-        offer(&send_queue, b"ef").unwrap();
+        push_bytes(&send_queue, b"ef").unwrap();
     }
 
     #[test]
@@ -281,28 +281,28 @@ mod tests {
         let queue = SendQueue::new(BytePool::new(100));
         let no_wait = || panic!("the sender waits");
         let [first, second] = [40, 60].map(|bytes| queue.pool.charge(bytes));
-        assert!(!queue.wait_for_room(|| Duration::from_millis(1)).await);
-        assert!(!queue.wait_for_room(no_wait).await);
+        assert!(!queue.wait_for_capacity(|| Duration::from_millis(1)).await);
+        assert!(!queue.wait_for_capacity(no_wait).await);
         drop(first);
-        assert!(!queue.wait_for_room(no_wait).await);
+        assert!(!queue.wait_for_capacity(no_wait).await);
         drop(second);
-        assert!(queue.wait_for_room(no_wait).await);
+        assert!(queue.wait_for_capacity(no_wait).await);
 
         let burst = queue.pool.charge(100);
         let drain = || {
             drop(burst);
             Duration::from_mins(1)
         };
-        assert!(queue.wait_for_room(drain).await);
+        assert!(queue.wait_for_capacity(drain).await);
     }
 
     #[test]
     fn a_closed_queue_drops_its_frames() {
         let send_queue = SendQueue::new(BytePool::new(CHUNK_BYTES));
         send_queue.open();
-        offer(&send_queue, &vec![0; CHUNK_BYTES]).unwrap();
+        push_bytes(&send_queue, &vec![0; CHUNK_BYTES]).unwrap();
         send_queue.close();
         assert_eq!((send_queue.pop_chunk(), send_queue.pool.used()), (None, 0));
-        assert!(matches!(offer(&send_queue, b"cd"), Err(PushError::Closed)));
+        assert!(matches!(push_bytes(&send_queue, b"cd"), Err(PushError::Closed)));
     }
 }

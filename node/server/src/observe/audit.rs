@@ -19,7 +19,7 @@ use quorate_wire::{
     AccessChange, AccessRequest, BucketRequest, MaintenanceRequest, Request, Response,
 };
 
-pub(crate) const TARGET: &str = "audit";
+pub(crate) const LOG_TARGET: &str = "audit";
 const TEXT_BYTES_MAX: usize = 1_024;
 /// How many refusals of one user are logged in a period.
 const REFUSALS_MAX: u32 = 100;
@@ -30,14 +30,14 @@ const USERS_MAX: usize = 1_024;
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
 /// The allowances by user name; `None` stands for all unauthenticated clients.
-static ALLOWANCES: Mutex<BTreeMap<Option<String>, RefusalAllowance>> = Mutex::new(BTreeMap::new());
+static LOG_QUOTAS: Mutex<BTreeMap<Option<String>, RefusalAllowance>> = Mutex::new(BTreeMap::new());
 
 /// Counts the refusals of one user in one period.
 struct RefusalAllowance {
     began: Instant,
     logged: u32,
-    reported: Instant,
-    /// The refusals without a line since `reported`.
+    last_report: Instant,
+    /// The refusals without a line since `last_report`.
     suppressed: u64,
 }
 
@@ -121,34 +121,34 @@ fn describe(request: &Request) -> String {
 
 /// An action in progress. It is logged when it is dropped, so a client cannot hide it by leaving.
 pub(crate) struct AuditEntry {
-    who: Principal,
+    principal: Principal,
     address: Option<SocketAddr>,
     action: String,
     outcome: Option<String>,
     /// True for a revocation whose sender accepts that it locks itself out.
-    may_lock_out: bool,
+    may_revoke_sender: bool,
 }
 
 impl AuditEntry {
-    pub(crate) fn begin(who: &Principal, action: String) -> Self {
+    pub(crate) fn begin(principal: &Principal, action: String) -> Self {
         Self {
-            who: who.clone(),
+            principal: principal.clone(),
             address: remote_address(),
             action,
             outcome: None,
-            may_lock_out: false,
+            may_revoke_sender: false,
         }
     }
 
     /// Begins the entry of an admin request. Logs a refusal instead if `access` does not allow the request.
     pub(crate) fn begin_for_request(
         access: &AccessTable,
-        who: &Principal,
+        principal: &Principal,
         request: &Request,
     ) -> Option<Box<Self>> {
         let right = Right::of(request);
-        if let Err(error) = access.check(who, right) {
-            log_refusal(Some(who), &describe(request), &error.message);
+        if let Err(error) = access.check(principal, right) {
+            log_refusal(Some(principal), &describe(request), &error.message);
             return None;
         }
         // The dashboard and `quorate top` repeat these two all the time, which would bury all other lines.
@@ -161,11 +161,11 @@ impl AuditEntry {
         let is_frequent =
             is_monitoring || matches!(request, Request::Restore(_) | Request::Page(_));
         (right.role == Role::Admin && !is_frequent).then(|| {
-            let mut entry = Box::new(Self::begin(who, describe(request)));
+            let mut entry = Box::new(Self::begin(principal, describe(request)));
             if let Request::Access(request) = request
                 && let AccessRequest::Change(AccessChange::Revoke { even_own, .. }) = request.action
             {
-                entry.may_lock_out = even_own;
+                entry.may_revoke_sender = even_own;
             }
             entry
         })
@@ -173,7 +173,7 @@ impl AuditEntry {
 
     /// Returns the sender's address, if this request may revoke its own sender.
     pub(crate) fn self_revoking_sender(&self) -> Option<SocketAddr> {
-        self.address.filter(|_| self.may_lock_out)
+        self.address.filter(|_| self.may_revoke_sender)
     }
 
     pub(crate) fn log_response(self, response: &Response) {
@@ -193,9 +193,9 @@ impl AuditEntry {
 impl Drop for AuditEntry {
     fn drop(&mut self) {
         tracing::info!(
-            target: TARGET,
-            user = self.who.name,
-            credential = self.who.credential.to_string(),
+            target: LOG_TARGET,
+            user = self.principal.name,
+            credential = self.principal.credential.to_string(),
             address = self.address.map(display),
             action = truncate(&self.action),
             outcome = self.outcome.as_deref().map_or("unknown: the request was cancelled", truncate),
@@ -205,9 +205,9 @@ impl Drop for AuditEntry {
 }
 
 /// Counts a refusal. Returns true if it is within its user's allowance.
-fn may_log_refusal(who: Option<&Principal>) -> bool {
-    let mut all = ALLOWANCES.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut user = who.map(|who| who.name.clone());
+fn may_log_refusal(principal: Option<&Principal>) -> bool {
+    let mut all = LOG_QUOTAS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut user = principal.map(|principal| principal.name.clone());
     if USERS_MAX <= all.len() && !all.contains_key(&user) {
         user = None;
     }
@@ -215,40 +215,40 @@ fn may_log_refusal(who: Option<&Principal>) -> bool {
     let own = all.entry(user).or_insert(RefusalAllowance {
         began: now,
         logged: 0,
-        reported: now,
+        last_report: now,
         suppressed: 0,
     });
-    let has_room = own.logged < REFUSALS_MAX;
-    if has_room {
+    let has_capacity = own.logged < REFUSALS_MAX;
+    if has_capacity {
         own.logged += 1;
     } else {
         own.suppressed += 1;
     }
-    has_room
+    has_capacity
 }
 
 /// Logs how many refusals got no line, and renews the allowances whose period is over.
 pub(crate) fn report_suppressed() {
     let now = Instant::now();
-    let mut all = ALLOWANCES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = LOG_QUOTAS.lock().unwrap_or_else(PoisonError::into_inner);
     all.retain(|user, own| {
         let is_over = own.began + REFUSALS_PERIOD <= now;
-        if own.suppressed != 0 && (is_over || own.reported + REPORT_EVERY <= now) {
-            own.reported = now;
+        if own.suppressed != 0 && (is_over || own.last_report + REPORT_EVERY <= now) {
+            own.last_report = now;
             let count = mem::take(&mut own.suppressed);
-            tracing::warn!(target: TARGET, user = user.as_deref(), count, "refusals suppressed");
+            tracing::warn!(target: LOG_TARGET, user = user.as_deref(), count, "refusals suppressed");
         }
         !is_over
     });
 }
 
-/// Logs a refusal. `who` is `None` without an authentic credential.
-pub(crate) fn log_refusal(who: Option<&Principal>, action: &str, why: &str) {
-    if may_log_refusal(who) {
+/// Logs a refusal. `principal` is `None` without an authentic credential.
+pub(crate) fn log_refusal(principal: Option<&Principal>, action: &str, why: &str) {
+    if may_log_refusal(principal) {
         tracing::warn!(
-            target: TARGET,
-            user = who.map(|who| who.name.as_str()),
-            credential = who.map(|who| who.credential.to_string()),
+            target: LOG_TARGET,
+            user = principal.map(|principal| principal.name.as_str()),
+            credential = principal.map(|principal| principal.credential.to_string()),
             address = remote_address().map(display),
             action = truncate(action),
             outcome = truncate(why),
@@ -259,15 +259,15 @@ pub(crate) fn log_refusal(who: Option<&Principal>, action: &str, why: &str) {
 
 /// Logs that a credential has lost so many connections from one host. `address` is that of one of them.
 pub(crate) fn log_access_ended(
-    who: &Principal,
+    principal: &Principal,
     address: SocketAddr,
     connections: usize,
     why: &str,
 ) {
     tracing::info!(
-        target: TARGET,
-        user = who.name,
-        credential = who.credential.to_string(),
+        target: LOG_TARGET,
+        user = principal.name,
+        credential = principal.credential.to_string(),
         %address,
         connections,
         outcome = why,

@@ -34,20 +34,20 @@ use prometheus_client::{
 };
 use quorate_wire::{ErrorCode, Limit, Response};
 
-use quorate_core::cluster::hedging::Hedging;
+use quorate_core::cluster::hedging::HedgeBudget;
 
 use self::{
     answers::AnswerMetrics,
-    background::Background,
+    background::BackgroundMetrics,
     buckets::BucketFamilies,
     cluster::ClusterMetrics,
     engine::EngineMetrics,
-    family::{Label, register_family, single},
+    family::{Label, register_family, register},
     gossip::GossipMetrics,
     hints::HintMetrics,
     load::Load,
     op::OPS,
-    reads::Reads,
+    reads::ReadMetrics,
 };
 pub(crate) use self::{cluster::ClusterState, op::Op};
 use crate::access::{Connections, Port};
@@ -78,15 +78,15 @@ const OUTCOMES: [&str; 19] = [
 const CANCELLED: usize = OUTCOMES.len() - 1;
 
 fn outcome_index(response: &Response) -> usize {
-    let word = match response {
+    let label = match response {
         Response::Got(reply) if reply.siblings.is_empty() => "not_found",
         Response::Got(_)
         | Response::Written(_)
         | Response::Keys(_)
-        | Response::Found(_)
+        | Response::Query(_)
         | Response::Unchanged
         | Response::Page(_)
-        | Response::Changes(_)
+        | Response::Feed(_)
         | Response::Explained(_)
         | Response::Bucket(_)
         | Response::Buckets(_)
@@ -98,7 +98,7 @@ fn outcome_index(response: &Response) -> usize {
         | Response::RingChange(_) => return 0,
         Response::Error(error) => error.code.as_str(),
     };
-    let found = OUTCOMES.iter().position(|outcome| *outcome == word);
+    let found = OUTCOMES.iter().position(|outcome| *outcome == label);
     found.unwrap_or_else(|| {
         let internal = ErrorCode::Internal.as_str();
         OUTCOMES
@@ -115,7 +115,7 @@ struct RequestLabels {
 }
 
 #[derive(Clone, Debug)]
-struct Series {
+struct RequestSeries {
     total: Counter,
     duration: Histogram,
 }
@@ -124,32 +124,32 @@ struct Series {
 #[derive(Debug)]
 pub(crate) struct Metrics {
     registry: Registry,
-    served: [[Series; OUTCOMES.len()]; OPS.len()],
+    requests: [[RequestSeries; OUTCOMES.len()]; OPS.len()],
     pub(crate) load: Load,
-    pub(crate) syncs: Histogram,
+    pub(crate) sync_latency: Histogram,
     pub(crate) engine: EngineMetrics,
-    pub(crate) corrupt: Counter,
+    pub(crate) corrupt_records: Counter,
     pub(crate) corruption_findings: Gauge,
-    pub(crate) fenced: Counter,
+    pub(crate) identity_fenced: Counter,
     pub(crate) minted: Counter,
     pub(crate) damaged: Counter,
     pub(crate) clocks_corrected: Counter,
     pub(crate) stamps_ahead: Counter,
-    pub(crate) undecodable: Counter,
+    pub(crate) undecodable_messages: Counter,
     pub(crate) cancels: Counter,
-    pub(crate) sent: Counter,
-    pub(crate) background: Background,
+    pub(crate) messages_sent: Counter,
+    pub(crate) background: BackgroundMetrics,
     pub(crate) hints: HintMetrics,
     pub(crate) buckets: BucketFamilies,
     answers: AnswerMetrics,
-    pub(crate) reads: Reads,
+    pub(crate) reads: ReadMetrics,
     pub(crate) gossip: GossipMetrics,
     pub(crate) cluster: ClusterMetrics,
-    repairs: [Counter; 2],
+    read_repairs: [Counter; 2],
     refusals: Family<Label, Counter>,
-    dropped: Family<Label, Counter>,
-    agreement: Family<Label, Counter>,
-    http: Family<Label, Counter>,
+    messages_dropped: Family<Label, Counter>,
+    paxos_steps: Family<Label, Counter>,
+    http_responses: Family<Label, Counter>,
     connections: Family<Label, Gauge>,
     connections_max: Family<Label, Gauge>,
     in_flight: Gauge,
@@ -157,15 +157,15 @@ pub(crate) struct Metrics {
     members: Family<Label, Gauge>,
     out_of_reach: Gauge,
     uptime: Gauge<f64, AtomicU64>,
-    busy: Counter<f64, AtomicU64>,
-    reading: Gauge,
-    disk: Gauge,
+    busy_time: Counter<f64, AtomicU64>,
+    reads_in_flight: Gauge,
+    disk_bytes: Gauge,
     disk_free: Gauge,
 }
 
 /// Values that are read only when the metrics are requested.
 #[derive(Debug)]
-pub(crate) struct Snapshot {
+pub(crate) struct GaugeSnapshot {
     pub(crate) in_flight: usize,
     pub(crate) epoch: u64,
     /// The numbers of members that are up, suspect and down, in this order.
@@ -174,23 +174,23 @@ pub(crate) struct Snapshot {
     pub(crate) out_of_reach: usize,
     pub(crate) uptime: Duration,
     /// The total time that the node's state machine has spent processing inputs.
-    pub(crate) busy: Duration,
+    pub(crate) busy_time: Duration,
     /// The number of reads and scans of the store that have not completed.
-    pub(crate) reading: usize,
+    pub(crate) reads_in_flight: usize,
     pub(crate) disk_bytes: u64,
     pub(crate) disk_free: u64,
     /// The share of the node's time that background work may use, in thousandths.
-    pub(crate) share: u32,
+    pub(crate) background_share: u32,
     /// The number of damaged records that have been repaired.
-    pub(crate) repaired: u64,
+    pub(crate) repaired_records: u64,
     /// The time that each background job has used.
-    pub(crate) spent: Vec<(&'static str, Duration)>,
+    pub(crate) job_times: Vec<(&'static str, Duration)>,
     /// Two counts of tombstones: those that the last scan found, and those waiting for garbage collection.
     pub(crate) tombstones: (u64, usize),
     /// The bytes of the logs of all feeds, and the time of their oldest entry in unix milliseconds.
-    pub(crate) logs: (usize, Option<u64>),
+    pub(crate) feed_logs: (usize, Option<u64>),
     pub(crate) waiters: usize,
-    pub(crate) hedging: Hedging,
+    pub(crate) hedging: HedgeBudget,
 }
 
 fn latency_histogram() -> Histogram {
@@ -199,7 +199,7 @@ fn latency_histogram() -> Histogram {
 }
 
 fn register_constants(registry: &mut Registry, name: &str, memory: usize) {
-    let budget: Gauge = single(registry, "memory_budget_bytes", "The setting `memory`");
+    let budget: Gauge = register(registry, "memory_budget_bytes", "The setting `memory`");
     budget.set(i64::try_from(memory).unwrap_or(i64::MAX));
     let info = vec![
         ("version", env!("CARGO_PKG_VERSION").to_owned()),
@@ -214,19 +214,19 @@ impl Metrics {
         let mut registry = Registry::with_prefix("quorate");
         register_constants(&mut registry, name, memory);
         let served = register_request_series(&mut registry);
-        let syncs = latency_histogram();
+        let sync_latency = latency_histogram();
         registry.register_with_unit(
             "storage_fsync_duration",
             "Duration of synced commits",
             Unit::Seconds,
-            syncs.clone(),
+            sync_latency.clone(),
         );
         let help = "Replicas updated by read repair";
         let repairs = register_family::<Counter>(&mut registry, "read_repairs", help);
         let kind = |kind| repairs.get_or_create(&[("kind", kind)]).clone();
         let repair_counters = [kind("async"), kind("sync")];
         let answers = AnswerMetrics::new(&mut registry);
-        let reads = Reads::new(&mut registry);
+        let reads = ReadMetrics::new(&mut registry);
         let gossip = GossipMetrics::new(&mut registry);
         let cluster = ClusterMetrics::new(&mut registry);
         let engine = EngineMetrics::new(&mut registry);
@@ -236,20 +236,20 @@ impl Metrics {
             counter
         };
         Self {
-            served,
+            requests: served,
             load: Load::new(),
-            syncs,
+            sync_latency,
             engine,
             answers,
             reads,
             gossip,
             cluster,
-            repairs: repair_counters,
-            corrupt: counter(
+            read_repairs: repair_counters,
+            corrupt_records: counter(
                 "storage_corrupt_records",
                 "Records that failed their checksum",
             ),
-            fenced: counter(
+            identity_fenced: counter(
                 "identity_fenced",
                 "Times that this data directory was found restored, rolled back or copied",
             ),
@@ -267,26 +267,26 @@ impl Metrics {
                 "Records merged with a timestamp in the future",
             ),
             cancels: counter("requests_cancelled", "Requests cancelled by clients"),
-            sent: counter(
+            messages_sent: counter(
                 "peer_messages_sent",
                 "Frames sent to peers, excluding gossip",
             ),
-            undecodable: counter(
+            undecodable_messages: counter(
                 "peer_messages_unknown",
                 "Messages that could not be decoded",
             ),
             refusals: register_family(&mut registry, "refusals", "Requests rejected, by limit"),
-            dropped: register_family(
+            messages_dropped: register_family(
                 &mut registry,
                 "peer_messages_dropped",
                 "Messages to peers not sent, by class",
             ),
-            agreement: register_family(
+            paxos_steps: register_family(
                 &mut registry,
                 "strong_rounds",
                 "Paxos steps for strong keys",
             ),
-            http: register_family(
+            http_responses: register_family(
                 &mut registry,
                 "http_responses",
                 "HTTP responses, by status class",
@@ -301,39 +301,39 @@ impl Metrics {
                 "connections_max",
                 "Maximum number of open connections",
             ),
-            epoch: single(&mut registry, "ring_version", "Epoch of the current ring"),
-            in_flight: single(&mut registry, "requests_inflight", "Requests in progress"),
+            epoch: register(&mut registry, "ring_version", "Epoch of the current ring"),
+            in_flight: register(&mut registry, "requests_inflight", "Requests in progress"),
             members: register_family(&mut registry, "members", "Members by state, as seen here"),
-            out_of_reach: single(
+            out_of_reach: register(
                 &mut registry,
                 "members_unreachable",
                 "Members that this node cannot reach",
             ),
-            uptime: single(
+            uptime: register(
                 &mut registry,
                 "uptime_seconds",
                 "Time since the node started",
             ),
-            background: Background::new(&mut registry),
+            background: BackgroundMetrics::new(&mut registry),
             hints: HintMetrics::new(&mut registry),
             buckets: BucketFamilies::new(&mut registry),
-            busy: single(
+            busy_time: register(
                 &mut registry,
                 "serial_seconds",
                 "Time spent in the node's serial section",
             ),
-            reading: single(
+            reads_in_flight: register(
                 &mut registry,
                 "storage_reads_inflight",
                 "Reads waiting for the disk",
             ),
-            corruption_findings: single(
+            corruption_findings: register(
                 &mut registry,
                 "storage_corruption_findings",
                 "Corrupt records, files and stores of which evidence is kept",
             ),
-            disk: single(&mut registry, "storage_bytes", "On disk"),
-            disk_free: single(&mut registry, "storage_free_bytes", "Free disk space"),
+            disk_bytes: register(&mut registry, "storage_bytes", "On disk"),
+            disk_free: register(&mut registry, "storage_free_bytes", "Free disk space"),
             registry,
         }
     }
@@ -352,13 +352,13 @@ impl Metrics {
     }
 
     fn count_request(&self, op: Op, outcome: usize, took: Duration) {
-        let series = &self.served[op as usize][outcome];
+        let series = &self.requests[op as usize][outcome];
         series.total.inc();
         series.duration.observe(took.as_secs_f64());
     }
 
     pub(crate) fn count_read_repair(&self, blocking: bool) {
-        self.repairs[usize::from(blocking)].inc();
+        self.read_repairs[usize::from(blocking)].inc();
     }
 
     /// Counts a request that the server has refused by itself, also among the errors of the dashboard.
@@ -376,11 +376,11 @@ impl Metrics {
     }
 
     pub(crate) fn count_dropped_message(&self, class: &'static str) {
-        self.dropped.get_or_create(&[("class", class)]).inc();
+        self.messages_dropped.get_or_create(&[("class", class)]).inc();
     }
 
-    pub(crate) fn count_agreement_step(&self, step: &'static str) {
-        self.agreement.get_or_create(&[("step", step)]).inc();
+    pub(crate) fn count_paxos_step(&self, step: &'static str) {
+        self.paxos_steps.get_or_create(&[("step", step)]).inc();
     }
 
     pub(crate) fn count_http_response(&self, status: u16) {
@@ -390,7 +390,7 @@ impl Metrics {
             400..500 => "4xx",
             500.. => "5xx",
         };
-        self.http.get_or_create(&[("class", class)]).inc();
+        self.http_responses.get_or_create(&[("class", class)]).inc();
     }
 
     pub(crate) fn set_connection_gauges(&self, connections: &Connections) {
@@ -411,7 +411,7 @@ impl Metrics {
     }
 
     /// Returns all metrics in the text format of Prometheus.
-    pub(crate) fn encode(&self, now: &Snapshot) -> String {
+    pub(crate) fn encode(&self, now: &GaugeSnapshot) -> String {
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.in_flight.set(gauge(now.in_flight));
         self.epoch.set(i64::try_from(now.epoch).unwrap_or(i64::MAX));
@@ -421,21 +421,21 @@ impl Metrics {
                 .set(gauge(count));
         }
         self.out_of_reach.set(gauge(now.out_of_reach));
-        self.background.set_time_share_gauge(now.share);
-        self.background.set_repaired_gauge(now.repaired);
-        self.background.update_job_times(&now.spent);
+        self.background.set_time_share_gauge(now.background_share);
+        self.background.set_repaired_gauge(now.repaired_records);
+        self.background.update_job_times(&now.job_times);
         self.background
             .set_tombstone_gauges(now.tombstones.0, now.tombstones.1);
-        let (log_bytes, oldest_ms) = now.logs;
+        let (log_bytes, oldest_ms) = now.feed_logs;
         self.background
             .set_feed_gauges(log_bytes, oldest_ms, now.waiters);
         self.reads.update_hedge_counters(&now.hedging);
-        self.busy
+        self.busy_time
             .inner()
-            .store(now.busy.as_secs_f64().to_bits(), Ordering::Relaxed);
-        self.reading.set(gauge(now.reading));
+            .store(now.busy_time.as_secs_f64().to_bits(), Ordering::Relaxed);
+        self.reads_in_flight.set(gauge(now.reads_in_flight));
         self.uptime.set(now.uptime.as_secs_f64());
-        self.disk
+        self.disk_bytes
             .set(i64::try_from(now.disk_bytes).unwrap_or(i64::MAX));
         self.disk_free
             .set(i64::try_from(now.disk_free).unwrap_or(i64::MAX));
@@ -446,7 +446,7 @@ impl Metrics {
 }
 
 /// Registers the request metrics for each pair of operation and outcome.
-fn register_request_series(registry: &mut Registry) -> [[Series; OUTCOMES.len()]; OPS.len()] {
+fn register_request_series(registry: &mut Registry) -> [[RequestSeries; OUTCOMES.len()]; OPS.len()] {
     let totals = Family::<RequestLabels, Counter>::default();
     let durations = Family::<RequestLabels, Histogram>::new_with_constructor(latency_histogram);
     let series = array::from_fn(|op| {
@@ -455,7 +455,7 @@ fn register_request_series(registry: &mut Registry) -> [[Series; OUTCOMES.len()]
                 op: OPS[op].1,
                 outcome: OUTCOMES[outcome],
             };
-            Series {
+            RequestSeries {
                 total: totals.get_or_create(&labels).clone(),
                 duration: durations.get_or_create(&labels).clone(),
             }
@@ -485,23 +485,23 @@ mod tests {
         metrics.count_served(Op::Put, &Response::Error(error), took);
         metrics.count_cancelled(Op::Get, took);
         metrics.count_refused(Limit::RequestsInFlight);
-        let text = metrics.encode(&Snapshot {
+        let text = metrics.encode(&GaugeSnapshot {
             in_flight: 3,
             epoch: 4,
             members: [2, 0, 1],
             out_of_reach: 1,
             uptime: Duration::from_secs(7),
-            busy: Duration::from_secs(1),
-            reading: 0,
+            busy_time: Duration::from_secs(1),
+            reads_in_flight: 0,
             disk_bytes: 1,
             disk_free: 2,
-            share: 500,
-            repaired: 2,
-            spent: vec![("scrub", Duration::from_secs(3))],
+            background_share: 500,
+            repaired_records: 2,
+            job_times: vec![("scrub", Duration::from_secs(3))],
             tombstones: (5, 0),
-            logs: (0, None),
+            feed_logs: (0, None),
             waiters: 0,
-            hedging: Hedging::default(),
+            hedging: HedgeBudget::default(),
         });
         for line in [
             "quorate_requests_total{op=\"get\",outcome=\"not_found\"} 1",

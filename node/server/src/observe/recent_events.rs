@@ -11,7 +11,7 @@ use std::sync::Mutex;
 
 use lru::LruCache;
 use quorate_core::{effect::event::Event, message::BucketId, storage::RecordKey};
-use quorate_gossip::{Event as Membership, State};
+use quorate_gossip::{Event as Membership, MemberState};
 use quorate_ring::NodeId;
 use quorate_wire::Name;
 use serde_json::{Value, json};
@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use crate::view::{self, data::BucketKeyView, text::rfc3339};
 
 /// The maximum number of recent events that are kept.
-const KEPT: usize = 256;
+const EVENTS_MAX: usize = 256;
 
 /// One entry in the list of recent events. It stands for all repetitions of the same event.
 #[derive(Clone, Debug)]
@@ -33,18 +33,18 @@ pub(crate) struct RecentEvent {
 #[derive(Debug)]
 pub(crate) struct RecentEvents {
     /// The entries, by their [`dedup_key`].
-    kept: Mutex<LruCache<String, RecentEvent>>,
+    entries: Mutex<LruCache<String, RecentEvent>>,
     /// Publishes the sequence number of the newest event, to wake the clients that stream events.
-    newest: watch::Sender<u64>,
+    newest_number: watch::Sender<u64>,
 }
 
 /// Translates the ids of nodes and buckets to names.
-pub(crate) struct Names<'a> {
+pub(crate) struct NameResolver<'a> {
     pub(crate) node: &'a dyn Fn(NodeId) -> String,
     pub(crate) bucket: &'a dyn Fn(BucketId) -> String,
 }
 
-impl Names<'_> {
+impl NameResolver<'_> {
     /// Returns the JSON of an event about one key.
     fn key_event_json(&self, kind: &str, key: &RecordKey) -> Value {
         let bucket = (self.bucket)(key.bucket);
@@ -58,8 +58,8 @@ impl Names<'_> {
 impl Default for RecentEvents {
     fn default() -> Self {
         Self {
-            kept: Mutex::new(LruCache::unbounded()),
-            newest: watch::Sender::default(),
+            entries: Mutex::new(LruCache::unbounded()),
+            newest_number: watch::Sender::default(),
         }
     }
 }
@@ -69,43 +69,43 @@ impl RecentEvents {
     pub(crate) fn record(
         &self,
         event: &Event,
-        names: &Names<'_>,
+        names: &NameResolver<'_>,
         node: &str,
         wall_ms: impl FnOnce() -> u64,
     ) {
         let Some(mut json) = to_json(event, names) else {
             return;
         };
-        let mut kept = self.kept.lock().expect("a panic ends the process");
-        let number = *self.newest.borrow() + 1;
+        let mut entries = self.entries.lock().expect("a panic ends the process");
+        let number = *self.newest_number.borrow() + 1;
         let identity = dedup_key(&json);
-        let earlier = kept.pop(&identity);
+        let earlier = entries.pop(&identity);
         let times = earlier.and_then(|entry| entry.json["times"].as_u64());
         json["times"] = json!(times.unwrap_or(0) + 1);
         json["number"] = json!(number);
         json["at"] = json!(rfc3339(wall_ms()));
         json["seen_by"] = json!(node);
-        if kept.len() == KEPT {
-            kept.pop_lru();
+        if entries.len() == EVENTS_MAX {
+            entries.pop_lru();
         }
-        kept.put(identity, RecentEvent { number, json });
-        self.newest.send_replace(number);
+        entries.put(identity, RecentEvent { number, json });
+        self.newest_number.send_replace(number);
     }
 
     /// Returns all events whose sequence number is above `after`.
     pub(crate) fn since(&self, after: u64) -> Vec<RecentEvent> {
-        let kept = self.kept.lock().expect("a panic ends the process");
-        let late = kept
+        let entries = self.entries.lock().expect("a panic ends the process");
+        let newer = entries
             .iter()
             .rev()
             .map(|(_, entry)| entry)
             .filter(|entry| after < entry.number);
-        late.cloned().collect()
+        newer.cloned().collect()
     }
 
     /// A receiver that changes with every new entry.
     pub(crate) fn watch(&self) -> watch::Receiver<u64> {
-        self.newest.subscribe()
+        self.newest_number.subscribe()
     }
 }
 
@@ -116,7 +116,7 @@ fn dedup_key(json: &Value) -> String {
     common.to_string()
 }
 
-fn to_json(event: &Event, names: &Names<'_>) -> Option<Value> {
+fn to_json(event: &Event, names: &NameResolver<'_>) -> Option<Value> {
     let name = names.node;
     #[expect(
         clippy::wildcard_enum_match_arm,
@@ -125,9 +125,9 @@ fn to_json(event: &Event, names: &Names<'_>) -> Option<Value> {
     Some(match event {
         Event::Membership(Membership::Changed(update)) => {
             let state = match update.state {
-                State::Up => "up",
-                State::Suspect => "suspect",
-                State::Down => "down",
+                MemberState::Up => "up",
+                MemberState::Suspect => "suspect",
+                MemberState::Down => "down",
             };
             json!({ "kind": "membership", "node": name(update.node), "state": state })
         }
@@ -155,7 +155,7 @@ fn to_json(event: &Event, names: &Names<'_>) -> Option<Value> {
         Event::MemberForgotten { name } => json!({ "kind": "forgotten", "node": name }),
         Event::RingFork { epoch } => json!({ "kind": "ring_fork", "epoch": epoch.get() }),
         Event::RingForced { note } => json!({ "kind": "ring_forced", "note": note }),
-        Event::Fenced { uuid, reason } => {
+        Event::DirectoryFenced { uuid, reason } => {
             json!({ "kind": "fenced", "id": uuid.to_string(), "reason": reason })
         }
         Event::Quarantined { records, why } => {
@@ -168,9 +168,9 @@ fn to_json(event: &Event, names: &Names<'_>) -> Option<Value> {
             json!({ "kind": "index_built", "bucket": bucket, "index": index })
         }
         Event::Rebuilt => json!({ "kind": "rebuilt" }),
-        Event::RefillWaits { node } => json!({ "kind": "refill_waits", "node": name(*node) }),
-        Event::Refilled => json!({ "kind": "refilled" }),
-        Event::DroppedRemoved { records } => {
+        Event::GapRefillBlocked { node } => json!({ "kind": "refill_waits", "node": name(*node) }),
+        Event::GapRefilled => json!({ "kind": "refilled" }),
+        Event::DroppedBucketsPurged { records } => {
             json!({ "kind": "dropped_removed", "records": records })
         }
         Event::GcBlocked { node, why } => {
@@ -199,7 +199,7 @@ mod tests {
     use quorate_ring::{Phase, RingEpoch};
 
     fn record(recent_events: &RecentEvents, event: &Event) {
-        let names = Names {
+        let names = NameResolver {
             node: &|id| format!("node {id}"),
             bucket: &|_| "carts".to_owned(),
         };
@@ -217,12 +217,12 @@ mod tests {
     #[test]
     fn the_last_entries_are_kept_and_readers_are_told_of_new_ones() {
         let recent_events = RecentEvents::default();
-        for epoch in 1..=KEPT as u64 + 2 {
+        for epoch in 1..=EVENTS_MAX as u64 + 2 {
             record(&recent_events, &ring(epoch));
         }
-        let late = recent_events.since(3);
-        assert_eq!(late.first().unwrap().number, 4);
-        assert_eq!(late.len(), KEPT - 1);
+        let newer = recent_events.since(3);
+        assert_eq!(newer.first().unwrap().number, 4);
+        assert_eq!(newer.len(), EVENTS_MAX - 1);
         let mut changes = recent_events.watch();
         assert!(!changes.has_changed().unwrap());
         record(&recent_events, &Event::Ready);
@@ -248,14 +248,14 @@ mod tests {
         for count in 26..=100 {
             record(&recent_events, &siblings(b"busy", count));
         }
-        let kept = recent_events.since(0);
-        let kinds: Vec<_> = kept
+        let entries = recent_events.since(0);
+        let kinds: Vec<_> = entries
             .iter()
             .map(|entry| entry.json["kind"].clone())
             .collect();
         assert_eq!(kinds, ["ready", "many_siblings", "many_siblings"]);
-        assert_eq!(kept[1].json["key_base64"], "/w==");
-        let busy = &kept[2].json;
+        assert_eq!(entries[1].json["key_base64"], "/w==");
+        let busy = &entries[2].json;
         assert_eq!(
             (&busy["bucket"], &busy["key"]),
             (&json!("carts"), &json!("busy"))

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use quorate_core::effect::event::Event;
-use quorate_gossip::{Event as Membership, State};
+use quorate_gossip::{Event as Membership, MemberState};
 use quorate_ring::NodeId;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -12,13 +12,13 @@ use super::metrics::Metrics;
 
 /// Logs one event of the node, and counts it in the metrics. `name` turns a node's id into its name.
 #[expect(clippy::too_many_lines, reason = "one arm for each event")]
-pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
         Event::Minted { .. } => _ = metrics.minted.inc(),
         Event::CorruptRecord { key } => {
-            metrics.corrupt.inc();
+            metrics.corrupt_records.inc();
             let bucket = key.bucket.0;
-            let key = fingerprint(&key.key);
+            let key = key_fingerprint(&key.key);
             tracing::error!(
                 bucket,
                 key,
@@ -27,7 +27,7 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         }
         Event::EqualDotsDiffer { key, from } => {
             let bucket = key.bucket.0;
-            let key = fingerprint(&key.key);
+            let key = key_fingerprint(&key.key);
             let from = name(*from);
             tracing::error!(
                 bucket,
@@ -46,7 +46,7 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         }
         Event::ManySiblings { key, count } => {
             let bucket = key.bucket.0;
-            let key = fingerprint(&key.key);
+            let key = key_fingerprint(&key.key);
             tracing::warn!(bucket, key, count, "many siblings");
         }
         Event::Refused { limit } => {
@@ -65,51 +65,51 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         Event::StampAhead { key, stamp } => {
             metrics.stamps_ahead.inc();
             let bucket = key.bucket.0;
-            let key = fingerprint(&key.key);
+            let key = key_fingerprint(&key.key);
             tracing::debug!(bucket, key, %stamp, "a record has a timestamp in the future");
         }
         Event::Queried {
             examined,
-            read,
-            found,
+            point_reads: read,
+            returned: found,
         } => metrics
             .reads
             .count_query_records([*examined, *read, *found]),
-        Event::Agreement { step } => metrics.count_agreement_step(step.as_str()),
+        Event::Paxos { step } => metrics.count_paxos_step(step.as_str()),
         Event::FallbackUsed { .. } | Event::HintDelivered { .. } | Event::HintLost { .. } => {
             report_hint(event, name, metrics);
         }
-        Event::Fenced { .. }
+        Event::DirectoryFenced { .. }
         | Event::Quarantined { .. }
         | Event::Rebuilding { .. }
         | Event::Rebuilt => report_identity(event, metrics),
         Event::Membership(Membership::Changed(update)) => {
             let node = name(update.node);
             match update.state {
-                State::Up => tracing::info!(node, "up"),
-                State::Suspect => tracing::info!(node, "suspect"),
-                State::Down => tracing::warn!(node, "down"),
+                MemberState::Up => tracing::info!(node, "up"),
+                MemberState::Suspect => tracing::info!(node, "suspect"),
+                MemberState::Down => tracing::warn!(node, "down"),
             }
         }
         Event::OutOfReach { node } => tracing::warn!(node = name(*node), "unreachable"),
         Event::WithinReach { node } => tracing::info!(node = name(*node), "reachable"),
-        Event::Compared { .. }
+        Event::ReplicasCompared { .. }
         | Event::TreeCorrected { .. }
         | Event::Scrubbed { .. }
         | Event::ManyItems { .. }
         | Event::IndexBuilt { .. }
         | Event::Collected { .. }
-        | Event::DroppedRemoved { .. }
+        | Event::DroppedBucketsPurged { .. }
         | Event::GcBlocked { .. } => report_background(event, name, metrics),
         Event::MemberMoved { name, address } => {
             tracing::info!(node = name, address, "moved to another address");
         }
-        Event::RefillWaits { node } => tracing::error!(
+        Event::GapRefillBlocked { node } => tracing::error!(
             node = name(*node),
             "the records of a corrupt block cannot be rebuilt while this replica is down: start \
              it, or remove it with quorate ring stage remove NODE --dead"
         ),
-        Event::Refilled => tracing::warn!(
+        Event::GapRefilled => tracing::warn!(
             "closed the gap of a corrupt block; records that no other replica had are lost"
         ),
         Event::MemberForgotten { name } => tracing::warn!(node = name, "forgotten"),
@@ -123,10 +123,10 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             tracing::error!(note, "the ring was changed without a majority");
         }
         Event::UnreadableConfig { reason } => tracing::debug!(reason, "unreadable configuration"),
-        Event::Unreadable(state) => tracing::warn!(state, "discarded state that cannot be decoded"),
+        Event::UnreadableMetadata(state) => tracing::warn!(state, "discarded state that cannot be decoded"),
         Event::StoreFailed { reason } => tracing::debug!(reason, "the store has failed"),
         Event::Ready => tracing::info!("ready"),
-        Event::Reached(_) => {}
+        Event::Covered(_) => {}
     }
 }
 
@@ -136,7 +136,7 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
 )]
 fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
-        Event::Compared {
+        Event::ReplicasCompared {
             peer,
             agreed,
             moved_keys,
@@ -154,8 +154,8 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
                 "anti-entropy exchange completed"
             );
         }
-        Event::Collected { .. } | Event::DroppedRemoved { .. } | Event::GcBlocked { .. } => {
-            report_removal(event, name, metrics);
+        Event::Collected { .. } | Event::DroppedBucketsPurged { .. } | Event::GcBlocked { .. } => {
+            report_gc(event, name, metrics);
         }
         Event::IndexBuilt { bucket, index } => {
             metrics.background.indexes_built.inc();
@@ -163,7 +163,7 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         }
         Event::ManyItems { key } => {
             let bucket = key.bucket.0;
-            let key = fingerprint(&key.parts().0);
+            let key = key_fingerprint(&key.parts().0);
             tracing::warn!(
                 bucket,
                 key,
@@ -203,7 +203,7 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
 )]
 fn report_hint(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
-        Event::FallbackUsed { owner, holder } => {
+        Event::FallbackUsed { owner, fallback: holder } => {
             metrics.hints.count_stored();
             let owner = name(*owner);
             let holder = name(*holder);
@@ -227,8 +227,8 @@ fn report_hint(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics
 )]
 fn report_identity(event: &Event, metrics: &Metrics) {
     match event {
-        Event::Fenced { uuid, reason } => {
-            metrics.fenced.inc();
+        Event::DirectoryFenced { uuid, reason } => {
+            metrics.identity_fenced.inc();
             tracing::error!(
                 %uuid,
                 reason,
@@ -257,17 +257,17 @@ fn report_identity(event: &Event, metrics: &Metrics) {
 /// Logs and counts the events of garbage collection, including the reasons why tombstones cannot be
 /// collected yet.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the others are told above")]
-fn report_removal(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+fn report_gc(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
         Event::Collected { gone, key, .. } => {
             metrics.background.count_gc_key(*gone);
             tracing::debug!(
-                key = fingerprint(&key.key),
+                key = key_fingerprint(&key.key),
                 gone,
                 "a tombstone was removed: all owners agreed"
             );
         }
-        Event::DroppedRemoved { records } => {
+        Event::DroppedBucketsPurged { records } => {
             metrics.background.count_dropped_records(*records);
             tracing::info!(records, "removed records of dropped buckets");
         }
@@ -283,7 +283,7 @@ fn report_removal(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metr
 }
 
 /// Returns a key's length and hash, which may be logged in its place.
-pub(crate) fn fingerprint(key: &Bytes) -> String {
+pub(crate) fn key_fingerprint(key: &Bytes) -> String {
     format!("{} bytes #{:08x}", key.len(), xxh3_64(key) >> 32)
 }
 
@@ -293,7 +293,7 @@ mod tests {
 
     #[test]
     fn a_key_is_not_shown() {
-        let fingerprint = fingerprint(&Bytes::from_static(b"secret"));
-        assert!(fingerprint.starts_with("6 bytes #") && !fingerprint.contains("secret"));
+        let key_fingerprint = key_fingerprint(&Bytes::from_static(b"secret"));
+        assert!(key_fingerprint.starts_with("6 bytes #") && !key_fingerprint.contains("secret"));
     }
 }

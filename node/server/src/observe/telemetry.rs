@@ -32,10 +32,10 @@ use super::audit;
 
 /// The target of the last lines before an abort.
 const PANIC_TARGET: &str = "quorate_panic";
-const FILTER: &str = "QUORATE_LOG";
-const FORMAT: &str = "QUORATE_LOG_FORMAT";
+const FILTER_ENV_VAR: &str = "QUORATE_LOG";
+const FORMAT_ENV_VAR: &str = "QUORATE_LOG_FORMAT";
 /// The maximum number of lines that wait to be written. Further lines are dropped and counted.
-const LINES_MAX: usize = 4_096;
+const QUEUED_LINES_MAX: usize = 4_096;
 /// How long a flush waits for the last lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many warnings or errors one logging statement may write in each rate-limit period.
@@ -43,7 +43,7 @@ const REPEATS_MAX: u64 = 100;
 const REPEATS_PERIOD: Duration = Duration::from_mins(1);
 
 /// The number of lines dropped since the last one that was written.
-static LOST: AtomicU64 = AtomicU64::new(0);
+static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 static WRITER: OnceLock<SyncSender<LogItem>> = OnceLock::new();
 
 enum LogItem {
@@ -60,7 +60,7 @@ impl io::Write for LogQueue {
         let sent = WRITER
             .get()
             .is_some_and(|writer| writer.try_send(LogItem::Line(line.to_vec())).is_ok());
-        LOST.fetch_add(u64::from(!sent), Ordering::Relaxed);
+        DROPPED_LINES.fetch_add(u64::from(!sent), Ordering::Relaxed);
         Ok(line.len())
     }
 
@@ -71,18 +71,18 @@ impl io::Write for LogQueue {
 
 /// Rate-limits warnings and errors. The storage engine, for example, logs every read of a damaged block.
 #[derive(Default)]
-struct Repeats(Mutex<HashMap<Identifier, Period>>);
+struct RateLimiter(Mutex<HashMap<Identifier, RateWindow>>);
 
-struct Period {
+struct RateWindow {
     began: Instant,
     lines: u64,
 }
 
-impl Period {
+impl RateWindow {
     /// Counts a log line. Returns true if the line is within this period's limit.
     fn admit_log_line(&mut self, now: Instant) -> bool {
         if self.began + REPEATS_PERIOD <= now {
-            LOST.fetch_add(self.lines.saturating_sub(REPEATS_MAX), Ordering::Relaxed);
+            DROPPED_LINES.fetch_add(self.lines.saturating_sub(REPEATS_MAX), Ordering::Relaxed);
             self.began = now;
             self.lines = 0;
         }
@@ -91,10 +91,10 @@ impl Period {
     }
 }
 
-impl<S: Subscriber> Layer<S> for Repeats {
+impl<S: Subscriber> Layer<S> for RateLimiter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         // The audit log has a limit for each user instead.
-        if event.metadata().target() == audit::TARGET
+        if event.metadata().target() == audit::LOG_TARGET
             || !matches!(*event.metadata().level(), Level::WARN | Level::ERROR)
         {
             return true;
@@ -103,7 +103,7 @@ impl<S: Subscriber> Layer<S> for Repeats {
         let mut periods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let period = periods.entry(event.metadata().callsite());
         period
-            .or_insert(Period {
+            .or_insert(RateWindow {
                 began: now,
                 lines: 0,
             })
@@ -111,26 +111,26 @@ impl<S: Subscriber> Layer<S> for Repeats {
     }
 }
 
-/// Starts logging. Later calls in the same process change nothing. `usual` is the filter if the
+/// Starts logging. Later calls in the same process change nothing. `default_filter` is the filter if the
 /// environment does not set one.
-pub fn init(usual: &str) {
-    let (writer, entries) = sync_channel(LINES_MAX);
+pub fn init(default_filter: &str) {
+    let (writer, entries) = sync_channel(QUEUED_LINES_MAX);
     let started = thread::Builder::new()
         .name("log".to_owned())
         .spawn(move || run_log_writer(&entries, &mut io::stderr()));
     if started.is_err() || WRITER.set(writer).is_err() {
         return;
     }
-    let chosen = env::var(FILTER)
+    let chosen = env::var(FILTER_ENV_VAR)
         .ok()
         .and_then(|text| text.parse::<Targets>().ok());
-    let mut filter = chosen.or_else(|| usual.parse().ok()).unwrap_or_default();
+    let mut filter = chosen.or_else(|| default_filter.parse().ok()).unwrap_or_default();
     // Only a filter that names the audit log can switch it off.
-    if filter.iter().all(|(target, _)| target != audit::TARGET) {
-        filter = filter.with_target(audit::TARGET, Level::INFO);
+    if filter.iter().all(|(target, _)| target != audit::LOG_TARGET) {
+        filter = filter.with_target(audit::LOG_TARGET, Level::INFO);
     }
     let registry = tracing_subscriber::registry()
-        .with(Repeats::default())
+        .with(RateLimiter::default())
         .with(filter.with_target(PANIC_TARGET, Level::ERROR));
     let lines = fmt::layer()
         // Do not report logging errors: the subscriber would use a macro that panics if standard
@@ -138,7 +138,7 @@ pub fn init(usual: &str) {
         .log_internal_errors(false)
         .with_writer(|| LogQueue);
     // An error means that another subscriber is installed already, which is fine.
-    let _ = if env::var(FORMAT).is_ok_and(|format| format == "json") {
+    let _ = if env::var(FORMAT_ENV_VAR).is_ok_and(|format| format == "json") {
         registry.with(lines.json().flatten_event(true)).try_init()
     } else {
         registry
@@ -151,7 +151,7 @@ fn run_log_writer(entries: &Receiver<LogItem>, out: &mut impl io::Write) {
     while let Ok(entry) = entries.recv() {
         match entry {
             LogItem::Line(line) if out.write_all(&line).is_ok() => {
-                let lines = LOST.swap(0, Ordering::Relaxed);
+                let lines = DROPPED_LINES.swap(0, Ordering::Relaxed);
                 if lines != 0 {
                     tracing::warn!(
                         lines,
@@ -160,7 +160,7 @@ fn run_log_writer(entries: &Receiver<LogItem>, out: &mut impl io::Write) {
                 }
             }
             LogItem::Line(_) => {
-                LOST.fetch_add(1, Ordering::Relaxed);
+                DROPPED_LINES.fetch_add(1, Ordering::Relaxed);
             }
             // The receiver is gone if the caller of `flush` has timed out.
             LogItem::Flush(done) => drop(done.try_send(())),
@@ -207,9 +207,9 @@ mod tests {
     use super::*;
 
     /// A writer that fails the given number of times, and then stores the bytes that it gets.
-    struct Broken(usize, Vec<u8>);
+    struct FailingWriter(usize, Vec<u8>);
 
-    impl io::Write for Broken {
+    impl io::Write for FailingWriter {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             if self.0 != 0 {
                 self.0 -= 1;
@@ -228,7 +228,7 @@ mod tests {
         let log = tempfile::NamedTempFile::new().unwrap();
         let lines = fmt::layer().with_writer(log.reopen().unwrap());
         let subscriber = tracing_subscriber::registry()
-            .with(Repeats::default())
+            .with(RateLimiter::default())
             .with(lines);
         tracing::subscriber::with_default(subscriber, || {
             (0..500).for_each(|_| tracing::error!("again"));
@@ -240,7 +240,7 @@ mod tests {
         assert_eq!(counts, [100, 500, 1]);
 
         let began = Instant::now();
-        let mut full = Period {
+        let mut full = RateWindow {
             began,
             lines: REPEATS_MAX,
         };
@@ -254,7 +254,7 @@ mod tests {
             writer.send(LogItem::Line(line.into())).unwrap();
         }
         drop(writer);
-        let mut out = Broken(2, Vec::new());
+        let mut out = FailingWriter(2, Vec::new());
         run_log_writer(&entries, &mut out);
         assert_eq!(out.1, b"three\n");
     }

@@ -16,11 +16,11 @@ use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 use tokio::time::{Sleep, sleep_until};
 
 /// A busy connection postpones its timer a little with every packet. Up to this much, that stays lazy.
-const LAZY_MAX: Duration = Duration::from_millis(50);
+const LAZY_RESET_MAX: Duration = Duration::from_millis(50);
 
 /// Gives a timer another deadline. The caller must poll it again afterwards.
 pub(crate) fn reschedule(mut sleep: Pin<&mut Sleep>, deadline: tokio::time::Instant) {
-    if deadline.saturating_duration_since(sleep.deadline()) > LAZY_MAX {
+    if deadline.saturating_duration_since(sleep.deadline()) > LAZY_RESET_MAX {
         sleep.set(sleep_until(deadline));
     } else {
         Sleep::reset(sleep, deadline);
@@ -33,7 +33,7 @@ pub(crate) struct QuicRuntime;
 
 impl Runtime for QuicRuntime {
     fn new_timer(&self, deadline: Instant) -> Pin<Box<dyn AsyncTimer>> {
-        Box::pin(Alarm(Box::pin(sleep_until(deadline.into()))))
+        Box::pin(QuicTimer(Box::pin(sleep_until(deadline.into()))))
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
@@ -47,9 +47,9 @@ impl Runtime for QuicRuntime {
 
 /// The timer of one connection. Quinn polls it after each reset.
 #[derive(Debug)]
-struct Alarm(Pin<Box<Sleep>>);
+struct QuicTimer(Pin<Box<Sleep>>);
 
-impl AsyncTimer for Alarm {
+impl AsyncTimer for QuicTimer {
     fn reset(mut self: Pin<&mut Self>, deadline: Instant) {
         reschedule(self.0.as_mut(), deadline.into());
     }
@@ -68,15 +68,15 @@ mod tests {
     #[tokio::test]
     async fn only_the_latest_deadline_counts() {
         let start = Instant::now();
-        let mut alarm = QuicRuntime.new_timer(start);
-        for delay in [LAZY_MAX / 2, LAZY_MAX * 2] {
-            alarm.as_mut().reset(start + delay);
-            poll_fn(|context| alarm.as_mut().poll(context)).await;
+        let mut timer = QuicRuntime.new_timer(start);
+        for delay in [LAZY_RESET_MAX / 2, LAZY_RESET_MAX * 2] {
+            timer.as_mut().reset(start + delay);
+            poll_fn(|context| timer.as_mut().poll(context)).await;
         }
-        alarm.as_mut().reset(start + Duration::from_hours(24));
+        timer.as_mut().reset(start + Duration::from_hours(24));
         let mut context = Context::from_waker(Waker::noop());
-        assert!(alarm.as_mut().poll(&mut context).is_pending());
-        alarm.as_mut().reset(start);
-        poll_fn(|context| alarm.as_mut().poll(context)).await;
+        assert!(timer.as_mut().poll(&mut context).is_pending());
+        timer.as_mut().reset(start);
+        poll_fn(|context| timer.as_mut().poll(context)).await;
     }
 }

@@ -10,11 +10,11 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use crate::config::error::ServeError;
 
 /// The lowest acceptable limit of open files. Below it, the store or HTTP would run out under load.
-const FILES_MIN: u64 = 1_024;
+const OPEN_FILES_MIN: u64 = 1_024;
 
 /// Clock ticks per second, the unit of CPU times in `/proc/self/stat`. The kernel's interface fixes
 /// this value.
-const TICKS: u64 = 100;
+const TICKS_PER_SECOND: u64 = 100;
 
 /// Raises the limit of open files to its hard limit, and returns it. Fails if that is too low,
 /// because the store cannot continue if it cannot open one of its tables.
@@ -23,9 +23,9 @@ pub(crate) fn raise_open_file_limit() -> Result<u64, ServeError> {
     let (soft, hard) = limits.map_err(|error| ServeError::Start(error.into()))?;
     let raised = soft < hard && setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok();
     let limit = if raised { hard } else { soft };
-    if limit < FILES_MIN {
-        let needed = FILES_MIN;
-        return Err(ServeError::FewFiles { limit, needed });
+    if limit < OPEN_FILES_MIN {
+        let needed = OPEN_FILES_MIN;
+        return Err(ServeError::FileLimitTooLow { limit, needed });
     }
     Ok(limit)
 }
@@ -67,7 +67,7 @@ fn write_metric(out: &mut String, name: &str, kind: &str, suffix: &str, value: &
 /// The time that this process has computed in user mode, and in the kernel.
 pub(crate) fn cpu_times() -> Option<(Duration, Duration)> {
     let (user, system) = cpu_ticks(&fs::read_to_string("/proc/self/stat").ok()?)?;
-    let time = |ticks| Duration::from_millis(ticks * 1_000 / TICKS);
+    let time = |ticks| Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND);
     Some((time(user), time(system)))
 }
 

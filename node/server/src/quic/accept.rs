@@ -20,20 +20,20 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    incumbents::{Incumbents, Refusal, canonical},
-    intake::{Intake, set_receive_window},
+    incumbents::{PeerProcesses, Refusal, canonical_address},
+    intake::{RequestReader, set_receive_window},
     join,
 };
 use crate::{
     access::{
-        Port, PortFull, Registration,
+        Port, PortFull, ConnectionHandle,
         user::{BadCredential, User},
     },
     host::Host,
     memory::{budget::MemoryBudget, pool::BytePool},
     net::{
         codec::ANSWER_PARTS,
-        frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, ReceiveError, quic_close_code},
+        frames::{FrameStream, HANDSHAKE_TIMEOUT, HandshakeError, ReceiveError, quic_close_code},
         send_queue::{SendQueue, SendQueueError},
     },
     observe::audit,
@@ -45,7 +45,7 @@ const HANDSHAKES_BEFORE_RETRY: usize = 64;
 const INCOMING_MAX: usize = 4_096;
 const INCOMING_BYTES_MAX: u64 = 4 << 20;
 /// A client's next large frame waits while those that are arriving fill this part of the memory for requests.
-const ARRIVING_PARTS: usize = 4;
+const PARTIAL_FRAMES_DIVISOR: usize = 4;
 /// The maximum number of concurrent streams of a client.
 const CLIENT_STREAMS_MAX: u32 = 64;
 const PEER_STREAMS_MAX: u32 = 8;
@@ -75,7 +75,7 @@ pub(crate) fn server_config(
 pub(crate) struct QuicAcceptor {
     pub(crate) host: Arc<Host>,
     pub(crate) me: NodeId,
-    pub(crate) incumbents: Arc<Incumbents>,
+    pub(crate) peer_processes: Arc<PeerProcesses>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
 }
@@ -92,7 +92,7 @@ enum AcceptError {
     #[error("the peer belongs to an earlier cluster with the same certificates")]
     EarlierCluster,
     #[error(transparent)]
-    Incumbent(#[from] Refusal),
+    DuplicatePeer(#[from] Refusal),
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
     #[error(transparent)]
@@ -130,21 +130,21 @@ impl QuicAcceptor {
                 incoming.ignore();
                 continue;
             }
-            let registration = connections.admit(Port::Quic, incoming.remote_address());
+            let handle = connections.admit(Port::Quic, incoming.remote_address());
             let acceptor = self.clone();
             self.tasks.spawn(audit::with_remote_address(
                 incoming.remote_address(),
                 async move {
-                    Box::pin(acceptor.on_incoming(incoming, &registration)).await;
+                    Box::pin(acceptor.on_incoming(incoming, &handle)).await;
                 },
             ));
         }
     }
 
-    async fn on_incoming(self, incoming: Incoming, registration: &Registration) {
+    async fn on_incoming(self, incoming: Incoming, handle: &ConnectionHandle) {
         let address = incoming.remote_address();
         let handshake = timeout(HANDSHAKE_TIMEOUT, self.handshake(incoming));
-        let Some(connected) = registration
+        let Some(connected) = handle
             .closing
             .run_until_cancelled(Box::pin(handshake))
             .await
@@ -153,7 +153,7 @@ impl QuicAcceptor {
         };
         let (user, outcome) = match connected {
             Ok(Ok((connection, user, alpn))) => {
-                let outcome = self.serve(&connection, &user, alpn, registration).await;
+                let outcome = self.serve(&connection, &user, alpn, handle).await;
                 (Some(user), outcome)
             }
             Ok(Err(refusal)) => (None, Err(refusal)),
@@ -187,7 +187,7 @@ impl QuicAcceptor {
         connection: &Connection,
         user: &Arc<User>,
         alpn: Alpn,
-        registration: &Registration,
+        handle: &ConnectionHandle,
     ) -> Result<(), AcceptError> {
         let check = || {
             self.host.check_user(user).inspect_err(|why| {
@@ -200,11 +200,11 @@ impl QuicAcceptor {
         check()?;
         let served = async {
             match alpn {
-                Alpn::Peer => self.serve_peer(connection, user, registration).await,
-                Alpn::Client => self.serve_client(connection, user, registration).await,
+                Alpn::Peer => self.serve_peer(connection, user, handle).await,
+                Alpn::Client => self.serve_client(connection, user, handle).await,
             }
         };
-        let outcome = registration
+        let outcome = handle
             .closing
             .run_until_cancelled(Box::pin(served))
             .await;
@@ -227,7 +227,7 @@ impl QuicAcceptor {
         let connection = incoming.await?;
         match peer_identity(&connection) {
             Ok((_, alpn)) => {
-                let user = Arc::new(User::of_connection(&connection)?);
+                let user = Arc::new(User::from_connection(&connection)?);
                 Ok((connection, user, alpn))
             }
             Err(error) => {
@@ -241,11 +241,11 @@ impl QuicAcceptor {
         &self,
         connection: &Connection,
         oldest: ClusterVersion,
-    ) -> Result<(Hello, (quinn::SendStream, Frames)), AcceptError> {
+    ) -> Result<(Hello, (quinn::SendStream, FrameStream)), AcceptError> {
         let host = &self.host;
-        let greeted = async {
+        let exchange = async {
             let (mut send, recv) = connection.accept_bi().await?;
-            let mut frames = Frames::new(recv);
+            let mut frames = FrameStream::new(recv);
             let mut reply =
                 HelloReply::new(oldest.get(), host.cluster, &host.name, host.ring_epoch());
             reply.process = Some(host.process.id);
@@ -257,42 +257,42 @@ impl QuicAcceptor {
                 .await?;
             Ok((hello, (send, frames)))
         };
-        let greeted = timeout(HANDSHAKE_TIMEOUT, greeted)
+        let exchange = timeout(HANDSHAKE_TIMEOUT, exchange)
             .await
             .unwrap_or(Err(AcceptError::Silent));
-        if let Err(refusal) = &greeted {
+        if let Err(refusal) = &exchange {
             connection.close(
                 quic_close_code(close::HELLO),
                 refusal.to_string().as_bytes(),
             );
         }
-        greeted
+        exchange
     }
 
     async fn serve_peer(
         &self,
         connection: &Connection,
         user: &Arc<User>,
-        registration: &Registration,
+        handle: &ConnectionHandle,
     ) -> Result<(), AcceptError> {
         let id = NodeId::of_name(&user.principal.name);
         let (hello, (send, control)) = self
             .accept_hello(connection, self.host.config().version)
             .await?;
-        if hello.joins {
+        if hello.is_join_request {
             let answer = join::on_join_request(&self.host, &user.principal, send, control);
             let answered = timeout(2 * HANDSHAKE_TIMEOUT, answer).await;
             return answered.unwrap_or(Ok(())).map_err(AcceptError::Handshake);
         }
         let name = &user.principal.name;
         let peer = hello.peer.as_ref();
-        let from = canonical(connection.remote_address());
+        let from = canonical_address(connection.remote_address());
         if peer.is_some_and(|peer| self.host.detect_second_cluster(&user.principal, from, peer)) {
             self.refuse_peer(connection, id);
             return Err(AcceptError::EarlierCluster);
         }
         let link = self.host.link_to(id);
-        let Some(link) = link.filter(|link| link.leads_to(&user.principal.name) && id != self.me)
+        let Some(link) = link.filter(|link| link.is_to_node(&user.principal.name) && id != self.me)
         else {
             self.refuse_peer(connection, id);
             // A joining node dials every second until it is staged. The audit log has its requests to join.
@@ -302,7 +302,7 @@ impl QuicAcceptor {
             return Err(AcceptError::NotAMember(user.principal.name.clone()));
         };
         let admit = self
-            .incumbents
+            .peer_processes
             .admit(&self.host, name, link.address(), connection, peer);
         if let Err(refusal) = Box::pin(admit).await {
             connection.close(
@@ -327,7 +327,7 @@ impl QuicAcceptor {
         let is_outdated =
             || supported < ClusterVersion::NEWEST && supported < self.host.config().version;
         link.reconnect_now(connection.remote_address());
-        registration.authenticate(user.clone())?;
+        handle.authenticate(user.clone())?;
         let peers = self.host.connections.peer_count();
         set_receive_window(connection, self.host.buffers.budget.peer_window(peers));
         self.spawn_peer_stream(connection, id, control);
@@ -349,18 +349,18 @@ impl QuicAcceptor {
                     Err(_) => break,
                 },
                 stream = connection.accept_uni() => match stream {
-                    Ok(stream) => self.spawn_peer_stream(connection, id, Frames::new(stream)),
+                    Ok(stream) => self.spawn_peer_stream(connection, id, FrameStream::new(stream)),
                     Err(_) => break,
                 },
             }
         }
-        self.incumbents.on_closed(id, connection);
+        self.peer_processes.on_closed(id, connection);
         Ok(())
     }
 
     fn refuse_peer(&self, connection: &Connection, peer: NodeId) {
         // A removed node asks for the configuration next, and a barred one could not answer.
-        let code = if self.host.is_removed(peer) && !self.host.is_barred() {
+        let code = if self.host.is_removed(peer) && !self.host.is_unadmitted() {
             close::REMOVED
         } else {
             close::ROLE
@@ -377,21 +377,21 @@ impl QuicAcceptor {
         }
     }
 
-    fn spawn_peer_stream(&self, connection: &Connection, from: NodeId, mut send_queue: Frames) {
+    fn spawn_peer_stream(&self, connection: &Connection, from: NodeId, mut stream: FrameStream) {
         let host = self.host.clone();
         let connection = connection.clone();
-        send_queue.allow_peer_frame_size();
+        stream.allow_peer_frame_size();
         self.tasks.spawn(async move {
             let mut frames = Vec::new();
             let ended = loop {
-                match send_queue.receive(&mut frames).await {
+                match stream.receive(&mut frames).await {
                     Ok(true) => {}
                     Ok(false) => break None,
                     Err(error) => break Some(error),
                 }
                 host.on_peer_messages(frames.drain(..), from);
             };
-            close_if_garbage(&connection, ended);
+            close_on_invalid_frames(&connection, ended);
         });
     }
 
@@ -399,10 +399,10 @@ impl QuicAcceptor {
         &self,
         connection: &Connection,
         user: &Arc<User>,
-        registration: &Registration,
+        handle: &ConnectionHandle,
     ) -> Result<(), AcceptError> {
         let principal = Arc::new(user.principal.clone());
-        registration
+        handle
             .authenticate(user.clone())
             .inspect_err(|full| {
                 self.host.metrics.count_refused(Limit::Connections);
@@ -415,9 +415,9 @@ impl QuicAcceptor {
             .host
             .buffers
             .answers
-            .of(&principal.name)
+            .user_share(&principal.name)
             .sub_pool(ANSWER_PARTS);
-        let arriving = BytePool::new(self.host.buffers.requests.max() / ARRIVING_PARTS);
+        let partial_frames = BytePool::new(self.host.buffers.requests.max() / PARTIAL_FRAMES_DIVISOR);
         let spawn = |send, frames| {
             let mut queue = SendQueue::new(pool.clone());
             queue.protocol = queue.protocol.min(hello.proto_max);
@@ -425,7 +425,7 @@ impl QuicAcceptor {
                 connection,
                 &principal,
                 Arc::new(queue),
-                &arriving,
+                &partial_frames,
                 send,
                 frames,
             )
@@ -433,9 +433,9 @@ impl QuicAcceptor {
         let send_queue = spawn(send, frames);
         self.host.clients.add(&send_queue);
         let host = self.host.clone();
-        let gone = connection.clone();
+        let watched = connection.clone();
         self.tasks.spawn(async move {
-            if gone.closed().await == quinn::ConnectionError::LocallyClosed {
+            if watched.closed().await == quinn::ConnectionError::LocallyClosed {
                 host.cancel_connection(&send_queue);
             }
         });
@@ -445,9 +445,9 @@ impl QuicAcceptor {
             tokio::select! {
                 biased;
                 _ = connection.closed() => break,
-                permit = self.host.buffers.streams.acquire(&principal.name) => permits.push(permit),
+                permit = self.host.buffers.stream_permits.acquire(&principal.name) => permits.push(permit),
             }
-            spawn(send, Frames::new(recv));
+            spawn(send, FrameStream::new(recv));
         }
         Ok(())
     }
@@ -457,47 +457,47 @@ impl QuicAcceptor {
         connection: &Connection,
         principal: &Arc<Principal>,
         send_queue: Arc<SendQueue>,
-        arriving: &Arc<BytePool>,
+        partial_frames: &Arc<BytePool>,
         mut send: quinn::SendStream,
-        requests: Frames,
+        requests: FrameStream,
     ) -> Arc<SendQueue> {
         send_queue.open();
         let writer = send_queue.clone();
-        let gone = connection.clone();
+        let watched = connection.clone();
         self.tasks.spawn(async move {
             tokio::select! {
                 biased;
                 error = writer.write_to(&mut send) => if matches!(error, SendQueueError::Stalled) {
-                    gone.close(quic_close_code(close::PROTOCOL), b"the client is not reading responses");
+                    watched.close(quic_close_code(close::PROTOCOL), b"the client is not reading responses");
                 },
-                _ = gone.closed() => {}
+                _ = watched.closed() => {}
             }
             writer.close();
         });
-        let intake = Intake {
+        let reader = RequestReader {
             host: self.host.clone(),
             connection: connection.clone(),
             principal: principal.clone(),
             answers: send_queue.clone(),
-            requests: self.host.buffers.requests.of(&principal.name),
-            arriving: arriving.clone(),
+            request_pool: self.host.buffers.requests.user_share(&principal.name),
+            partial_frames: partial_frames.clone(),
         };
         let budget = self.host.buffers.budget;
         self.tasks.spawn(async move {
             let window =
-                || budget.client_window(intake.host.connections.authenticated_count(Port::Quic));
-            let address = intake.connection.remote_address();
-            let ended = audit::with_remote_address(address, intake.run(requests, window)).await;
-            close_if_garbage(&intake.connection, ended.err());
+                || budget.client_window(reader.host.connections.authenticated_count(Port::Quic));
+            let address = reader.connection.remote_address();
+            let ended = audit::with_remote_address(address, reader.run(requests, window)).await;
+            close_on_invalid_frames(&reader.connection, ended.err());
         });
         send_queue
     }
 }
 
 /// Closes the whole connection if a stream did not contain valid frames.
-fn close_if_garbage(connection: &Connection, ended: Option<ReceiveError>) {
+fn close_on_invalid_frames(connection: &Connection, ended: Option<ReceiveError>) {
     match ended {
-        Some(error @ (ReceiveError::Frame(_) | ReceiveError::Torn | ReceiveError::Stalled)) => {
+        Some(error @ (ReceiveError::Frame(_) | ReceiveError::Truncated | ReceiveError::Stalled)) => {
             let address = connection.remote_address();
             tracing::info!(%address, %error, "connection closed: invalid frames");
             connection.close(

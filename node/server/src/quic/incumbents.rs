@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     access::user::User,
     host::Host,
-    net::frames::{Frames, HANDSHAKE_TIMEOUT, quic_close_code},
+    net::frames::{FrameStream, HANDSHAKE_TIMEOUT, quic_close_code},
 };
 
 /// How long a probe waits for a peer that seems to be down.
@@ -34,7 +34,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The process that was last admitted for a peer.
 #[derive(Clone, Copy)]
-struct Incumbent {
+struct PeerProcess {
     /// `None` for release 0.3.0.
     process: Option<u64>,
     address: SocketAddr,
@@ -46,7 +46,7 @@ pub(super) enum Refusal {
     #[error("{0} is already running at {1}")]
     Duplicate(String, SocketAddr),
     #[error("another process of {0} still seems to be running; try again")]
-    Undecided(String),
+    PossibleDuplicate(String),
 }
 
 impl Refusal {
@@ -54,27 +54,27 @@ impl Refusal {
     pub(super) const fn close_code(&self) -> u32 {
         match self {
             Self::Duplicate(..) => close::DUPLICATE,
-            Self::Undecided(_) => close::HELLO,
+            Self::PossibleDuplicate(_) => close::HELLO,
         }
     }
 }
 
 /// The admitted processes of all peers that have connected.
-pub(crate) struct Incumbents {
+pub(crate) struct PeerProcesses {
     endpoint: Endpoint,
-    known: Mutex<BTreeMap<NodeId, Incumbent>>,
+    admitted: Mutex<BTreeMap<NodeId, PeerProcess>>,
 }
 
-impl Incumbents {
+impl PeerProcesses {
     pub(crate) fn new(endpoint: Endpoint) -> Self {
         Self {
             endpoint,
-            known: Mutex::default(),
+            admitted: Mutex::default(),
         }
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeMap<NodeId, Incumbent>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn admitted(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerProcess>> {
+        self.admitted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Admits the process that has connected as the peer `name`, whose address in the cluster is `listed`.
@@ -87,27 +87,27 @@ impl Incumbents {
         hello: Option<&PeerHello>,
     ) -> Result<(), Refusal> {
         let id = NodeId::of_name(name);
-        let caller = Incumbent {
+        let caller = PeerProcess {
             process: hello.map(|hello| hello.process),
-            address: canonical(connection.remote_address()),
+            address: canonical_address(connection.remote_address()),
         };
-        let known = self.known().get(&id).copied();
-        let is_new = known.is_none_or(|known| known.process != caller.process);
-        if is_new && known.is_none_or(|known| known.address != caller.address) {
+        let admitted = self.admitted().get(&id).copied();
+        let is_new = admitted.is_none_or(|admitted| admitted.process != caller.process);
+        if is_new && admitted.is_none_or(|admitted| admitted.address != caller.address) {
             let found = timeout(LOOKUP_TIMEOUT, Resolver::system().addresses(listed)).await;
             let mut addresses = found.unwrap_or_default();
             // Otherwise the remaining addresses may just be unused ones of the caller's own host.
             let has_moved =
-                known.is_some() || !(addresses.is_empty() || addresses.contains(&caller.address));
+                admitted.is_some() || !(addresses.is_empty() || addresses.contains(&caller.address));
             addresses.retain(|address| *address != caller.address);
             // The name of a pod may already lead to the clone, so the last socket address comes first.
-            if let Some(known) = known {
-                addresses.retain(|address| *address != known.address);
-                addresses.insert(0, known.address);
+            if let Some(admitted) = admitted {
+                addresses.retain(|address| *address != admitted.address);
+                addresses.insert(0, admitted.address);
             }
             let is_contested =
                 || has_moved && hello.is_some_and(|hello| host.sees_other_process(id, hello));
-            let may_respond = || is_contested() || (has_moved && host.has_heartbeats_of(id));
+            let may_respond = || is_contested() || (has_moved && host.is_peer_reachable(id));
             let probe = timeout(HANDSHAKE_TIMEOUT, self.probe(host, name, addresses));
             let running = tokio::select! {
                 biased;
@@ -118,11 +118,11 @@ impl Incumbents {
                 return Err(Refusal::Duplicate(name.to_owned(), other.address));
             }
             if running.is_none() && is_contested() {
-                return Err(Refusal::Undecided(name.to_owned()));
+                return Err(Refusal::PossibleDuplicate(name.to_owned()));
             }
         }
         if connection.close_reason().is_none() {
-            self.known().insert(id, caller);
+            self.admitted().insert(id, caller);
             if let Some(hello) = hello.filter(|_| is_new) {
                 host.on_new_process(id, hello);
             }
@@ -135,7 +135,7 @@ impl Incumbents {
         if let Some(ConnectionError::ApplicationClosed(closed)) = connection.close_reason()
             && closed.error_code == quic_close_code(close::SHUTDOWN)
         {
-            self.known().remove(&peer);
+            self.admitted().remove(&peer);
         }
     }
 
@@ -145,7 +145,7 @@ impl Incumbents {
         host: &Host,
         name: &str,
         addresses: Vec<SocketAddr>,
-    ) -> Option<Incumbent> {
+    ) -> Option<PeerProcess> {
         let config = host
             .credentials()
             .client_config(Alpn::Peer, Some(name))
@@ -153,16 +153,16 @@ impl Incumbents {
         let connection = connect_any(&self.endpoint, &config, addresses.into_iter())
             .await?
             .ok()?;
-        host.check_user(&User::of_connection(&connection).ok()?)
+        host.check_user(&User::from_connection(&connection).ok()?)
             .ok()?;
         let (mut send, recv) = connection.open_bi().await.ok()?;
         // With `joins`, the peer does not treat this connection as a link, and does not probe in return.
         let hello = Hello {
-            joins: true,
+            is_join_request: true,
             peer: Some(host.peer_hello(name)),
             ..Hello::new(host.cluster, &host.name, 0)
         };
-        let reply = Frames::new(recv)
+        let reply = FrameStream::new(recv)
             .send_hello(&mut send, &hello, host.cluster)
             .await
             .ok()?;
@@ -170,9 +170,9 @@ impl Incumbents {
             quic_close_code(close::SHUTDOWN),
             b"only checking that this node still runs",
         );
-        Some(Incumbent {
+        Some(PeerProcess {
             process: reply.process,
-            address: canonical(connection.remote_address()),
+            address: canonical_address(connection.remote_address()),
         })
     }
 }
@@ -185,6 +185,6 @@ async fn until_unreachable(may_respond: impl Fn() -> bool) {
 }
 
 /// A socket that listens on IPv6 reports its IPv4 peers with mapped addresses.
-pub(super) const fn canonical(address: SocketAddr) -> SocketAddr {
+pub(super) const fn canonical_address(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

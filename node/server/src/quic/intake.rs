@@ -13,12 +13,12 @@ use crate::{
     host::Host,
     memory::{
         estimates::BucketSlot,
-        pool::{ByteLease, BytePool, SMALL_BYTES},
+        pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
     },
     net::{
         buffers::{MEMORY_WAIT, refuse_for_memory},
         codec::{ClientBatch, cancel_positions, decode_request, remove_cancelled, send_response},
-        frames::{ARRIVAL_TIMEOUT, Arrived, Frames, ReceiveError},
+        frames::{ARRIVAL_TIMEOUT, StreamEvent, FrameStream, ReceiveError},
         send_queue::SendQueue,
     },
 };
@@ -28,23 +28,23 @@ use crate::{
 const BATCH_BYTES: usize = 256 << 10;
 
 /// The receiving side of one stream of a client.
-pub(crate) struct Intake {
+pub(crate) struct RequestReader {
     pub(crate) host: Arc<Host>,
     pub(crate) connection: Connection,
     pub(crate) principal: Arc<Principal>,
     pub(crate) answers: Arc<SendQueue>,
     /// The user's share of the memory for requests.
-    pub(crate) requests: Arc<BytePool>,
+    pub(crate) request_pool: Arc<BytePool>,
     /// The large frames that are arriving on all streams of the connection. So a client that sends slowly
     /// keeps only a part of the memory for requests.
-    pub(crate) arriving: Arc<BytePool>,
+    pub(crate) partial_frames: Arc<BytePool>,
 }
 
-impl Intake {
+impl RequestReader {
     /// Serves the stream until it ends. `window` returns how many bytes the client may send ahead.
     pub(crate) async fn run(
         &self,
-        mut stream: Frames,
+        mut stream: FrameStream,
         window: impl Fn() -> usize,
     ) -> Result<(), ReceiveError> {
         if self.principal.role == Role::Admin && !self.principal.scoped {
@@ -57,12 +57,12 @@ impl Intake {
             if std::mem::replace(&mut granted, window) != window {
                 set_receive_window(&self.connection, window);
             }
-            let arrived = stream.receive_up_to(SMALL_BYTES, &mut frames).await?;
+            let arrived = stream.receive_up_to(SMALL_LEASE_BYTES, &mut frames).await?;
             let mut large = None;
             let _turn = match arrived {
-                Arrived::End => return Ok(()),
-                Arrived::Frames => None,
-                Arrived::Header(length) => {
+                StreamEvent::End => return Ok(()),
+                StreamEvent::Frames => None,
+                StreamEvent::LargeHeader(length) => {
                     // A client that sends a byte now and then must not keep its memory.
                     let received = timeout(
                         ARRIVAL_TIMEOUT,
@@ -116,7 +116,7 @@ impl Intake {
             if frame.kind != kind::CANCEL
                 && let Some(request) = decode_request(frame, &self.answers)
             {
-                read += buffers.sizes.estimate(&request);
+                read += buffers.response_sizes.estimate(&request);
                 requests.push((frame.id, request));
             }
             if large.is_some() || BATCH_BYTES <= written + read {
@@ -133,11 +133,11 @@ impl Intake {
             let requests = match large {
                 Some(lease) => lease,
                 None if written == 0
-                    || (written <= SMALL_BYTES && !self.requests.is_exhausted()) =>
+                    || (written <= SMALL_LEASE_BYTES && !self.request_pool.is_exhausted()) =>
                 {
-                    self.requests.charge(written)
+                    self.request_pool.charge(written)
                 }
-                None => self.requests.reserve(written).await,
+                None => self.request_pool.reserve(written).await,
             };
             [answers, requests]
         };
@@ -147,7 +147,7 @@ impl Intake {
             let is_data = |(_, request): &mut (u64, _)| BucketSlot::for_request(request).is_some();
             for (id, request) in requests.extract_if(.., is_data) {
                 buffers
-                    .sizes
+                    .response_sizes
                     .lower_estimates(BucketSlot::for_request(&request));
                 self.refuse(id, limit);
             }
@@ -162,16 +162,16 @@ impl Intake {
     /// `None` if one of them takes longer than `MEMORY_WAIT`.
     async fn receive_large(
         &self,
-        stream: &mut Frames,
+        stream: &mut FrameStream,
         length: usize,
         frames: &mut Vec<Frame>,
     ) -> Result<Option<(ByteLease, ByteLease)>, ReceiveError> {
-        let Ok(turn) = timeout(MEMORY_WAIT, self.arriving.reserve(length)).await else {
+        let Ok(turn) = timeout(MEMORY_WAIT, self.partial_frames.reserve(length)).await else {
             return Ok(None);
         };
-        let mut lease = self.requests.charge(0);
+        let mut lease = self.request_pool.charge(0);
         // This stands for the bytes that came with the header.
-        let mut arrived = SMALL_BYTES;
+        let mut arrived = SMALL_LEASE_BYTES;
         while frames.is_empty() {
             if timeout(
                 MEMORY_WAIT,

@@ -10,10 +10,10 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quinn::SendStream;
 use quorate_client::{
     tls::{Alpn, Credentials},
-    transport::{ConnectFailure, Resolver, close, connect, dialler, rejection},
+    transport::{ConnectFailure, Resolver, close, connect, client_endpoint, certificate_rejection},
 };
 use quorate_core::{
-    cluster::pending::{MemberRecord, Welcome},
+    cluster::pending::{MemberRecord, JoinResponse},
     message::{Principal, wire::kind},
 };
 use quorate_ring::{Member, NodeId};
@@ -28,22 +28,22 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     access::user::User,
     config::error::ServeError,
-    dev::cut::Cut,
+    dev::cut::NetworkPartition,
     host::Host,
     net::{
-        frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, quic_close_code},
+        frames::{FrameStream, HANDSHAKE_TIMEOUT, HandshakeError, quic_close_code},
         link::Link,
     },
     observe::audit::{self, AuditEntry},
 };
 
 /// How long a joining node looks for a member that answers.
-const ASK_MAX: Duration = Duration::from_secs(15);
-const ASK_EVERY: Duration = Duration::from_millis(500);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node whose store cannot be opened waits for the responses of the members.
-const PROBE_MAX: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a node that has joined but owns no partitions yet checks that the cluster still knows it.
-const RETRY_EVERY: Duration = Duration::from_secs(10);
+const REANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a node asks one member that calls it removed, until it has a configuration that says so too.
 const REMOVAL_RETRY_EVERY: Duration = Duration::from_secs(2);
 
@@ -53,7 +53,7 @@ pub(crate) struct Joiner {
     pub(crate) me: Member,
     /// The addresses of members, asked in this order.
     pub(crate) seed_addresses: Vec<String>,
-    pub(crate) cut: Option<Cut>,
+    pub(crate) partition: Option<NetworkPartition>,
 }
 
 /// The body of a request to join.
@@ -68,14 +68,14 @@ struct JoinRequest {
 /// The optional status report in a request to join. Release 0.4.0 ignores it.
 #[derive(Serialize, Deserialize)]
 struct JoinStatus {
-    /// A message for operators, if the node's store cannot be opened. It also requests [`Welcome::report`].
+    /// A message for operators, if the node's store cannot be opened. It also requests [`JoinResponse::report`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     unopenable: Option<String>,
 }
 
 /// Why a request to join failed.
 #[derive(Debug, thiserror::Error)]
-enum AskError {
+enum JoinError {
     #[error(transparent)]
     Start(#[from] std::io::Error),
     #[error(transparent)]
@@ -94,7 +94,7 @@ enum AskError {
     Refused(ErrorBody),
 }
 
-impl AskError {
+impl JoinError {
     /// Returns true if another attempt to join is pointless. A former `member` retries after a conflict: the
     /// cluster may still believe that this node's previous process is running at another address.
     fn is_final(&self, member: bool) -> bool {
@@ -102,7 +102,7 @@ impl AskError {
             Self::Refused(error) if error.code == ErrorCode::Conflict => !member,
             Self::Refused(error) => error.code != ErrorCode::Unavailable,
             Self::Tls(_)
-            | Self::Handshake(HandshakeError::Refused(_) | HandshakeError::Disagree(_)) => true,
+            | Self::Handshake(HandshakeError::Refused(_) | HandshakeError::Incompatible(_)) => true,
             Self::Connection(error) | Self::Connect(ConnectFailure::Connection(error)) => {
                 is_certificate_error(error)
             }
@@ -133,15 +133,15 @@ pub(super) fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
 
 impl Joiner {
     /// Asks all members once, and passes each response to `responded`. Blocks for
-    /// at most [`PROBE_MAX`]. For `unopenable`, see [`JoinStatus`]. `rejected` receives a description of
+    /// at most [`PROBE_TIMEOUT`]. For `unopenable`, see [`JoinStatus`]. `rejected` receives a description of
     /// each rejection.
-    pub(crate) fn ask_running_members(
+    pub(crate) fn probe_members(
         &self,
         unopenable: &str,
         mut rejected: impl FnMut(String),
-        mut responded: impl FnMut(NodeId, Welcome),
+        mut responded: impl FnMut(NodeId, JoinResponse),
     ) -> Result<(), ServeError> {
-        let ask = async |address: &String| {
+        let request = async |address: &String| {
             let response = self
                 .request_join(&self.credentials, address, Some(unopenable))
                 .await;
@@ -150,9 +150,9 @@ impl Joiner {
         let members = self.seed_addresses.iter();
         let runtime = Builder::new_current_thread().enable_all().build();
         runtime.map_err(ServeError::Start)?.block_on(async {
-            let mut asked: FuturesUnordered<_> = members.map(ask).collect();
-            let deadline = Instant::now() + PROBE_MAX;
-            while let Ok(Some(response)) = timeout_at(deadline, asked.next()).await {
+            let mut pending: FuturesUnordered<_> = members.map(request).collect();
+            let deadline = Instant::now() + PROBE_TIMEOUT;
+            while let Ok(Some(response)) = timeout_at(deadline, pending.next()).await {
                 match response {
                     Ok((from, welcome)) => {
                         responded(NodeId::of_name(&from.principal.name), welcome);
@@ -169,24 +169,24 @@ impl Joiner {
 
     /// Asks all members in turn until one answers. Blocks, because the server's runtime does not
     /// exist yet. `member` says that this node was a member before.
-    pub(crate) fn join_via_any_member(&self, member: bool) -> Result<Welcome, ServeError> {
-        self.join_if(member, |_| Ok(()))
+    pub(crate) fn join_via_any_member(&self, member: bool) -> Result<JoinResponse, ServeError> {
+        self.join_with_check(member, |_| Ok(()))
     }
 
     /// Like [`Self::join_via_any_member`], but skips the answers in which `check` finds a problem.
-    pub(crate) fn join_if(
+    pub(crate) fn join_with_check(
         &self,
         member: bool,
-        check: impl Fn(&Welcome) -> Result<(), String>,
-    ) -> Result<Welcome, ServeError> {
+        check: impl Fn(&JoinResponse) -> Result<(), String>,
+    ) -> Result<JoinResponse, ServeError> {
         if self.seed_addresses.is_empty() {
             let problems = Vec::new();
-            return Err(ServeError::NotJoined { problems });
+            return Err(ServeError::JoinFailed { problems });
         }
         let runtime = Builder::new_current_thread().enable_all().build();
         runtime.map_err(ServeError::Start)?.block_on(async {
-            let deadline = Instant::now() + ASK_MAX;
-            let mut told = false;
+            let deadline = Instant::now() + JOIN_TIMEOUT;
+            let mut has_logged = false;
             loop {
                 let mut problems = Vec::new();
                 for address in &self.seed_addresses {
@@ -198,22 +198,22 @@ impl Joiner {
                         Err(error) => {
                             // Log failures only in the first pass over the members. The returned error
                             // contains the last answers.
-                            if !told {
+                            if !has_logged {
                                 tracing::warn!(%address, %error, "cannot join through this member");
                             }
                             let stop = error.is_final(member);
                             problems.push(format!("{address}: {error}"));
                             if stop {
-                                return Err(ServeError::NotJoined { problems });
+                                return Err(ServeError::JoinFailed { problems });
                             }
                         }
                     }
                 }
                 if deadline < Instant::now() {
-                    return Err(ServeError::NotJoined { problems });
+                    return Err(ServeError::JoinFailed { problems });
                 }
-                told = true;
-                sleep(ASK_EVERY).await;
+                has_logged = true;
+                sleep(JOIN_RETRY_INTERVAL).await;
             }
         })
     }
@@ -224,12 +224,12 @@ impl Joiner {
         credentials: &Credentials,
         address: &str,
         unopenable: Option<&str>,
-    ) -> Result<(User, Welcome), AskError> {
+    ) -> Result<(User, JoinResponse), JoinError> {
         // A slow lookup must not use up the time for the handshake.
-        let resolved = Resolver::system().until_known(address).await;
+        let resolved = Resolver::system().until_resolved(address).await;
         resolved.map_err(ConnectFailure::Dns)?;
-        let asked = Box::pin(self.exchange_join_frames(credentials, address, unopenable));
-        timeout(HANDSHAKE_TIMEOUT, asked)
+        let pending = Box::pin(self.exchange_join_frames(credentials, address, unopenable));
+        timeout(HANDSHAKE_TIMEOUT, pending)
             .await
             .unwrap_or_else(|_| Err(ConnectFailure::timed_out(address).into()))
     }
@@ -239,27 +239,27 @@ impl Joiner {
         credentials: &Credentials,
         address: &str,
         unopenable: Option<&str>,
-    ) -> Result<(User, Welcome), AskError> {
+    ) -> Result<(User, JoinResponse), JoinError> {
         // This connection has its own socket, so check here whether a simulated network partition blocks it.
-        if let (Some(cut), Ok(address)) = (&self.cut, address.parse())
-            && cut.is_cut_off_from(address)
+        if let (Some(partition), Ok(address)) = (&self.partition, address.parse())
+            && partition.is_cut_off_from(address)
         {
             return std::future::pending().await;
         }
-        let endpoint = dialler()?;
+        let endpoint = client_endpoint()?;
         let dial = credentials.client_config(Alpn::Peer, None)?;
         let connection = connect(&endpoint, &dial, address).await?;
-        let member = User::of_connection(&connection)?;
+        let member = User::from_connection(&connection)?;
         let (mut send, recv) = connection.open_bi().await?;
-        let mut frames = Frames::new(recv);
+        let mut frames = FrameStream::new(recv);
         let cluster = credentials.identity().cluster;
         let mut hello = Hello::new(cluster, &self.me.name, 0);
-        hello.joins = true;
-        let greeted = frames.send_hello(&mut send, &hello, cluster).await;
-        if let Some(rejection) = rejection(&connection) {
+        hello.is_join_request = true;
+        let exchange = frames.send_hello(&mut send, &hello, cluster).await;
+        if let Some(rejection) = certificate_rejection(&connection) {
             return Err(rejection.into());
         }
-        greeted?;
+        exchange?;
         let request = JoinRequest {
             member: MemberRecord::from(&self.me),
             status: JoinStatus {
@@ -272,8 +272,8 @@ impl Joiner {
         endpoint.wait_idle().await;
         match answer.kind {
             kind::WELCOME => Ok((member, decode_body(&answer.body)?)),
-            frame::kind::ERROR => Err(AskError::Refused(decode_body(&answer.body)?)),
-            _ => Err(AskError::Handshake(HandshakeError::NoHello)),
+            frame::kind::ERROR => Err(JoinError::Refused(decode_body(&answer.body)?)),
+            _ => Err(JoinError::Handshake(HandshakeError::NoHello)),
         }
     }
 
@@ -287,8 +287,8 @@ impl Joiner {
     pub(crate) async fn retry_join(self: Arc<Self>, host: Arc<Host>, ended: CancellationToken) {
         let turns = self.seed_addresses.iter().cycle();
         for address in turns {
-            let rest = sleep(RETRY_EVERY);
-            if ended.run_until_cancelled(rest).await.is_none() {
+            let pause = sleep(REANNOUNCE_INTERVAL);
+            if ended.run_until_cancelled(pause).await.is_none() {
                 return;
             }
             if !host.awaits_partitions()
@@ -297,18 +297,18 @@ impl Joiner {
             {
                 continue;
             }
-            self.ask_again(&host, address, |_| true).await;
+            self.resend_join(&host, address, |_| true).await;
         }
     }
 
     /// Fetches the configuration from the peer of `link` whenever that says that this node was removed.
     /// Nodes that were removed together still reach each other. Until they learn of it, they acknowledge
     /// writes that the cluster never gets. Never returns.
-    pub(crate) async fn learn_of_removal(&self, host: &Host, link: &Link) {
+    pub(crate) async fn fetch_config_on_removal(&self, host: &Host, link: &Link) {
         loop {
-            let address = link.until_told_removed().await;
-            if !host.is_barred() {
-                self.ask_again(host, address, |name| link.leads_to(name))
+            let address = link.until_removal_notice().await;
+            if !host.is_unadmitted() {
+                self.resend_join(host, address, |name| link.is_to_node(name))
                     .await;
             }
             sleep(REMOVAL_RETRY_EVERY).await;
@@ -316,7 +316,7 @@ impl Joiner {
     }
 
     /// Repeats the request to join, and passes the answer to the node if its sender's name `is_expected`.
-    async fn ask_again(&self, host: &Host, address: &str, is_expected: impl Fn(&str) -> bool) {
+    async fn resend_join(&self, host: &Host, address: &str, is_expected: impl Fn(&str) -> bool) {
         // The certificates may have been reloaded since the start.
         match self.request_join(&host.credentials(), address, None).await {
             Ok((from, welcome)) => match (host.check_user(&from), &from.principal.name) {
@@ -342,15 +342,15 @@ pub(crate) async fn on_join_request(
     host: &Host,
     applicant: &Principal,
     mut send: SendStream,
-    mut frames: Frames,
+    mut frames: FrameStream,
 ) -> Result<(), HandshakeError> {
     let name = applicant.name.as_str();
-    let question = frames.receive_one().await?;
-    if question.kind != kind::JOIN {
+    let request = frames.receive_one().await?;
+    if request.kind != kind::JOIN {
         return Err(HandshakeError::NoHello);
     }
-    let record: MemberRecord = decode_body(&question.body)?;
-    let JoinStatus { unopenable } = decode_body(&question.body)?;
+    let record: MemberRecord = decode_body(&request.body)?;
+    let JoinStatus { unopenable } = decode_body(&request.body)?;
     let member = record
         .member()
         .map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()));
@@ -371,7 +371,7 @@ pub(crate) async fn on_join_request(
             audit::log_refusal(Some(applicant), "ask to join", &error.message);
             let mut out = BytesMut::new();
             if Response::Error(error)
-                .append_to(&mut out, question.id)
+                .append_to(&mut out, request.id)
                 .is_ok()
             {
                 send.write_chunk(out.freeze()).await?;

@@ -1,7 +1,7 @@
 //! Commands about the connection and the server, such as `HELLO`, `CLIENT`, `CONFIG` and `TIME`.
 
 use bytes::Bytes;
-use quorate_redis::{glob::Glob, no_time, resp::Reply};
+use quorate_redis::{glob::Glob, clock_unsynced, resp::Reply};
 
 use super::{frontend::RedisFrontend, info::REDIS_VERSION};
 
@@ -15,7 +15,7 @@ pub(super) struct ClientState {
     pub(super) id: u64,
     name: Bytes,
     /// The RESP protocol version of this connection: 2 or 3.
-    pub(super) version: u8,
+    pub(super) resp_version: u8,
     pub(super) database: u32,
 }
 
@@ -24,7 +24,7 @@ impl ClientState {
         Self {
             id,
             name: Bytes::new(),
-            version: 2,
+            resp_version: 2,
             database: 0,
         }
     }
@@ -59,7 +59,7 @@ const SETTINGS: [(&str, &str); 8] = [
 
 /// Name fragments of the Redis settings that only tune in-memory encodings. `CONFIG SET` accepts and
 /// ignores these settings, since clients cannot observe their effect.
-const ENCODINGS: [&str; 5] = [
+const ENCODING_SETTINGS: [&str; 5] = [
     "-listpack-",
     "-ziplist-",
     "-intset-",
@@ -71,19 +71,19 @@ const ENCODINGS: [&str; 5] = [
 pub(super) fn on_ping(
     frontend: &RedisFrontend,
     database: Option<u32>,
-    rest: &[Bytes],
+    args: &[Bytes],
 ) -> Result<Reply, Reply> {
-    let reply = match rest {
+    let reply = match args {
         [] => Reply::Simple("PONG"),
         [text] => Reply::Bulk(text.clone()),
-        _ => return Err(Reply::wrong_number("ping")),
+        _ => return Err(Reply::wrong_arity("ping")),
     };
     frontend.readiness.check_database(database).map(|()| reply)
 }
 
 /// Answers `TIME` with the cluster's time: seconds and microseconds.
 pub(super) fn on_time(frontend: &RedisFrontend) -> Result<Reply, Reply> {
-    let now_ms = frontend.host.cluster_time_ms().ok_or_else(no_time)?;
+    let now_ms = frontend.host.cluster_time_ms().ok_or_else(clock_unsynced)?;
     let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
     Ok(Reply::Array(
         parts.map(|part| Reply::text(part.to_string())).into(),
@@ -91,8 +91,8 @@ pub(super) fn on_time(frontend: &RedisFrontend) -> Result<Reply, Reply> {
 }
 
 /// Answers `FUNCTION`. No functions are stored, so flushing them succeeds.
-pub(super) fn on_function(rest: &[Bytes]) -> Result<Reply, Reply> {
-    if rest[0].eq_ignore_ascii_case(b"flush") {
+pub(super) fn on_function(args: &[Bytes]) -> Result<Reply, Reply> {
+    if args[0].eq_ignore_ascii_case(b"flush") {
         return Ok(Reply::OK);
     }
     Err(Reply::error("functions are not supported; use EVAL"))
@@ -105,7 +105,7 @@ pub(super) fn hello_reply(client: &ClientState) -> Reply {
     Reply::Map(vec![
         pair("server", Reply::text("redis")),
         pair("version", Reply::text(REDIS_VERSION)),
-        pair("proto", Reply::Integer(client.version.into())),
+        pair("proto", Reply::Integer(client.resp_version.into())),
         pair("id", Reply::Integer(id)),
         pair("mode", Reply::text("standalone")),
         pair("role", Reply::text("master")),
@@ -114,21 +114,21 @@ pub(super) fn hello_reply(client: &ClientState) -> Reply {
 }
 
 /// Returns as much of a word as an error may repeat.
-fn excerpt(word: &[u8]) -> String {
+fn truncate_arg(word: &[u8]) -> String {
     String::from_utf8_lossy(&word[..word.len().min(128)]).into_owned()
 }
 
-pub(super) fn on_client(client: &mut ClientState, rest: &[Bytes]) -> Result<Reply, Reply> {
+pub(super) fn on_client(client: &mut ClientState, args: &[Bytes]) -> Result<Reply, Reply> {
     let id = i64::try_from(client.id).unwrap_or(i64::MAX);
     let described = |client: &ClientState| {
         format!(
             "id={id} name={} db={} resp={}",
             String::from_utf8_lossy(&client.name),
             client.database,
-            client.version
+            client.resp_version
         )
     };
-    match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
+    match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
         (b"id", []) => Ok(Reply::Integer(id)),
         (b"getname", []) if client.name.is_empty() => Ok(Reply::Nil),
         (b"getname", []) => Ok(Reply::Bulk(client.name.clone())),
@@ -142,14 +142,14 @@ pub(super) fn on_client(client: &mut ClientState, rest: &[Bytes]) -> Result<Repl
         },
         (b"info", []) => Ok(Reply::text(described(client))),
         _ => {
-            let name = excerpt(&rest[0]);
+            let name = truncate_arg(&args[0]);
             Err(Reply::error(&format!("CLIENT {name} is not supported")))
         }
     }
 }
 
-pub(super) fn on_config(rest: &[Bytes]) -> Result<Reply, Reply> {
-    match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
+pub(super) fn on_config(args: &[Bytes]) -> Result<Reply, Reply> {
+    match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
         (b"get", patterns) if patterns.len() > PATTERNS_MAX => Err(Reply::error(&format!(
             "CONFIG GET takes at most {PATTERNS_MAX} patterns"
         ))),
@@ -158,15 +158,15 @@ pub(super) fn on_config(rest: &[Bytes]) -> Result<Reply, Reply> {
                 .iter()
                 .map(|pattern| Glob::new(&pattern.to_ascii_lowercase()));
             let globs = globs.collect::<Result<Vec<_>, _>>()?;
-            let wanted = |name: &str| globs.iter().any(|glob| glob.matches(name.as_bytes()));
-            let found = SETTINGS.iter().filter(|(name, _)| wanted(name));
+            let matches = |name: &str| globs.iter().any(|glob| glob.matches(name.as_bytes()));
+            let found = SETTINGS.iter().filter(|(name, _)| matches(name));
             let pairs = found.map(|(name, value)| (Reply::text(*name), Reply::text(*value)));
             Ok(Reply::Map(pairs.collect()))
         }
         (b"set", [name, value]) => {
-            let name = excerpt(name).to_lowercase();
-            let is_so = |set: &(&str, &str)| set.0 == name && set.1.as_bytes() == value;
-            if SETTINGS.iter().any(is_so) || ENCODINGS.iter().any(|part| name.contains(part)) {
+            let name = truncate_arg(name).to_lowercase();
+            let is_unchanged = |set: &(&str, &str)| set.0 == name && set.1.as_bytes() == value;
+            if SETTINGS.iter().any(is_unchanged) || ENCODING_SETTINGS.iter().any(|part| name.contains(part)) {
                 return Ok(Reply::OK);
             }
             let message =

@@ -5,14 +5,14 @@
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 
-const PUBLISHED: u8 = 1;
-const PUBLISHED_TO_SHARD: u8 = 2;
-const CLAIM: u8 = 3;
-const RELEASE: u8 = 4;
+const PUBLISH_TAG: u8 = 1;
+const SPUBLISH_TAG: u8 = 2;
+const CLAIM_TAG: u8 = 3;
+const RELEASE_TAG: u8 = 4;
 
 /// A message that a client has published.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Published {
+pub(super) struct PubSubMessage {
     /// True for `SPUBLISH`, whose channels are apart from those of `PUBLISH`.
     pub(super) is_sharded: bool,
     pub(super) channel: Bytes,
@@ -32,14 +32,14 @@ pub(super) struct Ticket {
 /// What one node tells the others. Keys are named by a hash: a collision only costs time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Broadcast {
-    Published(Published),
+    Published(PubSubMessage),
     /// The sender asks for a turn to write the key.
-    Claim {
+    ClaimTurn {
         key: u64,
         ticket: Ticket,
     },
     /// The sender's turn at the key is over.
-    Release {
+    ReleaseTurn {
         key: u64,
     },
 }
@@ -51,22 +51,22 @@ impl Broadcast {
             Self::Published(message) => {
                 out.reserve_exact(9 + message.channel.len() + message.payload.len());
                 out.put_u8(if message.is_sharded {
-                    PUBLISHED_TO_SHARD
+                    SPUBLISH_TAG
                 } else {
-                    PUBLISHED
+                    PUBLISH_TAG
                 });
                 out.put_u64(message.channel.len() as u64);
                 out.put_slice(&message.channel);
                 out.put_slice(&message.payload);
             }
-            Self::Claim { key, ticket } => {
-                out.put_u8(CLAIM);
+            Self::ClaimTurn { key, ticket } => {
+                out.put_u8(CLAIM_TAG);
                 out.put_u64(*key);
                 out.put_u64(ticket.number);
                 out.put_u64(ticket.tiebreak);
             }
-            Self::Release { key } => {
-                out.put_u8(RELEASE);
+            Self::ReleaseTurn { key } => {
+                out.put_u8(RELEASE_TAG);
                 out.put_u64(*key);
             }
         }
@@ -78,23 +78,23 @@ impl Broadcast {
         let kind = bytes.try_get_u8().ok()?;
         let first = bytes.try_get_u64().ok()?;
         match kind {
-            PUBLISHED | PUBLISHED_TO_SHARD => {
+            PUBLISH_TAG | SPUBLISH_TAG => {
                 let length = usize::try_from(first)
                     .ok()
                     .filter(|length| *length <= bytes.len())?;
-                Some(Self::Published(Published {
-                    is_sharded: kind == PUBLISHED_TO_SHARD,
+                Some(Self::Published(PubSubMessage {
+                    is_sharded: kind == SPUBLISH_TAG,
                     channel: bytes.split_to(length),
                     payload: bytes,
                 }))
             }
-            CLAIM => {
+            CLAIM_TAG => {
                 let number = bytes.try_get_u64().ok()?;
                 let tiebreak = bytes.try_get_u64().ok()?;
                 let ticket = Ticket { number, tiebreak };
-                Some(Self::Claim { key: first, ticket })
+                Some(Self::ClaimTurn { key: first, ticket })
             }
-            RELEASE => Some(Self::Release { key: first }),
+            RELEASE_TAG => Some(Self::ReleaseTurn { key: first }),
             _ => None,
         }
     }
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn every_broadcast_has_fixed_bytes_and_a_truncated_one_is_dropped() {
         let published = |is_sharded, payload: &'static str| {
-            Broadcast::Published(Published {
+            Broadcast::Published(PubSubMessage {
                 is_sharded,
                 channel: "ch".into(),
                 payload: payload.into(),
@@ -123,10 +123,10 @@ mod tests {
             (published(false, "hi"), "01 0000000000000002 6368 6869"),
             (published(true, ""), "02 0000000000000002 6368"),
             (
-                Broadcast::Claim { key: 1, ticket },
+                Broadcast::ClaimTurn { key: 1, ticket },
                 "03 0000000000000001 0000000000000002 0000000000000003",
             ),
-            (Broadcast::Release { key: 1 }, "04 0000000000000001"),
+            (Broadcast::ReleaseTurn { key: 1 }, "04 0000000000000001"),
         ] {
             let bytes = broadcast.encode();
             assert_eq!(HEXLOWER.encode(&bytes), hex.replace(' ', ""));

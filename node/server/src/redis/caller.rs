@@ -14,22 +14,22 @@ pub(super) struct RedisCaller {
     /// Empty until the client has authenticated.
     pub(super) user: String,
     /// The user's memory for the replies of scripts, transactions and `KEYS`.
-    pub(super) replies: Arc<BytePool>,
+    pub(super) reply_pool: Arc<BytePool>,
     /// Cancelled when the client has left. Its quick writes still run: a client need not read their replies.
-    pub(super) left: CancellationToken,
-    /// Cancelled when no further command of the connection may run. This also cancels `left`.
-    pub(super) ended: CancellationToken,
+    pub(super) disconnected: CancellationToken,
+    /// Cancelled when no further command of the connection may run. This also cancels `disconnected`.
+    pub(super) aborted: CancellationToken,
 }
 
 impl RedisCaller {
     /// Returns the caller for a new connection, which the node ends through `closing`.
-    pub(super) fn new(replies: Arc<BytePool>, closing: &CancellationToken) -> Self {
-        let ended = closing.child_token();
+    pub(super) fn new(reply_pool: Arc<BytePool>, closing: &CancellationToken) -> Self {
+        let aborted = closing.child_token();
         Self {
             user: String::new(),
-            replies,
-            left: ended.child_token(),
-            ended,
+            reply_pool,
+            disconnected: aborted.child_token(),
+            aborted,
         }
     }
 

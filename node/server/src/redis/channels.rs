@@ -21,7 +21,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::broadcast::{Broadcast, Published};
+use super::broadcast::{Broadcast, PubSubMessage};
 use crate::{
     host::Host,
     memory::{
@@ -40,12 +40,12 @@ const PATTERN_WEIGHT: usize = 256;
 /// A shorter pattern counts as this long, which covers its compiled form.
 const PATTERN_BYTES_MIN: usize = 10;
 /// One user may use one of this many parts of the node's memory for subscriptions.
-const SUBSCRIPTION_PARTS: usize = 2;
+const USER_SHARE_DIVISOR: usize = 2;
 /// The memory of an unread message, in addition to its channel and payload.
-const MESSAGE_BYTES: usize = 256;
+const MESSAGE_OVERHEAD_BYTES: usize = 256;
 /// The most steps of matching (bytes of patterns times bytes of the channel) on a thread that serves
 /// requests.
-const LIGHT_STEPS_MAX: usize = 64 << 10;
+const INLINE_MATCH_STEPS_MAX: usize = 64 << 10;
 /// The fewest threads of which a second user gets one.
 const MATCHING_THREADS: usize = 2;
 /// After this many bytes of messages, a publisher lets the connections of the subscribers run.
@@ -53,12 +53,12 @@ const BURST_BYTES: u64 = 64 << 10;
 
 /// Refuses a name that is too long.
 pub(super) fn check_name(topic: Topic, name: &[u8]) -> Result<(), Reply> {
-    let (what, max) = match topic {
+    let (kind, max) = match topic {
         Topic::Channel | Topic::Shard => ("channel's name", CHANNEL_BYTES_MAX),
         Topic::Pattern => ("pattern", PATTERN_BYTES_MAX),
     };
     if name.len() > max {
-        let message = format!("a {what} must be at most {max} bytes; nothing was applied");
+        let message = format!("a {kind} must be at most {max} bytes; nothing was applied");
         return Err(Reply::error(&message));
     }
     Ok(())
@@ -74,16 +74,16 @@ fn subscription_bytes(topic: Topic, name: &[u8]) -> usize {
 
 /// A message for the subscribers of one channel or pattern.
 struct Delivery {
-    message: Published,
+    message: PubSubMessage,
     pattern: Option<Bytes>,
-    /// The value of `ChannelTable::position` when the message arrived.
-    position: u64,
+    /// The value of `ChannelTable::byte_offset` when the message arrived.
+    byte_offset: u64,
     _lease: ByteLease,
 }
 
 impl Delivery {
     fn bytes(&self) -> usize {
-        MESSAGE_BYTES + self.message.channel.len() + self.message.payload.len()
+        MESSAGE_OVERHEAD_BYTES + self.message.channel.len() + self.message.payload.len()
     }
 }
 
@@ -91,7 +91,7 @@ impl Delivery {
 struct Backlog {
     bytes: AtomicUsize,
     /// A position at or before the oldest unread message.
-    position: AtomicU64,
+    byte_offset: AtomicU64,
     overflowed: CancellationToken,
 }
 
@@ -130,8 +130,8 @@ impl Drop for QueuedMessage {
         let backlog = &self.backlog;
         let delivery = &self.delivery;
         backlog
-            .position
-            .fetch_max(delivery.position, Ordering::Relaxed);
+            .byte_offset
+            .fetch_max(delivery.byte_offset, Ordering::Relaxed);
         backlog.bytes.fetch_sub(delivery.bytes(), Ordering::Relaxed);
     }
 }
@@ -147,22 +147,22 @@ pub(super) struct Mailbox {
 #[derive(Default)]
 struct ChannelTable {
     /// For each topic and name: the subscribers, in the order of their ids.
-    names: [BTreeMap<Bytes, Vec<(Mailbox, ByteLease)>>; 3],
+    subscribers: [BTreeMap<Bytes, Vec<(Mailbox, ByteLease)>>; 3],
     /// The compiled form of each subscribed pattern.
     globs: BTreeMap<Bytes, Arc<Glob>>,
     /// The sum of the lengths of the distinct patterns.
     pattern_bytes: usize,
     /// All backlogs, also those of connections that are closing and still hold messages.
     backlogs: Vec<Weak<Backlog>>,
-    mailboxes: u64,
+    last_mailbox_id: u64,
     /// The bytes of all messages that were ever charged to the memory for backlogs.
-    position: u64,
+    byte_offset: u64,
 }
 
 impl ChannelTable {
     /// True if a thread that serves requests may match this channel with all patterns.
     fn is_cheap_to_match(&self, channel: &[u8]) -> bool {
-        self.pattern_bytes * channel.len().max(1) <= LIGHT_STEPS_MAX
+        self.pattern_bytes * channel.len().max(1) <= INLINE_MATCH_STEPS_MAX
     }
 }
 
@@ -170,10 +170,10 @@ impl ChannelTable {
 pub(super) struct Channels {
     table: Mutex<ChannelTable>,
     /// The memory for subscriptions.
-    subscribed: Arc<BytePool>,
-    unread: Arc<BytePool>,
+    subscription_pool: Arc<BytePool>,
+    backlog_pool: Arc<BytePool>,
     /// The threads that match channels with patterns, if that is costly.
-    matching: Permits,
+    matcher_permits: Permits,
     refused: Box<dyn Fn(Limit) + Send + Sync>,
 }
 
@@ -185,9 +185,9 @@ impl Channels {
     ) -> Self {
         Self {
             table: Mutex::default(),
-            subscribed: BytePool::new(budget.subscription_bytes()),
-            unread: BytePool::new(budget.backlog_bytes()),
-            matching: Permits::new(MATCHING_THREADS),
+            subscription_pool: BytePool::new(budget.subscription_bytes()),
+            backlog_pool: BytePool::new(budget.pubsub_backlog_bytes()),
+            matcher_permits: Permits::new(MATCHING_THREADS),
             refused: Box::new(refused),
         }
     }
@@ -198,12 +198,12 @@ impl Channels {
 
     /// Returns the number of distinct names of this topic that have subscribers on this node.
     pub(super) fn count(&self, topic: Topic) -> usize {
-        self.table().names[topic as usize].len()
+        self.table().subscribers[topic as usize].len()
     }
 
     /// True if this node has no subscriptions.
     pub(super) fn is_unused(&self) -> bool {
-        self.subscribed.used() == 0
+        self.subscription_pool.used() == 0
     }
 
     /// Returns a new mailbox and its receiver. `overflowed` is cancelled if too many stay unread.
@@ -214,7 +214,7 @@ impl Channels {
         let (sender, receiver) = mpsc::unbounded_channel();
         let backlog = Arc::new(Backlog {
             bytes: AtomicUsize::new(0),
-            position: AtomicU64::new(0),
+            byte_offset: AtomicU64::new(0),
             overflowed,
         });
         let mut table = self.table();
@@ -225,8 +225,8 @@ impl Channels {
             table.backlogs.reserve(live);
         }
         table.backlogs.push(Arc::downgrade(&backlog));
-        table.mailboxes += 1;
-        let id = table.mailboxes;
+        table.last_mailbox_id += 1;
+        let id = table.last_mailbox_id;
         (
             Mailbox {
                 id,
@@ -237,13 +237,13 @@ impl Channels {
         )
     }
 
-    /// Subscribes a mailbox to all of these names, or to none. They must be new to it. `held` is the weight
+    /// Subscribes a mailbox to all of these names, or to none. They must be new to it. `total_weight` is the weight
     /// of its subscriptions, which this call updates.
     pub(super) fn subscribe(
         &self,
         user: &str,
         mailbox: &Mailbox,
-        held: &mut usize,
+        total_weight: &mut usize,
         topic: Topic,
         names: &BTreeSet<Bytes>,
     ) -> Result<(), Reply> {
@@ -252,12 +252,12 @@ impl Channels {
             .map(|name| subscription_bytes(topic, name))
             .sum();
         let table = &mut *self.table();
-        let of_user = self.subscribed.of(user);
-        let is_greedy = of_user.used() + weight > self.subscribed.max() / SUBSCRIPTION_PARTS;
-        if is_greedy || self.subscribed.used() + weight > self.subscribed.max() {
+        let of_user = self.subscription_pool.user_share(user);
+        let exceeds_share = of_user.used() + weight > self.subscription_pool.max() / USER_SHARE_DIVISOR;
+        if exceeds_share || self.subscription_pool.used() + weight > self.subscription_pool.max() {
             let limit = Limit::RedisSubscriptions;
             (self.refused)(limit);
-            let scope = if is_greedy {
+            let scope = if exceeds_share {
                 "for this user"
             } else {
                 "on this node"
@@ -276,9 +276,9 @@ impl Channels {
                     .collect::<Result<Vec<_>, Reply>>()?,
             );
         }
-        *held += weight;
+        *total_weight += weight;
         for name in names {
-            let subscribers = table.names[topic as usize].entry(name.clone());
+            let subscribers = table.subscribers[topic as usize].entry(name.clone());
             let subscribers = subscribers.or_insert_with(|| Vec::with_capacity(1));
             if subscribers.is_empty() && topic == Topic::Pattern {
                 table.pattern_bytes += name.len();
@@ -295,16 +295,16 @@ impl Channels {
         Ok(())
     }
 
-    /// Ends a subscription of a mailbox, and updates the weight that it has `held`.
+    /// Ends a subscription of a mailbox, and updates the weight that it has `total_weight`.
     pub(super) fn unsubscribe(
         &self,
         mailbox: &Mailbox,
-        held: &mut usize,
+        total_weight: &mut usize,
         topic: Topic,
         name: &[u8],
     ) {
         let table = &mut *self.table();
-        let names = &mut table.names[topic as usize];
+        let names = &mut table.subscribers[topic as usize];
         let Some(subscribers) = names.get_mut(name) else {
             return;
         };
@@ -313,7 +313,7 @@ impl Channels {
         };
         subscribers.remove(at);
         subscribers.shrink_to(2 * subscribers.len());
-        *held -= subscription_bytes(topic, name);
+        *total_weight -= subscription_bytes(topic, name);
         if subscribers.is_empty() {
             names.remove(name);
             if topic == Topic::Pattern {
@@ -330,10 +330,10 @@ impl Channels {
         host: &Host,
         user: &str,
         topic: Topic,
-        rest: &[Bytes],
+        args: &[Bytes],
     ) -> Result<Reply, Reply> {
-        let channel = &rest[0];
-        let payload = &rest[1];
+        let channel = &args[0];
+        let payload = &args[1];
         check_name(topic, channel)?;
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(Reply::error(&format!(
@@ -341,7 +341,7 @@ impl Channels {
                  Store the data in a key, and publish its name"
             )));
         }
-        let message = Published {
+        let message = PubSubMessage {
             is_sharded: topic == Topic::Shard,
             channel: channel.clone(),
             payload: payload.clone(),
@@ -352,7 +352,7 @@ impl Channels {
     }
 
     /// Gives a message to the subscribers on this node, and returns their number. `user` has published it.
-    pub(super) async fn deliver(&self, user: &str, message: Published) -> usize {
+    pub(super) async fn deliver(&self, user: &str, message: PubSubMessage) -> usize {
         let patterns = if message.is_sharded {
             Vec::new()
         } else {
@@ -387,7 +387,7 @@ impl Channels {
         choose: impl FnOnce(T) -> Vec<Bytes> + Send + 'static,
     ) -> Vec<Bytes> {
         // The thread owns the permit, because it goes on if the caller is dropped.
-        let permit = self.matching.acquire(user).await;
+        let permit = self.matcher_permits.acquire(user).await;
         let copied = copy(&self.table());
         let selected = spawn_blocking(move || {
             let _permit = permit;
@@ -399,7 +399,7 @@ impl Channels {
 
     /// Posts a message to the subscribers of its channel and of these patterns. Returns their number, and
     /// whether the message ends a burst.
-    fn post_to_subscribers(&self, message: &Published, patterns: Vec<Bytes>) -> (usize, bool) {
+    fn post_to_subscribers(&self, message: &PubSubMessage, patterns: Vec<Bytes>) -> (usize, bool) {
         let table = &mut *self.table();
         let direct = if message.is_sharded {
             Topic::Shard
@@ -407,12 +407,12 @@ impl Channels {
             Topic::Channel
         };
         let mut receivers = 0;
-        let before = table.position;
+        let before = table.byte_offset;
         let mut copy = None;
         for pattern in [None].into_iter().chain(patterns.into_iter().map(Some)) {
             let subscribers = match &pattern {
-                Some(pattern) => table.names[Topic::Pattern as usize].get(pattern),
-                None => table.names[direct as usize].get(&message.channel),
+                Some(pattern) => table.subscribers[Topic::Pattern as usize].get(pattern),
+                None => table.subscribers[direct as usize].get(&message.channel),
             };
             let Some(subscribers) = subscribers else {
                 continue;
@@ -420,22 +420,22 @@ impl Channels {
             let message = copy.get_or_insert_with(|| {
                 // A slice would keep the publisher's whole buffer alive.
                 let whole = Bytes::from([&message.channel[..], &message.payload].concat());
-                table.position += whole.len() as u64;
-                let mut payload = self.unread.charge(whole.len()).attach_to_bytes(whole);
-                Published {
+                table.byte_offset += whole.len() as u64;
+                let mut payload = self.backlog_pool.charge(whole.len()).attach_to_bytes(whole);
+                PubSubMessage {
                     is_sharded: message.is_sharded,
                     channel: payload.split_to(message.channel.len()),
                     payload,
                 }
             });
             let lease = self
-                .unread
-                .charge(MESSAGE_BYTES + subscribers.len() * size_of::<QueuedMessage>());
-            table.position += lease.bytes() as u64;
+                .backlog_pool
+                .charge(MESSAGE_OVERHEAD_BYTES + subscribers.len() * size_of::<QueuedMessage>());
+            table.byte_offset += lease.bytes() as u64;
             let delivery = Arc::new(Delivery {
                 message: message.clone(),
                 pattern,
-                position: table.position,
+                byte_offset: table.byte_offset,
                 _lease: lease,
             });
             let sent = subscribers
@@ -443,12 +443,12 @@ impl Channels {
                 .filter(|(mailbox, _)| self.push_to_mailbox(mailbox, &delivery));
             receivers += sent.count();
         }
-        if receivers > 0 && self.unread.is_full() {
+        if receivers > 0 && self.backlog_pool.is_full() {
             self.evict_slow_subscribers(table);
         }
         (
             receivers,
-            before / BURST_BYTES != table.position / BURST_BYTES,
+            before / BURST_BYTES != table.byte_offset / BURST_BYTES,
         )
     }
 
@@ -461,12 +461,12 @@ impl Channels {
         let unread = backlog.bytes.fetch_add(delivery.bytes(), Ordering::Relaxed);
         if unread == 0 {
             backlog
-                .position
-                .fetch_max(delivery.position, Ordering::Relaxed);
+                .byte_offset
+                .fetch_max(delivery.byte_offset, Ordering::Relaxed);
         }
         let delivery = delivery.clone();
         let queued = QueuedMessage { delivery, backlog };
-        if unread > self.unread.max() / 2 {
+        if unread > self.backlog_pool.max() / 2 {
             self.disconnect(&queued.backlog);
             return false;
         }
@@ -477,10 +477,10 @@ impl Channels {
     /// newest half. The size of a backlog would be the wrong measure, because one large message would make a
     /// good reader the worst.
     fn evict_slow_subscribers(&self, table: &ChannelTable) {
-        let recent = table.position.saturating_sub(self.unread.max() as u64 / 2);
+        let recent = table.byte_offset.saturating_sub(self.backlog_pool.max() as u64 / 2);
         for backlog in table.backlogs.iter().filter_map(Weak::upgrade) {
             let is_behind = backlog.bytes.load(Ordering::Relaxed) > 0
-                && backlog.position.load(Ordering::Relaxed) < recent;
+                && backlog.byte_offset.load(Ordering::Relaxed) < recent;
             if is_behind && !backlog.overflowed.is_cancelled() {
                 self.disconnect(&backlog);
             }
@@ -495,10 +495,10 @@ impl Channels {
     }
 
     /// Runs `PUBSUB`, which tells about the subscriptions of this node.
-    pub(super) async fn on_pubsub(&self, user: &str, rest: &[Bytes]) -> Result<Reply, Reply> {
-        let (verb, names) = rest
+    pub(super) async fn on_pubsub(&self, user: &str, args: &[Bytes]) -> Result<Reply, Reply> {
+        let (verb, names) = args
             .split_first()
-            .ok_or_else(|| Reply::wrong_number("pubsub"))?;
+            .ok_or_else(|| Reply::wrong_arity("pubsub"))?;
         let verb = String::from_utf8_lossy(&verb[..verb.len().min(128)]).to_ascii_lowercase();
         let topic = if verb.starts_with("shard") {
             Topic::Shard
@@ -511,7 +511,7 @@ impl Channels {
                 check_name(Topic::Pattern, &pattern)?;
                 let glob = Glob::new(&pattern)?;
                 let copy =
-                    |table: &ChannelTable| table.names[topic as usize].keys().cloned().collect();
+                    |table: &ChannelTable| table.subscribers[topic as usize].keys().cloned().collect();
                 let choose = move |mut names: Vec<Bytes>| {
                     names.retain(|name| glob.matches(name));
                     names
@@ -522,7 +522,7 @@ impl Channels {
             }
             ("numsub" | "shardnumsub", _) => {
                 let pair = |name: &Bytes| {
-                    let count = self.table().names[topic as usize]
+                    let count = self.table().subscribers[topic as usize]
                         .get(name)
                         .map_or(0, Vec::len);
                     [Reply::Bulk(name.clone()), Reply::count(count)]
@@ -531,7 +531,7 @@ impl Channels {
             }
             ("numpat", []) => Ok(Reply::count(self.count(Topic::Pattern))),
             ("channels" | "shardchannels" | "numpat", _) => {
-                Err(Reply::wrong_number(&format!("pubsub|{verb}")))
+                Err(Reply::wrong_arity(&format!("pubsub|{verb}")))
             }
             _ => Err(Reply::error(&format!(
                 "unknown subcommand '{verb}'. PUBSUB has CHANNELS, NUMSUB, NUMPAT, SHARDCHANNELS and \

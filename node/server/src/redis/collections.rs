@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use quorate_redis::{
     ScanOptions,
-    command::{CommandSpec, DEL, Handler, InSorted, Joined, RangeCommand, Split, join},
-    plan::{FIELD, MEMBER},
-    queue::{TIMEOUT_MS, conflict, reply_of},
+    command::{CommandSpec, DEL, Handler, SortedSupport, ReplyJoin, RangeCommand, ArgSplit, join},
+    plan::{FIELD_PREFIX, MEMBER_PREFIX},
+    queue::{TIMEOUT_MS, siblings_error, error_reply},
     resp::Reply,
     value::Value,
 };
 use quorate_wire::{
-    FoundItem, Mode, Name, QueryReply, QueryRequest, Range, Request, Response, Source, name,
+    QueryItem, Mode, Name, QueryReply, QueryRequest, QueryRange, Request, Response, QuerySource, name,
 };
 
 use super::{
@@ -20,44 +20,44 @@ use super::{
 
 const PAGE: u32 = 1_000;
 /// The most bytes of members and values in the reply to a command that reads a whole collection.
-const WHOLE_BYTES_MAX: usize = 16 << 20;
+const COLLECTION_BYTES_MAX: usize = 16 << 20;
 
 /// The items of one key whose sort keys begin with a prefix, from a cursor on.
-struct Pages<'a> {
+struct ItemPager<'a> {
     session: &'a RedisSession,
     request: QueryRequest,
-    is_over: bool,
+    is_finished: bool,
 }
 
-impl Pages<'_> {
-    async fn next(&mut self) -> Result<Option<Vec<FoundItem>>, Reply> {
-        if self.is_over {
+impl ItemPager<'_> {
+    async fn next(&mut self) -> Result<Option<Vec<QueryItem>>, Reply> {
+        if self.is_finished {
             return Ok(None);
         }
         self.session.check_may_continue()?;
         let answer = self
             .session
             .frontend
-            .keys
+            .key_queues
             .send_request(&self.session.caller, Request::Query(self.request.clone()))
             .await;
-        let Response::Found(QueryReply { items, cursor, .. }) =
-            answer.map_err(|error| reply_of(&error))?
+        let Response::Query(QueryReply { items, cursor, .. }) =
+            answer.map_err(|error| error_reply(&error))?
         else {
             return Err(unexpected_response());
         };
-        self.is_over = cursor.is_none();
+        self.is_finished = cursor.is_none();
         self.request.cursor = cursor.unwrap_or_default();
         Ok(Some(items))
     }
 }
 
-fn member_name(item: &FoundItem) -> Bytes {
+fn member_name(item: &QueryItem) -> Bytes {
     item.sort.slice(1..)
 }
 
-fn value_reply(item: &FoundItem) -> Result<Reply, Reply> {
-    conflict(&item.sort, &item.siblings).map_or(Ok(()), Err)?;
+fn value_reply(item: &QueryItem) -> Result<Reply, Reply> {
+    siblings_error(&item.sort, &item.siblings).map_or(Ok(()), Err)?;
     let stored = item
         .siblings
         .first()
@@ -78,14 +78,14 @@ impl RedisSession {
         &self,
         database: &Database,
         command: &CommandSpec,
-        words: &[Bytes],
+        operands: &[Bytes],
     ) -> Result<Reply, Reply> {
-        let Handler::Key(_, Split::Each(_, joined)) = command.handler else {
+        let Handler::Key(_, ArgSplit::Each(_, joined)) = command.handler else {
             return self
-                .run_on_collection(database, command, &words[0], &words[1..])
+                .run_on_collection(database, command, &operands[0], &operands[1..])
                 .await;
         };
-        let replies = self.run_on_each_key(database, command, words).await;
+        let replies = self.run_on_each_key(database, command, operands).await;
         Ok(join(replies, joined, command.writes()))
     }
 
@@ -95,10 +95,10 @@ impl RedisSession {
         database: &Database,
         command: &CommandSpec,
         key: &Bytes,
-        rest: &[Bytes],
+        args: &[Bytes],
     ) -> Result<Reply, Reply> {
         let pages = |prefix| self.item_pages(database, key, prefix, PAGE);
-        let InSorted::Range(command) = command.in_sorted else {
+        let SortedSupport::Range(command) = command.sorted_support else {
             return Err(Reply::error("this command is not a range read"));
         };
         match command {
@@ -110,29 +110,29 @@ impl RedisSession {
                 match self.first_sort_key(database, key).await? {
                     None => "none",
                     Some(_) if database.kind.mode == Mode::Document => "hash",
-                    Some(sort) if sort.starts_with(FIELD) => "hash",
-                    Some(sort) if sort.starts_with(MEMBER) => "set",
+                    Some(sort) if sort.starts_with(FIELD_PREFIX) => "hash",
+                    Some(sort) if sort.starts_with(MEMBER_PREFIX) => "set",
                     Some(_) => "string",
                 },
             )),
-            RangeCommand::HLen => count_items(pages(FIELD)).await,
-            RangeCommand::SCard => count_items(pages(MEMBER)).await,
-            RangeCommand::HScan => self.scan_page(pages(FIELD), rest, true).await,
-            RangeCommand::SScan => self.scan_page(pages(MEMBER), rest, false).await,
+            RangeCommand::HLen => count_items(pages(FIELD_PREFIX)).await,
+            RangeCommand::SCard => count_items(pages(MEMBER_PREFIX)).await,
+            RangeCommand::HScan => self.scan_page(pages(FIELD_PREFIX), args, true).await,
+            RangeCommand::SScan => self.scan_page(pages(MEMBER_PREFIX), args, false).await,
             RangeCommand::SMembers => {
-                collect_items(pages(MEMBER), |item| Ok(Reply::Bulk(member_name(item))))
+                collect_items(pages(MEMBER_PREFIX), |item| Ok(Reply::Bulk(member_name(item))))
                     .await
                     .map(Reply::Set)
             }
             RangeCommand::HKeys => {
-                collect_items(pages(FIELD), |item| Ok(Reply::Bulk(member_name(item))))
+                collect_items(pages(FIELD_PREFIX), |item| Ok(Reply::Bulk(member_name(item))))
                     .await
                     .map(Reply::Array)
             }
-            RangeCommand::HVals => collect_items(pages(FIELD), value_reply)
+            RangeCommand::HVals => collect_items(pages(FIELD_PREFIX), value_reply)
                 .await
                 .map(Reply::Array),
-            RangeCommand::HGetAll => collect_items(pages(FIELD), |item| {
+            RangeCommand::HGetAll => collect_items(pages(FIELD_PREFIX), |item| {
                 Ok((Reply::Bulk(member_name(item)), value_reply(item)?))
             })
             .await
@@ -149,7 +149,7 @@ impl RedisSession {
         let Some(cursor) = cursor.filter(|cursor| cursor.len() > 8) else {
             return Ok(None);
         };
-        let (key, _) = name::split(&cursor.slice(8..));
+        let (key, _) = name::split_item(&cursor.slice(8..));
         Ok(self.first_sort_key(database, &key).await?.map(|_| key))
     }
 
@@ -159,13 +159,13 @@ impl RedisSession {
         key: &Bytes,
         prefix: &'static [u8],
         limit: u32,
-    ) -> Pages<'_> {
+    ) -> ItemPager<'_> {
         let request = QueryRequest {
             bucket: database.bucket.clone(),
-            source: Source::Items(key.clone()),
-            range: Range {
+            source: QuerySource::Items(key.clone()),
+            range: QueryRange {
                 prefix: Some(Bytes::from_static(prefix)),
-                ..Range::default()
+                ..QueryRange::default()
             },
             reverse: false,
             cursor: Bytes::new(),
@@ -173,10 +173,10 @@ impl RedisSession {
             r: None,
             timeout_ms: TIMEOUT_MS,
         };
-        Pages {
+        ItemPager {
             session: self,
             request,
-            is_over: false,
+            is_finished: false,
         }
     }
 
@@ -207,7 +207,7 @@ impl RedisSession {
                 Err(error) => break error,
             };
             let replies = self.run_on_records(database, &DEL, items.collect()).await;
-            let joined = join(replies, Joined::Sum, true);
+            let joined = join(replies, ReplyJoin::Sum, true);
             let Reply::Integer(count) = joined else {
                 break joined;
             };
@@ -216,7 +216,7 @@ impl RedisSession {
         let done = has_deleted.then_some(Reply::Integer(1));
         Err(join(
             done.into_iter().chain([error]).collect(),
-            Joined::Sum,
+            ReplyJoin::Sum,
             true,
         ))
     }
@@ -224,11 +224,11 @@ impl RedisSession {
     /// `HSCAN` or `SSCAN`: one page.
     async fn scan_page(
         &self,
-        mut pages: Pages<'_>,
-        rest: &[Bytes],
+        mut pages: ItemPager<'_>,
+        args: &[Bytes],
         has_values: bool,
     ) -> Result<Reply, Reply> {
-        let options = ScanOptions::parse(rest)?;
+        let options = ScanOptions::parse(args)?;
         pages.request.limit = u32::try_from(options.count)
             .unwrap_or(PAGE)
             .clamp(PAGE / 10, PAGE);
@@ -246,7 +246,7 @@ impl RedisSession {
             };
             items = self
                 .frontend
-                .keys
+                .key_queues
                 .quotas
                 .run_blocking(&self.caller.user, matching)
                 .await;
@@ -260,10 +260,10 @@ impl RedisSession {
                     .transpose()?,
             );
         }
-        let next = (!pages.is_over).then(|| {
+        let next = (!pages.is_finished).then(|| {
             self.frontend.cursors.insert(
                 &self.caller.user,
-                self.frontend.keys.random(),
+                self.frontend.key_queues.random(),
                 pages.request.cursor,
             )
         });
@@ -274,7 +274,7 @@ impl RedisSession {
     }
 }
 
-async fn count_items(mut pages: Pages<'_>) -> Result<Reply, Reply> {
+async fn count_items(mut pages: ItemPager<'_>) -> Result<Reply, Reply> {
     let mut count = 0;
     while let Some(items) = pages.next().await? {
         count += items.len();
@@ -282,27 +282,27 @@ async fn count_items(mut pages: Pages<'_>) -> Result<Reply, Reply> {
     Ok(Reply::count(count))
 }
 
-/// Reads all items, and returns what `shown` makes of each.
+/// Reads all items, and returns what `convert` makes of each.
 async fn collect_items<T>(
-    mut pages: Pages<'_>,
-    shown: impl Fn(&FoundItem) -> Result<T, Reply>,
+    mut pages: ItemPager<'_>,
+    convert: impl Fn(&QueryItem) -> Result<T, Reply>,
 ) -> Result<Vec<T>, Reply> {
     let mut all = Vec::new();
-    let mut held = pages
+    let mut lease = pages
         .session
         .frontend
         .host
         .buffers
         .answers
-        .of(&pages.session.caller.user)
+        .user_share(&pages.session.caller.user)
         .charge(0);
     while let Some(items) = pages.next().await? {
         for item in &items {
-            all.push(shown(item)?);
+            all.push(convert(item)?);
         }
-        held.grow(items.iter().map(FoundItem::bytes).sum());
-        if held.bytes() > WHOLE_BYTES_MAX {
-            let most = WHOLE_BYTES_MAX >> 20;
+        lease.grow(items.iter().map(QueryItem::bytes).sum());
+        if lease.bytes() > COLLECTION_BYTES_MAX {
+            let most = COLLECTION_BYTES_MAX >> 20;
             return Err(Reply::error(&format!(
                 "the collection exceeds {most} MiB; read it with HSCAN or SSCAN"
             )));

@@ -86,31 +86,31 @@ fn describe_command(command: &CommandSpec) -> Reply {
 }
 
 /// Answers `COMMAND GETKEYS`. Clients recognize the errors by their words.
-fn on_getkeys(words: &[Bytes]) -> Result<Reply, Reply> {
+fn on_getkeys(argv: &[Bytes]) -> Result<Reply, Reply> {
     let invalid = || Reply::error("Invalid arguments specified for command");
-    let command = find(words).map_err(|_| invalid())?;
+    let command = find(argv).map_err(|_| invalid())?;
     if command.keys == KeyPositions::None {
         return Err(Reply::error("The command has no key arguments"));
     }
-    Ok(Reply::strings(command.keys_of(words).ok_or_else(invalid)?))
+    Ok(Reply::strings(command.keys_of(argv).ok_or_else(invalid)?))
 }
 
 /// Answers `COMMAND`.
-pub(super) fn on_command(rest: &[Bytes]) -> Result<Reply, Reply> {
+pub(super) fn on_command(args: &[Bytes]) -> Result<Reply, Reply> {
     let all = || Reply::Array(COMMANDS.iter().map(describe_command).collect());
-    let Some((what, words)) = rest.split_first() else {
+    let Some((subcommand, argv)) = args.split_first() else {
         return Ok(all());
     };
-    let of = |name: &Bytes| lookup(name).map_or(Reply::Nil, describe_command);
-    match (&what.to_ascii_lowercase()[..], words) {
+    let describe = |name: &Bytes| lookup(name).map_or(Reply::Nil, describe_command);
+    match (&subcommand.to_ascii_lowercase()[..], argv) {
         (b"count", []) => Ok(Reply::count(COMMANDS.len())),
         (b"info", []) => Ok(all()),
         // Each description takes a hundred times the memory of its name.
         (b"info", names) if names.len() > 4 * COMMANDS.len() => Err(Reply::error(
             "COMMAND INFO has too many names; without names it describes all commands",
         )),
-        (b"info", names) => Ok(Reply::Array(names.iter().map(of).collect())),
-        (b"getkeys", [_, ..]) => on_getkeys(words),
+        (b"info", names) => Ok(Reply::Array(names.iter().map(describe).collect())),
+        (b"getkeys", [_, ..]) => on_getkeys(argv),
         (b"list", []) => {
             let names = COMMANDS.iter().map(|command| Reply::text(command.name));
             Ok(Reply::Array(names.collect()))
@@ -127,7 +127,7 @@ pub(super) fn on_command(rest: &[Bytes]) -> Result<Reply, Reply> {
 mod tests {
     use super::*;
 
-    fn words(line: &'static str) -> Vec<Bytes> {
+    fn split_args(line: &'static str) -> Vec<Bytes> {
         line.split_whitespace().map(Bytes::from).collect()
     }
 
@@ -143,8 +143,8 @@ mod tests {
             ("WATCH a b", "a b"),
             ("SINTERCARD 2 a b LIMIT 1", "a b"),
         ] {
-            let keys = Reply::strings(&words(keys));
-            assert_eq!(on_getkeys(&words(line)), Ok(keys), "{line}");
+            let keys = Reply::strings(&split_args(keys));
+            assert_eq!(on_getkeys(&split_args(line)), Ok(keys), "{line}");
         }
         for line in [
             "PING",
@@ -153,7 +153,7 @@ mod tests {
             "SINTERCARD 3 a b",
             "SINTERCARD x a",
         ] {
-            on_getkeys(&words(line)).unwrap_err();
+            on_getkeys(&split_args(line)).unwrap_err();
         }
     }
 
@@ -164,13 +164,13 @@ mod tests {
             ("eval s 1 a b", "a"),
             ("evalsha s 0 a", ""),
         ] {
-            assert_eq!(on_getkeys(&words(line)), Ok(Reply::strings(&words(keys))));
+            assert_eq!(on_getkeys(&split_args(line)), Ok(Reply::strings(&split_args(keys))));
         }
     }
 
     #[test]
     fn a_description_has_ten_elements() {
-        let Reply::Array(mset) = describe_command(find(&words("MSET a 1")).unwrap()) else {
+        let Reply::Array(mset) = describe_command(find(&split_args("MSET a 1")).unwrap()) else {
             panic!("not an array");
         };
         assert_eq!(mset.len(), 10);

@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::BytesMut;
-use quorate_redis::resp::{Encoder, Parser, Reply, Words, held_by};
+use quorate_redis::resp::{Encoder, Parser, Reply, Argv, argv_bytes};
 use quorate_wire::{Limit, frame::BODY_BYTES_MAX};
 use tokio::{
     io::{
@@ -27,13 +27,13 @@ use tokio_util::sync::CancellationToken;
 use super::{
     frontend::RedisFrontend,
     input::{Input, InputEnd},
-    outbox::{Disconnect, Outbox, Outgoing, Stalls},
-    session::{COMMAND_BYTES, RedisSession},
+    outbox::{Disconnect, Outbox, OutboxReceiver, StallCounter},
+    session::{COMMAND_OVERHEAD_BYTES, RedisSession},
     transaction::QueuedBytes,
 };
 use crate::{
-    access::{Registration, transport::Transport},
-    memory::pool::{ByteLease, BytePool, SMALL_BYTES},
+    access::{ConnectionHandle, transport::Transport},
+    memory::pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
     net::{
         buffers::{MEMORY_WAIT, reserve_with_timeout},
         frames::{ARRIVAL_TIMEOUT, STALL_TIMEOUT},
@@ -41,7 +41,7 @@ use crate::{
 };
 
 /// Replies are collected into one write up to this size.
-const WRITE_BYTES: usize = 16 << 10;
+const WRITE_BUFFER_BYTES: usize = 16 << 10;
 /// A client that accepts no data for this time is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a closing connection still reads and discards input; `LINGER_BYTES` limits how much.
@@ -55,49 +55,49 @@ pub(super) async fn serve_connection<S>(
     frontend: &Arc<RedisFrontend>,
     stream: S,
     transport: Transport,
-    registration: &Arc<Registration>,
+    handle: &Arc<ConnectionHandle>,
 ) where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (reader, writer) = split(stream);
     let (outbox, outgoing) = Outbox::new();
-    let stalls = Stalls::default();
+    let stalls = StallCounter::default();
     let session = RedisSession::new(
         frontend.clone(),
-        registration.clone(),
+        handle.clone(),
         transport,
         outbox,
         stalls.clone(),
     );
     let writer = ReplyWriter {
         stream: writer,
-        registration: registration.clone(),
+        handle: handle.clone(),
         answers: frontend.host.buffers.answers.clone(),
-        large_replies: frontend.keys.quotas.replies.clone(),
+        large_replies: frontend.key_queues.quotas.reply_pool.clone(),
         answer_bytes: Arc::new(AtomicUsize::new(ANSWER_BYTES)),
         stalls: stalls.clone(),
-        left: session.caller.left.clone(),
+        disconnected: session.caller.disconnected.clone(),
     };
     let mut input = Input::new(
         reader,
-        frontend.ahead.clone(),
+        frontend.read_ahead_pool.clone(),
         stalls.watch(),
-        session.caller.left.clone(),
+        session.caller.disconnected.clone(),
     );
     let mut commands = CommandReader {
         session,
         parser: Parser::default(),
         has_authenticated: false,
         answer_bytes: writer.answer_bytes.clone(),
-        ahead: 0,
-        large: None,
-        since: None,
+        pipelined_bytes: 0,
+        command_lease: None,
+        receiving_since: None,
     };
-    let gone = CancellationToken::new();
-    let ends = gone.clone().drop_guard();
+    let writer_ended = CancellationToken::new();
+    let ends = writer_ended.clone().drop_guard();
     let overflowed = commands.session.subscriber.overflow_token();
-    let left = commands.session.caller.left.clone();
-    let evicted = registration.closing.clone();
+    let disconnected = commands.session.caller.disconnected.clone();
+    let evicted = handle.closing.clone();
     let writing = frontend.tasks.spawn(async move {
         overflowed
             .run_until_cancelled(
@@ -106,13 +106,13 @@ pub(super) async fn serve_connection<S>(
             .await;
         drop(ends);
         // A blocking pop must not take an element that nobody can send.
-        left.cancel();
+        disconnected.cancel();
     });
     // Biased: once the registry closes the connection, its command is dropped, and no other starts.
     let last_error = tokio::select! {
         biased;
-        () = registration.closing.cancelled() => None,
-        last_error = commands.run(&mut input, &gone) => last_error,
+        () = handle.closing.cancelled() => None,
+        last_error = commands.run(&mut input, &writer_ended) => last_error,
     };
     input.close();
     if let Some(error) = last_error {
@@ -124,10 +124,10 @@ pub(super) async fn serve_connection<S>(
     // Let the writer task send the replies to the last commands.
     let _ = input.read_ahead_during(writing).await;
     // Closing a socket with unread bytes resets the connection, and the client may lose the last answer.
-    let mut rest = input.stream.take(LINGER_BYTES);
+    let mut unread = input.stream.take(LINGER_BYTES);
     let mut nowhere = sink();
-    let linger = timeout(LINGER, copy(&mut rest, &mut nowhere));
-    let _ = registration.aborted.run_until_cancelled(linger).await;
+    let linger = timeout(LINGER, copy(&mut unread, &mut nowhere));
+    let _ = handle.aborted.run_until_cancelled(linger).await;
 }
 
 /// The state of the task that reads a connection.
@@ -138,11 +138,11 @@ struct CommandReader {
     /// The estimated size of a reply.
     answer_bytes: Arc<AtomicUsize>,
     /// The bytes of pipelined commands received since the client last had no unanswered ones.
-    ahead: usize,
+    pipelined_bytes: usize,
     /// The memory of a large command or transaction.
-    large: Option<ByteLease>,
+    command_lease: Option<ByteLease>,
     /// When that began to arrive.
-    since: Option<Instant>,
+    receiving_since: Option<Instant>,
 }
 
 impl CommandReader {
@@ -150,20 +150,20 @@ impl CommandReader {
     async fn run<R: AsyncRead + Unpin>(
         &mut self,
         input: &mut Input<R>,
-        gone: &CancellationToken,
+        writer_ended: &CancellationToken,
     ) -> Option<Reply> {
         let frontend = self.session.frontend.clone();
         let mut closing = std::pin::pin!(frontend.until_closing());
         loop {
             loop {
-                match self.parser.command() {
+                match self.parser.next_command() {
                     // Nobody can fill the memory for pipelines without a token.
-                    Ok(Some(words)) if !self.has_authenticated => {
-                        self.run_command(words).await.ok()?;
-                        input.pool = frontend.ahead.of(&self.session.caller.user);
+                    Ok(Some(argv)) if !self.has_authenticated => {
+                        self.run_command(argv).await.ok()?;
+                        input.pool = frontend.read_ahead_pool.user_share(&self.session.caller.user);
                     }
-                    Ok(Some(words)) => input
-                        .read_ahead_during(self.run_command(words))
+                    Ok(Some(argv)) => input
+                        .read_ahead_during(self.run_command(argv))
                         .await
                         .ok()?,
                     Ok(None) => break,
@@ -175,12 +175,12 @@ impl CommandReader {
                 &self.session.caller.user,
                 &mut self.parser,
                 self.session.transaction_bytes(),
-                &mut self.large,
+                &mut self.command_lease,
             )
             .await
             {
                 Ok(is_large) => {
-                    self.since = is_large.then(|| self.since.unwrap_or_else(Instant::now));
+                    self.receiving_since = is_large.then(|| self.receiving_since.unwrap_or_else(Instant::now));
                 }
                 Err(error) => return Some(error),
             }
@@ -189,7 +189,7 @@ impl CommandReader {
             tokio::select! {
                 biased;
                 () = &mut closing => return None,
-                () = gone.cancelled() => return None,
+                () = writer_ended.cancelled() => return None,
                 read = input.read(self.parser.buffer()) => match read {
                     Ok(()) => {}
                     Err(InputEnd::Closed) => return None,
@@ -199,25 +199,25 @@ impl CommandReader {
                     Ok(message) => self.session.queue_reply(message).await.ok()?,
                     Err(refusal) => return Some(refusal),
                 },
-                last_error = until_client_stalls(&frontend, &caller.user, self.since) => return last_error,
+                last_error = until_client_stalls(&frontend, &caller.user, self.receiving_since) => return last_error,
             }
         }
     }
 
-    async fn run_command(&mut self, mut words: Words) -> Result<(), Disconnect> {
+    async fn run_command(&mut self, mut argv: Argv) -> Result<(), Disconnect> {
         let session = &mut self.session;
-        self.ahead +=
-            charge_command(&session.frontend, &session.caller.user, &mut words) + COMMAND_BYTES;
-        self.large = None;
+        self.pipelined_bytes +=
+            charge_command(&session.frontend, &session.caller.user, &mut argv) + COMMAND_OVERHEAD_BYTES;
+        self.command_lease = None;
         let answers = session.outbox.queue_len() * self.answer_bytes.load(Ordering::Relaxed);
-        if self.ahead.max(answers) > session.frontend.pipeline_window() {
+        if self.pipelined_bytes.max(answers) > session.frontend.pipeline_window() {
             session.drain_pipeline().await?;
-            self.ahead = 0;
+            self.pipelined_bytes = 0;
         }
-        session.handle_command(words).await?;
-        self.since.take_if(|_| session.transaction_bytes().all == 0);
-        self.parser.trusted = session.is_authenticated();
-        self.has_authenticated |= self.parser.trusted;
+        session.handle_command(argv).await?;
+        self.receiving_since.take_if(|_| session.transaction_bytes().total == 0);
+        self.parser.authenticated = session.is_authenticated();
+        self.has_authenticated |= self.parser.authenticated;
         Ok(())
     }
 }
@@ -233,12 +233,12 @@ fn overflow_error(frontend: &RedisFrontend) -> Reply {
 }
 
 /// Counts a large command as memory until it has run. Returns its size.
-fn charge_command(frontend: &RedisFrontend, user: &str, words: &mut Words) -> usize {
-    let bytes = held_by(words);
-    if SMALL_BYTES < bytes
-        && let Some(largest) = words.iter_mut().max_by_key(|word| word.len())
+fn charge_command(frontend: &RedisFrontend, user: &str, argv: &mut Argv) -> usize {
+    let bytes = argv_bytes(argv);
+    if SMALL_LEASE_BYTES < bytes
+        && let Some(largest) = argv.iter_mut().max_by_key(|word| word.len())
     {
-        let lease = frontend.host.buffers.requests.of(user).charge(bytes);
+        let lease = frontend.host.buffers.requests.user_share(user).charge(bytes);
         *largest = lease.attach_to_bytes(std::mem::take(largest));
     }
     bytes
@@ -251,39 +251,39 @@ async fn reserve_command_memory(
     user: &str,
     parser: &mut Parser,
     queued: QueuedBytes,
-    held: &mut Option<ByteLease>,
+    lease: &mut Option<ByteLease>,
 ) -> Result<bool, Reply> {
     // An announced length alone reserves nothing.
-    if parser.held() + queued.all <= SMALL_BYTES {
+    if parser.buffered_bytes() + queued.total <= SMALL_LEASE_BYTES {
         return Ok(false);
     }
-    if !parser.trusted {
+    if !parser.authenticated {
         return Err(Reply::error(
             "Protocol error: unauthenticated request is too big",
         ));
     }
-    let pool = &frontend.host.buffers.requests.of(user);
-    let missing = parser.missing();
+    let pool = &frontend.host.buffers.requests.user_share(user);
+    let missing = parser.missing_bytes();
     // One connection leaves room for others, but may always send a value of the largest size.
-    let room = (pool.max() / 2).max(BODY_BYTES_MAX);
-    let room = room.saturating_sub(queued.all - queued.small);
-    let needed = parser.held() + missing + queued.small;
-    if room < needed {
+    let bytes_max = (pool.max() / 2).max(BODY_BYTES_MAX);
+    let bytes_max = bytes_max.saturating_sub(queued.total - queued.small_commands);
+    let needed = parser.buffered_bytes() + missing + queued.small_commands;
+    if bytes_max < needed {
         return Err(Reply::error(
             "the command or transaction is too large for the node's memory",
         ));
     }
-    if held
+    if lease
         .get_or_insert_with(|| pool.charge(0))
-        .try_grow_to_cover(parser.held() + queued.small)
+        .try_grow_to_cover(parser.buffered_bytes() + queued.small_commands)
     {
         return Ok(true);
     }
     // Connections that kept their memory while they wait for more would block each other.
-    *held = None;
+    *lease = None;
     // A command with many words should seldom have to reserve again.
-    *held = reserve_with_timeout(pool, room.min(needed + (needed - missing) / 2)).await;
-    if held.is_none() {
+    *lease = reserve_with_timeout(pool, bytes_max.min(needed + (needed - missing) / 2)).await;
+    if lease.is_none() {
         frontend
             .host
             .metrics
@@ -305,15 +305,15 @@ async fn until_client_stalls(
     let Some(since) = since else {
         return pending().await;
     };
-    let pool = frontend.host.buffers.requests.of(user);
-    let wanted = async {
+    let pool = frontend.host.buffers.requests.user_share(user);
+    let contended = async {
         sleep(MEMORY_WAIT / 2).await;
         while !(pool.is_full() && pool.has_waiters()) {
             sleep(MEMORY_WAIT / 8).await;
         }
     };
     let max_wait = STALL_TIMEOUT.min(ARRIVAL_TIMEOUT.saturating_sub(since.elapsed()));
-    timeout(max_wait, wanted).await.ok()?;
+    timeout(max_wait, contended).await.ok()?;
     frontend
         .host
         .metrics
@@ -327,10 +327,10 @@ async fn until_client_stalls(
 /// write.
 async fn write_replies<S: AsyncWrite>(
     mut writer: ReplyWriter<S>,
-    Outgoing {
+    OutboxReceiver {
         replies: mut waiting,
         completed,
-    }: Outgoing,
+    }: OutboxReceiver,
 ) {
     let answer_bytes = writer.answer_bytes.clone();
     let mut buffer = BytesMut::new();
@@ -339,7 +339,7 @@ async fn write_replies<S: AsyncWrite>(
         while let Some((version, awaited)) = next {
             let reply = awaited.await_reply();
             tokio::pin!(reply);
-            let (reply, _held) = tokio::select! {
+            let (reply, _lease) = tokio::select! {
                 biased;
                 reply = &mut reply => reply,
                 () = std::future::ready(()), if !buffer.is_empty() => {
@@ -357,10 +357,10 @@ async fn write_replies<S: AsyncWrite>(
             let mut is_complete = false;
             while !is_complete {
                 let before = buffer.len();
-                is_complete = encoder.fill(&mut buffer, WRITE_BYTES);
+                is_complete = encoder.fill(&mut buffer, WRITE_BUFFER_BYTES);
                 bytes += buffer.len() - before;
                 answer_bytes.fetch_max(bytes, Ordering::Relaxed);
-                if buffer.len() >= WRITE_BYTES && !writer.send(&mut buffer).await {
+                if buffer.len() >= WRITE_BUFFER_BYTES && !writer.send(&mut buffer).await {
                     return;
                 }
             }
@@ -374,7 +374,7 @@ async fn write_replies<S: AsyncWrite>(
             return;
         }
         // An idle connection keeps no large buffer.
-        if buffer.capacity() >= WRITE_BYTES {
+        if buffer.capacity() >= WRITE_BUFFER_BYTES {
             buffer = BytesMut::new();
         }
     }
@@ -384,15 +384,15 @@ async fn write_replies<S: AsyncWrite>(
 /// The sending side of a connection.
 struct ReplyWriter<S> {
     stream: WriteHalf<S>,
-    registration: Arc<Registration>,
+    handle: Arc<ConnectionHandle>,
     answers: Arc<BytePool>,
     /// The part of `answers` for scripts, transactions and `KEYS`.
     large_replies: Arc<BytePool>,
     /// The estimated size of a reply.
     answer_bytes: Arc<AtomicUsize>,
-    stalls: Stalls,
+    stalls: StallCounter,
     /// Cancelled when a write fails.
-    left: CancellationToken,
+    disconnected: CancellationToken,
 }
 
 impl<S: AsyncWrite> ReplyWriter<S> {
@@ -408,17 +408,17 @@ impl<S: AsyncWrite> ReplyWriter<S> {
         let timed_out = async {
             let since = Instant::now();
             let _stall = self.stalls.begin();
-            let mut unwanted = since;
+            let mut uncontended_at = since;
             while since.elapsed() < WRITE_TIMEOUT {
                 sleep(MEMORY_WAIT / 8).await;
-                let user = self.registration.user_name();
-                if !self.large_replies.of(&user).has_waiters() {
-                    unwanted = Instant::now();
+                let user = self.handle.user_name();
+                if !self.large_replies.user_share(&user).has_waiters() {
+                    uncontended_at = Instant::now();
                 }
-                let is_large = SMALL_BYTES < self.answer_bytes.load(Ordering::Relaxed);
+                let is_large = SMALL_LEASE_BYTES < self.answer_bytes.load(Ordering::Relaxed);
                 if is_large
-                    && (unwanted.elapsed() > MEMORY_WAIT / 2
-                        || timeout(MEMORY_WAIT / 2, self.answers.of(&user).reserve(0))
+                    && (uncontended_at.elapsed() > MEMORY_WAIT / 2
+                        || timeout(MEMORY_WAIT / 2, self.answers.user_share(&user).reserve(0))
                             .await
                             .is_err())
                 {
@@ -434,7 +434,7 @@ impl<S: AsyncWrite> ReplyWriter<S> {
         // A client may send commands and close without reading. Those still run, so only their replies are
         // dropped. The connection ends with its input.
         if written.is_err() {
-            self.left.cancel();
+            self.disconnected.cancel();
         }
         buffer.clear();
         true

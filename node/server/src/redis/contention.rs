@@ -34,26 +34,26 @@ const KEYS_MAX: usize = 8_192;
 
 /// What a queue's next request means for the other writers of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Attempt {
+pub(super) enum KeyAccess {
     /// A read that follows this many write conflicts.
     Read { conflicts: u32 },
     /// A write that fails if the key has changed since it was read.
-    Conditional,
+    ConditionalWrite,
     /// A write that cannot lose, but makes others lose.
-    Blind,
+    BlindWrite,
 }
 
-impl Attempt {
+impl KeyAccess {
     pub(super) fn for_request(request: &Request, conflicts: u32) -> Self {
         let (Request::Put(write) | Request::Delete(write)) = request else {
             return Self::Read { conflicts };
         };
-        write.if_version.map_or(Self::Blind, |_| Self::Conditional)
+        write.if_version.map_or(Self::BlindWrite, |_| Self::ConditionalWrite)
     }
 }
 
 /// The claims of other nodes.
-pub(super) struct Contention {
+pub(super) struct AdvisoryLocks {
     table: Mutex<ClaimTable>,
     /// `CLAIM_TTL`, except in tests.
     claim_ttl: Duration,
@@ -63,9 +63,9 @@ pub(super) struct Contention {
 struct ClaimTable {
     keys: HashMap<u64, KeyClaims>,
     /// The highest number of a ticket that this node has seen.
-    highest: u64,
+    highest_turn: u64,
     /// When the claims that have run out were last removed.
-    swept: Instant,
+    last_sweep: Instant,
 }
 
 #[derive(Default)]
@@ -75,13 +75,13 @@ struct KeyClaims {
     changed: Arc<Notify>,
 }
 
-impl Contention {
+impl AdvisoryLocks {
     /// Returns a table without claims. `send` sends a broadcast to all other nodes.
     pub(super) fn new(send: impl Fn(Broadcast) + Send + Sync + 'static) -> Self {
         let table = ClaimTable {
             keys: HashMap::new(),
-            highest: 0,
-            swept: Instant::now(),
+            highest_turn: 0,
+            last_sweep: Instant::now(),
         };
         Self {
             table: Mutex::new(table),
@@ -109,9 +109,9 @@ impl Contention {
     pub(super) fn on_peer_claim(&self, from: NodeId, key: u64, ticket: Ticket) {
         let mut table = self.table();
         let now = Instant::now();
-        table.highest = table.highest.max(ticket.number);
-        if now > table.swept + self.claim_ttl {
-            table.swept = now;
+        table.highest_turn = table.highest_turn.max(ticket.number);
+        if now > table.last_sweep + self.claim_ttl {
+            table.last_sweep = now;
             let counts = |claims: &KeyClaims| claims.nodes.values().any(|(_, end)| *end > now);
             table.keys.retain(|_, claims| counts(claims));
         }
@@ -148,7 +148,7 @@ impl Contention {
 
 /// One queue among the writers of its key.
 pub(super) struct Contender<'a> {
-    contention: &'a Contention,
+    contention: &'a AdvisoryLocks,
     key: u64,
     tiebreak: u64,
     /// The ticket with which this queue has claimed a turn.
@@ -158,20 +158,20 @@ pub(super) struct Contender<'a> {
 impl Contender<'_> {
     /// Waits for the queue's turn, if it needs one. Returns true if the attempt is a conditional write that
     /// had to give way: it would lose now, so the queue should read again.
-    pub(super) async fn wait_for_turn(&mut self, attempt: Attempt) -> bool {
+    pub(super) async fn wait_for_turn(&mut self, attempt: KeyAccess) -> bool {
         match attempt {
-            Attempt::Read { conflicts } if conflicts >= CONFLICTS_BEFORE_CLAIM => {
+            KeyAccess::Read { conflicts } if conflicts >= CONFLICTS_BEFORE_CLAIM => {
                 self.claim_turn().await;
             }
-            Attempt::Read { .. } => {}
+            KeyAccess::Read { .. } => {}
             _ if self.ticket.is_some()
                 || self.contention.earlier_claims(self.key, None).is_none() => {}
-            Attempt::Conditional => {
+            KeyAccess::ConditionalWrite => {
                 self.claim_turn().await;
                 return true;
             }
             // A claim would make blind writers wait for each other, long after the last loser has left.
-            Attempt::Blind => self.await_earlier_claims(self.draw_ticket()).await,
+            KeyAccess::BlindWrite => self.await_earlier_claims(self.draw_ticket()).await,
         }
         false
     }
@@ -179,14 +179,14 @@ impl Contender<'_> {
     /// Ends the queue's turn, if it has claimed one.
     pub(super) fn release_turn(&mut self) {
         if self.ticket.take().is_some() {
-            (self.contention.send)(Broadcast::Release { key: self.key });
+            (self.contention.send)(Broadcast::ReleaseTurn { key: self.key });
         }
     }
 
     fn draw_ticket(&self) -> Ticket {
         let mut table = self.contention.table();
-        table.highest = table.highest.saturating_add(1);
-        let number = table.highest;
+        table.highest_turn = table.highest_turn.saturating_add(1);
+        let number = table.highest_turn;
         // A new tiebreak for each ticket, so that no queue wins every tie.
         let tiebreak = xxh3_64_with_seed(&number.to_le_bytes(), self.tiebreak);
         Ticket { number, tiebreak }
@@ -197,7 +197,7 @@ impl Contender<'_> {
         let key = self.key;
         let ticket = self.ticket.unwrap_or_else(|| self.draw_ticket());
         self.ticket = Some(ticket);
-        (self.contention.send)(Broadcast::Claim { key, ticket });
+        (self.contention.send)(Broadcast::ClaimTurn { key, ticket });
         self.await_earlier_claims(ticket).await;
     }
 
@@ -228,17 +228,17 @@ mod tests {
 
     use super::*;
 
-    const LOSING: Attempt = Attempt::Read {
+    const CONFLICTED_READ: KeyAccess = KeyAccess::Read {
         conflicts: CONFLICTS_BEFORE_CLAIM,
     };
 
     /// The turns of one node, and the broadcasts that it has sent.
-    struct TestNode(NodeId, Contention, mpsc::Receiver<Broadcast>);
+    struct TestNode(NodeId, AdvisoryLocks, mpsc::Receiver<Broadcast>);
 
     impl TestNode {
         fn new(name: &str) -> Self {
             let (sender, sent) = mpsc::channel();
-            let mut contention = Contention::new(move |broadcast| sender.send(broadcast).unwrap());
+            let mut contention = AdvisoryLocks::new(move |broadcast| sender.send(broadcast).unwrap());
             contention.claim_ttl = Duration::from_hours(1);
             Self(NodeId::of_name(name), contention, sent)
         }
@@ -248,10 +248,10 @@ mod tests {
         }
 
         /// Delivers this node's broadcasts, and returns their number.
-        fn reach(&self, other: &Self) -> usize {
+        fn deliver_to(&self, other: &Self) -> usize {
             let deliver = |broadcast| match broadcast {
-                Broadcast::Claim { key, ticket } => other.1.on_peer_claim(self.0, key, ticket),
-                Broadcast::Release { key } => other.1.on_peer_release(self.0, key),
+                Broadcast::ClaimTurn { key, ticket } => other.1.on_peer_claim(self.0, key, ticket),
+                Broadcast::ReleaseTurn { key } => other.1.on_peer_release(self.0, key),
                 Broadcast::Published(_) => panic!("turns publish nothing"),
             };
             self.2.try_iter().map(deliver).count()
@@ -269,9 +269,9 @@ mod tests {
         let mut winner = a.contender(1);
         let mut loser = b.contender(2);
         for attempt in [
-            Attempt::Read { conflicts: 1 },
-            Attempt::Conditional,
-            Attempt::Blind,
+            KeyAccess::Read { conflicts: 1 },
+            KeyAccess::ConditionalWrite,
+            KeyAccess::BlindWrite,
         ] {
             assert_eq!(
                 poll(pin!(winner.wait_for_turn(attempt))),
@@ -279,19 +279,19 @@ mod tests {
             );
             winner.release_turn();
         }
-        assert_eq!(a.reach(&b), 0, "a single writer sends nothing");
+        assert_eq!(a.deliver_to(&b), 0, "a single writer sends nothing");
 
-        assert_eq!(poll(pin!(loser.wait_for_turn(LOSING))), Poll::Ready(false));
-        b.reach(&a);
-        assert!(poll(pin!(winner.wait_for_turn(Attempt::Read { conflicts: 0 }))).is_ready());
-        assert!(poll(pin!(winner.wait_for_turn(Attempt::Blind))).is_pending());
-        let mut waiting = pin!(winner.wait_for_turn(Attempt::Conditional));
+        assert_eq!(poll(pin!(loser.wait_for_turn(CONFLICTED_READ))), Poll::Ready(false));
+        b.deliver_to(&a);
+        assert!(poll(pin!(winner.wait_for_turn(KeyAccess::Read { conflicts: 0 }))).is_ready());
+        assert!(poll(pin!(winner.wait_for_turn(KeyAccess::BlindWrite))).is_pending());
+        let mut waiting = pin!(winner.wait_for_turn(KeyAccess::ConditionalWrite));
         assert!(poll(waiting.as_mut()).is_pending());
-        assert_eq!(a.reach(&b), 1);
-        assert!(poll(pin!(loser.wait_for_turn(Attempt::Conditional))).is_ready());
+        assert_eq!(a.deliver_to(&b), 1);
+        assert!(poll(pin!(loser.wait_for_turn(KeyAccess::ConditionalWrite))).is_ready());
         loser.release_turn();
-        assert!(poll(pin!(loser.wait_for_turn(Attempt::Conditional))).is_pending());
-        b.reach(&a);
+        assert!(poll(pin!(loser.wait_for_turn(KeyAccess::ConditionalWrite))).is_pending());
+        b.deliver_to(&a);
         assert_eq!(poll(waiting), Poll::Ready(true));
     }
 
@@ -301,12 +301,12 @@ mod tests {
         let b = TestNode::new("b");
         let mut contenders = [a.contender(1), b.contender(2)];
         for contender in &mut contenders {
-            contender.wait_for_turn(LOSING).await;
+            contender.wait_for_turn(CONFLICTED_READ).await;
         }
-        assert_eq!((a.reach(&b), b.reach(&a)), (1, 1));
+        assert_eq!((a.deliver_to(&b), b.deliver_to(&a)), (1, 1));
         let goes = contenders
             .each_mut()
-            .map(|contender| poll(pin!(contender.wait_for_turn(LOSING))).is_ready());
+            .map(|contender| poll(pin!(contender.wait_for_turn(CONFLICTED_READ))).is_ready());
         assert_ne!(goes[0], goes[1]);
     }
 
@@ -315,10 +315,10 @@ mod tests {
         let a = TestNode::new("a");
         let mut b = TestNode::new("b");
         b.1.claim_ttl = Duration::from_millis(20);
-        a.contender(1).wait_for_turn(LOSING).await;
-        a.reach(&b);
+        a.contender(1).wait_for_turn(CONFLICTED_READ).await;
+        a.deliver_to(&b);
         let mut contender = b.contender(2);
-        contender.wait_for_turn(LOSING).await;
+        contender.wait_for_turn(CONFLICTED_READ).await;
         assert!(b.1.earlier_claims(contender.key, None).is_none());
     }
 }

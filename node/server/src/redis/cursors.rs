@@ -21,18 +21,18 @@ impl ScanCursors {
     /// Remembers a cursor, and returns its number: not zero, and exact as a float.
     pub(super) fn insert(&self, user: &str, random: u64, cursor: Bytes) -> u64 {
         let number = random >> 11 | 1;
-        let mut kept = self.0.lock().expect("a panic ends the process");
-        kept.put(user, number, cursor, 1);
+        let mut cache = self.0.lock().expect("a panic ends the process");
+        cache.put(user, number, cursor, 1);
         number
     }
 
     pub(super) fn find(&self, user: &str, number: u64) -> Result<Bytes, Reply> {
-        let mut kept = self.0.lock().expect("a panic ends the process");
+        let mut cache = self.0.lock().expect("a panic ends the process");
         let unknown = || {
             Reply::error(
                 "invalid cursor: it has expired or belongs to another node; start again with 0",
             )
         };
-        kept.get(user, &number).ok_or_else(unknown)
+        cache.get(user, &number).ok_or_else(unknown)
     }
 }

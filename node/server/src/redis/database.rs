@@ -7,12 +7,12 @@ use quorate_client::Context;
 use quorate_core::{CursorScope, cursor_position, message::Role};
 use quorate_redis::{
     command::{
-        CommandSpec, DEL, Joined, KeyCommand, KeyspaceCommand, SMEMBERS, SetOperation, TYPE, join,
+        CommandSpec, DEL, ReplyJoin, KeyCommand, KeyspaceCommand, SMEMBERS, SetOperation, TYPE, join,
     },
     glob::Glob,
     plan::check_key,
-    queue::{TIMEOUT_MS, conflicting, reply_of},
-    resp::{Reply, held_by},
+    queue::{TIMEOUT_MS, key_siblings_error, error_reply},
+    resp::{Reply, argv_bytes},
 };
 use quorate_wire::{
     GetReply, GetRequest, KeysRequest, Name, Request, Response,
@@ -34,7 +34,7 @@ use crate::{
 /// The maximum number of keys in one page of a listing.
 const PAGE: u32 = 1_000;
 /// The smallest page size for listing keys. Each page costs a request to every node, however small it is.
-const PAGE_MIN: u32 = 100;
+const PAGE_KEYS_MIN: u32 = 100;
 
 /// The low bits of a ring token that the cursor of `SCAN` leaves out. Many clients keep it in a float, which
 /// is exact up to 2^53, and 16 of those bits stand for the bucket.
@@ -46,11 +46,11 @@ const CURSOR_MODULUS: u64 = 65_521;
 /// (zero after the last page).
 struct ScanPage {
     keys: Vec<Bytes>,
-    next: u64,
+    next_token: u64,
     /// The key after which the page has ended, if it has not ended between two tokens.
-    last: Option<Bytes>,
+    last_key: Option<Bytes>,
     /// The memory of the keys.
-    _held: ByteLease,
+    _lease: ByteLease,
 }
 
 /// Compiles a pattern. `None` if it lets all keys pass.
@@ -80,35 +80,35 @@ impl RedisSession {
     pub(super) async fn on_keyspace(
         &self,
         command: KeyspaceCommand,
-        rest: &[Bytes],
+        args: &[Bytes],
     ) -> Result<Reply, Reply> {
         let database = self.selected_database().await?;
         match command {
             KeyspaceCommand::DbSize => self.count_keys(&database).await,
             KeyspaceCommand::Keys => Ok(Reply::strings(
-                &self.list_matching_keys(&database, &rest[0]).await?,
+                &self.list_matching_keys(&database, &args[0]).await?,
             )),
-            KeyspaceCommand::Scan => self.on_scan(&database, rest).await,
+            KeyspaceCommand::Scan => self.on_scan(&database, args).await,
             KeyspaceCommand::RandomKey => self.random_key(&database).await,
             KeyspaceCommand::FlushDb | KeyspaceCommand::FlushAll
-                if !matches!(rest, [] | [_]) || !rest.iter().all(is_flush_mode) =>
+                if !matches!(args, [] | [_]) || !args.iter().all(is_flush_mode) =>
             {
                 Err(syntax_error())
             }
             KeyspaceCommand::FlushDb => self.flush_database(&database).await,
             KeyspaceCommand::FlushAll => {
-                for number in self.frontend.keys.existing_databases(&self.caller).await? {
+                for number in self.frontend.key_queues.existing_databases(&self.caller).await? {
                     let database = self.database_by_number(number, Role::Write).await?;
                     self.flush_database(&database).await?;
                 }
                 Ok(Reply::OK)
             }
-            KeyspaceCommand::Copy => self.on_copy(&database, rest).await,
+            KeyspaceCommand::Copy => self.on_copy(&database, args).await,
             KeyspaceCommand::Combine(operation) => {
-                self.combine_sets(&database, operation, rest, usize::MAX)
+                self.combine_sets(&database, operation, args, usize::MAX)
                     .await
             }
-            KeyspaceCommand::SInterCard => self.on_sintercard(&database, rest).await,
+            KeyspaceCommand::SInterCard => self.on_sintercard(&database, args).await,
         }
     }
 
@@ -121,15 +121,15 @@ impl RedisSession {
     ) -> Result<(Database, u64), Reply> {
         let ids = self
             .frontend
-            .keys
+            .key_queues
             .contents_ids(&self.caller, database)
             .await?;
-        let is_its = |id: &u64| cursor == 0 || id % CURSOR_MODULUS == cursor % CURSOR_MODULUS;
+        let matches = |id: &u64| cursor == 0 || id % CURSOR_MODULUS == cursor % CURSOR_MODULUS;
         let message =
             "invalid cursor: it belongs to another or an earlier database; start again with 0";
         let id = ids
             .into_iter()
-            .find(is_its)
+            .find(matches)
             .ok_or_else(|| Reply::error(message))?;
         Ok((database.pinned(id), id % CURSOR_MODULUS))
     }
@@ -141,22 +141,22 @@ impl RedisSession {
         limit: u32,
     ) -> Result<ScanPage, Reply> {
         self.check_may_continue()?;
-        let limit = limit.clamp(PAGE_MIN, PAGE);
+        let limit = limit.clamp(PAGE_KEYS_MIN, PAGE);
         let expected = reserve_with_timeout(
-            &self.frontend.pages.of(&self.caller.user),
+            &self.frontend.page_pool.user_share(&self.caller.user),
             limit as usize * KEY_BYTES_MAX,
         )
         .await;
         let _expected = expected.ok_or_else(|| self.frontend.no_memory_error())?;
         let request = Request::Keys(KeysRequest {
             bucket: database.bucket.clone(),
-            cursor: CursorScope::AnyListing.seal(&from.to_be_bytes()),
+            cursor: CursorScope::AnyListing.encode_cursor(&from.to_be_bytes()),
             limit,
             timeout_ms: TIMEOUT_MS,
             ..KeysRequest::default()
         });
-        let answer = self.frontend.keys.send_request(&self.caller, request).await;
-        let Response::Keys(mut reply) = answer.map_err(|error| reply_of(&error))? else {
+        let answer = self.frontend.key_queues.send_request(&self.caller, request).await;
+        let Response::Keys(mut reply) = answer.map_err(|error| error_reply(&error))? else {
             return Err(unexpected_response());
         };
         reply.cursor = reply.cursor.as_ref().map(cursor_position);
@@ -180,22 +180,22 @@ impl RedisSession {
         }
         keys.dedup();
         Ok(ScanPage {
-            _held: self
+            _lease: self
                 .frontend
                 .host
                 .buffers
                 .answers
-                .of(&self.caller.user)
-                .charge(held_by(&keys)),
-            next: reply.cursor.as_ref().and_then(next).unwrap_or(0),
+                .user_share(&self.caller.user)
+                .charge(argv_bytes(&keys)),
+            next_token: reply.cursor.as_ref().and_then(next).unwrap_or(0),
             keys,
-            last: reply
+            last_key: reply
                 .cursor
                 .filter(|cursor| cursor.len() > 8)
                 .map(|cursor| {
                     let stored = cursor.slice(8..);
                     if database.kind.is_sorted {
-                        name::split(&stored).0
+                        name::split_item(&stored).0
                     } else {
                         stored
                     }
@@ -212,7 +212,7 @@ impl RedisSession {
             keys
         };
         self.frontend
-            .keys
+            .key_queues
             .quotas
             .run_blocking(&self.caller.user, matching)
             .await
@@ -230,26 +230,26 @@ impl RedisSession {
         let mut from = 0;
         // A listing waits for memory only before it has any. Listings that kept their keys while they wait
         // would block each other. If the wait fails, a small reply still fits.
-        let pool = &self.caller.replies;
-        let room = timeout(MEMORY_WAIT, pool.reserve(0)).await;
-        let mut held = room.unwrap_or_else(|_| pool.charge(0));
+        let pool = &self.caller.reply_pool;
+        let reserved = timeout(MEMORY_WAIT, pool.reserve(0)).await;
+        let mut lease = reserved.unwrap_or_else(|_| pool.charge(0));
         loop {
             let page = self.list_key_page(database, from, PAGE).await?;
             let keys = self.filter_by_glob(page.keys, pattern.clone()).await;
-            let bytes = held_by(&keys) + keys.len() * size_of::<Reply>();
-            self.frontend.check_reply_size(held.bytes() + bytes)?;
-            if !held.try_grow(bytes) {
+            let bytes = argv_bytes(&keys) + keys.len() * size_of::<Reply>();
+            self.frontend.check_reply_size(lease.bytes() + bytes)?;
+            if !lease.try_grow(bytes) {
                 return Err(self.frontend.no_memory_error());
             }
             // A slice would keep its whole page alive.
             found.extend(keys.iter().map(|key| Bytes::copy_from_slice(key)));
-            if page.next == 0 {
+            if page.next_token == 0 {
                 // The memory counts until the client has the last key.
-                let last = found.pop().map(|key| held.attach_to_bytes(key));
+                let last = found.pop().map(|key| lease.attach_to_bytes(key));
                 found.extend(last);
                 return Ok(found);
             }
-            from = page.next;
+            from = page.next_token;
         }
     }
 
@@ -260,7 +260,7 @@ impl RedisSession {
         loop {
             let page = self.list_key_page(database, from, PAGE).await?;
             count += page.keys.len();
-            from = page.next;
+            from = page.next_token;
             if from == 0 {
                 return Ok(Reply::count(count));
             }
@@ -282,20 +282,20 @@ impl RedisSession {
         loop {
             let page = self.list_key_page(database, from, limit).await?;
             keys.extend(page.keys);
-            if page.next == 0 {
+            if page.next_token == 0 {
                 return Ok((keys, 0));
             }
-            let next = (page.next - u64::from(page.last.is_some())) >> CURSOR_SHIFT;
+            let next = (page.next_token - u64::from(page.last_key.is_some())) >> CURSOR_SHIFT;
             if cursor < next {
-                keys.retain(|key| Some(key) != page.last.as_ref());
+                keys.retain(|key| Some(key) != page.last_key.as_ref());
                 return Ok((keys, next));
             }
-            from = page.next;
+            from = page.next_token;
         }
     }
 
-    async fn on_scan(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
-        let given = parse_u64(&rest[0])
+    async fn on_scan(&self, database: &Arc<Database>, args: &[Bytes]) -> Result<Reply, Reply> {
+        let given = parse_u64(&args[0])
             .filter(|given| (given / CURSOR_MODULUS).leading_zeros() >= CURSOR_SHIFT);
         let given = given.ok_or_else(|| Reply::error("invalid cursor"))?;
         let (database, remainder) = &self.contents_of_cursor(database, given).await?;
@@ -303,7 +303,7 @@ impl RedisSession {
         let mut limit = 10;
         let mut pattern = None;
         let mut kind = None;
-        for option in rest[1..].chunks(2) {
+        for option in args[1..].chunks(2) {
             let [name, value] = option else {
                 return Err(syntax_error());
             };
@@ -327,9 +327,9 @@ impl RedisSession {
             if let Some(error) = kinds.iter().find(|kind| matches!(kind, Reply::Error(_))) {
                 return Err(error.clone());
             }
-            let is_it =
+            let has_type =
                 |reply: &Reply| matches!(reply, Reply::Simple(found) if found.as_bytes() == kind);
-            let mut kinds = kinds.iter().map(is_it);
+            let mut kinds = kinds.iter().map(has_type);
             keys.retain(|_| kinds.next() == Some(true));
         }
         let buffers = &self.frontend.host.buffers;
@@ -358,7 +358,7 @@ impl RedisSession {
                 .run_on_records(
                     database,
                     command,
-                    keys.iter().cloned().map(Name::plain).collect(),
+                    keys.iter().cloned().map(Name::from_key).collect(),
                 )
                 .await;
         }
@@ -376,14 +376,14 @@ impl RedisSession {
     }
 
     async fn random_key(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
-        let somewhere = self.frontend.keys.random();
-        for mut from in [somewhere, 0] {
+        let random_token = self.frontend.key_queues.random();
+        for mut from in [random_token, 0] {
             // Keep fetching pages: a page can be empty although keys follow, if other buckets have
             // many records.
             loop {
                 let page = self.list_key_page(database, from, PAGE).await?;
-                let any = usize::try_from(somewhere % page.keys.len().max(1) as u64).unwrap_or(0);
-                match (page.keys.get(any), page.next) {
+                let any = usize::try_from(random_token % page.keys.len().max(1) as u64).unwrap_or(0);
+                match (page.keys.get(any), page.next_token) {
                     (Some(key), _) => return Ok(Reply::Bulk(key.clone())),
                     (None, 0) => break,
                     (None, next) => from = next,
@@ -412,11 +412,11 @@ impl RedisSession {
             match self.list_key_page(database, from, PAGE).await {
                 Ok(page) => {
                     replies.extend(self.run_on_each_key(database, &DEL, &page.keys).await);
-                    from = page.next;
+                    from = page.next_token;
                 }
                 Err(error) => replies.push(error),
             }
-            let joined = join(replies, Joined::Ok, true);
+            let joined = join(replies, ReplyJoin::Ok, true);
             if joined != Reply::OK {
                 return Err(joined);
             }
@@ -438,19 +438,19 @@ impl RedisSession {
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         });
-        let answer = self.frontend.keys.send_request(&self.caller, get).await;
-        let Response::Got(reply) = answer.map_err(|error| reply_of(&error))? else {
+        let answer = self.frontend.key_queues.send_request(&self.caller, get).await;
+        let Response::Got(reply) = answer.map_err(|error| error_reply(&error))? else {
             return Err(unexpected_response());
         };
         Ok(reply)
     }
 
     /// `COPY FROM TO [DB N] [REPLACE]`: one atomic step on each of the two keys.
-    async fn on_copy(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
-        database.kind.check_plain("copy")?;
+    async fn on_copy(&self, database: &Arc<Database>, args: &[Bytes]) -> Result<Reply, Reply> {
+        database.kind.check_whole_values("copy")?;
         let mut target = self.client.database;
         let mut replaces = false;
-        let mut options = rest[2..].iter();
+        let mut options = args[2..].iter();
         while let Some(option) = options.next() {
             if is_option(option, "replace") {
                 replaces = true;
@@ -468,20 +468,20 @@ impl RedisSession {
             }
         }
         let target = self.database_by_number(target, Role::Write).await?;
-        target.kind.check_plain("copy")?;
-        if rest[0] == rest[1] && target.bucket == database.bucket {
+        target.kind.check_whole_values("copy")?;
+        if args[0] == args[1] && target.bucket == database.bucket {
             return Err(Reply::error("source and destination objects are the same"));
         }
-        let found = self.read_key(database, rest[0].clone()).await?.siblings;
+        let found = self.read_key(database, args[0].clone()).await?.siblings;
         let version = match &found[..] {
             [] => return Ok(Reply::Integer(0)),
             [version] => version,
-            more => return Err(conflicting(more.len())),
+            more => return Err(key_siblings_error(more.len())),
         };
         let stored = version.value.clone().unwrap_or_default();
         let step = KeyCommand::copy_of(stored, version.expires_at_ms, replaces);
-        let destination = Name::plain(rest[1].clone());
-        Ok(await_single_reply(self.frontend.keys.submit(
+        let destination = Name::from_key(args[1].clone());
+        Ok(await_single_reply(self.frontend.key_queues.submit(
             &self.caller,
             &target,
             destination,
@@ -492,9 +492,9 @@ impl RedisSession {
     }
 
     /// `MEMORY USAGE KEY`: the bytes that each replica stores for a key.
-    pub(super) async fn on_memory_usage(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) async fn on_memory_usage(&self, args: &[Bytes]) -> Result<Reply, Reply> {
         let database = &self.selected_database().await?;
-        let Some(key) = rest.get(1).filter(|_| is_option(&rest[0], "usage")) else {
+        let Some(key) = args.get(1).filter(|_| is_option(&args[0], "usage")) else {
             return Err(Reply::error("only MEMORY USAGE is supported"));
         };
         let found = self.read_key(database, key.clone()).await?.siblings;
@@ -503,12 +503,12 @@ impl RedisSession {
         Ok(values.next().map_or(Reply::Nil, bytes))
     }
 
-    pub(super) async fn on_object(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) async fn on_object(&self, args: &[Bytes]) -> Result<Reply, Reply> {
         let database = &self.selected_database().await?;
-        let [what, key] = rest else {
-            return Err(Reply::wrong_number("object"));
+        let [subcommand, key] = args else {
+            return Err(Reply::wrong_arity("object"));
         };
-        if !is_option(what, "encoding") && !is_option(what, "refcount") {
+        if !is_option(subcommand, "encoding") && !is_option(subcommand, "refcount") {
             let message = "only OBJECT ENCODING and OBJECT REFCOUNT are supported";
             return Err(Reply::error(message));
         }
@@ -523,7 +523,7 @@ impl RedisSession {
             Some(Reply::Simple(_)) => "quicklist",
             Some(error) => return Err(error.clone()),
         };
-        Ok(if is_option(what, "encoding") {
+        Ok(if is_option(subcommand, "encoding") {
             Reply::text(encoding)
         } else {
             Reply::Integer(1)
@@ -535,25 +535,25 @@ impl RedisSession {
         database: &Arc<Database>,
         operation: SetOperation,
         keys: &[Bytes],
-        most: usize,
+        members_max: usize,
     ) -> Result<Reply, Reply> {
         // Fold the sets in one at a time, so that only the result so far and one more set are in memory.
         let mut sets = Vec::new();
         for (count, key) in (1..).zip(keys.chunks(1)) {
             self.check_may_continue()?;
             sets.extend(self.run_on_each_key(database, &SMEMBERS, key).await);
-            let most = if count == keys.len() {
-                most
+            let members_max = if count == keys.len() {
+                members_max
             } else {
                 usize::MAX
             };
             let combined = self
                 .frontend
-                .keys
+                .key_queues
                 .quotas
-                .run_blocking(&self.caller.user, move || operation.apply(sets, most));
+                .run_blocking(&self.caller.user, move || operation.apply(sets, members_max));
             sets = vec![combined.await?];
-            self.frontend.check_reply_size(sets[0].bytes())?;
+            self.frontend.check_reply_size(sets[0].memory_bytes())?;
         }
         sets.pop().ok_or_else(unexpected_response)
     }
@@ -562,17 +562,17 @@ impl RedisSession {
     async fn on_sintercard(
         &self,
         database: &Arc<Database>,
-        rest: &[Bytes],
+        args: &[Bytes],
     ) -> Result<Reply, Reply> {
-        let count = parse_u64(&rest[0]).and_then(|count| usize::try_from(count).ok());
+        let count = parse_u64(&args[0]).and_then(|count| usize::try_from(count).ok());
         let positive = || Reply::error("numkeys should be greater than 0");
         let count = count.filter(|count| *count > 0).ok_or_else(positive)?;
-        if rest.len() - 1 < count {
+        if args.len() - 1 < count {
             let message = "Number of keys can't be greater than number of args";
             return Err(Reply::error(message));
         }
-        let (keys, options) = rest[1..].split_at(count);
-        let most = match options {
+        let (keys, options) = args[1..].split_at(count);
+        let members_max = match options {
             [] => usize::MAX,
             [name, limit] if is_option(name, "limit") => {
                 let limit = parse_u64(limit).and_then(|limit| usize::try_from(limit).ok());
@@ -584,7 +584,7 @@ impl RedisSession {
             _ => return Err(syntax_error()),
         };
         let common = self
-            .combine_sets(database, SetOperation::Intersection, keys, most)
+            .combine_sets(database, SetOperation::Intersection, keys, members_max)
             .await?;
         let Reply::Set(members) = common else {
             return Err(unexpected_response());
@@ -604,14 +604,14 @@ impl RedisSession {
         let context = context.as_ref();
         Ok(Reply::Array(vec![
             Reply::strings(&values),
-            Reply::maybe(context),
+            Reply::or_nil(context),
         ]))
     }
 
     /// `QUORATE.PUT KEY VALUE [CONTEXT]`: replaces the values that the context covers.
-    pub(super) async fn causal_put(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) async fn causal_put(&self, args: &[Bytes]) -> Result<Reply, Reply> {
         let database = &self.selected_database().await?;
-        let (key, value, context) = match rest {
+        let (key, value, context) = match args {
             [key, value] => (key, value, None),
             [key, value, text] => {
                 let context = std::str::from_utf8(text)
@@ -623,11 +623,11 @@ impl RedisSession {
             _ => return Err(syntax_error()),
         };
         check_key(key)?;
-        let name = Name::plain(key.clone());
+        let name = Name::from_key(key.clone());
         let steps = vec![KeyCommand::causal_put(value.clone(), context)];
         let receiver = self
             .frontend
-            .keys
+            .key_queues
             .submit(&self.caller, database, name, steps, None);
         Ok(await_single_reply(receiver).await)
     }

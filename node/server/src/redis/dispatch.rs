@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use quorate_core::message::Role;
 use quorate_redis::{
-    command::{CommandSpec, Handler, Joined, ScriptSource, ServerCommand, join},
-    plan::{Plan, check_key},
+    command::{CommandSpec, Handler, ReplyJoin, ScriptSource, ServerCommand, join},
+    plan::{CommandPlan, check_key},
     resp::Reply,
 };
 use quorate_wire::Name;
@@ -19,7 +19,7 @@ use super::{
     pubsub::Subscriber,
     session::RedisSession,
     slowlog, topology,
-    transaction::{Watch, cross_key_error, not_in_multi_error},
+    transaction::{WatchState, cross_key_error, not_in_multi_error},
 };
 
 /// Where a command runs.
@@ -35,32 +35,32 @@ impl RedisSession {
     pub(super) async fn start_command(
         &mut self,
         command: &CommandSpec,
-        words: &[Bytes],
+        argv: &[Bytes],
     ) -> Result<PendingReply, Reply> {
         if let Handler::Exec = command.handler {
             return Box::pin(self.on_exec()).await;
         }
-        self.dispatch(command, words, Nesting::TopLevel).await
+        self.dispatch(command, argv, Nesting::TopLevel).await
     }
 
     /// Starts a command. One that needs several requests has finished when this returns.
     pub(super) async fn dispatch(
         &mut self,
         command: &CommandSpec,
-        words: &[Bytes],
+        argv: &[Bytes],
         nesting: Nesting,
     ) -> Result<PendingReply, Reply> {
-        let rest = &words[1..];
+        let args = &argv[1..];
         // The rarer handlers are boxed, so that an idle connection does not hold the state of each.
         let reply = match command.handler {
-            Handler::Key(..) => return self.on_key_command(command, words).await,
-            Handler::Script(source) => return Box::pin(self.on_eval(command, source, rest)).await,
+            Handler::Key(..) => return self.on_key_command(command, argv).await,
+            Handler::Script(source) => return Box::pin(self.on_eval(command, source, args)).await,
             Handler::Pop(pop) => {
                 let may_wait = nesting == Nesting::TopLevel;
-                Box::pin(self.on_blocking_pop(pop, command.name, rest, may_wait)).await
+                Box::pin(self.on_blocking_pop(pop, command.name, args, may_wait)).await
             }
-            Handler::Keyspace(command) => Box::pin(self.on_keyspace(command, rest)).await,
-            Handler::Server(command) => Box::pin(self.on_server_command(command, rest)).await,
+            Handler::Keyspace(command) => Box::pin(self.on_keyspace(command, args)).await,
+            Handler::Server(command) => Box::pin(self.on_server_command(command, args)).await,
             Handler::CrossKey => Err(cross_key_error(command)),
             // At the top level, the callers have handled these.
             Handler::Exec | Handler::Subscription(_) => Err(not_in_multi_error(command)),
@@ -71,28 +71,28 @@ impl RedisSession {
     async fn on_key_command(
         &mut self,
         command: &CommandSpec,
-        words: &[Bytes],
+        argv: &[Bytes],
     ) -> Result<PendingReply, Reply> {
         let database = self.selected_database().await?;
         database.check_expiry(command)?;
-        let reply = match database.kind.plan(command, words)? {
-            Plan::Steps(mut steps, joined) if steps.len() == 1 => {
+        let reply = match database.kind.plan(command, argv)? {
+            CommandPlan::Steps(mut steps, joined) if steps.len() == 1 => {
                 let (name, step) = steps.next().expect("there is one step");
                 let receiver =
                     self.frontend
-                        .keys
+                        .key_queues
                         .submit(&self.caller, &database, name, vec![step], None);
-                return Ok(PendingReply::One(receiver, joined));
+                return Ok(PendingReply::Single(receiver, joined));
             }
-            Plan::Steps(steps, joined) => {
+            CommandPlan::Steps(steps, joined) => {
                 let replies = self.run_steps(&database, steps).await;
-                join(replies, joined.unwrap_or(Joined::Array), command.writes())
+                join(replies, joined.unwrap_or(ReplyJoin::Array), command.writes())
             }
-            Plan::Ranges => {
+            CommandPlan::RangeQueries => {
                 self.drain_pipeline()
                     .await
                     .map_err(|Disconnect| Reply::error("the connection is closing"))?;
-                Box::pin(self.run_on_collections(&database, command, &words[1..])).await?
+                Box::pin(self.run_on_collections(&database, command, &argv[1..])).await?
             }
         };
         Ok(PendingReply::Ready(reply))
@@ -102,79 +102,79 @@ impl RedisSession {
         &self,
         command: &CommandSpec,
         source: ScriptSource,
-        rest: &[Bytes],
+        args: &[Bytes],
     ) -> Result<PendingReply, Reply> {
-        let keys = &self.frontend.keys;
-        let (key, step) = self.prepare_script(command, source, rest).await?;
+        let keys = &self.frontend.key_queues;
+        let (key, step) = self.prepare_script(command, source, args).await?;
         let Some(key) = key else {
-            let (reply, held) = keys.run_keyless(&self.caller, step).await?;
-            return Ok(PendingReply::Held(reply, held));
+            let (reply, lease) = keys.run_keyless_script(&self.caller, step).await?;
+            return Ok(PendingReply::Leased(reply, lease));
         };
         check_key(&key)?;
         let database = self.selected_database().await?;
-        database.kind.check_plain(command.name)?;
-        let receiver = keys.submit(&self.caller, &database, Name::plain(key), vec![step], None);
-        Ok(PendingReply::One(receiver, None))
+        database.kind.check_whole_values(command.name)?;
+        let receiver = keys.submit(&self.caller, &database, Name::from_key(key), vec![step], None);
+        Ok(PendingReply::Single(receiver, None))
     }
 
     async fn on_server_command(
         &mut self,
         command: ServerCommand,
-        rest: &[Bytes],
+        args: &[Bytes],
     ) -> Result<Reply, Reply> {
         let frontend = &self.frontend;
         let user = &self.caller.user;
         match command {
-            ServerCommand::Auth => self.authenticate(rest),
-            ServerCommand::Client => about::on_client(&mut self.client, rest),
-            ServerCommand::Cluster => topology::on_cluster(frontend, rest),
-            ServerCommand::Command => command_info::on_command(rest),
-            ServerCommand::Config => about::on_config(rest),
+            ServerCommand::Auth => self.authenticate(args),
+            ServerCommand::Client => about::on_client(&mut self.client, args),
+            ServerCommand::Cluster => topology::on_cluster(frontend, args),
+            ServerCommand::Command => command_info::on_command(args),
+            ServerCommand::Config => about::on_config(args),
             ServerCommand::Discard => self.on_discard(),
-            ServerCommand::Echo => Ok(Reply::Bulk(rest[0].clone())),
-            ServerCommand::Function => about::on_function(rest),
-            ServerCommand::Hello => self.on_hello(rest),
-            ServerCommand::Info => Ok(Reply::text(info(frontend, rest))),
-            ServerCommand::Memory => self.on_memory_usage(rest).await,
+            ServerCommand::Echo => Ok(Reply::Bulk(args[0].clone())),
+            ServerCommand::Function => about::on_function(args),
+            ServerCommand::Hello => self.on_hello(args),
+            ServerCommand::Info => Ok(Reply::text(info(frontend, args))),
+            ServerCommand::Memory => self.on_memory_usage(args).await,
             ServerCommand::Multi => self.on_multi(),
-            ServerCommand::Object => self.on_object(rest).await,
-            ServerCommand::Ping => self.on_ping(rest),
+            ServerCommand::Object => self.on_object(args).await,
+            ServerCommand::Ping => self.on_ping(args),
             ServerCommand::Publish(topic) => {
                 self.check_ready()?;
                 frontend
                     .channels
-                    .publish(&frontend.host, user, topic, rest)
+                    .publish(&frontend.host, user, topic, args)
                     .await
             }
-            ServerCommand::PubSub => self.describe_channels(rest).await,
+            ServerCommand::PubSub => self.describe_channels(args).await,
             ServerCommand::Quit | ServerCommand::Routing => Ok(Reply::OK),
-            ServerCommand::QuorateGet => self.get_siblings(&rest[0]).await,
-            ServerCommand::QuoratePut => self.causal_put(rest).await,
+            ServerCommand::QuorateGet => self.get_siblings(&args[0]).await,
+            ServerCommand::QuoratePut => self.causal_put(args).await,
             ServerCommand::Reset => Ok(self.reset()),
             ServerCommand::Role => Ok(topology::on_role()),
             ServerCommand::Script => {
                 let role = self.principal()?.role;
                 frontend
                     .scripts()?
-                    .on_script(&frontend.keys, user, role, rest)
+                    .on_script(&frontend.key_queues, user, role, args)
                     .await
             }
-            ServerCommand::Select => self.on_select(&rest[0]),
-            ServerCommand::Sentinel => topology::on_sentinel(frontend, rest),
-            ServerCommand::SlowLog => slowlog::on_slowlog(frontend, self.principal()?, rest).await,
+            ServerCommand::Select => self.on_select(&args[0]),
+            ServerCommand::Sentinel => topology::on_sentinel(frontend, args),
+            ServerCommand::SlowLog => slowlog::on_slowlog(frontend, self.principal()?, args).await,
             ServerCommand::Time => about::on_time(frontend),
             ServerCommand::Unwatch => {
-                self.watch = Watch::Nothing;
+                self.watch = WatchState::Unwatched;
                 Ok(Reply::OK)
             }
-            ServerCommand::Wait => topology::on_wait(frontend, self.client.database, rest),
-            ServerCommand::Watch => self.on_watch(rest).await,
+            ServerCommand::Wait => topology::on_wait(frontend, self.client.database, args),
+            ServerCommand::Watch => self.on_watch(args).await,
         }
     }
 
-    fn on_ping(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
-        if self.client.version == 2 && self.subscriber.is_subscribed() {
-            return Subscriber::pong(rest);
+    fn on_ping(&self, args: &[Bytes]) -> Result<Reply, Reply> {
+        if self.client.resp_version == 2 && self.subscriber.is_subscribed() {
+            return Subscriber::pong(args);
         }
         let is_granted = self
             .check_database_access(self.client.database, Role::Read)
@@ -182,7 +182,7 @@ impl RedisSession {
         about::on_ping(
             &self.frontend,
             is_granted.then_some(self.client.database),
-            rest,
+            args,
         )
     }
 }

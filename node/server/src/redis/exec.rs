@@ -16,7 +16,7 @@ use super::{
     outbox::{PendingReply, await_replies},
     rights::required_database_role,
     session::RedisSession,
-    transaction::{Queued, Transaction, Watch, multi_key_error, not_in_multi_error},
+    transaction::{QueuedCommand, Transaction, WatchState, multi_key_error, not_in_multi_error},
 };
 use crate::memory::pool::ByteLease;
 
@@ -40,7 +40,7 @@ impl RedisSession {
         if self.transaction.take().is_none() {
             return Err(Reply::error("DISCARD without MULTI"));
         }
-        self.watch = Watch::Nothing;
+        self.watch = WatchState::Unwatched;
         Ok(Reply::OK)
     }
 
@@ -48,27 +48,27 @@ impl RedisSession {
         if self.transaction.is_some() {
             return Err(Reply::error("WATCH inside MULTI is not allowed"));
         }
-        let before = std::mem::replace(&mut self.watch, Watch::Failed);
+        let before = std::mem::replace(&mut self.watch, WatchState::Failed);
         check_key(&keys[0])?;
         let database = self.client.database;
         // A slice would keep the memory of its whole command.
         let key = Bytes::copy_from_slice(&keys[0]);
         let this = (&database, &key);
         let is_other =
-            matches!(&before, Watch::Key { database, key, .. } if (database, key) != this);
+            matches!(&before, WatchState::Key { database, key, .. } if (database, key) != this);
         if is_other || keys.iter().any(|other| *other != key) {
             return Err(multi_key_error("so WATCH accepts only one key"));
         }
         self.watch = match before {
-            Watch::Key { .. } | Watch::Failed => before,
-            Watch::Nothing => {
+            WatchState::Key { .. } | WatchState::Failed => before,
+            WatchState::Unwatched => {
                 let bucket = self.selected_database().await?;
-                bucket.kind.check_plain("watch")?;
-                let bucket_id = self.frontend.keys.bucket_id(&self.caller, &bucket).await?;
+                bucket.kind.check_whole_values("watch")?;
+                let bucket_id = self.frontend.key_queues.bucket_id(&self.caller, &bucket).await?;
                 let version = self.read_key(&bucket, key.clone()).await?.version;
                 let version =
                     version.ok_or_else(|| Reply::error("WATCH needs a bucket in strong mode"))?;
-                Watch::Key {
+                WatchState::Key {
                     database,
                     key,
                     version,
@@ -85,12 +85,12 @@ impl RedisSession {
         let aborted =
             |why: &str| Reply::Error(format!("EXECABORT Transaction discarded because {why}."));
         let (watched, version) = match take(&mut self.watch) {
-            _ if transaction.is_broken => return Err(aborted("of previous errors")),
-            Watch::Failed => return Err(aborted("its WATCH failed")),
-            Watch::Key { database, .. } if database != self.client.database => {
+            _ if transaction.is_aborted => return Err(aborted("of previous errors")),
+            WatchState::Failed => return Err(aborted("its WATCH failed")),
+            WatchState::Key { database, .. } if database != self.client.database => {
                 return Err(multi_key_error("and WATCH was in another database"));
             }
-            Watch::Key {
+            WatchState::Key {
                 key,
                 version,
                 bucket_id,
@@ -99,7 +99,7 @@ impl RedisSession {
                 let database = self.selected_database().await?;
                 if self
                     .frontend
-                    .keys
+                    .key_queues
                     .bucket_id(&self.caller, &database)
                     .await?
                     != bucket_id
@@ -108,83 +108,83 @@ impl RedisSession {
                 }
                 (Some(key), Some(version))
             }
-            Watch::Nothing => (None, None),
+            WatchState::Unwatched => (None, None),
         };
         let Transaction {
             queued,
             key,
-            is_batch,
+            is_multi_key: is_batch,
             ..
         } = transaction;
         // The grant may have been narrowed since the commands were queued.
-        for Queued { command, words, .. } in &queued {
-            self.authorize_command(command, words)?;
+        for QueuedCommand { command, argv, .. } in &queued {
+            self.authorize_command(command, argv)?;
             self.database_role = self
                 .database_role
-                .max(required_database_role(command, words));
+                .max(required_database_role(command, argv));
         }
         let Some(key) = key.or(watched).filter(|_| !is_batch) else {
             return self.run_batch(queued).await;
         };
         let database = self.selected_database().await?;
-        database.kind.check_plain("multi")?;
+        database.kind.check_whole_values("multi")?;
         check_key(&key)?;
         let steps = self.to_key_commands(&database, &queued).await;
         let receiver =
             self.frontend
-                .keys
-                .submit(&self.caller, &database, Name::plain(key), steps, version);
+                .key_queues
+                .submit(&self.caller, &database, Name::from_key(key), steps, version);
         if queued.iter().all(|one| one.key.is_some()) {
-            return Ok(PendingReply::All(receiver));
+            return Ok(PendingReply::Transaction(receiver));
         }
-        let (stepped, held) = await_replies(receiver).await;
-        let (Some(stepped), Some(mut held)) = (stepped?, held) else {
+        let (key_replies, lease) = await_replies(receiver).await;
+        let (Some(key_replies), Some(mut lease)) = (key_replies?, lease) else {
             return Ok(PendingReply::Ready(Reply::NilArray));
         };
         // The commands without a key follow the step, so a subscriber finds what it has written.
-        let mut stepped = stepped.into_iter();
+        let mut key_replies = key_replies.into_iter();
         let mut all = Vec::new();
-        let mut room = self.frontend.reply_bytes_max();
+        let mut bytes_left = self.frontend.reply_bytes_max();
         for one in queued {
             all.push(match one.key {
-                Some(_) => stepped.next().unwrap_or(Reply::Nil),
-                None => self.run_ungrouped_command(one, &mut room, &mut held).await,
+                Some(_) => key_replies.next().unwrap_or(Reply::Nil),
+                None => self.run_ungrouped_command(one, &mut bytes_left, &mut lease).await,
             });
         }
-        Ok(PendingReply::Held(Reply::Array(all), held))
+        Ok(PendingReply::Leased(Reply::Array(all), lease))
     }
 
     /// Runs the commands one after the other. Neighbours with the same key are still one atomic step.
-    async fn run_batch(&mut self, queued: Vec<Queued>) -> Result<PendingReply, Reply> {
+    async fn run_batch(&mut self, queued: Vec<QueuedCommand>) -> Result<PendingReply, Reply> {
         if queued.iter().any(|one| one.key.is_some()) {
-            self.selected_database().await?.kind.check_plain("multi")?;
+            self.selected_database().await?.kind.check_whole_values("multi")?;
         }
         let count = queued.len();
-        let mut left = queued.into_iter().peekable();
+        let mut remaining = queued.into_iter().peekable();
         let mut all = Vec::new();
-        let mut room = self.frontend.reply_bytes_max();
-        let mut held = self
+        let mut bytes_left = self.frontend.reply_bytes_max();
+        let mut lease = self
             .frontend
             .host
             .buffers
             .answers
-            .of(&self.caller.user)
+            .user_share(&self.caller.user)
             .charge(0);
-        while let Some(first) = left.next() {
+        while let Some(first) = remaining.next() {
             let before = all.len();
             if let Some(key) = first.key.clone() {
                 let mut group = vec![first];
-                while let Some(next) = left.next_if(|next| next.key.as_ref() == Some(&key)) {
+                while let Some(next) = remaining.next_if(|next| next.key.as_ref() == Some(&key)) {
                     group.push(next);
                 }
-                let done = self.run_same_key_group(key, &group, room, &held).await;
+                let done = self.run_same_key_group(key, &group, bytes_left, &lease).await;
                 all.extend(done.unwrap_or_else(|error| vec![error; group.len()]));
-                let bytes = all[before..].iter().map(Reply::bytes).sum();
-                held.grow(bytes);
-                room = room.saturating_sub(bytes);
+                let bytes = all[before..].iter().map(Reply::memory_bytes).sum();
+                lease.grow(bytes);
+                bytes_left = bytes_left.saturating_sub(bytes);
             } else {
                 all.push(
-                    self.run_ungrouped_command(first, &mut room, &mut held)
+                    self.run_ungrouped_command(first, &mut bytes_left, &mut lease)
                         .await,
                 );
             }
@@ -196,62 +196,62 @@ impl RedisSession {
             count,
             Reply::error("not run, because an earlier command of the batch failed"),
         );
-        Ok(PendingReply::Held(Reply::Array(all), held))
+        Ok(PendingReply::Leased(Reply::Array(all), lease))
     }
 
     async fn run_same_key_group(
         &self,
         key: Bytes,
-        group: &[Queued],
-        room: usize,
-        held: &ByteLease,
+        group: &[QueuedCommand],
+        bytes_left: usize,
+        lease: &ByteLease,
     ) -> Result<Vec<Reply>, Reply> {
-        self.check_batch_may_continue(room, held).await?;
+        self.check_batch_may_continue(bytes_left, lease).await?;
         check_key(&key)?;
         let database = self.selected_database().await?;
         let steps = self.to_key_commands(&database, group).await;
         let receiver =
             self.frontend
-                .keys
-                .submit(&self.caller, &database, Name::plain(key), steps, None);
+                .key_queues
+                .submit(&self.caller, &database, Name::from_key(key), steps, None);
         Ok(await_replies(receiver).await.0?.unwrap_or_default())
     }
 
-    /// Runs a command that is no step on one key, and moves the size of its reply from `room` to `held`.
+    /// Runs a command that is no step on one key, and moves the size of its reply from `bytes_left` to `lease`.
     async fn run_ungrouped_command(
         &mut self,
-        Queued { command, words, .. }: Queued,
-        room: &mut usize,
-        held: &mut ByteLease,
+        QueuedCommand { command, argv, .. }: QueuedCommand,
+        bytes_left: &mut usize,
+        lease: &mut ByteLease,
     ) -> Reply {
-        let begun = match self.check_batch_may_continue(*room, held).await {
-            Ok(()) => self.dispatch(command, &words, Nesting::InTransaction).await,
+        let begun = match self.check_batch_may_continue(*bytes_left, lease).await {
+            Ok(()) => self.dispatch(command, &argv, Nesting::InTransaction).await,
             Err(error) => Err(error),
         };
         let (reply, _) = begun
             .unwrap_or_else(PendingReply::Ready)
             .await_reply()
             .await;
-        held.grow(reply.bytes());
-        *room = room.saturating_sub(reply.bytes());
+        lease.grow(reply.memory_bytes());
+        *bytes_left = bytes_left.saturating_sub(reply.memory_bytes());
         reply
     }
 
-    async fn check_batch_may_continue(&self, room: usize, held: &ByteLease) -> Result<(), Reply> {
-        if room == 0 {
+    async fn check_batch_may_continue(&self, bytes_left: usize, lease: &ByteLease) -> Result<(), Reply> {
+        if bytes_left == 0 {
             return Err(Reply::error(
                 "not run, because the earlier replies of the transaction are too large",
             ));
         }
-        self.frontend.await_reply_memory(&self.caller, held).await?;
+        self.frontend.await_reply_memory(&self.caller, lease).await?;
         self.check_may_continue()
     }
 
     /// Returns the steps of the commands that have a key. A command with a bad argument replies its error.
-    async fn to_key_commands(&self, database: &Database, queued: &[Queued]) -> Vec<KeyCommand> {
+    async fn to_key_commands(&self, database: &Database, queued: &[QueuedCommand]) -> Vec<KeyCommand> {
         let mut steps = Vec::with_capacity(queued.len());
-        for Queued { command, words, .. } in queued.iter().filter(|one| one.key.is_some()) {
-            let step = self.to_key_command(database, command, &words[1..]).await;
+        for QueuedCommand { command, argv, .. } in queued.iter().filter(|one| one.key.is_some()) {
+            let step = self.to_key_command(database, command, &argv[1..]).await;
             let failing = |error: Reply| KeyCommand::custom(false, 0, move |_, _| error.clone());
             steps.push(step.unwrap_or_else(failing));
         }
@@ -262,17 +262,17 @@ impl RedisSession {
         &self,
         database: &Database,
         command: &CommandSpec,
-        rest: &[Bytes],
+        args: &[Bytes],
     ) -> Result<KeyCommand, Reply> {
         database.check_expiry(command)?;
         if let Handler::Pop(pop) = command.handler {
-            BlockingPop::arguments(rest).map(|_| pop.attempt(rest[0].clone()))
+            BlockingPop::parse_args(args).map(|_| pop.attempt(args[0].clone()))
         } else if let Handler::Script(source) = command.handler {
-            let (_, step) = self.prepare_script(command, source, rest).await?;
+            let (_, step) = self.prepare_script(command, source, args).await?;
             Ok(step)
         } else {
             command
-                .step(&rest[1..])
+                .step(&args[1..])
                 .ok_or_else(|| not_in_multi_error(command))
         }
     }

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use quorate_redis::{queue::reply_of, resp::Reply};
+use quorate_redis::{queue::error_reply, resp::Reply};
 use quorate_wire::Limit;
 use tokio::{
     sync::{Semaphore, watch},
@@ -21,10 +21,10 @@ use super::{
     readiness::Readiness, scripts::Scripts, stats::Stats, waiting::WaitQueues,
 };
 use crate::{
-    access::{Port, transport::Plaintext},
+    access::{Port, transport::PlaintextPolicy},
     config::{RedisMulti, RedisPipeline, files::PublicTls},
     host::Host,
-    memory::pool::{ByteLease, BytePool, SMALL_BYTES},
+    memory::pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
     net::{
         address::OwnAddress,
         buffers::{MEMORY_WAIT, refuse_for_memory, reserve_with_timeout},
@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// Pages of keys may use the memory for answers divided by this number.
-const PAGE_PARTS: usize = 8;
+const PAGE_POOL_DIVISOR: usize = 8;
 
 /// The most steps in progress of all commands on many keys, beyond the few that each may always have. More
 /// would be no faster, and the requests of other clients would time out behind them.
@@ -45,7 +45,7 @@ pub(crate) struct RedisSettings {
     /// The name of the bucket behind each Redis database.
     pub(crate) buckets: Vec<String>,
     pub(crate) seed: u64,
-    pub(crate) plaintext: Plaintext,
+    pub(crate) plaintext: PlaintextPolicy,
     pub(crate) multi: RedisMulti,
     pub(crate) pipeline: RedisPipeline,
     /// False if the node refuses all scripts.
@@ -56,7 +56,7 @@ pub(crate) struct RedisSettings {
 /// The state that all Redis connections share: the handle of the node, and the limits.
 pub(crate) struct RedisFrontend {
     pub(super) host: Arc<Host>,
-    pub(super) keys: Arc<KeyQueues>,
+    pub(super) key_queues: Arc<KeyQueues>,
     pub(super) channels: Arc<Channels>,
     pub(super) tls: watch::Receiver<PublicTls>,
     pub(super) tasks: TaskTracker,
@@ -67,17 +67,17 @@ pub(crate) struct RedisFrontend {
     scripts: Option<Scripts>,
     pub(super) wait_queues: WaitQueues,
     /// The memory for the input of stalled connections.
-    pub(super) ahead: Arc<BytePool>,
+    pub(super) read_ahead_pool: Arc<BytePool>,
     /// A permit for each further step of a command on many keys.
-    pub(super) steps: Semaphore,
+    pub(super) step_permits: Semaphore,
     /// The memory for the pages of keys that listings are fetching.
-    pub(super) pages: Arc<BytePool>,
-    pub(super) plaintext: Plaintext,
+    pub(super) page_pool: Arc<BytePool>,
+    pub(super) plaintext: PlaintextPolicy,
     pub(super) multi: RedisMulti,
     pub(super) pipeline: RedisPipeline,
     /// `SLOWLOG` hides the requests that have ended up to this time, in Unix milliseconds.
     pub(super) slowlog_reset_ms: AtomicU64,
-    sessions: AtomicU64,
+    last_session_id: AtomicU64,
 }
 
 impl RedisFrontend {
@@ -105,20 +105,20 @@ impl RedisFrontend {
             stats: Stats::new(seed),
             scripts: scripts.then(Scripts::new),
             wait_queues: WaitQueues::new(),
-            ahead: BytePool::new(host.buffers.budget.pipeline_bytes()),
-            steps: Semaphore::new(SHARED_STEPS_MAX),
-            pages: host.buffers.answers.sub_pool(PAGE_PARTS),
+            read_ahead_pool: BytePool::new(host.buffers.budget.pipeline_bytes()),
+            step_permits: Semaphore::new(SHARED_STEPS_MAX),
+            page_pool: host.buffers.answers.sub_pool(PAGE_POOL_DIVISOR),
             plaintext,
             multi,
             pipeline,
-            keys: Arc::new(KeyQueues::new(host.clone(), tasks.clone(), buckets, seed)),
+            key_queues: Arc::new(KeyQueues::new(host.clone(), tasks.clone(), buckets, seed)),
             host,
             tls,
             tasks,
             stop,
             cursors: ScanCursors::new(),
             slowlog_reset_ms: AtomicU64::new(0),
-            sessions: AtomicU64::new(0),
+            last_session_id: AtomicU64::new(0),
         }
     }
 
@@ -145,12 +145,12 @@ impl RedisFrontend {
     pub(super) async fn await_reply_memory(
         &self,
         caller: &RedisCaller,
-        held: &ByteLease,
+        lease: &ByteLease,
     ) -> Result<(), Reply> {
-        let answers = &self.host.buffers.answers.of(&caller.user);
-        if SMALL_BYTES < held.bytes() && answers.is_full() {
-            let room = reserve_with_timeout(answers, held.bytes()).await;
-            room.ok_or_else(|| self.no_memory_error())?;
+        let answers = &self.host.buffers.answers.user_share(&caller.user);
+        if SMALL_LEASE_BYTES < lease.bytes() && answers.is_full() {
+            let reserved = reserve_with_timeout(answers, lease.bytes()).await;
+            reserved.ok_or_else(|| self.no_memory_error())?;
         }
         Ok(())
     }
@@ -165,7 +165,7 @@ impl RedisFrontend {
     ) {
         loop {
             sleep(MEMORY_WAIT / 4).await;
-            if self.host.buffers.answers.of(&caller.user).is_full() && holds() {
+            if self.host.buffers.answers.user_share(&caller.user).is_full() && holds() {
                 return;
             }
         }
@@ -173,7 +173,7 @@ impl RedisFrontend {
 
     /// Returns the error for a reply that finds no memory.
     pub(super) fn no_memory_error(&self) -> Reply {
-        reply_of(&refuse_for_memory(Limit::AnswerBytes, &self.host.metrics))
+        error_reply(&refuse_for_memory(Limit::AnswerBytes, &self.host.metrics))
     }
 
     /// Fails if a reply that is put together from many requests has become too large.
@@ -195,6 +195,6 @@ impl RedisFrontend {
     }
 
     pub(super) fn next_session_id(&self) -> u64 {
-        self.sessions.fetch_add(1, Ordering::Relaxed) + 1
+        self.last_session_id.fetch_add(1, Ordering::Relaxed) + 1
     }
 }

@@ -11,19 +11,19 @@ use super::{broadcast::Broadcast, frontend::RedisFrontend};
 use crate::memory::pool::BytePool;
 
 /// The memory of a waiting message, in addition to its broadcast.
-const WAITING_BYTES: usize = 128;
+const MESSAGE_OVERHEAD_BYTES: usize = 128;
 
 /// Receives broadcasts until the node stops.
 pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
     let (arrived, mut waiting) = mpsc::unbounded_channel();
-    let pool = BytePool::new(frontend.host.buffers.budget.relay_bytes());
+    let pool = BytePool::new(frontend.host.buffers.budget.pubsub_relay_bytes());
     // The host must not keep the front end alive, which keeps the host alive.
     let weak = Arc::downgrade(frontend);
     frontend.host.set_broadcast_handler(move |from, bytes| {
         let Some(frontend) = weak.upgrade() else {
             return;
         };
-        let size = bytes.len() + WAITING_BYTES;
+        let size = bytes.len() + MESSAGE_OVERHEAD_BYTES;
         match Broadcast::decode(bytes) {
             Some(Broadcast::Published(_)) if frontend.channels.is_unused() => {}
             Some(Broadcast::Published(_)) if pool.is_full() => {
@@ -31,11 +31,11 @@ pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
             }
             // Ignore a send error: the node stops.
             Some(Broadcast::Published(message)) => drop(arrived.send((message, pool.charge(size)))),
-            Some(Broadcast::Claim { key, ticket }) => {
-                frontend.keys.contention.on_peer_claim(from, key, ticket);
+            Some(Broadcast::ClaimTurn { key, ticket }) => {
+                frontend.key_queues.contention.on_peer_claim(from, key, ticket);
             }
-            Some(Broadcast::Release { key }) => frontend.keys.contention.on_peer_release(from, key),
-            None => drop(frontend.host.metrics.undecodable.inc()),
+            Some(Broadcast::ReleaseTurn { key }) => frontend.key_queues.contention.on_peer_release(from, key),
+            None => drop(frontend.host.metrics.undecodable_messages.inc()),
         }
     });
     let channels = frontend.channels.clone();

@@ -49,10 +49,10 @@ pub(super) fn info(frontend: &RedisFrontend, names: &[Bytes]) -> String {
         write(frontend, &mut text);
         text.0
     };
-    let wanted = SECTIONS
+    let selected = SECTIONS
         .iter()
         .filter(|(title, _)| is_all || is_named(title));
-    wanted.map(section).collect::<Vec<_>>().join("\r\n")
+    selected.map(section).collect::<Vec<_>>().join("\r\n")
 }
 
 fn server_section(frontend: &RedisFrontend, text: &mut InfoText) {

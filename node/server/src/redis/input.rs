@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::memory::pool::{ByteLease, BytePool, SMALL_BYTES};
+use crate::memory::pool::{ByteLease, BytePool, SMALL_LEASE_BYTES};
 
 /// The most bytes that are read ahead at once.
 const PIECE_BYTES: usize = 64 << 10;
@@ -39,9 +39,9 @@ pub(super) struct Input<R> {
     pub(super) pool: Arc<BytePool>,
     stalls: watch::Receiver<usize>,
     /// Cancelled when reading ahead finds the end.
-    left: CancellationToken,
-    ahead: VecDeque<(Bytes, ByteLease)>,
-    ahead_bytes: usize,
+    disconnected: CancellationToken,
+    buffered: VecDeque<(Bytes, ByteLease)>,
+    buffered_bytes: usize,
     end: Option<InputEnd>,
 }
 
@@ -50,23 +50,23 @@ impl<R: AsyncRead + Unpin> Input<R> {
         stream: R,
         pool: Arc<BytePool>,
         stalls: watch::Receiver<usize>,
-        left: CancellationToken,
+        disconnected: CancellationToken,
     ) -> Self {
         Self {
             stream,
             pool,
             stalls,
-            left,
-            ahead: VecDeque::new(),
-            ahead_bytes: 0,
+            disconnected,
+            buffered: VecDeque::new(),
+            buffered_bytes: 0,
             end: None,
         }
     }
 
     /// Appends the next bytes to `buffer`. Cancel-safe.
     pub(super) async fn read(&mut self, buffer: &mut BytesMut) -> Result<(), InputEnd> {
-        if let Some((piece, _lease)) = self.ahead.pop_front() {
-            self.ahead_bytes -= memory_cost(&piece);
+        if let Some((piece, _lease)) = self.buffered.pop_front() {
+            self.buffered_bytes -= memory_cost(&piece);
             buffer.extend_from_slice(&piece);
             return Ok(());
         }
@@ -88,52 +88,52 @@ impl<R: AsyncRead + Unpin> Input<R> {
 
     /// Drops what was read ahead. From now on, input is discarded.
     pub(super) fn close(&mut self) {
-        self.ahead.clear();
+        self.buffered.clear();
         self.end = Some(InputEnd::Closed);
     }
 
     /// Waits for a reason to read ahead. Returns false if none can come.
-    async fn until_read_ahead_needed(&mut self, long: Instant) -> bool {
-        let is_little = self.ahead_bytes <= SMALL_BYTES;
+    async fn until_read_ahead_needed(&mut self, check_at: Instant) -> bool {
+        let is_little = self.buffered_bytes <= SMALL_LEASE_BYTES;
         tokio::select! {
             biased;
             stalled = self.stalls.wait_for(|count| *count > 0) => stalled.is_ok(),
-            () = sleep_until(long), if is_little => true,
+            () = sleep_until(check_at), if is_little => true,
         }
     }
 
     /// Never returns. Cancel-safe.
     async fn read_ahead<T>(&mut self) -> T {
-        let long = Instant::now() + DISCONNECT_CHECK_AFTER;
-        while self.until_read_ahead_needed(long).await {
+        let check_at = Instant::now() + DISCONNECT_CHECK_AFTER;
+        while self.until_read_ahead_needed(check_at).await {
             if self.end.is_some() {
-                self.left.cancel();
+                self.disconnected.cancel();
                 let _ = copy(&mut self.stream, &mut sink()).await;
                 break;
             }
-            if SMALL_BYTES < self.ahead_bytes && self.pool.is_full() {
+            if SMALL_LEASE_BYTES < self.buffered_bytes && self.pool.is_full() {
                 // A client that only reads slowly ends the stall, and needs no more room.
-                let relief = async {
+                let unblocked = async {
                     tokio::select! {
                         _ = self.stalls.changed() => {}
                         _ = self.pool.reserve(0) => {}
                     }
                 };
-                if timeout(MEMORY_TIMEOUT, relief).await.is_err() {
+                if timeout(MEMORY_TIMEOUT, unblocked).await.is_err() {
                     self.end = Some(InputEnd::Overflowed);
                 }
                 continue;
             }
             // Thousands of blocked clients wait here, so the buffer is small until there is input.
-            let mut buffer = BytesMut::with_capacity(self.ahead_bytes.clamp(256, PIECE_BYTES));
+            let mut buffer = BytesMut::with_capacity(self.buffered_bytes.clamp(256, PIECE_BYTES));
             if let Ok(1..) = self.stream.read_buf(&mut buffer).await {
                 let piece = Bytes::copy_from_slice(&buffer);
                 let lease = self.pool.charge(memory_cost(&piece));
-                self.ahead_bytes += memory_cost(&piece);
-                self.ahead.push_back((piece, lease));
+                self.buffered_bytes += memory_cost(&piece);
+                self.buffered.push_back((piece, lease));
             } else {
                 self.end = Some(InputEnd::Closed);
-                self.left.cancel();
+                self.disconnected.cancel();
             }
         }
         pending().await
@@ -148,21 +148,21 @@ const fn memory_cost(piece: &Bytes) -> usize {
 mod tests {
     use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 
-    use super::{super::outbox::Stalls, *};
+    use super::{super::outbox::StallCounter, *};
 
-    fn input(room: usize) -> (DuplexStream, Input<DuplexStream>, Stalls) {
+    fn input(pool_bytes: usize) -> (DuplexStream, Input<DuplexStream>, StallCounter) {
         let (client, server) = duplex(1 << 10);
-        let stalls = Stalls::default();
+        let stalls = StallCounter::default();
         let input = Input::new(
             server,
-            BytePool::new(room),
+            BytePool::new(pool_bytes),
             stalls.watch(),
             CancellationToken::new(),
         );
         (client, input, stalls)
     }
 
-    async fn rest(input: &mut Input<DuplexStream>) -> (BytesMut, InputEnd) {
+    async fn read_to_end(input: &mut Input<DuplexStream>) -> (BytesMut, InputEnd) {
         let mut all = BytesMut::new();
         loop {
             if let Err(end) = input.read(&mut all).await {
@@ -176,14 +176,14 @@ mod tests {
         let (mut client, mut input, stalls) = input(1 << 20);
         let sent: Vec<u8> = (0..=250).cycle().take(100_000).collect();
         let _stall = stalls.begin();
-        let left = input.left.clone();
+        let disconnected = input.disconnected.clone();
         let leave = async {
             client.write_all(&sent).await.unwrap();
             drop(client);
-            left.cancelled().await;
+            disconnected.cancelled().await;
         };
         input.read_ahead_during(leave).await;
-        assert_eq!(rest(&mut input).await, (sent[..].into(), InputEnd::Closed));
+        assert_eq!(read_to_end(&mut input).await, (sent[..].into(), InputEnd::Closed));
         assert_eq!(input.pool.used(), 0);
     }
 
@@ -196,8 +196,8 @@ mod tests {
             .read_ahead_during(client.write_all(&sent))
             .await
             .unwrap();
-        let (kept, end) = rest(&mut input).await;
+        let (received, end) = read_to_end(&mut input).await;
         assert_eq!(end, InputEnd::Overflowed);
-        assert!(sent.starts_with(&kept) && (40_000..60_000).contains(&kept.len()));
+        assert!(sent.starts_with(&received) && (40_000..60_000).contains(&received.len()));
     }
 }

@@ -16,7 +16,7 @@ use quorate_redis::{
     Env,
     command::{CommandSpec, Flag, KeyCommand},
     plan::BucketKind,
-    queue::{KeyQueue, Submission, TIMEOUT_MS, attempt, reply_of},
+    queue::{KeyQueue, Submission, TIMEOUT_MS, run_atomically, error_reply},
     resp::Reply,
     value::KeyState,
 };
@@ -34,9 +34,9 @@ use tokio_util::task::TaskTracker;
 
 use super::{
     caller::RedisCaller,
-    contention::{Attempt, Contention},
-    outbox::{Outcome, into_single_reply},
-    quotas::{Quotas, SlowPermit, deadline, try_reserve_replies},
+    contention::{KeyAccess, AdvisoryLocks},
+    outbox::{LeasedReplies, into_single_reply},
+    quotas::{Quotas, LongRunPermit, deadline, try_reserve_replies},
 };
 use crate::{
     host::Host,
@@ -76,7 +76,7 @@ impl Database {
 
     /// Refuses a command that cannot keep its promise because of the bucket's time to live.
     pub(super) fn check_expiry(&self, command: &CommandSpec) -> Result<(), Reply> {
-        if self.ttl_ms.is_some() && command.has(Flag::Persists) {
+        if self.ttl_ms.is_some() && command.has(Flag::RemovesTtl) {
             let message = format!("bucket {} has a ttl, so every key expires", self.bucket);
             return Err(Reply::error(&message));
         }
@@ -91,10 +91,10 @@ type BucketAndKey = (Arc<str>, Name, u64);
 /// Where the replies to a submission go, and the memory that is counted for them.
 struct ReplySender {
     caller: Arc<RedisCaller>,
-    sender: oneshot::Sender<Outcome>,
-    held: ByteLease,
+    sender: oneshot::Sender<LeasedReplies>,
+    lease: ByteLease,
     /// For a step of a command on many keys: until when it waits for memory.
-    waits_until: Option<Instant>,
+    memory_deadline: Option<Instant>,
     /// The settings that the bucket had at the submission. A busy queue outlives a change of them.
     ttl_ms: Option<u64>,
     value_bytes_max: usize,
@@ -125,35 +125,35 @@ pub(super) struct KeyQueues {
     host: Arc<Host>,
     tasks: TaskTracker,
     /// The name of the bucket behind each Redis database.
-    names: Vec<String>,
+    bucket_names: Vec<String>,
     pub(super) quotas: Quotas,
     /// A permit for each request in progress. Redis clients wait for one, because they do not retry a
     /// refusal. They get a third of the node's requests, so the user's other clients are not refused.
-    requests: Permits,
-    pub(super) contention: Contention,
+    request_permits: Permits,
+    pub(super) contention: AdvisoryLocks,
     inner: Mutex<QueueTable>,
 }
 
 struct QueueTable {
     /// For each key that has a task: the submitted Redis commands that the task has not taken yet.
-    arrived: HashMap<BucketAndKey, Vec<Submission<ReplySender>>>,
+    submissions: HashMap<BucketAndKey, Vec<Submission<ReplySender>>>,
     /// The databases, each with the epoch of the configuration for which it is valid.
     databases: BTreeMap<u32, (u64, Arc<Database>)>,
     env: Env,
 }
 
 impl KeyQueues {
-    pub(super) fn new(host: Arc<Host>, tasks: TaskTracker, names: Vec<String>, seed: u64) -> Self {
+    pub(super) fn new(host: Arc<Host>, tasks: TaskTracker, bucket_names: Vec<String>, seed: u64) -> Self {
         let relay = host.clone();
         Self {
-            requests: Permits::new(host.buffers.budget.core_limits().requests_max / 3),
-            contention: Contention::new(move |broadcast| relay.broadcast(broadcast.encode())),
+            request_permits: Permits::new(host.buffers.budget.core_limits().requests_max / 3),
+            contention: AdvisoryLocks::new(move |broadcast| relay.broadcast(broadcast.encode())),
             quotas: Quotas::new(host.clone()),
             host,
             tasks,
-            names,
+            bucket_names,
             inner: Mutex::new(QueueTable {
-                arrived: HashMap::new(),
+                submissions: HashMap::new(),
                 databases: BTreeMap::new(),
                 env: Env::new(seed),
             }),
@@ -177,7 +177,7 @@ impl KeyQueues {
     async fn admit(&self, caller: &RedisCaller) -> Result<Permit, ErrorBody> {
         let permit = timeout(
             Duration::from_millis(TIMEOUT_MS.into()),
-            self.requests.acquire(&caller.user),
+            self.request_permits.acquire(&caller.user),
         );
         let refused = |_| refuse_for_memory(Limit::RequestsInFlight, &self.host.metrics);
         permit.await.map_err(refused)
@@ -195,7 +195,7 @@ impl KeyQueues {
             write.guard = Some(WriteGuard::BucketId(queue_key.2));
         }
         let step =
-            first.filter(|first| first.waits_until.is_some() && matches!(request, Request::Get(_)));
+            first.filter(|first| first.memory_deadline.is_some() && matches!(request, Request::Get(_)));
         loop {
             let again = step.map(|step| (step, request.clone()));
             let answer = self.send_request(caller, request).await;
@@ -203,7 +203,7 @@ impl KeyQueues {
                 .as_ref()
                 .is_err_and(|error| error.limit == Some(Limit::AnswerBytes));
             match again {
-                Some((step, again)) if lacks_memory && self.may_wait(queue_key, step) => {
+                Some((step, again)) if lacks_memory && self.may_wait_for_memory(queue_key, step) => {
                     request = again;
                 }
                 Some(_) | None => return answer,
@@ -213,12 +213,12 @@ impl KeyQueues {
     }
 
     /// True if a step may wait longer for memory: its reply is still wanted, and it holds up no other user.
-    fn may_wait(&self, queue_key: &BucketAndKey, step: &ReplySender) -> bool {
+    fn may_wait_for_memory(&self, queue_key: &BucketAndKey, step: &ReplySender) -> bool {
         let inner = self.inner();
-        let mut later = inner.arrived.get(queue_key).into_iter().flatten();
-        step.waits_until.is_some_and(|until| Instant::now() < until)
+        let mut later = inner.submissions.get(queue_key).into_iter().flatten();
+        step.memory_deadline.is_some_and(|until| Instant::now() < until)
             && !step.sender.is_closed()
-            && !step.caller.left.is_cancelled()
+            && !step.caller.disconnected.is_cancelled()
             && later.all(|job| job.waiter.caller.user == step.caller.user)
     }
 
@@ -260,7 +260,7 @@ impl KeyQueues {
         name: Name,
         steps: Vec<KeyCommand>,
         watched: Option<u64>,
-    ) -> oneshot::Receiver<Outcome> {
+    ) -> oneshot::Receiver<LeasedReplies> {
         let (answers, opened) = self.enqueue(caller, database, name, steps, watched, None);
         if let Some(opened) = opened {
             self.tasks
@@ -275,10 +275,10 @@ impl KeyQueues {
         caller: &Arc<RedisCaller>,
         database: &Database,
         steps: impl Iterator<Item = (Name, KeyCommand)>,
-    ) -> Vec<oneshot::Receiver<Outcome>> {
-        let waits_until = Some(Instant::now() + STEP_MEMORY_WAIT);
+    ) -> Vec<oneshot::Receiver<LeasedReplies>> {
+        let memory_deadline = Some(Instant::now() + STEP_MEMORY_WAIT);
         let (answers, opened): (Vec<_>, Vec<_>) = steps
-            .map(|(name, step)| self.enqueue(caller, database, name, vec![step], None, waits_until))
+            .map(|(name, step)| self.enqueue(caller, database, name, vec![step], None, memory_deadline))
             .unzip();
         let mut opened = opened.into_iter().flatten().peekable();
         while opened.peek().is_some() {
@@ -303,21 +303,21 @@ impl KeyQueues {
         name: Name,
         steps: Vec<KeyCommand>,
         watched: Option<u64>,
-        waits_until: Option<Instant>,
-    ) -> (oneshot::Receiver<Outcome>, Option<NewQueue>) {
+        memory_deadline: Option<Instant>,
+    ) -> (oneshot::Receiver<LeasedReplies>, Option<NewQueue>) {
         let (sender, answers) = oneshot::channel();
-        let held = caller.replies.charge(0);
+        let lease = caller.reply_pool.charge(0);
         let job = Submission {
             waiter: ReplySender {
                 caller: caller.clone(),
                 sender,
-                held,
-                waits_until,
+                lease,
+                memory_deadline,
                 ttl_ms: database.ttl_ms,
                 value_bytes_max: database.value_bytes_max,
             },
             steps,
-            watched,
+            watched_version: watched,
         };
         // A busy queue outlives this command, and must not keep its memory.
         let name = Name {
@@ -325,13 +325,13 @@ impl KeyQueues {
             ..name
         };
         let queue_key = (Arc::from(&*database.bucket), name, database.id);
-        match self.inner().arrived.entry(queue_key) {
+        match self.inner().submissions.entry(queue_key) {
             hash_map::Entry::Occupied(mut jobs) => jobs.get_mut().push(job),
             hash_map::Entry::Vacant(vacant) => {
                 let queue_key = vacant.key().clone();
                 let bucket = database.bucket.clone();
-                let queue = KeyQueue::new(bucket, queue_key.1.clone(), database.kind.mode).holding(
-                    |waiter: &mut ReplySender, bytes| try_reserve_replies(&mut waiter.held, bytes),
+                let queue = KeyQueue::new(bucket, queue_key.1.clone(), database.kind.mode).with_reserve(
+                    |waiter: &mut ReplySender, bytes| try_reserve_replies(&mut waiter.lease, bytes),
                 );
                 vacant.insert(vec![job]);
                 return (answers, Some((queue_key, queue)));
@@ -341,37 +341,37 @@ impl KeyQueues {
     }
 
     /// Runs a script that has no key, and so no queue. Returns its reply, and the memory of that.
-    pub(super) async fn run_keyless(
+    pub(super) async fn run_keyless_script(
         &self,
         caller: &RedisCaller,
         step: KeyCommand,
     ) -> Result<(Reply, ByteLease), Reply> {
-        let mut held = caller.replies.charge(0);
-        let mut slow: Option<SlowPermit> = None;
+        let mut lease = caller.reply_pool.charge(0);
+        let mut slow: Option<LongRunPermit> = None;
         loop {
             let steps = [step.clone()];
             let mut env = Env::new(self.random());
             env.time_ms = self.host.cluster_time_ms();
             let run = move || {
                 env.deadline = Some(deadline(slow.as_ref()));
-                let room = |bytes| try_reserve_replies(&mut held, bytes);
+                let reserve = |bytes| try_reserve_replies(&mut lease, bytes);
                 (
-                    attempt(&steps, &mut KeyState::default(), &mut env, room),
-                    held,
+                    run_atomically(&steps, &mut KeyState::default(), &mut env, reserve),
+                    lease,
                     slow,
                 )
             };
             let ran;
-            (ran, held, slow) = self.quotas.run_blocking(&caller.user, run).await;
+            (ran, lease, slow) = self.quotas.run_blocking(&caller.user, run).await;
             let supplied = match ran {
-                Ok(replies) => return Ok((into_single_reply(replies), held)),
+                Ok(replies) => return Ok((into_single_reply(replies), lease)),
                 Err(shortage) => {
                     self.quotas
-                        .await_resources(caller, shortage, &mut held, slow)
+                        .await_resources(caller, shortage, &mut lease, slow)
                         .await
                 }
             };
-            slow = supplied.map_err(|error| reply_of(&error))?;
+            slow = supplied.map_err(|error| error_reply(&error))?;
         }
     }
 
@@ -386,7 +386,7 @@ impl KeyQueues {
         let mut contender = self
             .contention
             .contender(&queue_key.0, &queue_key.1, env.random());
-        let mut slow: Option<SlowPermit> = None;
+        let mut slow: Option<LongRunPermit> = None;
         while let Some(jobs) = self.take_submissions(&queue_key, answer.is_none()) {
             for job in jobs {
                 env.ttl_ms = job.waiter.ttl_ms;
@@ -395,9 +395,9 @@ impl KeyQueues {
             }
             let keys = self.clone();
             // An expensive batch runs on a thread from the quota of the oldest submission's user.
-            let is_heavy = !queue.is_light(answer.as_ref());
+            let is_heavy = !queue.is_cheap(answer.as_ref());
             let payer = queue
-                .first()
+                .oldest_waiter()
                 .filter(|_| is_heavy)
                 .map(|first| first.caller.clone());
             let advance = move || {
@@ -415,16 +415,16 @@ impl KeyQueues {
                 // The submission that had the permit is done.
                 slow = None;
             }
-            for (ReplySender { sender, held, .. }, answers) in progress.done {
+            for (ReplySender { sender, lease, .. }, answers) in progress.done {
                 // Ignore a send error: the Redis client has disconnected.
-                drop(sender.send((answers, Some(held))));
+                drop(sender.send((answers, Some(lease))));
             }
             // The permit for a slow run is valid for one run only.
-            let had = slow.take();
+            let last_permit = slow.take();
             if let Some((waiter, shortage)) = queue.deferred() {
                 match self
                     .quotas
-                    .await_resources(&waiter.caller, shortage, &mut waiter.held, had)
+                    .await_resources(&waiter.caller, shortage, &mut waiter.lease, last_permit)
                     .await
                 {
                     Ok(permit) => slow = permit,
@@ -434,15 +434,15 @@ impl KeyQueues {
                     }
                 }
             }
-            answer = match progress.ask {
+            answer = match progress.request {
                 Some(mut request) => {
                     if contender
-                        .wait_for_turn(Attempt::for_request(&request, queue.conflicts()))
+                        .wait_for_turn(KeyAccess::for_request(&request, queue.conflicts()))
                         .await
                     {
                         request = queue.read_again().unwrap_or(request);
                     }
-                    let first = queue.first();
+                    let first = queue.oldest_waiter();
                     let caller = first.map_or(&opener, |first| &first.caller);
                     Some(
                         self.send_for_queue(&queue_key, caller, first, request)
@@ -463,9 +463,9 @@ impl KeyQueues {
         is_idle: bool,
     ) -> Option<Vec<Submission<ReplySender>>> {
         let mut inner = self.inner();
-        let jobs = std::mem::take(inner.arrived.get_mut(queue_key)?);
+        let jobs = std::mem::take(inner.submissions.get_mut(queue_key)?);
         if is_idle && jobs.is_empty() {
-            inner.arrived.remove(queue_key);
+            inner.submissions.remove(queue_key);
             return None;
         }
         Some(jobs)
@@ -473,7 +473,7 @@ impl KeyQueues {
 
     /// Returns the name of a database's bucket, which need not exist.
     pub(super) fn bucket_name(&self, number: u32) -> &str {
-        &self.names[number as usize]
+        &self.bucket_names[number as usize]
     }
 
     /// Returns the bucket of a Redis database. Creates a missing bucket in strong mode, if the user has
@@ -489,7 +489,7 @@ impl KeyQueues {
         {
             return Ok(database.clone());
         }
-        let name = self.names[number as usize].clone();
+        let name = self.bucket_names[number as usize].clone();
         let show = || BucketRequest::Show { name: name.clone() };
         let info = match self.send_bucket_request(user, show()).await {
             Err(error) if error.code == ErrorCode::UnknownBucket => {
@@ -499,7 +499,7 @@ impl KeyQueues {
                     ..BucketOptions::default()
                 };
                 match self
-                    .send_bucket_request(user, BucketChange::Create(options).of(&name))
+                    .send_bucket_request(user, BucketChange::Create(options).for_bucket(&name))
                     .await
                 {
                     // This user may not create the bucket. Return an error instead of treating the database
@@ -516,9 +516,9 @@ impl KeyQueues {
                     Ok(_) | Err(_) => self.send_bucket_request(user, show()).await,
                 }
             }
-            shown => shown,
+            result => result,
         };
-        let info = info.map_err(|error| reply_of(&error))?;
+        let info = info.map_err(|error| error_reply(&error))?;
         let database = Arc::new(Database {
             bucket: name,
             id: info.id.ok_or_else(unexpected_response)?,
@@ -550,33 +550,33 @@ impl KeyQueues {
         database: &Database,
     ) -> Result<Vec<u64>, Reply> {
         let name = database.bucket.clone();
-        let request = BucketRequest::Show { name }.within(TIMEOUT_MS);
+        let request = BucketRequest::Show { name }.with_timeout(TIMEOUT_MS);
         let answer = self
             .send_request(caller, request)
             .await
-            .map_err(|error| reply_of(&error))?;
+            .map_err(|error| error_reply(&error))?;
         let Response::Bucket(info) = answer else {
             return Err(unexpected_response());
         };
         let mut ids = vec![info.id.ok_or_else(unexpected_response)?];
-        for kept in info.kept() {
-            ids.extend(split_contents_name(&kept.contents).map(|(_, id)| id));
+        for retained in info.kept() {
+            ids.extend(split_contents_name(&retained.contents).map(|(_, id)| id));
         }
         Ok(ids)
     }
 
     /// Returns the numbers of the databases whose buckets exist.
     pub(super) async fn existing_databases(&self, caller: &RedisCaller) -> Result<Vec<u32>, Reply> {
-        let request = BucketRequest::List.within(TIMEOUT_MS);
+        let request = BucketRequest::List.with_timeout(TIMEOUT_MS);
         let answer = self
             .send_request(caller, request)
             .await
-            .map_err(|error| reply_of(&error))?;
+            .map_err(|error| error_reply(&error))?;
         let Response::Buckets(buckets) = answer else {
             return Err(unexpected_response());
         };
         let exists = |name: &String| buckets.iter().any(|info| info.name == *name);
-        let used = (0..).zip(&self.names).filter(|(_, name)| exists(name));
+        let used = (0..).zip(&self.bucket_names).filter(|(_, name)| exists(name));
         Ok(used.map(|(number, _)| number).collect())
     }
 
@@ -590,7 +590,7 @@ impl KeyQueues {
         request: BucketRequest,
     ) -> Result<BucketInfo, ErrorBody> {
         let Response::Bucket(bucket) = self
-            .send_request_as(user, request.within(TIMEOUT_MS))
+            .send_request_as(user, request.with_timeout(TIMEOUT_MS))
             .await?
         else {
             return Err(ErrorBody::new(

@@ -6,13 +6,13 @@ use bytes::Bytes;
 
 /// What some commands of one connection touch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Footprint {
+pub(super) struct KeyFootprint {
     /// The database and key, if all of them are steps in the queue of that key.
     pub(super) key: Option<(u32, Bytes)>,
     pub(super) writes: bool,
 }
 
-impl Footprint {
+impl KeyFootprint {
     /// Returns the footprint of both, or `None` if `next` must wait: one of the two writes, and they are not
     /// in the same queue.
     pub(super) fn try_merge(&self, next: &Self) -> Option<Self> {
@@ -28,7 +28,7 @@ mod tests {
 
     #[test]
     fn only_reads_and_commands_on_one_key_run_together() {
-        let on = |key: &'static str, writes| Footprint {
+        let on = |key: &'static str, writes| KeyFootprint {
             key: Some((0, key.into())),
             writes,
         };

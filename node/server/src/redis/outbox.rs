@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_redis::{
-    command::{Joined, join},
+    command::{ReplyJoin, join},
     queue::Replies,
     resp::Reply,
 };
@@ -18,27 +18,27 @@ const PIPELINE_MAX: usize = 256;
 pub(super) struct Disconnect;
 
 /// The replies to the commands of one submission, and their memory if it is counted.
-pub(super) type Outcome = (Replies, Option<ByteLease>);
+pub(super) type LeasedReplies = (Replies, Option<ByteLease>);
 
 /// The reply to a command, or the channel on which it will arrive.
 pub(super) enum PendingReply {
     Ready(Reply),
     /// A complete reply, and its memory.
-    Held(Reply, ByteLease),
+    Leased(Reply, ByteLease),
     /// The reply of a command with one step, and its form if the command could have had several.
-    One(oneshot::Receiver<Outcome>, Option<Joined>),
+    Single(oneshot::Receiver<LeasedReplies>, Option<ReplyJoin>),
     /// The replies of an `EXEC`.
-    All(oneshot::Receiver<Outcome>),
+    Transaction(oneshot::Receiver<LeasedReplies>),
 }
 
 /// Waits for the replies to the commands of one submission.
-pub(super) async fn await_replies(receiver: oneshot::Receiver<Outcome>) -> Outcome {
+pub(super) async fn await_replies(receiver: oneshot::Receiver<LeasedReplies>) -> LeasedReplies {
     let gone = || Reply::Error("UNKNOWN the node is stopping".to_owned());
     receiver.await.unwrap_or_else(|_| (Err(gone()), None))
 }
 
 /// Waits for the reply to a single Redis command that was queued for its key.
-pub(super) async fn await_single_reply(receiver: oneshot::Receiver<Outcome>) -> Reply {
+pub(super) async fn await_single_reply(receiver: oneshot::Receiver<LeasedReplies>) -> Reply {
     into_single_reply(await_replies(receiver).await.0)
 }
 
@@ -57,16 +57,16 @@ impl PendingReply {
     pub(super) async fn await_reply(self) -> (Reply, Option<ByteLease>) {
         match self {
             Self::Ready(reply) => (reply, None),
-            Self::Held(reply, held) => (reply, Some(held)),
-            Self::One(receiver, joined) => {
-                let (replies, held) = await_replies(receiver).await;
+            Self::Leased(reply, lease) => (reply, Some(lease)),
+            Self::Single(receiver, joined) => {
+                let (replies, lease) = await_replies(receiver).await;
                 match joined {
-                    Some(joined) => (join(vec![into_single_reply(replies)], joined, false), held),
-                    None => (into_single_reply(replies), held),
+                    Some(joined) => (join(vec![into_single_reply(replies)], joined, false), lease),
+                    None => (into_single_reply(replies), lease),
                 }
             }
-            Self::All(receiver) => match await_replies(receiver).await {
-                (Ok(replies), held) => (replies.map_or(Reply::NilArray, Reply::Array), held),
+            Self::Transaction(receiver) => match await_replies(receiver).await {
+                (Ok(replies), lease) => (replies.map_or(Reply::NilArray, Reply::Array), lease),
                 (Err(error), _) => (error, None),
             },
         }
@@ -81,7 +81,7 @@ pub(super) struct Outbox {
 }
 
 /// The receiving half of that queue, which the connection's writer task holds.
-pub(super) struct Outgoing {
+pub(super) struct OutboxReceiver {
     /// Pending replies, each with its RESP version.
     pub(super) replies: mpsc::Receiver<(u8, PendingReply)>,
     /// How many of them are complete.
@@ -89,10 +89,10 @@ pub(super) struct Outgoing {
 }
 
 impl Outbox {
-    pub(super) fn new() -> (Self, Outgoing) {
+    pub(super) fn new() -> (Self, OutboxReceiver) {
         let (sender, replies) = mpsc::channel(PIPELINE_MAX);
         let (counter, completed) = watch::channel(0);
-        let outgoing = Outgoing {
+        let outgoing = OutboxReceiver {
             replies,
             completed: counter,
         };
@@ -146,15 +146,15 @@ impl Outbox {
 /// Counts the reasons for which a connection waits for its client, or for other clients. While there is one,
 /// the connection reads ahead.
 #[derive(Clone, Default)]
-pub(super) struct Stalls(Arc<watch::Sender<usize>>);
+pub(super) struct StallCounter(Arc<watch::Sender<usize>>);
 
 /// Marks a connection as stalled until it is dropped.
-pub(super) struct Stall(Stalls);
+pub(super) struct StallGuard(StallCounter);
 
-impl Stalls {
-    pub(super) fn begin(&self) -> Stall {
+impl StallCounter {
+    pub(super) fn begin(&self) -> StallGuard {
         self.0.send_modify(|count| *count += 1);
-        Stall(self.clone())
+        StallGuard(self.clone())
     }
 
     pub(super) fn watch(&self) -> watch::Receiver<usize> {
@@ -162,7 +162,7 @@ impl Stalls {
     }
 }
 
-impl Drop for Stall {
+impl Drop for StallGuard {
     fn drop(&mut self) {
         self.0.0.send_modify(|count| *count -= 1);
     }

@@ -13,8 +13,8 @@ use quorate_core::message::Role;
 use quorate_redis::{
     command::{BlockingPop, KeyCommand},
     plan::check_key,
-    queue::reply_of,
-    resp::{Reply, held_by},
+    queue::error_reply,
+    resp::{Reply, argv_bytes},
 };
 use quorate_wire::{Limit, Name};
 use tokio::{task::yield_now, time::sleep};
@@ -22,7 +22,7 @@ use tokio::{task::yield_now, time::sleep};
 use super::{
     keys::Database,
     outbox::await_single_reply,
-    session::{BLOCKED_BYTES_MAX, RedisSession},
+    session::{POP_ARGS_BYTES_MAX, RedisSession},
 };
 use crate::net::buffers::refuse_for_memory;
 
@@ -30,16 +30,16 @@ use crate::net::buffers::refuse_for_memory;
 const KEYS_MAX: usize = 256;
 
 /// Counts a client as blocked until it is dropped.
-struct Blocked<'a>(&'a AtomicUsize);
+struct BlockedClientGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Blocked<'a> {
+impl<'a> BlockedClientGuard<'a> {
     fn enter(clients: &'a AtomicUsize) -> Self {
         clients.fetch_add(1, Ordering::Relaxed);
         Self(clients)
     }
 }
 
-impl Drop for Blocked<'_> {
+impl Drop for BlockedClientGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -51,12 +51,12 @@ impl RedisSession {
         &self,
         pop: BlockingPop,
         name: &str,
-        rest: &[Bytes],
+        args: &[Bytes],
         may_wait: bool,
     ) -> Result<Reply, Reply> {
-        let (keys, wait) = BlockingPop::arguments(rest)?;
-        if keys.len() > KEYS_MAX || held_by(rest) > BLOCKED_BYTES_MAX {
-            let most = BLOCKED_BYTES_MAX >> 10;
+        let (keys, wait) = BlockingPop::parse_args(args)?;
+        if keys.len() > KEYS_MAX || argv_bytes(args) > POP_ARGS_BYTES_MAX {
+            let most = POP_ARGS_BYTES_MAX >> 10;
             let message = format!(
                 "'{name}' takes at most {KEYS_MAX} keys and {most} KiB; nothing was applied"
             );
@@ -64,7 +64,7 @@ impl RedisSession {
         }
         keys.iter().try_for_each(|key| check_key(key))?;
         let database = self.selected_database().await?;
-        database.kind.check_plain(name)?;
+        database.kind.check_whole_values(name)?;
         // Even the first attempt may take long, so the connection must notice from now on that its client
         // leaves. Yielding lets it see whether that has happened already.
         let _stall = may_wait.then(|| self.stalls.begin());
@@ -78,7 +78,7 @@ impl RedisSession {
         if !may_wait {
             return Ok(Reply::NilArray);
         }
-        let _blocked = Blocked::enter(&self.frontend.stats.blocked);
+        let _blocked = BlockedClientGuard::enter(&self.frontend.stats.blocked);
         self.wait_and_pop(&database, pop, keys, wait).await
     }
 
@@ -91,17 +91,17 @@ impl RedisSession {
         key: &Bytes,
         may_wait: bool,
     ) -> Option<Reply> {
-        let name = Name::plain(key.clone());
+        let name = Name::from_key(key.clone());
         let take = pop.attempt(key.clone());
-        let left = self.caller.left.clone();
+        let disconnected = self.caller.disconnected.clone();
         let closing = self.closing.clone();
         let step = KeyCommand::custom(true, key.len(), move |entry, env| {
-            if may_wait && (left.is_cancelled() || closing.is_cancelled()) {
+            if may_wait && (disconnected.is_cancelled() || closing.is_cancelled()) {
                 return Reply::NilArray;
             }
             take.run(entry, env)
         });
-        let reply = await_single_reply(self.frontend.keys.submit(
+        let reply = await_single_reply(self.frontend.key_queues.submit(
             &self.caller,
             database,
             name,
@@ -122,19 +122,19 @@ impl RedisSession {
         let frontend = &*self.frontend;
         let mut waiters = FuturesUnordered::new();
         for key in keys {
-            let too_many = || reply_of(&refuse_for_memory(Limit::Waiters, &frontend.host.metrics));
+            let too_many = || error_reply(&refuse_for_memory(Limit::Waiters, &frontend.host.metrics));
             let waiter = frontend
                 .wait_queues
                 .enqueue_waiter(&self.caller.user, &database.bucket, key, pop.is_zset())
                 .ok_or_else(too_many)?;
             waiters.push(waiter.await_turn_and_value(
-                &frontend.keys,
+                &frontend.key_queues,
                 &self.caller,
                 &frontend.readiness,
                 false,
             ));
         }
-        let mut over = pin!(async {
+        let mut timed_out = pin!(async {
             match wait {
                 Some(wait) => sleep(wait).await,
                 None => pending().await,
@@ -146,12 +146,12 @@ impl RedisSession {
             // Only the waiting is ever cancelled. A cancelled pop would lose its element.
             let waiter = tokio::select! {
                 biased;
-                _ = self.closing.run_until_cancelled(self.caller.left.cancelled()) => {
+                _ = self.closing.run_until_cancelled(self.caller.disconnected.cancelled()) => {
                     let message = "UNBLOCKED the connection is closing; nothing was popped";
                     return Err(Reply::Error(message.to_owned()));
                 }
                 Ok(()) = access_changes.changed() => continue,
-                () = &mut over => return Ok(Reply::NilArray),
+                () = &mut timed_out => return Ok(Reply::NilArray),
                 Some(waiter) = waiters.next() => waiter?,
             };
             let has_wrong_type = match self.try_pop(database, pop, waiter.key(), true).await {
@@ -161,7 +161,7 @@ impl RedisSession {
                 None => false,
             };
             waiters.push(waiter.await_turn_and_value(
-                &frontend.keys,
+                &frontend.key_queues,
                 &self.caller,
                 &frontend.readiness,
                 has_wrong_type,

@@ -22,11 +22,11 @@ pub(super) struct Subscriber {
     pub(super) user: String,
     overflowed: CancellationToken,
     /// Created by the first subscription.
-    mail: Option<(Mailbox, mpsc::UnboundedReceiver<QueuedMessage>)>,
+    mailbox: Option<(Mailbox, mpsc::UnboundedReceiver<QueuedMessage>)>,
     /// The subscribed names of each topic.
-    names: [BTreeSet<Bytes>; 3],
+    subscriptions: [BTreeSet<Bytes>; 3],
     /// The bytes for which the subscriptions count.
-    weight: usize,
+    charged_bytes: usize,
 }
 
 impl Subscriber {
@@ -35,25 +35,25 @@ impl Subscriber {
             user: String::new(),
             channels,
             overflowed: CancellationToken::new(),
-            mail: None,
-            names: Default::default(),
-            weight: 0,
+            mailbox: None,
+            subscriptions: Default::default(),
+            charged_bytes: 0,
         }
     }
 
     /// Returns the subscribed channels and patterns.
     pub(super) fn subscribed_names(&self) -> impl Iterator<Item = &Bytes> {
-        self.names.iter().flatten()
+        self.subscriptions.iter().flatten()
     }
 
     pub(super) const fn is_subscribed(&self) -> bool {
-        self.weight > 0
+        self.charged_bytes > 0
     }
 
     /// Returns the error for a command that a subscribed RESP2 connection may not send: its client could not
     /// tell the reply from a message. RESP3 allows all commands.
     pub(super) fn subscribed_mode_error(&self, command: &CommandSpec) -> Option<Reply> {
-        if !self.is_subscribed() || command.has(Flag::Subscribed) {
+        if !self.is_subscribed() || command.has(Flag::WhileSubscribed) {
             return None;
         }
         let name = command.name;
@@ -65,11 +65,11 @@ impl Subscriber {
     }
 
     /// Answers `PING` on a subscribed RESP2 connection.
-    pub(super) fn pong(rest: &[Bytes]) -> Result<Reply, Reply> {
-        if rest.len() > 1 {
-            return Err(Reply::wrong_number("ping"));
+    pub(super) fn pong(args: &[Bytes]) -> Result<Reply, Reply> {
+        if args.len() > 1 {
+            return Err(Reply::wrong_arity("ping"));
         }
-        let text = rest.first().cloned().unwrap_or_default();
+        let text = args.first().cloned().unwrap_or_default();
         Ok(Reply::strings(&["pong".into(), text]))
     }
 
@@ -81,7 +81,7 @@ impl Subscriber {
 
     /// Waits for the next published message. Cancel-safe.
     pub(super) async fn next_message(&mut self) -> Reply {
-        if let Some((_, receiver)) = &mut self.mail
+        if let Some((_, receiver)) = &mut self.mailbox
             && let Some(queued) = receiver.recv().await
         {
             return queued.into_reply();
@@ -98,30 +98,30 @@ impl Subscriber {
         &mut self,
         name: &'static str,
         change: SubscriptionChange,
-        rest: &[Bytes],
+        args: &[Bytes],
     ) -> Result<Vec<Reply>, Reply> {
-        if rest.len() > NAMES_MAX {
+        if args.len() > NAMES_MAX {
             let message = format!("'{name}' takes at most {NAMES_MAX} names; nothing was applied");
             return Err(Reply::error(&message));
         }
         let topic = match change {
-            SubscriptionChange::Subscribe(topic) => return self.subscribe(name, topic, rest),
+            SubscriptionChange::Subscribe(topic) => return self.subscribe(name, topic, args),
             SubscriptionChange::Unsubscribe(topic) => topic,
         };
-        let names = match rest {
-            [] => self.names[topic as usize].iter().cloned().collect(),
-            _ => rest.to_vec(),
+        let names = match args {
+            [] => self.subscriptions[topic as usize].iter().cloned().collect(),
+            _ => args.to_vec(),
         };
         let mut confirmations = Vec::new();
-        for left in &names {
-            self.unsubscribe(topic, left);
-            confirmations.push(self.confirmation(name, topic, Some(left)));
+        for channel in &names {
+            self.unsubscribe(topic, channel);
+            confirmations.push(self.confirmation(name, topic, Some(channel)));
         }
         if names.is_empty() {
             confirmations.push(self.confirmation(name, topic, None));
         }
         let mut replies = Vec::new();
-        if let Some((_, receiver)) = &mut self.mail {
+        if let Some((_, receiver)) = &mut self.mailbox {
             // Other subscriptions may go on, so take only what is there now.
             let count = receiver.len();
             let waiting = iter::from_fn(|| receiver.try_recv().ok()).take(count);
@@ -133,13 +133,13 @@ impl Subscriber {
 
     /// Ends all subscriptions without confirmations, and drops the waiting messages.
     pub(super) fn reset(&mut self) {
-        let Some((mailbox, _receiver)) = self.mail.take() else {
+        let Some((mailbox, _receiver)) = self.mailbox.take() else {
             return;
         };
         for topic in [Topic::Channel, Topic::Pattern, Topic::Shard] {
-            for name in std::mem::take(&mut self.names[topic as usize]) {
+            for name in std::mem::take(&mut self.subscriptions[topic as usize]) {
                 self.channels
-                    .unsubscribe(&mailbox, &mut self.weight, topic, &name);
+                    .unsubscribe(&mailbox, &mut self.charged_bytes, topic, &name);
             }
         }
     }
@@ -153,39 +153,39 @@ impl Subscriber {
         names.iter().try_for_each(|name| check_name(topic, name))?;
         let new = names
             .iter()
-            .filter(|name| !self.names[topic as usize].contains(*name));
+            .filter(|name| !self.subscriptions[topic as usize].contains(*name));
         // A slice would keep the connection's whole buffer alive.
         let mut new: BTreeSet<_> = new.map(|name| Bytes::copy_from_slice(name)).collect();
         let open = || self.channels.create_mailbox(self.overflowed.clone());
-        let (mailbox, _) = self.mail.get_or_insert_with(open);
+        let (mailbox, _) = self.mailbox.get_or_insert_with(open);
         self.channels
-            .subscribe(&self.user, mailbox, &mut self.weight, topic, &new)?;
+            .subscribe(&self.user, mailbox, &mut self.charged_bytes, topic, &new)?;
         let confirm = |name: &Bytes| {
-            self.names[topic as usize].extend(new.take(name));
+            self.subscriptions[topic as usize].extend(new.take(name));
             self.confirmation(command, topic, Some(name))
         };
         Ok(names.iter().map(confirm).collect())
     }
 
     fn unsubscribe(&mut self, topic: Topic, name: &Bytes) {
-        if let Some((mailbox, _)) = &self.mail
-            && self.names[topic as usize].remove(name)
+        if let Some((mailbox, _)) = &self.mailbox
+            && self.subscriptions[topic as usize].remove(name)
         {
             self.channels
-                .unsubscribe(mailbox, &mut self.weight, topic, name);
+                .unsubscribe(mailbox, &mut self.charged_bytes, topic, name);
         }
     }
 
     /// Returns a confirmation with the number of subscriptions. Sharded ones are counted apart.
     fn confirmation(&self, command: &'static str, topic: Topic, name: Option<&Bytes>) -> Reply {
-        let [channels, patterns, shards] = self.names.each_ref().map(BTreeSet::len);
+        let [channels, patterns, shards] = self.subscriptions.each_ref().map(BTreeSet::len);
         let count = match topic {
             Topic::Channel | Topic::Pattern => channels + patterns,
             Topic::Shard => shards,
         };
         Reply::Push(vec![
             Reply::Bulk(command.into()),
-            Reply::maybe(name),
+            Reply::or_nil(name),
             Reply::count(count),
         ])
     }

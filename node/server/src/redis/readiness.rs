@@ -32,7 +32,7 @@ use crate::{
     access::Port,
     host::{
         Host,
-        service::{Service, ServiceStage},
+        service::{ServiceStatus, ServiceStage},
     },
     net::{
         address::OwnAddress,
@@ -41,9 +41,9 @@ use crate::{
 };
 
 /// The time between two looks at the state of a node that is not ready.
-const WATCH_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a failed attempt to listen again.
-const LISTEN_AGAIN: Duration = Duration::from_secs(1);
+const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Whether this node is ready for Redis clients.
 pub(super) struct Readiness {
@@ -102,7 +102,7 @@ impl Readiness {
         self.check_buckets(self.host.service_status(), &self.buckets)
     }
 
-    fn check_buckets(&self, service: Service, buckets: &[String]) -> Result<(), Reply> {
+    fn check_buckets(&self, service: ServiceStatus, buckets: &[String]) -> Result<(), Reply> {
         let name = &self.host.name;
         Err(Reply::Error(match service.stage {
             ServiceStage::Starting => {
@@ -120,7 +120,7 @@ impl Readiness {
 
     /// Fails if this node lacks the quorum in each of these buckets.
     pub(super) fn check_quorum(&self, buckets: &[String]) -> Result<(), Reply> {
-        let Service {
+        let ServiceStatus {
             members, reached, ..
         } = self.host.service_status();
         // The first command creates a missing bucket, which needs a majority of all members.
@@ -163,7 +163,7 @@ impl Readiness {
             if is_ready {
                 self.host.service_changed.notified().await;
             } else {
-                sleep(WATCH_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -190,13 +190,13 @@ impl Readiness {
             *listener = None;
             // A bound socket refuses connections, and keeps the system from using the port for others.
             let socket = bind(self.address.bound);
-            let let_back = drained.wait_for(|is_drained| !is_drained);
-            self.stop.run_until_cancelled(let_back).await?.ok()?;
+            let resumed = drained.wait_for(|is_drained| !is_drained);
+            self.stop.run_until_cancelled(resumed).await?.ok()?;
             match socket.and_then(|socket| socket.listen(BACKLOG.into())) {
                 Ok(open) => *listener = Some(open),
                 Err(error) => {
                     tracing::warn!(%error, "the port for Redis clients cannot be opened again; retrying");
-                    self.stop.run_until_cancelled(sleep(LISTEN_AGAIN)).await?;
+                    self.stop.run_until_cancelled(sleep(LISTEN_RETRY_DELAY)).await?;
                 }
             }
         }

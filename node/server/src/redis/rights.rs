@@ -14,13 +14,13 @@ use quorate_core::{
     message::{Principal, Role},
 };
 use quorate_redis::{
-    command::{CommandSpec, Scope},
+    command::{CommandSpec, AccessScope},
     resp::Reply,
 };
 use quorate_wire::ErrorBody;
 
-fn required_role(command: &CommandSpec, words: &[Bytes]) -> Role {
-    let may_write_elsewhere = command.scope == Scope::SourceDatabase && words.len() > 3;
+fn required_role(command: &CommandSpec, argv: &[Bytes]) -> Role {
+    let may_write_elsewhere = command.scope == AccessScope::SourceDatabase && argv.len() > 3;
     if command.writes() && !may_write_elsewhere {
         Role::Write
     } else {
@@ -29,9 +29,9 @@ fn required_role(command: &CommandSpec, words: &[Bytes]) -> Role {
 }
 
 /// Returns the role that a command needs on the selected database, if it uses that.
-pub(super) fn required_database_role(command: &CommandSpec, words: &[Bytes]) -> Option<Role> {
-    matches!(command.scope, Scope::Database | Scope::SourceDatabase)
-        .then(|| required_role(command, words))
+pub(super) fn required_database_role(command: &CommandSpec, argv: &[Bytes]) -> Option<Role> {
+    matches!(command.scope, AccessScope::Database | AccessScope::SourceDatabase)
+        .then(|| required_role(command, argv))
 }
 
 /// Refuses a command that the user may not run. `bucket` is that of the selected database.
@@ -40,26 +40,26 @@ pub(super) fn check_command(
     user: &Principal,
     bucket: &str,
     command: &CommandSpec,
-    words: &[Bytes],
+    argv: &[Bytes],
 ) -> Result<(), Reply> {
-    let role = required_role(command, words);
+    let role = required_role(command, argv);
     let check = |resource| access.check(user, Right::new(role, resource));
     let check_channels = |names: &[Bytes]| {
         names
             .iter()
             .try_for_each(|name| check_channel(access, user, role, name))
     };
-    let is_subcommand = |name: &str| words[1].eq_ignore_ascii_case(name.as_bytes());
+    let is_subcommand = |name: &str| argv[1].eq_ignore_ascii_case(name.as_bytes());
     let checked = match command.scope {
-        Scope::Database | Scope::SourceDatabase => check(Resource::Bucket(bucket)),
-        Scope::AllDatabases => check(Resource::Cluster),
-        Scope::Admin => access.check(user, Right::ADMIN),
-        Scope::FirstChannel => check_channels(&words[1..2]),
-        Scope::Channels => check_channels(&words[1..]),
-        Scope::NumSub if is_subcommand("numsub") || is_subcommand("shardnumsub") => {
-            check_channels(&words[2..])
+        AccessScope::Database | AccessScope::SourceDatabase => check(Resource::Bucket(bucket)),
+        AccessScope::AllDatabases => check(Resource::Cluster),
+        AccessScope::Admin => access.check(user, Right::ADMIN),
+        AccessScope::FirstChannel => check_channels(&argv[1..2]),
+        AccessScope::Channels => check_channels(&argv[1..]),
+        AccessScope::NumSub if is_subcommand("numsub") || is_subcommand("shardnumsub") => {
+            check_channels(&argv[2..])
         }
-        Scope::NumSub | Scope::Public => check(Resource::Public),
+        AccessScope::NumSub | AccessScope::Public => check(Resource::Public),
     };
     // Libraries recognise this error by its first words.
     checked.map_err(|why| {

@@ -14,16 +14,16 @@ use quorate_core::message::Role;
 use quorate_redis::{
     Deadline,
     command::{CommandSpec, KeyCommand, ScriptSource},
-    queue::reply_of,
+    queue::error_reply,
     resp::{ARGUMENT_BYTES_MAX, Reply},
-    script::{Call, Script, sha_of},
+    script::{ScriptCall, Script, sha_of},
 };
 
 use super::{
     caller::{RedisCaller, client_gone_error},
     fair_cache::FairCache,
     keys::KeyQueues,
-    quotas::FIRST_SLICE,
+    quotas::FIRST_TIME_SLICE,
 };
 
 /// The most bytes of compiled scripts.
@@ -36,34 +36,34 @@ const TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The time that the slow scripts of one connection have taken since it last had none in progress.
 #[derive(Clone, Default)]
-pub(super) struct SlowTime(Arc<AtomicU64>);
+pub(super) struct SlowScriptTime(Arc<AtomicU64>);
 
 /// The deadline of a script that must wait for a slow thread at once.
 #[derive(Debug)]
-struct Passed;
+struct ExpiredDeadline;
 
-impl Deadline for Passed {
+impl Deadline for ExpiredDeadline {
     fn has_passed(&self) -> bool {
         true
     }
 }
 
-impl SlowTime {
+impl SlowScriptTime {
     pub(super) fn is_zero(&self) -> bool {
         self.0.load(Ordering::Relaxed) == 0
     }
 
     /// Returns the step that runs `call`.
-    pub(super) fn script_command(&self, caller: Arc<RedisCaller>, call: Call) -> KeyCommand {
+    pub(super) fn script_command(&self, caller: Arc<RedisCaller>, call: ScriptCall) -> KeyCommand {
         let spent_ms = self.0.clone();
         // Any script may be expensive, so none runs on a thread that serves requests.
         KeyCommand::custom(call.writes(), ARGUMENT_BYTES_MAX, move |entry, env| {
-            if !call.writes() && caller.left.is_cancelled() {
-                return reply_of(&client_gone_error());
+            if !call.writes() && caller.disconnected.is_cancelled() {
+                return error_reply(&client_gone_error());
             }
             // An error would let the rest of a transaction take effect. This undoes all of it.
-            if caller.ended.is_cancelled() {
-                env.deadline = Some(Arc::new(Passed));
+            if caller.aborted.is_cancelled() {
+                env.deadline = Some(Arc::new(ExpiredDeadline));
                 return Reply::Nil;
             }
             let first_slice = env.deadline.clone().filter(|deadline| !deadline.is_final());
@@ -76,18 +76,18 @@ impl SlowTime {
             }
             // A pipeline of slow scripts must not take the first time slice once for each of them.
             if left < TIME_MAX && first_slice.is_some() {
-                env.deadline = Some(Arc::new(Passed));
+                env.deadline = Some(Arc::new(ExpiredDeadline));
                 return Reply::Nil;
             }
             let began = Instant::now();
             let reply = call.run_until(entry, env, move || began.elapsed() > left);
             // A run in its first time slice counts its CPU time, which a busy machine does not stretch.
             let took = match first_slice {
-                Some(first_slice) if first_slice.has_passed() => began.elapsed().min(FIRST_SLICE),
+                Some(first_slice) if first_slice.has_passed() => began.elapsed().min(FIRST_TIME_SLICE),
                 Some(_) => Duration::ZERO,
                 None => began.elapsed(),
             };
-            if took >= FIRST_SLICE {
+            if took >= FIRST_TIME_SLICE {
                 spent_ms.fetch_add(
                     u64::try_from(took.as_millis()).unwrap_or(0),
                     Ordering::Relaxed,
@@ -157,27 +157,27 @@ impl Scripts {
         user: &str,
         command: &CommandSpec,
         source: ScriptSource,
-        rest: &[Bytes],
-    ) -> Result<Call, Reply> {
-        let count = std::str::from_utf8(&rest[1])
+        args: &[Bytes],
+    ) -> Result<ScriptCall, Reply> {
+        let count = std::str::from_utf8(&args[1])
             .ok()
             .and_then(|text| text.parse::<i64>().ok());
         let count = count.ok_or_else(|| Reply::error("value is not an integer or out of range"))?;
         let count =
             usize::try_from(count).map_err(|_| Reply::error("Number of keys can't be negative"))?;
         let too_many = || Reply::error("Number of keys can't be greater than number of args");
-        let (names, args) = rest[2..].split_at_checked(count).ok_or_else(too_many)?;
+        let (names, script_args) = args[2..].split_at_checked(count).ok_or_else(too_many)?;
         let script = if source == ScriptSource::Sha {
             let unknown =
                 || Reply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned());
-            self.find_by_sha(user, &rest[0]).ok_or_else(unknown)?
+            self.find_by_sha(user, &args[0]).ok_or_else(unknown)?
         } else {
-            self.load(keys, user, &rest[0]).await?
+            self.load(keys, user, &args[0]).await?
         };
-        Ok(Call {
+        Ok(ScriptCall {
             script,
             keys: names.to_vec(),
-            args: args.to_vec(),
+            args: script_args.to_vec(),
             read_only: !command.writes(),
         })
     }
@@ -188,11 +188,11 @@ impl Scripts {
         keys: &KeyQueues,
         user: &str,
         role: Role,
-        rest: &[Bytes],
+        args: &[Bytes],
     ) -> Result<Reply, Reply> {
         let is_flush_mode =
             |word: &Bytes| matches!(&word.to_ascii_lowercase()[..], b"sync" | b"async");
-        match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
+        match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
             (b"load", [source]) => Ok(Reply::text(self.load(keys, user, source).await?.sha())),
             (b"exists", shas @ [_, ..]) => {
                 let known = shas
@@ -200,7 +200,7 @@ impl Scripts {
                     .map(|sha| Reply::flag(self.find_by_sha(user, sha).is_some()));
                 Ok(Reply::Array(known.collect()))
             }
-            (b"flush", pace @ ([] | [_])) if pace.iter().all(is_flush_mode) => {
+            (b"flush", mode @ ([] | [_])) if mode.iter().all(is_flush_mode) => {
                 if role == Role::Read {
                     return Err(Reply::Error(format!(
                         "NOPERM User {user} needs the role write for SCRIPT FLUSH"

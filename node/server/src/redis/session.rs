@@ -11,8 +11,8 @@ use quorate_core::{
 use quorate_redis::{
     command::{CommandSpec, Flag, Handler, KeyCommand, ScriptSource, ServerCommand, find},
     plan::{Steps, check_key},
-    queue::reply_of,
-    resp::{Reply, Words, detached, held_by},
+    queue::error_reply,
+    resp::{Reply, Argv, deep_copy, argv_bytes},
 };
 use quorate_wire::Name;
 use tokio::{
@@ -26,61 +26,61 @@ use super::{
     caller::{RedisCaller, client_gone_error},
     frontend::RedisFrontend,
     keys::Database,
-    order::Footprint,
-    outbox::{Disconnect, Outbox, Outcome, PendingReply, Stalls, await_single_reply},
+    order::KeyFootprint,
+    outbox::{Disconnect, Outbox, LeasedReplies, PendingReply, StallCounter, await_single_reply},
     pubsub::Subscriber,
     rights,
-    scripts::SlowTime,
-    transaction::{QueuedBytes, Transaction, Watch},
+    scripts::SlowScriptTime,
+    transaction::{QueuedBytes, Transaction, WatchState},
 };
 use crate::{
     access::{
-        Registration,
-        transport::{NEEDS_TLS, TLS_ADVICE, Transport},
+        ConnectionHandle,
+        transport::{TLS_REQUIRED_MESSAGE, TLS_ADVICE, Transport},
     },
     config::{REDIS_DATABASES, RedisPipeline},
-    memory::pool::SMALL_BYTES,
-    net::buffers::TINY_BYTES,
+    memory::pool::SMALL_LEASE_BYTES,
+    net::buffers::TINY_RESPONSE_BYTES,
     observe::audit::{self, AuditEntry},
 };
 
 /// The most steps of one command that are in progress at a time.
-const STEPS_MAX: usize = 256;
+const CONCURRENT_STEPS_MAX: usize = 256;
 /// This many steps of a command need no permit, so no command waits for another.
-const OWN_STEPS: usize = 4;
+const UNMETERED_STEPS: usize = 4;
 /// The memory of a command or step in progress, in addition to its words.
-pub(super) const COMMAND_BYTES: usize = 1 << 10;
+pub(super) const COMMAND_OVERHEAD_BYTES: usize = 1 << 10;
 /// The most memory for the arguments of a blocking pop, which may be kept for ever.
-pub(super) const BLOCKED_BYTES_MAX: usize = 32 << 10;
+pub(super) const POP_ARGS_BYTES_MAX: usize = 32 << 10;
 /// After this time, a command that needs many requests starts no further one.
-const COMMAND_TIME: Duration = Duration::from_mins(1);
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The state of one Redis connection.
 pub(super) struct RedisSession {
     pub(super) frontend: Arc<RedisFrontend>,
     transport: Transport,
     pub(super) outbox: Outbox,
-    pub(super) stalls: Stalls,
+    pub(super) stalls: StallCounter,
     /// Cancelled when the node closes all its connections.
     pub(super) closing: CancellationToken,
     pub(super) caller: Arc<RedisCaller>,
     pub(super) client: ClientState,
     pub(super) subscriber: Subscriber,
     pub(super) transaction: Option<Transaction>,
-    pub(super) watch: Watch,
-    registration: Arc<Registration>,
+    pub(super) watch: WatchState,
+    handle: Arc<ConnectionHandle>,
     user: Option<Principal>,
     /// Marks the changes of access against which the subscriptions have not been checked.
     access_changes: watch::Receiver<()>,
     /// The role that the current command needs on the selected database while it runs.
     pub(super) database_role: Option<Role>,
     /// When the current command began.
-    began: Instant,
+    command_start: Instant,
     /// True if the current command has no effect but its reply.
-    is_query: bool,
+    is_read_only: bool,
     /// What the commands in progress touch, and the number of replies up to the last of them.
-    running: Option<(Footprint, u64)>,
-    slow: SlowTime,
+    in_flight: Option<(KeyFootprint, u64)>,
+    slow_script_time: SlowScriptTime,
 }
 
 fn error(message: &str) -> Reply {
@@ -94,10 +94,10 @@ fn noauth_error() -> Reply {
 impl RedisSession {
     pub(super) fn new(
         frontend: Arc<RedisFrontend>,
-        registration: Arc<Registration>,
+        handle: Arc<ConnectionHandle>,
         transport: Transport,
         outbox: Outbox,
-        stalls: Stalls,
+        stalls: StallCounter,
     ) -> Self {
         Self {
             client: ClientState::new(frontend.next_session_id()),
@@ -106,21 +106,21 @@ impl RedisSession {
             subscriber: Subscriber::new(frontend.channels.clone()),
             closing: frontend.readiness.closing_token(),
             caller: Arc::new(RedisCaller::new(
-                frontend.keys.quotas.replies.clone(),
-                &registration.closing,
+                frontend.key_queues.quotas.reply_pool.clone(),
+                &handle.closing,
             )),
             frontend,
             transport,
             outbox,
             stalls,
-            registration,
+            handle,
             user: None,
-            began: Instant::now(),
-            is_query: false,
+            command_start: Instant::now(),
+            is_read_only: false,
             transaction: None,
-            watch: Watch::Nothing,
-            running: None,
-            slow: SlowTime::default(),
+            watch: WatchState::Unwatched,
+            in_flight: None,
+            slow_script_time: SlowScriptTime::default(),
         }
     }
 
@@ -140,24 +140,24 @@ impl RedisSession {
     /// Queues a reply behind those of all earlier commands.
     pub(super) async fn queue_reply(&mut self, reply: Reply) -> Result<(), Disconnect> {
         self.outbox
-            .send(self.client.version, PendingReply::Ready(reply))
+            .send(self.client.resp_version, PendingReply::Ready(reply))
             .await
     }
 
     /// Checks and runs one Redis command, and queues its reply.
-    pub(super) async fn handle_command(&mut self, mut words: Words) -> Result<(), Disconnect> {
+    pub(super) async fn handle_command(&mut self, mut argv: Argv) -> Result<(), Disconnect> {
         if let Err(refusal) = self.check_subscriptions() {
             self.queue_reply(refusal).await?;
             return Err(Disconnect);
         }
         self.frontend.stats.count_command();
-        let command = match find(&words).and_then(|command| self.authorize_command(command, &words))
+        let command = match find(&argv).and_then(|command| self.authorize_command(command, &argv))
         {
             Ok(command) => command,
             Err(refusal) => {
-                self.audit_refusal(&words, &refusal);
+                self.audit_refusal(&argv, &refusal);
                 if let Some(transaction) = &mut self.transaction {
-                    transaction.is_broken = true;
+                    transaction.is_aborted = true;
                 }
                 return self.queue_reply(refusal).await;
             }
@@ -167,8 +167,8 @@ impl RedisSession {
             .as_mut()
             .filter(|_| !command.has(Flag::Immediate))
         {
-            let queued = open.push(command, words, &self.watch, self.frontend.multi);
-            open.is_broken |= queued.is_err();
+            let queued = open.push(command, argv, &self.watch, self.frontend.multi);
+            open.is_aborted |= queued.is_err();
             return self
                 .queue_reply(queued.err().unwrap_or(Reply::Simple("QUEUED")))
                 .await;
@@ -176,29 +176,29 @@ impl RedisSession {
         if let Handler::Subscription(change) = command.handler {
             let replies = self
                 .subscriber
-                .change_subscriptions(command.name, change, &words[1..]);
+                .change_subscriptions(command.name, change, &argv[1..]);
             for reply in replies.unwrap_or_else(|refusal| vec![refusal]) {
                 self.queue_reply(reply).await?;
             }
             return Ok(());
         }
-        if matches!(command.handler, Handler::Pop(_)) && held_by(&words[1..]) <= BLOCKED_BYTES_MAX {
-            words = detached(&words);
+        if matches!(command.handler, Handler::Pop(_)) && argv_bytes(&argv[1..]) <= POP_ARGS_BYTES_MAX {
+            argv = deep_copy(&argv);
         }
-        self.await_predecessors(command, &words).await?;
-        if self.caller.ended.is_cancelled() {
+        self.await_predecessors(command, &argv).await?;
+        if self.caller.aborted.is_cancelled() {
             return Err(Disconnect);
         }
-        self.is_query = !command.writes() && !matches!(command.handler, Handler::Exec);
-        self.database_role = rights::required_database_role(command, &words);
-        self.began = Instant::now();
-        let begun = self.start_command(command, &words).await;
+        self.is_read_only = !command.writes() && !matches!(command.handler, Handler::Exec);
+        self.database_role = rights::required_database_role(command, &argv);
+        self.command_start = Instant::now();
+        let begun = self.start_command(command, &argv).await;
         let reply = begun
-            .inspect_err(|error| self.audit_refusal(&words, error))
+            .inspect_err(|error| self.audit_refusal(&argv, error))
             .unwrap_or_else(PendingReply::Ready);
-        self.outbox.send(self.client.version, reply).await?;
+        self.outbox.send(self.client.resp_version, reply).await?;
         let quits = matches!(command.handler, Handler::Server(ServerCommand::Quit));
-        if quits || self.caller.ended.is_cancelled() {
+        if quits || self.caller.aborted.is_cancelled() {
             return Err(Disconnect);
         }
         Ok(())
@@ -220,7 +220,7 @@ impl RedisSession {
     fn check_channel(&self, name: &[u8]) -> Result<(), Reply> {
         let user = self.principal()?;
         rights::check_channel(&self.frontend.host.access_table(), user, Role::Read, name)
-            .map_err(|why| reply_of(&why))
+            .map_err(|why| error_reply(&why))
     }
 
     /// Waits for the next published message. After an error the connection must close. Cancel-safe.
@@ -245,21 +245,21 @@ impl RedisSession {
         let user = self.principal()?;
         let right = Right::new(
             role,
-            Resource::Bucket(self.frontend.keys.bucket_name(number)),
+            Resource::Bucket(self.frontend.key_queues.bucket_name(number)),
         );
         self.frontend
             .host
             .access_table()
             .check(user, right)
-            .map_err(|why| reply_of(&why))
+            .map_err(|why| error_reply(&why))
     }
 
     /// Runs `PUBSUB`, and leaves out the channels that the user may not read.
-    pub(super) async fn describe_channels(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) async fn describe_channels(&self, args: &[Bytes]) -> Result<Reply, Reply> {
         let mut reply = self
             .frontend
             .channels
-            .on_pubsub(&self.caller.user, rest)
+            .on_pubsub(&self.caller.user, args)
             .await?;
         if let Reply::Array(parts) = &mut reply {
             parts.retain(
@@ -272,13 +272,13 @@ impl RedisSession {
     pub(super) fn authorize_command(
         &self,
         command: &'static CommandSpec,
-        words: &[Bytes],
+        argv: &[Bytes],
     ) -> Result<&'static CommandSpec, Reply> {
         // A transaction must fail as a whole, so its scripts are refused when they are queued.
         if self.user.is_some() && matches!(command.handler, Handler::Script(_)) {
             self.frontend.scripts()?;
         }
-        if self.client.version == 2
+        if self.client.resp_version == 2
             && let Some(refusal) = self.subscriber.subscribed_mode_error(command)
         {
             return Err(refusal);
@@ -287,13 +287,13 @@ impl RedisSession {
             _ if command.has(Flag::NoAuth) => Ok(command),
             None => Err(noauth_error()),
             Some(user) => {
-                let bucket = self.frontend.keys.bucket_name(self.client.database);
+                let bucket = self.frontend.key_queues.bucket_name(self.client.database);
                 rights::check_command(
                     &self.frontend.host.access_table(),
                     user,
                     bucket,
                     command,
-                    words,
+                    argv,
                 )
                 .map(|()| command)
             }
@@ -301,10 +301,10 @@ impl RedisSession {
     }
 
     /// Writes the error of a command to the audit log, if the reason is a missing right.
-    fn audit_refusal(&self, words: &Words, error: &Reply) {
+    fn audit_refusal(&self, argv: &Argv, error: &Reply) {
         if let Reply::Error(why) = error
             && (why.starts_with("NOPERM") || why.starts_with("NOAUTH"))
-            && let Ok(command) = find(words)
+            && let Ok(command) = find(argv)
         {
             audit::log_refusal(self.user.as_ref(), &command.name.to_uppercase(), why);
         }
@@ -319,32 +319,32 @@ impl RedisSession {
     async fn await_predecessors(
         &mut self,
         command: &CommandSpec,
-        words: &[Bytes],
+        argv: &[Bytes],
     ) -> Result<(), Disconnect> {
         if command.has(Flag::Unordered) {
             return Ok(());
         }
         let database = self.client.database;
         let (key, writes) = match (command.handler, &self.transaction) {
-            (Handler::Key(..), _) => (command.queue_key(words), command.writes()),
+            (Handler::Key(..), _) => (command.queue_key(argv), command.writes()),
             // A connection with slow scripts gets one thread at a time, like everybody else.
-            _ if !self.slow.is_zero() => return self.drain_pipeline().await,
-            (Handler::Script(_), _) => (command.queue_key(words), command.writes()),
-            (Handler::Exec, Some(open)) if !open.is_batch && open.key.is_some() => {
+            _ if !self.slow_script_time.is_zero() => return self.drain_pipeline().await,
+            (Handler::Script(_), _) => (command.queue_key(argv), command.writes()),
+            (Handler::Exec, Some(open)) if !open.is_multi_key && open.key.is_some() => {
                 (open.key.as_ref(), true)
             }
             _ => return self.drain_pipeline().await,
         };
         // The members of a key in a sorted bucket have a queue each.
         let key = key.filter(|key| {
-            check_key(key).is_ok() && self.frontend.keys.has_one_record_per_key(database)
+            check_key(key).is_ok() && self.frontend.key_queues.has_one_record_per_key(database)
         });
-        let mut footprint = Footprint {
+        let mut footprint = KeyFootprint {
             // An idle connection keeps this key, and must not keep the memory of its command.
             key: key.map(|key| (database, Bytes::copy_from_slice(key))),
             writes,
         };
-        if let Some((running, until)) = &self.running
+        if let Some((running, until)) = &self.in_flight
             && !self.outbox.has_completed(*until)
             && self.frontend.pipeline == RedisPipeline::InOrder
         {
@@ -353,16 +353,16 @@ impl RedisSession {
                 None => self.drain_pipeline().await?,
             }
         }
-        self.running = Some((footprint, self.outbox.total_queued() + 1));
+        self.in_flight = Some((footprint, self.outbox.total_queued() + 1));
         Ok(())
     }
 
     /// Waits until all earlier commands of this connection are done.
     pub(super) async fn drain_pipeline(&mut self) -> Result<(), Disconnect> {
         self.outbox.drain_pipeline().await?;
-        self.running = None;
-        if !self.slow.is_zero() {
-            self.slow = SlowTime::default();
+        self.in_flight = None;
+        if !self.slow_script_time.is_zero() {
+            self.slow_script_time = SlowScriptTime::default();
         }
         Ok(())
     }
@@ -372,22 +372,22 @@ impl RedisSession {
         &self,
         command: &CommandSpec,
         source: ScriptSource,
-        rest: &[Bytes],
+        args: &[Bytes],
     ) -> Result<(Option<Bytes>, KeyCommand), Reply> {
         let call = self
             .frontend
             .scripts()?
             .parse_eval(
-                &self.frontend.keys,
+                &self.frontend.key_queues,
                 &self.caller.user,
                 command,
                 source,
-                rest,
+                args,
             )
             .await?;
         Ok((
             call.keys.first().cloned(),
-            self.slow.script_command(self.caller.clone(), call),
+            self.slow_script_time.script_command(self.caller.clone(), call),
         ))
     }
 
@@ -400,11 +400,11 @@ impl RedisSession {
         if self.frontend.stop.is_cancelled() {
             return Err(error("TRYAGAIN the node is stopping"));
         }
-        if self.is_query && self.caller.left.is_cancelled() {
-            return Err(reply_of(&client_gone_error()));
+        if self.is_read_only && self.caller.disconnected.is_cancelled() {
+            return Err(error_reply(&client_gone_error()));
         }
-        if self.began.elapsed() > COMMAND_TIME {
-            let seconds = COMMAND_TIME.as_secs();
+        if self.command_start.elapsed() > COMMAND_TIMEOUT {
+            let seconds = COMMAND_TIMEOUT.as_secs();
             return Err(Reply::error(&format!(
                 "the command was stopped after {seconds} s; do the work in parts, for example with SCAN"
             )));
@@ -416,29 +416,29 @@ impl RedisSession {
     /// step after an error, or when time or memory is used up. The replies then contain an error.
     pub(super) async fn run_steps(&self, database: &Database, mut steps: Steps<'_>) -> Vec<Reply> {
         let mut replies = Vec::new();
-        let mut receivers: VecDeque<oneshot::Receiver<Outcome>> = VecDeque::new();
+        let mut receivers: VecDeque<oneshot::Receiver<LeasedReplies>> = VecDeque::new();
         let mut bytes = 0;
         let mut has_failed = false;
         let mut permits = Vec::new();
         let mut writes = false;
         // The memory of the tiny values. Larger ones are counted one by one.
-        let mut held = self
+        let mut lease = self
             .frontend
             .host
             .buffers
             .answers
-            .of(&self.caller.user)
+            .user_share(&self.caller.user)
             .charge(0);
         // Steps start in groups, which share messages and syncs: once half of the last ones have ended.
         let mut refill_at = 0;
         loop {
-            let width = (self.frontend.pipeline_window() / COMMAND_BYTES).min(STEPS_MAX);
+            let width = (self.frontend.pipeline_window() / COMMAND_OVERHEAD_BYTES).min(CONCURRENT_STEPS_MAX);
             if !has_failed && receivers.len() <= refill_at && steps.len() > 0 {
-                let wanted = width.min(receivers.len() + steps.len());
-                let lacking = wanted.saturating_sub(OWN_STEPS + permits.len());
-                permits.extend((0..lacking).map_while(|_| self.frontend.steps.try_acquire().ok()));
-                let count = wanted
-                    .min(OWN_STEPS + permits.len())
+                let target = width.min(receivers.len() + steps.len());
+                let lacking = target.saturating_sub(UNMETERED_STEPS + permits.len());
+                permits.extend((0..lacking).map_while(|_| self.frontend.step_permits.try_acquire().ok()));
+                let count = target
+                    .min(UNMETERED_STEPS + permits.len())
                     .saturating_sub(receivers.len());
                 let group = steps
                     .by_ref()
@@ -446,22 +446,22 @@ impl RedisSession {
                     .inspect(|(_, step)| writes |= step.writes);
                 receivers.extend(
                     self.frontend
-                        .keys
+                        .key_queues
                         .submit_many(&self.caller, database, group),
                 );
                 refill_at = receivers.len() / 2;
             }
-            permits.truncate(receivers.len().saturating_sub(OWN_STEPS));
+            permits.truncate(receivers.len().saturating_sub(UNMETERED_STEPS));
             let Some(oldest) = receivers.pop_front() else {
                 if let Some(Reply::Bulk(last)) = replies
                     .iter_mut()
                     .rfind(|reply| matches!(reply, Reply::Bulk(_)))
                 {
-                    *last = held.attach_to_bytes(std::mem::take(last));
+                    *last = lease.attach_to_bytes(std::mem::take(last));
                 }
                 return replies;
             };
-            let holds = || SMALL_BYTES < bytes || receivers.iter().any(|later| !later.is_empty());
+            let holds = || SMALL_LEASE_BYTES < bytes || receivers.iter().any(|later| !later.is_empty());
             let reply = tokio::select! {
                 biased;
                 reply = await_single_reply(oldest) => reply,
@@ -470,17 +470,17 @@ impl RedisSession {
                 }
             };
             // The reply's own size is bounded by that of the command, which is counted already.
-            bytes += reply.bytes() - size_of::<Reply>();
+            bytes += reply.memory_bytes() - size_of::<Reply>();
             has_failed |= matches!(reply, Reply::Error(_));
-            let mut go_on = self.frontend.check_reply_size(bytes);
+            let mut status = self.frontend.check_reply_size(bytes);
             if !has_failed
                 && let Reply::Bulk(value) = &reply
-                && value.len() <= TINY_BYTES
+                && value.len() <= TINY_RESPONSE_BYTES
             {
-                held.grow(value.len());
-                go_on = go_on.and(self.frontend.await_reply_memory(&self.caller, &held).await);
+                lease.grow(value.len());
+                status = status.and(self.frontend.await_reply_memory(&self.caller, &lease).await);
             }
-            let go_on = go_on.and_then(|()| {
+            let status = status.and_then(|()| {
                 if steps.len() == 0 {
                     Ok(())
                 } else {
@@ -488,7 +488,7 @@ impl RedisSession {
                 }
             });
             replies.push(reply);
-            if !has_failed && let Err(error) = go_on {
+            if !has_failed && let Err(error) = status {
                 has_failed = true;
                 replies.push(error);
             }
@@ -533,7 +533,7 @@ impl RedisSession {
         self.check_ready()?;
         let user = self.principal()?;
         self.frontend
-            .keys
+            .key_queues
             .get_or_create_database(user, number)
             .await
     }
@@ -560,19 +560,19 @@ impl RedisSession {
         self.client = ClientState::new(self.client.id);
         self.user = None;
         self.transaction = None;
-        self.watch = Watch::Nothing;
+        self.watch = WatchState::Unwatched;
         self.subscriber.reset();
         Reply::Simple("RESET")
     }
 
     /// Authenticates the client with a bearer token: `AUTH TOKEN`, or `AUTH NAME TOKEN` with any name.
-    pub(super) fn authenticate(&mut self, rest: &[Bytes]) -> Result<Reply, Reply> {
-        if self.transport == Transport::Exposed {
+    pub(super) fn authenticate(&mut self, args: &[Bytes]) -> Result<Reply, Reply> {
+        if self.transport == Transport::UntrustedPlaintext {
             return Err(error(&format!(
-                "DENIED {NEEDS_TLS}; nothing was applied. {TLS_ADVICE}"
+                "DENIED {TLS_REQUIRED_MESSAGE}; nothing was applied. {TLS_ADVICE}"
             )));
         }
-        let ([token] | [_, token]) = rest else {
+        let ([token] | [_, token]) = args else {
             return Err(Reply::error("syntax error"));
         };
         let token = String::from_utf8_lossy(token);
@@ -595,37 +595,37 @@ impl RedisSession {
         {
             self.subscriber.reset();
         }
-        if self.registration.authenticate(user).is_err() {
+        if self.handle.authenticate(user).is_err() {
             self.frontend
                 .host
                 .metrics
                 .count_refused(quorate_wire::Limit::RedisConnections);
             self.frontend.stats.count_rejected();
-            self.caller.ended.cancel();
+            self.caller.aborted.cancel();
             return Err(Reply::error("max number of clients reached"));
         }
         self.subscriber.user.clone_from(&principal.name);
         let caller = Arc::make_mut(&mut self.caller);
         caller.user.clone_from(&principal.name);
-        caller.replies = self.frontend.keys.quotas.replies.of(&principal.name);
+        caller.reply_pool = self.frontend.key_queues.quotas.reply_pool.user_share(&principal.name);
         self.user = Some(principal);
         Ok(Reply::OK)
     }
 
-    pub(super) fn on_hello(&mut self, rest: &[Bytes]) -> Result<Reply, Reply> {
-        let mut version = self.client.version;
-        let mut rest = rest.iter();
-        if let Some(wanted) = rest.next() {
-            version = match &wanted[..] {
+    pub(super) fn on_hello(&mut self, args: &[Bytes]) -> Result<Reply, Reply> {
+        let mut version = self.client.resp_version;
+        let mut args = args.iter();
+        if let Some(requested) = args.next() {
+            version = match &requested[..] {
                 b"2" => 2,
                 b"3" => 3,
                 _ => return Err(error("NOPROTO unsupported protocol version")),
             };
         }
-        while let Some(option) = rest.next() {
-            match (&option.to_ascii_lowercase()[..], rest.next()) {
+        while let Some(option) = args.next() {
+            match (&option.to_ascii_lowercase()[..], args.next()) {
                 (b"auth", Some(_)) => {
-                    let token = rest.next().ok_or_else(|| Reply::wrong_number("hello"))?;
+                    let token = args.next().ok_or_else(|| Reply::wrong_arity("hello"))?;
                     self.authenticate(std::slice::from_ref(token))?;
                 }
                 (b"setname", Some(name)) => self.client.set_name(name)?,
@@ -639,7 +639,7 @@ impl RedisSession {
                            time";
             return Err(error(message));
         }
-        self.client.version = version;
+        self.client.resp_version = version;
         Ok(about::hello_reply(&self.client))
     }
 

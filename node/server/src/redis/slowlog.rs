@@ -4,29 +4,29 @@ use std::{cmp::Reverse, sync::atomic::Ordering};
 
 use bytes::Bytes;
 use quorate_core::message::Principal;
-use quorate_redis::{queue::reply_of, resp::Reply};
+use quorate_redis::{queue::error_reply, resp::Reply};
 use quorate_wire::{MaintenanceReply, MaintenanceRequest, Response, SlowRequest};
 
 use super::frontend::RedisFrontend;
-use crate::view::text::show_value;
+use crate::view::text::format_value;
 
 /// The length of the log, and how much of it `SLOWLOG GET` shows. Both are the defaults of Redis.
 const ENTRIES_MAX: u32 = 128;
-const ENTRIES_SHOWN: usize = 10;
+const DEFAULT_ENTRIES: usize = 10;
 const TIMEOUT_MS: u32 = 5_000;
 
 pub(super) async fn on_slowlog(
     frontend: &RedisFrontend,
     user: &Principal,
-    rest: &[Bytes],
+    args: &[Bytes],
 ) -> Result<Reply, Reply> {
-    let count = match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
-        (b"get", []) => ENTRIES_SHOWN,
+    let count = match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
+        (b"get", []) => DEFAULT_ENTRIES,
         (b"get", [count]) if count == "-1" => usize::MAX,
         (b"get", [count]) => String::from_utf8_lossy(count)
             .parse()
             .map_err(|_| Reply::error("count should be greater than or equal to -1"))?,
-        (b"len", []) => return Ok(Reply::count(newest_first(frontend, user).await?.len())),
+        (b"len", []) => return Ok(Reply::count(fetch_slow_requests(frontend, user).await?.len())),
         (b"reset", []) => {
             let now_ms = frontend.host.clock.now().wall_ms;
             frontend.slowlog_reset_ms.store(now_ms, Ordering::Relaxed);
@@ -38,20 +38,20 @@ pub(super) async fn on_slowlog(
             ));
         }
     };
-    let requests = newest_first(frontend, user).await?;
+    let requests = fetch_slow_requests(frontend, user).await?;
     Ok(Reply::Array(
         requests.iter().take(count).map(entry).collect(),
     ))
 }
 
-async fn newest_first(
+async fn fetch_slow_requests(
     frontend: &RedisFrontend,
     user: &Principal,
 ) -> Result<Vec<SlowRequest>, Reply> {
-    let request = MaintenanceRequest::Slow { limit: ENTRIES_MAX }.within(TIMEOUT_MS);
+    let request = MaintenanceRequest::Slow { limit: ENTRIES_MAX }.with_timeout(TIMEOUT_MS);
     let mut requests = match frontend.host.submit_request(request, user).await {
         Ok(Response::Maintenance(MaintenanceReply::Slow(report))) => report.requests,
-        Ok(Response::Error(error)) => return Err(reply_of(&error)),
+        Ok(Response::Error(error)) => return Err(error_reply(&error)),
         Ok(_) | Err(_) => return Err(Reply::Error("TRYAGAIN the node is stopping".to_owned())),
     };
     let reset_ms = frontend.slowlog_reset_ms.load(Ordering::Relaxed);
@@ -69,20 +69,20 @@ const fn id(request: &SlowRequest) -> u64 {
 /// Returns id, time, microseconds, words, and what Redis calls the address and the name of the client.
 fn entry(request: &SlowRequest) -> Reply {
     let number = |number: u64| Reply::Integer(number.try_into().unwrap_or(i64::MAX));
-    let mut words = vec![
+    let mut argv = vec![
         request.op.clone(),
-        show_value(request.bucket.as_bytes()),
-        show_value(&request.key),
+        format_value(request.bucket.as_bytes()),
+        format_value(&request.key),
     ];
     if !request.waited_for.is_empty() {
-        words.push(format!("waited for {}", request.waited_for.join(", ")));
+        argv.push(format!("waited for {}", request.waited_for.join(", ")));
     }
-    words.extend(request.error.clone());
+    argv.extend(request.error.clone());
     Reply::Array(vec![
         number(id(request)),
         number(request.ended_ms / 1_000),
         number(request.micros),
-        Reply::Array(words.into_iter().map(Reply::text).collect()),
+        Reply::Array(argv.into_iter().map(Reply::text).collect()),
         Reply::text(&request.node),
         Reply::text(&request.user),
     ])

@@ -18,7 +18,7 @@ use super::{frontend::RedisFrontend, stats::redis_hex_id};
 use crate::host::service::ServiceStage;
 
 /// The number of hash slots of Redis Cluster.
-const SLOTS: usize = 16_384;
+const HASH_SLOTS: usize = 16_384;
 /// The names that `SENTINEL MASTERS` lists, in which redis-py looks for its own. The other subcommands
 /// take any name.
 const MASTER_NAMES: [&str; 2] = ["mymaster", "quorate"];
@@ -70,7 +70,7 @@ fn serving_nodes(frontend: &RedisFrontend) -> Result<Vec<ServingNode>, Reply> {
 
 /// Returns each node with the first and the last of its hash slots.
 fn slot_ranges(nodes: &[ServingNode]) -> impl Iterator<Item = (&ServingNode, usize, usize)> {
-    let first = |at: usize| at * SLOTS / nodes.len();
+    let first = |at: usize| at * HASH_SLOTS / nodes.len();
     let all = nodes.iter().enumerate();
     all.map(move |(at, node)| (node, first(at), first(at + 1) - 1))
 }
@@ -79,10 +79,10 @@ fn slot_ranges(nodes: &[ServingNode]) -> impl Iterator<Item = (&ServingNode, usi
 fn hash_slot(key: &[u8]) -> usize {
     const CRC: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
     let tag = key.iter().position(|byte| *byte == b'{').and_then(|open| {
-        let rest = &key[open + 1..];
-        Some(&rest[..rest.iter().position(|byte| *byte == b'}')?])
+        let tail = &key[open + 1..];
+        Some(&tail[..tail.iter().position(|byte| *byte == b'}')?])
     });
-    usize::from(CRC.checksum(tag.filter(|tag| !tag.is_empty()).unwrap_or(key))) % SLOTS
+    usize::from(CRC.checksum(tag.filter(|tag| !tag.is_empty()).unwrap_or(key))) % HASH_SLOTS
 }
 
 fn map_reply(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
@@ -91,12 +91,12 @@ fn map_reply(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
 }
 
 /// Answers `CLUSTER`.
-pub(super) fn on_cluster(frontend: &RedisFrontend, rest: &[Bytes]) -> Result<Reply, Reply> {
+pub(super) fn on_cluster(frontend: &RedisFrontend, args: &[Bytes]) -> Result<Reply, Reply> {
     let epoch = frontend.host.ring_epoch();
-    match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
+    match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
         (b"slots", []) => Ok(slots_reply(&serving_nodes(frontend)?)),
         (b"shards", []) => Ok(shards_reply(&serving_nodes(frontend)?)),
-        (b"nodes", []) => Ok(Reply::text(node_lines(&serving_nodes(frontend)?, epoch))),
+        (b"nodes", []) => Ok(Reply::text(cluster_nodes_text(&serving_nodes(frontend)?, epoch))),
         (b"info", []) => {
             let count = serving_nodes(frontend).map_or(0, |nodes| nodes.len());
             Ok(Reply::text(cluster_info(count, epoch)))
@@ -140,7 +140,7 @@ fn shards_reply(nodes: &[ServingNode]) -> Reply {
     Reply::Array(slot_ranges(nodes).map(shard).collect())
 }
 
-fn node_lines(nodes: &[ServingNode], epoch: u64) -> String {
+fn cluster_nodes_text(nodes: &[ServingNode], epoch: u64) -> String {
     let mut lines = String::new();
     for (node, first, last) in slot_ranges(nodes) {
         let ServingNode { id, host, port, .. } = node;
@@ -159,21 +159,21 @@ fn node_lines(nodes: &[ServingNode], epoch: u64) -> String {
 
 fn cluster_info(nodes: usize, epoch: u64) -> String {
     let (state, ok) = if nodes > 0 {
-        ("ok", SLOTS)
+        ("ok", HASH_SLOTS)
     } else {
         ("fail", 0)
     };
     format!(
-        "cluster_state:{state}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{ok}\r\n\
+        "cluster_state:{state}\r\ncluster_slots_assigned:{HASH_SLOTS}\r\ncluster_slots_ok:{ok}\r\n\
          cluster_slots_pfail:0\r\ncluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\n\
          cluster_size:{nodes}\r\ncluster_current_epoch:{epoch}\r\ncluster_my_epoch:{epoch}\r\n",
-        SLOTS - ok,
+        HASH_SLOTS - ok,
         nodes.max(1),
     )
 }
 
 /// Answers `SENTINEL`.
-pub(super) fn on_sentinel(frontend: &RedisFrontend, rest: &[Bytes]) -> Result<Reply, Reply> {
+pub(super) fn on_sentinel(frontend: &RedisFrontend, args: &[Bytes]) -> Result<Reply, Reply> {
     let nodes = serving_nodes(frontend)?;
     let master = nodes.iter().find(|node| node.is_me).unwrap_or(&nodes[0]);
     let others = || nodes.iter().filter(|node| !node.is_me);
@@ -196,7 +196,7 @@ pub(super) fn on_sentinel(frontend: &RedisFrontend, rest: &[Bytes]) -> Result<Re
             ),
         ]))
     };
-    match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
+    match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
         (b"get-master-addr-by-name", [_]) => {
             let address = [master.host.clone(), master.port.to_string()];
             Ok(Reply::Array(address.map(Reply::text).into()))
@@ -229,7 +229,7 @@ pub(super) fn on_role() -> Reply {
 pub(super) fn on_wait(
     frontend: &RedisFrontend,
     database: u32,
-    rest: &[Bytes],
+    args: &[Bytes],
 ) -> Result<Reply, Reply> {
     let number = |word: &Bytes| {
         let number = std::str::from_utf8(word)
@@ -237,8 +237,8 @@ pub(super) fn on_wait(
             .and_then(|text| text.parse::<i64>().ok());
         number.ok_or_else(|| Reply::error("value is not an integer or out of range"))
     };
-    number(&rest[0])?;
-    if number(&rest[1])? < 0 {
+    number(&args[0])?;
+    if number(&args[1])? < 0 {
         return Err(Reply::error("timeout is negative"));
     }
     let members = frontend.host.service_status().members;
@@ -277,7 +277,7 @@ mod tests {
                 assert!(first == next && first < last);
                 next = last + 1;
             }
-            assert_eq!(next, SLOTS);
+            assert_eq!(next, HASH_SLOTS);
         }
     }
 
@@ -293,7 +293,7 @@ mod tests {
     #[test]
     fn each_node_is_one_line() {
         assert_eq!(
-            node_lines(&nodes(2), 7),
+            cluster_nodes_text(&nodes(2), 7),
             "id1 h:1@0 myself,master - 0 0 7 connected 0-8191\n\
              id2 h:2@0 master - 0 0 7 connected 8192-16383\n"
         );

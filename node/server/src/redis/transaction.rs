@@ -6,27 +6,27 @@
 use bytes::Bytes;
 use quorate_redis::{
     command::{CommandSpec, Flag, Handler},
-    resp::{Reply, Words, detached, held_by},
+    resp::{Reply, Argv, deep_copy, argv_bytes},
 };
 
-use crate::{config::RedisMulti, memory::pool::SMALL_BYTES};
+use crate::{config::RedisMulti, memory::pool::SMALL_LEASE_BYTES};
 
 /// The memory of a queued command and its step, in addition to its words.
-const QUEUED_BYTES: usize = 256;
+const QUEUED_OVERHEAD_BYTES: usize = 256;
 
 /// The memory that the commands queued since `MULTI` occupy.
 #[derive(Clone, Copy, Default)]
 pub(super) struct QueuedBytes {
-    pub(super) all: usize,
+    pub(super) total: usize,
     /// The part of the small commands. A large command is counted by a lease of its own.
-    pub(super) small: usize,
+    pub(super) small_commands: usize,
 }
 
 /// What `WATCH` has asked of the next `EXEC`.
 #[derive(Default)]
-pub(super) enum Watch {
+pub(super) enum WatchState {
     #[default]
-    Nothing,
+    Unwatched,
     /// If the version of the key changes, `EXEC` applies nothing.
     Key {
         database: u32,
@@ -40,9 +40,9 @@ pub(super) enum Watch {
 }
 
 /// A command of a transaction.
-pub(super) struct Queued {
+pub(super) struct QueuedCommand {
     pub(super) command: &'static CommandSpec,
-    pub(super) words: Words,
+    pub(super) argv: Argv,
     /// The key, if the command is one step in the queue of a key.
     pub(super) key: Option<Bytes>,
 }
@@ -50,13 +50,13 @@ pub(super) struct Queued {
 /// The commands queued since `MULTI`.
 #[derive(Default)]
 pub(super) struct Transaction {
-    pub(super) queued: Vec<Queued>,
+    pub(super) queued: Vec<QueuedCommand>,
     /// The first key.
     pub(super) key: Option<Bytes>,
-    pub(super) is_batch: bool,
+    pub(super) is_multi_key: bool,
     pub(super) bytes: QueuedBytes,
     /// True if a command was refused while queuing, so that `EXEC` must fail.
-    pub(super) is_broken: bool,
+    pub(super) is_aborted: bool,
 }
 
 /// Returns the error for something that would need atomicity across keys. It is no `CROSSSLOT`, which would
@@ -84,8 +84,8 @@ impl Transaction {
     pub(super) fn push(
         &mut self,
         command: &'static CommandSpec,
-        words: Words,
-        watch: &Watch,
+        argv: Argv,
+        watch: &WatchState,
         setting: RedisMulti,
     ) -> Result<(), Reply> {
         if command.has(Flag::NoMulti) {
@@ -94,23 +94,23 @@ impl Transaction {
         if let Handler::CrossKey = command.handler {
             return Err(cross_key_error(command));
         }
-        let bytes = held_by(&words);
-        let words = if bytes <= SMALL_BYTES {
-            detached(&words)
+        let bytes = argv_bytes(&argv);
+        let argv = if bytes <= SMALL_LEASE_BYTES {
+            deep_copy(&argv)
         } else {
-            words
+            argv
         };
-        let key = command.queue_key(&words).cloned();
-        if let Watch::Key { key: watched, .. } = watch {
+        let key = command.queue_key(&argv).cloned();
+        if let WatchState::Key { key: watched, .. } = watch {
             self.key.get_or_insert_with(|| watched.clone());
         }
-        self.is_batch |= match &key {
+        self.is_multi_key |= match &key {
             Some(key) => self.key.get_or_insert_with(|| key.clone()) != key,
             None => !command.has(Flag::NoData),
         };
-        match (self.is_batch, watch, setting) {
-            (false, ..) | (true, Watch::Nothing, RedisMulti::InOrder) => {}
-            (true, Watch::Nothing, RedisMulti::Refuse) => {
+        match (self.is_multi_key, watch, setting) {
+            (false, ..) | (true, WatchState::Unwatched, RedisMulti::InOrder) => {}
+            (true, WatchState::Unwatched, RedisMulti::Refuse) => {
                 return Err(multi_key_error(
                     "and this transaction has several. If it need not be atomic, set \
                      redis_multi = \"in-order\" in node.toml to run it as an ordered batch",
@@ -122,11 +122,11 @@ impl Transaction {
                 ));
             }
         }
-        self.bytes.all += bytes + QUEUED_BYTES;
-        self.bytes.small += QUEUED_BYTES + if bytes <= SMALL_BYTES { bytes } else { 0 };
-        self.queued.push(Queued {
+        self.bytes.total += bytes + QUEUED_OVERHEAD_BYTES;
+        self.bytes.small_commands += QUEUED_OVERHEAD_BYTES + if bytes <= SMALL_LEASE_BYTES { bytes } else { 0 };
+        self.queued.push(QueuedCommand {
             command,
-            words,
+            argv,
             key,
         });
         Ok(())
@@ -140,22 +140,22 @@ mod tests {
     use super::*;
 
     /// Returns whether the commands are a batch, or the first refusal.
-    fn queue(commands: &str, watch: &Watch, setting: RedisMulti) -> Result<bool, String> {
+    fn queue(commands: &str, watch: &WatchState, setting: RedisMulti) -> Result<bool, String> {
         let mut transaction = Transaction::default();
         for command in commands.split(", ") {
-            let words: Words = command
+            let argv: Argv = command
                 .split(' ')
                 .map(|word| word.to_owned().into())
                 .collect();
-            let pushed = transaction.push(find(&words).unwrap(), words, watch, setting);
+            let pushed = transaction.push(find(&argv).unwrap(), argv, watch, setting);
             pushed.map_err(|refusal| format!("{refusal:?}"))?;
         }
-        Ok(transaction.is_batch)
+        Ok(transaction.is_multi_key)
     }
 
     #[test]
     fn several_keys_need_the_setting_and_no_watch() {
-        let watch = Watch::Key {
+        let watch = WatchState::Key {
             database: 0,
             key: "a".into(),
             version: 1,
@@ -170,9 +170,9 @@ mod tests {
             "get a, dbsize",
             "sunion a",
         ] {
-            let refusal = queue(batch, &Watch::Nothing, RedisMulti::Refuse).unwrap_err();
+            let refusal = queue(batch, &WatchState::Unwatched, RedisMulti::Refuse).unwrap_err();
             assert!(refusal.contains("redis_multi") && !refusal.contains("CROSSSLOT"));
-            assert_eq!(queue(batch, &Watch::Nothing, RedisMulti::InOrder), Ok(true));
+            assert_eq!(queue(batch, &WatchState::Unwatched, RedisMulti::InOrder), Ok(true));
             assert!(
                 queue(batch, &watch, RedisMulti::InOrder)
                     .unwrap_err()
@@ -180,6 +180,6 @@ mod tests {
             );
         }
         assert!(queue("set b 1", &watch, RedisMulti::InOrder).is_err());
-        assert!(queue("rename a b", &Watch::Nothing, RedisMulti::InOrder).is_err());
+        assert!(queue("rename a b", &WatchState::Unwatched, RedisMulti::InOrder).is_err());
     }
 }

@@ -11,10 +11,10 @@ use std::{
 
 use bytes::Bytes;
 use quorate_redis::{
-    queue::{TIMEOUT_MS, reply_of},
+    queue::{TIMEOUT_MS, error_reply},
     resp::Reply,
 };
-use quorate_wire::{ErrorCode, GetRequest, Limit, Request, Response, WaitRequest, Watched};
+use quorate_wire::{ErrorCode, GetRequest, Limit, Request, Response, WaitRequest, WatchedRead};
 use tokio::{sync::OwnedMutexGuard, time::sleep};
 
 use super::{
@@ -36,26 +36,26 @@ const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// A bucket, a key, and whether the clients want a sorted set. Those do not queue behind clients of a list.
 type WaitQueueKey = (String, Bytes, bool);
 /// The first client of a wait queue holds this lock. It is fair.
-type Head = Arc<tokio::sync::Mutex<()>>;
+type HeadLock = Arc<tokio::sync::Mutex<()>>;
 
 /// The wait queues of a node.
 pub(super) struct WaitQueues {
     table: Mutex<WaitQueueTable>,
-    keys: Permits,
-    waiters: Permits,
+    key_permits: Permits,
+    waiter_permits: Permits,
 }
 
 /// The head of each wait queue, its length, and the permit of the user who began it.
-type WaitQueueTable = HashMap<WaitQueueKey, (Head, usize, Permit)>;
+type WaitQueueTable = HashMap<WaitQueueKey, (HeadLock, usize, Permit)>;
 
 /// A client in the wait queue of one key. It leaves the wait queue when it is dropped.
 pub(super) struct Waiter<'a> {
-    all: &'a WaitQueues,
+    queues: &'a WaitQueues,
     name: WaitQueueKey,
-    head: Head,
-    held: Option<OwnedMutexGuard<()>>,
+    head: HeadLock,
+    head_guard: Option<OwnedMutexGuard<()>>,
     /// The context of the value that ended the last wait.
-    seen: Option<Bytes>,
+    last_context: Option<Bytes>,
     _permit: Permit,
 }
 
@@ -63,8 +63,8 @@ impl WaitQueues {
     pub(super) fn new() -> Self {
         Self {
             table: Mutex::default(),
-            keys: Permits::with_hard_limit(QUEUES_MAX),
-            waiters: Permits::with_hard_limit(WAITERS_MAX),
+            key_permits: Permits::with_hard_limit(QUEUES_MAX),
+            waiter_permits: Permits::with_hard_limit(WAITERS_MAX),
         }
     }
 
@@ -83,21 +83,21 @@ impl WaitQueues {
         // A slice would keep the connection's whole buffer alive.
         let name = (bucket.to_owned(), Bytes::copy_from_slice(key), is_zset);
         let mut table = self.table();
-        let permit = self.waiters.try_acquire(user)?;
+        let permit = self.waiter_permits.try_acquire(user)?;
         if !table.contains_key(&name) {
             table.insert(
                 name.clone(),
-                (Head::default(), 0, self.keys.try_acquire(user)?),
+                (HeadLock::default(), 0, self.key_permits.try_acquire(user)?),
             );
         }
         let (head, length, _) = table.get_mut(&name)?;
         *length += 1;
         Some(Waiter {
-            all: self,
+            queues: self,
             name,
             head: head.clone(),
-            held: None,
-            seen: None,
+            head_guard: None,
+            last_context: None,
             _permit: permit,
         })
     }
@@ -118,10 +118,10 @@ impl Waiter<'_> {
         readiness: &Readiness,
         has_wrong_type: bool,
     ) -> Result<Self, Reply> {
-        if self.held.is_none() {
-            self.held = Some(self.head.clone().lock_owned().await);
+        if self.head_guard.is_none() {
+            self.head_guard = Some(self.head.clone().lock_owned().await);
         }
-        let mut unless = self.seen.take().filter(|_| has_wrong_type);
+        let mut unless = self.last_context.take().filter(|_| has_wrong_type);
         loop {
             let (bucket, key, _) = self.name.clone();
             let get = GetRequest {
@@ -130,7 +130,7 @@ impl Waiter<'_> {
                 ..GetRequest::default()
             };
             let wait = Request::Wait(Box::new(WaitRequest {
-                watched: Watched::Key {
+                watched: WatchedRead::Key {
                     get,
                     unless: unless.clone(),
                 },
@@ -139,7 +139,7 @@ impl Waiter<'_> {
             }));
             match keys.send_wait_request(caller, wait).await {
                 Ok(Response::Got(got)) if got.siblings.iter().any(|one| one.value.is_some()) => {
-                    self.seen = got.context;
+                    self.last_context = got.context;
                     return Ok(self);
                 }
                 Ok(Response::Got(got)) => unless = got.context,
@@ -151,7 +151,7 @@ impl Waiter<'_> {
                     readiness.check_quorum(std::slice::from_ref(&self.name.0))?;
                     sleep(RETRY_AFTER).await;
                 }
-                Err(error) => return Err(reply_of(&error)),
+                Err(error) => return Err(error_reply(&error)),
             }
         }
     }
@@ -166,7 +166,7 @@ const fn is_transient(code: ErrorCode) -> bool {
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        let mut table = self.all.table();
+        let mut table = self.queues.table();
         if let Some((_, length, _)) = table.get_mut(&self.name) {
             *length -= 1;
             if *length == 0 {
@@ -195,6 +195,6 @@ mod tests {
         waiters.pop();
         assert!(join(QUEUES_MAX).is_some());
         drop(waiters);
-        assert!(wait_queues.table().is_empty() && wait_queues.waiters.held_by("flood") == 0);
+        assert!(wait_queues.table().is_empty() && wait_queues.waiter_permits.held_by("flood") == 0);
     }
 }

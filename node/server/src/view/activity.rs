@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::{data::NameView, text::rfc3339};
 
 /// How many slow requests are shown if nobody names a limit.
-pub const SLOW_SHOWN: u32 = 20;
+pub const DEFAULT_SLOW_LIMIT: u32 = 20;
 
 /// Converts a rate per minute, and rounds it to hundredths.
 #[expect(clippy::cast_precision_loss, reason = "rates are far below 2^52")]

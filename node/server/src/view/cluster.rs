@@ -156,10 +156,12 @@ struct NodeView<'a> {
     site_lags: &'a [SiteLag],
     zone: &'a str,
     weight: u32,
-    owned: f64,
+    #[serde(rename = "owned")]
+    ring_share: f64,
     epoch: u64,
     hints_held: u64,
-    hints_owed: u64,
+    #[serde(rename = "hints_owed")]
+    hints_incoming: u64,
     hints_for: BTreeMap<&'a str, u64>,
     corrupt: u64,
     behind_keys: u64,
@@ -172,7 +174,8 @@ struct NodeView<'a> {
     uptime_seconds: u64,
     rebuilding: bool,
     draining: bool,
-    building: &'a [IndexBuild],
+    #[serde(rename = "building")]
+    index_builds: &'a [IndexBuild],
     jobs: &'a [NodeJob],
     /// What each transfer, rebuild or refill that makes no progress is waiting for.
     stalls: &'a [String],
@@ -214,10 +217,10 @@ impl<'a> NodeView<'a> {
             site_lags: &node.site_lags,
             zone: &node.zone,
             weight: node.weight,
-            owned: f64::from(node.owned_millionths) / 1e6,
+            ring_share: f64::from(node.owned_millionths) / 1e6,
             epoch: node.epoch,
             hints_held: node.hints_held,
-            hints_owed: node.hints_owed,
+            hints_incoming: node.hints_owed,
             hints_for: hints_for.map(|(owner, n)| (owner.as_str(), *n)).collect(),
             corrupt: node.corrupt,
             behind_keys: node.behind_keys,
@@ -228,7 +231,7 @@ impl<'a> NodeView<'a> {
             uptime_seconds: node.uptime_seconds,
             rebuilding: node.rebuilding,
             draining: node.draining,
-            building: &node.building,
+            index_builds: &node.building,
             jobs: &node.jobs,
             stalls: &node.stalls,
             repaired: node.repaired,
@@ -306,7 +309,7 @@ impl<'a> SyncView<'a> {
     /// Creates the view of a repair report.
     pub fn new(reply: &'a RepairReport) -> Self {
         // In JSON, a pair of replicas without an error has an empty string as `trouble`, not null.
-        let shown = |pair: &PairStatus| PairStatus {
+        let to_view = |pair: &PairStatus| PairStatus {
             trouble: Some(pair.trouble.clone().unwrap_or_default()),
             ..pair.clone()
         };
@@ -314,7 +317,7 @@ impl<'a> SyncView<'a> {
             converged: reply.converged,
             reasons: &reply.reasons,
             hints: reply.hints,
-            pairs: reply.pairs.iter().map(shown).collect(),
+            pairs: reply.pairs.iter().map(to_view).collect(),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Not};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_client::Context;
 use quorate_wire::{
-    AgreementReport, Conflicts, ContentType, Explanation, FoundItem, GetReply, Name, Source,
+    AgreementReport, Conflicts, ContentType, Explanation, QueryItem, GetReply, Name, QuerySource,
     Version, WriteReply,
 };
 use schemars::JsonSchema;
@@ -115,17 +115,17 @@ impl<'a> BucketKeyView<'a> {
 pub struct VersionView<'a> {
     dot: &'a str,
     written_at: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_zero")]
     expires_at: Option<String>,
     op_id: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_zero")]
     content_type: Option<&'a str>,
     #[serde(flatten)]
     value: Option<ValueView<'a>>,
     #[serde(skip_serializing_if = "Not::not")]
     tombstone: bool,
     /// The number of conflicting fields that `conflicts` omits, because their pointers are too long.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_zero")]
     omitted_conflicts: Option<u32>,
 }
 
@@ -175,14 +175,15 @@ impl<'a> ConflictsView<'a> {
 
 #[derive(Debug, Serialize, JsonSchema)]
 struct Replicas {
-    asked: u8,
+    #[serde(rename = "asked")]
+    contacted: u8,
     answered: u8,
-    #[serde(skip_serializing_if = "is_none")]
+    #[serde(skip_serializing_if = "is_zero")]
     fallbacks: u8,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
-const fn is_none(count: &u8) -> bool {
+const fn is_zero(count: &u8) -> bool {
     *count == 0
 }
 
@@ -193,12 +194,12 @@ pub struct ReadView<'a> {
     key: BucketKeyView<'a>,
     found: bool,
     siblings: Vec<VersionView<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_zero")]
     conflicts: Option<ConflictsView<'a>>,
     replicas: Replicas,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_zero")]
     version: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_zero")]
     context: Option<String>,
 }
 
@@ -211,7 +212,7 @@ impl<'a> ReadView<'a> {
             siblings: VersionView::from_versions(&got.siblings),
             conflicts: ConflictsView::of(&got.siblings),
             replicas: Replicas {
-                asked: got.asked,
+                contacted: got.contacted,
                 answered: got.answered,
                 fallbacks: got.fallbacks,
             },
@@ -233,21 +234,21 @@ pub struct ItemView<'a> {
     sort: Option<SortView<'a>>,
     context: String,
     siblings: Vec<VersionView<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_zero")]
     conflicts: Option<ConflictsView<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_zero")]
     version: Option<u64>,
 }
 
 impl<'a> ItemView<'a> {
     /// Creates the view of a change in a feed, which looks like a hit in an index.
-    pub fn with_key(item: &'a FoundItem) -> Self {
-        Self::new(&Source::Index(String::new()), item)
+    pub fn with_key(item: &'a QueryItem) -> Self {
+        Self::new(&QuerySource::Index(String::new()), item)
     }
 
     /// Creates the view of what a query of `source` has found. An item always has a sort key, a hit a key.
-    pub fn new(source: &Source, item: &'a FoundItem) -> Self {
-        let is_hit = matches!(source, Source::Index(_));
+    pub fn new(source: &QuerySource, item: &'a QueryItem) -> Self {
+        let is_hit = matches!(source, QuerySource::Index(_));
         Self {
             key: is_hit.then(|| KeyView::new(&item.key)),
             sort: (!is_hit || !item.sort.is_empty()).then(|| SortView::new(&item.sort)),
@@ -288,11 +289,11 @@ impl<'a> WriteView<'a> {
     /// Creates the view of an acknowledged write of `key` in `bucket`.
     pub fn new(bucket: &'a str, key: &'a Name, reply: &'a WriteReply) -> Self {
         // The number of a document's patch counts fields for the Redis port, and is no sum.
-        let shown = reply
+        let first_value = reply
             .siblings
             .first()
             .and_then(|first| first.value.as_ref());
-        let is_document = shown.is_some_and(|value| value.starts_with(b"{"));
+        let is_document = first_value.is_some_and(|value| value.starts_with(b"{"));
         Self {
             key: BucketKeyView::new(bucket, key),
             context: Context::from_bytes(reply.context.clone()).to_text(),
@@ -408,12 +409,12 @@ mod tests {
                 version(None),
             ],
             context: None,
-            asked: 3,
+            contacted: 3,
             answered: 2,
             fallbacks: 0,
             replicas: None,
             version: None,
-            share: None,
+            background_share: None,
             digest: None,
         };
         let at = "1970-01-01T00:00:00.000Z";
@@ -430,7 +431,7 @@ mod tests {
             "replicas": { "asked": 3, "answered": 2 },
         });
         assert_eq!(
-            view::json(ReadView::new("b", &Name::plain(vec![0xff]), &got)),
+            view::json(ReadView::new("b", &Name::from_key(vec![0xff]), &got)),
             expected
         );
     }

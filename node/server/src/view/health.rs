@@ -5,12 +5,12 @@ use std::time::UNIX_EPOCH;
 use quorate_ring::Phase;
 use quorate_wire::{ConditionKind, NodeCondition, NodeStatus, RingStatus, TransferRow};
 
-use super::text::size;
+use super::text::format_size;
 
 /// How many days before its expiry a certificate causes a condition.
 const EXPIRY_WARNING_DAYS: u64 = 30;
 /// The remedy for an expiring certificate of the cluster's own CA.
-pub(crate) const RENEW: &str = "renew it (quorate tls renew)";
+pub(crate) const RENEW_ADVICE: &str = "renew it (quorate tls renew)";
 
 /// Returns the conditions of a node. A node of release 0.3.0 reports only the underlying figures.
 pub fn conditions(node: &NodeStatus) -> Vec<NodeCondition> {
@@ -21,7 +21,7 @@ pub fn conditions(node: &NodeStatus) -> Vec<NodeCondition> {
     let mut all = Vec::from_iter(node.disk_low.map(|free| disk_full(name, free)));
     if node.certificate_expires != 0 {
         let subject = format!("a certificate of {name}");
-        all.extend(expiry(&subject, node.certificate_expires, RENEW));
+        all.extend(expiry_warning(&subject, node.certificate_expires, RENEW_ADVICE));
     }
     all
 }
@@ -33,14 +33,14 @@ pub(crate) fn disk_full(name: &str, free: u64) -> NodeCondition {
     let message = format!(
         "{name} has only {} of its disk free{or_inodes} and rejects new values: delete data, free space, or \
          add nodes",
-        size(free)
+        format_size(free)
     );
     NodeCondition::warning(ConditionKind::DiskFull, message)
 }
 
 /// Returns a warning if a certificate that is valid until `end`, in Unix seconds, expires soon or has
 /// expired.
-pub(crate) fn expiry(subject: &str, end: u64, remedy: &str) -> Option<NodeCondition> {
+pub(crate) fn expiry_warning(subject: &str, end: u64, remedy: &str) -> Option<NodeCondition> {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let (kind, when) = match end.checked_sub(now + 1).map(|left| left / 86_400) {
         None => (ConditionKind::CertificateExpired, "has expired".to_owned()),
@@ -55,7 +55,7 @@ pub(crate) fn expiry(subject: &str, end: u64, remedy: &str) -> Option<NodeCondit
 }
 
 /// Joins the names of the nodes whose transfer row satisfies `matches`. `None` if there are none.
-fn names(ring: &RingStatus, matches: impl Fn(&TransferRow) -> bool) -> Option<String> {
+fn matching_node_names(ring: &RingStatus, matches: impl Fn(&TransferRow) -> bool) -> Option<String> {
     let rows = ring.transfers.iter().filter(|row| matches(row));
     let names: Vec<&str> = rows.map(|row| row.node.as_str()).collect();
     (!names.is_empty()).then(|| names.join(", "))
@@ -66,32 +66,32 @@ fn has_finished(ring: &RingStatus, row: &TransferRow) -> bool {
 }
 
 /// True if the ring is stable, and all members have adopted it and removed their old copies.
-pub fn is_change_over(ring: &RingStatus) -> bool {
+pub fn is_change_complete(ring: &RingStatus) -> bool {
     ring.state == Phase::Stable && ring.transfers.iter().all(|row| has_finished(ring, row))
 }
 
 /// Describes each fault that stalls a ring change or its cleanup, with its remedy.
-pub fn stalls(ring: &RingStatus) -> Vec<String> {
+pub fn stall_reasons(ring: &RingStatus) -> Vec<String> {
     let mut stalls = Vec::new();
-    if let Some(down) = names(ring, |row| !row.up && !has_finished(ring, row)) {
-        let what = if ring.state == Phase::Stable {
+    if let Some(down) = matching_node_names(ring, |row| !row.up && !has_finished(ring, row)) {
+        let prefix = if ring.state == Phase::Stable {
             "this ring is not confirmed by"
         } else {
             "the change waits for"
         };
         stalls.push(format!(
-            "{what} nodes that are down: {down}. Start them. If a node is permanently lost, remove \
+            "{prefix} nodes that are down: {down}. Start them. If a node is permanently lost, remove \
              it: quorate ring stage remove NODE --dead, then quorate ring plan"
         ));
     }
-    if is_change_over(ring) {
+    if is_change_complete(ring) {
         return stalls;
     }
     // During the cleanup, any node may have to store a record that a former owner hands off.
     let must_store =
         |row: &TransferRow| !row.adopted || row.done < row.total || ring.state == Phase::Stable;
     let is_full = |row: &TransferRow| row.obstacle == Some(ConditionKind::DiskFull);
-    if let Some(full) = names(ring, |row| is_full(row) && must_store(row)) {
+    if let Some(full) = matching_node_names(ring, |row| is_full(row) && must_store(row)) {
         stalls.push(format!(
             "the disk is nearly full on {full}, so the change may be waiting for space. Free some, \
              for example with quorate bucket drop"
@@ -104,11 +104,11 @@ pub fn stalls(ring: &RingStatus) -> Vec<String> {
     };
     for row in ring.transfers.iter().filter(|row| row.up) {
         let node = &row.node;
-        if let Some(obstacle) = row.obstacle.filter(|_| !is_full(row)) {
+        if let Some(blocker) = row.obstacle.filter(|_| !is_full(row)) {
             stalls.push(format!(
                 "the change waits for {node}: {}. Repair the node, or stop it and run quorate ring \
                  stage remove {node} --dead",
-                obstacle.summary()
+                blocker.summary()
             ));
         }
         if let Some(source) = row.unreachable_source.as_ref().filter(is_up) {
@@ -125,12 +125,12 @@ pub fn stalls(ring: &RingStatus) -> Vec<String> {
 }
 
 /// Returns why a ring change has not finished: its stalls, or else the earliest unfinished step.
-pub fn delay(ring: &RingStatus) -> String {
-    let cause = |what: &str, matches: fn(&TransferRow) -> bool| {
-        names(ring, matches).map(|names| format!("{what} {names}"))
+pub fn delay_reason(ring: &RingStatus) -> String {
+    let cause = |prefix: &str, matches: fn(&TransferRow) -> bool| {
+        matching_node_names(ring, matches).map(|names| format!("{prefix} {names}"))
     };
     let cleans = || cause("old copies are being removed on", |row| !row.clean);
-    Some(stalls(ring).join("; "))
+    Some(stall_reasons(ring).join("; "))
         .filter(|stalls| !stalls.is_empty())
         .or_else(|| cause("this step is not confirmed by", |row| !row.adopted))
         .or_else(|| cause("data is moving to", |row| row.done < row.total))
@@ -153,21 +153,21 @@ mod tests {
                 ..TransferRow::default()
             });
             change(&mut rows);
-            delay(&RingStatus {
+            delay_reason(&RingStatus {
                 state: Phase::Moving,
                 transfers: rows.to_vec(),
                 ..RingStatus::default()
             })
         };
-        let said = delay_with(|[source, _]| source.obstacle = Some(ConditionKind::DiskFull));
-        assert_eq!(said, "data is moving to n4");
-        let said = delay_with(|[_, new]| new.obstacle = Some(ConditionKind::DiskFull));
-        assert!(said.contains("nearly full on n4"), "{said}");
-        let said = delay_with(|[source, _]| source.obstacle = Some(ConditionKind::DiskHanging));
-        assert!(said.contains("waits for n1: the disk hangs"), "{said}");
-        let said = delay_with(|[_, new]| new.unreachable_source = Some("n1".to_owned()));
-        assert!(said.contains("n4 waits for data from n1"), "{said}");
-        let said = delay_with(|[_, new]| new.waits_for = Some("its own disk".to_owned()));
-        assert_eq!(said, "the transfer on n4 waits for its own disk");
+        let reason = delay_with(|[source, _]| source.obstacle = Some(ConditionKind::DiskFull));
+        assert_eq!(reason, "data is moving to n4");
+        let reason = delay_with(|[_, new]| new.obstacle = Some(ConditionKind::DiskFull));
+        assert!(reason.contains("nearly full on n4"), "{reason}");
+        let reason = delay_with(|[source, _]| source.obstacle = Some(ConditionKind::DiskHanging));
+        assert!(reason.contains("waits for n1: the disk hangs"), "{reason}");
+        let reason = delay_with(|[_, new]| new.unreachable_source = Some("n1".to_owned()));
+        assert!(reason.contains("n4 waits for data from n1"), "{reason}");
+        let reason = delay_with(|[_, new]| new.waits_for = Some("its own disk".to_owned()));
+        assert_eq!(reason, "the transfer on n4 waits for its own disk");
     }
 }

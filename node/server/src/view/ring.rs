@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::health::stalls;
+use super::health::stall_reasons;
 
 /// The answer to `ring show`: the replicas of every partition.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -72,7 +72,7 @@ impl<'a> RingView<'a> {
             state,
             partitions: partitions.collect(),
             nodes: nodes.collect(),
-            home: ring.has_several_sites().then(|| ring.home()),
+            home: ring.has_several_sites().then(|| ring.home_site()),
         }
     }
 }
@@ -132,11 +132,11 @@ pub struct MovingView {
 
 /// Returns the partitions whose owners differ between the two rings of a change, or nothing if no
 /// change is running. Partitions are numbered as in the ring that serves reads.
-pub fn moving(config: &ClusterConfig, placements: &[Placement]) -> Vec<MovingView> {
-    let Some(other) = config.other() else {
+pub fn moving_partitions(config: &ClusterConfig, placements: &[Placement]) -> Vec<MovingView> {
+    let Some(other) = config.write_only_ring() else {
         return Vec::new();
     };
-    let reading = config.reading();
+    let reading = config.read_ring();
     let name = |node: &NodeId| {
         let member = config.member(*node);
         member.map_or_else(|| node.to_string(), |member| member.name.clone())
@@ -238,10 +238,10 @@ impl<'a> PlanView<'a> {
             moves: &plan.moves,
             bytes: plan.moves.iter().map(|step| step.bytes).sum(),
             nodes: nodes.collect(),
-            balance_before: fraction(plan.balance_before_ppm),
-            balance_after: fraction(plan.balance_after_ppm),
-            moved_share: fraction(plan.moved_share_ppm),
-            minimum_share: fraction(plan.minimum_share_ppm),
+            balance_before: ppm_to_fraction(plan.balance_before_ppm),
+            balance_after: ppm_to_fraction(plan.balance_after_ppm),
+            moved_share: ppm_to_fraction(plan.moved_share_ppm),
+            minimum_share: ppm_to_fraction(plan.minimum_share_ppm),
             quorums: &plan.quorums,
             site_losses: &plan.site_losses,
             warnings: &plan.warnings,
@@ -252,7 +252,7 @@ impl<'a> PlanView<'a> {
 
 /// Converts millionths to a fraction.
 #[expect(clippy::cast_precision_loss, reason = "millionths are small numbers")]
-pub fn fraction(ppm: u64) -> f64 {
+pub fn ppm_to_fraction(ppm: u64) -> f64 {
     ppm as f64 / 1e6
 }
 
@@ -276,7 +276,7 @@ impl<'a> TransfersView<'a> {
             state: answer.state,
             note: &answer.note,
             transfers: &answer.transfers,
-            stalls: stalls(answer),
+            stalls: stall_reasons(answer),
         }
     }
 }
@@ -299,9 +299,9 @@ mod tests {
     fn the_receivers_are_the_same_before_and_after_reads_switch() {
         let uuid = |_| NodeUuid::new(1);
         let stable = ClusterConfig::founding(ring(&["n1"], 64));
-        assert!(moving(&stable, &[Placement::new(1)]).is_empty());
-        let under_way = stable.moving(ring(&["n2"], 64), Vec::new(), String::new(), uuid);
-        let before = moving(&under_way, &[Placement::new(1)]);
+        assert!(moving_partitions(&stable, &[Placement::new(1)]).is_empty());
+        let under_way = stable.begin_change(ring(&["n2"], 64), Vec::new(), String::new(), uuid);
+        let before = moving_partitions(&under_way, &[Placement::new(1)]);
         assert_eq!(before.len(), 64);
         assert_eq!(
             before[0],
@@ -311,9 +311,9 @@ mod tests {
                 to: vec!["n2".to_owned()],
             }
         );
-        let switched = under_way.switched(uuid);
-        assert_eq!(moving(&switched, &[Placement::new(1)]), before);
-        assert!(moving(&switched.settled(uuid), &[Placement::new(1)]).is_empty());
+        let switched = under_way.switch_reads(uuid);
+        assert_eq!(moving_partitions(&switched, &[Placement::new(1)]), before);
+        assert!(moving_partitions(&switched.complete_change(uuid), &[Placement::new(1)]).is_empty());
     }
 
     #[test]

@@ -51,13 +51,13 @@ pub fn parse_size(text: &str) -> Result<u32, String> {
 }
 
 /// Formats a number of bytes with a binary unit, for example `1.5 GiB`.
-pub fn size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     ByteSize(bytes).display().iec().to_string()
 }
 
 /// Formats seconds in their two largest units, for example `90d00h`. (humantime would print that as
 /// `2months 29days 2h 52m 48s`.)
-pub fn duration(seconds: u64) -> String {
+pub fn format_duration(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds}s"),
         60..3_600 => format!("{}m{:02}s", seconds / 60, seconds % 60),
@@ -67,13 +67,13 @@ pub fn duration(seconds: u64) -> String {
 }
 
 /// Formats the progress of a job, for example `40 %, 1.5 GiB, 20.0 MiB/s, about 1m55s left`.
-pub fn progress(job: JobProgress) -> String {
-    let done = format!("{} %, {}", job.millionths / 10_000, size(job.bytes));
+pub fn format_progress(job: JobProgress) -> String {
+    let done = format!("{} %, {}", job.millionths / 10_000, format_size(job.bytes));
     match job.seconds_left {
         Some(left) => format!(
             "{done}, {}/s, about {} left",
-            size(job.bytes_per_second),
-            duration(left)
+            format_size(job.bytes_per_second),
+            format_duration(left)
         ),
         None => done,
     }
@@ -96,7 +96,7 @@ pub fn unhex(text: &str) -> Option<Vec<u8>> {
 }
 
 /// Formats a value on one line: as text if it is UTF-8, else as base64 with a prefix.
-pub fn show_value(bytes: &[u8]) -> String {
+pub fn format_value(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
         Ok(text) => text.escape_debug().to_string(),
@@ -156,12 +156,12 @@ mod tests {
     #[test]
     fn sizes_and_times_are_short() {
         let sizes = [0, 1023, 1024, 65536 << 10, (1 << 30) + (1 << 29), u64::MAX];
-        let shown = [
+        let expected = [
             "0 B", "1023 B", "1.0 KiB", "64.0 MiB", "1.5 GiB", "16.0 EiB",
         ];
-        assert_eq!(sizes.map(size), shown);
+        assert_eq!(sizes.map(format_size), expected);
         let times = [59, 61, 3_660, 90_000];
-        assert_eq!(times.map(duration), ["59s", "1m01s", "1h01m", "1d01h"]);
+        assert_eq!(times.map(format_duration), ["59s", "1m01s", "1h01m", "1d01h"]);
     }
 
     #[test]

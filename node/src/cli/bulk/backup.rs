@@ -31,21 +31,21 @@ use std::{
 use bytes::Bytes;
 use quorate_client::{Client, tools};
 use quorate_ring::Token;
-use quorate_server::view::text::{rfc3339, size};
+use quorate_server::view::text::{rfc3339, format_size};
 use quorate_wire::{ErrorCode, Mode};
 use tokio::{sync::mpsc, task::spawn_blocking};
 
 use self::{
     encryption::{BackupKeys, RecipientArgs},
     folder::Folder,
-    manifest::{BucketBackup, Manifest, ResumePoint, Since},
+    manifest::{BucketBackup, Manifest, ResumePoint, BaseBackupRef},
     read::{BackupChain, BackupDamage, ChainArgs, StoredRecord},
     totals::BackupTotals,
     write::BucketWriter,
 };
 use super::{
     progress::ProgressTask,
-    record::{Pages, ValuePage, bucket_id, still_exists},
+    record::{BucketScan, ValuePage, bucket_id, check_same_bucket},
     tally::BulkTally,
 };
 use crate::cli::{
@@ -64,7 +64,7 @@ use crate::cli::{
 pub(crate) use self::restore::RestoreArgs;
 
 /// The number of pages of records that may wait for the thread that writes the backup's files.
-const PAGES: usize = 4;
+const QUEUED_PAGES_MAX: usize = 4;
 
 /// Copy buckets into a new directory, with all siblings and settings.
 #[derive(Debug, clap::Args)]
@@ -117,7 +117,7 @@ impl BackupArgs {
     }
 
     /// Runs `backup verify` or `backup show`, which need no cluster.
-    pub(crate) fn look(&self, out: &mut Out) -> Result<u8, Failure> {
+    pub(crate) fn inspect(&self, out: &mut Out) -> Result<u8, Failure> {
         match &self.look {
             Some(BackupCommand::Verify { target, chain }) => verify(&chain.open(target)?, out),
             Some(BackupCommand::Show { target, chain }) => {
@@ -135,7 +135,7 @@ impl BackupArgs {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let Some(target) = &self.target else {
-            return self.look(out);
+            return self.inspect(out);
         };
         let began = Instant::now();
         let keys = Arc::new(BackupKeys::load(&self.recipients, &self.chain.identity)?);
@@ -145,7 +145,7 @@ impl BackupArgs {
             ));
         }
         let (folder, _lock) = Folder::create(target, &keys)?;
-        let manifest = match Manifest::unfinished(&folder)? {
+        let manifest = match Manifest::read_unfinished(&folder)? {
             _ if Manifest::exists(&folder)? => {
                 let message = format!(
                     "{} already contains a finished backup; choose a new directory",
@@ -154,13 +154,13 @@ impl BackupArgs {
                 return Err(Failure::usage(message));
             }
             Some(manifest) => self.check_resumable(client, &folder, manifest)?,
-            None => self.begin(client, &folder).await?,
+            None => self.new_manifest(client, &folder).await?,
         };
         let bases = [self.since.as_slice(), self.chain.base.as_slice()].concat();
-        let earlier = BackupChain::below(&folder, &manifest, &bases)?;
-        if let Some(earlier) = &earlier {
-            for (folder, manifest) in &earlier.layers {
-                read::check(folder, manifest, "make a full backup, without --since")?;
+        let base_chain = BackupChain::open_bases(&folder, &manifest, &bases)?;
+        if let Some(base_chain) = &base_chain {
+            for (folder, manifest) in &base_chain.layers {
+                read::check_reusable(folder, manifest, "make a full backup, without --since")?;
                 if keys.encrypts() && !folder.is_encrypted() {
                     note(&format!(
                         "warning: the base backup {} is not encrypted, so all unchanged keys remain \
@@ -170,34 +170,34 @@ impl BackupArgs {
                 }
             }
         }
-        read::check(
+        read::check_reusable(
             &folder,
             &manifest,
             "start the backup again in a new directory",
         )?;
         manifest.store(&folder)?;
         warn_of_hints(client).await?;
-        let again = if keys.encrypts() && !keys.decrypts() {
+        let advice = if keys.encrypts() && !keys.decrypts() {
             "run the same command with --identity FILE to resume the backup"
         } else {
             "run the same command again to resume the backup"
         };
         let interrupted = tokio::spawn(async move {
             if tokio::signal::ctrl_c().await.is_ok() {
-                note(&format!("\ninterrupted; {again}"));
+                note(&format!("\ninterrupted; {advice}"));
                 exit(130);
             }
         });
-        let copied = copy(client, manifest, folder, earlier, retry_for).await;
+        let copied = copy(client, manifest, folder, base_chain, retry_for).await;
         interrupted.abort();
         let manifest = copied.map_err(|mut failure| {
-            failure.advice = Some(again.to_owned());
+            failure.advice = Some(advice.to_owned());
             failure
         })?;
         if let Some(name) = self
             .bucket
             .iter()
-            .find(|name| manifest.part(name).is_none())
+            .find(|name| manifest.bucket(name).is_none())
         {
             let message =
                 format!("the backup is finished without bucket {name}, which was dropped");
@@ -207,7 +207,7 @@ impl BackupArgs {
     }
 
     /// Creates the manifest of a new backup.
-    async fn begin(&self, client: &Client, folder: &Folder) -> Result<Manifest, Failure> {
+    async fn new_manifest(&self, client: &Client, folder: &Folder) -> Result<Manifest, Failure> {
         let existing = client.admin().buckets().await?;
         let mut chosen: Vec<String> = existing.into_iter().map(|bucket| bucket.name).collect();
         if let Some(name) = self.bucket.iter().find(|name| !chosen.contains(name)) {
@@ -219,15 +219,15 @@ impl BackupArgs {
         let seed = tools::ring(client).await?.ring.seed();
         let id = client.op_id().to_string();
         let mut manifest = Manifest::new(id, Manifest::cluster_of(client), seed, now());
-        manifest.chosen = chosen;
+        manifest.selected_buckets = chosen;
         manifest.recipients = folder.keys.recipients();
         if let Some(since) = &self.since {
-            let earlier = Folder::open(since, &folder.keys)?;
-            if Manifest::open(&earlier)?.cluster != manifest.cluster {
-                let message = format!("{} is a backup of another cluster", earlier.name());
+            let base_chain = Folder::open(since, &folder.keys)?;
+            if Manifest::open(&base_chain)?.cluster != manifest.cluster {
+                let message = format!("{} is a backup of another cluster", base_chain.name());
                 return Err(Failure::usage(message));
             }
-            manifest.since = Some(Since::new(folder, &earlier)?);
+            manifest.since = Some(BaseBackupRef::new(folder, &base_chain)?);
         }
         Ok(manifest)
     }
@@ -251,13 +251,13 @@ impl BackupArgs {
         buckets.sort_unstable();
         buckets.dedup();
         let since = self.since.as_ref();
-        let since = since.map(|since| Since::new(folder, &Folder::open(since, &folder.keys)?));
+        let since = since.map(|since| BaseBackupRef::new(folder, &Folder::open(since, &folder.keys)?));
         let other = if manifest.cluster != Manifest::cluster_of(client) {
             "belongs to another cluster".to_owned()
-        } else if !buckets.is_empty() && buckets != manifest.chosen {
+        } else if !buckets.is_empty() && buckets != manifest.selected_buckets {
             format!(
                 "was started with other buckets: {}",
-                manifest.chosen.join(", ")
+                manifest.selected_buckets.join(", ")
             )
         } else if since
             .transpose()?
@@ -285,32 +285,32 @@ async fn copy(
     client: &Client,
     mut manifest: Manifest,
     folder: Folder,
-    earlier: Option<BackupChain>,
+    base_chain: Option<BackupChain>,
     retry_for: Option<Duration>,
 ) -> Result<Manifest, Failure> {
     let tally = Arc::new(BulkTally::default());
     let position = Arc::new(AtomicU64::new(0));
-    let count = manifest.chosen.len() as u64;
+    let count = manifest.selected_buckets.len() as u64;
     let progress = ProgressTask::start(tally.clone(), "keys", {
         let position = position.clone();
         move || Some((position.load(Ordering::Relaxed), count << 32))
     });
     let folder = Arc::new(folder);
-    let earlier = Arc::new(earlier);
+    let base_chain = Arc::new(base_chain);
     let mut copied = Ok(());
-    for (at, name) in manifest.chosen.clone().into_iter().enumerate() {
-        let part = manifest.part(&name);
-        if part.is_some_and(|part| part.next.is_none()) {
+    for (at, name) in manifest.selected_buckets.clone().into_iter().enumerate() {
+        let part = manifest.bucket(&name);
+        if part.is_some_and(|part| part.resume_at.is_none()) {
             continue;
         }
         let job = BucketCopy {
             folder: folder.clone(),
-            earlier: earlier.clone(),
+            base_chain: base_chain.clone(),
             name,
-            position: (at as u64) << 32,
+            progress_start: (at as u64) << 32,
             retry_for,
         };
-        match Box::pin(job.finish(client, manifest.clone(), &tally, &position)).await {
+        match Box::pin(job.run_to_completion(client, manifest.clone(), &tally, &position)).await {
             Ok(now) => manifest = now,
             Err(failure) => {
                 copied = Err(failure);
@@ -330,17 +330,17 @@ async fn copy(
 #[derive(Clone)]
 struct BucketCopy {
     folder: Arc<Folder>,
-    earlier: Arc<Option<BackupChain>>,
+    base_chain: Arc<Option<BackupChain>>,
     name: String,
     /// The position of the progress bar when the copy of this bucket begins. Each bucket takes 2^32 steps.
-    position: u64,
+    progress_start: u64,
     retry_for: Option<Duration>,
 }
 
 impl BucketCopy {
     /// Copies the bucket into the backup. If a user drops the bucket meanwhile, removes its files from
     /// the backup. If the bucket was also created again, copies the new bucket from the beginning.
-    async fn finish(
+    async fn run_to_completion(
         self,
         client: &Client,
         mut manifest: Manifest,
@@ -368,7 +368,7 @@ impl BucketCopy {
                 note(&format!(
                     "bucket {name} was dropped during the backup and is left out"
                 ));
-                manifest.chosen.retain(|chosen| chosen != name);
+                manifest.selected_buckets.retain(|chosen| chosen != name);
                 return Ok(manifest);
             }
             note(&format!(
@@ -386,40 +386,40 @@ impl BucketCopy {
         position: &AtomicU64,
     ) -> Result<(), Failure> {
         let name = self.name.clone();
-        let begins = self.position;
+        let begins = self.progress_start;
         let retry_for = self.retry_for;
         let mut changed = None;
-        let bucket = match manifest.part(&name) {
+        let bucket = match manifest.bucket(&name) {
             Some(part) => part.settings.clone(),
             None => {
                 let settings = client.admin().bucket(&name).await?;
-                if let Some(chain) = &*self.earlier {
-                    changed = changes::since(client, chain, &settings).await;
+                if let Some(chain) = &*self.base_chain {
+                    changed = changes::since_backup(client, chain, &settings).await;
                 }
                 let cursor = match &changed {
                     Some((_, cursor)) => Some(cursor.clone()),
                     None => changes::cursor_now(client, &settings).await,
                 };
                 manifest.buckets.push(BucketBackup {
-                    feed: cursor.map(|cursor| cursor.to_text()),
+                    feed_cursor: cursor.map(|cursor| cursor.to_text()),
                     settings: settings.clone(),
                     ..BucketBackup::default()
                 });
                 settings
             }
         };
-        let next = manifest.part(&name).and_then(|part| part.next.as_ref());
+        let next = manifest.bucket(&name).and_then(|part| part.resume_at.as_ref());
         let cursor = next.map_or_else(Bytes::new, ResumePoint::cursor);
         let seed = manifest.seed;
         let base = self
-            .earlier
+            .base_chain
             .iter()
             .find_map(|chain| chain.layers_of(&name).next());
         if base.is_some_and(|(_, base, _)| base.key_order(&name) != manifest.key_order(&name)) {
-            self.earlier = Arc::new(None);
+            self.base_chain = Arc::new(None);
         }
-        let earlier = self.earlier.clone();
-        let (sender, pages) = mpsc::channel(PAGES);
+        let base_chain = self.base_chain.clone();
+        let (sender, pages) = mpsc::channel(QUEUED_PAGES_MAX);
         let before = manifest.clone();
         // Compress and write in another thread, so that the reads do not wait.
         let writing = spawn_blocking(move || self.write(before, pages));
@@ -427,18 +427,18 @@ impl BucketCopy {
         let r = (bucket.feed_ms > 0 && bucket.mode != Mode::Strong)
             .then(|| bucket.r.max(bucket.n / 2 + 1));
         let settings = bucket.clone();
-        let mut source = Pages::new(client, &settings, seed, r, retry_for, cursor, tally)?.paced();
-        if let Some(chain) = &*earlier {
-            source = source.since(Box::new(chain.outlines(&name)));
+        let mut source = BucketScan::new(client, &settings, seed, r, retry_for, cursor, tally)?.paced();
+        if let Some(chain) = &*base_chain {
+            source = source.skip_unchanged(Box::new(chain.outlines(&name)));
             if let Some((changed, _)) = changed {
                 let listing = changes::listing(chain, &settings, bucket_id(&settings)?, changed);
-                source = source.listed(Box::new(listing));
+                source = source.with_known_keys(Box::new(listing));
             }
         }
         let reading = async move {
             while let Some(page) = source.next().await? {
                 if page.cursor.is_none() {
-                    still_exists(client, &bucket).await?;
+                    check_same_bucket(client, &bucket).await?;
                 }
                 if let Some((key, _)) = page.outlines.last() {
                     let token = Token::of(seed, &bucket.name, &key.key).get();
@@ -462,7 +462,7 @@ impl BucketCopy {
             .is_err_and(|failure| failure.code == ErrorCode::InvalidArgument)
         {
             // A bucket that was created again refuses the cursor.
-            still_exists(client, &settings).await?;
+            check_same_bucket(client, &settings).await?;
         }
         read
     }
@@ -473,15 +473,15 @@ impl BucketCopy {
         mut pages: mpsc::Receiver<ValuePage>,
     ) -> Result<Manifest, Failure> {
         let name = &self.name;
-        let earlier = self.earlier.iter().flat_map(|chain| chain.known(name));
+        let base_chain = self.base_chain.iter().flat_map(|chain| chain.index_entries(name));
         let mut writer = BucketWriter::new(
             &self.folder,
             &mut manifest,
-            (*self.earlier).as_ref(),
-            earlier,
+            (*self.base_chain).as_ref(),
+            base_chain,
         );
         while let Some(page) = pages.blocking_recv() {
-            writer.take(page)?;
+            writer.append_page(page)?;
         }
         drop(writer);
         Ok(manifest)
@@ -515,24 +515,24 @@ fn report(
     target: impl Display,
     out: &mut Out,
 ) -> Result<u8, Failure> {
-    let mut sum = BackupTotals::default();
+    let mut totals = BackupTotals::default();
     for part in &manifest.buckets {
-        sum.keys += part.keys;
-        sum.siblings += part.siblings;
-        sum.bytes += part.bytes;
-        sum.unreadable(part, |_| true);
+        totals.keys += part.keys;
+        totals.siblings += part.siblings;
+        totals.bytes += part.bytes;
+        totals.add_unreadable(part, |_| true);
     }
-    let exit = sum.exit();
-    out.answer(sum.json(began), || {
+    let exit = totals.exit_code();
+    out.answer(totals.json(began), || {
         let state = if exit == 0 { "ok" } else { "incomplete" };
         let mut lines = vec![format!(
             "{state}  {} keys of {} buckets, {}, in {:.1} s",
-            sum.keys,
+            totals.keys,
             manifest.buckets.len(),
-            size(sum.bytes),
+            format_size(totals.bytes),
             began.elapsed().as_secs_f64()
         )];
-        lines.extend(sum.lines());
+        lines.extend(totals.lines());
         lines.push(format!(
             "the backup started at {}, and may lack later writes",
             manifest.began
@@ -553,30 +553,30 @@ fn report(
 
 fn verify(chain: &BackupChain, out: &mut Out) -> Result<u8, Failure> {
     let began = Instant::now();
-    let mut sum = BackupTotals::default();
+    let mut totals = BackupTotals::default();
     for part in &chain.newest().buckets {
         let bucket = &part.settings.name;
         let damage = RefCell::new(BackupDamage::default());
         for ((_, key), found) in chain.records(bucket, &damage) {
             match found {
                 StoredRecord::Intact(record) if record.siblings.is_empty() => {}
-                StoredRecord::Intact(record) => sum.count(&record),
-                StoredRecord::Damaged => sum.count_damaged(bucket, key),
+                StoredRecord::Intact(record) => totals.count(&record),
+                StoredRecord::Damaged => totals.count_damaged(bucket, key),
             }
         }
-        sum.take(damage.into_inner());
-        sum.unreadable(part, |_| true);
+        totals.add_corruption(damage.into_inner());
+        totals.add_unreadable(part, |_| true);
     }
-    let exit = sum.exit();
-    out.answer(sum.json(began), || {
+    let exit = totals.exit_code();
+    out.answer(totals.json(began), || {
         let state = if exit == 0 { "ok" } else { "damaged" };
         let mut lines = vec![format!(
             "{state}  {} keys with {} values can be read, {}",
-            sum.keys,
-            sum.siblings,
-            size(sum.bytes)
+            totals.keys,
+            totals.siblings,
+            format_size(totals.bytes)
         )];
-        lines.extend(sum.lines());
+        lines.extend(totals.lines());
         lines
     })?;
     Ok(exit)
@@ -608,7 +608,7 @@ fn show(folder: &Folder, out: &mut Out) -> Result<(), Failure> {
                 format!(
                     "{} grants, {} revocations",
                     rules.grants.len(),
-                    access::revoked(rules).count()
+                    access::revoked_subjects(rules).count()
                 )
             },
         ));
@@ -627,7 +627,7 @@ fn show(folder: &Folder, out: &mut Out) -> Result<(), Failure> {
                 part.settings.mode.to_string(),
                 part.keys.to_string(),
                 part.siblings.to_string(),
-                size(part.bytes),
+                format_size(part.bytes),
                 changed.to_string(),
             ]
         });

@@ -16,11 +16,11 @@ use crate::cli::failure::Failure;
 
 /// How many keys must be in progress, so that a full batch is ready when another one ends.
 pub(super) const KEYS_IN_PROGRESS: u16 = 2_048;
-const WRITE_BATCHES: usize = 3;
+const WRITE_BATCHES_MAX: usize = 3;
 const BATCH_KEYS_MIN: usize = 16;
 const BATCH_KEYS_MAX: usize = 512;
 /// Batches shrink if they take longer than this, so that a slow cluster answers within the timeout.
-const BATCH_TIME: Duration = Duration::from_secs(1);
+const BATCH_TIME_TARGET: Duration = Duration::from_secs(1);
 /// The bytes that a batch of gets returns, if each finds the largest value that the bucket allows.
 const READ_BYTES: usize = 64 << 20;
 
@@ -38,8 +38,8 @@ impl Batchers {
         let gets_max = READ_BYTES / bucket.value_bytes_max.max(1) as usize;
         Self {
             gets: Batcher::start(tools::get_many, 1, gets_max.min(BATCH_KEYS_MAX)),
-            puts: Batcher::start(tools::write_many, WRITE_BATCHES, BATCH_KEYS_MAX),
-            deletes: Batcher::start(tools::write_many, WRITE_BATCHES, BATCH_KEYS_MAX),
+            puts: Batcher::start(tools::write_many, WRITE_BATCHES_MAX, BATCH_KEYS_MAX),
+            deletes: Batcher::start(tools::write_many, WRITE_BATCHES_MAX, BATCH_KEYS_MAX),
         }
     }
 }
@@ -64,8 +64,8 @@ impl<O: Send + 'static, R: Send + 'static> Batcher<O, R> {
             let mut next = Vec::new();
             while queued.recv_many(&mut next, keys).await > 0 {
                 // A command that has failed must not go on writing.
-                let wanted = next.drain(..).filter(|(_, caller)| !caller.is_closed());
-                let (operations, callers): (Vec<_>, Vec<_>) = wanted.unzip();
+                let live = next.drain(..).filter(|(_, caller)| !caller.is_closed());
+                let (operations, callers): (Vec<_>, Vec<_>) = live.unzip();
                 batches.spawn(async move {
                     let began = Instant::now();
                     let results = send_batch(operations).await;
@@ -77,7 +77,7 @@ impl<O: Send + 'static, R: Send + 'static> Batcher<O, R> {
                 if batches.len() >= batches_max
                     && let Some(Ok(took)) = batches.join_next().await
                 {
-                    keys = if took > BATCH_TIME {
+                    keys = if took > BATCH_TIME_TARGET {
                         keys / 2
                     } else {
                         keys + keys / 4

@@ -22,7 +22,7 @@ pub(super) struct Checkpoint {
     /// The file is locked while its command runs.
     file: Option<(PathBuf, File)>,
     /// True if a key has failed for a reason that may pass.
-    is_worth_repeating: AtomicBool,
+    had_transient_failure: AtomicBool,
 }
 
 impl Checkpoint {
@@ -58,7 +58,7 @@ impl Checkpoint {
             failure.code,
             ErrorCode::Unavailable | ErrorCode::Overloaded | ErrorCode::UnknownOutcome
         ) {
-            self.is_worth_repeating.store(true, Ordering::Relaxed);
+            self.had_transient_failure.store(true, Ordering::Relaxed);
         }
     }
 
@@ -66,7 +66,7 @@ impl Checkpoint {
     pub(super) fn finish<'a>(all: impl Iterator<Item = &'a Self> + Clone) {
         if !all
             .clone()
-            .any(|one| one.is_worth_repeating.load(Ordering::Relaxed))
+            .any(|one| one.had_transient_failure.load(Ordering::Relaxed))
         {
             for (path, _) in all.filter_map(|one| one.file.as_ref()) {
                 let _ = fs::remove_file(path);
@@ -84,7 +84,7 @@ pub(super) struct ImportLock {
 impl ImportLock {
     /// The hash of the first key identifies the input, so that this works for pipes, and parts of a data set
     /// can still be imported in parallel. Returns `None` if the state directory is unusable.
-    pub(super) async fn take(
+    pub(super) async fn acquire(
         client: &Client,
         bucket: &BucketInfo,
         first_key_hash: u64,

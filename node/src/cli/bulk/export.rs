@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::{
-    record::{BulkRecord, Pages, still_exists},
+    record::{BulkRecord, BucketScan, check_same_bucket},
     tally::BulkTally,
 };
 use crate::cli::{
@@ -53,7 +53,7 @@ struct TsvLosses {
     siblings: u64,
     expiring: u64,
     conflicts: u64,
-    left_out: u64,
+    skipped: u64,
 }
 
 /// The JSON for one line of tsv. `quorate shell` prints it instead of the raw line.
@@ -81,7 +81,7 @@ impl ExportArgs {
                 "tsv has no column for sort keys; export this bucket as jsonl",
             ));
         }
-        let mut pages = Pages::new(
+        let mut pages = BucketScan::new(
             client,
             &bucket,
             tools::ring(client).await?.ring.seed(),
@@ -106,7 +106,7 @@ impl ExportArgs {
             }
         }
         out.flush()?;
-        still_exists(client, &bucket).await?;
+        check_same_bucket(client, &bucket).await?;
         Ok(losses.print_summary())
     }
 
@@ -127,11 +127,11 @@ impl ExportArgs {
         );
         for value in record.siblings.iter().map(|sibling| &sibling.value) {
             if key.contains(&b'\t') || key.contains(&b'\n') {
-                losses.leave_out(key, "a tab or newline in its key");
+                losses.skip(key, "a tab or newline in its key");
             } else if value.contains(&b'\n') {
-                losses.leave_out(key, "a newline in its value");
+                losses.skip(key, "a newline in its value");
             } else if value.ends_with(b"\r") {
-                losses.leave_out(key, "a CR at the end of its value");
+                losses.skip(key, "a CR at the end of its value");
             } else {
                 let entry = TsvLineView {
                     key: BucketKeyView::new(&self.bucket, &record.key),
@@ -145,14 +145,14 @@ impl ExportArgs {
 }
 
 impl TsvLosses {
-    fn leave_out(&mut self, key: &[u8], why: &str) {
-        if self.left_out == 0 {
+    fn skip(&mut self, key: &[u8], why: &str) {
+        if self.skipped == 0 {
             note(&format!(
                 "key {} was left out: it has {why}, which tsv cannot represent",
                 show_key(key)
             ));
         }
-        self.left_out += 1;
+        self.skipped += 1;
     }
 
     /// Reports the counts, and returns the exit code.
@@ -177,12 +177,12 @@ impl TsvLosses {
                 self.expiring
             ));
         }
-        if self.left_out != 0 {
+        if self.skipped != 0 {
             note(&format!(
                 "{} values left out; use --format jsonl to export them",
-                self.left_out
+                self.skipped
             ));
         }
-        u8::from(self.left_out != 0)
+        u8::from(self.skipped != 0)
     }
 }

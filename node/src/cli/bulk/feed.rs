@@ -20,9 +20,9 @@ use crate::cli::{
     },
 };
 
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long `--until-current` outlasts a stalled feed, unless `--timeout` says otherwise.
-const WAIT_STALLED: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Print every key of a bucket, and then each key that changes, as lines of an export. A line without
 /// siblings is a deleted key. Exit code 6 means that changes may be missing: delete the cursor file, and
@@ -57,10 +57,10 @@ impl FeedArgs {
         timeout: Option<Duration>,
         out: &mut Out,
     ) -> Result<u8, Failure> {
-        if out.is_kept() && !self.until_current {
+        if out.is_captured() && !self.until_current {
             return Err(Failure::usage("in the shell, a feed needs --until-current"));
         }
-        let mut feed = client.feed(&self.bucket).cursor(self.saved()?.as_ref());
+        let mut feed = client.feed(&self.bucket).cursor(self.saved_cursor()?.as_ref());
         if self.from_now {
             feed = feed.from_now();
         }
@@ -70,15 +70,15 @@ impl FeedArgs {
         if self.until_current {
             feed = feed.wait(Duration::ZERO);
         }
-        let timeout = timeout.or_else(|| self.until_current.then_some(WAIT_STALLED));
+        let timeout = timeout.or_else(|| self.until_current.then_some(STALL_TIMEOUT));
         let mut progressed = Instant::now();
-        let mut told = WaitNotes::default();
+        let mut notes = WaitNotes::default();
         out.begin_items();
         loop {
             let reason = match tools::feed(&mut feed).await {
                 Ok(page) => {
                     let current = page.current;
-                    let stall = page.stalled.then(|| stall(&page));
+                    let stall = page.stalled.then(|| stall_reason(&page));
                     self.print(page, out)?;
                     if current && self.until_current {
                         return Ok(0);
@@ -86,7 +86,7 @@ impl FeedArgs {
                     stall
                 }
                 Err(error) if error.retry() == Retry::AfterPause => {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_PAUSE).await;
                     Some(error.to_string())
                 }
                 Err(error) => return Err(error.into()),
@@ -103,13 +103,13 @@ impl FeedArgs {
                         ),
                     ));
                 }
-                Some(reason) if progressed.elapsed() > 4 * PAUSE => told.waits_for(&[reason]),
+                Some(reason) if progressed.elapsed() > 4 * RETRY_PAUSE => notes.report(&[reason]),
                 Some(_) => {}
             }
         }
     }
 
-    fn saved(&self) -> Result<Option<Cursor>, Failure> {
+    fn saved_cursor(&self) -> Result<Option<Cursor>, Failure> {
         let Some(path) = &self.cursor_file else {
             return Ok(None);
         };
@@ -138,7 +138,7 @@ impl FeedArgs {
         }
         let cursor = Cursor::from_bytes(page.cursor).to_text();
         let saved = self.cursor_file.as_ref().map(|path| {
-            save(path, &cursor)
+            save_cursor(path, &cursor)
                 .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
         });
         saved.unwrap_or(Ok(()))
@@ -146,7 +146,7 @@ impl FeedArgs {
 }
 
 /// Says why a page is stalled.
-fn stall(page: &FeedReply) -> String {
+fn stall_reason(page: &FeedReply) -> String {
     let reason = "at least one key cannot be read from a majority of its replicas";
     match &page.silent[..] {
         [] => reason.to_owned(),
@@ -155,7 +155,7 @@ fn stall(page: &FeedReply) -> String {
 }
 
 /// Replaces the file in one step, so that a crash leaves the old cursor or the new one.
-fn save(path: &Path, cursor: &str) -> std::io::Result<()> {
+fn save_cursor(path: &Path, cursor: &str) -> std::io::Result<()> {
     let folder = path
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty());

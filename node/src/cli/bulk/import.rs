@@ -41,7 +41,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use self::{
-    left_out::LeftOut,
+    left_out::SkippedEntries,
     lines::{LineFormat, LineReader, LineResult, unzipped},
     snapshot::{SnapshotFile, in_thread},
     worker::{ImportWorker, LineSource},
@@ -50,7 +50,7 @@ use super::{
     batcher::KEYS_IN_PROGRESS,
     checkpoint::Checkpoint,
     progress::{ProgressTask, stuck_on_full_disks},
-    record::{RestoreStart, still_exists},
+    record::{RestoreStart, check_same_bucket},
     tally::BulkTally,
 };
 use crate::cli::{
@@ -64,7 +64,7 @@ const SEEN_KEYS_MAX: usize = 1_800_000;
 /// The maximum length of a line in bytes. A line with the largest key and value is shorter.
 const LINE_BYTES_MAX: usize = 8 << 20;
 /// The advice that tells the user how to finish an import that has stopped.
-const RESUME: &str = "import the same lines again";
+const RESUME_ADVICE: &str = "import the same lines again";
 
 /// Import a JSON Lines, TSV or CSV file, or a Redis snapshot, into a bucket.
 ///
@@ -134,21 +134,21 @@ struct ImportRun<'a> {
 struct ImportReport {
     json: Value,
     text: Vec<String>,
-    exit: u8,
+    exit_code: u8,
 }
 
 impl ImportReport {
     fn print(self, out: &mut Out) -> Result<u8, Failure> {
         out.answer(self.json, || self.text)?;
-        Ok(self.exit)
+        Ok(self.exit_code)
     }
 }
 
 /// Whether the first line has the fields of an export.
-fn looks_like_export(begin: &[u8]) -> bool {
+fn looks_like_export(head: &[u8]) -> bool {
     // A byte order mark, a brace and spaces may come before the first field.
-    let mut fields = (0..8).filter_map(|at| begin.get(at..));
-    begin.is_empty()
+    let mut fields = (0..8).filter_map(|at| head.get(at..));
+    head.is_empty()
         || fields
             .any(|field| field.starts_with(br#""key":"#) || field.starts_with(br#""key_base64":"#))
 }
@@ -184,7 +184,7 @@ impl ImportArgs {
         retry_for: Option<Duration>,
     ) -> Result<ImportReport, Failure> {
         let began = Instant::now();
-        let client = &quorate_client::tools::planned_for(client, &bucket);
+        let client = &quorate_client::tools::with_bucket_guard(client, &bucket);
         if self.sort.is_some() && !bucket.sorted {
             let message =
                 "--sort needs a bucket that was created with --sorted; nothing was imported";
@@ -209,9 +209,9 @@ impl ImportArgs {
             lines_read: Arc::default(),
         };
         let report = if self.is_snapshot(input.fill_buf()?)? {
-            run.snapshot(input, file).await?
+            run.import_snapshot(input, file).await?
         } else {
-            run.lines(input, file).await?
+            run.import_lines(input, file).await?
         };
         if file_version(watched.as_ref()) != version {
             return Err(Failure::usage(
@@ -241,9 +241,9 @@ impl ImportArgs {
 
     /// Whether the input is a snapshot of Redis. The name counts too, so that a snapshot that has lost its
     /// header is reported as damaged.
-    fn is_snapshot(&self, begin: &[u8]) -> Result<bool, Failure> {
+    fn is_snapshot(&self, head: &[u8]) -> Result<bool, Failure> {
         let expects_lines = self.format.is_some() || self.key.is_some();
-        if !sniff::is_redis_snapshot(begin) {
+        if !sniff::is_redis_snapshot(head) {
             return Ok(self.db.is_some() || (self.is_named_like_snapshot() && !expects_lines));
         }
         if expects_lines {
@@ -257,8 +257,8 @@ impl ImportArgs {
 
     /// Determines the format from the options and the first bytes. Refuses a file that would be
     /// misread.
-    fn format(&self, begin: &[u8]) -> Result<LineFormat, Failure> {
-        if sniff::is_append_only(begin) {
+    fn detect_format(&self, head: &[u8]) -> Result<LineFormat, Failure> {
+        if sniff::is_append_only(head) {
             return Err(Failure::usage(
                 "the input is part of a Redis append-only file, which is not supported; nothing \
                  was imported. Create a snapshot instead: redis-cli --rdb dump.rdb",
@@ -266,24 +266,24 @@ impl ImportArgs {
         }
         let format = match self.format {
             Some(format) => format,
-            None => LineFormat::guess(begin, &self.file)?,
+            None => LineFormat::guess(head, &self.file)?,
         };
         let is_guessed_tsv = self.format.is_none() && format == LineFormat::Tsv;
         let problem = match (format, &self.key) {
-            _ if is_guessed_tsv && !sniff::is_text(begin) => {
+            _ if is_guessed_tsv && !sniff::is_text(head) => {
                 "the input is not UTF-8 text; nothing was imported. If each line is a key, a tab \
                  and a binary value, use --format tsv"
             }
-            (LineFormat::Tsv, None) if is_guessed_tsv && sniff::has_header(begin) => {
+            (LineFormat::Tsv, None) if is_guessed_tsv && sniff::has_header(head) => {
                 "the first line looks like a header with column names; nothing was imported. If \
                  it is a header, select the key column with --key COLUMN. If it is a key and a \
                  value, use --format tsv"
             }
-            (LineFormat::Jsonl, _) if sniff::is_pretty_json(begin) => {
+            (LineFormat::Jsonl, _) if sniff::is_pretty_json(head) => {
                 "the input is pretty-printed JSON; nothing was imported. Convert it to one object \
                  per line with `jq -c .`, or with `jq -c '.[]'` if it is an array"
             }
-            (LineFormat::Jsonl, None) if !looks_like_export(begin) => {
+            (LineFormat::Jsonl, None) if !looks_like_export(head) => {
                 "the input was not written by `quorate export`; use --key FIELD to select the \
                  field that contains the key"
             }
@@ -300,8 +300,8 @@ impl ImportArgs {
 
 /// Returns the size and modification time of an open file.
 fn file_version(file: Option<&File>) -> Option<(u64, SystemTime)> {
-    let about = file?.metadata().ok()?;
-    Some((about.len(), about.modified().ok()?))
+    let metadata = file?.metadata().ok()?;
+    Some((metadata.len(), metadata.modified().ok()?))
 }
 
 /// Returns the input, and its file if that can be read again.
@@ -311,32 +311,32 @@ fn open_input(path: &Path) -> Result<(Box<dyn BufRead + Send>, Option<File>), Fa
     }
     let problem = |error| Failure::usage(format!("{}: {error}", path.display()));
     let file = File::open(path).map_err(problem)?;
-    let about = file.metadata().map_err(problem)?;
-    if about.is_dir() {
+    let metadata = file.metadata().map_err(problem)?;
+    if metadata.is_dir() {
         return Err(Failure::usage(format!("{} is a directory", path.display())));
     }
-    let again = about.is_file().then(|| file.try_clone()).transpose()?;
+    let again = metadata.is_file().then(|| file.try_clone()).transpose()?;
     Ok((Box::new(BufReader::with_capacity(1 << 16, file)), again))
 }
 
 impl ImportRun<'_> {
-    async fn lines(
+    async fn import_lines(
         &self,
         mut input: Box<dyn BufRead + Send>,
         file: Option<File>,
     ) -> Result<ImportReport, Failure> {
         let mut lines = LineReader {
-            format: self.args.format(input.fill_buf()?)?,
-            field: self.args.key.clone(),
-            sort: self.args.sort.clone(),
+            format: self.args.detect_format(input.fill_buf()?)?,
+            key_field: self.args.key.clone(),
+            sort_field: self.args.sort.clone(),
             sort_width: self.args.sort_width,
-            numbers: self.args.number.clone(),
+            number_columns: self.args.number.clone(),
             bytes_max: LINE_BYTES_MAX,
         };
         let lacks_sort_keys =
-            self.bucket.sorted && self.args.sort.is_none() && !lines.has_records();
+            self.bucket.sorted && self.args.sort.is_none() && !lines.is_export();
         let mut source = LineSource::Values;
-        if lines.has_records() {
+        if lines.is_export() {
             source = LineSource::Export;
             // JSON may escape one byte as six.
             lines.bytes_max =
@@ -344,8 +344,8 @@ impl ImportRun<'_> {
         }
         let size = file_version(file.as_ref()).map(|(size, _)| size);
         let lines = lines.read(input);
-        let part = move || Some((file.as_ref()?.stream_position().ok()?, size?));
-        self.write(lines, source, part).await?;
+        let position = move || Some((file.as_ref()?.stream_position().ok()?, size?));
+        self.write(lines, source, position).await?;
         if lacks_sort_keys && self.tally.replaced_count() != 0 {
             note(
                 "warning: the bucket is sorted, but without --sort only the last line of each key was kept. \
@@ -355,7 +355,7 @@ impl ImportRun<'_> {
         Ok(self.report_lines())
     }
 
-    async fn snapshot(
+    async fn import_snapshot(
         &self,
         input: Box<dyn BufRead + Send>,
         file: Option<File>,
@@ -371,12 +371,12 @@ impl ImportRun<'_> {
             None => SnapshotFile::copy_of(input).await?,
         };
         file.check().await?;
-        let start = RestoreStart::ask(self.client, Instant::now(), self.retry_for).await?;
+        let start = RestoreStart::fetch(self.client, Instant::now(), self.retry_for).await?;
         let database = self.args.db.unwrap_or(0);
-        let (lines, left_out) = file.clone().read(database, &self.bucket, start);
+        let (lines, skipped) = file.clone().read(database, &self.bucket, start);
         self.write(lines, LineSource::Snapshot, move || file.progress())
             .await?;
-        Ok(self.report_snapshot(left_out.await?))
+        Ok(self.report_snapshot(skipped.await?))
     }
 
     /// Returns the word for what the import counts.
@@ -388,12 +388,12 @@ impl ImportRun<'_> {
         }
     }
 
-    /// Writes all lines, and shows the progress. `part` returns the bytes read, and the size of the input.
+    /// Writes all lines, and shows the progress. `position` returns the bytes read, and the size of the input.
     async fn write(
         &self,
         lines: mpsc::Receiver<LineResult>,
         source: LineSource,
-        part: impl Fn() -> Option<(u64, u64)> + Send + 'static,
+        position: impl Fn() -> Option<(u64, u64)> + Send + 'static,
     ) -> Result<(), Failure> {
         let client = self.client;
         let tally = &self.tally;
@@ -403,7 +403,7 @@ impl ImportRun<'_> {
         let (counts, lines_read) = (tally.clone(), self.lines_read.clone());
         let progress = ProgressTask::start(tally.clone(), unit, move || {
             // Thousands of lines are read before they are written, and their bytes must not count yet.
-            let (bytes, size) = part()?;
+            let (bytes, size) = position()?;
             let ended = counts.done_count() + counts.failed_count();
             let read = lines_read.load(Ordering::Relaxed).max(1);
             let written = u128::from(bytes) * u128::from(ended) / u128::from(read);
@@ -422,7 +422,7 @@ impl ImportRun<'_> {
             self.retry_for,
             tally.clone(),
         ));
-        let stuck = stuck_on_full_disks(client, tally, RESUME);
+        let stuck = stuck_on_full_disks(client, tally, RESUME_ADVICE);
         let ended = tokio::select! {
             biased;
             ended = dispatch::write_all(self, &worker, lines) => ended,
@@ -436,13 +436,13 @@ impl ImportRun<'_> {
             }
             failure
         })?;
-        still_exists(client, &self.bucket).await
+        check_same_bucket(client, &self.bucket).await
     }
 
-    fn report_snapshot(&self, mut left_out: LeftOut) -> ImportReport {
+    fn report_snapshot(&self, mut skipped: SkippedEntries) -> ImportReport {
         let tally = &self.tally;
         let seconds = self.began.elapsed().as_secs_f64();
-        left_out.add_expired(tally.expired_count());
+        skipped.add_expired(tally.expired_count());
         let imported = tally.done_count() - tally.expired_count();
         let failed = tally.failed_count();
         let failures: Vec<Failure> = tally
@@ -456,7 +456,7 @@ impl ImportRun<'_> {
         let json = json!({
             "bucket": self.bucket.name, "imported": imported, "failed": failed,
             "seconds": (seconds * 1e3).round() / 1e3, "errors": errors.collect::<Value>(),
-            "left_out": left_out.to_json(&self.bucket),
+            "left_out": skipped.to_json(&self.bucket),
         });
         let unit = self.unit(LineSource::Snapshot);
         let mut text = vec![format!(
@@ -466,13 +466,13 @@ impl ImportRun<'_> {
         if (failures.len() as u64) < failed {
             text.push(format!("  and {} more", failed - failures.len() as u64));
         }
-        text.extend(left_out.to_text(&self.bucket));
-        let incomplete = left_out
-            .has_wanted_keys()
+        text.extend(skipped.to_text(&self.bucket));
+        let incomplete = skipped
+            .has_live_keys()
             .then_some(ErrorCode::InvalidArgument);
         let code = failures.first().map(|failure| failure.code).or(incomplete);
-        let exit = code.map_or(0, ErrorCode::exit_code);
-        ImportReport { json, text, exit }
+        let exit_code = code.map_or(0, ErrorCode::exit_code);
+        ImportReport { json, text, exit_code }
     }
 
     fn report_lines(&self) -> ImportReport {
@@ -483,7 +483,7 @@ impl ImportRun<'_> {
         let replaced = tally.replaced_count();
         let expired = tally.expired_count();
         let failures = tally.failures();
-        let exit = failures
+        let exit_code = failures
             .first()
             .map_or(0, |(_, failure)| failure.code.exit_code());
         let errors: Vec<Value> = failures
@@ -525,6 +525,6 @@ impl ImportRun<'_> {
         if (failures.len() as u64) < failed {
             text.push(format!("  and {} more", failed - failures.len() as u64));
         }
-        ImportReport { json, text, exit }
+        ImportReport { json, text, exit_code }
     }
 }

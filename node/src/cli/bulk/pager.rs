@@ -24,11 +24,11 @@ const FUTILE_PAGES_MAX: usize = 16;
 pub(super) enum Paged {
     Written,
     /// The caller must write the item. If its page may have been applied, the write is a retry with this id.
-    Left(Option<OpId>),
+    Pending(Option<OpId>),
 }
 
 /// An item of a chunk whose key may be new.
-pub(super) struct Candidate<'a> {
+pub(super) struct BatchCandidate<'a> {
     /// The position in the chunk.
     pub(super) position: usize,
     pub(super) key: &'a Name,
@@ -51,10 +51,10 @@ impl Pager<'_> {
     pub(super) async fn write(
         &self,
         count: usize,
-        mut candidates: Vec<Candidate<'_>>,
+        mut candidates: Vec<BatchCandidate<'_>>,
         put: impl Fn(usize) -> Option<(Put, OpId)>,
     ) -> Vec<Paged> {
-        let mut results = vec![Paged::Left(None); count];
+        let mut results = vec![Paged::Pending(None); count];
         candidates.retain(|candidate| candidate.bytes <= PAGE_BYTES);
         if candidates.len() < 2
             || self.keys_max < PAGE_WRITES_MAX
@@ -67,12 +67,12 @@ impl Pager<'_> {
         let Ok(info) = tools::ring(self.client).await else {
             return results;
         };
-        let mut pages = self.divide(&info.ring, candidates).into_iter();
+        let mut pages = self.group_by_replicas(&info.ring, candidates).into_iter();
         let mut running = FuturesUnordered::new();
-        let mut futile = 0;
+        let mut noop_batches = 0;
         loop {
             while running.len() < self.keys_max / PAGE_WRITES_MAX
-                && futile < FUTILE_PAGES_MAX
+                && noop_batches < FUTILE_PAGES_MAX
                 && let Some(page) = pages.next()
             {
                 let (puts, sent): (Vec<_>, Vec<_>) = page
@@ -89,9 +89,9 @@ impl Pager<'_> {
             let Some((reply, sent)) = running.next().await else {
                 return results;
             };
-            futile += 1;
+            noop_batches += 1;
             let outcomes = reply.unwrap_or_else(|error| {
-                futile = FUTILE_PAGES_MAX;
+                noop_batches = FUTILE_PAGES_MAX;
                 let outcome = if error.code() == ErrorCode::UnknownOutcome {
                     PageOutcome::Unknown
                 } else {
@@ -102,15 +102,15 @@ impl Pager<'_> {
             for ((position, id), outcome) in sent.into_iter().zip(outcomes) {
                 results[position] = match outcome {
                     PageOutcome::Written(_) => {
-                        futile = 0;
-                        self.tally.done(1);
+                        noop_batches = 0;
+                        self.tally.add_done(1);
                         Paged::Written
                     }
-                    PageOutcome::Skipped => Paged::Left(None),
+                    PageOutcome::Skipped => Paged::Pending(None),
                     PageOutcome::Unknown => {
                         // Keys remember operation ids only for a while, so the retry should follow soon.
                         pages = Vec::new().into_iter();
-                        Paged::Left(Some(id))
+                        Paged::Pending(Some(id))
                     }
                 };
             }
@@ -118,11 +118,11 @@ impl Pager<'_> {
     }
 
     /// Returns the positions of the items of each page. The keys of a page have the same replicas.
-    fn divide(&self, ring: &Ring, candidates: Vec<Candidate<'_>>) -> Vec<Vec<usize>> {
+    fn group_by_replicas(&self, ring: &Ring, candidates: Vec<BatchCandidate<'_>>) -> Vec<Vec<usize>> {
         let replicas: Vec<_> = (0..ring.partitions().count())
             .map(|partition| {
                 let mut nodes = ring
-                    .first_in(self.client.site(), Partition(partition), self.bucket.n)
+                    .preference_list(self.client.site(), Partition(partition), self.bucket.n)
                     .to_vec();
                 nodes.sort_unstable();
                 nodes

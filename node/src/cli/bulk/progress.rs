@@ -17,26 +17,26 @@ use tokio::{
 use super::tally::BulkTally;
 use crate::cli::{failure::Failure, terminal::output::note};
 
-const REDRAW: Duration = Duration::from_millis(200);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// After this time without progress, the progress display also shows the last error.
-const STALLED: Duration = Duration::from_secs(5);
+const SHOW_ERROR_AFTER: Duration = Duration::from_secs(5);
 /// After this time without progress, a full disk ends the command.
-const STUCK: Duration = Duration::from_mins(1);
+const FULL_DISK_TIMEOUT: Duration = Duration::from_mins(1);
 /// The interval between lines of progress if stderr is no terminal.
-const NOTE_EVERY: Duration = Duration::from_secs(5);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The task that shows the progress.
 pub(crate) struct ProgressTask(JoinHandle<()>);
 
 impl ProgressTask {
-    /// Starts the task that shows the progress. `unit` names the counted items, such as keys. `part`
+    /// Starts the task that shows the progress. `unit` names the counted items, such as keys. `completion`
     /// returns the finished and the total amount of work, if the total is known.
     pub(crate) fn start(
         tally: Arc<BulkTally>,
         unit: &'static str,
-        part: impl Fn() -> Option<(u64, u64)> + Send + 'static,
+        completion: impl Fn() -> Option<(u64, u64)> + Send + 'static,
     ) -> Self {
-        Self(tokio::spawn(show(tally, unit, part)))
+        Self(tokio::spawn(show(tally, unit, completion)))
     }
 
     /// Stops the task. The bar erases itself when the task drops it.
@@ -46,8 +46,8 @@ impl ProgressTask {
     }
 }
 
-async fn show(tally: Arc<BulkTally>, unit: &str, part: impl Fn() -> Option<(u64, u64)>) {
-    let template = match part() {
+async fn show(tally: Arc<BulkTally>, unit: &str, completion: impl Fn() -> Option<(u64, u64)>) {
+    let template = match completion() {
         Some(_) => "[{bar:30}] {percent:>3} %  {wide_msg}",
         None => "{wide_msg}",
     };
@@ -55,28 +55,28 @@ async fn show(tally: Arc<BulkTally>, unit: &str, part: impl Fn() -> Option<(u64,
     let bar = ProgressBar::no_length().with_style(style.progress_chars("= "));
     let began = Instant::now();
     let mut done = 0;
-    let mut moved = began;
-    let mut noted = began;
-    let mut ticks = interval(REDRAW);
+    let mut advanced_at = began;
+    let mut logged_at = began;
+    let mut ticks = interval(REDRAW_INTERVAL);
     loop {
         ticks.tick().await;
         let now = tally.done_count();
         if now != done {
             done = now;
-            moved = Instant::now();
+            advanced_at = Instant::now();
         }
-        let trouble = tally.trouble().filter(|_| moved.elapsed() >= STALLED);
-        let text = counts(done, unit, began.elapsed(), trouble.as_deref());
+        let trouble = tally.trouble().filter(|_| advanced_at.elapsed() >= SHOW_ERROR_AFTER);
+        let text = progress_text(done, unit, began.elapsed(), trouble.as_deref());
         if !bar.is_hidden() {
-            if let Some((position, length)) = part() {
+            if let Some((position, length)) = completion() {
                 bar.set_length(length);
                 bar.set_position(position);
             }
             bar.set_message(text);
-        } else if noted.elapsed() >= NOTE_EVERY {
-            noted = Instant::now();
+        } else if logged_at.elapsed() >= LOG_INTERVAL {
+            logged_at = Instant::now();
             let percent =
-                part().and_then(|(position, length)| (position * 100).checked_div(length));
+                completion().and_then(|(position, length)| (position * 100).checked_div(length));
             match percent {
                 Some(percent) => note(&format!("{:>3} %  {text}", percent.min(100))),
                 None => note(&text),
@@ -86,7 +86,7 @@ async fn show(tally: Arc<BulkTally>, unit: &str, part: impl Fn() -> Option<(u64,
 }
 
 /// Formats the count and the rate, and why the work stalls if it does.
-fn counts(done: u64, unit: &str, took: Duration, trouble: Option<&str>) -> String {
+fn progress_text(done: u64, unit: &str, took: Duration, trouble: Option<&str>) -> String {
     let rate = u128::from(done) * 1_000 / took.as_millis().max(1);
     let trouble = trouble.map_or_else(String::new, |why| format!("  still trying: {why}"));
     format!("{done} {unit}  {rate}/s{trouble}")
@@ -100,19 +100,19 @@ pub(crate) async fn stuck_on_full_disks(
     resume: &str,
 ) -> Failure {
     let mut done = 0;
-    let mut moved = Instant::now();
+    let mut advanced_at = Instant::now();
     loop {
         sleep(Duration::from_secs(1)).await;
         // If no request has failed, the command is only waiting for its input.
         let Some(trouble) = tally.trouble().filter(|_| tally.done_count() == done) else {
             done = tally.done_count();
-            moved = Instant::now();
+            advanced_at = Instant::now();
             continue;
         };
-        if moved.elapsed() >= STUCK
+        if advanced_at.elapsed() >= FULL_DISK_TIMEOUT
             && let Ok(status) = client.admin().status().await
             && tally.done_count() == done
-            && let Some(failure) = full_disks(&status, &trouble, resume)
+            && let Some(failure) = full_disk_failure(&status, &trouble, resume)
         {
             return failure;
         }
@@ -120,7 +120,7 @@ pub(crate) async fn stuck_on_full_disks(
 }
 
 /// Returns an error that names the nodes with full disks, if there are any.
-fn full_disks(status: &ClusterStatus, trouble: &str, resume: &str) -> Option<Failure> {
+fn full_disk_failure(status: &ClusterStatus, trouble: &str, resume: &str) -> Option<Failure> {
     let full = status.nodes.iter().filter(|node| node.disk_low.is_some());
     let full: Vec<&str> = full.map(|node| node.name.as_str()).collect();
     let message = format!(
@@ -150,9 +150,9 @@ mod tests {
             nodes: vec![row("n1"), row("n2")],
             ..ClusterStatus::default()
         };
-        assert!(full_disks(&status, "refused", "repeat it").is_none());
+        assert!(full_disk_failure(&status, "refused", "repeat it").is_none());
         status.nodes[1].disk_low = Some(0);
-        let failure = full_disks(&status, "refused", "repeat it").unwrap();
+        let failure = full_disk_failure(&status, "refused", "repeat it").unwrap();
         assert!(failure.message.contains("full on n2 ("), "{failure}");
         assert!(failure.advice.unwrap().ends_with("then repeat it"));
     }
@@ -160,9 +160,9 @@ mod tests {
     #[test]
     fn progress_shows_count_rate_and_trouble() {
         let took = Duration::from_secs(2);
-        assert_eq!(counts(10, "lines", took, None), "10 lines  5/s");
+        assert_eq!(progress_text(10, "lines", took, None), "10 lines  5/s");
         assert_eq!(
-            counts(4, "keys", took, Some("why")),
+            progress_text(4, "keys", took, Some("why")),
             "4 keys  2/s  still trying: why"
         );
     }

@@ -7,9 +7,9 @@ mod ranges;
 
 pub(crate) use self::{
     apply::{
-        Purpose, RecordResult, RecordWriter, RestoreStart, amount, counter::CounterExpiry,
+        WritePurpose, RecordResult, RecordWriter, RestoreStart, parse_counter, counter::CounterExpiry,
         restore_request,
     },
-    line::{BulkRecord, BulkSibling, RECORD_LINE_BYTES_MAX, name},
-    pages::{Outline, Pages, ValuePage, bucket_id, still_exists},
+    line::{BulkRecord, BulkSibling, RECORD_LINE_BYTES_MAX, decode_key},
+    pages::{Outline, BucketScan, ValuePage, bucket_id, check_same_bucket},
 };

@@ -15,7 +15,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const INTERNAL_ERRORS_MAX: u32 = 8;
 
 /// The state of the retries of one request.
-pub(crate) struct Attempts<'a> {
+pub(crate) struct Backoff<'a> {
     tally: &'a BulkTally,
     retry_for: Option<Duration>,
     began: Instant,
@@ -23,7 +23,7 @@ pub(crate) struct Attempts<'a> {
     internal_errors: u32,
 }
 
-impl<'a> Attempts<'a> {
+impl<'a> Backoff<'a> {
     /// Starts retries that end after `retry_for`. If it is `None`, only a permanent error ends
     /// them.
     pub(crate) fn new(tally: &'a BulkTally, retry_for: Option<Duration>) -> Self {
@@ -37,14 +37,14 @@ impl<'a> Attempts<'a> {
     }
 
     /// Waits before the next attempt, or returns the failure if another attempt is pointless.
-    pub(crate) async fn again(&mut self, failure: Failure) -> Result<(), Failure> {
+    pub(crate) async fn on_error(&mut self, failure: Failure) -> Result<(), Failure> {
         self.internal_errors += u32::from(failure.code == ErrorCode::Internal);
         let code = failure.code;
-        let hope = matches!(
+        let is_retryable = matches!(
             code,
             ErrorCode::Unavailable | ErrorCode::Overloaded | ErrorCode::UnknownOutcome
         ) || (code == ErrorCode::Internal && self.internal_errors < INTERNAL_ERRORS_MAX);
-        if hope {
+        if is_retryable {
             self.pause(failure).await
         } else {
             Err(failure)

@@ -58,20 +58,20 @@ impl BulkTally {
         *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) = why;
     }
 
-    pub(crate) fn done(&self, count: u64) {
+    pub(crate) fn add_done(&self, count: u64) {
         self.done.fetch_add(count, Ordering::Relaxed);
         self.set_trouble(None);
     }
 
-    pub(crate) fn replaced(&self) {
+    pub(crate) fn add_replaced(&self) {
         self.replaced.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn expired(&self) {
+    pub(crate) fn add_expired(&self) {
         self.expired.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn failed(&self, line: u64, failure: &Failure) {
+    pub(crate) fn add_failure(&self, line: u64, failure: &Failure) {
         self.failed.fetch_add(1, Ordering::Relaxed);
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         if failures.len() < FAILURES_SHOWN {

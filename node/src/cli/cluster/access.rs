@@ -29,7 +29,7 @@ use crate::cli::{
 };
 
 /// Every token is longer: its signature alone has so many bytes.
-const TOKEN_LIKE_BYTES: usize = 64;
+const TOKEN_BYTES_MIN: usize = 64;
 /// The longest time for which the check of a name may delay its revocation.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -86,7 +86,7 @@ pub(crate) struct SubjectArgs {
 impl SubjectArgs {
     fn subject(&self) -> Result<Subject, Failure> {
         if self.name.as_ref().is_some_and(|name| {
-            name.trim().starts_with(token::PREFIX) && name.len() > TOKEN_LIKE_BYTES
+            name.trim().starts_with(token::PREFIX) && name.len() > TOKEN_BYTES_MIN
         }) {
             return Err(Failure::usage(
                 "expected a user name, but got a token; nothing was changed. Specify the name of \
@@ -94,14 +94,14 @@ impl SubjectArgs {
             ));
         }
         Ok(match (&self.cert, self.id) {
-            (Some(file), _) => Subject::Credential(id_in(file)?),
+            (Some(file), _) => Subject::Credential(certificate_id_in(file)?),
             (None, Some(id)) => Subject::Credential(id),
             (None, None) => Subject::User(self.name.clone().unwrap_or_default()),
         })
     }
 }
 
-fn id_in(file: &Path) -> Result<CredentialId, Failure> {
+fn certificate_id_in(file: &Path) -> Result<CredentialId, Failure> {
     let bad = |why: &str| Failure::usage(format!("{}: {why}; nothing was changed", file.display()));
     let mut ids = BTreeSet::new();
     let unreadable = |error: pem::Error| {
@@ -118,7 +118,7 @@ fn id_in(file: &Path) -> Result<CredentialId, Failure> {
     }
     if ids.len() > 1 {
         let all: Vec<_> = ids.iter().map(ToString::to_string).collect();
-        let all = listed(&all);
+        let all = comma_list(&all);
         return Err(bad(&format!(
             "the file contains several certificates; revoke each one with --id: {all}"
         )));
@@ -127,11 +127,11 @@ fn id_in(file: &Path) -> Result<CredentialId, Failure> {
         .ok_or_else(|| bad("this is not the certificate of a user or a node"))
 }
 
-/// Returns a warning if revoking this name may miss what is meant. Refuses an id, unless `is_sure`.
+/// Returns a warning if revoking this name may miss what is meant. Refuses an id, unless `is_confirmed`.
 ///
 /// An unknown name is no error, because the cluster does not know which credentials exist.
-async fn check_name(client: &Client, name: &str, is_sure: bool) -> Result<Option<String>, Failure> {
-    if !is_sure
+async fn check_name(client: &Client, name: &str, is_confirmed: bool) -> Result<Option<String>, Failure> {
+    if !is_confirmed
         && name
             .parse::<CredentialId>()
             .is_ok_and(|id| id != CredentialId::None)
@@ -197,7 +197,7 @@ async fn check_revoked(client: &Client, subject: &Subject) -> Option<String> {
 }
 
 /// Adds to the failure of a revocation what still works without a majority.
-fn with_fallback(mut failure: Failure, change: &AccessChange) -> Failure {
+fn with_revocation_advice(mut failure: Failure, change: &AccessChange) -> Failure {
     if let AccessChange::Revoke { subject, .. } = change
         && !matches!(failure.code, ErrorCode::Denied | ErrorCode::InvalidArgument)
     {
@@ -254,7 +254,7 @@ impl AccessCommand {
             .admin()
             .change_access(change.clone())
             .await
-            .map_err(|error| with_fallback(error.into(), &change))?
+            .map_err(|error| with_revocation_advice(error.into(), &change))?
             .unconfirmed;
         let (mut json, done) = match change {
             AccessChange::Grant {
@@ -264,8 +264,8 @@ impl AccessCommand {
                 json!({ "user": user, "read": read, "write": write }),
                 format!(
                     "granted to {user}: write {}; read {}",
-                    listed(&write),
-                    listed(&read)
+                    comma_list(&write),
+                    comma_list(&read)
                 ),
             ),
             AccessChange::Revoke { subject, .. } => {
@@ -286,23 +286,23 @@ impl AccessCommand {
             json["warning"] = json!(warning);
         }
         out.answer(json, || {
-            let spread = if unconfirmed.is_empty() {
+            let confirmation = if unconfirmed.is_empty() {
                 "all nodes have confirmed".to_owned()
             } else {
                 format!(
                     "not confirmed by {}: these nodes enforce the old rules until they can reach \
                      the rest of the cluster",
-                    listed(&unconfirmed)
+                    comma_list(&unconfirmed)
                 )
             };
-            let mut lines = vec![done, spread];
+            let mut lines = vec![done, confirmation];
             lines.extend(warning.map(|text| format!("warning: {text}")));
             lines
         })
     }
 }
 
-fn listed(words: &[String]) -> String {
+fn comma_list(words: &[String]) -> String {
     if words.is_empty() {
         return "-".to_owned();
     }
@@ -318,7 +318,7 @@ fn list(reply: &AccessReply, out: &mut Out) -> Result<(), Failure> {
         let grants = rules
             .grants
             .iter()
-            .map(|(user, grant)| [user.clone(), listed(&grant.write), listed(&grant.read)]);
+            .map(|(user, grant)| [user.clone(), comma_list(&grant.write), comma_list(&grant.read)]);
         let mut lines = table(["GRANTED TO", "WRITE", "READ"].map(Left), grants);
         let users: Vec<_> = rules.revoked_users.iter().cloned().collect();
         let ids: Vec<_> = rules
@@ -328,8 +328,8 @@ fn list(reply: &AccessReply, out: &mut Out) -> Result<(), Failure> {
             .collect();
         lines.extend([
             String::new(),
-            format!("revoked users: {}", listed(&users)),
-            format!("revoked credentials: {}", listed(&ids)),
+            format!("revoked users: {}", comma_list(&users)),
+            format!("revoked credentials: {}", comma_list(&ids)),
             String::new(),
         ]);
         let in_use = reply.in_use.iter().map(|used| {
@@ -357,7 +357,7 @@ fn list(reply: &AccessReply, out: &mut Out) -> Result<(), Failure> {
         ];
         lines.extend(table(columns.map(Left), in_use));
         if !reply.unconfirmed.is_empty() {
-            lines.push(format!("no response from {}", listed(&reply.unconfirmed)));
+            lines.push(format!("no response from {}", comma_list(&reply.unconfirmed)));
         }
         lines
     })

@@ -7,7 +7,7 @@ use quorate_ring::Target;
 use quorate_server::view::{
     self,
     cluster::{BucketView, BucketsView},
-    text::{duration, parse_duration, parse_size, size},
+    text::{format_duration, parse_duration, parse_size, format_size},
 };
 use quorate_wire::{
     BucketInfo, BucketOptions, ErrorCode, Mode, StagedChange, UnderReplicated,
@@ -167,7 +167,7 @@ impl From<&BucketArgs> for BucketOptions {
             sorted: settings.sorted.then_some(true),
             feed_ms: settings
                 .feed
-                .map(|kept| u64::try_from(kept.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)),
+                .map(|retained| u64::try_from(retained.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)),
             ttl_ms: ttl,
             value_bytes_max: settings.value_bytes_max,
             siblings_warn: settings.siblings_warn,
@@ -186,7 +186,7 @@ fn bucket_line(bucket: &BucketInfo) -> String {
     let indexes = (!names.is_empty()).then(|| format!(" indexes={}", names.join(",")));
     let sorted = if bucket.sorted { " sorted" } else { "" };
     let feed =
-        (bucket.feed_ms > 0).then(|| format!(" feed={}", duration(bucket.feed_ms.div_ceil(1_000))));
+        (bucket.feed_ms > 0).then(|| format!(" feed={}", format_duration(bucket.feed_ms.div_ceil(1_000))));
     settings_line(bucket) + sorted + &feed.unwrap_or_default() + &indexes.unwrap_or_default()
 }
 
@@ -199,14 +199,14 @@ fn bucket_lines(bucket: &BucketInfo) -> Vec<String> {
             load.contents
         ));
     }
-    for kept in bucket.kept() {
-        let purpose = if kept.previous { " for a rollback" } else { "" };
-        let end = if kept.may_have_late_writes {
+    for retained in bucket.kept() {
+        let purpose = if retained.previous { " for a rollback" } else { "" };
+        let end = if retained.may_have_late_writes {
             "you run `bucket free`, because it may contain late writes"
         } else {
             "the next swap"
         };
-        lines.push(format!("  {}: kept{purpose} until {end}", kept.contents));
+        lines.push(format!("  {}: kept{purpose} until {end}", retained.contents));
     }
     lines
 }
@@ -217,7 +217,7 @@ fn bucket_and_contents(name: &str) -> (&str, Option<&str>) {
 }
 
 /// Deletes the kept contents of this name, or all of this bucket.
-async fn free(client: &Client, name: &str) -> Result<BucketInfo, Failure> {
+async fn free_generations(client: &Client, name: &str) -> Result<BucketInfo, Failure> {
     let admin = client.admin();
     if let (bucket, Some(contents)) = bucket_and_contents(name) {
         return Ok(admin.free_contents(bucket, contents).await?);
@@ -228,8 +228,8 @@ async fn free(client: &Client, name: &str) -> Result<BucketInfo, Failure> {
         version_bound: None,
         ..before.clone()
     };
-    for kept in before.kept() {
-        after = admin.free_contents(name, &kept.contents).await?;
+    for retained in before.kept() {
+        after = admin.free_contents(name, &retained.contents).await?;
     }
     Ok(after)
 }
@@ -238,14 +238,14 @@ fn settings_line(bucket: &BucketInfo) -> String {
     let ttl = match bucket.ttl_ms {
         0 => "none".to_owned(),
         ms if ms < 1_000 => format!("{ms}ms"),
-        ms => duration(ms / 1_000),
+        ms => format_duration(ms / 1_000),
     };
     let replicas = bucket.named_placement().map_or_else(
         || format!("n={}", bucket.n),
         |rule| format!("placement={} ({})", rule.name, rule.counts),
     );
     if bucket.mode == Mode::Strong {
-        let size = size(bucket.value_bytes_max.into()).replace(' ', "");
+        let size = format_size(bucket.value_bytes_max.into()).replace(' ', "");
         return format!(
             "{:<20} {replicas} mode=strong ttl={ttl} value-max={size}",
             bucket.name
@@ -260,7 +260,7 @@ fn settings_line(bucket: &BucketInfo) -> String {
         bucket.pw,
         bucket.sloppy,
         bucket.mode,
-        size(bucket.value_bytes_max.into()).replace(' ', ""),
+        format_size(bucket.value_bytes_max.into()).replace(' ', ""),
         bucket.siblings_warn,
         bucket.siblings_max
     )
@@ -350,7 +350,7 @@ impl BucketCommand {
                 if info
                     .kept()
                     .first()
-                    .is_some_and(|kept| kept.may_have_late_writes)
+                    .is_some_and(|retained| retained.may_have_late_writes)
                 {
                     note(
                         "an unreachable node keeps serving the version from before the rollback \
@@ -378,7 +378,7 @@ impl BucketCommand {
                      writes to them; add --yes to confirm",
                 ));
             }
-            Self::Free { name, yes: true } => free(client, name).await?,
+            Self::Free { name, yes: true } => free_generations(client, name).await?,
             Self::Drop { yes: false, name } => {
                 let message = format!(
                     "dropping bucket {name:?} deletes its data; add --yes to \

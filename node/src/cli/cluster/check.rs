@@ -10,13 +10,13 @@ use std::collections::BTreeSet;
 use quorate_client::{Client, tools};
 use quorate_core::model::quorum::{Quorum, SloppyFallbacks, Threshold};
 use quorate_ring::{NodeId, Partition, Phase, Ring};
-use quorate_server::view::{cluster::SiteView, health::conditions, text::duration};
+use quorate_server::view::{cluster::SiteView, health::conditions, text::format_duration};
 use quorate_wire::{
     BucketInfo, ClusterStatus, ConditionKind, ErrorCode, Mode, NodeCondition, NodeStatus,
 };
 use serde_json::{Value, json};
 
-use super::rotation::lockout;
+use super::rotation::lockout_warning;
 use crate::cli::{failure::Failure, terminal::output::Out};
 
 /// Ask whether nodes may stop now; exit code 6 if not.
@@ -36,30 +36,30 @@ pub(crate) struct CheckArgs {
 }
 
 /// The state that the cluster would be in if the given nodes stopped.
-struct AfterStop<'a> {
+struct StateAfterStop<'a> {
     ring: &'a Ring,
     /// The nodes that are to stop, and those that are down, silent, corrupt or in a critical condition.
-    gone: BTreeSet<String>,
+    unavailable: BTreeSet<String>,
     /// The nodes that are being refilled after losing their data. They count for write quorums, but
     /// not for reads.
     rebuilding: BTreeSet<String>,
     /// The nodes whose disk is nearly full. They count for read quorums, but may reject any write.
-    full: BTreeSet<String>,
+    disk_full: BTreeSet<String>,
 }
 
-impl<'a> AfterStop<'a> {
+impl<'a> StateAfterStop<'a> {
     fn new(ring: &'a Ring, status: &ClusterStatus, down: &[String]) -> Self {
         let names = |matches: &dyn Fn(&NodeStatus) -> bool| -> BTreeSet<String> {
             let nodes = status.nodes.iter().filter(|node| matches(node));
             nodes.map(|node| node.name.clone()).collect()
         };
-        let mut gone = names(&|node| is_absent(node) || conditions(node).iter().any(is_disabling));
-        gone.extend(down.iter().cloned());
+        let mut unavailable = names(&|node| is_absent(node) || conditions(node).iter().any(excludes_from_quorum));
+        unavailable.extend(down.iter().cloned());
         Self {
             ring,
-            gone,
+            unavailable,
             rebuilding: names(&|node| node.rebuilding),
-            full: names(&|node| {
+            disk_full: names(&|node| {
                 conditions(node)
                     .iter()
                     .any(|found| found.kind == ConditionKind::DiskFull)
@@ -71,22 +71,22 @@ impl<'a> AfterStop<'a> {
         self.ring.member(id).map_or("", |member| &member.name)
     }
 
-    fn stays(&self, id: NodeId) -> bool {
-        !self.gone.contains(self.name(id))
+    fn stays_up(&self, id: NodeId) -> bool {
+        !self.unavailable.contains(self.name(id))
     }
 
-    fn reads(&self, id: NodeId) -> bool {
-        self.stays(id) && !self.rebuilding.contains(self.name(id))
+    fn can_read(&self, id: NodeId) -> bool {
+        self.stays_up(id) && !self.rebuilding.contains(self.name(id))
     }
 
-    fn writes(&self, id: NodeId) -> bool {
-        self.stays(id) && !self.full.contains(self.name(id))
+    fn can_write(&self, id: NodeId) -> bool {
+        self.stays_up(id) && !self.disk_full.contains(self.name(id))
     }
 
     /// Returns how many members would still be running, and how many there are in total.
-    fn members(&self) -> (usize, usize) {
+    fn member_counts(&self) -> (usize, usize) {
         let members = self.ring.members();
-        let left = members.iter().filter(|member| self.stays(member.id));
+        let left = members.iter().filter(|member| self.stays_up(member.id));
         (left.count(), members.len())
     }
 
@@ -95,11 +95,11 @@ impl<'a> AfterStop<'a> {
         let is_left = |site: &&str| {
             self.ring
                 .members_in(site)
-                .any(|member| self.stays(member.id))
+                .any(|member| self.stays_up(member.id))
         };
         let left: Vec<&str> = self.ring.sites().filter(is_left).collect();
         if left.is_empty() {
-            vec![self.ring.home()]
+            vec![self.ring.home_site()]
         } else {
             left
         }
@@ -107,7 +107,7 @@ impl<'a> AfterStop<'a> {
 
     /// Whether a majority of the members would be left, which changes to the ring and to buckets need.
     fn has_majority(&self) -> bool {
-        let (left, all) = self.members();
+        let (left, all) = self.member_counts();
         2 * left > all
     }
 }
@@ -119,12 +119,12 @@ const fn is_absent(node: &NodeStatus) -> bool {
 }
 
 /// True if a node with this condition counts for no quorum. On 0.4.0, a corrupt store may fail any read.
-fn is_disabling(condition: &NodeCondition) -> bool {
+fn excludes_from_quorum(condition: &NodeCondition) -> bool {
     condition.critical || condition.kind == ConditionKind::CorruptStore
 }
 
 /// Says why nodes that are not to stop cannot be counted on.
-fn impairments(status: &ClusterStatus, down: &[String]) -> Vec<String> {
+fn unhealthy_node_notes(status: &ClusterStatus, down: &[String]) -> Vec<String> {
     let mut all = Vec::new();
     for node in status
         .nodes
@@ -135,70 +135,70 @@ fn impairments(status: &ClusterStatus, down: &[String]) -> Vec<String> {
             all.push(format!("{} is down or not responding", node.name));
         }
         let mut found = conditions(node);
-        found.retain(|found| is_disabling(found) || found.kind == ConditionKind::DiskFull);
+        found.retain(|found| excludes_from_quorum(found) || found.kind == ConditionKind::DiskFull);
         all.extend(found.into_iter().map(|found| found.message));
     }
     all
 }
 
 /// Whether a bucket would stay available, judged over all partitions.
-struct BucketOutlook {
+struct BucketAvailability {
     bucket: BucketInfo,
     /// The site of the clients, if the ring has several.
     site: Option<String>,
     /// The number of replicas that serve these clients.
     replicas: u8,
     /// The smallest number of replicas that any partition would have left.
-    least: usize,
+    min_replicas: usize,
     /// The number of partitions without a quorum for reads.
-    no_reads: u32,
+    unreadable: u32,
     /// The number of partitions without a quorum for writes, if fallbacks do not count.
-    no_writes: u32,
+    unwritable: u32,
     /// The number of partitions without a quorum for writes, even with fallbacks.
-    lost: u32,
+    unwritable_sloppy: u32,
 }
 
-impl BucketOutlook {
-    fn of(bucket: BucketInfo, site: &str, after: &AfterStop<'_>) -> Self {
-        let serving = after.ring.serving(Partition(0), bucket.placement(), site);
+impl BucketAvailability {
+    fn of(bucket: BucketInfo, site: &str, after: &StateAfterStop<'_>) -> Self {
+        let serving = after.ring.serving_owners(Partition(0), bucket.placement(), site);
         let serving = serving.filter(|_| bucket.mode != Mode::Strong);
         let near = serving
             .iter()
             .flat_map(|owners| after.ring.members_in(owners.site));
         let staying: Vec<NodeId> = near
             .map(|member| member.id)
-            .filter(|id| after.writes(*id))
+            .filter(|id| after.can_write(*id))
             .collect();
-        let mut least = usize::MAX;
-        let mut no_reads = 0;
-        let mut no_writes = 0;
-        let mut lost = 0;
+        let mut min_replicas = usize::MAX;
+        let mut unreadable = 0;
+        let mut unwritable = 0;
+        let mut unwritable_sloppy = 0;
         for partition in (0..after.ring.partitions().count()).map(Partition) {
             let threshold = Threshold::of_writes(&bucket);
             let writes = Quorum::for_site(threshold, after.ring, partition, &bucket, site);
-            let reads = writes.with(Threshold::of_reads(&bucket));
-            let left = writes.primaries(|id| after.stays(id));
-            least = least.min(left);
-            no_reads += u32::from(!reads.is_met(|id| after.reads(id)));
-            no_writes += u32::from(!writes.is_met(|id| after.writes(id)));
+            let reads = writes.with_threshold(Threshold::of_reads(&bucket));
+            let left = writes.primary_votes(|id| after.stays_up(id));
+            min_replicas = min_replicas.min(left);
+            unreadable += u32::from(!reads.is_met(|id| after.can_read(id)));
+            unwritable += u32::from(!writes.is_met(|id| after.can_write(id)));
             // Any other member of the site can serve as a fallback, but is no primary (`pw`).
             let mut fallbacks = staying.clone();
             fallbacks.retain(|id| !writes.has_voter(*id));
             let is_met =
-                writes.is_met_with(|id| after.writes(id), SloppyFallbacks::Spare(&fallbacks));
-            lost += u32::from(left == 0 || !is_met);
+                writes.is_met_with(|id| after.can_write(id), SloppyFallbacks::Spare(&fallbacks));
+            unwritable_sloppy += u32::from(left == 0 || !is_met);
         }
         if !bucket.sloppy {
-            lost = no_writes;
+            unwritable_sloppy = unwritable;
         }
         Self {
             site: after.ring.has_several_sites().then(|| site.to_owned()),
             replicas: serving.map_or(bucket.n, |owners| owners.replicas),
             bucket,
-            least,
-            no_reads,
-            no_writes,
-            lost,
+            min_replicas,
+            unreadable,
+            unwritable,
+            unwritable_sloppy,
         }
     }
 
@@ -206,10 +206,10 @@ impl BucketOutlook {
         let bucket = &self.bucket;
         let mut json = json!({
             "name": bucket.name, "n": self.replicas, "r": bucket.r, "pr": bucket.pr, "w": bucket.w,
-            "pw": bucket.pw, "sloppy": bucket.sloppy, "least_replicas": self.least,
-            "reads": self.no_reads == 0, "writes": self.no_writes == 0,
-            "writes_with_fallbacks": self.lost == 0,
-            "partitions_without_reads": self.no_reads, "partitions_without_writes": self.no_writes,
+            "pw": bucket.pw, "sloppy": bucket.sloppy, "least_replicas": self.min_replicas,
+            "reads": self.unreadable == 0, "writes": self.unwritable == 0,
+            "writes_with_fallbacks": self.unwritable_sloppy == 0,
+            "partitions_without_reads": self.unreadable, "partitions_without_writes": self.unwritable,
         });
         if let Some(site) = &self.site {
             json["site"] = json!(site);
@@ -218,7 +218,7 @@ impl BucketOutlook {
     }
 
     /// Names the bucket, and the site of the clients if there are several.
-    fn subject(&self) -> String {
+    fn label(&self) -> String {
         let name = &self.bucket.name;
         self.site
             .as_ref()
@@ -226,12 +226,12 @@ impl BucketOutlook {
     }
 
     fn line(&self) -> String {
-        let word = |short: u32| match short {
+        let word = |failing: u32| match failing {
             0 => "hold".to_owned(),
-            short => format!("fail in {short} partitions"),
+            failing => format!("fail in {failing} partitions"),
         };
         let bucket = &self.bucket;
-        let is_fallback = if self.no_writes != 0 && self.lost == 0 {
+        let is_fallback = if self.unwritable != 0 && self.unwritable_sloppy == 0 {
             " (fallbacks would accept them)"
         } else {
             ""
@@ -239,33 +239,33 @@ impl BucketOutlook {
         format!(
             "{:<20} reads (r={} pr={}) {}, writes (w={} pw={}) {}{is_fallback}, at least {} of n={} \
              replicas left",
-            self.subject(),
+            self.label(),
             bucket.r,
             bucket.pr,
-            word(self.no_reads),
+            word(self.unreadable),
             bucket.w,
             bucket.pw,
-            word(self.no_writes),
-            self.least,
+            word(self.unwritable),
+            self.min_replicas,
             self.replicas
         )
     }
 }
 
 /// Returns the reasons why the nodes should not stop.
-fn reasons(
+fn stop_blockers(
     status: &ClusterStatus,
-    left: &[BucketOutlook],
-    after: &AfterStop<'_>,
+    left: &[BucketAvailability],
+    after: &StateAfterStop<'_>,
     down: &[String],
 ) -> Vec<String> {
     let mut reasons = Vec::new();
     for left in left {
-        for (what, short) in [("reads", left.no_reads), ("writes", left.no_writes)] {
-            if short > 0 {
-                let name = left.subject();
+        for (what, failing) in [("reads", left.unreadable), ("writes", left.unwritable)] {
+            if failing > 0 {
+                let name = left.label();
                 reasons.push(format!(
-                    "{what} of bucket {name} would fail in {short} partitions"
+                    "{what} of bucket {name} would fail in {failing} partitions"
                 ));
             }
         }
@@ -281,7 +281,7 @@ fn reasons(
         let name = &node.name;
         let stops = down.contains(&node.name);
         if stops {
-            reasons.extend(lockout(node, &status.nodes));
+            reasons.extend(lockout_warning(node, &status.nodes));
         }
         if stops && node.hints_held > 0 {
             let hints = node.hints_held;
@@ -289,7 +289,7 @@ fn reasons(
                 "{name} holds {hints} hints for other nodes, which would not be delivered"
             ));
         }
-        if !stops && node.hints_owed > 0 && !after.gone.contains(name) {
+        if !stops && node.hints_owed > 0 && !after.unavailable.contains(name) {
             let hints = node.hints_owed;
             reasons.push(format!(
                 "{name} has not received {hints} writes yet, which other nodes hold as hints"
@@ -300,41 +300,41 @@ fn reasons(
 }
 
 /// Returns warnings that do not forbid the stop.
-fn remarks(
+fn warnings(
     status: &ClusterStatus,
-    after: &AfterStop<'_>,
+    after: &StateAfterStop<'_>,
     buckets: &[BucketInfo],
     down: &[String],
 ) -> Vec<String> {
-    let mut remarks = Vec::new();
+    let mut warnings = Vec::new();
     let staying = |name: &String| !down.contains(name);
     let nodes = status.nodes.iter().filter(|node| staying(&node.name));
     for node in nodes {
         let name = &node.name;
         if node.rebuilding {
-            remarks.push(format!(
+            warnings.push(format!(
                 "{name} is being rebuilt and does not count towards read quorums"
             ));
         }
-        remarks.extend(
+        warnings.extend(
             conditions(node)
                 .into_iter()
                 .map(|condition| condition.message),
         );
         if node.behind_keys > 0 {
             let keys = node.behind_keys;
-            remarks.push(format!("{name} is behind other replicas by {keys} keys"));
+            warnings.push(format!("{name} is behind other replicas by {keys} keys"));
         }
     }
     if !after.has_majority() {
-        let (left, all) = after.members();
-        remarks.push(format!(
+        let (left, all) = after.member_counts();
+        warnings.push(format!(
             "{left} of {all} members are not a majority, so neither the ring nor buckets can be \
              changed"
         ));
-        let spans_sites = |bucket: &&BucketInfo| after.ring.counts(bucket.placement()).count() > 1;
+        let spans_sites = |bucket: &&BucketInfo| after.ring.site_counts(bucket.placement()).count() > 1;
         let strong = buckets.iter().filter(|bucket| bucket.mode == Mode::Strong);
-        remarks.extend(strong.filter(spans_sites).map(|bucket| {
+        warnings.extend(strong.filter(spans_sites).map(|bucket| {
             format!(
                 "a node that restarts during the outage cannot vote on the strong keys of bucket \
                  {}; a witness node in a third site prevents this",
@@ -342,11 +342,11 @@ fn remarks(
             )
         }));
     }
-    remarks
+    warnings
 }
 
 /// Says what would be lost with these sites, if they never came back.
-fn losses(
+fn site_loss_warnings(
     status: &ClusterStatus,
     ring: &Ring,
     buckets: &[BucketInfo],
@@ -356,7 +356,7 @@ fn losses(
     let mut losses = Vec::new();
     for bucket in buckets {
         if ring
-            .counts(bucket.placement())
+            .site_counts(bucket.placement())
             .all(|(site, _)| is_lost(site))
         {
             losses.push(format!(
@@ -372,7 +372,7 @@ fn losses(
         for lag in site.lags.iter().filter(|lag| !is_lost(&lag.site)) {
             let time = lag.agreed_seconds_ago.map_or_else(
                 || "an unknown time".to_owned(),
-                |seconds| format!("the last {}", duration(seconds + 1)),
+                |seconds| format!("the last {}", format_duration(seconds + 1)),
             );
             losses.push(format!(
                 "{} may be missing writes that {} acknowledged during {time}",
@@ -385,7 +385,7 @@ fn losses(
 
 impl CheckArgs {
     /// Returns the names of all nodes that are to stop.
-    fn stopping(&self, status: &ClusterStatus, ring: &Ring) -> Result<Vec<String>, Failure> {
+    fn nodes_to_stop(&self, status: &ClusterStatus, ring: &Ring) -> Result<Vec<String>, Failure> {
         for name in &self.down {
             if status.departed.iter().any(|node| node.name == *name) {
                 return Err(Failure::usage(format!(
@@ -419,24 +419,24 @@ impl CheckArgs {
         let status = client.admin().status().await?;
         let ring = tools::ring(client).await?.ring;
         let buckets = client.admin().buckets().await?;
-        let down = self.stopping(&status, &ring)?;
-        let after = AfterStop::new(&ring, &status, &down);
+        let down = self.nodes_to_stop(&status, &ring)?;
+        let after = StateAfterStop::new(&ring, &status, &down);
         let sites = after.sites();
         let mut left = Vec::new();
         for bucket in &buckets {
             left.extend(
                 sites
                     .iter()
-                    .map(|site| BucketOutlook::of(bucket.clone(), site, &after)),
+                    .map(|site| BucketAvailability::of(bucket.clone(), site, &after)),
             );
         }
-        let reasons = reasons(&status, &left, &after, &down);
-        let losses = losses(&status, &ring, &buckets, &self.down_site);
-        let remarks = [remarks(&status, &after, &buckets, &down), losses.clone()].concat();
+        let reasons = stop_blockers(&status, &left, &after, &down);
+        let losses = site_loss_warnings(&status, &ring, &buckets, &self.down_site);
+        let warnings = [warnings(&status, &after, &buckets, &down), losses.clone()].concat();
         let json = json!({
-            "down": down, "gone": after.gone, "ok": reasons.is_empty(), "reasons": reasons,
-            "remarks": remarks, "ring_changes": after.has_majority(),
-            "buckets": left.iter().map(BucketOutlook::json).collect::<Vec<_>>(),
+            "down": down, "gone": after.unavailable, "ok": reasons.is_empty(), "reasons": reasons,
+            "remarks": warnings, "ring_changes": after.has_majority(),
+            "buckets": left.iter().map(BucketAvailability::json).collect::<Vec<_>>(),
         });
         let sites = self.down_site.iter().map(|site| format!("site {site}"));
         let names = sites
@@ -446,8 +446,8 @@ impl CheckArgs {
         if reasons.is_empty() {
             return out.answer(json, || {
                 let mut lines = vec![format!("{names} may stop now")];
-                lines.extend(left.iter().map(BucketOutlook::line));
-                lines.extend(remarks.iter().map(|remark| format!("note   {remark}")));
+                lines.extend(left.iter().map(BucketAvailability::line));
+                lines.extend(warnings.iter().map(|warning| format!("note   {warning}")));
                 if let [name] = &down[..] {
                     let is_drained = |node: &NodeStatus| node.name == *name && node.draining;
                     lines.push(if status.nodes.iter().any(is_drained) {
@@ -459,7 +459,7 @@ impl CheckArgs {
                 lines
             });
         }
-        let reasons = [impairments(&status, &down), reasons, losses].concat();
+        let reasons = [unhealthy_node_notes(&status, &down), reasons, losses].concat();
         let message = format!("{names} should not stop now: {}", reasons.join("; "));
         let mut failure = Failure::new(ErrorCode::Conflict, message);
         failure.details = json;
@@ -491,27 +491,27 @@ mod tests {
         }
     }
 
-    fn after<'a>(ring: &'a Ring, gone: &[&str], rebuilding: &[&str]) -> AfterStop<'a> {
+    fn after_stop<'a>(ring: &'a Ring, unavailable: &[&str], rebuilding: &[&str]) -> StateAfterStop<'a> {
         let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        AfterStop {
+        StateAfterStop {
             ring,
-            gone: set(gone),
+            unavailable: set(unavailable),
             rebuilding: set(rebuilding),
-            full: BTreeSet::new(),
+            disk_full: BTreeSet::new(),
         }
     }
 
     #[test]
     fn one_of_three_may_stop_and_two_may_not() {
         let ring = ring(3);
-        let left = BucketOutlook::of(bucket(true, 0), "main", &after(&ring, &["n1"], &[]));
+        let left = BucketAvailability::of(bucket(true, 0), "main", &after_stop(&ring, &["n1"], &[]));
         assert_eq!(
-            (left.least, left.no_reads, left.no_writes, left.lost),
+            (left.min_replicas, left.unreadable, left.unwritable, left.unwritable_sloppy),
             (2, 0, 0, 0)
         );
-        let left = BucketOutlook::of(bucket(true, 0), "main", &after(&ring, &["n1", "n2"], &[]));
+        let left = BucketAvailability::of(bucket(true, 0), "main", &after_stop(&ring, &["n1", "n2"], &[]));
         assert_eq!(
-            (left.least, left.no_reads, left.no_writes, left.lost),
+            (left.min_replicas, left.unreadable, left.unwritable, left.unwritable_sloppy),
             (1, 16, 16, 16)
         );
     }
@@ -519,16 +519,16 @@ mod tests {
     #[test]
     fn who_is_refilled_counts_for_writes_only() {
         let ring = ring(3);
-        let left = BucketOutlook::of(bucket(true, 0), "main", &after(&ring, &["n1"], &["n2"]));
-        assert_eq!((left.no_reads, left.no_writes), (16, 0));
+        let left = BucketAvailability::of(bucket(true, 0), "main", &after_stop(&ring, &["n1"], &["n2"]));
+        assert_eq!((left.unreadable, left.unwritable), (16, 0));
     }
 
     #[test]
     fn fallbacks_count_unless_primaries_are_asked_for_or_sloppy_is_off() {
         let ring = ring(6);
-        let gone = ["n1", "n2"];
+        let unavailable = ["n1", "n2"];
         let lost = |sloppy, pw| {
-            BucketOutlook::of(bucket(sloppy, pw), "main", &after(&ring, &gone, &[])).lost
+            BucketAvailability::of(bucket(sloppy, pw), "main", &after_stop(&ring, &unavailable, &[])).unwritable_sloppy
         };
         assert_eq!(lost(true, 0), 0);
         assert!(lost(true, 2) > 0);
@@ -559,9 +559,9 @@ mod tests {
                 }],
                 ..ClusterStatus::default()
             };
-            let after = AfterStop::new(&ring, &status, &[stops.to_owned()]);
-            let left = BucketOutlook::of(bucket(true, 0), "main", &after);
-            assert_eq!((left.no_reads, left.no_writes), failing, "{kind}");
+            let after = StateAfterStop::new(&ring, &status, &[stops.to_owned()]);
+            let left = BucketAvailability::of(bucket(true, 0), "main", &after);
+            assert_eq!((left.unreadable, left.unwritable), failing, "{kind}");
         }
     }
 
@@ -581,7 +581,7 @@ mod tests {
         };
         let down = ["n1".to_owned()];
         let count =
-            |status: &ClusterStatus| reasons(status, &[], &after(&ring, &["n1"], &[]), &down).len();
+            |status: &ClusterStatus| stop_blockers(status, &[], &after_stop(&ring, &["n1"], &[]), &down).len();
         assert_eq!(count(&status), 0);
         status.nodes[0].hints_held = 1;
         status.nodes[1].hints_owed = 2;

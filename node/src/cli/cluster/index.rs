@@ -22,9 +22,9 @@ use crate::cli::{
     },
 };
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// No further page of skipped values is counted after this time.
-const COUNT_FOR: Duration = Duration::from_secs(3);
+const COUNT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Create, list and drop the secondary indexes of a bucket.
 #[derive(Debug, clap::Subcommand)]
@@ -71,31 +71,31 @@ pub(crate) enum IndexCommand {
 
 /// A node that has not built an index yet.
 #[derive(Serialize)]
-struct Builder<'a> {
+struct NodeBuild<'a> {
     node: &'a str,
     progress: JobProgress,
 }
 
-fn builders<'a>(status: &'a ClusterStatus, bucket: &str, index: &str) -> Vec<Builder<'a>> {
+fn running_builds<'a>(status: &'a ClusterStatus, bucket: &str, index: &str) -> Vec<NodeBuild<'a>> {
     let builds = status
         .nodes
         .iter()
         .flat_map(|node| node.building.iter().map(move |build| (node, build)));
     let builds = builds.filter(|(_, build)| build.bucket == bucket && build.index == index);
     builds
-        .map(|(node, build)| Builder {
+        .map(|(node, build)| NodeBuild {
             node: &node.name,
             progress: build.progress,
         })
         .collect()
 }
 
-fn state(builders: &[Builder<'_>]) -> String {
-    let each = builders.iter().map(|builder| {
+fn build_state(builds: &[NodeBuild<'_>]) -> String {
+    let each = builds.iter().map(|build| {
         format!(
             "{} {} %",
-            builder.node,
-            builder.progress.millionths / 10_000
+            build.node,
+            build.progress.millionths / 10_000
         )
     });
     match each.collect::<Vec<_>>().join(", ") {
@@ -118,7 +118,7 @@ impl SkippedKeys {
         let mut query = client.find(bucket, index).skipped();
         let mut skipped = Self::default();
         while !skipped.exact
-            && began.elapsed() < COUNT_FOR
+            && began.elapsed() < COUNT_TIMEOUT
             && let Ok(page) = query.page().await
         {
             skipped.count += page.items.len();
@@ -212,7 +212,7 @@ async fn list(client: &Client, bucket: &str, out: &mut Out) -> Result<(), Failur
         .map(|index| SkippedKeys::of(client, bucket, &index.name));
     let counted: Vec<_> = indexes.iter().zip(join_all(counts).await).collect();
     let shown = counted.iter().map(|(index, skipped)| {
-        let building = builders(&status, bucket, &index.name);
+        let building = running_builds(&status, bucket, &index.name);
         json!({
             "name": index.name, "pointer": index.pointer, "kind": index.kind,
             "built": building.is_empty(), "building": building, "skipped": skipped,
@@ -226,7 +226,7 @@ async fn list(client: &Client, bucket: &str, out: &mut Out) -> Result<(), Failur
                 index.pointer.clone(),
                 index.kind.to_string(),
                 skipped.to_string(),
-                state(&builders(&status, bucket, &index.name)),
+                build_state(&running_builds(&status, bucket, &index.name)),
             ]
         });
         let mut lines = table(
@@ -249,16 +249,16 @@ async fn wait(
     timeout: Option<Duration>,
 ) -> Result<(), Failure> {
     let began = Instant::now();
-    let mut told = WaitNotes::default();
+    let mut notes = WaitNotes::default();
     loop {
         let status = client.admin().status().await?;
-        let builders = builders(&status, bucket, name);
+        let builds = running_builds(&status, bucket, name);
         // A query also tells whether the index exists, and whether enough of its nodes are up.
         let reason = match client.find(bucket, name).limit(1).page().await {
             Err(error) if error.code().exit_code() != ErrorCode::Unavailable.exit_code() => {
                 return Err(error.into());
             }
-            _ if !builders.is_empty() => "nodes are building it".to_owned(),
+            _ if !builds.is_empty() => "nodes are building it".to_owned(),
             Ok(_) => return Ok(()),
             Err(error) => error.to_string(),
         };
@@ -268,12 +268,12 @@ async fn wait(
                 format!("index {name} is not built yet: {reason}"),
             ));
         }
-        told.waits_for_jobs(
+        notes.report_jobs(
             &reason,
-            builders
+            builds
                 .iter()
-                .map(|builder| (builder.node, builder.progress)),
+                .map(|build| (build.node, build.progress)),
         );
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -10,9 +10,9 @@ use std::{
 use quorate_client::{Client, tools};
 use quorate_ring::SiteCounts;
 use quorate_server::view::{
-    health::{delay, is_change_over, stalls},
-    ring::{PlanView, TransfersView, fraction},
-    text::{progress, size},
+    health::{delay_reason, is_change_complete, stall_reasons},
+    ring::{PlanView, TransfersView, ppm_to_fraction},
+    text::{format_progress, format_size},
 };
 use quorate_wire::{Limit, RingPlan, RingRequest, RingStatus, StagedChange};
 use serde_json::{Value, json};
@@ -31,13 +31,13 @@ use crate::cli::{
 };
 
 /// The interval between queries for the progress of a running ring change.
-const LOOK: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long `ring wait` waits without `--timeout`.
-const WAIT: Duration = Duration::from_mins(10);
+const DEFAULT_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Stage a change of the ring.
 #[derive(Clone, Debug, clap::Subcommand)]
-pub(crate) enum Stage {
+pub(crate) enum StageCommand {
     /// Add nodes to the ring, so that they own partitions. They must have joined the cluster
     /// already.
     #[command(after_help = examples(&["ring stage join n4 n5", "ring stage join n4 --zone b --weight 2"]))]
@@ -111,7 +111,7 @@ pub(crate) enum Stage {
     },
 }
 
-impl Stage {
+impl StageCommand {
     fn change(&self) -> StagedChange {
         match self.clone() {
             Self::Join {
@@ -201,14 +201,14 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
     lines.push(format!(
         "{} replicas move, about {}; {:.1}% of all replicas (the minimum possible is {:.1}%)",
         plan.moves.len(),
-        size(bytes),
-        fraction(plan.moved_share_ppm) * 100.0,
-        fraction(plan.minimum_share_ppm) * 100.0,
+        format_size(bytes),
+        ppm_to_fraction(plan.moved_share_ppm) * 100.0,
+        ppm_to_fraction(plan.minimum_share_ppm) * 100.0,
     ));
     lines.push(format!(
         "fullest node: {:.2} times the mean (was {:.2})",
-        fraction(plan.balance_after_ppm),
-        fraction(plan.balance_before_ppm),
+        ppm_to_fraction(plan.balance_after_ppm),
+        ppm_to_fraction(plan.balance_before_ppm),
     ));
     lines.extend(plan.quorums.iter().cloned());
     lines.extend(plan.site_losses.iter().cloned());
@@ -221,7 +221,7 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
 }
 
 /// How long `ring commit` retries while a node that has just started has not reported its state yet.
-const REPORTS_WITHIN: Duration = Duration::from_secs(15);
+const COMMIT_RETRY_FOR: Duration = Duration::from_secs(15);
 
 /// Apply the plan with this digest.
 #[derive(Debug, clap::Args)]
@@ -253,9 +253,9 @@ impl CommitArgs {
             match tools::change_ring(client, request.clone()).await {
                 Err(error)
                     if error.limit() == Some(Limit::NotEmpty)
-                        && began.elapsed() < REPORTS_WITHIN =>
+                        && began.elapsed() < COMMIT_RETRY_FOR =>
                 {
-                    tokio::time::sleep(REPORTS_WITHIN / 150).await;
+                    tokio::time::sleep(COMMIT_RETRY_FOR / 150).await;
                 }
                 answer => break answer?,
             }
@@ -264,7 +264,7 @@ impl CommitArgs {
             let next = "watch    quorate ring transfers --watch      stop      quorate ring abort";
             [
                 vec![state_line(&answer)],
-                stalls(&answer),
+                stall_reasons(&answer),
                 vec![next.to_owned()],
             ]
             .concat()
@@ -298,19 +298,19 @@ fn transfers_lines(answer: &RingStatus) -> Vec<String> {
             if row.up { "up" } else { "down" }.to_owned(),
             if row.adopted { "adopted" } else { "waiting" }.to_owned(),
             format!("{} of {}", row.done, row.total),
-            size(row.bytes),
+            format_size(row.bytes),
             if row.clean {
                 "nothing"
             } else {
                 "not known yet"
             }
             .to_owned(),
-            row.progress.map(progress).unwrap_or_default(),
+            row.progress.map(format_progress).unwrap_or_default(),
         ]
     });
     let mut lines = vec![state_line(answer)];
     lines.extend(table(columns, rows));
-    lines.extend(stalls(answer).iter().map(|text| format!("! {text}")));
+    lines.extend(stall_reasons(answer).iter().map(|text| format!("! {text}")));
     lines
 }
 
@@ -324,28 +324,28 @@ pub(crate) struct TransfersArgs {
 
 impl TransfersArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let people = out.format() == OutputFormat::Table && !out.is_kept();
-        let mut screen = (people && io::stdout().is_terminal()).then(Screen::default);
-        let mut told = Vec::new();
+        let is_text = out.format() == OutputFormat::Table && !out.is_captured();
+        let mut screen = (is_text && io::stdout().is_terminal()).then(Screen::default);
+        let mut printed = Vec::new();
         loop {
             let answer = client.admin().transfers().await?;
             let lines = transfers_lines(&answer);
             let view = TransfersView::new(&answer);
-            let over = !self.watch || is_change_over(&answer);
-            if !over && out.format() == OutputFormat::Json && !out.is_kept() && lines != told {
+            let is_done = !self.watch || is_change_complete(&answer);
+            if !is_done && out.format() == OutputFormat::Json && !out.is_captured() && lines != printed {
                 out.answer(&view, Vec::new)?;
             }
             match &mut screen {
                 Some(screen) if self.watch => screen.show(&lines)?,
-                _ if over => return out.answer(view, || lines),
-                _ if people && lines != told => lines.iter().for_each(|line| note(line)),
+                _ if is_done => return out.answer(view, || lines),
+                _ if is_text && lines != printed => lines.iter().for_each(|line| note(line)),
                 _ => {}
             }
-            if over {
+            if is_done {
                 return Ok(());
             }
-            told = lines;
-            tokio::time::sleep(LOOK).await;
+            printed = lines;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -357,14 +357,14 @@ pub(crate) async fn wait(
     limit: Option<Duration>,
     out: &mut Out,
 ) -> Result<(), Failure> {
-    let until = tokio::time::Instant::now() + limit.unwrap_or(WAIT);
-    let mut told = WaitNotes::default();
+    let until = tokio::time::Instant::now() + limit.unwrap_or(DEFAULT_TIMEOUT);
+    let mut notes = WaitNotes::default();
     loop {
         let answer = client.admin().transfers().await?;
-        if is_change_over(&answer) {
+        if is_change_complete(&answer) {
             return out.answer(TransfersView::new(&answer), || vec![state_line(&answer)]);
         }
-        let delay = delay(&answer);
+        let delay = delay_reason(&answer);
         if tokio::time::Instant::now() >= until {
             let epoch = answer.epoch;
             let state = &answer.state;
@@ -373,11 +373,11 @@ pub(crate) async fn wait(
             return Err(Failure::new(code, message));
         }
         let rows = answer.transfers.iter();
-        told.waits_for_jobs(
+        notes.report_jobs(
             &delay,
             rows.filter_map(|row| Some((row.node.as_str(), row.progress?))),
         );
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

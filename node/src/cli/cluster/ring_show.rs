@@ -50,7 +50,7 @@ fn ring_lines(ring: &Ring, view: &RingView<'_>) -> Vec<String> {
     let placements = view.placements.iter();
     lines.extend(placements.map(|(name, counts)| format!("placement {name}   {counts}")));
     let list = |site: &str, partition| {
-        let nodes = ring.first_in(site, partition, u8::MAX).iter();
+        let nodes = ring.preference_list(site, partition, u8::MAX).iter();
         let members = nodes.filter_map(|node| ring.member(*node));
         let names = members
             .map(|member| member.name.as_str())

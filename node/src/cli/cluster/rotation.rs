@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use quorate_wire::NodeStatus;
 
 /// Returns a warning if the nodes are not all at the same step of a rotation.
-pub(super) fn unfinished_step(nodes: &[NodeStatus]) -> Option<String> {
+pub(super) fn mixed_ca_warning(nodes: &[NodeStatus]) -> Option<String> {
     let mut steps: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for node in nodes.iter().filter(|node| !node.issuer.is_empty()) {
         let step = (&node.issuer, &node.trusted_issuers);
@@ -25,7 +25,7 @@ pub(super) fn unfinished_step(nodes: &[NodeStatus]) -> Option<String> {
 }
 
 /// Returns a warning if `node` could not connect to all others after a restart.
-pub(super) fn lockout(node: &NodeStatus, nodes: &[NodeStatus]) -> Option<String> {
+pub(super) fn lockout_warning(node: &NodeStatus, nodes: &[NodeStatus]) -> Option<String> {
     let refuses =
         |one: &NodeStatus, other: &NodeStatus| !one.trusted_issuers.contains(&other.issuer);
     let peers: Vec<&str> = nodes

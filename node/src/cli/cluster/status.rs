@@ -9,14 +9,14 @@ use quorate_ring::Phase;
 use quorate_server::view::{
     self,
     cluster::{SiteView, StatusView, gc_blockers},
-    health::{conditions, delay, stalls},
-    text::{duration, progress, size},
+    health::{conditions, delay_reason, stall_reasons},
+    text::{format_duration, format_progress, format_size},
 };
 use quorate_wire::{
     ClusterStatus, ConditionKind, ConnectCause, GcBlocker, NodeState, NodeStatus, SiteLag,
 };
 
-use super::{finalize, rotation::unfinished_step};
+use super::{finalize, rotation::mixed_ca_warning};
 use crate::cli::{
     failure::Failure,
     terminal::{
@@ -25,7 +25,7 @@ use crate::cli::{
             Column::{Left, LeftIfUsed, Right},
             table,
         },
-        watch::{self, Rendered},
+        watch::{self, RenderedOutput},
     },
 };
 
@@ -45,30 +45,30 @@ pub(crate) struct StatusArgs {
 
 impl StatusArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let look = async || {
+        let fetch = async || {
             let status = client.admin().status().await?;
             let mut lines = status_lines(&status, self.all);
             if status.ring_state != Phase::Stable
                 && let Ok(ring) = client.admin().transfers().await
                 && ring.state != Phase::Stable
             {
-                let delay = delay(&ring);
+                let delay = delay_reason(&ring);
                 // A stalled transfer is reported both by its node and by the ring.
-                for stall in stalls(&ring) {
+                for stall in stall_reasons(&ring) {
                     let repeated = format!("! {stall}");
                     lines.retain(|line| *line != repeated);
                 }
                 lines.push(format!("ring change: {delay}"));
             }
-            Ok(Rendered {
+            Ok(RenderedOutput {
                 json: view::json(StatusView::new(&status)),
                 lines,
             })
         };
         if self.watch {
-            return watch::watch(out, look).await;
+            return watch::watch(out, fetch).await;
         }
-        let Rendered { json, lines } = look().await?;
+        let RenderedOutput { json, lines } = fetch().await?;
         out.answer(json, || lines)
     }
 }
@@ -106,12 +106,12 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
             node.zone.clone(),
             node.state.to_string(),
             format!("{:.1}%", f64::from(node.owned_millionths) / 10_000.0),
-            own(size(node.disk_bytes)),
+            own(format_size(node.disk_bytes)),
             own(node.hints_held.to_string()),
             node.hints_owed.to_string(),
             own(node.corrupt.to_string()),
             own(node.behind_keys.to_string()),
-            own(duration(node.uptime_seconds)),
+            own(format_duration(node.uptime_seconds)),
             own(node.engine_name().to_owned()),
             own(node.version.clone().unwrap_or_default()),
         ]
@@ -127,7 +127,7 @@ fn site_table(sites: &[SiteView<'_>]) -> Vec<String> {
     let behind = |lag: &SiteLag| {
         let time = lag.agreed_seconds_ago.map_or_else(
             || "an unknown time".to_owned(),
-            |seconds| format!("at most {}", duration(seconds + 1)),
+            |seconds| format!("at most {}", format_duration(seconds + 1)),
         );
         match lag.behind_keys {
             0 => format!("{} by {time}", lag.site),
@@ -152,7 +152,7 @@ fn site_table(sites: &[SiteView<'_>]) -> Vec<String> {
 /// Returns a row for each zone, and for each node that needs attention.
 fn summary_tables(nodes: &[NodeStatus]) -> Vec<String> {
     let mut lines = summary::zone_table(nodes);
-    let unusual = summary::unusual(nodes);
+    let unusual = summary::nodes_needing_attention(nodes);
     if !unusual.is_empty() {
         lines.extend(node_table(&unusual));
     }
@@ -170,7 +170,7 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
             lines.map(|line| (node.name.as_str(), line))
         });
         if is_summary {
-            summary::without_repeats(lines.collect())
+            summary::merge_similar_lines(lines.collect())
         } else {
             lines.map(|(_, line)| line).collect()
         }
@@ -202,9 +202,9 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
         .iter()
         .filter(|node| node.state == NodeState::Down)
         .count();
-    let most = 2 * down > nodes.len();
-    let remarks = about_each(&|node| remarks(node, most || lost.contains(&node.site.as_str())));
-    let remarks = remarks.into_iter().chain(lost.iter().map(|site| {
+    let most_down = 2 * down > nodes.len();
+    let warnings = about_each(&|node| node_warnings(node, most_down || lost.contains(&node.site.as_str())));
+    let warnings = warnings.into_iter().chain(lost.iter().map(|site| {
         format!(
             "site {site} is down or unreachable from here. To see the impact: quorate cluster \
              check --down-site {site}"
@@ -213,22 +213,22 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
     let alone = "most members appear to be down, but the cause may be a network partition. If \
         they are permanently lost, make sure that they are stopped, run quorate ring stage \
         remove NODE --dead for each, and then quorate ring plan";
-    let remarks = remarks.chain(most.then(|| alone.to_owned()));
-    let mut failures = unreachable(nodes);
+    let warnings = warnings.chain(most_down.then(|| alone.to_owned()));
+    let mut failures = connection_warnings(nodes);
     if is_summary && failures.len() > FAILURES_SHOWN {
         let more = failures.split_off(FAILURES_SHOWN).len();
         failures.push(format!("{more} more connections between nodes are failing"));
     }
-    let remarks = remarks.chain(failures).chain(stuck(nodes));
-    let remarks = remarks.chain(unfinished_step(nodes));
-    let remarks = remarks.chain(finalize::remark(status));
-    let remarks = remarks.chain(gc_blockers(nodes).into_iter().map(|blocker| {
+    let warnings = warnings.chain(failures).chain(majority_lost_warning(nodes));
+    let warnings = warnings.chain(mixed_ca_warning(nodes));
+    let warnings = warnings.chain(finalize::upgrade_warning(status));
+    let warnings = warnings.chain(gc_blockers(nodes).into_iter().map(|blocker| {
         let GcBlocker { node, reason, .. } = blocker;
-        let time = duration(blocker.seconds);
+        let time = format_duration(blocker.seconds);
         format!("{node} has blocked tombstone GC for {time}: it {reason}")
     }));
-    let remarks = remarks.chain(status.under_replicated.iter().map(ToString::to_string));
-    lines.extend(remarks.map(|text| format!("! {text}")));
+    let warnings = warnings.chain(status.under_replicated.iter().map(ToString::to_string));
+    lines.extend(warnings.map(|text| format!("! {text}")));
     let lines = lines.iter().flat_map(|text| text.lines());
     lines.map(str::to_owned).collect()
 }
@@ -244,36 +244,36 @@ fn job_lines(node: &NodeStatus) -> impl Iterator<Item = String> {
         (what, build.progress)
     });
     jobs.chain(builds)
-        .map(|(what, job)| format!("{what} on {}: {}", node.name, progress(job)))
+        .map(|(what, job)| format!("{what} on {}: {}", node.name, format_progress(job)))
 }
 
 /// Returns a remark for each failed connection between two nodes that are up, and one for each node that
 /// may only look down because of its certificate or the network. Such a node cannot report its own condition.
-fn unreachable(nodes: &[NodeStatus]) -> Vec<String> {
+fn connection_warnings(nodes: &[NodeStatus]) -> Vec<String> {
     let is_up = |name: &str| {
         nodes
             .iter()
             .any(|node| node.name == name && node.state.is_alive())
     };
-    let mut remarks = Vec::new();
+    let mut warnings = Vec::new();
     let mut down = BTreeMap::new();
     for node in nodes {
         for (peer, cause, why) in node.connect_failures() {
-            let remark = format!("{} cannot connect to {peer} at {why}", node.name);
+            let warning = format!("{} cannot connect to {peer} at {why}", node.name);
             if is_up(peer) {
-                remarks.push(remark);
+                warnings.push(warning);
             } else if cause != ConnectCause::Other {
-                down.entry((cause, peer)).or_insert(remark);
+                down.entry((cause, peer)).or_insert(warning);
             }
         }
     }
-    remarks.extend(down.into_values());
-    remarks
+    warnings.extend(down.into_values());
+    warnings
 }
 
 /// Returns a warning if most members have lost their data. Their rebuild needs the agreement of a
 /// majority, which then does not exist.
-fn stuck(nodes: &[NodeStatus]) -> Option<String> {
+fn majority_lost_warning(nodes: &[NodeStatus]) -> Option<String> {
     let rebuilding = nodes.iter().filter(|node| node.rebuilding).count();
     (2 * rebuilding > nodes.len()).then(|| {
         "most members have lost their data, so they cannot rebuild automatically. Stop them, \
@@ -284,55 +284,55 @@ fn stuck(nodes: &[NodeStatus]) -> Option<String> {
     })
 }
 
-/// Returns the remarks about one node. `is_told` is true if another remark tells that it is down.
-fn remarks(node: &NodeStatus, is_told: bool) -> Vec<String> {
+/// Returns the remarks about one node. `is_reported` is true if another remark tells that it is down.
+fn node_warnings(node: &NodeStatus, is_reported: bool) -> Vec<String> {
     let name = &node.name;
-    let mut remarks = Vec::new();
+    let mut warnings = Vec::new();
     match node.state {
-        NodeState::Suspect => remarks.push(format!("{name} is not responding; it may be down")),
-        NodeState::Down if is_told => {}
-        NodeState::Down => remarks.push(format!(
+        NodeState::Suspect => warnings.push(format!("{name} is not responding; it may be down")),
+        NodeState::Down if is_reported => {}
+        NodeState::Down => warnings.push(format!(
             "{name} is down. If it will not come back: quorate ring stage remove {name} --dead"
         )),
-        NodeState::Joining if node.applicant => remarks.push(format!(
+        NodeState::Joining if node.applicant => warnings.push(format!(
             "{name} asks to join. Joining gives it access to all data, so continue only if you \
              recognise the node: quorate ring stage join {name}"
         )),
         NodeState::Up | NodeState::Joining | NodeState::Leaving
             if !node.has_answered() && node.conditions.is_empty() =>
         {
-            remarks.push(format!(
+            warnings.push(format!(
                 "{name} has not responded; it may be starting or stopping"
             ));
         }
         NodeState::Up | NodeState::Joining | NodeState::Leaving => {}
     }
-    remarks.extend(
+    warnings.extend(
         conditions(node)
             .into_iter()
             .map(|condition| condition.message),
     );
     if node.gaps > 0 && !node.has_data_loss() {
-        remarks.push(format!(
+        warnings.push(format!(
             "{name} has lost the records in a corrupt block. It rebuilds them automatically once \
              all their other replicas are up and the ring is stable"
         ));
     }
-    remarks.extend_from_slice(&node.stalls);
+    warnings.extend_from_slice(&node.stalls);
     if node.rebuilding {
-        remarks.push(format!(
+        warnings.push(format!(
             "{name} is rebuilding: its replicas do not count towards read quorums"
         ));
     }
     if node.quarantine > 0 {
         let count = node.quarantine;
-        remarks.push(format!(
+        warnings.push(format!(
             "{name} has {count} records in quarantine because they could bring back deleted data. \
              To review them: quorate salvage {name}"
         ));
     }
     if node.draining && node.state.is_alive() {
-        remarks.push(format!(
+        warnings.push(format!(
             "{name} is draining: clients use other nodes. To undo this: quorate drain {name} --undo"
         ));
     }
@@ -340,12 +340,12 @@ fn remarks(node: &NodeStatus, is_told: bool) -> Vec<String> {
     if node.corrupt > 0 && !kinds.any(|kind| kind == ConditionKind::CorruptionFound) {
         let count = node.corrupt;
         let repaired = node.repaired;
-        remarks.push(format!(
+        warnings.push(format!(
             "{name} has found {count} corrupt records and repaired {repaired}; its disk may be \
              failing. To check all replicas: quorate verify"
         ));
     }
-    remarks
+    warnings
 }
 
 #[cfg(test)]
@@ -370,9 +370,9 @@ mod tests {
         };
         let mut lines = status_lines(&status, false);
         lines.retain(|line| line.starts_with('!'));
-        let time = duration(7_200);
-        let remark = format!("! n4 has blocked tombstone GC for {time}: it is not up");
-        assert_eq!(lines, [remark]);
+        let time = format_duration(7_200);
+        let warning = format!("! n4 has blocked tombstone GC for {time}: it is not up");
+        assert_eq!(lines, [warning]);
     }
 
     #[test]
@@ -394,8 +394,8 @@ mod tests {
         };
         let mut lines = status_lines(&status, false);
         lines.retain(|line| line.starts_with('!'));
-        let remark = "! n2 has not responded; it may be starting or stopping";
-        assert_eq!(lines, [remark]);
+        let warning = "! n2 has not responded; it may be starting or stopping";
+        assert_eq!(lines, [warning]);
     }
 
     #[test]

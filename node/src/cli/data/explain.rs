@@ -1,7 +1,7 @@
 //! `quorate explain`: shows where a key lives, and what each replica holds.
 
 use quorate_client::Client;
-use quorate_server::view::{data::ExplainView, text::show_value};
+use quorate_server::view::{data::ExplainView, text::format_value};
 use quorate_wire::{AgreementReport, Explanation, Name, RoundReport};
 
 use super::target::KeyArgs;
@@ -45,13 +45,13 @@ fn explained_lines(key: &Name, reply: &Explanation) -> Vec<String> {
     )];
     for (number, replica) in (1..).zip(&reply.replicas) {
         let versions = match (replica.versions.len(), &replica.agreement) {
-            (_, Some(agreement)) => agreement_text(agreement),
+            (_, Some(agreement)) => paxos_state_text(agreement),
             (0, None) => String::new(),
-            (1, None) => format!("1 version    {}", clock_text(&replica.clock)),
+            (1, None) => format!("1 version    {}", version_vector_text(&replica.clock)),
             (many, None) => format!(
                 "{:<12} {}",
                 format!("{many} versions"),
-                clock_text(&replica.clock)
+                version_vector_text(&replica.clock)
             ),
         };
         let line = format!(
@@ -67,13 +67,13 @@ fn explained_lines(key: &Name, reply: &Explanation) -> Vec<String> {
         let conflicts = replica.versions.iter().flat_map(show_conflicts);
         lines.extend(
             values
-                .map(show_value)
+                .map(format_value)
                 .chain(conflicts)
                 .map(|text| format!("      {text}")),
         );
     }
     for hint in &reply.hints {
-        let clock = clock_text(&hint.clock);
+        let clock = version_vector_text(&hint.clock);
         lines.push(format!(
             "  hint on {} for {} {clock}",
             hint.holder, hint.owner
@@ -85,7 +85,7 @@ fn explained_lines(key: &Name, reply: &Explanation) -> Vec<String> {
     lines
 }
 
-fn agreement_text(agreement: &AgreementReport) -> String {
+fn paxos_state_text(agreement: &AgreementReport) -> String {
     let round =
         |round: &RoundReport| format!("round {}.{} of {}", round.epoch, round.number, round.node);
     let mut text = format!(
@@ -103,7 +103,7 @@ fn agreement_text(agreement: &AgreementReport) -> String {
 }
 
 /// Formats a version vector. The first characters of an actor's id suffice to tell actors apart.
-fn clock_text(clock: &[(String, u64)]) -> String {
+fn version_vector_text(clock: &[(String, u64)]) -> String {
     let entries = clock
         .iter()
         .map(|(actor, count)| match actor.split_once(':') {

@@ -31,17 +31,17 @@ const CONTEXTS_BYTES_MAX: usize = 64 << 10;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LastAnswer {
     /// The user saw all values that this causal context covers, so a write with it is safe.
-    All(Context),
+    Complete(Context),
     /// The key did not exist.
-    Nothing,
+    KeyAbsent,
     /// The user saw only some of the siblings, so reusing the answer's context would overwrite unseen values.
-    Part,
+    UnseenSiblings,
 }
 
 /// Remembers the last answer about a key.
 pub(crate) fn remember(client: &Client, bucket: &str, key: &Name, seen: &LastAnswer) {
     if let Some(dir) = state_dir() {
-        let name = name(bucket, key);
+        let name = key_hash(bucket, key);
         // Ignore errors: the command itself has succeeded, and `--context last` reports a missing
         // context.
         let _ = append(&dir.join("contexts"), client.cluster(), &name, seen);
@@ -49,21 +49,21 @@ pub(crate) fn remember(client: &Client, bucket: &str, key: &Name, seen: &LastAns
 }
 
 /// Returns the context of the last answer about a key, or `None` if the key did not exist.
-pub(crate) fn last(client: &Client, bucket: &str, key: &Name) -> Result<Option<Context>, Failure> {
+pub(crate) fn read_saved(client: &Client, bucket: &str, key: &Name) -> Result<Option<Context>, Failure> {
     let path = state_dir().map(|dir| dir.join("contexts"));
     let text = path.and_then(|path| fs::read_to_string(path).ok());
     let found = find(
         text.as_deref().unwrap_or_default(),
         client.cluster(),
-        &name(bucket, key),
+        &key_hash(bucket, key),
     );
     let shown = show_name(key);
     let why = match found {
-        Ok(LastAnswer::All(context)) => return Ok(Some(context)),
-        Ok(LastAnswer::Nothing) => return Ok(None),
-        Ok(LastAnswer::Part) => format!("key {shown} has values that you have not read yet"),
-        Err(NoContext::Unknown) => format!("no context is saved for key {shown}"),
-        Err(NoContext::Foreign) => {
+        Ok(LastAnswer::Complete(context)) => return Ok(Some(context)),
+        Ok(LastAnswer::KeyAbsent) => return Ok(None),
+        Ok(LastAnswer::UnseenSiblings) => format!("key {shown} has values that you have not read yet"),
+        Err(NoContext::NotSaved) => format!("no context is saved for key {shown}"),
+        Err(NoContext::OtherCluster) => {
             format!("the saved context for key {shown} belongs to another cluster")
         }
     };
@@ -87,22 +87,22 @@ pub(crate) fn last(client: &Client, bucket: &str, key: &Name) -> Result<Option<C
 /// Why `--context last` finds no usable causal context for a key.
 #[derive(Debug, PartialEq, Eq)]
 enum NoContext {
-    Unknown,
-    Foreign,
+    NotSaved,
+    OtherCluster,
 }
 
-fn name(bucket: &str, key: &Name) -> String {
+fn key_hash(bucket: &str, key: &Name) -> String {
     let mut hasher = blake3::Hasher::new_derive_key("quorate 2026 last context");
     hasher.update(&(bucket.len() as u64).to_le_bytes());
     hasher.update(bucket.as_bytes());
-    hasher.update(&quorate_wire::name::of_item(&key.key, &key.sort));
+    hasher.update(&quorate_wire::name::encode_item(&key.key, &key.sort));
     hex(&hasher.finalize().as_bytes()[..16])
 }
 
 /// Finds the newest line for a key. A line has the cluster, the hash of the key, and what was seen.
 fn find(text: &str, cluster: u128, name: &str) -> Result<LastAnswer, NoContext> {
     let cluster = format!("{cluster:032x}");
-    let mut missing = NoContext::Unknown;
+    let mut missing = NoContext::NotSaved;
     for line in text.lines().rev() {
         let mut words = line.split(' ');
         let of = words.next();
@@ -112,15 +112,15 @@ fn find(text: &str, cluster: u128, name: &str) -> Result<LastAnswer, NoContext> 
             continue;
         }
         if of != Some(&cluster) {
-            missing = NoContext::Foreign;
+            missing = NoContext::OtherCluster;
             continue;
         }
         return match seen {
-            Some("nothing") => Ok(LastAnswer::Nothing),
-            Some("part") => Ok(LastAnswer::Part),
+            Some("nothing") => Ok(LastAnswer::KeyAbsent),
+            Some("part") => Ok(LastAnswer::UnseenSiblings),
             text => {
                 let context = text.and_then(|text| Context::from_text(text).ok());
-                context.map(LastAnswer::All).ok_or(NoContext::Unknown)
+                context.map(LastAnswer::Complete).ok_or(NoContext::NotSaved)
             }
         };
     }
@@ -129,9 +129,9 @@ fn find(text: &str, cluster: u128, name: &str) -> Result<LastAnswer, NoContext> 
 
 fn append(path: &Path, cluster: u128, name: &str, seen: &LastAnswer) -> io::Result<()> {
     let seen = match seen {
-        LastAnswer::All(context) => context.to_text(),
-        LastAnswer::Nothing => "nothing".to_owned(),
-        LastAnswer::Part => "part".to_owned(),
+        LastAnswer::Complete(context) => context.to_text(),
+        LastAnswer::KeyAbsent => "nothing".to_owned(),
+        LastAnswer::UnseenSiblings => "part".to_owned(),
     };
     let line = format!("{cluster:032x} {name} {seen}\n");
     let mut file = OpenOptions::new();
@@ -141,13 +141,13 @@ fn append(path: &Path, cluster: u128, name: &str, seen: &LastAnswer) -> io::Resu
     if file.metadata()?.len() <= CONTEXTS_BYTES_MAX as u64 {
         return Ok(());
     }
-    let kept = newest(&fs::read_to_string(path)?, CONTEXTS_BYTES_MAX / 2);
+    let kept = compact_lines(&fs::read_to_string(path)?, CONTEXTS_BYTES_MAX / 2);
     replace_file(path, kept.as_bytes(), 0o600)
 }
 
 /// Compacts the file's text: keeps only the newest line for each key, and drops the oldest of these
 /// until the rest fits into `bytes_max`.
-fn newest(text: &str, bytes_max: usize) -> String {
+fn compact_lines(text: &str, bytes_max: usize) -> String {
     let mut known = BTreeSet::new();
     let mut bytes = 0;
     let lines = text.lines().rev();
@@ -163,16 +163,16 @@ fn newest(text: &str, bytes_max: usize) -> String {
     kept.join("\n")
 }
 
-/// Parses the argument of `--context`. Returns `None` for `last` if the last answer about the key
+/// Parses the argument of `--context`. Returns `None` for `read_saved` if the last answer about the key
 /// had no context.
-pub(super) fn context(
+pub(super) fn parse_context(
     text: &str,
     client: &Client,
     bucket: &str,
     key: &Name,
 ) -> Result<Option<Context>, Failure> {
     if text == "last" {
-        return last(client, bucket, key);
+        return read_saved(client, bucket, key);
     }
     let context = Context::from_text(text);
     context
@@ -184,33 +184,33 @@ pub(super) fn context(
 mod tests {
     use super::*;
 
-    fn seen(text: &str) -> LastAnswer {
-        LastAnswer::All(Context::from_text(text).unwrap())
+    fn complete(text: &str) -> LastAnswer {
+        LastAnswer::Complete(Context::from_text(text).unwrap())
     }
 
     #[test]
     fn the_last_answer_about_a_key_counts_and_other_clusters_do_not() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("contexts");
-        let k = name("b", &"k".into());
-        let l = name("b", &"l".into());
-        assert_ne!(k, name("bk", &"".into()));
+        let k = key_hash("b", &"k".into());
+        let l = key_hash("b", &"l".into());
+        assert_ne!(k, key_hash("bk", &"".into()));
         for (cluster, key, seen) in [
-            (1, &k, seen("AAAA")),
-            (1, &l, LastAnswer::Part),
-            (1, &k, seen("BBBB")),
-            (2, &k, LastAnswer::Nothing),
+            (1, &k, complete("AAAA")),
+            (1, &l, LastAnswer::UnseenSiblings),
+            (1, &k, complete("BBBB")),
+            (2, &k, LastAnswer::KeyAbsent),
         ] {
             append(&path, cluster, key, &seen).unwrap();
         }
         let text = fs::read_to_string(&path).unwrap();
-        assert_eq!(find(&text, 1, &k), Ok(seen("BBBB")));
-        assert_eq!(find(&text, 1, &l), Ok(LastAnswer::Part));
-        assert_eq!(find(&text, 2, &k), Ok(LastAnswer::Nothing));
-        assert_eq!(find(&text, 3, &k), Err(NoContext::Foreign));
+        assert_eq!(find(&text, 1, &k), Ok(complete("BBBB")));
+        assert_eq!(find(&text, 1, &l), Ok(LastAnswer::UnseenSiblings));
+        assert_eq!(find(&text, 2, &k), Ok(LastAnswer::KeyAbsent));
+        assert_eq!(find(&text, 3, &k), Err(NoContext::OtherCluster));
         assert_eq!(
-            find(&text, 1, &name("b", &"m".into())),
-            Err(NoContext::Unknown)
+            find(&text, 1, &key_hash("b", &"m".into())),
+            Err(NoContext::NotSaved)
         );
     }
 
@@ -219,7 +219,7 @@ mod tests {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("contexts");
-        let context = seen(&"A".repeat(400));
+        let context = complete(&"A".repeat(400));
         std::thread::scope(|scope| {
             for writer in 0..4_u8 {
                 let path = &path;
@@ -229,7 +229,7 @@ mod tests {
                         append(
                             path,
                             1,
-                            &name("b", &Name::plain(vec![writer, key])),
+                            &key_hash("b", &Name::from_key(vec![writer, key])),
                             context,
                         )
                         .unwrap();
@@ -237,7 +237,7 @@ mod tests {
                 });
             }
         });
-        let last = name("b", &"last".into());
+        let last = key_hash("b", &"last".into());
         append(&path, 1, &last, &context).unwrap();
         let text = fs::read_to_string(&path).unwrap();
         assert!(text.len() <= CONTEXTS_BYTES_MAX, "{}", text.len());

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use quorate_client::Context;
-use quorate_server::view::text::{hex, rfc3339, show_value};
+use quorate_server::view::text::{hex, rfc3339, format_value};
 use quorate_wire::{GetReply, Name, Version, WriteReply};
 
 use crate::cli::terminal::quoting::{program, quote, show_conflicts};
 
 /// Returns the two commands that read the siblings of a key and replace them with one value.
-fn resolving(bucket: &str, name: &Name) -> [String; 2] {
+fn resolve_commands(bucket: &str, name: &Name) -> [String; 2] {
     let program = program();
     let bucket = quote(bucket.as_bytes());
     // Make the name usable as command-line arguments: use hex if it contains a NUL byte, and put `--`
@@ -42,7 +42,7 @@ pub(super) fn merged_document(written: &WriteReply) -> Option<&Version> {
     first.filter(|version| version.value.is_some() && version.op_id.iter().all(|byte| *byte == 0))
 }
 
-pub(super) fn written_lines(bucket: &str, key: &Name, written: &WriteReply) -> Vec<String> {
+pub(super) fn write_reply_lines(bucket: &str, key: &Name, written: &WriteReply) -> Vec<String> {
     let durable = match &written.durable_on[..] {
         [] => format!("in the memory of {}", written.stored_on.join(", ")),
         nodes => format!("durable on {}", nodes.join(", ")),
@@ -80,16 +80,16 @@ pub(super) fn written_lines(bucket: &str, key: &Name, written: &WriteReply) -> V
         } else {
             format!("    {count} siblings now: this write had not seen the others")
         });
-        let [get, put] = resolving(bucket, key);
+        let [get, put] = resolve_commands(bucket, key);
         lines.push(format!("to resolve:  {get}"));
         lines.push(format!("             {put}"));
     }
     lines
 }
 
-pub(super) fn got_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<String> {
+pub(super) fn get_reply_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<String> {
     let answered = match got.fallbacks {
-        0 => format!("{} of {} replicas answered", got.answered, got.asked),
+        0 => format!("{} of {} replicas answered", got.answered, got.contacted),
         some => format!(
             "{} replicas answered, plus {some} fallback nodes standing in for unavailable replicas",
             got.answered.saturating_sub(some)
@@ -106,7 +106,7 @@ pub(super) fn got_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<String>
         return lines;
     }
     if got.siblings.len() > 1 {
-        lines.push(format!("to resolve:  {}", resolving(bucket, key)[1]));
+        lines.push(format!("to resolve:  {}", resolve_commands(bucket, key)[1]));
     } else if got
         .siblings
         .iter()
@@ -127,7 +127,7 @@ pub(super) fn value_lines<'a>(siblings: impl Iterator<Item = &'a Version>) -> Ve
     let mut siblings: Vec<&Version> = siblings.collect();
     siblings.sort_by_key(|sibling| sibling.written_at_ms);
     for (number, sibling) in (1..).zip(siblings) {
-        let value = show_value(sibling.value.as_deref().unwrap_or_default());
+        let value = format_value(sibling.value.as_deref().unwrap_or_default());
         let when = rfc3339(sibling.written_at_ms);
         let end = sibling.expires_at_ms.map(rfc3339);
         let end = end.map_or_else(String::new, |end| format!("    expires {end}"));

@@ -13,7 +13,7 @@ use tokio::{
     time::sleep,
 };
 
-use self::watchdog::{Job, Report, Watchdog};
+use self::watchdog::{LockedCommand, ExitReport, Watchdog};
 use crate::cli::{
     failure::Failure,
     terminal::{
@@ -23,9 +23,9 @@ use crate::cli::{
 };
 
 /// A wait for the lock is mentioned after this time.
-const TELL_AFTER: Duration = Duration::from_secs(1);
+const WAIT_NOTICE_AFTER: Duration = Duration::from_secs(1);
 /// The longest time between SIGTERM and SIGKILL, when a command must be stopped.
-const GRACE_MAX: Duration = Duration::from_secs(10);
+const KILL_GRACE_MAX: Duration = Duration::from_secs(10);
 
 /// Wait for a lock, run a command, and release the lock. The exit code is that of the command. If the lock
 /// may be lost, the command is stopped, and the exit code is 6. The command finds the fencing token, which is
@@ -76,34 +76,34 @@ impl LockArgs {
             .lock(&self.bucket, self.key.as_bytes())
             .holder(holder)
             .lease(self.lease);
-        let tell = async {
-            sleep(TELL_AFTER).await;
+        let time_out = async {
+            sleep(WAIT_NOTICE_AFTER).await;
             note("waiting for the lock");
             // Even a free lock takes a moment, so the shortest wait is longer than zero.
             sleep(
                 self.wait
                     .unwrap_or(Duration::MAX)
-                    .saturating_sub(TELL_AFTER),
+                    .saturating_sub(WAIT_NOTICE_AFTER),
             )
             .await;
         };
         let message = "timed out waiting for the lock; the command has not run";
         tokio::select! {
             lock = lock.acquire() => Ok(lock?),
-            () = tell => Err(Failure::new(ErrorCode::UnknownOutcome, message)),
+            () = time_out => Err(Failure::new(ErrorCode::UnknownOutcome, message)),
         }
     }
 
     /// Runs the command until all its processes have ended, and returns its exit code.
     async fn supervise(&self, lock: &LockGuard, signals: &mut Signals) -> Result<u8, Failure> {
         let mut child_ended = signal(SignalKind::child())?;
-        let mut held_until = tools::held_until(lock);
-        let job = Job {
+        let mut held_until = tools::lock_deadline(lock);
+        let job = LockedCommand {
             command: &self.command,
             token: lock.token(),
             held_until: held_until.borrow_and_update().into_std(),
             // A tenth of the lease is left after that time, and half of it is the command's.
-            grace: (self.lease / 20).min(GRACE_MAX),
+            grace: (self.lease / 20).min(KILL_GRACE_MAX),
         };
         let mut watchdog = Watchdog::start(&job)?;
         while !watchdog.has_ended()? {
@@ -117,12 +117,12 @@ impl LockArgs {
             }
         }
         match watchdog.finish() {
-            Report::Ended(code) => Ok(code),
-            Report::NotStarted(why) => Err(Failure::usage(format!(
+            ExitReport::Ended(code) => Ok(code),
+            ExitReport::NotStarted(why) => Err(Failure::usage(format!(
                 "{}: {why}",
                 self.command[0].display()
             ))),
-            Report::Stopped => Err(Failure::new(
+            ExitReport::Stopped => Err(Failure::new(
                 ErrorCode::Conflict,
                 "the lock may be lost, so the command was stopped",
             )),

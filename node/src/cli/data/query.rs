@@ -6,8 +6,8 @@ use std::{
 };
 
 use quorate_client::{Client, Cursor, Query, tools};
-use quorate_server::view::{data::ItemView, text::show_value};
-use quorate_wire::{FoundItem, Name, Source};
+use quorate_server::view::{data::ItemView, text::format_value};
+use quorate_wire::{QueryItem, Name, QuerySource};
 use serde::Serialize;
 use serde_json::json;
 
@@ -21,7 +21,7 @@ use crate::cli::{
 };
 
 /// How often a count or a delete reports its progress.
-const TELL_EVERY: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The options of all queries.
 #[derive(Debug, clap::Args)]
@@ -97,7 +97,7 @@ impl ItemsArgs {
         if !self.delete {
             return self
                 .query
-                .print(query, &Source::Items(key.into()), out)
+                .print(query, &QuerySource::Items(key.into()), out)
                 .await;
         }
         self.query.refuse_empty_bounds()?;
@@ -111,7 +111,7 @@ impl ItemsArgs {
         }
         let mut progress = Progress::new("deleted");
         let deleted = query
-            .delete_with(|count| progress.reached(count))
+            .delete_with(|count| progress.update(count))
             .await
             .map_err(|error| {
                 let advice = format!(
@@ -140,7 +140,7 @@ impl FindArgs {
             query = query.skipped();
         }
         self.query
-            .print(query, &Source::Index(self.index.clone()), out)
+            .print(query, &QuerySource::Index(self.index.clone()), out)
             .await?;
         if !self.skipped && out.format() == OutputFormat::Table && self.has_skipped(client).await {
             note(
@@ -204,35 +204,35 @@ impl QueryArgs {
     }
 
     /// Prints the items page by page, or their number.
-    async fn print(&self, mut query: Query, source: &Source, out: &mut Out) -> Result<(), Failure> {
+    async fn print(&self, mut query: Query, source: &QuerySource, out: &mut Out) -> Result<(), Failure> {
         let limit = self.limit.unwrap_or(u64::MAX);
         let mut progress = Progress::new("counted");
         let mut count = 0;
         out.begin_items();
-        let rest = loop {
+        let resume = loop {
             let page = tools::query(&query).await?;
             count += page.items.len() as u64;
             let next = page.cursor.map(Cursor::from_bytes);
-            let rest = next
+            let resume = next
                 .as_ref()
                 .filter(|_| count >= limit)
                 .map(Cursor::to_text);
             if self.count {
-                progress.reached(count);
+                progress.update(count);
             } else {
-                print_page(source, &page.items, rest.as_deref(), out)?;
+                print_page(source, &page.items, resume.as_deref(), out)?;
             }
-            match next.filter(|_| rest.is_none()) {
+            match next.filter(|_| resume.is_none()) {
                 Some(next) => query = query.after(&next).limit(limit - count),
-                None => break rest,
+                None => break resume,
             }
         };
         if self.count {
-            out.answer(json!({ "count": count, "cursor": rest }), || {
+            out.answer(json!({ "count": count, "cursor": resume }), || {
                 vec![count.to_string()]
             })?;
         }
-        if let Some(cursor) = rest.filter(|_| out.format() == OutputFormat::Table) {
+        if let Some(cursor) = resume.filter(|_| out.format() == OutputFormat::Table) {
             note(&format!("more may follow: --cursor {cursor}"));
         }
         Ok(())
@@ -247,17 +247,17 @@ struct ItemLine<'a> {
     cursor: Option<&'a str>,
 }
 
-/// Prints a line for each item. `rest` is the cursor, if the output ends before the range does.
+/// Prints a line for each item. `resume` is the cursor, if the output ends before the range does.
 fn print_page(
-    source: &Source,
-    items: &[FoundItem],
-    rest: Option<&str>,
+    source: &QuerySource,
+    items: &[QueryItem],
+    resume: Option<&str>,
     out: &mut Out,
 ) -> Result<(), Failure> {
     for (number, item) in (1..).zip(items) {
         let json = || ItemLine {
             item: ItemView::new(source, item),
-            cursor: rest.filter(|_| number == items.len()),
+            cursor: resume.filter(|_| number == items.len()),
         };
         out.item(json, || line(source, item))?;
     }
@@ -265,16 +265,16 @@ fn print_page(
 }
 
 /// Returns the name of an item, its values and conflicts, separated by tabs. A set's member has no value.
-fn line(source: &Source, item: &FoundItem) -> String {
+fn line(source: &QuerySource, item: &QueryItem) -> String {
     let name = match source {
-        Source::Items(_) => show_key(&item.sort),
-        Source::Index(_) => show_name(&Name::new(item.key.clone(), item.sort.clone())),
+        QuerySource::Items(_) => show_key(&item.sort),
+        QuerySource::Index(_) => show_name(&Name::new(item.key.clone(), item.sort.clone())),
     };
     let values = item
         .siblings
         .iter()
         .filter_map(|version| version.value.as_deref());
-    let values = values.filter(|value| !value.is_empty()).map(show_value);
+    let values = values.filter(|value| !value.is_empty()).map(format_value);
     [name]
         .into_iter()
         .chain(values)
@@ -285,25 +285,25 @@ fn line(source: &Source, item: &FoundItem) -> String {
 
 /// Tells now and then how far a long count or delete has come.
 struct Progress {
-    what: &'static str,
+    verb: &'static str,
     count: u64,
-    told: Instant,
+    printed_at: Instant,
 }
 
 impl Progress {
-    fn new(what: &'static str) -> Self {
+    fn new(verb: &'static str) -> Self {
         Self {
-            what,
+            verb,
             count: 0,
-            told: Instant::now(),
+            printed_at: Instant::now(),
         }
     }
 
-    fn reached(&mut self, count: u64) {
+    fn update(&mut self, count: u64) {
         self.count = count;
-        if self.told.elapsed() >= TELL_EVERY {
-            self.told = Instant::now();
-            note(&format!("{count} {} so far", self.what));
+        if self.printed_at.elapsed() >= PROGRESS_INTERVAL {
+            self.printed_at = Instant::now();
+            note(&format!("{count} {} so far", self.verb));
         }
     }
 }

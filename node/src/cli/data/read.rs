@@ -10,12 +10,12 @@ use quorate_server::view::{
 use quorate_wire::{ErrorCode, GetReply, Name};
 
 use super::{
-    last_context::{self, LastAnswer, context},
-    lines::{context_line, got_lines},
+    last_context::{self, LastAnswer, parse_context},
+    lines::{context_line, get_reply_lines},
     target::KeyArgs,
 };
 use crate::cli::{
-    bulk::record::still_exists,
+    bulk::record::check_same_bucket,
     failure::Failure,
     terminal::{
         input::Encoding,
@@ -77,7 +77,7 @@ impl GetArgs {
                 let seen = self
                     .unless
                     .as_ref()
-                    .map(|text| context(text, client, &self.target.bucket, key));
+                    .map(|text| parse_context(text, client, &self.target.bucket, key));
                 let unchanged = || {
                     Failure::new(
                         ErrorCode::UnknownOutcome,
@@ -93,9 +93,9 @@ impl GetArgs {
             }
         };
         let seen = match &got.context {
-            Some(_) if self.value && got.siblings.len() > 1 => LastAnswer::Part,
-            Some(context) => LastAnswer::All(Context::from_bytes(context.clone())),
-            None => LastAnswer::Nothing,
+            Some(_) if self.value && got.siblings.len() > 1 => LastAnswer::UnseenSiblings,
+            Some(context) => LastAnswer::Complete(Context::from_bytes(context.clone())),
+            None => LastAnswer::KeyAbsent,
         };
         last_context::remember(client, &self.target.bucket, key, &seen);
         Ok(got)
@@ -132,7 +132,7 @@ impl GetArgs {
             };
         }
         out.answer(ReadView::new(bucket, &key, &got), || {
-            let mut lines = got_lines(bucket, &key, &got);
+            let mut lines = get_reply_lines(bucket, &key, &got);
             lines.extend(
                 got.context
                     .iter()
@@ -180,6 +180,6 @@ impl KeysArgs {
             }
         }
         out.flush()?;
-        still_exists(client, &bucket.pinned()).await
+        check_same_bucket(client, &bucket.pinned()).await
     }
 }

@@ -7,8 +7,8 @@ use quorate_server::view::{data::WriteView, text::parse_duration};
 use quorate_wire::{ContentType, Name};
 
 use super::{
-    last_context::{self, LastAnswer, context},
-    lines::{context_line, value_lines, written_lines},
+    last_context::{self, LastAnswer, parse_context},
+    lines::{context_line, value_lines, write_reply_lines},
     target::KeyArgs,
     write_options::{WriteOptions, send},
 };
@@ -71,7 +71,7 @@ impl PutArgs {
             .apply(put.content_type(self.content_type.clone()));
         let (put, seen) = self
             .options
-            .apply(put, |text| context(text, client, bucket, key))?;
+            .apply(put, |text| parse_context(text, client, bucket, key))?;
         self.options.send(client, bucket, key, put, seen, out).await
     }
 }
@@ -102,7 +102,7 @@ impl PatchArgs {
         let bucket = self.target.bucket.as_str();
         let key = &self.target.name(&self.source.encoding)?;
         let patch = client.patch(bucket, &key.key, self.source.value(self.value.as_deref())?);
-        let parse = |text: &str| context(text, client, bucket, key);
+        let parse = |text: &str| parse_context(text, client, bucket, key);
         let (patch, seen) = self.options.apply(self.expiry.apply(patch), parse)?;
         self.options
             .send(client, bucket, key, patch, seen, out)
@@ -128,17 +128,17 @@ impl RenewArgs {
         let bucket = self.target.bucket.as_str();
         let key = &self.target.name(&self.encoding)?;
         let renew = self.expiry.apply(client.bucket(bucket).renew(&key.key));
-        let (renew, _) = (self.options).apply(renew, |text| context(text, client, bucket, key))?;
+        let (renew, _) = (self.options).apply(renew, |text| parse_context(text, client, bucket, key))?;
         let written = send(renew.sort(&key.sort), self.options.op_id, "").await?;
         // With siblings, the answer has the value. It is shown, so `--context last` may replace it.
         let seen = if written.unread_context.is_some() {
-            LastAnswer::Part
+            LastAnswer::UnseenSiblings
         } else {
-            LastAnswer::All(Context::from_bytes(written.context.clone()))
+            LastAnswer::Complete(Context::from_bytes(written.context.clone()))
         };
         last_context::remember(client, bucket, key, &seen);
         out.answer(WriteView::new(bucket, key, &written), || {
-            let mut lines = written_lines(bucket, key, &written);
+            let mut lines = write_reply_lines(bucket, key, &written);
             let values = written
                 .siblings
                 .iter()
@@ -235,7 +235,7 @@ impl IncrementArgs {
         let written = send(write, self.op_id, " --retry").await?;
         out.answer(WriteView::new(bucket, key, &written), || {
             let sum = written.number.iter().map(i64::to_string);
-            sum.chain(written_lines(bucket, key, &written)).collect()
+            sum.chain(write_reply_lines(bucket, key, &written)).collect()
         })
     }
 }
@@ -272,7 +272,7 @@ impl AppendArgs {
             .sort(&key.sort);
         let written = send(write, self.op_id, "").await?;
         out.answer(WriteView::new(bucket, key, &written), || {
-            written_lines(bucket, key, &written)
+            write_reply_lines(bucket, key, &written)
         })
     }
 }
@@ -308,7 +308,7 @@ impl MemberArgs {
         let add = client.add(bucket, &key.key, &key.sort);
         let (add, seen) = self
             .options
-            .apply(add, |text| context(text, client, bucket, key))?;
+            .apply(add, |text| parse_context(text, client, bucket, key))?;
         self.options.send(client, bucket, key, add, seen, out).await
     }
 

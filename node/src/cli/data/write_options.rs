@@ -6,8 +6,8 @@ use quorate_wire::{ErrorCode, Mode, Name, Version, WriteReply};
 use serde_json::json;
 
 use super::{
-    last_context::{self, LastAnswer, context},
-    lines::{context_line, merged_document, value_lines, written_lines},
+    last_context::{self, LastAnswer, parse_context},
+    lines::{context_line, merged_document, value_lines, write_reply_lines},
 };
 use crate::cli::{
     failure::Failure,
@@ -109,9 +109,9 @@ impl WriteOptions {
             &context.unwrap_or_default(),
         )
         .await?;
-        last_context::remember(client, bucket, key, &seen_by_writer(&written));
+        last_context::remember(client, bucket, key, &context_to_save(&written));
         out.answer(WriteView::new(bucket, key, &written), || {
-            let mut lines = written_lines(bucket, key, &written);
+            let mut lines = write_reply_lines(bucket, key, &written);
             lines.extend(value_lines(merged_document(&written).into_iter()));
             lines.extend(self.show_context.then(|| context_line(&written.context)));
             lines
@@ -132,12 +132,12 @@ impl WriteOptions {
         } else {
             None
         };
-        let planned = info.as_ref().map(|info| tools::planned_for(client, info));
+        let planned = info.as_ref().map(|info| tools::with_bucket_guard(client, info));
         let client = planned.as_ref().unwrap_or(client);
         // This command reads the key itself, so that an error can name the context.
         let delete = tools::without_implicit_context(client.delete(bucket, &key.key));
         let (mut delete, mut seen) = self.apply(delete, |text| {
-            let context = context(text, client, bucket, key)?;
+            let context = parse_context(text, client, bucket, key)?;
             // Fail if `--context last` finds no context. The delete would otherwise read the key
             // itself, and remove versions that the user has never seen.
             context.map(Some).ok_or_else(|| {
@@ -149,17 +149,17 @@ impl WriteOptions {
                 Failure::new(ErrorCode::NotFound, message)
             })
         })?;
-        let told = self.context.is_some() || self.if_match.is_some() || self.if_version.is_some();
+        let has_context = self.context.is_some() || self.if_match.is_some() || self.if_version.is_some();
         // Only with this mark does the node read a document. Some other modes refuse the mark.
         if info.is_some_and(|info| info.mode == Mode::Document) {
             delete = delete.blind();
         }
-        if !told && !blind {
+        if !has_context && !blind {
             let mut get = client.get(bucket, &key.key).sort(&key.sort);
             if let Some(sites) = self.sites {
                 get = get.sites(sites);
             }
-            let read = get.send().await.map_err(tools::before_delete)?;
+            let read = get.send().await.map_err(tools::with_delete_advice)?;
             let is_strong = read.version.is_some();
             if !is_strong && self.op_id.is_some() {
                 let message = "a delete with --op-id needs a context, because a retry could \
@@ -176,32 +176,32 @@ impl WriteOptions {
     }
 }
 
-/// Sends a write, with the operation id that the user has named, if any. `again` are the options that a
+/// Sends a write, with the operation id that the user has named, if any. `retry_flags` are the options that a
 /// repeat needs besides that id.
 pub(super) async fn send<Kind>(
     mut write: Write<Kind>,
     op_id: Option<OpId>,
-    again: &str,
+    retry_flags: &str,
 ) -> Result<WriteReply, Failure> {
     if let Some(id) = op_id {
         write = write.op_id(id);
     }
     tools::write(write)
         .await
-        .map_err(|error| write_failure(error, again))
+        .map_err(|error| write_failure(error, retry_flags))
 }
 
 /// Converts the error of a write. If the write may have been applied, the message shows how to repeat
 /// it as the same operation. The message spells out the context, because `--context last` may mean
 /// another context by then.
-fn write_failure(error: Error, again: &str) -> Failure {
+fn write_failure(error: Error, retry_flags: &str) -> Failure {
     let retry = error.retry();
     let mut failure = Failure::from(error);
     if let Retry::SameOperation(id) = retry {
         failure.details["op_id"] = json!(id.to_string());
         let message = &mut failure.message;
         *message = format!(
-            "{message}. To be sure, retry with --op-id {id}{again} so that the write is \
+            "{message}. To be sure, retry with --op-id {id}{retry_flags} so that the write is \
              applied only once"
         );
     }
@@ -210,12 +210,12 @@ fn write_failure(error: Error, again: &str) -> Failure {
 
 /// Returns what to remember for `--context last` after a write. If the answer lists siblings of
 /// other writers, its context must not be reused: it covers values that the user has not seen.
-fn seen_by_writer(written: &WriteReply) -> LastAnswer {
+fn context_to_save(written: &WriteReply) -> LastAnswer {
     let ours = |version: &Version| version.op_id == written.op_id;
     let is_shown = written.siblings.iter().all(ours) || merged_document(written).is_some();
     if is_shown && written.unread_context.is_none() {
-        LastAnswer::All(Context::from_bytes(written.context.clone()))
+        LastAnswer::Complete(Context::from_bytes(written.context.clone()))
     } else {
-        LastAnswer::Part
+        LastAnswer::UnseenSiblings
     }
 }

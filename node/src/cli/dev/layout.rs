@@ -15,7 +15,7 @@ use std::{
 use quorate_ring::{MAIN_SITE, Member, SiteCounts};
 use quorate_server::{
     config::{EngineSetting, MemberConfig},
-    dev::cut::Sides,
+    dev::cut::PartitionSides,
 };
 use quorate_wire::ErrorCode;
 
@@ -27,20 +27,20 @@ use crate::cli::{
     failure::Failure,
     files::replace_file,
     nodes::{
-        dev_options::DevShape,
+        dev_options::DevTopology,
         pki,
         texts::{self, site_setting},
     },
 };
 
-const PROFILE: &str = "client.toml";
-const MARKER: &str = ".incomplete";
-const LOCK: &str = ".lock";
-const TOKEN: &str = "http.token";
+const PROFILE_FILE: &str = "client.toml";
+const INCOMPLETE_MARKER: &str = ".incomplete";
+const LOCK_FILE: &str = ".lock";
+const TOKEN_FILE: &str = "http.token";
 /// The most nodes of a new cluster.
 const NODES_MAX: u16 = 100;
 /// By default, a node's Redis port is this much lower than its QUIC port.
-const REDIS_BELOW: u16 = 1_000;
+const REDIS_PORT_OFFSET: u16 = 1_000;
 
 /// The ports of a node for QUIC, HTTP and Redis clients.
 struct NodePorts {
@@ -78,22 +78,22 @@ fn origins_setting(origins: &[String]) -> String {
     format!("http_origins = {}\n", toml::Value::from(origins.to_vec()))
 }
 
-impl DevShape {
+impl DevTopology {
     /// Checks that the options agree with an existing dev cluster, whose nodes, ports and zones are fixed.
     pub(super) fn check(&self, nodes: &[DevNode]) -> Result<(), Failure> {
         let zones = nodes.iter().map(|node| &node.zone);
         let zones = zones.collect::<BTreeSet<_>>().len();
         let first = &nodes[0];
-        for (flag, given, is) in [
+        for (flag, given, actual) in [
             ("--nodes", self.nodes, nodes.len()),
             ("--base-port", self.base_port, first.quic.port().into()),
             ("--base-http", self.base_http, first.http.port().into()),
             ("--base-redis", self.base_redis, first.redis.port().into()),
             ("--zones", self.zones, zones),
         ] {
-            if given.is_some_and(|given| usize::from(given) != is) {
+            if given.is_some_and(|given| usize::from(given) != actual) {
                 return Err(Failure::usage(format!(
-                    "the cluster in this directory was created with {flag} {is}: omit {flag}, use \
+                    "the cluster in this directory was created with {flag} {actual}: omit {flag}, use \
                      another --dir, or delete its data and start again with --fresh"
                 )));
             }
@@ -122,10 +122,10 @@ impl DevShape {
                 )));
             }
         }
-        let is = &first.redis_multi;
-        if self.redis_multi.as_ref().is_some_and(|given| given != is) {
+        let actual = &first.redis_multi;
+        if self.redis_multi.as_ref().is_some_and(|given| given != actual) {
             return Err(Failure::usage(format!(
-                "the cluster in this directory has redis_multi = \"{is}\": change the setting in \
+                "the cluster in this directory has redis_multi = \"{actual}\": change the setting in \
                  each node.toml, use another --dir, or delete its data and start again with \
                  --fresh"
             )));
@@ -164,7 +164,7 @@ impl DevShape {
         }
     }
 
-    fn nodes(&self) -> u16 {
+    fn node_count(&self) -> u16 {
         let in_sites = |sites: &SiteCounts| sites.iter().map(|(_, count)| u16::from(count)).sum();
         self.sites
             .as_ref()
@@ -197,8 +197,8 @@ impl DevShape {
             port.ok_or_else(|| Failure::usage(message()))
         };
         let base = self.base_port.unwrap_or(7400);
-        let below = if base > REDIS_BELOW {
-            base - REDIS_BELOW
+        let below = if base > REDIS_PORT_OFFSET {
+            base - REDIS_PORT_OFFSET
         } else {
             6400
         };
@@ -217,10 +217,10 @@ pub(super) struct DevLock {
 
 impl DevLock {
     /// Locks the directory, and creates it if necessary.
-    pub(super) fn take(dir: &Path) -> Result<Self, Failure> {
+    pub(super) fn acquire(dir: &Path) -> Result<Self, Failure> {
         let problem = |error: io::Error| Failure::usage(format!("{}: {error}", dir.display()));
         fs::create_dir_all(dir).map_err(problem)?;
-        let file = File::create(dir.join(LOCK)).map_err(problem)?;
+        let file = File::create(dir.join(LOCK_FILE)).map_err(problem)?;
         match file.try_lock() {
             Ok(()) => Ok(Self { _file: file }),
             Err(TryLockError::WouldBlock) => {
@@ -240,10 +240,10 @@ pub(super) struct DevDirectory {
 impl DevDirectory {
     /// Whether the directory contains a complete cluster.
     pub(super) fn exists(dir: &Path) -> bool {
-        dir.join(PROFILE).exists()
+        dir.join(PROFILE_FILE).exists()
     }
 
-    pub(super) fn of(dir: &Path) -> Result<Self, Failure> {
+    pub(super) fn open(dir: &Path) -> Result<Self, Failure> {
         DevNode::all(dir)?;
         Ok(Self {
             dir: dir.to_owned(),
@@ -252,10 +252,10 @@ impl DevDirectory {
 
     /// The bearer token for HTTP, created on first use.
     pub(super) fn token(dir: &Path) -> Result<String, Failure> {
-        let path = dir.join(TOKEN);
+        let path = dir.join(TOKEN_FILE);
         if !path.exists() {
-            let token = pki::token(&dir.join("ca"), &pki::UserArgs::admin("dev-admin"), None)?.text;
-            pki::write(&path, &format!("{token}\n"), 0o600)?;
+            let token = pki::issue_token(&dir.join("ca"), &pki::UserArgs::admin("dev-admin"), None)?.text;
+            pki::write_new(&path, &format!("{token}\n"), 0o600)?;
         }
         Ok(fs::read_to_string(path)?.trim().to_owned())
     }
@@ -266,13 +266,13 @@ impl DevDirectory {
     }
 
     /// Creates the files of a new cluster.
-    pub(super) fn make(dir: &Path, shape: &DevShape) -> Result<Self, Failure> {
-        let marker = dir.join(MARKER);
+    pub(super) fn create(dir: &Path, shape: &DevTopology) -> Result<Self, Failure> {
+        let marker = dir.join(INCOMPLETE_MARKER);
         if marker.exists() {
             clear(dir)?;
         }
         let mut entries = fs::read_dir(dir)?.filter_map(Result::ok);
-        if let Some(entry) = entries.find(|entry| entry.file_name() != LOCK) {
+        if let Some(entry) = entries.find(|entry| entry.file_name() != LOCK_FILE) {
             let message = format!(
                 "{} is not a dev cluster and is not empty (it contains {}): use another --dir",
                 dir.display(),
@@ -280,18 +280,18 @@ impl DevDirectory {
             );
             return Err(Failure::usage(message));
         }
-        if shape.nodes() > NODES_MAX {
+        if shape.node_count() > NODES_MAX {
             return Err(Failure::usage(format!(
                 "a dev cluster can be created with at most {NODES_MAX} nodes"
             )));
         }
-        shape.ports(shape.nodes())?;
+        shape.ports(shape.node_count())?;
         File::create(&marker)?;
-        pki::ignore(dir, "*")?;
+        pki::write_gitignore(dir, "*")?;
         let layout = Self {
             dir: dir.to_owned(),
         };
-        match layout.fill(shape) {
+        match layout.write_files(shape) {
             Ok(()) => {
                 fs::remove_file(&marker)?;
                 Ok(layout)
@@ -304,11 +304,11 @@ impl DevDirectory {
         }
     }
 
-    fn fill(&self, shape: &DevShape) -> Result<(), Failure> {
+    fn write_files(&self, shape: &DevTopology) -> Result<(), Failure> {
         let ca = self.dir.join("ca");
         pki::create_ca(&ca, "dev", None)?;
         let mut members = String::new();
-        for number in 1..=shape.nodes() {
+        for number in 1..=shape.node_count() {
             let port = shape.ports(number)?.quic;
             members.push_str(&texts::member(&MemberConfig {
                 name: format!("n{number}"),
@@ -319,7 +319,7 @@ impl DevDirectory {
             }));
         }
         let cluster = format!("\n[cluster]\nname = \"dev\"\npartitions = 256\n{members}");
-        for number in 1..=shape.nodes() {
+        for number in 1..=shape.node_count() {
             self.create_node(
                 number,
                 shape.ports(number)?,
@@ -335,13 +335,13 @@ impl DevDirectory {
                 &cluster,
             )?;
         }
-        pki::client(
+        pki::issue_client(
             &ca,
             &pki::UserArgs::admin("dev-admin"),
             &self.dir.join("client"),
             None,
         )?;
-        self.write_lists()
+        self.write_node_lists()
     }
 
     /// Creates the certificate and configuration of one node. `before` and `after` are added to the
@@ -357,10 +357,10 @@ impl DevDirectory {
         let home = self.dir.join(format!("node{number}"));
         let hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
         let ca = self.dir.join("ca");
-        pki::node(&ca, &hosts, &home.join("tls"), &format!("n{number}"), None)?;
+        pki::issue_node(&ca, &hosts, &home.join("tls"), &format!("n{number}"), None)?;
         let NodePorts { quic, http, redis } = ports;
-        let cut = network::FILE;
-        let tls = texts::TLS;
+        let cut = network::CUT_FILE;
+        let tls = texts::TLS_SECTION;
         let text = format!(
             "name = \"n{number}\"\nlisten = \"127.0.0.1:{quic}\"\n\
              http = \"127.0.0.1:{http}\"\nredis = \"127.0.0.1:{redis}\"\n\
@@ -373,7 +373,7 @@ impl DevDirectory {
 
     /// Writes the files that list the nodes: a profile for each site if there are several, and `client.toml`
     /// with the nodes of the first. That profile names no site, so that `--node` can reach every node.
-    fn write_lists(&self) -> Result<(), Failure> {
+    fn write_node_lists(&self) -> Result<(), Failure> {
         let nodes = DevNode::all(&self.dir)?;
         let sites = by_site(&nodes);
         let profile = |own: &[&DevNode]| texts::profile(own.iter().map(|node| node.quic));
@@ -387,14 +387,14 @@ impl DevDirectory {
                 };
                 groups.entry(group).or_default().push(node.quic);
             }
-            let text = Sides(groups.into_values().collect()).to_string();
+            let text = PartitionSides(groups.into_values().collect()).to_string();
             replace_file(&self.dir.join(network::SITES_FILE), text.as_bytes(), 0o644)?;
         }
         for (site, own) in sites.iter().filter(|_| sites.len() > 1) {
             let text = format!("{}site = \"{site}\"\n", profile(own));
             fs::write(self.dir.join(Self::profile_of(site)), text)?;
         }
-        Ok(fs::write(self.dir.join(PROFILE), profile(&sites[0].1))?)
+        Ok(fs::write(self.dir.join(PROFILE_FILE), profile(&sites[0].1))?)
     }
 
     /// Returns the file name of the profile for the clients of a site.
@@ -439,8 +439,8 @@ impl DevDirectory {
             first.redis_multi
         );
         self.create_node(count + 1, ports, &zone, &join, "")?;
-        self.write_lists()?;
-        DevNode::find(&self.dir, count + 1)
+        self.write_node_lists()?;
+        DevNode::from_config(&self.dir, count + 1)
     }
 
     /// Reverts [`add`](Self::add): removes the new node from the dev cluster's files.
@@ -448,25 +448,25 @@ impl DevDirectory {
         fs::remove_dir_all(node.home())?;
         // The node may have been the only one of its site. Any other profile is written again.
         let _ = fs::remove_file(self.dir.join(Self::profile_of(&node.site)));
-        self.write_lists()
+        self.write_node_lists()
     }
 }
 
 /// Removes all files of a dev cluster, and `client.toml` first: without it the directory is
 /// incomplete.
 fn clear(dir: &Path) -> Result<(), Failure> {
-    let profile = dir.join(PROFILE);
+    let profile = dir.join(PROFILE_FILE);
     if profile.exists() {
-        File::create(dir.join(MARKER))?;
+        File::create(dir.join(INCOMPLETE_MARKER))?;
         fs::remove_file(profile)?;
     }
     let mut marked = None;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if entry.file_name() == LOCK {
+        if entry.file_name() == LOCK_FILE {
             continue;
         }
-        if entry.file_name() == MARKER {
+        if entry.file_name() == INCOMPLETE_MARKER {
             marked = Some(entry.path());
         } else if entry.file_type()?.is_dir() {
             fs::remove_dir_all(entry.path())?;

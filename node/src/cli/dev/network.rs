@@ -7,13 +7,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_server::dev::cut::{READING_AGE_MAX, Sides};
+use quorate_server::dev::cut::{FILE_CACHE_TTL, PartitionSides};
 
 use super::node::{DevNode, by_site};
 use crate::cli::{failure::Failure, files::replace_file};
 
 /// The name of the file, in the dev cluster's directory, that describes the simulated network partitions.
-pub(super) const FILE: &str = "cut";
+pub(super) const CUT_FILE: &str = "cut";
 /// The name of the file that lists the addresses of each site or zone, between which packets are delayed.
 pub(super) const SITES_FILE: &str = "sites";
 
@@ -28,9 +28,9 @@ pub(super) struct DevNetwork {
 impl DevNetwork {
     /// Reads the current simulated network partition. A node that was added since belongs to the
     /// side with the most nodes of its site, or else to the largest.
-    pub(super) fn of(dir: &Path) -> Result<Self, Failure> {
-        let mut network = Self::whole(dir)?;
-        let Sides(mut sides) = Sides::read(&network.file)?;
+    pub(super) fn read(dir: &Path) -> Result<Self, Failure> {
+        let mut network = Self::healed(dir)?;
+        let PartitionSides(mut sides) = PartitionSides::read(&network.file)?;
         let all = network.sides.concat();
         for side in &mut sides {
             side.retain(|node| all.contains(node));
@@ -62,10 +62,10 @@ impl DevNetwork {
     }
 
     /// Returns the dev cluster's network without any simulated partition, whatever the file says.
-    pub(super) fn whole(dir: &Path) -> Result<Self, Failure> {
+    pub(super) fn healed(dir: &Path) -> Result<Self, Failure> {
         let nodes = DevNode::all(dir)?;
         Ok(Self {
-            file: dir.join(FILE),
+            file: dir.join(CUT_FILE),
             sides: vec![nodes.iter().map(|node| node.quic).collect()],
             nodes,
         })
@@ -73,15 +73,15 @@ impl DevNetwork {
 
     /// Returns the current network with one more simulated partition, between these nodes and all others.
     pub(super) fn cut(dir: &Path, numbers: &[u16]) -> Result<Self, Failure> {
-        let mut network = Self::of(dir)?;
+        let mut network = Self::read(dir)?;
         if let Some(node) = network.nodes.iter().find(|node| !node.can_be_cut) {
             return Err(Failure::usage(format!(
                 "nothing was cut, because {} is not configured for simulated network partitions: \
-                 add dev_cut_file = \"../{FILE}\" at the top of its node.toml, and restart it",
+                 add dev_cut_file = \"../{CUT_FILE}\" at the top of its node.toml, and restart it",
                 node.name
             )));
         }
-        let address = |number: &u16| Ok(DevNode::numbered(dir, *number)?.quic);
+        let address = |number: &u16| Ok(DevNode::by_number(dir, *number)?.quic);
         let named: Vec<_> = numbers
             .iter()
             .map(address)
@@ -119,9 +119,9 @@ impl DevNetwork {
     /// Writes the file that describes the simulated network partition, and waits until every node's
     /// cached copy of the old file has expired.
     pub(super) async fn apply(&self) -> Result<(), Failure> {
-        let text = Sides(self.sides.clone()).to_string();
+        let text = PartitionSides(self.sides.clone()).to_string();
         replace_file(&self.file, text.as_bytes(), 0o644)?;
-        tokio::time::sleep(READING_AGE_MAX).await;
+        tokio::time::sleep(FILE_CACHE_TTL).await;
         Ok(())
     }
 
@@ -130,7 +130,7 @@ impl DevNetwork {
     }
 
     /// Returns the names of the nodes on each side of the simulated network partition.
-    pub(super) fn names(&self) -> Vec<Vec<&str>> {
+    pub(super) fn names_by_side(&self) -> Vec<Vec<&str>> {
         let names = self.sides.iter().map(|side| {
             let nodes = self.nodes.iter().filter(|node| side.contains(&node.quic));
             nodes.map(|node| node.name.as_str()).collect()
@@ -144,7 +144,7 @@ impl DevNetwork {
         if !self.is_cut() {
             return "the network is whole".to_owned();
         }
-        let sides: Vec<String> = self.names().iter().map(|side| side.join(" ")).collect();
+        let sides: Vec<String> = self.names_by_side().iter().map(|side| side.join(" ")).collect();
         let mut lines = vec![format!("the network is cut: {}", sides.join(" | "))];
         for (names, side) in sides.iter().zip(&self.sides) {
             lines.push(format!("  to ask {names}:  --pin --node {}", side[0]));

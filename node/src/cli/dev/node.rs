@@ -22,11 +22,11 @@ use quorate_wire::{ConditionKind, ErrorCode};
 use crate::cli::failure::Failure;
 
 /// The maximum time for a node to become ready.
-const READY_MAX: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum time for a node to stop, before it is killed.
-const STOP_MAX: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Environment variables that would override the node's configuration.
-const OPTIONS: [&str; 9] = [
+const CONFIG_ENV_VARS: [&str; 9] = [
     "QUORATE_CONFIG",
     "QUORATE_DATA_DIR",
     "QUORATE_LISTEN",
@@ -79,7 +79,7 @@ impl DevNode {
         while let Ok(number) = u16::try_from(nodes.len() + 1)
             && dir.join(format!("node{number}/node.toml")).exists()
         {
-            nodes.push(Self::find(dir, number)?);
+            nodes.push(Self::from_config(dir, number)?);
         }
         if nodes.is_empty() {
             let message = format!("there is no dev cluster in {}", dir.display());
@@ -89,19 +89,19 @@ impl DevNode {
     }
 
     /// Returns the node with this number, or an error if there is none.
-    pub(super) fn numbered(dir: &Path, number: u16) -> Result<Self, Failure> {
+    pub(super) fn by_number(dir: &Path, number: u16) -> Result<Self, Failure> {
         let nodes = Self::all(dir)?;
-        let there = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
-        if !(1..=there).contains(&number) {
+        let count = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
+        if !(1..=count).contains(&number) {
             let dir = dir.display();
             let message =
-                format!("there is no node {number} in {dir}: its nodes are numbered 1 to {there}");
+                format!("there is no node {number} in {dir}: its nodes are numbered 1 to {count}");
             return Err(Failure::usage(message));
         }
-        Self::find(dir, number)
+        Self::from_config(dir, number)
     }
 
-    pub(super) fn find(dir: &Path, number: u16) -> Result<Self, Failure> {
+    pub(super) fn from_config(dir: &Path, number: u16) -> Result<Self, Failure> {
         let home = dir.join(format!("node{number}"));
         let path = home.join("node.toml");
         let problem =
@@ -149,7 +149,7 @@ impl DevNode {
         &self.dir
     }
 
-    fn config(&self) -> PathBuf {
+    fn config_path(&self) -> PathBuf {
         self.dir.join("node.toml")
     }
 
@@ -158,16 +158,16 @@ impl DevNode {
         let noted = fs::read_to_string(self.dir.join("node.pid")).ok();
         let noted = noted.and_then(|text| text.trim().parse().ok());
         if let Some(pid) = noted
-            && self.is_served_by(pid)
+            && self.runs_as_pid(pid)
         {
             return Some(pid);
         }
         let processes = fs::read_dir("/proc").ok()?.filter_map(Result::ok);
         let mut pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        pids.find(|pid| self.is_served_by(*pid))
+        pids.find(|pid| self.runs_as_pid(*pid))
     }
 
-    fn is_served_by(&self, pid: u32) -> bool {
+    fn runs_as_pid(&self, pid: u32) -> bool {
         // A zombie process has no command line.
         let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else {
             return false;
@@ -187,7 +187,7 @@ impl DevNode {
         };
         let at = fs::read_link(format!("/proc/{pid}/cwd")).unwrap_or_default();
         let config = at.join(config).canonicalize();
-        config.is_ok_and(|config| config == self.config())
+        config.is_ok_and(|config| config == self.config_path())
     }
 
     /// Checks that the node's ports are free, to report a conflict before any process starts.
@@ -222,13 +222,13 @@ impl DevNode {
             .append(true)
             .open(self.dir.join("node.log"))?;
         let mut serve = Command::new(std::env::current_exe()?);
-        for option in OPTIONS {
+        for option in CONFIG_ENV_VARS {
             serve.env_remove(option);
         }
         let mut child = serve
             .arg("serve")
             .arg("--config")
-            .arg(self.config())
+            .arg(self.config_path())
             .stdin(Stdio::null())
             .stdout(Stdio::from(log.try_clone()?))
             .stderr(Stdio::from(log))
@@ -247,26 +247,26 @@ impl DevNode {
     }
 
     pub(super) async fn wait_ready(&self) -> Result<(), Failure> {
-        const ABSENCES_MAX: u32 = 50;
-        let mut absences = 0;
-        let deadline = Instant::now() + READY_MAX;
+        const PID_MISSES_MAX: u32 = 50;
+        let mut misses = 0;
+        let deadline = Instant::now() + READY_TIMEOUT;
         while Instant::now() < deadline {
             if self.is_ready() {
                 return Ok(());
             }
             // A node that restarts itself to rebuild its store has no command line during the `exec`.
-            absences = if self.pid().is_none() {
-                absences + 1
+            misses = if self.pid().is_none() {
+                misses + 1
             } else {
                 0
             };
-            if absences == ABSENCES_MAX {
-                return Err(self.died());
+            if misses == PID_MISSES_MAX {
+                return Err(self.exit_failure());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         // A node that waits for an operator has logged the reason last.
-        let text = fs::read_to_string(self.log()).unwrap_or_default();
+        let text = fs::read_to_string(self.log_path()).unwrap_or_default();
         let error = text
             .lines()
             .next_back()
@@ -274,18 +274,18 @@ impl DevNode {
         let message = format!(
             "{} is not ready after {} s{}; see {}",
             self.name,
-            READY_MAX.as_secs(),
+            READY_TIMEOUT.as_secs(),
             error.map(|line| format!(": {line}")).unwrap_or_default(),
-            self.log()
+            self.log_path()
         );
         Err(Failure::new(ErrorCode::Unavailable, message))
     }
 
-    fn log(&self) -> String {
+    fn log_path(&self) -> String {
         self.dir.join("node.log").display().to_string()
     }
 
-    fn died(&self) -> Failure {
+    fn exit_failure(&self) -> Failure {
         let text = fs::read_to_string(self.dir.join("node.log")).unwrap_or_default();
         let mut last = text.lines().rev();
         let newest = last.clone().next().unwrap_or_default();
@@ -294,13 +294,13 @@ impl DevNode {
             "{} has exited: {} (see the full log in {})",
             self.name,
             why.unwrap_or(newest),
-            self.log()
+            self.log_path()
         );
         Failure::new(ErrorCode::Internal, message)
     }
 
     fn is_ready(&self) -> bool {
-        let ask = || -> std::io::Result<bool> {
+        let probe = || -> std::io::Result<bool> {
             let wait = Duration::from_millis(500);
             let mut stream = TcpStream::connect_timeout(&self.http, wait)?;
             stream.set_read_timeout(Some(wait))?;
@@ -315,10 +315,10 @@ impl DevNode {
             Ok(response.starts_with("HTTP/1.1 200")
                 || response.contains(ConditionKind::Removed.summary()))
         };
-        ask().unwrap_or(false)
+        probe().unwrap_or(false)
     }
 
-    pub(super) async fn act(&self, action: &str) -> Result<(), Failure> {
+    pub(super) async fn run_action(&self, action: &str) -> Result<(), Failure> {
         let running = || {
             let gone = || Failure::usage(format!("{} is not running", self.name));
             self.pid().ok_or_else(gone)
@@ -334,8 +334,8 @@ impl DevNode {
                 }
                 self.wait_ready().await
             }
-            "stop" => running().and_then(|_| self.end("TERM")),
-            "kill" => running().and_then(|_| self.end("KILL")),
+            "stop" => running().and_then(|_| self.terminate("TERM")),
+            "kill" => running().and_then(|_| self.terminate("KILL")),
             "pause" => signal(running()?, "STOP"),
             "resume" => signal(running()?, "CONT"),
             other => Err(Failure::usage(format!(
@@ -345,7 +345,7 @@ impl DevNode {
     }
 
     /// Asks the node's process to stop, without waiting. Returns false if no process runs.
-    pub(super) fn ask_to_stop(&self) -> bool {
+    pub(super) fn request_stop(&self) -> bool {
         let Some(pid) = self.pid() else {
             return false;
         };
@@ -354,16 +354,16 @@ impl DevNode {
             .is_ok()
     }
 
-    /// Ends the process with the signal `how`, and waits until it is gone. Kills it after a
+    /// Ends the process with the signal `signal_name`, and waits until it is gone. Kills it after a
     /// timeout.
-    pub(super) fn end(&self, how: &str) -> Result<(), Failure> {
+    pub(super) fn terminate(&self, signal_name: &str) -> Result<(), Failure> {
         let Some(pid) = self.pid() else {
             return Ok(());
         };
         signal(pid, "CONT")?;
-        signal(pid, how)?;
-        let deadline = Instant::now() + STOP_MAX;
-        while self.is_served_by(pid) {
+        signal(pid, signal_name)?;
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while self.runs_as_pid(pid) {
             if Instant::now() > deadline {
                 signal(pid, "KILL")?;
             }

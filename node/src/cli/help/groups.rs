@@ -13,10 +13,10 @@ use crate::cli::{
 };
 
 /// Returns whether a group declares the command with this name.
-type Declares = fn(&str) -> bool;
+type HasSubcommand = fn(&str) -> bool;
 
 /// The groups with their titles, in the order of the help text.
-const GROUPS: [(&str, Declares); 6] = [
+const GROUPS: [(&str, HasSubcommand); 6] = [
     ("Data", DataCommand::has_subcommand),
     ("Import, export and backup", BulkCommand::has_subcommand),
     ("Buckets, cluster and ring", ClusterCommand::has_subcommand),

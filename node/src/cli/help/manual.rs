@@ -13,7 +13,7 @@ use crate::cli::{
     cluster::{ClusterCommand, RingCommand},
     examples::examples_of,
     failure::Failure,
-    grammar::{Cli, Command, Manual},
+    grammar::{Cli, Command, ManualCommand},
     terminal::output::{Out, note},
 };
 
@@ -24,7 +24,7 @@ pub(crate) fn grammar() -> Grammar {
 
 /// Returns the error for an unknown command, which suggests the most similar one. `None` if the
 /// command exists.
-pub(crate) fn unknown(command: &Command) -> Option<Failure> {
+pub(crate) fn unknown_command(command: &Command) -> Option<Failure> {
     let (group, words) = if let Command::Other(words) = command {
         ("", words)
     } else if let Command::Cluster(ClusterCommand::Ring(RingCommand::Other(words))) = command {
@@ -33,17 +33,17 @@ pub(crate) fn unknown(command: &Command) -> Option<Failure> {
         return None;
     };
     let word = words.first().map_or("", String::as_str);
-    let meant = match similar(group.trim_end(), word) {
-        Some(meant) => format!("; did you mean `{group}{meant}`?"),
+    let suggestion = match closest_command(group.trim_end(), word) {
+        Some(suggestion) => format!("; did you mean `{group}{suggestion}`?"),
         None => format!("; see quorate {group}--help"),
     };
     Some(Failure::usage(format!(
-        "there is no command `{group}{word}`{meant}"
+        "there is no command `{group}{word}`{suggestion}"
     )))
 }
 
 /// Returns the command in or below `group` whose name is closest to `word`, if one is close enough.
-fn similar(group: &str, word: &str) -> Option<String> {
+fn closest_command(group: &str, word: &str) -> Option<String> {
     let grammar = Cli::command();
     let outer = match group {
         "" => &grammar,
@@ -70,19 +70,19 @@ fn commands<'a>(outer: &'a Grammar, path: &str) -> Vec<(String, &'a Grammar)> {
     found
 }
 
-impl Manual {
+impl ManualCommand {
     pub(crate) fn run(&self, out: &mut Out) -> Result<(), Failure> {
         match self {
-            Self::Cheat => cheat(out),
+            Self::Cheat => print_cheat_sheet(out),
             Self::Completions { shell } => {
                 let mut script = Vec::new();
                 clap_complete::generate(*shell, &mut grammar(), "quorate", &mut script);
                 out.bytes(&script)
             }
             Self::Man { dir } => {
-                fs::create_dir_all(dir).map_err(|error| unwritten(dir, &error))?;
+                fs::create_dir_all(dir).map_err(|error| write_failure(dir, &error))?;
                 let written = clap_mangen::generate_to(grammar(), dir);
-                written.map_err(|error| unwritten(dir, &error))?;
+                written.map_err(|error| write_failure(dir, &error))?;
                 note(&format!(
                     "wrote the manual to {0}; man {0}/quorate.1 shows the first page",
                     dir.display()
@@ -93,12 +93,12 @@ impl Manual {
     }
 }
 
-fn unwritten(dir: &std::path::Path, error: &io::Error) -> Failure {
+fn write_failure(dir: &std::path::Path, error: &io::Error) -> Failure {
     Failure::usage(format!("cannot write to {}: {error}", dir.display()))
 }
 
 /// Prints the description of each command, followed by its examples.
-fn cheat(out: &mut Out) -> Result<(), Failure> {
+fn print_cheat_sheet(out: &mut Out) -> Result<(), Failure> {
     let grammar = grammar();
     out.begin_items();
     for (name, command) in commands(&grammar, "") {
@@ -127,10 +127,10 @@ mod tests {
     use clap::Parser as _;
 
     /// Returns the text of every Markdown file at or below `path`.
-    fn pages(path: &Path) -> Vec<String> {
+    fn markdown_texts(path: &Path) -> Vec<String> {
         if path.is_dir() {
             let paths = fs::read_dir(path).unwrap().map(|it| it.unwrap().path());
-            paths.flat_map(|path| pages(&path)).collect()
+            paths.flat_map(|path| markdown_texts(&path)).collect()
         } else if path.extension().is_some_and(|extension| extension == "md") {
             vec![fs::read_to_string(path).unwrap()]
         } else {
@@ -139,10 +139,10 @@ mod tests {
     }
 
     /// Returns all command lines that the README and the documentation show.
-    fn told() -> Vec<String> {
+    fn documented_commands() -> Vec<String> {
         let node = Path::new(env!("CARGO_MANIFEST_DIR"));
         let paths = ["../README.md", "../benches/README.md", "docs"];
-        let texts = paths.map(|path| pages(&node.join(path))).concat();
+        let texts = paths.map(|path| markdown_texts(&node.join(path))).concat();
         let lines = texts.iter().flat_map(|text| text.lines());
         let commands = lines.filter_map(|line| {
             let typed = line.trim_start().trim_start_matches("$ ");
@@ -160,24 +160,24 @@ mod tests {
 
     #[test]
     fn every_command_that_people_are_told_to_type_is_understood() {
-        let told = told();
-        assert!(told.len() > 30, "{told:?}");
-        for text in told {
+        let documented = documented_commands();
+        assert!(documented.len() > 30, "{documented:?}");
+        for text in documented {
             let words = shlex::split(&text).unwrap();
             let cli = Cli::try_parse_from(words).unwrap_or_else(|e| panic!("{text}: {e}"));
-            assert!(unknown(&cli.command).is_none(), "{text}");
+            assert!(unknown_command(&cli.command).is_none(), "{text}");
         }
     }
 
     #[test]
     fn a_misspelt_command_is_recognised() {
-        assert_eq!(similar("", "exprot").as_deref(), Some("export"));
-        assert_eq!(similar("", "dlete").as_deref(), Some("delete"));
-        assert_eq!(similar("ring", "comit").as_deref(), Some("commit"));
-        assert_eq!(similar("", "plan").as_deref(), Some("ring plan"));
-        assert_eq!(similar("", "jion").as_deref(), Some("ring stage join"));
-        assert_eq!(similar("", "frobnicate"), None);
-        assert_eq!(similar("", ""), None);
+        assert_eq!(closest_command("", "exprot").as_deref(), Some("export"));
+        assert_eq!(closest_command("", "dlete").as_deref(), Some("delete"));
+        assert_eq!(closest_command("ring", "comit").as_deref(), Some("commit"));
+        assert_eq!(closest_command("", "plan").as_deref(), Some("ring plan"));
+        assert_eq!(closest_command("", "jion").as_deref(), Some("ring stage join"));
+        assert_eq!(closest_command("", "frobnicate"), None);
+        assert_eq!(closest_command("", ""), None);
     }
 
     #[test]
@@ -198,7 +198,7 @@ mod tests {
                 let text = text.split(" > ").next().unwrap();
                 let cli = Cli::try_parse_from(text.split(' '));
                 let cli = cli.unwrap_or_else(|error| panic!("{error}"));
-                assert!(unknown(&cli.command).is_none(), "{text}");
+                assert!(unknown_command(&cli.command).is_none(), "{text}");
                 assert!(text.contains(&name), "{text} is no example of {name}");
             }
         }

@@ -109,7 +109,7 @@ async fn request(client: &Client, node: &str, ranges: &[LostRange]) -> Result<Lo
         node: node.to_owned(),
         ranges: ranges.to_vec(),
     };
-    let MaintenanceReply::AcceptLoss(report) = tools::maintain(client, request).await? else {
+    let MaintenanceReply::AcceptLoss(report) = tools::maintenance(client, request).await? else {
         return Err(Failure::wrong_answer());
     };
     Ok(report)

@@ -9,8 +9,8 @@ use std::{
 use quorate_client::Client;
 use quorate_server::view::{
     self,
-    activity::{SLOW_SHOWN, SlowView, TopView, per_second},
-    text::{duration, show_value, size},
+    activity::{DEFAULT_SLOW_LIMIT, SlowView, TopView, per_second},
+    text::{format_duration, format_value, format_size},
 };
 use quorate_wire::{BusyName, SlowReport, SlowRequest, TopReport};
 
@@ -23,7 +23,7 @@ use crate::cli::{
             Column::{Left, LeftIfUsed, Right},
             abridged, table,
         },
-        watch::{self, Rendered},
+        watch::{self, RenderedOutput},
     },
 };
 
@@ -46,17 +46,17 @@ pub(crate) struct TopArgs {
 
 impl TopArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let look = async || {
+        let fetch = async || {
             let report = client.admin().top().await?;
-            Ok(Rendered {
+            Ok(RenderedOutput {
                 json: view::json(TopView::new(&report)),
                 lines: top_lines(&report),
             })
         };
-        if !self.once && !out.is_kept() {
-            return watch::watch(out, look).await;
+        if !self.once && !out.is_captured() {
+            return watch::watch(out, fetch).await;
         }
-        let Rendered { json, lines } = look().await?;
+        let RenderedOutput { json, lines } = fetch().await?;
         out.answer(json, || lines)
     }
 }
@@ -65,7 +65,7 @@ impl TopArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct SlowArgs {
     /// Maximum number of requests to show, up to 1000.
-    #[arg(long, value_name = "N", default_value_t = SLOW_SHOWN)]
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_SLOW_LIMIT)]
     limit: u32,
 }
 
@@ -119,7 +119,7 @@ fn top_lines(report: &TopReport) -> Vec<String> {
     }
     if !report.largest.is_empty() {
         let rows = report.largest.iter().take(OTHER_ROWS);
-        let rows = rows.map(|entry| [size(entry.bytes), cell(&entry.bucket), cell(&entry.key)]);
+        let rows = rows.map(|entry| [format_size(entry.bytes), cell(&entry.bucket), cell(&entry.key)]);
         parts.push(table(
             [Right("   LARGEST"), Left("BUCKET"), Left("KEY")],
             rows,
@@ -136,7 +136,7 @@ fn slow_lines(report: &SlowReport) -> Vec<String> {
         let age = SystemTime::now().duration_since(ended).unwrap_or_default();
         [
             format!("{:.3}", Duration::from_micros(request.micros).as_secs_f64()),
-            duration(age.as_secs()),
+            format_duration(age.as_secs()),
             request.op.clone(),
             cell(&request.bucket),
             cell(&request.key),
@@ -164,7 +164,7 @@ fn slow_lines(report: &SlowReport) -> Vec<String> {
     } else {
         table(columns, report.requests.iter().map(row))
     };
-    lines.extend(causes_line(&report.requests));
+    lines.extend(wait_causes_line(&report.requests));
     lines.extend(message_lines(&report.requests));
     lines.extend(silent_line(&report.silent));
     lines
@@ -177,7 +177,7 @@ fn message_lines(requests: &[SlowRequest]) -> Vec<String> {
     let mut latest = BTreeMap::new();
     for request in requests {
         if let (Some(code), Some(message)) = (&request.error, &request.message) {
-            let message = show_value(message.as_bytes());
+            let message = format_value(message.as_bytes());
             latest.insert(
                 code,
                 format!("latest {code}, on {}: {message}", request.node),
@@ -190,7 +190,7 @@ fn message_lines(requests: &[SlowRequest]) -> Vec<String> {
 
 /// Returns a line with the total time of the requests that have waited for each replica or disk. It counts
 /// a forwarded write once, and leaves out each cause with under a tenth of the worst time.
-fn causes_line(requests: &[SlowRequest]) -> Option<String> {
+fn wait_causes_line(requests: &[SlowRequest]) -> Option<String> {
     let mut totals = BTreeMap::<&str, Duration>::new();
     for request in requests {
         let is_counted_by_coordinator = |cause: &String| {
@@ -224,7 +224,7 @@ fn causes_line(requests: &[SlowRequest]) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn waited(node: &str, cause: &str, ms: u64) -> SlowRequest {
+    fn slow_request(node: &str, cause: &str, ms: u64) -> SlowRequest {
         SlowRequest {
             node: node.to_owned(),
             waited_for: vec![cause.to_owned()],
@@ -237,15 +237,15 @@ mod tests {
     fn the_summary_counts_a_forwarded_write_once() {
         let coordinated = SlowRequest {
             forwarded_by: Some("n1".to_owned()),
-            ..waited("n2", "n3", 2_000)
+            ..slow_request("n2", "n3", 2_000)
         };
         let requests = [
-            waited("n1", "n3", 2_000),
+            slow_request("n1", "n3", 2_000),
             coordinated,
-            waited("n4", "n1", 12),
+            slow_request("n4", "n1", 12),
         ];
         assert_eq!(
-            causes_line(&requests).unwrap(),
+            wait_causes_line(&requests).unwrap(),
             "waited longest for n3 (2.00 s)"
         );
     }
@@ -264,7 +264,7 @@ mod tests {
             lines,
             [r"latest unavailable, on n1: n3\nis down", ATTEMPTS_NOTE]
         );
-        assert_eq!(message_lines(&[waited("n1", "n3", 20)]).len(), 0);
+        assert_eq!(message_lines(&[slow_request("n1", "n3", 20)]).len(), 0);
     }
 
     #[test]

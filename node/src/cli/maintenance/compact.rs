@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_server::view::text::size;
+use quorate_server::view::text::format_size;
 use quorate_wire::{CompactionStatus, ErrorCode};
 use serde_json::{Value, json};
 
@@ -21,8 +21,8 @@ use crate::cli::{
     },
 };
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-const WAIT: Duration = Duration::from_hours(24);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const DEFAULT_TIMEOUT: Duration = Duration::from_hours(24);
 /// A node that has not answered for this long counts as failed. Shorter silences are normal while a
 /// store reopens.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
@@ -36,31 +36,31 @@ pub(crate) struct CompactArgs {}
 struct NodeCompaction {
     /// The node's last answer.
     status: CompactionStatus,
-    heard: Instant,
+    responded_at: Instant,
     /// The sequence number of the compaction request that this node must finish. `None` until the
     /// node has acknowledged a request.
-    goal: Option<u64>,
+    awaited_request: Option<u64>,
     bytes_before: Option<u64>,
 }
 
 impl NodeCompaction {
-    fn hear(&mut self, status: CompactionStatus, started: bool) {
+    fn on_status(&mut self, status: CompactionStatus, started: bool) {
         if status.silent {
             return;
         }
         // If the node's request counter fell below our goal, the node has restarted and forgotten the
         // request.
-        self.goal = self.goal.filter(|goal| status.wished >= *goal);
+        self.awaited_request = self.awaited_request.filter(|awaited| status.wished >= *awaited);
         if started {
-            self.goal.get_or_insert(status.wished);
+            self.awaited_request.get_or_insert(status.wished);
         }
         self.bytes_before.get_or_insert(status.disk_bytes);
         self.status = status;
-        self.heard = Instant::now();
+        self.responded_at = Instant::now();
     }
 
     fn has_ended(&self) -> bool {
-        self.goal.is_some_and(|goal| self.status.fulfilled >= goal)
+        self.awaited_request.is_some_and(|awaited| self.status.fulfilled >= awaited)
     }
 
     /// Returns why the compaction has failed on this node. `None` if it has succeeded or is still
@@ -69,7 +69,7 @@ impl NodeCompaction {
         if self.has_ended() {
             return self.status.failure.as_deref();
         }
-        (self.heard.elapsed() > SILENCE_MAX).then_some("it is not responding")
+        (self.responded_at.elapsed() > SILENCE_MAX).then_some("it is not responding")
     }
 
     fn row(&self) -> [String; 4] {
@@ -85,8 +85,8 @@ impl NodeCompaction {
         } else {
             format!("rewriting {percent}%")
         };
-        let before = size(self.bytes_before.unwrap_or(0));
-        let now = size(self.status.disk_bytes);
+        let before = format_size(self.bytes_before.unwrap_or(0));
+        let now = format_size(self.status.disk_bytes);
         [node.clone(), step, before, now]
     }
 
@@ -118,9 +118,9 @@ impl CompactArgs {
         timeout: Option<Duration>,
         out: &mut Out,
     ) -> Result<u8, Failure> {
-        let until = Instant::now() + timeout.unwrap_or(WAIT);
+        let until = Instant::now() + timeout.unwrap_or(DEFAULT_TIMEOUT);
         let mut nodes = BTreeMap::new();
-        let mut told = Vec::new();
+        let mut printed = Vec::new();
         let mut start = true;
         loop {
             let rows = if start {
@@ -128,21 +128,21 @@ impl CompactArgs {
             } else {
                 client.admin().compactions().await?
             };
-            let mut is_unasked = false;
+            let mut needs_request = false;
             for status in rows {
                 let node = nodes
                     .entry(status.node.clone())
                     .or_insert_with(|| NodeCompaction {
                         status: status.clone(),
-                        heard: Instant::now(),
-                        goal: None,
+                        responded_at: Instant::now(),
+                        awaited_request: None,
                         bytes_before: None,
                     });
                 let answers = !status.silent;
-                node.hear(status, start);
-                is_unasked |= answers && node.goal.is_none();
+                node.on_status(status, start);
+                needs_request |= answers && node.awaited_request.is_none();
             }
-            start = is_unasked;
+            start = needs_request;
             let json =
                 json!({ "nodes": nodes.values().map(NodeCompaction::json).collect::<Vec<_>>() });
             let has_failed = |node: &NodeCompaction| node.failure().is_some();
@@ -160,11 +160,11 @@ impl CompactArgs {
                 return Err(failure);
             }
             let lines = lines(&nodes);
-            if lines != told {
+            if lines != printed {
                 note(&lines.join("\n"));
-                told = lines;
+                printed = lines;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -1,7 +1,7 @@
 //! `quorate hints`: shows the hints that nodes keep for each other.
 
 use quorate_client::Client;
-use quorate_server::view::text::{duration, size};
+use quorate_server::view::text::{format_duration, format_size};
 use quorate_wire::{HintStatus, HintsReport};
 use serde_json::{Value, json};
 
@@ -13,7 +13,7 @@ use crate::cli::{
             Column::{Left, Right},
             table,
         },
-        watch::{self, Rendered},
+        watch::{self, RenderedOutput},
     },
 };
 
@@ -27,37 +27,37 @@ pub(crate) struct HintsArgs {
 
 impl HintsArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let look = async || {
+        let fetch = async || {
             let reply = client.admin().hints().await?;
-            Ok(Rendered {
+            Ok(RenderedOutput {
                 json: hints_json(&reply),
                 lines: lines(&reply),
             })
         };
         if self.watch {
-            return watch::watch(out, look).await;
+            return watch::watch(out, fetch).await;
         }
-        let Rendered { json, lines } = look().await?;
+        let RenderedOutput { json, lines } = fetch().await?;
         out.answer(json, || lines)
     }
 }
 
 /// The seconds until all hints are delivered, at the present rate.
-fn seconds_left(kept: &HintStatus) -> Option<u64> {
-    (kept.count * 60).checked_div(kept.per_minute)
+fn seconds_left(hints: &HintStatus) -> Option<u64> {
+    (hints.count * 60).checked_div(hints.per_minute)
 }
 
 fn hints_json(reply: &HintsReport) -> Value {
-    let row = |kept: &HintStatus| {
+    let row = |hints: &HintStatus| {
         json!({
-            "holder": kept.holder, "owner": kept.owner, "count": kept.count,
-            "bytes": kept.bytes, "oldest_seconds": kept.oldest_ms / 1_000,
-            "per_minute": kept.per_minute, "seconds_left": seconds_left(kept),
-            "trouble": kept.trouble.as_deref().unwrap_or_default(),
+            "holder": hints.holder, "owner": hints.owner, "count": hints.count,
+            "bytes": hints.bytes, "oldest_seconds": hints.oldest_ms / 1_000,
+            "per_minute": hints.per_minute, "seconds_left": seconds_left(hints),
+            "trouble": hints.trouble.as_deref().unwrap_or_default(),
         })
     };
     let rows: Vec<Value> = reply.kept.iter().map(row).collect();
-    let total: u64 = reply.kept.iter().map(|kept| kept.count).sum();
+    let total: u64 = reply.kept.iter().map(|hints| hints.count).sum();
     json!({ "total": total, "hints": rows, "reasons": reply.reasons })
 }
 
@@ -78,16 +78,16 @@ fn lines(reply: &HintsReport) -> Vec<String> {
             Right("LEFT"),
             Left(""),
         ];
-        let rows = reply.kept.iter().map(|kept| {
+        let rows = reply.kept.iter().map(|hints| {
             [
-                kept.holder.clone(),
-                kept.owner.clone(),
-                kept.count.to_string(),
-                size(kept.bytes),
-                duration(kept.oldest_ms / 1_000),
-                kept.per_minute.to_string(),
-                seconds_left(kept).map_or_else(|| "-".to_owned(), duration),
-                kept.trouble.clone().unwrap_or_default(),
+                hints.holder.clone(),
+                hints.owner.clone(),
+                hints.count.to_string(),
+                format_size(hints.bytes),
+                format_duration(hints.oldest_ms / 1_000),
+                hints.per_minute.to_string(),
+                seconds_left(hints).map_or_else(|| "-".to_owned(), format_duration),
+                hints.trouble.clone().unwrap_or_default(),
             ]
         });
         lines.extend(table(columns, rows));

@@ -18,9 +18,9 @@ use crate::cli::{
     },
 };
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-const WAIT_CONVERGED: Duration = Duration::from_mins(1);
-const WAIT_REPAIR: Duration = Duration::from_mins(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_mins(1);
+const REPAIR_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Compare all replicas now, and repair the differences.
 #[derive(Debug, clap::Args)]
@@ -33,7 +33,7 @@ pub(crate) struct RepairArgs {
 }
 
 /// Asks the cluster which replicas agree. With `start`, the nodes also begin to compare all replicas.
-async fn ask(client: &Client, bucket: Option<&str>, start: bool) -> Result<RepairReport, Failure> {
+async fn fetch_report(client: &Client, bucket: Option<&str>, start: bool) -> Result<RepairReport, Failure> {
     Ok(if start {
         client.admin().start_repair(bucket).await?
     } else {
@@ -82,8 +82,8 @@ fn silent(reply: &RepairReport) -> impl Iterator<Item = String> {
 }
 
 /// Describes the pairs of replicas that have not been compared yet, and the nodes that do not answer.
-fn missing(reply: &RepairReport) -> Vec<String> {
-    let undone = reply.pairs.iter().filter(|pair| !pair.done).map(|pair| {
+fn pending_reasons(reply: &RepairReport) -> Vec<String> {
+    let unfinished = reply.pairs.iter().filter(|pair| !pair.done).map(|pair| {
         let PairStatus {
             node,
             peer,
@@ -93,7 +93,7 @@ fn missing(reply: &RepairReport) -> Vec<String> {
         let trouble = trouble.as_deref().unwrap_or("not compared yet");
         format!("{node} and {peer}: {trouble}")
     });
-    silent(reply).chain(undone).collect()
+    silent(reply).chain(unfinished).collect()
 }
 
 /// Marks the pairs as not done whose last comparison is older than `age`, and returns whether there were any.
@@ -111,7 +111,7 @@ fn discard_earlier_comparisons(reply: &mut RepairReport, age: Duration) -> bool 
     found
 }
 
-fn late(what: &str, reasons: &[String], reply: &RepairReport) -> Failure {
+fn timeout_failure(what: &str, reasons: &[String], reply: &RepairReport) -> Failure {
     let message = format!("{what}: {}", reasons.join("; "));
     let mut failure = Failure::new(ErrorCode::UnknownOutcome, message);
     failure.details = view::json(SyncView::new(reply));
@@ -126,10 +126,10 @@ impl RepairArgs {
         out: &mut Out,
     ) -> Result<(), Failure> {
         let began = Instant::now();
-        let until = began + timeout.unwrap_or(WAIT_REPAIR);
-        let mut told = WaitNotes::default();
+        let until = began + timeout.unwrap_or(REPAIR_TIMEOUT);
+        let mut notes = WaitNotes::default();
         let bucket = self.bucket.as_deref();
-        let mut reply = ask(client, bucket, true).await?;
+        let mut reply = fetch_report(client, bucket, true).await?;
         if !self.wait {
             return out.answer(SyncView::new(&reply), || {
                 let mut lines = vec![format!("comparing {} pairs of replicas", reply.pairs.len())];
@@ -139,26 +139,26 @@ impl RepairArgs {
         }
         loop {
             let must_ask_again = discard_earlier_comparisons(&mut reply, began.elapsed());
-            let missing = missing(&reply);
-            if missing.is_empty() {
+            let pending = pending_reasons(&reply);
+            if pending.is_empty() {
                 return out.answer(SyncView::new(&reply), || lines(&reply));
             }
             if Instant::now() >= until {
-                return Err(late(
+                return Err(timeout_failure(
                     "not all pairs of replicas have been compared",
-                    &missing,
+                    &pending,
                     &reply,
                 ));
             }
-            told.waits_for(&missing);
-            tokio::time::sleep(LOOK_EVERY).await;
-            reply = ask(client, bucket, must_ask_again).await?;
+            notes.report(&pending);
+            tokio::time::sleep(POLL_INTERVAL).await;
+            reply = fetch_report(client, bucket, must_ask_again).await?;
         }
     }
 }
 
 /// Returns the name of a node that is still being rebuilt, if there is one.
-async fn rebuilding(client: &Client) -> Result<Option<String>, Failure> {
+async fn rebuilding_node(client: &Client) -> Result<Option<String>, Failure> {
     let nodes = client.admin().status().await?.nodes.into_iter();
     let mut names = nodes.filter(|node| node.rebuilding).map(|node| node.name);
     Ok(names.next())
@@ -171,20 +171,20 @@ pub(crate) async fn wait_converged(
     out: &mut Out,
 ) -> Result<(), Failure> {
     let began = Instant::now();
-    let until = began + timeout.unwrap_or(WAIT_CONVERGED);
-    let mut told = WaitNotes::default();
+    let until = began + timeout.unwrap_or(CONVERGENCE_TIMEOUT);
+    let mut notes = WaitNotes::default();
     let mut wait = ConvergenceWait::default();
     loop {
         let sent = began.elapsed();
-        let mut reply = ask(client, None, wait.wants_repair()).await;
-        if wait.wants_repair() && reply.is_err() {
+        let mut reply = fetch_report(client, None, wait.needs_repair()).await;
+        if wait.needs_repair() && reply.is_err() {
             // Only an administrator may start a repair. Others wait for the periodic comparisons.
-            reply = ask(client, None, false).await;
+            reply = fetch_report(client, None, false).await;
         }
         if let Ok(reply) = &mut reply
-            && wait.is_over(reply, sent, began.elapsed())
+            && wait.has_converged(reply, sent, began.elapsed())
         {
-            reply.reasons = match rebuilding(client).await {
+            reply.reasons = match rebuilding_node(client).await {
                 Ok(node) => Vec::from_iter(node.map(|node| format!("{node} is rebuilding"))),
                 Err(failure) => vec![format!("cannot check for rebuilding nodes: {failure}")],
             };
@@ -196,16 +196,16 @@ pub(crate) async fn wait_converged(
                 return out.answer(SyncView::new(&reply), || vec!["converged".to_owned()]);
             }
             Ok(reply) if now >= until => {
-                return Err(late("not converged", &reply.reasons, &reply));
+                return Err(timeout_failure("not converged", &reply.reasons, &reply));
             }
-            Ok(reply) => told.waits_for(&reply.reasons),
+            Ok(reply) => notes.report(&reply.reasons),
             Err(failure) if now >= until => {
                 let message = format!("not converged: {failure}");
                 return Err(Failure::new(ErrorCode::UnknownOutcome, message));
             }
             Err(_) => {}
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -226,7 +226,7 @@ mod tests {
                 ..RepairReport::default()
             };
             let asks_again = discard_earlier_comparisons(&mut reply, Duration::from_secs(1));
-            assert_eq!((missing(&reply).is_empty(), asks_again), (counts, !counts));
+            assert_eq!((pending_reasons(&reply).is_empty(), asks_again), (counts, !counts));
         }
     }
 }

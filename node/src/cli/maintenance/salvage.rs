@@ -16,7 +16,7 @@ use quorate_client::{Client, tools};
 use quorate_server::view::{
     self,
     data::{BucketKeyView, ConflictsView, VersionView},
-    text::{rfc3339, show_value, size},
+    text::{rfc3339, format_value, format_size},
 };
 use quorate_wire::{
     CopyState, ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Mode, Name,
@@ -26,8 +26,8 @@ use serde::Serialize;
 use serde_json::{Value, json, value::RawValue};
 
 use self::{
-    directory::{DirectoryReader, PAGE_ROWS, Report, Selection},
-    restore::{Restore, is_restored_copy},
+    directory::{DirectoryReader, PAGE_ROWS, SalvageReport, BucketSelection},
+    restore::{VersionRestore, is_restored_copy},
 };
 use crate::cli::{
     failure::Failure,
@@ -75,9 +75,9 @@ pub(crate) struct SalvageArgs {
 
 /// What has happened to a quarantined version of a key in the cluster, since a node set it aside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum VersionFate {
+enum VersionStatus {
     /// A replica holds the version, or a restored copy of it.
-    Held,
+    Present,
     /// A replica knows that the version was replaced or deleted.
     Replaced,
     /// No replica knows the version.
@@ -88,10 +88,10 @@ enum VersionFate {
     Differs,
 }
 
-impl VersionFate {
+impl VersionStatus {
     const fn as_str(self) -> &'static str {
         match self {
-            Self::Held => "held",
+            Self::Present => "held",
             Self::Replaced => "replaced",
             Self::Missing | Self::Unconfirmed => "missing",
             Self::Differs => "differs",
@@ -104,7 +104,7 @@ impl VersionFate {
 struct QuarantineTotals {
     records: u64,
     bytes: u64,
-    why: BTreeMap<String, u64>,
+    by_reason: BTreeMap<String, u64>,
     oldest_ms: Option<u64>,
 }
 
@@ -112,23 +112,23 @@ impl QuarantineTotals {
     fn add(&mut self, row: &QuarantineRow) {
         self.records += 1;
         self.bytes += row.bytes;
-        *self.why.entry(why(row).to_owned()).or_default() += 1;
+        *self.by_reason.entry(quarantine_reason(row).to_owned()).or_default() += 1;
         let oldest = self.oldest_ms.unwrap_or(row.since_ms);
         self.oldest_ms = Some(oldest.min(row.since_ms));
     }
 
     fn line(&self, node: &str) -> String {
         if is_path(node) {
-            return format!("{node} has {} records, {}", self.records, size(self.bytes));
+            return format!("{node} has {} records, {}", self.records, format_size(self.bytes));
         }
         let Some(oldest) = self.oldest_ms else {
             return format!("{node} has no records in quarantine");
         };
-        let why = self.why.iter().map(|(why, count)| format!("{count} {why}"));
+        let why = self.by_reason.iter().map(|(why, count)| format!("{count} {why}"));
         format!(
             "{node} has {} records in quarantine, {}, the oldest since {}: {}",
             self.records,
-            size(self.bytes),
+            format_size(self.bytes),
             rfc3339(oldest),
             why.collect::<Vec<_>>().join(", ")
         )
@@ -140,15 +140,15 @@ fn is_path(node: &str) -> bool {
 }
 
 /// Where the next page of records comes from.
-enum Pages {
+enum PageSource {
     /// A node's quarantine, after this cursor.
     Node(Option<Bytes>),
     Directory(DirectoryReader),
     Ended,
 }
 
-impl Pages {
-    async fn finish(self) -> Result<Option<Report>, Failure> {
+impl PageSource {
+    async fn finish(self) -> Result<Option<SalvageReport>, Failure> {
         match self {
             Self::Directory(reader) => reader.finish().await.map(Some),
             Self::Node(_) | Self::Ended => Ok(None),
@@ -163,7 +163,7 @@ struct QuarantineView<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     listed: Option<Vec<Box<RawValue>>>,
     #[serde(flatten)]
-    report: Option<&'a Report>,
+    report: Option<&'a SalvageReport>,
 }
 
 #[derive(Serialize)]
@@ -178,7 +178,7 @@ struct QuarantineRowView<'a> {
 #[derive(Debug, Default)]
 struct SalvageResult {
     restored: u64,
-    held: u64,
+    already_present: u64,
     replaced: u64,
     discarded: u64,
     failed: u64,
@@ -206,7 +206,7 @@ impl SalvageArgs {
         }
         let pages = self.open(client).await?;
         if self.restore || self.discard {
-            self.act(client, pages, key.as_ref(), out).await
+            self.restore_or_discard(client, pages, key.as_ref(), out).await
         } else {
             self.show(client, pages, key.as_ref(), out)
                 .await
@@ -214,12 +214,12 @@ impl SalvageArgs {
         }
     }
 
-    async fn open(&self, client: &Client) -> Result<Pages, Failure> {
+    async fn open(&self, client: &Client) -> Result<PageSource, Failure> {
         if !is_path(&self.node) {
             if self.bucket.is_some() && self.key.is_none() {
                 return Err(Failure::usage("with a NODE, a BUCKET needs a KEY"));
             }
-            return Ok(Pages::Node(None));
+            return Ok(PageSource::Node(None));
         }
         if self.discard {
             return Err(Failure::usage(
@@ -231,49 +231,49 @@ impl SalvageArgs {
         for info in &mut existing {
             info.id = client.admin().bucket(&info.name).await?.id;
         }
-        let selection = Selection {
+        let selection = BucketSelection {
             bucket: self.bucket.clone(),
             cluster_id: client.admin().status().await?.cluster_id,
-            existing,
+            cluster_buckets: existing,
             is_restoring: self.restore,
         };
-        DirectoryReader::start(self.node.as_ref(), selection).map(Pages::Directory)
+        DirectoryReader::start(self.node.as_ref(), selection).map(PageSource::Directory)
     }
 
-    async fn page(
+    async fn next_page(
         &self,
         client: &Client,
-        pages: &mut Pages,
+        pages: &mut PageSource,
     ) -> Result<Option<Vec<QuarantineRow>>, Failure> {
         let after = match pages {
-            Pages::Node(after) => after.take(),
-            Pages::Directory(reader) => return Ok(reader.next().await),
-            Pages::Ended => return Ok(None),
+            PageSource::Node(after) => after.take(),
+            PageSource::Directory(reader) => return Ok(reader.next().await),
+            PageSource::Ended => return Ok(None),
         };
         let node = self.node.clone();
         let request = MaintenanceRequest::Quarantine { node, after };
-        let MaintenanceReply::Quarantine(page) = tools::maintain(client, request).await? else {
+        let MaintenanceReply::Quarantine(page) = tools::maintenance(client, request).await? else {
             return Err(Failure::wrong_answer());
         };
         *pages = page
             .next
-            .map_or(Pages::Ended, |next| Pages::Node(Some(next)));
+            .map_or(PageSource::Ended, |next| PageSource::Node(Some(next)));
         Ok(Some(page.rows))
     }
 
-    async fn drop_them(&self, client: &Client, ids: Vec<Bytes>) -> Result<u64, Failure> {
+    async fn discard_records(&self, client: &Client, ids: Vec<Bytes>) -> Result<u64, Failure> {
         if ids.is_empty() || is_path(&self.node) {
             return Ok(0);
         }
         let node = self.node.clone();
         let request = MaintenanceRequest::Discard { node, ids };
-        let MaintenanceReply::Discard(count) = tools::maintain(client, request).await? else {
+        let MaintenanceReply::Discard(count) = tools::maintenance(client, request).await? else {
             return Err(Failure::wrong_answer());
         };
         Ok(count)
     }
 
-    fn is_meant(&self, row: &QuarantineRow, key: Option<&Bytes>) -> bool {
+    fn is_selected(&self, row: &QuarantineRow, key: Option<&Bytes>) -> bool {
         let bucket = self.bucket.as_ref().is_none_or(|name| name == bucket(row));
         bucket && key.is_none_or(|key| *key == row.key)
     }
@@ -281,21 +281,21 @@ impl SalvageArgs {
     async fn show(
         &self,
         client: &Client,
-        mut pages: Pages,
+        mut pages: PageSource,
         key: Option<&Bytes>,
         out: &mut Out,
     ) -> Result<(), Failure> {
-        let mut sum = QuarantineTotals::default();
+        let mut totals = QuarantineTotals::default();
         let mut listed = Vec::new();
         let mut lines = Vec::new();
-        let mut fates = BTreeMap::<_, u64>::new();
-        while let Some(rows) = self.page(client, &mut pages).await? {
-            for row in rows.iter().filter(|row| self.is_meant(row, key)) {
-                sum.add(row);
+        let mut by_status = BTreeMap::<_, u64>::new();
+        while let Some(rows) = self.next_page(client, &mut pages).await? {
+            for row in rows.iter().filter(|row| self.is_selected(row, key)) {
+                totals.add(row);
                 if listed.len() < self.limit {
-                    let states = states(client, row).await?;
+                    let states = version_statuses(client, row).await?;
                     for state in &states {
-                        *fates.entry(state.as_str()).or_default() += 1;
+                        *by_status.entry(state.as_str()).or_default() += 1;
                     }
                     lines.extend(row_lines(row, &states));
                     listed.push(row_json(row, &states));
@@ -304,10 +304,10 @@ impl SalvageArgs {
         }
         let report = pages.finish().await?;
         let json = json!({
-            "node": self.node, "records": sum.records, "bytes": sum.bytes, "why": sum.why,
-            "since": sum.oldest_ms.map(rfc3339),
+            "node": self.node, "records": totals.records, "bytes": totals.bytes, "why": totals.by_reason,
+            "since": totals.oldest_ms.map(rfc3339),
         });
-        let more = sum.records - listed.len() as u64;
+        let more = totals.records - listed.len() as u64;
         out.answer(
             QuarantineView {
                 totals: json,
@@ -315,54 +315,54 @@ impl SalvageArgs {
                 report: report.as_ref(),
             },
             || {
-                let mut all = vec![sum.line(&self.node)];
+                let mut all = vec![totals.line(&self.node)];
                 all.extend(lines);
-                if !fates.is_empty() {
-                    let counts: Vec<_> = fates
+                if !by_status.is_empty() {
+                    let counts: Vec<_> = by_status
                         .iter()
-                        .map(|(fate, count)| format!("{count} {fate}"))
+                        .map(|(status, count)| format!("{count} {status}"))
                         .collect();
                     all.push(format!("versions shown: {}", counts.join(", ")));
                 }
                 if more > 0 {
                     all.push(format!("… {more} more; raise --limit to see them"));
                 }
-                all.extend(report.iter().flat_map(Report::lines));
+                all.extend(report.iter().flat_map(SalvageReport::lines));
                 all
             },
         )
     }
 
-    async fn act(
+    async fn restore_or_discard(
         &self,
         client: &Client,
-        mut pages: Pages,
+        mut pages: PageSource,
         key: Option<&Bytes>,
         out: &mut Out,
     ) -> Result<u8, Failure> {
-        let mut done = SalvageResult::default();
+        let mut counts = SalvageResult::default();
         let mut has_match = false;
-        while let Some(rows) = self.page(client, &mut pages).await? {
-            let mut over = Vec::new();
-            let rows: Vec<_> = rows.iter().filter(|row| self.is_meant(row, key)).collect();
+        while let Some(rows) = self.next_page(client, &mut pages).await? {
+            let mut to_discard = Vec::new();
+            let rows: Vec<_> = rows.iter().filter(|row| self.is_selected(row, key)).collect();
             has_match |= !rows.is_empty();
             // A quarantine may hold several records of one key, which must be restored in order.
             // A directory returns each key once.
             for rows in rows.chunks(if is_path(&self.node) { PAGE_ROWS } else { 1 }) {
                 let handled = rows.iter().map(|row| async move {
-                    let mut done = SalvageResult::default();
-                    let is_over = self.discard || self.write_back(client, row, &mut done).await?;
-                    Ok::<_, Failure>((done, is_over.then(|| row.id.clone())))
+                    let mut counts = SalvageResult::default();
+                    let can_discard = self.discard || self.write_back(client, row, &mut counts).await?;
+                    Ok::<_, Failure>((counts, can_discard.then(|| row.id.clone())))
                 });
                 for (result, id) in try_join_all(handled).await? {
-                    done.add(result);
-                    over.extend(id);
+                    counts.add(result);
+                    to_discard.extend(id);
                 }
             }
-            done.discarded += self.drop_them(client, over).await?;
+            counts.discarded += self.discard_records(client, to_discard).await?;
         }
         let report = pages.finish().await?;
-        let is_complete = report.as_ref().is_none_or(Report::is_complete);
+        let is_complete = report.as_ref().is_none_or(SalvageReport::is_complete);
         if self.restore && key.is_some() && !has_match && is_complete {
             let node = &self.node;
             let message = format!(
@@ -372,16 +372,16 @@ impl SalvageArgs {
             return Err(Failure::new(ErrorCode::NotFound, message));
         }
         let view = QuarantineView {
-            totals: done.json(&self.node),
+            totals: counts.json(&self.node),
             listed: None,
             report: report.as_ref(),
         };
         out.answer(view, || {
-            let mut lines = done.lines(&self.node);
-            lines.extend(report.iter().flat_map(Report::lines));
+            let mut lines = counts.lines(&self.node);
+            lines.extend(report.iter().flat_map(SalvageReport::lines));
             lines
         })?;
-        Ok(u8::from(done.failed > 0 || !is_complete))
+        Ok(u8::from(counts.failed > 0 || !is_complete))
     }
 
     /// Writes the versions of a quarantined record back to its bucket, where needed. Returns true if
@@ -390,7 +390,7 @@ impl SalvageArgs {
         &self,
         client: &Client,
         row: &QuarantineRow,
-        done: &mut SalvageResult,
+        counts: &mut SalvageResult,
     ) -> Result<bool, Failure> {
         if row.damaged || row.bucket.is_none() {
             let why = if row.damaged {
@@ -398,62 +398,62 @@ impl SalvageArgs {
             } else {
                 "its bucket was dropped"
             };
-            done.refuse(row, &ErrorBody::new(ErrorCode::NotFound, why));
+            counts.refuse(row, &ErrorBody::new(ErrorCode::NotFound, why));
             return Ok(false);
         }
-        let states = states(client, row).await?;
-        let mut over = true;
+        let states = version_statuses(client, row).await?;
+        let mut can_discard = true;
         for ((version, state), ttl) in row.versions.iter().zip(states).zip(&row.ttls_ms) {
             let Some(value) = &version.value else {
                 continue;
             };
             match state {
-                VersionFate::Held => done.held += 1,
-                VersionFate::Replaced | VersionFate::Differs if self.all => {
-                    done.replaced += 1;
-                    over = false;
+                VersionStatus::Present => counts.already_present += 1,
+                VersionStatus::Replaced | VersionStatus::Differs if self.all => {
+                    counts.replaced += 1;
+                    can_discard = false;
                 }
-                VersionFate::Unconfirmed if self.all => {
+                VersionStatus::Unconfirmed if self.all => {
                     let why = "a replica that may know of its deletion has not responded; repeat the \
                                command when all replicas are up, or specify the key";
-                    done.refuse(row, &ErrorBody::new(ErrorCode::Unavailable, why));
-                    over = false;
+                    counts.refuse(row, &ErrorBody::new(ErrorCode::Unavailable, why));
+                    can_discard = false;
                 }
-                VersionFate::Replaced
-                | VersionFate::Differs
-                | VersionFate::Missing
-                | VersionFate::Unconfirmed => {
-                    let restore = Restore {
+                VersionStatus::Replaced
+                | VersionStatus::Differs
+                | VersionStatus::Missing
+                | VersionStatus::Unconfirmed => {
+                    let restore = VersionRestore {
                         bucket: bucket(row),
                         row,
                         version,
                         value,
                         ttl_ms: *ttl,
-                        is_replaced: state == VersionFate::Replaced,
-                        is_explicit: !self.all,
+                        is_replaced: state == VersionStatus::Replaced,
+                        is_key_specified: !self.all,
                     };
                     match restore.run(client).await {
-                        Ok(true) => done.restored += 1,
+                        Ok(true) => counts.restored += 1,
                         Ok(false) => {
-                            done.replaced += 1;
-                            over = false;
+                            counts.replaced += 1;
+                            can_discard = false;
                         }
                         Err(error) => {
-                            done.refuse(row, &error);
-                            over = false;
+                            counts.refuse(row, &error);
+                            can_discard = false;
                         }
                     }
                 }
             }
         }
-        Ok(over)
+        Ok(can_discard)
     }
 }
 
 /// The state of each version of a record, according to the replicas.
-async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>, Failure> {
+async fn version_statuses(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionStatus>, Failure> {
     if row.bucket.is_none() || row.versions.is_empty() {
-        return Ok(vec![VersionFate::Missing; row.versions.len()]);
+        return Ok(vec![VersionStatus::Missing; row.versions.len()]);
     }
     let explained = client
         .admin()
@@ -462,7 +462,7 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
     let explained = match explained.map_err(Failure::from) {
         // The records of a directory may belong to a bucket that no longer exists.
         Err(failure) if failure.code == ErrorCode::UnknownBucket => {
-            return Ok(vec![VersionFate::Missing; row.versions.len()]);
+            return Ok(vec![VersionStatus::Missing; row.versions.len()]);
         }
         explained => explained?,
     };
@@ -481,14 +481,14 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
     let mode = client.admin().bucket(bucket(row)).await?.mode;
     let is_recounted = !clock.is_empty() && mode == Mode::Counter;
     let state = |version: &Version| {
-        let mut held = replicas.iter().flat_map(|replica| &replica.versions);
-        if held.any(|held| {
-            is_same_version(mode, held, version) || is_restored_copy(held, row, version)
+        let mut stored = replicas.iter().flat_map(|replica| &replica.versions);
+        if stored.any(|stored| {
+            is_same_version(mode, stored, version) || is_restored_copy(stored, row, version)
         }) {
-            return VersionFate::Held;
+            return VersionStatus::Present;
         }
         if mode == Mode::Document && !clock.is_empty() {
-            return VersionFate::Differs;
+            return VersionStatus::Differs;
         }
         let named = version.dot.rsplit_once(':');
         let covered = named.is_some_and(|(actor, n)| {
@@ -497,14 +497,14 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
                 .is_ok_and(|n: u64| known.is_some_and(|known| n <= known))
         });
         if covered || is_strong || is_recounted {
-            VersionFate::Replaced
+            VersionStatus::Replaced
         } else if replicas
             .iter()
             .any(|replica| replica.state == CopyState::Silent)
         {
-            VersionFate::Unconfirmed
+            VersionStatus::Unconfirmed
         } else {
-            VersionFate::Missing
+            VersionStatus::Missing
         }
     };
     Ok(row.versions.iter().map(state).collect())
@@ -530,14 +530,14 @@ fn name(row: &QuarantineRow) -> Name {
 }
 
 /// Returns why a record was quarantined; empty if the reason cannot be read.
-fn why(row: &QuarantineRow) -> &'static str {
-    row.why.map_or("", QuarantineReason::as_str)
+fn quarantine_reason(row: &QuarantineRow) -> &'static str {
+    row.reason.map_or("", QuarantineReason::as_str)
 }
 
-fn row_json(row: &QuarantineRow, states: &[VersionFate]) -> Box<RawValue> {
+fn row_json(row: &QuarantineRow, states: &[VersionStatus]) -> Box<RawValue> {
     let mut json = view::json(BucketKeyView::new(bucket(row), &name(row)));
     json["since"] = json!(rfc3339(row.since_ms));
-    json["why"] = json!(why(row));
+    json["why"] = json!(quarantine_reason(row));
     json["bytes"] = json!(row.bytes);
     json["damaged"] = json!(row.damaged);
     if let Some(owner) = &row.hint_for {
@@ -555,9 +555,9 @@ fn row_json(row: &QuarantineRow, states: &[VersionFate]) -> Box<RawValue> {
     })
 }
 
-fn row_lines(row: &QuarantineRow, states: &[VersionFate]) -> Vec<String> {
+fn row_lines(row: &QuarantineRow, states: &[VersionStatus]) -> Vec<String> {
     let bucket = row.bucket.as_deref().unwrap_or("(dropped)");
-    let mut head = format!("{bucket} {}   {}", show_name(&name(row)), why(row));
+    let mut head = format!("{bucket} {}   {}", show_name(&name(row)), quarantine_reason(row));
     if let Some(owner) = &row.hint_for {
         head.extend([", a hint for ", owner]);
     }
@@ -567,7 +567,7 @@ fn row_lines(row: &QuarantineRow, states: &[VersionFate]) -> Vec<String> {
     let mut lines = vec![head];
     for (version, state) in row.versions.iter().zip(states) {
         let value = match &version.value {
-            Some(value) => show_value(value),
+            Some(value) => format_value(value),
             None if version.tombstone => "(deleted)".to_owned(),
             None => "(expired)".to_owned(),
         };
@@ -596,7 +596,7 @@ impl SalvageResult {
 
     fn add(&mut self, other: Self) {
         self.restored += other.restored;
-        self.held += other.held;
+        self.already_present += other.already_present;
         self.replaced += other.replaced;
         self.failed += other.failed;
         self.refused.extend(other.refused);
@@ -605,7 +605,7 @@ impl SalvageResult {
 
     fn json(&self, node: &str) -> Value {
         json!({
-            "node": node, "restored": self.restored, "held": self.held, "failed": self.failed,
+            "node": node, "restored": self.restored, "held": self.already_present, "failed": self.failed,
             "replaced": self.replaced, "discarded": self.discarded, "refused": self.refused,
         })
     }
@@ -613,17 +613,17 @@ impl SalvageResult {
     fn lines(&self, node: &str) -> Vec<String> {
         let mut summary = format!(
             "{} values restored, {} already present, {} skipped, {} failed",
-            self.restored, self.held, self.replaced, self.failed
+            self.restored, self.already_present, self.replaced, self.failed
         );
-        let mut fate = "were skipped";
+        let mut status = "were skipped";
         if !is_path(node) {
             summary = format!("{summary}, {} records discarded by {node}", self.discarded);
-            fate = "stay in quarantine";
+            status = "stay in quarantine";
         }
         let mut lines = vec![summary];
         if self.replaced > 0 {
             lines.push(format!(
-                "{} values {fate} because they have since been replaced or deleted, \
+                "{} values {status} because they have since been replaced or deleted, \
                  or differ from the current document; specify their keys to restore them",
                 self.replaced
             ));
@@ -648,13 +648,13 @@ mod tests {
             ..Version::default()
         };
         let old = version("a:1", "put", false);
-        for (mode, held, expected) in [
+        for (mode, stored, expected) in [
             (Mode::Strong, version("b:1", "put", false), true),
             (Mode::Strong, version("b:1", "next", false), false),
             (Mode::Strong, version("b:1", "put", true), false),
             (Mode::Document, version("b:1", "put", false), false),
         ] {
-            assert_eq!(is_same_version(mode, &held, &old), expected, "{held:?}");
+            assert_eq!(is_same_version(mode, &stored, &old), expected, "{stored:?}");
         }
     }
 }

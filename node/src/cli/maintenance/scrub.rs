@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_server::view::text::size;
+use quorate_server::view::text::format_size;
 use quorate_wire::{ConditionKind, ErrorCode, NodeStatus, ScrubStatus};
 use serde_json::{Value, json};
 
@@ -22,9 +22,9 @@ use crate::cli::{
     },
 };
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CHECK_STORES_EVERY: Duration = Duration::from_secs(2);
-const WAIT_SCRUB: Duration = Duration::from_hours(24);
+const DEFAULT_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// Let every node check all its stored records, and repair damaged ones.
 #[derive(Debug, clap::Args)]
@@ -34,11 +34,11 @@ pub(crate) struct ScrubArgs {
     wait: bool,
 }
 
-fn scrubs_json(rows: &[ScrubStatus], goals: &BTreeMap<String, u64>) -> Value {
+fn scrubs_json(rows: &[ScrubStatus], awaited: &BTreeMap<String, u64>) -> Value {
     let rows = rows.iter().map(|row| {
-        let done = goals
+        let done = awaited
             .get(&row.node)
-            .is_some_and(|goal| *goal <= row.fulfilled);
+            .is_some_and(|number| *number <= row.fulfilled);
         json!({
             "node": row.node, "silent": row.silent, "done": done, "running": row.running,
             "reached": f64::from(row.reached_millionths) / 1e6, "passes": row.passes,
@@ -67,7 +67,7 @@ fn scrub_lines(rows: &[ScrubStatus]) -> Vec<String> {
             row.node.clone(),
             covered,
             row.records.to_string(),
-            size(row.bytes),
+            format_size(row.bytes),
             row.damaged.to_string(),
         ]
     });
@@ -83,31 +83,31 @@ impl ScrubArgs {
         timeout: Option<Duration>,
         out: &mut Out,
     ) -> Result<u8, Failure> {
-        let until = Instant::now() + timeout.unwrap_or(WAIT_SCRUB);
-        let mut rows = scrubs(client, true).await?;
-        let mut goals = BTreeMap::new();
-        record_goals(&mut goals, &rows);
+        let until = Instant::now() + timeout.unwrap_or(DEFAULT_TIMEOUT);
+        let mut rows = fetch_scrubs(client, true).await?;
+        let mut awaited = BTreeMap::new();
+        record_awaited_scrubs(&mut awaited, &rows);
         if !self.wait {
-            out.answer(scrubs_json(&rows, &goals), || {
-                let names: Vec<&str> = goals.keys().map(|node| &node[..]).collect();
+            out.answer(scrubs_json(&rows, &awaited), || {
+                let names: Vec<&str> = awaited.keys().map(|node| &node[..]).collect();
                 let mut lines = vec![format!("the scrub has begun on {}", names.join(", "))];
                 lines.extend(silent(&rows).map(|node| format!("{node} is not responding")));
                 lines
             })?;
             return Ok(0);
         }
-        let mut told = WaitNotes::default();
+        let mut notes = WaitNotes::default();
         let mut checked = Instant::now();
         loop {
-            let open = open(&rows, &goals);
-            let message = if open.is_empty() {
+            let unfinished = unfinished_nodes(&rows, &awaited);
+            let message = if unfinished.is_empty() {
                 let nodes = check_stores(client).await?;
                 // A gap that the scrub has just found may still turn out to be a loss.
                 let is_refilling = |node: &&NodeStatus| node.gaps > 0 && !node.has_data_loss();
                 let Some(NodeStatus { name, .. }) = nodes.iter().find(is_refilling) else {
-                    let losses: Vec<_> = messages(&nodes, ConditionKind::DataLoss).collect();
+                    let losses: Vec<_> = condition_messages(&nodes, ConditionKind::DataLoss).collect();
                     let code = u8::from(!losses.is_empty());
-                    let mut json = scrubs_json(&rows, &goals);
+                    let mut json = scrubs_json(&rows, &awaited);
                     json["data_loss"] = json!(losses);
                     out.answer(json, || [scrub_lines(&rows), losses].concat())?;
                     return Ok(code);
@@ -118,27 +118,27 @@ impl ScrubArgs {
                     check_stores(client).await?;
                     checked = Instant::now();
                 }
-                format!("the scrub is not finished on {}", open.join(", "))
+                format!("the scrub is not finished on {}", unfinished.join(", "))
             };
             if Instant::now() >= until {
                 let mut failure = Failure::new(ErrorCode::UnknownOutcome, message);
-                failure.details = scrubs_json(&rows, &goals);
+                failure.details = scrubs_json(&rows, &awaited);
                 return Err(failure);
             }
             let jobs = rows
                 .iter()
                 .filter_map(|row| Some((row.node.as_str(), row.progress?)));
-            told.waits_for_jobs(&message, jobs);
-            tokio::time::sleep(LOOK_EVERY).await;
+            notes.report_jobs(&message, jobs);
+            tokio::time::sleep(POLL_INTERVAL).await;
             // Request the scrub again if a node does not know of it, because it has restarted or
             // missed the request.
             let lost = |row: &ScrubStatus| {
-                !row.silent && goals.get(&row.node).is_none_or(|goal| row.wished < *goal)
+                !row.silent && awaited.get(&row.node).is_none_or(|number| row.wished < *number)
             };
             let again = rows.iter().any(lost);
-            rows = scrubs(client, again).await?;
+            rows = fetch_scrubs(client, again).await?;
             if again {
-                record_goals(&mut goals, &rows);
+                record_awaited_scrubs(&mut awaited, &rows);
             }
         }
     }
@@ -148,14 +148,14 @@ impl ScrubArgs {
 /// scrub never ends.
 async fn check_stores(client: &Client) -> Result<Vec<NodeStatus>, Failure> {
     let nodes = client.admin().status().await?.nodes;
-    if let Some(message) = messages(&nodes, ConditionKind::CorruptStore).next() {
+    if let Some(message) = condition_messages(&nodes, ConditionKind::CorruptStore).next() {
         return Err(Failure::new(ErrorCode::Unavailable, message));
     }
     Ok(nodes)
 }
 
 /// Returns the messages of the nodes' conditions of one kind.
-fn messages(nodes: &[NodeStatus], kind: ConditionKind) -> impl Iterator<Item = String> {
+fn condition_messages(nodes: &[NodeStatus], kind: ConditionKind) -> impl Iterator<Item = String> {
     let conditions = nodes.iter().flat_map(|node| &node.conditions);
     conditions
         .filter(move |found| found.kind == kind)
@@ -163,13 +163,13 @@ fn messages(nodes: &[NodeStatus], kind: ConditionKind) -> impl Iterator<Item = S
 }
 
 /// Records for each node the sequence number of the scrub that the node must finish.
-fn record_goals(goals: &mut BTreeMap<String, u64>, rows: &[ScrubStatus]) {
+fn record_awaited_scrubs(awaited: &mut BTreeMap<String, u64>, rows: &[ScrubStatus]) {
     for row in rows.iter().filter(|row| !row.silent) {
-        let known = goals.get(&row.node).copied();
+        let known = awaited.get(&row.node).copied();
         // Keep waiting for the earlier scrub request, unless the node has restarted and reset its
         // request counter.
-        if known.is_none_or(|goal| row.wished <= goal) {
-            goals.insert(row.node.clone(), row.wished);
+        if known.is_none_or(|number| row.wished <= number) {
+            awaited.insert(row.node.clone(), row.wished);
         }
     }
 }
@@ -180,17 +180,17 @@ fn silent(rows: &[ScrubStatus]) -> impl Iterator<Item = &str> {
 }
 
 /// The nodes that have not finished.
-fn open(rows: &[ScrubStatus], goals: &BTreeMap<String, u64>) -> Vec<String> {
+fn unfinished_nodes(rows: &[ScrubStatus], awaited: &BTreeMap<String, u64>) -> Vec<String> {
     let done = |row: &&ScrubStatus| {
-        let goal = goals.get(&row.node).copied().unwrap_or(u64::MAX);
-        !row.silent && goal <= row.fulfilled
+        let number = awaited.get(&row.node).copied().unwrap_or(u64::MAX);
+        !row.silent && number <= row.fulfilled
     };
-    let open = rows.iter().filter(|row| !done(row));
-    open.map(|row| row.node.clone()).collect()
+    let unfinished = rows.iter().filter(|row| !done(row));
+    unfinished.map(|row| row.node.clone()).collect()
 }
 
 /// Asks all nodes for the progress of their scrubs. With `start`, each also begins a new one.
-async fn scrubs(client: &Client, start: bool) -> Result<Vec<ScrubStatus>, Failure> {
+async fn fetch_scrubs(client: &Client, start: bool) -> Result<Vec<ScrubStatus>, Failure> {
     Ok(if start {
         client.admin().start_scrub().await?
     } else {
@@ -202,23 +202,23 @@ async fn scrubs(client: &Client, start: bool) -> Result<Vec<ScrubStatus>, Failur
 mod tests {
     use super::*;
 
-    fn row(node: &str, wished: u64, fulfilled: u64) -> ScrubStatus {
+    fn row(node: &str, requested: u64, completed: u64) -> ScrubStatus {
         ScrubStatus {
             node: node.to_owned(),
-            wished,
-            fulfilled,
+            wished: requested,
+            fulfilled: completed,
             ..ScrubStatus::default()
         }
     }
 
     #[test]
     fn a_node_that_forgot_our_wish_gets_another_goal() {
-        let mut goals = BTreeMap::new();
-        record_goals(&mut goals, &[row("n1", 5, 3), row("n2", 2, 1)]);
-        assert_eq!(open(&[row("n1", 5, 5), row("n2", 2, 1)], &goals), ["n2"]);
+        let mut awaited = BTreeMap::new();
+        record_awaited_scrubs(&mut awaited, &[row("n1", 5, 3), row("n2", 2, 1)]);
+        assert_eq!(unfinished_nodes(&[row("n1", 5, 5), row("n2", 2, 1)], &awaited), ["n2"]);
         // n2 has restarted, so the scrub was requested again from both nodes.
-        record_goals(&mut goals, &[row("n1", 6, 5), row("n2", 1, 0)]);
-        assert_eq!(open(&[row("n1", 6, 5), row("n2", 1, 0)], &goals), ["n2"]);
-        assert!(open(&[row("n1", 6, 5), row("n2", 1, 1)], &goals).is_empty());
+        record_awaited_scrubs(&mut awaited, &[row("n1", 6, 5), row("n2", 1, 0)]);
+        assert_eq!(unfinished_nodes(&[row("n1", 6, 5), row("n2", 1, 0)], &awaited), ["n2"]);
+        assert!(unfinished_nodes(&[row("n1", 6, 5), row("n2", 1, 1)], &awaited).is_empty());
     }
 }

@@ -9,10 +9,10 @@ use quorate_client::{Client, tools};
 use quorate_server::view::{
     self,
     data::BucketKeyView,
-    text::{duration, size},
+    text::{format_duration, format_size},
 };
 use quorate_wire::{
-    Difference, MaintenanceReply, MaintenanceRequest, Name, UnderReplicated, Verified,
+    ReplicaDifference, MaintenanceReply, MaintenanceRequest, Name, UnderReplicated, VerifyPage,
 };
 use serde_json::{Value, json};
 
@@ -25,9 +25,9 @@ use crate::cli::{
 };
 
 /// How often `verify` reports its progress.
-const TELL_EVERY: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of differences listed in JSON. All are counted.
-const LISTED_MAX: usize = 10_000;
+const DIFFERENCES_SHOWN: usize = 10_000;
 
 /// Read every record of every node, and report what is wrong; exit code 1 if anything is.
 #[derive(Debug, clap::Args)]
@@ -38,35 +38,35 @@ pub(crate) struct VerifyArgs {}
 struct VerifyTotals {
     records: u64,
     bytes: u64,
-    changing: u64,
+    changing_keys: u64,
     differences: u64,
     silent: BTreeSet<String>,
-    unlisted: BTreeSet<String>,
+    unlistable_nodes: BTreeSet<String>,
     under_replicated: Option<UnderReplicated>,
 }
 
 impl VerifyTotals {
-    fn add(&mut self, page: &Verified) {
+    fn add(&mut self, page: &VerifyPage) {
         self.records += page.records;
         self.bytes += page.bytes;
-        self.changing += page.changing;
+        self.changing_keys += page.changing_keys;
         self.differences += page.differences.len() as u64;
         self.silent.extend(page.silent.iter().cloned());
-        self.unlisted.extend(page.unlisted.iter().cloned());
+        self.unlistable_nodes.extend(page.unlistable_nodes.iter().cloned());
     }
 
-    fn is_good(&self) -> bool {
-        self.differences == 0 && self.silent.is_empty() && self.unlisted.is_empty()
+    fn is_clean(&self) -> bool {
+        self.differences == 0 && self.silent.is_empty() && self.unlistable_nodes.is_empty()
     }
 
     fn lines(&self, seconds: u64) -> Vec<String> {
         let records = self.records;
-        let size = size(self.bytes);
-        let took = duration(seconds);
+        let size = format_size(self.bytes);
+        let took = format_duration(seconds);
         let mut lines = vec![format!(
             "{records} records read, {size}, in {took}: {}",
             match self.differences {
-                0 if !self.unlisted.is_empty() => "other records cannot be read".to_owned(),
+                0 if !self.unlistable_nodes.is_empty() => "other records cannot be read".to_owned(),
                 0 if !self.silent.is_empty() => "not all nodes were checked".to_owned(),
                 0 if self.under_replicated.is_some() =>
                     "no differences found, but replicas are missing".to_owned(),
@@ -75,8 +75,8 @@ impl VerifyTotals {
             }
         )];
         lines.extend(self.under_replicated.iter().map(ToString::to_string));
-        if self.changing > 0 {
-            let count = self.changing;
+        if self.changing_keys > 0 {
+            let count = self.changing_keys;
             lines.push(format!(
                 "{count} keys changed during every attempt, and were not compared"
             ));
@@ -86,12 +86,12 @@ impl VerifyTotals {
                 "{node} is down or unreachable, so some of its records were not checked"
             ));
         }
-        for node in &self.unlisted {
+        for node in &self.unlistable_nodes {
             lines.push(format!(
                 "{node} has a corrupt block, so some keys cannot be listed"
             ));
         }
-        if !self.unlisted.is_empty() {
+        if !self.unlistable_nodes.is_empty() {
             let next = "next   quorate cluster status, which says what the repair waits for";
             lines.push(next.to_owned());
         }
@@ -102,21 +102,21 @@ impl VerifyTotals {
     }
 }
 
-fn name(difference: &Difference) -> Name {
+fn name(difference: &ReplicaDifference) -> Name {
     Name::new(difference.key.clone(), difference.sort.clone())
 }
 
-fn difference_json(difference: &Difference) -> Value {
+fn difference_json(difference: &ReplicaDifference) -> Value {
     let mut json = view::json(BucketKeyView::new(&difference.bucket, &name(difference)));
     json["node"] = json!(difference.node);
-    json["what"] = json!(difference.what);
+    json["what"] = json!(difference.defect);
     json
 }
 
-fn difference_line(difference: &Difference) -> String {
+fn difference_line(difference: &ReplicaDifference) -> String {
     format!(
         "{:<10} {:<10} {:<20} {}",
-        difference.what,
+        difference.defect,
         difference.node,
         difference.bucket,
         show_name(&name(difference))
@@ -134,30 +134,30 @@ fn percent(after: &[u8]) -> u64 {
 impl VerifyArgs {
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
         let begun = Instant::now();
-        let mut sum = VerifyTotals::default();
+        let mut totals = VerifyTotals::default();
         let mut listed = Vec::new();
-        let mut told = begun;
+        let mut printed_at = begun;
         let mut after = None;
         loop {
             let request = MaintenanceRequest::Verify { after };
-            let MaintenanceReply::Verify(page) = tools::maintain(client, request).await? else {
+            let MaintenanceReply::Verify(page) = tools::maintenance(client, request).await? else {
                 return Err(Failure::wrong_answer());
             };
-            sum.add(&page);
+            totals.add(&page);
             for difference in page.differences {
                 if out.format() == OutputFormat::Table {
                     out.item(|| Value::Null, || difference_line(&difference))?;
-                } else if listed.len() < LISTED_MAX {
+                } else if listed.len() < DIFFERENCES_SHOWN {
                     listed.push(difference_json(&difference));
                 }
             }
             let Some(next) = page.next else { break };
-            if told.elapsed() >= TELL_EVERY {
-                told = Instant::now();
+            if printed_at.elapsed() >= PROGRESS_INTERVAL {
+                printed_at = Instant::now();
                 let percent = percent(&next);
-                let records = sum.records;
-                let size = size(sum.bytes);
-                let found = sum.differences;
+                let records = totals.records;
+                let size = format_size(totals.bytes);
+                let found = totals.differences;
                 note(&format!(
                     "{percent:>3}%  {records} records, {size}, {found} differ"
                 ));
@@ -165,16 +165,16 @@ impl VerifyArgs {
             after = Some(next);
         }
         let seconds = begun.elapsed().as_secs();
-        sum.under_replicated = client.admin().status().await?.under_replicated;
-        let short = sum.under_replicated.iter().flat_map(|short| &short.buckets);
+        totals.under_replicated = client.admin().status().await?.under_replicated;
+        let short = totals.under_replicated.iter().flat_map(|short| &short.buckets);
         let json = json!({
-            "ok": sum.is_good(), "records": sum.records, "bytes": sum.bytes,
-            "differences": listed, "differences_total": sum.differences,
-            "changing": sum.changing, "silent": sum.silent, "unlisted": sum.unlisted,
+            "ok": totals.is_clean(), "records": totals.records, "bytes": totals.bytes,
+            "differences": listed, "differences_total": totals.differences,
+            "changing": totals.changing_keys, "silent": totals.silent, "unlisted": totals.unlistable_nodes,
             "under_replicated": short.collect::<Vec<_>>(), "seconds": seconds,
         });
-        out.answer(json, || sum.lines(seconds))?;
-        Ok(u8::from(!sum.is_good()))
+        out.answer(json, || totals.lines(seconds))?;
+        Ok(u8::from(!totals.is_clean()))
     }
 }
 

@@ -12,11 +12,11 @@ use crate::cli::examples::examples;
 
 /// Run a cluster on this machine.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Dev {
+pub(crate) struct DevArgs {
     #[command(subcommand)]
     pub(crate) verb: Option<DevCommand>,
     #[command(flatten)]
-    pub(crate) shape: DevShape,
+    pub(crate) shape: DevTopology,
     /// Directory for certificates, configuration and data.
     #[arg(long, default_value = "quorate-dev", global = true)]
     pub(crate) dir: PathBuf,
@@ -76,7 +76,7 @@ pub(crate) enum DevCommand {
 
 /// The number of nodes, their ports, sites and zones.
 #[derive(Debug, clap::Args)]
-pub(crate) struct DevShape {
+pub(crate) struct DevTopology {
     /// How many nodes: 3 if not given.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(crate) nodes: Option<u16>,
@@ -113,7 +113,7 @@ pub(crate) struct DevShape {
 /// Rejects a missing engine at once, before `--fresh` deletes anything.
 fn parse_engine(name: &str) -> Result<EngineSetting, String> {
     let engine = EngineSetting::try_from(name.to_owned())?;
-    if !engine.0.is_built() {
+    if !engine.0.is_compiled_in() {
         return Err(missing_feature("this storage engine", name));
     }
     Ok(engine)

@@ -21,10 +21,10 @@ use crate::cli::{
     terminal::output::{OutputFormat, line},
 };
 
-const PORT: u16 = 7400;
+const DEFAULT_PORT: u16 = 7400;
 /// By default, a node's HTTP port is this much higher than its QUIC port.
-const HTTP_ABOVE: u16 = 1_000;
-const PROFILE: &str = "client.toml";
+const HTTP_PORT_OFFSET: u16 = 1_000;
+const PROFILE_FILE: &str = "client.toml";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct InitArgs {
@@ -85,7 +85,7 @@ impl Founder {
             zone: "default".to_owned(),
             weight: 1,
         };
-        let mut http_port = port.checked_add(HTTP_ABOVE);
+        let mut http_port = port.checked_add(HTTP_PORT_OFFSET);
         for part in parts {
             match part.split_once('=') {
                 Some(("name", name)) => name.clone_into(&mut member.name),
@@ -130,7 +130,7 @@ fn host_and_port(text: &str) -> Result<(&str, u16), String> {
         Some((host, port)) if text.parse::<IpAddr>().is_err() && !text.ends_with(']') => {
             (host, parse_port(port)?)
         }
-        _ => (text, PORT),
+        _ => (text, DEFAULT_PORT),
     };
     let host = host.trim_start_matches('[').trim_end_matches(']');
     check_host(host)?;
@@ -243,7 +243,7 @@ impl InitArgs {
              # The settings below describe the initial cluster, and must match on all its initial nodes.\n\
              # Do not edit them when you add or remove nodes.\n\
              [cluster]\nname = \"{}\"\npartitions = {}\n{members}",
-            texts::TLS,
+            texts::TLS_SECTION,
             self.cluster_name,
             self.partitions,
         )
@@ -255,14 +255,14 @@ impl InitArgs {
         for founder in founders {
             let name = &founder.member.name;
             let home = self.out.join(name);
-            pki::node(&ca, &self.hosts(founder), &home.join("tls"), name, None)?;
-            pki::write(
+            pki::issue_node(&ca, &self.hosts(founder), &home.join("tls"), name, None)?;
+            pki::write_new(
                 &home.join("node.toml"),
                 &self.config(founder, founders),
                 0o644,
             )?;
         }
-        pki::client(
+        pki::issue_client(
             &ca,
             &pki::UserArgs::admin("admin"),
             &self.out.join("client"),
@@ -276,10 +276,10 @@ impl InitArgs {
         let sites: BTreeSet<_> = founders.iter().map(|node| &node.member.site).collect();
         for site in sites.iter().filter(|_| sites.len() > 1) {
             let text = format!("{}site = \"{site}\"\n", profile(site));
-            pki::write(&self.out.join(format!("client-{site}.toml")), &text, 0o644)?;
+            pki::write_new(&self.out.join(format!("client-{site}.toml")), &text, 0o644)?;
         }
-        pki::write(
-            &self.out.join(PROFILE),
+        pki::write_new(
+            &self.out.join(PROFILE_FILE),
             &profile(&founders[0].member.site),
             0o644,
         )
@@ -287,7 +287,7 @@ impl InitArgs {
 
     fn print(&self, founders: &[Founder], format: OutputFormat) -> Result<(), Failure> {
         let ca = self.out.join("ca");
-        let profile = self.out.join(PROFILE);
+        let profile = self.out.join(PROFILE_FILE);
         if format == OutputFormat::Json {
             let node = |Founder { member, .. }: &Founder| {
                 let dir = self.out.join(&member.name);

@@ -35,8 +35,8 @@ use crate::cli::{
     terminal::output::{OutputFormat, line, note},
 };
 
-const CA_EXPIRES: Duration = Duration::from_hours(24 * 365 * 10);
-const EXPIRES: Duration = Duration::from_hours(24 * 365 * 5);
+const CA_VALIDITY: Duration = Duration::from_hours(24 * 365 * 10);
+const CERT_VALIDITY: Duration = Duration::from_hours(24 * 365 * 5);
 
 /// The key that signs tokens. It never leaves the CA's directory.
 pub(super) const TOKEN_KEY: &str = "token.key";
@@ -112,16 +112,16 @@ pub(super) struct CertificateAuthority {
     pub(super) name: String,
     issuer: Issuer<'static, KeyPair>,
     /// The certificate of the key that signs.
-    pub(super) own: Anchor,
+    pub(super) signer: TrustAnchor,
     /// The other certificate in `ca.pem`, while the CA is being replaced.
-    pub(super) other: Option<Anchor>,
+    pub(super) other_anchor: Option<TrustAnchor>,
     /// The expiry of the CA's certificate, in Unix seconds.
     expires: u64,
     pub(super) secret: String,
 }
 
 /// The certificate of a CA.
-pub(super) struct Anchor {
+pub(super) struct TrustAnchor {
     pub(super) pem: String,
     der: CertificateDer<'static>,
     /// The common name, by which other certificates name their issuer.
@@ -129,7 +129,7 @@ pub(super) struct Anchor {
     public_key: Vec<u8>,
 }
 
-impl Anchor {
+impl TrustAnchor {
     /// Reads all certificates of a `ca.pem`.
     pub(super) fn all(file: &Path) -> Result<Vec<Self>, Failure> {
         let bad = |why: &dyn Display| Failure::usage(format!("{}: {why}", file.display()));
@@ -150,7 +150,7 @@ impl Anchor {
         blocks.map(parse).collect()
     }
 
-    pub(super) fn is_of(&self, key: &KeyPair) -> bool {
+    pub(super) fn matches_key(&self, key: &KeyPair) -> bool {
         self.public_key == key.subject_public_key_info()
     }
 }
@@ -162,7 +162,7 @@ fn common_name(name: &X509Name<'_>) -> String {
 }
 
 /// The certificate in a directory that `tls node` or `tls client` wrote.
-pub(super) struct Held {
+pub(super) struct IssuedCert {
     /// `node.pem` or `client.pem`.
     file: &'static str,
     pub(super) identity: Identity,
@@ -172,7 +172,7 @@ pub(super) struct Held {
     key: KeyPair,
 }
 
-impl Held {
+impl IssuedCert {
     pub(super) fn load(dir: &Path) -> Result<Self, Failure> {
         let mut files = ["node.pem", "client.pem"].into_iter();
         let Some(file) = files.find(|file| dir.join(file).exists()) else {
@@ -209,20 +209,20 @@ pub(crate) fn create_ca(
     expires: Option<Duration>,
 ) -> Result<IssuedFiles, Failure> {
     let mut random = [0_u8; 48];
-    fill(&mut random)?;
+    fill_random(&mut random)?;
     let (id, secret) = random.split_at(16);
     let key = KeyPair::generate().map_err(internal)?;
     let (certificate, expires) = self_signed(&format!("Quorate cluster {name}"), &key, expires)?;
     let files = vec!["cluster.toml", "ca.pem", "ca.key", TOKEN_KEY, "cluster.key"];
-    make_private(out, &files)?;
+    create_key_dir(out, &files)?;
     let toml = format!("id = \"{}\"\nname = {:?}\n", hex(id), name);
-    write(&out.join("cluster.toml"), &toml, 0o644)?;
-    write(&out.join("ca.pem"), &certificate, 0o644)?;
-    write(&out.join("ca.key"), &key.serialize_pem(), 0o600)?;
+    write_new(&out.join("cluster.toml"), &toml, 0o644)?;
+    write_new(&out.join("ca.pem"), &certificate, 0o644)?;
+    write_new(&out.join("ca.key"), &key.serialize_pem(), 0o600)?;
     let signing = SigningKey::generate()?;
-    write(&out.join(TOKEN_KEY), &signing.secret_line(), 0o600)?;
-    let shared = format!("{}\n{}\n", hex(secret), hex(&signing.public()));
-    write(&out.join("cluster.key"), &shared, 0o600)?;
+    write_new(&out.join(TOKEN_KEY), &signing.secret_line(), 0o600)?;
+    let shared = format!("{}\n{}\n", hex(secret), hex(&signing.public_key()));
+    write_new(&out.join("cluster.key"), &shared, 0o600)?;
     Ok(IssuedFiles { files, expires })
 }
 
@@ -232,7 +232,7 @@ pub(super) fn self_signed(
     key: &KeyPair,
     expires: Option<Duration>,
 ) -> Result<(String, u64), Failure> {
-    let expires = end(expires.unwrap_or(CA_EXPIRES))?;
+    let expires = expiry_after(expires.unwrap_or(CA_VALIDITY))?;
     let mut params = CertificateParams::default();
     params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(expires);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -243,7 +243,7 @@ pub(super) fn self_signed(
 }
 
 /// Returns the Unix time, in seconds, at which `expires` will have passed.
-fn end(expires: Duration) -> Result<u64, Failure> {
+fn expiry_after(expires: Duration) -> Result<u64, Failure> {
     // Limit the validity to 1,000 years, because certificates store the year with four digits.
     let most = Duration::from_hours(24 * 365 * 1_000);
     if expires > most {
@@ -275,8 +275,8 @@ impl CertificateAuthority {
         let cluster = text("id").and_then(|id| u128::from_str_radix(id, 16).ok());
         let cluster = cluster.ok_or_else(|| bad("cluster.toml has no cluster id"))?;
         let key = KeyPair::from_pem(&read("ca.key")?).map_err(|error| bad(&error.to_string()))?;
-        let mut anchors = Anchor::all(&dir.join("ca.pem"))?;
-        let own = anchors.iter().position(|anchor| anchor.is_of(&key));
+        let mut anchors = TrustAnchor::all(&dir.join("ca.pem"))?;
+        let own = anchors.iter().position(|anchor| anchor.matches_key(&key));
         let own = anchors.remove(own.ok_or_else(|| bad("ca.pem has no certificate for ca.key"))?);
         let issuer = Issuer::from_ca_cert_pem(&own.pem, key);
         Ok(Self {
@@ -285,30 +285,30 @@ impl CertificateAuthority {
             name: text("name").unwrap_or_default().to_owned(),
             issuer: issuer.map_err(|error| bad(&error.to_string()))?,
             expires: Identity::expiry(&own.der).map_err(|error| bad(&error.to_string()))?,
-            own,
-            other: anchors.pop(),
+            signer: own,
+            other_anchor: anchors.pop(),
             secret: read("cluster.key")?,
         })
     }
 
     /// Returns the text of `ca.pem`: the certificates that nodes and clients trust.
-    fn trusted(&self) -> String {
-        let anchors = [&self.own].into_iter().chain(&self.other);
+    fn trusted_pem(&self) -> String {
+        let anchors = [&self.signer].into_iter().chain(&self.other_anchor);
         anchors.map(|anchor| anchor.pem.as_str()).collect()
     }
 
     /// Loads the certificate in `dir`, and checks that it belongs to this cluster.
-    pub(super) fn held(&self, dir: &Path) -> Result<Held, Failure> {
-        let held = Held::load(dir)?;
-        if held.identity.cluster != self.cluster {
-            let path = dir.join(held.file);
+    pub(super) fn read_issued(&self, dir: &Path) -> Result<IssuedCert, Failure> {
+        let cert = IssuedCert::load(dir)?;
+        if cert.identity.cluster != self.cluster {
+            let path = dir.join(cert.file);
             let message = format!(
                 "{}: the certificate belongs to another cluster",
                 path.display()
             );
             return Err(Failure::usage(message));
         }
-        Ok(held)
+        Ok(cert)
     }
 
     /// Issues a certificate for a key, and returns it with its expiry in Unix seconds.
@@ -321,20 +321,20 @@ impl CertificateAuthority {
     ) -> Result<(String, u64), Failure> {
         let ends = rfc3339(self.expires * 1_000);
         let renew = format!("quorate tls renew --ca {}", self.dir.display());
-        if self.expires <= end(Duration::ZERO)? {
+        if self.expires <= expiry_after(Duration::ZERO)? {
             return Err(Failure::usage(format!(
                 "the CA's certificate expired at {ends}, so nothing was written. Renew it \
                  first: {renew}"
             )));
         }
-        let wanted = end(expires.unwrap_or(EXPIRES))?;
-        if wanted > self.expires {
+        let requested = expiry_after(expires.unwrap_or(CERT_VALIDITY))?;
+        if requested > self.expires {
             note(&format!(
                 "the certificate expires earlier than requested, because the CA's certificate \
                  expires at {ends}. For a longer validity, renew the CA first: {renew}"
             ));
         }
-        let expires = wanted.min(self.expires);
+        let expires = requested.min(self.expires);
         let mut params = CertificateParams::new(hosts.to_vec()).map_err(usage)?;
         params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(expires);
         let uri = identity.to_uri().try_into().map_err(usage)?;
@@ -357,7 +357,7 @@ impl CertificateAuthority {
 }
 
 /// Creates a node's certificate.
-pub(crate) fn node(
+pub(crate) fn issue_node(
     ca: &Path,
     hosts: &[String],
     out: &Path,
@@ -369,16 +369,16 @@ pub(crate) fn node(
     let key = KeyPair::generate().map_err(internal)?;
     let (certificate, expires) = authority.issue(&identity, hosts, &key, expires)?;
     let files = vec!["ca.pem", "node.pem", "node.key", "cluster.key"];
-    make_private(out, &files)?;
-    write(&out.join("ca.pem"), &authority.trusted(), 0o644)?;
-    write(&out.join("node.pem"), &certificate, 0o644)?;
-    write(&out.join("node.key"), &key.serialize_pem(), 0o600)?;
-    write(&out.join("cluster.key"), &authority.secret, 0o600)?;
+    create_key_dir(out, &files)?;
+    write_new(&out.join("ca.pem"), &authority.trusted_pem(), 0o644)?;
+    write_new(&out.join("node.pem"), &certificate, 0o644)?;
+    write_new(&out.join("node.key"), &key.serialize_pem(), 0o600)?;
+    write_new(&out.join("cluster.key"), &authority.secret, 0o600)?;
     Ok(IssuedFiles { files, expires })
 }
 
 /// Creates a client's certificate.
-pub(crate) fn client(
+pub(crate) fn issue_client(
     ca: &Path,
     user: &UserArgs,
     out: &Path,
@@ -397,10 +397,10 @@ pub(crate) fn client(
     let key = KeyPair::generate().map_err(internal)?;
     let (certificate, expires) = authority.issue(&identity, &[], &key, expires)?;
     let files = vec!["ca.pem", "client.pem", "client.key"];
-    make_private(out, &files)?;
-    write(&out.join("ca.pem"), &authority.trusted(), 0o644)?;
-    write(&out.join("client.pem"), &certificate, 0o644)?;
-    write(&out.join("client.key"), &key.serialize_pem(), 0o600)?;
+    create_key_dir(out, &files)?;
+    write_new(&out.join("ca.pem"), &authority.trusted_pem(), 0o644)?;
+    write_new(&out.join("client.pem"), &certificate, 0o644)?;
+    write_new(&out.join("client.key"), &key.serialize_pem(), 0o600)?;
     Ok(IssuedFiles { files, expires })
 }
 
@@ -414,9 +414,9 @@ pub(super) fn renew(
     let mut authority = CertificateAuthority::load(ca)?;
     if dirs.is_empty() {
         let (certificate, expires) =
-            self_signed(&authority.own.subject, authority.issuer.key(), expires)?;
-        authority.own.pem = certificate;
-        replace_file(&ca.join("ca.pem"), authority.trusted().as_bytes(), 0o644)?;
+            self_signed(&authority.signer.subject, authority.issuer.key(), expires)?;
+        authority.signer.pem = certificate;
+        replace_file(&ca.join("ca.pem"), authority.trusted_pem().as_bytes(), 0o644)?;
         note(
             "nodes and clients keep using the old CA certificate until you run `quorate tls \
              renew` on their directories",
@@ -425,12 +425,12 @@ pub(super) fn renew(
         return IssuedFiles { files, expires }.print(ca, format);
     }
     for dir in dirs {
-        let held = authority.held(dir)?;
+        let cert = authority.read_issued(dir)?;
         let (certificate, expires) =
-            authority.issue(&held.identity, &held.hosts, &held.key, expires)?;
-        replace_file(&dir.join("ca.pem"), authority.trusted().as_bytes(), 0o644)?;
-        replace_file(&dir.join(held.file), certificate.as_bytes(), 0o644)?;
-        let mut files = vec!["ca.pem", held.file];
+            authority.issue(&cert.identity, &cert.hosts, &cert.key, expires)?;
+        replace_file(&dir.join("ca.pem"), authority.trusted_pem().as_bytes(), 0o644)?;
+        replace_file(&dir.join(cert.file), certificate.as_bytes(), 0o644)?;
+        let mut files = vec!["ca.pem", cert.file];
         let secret = dir.join("cluster.key");
         if fs::read_to_string(&secret).is_ok_and(|old| old != authority.secret) {
             replace_file(&secret, authority.secret.as_bytes(), 0o600)?;
@@ -460,7 +460,7 @@ fn hosts(certificate: &X509Certificate<'_>) -> Vec<String> {
 }
 
 /// Creates a bearer token that expires at `expires` (Unix seconds), or never.
-pub(crate) fn token(ca: &Path, user: &UserArgs, expires: Option<u64>) -> Result<Token, Failure> {
+pub(crate) fn issue_token(ca: &Path, user: &UserArgs, expires: Option<u64>) -> Result<Token, Failure> {
     check_name(user.name())?;
     let claims = Claims {
         name: user.name(),
@@ -499,7 +499,7 @@ pub(super) fn check_name(name: &str) -> Result<(), Failure> {
 
 /// Creates a directory for private keys, and makes git ignore it. An existing directory may be a whole
 /// repository, so git ignores only the keys and certificates in it. Fails if it has one of `files`.
-fn make_private(dir: &Path, files: &[&str]) -> Result<(), Failure> {
+fn create_key_dir(dir: &Path, files: &[&str]) -> Result<(), Failure> {
     if let Some(file) = files.iter().find(|file| dir.join(file).exists()) {
         return Err(Failure::usage(format!(
             "{} already exists; nothing was written. Choose another directory, or extend an \
@@ -514,11 +514,11 @@ fn make_private(dir: &Path, files: &[&str]) -> Result<(), Failure> {
             dir.display()
         ))
     })?;
-    ignore(dir, if fresh { "*" } else { "/*.key\n/*.pem" })
+    write_gitignore(dir, if fresh { "*" } else { "/*.key\n/*.pem" })
 }
 
 /// Writes `rules` to a `.gitignore` in the directory, unless that file exists already.
-pub(crate) fn ignore(dir: &Path, rules: &str) -> Result<(), Failure> {
+pub(crate) fn write_gitignore(dir: &Path, rules: &str) -> Result<(), Failure> {
     match fs::File::create_new(dir.join(".gitignore")) {
         Ok(mut file) => Ok(writeln!(file, "{rules}")?),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -527,14 +527,14 @@ pub(crate) fn ignore(dir: &Path, rules: &str) -> Result<(), Failure> {
 }
 
 /// Writes a new file, and fails if the file exists already.
-pub(crate) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
+pub(crate) fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
     let mut options = OpenOptions::new();
     let file = options.write(true).create_new(true).mode(mode).open(path);
     let mut file = file.map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
     Ok(file.write_all(text.as_bytes())?)
 }
 
-pub(super) fn fill(bytes: &mut [u8]) -> Result<(), Failure> {
+pub(super) fn fill_random(bytes: &mut [u8]) -> Result<(), Failure> {
     use std::io::Read as _;
     Ok(fs::File::open("/dev/urandom")?.read_exact(bytes)?)
 }
@@ -576,7 +576,7 @@ mod tests {
         let ca = dir.path().join("ca");
         let dirs = [dir.path().join("n1")];
         create_ca(&ca, "test", None).unwrap();
-        node(&ca, &["localhost".to_owned()], &dirs[0], "n1", None).unwrap();
+        issue_node(&ca, &["localhost".to_owned()], &dirs[0], "n1", None).unwrap();
         let certificate = dirs[0].join("node.pem");
         let before = fs::read(&certificate).unwrap();
 

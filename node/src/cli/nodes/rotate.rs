@@ -24,7 +24,7 @@ use quorate_server::{
 };
 use rcgen::KeyPair;
 
-use super::pki::{self, Anchor, CertificateAuthority};
+use super::pki::{self, TrustAnchor, CertificateAuthority};
 use crate::cli::{
     examples::examples,
     failure::Failure,
@@ -32,34 +32,34 @@ use crate::cli::{
     terminal::output::{OutputFormat, note},
 };
 
-const NEXT_KEY: &str = "next.key";
-const SPREAD: &str = "copy the files to all nodes and clients, send SIGHUP to the nodes, restart \
+const NEXT_KEY_FILE: &str = "next.key";
+const DISTRIBUTE_ADVICE: &str = "copy the files to all nodes and clients, send SIGHUP to the nodes, restart \
     the clients, check that `quorate cluster status` shows all nodes up and reports no missed \
     node";
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Rotate {
+pub(crate) enum RotateCommand {
     /// Step 1: create a new CA, and trust both it and the old one. Each step renews the
     /// certificates.
     #[command(after_help = examples(&["tls rotate trust --ca pki n1/tls n2/tls n3/tls client"]))]
     Trust {
         #[command(flatten)]
-        holders: Holders,
+        holders: RotationArgs,
         /// Also replace the key that signs tokens. Existing tokens stop working at step 3.
         #[arg(long)]
         tokens: bool,
     },
     /// Step 2: sign the certificates with the new CA.
     #[command(after_help = examples(&["tls rotate sign --ca pki n1/tls n2/tls n3/tls client"]))]
-    Sign(Holders),
+    Sign(RotationArgs),
     /// Step 3: stop trusting the old CA.
     #[command(after_help = examples(&["tls rotate retire --ca pki n1/tls n2/tls n3/tls client"]))]
-    Retire(Holders),
+    Retire(RotationArgs),
 }
 
 /// A CA, and the directories with its certificates.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Holders {
+pub(crate) struct RotationArgs {
     /// Directory of the certificate authority.
     #[arg(long)]
     ca: PathBuf,
@@ -71,12 +71,12 @@ pub(crate) struct Holders {
     expires: Option<Duration>,
 }
 
-impl Rotate {
+impl RotateCommand {
     pub(super) fn run(self, format: OutputFormat) -> Result<(), Failure> {
         let (Self::Trust { holders, .. } | Self::Sign(holders) | Self::Retire(holders)) = &self;
         let authority = CertificateAuthority::load(&holders.ca)?;
         for dir in &holders.dirs {
-            authority.held(dir)?;
+            authority.read_issued(dir)?;
         }
         let then = match self {
             Self::Trust { tokens, .. } => {
@@ -101,15 +101,15 @@ impl Rotate {
             }
         };
         pki::renew(&holders.ca, &holders.dirs, holders.expires, format)?;
-        note(&format!("now {SPREAD}{then}"));
+        note(&format!("now {DISTRIBUTE_ADVICE}{then}"));
         Ok(())
     }
 }
 
-impl Holders {
+impl RotationArgs {
     fn trust(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
-        let next = self.ca.join(NEXT_KEY);
-        match (&authority.other, next.exists()) {
+        let next = self.ca.join(NEXT_KEY_FILE);
+        match (&authority.other_anchor, next.exists()) {
             (Some(_), true) => return Ok(()),
             (Some(_), false) => {
                 return Err(Failure::usage(
@@ -124,12 +124,12 @@ impl Holders {
         let key = KeyPair::generate().map_err(pki::internal)?;
         // Some TLS libraries tell CAs apart by their names only.
         let mut suffix = [0; 4];
-        pki::fill(&mut suffix)?;
+        pki::fill_random(&mut suffix)?;
         let subject = format!("Quorate cluster {} {}", authority.name, hex(&suffix));
         let (certificate, _) = pki::self_signed(&subject, &key, None)?;
         // The key comes first: two certificates without it mean that `sign` is done.
         replace_file(&next, key.serialize_pem().as_bytes(), 0o600)?;
-        let both = format!("{}{certificate}", authority.own.pem);
+        let both = format!("{}{certificate}", authority.signer.pem);
         Ok(replace_file(
             &self.ca.join("ca.pem"),
             both.as_bytes(),
@@ -138,22 +138,22 @@ impl Holders {
     }
 
     fn sign(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
-        if authority.other.is_none() {
+        if authority.other_anchor.is_none() {
             self.check_signed(authority)?;
-            return Err(too_early("there is no new CA", "trust"));
+            return Err(missing_step_error("there is no new CA", "trust"));
         }
-        let next = self.ca.join(NEXT_KEY);
+        let next = self.ca.join(NEXT_KEY_FILE);
         if !next.exists() {
             return Ok(());
         }
         let key = pki::read_key(&next)?;
         for dir in &self.dirs {
-            if !Anchor::all(&dir.join("ca.pem"))?
+            if !TrustAnchor::all(&dir.join("ca.pem"))?
                 .iter()
-                .any(|anchor| anchor.is_of(&key))
+                .any(|anchor| anchor.matches_key(&key))
             {
                 let why = format!("{} does not trust the new CA", dir.display());
-                return Err(too_early(&why, "trust"));
+                return Err(missing_step_error(&why, "trust"));
             }
         }
         fs::rename(next, self.ca.join("ca.key"))?;
@@ -163,10 +163,10 @@ impl Holders {
     /// Checks that every certificate is of the CA that signs now.
     fn check_signed(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
         for dir in &self.dirs {
-            if authority.held(dir)?.issuer != authority.own.subject {
+            if authority.read_issued(dir)?.issuer != authority.signer.subject {
                 let why = format!("{} has a certificate issued by the old CA", dir.display());
-                if authority.other.is_some() {
-                    return Err(too_early(&why, "sign"));
+                if authority.other_anchor.is_some() {
+                    return Err(missing_step_error(&why, "sign"));
                 }
                 return Err(Failure::usage(format!(
                     "{why}, which is retired already, so nothing was changed: run `quorate tls renew --ca \
@@ -180,22 +180,22 @@ impl Holders {
     }
 
     fn retire(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
-        if self.ca.join(NEXT_KEY).exists() {
-            return Err(too_early("the old CA still signs certificates", "sign"));
+        if self.ca.join(NEXT_KEY_FILE).exists() {
+            return Err(missing_step_error("the old CA still signs certificates", "sign"));
         }
         self.check_signed(authority)?;
-        if let [first, _old, new] = secrets(authority)[..] {
+        if let [first, _old, new] = cluster_key_lines(authority)[..] {
             write_secrets(&self.ca, &[first, new])?;
         }
         Ok(replace_file(
             &self.ca.join("ca.pem"),
-            authority.own.pem.as_bytes(),
+            authority.signer.pem.as_bytes(),
             0o644,
         )?)
     }
 }
 
-fn too_early(why: &str, step: &str) -> Failure {
+fn missing_step_error(why: &str, step: &str) -> Failure {
     Failure::usage(format!(
         "{why}, so nothing was changed: run `quorate tls rotate {step}` first"
     ))
@@ -203,7 +203,7 @@ fn too_early(why: &str, step: &str) -> Failure {
 
 /// Returns the lines of `cluster.key`. The first authenticates contexts, and never changes. The others
 /// are the public keys that check tokens, the newest last.
-fn secrets(authority: &CertificateAuthority) -> Vec<&str> {
+fn cluster_key_lines(authority: &CertificateAuthority) -> Vec<&str> {
     authority.secret.split_whitespace().collect()
 }
 
@@ -218,7 +218,7 @@ fn write_secrets(ca: &Path, lines: &[&str]) -> Result<(), Failure> {
 
 /// Replaces the key that signs tokens, and accepts it beside the old one. Does nothing if there are two.
 fn add_token_key(ca: &Path, authority: &CertificateAuthority) -> Result<(), Failure> {
-    let mut lines = secrets(authority);
+    let mut lines = cluster_key_lines(authority);
     if lines.len() > 2 {
         return Ok(());
     }
@@ -229,7 +229,7 @@ fn add_token_key(ca: &Path, authority: &CertificateAuthority) -> Result<(), Fail
         signing.secret_line().as_bytes(),
         0o600,
     )?;
-    let public = hex(&signing.public());
+    let public = hex(&signing.public_key());
     lines.push(&public);
     write_secrets(ca, &lines)
 }

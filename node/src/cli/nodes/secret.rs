@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, fs, path::PathBuf};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::json;
 
-use super::pki::Held;
+use super::pki::IssuedCert;
 use crate::cli::{failure::Failure, terminal::output::line};
 
 #[derive(Debug, clap::Args)]
@@ -25,7 +25,7 @@ impl SecretArgs {
     pub(super) fn run(self) -> Result<(), Failure> {
         let mut data = BTreeMap::new();
         for dir in &self.dirs {
-            let node = Held::load(dir)?.identity.name;
+            let node = IssuedCert::load(dir)?.identity.name;
             for (file, key) in [
                 ("ca.pem", "ca.pem".to_owned()),
                 ("cluster.key", "cluster.key".to_owned()),

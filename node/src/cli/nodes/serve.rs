@@ -92,7 +92,7 @@ impl ServeArgs {
             config.cluster.name = name;
         }
         match quorate_server::serve(&config, verbose) {
-            Ok(quorate_server::ExitReason::Graceful | quorate_server::ExitReason::Cut) => Ok(0),
+            Ok(quorate_server::ExitReason::Graceful | quorate_server::ExitReason::Forced) => Ok(0),
             Err(error) if error.needs_restart() => {
                 let message = format!("{error} (restarting failed: {})", restart());
                 Err(Failure::new(ErrorCode::Internal, message))

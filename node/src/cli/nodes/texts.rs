@@ -8,7 +8,7 @@ use quorate_ring::MAIN_SITE;
 use quorate_server::config::MemberConfig;
 
 /// The section of a configuration whose certificates are in the directory `tls` beside it.
-pub(crate) const TLS: &str = "\n[tls]\nca = \"tls/ca.pem\"\ncert = \"tls/node.pem\"\n\
+pub(crate) const TLS_SECTION: &str = "\n[tls]\nca = \"tls/ca.pem\"\ncert = \"tls/node.pem\"\n\
     key = \"tls/node.key\"\ncluster_key = \"tls/cluster.key\"\n";
 
 /// Returns the line that names a site. A cluster without sites needs none.

@@ -9,8 +9,8 @@ use quorate_server::view::text::{parse_duration, rfc3339};
 use serde_json::json;
 
 use super::{
-    pki::{UserArgs, client, create_ca, node, renew, token},
-    rotate::Rotate,
+    pki::{UserArgs, issue_client, create_ca, issue_node, renew, issue_token},
+    rotate::RotateCommand,
     secret::SecretArgs,
 };
 use crate::cli::{
@@ -21,7 +21,7 @@ use crate::cli::{
 
 /// Make certificates.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Tls {
+pub(crate) enum TlsCommand {
     /// Create the id, secret and certificate authority (CA) of a new cluster.
     #[command(after_help = examples(&["tls ca --out pki"]))]
     Ca {
@@ -93,7 +93,7 @@ pub(crate) enum Tls {
     /// After each step, copy the directories to their nodes and clients, send SIGHUP to every node,
     /// and restart every client. Only then run the next step.
     #[command(subcommand)]
-    Rotate(Rotate),
+    Rotate(RotateCommand),
     /// Print one Kubernetes Secret with the certificates and keys of nodes, for the Helm chart.
     #[command(after_help = examples(&["tls secret --name orders cluster/orders-0/tls"]))]
     Secret(SecretArgs),
@@ -111,16 +111,16 @@ pub(crate) enum Tls {
     },
 }
 
-impl Tls {
+impl TlsCommand {
     pub(crate) fn run(self, format: OutputFormat) -> Result<(), Failure> {
-        let (out, made) = match self {
+        let (out, issued) = match self {
             Self::Ca {
                 out,
                 cluster_name,
                 expires,
             } => {
-                let made = create_ca(&out, &cluster_name, expires)?;
-                (out, made)
+                let issued = create_ca(&out, &cluster_name, expires)?;
+                (out, issued)
             }
             Self::Node {
                 ca,
@@ -129,9 +129,9 @@ impl Tls {
                 name,
                 expires,
             } => {
-                let name = name.map_or_else(|| last_part(&out), Ok)?;
-                let made = node(&ca, &host, &out, &name, expires)?;
-                (out, made)
+                let name = name.map_or_else(|| name_from_dir(&out), Ok)?;
+                let issued = issue_node(&ca, &host, &out, &name, expires)?;
+                (out, issued)
             }
             Self::Client {
                 ca,
@@ -139,8 +139,8 @@ impl Tls {
                 out,
                 expires,
             } => {
-                let made = client(&ca, &user, &out, expires)?;
-                (out, made)
+                let issued = issue_client(&ca, &user, &out, expires)?;
+                (out, issued)
             }
             Self::Renew { ca, dirs, expires } => return renew(&ca, &dirs, expires, format),
             Self::Rotate(step) => return step.run(format),
@@ -151,7 +151,7 @@ impl Tls {
                 let until = until
                     .transpose()
                     .map_err(|_| Failure::usage("the system clock is set to before 1970"))?;
-                let token = token(&ca, &user, until.map(|until| until.as_secs()))?;
+                let token = issue_token(&ca, &user, until.map(|until| until.as_secs()))?;
                 return match format {
                     OutputFormat::Json => {
                         let json = json!({
@@ -171,11 +171,11 @@ impl Tls {
                 };
             }
         };
-        made.print(&out, format)
+        issued.print(&out, format)
     }
 }
 
-fn last_part(out: &Path) -> Result<String, Failure> {
+fn name_from_dir(out: &Path) -> Result<String, Failure> {
     let name = out.file_name().and_then(|name| name.to_str());
     let name = name.map(ToOwned::to_owned);
     name.ok_or_else(|| Failure::usage("cannot derive a name from --out; specify one with --name"))

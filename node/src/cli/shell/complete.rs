@@ -17,14 +17,14 @@ use rustyline::{
 };
 
 /// The number of earlier lines that are searched for arguments.
-const LINES_MAX: usize = 500;
+const HISTORY_LINES_MAX: usize = 500;
 
 /// Completes the words of a line.
 pub(crate) struct LineCompleter {
     grammar: Grammar,
     /// Commands of the prompt itself, with their possible arguments.
-    own: &'static [(&'static str, &'static [&'static str])],
-    earlier: HistoryHinter,
+    prompt_commands: &'static [(&'static str, &'static [&'static str])],
+    hinter: HistoryHinter,
 }
 
 /// The parsed part of the line before the word that is being completed.
@@ -39,7 +39,7 @@ struct ParsedPrefix<'g> {
 impl<'g> ParsedPrefix<'g> {
     /// Returns the positional argument that the next word would fill; `None` if that word is an
     /// option's value.
-    fn awaits(&self) -> Option<&'g Arg> {
+    fn next_positional(&self) -> Option<&'g Arg> {
         let argument = self.command.get_positionals().nth(self.positionals);
         argument.filter(|_| self.option.is_none())
     }
@@ -48,18 +48,18 @@ impl<'g> ParsedPrefix<'g> {
 impl LineCompleter {
     pub(crate) fn new(
         mut grammar: Grammar,
-        own: &'static [(&'static str, &'static [&'static str])],
+        prompt_commands: &'static [(&'static str, &'static [&'static str])],
     ) -> Self {
         grammar.build();
         Self {
             grammar,
-            own,
-            earlier: HistoryHinter::new(),
+            prompt_commands,
+            hinter: HistoryHinter::new(),
         }
     }
 
     /// Returns the offset of the last word of `line`, and its possible completions.
-    fn candidates(&self, line: &str, earlier: &[&str]) -> (usize, Vec<String>) {
+    fn candidates(&self, line: &str, history: &[&str]) -> (usize, Vec<String>) {
         let start = line.rfind(char::is_whitespace).map_or(0, |at| at + 1);
         let (before, word) = line.split_at(start);
         let mut before: Vec<&str> = before.split_whitespace().collect();
@@ -68,9 +68,9 @@ impl LineCompleter {
         }
         let mut found: BTreeSet<String> = BTreeSet::new();
         match before.as_slice() {
-            [] => found.extend(self.own.iter().map(|(verb, _)| (*verb).to_owned())),
+            [] => found.extend(self.prompt_commands.iter().map(|(verb, _)| (*verb).to_owned())),
             [verb] => {
-                let own = self.own.iter().find(|(own, _)| own == verb);
+                let own = self.prompt_commands.iter().find(|(own, _)| own == verb);
                 found.extend(
                     own.into_iter()
                         .flat_map(|(_, rest)| rest.iter().map(ToString::to_string)),
@@ -91,29 +91,29 @@ impl LineCompleter {
                 found.extend(argument.into_iter().flat_map(values));
             }
         }
-        if let Some(argument) = parsed.awaits()
+        if let Some(argument) = parsed.next_positional()
             && !word.starts_with('-')
         {
-            found.extend(self.used(argument, earlier));
+            found.extend(self.history_values(argument, history));
         }
         found.retain(|candidate| candidate.starts_with(word) && candidate != word);
         (start, found.into_iter().collect())
     }
 
     /// Returns the values that earlier lines have given for this argument, in any command.
-    fn used(&self, argument: &Arg, earlier: &[&str]) -> BTreeSet<String> {
+    fn history_values(&self, argument: &Arg, history: &[&str]) -> BTreeSet<String> {
         let mut used = BTreeSet::new();
         if argument.get_id() == "bucket" {
             used.insert("default".to_owned());
         }
-        for line in earlier {
+        for line in history {
             let words: Vec<&str> = line.split_whitespace().collect();
             let words = words.strip_prefix(&["quorate"]).unwrap_or(&words);
-            let said = words.iter().enumerate().filter(|(at, word)| {
-                let awaited = self.parse_prefix(&words[..*at]).awaits().map(Arg::get_id);
+            let given = words.iter().enumerate().filter(|(at, word)| {
+                let awaited = self.parse_prefix(&words[..*at]).next_positional().map(Arg::get_id);
                 !word.starts_with('-') && awaited == Some(argument.get_id())
             });
-            used.extend(said.map(|(_, word)| (*word).to_owned()));
+            used.extend(given.map(|(_, word)| (*word).to_owned()));
         }
         used
     }
@@ -172,7 +172,7 @@ impl Completer for LineCompleter {
         context: &Context<'_>,
     ) -> rustyline::Result<(usize, Vec<String>)> {
         let history = context.history();
-        let first = history.len().saturating_sub(LINES_MAX);
+        let first = history.len().saturating_sub(HISTORY_LINES_MAX);
         let lines = (first..history.len())
             .filter_map(|at| history.get(at, SearchDirection::Forward).ok().flatten());
         let lines: Vec<Cow<'_, str>> = lines.map(|found| found.entry).collect();
@@ -189,7 +189,7 @@ impl Hinter for LineCompleter {
     type Hint = String;
 
     fn hint(&self, line: &str, at: usize, context: &Context<'_>) -> Option<String> {
-        self.earlier.hint(line, at, context)
+        self.hinter.hint(line, at, context)
     }
 }
 
@@ -210,13 +210,13 @@ mod tests {
 
     fn candidates(line: &str) -> Vec<String> {
         let words = LineCompleter::new(grammar(), &[(":kill", &["n1", "n2"])]);
-        let earlier = [
+        let history = [
             "put carts anna milk",
             "get carts berta",
             "quorate put users x y",
             "ring stage weight n3 2",
         ];
-        words.candidates(line, &earlier).1
+        words.candidates(line, &history).1
     }
 
     #[test]

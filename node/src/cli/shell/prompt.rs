@@ -18,38 +18,38 @@ use crate::cli::files::state_dir;
 
 /// What Ctrl-C does at the prompt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Interrupt {
+pub(crate) enum OnCtrlC {
     /// Clears the line.
-    Clears,
+    ClearLine,
     /// Ends the input.
-    Ends,
+    EndInput,
 }
 
 /// The lines of stdin.
 #[derive(Debug)]
 pub(crate) struct Prompt {
-    wanted: SyncSender<()>,
+    line_requests: SyncSender<()>,
     lines: mpsc::Receiver<Vec<u8>>,
-    asked: bool,
+    is_line_pending: bool,
     terminal: bool,
 }
 
 impl Prompt {
-    pub(crate) fn start(text: &'static str, interrupt: Interrupt, words: LineCompleter) -> Self {
+    pub(crate) fn start(text: &'static str, interrupt: OnCtrlC, completer: LineCompleter) -> Self {
         let terminal = std::io::stdin().is_terminal();
-        let (wanted, asked) = sync_channel(1);
-        let (told, lines) = mpsc::channel(1);
+        let (line_requests, requests) = sync_channel(1);
+        let (sender, lines) = mpsc::channel(1);
         thread::spawn(move || {
             if terminal {
-                edit(text, interrupt, words, &asked, &told);
+                read_with_editor(text, interrupt, completer, &requests, &sender);
             } else {
-                read(&asked, &told);
+                read(&requests, &sender);
             }
         });
         Self {
-            wanted,
+            line_requests,
             lines,
-            asked: false,
+            is_line_pending: false,
             terminal,
         }
     }
@@ -60,54 +60,54 @@ impl Prompt {
 
     /// The next line, without its newline. `None` at the end of the input. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<Vec<u8>> {
-        if !self.asked {
-            self.wanted.send(()).ok()?;
-            self.asked = true;
+        if !self.is_line_pending {
+            self.line_requests.send(()).ok()?;
+            self.is_line_pending = true;
         }
         let line = self.lines.recv().await;
-        self.asked = false;
+        self.is_line_pending = false;
         line
     }
 }
 
-fn read(asked: &Receiver<()>, told: &mpsc::Sender<Vec<u8>>) {
+fn read(requests: &Receiver<()>, sender: &mpsc::Sender<Vec<u8>>) {
     let mut input = std::io::stdin().lock();
-    while asked.recv().is_ok() {
+    while requests.recv().is_ok() {
         let mut line = Vec::new();
         match input.read_until(b'\n', &mut line) {
             Ok(0) | Err(_) => return,
             Ok(_) => {}
         }
         line.truncate(line.strip_suffix(b"\n").map_or(line.len(), <[u8]>::len));
-        if told.blocking_send(line).is_err() {
+        if sender.blocking_send(line).is_err() {
             return;
         }
     }
 }
 
-fn edit(
+fn read_with_editor(
     text: &str,
-    interrupt: Interrupt,
-    words: LineCompleter,
-    asked: &Receiver<()>,
-    told: &mpsc::Sender<Vec<u8>>,
+    interrupt: OnCtrlC,
+    completer: LineCompleter,
+    requests: &Receiver<()>,
+    sender: &mpsc::Sender<Vec<u8>>,
 ) {
     // The first Tab completes the common prefix of all candidates, the next one lists them.
     let listing = Config::builder().completion_type(CompletionType::List);
     let Ok(mut editor) = Editor::<LineCompleter, DefaultHistory>::with_config(listing.build())
     else {
-        return read(asked, told);
+        return read(requests, sender);
     };
-    editor.set_helper(Some(words));
+    editor.set_helper(Some(completer));
     let history = state_dir().map(|dir| dir.join("history"));
     if let Some(path) = &history {
         // Ignore errors: the history file does not exist on the first run.
         let _ = editor.load_history(path);
     }
-    while asked.recv().is_ok() {
+    while requests.recv().is_ok() {
         let line = match editor.readline(text) {
             Ok(line) => line,
-            Err(ReadlineError::Interrupted) if interrupt == Interrupt::Clears => String::new(),
+            Err(ReadlineError::Interrupted) if interrupt == OnCtrlC::ClearLine => String::new(),
             Err(_) => return,
         };
         if !line.trim().is_empty() {
@@ -117,7 +117,7 @@ fn edit(
                 let _ = editor.save_history(path);
             }
         }
-        if told.blocking_send(line.into_bytes()).is_err() {
+        if sender.blocking_send(line.into_bytes()).is_err() {
             return;
         }
     }

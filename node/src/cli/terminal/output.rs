@@ -41,8 +41,8 @@ pub(crate) struct Out {
 #[derive(Debug)]
 enum Sink {
     Stdout(BufWriter<Stdout>),
-    Kept(Box<RawValue>),
-    KeptItems(Vec<Box<RawValue>>),
+    Captured(Box<RawValue>),
+    CapturedItems(Vec<Box<RawValue>>),
 }
 
 impl Out {
@@ -52,11 +52,11 @@ impl Out {
         Self { format, sink }
     }
 
-    /// Collects the answer as JSON instead of printing it. [`kept`](Self::kept) returns it.
-    pub(crate) fn keeping() -> Self {
+    /// Collects the answer as JSON instead of printing it. [`into_captured`](Self::into_captured) returns it.
+    pub(crate) fn capturing() -> Self {
         Self {
             format: OutputFormat::Json,
-            sink: Sink::Kept(view::json_text(json!({}))),
+            sink: Sink::Captured(view::json_text(json!({}))),
         }
     }
 
@@ -66,15 +66,15 @@ impl Out {
 
     /// Returns whether the answer is collected for a program that drives `quorate shell`, which expects
     /// exactly one answer per command.
-    pub(crate) const fn is_kept(&self) -> bool {
+    pub(crate) const fn is_captured(&self) -> bool {
         !matches!(self.sink, Sink::Stdout(_))
     }
 
     /// Returns the answer that was collected instead of printed, or the collected items of a stream.
-    pub(crate) fn kept(self) -> Box<RawValue> {
+    pub(crate) fn into_captured(self) -> Box<RawValue> {
         match self.sink {
-            Sink::Kept(value) => value,
-            Sink::KeptItems(items) => view::json_text(BTreeMap::from([("items", items)])),
+            Sink::Captured(value) => value,
+            Sink::CapturedItems(items) => view::json_text(BTreeMap::from([("items", items)])),
             Sink::Stdout(_) => view::json_text(json!({})),
         }
     }
@@ -86,8 +86,8 @@ impl Out {
         lines: impl FnOnce() -> Vec<String>,
     ) -> Result<(), Failure> {
         match (&mut self.sink, self.format) {
-            (Sink::Kept(_) | Sink::KeptItems(_), _) => {
-                self.sink = Sink::Kept(view::json_text(view));
+            (Sink::Captured(_) | Sink::CapturedItems(_), _) => {
+                self.sink = Sink::Captured(view::json_text(view));
             }
             (Sink::Stdout(out), OutputFormat::Json) => writeln!(out, "{}", view::json_text(view))?,
             (Sink::Stdout(out), OutputFormat::Table) => {
@@ -101,8 +101,8 @@ impl Out {
 
     /// Starts a stream of items, which may be empty.
     pub(crate) fn begin_items(&mut self) {
-        if self.is_kept() {
-            self.sink = Sink::KeptItems(Vec::new());
+        if self.is_captured() {
+            self.sink = Sink::CapturedItems(Vec::new());
         }
     }
 
@@ -113,8 +113,8 @@ impl Out {
         text: impl FnOnce() -> String,
     ) -> Result<(), Failure> {
         match (&mut self.sink, self.format) {
-            (Sink::KeptItems(items), _) => items.push(view::json_text(view())),
-            (Sink::Kept(_), _) => {}
+            (Sink::CapturedItems(items), _) => items.push(view::json_text(view())),
+            (Sink::Captured(_), _) => {}
             (Sink::Stdout(out), OutputFormat::Json) => {
                 writeln!(out, "{}", view::json_text(view()))?;
             }
@@ -140,8 +140,8 @@ impl Out {
     /// Writes bytes to the command's output unchanged.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         match &mut self.sink {
-            Sink::Kept(_) | Sink::KeptItems(_) => {
-                self.sink = Sink::Kept(view::json_text(ValueView::new(bytes)));
+            Sink::Captured(_) | Sink::CapturedItems(_) => {
+                self.sink = Sink::Captured(view::json_text(ValueView::new(bytes)));
             }
             Sink::Stdout(out) => out.write_all(bytes)?,
         }
@@ -179,7 +179,7 @@ pub(crate) fn exit_if_pipe_closed(error: &io::Error) {
 }
 
 /// Prints a failure, and returns its exit code.
-pub(crate) fn fail(failure: &Failure, format: OutputFormat) -> u8 {
+pub(crate) fn print_failure(failure: &Failure, format: OutputFormat) -> u8 {
     match format {
         OutputFormat::Json => {
             let _ = line(&failure.to_json().to_string());

@@ -12,7 +12,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use quorate_server::view::text::{hex, show_value};
+use quorate_server::view::text::{hex, format_value};
 use quorate_wire::{Name, Version};
 
 /// Splits a line into words. `None` if a quote is not closed.
@@ -31,10 +31,10 @@ pub(crate) fn split(line: &[u8]) -> Option<Vec<OsString>> {
         }
         let word = word.get_or_insert_default();
         match byte {
-            b'\'' => quoted(&mut bytes, b'\'', |_, _| false, word)?,
-            b'"' => quoted(&mut bytes, b'"', in_double_quotes, word)?,
+            b'\'' => read_quoted(&mut bytes, b'\'', |_, _| false, word)?,
+            b'"' => read_quoted(&mut bytes, b'"', unescape_double_quoted, word)?,
             b'$' if bytes.next_if_eq(&b'\'').is_some() => {
-                quoted(&mut bytes, b'\'', in_dollar_quotes, word)?;
+                read_quoted(&mut bytes, b'\'', unescape_dollar_quoted, word)?;
             }
             b'\\' => word.push(bytes.next()?),
             other => word.push(other),
@@ -46,7 +46,7 @@ pub(crate) fn split(line: &[u8]) -> Option<Vec<OsString>> {
 
 /// Reads up to the closing quote. `escape` gets the bytes after a backslash, and returns whether
 /// they form an escape sequence.
-fn quoted(
+fn read_quoted(
     bytes: &mut (impl Iterator<Item = u8> + Clone),
     end: u8,
     escape: impl Fn(&mut dyn Iterator<Item = u8>, &mut Vec<u8>) -> bool,
@@ -66,13 +66,13 @@ fn quoted(
     }
 }
 
-fn in_double_quotes(after: &mut dyn Iterator<Item = u8>, word: &mut Vec<u8>) -> bool {
+fn unescape_double_quoted(after: &mut dyn Iterator<Item = u8>, word: &mut Vec<u8>) -> bool {
     let escaped = after.next().filter(|byte| b"\"\\$`".contains(byte));
     word.extend(escaped);
     escaped.is_some()
 }
 
-fn in_dollar_quotes(after: &mut dyn Iterator<Item = u8>, word: &mut Vec<u8>) -> bool {
+fn unescape_dollar_quoted(after: &mut dyn Iterator<Item = u8>, word: &mut Vec<u8>) -> bool {
     let escaped = match after.next() {
         Some(b'n') => Some(b'\n'),
         Some(b'r') => Some(b'\r'),
@@ -155,10 +155,10 @@ pub(crate) fn program() -> String {
     let typed = env::args_os().next().map(PathBuf::from);
     let typed = typed.unwrap_or_else(|| PathBuf::from("quorate"));
     let here = env::current_dir().unwrap_or_default();
-    quote(from_here(&typed, &here).as_os_str().as_encoded_bytes())
+    quote(relative_program_path(&typed, &here).as_os_str().as_encoded_bytes())
 }
 
-fn from_here(typed: &Path, here: &Path) -> PathBuf {
+fn relative_program_path(typed: &Path, here: &Path) -> PathBuf {
     match typed.strip_prefix(here) {
         // Prefix a bare file name with `./`, or a shell would search for it in PATH.
         Ok(path) if path.components().count() == 1 => Path::new(".").join(path),
@@ -179,10 +179,10 @@ pub(crate) fn show_conflicts(version: &Version) -> impl Iterator<Item = String> 
     let more =
         (omitted > 0).then(|| format!("conflicts in {omitted} more fields; use get to list them"));
     let listed = version.conflicts.iter().map(|(pointer, values)| {
-        let values: Vec<_> = values.iter().map(|value| show_value(value)).collect();
+        let values: Vec<_> = values.iter().map(|value| format_value(value)).collect();
         format!(
             "conflict in {}: also {}",
-            show_value(pointer.as_bytes()),
+            format_value(pointer.as_bytes()),
             values.join(", ")
         )
     });
@@ -255,7 +255,7 @@ mod tests {
             ("/home/anna/quorate/quorate", "./quorate"),
             ("/usr/bin/quorate", "/usr/bin/quorate"),
         ] {
-            assert_eq!(from_here(Path::new(typed), here), Path::new(shown));
+            assert_eq!(relative_program_path(Path::new(typed), here), Path::new(shown));
         }
     }
 }

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_server::view::text::progress;
+use quorate_server::view::text::format_progress;
 use quorate_wire::{ErrorCode, JobProgress};
 use serde_json::Value;
 
@@ -17,77 +17,77 @@ use super::output::{Out, OutputFormat, Stdout, note};
 use crate::cli::failure::Failure;
 
 /// The interval between queries.
-const EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval between notes that differ only in their figures.
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 
 /// An answer, as JSON and as lines for people.
-pub(crate) struct Rendered {
+pub(crate) struct RenderedOutput {
     pub(crate) json: Value,
     pub(crate) lines: Vec<String>,
 }
 
-/// Repeats the query `look` until the program is ended.
+/// Repeats the query `poll` until the program is ended.
 pub(crate) async fn watch(
     out: &mut Out,
-    mut look: impl AsyncFnMut() -> Result<Rendered, Failure>,
+    mut poll: impl AsyncFnMut() -> Result<RenderedOutput, Failure>,
 ) -> Result<(), Failure> {
-    if out.is_kept() {
+    if out.is_captured() {
         let message = "--watch runs until interrupted, so it cannot be used in a non-interactive \
             shell";
         return Err(Failure::usage(message));
     }
     let mut screen = Screen::default();
-    let mut told = Value::Null;
+    let mut printed = Value::Null;
     loop {
-        let look = match look().await {
-            Ok(look) => look,
-            Err(failure) if failure.code == ErrorCode::Unavailable => Rendered {
+        let poll = match poll().await {
+            Ok(poll) => poll,
+            Err(failure) if failure.code == ErrorCode::Unavailable => RenderedOutput {
                 json: failure.to_json(),
                 lines: vec![format!("error: {failure}")],
             },
             Err(failure) => return Err(failure),
         };
-        if look.json != told {
+        if poll.json != printed {
             match out.format() {
-                OutputFormat::Json => out.answer(&look.json, Vec::new)?,
-                OutputFormat::Table => screen.show(&look.lines)?,
+                OutputFormat::Json => out.answer(&poll.json, Vec::new)?,
+                OutputFormat::Table => screen.show(&poll.lines)?,
             }
-            told = look.json;
+            printed = poll.json;
         }
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Tells the user what a command is waiting for, without printing the same reason twice in a row.
 #[derive(Default)]
 pub(crate) struct WaitNotes {
-    last: String,
-    printed: Option<Instant>,
+    last_reason: String,
+    printed_at: Option<Instant>,
 }
 
 impl WaitNotes {
     /// Prints the first reason, unless it is the one that was printed last.
-    pub(crate) fn waits_for(&mut self, reasons: &[String]) {
-        self.waits_for_jobs(reasons.first().map_or("", String::as_str), []);
+    pub(crate) fn report(&mut self, reasons: &[String]) {
+        self.report_jobs(reasons.first().map_or("", String::as_str), []);
     }
 
     /// Prints a reason with the progress of a job on each node. Repeats that now and then while jobs run.
-    pub(crate) fn waits_for_jobs<'a>(
+    pub(crate) fn report_jobs<'a>(
         &mut self,
         reason: &str,
         jobs: impl IntoIterator<Item = (&'a str, JobProgress)>,
     ) {
         let mut jobs = jobs.into_iter().peekable();
-        let is_due = self.printed.is_none_or(|at| at.elapsed() >= PROGRESS_EVERY);
-        if reason != self.last || (is_due && jobs.peek().is_some()) {
+        let is_due = self.printed_at.is_none_or(|at| at.elapsed() >= PROGRESS_EVERY);
+        if reason != self.last_reason || (is_due && jobs.peek().is_some()) {
             note(&format!("waiting: {reason}"));
             for (node, job) in jobs {
-                note(&format!("  {node}: {}", progress(job)));
+                note(&format!("  {node}: {}", format_progress(job)));
             }
-            reason.clone_into(&mut self.last);
-            self.printed = Some(Instant::now());
+            reason.clone_into(&mut self.last_reason);
+            self.printed_at = Some(Instant::now());
         }
     }
 }

@@ -13,13 +13,13 @@ use std::{
 pub(crate) const DISK_BYTES: usize = 64 << 20;
 
 /// Returns the arguments that make the test program run only the current test.
-pub(super) fn this_test() -> [String; 3] {
+pub(super) fn current_test_args() -> [String; 3] {
     ["--ignored", "--exact", thread::current().name().unwrap()].map(String::from)
 }
 
 /// Runs the current test again with a small tmpfs for its temporary files. Returns the mount point in the
 /// child process only.
-pub(crate) fn small_disk() -> Option<PathBuf> {
+pub(crate) fn rerun_on_small_disk() -> Option<PathBuf> {
     if env::var_os("SMALL_DISK").is_some() {
         return Some(env::temp_dir());
     }
@@ -30,7 +30,7 @@ pub(crate) fn small_disk() -> Option<PathBuf> {
     let output = Command::new("unshare")
         .args(["-rm", "sh", "-c", &script])
         .arg(env::current_exe().unwrap())
-        .args(this_test())
+        .args(current_test_args())
         .envs([("TMPDIR", disk.path()), ("SMALL_DISK", Path::new("1"))])
         .output()
         .unwrap();

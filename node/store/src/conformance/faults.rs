@@ -17,27 +17,27 @@ use bytes::Bytes;
 use quorate_core::{
     model::key::successor,
     storage::{
-        BucketId, RecordKey, SEAL_KEY, Table, Unreadable, Write,
-        quarantine::{self, Quarantined},
+        BucketId, RecordKey, MERKLE_SEAL_KEY, Table, Unreadable, Write,
+        quarantine::{self, QuarantineKey},
     },
 };
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
 
 use super::{
-    child::{small_disk, this_test},
-    injection::{Resource, Store, options},
-    support::{Block, Level, compact, until},
+    child::{rerun_on_small_disk, current_test_args},
+    injection::{DiskResource, FaultyStore, options},
+    support::{BlockKind, LsmLevel, compact, wait_until},
 };
-use crate::{Bounds, CommitError, DiskEngine, EngineKind, OpenError, Persist};
+use crate::{ScanBounds, CommitError, DiskEngine, EngineKind, OpenError, Persist};
 
 const KEYS: u64 = 900;
 /// The key whose block is corrupted. The next key is deleted, and the one after that has only its old value.
-const VICTIM: u64 = 450;
+const CORRUPT_KEY: u64 = 450;
 /// The most keys that the range of one data block can have.
 const BLOCK_KEYS: usize = 30;
 const NO_KEYS: [u64; 0] = [];
-const STATE: Bytes = Bytes::from_static(b"state");
+const META_KEY: Bytes = Bytes::from_static(b"state");
 
 fn key(number: u64) -> Bytes {
     RecordKey::new(number << 50, BucketId(1 + number / 300), "key".into()).store_key()
@@ -51,22 +51,22 @@ fn value(number: u64, version: u64) -> Bytes {
 }
 
 /// A store, and the values that it has acknowledged.
-struct Case {
-    store: Store,
+struct FaultFixture {
+    store: FaultyStore,
     model: BTreeMap<u64, Option<Bytes>>,
 }
 
-impl Case {
+impl FaultFixture {
     /// Puts old values in the last level. At `level`, a third of them is overwritten and a third deleted.
-    fn new(kind: Option<EngineKind>, level: Level) -> Self {
+    fn new(kind: Option<EngineKind>, level: LsmLevel) -> Self {
         let mut case = Self {
-            store: Store::new(kind),
+            store: FaultyStore::new(kind),
             model: BTreeMap::new(),
         };
-        for (version, level) in [(1, Level::Last), (2, level)] {
+        for (version, level) in [(1, LsmLevel::Last), (2, level)] {
             let state = Write::Put {
                 table: Table::Meta,
-                key: STATE,
+                key: META_KEY,
                 value: value(KEYS, version),
             };
             case.store.engine().commit(&[state], Persist::Now).unwrap();
@@ -81,9 +81,9 @@ impl Case {
         case
     }
 
-    fn corrupted(kind: Option<EngineKind>, level: Level, block: Block) -> Self {
+    fn corrupted(kind: Option<EngineKind>, level: LsmLevel, block: BlockKind) -> Self {
         let mut case = Self::new(kind, level);
-        case.store.corrupt(&key(VICTIM), &value(VICTIM, 2), block);
+        case.store.corrupt(&key(CORRUPT_KEY), &value(CORRUPT_KEY, 2), block);
         case.store.restart();
         case
     }
@@ -123,9 +123,9 @@ impl Case {
                 .unwrap_or_default();
             let page = self.store.scan(
                 table,
-                &Bounds {
+                &ScanBounds {
                     start,
-                    ..Bounds::everything()
+                    ..ScanBounds::whole_table()
                 },
             )?;
             items.extend(page.items);
@@ -154,20 +154,20 @@ impl Case {
                 "key {number}"
             );
         }
-        let kept = self
+        let surviving = self
             .model
             .iter()
             .filter(|(number, _)| !lost.contains(number));
         assert!(
-            kept.filter_map(|(number, value)| Some((key(*number), value.clone()?)))
+            surviving.filter_map(|(number, value)| Some((key(*number), value.clone()?)))
                 .eq(scanned)
         );
         assert!(gaps.iter().all(|gap| gap.bucket.is_some()), "{gaps:?}");
 
-        assert_eq!(self.store.real().and_then(compact), None);
+        assert_eq!(self.store.disk_engine().and_then(compact), None);
         self.store.restart();
         assert_eq!((&self.unreadable(), &self.store.gaps()), (&lost, &gaps));
-        assert!(self.store.get(Table::Meta, &STATE) == Ok(Some(value(KEYS, 2))));
+        assert!(self.store.get(Table::Meta, &META_KEY) == Ok(Some(value(KEYS, 2))));
 
         lost.retain(|number| self.model[number].is_some());
         self.set(
@@ -176,7 +176,7 @@ impl Case {
                 .collect(),
         )
         .unwrap();
-        let closes: Vec<_> = gaps.iter().map(|gap| gap.close()).collect();
+        let closes: Vec<_> = gaps.iter().map(|gap| gap.delete_marker()).collect();
         self.store.engine().commit(&closes, Persist::Now).unwrap();
         assert_eq!(self.unreadable(), NO_KEYS);
         lost
@@ -185,25 +185,25 @@ impl Case {
     fn check_loss_of_one_block(&mut self) {
         let lost = self.check_gaps_and_refill();
         assert!(
-            lost.contains(&VICTIM) && lost.len() <= BLOCK_KEYS,
+            lost.contains(&CORRUPT_KEY) && lost.len() <= BLOCK_KEYS,
             "{lost:?}"
         );
     }
 
     fn dir(&self) -> &Path {
-        let Store::Real(_, dir) = &self.store else {
+        let FaultyStore::Real(_, dir) = &self.store else {
             panic!("the store is simulated")
         };
         dir.path()
     }
 }
 
-const LEVELS: [Level; 3] = [Level::First, Level::Middle, Level::Last];
+const LEVELS: [LsmLevel; 3] = [LsmLevel::First, LsmLevel::Middle, LsmLevel::Last];
 
 fn corrupt_data_block_becomes_a_gap_and_keeps_newer_writes(kind: Option<EngineKind>) {
     for level in LEVELS {
-        let mut case = Case::corrupted(kind, level, Block::Data);
-        let neighbours = [VICTIM - 1, VICTIM + 2];
+        let mut case = FaultFixture::corrupted(kind, level, BlockKind::Data);
+        let neighbours = [CORRUPT_KEY - 1, CORRUPT_KEY + 2];
         case.set(
             neighbours
                 .map(|number| (number, Some(value(number, 3))))
@@ -221,9 +221,9 @@ fn corrupt_data_block_becomes_a_gap_and_keeps_newer_writes(kind: Option<EngineKi
 
 fn corrupt_index_block_loses_values_only_within_gaps(kind: Option<EngineKind>) {
     for level in LEVELS {
-        let lost = Case::corrupted(kind, level, Block::Index).check_gaps_and_refill();
+        let lost = FaultFixture::corrupted(kind, level, BlockKind::Index).check_gaps_and_refill();
         assert!(
-            lost.len() < if level == Level::First { 330 } else { 100 },
+            lost.len() < if level == LsmLevel::First { 330 } else { 100 },
             "{level:?}: {lost:?}"
         );
     }
@@ -231,7 +231,7 @@ fn corrupt_index_block_loses_values_only_within_gaps(kind: Option<EngineKind>) {
 
 fn corrupt_filter_block_loses_nothing(kind: Option<EngineKind>) {
     for level in LEVELS {
-        let mut case = Case::corrupted(kind, level, Block::Filter);
+        let mut case = FaultFixture::corrupted(kind, level, BlockKind::Filter);
         assert_eq!(
             (case.unreadable(), case.store.gaps()),
             (vec![], vec![]),
@@ -242,12 +242,12 @@ fn corrupt_filter_block_loses_nothing(kind: Option<EngineKind>) {
 }
 
 fn full_disk_rejects_commits_serves_reads_and_recovers(kind: Option<EngineKind>) {
-    let Some(_) = small_disk() else { return };
-    for resource in [Resource::Bytes, Resource::Inodes] {
-        let mut case = Case::new(kind, Level::First);
+    let Some(_) = rerun_on_small_disk() else { return };
+    for resource in [DiskResource::Bytes, DiskResource::Inodes] {
+        let mut case = FaultFixture::new(kind, LsmLevel::First);
         case.store.fill_disk(resource, 0);
         let mut versions = 3..;
-        let mut overwrite = |case: &mut Case| {
+        let mut overwrite = |case: &mut FaultFixture| {
             let version = versions.next().unwrap();
             let outcome = case.set(
                 (0..50)
@@ -260,19 +260,19 @@ fn full_disk_rejects_commits_serves_reads_and_recovers(kind: Option<EngineKind>)
             );
             outcome.is_ok()
         };
-        until("a commit is rejected", || !overwrite(&mut case));
+        wait_until("a commit is rejected", || !overwrite(&mut case));
         assert_eq!(case.unreadable(), NO_KEYS);
         case.store.free_disk();
-        until("commits resume", || overwrite(&mut case));
+        wait_until("commits resume", || overwrite(&mut case));
         assert_eq!(case.check_gaps_and_refill(), NO_KEYS);
     }
 }
 
 /// Gives each attempt a little more room, so that it fails at a later step.
 fn full_disk_at_any_step_of_a_repair_loses_nothing_more(kind: Option<EngineKind>) {
-    let Some(_) = small_disk() else { return };
-    for (resource, step) in [(Resource::Bytes, 128 << 10), (Resource::Inodes, 1)] {
-        let mut case = Case::corrupted(kind, Level::First, Block::Data);
+    let Some(_) = rerun_on_small_disk() else { return };
+    for (resource, step) in [(DiskResource::Bytes, 128 << 10), (DiskResource::Inodes, 1)] {
+        let mut case = FaultFixture::corrupted(kind, LsmLevel::First, BlockKind::Data);
         for left in (0..).step_by(step) {
             case.store.fill_disk(resource, left);
             let is_repaired = case.scan(Table::Objects).is_ok();
@@ -285,7 +285,7 @@ fn full_disk_at_any_step_of_a_repair_loses_nothing_more(kind: Option<EngineKind>
                 "{resource:?}: {left}"
             );
             assert_eq!(
-                case.store.real().and_then(|engine| engine.reader.failure()),
+                case.store.disk_engine().and_then(|engine| engine.reader.failure()),
                 None
             );
             if is_repaired {
@@ -296,32 +296,32 @@ fn full_disk_at_any_step_of_a_repair_loses_nothing_more(kind: Option<EngineKind>
             case.store.free_disk();
             case.store.restart();
         }
-        until("commits resume", || case.set(Vec::new()).is_ok());
+        wait_until("commits resume", || case.set(Vec::new()).is_ok());
         case.check_loss_of_one_block();
     }
 }
 
 fn repair_resumes_when_a_full_disk_has_room(kind: Option<EngineKind>) {
-    let Some(_) = small_disk() else { return };
-    let mut case = Case::corrupted(kind, Level::Last, Block::Data);
-    case.store.fill_disk(Resource::Bytes, 0);
+    let Some(_) = rerun_on_small_disk() else { return };
+    let mut case = FaultFixture::corrupted(kind, LsmLevel::Last, BlockKind::Data);
+    case.store.fill_disk(DiskResource::Bytes, 0);
     assert!(case.scan(Table::Objects).is_err());
     assert_eq!(case.store.gaps(), []);
     case.store.free_disk();
-    until("the block is repaired", || {
+    wait_until("the block is repaired", || {
         case.scan(Table::Objects).is_ok()
     });
-    until("commits resume", || case.set(Vec::new()).is_ok());
+    wait_until("commits resume", || case.set(Vec::new()).is_ok());
     case.check_loss_of_one_block();
 }
 
 fn possibly_superseded_records_move_to_the_quarantine(kind: Option<EngineKind>) {
-    let mut case = Case::corrupted(kind, Level::First, Block::Data);
+    let mut case = FaultFixture::corrupted(kind, LsmLevel::First, BlockKind::Data);
     let lost = case.check_gaps_and_refill();
     let parse = |(key, value)| {
         Some((
-            Quarantined::parse(&key)?.key.store_key(),
-            quarantine::unwrap(&value)?.1,
+            QuarantineKey::parse(&key)?.key.store_key(),
+            quarantine::decode_value(&value)?.1,
         ))
     };
     let quarantined: BTreeMap<_, _> = case
@@ -339,12 +339,12 @@ fn possibly_superseded_records_move_to_the_quarantine(kind: Option<EngineKind>) 
 }
 
 fn several_corrupt_blocks_cost_only_their_own_ranges(kind: Option<EngineKind>) {
-    let mut case = Case::new(kind, Level::First);
+    let mut case = FaultFixture::new(kind, LsmLevel::First);
     // The first block also has the commit number. The block of the old value lies below another corrupt one.
-    let victims = [(0, 2), (150, 2), (VICTIM, 2), (VICTIM + 2, 1)];
+    let victims = [(0, 2), (150, 2), (CORRUPT_KEY, 2), (CORRUPT_KEY + 2, 1)];
     for (number, version) in victims {
         case.store
-            .corrupt(&key(number), &value(number, version), Block::Data);
+            .corrupt(&key(number), &value(number, version), BlockKind::Data);
     }
     case.store.restart();
     let lost = case.check_gaps_and_refill();
@@ -360,24 +360,24 @@ fn several_corrupt_blocks_cost_only_their_own_ranges(kind: Option<EngineKind>) {
 }
 
 fn corrupt_index_below_a_corrupt_block_uncovers_no_old_value(kind: Option<EngineKind>) {
-    let mut case = Case::new(kind, Level::First);
+    let mut case = FaultFixture::new(kind, LsmLevel::First);
     case.store
-        .corrupt(&key(VICTIM), &value(VICTIM, 2), Block::Data);
+        .corrupt(&key(CORRUPT_KEY), &value(CORRUPT_KEY, 2), BlockKind::Data);
     case.store
-        .corrupt(&key(VICTIM), &value(VICTIM, 1), Block::Index);
+        .corrupt(&key(CORRUPT_KEY), &value(CORRUPT_KEY, 1), BlockKind::Index);
     case.store.restart();
-    assert!(case.check_gaps_and_refill().contains(&VICTIM));
+    assert!(case.check_gaps_and_refill().contains(&CORRUPT_KEY));
 }
 
 fn compaction_repairs_a_block_that_no_read_has_met(kind: Option<EngineKind>) {
-    let mut case = Case::corrupted(kind, Level::First, Block::Data);
-    assert_eq!(case.store.real().and_then(compact), None);
+    let mut case = FaultFixture::corrupted(kind, LsmLevel::First, BlockKind::Data);
+    assert_eq!(case.store.disk_engine().and_then(compact), None);
     assert_ne!(case.store.gaps(), []);
     case.check_loss_of_one_block();
 }
 
 fn own_state_is_restored_only_from_a_current_copy(kind: Option<EngineKind>) {
-    let mut case = Case::new(kind, Level::First);
+    let mut case = FaultFixture::new(kind, LsmLevel::First);
     let copy = case.dir().join("engine.meta");
     let outdated = fs::read(&copy).unwrap();
     let other = Write::Put {
@@ -386,8 +386,8 @@ fn own_state_is_restored_only_from_a_current_copy(kind: Option<EngineKind>) {
         value: Bytes::new(),
     };
     case.store.engine().commit(&[other], Persist::Now).unwrap();
-    case.store.flush_to(Level::First);
-    case.store.corrupt(&STATE, &value(KEYS, 2), Block::Data);
+    case.store.flush_to(LsmLevel::First);
+    case.store.corrupt(&META_KEY, &value(KEYS, 2), BlockKind::Data);
     let current = fs::read(&copy).unwrap();
 
     fs::write(&copy, outdated).unwrap();
@@ -399,23 +399,23 @@ fn own_state_is_restored_only_from_a_current_copy(kind: Option<EngineKind>) {
 }
 
 fn own_state_in_one_corrupt_file_survives_a_corrupt_block_in_another(kind: Option<EngineKind>) {
-    let mut case = Case::new(kind, Level::First);
-    case.store.corrupt(&STATE, &value(KEYS, 1), Block::Data);
+    let mut case = FaultFixture::new(kind, LsmLevel::First);
+    case.store.corrupt(&META_KEY, &value(KEYS, 1), BlockKind::Data);
     case.store
-        .corrupt(&key(KEYS - 18), &value(KEYS - 18, 2), Block::Data);
-    case.store.corrupt(&key(0), &value(0, 2), Block::Data);
+        .corrupt(&key(KEYS - 18), &value(KEYS - 18, 2), BlockKind::Data);
+    case.store.corrupt(&key(0), &value(0, 2), BlockKind::Data);
     case.store.restart();
     assert!(case.check_gaps_and_refill().len() <= 3 * BLOCK_KEYS);
 }
 
 fn lost_merkle_hashes_cannot_be_sealed_again(kind: Option<EngineKind>) {
-    let mut case = Case::new(kind, Level::Last);
+    let mut case = FaultFixture::new(kind, LsmLevel::Last);
     let put = |key, value| Write::Put {
         table: Table::Trees,
         key,
         value,
     };
-    let seal = [put(SEAL_KEY.into(), Bytes::new())];
+    let seal = [put(MERKLE_SEAL_KEY.into(), Bytes::new())];
     let hashes = (1..100).map(|number| put(key(number), value(number, 3)));
     case.store
         .engine()
@@ -424,21 +424,21 @@ fn lost_merkle_hashes_cannot_be_sealed_again(kind: Option<EngineKind>) {
             Persist::Now,
         )
         .unwrap();
-    case.store.flush_to(Level::First);
-    case.store.corrupt(&key(50), &value(50, 3), Block::Data);
+    case.store.flush_to(LsmLevel::First);
+    case.store.corrupt(&key(50), &value(50, 3), BlockKind::Data);
     case.store.restart();
     assert!(case.scan(Table::Trees).is_err());
-    until("the block is repaired", || case.scan(Table::Trees).is_ok());
+    wait_until("the block is repaired", || case.scan(Table::Trees).is_ok());
     case.store.engine().commit(&seal, Persist::Now).unwrap();
     assert_eq!(
-        (case.store.get(Table::Trees, SEAL_KEY), case.store.gaps()),
+        (case.store.get(Table::Trees, MERKLE_SEAL_KEY), case.store.gaps()),
         (Ok(None), vec![])
     );
 }
 
 fn deleted_wal_is_replaced_while_running_or_at_the_stop(kind: Option<EngineKind>) {
-    let mut case = Case::new(kind, Level::First);
-    let wals = |case: &Case| {
+    let mut case = FaultFixture::new(kind, LsmLevel::First);
+    let wals = |case: &FaultFixture| {
         let files = case.store.files().into_iter();
         files.filter(|path| {
             path.extension()
@@ -456,7 +456,7 @@ fn deleted_wal_is_replaced_while_running_or_at_the_stop(kind: Option<EngineKind>
         );
         case.set(vec![(2, Some(value(2, version)))]).unwrap();
         if keeps_running {
-            until("there is a WAL again", || wals(&case).count() > 0);
+            wait_until("there is a WAL again", || wals(&case).count() > 0);
             case.set(vec![(3, None)]).unwrap();
         }
         case.store.restart();
@@ -471,16 +471,16 @@ fn kill_at_any_step_of_a_repair_loses_nothing_more(kind: Option<EngineKind>) {
         let (engine, _) = DiskEngine::open(dir.as_ref(), options(kind)).unwrap();
         engine
             .reader()
-            .get(Table::Objects, &key(VICTIM))
+            .get(Table::Objects, &key(CORRUPT_KEY))
             .unwrap_err();
         return;
     }
-    let mut case = Case::corrupted(kind, Level::First, Block::Data);
-    case.store.corrupt(&STATE, &value(KEYS, 2), Block::Data);
+    let mut case = FaultFixture::corrupted(kind, LsmLevel::First, BlockKind::Data);
+    case.store.corrupt(&META_KEY, &value(KEYS, 2), BlockKind::Data);
     let mut delay = Duration::from_millis(1);
     loop {
         let mut command = Command::new(env::current_exe().unwrap());
-        command.args(this_test()).env("STORE_TO_REPAIR", case.dir());
+        command.args(current_test_args()).env("STORE_TO_REPAIR", case.dir());
         let mut child = command
             .stdout(Stdio::null())
             .stderr(Stdio::piped())

@@ -15,20 +15,20 @@ use quorate_core::storage::{
 use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
 
-use super::support::{Block, Level, find};
+use super::support::{BlockKind, LsmLevel, find_bytes};
 use crate::{
-    Bounds, DiskEngine, DiskOptions, Engine, EngineKind, MemoryEngine, Page, free_bytes,
+    ScanBounds, DiskEngine, DiskOptions, Engine, EngineKind, MemoryEngine, Page, free_bytes,
     memory::Rot,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Resource {
+pub(super) enum DiskResource {
     Bytes,
     Inodes,
 }
 
 /// A store as the node sees it, with the means to break it.
-pub(super) enum Store {
+pub(super) enum FaultyStore {
     /// The key is that of a corrupt block that no read has met yet.
     Simulated(Box<MemoryEngine>, Option<Bytes>),
     Real(Option<DiskEngine>, TempDir),
@@ -44,7 +44,7 @@ pub(super) fn options(engine: Option<EngineKind>) -> DiskOptions {
     }
 }
 
-impl Store {
+impl FaultyStore {
     /// Creates a store on this engine, or a simulated one.
     pub(super) fn new(kind: Option<EngineKind>) -> Self {
         if kind.is_none() {
@@ -58,7 +58,7 @@ impl Store {
     }
 
     /// Returns the engine, unless the store is simulated or stopped.
-    pub(super) fn real(&self) -> Option<&DiskEngine> {
+    pub(super) fn disk_engine(&self) -> Option<&DiskEngine> {
         match self {
             Self::Simulated(..) => None,
             Self::Real(engine, _) => engine.as_ref(),
@@ -88,15 +88,15 @@ impl Store {
 
     pub(super) fn get(&mut self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
         self.repair_if_simulated();
-        match self.real() {
+        match self.disk_engine() {
             Some(engine) => engine.reader().get(table, key),
             None => self.engine().get(table, key),
         }
     }
 
-    pub(super) fn scan(&mut self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
+    pub(super) fn scan(&mut self, table: Table, bounds: &ScanBounds) -> Result<Page, Unreadable> {
         self.repair_if_simulated();
-        match self.real() {
+        match self.disk_engine() {
             Some(engine) => engine.reader().scan(table, bounds),
             None => self.engine().scan(table, bounds),
         }
@@ -127,13 +127,13 @@ impl Store {
                 opened
             }
         };
-        assert_eq!((opened.amnesia, opened.refused), (None, None));
+        assert_eq!((opened.lost_writes, opened.quarantined), (None, None));
     }
 
     /// Moves the latest commits into SSTables at `level`, so that they have no other copy.
-    pub(super) fn flush_to(&mut self, level: Level) {
+    pub(super) fn flush_to(&mut self, level: LsmLevel) {
         self.engine().flush().unwrap();
-        let Some(engine) = self.real() else { return };
+        let Some(engine) = self.disk_engine() else { return };
         #[cfg(feature = "rocksdb")]
         if engine.reader.engine() == EngineKind::RocksDb {
             return crate::rocks::tests::flush_to(engine, level);
@@ -159,10 +159,10 @@ impl Store {
     }
 
     /// Stops the store, and flips a bit in a block that leads to this incompressible value.
-    pub(super) fn corrupt(&mut self, key: &Bytes, value: &[u8], block: Block) {
+    pub(super) fn corrupt(&mut self, key: &Bytes, value: &[u8], block: BlockKind) {
         self.stop();
         if let Self::Simulated(engine, corrupt) = self {
-            if block != Block::Filter {
+            if block != BlockKind::Filter {
                 assert!(engine.rot_key(
                     &mut Pcg64Mcg::new(1),
                     Table::Objects,
@@ -187,15 +187,15 @@ impl Store {
         let mut flipped = 0;
         for path in self.files().into_iter().filter(is_table) {
             let bytes = fs::read(&path).unwrap();
-            let Some(data) = find(&bytes, &value[100..132]) else {
+            let Some(data) = find_bytes(&bytes, &value[100..132]) else {
                 continue;
             };
             let at = match block {
-                Block::Data => data,
+                BlockKind::Data => data,
                 #[cfg(feature = "rocksdb")]
-                _ if is_rocks(&path) => crate::rocks::tests::offset_in(&bytes, block),
-                Block::Index | Block::Filter => {
-                    crate::fjall::maintenance_tests::offset_in(&path, block)
+                _ if is_rocks(&path) => crate::rocks::tests::block_offset(&bytes, block),
+                BlockKind::Index | BlockKind::Filter => {
+                    crate::fjall::maintenance_tests::block_offset(&path, block)
                 }
             };
             let file = fs::OpenOptions::new().write(true).open(path).unwrap();
@@ -205,15 +205,15 @@ impl Store {
         assert_ne!(flipped, 0, "the value is in no SSTable");
     }
 
-    /// Fills the [small disk](super::child::small_disk) until only `left` bytes or inodes are free.
-    pub(super) fn fill_disk(&mut self, resource: Resource, left: u64) {
+    /// Fills the [small disk](super::child::rerun_on_small_disk) until only `left` bytes or inodes are free.
+    pub(super) fn fill_disk(&mut self, resource: DiskResource, left: u64) {
         if let Self::Simulated(engine, _) = self {
             return engine.set_full(left == 0);
         }
         let ballast = env::temp_dir().join("ballast");
         fs::create_dir(&ballast).unwrap();
         let file = |number: u64| ballast.join(number.to_string());
-        if resource == Resource::Bytes {
+        if resource == DiskResource::Bytes {
             let bytes = usize::try_from(free_bytes(&ballast).unwrap() - left).unwrap();
             // The store may have taken some of the space meanwhile.
             fs::write(file(0), vec![0; bytes]).ok();

@@ -5,7 +5,7 @@ use std::{any::Any, ops::Range};
 use bytes::Bytes;
 
 use super::{
-    maintenance::{Halt, MaintenanceQueue},
+    maintenance::{WriteError, MaintenanceQueue},
     statistics::Statistics,
 };
 use crate::engine::Persist;
@@ -16,9 +16,9 @@ pub(crate) type Entry = (Bytes, Bytes);
 pub(crate) type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, ReadError>> + 'a>;
 
 /// An open engine. Any thread may read; only the holder of the store's writer writes.
-pub(crate) trait Adapter: Any + Send + Sync {
+pub(crate) trait EngineAdapter: Any + Send + Sync {
     /// Begins a read. A thread must not hold two views at once.
-    fn view(&self) -> Box<dyn View + '_>;
+    fn view(&self) -> Box<dyn EngineView + '_>;
 
     /// Returns whether this error of a read may be due to a corrupt SSTable or a bad sector.
     fn needs_repair(&self, _error: &ReadError) -> bool {
@@ -26,18 +26,18 @@ pub(crate) trait Adapter: Any + Send + Sync {
     }
 
     /// Delays a batch of this many bytes, for an engine that does not limit its backlog by itself.
-    fn throttle(&self, _bytes: usize) -> Result<(), Halt> {
+    fn throttle(&self, _bytes: usize) -> Result<(), WriteError> {
         Ok(())
     }
 
     /// Applies the whole batch or nothing. Even with [`Persist::Later`], the batch survives `kill -9`.
-    fn write(&self, batch: &Batch<'_>, persist: Persist) -> Result<(), Halt>;
+    fn write(&self, batch: &CommitBatch<'_>, persist: Persist) -> Result<(), WriteError>;
 
     /// Makes every earlier batch durable.
-    fn sync(&self) -> Result<(), Halt>;
+    fn sync(&self) -> Result<(), WriteError>;
 
     /// Returns the free disk space, in bytes, without which the engine could not reclaim any.
-    fn compaction_room(&self) -> u64 {
+    fn compaction_headroom(&self) -> u64 {
         0
     }
 
@@ -53,7 +53,7 @@ pub(crate) trait Adapter: Any + Send + Sync {
 }
 
 /// Read access to an engine. It is not a snapshot: each call sees the latest batches.
-pub(crate) trait View {
+pub(crate) trait EngineView {
     /// Returns `None` only if the key is certainly absent.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError>;
 
@@ -61,8 +61,8 @@ pub(crate) trait View {
     fn range(&self, range: Range<Vec<u8>>, reverse: bool) -> Entries<'_>;
 
     /// Returns a stored or deleted key about `entries` into the range, if a scan could otherwise pass more
-    /// than `markers_max` deletion markers. An engine that compacts such runs away needs no horizon.
-    fn horizon(
+    /// than `delete_markers_max` deletion markers. An engine that compacts such runs away needs no horizon.
+    fn scan_horizon(
         &self,
         _range: &Range<Vec<u8>>,
         _reverse: bool,
@@ -74,7 +74,7 @@ pub(crate) trait View {
 }
 
 /// One commit.
-pub(crate) struct Batch<'a> {
+pub(crate) struct CommitBatch<'a> {
     /// The number of the commit, which `changes` also stores.
     pub(crate) sequence: u64,
     /// Distinct engine keys with their new values. `None` deletes the key.
@@ -93,7 +93,7 @@ pub(crate) enum ReadError {
 }
 
 /// Reads a commit number. An absent one is zero.
-pub(crate) fn read_number(view: &dyn View, key: &[u8]) -> Result<u64, ReadError> {
+pub(crate) fn read_commit_number(view: &dyn EngineView, key: &[u8]) -> Result<u64, ReadError> {
     let Some(value) = view.get(key)? else {
         return Ok(0);
     };

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quorate_core::{
     model::key::successor,
     storage::{
-        Bounds, BucketId, RecordKey, Table, Write,
+        ScanBounds, BucketId, RecordKey, Table, Write,
         scan::{bucket_of, token_of},
     },
 };
@@ -22,27 +22,27 @@ use super::{adapter::Entry, layout::store_key};
 
 /// The buckets that may have records. The list is not stored, so it cannot differ from the records.
 #[derive(Debug, Default)]
-pub(crate) struct Buckets {
+pub(crate) struct KnownBuckets {
     /// For each bucket, the number of the last commit that put a record. Zero if that was before the start.
     last_put: BTreeMap<BucketId, u64>,
     /// How many commits have begun. All but the last have ended.
     commits: u64,
     /// True once the buckets from before the start are in the list.
     is_complete: bool,
-    pub(crate) density: Option<Density>,
+    pub(crate) density: Option<PageDensity>,
 }
 
 /// What the last full page was like. It changes only the cost of a merge, never its result.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Density {
-    densest: BucketId,
+pub(crate) struct PageDensity {
+    densest_bucket: BucketId,
     tokens_per_record: u64,
     tokens_per_byte: u64,
 }
 
-impl Density {
+impl PageDensity {
     /// Returns a store key within the bounds, a little beyond the likely end of the page.
-    pub(crate) fn likely_end(self, bounds: &Bounds) -> Option<Bytes> {
+    pub(crate) fn likely_end(self, bounds: &ScanBounds) -> Option<Bytes> {
         let by_records = self
             .tokens_per_record
             .saturating_mul(bounds.items_max as u64);
@@ -55,10 +55,10 @@ impl Density {
     }
 }
 
-impl Buckets {
+impl KnownBuckets {
     /// Adds the buckets of a commit, before any read can see it. Returns whether one of them is new.
     pub(crate) fn begin_commit(&mut self, writes: &[Write]) -> bool {
-        let known = self.last_put.len();
+        let count_before = self.last_put.len();
         self.commits += 1;
         for write in writes {
             if let Write::Put {
@@ -70,7 +70,7 @@ impl Buckets {
                 self.last_put.insert(bucket_of(key), self.commits);
             }
         }
-        self.last_put.len() > known
+        self.last_put.len() > count_before
     }
 
     pub(crate) const fn commits(&self) -> u64 {
@@ -78,7 +78,7 @@ impl Buckets {
     }
 
     /// Adds the buckets that a search of the whole store has found.
-    pub(crate) fn complete(&mut self, found: Vec<BucketId>) {
+    pub(crate) fn add_discovered(&mut self, found: Vec<BucketId>) {
         for bucket in found {
             self.last_put.entry(bucket).or_default();
         }
@@ -87,7 +87,7 @@ impl Buckets {
 
     /// Forgets a bucket that a scan has found empty, unless the scan may have missed a put. `commits` had
     /// begun before the scan.
-    pub(crate) fn forget(&mut self, bucket: BucketId, commits: u64) {
+    pub(crate) fn remove_if_unchanged(&mut self, bucket: BucketId, commits: u64) {
         if self.last_put.get(&bucket).is_some_and(|put| *put < commits) {
             self.last_put.remove(&bucket);
         }
@@ -98,16 +98,16 @@ impl Buckets {
         let mut buckets: Vec<_> = self.last_put.keys().copied().collect();
         buckets.sort_by_key(|bucket| {
             self.density
-                .is_none_or(|density| density.densest != *bucket)
+                .is_none_or(|density| density.densest_bucket != *bucket)
         });
         self.is_complete.then_some(buckets)
     }
 }
 
 /// The first records of a range, among the buckets that were read so far.
-pub(crate) struct Merge {
+pub(crate) struct BucketMerge {
     /// The part of the range in which another bucket may have records for the page.
-    pub(crate) bounds: Bounds,
+    pub(crate) bounds: ScanBounds,
     /// The engine's keys and values, in the order of the scan after a trim.
     pub(crate) entries: Vec<Entry>,
     /// The bytes of the store keys and values in `entries`.
@@ -116,8 +116,8 @@ pub(crate) struct Merge {
     pub(crate) more: bool,
 }
 
-impl Merge {
-    pub(crate) const fn new(bounds: Bounds) -> Self {
+impl BucketMerge {
+    pub(crate) const fn new(bounds: ScanBounds) -> Self {
         Self {
             bounds,
             entries: Vec::new(),
@@ -172,16 +172,16 @@ impl Merge {
     }
 
     /// Returns the density of the page, if it is full.
-    pub(crate) fn density(&self) -> Option<Density> {
+    pub(crate) fn density(&self) -> Option<PageDensity> {
         let mut counts = BTreeMap::<BucketId, usize>::new();
         for (key, _) in self.entries.iter().filter(|_| self.more) {
             *counts.entry(bucket_of(store_key(key))).or_default() += 1;
         }
-        let (densest, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+        let (densest_bucket, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
         let token = |(key, _): &Entry| token_of(store_key(key));
         let tokens = token(self.entries.first()?).abs_diff(token(self.entries.last()?));
-        Some(Density {
-            densest,
+        Some(PageDensity {
+            densest_bucket,
             tokens_per_record: tokens / self.entries.len() as u64,
             tokens_per_byte: tokens.checked_div(self.bytes as u64)?,
         })
@@ -202,17 +202,17 @@ mod tests {
     #[test]
     fn a_bucket_is_not_forgotten_while_its_put_may_be_in_progress() {
         let bucket = BucketId(1);
-        let mut buckets = Buckets::default();
-        buckets.complete(Vec::new());
+        let mut buckets = KnownBuckets::default();
+        buckets.add_discovered(Vec::new());
         buckets.begin_commit(&[Write::Put {
             table: Table::Objects,
             key: RecordKey::new(7, bucket, "k".into()).store_key(),
             value: Bytes::new(),
         }]);
-        buckets.forget(bucket, buckets.commits());
+        buckets.remove_if_unchanged(bucket, buckets.commits());
         assert_eq!(buckets.list(), Some(vec![bucket]));
         buckets.begin_commit(&[]);
-        buckets.forget(bucket, buckets.commits());
+        buckets.remove_if_unchanged(bucket, buckets.commits());
         assert_eq!(buckets.list(), Some(Vec::new()));
     }
 }

@@ -11,9 +11,9 @@
 use std::ops::Range;
 
 use quorate_core::{
-    model::key::past_prefix,
+    model::key::prefix_upper_bound,
     storage::{
-        Bounds, BucketId, KEY_BYTES_MAX, Table,
+        ScanBounds, BucketId, KEY_BYTES_MAX, Table,
         gap::Gap,
         scan::{bucket_of, token_of},
     },
@@ -59,25 +59,25 @@ pub(crate) fn key_in_bucket(table: Table, bucket: BucketId, key: &[u8]) -> Vec<u
 }
 
 /// Returns the engine's keys for a scan. A scan of records must name its bucket.
-pub(crate) fn engine_range(table: Table, bounds: &Bounds) -> KeyRange {
-    let key = |bound: &[u8]| key_in_bucket(table, bounds.only.unwrap_or(BucketId(0)), bound);
+pub(crate) fn engine_range(table: Table, bounds: &ScanBounds) -> KeyRange {
+    let key = |bound: &[u8]| key_in_bucket(table, bounds.only_bucket.unwrap_or(BucketId(0)), bound);
     let end = match &bounds.end[..] {
-        [] => past_prefix(&key(&[])).to_vec(),
+        [] => prefix_upper_bound(&key(&[])).to_vec(),
         end => key(end),
     };
     key(&bounds.start)..end
 }
 
 /// Returns the engine's keys for the records of a bucket that have the tokens of `gap`.
-pub(crate) fn records_in(bucket: BucketId, gap: Gap) -> KeyRange {
+pub(crate) fn record_range(bucket: BucketId, gap: Gap) -> KeyRange {
     let key = |token: u64| key_in_bucket(Table::Objects, bucket, &token.to_be_bytes());
-    key(gap.first)..past_prefix(&key(gap.last)).into()
+    key(gap.first)..prefix_upper_bound(&key(gap.last)).into()
 }
 
 /// Returns the part of `range` whose keys begin with `prefix`, unless it is empty.
 pub(crate) fn within_prefix(range: &KeyRange, prefix: &[u8]) -> Option<KeyRange> {
     let part =
-        range.start.clone().max(prefix.into())..range.end.clone().min(past_prefix(prefix).into());
+        range.start.clone().max(prefix.into())..range.end.clone().min(prefix_upper_bound(prefix).into());
     (!part.is_empty()).then_some(part)
 }
 

@@ -6,32 +6,32 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use super::{adapter::Adapter, writer::SharedWriter};
-use crate::{directory::OpenError, engine::Trimmed};
+use super::{adapter::EngineAdapter, writer::SharedWriter};
+use crate::{directory::OpenError, engine::TrimmedJournal};
 
-/// Serves an engine's [queue](Adapter::queue) and reclaims space, until the queue says to stop.
-pub(crate) type Maintain = Box<dyn FnOnce(&SharedWriter) + Send>;
+/// Serves an engine's [queue](EngineAdapter::queue) and reclaims space, until the queue says to stop.
+pub(crate) type MaintenanceFn = Box<dyn FnOnce(&SharedWriter) + Send>;
 
 /// An engine that has just been opened.
-pub(crate) struct Started {
-    pub(crate) adapter: Arc<dyn Adapter>,
-    pub(crate) maintain: Maintain,
+pub(crate) struct OpenedEngine {
+    pub(crate) adapter: Arc<dyn EngineAdapter>,
+    pub(crate) maintain: MaintenanceFn,
     /// The number of its last commit.
     pub(crate) sequence: u64,
     /// The evidence, if commits before the last one are missing.
-    pub(crate) hole: Option<String>,
-    pub(crate) trimmed: Option<Trimmed>,
+    pub(crate) missing_commits: Option<String>,
+    pub(crate) trimmed_journal: Option<TrimmedJournal>,
 }
 
 /// Why an engine did not open.
-pub(crate) enum NotStarted {
+pub(crate) enum EngineOpenError {
     /// Its files must be set aside. `has_commits` is true if they are known to have held a commit.
     Corrupt { reason: String, has_commits: bool },
     /// Its files may be intact.
     Error(OpenError),
 }
 
-impl NotStarted {
+impl EngineOpenError {
     pub(crate) fn corrupt(reason: &(impl fmt::Display + ?Sized), has_commits: bool) -> Self {
         let reason = reason.to_string();
         Self::Corrupt {
@@ -44,12 +44,12 @@ impl NotStarted {
 /// The handle of the maintenance thread. Dropping it stops the thread, and closes the engine.
 pub(super) struct MaintenanceThread {
     writer: SharedWriter,
-    adapter: Arc<dyn Adapter>,
+    adapter: Arc<dyn EngineAdapter>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl MaintenanceThread {
-    pub(super) fn start(maintain: Maintain, writer: SharedWriter) -> io::Result<Self> {
+    pub(super) fn start(maintain: MaintenanceFn, writer: SharedWriter) -> io::Result<Self> {
         let adapter = writer.lock().reader.adapter.clone();
         let shared = writer.clone();
         let thread = thread::Builder::new().name("maintenance".to_owned());
@@ -64,7 +64,7 @@ impl MaintenanceThread {
 
 impl Drop for MaintenanceThread {
     fn drop(&mut self) {
-        self.adapter.queue().change(|state| state.stop = true);
+        self.adapter.queue().update(|state| state.stop = true);
         // The lock keeps a repair from being cut in two.
         let writer = self.writer.lock();
         self.adapter.close();

@@ -20,7 +20,7 @@ use std::{collections::BTreeSet, path::Path, time::SystemTime};
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    BucketId, SEAL_KEY, Table, Write,
+    BucketId, MERKLE_SEAL_KEY, Table, Write,
     gap::Gap,
     pieces,
     quarantine::{self, QUARANTINE_END, QUARANTINE_PREFIX},
@@ -29,7 +29,7 @@ use quorate_core::storage::{
 use quorate_wire::QuarantineReason;
 
 use super::{
-    adapter::View,
+    adapter::EngineView,
     layout::{self, KeyRange, engine_key, store_key, table_of},
     maintenance::RepairError,
     writer::Writer,
@@ -43,7 +43,7 @@ const GAP_WITHOUT_RECORDS: Gap = Gap {
 
 /// Returns the writes that withdraw an older row, which a corrupt block may have overwritten or deleted.
 /// `view` supplies the pieces of a record.
-pub(crate) fn withdraw(view: &dyn View, full_key: &[u8], value: &Bytes) -> Vec<Write> {
+pub(crate) fn invalidate_row(view: &dyn EngineView, full_key: &[u8], value: &Bytes) -> Vec<Write> {
     let Some(table) = table_of(full_key) else {
         return Vec::new();
     };
@@ -59,37 +59,37 @@ pub(crate) fn withdraw(view: &dyn View, full_key: &[u8], value: &Bytes) -> Vec<W
         // Pieces and quarantined records are never overwritten, so they cannot be outdated.
         Table::Pieces => Vec::new(),
         Table::Meta if key.starts_with(QUARANTINE_PREFIX) => Vec::new(),
-        Table::Meta | Table::Trees | Table::Index | Table::Feed | Table::Due => {
+        Table::Meta | Table::Trees | Table::Index | Table::Feed | Table::DueWork => {
             vec![Write::Delete { table, key }]
         }
     }
 }
 
 /// Returns the writes that move a record to the quarantine, or `None` if some of its pieces are gone.
-fn quarantine_record(view: &dyn View, key: &Bytes, head: &Bytes) -> Option<Vec<Write>> {
+fn quarantine_record(view: &dyn EngineView, key: &Bytes, head: &Bytes) -> Option<Vec<Write>> {
     let mut record = head.to_vec();
     for piece in pieces::keys(key, head) {
         record.extend(view.get(&engine_key(Table::Pieces, &piece)).ok()??);
     }
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0);
-    let reason = QuarantineReason::Lossy;
+    let reason = QuarantineReason::LostWrites;
     let mut writes = quarantine::move_record(reason, now_ms, Table::Objects, key, &record.into());
     // A commit that waits for this repair may rely on the pieces.
     writes.retain(|write| write.table() != Table::Pieces);
     (!writes.is_empty()).then_some(writes)
 }
 
-/// Returns the writes that record the loss of these key ranges. Apply them after those of [`withdraw`].
-/// `corrupt` reads the store while it still has the corrupt blocks. `kept` returns only rows that remain.
+/// Returns the writes that record the loss of these key ranges. Apply them after those of [`invalidate_row`].
+/// `corrupt` reads the store while it still has the corrupt blocks. `surviving` returns only rows that remain.
 ///
 /// # Errors
 ///
 /// If the node's own state is affected, and the writer has no copy of it.
-pub(crate) fn record(
+pub(crate) fn writes_for_loss(
     writer: &Writer,
-    corrupt: &dyn View,
-    kept: &dyn View,
+    corrupt: &dyn EngineView,
+    surviving: &dyn EngineView,
     lost: &[KeyRange],
 ) -> Result<Vec<Write>, RepairError> {
     let buckets = writer.known_buckets();
@@ -102,33 +102,33 @@ pub(crate) fn record(
             };
             match table {
                 Table::Objects => gaps.extend(layout::record_gaps(&range, buckets.as_deref())),
-                Table::Pieces => gaps.extend(piece_gaps(kept, &range, buckets.as_deref())),
-                Table::Meta => batch.extend(restore_own_state(writer, corrupt, &range)?),
+                Table::Pieces => gaps.extend(piece_gaps(surviving, &range, buckets.as_deref())),
+                Table::Meta => batch.extend(restore_node_metadata(writer, corrupt, &range)?),
                 Table::Hints => {}
                 Table::Trees => batch.push(Write::Delete {
                     table,
-                    key: SEAL_KEY.into(),
+                    key: MERKLE_SEAL_KEY.into(),
                 }),
-                Table::Index | Table::Feed | Table::Due => gaps.extend([GAP_WITHOUT_RECORDS]),
+                Table::Index | Table::Feed | Table::DueWork => gaps.extend([GAP_WITHOUT_RECORDS]),
             }
         }
     }
     let gaps = gaps
         .into_iter()
         .flat_map(|gap| gap.distinct_from(&writer.earlier_gaps));
-    batch.extend(gaps.map(Gap::open));
+    batch.extend(gaps.map(Gap::put_marker));
     Ok(batch)
 }
 
 /// Returns the gaps that cover the records whose pieces were in the range `lost`.
-fn piece_gaps(kept: &dyn View, lost: &KeyRange, buckets: Option<&[BucketId]>) -> Vec<Gap> {
+fn piece_gaps(surviving: &dyn EngineView, lost: &KeyRange, buckets: Option<&[BucketId]>) -> Vec<Gap> {
     let tokens = layout::tokens_after_prefix(lost, &[Table::Pieces as u8]);
     let Some(buckets) = buckets else {
         return vec![tokens];
     };
     let is_lost = |piece: Bytes| {
         let key = engine_key(Table::Pieces, &piece);
-        lost.contains(&key) && !matches!(kept.get(&key), Ok(Some(_)))
+        lost.contains(&key) && !matches!(surviving.get(&key), Ok(Some(_)))
     };
     let gap_in = |bucket: BucketId| {
         let widest = Gap {
@@ -136,7 +136,7 @@ fn piece_gaps(kept: &dyn View, lost: &KeyRange, buckets: Option<&[BucketId]>) ->
             ..tokens
         };
         let mut gap = None;
-        for entry in kept.range(layout::records_in(bucket, tokens), false) {
+        for entry in surviving.range(layout::record_range(bucket, tokens), false) {
             let Ok((key, head)) = entry else {
                 return Some(widest);
             };
@@ -152,9 +152,9 @@ fn piece_gaps(kept: &dyn View, lost: &KeyRange, buckets: Option<&[BucketId]>) ->
 }
 
 /// Returns the writes that restore the rows of the `Meta` table in the range `lost`.
-fn restore_own_state(
+fn restore_node_metadata(
     writer: &Writer,
-    corrupt: &dyn View,
+    corrupt: &dyn EngineView,
     lost: &KeyRange,
 ) -> Result<Vec<Write>, RepairError> {
     let table = Table::Meta;
@@ -184,10 +184,10 @@ fn restore_own_state(
 }
 
 /// Logs that a corrupt SSTable has been replaced, and where the original is kept.
-pub(crate) fn log_repair(file: &Path, kept: &Path, lost_ranges: usize) {
+pub(crate) fn log_repair(file: &Path, saved_as: &Path, lost_ranges: usize) {
     tracing::error!(
         file = %file.display(),
-        kept = %kept.display(),
+        kept = %saved_as.display(),
         lost_ranges,
         "a store file was corrupt and has been replaced by its readable parts; the node fetches any lost \
          records from the other replicas. The disk may be failing"

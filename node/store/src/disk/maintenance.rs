@@ -11,9 +11,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_core::effect::api::Compaction;
+use quorate_core::effect::api::CompactionProgress;
 
-use crate::{directory::corruption_report, engine::CommitError, options::MIB};
+use crate::{directory::corruption_report_path, engine::CommitError, options::MIB};
 
 /// How often the maintenance thread looks for work while a fjall store changes.
 pub(crate) const TICK: Duration = Duration::from_millis(250);
@@ -22,11 +22,11 @@ pub(crate) const TICK: Duration = Duration::from_millis(250);
 const REPAIR_PAUSE: Duration = Duration::from_secs(2);
 
 /// A repair fails if it is the second within this time to find nothing, so that it is not repeated at once.
-const FRUITLESS_WINDOW: Duration = Duration::from_mins(10);
+const NOOP_REPAIR_WINDOW: Duration = Duration::from_mins(10);
 
 /// The evidence that an SSTable may be corrupt.
 #[derive(Clone, Debug)]
-pub(crate) struct Suspicion {
+pub(crate) struct RepairRequest {
     /// The engine's key at which a read has failed. Empty if something else has failed.
     pub(crate) key: Vec<u8>,
     pub(crate) error: String,
@@ -58,32 +58,32 @@ impl From<io::Error> for RepairError {
     }
 }
 
-impl From<Halt> for RepairError {
-    fn from(halt: Halt) -> Self {
+impl From<WriteError> for RepairError {
+    fn from(halt: WriteError) -> Self {
         Self::Io(halt.to_string())
     }
 }
 
 /// Why an engine did not write or sync.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Halt {
+pub(crate) enum WriteError {
     /// The engine refuses everything until the maintenance thread has repaired it. Nothing was written.
     #[error("a compaction or a flush has failed")]
-    Poisoned,
+    NeedsRepair,
     #[error(transparent)]
     Error(CommitError),
 }
 
-/// A compaction is worth its cost if it frees `least` bytes, and 1/`parts` of the bytes that it reads.
+/// A compaction is worth its cost if it frees `bytes_min` bytes, and 1/`divisor` of the bytes that it reads.
 #[derive(Clone, Copy)]
-pub(crate) struct Threshold {
-    pub(crate) least: u64,
-    pub(crate) parts: u64,
+pub(crate) struct ReclaimThreshold {
+    pub(crate) bytes_min: u64,
+    pub(crate) divisor: u64,
 }
 
-impl Threshold {
+impl ReclaimThreshold {
     pub(crate) const fn new(is_disk_low: bool, is_busy: bool) -> Self {
-        let (least, parts) = if is_disk_low {
+        let (bytes_min, divisor) = if is_disk_low {
             (MIB, 50)
         } else if is_busy {
             // Under heavy writes an engine compacts by itself.
@@ -91,7 +91,7 @@ impl Threshold {
         } else {
             (4 * MIB, 10)
         };
-        Self { least, parts }
+        Self { bytes_min, divisor }
     }
 }
 
@@ -107,33 +107,33 @@ pub(crate) struct MaintenanceState {
     /// True once the engine closes.
     pub(crate) stop: bool,
     /// Set from a failed read or compaction until a repair has succeeded.
-    pub(crate) suspicion: Option<Suspicion>,
+    pub(crate) repair_request: Option<RepairRequest>,
     /// Why the last attempt at that repair has failed, and when the next one is due.
     pub(crate) failed_repair: Option<(RepairError, Instant)>,
     /// When the last repair began, if it found no corrupt file.
-    fruitless_since: Option<Instant>,
+    noop_repair_at: Option<Instant>,
     /// How many repairs have succeeded.
     pub(crate) repairs: u64,
     /// Why the store refuses all further commits.
     pub(crate) failure: Option<String>,
     /// Compaction requests are numbered; this is the number of the latest one.
-    pub(crate) wished: u64,
-    pub(crate) compaction: Compaction,
-    pub(crate) pauses: Pauses,
+    pub(crate) requested_compaction: u64,
+    pub(crate) compaction: CompactionProgress,
+    pub(crate) reclaim_policy: ReclaimPolicy,
 }
 
 /// The limits on pausing the store to reclaim space. A nearly full disk overrides them.
 #[derive(Debug, Default)]
-pub(crate) struct Pauses {
+pub(crate) struct ReclaimPolicy {
     pub(crate) only_on_request: bool,
-    pub(crate) must_wait: bool,
+    pub(crate) defers_reopen: bool,
 }
 
 impl MaintenanceState {
     /// True if the maintenance thread must interrupt its compaction: the engine closes, or reads and
     /// commits wait for a repair.
-    pub(crate) const fn is_urgent(&self) -> bool {
-        self.stop || (self.suspicion.is_some() && self.failed_repair.is_none())
+    pub(crate) const fn must_interrupt(&self) -> bool {
+        self.stop || (self.repair_request.is_some() && self.failed_repair.is_none())
     }
 }
 
@@ -143,23 +143,23 @@ impl MaintenanceQueue {
     }
 
     /// Changes the state, and wakes the threads that wait for that.
-    pub(crate) fn change(&self, change: impl FnOnce(&mut MaintenanceState)) {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut MaintenanceState)) {
         change(&mut self.state());
         self.changed.notify_all();
     }
 
     /// Refuses all further commits.
-    pub(crate) fn fail(&self, what: &str, error: &impl fmt::Display) -> Halt {
+    pub(crate) fn fail(&self, operation: &str, error: &impl fmt::Display) -> WriteError {
         let mut state = self.state();
         let reason = state
             .failure
-            .get_or_insert_with(|| format!("{what} failed: {error}"));
-        Halt::Error(CommitError::Failed(reason.clone()))
+            .get_or_insert_with(|| format!("{operation} failed: {error}"));
+        WriteError::Error(CommitError::Failed(reason.clone()))
     }
 
     /// Returns the error of the first call of [`fail`](Self::fail), if there was one.
-    pub(crate) fn check(&self) -> Result<(), Halt> {
-        let failed = |reason| Err(Halt::Error(CommitError::Failed(reason)));
+    pub(crate) fn check_not_failed(&self) -> Result<(), WriteError> {
+        let failed = |reason| Err(WriteError::Error(CommitError::Failed(reason)));
         self.state().failure.clone().map_or(Ok(()), failed)
     }
 
@@ -168,14 +168,14 @@ impl MaintenanceQueue {
         if self.state().stop {
             return Err(RepairError::Io("the store is closing".to_owned()));
         }
-        Ok(self.check()?)
+        Ok(self.check_not_failed()?)
     }
 
-    /// Asks the maintenance thread for a repair, unless one is pending. See [`Suspicion`] for the arguments.
-    pub(crate) fn suspect(&self, key: &[u8], error: &(impl fmt::Display + ?Sized)) -> Halt {
+    /// Asks the maintenance thread for a repair, unless one is pending. See [`RepairRequest`] for the arguments.
+    pub(crate) fn request_repair(&self, key: &[u8], error: &(impl fmt::Display + ?Sized)) -> WriteError {
         let (key, error) = (key.to_vec(), error.to_string());
-        self.change(|state| _ = state.suspicion.get_or_insert(Suspicion { key, error }));
-        Halt::Poisoned
+        self.update(|state| _ = state.repair_request.get_or_insert(RepairRequest { key, error }));
+        WriteError::NeedsRepair
     }
 
     /// Blocks during the first attempt at a pending repair. Fails if the repair is still pending afterwards.
@@ -183,7 +183,7 @@ impl MaintenanceQueue {
         let waited = self.changed.wait_while(self.state(), |state| {
             // That pause only saves work, and is no reason to call a record unreadable.
             let is_paused = matches!(state.failed_repair, Some((RepairError::NothingFound, _)));
-            (state.is_urgent() || is_paused && state.failure.is_none()) && !state.stop
+            (state.must_interrupt() || is_paused && state.failure.is_none()) && !state.stop
         });
         let failed = waited
             .unwrap_or_else(PoisonError::into_inner)
@@ -197,7 +197,7 @@ impl MaintenanceQueue {
     pub(crate) fn run_repair(
         &self,
         dir: &Path,
-        repair: impl FnOnce(&Suspicion) -> Result<bool, RepairError>,
+        repair: impl FnOnce(&RepairRequest) -> Result<bool, RepairError>,
     ) {
         let began = Instant::now();
         let state = self.state();
@@ -205,20 +205,20 @@ impl MaintenanceQueue {
             .failed_repair
             .as_ref()
             .is_none_or(|(_, due)| *due <= began && state.failure.is_none());
-        let Some(suspicion) = state.suspicion.clone().filter(|_| is_due) else {
+        let Some(request) = state.repair_request.clone().filter(|_| is_due) else {
             return;
         };
         let was_failing = state.failed_repair.is_some();
-        let was_fruitless = state
-            .fruitless_since
-            .is_some_and(|since| began < since + FRUITLESS_WINDOW);
+        let was_noop = state
+            .noop_repair_at
+            .is_some_and(|since| began < since + NOOP_REPAIR_WINDOW);
         drop(state);
-        let error = match self.check_running().and_then(|()| repair(&suspicion)) {
-            Ok(false) if was_fruitless && !was_failing => RepairError::NothingFound,
+        let error = match self.check_running().and_then(|()| repair(&request)) {
+            Ok(false) if was_noop && !was_failing => RepairError::NothingFound,
             Ok(has_found) => {
-                return self.change(|state| {
-                    (state.suspicion, state.failed_repair) = (None, None);
-                    state.fruitless_since = (!has_found).then_some(began);
+                return self.update(|state| {
+                    (state.repair_request, state.failed_repair) = (None, None);
+                    state.noop_repair_at = (!has_found).then_some(began);
                     state.repairs += 1;
                 });
             }
@@ -226,26 +226,26 @@ impl MaintenanceQueue {
         };
         if matches!(error, RepairError::Unrepairable(_)) {
             // If the report is lost, a later read finds the corruption again.
-            let _ = fs::write(corruption_report(dir), &suspicion.error);
+            let _ = fs::write(corruption_report_path(dir), &request.error);
             self.fail("a repair", &error);
         } else if !was_failing {
-            tracing::error!(cause = suspicion.error, %error, "the store cannot be repaired yet; retrying");
+            tracing::error!(cause = request.error, %error, "the store cannot be repaired yet; retrying");
         }
         let due = Instant::now() + REPAIR_PAUSE + began.elapsed() * 4;
-        self.change(|state| state.failed_repair = Some((error, due)));
+        self.update(|state| state.failed_repair = Some((error, due)));
     }
 
     /// Like [`sleep`](Self::sleep), but also ends when a compaction is requested.
     pub(crate) fn sleep_until_needed(&self, time: Duration) {
         let is_idle = |state: &mut MaintenanceState| {
-            !state.is_urgent() && state.wished <= state.compaction.fulfilled
+            !state.must_interrupt() && state.requested_compaction <= state.compaction.completed_request
         };
         drop(self.changed.wait_timeout_while(self.state(), time, is_idle));
     }
 
     /// Puts the maintenance thread to sleep for `time`, or until the engine closes or needs a repair.
     pub(crate) fn sleep(&self, time: Duration) {
-        let is_idle = |state: &mut MaintenanceState| !state.is_urgent();
+        let is_idle = |state: &mut MaintenanceState| !state.must_interrupt();
         drop(self.changed.wait_timeout_while(self.state(), time, is_idle));
     }
 }

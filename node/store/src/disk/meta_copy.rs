@@ -11,10 +11,10 @@ use quorate_core::storage::BucketId;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The rows of the `Meta` table, without quarantined records.
-pub(super) type Rows = BTreeMap<Bytes, Bytes>;
+pub(super) type MetaRows = BTreeMap<Bytes, Bytes>;
 
 /// Writes the rows and the buckets that have records. Returns the file's hash, or `None` after an error.
-pub(super) fn save(path: &Path, rows: &Rows, buckets: &[BucketId]) -> Option<u64> {
+pub(super) fn save(path: &Path, rows: &MetaRows, buckets: &[BucketId]) -> Option<u64> {
     let bytes = rmp_serde::to_vec(&(rows, buckets)).ok()?;
     // Truncating the file first would make ext4 flush it, and delay the next sync of the WAL.
     let mut file = fs::OpenOptions::new()
@@ -29,7 +29,7 @@ pub(super) fn save(path: &Path, rows: &Rows, buckets: &[BucketId]) -> Option<u64
 }
 
 /// Reads what [`save`] has written. Returns `None` unless the file has this hash.
-pub(super) fn load(path: &Path, hash: u64) -> Option<(Rows, Vec<BucketId>)> {
+pub(super) fn load(path: &Path, hash: u64) -> Option<(MetaRows, Vec<BucketId>)> {
     let bytes = fs::read(path).ok().filter(|bytes| xxh3_64(bytes) == hash)?;
     rmp_serde::from_slice(&bytes).ok()
 }

@@ -9,20 +9,20 @@ use std::{
 
 use bytes::{Buf as _, Bytes};
 use quorate_core::{
-    effect::api::Compaction,
+    effect::api::CompactionProgress,
     model::key::successor,
     storage::{BucketId, Table, Unreadable, gap::Gap, pieces, scan::bucket_of},
 };
 
 use super::{
-    adapter::{Adapter, Entries, Entry, ReadError, View},
-    buckets::{Buckets, Merge, entry_bytes},
+    adapter::{EngineAdapter, Entries, Entry, ReadError, EngineView},
+    buckets::{KnownBuckets, BucketMerge, entry_bytes},
     layout::{engine_key, engine_range, key_in_bucket, store_key, table_of},
     maintenance::MaintenanceQueue,
     statistics::Statistics,
 };
 use crate::{
-    engine::{self, Bounds, Page},
+    engine::{self, ScanBounds, Page},
     options::EngineKind,
 };
 
@@ -35,9 +35,9 @@ pub(super) const REPAIRS_MAX: usize = 16;
 /// A handle for reads, also while the writer commits. Clones share everything.
 #[derive(Clone)]
 pub struct DiskReader {
-    pub(crate) adapter: Arc<dyn Adapter>,
+    pub(crate) adapter: Arc<dyn EngineAdapter>,
     engine: EngineKind,
-    buckets: Arc<Mutex<Buckets>>,
+    buckets: Arc<Mutex<KnownBuckets>>,
     /// True if this handle waits for repairs, and repeats the reads that the operating system has failed.
     waits_for_repair: bool,
     pub(super) gaps: Arc<RwLock<Vec<Gap>>>,
@@ -50,7 +50,7 @@ impl fmt::Debug for DiskReader {
 }
 
 impl DiskReader {
-    pub(crate) fn new(adapter: Arc<dyn Adapter>, engine: EngineKind) -> Self {
+    pub(crate) fn new(adapter: Arc<dyn EngineAdapter>, engine: EngineKind) -> Self {
         Self {
             adapter,
             engine,
@@ -69,7 +69,7 @@ impl DiskReader {
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
         match self.get_entry(table, key)? {
             Some(head) if table == Table::Objects => {
-                pieces::complete(key, head, |table, key| self.get_entry(table, key))
+                pieces::reassemble(key, head, |table, key| self.get_entry(table, key))
             }
             value => Ok(value),
         }
@@ -78,7 +78,7 @@ impl DiskReader {
     fn get_entry(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
         let full_key = &engine_key(table, key)[..];
 
-        let value = self.read_at(full_key, |view| view.get(full_key))?;
+        let value = self.read_with_repair(full_key, |view| view.get(full_key))?;
         if value.is_none() && table == Table::Objects {
             let gaps = self.gaps.read().unwrap_or_else(PoisonError::into_inner);
             gaps.iter().try_for_each(|gap| gap.check_absent(key))?;
@@ -87,14 +87,14 @@ impl DiskReader {
     }
 
     /// Reads a range of keys in order, like [`Engine::scan`](crate::Engine::scan).
-    pub fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
+    pub fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<Page, Unreadable> {
         if bounds.is_empty() || bounds.items_max == 0 {
             return Ok(Page::default());
         }
-        if table == Table::Objects && bounds.only.is_none() {
+        if table == Table::Objects && bounds.only_bucket.is_none() {
             return self.scan_buckets(bounds);
         }
-        let Some(markers_max) = bounds.markers_max else {
+        let Some(markers_max) = bounds.delete_markers_max else {
             return self.scan_all(table, bounds);
         };
         let range = engine_range(table, bounds);
@@ -105,7 +105,7 @@ impl DiskReader {
             let horizon = self
                 .adapter
                 .view()
-                .horizon(&range, bounds.reverse, entries, markers_max);
+                .scan_horizon(&range, bounds.reverse, entries, markers_max);
             let Some(last) = horizon.map(|key| Bytes::copy_from_slice(store_key(&key))) else {
                 return self.scan_all(table, bounds);
             };
@@ -130,24 +130,24 @@ impl DiskReader {
     }
 
     /// Scans, however many markers of deleted keys are in the way.
-    fn scan_all(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
+    fn scan_all(&self, table: Table, bounds: &ScanBounds) -> Result<Page, Unreadable> {
         let commits = self.buckets().commits();
         let page = self.read_range(table, bounds, |view, entries| {
             engine::load_page(bounds, entries, |entry| load(view, table, entry))
         })?;
         let is_whole = table == Table::Objects && bounds.start.is_empty() && bounds.end.is_empty();
-        if let Some(bucket) = bounds.only.filter(|_| is_whole && page.items.is_empty()) {
-            self.buckets().forget(bucket, commits);
+        if let Some(bucket) = bounds.only_bucket.filter(|_| is_whole && page.items.is_empty()) {
+            self.buckets().remove_if_unchanged(bucket, commits);
         }
         Ok(page)
     }
 
     /// Scans the records of all buckets.
-    fn scan_buckets(&self, bounds: &Bounds) -> Result<Page, Unreadable> {
+    fn scan_buckets(&self, bounds: &ScanBounds) -> Result<Page, Unreadable> {
         let table = Table::Objects;
         loop {
             let merge = self.merge_buckets(bounds)?;
-            let mut page = self.read_at(&engine_key(Table::Pieces, &bounds.start), |view| {
+            let mut page = self.read_with_repair(&engine_key(Table::Pieces, &bounds.start), |view| {
                 engine::load_page(bounds, merge.entries.iter().cloned().map(Ok), |entry| {
                     load(view, table, entry)
                 })
@@ -161,11 +161,11 @@ impl DiskReader {
     }
 
     /// Returns the first records of the range, without their pieces.
-    fn merge_buckets(&self, bounds: &Bounds) -> Result<Merge, Unreadable> {
+    fn merge_buckets(&self, bounds: &ScanBounds) -> Result<BucketMerge, Unreadable> {
         let buckets = self.list_buckets()?;
         let density = self.buckets().density;
         let likely_end = density.and_then(|density| density.likely_end(bounds));
-        let mut merge = Merge::new(bounds.clone());
+        let mut merge = BucketMerge::new(bounds.clone());
         for end in likely_end.into_iter().chain([bounds.end.clone()]) {
             let complete = merge.entries.len();
             merge.bounds.end = end.clone();
@@ -174,7 +174,7 @@ impl DiskReader {
                 if merge.bounds.is_empty() {
                     break;
                 }
-                merge.bounds.only = Some(*bucket);
+                merge.bounds.only_bucket = Some(*bucket);
                 let read = self.read_range(Table::Objects, &merge.bounds, |_, entries| {
                     engine::fill_page(bounds, entries, |entry| Ok(Some(entry)), entry_bytes)
                 });
@@ -208,7 +208,7 @@ impl DiskReader {
         let mut next = Some(0);
         while let Some(id) = next {
             let start = key_in_bucket(Table::Objects, BucketId(id), &[]);
-            let first = self.read_at(&start, |view| {
+            let first = self.read_with_repair(&start, |view| {
                 let mut rest = view.range(start.clone()..vec![Table::Objects as u8 + 1], false);
                 rest.next().transpose()
             })?;
@@ -217,11 +217,11 @@ impl DiskReader {
             next = bucket.and_then(|bucket| bucket.0.checked_add(1));
         }
         let mut buckets = self.buckets();
-        buckets.complete(found);
+        buckets.add_discovered(found);
         Ok(buckets.list().unwrap_or_default())
     }
 
-    pub(crate) fn buckets(&self) -> MutexGuard<'_, Buckets> {
+    pub(crate) fn buckets(&self) -> MutexGuard<'_, KnownBuckets> {
         self.buckets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -229,8 +229,8 @@ impl DiskReader {
     fn read_range<T>(
         &self,
         table: Table,
-        bounds: &Bounds,
-        read: impl Fn(&dyn View, Entries<'_>) -> Result<T, ReadError>,
+        bounds: &ScanBounds,
+        read: impl Fn(&dyn EngineView, Entries<'_>) -> Result<T, ReadError>,
     ) -> Result<T, Unreadable> {
         let range = engine_range(table, bounds);
         let first = if bounds.reverse {
@@ -238,7 +238,7 @@ impl DiskReader {
         } else {
             &range.start
         };
-        self.read_at(first, |view| {
+        self.read_with_repair(first, |view| {
             read(view, view.range(range.clone(), bounds.reverse))
         })
     }
@@ -271,30 +271,30 @@ impl DiskReader {
         gaps.clone()
     }
 
-    /// Asks the maintenance thread for a compaction. `wish` numbers the request; a number that is not
+    /// Asks the maintenance thread for a compaction. `request_seq` numbers the request; a number that is not
     /// higher than all earlier ones has no effect.
-    pub fn compact(&self, wish: u64) {
+    pub fn compact(&self, request_seq: u64) {
         self.queue()
-            .change(|state| state.wished = state.wished.max(wish));
+            .update(|state| state.requested_compaction = state.requested_compaction.max(request_seq));
     }
 
     /// While `is_deferred`, the store pauses to reclaim space only on request, or on a nearly full disk.
     pub fn defer_reclaiming(&self, is_deferred: bool) {
-        self.queue().state().pauses.only_on_request = is_deferred;
+        self.queue().state().reclaim_policy.only_on_request = is_deferred;
     }
 
     /// Unless `is_allowed` or the disk is nearly full, the store waits before it reopens to reclaim space.
     pub fn set_reopen_allowed(&self, is_allowed: bool) {
-        self.queue().state().pauses.must_wait = !is_allowed;
+        self.queue().state().reclaim_policy.defers_reopen = !is_allowed;
     }
 
     /// Returns the free bytes that the engine needs for its next compaction.
-    pub fn compaction_room(&self) -> u64 {
-        self.adapter.compaction_room()
+    pub fn compaction_headroom(&self) -> u64 {
+        self.adapter.compaction_headroom()
     }
 
     /// Returns the progress of the compactions requested with [`compact`](Self::compact).
-    pub fn compaction(&self) -> Compaction {
+    pub fn compaction(&self) -> CompactionProgress {
         self.queue().state().compaction.clone()
     }
 
@@ -306,10 +306,10 @@ impl DiskReader {
     ///
     /// The node overwrites an unreadable record with the copies of other replicas, which may be older. So an
     /// error that may pass, or that a repair may remove without loss, must look like a slow disk.
-    fn read_at<T>(
+    fn read_with_repair<T>(
         &self,
         key: &[u8],
-        read: impl Fn(&dyn View) -> Result<T, ReadError>,
+        read: impl Fn(&dyn EngineView) -> Result<T, ReadError>,
     ) -> Result<T, Unreadable> {
         let queue = self.queue();
         let mut repairs_before = None;
@@ -325,7 +325,7 @@ impl DiskReader {
                 continue;
             }
             if self.adapter.needs_repair(&error) {
-                queue.suspect(key, &error);
+                queue.request_repair(key, &error);
             }
             let may_succeed = self.waits_for_repair
                 && match error {
@@ -350,7 +350,7 @@ impl DiskReader {
 
 /// Returns the store key and the whole value of a scanned entry. `None` if it has been deleted since.
 fn load(
-    view: &dyn View,
+    view: &dyn EngineView,
     table: Table,
     (mut key, head): Entry,
 ) -> Result<Option<(Bytes, Bytes)>, ReadError> {
@@ -359,6 +359,6 @@ fn load(
         return Ok(Some((key, head)));
     }
     let get = |table, key: &[u8]| view.get(&engine_key(table, key));
-    let record = pieces::complete(&key, head, get)?;
+    let record = pieces::reassemble(&key, head, get)?;
     Ok(record.map(|record| (key, record)))
 }

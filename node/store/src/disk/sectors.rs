@@ -18,7 +18,7 @@ use rustix::io::Errno;
 const SECTOR_BYTES: usize = 4096;
 /// How often a sector must fail again to count as bad, and the pause before each attempt.
 const ATTEMPTS: usize = 20;
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The attempts if all of a file's sectors fail, which is more likely to be an outage.
 const WHOLE_FILE_ATTEMPTS: usize = 120;
 
@@ -50,7 +50,7 @@ impl BadSectors {
             if is_whole_file && !has_readable_neighbour(file)? {
                 return Err(Errno::IO.into());
             }
-            thread::sleep(PAUSE);
+            thread::sleep(RETRY_PAUSE);
             // The page cache can serve reads during an outage, but not a sync.
             let mut probe = tempfile::tempfile_in(dir)?;
             probe.write_all(&[0])?;

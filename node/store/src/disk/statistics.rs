@@ -28,25 +28,25 @@ pub struct Statistics {
 
 /// Counts the write stalls of an engine's only writer.
 #[derive(Default)]
-pub(crate) struct Stalls(Mutex<Stopwatch>);
+pub(crate) struct WriteStalls(Mutex<Stopwatch>);
 
 #[derive(Default)]
 struct Stopwatch {
     count: u64,
-    ended: Duration,
+    total: Duration,
     since: Option<Instant>,
 }
 
-impl Stalls {
+impl WriteStalls {
     /// Runs `wait`, and counts it as one stall.
-    pub(crate) fn during<T>(&self, wait: impl FnOnce() -> T) -> T {
+    pub(crate) fn measure<T>(&self, wait: impl FnOnce() -> T) -> T {
         let began = Instant::now();
         self.lock().since = Some(began);
         let outcome = wait();
         let mut watch = self.lock();
         watch.since = None;
         watch.count += 1;
-        watch.ended += began.elapsed();
+        watch.total += began.elapsed();
         outcome
     }
 
@@ -56,7 +56,7 @@ impl Stalls {
         let current = watch.since.map(|since| since.elapsed());
         Statistics {
             write_stalls: watch.count + u64::from(current.is_some()),
-            write_stall_time: watch.ended + current.unwrap_or_default(),
+            write_stall_time: watch.total + current.unwrap_or_default(),
             is_stalled: current.is_some(),
             ..Statistics::default()
         }

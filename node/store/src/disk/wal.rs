@@ -33,21 +33,21 @@ pub(crate) fn numbered_files(dir: &Path, extension: &str) -> io::Result<Vec<(u64
 
 /// Follows the newest WAL file of an engine. An engine deletes a WAL only after it has created the next one.
 pub(crate) struct WalWatch {
-    engine: PathBuf,
+    engine_dir: PathBuf,
     extension: &'static str,
     /// The open file keeps the contents available after a deletion.
     newest: Option<(u64, PathBuf, File)>,
     /// The modification time of the folder when it was last listed. It may have many thousands of files.
-    listed: Option<SystemTime>,
+    listed_mtime: Option<SystemTime>,
 }
 
 impl WalWatch {
-    pub(crate) fn new(engine: PathBuf, extension: &'static str) -> Self {
+    pub(crate) fn new(engine_dir: PathBuf, extension: &'static str) -> Self {
         let mut watch = Self {
-            engine,
+            engine_dir,
             extension,
             newest: None,
-            listed: None,
+            listed_mtime: None,
         };
         watch.is_deleted();
         watch
@@ -61,14 +61,14 @@ impl WalWatch {
             .as_ref()
             .is_some_and(|(_, path, _)| matches!(path.try_exists(), Ok(false)));
         let modified = self
-            .engine
+            .engine_dir
             .metadata()
             .and_then(|folder| folder.modified())
             .ok();
-        if mem::replace(&mut self.listed, modified) == modified && !is_gone {
+        if mem::replace(&mut self.listed_mtime, modified) == modified && !is_gone {
             return false;
         }
-        let Ok(mut files) = numbered_files(&self.engine, self.extension) else {
+        let Ok(mut files) = numbered_files(&self.engine_dir, self.extension) else {
             return false;
         };
         if let Some((number, path)) = files.pop()
@@ -84,7 +84,7 @@ impl WalWatch {
         }
         if is_gone {
             tracing::error!(
-                dir = %self.engine.display(),
+                dir = %self.engine_dir.display(),
                 "another program has deleted the write-ahead log, so the store is saving its contents \
                  again. Exclude the data directory from cleanup jobs"
             );
@@ -95,12 +95,12 @@ impl WalWatch {
     /// Writes the deleted file again. The engine must not append to it before it has been reopened.
     pub(crate) fn restore(&mut self) -> io::Result<()> {
         if let Some((_, path, file)) = &mut self.newest {
-            let mut copy = tempfile::NamedTempFile::new_in(&self.engine)?;
+            let mut copy = tempfile::NamedTempFile::new_in(&self.engine_dir)?;
             file.rewind()?;
             io::copy(file, &mut copy)?;
             copy.as_file().sync_all()?;
             *file = copy.persist(path)?;
         }
-        File::open(&self.engine)?.sync_all()
+        File::open(&self.engine_dir)?.sync_all()
     }
 }

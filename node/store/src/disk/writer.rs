@@ -10,21 +10,21 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    BucketId, SEAL_KEY, Table, Unreadable, Write,
+    BucketId, MERKLE_SEAL_KEY, Table, Unreadable, Write,
     gap::Gap,
     quarantine::{QUARANTINE_END, QUARANTINE_PREFIX},
 };
 
 use super::{
-    adapter::Batch,
+    adapter::CommitBatch,
     layout::{SEQUENCE_KEY, engine_key},
-    maintenance::Halt,
+    maintenance::WriteError,
     meta_copy,
     reader::DiskReader,
 };
 use crate::{
-    directory::{Directory, free_bytes},
-    engine::{Bounds, CommitError, Persist},
+    directory::{DataDirectory, free_bytes},
+    engine::{ScanBounds, CommitError, Persist},
     mark::Mark,
     options::DiskOptions,
 };
@@ -34,7 +34,7 @@ use crate::{
 const GROWTH_BYTES_MAX: usize = 256;
 
 /// With this many times the reserve free, every compaction has room, and the engine is not asked.
-const AMPLE_RESERVES: u64 = 32;
+const AMPLE_SPACE_FACTOR: u64 = 32;
 
 /// The only writer of an engine. The commit thread and the maintenance thread share it under a mutex.
 pub(crate) struct Writer {
@@ -45,7 +45,7 @@ pub(crate) struct Writer {
     pub(crate) unsynced: bool,
     /// The `Meta` table, without quarantined records. Until the table has been read, this is the saved copy,
     /// or `None` if that is outdated.
-    pub(crate) meta: Option<meta_copy::Rows>,
+    pub(crate) meta: Option<meta_copy::MetaRows>,
     /// The buckets in the saved copy, for a repair before the store can list them.
     saved_buckets: Option<Vec<BucketId>>,
     /// Whether a repair has dropped Merkle hashes while the node runs. The node has them in memory and does
@@ -57,7 +57,7 @@ pub(crate) struct Writer {
     pub(crate) written_bytes: u64,
     pub(crate) options: DiskOptions,
     // Must be the last field, so that the data directory stays locked until the database is closed.
-    pub(crate) directory: Directory,
+    pub(crate) directory: DataDirectory,
 }
 
 /// A handle for the writer. Clones share it.
@@ -80,11 +80,11 @@ impl Writer {
         mark: Mark,
         sequence: u64,
         options: DiskOptions,
-        directory: Directory,
+        directory: DataDirectory,
     ) -> Self {
         let saved = mark
             .meta_hash
-            .and_then(|hash| meta_copy::load(&directory.meta_copy(), hash));
+            .and_then(|hash| meta_copy::load(&directory.meta_copy_path(), hash));
         let (meta, saved_buckets) = saved.unzip();
         Self {
             reader,
@@ -102,8 +102,8 @@ impl Writer {
     }
 
     /// Applies all writes or none, whatever the free space.
-    pub(crate) fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), Halt> {
-        self.reader.queue().check()?;
+    pub(crate) fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), WriteError> {
+        self.reader.queue().check_not_failed()?;
         self.apply(writes, persist)?;
         self.unsynced = persist == Persist::Later;
         match persist {
@@ -113,8 +113,8 @@ impl Writer {
     }
 
     /// Makes every earlier commit durable.
-    pub(crate) fn flush(&mut self) -> Result<(), Halt> {
-        self.reader.queue().check()?;
+    pub(crate) fn flush(&mut self) -> Result<(), WriteError> {
+        self.reader.queue().check_not_failed()?;
         if self.unsynced {
             self.reader.adapter.sync()?;
             self.unsynced = false;
@@ -128,7 +128,7 @@ impl Writer {
     }
 
     /// Saves the copy of the node's own state after it was loaded, or changed by a repair.
-    pub(crate) fn save_meta(&mut self) -> Result<(), Halt> {
+    pub(crate) fn save_meta(&mut self) -> Result<(), WriteError> {
         self.mark.meta_hash = None;
         if !self.unsynced {
             // Neither slot of the mark may keep an earlier hash for this commit number.
@@ -148,8 +148,8 @@ impl Writer {
 
     /// Commits the writes that record a loss. The saved copy of the node's own state stays valid, because a
     /// crash would leave the corrupt file in place. Call [`save_meta`](Self::save_meta) after the repair.
-    pub(crate) fn commit_loss(&mut self, writes: &[Write]) -> Result<(), Halt> {
-        self.reader.queue().check()?;
+    pub(crate) fn commit_loss(&mut self, writes: &[Write]) -> Result<(), WriteError> {
+        self.reader.queue().check_not_failed()?;
         let saved = self.mark.meta_hash;
         self.apply(writes, Persist::Now)?;
         self.on_loss_recorded(writes);
@@ -159,13 +159,13 @@ impl Writer {
 
     /// Takes note of the writes with which a repair has recorded a loss.
     pub(crate) fn on_loss_recorded(&mut self, writes: &[Write]) {
-        self.has_lost_hashes |= writes.iter().any(is_seal);
+        self.has_lost_hashes |= writes.iter().any(is_merkle_seal);
         self.update_meta_copy(writes);
     }
 
     /// Refuses writes that the disk has no room for.
-    pub(crate) fn check_space(&self, writes: &[Write]) -> Result<(), Halt> {
-        self.reader.queue().check()?;
+    pub(crate) fn check_space(&self, writes: &[Write]) -> Result<(), WriteError> {
+        self.reader.queue().check_not_failed()?;
         let puts = writes.iter().filter_map(|write| match write {
             Write::Put { table, key, value } if table.holds_records() => Some((*table, key, value)),
             Write::Put { .. } | Write::Delete { .. } => None,
@@ -176,7 +176,7 @@ impl Writer {
             return Ok(());
         }
         let left = free_bytes(self.directory.path()).map_err(|error| {
-            Halt::Error(CommitError::Failed(format!(
+            WriteError::Error(CommitError::Failed(format!(
                 "cannot determine free disk space: {error}"
             )))
         })?;
@@ -198,12 +198,12 @@ impl Writer {
             }
             Some(added <= freed)
         };
-        let may_grow = left / AMPLE_RESERVES >= reserve
-            || left >= reserve.max(reserve / 2 + self.reader.adapter.compaction_room());
+        let may_grow = left / AMPLE_SPACE_FACTOR >= reserve
+            || left >= reserve.max(reserve / 2 + self.reader.adapter.compaction_headroom());
         if may_grow || (left >= reserve / 2 && replaces() == Some(true)) {
             Ok(())
         } else {
-            Err(Halt::Error(CommitError::Full))
+            Err(WriteError::Error(CommitError::Full))
         }
     }
 
@@ -211,10 +211,10 @@ impl Writer {
     pub(crate) fn load_meta(&mut self) -> Result<(), Unreadable> {
         let mut meta = BTreeMap::new();
         for (start, end) in [(&b""[..], QUARANTINE_PREFIX), (QUARANTINE_END, b"")] {
-            let mut bounds = Bounds {
+            let mut bounds = ScanBounds {
                 start: Bytes::from_static(start),
                 end: Bytes::from_static(end),
-                ..Bounds::everything()
+                ..ScanBounds::whole_table()
             };
             loop {
                 let page = self.reader.scan(Table::Meta, &bounds)?;
@@ -232,13 +232,13 @@ impl Writer {
         self.reader.list_buckets().map(drop)
     }
 
-    fn apply(&mut self, writes: &[Write], persist: Persist) -> Result<(), Halt> {
+    fn apply(&mut self, writes: &[Write], persist: Persist) -> Result<(), WriteError> {
         let sequence = self.sequence + 1;
         let number = sequence.to_le_bytes();
         let mut changes = Vec::with_capacity(writes.len() + 1);
         changes.extend(writes.iter().rev().map(|write| match write {
-            _ if self.has_lost_hashes && is_seal(write) => {
-                (engine_key(Table::Trees, SEAL_KEY), None)
+            _ if self.has_lost_hashes && is_merkle_seal(write) => {
+                (engine_key(Table::Trees, MERKLE_SEAL_KEY), None)
             }
             Write::Put { table, key, value } => (engine_key(*table, key), Some(&value[..])),
             Write::Delete { table, key } => (engine_key(*table, key), None),
@@ -252,7 +252,7 @@ impl Writer {
         }
         self.reader
             .adapter
-            .write(&Batch { sequence, changes }, persist)?;
+            .write(&CommitBatch { sequence, changes }, persist)?;
         self.sequence = sequence;
         self.update_meta_copy(writes);
         Ok(())
@@ -295,13 +295,13 @@ impl Writer {
             .unwrap_or_else(PoisonError::into_inner) = gaps;
     }
 
-    fn write_mark(&mut self) -> Result<(), Halt> {
+    fn write_mark(&mut self) -> Result<(), WriteError> {
         // After a power cut, such a mark would report lost writes, and the node would quarantine its records.
         assert!(!self.unsynced, "the mark names only a durable commit");
         if self.mark.meta_hash.is_none()
             && let Some((rows, buckets)) = self.meta.as_ref().zip(self.known_buckets())
         {
-            self.mark.meta_hash = meta_copy::save(&self.directory.meta_copy(), rows, &buckets);
+            self.mark.meta_hash = meta_copy::save(&self.directory.meta_copy_path(), rows, &buckets);
         }
         self.mark
             .write(self.sequence)
@@ -309,6 +309,6 @@ impl Writer {
     }
 }
 
-fn is_seal(write: &Write) -> bool {
-    write.table() == Table::Trees && write.key() == SEAL_KEY
+fn is_merkle_seal(write: &Write) -> bool {
+    write.table() == Table::Trees && write.key() == MERKLE_SEAL_KEY
 }

@@ -22,10 +22,10 @@ use super::{
 use crate::{
     directory::free_bytes,
     disk::{
-        adapter::{Adapter, Batch, Entries, ReadError, View},
+        adapter::{EngineAdapter, CommitBatch, Entries, ReadError, EngineView},
         layout::SEQUENCE_KEY,
-        maintenance::{Halt, MaintenanceQueue},
-        statistics::{Stalls, Statistics},
+        maintenance::{WriteError, MaintenanceQueue},
+        statistics::{WriteStalls, Statistics},
         wal::WalWatch,
         writer::Writer,
     },
@@ -37,30 +37,30 @@ use crate::{
 const FLUSH_POLL: Duration = Duration::from_millis(1);
 
 /// Commits slow down when level 0 has more runs than this.
-const RUNS_UNHURRIED: usize = 16;
+const L0_SLOWDOWN_RUNS: usize = 16;
 /// Commits wait while level 0 has this many runs. At 30, fjall would wait by itself, and possibly for ever:
 /// only a flush starts its compactions.
-const RUNS_MAX: usize = 27;
-/// The delay for each byte, times the square of the runs above `RUNS_UNHURRIED`.
+const L0_STOP_RUNS: usize = 27;
+/// The delay for each byte, times the square of the runs above `L0_SLOWDOWN_RUNS`.
 const DELAY_NANOS: usize = 2;
 const DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// A fjall database, which the maintenance thread may close and reopen.
-pub(super) struct Fjall {
+pub(super) struct FjallAdapter {
     /// The handles for writes. None after closing, or if reopening has failed.
-    open: Mutex<Option<(Database, Keyspace)>>,
+    write_handles: Mutex<Option<(Database, Keyspace)>>,
     /// The handle for reads. Every read holds this lock until it ends.
-    readable: RwLock<Option<Keyspace>>,
+    read_handle: RwLock<Option<Keyspace>>,
     reads: Mutex<OpenReads>,
     /// The number of the last commit that the database holds.
-    pub(super) journaled: AtomicU64,
+    pub(super) last_commit: AtomicU64,
     /// True if commits were already missing from the journals at startup. That loss has been reported.
-    pub(super) had_hole: bool,
+    pub(super) had_missing_commits: bool,
     path: PathBuf,
     wal: Mutex<WalWatch>,
     pub(super) options: DiskOptions,
     pub(super) queue: MaintenanceQueue,
-    stalls: Stalls,
+    stalls: WriteStalls,
 }
 
 /// The reads in progress, in batches by their start. Each read holds a reference to its batch.
@@ -71,41 +71,41 @@ struct OpenReads {
 }
 
 /// One read in progress.
-struct Read<'a> {
+struct ReadGuard<'a> {
     keyspace: RwLockReadGuard<'a, Option<Keyspace>>,
     _batch: Arc<()>,
 }
 
-impl Fjall {
+impl FjallAdapter {
     pub(super) fn new(handles: (Database, Keyspace), path: PathBuf, options: DiskOptions) -> Self {
         Self {
-            readable: RwLock::new(Some(handles.1.clone())),
-            open: Mutex::new(Some(handles)),
+            read_handle: RwLock::new(Some(handles.1.clone())),
+            write_handles: Mutex::new(Some(handles)),
             reads: Mutex::default(),
-            journaled: AtomicU64::default(),
-            had_hole: false,
+            last_commit: AtomicU64::default(),
+            had_missing_commits: false,
             wal: WalWatch::new(path.clone(), "jnl").into(),
             path,
             options,
             queue: MaintenanceQueue::default(),
-            stalls: Stalls::default(),
+            stalls: WriteStalls::default(),
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<(Database, Keyspace)>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.write_handles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Only the writer and the maintenance thread may call this: a handle keeps the database from reopening.
-    pub(super) fn handles(&self) -> Result<(Database, Keyspace), Halt> {
-        let closed = || Halt::Error(CommitError::Failed("the store is closed".to_owned()));
+    pub(super) fn handles(&self) -> Result<(Database, Keyspace), WriteError> {
+        let closed = || WriteError::Error(CommitError::Failed("the store is closed".to_owned()));
         self.lock().clone().ok_or_else(closed)
     }
 
-    fn begin_read(&self) -> Read<'_> {
+    fn begin_read(&self) -> ReadGuard<'_> {
         let batch = self.reads().current.clone();
-        Read {
-            keyspace: self.readable.read().unwrap_or_else(PoisonError::into_inner),
+        ReadGuard {
+            keyspace: self.read_handle.read().unwrap_or_else(PoisonError::into_inner),
             _batch: batch,
         }
     }
@@ -115,7 +115,7 @@ impl Fjall {
     }
 
     /// Returns a test of whether all reads that are in progress now have ended. It holds up no read.
-    pub(super) fn present_reads(&self) -> impl Fn() -> bool + use<> {
+    pub(super) fn read_barrier(&self) -> impl Fn() -> bool + use<> {
         let mut reads = self.reads();
         let batch = Arc::downgrade(&mem::take(&mut reads.current));
         reads.earlier.push(batch);
@@ -135,9 +135,9 @@ impl Fjall {
     }
 
     /// Fails, and requests a repair, if a compaction or a flush has failed.
-    pub(super) fn check_background(&self) -> Result<(), Halt> {
+    pub(super) fn check_background_error(&self) -> Result<(), WriteError> {
         if self.is_poisoned() {
-            Err(self.queue.suspect(&[], &Halt::Poisoned))
+            Err(self.queue.request_repair(&[], &WriteError::NeedsRepair))
         } else {
             Ok(())
         }
@@ -145,7 +145,7 @@ impl Fjall {
 
     /// Returns whether the disk has room to journal this many bytes, and to flush the memtables. fjall cannot
     /// go on after a failed write to its journal.
-    pub(super) fn has_room(&self, bytes: usize) -> bool {
+    pub(super) fn has_disk_space(&self, bytes: usize) -> bool {
         let buffered = self.handles().map_or(0, |(db, _)| db.write_buffer_size());
         !free_bytes(&self.path).is_ok_and(|free| free < 2 * bytes as u64 + buffered + MIB)
     }
@@ -162,8 +162,8 @@ impl Fjall {
         writer: &Writer,
         workers: usize,
         change: impl FnOnce() -> io::Result<()>,
-    ) -> Result<(), Halt> {
-        self.queue.check()?;
+    ) -> Result<(), WriteError> {
+        self.queue.check_not_failed()?;
         // A closed store stays closed.
         self.handles()?;
         self.try_reopen(writer, workers, change)
@@ -181,77 +181,77 @@ impl Fjall {
         // Check the journals first: fjall would silently drop everything after damage in one. Fail
         // instead, so that the next start reports the loss.
         let audit = database::audit_journals(&self.path)?;
-        let journaled = self.journaled.load(Ordering::Relaxed);
-        let is_short = audit.last.is_some_and(|last| last != journaled);
-        if is_short || audit.tail.is_some() || (audit.hole.is_some() && !self.had_hole) {
+        let last_commit = self.last_commit.load(Ordering::Relaxed);
+        let is_short = audit.last_commit.is_some_and(|last| last != last_commit);
+        if is_short || audit.torn_tail.is_some() || (audit.missing_commits.is_some() && !self.had_missing_commits) {
             return Err(io::Error::other("a journal is corrupt"));
         }
-        let mut readable = self
-            .readable
+        let mut read_handle = self
+            .read_handle
             .write()
             .unwrap_or_else(PoisonError::into_inner);
-        *readable = None;
+        *read_handle = None;
         change()?;
         let opened = reindex::open(&writer.directory, self.options, workers);
         let opened = opened.ok_or_else(|| io::Error::other("the engine panicked"))?;
         let (db, keyspace) = opened.map_err(io::Error::other)?;
-        let number = journaled.to_le_bytes();
-        if journaled > 0
+        let number = last_commit.to_le_bytes();
+        if last_commit > 0
             && keyspace
                 .get(SEQUENCE_KEY)
                 .is_ok_and(|found| found.as_deref() != Some(&number))
         {
             return Err(io::Error::other("a journal is missing"));
         }
-        *readable = Some(keyspace.clone());
+        *read_handle = Some(keyspace.clone());
         *self.lock() = Some((db, keyspace));
         Ok(())
     }
 
     /// Compacts until level 0 has room for another run.
-    fn drain_level_0(&self, db: &Database, keyspace: &Keyspace) -> Result<(), Halt> {
-        while keyspace.tree.l0_run_count() >= RUNS_MAX {
-            self.check_background()?;
+    fn drain_level_0(&self, db: &Database, keyspace: &Keyspace) -> Result<(), WriteError> {
+        while keyspace.tree.l0_run_count() >= L0_STOP_RUNS {
+            self.check_background_error()?;
             match database::compact_once(db, keyspace).map_err(fjall::Error::Storage) {
                 Ok(()) => thread::sleep(FLUSH_POLL),
-                Err(error) if is_damage(&error) => return Err(self.queue.suspect(&[], &error)),
+                Err(error) if is_damage(&error) => return Err(self.queue.request_repair(&[], &error)),
                 Err(error) => return Err(self.queue.fail("a compaction", &error)),
             }
         }
         Ok(())
     }
 
-    fn await_flush(&self, keyspace: &Keyspace) -> Result<(), Halt> {
+    fn await_flush(&self, keyspace: &Keyspace) -> Result<(), WriteError> {
         while keyspace.sealed_memtable_count() > 0 {
-            self.check_background()?;
+            self.check_background_error()?;
             thread::sleep(FLUSH_POLL);
         }
         Ok(())
     }
 
-    fn halt(&self, what: &str, error: &fjall::Error) -> Halt {
+    fn on_write_error(&self, operation: &str, error: &fjall::Error) -> WriteError {
         if matches!(error, fjall::Error::Poisoned) {
-            return self.queue.suspect(&[], &Halt::Poisoned);
+            return self.queue.request_repair(&[], &WriteError::NeedsRepair);
         }
-        self.queue.fail(what, error)
+        self.queue.fail(operation, error)
     }
 }
 
-impl Adapter for Fjall {
-    fn view(&self) -> Box<dyn View + '_> {
+impl EngineAdapter for FjallAdapter {
+    fn view(&self) -> Box<dyn EngineView + '_> {
         Box::new(self.begin_read())
     }
 
-    fn throttle(&self, bytes: usize) -> Result<(), Halt> {
+    fn throttle(&self, bytes: usize) -> Result<(), WriteError> {
         let (db, keyspace) = self.handles()?;
-        if !self.has_room(bytes) {
-            return Err(Halt::Error(CommitError::Full));
+        if !self.has_disk_space(bytes) {
+            return Err(WriteError::Error(CommitError::Full));
         }
         // Many short delays spare clients one long stop.
-        let excess = keyspace.tree.l0_run_count().saturating_sub(RUNS_UNHURRIED);
+        let excess = keyspace.tree.l0_run_count().saturating_sub(L0_SLOWDOWN_RUNS);
         if excess > 0 {
             let nanos = bytes.saturating_mul(excess * excess * DELAY_NANOS);
-            self.stalls.during(|| {
+            self.stalls.measure(|| {
                 thread::sleep(Duration::from_nanos(nanos as u64).min(DELAY_MAX));
                 self.drain_level_0(&db, &keyspace)
             })?;
@@ -261,13 +261,13 @@ impl Adapter for Fjall {
         }
         // Wait for the previous memtable, so that memtables do not pile up in memory.
         if keyspace.sealed_memtable_count() > 0 {
-            self.stalls.during(|| self.await_flush(&keyspace))?;
+            self.stalls.measure(|| self.await_flush(&keyspace))?;
         }
         let replaced = keyspace.rotate_memtable().map(drop);
-        replaced.map_err(|error| self.halt("replacing a memtable", &error))
+        replaced.map_err(|error| self.on_write_error("replacing a memtable", &error))
     }
 
-    fn write(&self, batch: &Batch<'_>, persist: Persist) -> Result<(), Halt> {
+    fn write(&self, batch: &CommitBatch<'_>, persist: Persist) -> Result<(), WriteError> {
         let (db, keyspace) = self.handles()?;
         let mode = match persist {
             Persist::Now => PersistMode::SyncData,
@@ -283,14 +283,14 @@ impl Adapter for Fjall {
         }
         native
             .commit()
-            .map_err(|error| self.halt("commit", &error))?;
-        self.journaled.store(batch.sequence, Ordering::Relaxed);
+            .map_err(|error| self.on_write_error("commit", &error))?;
+        self.last_commit.store(batch.sequence, Ordering::Relaxed);
         Ok(())
     }
 
-    fn sync(&self) -> Result<(), Halt> {
+    fn sync(&self) -> Result<(), WriteError> {
         let synced = self.handles()?.0.persist(PersistMode::SyncData);
-        synced.map_err(|error| self.halt("sync", &error))
+        synced.map_err(|error| self.on_write_error("sync", &error))
     }
 
     fn disk_bytes(&self) -> u64 {
@@ -335,14 +335,14 @@ impl Adapter for Fjall {
     }
 }
 
-impl Read<'_> {
+impl ReadGuard<'_> {
     fn keyspace(&self) -> Result<&Keyspace, ReadError> {
         let closed = || ReadError::Corrupt("the store could not be reopened".to_owned());
         self.keyspace.as_ref().ok_or_else(closed)
     }
 }
 
-impl View for Read<'_> {
+impl EngineView for ReadGuard<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
         let value = self.keyspace()?.get(key)?;
         Ok(value.as_deref().map(Bytes::copy_from_slice))
@@ -354,19 +354,19 @@ impl View for Read<'_> {
             Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
         };
         match self.keyspace() {
-            Ok(keyspace) => Box::new(engine::in_order(keyspace.range(range), reverse).map(copy)),
+            Ok(keyspace) => Box::new(engine::in_scan_order(keyspace.range(range), reverse).map(copy)),
             Err(error) => Box::new(iter::once(Err(error))),
         }
     }
 
-    fn horizon(
+    fn scan_horizon(
         &self,
         range: &Range<Vec<u8>>,
         reverse: bool,
         entries: usize,
         markers_max: usize,
     ) -> Option<Bytes> {
-        let key = markers::horizon(
+        let key = markers::scan_horizon(
             self.keyspace.as_ref()?,
             range,
             reverse,

@@ -24,20 +24,20 @@ use rand::Rng;
 use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
 
-use super::{journal::Keys, *};
-use crate::{CommitError, DiskEngine, Engine as _, Opened, Persist, disk::layout::engine_key};
+use super::{journal::AuditKeys, *};
+use crate::{CommitError, DiskEngine, Engine as _, OpenReport, Persist, disk::layout::engine_key};
 
-type Acknowledged = BTreeMap<u32, u32>;
+type AckedVersions = BTreeMap<u32, u32>;
 
 fn options() -> DiskOptions {
     DiskOptions {
         disk_reserve_bytes: 0,
-        may_set_aside: true,
+        may_quarantine: true,
         ..DiskOptions::default()
     }
 }
 
-fn frame(key: u32, version: u32) -> Bytes {
+fn checksummed_value(key: u32, version: u32) -> Bytes {
     let mut bytes = Vec::new();
     bytes.extend_from_slice(&key.to_le_bytes());
     bytes.extend_from_slice(&version.to_le_bytes());
@@ -48,14 +48,14 @@ fn frame(key: u32, version: u32) -> Bytes {
 }
 
 /// Commits one batch that gives four keys a new version, and records them in `acknowledged`.
-fn group(engine: &mut DiskEngine, acknowledged: &mut Acknowledged, version: u32) {
+fn commit_batch(engine: &mut DiskEngine, acknowledged: &mut AckedVersions, version: u32) {
     let keys: Vec<u32> = (0..4).map(|nth| (version * 7 + nth * 13) % 50).collect();
     let writes: Vec<Write> = keys
         .iter()
         .map(|key| Write::Put {
             table: Table::Objects,
             key: Bytes::copy_from_slice(&key.to_be_bytes()),
-            value: frame(*key, version),
+            value: checksummed_value(*key, version),
         })
         .collect();
     engine.commit(&writes, Persist::Now).unwrap();
@@ -63,15 +63,15 @@ fn group(engine: &mut DiskEngine, acknowledged: &mut Acknowledged, version: u32)
 }
 
 /// Returns an engine with data in its journal and, if `tables` is set, also in SSTables.
-fn populated(tables: bool) -> (TempDir, DiskEngine, Acknowledged) {
+fn populated_engine(tables: bool) -> (TempDir, DiskEngine, AckedVersions) {
     let dir = tempfile::tempdir().unwrap();
     let (mut engine, opened) = DiskEngine::open(dir.path(), options()).unwrap();
-    assert_eq!(opened, Opened::default());
+    assert_eq!(opened, OpenReport::default());
     // Stop the maintenance thread, which would delete outdated files while a test copies them.
-    engine.reader.queue().change(|state| state.stop = true);
-    let mut acknowledged = Acknowledged::new();
+    engine.reader.queue().update(|state| state.stop = true);
+    let mut acknowledged = AckedVersions::new();
     for version in 1..=60 {
-        group(&mut engine, &mut acknowledged, version);
+        commit_batch(&mut engine, &mut acknowledged, version);
         if tables && version % 20 == 0 {
             adapter(&engine)
                 .read(Keyspace::rotate_memtable_and_wait)
@@ -84,7 +84,7 @@ fn populated(tables: bool) -> (TempDir, DiskEngine, Acknowledged) {
 }
 
 /// Copies a running engine's directory, to get the files as `kill -9` would leave them.
-fn kill(dir: &Path) -> TempDir {
+fn copy_as_if_killed(dir: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     copy_files(dir, copy.path());
     copy
@@ -99,7 +99,7 @@ fn copy_files(from: &Path, to: &Path) {
             copy_files(&path, &target);
         } else {
             let bytes = fs::read(&path).unwrap();
-            let used = used(&bytes);
+            let used = used_len(&bytes);
             let mut file = File::create(&target).unwrap();
             file.write_all(&bytes[..used]).unwrap();
             // Keep only some of the zeros that the engine allocates ahead, to save time.
@@ -109,7 +109,7 @@ fn copy_files(from: &Path, to: &Path) {
 }
 
 /// Returns a file's length without the preallocated zeros at its end.
-fn used(mut bytes: &[u8]) -> usize {
+fn used_len(mut bytes: &[u8]) -> usize {
     while let Some(rest) = bytes.strip_suffix(&[0; 4096]) {
         bytes = rest;
     }
@@ -119,13 +119,13 @@ fn used(mut bytes: &[u8]) -> usize {
         .map_or(0, |last| last + 1)
 }
 
-fn files(dir: &Path, wanted: &dyn Fn(&Path) -> bool) -> Vec<PathBuf> {
+fn files(dir: &Path, filter: &dyn Fn(&Path) -> bool) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            found.extend(files(&path, wanted));
-        } else if wanted(&path) {
+            found.extend(files(&path, filter));
+        } else if filter(&path) {
             found.push(path);
         }
     }
@@ -137,13 +137,13 @@ fn is_journal(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "jnl")
 }
 
-fn below(rng: &mut Pcg64Mcg, bound: usize) -> usize {
+fn random_below(rng: &mut Pcg64Mcg, bound: usize) -> usize {
     usize::try_from(rng.next_u64() % bound as u64).unwrap()
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Damage {
-    Flip,
+    BitFlip,
     ZeroPage,
     Truncate,
     Garbage,
@@ -151,12 +151,12 @@ enum Damage {
 
 fn inject(rng: &mut Pcg64Mcg, path: &Path, damage: Damage) -> String {
     let bytes = fs::read(path).unwrap();
-    let used = used(&bytes).max(1);
-    let at = below(rng, used);
+    let used = used_len(&bytes).max(1);
+    let at = random_below(rng, used);
     let file = OpenOptions::new().write(true).open(path).unwrap();
     match damage {
-        Damage::Flip => {
-            file.write_all_at(&[bytes[at] ^ (1 << below(rng, 8))], at as u64)
+        Damage::BitFlip => {
+            file.write_all_at(&[bytes[at] ^ (1 << random_below(rng, 8))], at as u64)
                 .unwrap();
         }
         Damage::ZeroPage => {
@@ -175,9 +175,9 @@ fn inject(rng: &mut Pcg64Mcg, path: &Path, damage: Damage) -> String {
 }
 
 #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Verdict {
-    amnesia: bool,
-    refused: bool,
+struct RecoveryReport {
+    lost_writes: bool,
+    quarantined: bool,
     trimmed: bool,
     unreadable: usize,
     rotten: usize,
@@ -185,27 +185,27 @@ struct Verdict {
 }
 
 /// Opens the damaged directory and reads everything back.
-fn check(dir: &Path, acknowledged: &Acknowledged, what: &str) -> Verdict {
-    let (engine, opened) = DiskEngine::open(dir, options()).expect(what);
-    let mut verdict = Verdict {
-        amnesia: opened.amnesia.is_some(),
-        refused: opened.refused.is_some(),
-        trimmed: opened.trimmed.is_some(),
-        ..Verdict::default()
+fn reopen_and_check(dir: &Path, acknowledged: &AckedVersions, scenario: &str) -> RecoveryReport {
+    let (engine, opened) = DiskEngine::open(dir, options()).expect(scenario);
+    let mut report = RecoveryReport {
+        lost_writes: opened.lost_writes.is_some(),
+        quarantined: opened.quarantined.is_some(),
+        trimmed: opened.trimmed_journal.is_some(),
+        ..RecoveryReport::default()
     };
     for (key, version) in acknowledged {
         match engine.get(Table::Objects, &key.to_be_bytes()) {
-            Ok(Some(value)) if value == frame(*key, *version) => {}
-            Ok(Some(value)) if !is_intact(*key, &value) => verdict.rotten += 1,
-            Ok(Some(_) | None) => verdict.lost += 1,
-            Err(_) => verdict.unreadable += 1,
+            Ok(Some(value)) if value == checksummed_value(*key, *version) => {}
+            Ok(Some(value)) if !is_intact(*key, &value) => report.rotten += 1,
+            Ok(Some(_) | None) => report.lost += 1,
+            Err(_) => report.unreadable += 1,
         }
     }
-    assert!(verdict.lost == 0 || verdict.amnesia, "{what}: {verdict:?}");
+    assert!(report.lost == 0 || report.lost_writes, "{scenario}: {report:?}");
     drop(engine);
-    let (_, again) = DiskEngine::open(dir, options()).expect(what);
-    assert_eq!(again.amnesia, opened.amnesia, "{what}: told at every start");
-    verdict
+    let (_, again) = DiskEngine::open(dir, options()).expect(scenario);
+    assert_eq!(again.lost_writes, opened.lost_writes, "{scenario}: told at every start");
+    report
 }
 
 /// Whether the checksum of a real record would accept the value.
@@ -214,18 +214,18 @@ fn is_intact(key: u32, value: &[u8]) -> bool {
         .get(4..8)
         .and_then(|bytes| bytes.try_into().ok())
         .map(u32::from_le_bytes);
-    version.is_some_and(|version| value == frame(key, version))
+    version.is_some_and(|version| value == checksummed_value(key, version))
 }
 
 #[test]
 fn a_killed_engine_opens_with_everything() {
     for tables in [false, true] {
-        let (dir, engine, acknowledged) = populated(tables);
-        let copy = kill(dir.path());
+        let (dir, engine, acknowledged) = populated_engine(tables);
+        let copy = copy_as_if_killed(dir.path());
         drop(engine);
         assert_eq!(
-            check(copy.path(), &acknowledged, "kill"),
-            Verdict::default()
+            reopen_and_check(copy.path(), &acknowledged, "kill"),
+            RecoveryReport::default()
         );
     }
 }
@@ -235,37 +235,37 @@ fn a_crash_during_its_creation_costs_nothing() {
     let dir = tempfile::tempdir().unwrap();
     drop(DiskEngine::open(dir.path(), options()).unwrap());
     for victim in files(&dir.path().join("engine"), &|_| true) {
-        let copy = kill(dir.path());
+        let copy = copy_as_if_killed(dir.path());
         let name = victim.strip_prefix(dir.path()).unwrap();
         fs::remove_file(copy.path().join(name)).unwrap();
         let (_, opened) = DiskEngine::open(copy.path(), options()).unwrap();
-        assert_eq!(opened, Opened::default(), "without {}", name.display());
+        assert_eq!(opened, OpenReport::default(), "without {}", name.display());
     }
 }
 
 #[test]
 fn no_damage_to_the_journal_loses_anything_silently() {
-    let (dir, engine, acknowledged) = populated(false);
+    let (dir, engine, acknowledged) = populated_engine(false);
     let mut rng = Pcg64Mcg::new(7);
     for round in 0..48 {
-        let copy = kill(dir.path());
+        let copy = copy_as_if_killed(dir.path());
         let damage = [
-            Damage::Flip,
+            Damage::BitFlip,
             Damage::ZeroPage,
             Damage::Truncate,
             Damage::Garbage,
         ][round % 4];
         let journals = files(copy.path(), &is_journal);
-        let what = inject(&mut rng, journals.last().unwrap(), damage);
-        let verdict = check(copy.path(), &acknowledged, &what);
+        let scenario = inject(&mut rng, journals.last().unwrap(), damage);
+        let report = reopen_and_check(copy.path(), &acknowledged, &scenario);
         let everything = acknowledged.len();
         assert!(
-            !verdict.refused || verdict.lost == everything,
-            "{what}: needlessly refused"
+            !report.quarantined || report.lost == everything,
+            "{scenario}: needlessly refused"
         );
         assert!(
-            verdict.amnesia,
-            "{what}: every group in the journal was acknowledged"
+            report.lost_writes,
+            "{scenario}: every group in the journal was acknowledged"
         );
     }
     drop(engine);
@@ -273,12 +273,12 @@ fn no_damage_to_the_journal_loses_anything_silently() {
 
 #[test]
 fn no_damage_to_tables_loses_anything_silently() {
-    let (dir, engine, acknowledged) = populated(true);
+    let (dir, engine, acknowledged) = populated_engine(true);
     let mut rng = Pcg64Mcg::new(11);
     for round in 0..48 {
-        let copy = kill(dir.path());
+        let copy = copy_as_if_killed(dir.path());
         let damage = [
-            Damage::Flip,
+            Damage::BitFlip,
             Damage::ZeroPage,
             Damage::Truncate,
             Damage::Garbage,
@@ -287,52 +287,52 @@ fn no_damage_to_tables_loses_anything_silently() {
         let candidates = files(&engine, &|path| {
             !is_journal(path) && !path.ends_with("lock")
         });
-        let victim = &candidates[below(&mut rng, candidates.len())];
-        let what = inject(&mut rng, victim, damage);
-        check(copy.path(), &acknowledged, &what);
+        let victim = &candidates[random_below(&mut rng, candidates.len())];
+        let scenario = inject(&mut rng, victim, damage);
+        reopen_and_check(copy.path(), &acknowledged, &scenario);
     }
     drop(engine);
 }
 
 #[test]
 fn no_missing_file_loses_anything_silently() {
-    let (dir, engine, acknowledged) = populated(true);
+    let (dir, engine, acknowledged) = populated_engine(true);
     let engine_dir = dir.path().join("engine");
     let all = files(&engine_dir, &|path| !path.ends_with("lock"));
     for victim in all {
         let name = victim.strip_prefix(dir.path()).unwrap();
-        let copy = kill(dir.path());
+        let copy = copy_as_if_killed(dir.path());
         fs::remove_file(copy.path().join(name)).unwrap();
-        check(
+        reopen_and_check(
             copy.path(),
             &acknowledged,
             &format!("without {}", name.display()),
         );
     }
-    let copy = kill(dir.path());
+    let copy = copy_as_if_killed(dir.path());
     fs::remove_dir_all(copy.path().join("engine")).unwrap();
-    assert!(check(copy.path(), &acknowledged, "without engine").amnesia);
-    let copy = kill(dir.path());
+    assert!(reopen_and_check(copy.path(), &acknowledged, "without engine").lost_writes);
+    let copy = copy_as_if_killed(dir.path());
     fs::remove_file(copy.path().join("mark")).unwrap();
-    assert!(check(copy.path(), &acknowledged, "without mark").amnesia);
+    assert!(reopen_and_check(copy.path(), &acknowledged, "without mark").lost_writes);
     drop(engine);
 }
 
 #[test]
 fn a_torn_group_that_was_never_acknowledged_costs_nothing() {
-    let (dir, mut engine, acknowledged) = populated(false);
-    let before = kill(dir.path());
+    let (dir, mut engine, acknowledged) = populated_engine(false);
+    let before = copy_as_if_killed(dir.path());
     let journal = files(dir.path(), &is_journal).pop().unwrap();
-    let start = used(&fs::read(&journal).unwrap());
+    let start = used_len(&fs::read(&journal).unwrap());
     // Commit one more batch after the directory was copied. The copy has no record that this batch was
     // acknowledged, as after a power cut in the middle of the commit.
-    group(&mut engine, &mut Acknowledged::new(), 61);
+    commit_batch(&mut engine, &mut AckedVersions::new(), 61);
     let bytes = fs::read(&journal).unwrap();
-    let end = used(&bytes);
+    let end = used_len(&bytes);
     drop(engine);
-    let mut refused_by_the_engine = 0;
+    let mut trimmed_count = 0;
     for at in (start..end).step_by(23) {
-        let copy = kill(before.path());
+        let copy = copy_as_if_killed(before.path());
         let torn = files(copy.path(), &is_journal).pop().unwrap();
         let mut page = bytes[start..end].to_vec();
         // Pages reach the disk in any order, so a hole may precede written data.
@@ -340,50 +340,50 @@ fn a_torn_group_that_was_never_acknowledged_costs_nothing() {
         page[hole].fill(0);
         let file = OpenOptions::new().write(true).open(&torn).unwrap();
         file.write_all_at(&page, start as u64).unwrap();
-        let verdict = check(copy.path(), &acknowledged, &format!("hole at {at}"));
+        let report = reopen_and_check(copy.path(), &acknowledged, &format!("hole at {at}"));
         assert_eq!(
-            (verdict.amnesia, verdict.refused),
+            (report.lost_writes, report.quarantined),
             (false, false),
             "hole at {at}"
         );
-        refused_by_the_engine += usize::from(verdict.trimmed);
+        trimmed_count += usize::from(report.trimmed);
         // A torn end without a hole: only the beginning was written.
-        let copy = kill(before.path());
+        let copy = copy_as_if_killed(before.path());
         let torn = files(copy.path(), &is_journal).pop().unwrap();
         let file = OpenOptions::new().write(true).open(&torn).unwrap();
         file.write_all_at(&bytes[start..at], start as u64).unwrap();
-        let verdict = check(copy.path(), &acknowledged, &format!("torn at {at}"));
-        assert_eq!(verdict, Verdict::default(), "torn at {at}");
+        let report = reopen_and_check(copy.path(), &acknowledged, &format!("torn at {at}"));
+        assert_eq!(report, RecoveryReport::default(), "torn at {at}");
     }
-    assert_ne!(refused_by_the_engine, 0);
+    assert_ne!(trimmed_count, 0);
 }
 
 #[test]
 fn the_audit_understands_what_the_engine_writes() {
-    let (dir, engine, _) = populated(true);
+    let (dir, engine, _) = populated_engine(true);
     let skip = engine_key(Table::Meta, DATA_LOSS_KEY);
-    let keys = Keys {
+    let keys = AuditKeys {
         sequence: &SEQUENCE_KEY,
-        skip: &skip,
+        data_loss: &skip,
     };
     let audit = journal::audit(&dir.path().join("engine"), keys).unwrap();
-    assert!(audit.hole.is_none() && audit.tail.is_none(), "{audit:?}");
+    assert!(audit.missing_commits.is_none() && audit.torn_tail.is_none(), "{audit:?}");
     drop(engine);
 }
 
 #[test]
 fn amnesia_ends_when_the_node_has_dealt_with_it() {
-    let (dir, engine, acknowledged) = populated(false);
+    let (dir, engine, acknowledged) = populated_engine(false);
     drop(engine);
     let journal = files(dir.path(), &is_journal).pop().unwrap();
     let bytes = fs::read(&journal).unwrap();
     File::create(&journal)
         .unwrap()
-        .write_all(&bytes[..used(&bytes) / 2])
+        .write_all(&bytes[..used_len(&bytes) / 2])
         .unwrap();
-    assert!(check(dir.path(), &acknowledged, "half a journal").amnesia);
+    assert!(reopen_and_check(dir.path(), &acknowledged, "half a journal").lost_writes);
     let (mut engine, opened) = DiskEngine::open(dir.path(), options()).unwrap();
-    assert!(opened.amnesia.is_some());
+    assert!(opened.lost_writes.is_some());
     let key = Bytes::from_static(DATA_LOSS_KEY);
     engine
         .commit(
@@ -396,21 +396,21 @@ fn amnesia_ends_when_the_node_has_dealt_with_it() {
         .unwrap();
     drop(engine);
     let (_, opened) = DiskEngine::open(dir.path(), options()).unwrap();
-    assert_eq!(opened.amnesia, None);
+    assert_eq!(opened.lost_writes, None);
 }
 
 #[test]
 fn readers_see_commits_from_other_threads() {
-    let (_dir, mut engine, mut acknowledged) = populated(false);
+    let (_dir, mut engine, mut acknowledged) = populated_engine(false);
     let reader = engine.reader();
     let key = 7u32 * 61 % 50;
     thread::scope(|scope| {
         scope
-            .spawn(|| group(&mut engine, &mut acknowledged, 61))
+            .spawn(|| commit_batch(&mut engine, &mut acknowledged, 61))
             .join()
             .unwrap();
         let value = reader.get(Table::Objects, &key.to_be_bytes()).unwrap();
-        assert_eq!(value, Some(frame(key, 61)));
+        assert_eq!(value, Some(checksummed_value(key, 61)));
     });
 }
 
@@ -444,7 +444,7 @@ fn a_full_disk_refuses_objects_and_takes_facts_and_deletes() {
 
 #[test]
 fn commits_missing_between_journals_are_a_hole() {
-    let (dir, engine, _) = populated(false);
+    let (dir, engine, _) = populated_engine(false);
     let path = files(dir.path(), &is_journal).pop().unwrap();
     let bytes = fs::read(path).unwrap();
     drop(engine);
@@ -455,11 +455,11 @@ fn commits_missing_between_journals_are_a_hole() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("9.jnl"), sealed).unwrap();
         fs::write(dir.path().join("10.jnl"), newest).unwrap();
-        let keys = Keys {
+        let keys = AuditKeys {
             sequence: &SEQUENCE_KEY,
-            skip: b"",
+            data_loss: b"",
         };
-        journal::audit(dir.path(), keys).unwrap().hole.is_some()
+        journal::audit(dir.path(), keys).unwrap().missing_commits.is_some()
     };
     let before = ends[20];
     let at = ends[21];

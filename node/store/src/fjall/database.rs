@@ -14,7 +14,7 @@ use fjall::{
 };
 use quorate_core::storage::{DATA_LOSS_KEY, Table};
 
-use super::journal::{self, Audit, Keys};
+use super::journal::{self, JournalAudit, AuditKeys};
 use crate::{
     disk::layout::{SEQUENCE_KEY, engine_key},
     options::{DiskOptions, MIB},
@@ -78,11 +78,11 @@ pub(super) fn compact_once(db: &Database, keyspace: &Keyspace) -> lsm_tree::Resu
 }
 
 /// Checks fjall's journals for lost commits and a torn end. Changes nothing.
-pub(super) fn audit_journals(engine: &Path) -> io::Result<Audit> {
+pub(super) fn audit_journals(engine: &Path) -> io::Result<JournalAudit> {
     let skip = engine_key(Table::Meta, DATA_LOSS_KEY);
-    let keys = Keys {
+    let keys = AuditKeys {
         sequence: &SEQUENCE_KEY,
-        skip: &skip,
+        data_loss: &skip,
     };
     journal::audit(engine, keys)
 }

@@ -19,7 +19,7 @@ use tempfile::TempPath;
 
 /// A finished copy of an SSTable, not yet installed in its place. Dropping it deletes its file.
 #[derive(Debug)]
-pub(super) struct Draft {
+pub(super) struct RewrittenTable {
     path: TempPath,
     /// The SSTable file that this copy replaces.
     pub(super) original: PathBuf,
@@ -27,13 +27,13 @@ pub(super) struct Draft {
 
 /// The properties that a copy takes over from its SSTable.
 #[derive(Clone, Copy)]
-pub(super) struct Shape {
+pub(super) struct TableFormat {
     pub(super) id: TableId,
     pub(super) compression: CompressionType,
     pub(super) is_partitioned: bool,
 }
 
-impl Draft {
+impl RewrittenTable {
     /// Writes `entries`, a sorted subset of the SSTable `table`, to a durable file in the folder
     /// `drafts`. The next start removes any such file that a crash has left there.
     pub(super) fn write(
@@ -41,7 +41,7 @@ impl Draft {
         table: &Table,
         entries: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
     ) -> lsm_tree::Result<Self> {
-        let shape = Shape {
+        let format = TableFormat {
             id: table.id(),
             compression: table.metadata.data_block_compression,
             is_partitioned: table.regions.index.is_some(),
@@ -54,24 +54,24 @@ impl Draft {
             .peek()
             .is_none()
             .then(|| Ok(InternalValue::new_tombstone(first, 0)));
-        Self::write_as(drafts, &table.path, shape, entries.chain(filler))
+        Self::write_with_format(drafts, &table.path, format, entries.chain(filler))
     }
 
     /// Like [`write`](Self::write), for an SSTable that is not open. `entries` must not be empty.
-    pub(super) fn write_as(
+    pub(super) fn write_with_format(
         drafts: &Path,
         original: &Path,
-        shape: Shape,
+        format: TableFormat,
         entries: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
     ) -> lsm_tree::Result<Self> {
         fs::create_dir_all(drafts)?;
         let draft = Self {
-            path: TempPath::try_from_path(drafts.join(shape.id.to_string()))?,
+            path: TempPath::try_from_path(drafts.join(format.id.to_string()))?,
             original: original.to_owned(),
         };
-        let mut writer = Writer::new(draft.path.to_path_buf(), shape.id, 0)?
-            .use_data_block_compression(shape.compression);
-        if shape.is_partitioned {
+        let mut writer = Writer::new(draft.path.to_path_buf(), format.id, 0)?
+            .use_data_block_compression(format.compression);
+        if format.is_partitioned {
             writer = writer.use_partitioned_index().use_partitioned_filter();
         }
         for entry in entries {

@@ -38,59 +38,59 @@ const ITEM_HEADER_BYTES: usize = 1 + 1 + 1 + 8 + 2 + 4 + 4;
 
 /// The keys that the check of the journals looks for in each batch.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Keys<'a> {
+pub(super) struct AuditKeys<'a> {
     /// The key whose value is the number of the commit.
     pub(super) sequence: &'a [u8],
     /// A batch that writes this key may skip commit numbers: it records a loss that is already known.
-    pub(super) skip: &'a [u8],
+    pub(super) data_loss: &'a [u8],
 }
 
 /// The result of checking the journals for lost commits.
 #[derive(Debug, Default)]
-pub(super) struct Audit {
+pub(super) struct JournalAudit {
     /// Set, with the reason, if commits are missing although later ones exist.
-    pub(super) hole: Option<String>,
+    pub(super) missing_commits: Option<String>,
     /// The newest journal has to be cut here before the engine can open safely.
-    pub(super) tail: Option<Tail>,
+    pub(super) torn_tail: Option<TornTail>,
     /// The number of the last commit in the journals; none if all commits have been flushed to SSTables.
-    pub(super) last: Option<u64>,
+    pub(super) last_commit: Option<u64>,
 }
 
 /// The torn end of the newest journal.
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(super) struct TornTail {
     /// The path of the journal file.
     pub(super) path: PathBuf,
     /// The byte offset in the journal at which the last intact batch ends.
-    pub(super) good_bytes: u64,
+    pub(super) intact_bytes: u64,
     /// Whether a complete batch follows the broken place, so that more than an interrupted write is
     /// lost.
-    pub(super) worth_saving: bool,
+    pub(super) has_later_batch: bool,
     /// What is wrong with the first broken batch.
     pub(super) reason: &'static str,
 }
 
 /// Reads every journal in `engine`.
-pub(super) fn audit(engine: &Path, keys: Keys<'_>) -> io::Result<Audit> {
-    let mut audit = Audit::default();
+pub(super) fn audit(engine: &Path, keys: AuditKeys<'_>) -> io::Result<JournalAudit> {
+    let mut audit = JournalAudit::default();
     let journals = journals(engine)?;
     for (index, path) in journals.iter().enumerate() {
-        let walk = Walk::new(path, keys)?.run(audit.last)?;
-        audit.last = walk.last;
-        audit.hole = audit.hole.or(walk.hole);
-        let Some(reason) = walk.broken else { continue };
+        let summary = JournalReader::new(path, keys)?.run(audit.last_commit)?;
+        audit.last_commit = summary.last_commit;
+        audit.missing_commits = audit.missing_commits.or(summary.missing_commits);
+        let Some(reason) = summary.error else { continue };
         if index + 1 < journals.len() {
-            let at = walk.good_bytes;
+            let at = summary.intact_bytes;
             audit
-                .hole
+                .missing_commits
                 .get_or_insert_with(|| format!("sealed journal, byte {at}: {reason}"));
         } else {
-            let worth_saving = has_trailer_after(path, walk.good_bytes)?;
-            let good_bytes = walk.good_bytes;
-            audit.tail = Some(Tail {
+            let has_later_batch = has_trailer_after(path, summary.intact_bytes)?;
+            let intact_bytes = summary.intact_bytes;
+            audit.torn_tail = Some(TornTail {
                 path: path.clone(),
-                good_bytes,
-                worth_saving,
+                intact_bytes,
+                has_later_batch,
                 reason,
             });
         }
@@ -98,20 +98,20 @@ pub(super) fn audit(engine: &Path, keys: Keys<'_>) -> io::Result<Audit> {
     Ok(audit)
 }
 
-impl Tail {
+impl TornTail {
     /// Copies the torn end to the new file `copy`.
     pub(super) fn save(&self, copy: &Path) -> io::Result<()> {
         let mut journal = File::open(&self.path)?;
-        journal.seek(SeekFrom::Start(self.good_bytes))?;
+        journal.seek(SeekFrom::Start(self.intact_bytes))?;
         let mut saved = OpenOptions::new().write(true).create_new(true).open(copy)?;
         io::copy(&mut journal, &mut saved)?;
         saved.sync_all()
     }
 
     /// Cuts the torn end off the journal.
-    pub(super) fn cut(&self) -> io::Result<()> {
+    pub(super) fn truncate(&self) -> io::Result<()> {
         let journal = OpenOptions::new().write(true).open(&self.path)?;
-        journal.set_len(self.good_bytes)?;
+        journal.set_len(self.intact_bytes)?;
         journal.sync_all()
     }
 }
@@ -125,89 +125,89 @@ fn journals(engine: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// One pass over one journal.
-struct Walk<'a> {
+struct JournalReader<'a> {
     reader: BufReader<File>,
-    keys: Keys<'a>,
-    at: u64,
+    keys: AuditKeys<'a>,
+    offset: u64,
     len: u64,
     item: Vec<u8>,
 }
 
 #[derive(Debug, Default)]
-struct Walked {
-    good_bytes: u64,
-    last: Option<u64>,
-    hole: Option<String>,
-    broken: Option<&'static str>,
+struct JournalSummary {
+    intact_bytes: u64,
+    last_commit: Option<u64>,
+    missing_commits: Option<String>,
+    error: Option<&'static str>,
 }
 
 #[derive(Debug, Default)]
-struct Batch {
+struct JournalBatch {
     sequence: Option<u64>,
-    skips: bool,
+    records_loss: bool,
 }
 
-impl<'a> Walk<'a> {
-    fn new(path: &Path, keys: Keys<'a>) -> io::Result<Self> {
+impl<'a> JournalReader<'a> {
+    fn new(path: &Path, keys: AuditKeys<'a>) -> io::Result<Self> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
         let reader = BufReader::with_capacity(256 * 1024, file);
         Ok(Self {
             reader,
             keys,
-            at: 0,
+            offset: 0,
             len,
             item: Vec::new(),
         })
     }
 
-    fn run(mut self, last: Option<u64>) -> io::Result<Walked> {
-        let mut walked = Walked {
-            last,
-            ..Walked::default()
+    fn run(mut self, last: Option<u64>) -> io::Result<JournalSummary> {
+        let mut summary = JournalSummary {
+            last_commit: last,
+            ..JournalSummary::default()
         };
-        while self.at < self.len {
-            match self.batch()? {
+        while self.offset < self.len {
+            match self.read_batch()? {
                 Ok(batch) => {
-                    let expected = walked.last.map(|last| last + 1);
-                    if !batch.skips && expected.is_some_and(|next| batch.sequence != Some(next)) {
+                    let expected = summary.last_commit.map(|last| last + 1);
+                    if !batch.records_loss && expected.is_some_and(|next| batch.sequence != Some(next)) {
                         let found = batch.sequence;
                         let hole = || format!("commit {expected:?} is missing before {found:?}");
-                        walked.hole.get_or_insert_with(hole);
+                        summary.missing_commits.get_or_insert_with(hole);
                     }
-                    walked.last = batch.sequence.or(walked.last);
-                    walked.good_bytes = self.at;
+                    summary.last_commit = batch.sequence.or(summary.last_commit);
+                    summary.intact_bytes = self.offset;
                 }
                 // The engine allocates journals ahead, so zeros up to the end are not damage.
-                Err(_) if self.rest_is_zero(walked.good_bytes)? => break,
+                Err(_) if self.rest_is_zero(summary.intact_bytes)? => break,
                 Err(reason) => {
-                    walked.broken = Some(reason);
+                    summary.error = Some(reason);
                     break;
                 }
             }
         }
-        Ok(walked)
+        Ok(summary)
     }
 
-    fn batch(&mut self) -> io::Result<Result<Batch, &'static str>> {
-        let Some([TAG_START, count @ ..]) = self.array::<13>()? else {
+    fn read_batch(&mut self) -> io::Result<Result<JournalBatch, &'static str>> {
+        let Some([TAG_START, count @ ..]) = self.read_array::<13>()? else {
             return Ok(Err("expected the start of a batch"));
         };
         let count = u32::from_le_bytes([count[0], count[1], count[2], count[3]]);
-        let mut batch = Batch::default();
+        let mut batch = JournalBatch::default();
         let mut hasher = Xxh3::new();
         for _ in 0..count {
-            match self.tag()? {
+            match self.read_tag()? {
                 Some(TAG_ITEM) => {}
                 Some(TAG_END) => return Ok(Err("a batch is missing items")),
                 Some(_) | None => return Ok(Err("a batch is truncated")),
             }
-            if !self.item(&mut batch)? {
+            if !self.read_item(&mut batch)? {
                 return Ok(Err("an item is truncated"));
             }
             hasher.update(&self.item);
         }
-        let Some([TAG_END, rest @ ..]) = self.array::<13>()? else {
+        let Some([TAG_END, rest @ ..]) = self.read_array::<13>()? else {
             return Ok(Err("a batch has no end marker"));
         };
         if rest[8..] != TRAILER {
@@ -220,51 +220,51 @@ impl<'a> Walk<'a> {
     }
 
     /// Reads the item whose tag has just been read. Returns false if the journal ends within it.
-    fn item(&mut self, batch: &mut Batch) -> io::Result<bool> {
+    fn read_item(&mut self, batch: &mut JournalBatch) -> io::Result<bool> {
         self.item.clear();
         self.item.push(TAG_ITEM);
-        if !self.extend(ITEM_HEADER_BYTES - 1)? {
+        if !self.read_into_item(ITEM_HEADER_BYTES - 1)? {
             return Ok(false);
         }
         let key_bytes = usize::from(u16::from_le_bytes([self.item[11], self.item[12]]));
         let stored = [self.item[17], self.item[18], self.item[19], self.item[20]];
         let value_bytes = usize::try_from(u32::from_le_bytes(stored)).unwrap_or(usize::MAX);
-        if !self.extend(key_bytes)? || !self.extend(value_bytes)? {
+        if !self.read_into_item(key_bytes)? || !self.read_into_item(value_bytes)? {
             return Ok(false);
         }
         let (key, value) = self.item[ITEM_HEADER_BYTES..].split_at(key_bytes);
         if key == self.keys.sequence {
             batch.sequence = value.try_into().ok().map(u64::from_le_bytes);
         }
-        batch.skips |= key == self.keys.skip;
+        batch.records_loss |= key == self.keys.data_loss;
         Ok(true)
     }
 
-    fn tag(&mut self) -> io::Result<Option<u8>> {
-        Ok(self.array::<1>()?.map(|[tag]| tag))
+    fn read_tag(&mut self) -> io::Result<Option<u8>> {
+        Ok(self.read_array::<1>()?.map(|[tag]| tag))
     }
 
-    fn array<const N: usize>(&mut self) -> io::Result<Option<[u8; N]>> {
+    fn read_array<const N: usize>(&mut self) -> io::Result<Option<[u8; N]>> {
         let mut array = [0; N];
-        if self.len < self.at + N as u64 {
+        if self.len < self.offset + N as u64 {
             return Ok(None);
         }
         self.reader.read_exact(&mut array)?;
-        self.at += N as u64;
+        self.offset += N as u64;
         Ok(Some(array))
     }
 
     /// Appends bytes of the journal to the item. Returns false, and allocates nothing, if the
     /// journal is shorter.
-    fn extend(&mut self, bytes: usize) -> io::Result<bool> {
-        let end = self.at.saturating_add(bytes as u64);
+    fn read_into_item(&mut self, bytes: usize) -> io::Result<bool> {
+        let end = self.offset.saturating_add(bytes as u64);
         if self.len < end {
             return Ok(false);
         }
         let start = self.item.len();
         self.item.resize(start + bytes, 0);
         self.reader.read_exact(&mut self.item[start..])?;
-        self.at = end;
+        self.offset = end;
         Ok(true)
     }
 

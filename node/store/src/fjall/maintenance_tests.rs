@@ -20,8 +20,8 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::{
-    Bounds, DiskEngine, Durability, Engine as _, Persist, Worker,
-    conformance::support::{Block, Level, until},
+    ScanBounds, DiskEngine, Durability, Engine as _, Persist, CommitWorker,
+    conformance::support::{BlockKind, LsmLevel, wait_until},
     free_bytes,
 };
 
@@ -60,14 +60,14 @@ fn delete(number: u64) -> Write {
     Write::Delete { table, key }
 }
 
-fn versions(numbers: Range<u64>, version: u64) -> Vec<Write> {
+fn versioned_puts(numbers: Range<u64>, version: u64) -> Vec<Write> {
     numbers
         .map(|number| put(number, value(number, version)))
         .collect()
 }
 
 /// Commits the writes, and flushes them into a new SSTable. Returns the path of its file.
-fn table_of(engine: &mut DiskEngine, writes: &[Write]) -> PathBuf {
+fn write_sstable(engine: &mut DiskEngine, writes: &[Write]) -> PathBuf {
     engine.commit(writes, Persist::Now).unwrap();
     let keyspace = adapter(engine).read(Keyspace::clone).unwrap();
     keyspace.rotate_memtable_and_wait().unwrap();
@@ -76,15 +76,15 @@ fn table_of(engine: &mut DiskEngine, writes: &[Write]) -> PathBuf {
     newest.unwrap().path.to_path_buf()
 }
 
-fn filled(options: DiskOptions) -> (TempDir, DiskEngine, PathBuf) {
+fn populated_engine(options: DiskOptions) -> (TempDir, DiskEngine, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let (mut engine, _) = DiskEngine::open(dir.path(), options).unwrap();
-    let table = table_of(&mut engine, &versions(0..KEYS, 1));
+    let table = write_sstable(&mut engine, &versioned_puts(0..KEYS, 1));
     (dir, engine, table)
 }
 
 /// Returns the total size in bytes of all files in the folder that holds this SSTable.
-fn bytes_beside(table: &Path) -> u64 {
+fn sstable_dir_bytes(table: &Path) -> u64 {
     let files = fs::read_dir(table.parent().unwrap()).unwrap();
     files
         .filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
@@ -100,20 +100,20 @@ fn damage(file: &Path, at: &[u8]) {
 }
 
 /// Moves the memtable into SSTables at `level`.
-pub(crate) fn flush_to(engine: &DiskEngine, level: Level) {
+pub(crate) fn flush_to(engine: &DiskEngine, level: LsmLevel) {
     let keyspace = adapter(engine).read(Keyspace::clone).unwrap();
     keyspace.rotate_memtable_and_wait().unwrap();
     match level {
-        Level::First => {}
-        Level::Middle => keyspace.tree.compact(Arc::new(MoveDown(0, 3)), 0).unwrap(),
-        Level::Last => keyspace.tree.major_compact(32 << 10, u64::MAX).unwrap(),
+        LsmLevel::First => {}
+        LsmLevel::Middle => keyspace.tree.compact(Arc::new(MoveDown(0, 3)), 0).unwrap(),
+        LsmLevel::Last => keyspace.tree.major_compact(32 << 10, u64::MAX).unwrap(),
     }
 }
 
 /// Returns an offset within the first index or filter block of an SSTable.
-pub(crate) fn offset_in(table: &Path, block: Block) -> usize {
+pub(crate) fn block_offset(table: &Path, block: BlockKind) -> usize {
     let sections = sfa::Reader::new(table).unwrap();
-    let names: &[&[u8]] = if block == Block::Index {
+    let names: &[&[u8]] = if block == BlockKind::Index {
         &[b"index", b"tli"]
     } else {
         &[b"filter"]
@@ -132,7 +132,7 @@ fn get(engine: &DiskEngine, number: u64) -> Result<Option<Bytes>, Unreadable> {
 fn reopened(dir: &TempDir, engine: DiskEngine) -> DiskEngine {
     drop(engine);
     let (engine, opened) = DiskEngine::open(dir.path(), options()).unwrap();
-    assert_eq!((opened.amnesia, opened.refused), (None, None));
+    assert_eq!((opened.lost_writes, opened.quarantined), (None, None));
     engine
 }
 
@@ -146,7 +146,7 @@ fn the_size_of_memtables_may_change_at_each_start() {
         };
         let (mut engine, _) = DiskEngine::open(dir.path(), options).unwrap();
         for number in 0..20 {
-            let writes = versions(number..number + 1, 1);
+            let writes = versioned_puts(number..number + 1, 1);
             engine.commit(&writes, Persist::Later).unwrap();
         }
         let size = |keyspace: &Keyspace| keyspace.tree.active_memtable().size();
@@ -157,30 +157,30 @@ fn the_size_of_memtables_may_change_at_each_start() {
 
 #[test]
 fn space_comes_back_without_further_writes() {
-    let (_dir, mut engine, table) = filled(options());
+    let (_dir, mut engine, table) = populated_engine(options());
     let deletes: Vec<Write> = (0..KEYS).map(delete).collect();
     engine.commit(&deletes, Persist::Now).unwrap();
-    until("the files shrink", || bytes_beside(&table) < 100_000);
+    wait_until("the files shrink", || sstable_dir_bytes(&table) < 100_000);
 }
 
 #[test]
 fn a_large_idle_store_gives_back_space_in_its_turn() {
-    let (_dir, mut engine, table) = filled(DiskOptions {
+    let (_dir, mut engine, table) = populated_engine(DiskOptions {
         whole_compaction_bytes_max: 0,
         disk_low_bytes: 0,
         ..options()
     });
     engine.reader.set_reopen_allowed(false);
-    let before = bytes_beside(&table);
+    let before = sstable_dir_bytes(&table);
     let deletes: Vec<Write> = (50..KEYS).map(delete).collect();
     engine.commit(&deletes, Persist::Now).unwrap();
-    until("the copying begins", || {
+    wait_until("the copying begins", || {
         engine.reader.compaction().percent >= 50
     });
     thread::sleep(4 * crate::disk::maintenance::TICK);
-    assert!(bytes_beside(&table) >= before);
+    assert!(sstable_dir_bytes(&table) >= before);
     engine.reader.set_reopen_allowed(true);
-    until("the files shrink", || bytes_beside(&table) < before / 2);
+    wait_until("the files shrink", || sstable_dir_bytes(&table) < before / 2);
 }
 
 #[test]
@@ -192,8 +192,8 @@ fn samples_give_back_the_space_of_a_store_with_many_tables() {
         disk_low_bytes: u64::MAX,
         ..options()
     };
-    let (dir, mut engine, table) = filled(options);
-    table_of(&mut engine, &versions(KEYS..MANY, 1));
+    let (dir, mut engine, table) = populated_engine(options);
+    write_sstable(&mut engine, &versioned_puts(KEYS..MANY, 1));
     let tables = adapter(&engine).read(|keyspace| {
         keyspace.tree.major_compact(400_000, 0).unwrap();
         keyspace.tree.table_count()
@@ -204,7 +204,7 @@ fn samples_give_back_the_space_of_a_store_with_many_tables() {
     engine.commit(&deletes, Persist::Now).unwrap();
     // One sample that is left out would keep 4 MB.
     let bytes_max = KEYS * VALUE_BYTES as u64 + 3_000_000;
-    until("the files shrink", || bytes_beside(&table) < bytes_max);
+    wait_until("the files shrink", || sstable_dir_bytes(&table) < bytes_max);
     let engine = reopened(&dir, engine);
     for number in 0..MANY {
         let expected = is_kept(number).then(|| value(number, 1));
@@ -219,21 +219,21 @@ fn a_compaction_keeps_exactly_the_live_values_as_a_whole_and_table_by_table() {
             whole_compaction_bytes_max,
             ..options()
         };
-        let (dir, mut engine, table) = filled(options);
+        let (dir, mut engine, table) = populated_engine(options);
         // Overwrite and delete keys, until the second SSTable has no live value, and a third of the
         // first is live.
-        table_of(&mut engine, &versions(0..200, 2));
-        table_of(&mut engine, &versions(0..100, 3));
+        write_sstable(&mut engine, &versioned_puts(0..200, 2));
+        write_sstable(&mut engine, &versioned_puts(0..100, 3));
         let deletes: Vec<Write> = (100..400).map(delete).collect();
         engine.commit(&deletes, Persist::Later).unwrap();
         engine.reader.compact(1);
-        until("the compaction ends", || {
-            engine.reader.compaction().fulfilled == 1
+        wait_until("the compaction ends", || {
+            engine.reader.compaction().completed_request == 1
         });
         assert_eq!(engine.reader.compaction().failure, None);
-        let bytes = bytes_beside(&table);
+        let bytes = sstable_dir_bytes(&table);
         assert!(bytes < 310 * VALUE_BYTES as u64, "{bytes}");
-        engine.commit(&versions(0..1, 4), Persist::Now).unwrap();
+        engine.commit(&versioned_puts(0..1, 4), Persist::Now).unwrap();
         for _ in 0..2 {
             for number in 0..KEYS {
                 let version = match number {
@@ -252,7 +252,7 @@ fn a_compaction_keeps_exactly_the_live_values_as_a_whole_and_table_by_table() {
 
 #[test]
 fn a_full_disk_takes_the_deletes_of_a_group_whose_values_it_refuses() {
-    let (dir, engine, _) = filled(options());
+    let (dir, engine, _) = populated_engine(options());
     engine.writer.lock().options.disk_reserve_bytes = free_bytes(dir.path()).unwrap() / 2 * 3;
     let tombstone = Bytes::from_static(b"tombstone");
     let writes = [
@@ -264,7 +264,7 @@ fn a_full_disk_takes_the_deletes_of_a_group_whose_values_it_refuses() {
         ticket: Ticket(0),
         writes: vec![write],
     });
-    let mut worker = Worker::new(engine, Durability::Sync);
+    let mut worker = CommitWorker::new(engine, Durability::Sync);
     let done = worker.execute(group);
     let is_written = done
         .iter()
@@ -276,29 +276,29 @@ fn a_full_disk_takes_the_deletes_of_a_group_whose_values_it_refuses() {
 
 #[test]
 fn closing_a_gap_does_not_hide_a_second_loss_of_the_same_range() {
-    let (dir, mut engine, _) = filled(options());
+    let (dir, mut engine, _) = populated_engine(options());
     let [first, _] = [1, 2].map(|version| {
-        let table = table_of(&mut engine, &versions(KEYS..KEYS + 100, version));
+        let table = write_sstable(&mut engine, &versioned_puts(KEYS..KEYS + 100, version));
         damage(&table, &value(650, version)[..32]);
         assert!(get(&engine, 650).is_err());
-        let kept = dir.path().join(format!("engine.damaged-{version}"));
-        until("the file is replaced", || kept.exists());
+        let saved_as = dir.path().join(format!("engine.damaged-{version}"));
+        wait_until("the file is replaced", || saved_as.exists());
         engine.flush().unwrap();
         engine.reader.gaps()[0]
     });
-    engine.commit(&[first.close()], Persist::Now).unwrap();
+    engine.commit(&[first.delete_marker()], Persist::Now).unwrap();
     assert!(get(&engine, 650).is_err(), "it is not absent");
 }
 
 #[test]
 fn a_requested_compaction_repairs_the_last_block_of_a_large_filter() {
-    let (dir, mut engine, _) = filled(options());
+    let (dir, mut engine, _) = populated_engine(options());
     let small = (KEYS..20_000).map(|number| put(number, Bytes::from_static(&[7; 50])));
-    table_of(&mut engine, &small.collect::<Vec<_>>());
-    let compact = |engine: &DiskEngine, wish| {
-        engine.reader.compact(wish);
-        until("the compaction ends", || {
-            engine.reader.compaction().fulfilled == wish
+    write_sstable(&mut engine, &small.collect::<Vec<_>>());
+    let compact = |engine: &DiskEngine, request_seq| {
+        engine.reader.compact(request_seq);
+        wait_until("the compaction ends", || {
+            engine.reader.compaction().completed_request == request_seq
         });
         assert_eq!(engine.reader.compaction().failure, None);
     };
@@ -324,17 +324,17 @@ fn a_requested_compaction_repairs_the_last_block_of_a_large_filter() {
 
 #[test]
 fn commits_go_on_when_a_compaction_meets_a_damaged_block() {
-    let (dir, mut engine, table) = filled(options());
+    let (dir, mut engine, table) = populated_engine(options());
     damage(&table, &value(300, 1)[..32]);
     // No read touches the damaged block. Write more SSTables, until a compaction runs into it.
     for version in 2..=10 {
         engine
-            .commit(&versions(0..1, version), Persist::Now)
+            .commit(&versioned_puts(0..1, version), Persist::Now)
             .unwrap();
         drop(adapter(&engine).read(Keyspace::rotate_memtable_and_wait));
     }
-    until("a commit has waited for the repair", || {
-        engine.commit(&versions(1..2, 2), Persist::Now).unwrap();
+    wait_until("a commit has waited for the repair", || {
+        engine.commit(&versioned_puts(1..2, 2), Persist::Now).unwrap();
         !engine.reader.gaps().is_empty()
     });
     let engine = reopened(&dir, engine);
@@ -354,7 +354,7 @@ fn waiting_for_a_read_that_hangs_holds_up_no_commit_and_no_other_read() {
     let reader = engine.reader();
     let fjall = adapter(&engine);
     let waits = fjall.read(|_| {
-        let waits = [fjall.present_reads(), fjall.present_reads()];
+        let waits = [fjall.read_barrier(), fjall.read_barrier()];
         engine
             .commit(&[put(1, "new".into())], Persist::Now)
             .unwrap();
@@ -365,7 +365,7 @@ fn waiting_for_a_read_that_hangs_holds_up_no_commit_and_no_other_read() {
     assert!(waits.unwrap().iter().all(|have_ended| have_ended()));
 }
 
-fn put_in(bucket: u64, token: u64) -> Write {
+fn put_in_bucket(bucket: u64, token: u64) -> Write {
     Write::Put {
         table: Table::Objects,
         key: RecordKey::new(token, BucketId(bucket), "key".into()).store_key(),
@@ -377,20 +377,20 @@ fn put_in(bucket: u64, token: u64) -> Write {
 fn a_scan_of_one_bucket_reads_no_block_of_another_and_a_merge_ends_before_damage() {
     let dir = tempfile::tempdir().unwrap();
     let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
-    engine.reader.queue().change(|state| state.stop = true);
-    let writes: Vec<_> = (0..30).map(|token| put_in(1 + token % 3, token)).collect();
-    let table = table_of(&mut engine, &writes);
+    engine.reader.queue().update(|state| state.stop = true);
+    let writes: Vec<_> = (0..30).map(|token| put_in_bucket(1 + token % 3, token)).collect();
+    let table = write_sstable(&mut engine, &writes);
     damage(&table, &value(16, 2)[..32]);
     for (only, reverse) in [(1, false), (1, true), (3, false), (3, true)] {
-        let bounds = Bounds {
-            only: Some(BucketId(only)),
+        let bounds = ScanBounds {
+            only_bucket: Some(BucketId(only)),
             reverse,
-            ..Bounds::everything()
+            ..ScanBounds::whole_table()
         };
         let page = engine.scan(Table::Objects, &bounds).unwrap();
         assert_eq!((page.items.len(), page.more), (10, false));
     }
-    let page = engine.scan(Table::Objects, &Bounds::everything()).unwrap();
+    let page = engine.scan(Table::Objects, &ScanBounds::whole_table()).unwrap();
     assert!(page.more && page.items.len() <= 16);
     assert!(
         page.items
@@ -404,14 +404,14 @@ fn a_scan_of_one_bucket_reads_no_block_of_another_and_a_merge_ends_before_damage
 fn commits_go_on_if_the_engine_starts_no_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
-    engine.reader.queue().change(|state| state.stop = true);
+    engine.reader.queue().update(|state| state.stop = true);
     adapter(&engine)
         .reopen(&engine.writer.lock(), 0, || Ok(()))
         .unwrap();
     let keyspace = adapter(&engine).read(Keyspace::clone).unwrap();
     for version in 0..40 {
         engine
-            .commit(&versions(0..1, version), Persist::Later)
+            .commit(&versioned_puts(0..1, version), Persist::Later)
             .unwrap();
         keyspace.tree.flush_active_memtable(0).unwrap();
         assert!(
@@ -430,7 +430,7 @@ fn pages_by_token_are_the_same_as_from_one_sorted_map() {
     let mut random = Pcg64Mcg::new(1);
     // Buckets and token ranges are uneven, so that the guesses of the merge are often wrong.
     let write = |number: u64| {
-        put_in(
+        put_in_bucket(
             random.next_u64() % (1 + number % 9),
             random.next_u64() >> (number % 5),
         )
@@ -445,11 +445,11 @@ fn pages_by_token_are_the_same_as_from_one_sorted_map() {
         (99, 55_000),
     ] {
         for reverse in [false, true] {
-            let mut bounds = Bounds {
+            let mut bounds = ScanBounds {
                 items_max,
                 bytes_max,
                 reverse,
-                ..Bounds::everything()
+                ..ScanBounds::whole_table()
             };
             loop {
                 let page = engine.scan(Table::Objects, &bounds).unwrap();

@@ -12,7 +12,7 @@ use lsm_tree::{Table as File, UserKey};
 /// Returns the *horizon* of a scan: the first key in its direction up to which some file with markers has
 /// this many `entries` of the range. `None` if there is none, or if the range has under `markers_max` markers
 /// for certain.
-pub(super) fn horizon(
+pub(super) fn scan_horizon(
     keyspace: &Keyspace,
     range: &Range<Vec<u8>>,
     reverse: bool,
@@ -73,14 +73,14 @@ mod tests {
     use bytes::Bytes;
     use quorate_core::{
         model::key::successor,
-        storage::{Bounds, Table},
+        storage::{ScanBounds, Table},
     };
 
     use super::*;
     use crate::{
         DiskOptions, DiskReader, EngineKind,
         disk::layout::engine_key,
-        fjall::{Fjall, database},
+        fjall::{FjallAdapter, database},
     };
 
     const KEYS: u32 = 5_000;
@@ -91,12 +91,12 @@ mod tests {
     }
 
     /// Scans the whole table in pages. Returns the live keys, and the most keys that a page has passed.
-    fn follow(reader: &DiskReader, reverse: bool, items_max: usize) -> (Vec<u32>, u32) {
-        let mut bounds = Bounds {
+    fn scan_all_pages(reader: &DiskReader, reverse: bool, items_max: usize) -> (Vec<u32>, u32) {
+        let mut bounds = ScanBounds {
             reverse,
             items_max,
-            markers_max: Some(MARKERS_MAX),
-            ..Bounds::everything()
+            delete_markers_max: Some(MARKERS_MAX),
+            ..ScanBounds::whole_table()
         };
         let number = |key: &Bytes| u32::from_be_bytes(key[..].try_into().unwrap());
         let mut found = Vec::new();
@@ -145,7 +145,7 @@ mod tests {
         }
         // A key that has a marker in a file is live again in the memtable.
         keyspace.insert(stored(KEYS - 1), "again").unwrap();
-        let fjall = Fjall::new(
+        let fjall = FjallAdapter::new(
             (db, keyspace),
             directory.path().into(),
             DiskOptions::default(),
@@ -153,7 +153,7 @@ mod tests {
         let reader = DiskReader::new(std::sync::Arc::new(fjall), EngineKind::Fjall);
         let live: Vec<u32> = (0..KEYS).filter(is_kept).chain([KEYS - 1]).collect();
         for (reverse, items_max) in [(false, 1), (false, 60), (true, 1), (true, 60)] {
-            let (mut found, widest) = follow(&reader, reverse, items_max);
+            let (mut found, widest) = scan_all_pages(&reader, reverse, items_max);
             if reverse {
                 found.reverse();
             }

@@ -13,17 +13,17 @@ use lsm_tree::{
 
 use super::{
     database::{self, is_damage},
-    draft::{Draft, Shape},
+    draft::{RewrittenTable, TableFormat},
 };
-use crate::{directory::Directory, disk::loss, options::DiskOptions};
+use crate::{directory::DataDirectory, disk::loss, options::DiskOptions};
 
 /// Like [`database::open`], but repairs the indexes and filters that prevent it.
 pub(super) fn open(
-    directory: &Directory,
+    directory: &DataDirectory,
     options: DiskOptions,
     workers: usize,
 ) -> Option<fjall::Result<(Database, Keyspace)>> {
-    let engine = directory.engine();
+    let engine = directory.engine_path();
     let error = match database::open(&engine, options, workers)? {
         Err(error) if is_damage(&error) => error,
         opened => return Some(opened),
@@ -38,7 +38,7 @@ pub(super) fn open(
     let tables =
         entries(engine.join("keyspaces")).flat_map(|keyspace| entries(keyspace.join("tables")));
     let mut has_repaired = false;
-    for table in tables.filter(|table| !opens(table)) {
+    for table in tables.filter(|table| !can_open(table)) {
         match reindex(directory, &table).map_err(fjall::Error::Storage) {
             Ok(()) => has_repaired = true,
             // A crash leaves unfinished SSTables, which the database does not need.
@@ -53,7 +53,7 @@ pub(super) fn open(
     }
 }
 
-fn opens(table: &Path) -> bool {
+fn can_open(table: &Path) -> bool {
     let cache = Arc::new(Cache::with_capacity_bytes(0));
     Table::recover(
         table.to_owned(),
@@ -69,7 +69,7 @@ fn opens(table: &Path) -> bool {
 }
 
 /// Replaces an SSTable by one that is built from its data blocks. Fails unless all of those are readable.
-fn reindex(directory: &Directory, table: &Path) -> lsm_tree::Result<()> {
+fn reindex(directory: &DataDirectory, table: &Path) -> lsm_tree::Result<()> {
     let id = table
         .file_name()
         .and_then(|name| name.to_str()?.parse().ok());
@@ -91,15 +91,15 @@ fn reindex(directory: &Directory, table: &Path) -> lsm_tree::Result<()> {
         counted => counted?,
     };
     let is_partitioned = sections.toc().section(b"index").is_some();
-    let shape = Shape {
+    let format = TableFormat {
         id,
         compression,
         is_partitioned,
     };
     let entries = Scanner::new(table, blocks, compression, 0)?;
-    let draft = Draft::write_as(&directory.drafts(), table, shape, entries)?;
-    let kept = directory.keep_corrupt_table(table)?;
+    let draft = RewrittenTable::write_with_format(&directory.drafts_path(), table, format, entries)?;
+    let saved_as = directory.keep_corrupt_table(table)?;
     draft.install()?;
-    loss::log_repair(table, &kept, 0);
+    loss::log_repair(table, &saved_as, 0);
     Ok(())
 }

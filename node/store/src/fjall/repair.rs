@@ -15,12 +15,12 @@ use lsm_tree::{InternalValue, SeqNo, Table as File, table::filter::standard_bloo
 use quorate_core::{model::key::successor, storage::Write};
 
 use super::{
-    adapter::Fjall,
+    adapter::FjallAdapter,
     database::{WORKERS, is_invalid_file},
-    draft::Draft,
+    draft::RewrittenTable,
 };
 use crate::disk::{
-    adapter::Adapter as _,
+    adapter::EngineAdapter as _,
     layout::KeyRange,
     loss,
     maintenance::RepairError,
@@ -29,7 +29,7 @@ use crate::disk::{
 };
 
 /// What is wrong with an SSTable.
-struct Corruption {
+struct CorruptTable {
     file: PathBuf,
     lost: Vec<KeyRange>,
     bad_sectors: Option<BadSectors>,
@@ -38,11 +38,11 @@ struct Corruption {
 /// Looks for a corrupt SSTable, first among those that cover the key `suspect`, and repairs it. Returns
 /// false if none is corrupt.
 pub(super) fn repair(
-    fjall: &Fjall,
+    fjall: &FjallAdapter,
     writer: &SharedWriter,
     suspect: &[u8],
 ) -> Result<bool, RepairError> {
-    let drafts = writer.lock().directory.drafts();
+    let drafts = writer.lock().directory.drafts_path();
     let dir = writer.lock().directory.path().to_owned();
     let Some(file) = find_failing_table(fjall, suspect)? else {
         return Ok(false);
@@ -55,11 +55,11 @@ pub(super) fn repair(
         )));
     }
     let bad_sectors = BadSectors::find(&dir, &file.path)?;
-    if check(&file, suspect).is_ok() {
+    if verify_table(&file, suspect).is_ok() {
         return Ok(false);
     }
     let (draft, lost) = copy_readable(&drafts, &file, bad_sectors.is_some())?;
-    let corruption = Corruption {
+    let corruption = CorruptTable {
         file: draft.original.clone(),
         lost,
         bad_sectors,
@@ -67,35 +67,35 @@ pub(super) fn repair(
     drop(file);
 
     let mut writer = writer.lock();
-    if !fjall.has_room(0) {
+    if !fjall.has_disk_space(0) {
         return Err(RepairError::NoSpace);
     }
     // Reopen without compaction threads: a compaction could hit the corrupt block, and fjall would then
     // reject the commit.
     fjall.reopen(&writer, 0, || Ok(()))?;
-    let kept = commit_loss(fjall, &mut writer, &corruption)
+    let saved_as = commit_loss(fjall, &mut writer, &corruption)
         .and_then(|()| Ok(writer.directory.keep_corrupt_table(&corruption.file)?));
     fjall.reopen(&writer, WORKERS, || {
-        if kept.is_ok() {
+        if saved_as.is_ok() {
             draft.install()
         } else {
             Ok(())
         }
     })?;
-    loss::log_repair(&corruption.file, &kept?, corruption.lost.len());
+    loss::log_repair(&corruption.file, &saved_as?, corruption.lost.len());
     writer.save_meta()?;
     Ok(true)
 }
 
-fn find_failing_table(fjall: &Fjall, suspect: &[u8]) -> Result<Option<File>, RepairError> {
+fn find_failing_table(fjall: &FjallAdapter, suspect: &[u8]) -> Result<Option<File>, RepairError> {
     let version = fjall.handles()?.1.tree.current_version();
     // The sort is stable, so newer SSTables come first. Compactions read them most often.
     let mut files: Vec<&File> = version.iter_tables().collect();
     files.sort_by_key(|file| !file.metadata.key_range.contains_key(suspect));
     for file in files {
         fjall.queue.check_running()?;
-        if let Err(error) = check(file, suspect) {
-            return if is_loss(&error, true) {
+        if let Err(error) = verify_table(file, suspect) {
+            return if is_data_loss(&error, true) {
                 Ok(Some(file.clone()))
             } else {
                 Err(error.into())
@@ -106,7 +106,7 @@ fn find_failing_table(fjall: &Fjall, suspect: &[u8]) -> Result<Option<File>, Rep
 }
 
 /// Reads every part of an SSTable, and returns the first error.
-fn check(file: &File, suspect: &[u8]) -> lsm_tree::Result<()> {
+fn verify_table(file: &File, suspect: &[u8]) -> lsm_tree::Result<()> {
     file.scan()?.try_for_each(|entry| entry.map(drop))?;
     // A scan reads neither the index nor the Bloom filter, so also look keys up. A large filter has
     // many blocks, and each lookup reads only one of them.
@@ -117,7 +117,7 @@ fn check(file: &File, suspect: &[u8]) -> lsm_tree::Result<()> {
 }
 
 /// Returns whether the error means that bytes of a file are lost for good.
-pub(super) fn is_loss(error: &lsm_tree::Error, has_bad_sectors: bool) -> bool {
+pub(super) fn is_data_loss(error: &lsm_tree::Error, has_bad_sectors: bool) -> bool {
     let lsm_tree::Error::Io(error) = error else {
         return true;
     };
@@ -129,18 +129,18 @@ fn copy_readable(
     drafts: &Path,
     file: &File,
     has_bad_sectors: bool,
-) -> Result<(Draft, Vec<KeyRange>), RepairError> {
+) -> Result<(RewrittenTable, Vec<KeyRange>), RepairError> {
     // If only the index or the filter is corrupt, nothing is lost.
     match file
         .scan()
-        .and_then(|entries| Draft::write(drafts, file, entries))
+        .and_then(|entries| RewrittenTable::write(drafts, file, entries))
     {
         Ok(draft) => return Ok((draft, Vec::new())),
-        Err(error) if is_loss(&error, has_bad_sectors) => {}
+        Err(error) if is_data_loss(&error, has_bad_sectors) => {}
         Err(error) => return Err(error.into()),
     }
     let mut lost = Vec::new();
-    let draft = Draft::write(
+    let draft = RewrittenTable::write(
         drafts,
         file,
         readable_entries(file, has_bad_sectors, &mut lost),
@@ -158,7 +158,7 @@ fn readable_entries(
     let mut previous = keys.min().clone();
     let mut is_in_loss = false;
     file.iter()
-        .take(steps_max(file))
+        .take(iterator_steps_max(file))
         .filter(move |entry| match entry {
             Ok(entry) => {
                 previous = entry.key.user_key.clone();
@@ -174,17 +174,17 @@ fn readable_entries(
                 if !mem::replace(&mut is_in_loss, true) {
                     lost.push(previous.to_vec()..successor(keys.max()).into());
                 }
-                !is_loss(error, has_bad_sectors)
+                !is_data_loss(error, has_bad_sectors)
             }
         })
 }
 
 /// fjall's iterator continues after a corrupt data block, but repeats the error of a corrupt index for ever.
-fn steps_max(file: &File) -> usize {
+fn iterator_steps_max(file: &File) -> usize {
     usize::try_from(file.metadata.item_count + file.metadata.data_block_count).unwrap_or(usize::MAX)
 }
 
-impl Corruption {
+impl CorruptTable {
     /// Fails unless the same blocks are still unreadable. The loss is recorded correctly only if they are.
     fn check_unchanged(&self, keyspace: &Keyspace) -> Result<(), RepairError> {
         let mut lost = Vec::new();
@@ -209,23 +209,23 @@ impl Corruption {
 }
 
 fn commit_loss(
-    fjall: &Fjall,
+    fjall: &FjallAdapter,
     writer: &mut Writer,
-    corruption: &Corruption,
+    corruption: &CorruptTable,
 ) -> Result<(), RepairError> {
-    let Corruption { file, lost, .. } = corruption;
+    let CorruptTable { file, lost, .. } = corruption;
     let (keyspace, view) = (fjall.handles()?.1, fjall.view());
     let mut batch = Vec::new();
     for range in lost {
         for entry in possibly_superseded(&keyspace, writer.directory.path(), file, range)? {
             let value = Bytes::copy_from_slice(&entry.value);
-            batch.extend(loss::withdraw(&*view, &entry.key.user_key, &value));
+            batch.extend(loss::invalidate_row(&*view, &entry.key.user_key, &value));
         }
     }
-    batch.extend(loss::record(writer, &*view, &*view, lost)?);
+    batch.extend(loss::writes_for_loss(writer, &*view, &*view, lost)?);
     drop(view);
     corruption.check_unchanged(&keyspace)?;
-    if !fjall.has_room(batch.iter().map(Write::bytes).sum()) {
+    if !fjall.has_disk_space(batch.iter().map(Write::bytes).sum()) {
         return Err(RepairError::NoSpace);
     }
     Ok(writer.commit_loss(&batch)?)
@@ -243,12 +243,12 @@ fn possibly_superseded(
     for file in keyspace.tree.current_version().iter_tables() {
         let range = fjall::Slice::from(&lost.start[..])..lost.end[..].into();
         let mut failure = None;
-        let listed = file.range(range).take(steps_max(file));
+        let listed = file.range(range).take(iterator_steps_max(file));
         let mut entries: Vec<_> = listed
             .filter_map(|entry| entry.map_err(|error| failure = Some(error)).ok())
             .collect();
         if let Some(error) = failure.filter(|_| *file.path != corrupt) {
-            if !is_loss(&error, BadSectors::find(dir, &file.path)?.is_some()) {
+            if !is_data_loss(&error, BadSectors::find(dir, &file.path)?.is_some()) {
                 return Err(error.into());
             }
             // If only its index is corrupt, this file will keep all its entries.

@@ -23,7 +23,7 @@ use std::{
 use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::{InternalValue, SeqNo, Table, TableId};
 
-use super::{adapter::Fjall, database::WORKERS, draft::Draft};
+use super::{adapter::FjallAdapter, database::WORKERS, draft::RewrittenTable};
 use crate::{
     directory::free_bytes,
     disk::{maintenance::TICK, writer::SharedWriter},
@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// How many milliseconds the maintenance thread waits for reads that may still need replaced values.
-const READS_AWAITED_MS: u32 = 5_000;
+const READ_WAIT_MS: u32 = 5_000;
 /// To estimate an SSTable's reclaimable space, one entry is checked for every so many bytes.
 const SAMPLE_BYTES: u64 = 8 << 10;
 /// The longest wait for the memtable to be written.
@@ -41,51 +41,51 @@ type SpaceResult<T> = Result<T, Box<dyn Error>>;
 
 /// The size of one SSTable, and an estimate of its dead bytes: overwritten or deleted values.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Usage {
+pub(super) struct TableUsage {
     id: TableId,
     pub(super) bytes: u64,
     pub(super) dead_bytes: u64,
 }
 
-impl Usage {
+impl TableUsage {
     const fn live_bytes(&self) -> u64 {
         self.bytes - self.dead_bytes
     }
 }
 
 /// The handles with which the maintenance thread measures and reclaims disk space.
-pub(super) struct Space<'a> {
+pub(super) struct SpaceReclaimer<'a> {
     pub(super) writer: &'a SharedWriter,
-    pub(super) fjall: &'a Fjall,
+    pub(super) fjall: &'a FjallAdapter,
 }
 
-impl Space<'_> {
+impl SpaceReclaimer<'_> {
     pub(super) fn free_bytes(&self) -> SpaceResult<u64> {
         Ok(free_bytes(self.writer.lock().directory.path())?)
     }
 
     /// Estimates the reclaimable space in an evenly spread sample of at most `tables_max` SSTables. Each
-    /// `turn` selects another sample.
-    pub(super) fn measure(&self, tables_max: usize, turn: usize) -> SpaceResult<Vec<Usage>> {
+    /// `round` selects another sample.
+    pub(super) fn measure(&self, tables_max: usize, round: usize) -> SpaceResult<Vec<TableUsage>> {
         let keyspace = self.keyspace()?;
         let version = keyspace.tree.current_version();
         let step = version.table_count().div_ceil(tables_max).max(1);
         let tables: Vec<&Table> = version
             .iter_tables()
-            .skip(turn % step)
+            .skip(round % step)
             .step_by(step)
             .collect();
         let mut usages = Vec::new();
         for table in &tables {
-            self.step(0, usages.len(), tables.len())?;
-            usages.push(usage(&keyspace, table)?);
+            self.report_progress(0, usages.len(), tables.len())?;
+            usages.push(estimate_usage(&keyspace, table)?);
         }
         Ok(usages)
     }
 
     /// Removes overwritten and deleted values from the measured SSTables, or from all of a small store. A
-    /// single SSTable is rewritten only if they make up more than 1/`parts` of it.
-    pub(super) fn reclaim(&self, mut usages: Vec<Usage>, parts: u64) -> SpaceResult<()> {
+    /// single SSTable is rewritten only if they make up more than 1/`divisor` of it.
+    pub(super) fn reclaim(&self, mut usages: Vec<TableUsage>, divisor: u64) -> SpaceResult<()> {
         let dead: u64 = usages.iter().map(|usage| usage.dead_bytes).sum();
         let live = self.keyspace()?.disk_space().saturating_sub(dead);
         let options = self.fjall.options;
@@ -94,24 +94,24 @@ impl Space<'_> {
         if fits && live <= options.whole_compaction_bytes_max {
             return self.compact_whole(options.table_bytes);
         }
-        usages.retain(|usage| usage.dead_bytes > usage.bytes / parts);
+        usages.retain(|usage| usage.dead_bytes > usage.bytes / divisor);
         // Rewrite SSTables with little live data first: their copies fit on a nearly full disk, and free
         // space for the others.
-        usages.sort_by_key(Usage::live_bytes);
+        usages.sort_by_key(TableUsage::live_bytes);
         let mut done = 0;
         while done < usages.len() {
-            let drafts = self.draft_some(&usages, &mut done)?;
+            let drafts = self.rewrite_next_tables(&usages, &mut done)?;
             while self.free_bytes()? >= options.disk_low_bytes
-                && self.fjall.queue.state().pauses.must_wait
+                && self.fjall.queue.state().reclaim_policy.defers_reopen
             {
-                self.step(50, done - 1, usages.len())?;
+                self.report_progress(50, done - 1, usages.len())?;
                 self.fjall.queue.sleep(TICK);
             }
             let mut writer = self.writer.lock();
             // Sync first: once the old values are gone, a power cut must not lose the entries that
             // replaced them.
             writer.flush()?;
-            let install = || drafts.into_iter().try_for_each(Draft::install);
+            let install = || drafts.into_iter().try_for_each(RewrittenTable::install);
             self.fjall.reopen(&writer, WORKERS, install)?;
         }
         Ok(())
@@ -119,7 +119,7 @@ impl Space<'_> {
 
     /// Deletes the files of tables that compactions have replaced. fjall keeps them for old readers,
     /// and checks that only when the next memtable is full.
-    pub(super) fn release(&self) -> SpaceResult<()> {
+    pub(super) fn delete_obsolete_files(&self) -> SpaceResult<()> {
         let keyspace = self.keyspace()?;
         if keyspace.tree.version_free_list_len() > 0 {
             let oldest = self.oldest_reader()?;
@@ -134,24 +134,24 @@ impl Space<'_> {
         keyspace.rotate_memtable()?;
         let began = Instant::now();
         while keyspace.sealed_memtable_count() > 0 && began.elapsed() < FLUSH_WAIT {
-            self.step(50, 0, 1)?;
+            self.report_progress(50, 0, 1)?;
             thread::sleep(Duration::from_millis(10));
         }
         keyspace
             .tree
             .major_compact(table_bytes, self.oldest_reader()?)?;
-        self.release()
+        self.delete_obsolete_files()
     }
 
     /// Copies the SSTables in `usages[*done..]` without their overwritten or deleted values. Stops when
     /// the copies take half of the free disk space.
-    fn draft_some(&self, usages: &[Usage], done: &mut usize) -> SpaceResult<Vec<Draft>> {
+    fn rewrite_next_tables(&self, usages: &[TableUsage], done: &mut usize) -> SpaceResult<Vec<RewrittenTable>> {
         let keyspace = self.keyspace()?;
-        let folder = self.writer.lock().directory.drafts();
+        let folder = self.writer.lock().directory.drafts_path();
         let mut drafts = Vec::new();
         let floor = self.free_bytes()? / 2;
         for usage in &usages[*done..] {
-            self.step(50, *done, usages.len())?;
+            self.report_progress(50, *done, usages.len())?;
             let free = self.free_bytes()?;
             let needed = usage.live_bytes() + MIB;
             if free < floor + needed {
@@ -173,7 +173,7 @@ impl Space<'_> {
                 let entries = table
                     .scan()?
                     .filter_map(|entry| entry.and_then(live).transpose());
-                drafts.push(Draft::write(&folder, table, entries)?);
+                drafts.push(RewrittenTable::write(&folder, table, entries)?);
             }
             *done += 1;
         }
@@ -182,10 +182,10 @@ impl Space<'_> {
 
     /// Reports the compaction's progress: `done` of `all` steps of its current half, which begins at
     /// `percent` (0 or 50). Fails if the maintenance thread must interrupt the compaction.
-    fn step(&self, percent: u8, done: usize, all: usize) -> SpaceResult<()> {
+    fn report_progress(&self, percent: u8, done: usize, all: usize) -> SpaceResult<()> {
         let mut state = self.fjall.queue.state();
         state.compaction.percent = percent + u8::try_from(50 * done / all).unwrap_or(50);
-        if state.is_urgent() {
+        if state.must_interrupt() {
             return Err("it was interrupted".into());
         }
         Ok(())
@@ -196,10 +196,10 @@ impl Space<'_> {
         let writer = self.writer.lock();
         let (db, _) = self.fjall.handles()?;
         let oldest = db.visible_seqno();
-        let have_ended = self.fjall.present_reads();
+        let have_ended = self.fjall.read_barrier();
         // Commits and new reads go on meanwhile, because a read may hang.
         drop(writer);
-        for _ in 0..READS_AWAITED_MS {
+        for _ in 0..READ_WAIT_MS {
             if have_ended() {
                 return Ok(oldest);
             }
@@ -213,7 +213,7 @@ impl Space<'_> {
     }
 }
 
-fn usage(keyspace: &Keyspace, table: &Table) -> lsm_tree::Result<Usage> {
+fn estimate_usage(keyspace: &Keyspace, table: &Table) -> lsm_tree::Result<TableUsage> {
     let mut read = 0;
     let mut dead = 0;
     for entry in table.scan()? {
@@ -226,7 +226,7 @@ fn usage(keyspace: &Keyspace, table: &Table) -> lsm_tree::Result<Usage> {
         }
     }
     let bytes = table.metadata.file_size;
-    Ok(Usage {
+    Ok(TableUsage {
         id: table.id(),
         bytes,
         dead_bytes: bytes * dead / (read / SAMPLE_BYTES).max(1),

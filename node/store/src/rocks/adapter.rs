@@ -14,17 +14,17 @@ use std::{
 use rocksdb::{DB, ErrorKind, WriteBatch, WriteOptions};
 
 use super::{
-    database::{COUNTER_KEY, Database},
-    fault::{self, Fault},
-    garbage::Garbage,
+    database::{COMMIT_COUNT_KEY, Database},
+    fault::{self, ErrorClass},
+    garbage::GarbageEstimate,
 };
 use crate::{
-    directory::Directory,
+    directory::DataDirectory,
     disk::{
-        adapter::{Adapter, Batch, ReadError, View, read_number},
+        adapter::{EngineAdapter, CommitBatch, ReadError, EngineView, read_commit_number},
         layout::SEQUENCE_KEY,
-        maintenance::{Halt, MaintenanceQueue},
-        statistics::{Stalls, Statistics},
+        maintenance::{WriteError, MaintenanceQueue},
+        statistics::{WriteStalls, Statistics},
         wal::WalWatch,
     },
     engine::{CommitError, Persist},
@@ -32,43 +32,43 @@ use crate::{
 };
 
 /// How often the writer checks whether a write stop has ended.
-const STOP_POLL: Duration = Duration::from_millis(2);
+const WRITE_STOP_POLL: Duration = Duration::from_millis(2);
 
 /// The RocksDB database of a store, which the maintenance thread may close and reopen.
-pub(super) struct Rocks {
+pub(super) struct RocksAdapter {
     database: RwLock<Database>,
-    /// The value of [`COUNTER_KEY`].
-    counted: AtomicU64,
-    garbage: Mutex<Garbage>,
+    /// The value of [`COMMIT_COUNT_KEY`].
+    last_commit: AtomicU64,
+    garbage: Mutex<GarbageEstimate>,
     wal: Mutex<WalWatch>,
     /// The data directory.
     pub(super) dir: PathBuf,
-    pub(super) engine: PathBuf,
+    pub(super) engine_dir: PathBuf,
     pub(super) options: DiskOptions,
     pub(super) queue: MaintenanceQueue,
-    pub(super) stalls: Stalls,
+    pub(super) stalls: WriteStalls,
 }
 
-impl Rocks {
+impl RocksAdapter {
     /// Returns the adapter of a closed database, whose last commit has the number `sequence`.
-    pub(super) fn new(directory: &Directory, options: DiskOptions, sequence: u64) -> Self {
-        let engine = directory.engine();
+    pub(super) fn new(directory: &DataDirectory, options: DiskOptions, sequence: u64) -> Self {
+        let engine_dir = directory.engine_path();
         Self {
             database: RwLock::default(),
-            counted: sequence.into(),
-            garbage: Garbage::load(&engine).into(),
-            wal: WalWatch::new(engine.clone(), "log").into(),
+            last_commit: sequence.into(),
+            garbage: GarbageEstimate::load(&engine_dir).into(),
+            wal: WalWatch::new(engine_dir.clone(), "log").into(),
             dir: directory.path().to_owned(),
-            engine,
+            engine_dir,
             options,
             queue: MaintenanceQueue::default(),
-            stalls: Stalls::default(),
+            stalls: WriteStalls::default(),
         }
     }
 
     /// Returns the number of the last commit that the database holds.
     pub(super) fn sequence(&self) -> u64 {
-        self.counted.load(Ordering::Relaxed)
+        self.last_commit.load(Ordering::Relaxed)
     }
 
     pub(super) fn database(&self) -> Database {
@@ -89,11 +89,11 @@ impl Rocks {
     }
 
     /// Returns the database if it is writable.
-    pub(super) fn db(&self) -> Result<Arc<DB>, Halt> {
+    pub(super) fn db(&self) -> Result<Arc<DB>, WriteError> {
         match self.database() {
             Database::Writable(db) => Ok(db),
-            _ if self.queue.state().suspicion.is_some() => Err(Halt::Poisoned),
-            Database::ReadOnly(_) | Database::Closed => Err(Halt::Error(CommitError::Full)),
+            _ if self.queue.state().repair_request.is_some() => Err(WriteError::NeedsRepair),
+            Database::ReadOnly(_) | Database::Closed => Err(WriteError::Error(CommitError::Full)),
         }
     }
 
@@ -102,14 +102,14 @@ impl Rocks {
         self.replace_deleted_wal();
         let old = self.replace_database(Database::Closed);
         while old.db().is_ok_and(|db| Arc::strong_count(db) > 1) {
-            thread::sleep(STOP_POLL);
+            thread::sleep(WRITE_STOP_POLL);
         }
     }
 
     pub(super) fn reopen_read_only(&self) -> Result<(), ReadError> {
         self.close_database();
-        let database = Database::open_read_only(&self.engine, self.options)?;
-        if read_number(&database, &SEQUENCE_KEY).is_ok_and(|found| found != self.sequence()) {
+        let database = Database::open_read_only(&self.engine_dir, self.options)?;
+        if read_commit_number(&database, &SEQUENCE_KEY).is_ok_and(|found| found != self.sequence()) {
             return Err(self.fail_on_lost_commits());
         }
         self.replace_database(database);
@@ -123,16 +123,16 @@ impl Rocks {
             .check_running()
             .map_err(|error| ReadError::Io(error.to_string()))?;
         self.close_database();
-        let opened = Database::open(&self.engine, self.options).and_then(|database| {
-            for key in [&SEQUENCE_KEY[..], &COUNTER_KEY] {
-                if read_number(&database, key)? != self.sequence() {
+        let opened = Database::open(&self.engine_dir, self.options).and_then(|database| {
+            for key in [&SEQUENCE_KEY[..], &COMMIT_COUNT_KEY] {
+                if read_commit_number(&database, key)? != self.sequence() {
                     return Err(self.fail_on_lost_commits());
                 }
             }
             self.replace_database(database);
             Ok(())
         });
-        if opened.is_err() && self.queue.check().is_ok() {
+        if opened.is_err() && self.queue.check_not_failed().is_ok() {
             // The first error is the more informative one.
             let _ = self.reopen_read_only();
         }
@@ -157,7 +157,7 @@ impl Rocks {
         }
         // An empty memtable would not be flushed.
         let flush = |db: Arc<DB>| {
-            db.merge(COUNTER_KEY, [0; 8])
+            db.merge(COMMIT_COUNT_KEY, [0; 8])
                 .and_then(|()| db.flush())
                 .is_ok()
         };
@@ -170,50 +170,50 @@ impl Rocks {
     }
 
     /// Writes the batch that `build` returns, and waits if flushes or compactions are behind.
-    fn submit(&self, build: impl Fn() -> WriteBatch, persist: Persist) -> Result<(), Halt> {
+    fn submit(&self, build: impl Fn() -> WriteBatch, persist: Persist) -> Result<(), WriteError> {
         let mut options = WriteOptions::new();
         options.set_sync(persist == Persist::Now);
         options.set_no_slowdown(true);
         match self.db()?.write_opt(build(), &options) {
             Err(error) if error.kind() == ErrorKind::Incomplete => {}
-            outcome => return outcome.map_err(|error| self.halt("commit", error.as_ref())),
+            outcome => return outcome.map_err(|error| self.on_write_error("commit", error.as_ref())),
         }
-        self.stalls.during(|| {
-            let errors = self.number("background-errors");
+        self.stalls.measure(|| {
+            let errors = self.int_property("background-errors");
             // Wait here, because RocksDB would wait for ever if its compactions lack disk space.
-            while self.number("is-write-stopped") > 0 {
-                self.check_background()?;
-                if self.number("background-errors") > errors {
-                    return Err(Halt::Error(CommitError::Full));
+            while self.int_property("is-write-stopped") > 0 {
+                self.check_background_error()?;
+                if self.int_property("background-errors") > errors {
+                    return Err(WriteError::Error(CommitError::Full));
                 }
-                thread::sleep(STOP_POLL);
+                thread::sleep(WRITE_STOP_POLL);
             }
             options.set_no_slowdown(false);
             let outcome = self.db()?.write_opt(build(), &options);
-            outcome.map_err(|error| self.halt("commit", error.as_ref()))
+            outcome.map_err(|error| self.on_write_error("commit", error.as_ref()))
         })
     }
 
     /// Fails if an error in the background has stopped writes. Only a write reveals that error.
-    pub(super) fn check_background(&self) -> Result<(), Halt> {
-        self.queue.check()?;
+    pub(super) fn check_background_error(&self) -> Result<(), WriteError> {
+        self.queue.check_not_failed()?;
         let mut options = WriteOptions::new();
         options.disable_wal(true);
         options.set_no_slowdown(true);
         match self.db()?.write_opt(WriteBatch::new(), &options) {
             Err(error) if error.kind() != ErrorKind::Incomplete => {
-                Err(self.halt("a compaction or a flush", error.as_ref()))
+                Err(self.on_write_error("a compaction or a flush", error.as_ref()))
             }
             Ok(()) | Err(_) => Ok(()),
         }
     }
 
     /// Fails the store for good, unless the disk is merely full or a repair can help.
-    pub(super) fn halt(&self, what: &str, error: &str) -> Halt {
-        match Fault::of(error) {
-            Fault::NoSpace => Halt::Error(CommitError::Full),
-            Fault::Other => self.queue.fail(what, &error),
-            Fault::Corrupt | Fault::BadSector => self.queue.suspect(&[], error),
+    pub(super) fn on_write_error(&self, operation: &str, error: &str) -> WriteError {
+        match ErrorClass::of(error) {
+            ErrorClass::NoSpace => WriteError::Error(CommitError::Full),
+            ErrorClass::Other => self.queue.fail(operation, &error),
+            ErrorClass::Corrupt | ErrorClass::BadSector => self.queue.request_repair(&[], error),
         }
     }
 
@@ -225,7 +225,7 @@ impl Rocks {
             .ok()?
     }
 
-    pub(super) fn number(&self, name: &str) -> u64 {
+    pub(super) fn int_property(&self, name: &str) -> u64 {
         self.property(name)
             .and_then(|text| text.parse().ok())
             .unwrap_or(0)
@@ -248,13 +248,13 @@ impl Rocks {
             .collect()
     }
 
-    pub(super) fn garbage(&self) -> MutexGuard<'_, Garbage> {
+    pub(super) fn garbage(&self) -> MutexGuard<'_, GarbageEstimate> {
         self.garbage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Adapter for Rocks {
-    fn view(&self) -> Box<dyn View + '_> {
+impl EngineAdapter for RocksAdapter {
+    fn view(&self) -> Box<dyn EngineView + '_> {
         Box::new(self.database())
     }
 
@@ -262,7 +262,7 @@ impl Adapter for Rocks {
         fault::needs_repair(error)
     }
 
-    fn write(&self, batch: &Batch<'_>, persist: Persist) -> Result<(), Halt> {
+    fn write(&self, batch: &CommitBatch<'_>, persist: Persist) -> Result<(), WriteError> {
         // The step is one, except in the commit that records a loss.
         let step = batch.sequence.wrapping_sub(self.sequence());
         let sizes = batch
@@ -278,24 +278,24 @@ impl Adapter for Rocks {
                     None => native.delete(key),
                 }
             }
-            native.merge(COUNTER_KEY, step.to_le_bytes());
+            native.merge(COMMIT_COUNT_KEY, step.to_le_bytes());
             native
         };
         let freed = self.garbage().sample(&*self.db()?, batch);
         self.submit(build, persist)?;
-        self.counted.store(batch.sequence, Ordering::Relaxed);
+        self.last_commit.store(batch.sequence, Ordering::Relaxed);
         self.garbage().add(freed, bytes);
         Ok(())
     }
 
-    fn sync(&self) -> Result<(), Halt> {
+    fn sync(&self) -> Result<(), WriteError> {
         // A synced write covers all earlier ones. `flush_wal` would turn a full disk into a fatal error.
         self.submit(WriteBatch::new, Persist::Now)
     }
 
-    fn compaction_room(&self) -> u64 {
+    fn compaction_headroom(&self) -> u64 {
         // Deletes free nothing until they leave level 0, which is merged with the whole base level.
-        let base = self.number("base-level");
+        let base = self.int_property("base-level");
         let merged = (0..)
             .zip(self.levels())
             .take_while(|(level, _)| *level <= base);
@@ -303,7 +303,7 @@ impl Adapter for Rocks {
     }
 
     fn disk_bytes(&self) -> u64 {
-        self.number("live-sst-files-size") + self.number("cur-size-all-mem-tables")
+        self.int_property("live-sst-files-size") + self.int_property("cur-size-all-mem-tables")
     }
 
     fn statistics(&self) -> Statistics {
@@ -313,9 +313,9 @@ impl Adapter for Rocks {
                 .into_iter()
                 .map(|(tables, _)| tables)
                 .collect(),
-            pending_compaction_bytes: self.number("estimate-pending-compaction-bytes"),
+            pending_compaction_bytes: self.int_property("estimate-pending-compaction-bytes"),
             // The memtables are charged to the cache.
-            memory_bytes: self.number("block-cache-usage"),
+            memory_bytes: self.int_property("block-cache-usage"),
             ..self.stalls.statistics()
         }
     }

@@ -8,7 +8,7 @@ use rocksdb::{DB, LiveFile, ReadOptions};
 use super::settings;
 use crate::{
     disk::{
-        adapter::{Entries, ReadError, View},
+        adapter::{Entries, ReadError, EngineView},
         layout::KeyRange,
     },
     options::DiskOptions,
@@ -16,7 +16,7 @@ use crate::{
 
 /// Each batch adds to this key with a merge operand. The sum equals the last commit number unless a batch is
 /// missing.
-pub(super) const COUNTER_KEY: [u8; 2] = [0, 0];
+pub(super) const COMMIT_COUNT_KEY: [u8; 2] = [0, 0];
 
 /// A handle for a database. Dropping the last clone closes the database.
 #[derive(Clone, Default)]
@@ -32,13 +32,13 @@ impl Database {
     /// Opens or creates the database.
     pub(super) fn open(engine: &Path, options: DiskOptions) -> Result<Self, ReadError> {
         Ok(Self::Writable(
-            DB::open(&settings::derive(options)?, engine)?.into(),
+            DB::open(&settings::db_options(options)?, engine)?.into(),
         ))
     }
 
     /// Opens the database without changing any file, even if SSTables are corrupt or missing.
     pub(super) fn open_read_only(engine: &Path, options: DiskOptions) -> Result<Self, ReadError> {
-        let settings = settings::tolerate_corruption(options)?;
+        let settings = settings::tolerant_db_options(options)?;
         Ok(Self::ReadOnly(
             DB::open_for_read_only(&settings, engine, false)?.into(),
         ))
@@ -77,7 +77,7 @@ pub(super) fn file_number(file: &LiveFile) -> u64 {
     file.name.trim_end_matches(".sst").parse().unwrap_or(0)
 }
 
-impl View for Database {
+impl EngineView for Database {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
         Ok(self
             .db()?

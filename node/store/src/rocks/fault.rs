@@ -4,7 +4,7 @@ use crate::disk::adapter::ReadError;
 
 /// What an error means for the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum ErrorClass {
     /// A file has wrong contents, or is missing.
     Corrupt,
     /// The disk has failed a read of an SSTable. A detached disk looks the same.
@@ -14,7 +14,7 @@ pub(super) enum Fault {
     Other,
 }
 
-impl Fault {
+impl ErrorClass {
     /// Classifies a message, which is all that RocksDB's C API reveals of an error.
     pub(super) fn of(message: &str) -> Self {
         let has = |text| message.contains(text);
@@ -28,7 +28,7 @@ impl Fault {
         }
         // After a failed sync of the WAL or its directory, the batch may be on disk.
         let is_wal_sync = has("sync: ") && !has(".sst: ") && !has("/MANIFEST-");
-        let names_table = table_in(message).is_some();
+        let names_table = table_in_error(message).is_some();
         // A file also cannot be created if its directory is gone, which says nothing about its contents.
         let is_missing = has("No such file or directory") && !has("for appending");
         // glibc says "Disk quota exceeded", and musl "Quota exceeded".
@@ -47,16 +47,16 @@ impl Fault {
 /// Returns whether the error may be due to a corrupt SSTable or a bad sector.
 pub(super) fn needs_repair(error: &ReadError) -> bool {
     matches!(
-        Fault::of(&error.to_string()),
-        Fault::Corrupt | Fault::BadSector
+        ErrorClass::of(&error.to_string()),
+        ErrorClass::Corrupt | ErrorClass::BadSector
     )
 }
 
 impl From<rocksdb::Error> for ReadError {
     fn from(error: rocksdb::Error) -> Self {
-        match Fault::of(error.as_ref()) {
-            Fault::Corrupt => Self::Corrupt(error.into()),
-            Fault::BadSector | Fault::NoSpace | Fault::Other => Self::Io(error.into()),
+        match ErrorClass::of(error.as_ref()) {
+            ErrorClass::Corrupt => Self::Corrupt(error.into()),
+            ErrorClass::BadSector | ErrorClass::NoSpace | ErrorClass::Other => Self::Io(error.into()),
         }
     }
 }
@@ -67,17 +67,17 @@ fn is_eio(message: &str) -> bool {
 }
 
 /// Returns the file name of the SSTable that a message mentions.
-pub(super) fn table_in(message: &str) -> Option<&str> {
+pub(super) fn table_in_error(message: &str) -> Option<&str> {
     let end = message.rfind(".sst")? + ".sst".len();
     message[..end].rsplit(['/', ' ']).next()
 }
 
 /// Returns the SSTable and the offset that a message mentions. Together, they identify a block.
-pub(super) fn block_in(message: &str) -> (Option<&str>, Option<&str>) {
+pub(super) fn block_in_error(message: &str) -> (Option<&str>, Option<&str>) {
     let offset = message
         .rsplit_once(" offset ")
         .and_then(|(_, rest)| rest.split(' ').next());
-    (table_in(message), offset)
+    (table_in_error(message), offset)
 }
 
 /// Returns the name of the engine's file for which RocksDB reports `EIO`.
@@ -103,51 +103,51 @@ mod tests {
     fn errors_count_as_corruption_or_a_full_disk_only_if_that_is_certain() {
         for (fault, message) in [
             (
-                Fault::Other,
+                ErrorClass::Other,
                 "IO error: No such file or directory: While open a file for appending: /d/000009.sst",
             ),
             (
-                Fault::Other,
+                ErrorClass::Other,
                 "IO error: While appending to file: /d/000009.sst: I/O error",
             ),
             (
-                Fault::NoSpace,
+                ErrorClass::NoSpace,
                 "IO error: While appending to file: /d/000008.log: Disk quota exceeded",
             ),
             (
-                Fault::Corrupt,
+                ErrorClass::Corrupt,
                 "Corruption: block checksum mismatch in /d/000009.sst",
             ),
             (
-                Fault::Other,
+                ErrorClass::Other,
                 "Corruption: IO error: /d/000009.sst: Too many open files",
             ),
             (
-                Fault::Other,
+                ErrorClass::Other,
                 "Not implemented: Unsupported compression method",
             ),
             (
-                Fault::BadSector,
+                ErrorClass::BadSector,
                 "IO error: While pread: /d/000009.sst: I/O error",
             ),
             (
-                Fault::Other,
+                ErrorClass::Other,
                 "IO error: While fdatasync: /d/000008.log: I/O error",
             ),
             (
-                Fault::Other,
+                ErrorClass::Other,
                 "IO error: No space left on device: While fdatasync: /d/000008.log: ",
             ),
             (
-                Fault::Other,
+                ErrorClass::Other,
                 "IO error: No space left on device: While fsync: a directory: ",
             ),
             (
-                Fault::NoSpace,
+                ErrorClass::NoSpace,
                 "IO error: No space left on device: While fdatasync: /d/000009.sst: ",
             ),
         ] {
-            assert_eq!(Fault::of(message), fault, "{message}");
+            assert_eq!(ErrorClass::of(message), fault, "{message}");
         }
     }
 }

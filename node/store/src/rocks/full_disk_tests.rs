@@ -10,8 +10,8 @@ use rand_pcg::Pcg64Mcg;
 use crate::{
     CommitError, DiskEngine, DiskOptions, Engine as _, EngineKind, Persist,
     conformance::{
-        child::{DISK_BYTES, small_disk},
-        support::{compact, until},
+        child::{DISK_BYTES, rerun_on_small_disk},
+        support::{compact, wait_until},
     },
 };
 
@@ -52,11 +52,11 @@ fn put(engine: &mut DiskEngine, number: u64, value: Bytes) -> bool {
 #[test]
 #[ignore = "starts child processes"]
 fn deletes_empty_a_disk_that_the_store_has_filled() {
-    let Some(disk) = small_disk() else { return };
+    let Some(disk) = rerun_on_small_disk() else { return };
     let (mut engine, _) = DiskEngine::open(&disk, options(8 << 20)).unwrap();
     let mut count = 0;
     let mut refusals = 0;
-    until("the disk stays full", || {
+    wait_until("the disk stays full", || {
         while put(&mut engine, count, value(count)) {
             count += 1;
             refusals = 0;
@@ -66,18 +66,18 @@ fn deletes_empty_a_disk_that_the_store_has_filled() {
         count > 1_500 && refusals > 10 && engine.reader().statistics().pending_compaction_bytes == 0
     });
     for number in 0..count {
-        until("a delete is accepted", || {
+        wait_until("a delete is accepted", || {
             put(&mut engine, number, "tombstone".into())
         });
     }
-    until("the space is back", || engine.disk_bytes() < 8 << 20);
-    until("puts resume", || put(&mut engine, count, value(count)));
+    wait_until("the space is back", || engine.disk_bytes() < 8 << 20);
+    wait_until("puts resume", || put(&mut engine, count, value(count)));
 }
 
 #[test]
 #[ignore = "starts child processes"]
 fn commits_resume_after_the_wal_a_flush_or_a_compaction_ran_out_of_space() {
-    let Some(disk) = small_disk() else { return };
+    let Some(disk) = rerun_on_small_disk() else { return };
     let (dir, ballast) = (disk.join("data"), disk.join("ballast"));
     let (mut engine, _) = DiskEngine::open(&dir, options(0)).unwrap();
     let mut count = 0;
@@ -91,7 +91,7 @@ fn commits_resume_after_the_wal_a_flush_or_a_compaction_ran_out_of_space() {
             assert_eq!(compact(&engine), None);
         }
         // Background work may free space at any time, so fill the disk until the error happens.
-        until(victim, || {
+        wait_until(victim, || {
             if matches!(victim, "new log" | "flush") {
                 put(&mut engine, 0, value(0));
             }
@@ -110,14 +110,14 @@ fn commits_resume_after_the_wal_a_flush_or_a_compaction_ran_out_of_space() {
         assert!(matches!(engine.flush(), Ok(()) | Err(CommitError::Full)));
         assert!(engine.get(Table::Objects, &key(0)) == Ok(Some(value(0))));
         fs::remove_file(&ballast).unwrap();
-        until(victim, || {
+        wait_until(victim, || {
             put(&mut engine, 0, value(0)) && compact(&engine).is_none()
         });
         engine.flush().unwrap();
     }
     drop(engine);
     let (engine, opened) = DiskEngine::open(&dir, options(0)).unwrap();
-    assert_eq!((opened.amnesia, opened.refused), (None, None));
+    assert_eq!((opened.lost_writes, opened.quarantined), (None, None));
     assert!(engine.get(Table::Objects, &key(refused)) == Ok(None));
     assert!(
         (0..count)

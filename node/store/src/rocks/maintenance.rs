@@ -2,90 +2,90 @@
 
 use std::{error::Error, mem, time::Duration};
 
-use quorate_core::effect::api::Compaction;
+use quorate_core::effect::api::CompactionProgress;
 use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
 use super::{
-    adapter::Rocks,
-    garbage::{self, Span},
+    adapter::RocksAdapter,
+    garbage::{self, GarbageSpan},
     repair::repair,
     settings::memtable_bytes,
 };
 use crate::{
     directory::free_bytes,
-    disk::{adapter::Adapter as _, maintenance::Threshold, writer::SharedWriter},
+    disk::{adapter::EngineAdapter as _, maintenance::ReclaimThreshold, writer::SharedWriter},
 };
 
 /// How often the thread looks for background errors. A commit notices them by itself.
 const TICK: Duration = Duration::from_secs(1);
 /// The ticks between two looks at the garbage.
-const TICKS_PER_LOOK: u64 = 5;
+const GARBAGE_CHECK_TICKS: u64 = 5;
 /// RocksDB checks every five seconds whether a full disk has room again. It gets twice that time.
 const RESUME_TICKS: u64 = 10;
 /// A compaction proceeds in slices of at least this many SSTables, and reports its progress in between.
 const SLICE_TABLES: usize = 64;
 
 /// Maintains the engine until it closes.
-pub(super) fn run(rocks: &Rocks, writer: &SharedWriter) {
+pub(super) fn run(rocks: &RocksAdapter, writer: &SharedWriter) {
     let mut stuck_ticks = 0;
     let mut saved_spans = rocks.garbage().spans();
     // A full disk may have kept the last process from saving its estimate of garbage.
-    let mut has_unknown_garbage = rocks.number("live-sst-files-size") > 0;
+    let mut has_unknown_garbage = rocks.int_property("live-sst-files-size") > 0;
     for tick in 1..u64::MAX {
         rocks.queue.sleep_until_needed(TICK);
         rocks.replace_deleted_wal();
-        rocks.queue.run_repair(&rocks.dir, |suspicion| {
-            repair(rocks, writer, &suspicion.error)
+        rocks.queue.run_repair(&rocks.dir, |request| {
+            repair(rocks, writer, &request.error)
         });
         // No commit follows a request to stop, so the estimate is then final.
         let must_stop = rocks.queue.state().stop;
         let spans = rocks.garbage().spans();
-        if spans != saved_spans && garbage::save(&rocks.engine, &spans) {
+        if spans != saved_spans && garbage::save(&rocks.engine_dir, &spans) {
             saved_spans = spans;
         }
         if must_stop {
             return;
         }
         let state = rocks.queue.state();
-        let needs_repair = state.suspicion.is_some();
-        let wish = Some(state.wished).filter(|wish| *wish > state.compaction.fulfilled);
+        let needs_repair = state.repair_request.is_some();
+        let request_seq = Some(state.requested_compaction).filter(|request_seq| *request_seq > state.compaction.completed_request);
         drop(state);
-        let is_writable = rocks.check_background().is_ok();
-        let has_room = |free| free >= 4 * memtable_bytes(rocks.options);
+        let is_writable = rocks.check_background_error().is_ok();
+        let has_space = |free| free >= 4 * memtable_bytes(rocks.options);
         let is_stuck = !is_writable
             && !needs_repair
-            && rocks.queue.check().is_ok()
-            && free_bytes(&rocks.dir).is_ok_and(has_room);
+            && rocks.queue.check_not_failed().is_ok()
+            && free_bytes(&rocks.dir).is_ok_and(has_space);
         stuck_ticks = if is_stuck { stuck_ticks + 1 } else { 0 };
         if stuck_ticks == RESUME_TICKS {
             stuck_ticks = 0;
             let _no_commits = writer.lock();
             match rocks.reopen() {
                 Ok(()) => tracing::info!("reopened the store, because the disk has room again"),
-                Err(error) => drop(rocks.halt("reopening", &error.to_string())),
+                Err(error) => drop(rocks.on_write_error("reopening", &error.to_string())),
             }
-        } else if let Some(fulfilled) = wish {
-            let failure = reclaim(rocks, Span::everything(0))
+        } else if let Some(fulfilled) = request_seq {
+            let failure = reclaim(rocks, GarbageSpan::everything(0))
                 .err()
                 .map(|error| error.to_string());
             let mut state = rocks.queue.state();
             // A compaction that a repair has interrupted begins again.
-            if !state.is_urgent() {
-                state.compaction = Compaction {
-                    fulfilled,
+            if !state.must_interrupt() {
+                state.compaction = CompactionProgress {
+                    completed_request: fulfilled,
                     percent: 0,
                     failure,
                 };
             }
         } else if is_writable
-            && tick.is_multiple_of(TICKS_PER_LOOK)
+            && tick.is_multiple_of(GARBAGE_CHECK_TICKS)
             && !needs_repair
-            && let Some(span) = choose(rocks).or_else(|| {
-                (is_low(rocks) && mem::take(&mut has_unknown_garbage)).then(|| Span::everything(0))
+            && let Some(span) = choose_span(rocks).or_else(|| {
+                (is_disk_low(rocks) && mem::take(&mut has_unknown_garbage)).then(|| GarbageSpan::everything(0))
             })
         {
             match reclaim(rocks, span) {
-                Err(error) if !rocks.queue.state().is_urgent() => {
+                Err(error) if !rocks.queue.state().must_interrupt() => {
                     tracing::warn!(%error, "the store cannot reclaim disk space");
                 }
                 Ok(()) | Err(_) => {}
@@ -94,42 +94,42 @@ pub(super) fn run(rocks: &Rocks, writer: &SharedWriter) {
     }
 }
 
-fn is_low(rocks: &Rocks) -> bool {
+fn is_disk_low(rocks: &RocksAdapter) -> bool {
     free_bytes(&rocks.dir).is_ok_and(|free| {
         free < rocks
             .options
             .disk_low_bytes
-            .saturating_add(rocks.compaction_room())
+            .saturating_add(rocks.compaction_headroom())
     })
 }
 
 /// Returns the span that is most worth compacting, if any is.
-fn choose(rocks: &Rocks) -> Option<Span> {
+fn choose_span(rocks: &RocksAdapter) -> Option<GarbageSpan> {
     let mut garbage = rocks.garbage();
     garbage.changes = 0;
-    let is_busy = mem::take(&mut garbage.written) >= rocks.options.memtable_bytes_max;
+    let is_busy = mem::take(&mut garbage.written_bytes) >= rocks.options.memtable_bytes_max;
     let mut candidates = garbage.spans();
     drop(garbage);
-    candidates.sort_by_key(|span| std::cmp::Reverse(span.dead));
+    candidates.sort_by_key(|span| std::cmp::Reverse(span.dead_bytes));
     // Many small buckets may be worth it only together.
-    candidates.push(Span::everything(
-        candidates.iter().map(|span| span.dead).sum(),
+    candidates.push(GarbageSpan::everything(
+        candidates.iter().map(|span| span.dead_bytes).sum(),
     ));
-    let Threshold { least, parts } = Threshold::new(is_low(rocks), is_busy);
+    let ReclaimThreshold { bytes_min, divisor } = ReclaimThreshold::new(is_disk_low(rocks), is_busy);
     let db = rocks.db().ok()?;
-    let cost = |span: &Span| {
+    let cost = |span: &GarbageSpan| {
         let sizes = db.get_approximate_sizes(&[rocksdb::Range::new(&span.first, &span.last)]);
-        sizes.iter().sum::<u64>().max(rocks.compaction_room())
+        sizes.iter().sum::<u64>().max(rocks.compaction_headroom())
     };
     candidates
         .into_iter()
-        .find(|span| span.dead >= least && span.dead >= cost(span) / parts)
+        .find(|span| span.dead_bytes >= bytes_min && span.dead_bytes >= cost(span) / divisor)
 }
 
 /// Compacts a span. Its garbage is forgotten unless that fails.
-fn reclaim(rocks: &Rocks, mut span: Span) -> Result<(), Box<dyn Error>> {
+fn reclaim(rocks: &RocksAdapter, mut span: GarbageSpan) -> Result<(), Box<dyn Error>> {
     let overlaps =
-        |_: &Vec<u8>, other: &mut Span| span.first <= other.last && other.first <= span.last;
+        |_: &Vec<u8>, other: &mut GarbageSpan| span.first <= other.last && other.first <= span.last;
     let taken: Vec<_> = rocks.garbage().by_prefix.extract_if(.., overlaps).collect();
     // The span may have grown since it was chosen.
     for (_, grown) in &taken {
@@ -145,7 +145,7 @@ fn reclaim(rocks: &Rocks, mut span: Span) -> Result<(), Box<dyn Error>> {
 }
 
 /// Compacts a span down to the last level. Writes and other compactions continue.
-fn compact(rocks: &Rocks, span: Span) -> Result<(), Box<dyn Error>> {
+fn compact(rocks: &RocksAdapter, span: GarbageSpan) -> Result<(), Box<dyn Error>> {
     let db = rocks.db()?;
     let starts = db
         .live_files()?
@@ -161,17 +161,17 @@ fn compact(rocks: &Rocks, span: Span) -> Result<(), Box<dyn Error>> {
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-    let errors = rocks.number("background-errors");
+    let errors = rocks.int_property("background-errors");
     for (done, slice) in bounds.windows(2).enumerate() {
         rocks.queue.state().compaction.percent =
             u8::try_from(100 * done / (bounds.len() - 1)).unwrap_or(100);
         // This call does not return its error.
         db.compact_range_opt(slice.first(), slice.last(), &options);
-        if rocks.queue.state().is_urgent() {
+        if rocks.queue.state().must_interrupt() {
             return Err("it was interrupted".into());
         }
-        rocks.check_background()?;
-        if rocks.number("background-errors") > errors {
+        rocks.check_background_error()?;
+        if rocks.int_property("background-errors") > errors {
             return Err("the disk has no room for a compaction".into());
         }
     }

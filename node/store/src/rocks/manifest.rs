@@ -17,8 +17,8 @@ use super::database::file_number;
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
 /// The kinds of records that hold a whole edit, and the last part of one.
-const FULL: u8 = 1;
-const LAST: u8 = 4;
+const RECORD_FULL: u8 = 1;
+const RECORD_LAST: u8 = 4;
 /// The tag of an edit that removes a file. The level and the file number follow.
 const DELETED_FILE: u64 = 6;
 const CRC_MASK_DELTA: u32 = 0xa282_ead8;
@@ -29,7 +29,7 @@ pub(super) fn remove_tables(engine: &Path, files: &[LiveFile]) -> io::Result<()>
     let mut log = fs::read(&path)?;
     log.truncate(complete_bytes(&log));
     for file in files {
-        let mut body = vec![FULL];
+        let mut body = vec![RECORD_FULL];
         for number in [
             DELETED_FILE,
             file.level.unsigned_abs().into(),
@@ -39,7 +39,7 @@ pub(super) fn remove_tables(engine: &Path, files: &[LiveFile]) -> io::Result<()>
         }
         // Readers skip zeros up to the end of a block, so the edit never has to be split.
         log.resize(log.len().next_multiple_of(BLOCK_BYTES), 0);
-        log.extend(record(&body));
+        log.extend(encode_record(&body));
     }
     fs::write(path, log)
 }
@@ -63,16 +63,16 @@ pub(super) fn create_for_table(engine: &Path, number: u64, bytes: u64) -> io::Re
         &bound(0x7f),
         &[0, SEQUENCE_MAX],
     ];
-    let mut body = vec![FULL];
+    let mut body = vec![RECORD_FULL];
     for number in fields.concat() {
         put_varint(&mut body, number);
     }
-    fs::write(engine.join("MANIFEST-000001"), record(&body))?;
+    fs::write(engine.join("MANIFEST-000001"), encode_record(&body))?;
     fs::write(engine.join("CURRENT"), "MANIFEST-000001\n")
 }
 
 /// Returns the record for a kind and its data.
-fn record(body: &[u8]) -> Vec<u8> {
+fn encode_record(body: &[u8]) -> Vec<u8> {
     let crc = crc32c::crc32c(body)
         .rotate_right(15)
         .wrapping_add(CRC_MASK_DELTA);
@@ -91,7 +91,7 @@ fn complete_bytes(log: &[u8]) -> usize {
         let mut end = 0;
         while let Some(&[.., low, high, kind]) = block.get(end..end + HEADER_BYTES) {
             end += HEADER_BYTES + usize::from(u16::from_le_bytes([low, high]));
-            if end <= block.len() && matches!(kind, FULL | LAST) {
+            if end <= block.len() && matches!(kind, RECORD_FULL | RECORD_LAST) {
                 complete = start + end;
             }
         }

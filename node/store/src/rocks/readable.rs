@@ -7,13 +7,13 @@ use std::{array, iter};
 
 use quorate_core::model::key::successor;
 
-use super::fault::block_in;
+use super::fault::block_in_error;
 use crate::disk::{
-    adapter::{Entry, ReadError, View},
+    adapter::{Entry, ReadError, EngineView},
     layout::KeyRange,
 };
 
-pub(super) enum Part {
+pub(super) enum ScanItem {
     /// A row with its current value.
     Row(Entry),
     /// A key range that cannot be listed.
@@ -21,26 +21,26 @@ pub(super) enum Part {
 }
 
 /// Returns the rows and the unreadable parts of a key range, in ascending order.
-pub(super) fn parts(view: &dyn View, mut rest: KeyRange) -> impl Iterator<Item = Part> {
+pub(super) fn scan_items(view: &dyn EngineView, mut remaining: KeyRange) -> impl Iterator<Item = ScanItem> {
     let mut open = None;
     iter::from_fn(move || {
         loop {
             let is_seek = open.is_none();
             match open
-                .get_or_insert_with(|| view.range(rest.clone(), false))
+                .get_or_insert_with(|| view.range(remaining.clone(), false))
                 .next()?
             {
                 Ok(entry) => {
-                    rest.start = successor(&entry.0).into();
-                    return Some(Part::Row(entry));
+                    remaining.start = successor(&entry.0).into();
+                    return Some(ScanItem::Row(entry));
                 }
                 // The block may have only older versions of the last row, so try a seek first.
                 Err(_) if !is_seek => open = None,
                 Err(error) => {
                     open = None;
-                    let block = rest.start.clone()..end_of_block(view, &rest, &error);
-                    rest.start.clone_from(&block.end);
-                    return Some(Part::Unreadable(block, error));
+                    let block = remaining.start.clone()..end_of_block(view, &remaining, &error);
+                    remaining.start.clone_from(&block.end);
+                    return Some(ScanItem::Unreadable(block, error));
                 }
             }
         }
@@ -48,17 +48,17 @@ pub(super) fn parts(view: &dyn View, mut rest: KeyRange) -> impl Iterator<Item =
 }
 
 /// Returns the error of a seek to the start of `range`, if there is one.
-pub(super) fn seek_error(view: &dyn View, range: KeyRange) -> Option<ReadError> {
+pub(super) fn seek_error(view: &dyn EngineView, range: KeyRange) -> Option<ReadError> {
     view.range(range, false).next()?.err()
 }
 
 /// Returns the first key in `range` beyond the block that has caused `error` at the start of the range.
-fn end_of_block(view: &dyn View, range: &KeyRange, error: &ReadError) -> Vec<u8> {
+fn end_of_block(view: &dyn EngineView, range: &KeyRange, error: &ReadError) -> Vec<u8> {
     let error = error.to_string();
     let is_before_end = |key: Vec<u8>| {
         key <= range.start
             || seek_error(view, key..range.end.clone())
-                .is_some_and(|other| block_in(&other.to_string()) == block_in(&error))
+                .is_some_and(|other| block_in_error(&other.to_string()) == block_in_error(&error))
     };
     let bytes: [u8; 256] = array::from_fn(|byte| byte.to_le_bytes()[0]);
     let mut end = range.end.clone();

@@ -16,17 +16,17 @@ use quorate_core::{model::key::successor, storage::Write};
 use rocksdb::{DB, LiveFile, WriteBatch};
 
 use super::{
-    adapter::Rocks,
-    database::{COUNTER_KEY, Database},
-    fault::{Fault, table_in},
+    adapter::RocksAdapter,
+    database::{COMMIT_COUNT_KEY, Database},
+    fault::{ErrorClass, table_in_error},
     manifest,
-    readable::{self, Part},
+    readable::{self, ScanItem},
     settings,
 };
 use crate::{
     directory::free_bytes,
     disk::{
-        adapter::{Entries, Entry, ReadError, View as _},
+        adapter::{Entries, Entry, ReadError, EngineView as _},
         layout::{KeyRange, SEQUENCE_KEY, engine_key},
         loss,
         maintenance::RepairError,
@@ -40,21 +40,21 @@ use crate::{
 const BATCH_BYTES: usize = 1 << 20;
 /// A repair withdraws at most this many SSTables' worth of older rows. A file in level 0 that is entirely
 /// unreadable casts doubt on nearly all rows, and the node is then better rebuilt.
-const WITHDRAWN_TABLES_MAX: u64 = 32;
+const INVALIDATED_TABLES_MAX: u64 = 32;
 /// A long repair logs its progress after every so many rows.
 const PROGRESS_ROWS: u64 = 5_000_000;
 
 /// Repairs the SSTable that `error` names, and any others that turn out to be corrupt. Afterwards, the
 /// database is writable again. Returns whether a file was corrupt.
 pub(super) fn repair(
-    rocks: &Rocks,
+    rocks: &RocksAdapter,
     writer: &SharedWriter,
     error: &str,
 ) -> Result<bool, RepairError> {
     let mut repair = Repair {
         rocks,
-        files: Vec::new(),
-        nameless_errors: Vec::new(),
+        corrupt_files: Vec::new(),
+        errors_without_file: Vec::new(),
         bad_sectors: Vec::new(),
         has_installed: false,
     };
@@ -62,17 +62,17 @@ pub(super) fn repair(
         rocks.reopen_read_only()?;
     }
     let is_confirmed = repair.add_file(error)?;
-    if table_in(error).is_some() && !is_confirmed && rocks.check_background().is_ok() {
+    if table_in_error(error).is_some() && !is_confirmed && rocks.check_background_error().is_ok() {
         return Ok(false);
     }
-    let needed: u64 = repair.files.iter().map(|file| file.size as u64).sum();
+    let needed: u64 = repair.corrupt_files.iter().map(|file| file.size as u64).sum();
     if free_bytes(&rocks.dir)? < needed + MIB {
         return Err(RepairError::NoSpace);
     }
     tracing::warn!(error, "repairing the store; its writes wait meanwhile");
     let mut writer = writer.lock();
     rocks.queue.check_running()?;
-    let outcome = rocks.stalls.during(|| repair.run(&mut writer, error));
+    let outcome = rocks.stalls.measure(|| repair.run(&mut writer, error));
     // A draft that is left over only wastes space until the next repair or start.
     let _ = writer.directory.remove_drafts();
     if outcome.is_err() {
@@ -83,11 +83,11 @@ pub(super) fn repair(
 }
 
 struct Repair<'a> {
-    rocks: &'a Rocks,
+    rocks: &'a RocksAdapter,
     /// The SSTables to remove.
-    files: Vec<LiveFile>,
+    corrupt_files: Vec<LiveFile>,
     /// The errors with which some of them fail to open, and which do not name the file.
-    nameless_errors: Vec<String>,
+    errors_without_file: Vec<String>,
     bad_sectors: Vec<BadSectors>,
     has_installed: bool,
 }
@@ -95,7 +95,7 @@ struct Repair<'a> {
 /// Why an attempt at a repair has ended early.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-enum Interruption {
+enum AttemptError {
     /// The error may reveal a further corrupt file.
     Read(#[from] ReadError),
     Repair(#[from] RepairError),
@@ -106,7 +106,7 @@ impl Repair<'_> {
     fn run(&mut self, writer: &mut Writer, error: &str) -> Result<(), RepairError> {
         self.rocks.reopen_read_only()?;
         // A compaction may have moved or removed the file before the database closed.
-        let mut names: Vec<_> = self.files.drain(..).map(|file| file.name).collect();
+        let mut names: Vec<_> = self.corrupt_files.drain(..).map(|file| file.name).collect();
         names.extend(
             self.rocks
                 .database()
@@ -114,23 +114,23 @@ impl Repair<'_> {
                 .into_iter()
                 .map(|file| file.name),
         );
-        self.files = self.rocks.database().tables()?;
-        self.files.retain(|file| names.contains(&file.name));
+        self.corrupt_files = self.rocks.database().tables()?;
+        self.corrupt_files.retain(|file| names.contains(&file.name));
         let mut must_search =
-            table_in(error).is_none() && !self.add_files_that_fail_with(error, writer)?;
+            table_in_error(error).is_none() && !self.add_files_that_fail_with(error, writer)?;
         loop {
             match self.attempt(writer, mem::take(&mut must_search)) {
                 Ok(()) => return Ok(()),
-                Err(Interruption::Read(error)) if self.add_file(&error.to_string())? => {}
-                Err(Interruption::Read(ReadError::Corrupt(error)))
+                Err(AttemptError::Read(error)) if self.add_file(&error.to_string())? => {}
+                Err(AttemptError::Read(ReadError::Corrupt(error)))
                     if self.add_files_that_fail_with(&error, writer)? => {}
-                Err(Interruption::Read(error)) => return Err(error.into()),
-                Err(Interruption::Repair(error)) => return Err(error),
+                Err(AttemptError::Read(error)) => return Err(error.into()),
+                Err(AttemptError::Repair(error)) => return Err(error),
             }
         }
     }
 
-    fn attempt(&mut self, writer: &mut Writer, must_search: bool) -> Result<(), Interruption> {
+    fn attempt(&mut self, writer: &mut Writer, must_search: bool) -> Result<(), AttemptError> {
         if must_search {
             let all = Vec::new()..vec![u8::MAX];
             self.rocks
@@ -138,7 +138,7 @@ impl Repair<'_> {
                 .range(all, false)
                 .try_for_each(|entry| entry.map(drop))?;
         }
-        if !self.files.is_empty() {
+        if !self.corrupt_files.is_empty() {
             let (changes, lost_ranges) = self.write_draft(writer)?;
             self.install(writer, &changes, lost_ranges)?;
         }
@@ -148,23 +148,23 @@ impl Repair<'_> {
     /// Adds the SSTable that `error` names. Returns false if the error reveals no further corruption.
     fn add_file(&mut self, error: &str) -> Result<bool, RepairError> {
         let mut tables = self.rocks.database().tables()?.into_iter();
-        let Some(file) = tables.find(|file| Some(&file.name[..]) == table_in(error)) else {
+        let Some(file) = tables.find(|file| Some(&file.name[..]) == table_in_error(error)) else {
             return Ok(false);
         };
         let is_known = self.has_file(&file.name);
-        match Fault::of(error) {
-            Fault::Corrupt if !is_known => {}
-            Fault::BadSector if !self.has_bad_sectors(&file.name) => {
+        match ErrorClass::of(error) {
+            ErrorClass::Corrupt if !is_known => {}
+            ErrorClass::BadSector if !self.has_bad_sectors(&file.name) => {
                 let Some(found) =
-                    BadSectors::find(&self.rocks.dir, &self.rocks.engine.join(&file.name))?
+                    BadSectors::find(&self.rocks.dir, &self.rocks.engine_dir.join(&file.name))?
                 else {
                     return Ok(false);
                 };
                 self.bad_sectors.push(found);
             }
-            Fault::Corrupt | Fault::BadSector | Fault::NoSpace | Fault::Other => return Ok(false),
+            ErrorClass::Corrupt | ErrorClass::BadSector | ErrorClass::NoSpace | ErrorClass::Other => return Ok(false),
         }
-        self.files.extend((!is_known).then_some(file));
+        self.corrupt_files.extend((!is_known).then_some(file));
         Ok(true)
     }
 
@@ -176,23 +176,23 @@ impl Repair<'_> {
         writer: &Writer,
     ) -> Result<bool, RepairError> {
         writer.directory.remove_drafts()?;
-        let scratch = Database::open(&writer.directory.drafts(), self.rocks.options)?;
-        let known = self.files.len();
+        let scratch = Database::open(&writer.directory.drafts_path(), self.rocks.options)?;
+        let count_before = self.corrupt_files.len();
         for file in self.rocks.database().tables()? {
             // Only an ingestion opens a single file. It rejects an intact one too, but with another error.
             let opened = scratch
                 .db()?
-                .ingest_external_file(vec![self.rocks.engine.join(&file.name)]);
+                .ingest_external_file(vec![self.rocks.engine_dir.join(&file.name)]);
             if let Err(found) = opened.map_err(rocksdb::Error::into_string)
                 && error.contains(&found)
             {
-                self.nameless_errors.push(found);
+                self.errors_without_file.push(found);
                 if !self.has_file(&file.name) {
-                    self.files.push(file);
+                    self.corrupt_files.push(file);
                 }
             }
         }
-        Ok(self.files.len() > known)
+        Ok(self.corrupt_files.len() > count_before)
     }
 
     fn has_bad_sectors(&self, name: &str) -> bool {
@@ -202,16 +202,16 @@ impl Repair<'_> {
     }
 
     fn has_file(&self, name: &str) -> bool {
-        self.files.iter().any(|file| file.name == name)
+        self.corrupt_files.iter().any(|file| file.name == name)
     }
 
     /// Passes `error` on, unless it means that a block of the corrupt files is unreadable.
-    fn expect_loss(&self, error: ReadError) -> Result<(), ReadError> {
+    fn ignore_known_loss(&self, error: ReadError) -> Result<(), ReadError> {
         let message = error.to_string();
-        let is_loss = match (Fault::of(&message), table_in(&message)) {
-            (Fault::Corrupt, Some(name)) => self.has_file(name),
-            (Fault::Corrupt, None) => self.nameless_errors.contains(&message),
-            (Fault::BadSector, Some(name)) => self.has_bad_sectors(name),
+        let is_loss = match (ErrorClass::of(&message), table_in_error(&message)) {
+            (ErrorClass::Corrupt, Some(name)) => self.has_file(name),
+            (ErrorClass::Corrupt, None) => self.errors_without_file.contains(&message),
+            (ErrorClass::BadSector, Some(name)) => self.has_bad_sectors(name),
             _ => false,
         };
         is_loss.then_some(()).ok_or(error)
@@ -223,7 +223,7 @@ impl Repair<'_> {
             let last = file.end_key.as_deref().unwrap_or(&[u8::MAX]);
             file.start_key.clone().unwrap_or_default()..successor(last).into()
         };
-        let ranges: Vec<KeyRange> = self.files.iter().map(range_of).collect();
+        let ranges: Vec<KeyRange> = self.corrupt_files.iter().map(range_of).collect();
         let mut bounds: Vec<_> = ranges
             .iter()
             .flat_map(|range| [&range.start, &range.end])
@@ -239,8 +239,8 @@ impl Repair<'_> {
 
     /// Writes a complete and durable draft. Returns the writes that record the loss, and the number of lost
     /// key ranges.
-    fn write_draft(&self, writer: &Writer) -> Result<(Vec<Write>, usize), Interruption> {
-        let path = writer.directory.drafts();
+    fn write_draft(&self, writer: &Writer) -> Result<(Vec<Write>, usize), AttemptError> {
+        let path = writer.directory.drafts_path();
         let linked = writer
             .directory
             .remove_drafts()
@@ -248,27 +248,27 @@ impl Repair<'_> {
         linked.map_err(RepairError::from)?;
         let corrupt = self.rocks.database();
         let database = self.open_draft(&path)?;
-        let mut draft = Draft {
+        let mut draft = DraftWriter {
             database: &database,
             batch: WriteBatch::new(),
-            withdrawn_bytes: 0,
+            invalidated_bytes: 0,
         };
         // An iterator sees no later writes, so none of these meets the rows that move to the quarantine.
         let with_rows = |range: KeyRange| (range.clone(), database.range(range, false));
         let ranges: Vec<_> = self.key_ranges().into_iter().map(with_rows).collect();
         let mut blocks = Vec::new();
         for (range, remaining) in ranges {
-            self.compare(&corrupt, range, remaining, &mut draft, &mut blocks)?;
+            self.copy_differences(&corrupt, range, remaining, &mut draft, &mut blocks)?;
         }
         let adjacent = blocks.chunk_by(|first, second| first.end == second.start);
         let lost: Vec<_> = adjacent
             .map(|run| run[0].start.clone()..run[run.len() - 1].end.clone())
             .collect();
         draft.write_batch()?;
-        let changes = loss::record(writer, &corrupt, &database, &lost)?;
+        let changes = loss::writes_for_loss(writer, &corrupt, &database, &lost)?;
         self.check_unchanged(&corrupt, blocks)?;
         draft.apply(&changes)?;
-        for key in [&SEQUENCE_KEY[..], &COUNTER_KEY] {
+        for key in [&SEQUENCE_KEY[..], &COMMIT_COUNT_KEY] {
             if lost.iter().any(|range| range.contains(&key.to_vec())) {
                 draft.set(key, Some(&self.rocks.sequence().to_le_bytes()))?;
             }
@@ -280,10 +280,10 @@ impl Repair<'_> {
     /// Fills the folder `draft` with a database that lacks the corrupt files.
     fn link_files(&self, draft: &Path) -> std::io::Result<()> {
         fs::create_dir(draft)?;
-        for entry in fs::read_dir(&self.rocks.engine)? {
+        for entry in fs::read_dir(&self.rocks.engine_dir)? {
             let entry = entry?;
             let (name, from) = (entry.file_name(), entry.path());
-            if !entry.file_type()?.is_file() || self.files.iter().any(|file| *file.name == name) {
+            if !entry.file_type()?.is_file() || self.corrupt_files.iter().any(|file| *file.name == name) {
                 continue;
             }
             if from.extension().is_some_and(|extension| extension == "sst") {
@@ -292,11 +292,11 @@ impl Repair<'_> {
                 fs::copy(from, draft.join(name))?;
             }
         }
-        manifest::remove_tables(draft, &self.files)
+        manifest::remove_tables(draft, &self.corrupt_files)
     }
 
     fn open_draft(&self, path: &Path) -> Result<Database, ReadError> {
-        let mut settings = settings::derive(self.rocks.options)?;
+        let mut settings = settings::db_options(self.rocks.options)?;
         settings.create_if_missing(false);
         settings.set_disable_auto_compactions(true);
         Ok(Database::Writable(DB::open(&settings, path)?.into()))
@@ -304,27 +304,27 @@ impl Repair<'_> {
 
     /// Makes the draft equal to the corrupt database in `range`, and adds the unreadable parts to `lost`.
     /// `remaining` has the rows that the draft has there without the corrupt files.
-    fn compare(
+    fn copy_differences(
         &self,
         corrupt: &Database,
         range: KeyRange,
         remaining: Entries<'_>,
-        draft: &mut Draft<'_>,
+        draft: &mut DraftWriter<'_>,
         lost: &mut Vec<KeyRange>,
-    ) -> Result<(), Interruption> {
+    ) -> Result<(), AttemptError> {
         let mut remaining = remaining.peekable();
         let mut next_before = |end: &[u8]| {
             remaining
                 .next_if(|entry| !entry.as_ref().is_ok_and(|(key, _)| &key[..] >= end))
                 .transpose()
         };
-        for (rows, part) in (1..u64::MAX).zip(readable::parts(corrupt, range.clone())) {
+        for (rows, part) in (1..u64::MAX).zip(readable::scan_items(corrupt, range.clone())) {
             self.rocks.queue.check_running()?;
             if rows.is_multiple_of(PROGRESS_ROWS) {
                 tracing::info!(rows, "still repairing the store");
             }
             match part {
-                Part::Row((key, value)) => {
+                ScanItem::Row((key, value)) => {
                     while let Some((deleted, _)) = next_before(&key)? {
                         draft.set(&deleted, None)?;
                     }
@@ -332,8 +332,8 @@ impl Repair<'_> {
                         draft.set(&key, Some(&value))?;
                     }
                 }
-                Part::Unreadable(block, error) => {
-                    self.expect_loss(error)?;
+                ScanItem::Unreadable(block, error) => {
+                    self.ignore_known_loss(error)?;
                     while let Some(row) = next_before(&block.end)? {
                         self.keep_if_current(corrupt, &row, draft)?;
                     }
@@ -353,16 +353,16 @@ impl Repair<'_> {
         &self,
         corrupt: &Database,
         (key, value): &Entry,
-        draft: &mut Draft<'_>,
-    ) -> Result<(), Interruption> {
+        draft: &mut DraftWriter<'_>,
+    ) -> Result<(), AttemptError> {
         match corrupt.get(key) {
             Ok(current) if current.as_ref() == Some(value) => {}
             Ok(current) => draft.set(key, current.as_deref())?,
             Err(error) => {
-                self.expect_loss(error)?;
-                let changes = loss::withdraw(draft.database, key, value);
-                draft.withdrawn_bytes += changes.iter().map(Write::bytes).sum::<usize>() as u64;
-                if draft.withdrawn_bytes > WITHDRAWN_TABLES_MAX * self.rocks.options.table_bytes {
+                self.ignore_known_loss(error)?;
+                let changes = loss::invalidate_row(draft.database, key, value);
+                draft.invalidated_bytes += changes.iter().map(Write::bytes).sum::<usize>() as u64;
+                if draft.invalidated_bytes > INVALIDATED_TABLES_MAX * self.rocks.options.table_bytes {
                     self.check_unchanged(corrupt, Vec::new())?;
                     let reason =
                         "an unreadable SSTable may have superseded a large part of the store";
@@ -379,10 +379,10 @@ impl Repair<'_> {
         &self,
         corrupt: &Database,
         blocks: Vec<KeyRange>,
-    ) -> Result<(), Interruption> {
+    ) -> Result<(), AttemptError> {
         let transient = || RepairError::Io("the disk fails intermittently".to_owned());
         for block in blocks {
-            self.expect_loss(readable::seek_error(corrupt, block).ok_or_else(transient)?)?;
+            self.ignore_known_loss(readable::seek_error(corrupt, block).ok_or_else(transient)?)?;
         }
         let checked = self
             .bad_sectors
@@ -398,10 +398,10 @@ impl Repair<'_> {
         changes: &[Write],
         lost_ranges: usize,
     ) -> Result<(), RepairError> {
-        let mut kept = Vec::new();
-        for file in mem::take(&mut self.files) {
-            let path = self.rocks.engine.join(file.name);
-            kept.push((writer.directory.keep_corrupt_table(&path)?, path));
+        let mut saved = Vec::new();
+        for file in mem::take(&mut self.corrupt_files) {
+            let path = self.rocks.engine_dir.join(file.name);
+            saved.push((writer.directory.keep_corrupt_table(&path)?, path));
         }
         self.rocks.close_database();
         let replaced = writer.directory.replace_engine_by_draft();
@@ -412,21 +412,21 @@ impl Repair<'_> {
         // Reads must know of the gaps before they can find a key absent.
         writer.on_loss_recorded(changes);
         writer.save_meta()?;
-        for (kept, path) in kept {
-            loss::log_repair(&path, &kept, lost_ranges);
+        for (saved, path) in saved {
+            loss::log_repair(&path, &saved, lost_ranges);
         }
         Ok(())
     }
 }
 
 /// Writes to the draft. It needs no WAL, because an unfinished draft is discarded.
-struct Draft<'a> {
+struct DraftWriter<'a> {
     database: &'a Database,
     batch: WriteBatch,
-    withdrawn_bytes: u64,
+    invalidated_bytes: u64,
 }
 
-impl Draft<'_> {
+impl DraftWriter<'_> {
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), ReadError> {
         match value {
             Some(value) => self.batch.put(key, value),
@@ -462,7 +462,7 @@ impl From<ReadError> for RepairError {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Corrupt(reason) => Self::Unrepairable(reason),
-            ReadError::Io(reason) if Fault::of(&reason) == Fault::NoSpace => Self::NoSpace,
+            ReadError::Io(reason) if ErrorClass::of(&reason) == ErrorClass::NoSpace => Self::NoSpace,
             ReadError::Io(reason) => Self::Io(reason),
         }
     }

@@ -18,63 +18,63 @@ use tempfile::TempDir;
 use super::{
     database::Database,
     manifest,
-    readable::{Part, parts},
+    readable::{ScanItem, scan_items},
 };
 use crate::{
-    disk::adapter::View as _,
-    salvage::source::{Entry, Problems, Source, files},
+    disk::adapter::EngineView as _,
+    salvage::source::{SalvagedEntry, FileErrors, SalvageSource, files_with_extensions},
 };
 
 const OPEN_FILES_MAX: i32 = 256;
 
-pub(crate) fn open(engine: &Path, problems: &Problems) -> io::Result<Vec<Box<dyn Source>>> {
-    let options = options(engine, problems)?;
+pub(crate) fn open(engine: &Path, errors: &FileErrors) -> io::Result<Vec<Box<dyn SalvageSource>>> {
+    let options = options(engine, errors)?;
     // Only the MANIFEST can tell that an SSTable is missing.
-    let original = link_all(engine, &files(engine, &["sst", ""])?)?;
+    let original = link_all(engine, &files_with_extensions(engine, &["sst", ""])?)?;
     if let Err(error) = DB::open_for_read_only(&options, original.path(), false) {
         let named = error.as_ref().split([' ', ':', ',']).map(Path::new);
         let tables = named.filter(|path| path.extension() == Some("sst".as_ref()));
         for file in tables
-            .map(|path| engine.join(name(path)))
+            .map(|path| engine.join(file_name(path)))
             .filter(|file| !file.exists())
         {
-            problems.add(&file, "it is missing".into());
+            errors.add(&file, "it is missing".into());
         }
     }
 
-    let links = link_all(engine, &files(engine, &["sst", "log"])?)?;
+    let links = link_all(engine, &files_with_extensions(engine, &["sst", "log"])?)?;
     DB::repair(&options, links.path()).map_err(io::Error::other)?;
-    let rejected = files(&links.path().join("lost"), &["sst"])?;
-    let open = |links: TempDir, origin: &Path| -> io::Result<Box<dyn Source>> {
+    let rejected = files_with_extensions(&links.path().join("lost"), &["sst"])?;
+    let open = |links: TempDir, origin: &Path| -> io::Result<Box<dyn SalvageSource>> {
         let db = DB::open_for_read_only(&options, links.path(), false).map_err(io::Error::other)?;
-        Ok(Box::new(Linked {
+        Ok(Box::new(SymlinkedDb {
             db: Database::ReadOnly(db.into()),
             origin: origin.to_owned(),
-            problems: problems.clone(),
+            errors: errors.clone(),
             _links: links,
         }))
     };
     let mut sources = vec![open(links, engine)?];
-    for file in rejected.iter().map(|link| engine.join(name(link))) {
+    for file in rejected.iter().map(|link| engine.join(file_name(link))) {
         match link_as_database(engine, &file).and_then(|links| open(links, &file)) {
             Ok(source) => {
-                problems.add(
+                errors.add(
                     &file,
                     "it is corrupt, and was read as far as possible".into(),
                 );
                 sources.push(source);
             }
-            Err(error) => problems.add(&file, format!("none of it can be read ({error})")),
+            Err(error) => errors.add(&file, format!("none of it can be read ({error})")),
         }
     }
     Ok(sources)
 }
 
-fn options(engine: &Path, problems: &Problems) -> io::Result<Options> {
+fn options(engine: &Path, errors: &FileErrors) -> io::Result<Options> {
     let options = Options::default().get_options_from_string("merge_operator=UInt64AddOperator");
     let mut options = options.map_err(io::Error::other)?;
     options.set_max_open_files(OPEN_FILES_MAX);
-    let (engine, problems) = (engine.to_owned(), problems.clone());
+    let (engine, errors) = (engine.to_owned(), errors.clone());
     // `RepairDB` reports the skipped parts of a write-ahead log only here, as "Log #7: dropping 9 bytes".
     options.set_info_logger(InfoLogger::new_callback_logger(
         LogLevel::Warn,
@@ -82,7 +82,7 @@ fn options(engine: &Path, problems: &Problems) -> io::Result<Options> {
             if let Some((_, rest)) = text.split_once("Log #")
                 && let Some((number, reason)) = rest.split_once(": ")
             {
-                problems.add(
+                errors.add(
                     &engine.join(format!("{number:0>6}.log")),
                     reason.trim_end().into(),
                 );
@@ -92,7 +92,7 @@ fn options(engine: &Path, problems: &Problems) -> io::Result<Options> {
     Ok(options)
 }
 
-fn name(path: &Path) -> &OsStr {
+fn file_name(path: &Path) -> &OsStr {
     path.file_name().unwrap_or_default()
 }
 
@@ -106,7 +106,7 @@ fn link_all(engine: &Path, files: &[PathBuf]) -> io::Result<TempDir> {
         .tempdir()
         .or_else(|error| builder.tempdir_in(engine.parent().ok_or(error)?))?;
     for file in files {
-        symlink(file, links.path().join(name(file)))?;
+        symlink(file, links.path().join(file_name(file)))?;
     }
     Ok(links)
 }
@@ -119,26 +119,26 @@ fn link_as_database(engine: &Path, file: &Path) -> io::Result<TempDir> {
     Ok(links)
 }
 
-struct Linked {
+struct SymlinkedDb {
     db: Database,
     /// The path under which errors are reported.
     origin: PathBuf,
-    problems: Problems,
+    errors: FileErrors,
     // Must follow `db`, so that the database is closed before its files are deleted.
     _links: TempDir,
 }
 
-impl Source for Linked {
-    fn scan(&self, table: u8) -> Box<dyn Iterator<Item = Entry> + '_> {
-        let parts = parts(&self.db, vec![table]..vec![table + 1]);
+impl SalvageSource for SymlinkedDb {
+    fn scan(&self, table: u8) -> Box<dyn Iterator<Item = SalvagedEntry> + '_> {
+        let parts = scan_items(&self.db, vec![table]..vec![table + 1]);
         Box::new(parts.filter_map(|part| match part {
-            Part::Row((key, value)) => Some(Entry {
+            ScanItem::Row((key, value)) => Some(SalvagedEntry {
                 key,
                 sequence: 0,
                 value: Some(value),
             }),
-            Part::Unreadable(_, error) => {
-                self.problems.add(&self.origin, error.to_string());
+            ScanItem::Unreadable(_, error) => {
+                self.errors.add(&self.origin, error.to_string());
                 None
             }
         }))

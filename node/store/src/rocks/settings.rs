@@ -17,22 +17,22 @@ use crate::options::{DiskOptions, MIB};
 const BLOCK_BYTES: u64 = 16 << 10;
 const FILTER_BITS_PER_KEY: f64 = 10.0;
 /// A run of this many deleted keys is flushed and compacted away, because it slows scans down.
-const MARKERS_MAX: usize = 8_192;
+const DELETION_MARKERS_MAX: usize = 8_192;
 
-pub(super) fn derive(store: DiskOptions) -> Result<Options, rocksdb::Error> {
-    derive_with(store, "")
+pub(super) fn db_options(store: DiskOptions) -> Result<Options, rocksdb::Error> {
+    db_options_with(store, "")
 }
 
 /// `extra` has further options in RocksDB's text form. They cannot be added afterwards, because
 /// `get_options_from_string` returns a copy that does not keep the logger's callback alive.
-fn derive_with(store: DiskOptions, extra: &str) -> Result<Options, rocksdb::Error> {
+fn db_options_with(store: DiskOptions, extra: &str) -> Result<Options, rocksdb::Error> {
     // These options have no setter. Preallocated files would use up the disk reserve. With a verified
     // chain of WALs, a power cut leaves a prefix of the commits. Every commit is in the WAL, so closing
     // needs no flush.
     let mut options = Options::default().get_options_from_string(format!(
         "merge_operator=UInt64AddOperator;allow_fallocate=false;track_and_verify_wals=true;\
          avoid_flush_during_shutdown=true;\
-         memtable_op_scan_flush_trigger={MARKERS_MAX};delayed_write_rate={};{extra}",
+         memtable_op_scan_flush_trigger={DELETION_MARKERS_MAX};delayed_write_rate={};{extra}",
         128 * MIB
     ))?;
     options.create_if_missing(true);
@@ -41,7 +41,7 @@ fn derive_with(store: DiskOptions, extra: &str) -> Result<Options, rocksdb::Erro
     // The limit is rounded up for each shard.
     options.set_table_cache_num_shard_bits(2);
     // A start reads the MANIFEST and the WAL, but not every SSTable.
-    options.set_max_manifest_file_size(size(16 * MIB));
+    options.set_max_manifest_file_size(to_usize(16 * MIB));
     options.set_skip_stats_update_on_db_open(true);
     // A scan must not be the one to delete obsolete files.
     options.set_avoid_unnecessary_blocking_io(true);
@@ -56,15 +56,15 @@ fn derive_with(store: DiskOptions, extra: &str) -> Result<Options, rocksdb::Erro
         },
     ));
     limit_memory(&mut options, store);
-    shape_levels(&mut options, store);
+    configure_levels(&mut options, store);
     Ok(options)
 }
 
 /// Returns the options for reading as much as possible of a corrupt database.
-pub(super) fn tolerate_corruption(store: DiskOptions) -> Result<Options, rocksdb::Error> {
+pub(super) fn tolerant_db_options(store: DiskOptions) -> Result<Options, rocksdb::Error> {
     // An SSTable that does not open then fails only the reads that need it. Turning `paranoid_checks` off
     // would do that too, but would also skip corrupt records in the WAL.
-    let mut options = derive_with(store, "open_files_async=true")?;
+    let mut options = db_options_with(store, "open_files_async=true")?;
     options.create_if_missing(false);
     // With a cache, opening an SSTable reads its whole index and filter, and fails if any part is corrupt.
     let mut tables = BlockBasedOptions::default();
@@ -79,17 +79,17 @@ pub(super) fn tolerate_corruption(store: DiskOptions) -> Result<Options, rocksdb
 fn limit_memory(options: &mut Options, store: DiskOptions) {
     let memtables = 3 * store.memtable_bytes_max.max(MIB);
     let mut cache = LruCacheOptions::default();
-    cache.set_capacity(size(store.cache_bytes + memtables));
+    cache.set_capacity(to_usize(store.cache_bytes + memtables));
     // Few shards, so that each has room for the largest values.
     cache.set_num_shard_bits(3);
     let cache = Cache::new_lru_cache_opts(&cache);
     let manager = WriteBufferManager::new_write_buffer_manager_with_cache(
-        size(memtables),
+        to_usize(memtables),
         false,
         cache.clone(),
     );
     options.set_write_buffer_manager(&manager);
-    options.set_write_buffer_size(size(memtable_bytes(store)));
+    options.set_write_buffer_size(to_usize(memtable_bytes(store)));
     options.set_max_write_buffer_number(3);
     // Every write of a new key begins with a read that misses.
     options.set_memtable_prefix_bloom_ratio(0.02);
@@ -97,7 +97,7 @@ fn limit_memory(options: &mut Options, store: DiskOptions) {
 
     let mut tables = BlockBasedOptions::default();
     tables.set_block_cache(&cache);
-    tables.set_block_size(size(BLOCK_BYTES.min(store.table_bytes / 4)));
+    tables.set_block_size(to_usize(BLOCK_BYTES.min(store.table_bytes / 4)));
     // Fixed, so that a newer RocksDB does not prevent the rollback of a release.
     tables.set_format_version(6);
     tables.set_bloom_filter(FILTER_BITS_PER_KEY, false);
@@ -112,7 +112,7 @@ pub(super) fn memtable_bytes(store: DiskOptions) -> u64 {
     store.memtable_bytes_max.min(2 * store.table_bytes)
 }
 
-fn shape_levels(options: &mut Options, store: DiskOptions) {
+fn configure_levels(options: &mut Options, store: DiskOptions) {
     options.set_target_file_size_base(store.table_bytes);
     // Level 0 and the base level have about the same size, so merging them writes each byte twice.
     options.set_level_zero_file_num_compaction_trigger(8);
@@ -120,7 +120,7 @@ fn shape_levels(options: &mut Options, store: DiskOptions) {
     options.set_level_zero_slowdown_writes_trigger(24);
     options.set_level_zero_stop_writes_trigger(40);
     options.set_max_compaction_bytes(16 * store.table_bytes);
-    options.add_compact_on_deletion_collector_factory(2 * MARKERS_MAX, MARKERS_MAX, 0.0);
+    options.add_compact_on_deletion_collector_factory(2 * DELETION_MARKERS_MAX, DELETION_MARKERS_MAX, 0.0);
     // The last level has nine tenths of the data; the others are rewritten too often for zstd.
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_bottommost_compression_type(DBCompressionType::Zstd);
@@ -132,6 +132,6 @@ fn shape_levels(options: &mut Options, store: DiskOptions) {
     options.set_bytes_per_sync(MIB);
 }
 
-fn size(bytes: u64) -> usize {
+fn to_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }

@@ -22,13 +22,13 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::{
-    Bounds, DiskEngine, Engine as _, EngineKind, Opened, Persist,
-    conformance::support::{Block, Level, compact, find, until},
-    directory::corruption_report,
+    ScanBounds, DiskEngine, Engine as _, EngineKind, OpenReport, Persist,
+    conformance::support::{BlockKind, LsmLevel, compact, find_bytes, wait_until},
+    directory::corruption_report_path,
     options::MIB,
 };
 
-/// The keys of a [`populated`] store.
+/// The keys of a [`populated_dir`] store.
 const KEYS: u64 = 200;
 
 fn options() -> DiskOptions {
@@ -36,23 +36,23 @@ fn options() -> DiskOptions {
         engine: Some(EngineKind::RocksDb),
         disk_reserve_bytes: 0,
         disk_low_bytes: 0,
-        may_set_aside: true,
+        may_quarantine: true,
         ..DiskOptions::default()
     }
 }
 
-fn start(dir: &TempDir) -> (DiskEngine, Opened) {
+fn start(dir: &TempDir) -> (DiskEngine, OpenReport) {
     DiskEngine::open(dir.path(), options()).unwrap()
 }
 
-fn fresh(options: DiskOptions) -> (TempDir, DiskEngine) {
+fn new_engine(options: DiskOptions) -> (TempDir, DiskEngine) {
     let dir = TempDir::new().unwrap();
     let (engine, opened) = DiskEngine::open(dir.path(), options).unwrap();
-    assert_eq!(opened, Opened::default());
+    assert_eq!(opened, OpenReport::default());
     (dir, engine)
 }
 
-fn adapter(engine: &DiskEngine) -> Arc<Rocks> {
+fn adapter(engine: &DiskEngine) -> Arc<RocksAdapter> {
     let adapter: Arc<dyn Any + Send + Sync> = engine.reader.adapter.clone();
     adapter.downcast().unwrap()
 }
@@ -93,8 +93,8 @@ fn put(engine: &mut DiskEngine, numbers: Range<u64>) {
 }
 
 /// Returns a closed store with outdated values in one SSTable, and current ones in three others and the WAL.
-fn populated() -> TempDir {
-    let (dir, mut engine) = fresh(options());
+fn populated_dir() -> TempDir {
+    let (dir, mut engine) = new_engine(options());
     set(&mut engine, 0..KEYS, |_| Some("outdated".into()));
     for first in (0..KEYS).step_by(10) {
         if first == 150 {
@@ -108,9 +108,9 @@ fn populated() -> TempDir {
     }
     engine.flush().unwrap();
     // This writes without the WAL, after which RocksDB would by default flush when it closes.
-    adapter(&engine).check_background().unwrap();
+    adapter(&engine).check_background_error().unwrap();
     drop(engine);
-    assert!(bytes_of(&dir, ".log") > 50_000);
+    assert!(file_bytes(&dir, ".log") > 50_000);
     dir
 }
 
@@ -141,7 +141,7 @@ fn files(dir: &TempDir, part: &str) -> Vec<PathBuf> {
     files
 }
 
-fn bytes_of(dir: &TempDir, part: &str) -> u64 {
+fn file_bytes(dir: &TempDir, part: &str) -> u64 {
     files(dir, part)
         .iter()
         .filter_map(|file| Some(file.metadata().ok()?.len()))
@@ -168,70 +168,70 @@ fn corrupt(dir: &TempDir, value: &[u8]) {
 }
 
 /// Moves the memtable into SSTables at `level`. The last level must be large enough to have one above it.
-pub(crate) fn flush_to(engine: &DiskEngine, level: Level) {
+pub(crate) fn flush_to(engine: &DiskEngine, level: LsmLevel) {
     let db = adapter(engine).db().unwrap();
     db.flush().unwrap();
     match level {
-        Level::First => {}
-        Level::Middle => {
+        LsmLevel::First => {}
+        LsmLevel::Middle => {
             db.set_options(&[("level0_file_num_compaction_trigger", "1")])
                 .unwrap();
-            until("level 0 is empty", || {
+            wait_until("level 0 is empty", || {
                 engine.reader.statistics().tables_by_level[0] == 0
             });
             assert_ne!(engine.reader.statistics().tables_by_level[5], 0);
         }
-        Level::Last => assert_eq!(compact(engine), None),
+        LsmLevel::Last => assert_eq!(compact(engine), None),
     }
 }
 
 /// Returns an offset within a partition of the index or filter of an SSTable. The file has its data, filter,
 /// index and properties in this order.
-pub(crate) fn offset_in(table: &[u8], block: Block) -> usize {
-    if block == Block::Index {
+pub(crate) fn block_offset(table: &[u8], block: BlockKind) -> usize {
+    if block == BlockKind::Index {
         // The top level of the index is shorter than this.
-        return find(table, b"rocksdb.block.based").unwrap() - 85;
+        return find_bytes(table, b"rocksdb.block.based").unwrap() - 85;
     }
     // The name of the property `rocksdb.data.size` is stored without the prefix of the one before.
-    let properties = &table[find(table, b"data.block.restart").unwrap()..];
-    let varint = &properties[find(properties, b"size").unwrap() + 4..];
+    let properties = &table[find_bytes(table, b"data.block.restart").unwrap()..];
+    let varint = &properties[find_bytes(properties, b"size").unwrap() + 4..];
     let last = varint.iter().position(|byte| *byte < 0x80).unwrap();
     5 + varint[..=last]
         .iter()
         .rfold(0, |sum, byte| sum << 7 | usize::from(byte & 0x7f))
 }
 
-/// Checks a [`populated`] store after corruption, and that it works again once the node has dealt with the
+/// Checks a [`populated_dir`] store after corruption, and that it works again once the node has dealt with the
 /// loss.
-fn check(dir: &TempDir, what: &str) -> Opened {
-    let (engine, opened) = DiskEngine::open(dir.path(), options()).expect(what);
+fn reopen_and_check(dir: &TempDir, scenario: &str) -> OpenReport {
+    let (engine, opened) = DiskEngine::open(dir.path(), options()).expect(scenario);
     for number in 0..KEYS {
         match engine.reader().get(Table::Objects, &key(number)) {
             Ok(Some(found)) if found == value(number) => {}
             Ok(found) => assert!(
-                opened.amnesia.is_some() && found.is_none_or(|found| found == "outdated"),
-                "{what}: {number}"
+                opened.lost_writes.is_some() && found.is_none_or(|found| found == "outdated"),
+                "{scenario}: {number}"
             ),
-            Err(_) => assert_ne!(engine.reader.gaps(), [], "{what}: {number}"),
+            Err(_) => assert_ne!(engine.reader.gaps(), [], "{scenario}: {number}"),
         }
     }
     drop(engine);
     let (mut engine, again) = start(dir);
-    assert_eq!(again.amnesia, opened.amnesia, "{what}");
-    let dealt_with = Write::Delete {
+    assert_eq!(again.lost_writes, opened.lost_writes, "{scenario}");
+    let clear_loss = Write::Delete {
         table: Table::Meta,
         key: DATA_LOSS_KEY.into(),
     };
-    engine.commit(&[dealt_with], Persist::Now).unwrap();
+    engine.commit(&[clear_loss], Persist::Now).unwrap();
     drop(engine);
-    assert_eq!(start(dir).1.amnesia, None, "{what}");
+    assert_eq!(start(dir).1.lost_writes, None, "{scenario}");
     opened
 }
 
 #[test]
 fn no_corrupt_or_missing_file_loses_anything_silently() {
-    let original = populated();
-    assert_eq!(check(&copy(&original), "intact").amnesia, None);
+    let original = populated_dir();
+    assert_eq!(reopen_and_check(&copy(&original), "intact").lost_writes, None);
     let mut random = Pcg64Mcg::new(3);
     for (nth, file) in files(&original, "").iter().enumerate() {
         let length = file.metadata().unwrap().len();
@@ -249,11 +249,11 @@ fn no_corrupt_or_missing_file_loses_anything_silently() {
                     bytes[at..].iter_mut().take(512).for_each(|byte| *byte = 0);
                 }),
             }
-            let what = format!("{}, round {round} at {at}", file.display());
-            let amnesia = check(&dir, &what).amnesia;
+            let scenario = format!("{}, round {round} at {at}", file.display());
+            let lost_writes = reopen_and_check(&dir, &scenario).lost_writes;
             assert!(
-                amnesia.is_none() || !what.contains(".sst"),
-                "{what}: {amnesia:?}"
+                lost_writes.is_none() || !scenario.contains(".sst"),
+                "{scenario}: {lost_writes:?}"
             );
         }
     }
@@ -261,17 +261,17 @@ fn no_corrupt_or_missing_file_loses_anything_silently() {
 
 #[test]
 fn a_truncated_manifest_is_detected_although_the_last_commit_is_there() {
-    let original = populated();
+    let original = populated_dir();
     let mut holes = 0;
-    for cut in (1..bytes_of(&original, "MANIFEST")).step_by(40) {
+    for cut in (1..file_bytes(&original, "MANIFEST")).step_by(40) {
         let dir = copy(&original);
         edit(&files(&dir, "MANIFEST").pop().unwrap(), |bytes| {
             bytes.truncate(usize::try_from(cut).unwrap());
         });
         let tables = files(&dir, ".sst").len();
-        if let Some(refused) = check(&dir, &format!("cut at {cut}")).refused {
-            holes += usize::from(refused.reason.contains("of its 21 commits"));
-            let kept = numbered_files(refused.moved_to.as_ref(), "sst").unwrap();
+        if let Some(quarantined) = reopen_and_check(&dir, &format!("cut at {cut}")).quarantined {
+            holes += usize::from(quarantined.reason.contains("of its 21 commits"));
+            let kept = numbered_files(quarantined.moved_to.as_ref(), "sst").unwrap();
             assert_eq!(kept.len(), tables, "salvage needs every SSTable");
         }
     }
@@ -281,7 +281,7 @@ fn a_truncated_manifest_is_detected_although_the_last_commit_is_there() {
 #[test]
 fn a_lost_wal_tail_is_a_loss_only_if_it_was_durable() {
     for persist in [Persist::Now, Persist::Later] {
-        let dir = populated();
+        let dir = populated_dir();
         let (mut engine, _) = start(&dir);
         let write = Write::Delete {
             table: Table::Objects,
@@ -292,9 +292,9 @@ fn a_lost_wal_tail_is_a_loss_only_if_it_was_durable() {
         edit(&files(&dir, ".log").pop().unwrap(), |bytes| {
             bytes.truncate(bytes.len() - 1);
         });
-        let opened = check(&dir, "a torn batch");
+        let opened = reopen_and_check(&dir, "a torn batch");
         assert_eq!(
-            (opened.amnesia.is_some(), opened.refused),
+            (opened.lost_writes.is_some(), opened.quarantined),
             (persist == Persist::Now, None)
         );
     }
@@ -303,13 +303,13 @@ fn a_lost_wal_tail_is_a_loss_only_if_it_was_durable() {
 #[test]
 fn a_crash_with_several_wals_keeps_a_prefix_of_the_commits() {
     for is_power_cut in [false, true] {
-        let (dir, mut engine) = fresh(options());
+        let (dir, mut engine) = new_engine(options());
         let db = adapter(&engine).db().unwrap();
         db.disable_file_deletions().unwrap();
         let manifest = files(&dir, "MANIFEST").pop().unwrap();
         let before_flushes = fs::read(&manifest).unwrap();
         put(&mut engine, 0..KEYS);
-        let synced = usize::try_from(bytes_of(&dir, ".log")).unwrap();
+        let synced = usize::try_from(file_bytes(&dir, ".log")).unwrap();
         for _ in 0..3 {
             engine.commit(&[], Persist::Later).unwrap();
             if !is_power_cut {
@@ -323,9 +323,9 @@ fn a_crash_with_several_wals_keeps_a_prefix_of_the_commits() {
         if is_power_cut {
             edit(&files(&dir, ".log")[0], |bytes| bytes.truncate(synced));
         }
-        let opened = check(&dir, "several WALs");
+        let opened = reopen_and_check(&dir, "several WALs");
         assert_eq!(
-            (opened.amnesia, opened.sequence),
+            (opened.lost_writes, opened.sequence),
             (None, if is_power_cut { 1 } else { 4 })
         );
     }
@@ -333,7 +333,7 @@ fn a_crash_with_several_wals_keeps_a_prefix_of_the_commits() {
 
 #[test]
 fn a_flush_syncs_the_wal() {
-    let (_dir, mut engine) = fresh(options());
+    let (_dir, mut engine) = new_engine(options());
     let rocks = adapter(&engine);
     let has_syncs = |count: u32| {
         let text = rocks
@@ -362,17 +362,17 @@ fn a_scan_never_passes_a_corrupt_block() {
         (false, Some(BucketId(0))),
         (true, Some(BucketId(0))),
     ] {
-        let dir = populated();
+        let dir = populated_dir();
         corrupt(&dir, &value(75));
         let (engine, _) = start(&dir);
         // Prevent the repair.
-        engine.reader.queue().change(|state| state.stop = true);
-        let mut bounds = Bounds {
+        engine.reader.queue().update(|state| state.stop = true);
+        let mut bounds = ScanBounds {
             reverse,
-            only,
-            ..Bounds::everything()
+            only_bucket: only,
+            ..ScanBounds::whole_table()
         };
-        let mut expected = crate::engine::in_order(0..KEYS, reverse);
+        let mut expected = crate::engine::in_scan_order(0..KEYS, reverse);
         while let Ok(page) = engine.scan(Table::Objects, &bounds) {
             assert!(page.more && !page.items.is_empty());
             for (item, number) in page.items.iter().zip(&mut expected) {
@@ -389,7 +389,7 @@ fn a_scan_never_passes_a_corrupt_block() {
 
 #[test]
 fn idle_store_repairs_a_block_that_an_automatic_compaction_meets() {
-    let dir = populated();
+    let dir = populated_dir();
     corrupt(&dir, &value(75));
     let (mut engine, _) = start(&dir);
     let trigger = [("level0_file_num_compaction_trigger", "2")];
@@ -398,15 +398,15 @@ fn idle_store_repairs_a_block_that_an_automatic_compaction_meets() {
         .unwrap()
         .set_options(&trigger)
         .unwrap();
-    until("there is a gap", || !engine.reader.gaps().is_empty());
+    wait_until("there is a gap", || !engine.reader.gaps().is_empty());
     put(&mut engine, 0..1);
     drop(engine);
-    assert_eq!(check(&dir, "repaired").amnesia, None);
+    assert_eq!(reopen_and_check(&dir, "repaired").lost_writes, None);
 }
 
 #[test]
 fn repair_in_the_last_level_keeps_all_other_sstables() {
-    let (dir, mut engine) = fresh(DiskOptions {
+    let (dir, mut engine) = new_engine(DiskOptions {
         table_bytes: 64 << 10,
         ..options()
     });
@@ -418,11 +418,11 @@ fn repair_in_the_last_level_keeps_all_other_sstables() {
     edit(&files(&dir, "MANIFEST").pop().unwrap(), |bytes| {
         bytes.extend([1, 2, 3, 4, 90, 0, 1, 6]);
     });
-    let (mut before, bytes) = (files(&dir, ".sst"), bytes_of(&dir, ".sst"));
+    let (mut before, bytes) = (files(&dir, ".sst"), file_bytes(&dir, ".sst"));
     edit(&before.remove(10), |bytes| bytes.truncate(100));
     let (engine, opened) = start(&dir);
-    assert_eq!((opened.amnesia, engine.reader.gaps().len()), (None, 1));
-    assert!(before.iter().all(|file| file.exists()) && bytes_of(&dir, ".sst") < bytes);
+    assert_eq!((opened.lost_writes, engine.reader.gaps().len()), (None, 1));
+    assert!(before.iter().all(|file| file.exists()) && file_bytes(&dir, ".sst") < bytes);
     let lost = (0..2_000)
         .filter(|number| engine.get(Table::Objects, &key(*number)) != Ok(Some(value(*number))));
     assert!((1..200).contains(&lost.count()));
@@ -430,12 +430,12 @@ fn repair_in_the_last_level_keeps_all_other_sstables() {
 
 #[test]
 fn missing_sstable_above_much_data_leaves_the_store_unopened_and_unchanged() {
-    let dir = populated();
+    let dir = populated_dir();
     fs::remove_file(files(&dir, ".sst").pop().unwrap()).unwrap();
     let before = files(&dir, ".sst");
     let tiny = DiskOptions {
         table_bytes: 1 << 10,
-        may_set_aside: false,
+        may_quarantine: false,
         ..options()
     };
     let error = DiskEngine::open(dir.path(), tiny).unwrap_err();
@@ -445,14 +445,14 @@ fn missing_sstable_above_much_data_leaves_the_store_unopened_and_unchanged() {
 
 #[test]
 fn start_completes_an_interrupted_replacement_of_the_engine() {
-    let (dir, other) = (populated(), populated());
+    let (dir, other) = (populated_dir(), populated_dir());
     fs::rename(
         other.path().join("engine"),
         dir.path().join("engine.repaired"),
     )
     .unwrap();
     fs::remove_file(dir.path().join("engine/CURRENT")).unwrap();
-    assert_eq!(check(&dir, "half deleted").amnesia, None);
+    assert_eq!(reopen_and_check(&dir, "half deleted").lost_writes, None);
 }
 
 #[test]
@@ -464,27 +464,27 @@ fn space_comes_back_on_an_idle_store() {
         (2_000..9_000, 1, None),
         (10_000..20_000, 1, None),
     ];
-    let stores = cases.map(|(numbers, step, rest)| {
-        let (dir, mut engine) = fresh(DiskOptions {
+    let stores = cases.map(|(numbers, step, replacement)| {
+        let (dir, mut engine) = new_engine(DiskOptions {
             table_bytes: 128 << 10,
             ..options()
         });
         put(&mut engine, 0..20_000);
         assert_eq!(compact(&engine), None);
         let numbers = numbers.step_by(step);
-        let bytes_max = bytes_of(&dir, "") - 900 * numbers.clone().count() as u64;
-        set(&mut engine, numbers, |_| rest.clone());
+        let bytes_max = file_bytes(&dir, "") - 900 * numbers.clone().count() as u64;
+        set(&mut engine, numbers, |_| replacement.clone());
         (engine, dir, bytes_max)
     });
     for (engine, dir, bytes_max) in &stores {
-        until("the files shrink", || bytes_of(dir, "") < *bytes_max);
+        wait_until("the files shrink", || file_bytes(dir, "") < *bytes_max);
         assert!(engine.get(Table::Objects, &key(1)) == Ok(Some(value(1))));
     }
 }
 
 #[test]
 fn scans_do_not_keep_passing_the_markers_of_a_drained_queue() {
-    let (_dir, mut engine) = fresh(options());
+    let (_dir, mut engine) = new_engine(options());
     // Too few bytes to be worth reclaiming.
     set(&mut engine, 0..10_000, |_| Some(Bytes::new()));
     assert_eq!(compact(&engine), None);
@@ -501,19 +501,19 @@ fn scans_do_not_keep_passing_the_markers_of_a_drained_queue() {
     assert!(!passes_few());
     assert_eq!(
         engine
-            .scan(Table::Objects, &Bounds::everything())
+            .scan(Table::Objects, &ScanBounds::whole_table())
             .unwrap()
             .items,
         []
     );
     // The scan has asked for a flush, which the next commit schedules.
     engine.commit(&[], Persist::Later).unwrap();
-    until("the markers are gone", passes_few);
+    wait_until("the markers are gone", passes_few);
 }
 
 #[test]
 fn a_write_stall_delays_commits_and_is_counted() {
-    let (_dir, mut engine) = fresh(DiskOptions {
+    let (_dir, mut engine) = new_engine(DiskOptions {
         table_bytes: 32 << 10,
         ..options()
     });
@@ -524,7 +524,7 @@ fn a_write_stall_delays_commits_and_is_counted() {
         .set_options(&[("hard_pending_compaction_bytes_limit", "1")])
         .unwrap();
     let mut next = 0;
-    until("a commit is stalled", || {
+    wait_until("a commit is stalled", || {
         for _ in 0..20 {
             put(&mut engine, next..next + 100);
             next += 100;
@@ -541,7 +541,7 @@ fn a_write_stall_delays_commits_and_is_counted() {
 #[test]
 #[cfg(target_os = "linux")]
 fn memory_open_files_and_the_wal_stay_within_their_limits() {
-    let (dir, mut engine) = fresh(DiskOptions {
+    let (dir, mut engine) = new_engine(DiskOptions {
         cache_bytes: MIB,
         memtable_bytes_max: MIB,
         table_bytes: 64 << 10,
@@ -551,7 +551,7 @@ fn memory_open_files_and_the_wal_stay_within_their_limits() {
     for first in (0..20_000).step_by(200) {
         put(&mut engine, first..first + 200);
     }
-    until("old WALs are deleted", || bytes_of(&dir, ".log") < 3 * MIB);
+    wait_until("old WALs are deleted", || file_bytes(&dir, ".log") < 3 * MIB);
     assert_eq!(compact(&engine), None);
     assert!((0..20_000).all(|number| engine.get(Table::Objects, &key(number)).unwrap().is_some()));
     let statistics = engine.reader.statistics();
@@ -577,10 +577,10 @@ fn error_that_does_not_recur_loses_nothing() {
         "IO error: While pread offset 0 len 9: FILE: Input/output error",
         "Corruption: bad entry in block",
     ] {
-        let dir = populated();
+        let dir = populated_dir();
         let error = error.replace("FILE", files(&dir, ".sst")[1].to_str().unwrap());
-        fs::write(corruption_report(dir.path()), &error).unwrap();
-        assert_eq!(check(&dir, &error).amnesia, None);
+        fs::write(corruption_report_path(dir.path()), &error).unwrap();
+        assert_eq!(reopen_and_check(&dir, &error).lost_writes, None);
         assert!(!DiskEngine::is_marked_corrupt(dir.path()));
         assert_eq!(start(&dir).0.reader.gaps(), []);
     }
@@ -588,18 +588,18 @@ fn error_that_does_not_recur_loses_nothing() {
 
 #[test]
 fn space_of_deletes_comes_back_after_a_restart() {
-    let (dir, mut engine) = fresh(options());
+    let (dir, mut engine) = new_engine(options());
     put(&mut engine, 0..10_000);
     assert_eq!(compact(&engine), None);
     set(&mut engine, 0..9_900, |_| Some("tombstone".into()));
     drop(engine);
     let _open = start(&dir);
-    until("the files shrink", || bytes_of(&dir, ".sst") < 2 * MIB);
+    wait_until("the files shrink", || file_bytes(&dir, ".sst") < 2 * MIB);
 }
 
 #[test]
 fn a_low_disk_gets_back_the_space_of_deletes_before_a_restart() {
-    let (dir, mut engine) = fresh(options());
+    let (dir, mut engine) = new_engine(options());
     put(&mut engine, 0..2_000);
     assert_eq!(compact(&engine), None);
     set(&mut engine, 0..1_900, |_| None);
@@ -610,5 +610,5 @@ fn a_low_disk_gets_back_the_space_of_deletes_before_a_restart() {
         ..options()
     };
     let _open = DiskEngine::open(dir.path(), low).unwrap();
-    until("the files shrink", || bytes_of(&dir, ".sst") < 500_000);
+    wait_until("the files shrink", || file_bytes(&dir, ".sst") < 500_000);
 }

@@ -14,20 +14,20 @@ use lsm_tree::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::source::{Entry, Problems, Source, files};
+use super::source::{SalvagedEntry, FileErrors, SalvageSource, files_with_extensions};
 
 /// The last bytes of every batch in a journal.
 const TRAILER: &[u8] = b"FJL\x03";
 const CACHE_BYTES: u64 = 32 << 20;
 const OPEN_FILES_MAX: usize = 256;
 
-pub(super) fn open(engine: &Path, problems: &Problems) -> io::Result<Vec<Box<dyn Source>>> {
+pub(super) fn open(engine: &Path, errors: &FileErrors) -> io::Result<Vec<Box<dyn SalvageSource>>> {
     let cache = Arc::new(Cache::with_capacity_bytes(CACHE_BYTES));
     let descriptors = Arc::new(DescriptorTable::new(OPEN_FILES_MAX));
-    let mut sources: Vec<Box<dyn Source>> = Vec::new();
+    let mut sources: Vec<Box<dyn SalvageSource>> = Vec::new();
     let mut loaded = Loaded::default();
     // Keyspace 0 holds fjall's own settings.
-    for path in files(&engine.join("keyspaces/1/tables"), &[""])? {
+    for path in files_with_extensions(&engine.join("keyspaces/1/tables"), &[""])? {
         let recover = || {
             let (checksum, descriptors) = (Checksum::from_raw(0), Some(descriptors.clone()));
             Table::recover(
@@ -48,12 +48,12 @@ pub(super) fn open(engine: &Path, problems: &Problems) -> io::Result<Vec<Box<dyn
                 indexed += usize::from(entry.is_ok());
                 entry.is_ok()
             });
-            sources.push(Box::new(TableFile(table, problems.clone())));
+            sources.push(Box::new(TableFile(table, errors.clone())));
             if is_intact {
                 continue;
             }
         }
-        problems.add(
+        errors.add(
             &path,
             "it is corrupt or truncated, and was read as far as possible".into(),
         );
@@ -68,38 +68,38 @@ pub(super) fn open(engine: &Path, problems: &Problems) -> io::Result<Vec<Box<dyn
                 .map(to_entry),
         );
     }
-    for path in files(engine, &["jnl"])? {
+    for path in files_with_extensions(engine, &["jnl"])? {
         match fs::read(&path).map(|journal| read_journal(&journal, &mut loaded)) {
             Ok(0) => {}
-            Ok(count) => problems.add(
+            Ok(count) => errors.add(
                 &path,
                 format!("{count} corrupt or incomplete batches were skipped"),
             ),
-            Err(error) => problems.add(&path, error.to_string()),
+            Err(error) => errors.add(&path, error.to_string()),
         }
     }
     sources.push(Box::new(loaded));
     Ok(sources)
 }
 
-fn to_entry(entry: InternalValue) -> Entry {
-    Entry {
+fn to_entry(entry: InternalValue) -> SalvagedEntry {
+    SalvagedEntry {
         key: Bytes::copy_from_slice(&entry.key.user_key),
         sequence: entry.key.seqno,
         value: (!entry.is_tombstone()).then(|| Bytes::copy_from_slice(&entry.value)),
     }
 }
 
-struct TableFile(Table, Problems);
+struct TableFile(Table, FileErrors);
 
-impl Source for TableFile {
-    fn scan(&self, table: u8) -> Box<dyn Iterator<Item = Entry> + '_> {
-        let Self(file, problems) = self;
+impl SalvageSource for TableFile {
+    fn scan(&self, table: u8) -> Box<dyn Iterator<Item = SalvagedEntry> + '_> {
+        let Self(file, errors) = self;
         // The iterator continues after a corrupt data block, but repeats the error of an index for ever.
         let steps = file.metadata.item_count + file.metadata.data_block_count;
         let entries = file.range(Slice::new(&[table])..).zip(0..steps);
         Box::new(entries.filter_map(|(entry, _)| {
-            let entry = entry.inspect_err(|error| problems.add(&file.path, error.to_string()));
+            let entry = entry.inspect_err(|error| errors.add(&file.path, error.to_string()));
             entry.ok().map(to_entry)
         }))
     }
@@ -118,10 +118,10 @@ impl Source for TableFile {
 
 /// The newest entries of the files that cannot be searched: journals and corrupt SSTables.
 #[derive(Default)]
-struct Loaded(BTreeMap<Bytes, Entry>);
+struct Loaded(BTreeMap<Bytes, SalvagedEntry>);
 
 impl Loaded {
-    fn extend(&mut self, entries: impl IntoIterator<Item = Entry>) {
+    fn extend(&mut self, entries: impl IntoIterator<Item = SalvagedEntry>) {
         for entry in entries {
             if self
                 .0
@@ -134,8 +134,8 @@ impl Loaded {
     }
 }
 
-impl Source for Loaded {
-    fn scan(&self, table: u8) -> Box<dyn Iterator<Item = Entry> + '_> {
+impl SalvageSource for Loaded {
+    fn scan(&self, table: u8) -> Box<dyn Iterator<Item = SalvagedEntry> + '_> {
         Box::new(
             self.0
                 .range(Bytes::from(vec![table])..)
@@ -173,7 +173,7 @@ fn read_journal(mut journal: &[u8], loaded: &mut Loaded) -> usize {
 }
 
 /// Returns the entries of the first batch and the bytes after it, unless that batch is corrupt.
-fn read_batch(journal: &[u8]) -> Option<(Vec<Entry>, &[u8])> {
+fn read_batch(journal: &[u8]) -> Option<(Vec<SalvagedEntry>, &[u8])> {
     const START: &[u8] = &[1];
     const ITEM: &[u8] = &[2];
     const END: &[u8] = &[3];
@@ -203,7 +203,7 @@ fn read_batch(journal: &[u8]) -> Option<(Vec<Entry>, &[u8])> {
                 Some(bytes) => lz4_flex::decompress(value, bytes).ok()?,
                 None => value.to_vec(),
             };
-            Some(Entry {
+            Some(SalvagedEntry {
                 key: Bytes::copy_from_slice(key),
                 sequence,
                 value: (!is_deleted).then(|| value.into()),

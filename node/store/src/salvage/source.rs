@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 /// One version of an engine key.
 #[derive(Clone)]
-pub(crate) struct Entry {
+pub(crate) struct SalvagedEntry {
     pub(crate) key: Bytes,
     /// The engine's sequence number, or zero if it does not reveal any.
     pub(crate) sequence: u64,
@@ -20,9 +20,9 @@ pub(crate) struct Entry {
 }
 
 /// One or more files, as a sorted map.
-pub(crate) trait Source {
+pub(crate) trait SalvageSource {
     /// Returns the readable entries from the start of a table on, by key and then newest first.
-    fn scan(&self, table: u8) -> Box<dyn Iterator<Item = Entry> + '_>;
+    fn scan(&self, table: u8) -> Box<dyn Iterator<Item = SalvagedEntry> + '_>;
 
     /// Returns the sequence number and the newest value of a key. May ignore a later deletion.
     fn get(&self, key: &[u8]) -> Option<(u64, Bytes)>;
@@ -30,9 +30,9 @@ pub(crate) trait Source {
 
 /// The first error of each file. Clones share the list.
 #[derive(Clone, Default)]
-pub(crate) struct Problems(Arc<Mutex<BTreeMap<String, String>>>);
+pub(crate) struct FileErrors(Arc<Mutex<BTreeMap<String, String>>>);
 
-impl Problems {
+impl FileErrors {
     pub(crate) fn add(&self, file: &Path, reason: String) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.entry(file.display().to_string()).or_insert(reason);
@@ -47,7 +47,7 @@ impl Problems {
 }
 
 /// Returns the entries of `dir` that have one of these extensions, where "" stands for none.
-pub(crate) fn files(dir: &Path, extensions: &[&str]) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn files_with_extensions(dir: &Path, extensions: &[&str]) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     if !dir.try_exists()? {
         return Ok(found);
@@ -55,7 +55,7 @@ pub(crate) fn files(dir: &Path, extensions: &[&str]) -> io::Result<Vec<PathBuf>>
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let extension = path.extension().unwrap_or_default();
-        if extensions.iter().any(|wanted| *wanted == extension) {
+        if extensions.iter().any(|allowed| *allowed == extension) {
             found.push(path);
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::FileExt as _};
 
-use quorate_harness::{Dev, on_each_engine};
+use quorate_harness::{DevCluster, on_each_engine};
 
 const KEYS: usize = 40;
 
@@ -12,7 +12,7 @@ fn value(key: usize) -> String {
     (0..300).map(part).collect()
 }
 
-fn corrupt_largest_table(dev: &Dev) {
+fn corrupt_largest_table(dev: &DevCluster) {
     dev.node("stop", 1);
     let engine = dev.path("node1/data/engine");
     let folders = [engine.join("keyspaces/1/tables"), engine].map(fs::read_dir);
@@ -35,7 +35,7 @@ fn corrupt_largest_table(dev: &Dev) {
 
 on_each_engine!(lost_keys_fail_until_accept_loss_and_then_read_as_absent);
 fn lost_keys_fail_until_accept_loss_and_then_read_as_absent(engine: &str) {
-    let dev = Dev::with_engine(1, engine);
+    let dev = DevCluster::with_engine(1, engine);
     for key in 0..KEYS {
         dev.ok(&["put", "default", &key.to_string(), &value(key)]);
     }
@@ -91,9 +91,9 @@ fn lost_keys_fail_until_accept_loss_and_then_read_as_absent(engine: &str) {
 #[cfg(feature = "rocksdb")]
 #[test]
 fn strong_requests_and_queries_in_a_lost_range_name_accept_loss() {
-    use quorate_harness::{files::tables, wait_until, words};
+    use quorate_harness::{files::sstables, wait_until, words};
 
-    let dev = Dev::with_engine(1, "rocksdb");
+    let dev = DevCluster::with_engine(1, "rocksdb");
     for line in [
         "bucket create strong --mode strong",
         "bucket create sorted --sorted",
@@ -107,7 +107,7 @@ fn strong_requests_and_queries_in_a_lost_range_name_accept_loss() {
     }
     dev.node("stop", 1);
     // Without its footer, no part of the file can be read.
-    let (bytes, path) = tables(&dev, 1).pop().unwrap();
+    let (bytes, path) = sstables(&dev, 1).pop().unwrap();
     let file = fs::OpenOptions::new().write(true).open(path).unwrap();
     file.write_all_at(b"corrupt", bytes - 7).unwrap();
     dev.node("start", 1);

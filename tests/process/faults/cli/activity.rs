@@ -1,28 +1,28 @@
 //! An operator finds a hot key and a paused replica with `top` and `slow`.
 
 use quorate_harness::{
-    Dev,
+    DevCluster,
     http::{HttpClient, metrics},
-    redis::Redis,
+    redis::RedisClient,
     wait_until, words,
 };
 use serde_json::{Value, json};
 
 /// The hot key tries to clear the operator's screen.
-const HOT: &str = "hot\x1b[2J";
+const HOT_KEY: &str = "hot\x1b[2J";
 
-fn table(dev: &Dev, line: &str) -> String {
-    let output = dev.plain(&words(line)).output().unwrap();
+fn table_output(dev: &DevCluster, line: &str) -> String {
+    let output = dev.text_command(&words(line)).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
 #[test]
 fn a_hot_key_and_a_paused_replica_are_found() {
-    let dev = Dev::of(4);
+    let dev = DevCluster::with_nodes(4);
     dev.ok(&words("bucket create carts --sloppy false"));
     dev.ok(&["put", "carts", "large", &"x".repeat(50_000)]);
-    let nodes = [1, 2, 3, 4].map(|number| HttpClient::of(&dev, number));
+    let nodes = [1, 2, 3, 4].map(|number| HttpClient::new(&dev, number));
     let mut sent = 0;
     // One read in twenty is for the hot key, and each node sees only a part of those.
     let mut load = || {
@@ -41,7 +41,7 @@ fn a_hot_key_and_a_paused_replica_are_found() {
         let rate = |at: usize| top["keys"][at]["per_second"].as_f64().unwrap_or(0.0);
         // Only one node knows the large key, so all must have responded.
         let is_whole = top["silent"] == json!([]);
-        let is_found = is_whole && top["keys"][0]["key"] == HOT && rate(0) > 3.0 * rate(1);
+        let is_found = is_whole && top["keys"][0]["key"] == HOT_KEY && rate(0) > 3.0 * rate(1);
         if is_found { Ok(top) } else { Err(top) }
     });
     assert_eq!(top["buckets"][0]["bucket"], "carts");
@@ -50,7 +50,7 @@ fn a_hot_key_and_a_paused_replica_are_found() {
     assert_eq!(top["largest"][0], large);
     let shown = wait_until("the table has the hot key", || {
         load();
-        Some(table(&dev, "top --once")).filter(|shown| shown.contains("hot"))
+        Some(table_output(&dev, "top --once")).filter(|shown| shown.contains("hot"))
     });
     assert!(!shown.contains('\x1b'), "{shown:?}");
     let counted = "quorate_bucket_requests_total{bucket=\"carts\",kind=\"read\",outcome=\"ok\"}";
@@ -77,7 +77,7 @@ fn a_hot_key_and_a_paused_replica_are_found() {
         });
         dev.node("pause", 3);
         nodes[0].put(&put, b"v", &[]);
-        let slow = dev.insist(&words("slow --limit 100"));
+        let slow = dev.retry(&words("slow --limit 100"));
         let has_it = slow["requests"].as_array().unwrap().iter().any(is_found);
         if has_it { Ok(slow) } else { Err(slow) }
     });
@@ -86,30 +86,30 @@ fn a_hot_key_and_a_paused_replica_are_found() {
     assert_eq!([&found["op"], &found["bucket"]], ["put", "carts"]);
     assert!(found["seconds"].is_f64() && found["user"].is_string());
     let paused = json!("n3");
-    for answer in [&slow, &dev.insist(&words("top --once"))] {
+    for answer in [&slow, &dev.retry(&words("top --once"))] {
         assert!(answer["silent"].as_array().unwrap().contains(&paused));
     }
-    let shown = table(&dev, "slow --limit 100");
+    let shown = table_output(&dev, "slow --limit 100");
     // On a busy machine, the many reads may have waited longer for a disk.
     assert!(shown.contains("waited longest for "), "{shown}");
     assert!(shown.contains("! no response from"), "{shown}");
 
-    let mut redis = Redis::ready(&dev, 1);
+    let mut redis = RedisClient::open_ready(&dev, 1);
     wait_until("SLOWLOG has the write", || {
-        let log = redis.ask("SLOWLOG GET -1");
+        let log = redis.call("SLOWLOG GET -1");
         let words = json!(["put", "carts", key, "waited for n3", "unknown_outcome"]);
         log.as_array()
             .unwrap()
             .iter()
             .any(|entry| entry[3] == words)
     });
-    assert_eq!(redis.ask("SLOWLOG GET 1").as_array().unwrap().len(), 1);
+    assert_eq!(redis.call("SLOWLOG GET 1").as_array().unwrap().len(), 1);
     // The attempt of a second coordinator may end after the write, and so after a reset.
     wait_until("a reset empties SLOWLOG", || {
-        redis.ask("SLOWLOG RESET");
-        !redis.ask("SLOWLOG GET -1").to_string().contains("carts")
+        redis.call("SLOWLOG RESET");
+        !redis.call("SLOWLOG GET -1").to_string().contains("carts")
     });
-    assert!(redis.ask("SLOWLOG LEN").is_number());
+    assert!(redis.call("SLOWLOG LEN").is_number());
     dev.node("resume", 3);
     dev.refused(2, "invalid_argument", &words("slow --limit 0"));
 }

@@ -5,33 +5,33 @@ use std::{
     net::TcpStream,
 };
 
-use quorate_harness::{Dev, wait_until};
+use quorate_harness::{DevCluster, wait_until};
 
 /// Returns the text output of a command.
-fn said(dev: &Dev, args: &[&str]) -> String {
-    String::from_utf8(dev.plain(args).output().unwrap().stdout).unwrap()
+fn stdout_of(dev: &DevCluster, args: &[&str]) -> String {
+    String::from_utf8(dev.text_command(args).output().unwrap().stdout).unwrap()
 }
 
 /// Kills a node, and waits until n1 sees it as down.
-fn lose(dev: &Dev, number: u16) {
+fn kill_and_wait(dev: &DevCluster, number: u16) {
     dev.node("kill", number);
     wait_until("n1 sees the node as down", || {
-        let status = dev.through(1, &["cluster", "status"]).json;
+        let status = dev.run_on(1, &["cluster", "status"]).json;
         status["nodes"][usize::from(number) - 1]["state"] == "down"
     });
 }
 
-/// Returns the text output of a command through n1, the node that `lose` has waited for.
-fn through_n1(dev: &Dev, args: &[&str]) -> String {
-    said(dev, &[args, &["--pin", "--node", &dev.address(1)]].concat())
+/// Returns the text output of a command through n1, the node that `kill_and_wait` has waited for.
+fn stdout_via_n1(dev: &DevCluster, args: &[&str]) -> String {
+    stdout_of(dev, &[args, &["--pin", "--node", &dev.address(1)]].concat())
 }
 
-fn commit(dev: &Dev) -> String {
+fn commit(dev: &DevCluster) -> String {
     let plan = dev.ok(&["ring", "plan"]).json;
-    through_n1(dev, &["ring", "commit", plan["digest"].as_str().unwrap()])
+    stdout_via_n1(dev, &["ring", "commit", plan["digest"].as_str().unwrap()])
 }
 
-fn transferred_bytes(dev: &Dev, number: u16) -> u64 {
+fn transferred_bytes(dev: &DevCluster, number: u16) -> u64 {
     let mut http = TcpStream::connect(dev.ports.http(number)).unwrap();
     let request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
     http.write_all(request).unwrap();
@@ -44,12 +44,12 @@ fn transferred_bytes(dev: &Dev, number: u16) -> u64 {
 
 #[test]
 fn a_change_that_waits_for_a_dead_node_names_only_that_and_ends_as_advised() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     dev.ok(&["dev", "add"]);
-    lose(&dev, 3);
-    assert!(through_n1(&dev, &["verify"]).contains("not all nodes were checked"));
-    assert!(through_n1(&dev, &["hints"]).contains("on the nodes that responded"));
+    kill_and_wait(&dev, 3);
+    assert!(stdout_via_n1(&dev, &["verify"]).contains("not all nodes were checked"));
+    assert!(stdout_via_n1(&dev, &["hints"]).contains("on the nodes that responded"));
 
     dev.ok(&["ring", "stage", "replace", "n3", "n4"]);
     assert!(commit(&dev).contains("nodes that are down: n3. "));
@@ -75,19 +75,19 @@ fn a_change_that_waits_for_a_dead_node_names_only_that_and_ends_as_advised() {
 
 #[test]
 fn a_plan_that_needs_force_says_to_stop_the_others_first() {
-    let dev = Dev::start();
-    lose(&dev, 2);
-    lose(&dev, 3);
+    let dev = DevCluster::start();
+    kill_and_wait(&dev, 2);
+    kill_and_wait(&dev, 3);
     for node in ["n2", "n3"] {
-        through_n1(&dev, &["ring", "stage", "remove", node, "--dead"]);
+        stdout_via_n1(&dev, &["ring", "stage", "remove", node, "--dead"]);
     }
-    let plan = through_n1(&dev, &["ring", "plan"]);
+    let plan = stdout_via_n1(&dev, &["ring", "plan"]);
     assert!(plan.contains("Stop n2, n3 first"), "{plan}");
 }
 
 #[test]
 fn ring_wait_does_not_wait_for_a_node_that_has_left_and_is_off() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&["ring", "stage", "leave", "n3"]);
     commit(&dev);
     let n1 = dev.address(1);

@@ -3,8 +3,8 @@
 use std::{fs, path::Path, process::Stdio};
 
 use quorate_harness::{
-    Dev, ended,
-    output::{export, printed},
+    DevCluster, parse_output,
+    output::{export, stdout_of},
     signal, spawn, wait_until, words,
 };
 use serde_json::json;
@@ -22,10 +22,10 @@ fn damage(file: &Path) {
 
 #[test]
 fn a_backup_holds_everything_and_comes_back() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let line = |n: u32| format!("k{n}\tvalue {n}\n");
     let lines: String = (0..3_000).map(line).collect();
-    let imported = dev.feed(&["import", "default", "-"], lines.as_bytes());
+    let imported = dev.run_with_stdin(&["import", "default", "-"], lines.as_bytes());
     assert!(imported.status.success());
     dev.ok(&["put", "default", "k1", "sibling"]);
     dev.ok(&["put", "default", "6279", "ff00", "--hex", "--ttl", "1h"]);
@@ -111,7 +111,7 @@ fn a_backup_holds_everything_and_comes_back() {
 
 #[test]
 fn a_restore_does_not_replace_what_is_written_while_it_runs() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let modes = ["lww", "siblings", "strong"];
     // The restore begins with this bucket, where w=3 makes it wait for the third node.
     dev.ok(&["bucket", "create", "all", "--w", "3"]);
@@ -126,13 +126,13 @@ fn a_restore_does_not_replace_what_is_written_while_it_runs() {
     put("before", "mistake");
     dev.ok(&["bucket", "drop", "all", "--yes"]);
     dev.node("stop", 3);
-    dev.let_writes_age();
+    dev.sleep_past_restore_margin();
     let mut restore = dev.command(&["restore", "b", "--replace"]);
     let restore = restore.stdout(Stdio::piped()).spawn().unwrap();
-    dev.insist(&["bucket", "show", "all"]);
+    dev.retry(&["bucket", "show", "all"]);
     put("during", "new");
     dev.node("start", 3);
-    let restored = ended(&restore.wait_with_output().unwrap()).json;
+    let restored = parse_output(&restore.wait_with_output().unwrap()).json;
     for (mode, at) in modes.into_iter().zip(2..) {
         assert_eq!(restored["buckets"][at]["kept"], 1, "{restored}");
         assert_eq!(dev.ok(&["get", mode, "before"]).values(), ["old"]);
@@ -142,7 +142,7 @@ fn a_restore_does_not_replace_what_is_written_while_it_runs() {
 
 #[test]
 fn a_restored_value_loses_against_a_write_that_the_restore_could_not_see() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     for bucket in ["old", "live"] {
         dev.ok(&["bucket", "create", bucket, "--mode", "lww"]);
         dev.ok(&["put", bucket, "deleted", "old"]);
@@ -166,7 +166,7 @@ fn a_restored_value_loses_against_a_write_that_the_restore_could_not_see() {
 
 #[test]
 fn a_target_that_fails_leaves_no_backup_that_seems_complete() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&["bucket", "create", "all", "--r", "3"]);
     dev.ok(&["put", "all", "k", "v", "--w", "3"]);
     let path = |name: &str| dev.dir.path().join(name);
@@ -189,7 +189,7 @@ fn a_target_that_fails_leaves_no_backup_that_seems_complete() {
     fs::create_dir(path("blocked/all.1.jsonl.gz")).unwrap();
     dev.node("start", 3);
     for (name, backup) in running {
-        let failed = ended(&backup.unwrap().wait_with_output().unwrap());
+        let failed = parse_output(&backup.unwrap().wait_with_output().unwrap());
         assert_ne!(failed.exit, 0);
         assert!(
             failed.json["error"]["message"]
@@ -206,7 +206,7 @@ fn a_target_that_fails_leaves_no_backup_that_seems_complete() {
 
 #[test]
 fn damage_is_named_and_the_rest_is_restored() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     // Lines that compress badly, so that there are several blocks.
     let line = |n: u32| {
         format!(
@@ -216,7 +216,7 @@ fn damage_is_named_and_the_rest_is_restored() {
     };
     let lines: String = (0..1_000).map(line).collect();
     assert!(
-        dev.feed(&["import", "default", "-"], lines.as_bytes())
+        dev.run_with_stdin(&["import", "default", "-"], lines.as_bytes())
             .status
             .success()
     );
@@ -273,7 +273,7 @@ fn damage_is_named_and_the_rest_is_restored() {
 
 #[test]
 fn an_interrupted_backup_is_continued() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let value = dev.dir.path().join("value");
     for n in 0..40_u32 {
         let mut bytes = vec![0; 1 << 20];
@@ -312,7 +312,7 @@ fn an_interrupted_backup_is_continued() {
     assert_eq!(dev.ok(&["backup", "verify", "b"]).json["keys"], 40);
 
     // The backup can be restored into a smaller cluster with fewer partitions.
-    let small = Dev::of(1);
+    let small = DevCluster::with_nodes(1);
     small.change_ring(&["resize", "128"]);
     let ring = small.ok(&["ring", "show"]).json;
     assert_eq!(ring["partitions"].as_array().unwrap().len(), 128);
@@ -339,13 +339,13 @@ fn an_interrupted_backup_is_continued() {
 
 #[test]
 fn siblings_of_more_than_8_mib_are_restored() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     // Each request moves all siblings, which takes a busy machine longer than the default timeout.
-    let patient = "--timeout=60s";
+    let long_timeout = "--timeout=60s";
     dev.ok(&["bucket", "create", "wide", "--siblings-max=113"]);
     for byte in b'a'..=b'i' {
-        let put = ["put", "wide", "k", "--file", "-", patient];
-        let output = dev.feed(&put, &vec![byte; 1 << 20]);
+        let put = ["put", "wide", "k", "--file", "-", long_timeout];
+        let output = dev.run_with_stdin(&put, &vec![byte; 1 << 20]);
         assert!(output.status.success(), "{output:?}");
     }
     // The key now exceeds the default limits of a bucket. Concurrent writes can cause the same
@@ -354,13 +354,13 @@ fn siblings_of_more_than_8_mib_are_restored() {
     dev.ok(&["backup", "b", "--bucket", "wide"]);
     dev.ok(&words("restore b --as copy"));
     let [copy, wide] =
-        ["copy", "wide"].map(|name| dev.ok(&["get", name, "k", patient]).values().concat());
+        ["copy", "wide"].map(|name| dev.ok(&["get", name, "k", long_timeout]).values().concat());
     assert!(copy == wide && copy.len() == 9 << 20);
 }
 
 #[test]
 fn an_import_reads_an_export_with_a_binary_key_first_or_a_very_long_line() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     // JSON writes each of these zeros as six bytes.
     let zeros = json!({ "value": "\0".repeat(768 << 10) });
     let lines = [
@@ -375,7 +375,7 @@ fn an_import_reads_an_export_with_a_binary_key_first_or_a_very_long_line() {
 
 #[test]
 fn fencing_tokens_rise_across_a_restore_also_for_locks_that_the_backup_lacks() {
-    let take = |dev: &Dev, lock: &str| {
+    let take = |dev: &DevCluster, lock: &str| {
         let taken = dev.ok(&["put", "locks", lock, "holder", "--if-absent"]);
         let version = taken.json["version"].as_u64().unwrap();
         dev.ok(&[
@@ -388,7 +388,7 @@ fn fencing_tokens_rise_across_a_restore_also_for_locks_that_the_backup_lacks() {
         version
     };
     let create = ["bucket", "create", "locks", "--mode", "strong"];
-    let old = Dev::start();
+    let old = DevCluster::start();
     old.ok(&create);
     old.ok(&["put", "locks", "held", "anna"]);
     old.ok(&["backup", "monday"]);
@@ -399,7 +399,7 @@ fn fencing_tokens_rise_across_a_restore_also_for_locks_that_the_backup_lacks() {
 
     // The same backup is restored twice: into a new bucket, and into one that is in use already.
     for is_in_use in [false, true] {
-        let new = Dev::start();
+        let new = DevCluster::start();
         if is_in_use {
             new.ok(&create);
             take(&new, "free");
@@ -420,25 +420,25 @@ fn fencing_tokens_rise_across_a_restore_also_for_locks_that_the_backup_lacks() {
 /// Merges can make a document larger than any write.
 #[test]
 fn a_document_larger_than_any_write_is_imported_and_restored() {
-    let dev = &Dev::start();
+    let dev = &DevCluster::start();
     let text = "x".repeat(3 << 20);
     let line = |value: serde_json::Value| {
         json!({"key": "big", "siblings": [{"value": value.to_string()}]}).to_string()
     };
     let whole = line(json!({"a": text, "b": {"c": null, "d": text}}));
-    let import = |line: &str| dev.feed(&words("import large -"), line.as_bytes());
+    let import = |line: &str| dev.run_with_stdin(&words("import large -"), line.as_bytes());
     dev.ok(&words("bucket create large --mode document"));
-    assert_eq!(ended(&import(&whole)).exit, 0);
+    assert_eq!(parse_output(&import(&whole)).exit, 0);
     dev.ok(&words("backup outgrown --bucket large"));
     dev.ok(&words("restore outgrown --as restored"));
     let restored: serde_json::Value =
-        serde_json::from_str(&printed(dev, "get restored big --value")).unwrap();
+        serde_json::from_str(&stdout_of(dev, "get restored big --value")).unwrap();
     assert!(line(restored) == whole);
 }
 
 #[test]
 fn a_backup_fails_if_its_base_becomes_unreadable_and_is_right_when_resumed() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     for line in [
         "bucket create last --feed 1h",
         "put last kept v",
@@ -458,9 +458,9 @@ fn a_backup_fails_if_its_base_becomes_unreadable_and_is_right_when_resumed() {
             std::thread::yield_now();
         }
         fs::rename(&index, &hidden).unwrap();
-        let ended = ended(&child.wait_with_output().unwrap());
+        let result = parse_output(&child.wait_with_output().unwrap());
         fs::rename(&hidden, &index).unwrap();
-        ended.exit == 1 && ended.json.to_string().contains("its base cannot be read")
+        result.exit == 1 && result.json.to_string().contains("its base cannot be read")
     });
     dev.ok(&backup);
     dev.ok(&words("restore next --bucket last --as copy"));

@@ -9,17 +9,17 @@ use std::{
 };
 
 use quorate_harness::{
-    Dev,
-    files::{files, tables},
+    DevCluster,
+    files::{list_files, sstables},
     on_each_engine,
-    output::{export, printed},
+    output::{export, stdout_of},
     quorate, wait_until, words,
 };
 
 const KEYS: usize = 100;
 
 /// Writes 2 MB that hardly compress, and waits until all replicas have them.
-fn fill(dev: &Dev, bucket: &str) {
+fn fill(dev: &DevCluster, bucket: &str) {
     let mut lines = String::new();
     for key in 0..KEYS {
         let mut bytes = [0; 10_000];
@@ -34,7 +34,7 @@ fn fill(dev: &Dev, bucket: &str) {
         }
         lines.push('\n');
     }
-    let imported = dev.feed(
+    let imported = dev.run_with_stdin(
         &["import", bucket, "-", "--format", "tsv"],
         lines.as_bytes(),
     );
@@ -42,20 +42,20 @@ fn fill(dev: &Dev, bucket: &str) {
     dev.ok(&["cluster", "wait-converged"]);
 }
 
-fn bytes(dev: &Dev, number: u16) -> u64 {
-    tables(dev, number).iter().map(|(bytes, _)| bytes).sum()
+fn sstable_bytes(dev: &DevCluster, number: u16) -> u64 {
+    sstables(dev, number).iter().map(|(bytes, _)| bytes).sum()
 }
 
 /// Damages a block of a node's largest table while the node is stopped.
-fn damage(dev: &Dev, number: u16) {
+fn damage(dev: &DevCluster, number: u16) {
     dev.node("stop", number);
-    let (bytes, path) = tables(dev, number).pop().unwrap();
+    let (bytes, path) = sstables(dev, number).pop().unwrap();
     let file = OpenOptions::new().write(true).open(path).unwrap();
     file.write_all_at(b"damage", bytes / 2).unwrap();
     dev.node("start", number);
 }
 
-fn wait_until_whole(dev: &Dev) {
+fn wait_until_whole(dev: &DevCluster) {
     wait_until("all copies are whole", || {
         dev.run(&["scrub", "--wait"]).result()?;
         let verified = dev.run(&["verify"]).result()?;
@@ -65,26 +65,26 @@ fn wait_until_whole(dev: &Dev) {
     });
 }
 
-fn gaps(dev: &Dev, number: usize) -> u64 {
+fn gap_count(dev: &DevCluster, number: usize) -> u64 {
     let status = dev.ok(&["cluster", "status"]).json;
     status["nodes"][number - 1]["gaps"].as_u64().unwrap()
 }
 
 on_each_engine!(compact_gives_back_dropped_and_expired_data_and_names_a_node_that_is_down);
 fn compact_gives_back_dropped_and_expired_data_and_names_a_node_that_is_down(engine: &str) {
-    let dev = Dev::with_engine(3, engine);
+    let dev = DevCluster::with_engine(3, engine);
     dev.ok(&["bucket", "create", "dropped"]);
     fill(&dev, "dropped");
     dev.ok(&["put", "default", "kept", "v", "--w", "3"]);
     dev.ok(&["compact"]);
-    assert!(bytes(&dev, 1) > 1_000_000);
+    assert!(sstable_bytes(&dev, 1) > 1_000_000);
     dev.ok(&["bucket", "drop", "dropped", "--yes"]);
     dev.ok(&["bucket", "create", "brief", "--ttl", "1s"]);
     fill(&dev, "brief");
     // A node removes expired values only after a margin for clock skew, so compaction is repeated.
     wait_until("the space is back", || {
         dev.ok(&["compact"]);
-        (1..=3).all(|number| bytes(&dev, number) < 300_000)
+        (1..=3).all(|number| sstable_bytes(&dev, number) < 300_000)
     });
     assert_eq!(dev.ok(&["get", "default", "kept"]).values(), ["v"]);
 
@@ -97,7 +97,7 @@ fn compact_gives_back_dropped_and_expired_data_and_names_a_node_that_is_down(eng
 
 on_each_engine!(damaged_blocks_are_rebuilt_once_the_other_replicas_are_up);
 fn damaged_blocks_are_rebuilt_once_the_other_replicas_are_up(engine: &str) {
-    let dev = Dev::with_engine(3, engine);
+    let dev = DevCluster::with_engine(3, engine);
     fill(&dev, "default");
     dev.ok(&["compact"]);
     dev.node("stop", 3);
@@ -107,7 +107,7 @@ fn damaged_blocks_are_rebuilt_once_the_other_replicas_are_up(engine: &str) {
     }
     dev.ok(&["scrub"]);
     wait_until("both tell of the loss", || {
-        gaps(&dev, 1) > 0 && gaps(&dev, 2) > 0
+        gap_count(&dev, 1) > 0 && gap_count(&dev, 2) > 0
     });
     wait_until("the log names the missing replica", || {
         let log = fs::read_to_string(dev.path("node1/node.log")).unwrap();
@@ -115,7 +115,7 @@ fn damaged_blocks_are_rebuilt_once_the_other_replicas_are_up(engine: &str) {
             .any(|line| line.contains("cannot be rebuilt") && line.contains("n3"))
     });
     wait_until("the status names the missing replica", || {
-        printed(&dev, "cluster status")
+        stdout_of(&dev, "cluster status")
             .contains("the refill on n1 waits for n3, which is unreachable")
     });
     // Keys outside the lost token range remain available. Which keys those are depends on the ring's
@@ -136,16 +136,16 @@ fn damaged_blocks_are_rebuilt_once_the_other_replicas_are_up(engine: &str) {
         let verified = dev.run(&["verify"]);
         verified.exit == 0 && verified.json["records"] == 3 * (KEYS + 1)
     });
-    assert_eq!((gaps(&dev, 1), gaps(&dev, 2)), (0, 0));
+    assert_eq!((gap_count(&dev, 1), gap_count(&dev, 2)), (0, 0));
 }
 
 on_each_engine!(a_single_node_with_a_full_disk_says_so_and_takes_deletes);
 fn a_single_node_with_a_full_disk_says_so_and_takes_deletes(engine: &str) {
-    let dev = Dev::with_engine(1, engine);
+    let dev = DevCluster::with_engine(1, engine);
     dev.ok(&["bucket", "create", "locks", "--mode", "strong"]);
     dev.ok(&["put", "locks", "k", "v"]);
     dev.node("stop", 1);
-    dev.set(1, "disk_free_min", Some("1000PiB"));
+    dev.set_config(1, "disk_free_min", Some("1000PiB"));
     dev.node("start", 1);
     wait_until("a put is refused for lack of space", || {
         dev.run(&["put", "locks", "k", "v"]).json["error"]["limit"] == "disk_full"
@@ -155,13 +155,13 @@ fn a_single_node_with_a_full_disk_says_so_and_takes_deletes(engine: &str) {
 
 on_each_engine!(single_node_rejects_reads_of_lost_keys_until_the_loss_is_accepted);
 fn single_node_rejects_reads_of_lost_keys_until_the_loss_is_accepted(engine: &str) {
-    let dev = Dev::with_engine(1, engine);
+    let dev = DevCluster::with_engine(1, engine);
     fill(&dev, "default");
     dev.ok(&["compact"]);
     damage(&dev, 1);
     wait_until("the status names the remedy", || {
         dev.run(&["scrub"]);
-        printed(&dev, "cluster status").contains("accept-loss n1")
+        stdout_of(&dev, "cluster status").contains("accept-loss n1")
     });
     let get = |key: &usize| dev.run(&["get", "default", &key.to_string()]).exit;
     let lost: Vec<_> = (0..KEYS).filter(|key| get(key) != 0).collect();
@@ -172,17 +172,17 @@ fn single_node_rejects_reads_of_lost_keys_until_the_loss_is_accepted(engine: &st
     );
     dev.ok(&words("accept-loss n1 --yes"));
     wait_until("the lost keys are absent", || {
-        gaps(&dev, 1) == 0 && lost.iter().all(|key| get(key) == 3)
+        gap_count(&dev, 1) == 0 && lost.iter().all(|key| get(key) == 3)
     });
 }
 
 on_each_engine!(a_lost_end_of_the_write_ahead_log_is_detected_and_rebuilt);
 fn a_lost_end_of_the_write_ahead_log_is_detected_and_rebuilt(engine: &str) {
-    let dev = Dev::with_engine(3, engine);
+    let dev = DevCluster::with_engine(3, engine);
     fill(&dev, "default");
     let before = export(&dev, "default");
     dev.node("kill", 1);
-    let mut logs = files(&dev, 1, |path| {
+    let mut logs = list_files(&dev, 1, |path| {
         path.extension()
             .is_some_and(|kind| kind == "jnl" || kind == "log")
     });
@@ -201,13 +201,13 @@ on_each_engine!(
     a_full_file_system_takes_deletes_and_recovers_without_a_restart
 );
 fn a_full_file_system_takes_deletes_and_recovers_without_a_restart(engine: &str) {
-    let dev = Dev::with_engine(1, engine);
+    let dev = DevCluster::with_engine(1, engine);
     dev.ok(&words("put default kept v"));
     dev.ok(&words("put default deleted v"));
     dev.ok(&words("put default other v"));
     dev.node("stop", 1);
-    dev.set(1, "disk_free_min", Some("520MiB"));
-    dev.set(1, "data_dir", Some("small/data"));
+    dev.set_config(1, "disk_free_min", Some("520MiB"));
+    dev.set_config(1, "data_dir", Some("small/data"));
     let script = "cd quorate-dev/node1 && mkdir small && mount -t tmpfs -o size=650m none small && \
         cp -r data small && \"$0\" dev node start 1 --dir ..";
     let mut start = dev.program(Path::new("unshare"));
@@ -234,7 +234,7 @@ fn a_full_file_system_takes_deletes_and_recovers_without_a_restart(engine: &str)
         assert_eq!(dev.ok(&words("get default kept")).values(), ["v"]);
     }
     ballast.set_len(0).unwrap();
-    dev.insist(&words("put default later v"));
+    dev.retry(&words("put default later v"));
     assert_eq!(dev.ok(&words("get default kept")).values(), ["v"]);
     assert_eq!(dev.run(&words("get default deleted")).exit, 3);
     assert_eq!(dev.log(1).matches("opened the data directory").count(), 2);

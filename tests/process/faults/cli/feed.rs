@@ -2,10 +2,10 @@
 
 use std::{fs, process::Stdio};
 
-use quorate_harness::{Dev, ended, http::metrics, signal, wait_until, words};
+use quorate_harness::{DevCluster, parse_output, http::metrics, signal, wait_until, words};
 
 /// Returns the sorted lines that a command prints.
-fn lines(dev: &Dev, line: &str) -> Vec<String> {
+fn lines(dev: &DevCluster, line: &str) -> Vec<String> {
     let output = dev.output(&words(line));
     assert!(output.status.success(), "{line}: {output:?}");
     let mut lines: Vec<_> = String::from_utf8(output.stdout)
@@ -18,15 +18,15 @@ fn lines(dev: &Dev, line: &str) -> Vec<String> {
     lines
 }
 
-fn fill(dev: &Dev, keys: usize) {
+fn fill(dev: &DevCluster, keys: usize) {
     let text: String = (0..keys).map(|n| n.to_string() + "\tfirst\n").collect();
-    let imported = ended(&dev.feed(&words("import default - --format tsv"), text.as_bytes()));
+    let imported = parse_output(&dev.run_with_stdin(&words("import default - --format tsv"), text.as_bytes()));
     assert_eq!(imported.json["imported"], keys);
 }
 
 #[test]
 fn a_feed_prints_the_bucket_and_goes_on_from_its_cursor_file() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     fill(&dev, 2_500);
     dev.refused(2, "invalid_argument", &words("feed default"));
     dev.ok(&words("bucket set default --feed 1h"));
@@ -67,13 +67,13 @@ fn a_feed_prints_the_bucket_and_goes_on_from_its_cursor_file() {
 
 #[test]
 fn a_feed_leaves_a_partitioned_node_and_fails_if_no_node_has_a_majority() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&words("bucket set default --feed 1h"));
     dev.ok(&words("put default k value"));
     let follow = "feed default --until-current --cursor-file cursor";
     assert_eq!(lines(&dev, follow).len(), 1);
     dev.ok(&words("dev cut n3"));
-    dev.insist(&words("put default after value"));
+    dev.retry(&words("put default after value"));
     let from_cut_node = format!("{follow} --node {}", dev.address(3));
     assert!(format!("{:?}", lines(&dev, &from_cut_node)).contains("after"));
     dev.node("kill", 2);
@@ -85,7 +85,7 @@ fn a_feed_leaves_a_partitioned_node_and_fails_if_no_node_has_a_majority() {
 
 #[test]
 fn a_backup_with_a_feed_lists_nothing_and_misses_nothing() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&words("bucket set default --feed 1h"));
     fill(&dev, 500);
     dev.ok(&words("repair --wait"));
@@ -128,7 +128,7 @@ fn a_backup_with_a_feed_lists_nothing_and_misses_nothing() {
 
 #[test]
 fn commands_under_a_lock_take_turns_and_one_that_loses_it_is_stopped() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&words("bucket create locks --mode strong"));
     dev.refused(2, "invalid_argument", &words("lock default job -- true"));
     let under_lock = |script: &str| {
@@ -159,7 +159,7 @@ fn commands_under_a_lock_take_turns_and_one_that_loses_it_is_stopped() {
         .spawn()
         .unwrap();
     // The version rises with each renewal.
-    let first = dev.insist(&words("get locks job"))["version"].as_u64();
+    let first = dev.retry(&words("get locks job"))["version"].as_u64();
     wait_until("the lock is renewed", || {
         dev.ok(&words("get locks job")).json["version"].as_u64() > first
     });
@@ -174,6 +174,6 @@ fn commands_under_a_lock_take_turns_and_one_that_loses_it_is_stopped() {
         "the lease ends"
     );
     signal(holder.id(), "CONT");
-    let stopped = ended(&holder.wait_with_output().unwrap());
+    let stopped = parse_output(&holder.wait_with_output().unwrap());
     assert_eq!((stopped.exit, stopped.code()), (6, "conflict"));
 }

@@ -6,11 +6,11 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use quorate_harness::{Dev, ended, quorate, run_in, signal, wait_until};
+use quorate_harness::{DevCluster, parse_output, quorate, run_in, signal, wait_until};
 use serde_json::Value;
 
 /// Starts a node of a dev cluster as a child of the test, with its log sent to `log`.
-fn serve(dev: &Dev, number: u16, log: Stdio) -> Child {
+fn serve(dev: &DevCluster, number: u16, log: Stdio) -> Child {
     let config = format!("quorate-dev/node{number}/node.toml");
     let mut serve = dev.command(&["serve", "--config", &config]);
     let serve = serve.env("QUORATE_LOG", "trace").stdin(Stdio::null());
@@ -19,7 +19,7 @@ fn serve(dev: &Dev, number: u16, log: Stdio) -> Child {
 
 #[test]
 fn a_log_that_cannot_be_written_costs_log_lines_only() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     for number in 1..=3 {
         dev.node("stop", number);
     }
@@ -52,7 +52,7 @@ fn a_log_that_cannot_be_written_costs_log_lines_only() {
 
 #[test]
 fn a_low_limit_of_open_files_is_raised_or_named() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.node("stop", 1);
     let serve = |limit: &str| {
         let mut shell = Command::new("sh");
@@ -64,7 +64,7 @@ fn a_low_limit_of_open_files_is_raised_or_named() {
         shell.stderr(Stdio::null());
         shell
     };
-    let refused = ended(&serve("-n").output().unwrap());
+    let refused = parse_output(&serve("-n").output().unwrap());
     assert_eq!(refused.exit, 1);
     let message = refused.json["error"]["message"].as_str().unwrap();
     assert!(message.contains("may open 64 files"), "{message}");
@@ -82,7 +82,7 @@ fn a_low_limit_of_open_files_is_raised_or_named() {
 
 #[test]
 fn a_cluster_whose_volumes_are_missing_is_not_founded_again() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     dev.ok(&["put", "default", "k", "v"]);
     dev.ok(&["dev", "stop"]);
     fs::rename(dev.path("node1/data"), dev.path("volume")).unwrap();
@@ -121,7 +121,7 @@ fn a_cluster_whose_volumes_are_missing_is_not_founded_again() {
 
 #[test]
 fn a_fresh_cluster_has_the_ports_of_the_old_one() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&["put", "default", "k", "v"]);
     dev.ok(&["dev", "--fresh", "--detach"]);
     let status = dev.ok(&["cluster", "status"]);
@@ -131,7 +131,7 @@ fn a_fresh_cluster_has_the_ports_of_the_old_one() {
 
 #[test]
 fn a_node_without_its_data_remembers_whom_to_ask() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let config = dev.path("node2/node.toml");
     let record = dev.path("node2/node.joined");
     wait_until("the addresses are recorded", || {
@@ -144,12 +144,12 @@ fn a_node_without_its_data_remembers_whom_to_ask() {
     fs::write(&config, text.split("[[members]]").next().unwrap()).unwrap();
     fs::remove_dir_all(dev.path("node2/data")).unwrap();
     dev.node("start", 2);
-    dev.insist(&["put", "default", "k", "v", "--w", "3"]);
+    dev.retry(&["put", "default", "k", "v", "--w", "3"]);
 }
 
 #[test]
 fn a_node_that_moved_and_lost_its_disk_may_return_to_its_listed_address() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let config = dev.path("node2/node.toml");
     let listed = fs::read_to_string(&config).unwrap();
     let old = dev.address(2);
@@ -160,7 +160,7 @@ fn a_node_that_moved_and_lost_its_disk_may_return_to_its_listed_address() {
         fs::remove_dir_all(dev.path("node2/data")).unwrap();
         fs::write(&config, text).unwrap();
         dev.node("start", 2);
-        dev.insist(&["put", "default", "k", "v", "--w", "3"]);
+        dev.retry(&["put", "default", "k", "v", "--w", "3"]);
         let status = dev.ok(&["cluster", "status"]);
         assert_eq!(status.json["nodes"][1]["address"], **address);
     }
@@ -168,7 +168,7 @@ fn a_node_that_moved_and_lost_its_disk_may_return_to_its_listed_address() {
 
 #[test]
 fn certificates_end_are_warned_of_and_renewed() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let row = || dev.ok(&["cluster", "status"]).json["nodes"][0].clone();
     let expires = |json: &Value| json["certificate_expires"].as_str().map(str::to_owned);
     wait_until("the end is told", || expires(&row()).is_some());
@@ -181,7 +181,7 @@ fn certificates_end_are_warned_of_and_renewed() {
     wait_until("the new end is told", || {
         expires(&row()).as_ref() == Some(&end)
     });
-    let table = dev.plain(&["cluster", "status"]).output().unwrap();
+    let table = dev.text_command(&["cluster", "status"]).output().unwrap();
     let table = String::from_utf8(table.stdout).unwrap();
     assert!(
         table.contains("a certificate of n1 expires in 4 days"),
@@ -200,7 +200,7 @@ fn certificates_end_are_warned_of_and_renewed() {
 
 #[test]
 fn a_node_that_has_left_is_not_missed() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let names = || {
         let status = dev.ok(&["cluster", "status"]);
         let nodes = status.json["nodes"].as_array().unwrap().iter();
@@ -228,7 +228,7 @@ fn a_node_that_has_left_is_not_missed() {
 
 #[test]
 fn one_node_goes_on_when_the_others_are_lost_and_they_may_come_back() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     dev.node("kill", 2);
     dev.node("kill", 3);
@@ -255,8 +255,8 @@ fn one_node_goes_on_when_the_others_are_lost_and_they_may_come_back() {
     assert_eq!(dev.ok(&["get", "default", "k", "--r", "1"]).values(), ["v"]);
 
     dev.node("start", 2);
-    dev.insist(&["ring", "stage", "join", "n2"]);
-    wait_until("n2 has given away what it held", || dev.commit().result());
+    dev.retry(&["ring", "stage", "join", "n2"]);
+    wait_until("n2 has given away what it held", || dev.commit_ring().result());
     dev.ok(&["ring", "wait"]);
     assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
 }
@@ -264,7 +264,7 @@ fn one_node_goes_on_when_the_others_are_lost_and_they_may_come_back() {
 /// After the second change, no configuration names the node, and it still takes itself for a member.
 #[test]
 fn a_node_that_was_given_up_long_ago_can_join_again() {
-    let dev = Dev::of(4);
+    let dev = DevCluster::with_nodes(4);
     dev.wait_until_settled();
     dev.ok(&["put", "default", "key", "v", "--w", "3"]);
     dev.node("kill", 4);
@@ -272,12 +272,12 @@ fn a_node_that_was_given_up_long_ago_can_join_again() {
     dev.change_ring(&["weight", "n1", "2"]);
     dev.node("start", 4);
     let join = ["ring", "stage", "join", "n4"];
-    wait_until("n4 has asked to join", || dev.through(1, &join).result());
-    let plan = dev.through(1, &["ring", "plan"]).json;
+    wait_until("n4 has asked to join", || dev.run_on(1, &join).result());
+    let plan = dev.run_on(1, &["ring", "plan"]).json;
     let commit = ["ring", "commit", plan["digest"].as_str().unwrap()];
-    wait_until("n4 is empty", || dev.through(1, &commit).result());
-    let waited = dev.through(1, &["ring", "wait", "--timeout", "4m"]);
+    wait_until("n4 is empty", || dev.run_on(1, &commit).result());
+    let waited = dev.run_on(1, &["ring", "wait", "--timeout", "4m"]);
     waited.result().unwrap();
-    let got = dev.through(4, &["get", "default", "key", "--r", "3"]);
+    let got = dev.run_on(4, &["get", "default", "key", "--r", "3"]);
     assert_eq!(got.values(), ["v"]);
 }

@@ -7,11 +7,11 @@ use std::{
     process::{Child, Stdio},
 };
 
-use quorate_harness::{Dev, ended, output::export, wait_until, words};
+use quorate_harness::{DevCluster, parse_output, output::export, wait_until, words};
 
 const KEYS: usize = 3_000;
 
-fn lines(keys: usize) -> String {
+fn tsv_lines(keys: usize) -> String {
     let mut text = String::new();
     for number in 0..keys {
         writeln!(text, "{number}\t{}", number * 7).unwrap();
@@ -20,8 +20,8 @@ fn lines(keys: usize) -> String {
 }
 
 /// Checks that the bucket has exactly these lines, and so no siblings.
-fn assert_has(dev: &Dev, bucket: &str, lines: &str) {
-    let exported = dev.plain(&["export", bucket, "--format", "tsv"]).output();
+fn assert_exports(dev: &DevCluster, bucket: &str, lines: &str) {
+    let exported = dev.text_command(&["export", bucket, "--format", "tsv"]).output();
     let exported = String::from_utf8(exported.unwrap().stdout).unwrap();
     let [found, expected] = [exported.as_str(), lines].map(|text| {
         let mut lines: Vec<&str> = text.lines().collect();
@@ -37,7 +37,7 @@ fn assert_has(dev: &Dev, bucket: &str, lines: &str) {
 }
 
 /// Starts an import into `default`, and waits until it has written its first line.
-fn begin(dev: &Dev, args: &[&str]) -> Child {
+fn start_import(dev: &DevCluster, args: &[&str]) -> Child {
     let child = dev.command(args).stdout(Stdio::piped()).spawn().unwrap();
     wait_until("the load has begun", || {
         let bucket = dev.ok(&words("bucket show default")).json;
@@ -49,11 +49,11 @@ fn begin(dev: &Dev, args: &[&str]) -> Child {
 
 #[test]
 fn an_import_fails_if_its_file_changes() {
-    let dev = Dev::of(1);
-    fs::write(dev.dir.path().join("in"), lines(KEYS)).unwrap();
-    let child = begin(&dev, &words("import default in --concurrency 1"));
-    fs::write(dev.dir.path().join("in"), lines(1)).unwrap();
-    let failed = ended(&child.wait_with_output().unwrap());
+    let dev = DevCluster::with_nodes(1);
+    fs::write(dev.dir.path().join("in"), tsv_lines(KEYS)).unwrap();
+    let child = start_import(&dev, &words("import default in --concurrency 1"));
+    fs::write(dev.dir.path().join("in"), tsv_lines(1)).unwrap();
+    let failed = parse_output(&child.wait_with_output().unwrap());
     assert!(
         failed.json.to_string().contains("has changed"),
         "{failed:?}"
@@ -62,8 +62,8 @@ fn an_import_fails_if_its_file_changes() {
 
 #[test]
 fn a_killed_restore_checks_every_key_again() {
-    let dev = Dev::start();
-    let text = lines(8 * KEYS);
+    let dev = DevCluster::start();
+    let text = tsv_lines(8 * KEYS);
     fs::write(dev.dir.path().join("in"), &text).unwrap();
     dev.ok(&words("import default in"));
     dev.ok(&words("backup saved"));
@@ -74,7 +74,7 @@ fn a_killed_restore_checks_every_key_again() {
             .spawn()
             .unwrap();
         wait_until("a part is restored", || {
-            let listed = dev.plain(&words("keys copy --limit 1")).output().unwrap();
+            let listed = dev.text_command(&words("keys copy --limit 1")).output().unwrap();
             restored = String::from_utf8(listed.stdout).unwrap();
             !restored.trim().is_empty()
         });
@@ -93,12 +93,12 @@ fn a_killed_restore_checks_every_key_again() {
         dev.ok(&words("restore saved --as copy")).json["keys"],
         8 * KEYS
     );
-    assert_has(&dev, "copy", &text);
+    assert_exports(&dev, "copy", &text);
     dev.refused(6, "conflict", &words("restore saved --as copy"));
 }
 
 /// Kills the only node, and runs `act` while its disk is full. Then kills it again, and gives it room.
-fn with_full_disk(dev: &Dev, act: impl FnOnce()) {
+fn with_full_disk(dev: &DevCluster, act: impl FnOnce()) {
     dev.node("kill", 1);
     let config = dev.path("node1/node.toml");
     let settings = fs::read_to_string(&config).unwrap();
@@ -116,41 +116,41 @@ fn with_full_disk(dev: &Dev, act: impl FnOnce()) {
 
 #[test]
 fn an_import_goes_on_after_a_killed_node_and_a_full_disk() {
-    let dev = Dev::of(1);
-    let text = lines(KEYS);
+    let dev = DevCluster::with_nodes(1);
+    let text = tsv_lines(KEYS);
     fs::write(dev.dir.path().join("in"), &text).unwrap();
     let import = words("import default in --format tsv --concurrency 1");
-    let mut child = begin(&dev, &import);
+    let mut child = start_import(&dev, &import);
     with_full_disk(&dev, || {
         child.kill().unwrap();
         child.wait().unwrap();
     });
     assert_eq!(dev.ok(&import[..5]).json["imported"], KEYS);
-    assert_has(&dev, "default", &text);
+    assert_exports(&dev, "default", &text);
 }
 
 #[test]
 fn a_swap_changes_nothing_and_goes_on_after_kills_and_a_full_disk() {
-    let dev = Dev::of(1);
-    let text = lines(KEYS);
+    let dev = DevCluster::with_nodes(1);
+    let text = tsv_lines(KEYS);
     fs::write(dev.dir.path().join("in"), &text).unwrap();
     dev.ok(&words("put default old 1"));
     let import = words("import default in --format tsv --swap --concurrency 1");
-    let mut child = begin(&dev, &import);
+    let mut child = start_import(&dev, &import);
     with_full_disk(&dev, || {
         child.kill().unwrap();
         child.wait().unwrap();
-        assert_has(&dev, "default", "old\t1");
+        assert_exports(&dev, "default", "old\t1");
     });
     assert_eq!(dev.ok(&import[..6]).json["swapped"], true);
-    assert_has(&dev, "default", &text);
+    assert_exports(&dev, "default", &text);
 }
 
 #[test]
 fn a_full_disk_deletes_a_cancelled_load_and_cancels_a_failed_one() {
-    let dev = Dev::of(1);
-    fs::write(dev.dir.path().join("in"), lines(KEYS)).unwrap();
-    let mut child = begin(
+    let dev = DevCluster::with_nodes(1);
+    fs::write(dev.dir.path().join("in"), tsv_lines(KEYS)).unwrap();
+    let mut child = start_import(
         &dev,
         &words("import default in --format tsv --swap --concurrency 1"),
     );
@@ -164,33 +164,33 @@ fn a_full_disk_deletes_a_cancelled_load_and_cancels_a_failed_one() {
                 .contains("removed records of dropped buckets")
         });
         // Each refused line waits for its timeout, so this file is short.
-        fs::write(dev.dir.path().join("in"), lines(3)).unwrap();
+        fs::write(dev.dir.path().join("in"), tsv_lines(3)).unwrap();
         let failed = dev.run(&words("import default in --format tsv --swap --timeout 3s"));
         assert_eq!(failed.json["swapped"], false, "{}", failed.json);
     });
-    assert_has(&dev, "default", "");
+    assert_exports(&dev, "default", "");
     assert!(dev.ok(&words("bucket show default")).json["loads"]["open"].is_null());
 }
 
 #[test]
 fn an_export_has_each_key_once_also_if_a_replica_is_behind() {
-    let dev = Dev::start();
-    let text = lines(KEYS);
+    let dev = DevCluster::start();
+    let text = tsv_lines(KEYS);
     let import = |text: &str| {
-        let output = dev.feed(&words("import default - --format tsv"), text.as_bytes());
+        let output = dev.run_with_stdin(&words("import default - --format tsv"), text.as_bytes());
         assert!(output.status.success(), "{output:?}");
     };
-    import(&lines(KEYS / 2).replace("0\n", "older\n"));
+    import(&tsv_lines(KEYS / 2).replace("0\n", "older\n"));
     dev.node("kill", 3);
     import(&text);
     dev.node("kill", 1);
     dev.node("start", 3);
-    assert_has(&dev, "default", &text);
+    assert_exports(&dev, "default", &text);
 }
 
 #[test]
 fn an_import_needs_less_memory_than_its_input() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     let mut import = dev.command(&words("import default - --format tsv"));
     let mut child = import
         .stdin(Stdio::piped())
@@ -205,7 +205,7 @@ fn an_import_needs_less_memory_than_its_input() {
     let status = fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
     drop(input);
     assert_eq!(
-        ended(&child.wait_with_output().unwrap()).json["imported"],
+        parse_output(&child.wait_with_output().unwrap()).json["imported"],
         300
     );
     let peak = status.split_once("VmHWM:").unwrap().1;

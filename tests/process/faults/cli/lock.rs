@@ -2,21 +2,21 @@
 
 use std::{path::Path, process::Command};
 
-use quorate_harness::{Dev, Dialogue, bash, signal, wait_until, words};
+use quorate_harness::{DevCluster, JsonRepl, bash, signal, wait_until, words};
 
 /// Prints the ids of its parent, and of a child that ignores SIGTERM and has left the session.
-const STUBBORN: &str = "trap '' TERM; setsid sleep 600 & echo [$PPID,$!]; wait";
+const SIGTERM_IGNORING_SCRIPT: &str = "trap '' TERM; setsid sleep 600 & echo [$PPID,$!]; wait";
 
-fn under_lock(dev: &Dev, key: &str, script: &str) -> Command {
+fn under_lock(dev: &DevCluster, key: &str, script: &str) -> Command {
     dev.command(&["lock", "locks", key, "--", "sh", "-c", script])
 }
 
 #[test]
 fn no_signal_lets_a_command_outlive_its_lock() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&words("bucket create locks --mode strong"));
     let holders = ["KILL", "STOP", "ILL", "watchdog"].map(|case| {
-        let mut holder = Dialogue::start(&mut under_lock(&dev, case, STUBBORN));
+        let mut holder = JsonRepl::start(&mut under_lock(&dev, case, SIGTERM_IGNORING_SCRIPT));
         let [watchdog, child]: [u32; 2] = serde_json::from_value(holder.answer()).unwrap();
         match case {
             "watchdog" => signal(watchdog, "KILL"),
@@ -29,7 +29,7 @@ fn no_signal_lets_a_command_outlive_its_lock() {
         wait_until(case, || !Path::new(&format!("/proc/{child}/cwd")).exists());
         signal(holder.pid(), "CONT");
         assert_eq!(
-            holder.end(),
+            holder.wait_for_exit(),
             ["STOP", "watchdog"].contains(&case).then_some(6),
             "{case}"
         );
@@ -43,19 +43,19 @@ fn no_signal_lets_a_command_outlive_its_lock() {
         ("40", "TERM"),
     ] {
         let script = format!("trap 'exit 9' {received}; echo 0; while :; do sleep 0.1; done");
-        let mut holder = Dialogue::start(&mut under_lock(&dev, "caught", &script));
+        let mut holder = JsonRepl::start(&mut under_lock(&dev, "caught", &script));
         holder.answer();
         signal(holder.pid(), sent);
-        assert_eq!(holder.end(), Some(9), "{sent}");
+        assert_eq!(holder.wait_for_exit(), Some(9), "{sent}");
         assert_eq!(dev.run(&words("get locks caught")).exit, 3, "{sent}");
     }
 
     let line = "exec nohup quorate lock locks nohup -- sh -c 'kill -HUP $$; cat'";
-    let mut holder = Dialogue::start(&mut bash(dev.dir.path(), line));
-    assert_eq!(holder.ask("1"), 1);
+    let mut holder = JsonRepl::start(&mut bash(dev.dir.path(), line));
+    assert_eq!(holder.call("1"), 1);
     signal(holder.pid(), "HUP");
-    assert_eq!(holder.ask("2"), 2);
-    assert_eq!(holder.end(), Some(0));
+    assert_eq!(holder.call("2"), 2);
+    assert_eq!(holder.wait_for_exit(), Some(0));
     dev.refused(
         2,
         "invalid_argument",

@@ -5,14 +5,14 @@ use std::{
     time::Instant,
 };
 
-use quorate_harness::{Dev, Dialogue, spawn, wait_until};
+use quorate_harness::{DevCluster, JsonRepl, spawn, wait_until};
 use serde_json::Value;
 
 #[test]
 fn an_import_outlives_a_node_and_the_last_line_of_a_key_stays() {
     const KEYS: usize = 1_000;
     const ROUNDS: usize = 4;
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let line = |n: usize| format!("k{}\t{}{}\n", n % KEYS, "x".repeat(100), n / KEYS);
     let lines: Vec<String> = (0..KEYS * ROUNDS).map(line).collect();
     let mut import = spawn(&mut dev.command(&["import", "default", "-", "--format", "tsv"]));
@@ -22,9 +22,9 @@ fn an_import_outlives_a_node_and_the_last_line_of_a_key_stays() {
     dev.node("kill", 2);
     stdin.write_all(rest.concat().as_bytes()).unwrap();
     drop(stdin);
-    let ended = import.wait_with_output().unwrap();
-    let json: Value = serde_json::from_slice(&ended.stdout).unwrap();
-    assert_eq!(ended.status.code(), Some(0), "{json}");
+    let result = import.wait_with_output().unwrap();
+    let json: Value = serde_json::from_slice(&result.stdout).unwrap();
+    assert_eq!(result.status.code(), Some(0), "{json}");
     assert_eq!(
         (&json["imported"], &json["failed"]),
         (&lines.len().into(), &0.into())
@@ -38,14 +38,14 @@ fn an_import_outlives_a_node_and_the_last_line_of_a_key_stays() {
         let exported = dev.output(&["export", "default", "--format", "tsv"]);
         let mut exported: Vec<_> = exported.stdout.split_inclusive(|b| *b == b'\n').collect();
         exported.sort_unstable();
-        let mut wanted: Vec<_> = expected
+        let mut expected_lines: Vec<_> = expected
             .as_bytes()
             .split_inclusive(|b| *b == b'\n')
             .collect();
-        wanted.sort_unstable();
-        assert!(exported == wanted, "{} of {KEYS} values", exported.len());
+        expected_lines.sort_unstable();
+        assert!(exported == expected_lines, "{} of {KEYS} values", exported.len());
         let again = lines.concat();
-        let again = dev.feed(
+        let again = dev.run_with_stdin(
             &["import", "default", "-", "--format", "tsv"],
             again.as_bytes(),
         );
@@ -56,50 +56,50 @@ fn an_import_outlives_a_node_and_the_last_line_of_a_key_stays() {
     let mut keys = spawn(&mut dev.command(&["export", "default", "--format", "tsv"]));
     drop(keys.stdout.take());
     assert_eq!(keys.wait().unwrap().code(), Some(0));
-    let mut said = String::new();
-    keys.stderr.unwrap().read_to_string(&mut said).unwrap();
-    assert_eq!(said, "");
+    let mut printed = String::new();
+    keys.stderr.unwrap().read_to_string(&mut printed).unwrap();
+    assert_eq!(printed, "");
 }
 
 #[test]
 fn a_shell_notices_that_its_node_was_killed_and_came_back() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let pinned = ["--node", &dev.address(1), "--pin", "shell"];
-    let mut shell = Dialogue::start(&mut dev.command(&pinned));
-    assert_eq!(shell.ask("put default k v --w 3")["exit"], 0);
+    let mut shell = JsonRepl::start(&mut dev.command(&pinned));
+    assert_eq!(shell.call("put default k v --w 3")["exit"], 0);
     dev.node("kill", 1);
-    assert_eq!(shell.ask("get default k --timeout 300ms")["exit"], 5);
+    assert_eq!(shell.call("get default k --timeout 300ms")["exit"], 5);
     dev.node("start", 1);
     let began = Instant::now();
     wait_until("the shell reconnects", || {
-        shell.ask("get default k --r 1 --timeout 300ms")["exit"] == 0
+        shell.call("get default k --r 1 --timeout 300ms")["exit"] == 0
     });
     let waited = began.elapsed();
-    assert_eq!(shell.end(), Some(0));
+    assert_eq!(shell.wait_for_exit(), Some(0));
 
     // The shell must also reconnect if its connection was idle while the node restarted.
-    let mut shell = Dialogue::start(&mut dev.command(&pinned));
-    assert_eq!(shell.ask("get default k")["exit"], 0);
+    let mut shell = JsonRepl::start(&mut dev.command(&pinned));
+    assert_eq!(shell.call("get default k")["exit"], 0);
     dev.node("kill", 1);
     dev.node("start", 1);
     let began = Instant::now();
     wait_until("the shell reconnects", || {
-        shell.ask("get default k --r 1")["exit"] == 0
+        shell.call("get default k --r 1")["exit"] == 0
     });
     eprintln!(
         "answered again after {waited:?}, unasked after {:?}",
         began.elapsed()
     );
-    assert_eq!(shell.end(), Some(0));
+    assert_eq!(shell.wait_for_exit(), Some(0));
 }
 
 #[test]
 fn a_write_of_unknown_outcome_is_repeated_by_the_id_it_names() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let pinned = ["--node", &dev.address(1), "--pin", "shell"];
-    let mut shell = Dialogue::start(&mut dev.command(&pinned));
-    assert_eq!(shell.ask("put default k v --w 3")["exit"], 0);
-    let seen = shell.ask("get default k");
+    let mut shell = JsonRepl::start(&mut dev.command(&pinned));
+    assert_eq!(shell.call("put default k v --w 3")["exit"], 0);
+    let seen = shell.call("get default k");
     let context = seen["context"].as_str().unwrap();
     let put = format!("put default k w --context {context}");
     // If n1 notices the pause before the put arrives, it refuses the put (exit code 5), and nothing is
@@ -107,7 +107,7 @@ fn a_write_of_unknown_outcome_is_repeated_by_the_id_it_names() {
     let unknown = wait_until("a put has an unknown outcome", || {
         dev.node("pause", 2);
         dev.node("pause", 3);
-        let answer = shell.ask(&format!("{put} --timeout 500ms"));
+        let answer = shell.call(&format!("{put} --timeout 500ms"));
         dev.node("resume", 2);
         dev.node("resume", 3);
         (answer["exit"] != 5).then_some(answer)
@@ -117,9 +117,9 @@ fn a_write_of_unknown_outcome_is_repeated_by_the_id_it_names() {
     assert!(!message.contains("nothing was applied"), "{message}");
     let id = unknown["error"]["op_id"].as_str().unwrap();
     assert!(message.contains(&format!("--op-id {id}")), "{message}");
-    let again = shell.ask(&format!("{put} --op-id {id}"));
+    let again = shell.call(&format!("{put} --op-id {id}"));
     assert_eq!(again["exit"], 0, "{again}");
-    let got = shell.ask("get default k --r 3");
+    let got = shell.call("get default k --r 3");
     let siblings = got["siblings"].as_array().unwrap();
     assert_eq!(siblings.len(), 1, "{got}");
     assert_eq!(siblings[0]["value"], "w");

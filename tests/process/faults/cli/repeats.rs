@@ -8,8 +8,8 @@ use std::{
 };
 
 use quorate_harness::{
-    Dev,
-    output::{export, lines},
+    DevCluster,
+    output::{export, json_lines},
     spawn, words,
 };
 use rand::{RngExt as _, SeedableRng as _};
@@ -19,10 +19,10 @@ use serde_json::{Value, json};
 const KEYS: usize = 100;
 
 /// The values of each key.
-type Contents = BTreeMap<String, Vec<Value>>;
+type ValuesByKey = BTreeMap<String, Vec<Value>>;
 
 /// Writes the file `in`, as an export or as tsv. Returns what importing it must result in.
-fn write_input(dev: &Dev, mode: &str, number: u8, is_export: bool) -> Contents {
+fn write_input(dev: &DevCluster, mode: &str, number: u8, is_export: bool) -> ValuesByKey {
     let value = if mode == "document" {
         json!({ "n": number })
     } else {
@@ -46,30 +46,30 @@ fn write_input(dev: &Dev, mode: &str, number: u8, is_export: bool) -> Contents {
 }
 
 /// Applies the lines that `export` or `feed` has printed.
-fn apply(contents: &mut Contents, records: impl IntoIterator<Item = Value>) {
+fn apply_records(by_key: &mut ValuesByKey, records: impl IntoIterator<Item = Value>) {
     for record in records {
         let siblings = record["siblings"].as_array().unwrap().iter();
         let values = siblings.map(|sibling| sibling["value"].clone()).collect();
-        contents.insert(record["key"].as_str().unwrap().to_owned(), values);
+        by_key.insert(record["key"].as_str().unwrap().to_owned(), values);
     }
-    contents.retain(|_, values| !values.is_empty());
+    by_key.retain(|_, values| !values.is_empty());
 }
 
-fn exported(dev: &Dev, bucket: &str) -> Contents {
-    let mut contents = Contents::new();
-    apply(&mut contents, lines(dev, &format!("export {bucket}")));
-    contents
+fn exported(dev: &DevCluster, bucket: &str) -> ValuesByKey {
+    let mut by_key = ValuesByKey::new();
+    apply_records(&mut by_key, json_lines(dev, &format!("export {bucket}")));
+    by_key
 }
 
 /// Runs a command that must succeed, and returns how long it took.
-fn time(dev: &Dev, line: &str) -> Duration {
+fn time_command(dev: &DevCluster, line: &str) -> Duration {
     let began = Instant::now();
     dev.ok(&words(line));
     began.elapsed()
 }
 
 /// Kills a command after `delay`. Returns the whole lines that it has printed.
-fn kill_after(dev: &Dev, line: &str, delay: Duration) -> Vec<Value> {
+fn kill_after(dev: &DevCluster, line: &str, delay: Duration) -> Vec<Value> {
     let mut child = spawn(&mut dev.command(&words(line)));
     thread::sleep(delay);
     child.kill().unwrap();
@@ -79,13 +79,13 @@ fn kill_after(dev: &Dev, line: &str, delay: Duration) -> Vec<Value> {
 
 #[test]
 fn a_killed_import_is_complete_when_repeated_after_changes() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     let mut rng = Pcg64Mcg::seed_from_u64(1);
     for mode in ["siblings", "lww", "strong", "counter", "document"] {
         dev.ok(&["bucket", "create", mode, "--mode", mode]);
         let import = format!("import {mode} in --concurrency 8");
         write_input(&dev, mode, 9, false);
-        let took = time(&dev, &import);
+        let took = time_command(&dev, &import);
         for round in 1..=4 {
             let swaps = round > 2 && mode != "strong";
             let line = format!("{import}{}", if swaps { " --swap" } else { "" });
@@ -109,7 +109,7 @@ fn a_killed_import_is_complete_when_repeated_after_changes() {
 
 #[test]
 fn two_imports_at_once_store_the_file_once() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let mut wrong = Vec::new();
     for (bucket, mode) in [
         ("plain", "siblings"),
@@ -147,14 +147,14 @@ fn two_imports_at_once_store_the_file_once() {
 
 #[test]
 fn killed_exports_feeds_and_maintenance_commands_can_be_repeated_after_changes() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let mut rng = Pcg64Mcg::seed_from_u64(2);
     dev.ok(&words("bucket set default --feed 1h --w 3"));
     let mut expected = write_input(&dev, "siblings", 1, false);
     dev.ok(&words("import default in"));
-    let took = time(&dev, "export default");
+    let took = time_command(&dev, "export default");
     let feed = "feed default --cursor-file cursor --until-current";
-    let mut mirror = Contents::new();
+    let mut mirror = ValuesByKey::new();
     for line in [
         "export default",
         "repair --wait",
@@ -164,18 +164,18 @@ fn killed_exports_feeds_and_maintenance_commands_can_be_repeated_after_changes()
     ] {
         kill_after(&dev, line, took.mul_f64(rng.random_range(0.2..1.5)));
         let delay = took.mul_f64(rng.random_range(0.2..1.5));
-        apply(&mut mirror, kill_after(&dev, feed, delay));
+        apply_records(&mut mirror, kill_after(&dev, feed, delay));
         dev.ok(&["delete", "default", &expected.pop_first().unwrap().0]);
         dev.ok(&words(line));
         assert_eq!(exported(&dev, "default"), expected, "{line}");
     }
-    apply(&mut mirror, lines(&dev, feed));
+    apply_records(&mut mirror, json_lines(&dev, feed));
     assert_eq!(mirror, expected);
 }
 
 #[test]
 fn imports_of_different_counts_never_add_up_silently() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     dev.ok(&words("bucket create counts --mode counter"));
     let counts = [5, 7];
     for count in counts {
@@ -206,7 +206,7 @@ fn imports_of_different_counts_never_add_up_silently() {
 
 #[test]
 fn a_killed_import_of_a_snapshot_is_complete_when_repeated_after_changes() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     let mut rng = Pcg64Mcg::seed_from_u64(3);
     let snapshot = include_bytes!("../../../../node/redis/snapshots/valkey-9.1.rdb");
     fs::write(dev.dir.path().join("dump.rdb"), snapshot).unwrap();
@@ -228,7 +228,7 @@ fn a_killed_import_of_a_snapshot_is_complete_when_repeated_after_changes() {
 
 #[test]
 fn a_killed_delete_of_items_is_complete_when_repeated_after_changes() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     let mut rng = Pcg64Mcg::seed_from_u64(4);
     dev.ok(&words("bucket create orders --sorted"));
     let items = (0..KEYS).map(|n| json!({ "user": "anna", "id": format!("a{n}") }).to_string());
@@ -241,7 +241,7 @@ fn a_killed_delete_of_items_is_complete_when_repeated_after_changes() {
     let expected = export(&dev, "orders");
     let delete = "items orders anna --prefix a --delete";
     for _ in 0..3 {
-        let took = time(&dev, "import orders in --key user --sort id");
+        let took = time_command(&dev, "import orders in --key user --sort id");
         kill_after(&dev, delete, took.mul_f64(rng.random_range(0.2..1.2)));
         dev.ok(&words("put orders anna --sort a0 again"));
         dev.ok(&words(delete));

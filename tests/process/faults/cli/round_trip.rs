@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_harness::{Dev, http::HttpClient, output::export, wait_until, words};
+use quorate_harness::{DevCluster, http::HttpClient, output::export, wait_until, words};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 use serde_json::{Map, Value, json};
@@ -16,17 +16,17 @@ use serde_json::{Map, Value, json};
 /// Each mode has a bucket of its name.
 const MODES: [&str; 5] = ["counter", "document", "lww", "siblings", "strong"];
 
-fn create_buckets(dev: &Dev) {
+fn create_buckets(dev: &DevCluster) {
     for mode in MODES {
         dev.ok(&["bucket", "create", mode, "--mode", mode]);
     }
 }
 
-fn contents(dev: &Dev) -> [Vec<String>; 5] {
+fn export_all(dev: &DevCluster) -> [Vec<String>; 5] {
     MODES.map(|mode| export(dev, mode))
 }
 
-fn import(dev: &Dev, bucket: &str, lines: impl IntoIterator<Item = Value>) {
+fn import(dev: &DevCluster, bucket: &str, lines: impl IntoIterator<Item = Value>) {
     let lines: Vec<_> = lines.into_iter().map(|line| line.to_string()).collect();
     fs::write(dev.dir.path().join("lines"), lines.join("\n")).unwrap();
     dev.ok(&["import", bucket, "lines"]);
@@ -75,7 +75,7 @@ fn write_randomly(web: &HttpClient, rng: &mut Pcg64Mcg, mode: &str, key: u32) {
 
 #[test]
 fn whatever_merges_produce_is_backed_up_and_restored() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let rng = &mut Pcg64Mcg::seed_from_u64(1);
     create_buckets(&dev);
     for mode in ["siblings", "document"] {
@@ -90,21 +90,21 @@ fn whatever_merges_produce_is_backed_up_and_restored() {
     dev.ok(&words("bucket set counter --ttl 1h"));
     dev.ok(&words("bucket set document --r 1"));
     // A node needs cluster time before it can accept these writes alone.
-    write_randomly(&HttpClient::of(&dev, 3), rng, "lww", 0);
+    write_randomly(&HttpClient::new(&dev, 3), rng, "lww", 0);
     dev.ok(&words("dev cut n3"));
     for (node, modes) in [(1, &MODES[..]), (3, &MODES[..4])] {
-        let web = HttpClient::of(&dev, node);
+        let web = HttpClient::new(&dev, node);
         for mode in modes {
             (0..24).for_each(|n| write_randomly(&web, rng, mode, n % 8));
         }
     }
     dev.ok(&words("dev heal"));
-    dev.insist(&words("cluster wait-converged"));
+    dev.retry(&words("cluster wait-converged"));
     dev.ok(&words("bucket set document --r 2"));
     for mode in MODES {
         dev.ok(&["bucket", "set", mode, "--value-bytes-max=1"]);
     }
-    let expected = contents(&dev);
+    let expected = export_all(&dev);
     assert!(expected.iter().all(|lines| lines.len() == 8));
     assert!(expected[1].iter().any(|line| line.len() > 2_000_000));
     assert!(
@@ -119,14 +119,14 @@ fn whatever_merges_produce_is_backed_up_and_restored() {
     );
     dev.ok(&words("backup b"));
     dev.ok(&words("backup verify b"));
-    let other = Dev::of(1);
+    let other = DevCluster::with_nodes(1);
     other.ok(&["restore", dev.dir.path().join("b").to_str().unwrap()]);
-    assert_eq!(contents(&other), expected);
+    assert_eq!(export_all(&other), expected);
 }
 
 #[test]
 fn keys_beyond_the_limits_of_any_bucket_are_backed_up_and_restored() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     create_buckets(&dev);
     let siblings: Vec<_> = (0..1_500)
         .map(|n| json!({"value": n.to_string()}))
@@ -147,7 +147,7 @@ fn keys_beyond_the_limits_of_any_bucket_are_backed_up_and_restored() {
     let wide = json!({"key": "wide", "siblings": [{"value": value}], "conflicts": conflicts});
     let others = (0..20).map(|n| json!({"key": n.to_string(), "siblings": [{"value": "{}"}]}));
     import(&dev, "document", others.chain([wide]));
-    let expected = contents(&dev);
+    let expected = export_all(&dev);
     assert!(expected[1][20].len() > 2_000_000);
     for line in [
         "backup b",
@@ -158,11 +158,11 @@ fn keys_beyond_the_limits_of_any_bucket_are_backed_up_and_restored() {
     ] {
         dev.ok(&words(line));
     }
-    assert!(contents(&dev) == expected);
+    assert!(export_all(&dev) == expected);
 }
 
 /// Gives this share of the keys in each bucket new values.
-fn change(dev: &Dev, rng: &mut Pcg64Mcg, share: f64) {
+fn overwrite_keys(dev: &DevCluster, rng: &mut Pcg64Mcg, share: f64) {
     for mode in MODES {
         let lines = (0..100).filter_map(|key| {
             let count = if mode == "siblings" {
@@ -184,7 +184,7 @@ fn change(dev: &Dev, rng: &mut Pcg64Mcg, share: f64) {
 
 #[test]
 fn commands_that_are_killed_and_repeated_or_run_twice_at_once_claim_only_what_is_true() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let rng = &mut Pcg64Mcg::seed_from_u64(2);
     let spawn = |line: &str| {
         dev.command(&words(line))
@@ -199,17 +199,17 @@ fn commands_that_are_killed_and_repeated_or_run_twice_at_once_claim_only_what_is
         child.wait().unwrap();
     };
     create_buckets(&dev);
-    change(&dev, rng, 1.0);
+    overwrite_keys(&dev, rng, 1.0);
     let began = Instant::now();
     dev.ok(&words("backup b0"));
     let time = began.elapsed();
     for round in 1..=3 {
-        change(&dev, rng, 0.3);
-        let before = contents(&dev).concat();
+        overwrite_keys(&dev, rng, 0.3);
+        let before = export_all(&dev).concat();
         let backup = format!("backup b{round} --since b{}", round - 1);
         kill_within(&backup, time, rng);
-        change(&dev, rng, 0.3);
-        let after = contents(&dev).concat();
+        overwrite_keys(&dev, rng, 0.3);
+        let after = export_all(&dev).concat();
         // One of the two finds the directory locked or the backup finished.
         for mut child in [spawn(&backup), spawn(&backup)] {
             assert!(matches!(child.wait().unwrap().code(), Some(0 | 2)));
@@ -220,14 +220,14 @@ fn commands_that_are_killed_and_repeated_or_run_twice_at_once_claim_only_what_is
         );
 
         let restore = format!("restore b{round} --replace");
-        change(&dev, rng, 0.5);
+        overwrite_keys(&dev, rng, 0.5);
         kill_within(&restore, 3 * time, rng);
-        change(&dev, rng, 0.5);
-        dev.let_writes_age();
+        overwrite_keys(&dev, rng, 0.5);
+        dev.sleep_past_restore_margin();
         for mut child in [spawn(&restore), spawn(&restore)] {
             assert!(child.wait().unwrap().success());
         }
-        let restored = contents(&dev).concat();
+        let restored = export_all(&dev).concat();
         assert_eq!(restored.len(), 500);
         for (at, line) in restored.iter().enumerate() {
             assert!(*line == before[at] || *line == after[at], "{line}");

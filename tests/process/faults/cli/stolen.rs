@@ -2,64 +2,64 @@
 
 use std::fs;
 
-use quorate_harness::{Dev, http::HttpClient, redis::Redis, wait_until, words};
+use quorate_harness::{DevCluster, http::HttpClient, redis::RedisClient, wait_until, words};
 use serde_json::Value;
 
 /// Runs a command through n1 until it succeeds.
-fn admin(dev: &Dev, line: &str) -> Value {
-    wait_until(line, || dev.through(1, &words(line)).result())
+fn run_on_n1(dev: &DevCluster, line: &str) -> Value {
+    wait_until(line, || dev.run_on(1, &words(line)).result())
 }
 
-fn change_ring(dev: &Dev, change: &str) {
-    admin(dev, &format!("ring stage {change}"));
+fn change_ring(dev: &DevCluster, change: &str) {
+    run_on_n1(dev, &format!("ring stage {change}"));
     wait_until("the plan is committed", || {
-        let plan = admin(dev, "ring plan");
-        dev.through(1, &["ring", "commit", plan["digest"].as_str().unwrap()])
+        let plan = run_on_n1(dev, "ring plan");
+        dev.run_on(1, &["ring", "commit", plan["digest"].as_str().unwrap()])
             .result()
     });
-    admin(dev, "ring wait");
+    run_on_n1(dev, "ring wait");
 }
 
 /// Asserts that n3 can neither read nor change anything.
-fn assert_powerless(dev: &Dev) {
+fn assert_locked_out(dev: &DevCluster) {
     for line in [
         "get accounts anna",
         "put accounts anna 0",
         "bucket create loot",
     ] {
-        let tried = dev.through(3, &words(&format!("{line} --timeout 1s")));
+        let tried = dev.run_on(3, &words(&format!("{line} --timeout 1s")));
         // Exit code 2 would be a mistake in the command.
         assert!(![0, 2].contains(&tried.exit), "{line}: {}", tried.json);
     }
-    assert!(!admin(dev, "bucket list").to_string().contains("loot"));
+    assert!(!run_on_n1(dev, "bucket list").to_string().contains("loot"));
     assert_eq!(
-        dev.through(1, &words("get accounts anna")).values(),
+        dev.run_on(1, &words("get accounts anna")).values(),
         ["100"]
     );
 }
 
 #[test]
 fn a_stolen_node_is_ended_and_its_name_is_used_again() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.wait_until_settled();
-    admin(&dev, "bucket create accounts --mode strong");
-    admin(&dev, "put accounts anna 100");
+    run_on_n1(&dev, "bucket create accounts --mode strong");
+    run_on_n1(&dev, "put accounts anna 100");
 
-    let http = HttpClient::of(&dev, 1);
+    let http = HttpClient::new(&dev, 1);
     let is_listed = || http.get("/v1/nodes", &[]).json().to_string().contains("n3");
     wait_until("clients discover n3", is_listed);
-    admin(&dev, "access revoke --cert quorate-dev/node3/tls/node.pem");
+    run_on_n1(&dev, "access revoke --cert quorate-dev/node3/tls/node.pem");
     assert!(!is_listed());
-    let topology = Redis::open(&dev, 1).ask("CLUSTER NODES").to_string();
+    let topology = RedisClient::open(&dev, 1).call("CLUSTER NODES").to_string();
     assert!(!topology.contains(&format!("{}@", dev.ports.redis(3))));
     wait_until("the connections of n3 have ended", || {
-        admin(&dev, "cluster status")["nodes"][2]["state"] == "down"
+        run_on_n1(&dev, "cluster status")["nodes"][2]["state"] == "down"
     });
-    assert_powerless(&dev);
+    assert_locked_out(&dev);
     change_ring(&dev, "remove n3 --dead");
     // Staging the name does not bring the old key back.
-    admin(&dev, "ring stage join n3");
-    assert_powerless(&dev);
+    run_on_n1(&dev, "ring stage join n3");
+    assert_locked_out(&dev);
 
     dev.node("kill", 3);
     fs::remove_dir_all(dev.path("node3/data")).unwrap();
@@ -70,7 +70,7 @@ fn a_stolen_node_is_ended_and_its_name_is_used_again() {
     dev.node("start", 3);
     change_ring(&dev, "join n3");
     assert_eq!(
-        dev.through(3, &words("get accounts anna")).values(),
+        dev.run_on(3, &words("get accounts anna")).values(),
         ["100"]
     );
 
@@ -78,28 +78,28 @@ fn a_stolen_node_is_ended_and_its_name_is_used_again() {
 
     // A removal alone ends a running node too.
     change_ring(&dev, "remove n3 --dead");
-    assert_powerless(&dev);
+    assert_locked_out(&dev);
 }
 
 #[test]
 fn nodes_that_were_removed_together_take_no_writes_once_they_reach_a_member() {
-    let dev = Dev::of(5);
+    let dev = DevCluster::with_nodes(5);
     dev.wait_until_settled();
     dev.ok(&words("dev cut n4,n5"));
-    admin(&dev, "ring stage remove n4 --dead");
+    run_on_n1(&dev, "ring stage remove n4 --dead");
     change_ring(&dev, "remove n5 --dead");
-    let put = |number| dev.through(number, &words("put default k v --timeout 2s"));
+    let put = |number| dev.run_on(number, &words("put default k v --timeout 2s"));
     wait_until("the two take writes by themselves", || put(4).result());
 
     dev.ok(&words("dev heal"));
     for number in [4, 5] {
-        let http = HttpClient::of(&dev, number);
+        let http = HttpClient::new(&dev, number);
         wait_until("a removed node is not ready", || {
             http.get("/health/ready?admitted", &[]).status == 503
         });
         assert_eq!(put(number).exit, 5);
         wait_until("PING names the remedy", || {
-            let reply = Redis::open(&dev, number).try_ask("PING");
+            let reply = RedisClient::open(&dev, number).try_call("PING");
             reply.is_some_and(|reply| reply.to_string().contains("ring stage join"))
         });
     }
@@ -107,20 +107,20 @@ fn nodes_that_were_removed_together_take_no_writes_once_they_reach_a_member() {
 
 #[test]
 fn a_majority_that_went_on_yields_to_a_forced_change() {
-    let dev = Dev::of(3);
+    let dev = DevCluster::with_nodes(3);
     dev.wait_until_settled();
-    admin(&dev, "bucket create shared");
+    run_on_n1(&dev, "bucket create shared");
     dev.ok(&words("dev cut n1"));
-    let other = |line: &str| wait_until(line, || dev.through(2, &words(line)).result());
-    admin(&dev, "ring stage remove n2 --dead");
-    admin(&dev, "ring stage remove n3 --dead");
-    let plan = admin(&dev, "ring plan");
+    let other = |line: &str| wait_until(line, || dev.run_on(2, &words(line)).result());
+    run_on_n1(&dev, "ring stage remove n2 --dead");
+    run_on_n1(&dev, "ring stage remove n3 --dead");
+    let plan = run_on_n1(&dev, "ring plan");
     let digest = plan["digest"].as_str().unwrap();
-    admin(&dev, &format!("ring commit --force dev {digest}"));
-    admin(&dev, "ring wait");
-    admin(&dev, "bucket create kept --n 1");
-    admin(&dev, "put kept k survivor");
-    admin(&dev, "access revoke thief");
+    run_on_n1(&dev, &format!("ring commit --force dev {digest}"));
+    run_on_n1(&dev, "ring wait");
+    run_on_n1(&dev, "bucket create kept --n 1");
+    run_on_n1(&dev, "put kept k survivor");
+    run_on_n1(&dev, "access revoke thief");
     // The other side makes more changes than the survivor.
     for number in 0..12 {
         other(&format!("bucket create unknown{number}"));
@@ -130,7 +130,7 @@ fn a_majority_that_went_on_yields_to_a_forced_change() {
 
     dev.ok(&words("dev heal"));
     for number in [2, 3] {
-        let http = HttpClient::of(&dev, number);
+        let http = HttpClient::new(&dev, number);
         wait_until("a removed node is not ready", || {
             http.get("/health/ready?admitted", &[]).status == 503
         });
@@ -140,7 +140,7 @@ fn a_majority_that_went_on_yields_to_a_forced_change() {
     assert_eq!(dev.ok(&words("get shared k --r 3")).values(), ["late"]);
     other("bucket create new");
     assert!(
-        dev.through(2, &words("get new k --r 3"))
+        dev.run_on(2, &words("get new k --r 3"))
             .values()
             .is_empty()
     );

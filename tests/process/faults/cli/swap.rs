@@ -2,27 +2,27 @@
 
 use std::{fs, process::Stdio};
 
-use quorate_harness::{Dev, signal, wait_until, words};
+use quorate_harness::{DevCluster, signal, wait_until, words};
 use serde_json::{Value, json};
 
 /// Writes a file of documents that all have the file's name as their `day`.
-fn write_file(dev: &Dev, day: &str, count: usize, tail: &str) {
+fn write_file(dev: &DevCluster, day: &str, count: usize, tail: &str) {
     let lines =
         (0..count).map(|id| json!({ "id": format!("k{id}"), "day": day }).to_string() + "\n");
     fs::write(dev.dir.path().join(day), lines.collect::<String>() + tail).unwrap();
 }
 
-fn swap(file: &str) -> [&str; 8] {
+fn swap_args(file: &str) -> [&str; 8] {
     [
         "import", "default", file, "--swap", "--format", "jsonl", "--key", "id",
     ]
 }
 
-fn loads(dev: &Dev) -> Value {
+fn loads(dev: &DevCluster) -> Value {
     dev.ok(&words("bucket show default")).json["loads"].clone()
 }
 
-fn keys_in(dev: &Dev, bucket: &str) -> usize {
+fn key_count(dev: &DevCluster, bucket: &str) -> usize {
     let export = dev.output(&["export", bucket]);
     assert!(export.status.success(), "{export:?}");
     String::from_utf8(export.stdout).unwrap().lines().count()
@@ -30,7 +30,7 @@ fn keys_in(dev: &Dev, bucket: &str) -> usize {
 
 #[tokio::test]
 async fn indexes_and_feeds_follow_a_swap_and_a_rollback() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let client = dev.client().await;
     let bucket = client.bucket("default");
     let indexed = async || bucket.find("by-day").page().await.unwrap().items.len();
@@ -38,7 +38,7 @@ async fn indexes_and_feeds_follow_a_swap_and_a_rollback() {
     dev.ok(&words("index create default by-day /day"));
     write_file(&dev, "monday", 5, "");
     write_file(&dev, "tuesday", 3, "");
-    assert_eq!(dev.ok(&swap("monday")).json["swapped"], true);
+    assert_eq!(dev.ok(&swap_args("monday")).json["swapped"], true);
     assert_eq!(indexed().await, 5);
     let cursor = bucket.feed().next().await.unwrap().cursor;
     let session = client.session().bucket("default");
@@ -52,14 +52,14 @@ async fn indexes_and_feeds_follow_a_swap_and_a_rollback() {
         .next
         .unwrap();
 
-    dev.ok(&swap("tuesday"));
+    dev.ok(&swap_args("tuesday"));
     let rest = bucket.find("by-day").after(&rest).page().await.unwrap();
     assert_eq!(rest.items.len(), 4, "a query ends in the old contents");
-    assert_eq!([indexed().await, keys_in(&dev, "default")], [3, 3]);
+    assert_eq!([indexed().await, key_count(&dev, "default")], [3, 3]);
     session.put("k0", "{}").send().await.unwrap_err();
     session.put("k0", "{}").send().await.unwrap();
     dev.ok(&words("bucket rollback default"));
-    assert_eq!([indexed().await, keys_in(&dev, "default")], [5, 5]);
+    assert_eq!([indexed().await, key_count(&dev, "default")], [5, 5]);
     let error = bucket
         .feed()
         .cursor(Some(&cursor))
@@ -69,7 +69,7 @@ async fn indexes_and_feeds_follow_a_swap_and_a_rollback() {
     assert_eq!(error.code().as_str(), "resync");
 
     assert_eq!(
-        keys_in(&dev, loads(&dev)["kept"][0]["contents"].as_str().unwrap()),
+        key_count(&dev, loads(&dev)["kept"][0]["contents"].as_str().unwrap()),
         3
     );
     dev.refused(2, "invalid_argument", &words("bucket free default"));
@@ -79,13 +79,13 @@ async fn indexes_and_feeds_follow_a_swap_and_a_rollback() {
 
 #[test]
 fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&words("put default old 1"));
     write_file(&dev, "bad", 3, "{\n");
     write_file(&dev, "empty", 0, "");
     write_file(&dev, "long", 1_500, "");
-    assert_eq!(dev.run(&swap("bad")).json["errors"][0]["line"], 4);
-    dev.refused(2, "invalid_argument", &swap("empty"));
+    assert_eq!(dev.run(&swap_args("bad")).json["errors"][0]["line"], 4);
+    dev.refused(2, "invalid_argument", &swap_args("empty"));
     let expired = json!({ "key": "k", "siblings": [{ "value": "v", "expires_at_ms": 1 }] });
     write_file(&dev, "expired", 0, &format!("{expired}\n"));
     dev.refused(
@@ -98,8 +98,8 @@ fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
         [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 3],
     )
     .unwrap();
-    assert!(!dev.output(&swap("cut")).status.success());
-    assert_eq!((loads(&dev), keys_in(&dev, "default")), (Value::Null, 1));
+    assert!(!dev.output(&swap_args("cut")).status.success());
+    assert_eq!((loads(&dev), key_count(&dev, "default")), (Value::Null, 1));
     dev.ok(&words("bucket create locks --mode strong"));
     dev.refused(
         2,
@@ -108,15 +108,15 @@ fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
     );
 
     let mut piped = dev
-        .command(&swap("-"))
+        .command(&swap_args("-"))
         .stdin(Stdio::piped())
         .spawn()
         .unwrap();
-    let _silent = piped.stdin.take();
+    let _open_stdin = piped.stdin.take();
     wait_until("the load is open", || loads(&dev)["open"].is_object());
     let refusal = wait_until("writes are refused", || {
         let put = dev
-            .plain(&words("delete default absent --timeout 1s"))
+            .text_command(&words("delete default absent --timeout 1s"))
             .output()
             .unwrap();
         String::from_utf8(put.stderr)
@@ -133,11 +133,11 @@ fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
     dev.node("kill", 3);
     for node in [1, 2] {
         wait_until("n3 is down", || {
-            dev.through(node, &["cluster", "status"]).json["nodes"][2]["state"] == "down"
+            dev.run_on(node, &["cluster", "status"]).json["nodes"][2]["state"] == "down"
         });
     }
     let mut import = dev
-        .command(&swap("long"))
+        .command(&swap_args("long"))
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
@@ -147,9 +147,9 @@ fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
     dev.refused(5, "unavailable", &words("put default new 1"));
     dev.node("start", 3);
     assert_eq!(
-        dev.ok(&swap("long")).json["kept"][0]["may_have_late_writes"],
+        dev.ok(&swap_args("long")).json["kept"][0]["may_have_late_writes"],
         true
     );
-    assert_eq!(keys_in(&dev, "default"), 1_500);
+    assert_eq!(key_count(&dev, "default"), 1_500);
     dev.refused(6, "conflict", &words("bucket cancel-load default"));
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use quorate_harness::{
-    Dev, copy_dir, http::metrics, on_each_engine, output::printed, wait_until, words,
+    DevCluster, copy_dir, http::metrics, on_each_engine, output::stdout_of, wait_until, words,
 };
 use serde_json::Value;
 
@@ -22,12 +22,12 @@ fn value(key: u64) -> String {
     (0..hashes).map(hash).collect()
 }
 
-fn fill(dev: &Dev, bucket: &str) {
+fn fill(dev: &DevCluster, bucket: &str) {
     let mut lines = String::new();
     for key in 0..KEYS {
         writeln!(lines, "{key}\t{}", value(key)).unwrap();
     }
-    let imported = dev.feed(
+    let imported = dev.run_with_stdin(
         &["import", bucket, "-", "--format", "tsv"],
         lines.as_bytes(),
     );
@@ -36,10 +36,10 @@ fn fill(dev: &Dev, bucket: &str) {
 }
 
 /// Returns the number of values in a bucket, and checks that they are those of [`fill`].
-fn count(dev: &Dev, bucket: &str) -> u64 {
+fn verify_and_count(dev: &DevCluster, bucket: &str) -> u64 {
     let exported = wait_until("the export succeeds", || {
         let output = dev
-            .plain(&["export", bucket, "--format", "tsv"])
+            .text_command(&["export", bucket, "--format", "tsv"])
             .output()
             .unwrap();
         output.status.success().then_some(output.stdout)
@@ -56,7 +56,7 @@ fn count(dev: &Dev, bucket: &str) -> u64 {
 }
 
 /// Stops a node, and empties the file that its engine reads first.
-fn break_store(dev: &Dev, number: u16, engine: &str) {
+fn break_store(dev: &DevCluster, number: u16, engine: &str) {
     dev.node("stop", number);
     let file = if engine == "fjall" {
         "version"
@@ -66,20 +66,20 @@ fn break_store(dev: &Dev, number: u16, engine: &str) {
     fs::write(dev.path(&format!("node{number}/data/engine/{file}")), "").unwrap();
 }
 
-/// Starts n1, and waits until it has logged `obstacle`. Returns the command that waits for its readiness.
-fn start_blocked(dev: &Dev, obstacle: &str) -> Child {
+/// Starts n1, and waits until it has logged `reason`. Returns the command that waits for its readiness.
+fn start_blocked(dev: &DevCluster, reason: &str) -> Child {
     let starting = dev
         .command(&words("dev node start 1"))
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    wait_until("n1 names the obstacle", || dev.log(1).contains(obstacle));
+    wait_until("n1 names the obstacle", || dev.log(1).contains(reason));
     assert!(!dev.path("node1/data/engine.refused-1").exists());
     starting
 }
 
 /// Creates the file that the log of n1 names, and waits until the node is ready.
-fn abandon(dev: &Dev, mut starting: Child) {
+fn abandon_store(dev: &DevCluster, mut starting: Child) {
     let log = dev.log(1);
     let (_, advice) = log.rsplit_once("`touch ").unwrap();
     fs::write(advice.split_once('`').unwrap().0, "").unwrap();
@@ -87,31 +87,31 @@ fn abandon(dev: &Dev, mut starting: Child) {
     dev.node("start", 1);
 }
 
-fn status_of_n1(dev: &Dev) -> Value {
-    dev.insist(&["cluster", "status"])["nodes"][0].clone()
+fn status_of_n1(dev: &DevCluster) -> Value {
+    dev.retry(&["cluster", "status"])["nodes"][0].clone()
 }
 
-fn wait_for_condition(dev: &Dev, text: &str) {
+fn wait_for_condition(dev: &DevCluster, text: &str) {
     wait_until("the status shows the condition", || {
         status_of_n1(dev)["conditions"].to_string().contains(text)
     });
 }
 
-fn wait_until_rebuilt(dev: &Dev) {
+fn wait_until_rebuilt(dev: &DevCluster) {
     wait_until("n1 is rebuilt", || {
         status_of_n1(dev)["rebuilding"] == false && dev.run(&["verify"]).exit == 0
     });
 }
 
 /// Returns the contents of all files below `dir`.
-fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::new();
     for path in fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
     {
         if path.is_dir() {
-            all.extend(contents(&path));
+            all.extend(read_all_files(&path));
         } else {
             all.insert(path.clone(), fs::read(path).unwrap());
         }
@@ -119,11 +119,11 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     all
 }
 
-const RESTORE: &str = "salvage quorate-dev/node1/data/engine.refused-1 --restore --all";
+const SALVAGE_COMMAND: &str = "salvage quorate-dev/node1/data/engine.refused-1 --restore --all";
 
 on_each_engine!(a_store_is_rebuilt_when_its_peers_return_and_the_corruption_stays_visible);
 fn a_store_is_rebuilt_when_its_peers_return_and_the_corruption_stays_visible(engine: &str) {
-    let dev = Dev::with_engine(3, engine);
+    let dev = DevCluster::with_engine(3, engine);
     fill(&dev, "default");
     dev.node("stop", 3);
     break_store(&dev, 1, engine);
@@ -132,7 +132,7 @@ fn a_store_is_rebuilt_when_its_peers_return_and_the_corruption_stays_visible(eng
     dev.node("start", 3);
     starting.wait().unwrap();
     wait_until_rebuilt(&dev);
-    assert_eq!(count(&dev, "default"), KEYS);
+    assert_eq!(verify_and_count(&dev, "default"), KEYS);
 
     dev.node("stop", 1);
     dev.node("start", 1);
@@ -142,7 +142,7 @@ fn a_store_is_rebuilt_when_its_peers_return_and_the_corruption_stays_visible(eng
     for line in ["cluster check --down n2", "scrub --wait", "verify"] {
         wait_until(line, || dev.run(&words(line)).result());
     }
-    assert_eq!(dev.ok(&words(RESTORE)).json["held"], KEYS);
+    assert_eq!(dev.ok(&words(SALVAGE_COMMAND)).json["held"], KEYS);
     fs::remove_dir_all(dev.path("node1/data/engine.refused-1")).unwrap();
     wait_until("the warning has ended", || {
         let status = status_of_n1(&dev);
@@ -152,34 +152,34 @@ fn a_store_is_rebuilt_when_its_peers_return_and_the_corruption_stays_visible(eng
 
 on_each_engine!(the_only_replica_is_kept_until_abandoned_and_can_then_be_salvaged);
 fn the_only_replica_is_kept_until_abandoned_and_can_then_be_salvaged(engine: &str) {
-    let dev = Dev::with_engine(3, engine);
+    let dev = DevCluster::with_engine(3, engine);
     dev.ok(&words("bucket create single --n 1 --r 1 --w 1"));
     fill(&dev, "single");
     break_store(&dev, 1, engine);
-    abandon(&dev, start_blocked(&dev, "has no other replica"));
+    abandon_store(&dev, start_blocked(&dev, "has no other replica"));
     wait_until_rebuilt(&dev);
-    assert!(count(&dev, "single") < KEYS);
-    dev.ok(&words(RESTORE));
-    assert_eq!(count(&dev, "single"), KEYS);
+    assert!(verify_and_count(&dev, "single") < KEYS);
+    dev.ok(&words(SALVAGE_COMMAND));
+    assert_eq!(verify_and_count(&dev, "single"), KEYS);
 }
 
 on_each_engine!(a_store_can_be_abandoned_during_a_ring_change);
 fn a_store_can_be_abandoned_during_a_ring_change(engine: &str) {
-    let dev = Dev::with_engine(3, engine);
+    let dev = DevCluster::with_engine(3, engine);
     fill(&dev, "default");
     dev.ok(&["dev", "add"]);
     dev.ok(&words("ring stage join n4"));
     break_store(&dev, 1, engine);
-    wait_until("the change is committed", || dev.commit().result());
-    abandon(&dev, start_blocked(&dev, "a ring change is in progress"));
+    wait_until("the change is committed", || dev.commit_ring().result());
+    abandon_store(&dev, start_blocked(&dev, "a ring change is in progress"));
     dev.ok(&words("ring wait --timeout 2m"));
     wait_until_rebuilt(&dev);
-    assert_eq!(count(&dev, "default"), KEYS);
+    assert_eq!(verify_and_count(&dev, "default"), KEYS);
 }
 
 on_each_engine!(a_single_node_salvages_every_mode_into_a_new_cluster);
 fn a_single_node_salvages_every_mode_into_a_new_cluster(engine: &str) {
-    let dev = Dev::with_engine(1, engine);
+    let dev = DevCluster::with_engine(1, engine);
     let modes = ["siblings", "lww", "strong", "document", "counter"];
     let value = |mode| if mode == "counter" { "5" } else { r#"{"a":1}"# };
     for mode in modes {
@@ -195,25 +195,25 @@ fn a_single_node_salvages_every_mode_into_a_new_cluster(engine: &str) {
         dev.ok(&["delete", mode, "deleted"]);
     }
     break_store(&dev, 1, engine);
-    abandon(&dev, start_blocked(&dev, "knows no other member"));
-    let first = dev.run(&words(RESTORE));
+    abandon_store(&dev, start_blocked(&dev, "knows no other member"));
+    let first = dev.run(&words(SALVAGE_COMMAND));
     assert_eq!(first.exit, 1);
     for mode in modes {
         let create = first.json["missing_buckets"][mode].as_str().unwrap();
         dev.ok(&words(create)[1..]);
     }
-    let unnamed = dev.run(&words(RESTORE));
+    let unnamed = dev.run(&words(SALVAGE_COMMAND));
     assert_eq!(unnamed.exit, 1);
     assert_eq!(unnamed.json["restored"], 0);
     assert_eq!(unnamed.json["skipped_buckets"]["siblings"], 2);
     assert_eq!(dev.run(&words("salvage quorate-dev/node1/data")).exit, 2);
     let store = dev.path("node1/data/engine.refused-1");
-    let foreign = Dev::with_engine(1, engine).run(&["salvage", store.to_str().unwrap()]);
+    let foreign = DevCluster::with_engine(1, engine).run(&["salvage", store.to_str().unwrap()]);
     assert_eq!(foreign.exit, 2);
     // The second run must neither add siblings nor count twice.
     for restored in [1, 0] {
         for mode in modes {
-            let all = dev.ok(&words(&format!("{RESTORE} {mode}"))).json;
+            let all = dev.ok(&words(&format!("{SALVAGE_COMMAND} {mode}"))).json;
             assert_eq!(all["restored"], restored, "{mode}: {all}");
             assert_eq!(dev.ok(&["get", mode, "kept"]).values(), [value(mode)]);
             assert_eq!(dev.run(&["get", mode, "deleted"]).exit, 3);
@@ -224,14 +224,14 @@ fn a_single_node_salvages_every_mode_into_a_new_cluster(engine: &str) {
     }
 }
 
-fn assert_deleted_value_is_restored_only_by_key(dev: &Dev, mode: &str, value: &str) {
+fn assert_deleted_value_is_restored_only_by_key(dev: &DevCluster, mode: &str, value: &str) {
     dev.ok(&["delete", mode, "kept"]);
-    let all = printed(dev, &format!("{RESTORE} {mode}"));
+    let all = stdout_of(dev, &format!("{SALVAGE_COMMAND} {mode}"));
     let summary = "0 values restored, 0 already present, 1 skipped, 0 failed";
     assert!(all.contains(summary), "{mode}: {all}");
     assert_eq!(dev.run(&["get", mode, "kept"]).exit, 3, "{mode}");
 
-    let by_key = RESTORE.replace("--all", &format!("{mode} kept"));
+    let by_key = SALVAGE_COMMAND.replace("--all", &format!("{mode} kept"));
     assert_eq!(dev.ok(&words(&by_key)).json["restored"], 1, "{mode}");
     assert_eq!(dev.ok(&["get", mode, "kept"]).values(), [value]);
     let outcome = match mode {
@@ -241,7 +241,7 @@ fn assert_deleted_value_is_restored_only_by_key(dev: &Dev, mode: &str, value: &s
     };
     assert_eq!(dev.run(&words(&by_key)).json[outcome], 1, "{mode}");
     assert_eq!(dev.ok(&["get", mode, "kept"]).values(), [value]);
-    let listing = printed(dev, &by_key.replace(" --restore", ""));
+    let listing = stdout_of(dev, &by_key.replace(" --restore", ""));
     assert_eq!(
         listing.contains("versions shown: 1 held"),
         outcome == "held",
@@ -250,7 +250,7 @@ fn assert_deleted_value_is_restored_only_by_key(dev: &Dev, mode: &str, value: &s
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Fault {
+enum FileFault {
     Missing,
     Empty,
     Truncated,
@@ -258,8 +258,8 @@ enum Fault {
 }
 
 /// Applies a fault to the largest file whose path contains `pattern`.
-fn inject(dir: &Path, pattern: &str, fault: Fault) {
-    let mut files = contents(dir);
+fn inject(dir: &Path, pattern: &str, fault: FileFault) {
+    let mut files = read_all_files(dir);
     files.retain(|path, _| {
         path.strip_prefix(dir)
             .unwrap()
@@ -273,10 +273,10 @@ fn inject(dir: &Path, pattern: &str, fault: Fault) {
         .unwrap();
     let length = bytes.len();
     match fault {
-        Fault::Missing => return fs::remove_file(path).unwrap(),
-        Fault::Empty => bytes.clear(),
-        Fault::Truncated => bytes.truncate(length / 2),
-        Fault::FlippedBits => {
+        FileFault::Missing => return fs::remove_file(path).unwrap(),
+        FileFault::Empty => bytes.clear(),
+        FileFault::Truncated => bytes.truncate(length / 2),
+        FileFault::FlippedBits => {
             bytes[100] ^= 1;
             bytes[length / 2] ^= 1;
         }
@@ -286,8 +286,8 @@ fn inject(dir: &Path, pattern: &str, fault: Fault) {
 
 on_each_engine!(salvage_reads_the_rest_of_a_corrupt_directory_without_changing_it);
 fn salvage_reads_the_rest_of_a_corrupt_directory_without_changing_it(engine: &str) {
-    use Fault::{Empty, FlippedBits, Missing, Truncated};
-    let dev = Dev::with_engine(1, engine);
+    use FileFault::{Empty, FlippedBits, Missing, Truncated};
+    let dev = DevCluster::with_engine(1, engine);
     fill(&dev, "default");
     dev.ok(&["compact"]);
     dev.ok(&["put", "default", &KEYS.to_string(), &value(KEYS)]);
@@ -328,12 +328,12 @@ fn salvage_reads_the_rest_of_a_corrupt_directory_without_changing_it(engine: &st
         for (pattern, fault) in faults {
             inject(&dir, pattern, *fault);
         }
-        let before = contents(&dir);
+        let before = read_all_files(&dir);
         let found = dev
             .ok(&words("salvage quorate-dev/broken --limit 1000"))
             .json;
         assert!(
-            contents(&dir) == before,
+            read_all_files(&dir) == before,
             "{faults:?}: the directory has changed"
         );
         let mut intact = 0;

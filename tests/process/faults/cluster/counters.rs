@@ -9,7 +9,7 @@ use std::{
 };
 
 use quorate_client::{Client, OpId, Outcome};
-use quorate_harness::Dev;
+use quorate_harness::DevCluster;
 
 const INCREMENTS: u64 = 100_000;
 const COUNTERS: u64 = 2_000;
@@ -19,14 +19,14 @@ const ATTEMPTS: u32 = 40;
 
 #[derive(Default)]
 struct IncrementTally {
-    begun: AtomicU64,
+    started: AtomicU64,
     acknowledged: AtomicU64,
     retried: AtomicU64,
-    unknown: AtomicU64,
+    unknown_outcomes: AtomicU64,
 }
 
 /// Returns an id with the present time. A counter cannot tell the age of a retry that has none.
-fn id_of(number: u64) -> OpId {
+fn op_id_for(number: u64) -> OpId {
     let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis();
     OpId::from_parts(
         now_ms.try_into().unwrap(),
@@ -36,16 +36,16 @@ fn id_of(number: u64) -> OpId {
 
 /// Increments until all are begun. Each further attempt goes to the next node, and so across the network
 /// partition.
-async fn count(nodes: Vec<Client>, tally: Arc<IncrementTally>) {
+async fn run_increments(nodes: Vec<Client>, tally: Arc<IncrementTally>) {
     loop {
-        let number = tally.begun.fetch_add(1, Ordering::Relaxed);
+        let number = tally.started.fetch_add(1, Ordering::Relaxed);
         if number >= INCREMENTS {
             return;
         }
-        let id = id_of(number);
+        let id = op_id_for(number);
         let key = (number % COUNTERS).to_string();
         let mut may_count = false;
-        let mut ending = &tally.unknown;
+        let mut outcome_count = &tally.unknown_outcomes;
         for (node, _) in nodes
             .iter()
             .cycle()
@@ -63,29 +63,29 @@ async fn count(nodes: Vec<Client>, tally: Arc<IncrementTally>) {
                 // The answer to one attempt in a hundred is lost on its last step.
                 Ok(_) if number.is_multiple_of(101) && !may_count => may_count = true,
                 Ok(_) => {
-                    ending = &tally.acknowledged;
+                    outcome_count = &tally.acknowledged;
                     break;
                 }
                 Err(error) => may_count |= error.outcome() != Outcome::NotApplied,
             }
         }
-        ending.fetch_add(1, Ordering::Relaxed);
+        outcome_count.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn increments_with_retries_give_the_acknowledged_sum() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&["bucket", "create", "likes", "--mode", "counter"]);
     dev.wait_until_settled();
     let nodes = vec![
-        dev.pinned(1).await,
-        dev.pinned(2).await,
-        dev.pinned(3).await,
+        dev.pinned_client(1).await,
+        dev.pinned_client(2).await,
+        dev.pinned_client(3).await,
     ];
     let tally = Arc::new(IncrementTally::default());
     let clients: Vec<_> = (0..CLIENTS)
-        .map(|_| tokio::spawn(count(nodes.clone(), Arc::clone(&tally))))
+        .map(|_| tokio::spawn(run_increments(nodes.clone(), Arc::clone(&tally))))
         .collect();
     let faults = [
         "cut n3",
@@ -98,7 +98,7 @@ async fn increments_with_retries_give_the_acknowledged_sum() {
         "heal",
     ];
     for (tenths, fault) in (1..).zip(faults) {
-        while tally.begun.load(Ordering::Relaxed) < tenths * INCREMENTS / 10 {
+        while tally.started.load(Ordering::Relaxed) < tenths * INCREMENTS / 10 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         dev.ok(&quorate_harness::words(&format!("dev {fault}")));
@@ -107,7 +107,7 @@ async fn increments_with_retries_give_the_acknowledged_sum() {
         client.await.unwrap();
     }
     dev.ok(&["repair", "--wait"]);
-    let [acknowledged, retried, unknown] = [&tally.acknowledged, &tally.retried, &tally.unknown]
+    let [acknowledged, retried, unknown] = [&tally.acknowledged, &tally.retried, &tally.unknown_outcomes]
         .map(|count| count.load(Ordering::Relaxed));
     let mut sum = 0;
     for key in 0..COUNTERS {

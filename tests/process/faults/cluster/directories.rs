@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use quorate_harness::{Dev, copy_dir, wait_until};
+use quorate_harness::{DevCluster, copy_dir, wait_until};
 use serde_json::Value;
 
 /// Reads a key with `r` replicas. Retries, because the answers of a node that was just rebuilt may
 /// not count yet.
-pub(super) fn value(dev: &Dev, key: &str, r: &str) -> Option<String> {
+pub(super) fn get_value(dev: &DevCluster, key: &str, r: &str) -> Option<String> {
     let answer = wait_until(&format!("{r} replicas answer for {key}"), || {
         let answer = dev.run(&["get", "default", key, "--r", r]).json;
         if answer["error"].is_null() {
@@ -19,12 +19,12 @@ pub(super) fn value(dev: &Dev, key: &str, r: &str) -> Option<String> {
     answer["siblings"][0]["value"].as_str().map(str::to_owned)
 }
 
-pub(super) fn put(dev: &Dev, key: &str, value: &str) -> Value {
+pub(super) fn put(dev: &DevCluster, key: &str, value: &str) -> Value {
     dev.ok(&["put", "default", key, value]).json
 }
 
 /// Returns the row of a node in `cluster status`.
-pub(super) fn row(dev: &Dev, name: &str) -> Value {
+pub(super) fn status_row(dev: &DevCluster, name: &str) -> Value {
     let status = dev.run(&["cluster", "status"]).json;
     let rows = status["nodes"].as_array().cloned().unwrap_or_default();
     rows.into_iter()
@@ -32,36 +32,36 @@ pub(super) fn row(dev: &Dev, name: &str) -> Value {
         .unwrap_or_default()
 }
 
-pub(super) fn wait_until_rebuilt(dev: &Dev, name: &str, before: &str) {
+pub(super) fn wait_until_rebuilt(dev: &DevCluster, name: &str, before: &str) {
     wait_until("the node is rebuilt", || {
-        let row = row(dev, name);
+        let row = status_row(dev, name);
         row["rebuilding"] == false && row["id"].as_str().is_some_and(|id| id != before)
     });
 }
 
-pub(super) fn id(dev: &Dev, name: &str) -> String {
-    let row = row(dev, name);
+pub(super) fn data_dir_id(dev: &DevCluster, name: &str) -> String {
+    let row = status_row(dev, name);
     row["id"].as_str().expect("every node has an id").to_owned()
 }
 
-pub(super) fn data(dev: &Dev, number: u16) -> PathBuf {
+pub(super) fn data_dir(dev: &DevCluster, number: u16) -> PathBuf {
     dev.path(&format!("node{number}/data"))
 }
 
 #[test]
 fn a_node_whose_data_was_wiped_is_rebuilt_and_misses_nothing_meanwhile() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.wait_until_settled();
     for number in 0..50 {
         put(&dev, &format!("k{number}"), "before");
     }
-    let before = id(&dev, "n2");
+    let before = data_dir_id(&dev, "n2");
     dev.node("kill", 2);
-    std::fs::remove_dir_all(data(&dev, 2)).expect("it was there");
+    std::fs::remove_dir_all(data_dir(&dev, 2)).expect("it was there");
     dev.node("start", 2);
     for number in 0..50 {
         let key = format!("k{number}");
-        assert_eq!(value(&dev, &key, "2").as_deref(), Some("before"), "{key}");
+        assert_eq!(get_value(&dev, &key, "2").as_deref(), Some("before"), "{key}");
     }
     wait_until_rebuilt(&dev, "n2", &before);
     dev.ok(&["cluster", "wait-converged"]);
@@ -69,11 +69,11 @@ fn a_node_whose_data_was_wiped_is_rebuilt_and_misses_nothing_meanwhile() {
     dev.node("kill", 3);
     for number in 0..50 {
         let key = format!("k{number}");
-        assert_eq!(value(&dev, &key, "2").as_deref(), Some("before"), "{key}");
+        assert_eq!(get_value(&dev, &key, "2").as_deref(), Some("before"), "{key}");
     }
     // n2 also votes on ring changes again: with n3 down, the majority needs it.
     dev.ok(&["ring", "stage", "weight", "n1", "2"]);
-    dev.commit().result().unwrap();
+    dev.commit_ring().result().unwrap();
     dev.node("start", 3);
     wait_until("the change is over", || {
         dev.run(&["ring", "show"]).json["state"] == "stable"
@@ -83,28 +83,28 @@ fn a_node_whose_data_was_wiped_is_rebuilt_and_misses_nothing_meanwhile() {
 
 #[test]
 fn a_directory_that_is_put_back_gets_a_new_name_and_loses_nothing() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let first = put(&dev, "k", "first");
     dev.wait_until_settled();
     let saved = dev.path("saved");
-    copy_dir(&data(&dev, 2), &saved);
+    copy_dir(&data_dir(&dev, 2), &saved);
     let mut dots = vec![first["siblings"].clone()];
     for number in 0..20 {
         dots.push(put(&dev, &format!("later{number}"), "kept")["siblings"].clone());
     }
-    dev.let_copy_age();
-    let before = id(&dev, "n2");
+    dev.sleep_until_copy_is_stale();
+    let before = data_dir_id(&dev, "n2");
     dev.node("kill", 2);
-    copy_dir(&saved, &data(&dev, 2));
+    copy_dir(&saved, &data_dir(&dev, 2));
     dev.node("start", 2);
     for number in 0..20 {
         let key = format!("later{number}");
-        assert_eq!(value(&dev, &key, "2").as_deref(), Some("kept"), "{key}");
+        assert_eq!(get_value(&dev, &key, "2").as_deref(), Some("kept"), "{key}");
     }
     wait_until_rebuilt(&dev, "n2", &before);
     for number in 0..20 {
         let key = format!("later{number}");
-        assert_eq!(value(&dev, &key, "3").as_deref(), Some("kept"), "{key}");
+        assert_eq!(get_value(&dev, &key, "3").as_deref(), Some("kept"), "{key}");
         dots.push(put(&dev, &format!("more{number}"), "new")["siblings"].clone());
     }
     let mut names: Vec<String> = dots.iter().map(|dot| dot[0]["dot"].to_string()).collect();
@@ -112,25 +112,25 @@ fn a_directory_that_is_put_back_gets_a_new_name_and_loses_nothing() {
     names.sort();
     names.dedup();
     assert_eq!(names.len(), all, "no name was given twice");
-    assert_eq!(value(&dev, "k", "3").as_deref(), Some("first"));
+    assert_eq!(get_value(&dev, "k", "3").as_deref(), Some("first"));
     dev.ok(&["cluster", "wait-converged"]);
 }
 
 #[test]
 fn a_node_on_a_copy_of_another_ones_directory_is_nobody_until_it_is_rebuilt() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     put(&dev, "k", "one");
     dev.wait_until_settled();
-    let one = id(&dev, "n1");
-    let two = id(&dev, "n2");
+    let one = data_dir_id(&dev, "n1");
+    let two = data_dir_id(&dev, "n2");
     dev.node("kill", 2);
-    copy_dir(&data(&dev, 1), &data(&dev, 2));
+    copy_dir(&data_dir(&dev, 1), &data_dir(&dev, 2));
     dev.node("start", 2);
     wait_until_rebuilt(&dev, "n2", &two);
-    assert_eq!(id(&dev, "n1"), one);
-    assert_ne!(id(&dev, "n2"), one);
+    assert_eq!(data_dir_id(&dev, "n1"), one);
+    assert_ne!(data_dir_id(&dev, "n2"), one);
     put(&dev, "l", "two");
-    assert_eq!(value(&dev, "k", "3").as_deref(), Some("one"));
-    assert_eq!(value(&dev, "l", "3").as_deref(), Some("two"));
+    assert_eq!(get_value(&dev, "k", "3").as_deref(), Some("one"));
+    assert_eq!(get_value(&dev, "l", "3").as_deref(), Some("two"));
     dev.ok(&["cluster", "wait-converged"]);
 }

@@ -2,33 +2,33 @@
 
 use std::{fmt::Write as _, fs};
 
-use quorate_harness::{Dev, output::export, words, writers::writing};
+use quorate_harness::{DevCluster, output::export, words, writers::with_writers};
 
-use super::directories::{data, id, wait_until_rebuilt};
+use super::directories::{data_dir, data_dir_id, wait_until_rebuilt};
 
 #[test]
 fn a_cluster_switches_engines_by_rebuilding_one_node_at_a_time_under_load() {
-    let dev = Dev::with_engine(3, "fjall");
+    let dev = DevCluster::with_engine(3, "fjall");
     // No client writes these keys again, so only the rebuilds can carry them over.
     let mut lines = String::new();
     for key in 0..500 {
         writeln!(lines, "{key}\tvalue {key}").unwrap();
     }
     dev.ok(&words("bucket create cold"));
-    dev.feed(&words("import cold - --format tsv"), lines.as_bytes());
+    dev.run_with_stdin(&words("import cold - --format tsv"), lines.as_bytes());
     dev.wait_until_settled();
     let cold = export(&dev, "cold");
     assert_eq!(cold.len(), 500);
 
-    writing(&dev, |wait_for_writes| {
+    with_writers(&dev, |wait_for_writes| {
         for (number, engine) in [(1, "rocksdb"), (2, "rocksdb"), (3, "rocksdb"), (1, "fjall")] {
             let name = format!("n{number}");
-            dev.insist(&["cluster", "check", "--down", &name]);
+            dev.retry(&["cluster", "check", "--down", &name]);
             assert_ne!(dev.engine(number), engine);
-            let before = id(&dev, &name);
+            let before = data_dir_id(&dev, &name);
             dev.node("stop", number);
-            fs::remove_dir_all(data(&dev, number)).unwrap();
-            dev.set(number, "engine", Some(engine));
+            fs::remove_dir_all(data_dir(&dev, number)).unwrap();
+            dev.set_config(number, "engine", Some(engine));
             dev.node("start", number);
             wait_until_rebuilt(&dev, &name, &before);
             assert_eq!(dev.engine(number), engine);

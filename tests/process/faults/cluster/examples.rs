@@ -1,9 +1,9 @@
 //! The example programs of the Rust library, one of which sends a burst of 1,500 writes.
 
-use quorate_harness::{Dev, example};
+use quorate_harness::{DevCluster, example};
 
 /// Runs a program of `client/examples`, and returns the lines that it prints.
-fn run(dev: &Dev, name: &str, arguments: &[&str]) -> Vec<String> {
+fn run(dev: &DevCluster, name: &str, arguments: &[&str]) -> Vec<String> {
     let output = dev
         .program(example(name))
         .args(arguments)
@@ -16,8 +16,8 @@ fn run(dev: &Dev, name: &str, arguments: &[&str]) -> Vec<String> {
 
 #[test]
 fn the_examples_work() {
-    let dev = Dev::start();
-    dev.insist(&["bucket", "create", "carts", "--mode", "document"]);
+    let dev = DevCluster::start();
+    dev.retry(&["bucket", "create", "carts", "--mode", "document"]);
     assert_eq!(
         run(&dev, "cart", &["anna", "milk", "eggs"]),
         ["eggs", "milk"]

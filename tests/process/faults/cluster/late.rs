@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_client::Client;
-use quorate_harness::Dev;
+use quorate_harness::DevCluster;
 
 const KEYS: u64 = 12;
 
@@ -26,14 +26,14 @@ async fn put_and_delete(gateway: &Client, bucket: &str, key: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_deleted_stays_deleted_when_a_node_wakes_up_that_was_to_write_it() {
-    let dev = Dev::of(5);
+    let dev = DevCluster::with_nodes(5);
     for (bucket, mode) in [("latest", "lww"), ("beside", "siblings")] {
         let options = ["--mode", mode, "--sloppy", "false"];
         dev.ok(&[&["bucket", "create", bucket], &options[..]].concat());
     }
     let mut checked = 0;
     for stopped in 1..=5 {
-        let gateway = dev.pinned(stopped % 5 + 1).await;
+        let gateway = dev.pinned_client(stopped % 5 + 1).await;
         dev.node("pause", stopped);
         let mut deleted = Vec::new();
         for number in 0..KEYS {

@@ -3,14 +3,14 @@
 use std::{future::poll_fn, pin::pin, task::Poll, time::Duration};
 
 use quorate_client::{Batch, Client, ErrorCode};
-use quorate_harness::{Dev, http::metrics, wait_until, words};
+use quorate_harness::{DevCluster, http::metrics, wait_until, words};
 use tokio::task::JoinSet;
 
 const HOUR: Duration = Duration::from_hours(1);
 
 #[tokio::test]
 async fn ten_thousand_puts_at_once_wake_as_many_waiters() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     dev.ok(&words("bucket create burst --n 1 --r 1 --w 1"));
     // With the default timeout, the test would depend on the speed of the machine.
     let builder = Client::builder(&dev.profile()).timeout(Duration::from_mins(5));
@@ -35,10 +35,10 @@ async fn ten_thousand_puts_at_once_wake_as_many_waiters() {
 
 #[tokio::test]
 async fn a_lock_survives_a_blocked_caller_and_does_not_survive_a_cancelled_one() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&words("bucket create locks --mode strong"));
     let client = dev.client().await;
-    let version = || dev.insist(&words("get locks blocked"))["version"].as_u64();
+    let version = || dev.retry(&words("get locks blocked"))["version"].as_u64();
     let held = client.lock("locks", "blocked").acquire().await.unwrap();
     // This blocks the only thread of the test's runtime.
     wait_until("the lock is renewed", || version() > Some(held.token()));
@@ -73,7 +73,7 @@ async fn a_lock_survives_a_blocked_caller_and_does_not_survive_a_cancelled_one()
 #[tokio::test]
 async fn the_keys_of_a_batch_share_messages_and_syncs_and_keep_their_outcomes() {
     const KEYS: usize = 1_000;
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let builder = Client::builder(&dev.profile()).timeout(Duration::from_mins(1));
     let bucket = builder.connect().await.unwrap().bucket("default");
     let count = |name: &str| -> usize {

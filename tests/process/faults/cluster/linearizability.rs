@@ -12,7 +12,7 @@ use std::{
 };
 
 use quorate_client::{Client, Outcome};
-use quorate_harness::{Dev, wait_until, wait_until_async, words};
+use quorate_harness::{DevCluster, wait_until, wait_until_async, words};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 use todc_utils::{
@@ -33,8 +33,8 @@ const NEVER: u32 = u32::MAX;
 /// An operation with the logical times of its request and its response.
 #[derive(Clone, Copy, Debug)]
 struct TimedOperation {
-    began: u32,
-    ended: u32,
+    began_at: u32,
+    ended_at: u32,
     operation: EtcdOperation,
 }
 
@@ -60,22 +60,22 @@ impl Register {
         self.clock.fetch_add(1, SeqCst)
     }
 
-    fn record(&self, began: u32, ended: u32, operation: EtcdOperation) {
+    fn record(&self, began_at: u32, ended_at: u32, operation: EtcdOperation) {
         self.history.lock().unwrap().push(TimedOperation {
-            began,
-            ended,
+            began_at,
+            ended_at,
             operation,
         });
     }
 
     /// Returns the value and its version, unless the read fails or the key is absent.
     async fn read(&self, client: &Client) -> Option<(u32, u64)> {
-        let began = self.tick();
+        let began_at = self.tick();
         let get = client.get(BUCKET, &self.key).timeout(TIMEOUT);
         let got = get.send().await.ok()?;
         let value = got.value().unwrap();
         let value = value.map(|text| str::from_utf8(text).unwrap().parse().unwrap());
-        self.record(began, self.tick(), Read(Okay, value));
+        self.record(began_at, self.tick(), Read(Okay, value));
         Some((value?, got.version.unwrap_or(0)))
     }
 
@@ -86,13 +86,13 @@ impl Register {
         if let Some((_, version)) = expected {
             put = put.if_version(version);
         }
-        let (status, ended) = match put.timeout(TIMEOUT).send().await {
+        let (status, ended_at) = match put.timeout(TIMEOUT).send().await {
             Ok(_) => (Okay, self.tick()),
             Err(error) if error.outcome() == Outcome::Unknown => (Unknown, NEVER),
             Err(_) => return false,
         };
         let swap = expected.map(|(old, _)| CompareAndSwap(status, (old, now)));
-        self.record(now, ended, swap.unwrap_or(Write(status, now)));
+        self.record(now, ended_at, swap.unwrap_or(Write(status, now)));
         self.acknowledged.fetch_add((status == Okay).into(), SeqCst);
         status == Okay
     }
@@ -130,9 +130,9 @@ fn is_linearizable(history: &[TimedOperation]) -> bool {
     let mut actions = Vec::new();
     for (id, one) in history.iter().enumerate() {
         // An unacknowledged write that nobody has read explains nothing, but would double the search.
-        if one.ended != NEVER || was_read(one.began) {
-            actions.push((one.began, (id, Action::Call(one.operation))));
-            actions.push((one.ended, (id, Action::Response(one.operation))));
+        if one.ended_at != NEVER || was_read(one.began_at) {
+            actions.push((one.began_at, (id, Action::Call(one.operation))));
+            actions.push((one.ended_at, (id, Action::Response(one.operation))));
         }
     }
     actions.sort_by_key(|(time, _)| *time);
@@ -146,16 +146,16 @@ fn make_one_read_stale(history: &mut [TimedOperation]) {
         .iter()
         .filter(|one| matches!(one.operation, Write(Okay, _)));
     let old = *writes.next().unwrap();
-    let new = *writes.find(|one| one.began > old.ended).unwrap();
+    let new = *writes.find(|one| one.began_at > old.ended_at).unwrap();
     let mut reads = history
         .iter_mut()
         .filter(|one| matches!(one.operation, Read(..)));
-    reads.find(|one| one.began > new.ended).unwrap().operation = Read(Okay, Some(old.began));
+    reads.find(|one| one.began_at > new.ended_at).unwrap().operation = Read(Okay, Some(old.began_at));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn strong_keys_are_linearizable_under_kills_and_partitions() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&["bucket", "create", BUCKET, "--mode", "strong"]);
     // Each schedule has its own key. A majority is available at each semicolon.
     for schedule in [
@@ -168,7 +168,7 @@ async fn strong_keys_are_linearizable_under_kills_and_partitions() {
         let register = Arc::new(Register::new(schedule));
         let mut clients = Vec::new();
         for number in 0..6 {
-            let client = dev.pinned(1 + number / 2).await;
+            let client = dev.pinned_client(1 + number / 2).await;
             clients.push(tokio::spawn(register.clone().run(client, number.into())));
         }
         register.wait_for_writes(20);
@@ -184,11 +184,11 @@ async fn strong_keys_are_linearizable_under_kills_and_partitions() {
             client.await.unwrap();
         }
         for node in 1..=3 {
-            let client = dev.pinned(node).await;
+            let client = dev.pinned_client(node).await;
             wait_until_async("the key is read", async || register.read(&client).await).await;
         }
         let mut history = register.history.lock().unwrap();
-        let unknown = history.iter().filter(|one| one.ended == NEVER).count();
+        let unknown = history.iter().filter(|one| one.ended_at == NEVER).count();
         eprintln!(
             "{schedule}: {} operations, {unknown} unknown",
             history.len()
@@ -201,10 +201,10 @@ async fn strong_keys_are_linearizable_under_kills_and_partitions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_checker_rejects_a_stale_read_from_an_isolated_replica() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&["bucket", "create", BUCKET, "--mode", "lww", "--r", "1"]);
     let register = Register::new("k");
-    let [n1, n3] = [dev.pinned(1).await, dev.pinned(3).await];
+    let [n1, n3] = [dev.pinned_client(1).await, dev.pinned_client(3).await];
     wait_until_async("n3 writes", async || register.write(&n3, None).await).await;
     dev.ok(&words("dev cut n3"));
     wait_until_async("n1 writes", async || register.write(&n1, None).await).await;

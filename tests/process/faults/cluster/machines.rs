@@ -5,15 +5,15 @@ use std::{
     process::{Child, Stdio},
 };
 
-use quorate_harness::{Dev, copy_dir, wait_until, words};
+use quorate_harness::{DevCluster, copy_dir, wait_until, words};
 
-use super::directories::{data, id, put, row, value, wait_until_rebuilt};
+use super::directories::{data_dir, data_dir_id, put, status_row, get_value, wait_until_rebuilt};
 
 /// A node that the test has started with `quorate serve`. Dropping this kills it.
-struct Served(Child);
+struct ServeProcess(Child);
 
-impl Served {
-    fn start(dev: &Dev, arguments: &str) -> Self {
+impl ServeProcess {
+    fn start(dev: &DevCluster, arguments: &str) -> Self {
         let mut command = dev.command(&words(&format!("serve --config quorate-dev/{arguments}")));
         command.stdout(Stdio::null()).stderr(Stdio::null());
         Self(command.spawn().unwrap())
@@ -24,7 +24,7 @@ impl Served {
     }
 }
 
-impl Drop for Served {
+impl Drop for ServeProcess {
     fn drop(&mut self) {
         // Ignore errors: the node may have exited already.
         let _ = self.0.kill();
@@ -32,15 +32,15 @@ impl Drop for Served {
     }
 }
 
-fn snapshot(dev: &Dev, number: u16, to: &str) {
+fn snapshot(dev: &DevCluster, number: u16, to: &str) {
     dev.node("pause", number);
     copy_dir(&dev.path(&format!("node{number}")), &dev.path(to));
     dev.node("resume", number);
 }
 
 /// Returns a cluster of three nodes that n1 has founded alone.
-fn grown() -> Dev {
-    let dev = Dev::of(1);
+fn grown_from_one_node() -> DevCluster {
+    let dev = DevCluster::with_nodes(1);
     put(&dev, "old", "tea");
     for name in ["n2", "n3"] {
         dev.ok(&["dev", "add"]);
@@ -50,36 +50,36 @@ fn grown() -> Dev {
 }
 
 /// Kills all three nodes, and lets successors of `founders` acknowledge a write in a second cluster.
-fn found_again(dev: &Dev, founders: &[u16]) {
+fn found_again(dev: &DevCluster, founders: &[u16]) {
     for number in 1..=3 {
         dev.node("kill", number);
     }
     for &number in founders {
-        fs::remove_dir_all(data(dev, number)).unwrap();
+        fs::remove_dir_all(data_dir(dev, number)).unwrap();
         fs::remove_file(dev.path(&format!("node{number}/node.joined"))).unwrap();
         dev.node("start", number);
     }
     wait_until("the ring names the data directories", || {
         dev.run(&["ring", "show"]).json["epoch"].as_u64() >= Some(2)
     });
-    dev.insist(&words("put default new milk"));
-    dev.insist(&words("bucket create stray"));
+    dev.retry(&words("put default new milk"));
+    dev.retry(&words("bucket create stray"));
 }
 
-fn wait_until_rejoined(dev: &Dev, number: u16) {
+fn wait_until_rejoined(dev: &DevCluster, number: u16) {
     wait_until("the node has rejoined", || {
-        let answer = dev.through(number, &words("get default old --r 1")).json;
+        let answer = dev.run_on(number, &words("get default old --r 1")).json;
         answer["siblings"][0]["value"] == "tea"
     });
 }
 
 #[test]
 fn a_replaced_founder_rejoins_once_confirmed_and_quarantines_what_it_has_acknowledged() {
-    let dev = grown();
-    let before = id(&dev, "n1");
+    let dev = grown_from_one_node();
+    let before = data_dir_id(&dev, "n1");
     found_again(&dev, &[1]);
     dev.node("start", 2);
-    wait_until("n1 stops", || !dev.runs(1));
+    wait_until("n1 stops", || !dev.is_running(1));
     dev.node("start", 3);
     let refusal = dev
         .run(&words("serve --config quorate-dev/node1/node.toml"))
@@ -90,58 +90,58 @@ fn a_replaced_founder_rejoins_once_confirmed_and_quarantines_what_it_has_acknowl
         "{refusal}"
     );
 
-    let _n1 = Served::start(&dev, &format!("node1/node.toml --join {}", dev.address(3)));
+    let _n1 = ServeProcess::start(&dev, &format!("node1/node.toml --join {}", dev.address(3)));
     wait_until_rejoined(&dev, 1);
     wait_until_rebuilt(&dev, "n1", &before);
-    assert_eq!(value(&dev, "old", "3").as_deref(), Some("tea"));
-    assert_eq!(value(&dev, "new", "3"), None);
+    assert_eq!(get_value(&dev, "old", "3").as_deref(), Some("tea"));
+    assert_eq!(get_value(&dev, "new", "3"), None);
     let buckets = dev.ok(&["bucket", "list"]).json.to_string();
     assert!(!buckets.contains("stray"));
     dev.ok(&["salvage", "n1", "--restore", "--all"]);
-    assert_eq!(value(&dev, "new", "3").as_deref(), Some("milk"));
+    assert_eq!(get_value(&dev, "new", "3").as_deref(), Some("milk"));
 }
 
 #[test]
 fn a_kept_cluster_only_warns_of_further_claims() {
-    let dev = grown();
+    let dev = grown_from_one_node();
     found_again(&dev, &[1]);
     dev.node("start", 2);
-    wait_until("n1 stops", || !dev.runs(1));
+    wait_until("n1 stops", || !dev.is_running(1));
     for arguments in ["node1/node.toml --keep-cluster", "node1/node.toml"] {
-        let _n1 = Served::start(&dev, arguments);
+        let _n1 = ServeProcess::start(&dev, arguments);
         wait_until("n1 warns", || {
-            dev.through(1, &["status"])
+            dev.run_on(1, &["status"])
                 .json
                 .to_string()
                 .contains("second_cluster")
         });
-        assert_eq!(dev.through(1, &words("get default new")).values(), ["milk"]);
+        assert_eq!(dev.run_on(1, &words("get default new")).values(), ["milk"]);
     }
 }
 
 #[test]
 fn another_founder_makes_only_a_young_node_rejoin_unconfirmed() {
-    let dev = Dev::start();
-    dev.insist(&words("put default old tea --w 3"));
+    let dev = DevCluster::start();
+    dev.retry(&words("put default old tea --w 3"));
     dev.wait_until_settled();
     found_again(&dev, &[1, 2]);
     dev.node("kill", 2);
-    fs::write(data(&dev, 2).join("founding.toml"), "at_ms = 0").unwrap();
+    fs::write(data_dir(&dev, 2).join("founding.toml"), "at_ms = 0").unwrap();
     dev.node("start", 2);
     dev.node("start", 3);
-    wait_until("n2 stops", || !dev.runs(2));
-    assert_eq!(Served::start(&dev, "node2/node.toml").exit_code(), Some(2));
+    wait_until("n2 stops", || !dev.is_running(2));
+    assert_eq!(ServeProcess::start(&dev, "node2/node.toml").exit_code(), Some(2));
     wait_until_rejoined(&dev, 1);
-    let _n2 = Served::start(&dev, &format!("node2/node.toml --join {}", dev.address(3)));
+    let _n2 = ServeProcess::start(&dev, &format!("node2/node.toml --join {}", dev.address(3)));
     wait_until_rejoined(&dev, 2);
 }
 
 #[test]
 fn a_clone_stops_while_the_original_runs_and_the_original_returns_after_a_takeover() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     put(&dev, "k", "tea");
     dev.wait_until_settled();
-    let before = id(&dev, "n1");
+    let before = data_dir_id(&dev, "n1");
     snapshot(&dev, 1, "clone");
     let file = dev.path("clone/node.toml");
     let text = fs::read_to_string(&file).unwrap();
@@ -153,8 +153,8 @@ fn a_clone_stops_while_the_original_runs_and_the_original_returns_after_a_takeov
     let (cut, clone_cut) = (dev.path("cut"), dev.path("clone/cut"));
     let setting = format!("dev_cut_file = \"{}\"\n", clone_cut.display());
     fs::write(file, setting + &lines.join("\n")).unwrap();
-    let clone = || Served::start(&dev, "clone/node.toml --http 127.0.0.1:0");
-    dev.insist(&words("put default all tea --w 3"));
+    let clone = || ServeProcess::start(&dev, "clone/node.toml --http 127.0.0.1:0");
+    dev.retry(&words("put default all tea --w 3"));
 
     // The clone reaches only n3, which hears of the original only through n2.
     fs::write(&cut, format!("{}\n{}", dev.address(1), dev.address(3))).unwrap();
@@ -173,25 +173,25 @@ fn a_clone_stops_while_the_original_runs_and_the_original_returns_after_a_takeov
     fs::remove_file(cut).unwrap();
     fs::remove_file(clone_cut).unwrap();
     assert_eq!(waiting.exit_code(), Some(2));
-    assert_eq!(id(&dev, "n1"), before);
-    assert_eq!(row(&dev, "n1")["address"], *dev.address(1));
+    assert_eq!(data_dir_id(&dev, "n1"), before);
+    assert_eq!(status_row(&dev, "n1")["address"], *dev.address(1));
 
     // While the original is down, the clone is a node that has moved, but only once an operator says so.
     dev.node("kill", 1);
     assert_eq!(clone().exit_code(), Some(2));
     fs::remove_file(dev.path("clone/data/refused-clone")).unwrap();
     let moved = clone();
-    assert_eq!(value(&dev, "k", "3").as_deref(), Some("tea"));
+    assert_eq!(get_value(&dev, "k", "3").as_deref(), Some("tea"));
     drop(moved);
     dev.node("start", 1);
     wait_until_rebuilt(&dev, "n1", &before);
-    assert_eq!(value(&dev, "k", "3").as_deref(), Some("tea"));
+    assert_eq!(get_value(&dev, "k", "3").as_deref(), Some("tea"));
 }
 
 /// Follows "Restore all nodes from volume snapshots" in `node/docs/how-to/recover.md`.
 #[test]
 fn all_nodes_are_restored_from_snapshots_taken_seconds_apart() {
-    let dev = Dev::of(4);
+    let dev = DevCluster::with_nodes(4);
     let run = |line: &str| dev.ok(&words(line));
     run("bucket create locks --mode strong");
     run("bucket create hits --mode counter");
@@ -205,29 +205,29 @@ fn all_nodes_are_restored_from_snapshots_taken_seconds_apart() {
         for key in 0..4 {
             put(&dev, &format!("between{key}"), "v");
         }
-        dev.let_copy_age();
+        dev.sleep_until_copy_is_stale();
         snapshot(&dev, number, &format!("snapshot{number}"));
     }
     for number in 1..=4 {
         dev.node("kill", number);
         copy_dir(
             &dev.path(&format!("snapshot{number}/data")),
-            &data(&dev, number),
+            &data_dir(&dev, number),
         );
     }
     let nodes =
-        [1, 2, 3, 4].map(|n| Served::start(&dev, &format!("node{n}/node.toml --from-snapshot")));
-    dev.insist(&words("repair --wait"));
-    dev.insist(&words("verify"));
+        [1, 2, 3, 4].map(|n| ServeProcess::start(&dev, &format!("node{n}/node.toml --from-snapshot")));
+    dev.retry(&words("repair --wait"));
+    dev.retry(&words("verify"));
     run("put locks k after");
     run("increment hits k");
     run("put b4 k after");
 
     drop(nodes);
-    dev.up().result().unwrap();
+    dev.start_nodes().result().unwrap();
     for key in 0..10 {
         assert_eq!(
-            value(&dev, &format!("k{key}"), "3").as_deref(),
+            get_value(&dev, &format!("k{key}"), "3").as_deref(),
             Some("before")
         );
     }

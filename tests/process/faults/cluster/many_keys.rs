@@ -4,9 +4,9 @@
 use std::io::{BufReader, Write as _};
 
 use quorate_harness::{
-    Dev,
+    DevCluster,
     http::{HttpClient, read_response},
-    redis::Redis,
+    redis::RedisClient,
     wait_until, words,
 };
 use serde_json::{Value, json};
@@ -15,9 +15,9 @@ const KEYS: u32 = 1_000;
 
 #[test]
 fn many_keys_take_fewer_messages_than_keys() {
-    let dev = Dev::start();
-    let web = HttpClient::of(&dev, 1);
-    let mut redis = Redis::ready(&dev, 1);
+    let dev = DevCluster::start();
+    let web = HttpClient::new(&dev, 1);
+    let mut redis = RedisClient::open_ready(&dev, 1);
     let mut before = 0.0;
     // Alone, each key would need a message to each of the two other replicas.
     let mut count_messages = |what: &str| {
@@ -31,11 +31,11 @@ fn many_keys_take_fewer_messages_than_keys() {
     // Of two values for one key, the later one stays.
     let pairs: Vec<String> = keys.iter().map(|key| format!("{key} {key}")).collect();
     assert_eq!(
-        redis.ask(&format!("MSET k0 first {}", pairs.join(" "))),
+        redis.call(&format!("MSET k0 first {}", pairs.join(" "))),
         "+OK"
     );
     count_messages("MSET");
-    assert_eq!(redis.ask(&format!("MGET {}", keys.join(" "))), json!(keys));
+    assert_eq!(redis.call(&format!("MGET {}", keys.join(" "))), json!(keys));
     count_messages("MGET");
 
     let put = |key| json!({ "op": "put", "bucket": "default", "key": key, "value": "v" });
@@ -48,10 +48,10 @@ fn many_keys_take_fewer_messages_than_keys() {
 #[test]
 fn requests_of_separate_connections_share_messages() {
     const PAIRS: u32 = 100;
-    let dev = Dev::start();
-    let web = HttpClient::of(&dev, 1);
+    let dev = DevCluster::start();
+    let web = HttpClient::new(&dev, 1);
     // HTTP connects last, because a connection must send its first request soon.
-    let redis: Vec<_> = (0..PAIRS).map(|_| Redis::ready(&dev, 1)).collect();
+    let redis: Vec<_> = (0..PAIRS).map(|_| RedisClient::open_ready(&dev, 1)).collect();
     let with_http = |redis| (redis, BufReader::new(web.connect()));
     let mut clients: Vec<_> = redis.into_iter().map(with_http).collect();
     let sent = || web.metrics()["quorate_peer_messages_sent_total"];
@@ -64,7 +64,7 @@ fn requests_of_separate_connections_share_messages() {
             dev.node("pause", 1);
             for (number, (redis, http)) in clients.iter_mut().enumerate() {
                 redis.send(&format!("GET k{number}"));
-                let get = web.head("GET", &format!("/kv/default/k{number}"), &[], None);
+                let get = web.request_head("GET", &format!("/kv/default/k{number}"), &[], None);
                 http.get_mut().write_all(get.as_bytes()).unwrap();
             }
             dev.node("resume", 1);
@@ -81,16 +81,16 @@ fn requests_of_separate_connections_share_messages() {
 
 #[test]
 fn many_keys_wait_for_memory_longer_than_a_single_one() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     dev.ok(&words("bucket create redis-1 --sorted"));
-    let web = HttpClient::of(&dev, 1);
-    let mut redis = Redis::ready(&dev, 1);
-    assert_eq!(redis.ask("SELECT 1"), "+OK");
+    let web = HttpClient::new(&dev, 1);
+    let mut redis = RedisClient::open_ready(&dev, 1);
+    assert_eq!(redis.call("SELECT 1"), "+OK");
     // The reads keep the default timeout, because a longer one would also make them wait longer for memory.
     let path = "/kv/default/large";
     let written = web.put(&format!("{path}?timeout=1m"), &vec![b'x'; 1_000_000], &[]);
     assert_eq!(written.status, 200);
-    let reads = web.head("GET", path, &[], None).repeat(20);
+    let reads = web.request_head("GET", path, &[], None).repeat(20);
     let mut unread = Vec::new();
     let mut is_refused = || {
         for _ in 0..4 {

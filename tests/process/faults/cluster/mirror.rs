@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use quorate_client::{Bytes, Change, Cursor, Error, Sink};
-use quorate_harness::{Dev, wait_until_async, words};
+use quorate_harness::{DevCluster, wait_until_async, words};
 
 #[derive(Default)]
 struct MirrorTable {
@@ -59,12 +59,12 @@ impl Sink for TableSink<'_> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mirror_follows_through_kills_a_lost_disk_and_a_resync() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&words("bucket create rows --feed 1h"));
     let client = dev.client().await;
     let table = Mutex::new(MirrorTable::default());
     let bucket = client.bucket("rows");
-    let mut wanted = BTreeMap::new();
+    let mut expected = BTreeMap::new();
     let faults = [
         "dev node kill 1",
         "dev node start 1",
@@ -73,7 +73,7 @@ async fn a_mirror_follows_through_kills_a_lost_disk_and_a_resync() {
         "bucket set rows --feed 0s",
     ];
     for (round, fault) in faults.into_iter().enumerate() {
-        dev.insist(&words(fault));
+        dev.retry(&words(fault));
         if fault.ends_with("kill 2") {
             std::fs::remove_dir_all(dev.path("node2/data")).unwrap();
         }
@@ -93,7 +93,7 @@ async fn a_mirror_follows_through_kills_a_lost_disk_and_a_resync() {
                     .send()
                     .await
                     .unwrap();
-                wanted.remove(&key);
+                expected.remove(&key);
             } else {
                 bucket
                     .put(&key, value.clone())
@@ -101,17 +101,17 @@ async fn a_mirror_follows_through_kills_a_lost_disk_and_a_resync() {
                     .send()
                     .await
                     .unwrap();
-                wanted.insert(key, (value, false));
+                expected.insert(key, (value, false));
             }
         }
-        dev.insist(&words("bucket set rows --feed 1h"));
+        dev.retry(&words("bucket set rows --feed 1h"));
         // The mirror is dropped at any point of its work, and goes on from the cursor that it has saved.
         let feed = bucket
             .feed()
             .limit(30)
             .cursor(table.lock().unwrap().cursor.as_ref());
         let mut sink = TableSink(&table);
-        let is_equal = async || table.lock().unwrap().rows == wanted;
+        let is_equal = async || table.lock().unwrap().rows == expected;
         tokio::select! {
             ended = feed.mirror(&mut sink) => panic!("{ended:?}"),
             () = wait_until_async("the table equals the bucket", is_equal) => {}

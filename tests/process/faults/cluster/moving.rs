@@ -3,10 +3,10 @@
 use std::fs;
 
 use quorate_client::{Client, tools};
-use quorate_harness::{Dev, wait_until_async};
+use quorate_harness::{DevCluster, wait_until_async};
 
 /// Changes the port in a node's own configuration. No other file and no list of members changes.
-fn change_port(dev: &Dev, number: u16) -> String {
+fn change_port(dev: &DevCluster, number: u16) -> String {
     let address = dev.address(9);
     let file = dev.path(&format!("node{number}/node.toml"));
     let text = fs::read_to_string(&file).expect("dev wrote it");
@@ -20,7 +20,7 @@ fn change_port(dev: &Dev, number: u16) -> String {
     address
 }
 
-async fn until_seen_at(client: &Client, name: &str, address: &str) {
+async fn wait_until_up_at(client: &Client, name: &str, address: &str) {
     wait_until_async(&format!("{name} is up at {address}"), async || {
         let status = client.admin().status().await.expect("it answers");
         let node = status.nodes.iter().find(|node| node.name == name);
@@ -47,7 +47,7 @@ async fn write_on_all(client: &Client, what: &str) {
 
 #[test]
 fn a_member_that_comes_back_at_another_port_is_found_by_nodes_and_clients() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     // This client learned the ring while n2 was at its old address.
     let client = runtime.block_on(dev.client());
@@ -56,16 +56,16 @@ fn a_member_that_comes_back_at_another_port_is_found_by_nodes_and_clients() {
     let address = change_port(&dev, 2);
     dev.node("start", 2);
     for number in [1, 3] {
-        let pinned = runtime.block_on(dev.pinned(number));
-        runtime.block_on(until_seen_at(&pinned, "n2", &address));
+        let pinned = runtime.block_on(dev.pinned_client(number));
+        runtime.block_on(wait_until_up_at(&pinned, "n2", &address));
     }
     runtime.block_on(write_on_all(&client, "after"));
     // A restarted node remembers the new address, and clients use it: with n1 down, every quorum
     // needs n2.
     dev.node("stop", 3);
     dev.node("start", 3);
-    let pinned = runtime.block_on(dev.pinned(3));
-    runtime.block_on(until_seen_at(&pinned, "n2", &address));
+    let pinned = runtime.block_on(dev.pinned_client(3));
+    runtime.block_on(wait_until_up_at(&pinned, "n2", &address));
     dev.node("kill", 1);
     for key in 0..20 {
         let got = runtime.block_on(client.get("default", format!("after{key}")).send());

@@ -13,8 +13,8 @@ use std::{
 };
 
 use quorate_harness::{
-    Dev, WAIT_MAX,
-    redis::{Redis, begins},
+    DevCluster, WAIT_MAX,
+    redis::{RedisClient, has_prefix},
 };
 use serde_json::{Value, json};
 
@@ -25,54 +25,54 @@ const READ_TIMEOUT: Duration = Duration::from_secs(7);
 #[derive(Default)]
 struct RedisHistory {
     /// The results of the increments that were answered.
-    sums: Vec<u64>,
-    unknown_sums: u64,
+    incr_results: Vec<u64>,
+    unknown_incrs: u64,
     /// Each element that was sent to the list, and whether its push was acknowledged.
     pushed: Vec<(String, bool)>,
 }
 
 /// Increments a counter and pushes to a list until `stop` is set. After an unknown outcome, the
 /// client moves to the next node.
-fn work(addresses: &[SocketAddr], token: &str, client: u16, stop: &AtomicBool) -> RedisHistory {
-    let mut told = RedisHistory::default();
+fn run_client(addresses: &[SocketAddr], token: &str, client: u16, stop: &AtomicBool) -> RedisHistory {
+    let mut history = RedisHistory::default();
     let mut connection = None;
     let mut turn = usize::from(client);
     let deadline = Instant::now() + WAIT_MAX;
     // A slow machine needs longer than the faults last to produce enough history.
-    while !stop.load(Ordering::Relaxed) || (told.sums.len() < 20 && Instant::now() < deadline) {
+    while !stop.load(Ordering::Relaxed) || (history.incr_results.len() < 20 && Instant::now() < deadline) {
         let Some(open) = &mut connection else {
             turn += 1;
-            connection = Redis::connect(addresses[turn % addresses.len()], token, READ_TIMEOUT);
+            connection = RedisClient::connect(addresses[turn % addresses.len()], token, READ_TIMEOUT);
             continue;
         };
-        let element = format!("{client}.{}", told.pushed.len());
-        let sum = open.try_ask("INCR visits");
-        let pushed = open.try_ask(&format!("RPUSH log {element}"));
+        let element = format!("{client}.{}", history.pushed.len());
+        let sum = open.try_call("INCR visits");
+        let pushed = open.try_call(&format!("RPUSH log {element}"));
         let is_unknown = |answer: &Option<Value>| {
             answer
                 .as_ref()
-                .is_none_or(|answer| begins(answer, "-UNKNOWN"))
+                .is_none_or(|answer| has_prefix(answer, "-UNKNOWN"))
         };
-        told.sums.extend(sum.as_ref().and_then(Value::as_u64));
-        told.unknown_sums += u64::from(is_unknown(&sum));
+        history.incr_results.extend(sum.as_ref().and_then(Value::as_u64));
+        history.unknown_incrs += u64::from(is_unknown(&sum));
         if pushed.as_ref().is_some_and(Value::is_u64) {
-            told.pushed.push((element, true));
+            history.pushed.push((element, true));
         } else {
             // Record a failed push too, because the name of the next element is derived from the length of
             // `pushed`.
             let certain = !is_unknown(&pushed);
-            told.pushed.push((element, false));
+            history.pushed.push((element, false));
             if !certain {
                 connection = None;
             }
         }
     }
-    told
+    history
 }
 
 #[test]
 fn what_redis_clients_are_told_has_happened_once() {
-    let dev = Dev::of(3);
+    let dev = DevCluster::with_nodes(3);
     let token = dev.token();
     let addresses: Vec<_> = (1..=3).map(|number| dev.ports.redis(number)).collect();
     let stop = Arc::new(AtomicBool::new(false));
@@ -81,7 +81,7 @@ fn what_redis_clients_are_told_has_happened_once() {
             let addresses = addresses.clone();
             let token = token.clone();
             let stop = Arc::clone(&stop);
-            thread::spawn(move || work(&addresses, &token, client, &stop))
+            thread::spawn(move || run_client(&addresses, &token, client, &stop))
         })
         .collect();
     for (fault, end, node) in [
@@ -95,21 +95,21 @@ fn what_redis_clients_are_told_has_happened_once() {
         dev.node(end, node);
     }
     stop.store(true, Ordering::Relaxed);
-    let told: Vec<RedisHistory> = threads
+    let history: Vec<RedisHistory> = threads
         .into_iter()
         .map(|t| t.join().expect("it ends"))
         .collect();
 
-    let mut connection = Redis::ready(&dev, 1);
+    let mut connection = RedisClient::open_ready(&dev, 1);
     let sum: u64 = connection
-        .ask("GET visits")
+        .call("GET visits")
         .as_str()
         .unwrap()
         .parse()
         .expect("a number");
-    let mut sums: Vec<u64> = told.iter().flat_map(|told| told.sums.clone()).collect();
+    let mut sums: Vec<u64> = history.iter().flat_map(|history| history.incr_results.clone()).collect();
     let answered = sums.len();
-    let unknown = told.iter().map(|t| t.unknown_sums).sum::<u64>();
+    let unknown = history.iter().map(|t| t.unknown_incrs).sum::<u64>();
     sums.sort_unstable();
     sums.dedup();
     assert_eq!(
@@ -120,51 +120,51 @@ fn what_redis_clients_are_told_has_happened_once() {
     let possible = answered as u64..=answered as u64 + unknown;
     assert!(possible.contains(&sum), "{sum} is not in {possible:?}");
 
-    let mut held = BTreeMap::new();
-    let log: Vec<String> = serde_json::from_value(connection.ask("LRANGE log 0 -1")).unwrap();
+    let mut occurrences = BTreeMap::new();
+    let log: Vec<String> = serde_json::from_value(connection.call("LRANGE log 0 -1")).unwrap();
     for element in log {
-        *held.entry(element).or_insert(0) += 1;
+        *occurrences.entry(element).or_insert(0) += 1;
     }
-    for (element, certain) in told.into_iter().flat_map(|told| told.pushed) {
-        let count = held.remove(&element).unwrap_or(0);
+    for (element, certain) in history.into_iter().flat_map(|history| history.pushed) {
+        let count = occurrences.remove(&element).unwrap_or(0);
         assert!(
             count == 1 || (count == 0 && !certain),
             "{element}: {count} times"
         );
     }
-    assert!(held.is_empty(), "nobody pushed {held:?}");
+    assert!(occurrences.is_empty(), "nobody pushed {occurrences:?}");
     assert!(answered > 100, "only {answered} increments were answered");
 }
 
 #[test]
 fn half_a_command_cannot_fill_the_memory_of_a_node() {
     const WORDS: usize = 400;
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     let value = format!("$1000000\r\n{}\r\n", "x".repeat(1_000_000));
     let set = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{value}");
     for (begin, more) in [("*1000000\r\n$4\r\nMGET", &value), ("MULTI", &set)] {
-        let mut connection = Redis::open(&dev, 1);
+        let mut connection = RedisClient::open(&dev, 1);
         let mut result = connection.write(&format!("{begin}\r\n"));
         for _ in 0..WORDS {
             result = result.and_then(|()| connection.write(more));
         }
         result.expect_err("the node has closed the connection");
     }
-    let mut other = Redis::open(&dev, 1);
-    assert_eq!(other.ask("PING"), "+PONG");
+    let mut other = RedisClient::open(&dev, 1);
+    assert_eq!(other.call("PING"), "+PONG");
 }
 
 #[test]
 fn answers_that_nobody_reads_cannot_fill_the_memory_of_a_node() {
     const CLIENTS: usize = 8;
-    let dev = Dev::of(1);
-    let mut other = Redis::open(&dev, 1);
+    let dev = DevCluster::with_nodes(1);
+    let mut other = RedisClient::open(&dev, 1);
     let value = "x".repeat(1_000_000);
-    assert_eq!(other.ask(&format!("SET k {value}")), "+OK");
+    assert_eq!(other.call(&format!("SET k {value}")), "+OK");
     let before = dev.memory(1);
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
-        let mut client = Redis::open(&dev, 1);
+        let mut client = RedisClient::open(&dev, 1);
         client.write(&"GET k\r\n".repeat(200)).expect("it reads on");
         clients.push(client);
     }
@@ -172,21 +172,21 @@ fn answers_that_nobody_reads_cannot_fill_the_memory_of_a_node() {
     thread::sleep(Duration::from_secs(2));
     let grown = dev.memory(1).saturating_sub(before);
     assert!(grown < 400 << 20, "{grown} bytes for answers of 1.6 GB");
-    assert_eq!(other.ask("PING"), "+PONG", "others are served");
+    assert_eq!(other.call("PING"), "+PONG", "others are served");
 }
 
 #[test]
 fn the_most_expensive_pattern_completes_beside_other_commands() {
-    let dev = Dev::of(1);
-    let open = || Redis::open(&dev, 1);
+    let dev = DevCluster::with_nodes(1);
+    let open = || RedisClient::open(&dev, 1);
     let mut slow = open();
     let long = "a".repeat(4_000_000);
-    assert_eq!(slow.ask(&format!("SADD s {long}")), 1);
+    assert_eq!(slow.call(&format!("SADD s {long}")), 1);
     slow.send(&format!("SSCAN s 0 MATCH *{}b", &long[..1_022]));
     let mut other = open();
-    assert_eq!(other.ask("INCR k"), 1);
-    assert_eq!(other.ask("MULTI"), "+OK");
-    assert_eq!(other.ask("MGET k"), "+QUEUED");
-    assert_eq!(other.ask("EXEC"), json!([["1"]]), "MGET answers an array");
+    assert_eq!(other.call("INCR k"), 1);
+    assert_eq!(other.call("MULTI"), "+OK");
+    assert_eq!(other.call("MGET k"), "+QUEUED");
+    assert_eq!(other.call("EXEC"), json!([["1"]]), "MGET answers an array");
     assert_eq!(slow.read(), json!(["0", []]));
 }

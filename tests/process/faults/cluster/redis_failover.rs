@@ -3,31 +3,31 @@
 use std::{collections::BTreeSet, io::ErrorKind, net::TcpStream, thread};
 
 use quorate_harness::{
-    Dev,
-    redis::{Redis, begins},
+    DevCluster,
+    redis::{RedisClient, has_prefix},
     wait_until, words,
 };
 use serde_json::{Value, json};
 
 /// Asks on a new connection, since a node that loses its quorum for a moment closes the old ones.
-fn ask(dev: &Dev, number: u16, command: &str) -> Value {
-    wait_until(command, || Redis::open(dev, number).try_ask(command))
+fn call(dev: &DevCluster, number: u16, command: &str) -> Value {
+    wait_until(command, || RedisClient::open(dev, number).try_call(command))
 }
 
 /// Waits until the command succeeds through a node, and returns its reply.
-fn insist(dev: &Dev, number: u16, command: &str) -> Value {
-    wait_until(command, || match ask(dev, number, command) {
+fn retry(dev: &DevCluster, number: u16, command: &str) -> Value {
+    wait_until(command, || match call(dev, number, command) {
         Value::String(error) if error.starts_with('-') => Err(error),
         reply => Ok(reply),
     })
 }
 
 /// Waits until the node `asked` spreads all slots over exactly the nodes `serving`. Returns its answer.
-fn wait_for_slots(dev: &Dev, asked: u16, serving: &[u16]) -> Value {
+fn wait_for_slots(dev: &DevCluster, asked: u16, serving: &[u16]) -> Value {
     let port = |number: &u16| u64::from(dev.ports.redis(*number).port());
     let expected: BTreeSet<_> = serving.iter().map(port).collect();
     wait_until("the slots are on the serving nodes", || {
-        let slots = insist(dev, asked, "CLUSTER SLOTS");
+        let slots = retry(dev, asked, "CLUSTER SLOTS");
         let mut next = 0;
         let mut ports = BTreeSet::new();
         for range in slots.as_array().unwrap() {
@@ -46,24 +46,24 @@ fn wait_for_slots(dev: &Dev, asked: u16, serving: &[u16]) -> Value {
 
 #[test]
 fn slots_and_sentinels_leave_a_killed_node_and_return_to_it() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let slots = wait_for_slots(&dev, 1, &[1, 2, 3]);
     assert_eq!(wait_for_slots(&dev, 2, &[1, 2, 3]), slots);
     for number in 1..=3 {
-        assert_eq!(insist(&dev, number, "SET k v"), "+OK", "any node serves it");
+        assert_eq!(retry(&dev, number, "SET k v"), "+OK", "any node serves it");
         let own = dev.ports.redis(number);
         assert_eq!(
-            insist(&dev, number, "SENTINEL get-master-addr-by-name any"),
+            retry(&dev, number, "SENTINEL get-master-addr-by-name any"),
             json!([own.ip().to_string(), own.port().to_string()])
         );
     }
-    assert_eq!(insist(&dev, 1, "WAIT 2 0"), 1, "two of three have a write");
-    assert_eq!(insist(&dev, 1, "ROLE")[0], "master");
-    assert_eq!(insist(&dev, 1, "SENTINEL masters")[1][1], "quorate");
+    assert_eq!(retry(&dev, 1, "WAIT 2 0"), 1, "two of three have a write");
+    assert_eq!(retry(&dev, 1, "ROLE")[0], "master");
+    assert_eq!(retry(&dev, 1, "SENTINEL masters")[1][1], "quorate");
 
     dev.node("kill", 3);
     wait_for_slots(&dev, 1, &[1, 2]);
-    let others = insist(&dev, 1, "SENTINEL sentinels any");
+    let others = retry(&dev, 1, "SENTINEL sentinels any");
     assert_eq!(others.as_array().unwrap().len(), 1);
     assert_eq!(others[0][5], dev.ports.redis(2).port().to_string());
 
@@ -74,10 +74,10 @@ fn slots_and_sentinels_leave_a_killed_node_and_return_to_it() {
 
 #[test]
 fn a_drained_node_closes_its_connections_and_its_port_until_it_is_let_back() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     wait_for_slots(&dev, 1, &[1, 2, 3]);
-    let pooled = Redis::open(&dev, 2);
-    dev.insist(&words("drain n2"));
+    let pooled = RedisClient::open(&dev, 2);
+    dev.retry(&words("drain n2"));
     assert_eq!(pooled.read_to_end(), 0);
     wait_until("the port is closed", || {
         let connected = TcpStream::connect(dev.ports.redis(2));
@@ -85,55 +85,55 @@ fn a_drained_node_closes_its_connections_and_its_port_until_it_is_let_back() {
     });
     wait_for_slots(&dev, 1, &[1, 3]);
 
-    dev.insist(&words("drain n2 --undo"));
-    assert_eq!(insist(&dev, 2, "PING"), "+PONG");
+    dev.retry(&words("drain n2 --undo"));
+    assert_eq!(retry(&dev, 2, "PING"), "+PONG");
     wait_for_slots(&dev, 1, &[1, 2, 3]);
 }
 
 #[test]
 fn a_node_without_a_quorum_sends_away_only_the_clients_that_it_cannot_serve() {
-    let dev = Dev::start();
-    insist(&dev, 3, "SET k v");
+    let dev = DevCluster::start();
+    retry(&dev, 3, "SET k v");
     wait_for_slots(&dev, 1, &[1, 2, 3]);
-    let is_down = |reply: Value| begins(&reply, "-CLUSTERDOWN");
-    let pooled = Redis::open(&dev, 3);
+    let is_down = |reply: Value| has_prefix(&reply, "-CLUSTERDOWN");
+    let pooled = RedisClient::open(&dev, 3);
     dev.ok(&words("dev cut n3"));
     assert_eq!(pooled.read_to_end(), 0);
     for command in ["PING", "CLUSTER SLOTS", "SENTINEL masters"] {
-        wait_until(command, || is_down(ask(&dev, 3, command)));
+        wait_until(command, || is_down(call(&dev, 3, command)));
     }
 
     dev.ok(&words("dev heal"));
-    dev.insist(&words("bucket create redis-1 --mode lww --r 1 --w 1"));
+    dev.retry(&words("bucket create redis-1 --mode lww --r 1 --w 1"));
     wait_until("n3 knows the bucket", || {
-        dev.through(3, &words("bucket show redis-1")).exit == 0
+        dev.run_on(3, &words("bucket show redis-1")).exit == 0
     });
     wait_for_slots(&dev, 1, &[1, 2, 3]);
-    let mut kept = Redis::open(&dev, 3);
-    let mut blocked = Redis::open(&dev, 3);
+    let mut kept = RedisClient::open(&dev, 3);
+    let mut blocked = RedisClient::open(&dev, 3);
     blocked.send("BLPOP jobs 0");
     dev.ok(&words("dev cut n3"));
-    wait_until("database 0 is strong", || is_down(kept.ask("PING")));
-    assert!(begins(&blocked.read(), "-"), "the pop ends with an error");
-    assert_eq!(kept.ask("SELECT 1"), "+OK");
-    assert_eq!(kept.ask("PING"), "+PONG");
-    assert_eq!(kept.ask("SET k v"), "+OK");
+    wait_until("database 0 is strong", || is_down(kept.call("PING")));
+    assert!(has_prefix(&blocked.read(), "-"), "the pop ends with an error");
+    assert_eq!(kept.call("SELECT 1"), "+OK");
+    assert_eq!(kept.call("PING"), "+PONG");
+    assert_eq!(kept.call("SET k v"), "+OK");
     // Outside a grant, the answer does not show that the bucket exists.
     let made = dev.ok(&words(
         "tls token --ca quorate-dev/ca --role read --name other --scoped",
     ));
-    kept.ask(&format!("AUTH {}", made.json["token"].as_str().unwrap()));
-    assert!(is_down(kept.ask("PING")));
+    kept.call(&format!("AUTH {}", made.json["token"].as_str().unwrap()));
+    assert!(is_down(kept.call("PING")));
 }
 
 #[test]
 fn info_counts_clients_and_commands() {
-    let dev = Dev::of(1);
-    let mut redis = Redis::open(&dev, 1);
-    let mut number = |name| redis.field(name).parse::<u64>().unwrap();
+    let dev = DevCluster::with_nodes(1);
+    let mut redis = RedisClient::open(&dev, 1);
+    let mut number = |name| redis.info_field(name).parse::<u64>().unwrap();
     let commands = number("total_commands_processed");
     let connections = number("total_connections_received");
-    let other = Redis::open(&dev, 1);
+    let other = RedisClient::open(&dev, 1);
     assert_eq!(number("total_commands_processed"), commands + 3);
     assert_eq!(number("total_connections_received"), connections + 1);
     wait_until("two are connected", || number("connected_clients") == 2);
@@ -142,16 +142,16 @@ fn info_counts_clients_and_commands() {
     wait_until("time passes", || number("uptime_in_seconds") > 0);
     assert!(number("used_memory") > 1 << 20);
     assert_eq!(number("process_id"), u64::from(dev.pid(1).unwrap()));
-    assert_eq!(redis.field("maxmemory_policy"), "noeviction");
+    assert_eq!(redis.info_field("maxmemory_policy"), "noeviction");
     assert_eq!(
-        redis.ask("INFO cluster"),
+        redis.call("INFO cluster"),
         "# Cluster\r\ncluster_enabled:0\r\n"
     );
 }
 
 #[test]
 fn a_node_that_is_not_ready_still_selects_a_database() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     (2..=3).for_each(|number| dev.node("kill", number));
     // Alone, a node waits some time for the others before it calls itself ready. `dev node start` waits too.
     // On a slow machine the client may miss that time, and then the node starts again.
@@ -159,12 +159,12 @@ fn a_node_that_is_not_ready_still_selects_a_database() {
         dev.node("kill", 1);
         thread::scope(|scope| {
             scope.spawn(|| dev.run(&words("dev node start 1")));
-            let mut redis = Redis::open(&dev, 1);
-            assert_eq!(redis.try_ask("SELECT 1")?, "+OK");
-            let client = redis.try_ask("CLIENT INFO")?;
+            let mut redis = RedisClient::open(&dev, 1);
+            assert_eq!(redis.try_call("SELECT 1")?, "+OK");
+            let client = redis.try_call("CLIENT INFO")?;
             assert!(client.to_string().contains(" db=1"), "{client}");
             // A node that still loads after `SELECT` was loading during it.
-            begins(&redis.try_ask("GET key")?, "-LOADING").then_some(())
+            has_prefix(&redis.try_call("GET key")?, "-LOADING").then_some(())
         })
     });
 }

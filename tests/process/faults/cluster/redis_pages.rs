@@ -3,26 +3,26 @@
 use std::collections::BTreeSet;
 
 use quorate_harness::{
-    Dev,
-    redis::{Redis, begins},
+    DevCluster,
+    redis::{RedisClient, has_prefix},
     wait_until, words,
 };
 use serde_json::json;
 
 #[test]
 fn hashes_and_sets_of_a_sorted_bucket_are_collections_and_counters_count() {
-    let dev = Dev::shared();
+    let dev = DevCluster::shared();
     dev.ok(&words("bucket create redis-1 --sorted"));
     dev.ok(&words("bucket create redis-2 --sorted --mode counter"));
-    let mut redis = Redis::open(&dev, 1);
+    let mut redis = RedisClient::open(&dev, 1);
     let members: Vec<String> = (0..1_500).map(|n| format!("m{n:04}")).collect();
     let mut expect = |lines: &[(&str, &str)]| {
         for (command, answer) in lines {
-            let line = redis.ask(command);
+            let line = redis.call(command);
             let is_number = line
                 .as_i64()
                 .is_some_and(|number| *answer == format!(":{number}"));
-            assert!(is_number || begins(&line, answer), "{command}: {line}");
+            assert!(is_number || has_prefix(&line, answer), "{command}: {line}");
         }
     };
     expect(&[
@@ -43,29 +43,29 @@ fn hashes_and_sets_of_a_sorted_bucket_are_collections_and_counters_count() {
         ("LPUSH list a", "-ERR"),
         ("EXPIRE set 10", "-ERR"),
     ]);
-    assert_eq!(redis.ask("SMEMBERS set"), json!(members[1..]));
-    assert_eq!(redis.ask("HGETALL hash"), json!(["a", "1", "b", "2"]));
-    assert_eq!(redis.ask("DEL set hash none"), 2);
-    assert_eq!(redis.ask("EXISTS set hash"), 0);
+    assert_eq!(redis.call("SMEMBERS set"), json!(members[1..]));
+    assert_eq!(redis.call("HGETALL hash"), json!(["a", "1", "b", "2"]));
+    assert_eq!(redis.call("DEL set hash none"), 2);
+    assert_eq!(redis.call("EXISTS set hash"), 0);
 }
 
 #[test]
 fn a_scan_returns_each_key_once_and_its_cursors_fit_a_float() {
-    let dev = Dev::shared();
-    dev.insist(&words("bucket create redis-4 --sorted --mode strong"));
-    let mut redis = Redis::open(&dev, 1);
+    let dev = DevCluster::shared();
+    dev.retry(&words("bucket create redis-4 --sorted --mode strong"));
+    let mut redis = RedisClient::open(&dev, 1);
     let keys: BTreeSet<_> = (0..250).map(|number| format!("k{number}")).collect();
     for database in [3, 4] {
-        redis.ask(&format!("SELECT {database}"));
-        wait_until("the node knows the bucket", || redis.ask("GET k").is_null());
+        redis.call(&format!("SELECT {database}"));
+        wait_until("the node knows the bucket", || redis.call("GET k").is_null());
         for key in &keys {
-            assert_eq!(redis.ask(&format!("SADD {key} a b c")), 3);
+            assert_eq!(redis.call(&format!("SADD {key} a b c")), 3);
         }
         let mut found = Vec::new();
         let mut cursor = 0_u64;
         let mut calls = 0;
         while calls == 0 || cursor != 0 {
-            let reply = redis.ask(&format!("SCAN {cursor}"));
+            let reply = redis.call(&format!("SCAN {cursor}"));
             let (next, page): (String, Vec<String>) = serde_json::from_value(reply).unwrap();
             cursor = next.parse().unwrap();
             calls += 1;

@@ -6,52 +6,52 @@ use std::{
 };
 
 use quorate_harness::{
-    Dev,
-    redis::{Redis, publisher},
+    DevCluster,
+    redis::{RedisClient, publisher},
 };
 use serde_json::json;
 
 #[test]
 fn a_subscriber_that_never_reads_is_disconnected_and_others_miss_nothing() {
-    let dev = Dev::of(3);
+    let dev = DevCluster::with_nodes(3);
     let mut publisher = publisher(&dev);
-    let [mut stuck, mut reader, mut watcher] = [(); 3].map(|()| Redis::ready(&dev, 2));
-    stuck.ask("SUBSCRIBE flood");
-    reader.ask("SUBSCRIBE flood");
+    let [mut stuck, mut reader, mut watcher] = [(); 3].map(|()| RedisClient::open_ready(&dev, 2));
+    stuck.call("SUBSCRIBE flood");
+    reader.call("SUBSCRIBE flood");
     let payload = "x".repeat(512 << 10);
     let mut count = 0;
-    while watcher.ask("PUBSUB NUMSUB flood") == json!(["flood", 2]) {
+    while watcher.call("PUBSUB NUMSUB flood") == json!(["flood", 2]) {
         count += 1;
         assert!(count < 200, "the backlog has no limit");
-        publisher.ask(&format!("PUBLISH flood {count}{payload}"));
+        publisher.call(&format!("PUBLISH flood {count}{payload}"));
         assert!(reader.read() == json!(["message", "flood", format!("{count}{payload}")]));
     }
-    assert_eq!(reader.ask("PING on"), json!(["pong", "on"]));
+    assert_eq!(reader.call("PING on"), json!(["pong", "on"]));
     stuck.read_to_end();
 }
 
 #[test]
 fn writers_of_one_list_make_progress_on_all_nodes() {
     /// The pushes that every node must reach. The others go on pushing until then.
-    const GOAL: usize = 100;
-    let dev = Dev::of(3);
+    const PUSHES_PER_NODE: usize = 100;
+    let dev = DevCluster::with_nodes(3);
     let mut checker = publisher(&dev);
     let pushed = [(); 3].map(|()| AtomicUsize::new(0));
     let counts = || pushed.each_ref().map(|count| count.load(Ordering::Relaxed));
     // Without turns, one node would push thousands of times before the last one has reached the goal.
-    let goes_on = || {
-        counts().iter().any(|count| *count < GOAL)
-            && counts().iter().all(|count| *count < 20 * GOAL)
+    let should_continue = || {
+        counts().iter().any(|count| *count < PUSHES_PER_NODE)
+            && counts().iter().all(|count| *count < 20 * PUSHES_PER_NODE)
     };
     let mut clients = Vec::new();
     for (node, count) in (1..=3).zip(&pushed).cycle().take(12) {
-        clients.push((Redis::ready(&dev, node), count));
+        clients.push((RedisClient::open_ready(&dev, node), count));
     }
     thread::scope(|scope| {
         for (mut client, count) in clients {
             scope.spawn(move || {
-                while goes_on() {
-                    let length = client.ask("RPUSH jobs job");
+                while should_continue() {
+                    let length = client.call("RPUSH jobs job");
                     assert!(length.is_u64(), "{length}");
                     count.fetch_add(1, Ordering::Relaxed);
                 }
@@ -59,9 +59,9 @@ fn writers_of_one_list_make_progress_on_all_nodes() {
         }
     });
     assert!(
-        counts().iter().all(|count| *count >= GOAL),
+        counts().iter().all(|count| *count >= PUSHES_PER_NODE),
         "{:?}",
         counts()
     );
-    assert_eq!(checker.ask("LLEN jobs"), counts().iter().sum::<usize>());
+    assert_eq!(checker.call("LLEN jobs"), counts().iter().sum::<usize>());
 }

@@ -4,14 +4,14 @@
 use std::{collections::BTreeSet, thread};
 
 use quorate_harness::{
-    Dev,
-    redis::{Redis, begins, encode},
+    DevCluster,
+    redis::{RedisClient, has_prefix, encode},
     wait_until, words,
 };
 use serde_json::{Value, json};
 
-/// The kinds of bucket, each with its letter in [`ROWS`]. A capital letter stands for a sorted bucket.
-const KINDS: [(char, &str); 8] = [
+/// The kinds of bucket, each with its letter in [`CASES`]. A capital letter stands for a sorted bucket.
+const BUCKET_KINDS: [(char, &str); 8] = [
     ('t', "strong"),
     ('s', "siblings"),
     ('l', "lww"),
@@ -24,7 +24,7 @@ const KINDS: [(char, &str); 8] = [
 
 /// The columns: the kinds that take the command, the [`fixture`], the command, its reply, and what the key
 /// then reads. `@` is the key, and `@2` another one.
-const ROWS: &str = "
+const CASES: &str = "
     tslcTSLC | number | FLUSHDB | +OK | null
     tslTSL   | number | APPEND @ 1 | 2 | 51
     tsl      | pair   | COPY @2 @ | 0 | [5,7]
@@ -107,7 +107,7 @@ const ROWS: &str = "
     -        | set    | SUNIONSTORE @ @2 | - | -";
 
 /// This row empties the other databases too, so it runs alone.
-const FLUSHALL: &str = "tslcTSLC | number | FLUSHALL | +OK | null";
+const FLUSHALL_CASE: &str = "tslcTSLC | number | FLUSHALL | +OK | null";
 
 /// Returns the commands that prepare a key, as far as its bucket takes them, and the one that reads it.
 fn fixture(name: &str) -> (&'static str, &'static str) {
@@ -135,27 +135,27 @@ fn columns(row: &str) -> [&str; 5] {
 
 /// A connection to one database, which takes new keys for each case.
 struct Database {
-    redis: Redis,
-    kind: char,
-    cases: usize,
+    redis: RedisClient,
+    bucket_kind: char,
+    case_count: usize,
 }
 
 impl Database {
     /// Runs the commands one by one, and as a pipeline on other keys. Both must give the same replies.
-    fn both_ways(&mut self, commands: &str) -> Vec<String> {
+    fn run_single_and_pipelined(&mut self, commands: &str) -> Vec<String> {
         let single = self.run(commands, 1);
         assert_eq!(
             self.run(commands, usize::MAX),
             single,
             "{}: {commands}",
-            self.kind
+            self.bucket_kind
         );
         single
     }
 
     fn run(&mut self, commands: &str, at_once: usize) -> Vec<String> {
-        self.cases += 1;
-        let key = format!("key{}.", self.cases);
+        self.case_count += 1;
+        let key = format!("key{}.", self.case_count);
         let commands = commands.replace('@', &key);
         let frames: Vec<_> = commands
             .split("; ")
@@ -171,15 +171,15 @@ impl Database {
     }
 
     fn check(&mut self, row: &str) {
-        let [kinds, name, command, promised_reply, promised_value] = columns(row);
+        let [kinds, name, command, expected_reply, expected_value] = columns(row);
         let (prepare, read) = fixture(name);
-        let replies = self.both_ways(&format!(
+        let replies = self.run_single_and_pipelined(&format!(
             "{prepare}; {read}; {command}; {read}; DEL @; EXISTS @"
         ));
         let [before, reply, after, _, exists] = replies.last_chunk().unwrap();
-        let case = format!("{}: {command}: {replies:?}", self.kind);
-        if kinds.contains(self.kind) {
-            assert_eq!([reply, after], [promised_reply, promised_value], "{case}");
+        let case = format!("{}: {command}: {replies:?}", self.bucket_kind);
+        if kinds.contains(self.bucket_kind) {
+            assert_eq!([reply, after], [expected_reply, expected_value], "{case}");
         } else {
             assert!(reply.starts_with("-ERR") && after == before, "{case}");
         }
@@ -189,7 +189,7 @@ impl Database {
     /// Only a delete removes siblings, and later commands of its pipeline find the key empty.
     fn check_on_siblings(&mut self, row: &str) {
         let command = columns(row)[2];
-        let replies = self.both_ways(&format!(
+        let replies = self.run_single_and_pipelined(&format!(
             "SET @2 7; QUORATE.PUT @ x; QUORATE.PUT @ y; {command}; GET @; DEL @; SET @ new; GET @"
         ));
         let [reply, after, _, _, last] = replies.last_chunk().unwrap();
@@ -199,28 +199,28 @@ impl Database {
             "QUORATE.PUT" => after.starts_with("-SIBLINGS the key has 3"),
             "PUBLISH" | "SPUBLISH" => is_kept,
             // The members of a sorted bucket are records of their own.
-            _ => is_kept && (reply.starts_with('-') || self.kind == 'S'),
+            _ => is_kept && (reply.starts_with('-') || self.bucket_kind == 'S'),
         };
         assert!(
             is_right && last == "new",
             "{}: {command}: {replies:?}",
-            self.kind
+            self.bucket_kind
         );
     }
 }
 
 #[test]
 fn every_write_keeps_its_promise_or_is_refused_in_every_kind_of_bucket() {
-    let dev = Dev::of(1);
-    let rows = || ROWS.trim().lines();
+    let dev = DevCluster::with_nodes(1);
+    let rows = || CASES.trim().lines();
 
-    let commands = Redis::ready(&dev, 1).ask("COMMAND");
+    let commands = RedisClient::open_ready(&dev, 1).call("COMMAND");
     let writing: BTreeSet<_> = (commands.as_array().unwrap().iter())
         .filter(|command| command[2].as_array().unwrap().contains(&json!("+write")))
         .map(|command| command[0].as_str().unwrap().to_uppercase())
         .collect();
     let listed = rows()
-        .chain([FLUSHALL])
+        .chain([FLUSHALL_CASE])
         .map(|row| words(columns(row)[2])[0].to_owned());
     assert_eq!(
         writing,
@@ -229,35 +229,35 @@ fn every_write_keeps_its_promise_or_is_refused_in_every_kind_of_bucket() {
     );
 
     let mut databases = Vec::new();
-    for (number, (kind, mode)) in (1..).zip(KINDS) {
-        dev.insist(&words(&format!(
+    for (number, (bucket_kind, mode)) in (1..).zip(BUCKET_KINDS) {
+        dev.retry(&words(&format!(
             "bucket create redis-{number} --mode {mode}"
         )));
-        let mut redis = Redis::ready(&dev, 1);
+        let mut redis = RedisClient::open_ready(&dev, 1);
         wait_until("the node knows the time", || {
-            !begins(&redis.ask("TTL k"), "-")
+            !has_prefix(&redis.call("TTL k"), "-")
         });
-        redis.ask(&format!("SELECT {number}"));
+        redis.call(&format!("SELECT {number}"));
         databases.push(Database {
             redis,
-            kind,
-            cases: 0,
+            bucket_kind,
+            case_count: 0,
         });
     }
     for database in &mut databases {
-        database.check(FLUSHALL);
+        database.check(FLUSHALL_CASE);
     }
     thread::scope(|scope| {
         for database in &mut databases {
             scope.spawn(|| {
                 for row in rows() {
                     database.check(row);
-                    if matches!(database.kind, 's' | 'S') {
+                    if matches!(database.bucket_kind, 's' | 'S') {
                         database.check_on_siblings(row);
                     }
                 }
                 // Increments share a request, also if one of them overflows.
-                database.both_ways(
+                database.run_single_and_pipelined(
                     "INCRBY @ 9223372036854775805; GET @; INCR @; INCRBY @ 2; INCR @; GET @",
                 );
             });

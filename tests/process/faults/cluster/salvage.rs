@@ -2,13 +2,13 @@
 
 use std::fs;
 
-use quorate_harness::{Dev, copy_dir, output::export, spawn, wait_until, words};
+use quorate_harness::{DevCluster, copy_dir, output::export, spawn, wait_until, words};
 use serde_json::{Value, json};
 
-use super::directories::{data, id, put, row, value, wait_until_rebuilt};
+use super::directories::{data_dir, data_dir_id, put, status_row, get_value, wait_until_rebuilt};
 
 /// Returns the quarantined values of a key on n2, each with its state.
-fn quarantined(dev: &Dev, key: &str) -> Vec<(String, String)> {
+fn quarantined(dev: &DevCluster, key: &str) -> Vec<(String, String)> {
     let answer = dev.run(&["salvage", "n2", "default", key]).json;
     let listed = answer["listed"].as_array().cloned().unwrap_or_default();
     let versions = listed.iter().filter_map(|row| row["versions"].as_array());
@@ -21,33 +21,33 @@ fn quarantined(dev: &Dev, key: &str) -> Vec<(String, String)> {
 
 #[test]
 fn what_an_old_directory_held_is_offered_back_and_never_comes_back_by_itself() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     for key in ["k", "l", "m"] {
         put(&dev, key, "first");
     }
     dev.wait_until_settled();
     let saved = dev.path("saved");
-    copy_dir(&data(&dev, 2), &saved);
+    copy_dir(&data_dir(&dev, 2), &saved);
     for key in ["k", "l"] {
         let seen = dev.run(&["get", "default", key]).json;
         let context = seen["context"].as_str().expect("a key has a context");
         let put = ["put", "default", key, "second", "--context", context];
         dev.ok(&put);
     }
-    dev.let_copy_age();
-    let before = id(&dev, "n2");
+    dev.sleep_until_copy_is_stale();
+    let before = data_dir_id(&dev, "n2");
     dev.node("kill", 2);
-    copy_dir(&saved, &data(&dev, 2));
+    copy_dir(&saved, &data_dir(&dev, 2));
     dev.node("start", 2);
     wait_until_rebuilt(&dev, "n2", &before);
     dev.ok(&["cluster", "wait-converged"]);
     // The count leaves out quarantined (set-aside) versions that the other replicas still hold, because the
     // operator need not decide about those.
-    wait_until("it is counted", || row(&dev, "n2")["quarantined"] == 2);
+    wait_until("it is counted", || status_row(&dev, "n2")["quarantined"] == 2);
     let replaced = ("first".to_owned(), "replaced".to_owned());
     assert_eq!(quarantined(&dev, "k"), std::slice::from_ref(&replaced));
     assert_eq!(quarantined(&dev, "m"), []);
-    assert_eq!(value(&dev, "k", "3").as_deref(), Some("second"));
+    assert_eq!(get_value(&dev, "k", "3").as_deref(), Some("second"));
 
     // `--restore --all` restores only versions that no other node knows.
     let all = dev.run(&["salvage", "n2", "--restore", "--all"]).json;
@@ -68,7 +68,7 @@ fn what_an_old_directory_held_is_offered_back_and_never_comes_back_by_itself() {
     let rest = dev.run(&["salvage", "n2", "--discard", "--all"]).json;
     assert_eq!(rest["discarded"], 1, "{rest}");
     assert_eq!(dev.run(&["salvage", "n2"]).json["records"], 0);
-    assert_eq!(value(&dev, "l", "3").as_deref(), Some("second"));
+    assert_eq!(get_value(&dev, "l", "3").as_deref(), Some("second"));
 
     assert_eq!(dev.run(&words("salvage n2 default k --restore")).exit, 3);
     assert_eq!(dev.run(&["salvage", "n9"]).exit, 2);
@@ -77,7 +77,7 @@ fn what_an_old_directory_held_is_offered_back_and_never_comes_back_by_itself() {
     assert_eq!(dev.run(&["salvage", "n2", "--all"]).exit, 2);
     dev.node("kill", 2);
     wait_until("it is seen to be down", || {
-        row(&dev, "n2")["state"] == "down"
+        status_row(&dev, "n2")["state"] == "down"
     });
     assert_eq!(dev.run(&["salvage", "n2", "--timeout", "1s"]).exit, 5);
     dev.node("start", 2);
@@ -85,18 +85,18 @@ fn what_an_old_directory_held_is_offered_back_and_never_comes_back_by_itself() {
 
 #[test]
 fn what_nobody_else_knows_is_restored_with_everything() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     put(&dev, "known", "to all");
     dev.ok(&words("bucket create users --mode document"));
     dev.ok(&words(r#"put users old {"a":1} --w 3"#));
     dev.wait_until_settled();
     dev.node("kill", 1);
     dev.node("kill", 3);
-    dev.insist(&["put", "default", "alone", "precious", "--w", "1"]);
-    dev.insist(&words(r#"patch users old {"a":2,"b":2} --w 1"#));
-    dev.insist(&words(r#"patch users new {"c":3} --w 1 --ttl 1h"#));
-    quarantine_what_only_n2_has(&dev);
-    wait_until("it is counted", || row(&dev, "n2")["quarantined"] == 3);
+    dev.retry(&["put", "default", "alone", "precious", "--w", "1"]);
+    dev.retry(&words(r#"patch users old {"a":2,"b":2} --w 1"#));
+    dev.retry(&words(r#"patch users new {"c":3} --w 1 --ttl 1h"#));
+    quarantine_unreplicated_writes(&dev);
+    wait_until("it is counted", || status_row(&dev, "n2")["quarantined"] == 3);
     let missing = ("precious".to_owned(), "missing".to_owned());
     assert_eq!(quarantined(&dev, "alone"), [missing]);
     let all = dev.run(&["salvage", "n2", "--restore", "--all"]).json;
@@ -110,54 +110,54 @@ fn what_nobody_else_knows_is_restored_with_everything() {
     let old = dev.ok(&words("get users old"));
     assert_eq!(old.values(), [r#"{"a":1,"b":2}"#]);
     assert_eq!(old.json["conflicts"], json!({ "/a": [2] }));
-    assert_eq!(value(&dev, "alone", "3").as_deref(), Some("precious"));
-    assert_eq!(value(&dev, "known", "3").as_deref(), Some("to all"));
+    assert_eq!(get_value(&dev, "alone", "3").as_deref(), Some("precious"));
+    assert_eq!(get_value(&dev, "known", "3").as_deref(), Some("to all"));
 }
 
 /// Quarantines the writes that n2 has accepted while the other nodes are down, such as the key `alone`.
-fn quarantine_what_only_n2_has(dev: &Dev) {
-    let before = id(dev, "n2");
+fn quarantine_unreplicated_writes(dev: &DevCluster) {
+    let before = data_dir_id(dev, "n2");
     dev.node("kill", 2);
     let saved = dev.path("saved");
-    copy_dir(&data(dev, 2), &saved);
+    copy_dir(&data_dir(dev, 2), &saved);
     // Wipe n2 before the others start, or they would receive the key from it.
-    fs::remove_dir_all(data(dev, 2)).expect("it was there");
+    fs::remove_dir_all(data_dir(dev, 2)).expect("it was there");
     for node in [1, 3, 2] {
         dev.node("start", node);
     }
     wait_until_rebuilt(dev, "n2", &before);
     dev.ok(&["cluster", "wait-converged"]);
-    assert_eq!(value(dev, "alone", "3"), None);
-    let before = id(dev, "n2");
+    assert_eq!(get_value(dev, "alone", "3"), None);
+    let before = data_dir_id(dev, "n2");
     dev.node("kill", 2);
-    copy_dir(&saved, &data(dev, 2));
+    copy_dir(&saved, &data_dir(dev, 2));
     dev.node("start", 2);
     wait_until_rebuilt(dev, "n2", &before);
-    assert_eq!(value(dev, "alone", "3"), None);
+    assert_eq!(get_value(dev, "alone", "3"), None);
 }
 
 #[test]
 fn a_killed_salvage_is_repeated_without_duplicates_or_undoing_a_delete() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     put(&dev, "known", "to all");
     dev.wait_until_settled();
     dev.node("kill", 1);
     dev.node("kill", 3);
     for key in 0..40 {
-        dev.insist(&words(&format!("put default k{key} precious --w 1")));
+        dev.retry(&words(&format!("put default k{key} precious --w 1")));
     }
-    quarantine_what_only_n2_has(&dev);
-    wait_until("it is counted", || row(&dev, "n2")["quarantined"] == 40);
+    quarantine_unreplicated_writes(&dev);
+    wait_until("it is counted", || status_row(&dev, "n2")["quarantined"] == 40);
     let first = dev.ok(&words("salvage n2 --limit 1")).json;
     let first = first["listed"][0]["key"].as_str().expect("a key");
     let salvage = words("salvage n2 --restore --all");
     let mut killed = spawn(&mut dev.command(&salvage));
-    wait_until("a key is restored", || value(&dev, first, "3").is_some());
+    wait_until("a key is restored", || get_value(&dev, first, "3").is_some());
     killed.kill().expect("it is a child");
     killed.wait().expect("it is a child");
     dev.ok(&["delete", "default", first]);
     let repeated = dev.ok(&salvage).json;
-    assert_eq!(value(&dev, first, "3"), None);
+    assert_eq!(get_value(&dev, first, "3"), None);
     let all = export(&dev, "default");
     assert_eq!(
         (all.len(), all.concat().matches("precious").count()),

@@ -4,21 +4,21 @@ use std::fs;
 
 use quorate_client::{Client, ConnectError};
 use quorate_harness::{
-    Dev, files_with,
+    DevCluster, files_containing,
     http::{HttpClient, metrics},
-    redis::{Redis, begins},
+    redis::{RedisClient, has_prefix},
     wait_until, words,
-    writers::writing,
+    writers::with_writers,
 };
 use serde_json::{Value, json};
 
 /// The first node of eu, and of us, in a cluster of `eu=3,us=3`.
-const SIDES: [(u16, &str); 2] = [(1, "eu"), (4, "us")];
+const SITE_NODES: [(u16, &str); 2] = [(1, "eu"), (4, "us")];
 
-fn start(options: &str) -> Dev {
-    let dev = Dev::idle();
+fn start(options: &str) -> DevCluster {
+    let dev = DevCluster::unstarted();
     let output = dev
-        .launch(&words(options))
+        .dev_command(&words(options))
         .arg("--detach")
         .output()
         .unwrap();
@@ -29,27 +29,27 @@ fn start(options: &str) -> Dev {
 
 /// Runs a command that must succeed, with the profile of a site. Returns what it prints.
 #[track_caller]
-fn in_site(dev: &Dev, site: &str, line: &str) -> String {
+fn run_in_site(dev: &DevCluster, site: &str, line: &str) -> String {
     let line = format!("--profile quorate-dev/client-{site}.toml --timeout 1m {line}");
-    let output = dev.plain(&words(&line)).output().unwrap();
+    let output = dev.text_command(&words(&line)).output().unwrap();
     assert!(output.status.success(), "{line}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
 #[track_caller]
-fn commit(dev: &Dev) {
-    dev.commit().result().unwrap();
+fn commit(dev: &DevCluster) {
+    dev.commit_ring().result().unwrap();
     dev.ok(&words("ring wait --timeout 4m"));
 }
 
 /// Runs a command that must be refused as bad input, with these words in its message.
 #[track_caller]
-fn is_bad(dev: &Dev, line: &str, said: &str) {
+fn assert_invalid(dev: &DevCluster, line: &str, message: &str) {
     let error = dev
         .refused(2, "invalid_argument", &words(line))
         .json
         .to_string();
-    assert!(error.contains(said), "{line}: {error}");
+    assert!(error.contains(message), "{line}: {error}");
 }
 
 #[test]
@@ -64,14 +64,14 @@ fn each_site_works_alone_and_they_become_equal_afterwards() {
     ] {
         dev.ok(&words(&format!("bucket create {bucket} --timeout 1m")));
     }
-    in_site(
+    run_in_site(
         &dev,
         "eu",
         r#"put users k {"eu":0,"us":0,"at":{"old":1}} --sites all"#,
     );
-    in_site(&dev, "eu", "put default before v --sites all");
+    run_in_site(&dev, "eu", "put default before v --sites all");
     assert_eq!(
-        in_site(&dev, "us", "get default before --value").trim(),
+        run_in_site(&dev, "us", "get default before --value").trim(),
         "v"
     );
     let check = dev.ok(&words("cluster check --down-site us")).json;
@@ -86,30 +86,30 @@ fn each_site_works_alone_and_they_become_equal_afterwards() {
         dev.node("kill", number);
         dev.node("start", number);
     }
-    for (number, site) in SIDES {
+    for (number, site) in SITE_NODES {
         for write in ["put default k", "put last k", "add sets s", "put fed k"] {
-            in_site(&dev, site, &format!("{write} {site}"));
+            run_in_site(&dev, site, &format!("{write} {site}"));
         }
-        in_site(&dev, site, "increment likes k");
+        run_in_site(&dev, site, "increment likes k");
         let patch = json!({ site: null, "at": { site: 1 }, "by": site });
-        in_site(&dev, site, &format!("patch users k {patch}"));
+        run_in_site(&dev, site, &format!("patch users k {patch}"));
         for (bucket, value) in [("default", site), ("last", site), ("likes", "1")] {
             assert_eq!(
-                in_site(&dev, site, &format!("get {bucket} k --value")).trim(),
+                run_in_site(&dev, site, &format!("get {bucket} k --value")).trim(),
                 value
             );
         }
-        assert!(in_site(&dev, site, "feed fed --until-current").contains(site));
-        let http = HttpClient::of(&dev, number);
+        assert!(run_in_site(&dev, site, "feed fed --until-current").contains(site));
+        let http = HttpClient::new(&dev, number);
         wait_until("the node calls itself healthy", || {
             http.get("/health/quorum", &[]).status == 200
         });
         wait_until("PING fails in a database that needs both sites", || {
-            let mut redis = Redis::open(&dev, number);
-            redis.try_ask("SELECT 1")?;
+            let mut redis = RedisClient::open(&dev, number);
+            redis.try_call("SELECT 1")?;
             redis
-                .try_ask("PING")
-                .filter(|reply| begins(reply, "-CLUSTERDOWN"))
+                .try_call("PING")
+                .filter(|reply| has_prefix(reply, "-CLUSTERDOWN"))
         });
         // Once the node has noticed the network partition, it refuses without applying anything.
         wait_until("a write to all sites is refused", || {
@@ -120,28 +120,28 @@ fn each_site_works_alone_and_they_become_equal_afterwards() {
     }
 
     dev.ok(&["dev", "heal"]);
-    dev.insist(&words("cluster wait-converged --timeout 2m"));
-    for (number, site) in SIDES {
+    dev.retry(&words("cluster wait-converged --timeout 2m"));
+    for (number, site) in SITE_NODES {
         assert_eq!(
-            dev.through(number, &words("get default k")).values(),
+            dev.run_on(number, &words("get default k")).values(),
             ["eu", "us"]
         );
-        assert_eq!(in_site(&dev, site, "get likes k --value").trim(), "2");
-        let user = dev.through(number, &words("get users k"));
+        assert_eq!(run_in_site(&dev, site, "get likes k --value").trim(), "2");
+        let user = dev.run_on(number, &words("get users k"));
         assert_eq!(
             user.values(),
             [r#"{"at":{"eu":1,"old":1,"us":1},"by":"us"}"#]
         );
         assert_eq!(user.json["conflicts"], json!({ "/by": ["eu"] }));
         for read in ["items sets s", "feed fed --until-current"] {
-            let printed = in_site(&dev, site, read);
+            let printed = run_in_site(&dev, site, read);
             assert!(
                 printed.contains("eu") && printed.contains("us"),
                 "{printed}"
             );
         }
     }
-    let [eu, us] = SIDES.map(|(_, site)| in_site(&dev, site, "get last k --value"));
+    let [eu, us] = SITE_NODES.map(|(_, site)| run_in_site(&dev, site, "get last k --value"));
     assert_eq!(eu, us);
     wait_until("the status shows that the sites agree", || {
         let status = dev.ok(&words("cluster status")).json;
@@ -174,17 +174,17 @@ fn a_bucket_stays_in_the_sites_of_its_placement() {
     // With an owner down, the writes look for a place for their hints.
     dev.node("kill", 3);
     for key in 0..10 {
-        in_site(
+        run_in_site(
             &dev,
             "us",
             &format!("put people k{key} {{\"name\":\"{MARKER}\"}}"),
         );
     }
     dev.node("start", 3);
-    dev.insist(&words("cluster wait-converged --timeout 2m"));
-    assert!(in_site(&dev, "us", "get people k0 --value").contains(MARKER));
+    dev.retry(&words("cluster wait-converged --timeout 2m"));
+    assert!(run_in_site(&dev, "us", "get people k0 --value").contains(MARKER));
     let found =
-        [1, 4, 5].map(|number| !files_with(&dev.path(&format!("node{number}")), MARKER).is_empty());
+        [1, 4, 5].map(|number| !files_containing(&dev.path(&format!("node{number}")), MARKER).is_empty());
     assert_eq!(found, [true, false, false]);
     let check = dev.refused(6, "conflict", &words("cluster check --down-site eu"));
     assert!(
@@ -202,23 +202,23 @@ fn a_bucket_stays_in_the_sites_of_its_placement() {
         dev.ok(&words("bucket show again")).json["placement"],
         "europe"
     );
-    let other = Dev::start();
+    let other = DevCluster::start();
     let copy = dev.dir.path().join("copy");
     let restored = other
-        .plain(&["restore", copy.to_str().unwrap()])
+        .text_command(&["restore", copy.to_str().unwrap()])
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&restored.stderr);
+    let message = String::from_utf8_lossy(&restored.stderr);
     assert!(
-        restored.status.success() && said.contains("has no placement europe"),
-        "{said}"
+        restored.status.success() && message.contains("has no placement europe"),
+        "{message}"
     );
 }
 
 #[test]
 fn a_site_is_added_and_removed_under_load() {
     let dev = start("--sites eu=3");
-    writing(&dev, |progress| {
+    with_writers(&dev, |progress| {
         for _ in 0..3 {
             dev.ok(&words("dev add --site us"));
         }
@@ -226,8 +226,8 @@ fn a_site_is_added_and_removed_under_load() {
         dev.ok(&words("ring stage placement world eu=3,us=3"));
         dev.ok(&words("bucket set default --placement world"));
         commit(&dev);
-        in_site(&dev, "us", "get default w0-1");
-        in_site(&dev, "us", "put default from-us v");
+        run_in_site(&dev, "us", "get default w0-1");
+        run_in_site(&dev, "us", "put default from-us v");
         progress(100);
         dev.ok(&words("ring stage placement world eu=3"));
         for node in ["n4", "n5", "n6"] {
@@ -243,7 +243,7 @@ fn a_site_is_added_and_removed_under_load() {
 #[test]
 fn n_grows_and_shrinks_under_load() {
     let dev = start("--nodes 5");
-    writing(&dev, |progress| {
+    with_writers(&dev, |progress| {
         for (n, majority) in [(5, 3), (3, 2)] {
             let staged = dev.ok(&words(&format!("bucket set default --n {n}"))).json;
             assert_eq!(staged["staged"], json!([format!("bucket default --n {n}")]));
@@ -261,12 +261,12 @@ fn n_grows_and_shrinks_under_load() {
     ] {
         for format in ["table", "json"] {
             let output = dev
-                .plain(&words(line))
+                .text_command(&words(line))
                 .args(["--output", format])
                 .output()
                 .unwrap();
-            let said = String::from_utf8_lossy(&output.stdout).to_lowercase();
-            assert!(!said.contains("site") && !said.contains("place"), "{said}");
+            let message = String::from_utf8_lossy(&output.stdout).to_lowercase();
+            assert!(!message.contains("site") && !message.contains("place"), "{message}");
         }
     }
 }
@@ -275,7 +275,7 @@ fn n_grows_and_shrinks_under_load() {
 fn bad_input_is_refused_and_nothing_moves() {
     let dev = start("--sites eu=2,us=1");
     let before = dev.ok(&words("ring show")).json["partitions"].clone();
-    for (counts, said) in [
+    for (counts, message) in [
         ("eu=2,mars=1", "no member is in site"),
         ("eu=3", "too few for 3"),
     ] {
@@ -286,30 +286,30 @@ fn bad_input_is_refused_and_nothing_moves() {
             staged
         };
         assert!(
-            refused.exit != 0 && refused.json.to_string().contains(said),
+            refused.exit != 0 && refused.json.to_string().contains(message),
             "{}",
             refused.json
         );
         dev.ok(&["ring", "unstage"]);
     }
-    is_bad(&dev, "put default k v --sites 3", "sites must be 1 to 2");
-    is_bad(&dev, "get default k --sites 3", "sites must be 1 to 2");
-    is_bad(&dev, "bucket create b --n 2", "placement");
-    is_bad(&dev, "bucket create b --placement none", "no placement");
-    is_bad(
+    assert_invalid(&dev, "put default k v --sites 3", "sites must be 1 to 2");
+    assert_invalid(&dev, "get default k --sites 3", "sites must be 1 to 2");
+    assert_invalid(&dev, "bucket create b --n 2", "placement");
+    assert_invalid(&dev, "bucket create b --placement none", "no placement");
+    assert_invalid(
         &dev,
         "cluster check --down-site mars",
         "the sites are eu, us",
     );
-    is_bad(&dev, "dev cut --site mars", "the sites are eu, us");
+    assert_invalid(&dev, "dev cut --site mars", "the sites are eu, us");
     let eu = dev.address(1);
     let us = dev.address(3);
-    is_bad(
+    assert_invalid(
         &dev,
         &format!("--node {eu} --node {us} ring show"),
         "several sites",
     );
-    is_bad(
+    assert_invalid(
         &dev,
         &format!("--profile quorate-dev/client-us.toml --node {eu} ring show"),
         "in site eu",
@@ -322,7 +322,7 @@ fn bad_input_is_refused_and_nothing_moves() {
     let file = dev.path("node3/node.toml");
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, text.replace("site = \"us\"", "site = \"eu\"")).unwrap();
-    is_bad(
+    assert_invalid(
         &dev,
         "serve --config quorate-dev/node3/node.toml",
         "belongs to site us",

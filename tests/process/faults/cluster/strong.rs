@@ -11,33 +11,33 @@ use std::{
 };
 
 use quorate_client::{Client, Outcome};
-use quorate_harness::{Dev, wait_until};
+use quorate_harness::{DevCluster, wait_until};
 
 const CLIENTS: usize = 6;
 
 /// An acknowledged operation. `position` is the counter value or the version in its answer.
 #[derive(Debug)]
 struct AckedOperation {
-    begun: Instant,
-    ended: Instant,
+    began_at: Instant,
+    ended_at: Instant,
     position: u64,
 }
 
 #[derive(Debug, Default)]
 struct StrongHistory {
     answered: Vec<AckedOperation>,
-    unknown: u64,
+    unknown_outcomes: u64,
 }
 
 impl StrongHistory {
-    fn add(&mut self, begun: Instant, position: Option<u64>) {
+    fn add(&mut self, began_at: Instant, position: Option<u64>) {
         match position {
             Some(position) => self.answered.push(AckedOperation {
-                begun,
-                ended: Instant::now(),
+                began_at,
+                ended_at: Instant::now(),
                 position,
             }),
-            None => self.unknown += 1,
+            None => self.unknown_outcomes += 1,
         }
     }
 
@@ -49,8 +49,8 @@ impl StrongHistory {
         assert_eq!(positions.len(), self.answered.len());
         let mut latest_start = None;
         for one in &self.answered {
-            assert!(latest_start <= Some(one.ended), "{one:?} began later");
-            latest_start = latest_start.max(Some(one.begun));
+            assert!(latest_start <= Some(one.ended_at), "{one:?} began later");
+            latest_start = latest_start.max(Some(one.began_at));
         }
     }
 }
@@ -70,16 +70,16 @@ async fn increment(client: &Client, stop: &AtomicBool) -> Option<u64> {
 
 /// Appends a word by compare-and-set, and retries after conflicts. Returns the new version, or
 /// `None` if the outcome is unknown.
-async fn extend(client: &Client, word: &str) -> Option<u64> {
+async fn append_by_cas(client: &Client, word: &str) -> Option<u64> {
     loop {
         let Ok(got) = client.get("agreed", "words").send().await else {
             continue;
         };
-        let held = got
+        let current = got
             .value()
             .unwrap()
             .map(|value| String::from_utf8_lossy(value).into_owned());
-        let text = held.unwrap_or_default() + word + " ";
+        let text = current.unwrap_or_default() + word + " ";
         let put = client.put("agreed", "words", text);
         match put.if_version(got.version.unwrap_or(0)).send().await {
             Ok(written) => return written.version,
@@ -91,7 +91,7 @@ async fn extend(client: &Client, word: &str) -> Option<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
-    let dev = Dev::of(3);
+    let dev = DevCluster::with_nodes(3);
     dev.ok(&["bucket", "create", "agreed", "--mode", "strong"]);
     let stop = Arc::new(AtomicBool::new(false));
     let rounds = Arc::new(AtomicU64::new(0));
@@ -105,12 +105,12 @@ async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
             let mut words = StrongHistory::default();
             let mut own = vec![];
             while !stop.load(Ordering::Relaxed) {
-                let begun = Instant::now();
-                sums.add(begun, increment(&client, &stop).await);
-                let begun = Instant::now();
+                let began_at = Instant::now();
+                sums.add(began_at, increment(&client, &stop).await);
+                let began_at = Instant::now();
                 let word = format!("{number}.{}", own.len());
-                let version = extend(&client, &word).await;
-                words.add(begun, version);
+                let version = append_by_cas(&client, &word).await;
+                words.add(began_at, version);
                 own.push((word, version));
                 rounds.fetch_add(1, Ordering::Relaxed);
             }
@@ -137,7 +137,7 @@ async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
     for task in tasks {
         let ended = task.await.expect("the client does not panic");
         sums.answered.extend(ended.0.answered);
-        sums.unknown += ended.0.unknown;
+        sums.unknown_outcomes += ended.0.unknown_outcomes;
         words.answered.extend(ended.1.answered);
         own.extend(ended.2);
     }
@@ -155,9 +155,9 @@ async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
     let sum: u64 = value("sum").await.parse().expect("a number");
     let answered = sums.answered.len() as u64;
     assert!(
-        (answered..=answered + sums.unknown).contains(&sum),
+        (answered..=answered + sums.unknown_outcomes).contains(&sum),
         "{answered} increments were answered, {} are unknown, and the sum is {sum}",
-        sums.unknown
+        sums.unknown_outcomes
     );
     let text = value("words").await;
     let found: Vec<&str> = text.split_whitespace().collect();

@@ -10,7 +10,7 @@ use std::{
 use bytes::BytesMut;
 use quinn::{Endpoint, Incoming, RecvStream};
 use quorate_client::tls::{Alpn, Credentials, SERVER_NAME};
-use quorate_harness::Dev;
+use quorate_harness::DevCluster;
 use quorate_wire::{Frame, FrameReader, Request, Response, frame::Header};
 use serde_json::{Value, json};
 use tokio::{
@@ -19,34 +19,34 @@ use tokio::{
 };
 
 #[derive(Clone)]
-pub(super) struct Proxy {
+pub(super) struct FaultProxy {
     pub(super) quic: SocketAddr,
     pub(super) http: SocketAddr,
-    script: Arc<Mutex<Script>>,
+    script: Arc<Mutex<FaultScript>>,
 }
 
 #[derive(Default)]
-struct Script {
+struct FaultScript {
     faults: VecDeque<String>,
     attempts: usize,
-    ids: BTreeSet<Vec<u8>>,
-    marked: usize,
+    op_ids: BTreeSet<Vec<u8>>,
+    marked_retries: usize,
 }
 
 /// What happens to one attempt.
 #[derive(PartialEq)]
-enum Fate {
-    Pass,
+enum ProxyAction {
+    Forward,
     /// The node executes the attempt, and the connection breaks in place of the answer.
-    Lose,
+    DropResponse,
     /// The proxy answers with this error of a node.
     Refuse(Value),
     /// The proxy answers with a page of HTML, and this status.
     Page(u16),
 }
 
-impl Proxy {
-    pub(super) async fn start(dev: &Dev) -> Self {
+impl FaultProxy {
+    pub(super) async fn start(dev: &DevCluster) -> Self {
         let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
         let profile = dev.profile();
         let node = Credentials::load(
@@ -86,26 +86,26 @@ impl Proxy {
     }
 
     /// Sets the faults of the next attempts, and begins to count anew.
-    pub(super) fn script(&self, faults: &str) {
+    pub(super) fn set_faults(&self, faults: &str) {
         let faults = faults.split_whitespace().map(str::to_owned).collect();
-        *self.script.lock().unwrap() = Script {
+        *self.script.lock().unwrap() = FaultScript {
             faults,
-            ..Script::default()
+            ..FaultScript::default()
         };
     }
 
-    pub(super) fn sent(&self) -> Value {
+    pub(super) fn attempt_counts(&self) -> Value {
         let script = self.script.lock().unwrap();
-        json!({ "attempts": script.attempts, "ids": script.ids.len(), "marked": script.marked })
+        json!({ "attempts": script.attempts, "ids": script.op_ids.len(), "marked": script.marked_retries })
     }
 
     /// Counts an attempt, and returns its fate.
-    async fn decide(&self, op_id: Option<&[u8]>, is_marked: bool) -> Fate {
+    async fn next_action(&self, op_id: Option<&[u8]>, is_retry: bool) -> ProxyAction {
         let fault = {
             let mut script = self.script.lock().unwrap();
             script.attempts += 1;
-            script.ids.extend(op_id.map(<[u8]>::to_vec));
-            script.marked += usize::from(is_marked);
+            script.op_ids.extend(op_id.map(<[u8]>::to_vec));
+            script.marked_retries += usize::from(is_retry);
             let fault = script.faults.pop_front().unwrap_or_default();
             if fault.ends_with("...") {
                 script.faults.push_front(fault.clone());
@@ -113,22 +113,22 @@ impl Proxy {
             fault
         };
         let fault = fault.trim_end_matches('.');
-        while fault == "hold" && self.is_holding() {
+        while fault == "hold" && self.is_delaying() {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
         let (code, detail) = fault.split_once(':').unwrap_or((fault, ""));
         let mut error = json!({ "code": code, "message": "the script says so" });
         match (code, detail) {
-            ("" | "pass" | "hold", _) => return Fate::Pass,
-            ("lose", _) => return Fate::Lose,
-            ("page", status) => return Fate::Page(status.parse().unwrap()),
+            ("" | "pass" | "hold", _) => return ProxyAction::Forward,
+            ("lose", _) => return ProxyAction::DropResponse,
+            ("page", status) => return ProxyAction::Page(status.parse().unwrap()),
             (_, "") => {}
             (_, limit) => error["limit"] = json!(limit),
         }
-        Fate::Refuse(error)
+        ProxyAction::Refuse(error)
     }
 
-    fn is_holding(&self) -> bool {
+    fn is_delaying(&self) -> bool {
         self.script.lock().unwrap().faults == ["hold..."]
     }
 
@@ -154,22 +154,22 @@ impl Proxy {
                     continue;
                 }
             };
-            let fate = match Request::decode(frame.kind, &frame.body) {
+            let action = match Request::decode(frame.kind, &frame.body) {
                 Ok(Request::Put(write) | Request::Delete(write)) => {
-                    self.decide(Some(&write.op_id[..]), write.resent).await
+                    self.next_action(Some(&write.op_id[..]), write.resent).await
                 }
                 Ok(Request::Get(_) | Request::Query(_) | Request::Wait(_)) => {
-                    self.decide(None, false).await
+                    self.next_action(None, false).await
                 }
-                _ => Fate::Pass,
+                _ => ProxyAction::Forward,
             };
-            if let Fate::Refuse(error) = fate {
+            if let ProxyAction::Refuse(error) = action {
                 let mut bytes = BytesMut::new();
                 let refusal = Response::Error(serde_json::from_str(&error.to_string()).unwrap());
                 refusal.append_to(&mut bytes, frame.id).unwrap();
                 to_client.write_all(&bytes).await.ok()?;
             } else {
-                lost.extend((fate == Fate::Lose).then_some(frame.id));
+                lost.extend((action == ProxyAction::DropResponse).then_some(frame.id));
                 to_node.write_all(&encode(&frame)).await.ok()?;
             }
         }
@@ -178,7 +178,7 @@ impl Proxy {
     /// Serves one request, and closes the connection.
     async fn relay_http(self, client: TcpStream, node: SocketAddr) -> Option<()> {
         let mut client = BufReader::new(client);
-        let request = Message::read(&mut client).await?;
+        let request = HttpMessage::read(&mut client).await?;
         let target = request.head[0].split(' ').nth(1)?;
         let answer = if target == "/kv/_batch" {
             self.relay_batch(request, node).await?
@@ -187,49 +187,49 @@ impl Proxy {
             .any(|root| target.starts_with(root))
         {
             let op_id = request.header("x-quorate-op-id").map(str::as_bytes);
-            match self.decide(op_id, target.contains("retry=true")).await {
-                Fate::Pass => request.ask(node).await?,
-                Fate::Lose => return request.ask(node).await.map(drop),
-                Fate::Refuse(error) => Message::answer(
-                    status(&error),
+            match self.next_action(op_id, target.contains("retry=true")).await {
+                ProxyAction::Forward => request.send_to(node).await?,
+                ProxyAction::DropResponse => return request.send_to(node).await.map(drop),
+                ProxyAction::Refuse(error) => HttpMessage::answer(
+                    http_status(&error),
                     "application/json",
                     json!({ "error": error }).to_string(),
                 ),
-                Fate::Page(status) => {
-                    Message::answer(status, "text/html", "<h1>Sorry</h1>".to_owned())
+                ProxyAction::Page(status) => {
+                    HttpMessage::answer(status, "text/html", "<h1>Sorry</h1>".to_owned())
                 }
             }
         } else {
-            request.ask(node).await?
+            request.send_to(node).await?
         };
         client.write_all(&answer.encode()).await.ok()
     }
 
     /// Each operation of a batch has a fate of its own, as it has over QUIC.
-    async fn relay_batch(&self, mut request: Message, node: SocketAddr) -> Option<Message> {
+    async fn relay_batch(&self, mut request: HttpMessage, node: SocketAddr) -> Option<HttpMessage> {
         let mut batch: Value = serde_json::from_slice(&request.body).unwrap();
         let operations = batch["operations"].as_array_mut()?;
-        let mut fates = Vec::new();
+        let mut actions = Vec::new();
         for operation in std::mem::take(operations) {
             let op_id = operation["op_id"].as_str().map(str::as_bytes);
-            let fate = self.decide(op_id, operation["retry"] == true).await;
-            if !matches!(fate, Fate::Refuse(_)) {
+            let action = self.next_action(op_id, operation["retry"] == true).await;
+            if !matches!(action, ProxyAction::Refuse(_)) {
                 operations.push(operation);
             }
-            fates.push(fate);
+            actions.push(action);
         }
         request.body = batch.to_string().into_bytes();
-        let mut answer = request.ask(node).await?;
+        let mut answer = request.send_to(node).await?;
         let mut body: Value = serde_json::from_slice(&answer.body).unwrap();
-        for (at, fate) in fates.iter().enumerate() {
-            if let (Fate::Refuse(error), Some(Value::Array(results))) =
-                (fate, body.get_mut("results"))
+        for (at, action) in actions.iter().enumerate() {
+            if let (ProxyAction::Refuse(error), Some(Value::Array(results))) =
+                (action, body.get_mut("results"))
             {
-                results.insert(at, json!({ "status": status(error), "error": error }));
+                results.insert(at, json!({ "status": http_status(error), "error": error }));
             }
         }
         answer.body = body.to_string().into_bytes();
-        (!fates.contains(&Fate::Lose)).then_some(answer)
+        (!actions.contains(&ProxyAction::DropResponse)).then_some(answer)
     }
 }
 
@@ -254,7 +254,7 @@ fn encode(frame: &Frame) -> Vec<u8> {
 }
 
 /// Returns the HTTP status with which a node sends an error.
-fn status(error: &Value) -> u16 {
+fn http_status(error: &Value) -> u16 {
     match error["code"].as_str().unwrap() {
         "invalid_argument" | "bad_context" => 400,
         "denied" => 403,
@@ -265,12 +265,12 @@ fn status(error: &Value) -> u16 {
 }
 
 /// A request or an answer of HTTP/1.1.
-struct Message {
+struct HttpMessage {
     head: Vec<String>,
     body: Vec<u8>,
 }
 
-impl Message {
+impl HttpMessage {
     fn answer(status: u16, content_type: &str, body: String) -> Self {
         let mut head = vec![
             format!("HTTP/1.1 {status} Scripted"),
@@ -303,9 +303,9 @@ impl Message {
         Some(message)
     }
 
-    fn header(&self, wanted: &str) -> Option<&str> {
+    fn header(&self, header_name: &str) -> Option<&str> {
         let mut headers = self.head.iter().filter_map(|line| line.split_once(": "));
-        headers.find_map(|(name, value)| name.eq_ignore_ascii_case(wanted).then_some(value))
+        headers.find_map(|(name, value)| name.eq_ignore_ascii_case(header_name).then_some(value))
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -315,7 +315,7 @@ impl Message {
         [head.as_bytes(), &self.body[..]].concat()
     }
 
-    async fn ask(&self, node: SocketAddr) -> Option<Self> {
+    async fn send_to(&self, node: SocketAddr) -> Option<Self> {
         let mut stream = TcpStream::connect(node).await.ok()?;
         stream.write_all(&self.encode()).await.ok()?;
         Self::read(&mut BufReader::new(stream)).await

@@ -10,7 +10,7 @@ use quorate_client::{
     Batch, Bucket, Client, ContentType, Context, Feed, Get, Got, LockGuard, Outcome, Profile, Put,
     Result, Retry, Sibling, Write, Written,
 };
-use quorate_harness::{WAIT_MAX, cases::Terms};
+use quorate_harness::{WAIT_MAX, cases::StepArgs};
 use serde_json::{
     Value, json,
     value::{RawValue, to_raw_value},
@@ -22,14 +22,14 @@ use tokio::{
 };
 
 pub(super) struct RustDriver {
-    user: Arc<User>,
-    begun: Option<JoinHandle<Value>>,
+    state: Arc<ClientState>,
+    background_call: Option<JoinHandle<Value>>,
 }
 
 /// The client of one `connect` step, and what it holds.
-struct User {
+struct ClientState {
     profile: Profile,
-    settings: Terms,
+    settings: StepArgs,
     /// The first call connects, as it does in the other libraries.
     client: OnceCell<Client>,
     lock: Mutex<Option<LockGuard>>,
@@ -39,33 +39,33 @@ struct User {
 impl RustDriver {
     pub(super) fn new(profile: Profile) -> Self {
         Self {
-            user: User::new(profile, Terms::default()),
-            begun: None,
+            state: ClientState::new(profile, StepArgs::default()),
+            background_call: None,
         }
     }
 
-    pub(super) async fn ask(&mut self, verb: &str, mut terms: Terms) -> Value {
+    pub(super) async fn execute(&mut self, verb: &str, mut args: StepArgs) -> Value {
         match verb {
-            "connect" => self.user = User::new(self.user.profile.clone(), terms),
-            "begin" => self.begun = Some(self.spawn(text(&terms.words.remove(0)), terms)),
-            "finish" => return self.begun.take().unwrap().await.unwrap(),
-            _ => return self.spawn(verb.to_owned(), terms).await.unwrap(),
+            "connect" => self.state = ClientState::new(self.state.profile.clone(), args),
+            "begin" => self.background_call = Some(self.spawn(text(&args.positional.remove(0)), args)),
+            "finish" => return self.background_call.take().unwrap().await.unwrap(),
+            _ => return self.spawn(verb.to_owned(), args).await.unwrap(),
         }
         json!({})
     }
 
-    fn spawn(&self, verb: String, terms: Terms) -> JoinHandle<Value> {
-        let user = self.user.clone();
+    fn spawn(&self, verb: String, args: StepArgs) -> JoinHandle<Value> {
+        let state = self.state.clone();
         tokio::spawn(async move {
-            let call = Box::pin(user.call(&verb, terms));
-            show(timeout(WAIT_MAX, call).await.expect("the call ends"))
+            let call = Box::pin(state.call(&verb, args));
+            result_to_json(timeout(WAIT_MAX, call).await.expect("the call ends"))
         })
     }
 }
 
-impl User {
-    fn new(mut profile: Profile, settings: Terms) -> Arc<Self> {
-        profile.nodes = settings.words.iter().map(text).collect();
+impl ClientState {
+    fn new(mut profile: Profile, settings: StepArgs) -> Arc<Self> {
+        profile.nodes = settings.positional.iter().map(text).collect();
         profile.site = None;
         Arc::new(Self {
             profile,
@@ -90,13 +90,13 @@ impl User {
         Ok(builder.connect().await?)
     }
 
-    async fn call(&self, verb: &str, mut terms: Terms) -> Result<Value> {
+    async fn call(&self, verb: &str, mut args: StepArgs) -> Result<Value> {
         let client = self.client.get_or_try_init(|| self.connect()).await?;
         match verb {
             "lock" => {
-                let lock = client.lock(word(&terms, 0), word(&terms, 1));
+                let lock = client.lock(string_arg(&args, 0), string_arg(&args, 1));
                 let guard = lock
-                    .lease(seconds(&terms.options["lease"]))
+                    .lease(seconds(&args.options["lease"]))
                     .acquire()
                     .await?;
                 return Ok(json!({ "token": self.lock.lock().await.insert(guard).token() }));
@@ -104,9 +104,9 @@ impl User {
             "lost" => self.lock.lock().await.as_ref().unwrap().lost().await,
             "unlock" => self.lock.lock().await.take().unwrap().release().await?,
             "follow" => {
-                let key = word(&terms, 1);
+                let key = string_arg(&args, 1);
                 let mut feed = self.feed.lock().await;
-                let feed = feed.get_or_insert_with(|| client.feed(word(&terms, 0)));
+                let feed = feed.get_or_insert_with(|| client.feed(string_arg(&args, 0)));
                 while !feed
                     .next()
                     .await?
@@ -116,66 +116,66 @@ impl User {
                 {}
             }
             _ => {
-                let bucket = client.bucket(text(&terms.words.remove(0)));
-                return Box::pin(on_bucket(&bucket, verb, &terms)).await;
+                let bucket = client.bucket(text(&args.positional.remove(0)));
+                return Box::pin(call_on_bucket(&bucket, verb, &args)).await;
             }
         }
         Ok(json!({}))
     }
 }
 
-async fn on_bucket(bucket: &Bucket, verb: &str, terms: &Terms) -> Result<Value> {
-    let word = |at| word(terms, at);
+async fn call_on_bucket(bucket: &Bucket, verb: &str, args: &StepArgs) -> Result<Value> {
+    let word = |at| string_arg(args, at);
     let write = match verb {
-        "get" => return get(bucket, terms).send().await.map(got),
+        "get" => return get(bucket, args).send().await.map(read_to_json),
         "wait" => {
             let waiting = bucket
                 .get(word(0))
                 .unless(&None)
                 .wait(Duration::from_mins(1));
-            return Ok(got(waiting.send().await?.unwrap()));
+            return Ok(read_to_json(waiting.send().await?.unwrap()));
         }
-        "update" => return update(bucket, terms).await.map(written),
+        "update" => return update(bucket, args).await.map(write_to_json),
         "edit" => {
-            let (name, value) = (word(1), terms.words[2].clone());
+            let (name, value) = (word(1), args.positional[2].clone());
             let edit = move |document: &mut BTreeMap<String, Box<RawValue>>| {
                 document.insert(name.clone(), to_raw_value(&value).unwrap());
             };
-            return bucket.edit_json(word(0), edit).send().await.map(written);
+            return bucket.edit_json(word(0), edit).send().await.map(write_to_json);
         }
         "delete" => {
-            return options(bucket.delete(word(0)), terms)
+            return with_options(bucket.delete(word(0)), args)
                 .send()
                 .await
-                .map(written);
+                .map(write_to_json);
         }
-        "get_many" => return Ok(each(batch(terms, |it| get(bucket, it)).send().await, got)),
+        "get_many" => return Ok(batch_to_json(batch(args, |it| get(bucket, it)).send().await, read_to_json)),
         "put_many" | "patch_many" => {
-            return Ok(each(
-                batch(terms, |it| put(bucket, verb, it)).send().await,
-                written,
+            return Ok(batch_to_json(
+                batch(args, |it| put(bucket, verb, it)).send().await,
+                write_to_json,
             ));
         }
         "delete_many" => {
-            let deletes = batch(terms, |it| options(bucket.delete(text(&it.words[0])), it));
-            return Ok(each(deletes.send().await, written));
+            let deletes = batch(args, |it| with_options(bucket.delete(text(&it.positional[0])), it));
+            return Ok(batch_to_json(deletes.send().await, write_to_json));
         }
-        "put" | "patch" => put(bucket, verb, terms),
-        "add" => options(bucket.add(word(0), word(1)), terms),
-        "increment" => options(bucket.increment(word(0), 1), terms),
-        "renew" => options(bucket.renew(word(0)).ttl(seconds(&terms.words[1])), terms),
+        "put" | "patch" => put(bucket, verb, args),
+        "add" => with_options(bucket.add(word(0), word(1)), args),
+        "increment" => with_options(bucket.increment(word(0), 1), args),
+        "renew" => with_options(bucket.renew(word(0)).ttl(seconds(&args.positional[1])), args),
         _ => panic!("there is no call {verb}"),
     };
-    write.send().await.map(written)
+    write.send().await.map(write_to_json)
 }
 
-fn batch<O: quorate_client::Operation>(terms: &Terms, operation: impl Fn(&Terms) -> O) -> Batch<O> {
-    terms.entries.iter().map(operation).collect()
+fn batch<O: quorate_client::Operation>(args: &StepArgs, operation: impl Fn(&StepArgs) -> O) -> Batch<O> {
+    args.batch_entries.iter().map(operation).collect()
 }
 
-fn get(bucket: &Bucket, terms: &Terms) -> Get {
-    terms.options.iter().fold(
-        bucket.get(word(terms, 0)),
+fn get(bucket: &Bucket, args: &StepArgs) -> Get {
+    args.options.iter().fold(
+        bucket.get(string_arg(args, 0)),
         |get, (name, value)| match name.as_str() {
             "sort" => get.sort(text(value)),
             "timeout" => get.timeout(seconds(value)),
@@ -184,28 +184,28 @@ fn get(bucket: &Bucket, terms: &Terms) -> Get {
     )
 }
 
-fn put(bucket: &Bucket, verb: &str, terms: &Terms) -> Put {
-    let mut terms = terms.clone();
+fn put(bucket: &Bucket, verb: &str, args: &StepArgs) -> Put {
+    let mut args = args.clone();
     let mut put = if verb.starts_with("patch") {
-        bucket.patch(word(&terms, 0), terms.words[1].to_string())
+        bucket.patch(string_arg(&args, 0), args.positional[1].to_string())
     } else {
-        bucket.put(word(&terms, 0), word(&terms, 1))
+        bucket.put(string_arg(&args, 0), string_arg(&args, 1))
     };
-    if let Some(ttl) = terms.options.remove("ttl") {
+    if let Some(ttl) = args.options.remove("ttl") {
         put = put.ttl(seconds(&ttl));
     }
-    if let Some(name) = terms.options.remove("content_type") {
+    if let Some(name) = args.options.remove("content_type") {
         put = put.content_type(ContentType::try_from(text(&name)).unwrap());
     }
-    options(put, &terms)
+    with_options(put, &args)
 }
 
-fn options<Kind>(write: Write<Kind>, terms: &Terms) -> Write<Kind> {
+fn with_options<Kind>(write: Write<Kind>, args: &StepArgs) -> Write<Kind> {
     let context = |value: &Value| {
         let text = value.as_str().filter(|text| !text.is_empty());
         text.map(|text| Context::from_text(text).unwrap())
     };
-    terms
+    args
         .options
         .iter()
         .fold(write, |write, (name, value)| match name.as_str() {
@@ -219,12 +219,12 @@ fn options<Kind>(write: Write<Kind>, terms: &Terms) -> Write<Kind> {
         })
 }
 
-async fn update(bucket: &Bucket, terms: &Terms) -> Result<Written> {
-    let suffix = word(terms, 1);
-    let mut update = bucket.update(word(terms, 0), move |siblings: &[Sibling]| {
+async fn update(bucket: &Bucket, args: &StepArgs) -> Result<Written> {
+    let suffix = string_arg(args, 1);
+    let mut update = bucket.update(string_arg(args, 0), move |siblings: &[Sibling]| {
         values(siblings).concat() + &suffix
     });
-    for (name, value) in &terms.options {
+    for (name, value) in &args.options {
         update = match name.as_str() {
             "content_type" => update.content_type(ContentType::try_from(text(value)).unwrap()),
             "ttl" => update.ttl(seconds(value)),
@@ -234,7 +234,7 @@ async fn update(bucket: &Bucket, terms: &Terms) -> Result<Written> {
     update.send().await
 }
 
-fn show(result: Result<Value>) -> Value {
+fn result_to_json(result: Result<Value>) -> Value {
     result.unwrap_or_else(|error| {
         let op_id = match error.retry() {
             Retry::SameOperation(id) => Some(id.to_string()),
@@ -250,15 +250,15 @@ fn show(result: Result<Value>) -> Value {
     })
 }
 
-fn each<T>(results: Vec<Result<T>>, to_json: fn(T) -> Value) -> Value {
+fn batch_to_json<T>(results: Vec<Result<T>>, to_json: fn(T) -> Value) -> Value {
     let entries: Vec<Value> = results
         .into_iter()
-        .map(|result| show(result.map(to_json)))
+        .map(|result| result_to_json(result.map(to_json)))
         .collect();
     json!({ "entries": entries })
 }
 
-fn got(got: Got) -> Value {
+fn read_to_json(got: Got) -> Value {
     let first = got.siblings.first();
     let end = first.and_then(|sibling| sibling.expires_at);
     let parse = |text: &[u8]| serde_json::from_slice::<Value>(text).ok();
@@ -284,7 +284,7 @@ fn got(got: Got) -> Value {
     clippy::needless_pass_by_value,
     reason = "it is the argument of `Result::map`"
 )]
-fn written(written: Written) -> Value {
+fn write_to_json(written: Written) -> Value {
     json!({ "context": written.context().ok().map(Context::to_text), "number": written.sum })
 }
 
@@ -297,8 +297,8 @@ fn values(siblings: &[Sibling]) -> Vec<String> {
     values
 }
 
-fn word(terms: &Terms, at: usize) -> String {
-    text(&terms.words[at])
+fn string_arg(args: &StepArgs, at: usize) -> String {
+    text(&args.positional[at])
 }
 
 fn text(value: &Value) -> String {

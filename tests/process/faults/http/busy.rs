@@ -2,14 +2,14 @@
 
 use std::{io::Write as _, net::TcpStream};
 
-use quorate_harness::{Dev, http::HttpClient, wait_until};
+use quorate_harness::{DevCluster, http::HttpClient, wait_until};
 
-use super::capacity::{CONNECTIONS_MAX, assert_refused, with_few_files};
+use super::capacity::{CONNECTIONS_MAX, assert_refused, start_with_low_fd_limit};
 
 /// Starts a put whose body never ends. An empty `length` selects chunked encoding.
-fn unfinished(web: &HttpClient, number: usize, length: &str) -> TcpStream {
+fn start_endless_put(web: &HttpClient, number: usize, length: &str) -> TcpStream {
     let path = format!("/kv/default/u{number}");
-    let head = web.head("PUT", &path, &[("Transfer-Encoding", "chunked")], None);
+    let head = web.request_head("PUT", &path, &[("Transfer-Encoding", "chunked")], None);
     let head = match length {
         "" => head + "1\r\nx\r\n",
         _ => head.replace(
@@ -24,11 +24,11 @@ fn unfinished(web: &HttpClient, number: usize, length: &str) -> TcpStream {
 
 #[test]
 fn unfinished_uploads_hold_up_nobody() {
-    let dev = with_few_files();
-    let web = HttpClient::of(&dev, 1);
+    let dev = start_with_low_fd_limit();
+    let web = HttpClient::new(&dev, 1);
     let many = |count: usize, length: &str| -> Vec<TcpStream> {
         (0..count)
-            .map(|number| unfinished(&web, number, length))
+            .map(|number| start_endless_put(&web, number, length))
             .collect()
     };
     let streamed = many(40, "");
@@ -52,15 +52,15 @@ fn unfinished_uploads_hold_up_nobody() {
 
 #[test]
 fn a_write_whose_client_left_before_it_was_read_is_not_executed() {
-    let dev = Dev::start();
-    let web = HttpClient::of(&dev, 1);
-    let other = HttpClient::of(&dev, 2);
+    let dev = DevCluster::start();
+    let web = HttpClient::new(&dev, 1);
+    let other = HttpClient::new(&dev, 2);
     let kept = other.put("/kv/default/kept", b"v", &[]);
     let seen = kept.header("x-quorate-context").unwrap();
     dev.node("pause", 1);
     // The request and the end of the connection reach the node at the same time.
     let leave = |method: &str, path: &str, headers: &[(&str, &str)], body: &str| {
-        let head = web.head(method, path, headers, None);
+        let head = web.request_head(method, path, headers, None);
         let mut stream = web.connect();
         stream.write_all((head + body).as_bytes()).unwrap();
     };
@@ -96,13 +96,13 @@ fn a_write_whose_client_left_before_it_was_read_is_not_executed() {
 
 #[test]
 fn a_read_whose_client_leaves_is_cancelled_and_no_failure() {
-    let dev = Dev::start();
-    let web = HttpClient::of(&dev, 1);
+    let dev = DevCluster::start();
+    let web = HttpClient::new(&dev, 1);
     for number in [2, 3] {
         dev.node("pause", number);
     }
     let mut stream = web.connect();
-    let head = web.head("GET", "/kv/default/k?r=3&timeout=1h", &[], None);
+    let head = web.request_head("GET", "/kv/default/k?r=3&timeout=1h", &[], None);
     stream.write_all(head.as_bytes()).unwrap();
     let until = |series: &str| {
         wait_until(&format!("{series} rises"), || {

@@ -7,7 +7,7 @@ use std::{
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use quorate_harness::{
-    Dev, bash,
+    DevCluster, bash,
     http::{HttpClient, HttpResponse, read_response},
     wait_until,
 };
@@ -17,9 +17,9 @@ pub(super) const CONNECTIONS_MAX: usize = 294;
 pub(super) const WAITERS_MAX: usize = 276;
 
 /// Starts one node that may open only 1,024 files.
-pub(super) fn with_few_files() -> Dev {
-    allow_many_files();
-    let dev = Dev::idle();
+pub(super) fn start_with_low_fd_limit() -> DevCluster {
+    raise_fd_limit();
+    let dev = DevCluster::unstarted();
     let [quic, http] = [dev.ports.quic(1), dev.ports.http(1)].map(|address| address.port());
     let redis = dev.ports.redis(1).port();
     let line = format!(
@@ -32,7 +32,7 @@ pub(super) fn with_few_files() -> Dev {
 }
 
 /// Raises this process's limit of open files, and returns it.
-fn allow_many_files() -> u64 {
+fn raise_fd_limit() -> u64 {
     let (_, files) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, files, files).unwrap();
     files
@@ -42,9 +42,9 @@ fn allow_many_files() -> u64 {
 pub(super) struct KeepAlive(BufReader<TcpStream>);
 
 impl KeepAlive {
-    pub(super) fn asking(web: &HttpClient, path: &str, headers: &[(&str, &str)]) -> Self {
+    pub(super) fn send_get(web: &HttpClient, path: &str, headers: &[(&str, &str)]) -> Self {
         let mut connection = Self(BufReader::with_capacity(1_024, web.connect()));
-        connection.send(&web.head("GET", path, headers, None));
+        connection.send(&web.request_head("GET", path, headers, None));
         connection
     }
 
@@ -56,9 +56,9 @@ impl KeepAlive {
         read_response(&mut self.0)
     }
 
-    pub(super) fn skip_to(&mut self, wanted: &str) {
+    pub(super) fn skip_to(&mut self, expected: &str) {
         assert!(
-            (&mut self.0).lines().any(|line| line.unwrap() == wanted),
+            (&mut self.0).lines().any(|line| line.unwrap() == expected),
             "the stream ended"
         );
     }
@@ -79,7 +79,7 @@ pub(super) fn assert_refused(answer: &HttpResponse, limit: &str) {
     );
 }
 
-pub(super) fn until_waiting(web: &HttpClient, count: usize) {
+pub(super) fn wait_for_waiters(web: &HttpClient, count: usize) {
     let count = f64::from(u32::try_from(count).unwrap());
     wait_until("all requests wait", || {
         web.metrics()["quorate_waiters"] >= count
@@ -90,19 +90,19 @@ pub(super) fn until_waiting(web: &HttpClient, count: usize) {
 fn ten_thousand_connections_wait_and_wake_at_once() {
     let count = 10_000;
     assert!(
-        allow_many_files() >= 20_000,
+        raise_fd_limit() >= 20_000,
         "this test needs a hard limit of 20,000 open files (`ulimit -Hn`)"
     );
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     dev.ok(&["bucket", "set", "default", "--feed", "1h"]);
-    let web = HttpClient::of(&dev, 1);
+    let web = HttpClient::new(&dev, 1);
     let open = |count, path: &str, headers: &[(&str, &str)]| -> Vec<KeepAlive> {
         (0..count)
-            .map(|_| KeepAlive::asking(&web, path, headers))
+            .map(|_| KeepAlive::send_get(&web, path, headers))
             .collect()
     };
     let mut waiters = open(count, "/kv/default/flag?wait=10m&timeout=1m", &[]);
-    until_waiting(&web, count);
+    wait_for_waiters(&web, count);
     assert_eq!(
         web.put("/kv/default/flag?timeout=1m", b"on", &[]).status,
         200
@@ -117,7 +117,7 @@ fn ten_thousand_connections_wait_and_wake_at_once() {
     for stream in &mut streams {
         stream.skip_to("event: change");
     }
-    let get = web.head("GET", "/kv/default/flag?timeout=1m", &[], None);
+    let get = web.request_head("GET", "/kv/default/flag?timeout=1m", &[], None);
     for worker in &mut waiters {
         worker.send(&get);
     }
@@ -128,13 +128,13 @@ fn ten_thousand_connections_wait_and_wake_at_once() {
 
 #[test]
 fn a_refused_waiter_shows_in_the_load_and_a_stop_answers_all_others() {
-    let dev = with_few_files();
-    let web = HttpClient::of(&dev, 1);
+    let dev = start_with_low_fd_limit();
+    let web = HttpClient::new(&dev, 1);
     let path = "/kv/default/never?wait=10m";
     let mut open: Vec<_> = (0..WAITERS_MAX)
-        .map(|_| KeepAlive::asking(&web, path, &[]))
+        .map(|_| KeepAlive::send_get(&web, path, &[]))
         .collect();
-    until_waiting(&web, WAITERS_MAX);
+    wait_for_waiters(&web, WAITERS_MAX);
     assert_refused(&web.get(path, &[]), "waiters");
     assert_eq!(web.without_token().get(path, &[]).status, 401);
     assert!(web.metrics()["quorate_refusals_total{limit=\"waiters\"}"] >= 1.0);
@@ -146,9 +146,9 @@ fn a_refused_waiter_shows_in_the_load_and_a_stop_answers_all_others() {
             .all(|kind| seconds.iter().any(|second| second[kind].as_u64() > Some(0)))
     });
 
-    let upload = web.head("PUT", "/kv/default/k", &[("Content-Length", "9")], None);
+    let upload = web.request_head("PUT", "/kv/default/k", &[("Content-Length", "9")], None);
     for unfinished in ["", "PUT /kv/def", &upload] {
-        let mut connection = KeepAlive::asking(&web, "/v1/nodes", &[]);
+        let mut connection = KeepAlive::send_get(&web, "/v1/nodes", &[]);
         assert_eq!(connection.answer().status, 200);
         connection.send(unfinished);
         open.push(connection);
@@ -161,21 +161,21 @@ fn a_refused_waiter_shows_in_the_load_and_a_stop_answers_all_others() {
 
 #[test]
 fn idle_connections_give_way_and_a_request_that_crosses_the_close_is_refused() {
-    let dev = with_few_files();
-    let web = HttpClient::of(&dev, 1);
-    let mut oldest = KeepAlive::asking(&web, "/v1/nodes", &[]);
+    let dev = start_with_low_fd_limit();
+    let web = HttpClient::new(&dev, 1);
+    let mut oldest = KeepAlive::send_get(&web, "/v1/nodes", &[]);
     assert_eq!(oldest.answer().status, 200);
     let mut idle = Vec::new();
     while idle.len() < CONNECTIONS_MAX {
         idle.push(wait_until("a connection is served", || {
-            let mut connection = KeepAlive::asking(&web, "/v1/nodes", &[]);
+            let mut connection = KeepAlive::send_get(&web, "/v1/nodes", &[]);
             (connection.answer().status == 200).then_some(connection)
         }));
     }
     for path in ["/health/live", "/health/ready", "/metrics"] {
         assert_eq!(web.get(path, &[]).status, 200, "{path}");
     }
-    oldest.send(&web.head("PUT", "/kv/default/late", &[], Some(0)));
+    oldest.send(&web.request_head("PUT", "/kv/default/late", &[], Some(0)));
     assert_refused(&oldest.answer(), "http_connections");
     wait_until("a new connection is served", || {
         web.get("/kv/default/late", &[]).status == 404

@@ -6,19 +6,19 @@ use std::{
     net::TcpStream,
 };
 
-use quorate_harness::{Dev, WAIT_MAX, http::HttpClient, wait_until};
+use quorate_harness::{DevCluster, WAIT_MAX, http::HttpClient, wait_until};
 
 use super::capacity::{
-    CONNECTIONS_MAX, KeepAlive, WAITERS_MAX, assert_refused, until_waiting, with_few_files,
+    CONNECTIONS_MAX, KeepAlive, WAITERS_MAX, assert_refused, wait_for_waiters, start_with_low_fd_limit,
 };
 
-fn attacker(dev: &Dev) -> HttpClient {
+fn attacker(dev: &DevCluster) -> HttpClient {
     let made = dev.ok(&["tls", "token", "--ca", "quorate-dev/ca", "--role", "write"]);
-    HttpClient::of(dev, 1).with_token(made.json["token"].as_str().unwrap())
+    HttpClient::new(dev, 1).with_token(made.json["token"].as_str().unwrap())
 }
 
 /// Returns a Redis connection, or `None` if the node refuses it.
-fn log_in(dev: &Dev, token: &str) -> Option<TcpStream> {
+fn log_in(dev: &DevCluster, token: &str) -> Option<TcpStream> {
     let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
     stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
     stream
@@ -34,9 +34,9 @@ fn log_in(dev: &Dev, token: &str) -> Option<TcpStream> {
 
 #[test]
 fn unauthenticated_clients_give_way_and_are_closed_in_the_end() {
-    let dev = with_few_files();
-    let web = HttpClient::of(&dev, 1);
-    let probe = web.without_token().head("GET", "/health/live", &[], None);
+    let dev = start_with_low_fd_limit();
+    let web = HttpClient::new(&dev, 1);
+    let probe = web.without_token().request_head("GET", "/health/live", &[], None);
     let mut outsiders = Vec::new();
     for _ in 0..600 {
         for (address, bytes) in [
@@ -62,8 +62,8 @@ fn unauthenticated_clients_give_way_and_are_closed_in_the_end() {
 
 #[test]
 fn a_user_with_all_connections_waiters_and_streams_gives_way_to_another() {
-    let dev = with_few_files();
-    let victim = HttpClient::of(&dev, 1);
+    let dev = start_with_low_fd_limit();
+    let victim = HttpClient::new(&dev, 1);
     let attacker = attacker(&dev);
     let fill =
         |web: &HttpClient| std::iter::from_fn(|| log_in(&dev, &web.token)).collect::<Vec<_>>();
@@ -77,7 +77,7 @@ fn a_user_with_all_connections_waiters_and_streams_gives_way_to_another() {
 
     let open = |web: &HttpClient, count, path| {
         (0..count)
-            .map(|_| KeepAlive::asking(web, path, &[]))
+            .map(|_| KeepAlive::send_get(web, path, &[]))
             .collect::<Vec<_>>()
     };
     let mut streams = open(&attacker, 32, "/events");
@@ -85,19 +85,19 @@ fn a_user_with_all_connections_waiters_and_streams_gives_way_to_another() {
         stream.skip_to("retry: 1000");
     }
     assert_refused(&attacker.get("/events", &[]), "http_event_streams");
-    KeepAlive::asking(&victim, "/events", &[]).skip_to("retry: 1000");
+    KeepAlive::send_get(&victim, "/events", &[]).skip_to("retry: 1000");
     drop(streams);
     wait_until("the HTTP port is free", || {
         victim.metrics()["quorate_connections{port=\"http\"}"] < 3.0
     });
 
     let _waiting = open(&attacker, WAITERS_MAX, "/kv/default/never?wait=10m");
-    until_waiting(&victim, WAITERS_MAX);
+    wait_for_waiters(&victim, WAITERS_MAX);
     let mut waiters = Vec::new();
     for _ in 0..WAITERS_MAX / 2 {
-        let mut waiter = KeepAlive::asking(&victim, "/v1/nodes", &[]);
+        let mut waiter = KeepAlive::send_get(&victim, "/v1/nodes", &[]);
         assert_eq!(waiter.answer().status, 200);
-        waiter.send(&victim.head("GET", "/kv/default/flag?wait=10m&timeout=1m", &[], None));
+        waiter.send(&victim.request_head("GET", "/kv/default/flag?wait=10m&timeout=1m", &[], None));
         waiters.push(waiter);
     }
     assert_eq!(
@@ -111,8 +111,8 @@ fn a_user_with_all_connections_waiters_and_streams_gives_way_to_another() {
 
 #[test]
 fn slow_senders_and_readers_hold_up_only_their_own_user() {
-    let dev = with_few_files();
-    let victim = HttpClient::of(&dev, 1);
+    let dev = start_with_low_fd_limit();
+    let victim = HttpClient::new(&dev, 1);
     let attacker = attacker(&dev);
     let value = vec![b'x'; 1_000_000];
     let path = "/kv/default/large?timeout=1m";
@@ -124,7 +124,7 @@ fn slow_senders_and_readers_hold_up_only_their_own_user() {
         slow.push(stream);
     };
     let upload = [
-        attacker.head("PUT", path, &[], Some(4 << 20)).as_bytes(),
+        attacker.request_head("PUT", path, &[], Some(4 << 20)).as_bytes(),
         &value,
     ]
     .concat();
@@ -135,7 +135,7 @@ fn slow_senders_and_readers_hold_up_only_their_own_user() {
     assert_eq!(victim.put(path, &value, &[]).status, 200);
 
     let is_rejected = || attacker.get("/kv/default/large", &[]).status == 503;
-    let reads = attacker.head("GET", path, &[], None).repeat(20);
+    let reads = attacker.request_head("GET", path, &[], None).repeat(20);
     wait_until("the attacker has filled the memory for answers", || {
         (0..4).for_each(|_| begin(reads.as_bytes()));
         is_rejected()
@@ -143,7 +143,7 @@ fn slow_senders_and_readers_hold_up_only_their_own_user() {
     assert!(victim.get(path, &[]).body == value);
 
     // A read with a long timeout outlasts a later one with the default timeout.
-    let mut patient = KeepAlive::asking(&attacker, "/kv/default/large?timeout=10m", &[]);
+    let mut patient = KeepAlive::send_get(&attacker, "/kv/default/large?timeout=10m", &[]);
     wait_until("a later read is rejected", || {
         begin(reads.as_bytes());
         is_rejected()

@@ -2,15 +2,15 @@
 
 use std::{fs, process::Command};
 
-use quorate_harness::{Dev, http::HttpClient, on_each_engine, wait_until};
+use quorate_harness::{DevCluster, http::HttpClient, on_each_engine, wait_until};
 
 /// More keys than the node has threads for reads.
 const KEYS: usize = 80;
-const WAITING: &str = "quorate_storage_reads_inflight";
+const INFLIGHT_READS_METRIC: &str = "quorate_storage_reads_inflight";
 
 /// Restarts n1 so that its next reads need the disk. They hang while the cluster's file `hangs` exists,
 /// and fail while its file `fails` exists.
-fn restart_on_a_bad_disk(dev: &Dev) {
+fn restart_with_faulty_disk(dev: &DevCluster) {
     // The restart empties the cache of records.
     dev.node("stop", 1);
     let source = dev.path("disk.c");
@@ -36,9 +36,9 @@ fn restart_on_a_bad_disk(dev: &Dev) {
 ///
 /// The keys share one block. If a background scan caches it between the compaction and the fault, no read
 /// needs the disk, so the preparation is repeated.
-fn break_disk(dev: &Dev, fault: &str, read: impl Fn() -> bool) {
+fn break_disk(dev: &DevCluster, fault: &str, read: impl Fn() -> bool) {
     for _ in 0..10 {
-        restart_on_a_bad_disk(dev);
+        restart_with_faulty_disk(dev);
         fs::write(dev.path(fault), "").unwrap();
         if read() {
             return;
@@ -50,9 +50,9 @@ fn break_disk(dev: &Dev, fault: &str, read: impl Fn() -> bool) {
 
 #[test]
 fn a_node_whose_reads_hang_fails_its_health_checks_but_answers_requests_and_stops() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     dev.ok(&["bucket", "create", "locks", "--mode", "strong"]);
-    let http = HttpClient::of(&dev, 1);
+    let http = HttpClient::new(&dev, 1);
     let keys = (0..KEYS).map(|key| format!("/kv/default/{key}"));
     for path in keys.clone().chain(["/kv/locks/0".to_owned()]) {
         assert_eq!(http.put(&path, b"old", &[]).status, 200);
@@ -67,7 +67,7 @@ fn a_node_whose_reads_hang_fails_its_health_checks_but_answers_requests_and_stop
                 });
             }
         });
-        http.metrics()[WAITING] > 64.0
+        http.metrics()[INFLIGHT_READS_METRIC] > 64.0
     });
     for check in ["/health/ready", "/health/quorum"] {
         wait_until("the node says that its disk hangs", || {
@@ -77,11 +77,11 @@ fn a_node_whose_reads_hang_fails_its_health_checks_but_answers_requests_and_stop
     }
     assert_eq!(http.get("/health/live", &[]).status, 200);
     wait_until("no other node may stop", || {
-        let check = dev.through(2, &["cluster", "check", "--down", "n3"]);
+        let check = dev.run_on(2, &["cluster", "check", "--down", "n3"]);
         check.exit == 6 && check.json.to_string().contains("the disk of n1 hangs")
     });
     for bucket in ["default", "locks"] {
-        dev.insist(&["--node", &dev.address(1), "put", bucket, "0", "new"]);
+        dev.retry(&["--node", &dev.address(1), "put", bucket, "0", "new"]);
     }
     dev.node("stop", 1);
     fs::remove_file(dev.path("hangs")).unwrap();
@@ -99,8 +99,8 @@ on_each_engine!(a_read_that_fails_for_a_while_is_repeated_and_its_record_does_no
 fn a_read_that_fails_for_a_while_is_repeated_and_its_record_does_not_count_as_damaged(
     engine: &str,
 ) {
-    let dev = Dev::with_engine(1, engine);
-    let http = HttpClient::of(&dev, 1);
+    let dev = DevCluster::with_engine(1, engine);
+    let http = HttpClient::new(&dev, 1);
     assert_eq!(http.put("/kv/default/k", b"the only copy", &[]).status, 200);
     break_disk(&dev, "fails", || {
         let got = dev.run(&["get", "default", "k", "--timeout", "500ms"]);
@@ -109,7 +109,7 @@ fn a_read_that_fails_for_a_while_is_repeated_and_its_record_does_not_count_as_da
             return false;
         }
         assert_eq!((got.exit, got.code()), (5, "unavailable"));
-        http.metrics()[WAITING] >= 1.0
+        http.metrics()[INFLIGHT_READS_METRIC] >= 1.0
     });
     let readiness = || http.get("/health/ready", &[]).status;
     wait_until("the node is not ready", || readiness() == 503);

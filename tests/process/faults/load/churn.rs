@@ -10,14 +10,14 @@ use std::{
     time::Duration,
 };
 
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{DevCluster, wait_until, words};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 use serde_json::Value;
 
 const NODES: u16 = 5;
 /// The tests run one at a time: five nodes and their load are enough for a small machine.
-static ALONE: Mutex<()> = Mutex::new(());
+static SERIAL_TEST_LOCK: Mutex<()> = Mutex::new(());
 
 fn rounds() -> u64 {
     let given = env::var("QUORATE_CHURN_ROUNDS").ok();
@@ -26,8 +26,8 @@ fn rounds() -> u64 {
 
 /// Starts a cluster with 32 partitions. Transfers yield to the load, so with the default of 256
 /// each test would take minutes.
-fn cluster() -> Dev {
-    let dev = Dev::of(NODES);
+fn cluster() -> DevCluster {
+    let dev = DevCluster::with_nodes(NODES);
     for partitions in ["128", "64", "32"] {
         dev.change_ring(&["resize", partitions]);
     }
@@ -35,83 +35,83 @@ fn cluster() -> Dev {
 }
 
 /// Picks two different nodes.
-fn pair(rng: &mut Pcg64Mcg) -> [u16; 2] {
+fn random_node_pair(rng: &mut Pcg64Mcg) -> [u16; 2] {
     let first = rng.random_range(0..NODES);
     let second = (first + rng.random_range(1..NODES)) % NODES;
     [first + 1, second + 1]
 }
 
 /// Repeats a command that fails because a node is down, or still busy with the last change.
-fn insist(dev: &Dev, command: &str) -> Value {
-    dev.insist(&words(command))
+fn retry(dev: &DevCluster, command: &str) -> Value {
+    dev.retry(&words(command))
 }
 
-fn is_stable(dev: &Dev) -> bool {
-    insist(dev, "ring transfers")["state"] == "stable"
+fn is_stable(dev: &DevCluster) -> bool {
+    retry(dev, "ring transfers")["state"] == "stable"
 }
 
 /// Lets two members leave or join. Returns when the ring is stable and the cleanup is done.
-fn change(dev: &Dev, verb: &str, pair: [u16; 2], mut meanwhile: impl FnMut()) {
-    let before = insist(dev, "ring show")["nodes"].clone();
+fn change_members(dev: &DevCluster, verb: &str, pair: [u16; 2], mut meanwhile: impl FnMut()) {
+    let before = retry(dev, "ring show")["nodes"].clone();
     // The outcome of a commit may be unknown. Repeat it only if the ring has not changed.
     wait_until("the change is committed", || {
         for node in pair {
-            insist(dev, &format!("ring stage {verb} n{node}"));
+            retry(dev, &format!("ring stage {verb} n{node}"));
         }
-        let plan = insist(dev, "ring plan");
+        let plan = retry(dev, "ring plan");
         let digest = plan["digest"].as_str().unwrap();
         match dev.run(&["ring", "commit", digest]).result() {
-            Err(error) if is_stable(dev) && insist(dev, "ring show")["nodes"] == before => {
+            Err(error) if is_stable(dev) && retry(dev, "ring show")["nodes"] == before => {
                 Err(error)
             }
             _ => Ok(()),
         }
     });
     meanwhile();
-    insist(dev, "ring wait --timeout 4m");
+    retry(dev, "ring wait --timeout 4m");
 }
 
-/// Repeats the load until the closure `course` has returned, and returns the report of each run. All
+/// Repeats the load until the closure `scenario` has returned, and returns the report of each run. All
 /// runs use the same records.
-fn under_load(dev: &Dev, course: impl FnOnce() + Send) -> Vec<Value> {
+fn under_load(dev: &DevCluster, scenario: impl FnOnce() + Send) -> Vec<Value> {
     let load = "run --workload a --clients 16 --records 500 --rate 250 --duration 8s --verify";
     thread::scope(|scope| {
         // The first run creates the bucket and the records before anything changes.
-        let mut runs = vec![dev.figures(&load.replace("8s", "1s"), &[]).0];
-        let course = scope.spawn(course);
+        let mut runs = vec![dev.bench_report(&load.replace("8s", "1s"), &[]).0];
+        let scenario = scope.spawn(scenario);
         loop {
-            let over = course.is_finished();
-            runs.push(dev.figures(load, &[]).0);
+            let over = scenario.is_finished();
+            runs.push(dev.bench_report(load, &[]).0);
             if over {
-                course.join().expect("the ring is changed");
+                scenario.join().expect("the ring is changed");
                 return runs;
             }
         }
     })
 }
 
-fn sum(runs: &[Value], what: &str) -> u64 {
-    runs.iter().map(|run| run[what].as_u64().unwrap()).sum()
+fn sum_field(runs: &[Value], field: &str) -> u64 {
+    runs.iter().map(|run| run[field].as_u64().unwrap()).sum()
 }
 
-fn converged(dev: &Dev) {
+fn assert_converged(dev: &DevCluster) {
     dev.ok(&words("cluster wait-converged --timeout 2m"));
     dev.ok(&words("verify --timeout 2m"));
 }
 
 #[test]
 fn members_that_join_and_leave_under_load_fail_no_request_and_lose_nothing() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = SERIAL_TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let dev = cluster();
     let runs = under_load(&dev, || {
         for round in 0..rounds() {
-            let pair = pair(&mut Pcg64Mcg::seed_from_u64(round));
-            change(&dev, "leave", pair, || {});
-            change(&dev, "join", pair, || {});
+            let pair = random_node_pair(&mut Pcg64Mcg::seed_from_u64(round));
+            change_members(&dev, "leave", pair, || {});
+            change_members(&dev, "join", pair, || {});
         }
     });
     for wrong in ["lost", "stale", "duplicated", "resurrected"] {
-        assert_eq!(sum(&runs, wrong), 0, "{wrong}");
+        assert_eq!(sum_field(&runs, wrong), 0, "{wrong}");
     }
     let failed: Vec<&Value> = runs.iter().map(|run| &run["errors"]).collect();
     assert!(
@@ -120,25 +120,25 @@ fn members_that_join_and_leave_under_load_fail_no_request_and_lose_nothing() {
             .all(|errors| **errors == serde_json::json!({})),
         "{failed:?}"
     );
-    converged(&dev);
-    eprintln!("{} operations, {} rounds", sum(&runs, "ops"), rounds());
+    assert_converged(&dev);
+    eprintln!("{} operations, {} rounds", sum_field(&runs, "ops"), rounds());
 }
 
 #[test]
 fn members_that_are_killed_while_they_join_and_leave_lose_nothing() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = SERIAL_TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let dev = cluster();
     let runs = under_load(&dev, || {
         for round in 0..rounds() {
             let mut rng = Pcg64Mcg::seed_from_u64(1_000 + round);
-            let pair = pair(&mut rng);
+            let pair = random_node_pair(&mut rng);
             for verb in ["leave", "join"] {
-                change(&dev, verb, pair, || {
+                change_members(&dev, verb, pair, || {
                     for _ in 0..2 {
                         let moving = pair[rng.random_range(0..2)];
-                        pause(&mut rng);
+                        random_sleep(&mut rng);
                         dev.node("kill", moving);
-                        pause(&mut rng);
+                        random_sleep(&mut rng);
                         dev.node("start", moving);
                     }
                 });
@@ -147,13 +147,13 @@ fn members_that_are_killed_while_they_join_and_leave_lose_nothing() {
     });
     // Requests may fail or be stale here, because nodes are down.
     for wrong in ["lost", "duplicated", "resurrected"] {
-        assert_eq!(sum(&runs, wrong), 0, "{wrong}");
+        assert_eq!(sum_field(&runs, wrong), 0, "{wrong}");
     }
-    converged(&dev);
-    eprintln!("{} operations, {} rounds", sum(&runs, "ops"), rounds());
+    assert_converged(&dev);
+    eprintln!("{} operations, {} rounds", sum_field(&runs, "ops"), rounds());
 }
 
 /// Sleeps for a random time, to vary the moment of a fault or its length.
-fn pause(rng: &mut Pcg64Mcg) {
+fn random_sleep(rng: &mut Pcg64Mcg) {
     thread::sleep(Duration::from_millis(rng.random_range(0..1_500)));
 }

@@ -7,14 +7,14 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use quorate_harness::{Dev, embedded::FrameClient, wait_until_async};
+use quorate_harness::{DevCluster, embedded::FrameClient, wait_until_async};
 use quorate_wire::{GetRequest, Limit, Request, Response, WriteRequest};
 use tokio::task::JoinSet;
 
 const BUDGET: usize = 512 << 20;
 
 /// Gives a stopped node of `dev` another budget.
-fn set_memory(dev: &Dev, number: u16, value: &str) {
+fn set_memory(dev: &DevCluster, number: u16, value: &str) {
     let path = dev.path(&format!("node{number}/node.toml"));
     let text = fs::read_to_string(&path).unwrap();
     let others = text.lines().filter(|line| !line.starts_with("memory"));
@@ -25,10 +25,10 @@ fn set_memory(dev: &Dev, number: u16, value: &str) {
 #[tokio::test]
 async fn many_clients_with_large_values_do_not_take_a_node_over_its_budget() {
     const KEYS: usize = 20;
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     let log = fs::read_to_string(dev.path("node1/node.log")).unwrap();
     assert!(log.contains("512.0 MiB"), "{log}");
-    let client = dev.pinned(1).await;
+    let client = dev.pinned_client(1).await;
     let value = Bytes::from(vec![7; 1_000_000]);
     for key in 0..KEYS {
         let put = async || {
@@ -79,13 +79,13 @@ async fn many_clients_with_large_values_do_not_take_a_node_over_its_budget() {
 }
 
 /// Starts one node with the smallest budget, which is that of `dev`.
-fn smallest_node() -> Dev {
-    let dev = Dev::of(1);
-    dev.insist(&["put", "default", "ready", "yes"]);
+fn smallest_node() -> DevCluster {
+    let dev = DevCluster::with_nodes(1);
+    dev.retry(&["put", "default", "ready", "yes"]);
     dev
 }
 
-async fn frame_client(dev: &Dev) -> FrameClient {
+async fn frame_client(dev: &DevCluster) -> FrameClient {
     FrameClient::connect(dev.ports.quic(1), &dev.profile().credentials().unwrap()).await
 }
 
@@ -110,12 +110,12 @@ fn get(key: &str) -> Request {
 }
 
 /// Writes and reads large values on a new connection, which repeats no request.
-async fn is_served(dev: &Dev, prefix: &str) {
+async fn assert_serves_large_values(dev: &DevCluster, prefix: &str) {
     let mut client = frame_client(dev).await;
     for number in 0..3 {
         let key = format!("{prefix}{number}");
         for request in [put(&key, 1_000_000), get(&key)] {
-            if let Response::Error(error) = client.ask(&request).await {
+            if let Response::Error(error) = client.call(&request).await {
                 panic!("{key}: {error:?}");
             }
         }
@@ -123,7 +123,7 @@ async fn is_served(dev: &Dev, prefix: &str) {
 }
 
 /// Sends commands, and returns the connection with the first line of each of the first `replies`.
-fn redis(dev: &Dev, commands: &str, replies: usize) -> (TcpStream, Vec<String>) {
+fn send_redis(dev: &DevCluster, commands: &str, replies: usize) -> (TcpStream, Vec<String>) {
     let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
     let all = format!("AUTH {}\r\n{commands}", dev.token());
     stream.write_all(all.as_bytes()).unwrap();
@@ -157,15 +157,15 @@ async fn a_connection_that_sends_slowly_leaves_memory_for_others() {
         let limit = Limit::RequestBytesInFlight.to_string();
         assert!(String::from_utf8_lossy(&answer).contains(&limit));
     }
-    is_served(&dev, "quic").await;
+    assert_serves_large_values(&dev, "quic").await;
     slow.connection.close(0_u8.into(), b"");
 
     // Each command of a transaction counts once, and all of them may take half of the memory.
     let set = redis_set(1_000_000);
     let open = format!("MULTI\r\n{}", set.repeat(8));
-    let (mut slow, replies) = redis(&dev, &open, 9);
+    let (mut slow, replies) = send_redis(&dev, &open, 9);
     assert_eq!(replies[8], "+QUEUED");
-    is_served(&dev, "redis").await;
+    assert_serves_large_values(&dev, "redis").await;
     slow.write_all(&set.as_bytes()[..1_000]).unwrap();
     let refusal = BufReader::new(slow).lines().next().unwrap().unwrap();
     assert!(
@@ -181,27 +181,27 @@ async fn a_connection_that_does_not_read_leaves_memory_for_others() {
     let stored = client.put("default", "large", vec![7; 1_000_000]);
     stored.send().await.unwrap();
     // Absent keys come first, so the node expects small answers.
-    let mut deaf = frame_client(&dev).await;
+    let mut stalled = frame_client(&dev).await;
     for _ in 0..200 {
-        deaf.ask(&get("absent")).await;
+        stalled.call(&get("absent")).await;
     }
     let mut frames = BytesMut::new();
     for id in 1_000..1_100 {
         get("large").append_to(&mut frames, id).unwrap();
     }
-    deaf.write(&frames).await.unwrap();
-    deaf.read().await.unwrap();
-    is_served(&dev, "quic").await;
-    deaf.connection.close(0_u8.into(), b"");
+    stalled.write(&frames).await.unwrap();
+    stalled.read().await.unwrap();
+    assert_serves_large_values(&dev, "quic").await;
+    stalled.connection.close(0_u8.into(), b"");
 
-    assert_eq!(redis(&dev, &redis_set(1_000_000), 1).1, ["+OK"]);
-    let _deaf = redis(&dev, &format!("MGET{}\r\n", " k".repeat(45)), 1);
-    is_served(&dev, "redis").await;
+    assert_eq!(send_redis(&dev, &redis_set(1_000_000), 1).1, ["+OK"]);
+    let _stalled = send_redis(&dev, &format!("MGET{}\r\n", " k".repeat(45)), 1);
+    assert_serves_large_values(&dev, "redis").await;
 }
 
 #[test]
 fn a_node_does_not_start_with_an_impossible_budget() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     dev.node("stop", 1);
     let config = dev.path("node1/node.toml");
     for (value, advice) in [
@@ -211,7 +211,7 @@ fn a_node_does_not_start_with_an_impossible_budget() {
     ] {
         set_memory(&dev, 1, value);
         let serve = ["serve", "--config", config.to_str().unwrap()];
-        let output = dev.plain(&serve).output().unwrap();
+        let output = dev.text_command(&serve).output().unwrap();
         let error = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(2), "{error}");
         assert!(error.contains(advice), "{error}");

@@ -7,10 +7,10 @@ use std::{
     process::{Command, Stdio},
 };
 
-use quorate_harness::{Dev, quorate_bench, signal, words};
+use quorate_harness::{DevCluster, quorate_bench, signal, words};
 
 /// Returns a comparison that uses the directory of `dev`, and its HTTP ports.
-fn peers(dev: &Dev, line: &str) -> Command {
+fn bench_peers(dev: &DevCluster, line: &str) -> Command {
     let port = dev.ports.http(1).port();
     let mut command = dev.program(quorate_bench());
     command.args(words(&format!(
@@ -20,7 +20,7 @@ fn peers(dev: &Dev, line: &str) -> Command {
 }
 
 #[track_caller]
-fn assert_nothing_is_left(dev: &Dev) {
+fn assert_cleaned_up(dev: &DevCluster) {
     assert!((1..=9).all(|number| TcpStream::connect(dev.ports.http(number)).is_err()));
     let names = fs::read_dir(dev.dir.path())
         .unwrap()
@@ -30,8 +30,8 @@ fn assert_nothing_is_left(dev: &Dev) {
 
 #[test]
 fn every_interface_gets_a_row_for_puts_and_for_gets() {
-    let dev = Dev::idle();
-    let output = peers(&dev, "--without etcd,valkey --rounds 1 --duration 1s")
+    let dev = DevCluster::unstarted();
+    let output = bench_peers(&dev, "--without etcd,valkey --rounds 1 --duration 1s")
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
@@ -54,13 +54,13 @@ fn every_interface_gets_a_row_for_puts_and_for_gets() {
         table.contains(concat!("Quorate ", env!("CARGO_PKG_VERSION"))),
         "{table}"
     );
-    assert_nothing_is_left(&dev);
+    assert_cleaned_up(&dev);
 }
 
 #[test]
 fn an_interrupt_stops_the_servers_and_deletes_their_data() {
-    let dev = Dev::idle();
-    let mut command = peers(&dev, "--without etcd,valkey --duration 1h");
+    let dev = DevCluster::unstarted();
+    let mut command = bench_peers(&dev, "--without etcd,valkey --duration 1h");
     let mut child = command
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
@@ -76,19 +76,19 @@ fn an_interrupt_stops_the_servers_and_deletes_their_data() {
     progress.read_to_string(&mut rest).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(1), "{rest}");
     assert!(rest.contains("interrupted"), "{rest}");
-    assert_nothing_is_left(&dev);
+    assert_cleaned_up(&dev);
 }
 
 #[test]
 fn a_missing_program_and_a_taken_port_are_named() {
-    let dev = Dev::idle();
+    let dev = DevCluster::unstarted();
     let _taken = TcpListener::bind(dev.ports.http(2)).unwrap();
     for (line, advice) in [
         ("--without etcd", "`valkey-server` cannot be run"),
         ("--without valkey", "--without etcd"),
         ("--without etcd,valkey", "--base-port"),
     ] {
-        let output = peers(&dev, line).env("PATH", "/nowhere").output().unwrap();
+        let output = bench_peers(&dev, line).env("PATH", "/nowhere").output().unwrap();
         assert_eq!(output.status.code(), Some(2), "{output:?}");
         assert!(
             String::from_utf8_lossy(&output.stderr).contains(advice),

@@ -2,11 +2,11 @@
 
 use std::{fs, process::Stdio};
 
-use quorate_harness::{Dev, quorate_bench, signal, wait_until, words};
+use quorate_harness::{DevCluster, quorate_bench, signal, wait_until, words};
 use serde_json::Value;
 
 /// Runs a measurement, and returns its rows. No strict quorums that overlap may have read stale data.
-fn measure(dev: &Dev, more: &[&str]) -> Result<Vec<Value>, String> {
+fn measure(dev: &DevCluster, more: &[&str]) -> Result<Vec<Value>, String> {
     let line = words("quorums --duration 12s --rate 15 --json - --report q.html");
     let output = dev.bench(&[&line[..], more].concat());
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -14,17 +14,17 @@ fn measure(dev: &Dev, more: &[&str]) -> Result<Vec<Value>, String> {
     if !output.status.success() {
         return Err(text);
     }
-    let figures: Value = serde_json::from_slice(&output.stdout).unwrap();
-    Ok(figures["quorums"].as_array().unwrap().clone())
+    let stats: Value = serde_json::from_slice(&output.stdout).unwrap();
+    Ok(stats["quorums"].as_array().unwrap().clone())
 }
 
 fn is_positive(count: &Value) -> bool {
     count.as_u64().unwrap() > 0
 }
 
-fn wait_until_bucket_is_dropped(dev: &Dev) {
+fn wait_until_bucket_is_dropped(dev: &DevCluster) {
     wait_until("no scratch bucket is left", || {
-        !dev.insist(&["bucket", "list"])
+        !dev.retry(&["bucket", "list"])
             .to_string()
             .contains("bench-quorums")
     });
@@ -32,9 +32,9 @@ fn wait_until_bucket_is_dropped(dev: &Dev) {
 
 #[test]
 fn an_injected_delay_is_found_unless_the_quorums_overlap() {
-    let dev = Dev::idle();
+    let dev = DevCluster::unstarted();
     let up = dev
-        .launch(&words("--detach --nodes 2 --zones 2 --delay 150ms"))
+        .dev_command(&words("--detach --nodes 2 --zones 2 --delay 150ms"))
         .output()
         .unwrap();
     assert!(up.status.success(), "{up:?}");
@@ -58,7 +58,7 @@ fn an_injected_delay_is_found_unless_the_quorums_overlap() {
 
 #[test]
 fn a_killed_node_fails_the_quorums_that_need_it() {
-    let dev = Dev::start();
+    let dev = DevCluster::start();
     wait_until("quorums of three have failed", || {
         let rows = measure(&dev, &["--fault", "kill n2 @0s"])?;
         let is_expected = rows.iter().all(|row| {
@@ -78,8 +78,8 @@ fn a_killed_node_fails_the_quorums_that_need_it() {
 /// The first node of the profile never learns of the scratch bucket.
 #[test]
 fn the_bucket_is_dropped_although_a_node_is_cut_off() {
-    let dev = Dev::start();
-    dev.insist(&words("dev cut n1"));
+    let dev = DevCluster::start();
+    dev.retry(&words("dev cut n1"));
     let name = wait_until("the majority has created and dropped a bucket", || {
         let output = dev.bench(&words("quorums --duration 1s --rate 15"));
         let text = String::from_utf8_lossy(&output.stderr);
@@ -89,13 +89,13 @@ fn the_bucket_is_dropped_although_a_node_is_cut_off() {
     });
     wait_until("the bucket is gone", || {
         let line = format!("bucket list --pin --node {}", dev.address(2));
-        !dev.insist(&words(&line)).to_string().contains(&name)
+        !dev.retry(&words(&line)).to_string().contains(&name)
     });
 }
 
 #[test]
 fn a_signal_reverts_the_faults_and_drops_the_bucket() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     for name in ["INT", "TERM"] {
         let child = wait_until("the measurement has killed the node", || {
             let mut bench = dev.program(quorate_bench());
@@ -107,9 +107,9 @@ fn a_signal_reverts_the_faults_and_drops_the_bucket() {
                 .spawn()
                 .unwrap();
             wait_until("the node or the measurement has ended", || {
-                !dev.runs(1) || child.try_wait().unwrap().is_some()
+                !dev.is_running(1) || child.try_wait().unwrap().is_some()
             });
-            (!dev.runs(1)).then_some(child)
+            (!dev.is_running(1)).then_some(child)
         });
         signal(child.id(), name);
         let output = child.wait_with_output().unwrap();
@@ -123,7 +123,7 @@ fn a_signal_reverts_the_faults_and_drops_the_bucket() {
 
 #[test]
 fn a_user_who_may_not_create_buckets_is_told_so() {
-    let dev = Dev::of(1);
+    let dev = DevCluster::with_nodes(1);
     dev.ok(&words(
         "tls client --ca quorate-dev/ca --role write --out app",
     ));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_client::{Client, Error};
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{DevCluster, wait_until, words};
 use tokio::runtime::Runtime;
 
 const KEYS: usize = 48;
@@ -17,14 +17,14 @@ pub(super) enum Availability {
     Optional,
 }
 
-struct Key {
+struct TrackedKey {
     number: usize,
     timeout: Duration,
     /// The round of the last acknowledged write, and of later ones that failed. `None` is a delete.
-    allowed: Vec<Option<usize>>,
+    allowed_rounds: Vec<Option<usize>>,
 }
 
-impl Key {
+impl TrackedKey {
     const fn is_strong(&self) -> bool {
         self.number.is_multiple_of(4)
     }
@@ -71,11 +71,11 @@ impl Key {
             found.push(None);
         }
         assert!(
-            found.iter().all(|round| self.allowed.contains(round)),
+            found.iter().all(|round| self.allowed_rounds.contains(round)),
             "key {} of {} with r={replicas} has the rounds {found:?} instead of {:?}",
             self.number,
             self.bucket(),
-            self.allowed
+            self.allowed_rounds
         );
         Ok(got)
     }
@@ -83,7 +83,7 @@ impl Key {
     async fn write(&mut self, client: &Client, round: Option<usize>) -> Result<(), Error> {
         let context = self.read(client, 2).await?.context;
         let name = self.number.to_string();
-        self.allowed.push(round);
+        self.allowed_rounds.push(round);
         // The buckets have strict quorums, so every later read must see an acknowledged write.
         if let Some(round) = round {
             let put = client.put(self.bucket(), name, self.value(round));
@@ -95,26 +95,26 @@ impl Key {
                 .send()
                 .await?;
         }
-        self.allowed = vec![round];
+        self.allowed_rounds = vec![round];
         Ok(())
     }
 }
 
-pub(super) struct Data {
+pub(super) struct Workload {
     client: Client,
-    keys: Vec<Key>,
+    keys: Vec<TrackedKey>,
     runtime: Runtime,
 }
 
-impl Data {
-    pub(super) fn new(dev: &Dev) -> Self {
+impl Workload {
+    pub(super) fn new(dev: &DevCluster) -> Self {
         dev.ok(&words("bucket create strong --mode strong"));
         dev.ok(&words("bucket create plain --sloppy false"));
         let runtime = Runtime::new().unwrap();
-        let key = |number| Key {
+        let key = |number| TrackedKey {
             number,
             timeout: Duration::ZERO,
-            allowed: vec![None],
+            allowed_rounds: vec![None],
         };
         Self {
             client: runtime.block_on(dev.client()),
@@ -144,7 +144,7 @@ impl Data {
     }
 
     /// Reads a node's own copies, where no other replica can hide a stale value. They must have converged.
-    pub(super) fn check_node(&mut self, dev: &Dev, number: u16) {
+    pub(super) fn check_node(&mut self, dev: &DevCluster, number: u16) {
         let builder = Client::builder(&dev.profile()).pin(dev.address(number));
         if let Ok(client) = self.runtime.block_on(builder.connect()) {
             self.check_with(&client, 1, Availability::Optional);
@@ -163,9 +163,9 @@ impl Data {
         &mut self,
         client: &Client,
         availability: Availability,
-        request: impl Fn(Client, Key) -> F,
+        request: impl Fn(Client, TrackedKey) -> F,
     ) where
-        F: Future<Output = (Key, Result<(), Error>)> + Send + 'static,
+        F: Future<Output = (TrackedKey, Result<(), Error>)> + Send + 'static,
     {
         let is_required = availability == Availability::Required;
         let timeout = Duration::from_secs(if is_required { 20 } else { 3 });
@@ -175,7 +175,7 @@ impl Data {
             wait_until("every key is available", || {
                 let start = |key| {
                     self.runtime
-                        .spawn(request(client.clone(), Key { timeout, ..key }))
+                        .spawn(request(client.clone(), TrackedKey { timeout, ..key }))
                 };
                 let tasks: Vec<_> = pending.drain(..).map(start).collect();
                 let mut outcome = Ok(());

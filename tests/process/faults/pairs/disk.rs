@@ -6,7 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use quorate_harness::{Dev, Dialogue, files::tables, quorate, wait_until};
+use quorate_harness::{DevCluster, JsonRepl, files::sstables, quorate, wait_until};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -26,21 +26,21 @@ impl Fault {
     }
 }
 
-const ROOMY: &str = "size=4g,nr_inodes=100000";
+const LARGE_TMPFS_OPTIONS: &str = "size=4g,nr_inodes=100000";
 /// Smaller files hold only the node's own state.
 const TABLE_BYTES_MIN: u64 = 30_000;
 
-pub(super) struct Disk<'a> {
-    dev: &'a Dev,
+pub(super) struct FaultyDisk<'a> {
+    dev: &'a DevCluster,
     pub(super) number: u16,
     fault: Fault,
     /// A shell in the mount namespace in which the data directory is a tmpfs.
-    namespace: Option<Dialogue>,
+    namespace: Option<JsonRepl>,
 }
 
-impl<'a> Disk<'a> {
+impl<'a> FaultyDisk<'a> {
     /// Restarts the node, which makes `rocksdb` flush the latest writes into a file in level 0.
-    pub(super) fn prepare(dev: &'a Dev, number: u16, fault: Fault) -> Self {
+    pub(super) fn prepare(dev: &'a DevCluster, number: u16, fault: Fault) -> Self {
         let mut disk = Self {
             dev,
             number,
@@ -54,9 +54,9 @@ impl<'a> Disk<'a> {
                 .args(["--map-root-user", "--mount", "sh"])
                 .env("QUORATE", quorate());
             shell.current_dir(dev.path(&format!("node{number}")));
-            disk.namespace = Some(Dialogue::start(&mut shell));
+            disk.namespace = Some(JsonRepl::start(&mut shell));
             disk.shell(&format!(
-                "mv data old && mkdir data && mount -t tmpfs -o {ROOMY},mode=700 none data && \
+                "mv data old && mkdir data && mount -t tmpfs -o {LARGE_TMPFS_OPTIONS},mode=700 none data && \
                  cp -r old/. data"
             ));
             disk.start();
@@ -69,7 +69,7 @@ impl<'a> Disk<'a> {
     fn shell(&mut self, line: &str) {
         let shell = self.namespace.as_mut().unwrap();
         assert_eq!(
-            shell.ask(&format!("({line}) </dev/null >>node.log 2>&1; echo $?")),
+            shell.call(&format!("({line}) </dev/null >>node.log 2>&1; echo $?")),
             0,
             "{line}"
         );
@@ -82,7 +82,7 @@ impl<'a> Disk<'a> {
     /// Injects the fault. The loss of the newest table could uncover the older values below it.
     pub(super) fn inject(&mut self, hits_newest: bool) {
         let table = || {
-            let mut all = tables(self.dev, self.number);
+            let mut all = sstables(self.dev, self.number);
             all.retain(|(bytes, _)| *bytes >= TABLE_BYTES_MIN);
             all.sort_by_key(|(_, path)| path.metadata().unwrap().modified().unwrap());
             all.remove(if hits_newest { all.len() - 1 } else { 0 }).1
@@ -144,7 +144,7 @@ impl<'a> Disk<'a> {
         self.dev.log(self.number).contains("cannot be opened")
     }
 
-    pub(super) fn has_given_up_store(&self) -> bool {
+    pub(super) fn has_abandoned_store(&self) -> bool {
         self.path("data/engine.refused-1").exists()
     }
 
@@ -158,26 +158,26 @@ impl<'a> Disk<'a> {
     }
 
     /// True if there is evidence that the node has met the fault.
-    pub(super) fn has_met_fault(&self, status: &serde_json::Value) -> bool {
+    pub(super) fn has_hit_fault(&self, status: &serde_json::Value) -> bool {
         if !self.fault.is_exhaustion() {
             return self.path("data/engine.damaged-1").exists()
-                || self.has_given_up_store()
+                || self.has_abandoned_store()
                 || self.has_failed_to_open();
         }
         self.condition(status, "disk_full").is_some()
-            || !self.dev.runs(self.number) && self.dev.log(self.number).contains("No space left")
+            || !self.dev.is_running(self.number) && self.dev.log(self.number).contains("No space left")
     }
 
     pub(super) fn free_space(&mut self) {
         self.shell(&format!(
-            "rm data/ballast* && mount -o remount,{ROOMY} data"
+            "rm data/ballast* && mount -o remount,{LARGE_TMPFS_OPTIONS} data"
         ));
     }
 
     /// Gives up a store that does not open, if `cluster status` names that remedy.
     pub(super) fn abandon_if_advised(&self, status: &serde_json::Value) {
         if let Some(advice) = self.condition(status, "store_unopenable")
-            && !self.has_given_up_store()
+            && !self.has_abandoned_store()
         {
             assert!(advice.contains("engine/ABANDON"), "{advice}");
             // The node may just have moved the directory away.

@@ -1,14 +1,14 @@
 //! Changes the ttl of the counters, and follows the ends that their increments get.
 
 use quorate_core::{
-    cluster::buckets::Catalogue, effect::event::Event, model::versions::counter::End, node::Node,
+    cluster::buckets::Catalogue, effect::event::Event, model::versions::counter::WindowEnd, node::Node,
 };
 use quorate_wire::{BucketChange, BucketOptions};
 
-use super::{Action, SECOND};
+use super::{CounterAction, SECOND};
 use crate::{
     options::data::COUNTER_TTLS_MS,
-    oracle::counter::Applied,
+    oracle::counter::AppliedIncrement,
     world::{World, clock::unix_ms, layout::COUNTER_BUCKET},
 };
 
@@ -20,7 +20,7 @@ impl World {
                 ttl_ms: Some(*self.counters.rng.pick(&COUNTER_TTLS_MS)),
                 ..BucketOptions::default()
             };
-            self.ask_ring(BucketChange::Set(options).of(COUNTER_BUCKET).within(2_000));
+            self.send_admin(BucketChange::Set(options).for_bucket(COUNTER_BUCKET).with_timeout(2_000));
         }
     }
 
@@ -30,12 +30,12 @@ impl World {
     }
 
     /// Checks the end that a node has given an increment, if the event is about one.
-    pub(crate) fn check_end(&mut self, node: usize, machine: &Node, event: &Event) {
+    pub(crate) fn check_increment_expiry(&mut self, node: usize, machine: &Node, event: &Event) {
         if matches!(event, Event::RingChanged { .. }) {
             self.counters.adopted_at.insert(node, self.now);
         }
         let Event::Minted {
-            op, end: Some(end), ..
+            op, window_end: Some(end), ..
         } = event
         else {
             return;
@@ -43,7 +43,7 @@ impl World {
         let Some(operation) = self.counters.operation(op.id) else {
             return;
         };
-        let Action::Increment(counter, k) = operation.action else {
+        let CounterAction::Increment(counter, k) = operation.action else {
             return;
         };
         let began = operation.began;
@@ -56,28 +56,28 @@ impl World {
                 let catalogue = Catalogue::from_bytes(&config.buckets).ok()?;
                 Some(catalogue.find(COUNTER_BUCKET).ok()?.info.ttl_ms)
             });
-        let has_its_records = self.touched.is_empty()
+        let has_its_records = self.tampered_dirs.is_empty()
             && !self.strong.harmed.contains(&node)
             && self.options.ring_interval.is_none()
-            && self.options.loss.is_none();
-        let applied = Applied {
-            end: *end,
+            && self.options.node_loss.is_none();
+        let applied = AppliedIncrement {
+            expiry: *end,
             during_ms: self.true_ms(began)..=self.true_ms(self.now),
             ttls_ms: ttls_ms.collect(),
             node: &self.processes[node].name,
             knows_deletes_before: if has_its_records { began } else { 0 },
         };
         let increments = &mut self.counters.counters[counter];
-        let ruling = applied.check(increments, self.now);
-        increments[k].ends.insert(*end);
-        self.rule(ruling);
+        let result = applied.check(increments, self.now);
+        increments[k].expiries.insert(*end);
+        self.record_check(result);
     }
 
     /// Waits until every increment with a ttl has expired.
-    pub(super) fn outlive_counters(&mut self) {
+    pub(super) fn await_counter_expiry(&mut self) {
         let increments = self.counters.counters.iter().flatten();
-        let ends = increments.flat_map(|increment| &increment.ends);
-        if let Some(last_ms) = ends.copied().filter_map(End::at_ms).max() {
+        let ends = increments.flat_map(|increment| &increment.expiries);
+        if let Some(last_ms) = ends.copied().filter_map(WindowEnd::at_ms).max() {
             let left_ms = last_ms.saturating_sub(self.true_ms(self.now));
             self.run_until(self.now + left_ms * (SECOND / 1_000) + 3 * SECOND);
         }

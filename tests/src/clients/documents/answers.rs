@@ -6,14 +6,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_wire::{ErrorBody, ErrorCode, FoundItem, Limit, QueryReply, Response, Version};
+use quorate_wire::{ErrorBody, ErrorCode, QueryItem, Limit, QueryReply, Response, Version};
 
-use super::{Action, DocumentClients, ITEMS, KEPT_MAX, Kept, Operation, SECOND};
+use super::{DocumentAction, DocumentClients, ITEMS_PER_COLLECTION, RECENT_READS_MAX, RecentRead, Operation, SECOND};
 use crate::{
     clients::feeds::Consumer,
     oracle::{
-        Broken, CheckResult,
-        documents::{Document, PROMISE, Quorum, Reader, View, fields::Fields},
+        Violation, CheckResult,
+        documents::{DocumentHistory, GUARANTEE, TimedQuorum, ReadInfo, CheckedRead, fields::Fields},
         excuse_if,
     },
     world::{World, layout::DOCUMENT_INDEX},
@@ -26,42 +26,42 @@ impl DocumentClients {
         document: usize,
         siblings: &[Version],
         context: Option<&Bytes>,
-        reader: Reader,
-    ) -> Result<Rc<View>, Broken> {
-        let broken =
-            |what: String| Broken::new(PROMISE, reader.at, format!("document {document}: {what}"));
+        reader: ReadInfo,
+    ) -> Result<Rc<CheckedRead>, Violation> {
+        let violation =
+            |problem: String| Violation::new(GUARANTEE, reader.at, format!("document {document}: {problem}"));
         let fields =
-            Fields::of(siblings).ok_or_else(|| broken(format!("{siblings:?} is malformed")))?;
-        if let Some(settled) = self.settled.as_mut().filter(|_| reader.is_final) {
+            Fields::of(siblings).ok_or_else(|| violation(format!("{siblings:?} is malformed")))?;
+        if let Some(settled) = self.final_states.as_mut().filter(|_| reader.is_final) {
             let first = settled.entry(document).or_insert_with(|| fields.clone());
             if *first != fields {
-                return Err(broken(format!(
+                return Err(violation(format!(
                     "replicas agree, but show {first:?} and {fields:?}"
                 )));
             }
         }
         self.conflicts += u64::from(siblings.iter().any(|only| !only.conflicts.is_empty()));
         let view = self.all[document].check(fields, reader);
-        let view = Rc::new(view.map_err(|wrong| broken(wrong.detail))?);
-        self.kept.push(Kept {
+        let view = Rc::new(view.map_err(|wrong| violation(wrong.detail))?);
+        self.recent_reads.push(RecentRead {
             document,
             view: Rc::clone(&view),
             context: context.filter(|context| !context.is_empty()).cloned(),
         });
-        if self.kept.len() > KEPT_MAX {
-            self.kept.remove(0);
+        if self.recent_reads.len() > RECENT_READS_MAX {
+            self.recent_reads.remove(0);
         }
         Ok(view)
     }
 
     fn check_item(
         &mut self,
-        item: &FoundItem,
-        reader: Reader,
-    ) -> Result<(usize, Rc<View>), Broken> {
-        let Some(document) = self.number(&item.key, &item.sort) else {
-            return Err(Broken::new(
-                PROMISE,
+        item: &QueryItem,
+        reader: ReadInfo,
+    ) -> Result<(usize, Rc<CheckedRead>), Violation> {
+        let Some(document) = self.find_by_key(&item.key, &item.sort) else {
+            return Err(Violation::new(
+                GUARANTEE,
                 reader.at,
                 format!("nobody has written {item:?}"),
             ));
@@ -75,9 +75,9 @@ impl DocumentClients {
         &mut self,
         document: usize,
         page: &QueryReply,
-        reader: Reader,
+        reader: ReadInfo,
     ) -> CheckResult {
-        for other in (0..self.count()).filter(|other| other / ITEMS == document / ITEMS) {
+        for other in (0..self.count()).filter(|other| other / ITEMS_PER_COLLECTION == document / ITEMS_PER_COLLECTION) {
             let sort = self.name(other).sort;
             if let Some(item) = page.items.iter().find(|item| item.sort == sort) {
                 self.check(other, &item.siblings, Some(&item.context), reader)?;
@@ -89,26 +89,26 @@ impl DocumentClients {
     }
 
     /// Checks that the index finds the documents that show a term, and none that has it only as a conflict.
-    fn check_hits(&mut self, term: usize, page: &QueryReply, reader: Reader) -> CheckResult {
+    fn check_index_hits(&mut self, term: usize, page: &QueryReply, reader: ReadInfo) -> CheckResult {
         let path = format!("/{DOCUMENT_INDEX}");
-        let broken = |what: &str, document: usize| {
-            let detail = format!("the index {what} document {document} for {term}: {page:?}");
-            Err(Broken::new(PROMISE, reader.at, detail))
+        let violation = |problem: &str, document: usize| {
+            let detail = format!("the index {problem} document {document} for {term}: {page:?}");
+            Err(Violation::new(GUARANTEE, reader.at, detail))
         };
         let mut hits = BTreeSet::new();
         for item in &page.items {
             let (document, view) = self.check_item(item, reader)?;
             if view.fields.winner(&path) != Some(term) || !hits.insert(document) {
-                return broken("has a false hit in", document);
+                return violation("has a false hit in", document);
             }
         }
         for (number, document) in self.all.iter().enumerate() {
-            let is_owed = match self.settled.as_ref().and_then(|all| all.get(&number)) {
+            let is_required = match self.final_states.as_ref().and_then(|all| all.get(&number)) {
                 Some(fields) => fields.winner(&path) == Some(term),
                 None => term < document.writes.len() && document.must_show(term, &path, reader),
             };
-            if is_owed && page.cursor.is_none() && !hits.contains(&number) {
-                return broken("misses", number);
+            if is_required && page.cursor.is_none() && !hits.contains(&number) {
+                return violation("misses", number);
             }
         }
         Ok(())
@@ -119,15 +119,15 @@ impl DocumentClients {
             document, action, ..
         } = self.operations[op];
         let mut has_context = false;
-        if let Action::Write(number) = action {
+        if let DocumentAction::Write(number) = action {
             let write = &mut self.all[document].writes[number];
-            write.open -= u32::from(error.code != ErrorCode::UnknownOutcome);
+            write.unrejected_attempts -= u32::from(error.code != ErrorCode::UnknownOutcome);
             has_context = write.context.is_some();
         }
         let is_expected = if matches!(error.code, ErrorCode::Stale | ErrorCode::Conflict) {
             excuse_if(
                 has_context,
-                PROMISE,
+                GUARANTEE,
                 "a coordinator lacks what a context has seen",
             )
         } else {
@@ -137,12 +137,12 @@ impl DocumentClients {
         let detail = || format!("document {document}: {action:?} was answered {error}");
         is_expected
             .then_some(())
-            .ok_or_else(|| Broken::new(PROMISE, now, detail()))
+            .ok_or_else(|| Violation::new(GUARANTEE, now, detail()))
     }
 
     /// Describes a document whose last state a consumer of the feed lacks, conflicts included.
     pub(crate) fn mirror_difference(&self, consumer: &Consumer) -> Option<String> {
-        self.settled
+        self.final_states
             .iter()
             .flatten()
             .find_map(|(document, fields)| {
@@ -171,7 +171,7 @@ impl World {
             return self.documents.check_error(op, error, self.now);
         }
         for document in &mut self.documents.all {
-            document.orphaned = self.session.orphaned;
+            document.orphaned_sites = self.read_oracle.orphaned_sites;
         }
         self.documents.operations[op].is_answered = true;
         let Operation {
@@ -180,55 +180,55 @@ impl World {
             began,
             ..
         } = self.documents.operations[op];
-        let mut reader = Reader {
-            quorum: Quorum { at: began, sites },
+        let mut reader = ReadInfo {
+            quorum: TimedQuorum { at: began, sites },
             write: None,
-            is_final: self.documents.settled.is_some(),
+            is_final: self.documents.final_states.is_some(),
             at: self.now,
         };
         match (action, response) {
-            (Action::Get, Response::Got(got)) => {
+            (DocumentAction::Get, Response::Got(got)) => {
                 if got.fallbacks > 0 {
                     reader.quorum.sites = 0;
                 }
                 self.documents
                     .check(document, &got.siblings, got.context.as_ref(), reader)?;
             }
-            (Action::Write(number), Response::Written(reply)) => {
-                let has_majority = self.primaries_of_three(reply) >= 2
+            (DocumentAction::Write(number), Response::Written(reply)) => {
+                let has_majority = self.effective_primaries(reply) >= 2
                     && (reply.hinted == 0 || !self.options.sites.is_on());
                 let write = &mut self.documents.all[document].writes[number];
-                write.acknowledged_in |= sites;
-                if has_majority && write.established.sites == 0 {
-                    write.established = Quorum {
+                write.acked_sites |= sites;
+                if has_majority && write.quorum_ack.sites == 0 {
+                    write.quorum_ack = TimedQuorum {
                         at: self.now,
                         sites,
                     };
                 }
-                reader.quorum.sites = write.reads_in;
+                reader.quorum.sites = write.read_sites;
                 reader.write = Some(number);
                 self.documents
                     .check(document, &reply.siblings, Some(&reply.context), reader)?;
             }
-            (Action::Query, Response::Found(page)) => {
+            (DocumentAction::Query, Response::Query(page)) => {
                 self.documents.check_collection(document, page, reader)?;
             }
-            (Action::Find(term), Response::Found(page)) => {
-                self.documents.check_hits(term, page, reader)?;
+            (DocumentAction::QueryIndex(term), Response::Query(page)) => {
+                self.documents.check_index_hits(term, page, reader)?;
             }
             _ => {
                 let detail = format!("{action:?} was answered {response:?}");
-                return Err(Broken::new(PROMISE, self.now, detail));
+                return Err(Violation::new(GUARANTEE, self.now, detail));
             }
         }
         Ok(())
     }
 
     /// Checks the documents in a page of the feed.
-    pub(crate) fn check_changed_documents(&mut self, changes: &[FoundItem]) -> CheckResult {
-        let reader = Reader {
+    pub(crate) fn check_changed_documents(&mut self, changes: &[QueryItem]) -> CheckResult {
+        let reader = ReadInfo {
             at: self.now,
-            ..Reader::default()
+            ..ReadInfo::default()
         };
         changes
             .iter()
@@ -237,46 +237,46 @@ impl World {
 
     /// After all faults have ended: waits until each ttl is over, and reads each document from all replicas.
     pub(crate) fn read_documents(&mut self) -> CheckResult {
-        if let Some(end) = self.documents.all.iter().filter_map(Document::end).max() {
+        if let Some(end) = self.documents.all.iter().filter_map(DocumentHistory::expired_by).max() {
             self.run_until(end + 1);
         }
         let all = 0..self.documents.count();
-        self.finish_document_reads(all.map(|document| (document, Action::Get)).collect())
+        self.finish_document_reads(all.map(|document| (document, DocumentAction::Get)).collect())
     }
 
     /// Once all replicas agree: each acknowledged write is owed, two nodes must show the same documents,
     /// and the index must find them.
-    pub(crate) fn settle_documents(&mut self) -> CheckResult {
-        self.documents.settled = Some(BTreeMap::new());
+    pub(crate) fn check_final_documents(&mut self) -> CheckResult {
+        self.documents.final_states = Some(BTreeMap::new());
         self.read_documents()?;
         self.read_documents()?;
         let path = format!("/{DOCUMENT_INDEX}");
-        let settled = self.documents.settled.iter().flatten();
+        let settled = self.documents.final_states.iter().flatten();
         let terms: BTreeSet<_> = settled
             .filter_map(|(_, fields)| fields.winner(&path))
             .collect();
         self.finish_document_reads(
             terms
                 .into_iter()
-                .map(|term| (0, Action::Find(term)))
+                .map(|term| (0, DocumentAction::QueryIndex(term)))
                 .collect(),
         )
     }
 
     /// Sends one read after the other, each until it succeeds.
-    fn finish_document_reads(&mut self, reads: Vec<(usize, Action)>) -> CheckResult {
+    fn finish_document_reads(&mut self, reads: Vec<(usize, DocumentAction)>) -> CheckResult {
         for (document, action) in reads {
             let first = self.documents.operations.len();
             let began = self.now;
             let mut next = began;
-            while self.broken.is_none()
+            while self.violation.is_none()
                 && !self.documents.operations[first..]
                     .iter()
                     .any(|read| read.is_answered)
             {
                 if began + 30 * SECOND < self.now {
                     let detail = format!("document {document}: {action:?} fails after all faults");
-                    return Err(Broken::new(PROMISE, self.now, detail));
+                    return Err(Violation::new(GUARANTEE, self.now, detail));
                 }
                 if next <= self.now {
                     self.read_document(document, action);

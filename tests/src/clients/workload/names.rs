@@ -10,7 +10,7 @@ use quorate_wire::name;
 use crate::world::layout::TOKEN_SEED;
 
 /// Moves the keys that share a leaf of the Merkle tree with another key to the front of `keys`.
-pub(super) fn neighbours_first(keys: &mut [Bytes], bucket: &str) {
+pub(super) fn shared_leaves_first(keys: &mut [Bytes], bucket: &str) {
     let leaf = |key: &Bytes| Depth::MIN.leaf_of(Token::of(TOKEN_SEED, bucket, key).get());
     let mut count: BTreeMap<u32, u32> = BTreeMap::new();
     for key in &*keys {
@@ -25,12 +25,12 @@ pub(super) fn neighbours_first(keys: &mut [Bytes], bucket: &str) {
 
 /// Returns the stored name of an item. Sort keys are all short strings of the lowest, a middle and the
 /// highest byte, so many are prefixes of others, and so are the keys.
-pub(super) fn item(number: usize, collections: usize) -> Bytes {
+pub(super) fn item_name(number: usize, collections: usize) -> Bytes {
     let mut rest = number / collections;
     let mut sort = Vec::new();
     while rest > 0 {
         sort.push([0, b'c', u8::MAX][(rest - 1) % 3]);
         rest = (rest - 1) / 3;
     }
-    name::of_item("c".repeat(1 + number % collections).as_bytes(), &sort)
+    name::encode_item("c".repeat(1 + number % collections).as_bytes(), &sort)
 }

@@ -5,12 +5,12 @@ use quorate_wire::Condition;
 use super::{Attempt, Workload};
 use crate::{
     clients::history::{History, Op},
-    oracle::session::Session,
+    oracle::session::ReadOracle,
 };
 
 impl Workload {
     /// Returns a key that has been reserved for a page, and lets all clients use it.
-    pub(crate) fn release_key(&mut self) -> Option<u32> {
+    pub(crate) fn take_reserved_key(&mut self) -> Option<u32> {
         self.options.paged_keys = self.options.paged_keys.checked_sub(1)?;
         u32::try_from(self.options.keys - self.options.paged_keys - 1).ok()
     }
@@ -22,31 +22,31 @@ impl Workload {
         client: usize,
         key: Option<u32>,
         history: &mut History,
-        session: &Session,
+        session: &ReadOracle,
     ) -> Attempt {
         self.counts.operations += 1;
-        let key = key.unwrap_or_else(|| self.some_key(now));
+        let key = key.unwrap_or_else(|| self.pick_key(now));
         let mut op = Op::new(key, false, now);
         if self.options.conditional > 0 {
             op.condition = Condition::IfAbsent;
-            op.front = session.read(key, op.w, now).front;
+            op.frontier = session.begin_read(key, op.w, now).frontier;
         }
-        self.demand(&mut op);
+        self.choose_quorum_options(&mut op);
         let op = history.push(op);
         self.write(client, op, history)
     }
 
     /// Returns a random write to this key.
-    pub(crate) fn rival_write(
+    pub(crate) fn racing_write(
         &mut self,
         now: u64,
         key: u32,
         history: &mut History,
-        session: &Session,
+        session: &ReadOracle,
     ) -> Attempt {
         self.counts.operations += 1;
         let client = self.rng.index(self.options.clients);
-        let op = history.push(self.some_write(now, client, key, session));
+        let op = history.push(self.random_write(now, client, key, session));
         self.write(client, op, history)
     }
 }

@@ -9,16 +9,16 @@ use serde_json::Value;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Fields {
     /// The document; null if there is none.
-    pub(crate) shown: Value,
+    pub(crate) json: Value,
     /// The writes that have a leaf at each path: the shown one first, then the conflicts.
     pub(super) leaves: BTreeMap<String, Vec<usize>>,
     /// The paths of the empty objects.
-    pub(super) empty: Vec<String>,
+    pub(super) empty_objects: Vec<String>,
 }
 
 /// What a write does to the values that it has seen.
 #[derive(Debug, Default)]
-pub(crate) struct Change {
+pub(crate) struct FieldChanges {
     /// Where it writes leaves.
     pub(super) leaves: Vec<String>,
     /// Where it writes objects, which replace leaves.
@@ -68,7 +68,7 @@ impl Fields {
         let mut fields = Self::default();
         for (path, value) in walk(&shown) {
             match value.as_object() {
-                Some(object) => fields.empty.extend(object.is_empty().then_some(path)),
+                Some(object) => fields.empty_objects.extend(object.is_empty().then_some(path)),
                 None => fields
                     .leaves
                     .entry(path)
@@ -87,12 +87,12 @@ impl Fields {
                 writes.push(write);
             }
         }
-        Some(Self { shown, ..fields })
+        Some(Self { json: shown, ..fields })
     }
 
     /// Returns the write whose leaf is shown at `path`.
     pub(crate) fn winner(&self, path: &str) -> Option<usize> {
-        write_of(self.shown.pointer(path)?)
+        write_of(self.json.pointer(path)?)
     }
 
     pub(super) fn values(&self) -> impl Iterator<Item = (&str, usize)> {
@@ -120,7 +120,7 @@ impl Fields {
     }
 }
 
-impl Change {
+impl FieldChanges {
     /// Returns what a merge patch does. Null stands for a delete.
     pub(crate) fn patch(patch: &Value) -> Self {
         let mut change = Self::default();
@@ -165,18 +165,18 @@ impl Change {
     }
 
     /// Returns the leaves that it writes at, above or below `path`.
-    pub(super) fn in_place_of(&self, path: &str) -> Vec<&str> {
+    pub(super) fn replacements_at(&self, path: &str) -> Vec<&str> {
         let leaves = self.leaves.iter().map(String::as_str);
         leaves
             .filter(|leaf| is_within(path, leaf) || is_within(leaf, path))
             .collect()
     }
 
-    pub(super) fn may_take(&self, path: &str) -> bool {
+    pub(super) fn may_replace(&self, path: &str) -> bool {
         self.clears(path) || self.objects.iter().any(|object| object == path)
     }
 
-    pub(super) fn must_take(&self, path: &str) -> bool {
-        self.clears(path) || self.may_take(path) && self.unchanged.iter().all(|kept| kept != path)
+    pub(super) fn must_replace(&self, path: &str) -> bool {
+        self.clears(path) || self.may_replace(path) && self.unchanged.iter().all(|kept| kept != path)
     }
 }

@@ -4,36 +4,36 @@ use serde_json::{Value, json};
 
 use super::*;
 
-const READER: Reader = Reader {
-    quorum: Quorum { at: 100, sites: 1 },
+const READER: ReadInfo = ReadInfo {
+    quorum: TimedQuorum { at: 100, sites: 1 },
     write: None,
     is_final: false,
     at: 101,
 };
 
 /// Returns strict patches, each of which has ended before the next began.
-fn in_turn(patches: &[Value]) -> Document {
-    let write = |(patch, turn): (&Value, u64)| Write {
-        change: Change::patch(patch),
+fn sequential_patches(patches: &[Value]) -> DocumentHistory {
+    let write = |(patch, turn): (&Value, u64)| DocumentWrite {
+        change: FieldChanges::patch(patch),
         context: None,
         began: 10 * turn,
-        reads_in: 1,
+        read_sites: 1,
         applied: vec![10 * turn + 1],
-        open: 1,
-        acknowledged_in: 1,
-        established: Quorum {
+        unrejected_attempts: 1,
+        acked_sites: 1,
+        quorum_ack: TimedQuorum {
             at: 10 * turn + 2,
             sites: 1,
         },
     };
-    Document {
+    DocumentHistory {
         writes: patches.iter().zip(0..).map(write).collect(),
-        ..Document::default()
+        ..DocumentHistory::default()
     }
 }
 
-fn at_once(patches: &[Value]) -> Document {
-    let mut document = in_turn(patches);
+fn concurrent_patches(patches: &[Value]) -> DocumentHistory {
+    let mut document = sequential_patches(patches);
     for write in &mut document.writes {
         write.began = 0;
     }
@@ -48,21 +48,21 @@ fn fields(shown: Value, conflicts: &[(&str, usize)]) -> Fields {
 }
 
 #[track_caller]
-fn accepts(document: &Document, shown: Value, conflicts: &[(&str, usize)]) {
+fn accepts(document: &DocumentHistory, shown: Value, conflicts: &[(&str, usize)]) {
     document.check(fields(shown, conflicts), READER).unwrap();
 }
 
 #[track_caller]
-fn rejects(document: &Document, shown: Value, conflicts: &[(&str, usize)], why: &str) {
-    let broken = document
+fn rejects(document: &DocumentHistory, shown: Value, conflicts: &[(&str, usize)], why: &str) {
+    let violation = document
         .check(fields(shown, conflicts), READER)
         .unwrap_err();
-    assert!(broken.detail.contains(why), "{broken}");
+    assert!(violation.detail.contains(why), "{violation}");
 }
 
 #[test]
 fn changes_of_different_fields_all_survive() {
-    let document = at_once(&[json!({"b": {"x": 0}}), json!({"b": {"y": 1}})]);
+    let document = concurrent_patches(&[json!({"b": {"x": 0}}), json!({"b": {"y": 1}})]);
     accepts(&document, json!({"b": {"x": 0, "y": 1}}), &[]);
     rejects(&document, json!({"b": {"y": 1}}), &[], "/b/x = 0 is lost");
     rejects(
@@ -75,7 +75,7 @@ fn changes_of_different_fields_all_survive() {
 
 #[test]
 fn a_later_patch_wins_without_a_conflict_also_against_a_retry() {
-    let mut document = in_turn(&[json!({"a": 0}), json!({"a": 1})]);
+    let mut document = sequential_patches(&[json!({"a": 0}), json!({"a": 1})]);
     document.writes[0].applied.push(50);
     accepts(&document, json!({"a": 1}), &[]);
     rejects(&document, json!({"a": 1}), &[("/a", 0)], "is back");
@@ -84,30 +84,30 @@ fn a_later_patch_wins_without_a_conflict_also_against_a_retry() {
 
 #[test]
 fn two_retries_must_not_replace_each_other() {
-    let mut document = at_once(&[json!({"a": 0}), json!({"a": 1})]);
+    let mut document = concurrent_patches(&[json!({"a": 0}), json!({"a": 1})]);
     document.writes[0].applied.push(50);
     accepts(&document, json!({"a": 0}), &[]);
     rejects(&document, json!({}), &[], "is lost");
-    document.writes[1].change = Change::patch(&json!({"a": {"x": 1}}));
+    document.writes[1].change = FieldChanges::patch(&json!({"a": {"x": 1}}));
     accepts(&document, json!({"a": {"x": 1}}), &[]);
     rejects(&document, json!({"a": {}}), &[], "is lost");
 }
 
 #[test]
 fn an_unanswered_patch_shows_whole_or_not_at_all() {
-    let mut document = in_turn(&[json!({"c": 0}), json!({"a": 1, "b": 1, "c": null})]);
-    document.writes[1].established = Quorum::default();
+    let mut document = sequential_patches(&[json!({"c": 0}), json!({"a": 1, "b": 1, "c": null})]);
+    document.writes[1].quorum_ack = TimedQuorum::default();
     accepts(&document, json!({"c": 0}), &[]);
     accepts(&document, json!({"a": 1, "b": 1}), &[]);
     rejects(&document, json!({"a": 1}), &[], "/b = 1 is lost");
     rejects(&document, json!({"a": 1, "b": 1, "c": 0}), &[], "is back");
-    document.writes[1].open = 0;
+    document.writes[1].unrejected_attempts = 0;
     rejects(&document, json!({"a": 1, "b": 1}), &[], "refused");
 }
 
 #[test]
 fn one_patch_wins_all_fields_and_an_object_keeps_a_scalar_as_a_conflict() {
-    let document = at_once(&[json!({"a": 0, "b": 0}), json!({"a": 1, "b": 1})]);
+    let document = concurrent_patches(&[json!({"a": 0, "b": 0}), json!({"a": 1, "b": 1})]);
     accepts(&document, json!({"a": 0, "b": 0}), &[("/a", 1), ("/b", 1)]);
     rejects(
         &document,
@@ -115,15 +115,15 @@ fn one_patch_wins_all_fields_and_an_object_keeps_a_scalar_as_a_conflict() {
         &[("/a", 1), ("/b", 0)],
         "each win",
     );
-    let document = at_once(&[json!({"b": {"x": 0}}), json!({"b": 1})]);
+    let document = concurrent_patches(&[json!({"b": {"x": 0}}), json!({"b": 1})]);
     accepts(&document, json!({"b": {"x": 0}}), &[("/b", 1)]);
     rejects(&document, json!({"b": {"x": 0}}), &[], "/b = 1 is lost");
 }
 
 #[test]
 fn a_delete_takes_exactly_what_its_context_has_seen() {
-    let mut document = in_turn(&[json!({"a": 0, "c": {}}), json!({"b": 1}), Value::Null]);
-    let read = document.check(fields(json!({"a": 0, "c": {}}), &[]), Reader::default());
+    let mut document = sequential_patches(&[json!({"a": 0, "c": {}}), json!({"b": 1}), Value::Null]);
+    let read = document.check(fields(json!({"a": 0, "c": {}}), &[]), ReadInfo::default());
     document.writes[2].context = Some(Rc::new(read.unwrap()));
     accepts(&document, json!({"b": 1}), &[]);
     rejects(&document, json!({"a": 0, "b": 1}), &[], "is back");
@@ -133,12 +133,12 @@ fn a_delete_takes_exactly_what_its_context_has_seen() {
 
 #[test]
 fn a_document_lives_until_its_ttl_ends_and_no_longer() {
-    let mut document = in_turn(&[json!({"a": 0})]);
+    let mut document = sequential_patches(&[json!({"a": 0})]);
     document.ttl = Some(2 * CLOCK_ERROR);
     document.check(Fields::default(), READER).unwrap_err();
     let at = 4 * CLOCK_ERROR;
-    let late = Reader {
-        quorum: Quorum { at, sites: 1 },
+    let late = ReadInfo {
+        quorum: TimedQuorum { at, sites: 1 },
         at,
         ..READER
     };
@@ -150,13 +150,13 @@ fn a_document_lives_until_its_ttl_ends_and_no_longer() {
 
 #[test]
 fn a_write_after_an_expiry_is_owed_again() {
-    let mut document = in_turn(&[json!({"a": 0}), json!({"b": 1})]);
+    let mut document = sequential_patches(&[json!({"a": 0}), json!({"b": 1})]);
     let at = 4 * CLOCK_ERROR;
     document.ttl = Some(2 * CLOCK_ERROR);
-    document.writes[1].reads_in = 0;
+    document.writes[1].read_sites = 0;
     document.writes[1].began = at;
     document.writes[1].applied = vec![at];
-    let late = Reader { at, ..READER };
+    let late = ReadInfo { at, ..READER };
     document.check(fields(json!({"b": 1}), &[]), late).unwrap();
     document.check(Fields::default(), late).unwrap_err();
 }

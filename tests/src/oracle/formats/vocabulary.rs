@@ -9,23 +9,23 @@ use std::{
 use serde::{Serialize, Serializer, ser};
 
 /// The serialized names of the fields or variants of each type.
-type Names = BTreeMap<&'static str, BTreeSet<&'static str>>;
+type NamesByType = BTreeMap<&'static str, BTreeSet<&'static str>>;
 
 /// The names that the previous release knows.
-static KNOWN: LazyLock<Names> = LazyLock::new(|| parse(include_str!("v2.txt")));
+static RELEASED_NAMES: LazyLock<NamesByType> = LazyLock::new(|| parse(include_str!("v2.txt")));
 
-fn parse(text: &'static str) -> Names {
-    let mut known = Names::new();
+fn parse(text: &'static str) -> NamesByType {
+    let mut known = NamesByType::new();
     let lines = text.lines().filter(|line| !line.starts_with('#'));
-    for (name, words) in lines.filter_map(|line| line.split_once(": ")) {
-        known.entry(name).or_default().extend(words.split(' '));
+    for (name, names) in lines.filter_map(|line| line.split_once(": ")) {
+        known.entry(name).or_default().extend(names.split(' '));
     }
     known
 }
 
 /// Checks that serializing a value produces nothing newer than the previous release.
 pub(crate) fn check_value(value: &impl Serialize) -> Result<(), String> {
-    let outcome = value.serialize(Walk::default());
+    let outcome = value.serialize(NameChecker::default());
     outcome.map_err(|new| format!("uses {new} before finalizing"))
 }
 
@@ -38,9 +38,9 @@ pub(super) fn is_new_record(bytes: &[u8]) -> bool {
 
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct New(String);
+struct UnknownName(String);
 
-impl ser::Error for New {
+impl ser::Error for UnknownName {
     fn custom<T: fmt::Display>(message: T) -> Self {
         Self(message.to_string())
     }
@@ -48,31 +48,31 @@ impl ser::Error for New {
 
 /// A serializer that writes nothing, and knows where it is.
 #[derive(Clone, Copy, Default)]
-struct Walk {
-    owner: &'static str,
+struct NameChecker {
+    type_name: &'static str,
     variant: Option<&'static str>,
     field: &'static str,
 }
 
-impl Walk {
+impl NameChecker {
     fn knows(self, word: &str) -> bool {
-        KNOWN
-            .get(self.owner)
-            .is_some_and(|words| words.contains(word))
+        RELEASED_NAMES
+            .get(self.type_name)
+            .is_some_and(|names| names.contains(word))
     }
 
-    fn enter(self, owner: &'static str, variant: &'static str) -> Result<Self, New> {
+    fn enter(self, type_name: &'static str, variant: &'static str) -> Result<Self, UnknownName> {
         let walk = Self {
-            owner,
+            type_name,
             variant: Some(variant),
             ..self
         };
         walk.knows(variant)
             .then_some(walk)
-            .ok_or_else(|| New(format!("{owner}::{variant}")))
+            .ok_or_else(|| UnknownName(format!("{type_name}::{variant}")))
     }
 
-    fn visit(self, field: &'static str, value: &(impl Serialize + ?Sized)) -> Result<(), New> {
+    fn visit(self, field: &'static str, value: &(impl Serialize + ?Sized)) -> Result<(), UnknownName> {
         let word = self
             .variant
             .map_or_else(|| field.to_owned(), |variant| format!("{variant}.{field}"));
@@ -81,7 +81,7 @@ impl Walk {
         } else if self.knows("*") {
             Ok(())
         } else {
-            Err(New(format!("{}::{word}", self.owner)))
+            Err(UnknownName(format!("{}::{word}", self.type_name)))
         }
     }
 }
@@ -94,9 +94,9 @@ macro_rules! scalars {
     )*};
 }
 
-impl Serializer for Walk {
+impl Serializer for NameChecker {
     type Ok = ();
-    type Error = New;
+    type Error = UnknownName;
     type SerializeSeq = Self;
     type SerializeTuple = Self;
     type SerializeTupleStruct = Self;
@@ -112,14 +112,14 @@ impl Serializer for Walk {
         serialize_none() serialize_unit() serialize_unit_struct(&'static str)
     }
 
-    fn serialize_bytes(self, bytes: &[u8]) -> Result<(), New> {
+    fn serialize_bytes(self, bytes: &[u8]) -> Result<(), UnknownName> {
         if self.field.starts_with("record") && is_new_record(bytes) {
-            return Err(New(format!("a new record format in {}", self.owner)));
+            return Err(UnknownName(format!("a new record format in {}", self.type_name)));
         }
         Ok(())
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), New> {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), UnknownName> {
         value.serialize(self)
     }
 
@@ -127,69 +127,69 @@ impl Serializer for Walk {
         self,
         _: &'static str,
         value: &T,
-    ) -> Result<(), New> {
+    ) -> Result<(), UnknownName> {
         value.serialize(self)
     }
 
     fn serialize_unit_variant(
         self,
-        owner: &'static str,
+        type_name: &'static str,
         _: u32,
         variant: &'static str,
-    ) -> Result<(), New> {
-        self.enter(owner, variant).map(drop)
+    ) -> Result<(), UnknownName> {
+        self.enter(type_name, variant).map(drop)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
-        owner: &'static str,
+        type_name: &'static str,
         _: u32,
         variant: &'static str,
         value: &T,
-    ) -> Result<(), New> {
-        value.serialize(self.enter(owner, variant)?)
+    ) -> Result<(), UnknownName> {
+        value.serialize(self.enter(type_name, variant)?)
     }
 
     fn serialize_tuple_variant(
         self,
-        owner: &'static str,
+        type_name: &'static str,
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Self, New> {
-        self.enter(owner, variant)
+    ) -> Result<Self, UnknownName> {
+        self.enter(type_name, variant)
     }
 
     fn serialize_struct_variant(
         self,
-        owner: &'static str,
+        type_name: &'static str,
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Self, New> {
-        self.enter(owner, variant)
+    ) -> Result<Self, UnknownName> {
+        self.enter(type_name, variant)
     }
 
-    fn serialize_struct(self, owner: &'static str, _: usize) -> Result<Self, New> {
+    fn serialize_struct(self, type_name: &'static str, _: usize) -> Result<Self, UnknownName> {
         Ok(Self {
-            owner,
+            type_name,
             ..Self::default()
         })
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Self, New> {
+    fn serialize_seq(self, _: Option<usize>) -> Result<Self, UnknownName> {
         Ok(self)
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Self, New> {
+    fn serialize_tuple(self, _: usize) -> Result<Self, UnknownName> {
         Ok(self)
     }
 
-    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Self, New> {
+    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Self, UnknownName> {
         Ok(self)
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Self, New> {
+    fn serialize_map(self, _: Option<usize>) -> Result<Self, UnknownName> {
         Ok(self)
     }
 }

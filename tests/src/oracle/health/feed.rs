@@ -2,11 +2,11 @@
 
 use quorate_wire::{ErrorCode, Response};
 
-use super::{BUDGET_MIN, Degree, SETTLED};
+use super::{TIMEOUT_MIN, HealthLevel, SETTLE_TIME};
 use crate::{
     clients::workload::Call,
-    oracle::{Broken, damage::Damage, excuse_if, feed::PROGRESS},
-    process::Waiting,
+    oracle::{Violation, damage::Damage, excuse_if, feed::PROGRESS_GUARANTEE},
+    process::OpenRequest,
     world::World,
 };
 
@@ -15,24 +15,24 @@ impl World {
     pub(crate) fn check_feed_refusal(
         &mut self,
         node: usize,
-        waiting: &Waiting,
+        waiting: &OpenRequest,
         response: &Response,
     ) {
         let (Call::Feed(_), Response::Error(error)) = (&waiting.attempt.call, response) else {
             return;
         };
-        let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
-        let since = began.saturating_sub(SETTLED);
+        let began = waiting.deadline.saturating_sub(waiting.attempt.timeout);
+        let since = began.saturating_sub(SETTLE_TIME);
         let nodes: Vec<usize> = (0..self.processes.len()).collect();
         let is_damaged =
             |it: &Damage| it.affects_directory(since) || it.affects_record(since, |_| true);
-        let is_calm = !self.has_unreliable_link(&nodes, since)
-            && self.options.has_usual_limits()
+        let is_fault_free = !self.has_unreliable_link(&nodes, since)
+            && self.options.has_default_limits()
             && self.rings.is_stable()
-            && self.health.changed.max(self.health.ring_changed) < since
+            && self.health.changed_at.max(self.health.ring_changed_at) < since
             && self.health.refused_at.iter().all(|at| *at < Some(began))
             && !self.damages.iter().any(is_damaged);
-        let has_long_timeout = waiting.attempt.budget >= BUDGET_MIN
+        let has_long_timeout = waiting.attempt.timeout >= TIMEOUT_MIN
             && !self.health.cancelled.contains(&waiting.attempt.serial);
         if error.code != ErrorCode::Unavailable {
             return;
@@ -40,8 +40,8 @@ impl World {
         let all = 0..self.processes.len();
         let present: Vec<usize> = all.filter(|other| !self.is_away(node, *other)).collect();
         let is_healthy = |one: &usize| {
-            let hears = |other: &usize| self.hear_each_other(*one, *other, since);
-            self.is_well(*one, Degree::HasRoom, since) && present.iter().all(hears)
+            let is_connected = |other: &usize| self.are_connected(*one, *other, since);
+            self.is_healthy(*one, HealthLevel::HasSpace, since) && present.iter().all(is_connected)
         };
         let ring = &self.rings.newest().ring;
         if present.len() + 1 >= self.processes.len()
@@ -50,12 +50,12 @@ impl World {
             && ring.member(self.processes[node].id).is_some()
             && !excuse_if(
                 !has_long_timeout,
-                PROGRESS,
+                PROGRESS_GUARANTEE,
                 "the request was cancelled, or its timeout is short",
             )
             && !excuse_if(
-                !is_calm,
-                PROGRESS,
+                !is_fault_free,
+                PROGRESS_GUARANTEE,
                 "a fault, a limit or a ring change has affected a log",
             )
         {
@@ -63,7 +63,7 @@ impl World {
                 "{} has a majority, and says: {error}",
                 self.processes[node].name
             );
-            self.rule(Err(Broken::new(PROGRESS, self.now, detail)));
+            self.record_check(Err(Violation::new(PROGRESS_GUARANTEE, self.now, detail)));
         }
     }
 }

@@ -7,11 +7,11 @@ use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::{Phase, Token};
 use quorate_wire::{Cause, ErrorBody, ErrorCode, Request};
 
-use super::{BUDGET_MIN, Degree, NOTICED, SETTLED};
+use super::{TIMEOUT_MIN, HealthLevel, DETECTION_TIME, SETTLE_TIME};
 use crate::{
     clients::history::index_of,
-    oracle::{Broken, availability::PROMISE, excuse, gaps::Replicas},
-    process::Waiting,
+    oracle::{Violation, availability::GUARANTEE, excuse, gaps::ReplicaLocator},
+    process::OpenRequest,
     world::{
         World,
         layout::{COUNTER_BUCKET, DOCUMENT_BUCKET, SET_BUCKET, TOKEN_SEED},
@@ -19,36 +19,36 @@ use crate::{
     },
 };
 
-/// A node must not refuse a key this often in a row, if that takes longer than `SETTLED`.
+/// A node must not refuse a key this often in a row, if that takes longer than `SETTLE_TIME`.
 const REFUSALS_MAX: u32 = 8;
 /// A shorter timeout, in nanoseconds, may never suffice.
-const BUDGET_HOPELESS: u64 = 500_000_000;
+const VIABLE_TIMEOUT_MIN: u64 = 500_000_000;
 
-const BLOCKED: &str =
+const LINKS_BLOCKED: &str =
     "late messages block a link to each majority of the owners, and two can outlast the timeout";
 
-const CONGESTED: &str = "a link of the request is congested";
+const LINK_CONGESTED: &str = "a link of the request is congested";
 
 /// Why a request may fail although enough nodes are healthy.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FailureCause {
     /// Each further attempt may fail as well.
-    Lasting(&'static str),
+    Persistent(&'static str),
     /// Success must follow soon.
-    Passing(&'static str),
+    Transient(&'static str),
 }
 
 /// The requests of which one must succeed soon: the reads, or the writes, of one key through one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Route {
+pub(super) struct RequestRoute {
     node: usize,
     /// The number of the key, or the token of a set, a counter or a document.
     key: u64,
     is_read: bool,
 }
 
-impl Route {
-    pub(super) const fn of(node: usize, key: u64, waiting: &Waiting) -> Self {
+impl RequestRoute {
+    pub(super) const fn of(node: usize, key: u64, waiting: &OpenRequest) -> Self {
         let is_read = matches!(waiting.attempt.request, Request::Get(_));
         Self { node, key, is_read }
     }
@@ -63,26 +63,26 @@ pub(super) struct Refusals {
 
 impl World {
     /// Returns what may have hindered a request to `node`, for a key with these owners.
-    pub(super) fn hindrance(
+    pub(super) fn failure_cause(
         &self,
         node: usize,
         owners: &[usize],
-        waiting: &Waiting,
+        waiting: &OpenRequest,
     ) -> Option<FailureCause> {
-        use FailureCause::{Lasting, Passing};
+        use FailureCause::{Persistent, Transient};
         let options = &self.options;
         let attempt = &waiting.attempt;
-        let began = waiting.deadline.saturating_sub(attempt.budget);
-        let since = began.saturating_sub(SETTLED);
-        let healthy = self.healthy_around(node, owners, since);
+        let began = waiting.deadline.saturating_sub(attempt.timeout);
+        let since = began.saturating_sub(SETTLE_TIME);
+        let healthy = self.healthy_group(node, owners, since);
         let is_changing =
-            self.rings.newest().phase != Phase::Stable || since <= self.health.ring_changed;
+            self.rings.newest().phase != Phase::Stable || since <= self.health.ring_changed_at;
         let serves =
-            |owner: &usize| healthy.contains(owner) && self.is_well(*owner, Degree::HasRoom, since);
+            |owner: &usize| healthy.contains(owner) && self.is_healthy(*owner, HealthLevel::HasSpace, since);
         let needs_fallback = options.sloppy && !owners.iter().all(serves);
         let is_busy = |other: usize| {
             (other == node || owners.contains(&other) || needs_fallback)
-                && self.hear_each_other(node, other, since)
+                && self.are_connected(node, other, since)
                 && self.health.refused_at[other].is_some_and(|at| began <= at)
         };
         let nodes: Vec<usize> = (0..self.processes.len())
@@ -92,26 +92,26 @@ impl World {
             .collect();
         // With small limits, a node also fails to serve requests without reporting each one.
         let is_short = |other: usize| {
-            !options.has_usual_limits() && self.health.refused_at[other] >= Some(since)
+            !options.has_default_limits() && self.health.refused_at[other] >= Some(since)
         };
         Some(
-            if let Some(cause) = self.lasting_network_cause(node, owners, &nodes, waiting) {
+            if let Some(cause) = self.persistent_network_cause(node, owners, &nodes, waiting) {
                 cause
             } else if is_changing
                 && nodes
                     .iter()
                     .any(|other| !serves(other) && self.may_have_owned(*other, waiting))
             {
-                Lasting("the ring changes while an owner is away")
+                Persistent("the ring changes while an owner is away")
             } else if is_changing {
-                Passing("the ring changes, and success follows soon")
+                Transient("the ring changes, and success follows soon")
             } else if nodes
                 .iter()
                 .any(|other| is_busy(*other) || is_short(*other))
             {
-                Passing("a node of the request is at a limit, and success follows soon")
-            } else if self.has_unreliable_link(&nodes, since) || attempt.budget < BUDGET_MIN {
-                Passing("a message is lost or late, and success follows soon")
+                Transient("a node of the request is at a limit, and success follows soon")
+            } else if self.has_unreliable_link(&nodes, since) || attempt.timeout < TIMEOUT_MIN {
+                Transient("a message is lost or late, and success follows soon")
             } else {
                 return None;
             },
@@ -119,7 +119,7 @@ impl World {
     }
 
     /// Returns whether a node has ever owned the key of a request. Only plain keys have such a history.
-    fn may_have_owned(&self, node: usize, waiting: &Waiting) -> bool {
+    fn may_have_owned(&self, node: usize, waiting: &OpenRequest) -> bool {
         let key = self.plain_key(&waiting.attempt.call);
         key.is_none_or(|key| {
             self.layout.owner_names[index_of(key)].contains(&self.layout.names[node])
@@ -130,72 +130,72 @@ impl World {
     pub(super) fn has_unreliable_link(&self, nodes: &[usize], since: u64) -> bool {
         let mut troubles = [Trouble::Loss, Trouble::Delay, Trouble::Congestion].into_iter();
         self.options.has_high_latency()
-            || troubles.any(|trouble| self.network.has_had(trouble, nodes, since))
+            || troubles.any(|trouble| self.network.had_fault(trouble, nodes, since))
     }
 
     /// Returns why the network may be too slow for every attempt of a request, in which `nodes` take part.
-    pub(super) fn lasting_network_cause(
+    pub(super) fn persistent_network_cause(
         &self,
         node: usize,
         owners: &[usize],
         nodes: &[usize],
-        waiting: &Waiting,
+        waiting: &OpenRequest,
     ) -> Option<FailureCause> {
         let options = &self.options;
         let attempt = &waiting.attempt;
         let is_far =
-            nodes.iter().any(|other| !self.is_near(node, *other)) || self.network.has_slow_links();
+            nodes.iter().any(|other| !self.is_same_site(node, *other)) || self.network.has_slow_links();
         // On a busy link that keeps the order, late messages follow each other, and every message waits for
         // nearly the longest delay. What is left of it at this moment says little.
         let is_blocked = |owner: &&usize| {
             let delay = self.network.head_of_line_delay(self.now, node, **owner);
-            attempt.budget < (4 * delay).min(2 * options.net.tail_max).max(delay)
+            attempt.timeout < (4 * delay).min(2 * options.net.tail_max).max(delay)
         };
         let blocks =
             |owners: &[usize]| owners.len() <= 2 * owners.iter().filter(is_blocked).count();
         // A change needs a majority in both rings, and in a ring of two that is both members.
         let config = self.rings.newest();
-        let rings = config.old.iter().chain([&config.ring]);
+        let rings = config.old_ring.iter().chain([&config.ring]);
         let mut pairs = rings.filter_map(|ring| match ring.members() {
             [one, other] if config.phase != Phase::Stable => {
-                Some([one, other].map(|member| self.indexes[&member.id]))
+                Some([one, other].map(|member| self.node_indexes[&member.id]))
             }
             _ => None,
         });
         let is_majority_blocked = blocks(owners) || pairs.any(|pair| blocks(&pair));
         // Nodes avoid a congested link until they notice that it has recovered.
-        let since = waiting.deadline.saturating_sub(attempt.budget + NOTICED);
-        let is_short = attempt.budget < BUDGET_HOPELESS || is_far && attempt.budget < BUDGET_MIN;
+        let since = waiting.deadline.saturating_sub(attempt.timeout + DETECTION_TIME);
+        let is_short = attempt.timeout < VIABLE_TIMEOUT_MIN || is_far && attempt.timeout < TIMEOUT_MIN;
         // A short timeout does not explain a refusal that comes long before the deadline.
-        let reason = if is_short && waiting.deadline <= self.now + attempt.budget / 2 {
+        let reason = if is_short && waiting.deadline <= self.now + attempt.timeout / 2 {
             "the timeout is too short for the links"
         } else if is_majority_blocked {
-            BLOCKED
-        } else if self.network.has_had(Trouble::Congestion, nodes, since) {
-            CONGESTED
+            LINKS_BLOCKED
+        } else if self.network.had_fault(Trouble::Congestion, nodes, since) {
+            LINK_CONGESTED
         } else {
             return None;
         };
-        Some(FailureCause::Lasting(reason))
+        Some(FailureCause::Persistent(reason))
     }
 
     /// Excuses a refusal, unless success is overdue.
     pub(super) fn excuse_refusal(
         &mut self,
-        promise: &'static str,
-        route: Route,
-        hindrance: FailureCause,
+        guarantee: &'static str,
+        route: RequestRoute,
+        cause: FailureCause,
         error: &ErrorBody,
     ) {
-        let reason = match hindrance {
-            FailureCause::Lasting(reason) => {
+        let reason = match cause {
+            FailureCause::Persistent(reason) => {
                 // The links are still blocked, so they explain the refusals so far too.
-                if [BLOCKED, CONGESTED].contains(&reason) {
+                if [LINKS_BLOCKED, LINK_CONGESTED].contains(&reason) {
                     self.health.refusals.remove(&route);
                 }
-                return excuse(promise, reason);
+                return excuse(guarantee, reason);
             }
-            FailureCause::Passing(reason) => reason,
+            FailureCause::Transient(reason) => reason,
         };
         let first = Refusals {
             since: self.now,
@@ -203,12 +203,12 @@ impl World {
         };
         let refusals = self.health.refusals.entry(route).or_insert(first);
         refusals.count += 1;
-        if refusals.count < REFUSALS_MAX || self.now < refusals.since + SETTLED {
-            return excuse(promise, reason);
+        if refusals.count < REFUSALS_MAX || self.now < refusals.since + SETTLE_TIME {
+            return excuse(guarantee, reason);
         }
         let detail =
             format!("{route:?} has only {refusals:?}, although enough nodes are healthy: {error}");
-        self.rule(Err(Broken::new(promise, self.now, detail)));
+        self.record_check(Err(Violation::new(guarantee, self.now, detail)));
     }
 
     /// Checks that a node answers a request for a set, a counter or a document if it reaches a healthy
@@ -217,32 +217,32 @@ impl World {
         &mut self,
         node: usize,
         (bucket, token): (&str, Token),
-        waiting: &Waiting,
+        waiting: &OpenRequest,
         error: Option<&ErrorBody>,
     ) {
-        let route = Route::of(node, token.get(), waiting);
+        let route = RequestRoute::of(node, token.get(), waiting);
         let Some(error) = error else {
             self.health.refusals.remove(&route);
             return;
         };
-        let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
+        let began = waiting.deadline.saturating_sub(waiting.attempt.timeout);
         let owners = self.owners_of_token(bucket, token);
-        let id = Replicas::new(self.rings.newest()).bucket_id(bucket);
+        let id = ReplicaLocator::new(self.rings.newest()).bucket_id(bucket);
         let is_counter = bucket == COUNTER_BUCKET;
         // The last reads of a run ask all replicas.
-        let needed = if self.options.sites.is_on() || !self.faulty {
+        let needed = if self.options.sites.is_on() || !self.faults_on {
             owners.len()
         } else {
             owners.len() / 2 + 1
         };
         let healthy_quorum = |since: u64, needed: usize| {
-            let healthy = self.healthy_around(node, &owners, since);
+            let healthy = self.healthy_group(node, &owners, since);
             let stores = |owner: &&usize| {
                 let counts = !route.is_read || !self.health.was_unregistered(**owner, began);
                 counts
                     && !self.damages[**owner].affects_token(id, token.get(), since)
                     && healthy.contains(owner)
-                    && self.is_well(**owner, Degree::HasRoom, since)
+                    && self.is_healthy(**owner, HealthLevel::HasSpace, since)
             };
             let copies = owners.iter().filter(stores).count();
             let fallbacks = if copies > 0 && self.is_sloppy_document_write(&waiting.attempt.request)
@@ -254,12 +254,12 @@ impl World {
             (healthy.contains(&node) && needed <= copies + fallbacks).then_some(healthy)
         };
         let Some(healthy) = began
-            .checked_sub(SETTLED)
+            .checked_sub(SETTLE_TIME)
             .and_then(|since| healthy_quorum(since, needed))
         else {
             if healthy_quorum(began, owners.len() / 2 + 1).is_some() {
                 excuse(
-                    PROMISE,
+                    GUARANTEE,
                     "an owner of a set, counter or document was recently away",
                 );
             }
@@ -269,7 +269,7 @@ impl World {
         let is_delete = matches!(waiting.attempt.request, Request::Delete(_));
         if is_counter && is_delete && error.cause == Some(Cause::CounterCompacted) {
             return excuse(
-                PROMISE,
+                GUARANTEE,
                 "a fold has outdated the context of a repeated delete",
             );
         }
@@ -287,16 +287,16 @@ impl World {
             && owners.iter().any(|owner| !healthy.contains(owner));
         if has_silent_coordinator {
             let reason = "a write does not fit its key, and its first coordinator is silent";
-            return self.excuse_refusal(PROMISE, route, FailureCause::Passing(reason), error);
+            return self.excuse_refusal(GUARANTEE, route, FailureCause::Transient(reason), error);
         }
-        if let Some(hindrance) = self.hindrance(node, &owners, waiting) {
-            return self.excuse_refusal(PROMISE, route, hindrance, error);
+        if let Some(cause) = self.failure_cause(node, &owners, waiting) {
+            return self.excuse_refusal(GUARANTEE, route, cause, error);
         }
         let name = &self.processes[node].name;
         let request = &waiting.attempt.request;
         let detail =
             format!("{name} refused {request:?}, although enough owners are healthy: {error}");
-        self.rule(Err(Broken::new(PROMISE, self.now, detail)));
+        self.record_check(Err(Violation::new(GUARANTEE, self.now, detail)));
     }
 
     /// True for a write that must be as available as a sloppy put, although its coordinator reads first.
@@ -311,10 +311,10 @@ impl World {
         let others = healthy.iter().filter(|node| {
             !owners.contains(node)
                 && ring.member(self.processes[**node].id).is_some()
-                && self.is_well(**node, Degree::HasRoom, since)
+                && self.is_healthy(**node, HealthLevel::HasSpace, since)
         });
         let away = owners.iter().filter(|owner| {
-            !healthy.contains(owner) && self.health.nodes[**owner].ails_until <= since + SETTLED
+            !healthy.contains(owner) && self.health.nodes[**owner].degraded_until <= since + SETTLE_TIME
         });
         others.count().min(away.count())
     }
@@ -331,7 +331,7 @@ impl World {
 }
 
 /// Returns the bucket and the token of a request that reads or writes a set, a counter or a document.
-pub(super) fn merging_key(request: &Request) -> Option<(&str, Token)> {
+pub(super) fn crdt_key(request: &Request) -> Option<(&str, Token)> {
     let (bucket, key) = if let Request::Get(get) = request {
         (get.bucket.as_str(), &get.key)
     } else if let Request::Put(write) | Request::Delete(write) = request {

@@ -5,8 +5,8 @@ use quorate_ring::{NodeId, NodeUuid, Token};
 use quorate_wire::{Limit, Request, Response};
 
 use super::{
-    BUDGET_MIN, Degree, RECOVERED, SETTLED,
-    hindrance::{FailureCause, Route},
+    TIMEOUT_MIN, HealthLevel, JUST_RECOVERED, SETTLE_TIME,
+    hindrance::{FailureCause, RequestRoute},
 };
 use crate::{
     clients::workload::Call,
@@ -14,14 +14,14 @@ use crate::{
     oracle::{
         availability::is_refusal,
         excuse_if,
-        strong_availability::{PROMISE, has_majorities, refused},
+        strong_availability::{GUARANTEE, has_majorities, refused},
     },
-    process::Waiting,
+    process::OpenRequest,
     world::{World, layout::TOKEN_SEED, net::Trouble},
 };
 
 /// The messages in sequence of a write that is forwarded, and runs both phases of Paxos.
-const HOPS: u64 = 6;
+const WRITE_HOPS: u64 = 6;
 /// Retransmissions must hide the loss of this many messages per million from every single request.
 const LOSS_TOLERATED: u32 = 10_000;
 
@@ -32,11 +32,11 @@ impl World {
     pub(crate) fn check_strong_refusal(
         &mut self,
         node: usize,
-        waiting: &Waiting,
+        waiting: &OpenRequest,
         response: &Response,
     ) {
         let attempt = &waiting.attempt;
-        if !matches!(attempt.call, Call::Strong(..) | Call::Queue(..)) {
+        if !matches!(attempt.call, Call::Strong(..) | Call::RedisQueue(..)) {
             return;
         }
         let key = if let Request::Get(get) = &attempt.request {
@@ -46,29 +46,29 @@ impl World {
         } else {
             return;
         };
-        let began = waiting.deadline.saturating_sub(attempt.budget);
-        let route = Route::of(
+        let began = waiting.deadline.saturating_sub(attempt.timeout);
+        let route = RequestRoute::of(
             node,
             Token::of(TOKEN_SEED, STRONG_BUCKET, key).get(),
             waiting,
         );
         let Response::Error(error) = response else {
             self.health.refusals.remove(&route);
-            self.strong.owed_in_changes +=
+            self.strong.required_in_changes +=
                 u64::from(!self.rings.is_stable() && self.is_strong_answer_owed(node, key, began));
             return;
         };
-        // `check_date` judges whether the key may have forgotten the write.
+        // `check_op_id_date` judges whether the key may have forgotten the write.
         if !is_refusal(error) || error.limit == Some(Limit::RememberedOperations) {
             return;
         }
         if !self.is_strong_answer_owed(node, key, began) {
-            excuse_if(self.has_voters(node, key, began), PROMISE, RECOVERED);
-        } else if let Some(cause) = self.strong_hindrance(node, key, waiting) {
-            self.excuse_refusal(PROMISE, route, cause, error);
+            excuse_if(self.has_healthy_majority(node, key, began), GUARANTEE, JUST_RECOVERED);
+        } else if let Some(cause) = self.strong_failure_cause(node, key, waiting) {
+            self.excuse_refusal(GUARANTEE, route, cause, error);
         } else {
             let name = &self.processes[node].name;
-            self.rule(Err(refused(
+            self.record_check(Err(refused(
                 name,
                 key,
                 self.rings.newest(),
@@ -79,27 +79,27 @@ impl World {
     }
 
     /// Returns what may have hindered a request that had a healthy majority. A ring change is no such cause.
-    fn strong_hindrance(
+    fn strong_failure_cause(
         &self,
         node: usize,
         key: &Bytes,
-        waiting: &Waiting,
+        waiting: &OpenRequest,
     ) -> Option<FailureCause> {
-        use FailureCause::{Lasting, Passing};
-        let budget = waiting.attempt.budget;
+        use FailureCause::{Persistent, Transient};
+        let budget = waiting.attempt.timeout;
         let began = waiting.deadline.saturating_sub(budget);
-        let since = began.saturating_sub(SETTLED);
+        let since = began.saturating_sub(SETTLE_TIME);
         let owners = self.strong_owners_since(key, since);
         let nodes = [&[node], &owners[..]].concat();
         // A retransmission overcomes a delay, unless it waits behind the late message or is delayed too.
         let net = &self.options.net;
-        let delay_max = self.options.strong.late_max
-            + if net.reorder || net.tail == 0 {
+        let delay_max = self.options.strong.vote_delay_max
+            + if net.reorder || net.tail_chance == 0 {
                 0
             } else {
                 net.tail_max
             };
-        let is_late = |trouble| self.network.has_had(trouble, &nodes, since);
+        let is_late = |trouble| self.network.had_fault(trouble, &nodes, since);
         let is_prompt = net.loss <= LOSS_TOLERATED
             && !self.options.sites.is_on()
             && !self.options.has_high_latency()
@@ -110,17 +110,17 @@ impl World {
                 .iter()
                 .any(|other| self.health.refused_at[*other] >= Some(began))
             {
-                Lasting("the asked node or an owner is at a limit")
+                Persistent("the asked node or an owner is at a limit")
             } else if self.is_cut_off_in_an_older_ring(node, key, began) {
-                Lasting(OLDER_RING)
-            } else if let Some(cause) = self.lasting_network_cause(node, &owners, &nodes, waiting) {
+                Persistent(OLDER_RING)
+            } else if let Some(cause) = self.persistent_network_cause(node, &owners, &nodes, waiting) {
                 cause
-            } else if budget < HOPS * delay_max && is_late(Trouble::Delay) {
-                Lasting("late votes can outlast the timeout")
+            } else if budget < WRITE_HOPS * delay_max && is_late(Trouble::Delay) {
+                Persistent("late votes can outlast the timeout")
             } else if !is_prompt && self.has_unreliable_link(&nodes, since) {
-                Passing("a message is lost or late, and success follows soon")
-            } else if budget < BUDGET_MIN {
-                Passing("the timeout is short, and success follows soon")
+                Transient("a message is lost or late, and success follows soon")
+            } else if budget < TIMEOUT_MIN {
+                Transient("the timeout is short, and success follows soon")
             } else {
                 return None;
             },
@@ -130,16 +130,16 @@ impl World {
     /// Returns whether `node` lacks a majority in the newest configuration that it or any node within its
     /// reach has. It must refuse then, whatever the other side of a network partition has decided since.
     fn is_cut_off_in_an_older_ring(&self, node: usize, key: &Bytes, began: u64) -> bool {
-        let since = began.saturating_sub(SETTLED);
+        let since = began.saturating_sub(SETTLE_TIME);
         let reached = (0..self.processes.len()).filter(|other| {
-            let serves = self.health.nodes[*other].since(Degree::Serves);
-            serves.is_some_and(|at| at <= since) && self.hear_each_other(node, *other, since)
+            let serves = self.health.nodes[*other].since(HealthLevel::Serving);
+            serves.is_some_and(|at| at <= since) && self.are_connected(node, *other, since)
         });
         let known = reached
             .filter_map(|other| self.health.adoptions[other].range(..=since).next_back())
             .max_by_key(|(_, config)| config.epoch);
         let token = Token::of(TOKEN_SEED, STRONG_BUCKET, key);
-        let healthy = self.voters_around(node, token, since);
+        let healthy = self.healthy_voters(node, token, since);
         known.is_some_and(|(_, config)| {
             !has_majorities(config, token, self.layout.strong_placement, &healthy)
         })
@@ -150,7 +150,7 @@ impl World {
         let token = Token::of(TOKEN_SEED, STRONG_BUCKET, key);
         let owns = |other: usize| {
             let configs = self.rings.since(since);
-            let mut rings = configs.flat_map(|config| config.old.iter().chain([&config.ring]));
+            let mut rings = configs.flat_map(|config| config.old_ring.iter().chain([&config.ring]));
             let id = self.processes[other].id;
             rings.any(|ring| {
                 ring.owners(token, self.layout.strong_placement)
@@ -172,14 +172,14 @@ impl World {
             .directory(self.processes[node].id)
             .is_some();
         let unknown = u64::from(!is_member) * self.processes.len() as u64 * 1_000_000_000;
-        let since = began.checked_sub(SETTLED.max(unknown));
-        since.is_some_and(|since| self.has_voters(node, key, since))
+        let since = began.checked_sub(SETTLE_TIME.max(unknown));
+        since.is_some_and(|since| self.has_healthy_majority(node, key, since))
     }
 
     /// Returns whether `node` has reached a healthy majority in every ring since the given time.
-    fn has_voters(&self, node: usize, key: &Bytes, since: u64) -> bool {
+    fn has_healthy_majority(&self, node: usize, key: &Bytes, since: u64) -> bool {
         let token = Token::of(TOKEN_SEED, STRONG_BUCKET, key);
-        let healthy = self.voters_around(node, token, since);
+        let healthy = self.healthy_voters(node, token, since);
         let mut configs = self.rings.since(since);
         healthy.contains(&self.processes[node].id)
             && configs
@@ -188,15 +188,15 @@ impl World {
 
     /// Returns the nodes that have been healthy, and could reach `node` and each other, since the given time.
     /// A node that has lost its data directory, or its record with this token, votes again after the repair.
-    fn voters_around(&self, node: usize, token: Token, since: u64) -> Vec<NodeId> {
+    fn healthy_voters(&self, node: usize, token: Token, since: u64) -> Vec<NodeId> {
         let mut healthy: Vec<usize> = Vec::new();
         for other in [node].into_iter().chain(0..self.processes.len()) {
-            let well = self.health.nodes[other].since(Degree::HasRoom);
-            let hears = |known: &usize| self.hear_each_other(*known, other, since);
-            if well.is_some_and(|at| at <= since)
-                && !self.damages[other].affects_token(self.layout.strong, token.get(), since)
+            let healthy_since = self.health.nodes[other].since(HealthLevel::HasSpace);
+            let is_connected = |known: &usize| self.are_connected(*known, other, since);
+            if healthy_since.is_some_and(|at| at <= since)
+                && !self.damages[other].affects_token(self.layout.strong_bucket, token.get(), since)
                 && !self.cannot_register(other, since)
-                && healthy.iter().all(hears)
+                && healthy.iter().all(is_connected)
             {
                 healthy.push(other);
             }
@@ -210,15 +210,15 @@ impl World {
     fn cannot_register(&self, node: usize, since: u64) -> bool {
         let voters = &self.rings.newest().voters;
         let answers = |other: &usize| {
-            let stores = self.health.nodes[*other].since(Degree::Stores);
-            stores.is_some_and(|at| at <= since) && self.hear_each_other(node, *other, since)
+            let stores = self.health.nodes[*other].since(HealthLevel::Writable);
+            stores.is_some_and(|at| at <= since) && self.are_connected(node, *other, since)
         };
         let numbers = voters
             .iter()
-            .filter_map(|voter| self.indexes.get(&voter.node));
+            .filter_map(|voter| self.node_indexes.get(&voter.node));
         let is_founding =
             self.rings.newest().directory(self.processes[node].id) == Some(NodeUuid::ANY);
         2 * numbers.copied().filter(answers).count() <= voters.len()
-            && (is_founding || self.processes[node].serves_its_site)
+            && (is_founding || self.processes[node].is_site_only)
     }
 }

@@ -1,7 +1,7 @@
 //! Counts how many writes to replicas are whole records, and how many are deltas.
 
 use quorate_core::{
-    message::{Message, anti_entropy::TreeMessage, range::PageAnnex, strong::StrongRequest},
+    message::{Message, anti_entropy::TreeMessage, range::PageExtra, strong::StrongRequest},
     storage::format,
 };
 
@@ -9,7 +9,7 @@ use quorate_core::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeltaCounts {
     /// The number of whole records.
-    pub whole: u64,
+    pub full_records: u64,
     /// The number of deltas.
     pub delta: u64,
     /// How often a replica lacked the base of a delta.
@@ -17,13 +17,13 @@ pub struct DeltaCounts {
     /// The size of all records and deltas, in bytes.
     pub bytes: usize,
     /// The records in transfers, handoffs and anti-entropy, which the other fields exclude.
-    pub bulk: usize,
+    pub bulk_records: usize,
 }
 
 impl DeltaCounts {
     /// Counts a message if it brings a write to a replica, or refuses a delta.
     pub fn record(&mut self, message: &Message) {
-        self.bulk += bulk_records(message);
+        self.bulk_records += bulk_records(message);
         self.base_missing += u64::from(matches!(message, Message::BaseMissing { .. }));
         if let Message::Replicate { record, .. }
         | Message::Strong {
@@ -33,7 +33,7 @@ impl DeltaCounts {
         {
             let is_delta = format::is_delta(record);
             self.delta += u64::from(is_delta);
-            self.whole += u64::from(!is_delta);
+            self.full_records += u64::from(!is_delta);
             self.bytes += record.len();
         }
     }
@@ -47,7 +47,7 @@ fn bulk_records(message: &Message) -> usize {
     match message {
         Message::RangePage { page, .. } => page
             .iter()
-            .filter(|page| matches!(page.annex, Some(PageAnnex::Transfer { .. })))
+            .filter(|page| matches!(page.extra, Some(PageExtra::Transfer { .. })))
             .map(|page| page.rows.len())
             .sum(),
         Message::Handoff { request, .. } => request.records.len(),

@@ -1,18 +1,18 @@
 //! Counts how many answers of replicas to reads carry full records, and how many only digests.
 
-use quorate_core::message::{Message, ReplicaState, fetch::Fetched};
+use quorate_core::message::{Message, ReplicaState, fetch::FetchReply};
 
-use crate::world::trace::weight;
+use crate::world::trace::approx_bytes;
 
 /// Counts of the answers that replicas sent to the coordinators of reads.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DigestCounts {
     /// The number of answers with full records.
-    pub whole: u64,
+    pub full_records: u64,
     /// The number of digests, which are records without values.
     pub digest: u64,
     /// The number of answers which say that the reader has the record.
-    pub known: u64,
+    pub not_modified: u64,
     /// The approximate size of all answers, in bytes.
     pub bytes: u64,
 }
@@ -21,15 +21,15 @@ impl DigestCounts {
     /// Counts a message if it answers a read.
     pub fn record(&mut self, message: &Message) {
         if let Message::Fetched {
-            reply: Fetched { state, digest, .. },
+            reply: FetchReply { state, digest, .. },
             ..
         } = message
         {
             let present = matches!(state, ReplicaState::Present(_));
-            self.whole += u64::from(present && !digest);
+            self.full_records += u64::from(present && !digest);
             self.digest += u64::from(*digest);
-            self.known += u64::from(*state == ReplicaState::Known);
-            self.bytes += u64::try_from(weight(message)).expect("lengths fit 64 bits");
+            self.not_modified += u64::from(*state == ReplicaState::NotModified);
+            self.bytes += u64::try_from(approx_bytes(message)).expect("lengths fit 64 bits");
         }
     }
 }

@@ -10,7 +10,7 @@ use quorate_core::{
 
 use crate::{
     clients::history::{OpIndex, index_of},
-    oracle::{Broken, CheckResult, clocks::BEHIND_MAX_MS, excuse_if, gc, gc::Collected},
+    oracle::{Violation, CheckResult, clocks::BEHIND_MAX_MS, excuse_if, gc, gc::Collected},
     world::{Event, World, rng::nanos},
 };
 
@@ -30,7 +30,7 @@ impl World {
         if *gone {
             self.counters.members.collected(key, self.now);
             self.document_collected(key);
-            self.lifetimes.collected(key);
+            self.expiring_keys.collected(key);
         }
         if key.bucket != self.layout.bucket {
             // Skip strong keys: for them, the linearizability check detects a wrong garbage collection.
@@ -45,9 +45,9 @@ impl World {
             .position(|known| known == key);
         let Some(number) = number.and_then(|number| u32::try_from(number).ok()) else {
             let detail = format!("{key:?} was collected, which nobody wrote");
-            return self.rule(Err(Broken::new("no phantom (P8)", self.now, detail)));
+            return self.record_check(Err(Violation::new("no phantom (P8)", self.now, detail)));
         };
-        self.causality.may_shrink(node, number);
+        self.causality.allow_shrink(node, number);
         *self.collected.entry(gone).or_default() += 1;
         let collected = Collected {
             key: number,
@@ -56,7 +56,7 @@ impl World {
             at: self.now,
         };
         let first = self.checked_collections.insert((number, gc_epoch, gone));
-        let ruling = collected.is_dead().and_then(|()| {
+        let result = collected.check_no_live_value().and_then(|()| {
             self.check_tombstone_age(&collected)?;
             self.check_disks(&collected)?;
             if first {
@@ -64,12 +64,12 @@ impl World {
             }
             Ok(())
         });
-        self.rule(ruling);
+        self.record_check(result);
         let seen = self.collected_vectors.entry(number).or_default();
         seen.join(state.version_vector());
         if !gone {
             let kept = state.siblings().map(|(dot, _)| dot).collect();
-            self.kept_dots.insert(number, kept);
+            self.surviving_dots.insert(number, kept);
             return;
         }
         // A tombstone that lives shorter than a request takes operation ids with it that retries still need.
@@ -77,17 +77,17 @@ impl World {
         if self.options.limits.tombstone_age < self.options.workload.timeout {
             self.history.collected[index_of(number)] = self.now;
         }
-        self.kept_dots.remove(&number);
+        self.surviving_dots.remove(&number);
         let dead = self.dead_vectors.entry(number).or_default();
         dead.join(state.version_vector());
-        for index in self.dropped(number, state.version_vector()) {
-            self.session.collected(&mut self.history, index, None);
+        for index in self.covered_tombstones(number, state.version_vector()) {
+            self.read_oracle.collected(&mut self.history, index, None);
             self.history.collected_ops.insert(index);
         }
         for (_, version) in state.siblings() {
-            if let Some(index) = self.history.find_number(version.op.id) {
+            if let Some(index) = self.history.find_by_id(version.op.id) {
                 let history = &mut self.history;
-                self.session.collected(history, index, state.stamp());
+                self.read_oracle.collected(history, index, state.stamp());
                 self.history.collected_ops.insert(index);
             }
         }
@@ -95,16 +95,16 @@ impl World {
 
     /// Returns the deletes and expired values that a version vector covers, even if the version vector
     /// was compacted since. Coordinators drop such versions.
-    pub(crate) fn dropped(&self, key: u32, vector: &VersionVector) -> Vec<OpIndex> {
+    pub(crate) fn covered_tombstones(&self, key: u32, vector: &VersionVector) -> Vec<OpIndex> {
         let compacted = self.collected_vectors.get(&key);
-        let kept = self.kept_dots.get(&key);
+        let kept = self.surviving_dots.get(&key);
         let covers = |dot| {
             let is_kept = || kept.is_some_and(|kept| kept.contains(&dot));
             vector.covers(dot) || (compacted.is_some_and(|vector| vector.covers(dot)) && !is_kept())
         };
         let dots = self.history.dots[index_of(key)].iter();
         let dropped =
-            dots.filter(|(dot, index)| self.history.op(**index).is_over(self.now) && covers(**dot));
+            dots.filter(|(dot, index)| self.history.op(**index).is_deleted_or_expired(self.now) && covers(**dot));
         dropped.map(|(_, index)| *index).collect()
     }
 
@@ -116,7 +116,7 @@ impl World {
         let mut writes = collected
             .state
             .siblings()
-            .filter_map(|(_, version)| self.history.find_number(version.op.id));
+            .filter_map(|(_, version)| self.history.find_by_id(version.op.id));
         if collected.gone
             && self.wrong_clocks.is_empty()
             && let Some(young) =
@@ -126,7 +126,7 @@ impl World {
                 "{young:?} of key {} is collected before tombstone_age",
                 collected.key
             );
-            return Err(Broken::new(gc::PROMISE, self.now, detail));
+            return Err(Violation::new(gc::GUARANTEE, self.now, detail));
         }
         Ok(())
     }
@@ -137,30 +137,30 @@ impl World {
             let hints = self
                 .hints_of(node, collected.key)
                 .filter_map(|hint| self.decode(collected.key, &hint));
-            let ruling = hints
+            let result = hints
                 .chain(self.record(node, collected.key))
                 .try_for_each(|record| {
-                    collected.is_nowhere(&record.version_set, &self.processes[node].name)
+                    collected.check_not_live_in(&record.version_set, &self.processes[node].name)
                 });
             // Old versions do no harm on a node outside the ring, or in a restored data directory that is
             // about to be set aside: other nodes refuse their records.
             let outside = ring.member(self.processes[node].id).is_none();
-            let is_old = outside || self.displaced.contains(&node);
+            let is_old = outside || self.stale_dirs.contains(&node);
             let reason = "the value is outside the ring, or in an old directory";
-            if ruling.is_err() && !excuse_if(is_old, gc::PROMISE, reason) {
-                return ruling;
+            if result.is_err() && !excuse_if(is_old, gc::GUARANTEE, reason) {
+                return result;
             }
         }
         Ok(())
     }
 
     /// Checks that no garbage-collected version is live on any disk.
-    pub(crate) fn check_the_dead(&self) -> CheckResult {
+    pub(crate) fn check_no_resurrection(&self) -> CheckResult {
         for (key, dead) in &self.dead_vectors {
             for node in 0..self.processes.len() {
                 if let Some(record) = self.record(node, *key) {
                     let name = &self.processes[node].name;
-                    gc::is_not_back(*key, dead, &record.version_set, name, self.now)?;
+                    gc::check_not_resurrected(*key, dead, &record.version_set, name, self.now)?;
                 }
             }
         }
@@ -181,7 +181,7 @@ impl World {
             for record in records(&message, name, gc_epoch) {
                 let record = format::decode_with_base(name, &record);
                 if let Ok((record, _)) = record {
-                    collected.is_nowhere(&record.version_set, "a message on its way")?;
+                    collected.check_not_live_in(&record.version_set, "a message on its way")?;
                 }
             }
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_core::{
     effect::event::Event,
-    message::{Message, RpcId, Verdict, hint::HintMessage},
+    message::{Message, RpcId, WriteAck, hint::HintMessage},
     storage::{RecordKey, Table, format},
 };
 use quorate_ring::NodeId;
@@ -13,7 +13,7 @@ use quorate_wire::Limit;
 
 use crate::{
     clients::history::{OpIndex, index_of},
-    oracle::{Broken, excuse_if, hints},
+    oracle::{Violation, excuse_if, hints},
     world::World,
 };
 
@@ -24,24 +24,24 @@ const SILENT: u64 = 10_000_000;
 #[derive(Clone, Debug, Default)]
 pub struct HintCounts {
     /// Times that a fallback was asked to keep a hint.
-    pub asked: u64,
+    pub requested: u64,
     /// The number of hints that were delivered to their replicas.
-    pub handed: u64,
+    pub delivered: u64,
     /// Hints that were no longer readable.
     pub lost: u64,
     /// Acknowledgements that counted a hint.
-    pub counted: u64,
+    pub acks_with_hints: u64,
     /// Writes coordinated by a node that does not own the key.
-    pub coordinated: u64,
+    pub fallback_writes: u64,
     /// Reads answered with the help of fallbacks.
-    pub read: u64,
+    pub fallback_reads: u64,
 }
 
 /// Tracks which replicas reported overload, and for which replicas a fallback was asked to keep a hint.
 /// Entries are (coordinator, request id, replica). `overloaded` also has the time at which the coordinator
 /// last resent the write to that replica.
 #[derive(Clone, Debug, Default)]
-pub struct AskedFallbacks {
+pub struct FallbackTracker {
     overloaded: BTreeMap<(usize, RpcId, NodeId), Option<u64>>,
     fallbacks_answered: BTreeSet<(usize, RpcId, NodeId)>,
 }
@@ -49,47 +49,47 @@ pub struct AskedFallbacks {
 impl HintCounts {
     /// Counts a node's event if it concerns hints.
     pub const fn record(&mut self, event: &Event) {
-        self.asked += matches!(event, Event::FallbackUsed { .. }) as u64;
-        self.handed += matches!(event, Event::HintDelivered { .. }) as u64;
+        self.requested += matches!(event, Event::FallbackUsed { .. }) as u64;
+        self.delivered += matches!(event, Event::HintDelivered { .. }) as u64;
         self.lost += matches!(event, Event::HintLost { .. }) as u64;
     }
 
     /// Returns the counts by name, for the summary.
     #[must_use]
-    pub const fn named(&self) -> [(&'static str, u64); 6] {
+    pub const fn counts_by_name(&self) -> [(&'static str, u64); 6] {
         [
-            ("fallbacks_asked", self.asked),
-            ("hints_handed", self.handed),
+            ("fallbacks_asked", self.requested),
+            ("hints_handed", self.delivered),
             ("hints_lost", self.lost),
-            ("hints_counted", self.counted),
-            ("fallback_coordinated", self.coordinated),
-            ("fallback_read", self.read),
+            ("hints_counted", self.acks_with_hints),
+            ("fallback_coordinated", self.fallback_writes),
+            ("fallback_read", self.fallback_reads),
         ]
     }
 }
 
 impl World {
     /// Records that a replica reports overload. A full disk is none, nor is one that is not registered.
-    pub(crate) fn record_heard(&mut self, node: usize, from: NodeId, message: &Message) {
+    pub(crate) fn record_overload_reply(&mut self, node: usize, from: NodeId, message: &Message) {
         if let Message::Replicated {
             id,
-            verdict: Verdict::Overloaded(limit),
+            verdict: WriteAck::Overloaded(limit),
         } = message
         {
             if matches!(limit, Limit::DiskFull | Limit::Unregistered) {
-                self.asked.overloaded.remove(&(node, *id, from));
+                self.fallbacks.overloaded.remove(&(node, *id, from));
             } else {
-                self.asked.overloaded.insert((node, *id, from), None);
+                self.fallbacks.overloaded.insert((node, *id, from), None);
             }
         }
     }
 
     /// Checks that a node asks no fallback to replace a replica that it knows to be overloaded. It
     /// may ask one if the replica does not answer when the write is sent again.
-    pub(crate) fn check_asked(&mut self, node: usize, to: usize, message: &Message) {
+    pub(crate) fn check_fallback_use(&mut self, node: usize, to: usize, message: &Message) {
         if let Message::Replicate { id, .. } = message {
             let copy = (node, *id, self.processes[to].id);
-            if let Some(sent) = self.asked.overloaded.get_mut(&copy) {
+            if let Some(sent) = self.fallbacks.overloaded.get_mut(&copy) {
                 sent.get_or_insert(self.now);
             }
         }
@@ -100,30 +100,30 @@ impl World {
         else {
             return;
         };
-        let asked = (node, *id, *owner);
-        let first = self.asked.fallbacks_answered.insert(asked);
+        let requested = (node, *id, *owner);
+        let first = self.fallbacks.fallbacks_answered.insert(requested);
         // A coordinator restarts its writes in a new epoch, and forgets which replicas reported overload.
         let began = self.now.saturating_sub(self.workload.client_timeout());
         let moves = self.health.epoch_at(node, began) != self.health.epoch_at(node, self.now);
         let silent = |sent: &Option<u64>| sent.is_some_and(|sent| sent + SILENT <= self.now);
-        let overloaded = self.asked.overloaded.get(&asked);
+        let overloaded = self.fallbacks.overloaded.get(&requested);
         if first
             && overloaded.is_some_and(|sent| !silent(sent))
             && !excuse_if(
                 moves,
-                hints::PROMISE,
+                hints::GUARANTEE,
                 "the ring changes while a replica is overloaded",
             )
         {
             let name = &self.processes[node].name;
-            let broken = hints::for_overload(name, self.now);
-            self.rule(Err(broken));
+            let violation = hints::hinted_despite_overload(name, self.now);
+            self.record_check(Err(violation));
         }
     }
 
     /// Checks the hints that a node has deleted.
     pub(crate) fn check_hints(&mut self, node: usize) {
-        for (stored, value) in self.processes[node].disk.take_hints_gone() {
+        for (stored, value) in self.processes[node].disk.take_deleted_hints() {
             let Some((owner, hinted)) = RecordKey::parse_hint(&stored) else {
                 continue;
             };
@@ -149,7 +149,7 @@ impl World {
                         record.version_set.version_vector().dominates(vector)
                     }))
                     || self.excuses_copy(
-                        hints::PROMISE,
+                        hints::GUARANTEE,
                         other,
                         key,
                         self.latest_write_in(key, vector),
@@ -164,37 +164,37 @@ impl World {
                     quorate_ring::Token::new(hinted.token),
                     self.layout.placement,
                 );
-                let mut successors = owners.iter().filter_map(|id| self.number(*id));
+                let mut successors = owners.iter().filter_map(|id| self.node_index(*id));
                 covered |= successors.all(|other| other == node || covers(other));
             }
             let ever_owners = &self.layout.owner_names[index_of(key)];
             let has_moved = self.layout.owners[index_of(key)].len() < ever_owners.len()
-                || self.site_oracle.has_moved
-                || self.rings.fewest_since(0) < self.options.replicas;
+                || self.site_oracle.placement_changed
+                || self.rings.min_size_since(0) < self.options.replicas;
             if !covered && has_moved {
                 let reason = "the ring changes, and another node than the owner has the contents";
                 covered = excuse_if(
                     (0..self.processes.len()).any(|other| {
                         ever_owners.contains(&self.layout.names[other]) && covers(other)
                     }),
-                    hints::PROMISE,
+                    hints::GUARANTEE,
                     reason,
                 );
             }
             let owner = meant.map_or("nobody", |owner| &self.processes[owner].name);
-            let ruling = hints::gone(&hints::Gone {
+            let result = hints::check_delivered(&hints::DeletedHint {
                 holder: &self.processes[node].name,
                 owner,
                 key,
                 at: self.now,
-                covered,
+                is_delivered: covered,
             });
-            self.rule(ruling);
+            self.record_check(result);
         }
     }
 
     /// Returns whether a hint on a node's synced disk covers an operation.
-    pub(crate) fn is_kept(&self, node: usize, index: OpIndex) -> bool {
+    pub(crate) fn is_in_hint(&self, node: usize, index: OpIndex) -> bool {
         let op = self.history.op(index);
         let key = &self.layout.record_keys[index_of(op.key)];
         self.hints_of(node, op.key).any(|bytes| {
@@ -216,13 +216,13 @@ impl World {
     }
 
     /// Reports the first node that still keeps hints, or does not know whether it has any.
-    pub(crate) fn keeps_hints(&self) -> Option<Broken> {
+    pub(crate) fn leftover_hints(&self) -> Option<Violation> {
         self.survivors().find_map(|process| {
             let count = process.disk.hints().len();
             let machine = process.machine.as_ref();
-            let told = machine.and_then(|node| node.view().hints_held());
-            let none = count == 0 && told == Some((0, 0));
-            (!none).then(|| hints::left(&process.name, count, self.now))
+            let reported = machine.and_then(|node| node.view().hints_held());
+            let none = count == 0 && reported == Some((0, 0));
+            (!none).then(|| hints::undelivered(&process.name, count, self.now))
         })
     }
 }

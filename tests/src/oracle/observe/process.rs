@@ -7,7 +7,7 @@ use quorate_wire::Response;
 use crate::{
     clients::workload::{Attempt, Call},
     oracle::{
-        CheckResult, clocks::ClockReadings, gc::Fences, quorums::Coordinator, stamps::Arrivals,
+        CheckResult, clocks::ClockReadings, gc::GcFences, quorums::Coordinator, stamps::WriteArrivals,
     },
     process::Input,
     world::World,
@@ -18,8 +18,8 @@ use crate::{
 pub(crate) struct Observer {
     pub(in crate::oracle) coordinator: Coordinator,
     pub(in crate::oracle) clocks: ClockReadings,
-    pub(in crate::oracle) arrivals: Arrivals,
-    fences: Fences,
+    pub(in crate::oracle) arrivals: WriteArrivals,
+    fences: GcFences,
 }
 
 impl World {
@@ -36,8 +36,8 @@ impl World {
         if self.options.lww {
             self.record_arrivals(node, &machine, input);
         }
-        let ruling = self.check_cluster_time(node, &machine, input);
-        self.rule(ruling);
+        let result = self.check_cluster_time(node, &machine, input);
+        self.record_check(result);
         self.processes[node].machine = Some(machine);
     }
 

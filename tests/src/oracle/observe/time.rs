@@ -7,8 +7,8 @@ use quorate_core::{
 use quorate_wire::Condition;
 
 use crate::{
-    clients::history::{OpIndex, Seen},
-    oracle::{CheckResult, Listing, expiry, stamps},
+    clients::history::{OpIndex, ReadContext},
+    oracle::{CheckResult, SiblingList, expiry, stamps},
     world::{World, clock::unix_ms},
 };
 
@@ -21,27 +21,27 @@ impl World {
         let op = self.history.op(index);
         let is_strict = !(self.options.sloppy && op.sloppy) && self.options.replicas / 2 < op.w;
         let minted = stamps::Minted {
-            asks_first: (is_strict || op.condition != Condition::None)
+            reads_first: (is_strict || op.condition != Condition::None)
                 && op.stamps.is_empty()
-                && self.options.sites.clients_in.len() < 2,
+                && self.options.sites.client_sites.len() < 2,
             op: index,
             stamp,
             time_ms: (!self.clocks_were_wrong).then_some(time_ms),
         };
-        let ruling = self.stamps.minted(&self.history, &minted, self.now);
-        self.rule(ruling);
-        self.history.ops[index.at()].stamps.push(stamp);
+        let result = self.stamps.minted(&self.history, &minted, self.now);
+        self.record_check(result);
+        self.history.ops[index.index()].stamps.push(stamp);
     }
 
     /// Records the earliest and the latest time at which a newly minted value may expire.
-    pub(crate) fn time_value(&mut self, index: OpIndex) {
-        let lasts = self.history.op(index).ttl_ms * MS;
-        if lasts == 0 {
+    pub(crate) fn record_expiry_window(&mut self, index: OpIndex) {
+        let ttl = self.history.op(index).ttl_ms * MS;
+        if ttl == 0 {
             return;
         }
-        let op = &mut self.history.ops[index.at()];
-        let earliest = op.started + lasts;
-        let latest = self.now + lasts;
+        let op = &mut self.history.ops[index.index()];
+        let earliest = op.started + ttl;
+        let latest = self.now + ttl;
         let before = op.expires.unwrap_or((earliest, latest));
         op.expires = Some((before.0.min(earliest), before.1.max(latest)));
     }
@@ -49,7 +49,7 @@ impl World {
     /// Checks that a node whose clock may be wrong removes no value from its disk before the value expires.
     pub(crate) fn check_removals(&self, node: usize, command: &Command) -> CheckResult {
         let run = &self.options;
-        let is_outvoted = run.classes.clock && run.may_be_wrong(node) && run.keeps_true_time();
+        let is_outvoted = run.classes.clock && run.may_skew_clock(node) && run.keeps_true_time();
         let (Command::Write { writes, .. }, true) = (command, is_outvoted) else {
             return Ok(());
         };
@@ -66,7 +66,7 @@ impl World {
             {
                 let name = &self.processes[node].name;
                 let states = [&old.version_set, &new.version_set];
-                expiry::stored(name, states, self.true_ms(self.now), self.now)?;
+                expiry::check_no_early_removal(name, states, self.true_ms(self.now), self.now)?;
             }
         }
         Ok(())
@@ -76,8 +76,8 @@ impl World {
     pub(crate) fn check_expiry(
         &self,
         started: u64,
-        listing: &Listing,
-        seen: Option<&Seen>,
+        listing: &SiblingList,
+        seen: Option<&ReadContext>,
     ) -> CheckResult {
         let shown = seen.map_or(&listing.ops[..], |seen| &seen.ops);
         expiry::answered(&self.history, started, listing, shown)

@@ -3,18 +3,18 @@
 use quorate_ring::RingEpoch;
 use quorate_wire::VersionBound;
 
-use super::{COUNT_BITS, CREATORS_MAX, Catalogue};
+use super::{ID_COUNTER_BITS, CREATORS_MAX, Catalogue};
 use crate::model::versions::mode;
 
 /// A forced change skips this many ids of each node, because the lost majority may have used them.
-const UNSEEN_IDS: u64 = 1 << 20;
+const FORCED_CHANGE_ID_SKIP: u64 = 1 << 20;
 
 impl Catalogue {
     /// Sets the random number that tells this cluster from all others, unless it is set already.
     pub fn ensure_incarnation(&mut self, random: u64) {
         // The counters of ids begin here, and keep at least half of their range.
         self.incarnation
-            .get_or_insert(random % (1 << (COUNT_BITS - 1)));
+            .get_or_insert(random % (1 << (ID_COUNTER_BITS - 1)));
     }
 
     /// Returns the number that tells this cluster from all others; zero until a bucket is changed.
@@ -32,7 +32,7 @@ impl Catalogue {
         let ceiling = self.history.ceiling();
         let mut is_raised = false;
         for entry in self.entries.values_mut() {
-            if mode::of(&entry.info).numbers_versions {
+            if mode::of(&entry.info).has_version_numbers {
                 entry.raise_version_floor(&mut self.history, Some(ceiling));
                 is_raised = true;
             }
@@ -46,14 +46,14 @@ impl Catalogue {
         self.history.record_forced_change(epoch);
         // A node that returns must not deliver the records of an unknown bucket to a new one with its id.
         let first = self.incarnation();
-        for maker in 0..CREATORS_MAX {
-            *self.made.entry(maker).or_insert(first) += UNSEEN_IDS;
+        for creator in 0..CREATORS_MAX {
+            *self.id_counters.entry(creator).or_insert(first) += FORCED_CHANGE_ID_SKIP;
         }
     }
 
     /// Returns the first epoch that the last forced change has skipped; zero if there was none.
     pub(crate) const fn last_forced_epoch(&self) -> RingEpoch {
-        self.history.forced_in
+        self.history.last_forced_epoch
     }
 
     /// Returns the bound of all versions before the epoch `next`, for a backup.

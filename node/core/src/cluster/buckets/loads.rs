@@ -84,13 +84,13 @@ impl CatalogueEntry {
     }
 
     fn swap(&mut self, loads: &mut BulkLoads, load: &BulkLoad) {
-        loads.kept.retain(|kept| kept.may_have_late_writes);
-        let kept = KeptContents {
+        loads.kept.retain(|retained| retained.may_have_late_writes);
+        let retained = KeptContents {
             contents: self.serve(&load.contents),
             previous: true,
             may_have_late_writes: !load.confirmed,
         };
-        keep(loads, kept);
+        keep(loads, retained);
         self.hidden.swapped_by = Some(load.ticket);
     }
 
@@ -104,12 +104,12 @@ impl CatalogueEntry {
             .with_cause(Cause::BulkLoad));
         }
         let target = take_kept(loads, name, to)?;
-        let kept = KeptContents {
+        let retained = KeptContents {
             contents: self.serve(&target.contents),
             previous: false,
             may_have_late_writes: true,
         };
-        keep(loads, kept);
+        keep(loads, retained);
         self.hidden.swapped_by = None;
         Ok(())
     }
@@ -122,21 +122,21 @@ fn set_index_ids(info: &mut BucketInfo, ids: &BTreeMap<String, u64>) {
 }
 
 fn keep(loads: &mut BulkLoads, latest: KeptContents) {
-    for kept in &mut loads.kept {
-        kept.previous = false;
+    for retained in &mut loads.kept {
+        retained.previous = false;
     }
     loads.kept.insert(0, latest);
 }
 
-/// Removes the `wanted` contents from those that are kept, or else the previous ones.
+/// Removes the `requested` contents from those that are kept, or else the previous ones.
 fn take_kept(
     loads: &mut BulkLoads,
     name: &str,
-    wanted: Option<&str>,
+    requested: Option<&str>,
 ) -> Result<KeptContents, ErrorBody> {
-    let is_wanted = |kept: &KeptContents| wanted.map_or(kept.previous, |it| it == kept.contents);
-    let position = loads.kept.iter().position(is_wanted).ok_or_else(|| {
-        let which = wanted.map_or(
+    let is_requested = |retained: &KeptContents| requested.map_or(retained.previous, |it| it == retained.contents);
+    let position = loads.kept.iter().position(is_requested).ok_or_else(|| {
+        let which = requested.map_or(
             "from before a swap, or was already rolled back",
             |_| "with that name",
         );
@@ -157,11 +157,11 @@ impl Catalogue {
     pub(super) fn find_contents(&self, name: &str) -> Option<Result<Bucket, ErrorBody>> {
         let (bucket, number) = split_contents_name(name)?;
         let id = BucketId(number);
-        let is_its = |entry: &CatalogueEntry| {
+        let has_generation = |entry: &CatalogueEntry| {
             entry.id == number || entry.hidden.contents.contains_key(&number)
         };
         if let Some(info) = self.by_id.get(&id).cloned()
-            && self.entries.get(bucket).is_some_and(is_its)
+            && self.entries.get(bucket).is_some_and(has_generation)
         {
             return Some(Ok(Bucket { id, info }));
         }
@@ -252,9 +252,9 @@ impl Catalogue {
     }
 
     /// After a load was taken over, lets its first owner still record that all nodes have stopped writes.
-    pub(crate) fn keep_pending_stop(&mut self, name: &str, before: &Self) {
+    pub(crate) fn inherit_write_stop(&mut self, name: &str, before: &Self) {
         if let (Some(entry), Some(old)) = (self.entries.get_mut(name), before.entries.get(name)) {
-            entry.hidden.stopped_in = entry.hidden.stopped_in.or(old.hidden.stopped_in);
+            entry.hidden.writes_stopped_in = entry.hidden.writes_stopped_in.or(old.hidden.writes_stopped_in);
         }
     }
 
@@ -268,10 +268,10 @@ impl Catalogue {
     ) -> Result<BucketInfo, ErrorBody> {
         let mut entry = self.entry(name)?.clone();
         let mut loads = entry.info.loads.clone().unwrap_or_default();
-        entry.hidden.stopped_in = None;
+        entry.hidden.writes_stopped_in = None;
         match change {
             LoadChange::Begin { source, lease_ms } => {
-                entry.hidden.stopped_in = loads.open.is_none().then_some(epoch);
+                entry.hidden.writes_stopped_in = loads.open.is_none().then_some(epoch);
                 loads.open = Some(self.begin_load(author, &entry, source, *lease_ms)?);
             }
             LoadChange::Renew(ticket) => {
@@ -286,7 +286,7 @@ impl Catalogue {
             LoadChange::Cancel(ticket) => drop(take_load(&mut loads, *ticket)?),
             LoadChange::Rollback(to) => {
                 entry.roll_back(&mut loads, to.as_deref())?;
-                entry.hidden.stopped_in = Some(epoch);
+                entry.hidden.writes_stopped_in = Some(epoch);
             }
             LoadChange::Free(contents) => drop(take_kept(&mut loads, name, Some(contents))?),
         }
@@ -321,7 +321,7 @@ impl Catalogue {
         if info
             .kept()
             .iter()
-            .filter(|kept| kept.may_have_late_writes)
+            .filter(|retained| retained.may_have_late_writes)
             .count()
             >= KEPT_MAX
         {
@@ -332,7 +332,7 @@ impl Catalogue {
         }
         let earlier = info.open_load();
         if earlier.is_none() {
-            self.check_room()?;
+            self.check_bucket_limit()?;
         }
         let ticket = self.new_id(author);
         let contents = match earlier {
@@ -355,8 +355,8 @@ impl Catalogue {
             return;
         };
         let mut before = std::mem::take(&mut entry.hidden.contents);
-        let kept = info.kept().iter().map(|kept| &kept.contents);
-        for contents in kept.chain(info.open_load().map(|load| &load.contents)) {
+        let retained = info.kept().iter().map(|retained| &retained.contents);
+        for contents in retained.chain(info.open_load().map(|load| &load.contents)) {
             let mut ids = before.remove(&id_of(contents)).unwrap_or_default();
             for index in &info.indexes {
                 ids.entry(index.name.clone())
@@ -378,11 +378,11 @@ impl Catalogue {
     /// True if the last change of the bucket's loads was in `epoch`, and has stopped writes.
     pub(crate) fn has_stopped_writes_in(&self, name: &str, epoch: RingEpoch) -> bool {
         let entry = self.entries.get(name);
-        entry.is_some_and(|entry| entry.hidden.stopped_in == Some(epoch))
+        entry.is_some_and(|entry| entry.hidden.writes_stopped_in == Some(epoch))
     }
 
     /// Records that all nodes have adopted `epoch`, in which a load or a rollback has stopped writes.
-    pub(crate) fn confirm_stop(
+    pub(crate) fn confirm_writes_stopped(
         &mut self,
         name: &str,
         epoch: RingEpoch,
@@ -394,8 +394,8 @@ impl Catalogue {
         let loads = info.loads.get_or_insert_default();
         if let Some(load) = &mut loads.open {
             load.confirmed = true;
-        } else if let Some(kept) = loads.kept.first_mut() {
-            kept.may_have_late_writes = false;
+        } else if let Some(retained) = loads.kept.first_mut() {
+            retained.may_have_late_writes = false;
         }
         Ok(self.replace_bucket(info))
     }

@@ -28,16 +28,16 @@ pub fn check_name(name: &str) -> Result<(), ErrorBody> {
     check_name_of("a bucket", name)
 }
 
-fn check_name_of(what: &str, name: &str) -> Result<(), ErrorBody> {
+fn check_name_of(kind: &str, name: &str) -> Result<(), ErrorBody> {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     if name.is_empty() || name.len() > BUCKET_NAME_BYTES_MAX || !name.bytes().all(good) {
         return Err(invalid(format!(
-            "{what}'s name must be 1 to {BUCKET_NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
+            "{kind}'s name must be 1 to {BUCKET_NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
         )));
     }
     if matches!(name, "." | ".." | "_batch") {
         return Err(invalid(format!(
-            "{what} cannot have the name {name:?}, which has a special meaning in a URL"
+            "{kind} cannot have the name {name:?}, which has a special meaning in a URL"
         )));
     }
     Ok(())
@@ -57,7 +57,7 @@ pub(super) fn check_index(bucket: &BucketInfo, index: &IndexInfo) -> Result<(), 
             truncate_name(pointer)
         )));
     }
-    mode::of(bucket).takes_indexes.map_err(invalid)?;
+    mode::of(bucket).supports_indexes.map_err(invalid)?;
     if bucket.indexes.len() >= INDEXES_MAX {
         return Err(invalid(format!(
             "a bucket can have at most {INDEXES_MAX} indexes"

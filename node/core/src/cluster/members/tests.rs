@@ -5,16 +5,16 @@
     reason = "a test looks for one kind of output"
 )]
 
-use quorate_gossip::{Kind, Update};
+use quorate_gossip::{MessageKind, MemberUpdate};
 
 use super::*;
 use crate::{
-    node::fixture::{member, moving, node, settled, shared},
-    runtime::context::Shared,
+    node::fixture::{member, moving_config, node, stable_config, shared},
+    runtime::context::SharedState,
 };
 
 /// A member at another address.
-fn moved(number: usize) -> Member {
+fn moved_member(number: usize) -> Member {
     Member::new(&format!("n{number}"), "10.0.0.1:7400", "a", 1).expect("it is well formed")
 }
 
@@ -28,15 +28,15 @@ fn record(member: &Member, version: u64) -> Vec<u8> {
 }
 
 /// Delivers a gossip message from node `number`, which marks that node as up.
-fn hear(cluster: &mut Cluster, number: usize) {
-    let me = Update {
+fn mark_up(cluster: &mut Cluster, number: usize) {
+    let me = MemberUpdate {
         node: node(number),
         uuid: quorate_ring::NodeUuid::new(1),
         boot: 1,
         incarnation: 1,
-        state: State::Up,
+        state: MemberState::Up,
     };
-    let kind = Kind::Nack(0);
+    let kind = MessageKind::Nack(0);
     let updates = Vec::new();
     let message = quorate_gossip::Message { kind, me, updates };
     cluster
@@ -45,74 +45,74 @@ fn hear(cluster: &mut Cluster, number: usize) {
 }
 
 /// Drains the outbox. Returns the members that the node wants to connect to, and the member lists it sent.
-fn effects(out: &mut Outbox) -> (Vec<Member>, Vec<Vec<MemberRecord>>) {
-    let mut met = Vec::new();
-    let mut told = Vec::new();
+fn take_outputs(out: &mut Outbox) -> (Vec<Member>, Vec<Vec<MemberRecord>>) {
+    let mut connected = Vec::new();
+    let mut sent_lists = Vec::new();
     while let Some(output) = out.poll_output() {
         match output {
-            Output::Connect(member) => met.push(member),
+            Output::Connect(member) => connected.push(member),
             Output::Send {
                 message: Message::Members { members, .. },
                 ..
-            } => told.push(records_from_bytes(&members).unwrap()),
+            } => sent_lists.push(records_from_bytes(&members).unwrap()),
             _ => {}
         }
     }
-    (met, told)
+    (connected, sent_lists)
 }
 
 #[test]
 fn a_member_is_met_where_it_was_last_heard_to_be() {
     let mut shared = shared(3);
-    let Shared { cluster, out, .. } = &mut shared;
-    cluster.merge_members(out, &record(&moved(2), 2));
-    assert_eq!(effects(out).0, [moved(2)]);
+    let SharedState { cluster, out, .. } = &mut shared;
+    cluster.merge_members(out, &record(&moved_member(2), 2));
+    assert_eq!(take_outputs(out).0, [moved_member(2)]);
     cluster.merge_members(out, &record(&member(2), 1));
-    assert_eq!(effects(out).0, [], "that is where it was before");
-    assert_eq!(cluster.routing_ring().member(node(2)), Some(&moved(2)));
+    assert_eq!(take_outputs(out).0, [], "that is where it was before");
+    assert_eq!(cluster.routing_ring().member(node(2)), Some(&moved_member(2)));
 }
 
 #[test]
 fn a_node_knows_best_where_it_is() {
     let mut shared = shared(3);
-    let Shared { cluster, out, .. } = &mut shared;
+    let SharedState { cluster, out, .. } = &mut shared;
     cluster.set_own_address(out, member(1));
-    cluster.merge_members(out, &record(&moved(1), 7));
-    let (_, told) = effects(out);
-    assert_eq!(told.len(), 2, "both others are told");
-    assert_eq!(told[0][0].address, member(1).address);
-    assert_eq!(told[0][0].version, 8, "it replaces the wrong address");
+    cluster.merge_members(out, &record(&moved_member(1), 7));
+    let (_, sent_lists) = take_outputs(out);
+    assert_eq!(sent_lists.len(), 2, "both others are told");
+    assert_eq!(sent_lists[0][0].address, member(1).address);
+    assert_eq!(sent_lists[0][0].version, 8, "it replaces the wrong address");
 }
 
 #[test]
 fn a_name_belongs_to_the_node_that_is_up() {
     let mut shared = shared(3);
-    let Shared { cluster, out, .. } = &mut shared;
-    hear(cluster, 2);
-    let refused = cluster.on_join_request(out, &moved(2)).unwrap_err();
+    let SharedState { cluster, out, .. } = &mut shared;
+    mark_up(cluster, 2);
+    let refused = cluster.on_join_request(out, &moved_member(2)).unwrap_err();
     assert_eq!(refused.code, ErrorCode::Conflict);
-    cluster.on_join_request(out, &moved(3)).unwrap();
+    cluster.on_join_request(out, &moved_member(3)).unwrap();
     let known = cluster.routing_ring();
     assert_eq!(known.member(node(2)), Some(&member(2)));
-    assert_eq!(known.member(node(3)), Some(&moved(3)), "nobody hears n3");
+    assert_eq!(known.member(node(3)), Some(&moved_member(3)), "nobody hears n3");
 }
 
 #[test]
 fn a_pending_member_is_announced_to_all_others() {
     let mut shared = shared(3);
-    let Shared { cluster, out, .. } = &mut shared;
+    let SharedState { cluster, out, .. } = &mut shared;
     let welcome = cluster.on_join_request(out, &member(9)).unwrap();
     assert!(cluster.is_known_node(node(9)));
     assert!(cluster.config.member(node(9)).is_none(), "it owns nothing");
-    let (_, told) = effects(out);
-    assert_eq!(told.len(), 3);
+    let (_, sent_lists) = take_outputs(out);
+    assert_eq!(sent_lists.len(), 3);
     assert_eq!(records_from_bytes(&welcome.members).unwrap()[0].name, "n9");
 }
 
 #[test]
 fn a_forgotten_node_returns_only_by_itself() {
     let mut shared = shared(3);
-    let Shared { cluster, out, .. } = &mut shared;
+    let SharedState { cluster, out, .. } = &mut shared;
     cluster.on_join_request(out, &member(9)).unwrap();
     cluster.forget_node(out, "n9").unwrap();
     cluster.merge_members(out, &record(&member(9), 1));
@@ -127,9 +127,9 @@ fn a_forgotten_node_returns_only_by_itself() {
 #[test]
 fn a_node_that_is_up_is_not_forgotten() {
     let mut shared = shared(3);
-    let Shared { cluster, out, .. } = &mut shared;
+    let SharedState { cluster, out, .. } = &mut shared;
     cluster.add_peer(out, member(9));
-    hear(cluster, 9);
+    mark_up(cluster, 9);
     let refused = cluster.forget_node(out, "n9").unwrap_err();
     assert_eq!(refused.code, ErrorCode::Conflict);
     assert!(cluster.is_known_node(node(9)));
@@ -138,11 +138,11 @@ fn a_node_that_is_up_is_not_forgotten() {
 #[test]
 fn a_pending_member_that_nobody_hears_from_is_forgotten_in_the_end() {
     let mut shared = shared(3);
-    let Shared { cluster, out, .. } = &mut shared;
+    let SharedState { cluster, out, .. } = &mut shared;
     cluster.add_peer(out, member(8));
     cluster.on_join_request(out, &member(9)).unwrap();
-    hear(cluster, 8);
-    cluster.now.mono = cluster.now.mono + cluster.limits.forget_after;
+    mark_up(cluster, 8);
+    cluster.now.mono = cluster.now.mono + cluster.limits.pending_member_ttl;
     cluster.expire_pending_members(out);
     assert!(cluster.is_known_node(node(8)) && !cluster.is_known_node(node(9)));
 }
@@ -151,11 +151,11 @@ fn a_pending_member_that_nobody_hears_from_is_forgotten_in_the_end() {
 fn a_node_that_has_left_the_ring_stays_known_unless_it_is_dead() {
     for dead in [false, true] {
         let mut shared = shared(3);
-        let Shared { cluster, out, .. } = &mut shared;
-        let mut left = settled(&cluster.config, &[1, 2]);
+        let SharedState { cluster, out, .. } = &mut shared;
+        let mut left = stable_config(&cluster.config, &[1, 2]);
         left.dead.extend(dead.then_some(node(3)));
         cluster.adopt_config(&Arc::new(left));
-        let next = moving(&cluster.config, &[1, 2]);
+        let next = moving_config(&cluster.config, &[1, 2]);
         let before = cluster.adopt_config(&Arc::new(next));
         cluster.retain_departed_members(out, &before);
         assert_eq!(cluster.is_known_node(node(3)), !dead);
@@ -165,11 +165,11 @@ fn a_node_that_has_left_the_ring_stays_known_unless_it_is_dead() {
 #[test]
 fn an_old_removal_does_not_hide_a_node_that_has_joined_and_left_since() {
     let mut shared = shared(3);
-    let Shared { cluster, out, .. } = &mut shared;
+    let SharedState { cluster, out, .. } = &mut shared;
     cluster.on_join_request(out, &member(4)).unwrap();
     cluster.forget_node(out, "n4").unwrap();
     for members in [&[1, 2, 3, 4][..], &[1, 2, 3], &[1, 2, 3]] {
-        let before = cluster.adopt_config(&Arc::new(settled(&cluster.config, members)));
+        let before = cluster.adopt_config(&Arc::new(stable_config(&cluster.config, members)));
         cluster.retain_departed_members(out, &before);
     }
     assert!(cluster.is_known_node(node(4)), "it may still hold hints");
@@ -178,22 +178,22 @@ fn an_old_removal_does_not_hide_a_node_that_has_joined_and_left_since() {
 #[test]
 fn a_pending_member_that_gets_a_place_keeps_its_address() {
     let mut shared = shared(3);
-    let Shared { cluster, out, .. } = &mut shared;
-    cluster.on_join_request(out, &moved(4)).unwrap();
+    let SharedState { cluster, out, .. } = &mut shared;
+    cluster.on_join_request(out, &moved_member(4)).unwrap();
     // The new ring still lists `n4` at its old address.
-    let next = moving(&cluster.config, &[1, 2, 3, 4]);
+    let next = moving_config(&cluster.config, &[1, 2, 3, 4]);
     let before = cluster.adopt_config(&Arc::new(next));
     cluster.retain_departed_members(out, &before);
     assert!(cluster.pending_members.is_empty());
     let placed = cluster.config.member(node(4)).expect("it joins");
-    assert_eq!(cluster.with_current_address(placed), moved(4));
+    assert_eq!(cluster.with_current_address(placed), moved_member(4));
 }
 
 #[test]
 fn an_old_list_does_not_bring_back_a_member_that_was_given_up() {
     let mut shared = shared(3);
-    let Shared { cluster, out, .. } = &mut shared;
-    let mut before = settled(&cluster.config, &[1, 2, 3, 4]);
+    let SharedState { cluster, out, .. } = &mut shared;
+    let mut before = stable_config(&cluster.config, &[1, 2, 3, 4]);
     before.dead = vec![node(4)];
     cluster.retain_departed_members(out, &before);
     cluster.merge_members(out, &record(&member(4), 0));

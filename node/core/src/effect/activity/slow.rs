@@ -14,7 +14,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::SlowRequest;
 
-use super::timeline::{Timeline, text};
+use super::timeline::{Timeline, label_text};
 
 /// The least duration of each class but the first, which holds the quick failures.
 const THRESHOLDS: [Duration; 3] = [
@@ -22,30 +22,30 @@ const THRESHOLDS: [Duration; 3] = [
     Duration::from_millis(100),
     Duration::from_secs(1),
 ];
-const CLASSES: usize = THRESHOLDS.len() + 1;
+const LATENCY_CLASSES: usize = THRESHOLDS.len() + 1;
 /// How many requests a node keeps of each class.
 pub(super) const CLASS_REQUESTS_MAX: usize = 32;
 /// Older requests are not shown.
 pub(super) const AGE_MAX: Duration = Duration::from_mins(15);
 
-fn class_of(duration: Duration) -> usize {
+fn latency_class(duration: Duration) -> usize {
     THRESHOLDS.partition_point(|least| *least <= duration)
 }
 
 /// The latest requests of each class on this node.
 #[derive(Debug, Default)]
-pub(crate) struct SlowLog([VecDeque<Timeline>; CLASSES]);
+pub(crate) struct SlowLog([VecDeque<Timeline>; LATENCY_CLASSES]);
 
 impl SlowLog {
     /// Keeps a request that has ended, if it was slow or has failed.
-    pub(super) fn offer(&mut self, timeline: &Timeline) {
-        let class = class_of(timeline.duration());
+    pub(super) fn record_if_slow_or_failed(&mut self, timeline: &Timeline) {
+        let class = latency_class(timeline.duration());
         if class == 0 && !timeline.has_failed() {
             return;
         }
-        let kept = &mut self.0[class];
-        kept.truncate(CLASS_REQUESTS_MAX - 1);
-        kept.push_front(timeline.clone());
+        let entries = &mut self.0[class];
+        entries.truncate(CLASS_REQUESTS_MAX - 1);
+        entries.push_front(timeline.clone());
     }
 
     /// Returns a [selection](select) of the requests that the node `me` has kept.
@@ -68,20 +68,20 @@ impl SlowLog {
             let micros = u64::try_from(timeline.duration().as_micros()).unwrap_or(u64::MAX);
             SlowRequest {
                 op: summary.op.to_owned(),
-                bucket: text(&summary.bucket),
+                bucket: label_text(&summary.bucket),
                 key: Bytes::copy_from_slice(&summary.key),
-                user: text(&summary.user),
+                user: label_text(&summary.user),
                 node: name(me),
                 forwarded_by: timeline.forwarded_by.map(&name),
                 ended_ms: timeline.began.wall_ms.saturating_add(micros / 1_000),
                 micros,
                 waited_for: timeline.waited_for().into_iter().map(&cause).collect(),
                 error: timeline.error().map(str::to_owned),
-                message: timeline.message.clone(),
+                message: timeline.error_message.clone(),
             }
         };
-        let kept = self.0.iter().flatten();
-        let recent = kept.filter(|timeline| now - timeline.ended <= AGE_MAX);
+        let entries = self.0.iter().flatten();
+        let recent = entries.filter(|timeline| now - timeline.ended <= AGE_MAX);
         let recent: Vec<_> = recent.map(describe).collect();
         select(&recent, limit)
     }
@@ -98,7 +98,7 @@ pub(crate) fn merge(requests: &[&SlowRequest], limit: u32) -> Vec<SlowRequest> {
     for request in &mut selected {
         for node in std::mem::take(&mut request.waited_for) {
             let mut theirs = by_node.get(node.as_str()).into_iter().flatten();
-            let attempt = theirs.find(|attempt| explains(attempt, request));
+            let attempt = theirs.find(|attempt| is_forwarded_attempt_of(attempt, request));
             for cause in attempt.map_or_else(|| vec![node], |it| it.waited_for.clone()) {
                 if !request.waited_for.contains(&cause) {
                     request.waited_for.push(cause);
@@ -110,7 +110,7 @@ pub(crate) fn merge(requests: &[&SlowRequest], limit: u32) -> Vec<SlowRequest> {
 }
 
 /// True if `attempt` is a coordinator's part of `request`, and accounts for much of its duration.
-fn explains(attempt: &SlowRequest, request: &SlowRequest) -> bool {
+fn is_forwarded_attempt_of(attempt: &SlowRequest, request: &SlowRequest) -> bool {
     attempt.forwarded_by.as_ref() == Some(&request.node)
         && (&attempt.bucket, &attempt.key) == (&request.bucket, &request.key)
         && attempt.micros >= request.micros / 5
@@ -121,10 +121,10 @@ fn explains(attempt: &SlowRequest, request: &SlowRequest) -> bool {
 fn select<'a>(requests: impl IntoIterator<Item = &'a SlowRequest>, limit: u32) -> Vec<SlowRequest> {
     let mut requests: Vec<_> = requests.into_iter().collect();
     requests.sort_by_key(|request| Reverse(request.ended_ms));
-    let mut taken = [0_usize; CLASSES];
+    let mut taken = [0_usize; LATENCY_CLASSES];
     let mut turns = Vec::new();
     for request in requests {
-        let class = class_of(Duration::from_micros(request.micros));
+        let class = latency_class(Duration::from_micros(request.micros));
         taken[class] += 1;
         turns.push((taken[class], Reverse(class), request));
     }

@@ -32,7 +32,7 @@ fn get(key: &str) -> Request {
 }
 
 /// Runs a get from `began` for `ms` milliseconds.
-fn serve(activity: &mut Activity, began: Duration, ms: u64, key: &str, response: &Response) {
+fn serve(activity: &mut RequestTracker, began: Duration, ms: u64, key: &str, response: &Response) {
     activity.begin(at(began), ID, &user(), &get(key));
     activity.attach(OpHandle(1));
     activity.enter(at(began + Duration::from_millis(ms)), OpHandle(1));
@@ -40,7 +40,7 @@ fn serve(activity: &mut Activity, began: Duration, ms: u64, key: &str, response:
     activity.leave();
 }
 
-fn slow_requests(activity: &Activity, now: Duration, limit: u32) -> Vec<SlowRequest> {
+fn slow_requests(activity: &RequestTracker, now: Duration, limit: u32) -> Vec<SlowRequest> {
     let name = |node: NodeId| node.to_string();
     activity.slow.report(at(now).mono, limit, node(1), name)
 }
@@ -49,7 +49,7 @@ fn slow_requests(activity: &Activity, now: Duration, limit: u32) -> Vec<SlowRequ
 fn a_key_with_a_twentieth_of_the_load_comes_first_within_a_period() {
     let got = Response::Got(GetReply::default());
     for per_second in [100_u32, 20_000] {
-        let mut activity = Activity::new(node(1));
+        let mut activity = RequestTracker::new(node(1));
         // The key becomes hot after 7 s, and all others are read once.
         for number in 0..12 * per_second {
             let is_hot = number >= 7 * per_second && number % 20 == 0;
@@ -73,7 +73,7 @@ fn a_key_with_a_twentieth_of_the_load_comes_first_within_a_period() {
 
 #[test]
 fn one_large_value_is_remembered_among_many_others() {
-    let mut activity = Activity::new(node(1));
+    let mut activity = RequestTracker::new(node(1));
     for number in 0..5_000_usize {
         let bytes = if number == 3_000 { 9_000 } else { number };
         let put = Request::Put(WriteRequest {
@@ -92,7 +92,7 @@ fn one_large_value_is_remembered_among_many_others() {
 
 #[test]
 fn floods_of_failures_and_of_slightly_slow_requests_hide_no_very_slow_one() {
-    let mut activity = Activity::new(node(1));
+    let mut activity = RequestTracker::new(node(1));
     let got = Response::Got(GetReply::default());
     let error = |code| Response::Error(ErrorBody::new(code, "why"));
     let refused = error(ErrorCode::Overloaded);
@@ -117,19 +117,19 @@ fn floods_of_failures_and_of_slightly_slow_requests_hide_no_very_slow_one() {
 
 #[test]
 fn a_request_without_an_answer_is_forgotten() {
-    let mut activity = Activity::new(node(1));
+    let mut activity = RequestTracker::new(node(1));
     let write = WriteRequest::default();
     activity.begin_forwarded(at(Duration::ZERO), node(2), RpcId(7), &user(), &write, None);
     activity.attach(OpHandle(9));
     let got = Response::Got(GetReply::default());
-    serve(&mut activity, AGE_MAX + SWEEP_EVERY, 0, "k", &got);
+    serve(&mut activity, TIMELINE_AGE_MAX + SWEEP_EVERY, 0, "k", &got);
     assert!(activity.open.is_empty() && activity.by_operation.is_empty());
 }
 
 #[test]
 fn a_long_key_is_cut_between_two_characters_and_stays_distinct() {
-    let shown = "€".repeat(85) + "…";
-    assert!(label("€".repeat(99).as_bytes()).starts_with(shown.as_bytes()));
+    let expected = "€".repeat(85) + "…";
+    assert!(label("€".repeat(99).as_bytes()).starts_with(expected.as_bytes()));
     assert_eq!(label(&[0x80; 999]).len(), 256 + "…01234567".len());
     assert_ne!(label(&[b'k'; 300]), label(&[b'k'; 301]));
     assert_eq!(&label(b"short")[..], b"short");
@@ -138,10 +138,10 @@ fn a_long_key_is_cut_between_two_characters_and_stays_distinct() {
 #[test]
 fn a_successful_write_names_the_silent_replica_that_a_fallback_replaced() {
     let after = |ms| at(Duration::from_millis(ms));
-    let summary = Summary::of_forwarded(&WriteRequest::default(), &user());
+    let summary = RequestSummary::of_forwarded(&WriteRequest::default(), &user());
     let mut timeline = Timeline::new(summary, after(0));
-    timeline.ask(node(2), CallKind::Write, after(0).mono);
-    timeline.ask(node(4), CallKind::Write, after(90).mono);
+    timeline.record_call(node(2), CallKind::Write, after(0).mono);
+    timeline.record_call(node(4), CallKind::Write, after(90).mono);
     timeline.answer(node(4), CallKind::Write, after(100).mono);
     timeline.end(after(100).mono, &Response::Written(WriteReply::default()));
     assert_eq!(timeline.waited_for(), [node(2)]);

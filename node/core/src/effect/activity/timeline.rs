@@ -6,15 +6,15 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{
-    ErrorCode, QueryRequest, Request, Response, Source, Update, Watched, WriteRequest,
-    activity::SHOWN_BYTES_MAX,
+    ErrorCode, QueryRequest, Request, Response, QuerySource, UpdateKind, WatchedRead, WriteRequest,
+    activity::REPORT_FIELD_BYTES_MAX,
 };
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     effect::api::Moment,
-    message::{Message, Principal, RpcId, TraceParent, Verdict, hint::HintMessage},
+    message::{Message, Principal, RpcId, TraceParent, WriteAck, hint::HintMessage},
 };
 
 /// The most calls in a timeline. Beyond that, a new one replaces the quickest.
@@ -23,27 +23,27 @@ const CALLS_MAX: usize = 128;
 /// The first bytes of a key or a name. It is a copy, because a slice would keep the memory of its request.
 pub(crate) type Label = SmallVec<[u8; 36]>;
 
-/// Cuts `bytes` to [`SHOWN_BYTES_MAX`]. Text stays valid UTF-8. A hash keeps apart the keys that differ only
+/// Cuts `bytes` to [`REPORT_FIELD_BYTES_MAX`]. Text stays valid UTF-8. A hash keeps apart the keys that differ only
 /// behind the cut.
 pub(super) fn label(bytes: &[u8]) -> Label {
-    if bytes.len() <= SHOWN_BYTES_MAX {
+    if bytes.len() <= REPORT_FIELD_BYTES_MAX {
         return Label::from_slice(bytes);
     }
     let is_boundary = |at: &usize| bytes.get(*at).is_none_or(|byte| byte & 0xc0 != 0x80);
-    let end = (SHOWN_BYTES_MAX - 3..=SHOWN_BYTES_MAX).rfind(is_boundary);
+    let end = (REPORT_FIELD_BYTES_MAX - 3..=REPORT_FIELD_BYTES_MAX).rfind(is_boundary);
     let rest = format!("…{:08x}", xxh3_64(bytes) >> 32);
-    [&bytes[..end.unwrap_or(SHOWN_BYTES_MAX)], rest.as_bytes()]
+    [&bytes[..end.unwrap_or(REPORT_FIELD_BYTES_MAX)], rest.as_bytes()]
         .concat()
         .into()
 }
 
-pub(super) fn text(label: &[u8]) -> String {
+pub(super) fn label_text(label: &[u8]) -> String {
     String::from_utf8_lossy(label).into_owned()
 }
 
 /// What is shown of a request for data.
 #[derive(Clone, Debug)]
-pub(super) struct Summary {
+pub(super) struct RequestSummary {
     pub(super) op: &'static str,
     pub(super) bucket: Label,
     /// Empty if the request is not about one key.
@@ -53,38 +53,38 @@ pub(super) struct Summary {
     pub(super) value_bytes: usize,
 }
 
-impl Summary {
-    fn new(op: &'static str, bucket: &str, key: &[u8], who: &Principal) -> Self {
+impl RequestSummary {
+    fn new(op: &'static str, bucket: &str, key: &[u8], principal: &Principal) -> Self {
         Self {
             op,
             bucket: label(bucket.as_bytes()),
             key: label(key),
-            user: label(who.name.as_bytes()),
+            user: label(principal.name.as_bytes()),
             value_bytes: 0,
         }
     }
 
     /// Returns `None` for the requests of operators.
-    pub(super) fn of(request: &Request, who: &Principal) -> Option<Self> {
+    pub(super) fn of(request: &Request, principal: &Principal) -> Option<Self> {
         let of_query = |op, query: &QueryRequest| match &query.source {
-            Source::Items(key) => Self::new(op, &query.bucket, key, who),
-            Source::Index(_) => Self::new(op, &query.bucket, &[], who),
+            QuerySource::Items(key) => Self::new(op, &query.bucket, key, principal),
+            QuerySource::Index(_) => Self::new(op, &query.bucket, &[], principal),
         };
         Some(match request {
-            Request::Get(get) => Self::new("get", &get.bucket, &get.key, who),
+            Request::Get(get) => Self::new("get", &get.bucket, &get.key, principal),
             Request::Put(write) | Request::Restore(write) => Self {
                 value_bytes: write.value.as_ref().map_or(0, Bytes::len),
-                ..Self::new("put", &write.bucket, &write.key, who)
+                ..Self::new("put", &write.bucket, &write.key, principal)
             },
-            Request::Page(page) => Self::new("put", &page.bucket, &[], who),
-            Request::Delete(write) => Self::new("delete", &write.bucket, &write.key, who),
-            Request::Keys(keys) => Self::new("keys", &keys.bucket, &[], who),
+            Request::Page(page) => Self::new("put", &page.bucket, &[], principal),
+            Request::Delete(write) => Self::new("delete", &write.bucket, &write.key, principal),
+            Request::Keys(keys) => Self::new("keys", &keys.bucket, &[], principal),
             Request::Query(query) => of_query("query", query),
             Request::Wait(wait) => match &wait.watched {
-                Watched::Key { get, .. } => Self::new("wait", &get.bucket, &get.key, who),
-                Watched::Items { query, .. } => of_query("wait", query),
+                WatchedRead::Key { get, .. } => Self::new("wait", &get.bucket, &get.key, principal),
+                WatchedRead::Items { query, .. } => of_query("wait", query),
             },
-            Request::Feed(feed) => Self::new("feed", &feed.bucket, &[], who),
+            Request::Feed(feed) => Self::new("feed", &feed.bucket, &[], principal),
             Request::Explain(_)
             | Request::Bucket(_)
             | Request::Ring
@@ -95,14 +95,14 @@ impl Summary {
         })
     }
 
-    pub(super) fn of_forwarded(write: &WriteRequest, who: &Principal) -> Self {
+    pub(super) fn of_forwarded(write: &WriteRequest, principal: &Principal) -> Self {
         let op = match (&write.update, &write.value) {
             // A strong read that finds no agreement goes to the key's proposer.
-            (Update::Read, _) => "get",
-            (Update::Set, None) => "delete",
+            (UpdateKind::Read, _) => "get",
+            (UpdateKind::Set, None) => "delete",
             _ => "put",
         };
-        Self::new(op, &write.bucket, &write.key, who)
+        Self::new(op, &write.bucket, &write.key, principal)
     }
 }
 
@@ -120,7 +120,7 @@ pub enum CallKind {
     /// To promise or accept, for a strong key.
     Vote,
     /// To send a page of a listing or a query.
-    Page,
+    RangeRead,
 }
 
 #[expect(
@@ -134,7 +134,7 @@ impl CallKind {
             Message::Fetch { id, .. }
             | Message::Hint {
                 id,
-                body: HintMessage::Ask(_),
+                body: HintMessage::Fetch(_),
             } => (*id, Self::Read),
             Message::Replicate { id, .. }
             | Message::Hint {
@@ -143,7 +143,7 @@ impl CallKind {
             } => (*id, Self::Write),
             Message::Forward(request) => (request.id, Self::Forward),
             Message::Strong { id, .. } => (*id, Self::Vote),
-            Message::ReadRange { id, .. } => (*id, Self::Page),
+            Message::ReadRange { id, .. } => (*id, Self::RangeRead),
             _ => return None,
         })
     }
@@ -153,14 +153,14 @@ impl CallKind {
         Some(match message {
             // The write goes on waiting for an overloaded replica.
             Message::Replicated {
-                verdict: Verdict::Overloaded(_),
+                verdict: WriteAck::Overloaded(_),
                 ..
             } => return None,
             Message::Fetched { .. } | Message::Hint { .. } => Self::Read,
             Message::Replicated { .. } => Self::Write,
             Message::Forwarded { .. } => Self::Forward,
             Message::StrongVoted { .. } => Self::Vote,
-            Message::RangePage { .. } => Self::Page,
+            Message::RangePage { .. } => Self::RangeRead,
             _ => return None,
         })
     }
@@ -174,7 +174,7 @@ pub struct TimedCall {
     /// What was asked.
     pub kind: CallKind,
     /// When it was first asked. Resending does not change this.
-    pub asked: Instant,
+    pub sent_at: Instant,
     /// When it answered; `None` if the request ended before.
     pub answered: Option<Instant>,
 }
@@ -191,7 +191,7 @@ pub struct Trace {
 /// A request on this node, from its arrival to its answer.
 #[derive(Clone, Debug)]
 pub struct Timeline {
-    pub(super) summary: Summary,
+    pub(super) summary: RequestSummary,
     /// The node that the client has asked, if that is another one.
     pub forwarded_by: Option<NodeId>,
     /// When the request arrived.
@@ -204,14 +204,14 @@ pub struct Timeline {
     pub trace: Option<Trace>,
     error: Option<ErrorCode>,
     /// The message of a failure. It alone explains a quick refusal, which has waited for nobody.
-    pub(super) message: Option<String>,
+    pub(super) error_message: Option<String>,
     pub(super) is_cancelled: bool,
     /// True if `top` has counted this request itself, and not only as one of many.
     pub(super) is_sampled: bool,
 }
 
 impl Timeline {
-    pub(super) fn new(summary: Summary, now: Moment) -> Self {
+    pub(super) fn new(summary: RequestSummary, now: Moment) -> Self {
         Self {
             summary,
             forwarded_by: None,
@@ -220,29 +220,29 @@ impl Timeline {
             calls: SmallVec::new(),
             trace: None,
             error: None,
-            message: None,
+            error_message: None,
             is_cancelled: false,
             is_sampled: false,
         }
     }
 
-    fn pending(&mut self, node: NodeId, kind: CallKind) -> Option<&mut TimedCall> {
+    fn pending_call(&mut self, node: NodeId, kind: CallKind) -> Option<&mut TimedCall> {
         let mut calls = self.calls.iter_mut();
         calls.find(|call| call.node == node && call.kind == kind && call.answered.is_none())
     }
 
-    pub(super) fn ask(&mut self, node: NodeId, kind: CallKind, now: Instant) {
-        if self.pending(node, kind).is_some() {
+    pub(super) fn record_call(&mut self, node: NodeId, kind: CallKind, now: Instant) {
+        if self.pending_call(node, kind).is_some() {
             return;
         }
         let call = TimedCall {
             node,
             kind,
-            asked: now,
+            sent_at: now,
             answered: None,
         };
         let wait =
-            |call: &&mut TimedCall| call.answered.map_or(Duration::MAX, |at| at - call.asked);
+            |call: &&mut TimedCall| call.answered.map_or(Duration::MAX, |at| at - call.sent_at);
         if self.calls.len() < CALLS_MAX {
             self.calls.push(call);
         } else if let Some(quickest) = self.calls.iter_mut().min_by_key(wait) {
@@ -251,7 +251,7 @@ impl Timeline {
     }
 
     pub(super) fn answer(&mut self, node: NodeId, kind: CallKind, now: Instant) {
-        if let Some(call) = self.pending(node, kind) {
+        if let Some(call) = self.pending_call(node, kind) {
             call.answered = Some(now);
         }
     }
@@ -260,9 +260,9 @@ impl Timeline {
         self.ended = now;
         if let Response::Error(error) = response {
             self.error = Some(error.code);
-            self.message = self
+            self.error_message = self
                 .has_failed()
-                .then(|| text(&label(error.message.as_bytes())));
+                .then(|| label_text(&label(error.message.as_bytes())));
         }
     }
 
@@ -279,13 +279,13 @@ impl Timeline {
     /// Returns the bucket that the request names. It need not exist.
     #[must_use]
     pub fn bucket(&self) -> String {
-        text(&self.summary.bucket)
+        label_text(&self.summary.bucket)
     }
 
     /// Returns the name in the client's credential.
     #[must_use]
     pub fn user(&self) -> String {
-        text(&self.summary.user)
+        label_text(&self.summary.user)
     }
 
     /// Returns the code of the request's error, or `cancelled`.
@@ -303,17 +303,17 @@ impl Timeline {
 
     /// Returns how long the request has waited for a call. If it succeeded without the answer, only the time
     /// that no answered call explains is counted, such as the wait before a fallback was asked.
-    fn wait_for(&self, call: &TimedCall) -> Duration {
+    fn wait_time(&self, call: &TimedCall) -> Duration {
         if call.answered.is_some() || self.error.is_some() {
-            return call.answered.unwrap_or(self.ended) - call.asked;
+            return call.answered.unwrap_or(self.ended) - call.sent_at;
         }
-        let interval = |other: &TimedCall| Some((other.asked, other.answered?));
+        let interval = |other: &TimedCall| Some((other.sent_at, other.answered?));
         let mut explained: Vec<_> = self.calls.iter().filter_map(interval).collect();
         explained.sort_unstable();
         let mut wait = Duration::ZERO;
-        let mut counted_until = call.asked;
-        for (asked, answered) in explained {
-            wait += asked.since(counted_until);
+        let mut counted_until = call.sent_at;
+        for (sent, answered) in explained {
+            wait += sent.since(counted_until);
             counted_until = counted_until.max(answered);
         }
         wait + self.ended.since(counted_until)
@@ -324,7 +324,7 @@ impl Timeline {
     pub(super) fn waited_for(&self) -> Vec<NodeId> {
         let mut waits = BTreeMap::<NodeId, Duration>::new();
         for call in &self.calls {
-            *waits.entry(call.node).or_default() += self.wait_for(call);
+            *waits.entry(call.node).or_default() += self.wait_time(call);
         }
         waits.retain(|_, wait| !wait.is_zero() && *wait >= self.duration() / 4);
         let mut nodes: Vec<_> = waits.keys().copied().collect();

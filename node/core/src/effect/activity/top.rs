@@ -12,76 +12,76 @@ use quorate_wire::{BusyKey, BusyName, LargeKey, Response, TopReport, Version};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
-use super::timeline::{Label, Summary, Timeline, text};
+use super::timeline::{Label, RequestSummary, Timeline, label_text};
 
 /// Rates are taken over one to two of these periods.
 pub(super) const RATE_PERIOD: Duration = Duration::from_secs(5);
 /// A size is remembered for one to two of these periods.
 pub(super) const SIZE_PERIOD: Duration = Duration::from_mins(5);
 /// The most entries in a table of rates, and in one of sizes.
-const RATES_MAX: usize = 512;
-const SIZES_MAX: usize = 64;
+const RATE_ENTRIES_MAX: usize = 512;
+const SIZE_ENTRIES_MAX: usize = 64;
 /// The mean distance between two samples grows by one after each so many requests of a period.
-const REQUESTS_PER_STEP: u64 = 512;
-const DISTANCE_MAX: u64 = 64;
+const SAMPLING_STEP_REQUESTS: u64 = 512;
+const SAMPLE_INTERVAL_MAX: u64 = 64;
 /// The size of a smaller value is looked at only if its request is a sample.
 const ALWAYS_MEASURED_BYTES: u64 = 1 << 10;
 /// The entries of each list in a node's report. It has some more than are shown, so that their sums are
 /// complete more often.
-const REPORTED_MAX: usize = 32;
-const SHOWN_MAX: usize = 20;
+const NODE_REPORT_ROWS: usize = 32;
+const CLUSTER_REPORT_ROWS: usize = 20;
 
 /// A figure for each of the names with the highest figures.
 #[derive(Debug, Default)]
-struct Table<K> {
-    figures: BTreeMap<K, u64>,
+struct TopTable<K> {
+    scores: BTreeMap<K, u64>,
     /// The lowest figure that has stayed when the table was last full.
-    floor: u64,
+    score_min: u64,
 }
 
-impl<K: Ord> Table<K> {
+impl<K: Ord> TopTable<K> {
     /// Returns the figure of a name, and first makes room if the table has `entries_max` entries.
-    fn figure(&mut self, name: K, entries_max: usize) -> &mut u64 {
-        if self.figures.len() >= entries_max {
-            let kept = highest(mem::take(&mut self.figures), entries_max / 2);
-            self.floor = kept.last().map_or(0, |(_, figure)| *figure);
-            self.figures = kept.into_iter().collect();
+    fn score_mut(&mut self, name: K, entries_max: usize) -> &mut u64 {
+        if self.scores.len() >= entries_max {
+            let kept = top_entries(mem::take(&mut self.scores), entries_max / 2);
+            self.score_min = kept.last().map_or(0, |(_, score)| *score);
+            self.scores = kept.into_iter().collect();
         }
-        self.figures.entry(name).or_default()
+        self.scores.entry(name).or_default()
     }
 }
 
 /// Returns the `count` entries with the highest figures, the highest first.
-fn highest<K>(figures: BTreeMap<K, u64>, count: usize) -> Vec<(K, u64)> {
-    let mut entries: Vec<_> = figures.into_iter().collect();
-    entries.sort_by_key(|(_, figure)| Reverse(*figure));
+fn top_entries<K>(scores: BTreeMap<K, u64>, count: usize) -> Vec<(K, u64)> {
+    let mut entries: Vec<_> = scores.into_iter().collect();
+    entries.sort_by_key(|(_, score)| Reverse(*score));
     entries.truncate(count);
     entries
 }
 
-/// Like [`highest`], after the figures of equal names have been combined.
-fn combined<K: Ord>(
+/// Like [`top_entries`], after the figures of equal names have been combined.
+fn merged_top_entries<K: Ord>(
     entries: impl Iterator<Item = (K, u64)>,
     combine: fn(u64, u64) -> u64,
     count: usize,
 ) -> impl Iterator<Item = (K, u64)> {
-    let mut figures = BTreeMap::new();
-    for (name, figure) in entries {
-        let known = figures.entry(name).or_default();
-        *known = combine(*known, figure);
+    let mut scores = BTreeMap::new();
+    for (name, score) in entries {
+        let stored = scores.entry(name).or_default();
+        *stored = combine(*stored, score);
     }
-    highest(figures, count).into_iter()
+    top_entries(scores, count).into_iter()
 }
 
 /// What was recorded in the current period, and in the one before.
 #[derive(Debug, Default)]
-struct Periods<T> {
+struct RollingPeriods<T> {
     began: Instant,
     current: T,
     previous: T,
 }
 
-impl<T: Default> Periods<T> {
+impl<T: Default> RollingPeriods<T> {
     /// Begins a new period if the current one has ended.
     fn advance(&mut self, now: Instant, period: Duration) {
         if now < self.began + period {
@@ -96,52 +96,52 @@ impl<T: Default> Periods<T> {
     }
 
     /// Returns the highest entries of one table, over both periods.
-    fn highest<'a, K: Ord + 'a>(
+    fn top_entries<'a, K: Ord + 'a>(
         &'a self,
-        table: fn(&T) -> &Table<K>,
+        table: fn(&T) -> &TopTable<K>,
         combine: fn(u64, u64) -> u64,
     ) -> impl Iterator<Item = (&'a K, u64)> {
         let both = [&self.previous, &self.current].map(table);
-        let entries = both.into_iter().flat_map(|table| &table.figures);
-        let entries = entries.map(|(name, figure)| (name, *figure));
-        combined(entries, combine, REPORTED_MAX)
+        let entries = both.into_iter().flat_map(|table| &table.scores);
+        let entries = entries.map(|(name, score)| (name, *score));
+        merged_top_entries(entries, combine, NODE_REPORT_ROWS)
     }
 }
 
 /// The requests of one period.
 #[derive(Debug, Default)]
-struct Counts {
+struct RequestCounts {
     requests: u64,
     /// The numbers of the last request that was a sample, and of the next one.
     last_sample: u64,
     next_sample: u64,
-    keys: Table<(Label, Label)>,
-    buckets: Table<Label>,
-    users: Table<Label>,
+    keys: TopTable<(Label, Label)>,
+    buckets: TopTable<Label>,
+    users: TopTable<Label>,
 }
 
 /// The counts and sizes of the requests that clients have sent to this node.
 #[derive(Debug)]
-pub(crate) struct Top {
-    counts: Periods<Counts>,
-    sizes: Periods<Table<(Label, Label)>>,
+pub(crate) struct TopTracker {
+    counts: RollingPeriods<RequestCounts>,
+    sizes: RollingPeriods<TopTable<(Label, Label)>>,
     /// Spaces the samples. A fixed distance could always miss a key of a client that works in a cycle.
     rng: Pcg64Mcg,
 }
 
-impl Default for Top {
+impl Default for TopTracker {
     fn default() -> Self {
         Self {
-            counts: Periods::default(),
-            sizes: Periods::default(),
+            counts: RollingPeriods::default(),
+            sizes: RollingPeriods::default(),
             rng: Pcg64Mcg::seed_from_u64(0),
         }
     }
 }
 
-impl Top {
+impl TopTracker {
     /// Counts a request. Returns true if it is a sample.
-    pub(super) fn count(&mut self, now: Instant, request: &Summary) -> bool {
+    pub(super) fn count(&mut self, now: Instant, request: &RequestSummary) -> bool {
         self.counts.advance(now, RATE_PERIOD);
         let counts = &mut self.counts.current;
         counts.requests += 1;
@@ -149,20 +149,20 @@ impl Top {
             return false;
         }
         let weight = counts.requests - counts.last_sample;
-        let distance = (1 + counts.requests / REQUESTS_PER_STEP).min(DISTANCE_MAX);
+        let distance = (1 + counts.requests / SAMPLING_STEP_REQUESTS).min(SAMPLE_INTERVAL_MAX);
         counts.last_sample = counts.requests;
         counts.next_sample = counts.requests + self.rng.random_range(1..2 * distance);
-        *counts.buckets.figure(request.bucket.clone(), RATES_MAX) += weight;
-        *counts.users.figure(request.user.clone(), RATES_MAX) += weight;
+        *counts.buckets.score_mut(request.bucket.clone(), RATE_ENTRIES_MAX) += weight;
+        *counts.users.score_mut(request.user.clone(), RATE_ENTRIES_MAX) += weight;
         if !request.key.is_empty() {
             let name = (request.bucket.clone(), request.key.clone());
-            *counts.keys.figure(name, RATES_MAX) += weight;
+            *counts.keys.score_mut(name, RATE_ENTRIES_MAX) += weight;
         }
         true
     }
 
     /// Records the size of what a request has read or written.
-    pub(super) fn measure(&mut self, timeline: &Timeline, response: &Response) {
+    pub(super) fn record_size(&mut self, timeline: &Timeline, response: &Response) {
         let request = &timeline.summary;
         let bytes = if let Response::Got(got) = response {
             got.siblings.iter().map(Version::value_bytes).sum()
@@ -173,9 +173,9 @@ impl Top {
         } as u64;
         self.sizes.advance(timeline.ended, SIZE_PERIOD);
         let sizes = &mut self.sizes.current;
-        if bytes > sizes.floor && (timeline.is_sampled || bytes >= ALWAYS_MEASURED_BYTES) {
-            let known = sizes.figure((request.bucket.clone(), request.key.clone()), SIZES_MAX);
-            *known = bytes.max(*known);
+        if bytes > sizes.score_min && (timeline.is_sampled || bytes >= ALWAYS_MEASURED_BYTES) {
+            let stored = sizes.score_mut((request.bucket.clone(), request.key.clone()), SIZE_ENTRIES_MAX);
+            *stored = bytes.max(*stored);
         }
     }
 
@@ -185,25 +185,25 @@ impl Top {
         self.sizes.advance(now, SIZE_PERIOD);
         let span_ms = (RATE_PERIOD + (now - self.counts.began)).as_millis();
         let per_minute = |count| u64::try_from(u128::from(count) * 60_000 / span_ms).unwrap_or(0);
-        let names = |table: fn(&Counts) -> &Table<Label>| {
-            let entries = self.counts.highest(table, u64::saturating_add);
+        let names = |table: fn(&RequestCounts) -> &TopTable<Label>| {
+            let entries = self.counts.top_entries(table, u64::saturating_add);
             let rates = entries.map(|(name, count)| BusyName {
-                name: text(name),
+                name: label_text(name),
                 per_minute: per_minute(count),
             });
             rates.collect()
         };
         let keys = self
             .counts
-            .highest(|counts| &counts.keys, u64::saturating_add)
+            .top_entries(|counts| &counts.keys, u64::saturating_add)
             .map(|((bucket, key), count)| BusyKey {
-                bucket: text(bucket),
+                bucket: label_text(bucket),
                 key: Bytes::copy_from_slice(key),
                 per_minute: per_minute(count),
             });
-        let largest = self.sizes.highest(|sizes| sizes, u64::max);
+        let largest = self.sizes.top_entries(|sizes| sizes, u64::max);
         let largest = largest.map(|((bucket, key), bytes)| LargeKey {
-            bucket: text(bucket),
+            bucket: label_text(bucket),
             key: Bytes::copy_from_slice(key),
             bytes,
         });
@@ -222,7 +222,7 @@ pub(crate) fn merge(reports: &[&TopReport], silent: Vec<String>) -> TopReport {
     let names = |list: fn(&TopReport) -> &[BusyName]| {
         let entries = reports.iter().flat_map(|report| list(report));
         let entries = entries.map(|entry| (&entry.name, entry.per_minute));
-        let sums = combined(entries, u64::saturating_add, SHOWN_MAX);
+        let sums = merged_top_entries(entries, u64::saturating_add, CLUSTER_REPORT_ROWS);
         let rates = sums.map(|(name, per_minute)| BusyName {
             name: name.clone(),
             per_minute,
@@ -231,7 +231,7 @@ pub(crate) fn merge(reports: &[&TopReport], silent: Vec<String>) -> TopReport {
     };
     let keys = reports.iter().flat_map(|report| &report.keys);
     let keys = keys.map(|entry| ((&entry.bucket, &entry.key), entry.per_minute));
-    let keys = combined(keys, u64::saturating_add, SHOWN_MAX);
+    let keys = merged_top_entries(keys, u64::saturating_add, CLUSTER_REPORT_ROWS);
     let keys = keys.map(|((bucket, key), per_minute)| BusyKey {
         bucket: bucket.clone(),
         key: key.clone(),
@@ -239,7 +239,7 @@ pub(crate) fn merge(reports: &[&TopReport], silent: Vec<String>) -> TopReport {
     });
     let largest = reports.iter().flat_map(|report| &report.largest);
     let largest = largest.map(|entry| ((&entry.bucket, &entry.key), entry.bytes));
-    let largest = combined(largest, u64::max, SHOWN_MAX).map(|((bucket, key), bytes)| LargeKey {
+    let largest = merged_top_entries(largest, u64::max, CLUSTER_REPORT_ROWS).map(|((bucket, key), bytes)| LargeKey {
         bucket: bucket.clone(),
         key: key.clone(),
         bytes,

@@ -13,7 +13,7 @@ use quorate_wire::Limit;
 use super::*;
 use crate::{
     message::{paxos::Ballot, ring::RingMessage},
-    node::fixture::{Fixture, moving, node, shared},
+    node::fixture::{Fixture, moving_config, node, shared},
     storage::Completion,
 };
 
@@ -21,14 +21,14 @@ fn outbox() -> Outbox {
     Outbox::new(node(1), 7)
 }
 
-fn want() -> Message {
+fn config_request() -> Message {
     let id = RpcId(0);
-    let message = RingMessage::Want;
+    let message = RingMessage::FetchConfig;
     Message::Ring { id, message }
 }
 
 /// Asks the node to vote, and counts the votes that it has sent.
-fn votes(fixture: &mut Fixture) -> usize {
+fn request_votes(fixture: &mut Fixture) -> usize {
     let epoch = RingEpoch::new(fixture.config().epoch.get() + 1);
     let ballot = Ballot {
         round: 9,
@@ -37,8 +37,8 @@ fn votes(fixture: &mut Fixture) -> usize {
     };
     let id = RpcId(0);
     let message = RingMessage::Prepare { epoch, ballot };
-    fixture.hear(2, Message::Ring { id, message });
-    let votes = fixture.take(|message| match message {
+    fixture.receive(2, Message::Ring { id, message });
+    let votes = fixture.take_sent(|message| match message {
         Message::Ring {
             message: RingMessage::Voted { .. },
             ..
@@ -52,7 +52,7 @@ fn votes(fixture: &mut Fixture) -> usize {
 fn effects_leave_in_the_order_in_which_they_were_caused() {
     let mut out = outbox();
     out.event(Event::Ready);
-    out.send(node(2), Class::Control, want());
+    out.send(node(2), TrafficClass::Control, config_request());
     out.persist(Vec::new(), Continuation::Nothing);
     assert!(matches!(out.poll_output(), Some(Output::Event(_))));
     assert!(matches!(out.poll_output(), Some(Output::Send { .. })));
@@ -63,7 +63,7 @@ fn effects_leave_in_the_order_in_which_they_were_caused() {
 #[test]
 fn a_message_to_the_node_itself_stays_inside() {
     let mut out = outbox();
-    out.send(node(1), Class::Control, want());
+    out.send(node(1), TrafficClass::Control, config_request());
     assert!(out.poll_output().is_none(), "the network never sees it");
     assert!(out.poll_loopback().is_some());
 }
@@ -88,11 +88,11 @@ fn a_completion_belongs_to_the_part_that_asked() {
 #[test]
 fn of_the_configurations_on_their_way_to_the_disk_the_newest_counts() {
     let mut shared = shared(3);
-    let first = moving(&shared.cluster.config, &[1, 2]);
-    let second = first.switched(|node| first.directory(node).expect("it votes"));
+    let first = moving_config(&shared.cluster.config, &[1, 2]);
+    let second = first.switch_reads(|node| first.directory(node).expect("it votes"));
     let out = &mut shared.out;
-    out.persist(Vec::new(), Continuation::Adopt(Arc::new(second)));
-    out.persist(Vec::new(), Continuation::Adopt(Arc::new(first)));
+    out.persist(Vec::new(), Continuation::AdoptConfig(Arc::new(second)));
+    out.persist(Vec::new(), Continuation::AdoptConfig(Arc::new(first)));
     let newest = out.config_being_stored().expect("two are being written");
     assert_eq!(newest.phase, Phase::Switched);
 }
@@ -101,13 +101,13 @@ fn of_the_configurations_on_their_way_to_the_disk_the_newest_counts() {
 fn a_copy_that_may_not_count_yet_is_reported_later() {
     let mut out = outbox();
     let durable = true;
-    out.delay_ack(OpHandle(1), Done::Stored { durable });
+    out.delay_ack(OpHandle(1), JobResult::Stored { durable });
     assert!(out.poll_notice().is_none());
     out.release_delayed_acks();
-    let told = out.poll_notice();
+    let notice = out.poll_notice();
     assert!(matches!(
-        told,
-        Some((OpHandle(1), Notice::Local(Done::Stored { .. })))
+        notice,
+        Some((OpHandle(1), Notice::JobDone(JobResult::Stored { .. })))
     ));
 }
 
@@ -115,12 +115,12 @@ fn a_copy_that_may_not_count_yet_is_reported_later() {
 fn a_copy_that_is_quarantined_before_it_counted_has_failed() {
     let mut out = outbox();
     let durable = true;
-    out.delay_ack(OpHandle(1), Done::Stored { durable });
+    out.delay_ack(OpHandle(1), JobResult::Stored { durable });
     out.fail_delayed_acks(Limit::Quarantining);
-    let told = out.poll_notice();
+    let notice = out.poll_notice();
     assert!(matches!(
-        told,
-        Some((OpHandle(1), Notice::Local(Done::Refused(_))))
+        notice,
+        Some((OpHandle(1), Notice::JobDone(JobResult::Refused(_))))
     ));
     out.release_delayed_acks();
     assert!(out.poll_notice().is_none(), "it is reported once");
@@ -130,23 +130,23 @@ fn a_copy_that_is_quarantined_before_it_counted_has_failed() {
 fn a_vote_that_finds_no_room_on_the_disk_is_not_sent() {
     let mut fixture = Fixture::new(3);
     fixture.is_disk_full = true;
-    assert_eq!(votes(&mut fixture), 0);
+    assert_eq!(request_votes(&mut fixture), 0);
     fixture.is_disk_full = false;
-    assert_eq!(votes(&mut fixture), 1, "the proposer asks again");
+    assert_eq!(request_votes(&mut fixture), 1, "the proposer asks again");
 }
 
 #[test]
 fn after_a_failure_of_the_store_nothing_is_acknowledged() {
     let mut fixture = Fixture::new(3);
     fixture.hold_disk();
-    assert_eq!(votes(&mut fixture), 0);
+    assert_eq!(request_votes(&mut fixture), 0);
     let failed = Completion::Failed {
         ticket: Ticket(0),
         reason: "fsync".to_owned(),
     };
     fixture.node.handle_completion(fixture.now, failed);
     fixture.release_disk();
-    assert_eq!(votes(&mut fixture), 0);
+    assert_eq!(request_votes(&mut fixture), 0);
     assert!(
         fixture.node.poll_timeout().is_none(),
         "the process has to end"

@@ -4,16 +4,16 @@
 //! for the credentials that they serve.
 
 use quorate_gossip::Instant;
-use quorate_wire::{AccessReply, AccessRequest, ErrorBody, Response, Timed};
+use quorate_wire::{AccessReply, AccessRequest, ErrorBody, Response, WithTimeout};
 
-use super::define::{Definition, serving_nodes};
+use super::define::{ConfigChange, serving_nodes};
 use crate::{
     cluster::access::check_self_revocation,
     message::{Principal, call::ListCredentials},
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        survey::survey,
+        survey::poll_nodes,
     },
 };
 
@@ -22,19 +22,19 @@ pub(crate) fn on_request(
     cx: &mut Cx<'_>,
     origin: Origin,
     principal: &Principal,
-    request: Timed<AccessRequest>,
-) -> Result<Option<(Definition, Instant)>, ErrorBody> {
+    request: WithTimeout<AccessRequest>,
+) -> Result<Option<(ConfigChange, Instant)>, ErrorBody> {
     let deadline = cx.cluster.deadline(request.timeout_ms);
     match request.action {
         AccessRequest::List => {
             let until = deadline.min(cx.now.mono + cx.limits.status_wait);
             let nodes = serving_nodes(cx);
-            survey(cx, origin, nodes, &ListCredentials, until, list_response);
+            poll_nodes(cx, origin, nodes, &ListCredentials, until, list_response);
             Ok(None)
         }
         AccessRequest::Change(change) => {
             check_self_revocation(principal, &change)?;
-            Ok(Some((Definition::Access(change), deadline)))
+            Ok(Some((ConfigChange::Access(change), deadline)))
         }
     }
 }

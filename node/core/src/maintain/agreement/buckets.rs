@@ -2,7 +2,7 @@
 //!
 //! A node proposes bucket changes one at a time, on top of the latest agreed cluster configuration. If Paxos
 //! chooses another configuration instead, the node proposes the change again. Some changes wait until a
-//! ring change has ended: see `Definition::needs_stable_ring`.
+//! ring change has ended: see `ConfigChange::needs_stable_ring`.
 //!
 //! Not decided here: when a change is complete (`define`), and how a node that was away learns of
 //! it (`reports`, like any other configuration).
@@ -11,12 +11,12 @@ use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, Phase, RingEpoch};
 use quorate_wire::{
     AccessChange, BucketChange, BucketInfo, BucketRequest, Cause, ErrorBody, ErrorCode, Response,
-    Timed, bulk_load::LoadChange,
+    WithTimeout, bulk_load::LoadChange,
 };
 
 use super::{
     Agreement,
-    define::{DefineOp, Definition, Outcome, catalogue_to_change, next_epoch},
+    define::{ConfigChangeOp, ConfigChange, ChangeResult, catalogue_to_change, next_epoch},
     finalize,
     floors::catalogue_for_epoch,
 };
@@ -34,8 +34,8 @@ use crate::{
 pub(crate) fn on_request(
     cx: &mut Cx<'_>,
     origin: Origin,
-    request: Timed<BucketRequest>,
-) -> Result<Option<(Definition, Instant)>, ErrorBody> {
+    request: WithTimeout<BucketRequest>,
+) -> Result<Option<(ConfigChange, Instant)>, ErrorBody> {
     let catalogue = &cx.cluster.catalogue;
     match request.action {
         BucketRequest::List => cx.reply(origin, Response::Buckets(catalogue.list())),
@@ -44,12 +44,12 @@ pub(crate) fn on_request(
             let mut info = (*bucket.info).clone();
             info.id = Some(bucket.id.0);
             info.version_bound =
-                Some(catalogue.version_bound(next_epoch(cx), cx.guessed_time_ms()));
+                Some(catalogue.version_bound(next_epoch(cx), cx.estimated_time_ms()));
             cx.reply(origin, Response::Bucket(info));
         }
         BucketRequest::Change { name, change } => {
             let deadline = cx.cluster.deadline(request.timeout_ms);
-            return Ok(Some((Definition::Bucket { name, change }, deadline)));
+            return Ok(Some((ConfigChange::Bucket { name, change }, deadline)));
         }
     }
     Ok(None)
@@ -65,24 +65,24 @@ pub(crate) fn propose_waiting_change(
 ) {
     let is_stable = cx.cluster.config.phase == Phase::Stable;
     while !agreement.is_proposing() {
-        let waiting = operations.handles_of_type::<DefineOp>().into_iter();
+        let waiting = operations.handles_of_type::<ConfigChangeOp>().into_iter();
         let waiting = waiting.filter_map(|key| {
-            let (definition, deadline) = operations.get::<DefineOp>(key)?.unproposed_change()?;
-            let is_due = is_stable || !definition.needs_stable_ring(cx);
-            is_due.then(|| (key, definition.clone(), deadline))
+            let (config_change, deadline) = operations.get::<ConfigChangeOp>(key)?.unproposed_change()?;
+            let is_due = is_stable || !config_change.needs_stable_ring(cx);
+            is_due.then(|| (key, config_change.clone(), deadline))
         });
-        let Some((key, definition, deadline)) = { waiting }.next() else {
+        let Some((key, config_change, deadline)) = { waiting }.next() else {
             return;
         };
-        let proposal = match &definition {
-            Definition::Bucket { name, change } => {
+        let proposal = match &config_change {
+            ConfigChange::Bucket { name, change } => {
                 plan_bucket_change(cx, voters(cx), key, name, change)
             }
-            Definition::Stopped { bucket, epoch } => plan_confirmed_stop(cx, bucket, *epoch),
-            Definition::Access(change) => plan_access_change(cx, voters(cx), change),
-            Definition::Version { raised } => finalize::plan(cx, raised),
+            ConfigChange::WritesStopped { bucket, epoch } => plan_confirmed_stop(cx, bucket, *epoch),
+            ConfigChange::Access(change) => plan_access_change(cx, voters(cx), change),
+            ConfigChange::Version { raised } => finalize::plan(cx, raised),
         };
-        let Some(op) = operations.get::<DefineOp>(key) else {
+        let Some(op) = operations.get::<ConfigChangeOp>(key) else {
             return;
         };
         match proposal {
@@ -104,8 +104,8 @@ pub(crate) fn resolve_pending_changes(
     operations: &mut Operations,
     config: &ClusterConfig,
 ) {
-    for key in operations.handles_of_type::<DefineOp>() {
-        if let Some(op) = operations.get::<DefineOp>(key)
+    for key in operations.handles_of_type::<ConfigChangeOp>() {
+        if let Some(op) = operations.get::<ConfigChangeOp>(key)
             && op.on_config_adopted(cx, config)
         {
             // This node stores a configuration before adopting it, so it has the new buckets on disk.
@@ -122,7 +122,7 @@ fn plan_bucket_change(
     handle: OpHandle,
     name: &str,
     change: &BucketChange,
-) -> Result<(ClusterConfig, Outcome), ErrorBody> {
+) -> Result<(ClusterConfig, ChangeResult), ErrorBody> {
     // In a minority, the catalogue may be outdated, so it cannot prove that something is missing. Report
     // what already exists even there, because applications create their buckets at every start.
     let majority = check_majority(voters, "buckets");
@@ -145,14 +145,14 @@ fn plan_bucket_change(
         BucketChange::Load(change) => next.change_loads(me, name, change, next_epoch(cx))?,
     };
     if matches!(change, BucketChange::Load(LoadChange::Begin { .. })) {
-        next.keep_pending_stop(name, &cx.cluster.catalogue);
+        next.inherit_write_stop(name, &cx.cluster.catalogue);
     }
     majority?;
     // Another node may propose the same change. Put the request's id into the configuration's
     // note, to tell afterwards whose proposal was chosen.
-    let note = format!("bucket {name}: {} (request {:x})", change.verb(), handle.0);
-    let config = config_with(cx, &next, note);
-    Ok((config, Outcome::Bucket(Box::new(info))))
+    let note = format!("bucket {name}: {} (request {:x})", change.cli_command(), handle.0);
+    let config = config_with_catalogue(cx, &next, note);
+    Ok((config, ChangeResult::Bucket(Box::new(info))))
 }
 
 /// The configuration that applies the requested change to the current table of access.
@@ -160,12 +160,12 @@ fn plan_access_change(
     cx: &Cx<'_>,
     voters: VotersUp,
     change: &AccessChange,
-) -> Result<(ClusterConfig, Outcome), ErrorBody> {
-    let next = cx.cluster.access.changed(change)?;
+) -> Result<(ClusterConfig, ChangeResult), ErrorBody> {
+    let next = cx.cluster.access.with_change(change)?;
     check_majority(voters, "access")?;
     Ok((
         cx.cluster.config.with_access(next.to_bytes()),
-        Outcome::Access,
+        ChangeResult::Access,
     ))
 }
 
@@ -174,34 +174,34 @@ fn plan_confirmed_stop(
     cx: &Cx<'_>,
     bucket: &BucketInfo,
     epoch: RingEpoch,
-) -> Result<(ClusterConfig, Outcome), ErrorBody> {
+) -> Result<(ClusterConfig, ChangeResult), ErrorBody> {
     let mut next = catalogue_for_epoch(cx, next_epoch(cx));
     let name = &bucket.name;
-    let mut info = next.confirm_stop(name, epoch)?;
+    let mut info = next.confirm_writes_stopped(name, epoch)?;
     // A client whose load was taken over meanwhile must not get the new owner's ticket.
     let ticket = |info: &BucketInfo| info.open_load().map(|load| load.ticket);
     if ticket(&info) != ticket(bucket) {
         info.clone_from(bucket);
     }
     let note = format!("bucket {name}: all nodes have confirmed epoch {epoch}");
-    let config = cx.cluster.config.defining(next.to_bytes().into(), note);
-    Ok((config, Outcome::Bucket(Box::new(info))))
+    let config = cx.cluster.config.with_buckets(next.to_bytes().into(), note);
+    Ok((config, ChangeResult::Bucket(Box::new(info))))
 }
 
 /// Returns the next configuration, with this catalogue. A ring change keeps its own note.
-pub(super) fn config_with(cx: &Cx<'_>, catalogue: &Catalogue, mut note: String) -> ClusterConfig {
+pub(super) fn config_with_catalogue(cx: &Cx<'_>, catalogue: &Catalogue, mut note: String) -> ClusterConfig {
     let config = &cx.cluster.config;
     if config.phase != Phase::Stable {
         note.clone_from(&config.note);
     }
-    config.defining(catalogue.to_bytes().into(), note)
+    config.with_buckets(catalogue.to_bytes().into(), note)
 }
 
-fn check_majority(voters: VotersUp, what: &str) -> Result<(), ErrorBody> {
+fn check_majority(voters: VotersUp, subject: &str) -> Result<(), ErrorBody> {
     let VotersUp { up, all } = voters;
     if !voters.is_majority() {
         let message =
-            format!("{up} of {all} members are up, but a majority is needed to change {what}");
+            format!("{up} of {all} members are up, but a majority is needed to change {subject}");
         return Err(ErrorBody::new(ErrorCode::Unavailable, message)
             .with_outcome("; nothing was changed")
             .with_cause(Cause::NoMajority));

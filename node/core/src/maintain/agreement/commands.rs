@@ -8,23 +8,23 @@
 //! completes it otherwise.
 
 use quorate_gossip::Instant;
-use quorate_ring::{Change, ClusterConfig, Phase, Plan, RingEpoch};
+use quorate_ring::{Change, ClusterConfig, Phase, ChangePlan, RingEpoch};
 use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Response, RingRequest, RingStatus};
 
 use super::{
-    Agreement, Operator,
+    Agreement, OperatorRequest,
     floors::catalogue_for_epoch,
-    stage::StageOp,
+    stage::StageBroadcastOp,
     staging::{Staging, conflict, invalid},
     status::{plan_reply, ring_status},
 };
 use crate::{
-    effect::outbox::StagedWaiter,
+    effect::outbox::StagedChangesWaiter,
     maintain::{
-        lifecycle::directory::Directory,
-        reports::{Reports, VotersUp},
+        lifecycle::directory::DirectoryState,
+        reports::{ProgressReports, VotersUp},
     },
-    message::{Principal, ring::Progress},
+    message::{Principal, ring::RingChangeProgress},
     runtime::{
         context::{Cx, Origin},
         operation::Operations,
@@ -33,7 +33,7 @@ use crate::{
 
 /// A forced change skips this many epochs, because the lost majority may have used them. So its
 /// configuration replaces theirs if they return, and its fencing tokens are above theirs.
-const UNSEEN_EPOCHS: u64 = 1_000;
+const FORCED_EPOCH_SKIP: u64 = 1_000;
 
 /// One request of an operator, and the parts of the node that it borrows.
 pub(crate) struct RingCommand<'a> {
@@ -42,10 +42,10 @@ pub(crate) struct RingCommand<'a> {
     pub(crate) deadline: Instant,
     pub(crate) staging: &'a mut Staging,
     pub(crate) agreement: &'a mut Agreement,
-    pub(crate) directory: &'a mut Directory,
-    pub(crate) reports: &'a Reports,
+    pub(crate) directory: &'a mut DirectoryState,
+    pub(crate) reports: &'a ProgressReports,
     /// This node's own report.
-    pub(crate) own: &'a Progress,
+    pub(crate) own_progress: &'a RingChangeProgress,
 }
 
 impl RingCommand<'_> {
@@ -66,7 +66,7 @@ impl RingCommand<'_> {
             }
             RingRequest::Plan => {
                 let plan = self.staging.plan_ring(cx)?;
-                let reports = self.reports.with_own(cx, self.own);
+                let reports = self.reports.with_own(cx, self.own_progress);
                 let reply = plan_reply(cx, self.staging.staged(), &reports, &plan);
                 cx.reply(self.origin, Response::Plan(Box::new(reply)));
             }
@@ -80,18 +80,18 @@ impl RingCommand<'_> {
     }
 
     fn status(&self, cx: &Cx<'_>) -> RingStatus {
-        ring_status(cx, self.staging.staged(), self.reports, self.own)
+        ring_status(cx, self.staging.staged(), self.reports, self.own_progress)
     }
 
     fn broadcast_staged(&self, cx: &mut Cx<'_>, operations: &mut Operations) {
         let handle = cx.out.new_handle();
         let staged = self.staging.staged().to_bytes().into();
         let answer = self.status(cx);
-        let op = StageOp::start(cx, handle, self.origin, staged, answer, self.deadline);
+        let op = StageBroadcastOp::start(cx, handle, self.origin, staged, answer, self.deadline);
         operations.register(handle, op);
         // A member gets its own request, and stores the changes then.
         if cx.cluster.ring.member(cx.cluster.me).is_none() {
-            self.staging.store(cx, StagedWaiter::Nobody);
+            self.staging.store(cx, StagedChangesWaiter::Nobody);
         }
     }
 
@@ -118,9 +118,9 @@ impl RingCommand<'_> {
             note = format!("FORCED by {}: {note}", self.principal.name);
         }
         let uuid = |node| self.reports.directory_uuid_of(cx, self.directory, node);
-        let stable = cx.cluster.config.ended(uuid);
+        let stable = cx.cluster.config.end_change(uuid);
         let next = RingEpoch::new(stable.epoch.get() + 1);
-        let epoch = RingEpoch::new(next.get() + force.map_or(0, |_| UNSEEN_EPOCHS));
+        let epoch = RingEpoch::new(next.get() + force.map_or(0, |_| FORCED_EPOCH_SKIP));
         let mut catalogue = catalogue_for_epoch(cx, epoch);
         catalogue.set_placements(&plan.old, &plan.buckets);
         if force.is_some() {
@@ -154,7 +154,7 @@ impl RingCommand<'_> {
     fn abort(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
         let config = &cx.cluster.config;
         let uuid = |node| self.reports.directory_uuid_of(cx, self.directory, node);
-        let Some(back) = config.aborted(uuid) else {
+        let Some(aborted) = config.abort_change(uuid) else {
             let message = match config.phase {
                 Phase::Switched => {
                     "the change cannot be aborted, because reads already use the new ring. If \
@@ -168,20 +168,20 @@ impl RingCommand<'_> {
         // Drop this node's proposal to advance the ring change: it would compete with the abort.
         self.agreement.withdraw_background_proposal();
         self.check_may_propose(cx, self.reports.voters_up(cx, self.directory, config))?;
-        self.propose(cx, &back, None);
+        self.propose(cx, &aborted, None);
         Ok(())
     }
 
-    fn propose(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig, then: Option<ClusterConfig>) {
+    fn propose(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig, follow_up: Option<ClusterConfig>) {
         let origin = self.origin;
         self.agreement
-            .propose_for(cx, Operator { origin, then }, config, self.deadline);
+            .propose_for(cx, OperatorRequest { origin, follow_up }, config, self.deadline);
     }
 
     /// Refuses to complete the running ring change while a node may still read from the old owners:
     /// writes would no longer reach those owners.
-    fn check_all_switched(&self, cx: &Cx<'_>, plan: &Plan) -> Result<(), ErrorBody> {
-        let reports = self.reports.with_own(cx, self.own);
+    fn check_all_switched(&self, cx: &Cx<'_>, plan: &ChangePlan) -> Result<(), ErrorBody> {
+        let reports = self.reports.with_own(cx, self.own_progress);
         let mut behind = self.reports.participants().clone();
         behind.retain(|node| !plan.dead.contains(node) && !reports.contains_key(node));
         if cx.cluster.config.phase != Phase::Switched || behind.is_empty() {
@@ -196,11 +196,11 @@ impl RingCommand<'_> {
 
     /// Refuses a plan that adds a node that has not reported that it holds no data. A node that rejoins sets
     /// aside the records that it has not handed over yet, and they may be the only copies.
-    fn check_joiners_empty(&self, cx: &Cx<'_>, plan: &Plan) -> Result<(), ErrorBody> {
+    fn check_joiners_empty(&self, cx: &Cx<'_>, plan: &ChangePlan) -> Result<(), ErrorBody> {
         let old = &cx.cluster.ring;
-        let reports = self.reports.with_own(cx, self.own);
+        let reports = self.reports.with_own(cx, self.own_progress);
         let is_empty = |node| match reports.get(&node) {
-            Some(report) => report.clean,
+            Some(report) => report.is_cleaned_up,
             None => self.reports.is_empty_nonmember(node),
         };
         let mut members = plan.ring.members().iter();

@@ -24,13 +24,13 @@ use quorate_wire::{
 use super::floors::catalogue_for_epoch;
 use crate::{
     cluster::{buckets::Catalogue, is_ring_member},
-    message::ring::Confirm,
+    message::ring::ConfirmEpoch,
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
         operation::{Flow, Input, Operation},
-        resend::Resend,
+        resend::ResendTimer,
     },
 };
 
@@ -39,7 +39,7 @@ const ACCESS_CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A change of the cluster configuration that leaves the ring as it is.
 #[derive(Clone, Debug)]
-pub(crate) enum Definition {
+pub(crate) enum ConfigChange {
     Bucket {
         name: String,
         change: BucketChange,
@@ -50,20 +50,20 @@ pub(crate) enum Definition {
         raised: BTreeSet<NodeId>,
     },
     /// All nodes have adopted `epoch`, in which the client's change has stopped writes, and left `bucket`.
-    Stopped {
+    WritesStopped {
         bucket: Box<BucketInfo>,
         epoch: RingEpoch,
     },
 }
 
-impl Definition {
+impl ConfigChange {
     /// True if the change waits for the end of a ring change. A revocation cannot wait for hours, nor can the
     /// writers that an open load keeps out, nor a change that frees the space which the transfers need.
     pub(super) fn needs_stable_ring(&self, cx: &Cx<'_>) -> bool {
         let (name, change) = match self {
             Self::Bucket { name, change } => (name, change),
             Self::Access(_) | Self::Version { .. } => return false,
-            Self::Stopped { .. } => return true,
+            Self::WritesStopped { .. } => return true,
         };
         let catalogue = &cx.cluster.catalogue;
         match change {
@@ -124,7 +124,7 @@ pub(super) fn catalogue_to_change(cx: &Cx<'_>) -> Catalogue {
 
 /// What the answer reports if a proposal is chosen.
 #[derive(Clone, Debug)]
-pub(crate) enum Outcome {
+pub(crate) enum ChangeResult {
     Bucket(Box<BucketInfo>),
     Access,
     Version,
@@ -137,36 +137,36 @@ enum ChangeState {
     /// This node has proposed `config`, which contains the change.
     Proposed {
         config: Box<ClusterConfig>,
-        outcome: Outcome,
+        outcome: ChangeResult,
     },
     /// Paxos has chosen the change, and the nodes are adopting it.
-    Spreading {
-        outcome: Outcome,
+    Propagating {
+        outcome: ChangeResult,
         /// The epoch of the configuration that the nodes have to confirm.
         epoch: RingEpoch,
     },
 }
 
 #[derive(Debug)]
-pub(crate) struct DefineOp {
+pub(crate) struct ConfigChangeOp {
     origin: Origin,
-    definition: Definition,
+    change: ConfigChange,
     deadline: Instant,
     state: ChangeState,
-    confirmations: Gather<Confirm>,
+    confirmations: Gather<ConfirmEpoch>,
 }
 
-impl DefineOp {
+impl ConfigChangeOp {
     pub(crate) const fn new(
         handle: OpHandle,
         origin: Origin,
-        definition: Definition,
+        change: ConfigChange,
         deadline: Instant,
     ) -> Self {
         let state = ChangeState::Waiting;
         Self {
             origin,
-            definition,
+            change,
             deadline,
             state,
             confirmations: Gather::new(handle),
@@ -174,22 +174,22 @@ impl DefineOp {
     }
 
     /// Returns the change and its deadline, if the change is not proposed yet.
-    pub(crate) fn unproposed_change(&self) -> Option<(&Definition, Instant)> {
+    pub(crate) fn unproposed_change(&self) -> Option<(&ConfigChange, Instant)> {
         match self.state {
-            ChangeState::Waiting => Some((&self.definition, self.deadline)),
-            ChangeState::Proposed { .. } | ChangeState::Spreading { .. } => None,
+            ChangeState::Waiting => Some((&self.change, self.deadline)),
+            ChangeState::Proposed { .. } | ChangeState::Propagating { .. } => None,
         }
     }
 
     /// Records that this node has proposed `config` to carry out this change.
-    pub(crate) fn mark_proposed(&mut self, config: ClusterConfig, outcome: Outcome) {
+    pub(crate) fn mark_proposed(&mut self, config: ClusterConfig, outcome: ChangeResult) {
         let config = Box::new(config);
         self.state = ChangeState::Proposed { config, outcome };
     }
 
     /// Answers the client with an error, unless its own change is made already.
     pub(crate) fn refuse(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
-        if let Definition::Stopped { bucket, .. } = &self.definition {
+        if let ConfigChange::WritesStopped { bucket, .. } = &self.change {
             return cx.finish(self.origin, Response::Bucket((**bucket).clone()));
         }
         cx.fail(self.origin, error)
@@ -204,25 +204,25 @@ impl DefineOp {
         let ours = if adopted.epoch == config.epoch {
             adopted == &**config
         } else if adopted.epoch.get() == config.epoch.get() + 1 {
-            adopted.previous == config.hash()
+            adopted.previous_hash == config.hash()
         } else {
             // The adopted configuration is two or more epochs ahead, so it does not show whether
             // ours was chosen.
             return false;
         };
         if ours {
-            if matches!(outcome, Outcome::Access) {
+            if matches!(outcome, ChangeResult::Access) {
                 // Half of the time stays for the answer, which must arrive before its client gives up.
                 let left = self.deadline.since(cx.now.mono);
                 self.deadline = cx.now.mono + ACCESS_CONFIRM_TIMEOUT.min(left / 2);
             }
             let epoch = config.epoch;
             let outcome = outcome.clone();
-            self.state = ChangeState::Spreading { outcome, epoch };
+            self.state = ChangeState::Propagating { outcome, epoch };
             let nodes = self.unconfirmed_nodes(cx);
-            self.confirmations.ask_all(cx, nodes, &Confirm { epoch });
+            self.confirmations.call_all(cx, nodes, &ConfirmEpoch { epoch });
             self.confirmations
-                .set_timer(cx, Resend::every(cx.limits.replica_limit_max / 2));
+                .set_timer(cx, ResendTimer::every(cx.limits.replica_timeout_max / 2));
             return true;
         }
         self.state = ChangeState::Waiting;
@@ -243,17 +243,17 @@ impl DefineOp {
     }
 
     fn reply_if_confirmed(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let ChangeState::Spreading { outcome, epoch } = &self.state else {
+        let ChangeState::Propagating { outcome, epoch } = &self.state else {
             return self.wait();
         };
-        if let Outcome::Bucket(bucket) = outcome
+        if let ChangeResult::Bucket(bucket) = outcome
             && cx
                 .cluster
                 .catalogue
                 .has_stopped_writes_in(&bucket.name, *epoch)
             && self.unconfirmed_nodes(cx).is_empty()
         {
-            self.definition = Definition::Stopped {
+            self.change = ConfigChange::WritesStopped {
                 bucket: bucket.clone(),
                 epoch: *epoch,
             };
@@ -269,36 +269,36 @@ impl DefineOp {
         let is_up = |node| cx.cluster.is_up(node);
         let is_confirmed = is_majority && !self.unconfirmed_nodes(cx).into_iter().any(is_up);
         let response = match outcome {
-            Outcome::Bucket(info) if is_confirmed => Response::Bucket((**info).clone()),
-            Outcome::Access if is_confirmed || self.deadline <= cx.now.mono => {
+            ChangeResult::Bucket(info) if is_confirmed => Response::Bucket((**info).clone()),
+            ChangeResult::Access if is_confirmed || self.deadline <= cx.now.mono => {
                 Response::Access(Box::new(AccessReply {
                     rules: cx.cluster.access.rules().clone(),
                     in_use: Vec::new(),
                     unconfirmed: cx.cluster.names(self.unconfirmed_nodes(cx)),
                 }))
             }
-            Outcome::Version if is_confirmed => {
+            ChangeResult::Version if is_confirmed => {
                 Response::Maintenance(MaintenanceReply::Finalize(cx.cluster.version()))
             }
-            Outcome::Bucket(_) | Outcome::Access | Outcome::Version => return self.wait(),
+            ChangeResult::Bucket(_) | ChangeResult::Access | ChangeResult::Version => return self.wait(),
         };
         cx.finish(self.origin, response)
     }
 
     fn timeout_error(&self, cx: &Cx<'_>) -> ErrorBody {
-        let (what, command) = match &self.definition {
-            Definition::Bucket { name, .. } => (format!("bucket {name:?}"), "bucket show"),
-            Definition::Stopped { bucket, .. } => {
+        let (subject, command) = match &self.change {
+            ConfigChange::Bucket { name, .. } => (format!("bucket {name:?}"), "bucket show"),
+            ConfigChange::WritesStopped { bucket, .. } => {
                 (format!("bucket {:?}", bucket.name), "bucket show")
             }
-            Definition::Access(_) => ("access".to_owned(), "access list"),
-            Definition::Version { .. } => ("the cluster version".to_owned(), "cluster status"),
+            ConfigChange::Access(_) => ("access".to_owned(), "access list"),
+            ConfigChange::Version { .. } => ("the cluster version".to_owned(), "cluster status"),
         };
-        let needs_stable = self.definition.needs_stable_ring(cx);
+        let needs_stable = self.change.needs_stable_ring(cx);
         // For the owner of a load, `conflict` means that it has lost the load.
         let is_load = matches!(
-            self.definition,
-            Definition::Bucket {
+            self.change,
+            ConfigChange::Bucket {
                 change: BucketChange::Load(_),
                 ..
             }
@@ -312,14 +312,14 @@ impl DefineOp {
             ChangeState::Waiting if needs_stable && cx.cluster.config.phase != Phase::Stable => {
                 let message = format!(
                     "the ring is changing ({}), and this bucket change is not possible until \
-                     that finishes; {what} was not changed. See quorate ring transfers",
+                     that finishes; {subject} was not changed. See quorate ring transfers",
                     cx.cluster.config.phase.as_str(),
                 );
                 ErrorBody::new(busy, message)
             }
             ChangeState::Waiting => {
                 let message = format!(
-                    "concurrent configuration changes kept taking precedence; {what} was not \
+                    "concurrent configuration changes kept taking precedence; {subject} was not \
                      changed. Try again"
                 );
                 ErrorBody::new(busy, message)
@@ -327,14 +327,14 @@ impl DefineOp {
             ChangeState::Proposed { .. } => {
                 let message = format!(
                     "timed out waiting for a majority of the ring's members; the change to \
-                     {what} may still be committed. See quorate {command}"
+                     {subject} may still be committed. See quorate {command}"
                 );
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)
             }
-            ChangeState::Spreading { .. } => {
-                let silent = cx.cluster.names_with_obstacles(self.unconfirmed_nodes(cx));
+            ChangeState::Propagating { .. } => {
+                let silent = cx.cluster.names_with_conditions(self.unconfirmed_nodes(cx));
                 let message = format!(
-                    "the change to {what} is committed, but not confirmed by {silent}; those nodes \
+                    "the change to {subject} is committed, but not confirmed by {silent}; those nodes \
                      will apply it when they are reachable again"
                 );
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)
@@ -344,8 +344,8 @@ impl DefineOp {
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.deadline <= cx.now.mono {
-            if let ChangeState::Spreading {
-                outcome: Outcome::Access,
+            if let ChangeState::Propagating {
+                outcome: ChangeResult::Access,
                 ..
             } = self.state
             {
@@ -354,13 +354,13 @@ impl DefineOp {
             let error = self.timeout_error(cx);
             return self.refuse(cx, error);
         }
-        if let ChangeState::Spreading { epoch, .. } = self.state
+        if let ChangeState::Propagating { epoch, .. } = self.state
             && self.confirmations.back_off_if_due(cx)
         {
             for node in self.unconfirmed_nodes(cx) {
                 // The configuration, or the peer's request for it, may have been lost.
                 cx.send_config(node);
-                self.confirmations.ask(cx, node, Confirm { epoch });
+                self.confirmations.call(cx, node, ConfirmEpoch { epoch });
             }
         }
         // A member may have gone down meanwhile. Then fewer answers are needed.
@@ -372,16 +372,16 @@ impl DefineOp {
 pub(super) fn serving_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
     let config = &cx.cluster.config;
     let members = config
-        .concerned()
+        .members_of_both_rings()
         .into_iter()
         .filter(|node| is_ring_member(config, *node));
     members
         .chain(cx.cluster.pending_members.keys().copied())
-        .filter(|node| !cx.cluster.is_barred(*node))
+        .filter(|node| !cx.cluster.is_unadmitted(*node))
         .collect()
 }
 
-impl Operation for DefineOp {
+impl Operation for ConfigChangeOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => {
@@ -389,7 +389,7 @@ impl Operation for DefineOp {
                 self.reply_if_confirmed(cx)
             }
             Input::Timeout => self.on_timeout(cx),
-            Input::Notice(_) | Input::Cancel | Input::Replan | Input::Refresh => self.wait(),
+            Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => self.wait(),
         }
     }
 

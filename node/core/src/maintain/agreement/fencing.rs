@@ -18,7 +18,7 @@ use crate::{
         fetch::Fetch,
         hint::HintMessage,
         range::{EpochFence, RangeKind},
-        ring::{Confirm, RingMessage},
+        ring::{ConfirmEpoch, RingMessage},
         strong::StrongRequest,
     },
     runtime::{context::Cx, operation::Operations},
@@ -35,7 +35,7 @@ pub(crate) struct Fencing {
     postponed: VecDeque<(NodeId, Message)>,
     /// Peers' writes that were in progress here when this node adopted a new configuration. They must not be
     /// acknowledged if their key has moved. The value is the number of copies of the request received.
-    fenced: BTreeMap<(NodeId, RpcId), u32>,
+    fenced_writes: BTreeMap<(NodeId, RpcId), u32>,
     /// This node's messages that peers refused because they have a newer cluster configuration.
     refused: Vec<(NodeId, RpcId)>,
 }
@@ -89,7 +89,7 @@ impl Fencing {
                 return true;
             }
             Message::Ring {
-                message: RingMessage::Confirm(Confirm { epoch }),
+                message: RingMessage::Confirm(ConfirmEpoch { epoch }),
                 ..
             } if *epoch > cx.cluster.config.epoch => {
                 self.postpone_message(cx, from, message);
@@ -104,7 +104,7 @@ impl Fencing {
             | Message::FoundAbsent { .. }
             | Message::ReadRange { .. }
             | Message::RangePage { .. }
-            | Message::StaleEntries { .. }
+            | Message::StaleIndexEntries { .. }
             | Message::Watch { .. }
             | Message::Watching { .. }
             | Message::Notify { .. }
@@ -128,7 +128,7 @@ impl Fencing {
         };
         let config = &cx.cluster.config;
         if config.epoch < epoch {
-            cx.out.event(Event::Reached(Mark::RequestPostponed));
+            cx.out.event(Event::Covered(Mark::RequestPostponed));
             self.postpone_message(cx, from, message);
             return false;
         }
@@ -140,18 +140,18 @@ impl Fencing {
                 ..
             }
         );
-        let good =
+        let is_admitted =
             fence.admits(config, epoch) && (!is_fallback || is_ring_member(config, cx.cluster.me));
-        if !good {
+        if !is_admitted {
             cx.refuse_stale_epoch(from, id);
         }
-        good
+        is_admitted
     }
 
     /// Keeps a message until this node has the sender's newer configuration, and asks the sender for it.
     fn postpone_message(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) {
         if self.postponed.len().is_multiple_of(64) {
-            cx.send_ring_message(from, RpcId(0), RingMessage::Want);
+            cx.send_ring_message(from, RpcId(0), RingMessage::FetchConfig);
         }
         if self.postponed.len() < POSTPONED_MAX {
             self.postponed.push_back((from, message.clone()));
@@ -186,9 +186,9 @@ impl Fencing {
 
     /// Marks the peers' writes in progress as begun under the previous configuration.
     pub(crate) fn on_config_adopted(&mut self, cx: &Cx<'_>) {
-        self.fenced.clear();
+        self.fenced_writes.clear();
         for waiting in cx.replica.unacked_peer_writes() {
-            *self.fenced.entry(waiting).or_default() += 1;
+            *self.fenced_writes.entry(waiting).or_default() += 1;
         }
     }
 
@@ -212,20 +212,20 @@ impl Fencing {
         id: RpcId,
         record_key: &RecordKey,
     ) -> bool {
-        !self.fenced.is_empty()
+        !self.fenced_writes.is_empty()
             && self.take_fenced_write(node, id)
-            && cx.cluster.config.fences(Token::new(record_key.token))
+            && cx.cluster.config.fences_older_epochs(Token::new(record_key.token))
     }
 
     /// True if a peer's write was in progress when this node adopted the current configuration. Call
-    /// it once per answer to the write: it consumes an entry of `fenced`.
+    /// it once per answer to the write: it consumes an entry of `fenced_writes`.
     fn take_fenced_write(&mut self, node: NodeId, id: RpcId) -> bool {
-        let Some(count) = self.fenced.get_mut(&(node, id)) else {
+        let Some(count) = self.fenced_writes.get_mut(&(node, id)) else {
             return false;
         };
         *count -= 1;
         if *count == 0 {
-            self.fenced.remove(&(node, id));
+            self.fenced_writes.remove(&(node, id));
         }
         true
     }

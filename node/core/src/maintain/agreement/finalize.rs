@@ -13,19 +13,19 @@ use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId};
 use quorate_wire::{ErrorBody, ErrorCode, MaintenanceReply, Response, upgrade::check_releases};
 
-use super::define::{DefineOp, Definition, Outcome, serving_nodes};
+use super::define::{ConfigChangeOp, ConfigChange, ChangeResult, serving_nodes};
 use crate::{
-    message::call::{AskStatus, RaiseDirectory},
+    message::call::{AskStatus, RaiseDirectoryVersion},
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
         operation::{Flow, Input, Operation},
-        resend::Resend,
+        resend::ResendTimer,
     },
-    serve::admin::status::{has_left, last_to_leave},
+    serve::admin::status::{has_left, recently_departed},
 };
 
-const REPEAT: &str =
+const RETRY_ADVICE: &str =
     "Do not roll any node back. Repeat `quorate cluster finalize` when all nodes are up";
 
 /// Steps 1 and 2 of one request.
@@ -34,7 +34,7 @@ struct FinalizeOp {
     origin: Origin,
     deadline: Instant,
     releases: Gather<AskStatus>,
-    raised: Gather<RaiseDirectory>,
+    raise_calls: Gather<RaiseDirectoryVersion>,
 }
 
 /// Starts to finalize the upgrade, or responds at once if that is done.
@@ -48,11 +48,11 @@ pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin, timeout_ms: u32) {
         origin,
         deadline: cx.cluster.deadline(timeout_ms),
         releases: Gather::new(handle),
-        raised: Gather::secondary(handle),
+        raise_calls: Gather::secondary(handle),
     };
-    op.releases.ask_all(cx, required_nodes(cx), &AskStatus);
+    op.releases.call_all(cx, required_nodes(cx), &AskStatus);
     op.releases
-        .set_timer(cx, Resend::every(cx.limits.replica_limit_max / 2));
+        .set_timer(cx, ResendTimer::every(cx.limits.replica_timeout_max / 2));
     cx.spawn(handle, op);
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin, timeout_ms: u32) {
 fn required_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
     let mut nodes = serving_nodes(cx);
     nodes.retain(|node| cx.cluster.is_up(*node) || !has_left(cx.cluster, *node));
-    let former = last_to_leave(cx.cluster).map(|member| member.id);
+    let former = recently_departed(cx.cluster).map(|member| member.id);
     nodes.extend(former.filter(|node| cx.cluster.is_up(*node)));
     nodes
 }
@@ -69,19 +69,19 @@ fn required_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
 pub(super) fn plan(
     cx: &Cx<'_>,
     raised: &BTreeSet<NodeId>,
-) -> Result<(ClusterConfig, Outcome), ErrorBody> {
+) -> Result<(ClusterConfig, ChangeResult), ErrorBody> {
     let missing = cx
         .cluster
         .names(required_nodes(cx).difference(raised).copied());
     if !missing.is_empty() {
         let message = format!(
-            "finalizing has begun, but {} joined meanwhile. {REPEAT}",
+            "finalizing has begun, but {} joined meanwhile. {RETRY_ADVICE}",
             missing.join(", ")
         );
         return Err(ErrorBody::new(ErrorCode::UnknownOutcome, message));
     }
     let config = cx.cluster.config.with_version(ClusterVersion::NEWEST);
-    Ok((config, Outcome::Version))
+    Ok((config, ChangeResult::Version))
 }
 
 impl FinalizeOp {
@@ -101,32 +101,32 @@ impl FinalizeOp {
             );
             return cx.fail(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
         }
-        self.raised.ask_all(
+        self.raise_calls.call_all(
             cx,
-            self.releases.asked(),
-            &RaiseDirectory(ClusterVersion::NEWEST),
+            self.releases.called_nodes(),
+            &RaiseDirectoryVersion(ClusterVersion::NEWEST),
         );
         self.wait()
     }
 
     fn check_directories(&self, cx: &mut Cx<'_>) -> Flow {
-        if self.raised.is_complete() {
+        if self.raise_calls.is_complete() {
             let handle = cx.out.new_handle();
-            let raised = self.raised.asked().collect();
-            let op = DefineOp::new(
+            let raised = self.raise_calls.called_nodes().collect();
+            let op = ConfigChangeOp::new(
                 handle,
                 self.origin,
-                Definition::Version { raised },
+                ConfigChange::Version { raised },
                 self.deadline,
             );
             cx.spawn(handle, op);
-            return Flow::Over;
+            return Flow::Finished;
         }
         if cx.now.mono < self.deadline {
             return self.wait();
         }
-        let silent = cx.cluster.names(self.raised.pending()).join(", ");
-        let message = format!("finalizing has begun, but was not confirmed by {silent}. {REPEAT}");
+        let silent = cx.cluster.names(self.raise_calls.pending()).join(", ");
+        let message = format!("finalizing has begun, but was not confirmed by {silent}. {RETRY_ADVICE}");
         cx.fail(
             self.origin,
             ErrorBody::new(ErrorCode::UnknownOutcome, message),
@@ -138,15 +138,15 @@ impl Operation for FinalizeOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         let is_raising = self.releases.is_complete();
         match input {
-            Input::Reply(reply) if is_raising => self.raised.record_reply(cx, reply),
+            Input::Reply(reply) if is_raising => self.raise_calls.record_reply(cx, reply),
             Input::Reply(reply) => self.releases.record_reply(cx, reply),
             Input::Timeout => {
                 if self.releases.back_off_if_due(cx) {
                     self.releases.resend(cx);
-                    self.raised.resend(cx);
+                    self.raise_calls.resend(cx);
                 }
             }
-            Input::Notice(_) | Input::Cancel | Input::Replan | Input::Refresh => {
+            Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {
                 return self.wait();
             }
         }

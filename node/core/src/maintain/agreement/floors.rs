@@ -16,7 +16,7 @@ pub(crate) fn catalogue_for_epoch(cx: &Cx<'_>, epoch: RingEpoch) -> Catalogue {
     // The id of a data directory is random.
     catalogue.ensure_incarnation(xxh3_64(&cx.replica.identity().uuid.get().to_le_bytes()));
     // A forced change cannot wait until a majority has confirmed the time.
-    catalogue.advance_history(epoch, cx.guessed_time_ms());
+    catalogue.advance_history(epoch, cx.estimated_time_ms());
     catalogue
 }
 

@@ -11,7 +11,7 @@ use quorate_wire::bulk_load::LoadChange;
 
 use super::{
     Agreement,
-    buckets::config_with,
+    buckets::config_with_catalogue,
     define::{catalogue_to_change, next_epoch},
 };
 use crate::{maintain::reports::VotersUp, runtime::context::Cx};
@@ -21,7 +21,7 @@ use crate::{maintain::reports::VotersUp, runtime::context::Cx};
 pub(crate) struct Leases {
     epoch: RingEpoch,
     /// The end of each lease, by bucket, ticket and number of renewals.
-    ends: BTreeMap<(String, u64, u64), Instant>,
+    expiries: BTreeMap<(String, u64, u64), Instant>,
 }
 
 impl Leases {
@@ -50,7 +50,7 @@ impl Leases {
             .is_ok()
         {
             let note = format!("bucket {name}: an abandoned load is cancelled");
-            let config = config_with(cx, &next, note);
+            let config = config_with_catalogue(cx, &next, note);
             agreement.propose(cx, &config, None);
         }
     }
@@ -59,15 +59,15 @@ impl Leases {
     fn expired(&mut self, cx: &Cx<'_>) -> Option<(String, u64)> {
         let config = &cx.cluster.config;
         if std::mem::replace(&mut self.epoch, config.epoch) != config.epoch {
-            let before = std::mem::take(&mut self.ends);
+            let before = std::mem::take(&mut self.expiries);
             for (name, load) in cx.cluster.catalogue.open_loads() {
                 let lease = (name.clone(), load.ticket, load.renewals);
                 let new_end = cx.now.mono + Duration::from_millis(load.lease_ms.into());
                 let end = before.get(&lease).copied().unwrap_or(new_end);
-                self.ends.insert(lease, end);
+                self.expiries.insert(lease, end);
             }
         }
-        let ((name, ticket, _), _) = self.ends.iter().find(|(_, end)| **end <= cx.now.mono)?;
+        let ((name, ticket, _), _) = self.expiries.iter().find(|(_, end)| **end <= cx.now.mono)?;
         Some((name.clone(), *ticket))
     }
 }

@@ -9,26 +9,26 @@ use quorate_gossip::Instant;
 use quorate_wire::{ErrorBody, ErrorCode, Response, RingStatus};
 
 use crate::{
-    message::call::StoreStaged,
+    message::call::StoreStagedChanges,
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
         operation::{Flow, Input, Operation},
-        resend::Resend,
+        resend::ResendTimer,
     },
 };
 
 /// Sends the staged ring changes to all members.
 #[derive(Debug)]
-pub(crate) struct StageOp {
+pub(crate) struct StageBroadcastOp {
     origin: Origin,
     answer: RingStatus,
-    stored: Gather<StoreStaged>,
+    store_calls: Gather<StoreStagedChanges>,
     deadline: Instant,
 }
 
-impl StageOp {
+impl StageBroadcastOp {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
         handle: OpHandle,
@@ -38,29 +38,29 @@ impl StageOp {
         deadline: Instant,
     ) -> Self {
         let members = cx.cluster.ring.members().iter().map(|member| member.id);
-        let mut stored = Gather::new(handle);
-        stored.ask_all(cx, members, &StoreStaged(staged));
-        stored.set_timer(cx, Resend::every(cx.limits.replica_limit_max / 2));
+        let mut store_calls = Gather::new(handle);
+        store_calls.call_all(cx, members, &StoreStagedChanges(staged));
+        store_calls.set_timer(cx, ResendTimer::every(cx.limits.replica_timeout_max / 2));
         Self {
             origin,
             answer,
-            stored,
+            store_calls,
             deadline,
         }
     }
 
     fn is_complete(&self, cx: &Cx<'_>) -> bool {
-        let is_majority = |count| 2 * count > self.stored.asked().count();
-        let up = self.stored.asked().filter(|node| cx.cluster.is_up(*node));
-        let is_enough = is_majority(self.stored.answers().count()) || !is_majority(up.count());
-        is_enough && !self.stored.pending().any(|node| cx.cluster.is_up(node))
+        let is_majority = |count| 2 * count > self.store_calls.called_nodes().count();
+        let up = self.store_calls.called_nodes().filter(|node| cx.cluster.is_up(*node));
+        let is_enough = is_majority(self.store_calls.answers().count()) || !is_majority(up.count());
+        is_enough && !self.store_calls.pending().any(|node| cx.cluster.is_up(node))
     }
 
     fn timed_out(&self, cx: &mut Cx<'_>) -> Flow {
         let message = format!(
             "the staged changes were not confirmed by {}, but may still propagate. Run the same \
              command again",
-            cx.cluster.names_with_obstacles(self.stored.pending()),
+            cx.cluster.names_with_conditions(self.store_calls.pending()),
         );
         cx.fail(
             self.origin,
@@ -69,13 +69,13 @@ impl StageOp {
     }
 }
 
-impl Operation for StageOp {
+impl Operation for StageBroadcastOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Reply(reply) => self.stored.record_reply(cx, reply),
+            Input::Reply(reply) => self.store_calls.record_reply(cx, reply),
             Input::Timeout if self.deadline <= cx.now.mono => return self.timed_out(cx),
-            Input::Timeout => self.stored.resend_if_due(cx),
-            Input::Notice(_) | Input::Cancel | Input::Replan | Input::Refresh => {}
+            Input::Timeout => self.store_calls.resend_if_due(cx),
+            Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {}
         }
         if !self.is_complete(cx) {
             return self.wait();
@@ -87,6 +87,6 @@ impl Operation for StageOp {
     }
 
     fn wait(&self) -> Flow {
-        self.stored.wait(self.deadline)
+        self.store_calls.wait(self.deadline)
     }
 }

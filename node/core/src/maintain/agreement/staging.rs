@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use quorate_ring::{
-    Change, ClusterConfig, Member, NodeId, NodeUuid, Phase, Plan, PlanError, RingEpoch, Staged,
+    Change, ClusterConfig, Member, NodeId, NodeUuid, Phase, ChangePlan, PlanError, RingEpoch, StagedChanges,
 };
 use quorate_wire::{ErrorBody, ErrorCode, StagedChange};
 use xxhash_rust::xxh3::xxh3_64;
@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     effect::{
         event::Event,
-        outbox::{Continuation, StagedWaiter},
+        outbox::{Continuation, StagedChangesWaiter},
     },
     message::{RpcId, ring::RingMessage},
     runtime::context::Cx,
@@ -23,17 +23,17 @@ use crate::{
 /// This node's copy of the staged ring changes.
 #[derive(Debug)]
 pub(crate) struct Staging {
-    staged: Staged,
+    staged: StagedChanges,
 }
 
 impl Staging {
-    pub(crate) fn new(stored: Option<Staged>, epoch: RingEpoch) -> Self {
-        let current = stored.filter(|staged| epoch <= staged.base());
-        let staged = current.unwrap_or_else(|| Staged::new(epoch));
+    pub(crate) fn new(stored: Option<StagedChanges>, epoch: RingEpoch) -> Self {
+        let current = stored.filter(|staged| epoch <= staged.base_epoch());
+        let staged = current.unwrap_or_else(|| StagedChanges::new(epoch));
         Self { staged }
     }
 
-    pub(crate) const fn staged(&self) -> &Staged {
+    pub(crate) const fn staged(&self) -> &StagedChanges {
         &self.staged
     }
 
@@ -45,7 +45,7 @@ impl Staging {
     /// Adds an operator's change to the staged ring changes. On an error, stages no part of it.
     pub(super) fn stage(&mut self, cx: &Cx<'_>, change: &StagedChange) -> Result<(), ErrorBody> {
         let changes = resolve_staged_change(cx, change)?;
-        if cx.cluster.config.phase != Phase::Stable && !gives_up_lost_nodes(cx, change) {
+        if cx.cluster.config.phase != Phase::Stable && !removes_lost_nodes(cx, change) {
             return Err(change_in_progress(cx));
         }
         let mut next = self.staged.clone();
@@ -77,7 +77,7 @@ impl Staging {
         self.staged.clear(cx.cluster.me);
     }
 
-    pub(super) fn plan_ring(&self, cx: &Cx<'_>) -> Result<Plan, ErrorBody> {
+    pub(super) fn plan_ring(&self, cx: &Cx<'_>) -> Result<ChangePlan, ErrorBody> {
         if cx.cluster.config.phase != Phase::Stable && self.staged.changes().next().is_none() {
             return Err(change_in_progress(cx));
         }
@@ -93,35 +93,35 @@ impl Staging {
     }
 
     pub(crate) fn merge(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, bytes: &Bytes) {
-        let Ok(theirs) = Staged::from_bytes(bytes) else {
+        let Ok(theirs) = StagedChanges::from_bytes(bytes) else {
             return cx
                 .out
-                .event(Event::Unreadable("a peer's staged ring changes"));
+                .event(Event::UnreadableMetadata("a peer's staged ring changes"));
         };
         let changed = self.staged.merge(&theirs);
         if id != RpcId(0) {
-            self.store(cx, StagedWaiter::Peer(from, id));
+            self.store(cx, StagedChangesWaiter::Peer(from, id));
         } else if changed {
-            self.store(cx, StagedWaiter::Nobody);
+            self.store(cx, StagedChangesWaiter::Nobody);
         }
     }
 
-    pub(super) fn store(&self, cx: &mut Cx<'_>, waiter: StagedWaiter) {
+    pub(super) fn store(&self, cx: &mut Cx<'_>, waiter: StagedChangesWaiter) {
         let write = Write::meta(META_STAGED_KEY, self.staged.to_bytes().into());
-        cx.out.persist(vec![write], Continuation::Staged(waiter));
+        cx.out.persist(vec![write], Continuation::ChangesStaged(waiter));
     }
 
     /// Confirms to the waiting node, if any, that the staged changes are on disk.
-    pub(crate) fn on_stored(&self, cx: &mut Cx<'_>, waiter: StagedWaiter) {
-        if let StagedWaiter::Peer(node, id) = waiter {
-            cx.send_ring_message(node, id, RingMessage::StagedIs(self.hash()));
+    pub(crate) fn on_stored(&self, cx: &mut Cx<'_>, waiter: StagedChangesWaiter) {
+        if let StagedChangesWaiter::Peer(node, id) = waiter {
+            cx.send_ring_message(node, id, RingMessage::StagedAck(self.hash()));
         }
     }
 
     /// Carries the staged changes over to the configuration that has just replaced `before`, or drops them.
     pub(crate) fn on_config_adopted(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
-        if self.staged.base() < config.epoch {
-            let staged = std::mem::replace(&mut self.staged, Staged::new(config.epoch));
+        if self.staged.base_epoch() < config.epoch {
+            let staged = std::mem::replace(&mut self.staged, StagedChanges::new(config.epoch));
             // Keep the operator's staged ring changes if the ring itself is unchanged, or if they
             // were staged during the ring change that has just ended.
             let stays = match before.phase {
@@ -131,12 +131,12 @@ impl Staging {
                     if *config == before.with_access(config.access.clone())
                         || *config == before.with_version(config.version)
                         || *config
-                            == before.defining(config.buckets.clone(), before.note.clone()) =>
+                            == before.with_buckets(config.buckets.clone(), before.note.clone()) =>
                 {
                     true
                 }
                 Phase::Moving | Phase::Switched => {
-                    config.phase == Phase::Stable && config.previous == before.hash()
+                    config.phase == Phase::Stable && config.previous_hash == before.hash()
                 }
             };
             if stays {
@@ -147,18 +147,18 @@ impl Staging {
 }
 
 /// Plans the staged changes, starting from the ring that currently serves reads.
-fn plan(cx: &Cx<'_>, staged: &Staged) -> Result<Plan, PlanError> {
-    if staged.base() != cx.cluster.config.epoch {
-        return Err(PlanError::Nothing);
+fn plan(cx: &Cx<'_>, staged: &StagedChanges) -> Result<ChangePlan, PlanError> {
+    if staged.base_epoch() != cx.cluster.config.epoch {
+        return Err(PlanError::NothingStaged);
     }
-    let stable = cx.cluster.config.ended(|_| NodeUuid::ANY);
+    let stable = cx.cluster.config.end_change(|_| NodeUuid::ANY);
     let staged = staged.clone().rebased(stable.epoch);
-    Plan::new(&stable, &staged, cx.cluster.catalogue.by_name())
+    ChangePlan::new(&stable, &staged, cx.cluster.catalogue.placements_by_name())
 }
 
 /// True if a change may be part of giving up lost nodes, which an operator may do during another change. The
 /// last member of a site can be removed only after the buckets have left that site.
-fn gives_up_lost_nodes(cx: &Cx<'_>, change: &StagedChange) -> bool {
+fn removes_lost_nodes(cx: &Cx<'_>, change: &StagedChange) -> bool {
     let ring = &cx.cluster.ring;
     let is_down = |site| {
         ring.members_in(site)

@@ -1,30 +1,30 @@
 //! Describes a plan, and the progress of a ring change, to an operator.
 
 use litemap::LiteMap;
-use quorate_ring::{Change, Move, NodeId, Phase, Plan, Staged};
+use quorate_ring::{Change, ReplicaMove, NodeId, Phase, ChangePlan, StagedChanges};
 use quorate_wire::{BucketInfo, PlanMove, PlanNode, RingPlan, RingStatus, TransferRow};
 
 use super::warnings::{PlanWarnings, quorum_changes, replica_bytes, site_losses};
 use crate::{
     cluster::is_ring_member,
     maintain::{
-        reports::Reports,
+        reports::ProgressReports,
         transfer::{plan::participants, stall},
     },
-    message::ring::Progress,
+    message::ring::RingChangeProgress,
     runtime::context::Cx,
 };
 
 /// The state of the ring, the staged changes, and the progress of every member.
 pub(crate) fn ring_status(
     cx: &Cx<'_>,
-    staged: &Staged,
-    peers: &Reports,
-    own: &Progress,
+    staged: &StagedChanges,
+    peers: &ProgressReports,
+    own: &RingChangeProgress,
 ) -> RingStatus {
     let config = &cx.cluster.config;
     let reports = peers.with_own(cx, own);
-    let mut nodes = config.concerned();
+    let mut nodes = config.members_of_both_rings();
     // Leave out a node that has left the ring and reported that it holds no data: it may be
     // switched off, and nothing waits for it.
     let is_gone = |node| !is_ring_member(config, node) && peers.is_empty_nonmember(node);
@@ -40,13 +40,13 @@ pub(crate) fn ring_status(
             done: report.done,
             total: report.total,
             bytes: report.bytes,
-            clean: report.clean,
+            clean: report.is_cleaned_up,
             progress: report.job,
-            obstacle: cx.cluster.obstacle(node),
+            obstacle: cx.cluster.blocking_condition(node),
             unreachable_source: report
                 .unreachable_source
                 .map(|source| cx.cluster.name(source)),
-            waits_for: report.stall.map(|found| stall::describe(cx.cluster, found)),
+            waits_for: report.stall.map(|cause| stall::describe(cx.cluster, cause)),
         }
     });
     RingStatus {
@@ -61,9 +61,9 @@ pub(crate) fn ring_status(
 
 pub(super) fn plan_reply(
     cx: &Cx<'_>,
-    staged: &Staged,
-    reports: &LiteMap<NodeId, Progress>,
-    plan: &Plan,
+    staged: &StagedChanges,
+    reports: &LiteMap<NodeId, RingChangeProgress>,
+    plan: &ChangePlan,
 ) -> RingPlan {
     let config = &cx.cluster.config;
     let name = |node: NodeId| {
@@ -77,7 +77,7 @@ pub(super) fn plan_reply(
         to: name(step.to),
         bytes: bytes(step.from),
     });
-    let count = |hit: &dyn Fn(&Move) -> bool| {
+    let count = |hit: &dyn Fn(&ReplicaMove) -> bool| {
         let hits = plan.moves.iter().filter(|step| hit(step)).count();
         u32::try_from(hits).unwrap_or(u32::MAX)
     };
@@ -85,8 +85,8 @@ pub(super) fn plan_reply(
         .old
         .sites()
         .chain(plan.ring.sites())
-        .any(|site| site != plan.old.home());
-    let nodes = plan.held.iter().map(|(node, (before, after))| PlanNode {
+        .any(|site| site != plan.old.home_site());
+    let nodes = plan.replicas_per_node.iter().map(|(node, (before, after))| PlanNode {
         name: name(*node),
         site: Some(cx.cluster.site_of(*node).to_owned())
             .filter(|_| has_sites)
@@ -116,10 +116,10 @@ pub(super) fn plan_reply(
         partitions: plan.ring.partitions().count(),
         moves: moves.collect(),
         nodes: nodes.collect(),
-        balance_before_ppm: ppm(plan.balance.0),
-        balance_after_ppm: ppm(plan.balance.1),
+        balance_before_ppm: ppm(plan.imbalance.0),
+        balance_after_ppm: ppm(plan.imbalance.1),
         moved_share_ppm: ppm(plan.moved_share),
-        minimum_share_ppm: ppm(plan.minimum_share),
+        minimum_share_ppm: ppm(plan.min_moved_share),
         quorums: quorum_changes(&cx.cluster.catalogue.list(), &buckets, plan),
         site_losses: site_losses(&plan.ring, &buckets),
         under_replicated: plan.under_replicated,
@@ -128,7 +128,7 @@ pub(super) fn plan_reply(
 }
 
 /// The warnings of the plan, and those about nodes that are down, unhealthy or short of space.
-fn plan_warnings(cx: &Cx<'_>, reports: &LiteMap<NodeId, Progress>, plan: &Plan) -> Vec<String> {
+fn plan_warnings(cx: &Cx<'_>, reports: &LiteMap<NodeId, RingChangeProgress>, plan: &ChangePlan) -> Vec<String> {
     let placements = cx.cluster.catalogue.placements();
     let mut members = participants(&plan.old, &plan.ring, &placements);
     members.retain(|node| !plan.dead.contains(node));
@@ -150,8 +150,8 @@ fn plan_warnings(cx: &Cx<'_>, reports: &LiteMap<NodeId, Progress>, plan: &Plan) 
         let note = &config.note;
         warnings.push(format!("this aborts the ring change in progress: {note}"));
     }
-    let rebuilt = plan.held.keys().copied();
-    let rebuilt = rebuilt.filter(|node| config.suspends(*node) && !plan.dead.contains(node));
+    let rebuilt = plan.replicas_per_node.keys().copied();
+    let rebuilt = rebuilt.filter(|node| config.is_suspended(*node) && !plan.dead.contains(node));
     warnings.extend(cx.cluster.names(rebuilt).iter().map(|name| {
         format!(
             "{name} is being rebuilt, and this change would pause the rebuild: consider \
@@ -161,14 +161,14 @@ fn plan_warnings(cx: &Cx<'_>, reports: &LiteMap<NodeId, Progress>, plan: &Plan) 
     warnings.extend(
         members
             .iter()
-            .filter_map(|&node| plan_warnings.obstacle_warning(node, cx.cluster.obstacle(node)?)),
+            .filter_map(|&node| plan_warnings.health_warning(node, cx.cluster.blocking_condition(node)?)),
     );
     warnings.extend(plan_warnings.warnings());
     warnings
 }
 
 /// Returns the buckets as they are after a plan.
-fn planned_buckets(cx: &Cx<'_>, plan: &Plan) -> Vec<BucketInfo> {
+fn planned_buckets(cx: &Cx<'_>, plan: &ChangePlan) -> Vec<BucketInfo> {
     let mut catalogue = cx.cluster.catalogue.clone();
     catalogue.set_placements(&plan.ring, &plan.buckets);
     catalogue.list()

@@ -30,8 +30,8 @@ const RESEND_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a voter waits for its accepted value to be chosen before proposing it itself.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout of a proposal for which no client waits.
-const TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest pause of a preempted proposer. It leaves time for further ballots within `TIMEOUT`.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest pause of a preempted proposer. It leaves time for further ballots within `PROPOSAL_TIMEOUT`.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// A cluster's timers of voting grow with each further this many voters, up to `SLOWDOWN_MAX` times.
@@ -58,7 +58,7 @@ struct Proposal {
     retry_at: Instant,
     needs_ballot: bool,
     /// True if the proposer waits for its turn after it was preempted.
-    yields: bool,
+    yields_to_rivals: bool,
     deadline: Instant,
 }
 
@@ -103,12 +103,12 @@ impl Voting {
         let voters = cx.cluster.config.voters.iter().map(|voter| voter.node);
         let voters: Vec<NodeId> = voters.collect();
         let quorum = quorum(cx, voters.len());
-        let until = deadline.unwrap_or_else(|| cx.now.mono + scaled(cx, TIMEOUT));
+        let until = deadline.unwrap_or_else(|| cx.now.mono + scaled_timeout(cx, PROPOSAL_TIMEOUT));
         self.proposal = Some(Proposal {
             proposer: Proposer::new(epoch.get(), voters, quorum, value, own),
             retry_at: cx.now.mono,
             needs_ballot: true,
-            yields: deadline.is_none() && cx.cluster.is_large(),
+            yields_to_rivals: deadline.is_none() && cx.cluster.is_large(),
             deadline: until.max(cx.now.mono + RESEND_INTERVAL),
         });
         self.send_if_due(cx);
@@ -122,7 +122,7 @@ impl Voting {
             if std::mem::take(&mut proposal.needs_ballot) {
                 self.round = self.round.max(proposal.proposer.begin_ballot().round);
             }
-            let interval = scaled(cx, RESEND_INTERVAL);
+            let interval = scaled_timeout(cx, RESEND_INTERVAL);
             proposal.retry_at = cx.now.mono + (interval + cx.jitter(interval));
             send_ballot(cx, &proposal.proposer);
         }
@@ -194,8 +194,8 @@ impl Voting {
                 proposal.needs_ballot = true;
                 let backoff = backoff(cx);
                 let mut pause = cx.jitter(backoff);
-                if proposal.yields {
-                    pause += wait_for_turn(cx);
+                if proposal.yields_to_rivals {
+                    pause += turn_delay(cx);
                 }
                 proposal.retry_at = cx.now.mono + pause;
             }
@@ -241,11 +241,11 @@ impl Voting {
     }
 
     /// Returns the accepted value, if it was not chosen in time and this node should propose it.
-    pub(super) fn orphan(&self, cx: &Cx<'_>) -> Option<&Bytes> {
+    pub(super) fn orphaned_value(&self, cx: &Cx<'_>) -> Option<&Bytes> {
         let value = self.accepted().filter(|_| !self.is_proposing())?;
         // All voters have accepted at about the same time. In a large cluster, they take turns.
         let turn = if cx.cluster.is_large() {
-            wait_for_turn(cx)
+            turn_delay(cx)
         } else {
             Duration::ZERO
         };
@@ -260,7 +260,7 @@ impl Voting {
     /// True once `delay` and the turns of the earlier voters have passed since the first call.
     pub(super) fn await_turn(&mut self, cx: &Cx<'_>, delay: Duration) -> bool {
         let since = *self.waiting_since.get_or_insert(cx.now.mono);
-        since + (wait_for_turn(cx) + scaled(cx, delay)) <= cx.now.mono
+        since + (turn_delay(cx) + scaled_timeout(cx, delay)) <= cx.now.mono
     }
 
     pub(super) const fn cancel_turn(&mut self) {
@@ -304,8 +304,8 @@ fn send_ballot(cx: &mut Cx<'_>, proposer: &Proposer) {
 /// other voters to intersect every majority.
 fn quorum(cx: &Cx<'_>, voters: usize) -> usize {
     let majority = voters / 2 + 1;
-    let is_one = cx.cluster.config.directory(cx.cluster.me).is_some();
-    if is_one && voters != 1 && cx.must_rebuild() {
+    let is_voter = cx.cluster.config.directory(cx.cluster.me).is_some();
+    if is_voter && voters != 1 && cx.must_rebuild() {
         voters - majority + 1
     } else {
         majority
@@ -314,18 +314,18 @@ fn quorum(cx: &Cx<'_>, voters: usize) -> usize {
 
 /// Returns a timer of voting for this cluster's size. A ballot costs every voter a connection and a write to
 /// its disk. In a large cluster under load, rivals would begin ballots faster than one can end.
-fn scaled(cx: &Cx<'_>, time: Duration) -> Duration {
+fn scaled_timeout(cx: &Cx<'_>, time: Duration) -> Duration {
     let slowdown = cx.cluster.config.voters.len().div_ceil(VOTERS_PER_SLOWDOWN);
     time * u32::try_from(slowdown).map_or(SLOWDOWN_MAX, |times| times.clamp(1, SLOWDOWN_MAX))
 }
 
 /// Returns how long this node leaves a proposal that any voter could make to the voters before it.
-fn wait_for_turn(cx: &Cx<'_>) -> Duration {
+fn turn_delay(cx: &Cx<'_>) -> Duration {
     let voters = &cx.cluster.config.voters;
     let mut up = voters.iter().filter(|voter| cx.cluster.is_up(voter.node));
     let rank = up.position(|voter| voter.node == cx.cluster.me);
     let rank = u32::try_from(rank.unwrap_or(voters.len())).unwrap_or(u32::MAX);
-    scaled(cx, Duration::from_secs(1)).saturating_mul(rank)
+    scaled_timeout(cx, Duration::from_secs(1)).saturating_mul(rank)
 }
 
 /// Returns the bound of a preempted proposer's random pause. A ballot needs two undisturbed round trips, and
@@ -335,5 +335,5 @@ fn backoff(cx: &Cx<'_>) -> Duration {
     let voters = cx.cluster.config.voters.iter().map(|voter| voter.node);
     let remote = voters.filter(|node| cx.cluster.is_in_remote_site(*node));
     let round_trips: Duration = remote.map(|node| cx.cluster.gossip.round_trip(node)).sum();
-    scaled(cx, (RESEND_INTERVAL + round_trips * 3).min(BACKOFF_MAX))
+    scaled_timeout(cx, (RESEND_INTERVAL + round_trips * 3).min(BACKOFF_MAX))
 }

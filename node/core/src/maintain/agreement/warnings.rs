@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 
 use litemap::LiteMap;
-use quorate_ring::{NodeId, Partition, Placement, Plan, Ring, Token};
+use quorate_ring::{NodeId, Partition, Placement, ChangePlan, Ring, Token};
 use quorate_wire::{BucketInfo, ConditionKind};
 
 use crate::{
-    cluster::buckets::REPLICAS,
-    message::ring::Progress,
+    cluster::buckets::DEFAULT_REPLICAS,
+    message::ring::RingChangeProgress,
     model::{
         quorum::{Quorum, QuorumSettings, Threshold},
         versions::mode::{self, Protocol},
@@ -21,23 +21,23 @@ use crate::{
 /// The facts that the warnings are based on.
 pub(super) struct PlanWarnings<'a> {
     pub(super) old: &'a Ring,
-    pub(super) plan: &'a Plan,
+    pub(super) plan: &'a ChangePlan,
     pub(super) buckets: &'a [BucketInfo],
     /// The participants of the change that are down and not declared dead.
     pub(super) down: BTreeSet<NodeId>,
-    pub(super) reports: &'a LiteMap<NodeId, Progress>,
+    pub(super) reports: &'a LiteMap<NodeId, RingChangeProgress>,
     pub(super) name: &'a dyn Fn(NodeId) -> String,
 }
 
 /// Estimates the bytes of one replica of a partition, from the disk usage that its holder reported.
 pub(super) fn replica_bytes(
-    plan: &Plan,
-    reports: &LiteMap<NodeId, Progress>,
+    plan: &ChangePlan,
+    reports: &LiteMap<NodeId, RingChangeProgress>,
     holder: NodeId,
 ) -> u64 {
     let disk = reports.get(&holder).map_or(0, |report| report.disk_bytes);
-    let held = plan.held.get(&holder).map_or(0, |held| held.0);
-    disk / held.max(1)
+    let partitions = plan.replicas_per_node.get(&holder).map_or(0, |partitions| partitions.0);
+    disk / partitions.max(1)
 }
 
 /// Names the kinds of request that fail in this bucket without a write quorum.
@@ -53,11 +53,11 @@ fn requests_needing_w(bucket: &BucketInfo) -> &'static str {
 pub(super) fn quorum_changes(
     before: &[BucketInfo],
     after: &[BucketInfo],
-    plan: &Plan,
+    plan: &ChangePlan,
 ) -> Vec<String> {
     let describe = |bucket: &BucketInfo, ring: &Ring| {
         let settings = QuorumSettings::of(bucket);
-        let sites = ring.counts(bucket.placement());
+        let sites = ring.site_counts(bucket.placement());
         let smaller =
             sites.filter(|(_, n)| *n < bucket.n && mode::of(bucket).has_tunable_quorums());
         let mut parts = vec![settings.to_string()];
@@ -103,7 +103,7 @@ pub(super) fn site_losses(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
         ];
         let kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
         let mut lost: Vec<_> = kinds
-            .map(|(what, names)| format!("{what} {}", names.join(", ")))
+            .map(|(affected, names)| format!("{affected} {}", names.join(", ")))
             .collect();
         if has_the_majority {
             lost.push("the quorum for ring and bucket changes".to_owned());
@@ -152,7 +152,7 @@ impl PlanWarnings<'_> {
         });
         let lost = counted.filter(|(count, ..)| *count != 0);
         lost.map(|(count, placement, names)| {
-            let placement = self.old.describe(placement);
+            let placement = self.old.describe_placement(placement);
             format!(
                 "all keys in {count} of {all} partitions are lost in these buckets with {placement}: {names}"
             )
@@ -178,35 +178,35 @@ impl PlanWarnings<'_> {
 
     /// Warns about nodes that get more data than they have room for.
     fn disk_space_warnings(&self) -> Vec<String> {
-        let mut gets: LiteMap<NodeId, u64> = LiteMap::new();
+        let mut incoming: LiteMap<NodeId, u64> = LiteMap::new();
         for step in &self.plan.moves {
-            *gets.entry(step.to).or_default() += replica_bytes(self.plan, self.reports, step.from);
+            *incoming.entry(step.to).or_default() += replica_bytes(self.plan, self.reports, step.from);
         }
         let free = |node: &NodeId| self.reports.get(node).map_or(0, |report| report.disk_free);
         // Old copies are deleted only after the ring change, and the storage engine needs spare space.
-        let tight = gets
+        let tight = incoming
             .into_iter()
             .filter(|(node, bytes)| free(node) != 0 && free(node) < bytes + bytes / 4);
         tight
             .map(|(node, bytes)| {
                 let name = (self.name)(node);
-                let has = free(&node) >> 20;
-                let gets = bytes >> 20;
+                let free_mib = free(&node) >> 20;
+                let incoming = bytes >> 20;
                 format!(
-                    "{name} will receive about {gets} MiB and has {has} MiB free: lower its weight"
+                    "{name} will receive about {incoming} MiB and has {free_mib} MiB free: lower its weight"
                 )
             })
             .collect()
     }
 
     /// Warns about a participant with this health condition, unless the change does not suffer from it.
-    pub(super) fn obstacle_warning(&self, node: NodeId, obstacle: ConditionKind) -> Option<String> {
+    pub(super) fn health_warning(&self, node: NodeId, condition: ConditionKind) -> Option<String> {
         let name = (self.name)(node);
-        if obstacle != ConditionKind::DiskFull {
+        if condition != ConditionKind::DiskFull {
             return Some(format!(
                 "{name} is unhealthy ({}): the change waits until it recovers, unless it is removed \
                  with --dead",
-                obstacle.summary()
+                condition.summary()
             ));
         }
         self.plan.moves.iter().any(|step| step.to == node).then(|| {
@@ -232,7 +232,7 @@ impl PlanWarnings<'_> {
         let count = |ring: &Ring| ring.members().len();
         let old = count(self.old);
         let new = count(&self.plan.ring);
-        let is_small = |bucket: &&BucketInfo| usize::from(bucket.n) < new.min(REPLICAS.into());
+        let is_small = |bucket: &&BucketInfo| usize::from(bucket.n) < new.min(DEFAULT_REPLICAS.into());
         let small = self.buckets.iter().filter(is_small);
         let named = small.map(|bucket| format!("{} (n={})", bucket.name, bucket.n));
         let named: Vec<String> = named.collect();
@@ -256,8 +256,8 @@ impl PlanWarnings<'_> {
                 Quorum::for_site(Threshold::of_writes(bucket), ring, partition, bucket, site)
             };
             // No client writes in a site that is declared lost.
-            let is_away = |node| self.down.contains(&node) || self.plan.dead.contains(&node);
-            new.sites().any(|site| !quorum(site).can_be_met(is_away))
+            let is_down = |node| self.down.contains(&node) || self.plan.dead.contains(&node);
+            new.sites().any(|site| !quorum(site).can_be_met(is_down))
         };
         let mut warnings = Vec::new();
         for bucket in self.buckets {
@@ -267,10 +267,10 @@ impl PlanWarnings<'_> {
             });
             let short = short.count();
             if short != 0 {
-                let what = requests_needing_w(bucket);
+                let affected = requests_needing_w(bucket);
                 let name = &bucket.name;
                 warnings.push(format!(
-                    "{what} of bucket {name} fail in {short} partitions while data moves: they \
+                    "{affected} of bucket {name} fail in {short} partitions while data moves: they \
                      need w={w} from both the old and the new owners"
                 ));
             }
@@ -281,7 +281,7 @@ impl PlanWarnings<'_> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::{Change, ClusterConfig, Member, Partitions, Staged};
+    use quorate_ring::{Change, ClusterConfig, Member, Partitions, StagedChanges};
 
     use super::*;
 
@@ -291,19 +291,19 @@ mod tests {
 
     fn warnings(down: &[&str], free: u64, w: u8) -> Vec<String> {
         let join = [("n1", Change::Join(member("n4")))];
-        warnings_of(join, down, free, w)
+        warnings_for_changes(join, down, free, w)
     }
 
-    fn warnings_of<const CHANGES: usize>(
+    fn warnings_for_changes<const CHANGES: usize>(
         changes: [(&str, Change); CHANGES],
         down: &[&str],
         free: u64,
         w: u8,
     ) -> Vec<String> {
-        warnings_for((3, w), changes, down, free)
+        warnings_for_quorum((3, w), changes, down, free)
     }
 
-    fn warnings_for<const CHANGES: usize>(
+    fn warnings_for_quorum<const CHANGES: usize>(
         (n, w): (u8, u8),
         changes: [(&str, Change); CHANGES],
         down: &[&str],
@@ -313,16 +313,16 @@ mod tests {
         let members = names.map(member).to_vec();
         let ring = Ring::founding(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
         let config = ClusterConfig::founding(ring);
-        let mut staged = Staged::new(config.epoch);
+        let mut staged = StagedChanges::new(config.epoch);
         for (name, change) in changes {
             staged.stage(NodeId::of_name(name), change);
         }
-        let plan = Plan::new(&config, &staged, Placement::new(3)).unwrap();
+        let plan = ChangePlan::new(&config, &staged, Placement::new(3)).unwrap();
         let report = |name: &str| {
-            let progress = Progress {
+            let progress = RingChangeProgress {
                 disk_bytes: 160 << 20,
                 disk_free: free,
-                ..Progress::default()
+                ..RingChangeProgress::default()
             };
             (NodeId::of_name(name), progress)
         };
@@ -355,45 +355,45 @@ mod tests {
     #[test]
     fn quorums_shrink_with_the_ring() {
         let leave = ["n2", "n3"].map(|name| (name, Change::Leave(name.to_owned())));
-        assert!(warnings_of(leave, &[], 1 << 40, 3).is_empty());
+        assert!(warnings_for_changes(leave, &[], 1 << 40, 3).is_empty());
     }
 
     #[test]
     fn keys_without_another_replica_are_lost_with_their_node() {
         let remove = || [("n1", Change::Remove("n1".to_owned()))];
-        let found = warnings_for((1, 1), remove(), &["n1"], 1 << 40);
+        let lines = warnings_for_quorum((1, 1), remove(), &["n1"], 1 << 40);
         assert!(
-            found[0].starts_with("all keys in ") && found[0].ends_with("with n=1: b"),
-            "{found:?}"
+            lines[0].starts_with("all keys in ") && lines[0].ends_with("with n=1: b"),
+            "{lines:?}"
         );
-        let found = warnings_for((3, 1), remove(), &["n1"], 1 << 40);
-        assert!(!found.iter().any(|line| line.contains("lost")), "{found:?}");
+        let lines = warnings_for_quorum((3, 1), remove(), &["n1"], 1 << 40);
+        assert!(!lines.iter().any(|line| line.contains("lost")), "{lines:?}");
     }
 
     #[test]
     fn a_bucket_that_stays_small_is_named() {
         let join = || [("n1", Change::Join(member("n4")))];
-        let found = warnings_for((1, 1), join(), &[], 1 << 40);
-        assert!(found[0].contains("b (n=1)"), "{found:?}");
-        assert!(warnings_for((3, 1), join(), &[], 1 << 40).is_empty());
+        let lines = warnings_for_quorum((1, 1), join(), &[], 1 << 40);
+        assert!(lines[0].contains("b (n=1)"), "{lines:?}");
+        assert!(warnings_for_quorum((3, 1), join(), &[], 1 << 40).is_empty());
     }
 
     #[test]
     fn a_disk_that_is_too_small_is_named() {
-        let found = warnings(&[], 130 << 20, 2);
-        assert_eq!(found.len(), 1, "{found:?}");
-        assert!(found[0].starts_with("n4 will receive about 120 MiB and has 130 MiB free"));
+        let lines = warnings(&[], 130 << 20, 2);
+        assert_eq!(lines.len(), 1, "{lines:?}");
+        assert!(lines[0].starts_with("n4 will receive about 120 MiB and has 130 MiB free"));
     }
 
     #[test]
     fn who_is_down_holds_it_up_and_quorums_that_need_it_fail() {
-        let found = warnings(&["n2"], 1 << 40, 2);
-        assert_eq!(found.len(), 1, "{found:?}");
-        assert!(found[0].starts_with("n2 is down"));
-        let found = warnings(&["n2"], 1 << 40, 3);
+        let lines = warnings(&["n2"], 1 << 40, 2);
+        assert_eq!(lines.len(), 1, "{lines:?}");
+        assert!(lines[0].starts_with("n2 is down"));
+        let lines = warnings(&["n2"], 1 << 40, 3);
         assert!(
-            found[1].contains("bucket b fail in 12 partitions"),
-            "{found:?}"
+            lines[1].contains("bucket b fail in 12 partitions"),
+            "{lines:?}"
         );
     }
 }

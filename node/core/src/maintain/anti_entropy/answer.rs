@@ -7,17 +7,17 @@
 use quorate_ring::{NodeId, Placement};
 
 use super::layout::batch_limits;
-use super::merger::{Merger, SentRecord};
-use super::trees::Trees;
+use super::merger::{RecordMerger, SentRecord};
+use super::trees::TreeContext;
 use crate::{
-    effect::outbox::Purpose,
-    maintain::anti_entropy::merkle::leaves::{LeafScan, Wanted},
+    effect::outbox::ScanPurpose,
+    maintain::anti_entropy::merkle::leaves::{LeafScan, LeafScanMode},
     message::{
-        Class, Message, ReplicaState, RpcId,
-        anti_entropy::{BatchLimits, Branch, Differing, KeyRange, TreeMessage, TreeReadiness},
+        TrafficClass, Message, ReplicaState, RpcId,
+        anti_entropy::{BatchLimits, SubtreeHash, DifferingSubtree, KeyRange, TreeMessage, TreeReadiness},
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, Done, Held, Job},
+    replica::{Caller, JobResult, LocalRecord, Job},
     runtime::context::Cx,
     storage::{RecordKey, ScanResult, Ticket},
 };
@@ -27,7 +27,7 @@ use crate::{
 pub(super) struct PendingAnswer {
     pub(super) from: NodeId,
     pub(super) rpc: RpcId,
-    making: PendingWork,
+    work: PendingWork,
 }
 
 #[derive(Debug)]
@@ -38,30 +38,30 @@ enum PendingWork {
     },
     Pull {
         unread: std::vec::IntoIter<RecordKey>,
-        open: usize,
+        pending_reads: usize,
         /// How many more bytes of records the answer may have.
-        room: usize,
+        bytes_left: usize,
         records: Vec<(RecordKey, ReplicaState, GcEpoch)>,
     },
-    Push(Merger),
+    Push(RecordMerger),
 }
 
 /// Returns the subtrees whose local hashes differ from the peer's.
 pub(super) fn differing_subtrees(
-    trees: &Trees<'_>,
+    trees: &TreeContext<'_>,
     from: NodeId,
     placement: Placement,
-    branches: &[Branch],
+    branches: &[SubtreeHash],
 ) -> TreeMessage {
-    let domain = trees.layout.shared_leaves((from, placement));
+    let shared = trees.shared_ranges.shared_leaves((from, placement));
     let trie = trees.forest.trie(placement);
     let depth = trees.forest.depth();
-    let sum = |prefix| trie.map_or(0, |trie| trie.sum_within(depth.span(prefix), domain));
+    let sum = |prefix| trie.map_or(0, |trie| trie.sum_within(depth.leaf_range(prefix), shared));
     let differing = branches
         .iter()
-        .take(BatchLimits::FAR.branches)
+        .take(BatchLimits::CROSS_SITE.branches)
         .filter(|branch| sum(branch.prefix) != branch.sum)
-        .map(|branch| Differing {
+        .map(|branch| DifferingSubtree {
             prefix: branch.prefix,
             sums: depth.children(branch.prefix).map(sum).collect(),
         });
@@ -72,7 +72,7 @@ pub(super) fn differing_subtrees(
 }
 
 pub(super) fn send(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: TreeMessage) {
-    cx.out.send(to, Class::Bulk, Message::Tree { id, body });
+    cx.out.send(to, TrafficClass::Bulk, Message::Tree { id, body });
 }
 
 impl PendingAnswer {
@@ -80,38 +80,38 @@ impl PendingAnswer {
     /// both own.
     pub(super) fn start_leaf_scan(
         cx: &mut Cx<'_>,
-        trees: &Trees<'_>,
+        trees: &TreeContext<'_>,
         (from, rpc): (NodeId, RpcId),
         placement: Placement,
         leaves: Vec<u32>,
         range: KeyRange,
-        wanted: Wanted,
+        mode: LeafScanMode,
     ) -> Option<Self> {
-        let domain = trees.layout.shared_leaves((from, placement));
+        let shared = trees.shared_ranges.shared_leaves((from, placement));
         let ours = |leaf: &u32| {
-            let at = domain.partition_point(|span| span.end <= *leaf);
-            domain.get(at).is_some_and(|span| span.first <= *leaf)
+            let at = shared.partition_point(|span| span.end <= *leaf);
+            shared.get(at).is_some_and(|span| span.first <= *leaf)
         };
         let mut leaves: Vec<u32> = leaves.into_iter().filter(ours).collect();
-        leaves.truncate(BatchLimits::FAR.leaves);
+        leaves.truncate(BatchLimits::CROSS_SITE.leaves);
         let ticket = cx.out.new_ticket();
         let (scan, command) = LeafScan::start(
             ticket,
             (trees.forest.depth(), placement),
             leaves,
             range,
-            wanted,
+            mode,
             trees.sections,
         );
         let Some(command) = command else {
             send(cx, from, rpc, leaf_scan_reply(scan));
             return None;
         };
-        cx.out.scan(Purpose::Trees, command);
+        cx.out.scan(ScanPurpose::Trees, command);
         Some(Self {
             from,
             rpc,
-            making: PendingWork::Leaves {
+            work: PendingWork::Leaves {
                 ticket,
                 scan: Box::new(scan),
             },
@@ -125,57 +125,57 @@ impl PendingAnswer {
         rpc: RpcId,
         mut record_keys: Vec<RecordKey>,
     ) -> Self {
-        record_keys.truncate(BatchLimits::FAR.batch_keys);
-        let making = PendingWork::Pull {
+        record_keys.truncate(BatchLimits::CROSS_SITE.batch_keys);
+        let work = PendingWork::Pull {
             unread: record_keys.into_iter(),
-            open: 0,
-            room: batch_limits(cx.cluster, from).batch_bytes,
+            pending_reads: 0,
+            bytes_left: batch_limits(cx.cluster, from).batch_bytes,
             records: Vec::new(),
         };
-        Self { from, rpc, making }
+        Self { from, rpc, work }
     }
 
     /// Returns the answer to a peer that has sent these records.
     pub(super) fn for_push(from: NodeId, rpc: RpcId, records: Vec<SentRecord>) -> Self {
-        let mut merger = Merger::default();
+        let mut merger = RecordMerger::default();
         merger.waiting = records.into();
-        let making = PendingWork::Push(merger);
-        Self { from, rpc, making }
+        let work = PendingWork::Push(merger);
+        Self { from, rpc, work }
     }
 
     /// Records the result of reading or merging one record for this answer.
-    pub(super) fn on_job_done(&mut self, record_key: &RecordKey, done: Done, gc_epoch: GcEpoch) {
-        match &mut self.making {
+    pub(super) fn on_job_done(&mut self, record_key: &RecordKey, done: JobResult, gc_epoch: GcEpoch) {
+        match &mut self.work {
             PendingWork::Pull {
-                open,
-                room,
+                pending_reads,
+                bytes_left,
                 records,
                 ..
             } => {
-                *open = open.saturating_sub(1);
+                *pending_reads = pending_reads.saturating_sub(1);
                 let state = match done {
-                    Done::Read(Held::Present(stored)) => {
+                    JobResult::Read(LocalRecord::Present(stored)) => {
                         ReplicaState::Present(stored.bytes.clone())
                     }
-                    Done::Read(Held::Absent) => ReplicaState::Absent,
-                    Done::Read(Held::Unreadable) => ReplicaState::Unreadable,
-                    Done::Refused(_)
-                    | Done::Stored { .. }
-                    | Done::GcRequest(_)
-                    | Done::Strong(_)
-                    | Done::Coordinated { .. } => return,
+                    JobResult::Read(LocalRecord::Absent) => ReplicaState::Absent,
+                    JobResult::Read(LocalRecord::Unreadable) => ReplicaState::Unreadable,
+                    JobResult::Refused(_)
+                    | JobResult::Stored { .. }
+                    | JobResult::GcStarted(_)
+                    | JobResult::Strong(_)
+                    | JobResult::Coordinated { .. } => return,
                 };
                 let size = match &state {
                     ReplicaState::Present(bytes) => bytes.len(),
-                    ReplicaState::Absent | ReplicaState::Known | ReplicaState::Unreadable => 0,
+                    ReplicaState::Absent | ReplicaState::NotModified | ReplicaState::Unreadable => 0,
                 };
                 // Leave out records that exceed the answer's size limit; the peer asks for them again.
                 // The first record is always included.
-                if records.is_empty() || size <= *room {
-                    *room = room.saturating_sub(size);
+                if records.is_empty() || size <= *bytes_left {
+                    *bytes_left = bytes_left.saturating_sub(size);
                     records.push((record_key.clone(), state, gc_epoch));
                 } else {
-                    *room = 0;
+                    *bytes_left = 0;
                 }
             }
             PendingWork::Push(merger) => {
@@ -190,12 +190,12 @@ impl PendingAnswer {
     pub(super) fn on_page_scanned(
         &mut self,
         cx: &mut Cx<'_>,
-        trees: &mut Trees<'_>,
+        trees: &mut TreeContext<'_>,
         ticket: Ticket,
         items: ScanResult<'_>,
         more: bool,
     ) -> Option<bool> {
-        let PendingWork::Leaves { ticket: own, scan } = &mut self.making else {
+        let PendingWork::Leaves { ticket: own, scan } = &mut self.work else {
             return None;
         };
         if *own != ticket {
@@ -215,26 +215,26 @@ impl PendingAnswer {
             }
             return Some(true);
         };
-        cx.out.scan(Purpose::Trees, command);
+        cx.out.scan(ScanPurpose::Trees, command);
         Some(false)
     }
 
     /// Submits the next slice of jobs for `task`, if the last one is done. Returns true if none is left.
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>, task: u64) -> bool {
-        match &mut self.making {
+        match &mut self.work {
             PendingWork::Leaves { .. } => false,
             PendingWork::Pull {
-                unread, open, room, ..
+                unread, pending_reads, bytes_left, ..
             } => {
-                if *open == 0 && *room > 0 {
-                    cx.together(|cx| {
-                        for record_key in unread.by_ref().take(cx.limits.slice_keys()) {
-                            *open += 1;
-                            cx.submit_for(Caller::Tree(task), &record_key, Job::Read);
+                if *pending_reads == 0 && *bytes_left > 0 {
+                    cx.batch_jobs(|cx| {
+                        for record_key in unread.by_ref().take(cx.limits.keys_per_slice()) {
+                            *pending_reads += 1;
+                            cx.submit_for(Caller::AntiEntropy(task), &record_key, Job::Read);
                         }
                     });
                 }
-                *open == 0
+                *pending_reads == 0
             }
             PendingWork::Push(merger) => {
                 merger.advance(cx, self.from, task);
@@ -244,17 +244,17 @@ impl PendingAnswer {
     }
 
     pub(super) fn into_message(self) -> TreeMessage {
-        match self.making {
+        match self.work {
             PendingWork::Leaves { scan, .. } => leaf_scan_reply(*scan),
             PendingWork::Pull { records, .. } => TreeMessage::Pulled { records },
-            PendingWork::Push(Merger { failed, .. }) => TreeMessage::Pushed { failed },
+            PendingWork::Push(RecordMerger { failed, .. }) => TreeMessage::Pushed { failed },
         }
     }
 }
 
 fn leaf_scan_reply(scan: LeafScan) -> TreeMessage {
-    if let Wanted::Sums(..) = scan.wanted {
-        let chunks = scan.chunks.iter().filter(|_| !scan.blind);
+    if let LeafScanMode::Sums(..) = scan.mode {
+        let chunks = scan.chunks.iter().filter(|_| !scan.is_incomplete);
         let sums = chunks.map(|(_, sum)| *sum).collect();
         return TreeMessage::Chunks { sums };
     }
@@ -263,6 +263,6 @@ fn leaf_scan_reply(scan: LeafScan) -> TreeMessage {
         // records, which repairs them.
         entries: scan.entries,
         more: scan.more,
-        blind: scan.blind,
+        is_incomplete: scan.is_incomplete,
     }
 }

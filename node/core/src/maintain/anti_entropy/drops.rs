@@ -8,66 +8,66 @@
 use bytes::Bytes;
 use quorate_gossip::Instant;
 
-use super::merkle::forest::Forest;
+use super::merkle::forest::MerkleForest;
 use crate::{
-    effect::{event::Event, outbox::Purpose},
+    effect::{event::Event, outbox::ScanPurpose},
     model::key::successor,
-    replica::{Caller, Done, Job},
-    runtime::{context::Cx, derived::BACKOFF, governor::Work},
-    storage::{Bounds, BucketId, Command, RecordKey, ScanResult, Table, Ticket},
+    replica::{Caller, JobResult, Job},
+    runtime::{context::Cx, derived::BACKOFF, governor::BackgroundJob},
+    storage::{ScanBounds, BucketId, Command, RecordKey, ScanResult, Table, Ticket},
 };
 
 /// The task id of the replica jobs that delete records. Merkle tree comparisons use other ids.
-pub(crate) const DROP_TASK: u64 = u64::MAX;
+pub(crate) const DELETE_TASK_ID: u64 = u64::MAX;
 const PAGE_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug)]
-enum Awaited {
-    Time(Instant),
+enum DeletionPhase {
+    Paused(Instant),
     /// `is_final` if an empty page proves that the bucket is empty for good.
     Page {
         ticket: Ticket,
         is_final: bool,
     },
-    Deletes {
-        open: usize,
+    Deleting {
+        pending: usize,
         is_refused: bool,
     },
 }
 
 /// The deletion of one bucket's records.
 #[derive(Debug)]
-struct Deletion {
+struct BucketDeletion {
     bucket: BucketId,
     /// The store key at which the next page begins.
-    from: Bytes,
-    awaits: Awaited,
-    page_began: Instant,
+    next_key: Bytes,
+    phase: DeletionPhase,
+    page_started_at: Instant,
     deleted: u64,
 }
 
 /// Empties the dropped buckets, one after the other.
 #[derive(Debug, Default)]
-pub(crate) struct Drops(Option<Deletion>);
+pub(crate) struct BucketDeleter(Option<BucketDeletion>);
 
-impl Drops {
+impl BucketDeleter {
     /// When the next page is due. A new deletion begins at any call of [`on_timeout`](Self::on_timeout).
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        match self.0.as_ref()?.awaits {
-            Awaited::Time(due) => Some(due),
-            Awaited::Page { .. } | Awaited::Deletes { .. } => None,
+        match self.0.as_ref()?.phase {
+            DeletionPhase::Paused(due) => Some(due),
+            DeletionPhase::Page { .. } | DeletionPhase::Deleting { .. } => None,
         }
     }
 
     /// Requests the next page from the store, if that is due.
-    pub(crate) fn on_timeout(&mut self, cx: &mut Cx<'_>, forest: &Forest) {
+    pub(crate) fn on_timeout(&mut self, cx: &mut Cx<'_>, forest: &MerkleForest) {
         let now = cx.now.mono;
         if self.0.is_none() {
-            self.0 = forest.next_dropped_bucket().map(|bucket| Deletion {
+            self.0 = forest.next_dropped_bucket().map(|bucket| BucketDeletion {
                 bucket,
-                from: Bytes::new(),
-                awaits: Awaited::Time(now),
-                page_began: now,
+                next_key: Bytes::new(),
+                phase: DeletionPhase::Paused(now),
+                page_started_at: now,
                 deleted: 0,
             });
         }
@@ -77,21 +77,21 @@ impl Drops {
         };
         let ticket = cx.out.new_ticket();
         // A job from before the drop may still store a record. Later ones are refused.
-        let is_final = deletion.from.is_empty() && !cx.replica.has_jobs_in(deletion.bucket);
-        deletion.awaits = Awaited::Page { ticket, is_final };
-        deletion.page_began = now;
-        let bounds = Bounds {
-            only: Some(deletion.bucket),
-            ..Bounds::new(
-                deletion.from.clone(),
+        let is_final = deletion.next_key.is_empty() && !cx.replica.has_jobs_in(deletion.bucket);
+        deletion.phase = DeletionPhase::Page { ticket, is_final };
+        deletion.page_started_at = now;
+        let bounds = ScanBounds {
+            only_bucket: Some(deletion.bucket),
+            ..ScanBounds::new(
+                deletion.next_key.clone(),
                 Bytes::new(),
-                cx.limits.slice_keys(),
+                cx.limits.keys_per_slice(),
                 PAGE_BYTES,
             )
         };
         let table = Table::Objects;
         cx.out.scan(
-            Purpose::Trees,
+            ScanPurpose::Trees,
             Command::Scan {
                 ticket,
                 table,
@@ -102,39 +102,39 @@ impl Drops {
 
     /// True if the scan with this ticket reads a dropped bucket.
     pub(crate) fn is_waiting_for(&self, scan: Ticket) -> bool {
-        let awaits = self.0.as_ref().map(|deletion| deletion.awaits);
-        matches!(awaits, Some(Awaited::Page { ticket, .. }) if ticket == scan)
+        let phase = self.0.as_ref().map(|deletion| deletion.phase);
+        matches!(phase, Some(DeletionPhase::Page { ticket, .. }) if ticket == scan)
     }
 
     /// Deletes the records of a page. After the last page, the scan begins again, until it finds nothing.
     pub(crate) fn on_page_scanned(
         &mut self,
         cx: &mut Cx<'_>,
-        forest: &mut Forest,
+        forest: &mut MerkleForest,
         page: ScanResult<'_>,
         more: bool,
     ) {
         let Some(deletion) = &mut self.0 else { return };
-        let awaited = std::mem::replace(&mut deletion.awaits, Awaited::Time(cx.now.mono + BACKOFF));
+        let phase = std::mem::replace(&mut deletion.phase, DeletionPhase::Paused(cx.now.mono + BACKOFF));
         // The store replaces a damaged file by itself.
         let Ok(page) = page else { return };
         let last = page.last().filter(|_| more);
-        deletion.from = last.map(|(key, _)| successor(key)).unwrap_or_default();
+        deletion.next_key = last.map(|(key, _)| successor(key)).unwrap_or_default();
         let keys: Vec<_> = page
             .iter()
             .filter_map(|(key, _)| RecordKey::parse(key))
             .collect();
         if !keys.is_empty() {
-            deletion.awaits = Awaited::Deletes {
-                open: keys.len(),
+            deletion.phase = DeletionPhase::Deleting {
+                pending: keys.len(),
                 is_refused: false,
             };
-            cx.together(|cx| {
+            cx.batch_jobs(|cx| {
                 for key in &keys {
-                    cx.submit_for(Caller::Tree(DROP_TASK), key, Job::Remove);
+                    cx.submit_for(Caller::AntiEntropy(DELETE_TASK_ID), key, Job::Remove);
                 }
             });
-        } else if matches!(awaited, Awaited::Page { is_final: true, .. })
+        } else if matches!(phase, DeletionPhase::Page { is_final: true, .. })
             && !more
             // A scan may see a delete before the trees hear of it.
             && !cx.replica.has_jobs_in(deletion.bucket)
@@ -143,7 +143,7 @@ impl Drops {
             cx.replica
                 .forget_unowned_damage(|key| key.bucket != deletion.bucket);
             if deletion.deleted > 0 {
-                cx.out.event(Event::DroppedRemoved {
+                cx.out.event(Event::DroppedBucketsPurged {
                     records: deletion.deleted,
                 });
             }
@@ -153,26 +153,26 @@ impl Drops {
     }
 
     /// Handles the end of one delete. The next pass finds a record whose delete was refused.
-    pub(crate) fn on_job_done(&mut self, cx: &mut Cx<'_>, done: &Done) {
+    pub(crate) fn on_job_done(&mut self, cx: &mut Cx<'_>, done: &JobResult) {
         let Some(deletion) = &mut self.0 else { return };
-        let Awaited::Deletes { open, is_refused } = &mut deletion.awaits else {
+        let DeletionPhase::Deleting { pending, is_refused } = &mut deletion.phase else {
             return;
         };
-        if matches!(done, Done::Stored { .. }) {
+        if matches!(done, JobResult::Stored { .. }) {
             deletion.deleted += 1;
         } else {
             *is_refused = true;
         }
-        *open -= 1;
-        if *open == 0 {
+        *pending -= 1;
+        if *pending == 0 {
             let now = cx.now.mono;
             let pause = if *is_refused {
                 BACKOFF
             } else {
                 cx.governor
-                    .pause_after_step(Work::Expiry, now.since(deletion.page_began))
+                    .pause_after_step(BackgroundJob::Expiry, now.since(deletion.page_started_at))
             };
-            deletion.awaits = Awaited::Time(now + pause);
+            deletion.phase = DeletionPhase::Paused(now + pause);
         }
     }
 }

@@ -14,21 +14,21 @@ use super::AntiEntropy;
 use crate::{
     effect::outbox::Continuation,
     runtime::context::Cx,
-    storage::{Write, metadata::Format, ring::META_AGREED_KEY},
+    storage::{Write, metadata::MetadataFormat, ring::META_SITE_SYNC_KEY},
 };
 
-const FORMAT: Format = Format {
+const FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QAGR",
     version: 1,
 };
 /// The pause between two writes.
-const PAUSE: Duration = Duration::from_secs(10);
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// For each other site, a unix time in milliseconds: all that was written before is in both sites.
 #[derive(Debug)]
 pub(crate) struct SiteLags {
-    agreed_ms: BTreeMap<String, u64>,
-    next: Instant,
+    in_sync_at_ms: BTreeMap<String, u64>,
+    next_save_at: Instant,
 }
 
 impl SiteLags {
@@ -36,8 +36,8 @@ impl SiteLags {
     pub(crate) fn new(stored: Option<&Bytes>, now: Instant) -> Self {
         let parse = |value: &Bytes| rmp_serde::from_slice(FORMAT.decode(value).ok()?).ok();
         Self {
-            agreed_ms: stored.and_then(parse).unwrap_or_default(),
-            next: now,
+            in_sync_at_ms: stored.and_then(parse).unwrap_or_default(),
+            next_save_at: now,
         }
     }
 
@@ -49,7 +49,7 @@ impl SiteLags {
         now_ms: Option<u64>,
     ) -> Vec<SiteLag> {
         for lag in &mut lags {
-            let stored = || Some(now_ms?.saturating_sub(*self.agreed_ms.get(&lag.site)?) / 1_000);
+            let stored = || Some(now_ms?.saturating_sub(*self.in_sync_at_ms.get(&lag.site)?) / 1_000);
             lag.agreed_seconds_ago = lag.agreed_seconds_ago.or_else(stored);
         }
         lags
@@ -57,29 +57,29 @@ impl SiteLags {
 
     /// Stores the lags from time to time. It needs no timer: the comparisons wake the node often enough.
     pub(crate) fn persist_if_due(&mut self, cx: &mut Cx<'_>, anti_entropy: &AntiEntropy) {
-        if cx.now.mono < self.next {
+        if cx.now.mono < self.next_save_at {
             return;
         }
-        self.next = cx.now.mono + PAUSE;
+        self.next_save_at = cx.now.mono + SAVE_INTERVAL;
         let Some(now_ms) = cx.cluster_time_ms() else {
             return;
         };
-        let mut agreed_ms = BTreeMap::new();
+        let mut in_sync_at_ms = BTreeMap::new();
         for lag in anti_entropy.site_lags(cx.cluster) {
-            let known = lag
+            let measured = lag
                 .agreed_seconds_ago
                 .map(|age| now_ms.saturating_sub((age + 1) * 1_000));
-            let at_ms = known.max(self.agreed_ms.get(&lag.site).copied());
-            agreed_ms.extend(at_ms.map(|at_ms| (lag.site, at_ms)));
+            let at_ms = measured.max(self.in_sync_at_ms.get(&lag.site).copied());
+            in_sync_at_ms.extend(at_ms.map(|at_ms| (lag.site, at_ms)));
         }
-        if agreed_ms.is_empty() || agreed_ms == self.agreed_ms {
+        if in_sync_at_ms.is_empty() || in_sync_at_ms == self.in_sync_at_ms {
             return;
         }
-        self.agreed_ms = agreed_ms;
-        let bytes = rmp_serde::to_vec(&self.agreed_ms).expect("names and numbers can be encoded");
+        self.in_sync_at_ms = in_sync_at_ms;
+        let bytes = rmp_serde::to_vec(&self.in_sync_at_ms).expect("names and numbers can be encoded");
         let value = FORMAT.encode(|out| out.extend(bytes));
         cx.out.persist(
-            vec![Write::meta(META_AGREED_KEY, value)],
+            vec![Write::meta(META_SITE_SYNC_KEY, value)],
             Continuation::Nothing,
         );
     }

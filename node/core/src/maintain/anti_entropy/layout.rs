@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use litemap::LiteMap;
 use quorate_ring::{NodeId, Partition, Placement, Ring, RingEpoch};
 
-use crate::storage::trie::{Depth, Span};
+use crate::storage::trie::{Depth, LeafRange};
 use crate::{cluster::Cluster, message::anti_entropy::BatchLimits};
 
 /// Identifies one anti-entropy relationship: a peer, and the replica count (placement) of the compared
@@ -18,12 +18,12 @@ pub(super) type PairKey = (NodeId, Placement);
 
 /// For each peer and each replica count (placement), the token ranges that this node and the peer both own.
 #[derive(Debug, Default)]
-pub(super) struct Layout {
-    made_of: Option<(RingEpoch, Depth, Vec<Placement>)>,
-    domains: BTreeMap<PairKey, Vec<Span>>,
+pub(super) struct SharedRanges {
+    inputs: Option<(RingEpoch, Depth, Vec<Placement>)>,
+    spans_by_pair: BTreeMap<PairKey, Vec<LeafRange>>,
 }
 
-impl Layout {
+impl SharedRanges {
     /// Recomputes the shared ranges if the ring or the buckets have changed. Returns true if so.
     pub(super) fn refresh(
         &mut self,
@@ -32,36 +32,36 @@ impl Layout {
         me: NodeId,
         placements: Vec<Placement>,
     ) -> bool {
-        let made_of = Some((ring.epoch(), depth, placements));
-        if self.made_of == made_of {
+        let inputs = Some((ring.epoch(), depth, placements));
+        if self.inputs == inputs {
             return false;
         }
-        self.domains.clear();
-        for placement in made_of.iter().flat_map(|(.., placements)| placements) {
+        self.spans_by_pair.clear();
+        for placement in inputs.iter().flat_map(|(.., placements)| placements) {
             for (peer, spans) in spans_by_partner(ring, depth, *placement, me) {
-                self.domains.insert((peer, *placement), spans);
+                self.spans_by_pair.insert((peer, *placement), spans);
             }
         }
-        self.made_of = made_of;
+        self.inputs = inputs;
         true
     }
 
     pub(super) fn pairs(&self) -> impl Iterator<Item = PairKey> + '_ {
-        self.domains.keys().copied()
+        self.spans_by_pair.keys().copied()
     }
 
     /// Returns the Merkle leaves to compare with a peer. Empty if the two nodes share no partition.
-    pub(super) fn shared_leaves(&self, pair: PairKey) -> &[Span] {
-        self.domains.get(&pair).map_or(&[], Vec::as_slice)
+    pub(super) fn shared_leaves(&self, pair: PairKey) -> &[LeafRange] {
+        self.spans_by_pair.get(&pair).map_or(&[], Vec::as_slice)
     }
 }
 
 /// Returns the batch sizes for comparisons with a peer. Both nodes compute the same sizes.
 pub(super) fn batch_limits(cluster: &Cluster, peer: NodeId) -> BatchLimits {
     if cluster.is_in_remote_site(peer) {
-        BatchLimits::FAR
+        BatchLimits::CROSS_SITE
     } else {
-        BatchLimits::NEAR
+        BatchLimits::SAME_SITE
     }
 }
 
@@ -90,10 +90,10 @@ fn spans_by_partner(
     depth: Depth,
     placement: Placement,
     me: NodeId,
-) -> LiteMap<NodeId, Vec<Span>> {
+) -> LiteMap<NodeId, Vec<LeafRange>> {
     let count = ring.partitions().count();
     let width = u32::from(depth.bits()) - count.trailing_zeros();
-    let mut all: LiteMap<NodeId, Vec<Span>> = LiteMap::new();
+    let mut all: LiteMap<NodeId, Vec<LeafRange>> = LiteMap::new();
     for partition in (0..count).map(Partition) {
         let owners = ring.partition_owners(partition, placement);
         if !owners.contains(&me) {
@@ -106,7 +106,7 @@ fn spans_by_partner(
                 let spans = all.entry(peer).or_default();
                 match spans.last_mut() {
                     Some(last) if last.end == first => last.end = end,
-                    Some(_) | None => spans.push(Span { first, end }),
+                    Some(_) | None => spans.push(LeafRange { first, end }),
                 }
             }
         }

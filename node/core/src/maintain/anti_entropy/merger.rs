@@ -9,7 +9,7 @@ use quorate_ring::NodeId;
 use crate::{
     effect::event::Event,
     model::gc_epoch::GcEpoch,
-    replica::{Caller, Done, Job, Merge},
+    replica::{Caller, JobResult, Job, Merge},
     runtime::context::Cx,
     storage::{RecordKey, format},
 };
@@ -19,25 +19,25 @@ pub(super) type SentRecord = (RecordKey, Bytes, GcEpoch);
 
 /// The received records that are not merged yet.
 #[derive(Debug, Default)]
-pub(super) struct Merger {
+pub(super) struct RecordMerger {
     pub(super) waiting: VecDeque<SentRecord>,
-    open: usize,
+    in_flight: usize,
     /// How many records were refused.
     pub(super) failed: u32,
 }
 
-impl Merger {
+impl RecordMerger {
     pub(super) fn is_idle(&self) -> bool {
-        self.open == 0 && self.waiting.is_empty()
+        self.in_flight == 0 && self.waiting.is_empty()
     }
 
     /// Submits the next slice for `task`, if the last one is done.
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>, from: NodeId, task: u64) {
-        if self.open > 0 {
+        if self.in_flight > 0 {
             return;
         }
-        cx.together(|cx| {
-            while self.open < cx.limits.slice_keys()
+        cx.batch_jobs(|cx| {
+            while self.in_flight < cx.limits.keys_per_slice()
                 && let Some((key, bytes, gc_epoch)) = self.waiting.pop_front()
             {
                 if gc_epoch < cx.replica.gc_epoch(key.token) {
@@ -47,9 +47,9 @@ impl Merger {
                     // The ring has changed. Do not bring back a record that this node has given up.
                     self.failed += 1;
                 } else if let Ok(record) = format::decode(&key, &bytes) {
-                    self.open += 1;
+                    self.in_flight += 1;
                     let job = Job::Merge(Merge::of(record, bytes, gc_epoch));
-                    cx.submit_for(Caller::Tree(task), &key, job);
+                    cx.submit_for(Caller::AntiEntropy(task), &key, job);
                 } else {
                     self.failed += 1;
                     cx.out.event(Event::DamagedMessage { from });
@@ -59,9 +59,9 @@ impl Merger {
     }
 
     /// Handles the end of one merge. Returns true if the record is stored.
-    pub(super) fn on_job_done(&mut self, done: &Done) -> bool {
-        let is_stored = matches!(done, Done::Stored { .. });
-        self.open = self.open.saturating_sub(1);
+    pub(super) fn on_job_done(&mut self, done: &JobResult) -> bool {
+        let is_stored = matches!(done, JobResult::Stored { .. });
+        self.in_flight = self.in_flight.saturating_sub(1);
         self.failed += u32::from(!is_stored);
         is_stored
     }

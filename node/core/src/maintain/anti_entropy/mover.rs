@@ -11,7 +11,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
 use super::{
-    merger::{Merger, SentRecord},
+    merger::{RecordMerger, SentRecord},
     request::{PendingRequest, SessionStats, first_timeout},
 };
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
         anti_entropy::{BatchLimits, TreeMessage},
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, Done, Held, Job},
+    replica::{Caller, JobResult, LocalRecord, Job},
     runtime::context::Cx,
     storage::RecordKey,
 };
@@ -44,16 +44,16 @@ impl RecordSizes {
         self.bytes = self.bytes.saturating_add(record.len());
     }
 
-    /// Returns how many records probably fit into `room` bytes; `None` until a record is known.
-    fn records_that_fit(&self, room: usize) -> Option<usize> {
+    /// Returns how many records probably fit into `free_bytes` bytes; `None` until a record is known.
+    fn records_that_fit(&self, free_bytes: usize) -> Option<usize> {
         let mean = self.bytes.checked_div(self.count)?;
-        Some(room / (mean + 1) + 1)
+        Some(free_bytes / (mean + 1) + 1)
     }
 }
 
 /// The records that one comparison has yet to pull or push.
 #[derive(Debug)]
-pub(super) struct Mover {
+pub(super) struct RecordExchange {
     peer: NodeId,
     /// The id of the session, to which the replica returns the results of the jobs.
     task: u64,
@@ -61,19 +61,19 @@ pub(super) struct Mover {
     sizes: RecordSizes,
     pulls: VecDeque<RecordKey>,
     /// The pulled keys that are pushed afterwards, so that the peer gets the merged record.
-    returns: BTreeSet<RecordKey>,
-    merger: Merger,
+    push_after_pull: BTreeSet<RecordKey>,
+    merger: RecordMerger,
     pushes: VecDeque<RecordKey>,
     /// The keys that the replica reads for the next page to push.
     reading: BTreeSet<RecordKey>,
     page: Vec<SentRecord>,
     page_bytes: usize,
-    asked: Vec<PendingRequest>,
+    in_flight: Vec<PendingRequest>,
     window: usize,
     is_push_refused: bool,
 }
 
-impl Mover {
+impl RecordExchange {
     pub(super) fn new(peer: NodeId, task: u64, limits: BatchLimits) -> Self {
         Self {
             peer,
@@ -81,13 +81,13 @@ impl Mover {
             limits,
             sizes: RecordSizes::default(),
             pulls: VecDeque::new(),
-            returns: BTreeSet::new(),
-            merger: Merger::default(),
+            push_after_pull: BTreeSet::new(),
+            merger: RecordMerger::default(),
             pushes: VecDeque::new(),
             reading: BTreeSet::new(),
             page: Vec::new(),
             page_bytes: 0,
-            asked: Vec::new(),
+            in_flight: Vec::new(),
             window: 1,
             is_push_refused: false,
         }
@@ -97,7 +97,7 @@ impl Mover {
     pub(super) fn enqueue(&mut self, pulls: Vec<RecordKey>, pushes: Vec<RecordKey>) {
         for key in pushes {
             if pulls.binary_search(&key).is_ok() {
-                self.returns.insert(key);
+                self.push_after_pull.insert(key);
             } else {
                 self.pushes.push_back(key);
             }
@@ -106,7 +106,7 @@ impl Mover {
     }
 
     /// True if so few keys wait that the comparison should look for more.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.pulls.len() + self.pushes.len() < WINDOW_MAX * self.limits.batch_keys
     }
 
@@ -116,7 +116,7 @@ impl Mover {
             && self.pushes.is_empty()
             && self.reading.is_empty()
             && self.page.is_empty()
-            && self.asked.is_empty()
+            && self.in_flight.is_empty()
             && self.merger.is_idle()
     }
 
@@ -126,43 +126,43 @@ impl Mover {
 
     /// Returns when a request must be repeated.
     pub(super) fn next_timeout(&self) -> Option<Instant> {
-        self.asked.iter().map(|asked| asked.until).min()
+        self.in_flight.iter().map(|request| request.resend_at).min()
     }
 
     pub(super) fn expects_reply(&self, id: RpcId) -> bool {
-        self.asked.iter().any(|asked| asked.rpc == id)
+        self.in_flight.iter().any(|request| request.rpc == id)
     }
 
     /// Returns the request that has this id, which is answered now.
     pub(super) fn take_request(&mut self, id: RpcId) -> Option<PendingRequest> {
-        let at = self.asked.iter().position(|asked| asked.rpc == id)?;
-        Some(self.asked.remove(at))
+        let at = self.in_flight.iter().position(|request| request.rpc == id)?;
+        Some(self.in_flight.remove(at))
     }
 
     /// Goes on with the pages that have begun. Fails if the peer does not answer.
     pub(super) fn advance(
         &mut self,
         cx: &mut Cx<'_>,
-        tally: &mut SessionStats,
+        stats: &mut SessionStats,
     ) -> Result<(), &'static str> {
         self.merger.advance(cx, self.peer, self.task);
-        if self.pulls.is_empty() && self.asked.is_empty() && self.merger.is_idle() {
+        if self.pulls.is_empty() && self.in_flight.is_empty() && self.merger.is_idle() {
             // The records of these keys were refused before they reached the replica.
-            self.pushes.extend(std::mem::take(&mut self.returns));
+            self.pushes.extend(std::mem::take(&mut self.push_after_pull));
         }
-        self.asked
+        self.in_flight
             .iter_mut()
-            .try_for_each(|asked| asked.repeat_if_due(cx, tally))
+            .try_for_each(|request| request.resend_if_due(cx, stats))
     }
 
     /// Begins as many pages as the window allows, and reads one ahead.
-    pub(super) fn begin_pages(&mut self, cx: &mut Cx<'_>, tally: &mut SessionStats) {
+    pub(super) fn begin_pages(&mut self, cx: &mut Cx<'_>, stats: &mut SessionStats) {
         let BatchLimits {
             batch_keys,
             batch_bytes,
             ..
         } = self.limits;
-        while self.asked.len() < self.window {
+        while self.in_flight.len() < self.window {
             let is_complete =
                 self.is_page_full() || (self.pushes.is_empty() && !self.page.is_empty());
             let message = if is_complete && self.reading.is_empty() {
@@ -180,20 +180,20 @@ impl Mover {
             } else {
                 break;
             };
-            self.asked
-                .push(PendingRequest::ask(cx, self.peer, message, tally));
+            self.in_flight
+                .push(PendingRequest::start(cx, self.peer, message, stats));
         }
         if self.reading.is_empty() && !self.is_page_full() {
             let fitting = self
                 .sizes
                 .records_that_fit(batch_bytes - self.page_bytes)
                 .unwrap_or(1);
-            let wanted = fitting.min(batch_keys - self.page.len());
-            let count = wanted.min(cx.limits.slice_keys()).min(self.pushes.len());
+            let limit = fitting.min(batch_keys - self.page.len());
+            let count = limit.min(cx.limits.keys_per_slice()).min(self.pushes.len());
             self.reading.extend(self.pushes.drain(..count));
-            cx.together(|cx| {
+            cx.batch_jobs(|cx| {
                 for key in &self.reading {
-                    cx.submit_for(Caller::Tree(self.task), key, Job::Read);
+                    cx.submit_for(Caller::AntiEntropy(self.task), key, Job::Read);
                 }
             });
         }
@@ -207,25 +207,25 @@ impl Mover {
     pub(super) fn on_reply(
         &mut self,
         cx: &Cx<'_>,
-        asked: PendingRequest,
+        request: PendingRequest,
         answer: TreeMessage,
-        tally: &mut SessionStats,
+        stats: &mut SessionStats,
     ) -> Result<(), &'static str> {
-        let is_quick = cx.now.mono.since(asked.sent) < first_timeout(cx, self.peer) / 2;
+        let is_quick = cx.now.mono.since(request.sent_at) < first_timeout(cx, self.peer) / 2;
         self.window = if is_quick {
             WINDOW_MAX.min(self.window + 1)
         } else {
             1
         };
-        match (asked.message, answer) {
+        match (request.message, answer) {
             (TreeMessage::Pull { record_keys }, TreeMessage::Pulled { records }) => {
-                self.on_pulled(record_keys, records, tally)
+                self.on_pulled(record_keys, records, stats)
             }
             (TreeMessage::Push { records }, TreeMessage::Pushed { failed }) => {
                 let stored = (records.len() as u64).saturating_sub(failed.into());
                 self.is_push_refused |= failed > 0;
-                tally.moved_keys += stored;
-                tally.behind = tally.behind.saturating_sub(stored);
+                stats.moved_keys += stored;
+                stats.behind_keys = stats.behind_keys.saturating_sub(stored);
                 Ok(())
             }
             _ => Err("unexpected response type"),
@@ -234,11 +234,11 @@ impl Mover {
 
     fn on_pulled(
         &mut self,
-        wanted: Vec<RecordKey>,
+        requested: Vec<RecordKey>,
         records: Vec<(RecordKey, ReplicaState, GcEpoch)>,
-        tally: &mut SessionStats,
+        stats: &mut SessionStats,
     ) -> Result<(), &'static str> {
-        let mut missing = BTreeSet::from_iter(wanted);
+        let mut missing = BTreeSet::from_iter(requested);
         let before = missing.len();
         for (key, state, gc_epoch) in records.into_iter().filter(|(key, ..)| missing.remove(key)) {
             if let ReplicaState::Present(bytes) = state {
@@ -246,7 +246,7 @@ impl Mover {
                 self.merger.waiting.push_back((key, bytes, gc_epoch));
             } else if !self.queue_push_after_pull(&key) {
                 // The record is gone or unreadable since it was listed. The next pass finds what remains.
-                tally.behind = tally.behind.saturating_sub(1);
+                stats.behind_keys = stats.behind_keys.saturating_sub(1);
             }
         }
         if missing.len() == before {
@@ -258,25 +258,25 @@ impl Mover {
 
     /// Queues the push of a key whose pull has ended. Returns false if it needs none.
     fn queue_push_after_pull(&mut self, key: &RecordKey) -> bool {
-        let returns = self.returns.remove(key);
-        self.pushes.extend(returns.then(|| key.clone()));
-        returns
+        let needs_push = self.push_after_pull.remove(key);
+        self.pushes.extend(needs_push.then(|| key.clone()));
+        needs_push
     }
 
     /// Handles the end of a job of the replica: the merge of a pulled record, or the read of one to push.
     pub(super) fn on_job_done(
         &mut self,
         key: &RecordKey,
-        done: &Done,
+        done: &JobResult,
         gc_epoch: GcEpoch,
-        tally: &mut SessionStats,
+        stats: &mut SessionStats,
     ) {
         if !self.reading.remove(key) {
             let is_stored = self.merger.on_job_done(done);
             let is_repaired = !self.queue_push_after_pull(key) && is_stored;
-            tally.moved_keys += u64::from(is_stored);
-            tally.behind = tally.behind.saturating_sub(is_repaired.into());
-        } else if let Done::Read(Held::Present(stored)) = done {
+            stats.moved_keys += u64::from(is_stored);
+            stats.behind_keys = stats.behind_keys.saturating_sub(is_repaired.into());
+        } else if let JobResult::Read(LocalRecord::Present(stored)) = done {
             self.sizes.record(&stored.bytes);
             if self.is_page_full() {
                 // Records that were read beside this one have filled the page.
@@ -285,8 +285,8 @@ impl Mover {
             self.page_bytes += stored.bytes.len();
             self.page
                 .push((key.clone(), stored.bytes.clone(), gc_epoch));
-        } else if let Done::Read(_) = done {
-            tally.behind = tally.behind.saturating_sub(1);
+        } else if let JobResult::Read(_) = done {
+            stats.behind_keys = stats.behind_keys.saturating_sub(1);
         } else {
             self.is_push_refused = true;
         }

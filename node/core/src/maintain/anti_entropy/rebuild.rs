@@ -12,9 +12,9 @@ const STALLED_AFTER: Duration = Duration::from_secs(5);
 
 /// When a transfer last stored a page.
 #[derive(Debug, Default)]
-pub(crate) struct RebuildWatch(Option<Instant>);
+pub(crate) struct RebuildMonitor(Option<Instant>);
 
-impl RebuildWatch {
+impl RebuildMonitor {
     pub(crate) const fn on_page_stored(&mut self, now: Instant) {
         self.0 = Some(now);
     }

@@ -20,7 +20,7 @@ pub(super) struct SessionStats {
     pub(super) moved_keys: u64,
     pub(super) moved_bytes: u64,
     /// Number of keys that differed and are not known to be repaired.
-    pub(super) behind: u64,
+    pub(super) behind_keys: u64,
     pub(super) passes: u8,
 }
 
@@ -30,17 +30,17 @@ pub(super) struct PendingRequest {
     peer: NodeId,
     pub(super) rpc: RpcId,
     pub(super) message: TreeMessage,
-    pub(super) sent: Instant,
-    pub(super) until: Instant,
+    pub(super) sent_at: Instant,
+    pub(super) resend_at: Instant,
     tries: u32,
 }
 
 impl PendingRequest {
-    pub(super) fn ask(
+    pub(super) fn start(
         cx: &mut Cx<'_>,
         peer: NodeId,
         message: TreeMessage,
-        tally: &mut SessionStats,
+        stats: &mut SessionStats,
     ) -> Self {
         let now = cx.now.mono;
         let rpc = cx.out.new_handle().first_rpc_id();
@@ -48,33 +48,33 @@ impl PendingRequest {
             peer,
             rpc,
             message,
-            sent: now,
-            until: now,
+            sent_at: now,
+            resend_at: now,
             tries: 0,
         };
-        request.send(cx, tally);
+        request.send(cx, stats);
         request
     }
 
     /// Repeats the request if its time is up. Fails after the last try.
-    pub(super) fn repeat_if_due(
+    pub(super) fn resend_if_due(
         &mut self,
         cx: &mut Cx<'_>,
-        tally: &mut SessionStats,
+        stats: &mut SessionStats,
     ) -> Result<(), &'static str> {
-        if self.until <= cx.now.mono {
+        if self.resend_at <= cx.now.mono {
             if self.tries == TRIES_MAX {
                 return Err("no response");
             }
-            self.send(cx, tally);
+            self.send(cx, stats);
         }
         Ok(())
     }
 
-    fn send(&mut self, cx: &mut Cx<'_>, tally: &mut SessionStats) {
+    fn send(&mut self, cx: &mut Cx<'_>, stats: &mut SessionStats) {
         self.tries += 1;
-        self.until = cx.now.mono + first_timeout(cx, self.peer) * self.tries;
-        tally.moved_bytes += self.message.weight() as u64;
+        self.resend_at = cx.now.mono + first_timeout(cx, self.peer) * self.tries;
+        stats.moved_bytes += self.message.estimated_size() as u64;
         send(cx, self.peer, self.rpc, self.message.clone());
     }
 }

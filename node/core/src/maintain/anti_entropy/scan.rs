@@ -8,10 +8,10 @@ use quorate_wire::JobProgress;
 
 use super::AntiEntropy;
 use crate::{
-    effect::{api::Moment, event::Event, outbox::Purpose},
+    effect::{api::Moment, event::Event, outbox::ScanPurpose},
     maintain::expiry::Expiry,
     message::maintenance::ScrubProgress,
-    runtime::{context::Cx, governor::Work},
+    runtime::{context::Cx, governor::BackgroundJob},
     storage::{RecordKey, ScanResult, Ticket},
 };
 
@@ -27,11 +27,11 @@ impl AntiEntropy {
             return;
         }
         if let Some(command) = self.forest.begin_scan(cx.out.new_ticket(), audit) {
-            self.scan_begun = now;
+            self.scan_started_at = now;
             if audit {
                 self.scrub.ensure_pass_started(now);
             }
-            cx.out.scan(Purpose::Trees, command);
+            cx.out.scan(ScanPurpose::Trees, command);
         }
     }
 
@@ -64,26 +64,26 @@ impl AntiEntropy {
         let records = items.as_ref().map_or(0, Vec::len);
         self.scrub.record_page(records, bytes, progress.damaged);
         self.scrub.reread_damaged(cx, recovering);
-        for (key, held) in &progress.records {
-            expiry.audit_record(cx, key, held);
+        for (key, local_state) in &progress.records {
+            expiry.audit_record(cx, key, local_state);
         }
-        if let Some(span) = progress.distrusted {
-            self.sections.distrust(self.forest.depth().tokens(span));
+        if let Some(span) = progress.suspect_span {
+            self.sections.invalidate_range(self.forest.depth().tokens(span));
         }
-        if progress.corrected > 0 {
-            let leaves = progress.corrected;
+        if progress.corrected_leaves > 0 {
+            let leaves = progress.corrected_leaves;
             cx.out.event(Event::TreeCorrected { leaves });
         }
         if let Some(command) = progress.next {
-            cx.out.scan(Purpose::Trees, command);
+            cx.out.scan(ScanPurpose::Trees, command);
             return;
         }
         let now = cx.now.mono;
-        let took = now.since(self.scan_begun).max(Duration::from_millis(1));
-        let pause = cx.governor.pause_after_step(Work::Scrub, took);
+        let took = now.since(self.scan_started_at).max(Duration::from_millis(1));
+        let pause = cx.governor.pause_after_step(BackgroundJob::Scrub, took);
         self.scan_paused_until = now + pause;
         self.scrub.advance(cx, self.forest.next_token(), bytes);
-        if progress.round {
+        if progress.is_pass_complete {
             self.scrub.on_scan_complete(cx);
             expiry.on_scrub_ended(now);
         }
@@ -117,7 +117,7 @@ impl AntiEntropy {
     /// True once the scrub (a scan of all records) that was requested under the number `request_seq` has
     /// finished.
     pub(crate) fn has_scrubbed(&self, request_seq: u64) -> bool {
-        self.scrub.has_fulfilled(request_seq) && self.forest.next_dropped_bucket().is_none()
+        self.scrub.has_completed(request_seq) && self.forest.next_dropped_bucket().is_none()
     }
 
     /// How many milliseconds ago the last scrub ended.

@@ -20,22 +20,22 @@ use serde::{Deserialize, Serialize};
 use crate::{
     effect::{api::Moment, event::Event, outbox::Continuation},
     message::maintenance::ScrubProgress,
-    replica::{Caller, Done, Job, Refusal},
+    replica::{Caller, JobResult, Job, Refusal},
     runtime::{
         context::Cx,
-        meter::{Meter, millionths_below},
+        meter::{ProgressMeter, millionths_below},
     },
-    storage::{BucketId, RecordKey, Write, metadata::Format, ring::META_SCRUB_KEY},
+    storage::{BucketId, RecordKey, Write, metadata::MetadataFormat, ring::META_SCRUB_KEY},
 };
 
 /// The task id of the replica jobs with which the scrub rereads damaged records. Merkle tree
 /// comparisons use other ids.
-pub(crate) const REREAD_TASK: u64 = 0;
+pub(crate) const REREAD_TASK_ID: u64 = 0;
 /// Minimum pause after the scrub has read a page of records, unless an operator requested the scrub.
-const PAGE_STEP: Duration = Duration::from_millis(50);
+const PAGE_PAUSE_MIN: Duration = Duration::from_millis(50);
 /// The progress is stored this often, if it has changed.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
-const FORMAT: Format = Format {
+const FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QSCR",
     version: 1,
 };
@@ -44,10 +44,10 @@ const REREADS_MAX: usize = 16;
 /// Pause before the next damaged records are read, while recoveries run.
 const REREAD_INTERVAL: Duration = Duration::from_millis(100);
 /// A collection is never split over nodes, so each pass warns of one with this many items.
-const MANY_ITEMS: u64 = 1_000_000;
+const LARGE_COLLECTION_ITEMS: u64 = 1_000_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Pass {
+struct ScrubPass {
     /// Operators' scrub requests are numbered. This is the number of the latest one that this pass fulfils.
     request_seq: u64,
     records: u64,
@@ -59,69 +59,72 @@ struct Pass {
     /// All records with lower tokens have been read.
     next_token: u64,
     /// True if all pages have been read.
-    read: bool,
+    #[serde(rename = "read")]
+    is_scan_complete: bool,
 }
 
 /// What a restart keeps. [`Scrub`] describes the fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Saved {
-    wished: u64,
-    fulfilled: u64,
-    pass: Option<Pass>,
-    last: Option<(Pass, u64)>,
+struct ScrubCheckpoint {
+    #[serde(rename = "wished")]
+    requested_seq: u64,
+    #[serde(rename = "fulfilled")]
+    completed_seq: u64,
+    pass: Option<ScrubPass>,
+    last: Option<(ScrubPass, u64)>,
 }
 
 /// Schedules this node's scrub: the repeated scan of all records for disk damage.
 #[derive(Debug)]
 pub(crate) struct Scrub {
-    wished: u64,
-    fulfilled: u64,
+    requested_seq: u64,
+    completed_seq: u64,
     passes: u64,
     /// The scan over all records that is in progress, if any.
-    pass: Option<Pass>,
+    pass: Option<ScrubPass>,
     /// The last completed scan over all records, and when it ended, in unix milliseconds.
-    last: Option<(Pass, u64)>,
-    meter: Meter,
-    saved: Saved,
+    last_pass: Option<(ScrubPass, u64)>,
+    meter: ProgressMeter,
+    checkpoint: ScrubCheckpoint,
     next_save: Instant,
     /// The earliest time at which the next page may be read.
-    from: Instant,
+    next_page_at: Instant,
     /// Damaged records that have not been read again yet.
-    due: VecDeque<RecordKey>,
+    reread_queue: VecDeque<RecordKey>,
     paused_until: Instant,
-    looking: usize,
+    rereads_in_flight: usize,
 }
 
 impl Scrub {
     /// Goes on from the `stored` progress. If that is missing or damaged, a new pass begins.
     pub(crate) fn new(stored: Option<&Bytes>, now: Instant) -> Self {
         let parse = |value: &Bytes| rmp_serde::from_slice(FORMAT.decode(value).ok()?).ok();
-        let saved: Saved = stored.and_then(parse).unwrap_or_default();
-        let Pass {
+        let checkpoint: ScrubCheckpoint = stored.and_then(parse).unwrap_or_default();
+        let ScrubPass {
             bytes, next_token, ..
-        } = saved.pass.unwrap_or_default();
+        } = checkpoint.pass.unwrap_or_default();
         Self {
-            wished: saved.wished,
-            fulfilled: saved.fulfilled,
+            requested_seq: checkpoint.requested_seq,
+            completed_seq: checkpoint.completed_seq,
             passes: 0,
-            pass: saved.pass,
-            last: saved.last,
-            meter: Meter::new(now, bytes, millionths_below(next_token)),
-            saved,
+            pass: checkpoint.pass,
+            last_pass: checkpoint.last,
+            meter: ProgressMeter::new(now, bytes, millionths_below(next_token)),
+            checkpoint,
             next_save: now + SAVE_INTERVAL,
-            from: now,
-            due: VecDeque::new(),
+            next_page_at: now,
+            reread_queue: VecDeque::new(),
             paused_until: now,
-            looking: 0,
+            rereads_in_flight: 0,
         }
     }
 
     /// Records an operator's request for a complete pass. Returns true if the current pass has to
     /// restart. A pass that serves an earlier request continues, and another one follows it.
     pub(crate) fn request_pass(&mut self, now: Instant) -> bool {
-        self.wished += 1;
+        self.requested_seq += 1;
         self.next_save = now;
-        self.from = now;
+        self.next_page_at = now;
         if self.is_requested() {
             return false;
         }
@@ -130,8 +133,8 @@ impl Scrub {
 
     /// True if a complete scan of all records has fulfilled the operator's scrub request with the
     /// number `request_seq`.
-    pub(crate) const fn has_fulfilled(&self, request_seq: u64) -> bool {
-        self.fulfilled >= request_seq
+    pub(crate) const fn has_completed(&self, request_seq: u64) -> bool {
+        self.completed_seq >= request_seq
     }
 
     /// The token at which the scrub goes on.
@@ -145,50 +148,50 @@ impl Scrub {
             return;
         }
         self.next_save = cx.now.mono + SAVE_INTERVAL;
-        let saved = Saved {
-            wished: self.wished,
-            fulfilled: self.fulfilled,
+        let checkpoint = ScrubCheckpoint {
+            requested_seq: self.requested_seq,
+            completed_seq: self.completed_seq,
             pass: self.pass,
-            last: self.last,
+            last: self.last_pass,
         };
-        if std::mem::replace(&mut self.saved, saved) != saved {
-            let bytes = rmp_serde::to_vec(&saved).expect("numbers can be encoded");
+        if std::mem::replace(&mut self.checkpoint, checkpoint) != checkpoint {
+            let bytes = rmp_serde::to_vec(&checkpoint).expect("numbers can be encoded");
             let write = Write::meta(META_SCRUB_KEY, FORMAT.encode(|out| out.extend(bytes)));
             cx.out.persist(vec![write], Continuation::Nothing);
         }
     }
 
     fn is_requested(&self) -> bool {
-        let hurried = |pass: &Pass| self.fulfilled < pass.request_seq;
-        self.pass.as_ref().is_some_and(hurried)
+        let is_for_request = |pass: &ScrubPass| self.completed_seq < pass.request_seq;
+        self.pass.as_ref().is_some_and(is_for_request)
     }
 
     /// True if the scrub may read its next page from the store.
     pub(crate) fn is_due(&self, now: Instant) -> bool {
-        self.is_idle() && self.from <= now
+        self.is_idle() && self.next_page_at <= now
     }
 
     fn is_idle(&self) -> bool {
-        self.due.is_empty() && self.looking == 0
+        self.reread_queue.is_empty() && self.rereads_in_flight == 0
     }
 
     /// When the scrub's next step is due; None while it rereads damaged records.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        if !self.due.is_empty() {
+        if !self.reread_queue.is_empty() {
             return Some(self.paused_until);
         }
-        (self.looking == 0).then_some(self.from)
+        (self.rereads_in_flight == 0).then_some(self.next_page_at)
     }
 
     /// Records that the scan has requested a page, and starts a pass if none is running.
     pub(crate) fn ensure_pass_started(&mut self, now: Instant) {
         if self.pass.is_none() {
-            self.meter = Meter::new(now, 0, 0);
+            self.meter = ProgressMeter::new(now, 0, 0);
         }
-        let request_seq = self.wished;
-        self.pass.get_or_insert_with(|| Pass {
+        let request_seq = self.requested_seq;
+        self.pass.get_or_insert_with(|| ScrubPass {
             request_seq,
-            ..Pass::default()
+            ..ScrubPass::default()
         });
     }
 
@@ -199,12 +202,12 @@ impl Scrub {
             pass.bytes += bytes as u64;
             pass.damaged += damaged.len() as u64;
         }
-        self.due.extend(damaged);
+        self.reread_queue.extend(damaged);
     }
 
     /// Counts a record towards its collection. The items of a collection follow each other.
     pub(crate) fn count_collection_item(&mut self, cx: &mut Cx<'_>, key: &RecordKey) {
-        let Some(Pass {
+        let Some(ScrubPass {
             collection: (last, count),
             ..
         }) = &mut self.pass
@@ -217,7 +220,7 @@ impl Scrub {
         } else {
             1
         };
-        if *count == MANY_ITEMS {
+        if *count == LARGE_COLLECTION_ITEMS {
             cx.out.event(Event::ManyItems {
                 key: key.deep_copy(),
             });
@@ -234,7 +237,7 @@ impl Scrub {
         self.meter
             .advance(now, bytes as u64, millionths_below(next_token));
         if !self.is_requested() {
-            self.from = self.from.max(now + pause_after_page(cx, tokens, bytes));
+            self.next_page_at = self.next_page_at.max(now + pause_after_page(cx, tokens, bytes));
         }
     }
 
@@ -242,37 +245,37 @@ impl Scrub {
     /// reread.
     pub(crate) fn on_scan_complete(&mut self, cx: &mut Cx<'_>) {
         if let Some(pass) = &mut self.pass {
-            pass.read = true;
-        } else if self.fulfilled < self.wished {
+            pass.is_scan_complete = true;
+        } else if self.completed_seq < self.requested_seq {
             // The finished scan only built the Merkle tree. An operator's scrub request is still open,
             // so do not pause before the next scan.
             return;
         }
-        self.from = cx.now.mono + cx.limits.audit_pause;
+        self.next_page_at = cx.now.mono + cx.limits.scrub_pause;
         self.end_pass_if_done(cx);
     }
 
     /// Rereads a few damaged records, if that is due. `recovering` is the number of recoveries in
     /// progress.
     pub(crate) fn reread_damaged(&mut self, cx: &mut Cx<'_>, recovering: usize) {
-        if self.due.is_empty() || cx.now.mono < self.paused_until {
+        if self.reread_queue.is_empty() || cx.now.mono < self.paused_until {
             return;
         }
         self.paused_until = cx.now.mono + REREAD_INTERVAL;
-        while self.looking < REREADS_MAX
-            && recovering + self.looking < cx.limits.recoveries_max
-            && let Some(record_key) = self.due.pop_front()
+        while self.rereads_in_flight < REREADS_MAX
+            && recovering + self.rereads_in_flight < cx.limits.recoveries_max
+            && let Some(record_key) = self.reread_queue.pop_front()
         {
-            self.looking += 1;
-            cx.submit_for(Caller::Tree(REREAD_TASK), &record_key, Job::ReadDurable);
+            self.rereads_in_flight += 1;
+            cx.submit_for(Caller::AntiEntropy(REREAD_TASK_ID), &record_key, Job::ReadDurable);
         }
     }
 
     /// Handles the result of rereading a damaged record.
-    pub(crate) fn handle_reread(&mut self, cx: &mut Cx<'_>, record_key: &RecordKey, done: &Done) {
-        self.looking = self.looking.saturating_sub(1);
-        if matches!(done, Done::Refused(Refusal::Limit(_))) {
-            self.due.push_back(record_key.clone());
+    pub(crate) fn handle_reread(&mut self, cx: &mut Cx<'_>, record_key: &RecordKey, done: &JobResult) {
+        self.rereads_in_flight = self.rereads_in_flight.saturating_sub(1);
+        if matches!(done, JobResult::Refused(Refusal::Limit(_))) {
+            self.reread_queue.push_back(record_key.clone());
         }
         self.end_pass_if_done(cx);
     }
@@ -281,19 +284,19 @@ impl Scrub {
         if !self.is_idle() {
             return;
         }
-        let Some(pass) = self.pass.take_if(|pass| pass.read) else {
+        let Some(pass) = self.pass.take_if(|pass| pass.is_scan_complete) else {
             return;
         };
-        self.fulfilled = pass.request_seq;
+        self.completed_seq = pass.request_seq;
         self.passes += 1;
         cx.out.event(Event::Scrubbed {
             records: pass.records,
             bytes: pass.bytes,
             damaged: pass.damaged,
         });
-        self.last = Some((pass, cx.now.wall_ms));
-        if self.fulfilled < self.wished {
-            self.from = cx.now.mono;
+        self.last_pass = Some((pass, cx.now.wall_ms));
+        if self.completed_seq < self.requested_seq {
+            self.next_page_at = cx.now.mono;
         }
     }
 
@@ -304,22 +307,22 @@ impl Scrub {
 
     /// The progress of the current or last pass.
     pub(crate) fn progress(&self, now: Moment) -> ScrubProgress {
-        let last = self.last.as_ref();
-        let shown = self.pass.as_ref().or_else(|| last.map(|(pass, _)| pass));
+        let last = self.last_pass.as_ref();
+        let reported = self.pass.as_ref().or_else(|| last.map(|(pass, _)| pass));
         ScrubProgress {
             job: self.job_progress(now.mono),
-            wished: self.wished,
-            fulfilled: self.fulfilled,
+            requested: self.requested_seq,
+            fulfilled: self.completed_seq,
             passes: self.passes,
             running: self.pass.is_some(),
-            reached_millionths: match &self.pass {
-                Some(pass) if !pass.read => millionths_below(pass.next_token),
+            progress_ppm: match &self.pass {
+                Some(pass) if !pass.is_scan_complete => millionths_below(pass.next_token),
                 Some(_) => 1_000_000,
                 None => 0,
             },
-            records: shown.map_or(0, |pass| pass.records),
-            bytes: shown.map_or(0, |pass| pass.bytes),
-            damaged: shown.map_or(0, |pass| pass.damaged),
+            records: reported.map_or(0, |pass| pass.records),
+            bytes: reported.map_or(0, |pass| pass.bytes),
+            damaged: reported.map_or(0, |pass| pass.damaged),
             ended_ms_ago: last.map(|(_, at)| now.wall_ms.saturating_sub(*at)),
         }
     }
@@ -329,7 +332,7 @@ impl Scrub {
 fn pause_after_page(cx: &Cx<'_>, tokens: u64, bytes: usize) -> Duration {
     let (ring, limits) = (&cx.cluster.ring, cx.limits);
     let copies_of = |placement| {
-        ring.counts(placement)
+        ring.site_counts(placement)
             .map(|(_, count)| u128::from(count))
             .sum::<u128>()
     };
@@ -343,9 +346,9 @@ fn pause_after_page(cx: &Cx<'_>, tokens: u64, bytes: usize) -> Duration {
     // A node owns only a part of the tokens. A jump over those of other nodes gets the longest pause.
     let owned = (copies.unwrap_or(1) << u64::BITS) / ring.members().len().max(1) as u128;
     let ms = limits.scrub_period.as_millis() * u128::from(tokens) / owned.max(1);
-    let spread = Duration::from_millis(ms.try_into().unwrap_or(u64::MAX)).min(limits.audit_pause);
+    let spread = Duration::from_millis(ms.try_into().unwrap_or(u64::MAX)).min(limits.scrub_pause);
     let micros = (bytes as u64).saturating_mul(1_000_000) / limits.scrub_bytes_per_second.max(1);
-    spread.max(Duration::from_micros(micros)).max(PAGE_STEP)
+    spread.max(Duration::from_micros(micros)).max(PAGE_PAUSE_MIN)
 }
 
 #[cfg(test)]
@@ -376,26 +379,26 @@ mod tests {
     #[test]
     fn a_pass_goes_on_after_a_restart_and_hurries_for_an_operator() {
         let mut fixture = Fixture::new(1);
-        fixture.pass(2_000);
+        fixture.advance_ms(2_000);
         for key in 0..1_200 {
             fixture.put(&key.to_string(), |_| ());
         }
-        fixture.pass(2_000);
+        fixture.advance_ms(2_000);
         // Each process reads one page at its start, and then pauses.
         let mut reached = 0;
         for _ in 0..3 {
             fixture.restart();
-            fixture.pass(12_000);
+            fixture.advance_ms(12_000);
             let progress = fixture.node.scrub(false);
             assert!(
-                progress.running && reached < progress.reached_millionths,
+                progress.running && reached < progress.progress_ppm,
                 "{progress:?}"
             );
-            reached = progress.reached_millionths;
+            reached = progress.progress_ppm;
         }
-        let wished = fixture.node.scrub(true).wished;
-        fixture.pass(50);
-        assert_eq!(fixture.node.scrub(false).fulfilled, wished);
+        let requested_seq = fixture.node.scrub(true).requested;
+        fixture.advance_ms(50);
+        assert_eq!(fixture.node.scrub(false).fulfilled, requested_seq);
     }
 
     #[test]
@@ -404,9 +407,9 @@ mod tests {
         let mut scrub = Scrub::new(None, Instant::START);
         scrub.ensure_pass_started(Instant::START);
         for (name, items, warnings) in [
-            ("a", MANY_ITEMS - 1, 0),
+            ("a", LARGE_COLLECTION_ITEMS - 1, 0),
             ("b", 1, 0),
-            ("c", MANY_ITEMS + 1, 1),
+            ("c", LARGE_COLLECTION_ITEMS + 1, 1),
         ] {
             let key = record_key(&shared.cluster, name);
             (0..items).for_each(|_| scrub.count_collection_item(&mut shared.cx(), &key));
@@ -429,7 +432,7 @@ mod tests {
             scrub.ensure_pass_started(Instant::START);
             scrub.record_page(1, 100, damaged.into_iter().collect());
             scrub.on_scan_complete(&mut shared.cx());
-            assert_eq!(scrub.last.is_none(), is_damaged);
+            assert_eq!(scrub.last_pass.is_none(), is_damaged);
         }
     }
 }

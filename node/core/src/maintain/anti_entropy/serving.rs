@@ -8,11 +8,11 @@ use super::{
     ANSWERS_MAX, AntiEntropy,
     answer::{self, PendingAnswer},
     layout,
-    trees::Trees,
+    trees::TreeContext,
 };
 use crate::{
     effect::event::Event,
-    maintain::anti_entropy::merkle::leaves::Wanted,
+    maintain::anti_entropy::merkle::leaves::LeafScanMode,
     message::{
         RpcId,
         anti_entropy::{BatchLimits, KeyRange, TreeMessage, TreeReadiness},
@@ -44,10 +44,10 @@ impl AntiEntropy {
             return;
         }
         let task = self.new_task_id();
-        let trees = Trees {
+        let trees = TreeContext {
             forest: &mut self.forest,
             sections: &self.sections,
-            layout: &self.layout,
+            shared_ranges: &self.shared_ranges,
         };
         let answer = match request {
             TreeMessage::AskLeaves {
@@ -56,7 +56,7 @@ impl AntiEntropy {
                 range,
                 ..
             } => {
-                let wanted = Wanted::Keys(
+                let mode = LeafScanMode::Keys(
                     cx.limits.chunk_records * layout::batch_limits(cx.cluster, from).chunks_listed,
                 );
                 PendingAnswer::start_leaf_scan(
@@ -66,7 +66,7 @@ impl AntiEntropy {
                     placement,
                     leaves,
                     range,
-                    wanted,
+                    mode,
                 )
             }
             TreeMessage::AskChunks {
@@ -77,7 +77,7 @@ impl AntiEntropy {
             } => {
                 let until = ends.last().cloned().flatten();
                 let range = KeyRange { after, until };
-                let wanted = Wanted::Sums(ends, cx.limits.chunk_records);
+                let mode = LeafScanMode::Sums(ends, cx.limits.chunk_records);
                 PendingAnswer::start_leaf_scan(
                     cx,
                     &trees,
@@ -85,14 +85,14 @@ impl AntiEntropy {
                     placement,
                     leaves,
                     range,
-                    wanted,
+                    mode,
                 )
             }
             TreeMessage::Pull { record_keys } => {
                 Some(PendingAnswer::for_pull(cx, from, id, record_keys))
             }
             TreeMessage::Push { records } => Some(PendingAnswer::for_push(from, id, records)),
-            TreeMessage::Ask { .. }
+            TreeMessage::CompareHashes { .. }
             | TreeMessage::Sums { .. }
             | TreeMessage::Leaves { .. }
             | TreeMessage::Pulled { .. }
@@ -128,30 +128,30 @@ impl AntiEntropy {
         id: RpcId,
         request: &TreeMessage,
     ) {
-        let TreeMessage::Ask {
+        let TreeMessage::CompareHashes {
             epoch,
             placement,
             branches,
-            doubtful,
+            suspect_leaves,
         } = request
         else {
             return;
         };
-        for leaf in doubtful.iter().take(BatchLimits::NEAR.leaves) {
+        for leaf in suspect_leaves.iter().take(BatchLimits::SAME_SITE.leaves) {
             self.forest
                 .mark_for_rescan((*leaf).min(self.forest.depth().leaves() - 1));
         }
         let readiness = if *epoch != cx.cluster.ring.epoch() {
-            TreeReadiness::OtherRing
+            TreeReadiness::EpochMismatch
         } else if self.forest.is_comparable(*placement) && !self.rebuild.is_progressing(cx) {
             TreeReadiness::Ready
         } else {
             TreeReadiness::Building
         };
-        let trees = Trees {
+        let trees = TreeContext {
             forest: &mut self.forest,
             sections: &self.sections,
-            layout: &self.layout,
+            shared_ranges: &self.shared_ranges,
         };
         let body = if readiness == TreeReadiness::Ready {
             answer::differing_subtrees(&trees, from, *placement, branches)

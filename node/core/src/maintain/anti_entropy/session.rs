@@ -12,7 +12,7 @@
 //!
 //! `Session::advance` drives these steps. The tree is in `storage::trie`, which calls its hashes *sums*.
 //!
-//! Steps 1 and 2 have one request outstanding at a time, while the `Mover` runs steps 3 and 4
+//! Steps 1 and 2 have one request outstanding at a time, while the `RecordExchange` runs steps 3 and 4
 //! concurrently. If a session fails, the records that it has merged remain, and the next session finds
 //! only the remaining differences.
 //!
@@ -28,30 +28,30 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Placement};
 
 use super::layout::batch_limits;
-use super::mover::Mover;
+use super::mover::RecordExchange;
 use super::request::{PendingRequest, SessionStats, first_timeout};
-use super::trees::Trees;
+use super::trees::TreeContext;
 use crate::{
     effect::{
         event::{Event, Mark},
-        outbox::Purpose,
+        outbox::ScanPurpose,
     },
-    maintain::anti_entropy::merkle::leaves::{LeafScan, Wanted, diff_key_lists},
+    maintain::anti_entropy::merkle::leaves::{LeafScan, LeafScanMode, diff_key_lists},
     message::{
         RpcId,
         anti_entropy::{
-            BatchLimits, Branch, Differing, KeyRange, LeafKey, TreeMessage, TreeReadiness,
+            BatchLimits, SubtreeHash, DifferingSubtree, KeyRange, LeafKey, TreeMessage, TreeReadiness,
         },
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, Done, Job},
+    replica::{Caller, JobResult, Job},
     runtime::{
         context::Cx,
-        governor::{PageWork, SHARE_ALL, Work},
+        governor::{PageWork, SHARE_ALL, BackgroundJob},
     },
     storage::{
         RecordKey, ScanResult, Ticket,
-        trie::{Depth, Prefix, Trie},
+        trie::{Depth, Prefix, MerkleTrie},
     },
 };
 
@@ -59,7 +59,7 @@ use crate::{
 const PASSES_MAX: u8 = 4;
 /// The most time that one read adds to the backoff of a leaf. A longer read has hung, which says nothing
 /// about the cost of the next walk, and must not delay a repair by a multiple of the hang.
-const READ_COUNTED_MAX: Duration = Duration::from_millis(100);
+const BACKOFF_READ_TIME_MAX: Duration = Duration::from_millis(100);
 /// Once this many keys differ, a replica is catching up, and the session gets the time of a transfer.
 const CATCH_UP_KEYS: u64 = 1_024;
 /// A step of such a session counts as one moved record for this many bytes of its messages.
@@ -78,147 +78,147 @@ pub(super) struct Session {
     /// The depth by which the session numbers the leaves.
     pub(super) depth: Depth,
     pub(super) repair_seq: u64,
-    pub(super) begun: Instant,
-    pub(super) tally: SessionStats,
+    pub(super) started_at: Instant,
+    pub(super) stats: SessionStats,
     /// The session's id. Its jobs for the local replica carry it, so that their results return to this
     /// session.
     id: u64,
     batch_limits: BatchLimits,
     /// How many leaves the next batch may have, up to the limit in `batch_limits`.
     batch_leaves: usize,
-    mover: Mover,
+    exchange: RecordExchange,
     /// Subtrees whose hashes differ, and whose children have not been compared yet.
-    work: Vec<Prefix>,
+    pending_subtrees: Vec<Prefix>,
     /// Leaves whose hashes differ, and whose keys have not been listed yet.
-    leaves: Vec<u32>,
-    batch: Option<Batch>,
+    pending_leaves: Vec<u32>,
+    batch: Option<LeafBatch>,
     /// The wide leaves that earlier sessions have walked a moment ago. `None` if an operator has asked.
     backed_off: Option<BTreeSet<u32>>,
     /// The wide leaves that this session has walked.
     pub(super) walked: BTreeSet<u32>,
     /// How long this node's store has read for the session.
-    pub(super) read_for: Duration,
+    pub(super) read_time: Duration,
     /// True if a leaf that differs was left alone.
     has_skipped: bool,
     /// For the differing leaves with large collections: by how much the two nodes' sums have differed.
-    differences: BTreeMap<u32, u64>,
+    hash_diffs: BTreeMap<u32, u64>,
     /// Those of them in which no key has differed.
-    unexplained: BTreeMap<u32, u64>,
+    unexplained_diffs: BTreeMap<u32, u64>,
     /// Those in which the difference has then stayed the same.
-    recomputed: BTreeSet<u32>,
-    doubtful: Vec<u32>,
+    rehashed_leaves: BTreeSet<u32>,
+    suspect_leaves: Vec<u32>,
     phase: SessionPhase,
     own_scan: Option<(Ticket, Instant, LeafScan)>,
-    asked: Option<PendingRequest>,
+    request: Option<PendingRequest>,
     /// The session pauses until this instant, so that it does not slow down client requests.
     paused_until: Option<Instant>,
     needs_another_pass: bool,
-    blind_in_pass: bool,
+    has_incomplete_scan: bool,
 }
 
 impl Session {
     /// Continues the comparison, unless it is paused or waits for the peer or the store.
-    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
+    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, trees: &mut TreeContext<'_>) -> SessionStatus {
         let now = cx.now.mono;
         let repeated = self
-            .asked
+            .request
             .as_mut()
-            .map_or(Ok(()), |asked| asked.repeat_if_due(cx, &mut self.tally));
-        if let Err(why) = repeated.and_then(|()| self.mover.advance(cx, &mut self.tally)) {
-            return SessionStatus::Failed(why);
+            .map_or(Ok(()), |request| request.resend_if_due(cx, &mut self.stats));
+        if let Err(reason) = repeated.and_then(|()| self.exchange.advance(cx, &mut self.stats)) {
+            return SessionStatus::Failed(reason);
         }
         self.paused_until.take_if(|until| *until <= now);
         while self.paused_until.is_none() {
-            self.mover.begin_pages(cx, &mut self.tally);
+            self.exchange.begin_pages(cx, &mut self.stats);
             if self.is_waiting() {
                 break;
             }
             let outcome = match &self.phase {
-                SessionPhase::Compare => self.compare_hashes(cx, trees),
-                SessionPhase::Leaves { .. } | SessionPhase::Chunks { .. } => {
+                SessionPhase::CompareHashes => self.compare_hashes(cx, trees),
+                SessionPhase::ListKeys { .. } | SessionPhase::Chunks { .. } => {
                     self.request_listing(cx, trees)
                 }
             };
-            if outcome != SessionStatus::Going {
+            if outcome != SessionStatus::InProgress {
                 return outcome;
             }
         }
-        SessionStatus::Going
+        SessionStatus::InProgress
     }
 
-    /// Descends one level: sends the hashes of the subtrees in `work`, which starts with the root. For each
+    /// Descends one level: sends the hashes of the subtrees in `pending_subtrees`, which starts with the root. For each
     /// hash that differs, the peer returns those of the children. Differing leaves are listed in batches.
-    fn compare_hashes(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
+    fn compare_hashes(&mut self, cx: &mut Cx<'_>, trees: &mut TreeContext<'_>) -> SessionStatus {
         if self.continue_batch(trees) {
-            return SessionStatus::Going;
+            return SessionStatus::InProgress;
         }
         let batch_limits = self.batch_limits;
-        let many = self.leaves.len() >= self.batch_leaves;
-        if self.work.is_empty() || many {
-            if self.leaves.is_empty() {
+        let many = self.pending_leaves.len() >= self.batch_leaves;
+        if self.pending_subtrees.is_empty() || many {
+            if self.pending_leaves.is_empty() {
                 return self.end_pass(cx);
             }
-            let count = self.batch_leaves.min(self.leaves.len());
-            let leaves: Vec<u32> = self.leaves.drain(..count).collect();
-            self.batch = Some(Batch {
-                equal: leaves.clone(),
+            let count = self.batch_leaves.min(self.pending_leaves.len());
+            let leaves: Vec<u32> = self.pending_leaves.drain(..count).collect();
+            self.batch = Some(LeafBatch {
+                equal_leaves: leaves.clone(),
                 leaves,
                 ranges: [KeyRange::default()].into(),
                 unwalked: None,
                 walk: None,
             });
-            return SessionStatus::Going;
+            return SessionStatus::InProgress;
         }
-        let from = self.work.len().saturating_sub(batch_limits.branches);
+        let from = self.pending_subtrees.len().saturating_sub(batch_limits.branches);
         let trie = trees.forest.trie(self.placement);
-        let domain = trees.layout.shared_leaves((self.peer, self.placement));
-        let branches = self.work.drain(from..).map(|prefix| Branch {
+        let shared = trees.shared_ranges.shared_leaves((self.peer, self.placement));
+        let branches = self.pending_subtrees.drain(from..).map(|prefix| SubtreeHash {
             prefix,
-            sum: trie.map_or(0, |trie| trie.sum_within(self.depth.span(prefix), domain)),
+            sum: trie.map_or(0, |trie| trie.sum_within(self.depth.leaf_range(prefix), shared)),
         });
-        let message = TreeMessage::Ask {
+        let message = TreeMessage::CompareHashes {
             epoch: cx.cluster.ring.epoch(),
             placement: self.placement,
             branches: branches.collect(),
-            doubtful: std::mem::take(&mut self.doubtful),
+            suspect_leaves: std::mem::take(&mut self.suspect_leaves),
         };
         self.send_request(cx, message);
-        SessionStatus::Going
+        SessionStatus::InProgress
     }
 
     /// Finds the children of the differing subtrees whose hashes at the peer differ from the local ones.
     fn queue_differing_children(
         &mut self,
-        trees: &mut Trees<'_>,
-        differing: &[Differing],
+        trees: &mut TreeContext<'_>,
+        differing: &[DifferingSubtree],
     ) -> SessionStatus {
-        let empty = Trie::default();
+        let empty = MerkleTrie::default();
         let trie = trees.forest.trie(self.placement).unwrap_or(&empty);
-        let domain = trees.layout.shared_leaves((self.peer, self.placement));
+        let shared = trees.shared_ranges.shared_leaves((self.peer, self.placement));
         let mut wrong = Vec::new();
         for part in differing {
             for (child, sum) in self.depth.children(part.prefix).zip(&part.sums) {
-                let span = self.depth.span(child);
-                let difference = trie.sum_within(span, domain).wrapping_sub(*sum);
+                let span = self.depth.leaf_range(child);
+                let difference = trie.sum_within(span, shared).wrapping_sub(*sum);
                 if difference == 0 {
                     continue;
                 }
                 let backs_off = |backed_off: &BTreeSet<u32>| backed_off.contains(&child.bits);
                 if !self.depth.is_leaf(child) {
-                    self.work.push(child);
-                } else if self.unexplained.get(&child.bits) == Some(&difference) {
+                    self.pending_subtrees.push(child);
+                } else if self.unexplained_diffs.get(&child.bits) == Some(&difference) {
                     wrong.push(child.bits);
                 } else if self.backed_off.as_ref().is_some_and(backs_off) {
                     self.has_skipped = true;
                 } else if self.backed_off.is_none() || !self.walked.contains(&child.bits) {
-                    self.leaves.push(child.bits);
+                    self.pending_leaves.push(child.bits);
                     if trees
                         .sections
                         .boundaries(self.depth.tokens(span))
                         .nth(1)
                         .is_some()
                     {
-                        self.differences.insert(child.bits, difference);
+                        self.hash_diffs.insert(child.bits, difference);
                     }
                 }
             }
@@ -226,14 +226,14 @@ impl Session {
         for leaf in wrong {
             self.recompute_sums(trees, leaf);
         }
-        self.leaves.sort_unstable();
-        self.leaves.dedup();
-        SessionStatus::Going
+        self.pending_leaves.sort_unstable();
+        self.pending_leaves.dedup();
+        SessionStatus::InProgress
     }
 
     /// Compares this node's and the peer's keys of a range that ends at `until`, as far as both have listed
     /// them. Decides which records to pull and to push.
-    fn compare_keys(&mut self, until: Option<RecordKey>, lists: [Listing; 2]) {
+    fn compare_keys(&mut self, until: Option<RecordKey>, lists: [KeyListing; 2]) {
         let Some(batch) = &mut self.batch else {
             return;
         };
@@ -247,29 +247,29 @@ impl Session {
                 |entry: &LeafKey| stop.as_ref().is_none_or(|stop| entry.record_key <= *stop);
             &list.entries[..list.entries.partition_point(counts)]
         });
-        let mut found = diff_key_lists(self.depth, own, theirs);
+        let mut diff = diff_key_lists(self.depth, own, theirs);
         batch
-            .equal
-            .retain(|leaf| found.leaves.binary_search(leaf).is_err());
-        if lists.iter().any(|list| list.blind) {
+            .equal_leaves
+            .retain(|leaf| diff.leaves.binary_search(leaf).is_err());
+        if lists.iter().any(|list| list.is_incomplete) {
             // Damage has left one node's key list incomplete. That node may hold a newer state of an
             // unlisted key, so exchange the differing keys in both directions.
-            found.pulls.append(&mut found.pushes);
-            found.pulls.sort_unstable();
-            found.pulls.dedup();
-            found.pushes.clone_from(&found.pulls);
-            self.blind_in_pass = true;
-            batch.equal.clear();
+            diff.pulls.append(&mut diff.pushes);
+            diff.pulls.sort_unstable();
+            diff.pulls.dedup();
+            diff.pushes.clone_from(&diff.pulls);
+            self.has_incomplete_scan = true;
+            batch.equal_leaves.clear();
         }
         match stop {
             None => {}
             after if batch.walk.is_some() => batch.ranges.push_front(KeyRange { after, until }),
             after => batch.unwalked = after,
         }
-        self.tally.behind += found.keys;
-        self.needs_another_pass |= found.keys > 0;
-        self.mover.enqueue(found.pulls, found.pushes);
-        self.phase = SessionPhase::Compare;
+        self.stats.behind_keys += diff.keys;
+        self.needs_another_pass |= diff.keys > 0;
+        self.exchange.enqueue(diff.pulls, diff.pushes);
+        self.phase = SessionPhase::CompareHashes;
     }
 
     pub(super) fn new(
@@ -286,29 +286,29 @@ impl Session {
             placement: pair.1,
             depth: cx.cluster.tree_depth(),
             repair_seq,
-            begun: now,
-            tally: SessionStats::default(),
+            started_at: now,
+            stats: SessionStats::default(),
             id,
             batch_limits,
             batch_leaves: BATCH_LEAVES_FIRST.min(batch_limits.leaves / 8),
-            mover: Mover::new(pair.0, id, batch_limits),
-            work: vec![Prefix::ROOT],
-            leaves: Vec::new(),
+            exchange: RecordExchange::new(pair.0, id, batch_limits),
+            pending_subtrees: vec![Prefix::ROOT],
+            pending_leaves: Vec::new(),
             batch: None,
             backed_off,
             walked: BTreeSet::new(),
-            read_for: Duration::ZERO,
+            read_time: Duration::ZERO,
             has_skipped: false,
-            differences: BTreeMap::new(),
-            unexplained: BTreeMap::new(),
-            recomputed: BTreeSet::new(),
-            doubtful: Vec::new(),
-            phase: SessionPhase::Compare,
+            hash_diffs: BTreeMap::new(),
+            unexplained_diffs: BTreeMap::new(),
+            rehashed_leaves: BTreeSet::new(),
+            suspect_leaves: Vec::new(),
+            phase: SessionPhase::CompareHashes,
             own_scan: None,
-            asked: None,
+            request: None,
             paused_until: None,
             needs_another_pass: false,
-            blind_in_pass: false,
+            has_incomplete_scan: false,
         }
     }
 
@@ -318,8 +318,8 @@ impl Session {
 
     /// Returns the session's next timeout. `None` while the session waits for the local store.
     pub(super) fn next_timeout(&self) -> Option<Instant> {
-        let asked = self.asked.as_ref().map(|asked| asked.until);
-        [asked, self.mover.next_timeout(), self.paused_until]
+        let request = self.request.as_ref().map(|request| request.resend_at);
+        [request, self.exchange.next_timeout(), self.paused_until]
             .into_iter()
             .flatten()
             .min()
@@ -327,54 +327,54 @@ impl Session {
 
     /// True while the search for differences waits for the peer, for the local store, or for records to move.
     fn is_waiting(&self) -> bool {
-        let has_found_all = self.work.is_empty() && self.leaves.is_empty() && self.batch.is_none();
-        self.asked.is_some()
+        let has_found_all = self.pending_subtrees.is_empty() && self.pending_leaves.is_empty() && self.batch.is_none();
+        self.request.is_some()
             || self.own_scan.is_some()
-            || !self.mover.has_room()
-            || (has_found_all && !self.mover.is_idle())
+            || !self.exchange.has_capacity()
+            || (has_found_all && !self.exchange.is_idle())
     }
 
     /// Ends a pass over the differences. If records have moved, another pass compares the roots
     /// again.
     fn end_pass(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
-        if !self.mover.is_idle() {
-            return SessionStatus::Going;
+        if !self.exchange.is_idle() {
+            return SessionStatus::InProgress;
         }
-        if self.mover.has_refusals() {
+        if self.exchange.has_refusals() {
             return SessionStatus::Failed("some records were rejected");
         }
-        self.tally.passes += 1;
-        if !self.needs_another_pass || self.tally.passes >= PASSES_MAX {
-            if self.blind_in_pass {
+        self.stats.passes += 1;
+        if !self.needs_another_pass || self.stats.passes >= PASSES_MAX {
+            if self.has_incomplete_scan {
                 return SessionStatus::Failed("part of a replica's store cannot be scanned");
             }
-            if !self.recomputed.is_empty() {
+            if !self.rehashed_leaves.is_empty() {
                 return SessionStatus::Failed(
                     "the hashes of a large collection are being recomputed",
                 );
             }
             if self.has_skipped {
-                cx.out.event(Event::Reached(Mark::LeafBacksOff));
+                cx.out.event(Event::Covered(Mark::WideLeafSkipped));
                 return SessionStatus::Failed(
                     "a large collection differs, but was skipped because it was compared recently",
                 );
             }
-            return SessionStatus::Agreed;
+            return SessionStatus::InSync;
         }
         self.needs_another_pass = false;
-        self.blind_in_pass = false;
-        self.work.push(Prefix::ROOT);
-        SessionStatus::Going
+        self.has_incomplete_scan = false;
+        self.pending_subtrees.push(Prefix::ROOT);
+        SessionStatus::InProgress
     }
 
     /// Chooses the next range of the batch to list or to walk. Returns false if the batch is done.
-    fn continue_batch(&mut self, trees: &mut Trees<'_>) -> bool {
+    fn continue_batch(&mut self, trees: &mut TreeContext<'_>) -> bool {
         let Some(batch) = &mut self.batch else {
             return false;
         };
         if let Some(range) = batch.ranges.pop_front() {
             let theirs = None;
-            self.phase = SessionPhase::Leaves { range, theirs };
+            self.phase = SessionPhase::ListKeys { range, theirs };
             return true;
         }
         if let after @ Some(_) = batch.unwalked.take() {
@@ -385,20 +385,20 @@ impl Session {
         // The keys of these leaves agree although their hashes differ. Either a hash is wrong, or a
         // write came in between. Rescan the leaves. For a large collection that costs too much, so the
         // next pass first looks whether the difference has stayed.
-        for leaf in &batch.equal {
-            if let Some(difference) = self.differences.remove(leaf) {
-                self.unexplained.insert(*leaf, difference);
+        for leaf in &batch.equal_leaves {
+            if let Some(difference) = self.hash_diffs.remove(leaf) {
+                self.unexplained_diffs.insert(*leaf, difference);
                 self.needs_another_pass = true;
             } else {
                 trees.forest.mark_for_rescan(*leaf);
-                self.doubtful.push(*leaf);
+                self.suspect_leaves.push(*leaf);
             }
         }
-        self.doubtful.truncate(BatchLimits::NEAR.leaves);
+        self.suspect_leaves.truncate(BatchLimits::SAME_SITE.leaves);
         // The next pass must meet a leaf again that could not be listed whole.
         let ends = batch.walk.iter().flat_map(|walk| walk.chunk_by(u32::eq));
         self.walked.extend(
-            ends.filter(|ends| ends.len() > 1 && !self.blind_in_pass)
+            ends.filter(|ends| ends.len() > 1 && !self.has_incomplete_scan)
                 .map(|ends| ends[0]),
         );
         self.batch = None;
@@ -406,14 +406,14 @@ impl Session {
     }
 
     /// Asks the peer for its keys or sums, or starts to read this node's.
-    fn request_listing(&mut self, cx: &mut Cx<'_>, trees: &Trees<'_>) -> SessionStatus {
+    fn request_listing(&mut self, cx: &mut Cx<'_>, trees: &TreeContext<'_>) -> SessionStatus {
         let leaves = self.batch.as_ref().map(|batch| batch.leaves.clone());
         let leaves = leaves.unwrap_or_default();
         let placement = self.placement;
         let records = cx.limits.chunk_records;
         let epoch = cx.cluster.ring.epoch();
-        let (range, wanted) = match &self.phase {
-            SessionPhase::Leaves {
+        let (range, mode) = match &self.phase {
+            SessionPhase::ListKeys {
                 range,
                 theirs: None,
             } => {
@@ -427,21 +427,21 @@ impl Session {
                         range,
                     },
                 );
-                return SessionStatus::Going;
+                return SessionStatus::InProgress;
             }
-            SessionPhase::Leaves { range, .. } => (
+            SessionPhase::ListKeys { range, .. } => (
                 range.clone(),
-                Wanted::Keys(records * self.batch_limits.chunks_listed),
+                LeafScanMode::Keys(records * self.batch_limits.chunks_listed),
             ),
             SessionPhase::Chunks { after, own } if own.is_empty() => {
                 let after = after.clone();
                 let until = None;
-                (KeyRange { after, until }, Wanted::Chunks(records))
+                (KeyRange { after, until }, LeafScanMode::Chunks(records))
             }
             SessionPhase::Chunks { after, own } => {
                 let after = after.clone();
                 let ends = own.iter().map(|(end, _)| end.clone()).collect();
-                cx.out.event(Event::Reached(Mark::LeafWalked));
+                cx.out.event(Event::Covered(Mark::WideLeafCompared));
                 self.send_request(
                     cx,
                     TreeMessage::AskChunks {
@@ -451,9 +451,9 @@ impl Session {
                         ends,
                     },
                 );
-                return SessionStatus::Going;
+                return SessionStatus::InProgress;
             }
-            SessionPhase::Compare => return SessionStatus::Going,
+            SessionPhase::CompareHashes => return SessionStatus::InProgress,
         };
         let ticket = cx.out.new_ticket();
         match LeafScan::start(
@@ -461,48 +461,48 @@ impl Session {
             (self.depth, placement),
             leaves,
             range,
-            wanted,
+            mode,
             trees.sections,
         ) {
             (scan, Some(command)) => {
                 self.own_scan = Some((ticket, cx.now.mono, scan));
-                cx.out.scan(Purpose::Trees, command);
+                cx.out.scan(ScanPurpose::Trees, command);
             }
             (scan, None) => self.on_own_listing(scan),
         }
-        SessionStatus::Going
+        SessionStatus::InProgress
     }
 
     /// Goes on with this node's keys or sums.
     fn on_own_listing(&mut self, scan: LeafScan) {
         match &mut self.phase {
             SessionPhase::Chunks { own, .. } => *own = scan.chunks,
-            SessionPhase::Leaves { range, theirs } => {
+            SessionPhase::ListKeys { range, theirs } => {
                 let entries = scan.entries;
                 let more = scan.more;
-                let blind = scan.blind;
+                let is_incomplete = scan.is_incomplete;
                 if let Some(theirs) = theirs.take() {
                     let until = range.until.take();
                     self.compare_keys(
                         until,
                         [
-                            Listing {
+                            KeyListing {
                                 entries,
                                 more,
-                                blind,
+                                is_incomplete,
                             },
                             theirs,
                         ],
                     );
                 }
             }
-            SessionPhase::Compare => {}
+            SessionPhase::CompareHashes => {}
         }
     }
 
     /// Queues the chunks for listing whose sums differ from the peer's.
     fn compare_chunks(&mut self, theirs: &[u64]) -> SessionStatus {
-        let phase = std::mem::replace(&mut self.phase, SessionPhase::Compare);
+        let phase = std::mem::replace(&mut self.phase, SessionPhase::CompareHashes);
         let (SessionPhase::Chunks { mut after, own }, Some(batch)) = (phase, &mut self.batch)
         else {
             return SessionStatus::Failed("unexpected response type");
@@ -522,42 +522,42 @@ impl Session {
             }
         }
         batch.unwalked = after;
-        SessionStatus::Going
+        SessionStatus::InProgress
     }
 
     fn send_request(&mut self, cx: &mut Cx<'_>, message: TreeMessage) {
-        self.asked = Some(PendingRequest::ask(cx, self.peer, message, &mut self.tally));
+        self.request = Some(PendingRequest::start(cx, self.peer, message, &mut self.stats));
     }
 
     /// Returns true if the session waits for the answer with this sender and id.
     pub(super) fn expects_reply(&self, from: NodeId, id: RpcId) -> bool {
-        let is_asked = self.asked.as_ref().is_some_and(|asked| asked.rpc == id);
-        self.peer == from && (is_asked || self.mover.expects_reply(id))
+        let is_pending = self.request.as_ref().is_some_and(|request| request.rpc == id);
+        self.peer == from && (is_pending || self.exchange.expects_reply(id))
     }
 
     /// Counts an answered request, and pauses as the governor says. Returns the time that the peer took.
     fn record_response(
         &mut self,
         cx: &mut Cx<'_>,
-        asked: &PendingRequest,
+        request: &PendingRequest,
         answer: &TreeMessage,
     ) -> Duration {
         let now = cx.now.mono;
-        let travel = cx.cluster.gossip.round_trip(self.peer);
-        let took = now.since(asked.sent).saturating_sub(travel);
-        let received = answer.weight();
-        self.tally.moved_bytes += received as u64;
+        let round_trip = cx.cluster.gossip.round_trip(self.peer);
+        let took = now.since(request.sent_at).saturating_sub(round_trip);
+        let received = answer.estimated_size();
+        self.stats.moved_bytes += received as u64;
         // An answer with sums is small, however much was read for it.
         let is_walk = matches!(answer, TreeMessage::Chunks { .. });
-        let pause = if is_walk || self.tally.behind + self.tally.moved_keys < CATCH_UP_KEYS {
-            cx.governor.pause_after_step(Work::Compare, took)
+        let pause = if is_walk || self.stats.behind_keys + self.stats.moved_keys < CATCH_UP_KEYS {
+            cx.governor.pause_after_step(BackgroundJob::AntiEntropy, took)
         } else {
-            let bytes = asked.message.weight() + received;
+            let bytes = request.message.estimated_size() + received;
             let records = (bytes / BYTES_PER_RECORD).min(self.batch_limits.batch_keys);
             let page = PageWork {
                 records,
                 bytes,
-                begun: asked.sent,
+                started_at: request.sent_at,
                 peer_share: SHARE_ALL,
             };
             cx.governor.pause_after_page(now, page)
@@ -569,19 +569,19 @@ impl Session {
     pub(super) fn on_reply(
         &mut self,
         cx: &mut Cx<'_>,
-        trees: &mut Trees<'_>,
+        trees: &mut TreeContext<'_>,
         id: RpcId,
         answer: TreeMessage,
     ) -> SessionStatus {
-        if let Some(asked) = self.mover.take_request(id) {
-            self.record_response(cx, &asked, &answer);
-            let handled = self.mover.on_reply(cx, asked, answer, &mut self.tally);
-            return handled.map_or_else(SessionStatus::Failed, |()| SessionStatus::Going);
+        if let Some(request) = self.exchange.take_request(id) {
+            self.record_response(cx, &request, &answer);
+            let handled = self.exchange.on_reply(cx, request, answer, &mut self.stats);
+            return handled.map_or_else(SessionStatus::Failed, |()| SessionStatus::InProgress);
         }
-        let Some(asked) = self.asked.take() else {
-            return SessionStatus::Going;
+        let Some(request) = self.request.take() else {
+            return SessionStatus::InProgress;
         };
-        let took = self.record_response(cx, &asked, &answer);
+        let took = self.record_response(cx, &request, &answer);
         if matches!(answer, TreeMessage::Leaves { .. }) {
             self.resize_batches(took, first_timeout(cx, self.peer));
         }
@@ -591,7 +591,7 @@ impl Session {
                 differing,
             } => self.queue_differing_children(trees, &differing),
             TreeMessage::Sums { readiness, .. } => SessionStatus::Failed(match readiness {
-                TreeReadiness::OtherRing => "the rings differ",
+                TreeReadiness::EpochMismatch => "the rings differ",
                 TreeReadiness::Building | TreeReadiness::Ready => {
                     "the peer is still loading or building its Merkle tree"
                 }
@@ -602,21 +602,21 @@ impl Session {
             TreeMessage::Leaves {
                 entries,
                 more,
-                blind,
+                is_incomplete,
             } => {
-                if let SessionPhase::Leaves { theirs, .. } = &mut self.phase {
-                    *theirs = Some(Listing {
+                if let SessionPhase::ListKeys { theirs, .. } = &mut self.phase {
+                    *theirs = Some(KeyListing {
                         entries,
                         more,
-                        blind,
+                        is_incomplete,
                     });
                 }
-                SessionStatus::Going
+                SessionStatus::InProgress
             }
             TreeMessage::Chunks { sums } => self.compare_chunks(&sums),
             TreeMessage::Pulled { .. }
             | TreeMessage::Pushed { .. }
-            | TreeMessage::Ask { .. }
+            | TreeMessage::CompareHashes { .. }
             | TreeMessage::AskLeaves { .. }
             | TreeMessage::AskChunks { .. }
             | TreeMessage::Pull { .. }
@@ -640,10 +640,10 @@ impl Session {
 
     /// Has both nodes read a leaf again, because its sum or that of a section is wrong. The latter may hide a
     /// key that differs, so the session does not agree.
-    fn recompute_sums(&mut self, trees: &mut Trees<'_>, leaf: u32) {
-        if self.recomputed.insert(leaf) {
+    fn recompute_sums(&mut self, trees: &mut TreeContext<'_>, leaf: u32) {
+        if self.rehashed_leaves.insert(leaf) {
             trees.forest.mark_for_rescan(leaf);
-            self.doubtful.push(leaf);
+            self.suspect_leaves.push(leaf);
             // The first request of that pass tells the peer.
             self.needs_another_pass = true;
         }
@@ -651,16 +651,16 @@ impl Session {
 
     /// Handles the result of a replica job: the merge of a pulled record, or the read of a record
     /// to push.
-    pub(super) fn on_job_done(&mut self, record_key: &RecordKey, done: &Done, gc_epoch: GcEpoch) {
-        self.mover
-            .on_job_done(record_key, done, gc_epoch, &mut self.tally);
+    pub(super) fn on_job_done(&mut self, record_key: &RecordKey, done: &JobResult, gc_epoch: GcEpoch) {
+        self.exchange
+            .on_job_done(record_key, done, gc_epoch, &mut self.stats);
     }
 
     /// Handles a page of local keys. Returns false if this session did not request the page.
     pub(super) fn on_page_scanned(
         &mut self,
         cx: &mut Cx<'_>,
-        trees: &mut Trees<'_>,
+        trees: &mut TreeContext<'_>,
         ticket: Ticket,
         items: ScanResult<'_>,
         more: bool,
@@ -668,7 +668,7 @@ impl Session {
         let Some((_, since, mut scan)) = self.own_scan.take_if(|(own, ..)| *own == ticket) else {
             return false;
         };
-        self.read_for += cx.now.mono.since(since).min(READ_COUNTED_MAX);
+        self.read_time += cx.now.mono.since(since).min(BACKOFF_READ_TIME_MAX);
         let hasher = trees.forest.hasher();
         if let Some(command) = scan.on_page_scanned(
             ticket,
@@ -679,7 +679,7 @@ impl Session {
             &cx.cluster.catalogue,
         ) {
             self.own_scan = Some((ticket, cx.now.mono, scan));
-            cx.out.scan(Purpose::Trees, command);
+            cx.out.scan(ScanPurpose::Trees, command);
             return true;
         }
         for record_key in std::mem::take(&mut scan.damaged) {
@@ -693,19 +693,19 @@ impl Session {
 /// The state of a comparison after one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SessionStatus {
-    Going,
+    InProgress,
     /// The Merkle root hashes were equal, or all differences were repaired.
-    Agreed,
+    InSync,
     Failed(&'static str),
 }
 
 #[derive(Debug)]
 enum SessionPhase {
-    Compare,
+    CompareHashes,
     /// Both nodes list the first keys in a range of the batch.
-    Leaves {
+    ListKeys {
         range: KeyRange,
-        theirs: Option<Listing>,
+        theirs: Option<KeyListing>,
     },
     /// Both nodes sum up the chunks after a key: first this node, which decides where they end.
     Chunks {
@@ -716,16 +716,16 @@ enum SessionPhase {
 
 /// The first keys of a range on one node.
 #[derive(Debug)]
-struct Listing {
+struct KeyListing {
     entries: Vec<LeafKey>,
     more: bool,
     /// True if damage has kept the node from listing some of its keys.
-    blind: bool,
+    is_incomplete: bool,
 }
 
 /// The differing leaves that a session works on.
 #[derive(Debug)]
-struct Batch {
+struct LeafBatch {
     leaves: Vec<u32>,
     /// The ranges whose keys are yet to be listed.
     ranges: VecDeque<KeyRange>,
@@ -734,5 +734,5 @@ struct Batch {
     /// The leaf of each chunk's end, once the walk has begun.
     walk: Option<Vec<u32>>,
     /// The leaves in which no key has differed so far, unless damage has hidden some.
-    equal: Vec<u32>,
+    equal_leaves: Vec<u32>,
 }

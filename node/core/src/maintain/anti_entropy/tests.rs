@@ -15,7 +15,7 @@ use crate::{
     message::{
         Message, ReplicaState, RpcId,
         anti_entropy::{
-            BatchLimits, Differing, LeafKey, RecordSummary, TreeMessage, TreeReadiness,
+            BatchLimits, DifferingSubtree, LeafKey, RecordSummary, TreeMessage, TreeReadiness,
         },
         fetch::Fetch,
     },
@@ -30,59 +30,59 @@ use crate::{
     },
 };
 
-fn requests(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, TreeMessage))> {
-    fixture.take(|message| match message {
+fn take_tree_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, TreeMessage))> {
+    fixture.take_sent(|message| match message {
         Message::Tree { id, body } => Some((*id, body.clone())),
         _ => None,
     })
 }
 
-/// Returns the answer of a peer that holds only the key `has`, or gives back a `Pull` or `Push`.
+/// Returns the answer of a peer that holds only the key `peer_key`, or gives back a `Pull` or `Push`.
 fn answer_to(
     request: TreeMessage,
-    has: Option<&LeafKey>,
-    blind: bool,
+    peer_key: Option<&LeafKey>,
+    is_incomplete: bool,
 ) -> Result<TreeMessage, Box<TreeMessage>> {
-    let leaf = has.map(|entry| Depth::MIN.leaf_of(entry.record_key.token));
+    let leaf = peer_key.map(|entry| Depth::MIN.leaf_of(entry.record_key.token));
     let sum = |prefix: Prefix| {
-        let span = Depth::MIN.span(prefix);
+        let span = Depth::MIN.leaf_range(prefix);
         u64::from(leaf.is_some_and(|leaf| (span.first..span.end).contains(&leaf)))
     };
     Ok(match request {
-        TreeMessage::Ask { branches, .. } => TreeMessage::Sums {
+        TreeMessage::CompareHashes { branches, .. } => TreeMessage::Sums {
             readiness: TreeReadiness::Ready,
             differing: branches
                 .iter()
                 .filter(|branch| sum(branch.prefix) != branch.sum)
-                .map(|branch| Differing {
+                .map(|branch| DifferingSubtree {
                     prefix: branch.prefix,
                     sums: Depth::MIN.children(branch.prefix).map(sum).collect(),
                 })
                 .collect(),
         },
         TreeMessage::AskLeaves { .. } => TreeMessage::Leaves {
-            entries: has.cloned().into_iter().collect(),
+            entries: peer_key.cloned().into_iter().collect(),
             more: false,
-            blind,
+            is_incomplete,
         },
-        moves => return Err(Box::new(moves)),
+        transfer => return Err(Box::new(transfer)),
     })
 }
 
 /// Plays such a peer as `n2` in a comparison. Returns the first `Pull` or `Push` that the node sends.
-fn compare(fixture: &mut Fixture, has: Option<&LeafKey>, blind: bool) -> (RpcId, TreeMessage) {
+fn run_until_transfer(fixture: &mut Fixture, peer_key: Option<&LeafKey>, is_incomplete: bool) -> (RpcId, TreeMessage) {
     for _ in 0..100 {
-        fixture.pass(50);
-        let mut first_move = None;
-        for (from, (id, request)) in requests(fixture) {
-            match answer_to(request, has, blind) {
+        fixture.advance_ms(50);
+        let mut first_transfer = None;
+        for (from, (id, request)) in take_tree_messages(fixture) {
+            match answer_to(request, peer_key, is_incomplete) {
                 _ if from != node(2) => {}
                 Ok(body) => fixture.answer(from, Message::Tree { id, body }),
-                Err(moves) => first_move = first_move.or(Some((id, *moves))),
+                Err(transfer) => first_transfer = first_transfer.or(Some((id, *transfer))),
             }
         }
-        if let Some(moves) = first_move {
-            return moves;
+        if let Some(transfer) = first_transfer {
+            return transfer;
         }
     }
     panic!("nothing is moved");
@@ -92,37 +92,37 @@ fn compare(fixture: &mut Fixture, has: Option<&LeafKey>, blind: bool) -> (RpcId,
 fn a_replica_that_lacks_a_record_is_sent_it() {
     let mut fixture = Fixture::new(3);
     let put = fixture.put("cart", |write| write.w = Some(1));
-    fixture.written(put);
-    let (_, moves) = compare(&mut fixture, None, false);
-    let record = fixture.raw("cart").expect("it is stored");
+    fixture.expect_written(put);
+    let (_, transfer) = run_until_transfer(&mut fixture, None, false);
+    let record = fixture.read_raw("cart").expect("it is stored");
     let records = vec![(fixture.record_key("cart"), record, GcEpoch::ZERO)];
-    assert_eq!(moves, TreeMessage::Push { records });
+    assert_eq!(transfer, TreeMessage::Push { records });
 }
 
 #[test]
 fn a_replica_that_cannot_list_a_key_is_asked_for_it() {
     let mut fixture = Fixture::new(3);
     fixture.put("cart", |write| write.w = Some(1));
-    let (_, moves) = compare(&mut fixture, None, true);
+    let (_, transfer) = run_until_transfer(&mut fixture, None, true);
     let record_keys = vec![fixture.record_key("cart")];
-    assert_eq!(moves, TreeMessage::Pull { record_keys });
+    assert_eq!(transfer, TreeMessage::Pull { record_keys });
 }
 
 #[test]
 fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
     let mut fixture = Fixture::new(3);
     fixture.put("cart", |write| write.w = Some(1));
-    let record = ReplicaState::Present(fixture.raw("cart").expect("it is stored"));
+    let record = ReplicaState::Present(fixture.read_raw("cart").expect("it is stored"));
     for _ in 0..20 {
-        let (id, moves) = compare(&mut fixture, None, true);
-        let body = match moves {
+        let (id, transfer) = run_until_transfer(&mut fixture, None, true);
+        let body = match transfer {
             TreeMessage::Pull { .. } => TreeMessage::Pulled {
                 records: vec![(fixture.record_key("cart"), record.clone(), GcEpoch::ZERO)],
             },
             _ => TreeMessage::Pushed { failed: 0 },
         };
         fixture.answer(node(2), Message::Tree { id, body });
-        let pairs = fixture.node.view().pairs();
+        let pairs = fixture.node.view().pair_reports();
         assert!(pairs.iter().all(|pair| pair.agreed_ms_ago.is_none()));
         if pairs
             .iter()
@@ -137,40 +137,40 @@ fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
 #[test]
 fn a_record_that_is_larger_than_a_batch_travels_alone() {
     let mut fixture = Fixture::new(3);
-    let record = fixture.record("cart", &"x".repeat(BatchLimits::NEAR.batch_bytes));
-    fixture.plant("cart", record.clone());
+    let record = fixture.record("cart", &"x".repeat(BatchLimits::SAME_SITE.batch_bytes));
+    fixture.store_raw("cart", record.clone());
     let record_keys = vec![fixture.record_key("cart")];
     let id = RpcId(7);
     let body = TreeMessage::Pull { record_keys };
-    fixture.hear(2, Message::Tree { id, body });
+    fixture.receive(2, Message::Tree { id, body });
     let records = vec![(
         fixture.record_key("cart"),
         ReplicaState::Present(record),
         GcEpoch::ZERO,
     )];
     let answer = (node(2), (id, TreeMessage::Pulled { records }));
-    assert!(requests(&mut fixture).contains(&answer));
+    assert!(take_tree_messages(&mut fixture).contains(&answer));
 }
 
 #[test]
 fn what_another_replica_has_is_merged_and_does_not_replace_anything() {
     let mut fixture = Fixture::new(3);
     let written = fixture.put("cart", |write| write.w = Some(1));
-    fixture.written(written);
+    fixture.expect_written(written);
     let record_key: RecordKey = fixture.record_key("cart");
     let theirs = put(None, &mut minter(9), 9, &[], Some("theirs"));
     let vector = theirs.version_vector().clone();
     let entry = LeafKey {
         record_key: record_key.clone(),
-        holds: RecordSummary::Record { vector, hash: 1 },
+        summary: RecordSummary::Record { vector, hash: 1 },
     };
-    let (id, moves) = compare(&mut fixture, Some(&entry), false);
+    let (id, transfer) = run_until_transfer(&mut fixture, Some(&entry), false);
     let record_keys = vec![record_key.clone()];
-    assert_eq!(moves, TreeMessage::Pull { record_keys });
+    assert_eq!(transfer, TreeMessage::Pull { record_keys });
     let record = ReplicaState::Present(fixture.record("cart", "theirs"));
     let records = vec![(record_key, record, GcEpoch::ZERO)];
     let body = TreeMessage::Pulled { records };
-    fixture.hear(2, Message::Tree { id, body });
+    fixture.receive(2, Message::Tree { id, body });
     let merged = fixture.stored("cart").expect("it is stored");
     assert_eq!(merged.version_set.siblings().len(), 2);
 }
@@ -178,14 +178,14 @@ fn what_another_replica_has_is_merged_and_does_not_replace_anything() {
 #[test]
 fn a_scrub_finds_damage_before_anybody_reads_the_record() {
     let mut fixture = Fixture::new(3);
-    fixture.plant("cart", Bytes::from_static(b"rotten"));
+    fixture.store_raw("cart", Bytes::from_static(b"rotten"));
     fixture.node.scrub(true);
-    fixture.pass(2_000);
-    let found = |event: &Event| matches!(event, Event::Scrubbed { damaged: 1, .. });
-    assert!(fixture.events.iter().any(found));
-    let recovery = fixture.take(|message| match message {
+    fixture.advance_ms(2_000);
+    let is_reported = |event: &Event| matches!(event, Event::Scrubbed { damaged: 1, .. });
+    assert!(fixture.events.iter().any(is_reported));
+    let recovery = fixture.take_sent(|message| match message {
         Message::Fetch {
-            request: Fetch { full_max: None, .. },
+            request: Fetch { digest_threshold: None, .. },
             ..
         } => Some(()),
         _ => None,
@@ -200,11 +200,11 @@ fn an_expired_value_leaves_a_tombstone_when_no_clock_shows_it_any_more() {
         write.w = Some(1);
         write.ttl_ms = Some(1_000);
     });
-    fixture.written(put);
+    fixture.expect_written(put);
     for (ms, expected) in [(5_000, false), (10_000, true)] {
-        fixture.pass(ms);
+        fixture.advance_ms(ms);
         fixture.node.scrub(true);
-        fixture.pass(2_000);
+        fixture.advance_ms(2_000);
         let record = fixture.stored("session").expect("its dot is still needed");
         assert_eq!(record.version_set.is_all_tombstones(), expected);
     }

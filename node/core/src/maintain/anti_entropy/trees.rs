@@ -1,11 +1,11 @@
 //! Bundles the local Merkle trees and the token ranges shared with peers, for use in comparisons.
 
-use super::layout::Layout;
-use crate::maintain::anti_entropy::merkle::{forest::Forest, sections::Sections};
+use super::layout::SharedRanges;
+use crate::maintain::anti_entropy::merkle::{forest::MerkleForest, sections::Sections};
 
 /// This node's Merkle trees, and the ranges that it shares with each peer.
-pub(crate) struct Trees<'a> {
-    pub(crate) forest: &'a mut Forest,
+pub(crate) struct TreeContext<'a> {
+    pub(crate) forest: &'a mut MerkleForest,
     pub(crate) sections: &'a Sections,
-    pub(crate) layout: &'a Layout,
+    pub(crate) shared_ranges: &'a SharedRanges,
 }

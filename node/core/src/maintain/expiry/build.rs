@@ -11,28 +11,28 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::rules::needs;
+use super::rules::pending_maintenance;
 use crate::{
     cluster::Cluster,
     model::key::successor,
-    replica::Held,
-    runtime::{context::Cx, derived::Maintenance},
-    storage::{Bounds, BucketId, RecordKey, Table, Write, due, gap::Loss},
+    replica::LocalRecord,
+    runtime::{context::Cx, derived::MaintenanceStep},
+    storage::{ScanBounds, BucketId, RecordKey, Table, Write, due, gap::RecordLoss},
 };
 
 /// A step takes no more records once they have this many bytes.
 pub(super) const PAGE_BYTES: usize = 1 << 20;
 
 /// Which records have their rows: one of the constants, or else the [`hash_counter_owners`] for which all do.
-type Built = u64;
+type BackfillState = u64;
 /// All records have their rows, and there is no bucket of counters. A new store begins with this.
-const NO_COUNTERS: Built = 0;
-const ALL_BUT_COUNTERS: Built = 1;
-const NONE: Built = 2;
+const NO_COUNTERS: BackfillState = 0;
+const ALL_BUT_COUNTERS: BackfillState = 1;
+const NOT_BUILT: BackfillState = 2;
 
 /// What a build has not read yet.
 #[derive(Clone, Debug)]
-struct Rest {
+struct RemainingScan {
     /// The last one is being read. `None` stands for all buckets.
     buckets: Vec<Option<BucketId>>,
     from: Bytes,
@@ -40,31 +40,31 @@ struct Rest {
 
 /// Whether the table is complete, and the work on it if not.
 #[derive(Debug)]
-pub(super) struct Build {
-    built: Built,
-    wanted: Built,
-    rest: Option<Rest>,
-    /// What `rest` becomes when the batch in progress is stored.
-    after_batch: Option<Rest>,
+pub(super) struct Backfill {
+    current: BackfillState,
+    target: BackfillState,
+    remaining: Option<RemainingScan>,
+    /// What `remaining` becomes when the batch in progress is stored.
+    after_batch: Option<RemainingScan>,
 }
 
-impl Build {
+impl Backfill {
     pub(super) fn new(stored: Option<&Bytes>) -> Self {
-        let parse = |value: &Bytes| value[..].try_into().map_or(NONE, u64::from_le_bytes);
+        let parse = |value: &Bytes| value[..].try_into().map_or(NOT_BUILT, u64::from_le_bytes);
         Self {
-            built: stored.map_or(NO_COUNTERS, parse),
-            wanted: NO_COUNTERS,
-            rest: None,
+            current: stored.map_or(NO_COUNTERS, parse),
+            target: NO_COUNTERS,
+            remaining: None,
             after_batch: None,
         }
     }
 
     pub(super) fn configure(&mut self, cluster: &Cluster) {
-        let wanted = hash_counter_owners(cluster);
-        let has_changed = std::mem::replace(&mut self.wanted, wanted) != wanted;
-        if has_changed && self.built != wanted {
-            self.restart(if self.built == NONE {
-                NONE
+        let target = hash_counter_owners(cluster);
+        let has_changed = std::mem::replace(&mut self.target, target) != target;
+        if has_changed && self.current != target {
+            self.restart(if self.current == NOT_BUILT {
+                NOT_BUILT
             } else {
                 ALL_BUT_COUNTERS
             });
@@ -72,46 +72,46 @@ impl Build {
     }
 
     pub(super) fn invalidate(&mut self) {
-        self.restart(NONE);
+        self.restart(NOT_BUILT);
     }
 
-    pub(super) fn invalidate_on_disk(&self, loss: Loss) -> Write {
-        store(match loss {
+    pub(super) fn invalidate_on_disk(&self, loss: RecordLoss) -> Write {
+        state_write(match loss {
             // A build since the gap opened still holds, because refilled records bring their rows.
-            Loss::Gap(_) => self.built,
-            Loss::Quarantine => NONE,
+            RecordLoss::Gap(_) => self.current,
+            RecordLoss::Quarantine => NOT_BUILT,
         })
     }
 
-    fn restart(&mut self, built: Built) {
-        self.built = built;
-        self.rest = None;
+    fn restart(&mut self, current: BackfillState) {
+        self.current = current;
+        self.remaining = None;
         self.after_batch = None;
     }
 
     /// Returns the next store command, if there is work.
-    pub(super) fn next_step(&mut self, cx: &Cx<'_>) -> Option<Maintenance> {
+    pub(super) fn next_step(&mut self, cx: &Cx<'_>) -> Option<MaintenanceStep> {
         // A build must not take the last disk space.
-        if self.built == self.wanted || cx.cluster.host_status.disk_low {
+        if self.current == self.target || cx.cluster.host_status.disk_low {
             return None;
         }
-        let Some(rest) = &self.rest else {
-            let buckets = if self.built == NONE {
+        let Some(remaining) = &self.remaining else {
+            let buckets = if self.current == NOT_BUILT {
                 vec![None]
             } else {
                 cx.cluster.catalogue.counter_buckets().map(Some).collect()
             };
             let from = Bytes::new();
-            return Some(self.write(vec![store(self.built)], Rest { buckets, from }));
+            return Some(self.write(vec![state_write(self.current)], RemainingScan { buckets, from }));
         };
-        let page = Bounds::new(
-            rest.from.clone(),
+        let page = ScanBounds::new(
+            remaining.from.clone(),
             Bytes::new(),
-            cx.limits.slice_keys(),
+            cx.limits.keys_per_slice(),
             PAGE_BYTES,
         );
-        let only = *rest.buckets.last()?;
-        Some(Maintenance::Scan(Table::Objects, Bounds { only, ..page }))
+        let only = *remaining.buckets.last()?;
+        Some(MaintenanceStep::Scan(Table::Objects, ScanBounds { only_bucket: only, ..page }))
     }
 
     /// Returns the batch with the rows of a page of records.
@@ -120,58 +120,58 @@ impl Build {
         cx: &Cx<'_>,
         page: &[(Bytes, Bytes)],
         more: bool,
-    ) -> Maintenance {
+    ) -> MaintenanceStep {
         let mut batch = Vec::new();
-        let Some(mut rest) = self.rest.clone() else {
-            return Maintenance::Write(batch);
+        let Some(mut remaining) = self.remaining.clone() else {
+            return MaintenanceStep::Write(batch);
         };
         for (store_key, value) in page {
             if let Some(key) = RecordKey::parse(store_key) {
-                let needs = needs(cx.cluster, &key, &Held::decode(&key, value));
+                let pending = pending_maintenance(cx.cluster, &key, &LocalRecord::decode(&key, value));
                 batch.extend(
-                    needs
+                    pending
                         .iter()
-                        .map(|need| due::put(need.row(&key), value.len())),
+                        .map(|work| due::put(work.row_key(&key), value.len())),
                 );
             }
         }
         if let Some((last, _)) = page.last().filter(|_| more) {
-            rest.from = successor(last);
+            remaining.from = successor(last);
         } else {
-            rest.buckets.pop();
-            rest.from = Bytes::new();
+            remaining.buckets.pop();
+            remaining.from = Bytes::new();
         }
-        self.write(batch, rest)
+        self.write(batch, remaining)
     }
 
-    fn write(&mut self, mut batch: Vec<Write>, rest: Rest) -> Maintenance {
-        if rest.buckets.is_empty() {
-            batch.push(store(self.wanted));
+    fn write(&mut self, mut batch: Vec<Write>, remaining: RemainingScan) -> MaintenanceStep {
+        if remaining.buckets.is_empty() {
+            batch.push(state_write(self.target));
         }
-        self.after_batch = Some(rest);
-        Maintenance::Write(batch)
+        self.after_batch = Some(remaining);
+        MaintenanceStep::Write(batch)
     }
 
     /// Handles a batch that the store has applied. Returns true if it has completed the build.
     pub(super) fn on_written(&mut self) -> bool {
-        self.rest = self.after_batch.take();
-        let is_complete = self.rest.take_if(|rest| rest.buckets.is_empty()).is_some();
+        self.remaining = self.after_batch.take();
+        let is_complete = self.remaining.take_if(|remaining| remaining.buckets.is_empty()).is_some();
         if is_complete {
-            self.built = self.wanted;
+            self.current = self.target;
         }
         is_complete
     }
 }
 
-fn store(built: Built) -> Write {
+fn state_write(current: BackfillState) -> Write {
     Write::meta(
         due::META_BUILT_KEY,
-        Bytes::copy_from_slice(&built.to_le_bytes()),
+        Bytes::copy_from_slice(&current.to_le_bytes()),
     )
 }
 
 /// Returns a number that changes whenever some counter gets other owners, or an owner another data directory.
-fn hash_counter_owners(cluster: &Cluster) -> Built {
+fn hash_counter_owners(cluster: &Cluster) -> BackfillState {
     let mut hash = Xxh3::new();
     let mut placements = BTreeSet::new();
     let partitions = u64::from(cluster.ring.partitions().count());
@@ -193,5 +193,5 @@ fn hash_counter_owners(cluster: &Cluster) -> Built {
     for voter in &cluster.config.voters {
         hash.update(&voter.uuid.get().to_le_bytes());
     }
-    hash.digest().max(NONE + 1)
+    hash.digest().max(NOT_BUILT + 1)
 }

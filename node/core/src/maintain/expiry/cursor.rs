@@ -8,28 +8,28 @@ use std::time::Duration;
 use quorate_gossip::Instant;
 
 use crate::storage::{
-    due::{Kind, Need},
+    due::{DueKind, DueWork},
     scan::StoreRange,
 };
 
 /// How many seconds a pass looks ahead for the next row. The store is not read again until that row is due.
-const LOOKAHEAD: u64 = 60;
+const LOOKAHEAD_SECONDS: u64 = 60;
 
 /// A worker's position among the rows of one kind.
 #[derive(Debug, Default)]
-pub(super) struct Cursor {
+pub(super) struct DueCursor {
     /// The second at which the next pass begins.
-    from: u64,
+    start_second: u64,
     /// The oldest second with a row whose work may have failed, and when it is read again.
     retry: Option<(u64, Instant)>,
     /// What the pass in progress has not read yet.
-    pub(super) pass: Option<StoreRange>,
+    pub(super) remaining: Option<StoreRange>,
 }
 
-impl Cursor {
+impl DueCursor {
     /// Makes the next pass include the rows of this second.
-    pub(super) fn lower(&mut self, second: u64) {
-        self.from = self.from.min(second);
+    pub(super) fn rewind_to(&mut self, second: u64) {
+        self.start_second = self.start_second.min(second);
     }
 
     /// Makes a pass include the rows of this second again, after at most `pause`.
@@ -41,22 +41,22 @@ impl Cursor {
     /// Returns the range to read. `None` if no row can lie before the second `horizon`.
     pub(super) fn next_range(
         &mut self,
-        kind: Kind,
+        kind: DueKind,
         horizon: u64,
         now: Instant,
     ) -> Option<StoreRange> {
         if let Some((second, _)) = self.retry.take_if(|(_, at)| *at <= now) {
-            self.lower(second);
+            self.rewind_to(second);
         }
-        if self.pass.is_none() && self.from < horizon {
-            let key = |second| Need { kind, second }.prefix();
-            let start = key(self.from);
-            self.from = horizon + LOOKAHEAD;
-            self.pass = Some(StoreRange {
+        if self.remaining.is_none() && self.start_second < horizon {
+            let key = |second| DueWork { kind, unix_second: second }.prefix();
+            let start = key(self.start_second);
+            self.start_second = horizon + LOOKAHEAD_SECONDS;
+            self.remaining = Some(StoreRange {
                 start,
-                end: key(self.from),
+                end: key(self.start_second),
             });
         }
-        self.pass.clone()
+        self.remaining.clone()
     }
 }

@@ -5,62 +5,62 @@ use smallvec::SmallVec;
 use crate::{
     cluster::Cluster,
     maintain::gc,
-    model::versions::mode::Compaction,
-    replica::Held,
+    model::versions::mode::RecordCompaction,
+    replica::LocalRecord,
     runtime::context::Cx,
     storage::{
         RecordKey,
-        due::{Kind, Need},
+        due::{DueKind, DueWork},
     },
 };
 
 /// Returns the needs of a record. A plain value without a ttl has none.
-pub(super) fn needs(cluster: &Cluster, key: &RecordKey, held: &Held) -> SmallVec<[Need; 3]> {
-    let mut needs = SmallVec::new();
-    let Some(state) = held.version_set() else {
-        return needs;
+pub(super) fn pending_maintenance(cluster: &Cluster, key: &RecordKey, local_state: &LocalRecord) -> SmallVec<[DueWork; 3]> {
+    let mut pending = SmallVec::new();
+    let Some(state) = local_state.version_set() else {
+        return pending;
     };
-    let mut add = |kind, second| needs.push(Need { kind, second });
+    let mut add = |kind, second| pending.push(DueWork { kind, unix_second: second });
     if let Some(at_ms) = state.expires_at_ms() {
-        add(Kind::Expiry, at_ms.div_ceil(1_000));
+        add(DueKind::Expiry, at_ms.div_ceil(1_000));
     }
     if state.is_all_tombstones() {
-        add(Kind::Tombstone, state.touched_at_ms() / 1_000);
+        add(DueKind::Tombstone, state.modified_at_ms() / 1_000);
     }
     let can_shrink = match state.rules().compaction() {
-        Compaction::PruneVector => gc::has_long_vector(&cluster.limits, state),
-        Compaction::Fold(counter) => {
+        RecordCompaction::PruneVector => gc::has_long_vector(&cluster.limits, state),
+        RecordCompaction::Fold(counter) => {
             counter.may_fold() && counter.has_closed_part(&gc::owner_directories(cluster, key))
         }
     };
     if can_shrink {
-        add(Kind::Compaction, 0);
+        add(DueKind::Compaction, 0);
     }
-    needs
+    pending
 }
 
 /// Returns the first second whose rows are not due yet.
 ///
 /// The removal of a value cannot be undone, so it must not depend on this node's clock. It needs the clocks
 /// of a majority, and waits until no trusted clock still shows the value.
-pub(super) fn horizon(cx: &Cx<'_>, kind: Kind) -> u64 {
+pub(super) fn due_horizon(cx: &Cx<'_>, kind: DueKind) -> u64 {
     let past_ms = match kind {
-        Kind::Expiry => cx.time_lower_bound_ms(),
-        Kind::Compaction => Some(0),
-        Kind::Tombstone => gc::cutoff_ms(cx),
+        DueKind::Expiry => cx.time_lower_bound_ms(),
+        DueKind::Compaction => Some(0),
+        DueKind::Tombstone => gc::cutoff_ms(cx),
     };
     past_ms.map_or(0, |past_ms| past_ms / 1_000 + 1)
 }
 
 /// True if this node acts on a row that is due. Otherwise another owner's work will delete the row.
-pub(super) fn is_done_here(cluster: &Cluster, kind: Kind, key: &RecordKey) -> bool {
+pub(super) fn is_responsible(cluster: &Cluster, kind: DueKind, key: &RecordKey) -> bool {
     let is_up = |node: &_| *node == cluster.me || cluster.reaches(*node);
     match kind {
-        Kind::Expiry if is_strong(cluster, key) => {
+        DueKind::Expiry if is_strong(cluster, key) => {
             cluster.owners(key).into_iter().find(is_up) == Some(cluster.me)
         }
-        Kind::Expiry => !cluster.catalogue.is_dropped(key.bucket),
-        Kind::Compaction | Kind::Tombstone => cluster.owners(key).first() == Some(&cluster.me),
+        DueKind::Expiry => !cluster.catalogue.is_dropped(key.bucket),
+        DueKind::Compaction | DueKind::Tombstone => cluster.owners(key).first() == Some(&cluster.me),
     }
 }
 

@@ -7,9 +7,9 @@ use crate::{
 };
 
 /// Returns a node whose cursors have passed the present, with a value that expires in a second.
-fn with_session() -> Fixture {
+fn with_expiring_key() -> Fixture {
     let mut fixture = Fixture::new(1);
-    fixture.pass(3_000);
+    fixture.advance_ms(3_000);
     fixture.put("session", |write| write.ttl_ms = Some(1_000));
     fixture
 }
@@ -22,43 +22,43 @@ fn is_removed(fixture: &Fixture) -> bool {
         .is_all_tombstones()
 }
 
-fn lose_rows(fixture: &mut Fixture) {
-    let rows = fixture.table(Table::Due).into_iter();
+fn delete_due_rows(fixture: &mut Fixture) {
+    let rows = fixture.table(Table::DueWork).into_iter();
     fixture.write(rows.map(|(row, _)| due::delete(row)).collect());
 }
 
 #[test]
 fn a_row_behind_the_cursor_is_found() {
-    let mut fixture = with_session();
-    fixture.pass(10_000);
+    let mut fixture = with_expiring_key();
+    fixture.advance_ms(10_000);
     assert!(!is_removed(&fixture), "a slow clock may still show it");
-    fixture.pass(4_000);
+    fixture.advance_ms(4_000);
     assert!(is_removed(&fixture));
-    assert_eq!(fixture.table(Table::Due).len(), 1, "the tombstone's");
+    assert_eq!(fixture.table(Table::DueWork).len(), 1, "the tombstone's");
 }
 
 #[test]
 fn an_expiry_outlasts_a_full_disk() {
-    let mut fixture = with_session();
+    let mut fixture = with_expiring_key();
     fixture.is_disk_full = true;
-    fixture.pass(15_000);
+    fixture.advance_ms(15_000);
     fixture.is_disk_full = false;
-    fixture.pass(7_000);
+    fixture.advance_ms(7_000);
     assert!(is_removed(&fixture));
 }
 
 #[test]
 fn overdue_expiry_does_not_wait_after_each_page() {
     let mut fixture = Fixture::new(1);
-    fixture.pass(3_000);
+    fixture.advance_ms(3_000);
     for key in 0..2_000 {
         fixture.put(&key.to_string(), |write| write.ttl_ms = Some(1_000));
     }
     fixture.is_disk_full = true;
-    fixture.pass(60_000);
+    fixture.advance_ms(60_000);
     fixture.is_disk_full = false;
     let first = (0..10_000).find_map(|_| {
-        fixture.pass(1);
+        fixture.advance_ms(1);
         Some(fixture.node.view().tombstones().0).filter(|count| *count > 0)
     });
     assert_eq!(first, Some(2_000));
@@ -70,68 +70,68 @@ fn a_stale_row_goes_and_its_value_stays() {
     fixture.put("session", |_| ());
     let key = fixture.record_key("session");
     fixture.write(
-        Kind::ALL
-            .map(|kind| due::put(Need { kind, second: 0 }.row(&key), 1))
+        DueKind::ALL
+            .map(|kind| due::put(DueWork { kind, unix_second: 0 }.row_key(&key), 1))
             .into(),
     );
     fixture.restart();
-    fixture.pass(3_000);
-    assert!(fixture.table(Table::Due).is_empty() && !is_removed(&fixture));
+    fixture.advance_ms(3_000);
+    assert!(fixture.table(Table::DueWork).is_empty() && !is_removed(&fixture));
 }
 
 #[test]
 fn lost_rows_are_built_again() {
-    let mut fixture = with_session();
-    lose_rows(&mut fixture);
+    let mut fixture = with_expiring_key();
+    delete_due_rows(&mut fixture);
     fixture.node.handle_gaps(vec![Gap {
         bucket: None,
         first: 0,
         last: 0,
     }]);
-    fixture.pass(14_000);
+    fixture.advance_ms(14_000);
     assert!(is_removed(&fixture));
 }
 
 #[test]
 fn the_scrub_adds_the_missing_row_of_overdue_work() {
-    let mut fixture = with_session();
-    lose_rows(&mut fixture);
-    fixture.pass(40_000);
+    let mut fixture = with_expiring_key();
+    delete_due_rows(&mut fixture);
+    fixture.advance_ms(40_000);
     assert!(!is_removed(&fixture));
     fixture.node.scrub(true);
-    fixture.pass(3_000);
+    fixture.advance_ms(3_000);
     assert!(is_removed(&fixture));
 }
 
 #[test]
 fn tombstones_are_counted_as_they_come_and_after_a_restart() {
     let mut fixture = Fixture::new(1);
-    fixture.pass(2_000);
+    fixture.advance_ms(2_000);
     for key in 0..600 {
         fixture.delete(&key.to_string(), None);
     }
     assert_eq!(fixture.node.view().tombstones().0, 600);
     fixture.restart();
-    fixture.pass(3_000);
+    fixture.advance_ms(3_000);
     assert_eq!(fixture.node.view().tombstones().0, 600);
 }
 
 #[test]
 fn more_keys_than_any_queue_holds_expire_and_are_collected_in_batches() {
-    let keys = gc::WAITING_MAX + 2_000;
+    let keys = gc::CANDIDATES_MAX + 2_000;
     let mut fixture = Fixture::new(1);
     fixture.node.shared.cluster.limits.tombstone_age = Duration::from_secs(20);
-    fixture.pass(3_000);
+    fixture.advance_ms(3_000);
     for key in 0..keys {
         fixture.put(&key.to_string(), |write| write.ttl_ms = Some(1_000));
     }
-    assert_eq!(fixture.table(Table::Due).len(), keys);
+    assert_eq!(fixture.table(Table::DueWork).len(), keys);
     fixture.store_log = Some(Vec::new());
     for _ in 0..3_400 {
-        fixture.pass(100);
-        assert!(fixture.node.view().tombstones().1 <= gc::WAITING_MAX);
+        fixture.advance_ms(100);
+        assert!(fixture.node.view().tombstones().1 <= gc::CANDIDATES_MAX);
     }
-    assert!(fixture.table(Table::Objects).is_empty() && fixture.table(Table::Due).is_empty());
+    assert!(fixture.table(Table::Objects).is_empty() && fixture.table(Table::DueWork).is_empty());
     let commands = fixture.store_log.iter().flatten();
     let writes = commands
         .filter(|command| matches!(command, Command::Write { .. }))

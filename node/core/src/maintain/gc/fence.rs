@@ -56,12 +56,12 @@ impl TombstoneGc {
                             fence,
                         });
                     }
-                    Ok(false) => answer_fence(cx, from, id, GcReadiness::Good),
+                    Ok(false) => answer_fence(cx, from, id, GcReadiness::Ready),
                     Err(readiness) => answer_fence(cx, from, id, readiness),
                 }
             }
             // The node passes `Behind` messages to the `lifecycle` module, so none arrives here.
-            GcMessage::Behind { .. } => {}
+            GcMessage::StaleGcEpoch { .. } => {}
             GcMessage::Voted { .. } | GcMessage::Fenced { .. } | GcMessage::Committed { .. } => {
                 let body = ReplyBody::Message(Message::Gc { id, body });
                 self.on_reply(cx, Reply { from, id, body });
@@ -84,18 +84,18 @@ impl TombstoneGc {
             let readiness = readiness(cx, epoch, clean);
             // A concurrent GC round may have stored a higher GC epoch for the same key
             // range. Then this round's request is refused.
-            let current = first || cx.replica.gc_epochs.of(slot) == gc_epoch;
+            let current = first || cx.replica.gc_epochs.of_slot(slot) == gc_epoch;
             let hints = holds_hint(cx, slot);
-            let readiness = if readiness != GcReadiness::Good {
+            let readiness = if readiness != GcReadiness::Ready {
                 readiness
             } else if !current {
-                GcReadiness::Behind
+                GcReadiness::StaleGcEpoch
             } else if hints {
-                GcReadiness::Hints
+                GcReadiness::HasHints
             } else {
-                GcReadiness::Good
+                GcReadiness::Ready
             };
-            if readiness == GcReadiness::Good {
+            if readiness == GcReadiness::Ready {
                 self.voter.record_fence(from, slot, gc_epoch);
             }
             answer_fence(cx, from, id, readiness);

@@ -6,29 +6,29 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    message::gc::{Candidate, Goal},
+    message::gc::{Candidate, GcAction},
     storage::{RecordKey, gc_epochs::slot_of},
 };
 
 /// Maximum number of keys that wait for a GC round.
-pub(crate) const WAITING_MAX: usize = 16_384;
+pub(crate) const CANDIDATES_MAX: usize = 16_384;
 
 /// The keys that wait for a GC round.
 #[derive(Debug, Default)]
-pub(crate) struct Queue {
-    waiting: BTreeMap<u8, BTreeMap<RecordKey, (u128, Goal)>>,
+pub(crate) struct GcQueue {
+    waiting: BTreeMap<u8, BTreeMap<RecordKey, (u128, GcAction)>>,
     count: usize,
 }
 
-impl Queue {
+impl GcQueue {
     /// True if a page of candidates fits, and those of an abandoned round. Neither is larger than a round.
-    pub(crate) const fn has_room(&self) -> bool {
-        self.count + 2 * ROUND_KEYS_MAX <= WAITING_MAX
+    pub(crate) const fn has_capacity(&self) -> bool {
+        self.count + 2 * ROUND_KEYS_MAX <= CANDIDATES_MAX
     }
 
     /// True if so many keys wait that the table of due work may soon have to wait too.
     pub(crate) const fn has_backlog(&self) -> bool {
-        self.count > WAITING_MAX / 2
+        self.count > CANDIDATES_MAX / 2
     }
 
     /// Drops the candidates of a slot. Their rows of due work bring them back in the next pass.
@@ -37,7 +37,7 @@ impl Queue {
     }
 
     /// Queues the digest and the goal to propose for a key, in place of earlier ones.
-    pub(crate) fn enqueue(&mut self, key: RecordKey, proposal: (u128, Goal)) {
+    pub(crate) fn enqueue(&mut self, key: RecordKey, proposal: (u128, GcAction)) {
         let slot = self.waiting.entry(slot_of(key.token)).or_default();
         self.count += usize::from(slot.insert(key, proposal).is_none());
     }
@@ -64,7 +64,7 @@ impl Queue {
             taken.push(Candidate {
                 record_key,
                 digest,
-                goal,
+                action: goal,
             });
         }
         if keys.is_empty() {
@@ -78,7 +78,7 @@ impl Queue {
     pub(crate) fn requeue(&mut self, slot: u8, candidates: Vec<Candidate>) {
         let keys = self.waiting.entry(slot).or_default();
         for candidate in candidates {
-            let entry = (candidate.digest, candidate.goal);
+            let entry = (candidate.digest, candidate.action);
 
             self.count += usize::from(keys.insert(candidate.record_key, entry).is_none());
         }
@@ -111,13 +111,13 @@ mod tests {
         Candidate {
             record_key,
             digest: 1,
-            goal: Goal::Collect,
+            action: GcAction::Collect,
         }
     }
 
     #[test]
     fn slots_take_turns_and_rounds_are_bounded() {
-        let mut queue = Queue::default();
+        let mut queue = GcQueue::default();
         let many = (0..100).map(|key| candidate(3, key)).collect();
         queue.requeue(3, many);
         queue.requeue(255, vec![candidate(255, 0)]);

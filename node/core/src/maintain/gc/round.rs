@@ -6,27 +6,27 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use quorate_gossip::{Instant, State};
+use quorate_gossip::{Instant, MemberState};
 use quorate_ring::{NodeId, Phase, RingEpoch};
 use quorate_wire::GcBlocker;
 
-use super::{queue::Queue, voter::GcVoter};
+use super::{queue::GcQueue, voter::GcVoter};
 use crate::{
     cluster::Cluster,
     effect::{
         event::{Event, Mark},
         notice::InternalEvent,
     },
-    message::gc::{Candidate, GcMessage, GcReadiness, Goal},
+    message::gc::{Candidate, GcMessage, GcReadiness, GcAction},
     model::{gc_epoch::GcEpoch, versions::counter::FoldRound},
-    runtime::{context::Cx, gather::Gather, operation::Reply, resend::Resend},
+    runtime::{context::Cx, gather::Gather, operation::Reply, resend::ResendTimer},
 };
 
 /// Pause between two checks for keys that are due for GC.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a node has blocked a GC round, for example by being down.
 const BLOCKED_BACKOFF: Duration = Duration::from_secs(5);
-const UNCLEAN: &str = "has left the ring, but has not confirmed handing off all its data";
+const HANDOFF_PENDING_REASON: &str = "has left the ring, but has not confirmed handing off all its data";
 /// The shortest pause before a request is sent again.
 const RESEND_MIN: Duration = Duration::from_millis(250);
 
@@ -40,20 +40,20 @@ enum GcStep {
 }
 
 #[derive(Debug)]
-struct Key {
+struct RoundKey {
     candidate: Candidate,
     owners: Vec<NodeId>,
 }
 
-const fn is_fold(key: &Key) -> bool {
-    matches!(key.candidate.goal, Goal::Fold(_))
+const fn is_fold(key: &RoundKey) -> bool {
+    matches!(key.candidate.action, GcAction::Fold(_))
 }
 
 #[derive(Debug)]
 struct GcRound {
     epoch: RingEpoch,
     slot: u8,
-    keys: Vec<Key>,
+    keys: Vec<RoundKey>,
     /// During the vote, the highest GC epoch that members have reported. Afterwards, the new GC epoch that
     /// this GC round asks them to store.
     gc_epoch: GcEpoch,
@@ -62,7 +62,7 @@ struct GcRound {
     calls: Gather<GcMessage, ()>,
     /// The indexes of the keys on which an owner has voted no.
     refused: BTreeSet<usize>,
-    begun: Instant,
+    started_at: Instant,
     /// When the round is abandoned, unless the current step has all its answers.
     deadline: Instant,
 }
@@ -72,10 +72,10 @@ struct GcRound {
 pub(crate) struct TombstoneGc {
     /// Answers the GC requests of all initiators, this node included.
     pub(crate) voter: GcVoter,
-    pub(crate) candidates: Queue,
+    pub(crate) candidates: GcQueue,
     round: Option<GcRound>,
-    last: u8,
-    next: Instant,
+    last_slot: u8,
+    next_round_at: Instant,
     blocker: Option<Blocker>,
 }
 
@@ -83,7 +83,7 @@ pub(crate) struct TombstoneGc {
 #[derive(Clone, Copy, Debug)]
 struct Blocker {
     node: NodeId,
-    why: &'static str,
+    reason: &'static str,
     since: Instant,
 }
 
@@ -91,10 +91,10 @@ impl TombstoneGc {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             voter: GcVoter::default(),
-            candidates: Queue::default(),
+            candidates: GcQueue::default(),
             round: None,
-            last: u8::MAX,
-            next: now + IDLE_INTERVAL,
+            last_slot: u8::MAX,
+            next_round_at: now + IDLE_INTERVAL,
             blocker: None,
         }
     }
@@ -102,18 +102,18 @@ impl TombstoneGc {
     pub(crate) fn next_timeout(&self) -> Instant {
         self.round
             .as_ref()
-            .map_or(self.next, |round| round.calls.next_timeout(round.deadline))
+            .map_or(self.next_round_at, |round| round.calls.next_timeout(round.deadline))
     }
 
     /// Starts a GC round or resends its current request, if that is due; early calls change nothing.
-    /// `unclean` is a node that has left the ring and may still hold records to hand over; it blocks GC.
-    pub(crate) fn on_timeout(&mut self, cx: &mut Cx<'_>, unclean: Option<NodeId>) {
+    /// `departed` is a node that has left the ring and may still hold records to hand over; it blocks GC.
+    pub(crate) fn on_timeout(&mut self, cx: &mut Cx<'_>, departed: Option<NodeId>) {
         let now = cx.now.mono;
         if now < self.next_timeout() {
             return;
         }
         let Some(round) = &mut self.round else {
-            return self.begin_round(cx, unclean);
+            return self.begin_round(cx, departed);
         };
         if now < round.deadline {
             return round.calls.resend_if_due(cx);
@@ -125,12 +125,12 @@ impl TombstoneGc {
     /// Abandons the current GC round, because answers under the previous ring no longer count.
     pub(crate) fn on_ring_changed(&mut self, cx: &mut Cx<'_>) {
         if self.round.is_some() {
-            self.abandon_round(cx, cx.cluster.me, GcReadiness::Moving.as_str());
+            self.abandon_round(cx, cx.cluster.me, GcReadiness::MovingData.as_str());
         }
     }
 
-    fn begin_round(&mut self, cx: &mut Cx<'_>, unclean: Option<NodeId>) {
-        self.next = cx.now.mono + IDLE_INTERVAL;
+    fn begin_round(&mut self, cx: &mut Cx<'_>, departed: Option<NodeId>) {
+        self.next_round_at = cx.now.mono + IDLE_INTERVAL;
         let members: Vec<NodeId> = cx
             .cluster
             .ring
@@ -143,25 +143,25 @@ impl TombstoneGc {
             return;
         }
         let up = |node: &&NodeId| {
-            **node == cx.cluster.me || cx.cluster.gossip.state(**node) == Some(State::Up)
+            **node == cx.cluster.me || cx.cluster.gossip.state(**node) == Some(MemberState::Up)
         };
         if let Some(down) = members.iter().find(|node| !up(node)) {
-            self.next = cx.now.mono + BLOCKED_BACKOFF;
+            self.next_round_at = cx.now.mono + BLOCKED_BACKOFF;
             return self.report_blocked(cx, *down, "is not up");
         }
         // A node outside the ring still has records to hand over, perhaps acknowledged writes.
         // After a GC round the owners would refuse these records as outdated, so wait.
-        if let Some(node) = unclean {
-            self.next = cx.now.mono + BLOCKED_BACKOFF;
-            return self.report_blocked(cx, node, UNCLEAN);
+        if let Some(node) = departed {
+            self.next_round_at = cx.now.mono + BLOCKED_BACKOFF;
+            return self.report_blocked(cx, node, HANDOFF_PENDING_REASON);
         }
         let Some((slot, candidates)) = self
             .candidates
-            .take_next_batch(self.last, cx.limits.replica_keys_max / 4)
+            .take_next_batch(self.last_slot, cx.limits.replica_keys_max / 4)
         else {
             return;
         };
-        self.last = slot;
+        self.last_slot = slot;
         let mut keys = Vec::new();
         let epoch = cx.cluster.ring.epoch().get();
         let mut number = None;
@@ -170,14 +170,14 @@ impl TombstoneGc {
             if owners.first() != Some(&cx.cluster.me) {
                 continue;
             }
-            if let Goal::Fold(base) = &mut candidate.goal {
+            if let GcAction::Fold(base) = &mut candidate.action {
                 let Some(number) = *number.get_or_insert_with(|| cx.replica.next_fold_number())
                 else {
                     continue;
                 };
                 base.round = FoldRound { epoch, number };
             }
-            keys.push(Key { candidate, owners });
+            keys.push(RoundKey { candidate, owners });
         }
         let mut round = GcRound {
             epoch: cx.cluster.ring.epoch(),
@@ -187,7 +187,7 @@ impl TombstoneGc {
             step: GcStep::Vote,
             calls: Gather::new(cx.out.new_handle()),
             refused: BTreeSet::new(),
-            begun: cx.now.mono,
+            started_at: cx.now.mono,
             deadline: cx.now.mono,
         };
         round.begin_step(cx, GcStep::Vote, members);
@@ -216,8 +216,8 @@ impl TombstoneGc {
                     round.gc_epoch = round.gc_epoch.max(gc_epoch);
                 }
                 let agreed = agreed.into_iter().chain(std::iter::repeat(false));
-                let asked = round.keys_to_ask(from).into_iter().zip(agreed);
-                let refused = asked.filter_map(|(key, agreed)| (!agreed).then_some(key));
+                let votes = round.keys_for_member(from).into_iter().zip(agreed);
+                let refused = votes.filter_map(|(key, agreed)| (!agreed).then_some(key));
                 for key in refused {
                     let record_key = round.keys[key].candidate.record_key.clone();
                     // An owner of a strongly consistent key may object because of a Paxos promise to a
@@ -228,21 +228,21 @@ impl TombstoneGc {
                         .consensus_bucket(record_key.bucket)
                         .is_some();
                     if round.refused.insert(key) && has_promises {
-                        cx.out.emit(InternalEvent::Unsettled(record_key));
+                        cx.out.emit(InternalEvent::NeedsPaxosRound(record_key));
                     }
                 }
                 readiness
             }
             (GcStep::Fence, GcMessage::Fenced { readiness, .. }) => readiness,
-            (GcStep::Commit, GcMessage::Committed { .. }) => GcReadiness::Good,
+            (GcStep::Commit, GcMessage::Committed { .. }) => GcReadiness::Ready,
             _ => return,
         };
-        if readiness != GcReadiness::Good {
+        if readiness != GcReadiness::Ready {
             // Hints block only their slot, so a backlog in the others need not wait for long.
-            let is_urgent = readiness == GcReadiness::Hints && self.candidates.has_backlog();
+            let is_urgent = readiness == GcReadiness::HasHints && self.candidates.has_backlog();
             self.abandon_round(cx, from, readiness.as_str());
             if is_urgent {
-                self.next = cx.now.mono + RESEND_MIN;
+                self.next_round_at = cx.now.mono + RESEND_MIN;
             }
             return;
         }
@@ -280,7 +280,7 @@ impl TombstoneGc {
                 // All members now refuse older copies of these records, so the owners may delete
                 // the tombstones.
                 if round.keys.iter().any(is_fold) {
-                    cx.out.event(Event::Reached(Mark::FoldAgreed));
+                    cx.out.event(Event::Covered(Mark::FoldAgreed));
                 }
                 round.begin_step(cx, GcStep::Commit, round.owners(|_| true));
             }
@@ -292,42 +292,42 @@ impl TombstoneGc {
         self.blocker = None;
         let now = cx.now.mono;
         if let Some(round) = self.round.take() {
-            let took = now.since(round.begun);
+            let took = now.since(round.started_at);
             // Vote, fence and commit each take a round trip. The governor, which paces background
             // work, does not count that time as work.
-            let travel = cx.cluster.gossip.round_trip_max() * 3;
-            let mut pause = cx.governor.untracked_pause(took.saturating_sub(travel));
+            let network_time = cx.cluster.gossip.round_trip_max() * 3;
+            let mut pause = cx.governor.untracked_pause(took.saturating_sub(network_time));
             // A backlog means that clients delete faster than the governor lets the node collect.
             if self.candidates.has_backlog() {
                 pause = pause.min(took * 3);
             }
-            self.next = now + pause.max(took);
+            self.next_round_at = now + pause.max(took);
         }
     }
 
-    fn report_blocked(&mut self, cx: &mut Cx<'_>, node: NodeId, why: &'static str) {
+    fn report_blocked(&mut self, cx: &mut Cx<'_>, node: NodeId, reason: &'static str) {
         let same = self.blocker.filter(|blocker| blocker.node == node);
-        if same.is_none_or(|blocker| blocker.why != why) {
-            cx.out.event(Event::GcBlocked { node, why });
+        if same.is_none_or(|blocker| blocker.reason != reason) {
+            cx.out.event(Event::GcBlocked { node, why: reason });
         }
         let since = same.map_or(cx.now.mono, |blocker| blocker.since);
-        self.blocker = Some(Blocker { node, why, since });
+        self.blocker = Some(Blocker { node, reason, since });
     }
 
     /// Returns who keeps this node from collecting the keys that wait, if anybody does.
     pub(crate) fn blocker(&self, cluster: &Cluster) -> Option<GcBlocker> {
-        let Blocker { node, why, since } = self.blocker?;
+        let Blocker { node, reason, since } = self.blocker?;
         Some(GcBlocker {
             node: cluster.name(node),
-            reason: why.to_owned(),
+            reason: reason.to_owned(),
             seconds: cluster.now.mono.since(since).as_secs(),
         })
     }
 
-    fn abandon_round(&mut self, cx: &mut Cx<'_>, node: NodeId, why: &'static str) {
-        self.report_blocked(cx, node, why);
+    fn abandon_round(&mut self, cx: &mut Cx<'_>, node: NodeId, reason: &'static str) {
+        self.report_blocked(cx, node, reason);
         let pause = cx.jitter(BLOCKED_BACKOFF);
-        self.next = cx.now.mono + BLOCKED_BACKOFF / 2 + pause;
+        self.next_round_at = cx.now.mono + BLOCKED_BACKOFF / 2 + pause;
         let Some(round) = self.round.take() else {
             return;
         };
@@ -342,18 +342,18 @@ impl TombstoneGc {
 }
 
 impl GcRound {
-    /// Returns the owners of the `wanted` keys.
-    fn owners(&self, wanted: impl Fn(&Key) -> bool) -> BTreeSet<NodeId> {
-        let keys = self.keys.iter().filter(|key| wanted(key));
+    /// Returns the owners of the `filter` keys.
+    fn owners(&self, filter: impl Fn(&RoundKey) -> bool) -> BTreeSet<NodeId> {
+        let keys = self.keys.iter().filter(|key| filter(key));
         keys.flat_map(|key| &key.owners).copied().collect()
     }
 
     /// Returns the indexes of the keys about which the current step asks a member.
-    fn keys_to_ask(&self, member: NodeId) -> Vec<usize> {
+    fn keys_for_member(&self, member: NodeId) -> Vec<usize> {
         let only_folds = matches!(self.step, GcStep::VoteAgain);
-        let is_asked = |key: &Key| key.owners.contains(&member) && (is_fold(key) || !only_folds);
+        let is_included = |key: &RoundKey| key.owners.contains(&member) && (is_fold(key) || !only_folds);
         (0..self.keys.len())
-            .filter(|at| is_asked(&self.keys[*at]))
+            .filter(|at| is_included(&self.keys[*at]))
             .collect()
     }
 
@@ -368,12 +368,12 @@ impl GcRound {
         self.calls.restart();
         for member in members {
             self.calls
-                .ask(cx, member, self.step_request(&self.keys_to_ask(member)));
+                .call(cx, member, self.step_request(&self.keys_for_member(member)));
         }
-        let slowest = self.calls.asked().map(|node| cx.rpc_timeout(node)).max();
+        let slowest = self.calls.called_nodes().map(|node| cx.rpc_timeout(node)).max();
         // A member reads or writes many records before it answers.
         let pause = RESEND_MIN.max(slowest.unwrap_or(IDLE_INTERVAL) * 4);
-        self.calls.set_timer(cx, Resend::new(pause));
+        self.calls.set_timer(cx, ResendTimer::new(pause));
         self.deadline = cx.now.mono + pause * 10;
     }
 
@@ -387,7 +387,7 @@ impl GcRound {
                 epoch,
                 slot,
                 candidates: candidates.collect(),
-                again: matches!(self.step, GcStep::VoteAgain),
+                is_second_vote: matches!(self.step, GcStep::VoteAgain),
             },
             GcStep::Fence => GcMessage::Fence {
                 epoch,

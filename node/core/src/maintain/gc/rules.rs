@@ -4,10 +4,10 @@ use quorate_ring::NodeUuid;
 
 use crate::{
     cluster::Cluster,
-    message::gc::Goal,
+    message::gc::GcAction,
     model::{
         limits::Limits,
-        versions::{VersionSet, digest, mode::Compaction},
+        versions::{VersionSet, digest, mode::RecordCompaction},
     },
     runtime::context::Cx,
     storage::RecordKey,
@@ -22,7 +22,7 @@ pub(crate) fn holds_hint(cx: &Cx<'_>, slot: u8) -> bool {
 /// Returns the newest time, in unix milliseconds, that is at least `tombstone_age` ago.
 pub(crate) fn cutoff_ms(cx: &Cx<'_>) -> Option<u64> {
     let age = u64::try_from(cx.limits.tombstone_age.as_millis()).ok()?;
-    cx.guessed_time_ms().checked_sub(age)
+    cx.estimated_time_ms().checked_sub(age)
 }
 
 /// Returns true if the key was last written at least `tombstone_age` ago, by the cluster's time.
@@ -32,7 +32,7 @@ pub(crate) fn is_past_tombstone_age(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
 
 /// True if a record has a value, and enough obsolete version vector entries to be worth a round.
 pub(crate) fn has_long_vector(limits: &Limits, state: &VersionSet) -> bool {
-    limits.closed_epochs_min <= state.closed_epochs().len() && !state.is_all_tombstones()
+    limits.prunable_actors_min <= state.prunable_actors().len() && !state.is_all_tombstones()
 }
 
 /// Returns the data directories of a key's owners.
@@ -44,20 +44,20 @@ pub(crate) fn owner_directories(cluster: &Cluster, key: &RecordKey) -> Vec<NodeU
 }
 
 /// Returns the digest and the goal that a key's first owner should propose now, if any.
-pub(crate) fn proposal(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet) -> Option<(u128, Goal)> {
-    if state.is_all_tombstones() && is_past_tombstone_age(cx, state.touched_at_ms()) {
-        return Some((digest(state), Goal::Collect));
+pub(crate) fn proposal(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet) -> Option<(u128, GcAction)> {
+    if state.is_all_tombstones() && is_past_tombstone_age(cx, state.modified_at_ms()) {
+        return Some((digest(state), GcAction::Collect));
     }
     match state.rules().compaction() {
-        Compaction::Fold(counter) => {
+        RecordCompaction::Fold(counter) => {
             let directories = owner_directories(cx.cluster, key);
             // A counter's cutoff time can never be lowered again, so it must not come from a wrong clock.
             cx.cluster_time_ms()?;
             let base = counter.propose(&directories, cutoff_ms(cx)?)?;
-            Some((counter.part(&base)?, Goal::Fold(Box::new(base))))
+            Some((counter.part(&base)?, GcAction::Fold(Box::new(base))))
         }
-        Compaction::PruneVector => {
-            has_long_vector(cx.limits, state).then(|| (digest(state), Goal::Compact))
+        RecordCompaction::PruneVector => {
+            has_long_vector(cx.limits, state).then(|| (digest(state), GcAction::Compact))
         }
     }
 }

@@ -12,18 +12,18 @@ use quorate_wire::{Limit, RingRequest, StagedChange};
 
 use crate::{
     effect::event::Event,
-    maintain::gc::{WAITING_MAX, proposal},
+    maintain::gc::{CANDIDATES_MAX, proposal},
     message::{
-        Message, RpcId, Verdict,
-        gc::{Candidate, GcMessage, GcReadiness, Goal},
+        Message, RpcId, WriteAck,
+        gc::{Candidate, GcMessage, GcReadiness, GcAction},
         hint::HintMessage,
-        ring::{Progress, RingMessage},
+        ring::{RingChangeProgress, RingMessage},
     },
     model::{
         gc_epoch::GcEpoch,
         versions::{
             Actor, OpHash, VersionSet,
-            counter::{Answer, Counter, End, Increment},
+            counter::{Answer, Counter, WindowEnd, Increment},
             digest,
         },
     },
@@ -32,42 +32,42 @@ use crate::{
 };
 
 /// Returns a node that is the first owner of a deleted key with an old enough tombstone, and the key.
-fn deleted() -> (Fixture, String) {
+fn with_tombstone() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
     let key = fixture.key_with(|_, owners| owners[0] == node(1));
     let delete = fixture.delete(&key, None);
-    fixture.written(delete);
-    fixture.copies();
+    fixture.expect_written(delete);
+    fixture.take_replicates();
     (fixture, key)
 }
 
 /// Queues the key's tombstone, so that a GC round is due.
-fn scan(fixture: &mut Fixture, key: &str) {
+fn enqueue_tombstone(fixture: &mut Fixture, key: &str) {
     let record_key = fixture.record_key(key);
     let record = fixture.stored(key).expect("it has a tombstone");
-    let proposed = (digest(&record.version_set), Goal::Collect);
+    let proposed = (digest(&record.version_set), GcAction::Collect);
     fixture
         .node
-        .parts
+        .components
         .gc
         .candidates
         .enqueue(record_key, proposed);
-    fixture.pass(1_100);
+    fixture.advance_ms(1_100);
 }
 
 /// Takes the questions and answers about garbage collection that the node has sent.
-fn sent(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> {
-    fixture.take(|message| match message {
+fn take_gc_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> {
+    fixture.take_sent(|message| match message {
         Message::Gc { id, body } => Some((*id, body.clone())),
         _ => None,
     })
 }
 
 /// Makes a member answer the node's GC request with agreement.
-fn agree(fixture: &mut Fixture, (from, (id, question)): (NodeId, (RpcId, GcMessage))) {
-    let readiness = GcReadiness::Good;
-    let body = match question {
+fn accept_request(fixture: &mut Fixture, (from, (id, request)): (NodeId, (RpcId, GcMessage))) {
+    let readiness = GcReadiness::Ready;
+    let body = match request {
         GcMessage::Vote { candidates, .. } => GcMessage::Voted {
             readiness,
             gc_epoch: GcEpoch::ZERO,
@@ -80,10 +80,10 @@ fn agree(fixture: &mut Fixture, (from, (id, question)): (NodeId, (RpcId, GcMessa
 }
 
 /// Delivers another member's GC request to the node, and returns the node's answer, if any.
-fn ask(fixture: &mut Fixture, from: usize, body: GcMessage) -> Option<GcMessage> {
+fn send_request(fixture: &mut Fixture, from: usize, body: GcMessage) -> Option<GcMessage> {
     let id = RpcId(1);
-    fixture.hear(from, Message::Gc { id, body });
-    sent(fixture).into_iter().map(|(_, (_, body))| body).next()
+    fixture.receive(from, Message::Gc { id, body });
+    take_gc_messages(fixture).into_iter().map(|(_, (_, body))| body).next()
 }
 
 fn fence(fixture: &Fixture, key: &str) -> GcMessage {
@@ -110,13 +110,13 @@ fn commit(fixture: &Fixture, key: &str) -> GcMessage {
         candidates: vec![Candidate {
             record_key: fixture.record_key(key),
             digest: digest(&record.version_set),
-            goal: Goal::Collect,
+            action: GcAction::Collect,
         }],
     }
 }
 
 /// Returns the members that the node has reported as blocking GC.
-fn blocked(fixture: &Fixture) -> Vec<NodeId> {
+fn blocking_nodes(fixture: &Fixture) -> Vec<NodeId> {
     let events = fixture.events.iter();
     let blocked = events.filter_map(|event| match event {
         Event::GcBlocked { node, .. } => Some(*node),
@@ -127,33 +127,33 @@ fn blocked(fixture: &Fixture) -> Vec<NodeId> {
 
 #[test]
 fn a_tombstone_goes_when_all_owners_have_it_and_all_members_are_fenced() {
-    let (mut fixture, key) = deleted();
-    scan(&mut fixture, &key);
-    for vote in sent(&mut fixture) {
-        agree(&mut fixture, vote);
+    let (mut fixture, key) = with_tombstone();
+    enqueue_tombstone(&mut fixture, &key);
+    for vote in take_gc_messages(&mut fixture) {
+        accept_request(&mut fixture, vote);
     }
-    let mut fences = sent(&mut fixture);
+    let mut fences = take_gc_messages(&mut fixture);
     assert_eq!(fences.len(), 2);
-    agree(&mut fixture, fences.remove(0));
+    accept_request(&mut fixture, fences.remove(0));
     assert!(fixture.stored(&key).is_some(), "n3 may merge older records");
-    agree(&mut fixture, fences.remove(0));
+    accept_request(&mut fixture, fences.remove(0));
     assert!(fixture.stored(&key).is_none());
 }
 
 #[test]
 fn a_tombstone_stays_while_an_owner_has_another_state() {
-    let (mut fixture, key) = deleted();
-    scan(&mut fixture, &key);
-    let mut votes = sent(&mut fixture);
-    agree(&mut fixture, votes.remove(0));
+    let (mut fixture, key) = with_tombstone();
+    enqueue_tombstone(&mut fixture, &key);
+    let mut votes = take_gc_messages(&mut fixture);
+    accept_request(&mut fixture, votes.remove(0));
     let (from, (id, _)) = votes.remove(0);
     let body = GcMessage::Voted {
-        readiness: GcReadiness::Good,
+        readiness: GcReadiness::Ready,
         gc_epoch: GcEpoch::ZERO,
         agreed: vec![false],
     };
     fixture.answer(from, Message::Gc { id, body });
-    assert_eq!(sent(&mut fixture), [], "there is nothing to fence");
+    assert_eq!(take_gc_messages(&mut fixture), [], "there is nothing to fence");
     assert!(fixture.stored(&key).is_some());
 }
 
@@ -173,26 +173,26 @@ fn folding() -> (Fixture, String) {
         op: OpHash::new(1),
         amount: 5,
     };
-    counter.enter_window(actor, End::NEVER);
+    counter.enter_window(actor, WindowEnd::NEVER);
     counter
-        .count(actor, increment, 1, true, 1, |_| Answer::Acknowledged)
+        .apply_increment(actor, increment, 1, true, 1, |_| Answer::Acknowledged)
         .unwrap();
     let state = VersionSet::of_counter(counter);
-    fixture.plant(&key, record(&record_key, state.clone()));
+    fixture.store_raw(&key, record(&record_key, state.clone()));
     let proposed = proposal(&fixture.node.shared.cx(), &record_key, &state).unwrap();
     fixture
         .node
-        .parts
+        .components
         .gc
         .candidates
         .enqueue(record_key, proposed);
-    fixture.pass(1_100);
+    fixture.advance_ms(1_100);
     for _ in ["vote", "fence"] {
-        let mut questions = sent(&mut fixture);
+        let mut requests = take_gc_messages(&mut fixture);
         // Questions that were repeated come last.
-        questions.truncate(2);
-        for question in questions {
-            agree(&mut fixture, question);
+        requests.truncate(2);
+        for request in requests {
+            accept_request(&mut fixture, request);
         }
     }
     (fixture, key)
@@ -202,16 +202,16 @@ fn folding() -> (Fixture, String) {
 fn a_fold_needs_a_second_vote_of_all_owners_after_the_fence() {
     for agrees in [true, false] {
         let (mut fixture, key) = folding();
-        let mut votes = sent(&mut fixture);
+        let mut votes = take_gc_messages(&mut fixture);
         assert!(
             votes
                 .iter()
-                .all(|(_, (_, vote))| matches!(vote, GcMessage::Vote { again: true, .. }))
+                .all(|(_, (_, vote))| matches!(vote, GcMessage::Vote { is_second_vote: true, .. }))
         );
-        agree(&mut fixture, votes.remove(0));
+        accept_request(&mut fixture, votes.remove(0));
         let (from, (id, _)) = votes.remove(0);
         let body = GcMessage::Voted {
-            readiness: GcReadiness::Good,
+            readiness: GcReadiness::Ready,
             gc_epoch: GcEpoch::ZERO,
             agreed: vec![agrees],
         };
@@ -227,59 +227,59 @@ fn a_fold_needs_a_second_vote_of_all_owners_after_the_fence() {
 
 #[test]
 fn a_member_that_is_down_blocks_collection() {
-    let (mut fixture, key) = deleted();
-    fixture.stop(node(3));
-    scan(&mut fixture, &key);
-    assert_eq!(sent(&mut fixture), []);
-    assert_eq!(blocked(&fixture), [node(3)]);
-    fixture.start_all();
-    fixture.pass(5_000);
-    assert!(!sent(&mut fixture).is_empty(), "the key has waited");
+    let (mut fixture, key) = with_tombstone();
+    fixture.stop_peer(node(3));
+    enqueue_tombstone(&mut fixture, &key);
+    assert_eq!(take_gc_messages(&mut fixture), []);
+    assert_eq!(blocking_nodes(&fixture), [node(3)]);
+    fixture.restart_peers();
+    fixture.advance_ms(5_000);
+    assert!(!take_gc_messages(&mut fixture).is_empty(), "the key has waited");
 }
 
 #[test]
 fn a_node_that_only_asks_to_join_does_not_block_collection() {
-    let (mut fixture, key) = deleted();
-    fixture.node.welcome(fixture.now, &member(9)).unwrap();
-    scan(&mut fixture, &key);
-    assert!(!sent(&mut fixture).is_empty());
+    let (mut fixture, key) = with_tombstone();
+    fixture.node.handle_join_request(fixture.now, &member(9)).unwrap();
+    enqueue_tombstone(&mut fixture, &key);
+    assert!(!take_gc_messages(&mut fixture).is_empty());
 }
 
 #[test]
 fn a_node_outside_the_ring_blocks_collection_until_it_is_empty() {
-    let (mut fixture, key) = deleted();
-    fixture.node.welcome(fixture.now, &member(9)).unwrap();
-    fixture.ring(RingRequest::Stage(StagedChange::Join {
+    let (mut fixture, key) = with_tombstone();
+    fixture.node.handle_join_request(fixture.now, &member(9)).unwrap();
+    fixture.ring_request(RingRequest::Stage(StagedChange::Join {
         nodes: vec![member(9).name],
         zone: None,
         weight: None,
     }));
-    scan(&mut fixture, &key);
+    enqueue_tombstone(&mut fixture, &key);
     assert_eq!(
-        (sent(&mut fixture).len(), blocked(&fixture)),
+        (take_gc_messages(&mut fixture).len(), blocking_nodes(&fixture)),
         (0, vec![node(9)])
     );
-    let empty = Progress {
+    let empty = RingChangeProgress {
         epoch: fixture.config().epoch.get(),
-        clean: true,
-        ..Progress::default()
+        is_cleaned_up: true,
+        ..RingChangeProgress::default()
     };
     let id = RpcId(0);
-    let message = RingMessage::Beat(empty);
-    fixture.hear(9, Message::Ring { id, message });
-    fixture.pass(5_000);
-    assert!(!sent(&mut fixture).is_empty());
+    let message = RingMessage::ProgressReport(empty);
+    fixture.receive(9, Message::Ring { id, message });
+    fixture.advance_ms(5_000);
+    assert!(!take_gc_messages(&mut fixture).is_empty());
 }
 
 #[test]
 fn a_round_without_answers_is_given_up_and_nothing_is_lost() {
-    let (mut fixture, key) = deleted();
-    scan(&mut fixture, &key);
-    let first = sent(&mut fixture).remove(0).1.0;
+    let (mut fixture, key) = with_tombstone();
+    enqueue_tombstone(&mut fixture, &key);
+    let first = take_gc_messages(&mut fixture).remove(0).1.0;
     // The node abandons the GC round, and pauses up to 10 s before the next one.
-    fixture.pass(20_000);
-    assert!(!blocked(&fixture).is_empty(), "an operator can see it");
-    let last = sent(&mut fixture)
+    fixture.advance_ms(20_000);
+    assert!(!blocking_nodes(&fixture).is_empty(), "an operator can see it");
+    let last = take_gc_messages(&mut fixture)
         .pop()
         .expect("another round has begun")
         .1
@@ -290,7 +290,7 @@ fn a_round_without_answers_is_given_up_and_nothing_is_lost() {
 
 #[test]
 fn a_young_tombstone_is_needed_for_late_retries() {
-    let (mut fixture, key) = deleted();
+    let (mut fixture, key) = with_tombstone();
     let GcMessage::Commit {
         epoch,
         slot,
@@ -303,12 +303,12 @@ fn a_young_tombstone_is_needed_for_late_retries() {
     for (age, expected) in [(Duration::from_hours(1), false), (Duration::ZERO, true)] {
         fixture.node.shared.cluster.limits.tombstone_age = age;
         let vote = GcMessage::Vote {
-            again: false,
+            is_second_vote: false,
             epoch,
             slot,
             candidates: candidates.clone(),
         };
-        let Some(GcMessage::Voted { agreed, .. }) = ask(&mut fixture, 2, vote) else {
+        let Some(GcMessage::Voted { agreed, .. }) = send_request(&mut fixture, 2, vote) else {
             panic!("it votes");
         };
         assert_eq!(agreed, [expected]);
@@ -328,11 +328,11 @@ fn a_member_that_keeps_a_hint_of_the_slot_does_not_agree_to_a_fence() {
         gc_epoch: GcEpoch::ZERO,
     };
     let id = RpcId(1);
-    fixture.hear(2, Message::Hint { id, body });
-    let question = fence(&fixture, &key);
+    fixture.receive(2, Message::Hint { id, body });
+    let request = fence(&fixture, &key);
     assert_eq!(
-        ask(&mut fixture, 2, question),
-        Some(fenced(GcReadiness::Hints))
+        send_request(&mut fixture, 2, request),
+        Some(fenced(GcReadiness::HasHints))
     );
     let gc_epoch = fixture.node.shared.replica.gc_epoch(record_key.token);
     assert_eq!(
@@ -344,77 +344,77 @@ fn a_member_that_keeps_a_hint_of_the_slot_does_not_agree_to_a_fence() {
 
 #[test]
 fn a_fence_is_confirmed_when_it_is_on_disk() {
-    let (mut fixture, key) = deleted();
-    let question = fence(&fixture, &key);
+    let (mut fixture, key) = with_tombstone();
+    let request = fence(&fixture, &key);
     fixture.hold_disk();
-    assert_eq!(ask(&mut fixture, 2, question), None);
+    assert_eq!(send_request(&mut fixture, 2, request), None);
     fixture.release_disk();
-    let answer = sent(&mut fixture).remove(0).1.1;
-    assert_eq!(answer, fenced(GcReadiness::Good));
+    let answer = take_gc_messages(&mut fixture).remove(0).1.1;
+    assert_eq!(answer, fenced(GcReadiness::Ready));
     fixture.restart();
     let slot = slot_of(fixture.record_key(&key).token);
-    let gc_epoch = fixture.node.shared.replica.gc_epochs.of(slot);
+    let gc_epoch = fixture.node.shared.replica.gc_epochs.of_slot(slot);
     assert_eq!(gc_epoch, GcEpoch::ZERO.next(fixture.config().epoch));
 }
 
 #[test]
 fn of_two_initiators_with_the_same_fence_one_gives_up() {
-    let (mut fixture, key) = deleted();
-    let question = fence(&fixture, &key);
-    let mut ask = |from| ask(&mut fixture, from, question.clone());
-    assert_eq!(ask(2), Some(fenced(GcReadiness::Good)));
+    let (mut fixture, key) = with_tombstone();
+    let request = fence(&fixture, &key);
+    let mut send = |from| send_request(&mut fixture, from, request.clone());
+    assert_eq!(send(2), Some(fenced(GcReadiness::Ready)));
     assert_eq!(
-        ask(2),
-        Some(fenced(GcReadiness::Good)),
+        send(2),
+        Some(fenced(GcReadiness::Ready)),
         "its answer was lost"
     );
-    assert_eq!(ask(3), Some(fenced(GcReadiness::Behind)));
+    assert_eq!(send(3), Some(fenced(GcReadiness::StaleGcEpoch)));
 }
 
 #[test]
 fn without_the_fence_a_commit_deletes_nothing() {
-    let (mut fixture, key) = deleted();
-    let question = fence(&fixture, &key);
-    let order = commit(&fixture, &key);
-    let done = ask(&mut fixture, 2, order.clone());
+    let (mut fixture, key) = with_tombstone();
+    let request = fence(&fixture, &key);
+    let commit_request = commit(&fixture, &key);
+    let done = send_request(&mut fixture, 2, commit_request.clone());
     assert_eq!(done, Some(GcMessage::Committed { done: 0 }));
-    ask(&mut fixture, 2, question);
-    let done = ask(&mut fixture, 2, order);
+    send_request(&mut fixture, 2, request);
+    let done = send_request(&mut fixture, 2, commit_request);
     assert_eq!(done, Some(GcMessage::Committed { done: 1 }));
 }
 
 #[test]
 fn questions_under_an_earlier_configuration_neither_fence_nor_delete() {
-    let (mut fixture, key) = deleted();
-    let question = fence(&fixture, &key);
-    let order = commit(&fixture, &key);
-    ask(&mut fixture, 2, question.clone());
-    fixture.adopt(&fixture.config().naming(&[], String::new()));
-    let answer = ask(&mut fixture, 2, question);
-    assert_eq!(answer, Some(fenced(GcReadiness::Moving)));
-    let done = ask(&mut fixture, 2, order);
+    let (mut fixture, key) = with_tombstone();
+    let request = fence(&fixture, &key);
+    let commit_request = commit(&fixture, &key);
+    send_request(&mut fixture, 2, request.clone());
+    fixture.adopt(&fixture.config().with_directories(&[], String::new()));
+    let answer = send_request(&mut fixture, 2, request);
+    assert_eq!(answer, Some(fenced(GcReadiness::MovingData)));
+    let done = send_request(&mut fixture, 2, commit_request);
     assert_eq!(done, Some(GcMessage::Committed { done: 0 }));
 }
 
 #[test]
 fn a_member_whose_directory_is_not_named_yet_takes_part() {
-    let (mut fixture, key) = deleted();
+    let (mut fixture, key) = with_tombstone();
     let unnamed = Voter {
         node: node(1),
         uuid: NodeUuid::ANY,
     };
-    fixture.adopt(&fixture.config().naming(&[unnamed], String::new()));
-    let question = fence(&fixture, &key);
-    let answer = ask(&mut fixture, 2, question);
-    assert_eq!(answer, Some(fenced(GcReadiness::Good)));
+    fixture.adopt(&fixture.config().with_directories(&[unnamed], String::new()));
+    let request = fence(&fixture, &key);
+    let answer = send_request(&mut fixture, 2, request);
+    assert_eq!(answer, Some(fenced(GcReadiness::Ready)));
 }
 
 #[test]
 fn a_member_prepares_only_so_many_answers_at_a_time() {
-    let (mut fixture, key) = deleted();
-    let question = fence(&fixture, &key);
-    ask(&mut fixture, 2, question);
-    let (_, most) = fixture.node.parts.gc.voter.load();
+    let (mut fixture, key) = with_tombstone();
+    let request = fence(&fixture, &key);
+    send_request(&mut fixture, 2, request);
+    let (_, most) = fixture.node.components.gc.voter.load();
     let keys: Vec<String> = (0..=most).map(|number| number.to_string()).collect();
     for key in &keys {
         fixture.delete(key, None);
@@ -424,24 +424,24 @@ fn a_member_prepares_only_so_many_answers_at_a_time() {
         unreachable!("it is one");
     };
     for key in &keys {
-        let mut order = commit(&fixture, key);
-        if let GcMessage::Commit { slot: fenced, .. } = &mut order {
+        let mut commit_request = commit(&fixture, key);
+        if let GcMessage::Commit { slot: fenced, .. } = &mut commit_request {
             *fenced = slot;
         }
-        ask(&mut fixture, 2, order);
+        send_request(&mut fixture, 2, commit_request);
     }
-    assert_eq!(fixture.node.parts.gc.voter.load(), (most, most));
+    assert_eq!(fixture.node.components.gc.voter.load(), (most, most));
 }
 
 #[test]
 fn a_write_since_the_vote_survives_the_commit() {
-    let (mut fixture, key) = deleted();
-    let question = fence(&fixture, &key);
-    let order = commit(&fixture, &key);
+    let (mut fixture, key) = with_tombstone();
+    let request = fence(&fixture, &key);
+    let commit_request = commit(&fixture, &key);
     let put = fixture.put(&key, |write| write.w = Some(1));
-    fixture.written(put);
-    ask(&mut fixture, 2, question);
-    let done = ask(&mut fixture, 2, order);
+    fixture.expect_written(put);
+    send_request(&mut fixture, 2, request);
+    let done = send_request(&mut fixture, 2, commit_request);
     assert_eq!(done, Some(GcMessage::Committed { done: 0 }));
     assert!(fixture.stored(&key).is_some());
 }
@@ -451,21 +451,21 @@ fn a_write_that_is_too_old_for_a_replica_is_read_and_sent_again() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let put = fixture.put(&key, |write| write.w = Some(2));
-    let (to, id) = fixture.copies()[0];
+    let (to, id) = fixture.take_replicates()[0];
     let slot = slot_of(fixture.record_key(&key).token);
     let gc_epoch = GcEpoch::ZERO.next(fixture.config().epoch);
-    let body = GcMessage::Behind { slot, gc_epoch };
+    let body = GcMessage::StaleGcEpoch { slot, gc_epoch };
     fixture.answer(to, Message::Gc { id: RpcId(0), body });
-    let verdict = Verdict::Overloaded(Limit::GcEpoch);
+    let verdict = WriteAck::Overloaded(Limit::GcEpoch);
     fixture.answer(to, Message::Replicated { id, verdict });
-    let again = fixture.take(|message| match message {
+    let again = fixture.take_sent(|message| match message {
         Message::Replicate { id, gc_epoch, .. } => Some((*id, *gc_epoch)),
         _ => None,
     });
     let (to, (id, sent)) = again[0];
     assert_eq!(sent, gc_epoch);
-    fixture.durable(to, id);
-    fixture.written(put);
+    fixture.ack_durable(to, id);
+    fixture.expect_written(put);
 }
 
 #[test]
@@ -476,40 +476,40 @@ fn many_reports_of_a_gc_epoch_cause_one_write() {
     fixture.hold_disk();
     for _ in 0..10 {
         for (slot, gc_epoch) in [(7, first), (7, first.next(ring)), (8, first)] {
-            let body = GcMessage::Behind { slot, gc_epoch };
-            fixture.hear(2, Message::Gc { id: RpcId(0), body });
+            let body = GcMessage::StaleGcEpoch { slot, gc_epoch };
+            fixture.receive(2, Message::Gc { id: RpcId(0), body });
         }
     }
-    assert_eq!(fixture.lose_held(), 3);
+    assert_eq!(fixture.drop_held_completions(), 3);
 }
 
 #[test]
 fn a_blocked_slot_that_fills_the_queue_does_not_starve_the_others() {
-    let (mut fixture, key) = deleted();
+    let (mut fixture, key) = with_tombstone();
     fixture.node.shared.cluster.limits.gc_interval = Duration::from_secs(1);
     let free = slot_of(fixture.record_key(&key).token);
     let other = fixture.key_with(|key, owners| owners[0] == node(1) && slot_of(key.token) != free);
     let mut item = fixture.record_key(&other);
-    for number in 0..WAITING_MAX {
+    for number in 0..CANDIDATES_MAX {
         item.key = number.to_string().into();
-        let queue = &mut fixture.node.parts.gc.candidates;
-        queue.enqueue(item.clone(), (0, Goal::Collect));
+        let queue = &mut fixture.node.components.gc.candidates;
+        queue.enqueue(item.clone(), (0, GcAction::Collect));
     }
     for _ in 0..300 {
-        fixture.pass(100);
-        for (from, (id, question)) in sent(&mut fixture) {
-            if matches!(question, GcMessage::Vote { slot, .. } if slot != free) {
+        fixture.advance_ms(100);
+        for (from, (id, request)) in take_gc_messages(&mut fixture) {
+            if matches!(request, GcMessage::Vote { slot, .. } if slot != free) {
                 let body = GcMessage::Voted {
-                    readiness: GcReadiness::Hints,
+                    readiness: GcReadiness::HasHints,
                     gc_epoch: GcEpoch::ZERO,
                     agreed: Vec::new(),
                 };
                 fixture.answer(from, Message::Gc { id, body });
             } else {
-                agree(&mut fixture, (from, (id, question)));
+                accept_request(&mut fixture, (from, (id, request)));
             }
         }
     }
-    assert!(!blocked(&fixture).is_empty());
+    assert!(!blocking_nodes(&fixture).is_empty());
     assert!(fixture.stored(&key).is_none());
 }

@@ -15,14 +15,14 @@ use super::{
 use crate::{
     effect::event::Event,
     message::{
-        Class, Message, RpcId,
-        gc::{Candidate, GcMessage, GcReadiness, Goal},
+        TrafficClass, Message, RpcId,
+        gc::{Candidate, GcMessage, GcReadiness, GcAction},
     },
     model::{
         gc_epoch::GcEpoch,
         versions::{VersionSet, digest},
     },
-    replica::{Caller, DamageId, Done, FoldVote, GcRequest, Held, Job},
+    replica::{Caller, DamageId, JobResult, FoldVote, GcRequest, LocalRecord, Job},
     runtime::context::Cx,
     storage::{RecordKey, identity::state::Lifecycle},
 };
@@ -34,13 +34,13 @@ const TASKS_MAX: usize = 64;
 enum VoterWork {
     Vote {
         slot: u8,
-        asked: Vec<Candidate>,
+        proposed: Vec<Candidate>,
         agreed: BTreeSet<RecordKey>,
         /// The highest Paxos round or version among the strongly consistent keys to collect. The new GC epoch
         /// must not be lower, because a deleted key's rounds and versions restart from it.
-        floor: u64,
+        min_gc_epoch: u64,
         /// True for the second vote, which only counters need.
-        again: bool,
+        is_second_vote: bool,
     },
     Commit {
         gc_epoch: GcEpoch,
@@ -49,23 +49,23 @@ enum VoterWork {
 }
 
 #[derive(Debug)]
-struct Task {
+struct VoterTask {
     from: NodeId,
     rpc: RpcId,
-    open: usize,
+    pending_jobs: usize,
     work: VoterWork,
 }
 
 /// Prepares this member's answers to the vote and commit requests of tombstone GC.
 #[derive(Debug, Default)]
 pub(crate) struct GcVoter {
-    tasks: BTreeMap<u64, Task>,
-    next: u64,
+    tasks: BTreeMap<u64, VoterTask>,
+    last_task_id: u64,
     /// For each slot, the last accepted GC request to raise its GC epoch: the node that asked, and the new
     /// value.
-    fenced: LiteMap<u8, (NodeId, GcEpoch)>,
+    last_fences: LiteMap<u8, (NodeId, GcEpoch)>,
     /// For each slot and initiator, the last damage that this node had found at its first vote.
-    voted: LiteMap<(u8, NodeId), DamageId>,
+    corruption_at_vote: LiteMap<(u8, NodeId), DamageId>,
 }
 
 impl GcVoter {
@@ -88,34 +88,34 @@ impl GcVoter {
             let limit = Limit::GcTasks;
             return cx.out.event(Event::Refused { limit });
         }
-        let good = readiness == GcReadiness::Good;
+        let is_ready = readiness == GcReadiness::Ready;
         match body {
             GcMessage::Vote {
                 slot,
                 candidates,
-                again,
+                is_second_vote: again,
                 ..
             } => {
                 // A record that was damaged between two votes may have passed on a state without the first.
                 let damage = cx.replica.last_damage();
-                let is_void = again && self.voted.get(&(slot, from)) != Some(&damage);
+                let is_invalidated = again && self.corruption_at_vote.get(&(slot, from)) != Some(&damage);
                 if !again {
-                    self.voted.insert((slot, from), damage);
+                    self.corruption_at_vote.insert((slot, from), damage);
                 }
-                if !good || is_void {
+                if !is_ready || is_invalidated {
                     let body = GcMessage::Voted {
                         readiness,
-                        gc_epoch: cx.replica.gc_epochs.of(slot),
+                        gc_epoch: cx.replica.gc_epochs.of_slot(slot),
                         agreed: Vec::new(),
                     };
                     return send(cx, from, id, body);
                 }
                 let work = VoterWork::Vote {
                     slot,
-                    asked: candidates.iter().take(ROUND_KEYS_MAX).cloned().collect(),
+                    proposed: candidates.iter().take(ROUND_KEYS_MAX).cloned().collect(),
                     agreed: BTreeSet::new(),
-                    floor: 0,
-                    again,
+                    min_gc_epoch: 0,
+                    is_second_vote: again,
                 };
                 self.submit_key_jobs(cx, from, id, work, candidates);
             }
@@ -127,7 +127,7 @@ impl GcVoter {
             } => {
                 // Delete only if this node has raised its GC epoch for these keys. Otherwise it could merge
                 // an old copy, and bring a deleted value back.
-                if !good || cx.replica.gc_epochs.of(slot) < gc_epoch {
+                if !is_ready || cx.replica.gc_epochs.of_slot(slot) < gc_epoch {
                     let body = GcMessage::Committed { done: 0 };
                     return send(cx, from, id, body);
                 }
@@ -139,7 +139,7 @@ impl GcVoter {
             | GcMessage::Fence { .. }
             | GcMessage::Fenced { .. }
             | GcMessage::Committed { .. }
-            | GcMessage::Behind { .. } => {}
+            | GcMessage::StaleGcEpoch { .. } => {}
         }
     }
 
@@ -152,38 +152,38 @@ impl GcVoter {
         mut candidates: Vec<Candidate>,
     ) {
         candidates.truncate(ROUND_KEYS_MAX);
-        self.next += 1;
-        let task = self.next;
+        self.last_task_id += 1;
+        let task = self.last_task_id;
         let commits = matches!(work, VoterWork::Commit { .. });
-        let is_first = matches!(work, VoterWork::Vote { again: false, .. });
-        let open = Task {
+        let is_first = matches!(work, VoterWork::Vote { is_second_vote: false, .. });
+        let pending = VoterTask {
             from,
             rpc,
-            open: candidates.len(),
+            pending_jobs: candidates.len(),
             work,
         };
-        self.tasks.insert(task, open);
+        self.tasks.insert(task, pending);
         let jobs = candidates.into_iter().map(|candidate| {
             let record_key = candidate.record_key;
-            let job = match candidate.goal {
-                Goal::Fold(base) if commits => Job::Fold(base),
-                Goal::Fold(base) => Job::VoteOnFold(Box::new(FoldVote {
+            let job = match candidate.action {
+                GcAction::Fold(base) if commits => Job::Fold(base),
+                GcAction::Fold(base) => Job::VoteOnFold(Box::new(FoldVote {
                     base: *base,
                     part: candidate.digest,
-                    is_first,
+                    is_first_vote: is_first,
                 })),
-                Goal::Collect | Goal::Compact if commits => Job::Gc(GcRequest {
+                GcAction::Collect | GcAction::Compact if commits => Job::Gc(GcRequest {
                     digest: candidate.digest,
-                    deletes: candidate.goal == Goal::Collect,
+                    deletes: candidate.action == GcAction::Collect,
                 }),
-                Goal::Collect | Goal::Compact => Job::Read,
+                GcAction::Collect | GcAction::Compact => Job::Read,
             };
             (record_key, job)
         });
         let mut jobs = jobs.peekable();
         while jobs.peek().is_some() {
-            cx.together(|cx| {
-                for (record_key, job) in jobs.by_ref().take(cx.limits.slice_keys()) {
+            cx.batch_jobs(|cx| {
+                for (record_key, job) in jobs.by_ref().take(cx.limits.keys_per_slice()) {
                     cx.submit_for(Caller::Gc(task), &record_key, job);
                 }
             });
@@ -197,14 +197,14 @@ impl GcVoter {
         cx: &mut Cx<'_>,
         task: u64,
         record_key: &RecordKey,
-        done: Done,
+        done: JobResult,
     ) {
-        let Some(open) = self.tasks.get_mut(&task) else {
+        let Some(pending) = self.tasks.get_mut(&task) else {
             return;
         };
-        match (&mut open.work, done) {
-            // The key counts as done only later, when `Done::Stored` reports that the change is on disk.
-            (VoterWork::Commit { gc_epoch, .. }, Done::GcRequest(before)) => {
+        match (&mut pending.work, done) {
+            // The key counts as done only later, when `JobResult::Stored` reports that the change is on disk.
+            (VoterWork::Commit { gc_epoch, .. }, JobResult::GcStarted(before)) => {
                 let version_set = &before.record.version_set;
                 return cx.out.event(Event::Collected {
                     key: record_key.clone(),
@@ -213,34 +213,34 @@ impl GcVoter {
                     state: Box::new(version_set.clone()),
                 });
             }
-            (VoterWork::Commit { done, .. }, Done::Stored { .. }) => *done += 1,
-            (VoterWork::Vote { agreed, .. }, Done::Stored { durable: true }) => {
+            (VoterWork::Commit { done, .. }, JobResult::Stored { .. }) => *done += 1,
+            (VoterWork::Vote { agreed, .. }, JobResult::Stored { durable: true }) => {
                 agreed.insert(record_key.clone());
             }
             (
                 VoterWork::Vote {
-                    asked,
+                    proposed,
                     agreed,
-                    floor,
+                    min_gc_epoch,
                     ..
                 },
-                Done::Read(held),
+                JobResult::Read(local_state),
             ) => {
-                let at = asked.binary_search_by(|asked| asked.record_key.cmp(record_key));
-                if at.is_ok_and(|at| agrees_to_collect(cx, &held, &asked[at])) {
+                let at = proposed.binary_search_by(|proposed| proposed.record_key.cmp(record_key));
+                if at.is_ok_and(|at| agrees_to_collect(cx, &local_state, &proposed[at])) {
                     agreed.insert(record_key.clone());
                     let of_key = |version_set| min_gc_epoch_for(cx, record_key, version_set);
-                    *floor = (*floor).max(held.version_set().map_or(0, of_key));
+                    *min_gc_epoch = (*min_gc_epoch).max(local_state.version_set().map_or(0, of_key));
                 }
             }
             _ => {}
         }
-        open.open = open.open.saturating_sub(1);
+        pending.pending_jobs = pending.pending_jobs.saturating_sub(1);
         self.reply_if_complete(cx, task);
     }
 
     fn reply_if_complete(&mut self, cx: &mut Cx<'_>, task: u64) {
-        if self.tasks.get(&task).is_none_or(|task| task.open > 0) {
+        if self.tasks.get(&task).is_none_or(|task| task.pending_jobs > 0) {
             return;
         }
         let Some(task) = self.tasks.remove(&task) else {
@@ -249,14 +249,14 @@ impl GcVoter {
         let body = match task.work {
             VoterWork::Vote {
                 slot,
-                asked,
+                proposed,
                 agreed,
-                floor,
+                min_gc_epoch,
                 ..
             } => GcMessage::Voted {
-                readiness: GcReadiness::Good,
-                gc_epoch: cx.replica.gc_epochs.of(slot).max(GcEpoch::new(floor)),
-                agreed: asked
+                readiness: GcReadiness::Ready,
+                gc_epoch: cx.replica.gc_epochs.of_slot(slot).max(GcEpoch::new(min_gc_epoch)),
+                agreed: proposed
                     .iter()
                     .map(|candidate| agreed.contains(&candidate.record_key))
                     .collect(),
@@ -276,17 +276,17 @@ impl GcVoter {
         gc_epoch: GcEpoch,
         readiness: GcReadiness,
     ) -> Result<bool, GcReadiness> {
-        if readiness != GcReadiness::Good {
+        if readiness != GcReadiness::Ready {
             return Err(readiness);
         }
         if holds_hint(cx, slot) {
-            return Err(GcReadiness::Hints);
+            return Err(GcReadiness::HasHints);
         }
-        if self.fenced.get(&slot) == Some(&(from, gc_epoch)) {
+        if self.last_fences.get(&slot) == Some(&(from, gc_epoch)) {
             return Ok(false);
         }
-        if gc_epoch <= cx.replica.gc_epochs.of(slot) {
-            return Err(GcReadiness::Behind);
+        if gc_epoch <= cx.replica.gc_epochs.of_slot(slot) {
+            return Err(GcReadiness::StaleGcEpoch);
         }
         Ok(true)
     }
@@ -294,28 +294,28 @@ impl GcVoter {
     /// Records that GC initiator `from` has raised the GC epoch of this slot of the key space. Call it once
     /// the new value is on disk.
     pub(crate) fn record_fence(&mut self, from: NodeId, slot: u8, gc_epoch: GcEpoch) {
-        self.fenced.insert(slot, (from, gc_epoch));
+        self.last_fences.insert(slot, (from, gc_epoch));
     }
 }
 
 /// True if this node's record is identical to the one proposed for GC, and may be collected.
-fn agrees_to_collect(cx: &Cx<'_>, held: &Held, candidate: &Candidate) -> bool {
-    let Held::Present(stored) = held else {
+fn agrees_to_collect(cx: &Cx<'_>, local_state: &LocalRecord, candidate: &Candidate) -> bool {
+    let LocalRecord::Present(stored) = local_state else {
         return false;
     };
     let version_set = &stored.record.version_set;
-    let ripe = match candidate.goal {
-        Goal::Collect => {
+    let is_eligible = match candidate.action {
+        GcAction::Collect => {
             version_set.is_all_tombstones()
-                && is_past_tombstone_age(cx, version_set.touched_at_ms())
+                && is_past_tombstone_age(cx, version_set.modified_at_ms())
         }
-        Goal::Compact => true,
-        Goal::Fold(_) => false,
+        GcAction::Compact => true,
+        GcAction::Fold(_) => false,
     };
     let epoch = cx.cluster.ring.epoch().get();
-    !stored.record.has_open_round()
+    !stored.record.has_pending_promise()
         && min_gc_epoch_for(cx, &candidate.record_key, version_set) >> 32 <= epoch
-        && ripe
+        && is_eligible
         && !stored.record.suspect
         && digest(version_set) == candidate.digest
 }
@@ -344,16 +344,16 @@ pub(crate) fn readiness(cx: &Cx<'_>, epoch: RingEpoch, clean: bool) -> GcReadine
     let named =
         named.is_none_or(|voter| voter.uuid == NodeUuid::new(0) || voter.uuid == identity.uuid);
     if cx.cluster.ring.epoch() != epoch || config.phase != Phase::Stable || !clean {
-        GcReadiness::Moving
+        GcReadiness::MovingData
     } else if cx.replica.lifecycle() != Lifecycle::Serving || !named {
         GcReadiness::Rebuilding
     } else if cx.replica.gc_epochs.has_left_ring() {
-        GcReadiness::Away
+        GcReadiness::LeftRing
     } else {
-        GcReadiness::Good
+        GcReadiness::Ready
     }
 }
 
 pub(crate) fn send(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: GcMessage) {
-    cx.out.send(to, Class::Bulk, Message::Gc { id, body });
+    cx.out.send(to, TrafficClass::Bulk, Message::Gc { id, body });
 }

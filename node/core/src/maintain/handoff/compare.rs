@@ -11,11 +11,11 @@ use quorate_ring::{NodeId, Token};
 use crate::{
     message::{
         handoff::{HANDOFF_RECORDS_MAX, HandoffRecord},
-        range::{PageAnnex, RangeKind, RangePage, ReadRange, page_digest},
+        range::{PageExtra, RangeKind, RangePage, ReadRange, page_digest},
     },
     model::key::successor,
-    replica::{OpHandle, hash::Hasher},
-    runtime::{context::Cx, gather::Gather, operation::Reply, resend::Resend},
+    replica::{OpHandle, hash::RecordHasher},
+    runtime::{context::Cx, gather::Gather, operation::Reply, resend::ResendTimer},
     storage::scan::{StoreRange, bucket_of, token_of},
 };
 
@@ -24,7 +24,7 @@ const SCANNED_MAX: usize = 4 * HANDOFF_RECORDS_MAX;
 
 /// A record that an owner has not compared yet.
 #[derive(Clone, Debug)]
-struct Offer {
+struct HashedRecord {
     store_key: Bytes,
     hash: u64,
     /// The record's position in the page.
@@ -33,27 +33,27 @@ struct Offer {
 
 /// What one reply has proved.
 #[derive(Debug)]
-pub(super) struct Confirmation {
+pub(super) struct ConfirmedRecords {
     pub(super) owner: NodeId,
     /// The positions in the page of the records that the owner has on disk.
     pub(super) positions: Vec<usize>,
     /// The share of its time that the owner grants to handoffs, in thousandths.
-    pub(super) share: u32,
+    pub(super) time_share: u32,
 }
 
 /// The comparison of one page with all its owners.
 #[derive(Debug)]
-pub(super) struct Comparison {
+pub(super) struct DigestComparison {
     pub(super) calls: Gather<ReadRange, ()>,
     /// In the order of their keys.
-    offers: LiteMap<NodeId, Vec<Offer>>,
+    records: LiteMap<NodeId, Vec<HashedRecord>>,
 }
 
-impl Comparison {
+impl DigestComparison {
     pub(super) fn new(handle: OpHandle) -> Self {
         Self {
             calls: Gather::secondary(handle),
-            offers: LiteMap::new(),
+            records: LiteMap::new(),
         }
     }
 
@@ -63,81 +63,81 @@ impl Comparison {
         cx: &mut Cx<'_>,
         page: impl Iterator<Item = (&'a HandoffRecord, &'a [NodeId])>,
     ) {
-        let mut hasher = Hasher::new(&cx.cluster.context_key, cx.cluster.me);
-        let mut by_owner: LiteMap<NodeId, Vec<Offer>> = LiteMap::new();
+        let mut hasher = RecordHasher::new(&cx.cluster.context_key, cx.cluster.me);
+        let mut by_owner: LiteMap<NodeId, Vec<HashedRecord>> = LiteMap::new();
         for (position, (copy, owners)) in page.enumerate() {
             let store_key = copy.key.store_key();
             let hash = hasher.hash_without_vote(&store_key, &copy.record);
-            let offer = Offer {
+            let record = HashedRecord {
                 store_key,
                 hash,
                 position,
             };
             for owner in owners {
-                by_owner.entry(*owner).or_default().push(offer.clone());
+                by_owner.entry(*owner).or_default().push(record.clone());
             }
         }
-        for (owner, mut offers) in by_owner {
-            offers.sort_by(|left, right| left.store_key.cmp(&right.store_key));
-            self.ask(cx, owner, offers);
+        for (owner, mut records) in by_owner {
+            records.sort_by(|left, right| left.store_key.cmp(&right.store_key));
+            self.send_digest(cx, owner, records);
         }
         self.calls
-            .set_timer(cx, Resend::new(cx.limits.replica_limit_max / 2));
+            .set_timer(cx, ResendTimer::new(cx.limits.replica_timeout_max / 2));
     }
 
-    fn ask(&mut self, cx: &mut Cx<'_>, owner: NodeId, offers: Vec<Offer>) {
-        let (Some(first), Some(last)) = (offers.first(), offers.last()) else {
+    fn send_digest(&mut self, cx: &mut Cx<'_>, owner: NodeId, records: Vec<HashedRecord>) {
+        let (Some(first), Some(last)) = (records.first(), records.last()) else {
             return;
         };
         let bucket = bucket_of(&first.store_key);
-        let has_one_bucket = offers
+        let has_one_bucket = records
             .iter()
-            .all(|offer| bucket_of(&offer.store_key) == bucket);
+            .all(|record| bucket_of(&record.store_key) == bucket);
         let kind = RangeKind::Digest {
-            expected: digest(&offers),
-            only: has_one_bucket.then_some(bucket),
+            expected: digest(&records),
+            only_bucket: has_one_bucket.then_some(bucket),
         };
         let keys = StoreRange {
             start: first.store_key.clone(),
             end: successor(&last.store_key),
         };
         self.calls
-            .ask(cx, owner, ReadRange::new(kind, keys, SCANNED_MAX));
-        self.offers.insert(owner, offers);
+            .call(cx, owner, ReadRange::new(kind, keys, SCANNED_MAX));
+        self.records.insert(owner, records);
     }
 
     /// Handles an owner's reply. A refusal confirms nothing, so that owner is sent all its records.
-    pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Option<Confirmation> {
+    pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Option<ConfirmedRecords> {
         let (owner, page) = self.calls.accept(cx, reply)?;
         self.calls.record(owner, ());
-        let mut offers = self.offers.remove(&owner)?;
-        let RangePage { stop, annex, .. } = page.ok()?;
-        let PageAnnex::Digest { mut hashes, share } = annex? else {
+        let mut records = self.records.remove(&owner)?;
+        let RangePage { last_key: stop, extra, .. } = page.ok()?;
+        let PageExtra::Digest { mut hashes, time_share: share } = extra? else {
             return None;
         };
-        if hashes != [digest(&offers)] {
+        if hashes != [digest(&records)] {
             // The scan may have spent its limit on partitions between those of the page. If it has not even
             // left the first partition, that has so many other records that sending is cheaper than scanning.
             if let Some(stop) = stop {
                 let partitions = cx.cluster.ring.partitions();
                 let partition = |key: &Bytes| partitions.of(Token::new(token_of(key))).0;
-                let first = partition(&offers.first()?.store_key);
-                let reached = offers.partition_point(|offer| {
-                    offer.store_key <= stop || partition(&offer.store_key) == first
+                let first = partition(&records.first()?.store_key);
+                let reached = records.partition_point(|record| {
+                    record.store_key <= stop || partition(&record.store_key) == first
                 });
-                self.ask(cx, owner, offers.split_off(reached));
+                self.send_digest(cx, owner, records.split_off(reached));
             }
             hashes.sort_unstable();
-            offers.retain(|offer| hashes.binary_search(&offer.hash).is_ok());
+            records.retain(|record| hashes.binary_search(&record.hash).is_ok());
         }
-        Some(Confirmation {
+        Some(ConfirmedRecords {
             owner,
-            positions: offers.iter().map(|offer| offer.position).collect(),
-            share,
+            positions: records.iter().map(|record| record.position).collect(),
+            time_share: share,
         })
     }
 }
 
-fn digest(offers: &[Offer]) -> u64 {
-    page_digest(offers.iter().map(|offer| offer.hash))
+fn digest(records: &[HashedRecord]) -> u64 {
+    page_digest(records.iter().map(|record| record.hash))
 }

@@ -15,11 +15,11 @@ use super::{RECORD_TIMEOUT, record_hash};
 use crate::{
     effect::{event::Event, notice::Notice},
     message::{
-        Class, Message, RpcId, Verdict,
-        handoff::{HANDOFF_RECORDS_MAX, Handoff, HandoffRecord, Receipt},
+        TrafficClass, Message, RpcId, WriteAck,
+        handoff::{HANDOFF_RECORDS_MAX, Handoff, HandoffRecord, HandoffReceipt},
     },
     model::versions::VersionVector,
-    replica::{Caller, Done, Held, Job, Merge, OpHandle, Refusal},
+    replica::{Caller, JobResult, LocalRecord, Job, Merge, OpHandle, Refusal},
     runtime::{
         context::Cx,
         operation::{Flow, Input, Operation, Operations},
@@ -30,200 +30,200 @@ use crate::{
 /// Maximum number of pages that a node receives at once.
 const PAGES_MAX: usize = 32;
 
-/// Starts to merge a page that `holder` hands off.
+/// Starts to merge a page that `sender` hands off.
 pub(crate) fn begin(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
-    holder: NodeId,
+    sender: NodeId,
     id: RpcId,
     page: Handoff,
 ) {
     let count = page.records.len();
     if count > HANDOFF_RECORDS_MAX {
-        return cx.out.event(Event::DamagedMessage { from: holder });
+        return cx.out.event(Event::DamagedMessage { from: sender });
     }
-    let running = operations.handles_of_type::<ReceiveOp>();
-    let is_same = |op: &mut ReceiveOp| op.holder == holder && op.id == id;
+    let running = operations.handles_of_type::<ReceiveHandoffOp>();
+    let is_same = |op: &mut ReceiveHandoffOp| op.sender == sender && op.id == id;
     if running
         .iter()
-        .any(|other| operations.get::<ReceiveOp>(*other).is_some_and(is_same))
+        .any(|other| operations.get::<ReceiveHandoffOp>(*other).is_some_and(is_same))
     {
         return;
     }
-    let mut op = ReceiveOp {
+    let mut op = ReceiveHandoffOp {
         handle: cx.out.new_handle(),
-        holder,
+        sender,
         id,
         records: page.records,
-        verdicts: vec![(Verdict::Durable, VersionVector::new()); count],
+        verdicts: vec![(WriteAck::Durable, VersionVector::new()); count],
         is_merging: false,
-        open_jobs: 0,
+        pending_jobs: 0,
         stale_slots: BTreeSet::new(),
         deadline: cx.now.mono + RECORD_TIMEOUT,
     };
     if running.len() >= PAGES_MAX {
         op.refuse_all(Limit::StoreQueueBytes);
     } else {
-        cx.together(|cx| op.read_hashed(cx));
+        cx.batch_jobs(|cx| op.read_hashed(cx));
     }
-    if op.advance(cx) != Flow::Over {
+    if op.advance(cx) != Flow::Finished {
         operations.register(op.handle, op);
     }
 }
 
 #[derive(Debug)]
-struct ReceiveOp {
+struct ReceiveHandoffOp {
     handle: OpHandle,
-    holder: NodeId,
+    sender: NodeId,
     id: RpcId,
     records: Vec<HandoffRecord>,
     /// The receipt. A verdict stays `Durable` unless something fails, so it holds only once no job is open.
-    verdicts: Vec<(Verdict, VersionVector)>,
+    verdicts: Vec<(WriteAck, VersionVector)>,
     /// False while the records that came as hashes are read.
     is_merging: bool,
-    open_jobs: usize,
+    pending_jobs: usize,
     /// The slots whose GC epoch the holder has been sent.
     stale_slots: BTreeSet<u8>,
     deadline: Instant,
 }
 
-impl ReceiveOp {
+impl ReceiveHandoffOp {
     fn read_hashed(&mut self, cx: &mut Cx<'_>) {
         for (number, sent) in (0..).zip(&self.records) {
             if sent.hash.is_some() {
-                cx.submit_for(Caller::Item(self.handle, number), &sent.key, Job::Read);
-                self.open_jobs += 1;
+                cx.submit_for(Caller::BulkItem(self.handle, number), &sent.key, Job::Read);
+                self.pending_jobs += 1;
             }
         }
     }
 
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if self.open_jobs == 0 && !self.is_merging {
+        if self.pending_jobs == 0 && !self.is_merging {
             self.is_merging = true;
-            cx.together(|cx| self.merge(cx));
+            cx.batch_jobs(|cx| self.merge(cx));
         }
-        if self.open_jobs > 0 {
+        if self.pending_jobs > 0 {
             return self.wait();
         }
         if !cx.may_acknowledge() {
             self.refuse_all(Limit::Unregistered);
         }
-        let reply = Receipt {
+        let reply = HandoffReceipt {
             verdicts: std::mem::take(&mut self.verdicts),
-            share: cx.governor.grant_share_to_peer(),
+            time_share: cx.governor.grant_share_to_peer(),
         };
         cx.out.send(
-            self.holder,
-            Class::Data,
+            self.sender,
+            TrafficClass::Data,
             Message::Receipt { id: self.id, reply },
         );
-        Flow::Over
+        Flow::Finished
     }
 
     fn refuse_all(&mut self, limit: Limit) {
         self.verdicts
-            .fill((Verdict::Overloaded(limit), VersionVector::new()));
+            .fill((WriteAck::Overloaded(limit), VersionVector::new()));
     }
 
     fn merge(&mut self, cx: &mut Cx<'_>) {
         for ((number, sent), (verdict, _)) in (0..).zip(&mut self.records).zip(&mut self.verdicts) {
-            if *verdict != Verdict::Durable {
+            if *verdict != WriteAck::Durable {
                 continue;
             }
             let record = std::mem::take(&mut sent.record);
             match format::decode(&sent.key, &record) {
                 Err(_) => {
-                    cx.out.event(Event::DamagedMessage { from: self.holder });
+                    cx.out.event(Event::DamagedMessage { from: self.sender });
                     *verdict = failed("the record was corrupt on arrival");
                 }
                 Ok(_) if !cx.cluster.is_owned_here(&sent.key) => {
                     *verdict = failed("this node does not own the key");
                 }
                 Ok(decoded) => {
-                    let caller = Caller::Item(self.handle, number);
+                    let caller = Caller::BulkItem(self.handle, number);
                     let job = Job::MergeSynced(Merge::of(decoded, record, sent.gc_epoch));
                     cx.submit_for(caller, &sent.key, job);
                     // The receipt must carry the version vector that the merge stores, not the one that
                     // was sent.
                     cx.submit_for(caller, &sent.key, Job::ReadLatest);
-                    self.open_jobs += 2;
+                    self.pending_jobs += 2;
                 }
             }
         }
     }
 
-    fn on_job_done(&mut self, cx: &mut Cx<'_>, number: usize, done: Done) {
-        self.open_jobs -= 1;
+    fn on_job_done(&mut self, cx: &mut Cx<'_>, number: usize, done: JobResult) {
+        self.pending_jobs -= 1;
         let sent = &mut self.records[number];
         let (verdict, vector) = &mut self.verdicts[number];
         let refusal = match done {
-            Done::Read(Held::Present(stored)) if self.is_merging => {
+            JobResult::Read(LocalRecord::Present(stored)) if self.is_merging => {
                 return vector.clone_from(stored.record.version_set.version_vector());
             }
-            Done::Read(Held::Present(stored))
+            JobResult::Read(LocalRecord::Present(stored))
                 if sent.hash == Some(record_hash(cx.cluster, &sent.key, &stored.bytes)) =>
             {
                 return sent.record.clone_from(&stored.bytes);
             }
-            Done::Read(_) => failed("this node lacks the record"),
-            Done::Stored { durable: true } => return,
-            Done::Stored { durable: false }
-            | Done::Coordinated { .. }
-            | Done::GcRequest(_)
-            | Done::Strong(_) => Verdict::Stored,
-            Done::Refused(Refusal::StaleGcEpoch) => {
+            JobResult::Read(_) => failed("this node lacks the record"),
+            JobResult::Stored { durable: true } => return,
+            JobResult::Stored { durable: false }
+            | JobResult::Coordinated { .. }
+            | JobResult::GcStarted(_)
+            | JobResult::Strong(_) => WriteAck::Stored,
+            JobResult::Refused(Refusal::StaleGcEpoch) => {
                 if self.stale_slots.insert(slot_of(sent.key.token)) {
-                    cx.send_gc_epoch(self.holder, sent.key.token);
+                    cx.send_gc_epoch(self.sender, sent.key.token);
                 }
-                Verdict::Overloaded(Limit::GcEpoch)
+                WriteAck::Overloaded(Limit::GcEpoch)
             }
-            Done::Refused(Refusal::Limit(limit)) => {
+            JobResult::Refused(Refusal::Limit(limit)) => {
                 cx.out.event(Event::Refused { limit });
-                Verdict::Overloaded(limit)
+                WriteAck::Overloaded(limit)
             }
-            Done::Refused(refusal) => {
+            JobResult::Refused(refusal) => {
                 if refusal == Refusal::EqualDotsDiffer {
                     cx.out.event(Event::EqualDotsDiffer {
                         key: sent.key.clone(),
-                        from: self.holder,
+                        from: self.sender,
                     });
                 }
-                Verdict::Failed(refusal.name())
+                WriteAck::Failed(refusal.name())
             }
         };
-        if *verdict == Verdict::Durable {
+        if *verdict == WriteAck::Durable {
             *verdict = refusal;
         }
     }
 }
 
-impl Operation for ReceiveOp {
+impl Operation for ReceiveHandoffOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Notice(Notice::Item(number, done)) => {
+            Input::Notice(Notice::BulkItemDone(number, done)) => {
                 self.on_job_done(cx, number as usize, done);
                 self.advance(cx)
             }
             // This node may have lost the keys, or its copies may no longer count.
-            Input::Replan => {
-                cx.refuse_stale_epoch(self.holder, self.id);
-                Flow::Over
+            Input::ConfigChanged => {
+                cx.refuse_stale_epoch(self.sender, self.id);
+                Flow::Finished
             }
             // The holder has given up.
-            Input::Timeout if self.deadline <= cx.now.mono => Flow::Over,
+            Input::Timeout if self.deadline <= cx.now.mono => Flow::Finished,
             Input::Timeout
             | Input::Reply(_)
             | Input::Notice(_)
             | Input::Cancel
-            | Input::Refresh => self.wait(),
+            | Input::GcEpochRaised => self.wait(),
         }
     }
 
     fn wait(&self) -> Flow {
-        Flow::Until(self.deadline)
+        Flow::WaitUntil(self.deadline)
     }
 }
 
-fn failed(why: &str) -> Verdict {
-    Verdict::Failed(why.to_owned())
+fn failed(reason: &str) -> WriteAck {
+    WriteAck::Failed(reason.to_owned())
 }

@@ -14,8 +14,8 @@ mod digests;
 use super::record_hash;
 use crate::{
     message::{
-        Message, RpcId, Verdict,
-        handoff::{Handoff, HandoffRecord, Receipt},
+        Message, RpcId, WriteAck,
+        handoff::{Handoff, HandoffRecord, HandoffReceipt},
         hint::HintMessage,
         ring::RingMessage,
     },
@@ -23,17 +23,17 @@ use crate::{
         gc_epoch::GcEpoch,
         versions::tests::sample::{minter, put},
     },
-    node::fixture::{Fixture, moving, node, settled},
+    node::fixture::{Fixture, moving_config, node, stable_config},
     storage::Table,
 };
 
 /// How many records of a burst an owner takes.
-const QUEUE: usize = 4;
+const ACCEPTED_PER_BATCH: usize = 4;
 
 /// Returns a node, a configuration in which `n5` has left, and 200 keys that the node does not own there.
-fn holder() -> (Fixture, ClusterConfig, Vec<String>) {
+fn with_unowned_keys() -> (Fixture, ClusterConfig, Vec<String>) {
     let fixture = Fixture::new(5);
-    let config = settled(&fixture.config(), &[1, 2, 3, 4]);
+    let config = stable_config(&fixture.config(), &[1, 2, 3, 4]);
     let is_unowned = |key: &String| {
         let token = Token::new(fixture.record_key(key).token);
         !config
@@ -48,32 +48,32 @@ fn holder() -> (Fixture, ClusterConfig, Vec<String>) {
 
 fn take_pages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, Vec<HandoffRecord>))> {
     fixture.refuse_digests();
-    fixture.take(|message| match message {
+    fixture.take_sent(|message| match message {
         Message::Handoff { id, request, .. } => Some((*id, request.records.clone())),
         _ => None,
     })
 }
 
-fn answer(fixture: &mut Fixture, owner: NodeId, id: RpcId, verdicts: Vec<Verdict>) {
+fn answer(fixture: &mut Fixture, owner: NodeId, id: RpcId, verdicts: Vec<WriteAck>) {
     let written = put(None, &mut minter(9), 9, &[], Some("value"));
     let verdicts = verdicts
         .into_iter()
         .map(|verdict| (verdict, written.version_vector().clone()))
         .collect();
-    let reply = Receipt {
+    let reply = HandoffReceipt {
         verdicts,
-        share: 1_000,
+        time_share: 1_000,
     };
     fixture.answer(owner, Message::Receipt { id, reply });
 }
 
 /// Plays the owners for 30 seconds. Each takes another few records of a page, and refuses the rest.
-fn take_few_of_each_burst(fixture: &mut Fixture) {
+fn run_overloaded_owners(fixture: &mut Fixture) {
     for _ in 0..600 {
-        fixture.pass(50);
+        fixture.advance_ms(50);
         for (number, (owner, (id, records))) in take_pages(fixture).into_iter().enumerate() {
-            let mut verdicts = vec![Verdict::Durable; QUEUE];
-            verdicts.resize(records.len(), Verdict::Overloaded(Limit::StoreQueueBytes));
+            let mut verdicts = vec![WriteAck::Durable; ACCEPTED_PER_BATCH];
+            verdicts.resize(records.len(), WriteAck::Overloaded(Limit::StoreQueueBytes));
             verdicts.rotate_right(number % 3 * records.len() / 3);
             answer(fixture, owner, id, verdicts);
         }
@@ -82,9 +82,9 @@ fn take_few_of_each_burst(fixture: &mut Fixture) {
 
 /// Returns a node that has just lost 200 records with this value.
 fn former_owner(value: &str) -> Fixture {
-    let (mut fixture, config, keys) = holder();
+    let (mut fixture, config, keys) = with_unowned_keys();
     for key in &keys {
-        fixture.plant(key, fixture.record(key, value));
+        fixture.store_raw(key, fixture.record(key, value));
     }
     fixture.adopt(&config);
     fixture
@@ -111,7 +111,7 @@ fn hand_off(
         records: records.collect(),
     };
     let epoch = fixture.config().epoch;
-    fixture.hear(
+    fixture.receive(
         2,
         Message::Handoff {
             id: RpcId(1),
@@ -122,15 +122,15 @@ fn hand_off(
 }
 
 /// Takes the node's receipts, and returns for each record whether it is confirmed.
-fn confirmed(fixture: &mut Fixture) -> Vec<bool> {
-    let receipts = fixture.take(|message| match message {
+fn take_confirmations(fixture: &mut Fixture) -> Vec<bool> {
+    let receipts = fixture.take_sent(|message| match message {
         Message::Receipt { reply, .. } => Some(reply.verdicts.clone()),
         _ => None,
     });
     receipts
         .into_iter()
         .flat_map(|(_, verdicts)| verdicts)
-        .map(|(verdict, _)| verdict == Verdict::Durable)
+        .map(|(verdict, _)| verdict == WriteAck::Durable)
         .collect()
 }
 
@@ -141,12 +141,12 @@ fn a_page_is_one_message_to_each_owner_and_one_write_that_spares_unconfirmed_rec
     assert_eq!(pages.len(), 3);
     fixture.hold_disk();
     for (number, (owner, (id, _))) in pages.into_iter().enumerate() {
-        let mut verdicts = vec![Verdict::Durable; 199];
-        verdicts[number] = Verdict::Stored;
+        let mut verdicts = vec![WriteAck::Durable; 199];
+        verdicts[number] = WriteAck::Stored;
         answer(&mut fixture, owner, id, verdicts);
     }
     fixture.release_one();
-    assert_eq!(fixture.lose_held(), 0);
+    assert_eq!(fixture.drop_held_completions(), 0);
     assert_eq!(fixture.table(Table::Objects).len(), 4);
 }
 
@@ -155,16 +155,16 @@ fn an_owner_stores_a_page_in_one_write() {
     let mut fixture = Fixture::new(3);
     fixture.hold_disk();
     hand_off(&mut fixture, 0..200, |_, _| {});
-    assert!(confirmed(&mut fixture).is_empty());
+    assert!(take_confirmations(&mut fixture).is_empty());
     fixture.release_one();
-    assert_eq!(confirmed(&mut fixture), [true; 200]);
+    assert_eq!(take_confirmations(&mut fixture), [true; 200]);
 }
 
 #[test]
 fn an_owner_confirms_a_hash_only_if_it_has_the_same_record() {
     let mut fixture = Fixture::new(3);
-    fixture.plant("0", fixture.record("0", "value"));
-    fixture.plant("1", fixture.record("1", "other"));
+    fixture.store_raw("0", fixture.record("0", "value"));
+    fixture.store_raw("1", fixture.record("1", "other"));
     hand_off(&mut fixture, 0..3, |fixture, sent| {
         sent.hash = Some(record_hash(
             &fixture.node.shared.cluster,
@@ -173,47 +173,47 @@ fn an_owner_confirms_a_hash_only_if_it_has_the_same_record() {
         ));
         sent.record = Bytes::new();
     });
-    assert_eq!(confirmed(&mut fixture), [true, false, false]);
+    assert_eq!(take_confirmations(&mut fixture), [true, false, false]);
 }
 
 #[test]
 fn no_receipt_crosses_a_ring_change() {
     let mut fixture = Fixture::new(3);
     fixture.hold_disk();
-    fixture.adopt(&moving(&fixture.config(), &[2, 3, 4]));
+    fixture.adopt(&moving_config(&fixture.config(), &[2, 3, 4]));
     hand_off(&mut fixture, 0..3, |_, _| {});
     fixture.release_disk();
-    assert!(confirmed(&mut fixture).is_empty());
+    assert!(take_confirmations(&mut fixture).is_empty());
 }
 
 #[test]
 fn a_clean_node_scans_again_only_after_a_ring_change_even_if_it_has_missed_that() {
-    let (mut fixture, config, keys) = holder();
+    let (mut fixture, config, keys) = with_unowned_keys();
     fixture.adopt(&config);
     // Only a scan would find this record.
-    fixture.plant(&keys[0], fixture.record(&keys[0], "value"));
-    let next = |config: &ClusterConfig| config.naming(&[], String::new());
+    fixture.store_raw(&keys[0], fixture.record(&keys[0], "value"));
+    let next = |config: &ClusterConfig| config.with_directories(&[], String::new());
     fixture.adopt(&next(&fixture.config()));
     fixture.adopt(&next(&next(&fixture.config())));
     fixture.restart();
-    fixture.pass(2_000);
-    assert_eq!(fixture.handoffs(), []);
-    let aborted = moving(&fixture.config(), &[1, 2, 3]).aborted(|_| quorate_ring::NodeUuid::ANY);
+    fixture.advance_ms(2_000);
+    assert_eq!(fixture.take_handoffs(), []);
+    let aborted = moving_config(&fixture.config(), &[1, 2, 3]).abort_change(|_| quorate_ring::NodeUuid::ANY);
     fixture.adopt(&aborted.unwrap());
-    assert_eq!(fixture.handoffs().len(), 3);
+    assert_eq!(fixture.take_handoffs().len(), 3);
 }
 
 #[test]
 fn the_transfer_share_needs_no_epoch_and_spreads_and_outlives_a_restart() {
     let mut fixture = Fixture::new(1);
-    fixture.pass(5_000);
+    fixture.advance_ms(5_000);
     let config = fixture.config();
     let mut set = |percent| {
-        fixture.ask(
+        fixture.request(
             MaintenanceRequest::TransferShare {
                 percent: Some(percent),
             }
-            .within(0),
+            .with_timeout(0),
         )
     };
     let [_, good, bad] = [set(70), set(60), set(0)];
@@ -221,16 +221,16 @@ fn the_transfer_share_needs_no_epoch_and_spreads_and_outlives_a_restart() {
         fixture.reply(good),
         Some(&Response::Maintenance(MaintenanceReply::TransferShare(60)))
     );
-    assert_eq!(fixture.code(bad), "invalid_argument");
+    assert_eq!(fixture.error_code(bad), "invalid_argument");
     assert_eq!(fixture.config(), config);
     let mut peer = Fixture::new(3);
-    let older = peer.node.view().progress_of_moves();
-    for report in [fixture.node.view().progress_of_moves(), older] {
-        peer.hear(
+    let older = peer.node.view().ring_change_progress();
+    for report in [fixture.node.view().ring_change_progress(), older] {
+        peer.receive(
             2,
             Message::Ring {
                 id: RpcId(0),
-                message: RingMessage::Beat(report),
+                message: RingMessage::ProgressReport(report),
             },
         );
     }
@@ -242,13 +242,13 @@ fn the_transfer_share_needs_no_epoch_and_spreads_and_outlives_a_restart() {
 fn a_cleanup_ends_although_the_owners_refuse_most_of_a_full_batch() {
     let mut fixture = former_owner("value");
     assert_eq!(fixture.table(Table::Objects).len(), 200);
-    take_few_of_each_burst(&mut fixture);
+    run_overloaded_owners(&mut fixture);
     assert_eq!(fixture.table(Table::Objects).len(), 0);
 }
 
 #[test]
 fn hints_reach_all_new_owners_although_those_refuse_most_of_a_full_batch() {
-    let (mut fixture, config, keys) = holder();
+    let (mut fixture, config, keys) = with_unowned_keys();
     for key in &keys {
         let body = HintMessage::Store {
             epoch: fixture.config().epoch,
@@ -257,10 +257,10 @@ fn hints_reach_all_new_owners_although_those_refuse_most_of_a_full_batch() {
             record: fixture.record(key, "value"),
             gc_epoch: GcEpoch::ZERO,
         };
-        fixture.hear(2, Message::Hint { id: RpcId(1), body });
+        fixture.receive(2, Message::Hint { id: RpcId(1), body });
     }
     fixture.adopt(&config);
     assert_eq!(fixture.table(Table::Hints).len(), 200);
-    take_few_of_each_burst(&mut fixture);
+    run_overloaded_owners(&mut fixture);
     assert_eq!(fixture.table(Table::Hints).len(), 0);
 }

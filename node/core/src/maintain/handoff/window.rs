@@ -14,11 +14,11 @@ const PAGES_MAX: usize = 4;
 
 /// The congestion window.
 #[derive(Debug)]
-pub(crate) struct Window {
+pub(crate) struct CongestionWindow {
     records: usize,
 }
 
-impl Window {
+impl CongestionWindow {
     pub(crate) const fn new() -> Self {
         Self {
             records: HANDOFF_RECORDS_MAX,
@@ -42,7 +42,7 @@ impl Window {
 
     /// How many records the next page may have; at least 1.
     pub(crate) fn records_max(&self, limits: &Limits) -> usize {
-        self.records.min(limits.slice_keys())
+        self.records.min(limits.keys_per_slice())
     }
 
     /// How many pages may be on their way. Only pages of the full size are pipelined.

@@ -7,14 +7,14 @@ use quorate_ring::NodeId;
 use crate::{message::RpcId, model::gc_epoch::GcEpoch};
 
 /// Maximum number of peers' requests for hints that this node handles at once.
-pub(crate) const INQUIRIES_MAX: usize = 1_024;
+pub(crate) const LOOKUPS_MAX: usize = 1_024;
 
 /// A peer's request for all hints of a key.
 #[derive(Debug)]
-pub(crate) struct Inquiry {
-    pub(crate) to: NodeId,
+pub(crate) struct HintLookup {
+    pub(crate) requester: NodeId,
     pub(crate) id: RpcId,
-    pub(crate) left: usize,
+    pub(crate) pending_reads: usize,
     pub(crate) bytes: usize,
     pub(crate) complete: bool,
     pub(crate) hints: Vec<(NodeId, bytes::Bytes)>,
@@ -23,14 +23,14 @@ pub(crate) struct Inquiry {
 
 /// The requests for hints that wait for the local replica.
 #[derive(Debug, Default)]
-pub(crate) struct Inquiries {
-    pub(crate) open: BTreeMap<u64, Inquiry>,
-    pub(crate) next: u64,
+pub(crate) struct HintLookups {
+    pub(crate) pending: BTreeMap<u64, HintLookup>,
+    pub(crate) last_id: u64,
 }
 
-impl Inquiries {
+impl HintLookups {
     /// Returns the number of requests for hints in progress, and the limit on that number.
     pub(crate) fn load(&self) -> (usize, usize) {
-        (self.open.len(), INQUIRIES_MAX)
+        (self.pending.len(), LOOKUPS_MAX)
     }
 }

@@ -3,25 +3,25 @@
 use quorate_ring::NodeId;
 use quorate_wire::{Limit, frame::ANSWER_BYTES_MAX};
 
-use super::Hints;
+use super::HintedHandoff;
 use crate::{
     effect::event::Event,
-    maintain::hints::inquiry::{INQUIRIES_MAX, Inquiry},
+    maintain::hints::inquiry::{LOOKUPS_MAX, HintLookup},
     message::{
-        Class, Message, RpcId, Verdict,
-        hint::{FetchHints, HeldHints, HintCounts, HintMessage},
+        TrafficClass, Message, RpcId, WriteAck,
+        hint::{FetchHints, StoredHints, HintCounts, HintMessage},
     },
     model::{gc_epoch::GcEpoch, versions::VersionSet},
-    replica::{Caller, Done, Held, Job, Location, Merge},
+    replica::{Caller, JobResult, LocalRecord, Job, Location, Merge},
     runtime::{context::Cx, operation::Operations},
     storage::{RecordKey, format},
 };
 
 /// Maximum size of the hints in one answer. All hints of a key have to fit, or a read cannot rely
 /// on the answer.
-const HELD_BYTES_MAX: usize = ANSWER_BYTES_MAX / 2;
+const LOOKUP_BYTES_MAX: usize = ANSWER_BYTES_MAX / 2;
 
-impl Hints {
+impl HintedHandoff {
     pub(crate) fn on_message(
         &mut self,
         cx: &mut Cx<'_>,
@@ -40,18 +40,18 @@ impl Hints {
             } => {
                 store_hint(cx, from, id, Location::hint(key, owner), &record, gc_epoch);
             }
-            HintMessage::Ask(FetchHints { key }) => {
+            HintMessage::Fetch(FetchHints { key }) => {
                 self.on_fetch_hints(cx, from, id, &key);
             }
             HintMessage::Count => {
                 let body = HintMessage::Counted(HintCounts {
                     complete: cx.replica.hints().is_complete(),
-                    kept: self.totals_by_owner(cx.cluster, cx.replica),
+                    by_owner: self.totals_by_owner(cx.cluster, cx.replica),
                 });
                 let message = Message::Hint { id, body };
-                cx.out.send(from, Class::Control, message);
+                cx.out.send(from, TrafficClass::Control, message);
             }
-            HintMessage::Held(_) | HintMessage::Counted(_) => {
+            HintMessage::Fetched(_) | HintMessage::Counted(_) => {
                 operations.deliver_reply(cx, from, id, Message::Hint { id, body });
             }
         }
@@ -60,24 +60,24 @@ impl Hints {
     fn on_fetch_hints(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, record_key: &RecordKey) {
         let index = cx.replica.hints();
         let owners = index.owners_hinted_for(record_key);
-        let crowded = self.inquiries.open.len() >= INQUIRIES_MAX;
-        let inquiry = Inquiry {
-            to: from,
+        let is_overloaded = self.lookups.pending.len() >= LOOKUPS_MAX;
+        let lookup = HintLookup {
+            requester: from,
             id,
-            left: owners.len(),
+            pending_reads: owners.len(),
             bytes: 0,
-            complete: index.is_complete() && !crowded,
+            complete: index.is_complete() && !is_overloaded,
             hints: Vec::new(),
             gc_epoch: cx.replica.gc_epoch(record_key.token),
         };
-        if owners.is_empty() || crowded {
-            return send_held_hints(cx, inquiry);
+        if owners.is_empty() || is_overloaded {
+            return send_lookup_response(cx, lookup);
         }
-        self.inquiries.next += 1;
-        let number = self.inquiries.next;
-        self.inquiries.open.insert(number, inquiry);
+        self.lookups.last_id += 1;
+        let number = self.lookups.last_id;
+        self.lookups.pending.insert(number, lookup);
         for owner in owners {
-            let caller = Caller::Inquiry(number);
+            let caller = Caller::HintLookup(number);
             cx.submit_for(caller, Location::hint(record_key.clone(), owner), Job::Read);
         }
     }
@@ -87,28 +87,28 @@ impl Hints {
         cx: &mut Cx<'_>,
         number: u64,
         hint: &Location,
-        done: Done,
+        done: JobResult,
     ) {
-        let Some(inquiry) = self.inquiries.open.get_mut(&number) else {
+        let Some(lookup) = self.lookups.pending.get_mut(&number) else {
             return;
         };
-        inquiry.left -= 1;
+        lookup.pending_reads -= 1;
         match (done, hint.hint_for) {
-            (Done::Read(Held::Present(stored)), Some(owner)) => {
-                inquiry.bytes += stored.bytes.len();
-                if inquiry.bytes <= HELD_BYTES_MAX {
-                    inquiry.hints.push((owner, stored.bytes.clone()));
+            (JobResult::Read(LocalRecord::Present(stored)), Some(owner)) => {
+                lookup.bytes += stored.bytes.len();
+                if lookup.bytes <= LOOKUP_BYTES_MAX {
+                    lookup.hints.push((owner, stored.bytes.clone()));
                 } else {
-                    inquiry.complete = false;
+                    lookup.complete = false;
                 }
             }
-            (Done::Read(Held::Absent), _) => {}
-            (..) => inquiry.complete = false,
+            (JobResult::Read(LocalRecord::Absent), _) => {}
+            (..) => lookup.complete = false,
         }
-        if inquiry.left == 0
-            && let Some(inquiry) = self.inquiries.open.remove(&number)
+        if lookup.pending_reads == 0
+            && let Some(lookup) = self.lookups.pending.remove(&number)
         {
-            send_held_hints(cx, inquiry);
+            send_lookup_response(cx, lookup);
         }
     }
 }
@@ -125,15 +125,15 @@ fn store_hint(
     let verdict = match format::decode(&hint.key, record) {
         Err(_) => {
             cx.out.event(Event::DamagedMessage { from });
-            Verdict::Failed("the record was corrupt on arrival".to_owned())
+            WriteAck::Failed("the record was corrupt on arrival".to_owned())
         }
         Ok(_) if hint.hint_for == Some(cx.cluster.me) => {
-            Verdict::Failed("a node cannot store hints for itself".to_owned())
+            WriteAck::Failed("a node cannot store hints for itself".to_owned())
         }
         Ok(decoded) if cx.cluster.host_status.disk_low && !is_deleted(&decoded.version_set) => {
             let limit = Limit::DiskFull;
             cx.out.event(Event::Refused { limit });
-            Verdict::Overloaded(limit)
+            WriteAck::Overloaded(limit)
         }
         Ok(decoded) => {
             let job = Job::Merge(Merge::of(decoded, record.clone(), gc_epoch));
@@ -142,18 +142,18 @@ fn store_hint(
         }
     };
     cx.out
-        .send(from, Class::Data, Message::Replicated { id, verdict });
+        .send(from, TrafficClass::Data, Message::Replicated { id, verdict });
 }
 
-fn send_held_hints(cx: &mut Cx<'_>, inquiry: Inquiry) {
-    let body = HintMessage::Held(HeldHints {
-        complete: inquiry.complete,
-        hints: inquiry.hints,
-        gc_epoch: inquiry.gc_epoch,
+fn send_lookup_response(cx: &mut Cx<'_>, lookup: HintLookup) {
+    let body = HintMessage::Fetched(StoredHints {
+        complete: lookup.complete,
+        hints: lookup.hints,
+        gc_epoch: lookup.gc_epoch,
     });
-    let id = inquiry.id;
+    let id = lookup.id;
     cx.out
-        .send(inquiry.to, Class::Data, Message::Hint { id, body });
+        .send(lookup.requester, TrafficClass::Data, Message::Hint { id, body });
 }
 
 /// True if no version has a value.

@@ -11,13 +11,13 @@ use quorate_wire::QuarantineReason;
 use crate::{
     cluster::is_ring_member,
     effect::outbox::{Continuation, GcEpochRaise},
-    maintain::lifecycle::directory::Directory,
+    maintain::lifecycle::directory::DirectoryState,
     model::gc_epoch::GcEpoch,
     runtime::context::Cx,
     storage::{Write, gc_epochs::META_GC_EPOCHS_KEY},
 };
 
-impl Directory {
+impl DirectoryState {
     /// Handles a peer's refusal of our records because its GC epoch is higher. Adopts that GC epoch if this
     /// is safe.
     ///
@@ -26,17 +26,17 @@ impl Directory {
     /// node has lost or quarantined its data directory: GC pauses until the rebuild ends, and all
     /// its present records arrived after the loss.
     pub(crate) fn adopt_peer_gc_epoch(&self, cx: &mut Cx<'_>, slot: u8, gc_epoch: GcEpoch) {
-        let known = gc_epoch.ring_epoch() <= cx.cluster.config.epoch;
+        let knows_epoch = gc_epoch.ring_epoch() <= cx.cluster.config.epoch;
         // Keep the old GC epoch while our records may still be outdated.
         if !self.is_accepted() || cx.replica.is_quarantining() {
             return;
         }
-        let concerned = cx.replica.gc_epochs.may_adopt(gc_epoch);
+        let may_adopt = cx.replica.gc_epochs.may_adopt(gc_epoch);
         // Tombstones in this key range may have been collected while this node was out of the ring.
-        if known && !concerned {
+        if knows_epoch && !may_adopt {
             cx.replica.gc_epochs.mark_slot_refused(slot, gc_epoch);
         }
-        if !concerned || !known || gc_epoch <= cx.replica.gc_epochs.of(slot) {
+        if !may_adopt || !knows_epoch || gc_epoch <= cx.replica.gc_epochs.of_slot(slot) {
             return;
         }
         // Each refused request reports the GC epoch again, until it is durable here. A write for each report
@@ -68,14 +68,14 @@ impl Directory {
     ) -> Vec<Write> {
         let mut writes = Vec::new();
         let own = newly_suspends(&cx.cluster.config, after, Some(cx.cluster.me));
-        let sure = self.is_accepted() && !cx.replica.gc_epochs.has_left_ring();
-        if own || (sure && newly_suspends(&cx.cluster.config, after, None)) {
+        let is_current = self.is_accepted() && !cx.replica.gc_epochs.has_left_ring();
+        if own || (is_current && newly_suspends(&cx.cluster.config, after, None)) {
             let record = cx.replica.gc_epochs.prepare_raise_all(after.epoch);
             writes.push(Write::meta(META_GC_EPOCHS_KEY, record));
-            self.raising = Some(after.epoch);
+            self.pending_gc_raise = Some(after.epoch);
         }
         if own {
-            writes.extend(self.begin_quarantine(cx, QuarantineReason::Early));
+            writes.extend(self.begin_quarantine(cx, QuarantineReason::BeforeRebuild));
         }
         writes
     }
@@ -93,7 +93,7 @@ impl Directory {
             self.quarantine.on_start_marker_stored();
         }
         if newly_suspends(before, after, None)
-            && let Some(epoch) = self.raising.take()
+            && let Some(epoch) = self.pending_gc_raise.take()
         {
             return cx.replica.gc_epochs.raise_all(epoch);
         }
@@ -106,7 +106,7 @@ pub(crate) fn store_gc_epoch(cx: &mut Cx<'_>, raise: GcEpochRaise) {
     let gc_epochs = &mut cx.replica.gc_epochs;
     let record = gc_epochs.prepare_raise(raise.slot, raise.gc_epoch);
     let write = Write::meta(META_GC_EPOCHS_KEY, record);
-    cx.out.persist(vec![write], Continuation::Raised(raise));
+    cx.out.persist(vec![write], Continuation::GcEpochRaised(raise));
 }
 
 /// Puts a stored GC epoch into force: records read under older ones are refused from now on. Returns true if
@@ -118,15 +118,15 @@ pub(crate) fn apply_stored_gc_epoch(cx: &mut Cx<'_>, raise: GcEpochRaise) -> boo
 
 /// Returns the write that records that this node leaves the ring, if the configuration `after`
 /// removes it. From then on, tombstones may be collected without this node.
-pub(crate) fn mark_away_if_leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
+pub(crate) fn mark_left_ring_if_leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
     let me = cx.cluster.me;
     // A configuration that is still being stored will be in force before this one.
     let before = cx.out.config_being_stored().unwrap_or(&cx.cluster.config);
     // This node has missed the end of a ring change, and was out of the ring when the next one began.
     let missed = after.phase == Phase::Moving
-        && before.epoch < after.base
+        && before.epoch < after.base_epoch
         && after
-            .old
+            .old_ring
             .as_ref()
             .is_some_and(|old| old.member(me).is_none());
     let leaves = is_ring_member(before, me) && (missed || !is_ring_member(after, me));
@@ -138,19 +138,19 @@ pub(crate) fn mark_away_if_leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Op
 }
 
 /// Records on disk that this node no longer holds records from its previous ring membership.
-pub(crate) fn clear_away_mark(cx: &mut Cx<'_>) {
+pub(crate) fn clear_left_ring_flag(cx: &mut Cx<'_>) {
     cx.replica.counters.fallback_shards.clear();
     let gc_epochs = &mut cx.replica.gc_epochs;
     let left = gc_epochs.left_at();
     gc_epochs.clear_left_ring();
     let write = Write::meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes());
-    cx.out.persist(vec![write], Continuation::AwayCleared(left));
+    cx.out.persist(vec![write], Continuation::LeftRingCleared(left));
 }
 
 /// Marks this node again as holding records from its previous ring membership, because the disk was
-/// too full for [`clear_away_mark`] to clear that mark. The next progress report retries. If the mark
+/// too full for [`clear_left_ring_flag`] to clear that mark. The next progress report retries. If the mark
 /// stayed on disk, a node that rejoins the ring would quarantine its new records after a restart.
-pub(crate) fn restore_away_mark(cx: &mut Cx<'_>, left: RingEpoch) {
+pub(crate) fn restore_left_ring_flag(cx: &mut Cx<'_>, left: RingEpoch) {
     if !is_ring_member(&cx.cluster.config, cx.cluster.me) {
         cx.replica.gc_epochs.mark_left_ring(left);
     }
@@ -160,10 +160,10 @@ pub(crate) fn restore_away_mark(cx: &mut Cx<'_>, left: RingEpoch) {
 /// declares its data lost. If this node has missed configurations, every suspension counts as new,
 /// because the member may have been rebuilt and suspended again meanwhile.
 fn newly_suspends(before: &ClusterConfig, after: &ClusterConfig, node: Option<NodeId>) -> bool {
-    let has_missed_some = before.epoch < after.base;
+    let has_missed_some = before.epoch < after.base_epoch;
     let mut voters = after.voters.iter().map(|voter| voter.node);
     voters.any(|voter| {
-        let meant = node.is_none_or(|node| node == voter);
-        meant && after.suspends(voter) && (has_missed_some || !before.suspends(voter))
+        let is_selected = node.is_none_or(|node| node == voter);
+        is_selected && after.is_suspended(voter) && (has_missed_some || !before.is_suspended(voter))
     })
 }

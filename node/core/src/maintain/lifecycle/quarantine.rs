@@ -24,14 +24,14 @@ use crate::{
     effect::{
         event::Event,
         notice::InternalEvent,
-        outbox::{Continuation, Purpose},
+        outbox::{Continuation, ScanPurpose},
     },
-    maintain::lifecycle::directory::{Directory, NEVER, QuarantineStep, Unread},
+    maintain::lifecycle::directory::{DirectoryState, NEVER, QuarantineStep, ScanPosition},
     message::{Message, hint::HintMessage, range::RangeKind},
     model::key::successor,
     runtime::context::Cx,
     storage::{
-        Bounds, Command, RecordKey, Table, Ticket, Unreadable, Write, checkpoint, gap::Loss,
+        ScanBounds, Command, RecordKey, Table, Ticket, Unreadable, Write, checkpoint, gap::RecordLoss,
         gc_epochs::META_GC_EPOCHS_KEY, identity::state::Lifecycle, quarantine,
     },
 };
@@ -42,21 +42,21 @@ const BATCH_BYTES: usize = 512 << 10;
 /// How long to wait before retrying a scan that has failed, or a write that a full disk has rejected.
 const BACKOFF: Duration = Duration::from_secs(1);
 
-impl Directory {
+impl DirectoryState {
     /// Starts a quarantine, which sets all stored records aside as outdated; none is served from
     /// now on. Returns the write that must be durable before any record is moved. `None` if this
     /// node is the cluster's only voting member, because no other copies exist.
     pub(super) fn begin_quarantine(
         &mut self,
         cx: &mut Cx<'_>,
-        why: QuarantineReason,
+        reason: QuarantineReason,
     ) -> Option<Write> {
         let voters = &cx.cluster.config.voters;
         if voters.len() == 1 && voters[0].node == cx.cluster.me {
             return None;
         }
-        if self.quarantine.run.is_none() {
-            self.quarantine.run = Some((why, QuarantineStep::Beginning));
+        if self.quarantine.active.is_none() {
+            self.quarantine.active = Some((reason, QuarantineStep::StoringMarker));
             self.quarantine.records = 0;
         }
         cx.replica.set_lifecycle(Lifecycle::Quarantining);
@@ -66,28 +66,28 @@ impl Directory {
 
     /// At startup, resumes the quarantine that an earlier process began, or begins one that the
     /// startup checks found necessary.
-    pub(crate) fn resume_quarantine(&mut self, cx: &mut Cx<'_>, why: QuarantineReason) {
-        if self.begin_quarantine(cx, why).is_some() {
+    pub(crate) fn resume_quarantine(&mut self, cx: &mut Cx<'_>, reason: QuarantineReason) {
+        if self.begin_quarantine(cx, reason).is_some() {
             self.quarantine.on_start_marker_stored();
         } else {
             cx.out
-                .persist(vec![quarantine::end()], Continuation::Nothing);
+                .persist(vec![quarantine::delete_marker()], Continuation::Nothing);
         }
     }
 
     /// Starts a quarantine if this node rejoins the ring with records from its previous membership.
     pub(crate) fn quarantine_on_rejoin(&mut self, cx: &mut Cx<'_>) {
-        let old = cx.cluster.config.old.as_ref();
-        let comes = cx.cluster.config.phase == Phase::Moving
+        let old = cx.cluster.config.old_ring.as_ref();
+        let is_joining = cx.cluster.config.phase == Phase::Moving
             && cx.cluster.config.ring.member(cx.cluster.me).is_some()
             && old.is_some_and(|old| old.member(cx.cluster.me).is_none());
         // If this node's departure from the ring has a later epoch than this join, the join is
         // being aborted. Keep the records then: they arrived during the join, and may be the only
         // copies of acknowledged writes.
         let gc_epochs = &cx.replica.gc_epochs;
-        let was_away = gc_epochs.has_left_ring() && gc_epochs.left_at() <= cx.cluster.config.epoch;
-        if comes && was_away && !cx.replica.is_quarantining() {
-            let writes = self.begin_quarantine(cx, QuarantineReason::Away);
+        let had_left = gc_epochs.has_left_ring() && gc_epochs.left_at() <= cx.cluster.config.epoch;
+        if is_joining && had_left && !cx.replica.is_quarantining() {
+            let writes = self.begin_quarantine(cx, QuarantineReason::OutOfRing);
             cx.out
                 .persist(writes.into_iter().collect(), Continuation::Quarantine);
             self.update_lifecycle(cx);
@@ -96,10 +96,10 @@ impl Directory {
 
     pub(crate) fn on_quarantine_timeout(&mut self, cx: &mut Cx<'_>) {
         self.count_quarantined(cx);
-        if self.quarantine.next <= cx.now.mono {
-            self.quarantine.next = cx.now.mono + NEVER;
-            if let Some((why, QuarantineStep::Beginning)) = &self.quarantine.run {
-                let begin = quarantine::begin(*why);
+        if self.quarantine.retry_at <= cx.now.mono {
+            self.quarantine.retry_at = cx.now.mono + NEVER;
+            if let Some((reason, QuarantineStep::StoringMarker)) = &self.quarantine.active {
+                let begin = quarantine::put_marker(*reason);
                 cx.out.persist(vec![begin], Continuation::Quarantine);
             }
             self.read_for_quarantine(cx);
@@ -108,27 +108,27 @@ impl Directory {
 
     /// Reads the first page of records to quarantine, once the replica has no jobs in progress.
     pub(crate) fn continue_quarantine(&mut self, cx: &mut Cx<'_>) {
-        if let Some((_, step @ QuarantineStep::AwaitingJobs)) = &mut self.quarantine.run
+        if let Some((_, step @ QuarantineStep::AwaitingJobs)) = &mut self.quarantine.active
             && cx.replica.active_keys_and_bytes() == (0, 0)
         {
-            *step = QuarantineStep::Due(Unread::all(Table::Objects));
+            *step = QuarantineStep::ReadDue(ScanPosition::all(Table::Objects));
             self.read_for_quarantine(cx);
         }
     }
 
     fn read_for_quarantine(&mut self, cx: &mut Cx<'_>) {
-        let Some((_, step)) = &mut self.quarantine.run else {
+        let Some((_, step)) = &mut self.quarantine.active else {
             return;
         };
-        let QuarantineStep::Due(unread) = step else {
+        let QuarantineStep::ReadDue(position) = step else {
             return;
         };
         let ticket = cx.out.new_ticket();
-        let table = unread.table;
-        let bounds = Bounds::new(unread.start.clone(), Bytes::new(), BATCH_ITEMS, BATCH_BYTES);
-        *step = QuarantineStep::Reading(unread.clone(), ticket);
+        let table = position.table;
+        let bounds = ScanBounds::new(position.start.clone(), Bytes::new(), BATCH_ITEMS, BATCH_BYTES);
+        *step = QuarantineStep::Reading(position.clone(), ticket);
         cx.out.scan(
-            Purpose::Quarantine,
+            ScanPurpose::Quarantine,
             Command::Scan {
                 ticket,
                 table,
@@ -145,49 +145,49 @@ impl Directory {
         page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         more: bool,
     ) {
-        let (why, unread) = match &self.quarantine.run {
-            Some((why, QuarantineStep::Reading(unread, asked))) if *asked == ticket => {
-                (*why, unread)
+        let (reason, position) = match &self.quarantine.active {
+            Some((reason, QuarantineStep::Reading(position, expected))) if *expected == ticket => {
+                (*reason, position)
             }
             Some(_) | None => return,
         };
         let Ok(page) = page else {
-            self.quarantine.run = Some((why, QuarantineStep::Due(unread.clone())));
-            self.quarantine.next = cx.now.mono + BACKOFF;
+            self.quarantine.active = Some((reason, QuarantineStep::ReadDue(position.clone())));
+            self.quarantine.retry_at = cx.now.mono + BACKOFF;
             return;
         };
-        let table = unread.table;
-        let hints = (table == Table::Objects).then(|| Unread::all(Table::Hints));
+        let table = position.table;
+        let hints = (table == Table::Objects).then(|| ScanPosition::all(Table::Hints));
         let last = page.last().filter(|_| more);
-        let then = last
-            .map(|(key, _)| Unread::from(table, successor(key)))
+        let next = last
+            .map(|(key, _)| ScanPosition::from(table, successor(key)))
             .or(hints);
         let mut writes = Vec::new();
         for (store_key, record) in page {
-            writes.extend(quarantine_writes(cx, why, table, &store_key, &record));
+            writes.extend(quarantine_writes(cx, reason, table, &store_key, &record));
         }
-        let kept = writes.iter().filter(|write| write.table() == Table::Meta);
-        self.quarantine.records += kept.count() as u64;
-        if then.is_none() {
+        let moved = writes.iter().filter(|write| write.table() == Table::Meta);
+        self.quarantine.records += moved.count() as u64;
+        if next.is_none() {
             // After this last page, no record from an earlier ring membership is left.
             cx.replica.counters.fallback_shards.clear();
             let gc_epochs = &mut cx.replica.gc_epochs;
             gc_epochs.clear_left_ring();
             writes.push(Write::meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes()));
             writes.push(checkpoint::delete());
-            writes.push(quarantine::end());
+            writes.push(quarantine::delete_marker());
         }
-        self.write_quarantine(cx, writes, then);
+        self.write_quarantine(cx, writes, next);
     }
 
-    fn write_quarantine(&mut self, cx: &mut Cx<'_>, writes: Vec<Write>, then: Option<Unread>) {
-        let is_last = then.is_none();
-        if let Some((_, step)) = &mut self.quarantine.run {
-            *step = QuarantineStep::Writing(then);
+    fn write_quarantine(&mut self, cx: &mut Cx<'_>, writes: Vec<Write>, next: Option<ScanPosition>) {
+        let is_last = next.is_none();
+        if let Some((_, step)) = &mut self.quarantine.active {
+            *step = QuarantineStep::Writing(next);
         }
         if is_last {
             cx.out
-                .emit_urgent(InternalEvent::LossEnding(Loss::Quarantine, writes));
+                .emit_urgent(InternalEvent::ClearLossMarker(RecordLoss::Quarantine, writes));
         } else if writes.is_empty() {
             self.on_quarantine_written(cx);
         } else {
@@ -197,18 +197,18 @@ impl Directory {
 
     /// Continues the quarantine after one of its writes has reached the disk.
     pub(crate) fn on_quarantine_written(&mut self, cx: &mut Cx<'_>) {
-        let Some((_, step)) = &mut self.quarantine.run else {
+        let Some((_, step)) = &mut self.quarantine.active else {
             return;
         };
         match step {
-            QuarantineStep::Beginning => *step = QuarantineStep::AwaitingJobs,
-            QuarantineStep::Writing(Some(unread)) => {
-                *step = QuarantineStep::Due(unread.clone());
+            QuarantineStep::StoringMarker => *step = QuarantineStep::AwaitingJobs,
+            QuarantineStep::Writing(Some(position)) => {
+                *step = QuarantineStep::ReadDue(position.clone());
                 self.read_for_quarantine(cx);
             }
             QuarantineStep::Writing(None) => self.finish_quarantine(cx),
             QuarantineStep::AwaitingJobs
-            | QuarantineStep::Due(..)
+            | QuarantineStep::ReadDue(..)
             | QuarantineStep::Reading(..) => {}
         }
     }
@@ -216,28 +216,28 @@ impl Directory {
     /// Handles a quarantine write that the full disk has refused. After a pause, the quarantine
     /// restarts from the first record.
     pub(crate) fn on_quarantine_disk_full(&mut self, cx: &Cx<'_>) {
-        if let Some((_, step)) = &mut self.quarantine.run {
+        if let Some((_, step)) = &mut self.quarantine.active {
             if matches!(step, QuarantineStep::Writing(_)) {
-                *step = QuarantineStep::Due(Unread::all(Table::Objects));
+                *step = QuarantineStep::ReadDue(ScanPosition::all(Table::Objects));
             }
-            self.quarantine.next = cx.now.mono + BACKOFF;
+            self.quarantine.retry_at = cx.now.mono + BACKOFF;
         }
     }
 
     /// Ends the quarantine, and clears the replica's caches and indexes.
     fn finish_quarantine(&mut self, cx: &mut Cx<'_>) {
-        let Some((why, _)) = self.quarantine.run.take() else {
+        let Some((reason, _)) = self.quarantine.active.take() else {
             return;
         };
         cx.out.event(Event::Quarantined {
             records: self.quarantine.records,
-            why,
+            why: reason,
         });
         // Fail the writes that were in progress when the quarantine began: their records were moved too.
         cx.out.fail_delayed_acks(Limit::Quarantining);
         cx.replica.set_lifecycle(Lifecycle::Unregistered);
         cx.replica.clear_caches_and_indexes(cx.limits);
-        self.salvage.schedule_recount();
+        self.quarantine_count.schedule_recount();
         cx.out.emit_urgent(InternalEvent::QuarantineEnded);
     }
 }
@@ -245,7 +245,7 @@ impl Directory {
 /// Returns the store writes that move a record into the quarantine; none if the record stays in place.
 fn quarantine_writes(
     cx: &Cx<'_>,
-    why: QuarantineReason,
+    reason: QuarantineReason,
     table: Table,
     store_key: &Bytes,
     record: &Bytes,
@@ -254,11 +254,11 @@ fn quarantine_writes(
     if table == Table::Objects && RecordKey::parse(store_key).is_some_and(is_only_copy) {
         return Vec::new();
     }
-    quarantine::move_record(why, cx.now.wall_ms, table, store_key, record)
+    quarantine::move_record(reason, cx.now.wall_ms, table, store_key, record)
 }
 
 /// True for messages that only the local store can answer.
-pub(crate) const fn reads_the_store(message: &Message) -> bool {
+pub(crate) const fn reads_store(message: &Message) -> bool {
     if let Message::ReadRange { request, .. } = message {
         return !matches!(request.kind, RangeKind::Quarantine);
     }
@@ -267,7 +267,7 @@ pub(crate) const fn reads_the_store(message: &Message) -> bool {
         Message::Tree { .. }
             | Message::FindAbsent { .. }
             | Message::Hint {
-                body: HintMessage::Ask(_),
+                body: HintMessage::Fetch(_),
                 ..
             }
     )

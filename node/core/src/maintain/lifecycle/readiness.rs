@@ -2,47 +2,47 @@
 //!
 //! A node is ready when it knows the buckets and quorum reads can succeed: its own copies count towards read
 //! quorums, so do those of a majority of the ring, and it has compared clocks with a majority. The node does
-//! not wait for members that are down. If there is no majority after `ready_wait`, it serves what it can.
+//! not wait for members that are down. If there is no majority after `registration_wait`, it serves what it can.
 //!
 //! Not decided here: whether a process is registered (`registration`).
 
 use quorate_ring::{NodeId, NodeUuid};
 
-use crate::{maintain::lifecycle::directory::Directory, runtime::context::Cx};
+use crate::{maintain::lifecycle::directory::DirectoryState, runtime::context::Cx};
 
 /// If a majority is up but its copies do not count for reads yet, the node reports ready after this
-/// many times `ready_wait`. It cannot wait for rebuilds of members, which may take much longer.
+/// many times `registration_wait`. It cannot wait for rebuilds of members, which may take much longer.
 const TIMEOUT_FACTOR: u32 = 5;
 
-impl Directory {
+impl DirectoryState {
     /// True if the starting node may report that it is ready: quorum reads can succeed, or its wait
     /// has timed out.
     pub(crate) fn may_report_ready(&self, cx: &Cx<'_>) -> bool {
-        let wait = cx.limits.ready_wait;
-        let waited = |wait| self.registration.began + wait <= cx.now.mono;
+        let wait = cx.limits.registration_wait;
+        let waited = |wait| self.registration.started_at + wait <= cx.now.mono;
         let founding = cx.cluster.config.directory(cx.cluster.me) == Some(NodeUuid::ANY);
-        let known = self.registration.may_serve() && (!founding || cx.must_rebuild());
+        let is_registered = self.registration.may_serve() && (!founding || cx.must_rebuild());
         let registration = &self.registration;
-        let counts = |node: &NodeId| registration.counting.contains(node);
-        let has_quorum = known
+        let counts = |node: &NodeId| registration.serving_reads.contains(node);
+        let has_quorum = is_registered
             && cx.has_compared_clocks()
             && Self::is_majority(cx, counts, cx.replica.counts_for_reads());
-        let heard = |node: &NodeId| registration.heard.contains(node);
-        let lacks_majority = waited(wait) && !Self::is_majority(cx, heard, true);
+        let has_confirmed = |node: &NodeId| registration.confirmed_by.contains(node);
+        let lacks_majority = waited(wait) && !Self::is_majority(cx, has_confirmed, true);
         // The buckets are part of the cluster configuration, so ours must be as new as any member's.
-        let knows_buckets = cx.cluster.config.epoch >= registration.newest;
+        let knows_buckets = cx.cluster.config.epoch >= registration.newest_epoch;
         (knows_buckets && (has_quorum || lacks_majority)) || waited(wait * TIMEOUT_FACTOR)
     }
 
-    /// True if the members that satisfy `is_one` are a majority of the ring, or of a site that can work
-    /// alone. `one` says whether to count this node.
-    fn is_majority(cx: &Cx<'_>, is_one: impl Fn(&NodeId) -> bool, one: bool) -> bool {
+    /// True if the members that satisfy `counts_peer` are a majority of the ring, or of a site that can work
+    /// alone. `counts_self` says whether to count this node.
+    fn is_majority(cx: &Cx<'_>, counts_peer: impl Fn(&NodeId) -> bool, counts_self: bool) -> bool {
         let members = cx.cluster.config.ring.members();
         let counts = |node| {
             if node == cx.cluster.me {
-                one
+                counts_self
             } else {
-                is_one(&node)
+                counts_peer(&node)
             }
         };
         let counted = members.iter().filter(|member| counts(member.id));
@@ -52,6 +52,6 @@ impl Directory {
     /// Returns true if this node should ask `node` again: this node is not ready, and `node` last
     /// reported that its copies do not count towards quorums.
     pub(crate) fn should_poll_readiness(&self, cx: &Cx<'_>, node: NodeId) -> bool {
-        !cx.cluster.ready && !self.registration.counting.contains(&node)
+        !cx.cluster.ready && !self.registration.serving_reads.contains(&node)
     }
 }

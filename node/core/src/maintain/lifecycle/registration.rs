@@ -2,9 +2,9 @@
 //! or refuse it.
 //!
 //! The process is accepted once a majority of the ring's members has registered it. For
-//! `ready_wait`, it also waits for every member that is up. Until it is accepted, its copies do not
+//! `registration_wait`, it also waits for every member that is up. Until it is accepted, its copies do not
 //! count towards read quorums, it does not vote, and it creates dots under a temporary uuid that is
-//! never stored. An isolated process answers reads of one copy after `ready_wait`.
+//! never stored. An isolated process answers reads of one copy after `registration_wait`.
 //!
 //! In a site of three or more members, a majority of the site is enough for the answers of the process to
 //! count, and for strong keys that live only there. So a site works alone, also after restarts. Votes on the
@@ -25,9 +25,9 @@ use rand::{RngExt as _, seq::SliceRandom as _};
 use crate::{
     effect::{event::Event, notice::InternalEvent, outbox::Continuation},
     maintain::lifecycle::directory::{
-        ANNOUNCE_INTERVAL, Directory, Registration, RegistrationState as State,
+        ANNOUNCE_INTERVAL, DirectoryState, Registration, RegistrationState as State,
     },
-    message::{AnnounceAnswer, Class, Message, RpcId, ring::RingMessage},
+    message::{AnnounceAnswer, TrafficClass, Message, RpcId, ring::RingMessage},
     runtime::context::Cx,
     storage::{
         Write,
@@ -45,38 +45,38 @@ use crate::{
 /// How often the process announces itself to members that have not answered.
 const RESEND_INTERVAL: Duration = Duration::from_millis(150);
 /// Maximum number of entries about other nodes' data directories that one `Announce` message passes on.
-const KNOWN_MAX: usize = 64;
-/// In a large cluster, the process waits for so many answers at once, or for one in `MEMBERS_PER_AWAITED`.
-const AWAITED_MIN: usize = 4;
-const MEMBERS_PER_AWAITED: usize = 25;
+const GOSSIPED_ENTRIES_MAX: usize = 64;
+/// In a large cluster, the process waits for so many answers at once, or for one in `MEMBERS_PER_IN_FLIGHT`.
+const IN_FLIGHT_MIN: usize = 4;
+const MEMBERS_PER_IN_FLIGHT: usize = 25;
 
 impl Registration {
     /// Keeps those `missing` members of a large cluster whose turn it is. Each announcement needs two
     /// handshakes and a write to a disk. When all nodes start together, the answers so set the pace.
-    fn take_turns(&mut self, cx: &mut Cx<'_>, missing: &mut Vec<NodeId>) {
+    fn limit_announcements(&mut self, cx: &mut Cx<'_>, missing: &mut Vec<NodeId>) {
         let now = cx.now.mono;
-        self.asked.retain(|_, at| now < *at + ANNOUNCE_INTERVAL);
-        let awaited = self.asked.keys().filter(|node| !self.heard.contains(node));
+        self.announced_at.retain(|_, at| now < *at + ANNOUNCE_INTERVAL);
+        let awaited = self.announced_at.keys().filter(|node| !self.confirmed_by.contains(node));
         let awaited = awaited.count();
         let cluster = cx.cluster;
-        missing.retain(|node| !self.asked.contains_key(node));
+        missing.retain(|node| !self.announced_at.contains_key(node));
         missing.shuffle(cx.rng);
         // The neighbours come first, because they know the directory's newest checkpoint.
         missing.sort_by_key(|node| {
-            let is_answered = self.heard.contains(node);
+            let is_answered = self.confirmed_by.contains(node);
             (
                 !cluster.reaches(*node),
                 is_answered,
                 !cluster.gossip.is_neighbour(*node),
             )
         });
-        let awaited_max = AWAITED_MIN.max(cluster.config.voters.len() / MEMBERS_PER_AWAITED);
+        let awaited_max = IN_FLIGHT_MIN.max(cluster.config.voters.len() / MEMBERS_PER_IN_FLIGHT);
         missing.truncate(awaited_max.saturating_sub(awaited));
-        self.asked.extend(missing.iter().map(|node| (*node, now)));
+        self.announced_at.extend(missing.iter().map(|node| (*node, now)));
     }
 }
 
-impl Directory {
+impl DirectoryState {
     /// Loads the stored table of the members' data directories, by which this node detects their rollbacks.
     pub(crate) fn load_incarnations(&mut self, incarnation_table: &[u8]) {
         self.registration.incarnation_table = IncarnationTable::from_bytes(incarnation_table);
@@ -86,11 +86,11 @@ impl Directory {
     /// announces it to one random neighbour at intervals. Returns false if no announcement is due.
     pub(crate) fn announce_if_due(&mut self, cx: &mut Cx<'_>) -> bool {
         let now = cx.now.mono;
-        if now < self.registration.next {
+        if now < self.registration.next_announce_at {
             return false;
         }
-        self.registration.next = now + RESEND_INTERVAL;
-        if let State::Renaming { unstored } = &mut self.registration.state
+        self.registration.next_announce_at = now + RESEND_INTERVAL;
+        if let State::ChangingUuid { unstored } = &mut self.registration.state
             && let Some(identity) = unstored.take()
         {
             self.store_new_identity(cx, *identity);
@@ -101,13 +101,13 @@ impl Directory {
         self.update_acceptance(cx);
         let mut others = Self::other_members(cx);
         let missing = others.iter().filter(|node| {
-            !self.registration.heard.contains(node) || self.should_poll_readiness(cx, **node)
+            !self.registration.confirmed_by.contains(node) || self.should_poll_readiness(cx, **node)
         });
         let mut missing: Vec<NodeId> = missing.copied().collect();
         let settled =
             self.registration.is_accepted() && missing.iter().all(|node| !cx.cluster.is_up(*node));
         if settled {
-            self.registration.next = now + ANNOUNCE_INTERVAL;
+            self.registration.next_announce_at = now + ANNOUNCE_INTERVAL;
             others.retain(|node| cx.cluster.gossip.is_neighbour(*node));
             if !others.is_empty() {
                 let one = cx.rng.random_range(0..others.len());
@@ -115,7 +115,7 @@ impl Directory {
             }
         } else {
             if cx.cluster.is_large() {
-                self.registration.take_turns(cx, &mut missing);
+                self.registration.limit_announcements(cx, &mut missing);
             }
             for node in missing {
                 self.announce_directory(cx, node);
@@ -137,7 +137,7 @@ impl Directory {
     /// Brings the next registration timeout forward.
     pub(crate) fn register_soon(&mut self, cx: &Cx<'_>) {
         let soon = cx.now.mono + RESEND_INTERVAL;
-        self.registration.next = self.registration.next.min(soon);
+        self.registration.next_announce_at = self.registration.next_announce_at.min(soon);
     }
 
     /// Adds a checkpoint (incarnation) to the data directory's history if the directory has been
@@ -150,8 +150,8 @@ impl Directory {
             return;
         }
         registration.incarnation_due = now + ANNOUNCE_INTERVAL;
-        if registration.written != written {
-            registration.written = written;
+        if registration.last_write_count != written {
+            registration.last_write_count = written;
             let mark = cx.rng.random();
             let identity = cx.replica.next_incarnation(mark);
             cx.out
@@ -161,7 +161,7 @@ impl Directory {
 
     /// All other members of the ring, including those that are joining or leaving it.
     fn other_members(cx: &Cx<'_>) -> Vec<NodeId> {
-        let mut others = cx.cluster.config.concerned();
+        let mut others = cx.cluster.config.members_of_both_rings();
         others.retain(|node| *node != cx.cluster.me);
         others
     }
@@ -170,28 +170,28 @@ impl Directory {
         let registration = &mut self.registration;
         let known = registration
             .incarnation_table
-            .known_after(registration.told);
-        let heard: Vec<KnownIncarnation> = known.take(KNOWN_MAX).copied().collect();
+            .iter_after(registration.gossip_cursor);
+        let entries: Vec<KnownIncarnation> = known.take(GOSSIPED_ENTRIES_MAX).copied().collect();
         // The next page begins with the last member of this one, whose directories may not all have fitted.
-        if let Some(whole) = heard.chunk_by(|a, b| a.node == b.node).nth_back(1) {
-            registration.told = whole[0].node;
+        if let Some(whole) = entries.chunk_by(|a, b| a.node == b.node).nth_back(1) {
+            registration.gossip_cursor = whole[0].node;
         }
         let Identity {
             uuid,
-            boot,
+            boot_count: boot,
             incarnations,
             ..
-        } = registration.durable;
+        } = registration.stored_identity;
         let message = Message::Announce {
-            who: Announcement {
+            announcement: Announcement {
                 uuid,
                 boot,
                 incarnations,
             },
-            left: registration.left,
-            heard,
+            abandoned_uuid: registration.previous_uuid,
+            peer_incarnations: entries,
         };
-        cx.out.send(to, Class::Control, message);
+        cx.out.send(to, TrafficClass::Control, message);
     }
 
     /// Checks that a peer's announced data directory is no copy or rollback, and accepts or refuses
@@ -200,33 +200,33 @@ impl Directory {
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
-        who: &Announcement,
-        left: Option<NodeUuid>,
-        heard: &[KnownIncarnation],
+        announcement: &Announcement,
+        previous_uuid: Option<NodeUuid>,
+        entries: &[KnownIncarnation],
     ) {
         let incarnation_table = &mut self.registration.incarnation_table;
-        let (opinion, mut has_changed) = incarnation_table.check_announcement(from, who);
-        if let Some(left) = left {
-            has_changed |= incarnation_table.mark_cloned(from, left);
+        let (verdict, mut has_changed) = incarnation_table.check_announcement(from, announcement);
+        if let Some(previous_uuid) = previous_uuid {
+            has_changed |= incarnation_table.mark_cloned(from, previous_uuid);
         }
         let mut own = false;
-        for known in heard.iter().take(KNOWN_MAX) {
+        for known in entries.iter().take(GOSSIPED_ENTRIES_MAX) {
             if known.node == cx.cluster.me {
                 own |= self.is_rolled_back(known);
             } else if cx.cluster.is_known_node(known.node) {
                 has_changed |= self.registration.incarnation_table.merge_entry(known);
             }
         }
-        let (number, mark) = who.incarnations.newest();
+        let (number, mark) = announcement.incarnations.newest();
         let answer = Message::Announced(AnnounceAnswer {
-            uuid: who.uuid,
+            uuid: announcement.uuid,
             number,
-            mark,
-            opinion,
+            nonce: mark,
+            verdict,
             epoch: cx.cluster.config.epoch,
-            counts: cx.replica.counts_for_reads(),
+            counts_for_reads: cx.replica.counts_for_reads(),
         });
-        let (version, durable) = &mut self.registration.versions;
+        let (version, durable) = &mut self.registration.table_versions;
         *version += u64::from(has_changed);
         if durable < version {
             let version = *version;
@@ -237,7 +237,7 @@ impl Directory {
             let then = Continuation::IncarnationTable(version, from, Box::new(answer));
             cx.out.persist(vec![write], then);
         } else {
-            cx.out.send(from, Class::Control, answer);
+            cx.out.send(from, TrafficClass::Control, answer);
         }
         if own {
             self.on_directory_refused(
@@ -256,18 +256,18 @@ impl Directory {
         to: NodeId,
         answer: Message,
     ) {
-        let durable = &mut self.registration.versions.1;
+        let durable = &mut self.registration.table_versions.1;
         *durable = version.max(*durable);
-        cx.out.send(to, Class::Control, answer);
+        cx.out.send(to, TrafficClass::Control, answer);
     }
 
     /// True if another member knows a checkpoint (incarnation) of this node's data directory that
     /// the directory does not remember: the directory was rolled back or copied.
     fn is_rolled_back(&self, known: &KnownIncarnation) -> bool {
-        let durable = &self.registration.durable;
+        let durable = &self.registration.stored_identity;
         known.uuid == durable.uuid
             && (known.cloned
-                || durable.incarnations.include(known.number, known.mark) == Some(false))
+                || durable.incarnations.contains(known.number, known.nonce) == Some(false))
     }
 
     /// Handles a member's verdict on whether this node's data directory was rolled back or copied.
@@ -280,16 +280,16 @@ impl Directory {
         let AnnounceAnswer {
             uuid,
             number,
-            mark,
-            opinion,
+            nonce: mark,
+            verdict,
             epoch,
-            counts,
+            counts_for_reads: counts,
         } = answer;
-        let durable = self.registration.durable;
+        let durable = self.registration.stored_identity;
         if uuid != durable.uuid {
             return;
         }
-        match durable.incarnations.include(number, mark) {
+        match durable.incarnations.contains(number, mark) {
             // The answer is about another process with the same uuid.
             Some(false) if durable.incarnations.newest().0 <= number => {
                 return self.on_directory_refused(
@@ -301,10 +301,10 @@ impl Directory {
             Some(true) => {}
         }
         if cx.cluster.config.epoch < epoch {
-            cx.send_ring_message(from, RpcId(0), RingMessage::Want);
+            cx.send_ring_message(from, RpcId(0), RingMessage::FetchConfig);
         }
-        self.registration.newest = self.registration.newest.max(epoch);
-        match opinion {
+        self.registration.newest_epoch = self.registration.newest_epoch.max(epoch);
+        match verdict {
             // The refusal answers an outdated announcement of ours: the member already knew a newer
             // state of our data directory. Ignore it.
             DirectoryVerdict::Refused if (number, mark) != durable.incarnations.newest() => return,
@@ -314,14 +314,14 @@ impl Directory {
                     "another member has seen a newer state of this data directory",
                 );
             }
-            DirectoryVerdict::Another => self.on_directory_mismatch(cx),
-            DirectoryVerdict::Welcome => {}
+            DirectoryVerdict::AcceptedReplacement => self.on_directory_mismatch(cx),
+            DirectoryVerdict::Accepted => {}
         }
-        self.registration.heard.insert(from);
+        self.registration.confirmed_by.insert(from);
         if counts {
-            self.registration.counting.insert(from);
+            self.registration.serving_reads.insert(from);
         } else {
-            self.registration.counting.remove(&from);
+            self.registration.serving_reads.remove(&from);
         }
         // The check reads all members. In a large cluster, it waits for the next round of announcements.
         if !cx.cluster.is_large() {
@@ -343,30 +343,30 @@ impl Directory {
     pub(crate) fn update_acceptance(&mut self, cx: &mut Cx<'_>) {
         let others = Self::other_members(cx);
         let registration = &self.registration;
-        let known = |node: &&NodeId| registration.heard.contains(node);
-        let heard = others.iter().filter(known).count();
+        let has_confirmed = |node: &&NodeId| registration.confirmed_by.contains(node);
+        let confirmed = others.iter().filter(has_confirmed).count();
         // Count only the configuration's Paxos voters: nodes that have left the ring, or failed to
         // join it, may be gone for good.
         let voters = cx.cluster.config.voters.iter().map(|voter| &voter.node);
-        let agree = voters.filter(|node| **node == cx.cluster.me || known(node));
+        let agree = voters.filter(|node| **node == cx.cluster.me || has_confirmed(node));
         let majority = cx.cluster.config.voters.len() < 2 * agree.count();
         let now = cx.now.mono;
-        let waited = registration.began + cx.limits.ready_wait <= now;
+        let waited = registration.started_at + cx.limits.registration_wait <= now;
         let up = others.iter().filter(|node| cx.cluster.is_up(**node));
-        let all = up.clone().all(|node| registration.heard.contains(node));
-        let current = registration.newest <= cx.cluster.config.epoch;
+        let all = up.clone().all(|node| registration.confirmed_by.contains(node));
+        let current = registration.newest_epoch <= cx.cluster.config.epoch;
         let accepts = registration.is_accepted() || (majority && current && (all || waited));
         // A directory that the configuration does not name may be an empty replacement.
         let is_named =
             cx.cluster.config.directory(cx.cluster.me) == Some(cx.replica.identity().uuid);
         let in_site = cx
             .cluster
-            .is_majority_of_site(|node| node == cx.cluster.me || known(&&node));
+            .is_majority_of_site(|node| node == cx.cluster.me || has_confirmed(&&node));
         let accepts_in_site = in_site && is_named && current && (all || waited);
-        let mints = others.is_empty() || Registration::majority_of(others.len()) <= heard;
+        let mints = others.is_empty() || Registration::majority_of(others.len()) <= confirmed;
         let state = &mut self.registration.state;
         match state {
-            State::Renaming { .. } | State::Complete => {}
+            State::ChangingUuid { .. } | State::Complete => {}
             _ if accepts && mints => {
                 *state = State::Complete;
                 cx.replica.mint_under_stored_uuid();
@@ -381,13 +381,13 @@ impl Directory {
     /// Recomputes the node's `Lifecycle` state, and tells the replica whether its copies count for quorums.
     pub(crate) fn update_lifecycle(&mut self, cx: &mut Cx<'_>) {
         let quarantined = cx.replica.is_quarantining();
-        let rebuilding = cx.must_rebuild() || self.registration.is_renaming() || quarantined;
+        let rebuilding = cx.must_rebuild() || self.registration.is_changing_uuid() || quarantined;
         let accepted = self.registration.is_accepted();
         // If the configuration does not list this data directory's UUID, the directory may be an empty
         // replacement for a lost one. The node must then not serve while it is cut off from the members.
         let uuid = cx.replica.identity().uuid;
         let is_named = cx.cluster.config.directory(cx.cluster.me) == Some(uuid);
-        let waited = self.registration.began + cx.limits.ready_wait <= cx.now.mono;
+        let waited = self.registration.started_at + cx.limits.registration_wait <= cx.now.mono;
         let lifecycle = if quarantined {
             Lifecycle::Quarantining
         } else if rebuilding && !accepted && !waited {
@@ -419,25 +419,25 @@ impl Directory {
 
     /// Handles a member's refusal of this data directory: gives it a new uuid and quarantines its records.
     fn on_directory_refused(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
-        if self.registration.is_renaming() {
+        if self.registration.is_changing_uuid() {
             return;
         }
         let before = *cx.replica.identity();
-        cx.out.event(Event::Fenced {
+        cx.out.event(Event::DirectoryFenced {
             uuid: before.uuid,
             reason,
         });
-        let apart = cx.rng.random();
+        let temporary = cx.rng.random();
         let uuid = cx.rng.random();
         // No dot may be created under the old uuid any more, and the new one is not on disk yet.
-        cx.replica.mint_under_temporary_uuid(NodeUuid::new(apart));
+        cx.replica.mint_under_temporary_uuid(NodeUuid::new(temporary));
         let registration = &mut self.registration;
-        registration.state = State::Renaming { unstored: None };
-        registration.heard.clear();
-        registration.left = Some(before.uuid);
-        let identity = before.renamed(NodeUuid::new(uuid));
+        registration.state = State::ChangingUuid { unstored: None };
+        registration.confirmed_by.clear();
+        registration.previous_uuid = Some(before.uuid);
+        let identity = before.with_new_uuid(NodeUuid::new(uuid));
         cx.out.emit_urgent(InternalEvent::DirectoryRefused);
-        self.begin_quarantine(cx, QuarantineReason::Old);
+        self.begin_quarantine(cx, QuarantineReason::RolledBack);
         self.store_new_identity(cx, identity);
         self.update_lifecycle(cx);
     }
@@ -450,19 +450,19 @@ impl Directory {
 
     /// Starts using the data directory's identity that was just stored, and announces it to the members.
     pub(crate) fn on_identity_stored(&mut self, cx: &mut Cx<'_>, identity: Identity) {
-        let renamed = identity.uuid != self.registration.durable.uuid;
-        self.registration.durable = identity;
-        if renamed {
+        let has_new_uuid = identity.uuid != self.registration.stored_identity.uuid;
+        self.registration.stored_identity = identity;
+        if has_new_uuid {
             cx.replica.replace_identity(identity);
             self.registration.state = State::Pending;
-            self.registration.began = cx.now.mono;
+            self.registration.started_at = cx.now.mono;
             self.quarantine.on_start_marker_stored();
         }
-        self.registration.next = cx.now.mono;
+        self.registration.next_announce_at = cx.now.mono;
         // A busy node stores a checkpoint every few seconds, and each announcement costs a write to a disk.
         // So in a large cluster only the neighbours get it at once. Their own announcements pass it on.
         let mut others = Self::other_members(cx);
-        others.retain(|node| renamed || cx.cluster.keeps_in_touch_with(*node));
+        others.retain(|node| has_new_uuid || cx.cluster.pushes_updates_to(*node));
         for node in others {
             self.announce_directory(cx, node);
         }
@@ -472,8 +472,8 @@ impl Directory {
     /// Handles a failed write of the data directory's identity (disk full). Retries after a pause if
     /// the uuid has changed; other changes can wait.
     pub(crate) fn on_identity_disk_full(&mut self, cx: &Cx<'_>, identity: Identity) {
-        if identity.uuid != self.registration.durable.uuid
-            && let State::Renaming { unstored } = &mut self.registration.state
+        if identity.uuid != self.registration.stored_identity.uuid
+            && let State::ChangingUuid { unstored } = &mut self.registration.state
         {
             *unstored = Some(Box::new(identity));
             self.register_soon(cx);
@@ -481,7 +481,7 @@ impl Directory {
     }
 
     pub(crate) fn set_rebuilding(&mut self, cx: &mut Cx<'_>, rebuilding: bool) {
-        if self.registration.is_renaming() {
+        if self.registration.is_changing_uuid() {
             // The data directory's new identity, which says that the node is being rebuilt, is being
             // stored. Do not overwrite it with the old identity.
             return;

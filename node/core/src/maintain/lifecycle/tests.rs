@@ -9,12 +9,12 @@ use quorate_ring::{ClusterConfig, NodeUuid, RingEpoch, Voter};
 
 use crate::{
     message::{
-        AnnounceAnswer, Message, RpcId, Verdict,
+        AnnounceAnswer, Message, RpcId, WriteAck,
         fetch::Fetch,
         gc::{GcMessage, GcReadiness},
         ring::RingMessage,
     },
-    node::fixture::{Fixture, OWN, node, ranges::row},
+    node::fixture::{Fixture, OWN_UUID, node, ranges::row},
     storage::identity::{state::Lifecycle, table::DirectoryVerdict},
 };
 
@@ -23,8 +23,8 @@ fn with_record() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let put = fixture.put(&key, |write| write.w = Some(1));
-    fixture.written(put);
-    fixture.copies();
+    fixture.expect_written(put);
+    fixture.take_replicates();
     (fixture, key)
 }
 
@@ -35,31 +35,31 @@ fn uuid(fixture: &Fixture) -> NodeUuid {
 /// Delivers a member's answer that accepts the node's data directory. `counts` says whether that
 /// member's own copies count towards read quorums.
 fn register(fixture: &mut Fixture, from: usize, counts: bool) {
-    let (number, mark) = newest(fixture);
+    let (number, mark) = newest_incarnation(fixture);
     let registered = Message::Announced(AnnounceAnswer {
         uuid: uuid(fixture),
         number,
-        mark,
-        opinion: DirectoryVerdict::Welcome,
+        nonce: mark,
+        verdict: DirectoryVerdict::Accepted,
         epoch: RingEpoch::FIRST,
-        counts,
+        counts_for_reads: counts,
     });
-    fixture.hear(from, registered);
+    fixture.receive(from, registered);
 }
 
 /// The number and random id of the newest checkpoint (incarnation) in the data directory's history.
-fn newest(fixture: &Fixture) -> (u64, u64) {
+fn newest_incarnation(fixture: &Fixture) -> (u64, u64) {
     let identity = fixture.node.shared.replica.identity();
     identity.incarnations.newest()
 }
 
 /// Returns the configuration after `config` that names `uuid` as the node's data directory.
-fn naming(config: &ClusterConfig, uuid: NodeUuid) -> ClusterConfig {
+fn config_with_uuid(config: &ClusterConfig, uuid: NodeUuid) -> ClusterConfig {
     let voter = Voter {
         node: node(1),
         uuid,
     };
-    config.naming(&[voter], "named".to_owned())
+    config.with_directories(&[voter], "named".to_owned())
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn a_node_serves_when_a_majority_has_registered_it() {
 
 #[test]
 fn an_unregistered_node_acknowledges_nothing() {
-    let mut fixture = Fixture::with(3, None);
+    let mut fixture = Fixture::with_verdict(3, None);
     assert!(!fixture.may_acknowledge());
     let key = fixture.key(true);
     let put = fixture.put(&key, |write| write.w = Some(1));
@@ -83,7 +83,7 @@ fn an_unregistered_node_acknowledges_nothing() {
 
 #[test]
 fn an_unregistered_node_does_not_vote() {
-    let mut fixture = Fixture::with(3, None);
+    let mut fixture = Fixture::with_verdict(3, None);
     let epoch = RingEpoch::new(fixture.node.view().config().epoch.get() + 1);
     let ballot = crate::message::paxos::Ballot {
         round: 9,
@@ -91,14 +91,14 @@ fn an_unregistered_node_does_not_vote() {
         boot: 1,
     };
     let message = RingMessage::Prepare { epoch, ballot };
-    fixture.hear(
+    fixture.receive(
         2,
         Message::Ring {
             id: RpcId(0),
             message,
         },
     );
-    let votes = fixture.take(|message| {
+    let votes = fixture.take_sent(|message| {
         let Message::Ring { message, .. } = message else {
             return None;
         };
@@ -109,23 +109,23 @@ fn an_unregistered_node_does_not_vote() {
 
 #[test]
 fn a_directory_that_is_refused_gets_another_name() {
-    let fixture = Fixture::with(3, Some(DirectoryVerdict::Refused));
+    let fixture = Fixture::with_verdict(3, Some(DirectoryVerdict::Refused));
     let identity = fixture.node.shared.replica.identity();
-    assert_ne!(identity.uuid, OWN);
+    assert_ne!(identity.uuid, OWN_UUID);
     assert!(!fixture.may_acknowledge(), "its records are old");
 }
 
 #[test]
 fn a_node_that_may_hold_old_records_stands_against_garbage_collection() {
-    let mut fixture = Fixture::with(3, None);
+    let mut fixture = Fixture::with_verdict(3, None);
     let body = GcMessage::Vote {
-        again: false,
+        is_second_vote: false,
         epoch: fixture.node.view().config().epoch,
         slot: 0,
         candidates: Vec::new(),
     };
-    fixture.hear(2, Message::Gc { id: RpcId(1), body });
-    let ready = fixture.take(|message| match message {
+    fixture.receive(2, Message::Gc { id: RpcId(1), body });
+    let ready = fixture.take_sent(|message| match message {
         Message::Gc {
             body: GcMessage::Voted { readiness, .. },
             ..
@@ -135,7 +135,7 @@ fn a_node_that_may_hold_old_records_stands_against_garbage_collection() {
     assert!(
         ready
             .iter()
-            .all(|(_, readiness)| *readiness != GcReadiness::Good)
+            .all(|(_, readiness)| *readiness != GcReadiness::Ready)
     );
     assert_eq!(ready.len(), 1);
 }
@@ -143,59 +143,59 @@ fn a_node_that_may_hold_old_records_stands_against_garbage_collection() {
 #[test]
 fn a_refused_directory_begins_again_and_keeps_its_records_in_quarantine() {
     let (mut fixture, key) = with_record();
-    fixture.opinion = Some(DirectoryVerdict::Refused);
-    fixture.pass(2_500);
-    assert_ne!(uuid(&fixture), OWN);
+    fixture.directory_verdict = Some(DirectoryVerdict::Refused);
+    fixture.advance_ms(2_500);
+    assert_ne!(uuid(&fixture), OWN_UUID);
     assert!(
         fixture.stored(&key).is_none(),
         "it may be deleted elsewhere"
     );
-    assert_eq!(fixture.quarantined(), 1, "an operator can still find it");
+    assert_eq!(fixture.quarantined_count(), 1, "an operator can still find it");
 }
 
 #[test]
 fn a_copy_of_the_directory_in_another_process_is_noticed() {
     let mut fixture = Fixture::new(3);
-    let (number, mark) = newest(&fixture);
+    let (number, mark) = newest_incarnation(&fixture);
     let other = Message::Announced(AnnounceAnswer {
-        uuid: OWN,
+        uuid: OWN_UUID,
         number,
-        mark: mark + 1,
-        opinion: DirectoryVerdict::Welcome,
+        nonce: mark + 1,
+        verdict: DirectoryVerdict::Accepted,
         epoch: RingEpoch::FIRST,
-        counts: true,
+        counts_for_reads: true,
     });
-    fixture.hear(2, other);
-    assert_ne!(uuid(&fixture), OWN, "two processes would create equal dots");
+    fixture.receive(2, other);
+    assert_ne!(uuid(&fixture), OWN_UUID, "two processes would create equal dots");
 }
 
 #[test]
 fn a_quarantine_that_was_interrupted_goes_on_after_a_restart() {
     let (mut fixture, key) = with_record();
-    fixture.opinion = Some(DirectoryVerdict::Refused);
+    fixture.directory_verdict = Some(DirectoryVerdict::Refused);
     fixture.hold_disk();
-    fixture.pass(2_500);
+    fixture.advance_ms(2_500);
     assert!(
         fixture.stored(&key).is_some(),
         "its beginning is not on disk"
     );
     fixture.restart();
     assert!(fixture.stored(&key).is_none());
-    assert_eq!(fixture.quarantined(), 1);
+    assert_eq!(fixture.quarantined_count(), 1);
 }
 
 #[test]
 fn a_write_on_its_way_to_the_disk_does_not_count_after_a_quarantine() {
     let (mut fixture, key) = with_record();
-    fixture.opinion = Some(DirectoryVerdict::Refused);
+    fixture.directory_verdict = Some(DirectoryVerdict::Refused);
     fixture.hold_disk();
     let put = fixture.put(&key, |write| {
         write.w = Some(1);
         write.timeout_ms = 20_000;
     });
-    fixture.pass(2_500);
+    fixture.advance_ms(2_500);
     fixture.release_disk();
-    fixture.adopt(&naming(&fixture.config(), uuid(&fixture)));
+    fixture.adopt(&config_with_uuid(&fixture.config(), uuid(&fixture)));
     register(&mut fixture, 2, true);
     register(&mut fixture, 3, true);
     assert!(fixture.may_acknowledge() && fixture.stored(&key).is_none());
@@ -205,47 +205,47 @@ fn a_write_on_its_way_to_the_disk_does_not_count_after_a_quarantine() {
 #[test]
 fn during_a_quarantine_no_record_is_sent() {
     let (mut fixture, key) = with_record();
-    fixture.opinion = Some(DirectoryVerdict::Refused);
+    fixture.directory_verdict = Some(DirectoryVerdict::Refused);
     fixture.hold_disk();
-    fixture.pass(2_500);
+    fixture.advance_ms(2_500);
     let record_key = fixture.record_key(&key);
     let fetch = Message::Fetch {
         id: RpcId(1),
         epoch: fixture.config().epoch,
         request: Fetch {
             key: record_key,
-            full_max: None,
-            known: None,
+            digest_threshold: None,
+            cached_hash: None,
         },
     };
-    fixture.hear(2, fetch);
-    let verdicts = fixture.take(|message| match message {
+    fixture.receive(2, fetch);
+    let verdicts = fixture.take_sent(|message| match message {
         Message::Replicated { verdict, .. } => Some(verdict.clone()),
         _ => None,
     });
-    assert!(matches!(verdicts[0].1, Verdict::Overloaded(_)));
+    assert!(matches!(verdicts[0].1, WriteAck::Overloaded(_)));
 }
 
 #[test]
 fn only_a_directory_that_was_written_to_begins_a_new_incarnation() {
     let mut fixture = Fixture::new(3);
-    let before = newest(&fixture);
-    fixture.pass(5_000);
-    assert_eq!(newest(&fixture), before);
+    let before = newest_incarnation(&fixture);
+    fixture.advance_ms(5_000);
+    assert_eq!(newest_incarnation(&fixture), before);
     let key = fixture.key(true);
     fixture.put(&key, |_| {});
-    fixture.pass(5_000);
-    assert_eq!(newest(&fixture).0, before.0 + 1);
+    fixture.advance_ms(5_000);
+    assert_eq!(newest_incarnation(&fixture).0, before.0 + 1);
 }
 
 #[test]
 fn a_node_is_ready_when_a_majority_can_answer_reads() {
-    let mut fixture = Fixture::with(3, None);
-    fixture.name_directories();
+    let mut fixture = Fixture::with_verdict(3, None);
+    fixture.register_directories();
     register(&mut fixture, 2, false);
     register(&mut fixture, 3, false);
     assert!(fixture.may_acknowledge());
-    fixture.pass(1_000);
+    fixture.advance_ms(1_000);
     assert!(
         !fixture.node.view().is_ready(),
         "its own copy is one of three"
@@ -256,15 +256,15 @@ fn a_node_is_ready_when_a_majority_can_answer_reads() {
 
 #[test]
 fn a_node_that_hears_from_nobody_answers_reads_of_one_copy() {
-    let mut fixture = Fixture::with(3, None);
-    fixture.name_directories();
+    let mut fixture = Fixture::with_verdict(3, None);
+    fixture.register_directories();
     let key = fixture.key(true);
     let early = fixture.get(&key, 1);
     assert!(fixture.reply(early).is_none(), "its directory may be old");
-    fixture.pass(1_000);
+    fixture.advance_ms(1_000);
     let one = fixture.get(&key, 1);
     let two = fixture.get(&key, 2);
-    fixture.got(one);
+    fixture.expect_read(one);
     assert!(fixture.reply(two).is_none());
 }
 
@@ -274,16 +274,16 @@ fn a_lost_directory_is_refilled_before_it_counts() {
     let key = fixture.key(true);
     let record_key = fixture.record_key(&key);
     let item = row(&record_key, fixture.record(&key, "kept"));
-    fixture.adopt(&naming(&fixture.config(), NodeUuid::new(99)));
-    let suspending = fixture.config().suspending(&[node(1)], "lost".to_owned());
+    fixture.adopt(&config_with_uuid(&fixture.config(), NodeUuid::new(99)));
+    let suspending = fixture.config().with_suspended(&[node(1)], "lost".to_owned());
     fixture.adopt(&suspending);
     // The second source of a range is asked only after the pause that ends the first transfer.
     let mut from = Vec::new();
     for _ in 0..40 {
-        fixture.pass(300);
-        from.extend(fixture.transfer(std::slice::from_ref(&item)));
+        fixture.advance_ms(300);
+        from.extend(fixture.serve_transfers(std::slice::from_ref(&item)));
     }
-    assert_eq!(fixture.node.view().rebuild_left(), 0);
+    assert_eq!(fixture.node.view().rebuild_transfers_left(), 0);
     for member in [2, 3] {
         let of_it = from.iter().filter(|(from, _)| *from == node(member));
         let tokens = of_it.map(|(_, range)| u128::from(range.end() - range.start()) + 1);
@@ -292,56 +292,56 @@ fn a_lost_directory_is_refilled_before_it_counts() {
     assert!(fixture.stored(&key).is_some());
     let lifecycle = |fixture: &Fixture| fixture.node.shared.replica.lifecycle();
     assert_eq!(lifecycle(&fixture), Lifecycle::Rebuilding);
-    fixture.adopt(&naming(&suspending, OWN));
+    fixture.adopt(&config_with_uuid(&suspending, OWN_UUID));
     assert_eq!(lifecycle(&fixture), Lifecycle::Serving);
 }
 
 #[test]
 fn a_refused_directory_never_gets_its_uuid_back() {
-    let mut fixture = Fixture::with(3, None);
+    let mut fixture = Fixture::with_verdict(3, None);
     let (number, mark) = fixture.node.shared.replica.identity().incarnations.newest();
     fixture.hold_disk();
-    for (from, opinion) in [
+    for (from, verdict) in [
         (2, DirectoryVerdict::Refused),
-        (3, DirectoryVerdict::Another),
+        (3, DirectoryVerdict::AcceptedReplacement),
     ] {
-        fixture.hear(
+        fixture.receive(
             from,
             Message::Announced(AnnounceAnswer {
-                uuid: OWN,
+                uuid: OWN_UUID,
                 number,
-                mark,
-                opinion,
+                nonce: mark,
+                verdict,
                 epoch: RingEpoch::FIRST,
-                counts: true,
+                counts_for_reads: true,
             }),
         );
     }
     fixture.release_disk();
-    assert_ne!(fixture.node.shared.replica.identity().uuid, OWN);
+    assert_ne!(fixture.node.shared.replica.identity().uuid, OWN_UUID);
 }
 
 #[test]
 fn a_refused_directory_gets_its_new_uuid_once_the_disk_has_room() {
-    let mut fixture = Fixture::with(3, None);
+    let mut fixture = Fixture::with_verdict(3, None);
     fixture.is_disk_full = true;
-    fixture.opinion = Some(DirectoryVerdict::Refused);
-    fixture.pass(2_500);
-    assert_eq!(fixture.node.shared.replica.identity().uuid, OWN);
+    fixture.directory_verdict = Some(DirectoryVerdict::Refused);
+    fixture.advance_ms(2_500);
+    assert_eq!(fixture.node.shared.replica.identity().uuid, OWN_UUID);
     fixture.is_disk_full = false;
-    fixture.pass(2_500);
-    assert_ne!(fixture.node.shared.replica.identity().uuid, OWN);
+    fixture.advance_ms(2_500);
+    assert_ne!(fixture.node.shared.replica.identity().uuid, OWN_UUID);
 }
 
 #[test]
 fn a_node_that_was_down_is_not_ready_before_it_has_the_newest_configuration() {
     let mut fixture = Fixture::new(3);
-    let missed = fixture.config().defining(Vec::new(), String::new());
+    let missed = fixture.config().with_buckets(Vec::new(), String::new());
     fixture.peers_epoch = missed.epoch;
     fixture.restart();
-    fixture.pass(3_000);
+    fixture.advance_ms(3_000);
     assert!(!fixture.node.view().is_ready());
     fixture.adopt(&missed);
-    fixture.pass(500);
+    fixture.advance_ms(500);
     assert!(fixture.node.view().is_ready());
 }

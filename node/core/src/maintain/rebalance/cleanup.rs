@@ -18,31 +18,31 @@ use quorate_wire::JobProgress;
 
 use crate::{
     effect::{
-        notice::{HandoffEnd, HandoffOutcome},
-        outbox::{Continuation, Purpose},
+        notice::{HandoffResult, HandoffOutcome},
+        outbox::{Continuation, ScanPurpose},
     },
-    maintain::handoff::{HandoffOp, PAGE_BYTES, window::Window},
+    maintain::handoff::{HandoffOp, PAGE_BYTES, window::CongestionWindow},
     message::handoff::{HANDOFF_RECORDS_MAX, HandoffRecord},
     model::key::successor,
-    replica::{Location, OpHandle, absence::Watch},
+    replica::{Location, OpHandle, absence::RangeTracker},
     runtime::{
         context::Cx,
         governor::{PageWork, SHARE_ALL},
-        meter::{Meter, millionths_below},
+        meter::{ProgressMeter, millionths_below},
         operation::Operations,
     },
     serve::put,
     storage::{
-        Bounds, Command, RecordKey, Table, Ticket, Unreadable, Write,
+        ScanBounds, Command, RecordKey, Table, Ticket, Unreadable, Write,
         gc_epochs::{GcEpochs, slot_of},
         index,
-        ring::META_CLEAN_KEY,
+        ring::META_CLEANUP_KEY,
         scan::{StoreRange, token_of},
     },
 };
 
 /// Maximum number of index entries that are deleted at once.
-const ENTRIES_MAX: usize = 64;
+const INDEX_DELETES_MAX: usize = 64;
 /// Reading this many records costs as much as moving one.
 const READS_PER_MOVE: usize = 4;
 /// The pause between two passes.
@@ -61,11 +61,11 @@ pub(crate) struct Cleanup {
     /// The records that wait for a page.
     backlog: VecDeque<HandoffRecord>,
     /// The watch of the latest scan of records. It covers no record of an earlier scan.
-    watch: Option<Watch>,
+    write_watch: Option<RangeTracker>,
     pages: BTreeMap<OpHandle, Vec<HandoffRecord>>,
-    window: Window,
+    window: CongestionWindow,
     /// `None` until the pass has found a record.
-    meter: Option<Meter>,
+    meter: Option<ProgressMeter>,
     /// True if this pass cannot prove the node clean.
     must_repeat: bool,
     paused_until: Option<Instant>,
@@ -74,7 +74,7 @@ pub(crate) struct Cleanup {
 #[derive(Debug)]
 struct CleanupScan {
     ticket: Ticket,
-    begun: Instant,
+    started_at: Instant,
     /// This node's GC epochs when the scan began.
     gc_epochs: GcEpochs,
 }
@@ -86,10 +86,10 @@ impl Cleanup {
             cursor: Some(Bytes::from_static(&[0])),
             scan: None,
             backlog: VecDeque::new(),
-            watch: None,
+            write_watch: None,
             pages: BTreeMap::new(),
             meter: None,
-            window: Window::new(),
+            window: CongestionWindow::new(),
             must_repeat: false,
             paused_until: None,
         }
@@ -137,10 +137,10 @@ impl Cleanup {
                 start: start.clone(),
                 end: Bytes::new(),
             };
-            self.watch = (self.table == Table::Objects).then(|| cx.replica.watch(keys));
-            let bounds = Bounds::new(start, Bytes::new(), HANDOFF_RECORDS_MAX, PAGE_BYTES);
+            self.write_watch = (self.table == Table::Objects).then(|| cx.replica.track_range(keys));
+            let bounds = ScanBounds::new(start, Bytes::new(), HANDOFF_RECORDS_MAX, PAGE_BYTES);
             cx.out.scan(
-                Purpose::Cleanup,
+                ScanPurpose::Cleanup,
                 Command::Scan {
                     ticket,
                     table: self.table,
@@ -149,7 +149,7 @@ impl Cleanup {
             );
             self.scan = Some(CleanupScan {
                 ticket,
-                begun: cx.now.mono,
+                started_at: cx.now.mono,
                 gc_epochs: cx.replica.gc_epochs.clone(),
             });
             return false;
@@ -169,7 +169,7 @@ impl Cleanup {
         let cluster = cx.cluster;
         cx.replica
             .forget_unowned_damage(|key| cluster.is_owned_here(key));
-        store_clean_mark(cx);
+        store_clean_epoch(cx);
         true
     }
 
@@ -189,7 +189,7 @@ impl Cleanup {
             page.push(next);
         }
         self.pages.insert(
-            HandoffOp::start_for_unowned(cx, &page, self.watch.clone()),
+            HandoffOp::start_for_unowned(cx, &page, self.write_watch.clone()),
             page,
         );
     }
@@ -219,19 +219,19 @@ impl Cleanup {
         let work = PageWork {
             records: page.len() / READS_PER_MOVE,
             bytes: bytes / READS_PER_MOVE,
-            begun: scan.begun,
+            started_at: scan.started_at,
             peer_share: SHARE_ALL,
         };
         self.pause_until(now + cx.governor.pause_after_page(now, work));
         if self.table == Table::Index {
             return self.delete_index_entries(cx, page);
         }
-        if let Some(watch) = &self.watch {
+        if let Some(watch) = &self.write_watch {
             let covered = StoreRange {
                 end: self.cursor.clone().unwrap_or_default(),
                 ..StoreRange::default()
             };
-            cx.replica.watches.on_watch_scanned(watch, &covered, &page);
+            cx.replica.range_trackers.on_range_scanned(watch, &covered, &page);
         }
         let has_left = cx.cluster.ring.member(cx.cluster.me).is_none();
         for (store_key, record) in page {
@@ -245,9 +245,9 @@ impl Cleanup {
                 let reached = millionths_below(key.token);
                 let meter = self
                     .meter
-                    .get_or_insert_with(|| Meter::new(now, 0, reached));
+                    .get_or_insert_with(|| ProgressMeter::new(now, 0, reached));
                 meter.advance(now, record.len() as u64, reached);
-                let gc_epoch = scan.gc_epochs.of(slot_of(key.token));
+                let gc_epoch = scan.gc_epochs.of_slot(slot_of(key.token));
                 self.backlog.push_back(HandoffRecord {
                     key,
                     record,
@@ -263,7 +263,7 @@ impl Cleanup {
     fn delete_index_entries(&mut self, cx: &mut Cx<'_>, page: Vec<(Bytes, Bytes)>) {
         let mut deleted = 0;
         for (entry, _) in page {
-            if deleted == ENTRIES_MAX {
+            if deleted == INDEX_DELETES_MAX {
                 self.cursor = Some(entry);
                 return;
             }
@@ -277,7 +277,7 @@ impl Cleanup {
 
     /// Handles the end of a handoff. A record that has met backpressure is tried again in a smaller page.
     /// The next pass finds all others that stay.
-    pub(super) fn on_handoff_ended(&mut self, now: Instant, handle: OpHandle, end: &HandoffEnd) {
+    pub(super) fn on_handoff_ended(&mut self, now: Instant, handle: OpHandle, end: &HandoffResult) {
         let Some(page) = self.pages.remove(&handle) else {
             return;
         };
@@ -296,10 +296,10 @@ impl Cleanup {
 }
 
 /// Stores that the node is clean in this epoch, which spares it a pass after a restart.
-pub(super) fn store_clean_mark(cx: &mut Cx<'_>) {
+pub(super) fn store_clean_epoch(cx: &mut Cx<'_>) {
     let epoch = Bytes::copy_from_slice(&cx.cluster.config.epoch.get().to_le_bytes());
     cx.out.persist(
-        vec![Write::meta(META_CLEAN_KEY, epoch)],
+        vec![Write::meta(META_CLEANUP_KEY, epoch)],
         Continuation::Nothing,
     );
 }

@@ -10,9 +10,9 @@ use quorate_ring::{NodeUuid, Phase, Voter};
 use crate::{
     maintain::{
         agreement::{Agreement, floors::raise_version_floors},
-        lifecycle::directory::Directory,
-        reports::Reports,
-        transfer::{plan::Reason, queue::TransferQueue},
+        lifecycle::directory::DirectoryState,
+        reports::ProgressReports,
+        transfer::{plan::TransferReason, queue::TransferQueue},
     },
     runtime::context::Cx,
 };
@@ -21,8 +21,8 @@ use crate::{
 pub(crate) fn propose_next_phase(
     cx: &mut Cx<'_>,
     agreement: &mut Agreement,
-    directory: &Directory,
-    reports: &Reports,
+    directory: &DirectoryState,
+    reports: &ProgressReports,
     transfers: &TransferQueue,
 ) {
     let config = &cx.cluster.config;
@@ -43,27 +43,27 @@ pub(crate) fn propose_next_phase(
     };
     let mut directories = config.voters.iter().chain(&config.joining_or_leaving);
     let next = if !replaced.is_empty() {
-        config.naming(&replaced, config.note.clone())
+        config.with_directories(&replaced, config.note.clone())
     } else if config.phase == Phase::Moving {
-        config.switched(uuid)
+        config.switch_reads(uuid)
     } else if directories.any(is_lost) {
-        raise_version_floors(cx, config.settled(uuid))
+        raise_version_floors(cx, config.complete_change(uuid))
     } else {
-        config.settled(uuid)
+        config.complete_change(uuid)
     };
     agreement.propose(cx, &next, None);
 }
 
 /// True if every participant has adopted the current phase, and has pulled its new ranges. A member that is
 /// being rebuilt must report like any other, but the change does not wait for its rebuild.
-fn is_phase_done(cx: &Cx<'_>, reports: &Reports, transfers: &TransferQueue) -> bool {
+fn is_phase_done(cx: &Cx<'_>, reports: &ProgressReports, transfers: &TransferQueue) -> bool {
     let needs_no_data = cx.cluster.config.phase != Phase::Moving;
     reports.participants().iter().all(|node| {
         if *node == cx.cluster.me {
-            let own = transfers.progress(Reason::RingChange);
+            let own = transfers.progress(TransferReason::RingChange);
             return needs_no_data || own.done == own.total;
         }
-        let report = reports.of(*node);
+        let report = reports.latest_from(*node);
         report.is_some_and(|report| needs_no_data || report.done == report.total)
     })
 }
@@ -73,7 +73,7 @@ fn is_phase_done(cx: &Cx<'_>, reports: &Reports, transfers: &TransferQueue) -> b
 /// The lost directory may have cast a Paxos vote for a write that reached the old owners only after the
 /// new directory had copied their records. So the new directory is recorded in a configuration of its
 /// own, which invalidates all open Paxos rounds and restarts the transfers.
-fn replaced_directories(cx: &Cx<'_>, reports: &Reports) -> Vec<Voter> {
+fn replaced_directories(cx: &Cx<'_>, reports: &ProgressReports) -> Vec<Voter> {
     let config = &cx.cluster.config;
     let all = config.joining_or_leaving.iter();
     let joining =
@@ -82,7 +82,7 @@ fn replaced_directories(cx: &Cx<'_>, reports: &Reports) -> Vec<Voter> {
         let uuid = if named.node == cx.cluster.me {
             cx.replica.identity().uuid
         } else {
-            NodeUuid::new(reports.of(named.node)?.uuid)
+            NodeUuid::new(reports.latest_from(named.node)?.uuid)
         };
         (uuid != named.uuid).then_some(Voter { uuid, ..*named })
     };

@@ -21,7 +21,7 @@ use crate::{
     effect::event::Event,
     maintain::{
         agreement::{Agreement, floors::raise_version_floors},
-        lifecycle::directory::Directory,
+        lifecycle::directory::DirectoryState,
     },
     runtime::{context::Cx, operation::Operations},
 };
@@ -37,14 +37,14 @@ pub(crate) fn drive_rebuild(
     operations: &mut Operations,
     rebalancer: &mut Rebalancer,
     agreement: &mut Agreement,
-    directory: &mut Directory,
+    directory: &mut DirectoryState,
 ) {
     let config = &cx.cluster.config;
     if config.phase != Phase::Stable || !directory.is_accepted() || cx.replica.is_quarantining() {
         return;
     }
     let me = cx.cluster.me;
-    let Some(named) = config.directory(me) else {
+    let Some(configured) = config.directory(me) else {
         return;
     };
     let identity = *cx.replica.identity();
@@ -52,27 +52,27 @@ pub(crate) fn drive_rebuild(
         node: me,
         uuid: identity.uuid,
     }];
-    if named == identity.uuid {
+    if configured == identity.uuid {
         if identity.rebuilding {
             cx.out.event(Event::Rebuilt);
             directory.set_rebuilding(cx, false);
         }
         return rebalancer.cancel_rebuild(operations);
     }
-    let next = if named == NodeUuid::NONE {
+    let next = if configured == NodeUuid::NONE {
         let note = format!("{} has been rebuilt", cx.cluster.name(me));
         let is_rebuilt = rebalancer.rebuild(cx, operations);
-        is_rebuilt.then(|| config.naming(&own, note))
+        is_rebuilt.then(|| config.with_directories(&own, note))
     } else if config.voters.len() == 1 {
         // There are no other copies from which to rebuild.
-        let mut next = config.naming(&own, "the only member is named".to_owned());
-        if named != NodeUuid::ANY {
+        let mut next = config.with_directories(&own, "the only member is named".to_owned());
+        if configured != NodeUuid::ANY {
             next = raise_version_floors(cx, next);
         }
         Some(next)
     } else if cx.must_rebuild() {
         let note = format!("{} is being rebuilt", cx.cluster.name(me));
-        Some(raise_version_floors(cx, config.suspending(&[me], note)))
+        Some(raise_version_floors(cx, config.with_suspended(&[me], note)))
     } else {
         name_founders(cx, agreement, directory)
     };
@@ -87,21 +87,21 @@ pub(crate) fn drive_rebuild(
 fn name_founders(
     cx: &Cx<'_>,
     agreement: &mut Agreement,
-    directory: &Directory,
+    directory: &DirectoryState,
 ) -> Option<ClusterConfig> {
     let config = &cx.cluster.config;
-    let mut known = Vec::new();
+    let mut voters = Vec::new();
     let mut delay = Duration::ZERO;
     let is_unnamed = |voter: &&Voter| voter.uuid == NodeUuid::ANY;
     for &Voter { node, .. } in config.voters.iter().filter(is_unnamed) {
         let own = (node == cx.cluster.me).then(|| cx.replica.identity().uuid);
         match own.or_else(|| directory.only_uuid_of(node)) {
-            Some(uuid) => known.push(Voter { node, uuid }),
+            Some(uuid) => voters.push(Voter { node, uuid }),
             None => delay = FOUNDERS_WAIT,
         }
     }
-    (agreement.await_turn(cx, delay) && !known.is_empty() && !agreement.is_proposing()).then(|| {
+    (agreement.await_turn(cx, delay) && !voters.is_empty() && !agreement.is_proposing()).then(|| {
         let note = format!("{}; their directories are named", config.note);
-        config.naming(&known, note)
+        config.with_directories(&voters, note)
     })
 }

@@ -26,9 +26,9 @@ use quorate_wire::{ConditionKind, LossReport, LostRange, NodeCondition};
 
 use self::{
     coverage::{
-        Coverage, difference, intersection, is_strong, replicas, select, union, unreplicated,
+        Coverage, difference, intersection, is_strong, replicas, filter_gaps, union, unreplicated,
     },
-    sweep::{RECOVERY_POLL, RECOVERY_POLLS_MAX, SweepOp},
+    sweep::{RECOVERY_POLL, RECOVERY_POLLS_MAX, GapSweepOp},
 };
 use crate::{
     cluster::Cluster,
@@ -36,7 +36,7 @@ use crate::{
     maintain::{
         agreement::floors::raise_version_floors,
         transfer::{
-            plan::{self, Reason, Transfer},
+            plan::{self, TransferReason, Transfer},
             queue::TransferQueue,
         },
     },
@@ -48,7 +48,7 @@ use crate::{
     },
     storage::{
         BucketId, Ticket,
-        gap::{Gap, GapChange, Loss},
+        gap::{Gap, GapChange, RecordLoss},
     },
 };
 
@@ -61,7 +61,7 @@ const REPEATED_PULLS_MAX: u32 = 10;
 const PROBE_BUCKET: BucketId = BucketId(u64::MAX);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Step {
+enum RefillStep {
     #[default]
     Planning,
     Pulling,
@@ -76,7 +76,7 @@ enum Step {
 /// The refill of this node's gaps.
 #[derive(Debug, Default)]
 pub(crate) struct Refill {
-    step: Step,
+    step: RefillStep,
     /// The ring epoch and the gaps for which `step` holds.
     planned_for: Option<(RingEpoch, Vec<Gap>)>,
     /// Whether the refill of these gaps has begun again after a slow sweep.
@@ -85,7 +85,7 @@ pub(crate) struct Refill {
     repeated_pulls: u32,
     next_pull_at: Option<Instant>,
     /// The gaps that are no new loss: those seen before, and those that this node is opening itself.
-    known: BTreeSet<Gap>,
+    known_gaps: BTreeSet<Gap>,
     /// What the last transfers have left uncovered; `None` without a final result.
     uncovered: Option<Vec<Gap>>,
     /// The ranges that are known to be lost. Unlike `uncovered`, they outlast a new plan.
@@ -93,10 +93,10 @@ pub(crate) struct Refill {
     /// The ranges that a ring change has refilled. Its sources may no longer be replicas.
     refilled: Vec<Gap>,
     /// The ranges whose loss an operator has accepted, and the epoch in which that happened.
-    accepted: Vec<Gap>,
-    accepted_in: RingEpoch,
-    /// The unreachable owner that the last `RefillWaits` event named.
-    waits_for: Option<NodeId>,
+    accepted_loss: Vec<Gap>,
+    accepted_epoch: RingEpoch,
+    /// The unreachable owner that the last `GapRefillBlocked` event named.
+    blocking_node: Option<NodeId>,
 }
 
 impl Refill {
@@ -112,8 +112,8 @@ impl Refill {
         }
         let cluster = cx.cluster;
         self.restart_if_changed(cx, operations, queue);
-        self.inherit_gaps(cx, queue, Reason::RingChange);
-        self.inherit_gaps(cx, queue, Reason::Rebuild);
+        self.inherit_gaps(cx, queue, TransferReason::RingChange);
+        self.inherit_gaps(cx, queue, TransferReason::Rebuild);
         // A node that is not ready may not know all buckets yet, and would plan too few transfers.
         if cluster.gaps.is_empty()
             || cluster.config.phase != Phase::Stable
@@ -123,34 +123,34 @@ impl Refill {
         {
             return;
         }
-        let is_probe = matches!(self.step, Step::WaitingUntil(due) if due <= cx.now.mono);
-        if is_probe || self.step == Step::Planning {
+        let is_probe = matches!(self.step, RefillStep::WaitingUntil(due) if due <= cx.now.mono);
+        if is_probe || self.step == RefillStep::Planning {
             self.step = if is_probe {
-                Step::Probing
+                RefillStep::Probing
             } else {
-                Step::Pulling
+                RefillStep::Pulling
             };
             queue.replace_plan(
                 cx,
                 operations,
-                Reason::Refill,
+                TransferReason::Refill,
                 plan_transfers(cluster, is_probe),
             );
         }
-        if matches!(self.step, Step::Pulling | Step::Probing) {
+        if matches!(self.step, RefillStep::Pulling | RefillStep::Probing) {
             self.drive_transfers(cx, operations, queue);
         }
-        if let Step::Sweeping(sweep, began) = self.step
-            && operations.get::<SweepOp>(sweep).is_none()
+        if let RefillStep::Sweeping(sweep, began) = self.step
+            && operations.get::<GapSweepOp>(sweep).is_none()
         {
-            self.step = Step::Closing(cx.out.peek_ticket());
+            self.step = RefillStep::Closing(cx.out.peek_ticket());
             // Recoveries may have timed out because another replica has lost the same keys meanwhile.
             let may_have_timed_out = began + RECOVERY_POLL * RECOVERY_POLLS_MAX <= cx.now.mono;
             if may_have_timed_out && !std::mem::replace(&mut self.has_repeated, true) {
                 self.restart(operations);
             }
         }
-        let Step::Closing(complete_from) = self.step else {
+        let RefillStep::Closing(complete_from) = self.step else {
             return;
         };
         // An earlier scan may miss the refetched records, and only the gap tells its reader so.
@@ -166,16 +166,16 @@ impl Refill {
     }
 
     fn restart(&mut self, operations: &mut Operations) {
-        if let Step::Sweeping(sweep, _) = std::mem::take(&mut self.step) {
-            operations.reschedule_or_remove(sweep, Flow::Over);
+        if let RefillStep::Sweeping(sweep, _) = std::mem::take(&mut self.step) {
+            operations.reschedule_or_remove(sweep, Flow::Finished);
         }
         self.uncovered = None;
-        self.waits_for = None;
+        self.blocking_node = None;
     }
 
     /// True unless the gap is a new loss of the store.
-    pub(crate) fn knows(&self, gap: Gap) -> bool {
-        self.known.contains(&gap)
+    pub(crate) fn is_known_gap(&self, gap: Gap) -> bool {
+        self.known_gaps.contains(&gap)
     }
 
     fn restart_if_changed(
@@ -193,14 +193,14 @@ impl Refill {
         self.has_repeated = false;
         self.repeated_pulls = 0;
         self.restart(operations);
-        queue.cancel_plan(operations, Reason::Refill);
+        queue.cancel_plan(operations, TransferReason::Refill);
         let (old, new): (Vec<Gap>, Vec<Gap>) =
-            cluster.gaps.iter().partition(|gap| self.knows(**gap));
-        self.known = cluster.gaps.iter().copied().collect();
+            cluster.gaps.iter().partition(|gap| self.is_known_gap(**gap));
+        self.known_gaps = cluster.gaps.iter().copied().collect();
         queue.repeat_ring_change_in(operations, &union(cluster, &new, &[]));
         // What was found out or accepted about an earlier loss does not apply to a new one.
         let unchanged = difference(cluster, &old, &new);
-        for ranges in [&mut self.lost, &mut self.refilled, &mut self.accepted] {
+        for ranges in [&mut self.lost, &mut self.refilled, &mut self.accepted_loss] {
             *ranges = intersection(cluster, ranges, &unchanged);
         }
         // Without another replica there is nothing to wait for, not even the end of a ring change.
@@ -213,18 +213,18 @@ impl Refill {
     fn publish_loss(&self, cx: &mut Cx<'_>, unrecoverable: &[Gap]) {
         cx.replica
             .set_unrecoverable(without_strong(cx.cluster, unrecoverable));
-        let doubtful = self.uncovered.as_ref().unwrap_or(&cx.cluster.gaps);
-        cx.replica.abstains_in.clone_from(doubtful);
+        let uncertain = self.uncovered.as_ref().unwrap_or(&cx.cluster.gaps);
+        cx.replica.non_voting_gaps.clone_from(uncertain);
     }
 
     /// Stores the gaps that no source of a plan covers, and then lets the plan complete.
-    fn inherit_gaps(&mut self, cx: &mut Cx<'_>, queue: &mut TransferQueue, reason: Reason) {
-        let Some(reports) = queue.reports(reason) else {
+    fn inherit_gaps(&mut self, cx: &mut Cx<'_>, queue: &mut TransferQueue, reason: TransferReason) {
+        let Some(reports) = queue.reported_gaps(reason) else {
             return;
         };
         let cluster = cx.cluster;
-        let is_moving = reason == Reason::RingChange && cluster.config.phase == Phase::Moving;
-        if !is_moving && (reason == Reason::RingChange || cluster.config.phase != Phase::Stable) {
+        let is_moving = reason == TransferReason::RingChange && cluster.config.phase == Phase::Moving;
+        if !is_moving && (reason == TransferReason::RingChange || cluster.config.phase != Phase::Stable) {
             return;
         }
         let is_pulled = |bucket, token| {
@@ -249,8 +249,8 @@ impl Refill {
             return;
         }
         if !inherited.is_empty() {
-            self.known.extend(&inherited);
-            let batch: Vec<_> = inherited.into_iter().map(Gap::open).collect();
+            self.known_gaps.extend(&inherited);
+            let batch: Vec<_> = inherited.into_iter().map(Gap::put_marker).collect();
             let change = GapChange::of(&batch);
             return cx.out.persist(batch, Continuation::Gaps(change));
         }
@@ -273,29 +273,29 @@ impl Refill {
         queue: &mut TransferQueue,
     ) {
         let cluster = cx.cluster;
-        let Some(reports) = queue.reports(Reason::Refill) else {
-            queue.start_transfers(cx, operations, Reason::Refill);
-            let sources = queue.remaining_sources(Reason::Refill);
+        let Some(reports) = queue.reported_gaps(TransferReason::Refill) else {
+            queue.start_transfers(cx, operations, TransferReason::Refill);
+            let sources = queue.remaining_sources(TransferReason::Refill);
             if let Some(&node) = sources.first()
                 && !sources.iter().any(|source| cluster.reaches(*source))
-                && self.waits_for.replace(node) != Some(node)
+                && self.blocking_node.replace(node) != Some(node)
             {
-                cx.out.event(Event::RefillWaits { node });
+                cx.out.event(Event::GapRefillBlocked { node });
             }
             return;
         };
-        queue.cancel_plan(operations, Reason::Refill);
+        queue.cancel_plan(operations, TransferReason::Refill);
         let coverage = Coverage::new(cx, reports);
         let is_owned = |bucket, token| replicas(cluster, bucket, token).contains(&cluster.me);
         let open = difference(cluster, &cluster.gaps, &self.refilled);
         let uncovered = intersection(cluster, &coverage.uncovered(is_owned), &open);
         let is_provisional = !uncovered.is_empty() && coverage.is_provisional();
         if is_provisional || self.uncovered.as_ref() == Some(&uncovered) {
-            self.step = Step::WaitingUntil(cx.now.mono + PROBE_INTERVAL);
-        } else if self.step == Step::Probing {
+            self.step = RefillStep::WaitingUntil(cx.now.mono + PROBE_INTERVAL);
+        } else if self.step == RefillStep::Probing {
             self.restart(operations);
         } else {
-            let formerly_lost = select(cluster, &self.lost, &[], is_owned);
+            let formerly_lost = filter_gaps(cluster, &self.lost, &[], is_owned);
             self.lost.clone_from(&uncovered);
             self.uncovered = Some(uncovered);
             self.start_sweep(cx, operations, &formerly_lost);
@@ -307,25 +307,25 @@ impl Refill {
         let cluster = cx.cluster;
         // A strong key may vote again only after a fence, which an acceptance and a ring change both have.
         let alone = intersection(cluster, &self.refilled, &unreplicated(cluster));
-        let fenced = union(cluster, &self.accepted, &alone);
+        let fenced = union(cluster, &self.accepted_loss, &alone);
         let lost = without_strong(cluster, &[&self.lost, formerly_lost].concat());
         let ranges = union(cluster, &lost, &fenced);
         self.publish_loss(cx, &ranges);
         let covered = difference(cluster, &cluster.gaps, &[&self.lost[..], &ranges].concat());
-        let to_recover = select(cluster, &covered, &[], |bucket, token| {
+        let to_recover = filter_gaps(cluster, &covered, &[], |bucket, token| {
             is_strong(cluster, Some(bucket))
                 && replicas(cluster, bucket, token).contains(&cluster.me)
         });
         self.step = if ranges.is_empty() && to_recover.is_empty() {
-            Step::Closing(cx.out.peek_ticket())
+            RefillStep::Closing(cx.out.peek_ticket())
         } else {
             let handle = cx.out.new_handle();
-            let stays_open = difference(cluster, &self.lost, &self.accepted);
+            let stays_open = difference(cluster, &self.lost, &self.accepted_loss);
             operations.register(
                 handle,
-                SweepOp::new(handle, ranges, to_recover, stays_open, cx.now.mono),
+                GapSweepOp::new(handle, ranges, to_recover, stays_open, cx.now.mono),
             );
-            Step::Sweeping(handle, cx.now.mono)
+            RefillStep::Sweeping(handle, cx.now.mono)
         };
     }
 
@@ -333,19 +333,19 @@ impl Refill {
     /// of `drive` tries again.
     fn close_gaps(&mut self, cx: &mut Cx<'_>) {
         let before: BTreeSet<Gap> = cx.cluster.gaps.iter().copied().collect();
-        let after: BTreeSet<Gap> = difference(cx.cluster, &self.lost, &self.accepted)
+        let after: BTreeSet<Gap> = difference(cx.cluster, &self.lost, &self.accepted_loss)
             .into_iter()
             .collect();
         let Some(&closed) = before.difference(&after).next() else {
-            self.step = Step::WaitingUntil(cx.now.mono + PROBE_INTERVAL);
+            self.step = RefillStep::WaitingUntil(cx.now.mono + PROBE_INTERVAL);
             return;
         };
-        let removals = before.difference(&after).map(|gap| gap.close());
-        let opens = after.difference(&before).map(|gap| gap.open());
+        let removals = before.difference(&after).map(|gap| gap.delete_marker());
+        let opens = after.difference(&before).map(|gap| gap.put_marker());
         let batch = removals.chain(opens).collect();
         cx.out
-            .emit_urgent(InternalEvent::LossEnding(Loss::Gap(closed), batch));
-        self.known.extend(after);
+            .emit_urgent(InternalEvent::ClearLossMarker(RecordLoss::Gap(closed), batch));
+        self.known_gaps.extend(after);
     }
 
     /// Begins to close the parts of `ranges` that are known to be lost. Repeating the call is harmless.
@@ -366,12 +366,12 @@ impl Refill {
         let named: Vec<Gap> = ranges.iter().take(LOST_RANGES_MAX).map(to_gap).collect();
         let accepted = union(
             cluster,
-            &self.accepted,
+            &self.accepted_loss,
             &intersection(cluster, &self.lost, &named),
         );
-        if accepted != self.accepted {
-            self.accepted = accepted;
-            self.accepted_in = cluster.config.epoch;
+        if accepted != self.accepted_loss {
+            self.accepted_loss = accepted;
+            self.accepted_epoch = cluster.config.epoch;
             self.restart(operations);
         }
         let lost = intersection(cluster, &self.lost, &cluster.gaps);
@@ -392,12 +392,12 @@ impl Refill {
     /// True if a loss of strong keys is accepted, and no configuration since has both ended all Paxos rounds
     /// and raised the version floors. The promises and versions of those keys are lost as with a directory.
     fn needs_fence(&self, cluster: &Cluster) -> bool {
-        let base = cluster.config.base;
+        let base = cluster.config.base_epoch;
         let is_fenced = |bucket| {
-            self.accepted_in < base
+            self.accepted_epoch < base
                 && cluster.catalogue.version_floor(bucket).gc_epoch == base.get() << 32
         };
-        self.accepted
+        self.accepted_loss
             .iter()
             .any(|gap| is_strong(cluster, gap.bucket) && !gap.bucket.is_some_and(is_fenced))
     }
@@ -407,7 +407,7 @@ impl Refill {
         let cluster = cx.cluster;
         (cluster.config.phase == Phase::Stable && self.needs_fence(cluster)).then(|| {
             let note = format!("a loss on {} is accepted", cluster.name(cluster.me));
-            raise_version_floors(cx, cluster.config.suspending(&[], note))
+            raise_version_floors(cx, cluster.config.with_suspended(&[], note))
         })
     }
 

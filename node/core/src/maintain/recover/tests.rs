@@ -11,22 +11,22 @@ use quorate_ring::{NodeId, NodeUuid};
 use crate::{
     effect::event::Event,
     message::{
-        Message, ReplicaState, RpcId, Verdict,
-        fetch::{Fetch, Fetched},
+        Message, ReplicaState, RpcId, WriteAck,
+        fetch::{Fetch, FetchReply},
     },
     model::gc_epoch::GcEpoch,
-    node::fixture::{Fixture, moving, node},
+    node::fixture::{Fixture, moving_config, node},
     storage::{Table, Write, gap::Gap},
 };
 
 const ROTTEN: Bytes = Bytes::from_static(b"rotten");
 
 /// Takes the requests for full records that the node's recovery has sent.
-fn questions(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
-    fixture.take(|message| match message {
+fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
+    fixture.take_sent(|message| match message {
         Message::Fetch {
             id,
-            request: Fetch { full_max: None, .. },
+            request: Fetch { digest_threshold: None, .. },
             ..
         } => Some(*id),
         _ => None,
@@ -37,7 +37,7 @@ fn questions(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
 fn damaged() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
-    fixture.plant(&key, ROTTEN);
+    fixture.store_raw(&key, ROTTEN);
     read(&mut fixture, &key);
     (fixture, key)
 }
@@ -45,15 +45,15 @@ fn damaged() -> (Fixture, String) {
 /// Delivers another node's request for the record of `key`.
 fn read(fixture: &mut Fixture, key: &str) {
     let record_key = fixture.record_key(key);
-    fixture.hear(
+    fixture.receive(
         2,
         Message::Fetch {
             id: RpcId(1),
             epoch: fixture.config().epoch,
             request: Fetch {
                 key: record_key,
-                full_max: Some(4_096),
-                known: None,
+                digest_threshold: Some(4_096),
+                cached_hash: None,
             },
         },
     );
@@ -61,9 +61,9 @@ fn read(fixture: &mut Fixture, key: &str) {
 
 /// Takes the node's answers to reads: each record's state, and whether it is marked as suspect.
 fn answers(fixture: &mut Fixture) -> Vec<(ReplicaState, bool)> {
-    let answers = fixture.take(|message| match message {
+    let answers = fixture.take_sent(|message| match message {
         Message::Fetched {
-            reply: Fetched { state, suspect, .. },
+            reply: FetchReply { state, suspect, .. },
             ..
         } => Some((state.clone(), *suspect)),
         _ => None,
@@ -74,7 +74,7 @@ fn answers(fixture: &mut Fixture) -> Vec<(ReplicaState, bool)> {
 fn answer(fixture: &mut Fixture, (from, id): (NodeId, RpcId), state: ReplicaState) {
     let fetched = Message::Fetched {
         id,
-        reply: Fetched {
+        reply: FetchReply {
             state,
             suspect: false,
             digest: false,
@@ -89,19 +89,19 @@ fn answer(fixture: &mut Fixture, (from, id): (NodeId, RpcId), state: ReplicaStat
 fn a_damaged_record_is_neither_absent_nor_sent() {
     let (mut fixture, _) = damaged();
     assert_eq!(answers(&mut fixture), [(ReplicaState::Unreadable, true)]);
-    let found = |event: &Event| matches!(event, Event::CorruptRecord { .. });
-    assert!(fixture.events.iter().any(found), "an operator can see it");
+    let is_reported = |event: &Event| matches!(event, Event::CorruptRecord { .. });
+    assert!(fixture.events.iter().any(is_reported), "an operator can see it");
 }
 
 #[test]
 fn a_damaged_record_is_recovered_from_all_other_replicas() {
     let (mut fixture, key) = damaged();
-    let asked = questions(&mut fixture);
-    assert_eq!(asked.len(), 2);
+    let fetches = take_fetches(&mut fixture);
+    assert_eq!(fetches.len(), 2);
     let record = fixture.record(&key, "kept");
-    answer(&mut fixture, asked[0], ReplicaState::Present(record));
-    assert_eq!(fixture.raw(&key), Some(ROTTEN), "the other may have more");
-    answer(&mut fixture, asked[1], ReplicaState::Absent);
+    answer(&mut fixture, fetches[0], ReplicaState::Present(record));
+    assert_eq!(fixture.read_raw(&key), Some(ROTTEN), "the other may have more");
+    answer(&mut fixture, fetches[1], ReplicaState::Absent);
     let recovered = fixture.stored(&key).expect("it is readable again");
     assert!(!recovered.suspect);
     assert_eq!(recovered.version_set.siblings().len(), 1);
@@ -111,20 +111,20 @@ fn a_damaged_record_is_recovered_from_all_other_replicas() {
 fn a_record_is_recovered_once_however_often_it_is_read() {
     let (mut fixture, key) = damaged();
     read(&mut fixture, &key);
-    assert_eq!(questions(&mut fixture).len(), 2);
+    assert_eq!(take_fetches(&mut fixture).len(), 2);
 }
 
 #[test]
 fn a_record_is_not_recovered_without_a_replica() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
-    fixture.plant(&key, ROTTEN);
-    fixture.stop(node(3));
+    fixture.store_raw(&key, ROTTEN);
+    fixture.stop_peer(node(3));
     read(&mut fixture, &key);
-    assert!(questions(&mut fixture).is_empty(), "n3 may have more");
-    fixture.start_all();
+    assert!(take_fetches(&mut fixture).is_empty(), "n3 may have more");
+    fixture.restart_peers();
     read(&mut fixture, &key);
-    assert_eq!(questions(&mut fixture).len(), 2);
+    assert_eq!(take_fetches(&mut fixture).len(), 2);
 }
 
 #[test]
@@ -140,12 +140,12 @@ fn a_copy_over_a_damaged_record_does_not_count() {
         record,
         gc_epoch: GcEpoch::ZERO,
     };
-    fixture.hear(3, copy);
-    let verdicts = fixture.take(|message| match message {
+    fixture.receive(3, copy);
+    let verdicts = fixture.take_sent(|message| match message {
         Message::Replicated { verdict, .. } => Some(verdict.clone()),
         _ => None,
     });
-    assert_eq!(verdicts[0].1, Verdict::Durable, "the copy itself is safe");
+    assert_eq!(verdicts[0].1, WriteAck::Durable, "the copy itself is safe");
     read(&mut fixture, &key);
     let (state, suspect) = answers(&mut fixture).remove(0);
     assert!(matches!(state, ReplicaState::Present(_)));
@@ -156,24 +156,24 @@ fn a_copy_over_a_damaged_record_does_not_count() {
 fn a_recovery_stores_nothing_on_a_node_that_has_lost_the_key_and_cleaned_up() {
     let mut fixture = Fixture::new(4);
     let key = fixture.key(true);
-    let switched = moving(&fixture.config(), &[2, 3, 4]).switched(|_| NodeUuid::ANY);
+    let switched = moving_config(&fixture.config(), &[2, 3, 4]).switch_reads(|_| NodeUuid::ANY);
     fixture.adopt(&switched);
-    fixture.plant(&key, ROTTEN);
+    fixture.store_raw(&key, ROTTEN);
     read(&mut fixture, &key);
-    let asked = questions(&mut fixture);
-    assert_eq!(asked.len(), 3);
-    fixture.adopt(&switched.settled(|_| NodeUuid::ANY));
-    fixture.pass(3_000);
-    assert!(fixture.node.parts.rebalance.is_clean());
+    let fetches = take_fetches(&mut fixture);
+    assert_eq!(fetches.len(), 3);
+    fixture.adopt(&switched.complete_change(|_| NodeUuid::ANY));
+    fixture.advance_ms(3_000);
+    assert!(fixture.node.components.rebalance.is_clean());
     let record = fixture.record(&key, "kept");
-    for question in asked {
+    for fetch in fetches {
         answer(
             &mut fixture,
-            question,
+            fetch,
             ReplicaState::Present(record.clone()),
         );
     }
-    assert_eq!(fixture.raw(&key), None);
+    assert_eq!(fixture.read_raw(&key), None);
 }
 
 /// Lets the store lose a record before the node learns of its read or write, and then sends the record again.
@@ -191,20 +191,20 @@ fn is_refetched_record_stored(is_being_read: bool) -> bool {
     fixture.hold_disk();
     if is_being_read {
         fixture.holds_reads = true;
-        fixture.plant(&key, record.clone());
+        fixture.store_raw(&key, record.clone());
         read(&mut fixture, &key);
     } else {
-        fixture.hear(2, copy(&fixture));
+        fixture.receive(2, copy(&fixture));
     }
-    assert!(fixture.raw(&key).is_some());
+    assert!(fixture.read_raw(&key).is_some());
     fixture.write(vec![Write::Delete {
         table: Table::Objects,
         key: fixture.record_key(&key).store_key(),
     }]);
     fixture.node.handle_gaps(vec![Gap::new(0, u64::MAX)]);
-    fixture.hear(3, copy(&fixture));
+    fixture.receive(3, copy(&fixture));
     fixture.release_disk();
-    fixture.raw(&key).is_some()
+    fixture.read_raw(&key).is_some()
 }
 
 #[test]

@@ -8,30 +8,30 @@ use std::time::Duration;
 
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Phase};
-use quorate_wire::{RingRequest, Timed};
+use quorate_wire::{RingRequest, WithTimeout};
 
-use super::Reports;
+use super::ProgressReports;
 use crate::{
     message::{
         Principal, RpcId,
-        ring::{Progress, RingMessage},
+        ring::{RingChangeProgress, RingMessage},
     },
     runtime::context::{Cx, Origin},
 };
 
 /// The id of a report that asks for one in return.
-const POLL: RpcId = RpcId(1);
+const POLL_RPC_ID: RpcId = RpcId(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node goes on polling after an operator's request, which is usually repeated.
-const OPERATOR_TIME: Duration = Duration::from_secs(3);
+const OPERATOR_POLL_TIME: Duration = Duration::from_secs(3);
 /// During a ring change, this many voters poll. With two, the change goes on if one is cut off.
 const POLLING_VOTERS: usize = 2;
 
 /// When this node polls, and who waits for the answers.
 #[derive(Debug, Default)]
-pub(crate) struct Polling {
+pub(crate) struct ProgressPoller {
     /// `None` if the next poll is due at once.
-    next: Option<Instant>,
+    next_poll_at: Option<Instant>,
     for_operator_until: Option<Instant>,
     waiting: Vec<WaitingRequest>,
 }
@@ -41,13 +41,13 @@ pub(crate) struct Polling {
 pub(crate) struct WaitingRequest {
     pub(crate) origin: Origin,
     pub(crate) principal: Principal,
-    pub(crate) request: Timed<RingRequest>,
-    until: Instant,
+    pub(crate) request: WithTimeout<RingRequest>,
+    deadline: Instant,
 }
 
-impl Polling {
+impl ProgressPoller {
     /// Polls the members, if that is due. A poll carries this node's `own` report.
-    pub(crate) fn poll_if_due(&mut self, cx: &mut Cx<'_>, reports: &Reports, own: &Progress) {
+    pub(crate) fn poll_if_due(&mut self, cx: &mut Cx<'_>, reports: &ProgressReports, own: &RingChangeProgress) {
         let cluster = cx.cluster;
         let now = cx.now.mono;
         let voters = cluster.config.voters.iter().map(|voter| voter.node);
@@ -57,29 +57,29 @@ impl Polling {
         let proposes =
             cluster.config.phase != Phase::Stable && first.any(|node| node == cluster.me);
         let is_for_operator = self.is_for_operator(now);
-        if Some(now) < self.next || !(proposes || is_for_operator) {
+        if Some(now) < self.next_poll_at || !(proposes || is_for_operator) {
             return;
         }
-        self.next = Some(now + POLL_INTERVAL);
+        self.next_poll_at = Some(now + POLL_INTERVAL);
         let mut members = polled_members(cx);
         members.retain(|node| is_for_operator || reports.participants.contains(node));
         for node in members {
-            cx.send_ring_message(node, POLL, RingMessage::Beat(*own));
+            cx.send_ring_message(node, POLL_RPC_ID, RingMessage::ProgressReport(*own));
         }
     }
 
     pub(crate) const fn poll_soon(&mut self) {
-        self.next = None;
+        self.next_poll_at = None;
     }
 
     /// Keeps an operator's request if it has to wait for reports, and then returns true.
     pub(crate) fn defer(
         &mut self,
         cx: &Cx<'_>,
-        reports: &mut Reports,
+        reports: &mut ProgressReports,
         origin: Origin,
         principal: &Principal,
-        request: &Timed<RingRequest>,
+        request: &WithTimeout<RingRequest>,
     ) -> bool {
         let needs_reports = matches!(
             request.action,
@@ -97,13 +97,13 @@ impl Polling {
             origin,
             principal: principal.clone(),
             request,
-            until: cx.now.mono + wait,
+            deadline: cx.now.mono + wait,
         });
         true
     }
 
     /// Polls for an operator. Returns true if reports are still missing.
-    fn poll_for_operator(&mut self, cx: &Cx<'_>, reports: &mut Reports) -> bool {
+    fn poll_for_operator(&mut self, cx: &Cx<'_>, reports: &mut ProgressReports) -> bool {
         let now = cx.now.mono;
         let members = polled_members(cx);
         if !self.is_for_operator(now) && !members.is_empty() {
@@ -114,19 +114,19 @@ impl Polling {
             self.poll_soon();
             reports.report_soon(now);
         }
-        self.for_operator_until = Some(now + OPERATOR_TIME);
+        self.for_operator_until = Some(now + OPERATOR_POLL_TIME);
         lacks_reports(cx, reports)
     }
 
     /// Returns the requests that need wait no longer.
-    pub(crate) fn take_ready(&mut self, cx: &Cx<'_>, reports: &Reports) -> Vec<WaitingRequest> {
+    pub(crate) fn take_ready(&mut self, cx: &Cx<'_>, reports: &ProgressReports) -> Vec<WaitingRequest> {
         let has_all = !self.waiting.is_empty() && !lacks_reports(cx, reports);
-        let is_ready = |waiting: &mut WaitingRequest| has_all || waiting.until <= cx.now.mono;
+        let is_ready = |waiting: &mut WaitingRequest| has_all || waiting.deadline <= cx.now.mono;
         self.waiting.extract_if(.., is_ready).collect()
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        self.waiting.iter().map(|waiting| waiting.until).min()
+        self.waiting.iter().map(|waiting| waiting.deadline).min()
     }
 
     fn is_for_operator(&self, now: Instant) -> bool {
@@ -137,14 +137,14 @@ impl Polling {
 /// Returns the other members that are up. None in a small cluster, where all send their reports unasked.
 fn polled_members(cx: &Cx<'_>) -> Vec<NodeId> {
     let cluster = cx.cluster;
-    let mut members = cluster.config.concerned();
+    let mut members = cluster.config.members_of_both_rings();
     members
-        .retain(|node| !cluster.gossip.is_small() && *node != cluster.me && cluster.is_up(*node));
+        .retain(|node| !cluster.gossip.is_full_mesh() && *node != cluster.me && cluster.is_up(*node));
     members
 }
 
-fn lacks_reports(cx: &Cx<'_>, reports: &Reports) -> bool {
+fn lacks_reports(cx: &Cx<'_>, reports: &ProgressReports) -> bool {
     polled_members(cx)
         .iter()
-        .any(|node| reports.of(*node).is_none())
+        .any(|node| reports.latest_from(*node).is_none())
 }

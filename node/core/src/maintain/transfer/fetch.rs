@@ -15,13 +15,13 @@ use quorate_ring::{NodeId, Placement};
 
 use super::{merge::Page, plan::Transfer};
 use crate::{
-    effect::outbox::Purpose,
+    effect::outbox::ScanPurpose,
     message::{
-        range::{PageAnnex, PageRefusal, RangeKind, RangePage, ReadRange, TRANSFER_PAGE_RECORDS},
+        range::{PageExtra, PageRefusal, RangeKind, RangePage, ReadRange, TRANSFER_PAGE_RECORDS},
         ring::StallCause,
     },
     model::key::successor,
-    replica::{OpHandle, absence::Watch, hash::Hasher},
+    replica::{OpHandle, absence::RangeTracker, hash::RecordHasher},
     runtime::{
         context::Cx,
         gather::Gather,
@@ -29,7 +29,7 @@ use crate::{
         operation::Reply,
     },
     storage::{
-        Bounds, BucketId, Command, ScanResult, Table, Ticket,
+        ScanBounds, BucketId, Command, ScanResult, Table, Ticket,
         scan::{StoreRange, bucket_of},
     },
 };
@@ -37,21 +37,21 @@ use crate::{
 /// The pause before a refused step is repeated.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Pages shrink to their largest size divided by this number.
-const SHRINK_MAX: usize = 32;
+const PAGE_DIVISOR_MAX: usize = 32;
 /// The same while either node has clients. Their requests wait while a page is hashed under the lock.
-const SHRINK_BESIDE_CLIENTS: usize = 4;
+const PAGE_DIVISOR_UNDER_LOAD: usize = 4;
 /// Comparing this many records costs about as much as storing one.
 const COMPARISONS_PER_MERGE: usize = 4;
 
 /// A part of the range, and what this node has in it.
 #[derive(Debug)]
-struct Window {
+struct ScanWindow {
     keys: StoreRange,
-    watch: Watch,
+    watch: RangeTracker,
     /// False if the cleanup of an earlier ring change may delete a record after the scan has seen it.
-    may_claim: bool,
+    may_send_hashes: bool,
     /// The records that no page has covered yet: store key, hash and size.
-    held: Vec<(Bytes, u64, usize)>,
+    local_records: Vec<(Bytes, u64, usize)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,52 +59,52 @@ enum FetchStep {
     /// The next page may be fetched once the pause is over.
     Paused,
     Scanning(Ticket),
-    Asking,
+    Requesting,
 }
 
 /// The first stage of a transfer.
 #[derive(Debug)]
-pub(super) struct Fetcher {
+pub(super) struct PageFetcher {
     handle: OpHandle,
     source: NodeId,
     bucket: Option<BucketId>,
-    unwanted: Vec<Placement>,
+    excluded: Vec<Placement>,
     call: Gather<ReadRange, ()>,
     /// The part of the range for which no page has arrived.
     unfetched: StoreRange,
-    window: Option<Window>,
+    window: Option<ScanWindow>,
     page_bytes: usize,
     step: FetchStep,
     /// Why the last request brought no page.
     pub(super) failure: Option<StallCause>,
     /// When the work on the current page began.
-    begun: Instant,
+    started_at: Instant,
     /// When the pause ends, or the step is repeated.
-    pub(super) due: Instant,
+    pub(super) due_at: Instant,
 }
 
-impl Fetcher {
+impl PageFetcher {
     pub(super) fn new(
         cx: &Cx<'_>,
         handle: OpHandle,
         range: Transfer,
         keys: StoreRange,
-        unwanted: Vec<Placement>,
+        excluded: Vec<Placement>,
         page_bytes: usize,
     ) -> Self {
         Self {
             handle,
             source: range.source,
             bucket: range.bucket,
-            unwanted,
+            excluded,
             call: Gather::new(handle),
             unfetched: keys,
             window: None,
             page_bytes,
             step: FetchStep::Paused,
             failure: None,
-            begun: cx.now.mono,
-            due: cx.now.mono,
+            started_at: cx.now.mono,
+            due_at: cx.now.mono,
         }
     }
 
@@ -113,11 +113,11 @@ impl Fetcher {
         self.unfetched.is_empty()
     }
 
-    pub(super) const fn waits_for(&self) -> StallCause {
+    pub(super) const fn stall_cause(&self) -> StallCause {
         match self.step {
             FetchStep::Paused => StallCause::Throttled,
             FetchStep::Scanning(_) => StallCause::OwnDisk,
-            FetchStep::Asking => StallCause::NoResponse,
+            FetchStep::Requesting => StallCause::NoResponse,
         }
     }
 
@@ -127,22 +127,22 @@ impl Fetcher {
         self.unfetched = keys;
         self.window = None;
         self.step = FetchStep::Paused;
-        self.due = cx.now.mono + RETRY_DELAY;
+        self.due_at = cx.now.mono + RETRY_DELAY;
     }
 
     /// Begins to fetch the next page, or repeats a step that has no answer. Call it when that is due.
     pub(super) fn fetch(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        if self.step == FetchStep::Asking {
+        if self.step == FetchStep::Requesting {
             self.failure = Some(StallCause::NoResponse);
             self.call.resend(cx);
-            self.due = now + cx.limits.replica_limit_max * 2;
+            self.due_at = now + cx.limits.replica_timeout_max * 2;
             return;
         }
-        self.begun = now;
+        self.started_at = now;
         if let Some(window) = &self.window
             && window.keys.contains(&self.unfetched.start)
-            && cx.replica.watches.is_watching(&window.watch)
+            && cx.replica.range_trackers.is_tracking(&window.watch)
         {
             self.request_page(cx);
         } else {
@@ -152,22 +152,22 @@ impl Fetcher {
 
     fn scan_own_page(&mut self, cx: &mut Cx<'_>) {
         let keys = self.unfetched.clone();
-        let bounds = Bounds {
-            only: self.bucket,
-            ..Bounds::new(
+        let bounds = ScanBounds {
+            only_bucket: self.bucket,
+            ..ScanBounds::new(
                 keys.start.clone(),
                 keys.end.clone(),
                 TRANSFER_PAGE_RECORDS,
                 self.page_bytes,
             )
         };
-        let may_claim = !cx.replica.is_removing(keys.tokens());
-        let watch = cx.replica.watch(keys.clone());
-        self.window = Some(Window {
+        let may_send_hashes = !cx.replica.is_removing(keys.tokens());
+        let watch = cx.replica.track_range(keys.clone());
+        self.window = Some(ScanWindow {
             keys,
             watch,
-            may_claim,
-            held: Vec::new(),
+            may_send_hashes,
+            local_records: Vec::new(),
         });
         let ticket = cx.out.new_ticket();
         let scan = Command::Scan {
@@ -175,9 +175,9 @@ impl Fetcher {
             table: Table::Objects,
             bounds,
         };
-        cx.out.scan(Purpose::Comparison(self.handle), scan);
+        cx.out.scan(ScanPurpose::ExistingRecords(self.handle), scan);
         self.step = FetchStep::Scanning(ticket);
-        self.due = cx.now.mono + cx.limits.timeout_max;
+        self.due_at = cx.now.mono + cx.limits.timeout_max;
     }
 
     /// Handles this node's own records, and asks for the first page of their window.
@@ -200,11 +200,11 @@ impl Fetcher {
                 window.keys.end_before(successor(last));
             }
             cx.replica
-                .watches
-                .on_watch_scanned(&window.watch, &window.keys, records);
-            if window.may_claim {
-                let mut hasher = Hasher::new(&cx.cluster.context_key, cx.cluster.me);
-                window.held.extend(records.iter().map(|(key, record)| {
+                .range_trackers
+                .on_range_scanned(&window.watch, &window.keys, records);
+            if window.may_send_hashes {
+                let mut hasher = RecordHasher::new(&cx.cluster.context_key, cx.cluster.me);
+                window.local_records.extend(records.iter().map(|(key, record)| {
                     (
                         key.clone(),
                         hasher.hash_without_vote(key, record),
@@ -222,16 +222,16 @@ impl Fetcher {
         };
         window.keys.start = self.unfetched.start.clone();
         let kind = RangeKind::Transfer {
-            held: window.held.iter().map(|(_, hash, _)| *hash).collect(),
-            unwanted: self.unwanted.clone(),
-            only: self.bucket,
+            existing_hashes: window.local_records.iter().map(|(_, hash, _)| *hash).collect(),
+            skipped_placements: self.excluded.clone(),
+            only_bucket: self.bucket,
             bytes_max: self.page_bytes,
         };
         let request = ReadRange::new(kind, window.keys.clone(), TRANSFER_PAGE_RECORDS);
         self.call.restart();
-        self.call.ask(cx, self.source, request);
-        self.step = FetchStep::Asking;
-        self.due = cx.now.mono + cx.limits.replica_limit_max * 2;
+        self.call.call(cx, self.source, request);
+        self.step = FetchStep::Requesting;
+        self.due_at = cx.now.mono + cx.limits.replica_timeout_max * 2;
     }
 
     /// Returns the next page, if this reply has it.
@@ -250,26 +250,26 @@ impl Fetcher {
         page.rows
             .retain(|row| self.bucket.is_none_or(|only| only == bucket_of(&row.key)));
         let bytes = page.bytes();
-        let PageAnnex::Transfer {
+        let PageExtra::Transfer {
             gc_epochs,
-            share,
+            time_share: share,
             missing,
-        } = page.annex?
+        } = page.extra?
         else {
             return None;
         };
         let window = self.window.as_mut()?;
         self.call.record(self.source, ());
         let mut covered = window.keys.clone();
-        if let Some(stop) = &page.stop {
+        if let Some(stop) = &page.last_key {
             covered.end_before(successor(stop).max(covered.start.clone()));
         }
         let compared = window
-            .held
+            .local_records
             .partition_point(|(key, ..)| covered.contains(key));
-        let compared_bytes: usize = window.held.drain(..compared).map(|(_, _, size)| size).sum();
+        let compared_bytes: usize = window.local_records.drain(..compared).map(|(_, _, size)| size).sum();
         // A source that has stopped has read a whole page, however little of it was wanted.
-        let read_bytes = if page.stop.is_some() {
+        let read_bytes = if page.last_key.is_some() {
             self.page_bytes
         } else {
             compared_bytes
@@ -277,7 +277,7 @@ impl Fetcher {
         let work = PageWork {
             records: page.rows.len() + compared / COMPARISONS_PER_MERGE,
             bytes: bytes.max(read_bytes / COMPARISONS_PER_MERGE),
-            begun: self.begun,
+            started_at: self.started_at,
             peer_share: share,
         };
         let watch = window.watch.clone();
@@ -288,7 +288,7 @@ impl Fetcher {
         }
         self.resize_pages(cx, share);
         self.step = FetchStep::Paused;
-        self.due = cx.now.mono + cx.governor.pause_after_page(cx.now.mono, work);
+        self.due_at = cx.now.mono + cx.governor.pause_after_page(cx.now.mono, work);
         Some(Page {
             rows: page.rows.into_iter(),
             gc_epochs: gc_epochs.into_iter().collect(),
@@ -301,18 +301,18 @@ impl Fetcher {
 
     fn resize_pages(&mut self, cx: &Cx<'_>, source_share: u32) {
         let round_trip = cx.cluster.gossip.round_trip(self.source);
-        let took = cx.now.mono.since(self.begun).saturating_sub(round_trip);
+        let took = cx.now.mono.since(self.started_at).saturating_sub(round_trip);
         let largest = cx.limits.transfer_page_bytes;
-        self.page_bytes = if took < cx.limits.replica_limit_max / 4 {
+        self.page_bytes = if took < cx.limits.replica_timeout_max / 4 {
             let has_clients = source_share.min(cx.governor.background_share()) < SHARE_ALL;
             let shrink = if has_clients {
-                SHRINK_BESIDE_CLIENTS
+                PAGE_DIVISOR_UNDER_LOAD
             } else {
                 1
             };
             (self.page_bytes * 2).min(largest.div_ceil(shrink))
         } else {
-            (self.page_bytes / 2).max(largest.div_ceil(SHRINK_MAX))
+            (self.page_bytes / 2).max(largest.div_ceil(PAGE_DIVISOR_MAX))
         };
     }
 }

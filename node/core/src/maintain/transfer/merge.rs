@@ -12,11 +12,11 @@ use quorate_ring::NodeId;
 use crate::{
     effect::event::{Event, Mark},
     message::{
-        range::{Missing, Row},
+        range::{MissingRanges, Row},
         ring::StallCause,
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, Done, Job, Location, Merge, OpHandle, Refusal, absence::Watch},
+    replica::{Caller, JobResult, Job, Location, Merge, OpHandle, Refusal, absence::RangeTracker},
     runtime::context::Cx,
     storage::{RecordKey, format, gc_epochs::slot_of},
 };
@@ -28,8 +28,8 @@ pub(super) struct Page {
     pub(super) rows: vec::IntoIter<Row>,
     /// The source's GC epochs by slot, from before it read the records.
     pub(super) gc_epochs: LiteMap<u8, GcEpoch>,
-    pub(super) watch: Watch,
-    pub(super) missing: Missing,
+    pub(super) watch: RangeTracker,
+    pub(super) missing: MissingRanges,
     pub(super) bytes: u64,
     /// The store key at which the next page begins; `None` for the last page.
     pub(super) next: Option<Bytes>,
@@ -37,7 +37,7 @@ pub(super) struct Page {
 
 /// How far the merge of a page has come.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Merged {
+pub(super) enum MergeStatus {
     Pending,
     /// All records that this node needs are stored.
     Complete,
@@ -54,7 +54,7 @@ pub(super) struct PageMerger {
     in_flight: usize,
     /// The records of the current slice, and those among them that have met no limit.
     submitted: usize,
-    taken: usize,
+    accepted: usize,
     /// The length of a slice. After a refusal it is what the replica has taken: otherwise the end of a slice
     /// could be refused every time. It doubles with each stored page.
     slice_keys: usize,
@@ -70,22 +70,22 @@ impl PageMerger {
             source,
             in_flight: 0,
             submitted: 0,
-            taken: 0,
-            slice_keys: cx.limits.slice_keys(),
+            accepted: 0,
+            slice_keys: cx.limits.keys_per_slice(),
             is_refused: false,
             failure: None,
         }
     }
 
     /// Handles the end of one record's merge. Returns true if it was the last of its slice.
-    pub(super) fn on_job_done(&mut self, done: &Done) -> bool {
+    pub(super) fn on_job_done(&mut self, done: &JobResult) -> bool {
         // Only these refusals are temporary. A record that can never be merged is left out.
         self.is_refused |= matches!(
             done,
-            Done::Refused(Refusal::Limit(_) | Refusal::StaleGcEpoch)
+            JobResult::Refused(Refusal::Limit(_) | Refusal::StaleGcEpoch)
         );
-        self.taken += usize::from(!matches!(done, Done::Refused(Refusal::Limit(_))));
-        if let Done::Refused(Refusal::Limit(limit)) = done {
+        self.accepted += usize::from(!matches!(done, JobResult::Refused(Refusal::Limit(_))));
+        if let JobResult::Refused(Refusal::Limit(limit)) = done {
             self.failure = Some(StallCause::Limit(*limit));
         }
         self.in_flight -= 1;
@@ -93,26 +93,26 @@ impl PageMerger {
     }
 
     /// Submits the next slice of the page, unless one is in progress.
-    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, page: &mut Page) -> Merged {
+    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, page: &mut Page) -> MergeStatus {
         while self.in_flight == 0 {
             if std::mem::take(&mut self.is_refused) {
-                if self.taken < self.submitted {
-                    self.slice_keys = self.taken.max(1);
+                if self.accepted < self.submitted {
+                    self.slice_keys = self.accepted.max(1);
                 } else {
                     self.failure = Some(StallCause::InvalidPage);
                 }
-                return Merged::Refused;
+                return MergeStatus::Refused;
             }
             if page.rows.as_slice().is_empty() {
-                self.slice_keys = (self.slice_keys * 2).min(cx.limits.slice_keys());
+                self.slice_keys = (self.slice_keys * 2).min(cx.limits.keys_per_slice());
                 self.failure = None;
-                return Merged::Complete;
+                return MergeStatus::Complete;
             }
             if page.rows.len() > self.slice_keys {
-                cx.out.event(Event::Reached(Mark::PageMergedInParts));
+                cx.out.event(Event::Covered(Mark::PageMergedInParts));
             }
-            self.taken = 0;
-            cx.together(|cx| {
+            self.accepted = 0;
+            cx.batch_jobs(|cx| {
                 while self.in_flight < self.slice_keys
                     && !self.is_refused
                     && let Some(row) = page.rows.next()
@@ -122,7 +122,7 @@ impl PageMerger {
             });
             self.submitted = self.in_flight;
         }
-        Merged::Pending
+        MergeStatus::Pending
     }
 
     fn submit_merge(&mut self, cx: &mut Cx<'_>, page: &Page, row: Row) {
@@ -147,11 +147,11 @@ impl PageMerger {
         let mut merge = Merge::of(decoded, row.record, gc_epoch);
         merge.is_known_absent =
             cx.replica
-                .watches
+                .range_trackers
                 .prove_absent(&page.watch, &cx.cluster.gaps, &key, &row.key);
         self.in_flight += 1;
         cx.submit_for(
-            Caller::Item(self.handle, 0),
+            Caller::BulkItem(self.handle, 0),
             Location::own(key),
             Job::Merge(merge),
         );

@@ -11,11 +11,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::storage::{BucketId, gap::Gap};
 
 /// A rebuild divides the token space into at least this many parts. A transfer covers at most one.
-const PARTS_MIN: u32 = 16;
+const REBUILD_PARTS_MIN: u32 = 16;
 
 /// Why a node pulls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Reason {
+pub(crate) enum TransferReason {
     /// The owners of the range change.
     RingChange,
     /// The node has lost its data directory.
@@ -24,7 +24,7 @@ pub(crate) enum Reason {
     Refill,
 }
 
-impl Reason {
+impl TransferReason {
     /// True if `me` needs the records with this token and placement. A range holds those of all buckets.
     pub(crate) fn needs_token(
         self,
@@ -65,7 +65,7 @@ pub(crate) fn ring_change(
 ) -> Vec<Transfer> {
     let mut transfers = Vec::new();
     let (Some(old), Phase::Moving, Some(member)) =
-        (&config.old, config.phase, config.ring.member(me))
+        (&config.old_ring, config.phase, config.ring.member(me))
     else {
         return transfers;
     };
@@ -76,7 +76,7 @@ pub(crate) fn ring_change(
             if !must_pull(config, me, token, placement) {
                 continue;
             }
-            for source in holders(old, token, placement) {
+            for source in possible_sources(old, token, placement) {
                 if source != me && !config.dead.contains(&source) && !sources.contains(&source) {
                     sources.push(source);
                 }
@@ -110,7 +110,7 @@ fn ranges(old: &Ring, new: &Ring) -> impl Iterator<Item = (u64, u64)> {
 
 /// Returns the nodes from which a new owner pulls a token. A node further down the preference list than the
 /// owners may still hold what it has not handed off.
-fn holders(old: &Ring, token: Token, placement: Placement) -> Owners {
+fn possible_sources(old: &Ring, token: Token, placement: Placement) -> Owners {
     let whole = placement
         .plain()
         .map_or(placement, |_| Placement::new(Placement::REPLICAS_MAX));
@@ -134,7 +134,7 @@ pub(crate) fn participants(old: &Ring, new: &Ring, placements: &[Placement]) -> 
             let owners = new.owners(token, placement);
             if owners != old.owners(token, placement) {
                 nodes.extend(owners);
-                nodes.extend(holders(old, token, placement));
+                nodes.extend(possible_sources(old, token, placement));
             }
         }
     }
@@ -146,13 +146,13 @@ pub(crate) fn participants(old: &Ring, new: &Ring, placements: &[Placement]) -> 
 /// stay may be exactly those that have missed a write.
 fn must_pull(config: &ClusterConfig, me: NodeId, token: Token, placement: Placement) -> bool {
     let ring = &config.ring;
-    let is_unaffected = config.old.as_ref().is_some_and(|old| {
+    let is_unaffected = config.old_ring.as_ref().is_some_and(|old| {
         let sizes = |ring: &'_ Ring| -> Vec<usize> {
             let sites = ring.site_owners(ring.partitions().of(token), placement);
             sites.map(|site| site.nodes.len()).collect()
         };
         old.owners(token, placement).contains(&me)
-            && old.counts(placement).eq(ring.counts(placement))
+            && old.site_counts(placement).eq(ring.site_counts(placement))
             && sizes(old)
                 .into_iter()
                 .zip(sizes(ring))
@@ -164,7 +164,7 @@ fn must_pull(config: &ClusterConfig, me: NodeId, token: Token, placement: Placem
 /// Plans a rebuild: from each other member, all partitions that both own. Adjacent ones share a transfer.
 pub(crate) fn rebuild(ring: &Ring, me: NodeId, placements: &[Placement]) -> Vec<Transfer> {
     let count = ring.partitions().count();
-    let joined_max = count.div_ceil(PARTS_MIN);
+    let joined_max = count.div_ceil(REBUILD_PARTS_MIN);
     let mut transfers: Vec<Transfer> = Vec::new();
     let owned = |partition| {
         placements
@@ -204,8 +204,8 @@ pub(crate) fn rebuild(ring: &Ring, me: NodeId, placements: &[Placement]) -> Vec<
     // The first source of a range sends nearly all of it. So the sources take that place by lot.
     let site = |node| ring.member(node).map(|member| &member.site);
     transfers.sort_by_cached_key(|&Transfer { first, source, .. }| {
-        let lot = xxh3_64(&(first ^ source.get()).to_le_bytes());
-        (site(source) != site(me), first, lot)
+        let tiebreak = xxh3_64(&(first ^ source.get()).to_le_bytes());
+        (site(source) != site(me), first, tiebreak)
     });
     transfers
 }
@@ -244,7 +244,7 @@ pub(crate) fn refill(
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::{Change, Member, NodeUuid, Partitions, Plan, Staged};
+    use quorate_ring::{Change, Member, NodeUuid, Partitions, ChangePlan, StagedChanges};
 
     use super::*;
 
@@ -265,12 +265,12 @@ mod tests {
         let members = ["n1", "n2", "n3"].map(member).to_vec();
         let ring = Ring::founding(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
         let config = ClusterConfig::founding(ring);
-        let mut staged = Staged::new(config.epoch);
+        let mut staged = StagedChanges::new(config.epoch);
         for name in ["n2", "n3"] {
             staged.stage(NodeId::of_name(name), Change::Leave(name.to_owned()));
         }
-        let ring = Plan::new(&config, &staged, Placement::new(3)).unwrap().ring;
-        let moving = config.moving(ring, Vec::new(), String::new(), |_| NodeUuid::ANY);
+        let ring = ChangePlan::new(&config, &staged, Placement::new(3)).unwrap().ring;
+        let moving = config.begin_change(ring, Vec::new(), String::new(), |_| NodeUuid::ANY);
         assert_eq!(
             ring_change(&moving, NodeId::of_name("n1"), &[Placement::new(3)]).len(),
             2 * 16

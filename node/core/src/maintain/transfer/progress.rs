@@ -17,20 +17,20 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, NodeUuid, Placement};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::plan::{Reason, Transfer};
+use super::plan::{TransferReason, Transfer};
 use crate::{
     cluster::Cluster,
-    message::{range::Missing, ring::Stall},
-    runtime::meter::Meter,
+    message::{range::MissingRanges, ring::TransferStall},
+    runtime::meter::ProgressMeter,
     storage::{RecordKey, checkpoint::Checkpoint, scan::token_of},
 };
 
 /// The transfers for one reason.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct TransferPlan {
     hash: u64,
     /// The hash without the placements and the transfers.
-    basis: u64,
+    base_hash: u64,
     placements: Vec<Placement>,
     /// All transfers. The index of each is its number.
     pub(super) transfers: Vec<Transfer>,
@@ -43,19 +43,19 @@ pub(super) struct Plan {
     /// For those that have stored a page: the store key at which they go on.
     pub(super) cursors: BTreeMap<u32, Bytes>,
     /// What the sources have reported missing, by the number of the transfer.
-    pub(super) missing: BTreeMap<u32, Missing>,
+    pub(super) missing: BTreeMap<u32, MissingRanges>,
     /// True once this node has stored the gaps that it inherits from the sources.
     pub(super) has_inherited_gaps: bool,
     /// The tokens of all transfers. A token counts once for each source.
     tokens: u128,
     tokens_done: u128,
-    pub(super) meter: Meter,
-    pub(super) stall: Option<Stall>,
-    pub(super) created: Instant,
+    pub(super) meter: ProgressMeter,
+    pub(super) stall: Option<TransferStall>,
+    pub(super) created_at: Instant,
 }
 
-impl Plan {
-    pub(super) fn new(cluster: &Cluster, reason: Reason, transfers: Vec<Transfer>) -> Self {
+impl TransferPlan {
+    pub(super) fn new(cluster: &Cluster, reason: TransferReason, transfers: Vec<Transfer>) -> Self {
         let directory = |node| {
             cluster
                 .config
@@ -65,7 +65,7 @@ impl Plan {
         let placements = cluster.catalogue.placements();
         Self {
             hash: hash_plan(cluster, reason, &placements, &transfers),
-            basis: hash_plan(cluster, reason, &[], &[]),
+            base_hash: hash_plan(cluster, reason, &[], &[]),
             placements,
             lacks_checkpoint: false,
             sources: transfers
@@ -82,9 +82,9 @@ impl Plan {
             cursors: BTreeMap::new(),
             missing: BTreeMap::new(),
             has_inherited_gaps: false,
-            meter: Meter::new(cluster.now.mono, 0, 0),
+            meter: ProgressMeter::new(cluster.now.mono, 0, 0),
             stall: None,
-            created: cluster.now.mono,
+            created_at: cluster.now.mono,
         }
     }
 
@@ -110,7 +110,7 @@ impl Plan {
     }
 
     /// Makes a transfer begin again.
-    pub(super) fn repeat(&mut self, number: u32) {
+    pub(super) fn restart_transfer(&mut self, number: u32) {
         let transfer = self.transfers[number as usize];
         if self.unfinished.insert(number, transfer).is_none() {
             self.tokens_done -= u128::from(transfer.last - transfer.first) + 1;
@@ -144,9 +144,9 @@ impl Plan {
         let numbers = (0..).take(self.transfers.len());
         let complete = numbers.filter(|number| !self.unfinished.contains_key(number));
         Checkpoint {
-            plan: self.hash,
+            plan_hash: self.hash,
             directories,
-            bytes: self.meter.bytes(),
+            received_bytes: self.meter.bytes(),
             cursors: complete
                 .map(|number| (number, Bytes::new()))
                 .chain(self.cursors.clone())
@@ -157,13 +157,13 @@ impl Plan {
 
     /// Takes over the progress of `old`, if this plan differs from it only by dropped placements. Transfers
     /// are matched by source and token, because their numbers and ranges may differ.
-    pub(super) fn inherit(&mut self, cluster: &Cluster, old: &Self) {
+    pub(super) fn inherit_progress(&mut self, cluster: &Cluster, old: &Self) {
         let is_narrower = self.placements.len() < old.placements.len()
             && self
                 .placements
                 .iter()
-                .all(|kept| old.placements.contains(kept));
-        if self.basis != old.basis || !is_narrower {
+                .all(|placement| old.placements.contains(placement));
+        if self.base_hash != old.base_hash || !is_narrower {
             return;
         }
         let by_end: BTreeMap<_, (u32, u64)> = (0..)
@@ -207,7 +207,7 @@ impl Plan {
             }
         }
         self.lacks_checkpoint = self.tokens_done > 0;
-        self.meter = Meter::new(cluster.now.mono, old.meter.bytes(), self.millionths_done());
+        self.meter = ProgressMeter::new(cluster.now.mono, old.meter.bytes(), self.millionths_done());
     }
 
     /// Takes over those cursors of a checkpoint that still hold.
@@ -218,7 +218,7 @@ impl Plan {
         checkpoint: &Checkpoint,
     ) {
         let directories = &checkpoint.directories;
-        if checkpoint.plan != self.hash || directories.get(&cluster.me) != Some(&directory) {
+        if checkpoint.plan_hash != self.hash || directories.get(&cluster.me) != Some(&directory) {
             return;
         }
         for (number, cursor) in &checkpoint.cursors {
@@ -228,14 +228,14 @@ impl Plan {
                 self.advance(*number, (!cursor.is_empty()).then(|| cursor.clone()));
             }
         }
-        self.meter = Meter::new(cluster.now.mono, checkpoint.bytes, self.millionths_done());
+        self.meter = ProgressMeter::new(cluster.now.mono, checkpoint.received_bytes, self.millionths_done());
     }
 }
 
 /// Hashes everything whose change voids all cursors of a plan.
 fn hash_plan(
     cluster: &Cluster,
-    reason: Reason,
+    reason: TransferReason,
     placements: &[Placement],
     transfers: &[Transfer],
 ) -> u64 {
@@ -243,7 +243,7 @@ fn hash_plan(
     let mut hasher = Xxh3::new();
     let mut add = |number: u128| hasher.update(&number.to_le_bytes());
     add(reason as u128);
-    add(config.base.get().into());
+    add(config.base_epoch.get().into());
     add(config.ring.hash());
     for placement in placements {
         add(placement.id().into());
@@ -253,7 +253,7 @@ fn hash_plan(
         add(transfer.last.into());
         add(transfer.source.get().into());
     }
-    if reason == Reason::RingChange {
+    if reason == TransferReason::RingChange {
         for voter in config.voters.iter().chain(&config.joining_or_leaving) {
             add(voter.node.get().into());
             add(voter.uuid.get());

@@ -17,20 +17,20 @@ use quorate_gossip::Instant;
 use quorate_ring::Token;
 
 use super::{
-    fetch::{Fetcher, RETRY_DELAY},
-    merge::{Merged, Page, PageMerger},
-    plan::{Reason, Transfer},
+    fetch::{PageFetcher, RETRY_DELAY},
+    merge::{MergeStatus, Page, PageMerger},
+    plan::{TransferReason, Transfer},
 };
 use crate::{
     effect::{
         event::{Event, Mark},
         notice::{InternalEvent, Notice},
     },
-    message::{Class, Message, RpcId, gc::GcMessage, ring::StallCause},
+    message::{TrafficClass, Message, RpcId, gc::GcMessage, ring::StallCause},
     replica::OpHandle,
     runtime::{
         context::Cx,
-        operation::{Flow, Input, Operation, Slots, Tags},
+        operation::{Flow, Input, Operation, GcSlots, OpTags},
     },
     storage::{RecordKey, scan::StoreRange},
 };
@@ -64,11 +64,11 @@ pub(crate) struct PullOp {
     handle: OpHandle,
     /// The part of the range that is not stored yet. It begins with the first of `pages`.
     remaining: StoreRange,
-    fetcher: Fetcher,
+    fetcher: PageFetcher,
     pages: VecDeque<Page>,
     merger: PageMerger,
     /// While this node stores the GC epochs of the first page: when it tries that again.
-    adopting_until: Option<Instant>,
+    gc_epoch_retry_at: Option<Instant>,
     next_timeout: Instant,
 }
 
@@ -77,18 +77,18 @@ impl PullOp {
     pub(super) fn start(
         cx: &mut Cx<'_>,
         handle: OpHandle,
-        reason: Reason,
+        reason: TransferReason,
         range: Transfer,
         cursor: Option<Bytes>,
     ) -> Self {
         if cursor.is_some() {
-            cx.out.event(Event::Reached(Mark::TransferResumed));
+            cx.out.event(Event::Covered(Mark::TransferResumed));
         }
         let start = cursor.unwrap_or_else(|| RecordKey::first(range.first).store_key());
         let remaining = StoreRange::through_token(start, range.last);
         let cluster = cx.cluster;
-        let mut unwanted = cluster.catalogue.placements();
-        unwanted.retain(|placement| {
+        let mut excluded = cluster.catalogue.placements();
+        excluded.retain(|placement| {
             !reason.needs_token(
                 &cluster.config,
                 cluster.me,
@@ -98,23 +98,23 @@ impl PullOp {
         });
         // The first pages of all transfers together are two full ones, because the link may be narrow.
         let page_bytes = (2 * cx.limits.transfer_page_bytes).div_ceil(pulls_max(cx));
-        let mut fetcher = Fetcher::new(cx, handle, range, remaining.clone(), unwanted, page_bytes);
+        let mut fetcher = PageFetcher::new(cx, handle, range, remaining.clone(), excluded, page_bytes);
         fetcher.fetch(cx);
         Self {
             handle,
             remaining,
-            next_timeout: fetcher.due,
+            next_timeout: fetcher.due_at,
             fetcher,
             pages: VecDeque::new(),
             merger: PageMerger::new(cx, handle, range.source),
-            adopting_until: None,
+            gc_epoch_retry_at: None,
         }
     }
 
     /// Returns why the last attempt failed, or else the step that is in progress.
-    pub(super) fn waits_for(&self) -> StallCause {
+    pub(super) fn stall_cause(&self) -> StallCause {
         let step = if self.pages.is_empty() {
-            self.fetcher.waits_for()
+            self.fetcher.stall_cause()
         } else {
             StallCause::OwnDisk
         };
@@ -125,50 +125,50 @@ impl PullOp {
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
         self.store_pages(cx);
-        self.next_timeout = self.adopting_until.unwrap_or(now + cx.limits.timeout_max);
+        self.next_timeout = self.gc_epoch_retry_at.unwrap_or(now + cx.limits.timeout_max);
         let is_fetched = self.fetcher.is_complete();
         if self.pages.len() >= PAGES_MAX || is_fetched && !self.pages.is_empty() {
             return self.wait();
         }
-        if self.fetcher.due <= now {
+        if self.fetcher.due_at <= now {
             // The pause after the last page delays the next transfer.
             if is_fetched {
-                cx.out.emit(InternalEvent::Pulled(self.handle));
-                return Flow::Over;
+                cx.out.emit(InternalEvent::TransferDone(self.handle));
+                return Flow::Finished;
             }
             self.fetcher.fetch(cx);
         }
-        self.next_timeout = self.next_timeout.min(self.fetcher.due);
+        self.next_timeout = self.next_timeout.min(self.fetcher.due_at);
         self.wait()
     }
 
     fn store_pages(&mut self, cx: &mut Cx<'_>) {
         while let Some(page) = self.pages.front_mut() {
             match self.merger.advance(cx, page) {
-                Merged::Pending => return,
-                Merged::Refused => {
+                MergeStatus::Pending => return,
+                MergeStatus::Refused => {
                     self.pages.clear();
                     return self.fetcher.retry(cx, self.remaining.clone());
                 }
-                Merged::Complete => {}
+                MergeStatus::Complete => {}
             }
             page.gc_epochs
-                .retain(|slot, theirs| cx.replica.gc_epochs.of(*slot) < *theirs);
+                .retain(|slot, theirs| cx.replica.gc_epochs.of_slot(*slot) < *theirs);
             if !page.gc_epochs.is_empty() {
-                if self.adopting_until.is_none_or(|until| until <= cx.now.mono) {
-                    self.adopting_until = Some(cx.now.mono + RETRY_DELAY);
+                if self.gc_epoch_retry_at.is_none_or(|until| until <= cx.now.mono) {
+                    self.gc_epoch_retry_at = Some(cx.now.mono + RETRY_DELAY);
                     adopt_gc_epochs(cx, page);
                 }
                 return;
             }
-            self.adopting_until = None;
+            self.gc_epoch_retry_at = None;
             if let Some(next) = &page.next {
                 self.remaining.start = next.clone();
             }
             cx.out.emit(InternalEvent::PageStored {
                 transfer: self.handle,
                 bytes: page.bytes,
-                next: page.next.take(),
+                next_key: page.next.take(),
                 missing: std::mem::take(&mut page.missing),
             });
             self.pages.pop_front();
@@ -176,13 +176,13 @@ impl PullOp {
     }
 }
 
-/// Makes this node store the GC epochs of a page. Each causes an [`Input::Refresh`].
+/// Makes this node store the GC epochs of a page. Each causes an [`Input::GcEpochRaised`].
 fn adopt_gc_epochs(cx: &mut Cx<'_>, page: &Page) {
     for (&slot, &gc_epoch) in &page.gc_epochs {
-        let body = GcMessage::Behind { slot, gc_epoch };
+        let body = GcMessage::StaleGcEpoch { slot, gc_epoch };
         cx.out.send(
             cx.cluster.me,
-            Class::Bulk,
+            TrafficClass::Bulk,
             Message::Gc { id: RpcId(0), body },
         );
     }
@@ -192,20 +192,20 @@ impl Operation for PullOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.pages.extend(self.fetcher.on_reply(cx, reply)),
-            Input::Notice(Notice::Page {
+            Input::Notice(Notice::ScanPage {
                 ticket,
                 records,
                 more,
             }) => self.fetcher.on_scanned(cx, ticket, &records, more),
-            Input::Notice(Notice::Item(_, done)) => {
+            Input::Notice(Notice::BulkItemDone(_, done)) => {
                 if !self.merger.on_job_done(&done) {
                     return self.wait();
                 }
             }
             Input::Timeout => {}
-            Input::Refresh if self.adopting_until.is_some() => {}
+            Input::GcEpochRaised if self.gc_epoch_retry_at.is_some() => {}
             // The queue cancels a transfer when the cluster configuration changes.
-            Input::Replan | Input::Cancel | Input::Refresh | Input::Notice(_) => {
+            Input::ConfigChanged | Input::Cancel | Input::GcEpochRaised | Input::Notice(_) => {
                 return self.wait();
             }
         }
@@ -213,13 +213,13 @@ impl Operation for PullOp {
     }
 
     fn wait(&self) -> Flow {
-        Flow::Until(self.next_timeout)
+        Flow::WaitUntil(self.next_timeout)
     }
 
-    fn tags(&self) -> Tags {
-        Tags {
-            slots: Slots::All,
-            ..Tags::default()
+    fn tags(&self) -> OpTags {
+        OpTags {
+            gc_slots: GcSlots::All,
+            ..OpTags::default()
         }
     }
 }

@@ -18,8 +18,8 @@ use quorate_ring::{NodeId, NodeUuid};
 use quorate_wire::JobProgress;
 
 use super::{
-    plan::{self, Reason, Transfer},
-    progress::Plan,
+    plan::{self, TransferReason, Transfer},
+    progress::TransferPlan,
     pull::{PullOp, pulls_max},
 };
 use crate::{
@@ -29,8 +29,8 @@ use crate::{
         outbox::Continuation,
     },
     message::{
-        range::Missing,
-        ring::{Stall, StallCause},
+        range::MissingRanges,
+        ring::{TransferStall, StallCause},
     },
     replica::OpHandle,
     runtime::{
@@ -50,10 +50,10 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 /// The transfers that a node has planned, at most one plan for each reason.
 #[derive(Debug)]
 pub(crate) struct TransferQueue {
-    plans: LiteMap<Reason, Plan>,
-    running: BTreeMap<OpHandle, Running>,
+    plans: LiteMap<TransferReason, TransferPlan>,
+    running: BTreeMap<OpHandle, ActiveTransfer>,
     /// The checkpoint of an earlier process. A rebuild is planned only some time after the start.
-    inherited: Option<Checkpoint>,
+    stored_checkpoint: Option<Checkpoint>,
     pages_since_checkpoint: usize,
     checkpoint_at: Instant,
     /// Bytes received since this process started.
@@ -61,8 +61,8 @@ pub(crate) struct TransferQueue {
 }
 
 #[derive(Debug)]
-struct Running {
-    reason: Reason,
+struct ActiveTransfer {
+    reason: TransferReason,
     number: u32,
     transfer: Transfer,
 }
@@ -83,17 +83,17 @@ impl TransferQueue {
         directory: NodeUuid,
         checkpoint: Option<&[u8]>,
     ) -> Self {
-        let inherited = checkpoint.and_then(Checkpoint::decode);
+        let stored_checkpoint = checkpoint.and_then(Checkpoint::decode);
         let transfers =
             plan::ring_change(&cluster.config, cluster.me, &cluster.catalogue.placements());
-        let mut plan = Plan::new(cluster, Reason::RingChange, transfers);
-        if let Some(checkpoint) = &inherited {
+        let mut plan = TransferPlan::new(cluster, TransferReason::RingChange, transfers);
+        if let Some(checkpoint) = &stored_checkpoint {
             plan.restore(cluster, directory, checkpoint);
         }
         Self {
-            plans: LiteMap::from_iter([(Reason::RingChange, plan)]),
+            plans: LiteMap::from_iter([(TransferReason::RingChange, plan)]),
             running: BTreeMap::new(),
-            inherited,
+            stored_checkpoint,
             pages_since_checkpoint: 0,
             checkpoint_at: cluster.now.mono,
             total_bytes: 0,
@@ -105,7 +105,7 @@ impl TransferQueue {
         let cluster = cx.cluster;
         let transfers =
             plan::ring_change(&cluster.config, cluster.me, &cluster.catalogue.placements());
-        self.replace_plan(cx, operations, Reason::RingChange, transfers);
+        self.replace_plan(cx, operations, TransferReason::RingChange, transfers);
     }
 
     /// Replaces the plan for `reason`, and keeps the cursors that still hold. Starts nothing.
@@ -113,21 +113,21 @@ impl TransferQueue {
         &mut self,
         cx: &Cx<'_>,
         operations: &mut Operations,
-        reason: Reason,
+        reason: TransferReason,
         transfers: Vec<Transfer>,
     ) {
         let directory = cx.replica.identity().uuid;
-        let mut plan = Plan::new(cx.cluster, reason, transfers);
+        let mut plan = TransferPlan::new(cx.cluster, reason, transfers);
         let latest = self
             .plans
             .get(&reason)
             .map(|old| old.checkpoint(cx.cluster.me, directory));
-        if let Some(checkpoint) = latest.as_ref().or(self.inherited.as_ref())
-            && reason != Reason::Refill
+        if let Some(checkpoint) = latest.as_ref().or(self.stored_checkpoint.as_ref())
+            && reason != TransferReason::Refill
         {
             plan.restore(cx.cluster, directory, checkpoint);
             if let Some(old) = self.plans.get(&reason) {
-                plan.inherit(cx.cluster, old);
+                plan.inherit_progress(cx.cluster, old);
             }
         }
         self.cancel_plan(operations, reason);
@@ -139,17 +139,17 @@ impl TransferQueue {
     pub(crate) fn clear(&mut self, operations: &mut Operations) {
         self.reset_for_new_epoch(operations);
         self.plans.clear();
-        self.inherited = None;
+        self.stored_checkpoint = None;
     }
 
     /// Forgets the plan for `reason`, and cancels its transfers. Merged records stay.
-    pub(crate) fn cancel_plan(&mut self, operations: &mut Operations, reason: Reason) {
+    pub(crate) fn cancel_plan(&mut self, operations: &mut Operations, reason: TransferReason) {
         self.plans.remove(&reason);
         for (handle, _) in self
             .running
             .extract_if(.., |_, running| running.reason == reason)
         {
-            operations.reschedule_or_remove(handle, Flow::Over);
+            operations.reschedule_or_remove(handle, Flow::Finished);
         }
     }
 
@@ -157,7 +157,7 @@ impl TransferQueue {
     /// their plans.
     pub(crate) fn reset_for_new_epoch(&mut self, operations: &mut Operations) {
         while let Some((handle, _)) = self.running.pop_first() {
-            operations.reschedule_or_remove(handle, Flow::Over);
+            operations.reschedule_or_remove(handle, Flow::Finished);
         }
     }
 
@@ -166,7 +166,7 @@ impl TransferQueue {
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
-        reason: Reason,
+        reason: TransferReason,
     ) {
         if let Some(plan) = self.plans.get_mut(&reason)
             && plan.lacks_checkpoint
@@ -199,7 +199,7 @@ impl TransferQueue {
             operations.register(handle, PullOp::start(cx, handle, reason, transfer, cursor));
             self.running.insert(
                 handle,
-                Running {
+                ActiveTransfer {
                     reason,
                     number,
                     transfer,
@@ -216,10 +216,10 @@ impl TransferQueue {
         handle: OpHandle,
         bytes: u64,
         next: Option<Bytes>,
-        missing: Missing,
+        missing: MissingRanges,
     ) {
         self.total_bytes += bytes;
-        let Some(&Running { reason, number, .. }) = self.running.get(&handle) else {
+        let Some(&ActiveTransfer { reason, number, .. }) = self.running.get(&handle) else {
             return;
         };
         let Some(plan) = self.plans.get_mut(&reason) else {
@@ -236,24 +236,24 @@ impl TransferQueue {
         let is_due = self.pages_since_checkpoint >= CHECKPOINT_PAGES
             || self.checkpoint_at + CHECKPOINT_INTERVAL <= now
             || plan.unfinished.is_empty();
-        if is_due && reason != Reason::Refill {
+        if is_due && reason != TransferReason::Refill {
             self.pages_since_checkpoint = 0;
             self.checkpoint_at = now;
             store_checkpoint(cx, plan);
             if !plan.cursors.is_empty() {
-                cx.out.event(Event::Reached(Mark::TransferCursorStored));
+                cx.out.event(Event::Covered(Mark::TransferCursorStored));
             }
         }
     }
 
     /// Frees the place of a complete transfer. Returns the reason of its plan if that is complete too.
-    pub(crate) fn end_transfer(&mut self, handle: OpHandle) -> Option<Reason> {
-        let Running { reason, .. } = self.running.remove(&handle)?;
+    pub(crate) fn end_transfer(&mut self, handle: OpHandle) -> Option<TransferReason> {
+        let ActiveTransfer { reason, .. } = self.running.remove(&handle)?;
         self.is_complete(reason).then_some(reason)
     }
 
     /// True if there is a plan for `reason`, and all its transfers are complete.
-    pub(crate) fn is_complete(&self, reason: Reason) -> bool {
+    pub(crate) fn is_complete(&self, reason: TransferReason) -> bool {
         self.plans
             .get(&reason)
             .is_some_and(|plan| plan.remaining() == 0)
@@ -261,7 +261,7 @@ impl TransferQueue {
 
     /// Returns what the sources of a plan have reported missing, from the time when all pages are stored
     /// until [`on_gaps_inherited`](Self::on_gaps_inherited).
-    pub(crate) fn reports(&self, reason: Reason) -> Option<Vec<(Transfer, Missing)>> {
+    pub(crate) fn reported_gaps(&self, reason: TransferReason) -> Option<Vec<(Transfer, MissingRanges)>> {
         let plan = self.plans.get(&reason)?;
         let reports = plan
             .missing
@@ -271,14 +271,14 @@ impl TransferQueue {
     }
 
     /// Lets a plan complete although its sources have reported gaps.
-    pub(crate) fn on_gaps_inherited(&mut self, reason: Reason) {
+    pub(crate) fn on_gaps_inherited(&mut self, reason: TransferReason) {
         if let Some(plan) = self.plans.get_mut(&reason) {
             plan.has_inherited_gaps = true;
         }
     }
 
     /// Repeats those transfers of a finished plan that overlap these gaps, and whose source was incomplete.
-    pub(crate) fn repeat_incomplete_in(&mut self, reason: Reason, gaps: &[Gap]) {
+    pub(crate) fn repeat_incomplete_in(&mut self, reason: TransferReason, gaps: &[Gap]) {
         let Some(plan) = self.plans.get_mut(&reason) else {
             return;
         };
@@ -289,14 +289,14 @@ impl TransferQueue {
                     .any(|gap| gap.overlaps(transfer.first, transfer.last))
                 && std::mem::take(&mut missing.is_incomplete)
             {
-                plan.repeat(number);
+                plan.restart_transfer(number);
             }
         }
     }
 
     /// Repeats the transfers of a ring change whose records this node may have lost again in these gaps.
     pub(crate) fn repeat_ring_change_in(&mut self, operations: &mut Operations, gaps: &[Gap]) {
-        let Some(plan) = self.plans.get_mut(&Reason::RingChange) else {
+        let Some(plan) = self.plans.get_mut(&TransferReason::RingChange) else {
             return;
         };
         let is_affected = |transfer: Transfer| {
@@ -305,18 +305,18 @@ impl TransferQueue {
         };
         for (number, transfer) in (0..).zip(plan.transfers.clone()) {
             if is_affected(transfer) {
-                plan.repeat(number);
+                plan.restart_transfer(number);
             }
         }
         for (handle, _) in self.running.extract_if(.., |_, running| {
-            running.reason == Reason::RingChange && is_affected(running.transfer)
+            running.reason == TransferReason::RingChange && is_affected(running.transfer)
         }) {
-            operations.reschedule_or_remove(handle, Flow::Over);
+            operations.reschedule_or_remove(handle, Flow::Finished);
         }
     }
 
     /// Returns the progress of the plan for `reason`; zeros if there is none.
-    pub(crate) fn progress(&self, reason: Reason) -> PlanProgress {
+    pub(crate) fn progress(&self, reason: TransferReason) -> PlanProgress {
         self.plans
             .get(&reason)
             .map_or_else(PlanProgress::default, |plan| PlanProgress {
@@ -327,7 +327,7 @@ impl TransferQueue {
     }
 
     /// Returns bytes done, rate and time left of the plan for `reason`; `None` if it has no transfers.
-    pub(crate) fn job_progress(&self, reason: Reason, now: Instant) -> Option<JobProgress> {
+    pub(crate) fn job_progress(&self, reason: TransferReason, now: Instant) -> Option<JobProgress> {
         let plan = self
             .plans
             .get(&reason)
@@ -345,32 +345,32 @@ impl TransferQueue {
             let mut sources = plan.unfinished.values().map(|transfer| transfer.source);
             if let Some(source) = sources.find(|source| !cluster.reaches(*source)) {
                 let cause = StallCause::Unreachable;
-                plan.stall = Some(Stall { source, cause });
+                plan.stall = Some(TransferStall { source, cause });
                 continue;
             }
             // Plans share one limit, so a plan without a running transfer waits for those of another.
             let running = self.running.iter();
             let oldest = running.min_by_key(|(_, running)| running.reason != *reason);
             plan.stall = oldest.and_then(|(handle, running)| {
-                Some(Stall {
+                Some(TransferStall {
                     source: running.transfer.source,
-                    cause: operations.get::<PullOp>(*handle)?.waits_for(),
+                    cause: operations.get::<PullOp>(*handle)?.stall_cause(),
                 })
             });
         }
     }
 
     /// Returns what the plan for `reason` is waiting for, unless it makes progress.
-    pub(crate) fn stall(&self, reason: Reason, now: Instant) -> Option<Stall> {
+    pub(crate) fn stall(&self, reason: TransferReason, now: Instant) -> Option<TransferStall> {
         let plan = self.plans.get(&reason)?;
         plan.stall.filter(|_| plan.meter.is_stalled(now))
     }
 
     /// Returns a node from which the ring change still has to pull, and which this node cannot reach.
     pub(crate) fn unreachable_source(&self, cluster: &Cluster) -> Option<NodeId> {
-        let plan = self.plans.get(&Reason::RingChange)?;
+        let plan = self.plans.get(&TransferReason::RingChange)?;
         let unfinished = &plan.unfinished;
-        if unfinished.is_empty() || cluster.now.mono < plan.created + RECONNECT_GRACE {
+        if unfinished.is_empty() || cluster.now.mono < plan.created_at + RECONNECT_GRACE {
             return None;
         }
         cluster
@@ -379,7 +379,7 @@ impl TransferQueue {
     }
 
     /// Returns the sources from which the plan for `reason` still has to pull.
-    pub(crate) fn remaining_sources(&self, reason: Reason) -> BTreeSet<NodeId> {
+    pub(crate) fn remaining_sources(&self, reason: TransferReason) -> BTreeSet<NodeId> {
         let plan = self.plans.get(&reason).into_iter();
         plan.flat_map(|plan| plan.unfinished.values())
             .map(|transfer| transfer.source)
@@ -389,7 +389,7 @@ impl TransferQueue {
 
 /// Stores the progress of a plan. The write is synced, and with it the pages before it, whatever the node's
 /// durability.
-fn store_checkpoint(cx: &mut Cx<'_>, plan: &mut Plan) {
+fn store_checkpoint(cx: &mut Cx<'_>, plan: &mut TransferPlan) {
     plan.lacks_checkpoint = false;
     let checkpoint = plan.checkpoint(cx.cluster.me, cx.replica.identity().uuid);
     cx.out

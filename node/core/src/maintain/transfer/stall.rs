@@ -3,14 +3,14 @@
 use quorate_ring::Phase;
 use quorate_wire::Limit;
 
-use super::{plan::Reason, queue::TransferQueue};
+use super::{plan::TransferReason, queue::TransferQueue};
 use crate::{
     cluster::Cluster,
-    message::ring::{Stall, StallCause},
+    message::ring::{TransferStall, StallCause},
 };
 
 /// Returns the words that follow "waits for".
-pub(crate) fn describe(cluster: &Cluster, stall: Stall) -> String {
+pub(crate) fn describe(cluster: &Cluster, stall: TransferStall) -> String {
     let source = cluster.name(stall.source);
     match stall.cause {
         StallCause::Limit(Limit::DiskFull) => {
@@ -46,9 +46,9 @@ pub(crate) fn describe(cluster: &Cluster, stall: Stall) -> String {
 /// Returns a sentence for each of this node's plans that is stalled or cannot begin.
 pub(crate) fn report(cluster: &Cluster, queue: &TransferQueue, is_rebuilding: bool) -> Vec<String> {
     let jobs = [
-        ("transfer", Reason::RingChange, false),
-        ("rebuild", Reason::Rebuild, is_rebuilding),
-        ("refill", Reason::Refill, !cluster.gaps.is_empty()),
+        ("transfer", TransferReason::RingChange, false),
+        ("rebuild", TransferReason::Rebuild, is_rebuilding),
+        ("refill", TransferReason::Refill, !cluster.gaps.is_empty()),
     ];
     let sentences = jobs.into_iter().filter_map(|(job, reason, is_needed)| {
         let awaited = if is_needed && cluster.config.phase != Phase::Stable {
@@ -56,7 +56,7 @@ pub(crate) fn report(cluster: &Cluster, queue: &TransferQueue, is_rebuilding: bo
         } else if let Some(stall) = queue.stall(reason, cluster.now.mono) {
             describe(cluster, stall)
         } else if is_needed
-            && reason == Reason::Rebuild
+            && reason == TransferReason::Rebuild
             && queue.remaining_sources(reason).is_empty()
         {
             "the agreement of a majority of the members".to_owned()

@@ -8,33 +8,33 @@ use bytes::Bytes;
 use quorate_ring::{NodeUuid, Placement, Voter};
 use quorate_wire::{BucketOptions, JobProgress};
 
-use super::plan::{self, Reason};
+use super::plan::{self, TransferReason};
 use crate::{
-    message::range::{PageAnnex, PageRefusal, RangeKind, ReadRange, Row},
+    message::range::{PageExtra, PageRefusal, RangeKind, ReadRange, Row},
     model::{
         key::successor,
         versions::tests::sample::{minter, put},
     },
     node::fixture::{
-        Fixture, moving, node,
+        Fixture, moving_config, node,
         ranges::{SentRead, row},
         record,
     },
-    replica::{Caller, Job, Merge, absence::WATCHED_KEYS_MAX},
+    replica::{Caller, Job, Merge, absence::TRACKED_KEYS_MAX},
     storage::{
         Command, RecordKey, Table, Write, format,
         gap::Gap,
-        ring::META_PULLED_KEY,
+        ring::META_CHECKPOINT_KEY,
         scan::StoreRange,
-        trees::{self, TreeItem},
+        trees::{self, TreeRow},
     },
 };
 
 /// The writers of the concurrent versions that the node and its source have.
-const OURS: u8 = 8;
-const THEIRS: u8 = 9;
+const LOCAL_WRITER: u8 = 8;
+const SOURCE_WRITER: u8 = 9;
 /// A token in the middle of the first range.
-const HALFWAY: u64 = 1 << 59;
+const MID_TOKEN: u64 = 1 << 59;
 
 fn key(fixture: &Fixture, token: u64) -> RecordKey {
     RecordKey::new(
@@ -44,7 +44,7 @@ fn key(fixture: &Fixture, token: u64) -> RecordKey {
     )
 }
 
-fn version(fixture: &Fixture, token: u64, writer: u8, value: &str) -> Row {
+fn row_by_writer(fixture: &Fixture, token: u64, writer: u8, value: &str) -> Row {
     let key = key(fixture, token);
     row(
         &key,
@@ -55,23 +55,23 @@ fn version(fixture: &Fixture, token: u64, writer: u8, value: &str) -> Row {
     )
 }
 
-fn name(fixture: &mut Fixture, voter: Voter) {
-    fixture.adopt(&fixture.config().naming(&[voter], String::new()));
+fn set_directory(fixture: &mut Fixture, voter: Voter) {
+    fixture.adopt(&fixture.config().with_directories(&[voter], String::new()));
 }
 
 fn suspend(fixture: &mut Fixture) {
-    name(
+    set_directory(
         fixture,
         Voter {
             node: node(1),
             uuid: NodeUuid::new(99),
         },
     );
-    fixture.adopt(&fixture.config().suspending(&[node(1)], String::new()));
+    fixture.adopt(&fixture.config().with_suspended(&[node(1)], String::new()));
 }
 
 /// Returns a node that is rebuilt, and its first request for the first range.
-fn rebuilding() -> (Fixture, SentRead) {
+fn start_rebuild() -> (Fixture, SentRead) {
     let mut fixture = Fixture::new(3);
     suspend(&mut fixture);
     let pull = next_pull(&mut fixture);
@@ -79,13 +79,13 @@ fn rebuilding() -> (Fixture, SentRead) {
 }
 
 fn sent_pull(fixture: &mut Fixture) -> Option<SentRead> {
-    let mut pulls = fixture.range_reads().into_iter();
-    pulls.rfind(|pull| *pull.request.keys.tokens().start() < 2 * HALFWAY)
+    let mut pulls = fixture.take_range_reads().into_iter();
+    pulls.rfind(|pull| *pull.request.keys.tokens().start() < 2 * MID_TOKEN)
 }
 
 fn next_pull(fixture: &mut Fixture) -> SentRead {
     let pull = (0..200).find_map(|_| {
-        fixture.pass(100);
+        fixture.advance_ms(100);
         sent_pull(fixture)
     });
     pull.expect("the node pulls the first range")
@@ -99,9 +99,9 @@ fn rescan(fixture: &mut Fixture, pull: &SentRead) -> SentRead {
 
 /// Answers with the source's versions of these keys. More pages follow.
 fn answer(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) {
-    let rows = tokens.map(|token| version(fixture, token, THEIRS, "theirs"));
+    let rows = tokens.map(|token| row_by_writer(fixture, token, SOURCE_WRITER, "theirs"));
     let mut page = fixture.current_transfer_page(rows.collect());
-    page.stop = page.rows.last().map(|row| row.key.clone());
+    page.last_key = page.rows.last().map(|row| row.key.clone());
     fixture.send_page(pull, Ok(page));
 }
 
@@ -109,7 +109,7 @@ fn answer(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) {
 fn write(fixture: &mut Fixture, tokens: Range<u64>, value: &str) {
     for token in tokens {
         let key = key(fixture, token);
-        let bytes = version(fixture, token, OURS, value).record;
+        let bytes = row_by_writer(fixture, token, LOCAL_WRITER, value).record;
         let cx = &mut fixture.node.shared.cx();
         let merge = Merge::of(
             format::decode(&key, &bytes).unwrap(),
@@ -118,12 +118,12 @@ fn write(fixture: &mut Fixture, tokens: Range<u64>, value: &str) {
         );
         cx.submit_for(Caller::Nobody, &key, Job::Merge(merge));
     }
-    fixture.pass(300);
-    fixture.node.shared.replica.forget_cached();
+    fixture.advance_ms(300);
+    fixture.node.shared.replica.clear_cache();
 }
 
 /// Returns the number of siblings of each stored record.
-fn siblings(fixture: &Fixture) -> Vec<usize> {
+fn sibling_counts(fixture: &Fixture) -> Vec<usize> {
     let count = |(key, _): (Bytes, Bytes)| {
         let bytes = fixture.read(Table::Objects, &key).unwrap();
         let record = format::decode(&RecordKey::parse(&key).unwrap(), &bytes).unwrap();
@@ -137,7 +137,7 @@ fn siblings(fixture: &Fixture) -> Vec<usize> {
 }
 
 /// Answers like [`answer`]. Returns how many point reads and writes of records the store gets for that.
-fn cost(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) -> (usize, usize) {
+fn count_store_io(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) -> (usize, usize) {
     fixture.store_log = Some(Vec::new());
     answer(fixture, pull, tokens);
     let (mut reads, mut batches) = (0, 0);
@@ -155,22 +155,22 @@ fn cost(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) -> (usize, u
 
 #[test]
 fn new_keys_take_no_read_and_one_write_for_each_slice() {
-    let (mut fixture, pull) = rebuilding();
-    assert_eq!(cost(&mut fixture, &pull, 1..1_001), (0, 4));
-    assert_eq!(siblings(&fixture), [1; 1_000]);
+    let (mut fixture, pull) = start_rebuild();
+    assert_eq!(count_store_io(&mut fixture, &pull, 1..1_001), (0, 4));
+    assert_eq!(sibling_counts(&fixture), [1; 1_000]);
 }
 
 #[test]
 fn a_slice_stores_the_sum_of_its_leaf() {
-    let (mut fixture, pull) = rebuilding();
+    let (mut fixture, pull) = start_rebuild();
     write(&mut fixture, 3..5, "ours");
-    fixture.pass(10_000);
+    fixture.advance_ms(10_000);
     answer(&mut fixture, &pull, 3..5);
     let stored = fixture.table(Table::Trees);
     let mut items = stored
         .iter()
         .filter_map(|(key, value)| trees::parse(key, value));
-    assert!(items.any(|item| matches!(item, TreeItem::Leaf(0, sums) if !sums.is_empty())));
+    assert!(items.any(|item| matches!(item, TreeRow::Leaf(0, sums) if !sums.is_empty())));
     let records = fixture.table(Table::Objects);
     assert_eq!(
         fixture.node.view().audit_stored_tree(&records, stored),
@@ -180,29 +180,29 @@ fn a_slice_stores_the_sum_of_its_leaf() {
 
 #[test]
 fn keys_that_the_scan_has_found_share_one_read_and_are_merged() {
-    let (mut fixture, pull) = rebuilding();
+    let (mut fixture, pull) = start_rebuild();
     write(&mut fixture, 1..101, "ours");
     let pull = rescan(&mut fixture, &pull);
-    assert_eq!(cost(&mut fixture, &pull, 1..101), (1, 1));
-    assert_eq!(siblings(&fixture), [2; 100]);
+    assert_eq!(count_store_io(&mut fixture, &pull, 1..101), (1, 1));
+    assert_eq!(sibling_counts(&fixture), [2; 100]);
 }
 
 #[test]
 fn large_records_of_a_slice_are_read_in_parts() {
-    let (mut fixture, pull) = rebuilding();
+    let (mut fixture, pull) = start_rebuild();
     write(&mut fixture, 1..5, &"x".repeat(600_000));
-    assert_eq!(cost(&mut fixture, &pull, 1..5).0, 2);
-    assert_eq!(siblings(&fixture), [2; 4]);
+    assert_eq!(count_store_io(&mut fixture, &pull, 1..5).0, 2);
+    assert_eq!(sibling_counts(&fixture), [2; 4]);
 }
 
 #[test]
 fn one_page_is_fetched_ahead_of_the_disk() {
-    let (mut fixture, first) = rebuilding();
+    let (mut fixture, first) = start_rebuild();
     fixture.hold_disk();
     answer(&mut fixture, &first, 1..3);
     let second = next_pull(&mut fixture);
     answer(&mut fixture, &second, 3..5);
-    fixture.pass(500);
+    fixture.advance_ms(500);
     assert!(sent_pull(&mut fixture).is_none());
     fixture.release_disk();
     assert_eq!(*next_pull(&mut fixture).request.keys.tokens().start(), 4);
@@ -212,13 +212,13 @@ fn one_page_is_fetched_ahead_of_the_disk() {
 #[test]
 fn a_transfer_pauses_while_its_source_has_little_time() {
     for (granted, pauses) in [(1_000, false), (20, true)] {
-        let (mut fixture, first) = rebuilding();
+        let (mut fixture, first) = start_rebuild();
         answer(&mut fixture, &first, 1..2);
         let pull = sent_pull(&mut fixture).unwrap();
-        let row = version(&fixture, 2, THEIRS, "theirs");
+        let row = row_by_writer(&fixture, 2, SOURCE_WRITER, "theirs");
         let mut page = fixture.current_transfer_page(vec![row.clone()]);
-        page.stop = Some(row.key);
-        if let Some(PageAnnex::Transfer { share, .. }) = &mut page.annex {
+        page.last_key = Some(row.key);
+        if let Some(PageExtra::Transfer { time_share: share, .. }) = &mut page.extra {
             *share = granted;
         }
         fixture.send_page(&pull, Ok(page));
@@ -231,23 +231,23 @@ fn a_source_with_clients_grants_only_a_part_of_its_time() {
     let mut fixture = Fixture::new(3);
     for _ in 0..5 {
         fixture.put("key", |write| write.w = Some(1));
-        fixture.pass(300);
+        fixture.advance_ms(300);
     }
-    let (_, mut pull) = rebuilding();
+    let (_, mut pull) = start_rebuild();
     pull.request.keys = StoreRange::default();
-    let annex = fixture.own_page(&pull.request).unwrap().annex;
+    let extra = fixture.own_page(&pull.request).unwrap().extra;
     assert!(matches!(
-        annex,
-        Some(PageAnnex::Transfer { share: ..=500, .. })
+        extra,
+        Some(PageExtra::Transfer { time_share: ..=500, .. })
     ));
 }
 
 #[test]
 fn a_key_that_is_written_after_the_scan_is_not_known_absent() {
-    let (mut fixture, pull) = rebuilding();
+    let (mut fixture, pull) = start_rebuild();
     write(&mut fixture, 2..3, "ours");
     answer(&mut fixture, &pull, 1..4);
-    assert_eq!(siblings(&fixture), [1, 2, 1]);
+    assert_eq!(sibling_counts(&fixture), [1, 2, 1]);
 }
 
 #[test]
@@ -257,13 +257,13 @@ fn a_key_that_is_being_written_during_the_scan_is_not_known_absent() {
     write(&mut fixture, 2..3, "ours");
     let keys = [1, 2].map(|token| key(&fixture, token));
     let replica = &mut fixture.node.shared.replica;
-    let watch = replica.watch(StoreRange::default());
+    let watch = replica.track_range(StoreRange::default());
     replica
-        .watches
-        .on_watch_scanned(&watch, &StoreRange::default(), &[]);
+        .range_trackers
+        .on_range_scanned(&watch, &StoreRange::default(), &[]);
     assert_eq!(
         keys.map(|key| replica
-            .watches
+            .range_trackers
             .prove_absent(&watch, &[], &key, &key.store_key())),
         [true, false]
     );
@@ -271,42 +271,42 @@ fn a_key_that_is_being_written_during_the_scan_is_not_known_absent() {
 
 #[test]
 fn nothing_is_known_absent_after_a_failed_scan() {
-    let (mut fixture, pull) = rebuilding();
+    let (mut fixture, pull) = start_rebuild();
     write(&mut fixture, 1..2, "ours");
     fixture.fails_scans = true;
     let pull = rescan(&mut fixture, &pull);
     answer(&mut fixture, &pull, 1..2);
-    assert_eq!(siblings(&fixture), [2]);
+    assert_eq!(sibling_counts(&fixture), [2]);
 }
 
 #[test]
 fn nothing_is_known_absent_beyond_the_end_of_a_scan() {
-    let (mut fixture, pull) = rebuilding();
+    let (mut fixture, pull) = start_rebuild();
     write(&mut fixture, 1..4, &"x".repeat(600_000));
     let pull = rescan(&mut fixture, &pull);
     answer(&mut fixture, &pull, 3..4);
-    assert_eq!(siblings(&fixture), [1, 1, 2]);
+    assert_eq!(sibling_counts(&fixture), [1, 1, 2]);
 }
 
 #[test]
 fn nothing_is_known_absent_after_the_watch_overflows() {
-    let (mut fixture, pull) = rebuilding();
-    let last = WATCHED_KEYS_MAX as u64 + 1;
+    let (mut fixture, pull) = start_rebuild();
+    let last = TRACKED_KEYS_MAX as u64 + 1;
     write(&mut fixture, 1..last, "ours");
     write(&mut fixture, last..last + 1, "ours");
     answer(&mut fixture, &pull, last..last + 1);
-    assert_eq!(siblings(&fixture).last(), Some(&2));
+    assert_eq!(sibling_counts(&fixture).last(), Some(&2));
 }
 
 #[test]
 fn nothing_is_known_absent_in_a_gap() {
-    let (mut fixture, pull) = rebuilding();
+    let (mut fixture, pull) = start_rebuild();
     fixture.node.handle_gaps(vec![Gap {
         first: 2,
         last: 2,
         bucket: None,
     }]);
-    assert_eq!(cost(&mut fixture, &pull, 1..4).0, 1);
+    assert_eq!(count_store_io(&mut fixture, &pull, 1..4).0, 1);
 }
 
 #[test]
@@ -315,9 +315,9 @@ fn a_source_leaves_out_the_placements_that_are_not_wanted() {
     write(&mut fixture, 1..2, "ours");
     for (replicas, rows) in [(2, 1), (3, 0)] {
         let kind = RangeKind::Transfer {
-            held: [].into(),
-            unwanted: vec![Placement::new(replicas)],
-            only: None,
+            existing_hashes: [].into(),
+            skipped_placements: vec![Placement::new(replicas)],
+            only_bucket: None,
             bytes_max: usize::MAX,
         };
         let page = fixture.own_page(&ReadRange::new(kind, StoreRange::default(), 10));
@@ -327,17 +327,17 @@ fn a_source_leaves_out_the_placements_that_are_not_wanted() {
 
 #[test]
 fn a_member_pulls_nothing_for_a_placement_without_a_bucket() {
-    let config = moving(&Fixture::new(3).config(), &[1, 2, 3, 4]);
+    let config = moving_config(&Fixture::new(3).config(), &[1, 2, 3, 4]);
     let planned = |replicas| plan::ring_change(&config, node(4), &[Placement::new(replicas)]).len();
     assert!(2 * planned(1) < planned(3));
 }
 
 fn progress(fixture: &Fixture) -> (u64, u32) {
-    let transfers = &fixture.node.parts.rebalance.transfers;
+    let transfers = &fixture.node.components.rebalance.transfers;
     let JobProgress {
         bytes, millionths, ..
     } = transfers
-        .job_progress(Reason::Rebuild, fixture.now.mono)
+        .job_progress(TransferReason::Rebuild, fixture.now.mono)
         .unwrap();
     (bytes, millionths)
 }
@@ -345,8 +345,8 @@ fn progress(fixture: &Fixture) -> (u64, u32) {
 /// Lets the sources treat all requests alike until the plan counts as stalled, and returns the node's report.
 fn stall_report(fixture: &mut Fixture, respond: impl Fn(&mut Fixture, &SentRead)) -> String {
     for _ in 0..80 {
-        fixture.pass(100);
-        for pull in fixture.range_reads() {
+        fixture.advance_ms(100);
+        for pull in fixture.take_range_reads() {
             respond(fixture, &pull);
         }
     }
@@ -355,7 +355,7 @@ fn stall_report(fixture: &mut Fixture, respond: impl Fn(&mut Fixture, &SentRead)
 
 #[test]
 fn stalled_rebuild_reports_its_current_cause_and_no_time_left() {
-    let (mut fixture, _) = halfway();
+    let (mut fixture, _) = start_partial_rebuild();
     let time_left = |fixture: &Fixture| fixture.node.view().status().jobs[0].progress.seconds_left;
     assert!(time_left(&fixture).is_some());
     for (refusal, expected) in [
@@ -375,13 +375,13 @@ fn stalled_rebuild_reports_its_current_cause_and_no_time_left() {
         assert_eq!(time_left(&fixture), None);
     }
     let pull = next_pull(&mut fixture);
-    answer(&mut fixture, &pull, HALFWAY + 1..HALFWAY + 2);
+    answer(&mut fixture, &pull, MID_TOKEN + 1..MID_TOKEN + 2);
     assert!(fixture.node.view().status().stalls.is_empty() && time_left(&fixture).is_some());
 
-    fixture.stop(node(3));
+    fixture.stop_peer(node(3));
     let report = stall_report(&mut fixture, |_, _| {});
     assert!(report.contains("n3, which is unreachable"), "{report}");
-    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));
+    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
     let report = stall_report(&mut fixture, |_, _| {});
     assert!(
         report.contains("waits for the ring change to end"),
@@ -390,14 +390,14 @@ fn stalled_rebuild_reports_its_current_cause_and_no_time_left() {
 }
 
 /// Returns a node that has stored half of the first range and a checkpoint, and its next request.
-fn halfway() -> (Fixture, SentRead) {
-    let (mut fixture, pull) = rebuilding();
-    fixture.pass(1_000);
-    answer(&mut fixture, &pull, HALFWAY..HALFWAY + 1);
+fn start_partial_rebuild() -> (Fixture, SentRead) {
+    let (mut fixture, pull) = start_rebuild();
+    fixture.advance_ms(1_000);
+    answer(&mut fixture, &pull, MID_TOKEN..MID_TOKEN + 1);
     let pull = next_pull(&mut fixture);
     assert_eq!(
         pull.request.keys.start,
-        successor(&key(&fixture, HALFWAY).store_key())
+        successor(&key(&fixture, MID_TOKEN).store_key())
     );
     (fixture, pull)
 }
@@ -411,35 +411,35 @@ fn restart(fixture: &mut Fixture) -> u64 {
 
 #[test]
 fn a_rebuild_resumes_after_a_new_epoch_and_after_a_restart() {
-    let (mut fixture, pull) = halfway();
+    let (mut fixture, pull) = start_partial_rebuild();
     let before = progress(&fixture);
     assert!(before.0 > 0);
     assert_eq!(before.1, 1_000_000 / 64);
     fixture.adopt(&fixture.config().with_access(Vec::new()));
     assert_eq!(next_pull(&mut fixture).request.keys, pull.request.keys);
-    assert_eq!(restart(&mut fixture), HALFWAY);
+    assert_eq!(restart(&mut fixture), MID_TOKEN);
     assert_eq!(progress(&fixture), before);
 }
 
 #[test]
 fn a_cursor_passes_no_page_that_the_disk_has_refused() {
-    let (mut fixture, pull) = halfway();
-    fixture.pass(1_000);
+    let (mut fixture, pull) = start_partial_rebuild();
+    fixture.advance_ms(1_000);
     fixture.hold_disk();
     fixture.is_disk_full = true;
-    answer(&mut fixture, &pull, HALFWAY + 1..HALFWAY + 3);
+    answer(&mut fixture, &pull, MID_TOKEN + 1..MID_TOKEN + 3);
     fixture.is_disk_full = false;
     let ahead = next_pull(&mut fixture);
-    answer(&mut fixture, &ahead, HALFWAY + 3..HALFWAY + 5);
+    answer(&mut fixture, &ahead, MID_TOKEN + 3..MID_TOKEN + 5);
     fixture.release_disk();
     assert_eq!(next_pull(&mut fixture).request.keys, pull.request.keys);
-    assert_eq!(restart(&mut fixture), HALFWAY);
+    assert_eq!(restart(&mut fixture), MID_TOKEN);
 }
 
 #[test]
 fn a_cursor_does_not_hold_for_another_directory_of_its_source() {
-    let (mut fixture, pull) = halfway();
-    name(
+    let (mut fixture, pull) = start_partial_rebuild();
+    set_directory(
         &mut fixture,
         Voter {
             node: pull.to,
@@ -451,16 +451,16 @@ fn a_cursor_does_not_hold_for_another_directory_of_its_source() {
 
 #[test]
 fn a_cursor_does_not_hold_for_a_later_rebuild() {
-    let (mut fixture, _) = halfway();
+    let (mut fixture, _) = start_partial_rebuild();
     let checkpoint = |fixture: &Fixture| {
         let mut meta = fixture.table(Table::Meta).into_iter();
-        meta.find(|(key, _)| key == META_PULLED_KEY)
+        meta.find(|(key, _)| key == META_CHECKPOINT_KEY)
     };
     let (_, earlier) = checkpoint(&fixture).unwrap();
     suspend(&mut fixture);
     next_pull(&mut fixture);
     assert_eq!(checkpoint(&fixture), None, "the quarantine deletes it");
-    fixture.write(vec![Write::meta(META_PULLED_KEY, earlier)]);
+    fixture.write(vec![Write::meta(META_CHECKPOINT_KEY, earlier)]);
     assert_eq!(restart(&mut fixture), 0);
 }
 
@@ -477,7 +477,7 @@ fn toggle_bucket(fixture: &mut Fixture) {
             .create(node(2), "junk", &options, &config.ring)
             .unwrap();
     }
-    fixture.adopt(&config.defining(catalogue.to_bytes().into(), config.note.clone()));
+    fixture.adopt(&config.with_buckets(catalogue.to_bytes().into(), config.note.clone()));
 }
 
 /// The drop joins ranges that the bucket's placement had kept apart.
@@ -489,7 +489,7 @@ fn a_rebuild_resumes_without_gaps_after_the_last_bucket_of_a_placement_is_droppe
     let mut done = Vec::new();
     let mut slow = None;
     for _ in 0..20 {
-        for pull in fixture.range_reads() {
+        for pull in fixture.take_range_reads() {
             let tokens = pull.request.keys.tokens();
             if *tokens.start() == 0 {
                 answer(&mut fixture, &pull, 7..8);
@@ -500,15 +500,15 @@ fn a_rebuild_resumes_without_gaps_after_the_last_bucket_of_a_placement_is_droppe
                 done.push((pull.to, tokens));
             }
         }
-        fixture.pass(50);
+        fixture.advance_ms(50);
     }
     toggle_bucket(&mut fixture);
     fixture.sent.clear();
     fixture.restart();
-    fixture.pass(300);
-    let pulled = fixture.transfer(&[]);
+    fixture.advance_ms(300);
+    let pulled = fixture.serve_transfers(&[]);
     assert!(
-        pulled.contains(&(slow.unwrap(), 7..=2 * HALFWAY - 1)),
+        pulled.contains(&(slow.unwrap(), 7..=2 * MID_TOKEN - 1)),
         "{pulled:?}"
     );
     assert!(pulled.len() < 2 * 16);
@@ -527,26 +527,26 @@ fn a_rebuild_resumes_without_gaps_after_the_last_bucket_of_a_placement_is_droppe
 fn after_a_drop_and_a_restart_a_ring_change_pulls_exactly_what_is_missing() {
     let mut fixture = Fixture::new(5);
     toggle_bucket(&mut fixture);
-    fixture.adopt(&moving(&fixture.config(), &[1, 2]));
+    fixture.adopt(&moving_config(&fixture.config(), &[1, 2]));
     let planned = plan::ring_change(&fixture.config(), node(1), &[Placement::new(3)]);
     let mut missing: Vec<_> = planned
         .iter()
         .map(|one| (one.source, one.first..=one.last))
         .collect();
     for _ in 0..3 {
-        for pull in fixture.range_reads() {
+        for pull in fixture.take_range_reads() {
             missing.retain(|range| *range != (pull.to, pull.request.keys.tokens()));
             let page = fixture.current_transfer_page(Vec::new());
             fixture.send_page(&pull, Ok(page));
         }
-        fixture.pass(100);
+        fixture.advance_ms(100);
     }
     assert!((1..planned.len()).contains(&missing.len()));
     toggle_bucket(&mut fixture);
     fixture.sent.clear();
     fixture.restart();
-    fixture.pass(300);
-    let pulled = fixture.transfer(&[]);
+    fixture.advance_ms(300);
+    let pulled = fixture.serve_transfers(&[]);
     assert!(pulled.iter().all(|range| missing.contains(range)));
     assert!(missing.iter().all(|range| pulled.contains(range)));
 }

@@ -8,21 +8,21 @@ use super::samples::{record_key, samples};
 use crate::{
     message::{
         Message, RpcId,
-        batch::{MESSAGES_MAX, Packer, append, decode_frame},
-        wire::only_frame,
+        batch::{MESSAGES_MAX, FramePacker, append, decode_frame},
+        wire::parse_single_frame,
     },
     model::gc_epoch::GcEpoch,
 };
 
 fn frames(messages: impl IntoIterator<Item = Message>) -> Vec<Frame> {
-    let mut packer = Packer::default();
+    let mut packer = FramePacker::default();
     for message in messages {
         packer.push(message);
     }
     let encode = |messages: Vec<Message>| {
         let mut out = BytesMut::new();
         append(&messages, &mut out).unwrap();
-        only_frame(&out.freeze()).unwrap()
+        parse_single_frame(&out.freeze()).unwrap()
     };
     packer.into_frames().into_iter().map(encode).collect()
 }

@@ -5,7 +5,7 @@ mod anti_entropy;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_gossip::{Kind, Message as Gossip, State, Update};
+use quorate_gossip::{MessageKind, Message as Gossip, MemberState, MemberUpdate};
 use quorate_ring::{NodeId, NodeUuid, Placement, RingEpoch};
 use quorate_wire::{
     CompactionStatus, Condition, ErrorBody, ErrorCode, Limit, NodeStatus, Response, WriteRequest,
@@ -19,7 +19,7 @@ use crate::{
         gc::*,
         handoff::*,
         hint::*,
-        maintenance::{AskCompaction, AskScrub, Discard, Drain, *},
+        maintenance::{AskCompaction, AskScrub, DiscardQuarantined, Drain, *},
         paxos::{Ballot, Vote},
         range::*,
         ring::*,
@@ -30,13 +30,13 @@ use crate::{
         gc_epoch::GcEpoch,
         versions::{
             Actor, Dot, Stamp, VersionVector,
-            counter::{Base, End},
+            counter::{Base, WindowEnd},
             strong::Round,
         },
     },
     storage::{
         RecordKey,
-        feed::{LogPosition, LoggedName},
+        feed::{LogPosition, LoggedChange},
         gap::Gap,
         identity::{
             Incarnations,
@@ -66,11 +66,11 @@ pub(super) fn samples() -> Vec<Message> {
         },
     ];
     [
-        hot(),
-        digest().to_vec(),
-        rare(),
+        replication(),
+        digest_reads().to_vec(),
+        forwarding_and_status(),
         gossip(),
-        greetings(),
+        announcements(),
         heartbeats,
         hint(),
         handoff(),
@@ -79,8 +79,8 @@ pub(super) fn samples() -> Vec<Message> {
         ring(),
         gc(),
         strong(),
-        savings().to_vec(),
-        data(),
+        deltas_and_cached_reads().to_vec(),
+        wide_leaves_and_compaction(),
         range_reads(),
         range_pages(),
         vec![Message::Redis {
@@ -98,7 +98,7 @@ pub(super) fn samples() -> Vec<Message> {
 
 fn range_reads() -> Vec<Message> {
     let bucket = BucketId(1);
-    let interest = Interest {
+    let interest = WatchScope {
         bucket,
         first: 2,
         last: 3,
@@ -117,13 +117,13 @@ fn range_reads() -> Vec<Message> {
         RangeKind::Changes(LogRequest {
             interest,
             after: Some(LogPosition(4, 5)),
-            watches: true,
+            starts_watch: true,
         }),
         RangeKind::Inspection,
         RangeKind::Transfer {
-            held: [1, u64::MAX].into(),
-            unwanted: vec![Placement::new(2)],
-            only: None,
+            existing_hashes: [1, u64::MAX].into(),
+            skipped_placements: vec![Placement::new(2)],
+            only_bucket: None,
             bytes_max: 100,
         },
         RangeKind::Quarantine,
@@ -134,7 +134,7 @@ fn range_reads() -> Vec<Message> {
         },
         RangeKind::Digest {
             expected: 7,
-            only: Some(bucket),
+            only_bucket: Some(bucket),
         },
     ];
     let mut reads = kinds.map(|kind| {
@@ -172,7 +172,7 @@ fn range_reads() -> Vec<Message> {
             absent: vec![true],
         },
         Message::Notify { id: ID },
-        Message::StaleEntries { entries: vec![KEY] },
+        Message::StaleIndexEntries { entries: vec![KEY] },
     ];
     reads.into_iter().chain(others).collect()
 }
@@ -185,42 +185,42 @@ fn range_pages() -> Vec<Message> {
         is_deleted: true,
         is_suspect: true,
     };
-    let page = |annex| {
+    let page = |extra| {
         Ok(RangePage {
             rows: vec![row.clone(), Row::default()],
-            stop: Some(KEY),
-            annex: Some(annex),
+            last_key: Some(KEY),
+            extra: Some(extra),
         })
     };
     let position = LogPosition(4, 5);
     let pages = [
         Ok(RangePage::default()),
-        page(PageAnnex::Log(LogPage {
+        page(PageExtra::Log(LogPage {
             directory: 7,
-            entries: vec![(position, LoggedName(record_key(), 6))],
-            reached: position,
+            entries: vec![(position, LoggedChange(record_key(), 6))],
+            read_up_to: position,
             is_head: true,
         })),
-        page(PageAnnex::Inspection {
+        page(PageExtra::Inspection {
             bytes: 10,
-            unlisted: Some(StoreRange::default()),
+            unreadable_range: Some(StoreRange::default()),
         }),
-        page(PageAnnex::Transfer {
+        page(PageExtra::Transfer {
             gc_epochs: vec![(3, GcEpoch::new(9))],
-            share: 500,
+            time_share: 500,
             missing: <_>::default(),
         }),
-        page(PageAnnex::Digest {
+        page(PageExtra::Digest {
             hashes: vec![7],
-            share: 500,
+            time_share: 500,
         }),
         Err(PageRefusal::Busy),
         Err(PageRefusal::Incomplete),
         Err(PageRefusal::Gap),
-        page(PageAnnex::Transfer {
+        page(PageExtra::Transfer {
             gc_epochs: Vec::new(),
-            share: 1,
-            missing: Missing {
+            time_share: 1,
+            missing: MissingRanges {
                 gaps: vec![Gap::new(2, 3)],
                 is_incomplete: true,
             },
@@ -240,7 +240,7 @@ fn range_pages() -> Vec<Message> {
 }
 
 /// The messages of walks over wide leaves, and of folds.
-fn data() -> Vec<Message> {
+fn wide_leaves_and_compaction() -> Vec<Message> {
     let epoch = RingEpoch::FIRST;
     let walks = [
         TreeMessage::AskChunks {
@@ -252,20 +252,20 @@ fn data() -> Vec<Message> {
         TreeMessage::Chunks { sums: vec![6] },
     ];
     let base = Base {
-        sums: [(End(9), -3)].into(),
+        sums: [(WindowEnd(9), -3)].into(),
         upto_ms: 8,
         ..Base::default()
     };
     let candidates = vec![Candidate {
         record_key: record_key(),
         digest: 6,
-        goal: Goal::Fold(Box::new(base)),
+        action: GcAction::Fold(Box::new(base)),
     }];
     let body = GcMessage::Vote {
         epoch,
         slot: 1,
         candidates,
-        again: true,
+        is_second_vote: true,
     };
     let walks = walks.map(|body| Message::Tree { id: ID, body });
     walks
@@ -278,8 +278,8 @@ fn key(token: u64) -> RecordKey {
     RecordKey::new(token, BucketId(1), KEY)
 }
 
-fn update(node: u64, state: State) -> Update {
-    Update {
+fn update(node: u64, state: MemberState) -> MemberUpdate {
+    MemberUpdate {
         node: NodeId::new(node),
         uuid: NodeUuid::new(0xabcd),
         boot: 2,
@@ -307,19 +307,19 @@ fn write() -> WriteRequest {
     }
 }
 
-fn digest() -> [Message; 2] {
+fn digest_reads() -> [Message; 2] {
     let ask = Message::Fetch {
         id: ID,
         epoch: RingEpoch::FIRST,
         request: Fetch {
             key: key(3),
-            full_max: Some(4_096),
-            known: None,
+            digest_threshold: Some(4_096),
+            cached_hash: None,
         },
     };
     let answer = Message::Fetched {
         id: ID,
-        reply: Fetched {
+        reply: FetchReply {
             state: ReplicaState::Present(RECORD),
             suspect: false,
             digest: true,
@@ -330,12 +330,12 @@ fn digest() -> [Message; 2] {
     [ask, answer]
 }
 
-fn hot() -> Vec<Message> {
+fn replication() -> Vec<Message> {
     let verdicts = [
-        Verdict::Durable,
-        Verdict::Stored,
-        Verdict::Overloaded(Limit::StoreQueueBytes),
-        Verdict::Failed("poisoned".to_owned()),
+        WriteAck::Durable,
+        WriteAck::Stored,
+        WriteAck::Overloaded(Limit::StoreQueueBytes),
+        WriteAck::Failed("poisoned".to_owned()),
     ];
     let states = [
         ReplicaState::Absent,
@@ -345,7 +345,7 @@ fn hot() -> Vec<Message> {
     let mut all = vec![
         Message::Relay(Box::new(Relay {
             coordinator: NodeId::new(1),
-            onward: vec![NodeId::new(2)],
+            forward_to: vec![NodeId::new(2)],
             id: ID,
             epoch: RingEpoch::FIRST,
             key: key(1),
@@ -364,15 +364,15 @@ fn hot() -> Vec<Message> {
             epoch: RingEpoch::FIRST,
             request: Fetch {
                 key: key(3),
-                full_max: None,
-                known: None,
+                digest_threshold: None,
+                cached_hash: None,
             },
         },
     ];
     all.extend(verdicts.map(|verdict| Message::Replicated { id: ID, verdict }));
     all.extend(states.map(|state| Message::Fetched {
         id: ID,
-        reply: Fetched {
+        reply: FetchReply {
             suspect: state == ReplicaState::Absent,
             state,
             digest: false,
@@ -383,7 +383,7 @@ fn hot() -> Vec<Message> {
     all
 }
 
-fn savings() -> [Message; 3] {
+fn deltas_and_cached_reads() -> [Message; 3] {
     [
         Message::BaseMissing {
             id: ID,
@@ -394,14 +394,14 @@ fn savings() -> [Message; 3] {
             epoch: RingEpoch::FIRST,
             request: Fetch {
                 key: key(3),
-                full_max: None,
-                known: Some(7),
+                digest_threshold: None,
+                cached_hash: Some(7),
             },
         },
         Message::Fetched {
             id: ID,
-            reply: Fetched {
-                state: ReplicaState::Known,
+            reply: FetchReply {
+                state: ReplicaState::NotModified,
                 suspect: false,
                 digest: false,
                 gc_epoch: GcEpoch::ZERO,
@@ -411,7 +411,7 @@ fn savings() -> [Message; 3] {
     ]
 }
 
-fn rare() -> Vec<Message> {
+fn forwarding_and_status() -> Vec<Message> {
     let error = ErrorBody::new(ErrorCode::Conflict, "no");
     let report = Message::StatusReport {
         id: ID,
@@ -426,7 +426,7 @@ fn rare() -> Vec<Message> {
             id: ID,
             principal: Principal::internal("ann", Role::Write),
             bucket: BucketId(1),
-            budget: Duration::from_millis(4_999),
+            time_left: Duration::from_millis(4_999),
             write: write(),
             is_fallback: false,
             gc_epoch: GcEpoch::ZERO,
@@ -448,33 +448,33 @@ fn gossip() -> Vec<Message> {
     let message = |kind, updates| {
         Message::Gossip(Gossip {
             kind,
-            me: update(1, State::Up),
+            me: update(1, MemberState::Up),
             updates,
         })
     };
-    let request = Kind::PingRequest {
+    let request = MessageKind::PingRequest {
         number: 8,
         target: NodeId::new(2),
     };
-    let page = Kind::Push {
+    let page = MessageKind::Push {
         first: NodeId::new(1),
         last: NodeId::new(9),
     };
     vec![
-        message(Kind::Ping(8), Vec::new()),
-        message(Kind::Ack(8), vec![update(2, State::Suspect)]),
-        message(request, vec![update(3, State::Down)]),
-        message(Kind::Nack(8), Vec::new()),
-        message(page, vec![update(2, State::Up)]),
-        message(Kind::Pull, vec![update(2, State::Down)]),
+        message(MessageKind::Ping(8), Vec::new()),
+        message(MessageKind::Ack(8), vec![update(2, MemberState::Suspect)]),
+        message(request, vec![update(3, MemberState::Down)]),
+        message(MessageKind::Nack(8), Vec::new()),
+        message(page, vec![update(2, MemberState::Up)]),
+        message(MessageKind::Pull, vec![update(2, MemberState::Down)]),
     ]
 }
 
-fn greetings() -> Vec<Message> {
-    let incarnations = Incarnations::default().and(0x11).and(0x22);
+fn announcements() -> Vec<Message> {
+    let incarnations = Incarnations::default().with_next(0x11).with_next(0x22);
     let uuid = NodeUuid::new(0xabcd);
     let boot = 2;
-    let who = Announcement {
+    let announcement = Announcement {
         uuid,
         boot,
         incarnations,
@@ -483,28 +483,28 @@ fn greetings() -> Vec<Message> {
         node: NodeId::new(3),
         uuid: NodeUuid::new(0xef),
         number: 7,
-        mark: 8,
+        nonce: 8,
         cloned: true,
     };
-    let announce = |left, heard| Message::Announce { who, left, heard };
+    let announce = |abandoned_uuid, peer_incarnations| Message::Announce { announcement, abandoned_uuid, peer_incarnations };
     vec![
         announce(None, Vec::new()),
         announce(Some(NodeUuid::new(1)), vec![known]),
         Message::Announced(AnnounceAnswer {
             uuid,
             number: 2,
-            mark: 0x22,
-            opinion: DirectoryVerdict::Refused,
+            nonce: 0x22,
+            verdict: DirectoryVerdict::Refused,
             epoch: RingEpoch::new(4),
-            counts: false,
+            counts_for_reads: false,
         }),
         Message::Announced(AnnounceAnswer {
             uuid,
             number: 3,
-            mark: 0x33,
-            opinion: DirectoryVerdict::Welcome,
+            nonce: 0x33,
+            verdict: DirectoryVerdict::Accepted,
             epoch: RingEpoch::new(5),
-            counts: true,
+            counts_for_reads: true,
         }),
     ]
 }
@@ -517,12 +517,12 @@ pub(super) fn record_key() -> RecordKey {
     }
 }
 
-fn report() -> PairReport {
-    PairReport {
+fn report() -> PeerSyncReport {
+    PeerSyncReport {
         peer: NodeId::new(2),
         placement: Placement::new(3),
         root: 4,
-        leads: true,
+        is_initiator: true,
         repair_seq: 5,
         agreed_ms_ago: Some(6),
         behind_keys: 7,
@@ -539,22 +539,22 @@ fn gc() -> Vec<Message> {
         bucket: BucketId(1),
         key: Bytes::from_static(b"key"),
     };
-    let candidate = |goal| Candidate {
+    let candidate = |action| Candidate {
         record_key: record_key.clone(),
         digest: 1 << 64 | 2,
-        goal,
+        action,
     };
     let slot = 255;
     let gc_epoch = GcEpoch::new(1 << 32);
     let bodies = [
         GcMessage::Vote {
-            again: false,
+            is_second_vote: false,
             epoch,
             slot,
-            candidates: vec![candidate(Goal::Collect), candidate(Goal::Compact)],
+            candidates: vec![candidate(GcAction::Collect), candidate(GcAction::Compact)],
         },
         GcMessage::Voted {
-            readiness: GcReadiness::Good,
+            readiness: GcReadiness::Ready,
             gc_epoch,
             agreed: vec![true, false],
         },
@@ -564,16 +564,16 @@ fn gc() -> Vec<Message> {
             gc_epoch,
         },
         GcMessage::Fenced {
-            readiness: GcReadiness::Hints,
+            readiness: GcReadiness::HasHints,
         },
         GcMessage::Commit {
             epoch,
             slot,
             gc_epoch,
-            candidates: vec![candidate(Goal::Collect)],
+            candidates: vec![candidate(GcAction::Collect)],
         },
         GcMessage::Committed { done: 1 },
-        GcMessage::Behind { slot, gc_epoch },
+        GcMessage::StaleGcEpoch { slot, gc_epoch },
     ];
     let id = ID;
     bodies.map(|body| Message::Gc { id, body }).to_vec()
@@ -592,10 +592,10 @@ fn handoff() -> Vec<Message> {
     let actor = Actor { uuid, epoch: 3 };
     let mut vector = VersionVector::new();
     vector.insert(Dot { actor, n: 5 });
-    let verdict = Verdict::Durable;
-    let reply = Receipt {
+    let verdict = WriteAck::Durable;
+    let reply = HandoffReceipt {
         verdicts: vec![(verdict, vector)],
-        share: 250,
+        time_share: 250,
     };
     let epoch = RingEpoch::new(1);
     let id = ID;
@@ -609,7 +609,7 @@ fn hint() -> Vec<Message> {
     let key = RecordKey::new(u64::MAX, BucketId(1), "key".into());
     let epoch = RingEpoch::new(1);
     let owner = NodeId::new(2);
-    let kept = HintTotals {
+    let totals = HintTotals {
         count: 3,
         bytes: 4,
         oldest_ms: 5,
@@ -624,8 +624,8 @@ fn hint() -> Vec<Message> {
             record: RECORD,
             gc_epoch: GcEpoch::new(9),
         },
-        HintMessage::Ask(FetchHints { key }),
-        HintMessage::Held(HeldHints {
+        HintMessage::Fetch(FetchHints { key }),
+        HintMessage::Fetched(StoredHints {
             complete: true,
             hints: vec![(owner, RECORD)],
             gc_epoch: GcEpoch::new(9),
@@ -633,7 +633,7 @@ fn hint() -> Vec<Message> {
         HintMessage::Count,
         HintMessage::Counted(HintCounts {
             complete: false,
-            kept: vec![(owner, kept)],
+            by_owner: vec![(owner, totals)],
         }),
     ];
     let id = ID;
@@ -643,11 +643,11 @@ fn hint() -> Vec<Message> {
 
 fn maintenance() -> Vec<Message> {
     let progress = ScrubProgress {
-        wished: 2,
+        requested: 2,
         fulfilled: 1,
         passes: 3,
         running: true,
-        reached_millionths: 500_000,
+        progress_ppm: 500_000,
         records: 4,
         bytes: 5,
         damaged: 6,
@@ -660,8 +660,8 @@ fn maintenance() -> Vec<Message> {
         MaintenanceMessage::Drain(Drain { on: true }),
         MaintenanceMessage::Drained { on: false },
         MaintenanceMessage::SetShare(<_>::default()),
-        MaintenanceMessage::ShareIs(<_>::default()),
-        MaintenanceMessage::Discard(Discard {
+        MaintenanceMessage::CurrentShare(<_>::default()),
+        MaintenanceMessage::Discard(DiscardQuarantined {
             keys: vec![Bytes::from_static(b"k"), Bytes::from_static(b"l")],
         }),
         MaintenanceMessage::Discarded { count: 2 },
@@ -713,20 +713,20 @@ fn ring() -> Vec<Message> {
         ballot: ballot(4),
         vote,
     };
-    let progress = Progress {
+    let progress = RingChangeProgress {
         epoch: 7,
         uuid: 1 << 64 | 2,
-        staged: 3,
+        staged_hash: 3,
         done: 4,
         total: 5,
         bytes: 6,
         disk_bytes: 7,
         disk_free: 8,
-        clean: true,
+        is_cleaned_up: true,
         draining: false,
         job: Some(<_>::default()),
         share: <_>::default(),
-        obstacle: None,
+        blocking_condition: None,
         unreachable_source: None,
         stall: None,
     };
@@ -745,14 +745,14 @@ fn ring() -> Vec<Message> {
         voted(Vote::Accepted),
         voted(Vote::Refused(ballot(5))),
         RingMessage::ClusterConfig(VALUE),
-        RingMessage::Stale(VALUE),
-        RingMessage::Want,
-        RingMessage::Confirm(Confirm { epoch }),
+        RingMessage::StaleEpoch(VALUE),
+        RingMessage::FetchConfig,
+        RingMessage::Confirm(ConfirmEpoch { epoch }),
         RingMessage::Confirmed,
-        RingMessage::RaiseDirectory(quorate_ring::ClusterVersion::V2),
-        RingMessage::Beat(progress),
+        RingMessage::RaiseDirectoryVersion(quorate_ring::ClusterVersion::V2),
+        RingMessage::ProgressReport(progress),
         RingMessage::Staged(VALUE),
-        RingMessage::StagedIs(9),
+        RingMessage::StagedAck(9),
     ];
     let id = ID;
     messages

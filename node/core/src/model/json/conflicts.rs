@@ -42,7 +42,7 @@ pub fn conflict_layers(conflicts: &Conflicts) -> Result<Vec<Bytes>, ErrorBody> {
     }
     let layers: Vec<_> = layers.iter().map(tree::render).collect();
     for layer in &layers {
-        reader::parse_within(layer, usize::MAX)?;
+        reader::parse_with_limit(layer, usize::MAX)?;
     }
     Ok(layers)
 }

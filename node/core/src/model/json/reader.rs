@@ -43,11 +43,11 @@ impl From<BadDocument> for ErrorBody {
 /// If the text is not a JSON object, repeats a name within one object, or exceeds [`DEPTH_MAX`],
 /// [`FIELDS_MAX`] or [`NAME_BYTES_MAX`]. The caller limits its size.
 pub fn parse(text: &Bytes) -> Result<Object, BadDocument> {
-    parse_within(text, FIELDS_MAX)
+    parse_with_limit(text, FIELDS_MAX)
 }
 
 /// As [`parse`], with another limit for the fields.
-pub fn parse_within(text: &Bytes, fields_max: usize) -> Result<Object, BadDocument> {
+pub fn parse_with_limit(text: &Bytes, fields_max: usize) -> Result<Object, BadDocument> {
     let unicode = str::from_utf8(text).map_err(|error| {
         let byte = error.valid_up_to() + 1;
         BadDocument(format!(
@@ -60,7 +60,7 @@ pub fn parse_within(text: &Bytes, fields_max: usize) -> Result<Object, BadDocume
         depth: 0,
         fields: 0,
         fields_max,
-        array: Vec::new(),
+        array_text: Vec::new(),
         error_path: Vec::new(),
     };
     let mut parser = serde_json::Deserializer::from_str(unicode);
@@ -79,7 +79,7 @@ pub fn parse_within(text: &Bytes, fields_max: usize) -> Result<Object, BadDocume
                 "the value is {kind}, not a JSON object"
             )))
         }
-        Err(error) => Err(reader.explain(&error)),
+        Err(error) => Err(reader.describe_error(&error)),
     }
 }
 
@@ -91,14 +91,14 @@ struct Reader<'a> {
     fields: usize,
     fields_max: usize,
     /// The compact text, so far, of the outermost array that is being read.
-    array: Vec<u8>,
+    array_text: Vec<u8>,
     /// After an error: the names that lead to it, the innermost first.
     error_path: Vec<String>,
 }
 
 impl Reader<'_> {
     /// Steps into the next value if it is an object or an array. False for a scalar.
-    fn enter(&mut self) -> bool {
+    fn enter_container(&mut self) -> bool {
         let is_skipped =
             |byte: &u8| byte.is_ascii_whitespace() || matches!(byte, b',' | b':' | b']' | b'}');
         while self.text.get(self.position).is_some_and(is_skipped) {
@@ -110,7 +110,7 @@ impl Reader<'_> {
     }
 
     /// Steps over a name or a scalar, which is a slice of the text.
-    fn pass<'t>(&mut self, token: &'t RawValue) -> &'t [u8] {
+    fn skip_token<'t>(&mut self, token: &'t RawValue) -> &'t [u8] {
         let token = token.get().as_bytes();
         self.position = token.as_ptr_range().end.addr() - self.text.as_ptr().addr();
         token
@@ -126,14 +126,14 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Ends an object or array in `array`. The bracket replaces the comma behind the last part.
-    fn close(&mut self, bracket: u8) {
-        self.array.pop_if(|last| *last == b',');
-        self.array.push(bracket);
+    /// Ends an object or array in `array_text`. The bracket replaces the comma behind the last part.
+    fn close_container(&mut self, bracket: u8) {
+        self.array_text.pop_if(|last| *last == b',');
+        self.array_text.push(bracket);
         self.depth -= 1;
     }
 
-    fn explain(&self, error: &serde_json::Error) -> BadDocument {
+    fn describe_error(&self, error: &serde_json::Error) -> BadDocument {
         let prefix = if error.is_data() {
             ""
         } else {
@@ -175,10 +175,10 @@ impl<'a> DeserializeSeed<'a> for TreeBuilder<'_, 'a> {
     type Value = Json;
 
     fn deserialize<D: Deserializer<'a>>(self, parser: D) -> Result<Json, D::Error> {
-        if self.0.enter() {
+        if self.0.enter_container() {
             return parser.deserialize_any(self);
         }
-        let scalar = self.0.pass(<&RawValue>::deserialize(parser)?);
+        let scalar = self.0.skip_token(<&RawValue>::deserialize(parser)?);
         Ok(Json::Leaf(self.0.text.slice_ref(scalar)))
     }
 }
@@ -195,7 +195,7 @@ impl<'a> Visitor<'a> for TreeBuilder<'_, 'a> {
         reader.descend::<A::Error>()?;
         let mut object = Object::new();
         while let Some(quoted) = fields.next_key::<&RawValue>()? {
-            reader.pass(quoted);
+            reader.skip_token(quoted);
             let name = unescape_name::<A::Error>(quoted)?.into_owned();
             reader.fields += 1;
             let value = if object.contains_key(&name) {
@@ -218,23 +218,23 @@ impl<'a> Visitor<'a> for TreeBuilder<'_, 'a> {
     fn visit_seq<A: SeqAccess<'a>>(self, elements: A) -> Result<Json, A::Error> {
         ArrayCopier(self.0).visit_seq(elements)?;
         Ok(Json::Leaf(
-            mem::take(&mut self.0.array).into_boxed_slice().into(),
+            mem::take(&mut self.0.array_text).into_boxed_slice().into(),
         ))
     }
 }
 
-/// Checks an array or a value within one, and appends it to `Reader::array`.
+/// Checks an array or a value within one, and appends it to `Reader::array_text`.
 struct ArrayCopier<'r, 'a>(&'r mut Reader<'a>);
 
 impl<'a> DeserializeSeed<'a> for ArrayCopier<'_, 'a> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'a>>(self, parser: D) -> Result<(), D::Error> {
-        if self.0.enter() {
+        if self.0.enter_container() {
             return parser.deserialize_any(self);
         }
-        let scalar = self.0.pass(<&RawValue>::deserialize(parser)?);
-        self.0.array.extend_from_slice(scalar);
+        let scalar = self.0.skip_token(<&RawValue>::deserialize(parser)?);
+        self.0.array_text.extend_from_slice(scalar);
         Ok(())
     }
 }
@@ -249,12 +249,12 @@ impl<'a> Visitor<'a> for ArrayCopier<'_, 'a> {
     fn visit_map<A: MapAccess<'a>>(self, mut fields: A) -> Result<(), A::Error> {
         let reader = self.0;
         reader.descend::<A::Error>()?;
-        reader.array.push(b'{');
+        reader.array_text.push(b'{');
         let mut names = BTreeSet::new();
         while let Some(quoted) = fields.next_key::<&RawValue>()? {
-            let token = reader.pass(quoted);
-            reader.array.extend_from_slice(token);
-            reader.array.push(b':');
+            let token = reader.skip_token(quoted);
+            reader.array_text.extend_from_slice(token);
+            reader.array_text.push(b':');
             let name = unescape_name::<A::Error>(quoted)?;
             let copied = if names.insert(name.clone()) {
                 fields.next_value_seed(ArrayCopier(reader))
@@ -262,24 +262,24 @@ impl<'a> Visitor<'a> for ArrayCopier<'_, 'a> {
                 Err(Error::custom(REPEATED_NAME))
             };
             copied.inspect_err(|_| reader.error_path.push(name.into_owned()))?;
-            reader.array.push(b',');
+            reader.array_text.push(b',');
         }
-        reader.close(b'}');
+        reader.close_container(b'}');
         Ok(())
     }
 
     fn visit_seq<A: SeqAccess<'a>>(self, mut elements: A) -> Result<(), A::Error> {
         let reader = self.0;
         reader.descend::<A::Error>()?;
-        reader.array.push(b'[');
+        reader.array_text.push(b'[');
         for index in 0_usize.. {
             let copied = elements.next_element_seed(ArrayCopier(reader));
             match copied.inspect_err(|_| reader.error_path.push(index.to_string()))? {
-                Some(()) => reader.array.push(b','),
+                Some(()) => reader.array_text.push(b','),
                 None => break,
             }
         }
-        reader.close(b']');
+        reader.close_container(b']');
         Ok(())
     }
 }

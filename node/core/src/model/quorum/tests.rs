@@ -5,18 +5,18 @@ use proptest::prelude::*;
 use super::*;
 
 /// Returns a membership test for `set`, in which bit i stands for node i.
-fn has(set: u8) -> impl Fn(NodeId) -> bool {
+fn in_set(set: u8) -> impl Fn(NodeId) -> bool {
     move |node| set >> node.get() & 1 == 1
 }
 
 fn nodes(set: u8) -> Nodes {
     let all = (0..8).map(NodeId::new);
-    all.filter(|node| has(set)(*node)).collect()
+    all.filter(|node| in_set(set)(*node)).collect()
 }
 
 fn quorum(threshold: Threshold, owners: u8, second: u8) -> Quorum {
     let [first, second] = [owners, second].map(|set| Quorum::all_of(nodes(set)));
-    first.joint(second).with(threshold)
+    first.joint(second).with_threshold(threshold)
 }
 
 fn any_quorum() -> impl Strategy<Value = Quorum> {
@@ -32,7 +32,7 @@ fn any_quorum() -> impl Strategy<Value = Quorum> {
 
 /// True if no set of nodes meets `a` while the remaining nodes meet `b`.
 fn overlap(a: &Quorum, b: &Quorum) -> bool {
-    !(0..=u8::MAX).any(|set| a.is_met(has(set)) && b.is_met(has(!set)))
+    !(0..=u8::MAX).any(|set| a.is_met(in_set(set)) && b.is_met(in_set(!set)))
 }
 
 #[test]
@@ -43,11 +43,11 @@ fn a_bucket_s_majority_is_one_in_every_ring_and_a_request_s_number_is_kept() {
         w: 2,
         ..BucketInfo::default()
     };
-    for (asked, needed) in [(None, 3), (Some(2), 2)] {
-        let threshold = Threshold::write(&bucket, asked, None);
+    for (request_w, needed) in [(None, 3), (Some(2), 2)] {
+        let threshold = Threshold::write(&bucket, request_w, None);
         let old = Quorum::of_groups(threshold, [(&nodes[..3], 3)]);
         let joint = old.joint(Quorum::of_groups(threshold, [(&nodes[3..], 5)]));
-        assert_eq!(joint.lacking(|node| node.get() < 3), needed);
+        assert_eq!(joint.votes_missing(|node| node.get() < 3), needed);
     }
 }
 
@@ -96,7 +96,7 @@ proptest! {
 
     #[test]
     fn exactly_the_majorities_overlap_each_other(quorum in any_quorum()) {
-        let quorum = quorum.first_ring();
+        let quorum = quorum.for_read_ring();
         prop_assert_eq!(quorum.is_majority(), overlap(&quorum, &quorum));
     }
 
@@ -106,33 +106,33 @@ proptest! {
         let few = nodes(covered);
         let many = nodes(covered | more_covered);
         for (few, many) in [
-            (SloppyFallbacks::For(&few), SloppyFallbacks::For(&many)),
+            (SloppyFallbacks::Replacing(&few), SloppyFallbacks::Replacing(&many)),
             (SloppyFallbacks::Spare(&few), SloppyFallbacks::Spare(&many)),
         ] {
-            let was_met = quorum.is_met_with(has(agreed), few);
-            prop_assert!(!was_met || quorum.is_met_with(has(agreed | more), many));
+            let was_met = quorum.is_met_with(in_set(agreed), few);
+            prop_assert!(!was_met || quorum.is_met_with(in_set(agreed | more), many));
         }
-        prop_assert!(quorum.is_met(has(u8::MAX)) && !quorum.is_met(has(0)));
+        prop_assert!(quorum.is_met(in_set(u8::MAX)) && !quorum.is_met(in_set(0)));
     }
 
     #[test]
     fn all_answers_agree_with_each_other(quorum in any_quorum(), agreed in any::<u8>()) {
-        let is_met = quorum.is_met(has(agreed));
-        prop_assert_eq!(quorum.lacking(has(agreed)) == 0, is_met);
-        prop_assert_eq!(quorum.can_be_met(has(!agreed)), is_met);
-        prop_assert!(quorum.room_for_stand_ins(has(agreed)) <= quorum.lacking(has(agreed)));
-        let chosen = quorum.first_enough(nodes(agreed));
+        let is_met = quorum.is_met(in_set(agreed));
+        prop_assert_eq!(quorum.votes_missing(in_set(agreed)) == 0, is_met);
+        prop_assert_eq!(quorum.can_be_met(in_set(!agreed)), is_met);
+        prop_assert!(quorum.fallbacks_needed(in_set(agreed)) <= quorum.votes_missing(in_set(agreed)));
+        let chosen = quorum.shortest_quorum(nodes(agreed));
         prop_assert_eq!(quorum.is_met(|node| chosen.contains(&node)), is_met);
-        let all = quorum.with(Threshold::All).is_met(has(agreed));
-        prop_assert_eq!(quorum.missing(has(agreed)).next().is_none(), all);
+        let all = quorum.with_threshold(Threshold::All).is_met(in_set(agreed));
+        prop_assert_eq!(quorum.missing_voters(in_set(agreed)).next().is_none(), all);
     }
 
     #[test]
     fn non_owners_do_not_count_and_no_owner_counts_twice(
         quorum in any_quorum(), agreed in any::<u8>(),
     ) {
-        let of_voters = quorum.is_met(|node| quorum.has_voter(node) && has(agreed)(node));
-        let twice = quorum.is_met_with(has(agreed), SloppyFallbacks::For(&nodes(agreed)));
+        let of_voters = quorum.is_met(|node| quorum.has_voter(node) && in_set(agreed)(node));
+        let twice = quorum.is_met_with(in_set(agreed), SloppyFallbacks::Replacing(&nodes(agreed)));
         prop_assert_eq!(twice, of_voters);
     }
 }
@@ -140,10 +140,10 @@ proptest! {
 #[test]
 fn fallbacks_count_towards_w_but_not_towards_pw() {
     let two = nodes(0b110);
-    for usable_fallbacks in [SloppyFallbacks::For(&two), SloppyFallbacks::Spare(&two)] {
+    for usable_fallbacks in [SloppyFallbacks::Replacing(&two), SloppyFallbacks::Spare(&two)] {
         let short = |threshold| {
             let quorum = quorum(threshold, 0b111, 0);
-            let shortfall = quorum.shortfall(has(0b001), usable_fallbacks);
+            let shortfall = quorum.shortfall(in_set(0b001), usable_fallbacks);
             shortfall.map(|short| (short.needed, short.of_primaries))
         };
         assert_eq!(short(Threshold::count(3, 1)), None);
@@ -156,17 +156,17 @@ fn fallbacks_count_towards_w_but_not_towards_pw() {
 fn each_ring_is_counted_by_its_own_size() {
     let growing = quorum(Threshold::count(2, 0), 0b001, 0b111);
     let shortfall = growing
-        .shortfall(has(0b001), SloppyFallbacks::NONE)
+        .shortfall(in_set(0b001), SloppyFallbacks::NONE)
         .unwrap();
     assert_eq!((shortfall.owners.len(), shortfall.needed), (3, 2));
-    assert!(growing.is_met(has(0b011)) && !growing.is_met(has(0b110)));
-    assert_eq!(growing.primaries(has(0b011)), 2);
+    assert!(growing.is_met(in_set(0b011)) && !growing.is_met(in_set(0b110)));
+    assert_eq!(growing.primary_votes(in_set(0b011)), 2);
     assert_eq!(growing.voters().count(), 3);
 }
 
 #[test]
 fn a_key_without_owners_has_no_quorum() {
     for threshold in [Threshold::count(2, 0), Threshold::Half, Threshold::All] {
-        assert!(!quorum(threshold, 0, 0).is_met(has(u8::MAX)));
+        assert!(!quorum(threshold, 0, 0).is_met(in_set(u8::MAX)));
     }
 }

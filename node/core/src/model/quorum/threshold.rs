@@ -24,14 +24,14 @@ pub enum Threshold {
         /// PR or PW. Only the owners themselves count.
         primaries: u8,
         /// Set if a number is the bucket's setting. It is then scaled to the replicas of each site and ring.
-        inherited: Option<Inherited>,
+        inherited: Option<BucketDefaults>,
     },
     /// The fewest that overlap every majority, and every quorum of W.
     Overlapping {
         /// W.
         w: u8,
         /// The bucket's n, if `w` is its setting. Zero for a request's own number.
-        of: u8,
+        bucket_n: u8,
     },
     /// More than half of the owners.
     Majority,
@@ -43,11 +43,11 @@ pub enum Threshold {
 
 /// Says which numbers of a threshold a request has left to its bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Inherited {
+pub struct BucketDefaults {
     settings: QuorumSettings,
     is_read: bool,
-    total: bool,
-    primaries: bool,
+    inherits_total: bool,
+    inherits_primaries: bool,
 }
 
 /// The quorums of a bucket, and the number of replicas that they refer to.
@@ -162,19 +162,19 @@ impl Threshold {
         let own = Self::Count {
             total: total.unwrap_or(0),
             primaries: primaries.unwrap_or(0),
-            inherited: Some(Inherited {
+            inherited: Some(BucketDefaults {
                 settings,
                 is_read,
-                total: total.is_none(),
-                primaries: primaries.is_none(),
+                inherits_total: total.is_none(),
+                inherits_primaries: primaries.is_none(),
             }),
         };
-        own.inheriting(settings)
+        own.with_settings(settings)
     }
 
     /// Returns this threshold under other settings of its bucket. A request's own numbers stay.
     #[must_use]
-    pub const fn inheriting(mut self, settings: QuorumSettings) -> Self {
+    pub const fn with_settings(mut self, settings: QuorumSettings) -> Self {
         if let Self::Count {
             total,
             primaries,
@@ -182,14 +182,14 @@ impl Threshold {
         } = &mut self
         {
             inherited.settings = settings;
-            if inherited.total {
+            if inherited.inherits_total {
                 *total = if inherited.is_read {
                     settings.r
                 } else {
                     settings.w
                 };
             }
-            if inherited.primaries {
+            if inherited.inherits_primaries {
                 *primaries = if inherited.is_read {
                     settings.pr
                 } else {
@@ -228,8 +228,8 @@ impl Threshold {
             } => Self::Count {
                 total,
                 primaries: 0,
-                inherited: inherited.map(|inherited| Inherited {
-                    primaries: false,
+                inherited: inherited.map(|inherited| BucketDefaults {
+                    inherits_primaries: false,
                     ..inherited
                 }),
             },
@@ -244,10 +244,10 @@ impl Threshold {
             Self::Count {
                 total, inherited, ..
             } => {
-                let inherited = inherited.filter(|inherited| inherited.total);
+                let inherited = inherited.filter(|inherited| inherited.inherits_total);
                 Self::Overlapping {
                     w: total,
-                    of: inherited.map_or(0, |inherited| inherited.settings.n),
+                    bucket_n: inherited.map_or(0, |inherited| inherited.settings.n),
                 }
             }
             Self::Overlapping { .. } | Self::Majority | Self::Half | Self::All => Self::All,
@@ -260,8 +260,8 @@ impl Threshold {
             Self::Count {
                 inherited: Some(inherited),
                 ..
-            } => self.inheriting(inherited.settings.scaled(replicas)),
-            Self::Overlapping { w, of } => {
+            } => self.with_settings(inherited.settings.scaled(replicas)),
+            Self::Overlapping { w, bucket_n: of } => {
                 let unwritten = replicas.saturating_sub(rescale(w, of, replicas));
                 Self::count(unwritten.max(replicas / 2) + 1, 0)
             }
@@ -276,7 +276,7 @@ impl Threshold {
     /// Returns the number of votes needed from a key with `owners` owners. A key without owners has
     /// no quorum.
     pub(super) fn votes_needed(self, owners: usize) -> usize {
-        let wanted = match self {
+        let requested = match self {
             Self::Count {
                 total, primaries, ..
             } => total.max(primaries).into(),
@@ -284,7 +284,7 @@ impl Threshold {
             Self::Half => owners.div_ceil(2),
             Self::All => owners,
         };
-        wanted.min(owners).max(1)
+        requested.min(owners).max(1)
     }
 
     /// Returns how many votes must come from the key's owners themselves, not from fallbacks (PR or PW).

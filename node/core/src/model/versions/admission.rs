@@ -11,7 +11,7 @@ use super::{
 
 /// The condition and the limits that a write must meet.
 #[derive(Debug)]
-pub(crate) struct Admission {
+pub(crate) struct WriteChecks {
     pub(crate) precondition: Precondition,
     /// True if disk space runs out.
     pub(crate) disk_low: bool,
@@ -31,7 +31,7 @@ pub(crate) enum Precondition {
     Absent,
 }
 
-impl Admission {
+impl WriteChecks {
     /// Checks the disk and the precondition. `local` is none if the key is absent.
     pub(crate) fn check(
         &self,
@@ -48,7 +48,7 @@ impl Admission {
         write: &VersionWrite,
         check_growth: impl FnOnce(&VersionSet) -> Result<(), Refusal>,
     ) -> Result<(), Refusal> {
-        if local.is_some_and(|local| local.knows(write.op).is_some()) {
+        if local.is_some_and(|local| local.find_op(write.op).is_some()) {
             return Ok(());
         }
         // A delete is accepted on a full disk, because it frees space later.
@@ -69,7 +69,7 @@ impl Admission {
         let live = local.live_values(write.now_ms).next().is_some();
         let holds = match self.precondition {
             Precondition::None => true,
-            Precondition::Match => local.matches(&write.context, write.now_ms),
+            Precondition::Match => local.passes_if_match(&write.context, write.now_ms),
             Precondition::Absent => !live,
         };
         if holds {

@@ -81,23 +81,23 @@ pub(crate) fn vector_bytes(vector: &VersionVector) -> usize {
 /// Reads values from the front of a slice.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reader<'a> {
-    rest: &'a [u8],
+    unread: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
     pub(crate) const fn new(rest: &'a [u8]) -> Self {
-        Self { rest }
+        Self { unread: rest }
     }
 
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        let (head, tail) = self.rest.split_first_chunk().ok_or(Malformed)?;
-        self.rest = tail;
+        let (head, tail) = self.unread.split_first_chunk().ok_or(Malformed)?;
+        self.unread = tail;
         Ok(*head)
     }
 
     pub(crate) fn slice(&mut self, count: usize) -> Result<&'a [u8], Malformed> {
-        let (head, tail) = self.rest.split_at_checked(count).ok_or(Malformed)?;
-        self.rest = tail;
+        let (head, tail) = self.unread.split_at_checked(count).ok_or(Malformed)?;
+        self.unread = tail;
         Ok(head)
     }
 
@@ -109,14 +109,14 @@ impl<'a> Reader<'a> {
     pub(crate) fn varint(&mut self) -> Result<u64, Malformed> {
         // Fast paths for one and two bytes. Nearly all varints have one byte; the ages of recent
         // operations on a frequently written key have two.
-        let (value, rest) = match *self.rest {
+        let (value, rest) = match *self.unread {
             [low @ 0..0x80, ref rest @ ..] => (u64::from(low), rest),
             [low, high @ 1..0x80, ref rest @ ..] => {
                 (u64::from(low & 0x7f) | (u64::from(high) << 7), rest)
             }
             _ => return self.long_varint(),
         };
-        self.rest = rest;
+        self.unread = rest;
         Ok(value)
     }
 
@@ -142,11 +142,11 @@ impl<'a> Reader<'a> {
         Err(Malformed)
     }
 
-    /// Reads the length of a list whose items take at least `each` bytes. Fails if the remaining input
+    /// Reads the length of a list whose items take at least `item_bytes_min` bytes. Fails if the remaining input
     /// is too short for that many items.
-    pub(crate) fn count(&mut self, each: usize) -> Result<usize, Malformed> {
+    pub(crate) fn count(&mut self, item_bytes_min: usize) -> Result<usize, Malformed> {
         let count = usize::try_from(self.varint()?).map_err(|_| Malformed)?;
-        let fits = count <= self.rest.len() / each;
+        let fits = count <= self.unread.len() / item_bytes_min;
         fits.then_some(count).ok_or(Malformed)
     }
 
@@ -183,12 +183,12 @@ impl<'a> Reader<'a> {
 
     /// Returns the number of bytes that have not been read.
     pub(crate) const fn remaining(&self) -> usize {
-        self.rest.len()
+        self.unread.len()
     }
 
     /// Succeeds if the whole input was read.
     pub(crate) const fn expect_end(&self) -> Result<(), Malformed> {
-        if self.rest.is_empty() {
+        if self.unread.is_empty() {
             Ok(())
         } else {
             Err(Malformed)
@@ -206,7 +206,7 @@ mod tests {
             let mut short = Reader::new(&bytes);
             let mut long = Reader::new(&bytes);
             assert_eq!(short.varint(), long.long_varint());
-            assert_eq!(short.rest, long.rest);
+            assert_eq!(short.unread, long.unread);
         }
     }
 }

@@ -16,7 +16,7 @@ use super::{
     codec::{self, Malformed, Reader},
     dot::OpId,
     mode::{
-        counter::state::{FoldRound, Seen, Tally},
+        counter::state::{FoldRound, CounterContext, ShardTotal},
         document::hashes::FieldHashes,
     },
     stamp::Stamp,
@@ -27,7 +27,7 @@ use crate::model::key::RecordKey;
 /// Maximum number of operation ids in a causal context. The ids let a write also replace duplicates of
 /// the versions that its writer has read. If an id is left out, such a duplicate can survive until
 /// replicas merge.
-pub const SEEN_MAX: usize = 128;
+pub const SEEN_OPS_MAX: usize = 128;
 
 const FORMAT: u8 = 1;
 
@@ -41,16 +41,16 @@ pub struct Context {
     /// Covers every version that the writer was shown.
     pub vector: VersionVector,
     /// The ids of the operations that wrote the versions the writer was shown, strictly ascending.
-    pub seen: Vec<OpId>,
+    pub seen_ops: Vec<OpId>,
     /// In last-write-wins buckets: the highest timestamp that the writer was shown.
     pub stamp: Option<Stamp>,
     /// In counter buckets: the state of each shard that the writer was shown.
-    pub counter: Option<Box<Seen>>,
+    pub counter: Option<Box<CounterContext>>,
     /// In document buckets: the hashes of the fields that the writer was shown.
-    pub fields: FieldHashes,
+    pub field_hashes: FieldHashes,
     /// A hash of the values that the reader was shown; zero if there were none. A waiter compares it, since
     /// values expire without a change of the version vector.
-    pub shown: u32,
+    pub values_hash: u32,
 }
 
 /// Why a node refused the causal context that a client sent.
@@ -64,19 +64,19 @@ pub enum BadContext {
     UnknownFormat(u8),
     /// This cluster did not issue the context for this bucket and key, or it was changed since.
     #[error("the context is corrupt, forged, or from another cluster or bucket")]
-    NotOurs,
+    NotAuthentic,
 }
 
 impl Context {
-    /// Makes a context. Sorts the operation ids in `seen`, and keeps at most [`SEEN_MAX`] of them.
+    /// Makes a context. Sorts the operation ids in `seen`, and keeps at most [`SEEN_OPS_MAX`] of them.
     #[must_use]
     pub fn new(vector: VersionVector, mut seen: Vec<OpId>) -> Self {
         seen.sort_unstable();
         seen.dedup();
-        seen.truncate(SEEN_MAX);
+        seen.truncate(SEEN_OPS_MAX);
         Self {
             vector,
-            seen,
+            seen_ops: seen,
             ..Self::default()
         }
     }
@@ -90,7 +90,7 @@ impl Context {
     /// True if the writer had read nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.vector.is_empty() && self.seen.is_empty()
+        self.vector.is_empty() && self.seen_ops.is_empty()
     }
 }
 
@@ -124,14 +124,14 @@ impl ContextKey {
     #[must_use]
     pub fn seal(&self, cluster: u128, key: &RecordKey, context: &Context) -> Bytes {
         let vector_bytes = codec::vector_bytes(&context.vector);
-        let bytes = 1 + 8 + vector_bytes + 10 + 8 + context.seen.len() * OP_BYTES + MAC_BYTES;
+        let bytes = 1 + 8 + vector_bytes + 10 + 8 + context.seen_ops.len() * OP_BYTES + MAC_BYTES;
         let mut out = BytesMut::with_capacity(bytes);
         out.put_u8(FORMAT);
         out.put_u32_le(short_hash(&key.key, 0));
-        out.put_u32_le(context.shown);
+        out.put_u32_le(context.values_hash);
         codec::put_version_vector(&mut out, &context.vector);
-        codec::put_count(&mut out, context.seen.len());
-        for op in &context.seen {
+        codec::put_count(&mut out, context.seen_ops.len());
+        for op in &context.seen_ops {
             out.put_u64_le(op.principal);
             out.put_u128_le(op.id);
         }
@@ -147,8 +147,8 @@ impl ContextKey {
                 codec::put_signed(&mut out, tally.total);
             }
         }
-        if !context.fields.is_empty() {
-            context.fields.put(&mut out);
+        if !context.field_hashes.is_empty() {
+            context.field_hashes.encode_into(&mut out);
         }
         let mac = self.mac(cluster, key, &out);
         out.put_slice(&mac);
@@ -168,12 +168,12 @@ impl ContextKey {
     ) -> Result<Context, BadContext> {
         let (body, mac) = sealed
             .split_last_chunk::<MAC_BYTES>()
-            .ok_or(BadContext::NotOurs)?;
+            .ok_or(BadContext::NotAuthentic)?;
         let mut reader = Reader::new(body);
         match reader.byte() {
             Ok(FORMAT) => {}
             Ok(other) => return Err(BadContext::UnknownFormat(other)),
-            Err(Malformed) => return Err(BadContext::NotOurs),
+            Err(Malformed) => return Err(BadContext::NotAuthentic),
         }
         if !constant_time_eq(&self.mac(cluster, key, body), mac) {
             // The MAC is wrong, so the context is refused in any case. The unauthenticated hash of the
@@ -181,10 +181,10 @@ impl ContextKey {
             let hash = reader.array().map(u32::from_le_bytes);
             return match hash {
                 Ok(hash) if hash != short_hash(&key.key, 0) => Err(BadContext::OtherKey),
-                Ok(_) | Err(Malformed) => Err(BadContext::NotOurs),
+                Ok(_) | Err(Malformed) => Err(BadContext::NotAuthentic),
             };
         }
-        read_body(reader).map_err(|Malformed| BadContext::NotOurs)
+        read_body(reader).map_err(|Malformed| BadContext::NotAuthentic)
     }
 
     fn mac(&self, cluster: u128, key: &RecordKey, body: &[u8]) -> [u8; MAC_BYTES] {
@@ -211,7 +211,7 @@ pub(super) fn short_hash(bytes: &[u8], seed: u64) -> u32 {
 
 fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
     reader.array::<4>()?;
-    let shown = u32::from_le_bytes(reader.array()?);
+    let values_hash = u32::from_le_bytes(reader.array()?);
     let vector = reader.version_vector()?;
     let count = reader.count(OP_BYTES)?;
     let mut seen = Vec::with_capacity(count);
@@ -225,7 +225,7 @@ fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
     // hashes, a timestamp, or a counter's state.
     let has_fields = reader.remaining() > 8 && !vector.has_synthetic_actor();
     let fields = has_fields
-        .then(|| FieldHashes::read(&mut reader))
+        .then(|| FieldHashes::decode_from(&mut reader))
         .transpose()?;
     let (stamp, counter) = match reader.remaining() {
         0 => (None, None),
@@ -235,15 +235,15 @@ fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
     reader.expect_end()?;
     Ok(Context {
         vector,
-        seen,
+        seen_ops: seen,
         stamp,
         counter,
-        fields: fields.unwrap_or_default(),
-        shown,
+        field_hashes: fields.unwrap_or_default(),
+        values_hash,
     })
 }
 
-fn read_counter(reader: &mut Reader<'_>, vector: &VersionVector) -> Result<Seen, Malformed> {
+fn read_counter(reader: &mut Reader<'_>, vector: &VersionVector) -> Result<CounterContext, Malformed> {
     let mut round = || {
         let epoch = u64::from_le_bytes(reader.array()?);
         let number = u64::from_le_bytes(reader.array()?);
@@ -254,9 +254,9 @@ fn read_counter(reader: &mut Reader<'_>, vector: &VersionVector) -> Result<Seen,
     // The first entry of the version vector belongs to the base.
     let shards = vector.iter().skip(1).map(|(actor, n)| {
         let total = reader.signed()?;
-        Ok((actor, Tally { n, total }))
+        Ok((actor, ShardTotal { n, total }))
     });
-    Ok(Seen {
+    Ok(CounterContext {
         shards: shards.collect::<Result<_, _>>()?,
         voted,
         base,

@@ -28,7 +28,7 @@ pub(crate) fn digest(version_set: &VersionSet) -> u128 {
 
 /// Returns a key's digest for a key listing: a hash of the dots and expiries of its values, in any order.
 /// A client can compute the same digest from the answer to a read.
-pub fn listed_digest(values: impl IntoIterator<Item: Borrow<Version>>) -> u64 {
+pub fn listing_digest(values: impl IntoIterator<Item: Borrow<Version>>) -> u64 {
     values.into_iter().fold(0, |sum, value| {
         let Version {
             dot, expires_at_ms, ..

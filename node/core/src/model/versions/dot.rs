@@ -6,7 +6,7 @@
 use std::fmt;
 
 use quorate_ring::NodeUuid;
-use quorate_wire::IdParts;
+use quorate_wire::OpIdParts;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
@@ -57,9 +57,9 @@ pub struct OpId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpHash {
     /// 48 bits of the writer's hash, and then the operation's number.
-    position: u64,
+    writer_and_seq: u64,
     /// A hash of the whole id.
-    check: u32,
+    id_hash: u32,
 }
 
 impl OpHash {
@@ -70,7 +70,7 @@ impl OpHash {
     #[cfg(test)]
     pub(crate) const fn new(number: u64) -> Self {
         let position = number.rotate_left(u16::BITS);
-        Self { position, check: 0 }
+        Self { writer_and_seq: position, id_hash: 0 }
     }
 
     /// Decodes what [`to_bytes`](Self::to_bytes) returned.
@@ -78,8 +78,8 @@ impl OpHash {
     pub const fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
         let [position @ .., a, b, c, d] = bytes;
         Self {
-            position: u64::from_le_bytes(position),
-            check: u32::from_le_bytes([a, b, c, d]),
+            writer_and_seq: u64::from_le_bytes(position),
+            id_hash: u32::from_le_bytes([a, b, c, d]),
         }
     }
 
@@ -87,20 +87,20 @@ impl OpHash {
     #[must_use]
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
-        bytes[..8].copy_from_slice(&self.position.to_le_bytes());
-        bytes[8..].copy_from_slice(&self.check.to_le_bytes());
+        bytes[..8].copy_from_slice(&self.writer_and_seq.to_le_bytes());
+        bytes[8..].copy_from_slice(&self.id_hash.to_le_bytes());
         bytes
     }
 
     /// True if this is a later operation of the writer of `earlier`.
     pub(super) const fn is_later_of_same_writer(self, earlier: Self) -> bool {
-        self.position >> u16::BITS == earlier.position >> u16::BITS
-            && earlier.position < self.position
+        self.writer_and_seq >> u16::BITS == earlier.writer_and_seq >> u16::BITS
+            && earlier.writer_and_seq < self.writer_and_seq
     }
 
     /// True for one of `count` ids, on average.
     pub(super) const fn is_sampled_one_in(self, count: usize) -> bool {
-        (self.check as usize).is_multiple_of(count)
+        (self.id_hash as usize).is_multiple_of(count)
     }
 }
 
@@ -110,9 +110,9 @@ impl OpId {
     pub(super) fn first_sent_ms(self, applied_ms: u64) -> u64 {
         const DAY_MS: u64 = 24 * 3_600 * 1_000;
         let credible = applied_ms.saturating_sub(DAY_MS)..=applied_ms;
-        match IdParts::of(self.id) {
-            IdParts::Numbered { date_ms, .. } if credible.contains(&date_ms) => date_ms,
-            IdParts::Numbered { .. } | IdParts::Timed { .. } | IdParts::Opaque => applied_ms,
+        match OpIdParts::of(self.id) {
+            OpIdParts::Sequenced { date_ms, .. } if credible.contains(&date_ms) => date_ms,
+            OpIdParts::Sequenced { .. } | OpIdParts::UuidV7 { .. } | OpIdParts::Opaque => applied_ms,
         }
     }
 
@@ -127,15 +127,15 @@ impl OpId {
         out[..8].copy_from_slice(&self.principal.to_le_bytes());
         out[8..].copy_from_slice(&self.id.to_le_bytes());
         let whole = xxh3_128(&out);
-        let position = match IdParts::of(self.id) {
-            IdParts::Numbered { writer, number, .. } => {
+        let position = match OpIdParts::of(self.id) {
+            OpIdParts::Sequenced { writer, number, .. } => {
                 let writer = xxh3_64_with_seed(&writer.to_le_bytes(), self.principal);
                 writer << u16::BITS | u64::from(number)
             }
-            IdParts::Timed { .. } | IdParts::Opaque => (whole >> 64) as u64,
+            OpIdParts::UuidV7 { .. } | OpIdParts::Opaque => (whole >> 64) as u64,
         };
         let check = whole as u32;
-        OpHash { position, check }
+        OpHash { writer_and_seq: position, id_hash: check }
     }
 }
 

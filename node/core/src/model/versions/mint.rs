@@ -4,7 +4,7 @@
 //! Both start a new epoch (a new actor) when [`rules`] require it. The epoch comes from a *lease*: a
 //! range of numbers already reserved on disk. The functions themselves store nothing. The caller may
 //! send the returned version set to other replicas at once, but must acknowledge only after it is on disk.
-//! `Rule::Restart` covers a crash in between.
+//! `NewActorRule::Restart` covers a crash in between.
 
 use bytes::Bytes;
 use quorate_ring::NodeUuid;
@@ -13,8 +13,8 @@ use quorate_wire::ContentType;
 use super::{
     context::Context,
     dot::{Actor, Dot, OpId, short_hash},
-    retry::Retry,
-    rules::{self, Rule},
+    retry::RetryStatus,
+    rules::{self, NewActorRule},
     stamp::Stamp,
     version_set::{EqualDotsDiffer, Sibling, VersionSet},
     version_vector::VersionVector,
@@ -24,7 +24,7 @@ use super::{
 pub const EPOCH_LEASE: u64 = 10_000;
 
 /// The node reserves more actor epochs when fewer than this are left.
-const EPOCHS_LOW: u64 = EPOCH_LEASE / 5;
+const EPOCHS_LOW_WATERMARK: u64 = EPOCH_LEASE / 5;
 
 /// Hands out actor epochs: the numbers that, with the node's UUID, form an [`Actor`]. Each is used once,
 /// and comes from a range reserved on disk (the *lease*).
@@ -32,7 +32,7 @@ const EPOCHS_LOW: u64 = EPOCH_LEASE / 5;
 pub struct Minter {
     uuid: NodeUuid,
     boot_epoch: u64,
-    next: u64,
+    next_epoch: u64,
     lease_end: u64,
 }
 
@@ -55,7 +55,7 @@ impl Minter {
         Self {
             uuid,
             boot_epoch: lease_start,
-            next: lease_start,
+            next_epoch: lease_start,
             lease_end,
         }
     }
@@ -79,10 +79,10 @@ impl Minter {
     }
 
     /// Retires all actors that this node has used so far, as a restart does. The next write of every key
-    /// then gets a new actor ([`Rule::Restart`]).
+    /// then gets a new actor ([`NewActorRule::Restart`]).
     pub(crate) fn retire_actors(&mut self) {
         let end = self.lease_end;
-        let start = self.take().map_or(end, |used| used + 1);
+        let start = self.allocate_epoch().map_or(end, |used| used + 1);
         *self = Self::new(self.uuid(), start, end);
     }
 
@@ -91,20 +91,20 @@ impl Minter {
     /// # Errors
     ///
     /// If the durable lease is used up.
-    pub const fn take(&mut self) -> Result<u64, LeaseExhausted> {
-        if self.lease_end <= self.next {
+    pub const fn allocate_epoch(&mut self) -> Result<u64, LeaseExhausted> {
+        if self.lease_end <= self.next_epoch {
             return Err(LeaseExhausted);
         }
-        let epoch = self.next;
-        self.next += 1;
+        let epoch = self.next_epoch;
+        self.next_epoch += 1;
         Ok(epoch)
     }
 
     /// Returns a new end for the reserved range of epochs, once four fifths of the range are used. The
-    /// caller stores the new end durably, and then passes it to [`extended`](Self::extended).
+    /// caller stores the new end durably, and then passes it to [`extend_lease`](Self::extend_lease).
     #[must_use]
-    pub const fn wants_extension(&self) -> Option<u64> {
-        if self.lease_end - self.next <= EPOCHS_LOW {
+    pub const fn next_lease_end(&self) -> Option<u64> {
+        if self.lease_end - self.next_epoch <= EPOCHS_LOW_WATERMARK {
             Some(self.lease_end + EPOCH_LEASE)
         } else {
             None
@@ -116,7 +116,7 @@ impl Minter {
     /// # Panics
     ///
     /// If `lease_end` is below the current end.
-    pub fn extended(&mut self, lease_end: u64) {
+    pub fn extend_lease(&mut self, lease_end: u64) {
         assert!(self.lease_end <= lease_end, "a lease never shrinks");
         self.lease_end = lease_end;
     }
@@ -127,11 +127,11 @@ impl Minter {
     /// # Errors
     ///
     /// If a new actor is needed, and the durable lease is used up.
-    pub fn actor(
+    pub fn actor_for_write(
         &mut self,
         vector: Option<&VersionVector>,
-    ) -> Result<(Actor, Option<Rule>), LeaseExhausted> {
-        let rule = rules::coordinating(self.uuid, self.boot_epoch, vector, &VersionVector::new());
+    ) -> Result<(Actor, Option<NewActorRule>), LeaseExhausted> {
+        let rule = rules::for_write(self.uuid, self.boot_epoch, vector, &VersionVector::new());
         let dot = match vector.filter(|_| rule.is_none()) {
             Some(vector) => next_dot(vector, self.uuid),
             None => self.mint_with_new_actor()?,
@@ -140,7 +140,7 @@ impl Minter {
     }
 
     fn mint_with_new_actor(&mut self) -> Result<Dot, LeaseExhausted> {
-        let epoch = self.take()?;
+        let epoch = self.allocate_epoch()?;
         let actor = Actor {
             uuid: self.uuid,
             epoch,
@@ -173,7 +173,7 @@ pub struct VersionWrite {
     /// it above the versions that the write replaces.
     pub stamp: Option<Stamp>,
     /// Decides whether the write keeps its timestamp, and whether a counter has it among its duplicates.
-    pub retry: Retry,
+    pub retry: RetryStatus,
     /// Current time in unix milliseconds. Used for expiry, and to forget old operation ids.
     pub now_ms: u64,
 }
@@ -182,13 +182,13 @@ impl VersionWrite {
     /// True if `local`, which does not know this write, may have applied and forgotten it.
     pub(crate) fn may_be_forgotten(&self, local: &VersionSet) -> bool {
         let sent_ms = self.sent_ms;
-        sent_ms.is_some_and(|sent_ms| local.may_have_forgotten(self.op, sent_ms))
+        sent_ms.is_some_and(|sent_ms| local.may_have_evicted_op(self.op, sent_ms))
     }
 }
 
 /// The result of a coordinated write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Coordinated {
+pub enum ApplyOutcome {
     /// A new version was created.
     Minted {
         /// The dot of the new version.
@@ -196,7 +196,7 @@ pub enum Coordinated {
         /// The new state of the key, to be stored and replicated.
         version_set: VersionSet,
         /// Why the node took a new actor for this write. None if it kept its previous one.
-        rule: Option<Rule>,
+        rule: Option<NewActorRule>,
     },
     /// The same request was applied before. Its version may have been superseded since.
     AlreadyApplied,
@@ -216,43 +216,43 @@ pub fn coordinate(
     local: Option<&VersionSet>,
     minter: &mut Minter,
     write: VersionWrite,
-) -> Coordinated {
+) -> ApplyOutcome {
     let vector = local.map(VersionSet::version_vector);
-    let rule = rules::coordinating(
+    let rule = rules::for_write(
         minter.uuid,
         minter.boot_epoch,
         vector,
         &write.context.vector,
     );
-    coordinate_under(rule, local, minter, write)
+    coordinate_with_rule(rule, local, minter, write)
 }
 
 /// Applies a write to this node's state of the key, like [`coordinate`]. But here the caller decides
 /// whether the node takes a new actor: it does if `rule` is `Some`.
 #[must_use]
-pub fn coordinate_under(
-    rule: Option<Rule>,
+pub fn coordinate_with_rule(
+    rule: Option<NewActorRule>,
     local: Option<&VersionSet>,
     minter: &mut Minter,
     write: VersionWrite,
-) -> Coordinated {
-    if let Some(hash) = local.and_then(|local| local.knows(write.op)) {
+) -> ApplyOutcome {
+    if let Some(hash) = local.and_then(|local| local.find_op(write.op)) {
         return if hash == 0 || hash == short_hash(write.request_hash) {
-            Coordinated::AlreadyApplied
+            ApplyOutcome::AlreadyApplied
         } else {
-            Coordinated::OpIdReused
+            ApplyOutcome::OpIdReused
         };
     }
-    if write.context.seen.contains(&write.op) {
+    if write.context.seen_ops.contains(&write.op) {
         // The writer has read a version with this operation id, so the id is reused, and this is no retry.
-        return Coordinated::OpIdReused;
+        return ApplyOutcome::OpIdReused;
     }
     if !write.is_idempotent() && local.is_some_and(|local| write.may_be_forgotten(local)) {
-        return Coordinated::TooOld;
+        return ApplyOutcome::TooOld;
     }
     let fresh = match rule.map(|_| minter.mint_with_new_actor()).transpose() {
         Ok(fresh) => fresh,
-        Err(LeaseExhausted) => return Coordinated::LeaseExhausted,
+        Err(LeaseExhausted) => return ApplyOutcome::LeaseExhausted,
     };
     let mut version_set = local.cloned().unwrap_or_default();
     let stamp = write.stamp_over(&version_set);
@@ -268,11 +268,11 @@ pub fn coordinate_under(
         expires_at_ms: write.expires_at_ms,
     };
     if let Some(stamp) = stamp {
-        version_set.add_latest(dot, sibling, stamp);
+        version_set.add_lww_version(dot, sibling, stamp);
     } else {
         version_set.add(dot, sibling);
     }
-    Coordinated::Minted {
+    ApplyOutcome::Minted {
         dot,
         version_set,
         rule,
@@ -282,22 +282,22 @@ pub fn coordinate_under(
 /// Returns the next dot of the node's current actor. The version vector must cover all dots that this
 /// actor has minted.
 fn next_dot(vector: &VersionVector, uuid: NodeUuid) -> Dot {
-    let (epoch, n) = vector.highest(uuid);
+    let (epoch, n) = vector.newest_entry_of(uuid);
     let actor = Actor { uuid, epoch };
     Dot { actor, n: n + 1 }
 }
 
 /// The result of merging a received state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Received {
+pub struct MergeOutcome {
     /// The merged state of the key.
     pub version_set: VersionSet,
     /// True if the merged state differs from the previous local state, and must be stored.
     pub changed: bool,
     /// True if the merged state is identical to the received state.
-    pub as_sent: bool,
+    pub equals_incoming: bool,
     /// True if the node took a new actor for the key, because the received state had a dot of this node
-    /// that the local state lacked (`Rule::Received`).
+    /// that the local state lacked (`NewActorRule::ReceivedOwnDot`).
     pub took_new_actor: bool,
 }
 
@@ -323,14 +323,14 @@ pub fn receive(
     local: Option<&VersionSet>,
     incoming: VersionSet,
     minter: &mut Minter,
-) -> Result<Received, ReceiveError> {
+) -> Result<MergeOutcome, ReceiveError> {
     let vector = local.map(VersionSet::version_vector);
-    let rule = rules::receiving(minter.uuid, vector, incoming.version_vector());
-    receive_under(rule, local, incoming, minter)
+    let rule = rules::for_merge(minter.uuid, vector, incoming.version_vector());
+    receive_with_rule(rule, local, incoming, minter)
 }
 
 /// Merges a received state into this node's state, like [`receive`], but the caller decides whether a
-/// new actor epoch starts (`Rule::Received`).
+/// new actor epoch starts (`NewActorRule::ReceivedOwnDot`).
 ///
 /// # Errors
 ///
@@ -340,15 +340,15 @@ pub fn receive(
 ///
 /// If the merge has lowered the version vector, so that replaced versions could come back. No input
 /// causes that.
-pub fn receive_under(
-    rule: Option<Rule>,
+pub fn receive_with_rule(
+    rule: Option<NewActorRule>,
     local: Option<&VersionSet>,
     incoming: VersionSet,
     minter: &mut Minter,
-) -> Result<Received, ReceiveError> {
+) -> Result<MergeOutcome, ReceiveError> {
     // Merge the local state into the received one, which is usually newer and then needs no change.
     let mut version_set = incoming;
-    let as_sent = match local {
+    let equals_incoming = match local {
         Some(local) => !version_set.merge(local)?,
         None => true,
     };
@@ -374,10 +374,10 @@ pub fn receive_under(
         version_set.add_actor_to_vector(minter.mint_with_new_actor()?);
         changed = true;
     }
-    Ok(Received {
+    Ok(MergeOutcome {
         version_set,
         changed,
-        as_sent: as_sent && rule.is_none(),
+        equals_incoming: equals_incoming && rule.is_none(),
         took_new_actor: rule.is_some(),
     })
 }

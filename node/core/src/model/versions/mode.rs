@@ -14,7 +14,7 @@
 //! # Adding a mode
 //!
 //! Write a module that answers those three, and applies and merges its writes. Add its variants to [`Mode`],
-//! [`ModeState`] and `Effect`. The compiler then asks for an arm in each `match` here, in
+//! [`ModeState`] and `WriteEffect`. The compiler then asks for an arm in each `match` here, in
 //! `replica::coordinate`, and in `storage::format`.
 
 mod conflicts;
@@ -30,7 +30,7 @@ pub mod strong;
 use quorate_wire::{BucketInfo, Mode};
 
 pub(crate) use self::interface::{
-    BucketRules, Compaction, Effect, FirstRead, Protocol, Retries, TtlStart, bucket_error,
+    BucketRules, RecordCompaction, WriteEffect, PreReadRule, Protocol, RetryHandling, TtlStart, bucket_error,
 };
 use self::interface::{RecordRules, WriteRules};
 use super::{
@@ -43,26 +43,26 @@ use super::{
 /// Returns the rules of a bucket's mode.
 pub(crate) const fn of(bucket: &BucketInfo) -> &'static BucketRules {
     match bucket.mode {
-        Mode::Siblings => &siblings::BUCKET,
-        Mode::Lww => &lww::BUCKET,
-        Mode::Counter => &counter::BUCKET,
-        Mode::Document => &document::BUCKET,
-        Mode::Strong => &strong::BUCKET,
+        Mode::Siblings => &siblings::BUCKET_RULES,
+        Mode::Lww => &lww::BUCKET_RULES,
+        Mode::Counter => &counter::BUCKET_RULES,
+        Mode::Document => &document::BUCKET_RULES,
+        Mode::Strong => &strong::BUCKET_RULES,
     }
 }
 
-impl Effect {
+impl WriteEffect {
     /// Returns what this write demands of its coordinator.
     pub(crate) const fn rules(&self) -> WriteRules {
         match *self {
-            Self::AddSibling | Self::UpdateSiblings | Self::AddMember | Self::DeleteCounter => {
+            Self::AddSibling | Self::UpdateSiblings | Self::AddSetMember | Self::DeleteCounter => {
                 WriteRules::PUT
             }
-            Self::Renew => siblings::renewal::RENEW,
-            Self::Overwrite => lww::OVERWRITE,
-            Self::Increment(_) => counter::INCREMENT,
+            Self::Renew => siblings::renewal::RENEW_RULES,
+            Self::Overwrite => lww::OVERWRITE_RULES,
+            Self::Increment(_) => counter::INCREMENT_RULES,
             Self::EditDocument(edit) => document::write_rules(edit),
-            Self::Restore(_) => restore::RESTORE,
+            Self::Restore(_) => restore::RESTORE_RULES,
         }
     }
 }
@@ -128,7 +128,7 @@ impl VersionSet {
     /// Returns false if `local` does not include `base`; the outline must then be dropped. A whole state has
     /// an empty base, and needs nothing.
     #[must_use]
-    pub fn complete(&mut self, base: &VersionVector, local: Option<&Self>) -> bool {
+    pub fn complete_delta(&mut self, base: &VersionVector, local: Option<&Self>) -> bool {
         if base.is_empty() {
             return true;
         }
@@ -170,15 +170,15 @@ impl VersionSet {
     /// version, and their node has moved on to a newer actor. Dropping them is safe if all owners hold
     /// this same state, and no older state can reach the owners any more.
     #[must_use]
-    pub fn closed_epochs(&self) -> Vec<Actor> {
+    pub fn prunable_actors(&self) -> Vec<Actor> {
         let is_live = |actor: &Actor| self.rules().has_dot(self, &|dot| dot.actor == *actor);
         match self.rules().compaction() {
-            Compaction::PruneVector => self
+            RecordCompaction::PruneVector => self
                 .vector
                 .retired_actors()
                 .filter(|actor| !is_live(actor))
                 .collect(),
-            Compaction::Fold(_) => Vec::new(),
+            RecordCompaction::Fold(_) => Vec::new(),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 /// What is known about other attempts of a write. Each level calls for the precautions of the lower ones too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Retry {
+pub enum RetryStatus {
     /// This is the first attempt.
     #[default]
     No,
@@ -14,7 +14,7 @@ pub enum Retry {
     Resent,
 }
 
-impl Retry {
+impl RetryStatus {
     /// Whether the write may have been applied already.
     pub(crate) fn is_possible(self) -> bool {
         self >= Self::Possible

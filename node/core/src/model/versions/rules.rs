@@ -15,7 +15,7 @@ use super::version_vector::VersionVector;
 
 /// Why a node had to start a new epoch (a new actor in the version vector) for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Rule {
+pub enum NewActorRule {
     /// An earlier process created this node's current actor for the key. A power cut may have undone a
     /// write under that actor which other replicas already have.
     Restart = 0,
@@ -25,19 +25,19 @@ pub enum Rule {
     /// client's context shows later ones, or the local version vector shows none.
     LostWrites = 2,
     /// Another replica's state has writes that this node coordinated, but that its own state lacks.
-    Received = 3,
+    ReceivedOwnDot = 3,
 }
 
 /// True if an earlier process created this node's newest actor for the key. `local` is that actor's (epoch,
 /// counter), and `boot_epoch` is this process's first epoch.
 #[must_use]
-pub fn restart(local: (u64, u64), boot_epoch: u64) -> bool {
+pub fn predates_restart(local: (u64, u64), boot_epoch: u64) -> bool {
     local.0 > 0 && local.0 < boot_epoch
 }
 
 /// True if this node has no readable state of the key, and so needs a new actor.
 #[must_use]
-pub fn absent(local: Option<&VersionVector>) -> bool {
+pub fn is_absent(local: Option<&VersionVector>) -> bool {
     local.is_none()
 }
 
@@ -45,48 +45,48 @@ pub fn absent(local: Option<&VersionVector>) -> bool {
 /// node, or the writer's context has a later one. Each argument is this node's highest (epoch, counter)
 /// there.
 #[must_use]
-pub fn amnesia(local: (u64, u64), context: (u64, u64)) -> bool {
+pub fn lost_own_writes(local: (u64, u64), context: (u64, u64)) -> bool {
     local.0 == 0 || local < context
 }
 
 /// True if the incoming state has a later dot of this node than the local state. Each argument is this
 /// node's highest (epoch, counter) there; `local` is none if the key is absent.
 #[must_use]
-pub fn received(local: Option<(u64, u64)>, incoming: (u64, u64)) -> bool {
+pub fn has_newer_own_dot(local: Option<(u64, u64)>, incoming: (u64, u64)) -> bool {
     local.unwrap_or((0, 0)) < incoming
 }
 
 /// Returns why node `uuid` must take a new actor to coordinate a write. None if it may keep its current
 /// one.
 #[must_use]
-pub fn coordinating(
+pub fn for_write(
     uuid: NodeUuid,
     boot_epoch: u64,
     local: Option<&VersionVector>,
     context: &VersionVector,
-) -> Option<Rule> {
+) -> Option<NewActorRule> {
     let Some(vector) = local else {
-        return absent(local).then_some(Rule::Absent);
+        return is_absent(local).then_some(NewActorRule::Absent);
     };
-    let ours = vector.highest(uuid);
-    if restart(ours, boot_epoch) {
-        Some(Rule::Restart)
-    } else if amnesia(ours, context.highest(uuid)) {
-        Some(Rule::LostWrites)
+    let ours = vector.newest_entry_of(uuid);
+    if predates_restart(ours, boot_epoch) {
+        Some(NewActorRule::Restart)
+    } else if lost_own_writes(ours, context.newest_entry_of(uuid)) {
+        Some(NewActorRule::LostWrites)
     } else {
         None
     }
 }
 
-/// Returns `Rule::Received` if node `uuid` must take a new actor to merge `incoming` into `local`.
+/// Returns `NewActorRule::ReceivedOwnDot` if node `uuid` must take a new actor to merge `incoming` into `local`.
 #[must_use]
-pub fn receiving(
+pub fn for_merge(
     uuid: NodeUuid,
     local: Option<&VersionVector>,
     incoming: &VersionVector,
-) -> Option<Rule> {
-    let ours = local.map(|vector| vector.highest(uuid));
-    received(ours, incoming.highest(uuid)).then_some(Rule::Received)
+) -> Option<NewActorRule> {
+    let ours = local.map(|vector| vector.newest_entry_of(uuid));
+    has_newer_own_dot(ours, incoming.newest_entry_of(uuid)).then_some(NewActorRule::ReceivedOwnDot)
 }
 
 #[cfg(test)]
@@ -95,25 +95,25 @@ mod tests {
 
     #[test]
     fn an_epoch_of_this_process_needs_no_new_one() {
-        assert!(!restart((7, 3), 7));
-        assert!(restart((6, 3), 7));
-        assert!(!restart((0, 0), 7), "no epoch at all is rule 2's business");
+        assert!(!predates_restart((7, 3), 7));
+        assert!(predates_restart((6, 3), 7));
+        assert!(!predates_restart((0, 0), 7), "no epoch at all is rule 2's business");
     }
 
     #[test]
     fn a_context_that_knows_more_of_us_is_amnesia() {
-        assert!(!amnesia((7, 3), (7, 3)));
-        assert!(amnesia((7, 3), (7, 4)));
-        assert!(amnesia((7, 3), (8, 1)));
-        assert!(!amnesia((7, 3), (6, 9)));
-        assert!(amnesia((0, 0), (0, 0)));
+        assert!(!lost_own_writes((7, 3), (7, 3)));
+        assert!(lost_own_writes((7, 3), (7, 4)));
+        assert!(lost_own_writes((7, 3), (8, 1)));
+        assert!(!lost_own_writes((7, 3), (6, 9)));
+        assert!(lost_own_writes((0, 0), (0, 0)));
     }
 
     #[test]
     fn a_replica_that_knows_more_of_us_ends_our_epoch() {
-        assert!(received(None, (7, 1)));
-        assert!(!received(None, (0, 0)));
-        assert!(!received(Some((7, 1)), (7, 1)));
-        assert!(received(Some((7, 1)), (7, 2)));
+        assert!(has_newer_own_dot(None, (7, 1)));
+        assert!(!has_newer_own_dot(None, (0, 0)));
+        assert!(!has_newer_own_dot(Some((7, 1)), (7, 1)));
+        assert!(has_newer_own_dot(Some((7, 1)), (7, 2)));
     }
 }

@@ -27,10 +27,10 @@ pub(crate) use self::recent::RecentOps;
 use super::{
     context::Context,
     dot::{Dot, OpId, short_hash},
-    mode::{counter::state::Counter, document::state::Document, strong::state::Strong},
+    mode::{counter::state::Counter, document::state::Document, strong::state::StrongState},
     stamp::Stamp,
     version_vector::VersionVector,
-    writers::{DatedOp, WRITER_KEPT_MS},
+    writers::{DatedOp, WRITER_RETENTION_MS},
 };
 
 /// One version of a key.
@@ -78,7 +78,7 @@ impl Sibling {
 }
 
 /// The operations that wrote the versions which a merge discards. Usually there is one.
-pub(super) type Superseded = SmallVec<[RecentOp; 2]>;
+pub(super) type SupersededOps = SmallVec<[RecentOp; 2]>;
 
 /// Merge error: one dot names two different versions, because a node minted it twice or a version was
 /// silently corrupted. The merge fails, because keeping either version could lose a value.
@@ -107,12 +107,12 @@ pub enum ModeState {
         /// together form the state's ballot.
         round: Stamp,
         /// The key's version number, and the outcomes of its recent operations.
-        state: Box<Strong>,
+        state: Box<StrongState>,
     },
     /// An integer whose increments add up. The only version, and the version vector, are derived from
     /// this state.
     Counter(Box<Counter>),
-    /// A JSON object that merges field by field. The only version is derived from this state, and `recent`
+    /// A JSON object that merges field by field. The only version is derived from this state, and `recent_ops`
     /// lists all recent operations, superseded or not.
     Document(Arc<Document>),
 }
@@ -125,7 +125,7 @@ pub struct VersionSet {
     pub(super) vector: VersionVector,
     /// The recent write operations whose versions were superseded, kept to recognise retries. None of
     /// them has a live version.
-    pub(super) recent: RecentOps,
+    pub(super) recent_ops: RecentOps,
     pub(super) mode: ModeState,
 }
 
@@ -135,7 +135,7 @@ pub struct Delta {
     /// The version vector of the state before the write.
     pub base: VersionVector,
     /// The state after the write, with empty values where `base` covers the version, and with only the
-    /// new operation ids. It must be [completed](VersionSet::complete) before it is merged.
+    /// new operation ids. It must be [completed](VersionSet::complete_delta) before it is merged.
     pub outline: VersionSet,
 }
 
@@ -156,11 +156,11 @@ impl VersionSet {
         let sorted = siblings.is_sorted_by(|(a, _), (b, _)| a < b);
         let covered = siblings
             .iter()
-            .all(|(dot, live)| dot.n > 0 && vector.covers(*dot) && !recent.holds(live.op.hash()));
+            .all(|(dot, live)| dot.n > 0 && vector.covers(*dot) && !recent.contains(live.op.hash()));
         let version_set = Self {
             siblings,
             vector,
-            recent,
+            recent_ops: recent,
             mode,
         };
         (sorted && covered)
@@ -194,14 +194,14 @@ impl VersionSet {
 
     /// True if the key has versions, but a reader sees none: all are deleted or expired.
     #[must_use]
-    pub fn is_tombstone_only(&self, now_ms: u64) -> bool {
+    pub fn reads_as_deleted(&self, now_ms: u64) -> bool {
         !self.siblings.is_empty() && self.live_values(now_ms).next().is_none()
     }
 
     /// Returns the concurrent values that a merged version does not show, by their JSON pointers.
     #[must_use]
     pub fn conflicts(&self) -> Conflicts {
-        self.rules().conflicts(usize::MAX).listed
+        self.rules().conflicts(usize::MAX).by_pointer
     }
 
     /// True if some value has a time to live.
@@ -218,41 +218,41 @@ impl VersionSet {
     }
 
     /// Returns the operations whose versions were superseded recently.
-    pub fn recent(&self) -> impl Iterator<Item = RecentOp> {
-        self.recent.iter()
+    pub fn superseded_ops(&self) -> impl Iterator<Item = RecentOp> {
+        self.recent_ops.iter()
     }
 
     /// Returns the list of superseded operations, for its encoding.
     pub(crate) const fn recent_ops(&self) -> &RecentOps {
-        &self.recent
+        &self.recent_ops
     }
 
     /// Returns the list of superseded operations, so that the caller can move its page to another buffer.
     pub(crate) const fn recent_ops_mut(&mut self) -> &mut RecentOps {
-        &mut self.recent
+        &mut self.recent_ops
     }
 
     /// Returns the time, in unix milliseconds, up to which this key has dropped old operation ids. A
     /// retry of a write sent up to then may not be recognised. Zero if no id was dropped.
     #[must_use]
-    pub const fn forgotten_ms(&self) -> u64 {
-        self.recent.forgotten_ms
+    pub const fn dedup_horizon_ms(&self) -> u64 {
+        self.recent_ops.dedup_horizon_ms
     }
 
-    /// True if an operation that this key does not [know](Self::knows) may have been applied nevertheless.
+    /// True if an operation that this key does not [know](Self::find_op) may have been applied nevertheless.
     /// It was not sent before `sent_ms`.
     #[must_use]
-    pub fn may_have_forgotten(&self, op: OpId, sent_ms: u64) -> bool {
+    pub fn may_have_evicted_op(&self, op: OpId, sent_ms: u64) -> bool {
         let op = op.hash();
         self.rules()
-            .may_have_forgotten(self, DatedOp { at_ms: sent_ms, op })
+            .may_have_evicted_op(self, DatedOp { at_ms: sent_ms, op })
     }
 
     /// Looks up an operation that was applied to this key. Returns 32 bits of its request hash, or zero
     /// if only its id is known. Returns `None` if the operation is unknown.
     #[must_use]
-    pub fn knows(&self, op: OpId) -> Option<u32> {
-        self.rules().knows(self, op)
+    pub fn find_op(&self, op: OpId) -> Option<u32> {
+        self.rules().find_op(self, op)
     }
 
     /// Returns the context for a response that lists every version of this version set.
@@ -280,38 +280,38 @@ impl VersionSet {
     /// Returns the context for a reader who is shown the values that are live at `now_ms`.
     #[must_use]
     pub fn context_at(&self, now_ms: u64) -> Context {
-        let shown = self.shown_hash(now_ms);
+        let hash = self.visible_values_hash(now_ms);
         let context = self.context();
         Context {
-            shown: shown.unwrap_or(0),
-            fields: shown.map(|_| context.fields).unwrap_or_default(),
+            values_hash: hash.unwrap_or(0),
+            field_hashes: hash.map(|_| context.field_hashes).unwrap_or_default(),
             ..context
         }
     }
 
     /// Hashes the values that a reader is shown at `now_ms`. `None` if there are none.
-    fn shown_hash(&self, now_ms: u64) -> Option<u32> {
-        self.shown_values(now_ms)
-            .map(|(dot, sibling)| self.rules().shown_hash(dot, sibling))
+    fn visible_values_hash(&self, now_ms: u64) -> Option<u32> {
+        self.visible_values(now_ms)
+            .map(|(dot, sibling)| self.rules().value_hash(dot, sibling))
             .reduce(|a, b| a.wrapping_add(b).max(1))
     }
 
     /// True if `If-Match` passes at `now_ms`: nothing was written or has expired since `context` was read.
-    pub(super) fn matches(&self, context: &Context, now_ms: u64) -> bool {
-        let shown = self.shown_hash(now_ms).unwrap_or(0);
+    pub(super) fn passes_if_match(&self, context: &Context, now_ms: u64) -> bool {
+        let hash = self.visible_values_hash(now_ms).unwrap_or(0);
         let has_expired = |one: &Sibling| one.expires_at_ms.is_some() && !one.is_live_value(now_ms);
         // A renewal changes the hash too, but leaves earlier contexts valid.
         let may_be_renewed = !context.vector.dominates(&self.vector)
             && self
                 .live_values(now_ms)
                 .any(|(_, live)| live.renewed_at_ms > 0);
-        let shows_the_same = if self.siblings().any(|(_, one)| has_expired(one)) && !may_be_renewed
+        let is_same = if self.siblings().any(|(_, one)| has_expired(one)) && !may_be_renewed
         {
-            shown == context.shown
+            hash == context.values_hash
         } else {
-            (shown == 0) == (context.shown == 0)
+            (hash == 0) == (context.values_hash == 0)
         };
-        shows_the_same && self.rules().is_as_read(self, context)
+        is_same && self.rules().is_unchanged_since(self, context)
     }
 
     /// Returns a copy with every value replaced by one zero byte, for scans and digest reads. Empty values
@@ -336,7 +336,7 @@ impl VersionSet {
     /// # Errors
     ///
     /// If one dot names two different versions.
-    pub fn with_digest(&self, digest: &Self) -> Result<Option<Self>, EqualDotsDiffer> {
+    pub fn merged_with_digest(&self, digest: &Self) -> Result<Option<Self>, EqualDotsDiffer> {
         let mut other = digest.clone();
         if other.rules().computes_version() {
             other.merge(self)?;
@@ -349,7 +349,7 @@ impl VersionSet {
             if sibling.value.is_none() {
                 continue;
             }
-            match self.siblings.iter().find(|(held, _)| held == dot) {
+            match self.siblings.iter().find(|(own, _)| own == dot) {
                 // Our copy has no value because it has expired. The merge removes the value from
                 // the digest too.
                 Some((_, ours)) if ours.value.is_none() => {}
@@ -362,7 +362,7 @@ impl VersionSet {
         merged.merge(&other)?;
         // In last-write-wins mode, a version from the digest may win by its timestamp. So check that we
         // have the value of every version in the merged state.
-        let has = |dot: &Dot| self.siblings.iter().any(|(held, _)| held == dot);
+        let has = |dot: &Dot| self.siblings.iter().any(|(own, _)| own == dot);
         let whole = |(dot, sibling): &(Dot, Sibling)| sibling.value.is_none() || has(dot);
         Ok(merged.siblings.iter().all(whole).then_some(merged))
     }
@@ -374,8 +374,8 @@ impl VersionSet {
     }
 
     /// True if this state [includes](Self::includes) `other`, and has replaced none of its versions.
-    pub(crate) fn holds_all_of(&self, other: &Self) -> bool {
-        self.rules().holds_all_of(self, other)
+    pub(crate) fn has_all_versions_of(&self, other: &Self) -> bool {
+        self.rules().has_all_versions_of(self, other)
     }
 
     /// True if a replica that reports the version vector `merged` after merging this state has kept all
@@ -387,7 +387,7 @@ impl VersionSet {
     /// Returns the state that a client is shown at `now_ms`. A computed value changes when a part of it
     /// expires. Stored values stay, and [`live_values`](Self::live_values) hides them.
     #[must_use]
-    pub fn at(&self, now_ms: u64) -> Cow<'_, Self> {
+    pub fn visible_at(&self, now_ms: u64) -> Cow<'_, Self> {
         let mut state = Cow::Borrowed(self);
         if self.rules().computes_version() && self.expires_at_ms().is_some_and(|at| at <= now_ms) {
             state.to_mut().expire(now_ms);
@@ -397,45 +397,45 @@ impl VersionSet {
 
     /// The index of the version with this dot.
     pub(super) fn position(&self, dot: Dot) -> Option<usize> {
-        let found = self.siblings.binary_search_by_key(&dot, |(held, _)| *held);
+        let found = self.siblings.binary_search_by_key(&dot, |(own, _)| *own);
         found.ok()
     }
 
     /// Merges version vectors and operation ids, after `merge_versions` has decided which versions stay.
-    /// A merge ends with [`merge_forgotten_ops`](Self::merge_forgotten_ops).
+    /// A merge ends with [`merge_dedup_horizon`](Self::merge_dedup_horizon).
     pub(super) fn merge_causal(
         &mut self,
         other: &Self,
-        merge_versions: impl FnOnce(&mut Self, &Self, &mut Superseded) -> bool,
+        merge_versions: impl FnOnce(&mut Self, &Self, &mut SupersededOps) -> bool,
     ) -> Result<bool, EqualDotsDiffer> {
         if let Some(dot) = self.find_conflicting_dot(other) {
             return Err(EqualDotsDiffer { dot });
         }
         // Merge versions before version vectors and ids: whether a version stays depends on each side's
         // unmerged version vector and operation ids.
-        let mut gone = Superseded::new();
+        let mut gone = SupersededOps::new();
         let mut changed = merge_versions(self, other, &mut gone);
         changed |= self.vector.join(&other.vector);
-        changed |= self.recent.merge(&other.recent);
-        for known in gone {
+        changed |= self.recent_ops.merge(&other.recent_ops);
+        for entry in gone {
             // Remember the discarded version's operation as superseded, unless it still has a live
             // version. In that case only a duplicate was discarded.
-            if self.siblings().all(|(_, live)| live.op.hash() != known.op) {
-                changed |= self.recent.remember(known);
+            if self.siblings().all(|(_, live)| live.op.hash() != entry.op) {
+                changed |= self.recent_ops.insert(entry);
             }
         }
         Ok(changed)
     }
 
     /// Drops the operation ids beyond the limit. Returns true if `other` has forgotten later ones.
-    pub(super) fn merge_forgotten_ops(&mut self, other: &Self) -> bool {
-        let horizon_ms = self.forgotten_ms().max(other.forgotten_ms());
-        let changed = self.forgotten_ms() < horizon_ms;
-        self.recent.forgotten_ms = horizon_ms;
+    pub(super) fn merge_dedup_horizon(&mut self, other: &Self) -> bool {
+        let horizon_ms = self.dedup_horizon_ms().max(other.dedup_horizon_ms());
+        let changed = self.dedup_horizon_ms() < horizon_ms;
+        self.recent_ops.dedup_horizon_ms = horizon_ms;
         // A merge has no time, and dates may come from a wrong clock. So it only follows the coordinators.
-        let proven_ms = horizon_ms.saturating_add(WRITER_KEPT_MS + 1);
-        self.recent
-            .forget_oldest(self.last_write_ms().min(proven_ms));
+        let proven_ms = horizon_ms.saturating_add(WRITER_RETENTION_MS + 1);
+        self.recent_ops
+            .evict_oldest(self.last_write_ms().min(proven_ms));
         changed
     }
 
@@ -446,11 +446,11 @@ impl VersionSet {
     }
 
     /// Returns a copy whose version vector lacks the entries of retired actors, as listed by
-    /// [`closed_epochs`](Self::closed_epochs).
+    /// [`prunable_actors`](Self::prunable_actors).
     #[must_use]
-    pub fn compacted(&self) -> Self {
+    pub fn with_pruned_vector(&self) -> Self {
         Self {
-            vector: self.vector.without(&self.closed_epochs()),
+            vector: self.vector.without(&self.prunable_actors()),
             ..self.clone()
         }
     }
@@ -458,15 +458,15 @@ impl VersionSet {
     /// Returns the latest of all times in this state, in unix milliseconds: the write and expiry times
     /// of its versions, and the times of its recent operations.
     #[must_use]
-    pub fn touched_at_ms(&self) -> u64 {
+    pub fn modified_at_ms(&self) -> u64 {
         let written = self.siblings.iter().map(|(_, sibling)| {
             let expires = sibling.expires_at_ms.unwrap_or(0);
             sibling.written_at_ms.max(expires)
         });
-        let recent = self.recent().map(|known| known.at_ms);
+        let recent = self.superseded_ops().map(|entry| entry.at_ms);
         written
             .chain(recent)
-            .chain(self.rules().touched_at_ms())
+            .chain(self.rules().modified_at_ms())
             .max()
             .unwrap_or(0)
     }
@@ -491,7 +491,7 @@ impl VersionSet {
             }
         }
         if changed {
-            self.collapse();
+            self.dedup_retries();
         }
         changed
     }
@@ -514,26 +514,26 @@ impl VersionSet {
     /// recognise retries. A reused id that still has another live version is not remembered that way.
     /// `issued_ms` is the time of the write.
     pub(super) fn discard_seen_versions(&mut self, context: &Context, issued_ms: u64, now_ms: u64) {
-        self.recent.forget_expired(now_ms);
-        let at_ms = self.recent.replacement_time_ms(issued_ms, now_ms);
+        self.recent_ops.evict_expired(now_ms);
+        let at_ms = self.recent_ops.replacement_time_ms(issued_ms, now_ms);
         let seen = |(dot, sibling): &mut (Dot, Sibling)| {
-            context.vector.covers(*dot) || context.seen.contains(&sibling.op)
+            context.vector.covers(*dot) || context.seen_ops.contains(&sibling.op)
         };
         let replaced: SmallVec<[_; 1]> = self.siblings.extract_if(.., seen).collect();
         for (_, gone) in replaced {
             if !self.siblings.iter().any(|(_, live)| live.op == gone.op) {
-                self.recent.remember(superseded_op(&gone, at_ms));
+                self.recent_ops.insert(superseded_op(&gone, at_ms));
             }
         }
-        for op in &context.seen {
-            self.recent.remember(RecentOp {
+        for op in &context.seen_ops {
+            self.recent_ops.insert(RecentOp {
                 op: op.hash(),
                 request_hash: 0,
                 at_ms,
             });
         }
         self.vector.join(&context.vector);
-        self.recent.forget_oldest(now_ms);
+        self.recent_ops.evict_oldest(now_ms);
     }
 
     /// Returns when the newest version was written or renewed, in unix milliseconds.

@@ -75,7 +75,7 @@ impl VersionVector {
     /// Returns the epoch and counter of the newest actor of node `uuid` in this version vector; (0, 0) if
     /// it has none. An actor is a node UUID plus an epoch.
     #[must_use]
-    pub fn highest(&self, uuid: NodeUuid) -> (u64, u64) {
+    pub fn newest_entry_of(&self, uuid: NodeUuid) -> (u64, u64) {
         let end = self
             .entries
             .partition_point(|(actor, _)| actor.uuid <= uuid);
@@ -162,6 +162,6 @@ impl VersionVector {
 
     /// Binary search for the actor's entry: `Ok` with its index, or `Err` with the place to insert it.
     pub(crate) fn position(&self, actor: Actor) -> Result<usize, usize> {
-        self.entries.binary_search_by(|(held, _)| held.cmp(&actor))
+        self.entries.binary_search_by(|(own, _)| own.cmp(&actor))
     }
 }

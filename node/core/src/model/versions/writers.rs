@@ -11,7 +11,7 @@
 use super::dot::OpHash;
 
 /// A writer's last operation stays until it is this many milliseconds older than the key's whole list.
-pub const WRITER_KEPT_MS: u64 = 30_000;
+pub const WRITER_RETENTION_MS: u64 = 30_000;
 
 /// A writer table has at most this many entries. Beyond that, the oldest go early.
 pub const WRITERS_MAX: usize = 4_096;
@@ -34,44 +34,44 @@ impl DatedOp {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retention {
     /// It is in the writer table.
-    Kept,
+    InTable,
     /// It is dropped, and a later operation of its writer stands for it.
     Replaced,
     /// It is dropped, and its date must raise the horizon.
-    Forgotten,
+    Evicted,
 }
 
 /// Decides on each of the `unlisted` operations: those of the table, and those that leave the list.
 ///
 /// `listed_since_ms` is the oldest date in the list. Ages count from there, so all replicas decide alike,
-/// and no single date can empty the table. At most `room` operations are kept.
+/// and no single date can empty the table. At most `capacity` operations are kept.
 pub(super) fn decide_retention(
     unlisted: &[DatedOp],
     listed_since_ms: u64,
-    room: usize,
+    capacity: usize,
 ) -> Vec<Retention> {
-    let mut decisions = vec![Retention::Forgotten; unlisted.len()];
+    let mut decisions = vec![Retention::Evicted; unlisted.len()];
     let mut order: Vec<usize> = (0..unlisted.len()).collect();
     order.sort_by_key(|at| unlisted[*at].op);
     let mut last: Option<DatedOp> = None;
     let mut young = Vec::new();
     for at in order.into_iter().rev() {
-        let known = unlisted[at];
-        if last.is_some_and(|last| last.subsumes(known)) {
+        let entry = unlisted[at];
+        if last.is_some_and(|last| last.subsumes(entry)) {
             decisions[at] = Retention::Replaced;
             continue;
         }
-        last = Some(known);
-        if listed_since_ms <= known.at_ms.saturating_add(WRITER_KEPT_MS) {
+        last = Some(entry);
+        if listed_since_ms <= entry.at_ms.saturating_add(WRITER_RETENTION_MS) {
             young.push(at);
         }
     }
-    let excess = young.len().saturating_sub(room);
+    let excess = young.len().saturating_sub(capacity);
     if excess > 0 {
         young.select_nth_unstable_by_key(excess - 1, |at| unlisted[*at]);
     }
     for at in &young[excess..] {
-        decisions[*at] = Retention::Kept;
+        decisions[*at] = Retention::InTable;
     }
     decisions
 }
@@ -86,11 +86,11 @@ pub(super) fn build_writer_table<T>(
     let ops: Vec<_> = unlisted.iter().map(&dated).collect();
     let decisions = decide_retention(&ops, listed_since_ms, WRITERS_MAX);
     let mut table = Vec::new();
-    for (known, decision) in unlisted.into_iter().zip(decisions) {
+    for (entry, decision) in unlisted.into_iter().zip(decisions) {
         match decision {
-            Retention::Kept => table.push(known),
+            Retention::InTable => table.push(entry),
             Retention::Replaced => {}
-            Retention::Forgotten => *horizon_ms = dated(&known).at_ms.max(*horizon_ms),
+            Retention::Evicted => *horizon_ms = dated(&entry).at_ms.max(*horizon_ms),
         }
     }
     table
@@ -101,21 +101,21 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::model::versions::tests::sample::numbered;
+    use crate::model::versions::tests::sample::numbered_op;
 
     fn dated(writer: u64, number: u16, at_ms: u64) -> DatedOp {
-        let op = numbered(writer, number).hash();
+        let op = numbered_op(writer, number).hash();
         DatedOp { at_ms, op }
     }
 
     #[test]
     fn the_last_write_of_each_writer_stays_for_thirty_seconds() {
-        use Retention::{Forgotten, Kept, Replaced};
+        use Retention::{Evicted, InTable, Replaced};
         let unlisted = [dated(1, 7, 10), dated(2, 9, 11), dated(1, 8, 12)];
-        let after = |ms, room| decide_retention(&unlisted, WRITER_KEPT_MS + ms, room);
-        assert_eq!(after(11, 2), [Replaced, Kept, Kept]);
-        assert_eq!(after(12, 2), [Replaced, Forgotten, Kept]);
-        assert_eq!(after(11, 1), [Replaced, Forgotten, Kept]);
+        let after = |ms, capacity| decide_retention(&unlisted, WRITER_RETENTION_MS + ms, capacity);
+        assert_eq!(after(11, 2), [Replaced, InTable, InTable]);
+        assert_eq!(after(12, 2), [Replaced, Evicted, InTable]);
+        assert_eq!(after(11, 1), [Replaced, Evicted, InTable]);
     }
 
     proptest! {
@@ -127,11 +127,11 @@ mod tests {
             let mut horizon_ms = 0;
             for (writer, number, at_ms, listed_since_ms) in steps.iter().copied() {
                 table.push(dated(writer, number, at_ms));
-                table = build_writer_table(table, |known| *known, listed_since_ms, &mut horizon_ms);
+                table = build_writer_table(table, |entry| *entry, listed_since_ms, &mut horizon_ms);
             }
             for (writer, number, at_ms, _) in steps {
                 let retry = dated(writer, number, at_ms);
-                let shows = |known: &DatedOp| known.op == retry.op || known.subsumes(retry);
+                let shows = |entry: &DatedOp| entry.op == retry.op || entry.subsumes(retry);
                 prop_assert!(at_ms <= horizon_ms || table.iter().any(shows));
             }
         }

@@ -9,7 +9,7 @@ use quorate_ring::NodeId;
 use crate::{
     cluster::hybrid_clock::META_BOUND_KEY,
     effect::{api::Output, event::Event, outbox::Continuation},
-    message::{Class, RpcId},
+    message::{TrafficClass, RpcId},
     runtime::context::Cx,
     storage::{Command, Table},
 };
@@ -19,7 +19,7 @@ impl Cx<'_> {
     pub(crate) fn send_wall_clock(&mut self, to: NodeId, id: RpcId) {
         let wall_ms = self.now.wall_ms;
         let answer = self.cluster.heartbeats.answer(id, wall_ms);
-        self.out.send(to, Class::Gossip, answer);
+        self.out.send(to, TrafficClass::Gossip, answer);
     }
 
     /// Records the wall clock in a peer's heartbeat answer, unless the answer was delayed.
@@ -44,9 +44,9 @@ impl Cx<'_> {
         let members = self.cluster.ring.members().iter().map(|member| member.id);
         let others = members.filter(|node| *node != self.cluster.me);
         self.clock.set_ring_members(others.clone().collect());
-        let is_alone_enough = self.cluster.is_majority_of_site(|_| true);
+        let is_site_autonomous = self.cluster.is_majority_of_site(|_| true);
         let in_site =
-            others.filter(|node| is_alone_enough && !self.cluster.is_in_remote_site(*node));
+            others.filter(|node| is_site_autonomous && !self.cluster.is_in_remote_site(*node));
         self.clock.set_site_members(in_site.collect());
     }
 

@@ -4,28 +4,28 @@ use super::*;
 use crate::{
     message::{
         Message,
-        maintenance::{Discard, MaintenanceMessage},
+        maintenance::{DiscardQuarantined, MaintenanceMessage},
     },
-    node::fixture::{node, sent, shared},
-    runtime::context::Shared,
+    node::fixture::{node, sent_messages, shared},
+    runtime::context::SharedState,
 };
 
 const OPERATION: OpHandle = OpHandle(5);
-const CALL: Discard = Discard { keys: Vec::new() };
+const CALL: DiscardQuarantined = DiscardQuarantined { keys: Vec::new() };
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Returns a round in which nodes 2 and 3 are pending.
-fn asking() -> (Shared, Gather<Discard>) {
+fn pending_round() -> (SharedState, Gather<DiscardQuarantined>) {
     let mut shared = shared(4);
     let mut gather = Gather::new(OPERATION);
-    gather.ask_all(&mut shared.cx(), [node(2), node(3)], &CALL);
-    gather.set_timer(&shared.cx(), Resend::new(PAUSE));
+    gather.call_all(&mut shared.cx(), [node(2), node(3)], &CALL);
+    gather.set_timer(&shared.cx(), ResendTimer::new(PAUSE));
     assert_eq!(recipients(&mut shared), [node(2), node(3)]);
     (shared, gather)
 }
 
-fn recipients(shared: &mut Shared) -> Vec<NodeId> {
-    sent(&mut shared.out)
+fn recipients(shared: &mut SharedState) -> Vec<NodeId> {
+    sent_messages(&mut shared.out)
         .into_iter()
         .map(|(to, _)| to)
         .collect()
@@ -42,7 +42,7 @@ fn reply(from: usize, id: RpcId, count: u64) -> Reply {
 
 #[test]
 fn only_the_first_reply_of_a_node_that_was_asked_counts() {
-    let (mut shared, mut gather) = asking();
+    let (mut shared, mut gather) = pending_round();
     for (from, count) in [(2, 7), (2, 8), (4, 9)] {
         gather.record_reply(&mut shared.cx(), reply(from, gather.id, count));
     }
@@ -52,7 +52,7 @@ fn only_the_first_reply_of_a_node_that_was_asked_counts() {
 
 #[test]
 fn a_reply_of_another_type_does_not_count() {
-    let (mut shared, gather) = asking();
+    let (mut shared, gather) = pending_round();
     let mut other = reply(2, gather.id, 0);
     other.body = ReplyBody::Message(Message::Status { id: gather.id });
     assert_eq!(gather.accept(&mut shared.cx(), other), None);
@@ -60,14 +60,14 @@ fn a_reply_of_another_type_does_not_count() {
 
 #[test]
 fn a_late_reply_counts_in_none_of_a_thousand_later_rounds() {
-    let (mut shared, mut gather) = asking();
+    let (mut shared, mut gather) = pending_round();
     let cx = &mut shared.cx();
     let first = gather.id;
-    let secondary = Gather::<Discard>::secondary(OPERATION).id;
+    let secondary = Gather::<DiscardQuarantined>::secondary(OPERATION).id;
     assert_eq!(OpHandle::of(secondary), OPERATION);
     for _ in 0..1_000 {
         gather.restart();
-        gather.ask(cx, node(2), CALL);
+        gather.call(cx, node(2), CALL);
         gather.record_reply(cx, reply(2, first, 1));
         gather.record_reply(cx, reply(2, secondary, 2));
         gather.record_reply(cx, reply(2, gather.id, 3));
@@ -78,7 +78,7 @@ fn a_late_reply_counts_in_none_of_a_thousand_later_rounds() {
 
 #[test]
 fn a_node_is_asked_again_with_backoff_until_its_answer_is_recorded() {
-    let (mut shared, mut gather) = asking();
+    let (mut shared, mut gather) = pending_round();
     gather.record_reply(&mut shared.cx(), reply(2, gather.id, 0));
     assert!(
         gather
@@ -96,11 +96,11 @@ fn a_node_is_asked_again_with_backoff_until_its_answer_is_recorded() {
 
 #[test]
 fn a_stale_request_is_repeated_at_once_if_it_is_still_pending() {
-    let (mut shared, mut gather) = asking();
+    let (mut shared, mut gather) = pending_round();
     gather.record(node(2), 0);
     for from in 2..=4 {
         let mut refusal = reply(from, gather.id, 0);
-        refusal.body = ReplyBody::Stale;
+        refusal.body = ReplyBody::StaleEpoch;
         gather.record_reply(&mut shared.cx(), refusal);
     }
     assert_eq!(recipients(&mut shared), [node(3)]);
@@ -109,12 +109,12 @@ fn a_stale_request_is_repeated_at_once_if_it_is_still_pending() {
 
 #[test]
 fn a_restart_cancels_the_requests_and_the_timer() {
-    let (mut shared, mut gather) = asking();
+    let (mut shared, mut gather) = pending_round();
     let now = shared.cluster.now.mono;
     let deadline = now + 5 * PAUSE;
-    assert_eq!(gather.wait(deadline), Flow::Until(now + PAUSE));
+    assert_eq!(gather.wait(deadline), Flow::WaitUntil(now + PAUSE));
     gather.restart();
     gather.resend(&mut shared.cx());
     assert_eq!(recipients(&mut shared), []);
-    assert_eq!(gather.wait(deadline), Flow::Until(deadline));
+    assert_eq!(gather.wait(deadline), Flow::WaitUntil(deadline));
 }

@@ -13,55 +13,55 @@ use std::{collections::VecDeque, time::Duration};
 /// Latencies are counted in this many buckets: eight for each power of two, from 64 us.
 const BUCKETS: usize = 160;
 const BUCKET_FIRST_US: u64 = 64;
-const PER_OCTAVE: usize = 8;
+const BUCKETS_PER_OCTAVE: usize = 8;
 /// A request that takes fewer microseconds than this never counts as slow.
-const SLOW_LEAST_US: u64 = 500;
+const SLOW_THRESHOLD_MIN_US: u64 = 500;
 /// While the usual latency is unknown, a request is slow above this many microseconds plus network time.
-const SLOW_UNKNOWN_US: u64 = 25_000;
+const SLOW_THRESHOLD_INITIAL_US: u64 = 25_000;
 /// Minimum number of requests for one measurement of the 99th percentile latency. Requests of
 /// several time windows are pooled until there are this many.
-const USUAL_REQUESTS: u32 = 12;
-/// Number of latency measurements kept. The `USUAL_DECIDE`th lowest of them is the usual latency.
-const USUAL_WINDOWS: usize = 8;
-const USUAL_DECIDE: usize = 6;
-/// The usual latency rises by at most one part in `USUAL_RISE` with each measurement.
-const USUAL_RISE: u64 = 20;
+const BASELINE_REQUESTS_MIN: u32 = 12;
+/// Number of latency measurements kept. The `BASELINE_RANK`th lowest of them is the usual latency.
+const BASELINE_SAMPLES: usize = 8;
+const BASELINE_RANK: usize = 6;
+/// The usual latency rises by at most one part in `BASELINE_RISE_DIVISOR` with each measurement.
+const BASELINE_RISE_DIVISOR: u64 = 20;
 /// Counts of recent requests decay over about this many measurement windows.
-const MEMORY: u64 = 64;
+const DECAY_WINDOWS: u64 = 64;
 /// One request in this many may be slow without counting as a sign of overload.
-const MAY_BE_SLOW: u64 = 100;
-/// Number of slow requests tolerated beyond `MAY_BE_SLOW`, so that one or two outliers do not count as
+const REQUESTS_PER_SLOW: u64 = 100;
+/// Number of slow requests tolerated beyond `REQUESTS_PER_SLOW`, so that one or two outliers do not count as
 /// overload under light traffic.
-const SPARE: u64 = 2;
+const OUTLIERS_TOLERATED: u64 = 2;
 
 /// A histogram of latencies.
 #[derive(Clone, Debug)]
-struct Counts {
+struct Histogram {
     buckets: [u32; BUCKETS],
-    all: u32,
+    total: u32,
 }
 
-impl Counts {
-    const NONE: Self = Self {
+impl Histogram {
+    const EMPTY: Self = Self {
         buckets: [0; BUCKETS],
-        all: 0,
+        total: 0,
     };
 
     fn add(&mut self, us: u64) {
         self.buckets[histogram_bucket(us)] += 1;
-        self.all += 1;
+        self.total += 1;
     }
 
     fn add_all(&mut self, others: &Self) {
         for (ours, count) in self.buckets.iter_mut().zip(&others.buckets) {
             *ours += count;
         }
-        self.all += others.all;
+        self.total += others.total;
     }
 
     /// The 99th percentile, in microseconds.
     fn p99_us(&self) -> u64 {
-        let beyond = self.all / 100;
+        let beyond = self.total / 100;
         let mut above = 0;
         for (at, count) in self.buckets.iter().enumerate().rev() {
             above += count;
@@ -82,31 +82,31 @@ impl Counts {
 /// The latency of one kind of request.
 #[derive(Debug)]
 pub(super) struct RequestLatency {
-    window: Counts,
+    window: Histogram,
     /// Latencies observed while all background jobs paused, collected until there are enough for a
     /// measurement.
-    paused: Counts,
+    while_paused: Histogram,
     /// The latest measurements: 99th percentiles in microseconds, the newest last.
     percentiles: VecDeque<u64>,
-    usual_us: Option<u64>,
-    /// Exponentially decaying counts of all recent requests (`seen`) and of the slow ones (`slow`),
-    /// both multiplied by [`MEMORY`].
-    seen: u64,
-    slow: u64,
+    baseline_us: Option<u64>,
+    /// Exponentially decaying counts of all recent requests (`recent_total`) and of the slow ones (`recent_slow`),
+    /// both multiplied by [`DECAY_WINDOWS`].
+    recent_total: u64,
+    recent_slow: u64,
     /// True if too many requests of the last window were slow.
-    disturbed: bool,
+    last_window_slow: bool,
 }
 
 impl RequestLatency {
     pub(super) const fn new() -> Self {
         Self {
-            window: Counts::NONE,
-            paused: Counts::NONE,
+            window: Histogram::EMPTY,
+            while_paused: Histogram::EMPTY,
             percentiles: VecDeque::new(),
-            usual_us: None,
-            seen: 0,
-            slow: 0,
-            disturbed: false,
+            baseline_us: None,
+            recent_total: 0,
+            recent_slow: 0,
+            last_window_slow: false,
         }
     }
 
@@ -116,60 +116,60 @@ impl RequestLatency {
     }
 
     /// Ends a measurement window, and returns true if it had requests. `paused` is true if all
-    /// background jobs paused during it; only then is the usual latency updated. `travel` is the
+    /// background jobs paused during it; only then is the usual latency updated. `network_time` is the
     /// longest time that a request may spend on the network.
-    pub(super) fn close_window(&mut self, paused: bool, travel: Duration) -> bool {
-        let travel_us = u64::try_from(travel.as_micros()).unwrap_or(u64::MAX);
+    pub(super) fn close_window(&mut self, paused: bool, network_time: Duration) -> bool {
+        let network_us = u64::try_from(network_time.as_micros()).unwrap_or(u64::MAX);
         let slow = u64::from(
             self.window
-                .count_at_least(self.slow_threshold_us(travel_us)),
+                .count_at_least(self.slow_threshold_us(network_us)),
         );
-        let count = u64::from(self.window.all);
-        self.seen = self.seen * (MEMORY - 1) / MEMORY + count * MEMORY;
-        self.slow = self.slow * (MEMORY - 1) / MEMORY + slow * MEMORY;
-        self.disturbed = count < slow * MAY_BE_SLOW;
+        let count = u64::from(self.window.total);
+        self.recent_total = self.recent_total * (DECAY_WINDOWS - 1) / DECAY_WINDOWS + count * DECAY_WINDOWS;
+        self.recent_slow = self.recent_slow * (DECAY_WINDOWS - 1) / DECAY_WINDOWS + slow * DECAY_WINDOWS;
+        self.last_window_slow = count < slow * REQUESTS_PER_SLOW;
         if paused && count > 0 {
-            self.paused.add_all(&self.window);
-            if self.paused.all >= USUAL_REQUESTS {
+            self.while_paused.add_all(&self.window);
+            if self.while_paused.total >= BASELINE_REQUESTS_MIN {
                 self.update_baseline();
             }
         }
-        self.window = Counts::NONE;
+        self.window = Histogram::EMPTY;
         count > 0
     }
 
     fn update_baseline(&mut self) {
-        let paused = std::mem::replace(&mut self.paused, Counts::NONE);
+        let paused = std::mem::replace(&mut self.while_paused, Histogram::EMPTY);
         self.percentiles.push_back(paused.p99_us());
-        if self.percentiles.len() > USUAL_WINDOWS {
+        if self.percentiles.len() > BASELINE_SAMPLES {
             self.percentiles.pop_front();
         }
         let mut sorted: Vec<u64> = self.percentiles.iter().copied().collect();
         sorted.sort_unstable();
-        let Some(&now) = sorted.get(USUAL_DECIDE - 1) else {
+        let Some(&now) = sorted.get(BASELINE_RANK - 1) else {
             return;
         };
-        let before = self.usual_us.unwrap_or(now);
-        self.usual_us = Some(now.min(before + before.div_ceil(USUAL_RISE)));
+        let before = self.baseline_us.unwrap_or(now);
+        self.baseline_us = Some(now.min(before + before.div_ceil(BASELINE_RISE_DIVISOR)));
     }
 
     /// True if too many recent requests were slow.
     pub(super) const fn is_slow(&self) -> bool {
-        self.slow > self.seen / MAY_BE_SLOW + SPARE * MEMORY
+        self.recent_slow > self.recent_total / REQUESTS_PER_SLOW + OUTLIERS_TOLERATED * DECAY_WINDOWS
     }
 
     /// True if too many requests were slow, both recently and in the last measurement window.
     pub(super) const fn is_still_slow(&self) -> bool {
-        self.is_slow() && self.disturbed
+        self.is_slow() && self.last_window_slow
     }
 
     /// Returns the latency above which a request counts as slow, in microseconds.
-    fn slow_threshold_us(&self, travel_us: u64) -> u64 {
-        let unknown = SLOW_UNKNOWN_US.saturating_add(travel_us);
+    fn slow_threshold_us(&self, network_us: u64) -> u64 {
+        let unknown = SLOW_THRESHOLD_INITIAL_US.saturating_add(network_us);
         // The usual latency may stem from requests to nearby nodes only, so allow at least the
         // network time to the farthest node.
-        self.usual_us.map_or(unknown, |usual| {
-            SLOW_LEAST_US.max(usual.max(travel_us).saturating_mul(3) / 2)
+        self.baseline_us.map_or(unknown, |baseline| {
+            SLOW_THRESHOLD_MIN_US.max(baseline.max(network_us).saturating_mul(3) / 2)
         })
     }
 }
@@ -179,8 +179,8 @@ fn histogram_bucket(us: u64) -> usize {
     let Some(octave) = (us / BUCKET_FIRST_US).checked_ilog2() else {
         return 0;
     };
-    let part = (us >> octave) / (BUCKET_FIRST_US / PER_OCTAVE as u64) - PER_OCTAVE as u64;
-    let bucket = PER_OCTAVE as u64 * u64::from(octave) + part + 1;
+    let part = (us >> octave) / (BUCKET_FIRST_US / BUCKETS_PER_OCTAVE as u64) - BUCKETS_PER_OCTAVE as u64;
+    let bucket = BUCKETS_PER_OCTAVE as u64 * u64::from(octave) + part + 1;
     usize::try_from(bucket).map_or(BUCKETS - 1, |bucket| bucket.min(BUCKETS - 1))
 }
 
@@ -189,9 +189,9 @@ fn bucket_start_us(bucket: usize) -> u64 {
     let Some(before) = bucket.checked_sub(1) else {
         return 0;
     };
-    let octave = before / PER_OCTAVE;
-    let part = before % PER_OCTAVE;
-    (BUCKET_FIRST_US / PER_OCTAVE as u64 * (PER_OCTAVE + part) as u64) << octave
+    let octave = before / BUCKETS_PER_OCTAVE;
+    let part = before % BUCKETS_PER_OCTAVE;
+    (BUCKET_FIRST_US / BUCKETS_PER_OCTAVE as u64 * (BUCKETS_PER_OCTAVE + part) as u64) << octave
 }
 
 #[cfg(test)]
@@ -202,9 +202,9 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Simulates `windows` measurement windows of 100 requests each; `slow` of them take 50 ms, the
+    /// Simulates `run_windows` measurement windows of 100 requests each; `slow` of them take 50 ms, the
     /// others 4 ms.
-    fn windows(latency: &mut RequestLatency, windows: u32, slow: u32, paused: bool) {
+    fn run_windows(latency: &mut RequestLatency, windows: u32, slow: u32, paused: bool) {
         for _ in 0..windows {
             for request in 0..100 {
                 latency.observe(if request < slow { ms(50) } else { ms(4) });
@@ -228,27 +228,27 @@ mod tests {
     #[test]
     fn slow_is_half_as_long_again_as_usual() {
         let mut latency = RequestLatency::new();
-        assert_eq!(latency.slow_threshold_us(0), SLOW_UNKNOWN_US);
-        windows(&mut latency, 10, 0, true);
+        assert_eq!(latency.slow_threshold_us(0), SLOW_THRESHOLD_INITIAL_US);
+        run_windows(&mut latency, 10, 0, true);
         let limit = latency.slow_threshold_us(0);
         assert!((5_300..6_700).contains(&limit), "{limit}");
         // Latencies observed while background jobs work never change the usual latency.
-        windows(&mut latency, 1_000, 50, false);
+        run_windows(&mut latency, 1_000, 50, false);
         assert_eq!(latency.slow_threshold_us(0), limit);
     }
 
     #[test]
     fn one_in_a_hundred_is_too_many_and_fewer_are_not() {
         let mut latency = RequestLatency::new();
-        windows(&mut latency, 100, 0, true);
+        run_windows(&mut latency, 100, 0, true);
         for _ in 0..20 {
-            windows(&mut latency, 1, 1, false);
-            windows(&mut latency, 1, 0, false);
+            run_windows(&mut latency, 1, 1, false);
+            run_windows(&mut latency, 1, 0, false);
         }
         assert!(!latency.is_slow());
-        windows(&mut latency, 100, 2, false);
+        run_windows(&mut latency, 100, 2, false);
         assert!(latency.is_slow());
-        windows(&mut latency, 100, 0, false);
+        run_windows(&mut latency, 100, 0, false);
         assert!(!latency.is_slow());
     }
 
@@ -264,15 +264,15 @@ mod tests {
     #[test]
     fn what_is_usual_changes_little_at_a_time() {
         let mut latency = RequestLatency::new();
-        windows(&mut latency, 1_000, 0, true);
+        run_windows(&mut latency, 1_000, 0, true);
         let before = latency.slow_threshold_us(0);
-        windows(&mut latency, 2, 100, true);
+        run_windows(&mut latency, 2, 100, true);
         assert_eq!(latency.slow_threshold_us(0), before);
-        windows(&mut latency, 10, 100, true);
+        run_windows(&mut latency, 10, 100, true);
         assert!(latency.is_slow() && latency.slow_threshold_us(0) < 2 * before);
-        windows(&mut latency, 300, 100, true);
+        run_windows(&mut latency, 300, 100, true);
         assert!(!latency.is_slow());
-        windows(&mut latency, 8, 0, true);
+        run_windows(&mut latency, 8, 0, true);
         assert_eq!(latency.slow_threshold_us(0), before);
     }
 }

@@ -3,44 +3,44 @@
 use super::*;
 use crate::{
     node::fixture::{Fixture, shared},
-    runtime::context::Shared,
+    runtime::context::SharedState,
 };
 
 const MS: Duration = Duration::from_millis(1);
 
 /// A test operation that counts its inputs, and always asks for the same timeout instant.
 #[derive(Debug)]
-struct Counter {
+struct CountingOp {
     wake: Instant,
     request: RequestId,
-    slots: Slots,
+    slots: GcSlots,
     inputs: u32,
 }
 
-impl Operation for Counter {
+impl Operation for CountingOp {
     fn step(&mut self, _: &mut Cx<'_>, _: Input) -> Flow {
         self.inputs += 1;
         self.wait()
     }
 
     fn wait(&self) -> Flow {
-        Flow::Until(self.wake)
+        Flow::WaitUntil(self.wake)
     }
 
-    fn tags(&self) -> Tags {
-        Tags {
+    fn tags(&self) -> OpTags {
+        OpTags {
             request: Some(self.request),
-            slots: self.slots,
+            gc_slots: self.slots,
             is_forwarded: true,
             is_waiter: true,
-            ..Tags::default()
+            ..OpTags::default()
         }
     }
 }
 
 /// Returns an operation that times out after 10 ms.
-fn counter(request: u64, slots: Slots) -> Counter {
-    Counter {
+fn counter(request: u64, slots: GcSlots) -> CountingOp {
+    CountingOp {
         wake: Instant::START + 10 * MS,
         request: RequestId(request),
         slots,
@@ -48,34 +48,34 @@ fn counter(request: u64, slots: Slots) -> Counter {
     }
 }
 
-const KEY: OpHandle = OpHandle(5);
+const HANDLE: OpHandle = OpHandle(5);
 
-fn running() -> (Shared, Operations) {
+fn one_operation() -> (SharedState, Operations) {
     let mut operations = Operations::default();
-    operations.register(KEY, counter(0, Slots::None));
+    operations.register(HANDLE, counter(0, GcSlots::None));
     (shared(3), operations)
 }
 
-fn at(shared: &mut Shared, operations: &mut Operations, time: Duration) -> u32 {
+fn inputs_at(shared: &mut SharedState, operations: &mut Operations, time: Duration) -> u32 {
     shared.cluster.now.mono = Instant::START + time;
     operations.wake_due(&mut shared.cx());
-    operations.get::<Counter>(KEY).expect("it runs").inputs
+    operations.get::<CountingOp>(HANDLE).expect("it runs").inputs
 }
 
 #[test]
 fn an_operation_is_woken_when_it_wants_and_not_before() {
-    let (mut shared, mut operations) = running();
+    let (mut shared, mut operations) = one_operation();
     assert_eq!(operations.next_timeout(), Some(Instant::START + 10 * MS));
-    assert_eq!(at(&mut shared, &mut operations, 9 * MS), 0);
-    assert_eq!(at(&mut shared, &mut operations, 10 * MS), 1);
+    assert_eq!(inputs_at(&mut shared, &mut operations, 9 * MS), 0);
+    assert_eq!(inputs_at(&mut shared, &mut operations, 10 * MS), 1);
 }
 
 #[test]
 fn an_operation_that_wants_to_be_woken_in_the_past_does_not_spin() {
-    let (mut shared, mut operations) = running();
-    assert_eq!(at(&mut shared, &mut operations, 20 * MS), 1);
+    let (mut shared, mut operations) = one_operation();
+    assert_eq!(inputs_at(&mut shared, &mut operations, 20 * MS), 1);
     assert_eq!(operations.next_timeout(), Some(Instant::START + 21 * MS));
-    assert_eq!(at(&mut shared, &mut operations, 20 * MS), 1);
+    assert_eq!(inputs_at(&mut shared, &mut operations, 20 * MS), 1);
 }
 
 #[test]
@@ -83,13 +83,13 @@ fn a_refresh_and_a_cancellation_reach_only_the_operations_that_they_concern() {
     let mut shared = shared(3);
     let cx = &mut shared.cx();
     let mut operations = Operations::default();
-    for (number, slots) in (0..).zip([Slots::None, Slots::One(1), Slots::One(2), Slots::All]) {
+    for (number, slots) in (0..).zip([GcSlots::None, GcSlots::One(1), GcSlots::One(2), GcSlots::All]) {
         cx.spawn(OpHandle(number), counter(number, slots));
     }
     operations.on_gc_epoch_raised(cx, 2);
     operations.cancel(cx, &[RequestId(3)].into());
     let inputs =
-        [0, 1, 2, 3].map(|number| operations.get::<Counter>(OpHandle(number)).unwrap().inputs);
+        [0, 1, 2, 3].map(|number| operations.get::<CountingOp>(OpHandle(number)).unwrap().inputs);
     assert_eq!(inputs, [0, 0, 1, 2]);
 }
 
@@ -97,39 +97,39 @@ fn a_refresh_and_a_cancellation_reach_only_the_operations_that_they_concern() {
 fn a_configuration_and_timeouts_reach_many_waiters_in_slices() {
     let mut shared = shared(3);
     let mut operations = Operations::default();
-    let count = 3 * SLICE as u64;
+    let count = 3 * WAKE_BATCH_MAX as u64;
     for number in 0..count {
-        operations.register(OpHandle(number), counter(number, Slots::None));
+        operations.register(OpHandle(number), counter(number, GcSlots::None));
     }
     let inputs = |operations: &mut Operations| -> usize {
         (0..count)
-            .map(|number| operations.get::<Counter>(OpHandle(number)).unwrap().inputs as usize)
+            .map(|number| operations.get::<CountingOp>(OpHandle(number)).unwrap().inputs as usize)
             .sum()
     };
     operations.on_config_changed(&mut shared.cx());
-    assert_eq!(inputs(&mut operations), SLICE);
+    assert_eq!(inputs(&mut operations), WAKE_BATCH_MAX);
     operations.cancel(&mut shared.cx(), &[RequestId(count - 1)].into());
     assert_eq!(
         inputs(&mut operations),
-        SLICE + 2,
+        WAKE_BATCH_MAX + 2,
         "the configuration comes before any other input"
     );
     for (ms, slices, more) in [(1, 2, 2), (2, 3, 1), (10, 4, 1), (11, 5, 1)] {
         assert_eq!(operations.next_timeout(), Some(Instant::START + ms * MS));
-        at(&mut shared, &mut operations, ms * MS);
-        assert_eq!(inputs(&mut operations), slices * SLICE + more);
+        inputs_at(&mut shared, &mut operations, ms * MS);
+        assert_eq!(inputs(&mut operations), slices * WAKE_BATCH_MAX + more);
     }
 }
 
 #[test]
 fn an_operation_that_is_over_is_in_no_index() {
-    let (_, mut operations) = running();
-    assert_eq!(operations.handles_of_type::<Counter>(), [KEY].into());
+    let (_, mut operations) = one_operation();
+    assert_eq!(operations.handles_of_type::<CountingOp>(), [HANDLE].into());
     assert_eq!(operations.forwarded_count(), 1);
-    operations.reschedule_or_remove(KEY, Flow::Over);
-    assert!(!operations.contains(KEY));
+    operations.reschedule_or_remove(HANDLE, Flow::Finished);
+    assert!(!operations.contains(HANDLE));
     assert_eq!(operations.next_timeout(), None);
-    assert!(operations.handles_of_type::<Counter>().is_empty());
+    assert!(operations.handles_of_type::<CountingOp>().is_empty());
     assert!(operations.by_request.is_empty());
     assert_eq!(operations.forwarded_count(), 0);
 }
@@ -141,10 +141,10 @@ fn a_cancelled_write_that_exists_already_goes_on_to_its_replicas() {
     let put = fixture.put(&key, |write| write.w = Some(3));
     fixture.cancel(put);
     assert!(fixture.reply(put).is_none(), "it may be on a disk already");
-    for (to, id) in fixture.copies() {
-        fixture.durable(to, id);
+    for (to, id) in fixture.take_replicates() {
+        fixture.ack_durable(to, id);
     }
-    assert_eq!(fixture.written(put).durable_on.len(), 3);
+    assert_eq!(fixture.expect_written(put).durable_on.len(), 3);
 }
 
 #[test]
@@ -153,9 +153,9 @@ fn a_cancelled_write_that_has_not_begun_is_certainly_not_applied() {
     let key = fixture.key(true);
     let put = fixture.put(&key, |write| write.retry = true);
     fixture.cancel(put);
-    assert_eq!(fixture.code(put), "unavailable");
-    fixture.pass(6_000);
-    assert!(fixture.copies().is_empty());
+    assert_eq!(fixture.error_code(put), "unavailable");
+    fixture.advance_ms(6_000);
+    assert!(fixture.take_replicates().is_empty());
     assert!(fixture.stored(&key).is_none());
 }
 
@@ -164,8 +164,8 @@ fn a_request_whose_answer_is_lost_ends_at_its_deadline() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let get = fixture.get(&key, 3);
-    fixture.pass(4_900);
+    fixture.advance_ms(4_900);
     assert!(fixture.reply(get).is_none());
-    fixture.pass(200);
-    assert_eq!(fixture.code(get), "unavailable");
+    fixture.advance_ms(200);
+    assert_eq!(fixture.error_code(get), "unavailable");
 }

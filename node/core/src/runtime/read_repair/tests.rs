@@ -11,8 +11,8 @@ use quorate_wire::Limit;
 
 use super::RepairRecord;
 use crate::{
-    effect::notice::{Notice, Repaired},
-    message::{Message, RpcId, Verdict},
+    effect::notice::{Notice, RepairOutcome},
+    message::{Message, RpcId, WriteAck},
     model::{
         gc_epoch::GcEpoch,
         versions::{
@@ -20,9 +20,9 @@ use crate::{
             tests::sample::{minter, put},
         },
     },
-    node::fixture::{node, record_key, sent, settled, shared},
+    node::fixture::{node, record_key, sent_messages, stable_config, shared},
     replica::OpHandle,
-    runtime::context::Shared,
+    runtime::context::SharedState,
     storage::{
         RecordKey,
         format::{self, Record},
@@ -36,7 +36,7 @@ fn version(by: u8) -> VersionSet {
 }
 
 /// Starts a read repair that sends `version_set` to node `n2`, for the waiting read `waiter`.
-fn repair(shared: &mut Shared, version_set: &VersionSet, waiter: u64) -> RecordKey {
+fn repair(shared: &mut SharedState, version_set: &VersionSet, waiter: u64) -> RecordKey {
     let record_key = record_key(&shared.cluster, "cart");
     let record = Record::of(version_set.clone());
     let bytes = format::encode(&record_key, &record);
@@ -57,8 +57,8 @@ fn repair(shared: &mut Shared, version_set: &VersionSet, waiter: u64) -> RecordK
 }
 
 /// Takes the read repairs that were sent: each message's id, and how many versions it carries.
-fn repairs(shared: &mut Shared) -> Vec<(RpcId, usize)> {
-    let sent = sent(&mut shared.out).into_iter();
+fn sent_repairs(shared: &mut SharedState) -> Vec<(RpcId, usize)> {
+    let sent = sent_messages(&mut shared.out).into_iter();
     let repairs = sent.filter_map(|(to, message)| match message {
         Message::Replicate {
             id, key, record, ..
@@ -73,22 +73,22 @@ fn repairs(shared: &mut Shared) -> Vec<(RpcId, usize)> {
 }
 
 /// Returns the reads that were notified, each with whether its repair has succeeded.
-fn told(shared: &mut Shared) -> Vec<(u64, bool)> {
+fn notified_readers(shared: &mut SharedState) -> Vec<(u64, bool)> {
     let notices = std::iter::from_fn(|| shared.out.poll_notice());
-    let told = notices.map(|(op, notice)| match notice {
-        Notice::Repaired(Repaired { refusal, .. }) => (op.0, refusal.is_none()),
+    let notified = notices.map(|(op, notice)| match notice {
+        Notice::Repaired(RepairOutcome { refusal, .. }) => (op.0, refusal.is_none()),
         other => panic!("no repair: {other:?}"),
     });
-    told.collect()
+    notified.collect()
 }
 
 /// Delivers `n2`'s verdict on a repair. False if `id` belongs to no repair in progress.
-fn answer(shared: &mut Shared, id: RpcId, verdict: &Verdict) -> bool {
-    let Shared { repairs, out, .. } = shared;
+fn answer(shared: &mut SharedState, id: RpcId, verdict: &WriteAck) -> bool {
+    let SharedState { repairs, out, .. } = shared;
     repairs.on_verdict(out, node(2), id, verdict)
 }
 
-fn pass(shared: &mut Shared, timeouts: u32) {
+fn advance_timeouts(shared: &mut SharedState, timeouts: u32) {
     let rpc_timeout = shared.cx().rpc_timeout(node(2));
     shared.cluster.now.mono = shared.cluster.now.mono + rpc_timeout * timeouts;
 }
@@ -99,10 +99,10 @@ fn many_readers_of_a_stale_key_share_one_message() {
     for reader in 1..=3 {
         repair(&mut shared, &version(8), reader);
     }
-    let sent = repairs(&mut shared);
+    let sent = sent_repairs(&mut shared);
     assert_eq!(sent.len(), 1);
-    assert!(answer(&mut shared, sent[0].0, &Verdict::Durable));
-    assert_eq!(told(&mut shared), [(1, true), (2, true), (3, true)]);
+    assert!(answer(&mut shared, sent[0].0, &WriteAck::Durable));
+    assert_eq!(notified_readers(&mut shared), [(1, true), (2, true), (3, true)]);
 }
 
 #[test]
@@ -110,12 +110,12 @@ fn a_repair_that_replaces_another_one_carries_what_that_one_owed() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
     repair(&mut shared, &version(9), 2);
-    let sent = repairs(&mut shared);
+    let sent = sent_repairs(&mut shared);
     assert_eq!((sent[0].1, sent[1].1), (1, 2));
-    assert!(!answer(&mut shared, sent[0].0, &Verdict::Durable));
-    assert_eq!(told(&mut shared), [], "the second version may be missing");
-    assert!(answer(&mut shared, sent[1].0, &Verdict::Durable));
-    assert_eq!(told(&mut shared), [(1, true), (2, true)]);
+    assert!(!answer(&mut shared, sent[0].0, &WriteAck::Durable));
+    assert_eq!(notified_readers(&mut shared), [], "the second version may be missing");
+    assert!(answer(&mut shared, sent[1].0, &WriteAck::Durable));
+    assert_eq!(notified_readers(&mut shared), [(1, true), (2, true)]);
 }
 
 #[test]
@@ -123,20 +123,20 @@ fn a_reader_that_begins_again_does_not_hear_of_its_previous_repair() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
     let key = repair(&mut shared, &version(8), 2);
-    let sent = repairs(&mut shared);
+    let sent = sent_repairs(&mut shared);
     shared.repairs.remove_waiter(&key, OpHandle(1));
-    assert!(answer(&mut shared, sent[0].0, &Verdict::Durable));
-    assert_eq!(told(&mut shared), [(2, true)]);
+    assert!(answer(&mut shared, sent[0].0, &WriteAck::Durable));
+    assert_eq!(notified_readers(&mut shared), [(2, true)]);
 }
 
 #[test]
 fn a_lost_repair_is_repeated_for_the_next_reader() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
-    let first = repairs(&mut shared);
-    pass(&mut shared, 1);
+    let first = sent_repairs(&mut shared);
+    advance_timeouts(&mut shared, 1);
     repair(&mut shared, &version(8), 2);
-    assert_eq!(repairs(&mut shared), first, "it is the same message");
+    assert_eq!(sent_repairs(&mut shared), first, "it is the same message");
 }
 
 #[test]
@@ -144,11 +144,11 @@ fn a_repair_without_an_answer_fails_in_the_end() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
     for (timeouts, expected) in [(7, &[][..]), (1, &[(1, false)])] {
-        pass(&mut shared, timeouts);
+        advance_timeouts(&mut shared, timeouts);
         let now = shared.cluster.now.mono;
-        let Shared { repairs, out, .. } = &mut shared;
+        let SharedState { repairs, out, .. } = &mut shared;
         repairs.expire(out, now);
-        assert_eq!(told(&mut shared), expected);
+        assert_eq!(notified_readers(&mut shared), expected);
     }
 }
 
@@ -156,20 +156,20 @@ fn a_repair_without_an_answer_fails_in_the_end() {
 fn a_refused_repair_brings_nobody_up_to_date() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
-    let sent = repairs(&mut shared);
-    let refused = Verdict::Overloaded(Limit::DiskFull);
+    let sent = sent_repairs(&mut shared);
+    let refused = WriteAck::Overloaded(Limit::DiskFull);
     assert!(answer(&mut shared, sent[0].0, &refused));
-    assert_eq!(told(&mut shared), [(1, false)]);
+    assert_eq!(notified_readers(&mut shared), [(1, false)]);
 }
 
 #[test]
 fn a_node_that_has_lost_the_key_is_not_sent_its_record_again() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
-    let sent = repairs(&mut shared);
-    let without = settled(&shared.cluster.config, &[1, 3]);
+    let sent = sent_repairs(&mut shared);
+    let without = stable_config(&shared.cluster.config, &[1, 3]);
     shared.cluster.adopt_config(&Arc::new(without));
-    pass(&mut shared, 1);
+    advance_timeouts(&mut shared, 1);
     let rpc_timeout = shared.cx().rpc_timeout(node(2));
     let known = shared.repairs.resend(
         &shared.cluster,
@@ -180,23 +180,23 @@ fn a_node_that_has_lost_the_key_is_not_sent_its_record_again() {
     );
     assert!(known);
     assert_eq!(
-        repairs(&mut shared),
+        sent_repairs(&mut shared),
         [],
         "nothing would move it to an owner"
     );
-    assert_eq!(told(&mut shared), [(1, false)]);
+    assert_eq!(notified_readers(&mut shared), [(1, false)]);
 }
 
 #[test]
 fn a_record_from_before_a_collection_is_not_sent_again() {
     let mut shared = shared(3);
     let record_key = repair(&mut shared, &version(8), 1);
-    let old = repairs(&mut shared);
+    let old = sent_repairs(&mut shared);
     shared.repairs.cancel_in_slot(slot_of(record_key.token));
     repair(&mut shared, &version(8), 2);
-    let new = repairs(&mut shared);
+    let new = sent_repairs(&mut shared);
     assert_ne!(new[0].0, old[0].0, "its reader has read it again");
-    assert!(!answer(&mut shared, old[0].0, &Verdict::Durable));
+    assert!(!answer(&mut shared, old[0].0, &WriteAck::Durable));
 }
 
 #[test]
@@ -204,8 +204,8 @@ fn beyond_the_limit_the_next_read_has_to_repair() {
     let mut shared = shared(3);
     shared.cluster.limits.repairs_max = 0;
     repair(&mut shared, &version(8), 1);
-    assert_eq!(repairs(&mut shared), []);
-    assert_eq!(told(&mut shared), [(1, false)]);
+    assert_eq!(sent_repairs(&mut shared), []);
+    assert_eq!(notified_readers(&mut shared), [(1, false)]);
 }
 
 #[test]
@@ -218,10 +218,10 @@ fn every_reader_hears_of_its_repair() {
     for (reader, version_set) in [(1, &one), (2, &other)] {
         repair(&mut shared, version_set, reader);
     }
-    for (from, message) in sent(&mut shared.out) {
+    for (from, message) in sent_messages(&mut shared.out) {
         if let Message::Replicate { id, .. } = message {
-            let Shared { repairs, out, .. } = &mut shared;
-            repairs.on_verdict(out, from, id, &Verdict::Durable);
+            let SharedState { repairs, out, .. } = &mut shared;
+            repairs.on_verdict(out, from, id, &WriteAck::Durable);
         }
     }
     assert_eq!(std::iter::from_fn(|| shared.out.poll_notice()).count(), 2);

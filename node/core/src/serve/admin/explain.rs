@@ -55,12 +55,12 @@ impl ExplainOp {
         // Ask for no values: the report shows only the versions.
         let fetch = Fetch {
             key: key.clone(),
-            full_max: Some(0),
-            known: None,
+            digest_threshold: Some(0),
+            cached_hash: None,
         };
-        op.records.ask_all(cx, op.owners.iter().copied(), &fetch);
+        op.records.call_all(cx, op.owners.iter().copied(), &fetch);
         let members = cx.cluster.ring.members().iter().map(|member| member.id);
-        op.hints.ask_all(cx, members, &FetchHints { key });
+        op.hints.call_all(cx, members, &FetchHints { key });
         op
     }
 
@@ -92,15 +92,15 @@ impl ExplainOp {
                 Err(_) => CopyState::Unreadable,
             },
             // `Known` is never the answer, because the request names no record.
-            Some(ReplicaState::Known | ReplicaState::Unreadable) => CopyState::Unreadable,
+            Some(ReplicaState::NotModified | ReplicaState::Unreadable) => CopyState::Unreadable,
         };
         describe_copy(cx, node, state, None)
     }
 
     fn hint_reports(&self, cx: &Cx<'_>) -> Vec<HintReport> {
         let mut reports = Vec::new();
-        for (holder, held) in self.hints.answers() {
-            for (owner, bytes) in &held.hints {
+        for (holder, response) in self.hints.answers() {
+            for (owner, bytes) in &response.hints {
                 if let Ok(record) = format::decode(&self.record_key, bytes) {
                     reports.push(HintReport {
                         holder: cx.cluster.name(holder),
@@ -122,7 +122,7 @@ impl Operation for ExplainOp {
                 self.hints.record_reply(cx, reply);
             }
             Input::Reply(reply) => self.records.record_reply(cx, reply),
-            Input::Notice(_) | Input::Timeout | Input::Cancel | Input::Replan | Input::Refresh => {}
+            Input::Notice(_) | Input::Timeout | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {}
         }
         let expects_more = !self.records.is_complete()
             || self.hints.pending().any(|node| cx.cluster.reaches(node));
@@ -133,7 +133,7 @@ impl Operation for ExplainOp {
     }
 
     fn wait(&self) -> Flow {
-        Flow::Until(self.deadline)
+        Flow::WaitUntil(self.deadline)
     }
 }
 

@@ -13,7 +13,7 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Phase};
 use quorate_wire::{
     CompactionStatus, ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Response,
-    ScrubStatus, Timed, activity::SLOW_REQUESTS_MAX,
+    ScrubStatus, WithTimeout, activity::SLOW_REQUESTS_MAX,
 };
 
 use self::verify::VerifyOp;
@@ -23,7 +23,7 @@ use crate::{
         anti_entropy::AskRoots,
         call::{AskTop, Call, CountHints},
         maintenance::{
-            AcceptLoss, AskCompaction, AskScrub, AskSlow, Discard, Drain, LOST_RANGES_MAX,
+            AcceptLoss, AskCompaction, AskScrub, AskSlow, DiscardQuarantined, Drain, LOST_RANGES_MAX,
             QUARANTINE_ITEMS_MAX,
         },
     },
@@ -31,7 +31,7 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        survey::survey,
+        survey::poll_nodes,
     },
     serve::{admin::status, validate::invalid},
 };
@@ -40,25 +40,25 @@ use crate::{
 pub(crate) fn begin(
     cx: &mut Cx<'_>,
     origin: Origin,
-    request: Timed<MaintenanceRequest>,
+    request: WithTimeout<MaintenanceRequest>,
 ) -> Result<(), ErrorBody> {
     let deadline = cx.cluster.deadline(request.timeout_ms);
     // A node answers most requests from memory, so they get a shorter time.
-    let soon = cx.now.mono + cx.limits.status_wait;
+    let short_deadline = cx.now.mono + cx.limits.status_wait;
     let ring = cx.cluster.ring.members().iter().map(|member| member.id);
     match request.action {
         MaintenanceRequest::Hints => {
             // Nodes that have left the ring may still hold hints.
             let nodes = status::admitted_members(cx.cluster);
-            survey(cx, origin, nodes, &CountHints, soon, hints::report);
+            poll_nodes(cx, origin, nodes, &CountHints, short_deadline, hints::report);
         }
         MaintenanceRequest::Scrub { start } => {
             let call = AskScrub { begin: start };
-            survey(cx, origin, ring, &call, soon, report_scrubs);
+            poll_nodes(cx, origin, ring, &call, short_deadline, report_scrubs);
         }
         MaintenanceRequest::Compact { start } => {
             let call = AskCompaction { begin: start };
-            survey(cx, origin, ring, &call, soon, report_compactions);
+            poll_nodes(cx, origin, ring, &call, short_deadline, report_compactions);
         }
         MaintenanceRequest::Verify { after } => {
             let handle = cx.out.new_handle();
@@ -69,7 +69,7 @@ pub(crate) fn begin(
             let bucket = bucket.map(|name| cx.cluster.catalogue.find(&name));
             let placement = bucket.transpose()?.map(|bucket| bucket.info.placement());
             let call = AskRoots { compare: start };
-            survey(cx, origin, ring, &call, soon, move |cx, answers| {
+            poll_nodes(cx, origin, ring, &call, short_deadline, move |cx, answers| {
                 pairs::report(cx, answers, placement)
             });
         }
@@ -78,7 +78,7 @@ pub(crate) fn begin(
             // The listing shows each value's remaining time to live, which needs the cluster's time.
             cx.cluster_time_ms().ok_or_else(unknown_time_error)?;
             let call = salvage::page_request(after.unwrap_or_default());
-            ask_one(cx, origin, node, &call, deadline, salvage::report);
+            call_node(cx, origin, node, &call, deadline, salvage::report);
         }
         MaintenanceRequest::Discard { node, ids } => {
             let node = find_node_by_name(cx, &node)?;
@@ -87,25 +87,25 @@ pub(crate) fn begin(
                     "at most {QUARANTINE_ITEMS_MAX} records can be discarded per request"
                 )));
             }
-            let call = Discard { keys: ids };
-            ask_one(cx, origin, node, &call, deadline, |_, count| {
+            let call = DiscardQuarantined { keys: ids };
+            call_node(cx, origin, node, &call, deadline, |_, count| {
                 Some(MaintenanceReply::Discard(*count))
             });
         }
-        MaintenanceRequest::TransferShare { percent } => share::begin(cx, origin, percent, soon)?,
+        MaintenanceRequest::TransferShare { percent } => share::begin(cx, origin, percent, short_deadline)?,
         MaintenanceRequest::Drain { node, on } => {
             let node = find_node_by_name(cx, &node)?;
-            ask_one(cx, origin, node, &Drain { on }, soon, |_, ()| {
+            call_node(cx, origin, node, &Drain { on }, short_deadline, |_, ()| {
                 Some(MaintenanceReply::Drain)
             });
         }
         MaintenanceRequest::AcceptLoss { node, ranges } => {
-            accept_loss(cx, origin, &node, &AcceptLoss { ranges }, soon)?;
+            accept_loss(cx, origin, &node, &AcceptLoss { ranges }, short_deadline)?;
         }
         MaintenanceRequest::Finalize => unreachable!("the node routes this request to the ring"),
         MaintenanceRequest::Top => {
             let nodes = status::admitted_members(cx.cluster);
-            survey(cx, origin, nodes, &AskTop, soon, activity::report_top);
+            poll_nodes(cx, origin, nodes, &AskTop, short_deadline, activity::report_top);
         }
         MaintenanceRequest::Slow { limit } => {
             if !(1..=SLOW_REQUESTS_MAX).contains(&limit) {
@@ -115,7 +115,7 @@ pub(crate) fn begin(
             }
             let nodes = status::admitted_members(cx.cluster);
             let call = AskSlow { limit };
-            survey(cx, origin, nodes, &call, soon, move |cx, answers| {
+            poll_nodes(cx, origin, nodes, &call, short_deadline, move |cx, answers| {
                 activity::report_slow(cx, answers, limit)
             });
         }
@@ -150,7 +150,7 @@ fn accept_loss(
                        then see `quorate cluster status`, because the loss may move to another node";
         return Err(ErrorBody::new(ErrorCode::Conflict, message));
     }
-    ask_one(cx, origin, node, call, deadline, |_, report| {
+    call_node(cx, origin, node, call, deadline, |_, report| {
         Some(MaintenanceReply::AcceptLoss(report.clone()))
     });
     Ok(())
@@ -167,7 +167,7 @@ fn find_node_by_name(cx: &Cx<'_>, name: &str) -> Result<NodeId, ErrorBody> {
 }
 
 /// Makes a call to one node. The request fails if that node does not answer, or `report` returns `None`.
-fn ask_one<C: Call + Clone>(
+fn call_node<C: Call + Clone>(
     cx: &mut Cx<'_>,
     origin: Origin,
     node: NodeId,
@@ -175,7 +175,7 @@ fn ask_one<C: Call + Clone>(
     deadline: Instant,
     report: fn(&Cx<'_>, &C::Reply) -> Option<MaintenanceReply>,
 ) {
-    survey(cx, origin, [node], call, deadline, move |cx, answers| {
+    poll_nodes(cx, origin, [node], call, deadline, move |cx, answers| {
         let Some(reply) = answers.answer(node).and_then(|answer| report(cx, answer)) else {
             let message = format!("{} is not responding; try again", cx.cluster.name(node));
             return Response::Error(ErrorBody::new(ErrorCode::Unavailable, message));
@@ -190,7 +190,7 @@ fn report_compactions(cx: &Cx<'_>, answers: &Gather<AskCompaction>) -> Response 
         silent: !answers.has_answered(node),
         ..answers.answer(node).cloned().unwrap_or_default()
     };
-    let mut rows: Vec<_> = answers.asked().map(row).collect();
+    let mut rows: Vec<_> = answers.called_nodes().map(row).collect();
     rows.sort_by(|a, b| a.node.cmp(&b.node));
     Response::Maintenance(MaintenanceReply::Compact(rows))
 }
@@ -201,11 +201,11 @@ fn report_scrubs(cx: &Cx<'_>, answers: &Gather<AskScrub>) -> Response {
         ScrubStatus {
             node: cx.cluster.name(node),
             silent: !answers.has_answered(node),
-            wished: progress.wished,
+            wished: progress.requested,
             fulfilled: progress.fulfilled,
             passes: progress.passes,
             running: progress.running,
-            reached_millionths: progress.reached_millionths,
+            reached_millionths: progress.progress_ppm,
             records: progress.records,
             bytes: progress.bytes,
             damaged: progress.damaged,
@@ -213,7 +213,7 @@ fn report_scrubs(cx: &Cx<'_>, answers: &Gather<AskScrub>) -> Response {
             progress: progress.job,
         }
     };
-    let mut rows: Vec<_> = answers.asked().map(row).collect();
+    let mut rows: Vec<_> = answers.called_nodes().map(row).collect();
     rows.sort_by(|a, b| a.node.cmp(&b.node));
     Response::Maintenance(MaintenanceReply::Scrub(rows))
 }

@@ -1,7 +1,7 @@
 //! Asks all members for their status, for `cluster status`. The node asks itself like any other.
 
 use litemap::LiteMap;
-use quorate_gossip::State;
+use quorate_gossip::MemberState;
 use quorate_ring::{Member, NodeId, Ring};
 use quorate_wire::{ClusterStatus, NodeState, NodeStatus, Response};
 
@@ -11,17 +11,17 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        survey::survey,
+        survey::poll_nodes,
     },
 };
 
 /// Starts the survey.
 pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin) {
     let mut members = admitted_members(cx.cluster);
-    let former = last_to_leave(cx.cluster).map(|member| member.id);
-    members.extend(former.filter(|node| !cx.cluster.is_barred(*node) && cx.cluster.reaches(*node)));
+    let former = recently_departed(cx.cluster).map(|member| member.id);
+    members.extend(former.filter(|node| !cx.cluster.is_unadmitted(*node) && cx.cluster.reaches(*node)));
     let deadline = cx.now.mono + cx.limits.status_wait;
-    survey(cx, origin, members, &AskStatus, deadline, report);
+    poll_nodes(cx, origin, members, &AskStatus, deadline, report);
 }
 
 fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
@@ -35,16 +35,16 @@ fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
                 .extend(cx.cluster.unopenable_condition(member.id));
         }
         row.draining |= cx.cluster.draining.contains(&member.id);
-        let is_barred = cx.cluster.is_barred(member.id);
-        row.applicant = is_barred && cx.cluster.is_pending(&member.name);
-        let state = if !is_barred {
-            cx.cluster.gossip.state(member.id).unwrap_or(State::Up)
+        let is_unadmitted = cx.cluster.is_unadmitted(member.id);
+        row.applicant = is_unadmitted && cx.cluster.is_pending(&member.name);
+        let state = if !is_unadmitted {
+            cx.cluster.gossip.state(member.id).unwrap_or(MemberState::Up)
         } else if cx.cluster.recently_asked_to_join(member.id) {
-            State::Up
+            MemberState::Up
         } else {
-            State::Down
+            MemberState::Down
         };
-        row.rebuilding |= cx.cluster.config.suspends(member.id);
+        row.rebuilding |= cx.cluster.config.is_suspended(member.id);
         row.name.clone_from(&member.name);
         row.address.clone_from(&member.address);
         row.zone.clone_from(&member.zone);
@@ -58,12 +58,12 @@ fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
             continue;
         }
         row.state = match state {
-            State::Suspect => NodeState::Suspect,
-            State::Down => NodeState::Down,
-            State::Up => live_node_state(cx, member.id),
+            MemberState::Suspect => NodeState::Suspect,
+            MemberState::Down => NodeState::Down,
+            MemberState::Up => live_node_state(cx, member.id),
         };
         if row.id.is_none()
-            && let Some((update, _)) = cx.cluster.gossip.row(member.id)
+            && let Some((update, _)) = cx.cluster.gossip.member(member.id)
             && update.uuid.get() != 0
         {
             row.id = Some(update.uuid.to_string());
@@ -71,12 +71,12 @@ fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
         nodes.push(row);
     }
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
-    let kept: Vec<_> = nodes
+    let hint_counts: Vec<_> = nodes
         .iter()
         .flat_map(|node| node.hints_for.clone())
         .collect();
     for node in &mut nodes {
-        let for_it = kept.iter().filter(|(name, _)| *name == node.name);
+        let for_it = hint_counts.iter().filter(|(name, _)| *name == node.name);
         node.hints_owed = for_it.map(|(_, count)| count).sum();
     }
     let reply = ClusterStatus {
@@ -85,7 +85,7 @@ fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
         cluster_id: format!("{:032x}", cx.cluster.id),
         epoch: cx.cluster.ring.epoch().get(),
         ring_state: cx.cluster.config.phase,
-        departed: departed(cx.cluster, answers, &nodes),
+        departed: departed_but_running(cx.cluster, answers, &nodes),
         nodes,
         under_replicated: cx.cluster.catalogue.under_replicated(&cx.cluster.ring),
     };
@@ -93,13 +93,13 @@ fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
 }
 
 /// Returns the nodes that the last ring change took out of the ring. Earlier ones are pending members.
-pub(crate) fn last_to_leave(cluster: &Cluster) -> impl Iterator<Item = &Member> {
-    let old = cluster.config.old.iter().flat_map(Ring::members);
+pub(crate) fn recently_departed(cluster: &Cluster) -> impl Iterator<Item = &Member> {
+    let old = cluster.config.old_ring.iter().flat_map(Ring::members);
     old.filter(|member| !is_ring_member(&cluster.config, member.id))
 }
 
 /// Returns the former members that are known to be running, except those in `listed`.
-fn departed(
+fn departed_but_running(
     cluster: &Cluster,
     answers: &Gather<AskStatus>,
     listed: &[NodeStatus],
@@ -109,10 +109,10 @@ fn departed(
         .values()
         .map(|pending| &pending.member);
     let mut rows = Vec::new();
-    for member in last_to_leave(cluster).chain(pending) {
+    for member in recently_departed(cluster).chain(pending) {
         let answer = answers.answer(member.id);
-        let was_heard = |by: &NodeStatus| by.removed_but_running.contains(&member.name);
-        let is_running = answer.is_some() || listed.iter().any(was_heard);
+        let was_seen = |by: &NodeStatus| by.removed_but_running.contains(&member.name);
+        let is_running = answer.is_some() || listed.iter().any(was_seen);
         if is_running && listed.iter().all(|row| row.name != member.name) {
             rows.push(NodeStatus {
                 name: member.name.clone(),
@@ -131,7 +131,7 @@ fn departed(
 /// All members: in the ring, joining or leaving it, and pending.
 pub(crate) fn members(cluster: &Cluster) -> Vec<Member> {
     let ring = cluster.ring.members().iter();
-    let other = cluster.other.iter().flat_map(|ring| ring.members());
+    let other = cluster.second_ring.iter().flat_map(|ring| ring.members());
     let waiting = cluster
         .pending_members
         .values()
@@ -147,13 +147,13 @@ pub(crate) fn members(cluster: &Cluster) -> Vec<Member> {
 /// The members that can be asked: all but the barred ones.
 pub(crate) fn admitted_members(cluster: &Cluster) -> Vec<NodeId> {
     let members = members(cluster).into_iter().map(|member| member.id);
-    members.filter(|node| !cluster.is_barred(*node)).collect()
+    members.filter(|node| !cluster.is_unadmitted(*node)).collect()
 }
 
 /// True if the node has left the ring in an orderly way.
 pub(crate) fn has_left(cluster: &Cluster, node: NodeId) -> bool {
     let pending = cluster.pending_members.get(&node);
-    pending.is_some_and(|pending| pending.left)
+    pending.is_some_and(|pending| pending.has_left)
 }
 
 /// Returns whether a live node is joining, leaving or staying, by comparing the ring that serves
@@ -164,7 +164,7 @@ fn live_node_state(cx: &Cx<'_>, node: NodeId) -> NodeState {
         (true, true) => NodeState::Up,
         (true, false) => NodeState::Leaving,
         // The node is no longer in the ring that serves reads, but still has data to hand over.
-        (false, false) if cx.cluster.other.as_deref().is_some_and(is_in) => NodeState::Leaving,
+        (false, false) if cx.cluster.second_ring.as_deref().is_some_and(is_in) => NodeState::Leaving,
         (false, false) if has_left(cx.cluster, node) => NodeState::Leaving,
         (false, _) => NodeState::Joining,
     }
@@ -177,9 +177,9 @@ fn ownership_ppm(cx: &Cx<'_>, node: NodeId) -> u32 {
     let list = |p| {
         cx.cluster
             .ring
-            .first_in(cx.cluster.site_of(node), quorate_ring::Partition(p), 3)
+            .preference_list(cx.cluster.site_of(node), quorate_ring::Partition(p), 3)
     };
-    let places = u64::from(count) * list(0).len().max(1) as u64;
-    let held = (0..count).filter(|p| list(*p).contains(&node)).count() as u64;
-    u32::try_from(held * 1_000_000 / places).unwrap_or(1_000_000)
+    let total = u64::from(count) * list(0).len().max(1) as u64;
+    let owned = (0..count).filter(|p| list(*p).contains(&node)).count() as u64;
+    u32::try_from(owned * 1_000_000 / total).unwrap_or(1_000_000)
 }

@@ -29,19 +29,19 @@ use crate::{
 };
 
 /// Counts the `Fetch` messages that the node has sent to find out whether a write was applied.
-fn questions(fixture: &mut Fixture) -> usize {
-    let questions = fixture.take(|message| match message {
+fn fetch_count(fixture: &mut Fixture) -> usize {
+    let fetches = fixture.take_sent(|message| match message {
         Message::Fetch {
-            request: Fetch { full_max, .. },
+            request: Fetch { digest_threshold: full_max, .. },
             ..
         } if *full_max != Some(0) => Some(()),
         _ => None,
     });
-    questions.len()
+    fetches.len()
 }
 
-fn forwards(fixture: &mut Fixture) -> usize {
-    let forwards = fixture.take(|message| matches!(message, Message::Forward(_)).then_some(()));
+fn forward_count(fixture: &mut Fixture) -> usize {
+    let forwards = fixture.take_sent(|message| matches!(message, Message::Forward(_)).then_some(()));
     forwards.len()
 }
 
@@ -63,13 +63,13 @@ fn forward_to_replica(fixture: &mut Fixture, key: &str, gc_epoch: GcEpoch) {
         .find(&write.bucket)
         .unwrap()
         .id;
-    fixture.hear(
+    fixture.receive(
         2,
         Message::Forward(ForwardRequest {
             bucket,
             id: RpcId(9),
             principal,
-            budget: Duration::from_secs(5),
+            time_left: Duration::from_secs(5),
             write,
             is_fallback: false,
             gc_epoch,
@@ -80,10 +80,10 @@ fn forward_to_replica(fixture: &mut Fixture, key: &str, gc_epoch: GcEpoch) {
 
 /// Counts the node's `Stale` refusals, which tell a sender that it has missed a ring change or a
 /// tombstone collection.
-fn stale(fixture: &mut Fixture) -> usize {
-    let stale = fixture.take(|message| match message {
+fn stale_epoch_count(fixture: &mut Fixture) -> usize {
+    let stale = fixture.take_sent(|message| match message {
         Message::Ring {
-            message: RingMessage::Stale(_),
+            message: RingMessage::StaleEpoch(_),
             ..
         } => Some(()),
         _ => None,
@@ -99,14 +99,14 @@ fn a_request_needs_the_role_for_what_it_does() {
         digest: String::new(),
         force: None,
     }
-    .within(0);
-    let drop = BucketChange::Drop.of("b").within(0);
+    .with_timeout(0);
+    let drop = BucketChange::Drop.for_bucket("b").with_timeout(0);
     // Quarantined records may hold deleted data, so the right to read is not enough to list them.
     let salvage = MaintenanceRequest::Quarantine {
         node: "n1".to_owned(),
         after: None,
     }
-    .within(0);
+    .with_timeout(0);
     for (role, request) in [
         (Role::Read, write),
         (
@@ -120,12 +120,12 @@ fn a_request_needs_the_role_for_what_it_does() {
         (Role::Write, drop),
         (Role::Write, salvage),
     ] {
-        let request = fixture.ask_as(role, request);
-        assert_eq!(fixture.code(request), "denied");
+        let request = fixture.request_as(role, request);
+        assert_eq!(fixture.error_code(request), "denied");
     }
     let get = GetRequest::default();
-    let get = fixture.ask_as(Role::Read, Request::Get(get));
-    assert_eq!(fixture.code(get), "invalid_argument", "it may ask");
+    let get = fixture.request_as(Role::Read, Request::Get(get));
+    assert_eq!(fixture.error_code(get), "invalid_argument", "it may ask");
 }
 
 #[test]
@@ -134,11 +134,11 @@ fn a_write_that_arrives_late_may_have_been_applied_elsewhere() {
     let key = fixture.key(true);
     let now = fixture.now.wall_ms;
     fixture.put(&key, |write| write.issued_ms = now - 100);
-    assert_eq!(questions(&mut fixture), 0);
-    assert_eq!(fixture.copies().len(), 2);
+    assert_eq!(fetch_count(&mut fixture), 0);
+    assert_eq!(fixture.take_replicates().len(), 2);
     fixture.put(&key, |write| write.issued_ms = now - 1_000);
-    assert_eq!(questions(&mut fixture), 1, "this node is the other one");
-    assert!(fixture.copies().is_empty(), "no version is created yet");
+    assert_eq!(fetch_count(&mut fixture), 1, "this node is the other one");
+    assert!(fixture.take_replicates().is_empty(), "no version is created yet");
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn a_retry_does_not_make_a_value_live_longer() {
         write.issued_ms = sent_ms;
         write.ttl_ms = Some(60_000);
     });
-    fixture.written(put);
+    fixture.expect_written(put);
     let record = fixture.stored("session").expect("it is stored");
     let expires = record.version_set.expires_at_ms().expect("it expires");
     assert!(expires <= sent_ms + 60_001);
@@ -161,18 +161,18 @@ fn a_retry_does_not_make_a_value_live_longer() {
 fn a_node_that_knows_no_other_clock_takes_only_values_that_do_not_expire() {
     let mut fixture = Fixture::new(3);
     for peer in [2, 3] {
-        fixture.stop(node(peer));
+        fixture.stop_peer(node(peer));
     }
     fixture.restart();
-    fixture.pass(2_000);
-    let mortal = fixture.put("a", |write| {
+    fixture.advance_ms(2_000);
+    let with_ttl = fixture.put("a", |write| {
         write.w = Some(1);
         write.ttl_ms = Some(60_000);
     });
-    assert_eq!(fixture.code(mortal), "overloaded");
+    assert_eq!(fixture.error_code(with_ttl), "overloaded");
     assert!(fixture.stored("a").is_none());
-    let lasting = fixture.put("b", |write| write.w = Some(1));
-    assert_eq!(fixture.written(lasting).durable_on, ["n1"]);
+    let without_ttl = fixture.put("b", |write| write.w = Some(1));
+    assert_eq!(fixture.expect_written(without_ttl).durable_on, ["n1"]);
 }
 
 #[test]
@@ -184,9 +184,9 @@ fn without_disk_space_a_value_is_handed_on_and_a_delete_is_not() {
         ..HostStatus::default()
     });
     fixture.put(&key, |_| {});
-    assert_eq!((forwards(&mut fixture), fixture.copies().len()), (1, 0));
+    assert_eq!((forward_count(&mut fixture), fixture.take_replicates().len()), (1, 0));
     fixture.delete(&key, None);
-    assert_eq!((forwards(&mut fixture), fixture.copies().len()), (0, 2));
+    assert_eq!((forward_count(&mut fixture), fixture.take_replicates().len()), (0, 2));
 }
 
 #[test]
@@ -210,12 +210,12 @@ fn a_drained_node_serves_other_nodes_and_no_clients() {
     let key = fixture.key(true);
     let id = RpcId(1);
     let body = MaintenanceMessage::Drain(Drain { on: true });
-    fixture.hear(2, Message::Maintenance { id, body });
+    fixture.receive(2, Message::Maintenance { id, body });
     let get = fixture.get(&key, 1);
-    assert_eq!(fixture.code(get), "overloaded");
+    assert_eq!(fixture.error_code(get), "overloaded");
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
-    assert_eq!(fixture.copies().len(), 2, "it coordinates for another node");
-    let status = fixture.ask(Request::Ring);
+    assert_eq!(fixture.take_replicates().len(), 2, "it coordinates for another node");
+    let status = fixture.request(Request::Ring);
     assert!(matches!(fixture.reply(status), Some(Response::Ring(_))));
 }
 
@@ -225,7 +225,7 @@ fn a_write_that_the_network_delivers_twice_is_executed_once() {
     let key = fixture.key(true);
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
-    assert_eq!(fixture.copies().len(), 2);
+    assert_eq!(fixture.take_replicates().len(), 2);
 }
 
 #[test]
@@ -233,8 +233,8 @@ fn only_a_replica_coordinates_a_write_that_was_handed_on() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(false);
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
-    assert_eq!(stale(&mut fixture), 1, "the two nodes have different rings");
-    assert_eq!((forwards(&mut fixture), fixture.copies().len()), (0, 0));
+    assert_eq!(stale_epoch_count(&mut fixture), 1, "the two nodes have different rings");
+    assert_eq!((forward_count(&mut fixture), fixture.take_replicates().len()), (0, 0));
 }
 
 #[test]
@@ -249,20 +249,20 @@ fn a_write_from_before_a_collection_is_sent_back() {
         .gc_epochs
         .raise(slot, GcEpoch::new(5));
     forward_to_replica(&mut fixture, &key, GcEpoch::new(4));
-    assert_eq!((stale(&mut fixture), fixture.copies().len()), (1, 0));
-    let told = fixture.take(|message| match message {
+    assert_eq!((stale_epoch_count(&mut fixture), fixture.take_replicates().len()), (1, 0));
+    let sent_epochs = fixture.take_sent(|message| match message {
         Message::Gc {
-            body: GcMessage::Behind { gc_epoch, .. },
+            body: GcMessage::StaleGcEpoch { gc_epoch, .. },
             ..
         } => Some(*gc_epoch),
         _ => None,
     });
-    assert_eq!(told.len(), 1, "its sender learns the GC epoch");
-    assert_eq!(told[0].1, GcEpoch::new(5));
+    assert_eq!(sent_epochs.len(), 1, "its sender learns the GC epoch");
+    assert_eq!(sent_epochs[0].1, GcEpoch::new(5));
 }
 
 /// Returns an operation id: a version 7 UUID with the timestamp `time_ms`.
-fn id_of(time_ms: u64) -> Bytes {
+fn uuid_v7_at(time_ms: u64) -> Bytes {
     let id = u128::from(time_ms) << 80 | 7 << 76 | 0b10 << 62;
     Bytes::copy_from_slice(&id.to_be_bytes())
 }
@@ -271,25 +271,25 @@ fn id_of(time_ms: u64) -> Bytes {
 fn a_write_of_a_library_asks_the_replicas_first_if_it_is_late() {
     for (age_ms, copies) in [(0, 2), (200, 2), (300, 0), (60_000, 0)] {
         let mut fixture = Fixture::new(3);
-        let id = quorate_wire::Writers::default().begin(fixture.now.wall_ms - age_ms, || 1);
+        let id = quorate_wire::WriterPool::default().begin(fixture.now.wall_ms - age_ms, || 1);
         fixture.put("k", |write| {
             write.op_id = Bytes::copy_from_slice(&id.to_be_bytes());
         });
-        assert_eq!(fixture.copies().len(), copies, "{age_ms} ms");
+        assert_eq!(fixture.take_replicates().len(), copies, "{age_ms} ms");
     }
 }
 
 #[test]
 fn the_clock_of_a_client_does_not_shorten_the_life_of_its_value() {
     let mut fixture = Fixture::new(1);
-    let op_id = id_of(fixture.now.wall_ms - 120_000);
+    let op_id = uuid_v7_at(fixture.now.wall_ms - 120_000);
     let put = fixture.put("k", |write| {
         write.op_id = op_id;
         write.retry = true;
         write.ttl_ms = Some(60_000);
         write.w = Some(1);
     });
-    let expires = fixture.written(put).siblings[0].expires_at_ms;
+    let expires = fixture.expect_written(put).siblings[0].expires_at_ms;
     assert_eq!(expires, Some(fixture.now.wall_ms + 60_000));
 }
 
@@ -312,15 +312,15 @@ fn nobody_reads_contents_that_are_being_deleted() {
     });
     let swapped = change(LoadChange::Swap(begun.open_load().unwrap().ticket));
     change(LoadChange::Free(swapped.kept()[0].contents.clone()));
-    fixture.adopt(&config.defining(catalogue.to_bytes().into(), String::new()));
-    assert_eq!(fixture.code(get), "unavailable");
+    fixture.adopt(&config.with_buckets(catalogue.to_bytes().into(), String::new()));
+    assert_eq!(fixture.error_code(get), "unavailable");
 
     let request = Fetch {
         key,
-        full_max: None,
-        known: None,
+        digest_threshold: None,
+        cached_hash: None,
     };
-    fixture.hear(
+    fixture.receive(
         2,
         Message::Fetch {
             id: RpcId(1),
@@ -328,5 +328,5 @@ fn nobody_reads_contents_that_are_being_deleted() {
             request,
         },
     );
-    assert_eq!(stale(&mut fixture), 1);
+    assert_eq!(stale_epoch_count(&mut fixture), 1);
 }

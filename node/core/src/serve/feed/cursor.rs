@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     cluster::{Cluster, buckets::Bucket},
-    message::feed::Interest,
+    message::feed::WatchScope,
     model::quorum::Threshold,
     serve::{range::cursor::CursorScope, validate::invalid},
     storage::{KEY_BYTES_MAX, RecordKey, feed::LogPosition},
@@ -21,7 +21,7 @@ mod tests;
 
 /// A cursor has the digests of this many last changes. So a consumer that sends no digests itself does not
 /// get a lone write once for each replica.
-const DIGESTS_KEPT: usize = 4;
+const RECENT_DIGESTS_MAX: usize = 4;
 
 /// How far a consumer has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,38 +34,43 @@ pub(super) enum FeedStage {
 
 /// A consumer's position in one log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Followed {
+pub(super) struct LogCursor {
     pub(super) node: NodeId,
     /// The [hash](directory_hash) of the data directory to which the position belongs, once that is known.
     pub(super) directory: Option<u64>,
     /// The last position that is passed. `None` if the snapshot needs a head of this log, and has none.
     pub(super) after: Option<LogPosition>,
     /// The store key at which the listing of the node's records goes on, unless that is complete.
-    pub(super) listing: Option<Bytes>,
+    #[serde(rename = "listing")]
+    pub(super) snapshot_key: Option<Bytes>,
     /// True if the log was read to its head in the cursor's epoch, with a complete listing.
-    pub(super) is_drained: bool,
+    #[serde(rename = "is_drained")]
+    pub(super) is_caught_up: bool,
 }
 
 /// All that the cluster needs to know of a consumer. A position belongs to a data directory and not to a
 /// partition, so the cursor does not grow with the ring.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct FeedCursor {
-    pub(super) interest: Interest,
+    pub(super) interest: WatchScope,
     /// The incarnation of the cluster that has made the cursor.
     incarnation: u64,
     /// The last forced change up to the cursor's epoch.
-    forced_in: RingEpoch,
+    #[serde(rename = "forced_in")]
+    last_forced_epoch: RingEpoch,
     /// How often the bucket's feed had been turned on after its creation.
-    starts: u32,
+    #[serde(rename = "starts")]
+    feed_starts: u32,
     /// True if joining nodes may have received records before the feed was on. Their logs lack those.
     has_unlogged_copies: bool,
     /// The site whose logs the cursor follows. `None` for a strong bucket: it follows each site that has it.
     site: Option<String>,
     epoch: RingEpoch,
     /// The count of retired directories at which a write, or all entries of a tombstone, may be gone.
-    retired_max: u64,
+    #[serde(rename = "retired_max")]
+    retired_dirs_max: u64,
     pub(super) stage: FeedStage,
-    pub(super) logs: Vec<Followed>,
+    pub(super) logs: Vec<LogCursor>,
     pub(super) digests: Vec<u64>,
 }
 
@@ -98,7 +103,7 @@ impl FeedCursor {
             .transpose()?;
         if request.cursor.is_empty() {
             let (first, last) = part.unwrap_or((0, u64::MAX));
-            let interest = Interest {
+            let interest = WatchScope {
                 bucket: bucket.id,
                 first,
                 last,
@@ -124,7 +129,7 @@ impl FeedCursor {
             for listing in cursor
                 .logs
                 .iter_mut()
-                .filter_map(|log| log.listing.as_mut())
+                .filter_map(|log| log.snapshot_key.as_mut())
             {
                 *listing = start.clone().max(listing.clone());
             }
@@ -135,13 +140,13 @@ impl FeedCursor {
     /// False if no node has made this cursor. Anyone can compute the checksum.
     fn is_well_formed(&self) -> bool {
         let mut nodes = BTreeSet::new();
-        let fits = |log: &Followed| {
-            log.listing
+        let fits = |log: &LogCursor| {
+            log.snapshot_key
                 .as_ref()
                 .is_none_or(|key| key.len() <= KEY_BYTES_MAX)
         };
         self.interest.first <= self.interest.last
-            && self.digests.len() <= DIGESTS_KEPT
+            && self.digests.len() <= RECENT_DIGESTS_MAX
             && self.logs.len() <= MEMBERS_MAX
             && self
                 .logs
@@ -150,17 +155,17 @@ impl FeedCursor {
     }
 
     /// Returns a cursor that takes the head of every log, and lists each node's records unless `from_now`.
-    fn new(cluster: &Cluster, bucket: &Bucket, interest: Interest, from_now: bool) -> Self {
+    fn new(cluster: &Cluster, bucket: &Bucket, interest: WatchScope, from_now: bool) -> Self {
         let mut cursor = Self {
             interest,
             incarnation: cluster.catalogue.incarnation(),
-            forced_in: cluster.catalogue.last_forced_epoch(),
-            starts: bucket.info.feed_starts,
+            last_forced_epoch: cluster.catalogue.last_forced_epoch(),
+            feed_starts: bucket.info.feed_starts,
             has_unlogged_copies: bucket.info.feed_starts > 0
                 && cluster.config.phase == Phase::Moving,
             site: cluster.serving_site(&bucket.info).map(str::to_owned),
             epoch: cluster.config.epoch,
-            retired_max: retired_directories_max(cluster, bucket),
+            retired_dirs_max: retired_directories_max(cluster, bucket),
             stage: if from_now {
                 FeedStage::Behind
             } else {
@@ -172,7 +177,7 @@ impl FeedCursor {
         cursor.follow_members(cluster);
         for log in &mut cursor.logs {
             log.after = None;
-            log.listing = (!from_now).then(|| RecordKey::first(interest.first).store_key());
+            log.snapshot_key = (!from_now).then(|| RecordKey::first(interest.first).store_key());
         }
         cursor
     }
@@ -180,10 +185,10 @@ impl FeedCursor {
     /// Ends the first round. A log without a head is read from its beginning, if that covers all of the
     /// node's records. Listing it later would miss a key that has moved there, and was deleted and collected.
     pub(super) fn end_first_round(&mut self) {
-        let is_covered = self.starts == 0 || self.stage != FeedStage::Snapshot;
+        let is_covered = self.feed_starts == 0 || self.stage != FeedStage::Snapshot;
         for log in self.logs.iter_mut().filter(|log| log.after.is_none()) {
             log.after = is_covered.then(LogPosition::default);
-            log.listing = None;
+            log.snapshot_key = None;
         }
     }
 
@@ -198,8 +203,8 @@ impl FeedCursor {
         if self.incarnation != cluster.catalogue.incarnation() {
             return Err(resync_error("the cursor belongs to another cluster"));
         }
-        let forced_in = cluster.catalogue.last_forced_epoch();
-        if self.forced_in < forced_in && forced_in <= self.epoch {
+        let last_forced_epoch = cluster.catalogue.last_forced_epoch();
+        if self.last_forced_epoch < last_forced_epoch && last_forced_epoch <= self.epoch {
             return Err(resync_error(
                 "a forced ring change removed the nodes that issued the cursor",
             ));
@@ -214,7 +219,7 @@ impl FeedCursor {
                 "the bucket was dropped and recreated, or swapped",
             ));
         }
-        if bucket.info.feed_starts != self.starts {
+        if bucket.info.feed_starts != self.feed_starts {
             return Err(resync_error(
                 "the feed was turned off and on again, or the bucket was rolled back",
             ));
@@ -228,17 +233,17 @@ impl FeedCursor {
         }
         let mut followed = (config.history.iter())
             .filter(|(name, _)| site.is_none_or(|site| site == name.as_str()));
-        if followed.any(|(_, history)| self.epoch < history.vacated) {
+        if followed.any(|(_, history)| self.epoch < history.vacated_epoch) {
             return Err(resync_error(
                 "a placement change removed replicas from the site after the cursor was issued",
             ));
         }
-        self.forced_in = forced_in;
+        self.last_forced_epoch = last_forced_epoch;
         // The bucket may have fewer replicas now.
-        self.retired_max = self
-            .retired_max
+        self.retired_dirs_max = self
+            .retired_dirs_max
             .min(retired_directories_max(cluster, bucket));
-        if config.retired(site) >= self.retired_max {
+        if config.retired_directories(site) >= self.retired_dirs_max {
             return Err(resync_error(
                 "too many nodes have left or lost their disks since the cursor was last up to date",
             ));
@@ -248,7 +253,7 @@ impl FeedCursor {
         Ok(())
     }
 
-    pub(super) fn followed_log(&self, node: NodeId) -> Option<&Followed> {
+    pub(super) fn followed_log(&self, node: NodeId) -> Option<&LogCursor> {
         self.logs.iter().find(|log| log.node == node)
     }
 
@@ -278,16 +283,16 @@ impl FeedCursor {
             .filter(|voter| voter.uuid != NodeUuid::NONE)
         {
             let named = (voter.uuid != NodeUuid::ANY).then(|| directory_hash(voter.uuid));
-            let is_same = |log: &&Followed| {
+            let is_same = |log: &&LogCursor| {
                 log.node == voter.node && log.directory.zip(named).is_none_or(|(a, b)| a == b)
             };
             let known = before.iter().find(is_same);
-            self.logs.push(Followed {
+            self.logs.push(LogCursor {
                 node: voter.node,
                 directory: named.or_else(|| known?.directory),
                 after: known.map_or_else(|| is_covered.then(LogPosition::default), |log| log.after),
-                listing: known.and_then(|log| log.listing.clone()),
-                is_drained: is_same_epoch && known.is_some_and(|log| log.is_drained),
+                snapshot_key: known.and_then(|log| log.snapshot_key.clone()),
+                is_caught_up: is_same_epoch && known.is_some_and(|log| log.is_caught_up),
             });
         }
     }
@@ -295,10 +300,10 @@ impl FeedCursor {
     /// Forgives the retired directories, if all that they held is in the logs that are passed.
     pub(super) fn clear_retired_if_covered(&mut self, cluster: &Cluster, bucket: &Bucket) {
         let config = &cluster.config;
-        let is_calm = config.phase == Phase::Stable
+        let is_stable = config.phase == Phase::Stable
             && self.logs.len() == self.followed_members(cluster).count();
-        if is_calm && self.logs.iter().all(|log| log.is_drained) {
-            self.retired_max = retired_directories_max(cluster, bucket);
+        if is_stable && self.logs.iter().all(|log| log.is_caught_up) {
+            self.retired_dirs_max = retired_directories_max(cluster, bucket);
         }
     }
 
@@ -306,14 +311,14 @@ impl FeedCursor {
     pub(super) fn encode(&mut self, bucket: &str, digests: &[u64]) -> Bytes {
         self.digests.extend(digests);
         self.digests
-            .drain(..self.digests.len().saturating_sub(DIGESTS_KEPT));
+            .drain(..self.digests.len().saturating_sub(RECENT_DIGESTS_MAX));
         let position = rmp_serde::to_vec(self).expect("writing to memory cannot fail");
-        CursorScope::Feed(bucket).seal(&position)
+        CursorScope::Feed(bucket).encode_cursor(&position)
     }
 }
 
 /// A majority read leaves its result on half of the owners. So that many directories must not go unseen.
 fn retired_directories_max(cluster: &Cluster, bucket: &Bucket) -> u64 {
     let half = cluster.partition_quorum(&bucket.info, Partition(0), Threshold::Half);
-    cluster.config.retired(cluster.serving_site(&bucket.info)) + half.needed() as u64
+    cluster.config.retired_directories(cluster.serving_site(&bucket.info)) + half.votes_needed() as u64
 }

@@ -10,27 +10,27 @@ use bytes::Bytes;
 
 use crate::{
     cluster::Cluster,
-    model::key::{past_prefix, successor},
+    model::key::{prefix_upper_bound, successor},
     replica::{RecordChange, RecordWrite},
     runtime::{
         context::Cx,
-        derived::{BACKOFF, Derived, Maintenance, Trigger},
+        derived::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
     },
     storage::{
-        Bounds, BucketId, Table, Write,
-        feed::{self, Floors, LogEntry, LogPosition, state_digest},
-        gap::Loss,
+        ScanBounds, BucketId, Table, Write,
+        feed::{self, TrimPositions, LogEntry, LogPosition, state_digest},
+        gap::RecordLoss,
     },
 };
 
 const PAGE_ITEMS: usize = 4_096;
 const PAGE_BYTES: usize = 256 << 10;
 /// The pause between two checks of the age and size of the logs.
-const TRIM_PAUSE: Duration = Duration::from_secs(1);
+const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What is known of one log without reading it.
 #[derive(Clone, Copy, Debug, Default)]
-struct Extent {
+struct LogStats {
     bytes: usize,
     /// No entry is older than this, in unix milliseconds. `None` if there is none.
     oldest_ms: Option<u64>,
@@ -38,7 +38,7 @@ struct Extent {
     newest: LogPosition,
 }
 
-impl Extent {
+impl LogStats {
     fn add(&mut self, bytes: usize, at_ms: u64) {
         self.bytes += bytes;
         self.oldest_ms = self.oldest_ms.or(Some(at_ms)).min(Some(at_ms));
@@ -65,22 +65,22 @@ enum LogWork {
 
 /// The logs of this data directory.
 #[derive(Debug)]
-pub(crate) struct Logs {
+pub(crate) struct FeedLogs {
     /// For each bucket with a feed: how long entries are kept, in milliseconds.
     retention_ms: BTreeMap<BucketId, u64>,
     /// The last write that has finished.
     head: LogPosition,
     /// The last write that was staged.
-    staged: LogPosition,
+    last_staged: LogPosition,
     /// The last write that was staged before some feed was turned on.
-    unlogged: LogPosition,
-    extents: BTreeMap<BucketId, Extent>,
-    floors: Floors,
+    last_unlogged: LogPosition,
+    stats: BTreeMap<BucketId, LogStats>,
+    floors: TrimPositions,
     /// For each log, up to where this process has deleted its entries.
-    trimmed: Floors,
+    trimmed_up_to: TrimPositions,
     has_unstored_floors: bool,
     /// From which store key on the entries of earlier processes are yet to be counted.
-    uncounted: Option<Bytes>,
+    count_from: Option<Bytes>,
     work: Option<LogWork>,
 }
 
@@ -91,22 +91,22 @@ fn local_feed_retentions(cluster: &Cluster) -> BTreeMap<BucketId, u64> {
     feeds
 }
 
-impl Derived for Logs {
+impl DerivedTable for FeedLogs {
     fn configure(&mut self, cx: &Cx<'_>) {
         let retention_ms = local_feed_retentions(cx.cluster);
         if retention_ms
             .keys()
             .any(|bucket| !self.retention_ms.contains_key(bucket))
         {
-            self.unlogged = self.staged;
+            self.last_unlogged = self.last_staged;
         }
         self.retention_ms = retention_ms;
         self.floors
             .retain(|bucket, _| !cx.cluster.catalogue.is_dropped(*bucket));
     }
 
-    fn stage(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
-        self.staged.1 += 1;
+    fn stage_rows(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
+        self.last_staged.1 += 1;
         let key = write.key;
         if !self.retention_ms.contains_key(&key.bucket) {
             return;
@@ -118,37 +118,37 @@ impl Derived for Logs {
         if digest == 0 || is_unchanged {
             return;
         }
-        let now_ms = cx.guessed_time_ms();
-        let entry = feed::put_log_entry(self.staged, now_ms, key, digest);
-        let extent = self.extents.entry(key.bucket).or_default();
+        let now_ms = cx.estimated_time_ms();
+        let entry = feed::put_log_entry(self.last_staged, now_ms, key, digest);
+        let extent = self.stats.entry(key.bucket).or_default();
         extent.add(entry.bytes(), now_ms);
-        extent.newest = self.staged;
+        extent.newest = self.last_staged;
         batch.push(entry);
     }
 
-    fn finished(&mut self, _cx: &Cx<'_>, _change: Option<&RecordChange>) {
+    fn on_write_finished(&mut self, _cx: &Cx<'_>, _change: Option<&RecordChange>) {
         // A consumer would pass the position of a later entry, and miss that change.
-        assert!(self.head < self.staged, "only a staged write finishes");
+        assert!(self.head < self.last_staged, "only a staged write finishes");
         self.head.1 += 1;
     }
 
-    fn invalidate(&mut self, _cx: &Cx<'_>, loss: Loss) {
+    fn invalidate(&mut self, _cx: &Cx<'_>, loss: RecordLoss) {
         match loss {
-            Loss::Gap(_) => self.invalidate_positions(),
+            RecordLoss::Gap(_) => self.invalidate_positions(),
             // The node has no records any more, so each log is complete from its beginning.
-            Loss::Quarantine => self.floors.clear(),
+            RecordLoss::Quarantine => self.floors.clear(),
         }
     }
 
-    fn invalidate_on_disk(&self, loss: Loss) -> Option<Write> {
+    fn invalidate_on_disk(&self, loss: RecordLoss) -> Option<Write> {
         (!self.floors.is_empty()).then(|| match loss {
-            Loss::Gap(_) => feed::store_floors(&self.floors),
-            Loss::Quarantine => feed::store_floors(&Floors::new()),
+            RecordLoss::Gap(_) => feed::store_trim_positions(&self.floors),
+            RecordLoss::Quarantine => feed::store_trim_positions(&TrimPositions::new()),
         })
     }
 
-    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> Maintenance {
-        let pause = Maintenance::Wait(TRIM_PAUSE.saturating_sub(busy));
+    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> MaintenanceStep {
+        let pause = MaintenanceStep::Wait(TRIM_INTERVAL.saturating_sub(busy));
         match (trigger, self.work.take()) {
             (Trigger::Due, _) => self.next_step(cx),
             (
@@ -177,9 +177,9 @@ impl Derived for Logs {
                     bytes,
                 }),
             ) => {
-                let extent = self.extents.entry(bucket).or_default();
+                let extent = self.stats.entry(bucket).or_default();
                 extent.bytes = extent.bytes.saturating_sub(bytes);
-                self.trimmed.insert(bucket, last);
+                self.trimmed_up_to.insert(bucket, last);
                 // A log that loses a few entries all the time must not cost a sync for each.
                 if bytes < PAGE_BYTES / 2 {
                     pause
@@ -190,28 +190,28 @@ impl Derived for Logs {
             (Trigger::Written, _) => pause,
             (Trigger::Refused, _) => {
                 self.has_unstored_floors = true;
-                Maintenance::Wait(BACKOFF)
+                MaintenanceStep::Wait(BACKOFF)
             }
             // The store replaces a damaged file by itself.
-            (Trigger::Scanned { .. }, _) => Maintenance::Wait(BACKOFF),
+            (Trigger::Scanned { .. }, _) => MaintenanceStep::Wait(BACKOFF),
         }
     }
 }
 
-impl Logs {
+impl FeedLogs {
     /// `floors` are those on disk, if this node has ever trimmed a log.
     pub(crate) fn new(cluster: &Cluster, starts: u64, floors: Option<&Bytes>) -> Self {
-        let floors = floors.map_or_else(|| Some(Floors::new()), |value| feed::parse_floors(value));
+        let floors = floors.map_or_else(|| Some(TrimPositions::new()), |value| feed::parse_trim_positions(value));
         let mut logs = Self {
             retention_ms: local_feed_retentions(cluster),
             head: LogPosition(starts, 0),
-            staged: LogPosition(starts, 0),
-            unlogged: LogPosition::default(),
-            extents: BTreeMap::new(),
+            last_staged: LogPosition(starts, 0),
+            last_unlogged: LogPosition::default(),
+            stats: BTreeMap::new(),
             floors: floors.clone().unwrap_or_default(),
-            trimmed: Floors::new(),
+            trimmed_up_to: TrimPositions::new(),
             has_unstored_floors: false,
-            uncounted: Some(Bytes::new()),
+            count_from: Some(Bytes::new()),
             work: None,
         };
         if floors.is_none() {
@@ -223,14 +223,14 @@ impl Logs {
     /// Returns the position up to which all entries can be read. `None` if the bucket has no feed, or while a
     /// write without an entry is in progress.
     pub(crate) fn head(&self, bucket: BucketId) -> Option<LogPosition> {
-        (self.retention_ms.contains_key(&bucket) && self.unlogged <= self.head).then_some(self.head)
+        (self.retention_ms.contains_key(&bucket) && self.last_unlogged <= self.head).then_some(self.head)
     }
 
     /// False if a log certainly has no entry after this position.
     pub(crate) fn may_have_entries_after(&self, bucket: BucketId, after: LogPosition) -> bool {
         after.0 < self.head.0
             || self
-                .extents
+                .stats
                 .get(&bucket)
                 .is_some_and(|extent| after < extent.newest)
     }
@@ -249,23 +249,23 @@ impl Logs {
 
     /// Returns the bytes of all logs, and the time of their oldest entry in unix milliseconds.
     pub(crate) fn size_and_oldest_time(&self) -> (usize, Option<u64>) {
-        let extents = self.extents.values();
+        let extents = self.stats.values();
         let oldest_ms = extents.clone().filter_map(|extent| extent.oldest_ms).min();
         (extents.map(|extent| extent.bytes).sum(), oldest_ms)
     }
 
     /// Counts the entries of earlier processes, or reads a log that is too old or too large.
-    fn next_step(&mut self, cx: &Cx<'_>) -> Maintenance {
+    fn next_step(&mut self, cx: &Cx<'_>) -> MaintenanceStep {
         if self.has_unstored_floors {
             return self.write_with_floors(Vec::new());
         }
-        if let Some(from) = self.uncounted.clone() {
+        if let Some(from) = self.count_from.clone() {
             return self.scan(from, Bytes::new(), LogWork::Counting);
         }
-        if self.retention_ms.is_empty() && self.extents.is_empty() {
-            return Maintenance::Idle;
+        if self.retention_ms.is_empty() && self.stats.is_empty() {
+            return MaintenanceStep::Idle;
         }
-        let extents = self.extents.iter();
+        let extents = self.stats.iter();
         let largest = extents
             .clone()
             .max_by_key(|(_, extent)| extent.bytes)
@@ -284,11 +284,11 @@ impl Logs {
                         .saturating_add(*self.retention_ms.get(bucket)?),
                 )
             });
-        let Some((&bucket, &Extent { newest, .. })) = largest.or(old) else {
-            return Maintenance::Wait(TRIM_PAUSE);
+        let Some((&bucket, &LogStats { newest, .. })) = largest.or(old) else {
+            return MaintenanceStep::Wait(TRIM_INTERVAL);
         };
-        let from = self.trimmed.get(&bucket).copied().unwrap_or_default();
-        let end = past_prefix(&bucket.0.to_be_bytes());
+        let from = self.trimmed_up_to.get(&bucket).copied().unwrap_or_default();
+        let end = prefix_upper_bound(&bucket.0.to_be_bytes());
         self.scan(
             from.store_key(bucket),
             end,
@@ -309,33 +309,33 @@ impl Logs {
         self.retention_ms.get(&bucket).is_none_or(has_passed)
     }
 
-    fn scan(&mut self, from: Bytes, end: Bytes, work: LogWork) -> Maintenance {
+    fn scan(&mut self, from: Bytes, end: Bytes, work: LogWork) -> MaintenanceStep {
         self.work = Some(work);
-        Maintenance::Scan(Table::Feed, Bounds::new(from, end, PAGE_ITEMS, PAGE_BYTES))
+        MaintenanceStep::Scan(Table::Feed, ScanBounds::new(from, end, PAGE_ITEMS, PAGE_BYTES))
     }
 
     /// Stores the floors together with `writes`.
-    fn write_with_floors(&mut self, mut writes: Vec<Write>) -> Maintenance {
+    fn write_with_floors(&mut self, mut writes: Vec<Write>) -> MaintenanceStep {
         self.has_unstored_floors = false;
-        writes.push(feed::store_floors(&self.floors));
-        Maintenance::Write(writes)
+        writes.push(feed::store_trim_positions(&self.floors));
+        MaintenanceStep::Write(writes)
     }
 
     /// Adds a page's entries of earlier processes to the extents of their logs.
-    fn count_existing_entries(&mut self, page: &[(Bytes, Bytes)], more: bool) -> Maintenance {
+    fn count_existing_entries(&mut self, page: &[(Bytes, Bytes)], more: bool) -> MaintenanceStep {
         for (key, value) in page {
             if let Some(entry) = LogEntry::parse(key, value)
                 && entry.position.0 < self.head.0
             {
-                let extent = self.extents.entry(entry.name.0.bucket).or_default();
+                let extent = self.stats.entry(entry.change.0.bucket).or_default();
                 extent.add(key.len() + value.len(), entry.at_ms);
             }
         }
-        self.uncounted = page
+        self.count_from = page
             .last()
             .filter(|_| more)
             .map(|(last, _)| successor(last));
-        Maintenance::Wait(TRIM_PAUSE / 100)
+        MaintenanceStep::Wait(TRIM_INTERVAL / 100)
     }
 
     /// Deletes the first entries of a log, as far as they are too old or too many. `ends_at` is the log's
@@ -346,7 +346,7 @@ impl Logs {
         bucket: BucketId,
         page: &[(Bytes, Bytes)],
         ends_at: Option<LogPosition>,
-    ) -> Option<Maintenance> {
+    ) -> Option<MaintenanceStep> {
         let mut writes = Vec::new();
         let mut bytes = 0;
         let mut last = None;
@@ -368,7 +368,7 @@ impl Logs {
                 key: key.clone(),
             });
         }
-        let extent = self.extents.entry(bucket).or_default();
+        let extent = self.stats.entry(bucket).or_default();
         extent.oldest_ms = first_kept_ms.or(extent.oldest_ms);
         if page.is_empty() && ends_at == Some(extent.newest) {
             extent.bytes = 0;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{cursor::directory_hash, log::Logs};
+use super::{cursor::directory_hash, log::FeedLogs};
 use crate::{
     message::{
         feed::{LogPage, LogRequest},
@@ -10,19 +10,19 @@ use crate::{
     },
     model::key::successor,
     runtime::context::Cx,
-    storage::{Bounds, feed::LogEntry},
+    storage::{ScanBounds, feed::LogEntry},
 };
 
 /// Returns a page that reaches the present head of the log, and has no entries yet.
 pub(crate) fn empty_at_head(
     cx: &Cx<'_>,
-    logs: &Logs,
+    logs: &FeedLogs,
     request: &LogRequest,
 ) -> Result<LogPage, PageRefusal> {
     Ok(LogPage {
         directory: directory_hash(cx.replica.identity().uuid),
         entries: Vec::new(),
-        reached: logs
+        read_up_to: logs
             .head(request.interest.bucket)
             .ok_or(PageRefusal::NoLog)?,
         is_head: true,
@@ -31,10 +31,10 @@ pub(crate) fn empty_at_head(
 
 /// Returns the scan for up to `limit` entries before the present head; `None` if there are certainly none.
 pub(crate) fn scan_bounds(
-    logs: &Logs,
+    logs: &FeedLogs,
     request: &LogRequest,
     limit: usize,
-) -> Result<Option<Bounds>, PageRefusal> {
+) -> Result<Option<ScanBounds>, PageRefusal> {
     check_not_trimmed(logs, request)?;
     let bucket = request.interest.bucket;
     let head = logs.head(bucket).ok_or(PageRefusal::NoLog)?;
@@ -44,9 +44,9 @@ pub(crate) fn scan_bounds(
     Ok(after.map(|after| {
         let start = successor(&after.store_key(bucket));
         let end = successor(&head.store_key(bucket));
-        Bounds {
+        ScanBounds {
             is_urgent: true,
-            ..Bounds::new(start, end, limit, PAGE_BYTES)
+            ..ScanBounds::new(start, end, limit, PAGE_BYTES)
         }
     }))
 }
@@ -54,7 +54,7 @@ pub(crate) fn scan_bounds(
 /// Adds the scanned entries to a page. `more` is true if the scan has stopped before the head.
 pub(crate) fn add_entries(
     page: &mut LogPage,
-    logs: &Logs,
+    logs: &FeedLogs,
     request: &LogRequest,
     pairs: &[(Bytes, Bytes)],
     more: bool,
@@ -64,17 +64,17 @@ pub(crate) fn add_entries(
     for (key, value) in pairs {
         let entry = LogEntry::parse(key, value).ok_or(PageRefusal::LogTrimmed)?;
         if more {
-            page.reached = entry.position;
+            page.read_up_to = entry.position;
             page.is_head = false;
         }
-        if request.interest.covers(entry.name.0.token) {
-            page.entries.push((entry.position, entry.name));
+        if request.interest.covers(entry.change.0.token) {
+            page.entries.push((entry.position, entry.change));
         }
     }
     Ok(())
 }
 
-fn check_not_trimmed(logs: &Logs, request: &LogRequest) -> Result<(), PageRefusal> {
+fn check_not_trimmed(logs: &FeedLogs, request: &LogRequest) -> Result<(), PageRefusal> {
     match request.after {
         Some(after) if !logs.is_complete_after(request.interest.bucket, after) => {
             Err(PageRefusal::LogTrimmed)
@@ -87,23 +87,23 @@ fn check_not_trimmed(logs: &Logs, request: &LogRequest) -> Result<(), PageRefusa
 mod tests {
     use super::*;
     use crate::{
-        message::feed::Interest,
+        message::feed::WatchScope,
         node::fixture::shared,
         storage::{
             BucketId, Write,
-            feed::{LogPosition, store_floors},
+            feed::{LogPosition, store_trim_positions},
         },
     };
 
     #[test]
     fn a_scan_that_a_trim_has_overtaken_gives_no_page() {
         let bucket = BucketId(1);
-        let Write::Put { value, .. } = store_floors(&[(bucket, LogPosition(1, 5))].into()) else {
+        let Write::Put { value, .. } = store_trim_positions(&[(bucket, LogPosition(1, 5))].into()) else {
             panic!("floors are stored");
         };
-        let logs = Logs::new(&shared(3).cluster, 2, Some(&value));
+        let logs = FeedLogs::new(&shared(3).cluster, 2, Some(&value));
         for (after, outcome) in [(4, Err(PageRefusal::LogTrimmed)), (5, Ok(()))] {
-            let interest = Interest {
+            let interest = WatchScope {
                 bucket,
                 first: 0,
                 last: u64::MAX,
@@ -112,7 +112,7 @@ mod tests {
             let request = LogRequest {
                 interest,
                 after: Some(LogPosition(1, after)),
-                watches: false,
+                starts_watch: false,
             };
             assert_eq!(
                 add_entries(&mut LogPage::default(), &logs, &request, &[], false),

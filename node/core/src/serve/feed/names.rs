@@ -4,29 +4,29 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_ring::NodeId;
 
-use super::cursor::Followed;
+use super::cursor::LogCursor;
 use crate::{
     message::{
         feed::LogPage,
-        range::{PageAnnex, RangePage, ReadRange, Row},
+        range::{PageExtra, RangePage, ReadRange, Row},
     },
     model::{key::successor, quorum::Nodes},
     runtime::gather::Gather,
     serve::range::merge::MergedPages,
-    storage::{RecordKey, feed::LoggedName, scan::ScanOrder},
+    storage::{RecordKey, feed::LoggedChange, scan::ScanOrder},
 };
 
 /// What one member has sent in a round.
 #[derive(Debug)]
-pub(super) struct MemberNames {
+pub(super) struct MemberChanges {
     pub(super) log: LogPage,
     /// The next of the member's records, during a snapshot.
     listing: RangePage,
 }
 
-impl MemberNames {
+impl MemberChanges {
     pub(super) fn from_page(mut listing: RangePage) -> Option<Self> {
-        let PageAnnex::Log(log) = listing.annex.take()? else {
+        let PageExtra::Log(log) = listing.extra.take()? else {
             return None;
         };
         Some(Self { log, listing })
@@ -34,13 +34,13 @@ impl MemberNames {
 }
 
 /// A listed record counts like an entry of the log.
-fn row_as_log_entry(row: &Row) -> Option<LoggedName> {
-    Some(LoggedName(RecordKey::parse(&row.key)?, row.digest?))
+fn row_as_log_entry(row: &Row) -> Option<LoggedChange> {
+    Some(LoggedChange(RecordKey::parse(&row.key)?, row.digest?))
 }
 
 /// A record to read.
 #[derive(Debug)]
-pub(super) struct WantedName {
+pub(super) struct ChangedKey {
     pub(super) key: RecordKey,
     /// The nodes that have named it. The read must include their states.
     pub(super) notifiers: Nodes,
@@ -50,20 +50,20 @@ pub(super) struct WantedName {
 
 /// The names in the answers of one round, each once.
 #[derive(Debug, Default)]
-pub(super) struct Names {
+pub(super) struct ChangedKeys {
     /// In the order in which they are read.
-    pub(super) wanted: Vec<WantedName>,
+    pub(super) keys: Vec<ChangedKey>,
     positions: BTreeMap<RecordKey, usize>,
 }
 
-impl Names {
+impl ChangedKeys {
     /// Takes the entries of all logs and the listed records in turn, so that a short page advances each of
     /// them. The listings advance together: only what lies before the nearest stop is read.
     pub(super) fn from_answers(
-        members: &Gather<ReadRange, MemberNames>,
+        members: &Gather<ReadRange, MemberChanges>,
         delivered: &BTreeSet<u64>,
     ) -> Self {
-        let mut queues: Vec<Vec<(NodeId, LoggedName)>> = Vec::new();
+        let mut queues: Vec<Vec<(NodeId, LoggedChange)>> = Vec::new();
         for (node, answer) in members.answers() {
             let entries = answer.log.entries.iter();
             queues.push(entries.map(|(_, name)| (node, name.clone())).collect());
@@ -79,65 +79,65 @@ impl Names {
                 .filter_map(|(node, row)| Some((node, row_as_log_entry(row)?)))
                 .collect(),
         );
-        let mut names = Self::default();
+        let mut changed = Self::default();
         for at in 0..queues.iter().map(Vec::len).max().unwrap_or(0) {
             let next = queues.iter().filter_map(|queue| queue.get(at));
-            for (node, LoggedName(key, _)) in next.filter(|(_, name)| !delivered.contains(&name.1))
+            for (node, LoggedChange(key, _)) in next.filter(|(_, name)| !delivered.contains(&name.1))
             {
-                names.add(*node, key);
+                changed.add(*node, key);
             }
         }
-        names
+        changed
     }
 
     fn add(&mut self, node: NodeId, key: &RecordKey) {
         let at = *self
             .positions
             .entry(key.clone())
-            .or_insert(self.wanted.len());
-        if at == self.wanted.len() {
-            self.wanted.push(WantedName {
+            .or_insert(self.keys.len());
+        if at == self.keys.len() {
+            self.keys.push(ChangedKey {
                 key: key.clone(),
                 notifiers: Nodes::new(),
                 is_read: false,
             });
         }
-        let notifiers = &mut self.wanted[at].notifiers;
+        let notifiers = &mut self.keys[at].notifiers;
         notifiers.extend((!notifiers.contains(&node)).then_some(node));
     }
 
     /// Moves a log up to its first name that the consumer has not got. True if the log is at its head.
     pub(super) fn advance_log_position(
         &self,
-        log: &mut Followed,
-        answer: &MemberNames,
+        log: &mut LogCursor,
+        answer: &MemberChanges,
         delivered: &BTreeSet<u64>,
     ) -> bool {
-        let is_passed = |LoggedName(key, digest): &LoggedName| {
-            let wanted = self.positions.get(key).map(|at| &self.wanted[*at]);
+        let is_passed = |LoggedChange(key, digest): &LoggedChange| {
+            let changed = self.positions.get(key).map(|at| &self.keys[*at]);
             delivered.contains(digest)
-                || wanted
-                    .is_some_and(|wanted| wanted.is_read && wanted.notifiers.contains(&log.node))
+                || changed
+                    .is_some_and(|changed| changed.is_read && changed.notifiers.contains(&log.node))
         };
         let entries = &answer.log.entries;
         let passed = entries
             .iter()
             .take_while(|(_, name)| is_passed(name))
             .count();
-        let is_through = passed == entries.len();
-        if is_through {
-            log.after = Some(answer.log.reached);
+        let is_all_passed = passed == entries.len();
+        if is_all_passed {
+            log.after = Some(answer.log.read_up_to);
         } else if let Some((position, _)) = entries[..passed].last() {
             log.after = Some(*position);
         }
         let mut listed = answer.listing.rows.iter().filter_map(row_as_log_entry);
-        log.listing = match listed.find(|name| !is_passed(name)) {
-            Some(LoggedName(key, _)) => Some(key.store_key()),
-            None => answer.listing.stop.as_deref().map(successor),
+        log.snapshot_key = match listed.find(|name| !is_passed(name)) {
+            Some(LoggedChange(key, _)) => Some(key.store_key()),
+            None => answer.listing.last_key.as_deref().map(successor),
         };
         log.directory = Some(answer.log.directory);
-        let is_at_head = is_through && answer.log.is_head && log.listing.is_none();
-        log.is_drained |= is_at_head;
+        let is_at_head = is_all_passed && answer.log.is_head && log.snapshot_key.is_none();
+        log.is_caught_up |= is_at_head;
         is_at_head
     }
 }

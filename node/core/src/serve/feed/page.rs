@@ -11,13 +11,13 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Token};
 use quorate_wire::{
-    ErrorBody, ErrorCode, FeedReply, FeedRequest, FoundItem, Limit, Response,
+    ErrorBody, ErrorCode, FeedReply, FeedRequest, QueryItem, Limit, Response,
     feed::{DIGESTS_MAX, WAIT_MS_MAX},
 };
 
 use super::{
-    cursor::{FeedCursor, FeedStage, Followed, resync_error},
-    names::{MemberNames, Names},
+    cursor::{FeedCursor, FeedStage, LogCursor, resync_error},
+    names::{MemberChanges, ChangedKeys},
     watchers::is_notification,
 };
 use crate::{
@@ -32,8 +32,8 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        operation::{Flow, Input, Operation, Reply, Tags},
-        resend::Resend,
+        operation::{Flow, Input, Operation, Reply, OpTags},
+        resend::ResendTimer,
     },
     serve::{KEYS_PAGE_MAX, get, validate::invalid},
     storage::scan::StoreRange,
@@ -44,20 +44,20 @@ const READS_MAX: usize = 32;
 /// A page starts no more reads at [`PAGE_BYTES`], and drops the results of running ones at this size.
 const PAGE_BYTES_MAX: usize = 4 * PAGE_BYTES;
 /// How long a round waits for the logs, and then for how long it starts reads.
-const STEP_TIME: Duration = Duration::from_secs(2);
+const PHASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a round that could not move the cursor to the heads.
 const STALL_BACKOFF: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
-enum PageStep {
+enum FeedPhase {
     /// The round waits for a permit, until this instant.
     Queued(Instant),
     /// The round waits for the logs, until this instant.
-    Asking(Instant),
+    FetchingLogs(Instant),
     /// The round has started this many reads, of which some are open, and starts more until this instant.
-    Reading {
+    ReadingKeys {
         started: usize,
-        open: usize,
+        in_flight: usize,
         until: Instant,
     },
     /// The operation waits for a notification, until this instant.
@@ -73,22 +73,22 @@ pub(crate) struct FeedOp {
     bucket: Bucket,
     cursor: FeedCursor,
     /// True until a new consumer has the heads of the logs.
-    is_first: bool,
+    is_first_round: bool,
     /// The digests of the states that the consumer has, or gets with this page.
     delivered: BTreeSet<u64>,
     /// The distinct majorities of the partitions that the consumer follows.
     quorums: Arc<BTreeSet<Quorum>>,
     round_began: Instant,
-    step: PageStep,
-    members: Gather<ReadRange, MemberNames>,
-    names: Names,
+    phase: FeedPhase,
+    members: Gather<ReadRange, MemberChanges>,
+    changed: ChangedKeys,
     /// The number of this round's first read. Answers to earlier ones are ignored.
-    first_read: usize,
+    first_read_number: usize,
     is_notified: bool,
     page: FeedReply,
     page_bytes: usize,
     /// The end of the waiting for changes.
-    until: Instant,
+    wait_until: Instant,
     deadline: Instant,
 }
 
@@ -99,14 +99,14 @@ pub(super) fn wait_deadline(cx: &Cx<'_>, wait_ms: u32, deadline: Instant) -> Ins
 }
 
 /// Takes one of the permits that limit how many waiters read at once. Without one, the operation is queued
-/// for a [`Notice::Permit`], and the error is the last instant at which that leaves it time to read.
+/// for a [`Notice::ReadPermit`], and the error is the last instant at which that leaves it time to read.
 pub(super) fn acquire_permit(
     cx: &mut Cx<'_>,
     handle: OpHandle,
     deadline: Instant,
 ) -> Result<(), Instant> {
     let now = cx.now.mono;
-    if cx.wakeups.acquire(handle, now, cx.limits.awake_max) {
+    if cx.wake_permits.acquire(handle, now, cx.limits.waiter_reads_max) {
         return Ok(());
     }
     Err(now + deadline.since(now) / 2)
@@ -153,17 +153,17 @@ impl FeedOp {
             origin,
             // A new snapshot needs every key, whatever the consumer has seen before.
             delivered: digests.filter(|digest| !is_first && *digest != 0).collect(),
-            until: wait_deadline(cx, request.wait_ms.min(WAIT_MS_MAX), deadline),
+            wait_until: wait_deadline(cx, request.wait_ms.min(WAIT_MS_MAX), deadline),
             request,
             bucket,
             cursor,
-            is_first,
+            is_first_round: is_first,
             quorums: Arc::default(),
             round_began: cx.now.mono,
-            step: PageStep::Paused(deadline),
+            phase: FeedPhase::Paused(deadline),
             members: Gather::new(handle),
-            names: Names::default(),
-            first_read: 0,
+            changed: ChangedKeys::default(),
+            first_read_number: 0,
             is_notified: false,
             page: FeedReply::default(),
             page_bytes: 0,
@@ -176,7 +176,7 @@ impl FeedOp {
     /// Brings the cursor to the present configuration, and begins a round.
     fn update_cursor_and_begin(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
         self.bucket = find_bucket_with_feed(cx, &self.request.bucket)?;
-        if self.is_first {
+        if self.is_first_round {
             self.cursor = FeedCursor::from_request(cx.cluster, &self.bucket, &self.request)?;
         }
         self.cursor.update_to_epoch(cx.cluster, &self.bucket)?;
@@ -184,7 +184,7 @@ impl FeedOp {
         let interest = self.cursor.interest;
         let [first, last] =
             [interest.first, interest.last].map(|token| ring.partitions().of(Token::new(token)).0);
-        self.quorums = cx.majorities.of(cx.cluster, &self.bucket, first, last);
+        self.quorums = cx.majorities.for_partitions(cx.cluster, &self.bucket, first, last);
         self.begin_round(cx);
         Ok(())
     }
@@ -192,21 +192,21 @@ impl FeedOp {
     fn begin_round(&mut self, cx: &mut Cx<'_>) {
         self.members.restart();
         self.is_notified = false;
-        self.first_read += std::mem::take(&mut self.names).wanted.len();
+        self.first_read_number += std::mem::take(&mut self.changed).keys.len();
         if let Err(until) = acquire_permit(cx, self.handle, self.deadline) {
-            self.step = PageStep::Queued(until);
+            self.phase = FeedPhase::Queued(until);
             return;
         }
         let now = cx.now.mono;
         self.round_began = now;
-        self.step = PageStep::Asking(now + self.step_timeout(cx));
+        self.phase = FeedPhase::FetchingLogs(now + self.phase_timeout(cx));
         self.members
-            .set_timer(cx, Resend::new(self.rpc_timeout(cx)));
+            .set_timer(cx, ResendTimer::new(self.rpc_timeout(cx)));
         self.request_changed_keys(cx);
     }
 
-    fn step_timeout(&self, cx: &Cx<'_>) -> Duration {
-        STEP_TIME.min(self.deadline.since(cx.now.mono) / 3)
+    fn phase_timeout(&self, cx: &Cx<'_>) -> Duration {
+        PHASE_TIMEOUT.min(self.deadline.since(cx.now.mono) / 3)
     }
 
     /// Returns how long the slowest member that is still to answer may take. A round that waited less would
@@ -215,8 +215,8 @@ impl FeedOp {
         self.awaited_members(cx)
             .map(|node| cx.rpc_timeout(node))
             .max()
-            .unwrap_or(cx.limits.replica_limit_min)
-            .max(cx.limits.replica_limit_min)
+            .unwrap_or(cx.limits.replica_timeout_min)
+            .max(cx.limits.replica_timeout_min)
     }
 
     /// Returns the members within reach that have not answered in this round.
@@ -228,19 +228,19 @@ impl FeedOp {
     /// Asks those members for the next entries of their logs, and the next records of their listings.
     fn request_changed_keys(&mut self, cx: &mut Cx<'_>) {
         let interest = self.cursor.interest;
-        let watches = cx.now.mono < self.until;
+        let watches = cx.now.mono < self.wait_until;
         let limit = self.request.limit as usize;
         for log in &self.cursor.logs {
             if !self.members.has_answered(log.node) && cx.cluster.reaches(log.node) {
                 let kind = RangeKind::Changes(LogRequest {
                     interest,
                     after: log.after,
-                    watches,
+                    starts_watch: watches,
                 });
                 let unlisted = |start| StoreRange::through_token(start, interest.last);
-                let keys = log.listing.clone().map_or_else(StoreRange::empty, unlisted);
+                let keys = log.snapshot_key.clone().map_or_else(StoreRange::empty, unlisted);
                 self.members
-                    .ask(cx, log.node, ReadRange::new(kind, keys, limit));
+                    .call(cx, log.node, ReadRange::new(kind, keys, limit));
             }
         }
     }
@@ -258,7 +258,7 @@ impl FeedOp {
             return self.on_change_notified(cx);
         }
         match self.members.accept(cx, reply) {
-            Some((from, Ok(page))) => match MemberNames::from_page(page) {
+            Some((from, Ok(page))) => match MemberChanges::from_page(page) {
                 Some(answer) => self.on_changed_keys(cx, from, answer),
                 None => self.wait(),
             },
@@ -275,8 +275,8 @@ impl FeedOp {
         }
     }
 
-    fn on_changed_keys(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: MemberNames) -> Flow {
-        let PageStep::Asking(until) = self.step else {
+    fn on_changed_keys(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: MemberChanges) -> Flow {
+        let FeedPhase::FetchingLogs(until) = self.phase else {
             // A log that was too late for this round may have changes for the next.
             return if answer.log.entries.is_empty() {
                 self.wait()
@@ -285,14 +285,14 @@ impl FeedOp {
             };
         };
         // A position means nothing in the log of another data directory.
-        let is_same = |log: &&Followed| {
+        let is_same = |log: &&LogCursor| {
             log.directory
                 .is_none_or(|known| known == answer.log.directory)
         };
         let Some(log) = self.cursor.followed_log(from).filter(is_same) else {
             return self.wait();
         };
-        if log.after.is_none() && !self.is_first {
+        if log.after.is_none() && !self.is_first_round {
             let name = cx.cluster.name(from);
             let why = format!("{name} was unresponsive or still joining when the snapshot began");
             return self.fail(cx, resync_error(&why));
@@ -302,9 +302,9 @@ impl FeedOp {
             return self.begin_reads(cx);
         }
         // A log that misses the first round may cost a resync later, so that round waits longer.
-        if !self.is_first && self.has_majority() {
+        if !self.is_first_round && self.has_majority() {
             let now = cx.now.mono;
-            self.step = PageStep::Asking(
+            self.phase = FeedPhase::FetchingLogs(
                 until.min(now + now.since(self.round_began) + self.rpc_timeout(cx)),
             );
         }
@@ -312,46 +312,46 @@ impl FeedOp {
     }
 
     fn begin_reads(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if self.is_first && !self.has_majority() {
+        if self.is_first_round && !self.has_majority() {
             return self.fail_without_majority(cx);
         }
-        self.names = Names::from_answers(&self.members, &self.delivered);
-        self.step = PageStep::Reading {
+        self.changed = ChangedKeys::from_answers(&self.members, &self.delivered);
+        self.phase = FeedPhase::ReadingKeys {
             started: 0,
-            open: 0,
-            until: cx.now.mono + self.step_timeout(cx),
+            in_flight: 0,
+            until: cx.now.mono + self.phase_timeout(cx),
         };
         self.read_changed_keys(cx)
     }
 
     /// Starts reads while the page has room. Ends the round when none is open.
     fn read_changed_keys(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let PageStep::Reading {
+        let FeedPhase::ReadingKeys {
             started,
-            open,
+            in_flight,
             until,
-        } = &mut self.step
+        } = &mut self.phase
         else {
             return self.wait();
         };
-        let deadline = cx.now.mono + (self.deadline.since(cx.now.mono) / 10 * 9).min(STEP_TIME * 2);
-        while let Some(wanted) = self.names.wanted.get(*started)
-            && *open < READS_MAX.min(self.request.limit as usize - self.page.changes.len())
+        let deadline = cx.now.mono + (self.deadline.since(cx.now.mono) / 10 * 9).min(PHASE_TIMEOUT * 2);
+        while let Some(changed) = self.changed.keys.get(*started)
+            && *in_flight < READS_MAX.min(self.request.limit as usize - self.page.changes.len())
             && self.page_bytes < PAGE_BYTES
             && cx.now.mono <= *until
         {
             let origin = Origin::Query {
                 query: self.handle,
-                number: self.first_read + *started,
+                number: self.first_read_number + *started,
                 bytes: 0,
             };
-            let notifiers = wanted.notifiers.clone();
-            if get::start_for_feed(cx, origin, wanted.key.clone(), notifiers, deadline).is_ok() {
-                *open += 1;
+            let notifiers = changed.notifiers.clone();
+            if get::start_for_feed(cx, origin, changed.key.clone(), notifiers, deadline).is_ok() {
+                *in_flight += 1;
             }
             *started += 1;
         }
-        if *open > 0 {
+        if *in_flight > 0 {
             self.wait()
         } else {
             self.end_round(cx)
@@ -359,18 +359,18 @@ impl FeedOp {
     }
 
     fn on_key_read(&mut self, cx: &mut Cx<'_>, number: usize, answer: Response) -> Flow {
-        let PageStep::Reading { open, .. } = &mut self.step else {
+        let FeedPhase::ReadingKeys { in_flight, .. } = &mut self.phase else {
             return self.wait();
         };
-        let Some(at) = number.checked_sub(self.first_read) else {
+        let Some(at) = number.checked_sub(self.first_read_number) else {
             return self.wait();
         };
-        *open -= 1;
+        *in_flight -= 1;
         if let Response::Got(got) = answer {
-            let wanted = &mut self.names.wanted[at];
+            let changed = &mut self.changed.keys[at];
             let digest = got.digest;
-            let (key, sort) = wanted.key.parts();
-            let change = FoundItem {
+            let (key, sort) = changed.key.parts();
+            let change = QueryItem {
                 key,
                 sort,
                 siblings: got.siblings,
@@ -378,9 +378,9 @@ impl FeedOp {
                 version: got.version,
             };
             // The first name is always taken, so that each page makes progress.
-            wanted.is_read = (at == 0 || self.page_bytes < PAGE_BYTES_MAX)
+            changed.is_read = (at == 0 || self.page_bytes < PAGE_BYTES_MAX)
                 && cx.reserve_memory(&mut self.origin, change.bytes()).is_ok();
-            if wanted.is_read && digest.is_none_or(|digest| self.delivered.insert(digest)) {
+            if changed.is_read && digest.is_none_or(|digest| self.delivered.insert(digest)) {
                 self.page_bytes += change.bytes();
                 self.page.changes.push(change);
                 self.page.digests.extend(digest);
@@ -397,33 +397,33 @@ impl FeedOp {
             let Some(answer) = self.members.answer(log.node) else {
                 continue;
             };
-            let before = (log.after, log.listing.clone());
+            let before = (log.after, log.snapshot_key.clone());
             if self
-                .names
+                .changed
                 .advance_log_position(log, answer, &self.delivered)
             {
                 at_head.insert(log.node);
             } else {
-                has_moved |= before != (log.after, log.listing.clone());
+                has_moved |= before != (log.after, log.snapshot_key.clone());
             }
         }
-        if std::mem::take(&mut self.is_first) {
+        if std::mem::take(&mut self.is_first_round) {
             self.cursor.end_first_round();
         }
         self.cursor
             .clear_retired_if_covered(cx.cluster, &self.bucket);
-        let is_drained = |node| {
+        let is_caught_up = |node| {
             self.cursor
                 .followed_log(node)
-                .is_some_and(|log| log.is_drained)
+                .is_some_and(|log| log.is_caught_up)
         };
         let before = self.cursor.stage;
         self.page.current = self.is_majority(|node| at_head.contains(&node));
-        self.page.snapshot_ends = before == FeedStage::Snapshot && self.is_majority(is_drained);
+        self.page.snapshot_ends = before == FeedStage::Snapshot && self.is_majority(is_caught_up);
         self.page.silent = self.silent_member_names(cx);
         // A busy minority moves the cursor for ever, and brings the feed no nearer to being current.
-        let gains = has_moved && self.has_majority();
-        self.page.stalled = !self.page.current && !gains;
+        let has_progressed = has_moved && self.has_majority();
+        self.page.stalled = !self.page.current && !has_progressed;
         if self.page.current {
             self.cursor.stage = FeedStage::Current;
         } else if self.page.snapshot_ends || before == FeedStage::Current {
@@ -436,18 +436,18 @@ impl FeedOp {
         // The delete of a collected key has no digest, so each page repeats it while its log cannot move.
         let is_stuck = !has_moved && !are_all_at_head && self.page.digests.is_empty();
         if is_stuck && !has_caught_up && !self.page.changes.is_empty() {
-            self.until = now;
+            self.wait_until = now;
         } else if has_caught_up
             || !self.page.changes.is_empty()
-            || self.until <= now && (has_moved || self.page.current)
+            || self.wait_until <= now && (has_moved || self.page.current)
             || !has_moved && !self.is_majority(|node| cx.cluster.reaches(node))
         {
             return self.reply_with_page(cx);
         }
-        if has_moved || self.is_notified && self.page.current && now < self.until {
+        if has_moved || self.is_notified && self.page.current && now < self.wait_until {
             self.begin_round(cx);
         } else if self.page.current && are_all_at_head {
-            self.pause(cx, self.until);
+            self.pause(cx, self.wait_until);
         } else {
             self.pause(cx, now + STALL_BACKOFF.min(self.deadline.since(now) / 2));
         }
@@ -455,13 +455,13 @@ impl FeedOp {
     }
 
     fn pause(&mut self, cx: &mut Cx<'_>, until: Instant) {
-        cx.wakeups.release(self.handle);
-        self.step = PageStep::Paused(until);
+        cx.wake_permits.release(self.handle);
+        self.phase = FeedPhase::Paused(until);
     }
 
     fn on_change_notified(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.is_notified = true;
-        if matches!(self.step, PageStep::Paused(_)) && self.page.current && cx.now.mono < self.until
+        if matches!(self.phase, FeedPhase::Paused(_)) && self.page.current && cx.now.mono < self.wait_until
         {
             self.begin_round(cx);
         }
@@ -483,8 +483,8 @@ impl FeedOp {
         }
         let mut page = std::mem::take(&mut self.page);
         page.cursor = self.cursor.encode(&self.request.bucket, &page.digests);
-        cx.wakeups.release(self.handle);
-        cx.finish(self.origin, Response::Changes(page))
+        cx.wake_permits.release(self.handle);
+        cx.finish(self.origin, Response::Feed(page))
     }
 
     fn fail_without_majority(&self, cx: &mut Cx<'_>) -> Flow {
@@ -501,7 +501,7 @@ impl FeedOp {
     }
 
     fn fail(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
-        cx.wakeups.release(self.handle);
+        cx.wake_permits.release(self.handle);
         cx.fail(self.origin, error)
     }
 
@@ -512,19 +512,19 @@ impl FeedOp {
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
-        match self.step {
-            PageStep::Queued(_) => {
+        match self.phase {
+            FeedPhase::Queued(_) => {
                 let error = report_permit_timeout(cx);
                 return self.fail(cx, error);
             }
             _ if self.deadline <= now => return self.fail_incomplete(cx),
-            PageStep::Asking(until) if until <= now => return self.begin_reads(cx),
-            PageStep::Asking(_) if self.members.back_off_if_due(cx) => {
+            FeedPhase::FetchingLogs(until) if until <= now => return self.begin_reads(cx),
+            FeedPhase::FetchingLogs(_) if self.members.back_off_if_due(cx) => {
                 self.request_changed_keys(cx);
             }
-            PageStep::Paused(_) if self.until <= now => return self.reply_with_page(cx),
-            PageStep::Paused(_) => self.begin_round(cx),
-            PageStep::Asking(_) | PageStep::Reading { .. } => {}
+            FeedPhase::Paused(_) if self.wait_until <= now => return self.reply_with_page(cx),
+            FeedPhase::Paused(_) => self.begin_round(cx),
+            FeedPhase::FetchingLogs(_) | FeedPhase::ReadingKeys { .. } => {}
         }
         self.wait()
     }
@@ -549,29 +549,29 @@ impl Operation for FeedOp {
             Input::Notice(Notice::Answered(number, answer)) => {
                 self.on_key_read(cx, number, *answer)
             }
-            Input::Notice(Notice::Permit) if matches!(self.step, PageStep::Queued(_)) => {
+            Input::Notice(Notice::ReadPermit) if matches!(self.phase, FeedPhase::Queued(_)) => {
                 self.begin_round(cx);
                 self.wait()
             }
             Input::Timeout => self.on_timeout(cx),
-            Input::Replan => self.on_config_changed(cx),
+            Input::ConfigChanged => self.on_config_changed(cx),
             Input::Cancel => self.fail_incomplete(cx),
-            Input::Notice(_) | Input::Refresh => self.wait(),
+            Input::Notice(_) | Input::GcEpochRaised => self.wait(),
         }
     }
 
     fn wait(&self) -> Flow {
-        match self.step {
-            PageStep::Asking(until) => self.members.wait(until),
-            PageStep::Reading { .. } => Flow::Until(self.deadline),
-            PageStep::Queued(until) | PageStep::Paused(until) => Flow::Until(until),
+        match self.phase {
+            FeedPhase::FetchingLogs(until) => self.members.wait(until),
+            FeedPhase::ReadingKeys { .. } => Flow::WaitUntil(self.deadline),
+            FeedPhase::Queued(until) | FeedPhase::Paused(until) => Flow::WaitUntil(until),
         }
     }
 
-    fn tags(&self) -> Tags {
-        Tags {
+    fn tags(&self) -> OpTags {
+        OpTags {
             is_waiter: true,
-            ..Tags::cancellable(self.origin)
+            ..OpTags::cancellable(self.origin)
         }
     }
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Phase, RingEpoch};
 use quorate_wire::{
-    ErrorBody, ErrorCode, QueryReply, Range, Response, Source, Version, WaitRequest, Watched,
+    ErrorBody, ErrorCode, QueryReply, QueryRange, Response, QuerySource, Version, WaitRequest, WatchedRead,
 };
 
 use super::{
@@ -28,7 +28,7 @@ use super::{
 use crate::{
     cluster::buckets::Bucket,
     effect::notice::Notice,
-    message::feed::{Interest, NamePrefix, WatchRequest},
+    message::feed::{WatchScope, NamePrefix, WatchRequest},
     model::{
         quorum::Threshold,
         versions::{BadContext, Context, Stamp},
@@ -37,7 +37,7 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        operation::{Flow, Input, Operation, Reply, Tags, cancelled_error},
+        operation::{Flow, Input, Operation, Reply, OpTags, cancelled_error},
     },
     serve::{
         get,
@@ -53,10 +53,10 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The longest wait of one request. The next request reads again, and so finds what no owner has announced.
 const LONG_WAIT_MS_MAX: u32 = 60_000;
 /// Renewals fall on multiples of this time, so that those of many waiters share packets.
-const RENEWAL_GRID: Duration = Duration::from_millis(500);
+const RENEWAL_ALIGNMENT: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug)]
-enum WaitStep {
+enum WaitPhase {
     /// The waiter waits for a permit, until this instant.
     Queued(Instant),
     /// The waiter collects confirmations until this instant, and then reads anyway.
@@ -68,19 +68,19 @@ enum WaitStep {
 
 /// The parts of the cluster configuration on which a waiter's watches and its last read depend.
 #[derive(Debug, PartialEq, Eq)]
-struct Dependencies {
+struct WatchedConfig {
     bucket: Option<Bucket>,
     /// Rises with a rebuild too, which changes no owner.
-    base: RingEpoch,
+    base_epoch: RingEpoch,
     phase: Phase,
     owners: Vec<NodeId>,
 }
 
-impl Dependencies {
-    fn of(cx: &Cx<'_>, watched: &Watched, record_key: &RecordKey) -> Self {
+impl WatchedConfig {
+    fn of(cx: &Cx<'_>, watched: &WatchedRead, record_key: &RecordKey) -> Self {
         Self {
             bucket: cx.cluster.catalogue.find(watched.bucket()).ok(),
-            base: cx.cluster.config.base,
+            base_epoch: cx.cluster.config.base_epoch,
             phase: cx.cluster.config.phase,
             owners: cx.cluster.serving_owners(record_key),
         }
@@ -92,30 +92,30 @@ impl Dependencies {
 pub(crate) struct WaitOp {
     handle: OpHandle,
     origin: Origin,
-    watched: Watched,
+    watched: WatchedRead,
     record_key: RecordKey,
-    dependencies: Dependencies,
+    config: WatchedConfig,
     /// What the caller has seen of a key. `None` if that was in an earlier bucket or cluster.
-    known: Option<Context>,
+    seen_context: Option<Context>,
     /// The owners that were asked to watch. An answer confirms that.
     watches: Gather<WatchRequest>,
     /// How often the waiter has begun.
     rounds: u8,
     is_notified: bool,
     /// The next round does not begin before this instant.
-    earliest: Instant,
-    step: WaitStep,
+    next_round_at: Instant,
+    phase: WaitPhase,
     /// False for a conditional read, which needs only its R.
-    waits: bool,
+    is_long_poll: bool,
     /// How many records this round's read of a page has examined.
     examined: u32,
     /// After this instant, that read does not go on behind a short page.
     soft_deadline: Instant,
     /// When the watchers are renewed, if the waiter sleeps then.
-    renewal: Instant,
-    until: Instant,
+    renew_at: Instant,
+    wait_until: Instant,
     /// The part of the request's timeout that is not for waiting.
-    read_time: Duration,
+    read_timeout: Duration,
     /// The deadline of this round.
     deadline: Instant,
 }
@@ -129,13 +129,13 @@ impl WaitOp {
         request: WaitRequest,
     ) -> Result<Self, ErrorBody> {
         let (record_key, unless) = match &request.watched {
-            Watched::Key { get, unless } => (
+            WatchedRead::Key { get, unless } => (
                 resolve_key(cx, &get.bucket, &get.key, &get.sort)?.1,
                 unless.as_ref(),
             ),
-            Watched::Items { query, .. } => match &query.source {
-                Source::Items(key) => (resolve_key(cx, &query.bucket, key, &[])?.1, None),
-                Source::Index(_) => {
+            WatchedRead::Items { query, .. } => match &query.source {
+                QuerySource::Items(key) => (resolve_key(cx, &query.bucket, key, &[])?.1, None),
+                QuerySource::Index(_) => {
                     return Err(invalid(
                         "waiting is not supported on an index; follow the bucket's feed instead",
                     ));
@@ -144,7 +144,7 @@ impl WaitOp {
         };
         let cluster = cx.cluster;
         let is_foreign = |sealed| {
-            cluster.context_key.open(cluster.id, &record_key, sealed) == Err(BadContext::NotOurs)
+            cluster.context_key.open(cluster.id, &record_key, sealed) == Err(BadContext::NotAuthentic)
         };
         let known = match unless {
             // An error would stop the caller for good. It gets the present state, and a good context.
@@ -156,26 +156,26 @@ impl WaitOp {
         let until = wait_deadline(cx, request.wait_ms.min(LONG_WAIT_MS_MAX), deadline);
         // A long wait must not make its reads wait long for silent replicas.
         let waiting = Duration::from_millis(request.wait_ms.into());
-        let read_time = deadline
+        let read_timeout = deadline
             .since(cx.now.mono)
             .saturating_sub(waiting)
             .max(RENEWAL_INTERVAL);
         let mut op = Self {
             handle,
             origin,
-            renewal: until,
-            until,
-            read_time: read_time.min(deadline.since(until)),
-            dependencies: Dependencies::of(cx, &request.watched, &record_key),
+            renew_at: until,
+            wait_until: until,
+            read_timeout: read_timeout.min(deadline.since(until)),
+            config: WatchedConfig::of(cx, &request.watched, &record_key),
             watched: request.watched,
             record_key,
-            known,
+            seen_context: known,
             watches: Gather::new(handle),
             rounds: 0,
             is_notified: false,
-            earliest: cx.now.mono,
-            step: WaitStep::Reading,
-            waits: request.wait_ms > 0,
+            next_round_at: cx.now.mono,
+            phase: WaitPhase::Reading,
+            is_long_poll: request.wait_ms > 0,
             examined: 0,
             soft_deadline: deadline,
             deadline,
@@ -186,18 +186,18 @@ impl WaitOp {
 
     fn register_watches(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        self.deadline = self.until.min(now + RENEWAL_INTERVAL) + self.read_time;
-        if self.waits
+        self.deadline = self.wait_until.min(now + RENEWAL_INTERVAL) + self.read_timeout;
+        if self.is_long_poll
             && let Err(until) = acquire_permit(cx, self.handle, self.deadline)
         {
-            self.step = WaitStep::Queued(until);
+            self.phase = WaitPhase::Queued(until);
             return;
         }
         self.watches.restart();
         self.rounds = self.rounds.saturating_add(1);
         self.is_notified = false;
         // The first notifications are those of one write, at each of its owners.
-        self.earliest =
+        self.next_round_at =
             now + PAUSE_MAX.min(Duration::from_millis(self.rounds.saturating_sub(4).into()) * 10);
         let owners = cx.reachable_by_latency(&cx.cluster.serving_owners(&self.record_key));
         let rpc_timeout = owners
@@ -205,22 +205,22 @@ impl WaitOp {
             .map(|node| cx.rpc_timeout(*node))
             .max()
             .unwrap_or_default();
-        self.step = WaitStep::Watching(now + rpc_timeout.min(self.deadline.since(now) / 4));
+        self.phase = WaitPhase::Watching(now + rpc_timeout.min(self.deadline.since(now) / 4));
         self.send_watch_requests(cx, owners, WatchRequest::Begin);
     }
 
     /// Goes on sleeping without a read, if the owners can be relied on to notify the waiter.
     fn renew_watches(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
         let now = cx.now.mono;
-        if cx.cluster.drained.or(cx.cluster.stopping).is_some() || self.is_in_minority(cx) {
-            self.until = now;
+        if cx.cluster.drained_since.or(cx.cluster.stopping_since).is_some() || self.is_in_minority(cx) {
+            self.wait_until = now;
             return self.sleep_until(cx, now);
         }
         let majority = cx.cluster.quorum(&self.record_key, Threshold::Majority);
         let is_watched = self.watches.meets_quorum(&majority);
         // No notification comes for a change in another site, or for a step of the clock towards an expiry.
-        let is_remote = matches!(&self.watched, Watched::Key { get, .. } if get.sites.is_some());
-        if !is_watched || is_remote || wake < self.until {
+        let is_remote = matches!(&self.watched, WatchedRead::Key { get, .. } if get.sites.is_some());
+        if !is_watched || is_remote || wake < self.wait_until {
             return self.sleep_until(cx, now);
         }
         let owners = cx.reachable_by_latency(&cx.cluster.serving_owners(&self.record_key));
@@ -233,30 +233,30 @@ impl WaitOp {
         &mut self,
         cx: &mut Cx<'_>,
         owners: impl IntoIterator<Item = NodeId>,
-        request: fn(Interest) -> WatchRequest,
+        request: fn(WatchScope) -> WatchRequest,
     ) {
         // A renewal keeps the id of its watch, but needs new confirmations.
         self.watches.take_answers();
         let latest = cx.now.mono + RENEWAL_INTERVAL;
-        self.renewal = if latest < self.until {
-            let steps = latest.since(Instant::START).as_millis() / RENEWAL_GRID.as_millis();
-            Instant::START + RENEWAL_GRID * u32::try_from(steps).unwrap_or(u32::MAX)
+        self.renew_at = if latest < self.wait_until {
+            let steps = latest.since(Instant::START).as_millis() / RENEWAL_ALIGNMENT.as_millis();
+            Instant::START + RENEWAL_ALIGNMENT * u32::try_from(steps).unwrap_or(u32::MAX)
         } else {
-            self.until
+            self.wait_until
         };
-        let interest = Interest {
+        let interest = WatchScope {
             bucket: self.record_key.bucket,
             first: self.record_key.token,
             last: self.record_key.token,
-            item: self.watched_names(),
+            item: self.watched_prefix(),
         };
-        self.watches.ask_all(cx, owners, &request(interest));
+        self.watches.call_all(cx, owners, &request(interest));
     }
 
     /// Returns what the names of all watched records begin with; `None` for a whole collection.
-    fn watched_names(&self) -> Option<NamePrefix> {
+    fn watched_prefix(&self) -> Option<NamePrefix> {
         let name = &self.record_key.key[..];
-        let Watched::Items { query, .. } = &self.watched else {
+        let WatchedRead::Items { query, .. } = &self.watched else {
             return Some(NamePrefix::of(name, NamePrefix::WHOLE));
         };
         let prefix = [name, common_prefix(&query.range)?].concat();
@@ -271,14 +271,14 @@ impl WaitOp {
             return self.on_change_notified(cx);
         }
         self.watches.record_reply(cx, reply);
-        if !matches!(self.step, WaitStep::Watching(_)) {
+        if !matches!(self.phase, WaitPhase::Watching(_)) {
             return self.wait();
         }
         let majority = cx.cluster.quorum(&self.record_key, Threshold::Majority);
         let has_confirmed = |node| self.watches.has_answered(node);
         let is_enough = majority.is_met(has_confirmed)
             || majority
-                .missing(has_confirmed)
+                .missing_voters(has_confirmed)
                 .all(|node| !cx.cluster.reaches(node));
         if is_enough {
             self.begin_read(cx)
@@ -288,7 +288,7 @@ impl WaitOp {
     }
 
     fn begin_read(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.step = WaitStep::Reading;
+        self.phase = WaitPhase::Reading;
         self.examined = 0;
         self.soft_deadline = cx.now.mono + self.deadline.since(cx.now.mono) / 4 * 3;
         self.spawn_read(cx, None)
@@ -302,8 +302,8 @@ impl WaitOp {
             bytes: 0,
         };
         let read = match &self.watched {
-            Watched::Key { get, .. } => get::validate_and_start(cx, origin, get, self.deadline),
-            Watched::Items { query, .. } => {
+            WatchedRead::Key { get, .. } => get::validate_and_start(cx, origin, get, self.deadline),
+            WatchedRead::Items { query, .. } => {
                 let handle = cx.out.new_handle();
                 let op = match short {
                     Some(page) => {
@@ -326,14 +326,14 @@ impl WaitOp {
         cx: &Cx<'_>,
         answer: &'a Response,
     ) -> Option<Vec<&'a Version>> {
-        if let (Response::Found(page), Watched::Items { unless, .. }) = (answer, &self.watched) {
+        if let (Response::Query(page), WatchedRead::Items { unless, .. }) = (answer, &self.watched) {
             return (page.digest == *unless)
                 .then(|| page.items.iter().flat_map(|item| &item.siblings).collect());
         }
         let Response::Got(got) = answer else {
             return None;
         };
-        let known = self.known.as_ref()?;
+        let known = self.seen_context.as_ref()?;
         let is_same = match got.version {
             // A key that is deleted or collected is what a caller without a context has seen.
             Some(version) => known.stamp.map_or(got.siblings.is_empty(), |known| {
@@ -344,7 +344,7 @@ impl WaitOp {
                     .context
                     .as_ref()
                     .map(|sealed| decode_context(cx, &self.record_key, sealed));
-                context.transpose().ok()?.unwrap_or_default().shown == known.shown
+                context.transpose().ok()?.unwrap_or_default().values_hash == known.values_hash
             }
         };
         is_same.then(|| got.siblings.iter().collect())
@@ -353,15 +353,15 @@ impl WaitOp {
     fn on_query_page(&mut self, cx: &mut Cx<'_>, mut page: QueryReply) -> Flow {
         self.examined = self.examined.saturating_add(page.examined);
         page.examined = self.examined;
-        let is_part = matches!(&self.watched, Watched::Items { query, .. }
+        let is_part = matches!(&self.watched, WatchedRead::Items { query, .. }
             if is_page_underfilled(query, &page));
         if !is_part {
-            self.finish_if_changed(cx, Response::Found(page))
+            self.finish_if_changed(cx, Response::Query(page))
         } else if cx.now.mono < self.soft_deadline {
             self.spawn_read(cx, Some(page))
         } else {
             // Nobody knows whether the rest has changed. The cursor tells the caller so.
-            self.end(cx, Response::Found(page))
+            self.end(cx, Response::Query(page))
         }
     }
 
@@ -374,21 +374,21 @@ impl WaitOp {
             .filter_map(|version| version.expires_at_ms)
             .min();
         let left_ms =
-            expires_at_ms.map(|at_ms| at_ms.saturating_sub(cx.guessed_time_ms()).saturating_add(1));
+            expires_at_ms.map(|at_ms| at_ms.saturating_sub(cx.estimated_time_ms()).saturating_add(1));
         let left =
-            Duration::from_millis(left_ms.unwrap_or(u64::MAX)).min(self.until.since(cx.now.mono));
+            Duration::from_millis(left_ms.unwrap_or(u64::MAX)).min(self.wait_until.since(cx.now.mono));
         let wake = if self.is_notified {
-            self.earliest
+            self.next_round_at
         } else {
-            self.earliest.max(cx.now.mono + left)
+            self.next_round_at.max(cx.now.mono + left)
         };
         self.sleep_until(cx, wake)
     }
 
     /// Begins again at `wake`, unless the waiting has ended by then.
     fn sleep_until(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
-        if self.until <= cx.now.mono {
-            if self.waits && self.is_in_minority(cx) {
+        if self.wait_until <= cx.now.mono {
+            if self.is_long_poll && self.is_in_minority(cx) {
                 let message = format!(
                     "{} can reach too few replicas of key {} to watch it for changes. {}",
                     cx.cluster.name(cx.cluster.me),
@@ -400,8 +400,8 @@ impl WaitOp {
             }
             return self.end(cx, Response::Unchanged);
         }
-        cx.wakeups.release(self.handle);
-        self.step = WaitStep::Sleeping(wake.min(self.until));
+        cx.wake_permits.release(self.handle);
+        self.phase = WaitPhase::Sleeping(wake.min(self.wait_until));
         if wake <= cx.now.mono {
             self.register_watches(cx);
         }
@@ -421,33 +421,33 @@ impl WaitOp {
 
     fn on_change_notified(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.is_notified = true;
-        match self.step {
-            WaitStep::Sleeping(_) => self.sleep_until(cx, self.earliest),
-            WaitStep::Queued(_) | WaitStep::Watching(_) | WaitStep::Reading => self.wait(),
+        match self.phase {
+            WaitPhase::Sleeping(_) => self.sleep_until(cx, self.next_round_at),
+            WaitPhase::Queued(_) | WaitPhase::Watching(_) | WaitPhase::Reading => self.wait(),
         }
     }
 
     fn end(&self, cx: &mut Cx<'_>, response: Response) -> Flow {
-        cx.wakeups.release(self.handle);
+        cx.wake_permits.release(self.handle);
         cx.finish(self.origin, response)
     }
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
-        match self.step {
-            WaitStep::Queued(_) => {
+        match self.phase {
+            WaitPhase::Queued(_) => {
                 let error = report_permit_timeout(cx);
                 self.end(cx, Response::Error(error))
             }
-            WaitStep::Watching(_) => self.begin_read(cx),
-            WaitStep::Reading => self.end(cx, Response::Error(cancelled_error())),
-            WaitStep::Sleeping(wake) if cx.now.mono < wake => self.renew_watches(cx, wake),
-            WaitStep::Sleeping(wake) => self.sleep_until(cx, wake),
+            WaitPhase::Watching(_) => self.begin_read(cx),
+            WaitPhase::Reading => self.end(cx, Response::Error(cancelled_error())),
+            WaitPhase::Sleeping(wake) if cx.now.mono < wake => self.renew_watches(cx, wake),
+            WaitPhase::Sleeping(wake) => self.sleep_until(cx, wake),
         }
     }
 }
 
 /// Returns bytes with which all sort keys in a range begin.
-fn common_prefix(range: &Range) -> Option<&[u8]> {
+fn common_prefix(range: &QueryRange) -> Option<&[u8]> {
     let between = range
         .from
         .as_deref()
@@ -471,46 +471,46 @@ impl Operation for WaitOp {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
             Input::Notice(Notice::Answered(_, answer)) => {
-                if let Response::Found(page) = *answer {
+                if let Response::Query(page) = *answer {
                     return self.on_query_page(cx, page);
                 }
                 self.finish_if_changed(cx, *answer)
             }
-            Input::Notice(Notice::Permit) if matches!(self.step, WaitStep::Queued(_)) => {
+            Input::Notice(Notice::ReadPermit) if matches!(self.phase, WaitPhase::Queued(_)) => {
                 self.register_watches(cx);
                 self.wait()
             }
             Input::Timeout => self.on_timeout(cx),
-            Input::Replan => {
+            Input::ConfigChanged => {
                 // After a swap, the waiter watches the new contents.
                 if let Ok(bucket) = cx.cluster.catalogue.find(self.watched.bucket()) {
                     self.record_key.bucket = bucket.id;
                 }
-                let dependencies = Dependencies::of(cx, &self.watched, &self.record_key);
-                if dependencies == self.dependencies {
+                let config = WatchedConfig::of(cx, &self.watched, &self.record_key);
+                if config == self.config {
                     return self.wait();
                 }
-                self.dependencies = dependencies;
+                self.config = config;
                 self.on_change_notified(cx)
             }
             Input::Cancel => self.end(cx, Response::Error(cancelled_error())),
-            Input::Notice(_) | Input::Refresh => self.wait(),
+            Input::Notice(_) | Input::GcEpochRaised => self.wait(),
         }
     }
 
     fn wait(&self) -> Flow {
-        Flow::Until(match self.step {
-            WaitStep::Queued(at) | WaitStep::Watching(at) => at,
-            WaitStep::Sleeping(at) => at.min(self.renewal),
+        Flow::WaitUntil(match self.phase {
+            WaitPhase::Queued(at) | WaitPhase::Watching(at) => at,
+            WaitPhase::Sleeping(at) => at.min(self.renew_at),
             // The read answers by the deadline, and its error says more.
-            WaitStep::Reading => self.deadline + PAUSE_MAX,
+            WaitPhase::Reading => self.deadline + PAUSE_MAX,
         })
     }
 
-    fn tags(&self) -> Tags {
-        Tags {
+    fn tags(&self) -> OpTags {
+        OpTags {
             is_waiter: true,
-            ..Tags::cancellable(self.origin)
+            ..OpTags::cancellable(self.origin)
         }
     }
 }
@@ -526,7 +526,7 @@ mod tests {
         fn each_sort_key_of_a_range_has_its_common_prefix(mut keys in prop::array::uniform3("[ab]{0,4}")) {
             keys.sort();
             let [from, inside, to] = keys;
-            let range = Range { from: Some(from.into()), to: Some(to.into()), ..Range::default() };
+            let range = QueryRange { from: Some(from.into()), to: Some(to.into()), ..QueryRange::default() };
             prop_assert!(inside.as_bytes().starts_with(common_prefix(&range).unwrap()));
         }
     }

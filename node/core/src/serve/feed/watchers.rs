@@ -12,8 +12,8 @@ use quorate_wire::feed::WAIT_MS_MAX;
 
 use crate::{
     message::{
-        Class, Message, RpcId,
-        feed::{Interest, NamePrefix, WatchRequest},
+        TrafficClass, Message, RpcId,
+        feed::{WatchScope, NamePrefix, WatchRequest},
     },
     replica::{OpHandle, RecordChange},
     runtime::{
@@ -43,7 +43,7 @@ struct WatcherKey {
 }
 
 impl WatcherKey {
-    fn new(node: NodeId, id: RpcId, interest: Interest) -> Self {
+    fn new(node: NodeId, id: RpcId, interest: WatchScope) -> Self {
         let exact = interest.last.saturating_sub(interest.first);
         Self {
             bucket: interest.bucket,
@@ -77,7 +77,7 @@ pub(super) const fn is_notification(reply: &Reply) -> bool {
 #[derive(Debug)]
 struct Watcher {
     id: RpcId,
-    until: Instant,
+    expires_at: Instant,
 }
 
 /// Watchers live in memory, notify once, and end soon. So a lost notification costs seconds, and nothing
@@ -111,21 +111,21 @@ impl Watchers {
             }
             WatchRequest::Renew(_) => Message::Notify { id },
         };
-        cx.out.send(from, Class::Data, reply);
+        cx.out.send(from, TrafficClass::Data, reply);
     }
 
     /// Adds a watcher, in place of an earlier one of its operation. False if there are too many.
-    pub(crate) fn add(&mut self, cx: &Cx<'_>, from: NodeId, id: RpcId, interest: Interest) -> bool {
+    pub(crate) fn add(&mut self, cx: &Cx<'_>, from: NodeId, id: RpcId, interest: WatchScope) -> bool {
         let key = WatcherKey::new(from, id, interest);
-        let has_room = self.len() < cx.limits.watchers_max || self.all.contains_key(&key);
-        if has_room {
+        let fits = self.len() < cx.limits.watchers_max || self.all.contains_key(&key);
+        if fits {
             self.insert(cx.now.mono, key, id);
         }
-        has_room
+        fits
     }
 
     /// Prolongs a watcher. False if there is none, so that a change may have gone unheard.
-    fn renew(&mut self, now: Instant, from: NodeId, id: RpcId, interest: Interest) -> bool {
+    fn renew(&mut self, now: Instant, from: NodeId, id: RpcId, interest: WatchScope) -> bool {
         let key = WatcherKey::new(from, id, interest);
         if self.all.get(&key).is_none_or(|watcher| watcher.id != id) {
             return false;
@@ -135,11 +135,11 @@ impl Watchers {
     }
 
     fn insert(&mut self, now: Instant, key: WatcherKey, id: RpcId) {
-        let until = now + LIFETIME;
-        if let Some(old) = self.all.insert(key, Watcher { id, until }) {
-            self.by_expiry.remove(&(old.until, key));
+        let expires_at = now + LIFETIME;
+        if let Some(old) = self.all.insert(key, Watcher { id, expires_at }) {
+            self.by_expiry.remove(&(old.expires_at, key));
         }
-        self.by_expiry.insert((until, key));
+        self.by_expiry.insert((expires_at, key));
     }
 
     /// Notifies the watchers of a record that the store has written.
@@ -153,9 +153,9 @@ impl Watchers {
             return;
         }
         for key in watchers.collect::<Vec<_>>() {
-            if let Some(Watcher { id, until }) = self.all.remove(&key) {
-                self.by_expiry.remove(&(until, key));
-                cx.out.send(key.node, Class::Data, Message::Notify { id });
+            if let Some(Watcher { id, expires_at }) = self.all.remove(&key) {
+                self.by_expiry.remove(&(expires_at, key));
+                cx.out.send(key.node, TrafficClass::Data, Message::Notify { id });
             }
         }
     }
@@ -211,8 +211,8 @@ impl Watchers {
 
     /// Forgets the watchers that were not renewed.
     pub(crate) fn expire(&mut self, now: Instant) {
-        while let Some(&(until, key)) = self.by_expiry.first()
-            && until <= now
+        while let Some(&(expires_at, key)) = self.by_expiry.first()
+            && expires_at <= now
         {
             self.by_expiry.pop_first();
             self.all.remove(&key);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     fn key(operation: u64, first: u64, last: u64, item: Option<NamePrefix>) -> WatcherKey {
-        let interest = Interest {
+        let interest = WatchScope {
             bucket: BUCKET,
             first,
             last,

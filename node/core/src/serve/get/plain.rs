@@ -33,7 +33,7 @@ use crate::{
     cluster::{hybrid_clock::unknown_time_error, owners::SiteScope},
     effect::{
         event::Event,
-        notice::{Notice, ReadOutcome, RepairFailure, Repaired},
+        notice::{Notice, ReadOutcome, RepairFailure, RepairOutcome},
     },
     message::fetch::Fetch,
     model::{
@@ -41,21 +41,21 @@ use crate::{
         quorum::{Nodes, Quorum, SloppyFallbacks, Threshold},
         versions::{Actor, VersionSet, VersionVector},
     },
-    replica::{DamageId, Done, Held, Job, OpHandle, Refusal, Stored},
+    replica::{DamageId, JobResult, LocalRecord, Job, OpHandle, Refusal, StoredRecord},
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        operation::{Claim, Flow, Input, Operation, Slots, Tags, cancelled_error},
+        operation::{ExclusiveRole, Flow, Input, Operation, GcSlots, OpTags, cancelled_error},
     },
     serve::{
-        complete_conflicts, probe::probe_slow_replica, to_full_version, validate::check_not_dropped,
+        add_omitted_conflicts, probe::probe_slow_replica, to_full_version, validate::check_not_dropped,
     },
     storage::{RecordKey, feed::state_digest, gap::CORRUPTION_ADVICE, identity::state::Lifecycle},
 };
 
 /// The recipient of a read's result.
 #[derive(Debug)]
-pub(crate) enum ReadFor {
+pub(crate) enum ReadRequester {
     Client {
         origin: Origin,
 
@@ -66,7 +66,7 @@ pub(crate) enum ReadFor {
         notifiers: Nodes,
     },
     /// Another operation of this node waits for the result.
-    Inner(OpHandle),
+    ParentOp(OpHandle),
     /// This node recovers its own record, which is unreadable or suspect (it may lack versions).
     /// The read asks all other replicas for their records, and the fallbacks for their hints.
     Recovery,
@@ -81,7 +81,7 @@ pub(crate) struct ReadRules {
     pub(crate) sloppy: bool,
     /// True if the caller relies on a "not found" result. At least one owner of the key must then
     /// answer, because fallback nodes hold only hints of recent writes.
-    pub(crate) trusts_absence: bool,
+    pub(crate) must_prove_absence: bool,
     /// True if the client has asked for the conflicts that are normally omitted.
     pub(crate) all_conflicts: bool,
 }
@@ -112,7 +112,7 @@ enum ReadPhase {
 #[derive(Debug)]
 pub(crate) struct ReadOp {
     handle: OpHandle,
-    reader: ReadFor,
+    reader: ReadRequester,
     record_key: RecordKey,
     rules: ReadRules,
     quorum: Quorum,
@@ -126,7 +126,7 @@ pub(crate) struct ReadOp {
     /// The hedges that were due up to this instant have been handled.
     hedged_until: Option<Instant>,
     /// A record that replicas need not send, because this node has it.
-    known: Option<Arc<Stored>>,
+    cached: Option<Arc<StoredRecord>>,
     phase: ReadPhase,
     /// When the read asks one more node if it still lacks answers. Unlike a hedged request, this one is
     /// not rate-limited.
@@ -135,12 +135,12 @@ pub(crate) struct ReadOp {
     resend_at: LiteMap<NodeId, Instant>,
     /// When the read next checks for nodes that have not answered. Arriving answers do not postpone the
     /// check.
-    wake: Instant,
+    wake_at: Instant,
     /// From this instant, fallbacks stand in for replicas that are within reach but silent.
     fallback_at: Instant,
     deadline: Instant,
-    own_suspect: bool,
-    has_met_corruption: bool,
+    is_local_suspect: bool,
+    saw_corruption: bool,
     /// Identifies the damage of the local record, if that damage was known before the read asked
     /// the other replicas.
     damage: Option<DamageId>,
@@ -149,8 +149,8 @@ pub(crate) struct ReadOp {
     /// How many read repairs of the local record this read has submitted that are not stored yet. A
     /// refused repair stays counted, because the refusal does not say which repair it concerns. Too
     /// high a count only causes extra repairs.
-    own_repairs: u32,
-    /// How many of the pending repairs of the local record (`own_repairs`) began before the read was
+    local_repairs: u32,
+    /// How many of the pending repairs of the local record (`local_repairs`) began before the read was
     /// restarted, and so carry an outdated result.
     outdated_repairs: u32,
     /// The memory that a read for a write has reserved. A client's read counts its memory in its origin.
@@ -172,21 +172,21 @@ impl ReadOp {
         let rules = ReadRules {
             threshold: Threshold::All,
             scope: SiteScope {
-                via: cx.cluster.me,
+                entry_node: cx.cluster.me,
                 count: u8::MAX,
             },
             sloppy: false,
-            trusts_absence: true,
+            must_prove_absence: true,
             all_conflicts: false,
         };
-        Self::start(cx, handle, ReadFor::Recovery, record_key, rules, deadline).ok()
+        Self::start(cx, handle, ReadRequester::Recovery, record_key, rules, deadline).ok()
     }
 
     /// Starts a read. Fails if too few nodes are within reach.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
         handle: OpHandle,
-        reader: ReadFor,
+        reader: ReadRequester,
         record_key: RecordKey,
         rules: ReadRules,
         deadline: Instant,
@@ -204,33 +204,33 @@ impl ReadOp {
             fallbacks: Vec::new(),
             calls: Gather::new(handle),
             hedged_until: None,
-            known: None,
+            cached: None,
             phase: ReadPhase::Gathering,
             retry_at: deadline,
             resend_at: LiteMap::new(),
-            wake: deadline,
+            wake_at: deadline,
             fallback_at: deadline,
             deadline,
-            own_suspect: false,
-            has_met_corruption: false,
+            is_local_suspect: false,
+            saw_corruption: false,
             damage: None,
             gc_epoch,
-            own_repairs: 0,
+            local_repairs: 0,
             outdated_repairs: 0,
             reserved_bytes: 0,
         };
         op.damage = cx.replica.damage_id(&op.record_key);
-        op.own_suspect = op.is_recovery();
-        op.known = cx
+        op.is_local_suspect = op.is_recovery();
+        op.cached = cx
             .replica
             .cached_record_for_read(&op.record_key)
             .filter(|_| !op.is_recovery());
-        cx.peers.hedging.record_read();
-        if !op.ask_initial_quorum(cx) {
+        cx.latencies.hedging.record_read();
+        if !op.fetch_initial_quorum(cx) {
             return Err(cx.cluster.unavailable_error(
                 op.record_key.bucket,
                 "r",
-                op.quorum.needed(),
+                op.quorum.votes_needed(),
                 op.quorum.owners(),
             ));
         }
@@ -239,9 +239,9 @@ impl ReadOp {
     }
 
     /// Asks as many nodes as the quorum needs. False if too few are within reach.
-    fn ask_initial_quorum(&mut self, cx: &mut Cx<'_>) -> bool {
+    fn fetch_initial_quorum(&mut self, cx: &mut Cx<'_>) -> bool {
         let reaches = |node| cx.cluster.reaches(node);
-        let lacking = self.quorum.lacking(reaches);
+        let lacking = self.quorum.votes_missing(reaches);
         self.fallbacks.clear();
         if lacking > 0 {
             let mut fallbacks = self.reachable_fallbacks(cx);
@@ -258,7 +258,7 @@ impl ReadOp {
         self.repair_quorum = self.current_repair_quorum(cx);
         let mut order = cx.reachable_by_latency(self.quorum.owners());
         order.sort_by_key(|node| !self.notifiers().contains(node));
-        let mut order = self.quorum.first_enough(order);
+        let mut order = self.quorum.shortest_quorum(order);
         let others: Nodes = self
             .notifiers()
             .iter()
@@ -270,35 +270,35 @@ impl ReadOp {
         // Wait for the replicas for at most a quarter of the remaining time. The rest is for fallback
         // nodes, which may be slow to answer too.
         let share = self.deadline.since(cx.now.mono) / 4;
-        self.fallback_at = cx.now.mono + share.min(cx.limits.replica_limit_max);
-        self.wake = self.fallback_at;
+        self.fallback_at = cx.now.mono + share.min(cx.limits.replica_timeout_max);
+        self.wake_at = self.fallback_at;
         let mut full = true;
         for node in order {
             if node != cx.cluster.me || !self.is_recovery() {
-                self.ask(cx, node, full);
+                self.fetch_from(cx, node, full);
                 full = self.is_recovery();
             }
         }
         if self.is_recovery() {
-            self.ask_for_hints(cx);
+            self.fetch_hints(cx);
         }
         true
     }
 
     /// Asks the fallbacks for their hints. If this node and a fallback were the only nodes to
     /// acknowledge a write, no other replica has it, so recovery needs the hints as well.
-    fn ask_for_hints(&mut self, cx: &mut Cx<'_>) {
+    fn fetch_hints(&mut self, cx: &mut Cx<'_>) {
         self.fallbacks = self.reachable_fallbacks(cx);
         self.fallbacks.retain(|node| *node != cx.cluster.me);
         for node in self.fallbacks.clone() {
-            self.ask(cx, node, true);
+            self.fetch_from(cx, node, true);
         }
     }
 
     fn notifiers(&self) -> &[NodeId] {
         match &self.reader {
-            ReadFor::Client { notifiers, .. } => notifiers,
-            ReadFor::Inner(_) | ReadFor::Recovery => &[],
+            ReadRequester::Client { notifiers, .. } => notifiers,
+            ReadRequester::ParentOp(_) | ReadRequester::Recovery => &[],
         }
     }
 
@@ -308,45 +308,45 @@ impl ReadOp {
         let joint = cx
             .cluster
             .joint_quorum(&self.record_key, Threshold::Half, self.rules.scope);
-        let is_wanted = matches!(self.reader, ReadFor::Client { .. })
+        let needs_both_rings = matches!(self.reader, ReadRequester::Client { .. })
             && (!self.rules.sloppy
                 || !joint.is_joint()
                 || joint.is_met(|node| cx.cluster.reaches(node)));
-        if is_wanted { joint } else { joint.first_ring() }
+        if needs_both_rings { joint } else { joint.for_read_ring() }
     }
 
     const fn is_recovery(&self) -> bool {
-        matches!(self.reader, ReadFor::Recovery)
+        matches!(self.reader, ReadRequester::Recovery)
     }
 
     /// Asks a node for its record. Large values are left out unless `full` is set.
-    fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
+    fn fetch_from(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
         self.resend_at.remove(&node);
         let sent = cx.now.mono;
         let hedge = self.hedge_deadline(cx, node);
         self.retry_at = sent + cx.rpc_timeout(node);
-        self.wake = hedge
+        self.wake_at = hedge
             .map_or(self.retry_at, |at| at.min(self.retry_at))
-            .min(self.wake);
+            .min(self.wake_at);
         let mut call = ReadCall {
             fetch: Fetch {
                 key: self.record_key.clone(),
-                full_max: (!full).then_some(cx.limits.full_max),
-                known: None,
+                digest_threshold: (!full).then_some(cx.limits.digest_threshold),
+                cached_hash: None,
             },
             is_fallback: self.fallbacks.contains(&node),
-            hedge,
+            hedge_at: hedge,
         };
         if call.is_fallback {
-            self.calls.ask(cx, node, call);
+            self.calls.call(cx, node, call);
         } else if node == cx.cluster.me {
             // A job returns the decoded record, which a message to this node would not.
             cx.submit(self.handle, &self.record_key, Job::Read);
             self.calls.mark_pending(cx, node, call);
         } else {
-            call.fetch.known = self.known.as_deref().map(Stored::fingerprint);
-            cx.peers.record_request(node, sent);
-            self.calls.ask(cx, node, call);
+            call.fetch.cached_hash = self.cached.as_deref().map(StoredRecord::fingerprint);
+            cx.latencies.record_request(node, sent);
+            self.calls.call(cx, node, call);
         }
     }
 
@@ -360,9 +360,9 @@ impl ReadOp {
     ) -> Flow {
         if let FetchedCopy::Full(stored) = &copy {
             let reserved = match &mut self.reader {
-                ReadFor::Client { origin, .. } => cx.reserve_record_memory(origin, stored),
-                ReadFor::Inner(_) => cx.reserve_memory_for_write(&mut self.reserved_bytes, stored),
-                ReadFor::Recovery => Ok(()),
+                ReadRequester::Client { origin, .. } => cx.reserve_record_memory(origin, stored),
+                ReadRequester::ParentOp(_) => cx.reserve_memory_for_write(&mut self.reserved_bytes, stored),
+                ReadRequester::Recovery => Ok(()),
             };
             if let Err(error) = reserved {
                 return self.end(cx, Err(error));
@@ -382,7 +382,7 @@ impl ReadOp {
         match self.phase {
             ReadPhase::Gathering => self.check_quorum(cx),
             ReadPhase::Repairing { .. } => {
-                self.ask_another_replica(cx);
+                self.fetch_from_next_replica(cx);
                 self.wait()
             }
         }
@@ -404,7 +404,7 @@ impl ReadOp {
     /// Returns the number of answers that count towards the quorum.
     fn quorum_answer_count(&self) -> usize {
         self.calls
-            .asked()
+            .called_nodes()
             .filter(|node| self.counts_for_quorum(*node))
             .count()
     }
@@ -451,7 +451,7 @@ impl ReadOp {
                 .pending()
                 .filter(|node| !self.is_unavailable(cx, *node))
                 .count();
-            if expected < lacking && !self.ask_another(cx) && self.calls.is_complete() {
+            if expected < lacking && !self.fetch_from_another(cx) && self.calls.is_complete() {
                 return self.fail_without_quorum(cx);
             }
             return self.wait();
@@ -506,8 +506,8 @@ impl ReadOp {
     /// Returns the versions of the key that the client's session has already seen.
     const fn session_vector(&self) -> Option<&VersionVector> {
         match &self.reader {
-            ReadFor::Client { seen, .. } => Some(seen),
-            ReadFor::Inner(_) | ReadFor::Recovery => None,
+            ReadRequester::Client { seen, .. } => Some(seen),
+            ReadRequester::ParentOp(_) | ReadRequester::Recovery => None,
         }
     }
 
@@ -531,22 +531,22 @@ impl ReadOp {
         if found.dominates(&seen) {
             return None;
         }
-        while self.ask_another(cx) {}
+        while self.fetch_from_another(cx) {}
         let owners = cx.cluster.owners(&self.record_key);
         for node in cx.reachable_by_latency(&owners) {
-            if !self.calls.is_asked(node) {
-                self.ask(cx, node, !self.has_full_record());
+            if !self.calls.was_called(node) {
+                self.fetch_from(cx, node, !self.has_full_record());
             }
         }
         if !self.calls.is_complete() {
             return Some(self.wait());
         }
-        let later = |(actor, n): (Actor, u64)| {
+        let is_covered = |(actor, n): (Actor, u64)| {
             let is_gone = is_folded && found.get(actor) == 0 || actor.is_synthetic();
-            n <= found.get(actor) || actor.epoch < found.highest(actor.uuid).0 || is_gone
+            n <= found.get(actor) || actor.epoch < found.newest_entry_of(actor.uuid).0 || is_gone
         };
         let all = Quorum::all_of(owners).is_met(|node| self.counts_as_replica(node));
-        if all && (found.is_empty() || seen.iter().all(later)) {
+        if all && (found.is_empty() || seen.iter().all(is_covered)) {
             return None;
         }
         Some(self.fail_behind_session(cx))
@@ -554,7 +554,7 @@ impl ReadOp {
 
     fn fail_behind_session(&self, cx: &mut Cx<'_>) -> Flow {
         let owners = Quorum::all_of(cx.cluster.owners(&self.record_key));
-        let silent = owners.missing(|node| self.has_answered(node));
+        let silent = owners.missing_voters(|node| self.has_answered(node));
         let message = format!(
             "{} of {} replicas of key {} responded, but none has every version that this session \
              has seen (no response from: {}). Try again when those nodes are back",
@@ -575,12 +575,12 @@ impl ReadOp {
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         // Repairs that are under way carry the old result, so they must not count for the restarted read.
         cx.repairs.remove_waiter(&self.record_key, self.handle);
-        self.outdated_repairs = self.own_repairs;
+        self.outdated_repairs = self.local_repairs;
         self.calls.restart();
         self.phase = ReadPhase::Gathering;
-        self.own_suspect = self.is_recovery();
+        self.is_local_suspect = self.is_recovery();
         self.damage = cx.replica.damage_id(&self.record_key);
-        if !self.ask_initial_quorum(cx) {
+        if !self.fetch_initial_quorum(cx) {
             return self.fail_without_quorum(cx);
         }
         self.wait()
@@ -604,12 +604,12 @@ impl ReadOp {
         if self.fallback_answer_count() > 0 && self.is_inconclusive() {
             return self.end(cx, Err(self.inconclusive_error(cx)));
         }
-        let failed = |node: &NodeId| self.calls.is_asked(*node) || !cx.cluster.reaches(*node);
+        let failed = |node: &NodeId| self.calls.was_called(*node) || !cx.cluster.reaches(*node);
         let others = self
             .quorum
-            .missing(|node| self.counts_for_quorum(node))
+            .missing_voters(|node| self.counts_for_quorum(node))
             .filter(failed);
-        let (cause, advice) = if self.has_met_corruption {
+        let (cause, advice) = if self.saw_corruption {
             (None, CORRUPTION_ADVICE)
         } else {
             (
@@ -623,7 +623,7 @@ impl ReadOp {
             self.replica_answer_count(),
             self.quorum.owners().len(),
             &self.record_key,
-            self.quorum.needed(),
+            self.quorum.votes_needed(),
             cx.cluster.names(others).join(", ")
         );
         let error = ErrorBody::new(ErrorCode::Unavailable, message).with_advice(advice);
@@ -639,8 +639,8 @@ impl ReadOp {
             result = Err(self.inconclusive_error(cx));
         }
         match &self.reader {
-            ReadFor::Recovery => {}
-            ReadFor::Inner(parent) => {
+            ReadRequester::Recovery => {}
+            ReadRequester::ParentOp(parent) => {
                 cx.release_memory(self.reserved_bytes);
                 let outcome = match result {
                     Ok(version_set) => ReadOutcome::Quorum(version_set.clone(), self.gc_epoch),
@@ -648,12 +648,12 @@ impl ReadOp {
                 };
                 cx.out.notify(*parent, Notice::Read(outcome));
             }
-            ReadFor::Client { origin, .. } => {
+            ReadRequester::Client { origin, .. } => {
                 let reply = result.and_then(|merged| self.build_reply(cx, merged));
                 cx.reply(*origin, reply.map_or_else(Response::Error, Response::Got));
             }
         }
-        Flow::Over
+        Flow::Finished
     }
 
     fn build_reply(&self, cx: &Cx<'_>, merged: &VersionSet) -> Result<GetReply, ErrorBody> {
@@ -665,11 +665,11 @@ impl ReadOp {
         };
         let mut reply = to_get_reply_at(cx, &self.record_key, merged, now_ms);
         if self.rules.all_conflicts {
-            complete_conflicts(merged, &mut reply.siblings);
+            add_omitted_conflicts(merged, &mut reply.siblings);
         }
         Ok(GetReply {
             digest: feed_digest(self.notifiers(), &self.record_key, merged),
-            asked: u8::try_from(self.calls.asked().count()).unwrap_or(u8::MAX),
+            contacted: u8::try_from(self.calls.called_nodes().count()).unwrap_or(u8::MAX),
             answered: u8::try_from(self.quorum_answer_count()).unwrap_or(u8::MAX),
             fallbacks: u8::try_from(self.fallback_answer_count()).unwrap_or(u8::MAX),
             replicas: cx.cluster.replicas_to_report(self.record_key.bucket),
@@ -678,31 +678,31 @@ impl ReadOp {
     }
 
     /// Handles the result of a job of the local replica.
-    fn on_local_result(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
+    fn on_local_result(&mut self, cx: &mut Cx<'_>, done: JobResult) -> Flow {
         match done {
             // The cluster has not accepted this node's data directory yet, so ignore the local record.
             // It may hold a deleted value whose tombstone the other replicas have collected.
-            Done::Read(_) if !cx.may_acknowledge() => self.record_failure(cx, cx.cluster.me),
-            Done::Read(held) => {
+            JobResult::Read(_) if !cx.may_acknowledge() => self.record_failure(cx, cx.cluster.me),
+            JobResult::Read(state) => {
                 let me = cx.cluster.me;
                 let alone =
-                    cx.replica.lifecycle() == Lifecycle::Isolated && self.quorum.needed() == 1;
+                    cx.replica.lifecycle() == Lifecycle::Isolated && self.quorum.votes_needed() == 1;
                 let counts = cx.replica.counts_for_reads() || alone;
-                match held {
-                    Held::Absent => self.record_copy(cx, me, FetchedCopy::Nothing, counts),
-                    Held::Present(stored) => {
+                match state {
+                    LocalRecord::Absent => self.record_copy(cx, me, FetchedCopy::Absent, counts),
+                    LocalRecord::Present(stored) => {
                         let suspect = stored.record.suspect;
-                        self.own_suspect |= suspect;
+                        self.is_local_suspect |= suspect;
                         self.record_copy(cx, me, FetchedCopy::Full(stored), !suspect && counts)
                     }
-                    Held::Unreadable => {
-                        self.own_suspect = true;
-                        self.has_met_corruption = true;
+                    LocalRecord::Unreadable => {
+                        self.is_local_suspect = true;
+                        self.saw_corruption = true;
                         self.record_failure(cx, me)
                     }
                 }
             }
-            Done::Refused(refusal) => match self.phase {
+            JobResult::Refused(refusal) => match self.phase {
                 ReadPhase::Gathering => self.record_failure(cx, cx.cluster.me),
                 ReadPhase::Repairing { .. } => {
                     let why = if let Refusal::Limit(limit) = refusal {
@@ -713,8 +713,8 @@ impl ReadOp {
                     self.on_repair_refused(cx, cx.cluster.me, why)
                 }
             },
-            Done::Stored { .. } => self.on_local_repair_done(cx),
-            Done::Coordinated { .. } | Done::GcRequest(_) | Done::Strong(_) => self.wait(),
+            JobResult::Stored { .. } => self.on_local_repair_done(cx),
+            JobResult::Coordinated { .. } | JobResult::GcStarted(_) | JobResult::Strong(_) => self.wait(),
         }
     }
 
@@ -726,7 +726,7 @@ impl ReadOp {
 
     /// Restarts the read after a ring change, if the owners differ or a repair is under way.
     fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if matches!(self.reader, ReadFor::Client { .. })
+        if matches!(self.reader, ReadRequester::Client { .. })
             && let Err(error) = check_not_dropped(cx, self.record_key.bucket)
         {
             return self.end(cx, Err(error));
@@ -770,8 +770,8 @@ pub(crate) fn feed_digest(
 }
 
 fn to_get_reply_at(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet, now_ms: u64) -> GetReply {
-    let state = state.at(now_ms);
-    let live = state.shown_values(now_ms);
+    let state = state.visible_at(now_ms);
+    let live = state.visible_values(now_ms);
     let cluster = cx.cluster;
     let seal = || {
         cluster
@@ -791,34 +791,34 @@ impl Operation for ReadOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(Notice::Local(done)) => self.on_local_result(cx, done),
-            Input::Notice(Notice::Repaired(Repaired { replica, refusal })) => match refusal {
+            Input::Notice(Notice::JobDone(done)) => self.on_local_result(cx, done),
+            Input::Notice(Notice::Repaired(RepairOutcome { replica, refusal })) => match refusal {
                 None => self.on_repair_done(cx, replica),
                 Some(why) => self.on_repair_refused(cx, replica, why),
             },
             Input::Notice(_) => self.wait(),
             Input::Timeout => self.on_timeout(cx),
             Input::Cancel => self.on_cancel(cx),
-            Input::Replan => self.on_config_changed(cx),
-            Input::Refresh => self.restart(cx),
+            Input::ConfigChanged => self.on_config_changed(cx),
+            Input::GcEpochRaised => self.restart(cx),
         }
     }
 
     fn wait(&self) -> Flow {
         let resends = self.resend_at.values().copied();
-        Flow::Until(resends.fold(self.wake.min(self.deadline), Instant::min))
+        Flow::WaitUntil(resends.fold(self.wake_at.min(self.deadline), Instant::min))
     }
 
-    fn tags(&self) -> Tags {
+    fn tags(&self) -> OpTags {
         let of_reader = match self.reader {
-            ReadFor::Client { origin, .. } => Tags::cancellable(origin),
-            ReadFor::Inner(_) | ReadFor::Recovery => Tags::default(),
+            ReadRequester::Client { origin, .. } => OpTags::cancellable(origin),
+            ReadRequester::ParentOp(_) | ReadRequester::Recovery => OpTags::default(),
         };
-        let recovery = || Claim::Recovery(self.record_key.clone());
-        Tags {
-            slots: Slots::of(self.record_key.token),
-            claim: self.is_recovery().then(recovery),
-            counts_copies: true,
+        let recovery = || ExclusiveRole::Recovery(self.record_key.clone());
+        OpTags {
+            gc_slots: GcSlots::of(self.record_key.token),
+            role: self.is_recovery().then(recovery),
+            counts_local_acks: true,
             ..of_reader
         }
     }

@@ -13,7 +13,7 @@ const DOCUMENT_BYTES: usize = 10_000;
 /// Creates and builds an index on each of these fields.
 fn create_indexes(fixture: &mut Fixture, fields: &str) {
     define_indexes(fixture, fields);
-    fixture.pass(3_000);
+    fixture.advance_ms(3_000);
 }
 
 fn define_indexes(fixture: &mut Fixture, fields: &str) {
@@ -25,8 +25,8 @@ fn define_indexes(fixture: &mut Fixture, fields: &str) {
             pointer: format!("/{field}"),
             ..IndexInfo::default()
         };
-        let request = fixture.ask(BucketChange::CreateIndex(index).of("default").within(0));
-        fixture.pass(1_000);
+        let request = fixture.request(BucketChange::CreateIndex(index).for_bucket("default").with_timeout(0));
+        fixture.advance_ms(1_000);
         let reply = fixture.reply(request);
         assert!(matches!(reply, Some(Response::Bucket(_))), "{reply:?}");
     }
@@ -47,9 +47,9 @@ fn put(fixture: &mut Fixture, term: &str, context: Option<Bytes>) -> u64 {
 
 fn replace(fixture: &mut Fixture, term: &str) {
     let get = fixture.get("key", 1);
-    let context = fixture.got(get).context.clone();
+    let context = fixture.expect_read(get).context.clone();
     let request = put(fixture, term, context);
-    fixture.written(request);
+    fixture.expect_written(request);
 }
 
 /// Returns how many documents were parsed since the last call, and how many entries the disk has.
@@ -62,7 +62,7 @@ fn parses_and_entries(fixture: &Fixture) -> (usize, usize) {
 
 fn node_with_document() -> Fixture {
     let mut fixture = Fixture::new(1);
-    fixture.pass(5_000);
+    fixture.advance_ms(5_000);
     put(&mut fixture, "first", None);
     PARSED_BYTES.set(0);
     fixture
@@ -127,14 +127,14 @@ fn half_built() -> Fixture {
     let mut fixture = Fixture::new(1);
     let document = format!("{{{:DOCUMENT_BYTES$}}}", r#""a":"x","b":"y""#);
     for key in (0..100).map(|key| key.to_string()) {
-        fixture.plant(&key, fixture.record(&key, &document));
+        fixture.store_raw(&key, fixture.record(&key, &document));
     }
     fixture.restart();
-    fixture.pass(5_000);
+    fixture.advance_ms(5_000);
     define_indexes(&mut fixture, "a");
     for _ in 0..100 {
         fixture.hold_disk();
-        fixture.pass(100);
+        fixture.advance_ms(100);
         fixture.node.shared.cluster.host_status.disk_low = fixture.table(Table::Index).len() > 40;
         fixture.release_disk();
     }
@@ -150,7 +150,7 @@ fn a_build_goes_on_after_a_restart() {
     assert!(progress.bytes > (done * DOCUMENT_BYTES) as u64);
     assert_eq!(progress.seconds_left, None, "the build is stalled");
     fixture.restart();
-    fixture.pass(5_000);
+    fixture.advance_ms(5_000);
     assert_eq!(parses_and_entries(&fixture), (100 - done, 100));
     assert_eq!(fixture.node.view().status().building, []);
 }
@@ -160,6 +160,6 @@ fn a_later_index_does_not_use_the_cursor_of_an_earlier_one() {
     let mut fixture = half_built();
     define_indexes(&mut fixture, "b");
     fixture.restart();
-    fixture.pass(5_000);
+    fixture.advance_ms(5_000);
     assert_eq!(fixture.table(Table::Index).len(), 200);
 }

@@ -10,17 +10,17 @@ use quorate_ring::NodeId;
 use quorate_wire::PAGE_WRITES_MAX;
 
 use crate::{
-    effect::{notice::Notice, outbox::Purpose},
-    message::{Class, Message, RpcId, fetch::FindAbsent},
+    effect::{notice::Notice, outbox::ScanPurpose},
+    message::{TrafficClass, Message, RpcId, fetch::FindAbsent},
     model::key::successor,
-    replica::{OpHandle, absence::Watch},
+    replica::{OpHandle, absence::RangeTracker},
     runtime::{
         context::Cx,
         operation::{Flow, Input, Operation, Operations},
     },
     storage::{
         Command, RecordKey, Table,
-        scan::{Bounds, StoreRange},
+        scan::{ScanBounds, StoreRange},
     },
 };
 
@@ -30,19 +30,19 @@ const SCAN_BYTES: usize = 64 << 10;
 
 /// A check of the local store.
 #[derive(Debug)]
-pub(super) struct Lookup {
+pub(super) struct AbsenceCheck {
     handle: OpHandle,
     /// Each key with its store key, in ascending order.
     keys: Vec<(RecordKey, Bytes)>,
     range: StoreRange,
-    watch: Watch,
+    watch: RangeTracker,
     /// How many of the first keys the scan has covered.
     scanned: usize,
     /// The store keys that may have a record. The values are not used.
-    found: Vec<(Bytes, Bytes)>,
+    present_keys: Vec<(Bytes, Bytes)>,
 }
 
-impl Lookup {
+impl AbsenceCheck {
     /// Starts the scan. Returns `None` if this node does not count for reads, or the keys are not as in a
     /// [`FindAbsent`].
     pub(super) fn start(cx: &mut Cx<'_>, handle: OpHandle, keys: Vec<RecordKey>) -> Option<Self> {
@@ -55,24 +55,24 @@ impl Lookup {
             start: first.store_key(),
             end: successor(&keys.last()?.store_key()),
         };
-        let bounds = Bounds {
-            only: Some(first.bucket),
+        let bounds = ScanBounds {
+            only_bucket: Some(first.bucket),
             is_urgent: true,
-            markers_max: Some(PAGE_WRITES_MAX),
-            ..Bounds::new(
+            delete_markers_max: Some(PAGE_WRITES_MAX),
+            ..ScanBounds::new(
                 range.start.clone(),
                 range.end.clone(),
                 SCAN_RECORDS.min(keys.len()),
                 SCAN_BYTES,
             )
         };
-        let watch = cx.replica.watch(range.clone());
+        let watch = cx.replica.track_range(range.clone());
         let scan = Command::Scan {
             ticket: cx.out.new_ticket(),
             table: Table::Objects,
             bounds,
         };
-        cx.out.scan(Purpose::Comparison(handle), scan);
+        cx.out.scan(ScanPurpose::ExistingRecords(handle), scan);
         let keys = keys.into_iter().map(|key| {
             let store_key = key.store_key();
             (key, store_key)
@@ -83,13 +83,13 @@ impl Lookup {
             range,
             watch,
             scanned: 0,
-            found: Vec::new(),
+            present_keys: Vec::new(),
         })
     }
 
     /// Handles a result of the store. Returns true if it completes the lookup.
     pub(super) fn on_notice(&mut self, cx: &mut Cx<'_>, notice: Notice) -> bool {
-        if let Notice::Page { records, more, .. } = notice {
+        if let Notice::ScanPage { records, more, .. } = notice {
             // A scan does not reveal lost records, and the gap may close before the keys are written.
             if let Ok(records) = records
                 && cx.cluster.gaps.is_empty()
@@ -98,34 +98,34 @@ impl Lookup {
                 self.scanned = self
                     .keys
                     .partition_point(|(_, key)| !more || Some(key) <= last);
-                self.found = records;
+                self.present_keys = records;
             }
-            let rest = &self.keys[self.scanned..];
-            if !rest.is_empty() {
+            let unscanned = &self.keys[self.scanned..];
+            if !unscanned.is_empty() {
                 let read = Command::ReadMany {
                     ticket: cx.out.new_ticket(),
-                    keys: rest
+                    keys: unscanned
                         .iter()
                         .map(|(_, key)| (Table::Objects, key.clone()))
                         .collect(),
                     background: false,
                 };
-                cx.out.scan(Purpose::Comparison(self.handle), read);
+                cx.out.scan(ScanPurpose::ExistingRecords(self.handle), read);
                 return false;
             }
         } else if let Notice::Records(values) = notice {
             for (position, (_, key)) in self.keys[self.scanned..].iter().enumerate() {
                 if !matches!(values.get(position), Some(Ok(None))) {
-                    self.found.push((key.clone(), Bytes::new()));
+                    self.present_keys.push((key.clone(), Bytes::new()));
                 }
             }
         } else {
             return false;
         }
-        let found = std::mem::take(&mut self.found);
+        let found = std::mem::take(&mut self.present_keys);
         cx.replica
-            .watches
-            .on_watch_scanned(&self.watch, &self.range, &found);
+            .range_trackers
+            .on_range_scanned(&self.watch, &self.range, &found);
         true
     }
 
@@ -134,10 +134,10 @@ impl Lookup {
     pub(super) fn prove_absent(&self, cx: &mut Cx<'_>, position: usize) -> bool {
         let (key, store_key) = &self.keys[position];
         cx.replica.counts_for_reads()
-            && cx.replica.is_untouched(key)
+            && cx.replica.has_no_state_for(key)
             && cx
                 .replica
-                .watches
+                .range_trackers
                 .prove_absent(&self.watch, &cx.cluster.gaps, key, store_key)
     }
 }
@@ -151,14 +151,14 @@ pub(crate) fn serve(
     request: FindAbsent,
 ) {
     let handle = cx.out.new_handle();
-    if operations.handles_of_type::<LookupOp>().len() < cx.limits.scans_max
-        && let Some(lookup) = Lookup::start(cx, handle, request.keys)
+    if operations.handles_of_type::<AbsenceCheckOp>().len() < cx.limits.scans_max
+        && let Some(lookup) = AbsenceCheck::start(cx, handle, request.keys)
     {
         // The operation outlasts the page, so that a hanging disk does not collect ever more scans.
         let deadline = cx.now.mono + cx.limits.timeout_max;
         operations.register(
             handle,
-            LookupOp {
+            AbsenceCheckOp {
                 coordinator,
                 id,
                 lookup,
@@ -169,21 +169,21 @@ pub(crate) fn serve(
         let absent = Vec::new();
         cx.out.send(
             coordinator,
-            Class::Data,
+            TrafficClass::Data,
             Message::FoundAbsent { id, absent },
         );
     }
 }
 
 #[derive(Debug)]
-struct LookupOp {
+struct AbsenceCheckOp {
     coordinator: NodeId,
     id: RpcId,
-    lookup: Lookup,
+    lookup: AbsenceCheck,
     deadline: Instant,
 }
 
-impl Operation for LookupOp {
+impl Operation for AbsenceCheckOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         let mut absent = Vec::new();
         match input {
@@ -194,26 +194,26 @@ impl Operation for LookupOp {
                 for (position, (key, _)) in self.lookup.keys.iter().enumerate() {
                     absent.push(self.lookup.prove_absent(cx, position));
                     if absent[position] {
-                        cx.replica.remember_absence(key);
+                        cx.replica.cache_absence(key);
                     }
                 }
             }
             // After a ring change, a key may be absent because it has moved away.
-            Input::Replan | Input::Timeout => {}
-            Input::Reply(_) | Input::Cancel | Input::Refresh => return self.wait(),
+            Input::ConfigChanged | Input::Timeout => {}
+            Input::Reply(_) | Input::Cancel | Input::GcEpochRaised => return self.wait(),
         }
         cx.out.send(
             self.coordinator,
-            Class::Data,
+            TrafficClass::Data,
             Message::FoundAbsent {
                 id: self.id,
                 absent,
             },
         );
-        Flow::Over
+        Flow::Finished
     }
 
     fn wait(&self) -> Flow {
-        Flow::Until(self.deadline)
+        Flow::WaitUntil(self.deadline)
     }
 }

@@ -13,9 +13,9 @@ use quorate_wire::{
 
 use super::*;
 use crate::{
-    message::{Message, RpcId, handoff::Receipt},
+    message::{Message, RpcId, handoff::HandoffReceipt},
     model::versions::VersionVector,
-    node::fixture::{Fixture, moving, node},
+    node::fixture::{Fixture, moving_config, node},
     storage::Command,
 };
 
@@ -44,8 +44,8 @@ fn page(count: u128) -> PageRequest {
 }
 
 /// Both peers answer their one lookup. Only n3 has a key, the given one.
-fn answer_lookups(fixture: &mut Fixture, held: &str) {
-    let lookups = fixture.take(|message| match message {
+fn answer_lookups(fixture: &mut Fixture, present_key: &str) {
+    let lookups = fixture.take_sent(|message| match message {
         Message::FindAbsent { id, request, .. } => Some((*id, request.keys.clone())),
         _ => None,
     });
@@ -53,7 +53,7 @@ fn answer_lookups(fixture: &mut Fixture, held: &str) {
     for (peer, (id, keys)) in lookups {
         let absent = keys
             .iter()
-            .map(|key| peer != node(3) || key.key != held)
+            .map(|key| peer != node(3) || key.key != present_key)
             .collect();
         fixture.answer(peer, Message::FoundAbsent { id, absent });
     }
@@ -61,7 +61,7 @@ fn answer_lookups(fixture: &mut Fixture, held: &str) {
 
 /// Both peers answer their one page of records. n3 fails to store one key.
 fn answer_copies(fixture: &mut Fixture, rejected: &str) {
-    let copies = fixture.take(|message| match message {
+    let copies = fixture.take_sent(|message| match message {
         Message::Handoff { id, request, .. } => Some((*id, request.records.clone())),
         _ => None,
     });
@@ -71,16 +71,16 @@ fn answer_copies(fixture: &mut Fixture, rejected: &str) {
             let fails = peer == node(3) && sent.key.key == rejected;
             (
                 if fails {
-                    Verdict::Failed(String::new())
+                    WriteAck::Failed(String::new())
                 } else {
-                    Verdict::Durable
+                    WriteAck::Durable
                 },
                 VersionVector::new(),
             )
         });
-        let reply = Receipt {
+        let reply = HandoffReceipt {
             verdicts: verdicts.collect(),
-            share: 0,
+            time_share: 0,
         };
         fixture.answer(peer, Message::Receipt { id, reply });
     }
@@ -106,7 +106,7 @@ fn commands(fixture: &Fixture) -> Vec<&'static str> {
 #[test]
 fn a_page_takes_one_scan_one_write_and_two_calls_to_each_peer() {
     let mut fixture = cluster();
-    let request = fixture.ask(Request::Page(page(256)));
+    let request = fixture.request(Request::Page(page(256)));
     answer_lookups(&mut fixture, "");
     answer_copies(&mut fixture, "");
     assert!(
@@ -133,7 +133,7 @@ fn a_replica_stores_a_page_without_reading_its_keys_and_keeps_a_write_that_came_
     records.sort_by_key(|sent| sent.key.clone());
     let keys = records.iter().map(|sent| sent.key.clone()).collect();
     let (id, epoch) = (RpcId(1), fixture.config().epoch);
-    fixture.hear(
+    fixture.receive(
         2,
         Message::FindAbsent {
             id,
@@ -142,7 +142,7 @@ fn a_replica_stores_a_page_without_reading_its_keys_and_keeps_a_write_that_came_
         },
     );
     fixture.put("7", |_| {});
-    fixture.hear(
+    fixture.receive(
         2,
         Message::Handoff {
             id,
@@ -161,9 +161,9 @@ fn a_replica_stores_a_page_without_reading_its_keys_and_keeps_a_write_that_came_
 fn a_dense_range_takes_one_more_command() {
     let mut fixture = cluster();
     for key in (128..1_000).map(|number| number.to_string()) {
-        fixture.plant(&key, fixture.record(&key, "old"));
+        fixture.store_raw(&key, fixture.record(&key, "old"));
     }
-    let request = fixture.ask(Request::Page(page(256)));
+    let request = fixture.request(Request::Page(page(256)));
     answer_lookups(&mut fixture, "");
     answer_copies(&mut fixture, "");
     for (number, outcome) in outcomes(&fixture, request).iter().enumerate() {
@@ -179,8 +179,8 @@ fn a_write_that_cannot_be_applied_is_skipped_alone() {
     page.writes[1].key = "0".into();
     page.writes[2].value = None;
     page.writes[3].bucket = "other".to_owned();
-    fixture.plant("4", "corrupt".into());
-    let request = fixture.ask(Request::Page(page));
+    fixture.store_raw("4", "corrupt".into());
+    let request = fixture.request(Request::Page(page));
     fixture.put("5", |_| {});
     answer_lookups(&mut fixture, "6");
     answer_copies(&mut fixture, "");
@@ -192,7 +192,7 @@ fn a_write_that_cannot_be_applied_is_skipped_alone() {
 fn on_a_full_disk_each_key_needs_its_quorum_among_the_peers() {
     let mut fixture = cluster();
     fixture.is_disk_full = true;
-    let request = fixture.ask(Request::Page(page(2)));
+    let request = fixture.request(Request::Page(page(2)));
     answer_lookups(&mut fixture, "");
     answer_copies(&mut fixture, "1");
     assert!(matches!(outcomes(&fixture, request), [Written(on), Unknown] if on.len() == 2));
@@ -201,19 +201,19 @@ fn on_a_full_disk_each_key_needs_its_quorum_among_the_peers() {
 #[test]
 fn nothing_is_written_without_a_read_quorum() {
     let mut fixture = cluster();
-    let request = fixture.ask(Request::Page(page(1)));
-    fixture.pass(1_100);
+    let request = fixture.request(Request::Page(page(1)));
+    fixture.advance_ms(1_100);
     answer_lookups(&mut fixture, "");
     assert_eq!(outcomes(&fixture, request), [Skipped]);
-    assert_eq!(fixture.raw("0"), None);
+    assert_eq!(fixture.read_raw("0"), None);
 }
 
 #[test]
 fn a_ring_change_ends_a_page() {
     let mut fixture = cluster();
-    let request = fixture.ask(Request::Page(page(1)));
+    let request = fixture.request(Request::Page(page(1)));
     answer_lookups(&mut fixture, "");
-    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));
+    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
     answer_copies(&mut fixture, "");
     assert_eq!(outcomes(&fixture, request), [Unknown]);
 }

@@ -10,11 +10,11 @@ use quorate_wire::{BucketOptions, Limit};
 
 use crate::{
     cluster::buckets::tests::ring_for,
-    message::fetch::{Fetch, Fetched},
+    message::fetch::{Fetch, FetchReply},
 };
 use crate::{
     effect::event::Event,
-    message::{BucketId, Message, ReplicaState, RpcId, Verdict, gc::GcMessage},
+    message::{BucketId, Message, ReplicaState, RpcId, WriteAck, gc::GcMessage},
     model::{
         gc_epoch::GcEpoch,
         versions::tests::sample::{minter, put},
@@ -24,12 +24,12 @@ use crate::{
 };
 
 /// Delivers a record from another node, and returns this node's verdict, if it answers.
-fn copy(
+fn replicate(
     fixture: &mut Fixture,
     key: &str,
     record: Bytes,
     bucket: Option<BucketId>,
-) -> Option<Verdict> {
+) -> Option<WriteAck> {
     let record_key = fixture.record_key(key);
     let copy = Message::Replicate {
         id: RpcId(1),
@@ -41,12 +41,12 @@ fn copy(
         record,
         gc_epoch: GcEpoch::ZERO,
     };
-    fixture.hear(2, copy);
+    fixture.receive(2, copy);
     verdict(fixture)
 }
 
-fn verdict(fixture: &mut Fixture) -> Option<Verdict> {
-    let verdicts = fixture.take(|message| match message {
+fn verdict(fixture: &mut Fixture) -> Option<WriteAck> {
+    let verdicts = fixture.take_sent(|message| match message {
         Message::Replicated { verdict, .. } => Some(verdict.clone()),
         _ => None,
     });
@@ -62,15 +62,15 @@ fn fetch(fixture: &mut Fixture, key: &str, full_max: Option<u32>) -> (ReplicaSta
         epoch: fixture.config().epoch,
         request: Fetch {
             key: record_key,
-            full_max,
-            known: None,
+            digest_threshold: full_max,
+            cached_hash: None,
         },
     };
-    fixture.hear(2, fetch);
-    let answers = fixture.take(|message| match message {
+    fixture.receive(2, fetch);
+    let answers = fixture.take_sent(|message| match message {
         Message::Fetched {
             reply:
-                Fetched {
+                FetchReply {
                     state,
                     suspect,
                     digest,
@@ -89,11 +89,11 @@ fn a_copy_is_acknowledged_when_it_is_on_disk() {
     let key = fixture.key(true);
     let record = fixture.record(&key, "value");
     fixture.hold_disk();
-    assert_eq!(copy(&mut fixture, &key, record, None), None);
+    assert_eq!(replicate(&mut fixture, &key, record, None), None);
     let (state, ..) = fetch(&mut fixture, &key, None);
     assert_eq!(state, ReplicaState::Absent, "a power cut could undo it");
     fixture.release_disk();
-    assert_eq!(verdict(&mut fixture), Some(Verdict::Durable));
+    assert_eq!(verdict(&mut fixture), Some(WriteAck::Durable));
 }
 
 #[test]
@@ -102,8 +102,8 @@ fn a_copy_that_arrives_damaged_is_not_stored() {
     let key = fixture.key(true);
     let mut record = fixture.record(&key, "value").to_vec();
     *record.last_mut().unwrap() ^= 1;
-    let verdict = copy(&mut fixture, &key, record.into(), None);
-    assert!(matches!(verdict, Some(Verdict::Failed(_))));
+    let verdict = replicate(&mut fixture, &key, record.into(), None);
+    assert!(matches!(verdict, Some(WriteAck::Failed(_))));
     assert!(fixture.stored(&key).is_none());
 }
 
@@ -113,21 +113,21 @@ fn two_values_under_one_dot_are_kept_apart() {
     let key = fixture.key(true);
     let one = fixture.record(&key, "one");
     let other = fixture.record(&key, "other");
-    copy(&mut fixture, &key, one.clone(), None);
-    let verdict = copy(&mut fixture, &key, other, None);
-    assert!(matches!(verdict, Some(Verdict::Failed(_))));
-    assert_eq!(fixture.raw(&key), Some(one), "neither of them is chosen");
+    replicate(&mut fixture, &key, one.clone(), None);
+    let verdict = replicate(&mut fixture, &key, other, None);
+    assert!(matches!(verdict, Some(WriteAck::Failed(_))));
+    assert_eq!(fixture.read_raw(&key), Some(one), "neither of them is chosen");
     let seen = |event: &Event| matches!(event, Event::EqualDotsDiffer { .. });
     assert!(fixture.events.iter().any(seen));
 }
 
 #[test]
 fn an_unregistered_node_wants_to_get_the_copy_again() {
-    let mut fixture = Fixture::with(3, None);
+    let mut fixture = Fixture::with_verdict(3, None);
     let key = fixture.key(true);
     let record = fixture.record(&key, "value");
-    let verdict = copy(&mut fixture, &key, record, None);
-    assert_eq!(verdict, Some(Verdict::Overloaded(Limit::Unregistered)));
+    let verdict = replicate(&mut fixture, &key, record, None);
+    assert_eq!(verdict, Some(WriteAck::Overloaded(Limit::Unregistered)));
 }
 
 #[test]
@@ -142,24 +142,24 @@ fn a_copy_from_before_a_collection_is_refused() {
         .replica
         .gc_epochs
         .raise(slot, GcEpoch::new(5));
-    let verdict = copy(&mut fixture, &key, record, None);
+    let verdict = replicate(&mut fixture, &key, record, None);
     assert!(
-        matches!(verdict, Some(Verdict::Overloaded(_))),
+        matches!(verdict, Some(WriteAck::Overloaded(_))),
         "{verdict:?}"
     );
     assert!(
         fixture.stored(&key).is_none(),
         "it would bring a deleted key back"
     );
-    let told = fixture.take(|message| match message {
+    let sent_epochs = fixture.take_sent(|message| match message {
         Message::Gc {
-            body: GcMessage::Behind { gc_epoch, .. },
+            body: GcMessage::StaleGcEpoch { gc_epoch, .. },
             ..
         } => Some(*gc_epoch),
         _ => None,
     });
     assert_eq!(
-        told,
+        sent_epochs,
         [(node(2), GcEpoch::new(5))],
         "the sender reads its record again"
     );
@@ -184,8 +184,8 @@ fn a_late_copy_does_not_bring_a_dropped_bucket_back() {
         },
         version,
     );
-    let verdict = copy(&mut fixture, &key, record, Some(bucket));
-    let refused = Verdict::Overloaded(Limit::BucketDropped);
+    let verdict = replicate(&mut fixture, &key, record, Some(bucket));
+    let refused = WriteAck::Overloaded(Limit::BucketDropped);
     assert_eq!(verdict, Some(refused));
 }
 
@@ -194,7 +194,7 @@ fn a_digest_leaves_large_values_out() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let record = fixture.record(&key, &"large".repeat(100));
-    copy(&mut fixture, &key, record.clone(), None);
+    replicate(&mut fixture, &key, record.clone(), None);
     let (_, _, digest) = fetch(&mut fixture, &key, Some(1_000));
     assert!(!digest, "it is not that large");
     let (state, _, digest) = fetch(&mut fixture, &key, Some(100));
@@ -206,7 +206,7 @@ fn a_digest_leaves_large_values_out() {
 
 #[test]
 fn while_a_node_is_rebuilt_what_it_has_does_not_count() {
-    let mut fixture = Fixture::with(3, Some(DirectoryVerdict::Refused));
+    let mut fixture = Fixture::with_verdict(3, Some(DirectoryVerdict::Refused));
     let key = fixture.key(true);
     let (state, suspect, _) = fetch(&mut fixture, &key, None);
     assert_eq!((state, suspect), (ReplicaState::Absent, true));
@@ -219,7 +219,7 @@ fn copies_that_wait_for_one_hanging_read_are_limited_and_leave_room_for_other_ke
     let value = "v".repeat(600);
     let deliver = |fixture: &mut Fixture, key: &str| {
         let record = fixture.record(key, &value);
-        copy(fixture, key, record, None)
+        replicate(fixture, key, record, None)
     };
     fixture.holds_reads = true;
     fixture.hold_disk();
@@ -229,9 +229,9 @@ fn copies_that_wait_for_one_hanging_read_are_limited_and_leave_room_for_other_ke
         [
             None,
             None,
-            Some(Verdict::Overloaded(Limit::StoreQueueBytes))
+            Some(WriteAck::Overloaded(Limit::StoreQueueBytes))
         ]
     );
-    assert_eq!(fixture.lose_held(), 1);
-    assert_eq!(deliver(&mut fixture, "other"), Some(Verdict::Durable));
+    assert_eq!(fixture.drop_held_completions(), 1);
+    assert_eq!(deliver(&mut fixture, "other"), Some(WriteAck::Durable));
 }

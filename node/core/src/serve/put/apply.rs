@@ -10,24 +10,24 @@ use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
 use super::{
-    coordinator::{Coordinator, Next, ReadResult},
+    coordinator::{Coordinator, NextStep, ReadResult},
     errors,
     forward::Coordinators,
     pre_read::READ_AGE_MAX,
 };
 use crate::{
     effect::{event::Event, notice::Notice},
-    replica::{Done, Job, Refusal},
+    replica::{JobResult, Job, Refusal},
     runtime::context::Cx,
 };
 
 /// If the disk takes this long to read the record, another replica is asked to coordinate the write.
-const SLOW_READ: Duration = Duration::from_millis(100);
+const SLOW_READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct LocalWrite {
     /// When the job is withdrawn if it still waits for the disk. `None` if it is too late for that.
-    withdraw_at: Option<Instant>,
+    cancel_at: Option<Instant>,
 }
 
 impl LocalWrite {
@@ -37,33 +37,33 @@ impl LocalWrite {
         coordinator: &Coordinator,
         ReadResult(base, gc_epoch): ReadResult,
     ) -> Option<Self> {
-        match coordinator.write.intent(cx, base, gc_epoch) {
+        match coordinator.write.build_intent(cx, base, gc_epoch) {
             Ok(intent) => {
                 let job = Job::Coordinate(Box::new(intent));
                 cx.submit(coordinator.handle, coordinator.location(), job);
             }
             Err(Limit::StampLease) if cx.is_renewing_stamp_lease() => return None,
             Err(limit) => {
-                let rejected = Done::Refused(Refusal::Limit(limit));
-                cx.out.notify(coordinator.handle, Notice::Local(rejected));
+                let rejected = JobResult::Refused(Refusal::Limit(limit));
+                cx.out.notify(coordinator.handle, Notice::JobDone(rejected));
             }
         }
         let can_forward = coordinator.request.is_some();
-        let timeout = if can_forward { SLOW_READ } else { READ_AGE_MAX };
-        let withdraw_at = Some(cx.now.mono + timeout);
-        Some(Self { withdraw_at })
+        let timeout = if can_forward { SLOW_READ_TIMEOUT } else { READ_AGE_MAX };
+        let cancel_at = Some(cx.now.mono + timeout);
+        Some(Self { cancel_at })
     }
 
     pub(super) const fn next_timeout(&self) -> Option<Instant> {
-        self.withdraw_at
+        self.cancel_at
     }
 
-    pub(super) fn on_timeout(&mut self, cx: &mut Cx<'_>, coordinator: &mut Coordinator) -> Next {
-        let is_due = self.withdraw_at.take_if(|at| *at <= cx.now.mono).is_some();
+    pub(super) fn on_timeout(&mut self, cx: &mut Cx<'_>, coordinator: &mut Coordinator) -> NextStep {
+        let is_due = self.cancel_at.take_if(|at| *at <= cx.now.mono).is_some();
         if is_due && try_cancel(cx, coordinator) {
             return on_slow_disk(cx, coordinator);
         }
-        Next::Wait
+        NextStep::Wait
     }
 }
 
@@ -74,12 +74,12 @@ pub(super) fn try_cancel(cx: &mut Cx<'_>, coordinator: &Coordinator) -> bool {
 }
 
 /// Decides how a write continues after the local replica has rejected it.
-pub(super) fn on_rejected(cx: &mut Cx<'_>, coordinator: &mut Coordinator, why: &Refusal) -> Next {
+pub(super) fn on_rejected(cx: &mut Cx<'_>, coordinator: &mut Coordinator, why: &Refusal) -> NextStep {
     // The other replicas may have what the local record lacks. After tombstone GC, the result of an earlier
     // read may contain deleted values.
     let lacks_versions = matches!(why, Refusal::Unreadable | Refusal::BehindContext);
     if lacks_versions && !coordinator.needs_read || *why == Refusal::StaleGcEpoch {
-        return Next::Read;
+        return NextStep::Read;
     }
     if let Refusal::Limit(limit) = *why {
         if matches!(limit, Limit::ReplicaKeys | Limit::KeyQueue) && coordinator.request.is_some() {
@@ -91,14 +91,14 @@ pub(super) fn on_rejected(cx: &mut Cx<'_>, coordinator: &mut Coordinator, why: &
     let may_succeed_elsewhere = *why == Refusal::Unreadable
         || *why == Refusal::CounterFull && coordinator.quorum.owners().iter().any(is_other);
     if may_succeed_elsewhere && let Some(request) = coordinator.request.take() {
-        return Next::Forward(request, candidates(cx, coordinator).without(cx.cluster.me));
+        return NextStep::Forward(request, candidates(cx, coordinator).without(cx.cluster.me));
     }
-    Next::Fail(errors::rejected(cx, &coordinator.write, why))
+    NextStep::Fail(errors::rejected(cx, &coordinator.write, why))
 }
 
-fn on_slow_disk(cx: &Cx<'_>, coordinator: &mut Coordinator) -> Next {
+fn on_slow_disk(cx: &Cx<'_>, coordinator: &mut Coordinator) -> NextStep {
     match coordinator.request.take() {
-        Some(request) => Next::Forward(request, candidates(cx, coordinator).with_this_node_last()),
+        Some(request) => NextStep::Forward(request, candidates(cx, coordinator).with_this_node_last()),
         // The forwarding node has asked another coordinator by now.
         None => coordinator.restart_as_retry(),
     }

@@ -32,7 +32,7 @@ pub(crate) struct Coordinator {
     /// Set once the write has needed a preliminary read. Each later attempt to apply it reads again.
     pub(super) needs_read: bool,
     /// The replica for which the local copy counts, if that copy is a hint.
-    pub(super) stands_in_for: Option<NodeId>,
+    pub(super) fallback_for: Option<NodeId>,
     /// The message id with which replication begins.
     pub(super) first_rpc: RpcId,
     /// The client's request, kept in case another replica has to coordinate it. `None` for a forwarded
@@ -54,7 +54,7 @@ pub(crate) enum CoordinatorRole {
     clippy::large_enum_variant,
     reason = "it is only returned, never stored"
 )]
-pub(super) enum Next {
+pub(super) enum NextStep {
     Wait,
     /// Start or repeat the preliminary read.
     Read,
@@ -87,7 +87,7 @@ impl Coordinator {
             Origin::Client { .. } | Origin::Query { .. } => cx.cluster.me,
         };
         let scope = SiteScope {
-            via,
+            entry_node: via,
             count: write.sites,
         };
         let quorum = cx
@@ -103,7 +103,7 @@ impl Coordinator {
             quorum,
             deadline,
             needs_read: false,
-            stands_in_for: match role {
+            fallback_for: match role {
                 CoordinatorRole::Owner => None,
                 CoordinatorRole::FallbackFor(owner) => Some(owner),
             },
@@ -124,13 +124,13 @@ impl Coordinator {
     /// Whether the local copy is a hint that no longer counts after a ring change. Even if this node is now a
     /// replica, reads would not find the write in its records.
     pub(super) const fn has_obsolete_hint(&self) -> bool {
-        matches!(self.role, CoordinatorRole::FallbackFor(_)) && self.stands_in_for.is_none()
+        matches!(self.role, CoordinatorRole::FallbackFor(_)) && self.fallback_for.is_none()
     }
 
     /// Restarts a write that has waited so long that another coordinator may have applied it.
-    pub(super) fn restart_as_retry(&mut self) -> Next {
+    pub(super) fn restart_as_retry(&mut self) -> NextStep {
         self.write.timing.mark_as_possible_retry();
-        Next::Read
+        NextStep::Read
     }
 
     /// Fails if the write's guard no longer holds. An importer that takes over a bulk load starts to write as
@@ -143,7 +143,7 @@ impl Coordinator {
     pub(super) fn on_config_changed(&mut self, cx: &Cx<'_>) {
         let (cluster, write) = (cx.cluster, &self.write);
         self.quorum = cluster.joint_quorum(&write.record_key, write.threshold, self.scope);
-        self.stands_in_for
+        self.fallback_for
             .take_if(|owner| !self.quorum.accepts_fallback(cluster.me, *owner));
         self.first_rpc = self.first_rpc.next_round();
     }

@@ -30,8 +30,8 @@ pub(super) fn unknown_outcome(
     let troubles = troubles.collect::<Vec<_>>().join(", ");
     let stored_on = || replication.into_iter().flat_map(|sent| sent.acks().nodes());
     let count = stored_on().count();
-    let w = quorum.needed();
-    let lack = if count < w {
+    let w = quorum.votes_needed();
+    let shortfall = if count < w {
         let all = quorum.owners().len();
         format!(
             "{count} of {all} replicas of key {key} acknowledged the write in time, \
@@ -45,9 +45,9 @@ pub(super) fn unknown_outcome(
         )
     };
     let message = if troubles.is_empty() {
-        format!("{lack}. The write may appear later")
+        format!("{shortfall}. The write may appear later")
     } else {
-        format!("{lack} ({troubles}). The write may appear later")
+        format!("{shortfall} ({troubles}). The write may appear later")
     };
     let mut error = ErrorBody::new(ErrorCode::UnknownOutcome, message);
     error.stored_on = cx.cluster.names(stored_on());
@@ -77,7 +77,7 @@ fn not_applied(why: &str) -> ErrorBody {
 }
 
 /// Returns the error for a retry that is older than what its key remembers.
-fn forgotten_error(write: &EventualWrite) -> ErrorBody {
+fn op_id_forgotten_error(write: &EventualWrite) -> ErrorBody {
     let key = &write.record_key;
     let message = format!(
         "key {key} no longer remembers whether this write was already applied, so this \
@@ -122,7 +122,7 @@ pub(super) fn rejected(cx: &Cx<'_>, write: &EventualWrite, refusal: &Refusal) ->
         ),
         // The write may only look old by this node's clock. Another node can tell.
         Refusal::TooOld if cx.cluster_time_ms().is_none() => hybrid_clock::unknown_time_error(),
-        Refusal::TooOld => forgotten_error(write),
+        Refusal::TooOld => op_id_forgotten_error(write),
         Refusal::TooManySiblings(count) => ErrorBody::new(
             ErrorCode::TooManySiblings,
             format!(

@@ -20,17 +20,17 @@ use std::{
 
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Phase};
-use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, Update, WriteRequest, compat};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, UpdateKind, WriteRequest, compat};
 
 use crate::{
-    message::{Class, ForwardRequest, Message, Principal, RpcId},
+    message::{TrafficClass, ForwardRequest, Message, Principal, RpcId},
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, Operation, Reply, ReplyBody, Tags, cancelled_error},
-        resend::Resend,
+        operation::{Flow, Input, Operation, Reply, ReplyBody, OpTags, cancelled_error},
+        resend::ResendTimer,
     },
-    serve::put::timing::LATE_MS,
+    serve::put::timing::LATE_AFTER_MS,
     storage::{RecordKey, gc_epochs::slot_of},
 };
 
@@ -48,7 +48,7 @@ const ATTEMPT_TIMEOUT_DIVISOR: u32 = 5;
 const PROPOSER_ROUND_TRIPS: u32 = 8;
 /// How many forwarded writes a node remembers to detect duplicates. The duplicate of an older write
 /// counts as new.
-const FORWARDS_MAX: usize = 4_096;
+const DEDUP_ENTRIES_MAX: usize = 4_096;
 
 /// The sender, the id and the remaining time of a forwarded write.
 type ForwardId = (NodeId, RpcId, Duration);
@@ -62,7 +62,7 @@ pub(crate) struct ClientWrite {
 
 /// The fallbacks that may coordinate a write when no owner does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fallbacks {
+enum FallbackPolicy {
     None,
     InReach,
     ThisNode,
@@ -73,12 +73,12 @@ enum Fallbacks {
 pub(crate) struct Coordinators {
     record_key: RecordKey,
     owners: Vec<NodeId>,
-    fallbacks: Fallbacks,
+    fallbacks: FallbackPolicy,
     /// True if the key is strongly consistent. The owner that was its last Paxos proposer is then asked
     /// first.
-    are_proposers: bool,
+    is_strong: bool,
     /// True if this node's disk is slow to read the key. The other owners are then asked first.
-    is_slow_here: bool,
+    is_local_disk_slow: bool,
 }
 
 impl Coordinators {
@@ -88,19 +88,19 @@ impl Coordinators {
             owners: cx.cluster.serving_owners(&record_key),
             record_key,
             fallbacks: if sloppy {
-                Fallbacks::InReach
+                FallbackPolicy::InReach
             } else {
-                Fallbacks::None
+                FallbackPolicy::None
             },
-            are_proposers: false,
-            is_slow_here: false,
+            is_strong: false,
+            is_local_disk_slow: false,
         }
     }
 
     /// Returns the owners of a key for which this node was asked as a fallback, and then this node.
     pub(crate) fn owners_then_this_node(cx: &Cx<'_>, record_key: RecordKey) -> Self {
         Self {
-            fallbacks: Fallbacks::ThisNode,
+            fallbacks: FallbackPolicy::ThisNode,
             ..Self::for_eventual_key(cx, record_key, false)
         }
     }
@@ -108,14 +108,14 @@ impl Coordinators {
     /// Returns the owners of a strong key.
     pub(crate) fn for_strong_key(cx: &Cx<'_>, record_key: RecordKey) -> Self {
         Self {
-            are_proposers: true,
+            is_strong: true,
             ..Self::for_eventual_key(cx, record_key, false)
         }
     }
 
     /// Makes this node the last choice among the owners.
     pub(crate) const fn with_this_node_last(mut self) -> Self {
-        self.is_slow_here = true;
+        self.is_local_disk_slow = true;
         self
     }
 
@@ -145,7 +145,7 @@ pub(crate) struct ForwardOp {
     /// The answer, unless the next ring brings another coordinator before `retry_at`.
     deferred_response: Option<Response>,
     retry_at: Instant,
-    after_stale: Resend,
+    stale_epoch_backoff: ResendTimer,
     /// When the coordinators give up. Only their errors can name the replicas that are at fault, so these
     /// must arrive before `deadline`.
     coordinator_deadline: Instant,
@@ -174,7 +174,7 @@ impl ForwardOp {
             refused: Vec::new(),
             deferred_response: None,
             retry_at: deadline,
-            after_stale: Resend::new(STALE_RING_DELAY).with_max_pause(STALE_RING_DELAY_MAX),
+            stale_epoch_backoff: ResendTimer::new(STALE_RING_DELAY).with_max_pause(STALE_RING_DELAY_MAX),
             coordinator_deadline: cx.now.mono + left.saturating_sub(margin),
             deadline,
         }
@@ -212,7 +212,7 @@ impl ForwardOp {
             Ok(op) => cx.spawn(handle, op),
             Err(error) => cx.reply(origin, Response::Error(error)),
         }
-        Flow::Over
+        Flow::Finished
     }
 
     /// If this node is the best coordinator, records an attempt here, and returns the origin to which the
@@ -245,7 +245,7 @@ impl ForwardOp {
         let message = Message::Forward(ForwardRequest {
             id,
             principal: self.principal.clone(),
-            budget: self.coordinator_deadline.since(cx.now.mono),
+            time_left: self.coordinator_deadline.since(cx.now.mono),
             bucket: self.coordinators.record_key.bucket,
             write: self.write.clone(),
             is_fallback: !self.coordinators.owners.contains(&node),
@@ -255,32 +255,32 @@ impl ForwardOp {
                 .epoch_for_requests(slot_of(self.coordinators.record_key.token)),
             trace: cx.out.activity.current_span().map(Box::new),
         });
-        cx.out.send(node, Class::Data, message);
+        cx.out.send(node, TrafficClass::Data, message);
         true
     }
 
     /// Returns the node to ask next: the fastest of those that were asked least often.
     fn choose_coordinator(&self, cx: &Cx<'_>) -> Option<NodeId> {
-        let has_room = !cx.cluster.host_status.disk_low || self.write.value.is_none();
-        let may =
-            |node: &NodeId| !self.refused.contains(node) && (has_room || *node != cx.cluster.me);
+        let has_space = !cx.cluster.host_status.disk_low || self.write.value.is_none();
+        let is_eligible =
+            |node: &NodeId| !self.refused.contains(node) && (has_space || *node != cx.cluster.me);
         let replicas = &self.coordinators.owners;
         let mut order = cx.reachable_by_latency(replicas);
-        if self.coordinators.are_proposers {
+        if self.coordinators.is_strong {
             order.sort_by_key(|node| self.proposer_rank(cx, *node));
             // Only a proposer in the home site has a local majority. That outranks the last proposer.
             if let Some(home) = cx.cluster.majority_site(replicas) {
                 order.sort_by_key(|node| cx.cluster.site_of(*node) != home);
             }
         }
-        if self.coordinators.is_slow_here {
+        if self.coordinators.is_local_disk_slow {
             order.sort_by_key(|node| *node == cx.cluster.me);
         }
-        order.retain(|node| may(node));
+        order.retain(|node| is_eligible(node));
         // Fallbacks come after every owner was tried, and only if some owner has not answered at
         // all.
         let is_away = |node: &NodeId| !self.refused.contains(node);
-        if self.coordinators.fallbacks == Fallbacks::InReach
+        if self.coordinators.fallbacks == FallbackPolicy::InReach
             && order.iter().all(|node| self.attempts_at(*node) > 0)
             && replicas.iter().any(is_away)
         {
@@ -288,9 +288,9 @@ impl ForwardOp {
                 cx.cluster
                     .reachable_fallbacks(&self.coordinators.record_key, replicas),
             );
-            order.retain(|node| may(node));
+            order.retain(|node| is_eligible(node));
         }
-        if self.coordinators.fallbacks == Fallbacks::ThisNode && may(&cx.cluster.me) {
+        if self.coordinators.fallbacks == FallbackPolicy::ThisNode && is_eligible(&cx.cluster.me) {
             order.push(cx.cluster.me);
         }
         order.into_iter().min_by_key(|node| self.attempts_at(*node))
@@ -301,14 +301,14 @@ impl ForwardOp {
     /// the preference list of its site.
     fn proposer_rank(&self, cx: &Cx<'_>, node: NodeId) -> (bool, bool, bool, Option<usize>) {
         let last = cx.replica.last_proposer(&self.coordinators.record_key);
-        let named = last.is_some_and(|last| cx.cluster.config.directory(node) == Some(last.uuid));
+        let was_last = last.is_some_and(|last| cx.cluster.config.directory(node) == Some(last.uuid));
         let position = self
             .coordinators
             .owners
             .iter()
             .position(|owner| *owner == node);
         (
-            !named,
+            !was_last,
             node != cx.cluster.me,
             cx.cluster.is_in_remote_site(node),
             position,
@@ -319,7 +319,7 @@ impl ForwardOp {
     /// owner. This node will then soon know the new owners.
     fn may_have_newer_ring(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         let next_owners = cx.cluster.second_ring_owners(&self.coordinators.record_key);
-        self.coordinators.are_proposers
+        self.coordinators.is_strong
             && self.refused.last() == Some(&node)
             && cx.cluster.config.phase == Phase::Moving
             && !next_owners.is_empty()
@@ -340,25 +340,25 @@ impl ForwardOp {
     fn attempt_timeout(&self, cx: &Cx<'_>, node: NodeId) -> Duration {
         let mut rpc_timeout = cx.rpc_timeout(node) * 4 + Duration::from_millis(50);
         let share = self.deadline.since(cx.now.mono) / ATTEMPT_TIMEOUT_DIVISOR;
-        if self.coordinators.are_proposers {
+        if self.coordinators.is_strong {
             // A Paxos proposer may have to wait for competing proposers, so give it more time. The
-            // minimum exceeds `LATE_MS`: if the first request arrives after the second was sent, it is
+            // minimum exceeds `LATE_AFTER_MS`: if the first request arrives after the second was sent, it is
             // then old enough to be treated as a retry.
-            let least = Duration::from_millis(LATE_MS) * 2;
+            let least = Duration::from_millis(LATE_AFTER_MS) * 2;
             // Each further proposer is a rival, which makes all of them slower.
             let owners = self.coordinators.owners.iter().copied();
-            let travel = cx.cluster.round_trip_to_remote(owners);
-            let rounds = (travel * PROPOSER_ROUND_TRIPS).min(share * 2);
+            let round_trip = cx.cluster.round_trip_to_remote(owners);
+            let rounds = (round_trip * PROPOSER_ROUND_TRIPS).min(share * 2);
             rpc_timeout = (rpc_timeout * 2).min(share).max(least).max(rounds);
         }
         if self.attempts_at(node) > 1 {
             let turns = u32::try_from(self.attempts.len()).unwrap_or(u32::MAX);
             return rpc_timeout.saturating_mul(turns);
         }
-        if self.coordinators.are_proposers {
+        if self.coordinators.is_strong {
             return rpc_timeout;
         }
-        rpc_timeout.min(share.max(cx.limits.replica_limit_min))
+        rpc_timeout.min(share.max(cx.limits.replica_timeout_min))
     }
 
     /// Turns one coordinator's refusal into `unknown_outcome`, because another may have applied the
@@ -385,7 +385,7 @@ impl ForwardOp {
 
     /// True if the write is the proposal of a strong read.
     const fn is_for_strong_read(&self) -> bool {
-        matches!(self.write.update, Update::Read | Update::Expire)
+        matches!(self.write.update, UpdateKind::Read | UpdateKind::Expire)
     }
 
     /// Returns the error for a write that may have been applied. If the operation only serves a
@@ -410,11 +410,11 @@ impl ForwardOp {
                 return self.on_coordinator_response(cx, reply.from, id, response);
             }
             ReplyBody::Message(_) => {}
-            ReplyBody::Stale => {
+            ReplyBody::StaleEpoch => {
                 // The node did not execute the write, because by its own ring it is not a replica of the key.
                 self.attempts.retain(|tried| *tried != attempt);
-                self.retry_at = cx.now.mono + self.after_stale.pause();
-                self.after_stale.double_pause();
+                self.retry_at = cx.now.mono + self.stale_epoch_backoff.pause();
+                self.stale_epoch_backoff.double_pause();
             }
         }
         self.wait()
@@ -432,7 +432,7 @@ impl ForwardOp {
         }
         let attempt = (id, from);
         let has_time = cx.now.mono < self.coordinator_deadline;
-        if self.coordinators.are_proposers
+        if self.coordinators.is_strong
             && matches!(&response, Response::Error(error) if depends_on_value(error.code))
             && self.attempts.last() != Some(&attempt)
         {
@@ -460,7 +460,7 @@ impl ForwardOp {
                 return self.wait();
             }
         }
-        if self.coordinators.are_proposers
+        if self.coordinators.is_strong
             && let Response::Error(error) = &response
             && (error.code, &error.limit) == (ErrorCode::UnknownOutcome, &None)
         {
@@ -478,8 +478,8 @@ impl ForwardOp {
             reply.resent |= self.write.resent;
         }
         if let Response::Error(error) = response {
-            let doubtful = self.attempts.len() > 1;
-            response = Response::Error(if doubtful {
+            let may_be_applied = self.attempts.len() > 1;
+            response = Response::Error(if may_be_applied {
                 self.to_unknown_outcome(error)
             } else {
                 error
@@ -540,7 +540,7 @@ impl ForwardOp {
                 .record_key(&bucket, &self.write.key, &self.write.sort);
             self.coordinators.owners = cx.cluster.serving_owners(&record_key);
         }
-        self.after_stale.reset();
+        self.stale_epoch_backoff.reset();
         if self.attempts.is_empty() || self.deferred_response.is_some() {
             self.retry_at = cx.now.mono;
         }
@@ -562,23 +562,23 @@ impl Operation for ForwardOp {
             Input::Reply(reply) => self.on_reply(cx, reply),
             Input::Timeout => self.on_timeout(cx),
             Input::Cancel => cx.fail(self.origin, cancelled_error()),
-            Input::Replan => self.on_config_changed(cx),
-            Input::Notice(_) | Input::Refresh => self.wait(),
+            Input::ConfigChanged => self.on_config_changed(cx),
+            Input::Notice(_) | Input::GcEpochRaised => self.wait(),
         }
     }
 
     fn wait(&self) -> Flow {
-        Flow::Until(self.retry_at.min(self.deadline))
+        Flow::WaitUntil(self.retry_at.min(self.deadline))
     }
 
-    fn tags(&self) -> Tags {
+    fn tags(&self) -> OpTags {
         // A write cannot be cancelled, since a coordinator may have applied it.
         if self.is_for_strong_read() {
-            return Tags::cancellable(self.origin);
+            return OpTags::cancellable(self.origin);
         }
-        Tags {
-            is_forwarded: self.coordinators.fallbacks == Fallbacks::ThisNode,
-            ..Tags::default()
+        OpTags {
+            is_forwarded: self.coordinators.fallbacks == FallbackPolicy::ThisNode,
+            ..OpTags::default()
         }
     }
 }
@@ -590,7 +590,7 @@ impl Operation for ForwardOp {
 /// deliberate retry is a different message, since less of its time budget is left.
 #[derive(Debug, Default)]
 pub(crate) struct ForwardDedup {
-    known: BTreeSet<ForwardId>,
+    seen_ids: BTreeSet<ForwardId>,
     order: VecDeque<ForwardId>,
 }
 
@@ -598,14 +598,14 @@ impl ForwardDedup {
     /// True if this message has not arrived before.
     pub(crate) fn is_new(&mut self, from: NodeId, id: RpcId, budget: Duration) -> bool {
         let forward = (from, id, budget);
-        if !self.known.insert(forward) {
+        if !self.seen_ids.insert(forward) {
             return false;
         }
         self.order.push_back(forward);
-        if self.order.len() > FORWARDS_MAX
+        if self.order.len() > DEDUP_ENTRIES_MAX
             && let Some(oldest) = self.order.pop_front()
         {
-            self.known.remove(&oldest);
+            self.seen_ids.remove(&oldest);
         }
         true
     }

@@ -6,18 +6,18 @@ use crate::{
     model::{
         gc_epoch::GcEpoch,
         versions::{
-            Admission, Retry, Stamp, VersionSet, VersionWrite,
-            mode::{FirstRead, Retries},
+            WriteChecks, RetryStatus, Stamp, VersionSet, VersionWrite,
+            mode::{PreReadRule, RetryHandling},
         },
     },
-    replica::Intent,
+    replica::WriteIntent,
     runtime::context::Cx,
     serve::validate::EventualWrite,
 };
 
 impl EventualWrite {
     const fn reads_like_get(&self) -> bool {
-        matches!(self.effect.rules().first_read, FirstRead::LikeGet { .. })
+        matches!(self.effect.rules().pre_read, PreReadRule::LikeGet { .. })
     }
 
     /// True if a read of the bucket's R replicas finds each attempt of this write that this site has
@@ -30,15 +30,15 @@ impl EventualWrite {
     /// Returns what the local replica must do. `base` is the result of the preceding quorum read, if any, and
     /// `gc_epoch` is the GC epoch when that read began. Fails if the write needs a time that is not
     /// available.
-    pub(crate) fn intent(
+    pub(crate) fn build_intent(
         &self,
         cx: &mut Cx<'_>,
         base: Option<VersionSet>,
         gc_epoch: GcEpoch,
-    ) -> Result<Intent, Limit> {
+    ) -> Result<WriteIntent, Limit> {
         let rules = self.bucket.rules();
-        let is_blind = self.effect.rules().needs_time && cx.cluster_time_ms().is_none();
-        if self.timing.lacks_time || is_blind {
+        let is_blind = self.effect.rules().needs_cluster_time && cx.cluster_time_ms().is_none();
+        if self.timing.lacks_cluster_time || is_blind {
             return Err(Limit::ClocksCompared);
         }
         let stamp = rules.stamps_writes.then(|| cx.next_stamp()).transpose()?;
@@ -52,7 +52,7 @@ impl EventualWrite {
         let rules_of_write = self.effect.rules();
         let least_ms = if rules_of_write.may_be_backdated && self.timing.retry.is_possible() {
             0
-        } else if rules_of_write.keeps_date {
+        } else if rules_of_write.uses_first_attempt_time {
             sent_ms
         } else {
             sent_ms.max(now_ms)
@@ -69,20 +69,20 @@ impl EventualWrite {
             sent_ms: self.timing.retry.is_possible().then_some(sent_ms),
             expires_at_ms: self.timing.expires_at_ms,
             stamp,
-            retry: if is_as_new && rules.retries == Retries::Merged {
-                self.timing.retry.min(Retry::Possible)
+            retry: if is_as_new && rules.retries == RetryHandling::Merged {
+                self.timing.retry.min(RetryStatus::Possible)
             } else {
                 self.timing.retry
             },
             now_ms,
         };
-        Ok(Intent {
+        Ok(WriteIntent {
             is_known_absent: false,
             write: version,
             effect: self.effect.clone(),
             base,
             gc_epoch,
-            admission: Admission {
+            admission: WriteChecks {
                 precondition: self.precondition.clone(),
                 disk_low: cx.cluster.host_status.disk_low,
                 siblings_max: self.bucket.info.siblings_max as usize,

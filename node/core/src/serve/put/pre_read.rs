@@ -16,7 +16,7 @@ use crate::model::{
     quorum::Threshold,
     versions::{
         Precondition,
-        mode::{Effect, FirstRead},
+        mode::{WriteEffect, PreReadRule},
     },
 };
 
@@ -48,23 +48,23 @@ pub(super) struct ReadPlan {
 pub(super) fn plan_pre_read(coordinator: &Coordinator) -> PreRead {
     let Coordinator { write, quorum, .. } = coordinator;
     let bucket = &write.bucket.info;
-    let first_read = write.effect.rules().first_read;
+    let first_read = write.effect.rules().pre_read;
     let is_conditional = write.precondition != Precondition::None;
     let is_fallback = matches!(coordinator.role, CoordinatorRole::FallbackFor(_));
     let (mode_requires_read, mode_uses_value) = match first_read {
-        FirstRead::No => (false, false),
-        FirstRead::IfStrictMajority => (!write.sloppy && quorum.overlaps_itself(), false),
+        PreReadRule::No => (false, false),
+        PreReadRule::IfStrictMajority => (!write.sloppy && quorum.overlaps_itself(), false),
         // If R > W, a required read would make the write less available than a put.
-        FirstRead::LikeGet { is_removal: false } => (bucket.r <= write.w && !write.sloppy, true),
-        FirstRead::LikeGet { is_removal: true } => (bucket.r <= write.w || is_fallback, true),
-        FirstRead::Always => (true, true),
+        PreReadRule::LikeGet { is_removal: false } => (bucket.r <= write.w && !write.sloppy, true),
+        PreReadRule::LikeGet { is_removal: true } => (bucket.r <= write.w || is_fallback, true),
+        PreReadRule::Always => (true, true),
     };
     let is_required = is_conditional || mode_requires_read;
     let uses_value = is_conditional || mode_uses_value;
     if !(is_required || uses_value || write.timing.retry.is_possible() || coordinator.needs_read) {
         return PreRead::Skip;
     }
-    let threshold = if let FirstRead::LikeGet { is_removal } = first_read
+    let threshold = if let PreReadRule::LikeGet { is_removal } = first_read
         && !is_conditional
     {
         Threshold::read(bucket, None, Some(is_removal.into()))
@@ -75,7 +75,7 @@ pub(super) fn plan_pre_read(coordinator: &Coordinator) -> PreRead {
         threshold,
         // Looking for earlier attempts or timestamps is not worth a round trip to another site.
         sites: if uses_value { write.sites } else { 1 },
-        age_max: if matches!(write.effect, Effect::Restore(_)) {
+        age_max: if matches!(write.effect, WriteEffect::Restore(_)) {
             RESTORE_READ_AGE_MAX
         } else {
             READ_AGE_MAX

@@ -6,15 +6,15 @@ use quorate_gossip::Instant;
 use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::{
-    coordinator::{Coordinator, Next, ReadResult},
+    coordinator::{Coordinator, NextStep, ReadResult},
     pre_read::{PreRead, plan_pre_read},
 };
 use crate::{
     effect::notice::{Notice, ReadOutcome},
-    model::versions::{Precondition, mode::FirstRead},
+    model::versions::{Precondition, mode::PreReadRule},
     runtime::context::Cx,
     serve::{
-        get::plain::{ReadFor, ReadOp, ReadRules},
+        get::plain::{ReadRequester, ReadOp, ReadRules},
         validate::EventualWrite,
     },
 };
@@ -51,16 +51,16 @@ impl Preparation {
             threshold: plan.threshold,
             scope: coordinator.scope,
             sloppy: write.sloppy,
-            trusts_absence: is_required,
+            must_prove_absence: is_required,
             all_conflicts: false,
         }
         .in_sites(plan.sites, &write.bucket.info);
         let handle = cx.out.new_handle();
-        let (key, reader) = (&write.record_key, ReadFor::Inner(coordinator.handle));
+        let (key, reader) = (&write.record_key, ReadRequester::ParentOp(coordinator.handle));
         match ReadOp::start(cx, handle, reader, key.clone(), rules, now + timeout) {
             Ok(read) => cx.spawn(handle, read),
             Err(_) if is_restart => {
-                let (w, owners) = (quorum.needed(), quorum.owners());
+                let (w, owners) = (quorum.votes_needed(), quorum.owners());
                 return Err(cx.cluster.unavailable_error(key.bucket, "w", w, owners));
             }
             // `on_read` decides whether the write can do without the read.
@@ -82,22 +82,22 @@ impl Preparation {
         cx: &Cx<'_>,
         coordinator: &mut Coordinator,
         outcome: ReadOutcome,
-    ) -> Next {
+    ) -> NextStep {
         let Self::Reading { valid_until } = *self else {
             unreachable!("a write waits for the lease only after its read has ended");
         };
         match outcome {
             ReadOutcome::Quorum(..) if valid_until < cx.now.mono => coordinator.restart_as_retry(),
-            ReadOutcome::Quorum(found, gc_epoch) => Next::Apply(ReadResult(Some(found), gc_epoch)),
+            ReadOutcome::Quorum(found, gc_epoch) => NextStep::Apply(ReadResult(Some(found), gc_epoch)),
             ReadOutcome::Failed(error) => {
                 let write = &coordinator.write;
                 let is_optional = matches!(plan_pre_read(coordinator), PreRead::BestEffort(_))
                     || overwrites_lost_key(cx, write);
                 if !is_optional || error.code != ErrorCode::Unavailable {
-                    return Next::Fail(error);
+                    return NextStep::Fail(error);
                 }
                 let gc_epoch = cx.replica.gc_epoch(write.record_key.token);
-                Next::Apply(ReadResult(None, gc_epoch))
+                NextStep::Apply(ReadResult(None, gc_epoch))
             }
         }
     }
@@ -115,19 +115,19 @@ impl Preparation {
     }
 
     /// Continues the write if the lease has reached the disk.
-    pub(super) fn on_timeout(&mut self, cx: &Cx<'_>, coordinator: &mut Coordinator) -> Next {
+    pub(super) fn on_timeout(&mut self, cx: &Cx<'_>, coordinator: &mut Coordinator) -> NextStep {
         if self.next_timeout().is_none_or(|at| cx.now.mono < at) {
-            Next::Wait
+            NextStep::Wait
         } else if cx.is_renewing_stamp_lease() {
             *self = Self::await_lease(cx);
-            Next::Wait
+            NextStep::Wait
         } else if coordinator.request.is_none() || coordinator.write.timing.is_late(cx) {
             // The forwarding node or the client may have asked another coordinator meanwhile.
             coordinator.restart_as_retry()
         } else if coordinator.needs_read {
-            Next::Read
+            NextStep::Read
         } else {
-            Next::Apply(ReadResult::NONE)
+            NextStep::Apply(ReadResult::NONE)
         }
     }
 }
@@ -135,6 +135,6 @@ impl Preparation {
 /// True if the key's state is lost on all replicas, and this write does not depend on it.
 fn overwrites_lost_key(cx: &Cx<'_>, write: &EventualWrite) -> bool {
     write.precondition == Precondition::None
-        && !matches!(write.effect.rules().first_read, FirstRead::Always)
-        && cx.replica.is_lost(&write.record_key)
+        && !matches!(write.effect.rules().pre_read, PreReadRule::Always)
+        && cx.replica.is_unrecoverable(&write.record_key)
 }

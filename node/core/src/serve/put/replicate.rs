@@ -25,12 +25,12 @@ use self::acks::Ack;
 pub(super) use self::{acks::Acks, routes::Routes};
 use crate::{
     effect::notice::MissingBase,
-    message::{Message, Verdict},
+    message::{Message, WriteAck},
     model::quorum::Quorum,
     runtime::{
         context::Cx,
         operation::{Reply, ReplyBody},
-        resend::Resend,
+        resend::ResendTimer,
     },
     serve::peers::repair_lagging,
 };
@@ -47,7 +47,7 @@ pub(super) struct Replication {
     /// Whether fallbacks may stand in for unavailable replicas.
     sloppy: bool,
     deadline: Instant,
-    waiting: LiteMap<NodeId, PendingCopy>,
+    pending: LiteMap<NodeId, PendingCopy>,
     acks: Acks,
     /// The fallbacks that were asked, each with the replica it replaces.
     fallbacks: LiteMap<NodeId, NodeId>,
@@ -58,12 +58,12 @@ pub(super) struct Replication {
 /// A copy that was sent to a replica or fallback, and is not acknowledged yet.
 #[derive(Debug)]
 struct PendingCopy {
-    sent: Instant,
-    resend: Resend,
+    sent_at: Instant,
+    resend: ResendTimer,
     /// When the coordinator asks a fallback instead, if the copy's recipient is still silent.
     fallback_at: Option<Instant>,
     /// The pause before the copy is resent after a refusal; shorter than the pause after silence.
-    after_refusal: Resend,
+    after_refusal: ResendTimer,
     /// The resource limit that the recipient gave as the reason for its last refusal. None if it has
     /// not refused the copy.
     limit: Option<Limit>,
@@ -76,7 +76,7 @@ impl Replication {
             quorum,
             sloppy,
             deadline,
-            waiting: LiteMap::new(),
+            pending: LiteMap::new(),
             acks: Acks::default(),
             fallbacks: LiteMap::new(),
             zone_deadline: None,
@@ -113,35 +113,35 @@ impl Replication {
                 self.on_replicated(cx, reply.from, &verdict);
                 return true;
             }
-            ReplyBody::Stale if self.waiting.contains_key(&reply.from) => {
+            ReplyBody::StaleEpoch if self.pending.contains_key(&reply.from) => {
                 self.send_record(cx, reply.from);
             }
-            ReplyBody::Message(_) | ReplyBody::Stale => {}
+            ReplyBody::Message(_) | ReplyBody::StaleEpoch => {}
         }
         false
     }
 
-    fn on_replicated(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: &Verdict) {
+    fn on_replicated(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: &WriteAck) {
         match *verdict {
-            Verdict::Durable | Verdict::Stored => {
-                if let Some(copy) = self.waiting.remove(&from) {
-                    cx.peers.record_reply(from, copy.sent, cx.now.mono);
-                    self.record_ack(from, *verdict == Verdict::Durable);
+            WriteAck::Durable | WriteAck::Stored => {
+                if let Some(copy) = self.pending.remove(&from) {
+                    cx.latencies.record_reply(from, copy.sent_at, cx.now.mono);
+                    self.record_ack(from, *verdict == WriteAck::Durable);
                 }
             }
-            Verdict::Overloaded(_) | Verdict::Failed(_) if self.fallbacks.contains_key(&from) => {
+            WriteAck::Overloaded(_) | WriteAck::Failed(_) if self.fallbacks.contains_key(&from) => {
                 self.on_hint_refused(cx, from);
             }
-            Verdict::Overloaded(limit) => {
-                if let Some(copy) = self.waiting.get_mut(&from) {
+            WriteAck::Overloaded(limit) => {
+                if let Some(copy) = self.pending.get_mut(&from) {
                     copy.fallback_at.take_if(|_| is_overload(limit));
                     copy.limit = Some(limit);
                     copy.resend
                         .set_due(cx.now.mono + copy.after_refusal.double_pause());
                 }
             }
-            Verdict::Failed(_) => {
-                self.waiting.remove(&from);
+            WriteAck::Failed(_) => {
+                self.pending.remove(&from);
             }
         }
     }
@@ -158,7 +158,7 @@ impl Replication {
 
     /// Returns whether the write can be acknowledged. Starts or ends the wait for another zone.
     pub(super) fn check_complete(&mut self, cx: &Cx<'_>) -> bool {
-        if !self.acks.meet(&self.quorum) {
+        if !self.acks.satisfy(&self.quorum) {
             self.zone_deadline = None;
             return false;
         }
@@ -168,23 +168,23 @@ impl Replication {
     /// Starts to wait for one node's copy, with timers for resending and for a fallback.
     fn await_ack(&mut self, cx: &Cx<'_>, node: NodeId) {
         let wait = cx.rpc_timeout(node);
-        let sent = cx.now.mono;
+        let sent_at = cx.now.mono;
         // Wait for this node for at most a quarter of the remaining time, to leave time for a fallback node.
-        let share = self.deadline.since(sent) / 4;
-        let mut resend = Resend::new(wait * 2);
-        resend.start(sent);
+        let share = self.deadline.since(sent_at) / 4;
+        let mut resend = ResendTimer::new(wait * 2);
+        resend.start(sent_at);
         let copy = PendingCopy {
-            sent,
+            sent_at,
             resend,
-            fallback_at: self.sloppy.then_some(sent + wait.min(share)),
-            after_refusal: Resend::new(RESEND_BACKOFF_MIN).with_max_pause(RESEND_BACKOFF_MAX),
+            fallback_at: self.sloppy.then_some(sent_at + wait.min(share)),
+            after_refusal: ResendTimer::new(RESEND_BACKOFF_MIN).with_max_pause(RESEND_BACKOFF_MAX),
             limit: None,
         };
-        self.waiting.insert(node, copy);
+        self.pending.insert(node, copy);
     }
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
-        let timers = self.waiting.values().map(|copy| {
+        let timers = self.pending.values().map(|copy| {
             let due = copy.resend.due();
             copy.fallback_at.map_or(due, |at| at.min(due))
         });
@@ -195,7 +195,7 @@ impl Replication {
     pub(super) fn resend_due(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let due: Vec<NodeId> = self
-            .waiting
+            .pending
             .iter()
             .filter(|(_, copy)| copy.resend.is_due(now))
             .map(|(node, _)| *node)
@@ -203,9 +203,9 @@ impl Replication {
         for node in due {
             self.send_record(cx, node);
             let rpc_timeout = cx.rpc_timeout(node);
-            if let Some(copy) = self.waiting.get_mut(&node) {
+            if let Some(copy) = self.pending.get_mut(&node) {
                 if copy.limit.is_none() {
-                    cx.peers.record_timeout(node, now.since(copy.sent));
+                    cx.latencies.record_timeout(node, now.since(copy.sent_at));
                 } else if self.sloppy {
                     // The node has refused the copy before. If it stays silent now, it may be down.
                     copy.fallback_at.get_or_insert(now + rpc_timeout);
@@ -226,7 +226,7 @@ impl Replication {
     /// Sends a newer record, which was read just now, to the nodes that have not acknowledged the write.
     pub(super) fn resend_newer_record(&mut self, cx: &mut Cx<'_>, record: &Bytes) {
         self.routes.replace_record(cx, record);
-        for node in self.waiting.keys() {
+        for node in self.pending.keys() {
             self.send_record(cx, *node);
         }
     }
@@ -240,7 +240,7 @@ impl Replication {
     ) {
         if missing.id != self.routes.rpc {
             repair_lagging(cx, &self.routes.key, missing);
-        } else if self.waiting.contains_key(&missing.replica) {
+        } else if self.pending.contains_key(&missing.replica) {
             if let Some(record) = newer {
                 self.routes.replace_record(cx, record);
             }
@@ -253,7 +253,7 @@ impl Replication {
         let me = cx.cluster.me;
         // A node that is being rebuilt may have lost what it acknowledged, and a former replica may hand
         // off and delete its copy at any time.
-        let is_intact = |node| node == me || !cx.cluster.config.suspends(node);
+        let is_intact = |node| node == me || !cx.cluster.config.is_suspended(node);
         self.acks.retain(|node, ack| match ack {
             Ack::Replica { .. } => is_intact(node) && quorum.has_voter(node),
             Ack::Hint { owner } => is_intact(node) && quorum.accepts_fallback(node, owner),
@@ -264,7 +264,7 @@ impl Replication {
         });
         self.quorum = quorum;
         self.routes.rpc = self.routes.rpc.next_round();
-        self.waiting.clear();
+        self.pending.clear();
         self.replicate(cx, None);
     }
 
@@ -278,7 +278,7 @@ impl Replication {
 
     /// Returns the nodes that have yet to acknowledge, each with the reason for its last rejection.
     pub(super) fn pending(&self) -> impl Iterator<Item = (NodeId, Option<Limit>)> {
-        self.waiting.iter().map(|(node, copy)| (*node, copy.limit))
+        self.pending.iter().map(|(node, copy)| (*node, copy.limit))
     }
 }
 

@@ -8,16 +8,16 @@ use quorate_wire::WriteReply;
 use super::{coordinator::Coordinator, replicate::Acks};
 use crate::{
     effect::event::Event,
-    model::versions::{Dot, OpId, Rule, Stamp, VersionSet, counter::Answer, mode::Effect},
-    replica::Stored,
+    model::versions::{Dot, OpId, NewActorRule, Stamp, VersionSet, counter::Answer, mode::WriteEffect},
+    replica::StoredRecord,
     runtime::context::Cx,
     serve::{to_full_version, validate::EventualWrite},
 };
 
 /// The result of applying a write to the local record.
 #[derive(Debug)]
-pub(super) struct Applied {
-    pub(super) stored: Arc<Stored>,
+pub(super) struct AppliedWrite {
+    pub(super) stored: Arc<StoredRecord>,
     op: OpId,
     /// The new version. `None` if an earlier attempt had already applied the write.
     dot: Option<Dot>,
@@ -25,14 +25,14 @@ pub(super) struct Applied {
     changes: Option<i64>,
 }
 
-impl Applied {
+impl AppliedWrite {
     /// Takes the result of the local replica, and emits its events.
     pub(super) fn new(
         cx: &mut Cx<'_>,
         write: &EventualWrite,
-        stored: Arc<Stored>,
+        stored: Arc<StoredRecord>,
         dot: Option<Dot>,
-        rule: Option<Rule>,
+        rule: Option<NewActorRule>,
         changes: Option<i64>,
     ) -> Self {
         let version_set = &stored.record.version_set;
@@ -42,11 +42,11 @@ impl Applied {
                 dot,
                 op: write.op,
                 stamp: new_version_stamp(write, dot, version_set),
-                end: version_set.rules().window_end(dot),
+                window_end: version_set.rules().window_end(dot),
                 rule,
             });
         }
-        let count = version_set.shown_values(cx.guessed_time_ms()).count();
+        let count = version_set.visible_values(cx.estimated_time_ms()).count();
         let level = write.bucket.info.siblings_warn as usize;
         // Warn only at multiples of the threshold. A warning for each write would fill the log.
         if count > 0 && count.is_multiple_of(level.max(1)) {
@@ -73,13 +73,13 @@ impl Applied {
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         // A new increment has just ended the old windows of its counter. A known retry has not.
         let expired_ms = if self.dot.is_some() { 0 } else { now_ms };
-        let version_set = self.stored.record.version_set.at(expired_ms);
+        let version_set = self.stored.record.version_set.visible_at(expired_ms);
         let context = version_set.context_at(now_ms);
-        let siblings = version_set.shown_to_writer(write.op, self.dot, now_ms);
+        let siblings = version_set.visible_to_writer(write.op, self.dot, now_ms);
         // The sender of a restore knows the values, which may be very large.
-        let siblings = siblings.filter(|_| !matches!(write.effect, Effect::Restore(_)));
-        let primaries = quorum.primaries(|node| acks.has_replica(node));
-        let number = version_set.rules().number().or(self.changes);
+        let siblings = siblings.filter(|_| !matches!(write.effect, WriteEffect::Restore(_)));
+        let primaries = quorum.primary_votes(|node| acks.has_replica(node));
+        let number = version_set.rules().numeric_value().or(self.changes);
         WriteReply {
             context: cluster
                 .context_key
@@ -96,12 +96,12 @@ impl Applied {
             version: None,
             unread_context: None,
             resent: write.timing.retry.is_resent(),
-            number: number.or_else(|| write.effect.rules().default_number),
+            number: number.or_else(|| write.effect.rules().default_numeric_value),
         }
     }
 
     /// Records that the write ends with an unknown outcome, so that its client may retry it.
-    pub(super) fn give_up(&self, cx: &mut Cx<'_>) {
+    pub(super) fn record_unknown_outcome(&self, cx: &mut Cx<'_>) {
         self.record_outcome(cx, Answer::Missing);
     }
 
@@ -112,19 +112,19 @@ impl Applied {
     }
 
     /// Whether a later local record still includes the write. GC or quarantine may have removed it.
-    pub(super) fn is_in(&self, later: &Stored) -> bool {
+    pub(super) fn is_included_in(&self, later: &StoredRecord) -> bool {
         let later = &later.record.version_set;
         let before = self.stored.record.version_set.version_vector();
         match self.dot {
             Some(dot) => later.version_vector().covers(dot),
-            None => later.knows(self.op).is_some() || later.version_vector().dominates(before),
+            None => later.find_op(self.op).is_some() || later.version_vector().dominates(before),
         }
     }
 }
 
 /// Returns the timestamp of the new version, even if a newer version has replaced it already.
 fn new_version_stamp(write: &EventualWrite, dot: Dot, version_set: &VersionSet) -> Option<Stamp> {
-    let own = version_set.siblings().find(|(held, _)| *held == dot);
+    let own = version_set.siblings().find(|(other, _)| *other == dot);
     let issued = version_set
         .stamp()
         .map(|_| Stamp::at_ms(write.timing.issued_ms));

@@ -38,7 +38,7 @@ pub enum CursorScope<'a> {
 impl CursorScope<'_> {
     /// Returns the cursor of a position.
     #[must_use]
-    pub fn seal(self, position: &[u8]) -> Bytes {
+    pub fn encode_cursor(self, position: &[u8]) -> Bytes {
         [position, &self.checksum(position)].concat().into()
     }
 
@@ -101,7 +101,7 @@ mod tests {
             CursorScope::Feed("b"),
         ];
         for scope in scopes {
-            let cursor = scope.seal(b"position");
+            let cursor = scope.encode_cursor(b"position");
             assert_eq!(scope.decode_cursor(&cursor).unwrap(), "position");
             assert_eq!(
                 scopes
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn the_cursor_of_a_feed_has_these_bytes() {
         assert_eq!(
-            CursorScope::Feed("a").seal(b"p")[..],
+            CursorScope::Feed("a").encode_cursor(b"p")[..],
             *b"p\xfc\x37\xe4\x53\x47\xbc\xf1\xa4"
         );
     }

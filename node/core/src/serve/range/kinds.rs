@@ -7,15 +7,15 @@ use quorate_ring::{NodeId, Placement};
 
 use crate::{
     message::range::{
-        Missing, PAGE_BYTES, PageAnnex, PageRefusal, RangeKind, ReadRange, Row,
+        MissingRanges, PAGE_BYTES, PageExtra, PageRefusal, RangeKind, ReadRange, Row,
         TRANSFER_PAGE_RECORDS,
     },
     model::{gate::GAP_REPORTS, gc_epoch::GcEpoch, limits::Limits, versions::digest},
-    replica::{Caller, Held, Job, hash::Hasher},
+    replica::{Caller, LocalRecord, Job, hash::RecordHasher},
     runtime::context::Cx,
     serve::{
         KEYS_PAGE_MAX,
-        feed::{log::Logs, log_page},
+        feed::{log::FeedLogs, log_page},
         indexes::Indexes,
     },
     storage::{
@@ -43,7 +43,7 @@ const INSPECTIONS_MAX: usize = 8;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageSources<'a> {
     pub(crate) indexes: &'a Indexes,
-    pub(crate) logs: &'a Logs,
+    pub(crate) logs: &'a FeedLogs,
 }
 
 /// Reads that share a limit. The pools are bulkheads: a flood of listings cannot stop a transfer.
@@ -106,7 +106,7 @@ impl ScanRules {
             scans_until_full: false,
             is_urgent: false,
         };
-        let query_rows = request.limit.clamp(1, cx.limits.query_step_max);
+        let query_rows = request.limit.clamp(1, cx.limits.query_fetch_max);
         let query = Self {
             is_urgent: true,
             ..one_scan(ReadPool::Queries, query_rows, PAGE_BYTES)
@@ -139,7 +139,7 @@ impl ScanRules {
                 ..one_scan(ReadPool::Feeds, rows, PAGE_BYTES)
             },
             RangeKind::Transfer {
-                bytes_max, only, ..
+                bytes_max, only_bucket: only, ..
             } => Self {
                 bucket: *only,
                 ..one_scan(
@@ -148,7 +148,7 @@ impl ScanRules {
                     cx.limits.transfer_page_bytes.min(*bytes_max).max(1),
                 )
             },
-            RangeKind::Digest { only, .. } => Self {
+            RangeKind::Digest { only_bucket: only, .. } => Self {
                 bucket: *only,
                 ..one_scan(ReadPool::Transfers, rows, PAGE_BYTES)
             },
@@ -214,18 +214,18 @@ pub(super) fn has_gap(cx: &Cx<'_>, bucket: Option<BucketId>, tokens: &RangeInclu
     let mut gaps = cx.cluster.gaps.iter();
     gaps.any(|gap| {
         gap.overlaps(*tokens.start(), *tokens.end())
-            && bucket.is_none_or(|bucket| gap.affects(bucket))
+            && bucket.is_none_or(|bucket| gap.affects_bucket(bucket))
     })
 }
 
 /// Returns what this node may lack in the range of a transfer.
-pub(super) fn missing_records(cx: &Cx<'_>, request: &ReadRange) -> Missing {
+pub(super) fn missing_records(cx: &Cx<'_>, request: &ReadRange) -> MissingRanges {
     if !GAP_REPORTS.is_open(cx.cluster.version()) {
-        return Missing::default();
+        return MissingRanges::default();
     }
     let (first, last) = request.keys.tokens().into_inner();
     let gaps = cx.cluster.gaps.iter().copied();
-    Missing {
+    MissingRanges {
         gaps: gaps.filter(|gap| gap.overlaps(first, last)).collect(),
         is_incomplete: !cx.replica.counts_for_reads(),
     }
@@ -240,7 +240,7 @@ pub(super) fn page_metadata(
     cx: &Cx<'_>,
     sources: PageSources<'_>,
     request: &ReadRange,
-) -> Result<Option<PageAnnex>, PageRefusal> {
+) -> Result<Option<PageExtra>, PageRefusal> {
     Ok(match &request.kind {
         RangeKind::Keys { .. }
         | RangeKind::Records { .. }
@@ -248,29 +248,29 @@ pub(super) fn page_metadata(
         | RangeKind::Index(_)
         | RangeKind::Quarantine => None,
         // Whatever the rows miss is in the log after this head.
-        RangeKind::Changes(log) => Some(PageAnnex::Log(log_page::empty_at_head(
+        RangeKind::Changes(log) => Some(PageExtra::Log(log_page::empty_at_head(
             cx,
             sources.logs,
             log,
         )?)),
-        RangeKind::Digest { .. } => Some(PageAnnex::Digest {
+        RangeKind::Digest { .. } => Some(PageExtra::Digest {
             hashes: Vec::new(),
-            share: 0,
+            time_share: 0,
         }),
-        RangeKind::Inspection => Some(PageAnnex::Inspection {
+        RangeKind::Inspection => Some(PageExtra::Inspection {
             bytes: 0,
-            unlisted: None,
+            unreadable_range: None,
         }),
         // With a later GC epoch, a row could bring back a value whose tombstone is collected during the scan.
         RangeKind::Transfer { .. } => {
             let tokens = request.keys.tokens();
             let gc_epochs = (slot_of(*tokens.start())..=slot_of(*tokens.end()))
-                .map(|slot| (slot, cx.replica.gc_epochs.of(slot)))
+                .map(|slot| (slot, cx.replica.gc_epochs.of_slot(slot)))
                 .filter(|(_, gc_epoch)| *gc_epoch != GcEpoch::ZERO)
                 .collect();
-            Some(PageAnnex::Transfer {
+            Some(PageExtra::Transfer {
                 gc_epochs,
-                share: 0,
+                time_share: 0,
                 missing: missing_records(cx, request),
             })
         }
@@ -279,14 +279,14 @@ pub(super) fn page_metadata(
 
 /// Turns pairs of the store into the rows of one kind.
 #[derive(Debug)]
-pub(super) struct Projection<'a> {
+pub(super) struct RowBuilder<'a> {
     kind: &'a RangeKind,
     receiver: NodeId,
     /// Made when it is first needed, because that derives a secret.
-    hasher: Option<Hasher>,
+    hasher: Option<RecordHasher>,
 }
 
-impl<'a> Projection<'a> {
+impl<'a> RowBuilder<'a> {
     pub(super) const fn new(kind: &'a RangeKind, receiver: NodeId) -> Self {
         Self {
             kind,
@@ -333,16 +333,16 @@ impl<'a> Projection<'a> {
             RangeKind::Inspection => {
                 // The cache would hide damage on the disk.
                 let key = record_key()?;
-                let held = Held::decode(&key, value);
-                row.is_suspect = matches!(&held, Held::Present(stored) if stored.record.suspect);
+                let held = LocalRecord::decode(&key, value);
+                row.is_suspect = matches!(&held, LocalRecord::Present(stored) if stored.record.suspect);
                 row.digest = held
                     .version_set()
                     .map(|state| self.hasher(cx).hash_version_set(&key, state));
             }
-            RangeKind::Transfer { held, unwanted, .. } => {
-                let is_held = !held.is_empty()
+            RangeKind::Transfer { existing_hashes: held, skipped_placements: excluded, .. } => {
+                let receiver_has = !held.is_empty()
                     && held.contains(&self.hasher(cx).hash_without_vote(store_key, value));
-                if is_held || !self.may_transfer(cx, unwanted, &record_key()?, value) {
+                if receiver_has || !self.may_transfer(cx, excluded, &record_key()?, value) {
                     return None;
                 }
                 row.record = value.clone();
@@ -366,15 +366,15 @@ impl<'a> Projection<'a> {
     fn may_transfer(
         &self,
         cx: &mut Cx<'_>,
-        unwanted: &[Placement],
+        excluded: &[Placement],
         key: &RecordKey,
         value: &Bytes,
     ) -> bool {
-        let is_unwanted = match cx.cluster.catalogue.placement(key.bucket) {
-            Some(placement) => unwanted.contains(&placement),
+        let is_excluded = match cx.cluster.catalogue.placement(key.bucket) {
+            Some(placement) => excluded.contains(&placement),
             None => cx.cluster.catalogue.is_dropped(key.bucket),
         };
-        if is_unwanted {
+        if is_excluded {
             return false;
         }
         if !format::is_intact(key, value) {
@@ -386,9 +386,9 @@ impl<'a> Projection<'a> {
         !cx.cluster.is_in_remote_site(self.receiver) || cx.cluster.is_owned_by(self.receiver, key)
     }
 
-    fn hasher(&mut self, cx: &Cx<'_>) -> &mut Hasher {
+    fn hasher(&mut self, cx: &Cx<'_>) -> &mut RecordHasher {
         self.hasher
-            .get_or_insert_with(|| Hasher::new(&cx.cluster.context_key, cx.cluster.me))
+            .get_or_insert_with(|| RecordHasher::new(&cx.cluster.context_key, cx.cluster.me))
     }
 }
 
@@ -407,7 +407,7 @@ fn comparable_row(cx: &Cx<'_>, key: &RecordKey, value: &Bytes, with_record: bool
         },
         Some(row) => row,
         None => Row {
-            is_suspect: Held::decode(key, value).is_suspect(),
+            is_suspect: LocalRecord::decode(key, value).is_suspect(),
             ..Row::default()
         },
     }
@@ -422,8 +422,8 @@ fn trusted_digest_row(cx: &Cx<'_>, key: &RecordKey, value: &Bytes) -> Option<Row
         return None;
     }
     let held = cx.replica.decode_with_cache(&key.into(), value);
-    let proves = !held.is_suspect() && (!is_strong || cx.counts_as_accepted(key, &held));
-    let state = held.version_set().filter(|_| proves)?;
+    let is_trusted = !held.is_suspect() && (!is_strong || cx.counts_as_accepted(key, &held));
+    let state = held.version_set().filter(|_| is_trusted)?;
     Some(Row {
         digest: Some(u64::try_from(digest(state) >> 64).expect("half of 128 bits")),
         is_deleted: state.live_values(0).next().is_none(),

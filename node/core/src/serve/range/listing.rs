@@ -17,7 +17,7 @@ use bytes::{Buf as _, Bytes};
 use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition, Token};
-use quorate_wire::{ErrorBody, ErrorCode, FoundItem, KeyItem, KeysReply, KeysRequest, Response};
+use quorate_wire::{ErrorBody, ErrorCode, QueryItem, KeyItem, KeysReply, KeysRequest, Response};
 
 use super::{
     cursor::CursorScope,
@@ -29,14 +29,14 @@ use crate::{
     model::{
         key::successor,
         quorum::{Nodes, Quorum, Threshold},
-        versions::{VersionSet, listed_digest},
+        versions::{VersionSet, listing_digest},
     },
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        operation::{Flow, Input, Operation, Tags, cancelled_error},
-        resend::Resend,
+        operation::{Flow, Input, Operation, OpTags, cancelled_error},
+        resend::ResendTimer,
     },
     serve::{
         KEYS_PAGE_MAX, strong, to_client_version,
@@ -50,7 +50,7 @@ use crate::{
 };
 
 /// The most nodes that one round asks. A small cluster lists a page in one round.
-const ASKED_MAX: usize = 8;
+const NODES_PER_ROUND_MAX: usize = 8;
 
 /// Returns the cursor of a listing that has ended at `position`, in a ring with this seed.
 #[must_use]
@@ -59,7 +59,7 @@ pub fn listing_cursor(seed: u32, position: &RecordKey) -> Bytes {
         seed,
         bucket: position.bucket,
     };
-    scope.seal(&[&position.token.to_be_bytes(), &position.key[..]].concat())
+    scope.encode_cursor(&[&position.token.to_be_bytes(), &position.key[..]].concat())
 }
 
 /// Returns the position after which a page begins.
@@ -86,18 +86,18 @@ pub(crate) struct ListingOp {
     /// All keys up to this one are passed. With an empty key, it stands before the records of its token.
     position: RecordKey,
     /// The last token of this round's partitions.
-    last: u64,
+    round_last_token: u64,
     /// The distinct read quorums of those partitions.
     quorums: BTreeSet<Quorum>,
     pages: Gather<ReadRange, RangePage>,
     /// True once this round has asked all owners. Any quorum of them then ends it.
-    has_asked_all: bool,
-    has_met_gap: bool,
-    found: Vec<KeyItem>,
-    /// The bytes of the items in `found`, in a listing with values.
-    found_bytes: usize,
+    has_called_all: bool,
+    saw_gap: bool,
+    items: Vec<KeyItem>,
+    /// The bytes of the items in `items`, in a listing with values.
+    item_bytes: usize,
     /// How many deleted and expired keys the page has passed.
-    dead: usize,
+    dead_keys: usize,
     /// After this instant, the page is returned even if it is not full.
     soft_deadline: Instant,
     deadline: Instant,
@@ -125,14 +125,14 @@ impl ListingOp {
             position: decode_cursor(cx.cluster.ring.seed(), bucket.id, &request.cursor)?,
             request,
             bucket,
-            last: 0,
+            round_last_token: 0,
             quorums: BTreeSet::new(),
             pages: Gather::new(handle),
-            has_asked_all: false,
-            has_met_gap: false,
-            found: Vec::new(),
-            found_bytes: 0,
-            dead: 0,
+            has_called_all: false,
+            saw_gap: false,
+            items: Vec::new(),
+            item_bytes: 0,
+            dead_keys: 0,
             soft_deadline: cx.now.mono + deadline.since(cx.now.mono) / 4 * 3,
             deadline,
         };
@@ -146,7 +146,7 @@ impl ListingOp {
             .partition_quorum(&self.bucket.info, partition, threshold)
     }
 
-    /// Asks for as many of the next partitions as have at most `ASKED_MAX` owners together.
+    /// Asks for as many of the next partitions as have at most `NODES_PER_ROUND_MAX` owners together.
     fn begin_round(&mut self, cx: &mut Cx<'_>) {
         let partitions = cx.cluster.ring.partitions();
         let first = partitions.of(Token::new(self.position.token));
@@ -154,27 +154,27 @@ impl ListingOp {
         self.quorums.clear();
         for partition in (first.0..partitions.count()).map(Partition) {
             let quorum = self.quorum(cx, partition);
-            let new = quorum.missing(|node| owners.contains(&node)).count();
-            if partition != first && owners.len() + new > ASKED_MAX {
+            let new = quorum.missing_voters(|node| owners.contains(&node)).count();
+            if partition != first && owners.len() + new > NODES_PER_ROUND_MAX {
                 break;
             }
             owners.extend(quorum.voters());
             self.quorums.insert(quorum);
-            self.last = self.last_token().min(*partitions.tokens(partition).end());
-            if self.last == self.last_token() {
+            self.round_last_token = self.last_token().min(*partitions.tokens(partition).end());
+            if self.round_last_token == self.last_token() {
                 break;
             }
         }
         self.pages.restart();
-        self.has_asked_all = false;
-        let pause = cx.limits.replica_limit_max;
+        self.has_called_all = false;
+        let pause = cx.limits.replica_timeout_max;
         if self.request.values {
-            self.ask_quorums(cx);
+            self.call_quorums(cx);
             self.pages
-                .set_timer(cx, Resend::new(pause / 4).with_max_pause(pause));
+                .set_timer(cx, ResendTimer::new(pause / 4).with_max_pause(pause));
         } else {
-            self.ask_remaining_owners(cx);
-            self.pages.set_timer(cx, Resend::every(pause));
+            self.call_remaining_owners(cx);
+            self.pages.set_timer(cx, ResendTimer::every(pause));
         }
     }
 
@@ -195,38 +195,38 @@ impl ListingOp {
         } else {
             RangeKind::Keys { bucket, prefix }
         };
-        let keys = StoreRange::through_token(successor(&self.position.store_key()), self.last);
+        let keys = StoreRange::through_token(successor(&self.position.store_key()), self.round_last_token);
         // More dead keys are likely to follow those so far, so the rounds grow with them.
-        ReadRange::new(kind, keys, self.request.limit as usize + self.dead)
+        ReadRange::new(kind, keys, self.request.limit as usize + self.dead_keys)
     }
 
     /// Asks just enough owners for each quorum, one of them as the source of its values.
-    fn ask_quorums(&mut self, cx: &mut Cx<'_>) {
-        let mut asked = BTreeSet::new();
+    fn call_quorums(&mut self, cx: &mut Cx<'_>) {
+        let mut targets = BTreeSet::new();
         let mut sources = BTreeSet::new();
         for quorum in &self.quorums {
             let mut owners = cx.reachable_by_latency(&quorum.voters().collect::<Nodes>());
-            owners.sort_by_key(|node| (!sources.contains(node), !asked.contains(node)));
+            owners.sort_by_key(|node| (!sources.contains(node), !targets.contains(node)));
             sources.extend(owners.first().copied());
-            asked.extend(quorum.first_enough(owners));
+            targets.extend(quorum.shortest_quorum(owners));
         }
-        for node in asked {
+        for node in targets {
             let request = self.rows_request(sources.contains(&node));
-            self.pages.ask(cx, node, request);
+            self.pages.call(cx, node, request);
         }
     }
 
     /// Asks all owners that this round has not asked. Each may have to stand in for a source.
-    fn ask_remaining_owners(&mut self, cx: &mut Cx<'_>) {
+    fn call_remaining_owners(&mut self, cx: &mut Cx<'_>) {
         let owners = self.quorums.iter().flat_map(Quorum::voters);
-        let owners: BTreeSet<NodeId> = owners.filter(|node| !self.pages.is_asked(*node)).collect();
+        let owners: BTreeSet<NodeId> = owners.filter(|node| !self.pages.was_called(*node)).collect();
         let request = self.rows_request(true);
-        self.pages.ask_all(cx, owners, &request);
-        self.has_asked_all = true;
+        self.pages.call_all(cx, owners, &request);
+        self.has_called_all = true;
     }
 
     fn is_round_over(&self) -> bool {
-        (self.has_asked_all || self.pages.is_complete())
+        (self.has_called_all || self.pages.is_complete())
             && self
                 .quorums
                 .iter()
@@ -249,22 +249,22 @@ impl ListingOp {
             } else {
                 self.list_key_if_live(cx, key, copies, &pages);
             }
-            if self.found.len() >= self.request.limit as usize
-                || self.found_bytes >= PAGE_BYTES
-                || self.dead >= cx.limits.query_records_max
+            if self.items.len() >= self.request.limit as usize
+                || self.item_bytes >= PAGE_BYTES
+                || self.dead_keys >= cx.limits.query_records_max
             {
                 return self.reply_with_page(cx, Some(self.cursor(cx)));
             }
         }
-        self.position = match merged.stop.as_ref().map(RecordKey::parse) {
+        self.position = match merged.last_key.as_ref().map(RecordKey::parse) {
             Some(Some(stop)) => stop,
             Some(None) => {
                 let message =
                     "a replica sent a corrupt page; resume the listing from the last cursor";
                 return cx.fail(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
             }
-            None if self.last == self.last_token() => return self.reply_with_page(cx, None),
-            None => RecordKey::new(self.last + 1, self.bucket.id, Bytes::new()),
+            None if self.round_last_token == self.last_token() => return self.reply_with_page(cx, None),
+            None => RecordKey::new(self.round_last_token + 1, self.bucket.id, Bytes::new()),
         };
         // The records of each round count as the request's memory until the reply.
         let holds_records = self.request.values && pages.values().any(|page| !page.rows.is_empty());
@@ -301,21 +301,21 @@ impl ListingOp {
         let is_sound = |node| pages.contains_key(&node) && !damaged.contains(&node);
         let now_ms = cx.time_for_expiry(&merged);
         let is_sure = quorum.is_met(is_sound) && now_ms.is_some();
-        let state = merged.at(now_ms.unwrap_or(0));
-        let mut live = state.shown_values(now_ms.unwrap_or(0)).peekable();
+        let state = merged.visible_at(now_ms.unwrap_or(0));
+        let mut live = state.visible_values(now_ms.unwrap_or(0)).peekable();
         if live.peek().is_some() || !is_sure {
             let (key, sort) = key.parts();
             let digest = is_sure.then(|| {
-                listed_digest(live.map(|(dot, value)| to_client_version(dot, value, false)))
+                listing_digest(live.map(|(dot, value)| to_client_version(dot, value, false)))
             });
-            self.found.push(KeyItem {
+            self.items.push(KeyItem {
                 key,
                 sort,
                 digest,
-                found: None,
+                values: None,
             });
         } else {
-            self.dead += 1;
+            self.dead_keys += 1;
         }
         self.position = key;
     }
@@ -337,7 +337,7 @@ impl ListingOp {
         let copies: Vec<_> = copies.copied().collect();
         let has_copy = |node| copies.iter().any(|(holder, _)| *holder == node);
         let is_everywhere = !quorum
-            .missing(has_copy)
+            .missing_voters(has_copy)
             .any(|node| pages.contains_key(&node));
         let is_strong = self.bucket.rules().uses_consensus();
         let is_decided = !is_strong || strong::paxos_quorum(cx, &record).is_met(has_copy);
@@ -353,7 +353,7 @@ impl ListingOp {
         let (key, sort) = record.parts();
         self.position = record;
         if copies.is_empty() || got.as_ref().is_some_and(|got| got.siblings.is_empty()) {
-            self.dead += 1;
+            self.dead_keys += 1;
             return;
         }
         let is_damaged = |node| {
@@ -362,25 +362,25 @@ impl ListingOp {
                 .any(|(holder, row)| *holder == node && row.is_suspect)
         };
         let digest = match &got {
-            Some(got) => Some(listed_digest(&got.siblings)),
+            Some(got) => Some(listing_digest(&got.siblings)),
             None => quorum
                 .is_met(|node| pages.contains_key(&node) && !is_damaged(node))
                 .then_some(0),
         };
-        let found = got.map(|got| FoundItem {
+        let found = got.map(|got| QueryItem {
             siblings: got.siblings,
             context: got.context.unwrap_or_default(),
             version: got.version,
-            ..FoundItem::default()
+            ..QueryItem::default()
         });
         let item = KeyItem {
             key,
             sort,
             digest,
-            found,
+            values: found,
         };
-        self.found_bytes += item.bytes();
-        self.found.push(item);
+        self.item_bytes += item.bytes();
+        self.items.push(item);
     }
 
     fn cursor(&self, cx: &Cx<'_>) -> Bytes {
@@ -388,7 +388,7 @@ impl ListingOp {
     }
 
     fn reply_with_page(&mut self, cx: &mut Cx<'_>, cursor: Option<Bytes>) -> Flow {
-        let items = std::mem::take(&mut self.found);
+        let items = std::mem::take(&mut self.items);
         let share = self
             .request
             .background
@@ -398,7 +398,7 @@ impl ListingOp {
             Response::Keys(KeysReply {
                 items,
                 cursor,
-                share,
+                background_share: share,
             }),
         )
     }
@@ -413,7 +413,7 @@ impl ListingOp {
         let silent = self
             .quorums
             .iter()
-            .flat_map(|quorum| quorum.missing(has_answered));
+            .flat_map(|quorum| quorum.missing_voters(has_answered));
         let silent: BTreeSet<NodeId> = silent.collect();
         let mut message = format!(
             "too few replicas of bucket {:?} responded in time, r={} needed (no usable response \
@@ -422,7 +422,7 @@ impl ListingOp {
             self.request.r.unwrap_or(self.bucket.info.r),
             cx.cluster.names(silent).join(", "),
         );
-        if self.has_met_gap {
+        if self.saw_gap {
             message.extend([". ", CORRUPTION_ADVICE]);
         }
         ErrorBody::new(ErrorCode::Unavailable, message)
@@ -443,24 +443,24 @@ impl Operation for ListingOp {
                 }
                 // A node that refuses counts as silent, and is asked again.
                 Some((_, Err(refusal))) => {
-                    self.has_met_gap |= refusal == PageRefusal::Gap;
-                    self.ask_remaining_owners(cx);
+                    self.saw_gap |= refusal == PageRefusal::Gap;
+                    self.call_remaining_owners(cx);
                 }
                 None => {}
             },
             Input::Timeout if self.can_succeed(cx) => {
                 if self.pages.back_off_if_due(cx) {
                     self.pages.resend(cx);
-                    self.ask_remaining_owners(cx);
+                    self.call_remaining_owners(cx);
                 }
             }
             Input::Timeout => return cx.fail(self.origin, self.no_quorum_error(cx)),
-            Input::Replan => match check_not_dropped(cx, self.bucket.id) {
+            Input::ConfigChanged => match check_not_dropped(cx, self.bucket.id) {
                 Ok(()) => self.begin_round(cx),
                 Err(error) => return cx.fail(self.origin, error),
             },
             Input::Cancel => return cx.fail(self.origin, cancelled_error()),
-            Input::Notice(_) | Input::Refresh => {}
+            Input::Notice(_) | Input::GcEpochRaised => {}
         }
         if self.is_round_over() {
             return self.end_round(cx);
@@ -472,8 +472,8 @@ impl Operation for ListingOp {
         self.pages.wait(self.deadline)
     }
 
-    fn tags(&self) -> Tags {
-        Tags::cancellable(self.origin)
+    fn tags(&self) -> OpTags {
+        OpTags::cancellable(self.origin)
     }
 }
 

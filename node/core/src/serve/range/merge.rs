@@ -23,7 +23,7 @@ pub(crate) type RowCopies<'a> = [(NodeId, &'a Row)];
 #[derive(Debug)]
 pub(crate) struct MergedPages<'a> {
     /// The last store key of that part; `None` if it is the whole range.
-    pub(crate) stop: Option<Bytes>,
+    pub(crate) last_key: Option<Bytes>,
     /// The rows in order, each with its sender.
     pub(crate) rows: Vec<(NodeId, &'a Row)>,
 }
@@ -36,7 +36,7 @@ impl<'a> MergedPages<'a> {
         let mut stops = Vec::new();
         let mut rows = Vec::new();
         for (node, page) in pages {
-            stops.extend(page.stop.clone());
+            stops.extend(page.last_key.clone());
             rows.extend(page.rows.iter().map(|row| (node, row)));
         }
         let stop = stops.into_iter().min_by(|a, b| order.compare(a, b));
@@ -44,7 +44,7 @@ impl<'a> MergedPages<'a> {
             rows.retain(|(_, row)| order.compare(&row.key, stop).is_le());
         }
         rows.sort_by(|(_, a), (_, b)| order.compare(&a.key, &b.key));
-        Self { stop, rows }
+        Self { last_key: stop, rows }
     }
 
     /// Returns each store key once, in order, with its copies.
@@ -67,7 +67,7 @@ pub(super) fn result_if_copies_agree(
         return None;
     }
     // During a ring change, a get first brings its result to both rings, so that no later one misses it.
-    if cx.cluster.other.is_some() {
+    if cx.cluster.second_ring.is_some() {
         let scope = SiteScope::local(cx.cluster.me);
         let holders = cx.cluster.joint_quorum(key, Threshold::Half, scope);
         let has_copy = |node| copies.iter().any(|(holder, _)| *holder == node);

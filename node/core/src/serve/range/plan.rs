@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use quorate_wire::{
-    ErrorBody, ErrorCode, GetReply, IndexInfo, QueryRequest, Range, Source, TermKind,
+    ErrorBody, ErrorCode, GetReply, IndexInfo, QueryRequest, QueryRange, QuerySource, TermKind,
 };
 
 use super::cursor::CursorScope;
 use crate::{
     cluster::buckets::Bucket,
     message::range::{EpochFence, RangeKind, ReadRange},
-    model::key::{past_prefix, successor},
+    model::key::{prefix_upper_bound, successor},
     runtime::context::Cx,
     serve::{
         KEYS_PAGE_MAX,
@@ -34,7 +34,7 @@ struct Interval {
 impl Interval {
     /// Returns the interval that meets all conditions. `read` turns a bound into a sort key or term.
     fn from_conditions(
-        range: &Range,
+        range: &QueryRange,
         read: impl Fn(&Bytes) -> Result<Bytes, ErrorBody>,
     ) -> Result<Self, ErrorBody> {
         let read = |bound: &Option<Bytes>| bound.as_ref().map(&read).transpose();
@@ -49,7 +49,7 @@ impl Interval {
         }
         let past = prefix
             .as_deref()
-            .map(past_prefix)
+            .map(prefix_upper_bound)
             .filter(|past| !past.is_empty());
         Ok(Self {
             high: [eq.as_deref().map(successor), past, to]
@@ -86,20 +86,20 @@ impl RowSource {
 
 /// A valid query, and the part of its range that is left.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct QueryPlan {
     pub(super) bucket: Bucket,
     pub(super) source: RowSource,
     pub(super) rules: ReadRules,
     pub(super) order: ScanOrder,
     pub(super) limit: usize,
-    wanted: Interval,
+    interval: Interval,
     /// The store keys of the whole query, those that were left when this page began, and those left now.
-    whole: StoreRange,
-    begun: StoreRange,
-    pub(super) left: StoreRange,
+    full_range: StoreRange,
+    page_range: StoreRange,
+    pub(super) remaining: StoreRange,
 }
 
-impl Plan {
+impl QueryPlan {
     pub(super) fn from_request(cx: &Cx<'_>, request: &QueryRequest) -> Result<Self, ErrorBody> {
         let limit = request.limit;
         if limit == 0 || limit > KEYS_PAGE_MAX {
@@ -108,14 +108,14 @@ impl Plan {
             )));
         }
         let bucket = cx.cluster.catalogue.find(&request.bucket)?;
-        let (source, wanted) = match &request.source {
-            Source::Items(_) if !bucket.info.sorted => return Err(unsorted_bucket_error(&bucket)),
-            Source::Items(_) if request.range.skipped => {
+        let (source, interval) = match &request.source {
+            QuerySource::Items(_) if !bucket.info.sorted => return Err(unsorted_bucket_error(&bucket)),
+            QuerySource::Items(_) if request.range.skipped => {
                 return Err(invalid(
                     "skipped applies only to index queries, not to collections",
                 ));
             }
-            Source::Items(key) => {
+            QuerySource::Items(key) => {
                 let (_, collection) = resolve_key(cx, &request.bucket, key, &[])?;
                 let read = |bound: &Bytes| check_sort_key(bound).map(|()| bound.clone());
                 (
@@ -123,10 +123,10 @@ impl Plan {
                     Interval::from_conditions(&request.range, read)?,
                 )
             }
-            Source::Index(name) => {
+            QuerySource::Index(name) => {
                 let index = bucket.index(name)?.clone();
-                let wanted = term_interval(&index, &request.range)?;
-                (RowSource::Index(index), wanted)
+                let interval = term_interval(&index, &request.range)?;
+                (RowSource::Index(index), interval)
             }
         };
         let mut rules = get::read_rules(cx, &bucket, request.r, None)?;
@@ -137,11 +137,11 @@ impl Plan {
         } else {
             ScanOrder::Ascending
         };
-        let whole = store_key_range(&source, &wanted);
-        let mut left = whole.clone();
+        let full_range = store_key_range(&source, &interval);
+        let mut remaining = full_range.clone();
         if !request.cursor.is_empty() {
-            let position = CursorScope::Query(&whole, order).decode_cursor(&request.cursor)?;
-            left.advance_past(&[source.prefix(), position].concat().into(), order);
+            let position = CursorScope::Query(&full_range, order).decode_cursor(&request.cursor)?;
+            remaining.advance_past(&[source.prefix(), position].concat().into(), order);
         }
         Ok(Self {
             bucket,
@@ -149,10 +149,10 @@ impl Plan {
             rules,
             order,
             limit: limit as usize,
-            wanted,
-            whole,
-            begun: left.clone(),
-            left,
+            interval,
+            full_range,
+            page_range: remaining.clone(),
+            remaining,
         })
     }
 
@@ -177,7 +177,7 @@ impl Plan {
         };
         ReadRange {
             kind,
-            keys: self.left.clone(),
+            keys: self.remaining.clone(),
             order: self.order,
             limit,
             fence,
@@ -209,13 +209,13 @@ impl Plan {
         let position = store_key
             .get(self.source.prefix().len()..)
             .unwrap_or_default();
-        CursorScope::Query(&self.whole, self.order).seal(position)
+        CursorScope::Query(&self.full_range, self.order).encode_cursor(position)
     }
 
     /// Returns the record that a row stands for; `None` if the row was not asked for.
     pub(super) fn record_key_of_row(&self, store_key: &Bytes) -> Option<RecordKey> {
         match self.source {
-            _ if !self.left.contains(store_key) => None,
+            _ if !self.remaining.contains(store_key) => None,
             RowSource::Items(_) => RecordKey::parse(store_key),
             RowSource::Index(_) => index::record_of(store_key),
         }
@@ -227,12 +227,12 @@ impl Plan {
         store_key: &Bytes,
         record: &RecordKey,
         got: &GetReply,
-    ) -> Verdict {
+    ) -> RowMatch {
         let Some(index) = self.index() else {
             return if got.siblings.is_empty() {
-                Verdict::Passed
+                RowMatch::Skip
             } else {
-                Verdict::Hit
+                RowMatch::Hit
             };
         };
         let values = got
@@ -241,8 +241,8 @@ impl Plan {
             .filter_map(|version| version.value.as_ref());
         let entry_of = |term: Vec<u8>| {
             (
-                index::entry(index.id, &term, record),
-                self.wanted.contains(&term),
+                index::entry_key(index.id, &term, record),
+                self.interval.contains(&term),
             )
         };
         let entries: Vec<_> = values
@@ -250,34 +250,34 @@ impl Plan {
             .map(entry_of)
             .collect();
         if entries.iter().all(|(entry, _)| entry != store_key) {
-            return Verdict::Stale;
+            return RowMatch::Stale;
         }
         // A record with several terms in the range is a hit only in the first page that has one of them.
-        let mut wanted = entries
+        let mut matching = entries
             .iter()
-            .filter_map(|(entry, is_wanted)| is_wanted.then_some(entry));
-        let is_new = wanted.clone().all(|entry| self.begun.contains(entry));
-        if is_new && wanted.any(|entry| entry == store_key) {
-            Verdict::Hit
+            .filter_map(|(entry, is_match)| is_match.then_some(entry));
+        let is_new = matching.clone().all(|entry| self.page_range.contains(entry));
+        if is_new && matching.any(|entry| entry == store_key) {
+            RowMatch::Hit
         } else {
-            Verdict::Passed
+            RowMatch::Skip
         }
     }
 }
 
 /// What a query does with a record that it has read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum RowMatch {
     Hit,
     /// The record is not for this page.
-    Passed,
+    Skip,
     /// No live value has the term of the entry.
     Stale,
 }
 
-fn term_interval(index: &IndexInfo, range: &Range) -> Result<Interval, ErrorBody> {
+fn term_interval(index: &IndexInfo, range: &QueryRange) -> Result<Interval, ErrorBody> {
     let name = &index.name;
-    let skipped = Bytes::from_static(index::SKIPPED);
+    let skipped = Bytes::from_static(index::SKIPPED_TERM);
     if range.skipped {
         if [&range.eq, &range.prefix, &range.from, &range.to]
             .into_iter()
@@ -298,7 +298,7 @@ fn term_interval(index: &IndexInfo, range: &Range) -> Result<Interval, ErrorBody
         )));
     }
     let Interval { low, high } = Interval::from_conditions(range, |bound| {
-        let term = index::term(index.kind, bound).map(Bytes::from);
+        let term = index::encode_term(index.kind, bound).map(Bytes::from);
         term.ok_or_else(|| {
             invalid(format!(
                 "index {name:?} holds numbers; query it with a number, such as 42 or -0.5"
@@ -322,8 +322,8 @@ fn store_key_range(source: &RowSource, Interval { low, high }: &Interval) -> Sto
     let is_cut =
         |high: &Bytes| matches!(source, RowSource::Index(_)) && high.len() > index::TERM_BYTES_MAX;
     let end = match high {
-        None => past_prefix(&prefix),
-        Some(high) if is_cut(high) => past_prefix(&key_of(high)),
+        None => prefix_upper_bound(&prefix),
+        Some(high) if is_cut(high) => prefix_upper_bound(&key_of(high)),
         Some(high) => key_of(high),
     };
     StoreRange {

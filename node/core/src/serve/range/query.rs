@@ -14,30 +14,30 @@ use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition};
 use quorate_wire::{
-    ErrorBody, ErrorCode, FoundItem, GetReply, IndexInfo, QueryReply, QueryRequest, Response,
+    ErrorBody, ErrorCode, QueryItem, GetReply, IndexInfo, QueryReply, QueryRequest, Response,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     merge::{MergedPages, result_if_copies_agree},
-    plan::{Plan, RowSource, Verdict},
+    plan::{QueryPlan, RowSource, RowMatch},
 };
 use crate::{
     effect::{event::Event, notice::Notice},
     message::{
-        Class, Message,
+        TrafficClass, Message,
         range::{PAGE_BYTES, PageRefusal, RangePage, ReadRange},
     },
     model::{
         quorum::{Nodes, Quorum},
-        versions::listed_digest,
+        versions::listing_digest,
     },
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        operation::{Flow, Input, Operation, Tags, cancelled_error},
-        resend::Resend,
+        operation::{Flow, Input, Operation, OpTags, cancelled_error},
+        resend::ResendTimer,
     },
     serve::{get, strong},
     storage::{RecordKey, gap::CORRUPTION_ADVICE, index},
@@ -54,7 +54,7 @@ struct Candidate {
     /// The owners that have sent the row.
     holders: Nodes,
     /// What a get answers, once that is known.
-    got: Option<Result<GetReply, ErrorBody>>,
+    read_result: Option<Result<GetReply, ErrorBody>>,
 }
 
 /// One page of a query, coordinated by this node.
@@ -62,7 +62,7 @@ struct Candidate {
 pub(crate) struct QueryOp {
     handle: OpHandle,
     origin: Origin,
-    plan: Plan,
+    plan: QueryPlan,
     /// How many rows this round asks for.
     rows_max: usize,
     /// The distinct quorums of the partitions that the query reads.
@@ -73,13 +73,13 @@ pub(crate) struct QueryOp {
     /// The rows of this round that are not examined yet. The first of them has the number `page.examined`.
     candidates: VecDeque<Candidate>,
     /// The candidates below this number need no further get.
-    started: usize,
+    next_to_read: usize,
     /// How many gets the query has started.
-    reads: u64,
+    read_count: u64,
     /// The nearest stop of this round; `None` if the range is over after its candidates.
-    stop: Option<Bytes>,
+    round_last_key: Option<Bytes>,
     /// The last store key that was examined.
-    reached: Option<Bytes>,
+    last_examined: Option<Bytes>,
     page: QueryReply,
     page_bytes: usize,
     /// The bytes of all examined values. They count as the request's until the page is answered.
@@ -87,7 +87,7 @@ pub(crate) struct QueryOp {
     /// The hits in the page, if it is of an index.
     hits: BTreeSet<RecordKey>,
     /// The entries of an index that were found stale, by the node that has sent them.
-    stale: LiteMap<NodeId, Vec<Bytes>>,
+    stale_entries: LiteMap<NodeId, Vec<Bytes>>,
     /// The instant after which the page is returned even if it is not full.
     soft_deadline: Instant,
     deadline: Instant,
@@ -102,26 +102,26 @@ impl QueryOp {
         request: &QueryRequest,
         deadline: Instant,
     ) -> Result<Self, ErrorBody> {
-        let plan = Plan::from_request(cx, request)?;
+        let plan = QueryPlan::from_request(cx, request)?;
         let now = cx.now.mono;
         let mut op = Self {
             handle,
             origin,
-            rows_max: plan.limit.min(cx.limits.query_step_max),
+            rows_max: plan.limit.min(cx.limits.query_fetch_max),
             plan,
             quorums: BTreeSet::new(),
             pages: Gather::new(handle),
             refusals: LiteMap::new(),
             candidates: VecDeque::new(),
-            started: 0,
-            reads: 0,
-            stop: None,
-            reached: None,
+            next_to_read: 0,
+            read_count: 0,
+            round_last_key: None,
+            last_examined: None,
             page: QueryReply::default(),
             page_bytes: 0,
             examined_bytes: 0,
             hits: BTreeSet::new(),
-            stale: LiteMap::new(),
+            stale_entries: LiteMap::new(),
             soft_deadline: now + deadline.since(now) / 4 * 3,
             deadline,
         };
@@ -143,7 +143,7 @@ impl QueryOp {
             ..request.clone()
         };
         let mut op = Self::start(cx, handle, origin, &rest, deadline)?;
-        op.page_bytes = short.items.iter().map(FoundItem::bytes).sum();
+        op.page_bytes = short.items.iter().map(QueryItem::bytes).sum();
         op.page.items = short.items;
         op.page.digest = short.digest;
         cx.reserve_memory(&mut op.origin, op.page_bytes)?;
@@ -156,15 +156,15 @@ impl QueryOp {
         self.refusals.clear();
         self.quorums = self.current_quorums(cx);
         self.check_quorum_reachable(cx)?;
-        let mut first = self.unasked_owners(cx);
+        let mut first = self.uncalled_owners(cx);
         if let (RowSource::Items(_), Some(quorum)) = (&self.plan.source, self.quorums.first()) {
-            first = quorum.first_enough(first);
+            first = quorum.shortest_quorum(first);
         }
         let rpc_timeout = first.iter().map(|node| cx.rpc_timeout(*node)).max();
-        let pause = rpc_timeout.unwrap_or(cx.limits.replica_limit_min);
-        self.pages.set_timer(cx, Resend::new(pause));
+        let pause = rpc_timeout.unwrap_or(cx.limits.replica_timeout_min);
+        self.pages.set_timer(cx, ResendTimer::new(pause));
         for (at, node) in first.into_iter().enumerate() {
-            self.pages.ask(
+            self.pages.call(
                 cx,
                 node,
                 self.plan.next_rows_request(self.rows_max, at == 0),
@@ -199,7 +199,7 @@ impl QueryOp {
             Some(short) => Err(cx.cluster.unavailable_error(
                 self.plan.bucket.id,
                 "r",
-                short.needed(),
+                short.votes_needed(),
                 short.owners(),
             )),
             None => Ok(()),
@@ -211,16 +211,16 @@ impl QueryOp {
     }
 
     /// Returns the owners within reach that this round has not asked, the best first.
-    fn unasked_owners(&self, cx: &Cx<'_>) -> Nodes {
+    fn uncalled_owners(&self, cx: &Cx<'_>) -> Nodes {
         let voters = self.voters().into_iter();
-        let unasked: Nodes = voters.filter(|node| !self.pages.is_asked(*node)).collect();
-        cx.reachable_by_latency(&unasked)
+        let uncalled: Nodes = voters.filter(|node| !self.pages.was_called(*node)).collect();
+        cx.reachable_by_latency(&uncalled)
     }
 
     /// Asks owners in place of one that is slow or refuses. That may be the one that should send the values.
     fn hedge(&mut self, cx: &mut Cx<'_>, nodes: impl IntoIterator<Item = NodeId>) {
         self.pages
-            .ask_all(cx, nodes, &self.plan.next_rows_request(self.rows_max, true));
+            .call_all(cx, nodes, &self.plan.next_rows_request(self.rows_max, true));
     }
 
     fn on_page(
@@ -257,7 +257,7 @@ impl QueryOp {
         {
             return Err(self.no_quorum_error(cx));
         }
-        let next = self.unasked_owners(cx).first().copied();
+        let next = self.uncalled_owners(cx).first().copied();
         self.hedge(cx, next);
         Ok(())
     }
@@ -276,7 +276,7 @@ impl QueryOp {
         }
         if self.pages.back_off_if_due(cx) {
             self.check_quorum_reachable(cx)?;
-            let mut nodes = self.unasked_owners(cx);
+            let mut nodes = self.uncalled_owners(cx);
             if nodes.is_empty() {
                 nodes = self.pages.pending().collect();
             }
@@ -287,7 +287,7 @@ impl QueryOp {
 
     /// A page that has made progress is returned early.
     const fn effective_deadline(&self) -> Instant {
-        if self.reached.is_some() {
+        if self.last_examined.is_some() {
             self.soft_deadline
         } else {
             self.deadline
@@ -319,16 +319,16 @@ impl QueryOp {
                     store_key: store_key.clone(),
                     record,
                     holders,
-                    got: got.map(Ok),
+                    read_result: got.map(Ok),
                 });
             }
         }
-        self.stop = merged.stop;
+        self.round_last_key = merged.last_key;
     }
 
     /// Moves the candidates that are known into the page, in order. Then ends the page, or goes on.
     fn fill_page(&mut self, cx: &mut Cx<'_>) -> Result<Flow, ErrorBody> {
-        while let Some(candidate) = self.candidates.pop_front_if(|first| first.got.is_some()) {
+        while let Some(candidate) = self.candidates.pop_front_if(|first| first.read_result.is_some()) {
             self.add_if_matching(candidate)?;
             if self.is_page_full(cx) && !self.candidates.is_empty() {
                 return Ok(self.reply_with_page(cx));
@@ -338,14 +338,14 @@ impl QueryOp {
             self.read_candidates(cx);
             return Ok(self.wait());
         }
-        self.reached = self.stop.take();
-        let Some(stop) = self.reached.as_ref().filter(|_| !self.is_page_full(cx)) else {
+        self.last_examined = self.round_last_key.take();
+        let Some(stop) = self.last_examined.as_ref().filter(|_| !self.is_page_full(cx)) else {
             return Ok(self.reply_with_page(cx));
         };
-        self.plan.left.advance_past(stop, self.plan.order);
+        self.plan.remaining.advance_past(stop, self.plan.order);
         // The round was too short, because of tombstones or differences. More of those are likely.
         let left = cx.limits.query_records_max - self.page.examined as usize;
-        self.rows_max = (2 * self.rows_max).min(cx.limits.query_step_max).min(left);
+        self.rows_max = (2 * self.rows_max).min(cx.limits.query_fetch_max).min(left);
         self.begin_round(cx)?;
         Ok(self.wait())
     }
@@ -355,15 +355,15 @@ impl QueryOp {
             store_key,
             record,
             holders,
-            got,
+            read_result: got,
         } = candidate;
         let got = got.transpose()?.unwrap_or_default();
         self.examined_bytes += reply_size(&got);
         match self.plan.match_record(&store_key, &record, &got) {
-            Verdict::Hit if self.plan.index().is_some() && !self.hits.insert(record.clone()) => {}
-            Verdict::Hit => {
+            RowMatch::Hit if self.plan.index().is_some() && !self.hits.insert(record.clone()) => {}
+            RowMatch::Hit => {
                 let (key, sort) = record.parts();
-                let item = FoundItem {
+                let item = QueryItem {
                     key: self.plan.index().map_or_else(Bytes::new, |_| key),
                     sort,
                     siblings: got.siblings,
@@ -377,15 +377,15 @@ impl QueryOp {
                     .wrapping_add(hash_item_state(&item, &record));
                 self.page.items.push(item);
             }
-            Verdict::Passed => {}
-            Verdict::Stale => {
+            RowMatch::Skip => {}
+            RowMatch::Stale => {
                 for node in holders {
-                    self.stale.entry(node).or_default().push(store_key.clone());
+                    self.stale_entries.entry(node).or_default().push(store_key.clone());
                 }
             }
         }
         self.page.examined += 1;
-        self.reached = Some(store_key);
+        self.last_examined = Some(store_key);
         Ok(())
     }
 
@@ -402,12 +402,12 @@ impl QueryOp {
         let first = self.page.examined as usize;
         // Answers wait in memory for those before them, so the gets must not run far ahead.
         let window = self.candidates.iter().zip(first..).take(READS_MAX);
-        for (candidate, number) in window.skip(self.started.saturating_sub(first)) {
-            self.started = number + 1;
-            if candidate.got.is_some() {
+        for (candidate, number) in window.skip(self.next_to_read.saturating_sub(first)) {
+            self.next_to_read = number + 1;
+            if candidate.read_result.is_some() {
                 continue;
             }
-            self.reads += 1;
+            self.read_count += 1;
             let origin = Origin::Query {
                 query: self.handle,
                 number,
@@ -439,25 +439,25 @@ impl QueryOp {
         };
         let at = number.checked_sub(self.page.examined as usize);
         if let Some(candidate) = at.and_then(|at| self.candidates.get_mut(at)) {
-            candidate.got = Some(got);
+            candidate.read_result = Some(got);
         }
         Ok(())
     }
 
-    /// Returns the page, with a cursor unless `reached` is `None`.
+    /// Returns the page, with a cursor unless `last_examined` is `None`.
     fn reply_with_page(&mut self, cx: &mut Cx<'_>) -> Flow {
-        for (node, entries) in std::mem::take(&mut self.stale) {
+        for (node, entries) in std::mem::take(&mut self.stale_entries) {
             cx.out
-                .send(node, Class::Bulk, Message::StaleEntries { entries });
+                .send(node, TrafficClass::Bulk, Message::StaleIndexEntries { entries });
         }
         let mut page = std::mem::take(&mut self.page);
-        page.cursor = self.reached.as_ref().map(|key| self.plan.cursor_after(key));
+        page.cursor = self.last_examined.as_ref().map(|key| self.plan.cursor_after(key));
         cx.out.event(Event::Queried {
             examined: page.examined.into(),
-            read: self.reads,
-            found: page.items.len() as u64,
+            point_reads: self.read_count,
+            returned: page.items.len() as u64,
         });
-        cx.finish(self.origin, Response::Found(page))
+        cx.finish(self.origin, Response::Query(page))
     }
 
     /// Returns the error for a round that has too few answers.
@@ -481,7 +481,7 @@ impl QueryOp {
             troubles.push(match self.refusals.get(&node) {
                 Some(refusal) => format!("{name}: {refusal}"),
                 None if !cx.cluster.reaches(node) => format!("{name}: unreachable"),
-                None if self.pages.is_asked(node) => format!("{name}: no response"),
+                None if self.pages.was_called(node) => format!("{name}: no response"),
                 None => continue,
             });
         }
@@ -501,17 +501,17 @@ impl QueryOp {
                 .cluster
                 .gaps
                 .iter()
-                .any(|gap| gap.affects(self.plan.bucket.id))
+                .any(|gap| gap.affects_bucket(self.plan.bucket.id))
             {
                 message.extend([". ", CORRUPTION_ADVICE]);
             }
             return ErrorBody::new(ErrorCode::IndexBuilding, message);
         }
-        let has_met_gap = self
+        let saw_gap = self
             .refusals
             .values()
             .any(|refusal| *refusal == PageRefusal::Gap);
-        let advice = if has_met_gap {
+        let advice = if saw_gap {
             CORRUPTION_ADVICE
         } else {
             "Try again"
@@ -534,7 +534,7 @@ impl QueryOp {
                 return self.fill_page(cx);
             }
             Input::Timeout => self.on_timeout(cx)?,
-            Input::Replan => {
+            Input::ConfigChanged => {
                 self.plan.check_not_dropped(cx)?;
                 // Candidates that are chosen stay valid. Otherwise the new owners are asked.
                 if self.candidates.is_empty() {
@@ -542,7 +542,7 @@ impl QueryOp {
                 }
             }
             Input::Cancel => return Err(cancelled_error()),
-            Input::Notice(_) | Input::Refresh => {}
+            Input::Notice(_) | Input::GcEpochRaised => {}
         }
         Ok(self.wait())
     }
@@ -553,7 +553,7 @@ impl Operation for QueryOp {
         match self.try_step(cx, input) {
             Ok(flow) => flow,
             // The client gets the page so far. The next page meets the error, if it lasts.
-            Err(_) if self.reached.is_some() => self.reply_with_page(cx),
+            Err(_) if self.last_examined.is_some() => self.reply_with_page(cx),
             Err(error) => cx.fail(self.origin, error),
         }
     }
@@ -562,8 +562,8 @@ impl Operation for QueryOp {
         self.pages.wait(self.effective_deadline())
     }
 
-    fn tags(&self) -> Tags {
-        Tags::cancellable(self.origin)
+    fn tags(&self) -> OpTags {
+        OpTags::cancellable(self.origin)
     }
 }
 
@@ -582,8 +582,8 @@ pub(crate) fn delete_stale_entries(cx: &mut Cx<'_>, entries: Vec<Bytes>) {
 
 /// Hashes what a waiter compares. The dot of a strong item changes without a write.
 /// Versions repeat in another cluster, but bucket ids do not.
-fn hash_item_state(item: &FoundItem, record: &RecordKey) -> u64 {
-    let dots = || listed_digest(&item.siblings);
+fn hash_item_state(item: &QueryItem, record: &RecordKey) -> u64 {
+    let dots = || listing_digest(&item.siblings);
     let state = xxh3_64_with_seed(&item.sort, item.version.unwrap_or_else(dots));
     xxh3_64_with_seed(&record.bucket.0.to_le_bytes(), state)
 }
@@ -592,7 +592,7 @@ fn hash_item_state(item: &FoundItem, record: &RecordKey) -> u64 {
 pub(crate) fn is_page_underfilled(request: &QueryRequest, page: &QueryReply) -> bool {
     page.cursor.is_some()
         && page.items.len() < request.limit as usize
-        && page.items.iter().map(FoundItem::bytes).sum::<usize>() < PAGE_BYTES
+        && page.items.iter().map(QueryItem::bytes).sum::<usize>() < PAGE_BYTES
 }
 
 fn reply_size(got: &GetReply) -> usize {

@@ -6,16 +6,16 @@
 use bytes::Bytes;
 use quorate_ring::NodeId;
 
-use super::kinds::{self, PageSources, Projection, ScanRules};
+use super::kinds::{self, PageSources, RowBuilder, ScanRules};
 use crate::{
     message::range::{
-        PAGE_BYTES, PageAnnex, PageRefusal, RangeKind, RangePage, ReadRange, page_digest,
+        PAGE_BYTES, PageExtra, PageRefusal, RangeKind, RangePage, ReadRange, page_digest,
     },
     model::key::successor,
     runtime::context::Cx,
     serve::feed::log_page,
     storage::{
-        Bounds, RecordKey, ScanResult, Table, Unreadable,
+        ScanBounds, RecordKey, ScanResult, Table, Unreadable,
         scan::token_of,
         scan::{ScanOrder, StoreRange},
         trie::Depth,
@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The scan that a page needs next; `None` if the page is complete.
-pub(super) type NextScan = Result<Option<(Table, Bounds)>, PageRefusal>;
+pub(super) type NextScan = Result<Option<(Table, ScanBounds)>, PageRefusal>;
 
 /// A page that is being read.
 #[derive(Debug)]
@@ -32,12 +32,12 @@ pub(super) struct PageRead {
     pub(super) request: ReadRange,
     pub(super) rules: ScanRules,
     /// The part of the range that is still to scan.
-    left: StoreRange,
+    remaining: StoreRange,
     is_reading_log: bool,
     scanned_records: usize,
     scanned_bytes: usize,
     /// How many Merkle leaves are skipped if the next scan fails.
-    leap: u32,
+    leaves_to_skip: u32,
     page: RangePage,
 }
 
@@ -45,20 +45,20 @@ impl PageRead {
     pub(super) fn new(receiver: NodeId, request: ReadRange, rules: ScanRules) -> Self {
         Self {
             receiver,
-            left: kinds::readable_keys(&request),
+            remaining: kinds::readable_keys(&request),
             request,
             rules,
             is_reading_log: false,
             scanned_records: 0,
             scanned_bytes: 0,
-            leap: 1,
+            leaves_to_skip: 1,
             page: RangePage::default(),
         }
     }
 
     pub(super) fn begin(&mut self, cx: &Cx<'_>, sources: PageSources<'_>) -> NextScan {
         kinds::check_complete(cx, sources, &self.request)?;
-        self.page.annex = kinds::page_metadata(cx, sources, &self.request)?;
+        self.page.extra = kinds::page_metadata(cx, sources, &self.request)?;
         if let RangeKind::Changes(log) = &self.request.kind
             && let Some(bounds) = log_page::scan_bounds(sources.logs, log, self.rules.rows_max)?
         {
@@ -84,7 +84,7 @@ impl PageRead {
         };
         if std::mem::take(&mut self.is_reading_log)
             && let RangeKind::Changes(log) = &self.request.kind
-            && let Some(PageAnnex::Log(page)) = &mut self.page.annex
+            && let Some(PageExtra::Log(page)) = &mut self.page.extra
         {
             log_page::add_entries(page, sources.logs, log, pairs, more)?;
             return Ok(self.next_row_scan(cx));
@@ -94,25 +94,25 @@ impl PageRead {
         let Some((last, _)) = pairs[..taken].last().filter(|_| more || is_full) else {
             return Ok(None);
         };
-        if self.has_room(self.page.bytes()) && self.has_time_for_scan(cx) {
-            self.left.advance_past(last, self.request.order);
+        if self.has_capacity(self.page.bytes()) && self.has_time_for_scan(cx) {
+            self.remaining.advance_past(last, self.request.order);
             return Ok(self.next_row_scan(cx));
         }
-        self.page.stop = Some(last.clone());
+        self.page.last_key = Some(last.clone());
         Ok(None)
     }
 
     /// Adds the rows of the first pairs, while there is room. Returns the number of those pairs.
     fn add_rows(&mut self, cx: &mut Cx<'_>, pairs: &[(Bytes, Bytes)]) -> usize {
-        let mut projection = Projection::new(&self.request.kind, self.receiver);
+        let mut builder = RowBuilder::new(&self.request.kind, self.receiver);
         let mut page_bytes = self.page.bytes();
         for (at, (key, value)) in pairs.iter().enumerate() {
-            if !self.has_room(page_bytes) {
+            if !self.has_capacity(page_bytes) {
                 return at;
             }
             self.scanned_records += 1;
             self.scanned_bytes += key.len() + value.len();
-            if let Some(row) = projection.build_row(cx, key, value) {
+            if let Some(row) = builder.build_row(cx, key, value) {
                 page_bytes += row.bytes();
                 self.page.rows.push(row);
             }
@@ -120,7 +120,7 @@ impl PageRead {
         pairs.len()
     }
 
-    const fn has_room(&self, page_bytes: usize) -> bool {
+    const fn has_capacity(&self, page_bytes: usize) -> bool {
         self.page.rows.len() < self.rules.rows_max && page_bytes < PAGE_BYTES
     }
 
@@ -131,59 +131,59 @@ impl PageRead {
             && self.scanned_bytes < cx.limits.listing_bytes_max
     }
 
-    fn next_row_scan(&self, cx: &Cx<'_>) -> Option<(Table, Bounds)> {
+    fn next_row_scan(&self, cx: &Cx<'_>) -> Option<(Table, ScanBounds)> {
         let rules = &self.rules;
-        let bounds = Bounds {
-            start: self.left.start.clone(),
-            end: self.left.end.clone(),
+        let bounds = ScanBounds {
+            start: self.remaining.start.clone(),
+            end: self.remaining.end.clone(),
             items_max: rules.scan_records,
             bytes_max: rules.scan_bytes,
             reverse: self.request.order == ScanOrder::Descending,
-            only: rules.bucket,
+            only_bucket: rules.bucket,
             is_urgent: rules.is_urgent,
             // A deleted key at which the store stops becomes a row that proves nothing, so a get decides.
-            markers_max: rules.is_urgent.then_some(cx.limits.query_records_max),
+            delete_markers_max: rules.is_urgent.then_some(cx.limits.query_records_max),
         };
-        (!self.left.is_empty()).then_some((rules.table, bounds))
+        (!self.remaining.is_empty()).then_some((rules.table, bounds))
     }
 
     /// Skips an unreadable part in doubling steps, if the page can report that. Otherwise refuses the page.
     fn skip_unreadable(&mut self, cx: &Cx<'_>, unreadable: &Unreadable) -> NextScan {
-        let Some(PageAnnex::Inspection { unlisted, .. }) = &mut self.page.annex else {
+        let Some(PageExtra::Inspection { unreadable_range: unlisted, .. }) = &mut self.page.extra else {
             return Err(PageRefusal::Unreadable(unreadable.reason.clone()));
         };
         let unlisted = unlisted.insert(self.request.keys.clone());
         let leaf = Depth::MIN
-            .leaf_of(token_of(&self.left.start))
-            .saturating_add(self.leap);
+            .leaf_of(token_of(&self.remaining.start))
+            .saturating_add(self.leaves_to_skip);
         let Some(token) = Depth::MIN.first_token(leaf.min(Depth::MIN.leaves())) else {
             return Ok(None);
         };
-        self.leap = self.leap.saturating_mul(2);
-        self.left.start = RecordKey::first(token).store_key();
-        unlisted.end_before(self.left.start.clone());
+        self.leaves_to_skip = self.leaves_to_skip.saturating_mul(2);
+        self.remaining.start = RecordKey::first(token).store_key();
+        unlisted.end_before(self.remaining.start.clone());
         Ok(self.next_row_scan(cx))
     }
 
     /// Returns the page, with those parts of its annex that are known only now.
     pub(super) fn finish(mut self, cx: &mut Cx<'_>) -> RangePage {
-        match &mut self.page.annex {
-            Some(PageAnnex::Inspection { bytes, unlisted }) => {
+        match &mut self.page.extra {
+            Some(PageExtra::Inspection { bytes, unreadable_range: unlisted }) => {
                 *bytes = self.scanned_bytes as u64;
                 let mut covered = self.request.keys;
-                if let Some(stop) = &self.page.stop {
+                if let Some(stop) = &self.page.last_key {
                     covered.end_before(successor(stop));
                 }
                 if kinds::has_gap(cx, None, &covered.tokens()) {
                     *unlisted = Some(covered);
                 }
             }
-            Some(PageAnnex::Transfer { share, missing, .. }) => {
+            Some(PageExtra::Transfer { time_share: share, missing, .. }) => {
                 *share = cx.governor.grant_share_to_peer();
                 // The scan itself may have met a corrupt block.
                 missing.add(kinds::missing_records(cx, &self.request));
             }
-            Some(PageAnnex::Digest { hashes, share }) => {
+            Some(PageExtra::Digest { hashes, time_share: share }) => {
                 *share = cx.governor.grant_share_to_peer();
                 hashes.extend(self.page.rows.drain(..).filter_map(|row| row.digest));
                 let digest = page_digest(hashes.iter().copied());
@@ -192,7 +192,7 @@ impl PageRead {
                     *hashes = vec![digest];
                 }
             }
-            Some(PageAnnex::Log(_)) | None => {}
+            Some(PageExtra::Log(_)) | None => {}
         }
         self.page
     }

@@ -14,9 +14,9 @@ use super::{
     read::{NextScan, PageRead},
 };
 use crate::{
-    effect::outbox::{Continuation, DigestReceipt, Purpose},
+    effect::outbox::{Continuation, PendingDigest, ScanPurpose},
     message::{
-        Class, Message, RpcId,
+        TrafficClass, Message, RpcId,
         range::{PageRefusal, RangeKind, ReadRange},
     },
     runtime::context::Cx,
@@ -34,13 +34,13 @@ pub(crate) struct PageCaller {
 
 /// The range reads that wait for this node's store.
 #[derive(Debug, Default)]
-pub(crate) struct PageServer {
+pub(crate) struct RangeServer {
     reads: BTreeMap<Ticket, (PageCaller, PageRead)>,
     /// The callers of `reads`.
     pools: LiteMap<ReadPool, BTreeSet<PageCaller>>,
 }
 
-impl PageServer {
+impl RangeServer {
     /// Returns how many reads of a pool are in progress.
     pub(crate) fn reads_in_progress(&self, pool: ReadPool) -> usize {
         self.pools.get(&pool).map_or(0, BTreeSet::len)
@@ -70,7 +70,7 @@ impl PageServer {
         };
         // The watch begins together with the read, so no change falls between the two.
         if let RangeKind::Changes(log) = &read.request.kind
-            && log.watches
+            && log.starts_watch
             && next.is_ok()
         {
             watchers.add(cx, caller.from, caller.id, log.interest);
@@ -112,7 +112,7 @@ impl PageServer {
         if let Ok(Some((table, bounds))) = next {
             let ticket = cx.out.new_ticket();
             cx.out.scan(
-                Purpose::Page,
+                ScanPurpose::RangeRead,
                 Command::Scan {
                     ticket,
                     table,
@@ -127,7 +127,7 @@ impl PageServer {
         } else if next.is_ok() && matches!(read.request.kind, RangeKind::Digest { .. }) {
             // The caller deletes the records that a digest confirms.
             let tokens = read.request.keys.tokens();
-            let receipt = DigestReceipt {
+            let receipt = PendingDigest {
                 to: caller.from,
                 id: caller.id,
                 epoch: caller.epoch,
@@ -136,7 +136,7 @@ impl PageServer {
             };
             if let Some(sync) = cx.replica.sync_after_scan(tokens) {
                 cx.out
-                    .persist(vec![sync], Continuation::Digest(Box::new(receipt)));
+                    .persist(vec![sync], Continuation::SendDigest(Box::new(receipt)));
             } else {
                 send_digest(cx, receipt);
             }
@@ -153,8 +153,8 @@ impl PageServer {
 }
 
 /// Sends a digest, or refuses it if the ring has changed or this node's copies no longer count.
-pub(crate) fn send_digest(cx: &mut Cx<'_>, receipt: DigestReceipt) {
-    let DigestReceipt { to, id, .. } = receipt;
+pub(crate) fn send_digest(cx: &mut Cx<'_>, receipt: PendingDigest) {
+    let PendingDigest { to, id, .. } = receipt;
     if !receipt.fence.admits(&cx.cluster.config, receipt.epoch) {
         return cx.refuse_stale_epoch(to, id);
     }
@@ -164,5 +164,5 @@ pub(crate) fn send_digest(cx: &mut Cx<'_>, receipt: DigestReceipt) {
         Err(PageRefusal::Incomplete)
     });
     cx.out
-        .send(to, Class::Bulk, Message::RangePage { id, page });
+        .send(to, TrafficClass::Bulk, Message::RangePage { id, page });
 }

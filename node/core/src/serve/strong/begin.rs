@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use quorate_gossip::Instant;
-use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, Update};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, UpdateKind};
 
 use super::{
     check_quorum_reachable, internal_write,
@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// The time limit of a Paxos proposal that this node starts without a client's request.
-const SETTLING: Duration = Duration::from_secs(5);
+const REPROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Starts a client's read. The result is not older than the `notifiers`' states.
 pub(crate) fn read(
@@ -103,7 +103,7 @@ fn propose(
     write: StrongWrite,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
-    if write.lacks_time {
+    if write.lacks_cluster_time {
         return Err(unknown_time_error());
     }
     if !cx.may_vote(&write.record_key) {
@@ -158,7 +158,7 @@ pub(crate) fn repropose_state(
     let Some(bucket) = cx.cluster.catalogue.consensus_bucket(record_key.bucket) else {
         return;
     };
-    let mut write = internal_write(&bucket, record_key, Update::Read, None);
+    let mut write = internal_write(&bucket, record_key, UpdateKind::Read, None);
     write.request.issued_ms = cx.cluster_time_ms().unwrap_or(0);
     // The reply goes to RPC id 0, which no operation has, so it is dropped.
     let origin = Origin::Peer {
@@ -166,7 +166,7 @@ pub(crate) fn repropose_state(
         rpc: RpcId(0),
     };
     let handle = cx.out.new_handle();
-    let deadline = cx.now.mono + SETTLING;
+    let deadline = cx.now.mono + REPROPOSE_TIMEOUT;
     let owners = Coordinators::for_strong_key(cx, record_key.clone());
     if let Ok(op) = ForwardOp::new(cx, handle, origin, write, owners, deadline).start(cx) {
         operations.register(handle, op);

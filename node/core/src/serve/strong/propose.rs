@@ -20,7 +20,7 @@ use super::{paxos_quorum, report_paxos_step, resend_timer, sign_context, to_get_
 use crate::{
     cluster::hybrid_clock,
     effect::{
-        event::{AgreementStep, Event},
+        event::{PaxosStep, Event},
         notice::{MissingBase, Notice},
     },
     message::strong::{StrongRequest, StrongVote},
@@ -33,16 +33,16 @@ use crate::{
             VersionSet,
             strong::{
                 Ballot, OpOutcome, OpRefusal, Round,
-                apply::{Anchor, Condition, OpAnswer, StrongCommand, ballot_hashes},
+                apply::{DedupProof, Condition, OpAnswer, StrongCommand, ballot_hashes},
             },
         },
     },
-    replica::{Done, Job, OpHandle, PaxosDone, Proposal, Refusal, Stored, Voted},
+    replica::{JobResult, Job, OpHandle, PaxosResult, Proposal, Refusal, StoredRecord, AcceptorVote},
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        operation::{Claim, Flow, Input, Operation, Reply, Slots, Tags},
-        resend::Resend,
+        operation::{ExclusiveRole, Flow, Input, Operation, Reply, GcSlots, OpTags},
+        resend::ResendTimer,
     },
     serve::{peers::repair_lagging, to_client_version},
     storage::{RecordKey, format},
@@ -50,8 +50,8 @@ use crate::{
 
 /// After losing a Paxos round, the proposer pauses for a random time up to this limit, which
 /// doubles with each loss.
-const PAUSE: Duration = Duration::from_millis(4);
-const PAUSE_MAX: Duration = Duration::from_millis(512);
+const BACKOFF_MIN: Duration = Duration::from_millis(4);
+const BACKOFF_MAX: Duration = Duration::from_millis(512);
 
 /// A client's write to a strong key that the proposer has not answered yet.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ pub(crate) struct PendingWrite {
     deadline: Instant,
     /// True if a state with this write was sent to other owners. The write may then take effect
     /// whatever happens here.
-    sent: bool,
+    was_proposed: bool,
 }
 
 impl PendingWrite {
@@ -70,7 +70,7 @@ impl PendingWrite {
             origin,
             command,
             deadline,
-            sent: false,
+            was_proposed: false,
         }
     }
 
@@ -78,8 +78,8 @@ impl PendingWrite {
     /// forgets operations oldest first. So while it remembers one of these, it would also remember this
     /// write, had it been applied.
     fn record_preceding_ops(&mut self, known: &Arc<[u64]>) {
-        if self.command.anchor == Anchor::Now {
-            self.command.anchor = Anchor::After(Arc::clone(known));
+        if self.command.dedup_proof == DedupProof::StateUnchanged {
+            self.command.dedup_proof = DedupProof::OpsAtArrival(Arc::clone(known));
         }
     }
 }
@@ -106,7 +106,7 @@ enum ProposalPhase {
     Accepting {
         writes: IndexedQueue<Instant, (PendingWrite, OpAnswer)>,
         ballot: Ballot,
-        stored: Arc<Stored>,
+        stored: Arc<StoredRecord>,
     },
     /// The proposer pauses after losing a Paxos round.
     Backoff { until: Instant },
@@ -146,11 +146,11 @@ pub(crate) struct ProposeOp {
     /// The votes of the current phase.
     votes: Gather<StrongRequest, Vote>,
     /// Identifies, by ballot hash, the operations that the key's record remembered at the last proposal.
-    known: Option<Arc<[u64]>>,
+    recent_ops: Option<Arc<[u64]>>,
     /// The highest Paxos round that an acceptor has named in a refusal.
-    above: Option<Round>,
+    highest_rival_round: Option<Round>,
     /// The growing pause after a lost Paxos round.
-    after_loss: Resend,
+    backoff: ResendTimer,
     /// True if the writes that the local replica applies follow a phase 1 that has asked other sites.
     has_remote_promises: bool,
     /// The GC epoch when the key's state was read.
@@ -171,9 +171,9 @@ impl ProposeOp {
             waiting: IndexedQueue::from_iter([(write.deadline, write)]),
             phase: ProposalPhase::IDLE,
             votes: Gather::new(handle),
-            known: None,
-            above: None,
-            after_loss: Resend::new(PAUSE).with_max_pause(PAUSE_MAX),
+            recent_ops: None,
+            highest_rival_round: None,
+            backoff: ResendTimer::new(BACKOFF_MIN).with_max_pause(BACKOFF_MAX),
             has_remote_promises: false,
             gc_epoch: GcEpoch::ZERO,
         };
@@ -183,7 +183,7 @@ impl ProposeOp {
 
     /// Adds a write to the next proposal.
     pub(crate) fn enqueue_write(&mut self, mut write: PendingWrite) {
-        if let Some(known) = &self.known {
+        if let Some(known) = &self.recent_ops {
             write.record_preceding_ops(known);
         }
         self.waiting.push_back(write.deadline, write);
@@ -204,10 +204,10 @@ impl ProposeOp {
         let proposal = Proposal {
             commands: writes.iter().map(|write| write.command.clone()).collect(),
             prepared,
-            epoch_min: cx.cluster.config.oldest(Token::new(self.record_key.token)),
-            above: self.above,
+            epoch_min: cx.cluster.config.oldest_valid_epoch(Token::new(self.record_key.token)),
+            highest_round: self.highest_rival_round,
             version_floor: cx.cluster.catalogue.version_floor(self.record_key.bucket),
-            now_ms: cx.guessed_time_ms(),
+            now_ms: cx.estimated_time_ms(),
             is_time_confirmed: cx.cluster_time_ms().is_some(),
         };
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
@@ -231,13 +231,13 @@ impl ProposeOp {
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         let newest = VersionSet::new();
         self.begin_phase(cx, ProposalPhase::Preparing { round, newest });
-        report_paxos_step(cx, AgreementStep::Prepared);
+        report_paxos_step(cx, PaxosStep::Prepared);
         cx.submit(self.handle, &self.record_key, Job::Promise(round));
         let me = cx.cluster.me;
         let others = self.quorum.owners().iter().filter(|node| **node != me);
         let key = self.record_key.clone();
         self.votes
-            .ask_all(cx, others.copied(), &StrongRequest::Prepare { key, round });
+            .call_all(cx, others.copied(), &StrongRequest::Prepare { key, round });
         self.wait()
     }
 
@@ -259,7 +259,7 @@ impl ProposeOp {
         };
         let me = cx.cluster.me;
         for node in self.quorum.voters().filter(|node| *node != me) {
-            self.votes.ask(cx, node, accept(delta.unwrap_or(state)));
+            self.votes.call(cx, node, accept(delta.unwrap_or(state)));
             self.votes.mark_pending(cx, node, accept(state));
         }
     }
@@ -271,22 +271,22 @@ impl ProposeOp {
     }
 
     /// Records a promise, an acceptance or a refusal.
-    fn record_vote(&mut self, cx: &mut Cx<'_>, from: NodeId, voted: &Voted) -> Flow {
+    fn record_vote(&mut self, cx: &mut Cx<'_>, from: NodeId, voted: &AcceptorVote) -> Flow {
         match (&mut self.phase, voted) {
-            (ProposalPhase::Preparing { newest, .. }, Voted::Promised(stored)) => {
+            (ProposalPhase::Preparing { newest, .. }, AcceptorVote::Promised(stored)) => {
                 self.votes.record(from, Vote::Granted);
                 newest.merge(&stored.record.version_set).ok();
             }
-            (ProposalPhase::Accepting { ballot, .. }, Voted::Accepted(theirs))
+            (ProposalPhase::Accepting { ballot, .. }, AcceptorVote::Accepted(theirs))
                 if theirs.round == ballot.round && *ballot <= *theirs =>
             {
                 self.votes.record(from, Vote::Granted);
             }
             (
                 ProposalPhase::Preparing { .. } | ProposalPhase::Accepting { .. },
-                Voted::Refused(promised),
+                AcceptorVote::Refused(promised),
             ) => {
-                self.above = self.above.max(Some(*promised));
+                self.highest_rival_round = self.highest_rival_round.max(Some(*promised));
                 self.votes.record(from, Vote::Refused);
             }
             _ => {}
@@ -305,7 +305,7 @@ impl ProposeOp {
             |node| !refused.is_empty() && (refused.contains(&node) || !cx.cluster.reaches(node));
         match &mut self.phase {
             ProposalPhase::Preparing { round, newest } => {
-                let quorum = self.quorum.first_ring();
+                let quorum = self.quorum.for_read_ring();
                 // The proposer's own promise is required. Later writes skip phase 1 only while its
                 // record holds that promise.
                 if granted.contains(&me) && quorum.is_met(|node| granted.contains(&node)) {
@@ -341,21 +341,21 @@ impl ProposeOp {
                 "a write is acknowledged only after a quorum has accepted it"
             );
             let state = &stored.record.version_set;
-            self.known = Some(ballot_hashes(state));
+            self.recent_ops = Some(ballot_hashes(state));
             for (write, answer) in writes.drain() {
                 let response = self.build_response(cx, &write.command, answer, state, &accepted);
                 cx.reply(write.origin, response);
             }
         }
-        report_paxos_step(cx, AgreementStep::Agreed);
-        self.after_loss.reset();
+        report_paxos_step(cx, PaxosStep::Agreed);
+        self.backoff.reset();
         self.propose_next_or_finish(cx)
     }
 
     /// Proposes the waiting writes, or ends the operation if there are none.
     fn propose_next_or_finish(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.waiting.is_empty() {
-            return Flow::Over;
+            return Flow::Finished;
         }
         self.apply_waiting_writes(cx, None);
         self.wait()
@@ -363,11 +363,11 @@ impl ProposeOp {
 
     /// Gives up the current Paxos round. Its writes are proposed again after a random pause.
     fn start_backoff(&mut self, cx: &mut Cx<'_>) -> Flow {
-        report_paxos_step(cx, AgreementStep::Lost);
+        report_paxos_step(cx, PaxosStep::Preempted);
         self.requeue();
         // The winner needs a round trip to finish. A shorter pause would only make both lose.
-        let travel = cx.cluster.round_trip_to_remote(self.quorum.voters());
-        let until = cx.now.mono + travel + cx.jitter(self.after_loss.double_pause() + 2 * travel);
+        let round_trip = cx.cluster.round_trip_to_remote(self.quorum.voters());
+        let until = cx.now.mono + round_trip + cx.jitter(self.backoff.double_pause() + 2 * round_trip);
         self.phase = ProposalPhase::Backoff { until };
         self.wait()
     }
@@ -382,7 +382,7 @@ impl ProposeOp {
                 let mut writes: Vec<PendingWrite> =
                     writes.drain().map(|(write, _)| write).collect();
                 for write in &mut writes {
-                    write.sent = true;
+                    write.was_proposed = true;
                     write.command.may_run_elsewhere = true;
                 }
                 writes
@@ -405,13 +405,13 @@ impl ProposeOp {
             ProposalPhase::Accepting { writes, .. } => {
                 let over = writes.remove(Instant::START..=now).into_iter();
                 late.extend(over.map(|(write, _)| PendingWrite {
-                    sent: true,
+                    was_proposed: true,
                     ..write
                 }));
             }
         }
         for write in late {
-            let error = self.timeout_error(cx, write.sent);
+            let error = self.timeout_error(cx, write.was_proposed);
             cx.reply(write.origin, Response::Error(error));
         }
     }
@@ -419,7 +419,7 @@ impl ProposeOp {
     fn timeout_error(&self, cx: &Cx<'_>, sent: bool) -> ErrorBody {
         let key = &self.record_key;
         let answered = self.owners_with_vote(Vote::Granted);
-        let silent = self.quorum.missing(|node| answered.contains(&node));
+        let silent = self.quorum.missing_voters(|node| answered.contains(&node));
         let silent = cx.cluster.names(silent).join(", ");
         if sent {
             let message = format!(
@@ -444,17 +444,17 @@ impl ProposeOp {
         state: &VersionSet,
         accepted: &[NodeId],
     ) -> Response {
-        let shown = self.record_key.to_string();
+        let key = self.record_key.to_string();
         let error = |code, message| Response::Error(ErrorBody::new(code, message));
         let (number, counted) = match answer {
             OpAnswer::Read => {
-                let asked = self.quorum.voters().count();
+                let contacted = self.quorum.voters().count();
 
                 return Response::Got(to_get_reply(
                     cx,
                     &self.record_key,
                     state,
-                    asked,
+                    contacted,
                     accepted.len(),
                 ));
             }
@@ -463,19 +463,19 @@ impl ProposeOp {
                 // The key has recorded the refusal of such a command, and gives it to every other attempt.
                 return Response::Error(ErrorBody {
                     definite: command.may_run_elsewhere,
-                    ..refusal_error(why, command.condition, &shown)
+                    ..refusal_error(why, command.condition, &key)
                 });
             }
             OpAnswer::OpIdReused => {
                 let message = format!(
                     "this operation id was already used for a different operation on key \
-                         {shown}; use a new id"
+                         {key}; use a new id"
                 );
                 return error(ErrorCode::OpIdReused, message);
             }
             OpAnswer::Unknown => {
                 let message = format!(
-                    "key {shown} no longer remembers whether this operation was already applied, \
+                    "key {key} no longer remembers whether this operation was already applied, \
                      so this attempt was not applied; read the key to check. On a busy key, the \
                      operation id needs a timestamp from the last 30 seconds: use a client \
                      library, or a version 7 UUID from an accurate clock"
@@ -517,12 +517,12 @@ impl ProposeOp {
                     return self.wait();
                 }
                 match format::decode(&self.record_key, &record) {
-                    Ok(decoded) => Voted::Promised(Arc::new(Stored::new(decoded, record))),
+                    Ok(decoded) => AcceptorVote::Promised(Arc::new(StoredRecord::new(decoded, record))),
                     Err(_) => return self.wait(),
                 }
             }
-            StrongVote::Accepted { round, n } => Voted::Accepted(Ballot { round, n }),
-            StrongVote::Refused { promised } => Voted::Refused(promised),
+            StrongVote::Accepted { round, n } => AcceptorVote::Accepted(Ballot { round, n }),
+            StrongVote::Refused { promised } => AcceptorVote::Refused(promised),
         };
         self.record_vote(cx, from, &voted)
     }
@@ -537,14 +537,14 @@ impl ProposeOp {
     }
 
     /// Handles the result of a job of the local replica.
-    fn on_local_result(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
+    fn on_local_result(&mut self, cx: &mut Cx<'_>, done: JobResult) -> Flow {
         let me = cx.cluster.me;
         match done {
-            Done::Strong(PaxosDone::Proposed {
+            JobResult::Strong(PaxosResult::Proposed {
                 stored,
                 delta,
                 answers,
-                known,
+                ballot_hashes: known,
             }) => {
                 let ProposalPhase::Applying { writes, .. } = &mut self.phase else {
                     return self.wait();
@@ -553,7 +553,7 @@ impl ProposeOp {
                 for write in writes.iter_mut().chain(self.waiting.iter_mut()) {
                     write.record_preceding_ops(&known);
                 }
-                self.known = Some(known);
+                self.recent_ops = Some(known);
                 let answered = writes.into_iter().zip(answers);
                 let writes = answered
                     .map(|(write, answer)| (write.deadline, (write, answer)))
@@ -571,12 +571,12 @@ impl ProposeOp {
                 self.send_accepts(cx, &state, delta.as_ref());
                 self.wait()
             }
-            Done::Strong(PaxosDone::Unprepared { above, known }) => {
+            JobResult::Strong(PaxosResult::NeedsPrepare { highest_round: above, ballot_hashes: known }) => {
                 self.requeue();
                 for write in self.waiting.iter_mut() {
                     write.record_preceding_ops(&known);
                 }
-                self.known = Some(known);
+                self.recent_ops = Some(known);
                 if self.has_remote_promises {
                     // A neighbour has outbid this node while the promises travelled. If both began again at
                     // once, each would always do that to the other.
@@ -584,14 +584,14 @@ impl ProposeOp {
                 }
                 self.prepare(cx, above)
             }
-            Done::Strong(PaxosDone::Voted(voted)) => {
+            JobResult::Strong(PaxosResult::Voted(voted)) => {
                 let is_current = match (&voted, &self.phase) {
-                    (Voted::Promised(stored), ProposalPhase::Preparing { round, .. }) => stored
+                    (AcceptorVote::Promised(stored), ProposalPhase::Preparing { round, .. }) => stored
                         .record
                         .vote
                         .is_some_and(|vote| vote.promised == *round),
-                    (Voted::Accepted(_) | Voted::Refused(_), _) => true,
-                    (Voted::Promised(_), _) => false,
+                    (AcceptorVote::Accepted(_) | AcceptorVote::Refused(_), _) => true,
+                    (AcceptorVote::Promised(_), _) => false,
                 };
                 if is_current && cx.may_vote(&self.record_key) {
                     return self.record_vote(cx, me, &voted);
@@ -600,12 +600,12 @@ impl ProposeOp {
             }
             // Tombstones were collected after the promises were given, so the promised states may
             // be outdated.
-            Done::Refused(Refusal::StaleGcEpoch) => {
+            JobResult::Refused(Refusal::StaleGcEpoch) => {
                 self.requeue();
                 self.propose_next_or_finish(cx)
             }
-            Done::Refused(refusal) => self.on_local_refusal(cx, &refusal),
-            Done::Read(_) | Done::Coordinated { .. } | Done::Stored { .. } | Done::GcRequest(_) => {
+            JobResult::Refused(refusal) => self.on_local_refusal(cx, &refusal),
+            JobResult::Read(_) | JobResult::Coordinated { .. } | JobResult::Stored { .. } | JobResult::GcStarted(_) => {
                 self.wait()
             }
         }
@@ -617,7 +617,7 @@ impl ProposeOp {
             && *until <= now
         {
             // A job that has started cannot be withdrawn, and ends when the disk has written it.
-            *until = now + PAUSE_MAX;
+            *until = now + BACKOFF_MAX;
             if cx.replica.cancel_queued_jobs(&self.record_key, self.handle) {
                 // The disk has not read the record by the first deadline. The others are proposed again.
                 self.requeue();
@@ -629,7 +629,7 @@ impl ProposeOp {
         {
             return self.propose_next_or_finish(cx);
         }
-        if self.wait() != Flow::Over && self.votes.back_off_if_due(cx) {
+        if self.wait() != Flow::Finished && self.votes.back_off_if_due(cx) {
             if !self.owners_with_vote(Vote::Refused).is_empty() {
                 // An owner has refused this Paxos round, and those that could still complete a quorum
                 // have not answered.
@@ -672,7 +672,7 @@ impl ProposeOp {
     fn fail_over(&mut self, cx: &mut Cx<'_>, why: &str) -> Flow {
         for write in self.waiting.drain() {
             let name = cx.cluster.name(cx.cluster.me);
-            let error = if write.sent {
+            let error = if write.was_proposed {
                 let key = &self.record_key;
                 let message = format!(
                     "{name} cannot finish the write of key {key}: {why}. It may have been applied"
@@ -685,16 +685,16 @@ impl ProposeOp {
             };
             cx.reply(write.origin, Response::Error(error));
         }
-        Flow::Over
+        Flow::Finished
     }
 }
 
 fn refusal_error(why: OpRefusal, condition: Condition, key: &str) -> ErrorBody {
     let (code, message) = match why {
-        OpRefusal::Condition => {
+        OpRefusal::ConditionFailed => {
             let cause = match condition {
                 Condition::Absent => "it exists already",
-                Condition::New => "it has been written since it was read",
+                Condition::NeverWritten => "it has been written since it was read",
                 Condition::Version(_) | Condition::None => {
                     "it has changed, expired or been deleted"
                 }
@@ -704,11 +704,11 @@ fn refusal_error(why: OpRefusal, condition: Condition, key: &str) -> ErrorBody {
                 .not_applied()
                 .with_advice("Read it again");
         }
-        OpRefusal::NoNumber => (
+        OpRefusal::NotInteger => (
             ErrorCode::Conflict,
             format!("the value of key {key} is not an integer"),
         ),
-        OpRefusal::Range => (
+        OpRefusal::Overflow => (
             ErrorCode::Conflict,
             format!("incrementing key {key} would overflow 64 bits"),
         ),
@@ -718,7 +718,7 @@ fn refusal_error(why: OpRefusal, condition: Condition, key: &str) -> ErrorBody {
                 .not_applied()
                 .with_cause(Cause::NothingToRenew);
         }
-        OpRefusal::NoObject => {
+        OpRefusal::NotJsonObject => {
             let message = format!(
                 "the value of key {key} is not a JSON object with at most {FIELDS_MAX} fields, \
                  {DEPTH_MAX} levels, and unique names of up to {NAME_BYTES_MAX} bytes"
@@ -745,11 +745,11 @@ impl Operation for ProposeOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_vote(cx, reply),
-            Input::Notice(Notice::Local(done)) => self.on_local_result(cx, done),
+            Input::Notice(Notice::JobDone(done)) => self.on_local_result(cx, done),
             Input::Notice(Notice::MissingBase(missing)) => self.on_missing_base(cx, &missing),
             Input::Notice(_) | Input::Cancel => self.wait(),
             Input::Timeout => self.on_timeout(cx),
-            Input::Replan | Input::Refresh => self.restart(cx),
+            Input::ConfigChanged | Input::GcEpochRaised => self.restart(cx),
         }
     }
 
@@ -763,15 +763,15 @@ impl Operation for ProposeOp {
             ProposalPhase::Accepting { writes, .. } => waiting.chain(writes.min_key()).min(),
         };
         // A proposer without writes has nothing to wait for.
-        deadline.map_or(Flow::Over, |deadline| self.votes.wait(deadline))
+        deadline.map_or(Flow::Finished, |deadline| self.votes.wait(deadline))
     }
 
-    fn tags(&self) -> Tags {
-        Tags {
-            slots: Slots::of(self.record_key.token),
-            claim: Some(Claim::Proposer(self.record_key.clone())),
+    fn tags(&self) -> OpTags {
+        OpTags {
+            gc_slots: GcSlots::of(self.record_key.token),
+            role: Some(ExclusiveRole::Proposer(self.record_key.clone())),
             is_forwarded: true,
-            ..Tags::default()
+            ..OpTags::default()
         }
     }
 }

@@ -11,12 +11,12 @@ use std::sync::Arc;
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, ErrorCode, Response, Update};
+use quorate_wire::{ErrorBody, ErrorCode, Response, UpdateKind};
 
 use super::{internal_write, paxos_quorum, report_paxos_step, to_get_reply};
 use crate::{
     cluster::buckets::Bucket,
-    effect::{event::AgreementStep, notice::Notice},
+    effect::{event::PaxosStep, notice::Notice},
     message::{
         ReplicaState,
         fetch::Fetch,
@@ -27,12 +27,12 @@ use crate::{
         quorum::{Nodes, Quorum},
         versions::{VersionSet, strong::Ballot},
     },
-    replica::{Done, Held, Job, OpHandle, Stored},
+    replica::{JobResult, LocalRecord, Job, OpHandle, StoredRecord},
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        operation::{Flow, Input, Operation, Reply, Slots, Tags, cancelled_error},
-        resend::Resend,
+        operation::{Flow, Input, Operation, Reply, GcSlots, OpTags, cancelled_error},
+        resend::ResendTimer,
     },
     serve::{
         get::plain::feed_digest,
@@ -49,13 +49,13 @@ struct OwnerState {
     ballot: Option<Ballot>,
     /// True if the owner has accepted its state in Paxos, and has not merely copied it in a repair.
     accepted: bool,
-    stored: Option<Arc<Stored>>,
+    stored: Option<Arc<StoredRecord>>,
     /// True if the owner has left out a large value.
-    digest: bool,
+    is_digest: bool,
 }
 
 impl OwnerState {
-    fn new(stored: Option<Arc<Stored>>, accepted: bool, digest: bool) -> Self {
+    fn new(stored: Option<Arc<StoredRecord>>, accepted: bool, is_digest: bool) -> Self {
         let ballot = stored
             .as_ref()
             .and_then(|stored| stored.record.version_set.ballot());
@@ -63,7 +63,7 @@ impl OwnerState {
             ballot,
             accepted,
             stored,
-            digest,
+            is_digest,
         }
     }
 
@@ -83,15 +83,15 @@ pub(crate) struct StrongReadOp {
     /// For a feed: the nodes whose logs have named the key. No ballot below theirs is the answer.
     notifiers: Nodes,
     /// A record that owners need not send, because this node has it.
-    cached: Option<Arc<Stored>>,
+    cached: Option<Arc<StoredRecord>>,
     states: Gather<Fetch, OwnerState>,
     /// The read does not wait for nodes that it has asked before this instant, its latest timeout.
     overdue_before: Instant,
     /// True until the first timeout of a round, which is the time to hedge.
-    is_in_usual_time: bool,
-    has_met_corruption: bool,
+    is_before_hedge: bool,
+    saw_corruption: bool,
     /// The ballot that the owners are asked to accept, once their states were found to differ.
-    repairing: Option<Ballot>,
+    repair_ballot: Option<Ballot>,
     /// The owners that have accepted that ballot.
     repairs: Gather<StrongRequest, ()>,
     /// The key's GC epoch when the owners were first asked.
@@ -119,71 +119,71 @@ impl StrongReadOp {
             notifiers,
             states: Gather::new(handle),
             overdue_before: cx.now.mono,
-            is_in_usual_time: true,
-            has_met_corruption: false,
-            repairing: None,
+            is_before_hedge: true,
+            saw_corruption: false,
+            repair_ballot: None,
             repairs: Gather::secondary(handle),
             gc_epoch: GcEpoch::ZERO,
             deadline,
         };
-        cx.peers.hedging.record_read();
-        op.ask_initial_quorum(cx);
+        cx.latencies.hedging.record_read();
+        op.fetch_initial_quorum(cx);
         probe_slow_replica(cx, &op.record_key, &op.quorum);
         op
     }
 
     /// Starts over: asks a majority of the owners, and during a ring change all of them.
-    fn ask_initial_quorum(&mut self, cx: &mut Cx<'_>) {
+    fn fetch_initial_quorum(&mut self, cx: &mut Cx<'_>) {
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         self.states.restart();
         self.repairs.restart();
-        self.repairing = None;
+        self.repair_ballot = None;
         let mut first = if self.quorum.is_joint() {
-            self.unasked_owners(cx)
+            self.uncalled_owners(cx)
         } else {
             self.quorum
-                .first_enough(cx.reachable_by_latency(self.quorum.owners()))
+                .shortest_quorum(cx.reachable_by_latency(self.quorum.owners()))
         };
         first.retain(|node| !self.notifiers.contains(node));
         first.extend_from_slice(&self.notifiers);
-        self.is_in_usual_time = true;
+        self.is_before_hedge = true;
         let peers = first.iter().filter(|node| **node != cx.cluster.me);
-        let usual = peers.map(|node| cx.peers.tail_latency(*node, cx.limits));
-        let pause = usual.max().unwrap_or(cx.limits.replica_limit_min);
-        let timer = Resend::new(pause).with_min_pause(cx.limits.replica_limit_min);
+        let latencies = peers.map(|node| cx.latencies.tail_latency(*node, cx.limits));
+        let pause = latencies.max().unwrap_or(cx.limits.replica_timeout_min);
+        let timer = ResendTimer::new(pause).with_min_pause(cx.limits.replica_timeout_min);
         self.states.set_timer(cx, timer);
         for (at, node) in first.into_iter().enumerate() {
-            self.ask(cx, node, at == 0);
+            self.fetch_from(cx, node, at == 0);
         }
     }
 
     /// Asks a node for its state. A large value is left out unless `full` is set.
-    fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
+    fn fetch_from(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
         let mut fetch = Fetch {
             key: self.record_key.clone(),
-            full_max: (!full).then_some(cx.limits.full_max),
-            known: None,
+            digest_threshold: (!full).then_some(cx.limits.digest_threshold),
+            cached_hash: None,
         };
         if node == cx.cluster.me {
             cx.submit(self.handle, &self.record_key, Job::Read);
             return self.states.mark_pending(cx, node, fetch);
         }
-        fetch.known = self.cached.as_deref().map(Stored::fingerprint);
-        cx.peers.record_request(node, cx.now.mono);
-        self.states.ask(cx, node, fetch);
+        fetch.cached_hash = self.cached.as_deref().map(StoredRecord::fingerprint);
+        cx.latencies.record_request(node, cx.now.mono);
+        self.states.call(cx, node, fetch);
     }
 
     /// Returns the owners within reach that have not been asked.
-    fn unasked_owners(&self, cx: &Cx<'_>) -> Nodes {
-        let unasked = self.quorum.missing(|node| self.states.is_asked(node));
-        unasked.filter(|node| cx.cluster.reaches(*node)).collect()
+    fn uncalled_owners(&self, cx: &Cx<'_>) -> Nodes {
+        let uncalled = self.quorum.missing_voters(|node| self.states.was_called(node));
+        uncalled.filter(|node| cx.cluster.reaches(*node)).collect()
     }
 
     /// Asks the remaining owners within reach. False if there are none.
-    fn ask_others(&mut self, cx: &mut Cx<'_>) -> bool {
-        let others = self.unasked_owners(cx);
+    fn fetch_from_others(&mut self, cx: &mut Cx<'_>) -> bool {
+        let others = self.uncalled_owners(cx);
         for node in &others {
-            self.ask(cx, *node, false);
+            self.fetch_from(cx, *node, false);
         }
         !others.is_empty()
     }
@@ -193,14 +193,14 @@ impl StrongReadOp {
         let pending = self.states.pending();
         let slow: Nodes = pending.filter(|node| *node != cx.cluster.me).collect();
         let mut others = cx
-            .reachable_by_latency(&self.unasked_owners(cx))
+            .reachable_by_latency(&self.uncalled_owners(cx))
             .into_iter();
         for node in slow {
-            cx.peers.record_slow_read(node, cx.limits);
+            cx.latencies.record_slow_read(node, cx.limits);
             if let Some(another) = others.next()
-                && cx.peers.hedging.try_hedge()
+                && cx.latencies.hedging.try_hedge()
             {
-                self.ask(cx, another, false);
+                self.fetch_from(cx, another, false);
             }
         }
     }
@@ -213,22 +213,22 @@ impl StrongReadOp {
             return self.wait();
         }
         if let Some(request) = self.states.pending_request(from) {
-            cx.peers.record_reply(from, request.since, cx.now.mono);
-            if self.is_in_usual_time {
-                let elapsed = cx.now.mono.since(request.since);
-                cx.peers.record_fast_read(from, elapsed, cx.limits);
+            cx.latencies.record_reply(from, request.sent_at, cx.now.mono);
+            if self.is_before_hedge {
+                let elapsed = cx.now.mono.since(request.sent_at);
+                cx.latencies.record_fast_read(from, elapsed, cx.limits);
             }
         }
         let stored = match fetched.state {
             ReplicaState::Absent => None,
             ReplicaState::Present(bytes) => match format::decode(&self.record_key, &bytes) {
-                Ok(record) => Some(Arc::new(Stored::new(record, bytes))),
+                Ok(record) => Some(Arc::new(StoredRecord::new(record, bytes))),
                 Err(_) => return self.wait(),
             },
-            ReplicaState::Known if self.cached.is_some() => self.cached.clone(),
-            ReplicaState::Known => return self.wait(),
+            ReplicaState::NotModified if self.cached.is_some() => self.cached.clone(),
+            ReplicaState::NotModified => return self.wait(),
             ReplicaState::Unreadable => {
-                self.has_met_corruption = true;
+                self.saw_corruption = true;
                 return self.wait();
             }
         };
@@ -236,17 +236,17 @@ impl StrongReadOp {
         self.record_owner_state(cx, from, state)
     }
 
-    fn on_local_read(&mut self, cx: &mut Cx<'_>, held: Held) -> Flow {
+    fn on_local_read(&mut self, cx: &mut Cx<'_>, state: LocalRecord) -> Flow {
         // The read may have started over since it submitted the job.
-        if !self.states.is_asked(cx.cluster.me) {
+        if !self.states.was_called(cx.cluster.me) {
             return self.wait();
         }
-        let accepted = cx.counts_as_accepted(&self.record_key, &held);
-        let stored = match held {
-            Held::Absent => None,
-            Held::Present(stored) => Some(stored),
-            Held::Unreadable => {
-                self.has_met_corruption = true;
+        let accepted = cx.counts_as_accepted(&self.record_key, &state);
+        let stored = match state {
+            LocalRecord::Absent => None,
+            LocalRecord::Present(stored) => Some(stored),
+            LocalRecord::Unreadable => {
+                self.saw_corruption = true;
                 return self.wait();
             }
         };
@@ -281,8 +281,8 @@ impl StrongReadOp {
         let expects_more = self
             .states
             .pending_requests()
-            .any(|(_, request)| self.overdue_before <= request.since);
-        if self.states.meets_quorum(&self.quorum) && !expects_more && !self.ask_others(cx) {
+            .any(|(_, request)| self.overdue_before <= request.sent_at);
+        if self.states.meets_quorum(&self.quorum) && !expects_more && !self.fetch_from_others(cx) {
             return self.write_back_newest(cx);
         }
         self.wait()
@@ -295,16 +295,16 @@ impl StrongReadOp {
     /// True if a quorum has accepted the ballot, before this read or through its repair.
     fn is_chosen(&self, ballot: Option<Ballot>) -> bool {
         self.quorum.is_met(|node| {
-            let is_repaired = self.repairing == ballot && self.repairs.has_answered(node);
+            let is_repaired = self.repair_ballot == ballot && self.repairs.has_answered(node);
             let state = self.states.answer(node);
             is_repaired || state.is_some_and(|state| state.has_accepted(ballot))
         })
     }
 
     /// Returns the record with this ballot, if an owner has sent it with its value.
-    fn full_record(&self, ballot: Option<Ballot>) -> Option<&Stored> {
+    fn full_record(&self, ballot: Option<Ballot>) -> Option<&StoredRecord> {
         let mut states = self.states.answers().map(|(_, state)| state);
-        let full = states.find(|state| state.ballot == ballot && !state.digest)?;
+        let full = states.find(|state| state.ballot == ballot && !state.is_digest)?;
         full.stored.as_deref()
     }
 
@@ -315,7 +315,7 @@ impl StrongReadOp {
             .answers()
             .find(|(_, state)| state.ballot == ballot);
         if let Some((node, _)) = holder {
-            self.ask(cx, node, true);
+            self.fetch_from(cx, node, true);
         }
         self.wait()
     }
@@ -331,29 +331,29 @@ impl StrongReadOp {
         let Some(now_ms) = cx.time_for_expiry(state) else {
             // This node does not know the cluster's time, so it cannot tell whether the value has
             // expired. Let an owner decide that in a Paxos round.
-            return self.forward_to_proposer(cx, Update::Read, None);
+            return self.forward_to_proposer(cx, UpdateKind::Read, None);
         };
         if state.expires_at_ms().is_some_and(|at| at <= now_ms) {
             // Write the tombstone before answering, so that no node with a slower clock shows the
             // value again.
             let version = state.version_number();
-            return self.forward_to_proposer(cx, Update::Expire, version);
+            return self.forward_to_proposer(cx, UpdateKind::Expire, version);
         }
-        let asked = self.states.asked().count();
+        let contacted = self.states.called_nodes().count();
         let answered = self.states.answers().count();
-        let mut reply = to_get_reply(cx, &self.record_key, state, asked, answered);
+        let mut reply = to_get_reply(cx, &self.record_key, state, contacted, answered);
         reply.digest = feed_digest(&self.notifiers, &self.record_key, state);
         cx.finish(self.origin, Response::Got(reply))
     }
 
     /// Sends the newest state to the owners that have not accepted it, as phase 2 of its ballot.
     fn write_back_newest(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if self.repairing.is_some() {
+        if self.repair_ballot.is_some() {
             return self.wait();
         }
         let ballot = self.ballots().max().flatten();
         if ballot.is_none() {
-            return self.forward_to_proposer(cx, Update::Read, None);
+            return self.forward_to_proposer(cx, UpdateKind::Read, None);
         }
         let Some(stored) = self.full_record(ballot) else {
             return self.fetch_value(cx, ballot);
@@ -366,13 +366,13 @@ impl StrongReadOp {
         for node in self.quorum.voters() {
             match self.states.answer(node) {
                 Some(state) if state.has_accepted(ballot) => self.repairs.record(node, ()),
-                Some(_) | None => self.repairs.ask(cx, node, accept.clone()),
+                Some(_) | None => self.repairs.call(cx, node, accept.clone()),
             }
         }
-        report_paxos_step(cx, AgreementStep::ReadUnsettled);
-        self.repairing = ballot;
+        report_paxos_step(cx, PaxosStep::ReadWroteBack);
+        self.repair_ballot = ballot;
         self.repairs
-            .set_timer(cx, Resend::new(self.states.resend_interval() * 4));
+            .set_timer(cx, ResendTimer::new(self.states.resend_interval() * 4));
         self.wait()
     }
 
@@ -381,16 +381,16 @@ impl StrongReadOp {
         let Some((from, vote)) = self.repairs.accept(cx, reply) else {
             return self.wait();
         };
-        if self.repairing.map(StrongVote::accepted) != Some(vote) {
+        if self.repair_ballot.map(StrongVote::accepted) != Some(vote) {
             // A later write or a higher round has reached this owner, so it will never accept the state.
-            return self.forward_to_proposer(cx, Update::Read, None);
+            return self.forward_to_proposer(cx, UpdateKind::Read, None);
         }
         self.repairs.record(from, ());
         self.check_quorum(cx)
     }
 
     /// Hands the request over to an owner, which proposes the state again and answers with the result.
-    fn forward_to_proposer(&self, cx: &mut Cx<'_>, update: Update, version: Option<u64>) -> Flow {
+    fn forward_to_proposer(&self, cx: &mut Cx<'_>, update: UpdateKind, version: Option<u64>) -> Flow {
         let write = internal_write(&self.bucket, &self.record_key, update, version);
         let owners = Coordinators::for_strong_key(cx, self.record_key.clone());
         ForwardOp::forward_instead(cx, self.origin, write, owners, self.deadline)
@@ -399,7 +399,7 @@ impl StrongReadOp {
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.deadline <= cx.now.mono {
             let answered = self.states.answers().map(|(node, _)| node);
-            let advice = if self.has_met_corruption {
+            let advice = if self.saw_corruption {
                 CORRUPTION_ADVICE
             } else {
                 "Try again"
@@ -414,13 +414,13 @@ impl StrongReadOp {
         }
         if self.repairs.back_off_if_due(cx) {
             // An owner has not accepted the state in time, so a new Paxos round is needed.
-            return self.forward_to_proposer(cx, Update::Read, None);
+            return self.forward_to_proposer(cx, UpdateKind::Read, None);
         }
         self.overdue_before = cx.now.mono;
         if !self.states.back_off_if_due(cx) {
             return self.wait();
         }
-        if std::mem::take(&mut self.is_in_usual_time) {
+        if std::mem::take(&mut self.is_before_hedge) {
             self.hedge(cx);
             // During a ring change, all replicas were asked at once, and one may be dead. If the others
             // differ, waiting for a second timeout could use up the request's time.
@@ -430,16 +430,16 @@ impl StrongReadOp {
             return self.wait();
         }
         for (node, request) in self.states.pending_requests() {
-            cx.peers
-                .record_timeout(node, cx.now.mono.since(request.since));
+            cx.latencies
+                .record_timeout(node, cx.now.mono.since(request.sent_at));
         }
-        if !self.ask_others(cx) {
+        if !self.fetch_from_others(cx) {
             if self.states.meets_quorum(&self.quorum) {
                 return self.write_back_newest(cx);
             }
-            let silent = self.quorum.missing(|node| self.states.has_answered(node));
+            let silent = self.quorum.missing_voters(|node| self.states.has_answered(node));
             for node in silent.collect::<Nodes>() {
-                self.ask(cx, node, false);
+                self.fetch_from(cx, node, false);
             }
         }
         self.wait()
@@ -451,29 +451,29 @@ impl Operation for StrongReadOp {
         match input {
             Input::Reply(reply) if self.repairs.is_current_rpc(reply.id) => self.on_vote(cx, reply),
             Input::Reply(reply) => self.on_fetched(cx, reply),
-            Input::Notice(Notice::Local(Done::Read(held))) => self.on_local_read(cx, held),
+            Input::Notice(Notice::JobDone(JobResult::Read(state))) => self.on_local_read(cx, state),
             Input::Notice(_) => self.wait(),
             Input::Timeout => self.on_timeout(cx),
             Input::Cancel => cx.fail(self.origin, cancelled_error()),
-            Input::Replan | Input::Refresh => {
+            Input::ConfigChanged | Input::GcEpochRaised => {
                 self.quorum = paxos_quorum(cx, &self.record_key);
-                self.ask_initial_quorum(cx);
+                self.fetch_initial_quorum(cx);
                 self.wait()
             }
         }
     }
 
     fn wait(&self) -> Flow {
-        match self.repairing {
+        match self.repair_ballot {
             Some(_) => self.repairs.wait(self.deadline),
             None => self.states.wait(self.deadline),
         }
     }
 
-    fn tags(&self) -> Tags {
-        Tags {
-            slots: Slots::of(self.record_key.token),
-            ..Tags::cancellable(self.origin)
+    fn tags(&self) -> OpTags {
+        OpTags {
+            gc_slots: GcSlots::of(self.record_key.token),
+            ..OpTags::cancellable(self.origin)
         }
     }
 }

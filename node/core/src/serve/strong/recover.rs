@@ -17,7 +17,7 @@ use crate::{
     runtime::{
         context::Cx,
         gather::Gather,
-        operation::{Claim, Flow, Input, Operation, Reply, Slots, Tags},
+        operation::{ExclusiveRole, Flow, Input, Operation, Reply, GcSlots, OpTags},
     },
     storage::{RecordKey, format},
 };
@@ -31,7 +31,7 @@ pub(crate) struct RecoveryOp {
     record_key: RecordKey,
     damage: DamageId,
     /// All owners except this node.
-    others: Vec<NodeId>,
+    other_owners: Vec<NodeId>,
     round: Round,
     /// The state that each owner held when it promised `round`.
     promises: Gather<StrongRequest, VersionSet>,
@@ -50,7 +50,7 @@ impl RecoveryOp {
         }
         let mut op = Self {
             damage: cx.replica.damage_id(&record_key)?,
-            others,
+            other_owners: others,
             round: Round::first(cx.replica.gc_epoch(record_key.token).get()),
             record_key,
             promises: Gather::new(handle),
@@ -69,11 +69,11 @@ impl RecoveryOp {
             key: self.record_key.clone(),
             round: self.round,
         };
-        let others = self.others.iter().copied();
+        let others = self.other_owners.iter().copied();
         self.promises.restart();
         self.promises
             .set_timer(cx, resend_timer(cx, others.clone()));
-        self.promises.ask_all(cx, others, &prepare);
+        self.promises.call_all(cx, others, &prepare);
     }
 
     fn on_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
@@ -97,7 +97,7 @@ impl RecoveryOp {
         }
         let job = Job::Recover(self.damage, self.round, newest);
         cx.submit_for(Caller::Nobody, &self.record_key, job);
-        Flow::Over
+        Flow::Finished
     }
 }
 
@@ -110,7 +110,7 @@ impl Operation for RecoveryOp {
                 self.wait()
             }
             // The time is up, or the promises may be of former owners, or may hold deleted values.
-            Input::Timeout | Input::Replan | Input::Refresh => Flow::Over,
+            Input::Timeout | Input::ConfigChanged | Input::GcEpochRaised => Flow::Finished,
             Input::Notice(_) | Input::Cancel => self.wait(),
         }
     }
@@ -119,11 +119,11 @@ impl Operation for RecoveryOp {
         self.promises.wait(self.deadline)
     }
 
-    fn tags(&self) -> Tags {
-        Tags {
-            slots: Slots::of(self.record_key.token),
-            claim: Some(Claim::Recovery(self.record_key.clone())),
-            ..Tags::default()
+    fn tags(&self) -> OpTags {
+        OpTags {
+            gc_slots: GcSlots::of(self.record_key.token),
+            role: Some(ExclusiveRole::Recovery(self.record_key.clone())),
+            ..OpTags::default()
         }
     }
 }
@@ -143,7 +143,7 @@ mod tests {
     #[test]
     fn a_record_is_recovered_only_when_all_other_owners_have_promised() {
         let mut fixture = Fixture::new(3);
-        fixture.plant("lock", Bytes::from_static(b"rotten"));
+        fixture.store_raw("lock", Bytes::from_static(b"rotten"));
         fixture.get("lock", 1);
         let cx = &mut fixture.node.shared.cx();
         let handle = cx.out.new_handle();
@@ -159,7 +159,7 @@ mod tests {
             let body = ReplyBody::Message(Message::StrongVoted { id, vote });
             let from = node(owner);
             let flow = recover.on_vote(cx, Reply { from, id, body });
-            assert_eq!(flow == Flow::Over, is_over);
+            assert_eq!(flow == Flow::Finished, is_over);
         }
     }
 }

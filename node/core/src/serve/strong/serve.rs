@@ -6,11 +6,11 @@ use quorate_ring::NodeId;
 use crate::{
     effect::event::Event,
     message::{
-        Class, Message, RpcId,
+        TrafficClass, Message, RpcId,
         strong::{StrongRequest, StrongVote},
     },
     model::{gc_epoch::GcEpoch, versions::strong::Round},
-    replica::{Caller, Done, Job, PaxosDone, Refusal, Voted},
+    replica::{Caller, JobResult, Job, PaxosResult, Refusal, AcceptorVote},
     runtime::context::Cx,
     storage::{RecordKey, format},
 };
@@ -39,7 +39,7 @@ pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request
     if !cx.is_paxos_round_valid(&record_key, round) {
         // A ring change has ended the proposer's Paxos round.
         let first = Round::first(GcEpoch::first_in(cx.cluster.ring.epoch()).get());
-        return send_vote(cx, from, id, Voted::Refused(first), &record_key);
+        return send_vote(cx, from, id, AcceptorVote::Refused(first), &record_key);
     }
     cx.submit_for(Caller::Proposer(from, id), &record_key, job);
 }
@@ -50,37 +50,37 @@ pub(crate) fn on_vote_stored(
     to: NodeId,
     id: RpcId,
     record_key: &RecordKey,
-    done: Done,
+    done: JobResult,
 ) {
     match done {
-        Done::Strong(PaxosDone::Voted(voted)) if cx.may_vote(record_key) => {
+        JobResult::Strong(PaxosResult::Voted(voted)) if cx.may_vote(record_key) => {
             send_vote(cx, to, id, voted, record_key);
         }
-        Done::Refused(Refusal::StaleGcEpoch) => cx.send_gc_epoch(to, record_key.token),
-        Done::Refused(Refusal::BaseMissing) => {
+        JobResult::Refused(Refusal::StaleGcEpoch) => cx.send_gc_epoch(to, record_key.token),
+        JobResult::Refused(Refusal::BaseMissing) => {
             let key = record_key.clone();
             cx.out
-                .send(to, Class::Data, Message::BaseMissing { id, key });
+                .send(to, TrafficClass::Data, Message::BaseMissing { id, key });
         }
-        Done::Refused(Refusal::Limit(limit)) => cx.out.event(Event::Refused { limit }),
-        Done::Read(_)
-        | Done::Coordinated { .. }
-        | Done::Stored { .. }
-        | Done::GcRequest(_)
-        | Done::Strong(_)
-        | Done::Refused(_) => {}
+        JobResult::Refused(Refusal::Limit(limit)) => cx.out.event(Event::Refused { limit }),
+        JobResult::Read(_)
+        | JobResult::Coordinated { .. }
+        | JobResult::Stored { .. }
+        | JobResult::GcStarted(_)
+        | JobResult::Strong(_)
+        | JobResult::Refused(_) => {}
     }
 }
 
-fn send_vote(cx: &mut Cx<'_>, to: NodeId, id: RpcId, voted: Voted, record_key: &RecordKey) {
+fn send_vote(cx: &mut Cx<'_>, to: NodeId, id: RpcId, voted: AcceptorVote, record_key: &RecordKey) {
     let vote = match voted {
-        Voted::Promised(stored) => StrongVote::Promised {
+        AcceptorVote::Promised(stored) => StrongVote::Promised {
             record: stored.bytes.clone(),
             gc_epoch: cx.replica.gc_epoch(record_key.token),
         },
-        Voted::Accepted(ballot) => StrongVote::accepted(ballot),
-        Voted::Refused(promised) => StrongVote::Refused { promised },
+        AcceptorVote::Accepted(ballot) => StrongVote::accepted(ballot),
+        AcceptorVote::Refused(promised) => StrongVote::Refused { promised },
     };
     cx.out
-        .send(to, Class::Data, Message::StrongVoted { id, vote });
+        .send(to, TrafficClass::Data, Message::StrongVoted { id, vote });
 }

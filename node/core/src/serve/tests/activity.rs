@@ -1,13 +1,13 @@
-//! `slow` names the replica or the disk that a request has waited for.
+//! `slow_report` names the replica or the disk that a request has waited for.
 
 use quorate_wire::{MaintenanceReply, MaintenanceRequest, SlowReport};
 
 use super::*;
 
 /// Asks for the slow requests. Only the node itself answers.
-fn slow(fixture: &mut Fixture) -> SlowReport {
-    let request = fixture.ask(MaintenanceRequest::Slow { limit: 10 }.within(5_000));
-    fixture.pass(1_100);
+fn slow_report(fixture: &mut Fixture) -> SlowReport {
+    let request = fixture.request(MaintenanceRequest::Slow { limit: 10 }.with_timeout(5_000));
+    fixture.advance_ms(1_100);
     let Some(Response::Maintenance(MaintenanceReply::Slow(report))) = fixture.reply(request) else {
         panic!("{:?}", fixture.reply(request));
     };
@@ -18,13 +18,13 @@ fn slow(fixture: &mut Fixture) -> SlowReport {
 fn a_write_names_the_one_replica_that_was_late() {
     let mut fixture = Fixture::new(3);
     let request = fixture.put("k", |write| write.w = Some(3));
-    let id = fixture.copies()[0].1;
-    fixture.pass(1);
-    fixture.durable(node(2), id);
-    fixture.pass(199);
-    fixture.durable(node(3), id);
-    fixture.written(request);
-    let report = slow(&mut fixture);
+    let id = fixture.take_replicates()[0].1;
+    fixture.advance_ms(1);
+    fixture.ack_durable(node(2), id);
+    fixture.advance_ms(199);
+    fixture.ack_durable(node(3), id);
+    fixture.expect_written(request);
+    let report = slow_report(&mut fixture);
     let [found] = &report.requests[..] else {
         panic!("{report:?}");
     };
@@ -38,11 +38,11 @@ fn a_write_names_the_one_replica_that_was_late() {
 fn a_successful_write_does_not_name_a_silent_replica_that_it_did_not_need() {
     let mut fixture = Fixture::new(3);
     let request = fixture.put("k", |write| write.w = Some(2));
-    let id = fixture.copies()[0].1;
-    fixture.pass(200);
-    fixture.durable(node(2), id);
-    fixture.written(request);
-    assert_eq!(slow(&mut fixture).requests[0].waited_for, ["n2"]);
+    let id = fixture.take_replicates()[0].1;
+    fixture.advance_ms(200);
+    fixture.ack_durable(node(2), id);
+    fixture.expect_written(request);
+    assert_eq!(slow_report(&mut fixture).requests[0].waited_for, ["n2"]);
 }
 
 #[test]
@@ -50,10 +50,10 @@ fn a_write_names_the_disk_that_was_late() {
     let mut fixture = Fixture::new(1);
     fixture.hold_disk();
     let request = fixture.put("k", |_| ());
-    fixture.pass(50);
+    fixture.advance_ms(50);
     fixture.release_disk();
-    fixture.written(request);
-    assert_eq!(slow(&mut fixture).requests[0].waited_for, ["disk of n1"]);
+    fixture.expect_written(request);
+    assert_eq!(slow_report(&mut fixture).requests[0].waited_for, ["disk of n1"]);
 }
 
 #[test]
@@ -61,31 +61,31 @@ fn a_read_that_its_client_cancels_at_once_is_no_failure() {
     let mut fixture = Fixture::new(3);
     let request = fixture.get("k", 3);
     fixture.cancel(request);
-    assert_eq!(fixture.code(request), "unavailable");
-    assert_eq!(slow(&mut fixture).requests, []);
+    assert_eq!(fixture.error_code(request), "unavailable");
+    assert_eq!(slow_report(&mut fixture).requests, []);
 }
 
 #[test]
 fn a_replica_is_not_blamed_for_a_reply_after_the_read_quorum() {
     let mut fixture = Fixture::new(3);
     let request = fixture.put("k", |write| write.retry = true);
-    let mut asked = fetches(&mut fixture);
-    while asked.len() < 2 {
+    let mut sent = take_fetches(&mut fixture);
+    while sent.len() < 2 {
         assert_eq!(fixture.reply(request), None);
-        fixture.pass(1);
-        asked.extend(fetches(&mut fixture));
+        fixture.advance_ms(1);
+        sent.extend(take_fetches(&mut fixture));
     }
     fixture.hold_disk();
-    for (peer, id) in asked {
-        fixture.answer(peer, fetched(id, ReplicaState::Absent));
+    for (peer, id) in sent {
+        fixture.answer(peer, fetch_reply(id, ReplicaState::Absent));
     }
-    let (peer, id) = fixture.copies()[0];
-    fixture.durable(peer, id);
+    let (peer, id) = fixture.take_replicates()[0];
+    fixture.ack_durable(peer, id);
     let other = if peer == node(2) { node(3) } else { node(2) };
-    let verdict = Verdict::Failed(String::new());
+    let verdict = WriteAck::Failed(String::new());
     fixture.answer(other, Message::Replicated { id, verdict });
-    fixture.pass(3_000);
+    fixture.advance_ms(3_000);
     fixture.release_disk();
-    fixture.written(request);
-    assert_eq!(slow(&mut fixture).requests[0].waited_for, ["disk of n1"]);
+    fixture.expect_written(request);
+    assert_eq!(slow_report(&mut fixture).requests[0].waited_for, ["disk of n1"]);
 }

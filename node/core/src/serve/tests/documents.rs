@@ -1,13 +1,13 @@
 //! Documents: the read before a patch, and what the answers carry.
 
-use quorate_wire::Update;
+use quorate_wire::UpdateKind;
 
 use super::*;
 
 fn write(fixture: &mut Fixture, text: &'static str, change: impl FnOnce(&mut WriteRequest)) -> u64 {
     fixture.put("ada", |write| {
         write.bucket = "document".to_owned();
-        write.update = Update::Patch;
+        write.update = UpdateKind::Patch;
         write.value = Some(text.into());
         write.w = Some(1);
         change(write);
@@ -16,7 +16,7 @@ fn write(fixture: &mut Fixture, text: &'static str, change: impl FnOnce(&mut Wri
 
 #[test]
 fn a_patch_whose_read_fails_goes_on_unless_it_has_promised_more() {
-    for (text, w, sloppy, goes_on) in [
+    for (text, w, sloppy, proceeds) in [
         (r#"{"a":1}"#, 1, false, true),
         (r#"{"a":null}"#, 1, false, true),
         (r#"{"a":1}"#, 2, true, true),
@@ -28,14 +28,14 @@ fn a_patch_whose_read_fails_goes_on_unless_it_has_promised_more() {
             write.w = Some(w);
             write.sloppy = Some(sloppy);
         });
-        assert_eq!(fixture.copies(), [], "it reads first");
+        assert_eq!(fixture.take_replicates(), [], "it reads first");
         for _ in 0..2 {
-            for (from, id) in fetches(&mut fixture) {
-                fixture.answer(from, fetched(id, ReplicaState::Unreadable));
+            for (from, id) in take_fetches(&mut fixture) {
+                fixture.answer(from, fetch_reply(id, ReplicaState::Unreadable));
             }
         }
-        assert_eq!(fixture.copies().is_empty(), !goes_on, "{text} {w} {sloppy}");
-        assert!(goes_on || fixture.code(patch) == "unavailable");
+        assert_eq!(fixture.take_replicates().is_empty(), !proceeds, "{text} {w} {sloppy}");
+        assert!(proceeds || fixture.error_code(patch) == "unavailable");
     }
 }
 
@@ -44,15 +44,15 @@ fn the_answer_to_a_patch_has_the_document_its_conflicts_and_the_number_of_new_fi
     let mut fixture = with_bucket("document");
     for text in [r#"{"a":1}"#, r#"{"a":2}"#] {
         write(&mut fixture, text, |write| {
-            write.update = Update::Set;
+            write.update = UpdateKind::Set;
             write.blind = true;
         });
-        agree_on_gets(&mut fixture);
-        fixture.pass(5);
+        respond_to_fetches(&mut fixture);
+        fixture.advance_ms(5);
     }
     let patch = write(&mut fixture, r#"{"c":1,"b":1}"#, |_| {});
-    agree_on_gets(&mut fixture);
-    let reply = fixture.written(patch);
+    respond_to_fetches(&mut fixture);
+    let reply = fixture.expect_written(patch);
     assert_eq!(
         reply.siblings[0].value,
         Some(r#"{"a":2,"b":1,"c":1}"#.into())
@@ -66,7 +66,7 @@ fn backdated_blind_put_has_the_usual_field_limit() {
     let fields: Vec<_> = (0..1_025).map(|n| format!(r#""{n}":0"#)).collect();
     let mut fixture = with_bucket("document");
     let put = write(&mut fixture, "", |write| {
-        write.update = Update::Set;
+        write.update = UpdateKind::Set;
         write.value = Some(format!("{{{}}}", fields.join(",")).into());
         write.blind = true;
         write.retry = true;
@@ -79,13 +79,13 @@ fn backdated_blind_put_has_the_usual_field_limit() {
 #[test]
 fn restore_without_a_bucket_fails_with_unknown_bucket() {
     let mut fixture = with_bucket("document");
-    let restore = fixture.ask(Request::Restore(WriteRequest {
+    let restore = fixture.request(Request::Restore(WriteRequest {
         key: "probe".into(),
         value: Some("".into()),
         restore: Some(Box::default()),
         ..WriteRequest::default()
     }));
-    assert_eq!(fixture.code(restore), "unknown_bucket");
+    assert_eq!(fixture.error_code(restore), "unknown_bucket");
 }
 
 #[test]
@@ -96,14 +96,14 @@ fn a_patch_sends_only_its_fields() {
         write(&mut fixture, "", |write| {
             write.value = Some(format!("{{{}}}", fields.join(",")).into());
         });
-        agree_on_gets(&mut fixture);
-        fixture.pass(5);
-        fixture.copies();
+        respond_to_fetches(&mut fixture);
+        fixture.advance_ms(5);
+        fixture.take_replicates();
         write(&mut fixture, r#"{"field1":1,"field2":null}"#, |write| {
             write.ttl_ms = ttl_ms;
         });
-        agree_on_gets(&mut fixture);
-        let sizes = fixture.take(|message| {
+        respond_to_fetches(&mut fixture);
+        let sizes = fixture.take_sent(|message| {
             let Message::Replicate { record, .. } = message else {
                 return None;
             };

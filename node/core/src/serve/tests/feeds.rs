@@ -1,13 +1,13 @@
 //! Feeds and waiters with three members.
 
 use quorate_ring::NodeUuid;
-use quorate_wire::{FeedReply, FeedRequest, WaitRequest, Watched};
+use quorate_wire::{FeedReply, FeedRequest, WaitRequest, WatchedRead};
 
 use super::*;
 use crate::{
     message::{
         feed::{LogPage, WatchRequest},
-        range::{PageAnnex, PageRefusal, RangePage, Row},
+        range::{PageExtra, PageRefusal, RangePage, Row},
     },
     serve::feed::cursor::directory_hash,
 };
@@ -34,23 +34,23 @@ pub(super) fn peer_page(peer: NodeId, rows: Vec<Row>) -> RangePage {
     };
     RangePage {
         rows,
-        stop: None,
-        annex: Some(PageAnnex::Log(log)),
+        last_key: None,
+        extra: Some(PageExtra::Log(log)),
     }
 }
 
 fn write(fixture: &mut Fixture, key: &str) {
     let put = fixture.put(key, |write| BUCKET.clone_into(&mut write.bucket));
-    for (from, id) in fixture.copies() {
-        fixture.durable(from, id);
+    for (from, id) in fixture.take_replicates() {
+        fixture.ack_durable(from, id);
     }
-    fixture.written(put);
+    fixture.expect_written(put);
 }
 
 /// Asks for a page of up to two changes.
-fn ask(fixture: &mut Fixture, cursor: &Bytes, wait_ms: u32) -> u64 {
-    fixture.range_reads();
-    fixture.ask(Request::Feed(FeedRequest {
+fn request_page(fixture: &mut Fixture, cursor: &Bytes, wait_ms: u32) -> u64 {
+    fixture.take_range_reads();
+    fixture.request(Request::Feed(FeedRequest {
         bucket: BUCKET.to_owned(),
         cursor: cursor.clone(),
         limit: 2,
@@ -61,24 +61,24 @@ fn ask(fixture: &mut Fixture, cursor: &Bytes, wait_ms: u32) -> u64 {
 }
 
 /// The peers that were asked name nothing.
-fn reply(fixture: &mut Fixture) {
-    for read in fixture.range_reads() {
+fn respond_empty(fixture: &mut Fixture) {
+    for read in fixture.take_range_reads() {
         fixture.send_page(&read, Ok(peer_page(read.to, Vec::new())));
     }
 }
 
 fn changes(fixture: &Fixture, request: u64) -> FeedReply {
     match fixture.reply(request) {
-        Some(Response::Changes(page)) => page.clone(),
+        Some(Response::Feed(page)) => page.clone(),
         other => panic!("no page: {other:?}"),
     }
 }
 
 /// Returns the page after a cursor, from a healthy cluster.
-fn next(fixture: &mut Fixture, cursor: &Bytes) -> FeedReply {
-    let request = ask(fixture, cursor, 0);
-    reply(fixture);
-    agree_on_gets(fixture);
+fn next_page(fixture: &mut Fixture, cursor: &Bytes) -> FeedReply {
+    let request = request_page(fixture, cursor, 0);
+    respond_empty(fixture);
+    respond_to_fetches(fixture);
     changes(fixture, request)
 }
 
@@ -90,9 +90,9 @@ fn keys(page: &FeedReply) -> Vec<Bytes> {
 }
 
 /// Returns a node, and a cursor at the end of the snapshot of its empty bucket.
-fn following() -> (Fixture, Bytes) {
+fn caught_up_cursor() -> (Fixture, Bytes) {
     let mut fixture = with_feed();
-    let page = next(&mut fixture, &Bytes::new());
+    let page = next_page(&mut fixture, &Bytes::new());
     assert!(page.snapshot_ends && page.current);
     (fixture, page.cursor)
 }
@@ -103,91 +103,91 @@ fn a_snapshot_lists_each_key_once_and_the_log_follows() {
     for key in ["a", "b", "c"] {
         write(&mut fixture, key);
     }
-    let first = next(&mut fixture, &Bytes::new());
-    let second = next(&mut fixture, &first.cursor);
+    let first = next_page(&mut fixture, &Bytes::new());
+    let second = next_page(&mut fixture, &first.cursor);
     let mut listed = [keys(&first), keys(&second)].concat();
     listed.sort_unstable();
     assert_eq!(listed, ["a", "b", "c"]);
 
     write(&mut fixture, "b");
     write(&mut fixture, "b");
-    let third = next(&mut fixture, &second.cursor);
+    let third = next_page(&mut fixture, &second.cursor);
     assert_eq!(keys(&third), ["b"], "two entries give one state");
     assert_eq!(third.changes[0].siblings.len(), 3);
-    assert_eq!(next(&mut fixture, &third.cursor).changes, []);
+    assert_eq!(next_page(&mut fixture, &third.cursor).changes, []);
 }
 
 #[test]
 fn a_log_stays_before_a_name_that_could_not_be_read() {
-    let (mut fixture, cursor) = following();
+    let (mut fixture, cursor) = caught_up_cursor();
     write(&mut fixture, "a");
-    let request = ask(&mut fixture, &cursor, 0);
-    reply(&mut fixture);
-    fixture.pass(6_000);
+    let request = request_page(&mut fixture, &cursor, 0);
+    respond_empty(&mut fixture);
+    fixture.advance_ms(6_000);
     let page = changes(&fixture, request);
     assert_eq!(page.changes, []);
-    assert_eq!(keys(&next(&mut fixture, &page.cursor)), ["a"]);
+    assert_eq!(keys(&next_page(&mut fixture, &page.cursor)), ["a"]);
 }
 
 #[test]
 fn a_page_is_current_with_a_majority_of_the_logs_and_fails_without() {
-    let (mut fixture, cursor) = following();
-    let request = ask(&mut fixture, &cursor, 0);
+    let (mut fixture, cursor) = caught_up_cursor();
+    let request = request_page(&mut fixture, &cursor, 0);
     // The page of n3 is of another data directory than the cursor's.
-    for read in fixture.range_reads() {
+    for read in fixture.take_range_reads() {
         fixture.send_page(&read, Ok(peer_page(node(2), Vec::new())));
     }
-    fixture.pass(2_000);
+    fixture.advance_ms(2_000);
     let page = changes(&fixture, request);
     assert!(page.current);
     assert_eq!(page.silent, ["n3"]);
 
-    let request = ask(&mut fixture, &cursor, 0);
-    for read in fixture.range_reads() {
+    let request = request_page(&mut fixture, &cursor, 0);
+    for read in fixture.take_range_reads() {
         fixture.send_page(&read, Err(PageRefusal::Busy));
     }
-    fixture.pass(6_000);
-    assert_eq!(fixture.code(request), "unavailable");
+    fixture.advance_ms(6_000);
+    assert_eq!(fixture.error_code(request), "unavailable");
 }
 
 #[test]
 fn one_trimmed_log_makes_the_consumer_resync() {
-    let (mut fixture, cursor) = following();
-    let request = ask(&mut fixture, &cursor, 0);
-    let read = fixture.range_reads().remove(0);
+    let (mut fixture, cursor) = caught_up_cursor();
+    let request = request_page(&mut fixture, &cursor, 0);
+    let read = fixture.take_range_reads().remove(0);
     fixture.send_page(&read, Err(PageRefusal::LogTrimmed));
-    assert_eq!(fixture.code(request), "resync");
+    assert_eq!(fixture.error_code(request), "resync");
 }
 
 #[test]
 fn a_waiting_page_is_woken_by_a_write() {
-    let (mut fixture, cursor) = following();
-    let request = ask(&mut fixture, &cursor, 4_000);
-    reply(&mut fixture);
-    fixture.pass(1_000);
-    assert!(fixture.range_reads().is_empty(), "it does not poll");
+    let (mut fixture, cursor) = caught_up_cursor();
+    let request = request_page(&mut fixture, &cursor, 4_000);
+    respond_empty(&mut fixture);
+    fixture.advance_ms(1_000);
+    assert!(fixture.take_range_reads().is_empty(), "it does not poll");
     write(&mut fixture, "a");
-    reply(&mut fixture);
-    agree_on_gets(&mut fixture);
+    respond_empty(&mut fixture);
+    respond_to_fetches(&mut fixture);
     assert_eq!(keys(&changes(&fixture, request)), ["a"]);
 }
 
-fn watches(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, WatchRequest))> {
-    fixture.take(|message| match message {
+fn take_watches(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, WatchRequest))> {
+    fixture.take_sent(|message| match message {
         Message::Watch { id, request } => Some((*id, *request)),
         _ => None,
     })
 }
 
-fn waiting() -> (Fixture, u64) {
+fn start_waiter() -> (Fixture, u64) {
     let mut fixture = with_feed();
     let get = GetRequest {
         bucket: BUCKET.to_owned(),
         key: "a".into(),
         ..GetRequest::default()
     };
-    let request = fixture.ask(Request::Wait(Box::new(WaitRequest {
-        watched: Watched::Key { get, unless: None },
+    let request = fixture.request(Request::Wait(Box::new(WaitRequest {
+        watched: WatchedRead::Key { get, unless: None },
         wait_ms: 20_000,
         timeout_ms: 30_000,
     })));
@@ -196,46 +196,46 @@ fn waiting() -> (Fixture, u64) {
 
 #[test]
 fn a_waiter_ignores_other_buckets_but_not_a_rebuild() {
-    let (mut fixture, _) = waiting();
-    let (peer, (id, _)) = watches(&mut fixture)[0];
+    let (mut fixture, _) = start_waiter();
+    let (peer, (id, _)) = take_watches(&mut fixture)[0];
     fixture.answer(peer, Message::Watching { id });
-    assert_eq!(agree_on_gets(&mut fixture), 1);
+    assert_eq!(respond_to_fetches(&mut fixture), 1);
 
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
     catalogue
         .create(node(2), "other", &BucketOptions::default(), &ring_for(3))
         .unwrap();
     let buckets = catalogue.to_bytes().into();
-    fixture.adopt(&fixture.config().defining(buckets, String::new()));
-    fixture.pass(200);
-    assert_eq!(watches(&mut fixture).len(), 0);
-    assert_eq!(agree_on_gets(&mut fixture), 0);
+    fixture.adopt(&fixture.config().with_buckets(buckets, String::new()));
+    fixture.advance_ms(200);
+    assert_eq!(take_watches(&mut fixture).len(), 0);
+    assert_eq!(respond_to_fetches(&mut fixture), 0);
 
-    fixture.adopt(&fixture.config().suspending(&[peer], String::new()));
-    fixture.pass(200);
+    fixture.adopt(&fixture.config().with_suspended(&[peer], String::new()));
+    fixture.advance_ms(200);
     assert!(matches!(
-        watches(&mut fixture)[0].1,
+        take_watches(&mut fixture)[0].1,
         (_, WatchRequest::Begin(_))
     ));
 }
 
 #[test]
 fn a_waiter_watches_before_it_reads_and_reads_again_only_when_notified() {
-    let (mut fixture, request) = waiting();
-    assert_eq!(agree_on_gets(&mut fixture), 0, "no majority watches yet");
-    let (peer, (first, _)) = watches(&mut fixture)[0];
+    let (mut fixture, request) = start_waiter();
+    assert_eq!(respond_to_fetches(&mut fixture), 0, "no majority watches yet");
+    let (peer, (first, _)) = take_watches(&mut fixture)[0];
     fixture.answer(peer, Message::Watching { id: first });
-    assert_eq!(agree_on_gets(&mut fixture), 1);
+    assert_eq!(respond_to_fetches(&mut fixture), 1);
 
-    fixture.pass(5_000);
-    assert!(matches!(watches(&mut fixture)[0].1, (id, WatchRequest::Renew(_)) if id == first));
-    assert_eq!(agree_on_gets(&mut fixture), 0);
+    fixture.advance_ms(5_000);
+    assert!(matches!(take_watches(&mut fixture)[0].1, (id, WatchRequest::Renew(_)) if id == first));
+    assert_eq!(respond_to_fetches(&mut fixture), 0);
 
     write(&mut fixture, "a");
-    let (peer, (second, _)) = watches(&mut fixture)[0];
+    let (peer, (second, _)) = take_watches(&mut fixture)[0];
     fixture.answer(peer, Message::Watching { id: first });
-    assert_eq!(agree_on_gets(&mut fixture), 0, "that watch has ended");
+    assert_eq!(respond_to_fetches(&mut fixture), 0, "that watch has ended");
     fixture.answer(peer, Message::Watching { id: second });
-    agree_on_gets(&mut fixture);
-    assert_eq!(fixture.got(request).siblings.len(), 1);
+    respond_to_fetches(&mut fixture);
+    assert_eq!(fixture.expect_read(request).siblings.len(), 1);
 }

@@ -2,21 +2,21 @@
 
 use quorate_wire::{
     BucketOptions, Defect, ExplainRequest, KeysRequest, MaintenanceReply, MaintenanceRequest,
-    Verified,
+    VerifyPage,
 };
 
 use quorate_ring::{NodeUuid, Ring};
 
 use super::*;
-use crate::{cluster::buckets::tests::ring_for, message::hint::HeldHints};
+use crate::{cluster::buckets::tests::ring_for, message::hint::StoredHints};
 use crate::{
     message::{
         maintenance::QUARANTINE_ITEMS_MAX,
-        range::{PageAnnex, RangePage, Row},
+        range::{PageExtra, RangePage, Row},
     },
     model::{gc_epoch::GcEpoch, key::successor},
     node::fixture::{
-        member, moving,
+        member, moving_config,
         ranges::{last_page, row},
     },
     serve::KEYS_PAGE_MAX,
@@ -24,7 +24,7 @@ use crate::{
 };
 
 pub(super) fn list(fixture: &mut Fixture, limit: u32) -> u64 {
-    fixture.ask(Request::Keys(KeysRequest {
+    fixture.request(Request::Keys(KeysRequest {
         bucket: "default".to_owned(),
         limit,
         timeout_ms: 5_000,
@@ -37,7 +37,7 @@ fn a_page_has_at_least_one_key_and_not_too_many() {
     let mut fixture = Fixture::new(1);
     for limit in [0, KEYS_PAGE_MAX + 1] {
         let request = list(&mut fixture, limit);
-        assert_eq!(fixture.code(request), "invalid_argument");
+        assert_eq!(fixture.error_code(request), "invalid_argument");
     }
 }
 
@@ -45,7 +45,7 @@ fn a_page_has_at_least_one_key_and_not_too_many() {
 fn a_listing_asks_only_some_nodes_of_a_large_cluster_at_a_time() {
     let mut fixture = Fixture::new(12);
     list(&mut fixture, 10);
-    assert!((2..=8).contains(&fixture.range_reads().len()));
+    assert!((2..=8).contains(&fixture.take_range_reads().len()));
 }
 
 #[test]
@@ -55,8 +55,8 @@ fn a_listing_asks_all_replicas_of_a_partition_however_many_they_are() {
     let uuid = |_| NodeUuid::ANY;
     let members = (1..=9).map(member).collect();
     let ring = Ring::founding(members, config.ring.partitions(), 7, 9).unwrap();
-    let config = config.moving(ring, Vec::new(), String::new(), uuid);
-    let config = config.switched(uuid).settled(uuid);
+    let config = config.begin_change(ring, Vec::new(), String::new(), uuid);
+    let config = config.switch_reads(uuid).complete_change(uuid);
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
     let options = BucketOptions {
         n: Some(9),
@@ -65,14 +65,14 @@ fn a_listing_asks_all_replicas_of_a_partition_however_many_they_are() {
     catalogue
         .create(node(2), "wide", &options, &ring_for(9))
         .unwrap();
-    fixture.adopt(&config.defining(catalogue.to_bytes().into(), String::new()));
-    fixture.ask(Request::Keys(KeysRequest {
+    fixture.adopt(&config.with_buckets(catalogue.to_bytes().into(), String::new()));
+    fixture.request(Request::Keys(KeysRequest {
         bucket: "wide".to_owned(),
         limit: 10,
         timeout_ms: 5_000,
         ..KeysRequest::default()
     }));
-    assert_eq!(fixture.range_reads().len(), 8);
+    assert_eq!(fixture.take_range_reads().len(), 8);
 }
 
 #[test]
@@ -81,14 +81,14 @@ fn a_page_has_no_key_beyond_the_end_of_a_replicas_answer() {
     let mut keys = ["a", "b", "c"];
     keys.sort_by_key(|key| fixture.record_key(key).token);
     // This node has missed the first two keys.
-    fixture.plant(keys[2], fixture.record(keys[2], "value"));
+    fixture.store_raw(keys[2], fixture.record(keys[2], "value"));
     let request = list(&mut fixture, 2);
     for key in &keys[..2] {
         let record_key = fixture.record_key(key);
         let record = fixture.record(key, "");
-        let read = fixture.range_reads().remove(0);
+        let read = fixture.take_range_reads().remove(0);
         let mut page = last_page(vec![row(&record_key, record)]);
-        page.stop = Some(record_key.store_key());
+        page.last_key = Some(record_key.store_key());
         fixture.send_page(&read, Ok(page));
     }
     let Some(Response::Keys(page)) = fixture.reply(request) else {
@@ -100,7 +100,7 @@ fn a_page_has_no_key_beyond_the_end_of_a_replicas_answer() {
 #[test]
 fn explain_waits_for_the_hints_of_other_members() {
     let mut fixture = Fixture::new(3);
-    let request = fixture.ask(Request::Explain(ExplainRequest {
+    let request = fixture.request(Request::Explain(ExplainRequest {
         sort: Bytes::new(),
         bucket: "default".to_owned(),
         key: "cart".into(),
@@ -109,12 +109,12 @@ fn explain_waits_for_the_hints_of_other_members() {
     let sent = std::mem::take(&mut fixture.sent);
     for (from, message) in &sent {
         if let Message::Fetch { id, .. } = message {
-            fixture.answer(*from, fetched(*id, ReplicaState::Absent));
+            fixture.answer(*from, fetch_reply(*id, ReplicaState::Absent));
         }
     }
     for (from, message) in sent {
         if let Message::Hint { id, .. } = message {
-            let body = HintMessage::Held(HeldHints {
+            let body = HintMessage::Fetched(StoredHints {
                 complete: true,
                 hints: vec![(node(1), fixture.record("cart", "milk"))],
                 gc_epoch: GcEpoch::ZERO,
@@ -131,10 +131,10 @@ fn explain_waits_for_the_hints_of_other_members() {
 fn discard(fixture: &mut Fixture, count: usize) -> u64 {
     let node = "n1".to_owned();
     let ids = vec![Bytes::from_static(b"id"); count];
-    fixture.ask(MaintenanceRequest::Discard { node, ids }.within(8_000))
+    fixture.request(MaintenanceRequest::Discard { node, ids }.with_timeout(8_000))
 }
 
-fn maintained(fixture: &Fixture, request: u64) -> MaintenanceReply {
+fn maintenance_reply(fixture: &Fixture, request: u64) -> MaintenanceReply {
     match fixture.reply(request) {
         Some(Response::Maintenance(reply)) => reply.clone(),
         other => panic!("no answer: {other:?}"),
@@ -145,50 +145,50 @@ fn maintained(fixture: &Fixture, request: u64) -> MaintenanceReply {
 fn only_so_many_quarantined_records_are_dropped_at_one_time() {
     let mut fixture = Fixture::new(1);
     let most = discard(&mut fixture, QUARANTINE_ITEMS_MAX);
-    maintained(&fixture, most);
+    maintenance_reply(&fixture, most);
     let more = discard(&mut fixture, QUARANTINE_ITEMS_MAX + 1);
-    assert_eq!(fixture.code(more), "invalid_argument");
+    assert_eq!(fixture.error_code(more), "invalid_argument");
 }
 
 #[test]
 fn a_node_that_has_read_its_store_and_has_no_peers_has_converged() {
     let mut fixture = Fixture::new(1);
-    fixture.pass(5_000);
-    let request = fixture.ask(
+    fixture.advance_ms(5_000);
+    let request = fixture.request(
         MaintenanceRequest::Repair {
             bucket: None,
             start: false,
         }
-        .within(8_000),
+        .with_timeout(8_000),
     );
     assert!(
-        matches!(maintained(&fixture, request), MaintenanceReply::Repair(report) if report.converged)
+        matches!(maintenance_reply(&fixture, request), MaintenanceReply::Repair(report) if report.converged)
     );
 }
 
 /// Runs `verify` on a page with a key that all other nodes hold, and this node lacks. `verify` checks a
 /// page several times; `stop` gives the key at which the other nodes' answers end in each check.
-fn verify(fixture: &mut Fixture, key: &str, stop: fn(u32) -> Option<Bytes>) -> Verified {
-    let request = fixture.ask(MaintenanceRequest::Verify { after: None }.within(8_000));
+fn verify(fixture: &mut Fixture, key: &str, stop: fn(u32) -> Option<Bytes>) -> VerifyPage {
+    let request = fixture.request(MaintenanceRequest::Verify { after: None }.with_timeout(8_000));
     for round in 1..=3 {
-        for read in fixture.range_reads() {
+        for read in fixture.take_range_reads() {
             let row = Row {
                 digest: Some(7),
                 ..row(&fixture.record_key(key), Bytes::new())
             };
             let page = RangePage {
                 rows: vec![row],
-                stop: stop(round),
-                annex: Some(PageAnnex::Inspection {
+                last_key: stop(round),
+                extra: Some(PageExtra::Inspection {
                     bytes: 1,
-                    unlisted: None,
+                    unreadable_range: None,
                 }),
             };
             fixture.send_page(&read, Ok(page));
         }
-        fixture.pass(600);
+        fixture.advance_ms(600);
     }
-    let MaintenanceReply::Verify(page) = maintained(fixture, request) else {
+    let MaintenanceReply::Verify(page) = maintenance_reply(fixture, request) else {
         panic!("the answer to another question")
     };
     *page
@@ -202,11 +202,11 @@ fn verify_finds_missing_copies_and_misplaced_ones_unless_the_ring_changes() {
         let differences = verify(fixture, &key, |_| None).differences;
         differences
             .into_iter()
-            .map(|it| it.what)
+            .map(|it| it.defect)
             .collect::<Vec<_>>()
     };
     assert_eq!(found(&mut fixture), [Defect::Misplaced, Defect::Missing]);
-    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));
+    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
     assert_eq!(found(&mut fixture), [Defect::Missing]);
 }
 

@@ -3,8 +3,8 @@
 use super::*;
 use crate::{
     message::{
-        feed::{Interest, LogRequest},
-        range::{EpochFence, PageAnnex, PageRefusal, RangeKind, ReadRange},
+        feed::{WatchScope, LogRequest},
+        range::{EpochFence, PageExtra, PageRefusal, RangeKind, ReadRange},
         ring::RingMessage,
     },
     serve::range::kinds::ReadPool,
@@ -15,22 +15,22 @@ use crate::{
     },
 };
 
-fn whole(kind: RangeKind) -> ReadRange {
+fn full_range_read(kind: RangeKind) -> ReadRange {
     ReadRange::new(kind, StoreRange::default(), 1_000)
 }
 
 fn listing(fixture: &Fixture) -> ReadRange {
-    whole(RangeKind::Keys {
+    full_range_read(RangeKind::Keys {
         bucket: fixture.record_key("any").bucket,
         prefix: Bytes::new(),
     })
 }
 
 fn transfer() -> ReadRange {
-    whole(RangeKind::Transfer {
-        held: [].into(),
-        unwanted: Vec::new(),
-        only: None,
+    full_range_read(RangeKind::Transfer {
+        existing_hashes: [].into(),
+        skipped_placements: Vec::new(),
+        only_bucket: None,
         bytes_max: usize::MAX,
     })
 }
@@ -46,7 +46,7 @@ fn quorum_reads() -> (Fixture, [ReadRange; 3]) {
         .find("siblings")
         .unwrap()
         .id;
-    let interest = Interest {
+    let interest = WatchScope {
         bucket,
         first: 0,
         last: u64::MAX,
@@ -54,14 +54,14 @@ fn quorum_reads() -> (Fixture, [ReadRange; 3]) {
     };
     let reads = [
         listing(&fixture),
-        whole(RangeKind::Items {
+        full_range_read(RangeKind::Items {
             collection: fixture.record_key("any"),
             values: true,
         }),
-        whole(RangeKind::Changes(LogRequest {
+        full_range_read(RangeKind::Changes(LogRequest {
             interest,
             after: None,
-            watches: false,
+            starts_watch: false,
         })),
     ];
     (fixture, reads)
@@ -70,22 +70,22 @@ fn quorum_reads() -> (Fixture, [ReadRange; 3]) {
 /// Lets the epoch change while the store scans. True if the node then refuses the read as stale.
 fn is_fenced(fixture: &mut Fixture, request: &ReadRange) -> bool {
     fixture.hold_disk();
-    let config = fixture.config().naming(&[], "next".to_owned());
+    let config = fixture.config().with_directories(&[], "next".to_owned());
     fixture.adopt(&config);
     fixture.read_range(2, request);
     fixture.release_disk();
     assert_eq!(fixture.config().epoch, config.epoch);
-    let refusals = fixture.take(|message| {
+    let refusals = fixture.take_sent(|message| {
         matches!(
             message,
             Message::Ring {
-                message: RingMessage::Stale(_),
+                message: RingMessage::StaleEpoch(_),
                 ..
             }
         )
         .then_some(())
     });
-    assert_eq!(refusals.len() + fixture.pages().len(), 1);
+    assert_eq!(refusals.len() + fixture.take_pages().len(), 1);
     !refusals.is_empty()
 }
 
@@ -93,7 +93,7 @@ fn is_fenced(fixture: &mut Fixture, request: &ReadRange) -> bool {
 fn a_listing_gets_no_page_that_was_read_across_a_change_of_the_epoch() {
     let mut fixture = Fixture::new(3);
     operators::list(&mut fixture, 10);
-    let read = fixture.range_reads().remove(0);
+    let read = fixture.take_range_reads().remove(0);
     assert!(is_fenced(&mut fixture, &read.request));
 }
 
@@ -102,7 +102,7 @@ fn the_fence_alone_decides_whether_a_new_epoch_voids_a_page() {
     let (mut fixture, reads) = quorum_reads();
     for mut read in reads
         .into_iter()
-        .chain([transfer(), whole(RangeKind::Inspection)])
+        .chain([transfer(), full_range_read(RangeKind::Inspection)])
     {
         assert!(is_fenced(&mut fixture, &read), "{read:?}");
         read.fence = EpochFence::Off;
@@ -119,7 +119,7 @@ fn records_that_are_lost_during_a_scan_do_not_look_absent() {
         fixture.read_range(2, read);
         fixture.node.shared.cluster.gaps.push(Gap::new(7, 9));
         fixture.release_disk();
-        fixture.pages().remove(0)
+        fixture.take_pages().remove(0)
     };
     for read in &reads {
         assert_eq!(read_with_loss(read), Err(PageRefusal::Gap));
@@ -129,11 +129,11 @@ fn records_that_are_lost_during_a_scan_do_not_look_absent() {
         ..reads[0].clone()
     };
     assert!(read_with_loss(&before_gap).is_ok());
-    let annex = read_with_loss(&whole(RangeKind::Inspection)).unwrap().annex;
+    let metadata = read_with_loss(&full_range_read(RangeKind::Inspection)).unwrap().extra;
     assert!(matches!(
-        annex,
-        Some(PageAnnex::Inspection {
-            unlisted: Some(_),
+        metadata,
+        Some(PageExtra::Inspection {
+            unreadable_range: Some(_),
             ..
         })
     ));
@@ -145,23 +145,23 @@ fn a_replica_answers_before_it_has_read_all_large_values() {
     fixture.node.shared.cluster.limits.listing_bytes_max = 1 << 20;
     let value = "x".repeat(1 << 20);
     for key in ["a", "b", "c", "d", "e", "f"] {
-        fixture.plant(key, fixture.record(key, &value));
+        fixture.store_raw(key, fixture.record(key, &value));
     }
     let mut read = listing(&fixture);
     let first = fixture.own_page(&read).unwrap();
     assert!(first.rows.len() < 6);
     read.keys
-        .advance_past(&first.stop.unwrap(), ScanOrder::Ascending);
+        .advance_past(&first.last_key.unwrap(), ScanOrder::Ascending);
     let second = fixture.own_page(&read).unwrap();
     assert_eq!(first.rows.len() + second.rows.len(), 6);
-    assert_eq!(second.stop, None);
+    assert_eq!(second.last_key, None);
 }
 
 #[test]
 fn a_page_of_items_has_rows_for_tombstones() {
     let (mut fixture, [_, items, _]) = quorum_reads();
     let deleted = put(None, &mut minter(9), 1, &[], None);
-    fixture.plant("any", record(&fixture.record_key("any"), deleted));
+    fixture.store_raw("any", record(&fixture.record_key("any"), deleted));
     assert!(matches!(&fixture.own_page(&items).unwrap().rows[..], [row] if row.is_deleted));
 }
 
@@ -174,7 +174,7 @@ fn a_repeated_question_starts_no_second_scan() {
         fixture.read_range(from, &read);
     }
     fixture.release_disk();
-    assert_eq!(fixture.pages().len(), 2);
+    assert_eq!(fixture.take_pages().len(), 2);
     assert!(
         fixture.own_page(&read).is_ok(),
         "the answer may have been lost"
@@ -191,12 +191,12 @@ fn listings_at_their_limit_stop_no_transfer() {
     assert_eq!(fixture.own_page(&read), Err(PageRefusal::Busy));
     fixture.read_range(2, &transfer());
     fixture.release_disk();
-    assert!(matches!(fixture.pages()[..], [Ok(_), Ok(_)]));
+    assert!(matches!(fixture.take_pages()[..], [Ok(_), Ok(_)]));
     assert_eq!(
         fixture
             .node
-            .parts
-            .pages
+            .components
+            .range_server
             .reads_in_progress(ReadPool::Listings),
         0
     );
@@ -208,7 +208,7 @@ fn a_page_of_the_quarantine_has_nothing_else_of_its_table() {
     assert!(!fixture.table(Table::Meta).is_empty());
     assert_eq!(
         fixture
-            .own_page(&whole(RangeKind::Quarantine))
+            .own_page(&full_range_read(RangeKind::Quarantine))
             .unwrap()
             .rows,
         []
@@ -219,12 +219,12 @@ fn a_page_of_the_quarantine_has_nothing_else_of_its_table() {
 #[test]
 fn a_row_proves_nothing_while_its_write_is_not_reported_as_complete() {
     let mut fixture = Fixture::new(3);
-    let items = whole(RangeKind::Items {
+    let items = full_range_read(RangeKind::Items {
         collection: fixture.record_key("cart"),
         values: true,
     });
     fixture.hold_disk();
     fixture.put("cart", |_| ());
-    assert_eq!(fixture.lose_held(), 1);
+    assert_eq!(fixture.drop_held_completions(), 1);
     assert!(matches!(&fixture.own_page(&items).unwrap().rows[..], [row] if row.digest.is_none()));
 }

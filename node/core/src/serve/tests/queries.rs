@@ -1,11 +1,11 @@
 //! Queries with three owners, of which two must answer.
 
-use quorate_wire::{IndexInfo, QueryReply, QueryRequest, Range, Source, TermKind};
+use quorate_wire::{IndexInfo, QueryReply, QueryRequest, QueryRange, QuerySource, TermKind};
 
 use super::*;
 use crate::{
     message::range::{PageRefusal, RangeKind, RangePage, Row},
-    node::fixture::{moving, ranges::last_page},
+    node::fixture::{moving_config, ranges::last_page},
     storage::{RecordKey, Table, index},
 };
 
@@ -31,19 +31,19 @@ fn with_items(letters: &str) -> Fixture {
     fixture.adopt(
         &fixture
             .config()
-            .defining(catalogue.to_bytes().into(), String::new()),
+            .with_buckets(catalogue.to_bytes().into(), String::new()),
     );
-    fixture.pass(5_000);
+    fixture.advance_ms(5_000);
     for letter in letters.chars() {
         let put = fixture.put("key", |write| {
             BUCKET.clone_into(&mut write.bucket);
             write.sort = letter.to_string().into();
             write.value = Some(format!(r#"{{"t":"{letter}"}}"#).into());
         });
-        for (from, id) in fixture.copies() {
-            fixture.durable(from, id);
+        for (from, id) in fixture.take_replicates() {
+            fixture.ack_durable(from, id);
         }
-        fixture.written(put);
+        fixture.expect_written(put);
     }
     fixture
 }
@@ -51,8 +51,8 @@ fn with_items(letters: &str) -> Fixture {
 fn query(fixture: &mut Fixture, change: impl FnOnce(&mut QueryRequest)) -> u64 {
     let mut request = QueryRequest {
         bucket: BUCKET.to_owned(),
-        source: Source::Items("key".into()),
-        range: Range::default(),
+        source: QuerySource::Items("key".into()),
+        range: QueryRange::default(),
         reverse: false,
         cursor: Bytes::new(),
         limit: 10,
@@ -60,16 +60,16 @@ fn query(fixture: &mut Fixture, change: impl FnOnce(&mut QueryRequest)) -> u64 {
         timeout_ms: 4_000,
     };
     change(&mut request);
-    fixture.ask(Request::Query(request))
+    fixture.request(Request::Query(request))
 }
 
-fn of_index(request: &mut QueryRequest) {
-    request.source = Source::Index("t".to_owned());
+fn use_index(request: &mut QueryRequest) {
+    request.source = QuerySource::Index("t".to_owned());
 }
 
 /// The peers that were asked reply with this node's own page, after `change`.
 fn reply(fixture: &mut Fixture, change: impl Fn(&mut RangePage)) {
-    for read in fixture.range_reads() {
+    for read in fixture.take_range_reads() {
         let mut page = fixture.own_page(&read.request).unwrap();
         change(&mut page);
         fixture.send_page(&read, Ok(page));
@@ -78,18 +78,18 @@ fn reply(fixture: &mut Fixture, change: impl Fn(&mut RangePage)) {
 
 fn stop_after_first_row(page: &mut RangePage) {
     page.rows.truncate(1);
-    page.stop = Some(page.rows[0].key.clone());
+    page.last_key = Some(page.rows[0].key.clone());
 }
 
-fn found(fixture: &Fixture, request: u64) -> &QueryReply {
+fn query_reply(fixture: &Fixture, request: u64) -> &QueryReply {
     match fixture.reply(request) {
-        Some(Response::Found(page)) => page,
+        Some(Response::Query(page)) => page,
         other => panic!("no page: {other:?}"),
     }
 }
 
-fn letters(fixture: &Fixture, request: u64) -> String {
-    found(fixture, request)
+fn sort_keys(fixture: &Fixture, request: u64) -> String {
+    query_reply(fixture, request)
         .items
         .iter()
         .map(|item| char::from(item.sort[0]))
@@ -100,11 +100,11 @@ fn letters(fixture: &Fixture, request: u64) -> String {
 #[test]
 fn during_a_ring_change_an_item_that_the_next_ring_may_lack_is_read_with_a_get() {
     let mut fixture = with_items("a");
-    fixture.adopt(&moving(&fixture.config(), &[1, 4, 5]));
-    let asked = query(&mut fixture, |_| {});
+    fixture.adopt(&moving_config(&fixture.config(), &[1, 4, 5]));
+    let request = query(&mut fixture, |_| {});
     reply(&mut fixture, |_| {});
-    assert!(fixture.reply(asked).is_none());
-    assert_eq!(fetches(&mut fixture).len(), 1);
+    assert!(fixture.reply(request).is_none());
+    assert_eq!(take_fetches(&mut fixture).len(), 1);
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn only_the_items_on_which_owners_differ_are_read_with_a_get() {
     let mut fixture = with_items("abcd");
     let agreed = query(&mut fixture, |_| {});
     reply(&mut fixture, |_| {});
-    assert_eq!(letters(&fixture, agreed), "abcd");
+    assert_eq!(sort_keys(&fixture, agreed), "abcd");
 
     let disputed = query(&mut fixture, |_| {});
     reply(&mut fixture, |page| {
@@ -121,8 +121,8 @@ fn only_the_items_on_which_owners_differ_are_read_with_a_get() {
         page.rows.pop();
     });
     assert!(fixture.reply(disputed).is_none());
-    assert_eq!(agree_on_gets(&mut fixture), 3);
-    assert_eq!(letters(&fixture, disputed), "abcd");
+    assert_eq!(respond_to_fetches(&mut fixture), 3);
+    assert_eq!(sort_keys(&fixture, disputed), "abcd");
 }
 
 #[test]
@@ -139,8 +139,8 @@ fn cursors_lead_through_a_range_in_both_directions() {
                 request.cursor = cursor.take().unwrap();
             });
             reply(&mut fixture, |_| {});
-            assert_eq!(letters(&fixture, page), expected);
-            cursor.clone_from(&found(&fixture, page).cursor);
+            assert_eq!(sort_keys(&fixture, page), expected);
+            cursor.clone_from(&query_reply(&fixture, page).cursor);
         }
         assert_eq!(cursor, None);
     }
@@ -157,7 +157,7 @@ fn rows_beyond_the_nearest_stop_are_asked_for_again() {
         reply(&mut fixture, stop_after_first_row);
         assert!(fixture.reply(page).is_none());
         reply(&mut fixture, |page| assert_eq!(page.rows.len(), 3));
-        assert_eq!(letters(&fixture, page), expected);
+        assert_eq!(sort_keys(&fixture, page), expected);
     }
 }
 
@@ -167,69 +167,69 @@ fn a_query_that_runs_out_of_time_returns_what_it_has() {
     let begun = query(&mut fixture, |_| {});
     reply(&mut fixture, stop_after_first_row);
     let unanswered = query(&mut fixture, |_| {});
-    fixture.pass(4_000);
-    assert_eq!(letters(&fixture, begun), "a");
-    assert!(found(&fixture, begun).cursor.is_some());
-    assert_eq!(fixture.code(unanswered), "unavailable");
+    fixture.advance_ms(4_000);
+    assert_eq!(sort_keys(&fixture, begun), "a");
+    assert!(query_reply(&fixture, begun).cursor.is_some());
+    assert_eq!(fixture.error_code(unanswered), "unavailable");
 }
 
 #[test]
 fn another_owner_is_asked_for_one_that_refuses() {
     let mut fixture = with_items("");
     let page = query(&mut fixture, |_| {});
-    let [first] = &fixture.range_reads()[..] else {
+    let [first] = &fixture.take_range_reads()[..] else {
         panic!("r is 2")
     };
     fixture.send_page(first, Err(PageRefusal::Incomplete));
     assert!(fixture.reply(page).is_none());
-    let second = fixture.range_reads().remove(0);
+    let second = fixture.take_range_reads().remove(0);
     assert_ne!(second.to, first.to);
     fixture.send_page(&second, Ok(last_page(Vec::new())));
-    assert_eq!(found(&fixture, page).cursor, None);
+    assert_eq!(query_reply(&fixture, page).cursor, None);
 }
 
 #[test]
 fn a_page_from_before_a_new_configuration_does_not_count() {
     let mut fixture = with_items("");
     let page = query(&mut fixture, |_| {});
-    let early = fixture.range_reads().remove(0);
-    fixture.name_directories();
+    let early = fixture.take_range_reads().remove(0);
+    fixture.register_directories();
     fixture.send_page(&early, Ok(last_page(Vec::new())));
     assert!(fixture.reply(page).is_none());
     reply(&mut fixture, |_| {});
-    assert_eq!(found(&fixture, page).cursor, None);
+    assert_eq!(query_reply(&fixture, page).cursor, None);
 }
 
 #[test]
 fn a_query_fails_at_once_if_too_many_owners_build_its_index() {
     let mut fixture = with_items("a");
-    let page = query(&mut fixture, of_index);
-    for read in fixture.range_reads() {
+    let page = query(&mut fixture, use_index);
+    for read in fixture.take_range_reads() {
         assert!(fixture.reply(page).is_none());
         fixture.send_page(&read, Err(PageRefusal::IndexBuilding));
     }
-    assert_eq!(fixture.code(page), "index_building");
+    assert_eq!(fixture.error_code(page), "index_building");
 }
 
 #[test]
 fn one_owners_entry_is_enough_for_a_hit_and_a_stale_entry_is_reported() {
     let mut fixture = with_items("a");
-    let page = query(&mut fixture, of_index);
-    let read = fixture.range_reads().remove(0);
+    let page = query(&mut fixture, use_index);
+    let read = fixture.take_range_reads().remove(0);
     let RangeKind::Index(id) = read.request.kind else {
         panic!("{read:?}")
     };
     let record = RecordKey::parse(&fixture.table(Table::Objects)[0].0).unwrap();
-    let stale = index::entry(id, b"z", &record);
+    let stale = index::entry_key(id, b"z", &record);
     let row = Row {
         key: stale.clone(),
         ..Row::default()
     };
     fixture.send_page(&read, Ok(last_page(vec![row])));
-    agree_on_gets(&mut fixture);
-    assert_eq!(letters(&fixture, page), "a");
-    let reports = fixture.take(|message| match message {
-        Message::StaleEntries { entries } => Some(entries.clone()),
+    respond_to_fetches(&mut fixture);
+    assert_eq!(sort_keys(&fixture, page), "a");
+    let reports = fixture.take_sent(|message| match message {
+        Message::StaleIndexEntries { entries } => Some(entries.clone()),
         _ => None,
     });
     assert_eq!(reports, [(read.to, vec![stale])]);

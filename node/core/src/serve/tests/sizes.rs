@@ -1,11 +1,11 @@
 //! The limits on the size of a record, of its conflicts in a response, and of the reads before writes.
 
-use quorate_wire::{Update, Version, version::POINTER_BYTES_MAX};
+use quorate_wire::{UpdateKind, Version, version::POINTER_BYTES_MAX};
 
 use super::*;
 
 /// Sets `count` fields whose pointers have about 30 kB each.
-fn deep(count: usize, value: &str) -> String {
+fn nested_document(count: usize, value: &str) -> String {
     let opening = format!(r#"{{"{}":"#, "a".repeat(1_000)).repeat(30);
     let fields: Vec<_> = (0..count)
         .map(|field| format!(r#""{field}":{value}"#))
@@ -16,7 +16,7 @@ fn deep(count: usize, value: &str) -> String {
 fn begin_patch(fixture: &mut Fixture, text: String, blind: bool) -> u64 {
     fixture.put("key", |write| {
         write.bucket = "document".to_owned();
-        write.update = Update::Patch;
+        write.update = UpdateKind::Patch;
         write.value = Some(text.into());
         write.blind = blind;
         write.w = Some(1);
@@ -25,28 +25,28 @@ fn begin_patch(fixture: &mut Fixture, text: String, blind: bool) -> u64 {
 
 fn patch(fixture: &mut Fixture, text: String, blind: bool) -> u64 {
     let request = begin_patch(fixture, text, blind);
-    agree_on_gets(fixture);
-    fixture.pass(5);
+    respond_to_fetches(fixture);
+    fixture.advance_ms(5);
     request
 }
 
 fn read(fixture: &mut Fixture, all_conflicts: bool) -> Version {
-    let get = fixture.ask(Request::Get(GetRequest {
+    let get = fixture.request(Request::Get(GetRequest {
         bucket: "document".to_owned(),
         key: "key".into(),
         all_conflicts,
         timeout_ms: 1_000,
         ..GetRequest::default()
     }));
-    agree_on_gets(fixture);
-    fixture.got(get).siblings[0].clone()
+    respond_to_fetches(fixture);
+    fixture.expect_read(get).siblings[0].clone()
 }
 
 #[test]
 fn an_oversized_record_can_be_read_and_shrunk_but_not_grown() {
     let fixture = &mut with_bucket("document");
     for value in ["1", "2"] {
-        patch(fixture, deep(80, value), true);
+        patch(fixture, nested_document(80, value), true);
     }
     // A lower limit has the same effect as a merge.
     fixture.node.shared.cluster.limits.siblings_bytes_max = 0;
@@ -55,14 +55,14 @@ fn an_oversized_record_can_be_read_and_shrunk_but_not_grown() {
     assert_eq!(usual.conflicts.len() + usual.omitted_conflicts as usize, 80);
 
     let before = fixture.table(Table::Objects);
-    let grown = patch(fixture, deep(1, "3"), true);
+    let grown = patch(fixture, nested_document(1, "3"), true);
     let reply = fixture.reply(grown);
     assert!(
         matches!(reply, Some(Response::Error(error)) if error.message.contains("record_bytes"))
     );
     assert_eq!(fixture.table(Table::Objects), before);
 
-    patch(fixture, deep(1, "null"), false);
+    patch(fixture, nested_document(1, "null"), false);
     let complete = read(fixture, true);
     assert_eq!(
         (complete.conflicts.len(), complete.omitted_conflicts),
@@ -80,8 +80,8 @@ fn small_patches_count_the_large_documents_that_they_read() {
     );
     fixture.node.shared.cluster.limits.request_bytes_max = 110_000;
     let [first, second] = [1, 2].map(|n| begin_patch(fixture, format!(r#"{{"n":{n}}}"#), false));
-    assert_eq!(fixture.code(second), "overloaded");
-    agree_on_gets(fixture);
-    fixture.written(first);
+    assert_eq!(fixture.error_code(second), "overloaded");
+    respond_to_fetches(fixture);
+    fixture.expect_written(first);
     assert_eq!(fixture.node.shared.load.bytes, 0);
 }

@@ -8,8 +8,8 @@ use quorate_wire::{FeedRequest, WriteReply};
 use super::*;
 use crate::{
     message::{
-        fetch::Fetched,
-        gc::{Candidate, GcReadiness, Goal},
+        fetch::FetchReply,
+        gc::{Candidate, GcReadiness, GcAction},
         range::{RangeKind, ReadRange, Row},
         strong::{StrongRequest, StrongVote},
     },
@@ -17,7 +17,7 @@ use crate::{
         gc_epoch::GcEpoch,
         versions::{Stamp, VersionSet, VersionVector, digest, strong::Round},
     },
-    node::fixture::moving,
+    node::fixture::moving_config,
     storage::{RecordKey, Table, Write, format, scan::StoreRange},
 };
 
@@ -44,8 +44,8 @@ fn decode(fixture: &Fixture, key: &str, record: &Bytes) -> VersionSet {
         .version_set
 }
 
-fn questions(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, StrongRequest))> {
-    fixture.take(|message| match message {
+fn paxos_requests(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, StrongRequest))> {
+    fixture.take_sent(|message| match message {
         Message::Strong { id, request, .. } => Some((*id, request.clone())),
         _ => None,
     })
@@ -53,10 +53,10 @@ fn questions(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, StrongRequest))> {
 
 /// Plays the key's other owners: grants every Paxos `Prepare` and `Accept` until the node sends no
 /// more. Returns the proposed records.
-fn agree(fixture: &mut Fixture, key: &str) -> Vec<Bytes> {
+fn grant_all_votes(fixture: &mut Fixture, key: &str) -> Vec<Bytes> {
     let mut proposed = Vec::new();
-    while let Some((from, (id, question))) = questions(fixture).pop() {
-        let vote = if let StrongRequest::Accept { record, .. } = question {
+    while let Some((from, (id, request))) = paxos_requests(fixture).pop() {
+        let vote = if let StrongRequest::Accept { record, .. } = request {
             let ballot = decode(fixture, key, &record).ballot().unwrap();
             proposed.push(record);
             StrongVote::accepted(ballot)
@@ -77,13 +77,13 @@ fn write(fixture: &mut Fixture, key: &str, ttl_ms: Option<u64>) -> Bytes {
         write.bucket = "strong".to_owned();
         write.ttl_ms = ttl_ms;
     });
-    let record = agree(fixture, key).remove(0);
-    fixture.written(put);
+    let record = grant_all_votes(fixture, key).remove(0);
+    fixture.expect_written(put);
     record
 }
 
 fn get(fixture: &mut Fixture, key: &str) -> u64 {
-    fixture.ask(Request::Get(GetRequest {
+    fixture.request(Request::Get(GetRequest {
         bucket: "strong".to_owned(),
         key: Bytes::copy_from_slice(key.as_bytes()),
         timeout_ms: 5_000,
@@ -92,8 +92,8 @@ fn get(fixture: &mut Fixture, key: &str) -> u64 {
 }
 
 /// Answers the node's only pending read with `state`. Returns the owner that was asked.
-fn show(fixture: &mut Fixture, state: ReplicaState, accepted: bool, digest: bool) -> NodeId {
-    let [(from, id)] = fetches(fixture)[..] else {
+fn respond_to_fetch(fixture: &mut Fixture, state: ReplicaState, accepted: bool, digest: bool) -> NodeId {
+    let [(from, id)] = take_fetches(fixture)[..] else {
         panic!("one owner is asked at a time");
     };
     let suspect = false;
@@ -102,7 +102,7 @@ fn show(fixture: &mut Fixture, state: ReplicaState, accepted: bool, digest: bool
         from,
         Message::Fetched {
             id,
-            reply: Fetched {
+            reply: FetchReply {
                 state,
                 suspect,
                 digest,
@@ -118,8 +118,8 @@ fn show(fixture: &mut Fixture, state: ReplicaState, accepted: bool, digest: bool
 fn a_proposer_that_most_owners_refuse_begins_a_higher_round_soon() {
     let (mut fixture, key) = first_owner();
     fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
-    for (from, (id, question)) in questions(&mut fixture) {
-        let StrongRequest::Prepare { round, .. } = question else {
+    for (from, (id, request)) in paxos_requests(&mut fixture) {
+        let StrongRequest::Prepare { round, .. } = request else {
             panic!("promises come first");
         };
         let stamp = Stamp::next(round.stamp);
@@ -127,8 +127,8 @@ fn a_proposer_that_most_owners_refuse_begins_a_higher_round_soon() {
         let vote = StrongVote::Refused { promised };
         fixture.answer(from, Message::StrongVoted { id, vote });
     }
-    fixture.pass(20);
-    assert_eq!(questions(&mut fixture).len(), 2);
+    fixture.advance_ms(20);
+    assert_eq!(paxos_requests(&mut fixture).len(), 2);
 }
 
 fn strong_put(fixture: &mut Fixture, key: &str) -> u64 {
@@ -139,15 +139,15 @@ fn strong_put(fixture: &mut Fixture, key: &str) -> u64 {
 fn a_slow_proposal_on_the_first_node_is_retried_by_another_owner() {
     let (mut fixture, key) = first_owner();
     let put = strong_put(&mut fixture, &key);
-    assert_eq!(questions(&mut fixture).len(), 2, "this node proposes");
-    assert!(forwards(&mut fixture).is_empty());
-    fixture.pass(1_100);
-    let (to, (id, write)) = forwards(&mut fixture).remove(0);
+    assert_eq!(paxos_requests(&mut fixture).len(), 2, "this node proposes");
+    assert!(take_forwards(&mut fixture).is_empty());
+    fixture.advance_ms(1_100);
+    let (to, (id, write)) = take_forwards(&mut fixture).remove(0);
     assert!(write.retry, "the first proposal may still win");
     let response = Response::Written(WriteReply::default());
     fixture.answer(to, Message::Forwarded { id, response });
     assert!(
-        fixture.written(put).resent,
+        fixture.expect_written(put).resent,
         "so the client's writer retires"
     );
 }
@@ -155,11 +155,11 @@ fn a_slow_proposal_on_the_first_node_is_retried_by_another_owner() {
 #[test]
 fn an_owner_that_cannot_propose_asks_another_one_at_once() {
     let (mut fixture, key) = first_owner();
-    let suspended = fixture.config().suspending(&[node(1)], String::new());
+    let suspended = fixture.config().with_suspended(&[node(1)], String::new());
     fixture.adopt(&suspended);
     strong_put(&mut fixture, &key);
-    assert_eq!(questions(&mut fixture), []);
-    let (_, (_, write)) = forwards(&mut fixture).remove(0);
+    assert_eq!(paxos_requests(&mut fixture), []);
+    let (_, (_, write)) = take_forwards(&mut fixture).remove(0);
     assert!(!write.retry, "nothing was proposed");
 }
 
@@ -178,13 +178,13 @@ fn a_read_asks_all_owners_before_it_has_the_newest_state_accepted() {
     let (mut fixture, key) = first_owner();
     write(&mut fixture, &key, None);
     let get = get(&mut fixture, &key);
-    show(&mut fixture, ReplicaState::Absent, true, false);
-    assert_eq!(questions(&mut fixture), [], "the third owner may have it");
-    show(&mut fixture, ReplicaState::Absent, false, false);
-    let asked: Vec<NodeId> = fixture.sent.iter().map(|(to, _)| *to).collect();
-    assert!(asked.contains(&node(2)) && asked.contains(&node(3)));
-    agree(&mut fixture, &key);
-    assert_eq!(fixture.got(get).version, Some(1));
+    respond_to_fetch(&mut fixture, ReplicaState::Absent, true, false);
+    assert_eq!(paxos_requests(&mut fixture), [], "the third owner may have it");
+    respond_to_fetch(&mut fixture, ReplicaState::Absent, false, false);
+    let contacted: Vec<NodeId> = fixture.sent.iter().map(|(to, _)| *to).collect();
+    assert!(contacted.contains(&node(2)) && contacted.contains(&node(3)));
+    grant_all_votes(&mut fixture, &key);
+    assert_eq!(fixture.expect_read(get).version, Some(1));
 }
 
 #[test]
@@ -193,15 +193,15 @@ fn a_read_that_a_later_write_overtakes_does_not_wait_for_its_timer() {
     let record = write(&mut fixture, &key, None);
     let get = get(&mut fixture, &key);
     for _ in 0..2 {
-        show(&mut fixture, ReplicaState::Absent, false, false);
+        respond_to_fetch(&mut fixture, ReplicaState::Absent, false, false);
     }
-    let (from, (id, _)) = questions(&mut fixture).remove(0);
+    let (from, (id, _)) = paxos_requests(&mut fixture).remove(0);
     let mut later = decode(&fixture, &key, &record).ballot().unwrap();
     later.n += 1;
     let vote = StrongVote::accepted(later);
     fixture.answer(from, Message::StrongVoted { id, vote });
-    agree(&mut fixture, &key);
-    assert_eq!(fixture.got(get).version, Some(1));
+    grant_all_votes(&mut fixture, &key);
+    assert_eq!(fixture.expect_read(get).version, Some(1));
 }
 
 #[test]
@@ -213,16 +213,16 @@ fn a_read_fetches_the_value_from_an_owner_that_has_the_agreed_state() {
     let outline = record(&locate(&fixture, &key).0, outline);
     let get = get(&mut fixture, &key);
     for _ in 0..2 {
-        show(
+        respond_to_fetch(
             &mut fixture,
             ReplicaState::Present(outline.clone()),
             true,
             true,
         );
     }
-    show(&mut fixture, ReplicaState::Present(whole), true, false);
+    respond_to_fetch(&mut fixture, ReplicaState::Present(whole), true, false);
     assert_eq!(
-        fixture.got(get).siblings[0].value.as_deref(),
+        fixture.expect_read(get).siblings[0].value.as_deref(),
         Some(&b"value"[..])
     );
 }
@@ -230,13 +230,13 @@ fn a_read_fetches_the_value_from_an_owner_that_has_the_agreed_state() {
 #[test]
 fn during_a_ring_change_a_read_asks_the_owners_of_both_rings_at_once() {
     let (mut fixture, key) = first_owner();
-    fixture.adopt(&moving(&fixture.config(), &[1, 2, 4]));
+    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 4]));
     get(&mut fixture, &key);
-    assert_eq!(fetches(&mut fixture).len(), 3);
+    assert_eq!(take_fetches(&mut fixture).len(), 3);
 }
 
 fn gc_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> {
-    fixture.take(|message| match message {
+    fixture.take_sent(|message| match message {
         Message::Gc { id, body } => Some((*id, body.clone())),
         _ => None,
     })
@@ -246,32 +246,32 @@ fn gc_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> {
 fn a_tombstone_that_two_owners_do_not_agree_to_is_proposed_again_once() {
     let (mut fixture, key) = first_owner();
     fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
-    fixture.ask(Request::Delete(WriteRequest {
+    fixture.request(Request::Delete(WriteRequest {
         bucket: "strong".to_owned(),
         key: key.clone().into(),
         op_id: Bytes::from_static(&[9; 16]),
         timeout_ms: 5_000,
         ..WriteRequest::default()
     }));
-    let tombstone = agree(&mut fixture, &key).remove(0);
+    let tombstone = grant_all_votes(&mut fixture, &key).remove(0);
     let record_key = locate(&fixture, &key).0;
-    let proposed = (digest(&decode(&fixture, &key, &tombstone)), Goal::Collect);
+    let proposed = (digest(&decode(&fixture, &key, &tombstone)), GcAction::Collect);
     fixture
         .node
-        .parts
+        .components
         .gc
         .candidates
         .enqueue(record_key, proposed);
-    fixture.pass(1_100);
+    fixture.advance_ms(1_100);
     for (from, (id, _)) in gc_messages(&mut fixture) {
         let body = GcMessage::Voted {
-            readiness: GcReadiness::Good,
+            readiness: GcReadiness::Ready,
             gc_epoch: GcEpoch::ZERO,
             agreed: vec![false],
         };
         fixture.answer(from, Message::Gc { id, body });
     }
-    assert_eq!(agree(&mut fixture, &key).len(), 1);
+    assert_eq!(grant_all_votes(&mut fixture, &key).len(), 1);
 }
 
 /// A node must not agree to garbage-collect a state from a ring epoch that it has not reached. The
@@ -279,7 +279,7 @@ fn a_tombstone_that_two_owners_do_not_agree_to_is_proposed_again_once() {
 #[test]
 fn a_state_from_a_later_epoch_is_not_collected() {
     let (mut writer, key) = first_owner();
-    let later = writer.config().naming(&[], String::new());
+    let later = writer.config().with_directories(&[], String::new());
     writer.adopt(&later);
     let value = write(&mut writer, &key, None);
     let (mut fixture, _) = first_owner();
@@ -287,19 +287,19 @@ fn a_state_from_a_later_epoch_is_not_collected() {
     let candidate = Candidate {
         record_key: record_key.clone(),
         digest: digest(&decode(&fixture, &key, &value)),
-        goal: Goal::Compact,
+        action: GcAction::Compact,
     };
     let table = Table::Objects;
     let key = record_key.store_key();
     fixture.write(vec![Write::Put { table, key, value }]);
     for expected in [false, true] {
         let body = GcMessage::Vote {
-            again: false,
+            is_second_vote: false,
             epoch: fixture.config().epoch,
             slot: slot_of(record_key.token),
             candidates: vec![candidate.clone()],
         };
-        fixture.hear(2, Message::Gc { id: RpcId(1), body });
+        fixture.receive(2, Message::Gc { id: RpcId(1), body });
         let (_, (_, answer)) = gc_messages(&mut fixture).remove(0);
         assert!(matches!(answer, GcMessage::Voted { agreed, .. } if agreed == [expected]));
         fixture.adopt(&later);
@@ -315,21 +315,21 @@ fn a_proposal_that_waits_for_a_hanging_read_ends_with_its_deadline() {
         write.bucket = "strong".to_owned();
         write.timeout_ms = 1_000;
     });
-    assert_eq!(fixture.lose_held(), 1);
+    assert_eq!(fixture.drop_held_completions(), 1);
     let record_key = locate(&fixture, &key).0;
     assert!(
         fixture
             .node
-            .parts
+            .components
             .operations
             .proposer(&record_key)
             .is_some()
     );
-    fixture.pass(1_100);
+    fixture.advance_ms(1_100);
     assert!(
         fixture
             .node
-            .parts
+            .components
             .operations
             .proposer(&record_key)
             .is_none()
@@ -342,21 +342,21 @@ fn a_read_shows_a_value_that_expires_while_the_owners_agree_on_it() {
     let record = write(&mut fixture, &key, Some(100));
     let get = get(&mut fixture, &key);
     for _ in 0..2 {
-        show(&mut fixture, ReplicaState::Absent, false, false);
+        respond_to_fetch(&mut fixture, ReplicaState::Absent, false, false);
     }
     // A refusal of the repair makes this node propose the state again.
-    let (from, (id, _)) = questions(&mut fixture).remove(0);
+    let (from, (id, _)) = paxos_requests(&mut fixture).remove(0);
     let promised = decode(&fixture, &key, &record).ballot().unwrap().round;
     let vote = StrongVote::Refused { promised };
     fixture.answer(from, Message::StrongVoted { id, vote });
-    fixture.pass(150);
-    agree(&mut fixture, &key);
-    assert_eq!(fixture.got(get).siblings.len(), 1);
+    fixture.advance_ms(150);
+    grant_all_votes(&mut fixture, &key);
+    assert_eq!(fixture.expect_read(get).siblings.len(), 1);
 }
 
 /// Returns two nodes to which a repair has brought a state of a key, and its address. The first has promised
 /// the round of that state, and the second a higher one.
-fn repaired() -> ([Fixture; 2], RecordKey) {
+fn repaired_acceptors() -> ([Fixture; 2], RecordKey) {
     let (mut writer, key) = first_owner();
     let record = write(&mut writer, &key, None);
     let round = decode(&writer, &key, &record).ballot().unwrap().round;
@@ -373,14 +373,14 @@ fn repaired() -> ([Fixture; 2], RecordKey) {
             key: record_key.clone(),
             round,
         };
-        fixture.hear(2, Message::Strong { id, epoch, request });
+        fixture.receive(2, Message::Strong { id, epoch, request });
         let copy =
             fixture
                 .node
                 .shared
                 .cluster
                 .replicate_message(&record_key, id, &record, GcEpoch::ZERO);
-        fixture.hear(3, copy);
+        fixture.receive(3, copy);
         fixture
     });
     (fixtures, record_key)
@@ -388,7 +388,7 @@ fn repaired() -> ([Fixture; 2], RecordKey) {
 
 #[test]
 fn a_repaired_state_counts_as_accepted_only_if_no_higher_round_was_promised() {
-    let (fixtures, record_key) = repaired();
+    let (fixtures, record_key) = repaired_acceptors();
     let accepted = fixtures.map(|fixture| {
         let stored = &fixture.table(Table::Objects)[0].1;
         let stored = format::decode(&record_key, stored).unwrap();
@@ -401,8 +401,8 @@ fn a_repaired_state_counts_as_accepted_only_if_no_higher_round_was_promised() {
 /// A query answers from rows with equal digests. The higher round may still replace a mere copy.
 #[test]
 fn a_row_of_a_query_has_a_digest_only_if_its_state_was_accepted() {
-    let (fixtures, record_key) = repaired();
-    let proves = fixtures.map(|mut fixture| {
+    let (fixtures, record_key) = repaired_acceptors();
+    let has_digest = fixtures.map(|mut fixture| {
         let kind = RangeKind::Items {
             collection: record_key.clone(),
             values: true,
@@ -410,7 +410,7 @@ fn a_row_of_a_query_has_a_digest_only_if_its_state_was_accepted() {
         let page = fixture.own_page(&ReadRange::new(kind, StoreRange::default(), 1));
         page.unwrap().rows[0].digest.is_some()
     });
-    assert_eq!(proves, [true, false]);
+    assert_eq!(has_digest, [true, false]);
 }
 
 /// Only n2 has accepted a write. A get may answer what n1 and n3 agree on, but a feed passes n2's name.
@@ -428,19 +428,19 @@ fn a_feed_hands_out_no_state_below_that_of_the_node_that_names_it() {
         digest: Some(1),
         ..Row::default()
     };
-    let page = fixture.ask(Request::Feed(FeedRequest {
+    let page = fixture.request(Request::Feed(FeedRequest {
         bucket: "strong".to_owned(),
         limit: 10,
         timeout_ms: 5_000,
         ..FeedRequest::default()
     }));
-    for read in fixture.range_reads() {
+    for read in fixture.take_range_reads() {
         let listed = Vec::from_iter((read.to == node(2)).then(|| name.clone()));
         fixture.send_page(&read, Ok(feeds::peer_page(read.to, listed)));
     }
     // The read asks a majority, and then the third owner.
     for _ in 0..2 {
-        for (from, id) in fetches(&mut fixture) {
+        for (from, id) in take_fetches(&mut fixture) {
             let state = if from == node(2) {
                 ReplicaState::Present(record.clone())
             } else {
@@ -448,7 +448,7 @@ fn a_feed_hands_out_no_state_below_that_of_the_node_that_names_it() {
             };
             let answer = Message::Fetched {
                 id,
-                reply: Fetched {
+                reply: FetchReply {
                     state,
                     suspect: false,
                     digest: false,
@@ -459,8 +459,8 @@ fn a_feed_hands_out_no_state_below_that_of_the_node_that_names_it() {
             fixture.answer(from, answer);
         }
     }
-    agree(&mut fixture, &key);
-    let Some(Response::Changes(page)) = fixture.reply(page) else {
+    grant_all_votes(&mut fixture, &key);
+    let Some(Response::Feed(page)) = fixture.reply(page) else {
         panic!("{:?}", fixture.reply(page));
     };
     assert_eq!(page.changes[0].version, Some(1));
@@ -469,15 +469,15 @@ fn a_feed_hands_out_no_state_below_that_of_the_node_that_names_it() {
 #[test]
 fn during_a_ring_change_a_write_needs_a_majority_of_the_new_owners_too() {
     let (mut fixture, key) = first_owner();
-    fixture.adopt(&moving(&fixture.config(), &[1, 2, 4]));
+    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 4]));
     let put = strong_put(&mut fixture, &key);
     // Only n3 promises and accepts. With n1, that is a majority of the old owners alone.
     for _ in 0..2 {
-        let (_, (id, question)) = questions(&mut fixture)
+        let (_, (id, request)) = paxos_requests(&mut fixture)
             .into_iter()
             .find(|(to, _)| *to == node(3))
             .unwrap();
-        let vote = if let StrongRequest::Accept { record, .. } = question {
+        let vote = if let StrongRequest::Accept { record, .. } = request {
             StrongVote::accepted(decode(&fixture, &key, &record).ballot().unwrap())
         } else {
             let record = record(&locate(&fixture, &key).0, VersionSet::new());
@@ -486,22 +486,22 @@ fn during_a_ring_change_a_write_needs_a_majority_of_the_new_owners_too() {
                 gc_epoch: GcEpoch::ZERO,
             }
         };
-        fixture.hear(3, Message::StrongVoted { id, vote });
+        fixture.receive(3, Message::StrongVoted { id, vote });
     }
     assert!(fixture.reply(put).is_none());
-    fixture.pass(500);
-    agree(&mut fixture, &key);
-    fixture.written(put);
+    fixture.advance_ms(500);
+    grant_all_votes(&mut fixture, &key);
+    fixture.expect_written(put);
 }
 
 #[test]
 fn a_former_owner_hands_off_a_state_that_the_new_owners_have_replaced() {
     let (mut fixture, key) = first_owner();
     write(&mut fixture, &key, None);
-    fixture.adopt(&settled(&fixture.config(), &[2, 3, 4]));
+    fixture.adopt(&stable_config(&fixture.config(), &[2, 3, 4]));
     assert_eq!(fixture.table(Table::Objects).len(), 1);
-    for (owner, id) in fixture.handoffs() {
-        fixture.receipt(owner, id, Verdict::Durable, &VersionVector::new());
+    for (owner, id) in fixture.take_handoffs() {
+        fixture.ack_handoff(owner, id, WriteAck::Durable, &VersionVector::new());
     }
     assert_eq!(fixture.table(Table::Objects), []);
 }
@@ -510,9 +510,9 @@ fn a_former_owner_hands_off_a_state_that_the_new_owners_have_replaced() {
 fn a_former_owner_deletes_a_bare_promise_without_a_handoff() {
     let (mut fixture, key) = first_owner();
     strong_put(&mut fixture, &key);
-    fixture.pass(10_000);
+    fixture.advance_ms(10_000);
     assert_eq!(fixture.table(Table::Objects).len(), 1);
-    fixture.adopt(&settled(&fixture.config(), &[2, 3, 4]));
-    assert_eq!(fixture.handoffs(), []);
+    fixture.adopt(&stable_config(&fixture.config(), &[2, 3, 4]));
+    assert_eq!(fixture.take_handoffs(), []);
     assert_eq!(fixture.table(Table::Objects), []);
 }

@@ -5,52 +5,52 @@ use quorate_wire::Limit;
 use super::*;
 use crate::{
     effect::{api::HostStatus, event::Event},
-    message::Verdict,
+    message::WriteAck,
 };
 
 /// Starts a write with W = 3, which one other replica acknowledges. Returns the node and that replica.
-fn two_of_three() -> (Fixture, NodeId) {
+fn put_with_two_of_three_acks() -> (Fixture, NodeId) {
     let mut fixture = Fixture::new(3);
     fixture.put("cart", |write| write.w = Some(3));
-    let (from, id) = fixture.copies()[0];
-    fixture.durable(from, id);
+    let (from, id) = fixture.take_replicates()[0];
+    fixture.ack_durable(from, id);
     (fixture, from)
 }
 
 fn is_sent_to(fixture: &mut Fixture, replica: NodeId) -> bool {
-    fixture.copies().iter().any(|(to, _)| *to == replica)
+    fixture.take_replicates().iter().any(|(to, _)| *to == replica)
 }
 
 #[test]
 fn a_copy_counts_under_a_new_configuration_unless_its_directory_is_lost() {
-    let (mut fixture, holder) = two_of_three();
-    fixture.adopt(&fixture.config().naming(&[], String::new()));
+    let (mut fixture, holder) = put_with_two_of_three_acks();
+    fixture.adopt(&fixture.config().with_directories(&[], String::new()));
     assert!(!is_sent_to(&mut fixture, holder));
-    let (mut fixture, holder) = two_of_three();
-    fixture.adopt(&fixture.config().suspending(&[holder], String::new()));
+    let (mut fixture, holder) = put_with_two_of_three_acks();
+    fixture.adopt(&fixture.config().with_suspended(&[holder], String::new()));
     assert!(is_sent_to(&mut fixture, holder));
 }
 
 #[test]
 fn a_write_is_sent_again_only_if_its_own_slot_is_collected() {
-    let (mut fixture, _) = two_of_three();
+    let (mut fixture, _) = put_with_two_of_three_acks();
     fence(&mut fixture, "cart", 1);
-    assert_eq!(fixture.copies(), []);
+    assert_eq!(fixture.take_replicates(), []);
     fence(&mut fixture, "cart", 0);
-    assert_eq!(fixture.copies().len(), 1);
+    assert_eq!(fixture.take_replicates().len(), 1);
 }
 
 /// Starts a write with W = 3 in a ring of four. Both other replicas are silent, and the only
 /// fallback stores a hint. Returns the node, the fallback, and the owner that the hint is for.
-fn hinted() -> (Fixture, NodeId, NodeId) {
+fn put_with_hint() -> (Fixture, NodeId, NodeId) {
     let mut fixture = Fixture::new(4);
     fixture.put(&fixture.key(true), |write| {
         write.w = Some(3);
         write.timeout_ms = 20_000;
     });
-    fixture.pass(1_500);
-    let (fallback, (id, owner)) = hints(&mut fixture)[0];
-    fixture.durable(fallback, id);
+    fixture.advance_ms(1_500);
+    let (fallback, (id, owner)) = take_hints(&mut fixture)[0];
+    fixture.ack_durable(fallback, id);
     (fixture, fallback, owner)
 }
 
@@ -60,29 +60,29 @@ fn a_replica_that_refuses_gets_a_fallback_unless_it_is_only_overloaded() {
         let mut fixture = Fixture::new(4);
         fixture.put(&fixture.key(true), |write| write.w = Some(3));
         for _ in 0..100 {
-            for (from, id) in fixture.copies() {
-                let verdict = Verdict::Overloaded(limit);
+            for (from, id) in fixture.take_replicates() {
+                let verdict = WriteAck::Overloaded(limit);
                 fixture.answer(from, Message::Replicated { id, verdict });
             }
-            fixture.pass(10);
+            fixture.advance_ms(10);
         }
-        assert_eq!(hints(&mut fixture).len().min(1), fallbacks, "{limit}");
+        assert_eq!(take_hints(&mut fixture).len().min(1), fallbacks, "{limit}");
     }
 }
 
 #[test]
 fn a_fallback_whose_hint_counts_is_not_used_for_another_replica() {
-    let (mut fixture, ..) = hinted();
-    fixture.pass(5_000);
-    assert_eq!(hints(&mut fixture), []);
+    let (mut fixture, ..) = put_with_hint();
+    fixture.advance_ms(5_000);
+    assert_eq!(take_hints(&mut fixture), []);
 }
 
 #[test]
 fn a_fallback_that_becomes_a_replica_needs_a_copy_of_its_own() {
-    let (mut fixture, fallback, owner) = hinted();
+    let (mut fixture, fallback, owner) = put_with_hint();
     let stays = |number: &usize| [node(1), fallback, owner].contains(&node(*number));
     let members: Vec<usize> = (1..=4).filter(stays).collect();
-    fixture.adopt(&settled(&fixture.config(), &members));
+    fixture.adopt(&stable_config(&fixture.config(), &members));
     assert!(is_sent_to(&mut fixture, fallback));
 }
 
@@ -95,10 +95,10 @@ fn a_fallback_that_coordinates_counts_its_hint_under_a_new_configuration() {
     });
     stop_other_owners(&mut fixture, &key);
     fixture.hold_disk();
-    fixture.adopt(&fixture.config().naming(&[], String::new()));
+    fixture.adopt(&fixture.config().with_directories(&[], String::new()));
     let put = fixture.put(&key, |write| write.w = Some(1));
     fixture.release_disk();
-    assert_eq!(fixture.written(put).durable_on, ["n1"]);
+    assert_eq!(fixture.expect_written(put).durable_on, ["n1"]);
 }
 
 /// Starts a strict-quorum write that must read the key first, while both other replicas report a
@@ -110,8 +110,8 @@ fn after_failed_read(change: fn(&mut WriteRequest)) -> (Fixture, u64) {
         write.sloppy = Some(false);
         change(write);
     });
-    for (from, id) in fetches(&mut fixture) {
-        fixture.answer(from, fetched(id, ReplicaState::Unreadable));
+    for (from, id) in take_fetches(&mut fixture) {
+        fixture.answer(from, fetch_reply(id, ReplicaState::Unreadable));
     }
     (fixture, put)
 }
@@ -119,9 +119,9 @@ fn after_failed_read(change: fn(&mut WriteRequest)) -> (Fixture, u64) {
 #[test]
 fn without_a_quorum_to_read_a_retry_goes_on_and_a_conditional_write_does_not() {
     let (fixture, retry) = after_failed_read(|write| write.retry = true);
-    fixture.written(retry);
+    fixture.expect_written(retry);
     let (fixture, conditional) = after_failed_read(|write| write.condition = Condition::IfAbsent);
-    assert_eq!(fixture.code(conditional), "unavailable");
+    assert_eq!(fixture.error_code(conditional), "unavailable");
     assert!(fixture.stored("cart").is_none());
 }
 
@@ -138,7 +138,7 @@ fn a_strict_write_names_the_full_disk_if_no_other_replica_is_up() {
         write.w = Some(1);
         write.sloppy = Some(false);
     });
-    assert_eq!(fixture.code(put), "overloaded");
+    assert_eq!(fixture.error_code(put), "overloaded");
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn a_write_that_has_waited_long_for_its_read_keeps_its_timestamp() {
         write.bucket = "lww".to_owned();
         write.sloppy = Some(false);
     });
-    fixture.pass(1_100);
+    fixture.advance_ms(1_100);
     let later = Bytes::from_static(b"later");
     fixture.put("cart", |write| {
         write.bucket = "lww".to_owned();
@@ -191,14 +191,14 @@ fn a_write_that_has_waited_long_for_its_read_keeps_its_timestamp() {
         write.value = Some(later.clone());
     });
     for _ in 0..5 {
-        for (from, id) in fetches(&mut fixture) {
-            fixture.answer(from, fetched(id, ReplicaState::Absent));
+        for (from, id) in take_fetches(&mut fixture) {
+            fixture.answer(from, fetch_reply(id, ReplicaState::Absent));
         }
-        for (from, id) in fixture.copies() {
-            fixture.durable(from, id);
+        for (from, id) in fixture.take_replicates() {
+            fixture.ack_durable(from, id);
         }
     }
-    assert_eq!(fixture.written(slow).siblings[0].value, Some(later));
+    assert_eq!(fixture.expect_written(slow).siblings[0].value, Some(later));
 }
 
 /// Starts 50 puts of one key on a single node, whose disk completes nothing. Returns the node and the puts.
@@ -216,19 +216,19 @@ fn hot_key(key_queue_max: usize) -> (Fixture, Vec<u64>) {
 fn the_puts_of_a_hot_key_share_one_write_and_a_read_passes_them() {
     let (mut fixture, puts) = hot_key(100);
     let get = fixture.get("cart", 1);
-    assert_eq!(fixture.got(get).siblings.len(), 0);
+    assert_eq!(fixture.expect_read(get).siblings.len(), 0);
     fixture.cancel(puts[49]);
-    assert_eq!(fixture.code(puts[49]), "unavailable");
+    assert_eq!(fixture.error_code(puts[49]), "unavailable");
     for _ in 0..4 {
         fixture.release_one();
     }
     assert!(fixture.reply(puts[4]).is_none());
     fixture.release_one();
     for put in &puts[..49] {
-        fixture.written(*put);
+        fixture.expect_written(*put);
     }
     let get = fixture.get("cart", 1);
-    assert_eq!(fixture.got(get).siblings.len(), 49);
+    assert_eq!(fixture.expect_read(get).siblings.len(), 49);
 }
 
 #[test]
@@ -236,6 +236,6 @@ fn a_hot_key_with_a_full_queue_refuses_no_put() {
     let (mut fixture, puts) = hot_key(10);
     fixture.release_disk();
     for put in puts {
-        fixture.written(put);
+        fixture.expect_written(put);
     }
 }

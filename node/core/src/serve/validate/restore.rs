@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use quorate_wire::{Condition, ErrorBody, Update, WriteRequest, frame::VALUE_BYTES_MAX};
+use quorate_wire::{Condition, ErrorBody, UpdateKind, WriteRequest, frame::VALUE_BYTES_MAX};
 
-use super::{Arrival, CommonParts, ValidWrite, invalid, validate_eventual, validate_strong};
+use super::{WriteSource, CommonWriteFields, ValidWrite, invalid, validate_eventual, validate_strong};
 use crate::{
     model::versions::{
-        mode::{Effect, restore::Restoration},
+        mode::{WriteEffect, restore::RestorePayload},
         strong::apply,
     },
     runtime::context::Cx,
@@ -17,16 +17,16 @@ use crate::{
 pub(super) fn check_request(
     cx: &Cx<'_>,
     request: &mut WriteRequest,
-    arrival: Arrival,
+    source: WriteSource,
 ) -> Result<(), ErrorBody> {
-    match (arrival, &request.restore) {
-        (Arrival::Restore, Some(_)) => {}
-        (Arrival::Restore, None) | (Arrival::Put | Arrival::Delete, Some(_)) => {
+    match (source, &request.restore) {
+        (WriteSource::Restore, Some(_)) => {}
+        (WriteSource::Restore, None) | (WriteSource::Put | WriteSource::Delete, Some(_)) => {
             return Err(invalid(
                 "the field `restore` is required in a restore, and invalid in other writes",
             ));
         }
-        (Arrival::Put | Arrival::Delete, None) | (Arrival::Forwarded { .. }, _) => return Ok(()),
+        (WriteSource::Put | WriteSource::Delete, None) | (WriteSource::Forwarded { .. }, _) => return Ok(()),
     }
     let bucket = cx.cluster.catalogue.find(&request.bucket)?;
     if request.guard.is_none() {
@@ -34,7 +34,7 @@ pub(super) fn check_request(
     }
     let is_conditional = request.condition != Condition::None || request.if_version.is_some();
     if request.value.is_none()
-        || request.update != Update::Set
+        || request.update != UpdateKind::Set
         || is_conditional
         || request.ttl_ms > Some(0)
     {
@@ -50,13 +50,13 @@ pub(super) fn check_request(
 
 /// Turns a restore into the write of its bucket's protocol.
 pub(super) fn validate(
-    parts: CommonParts,
+    parts: CommonWriteFields,
     request: &mut WriteRequest,
-    arrival: Arrival,
+    source: WriteSource,
 ) -> Result<ValidWrite, ErrorBody> {
     let issued_ms = parts.timing.issued_ms;
     let restore = request.restore.as_ref().expect("the request is a restore");
-    let restoration = Restoration::new(
+    let restoration = RestorePayload::new(
         &parts.bucket.info,
         request,
         restore,
@@ -64,7 +64,7 @@ pub(super) fn validate(
         parts.timing.retry,
     )?;
     if parts.bucket.rules().uses_consensus() {
-        let mut write = validate_strong(parts, request, arrival)?;
+        let mut write = validate_strong(parts, request, source)?;
         write.command.value_bytes_max = VALUE_BYTES_MAX;
         if request.context.is_none() {
             write.command.condition = apply::Condition::Absent;
@@ -72,8 +72,8 @@ pub(super) fn validate(
         return Ok(ValidWrite::Strong(write));
     }
     let restoration = Arc::new(restoration);
-    let effect = Effect::Restore(Arc::clone(&restoration));
+    let effect = WriteEffect::Restore(Arc::clone(&restoration));
     let mut write = validate_eventual(parts, request, |_, _| Ok(effect))?;
-    write.op = restoration.op(write.request_hash, request.expires_at_ms, issued_ms);
+    write.op = restoration.derive_op_id(write.request_hash, request.expires_at_ms, issued_ms);
     Ok(ValidWrite::Eventual(write))
 }

@@ -15,7 +15,7 @@ use quorate_ring::NodeUuid;
 use crate::model::versions::{
     Actor, Dot, OpHash,
     codec::{Malformed, Reader, put_count, put_signed, put_varint},
-    counter::{Base, Counter, Duplicate, End, FoldRound, Increment, Listed, Shard, Tally},
+    counter::{Base, Counter, IncrementCopies, WindowEnd, FoldRound, Increment, RecentIncrement, Shard, ShardTotal},
 };
 
 const ACTOR_BYTES: usize = 16 + 1;
@@ -24,8 +24,8 @@ const INCREMENT_BYTES: usize = OpHash::BYTES + 1;
 /// Estimates the size of the encoding.
 pub(super) fn estimated_size(counter: &Counter) -> usize {
     let shards = counter.shards.values();
-    let shards: usize = shards.map(|shard| 56 + 16 * shard.listed.len()).sum();
-    shards + 40 * counter.duplicates.len() + 20 * counter.base.names.len() + 40
+    let shards: usize = shards.map(|shard| 56 + 16 * shard.recent.len()).sum();
+    shards + 40 * counter.duplicates.len() + 20 * counter.base.actors.len() + 40
 }
 
 pub(super) fn put(out: &mut BytesMut, counter: &Counter) {
@@ -47,18 +47,18 @@ pub(super) fn put(out: &mut BytesMut, counter: &Counter) {
     let base = &counter.base;
     put_count(out, base.sums.len());
     for (end, sum) in &base.sums {
-        put_end(out, *end);
+        put_window_end(out, *end);
         put_signed(out, *sum);
     }
-    put_count(out, base.names.len());
-    base.names.iter().for_each(|actor| put_actor(out, *actor));
+    put_count(out, base.actors.len());
+    base.actors.iter().for_each(|actor| put_actor(out, *actor));
     put_varint(out, base.upto_ms);
     for round in [base.round, counter.voted, counter.base_deleted] {
         put_varint(out, round.epoch);
         put_varint(out, round.number);
     }
     put_varint(out, counter.deleted_ms);
-    put_end(out, counter.expired);
+    put_window_end(out, counter.expired_until);
 }
 
 pub(super) fn read(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
@@ -69,9 +69,9 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
         Ok((read_increment(reader)?, read_duplicate(reader)?))
     })?;
     let sums = read_list(reader, 2, |reader| {
-        Ok((read_end(reader)?, reader.signed()?))
+        Ok((read_window_end(reader)?, reader.signed()?))
     })?;
-    let names = read_list(reader, ACTOR_BYTES, read_actor)?;
+    let actors = read_list(reader, ACTOR_BYTES, read_actor)?;
     let upto_ms = reader.varint()?;
     let is_canonical = shards.is_sorted_by(|a, b| a.0 < b.0)
         && duplicates.is_sorted_by(|a, b| a.0 < b.0)
@@ -85,30 +85,30 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
         base: Base {
             round: read_fold_round(reader)?,
             sums: sums.into_iter().collect(),
-            names,
+            actors,
             upto_ms,
         },
         voted: read_fold_round(reader)?,
         base_deleted: read_fold_round(reader)?,
         deleted_ms: reader.varint()?,
-        expired: read_end(reader)?,
+        expired_until: read_window_end(reader)?,
     })
 }
 
 fn put_shard(out: &mut BytesMut, shard: &Shard) {
-    for tally in [shard.now, shard.deleted] {
+    for tally in [shard.current, shard.deleted] {
         put_varint(out, tally.n);
         put_signed(out, tally.total);
     }
-    put_end(out, shard.end);
-    put_varint(out, shard.forgotten_ms);
-    put_count(out, shard.listed.len());
+    put_window_end(out, shard.window_end);
+    put_varint(out, shard.dedup_horizon_ms);
+    put_count(out, shard.recent.len());
     let mut before = (0, 0);
-    for listed in shard.listed.iter() {
-        put_varint(out, listed.n - before.0);
-        put_increment(out, listed.increment);
-        put_signed(out, listed.at_ms.wrapping_sub(before.1).cast_signed());
-        before = (listed.n, listed.at_ms);
+    for recent in shard.recent.iter() {
+        put_varint(out, recent.n - before.0);
+        put_increment(out, recent.increment);
+        put_signed(out, recent.at_ms.wrapping_sub(before.1).cast_signed());
+        before = (recent.n, recent.at_ms);
     }
 }
 
@@ -116,35 +116,35 @@ fn read_shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
     let mut tally = || {
         let n = reader.varint()?;
         let total = reader.signed()?;
-        Ok(Tally { n, total })
+        Ok(ShardTotal { n, total })
     };
-    let now = tally()?;
+    let current = tally()?;
     let deleted = tally()?;
-    let end = read_end(reader)?;
-    let forgotten_ms = reader.varint()?;
+    let end = read_window_end(reader)?;
+    let dedup_horizon_ms = reader.varint()?;
     let mut n = 0_u64;
     let mut at_ms = 0_u64;
-    let listed = read_list(reader, INCREMENT_BYTES, |reader| {
+    let recent = read_list(reader, INCREMENT_BYTES, |reader| {
         n = n.checked_add(reader.varint()?).ok_or(Malformed)?;
         let increment = read_increment(reader)?;
         at_ms = at_ms.wrapping_add_signed(reader.signed()?);
-        Ok(Listed {
+        Ok(RecentIncrement {
             n,
             increment,
             at_ms,
         })
     })?;
     let shard = Shard {
-        now,
+        current,
         deleted,
-        end,
-        listed: listed.into(),
-        forgotten_ms,
+        window_end: end,
+        recent: recent.into(),
+        dedup_horizon_ms,
     };
-    (now.n > 0).then_some(shard).ok_or(Malformed)
+    (current.n > 0).then_some(shard).ok_or(Malformed)
 }
 
-fn read_duplicate(reader: &mut Reader<'_>) -> Result<Duplicate, Malformed> {
+fn read_duplicate(reader: &mut Reader<'_>) -> Result<IncrementCopies, Malformed> {
     let at_ms = reader.varint()?;
     let dots = read_list(reader, ACTOR_BYTES, |reader| {
         let actor = read_actor(reader)?;
@@ -155,7 +155,7 @@ fn read_duplicate(reader: &mut Reader<'_>) -> Result<Duplicate, Malformed> {
         return Err(Malformed);
     }
     let dots = dots.into_iter().collect();
-    Ok(Duplicate { at_ms, dots })
+    Ok(IncrementCopies { at_ms, dots })
 }
 
 /// Reads a count, and then that many items of at least `bytes` each.
@@ -183,13 +183,13 @@ fn read_actor(reader: &mut Reader<'_>) -> Result<Actor, Malformed> {
     Ok(Actor { uuid, epoch })
 }
 
-fn put_end(out: &mut BytesMut, end: End) {
+fn put_window_end(out: &mut BytesMut, end: WindowEnd) {
     // Most increments never expire. This encoding stores that in one byte.
     put_varint(out, end.0.wrapping_add(1));
 }
 
-fn read_end(reader: &mut Reader<'_>) -> Result<End, Malformed> {
-    Ok(End(reader.varint()?.wrapping_sub(1)))
+fn read_window_end(reader: &mut Reader<'_>) -> Result<WindowEnd, Malformed> {
+    Ok(WindowEnd(reader.varint()?.wrapping_sub(1)))
 }
 
 fn put_increment(out: &mut BytesMut, increment: Increment) {

@@ -18,8 +18,8 @@ use crate::model::{
         Dot, VersionVector,
         codec::{self, Malformed, Reader},
         mode::document::{
-            state::{Content, Document, Entry, Expiry, Field, Omitted, Source, Tag},
-            view::Size,
+            state::{Content, Document, FieldEntry, Expiry, Field, OmittedFields, EntryOrigin, RequestTag},
+            view::DocumentSize,
         },
     },
 };
@@ -27,17 +27,17 @@ use crate::model::{
 const OBJECT: u8 = 0;
 const LEAF: u8 = 1;
 const EXPIRED: u8 = 2;
-const IS_RESERVE: u8 = 4;
-const HAS_SOURCE: u8 = 8;
+const IS_SUPERSEDED: u8 = 4;
+const HAS_ORIGIN: u8 = 8;
 const HAS_EXPIRY: u8 = 16;
-const HIDES: u8 = 32;
+const HAS_SUPERSEDED_TAGS: u8 = 32;
 
 /// How many more bytes a field with its own source typically takes than in JSON.
 const FIELD_OVERHEAD_BYTES: usize = 14;
 
 /// Estimates how much longer the encoding is than the document's JSON text.
 pub(super) fn estimated_overhead(document: &Document) -> usize {
-    Size::of(&document.root).fields * FIELD_OVERHEAD_BYTES
+    DocumentSize::of(&document.root).fields * FIELD_OVERHEAD_BYTES
 }
 
 pub(super) fn put(out: &mut BytesMut, document: &Document, vector: &VersionVector) {
@@ -46,7 +46,7 @@ pub(super) fn put(out: &mut BytesMut, document: &Document, vector: &VersionVecto
         put_expiry(out, omitted.expiry);
     }
     codec::put_varint(out, document.deleted_at_ms);
-    let mut coder = Coder::new(vector);
+    let mut coder = EntryCodec::new(vector);
     document.root.for_each_field(&mut |field| {
         put_text(out, &field.name);
         let has_children = !field.children.is_empty();
@@ -68,7 +68,7 @@ pub(super) fn read(
     is_partial: bool,
 ) -> Result<Document, Malformed> {
     let omitted = if is_partial {
-        Some(Omitted {
+        Some(OmittedFields {
             hash: u64::from_le_bytes(reader.array()?),
             expiry: read_expiry(reader)?,
         })
@@ -76,9 +76,9 @@ pub(super) fn read(
         None
     };
     let deleted_at_ms = reader.varint()?;
-    let mut coder = Coder {
+    let mut coder = EntryCodec {
         is_partial,
-        ..Coder::new(vector)
+        ..EntryCodec::new(vector)
     };
     let root = coder.read_field(reader, record, 0)?;
     Ok(Document {
@@ -112,51 +112,51 @@ fn read_text(reader: &mut Reader<'_>, record: &Bytes) -> Result<Bytes, Malformed
 }
 
 /// What the encoding of an entry refers to: the record's version vector, and the entry before it.
-struct Coder<'a> {
+struct EntryCodec<'a> {
     vector: &'a VersionVector,
-    source: Option<Source>,
-    expiry: Expiry,
+    last_origin: Option<EntryOrigin>,
+    last_expiry: Expiry,
     /// True if a field may be empty, which stands for its removal.
     is_partial: bool,
 }
 
-impl<'a> Coder<'a> {
+impl<'a> EntryCodec<'a> {
     const fn new(vector: &'a VersionVector) -> Self {
         Self {
             vector,
-            source: None,
-            expiry: Expiry::UNSET,
+            last_origin: None,
+            last_expiry: Expiry::UNSET,
             is_partial: false,
         }
     }
 
     fn date_ms(&self) -> u64 {
-        self.source.map_or(0, |source| source.date_ms)
+        self.last_origin.map_or(0, |origin| origin.date_ms)
     }
 
     /// Returns the flags of the next entry, and makes it the previous one.
-    fn advance(&mut self, entry: &Entry) -> u8 {
+    fn next_flags(&mut self, entry: &FieldEntry) -> u8 {
         let content = match entry.content {
             Content::Object => OBJECT,
             Content::Leaf(_) => LEAF,
             Content::Expired => EXPIRED,
         };
         let flags = content
-            | (IS_RESERVE * u8::from(entry.is_reserve))
-            | (HIDES * u8::from(!entry.hides.is_empty()))
-            | (HAS_SOURCE * u8::from(self.source != Some(entry.source)))
-            | (HAS_EXPIRY * u8::from(self.expiry != entry.expiry));
-        self.source = Some(entry.source);
-        self.expiry = entry.expiry;
+            | (IS_SUPERSEDED * u8::from(entry.is_superseded))
+            | (HAS_SUPERSEDED_TAGS * u8::from(!entry.supersedes.is_empty()))
+            | (HAS_ORIGIN * u8::from(self.last_origin != Some(entry.origin)))
+            | (HAS_EXPIRY * u8::from(self.last_expiry != entry.expiry));
+        self.last_origin = Some(entry.origin);
+        self.last_expiry = entry.expiry;
         flags
     }
 
-    fn put_entry(&mut self, out: &mut BytesMut, entry: &Entry) {
+    fn put_entry(&mut self, out: &mut BytesMut, entry: &FieldEntry) {
         let previous_ms = self.date_ms();
-        let flags = self.advance(entry);
+        let flags = self.next_flags(entry);
         out.put_u8(flags);
-        if flags & HAS_SOURCE != 0 {
-            let Source { dot, tag, date_ms } = entry.source;
+        if flags & HAS_ORIGIN != 0 {
+            let EntryOrigin { dot, tag, date_ms } = entry.origin;
             let index = self
                 .vector
                 .position(dot.actor)
@@ -172,9 +172,9 @@ impl<'a> Coder<'a> {
         if let Content::Leaf(text) = &entry.content {
             put_text(out, text);
         }
-        if flags & HIDES != 0 {
-            codec::put_count(out, entry.hides.len());
-            entry.hides.iter().for_each(|tag| out.put_u64_le(tag.0));
+        if flags & HAS_SUPERSEDED_TAGS != 0 {
+            codec::put_count(out, entry.supersedes.len());
+            entry.supersedes.iter().for_each(|tag| out.put_u64_le(tag.0));
         }
     }
 
@@ -208,54 +208,54 @@ impl<'a> Coder<'a> {
             && (depth == 0 || self.is_partial || !field.is_empty())
             && field
                 .entries
-                .is_sorted_by(|a, b| a.source.dot < b.source.dot)
+                .is_sorted_by(|a, b| a.origin.dot < b.origin.dot)
             && field.children.is_sorted_by(|a, b| a.name < b.name);
         is_valid.then_some(field).ok_or(Malformed)
     }
 
-    fn read_entry(&mut self, reader: &mut Reader<'_>, record: &Bytes) -> Result<Entry, Malformed> {
+    fn read_entry(&mut self, reader: &mut Reader<'_>, record: &Bytes) -> Result<FieldEntry, Malformed> {
         let flags = reader.byte()?;
-        let source = match flags & HAS_SOURCE {
-            0 => self.source.ok_or(Malformed)?,
-            _ => self.read_source(reader)?,
+        let origin = match flags & HAS_ORIGIN {
+            0 => self.last_origin.ok_or(Malformed)?,
+            _ => self.read_origin(reader)?,
         };
         let expiry = match flags & HAS_EXPIRY {
-            0 => self.expiry,
+            0 => self.last_expiry,
             _ => read_expiry(reader)?,
         };
-        let content = match flags & !(IS_RESERVE | HAS_SOURCE | HAS_EXPIRY | HIDES) {
+        let content = match flags & !(IS_SUPERSEDED | HAS_ORIGIN | HAS_EXPIRY | HAS_SUPERSEDED_TAGS) {
             OBJECT => Content::Object,
             LEAF => Content::Leaf(read_text(reader, record)?),
             EXPIRED => Content::Expired,
             _ => return Err(Malformed),
         };
-        let hidden = match flags & HIDES {
+        let hidden = match flags & HAS_SUPERSEDED_TAGS {
             0 => 0,
             _ => reader.count(8)?,
         };
-        let hides = (0..hidden).map(|_| reader.array().map(u64::from_le_bytes).map(Tag));
-        let entry = Entry {
-            source,
+        let hides = (0..hidden).map(|_| reader.array().map(u64::from_le_bytes).map(RequestTag));
+        let entry = FieldEntry {
+            origin,
             content,
             expiry,
-            is_reserve: flags & IS_RESERVE != 0,
-            hides: hides.collect::<Result<_, _>>()?,
+            is_superseded: flags & IS_SUPERSEDED != 0,
+            supersedes: hides.collect::<Result<_, _>>()?,
         };
-        (self.advance(&entry) == flags)
+        (self.next_flags(&entry) == flags)
             .then_some(entry)
             .ok_or(Malformed)
     }
 
-    fn read_source(&self, reader: &mut Reader<'_>) -> Result<Source, Malformed> {
+    fn read_origin(&self, reader: &mut Reader<'_>) -> Result<EntryOrigin, Malformed> {
         let index = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
         let (actor, counter) = *self.vector.entries().get(index).ok_or(Malformed)?;
         let n = counter
             .checked_sub(reader.varint()?)
             .filter(|n| *n > 0)
             .ok_or(Malformed)?;
-        Ok(Source {
+        Ok(EntryOrigin {
             dot: Dot { actor, n },
-            tag: Tag(u64::from_le_bytes(reader.array()?)),
+            tag: RequestTag(u64::from_le_bytes(reader.array()?)),
             date_ms: self.date_ms().wrapping_add_signed(reader.signed()?),
         })
     }

@@ -8,7 +8,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use crate::model::versions::{
     Actor, OpHash, Stamp,
     codec::{self, Malformed, Reader},
-    strong::{KnownOp, OPS_STEP, OpOutcome, OpRefusal, Round, Strong},
+    strong::{RecordedOp, OPS_PER_EVICTION, OpOutcome, OpRefusal, Round, StrongState},
 };
 
 /// Minimum and typical encoded size, in bytes, of a recent operation in a strong key's record.
@@ -19,14 +19,14 @@ const VOTE_BYTES: usize = 1 + 8 + 16 + 3;
 const APPLIED: u8 = 0x80;
 /// The byte that encodes the outcome of a successful increment. The encoded operation then ends with
 /// the resulting number.
-const COUNTED: u8 = 0x81;
+const INCREMENTED: u8 = 0x81;
 /// Flag in an encoded operation's outcome byte: its ballot hash is omitted, because it equals the
 /// previous operation's.
 const SAME_BALLOT: u8 = 0x40;
 
 /// A replica's Paxos acceptor state for a strong key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeyVote {
+pub struct AcceptorState {
     /// The highest Paxos round that the replica has promised. It ignores all lower rounds.
     pub promised: Round,
     /// True if the replica has accepted the record's state in Paxos. Otherwise the state is only a copy
@@ -35,68 +35,68 @@ pub struct KeyVote {
 }
 
 /// Returns the approximate size in bytes of a strong key's encoded state and Paxos vote.
-pub(super) fn estimated_size(strong: &Strong) -> usize {
-    48 + OP_BYTES * (strong.ops.len() + strong.writers.len()) + VOTE_BYTES
+pub(super) fn estimated_size(strong: &StrongState) -> usize {
+    48 + OP_BYTES * (strong.ops.len() + strong.writer_table.len()) + VOTE_BYTES
 }
 
 /// Returns how many of a key's operations, the oldest, are in its page. They change only every
-/// [`OPS_STEP`] operations.
+/// [`OPS_PER_EVICTION`] operations.
 const fn paged_op_count(ops: usize) -> usize {
-    if ops < 2 * OPS_STEP {
+    if ops < 2 * OPS_PER_EVICTION {
         0
     } else {
-        ops / OPS_STEP * OPS_STEP
+        ops / OPS_PER_EVICTION * OPS_PER_EVICTION
     }
 }
 
 /// Encodes the page of a strong key: its older operations and its writer table, after the version and time
 /// to which they refer. Empty if it has few operations.
-pub(super) fn encode_op_page(strong: &Strong) -> Bytes {
+pub(super) fn encode_op_page(strong: &StrongState) -> Bytes {
     let ops = &strong.ops[..paged_op_count(strong.ops.len())];
-    let Some(sent_ms) = ops.iter().map(|known| known.sent_ms).max() else {
+    let Some(sent_ms) = ops.iter().map(|recorded| recorded.sent_ms).max() else {
         return Bytes::new();
     };
-    let version = ops.iter().rev().find_map(|known| match known.outcome {
+    let version = ops.iter().rev().find_map(|recorded| match recorded.outcome {
         OpOutcome::Applied { version, .. } => Some(version),
         OpOutcome::Refused(_) => None,
     });
-    let mut out = BytesMut::with_capacity(16 + OP_BYTES * (ops.len() + strong.writers.len()));
+    let mut out = BytesMut::with_capacity(16 + OP_BYTES * (ops.len() + strong.writer_table.len()));
     codec::put_varint(&mut out, version.unwrap_or(0));
     codec::put_varint(&mut out, sent_ms);
     put_ops(&mut out, ops, version.unwrap_or(0), sent_ms);
-    put_ops(&mut out, &strong.writers, version.unwrap_or(0), sent_ms);
+    put_ops(&mut out, &strong.writer_table, version.unwrap_or(0), sent_ms);
     out.freeze()
 }
 
 /// Encodes a strong key's state without its [`encode_op_page`].
-pub(super) fn put_strong(out: &mut BytesMut, strong: &Strong) {
+pub(super) fn put_strong(out: &mut BytesMut, strong: &StrongState) {
     codec::put_varint(out, strong.version);
-    codec::put_varint(out, strong.touched_ms);
-    codec::put_varint(out, strong.forgotten_ms);
+    codec::put_varint(out, strong.modified_ms);
+    codec::put_varint(out, strong.dedup_horizon_ms);
     let tail = &strong.ops[paged_op_count(strong.ops.len())..];
-    put_ops(out, tail, strong.version, strong.touched_ms);
+    put_ops(out, tail, strong.version, strong.modified_ms);
 }
 
-fn put_ops(out: &mut BytesMut, ops: &[KnownOp], newest_version: u64, newest_ms: u64) {
+fn put_ops(out: &mut BytesMut, ops: &[RecordedOp], newest_version: u64, newest_ms: u64) {
     codec::put_count(out, ops.len());
     let mut before = None;
-    for known in ops {
-        let outcome = match known.outcome {
+    for recorded in ops {
+        let outcome = match recorded.outcome {
             OpOutcome::Refused(why) => why as u8,
             OpOutcome::Applied { number: None, .. } => APPLIED,
-            OpOutcome::Applied { .. } => COUNTED,
+            OpOutcome::Applied { .. } => INCREMENTED,
         };
-        let same = before.replace(known.ballot_hash) == Some(known.ballot_hash);
+        let same = before.replace(recorded.ballot_hash) == Some(recorded.ballot_hash);
         out.put_u8(outcome | if same { SAME_BALLOT } else { 0 });
         if !same {
-            out.put_u64_le(known.ballot_hash);
+            out.put_u64_le(recorded.ballot_hash);
         }
-        out.put_slice(&known.op.to_bytes());
-        out.put_u32_le(known.request_hash);
+        out.put_slice(&recorded.op.to_bytes());
+        out.put_u32_le(recorded.request_hash);
         // Store the time and version as differences from the newest ones, which keeps the
         // varints short. Wrapping subtraction keeps negative differences decodable.
-        codec::put_varint(out, newest_ms.wrapping_sub(known.sent_ms));
-        if let OpOutcome::Applied { version, number } = known.outcome {
+        codec::put_varint(out, newest_ms.wrapping_sub(recorded.sent_ms));
+        if let OpOutcome::Applied { version, number } = recorded.outcome {
             codec::put_varint(out, newest_version.wrapping_sub(version));
             if let Some(number) = number {
                 out.put_i64_le(number);
@@ -105,10 +105,10 @@ fn put_ops(out: &mut BytesMut, ops: &[KnownOp], newest_version: u64, newest_ms: 
     }
 }
 
-pub(super) fn read_strong(reader: &mut Reader<'_>, page: &[u8]) -> Result<Strong, Malformed> {
+pub(super) fn read_strong(reader: &mut Reader<'_>, page: &[u8]) -> Result<StrongState, Malformed> {
     let version = reader.varint()?;
-    let touched_ms = reader.varint()?;
-    let forgotten_ms = reader.varint()?;
+    let modified_ms = reader.varint()?;
+    let dedup_horizon_ms = reader.varint()?;
     let mut ops = Vec::new();
     let mut writers = Arc::default();
     if !page.is_empty() {
@@ -120,16 +120,16 @@ pub(super) fn read_strong(reader: &mut Reader<'_>, page: &[u8]) -> Result<Strong
         page.expect_end()?;
     }
     let older = ops.len();
-    ops.append(&mut read_ops(reader, version, touched_ms)?);
+    ops.append(&mut read_ops(reader, version, modified_ms)?);
     if older != paged_op_count(ops.len()) {
         return Err(Malformed);
     }
-    Ok(Strong {
+    Ok(StrongState {
         version,
         ops,
-        writers,
-        forgotten_ms,
-        touched_ms,
+        writer_table: writers,
+        dedup_horizon_ms,
+        modified_ms,
     })
 }
 
@@ -137,12 +137,12 @@ fn read_ops(
     reader: &mut Reader<'_>,
     newest_version: u64,
     newest_ms: u64,
-) -> Result<Vec<KnownOp>, Malformed> {
+) -> Result<Vec<RecordedOp>, Malformed> {
     let count = reader.count(OP_BYTES_MIN)?;
-    let mut ops: Vec<KnownOp> = Vec::with_capacity(count);
+    let mut ops: Vec<RecordedOp> = Vec::with_capacity(count);
     for _ in 0..count {
         let code = reader.byte()?;
-        let before = ops.last().map(|known| known.ballot_hash);
+        let before = ops.last().map(|recorded| recorded.ballot_hash);
         let ballot_hash = if code & SAME_BALLOT != 0 {
             before.ok_or(Malformed)?
         } else {
@@ -155,9 +155,9 @@ fn read_ops(
         let request_hash = u32::from_le_bytes(reader.array()?);
         let sent_ms = newest_ms.wrapping_sub(reader.varint()?);
         let outcome = match code & !SAME_BALLOT {
-            code @ (APPLIED | COUNTED) => OpOutcome::Applied {
+            code @ (APPLIED | INCREMENTED) => OpOutcome::Applied {
                 version: newest_version.wrapping_sub(reader.varint()?),
-                number: if code == COUNTED {
+                number: if code == INCREMENTED {
                     Some(i64::from_le_bytes(reader.array()?))
                 } else {
                     None
@@ -168,7 +168,7 @@ fn read_ops(
                 OpOutcome::Refused(reasons.find(|why| *why as u8 == code).ok_or(Malformed)?)
             }
         };
-        ops.push(KnownOp {
+        ops.push(RecordedOp {
             op,
             request_hash,
             outcome,
@@ -179,15 +179,15 @@ fn read_ops(
     Ok(ops)
 }
 
-pub(super) fn put_vote(out: &mut BytesMut, vote: KeyVote) {
+pub(super) fn put_vote(out: &mut BytesMut, vote: AcceptorState) {
     out.put_u8(u8::from(vote.accepted));
     out.put_u64_le(vote.promised.stamp.get());
     out.put_u128_le(vote.promised.actor.uuid.get());
     codec::put_varint(out, vote.promised.actor.epoch);
 }
 
-pub(super) fn read_vote(reader: &mut Reader<'_>) -> Result<KeyVote, Malformed> {
-    Ok(KeyVote {
+pub(super) fn read_vote(reader: &mut Reader<'_>) -> Result<AcceptorState, Malformed> {
+    Ok(AcceptorState {
         accepted: read_flag(reader)?,
         promised: Round {
             stamp: Stamp::new(u64::from_le_bytes(reader.array()?)),

@@ -9,8 +9,8 @@ use crate::{
     model::versions::{
         Minter,
         strong::{
-            Ballot, KnownOp, OpOutcome, OpRefusal, Round, Strong,
-            apply::{Anchor, Condition, StrongCommand, Update, VersionFloor, apply},
+            Ballot, RecordedOp, OpOutcome, OpRefusal, Round, StrongState,
+            apply::{DedupProof, Condition, StrongCommand, Update, VersionFloor, apply},
         },
         tests::sample,
     },
@@ -18,7 +18,7 @@ use crate::{
 };
 
 const GOLDEN: &str = include_str!("../../../../../tests/fixtures/formats/record.hex");
-const GOLDEN_LATEST: &str = include_str!("../../../../../tests/fixtures/formats/latest.hex");
+const GOLDEN_LWW: &str = include_str!("../../../../../tests/fixtures/formats/latest.hex");
 const GOLDEN_STRONG: &str = include_str!("../../../../../tests/fixtures/formats/strong.hex");
 const GOLDEN_DELTA: &str = include_str!("../../../../../tests/fixtures/formats/delta.hex");
 const GOLDEN_PIECES: &str = include_str!("../../../../../tests/fixtures/formats/pieces.hex");
@@ -39,7 +39,7 @@ fn golden() -> Record {
     next.context = first.context();
     next.expires_at_ms = Some(1_800_000_000_000);
     Record {
-        version_set: sample::coordinated(Some(&version_set), &mut sample::minter(1), next),
+        version_set: sample::apply_write(Some(&version_set), &mut sample::minter(1), next),
         suspect: true,
         vote: None,
     }
@@ -49,20 +49,20 @@ fn golden() -> Record {
 fn golden_pieces() -> Record {
     let mut minter = sample::minter(1);
     let large = "l".repeat(SIBLING_PIECE_BYTES);
-    let mut held = sample::put(None, &mut minter, 1, &[], Some("small"));
+    let mut state = sample::put(None, &mut minter, 1, &[], Some("small"));
     for id in 2..36 {
-        held = sample::put(Some(&held), &mut minter, id, &[&held], Some("small"));
+        state = sample::put(Some(&state), &mut minter, id, &[&state], Some("small"));
     }
-    Record::of(sample::put(Some(&held), &mut minter, 36, &[], Some(&large)))
+    Record::of(sample::put(Some(&state), &mut minter, 36, &[], Some(&large)))
 }
 
 /// A key whose second write has won over the first.
-fn golden_latest() -> Record {
+fn golden_lww() -> Record {
     let mut minter = sample::minter(1);
     let mut put = |local: Option<&VersionSet>, id| {
         let mut write = sample::write(id, Some("hello"));
         write.stamp = Some(Stamp::at_ms(sample::NOW_MS));
-        sample::coordinated(local, &mut minter, write)
+        sample::apply_write(local, &mut minter, write)
     };
     let first = put(None, 1);
     Record::of(put(Some(&first), 2))
@@ -85,7 +85,7 @@ fn golden_strong() -> Record {
         expires_at_ms: Some(1_800_000_000_000),
         value_bytes_max: 100,
         may_run_elsewhere: true,
-        anchor: Anchor::Nothing,
+        dedup_proof: DedupProof::SendTimeOnly,
         sent_ms: 1_700_000_000_000,
         keeps_expiry: false,
         content_type: None,
@@ -104,7 +104,7 @@ fn golden_strong() -> Record {
     Record {
         version_set: version_set.expect("the increment changes the key"),
         suspect: false,
-        vote: Some(KeyVote {
+        vote: Some(AcceptorState {
             promised: round,
             accepted: true,
         }),
@@ -120,7 +120,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// Adds a valid header and checksum to any body.
-fn sealed(flags: u8, body: &[u8]) -> Bytes {
+fn with_header(flags: u8, body: &[u8]) -> Bytes {
     let mut out = vec![MAGIC, RECORD_VERSION, flags, 0, 0, 0, 0];
     out.extend_from_slice(body);
     let crc = checksum(&KEY, &out);
@@ -130,10 +130,10 @@ fn sealed(flags: u8, body: &[u8]) -> Bytes {
 
 #[test]
 fn a_record_keeps_its_bytes_for_ever() {
-    let records = [golden(), golden_latest(), golden_strong(), golden_pieces()];
+    let records = [golden(), golden_lww(), golden_strong(), golden_pieces()];
     assert_eq!(
         records.each_ref().map(|record| hex(&encode(&KEY, record))),
-        [GOLDEN, GOLDEN_LATEST, GOLDEN_STRONG, GOLDEN_PIECES].map(str::trim_end)
+        [GOLDEN, GOLDEN_LWW, GOLDEN_STRONG, GOLDEN_PIECES].map(str::trim_end)
     );
     for record in records {
         let bytes = encode(&KEY, &record);
@@ -146,7 +146,7 @@ fn a_delta_keeps_its_bytes_for_ever_and_is_never_taken_for_a_record() {
     let mut minter = sample::minter(1);
     let large = sample::put(None, &mut minter, 1, &[], Some(&"large".repeat(100)));
     let both = sample::put(Some(&large), &mut minter, 2, &[], Some("small"));
-    let delta = both.since(&large, &[]);
+    let delta = both.delta_since(&large, &[]);
     let whole = encode(&KEY, &Record::of(both));
     let bytes = encode_delta(&KEY, delta.clone(), whole.len()).unwrap();
     assert_eq!(hex(&bytes), GOLDEN_DELTA.trim_end());
@@ -161,7 +161,7 @@ fn a_delta_keeps_its_bytes_for_ever_and_is_never_taken_for_a_record() {
         decode_with_base(&KEY, &bytes),
         Ok((Record::of(delta.outline), delta.base))
     );
-    let no_base = sealed(FLAG_DELTA, &[0; 4]);
+    let no_base = with_header(FLAG_DELTA, &[0; 4]);
     assert_eq!(
         decode_with_base(&KEY, &no_base),
         Err(CorruptRecord::Malformed)
@@ -170,7 +170,7 @@ fn a_delta_keeps_its_bytes_for_ever_and_is_never_taken_for_a_record() {
 
 #[test]
 fn every_flipped_bit_and_every_truncation_is_noticed() {
-    for record in [golden(), golden_latest(), golden_strong(), golden_pieces()] {
+    for record in [golden(), golden_lww(), golden_strong(), golden_pieces()] {
         let bytes = encode(&KEY, &record);
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.to_vec();
@@ -207,7 +207,7 @@ fn a_value_is_part_of_the_record_it_was_read_from() {
 fn other_shapes_of_the_same_content_are_refused() {
     // The body of an empty record is three zeros: the counts of version vector entries, versions and
     // operations.
-    assert_eq!(decode(&KEY, &sealed(0, &[0, 0, 0])), Ok(Record::default()));
+    assert_eq!(decode(&KEY, &with_header(0, &[0, 0, 0])), Ok(Record::default()));
     let uuid = [7; 16];
     let vector = |entries: &[u8]| [&[1][..], &uuid, entries, &[0, 0]].concat();
     let malformed = Err(CorruptRecord::Malformed);
@@ -226,11 +226,11 @@ fn other_shapes_of_the_same_content_are_refused() {
             "more entries than bytes",
         ),
     ] {
-        assert_eq!(decode(&KEY, &sealed(0, &body)), malformed, "{why}");
+        assert_eq!(decode(&KEY, &with_header(0, &body)), malformed, "{why}");
     }
-    assert!(decode(&KEY, &sealed(0, &vector(&[2, 5, 1, 1, 1]))).is_ok());
+    assert!(decode(&KEY, &with_header(0, &vector(&[2, 5, 1, 1, 1]))).is_ok());
     let one = [&[0, 0, 1, 9][..], &[3; 16], &[0]].concat();
-    assert!(decode(&KEY, &sealed(0, &one)).is_ok());
+    assert!(decode(&KEY, &with_header(0, &one)).is_ok());
 }
 
 #[test]
@@ -243,14 +243,14 @@ fn a_mode_is_refused_without_its_one_version_and_so_is_an_unknown_mode() {
         (0x30, vec![0; 3]),
     ] {
         assert_eq!(
-            decode(&KEY, &sealed(mode, &body)),
+            decode(&KEY, &with_header(mode, &body)),
             Err(CorruptRecord::Malformed)
         );
     }
 }
 
 fn record() -> impl Strategy<Value = Record> {
-    let latest = Just(golden_latest().version_set);
+    let latest = Just(golden_lww().version_set);
     let golden = prop_oneof![latest, Just(golden_pieces().version_set)];
     let version_set =
         prop_oneof![3 => sample::version_set(), 1 => strong_version_set(), 1 => golden];
@@ -270,7 +270,7 @@ fn strong_version_set() -> impl Strategy<Value = VersionSet> {
     ];
     // Draw from only three ballot hashes, so that some consecutive operations share one.
     let op = (any::<(u64, u32, u64)>(), 0..3_u64, outcome).prop_map(
-        |((op, request_hash, sent_ms), ballot_hash, outcome)| KnownOp {
+        |((op, request_hash, sent_ms), ballot_hash, outcome)| RecordedOp {
             op: OpHash::new(op),
             request_hash,
             outcome,
@@ -284,16 +284,16 @@ fn strong_version_set() -> impl Strategy<Value = VersionSet> {
             .prop_flat_map(move |count| prop::collection::vec(op.clone(), count)),
     )
         .prop_map(|(numbers, ops)| {
-            let [version, forgotten_ms, touched_ms] = numbers;
+            let [version, dedup_horizon_ms, modified_ms] = numbers;
             let last = golden_strong().version_set;
             let (_, sibling) = last.siblings().next().expect("it has one version");
-            let strong = Strong {
+            let strong = StrongState {
                 version,
                 // Only a key with a page has writers.
-                writers: ops.get(40..).unwrap_or_default().into(),
+                writer_table: ops.get(40..).unwrap_or_default().into(),
                 ops,
-                forgotten_ms,
-                touched_ms,
+                dedup_horizon_ms,
+                modified_ms,
             };
             VersionSet::of_strong(
                 last.ballot().expect("it is strong"),
@@ -367,7 +367,7 @@ proptest! {
     fn a_random_body_with_a_fitting_checksum_is_refused_or_canonical(
         body in prop::collection::vec(any::<u8>(), 0..300),
     ) {
-        let bytes = sealed(0, &body);
+        let bytes = with_header(0, &body);
         if let Ok(record) = decode(&KEY, &bytes) {
             prop_assert_eq!(encode(&KEY, &record), bytes);
         }
@@ -384,7 +384,7 @@ proptest! {
             let index = at.index(body.len());
             body[index] = byte;
         }
-        let bytes = sealed(bytes[2], &body);
+        let bytes = with_header(bytes[2], &body);
         if let Ok(record) = decode(&KEY, &bytes) {
             prop_assert_eq!(encode(&KEY, &record), bytes);
         }

@@ -18,7 +18,8 @@ pub const INCARNATIONS_MAX: usize = 8;
 pub struct Incarnations {
     number: u64,
     /// The random id of each checkpoint (incarnation), newest first. Only the first `number` are valid.
-    marks: [u64; INCARNATIONS_MAX],
+    #[serde(rename = "marks")]
+    nonces: [u64; INCARNATIONS_MAX],
 }
 
 impl Incarnations {
@@ -26,53 +27,53 @@ impl Incarnations {
     /// random ids (marks) of the latest ones. None if there are too many or too few ids.
     #[must_use]
     pub fn of(number: u64, newest_first: &[u64]) -> Option<Self> {
-        let mut marks = [0; INCARNATIONS_MAX];
-        marks
+        let mut nonces = [0; INCARNATIONS_MAX];
+        nonces
             .get_mut(..newest_first.len())?
             .copy_from_slice(newest_first);
-        let incarnations = Self { number, marks };
-        (incarnations.marks().len() == newest_first.len()).then_some(incarnations)
+        let incarnations = Self { number, nonces };
+        (incarnations.nonces().len() == newest_first.len()).then_some(incarnations)
     }
 
-    /// Returns this list of checkpoints (incarnations) with a new one added, whose random id is `mark`.
+    /// Returns this list of checkpoints (incarnations) with a new one added, whose random id is `nonce`.
     #[must_use]
-    pub fn and(self, mark: u64) -> Self {
-        let mut marks = [mark; INCARNATIONS_MAX];
-        marks[1..].copy_from_slice(&self.marks[..INCARNATIONS_MAX - 1]);
+    pub fn with_next(self, nonce: u64) -> Self {
+        let mut nonces = [nonce; INCARNATIONS_MAX];
+        nonces[1..].copy_from_slice(&self.nonces[..INCARNATIONS_MAX - 1]);
         Self {
             number: self.number + 1,
-            marks,
+            nonces,
         }
     }
 
     /// Returns the number and random id of the data directory's newest checkpoint; zeros if there is none.
     #[must_use]
     pub const fn newest(&self) -> (u64, u64) {
-        (self.number, self.marks[0])
+        (self.number, self.nonces[0])
     }
 
     /// Returns the random ids (marks) of the data directory's remembered checkpoints, newest first.
     #[must_use]
-    pub fn marks(&self) -> &[u64] {
+    pub fn nonces(&self) -> &[u64] {
         let count = usize::try_from(self.number).unwrap_or(INCARNATIONS_MAX);
-        &self.marks[..count.min(INCARNATIONS_MAX)]
+        &self.nonces[..count.min(INCARNATIONS_MAX)]
     }
 
     /// Returns whether the data directory's history includes the checkpoint with this `number` and
-    /// random id (`mark`), or `None` if it no longer remembers that number.
+    /// random id (`nonce`), or `None` if it no longer remembers that number.
     #[must_use]
-    pub fn include(&self, number: u64, mark: u64) -> Option<bool> {
+    pub fn contains(&self, number: u64, nonce: u64) -> Option<bool> {
         let Some(ago) = self.number.checked_sub(number) else {
             return Some(false);
         };
         let ago = usize::try_from(ago).unwrap_or(INCARNATIONS_MAX);
-        self.marks().get(ago).map(|known| *known == mark)
+        self.nonces().get(ago).map(|known| *known == nonce)
     }
 
     pub(super) fn encode_into(&self, out: &mut BytesMut) {
         out.put_u64_le(self.number);
-        for mark in self.marks() {
-            out.put_u64_le(*mark);
+        for nonce in self.nonces() {
+            out.put_u64_le(*nonce);
         }
     }
 
@@ -88,8 +89,8 @@ impl Incarnations {
         let count = usize::try_from(number)
             .unwrap_or(INCARNATIONS_MAX)
             .min(INCARNATIONS_MAX);
-        let marks: Option<Vec<u64>> = (0..count).map(|_| word()).collect();
-        Self::of(number, &marks?)
+        let nonces: Option<Vec<u64>> = (0..count).map(|_| word()).collect();
+        Self::of(number, &nonces?)
     }
 }
 
@@ -99,28 +100,28 @@ mod tests {
 
     #[test]
     fn two_that_were_one_agree_on_what_they_had_in_common() {
-        let common = (1..=20).fold(Incarnations::default(), Incarnations::and);
-        let one = common.and(100).and(101);
-        let two = common.and(200);
-        assert_eq!(one.include(20, 20), Some(true));
-        assert_eq!(two.include(20, 20), Some(true));
-        assert_eq!(one.include(21, 200), Some(false));
-        assert_eq!(two.include(22, 101), Some(false), "has not lived it yet");
-        assert_eq!(one.include(3, 7), None, "long ago");
-        assert_eq!(Incarnations::default().include(1, 7), Some(false));
+        let common = (1..=20).fold(Incarnations::default(), Incarnations::with_next);
+        let one = common.with_next(100).with_next(101);
+        let two = common.with_next(200);
+        assert_eq!(one.contains(20, 20), Some(true));
+        assert_eq!(two.contains(20, 20), Some(true));
+        assert_eq!(one.contains(21, 200), Some(false));
+        assert_eq!(two.contains(22, 101), Some(false), "has not lived it yet");
+        assert_eq!(one.contains(3, 7), None, "long ago");
+        assert_eq!(Incarnations::default().contains(1, 7), Some(false));
     }
 
     #[test]
     fn incarnations_survive_their_bytes() {
         let mut incarnations = Incarnations::default();
-        for mark in 0..20 {
+        for nonce in 0..20 {
             let mut out = BytesMut::new();
             incarnations.encode_into(&mut out);
             let mut rest = &out[..];
             assert_eq!(Incarnations::decode_from(&mut rest), Some(incarnations));
             assert!(rest.is_empty());
             assert_eq!(Incarnations::decode_from(&mut &out[..out.len() - 1]), None);
-            incarnations = incarnations.and(mark);
+            incarnations = incarnations.with_next(nonce);
         }
     }
 }

@@ -10,7 +10,7 @@
 /// | `Rebuilding` | yes | once its old directory is suspended | no | no |
 /// | `ServingSite` | yes | yes | yes | on strong keys that live only in its site |
 /// | `Serving` | yes | yes | yes | on strong keys and tombstone GC |
-/// | see | `Cx::submit_for` | `Cx::may_acknowledge` | `Replica::counts` | `Cx::may_vote`, `gc::voter` |
+/// | see | `Cx::submit_for` | `Cx::may_acknowledge` | `Replica::counts_for_reads` | `Cx::may_vote`, `gc::voter` |
 ///
 /// Draining and a failed store are no states, because they can come on top of each of these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

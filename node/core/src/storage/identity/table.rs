@@ -21,7 +21,7 @@ use quorate_ring::{MEMBERS_MAX, NodeId, NodeUuid};
 use serde::{Deserialize, Serialize};
 
 use super::{Identity, Incarnations};
-use crate::storage::metadata::Format;
+use crate::storage::metadata::MetadataFormat;
 
 /// The key in [`Table::Meta`](crate::storage::Table::Meta) that stores the table of all members' known
 /// data directories.
@@ -29,7 +29,7 @@ pub const META_INCARNATIONS_KEY: &[u8] = b"register";
 /// How many data directories the table remembers for one member. Once there were more, a member that was
 /// down may refuse a new directory, because it could be an old one that was forgotten.
 pub const DIRECTORIES_MAX: usize = 16;
-const FORMAT: Format = Format {
+const FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QREG",
     version: 1,
 };
@@ -60,7 +60,7 @@ pub struct KnownIncarnation {
     pub number: u64,
     /// The checkpoint's random id. Copies of a data directory get different ones after they diverge.
     #[serde(rename = "m")]
-    pub mark: u64,
+    pub nonce: u64,
     /// True if two copies of the data directory were used: no process may continue under this UUID.
     #[serde(rename = "b")]
     pub cloned: bool,
@@ -70,9 +70,11 @@ pub struct KnownIncarnation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DirectoryVerdict {
     /// The data directory is accepted: it was not rolled back or copied, or it belongs to a new member.
-    Welcome,
+    #[serde(rename = "Welcome")]
+    Accepted,
     /// The data directory is accepted, but the announcing member has had another one before.
-    Another,
+    #[serde(rename = "Another")]
+    AcceptedReplacement,
     /// The data directory was rolled back or copied, so the process must stop using its UUID.
     Refused,
 }
@@ -93,33 +95,33 @@ impl IncarnationTable {
     pub(crate) fn check_announcement(
         &mut self,
         node: NodeId,
-        who: &Announcement,
+        announcement: &Announcement,
     ) -> (DirectoryVerdict, bool) {
-        if self.is_uuid_of_other_node(node, who.uuid) || !self.has_room(node) {
+        if self.is_uuid_of_other_node(node, announcement.uuid) || !self.has_capacity(node) {
             return (DirectoryVerdict::Refused, false);
         }
         let known_incarnations = self.known_incarnations.entry(node).or_default();
-        let (number, mark) = who.incarnations.newest();
+        let (number, nonce) = announcement.incarnations.newest();
         let Some(at) = known_incarnations
             .iter()
-            .position(|known| known.uuid == who.uuid)
+            .position(|known| known.uuid == announcement.uuid)
         else {
             if known_incarnations.len() == DIRECTORIES_MAX {
                 // The member's list of data directories is full, so this unknown one could be an old one that
                 // was dropped from the list. Only a boot counter of 1 proves that it is new.
-                if who.boot != 1 {
+                if announcement.boot != 1 {
                     return (DirectoryVerdict::Refused, false);
                 }
                 self.uuids.remove(&known_incarnations.remove(0).uuid);
             }
-            let uuid = who.uuid;
+            let uuid = announcement.uuid;
             self.uuids.insert(uuid);
             let cloned = false;
             known_incarnations.push(KnownIncarnation {
                 node,
                 uuid,
                 number,
-                mark,
+                nonce,
                 cloned,
             });
             return (acceptance_verdict(known_incarnations), true);
@@ -128,43 +130,43 @@ impl IncarnationTable {
         if known.cloned {
             return (DirectoryVerdict::Refused, false);
         }
-        if who.incarnations.include(known.number, known.mark) == Some(false) {
+        if announcement.incarnations.contains(known.number, known.nonce) == Some(false) {
             // The data directory lacks the checkpoint that we know. If it has another checkpoint
             // with that number, two copies of it were in use. Otherwise it was only rolled back.
             known.cloned = known.number <= number;
             return (DirectoryVerdict::Refused, known.cloned);
         }
-        let has_changed = (known.number, known.mark) != (number, mark);
+        let has_changed = (known.number, known.nonce) != (number, nonce);
         known.number = number;
-        known.mark = mark;
+        known.nonce = nonce;
         (acceptance_verdict(known_incarnations), has_changed)
     }
 
     /// Merges an entry from another member's table into this table. True if this table has changed.
-    pub(crate) fn merge_entry(&mut self, told: &KnownIncarnation) -> bool {
-        if self.is_uuid_of_other_node(told.node, told.uuid) || !self.has_room(told.node) {
+    pub(crate) fn merge_entry(&mut self, reported: &KnownIncarnation) -> bool {
+        if self.is_uuid_of_other_node(reported.node, reported.uuid) || !self.has_capacity(reported.node) {
             return false;
         }
-        let known_incarnations = self.known_incarnations.entry(told.node).or_default();
+        let known_incarnations = self.known_incarnations.entry(reported.node).or_default();
         match known_incarnations
             .iter()
-            .position(|known| known.uuid == told.uuid)
+            .position(|known| known.uuid == reported.uuid)
         {
             Some(at) => {
                 let known = &mut known_incarnations[at];
                 let before = *known;
-                if known.number < told.number {
-                    known.number = told.number;
-                    known.mark = told.mark;
+                if known.number < reported.number {
+                    known.number = reported.number;
+                    known.nonce = reported.nonce;
                 }
-                known.cloned |= told.cloned;
+                known.cloned |= reported.cloned;
                 *known != before
             }
             None if known_incarnations.len() < DIRECTORIES_MAX => {
                 // Another member's report may be old, so insert it at the front: the last entry
                 // counts as the node's current data directory.
-                known_incarnations.insert(0, *told);
-                self.uuids.insert(told.uuid);
+                known_incarnations.insert(0, *reported);
+                self.uuids.insert(reported.uuid);
                 true
             }
             None => false,
@@ -201,7 +203,7 @@ impl IncarnationTable {
     }
 
     /// Returns the same, beginning after the member `last`, and going round to it.
-    pub(crate) fn known_after(&self, last: NodeId) -> impl Iterator<Item = &KnownIncarnation> {
+    pub(crate) fn iter_after(&self, last: NodeId) -> impl Iterator<Item = &KnownIncarnation> {
         let later = self.known_incarnations.range((Excluded(last), Unbounded));
         let all = later.chain(self.known_incarnations.range(..=last));
         all.flat_map(|(_, known)| known)
@@ -219,7 +221,7 @@ impl IncarnationTable {
         }
     }
 
-    fn has_room(&self, node: NodeId) -> bool {
+    fn has_capacity(&self, node: NodeId) -> bool {
         self.known_incarnations.len() < 2 * MEMBERS_MAX
             || self.known_incarnations.contains_key(&node)
     }
@@ -236,7 +238,7 @@ impl IncarnationTable {
                 out.put_u64_le(known.node.get());
                 out.put_u128_le(known.uuid.get());
                 out.put_u64_le(known.number);
-                out.put_u64_le(known.mark);
+                out.put_u64_le(known.nonce);
                 out.put_u8(u8::from(known.cloned));
             }
         })
@@ -247,7 +249,7 @@ impl IncarnationTable {
     pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
         let mut incarnation_table = Self::default();
         let body = FORMAT.decode(bytes).unwrap_or_default();
-        for incarnation in body.as_chunks::<KNOWN_BYTES>().0 {
+        for incarnation in body.as_chunks::<ENTRY_BYTES>().0 {
             let word = |at: usize| {
                 let bytes: [u8; 8] = std::array::from_fn(|byte| incarnation[at + byte]);
                 u64::from_le_bytes(bytes)
@@ -257,7 +259,7 @@ impl IncarnationTable {
                 node,
                 uuid: NodeUuid::new(u128::from(word(16)) << 64 | u128::from(word(8))),
                 number: word(24),
-                mark: word(32),
+                nonce: word(32),
                 cloned: incarnation[40] != 0,
             };
             incarnation_table.uuids.insert(incarnation.uuid);
@@ -276,26 +278,26 @@ impl IncarnationTable {
 #[must_use]
 pub fn knows_later_incarnation(incarnation_table: &[u8], identity: &[u8]) -> bool {
     let incarnation_table = IncarnationTable::from_bytes(incarnation_table);
-    let Ok(identity) = Identity::stored(identity) else {
+    let Ok(identity) = Identity::from_bytes(identity) else {
         return false;
     };
     let later = |incarnation: &KnownIncarnation| {
         incarnation.uuid == identity.uuid
             && identity
                 .incarnations
-                .include(incarnation.number, incarnation.mark)
+                .contains(incarnation.number, incarnation.nonce)
                 == Some(false)
     };
     incarnation_table.known_incarnations().any(later)
 }
 
-const KNOWN_BYTES: usize = 8 + 16 + 8 + 8 + 1;
+const ENTRY_BYTES: usize = 8 + 16 + 8 + 8 + 1;
 
 fn acceptance_verdict(known_incarnations: &[KnownIncarnation]) -> DirectoryVerdict {
     if known_incarnations.len() == 1 {
-        DirectoryVerdict::Welcome
+        DirectoryVerdict::Accepted
     } else {
-        DirectoryVerdict::Another
+        DirectoryVerdict::AcceptedReplacement
     }
 }
 
@@ -308,11 +310,11 @@ mod tests {
     const NODE: NodeId = NodeId::new(2);
     const UUID: NodeUuid = NodeUuid::new(7);
 
-    fn who(uuid: NodeUuid, boot: u64, marks: &[u64]) -> Announcement {
-        let incarnations = marks
+    fn announcement(uuid: NodeUuid, boot: u64, nonces: &[u64]) -> Announcement {
+        let incarnations = nonces
             .iter()
             .copied()
-            .fold(Incarnations::default(), Incarnations::and);
+            .fold(Incarnations::default(), Incarnations::with_next);
         Announcement {
             uuid,
             boot,
@@ -324,21 +326,21 @@ mod tests {
     fn a_directory_that_goes_on_is_welcome() {
         let mut incarnation_table = IncarnationTable::default();
         assert_eq!(
-            incarnation_table.check_announcement(NODE, &who(UUID, 1, &[1])),
-            (DirectoryVerdict::Welcome, true)
+            incarnation_table.check_announcement(NODE, &announcement(UUID, 1, &[1])),
+            (DirectoryVerdict::Accepted, true)
         );
         assert_eq!(
-            incarnation_table.check_announcement(NODE, &who(UUID, 1, &[1])),
-            (DirectoryVerdict::Welcome, false)
+            incarnation_table.check_announcement(NODE, &announcement(UUID, 1, &[1])),
+            (DirectoryVerdict::Accepted, false)
         );
         assert_eq!(
-            incarnation_table.check_announcement(NODE, &who(UUID, 2, &[1, 2])),
-            (DirectoryVerdict::Welcome, true)
+            incarnation_table.check_announcement(NODE, &announcement(UUID, 2, &[1, 2])),
+            (DirectoryVerdict::Accepted, true)
         );
         let later: Vec<u64> = (1..40).collect();
         assert_eq!(
-            incarnation_table.check_announcement(NODE, &who(UUID, 9, &later)),
-            (DirectoryVerdict::Welcome, true)
+            incarnation_table.check_announcement(NODE, &announcement(UUID, 9, &later)),
+            (DirectoryVerdict::Accepted, true)
         );
         assert_eq!(incarnation_table.sole_directory(NODE), Some(UUID));
     }
@@ -346,28 +348,28 @@ mod tests {
     #[test]
     fn a_directory_that_forgot_a_life_is_refused() {
         let mut incarnation_table = IncarnationTable::default();
-        incarnation_table.check_announcement(NODE, &who(UUID, 2, &[1, 2, 3]));
+        incarnation_table.check_announcement(NODE, &announcement(UUID, 2, &[1, 2, 3]));
         // The data directory was rolled back to its second checkpoint, and then started twice.
         assert_eq!(
             incarnation_table
-                .check_announcement(NODE, &who(UUID, 2, &[1, 2]))
+                .check_announcement(NODE, &announcement(UUID, 2, &[1, 2]))
                 .0,
             DirectoryVerdict::Refused
         );
         assert_eq!(
-            incarnation_table.check_announcement(NODE, &who(UUID, 3, &[1, 2, 9])),
+            incarnation_table.check_announcement(NODE, &announcement(UUID, 3, &[1, 2, 9])),
             (DirectoryVerdict::Refused, true)
         );
         assert_eq!(
             incarnation_table
-                .check_announcement(NODE, &who(UUID, 4, &[1, 2, 9, 10]))
+                .check_announcement(NODE, &announcement(UUID, 4, &[1, 2, 9, 10]))
                 .0,
             DirectoryVerdict::Refused
         );
         // The copy was detected, so now the original data directory is refused too.
         assert_eq!(
             incarnation_table
-                .check_announcement(NODE, &who(UUID, 3, &[1, 2, 3, 4]))
+                .check_announcement(NODE, &announcement(UUID, 3, &[1, 2, 3, 4]))
                 .0,
             DirectoryVerdict::Refused
         );
@@ -377,11 +379,11 @@ mod tests {
     #[test]
     fn a_new_directory_is_another_and_the_old_one_does_not_return() {
         let mut incarnation_table = IncarnationTable::default();
-        incarnation_table.check_announcement(NODE, &who(UUID, 1, &[1]));
+        incarnation_table.check_announcement(NODE, &announcement(UUID, 1, &[1]));
         let other = NodeUuid::new(8);
         assert_eq!(
-            incarnation_table.check_announcement(NODE, &who(other, 1, &[5])),
-            (DirectoryVerdict::Another, true)
+            incarnation_table.check_announcement(NODE, &announcement(other, 1, &[5])),
+            (DirectoryVerdict::AcceptedReplacement, true)
         );
         assert_eq!(
             (
@@ -392,7 +394,7 @@ mod tests {
         );
         assert_eq!(
             incarnation_table
-                .check_announcement(NodeId::new(3), &who(UUID, 1, &[1]))
+                .check_announcement(NodeId::new(3), &announcement(UUID, 1, &[1]))
                 .0,
             DirectoryVerdict::Refused
         );
@@ -401,36 +403,36 @@ mod tests {
     #[test]
     fn a_directory_that_was_opened_twice_before_it_was_heard_of_is_another() {
         let mut incarnation_table = IncarnationTable::default();
-        let hear = |incarnation_table: &mut IncarnationTable, uuid, boot| {
-            let marks: Vec<u64> = (1..=boot).collect();
+        let announce = |incarnation_table: &mut IncarnationTable, uuid, boot| {
+            let nonces: Vec<u64> = (1..=boot).collect();
             incarnation_table
-                .check_announcement(NODE, &who(NodeUuid::new(uuid), boot, &marks))
+                .check_announcement(NODE, &announcement(NodeUuid::new(uuid), boot, &nonces))
                 .0
         };
         assert_eq!(
-            hear(&mut incarnation_table, 1, 1),
-            DirectoryVerdict::Welcome
+            announce(&mut incarnation_table, 1, 1),
+            DirectoryVerdict::Accepted
         );
         let many = DIRECTORIES_MAX as u128;
         for uuid in 2..=many {
             assert_eq!(
-                hear(&mut incarnation_table, uuid, 2),
-                DirectoryVerdict::Another
+                announce(&mut incarnation_table, uuid, 2),
+                DirectoryVerdict::AcceptedReplacement
             );
         }
         // The table is full, so it refuses an unknown directory that has booted before: it may have
         // dropped it.
         assert_eq!(
-            hear(&mut incarnation_table, many + 1, 1),
-            DirectoryVerdict::Another
+            announce(&mut incarnation_table, many + 1, 1),
+            DirectoryVerdict::AcceptedReplacement
         );
         assert_eq!(
-            hear(&mut incarnation_table, 1, 2),
+            announce(&mut incarnation_table, 1, 2),
             DirectoryVerdict::Refused
         );
         assert_eq!(
-            hear(&mut incarnation_table, many + 1, 2),
-            DirectoryVerdict::Another
+            announce(&mut incarnation_table, many + 1, 2),
+            DirectoryVerdict::AcceptedReplacement
         );
     }
 
@@ -438,15 +440,15 @@ mod tests {
     fn what_others_tell_counts_too() {
         let mut one = IncarnationTable::default();
         let mut two = IncarnationTable::default();
-        one.check_announcement(NODE, &who(UUID, 1, &[1, 2, 3]));
-        two.check_announcement(NODE, &who(UUID, 1, &[1, 2]));
+        one.check_announcement(NODE, &announcement(UUID, 1, &[1, 2, 3]));
+        two.check_announcement(NODE, &announcement(UUID, 1, &[1, 2]));
         for incarnation in one.known_incarnations() {
             assert!(two.merge_entry(incarnation));
             assert!(!two.merge_entry(incarnation));
         }
         assert_eq!(two, one);
         assert_eq!(
-            two.check_announcement(NODE, &who(UUID, 2, &[1, 2, 9])).0,
+            two.check_announcement(NODE, &announcement(UUID, 2, &[1, 2, 9])).0,
             DirectoryVerdict::Refused
         );
     }
@@ -454,9 +456,9 @@ mod tests {
     #[test]
     fn a_register_survives_its_bytes_and_damage_is_nothing() {
         let mut incarnation_table = IncarnationTable::default();
-        incarnation_table.check_announcement(NODE, &who(UUID, 1, &[1, 2, 3]));
-        incarnation_table.check_announcement(NODE, &who(NodeUuid::new(u128::MAX - 5), 1, &[4]));
-        incarnation_table.check_announcement(NodeId::new(1), &who(NodeUuid::new(1), 1, &[4]));
+        incarnation_table.check_announcement(NODE, &announcement(UUID, 1, &[1, 2, 3]));
+        incarnation_table.check_announcement(NODE, &announcement(NodeUuid::new(u128::MAX - 5), 1, &[4]));
+        incarnation_table.check_announcement(NodeId::new(1), &announcement(NodeUuid::new(1), 1, &[4]));
         incarnation_table.mark_cloned(NODE, UUID);
         let bytes = incarnation_table.to_bytes();
         assert_eq!(IncarnationTable::from_bytes(&bytes), incarnation_table);
@@ -477,7 +479,7 @@ mod tests {
     #[test]
     fn a_register_has_these_bytes() {
         let mut incarnation_table = IncarnationTable::default();
-        incarnation_table.check_announcement(NODE, &who(UUID, 1, &[1, 2]));
+        incarnation_table.check_announcement(NODE, &announcement(UUID, 1, &[1, 2]));
         let bytes = incarnation_table.to_bytes();
         let hex = bytes.iter().fold(String::new(), |mut out, byte| {
             write!(out, "{byte:02x}").unwrap();

@@ -35,32 +35,32 @@ impl Disk {
     fn record(&self) -> Option<Bytes> {
         let head = self.get(Table::Objects, &KEY.store_key())?;
         let get = |table, key: &[u8]| Ok::<_, Infallible>(self.get(table, key));
-        complete(&KEY.store_key(), head, get).unwrap()
+        reassemble(&KEY.store_key(), head, get).unwrap()
     }
 }
 
 /// Returns a key's record after each of these writes: the size of the value, and whether it is blind.
-fn history(writes: impl IntoIterator<Item = (usize, bool)>) -> Vec<Bytes> {
+fn record_history(writes: impl IntoIterator<Item = (usize, bool)>) -> Vec<Bytes> {
     let mut minter = sample::minter(1);
-    let mut held = VersionSet::new();
+    let mut state = VersionSet::new();
     let write = |(id, (bytes, is_blind)): (u16, (usize, bool))| {
         let value = " ".repeat(bytes) + &id.to_string();
-        let seen = if is_blind { vec![] } else { vec![&held] };
-        let local = (id > 1).then_some(&held);
-        held = sample::put(
+        let seen = if is_blind { vec![] } else { vec![&state] };
+        let local = (id > 1).then_some(&state);
+        state = sample::put(
             local,
             &mut minter,
-            sample::numbered(1, id).id,
+            sample::numbered_op(1, id).id,
             &seen,
             Some(&value),
         );
-        format::encode(&KEY, &Record::of(held.clone()))
+        format::encode(&KEY, &Record::of(state.clone()))
     };
     (1..).zip(writes).map(write).collect()
 }
 
 fn replace(old: &[u8], new: &Bytes) -> Vec<Write> {
-    writes(KEY.store_key(), Some(new), [old].into_iter())
+    record_writes(KEY.store_key(), Some(new), [old].into_iter())
 }
 
 fn stored_bytes(records: &[Bytes]) -> usize {
@@ -72,13 +72,13 @@ fn stored_bytes(records: &[Bytes]) -> usize {
 
 #[test]
 fn a_small_sibling_does_not_store_the_large_one_again() {
-    let records = history([(100_000, true), (100, true)]);
+    let records = record_history([(100_000, true), (100, true)]);
     assert!(stored_bytes(&records) < 300);
 }
 
 #[test]
 fn a_write_to_a_busy_key_stores_a_fraction_of_its_ids() {
-    let records = history(vec![(100, false); 3_000]);
+    let records = record_history(vec![(100, false); 3_000]);
     assert!(records[2_000].len() > 12_000);
     let each = stored_bytes(&records[2_000..]);
     assert!(each < 1_400, "{each}");
@@ -86,7 +86,7 @@ fn a_write_to_a_busy_key_stores_a_fraction_of_its_ids() {
 
 #[test]
 fn a_lost_or_changed_piece_is_damage() {
-    let record = &history([(100_000, true)])[0];
+    let record = &record_history([(100_000, true)])[0];
     let mut disk = Disk::default();
     disk.apply(replace(&[], record));
     let key = keys(&KEY.store_key(), record).next().unwrap();
@@ -108,20 +108,20 @@ fn a_lost_or_changed_piece_is_damage() {
 
 #[test]
 fn a_read_that_a_write_overtakes_returns_the_newer_record() {
-    let records = history([(100_000, true), (100_000, false)]);
+    let records = record_history([(100_000, true), (100_000, false)]);
     let mut disk = Disk::default();
     disk.apply(replace(&[], &records[0]));
     let head = disk.get(Table::Objects, &KEY.store_key()).unwrap();
     for new in [Some(&records[1]), None] {
         let mut disk = disk.clone();
         let reads = Cell::new(0);
-        disk.apply(writes(KEY.store_key(), new, [&records[0][..]].into_iter()));
+        disk.apply(record_writes(KEY.store_key(), new, [&records[0][..]].into_iter()));
         let get = |table, key: &[u8]| {
             reads.set(reads.get() + 1);
             Ok::<_, Infallible>(disk.get(table, key))
         };
         assert_eq!(
-            complete(&KEY.store_key(), head.clone(), get),
+            reassemble(&KEY.store_key(), head.clone(), get),
             Ok(new.cloned())
         );
         assert!(reads.get() <= 3);
@@ -139,11 +139,11 @@ proptest! {
             1..50,
         ),
     ) {
-        let records = history(steps.iter().map(|(bytes, is_blind, _)| (*bytes, *is_blind)));
+        let records = record_history(steps.iter().map(|(bytes, is_blind, _)| (*bytes, *is_blind)));
         let mut disk = Disk::default();
         let mut earlier = vec![&[][..]];
         for (record, (_, _, is_refused)) in records.iter().zip(&steps) {
-            let batch = writes(KEY.store_key(), Some(record), earlier.iter().copied());
+            let batch = record_writes(KEY.store_key(), Some(record), earlier.iter().copied());
             earlier.push(record);
             if *is_refused {
                 continue;
@@ -153,7 +153,7 @@ proptest! {
             prop_assert_eq!(disk.0.len(), 1 + keys(&KEY.store_key(), record).count());
             prop_assert!(format::decode(&KEY, record).is_ok());
         }
-        disk.apply(writes(KEY.store_key(), None, earlier.into_iter()));
+        disk.apply(record_writes(KEY.store_key(), None, earlier.into_iter()));
         prop_assert!(disk.0.is_empty());
     }
 }

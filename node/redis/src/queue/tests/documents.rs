@@ -8,7 +8,7 @@ const DOCUMENTS: BucketKind = BucketKind {
     is_sorted: false,
 };
 
-fn found(json: &'static str) -> Response {
+fn read_response(json: &'static str) -> Response {
     Response::Got(GetReply {
         siblings: vec![Version {
             value: Some(json.into()),
@@ -21,7 +21,7 @@ fn found(json: &'static str) -> Response {
 }
 
 /// Answers each read with `read`. Returns the writes, and the reply to each command.
-fn drive(read: &Response, commands: &[&str]) -> (Vec<WriteRequest>, Vec<Reply>) {
+fn run_commands(read: &Response, commands: &[&str]) -> (Vec<WriteRequest>, Vec<Reply>) {
     let mut env = Env::new(1);
     env.time_ms = Some(1_000);
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Document);
@@ -36,7 +36,7 @@ fn drive(read: &Response, commands: &[&str]) -> (Vec<WriteRequest>, Vec<Reply>) 
         for (waiter, done) in progress.done {
             replies[waiter] = done.map_or_else(|error| error, |all| all.unwrap().remove(0));
         }
-        answer = Some(match progress.ask {
+        answer = Some(match progress.request {
             None => return (writes, replies),
             Some(Request::Put(write) | Request::Delete(write)) => {
                 writes.push(write);
@@ -49,20 +49,20 @@ fn drive(read: &Response, commands: &[&str]) -> (Vec<WriteRequest>, Vec<Reply>) 
 
 #[test]
 fn commands_share_a_patch_of_the_fields_that_they_name() {
-    let read = found(r#"{"a":"x","n":1.10}"#);
-    let (writes, replies) = drive(&read, &["hset k a x b 1", "hlen k", "hset k b \""]);
+    let read = read_response(r#"{"a":"x","n":1.10}"#);
+    let (writes, replies) = run_commands(&read, &["hset k a x b 1", "hlen k", "hset k b \""]);
     assert_eq!(replies, [1, 3, 0].map(Reply::Integer));
     assert_eq!(writes.len(), 1);
     assert_eq!(writes[0].value, Some(r#"{"a":"x","b":"\""}"#.into()));
     assert_eq!(
         (writes[0].update, writes[0].expires_at_ms),
-        (Update::Patch, None)
+        (UpdateKind::Patch, None)
     );
 }
 
 #[test]
 fn removals_and_renewals_share_no_write() {
-    let read = found(r#"{"a":1,"b":2}"#);
+    let read = read_response(r#"{"a":1,"b":2}"#);
     let commands = [
         "hdel k c",
         "hdel k a",
@@ -70,12 +70,12 @@ fn removals_and_renewals_share_no_write() {
         "hset k a 1",
         "hdel k a b",
     ];
-    let (writes, replies) = drive(&read, &commands);
+    let (writes, replies) = run_commands(&read, &commands);
     assert_eq!(replies, [0, 1, 1, 0, 2].map(Reply::Integer));
     let updates: Vec<_> = writes.iter().map(|write| write.update).collect();
     assert_eq!(
         updates,
-        [Update::Patch, Update::Renew, Update::Patch, Update::Set]
+        [UpdateKind::Patch, UpdateKind::Renew, UpdateKind::Patch, UpdateKind::Set]
     );
     assert_eq!(writes[0].value, Some(r#"{"a":null}"#.into()));
     assert_eq!(
@@ -87,7 +87,7 @@ fn removals_and_renewals_share_no_write() {
 #[test]
 fn only_hset_goes_on_without_its_read() {
     let read = Response::Error(ErrorBody::new(ErrorCode::Unavailable, "no"));
-    let (writes, replies) = drive(&read, &["hset k a 1", "hgetall k", "hdel k a"]);
+    let (writes, replies) = run_commands(&read, &["hset k a 1", "hgetall k", "hdel k a"]);
     let down = Reply::Error("CLUSTERDOWN no".to_owned());
     assert_eq!(replies, [Reply::Integer(1), down.clone(), down]);
     assert_eq!(writes.len(), 1);
@@ -96,9 +96,9 @@ fn only_hset_goes_on_without_its_read() {
 #[test]
 fn other_writes_and_binary_data_are_refused() {
     let words = ["name", "k", "1", "1"].map(Bytes::from);
-    let taken = COMMANDS.iter().filter(|command| command.writes());
-    let taken = taken.filter(|command| DOCUMENTS.plan(command, &words).is_ok());
-    let names: Vec<_> = taken.map(|command| command.name).collect();
+    let accepted = COMMANDS.iter().filter(|command| command.writes());
+    let accepted = accepted.filter(|command| DOCUMENTS.plan(command, &words).is_ok());
+    let names: Vec<_> = accepted.map(|command| command.name).collect();
     assert_eq!(
         names.join(" "),
         "del expire expireat getex hdel hmset hset persist pexpire pexpireat unlink"

@@ -2,12 +2,12 @@
 
 use std::cell::Cell;
 
-use super::{Key, KeyState, SOURCE_BYTES_MAX, Script, call, compile, errors, eval, replies, show};
+use super::{TestKey, KeyState, SOURCE_BYTES_MAX, Script, call, compile, assert_errors, eval, assert_replies, show};
 use crate::script::machine;
 
 #[test]
 fn an_endless_script_ends_whatever_it_catches() {
-    errors(
+    assert_errors(
         r"
         while true do end => 5000000 steps; nothing was applied
         while true do pcall(function() while true do end end) end => steps
@@ -22,7 +22,7 @@ fn an_endless_script_ends_whatever_it_catches() {
 
 #[test]
 fn work_in_the_library_counts() {
-    errors(
+    assert_errors(
         r"
         ('a'):rep(40):find(('a*'):rep(20) .. 'b') => steps
         ('a'):rep(8e6):find(('a'):rep(4e6) .. 'b', 1, true) => steps
@@ -52,13 +52,13 @@ fn a_comment_does_not_switch_the_optimizer_on() {
 
 #[test]
 fn the_caller_can_stop_a_script() {
-    let asked = Cell::new(0);
-    let is_late = move || asked.replace(asked.get() + 1) > 100;
+    let polls = Cell::new(0);
+    let is_late = move || polls.replace(polls.get() + 1) > 100;
     let endless = call(
         "redis.call('incr', 'k') while true do pcall(type, 1) end",
         "",
     );
-    let mut key = Key::new();
+    let mut key = TestKey::new();
     let error = show(&endless.run_until(&mut key.state, &mut key.env, is_late));
     assert!(error.contains("limit of time"), "{error}");
     assert_eq!(key.state, KeyState::default());
@@ -76,10 +76,10 @@ fn code_without_calls_and_loops_can_be_stopped() {
         "x = -s if not s then type(s) end ".repeat(1_000),
         "x = -setmetatable(t, {__unm = function() x = s + s return -t end})".to_owned(),
     ] {
-        let asked = Cell::new(0);
-        let is_late = move || asked.replace(asked.get() + 1) > 40;
+        let polls = Cell::new(0);
+        let is_late = move || polls.replace(polls.get() + 1) > 40;
         let script = call(&format!("local s, t, x = '1', {{}} {code}"), "");
-        let mut key = Key::new();
+        let mut key = TestKey::new();
         let error = show(&script.run_until(&mut key.state, &mut key.env, is_late));
         assert!(error.contains("limit of time"), "{code:.40}: {error}");
     }
@@ -113,13 +113,13 @@ fn strings_that_are_parsed_as_numbers_count() {
         "bit.bor(0",
         "string.format(('%d'):rep(7000)",
     ] {
-        errors(&format!("{many} {start}, unpack(t)) => steps"));
+        assert_errors(&format!("{many} {start}, unpack(t)) => steps"));
     }
 }
 
 #[test]
 fn memory_is_limited() {
-    errors(
+    assert_errors(
         r"
         string.rep('a', 1e9) => 32 MiB of memory; nothing was applied
         pcall(string.rep, 'a', 1e9) return 1 => memory
@@ -132,15 +132,15 @@ fn memory_is_limited() {
         ",
     );
     let mut large = call("return 1", "");
-    large.args = vec![vec![0; super::MEMORY].into()];
-    assert!(Key::new().run(&large).contains("memory"));
+    large.args = vec![vec![0; super::MEMORY_BYTES_MAX].into()];
+    assert!(TestKey::new().run(&large).contains("memory"));
     // Garbage does not count.
-    replies("for i = 1, 100 do local _ = string.rep('a', 1e6) .. i end return 1 => :1");
+    assert_replies("for i = 1, 100 do local _ = string.rep('a', 1e6) .. i end return 1 => :1");
 }
 
 #[test]
 fn commands_and_replies_are_limited() {
-    errors(
+    assert_errors(
         r"
         while true do redis.pcall('ping') end => 100000 commands
         local s = ('a'):rep(1e6) while true do redis.pcall('set', 'k', s) end => 16 MiB of commands
@@ -165,7 +165,7 @@ fn nothing_leads_out_of_the_sandbox() {
         "[ARGV KEYS _G _VERSION assert bit cjson error getmetatable ipairs math next pairs pcall rawequal \
          rawget rawset redis select server setmetatable string table tonumber tostring type unpack xpcall]"
     );
-    errors(
+    assert_errors(
         r"
         package.loadlib('libc.so.6', 'system') => nonexistent global variable 'package'
         loadstring('return 1') => nonexistent global variable 'loadstring'
@@ -173,7 +173,7 @@ fn nothing_leads_out_of_the_sandbox() {
         ('a'):pack() => attempt to call
         ",
     );
-    replies(
+    assert_replies(
         "return {tostring({}), tostring(type), ('%*'):format({}), `{_G}`} => [table function table table]",
     );
 }
@@ -206,8 +206,8 @@ fn a_script_leaves_nothing_for_the_next() {
         redis.setresp(3)
         return count";
     assert_eq!(eval(attack), ":9");
-    replies("return {KEYS.left == nil, #ARGV, redis.call('get', 'k') == false} => [:1 :0 :1]");
-    errors(
+    assert_replies("return {KEYS.left == nil, #ARGV, redis.call('get', 'k') == false} => [:1 :0 :1]");
+    assert_errors(
         r"
         redis.call = type => readonly
         KEYS = {} => readonly
@@ -220,7 +220,7 @@ fn a_script_leaves_nothing_for_the_next() {
 /// CVE-2022-24834, CVE-2024-31449 and CVE-2025-46817.
 #[test]
 fn sizes_do_not_overflow() {
-    errors(
+    assert_errors(
         r"
         local s, t = ('a'):rep(1e6), {} for i = 1, 5000 do t[i] = s end cjson.encode(t) => 16 MiB of JSON
         cjson.encode(('\0'):rep(4e6)) => 16 MiB of JSON
@@ -233,14 +233,14 @@ fn sizes_do_not_overflow() {
         string.rep('abc', 2 ^ 31 - 1) => too large
         ",
     );
-    replies("return bit.tohex(65535, -2 ^ 31) => 0000FFFF");
+    assert_replies("return bit.tohex(65535, -2 ^ 31) => 0000FFFF");
 }
 
 /// CVE-2025-49844 needed a collection of garbage while the parser ran. Here the compiler does not use the
 /// machine, and a script can neither call the collector nor be called by it.
 #[test]
 fn the_collector_runs_no_code_of_a_script() {
-    errors(
+    assert_errors(
         r"
         collectgarbage() => nonexistent global
         newproxy(true) => nonexistent global
@@ -258,7 +258,7 @@ fn the_collector_runs_no_code_of_a_script() {
 
 #[test]
 fn deep_recursion_is_an_error() {
-    errors(
+    assert_errors(
         r"
         local function f() return 1 + f() end f() => stack overflow
         local function f() ('a'):gsub('a', f) end f() => stack overflow

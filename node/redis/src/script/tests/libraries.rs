@@ -1,6 +1,6 @@
 //! Scripts that use the same commands and features of Lua as those of well-known libraries.
 
-use super::{Key, NOW_MS, call};
+use super::{TestKey, NOW_MS, call};
 
 #[test]
 fn a_lock_is_extended_and_released_by_its_owner_as_in_redis_py() {
@@ -11,7 +11,7 @@ fn a_lock_is_extended_and_released_by_its_owner_as_in_redis_py() {
         redis.call('pexpire', KEYS[1], ARGV[3] == '0' and ARGV[2] + left or ARGV[2]) return 1"
     );
     let release = format!("{owned} return redis.call('del', KEYS[1])");
-    let mut key = Key::new();
+    let mut key = TestKey::new();
     key.eval("redis.call('set', KEYS[1], 'me', 'nx', 'px', 1000)", "");
     assert_eq!(key.eval(&extend, "you 500 0"), ":0");
     assert_eq!(key.eval(&extend, "me 500 0"), ":1");
@@ -28,7 +28,7 @@ fn a_lock_loops_over_its_keys_as_in_redlock() {
         for _, name in ipairs(KEYS) do redis.pcall('set', name, ARGV[1], 'PX', ARGV[2]) end
         return #KEYS";
     let mut acquire = call(source, "me 1000");
-    let mut key = Key::new();
+    let mut key = TestKey::new();
     assert!(key.run(&acquire).starts_with("-ERR only one key"));
     acquire.keys.truncate(1);
     assert_eq!(key.run(&acquire), ":1");
@@ -39,7 +39,7 @@ fn a_lock_loops_over_its_keys_as_in_redlock() {
 fn points_are_consumed_as_in_rate_limiter_flexible() {
     let source = "redis.call('set', KEYS[1], 0, 'EX', ARGV[2], 'NX')
         return {redis.call('incrby', KEYS[1], ARGV[1]), redis.call('pttl', KEYS[1])}";
-    let mut key = Key::new();
+    let mut key = TestKey::new();
     assert_eq!(key.eval(source, "2 10"), "[:2 :10000]");
     key.env.time_ms = Some(NOW_MS + 400);
     assert_eq!(key.eval(source, "3 10"), "[:5 :9600]");
@@ -53,7 +53,7 @@ fn hits_are_counted_as_in_rate_limit_redis() {
           redis.call("PEXPIRE", KEYS[1], left)
         end
         return { hits, left }"#;
-    let mut key = Key::new();
+    let mut key = TestKey::new();
     assert_eq!(key.eval(source, "0 60000"), "[:1 :60000]");
     key.env.time_ms = Some(NOW_MS + 1);
     assert_eq!(key.eval(source, "0 60000"), "[:2 :59999]");
@@ -71,7 +71,7 @@ fn a_window_moves_as_in_limits() {
         redis.call('ltrim', KEYS[1], 0, most - 1)
         redis.call('expire', KEYS[1], span)
         return true";
-    let mut key = Key::new();
+    let mut key = TestKey::new();
     assert_eq!(key.eval(source, "1700000000.25 3 10 2"), ":1");
     assert_eq!(key.eval(source, "1700000001.5 3 10 2"), "_");
     assert_eq!(key.eval(source, "1700000001.5 3 10 1"), ":1");

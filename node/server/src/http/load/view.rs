@@ -6,15 +6,15 @@ use quorate_ring::NodeId;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::observe::metrics::load::{ClusterSecond, Durations, KEPT_SECONDS};
+use crate::observe::metrics::load::{LoadPerSecond, LatencyHistogram, RETENTION_SECONDS};
 
 /// The number of seconds that are shown.
-const SHOWN_SECONDS: u64 = 300;
+const HISTORY_SECONDS: u64 = 300;
 /// Latencies, and the rates of single nodes, are taken over this many seconds.
 const WINDOW_SECONDS: u64 = 10;
 /// The newest seconds are left out, because their reports may be on the way.
-const LATE_SECONDS: u64 = 2;
-const _: () = assert!(SHOWN_SECONDS + WINDOW_SECONDS + LATE_SECONDS <= KEPT_SECONDS);
+const REPORT_DELAY_SECONDS: u64 = 2;
+const _: () = assert!(HISTORY_SECONDS + WINDOW_SECONDS + REPORT_DELAY_SECONDS <= RETENTION_SECONDS);
 
 /// The requests that all nodes have answered in the last five minutes.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -62,7 +62,7 @@ struct LatencyView {
 }
 
 impl LatencyView {
-    fn new(times: &Durations) -> Option<Self> {
+    fn new(times: &LatencyHistogram) -> Option<Self> {
         Some(Self {
             p50: times.percentile(50)?,
             p99: times.percentile(99)?,
@@ -73,23 +73,23 @@ impl LatencyView {
 impl LoadView {
     /// Creates the view of `history` in the second `now`.
     pub(crate) fn new(
-        history: &BTreeMap<u64, ClusterSecond>,
+        history: &BTreeMap<u64, LoadPerSecond>,
         now: u64,
         members: Vec<(NodeId, String)>,
     ) -> Self {
-        let until = now.saturating_sub(LATE_SECONDS);
+        let until = now.saturating_sub(REPORT_DELAY_SECONDS);
         let last = |count: u64, end: u64| history.range(end.saturating_sub(count - 1)..=end);
         let window = |end| last(WINDOW_SECONDS, end).map(|(_, sum)| sum);
-        let seconds = last(SHOWN_SECONDS, until).map(|(at, sum)| SecondView {
+        let seconds = last(HISTORY_SECONDS, until).map(|(at, sum)| SecondView {
             at: *at,
             reported: sum.nodes.len(),
             reads: sum.reads,
             writes: sum.writes,
-            others: sum.others,
+            others: sum.other_requests,
             failed: sum.failed,
             refused: sum.refused,
-            read_us: LatencyView::new(&Durations::sum(window(*at).map(|sum| &sum.read_times))),
-            write_us: LatencyView::new(&Durations::sum(window(*at).map(|sum| &sum.write_times))),
+            read_us: LatencyView::new(&LatencyHistogram::sum(window(*at).map(|sum| &sum.read_times))),
+            write_us: LatencyView::new(&LatencyHistogram::sum(window(*at).map(|sum| &sum.write_times))),
         });
         #[expect(clippy::cast_precision_loss, reason = "the counts are small")]
         let rate = |node| {

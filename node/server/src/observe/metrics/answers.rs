@@ -9,14 +9,14 @@ use prometheus_client::{
 };
 use quorate_wire::Response;
 
-use super::family::single;
+use super::family::register;
 
 /// The metrics of the answers to reads and writes.
 #[derive(Debug)]
 pub(super) struct AnswerMetrics {
     siblings: Histogram,
     context_bytes: Histogram,
-    sloppy: Counter,
+    sloppy_writes: Counter,
 }
 
 impl AnswerMetrics {
@@ -32,7 +32,7 @@ impl AnswerMetrics {
         Self {
             siblings,
             context_bytes,
-            sloppy: single(registry, "sloppy_quorum_writes", help),
+            sloppy_writes: register(registry, "sloppy_quorum_writes", help),
         }
     }
 
@@ -48,7 +48,7 @@ impl AnswerMetrics {
         } else if let Response::Written(reply) = response {
             self.context_bytes.observe(size(reply.context.len()));
             if reply.hinted != 0 {
-                self.sloppy.inc();
+                self.sloppy_writes.inc();
             }
         }
     }

@@ -7,35 +7,35 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::family::{Label, register_family, single};
+use super::family::{Label, register_family, register};
 
 /// The metrics of background work.
 #[derive(Debug)]
-pub(crate) struct Background {
-    compared: [Counter; 2],
-    moved_keys: Counter,
-    moved_bytes: Counter,
+pub(crate) struct BackgroundMetrics {
+    anti_entropy_rounds: [Counter; 2],
+    anti_entropy_keys: Counter,
+    anti_entropy_bytes: Counter,
     tree_corrections: Counter,
     scrub_passes: Counter,
     scrub_records: Counter,
     scrub_bytes: Counter,
-    repaired: Gauge,
+    repaired_records: Gauge,
     tombstones: [Gauge; 3],
-    log_bytes: Gauge,
-    log_oldest: Gauge,
+    feed_log_bytes: Gauge,
+    feed_log_oldest: Gauge,
     waiters: Gauge,
-    compacted: Counter,
-    dropped: Counter,
+    clocks_compacted: Counter,
+    dropped_bucket_records: Counter,
     pub(crate) indexes_built: Counter,
-    share: Gauge,
-    spent: Family<Label, Counter<f64, AtomicU64>>,
+    time_share: Gauge,
+    job_times: Family<Label, Counter<f64, AtomicU64>>,
 }
 
-impl Background {
+impl BackgroundMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
-        let spent = Family::default();
+        let job_times = Family::default();
         let help = "Time used by background jobs";
-        registry.register("background_seconds", help, spent.clone());
+        registry.register("background_seconds", help, job_times.clone());
         let sessions = register_family::<Counter>(
             registry,
             "antientropy_rounds",
@@ -43,46 +43,46 @@ impl Background {
         );
         let outcome = |outcome| sessions.get_or_create(&[("outcome", outcome)]).clone();
         Self {
-            spent,
-            compared: [outcome("failed"), outcome("agreed")],
-            moved_keys: single(
+            job_times,
+            anti_entropy_rounds: [outcome("failed"), outcome("agreed")],
+            anti_entropy_keys: register(
                 registry,
                 "antientropy_keys_repaired",
                 "Records sent or received by anti-entropy",
             ),
-            moved_bytes: single(
+            anti_entropy_bytes: register(
                 registry,
                 "antientropy_bytes",
                 "Bytes sent and received by anti-entropy",
             ),
-            tree_corrections: single(
+            tree_corrections: register(
                 registry,
                 "antientropy_tree_corrections",
                 "Leaves of the Merkle tree that did not match the stored records",
             ),
-            scrub_passes: single(registry, "scrub_passes", "Completed scrub passes"),
-            scrub_records: single(
+            scrub_passes: register(registry, "scrub_passes", "Completed scrub passes"),
+            scrub_records: register(
                 registry,
                 "scrub_records",
                 "Amount read by completed scrub passes",
             ),
-            scrub_bytes: single(
+            scrub_bytes: register(
                 registry,
                 "scrub_bytes",
                 "Amount read by completed scrub passes",
             ),
-            repaired: single(
+            repaired_records: register(
                 registry,
                 "storage_repaired_records",
                 "Corrupt records repaired since the start",
             ),
-            log_bytes: single(registry, "feed_log_bytes", "Size of the logs of all feeds"),
-            log_oldest: single(
+            feed_log_bytes: register(registry, "feed_log_bytes", "Size of the logs of all feeds"),
+            feed_log_oldest: register(
                 registry,
                 "feed_log_oldest_timestamp_seconds",
                 "Timestamp of the oldest feed log entry; 0 if there is none",
             ),
-            waiters: single(
+            waiters: register(
                 registry,
                 "waiters",
                 "Requests that wait for a change, or for a page of a feed",
@@ -97,22 +97,22 @@ impl Background {
                 let state = |state| family.get_or_create(&[("state", state)]).clone();
                 [state("live"), state("waiting"), state("collected")]
             },
-            compacted: single(
+            clocks_compacted: register(
                 registry,
                 "clocks_compacted",
                 "Version vectors pruned of entries for closed actor epochs",
             ),
-            dropped: single(
+            dropped_bucket_records: register(
                 registry,
                 "dropped_bucket_records_removed",
                 "Records removed because their bucket was dropped",
             ),
-            indexes_built: single(
+            indexes_built: register(
                 registry,
                 "indexes_built",
                 "Index builds completed on this node",
             ),
-            share: single(
+            time_share: register(
                 registry,
                 "background_share_thousandths",
                 "Share of time for background work, in thousandths",
@@ -121,9 +121,9 @@ impl Background {
     }
 
     pub(crate) fn count_tree_comparison(&self, agreed: bool, keys: u64, bytes: u64) {
-        self.compared[usize::from(agreed)].inc();
-        self.moved_keys.inc_by(keys);
-        self.moved_bytes.inc_by(bytes);
+        self.anti_entropy_rounds[usize::from(agreed)].inc();
+        self.anti_entropy_keys.inc_by(keys);
+        self.anti_entropy_bytes.inc_by(bytes);
     }
 
     /// Returns the previous total.
@@ -138,31 +138,31 @@ impl Background {
     }
 
     pub(super) fn set_repaired_gauge(&self, records: u64) {
-        self.repaired
+        self.repaired_records
             .set(i64::try_from(records).unwrap_or(i64::MAX));
     }
 
     /// Updates the time that each background job has used since the node started.
     pub(super) fn update_job_times(&self, jobs: &[(&'static str, Duration)]) {
         for (job, spent) in jobs {
-            let series = self.spent.get_or_create(&[("job", *job)]);
+            let series = self.job_times.get_or_create(&[("job", *job)]);
             let more = spent.as_secs_f64() - series.get();
             series.inc_by(more.max(0.0));
         }
     }
 
-    /// Counts one garbage-collected key. `gone` is true if its tombstone was removed, false if only
+    /// Counts one garbage-collected key. `is_purged` is true if its tombstone was removed, false if only
     /// its version vector was shortened.
-    pub(crate) fn count_gc_key(&self, gone: bool) {
-        if gone {
+    pub(crate) fn count_gc_key(&self, is_purged: bool) {
+        if is_purged {
             self.tombstones[2].inc();
         } else {
-            self.compacted.inc();
+            self.clocks_compacted.inc();
         }
     }
 
     pub(crate) fn count_dropped_records(&self, records: u64) {
-        self.dropped.inc_by(records);
+        self.dropped_bucket_records.inc_by(records);
     }
 
     pub(super) fn set_tombstone_gauges(&self, live: u64, waiting: usize) {
@@ -171,13 +171,13 @@ impl Background {
     }
 
     pub(super) fn set_feed_gauges(&self, bytes: usize, oldest_ms: Option<u64>, waiters: usize) {
-        self.log_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
-        self.log_oldest
+        self.feed_log_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        self.feed_log_oldest
             .set(i64::try_from(oldest_ms.unwrap_or(0) / 1_000).unwrap_or(i64::MAX));
         self.waiters.set(i64::try_from(waiters).unwrap_or(i64::MAX));
     }
 
     pub(super) fn set_time_share_gauge(&self, thousandths: u32) {
-        self.share.set(i64::from(thousandths));
+        self.time_share.set(i64::from(thousandths));
     }
 }

@@ -22,7 +22,7 @@ use super::op::Op;
 /// The most buckets with a label of their own. Each has 17 series.
 const LABELS_MAX: usize = 100;
 /// The label of all other buckets. It is no valid name.
-const OTHER: &str = "(other)";
+const OVERFLOW_LABEL: &str = "(other)";
 const KINDS: [&str; 2] = ["read", "write"];
 const OUTCOMES: [&str; 3] = ["ok", "refused", "failed"];
 
@@ -111,15 +111,15 @@ impl BucketSeries {
 #[derive(Debug)]
 pub(crate) struct BucketLabels {
     families: BucketFamilies,
-    own: FxHashMap<String, Arc<BucketSeries>>,
-    other: Arc<BucketSeries>,
+    by_bucket: FxHashMap<String, Arc<BucketSeries>>,
+    overflow: Arc<BucketSeries>,
 }
 
 impl BucketLabels {
     pub(crate) fn new(families: BucketFamilies) -> Self {
         Self {
-            other: families.create(OTHER),
-            own: FxHashMap::default(),
+            overflow: families.create(OVERFLOW_LABEL),
+            by_bucket: FxHashMap::default(),
             families,
         }
     }
@@ -138,20 +138,20 @@ impl BucketLabels {
         }
         // A bulk load writes to `BUCKET@ID`.
         let bucket = bucket.split_once('@').map_or(bucket, |(name, _)| name);
-        if let Some(series) = self.own.get(bucket) {
+        if let Some(series) = self.by_bucket.get(bucket) {
             return Some(series.clone());
         }
-        if self.own.len() >= LABELS_MAX || !exists(bucket) {
-            return Some(self.other.clone());
+        if self.by_bucket.len() >= LABELS_MAX || !exists(bucket) {
+            return Some(self.overflow.clone());
         }
         let series = self.families.create(bucket);
-        self.own.insert(bucket.to_owned(), series.clone());
+        self.by_bucket.insert(bucket.to_owned(), series.clone());
         Some(series)
     }
 
     /// Frees the labels of the buckets that were dropped.
     pub(crate) fn retain(&mut self, exists: impl Fn(&str) -> bool) {
-        for (bucket, _) in self.own.extract_if(|bucket, _| !exists(bucket)) {
+        for (bucket, _) in self.by_bucket.extract_if(|bucket, _| !exists(bucket)) {
             self.families.remove(&bucket);
         }
     }

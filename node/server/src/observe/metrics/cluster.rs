@@ -15,12 +15,12 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::{Metric, Registry, Unit},
 };
-use quorate_client::tls::Expiry;
-use quorate_core::message::{anti_entropy::PairReport, ring::Progress};
+use quorate_client::tls::CertificateExpiry;
+use quorate_core::message::{anti_entropy::PeerSyncReport, ring::RingChangeProgress};
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId, Phase, Placement, Ring};
 use quorate_wire::{GcBlocker, SiteLag};
 
-use super::family::{Label, register_family, single};
+use super::family::{Label, register_family, register};
 
 /// One label whose values are names of nodes or sites.
 type NameLabel = [(&'static str, String); 1];
@@ -30,21 +30,21 @@ type NameLabel = [(&'static str, String); 1];
 pub(crate) struct ClusterMetrics {
     version: Gauge,
     upgrade_ready: Gauge,
-    owned: Family<Label, Gauge>,
+    owned_partitions: Family<Label, Gauge>,
     transfers: Gauge,
     transfer_bytes: Counter,
-    pairs: Family<Label, Gauge>,
+    replica_pairs: Family<Label, Gauge>,
     behind_keys: Gauge,
     rebuilding: Gauge,
-    rebuild_left: Gauge,
+    rebuild_transfers_left: Gauge,
     quarantine: [Gauge; 2],
-    agreed: Gauge<f64, AtomicU64>,
+    last_sync_time: Gauge<f64, AtomicU64>,
     rtt: Family<NameLabel, Gauge<f64, AtomicU64>>,
-    expiry: Family<Label, Gauge>,
+    certificate_expiry: Family<Label, Gauge>,
     site_lag: Family<NameLabel, Gauge>,
-    site_behind: Family<NameLabel, Gauge>,
+    site_keys_behind: Family<NameLabel, Gauge>,
     gc_blocked: Family<NameLabel, Gauge>,
-    counted: Mutex<(u64, Vec<Placement>)>,
+    last_counted_ring: Mutex<(u64, Vec<Placement>)>,
 }
 
 /// A snapshot of the node's role in its cluster, from which the gauges are updated.
@@ -58,22 +58,22 @@ pub(crate) struct ClusterState<'a> {
     pub(crate) site_lags: &'a [SiteLag],
     pub(crate) gc_blocker: Option<GcBlocker>,
     pub(crate) uptime: Duration,
-    pub(crate) progress: Progress,
+    pub(crate) progress: RingChangeProgress,
     /// The bytes that this node has received in partition transfers since it started.
     pub(crate) received_bytes: u64,
     /// Whether this node is being refilled after losing its data, and how many transfers are left.
     pub(crate) rebuilding: (bool, usize),
     /// The number and total bytes of quarantined records, which are set aside as possibly outdated.
     pub(crate) quarantine: (u64, u64),
-    pub(crate) pairs: &'a [PairReport],
+    pub(crate) replica_pairs: &'a [PeerSyncReport],
     pub(crate) wall_ms: u64,
     /// The round-trip time in seconds, by the name of the peer.
     pub(crate) rtt: Vec<(String, f64)>,
-    pub(crate) expiry: Expiry,
+    pub(crate) certificate_expiry: CertificateExpiry,
 }
 
 /// Registers a metric that is measured in seconds.
-fn seconds<M: Default + Clone + Metric>(registry: &mut Registry, name: &str, help: &str) -> M {
+fn register_seconds<M: Default + Clone + Metric>(registry: &mut Registry, name: &str, help: &str) -> M {
     let metric = M::default();
     registry.register_with_unit(name, help, Unit::Seconds, metric.clone());
     metric
@@ -88,20 +88,20 @@ impl ClusterMetrics {
             "transfer_bytes",
             "Bytes received for ring changes",
         );
-        let rtt = seconds(registry, "quic_rtt", "Round-trip time to each peer");
-        let expiry = seconds(
+        let rtt = register_seconds(registry, "quic_rtt", "Round-trip time to each peer");
+        let expiry = register_seconds(
             registry,
             "certificate_expiry_timestamp",
             "Expiry time of the node and CA certificates",
         );
-        let agreed = seconds(
+        let last_sync_time = register_seconds(
             registry,
             "antientropy_last_success_timestamp",
             "Time of the last successful anti-entropy exchange with the least recently \
              synchronized peer; 0 if a peer has had none",
         );
-        let site_behind = Family::default();
-        let site_lag = seconds(
+        let site_keys_behind = Family::default();
+        let site_lag = register_seconds(
             registry,
             "site_lag",
             "Time since the least recently synchronized peer in each other site was in sync; at \
@@ -110,77 +110,77 @@ impl ClusterMetrics {
         registry.register(
             "site_keys_behind",
             "Keys known to differ from each other site",
-            site_behind.clone(),
+            site_keys_behind.clone(),
         );
-        let gc_blocked = seconds(
+        let gc_blocked = register_seconds(
             registry,
             "gc_blocked",
             "How long a member has blocked tombstone garbage collection on this node",
         );
         Self {
-            version: single(registry, "cluster_version", "The cluster version in force"),
-            upgrade_ready: single(
+            version: register(registry, "cluster_version", "The cluster version in force"),
+            upgrade_ready: register(
                 registry,
                 "upgrade_ready",
                 "1 while an upgrade can be finalized",
             ),
             gc_blocked,
-            owned: register_family(
+            owned_partitions: register_family(
                 registry,
                 "ring_partitions_owned",
                 "Partitions owned by this node",
             ),
             transfers: transfers.get_or_create(&[("direction", "in")]).clone(),
             transfer_bytes: moved.get_or_create(&[("direction", "in")]).clone(),
-            pairs: register_family(
+            replica_pairs: register_family(
                 registry,
                 "antientropy_pairs",
                 "Peers, by the result of the last anti-entropy exchange",
             ),
-            behind_keys: single(
+            behind_keys: register(
                 registry,
                 "antientropy_keys_behind",
                 "Keys known to differ from a peer's",
             ),
-            rebuilding: single(
+            rebuilding: register(
                 registry,
                 "rebuilding",
                 "1 while this node does not count towards read quorums",
             ),
-            rebuild_left: single(
+            rebuild_transfers_left: register(
                 registry,
                 "rebuild_transfers_left",
                 "Transfers left until this node is rebuilt",
             ),
             quarantine: [
-                single(
+                register(
                     registry,
                     "quarantined_records",
                     "Records in quarantine; see quorate salvage",
                 ),
-                single(
+                register(
                     registry,
                     "quarantined_bytes",
                     "Size of the records in quarantine",
                 ),
             ],
-            agreed,
+            last_sync_time,
             rtt,
-            expiry,
+            certificate_expiry: expiry,
             site_lag,
-            site_behind,
-            counted: Mutex::default(),
+            site_keys_behind,
+            last_counted_ring: Mutex::default(),
         }
     }
 
     pub(crate) fn update_gauges(&self, now: &ClusterState<'_>) {
         let ring = (now.config.epoch.get(), now.placements.to_vec());
-        let mut counted = self.counted.lock().expect("a panic ends the process");
+        let mut counted = self.last_counted_ring.lock().expect("a panic ends the process");
         if *counted != ring {
             *counted = ring;
             let owned = count_partitions(now.config, now.me, now.placements);
             for (state, count) in ["stable", "incoming", "outgoing"].into_iter().zip(owned) {
-                self.owned.get_or_create(&[("state", state)]).set(count);
+                self.owned_partitions.get_or_create(&[("state", state)]).set(count);
             }
         }
         drop(counted);
@@ -189,13 +189,13 @@ impl ClusterMetrics {
         self.upgrade_ready.set(is_ready.into());
         let (rebuilding, left) = now.rebuilding;
         self.rebuilding.set(i64::from(rebuilding));
-        self.rebuild_left
+        self.rebuild_transfers_left
             .set(i64::try_from(left).unwrap_or(i64::MAX));
         let (records, bytes) = now.quarantine;
         for (gauge, value) in self.quarantine.iter().zip([records, bytes]) {
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         }
-        let Progress { done, total, .. } = now.progress;
+        let RingChangeProgress { done, total, .. } = now.progress;
         self.transfers.set(i64::from(total.saturating_sub(done)));
         let total_bytes = self.transfer_bytes.inner();
         total_bytes.fetch_max(now.received_bytes, Ordering::Relaxed);
@@ -206,10 +206,10 @@ impl ClusterMetrics {
             let series = self.gc_blocked.get_or_create(&[("blocker", node.clone())]);
             series.set(i64::try_from(*seconds).unwrap_or(i64::MAX));
         }
-        let Expiry { own, ca } = now.expiry;
+        let CertificateExpiry { own, ca } = now.certificate_expiry;
         for (certificate, end) in [("node", own), ("ca", ca)] {
             let end = i64::try_from(end).unwrap_or(i64::MAX);
-            self.expiry
+            self.certificate_expiry
                 .get_or_create(&[("certificate", certificate)])
                 .set(end);
         }
@@ -223,12 +223,12 @@ impl ClusterMetrics {
 
     fn set_site_gauges(&self, now: &ClusterState<'_>) {
         self.site_lag.clear();
-        self.site_behind.clear();
+        self.site_keys_behind.clear();
         for lag in now.site_lags {
             let seconds = lag.agreed_seconds_ago.unwrap_or(now.uptime.as_secs());
             for (family, value) in [
                 (&self.site_lag, seconds),
-                (&self.site_behind, lag.behind_keys),
+                (&self.site_keys_behind, lag.behind_keys),
             ] {
                 let series = family.get_or_create(&[("site", lag.site.clone())]);
                 series.set(i64::try_from(value).unwrap_or(i64::MAX));
@@ -238,9 +238,9 @@ impl ClusterMetrics {
 
     fn set_replica_pair_gauges(&self, now: &ClusterState<'_>) {
         let gauge = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
-        let count = |state, is: fn(&PairReport) -> bool| {
-            let pairs = now.pairs.iter().filter(|pair| is(pair)).count();
-            let series = self.pairs.get_or_create(&[("state", state)]);
+        let count = |state, is: fn(&PeerSyncReport) -> bool| {
+            let pairs = now.replica_pairs.iter().filter(|pair| is(pair)).count();
+            let series = self.replica_pairs.get_or_create(&[("state", state)]);
             series.set(gauge(pairs as u64));
         };
         count("agreed", |pair| {
@@ -250,23 +250,23 @@ impl ClusterMetrics {
         count("failed", |pair| {
             pair.behind_keys == 0 && !pair.trouble.is_empty()
         });
-        let behind = now.pairs.iter().map(|pair| pair.behind_keys).sum();
+        let behind = now.replica_pairs.iter().map(|pair| pair.behind_keys).sum();
         self.behind_keys.set(gauge(behind));
-        let agreed = |pair: &PairReport| {
+        let agreed = |pair: &PeerSyncReport| {
             pair.agreed_ms_ago
                 .map_or(0, |ago| now.wall_ms.saturating_sub(ago))
         };
-        let oldest = now.pairs.iter().map(agreed).min().unwrap_or(0);
+        let oldest = now.replica_pairs.iter().map(agreed).min().unwrap_or(0);
         #[expect(clippy::cast_precision_loss, reason = "milliseconds of our times fit")]
-        self.agreed.set(oldest as f64 / 1e3);
+        self.last_sync_time.set(oldest as f64 / 1e3);
     }
 }
 
 /// Counts the partitions that a node keeps, receives and gives up. During a resize of the ring, counts
 /// in the ring that has more partitions.
 fn count_partitions(config: &ClusterConfig, me: NodeId, placements: &[Placement]) -> [i64; 3] {
-    let reading = config.reading();
-    let other = config.other().unwrap_or_else(|| reading.clone());
+    let reading = config.read_ring();
+    let other = config.write_only_ring().unwrap_or_else(|| reading.clone());
     let (before, after) = match config.phase {
         Phase::Switched => (&other, &reading),
         Phase::Stable | Phase::Moving => (&reading, &other),
@@ -323,8 +323,8 @@ mod tests {
             count_partitions(&stable, old, &[Placement::new(1)]),
             [64, 0, 0]
         );
-        let moving = stable.moving(ring(&["n2"], 128), Vec::new(), String::new(), uuid);
-        for config in [&moving, &moving.switched(uuid)] {
+        let moving = stable.begin_change(ring(&["n2"], 128), Vec::new(), String::new(), uuid);
+        for config in [&moving, &moving.switch_reads(uuid)] {
             assert_eq!(
                 count_partitions(config, old, &[Placement::new(1)]),
                 [0, 0, 128]
@@ -351,12 +351,12 @@ mod tests {
             uptime: Duration::ZERO,
             rebuilding: (false, 0),
             quarantine: (0, 0),
-            progress: Progress::default(),
+            progress: RingChangeProgress::default(),
             received_bytes: 0,
-            pairs: &[],
+            replica_pairs: &[],
             wall_ms: 0,
             rtt: vec![("n2".to_owned(), 0.5)],
-            expiry: Expiry { own: 1, ca: 2 },
+            certificate_expiry: CertificateExpiry { own: 1, ca: 2 },
         };
         for bytes in [100, 170] {
             now.received_bytes = bytes;

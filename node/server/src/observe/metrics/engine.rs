@@ -8,13 +8,13 @@ use prometheus_client::{
 };
 use quorate_store::Statistics;
 
-use super::family::single;
+use super::family::register;
 
 #[derive(Debug)]
 pub(crate) struct EngineMetrics {
     tables: Gauge<u64, AtomicU64>,
     memory: Gauge<u64, AtomicU64>,
-    pending: Gauge<u64, AtomicU64>,
+    pending_compaction: Gauge<u64, AtomicU64>,
     stalls: Counter,
     stall_time: Counter<f64, AtomicU64>,
 }
@@ -22,27 +22,27 @@ pub(crate) struct EngineMetrics {
 impl EngineMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         Self {
-            tables: single(
+            tables: register(
                 registry,
                 "storage_tables",
                 "Data files (SSTables) of the store",
             ),
-            memory: single(
+            memory: register(
                 registry,
                 "storage_memory_bytes",
                 "Memory of the block cache, memtables, indexes and filters",
             ),
-            pending: single(
+            pending_compaction: register(
                 registry,
                 "storage_pending_compaction_bytes",
                 "Estimated backlog of compactions",
             ),
-            stalls: single(
+            stalls: register(
                 registry,
                 "storage_write_stalls",
                 "Commits that waited for compactions",
             ),
-            stall_time: single(
+            stall_time: register(
                 registry,
                 "storage_write_stall_seconds",
                 "Time that commits waited for compactions",
@@ -54,7 +54,7 @@ impl EngineMetrics {
         self.tables
             .set(now.tables_by_level.iter().sum::<usize>() as u64);
         self.memory.set(now.memory_bytes);
-        self.pending.set(now.pending_compaction_bytes);
+        self.pending_compaction.set(now.pending_compaction_bytes);
         // The store keeps the totals.
         self.stalls
             .inner()

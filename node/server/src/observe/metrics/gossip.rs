@@ -7,7 +7,7 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family},
     registry::Registry,
 };
-use quorate_gossip::Kind;
+use quorate_gossip::MessageKind;
 
 const KINDS: [&str; 6] = ["ping", "ack", "ping_request", "nack", "push", "pull"];
 
@@ -45,23 +45,23 @@ impl GossipMetrics {
         gossip
     }
 
-    pub(crate) fn count_sent(&self, kind: &Kind) {
+    pub(crate) fn count_sent(&self, kind: &MessageKind) {
         self.sent[kind_index(kind)].inc();
     }
 
-    pub(crate) fn count_received(&self, kind: &Kind) {
+    pub(crate) fn count_received(&self, kind: &MessageKind) {
         self.received[kind_index(kind)].inc();
     }
 }
 
-const fn kind_index(kind: &Kind) -> usize {
+const fn kind_index(kind: &MessageKind) -> usize {
     match kind {
-        Kind::Ping(_) => 0,
-        Kind::Ack(_) => 1,
-        Kind::PingRequest { .. } => 2,
-        Kind::Nack(_) => 3,
-        Kind::Push { .. } => 4,
-        Kind::Pull => 5,
+        MessageKind::Ping(_) => 0,
+        MessageKind::Ack(_) => 1,
+        MessageKind::PingRequest { .. } => 2,
+        MessageKind::Nack(_) => 3,
+        MessageKind::Push { .. } => 4,
+        MessageKind::Pull => 5,
     }
 }
 
@@ -75,9 +75,9 @@ mod tests {
     fn each_kind_is_counted_by_itself() {
         let mut registry = Registry::default();
         let gossip = GossipMetrics::new(&mut registry);
-        gossip.count_sent(&Kind::Ping(1));
-        gossip.count_received(&Kind::Pull);
-        gossip.count_received(&Kind::Pull);
+        gossip.count_sent(&MessageKind::Ping(1));
+        gossip.count_received(&MessageKind::Pull);
+        gossip.count_received(&MessageKind::Pull);
         let mut out = String::new();
         text::encode(&mut out, &registry).unwrap();
         for line in [

@@ -7,7 +7,7 @@ use prometheus_client::{
 use quorate_core::message::hint::HintTotals;
 use quorate_ring::NodeId;
 
-use super::family::{register_family, single};
+use super::family::{register_family, register};
 
 type OwnerLabel = [(&'static str, String); 1];
 
@@ -16,8 +16,8 @@ type OwnerLabel = [(&'static str, String); 1];
 pub(crate) struct HintMetrics {
     pending: Family<OwnerLabel, Gauge>,
     bytes: Family<OwnerLabel, Gauge>,
-    oldest: Family<OwnerLabel, Gauge>,
-    most: Gauge,
+    oldest_age: Family<OwnerLabel, Gauge>,
+    bytes_max: Gauge,
     stored: Counter,
     replayed: [Counter; 2],
 }
@@ -37,19 +37,19 @@ impl HintMetrics {
             "hints_pending_bytes",
             "Size of stored hints, by target node",
         );
-        let oldest = Family::<OwnerLabel, Gauge>::default();
+        let oldest_age = Family::<OwnerLabel, Gauge>::default();
         registry.register_with_unit(
             "hint_oldest_age",
             "Age of the oldest hint, as far as known",
             Unit::Seconds,
-            oldest.clone(),
+            oldest_age.clone(),
         );
         Self {
             pending,
             bytes,
-            oldest,
-            most: single(registry, "hint_bytes_limit", "Maximum size of all hints"),
-            stored: single(
+            oldest_age,
+            bytes_max: register(registry, "hint_bytes_limit", "Maximum size of all hints"),
+            stored: register(
                 registry,
                 "hints_stored",
                 "Times a fallback node was asked to store a hint",
@@ -62,29 +62,29 @@ impl HintMetrics {
         self.stored.inc();
     }
 
-    pub(crate) fn count_replayed(&self, well: bool) {
-        self.replayed[usize::from(well)].inc();
+    pub(crate) fn count_replayed(&self, is_delivered: bool) {
+        self.replayed[usize::from(is_delivered)].inc();
     }
 
-    /// Updates the hint gauges. The gauge of a replica that is missing from `kept` is cleared: no
+    /// Updates the hint gauges. The gauge of a replica that is missing from `totals` is cleared: no
     /// hints are held for it.
     pub(crate) fn update_gauges(
         &self,
-        kept: &[(NodeId, HintTotals)],
-        most: usize,
+        totals: &[(NodeId, HintTotals)],
+        bytes_max: usize,
         name: &dyn Fn(NodeId) -> String,
     ) {
         let value = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
-        for family in [&self.pending, &self.bytes, &self.oldest] {
+        for family in [&self.pending, &self.bytes, &self.oldest_age] {
             family.clear();
         }
-        for (owner, kept) in kept {
+        for (owner, totals) in totals {
             let target = [("target", name(*owner))];
-            self.pending.get_or_create(&target).set(value(kept.count));
-            self.bytes.get_or_create(&target).set(value(kept.bytes));
-            let seconds = value(kept.oldest_ms / 1_000);
-            self.oldest.get_or_create(&target).set(seconds);
+            self.pending.get_or_create(&target).set(value(totals.count));
+            self.bytes.get_or_create(&target).set(value(totals.bytes));
+            let seconds = value(totals.oldest_ms / 1_000);
+            self.oldest_age.get_or_create(&target).set(seconds);
         }
-        self.most.set(i64::try_from(most).unwrap_or(i64::MAX));
+        self.bytes_max.set(i64::try_from(bytes_max).unwrap_or(i64::MAX));
     }
 }

@@ -22,32 +22,32 @@ use quorate_wire::{ErrorCode, Response};
 use super::op::Op;
 
 /// How many seconds the history keeps, and how far a report may be ahead of this node's clock.
-pub(crate) const KEPT_SECONDS: u64 = 320;
-const AHEAD_SECONDS: u64 = 10;
+pub(crate) const RETENTION_SECONDS: u64 = 320;
+const CLOCK_SKEW_SECONDS: u64 = 10;
 /// A node watches for this many seconds after its history was read. Its peers remember that for as long.
 const WATCH_SECONDS: u64 = 10;
 /// A histogram has four bins for each doubling of microseconds, up to a minute.
-const BINS: u8 = 104;
+const HISTOGRAM_BINS: u8 = 104;
 
 /// This node's counts in the current second, and the history of all nodes.
 #[derive(Debug)]
 pub(crate) struct Load {
     reads: AtomicU32,
     writes: AtomicU32,
-    others: AtomicU32,
+    other_requests: AtomicU32,
     failed: AtomicU32,
     refused: AtomicU32,
-    read_times: [AtomicU32; BINS as usize],
-    write_times: [AtomicU32; BINS as usize],
-    history: Mutex<BTreeMap<u64, ClusterSecond>>,
+    read_times: [AtomicU32; HISTOGRAM_BINS as usize],
+    write_times: [AtomicU32; HISTOGRAM_BINS as usize],
+    history: Mutex<BTreeMap<u64, LoadPerSecond>>,
     /// The second in which the history was last read.
-    read_at: AtomicU64,
-    audience: Mutex<Audience>,
+    last_viewed: AtomicU64,
+    subscribers: Mutex<LoadWatchers>,
 }
 
 /// The peers that watch, and what a new one has missed.
 #[derive(Debug, Default)]
-struct Audience {
+struct LoadWatchers {
     /// The second in which each has last said so.
     watchers: BTreeMap<NodeId, u64>,
     /// This node's reports about its last seconds with requests.
@@ -61,16 +61,16 @@ const fn is_recent(since: u64, now: u64) -> bool {
 
 /// The sum of the reports about one second.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ClusterSecond {
+pub(crate) struct LoadPerSecond {
     /// The requests of each node that has reported.
     pub(crate) nodes: BTreeMap<NodeId, u64>,
     pub(crate) reads: u64,
     pub(crate) writes: u64,
-    pub(crate) others: u64,
+    pub(crate) other_requests: u64,
     pub(crate) failed: u64,
     pub(crate) refused: u64,
-    pub(crate) read_times: Durations,
-    pub(crate) write_times: Durations,
+    pub(crate) read_times: LatencyHistogram,
+    pub(crate) write_times: LatencyHistogram,
 }
 
 impl Load {
@@ -78,14 +78,14 @@ impl Load {
         Self {
             reads: AtomicU32::new(0),
             writes: AtomicU32::new(0),
-            others: AtomicU32::new(0),
+            other_requests: AtomicU32::new(0),
             failed: AtomicU32::new(0),
             refused: AtomicU32::new(0),
             read_times: array::from_fn(|_| AtomicU32::new(0)),
             write_times: array::from_fn(|_| AtomicU32::new(0)),
             history: Mutex::default(),
-            read_at: AtomicU64::new(0),
-            audience: Mutex::default(),
+            last_viewed: AtomicU64::new(0),
+            subscribers: Mutex::default(),
         }
     }
 
@@ -94,7 +94,7 @@ impl Load {
         let (requests, times) = match op {
             Op::Get => (&self.reads, Some(&self.read_times)),
             Op::Put | Op::Delete => (&self.writes, Some(&self.write_times)),
-            Op::Keys | Op::Query | Op::Wait | Op::Feed => (&self.others, None),
+            Op::Keys | Op::Query | Op::Wait | Op::Feed => (&self.other_requests, None),
             Op::Admin => return,
         };
         requests.fetch_add(1, Ordering::Relaxed);
@@ -119,33 +119,33 @@ impl Load {
     pub(crate) fn take_report(&self, second: u64) -> LoadReport {
         let take = |count: &AtomicU32| count.swap(0, Ordering::Relaxed);
         let used = |times: &[AtomicU32]| {
-            let bins = (0..BINS).zip(times.iter().map(take));
+            let bins = (0..HISTOGRAM_BINS).zip(times.iter().map(take));
             bins.filter(|(_, count)| *count > 0).collect()
         };
         LoadReport {
             second,
             reads: take(&self.reads),
             writes: take(&self.writes),
-            others: take(&self.others),
+            other_requests: take(&self.other_requests),
             failed: take(&self.failed),
             refused: take(&self.refused),
             read_times: used(&self.read_times),
             write_times: used(&self.write_times),
-            is_watching: false,
+            is_dashboard_open: false,
         }
     }
 
     /// True if somebody has read the history lately.
     pub(crate) fn is_watching(&self, now: u64) -> bool {
-        is_recent(self.read_at.load(Ordering::Relaxed), now)
+        is_recent(self.last_viewed.load(Ordering::Relaxed), now)
     }
 
     /// Keeps this node's report for later watchers, and returns the present ones.
     pub(crate) fn publish(&self, report: &LoadReport) -> Vec<NodeId> {
         let now = report.second;
-        let mut audience = self.lock_audience();
-        let Audience { watchers, reports } = &mut *audience;
-        reports.retain(|kept| kept.second < now && now <= kept.second + KEPT_SECONDS);
+        let mut subscribers = self.lock_watchers();
+        let LoadWatchers { watchers, reports } = &mut *subscribers;
+        reports.retain(|retained| retained.second < now && now <= retained.second + RETENTION_SECONDS);
         reports.push_back(report.clone());
         watchers.retain(|_, since| is_recent(*since, now));
         watchers.keys().copied().collect()
@@ -153,24 +153,24 @@ impl Load {
 
     /// Notes that a peer watches. If it is new, returns the reports that it may have missed.
     pub(crate) fn add_watcher(&self, now: u64, peer: NodeId) -> Vec<LoadReport> {
-        let mut audience = self.lock_audience();
-        match audience.watchers.insert(peer, now) {
+        let mut subscribers = self.lock_watchers();
+        match subscribers.watchers.insert(peer, now) {
             Some(since) if is_recent(since, now) => Vec::new(),
-            Some(_) | None => audience.reports.iter().cloned().collect(),
+            Some(_) | None => subscribers.reports.iter().cloned().collect(),
         }
     }
 
-    fn lock_audience(&self) -> MutexGuard<'_, Audience> {
-        self.audience.lock().expect("a panic ends the process")
+    fn lock_watchers(&self) -> MutexGuard<'_, LoadWatchers> {
+        self.subscribers.lock().expect("a panic ends the process")
     }
 
     /// Adds a report to the history, and forgets the seconds that are too far from the second `now`.
     pub(crate) fn record_report(&self, now: u64, from: NodeId, report: &LoadReport) {
-        let kept = now.saturating_sub(KEPT_SECONDS)..=now + AHEAD_SECONDS;
+        let retained = now.saturating_sub(RETENTION_SECONDS)..=now + CLOCK_SKEW_SECONDS;
         let mut history = self.lock_history();
         let is_new = !history.contains_key(&report.second);
         let sum = history.entry(report.second).or_default();
-        let [reads, writes, others] = [report.reads, report.writes, report.others].map(u64::from);
+        let [reads, writes, others] = [report.reads, report.writes, report.other_requests].map(u64::from);
         let requests = sum.nodes.entry(from).or_default();
         // A new watcher gets some reports for the second time.
         if *requests > 0 {
@@ -179,35 +179,35 @@ impl Load {
         *requests = reads + writes + others;
         sum.reads += reads;
         sum.writes += writes;
-        sum.others += others;
+        sum.other_requests += others;
         sum.failed += u64::from(report.failed);
         sum.refused += u64::from(report.refused);
         sum.read_times.add(&report.read_times);
         sum.write_times.add(&report.write_times);
         if is_new {
-            history.retain(|second, _| kept.contains(second));
+            history.retain(|second, _| retained.contains(second));
         }
     }
 
     /// Returns a copy of the history, by Unix time, and makes this node a watcher from the second `now` on.
-    pub(crate) fn watch(&self, now: u64) -> BTreeMap<u64, ClusterSecond> {
-        self.read_at.store(now, Ordering::Relaxed);
+    pub(crate) fn watch(&self, now: u64) -> BTreeMap<u64, LoadPerSecond> {
+        self.last_viewed.store(now, Ordering::Relaxed);
         self.lock_history().clone()
     }
 
-    fn lock_history(&self) -> MutexGuard<'_, BTreeMap<u64, ClusterSecond>> {
+    fn lock_history(&self) -> MutexGuard<'_, BTreeMap<u64, LoadPerSecond>> {
         self.history.lock().expect("a panic ends the process")
     }
 }
 
 /// A histogram of durations: the count of each bin that is in use.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Durations(BTreeMap<u8, u64>);
+pub(crate) struct LatencyHistogram(BTreeMap<u8, u64>);
 
-impl Durations {
+impl LatencyHistogram {
     fn add(&mut self, bins: &[(u8, u32)]) {
         for (bin, count) in bins {
-            *self.0.entry((*bin).min(BINS - 1)).or_default() += u64::from(*count);
+            *self.0.entry((*bin).min(HISTOGRAM_BINS - 1)).or_default() += u64::from(*count);
         }
     }
 
@@ -238,7 +238,7 @@ fn bin_of(took: Duration) -> u8 {
     let micros = took.as_micros().max(4);
     let power = micros.ilog2();
     let bin = 4 * u128::from(power) + ((micros >> (power - 2)) & 3);
-    u8::try_from(bin).map_or(BINS - 1, |bin| bin.min(BINS - 1))
+    u8::try_from(bin).map_or(HISTOGRAM_BINS - 1, |bin| bin.min(HISTOGRAM_BINS - 1))
 }
 
 #[cfg(test)]
@@ -247,7 +247,7 @@ mod tests {
 
     use super::*;
 
-    fn got() -> Response {
+    fn get_response() -> Response {
         Response::Got(GetReply::default())
     }
 
@@ -257,10 +257,10 @@ mod tests {
         let slow = Load::new();
         let error = |code| Response::Error(ErrorBody::new(code, ""));
         for _ in 0..97 {
-            fast.count_request(Op::Get, &got(), Duration::from_micros(300));
+            fast.count_request(Op::Get, &get_response(), Duration::from_micros(300));
         }
         for _ in 0..3 {
-            slow.count_request(Op::Get, &got(), Duration::from_millis(50));
+            slow.count_request(Op::Get, &get_response(), Duration::from_millis(50));
         }
         slow.count_request(Op::Put, &error(ErrorCode::Unavailable), Duration::ZERO);
         slow.count_request(Op::Keys, &error(ErrorCode::Denied), Duration::ZERO);
@@ -269,7 +269,7 @@ mod tests {
         fast.record_report(8, NodeId::new(2), &slow.take_report(7));
 
         let sum = &fast.watch(8)[&7];
-        assert_eq!((sum.reads, sum.writes, sum.others), (100, 1, 1));
+        assert_eq!((sum.reads, sum.writes, sum.other_requests), (100, 1, 1));
         assert_eq!((sum.failed, sum.refused), (1, 1));
         assert!(sum.nodes.values().eq(&[97, 5]));
         assert_eq!(sum.read_times.percentile(50), Some(288));
@@ -283,7 +283,7 @@ mod tests {
         let (busy, watcher) = (Load::new(), Load::new());
         let (from, to) = (NodeId::new(1), NodeId::new(2));
         let [first, _] = [100, 101].map(|second| {
-            busy.count_request(Op::Get, &got(), Duration::ZERO);
+            busy.count_request(Op::Get, &get_response(), Duration::ZERO);
             let report = busy.take_report(second);
             assert_eq!(busy.publish(&report), []);
             report
@@ -304,12 +304,12 @@ mod tests {
     #[test]
     fn a_percentile_is_wrong_by_at_most_an_eighth() {
         for micros in (3..16).flat_map(|power| [3_u64.pow(power), 2_u64.pow(power)]) {
-            let mut times = Durations::default();
+            let mut times = LatencyHistogram::default();
             times.add(&[(bin_of(Duration::from_micros(micros)), 1)]);
             let found = times.percentile(50).unwrap();
             assert!(found.abs_diff(micros) <= micros / 8, "{found} for {micros}");
         }
-        assert_eq!(bin_of(Duration::MAX), BINS - 1);
+        assert_eq!(bin_of(Duration::MAX), HISTOGRAM_BINS - 1);
     }
 
     #[test]
@@ -318,7 +318,7 @@ mod tests {
         for second in (0..2_000).chain([u64::MAX]) {
             load.record_report(1_000, NodeId::new(1), &load.take_report(second));
         }
-        let kept = 1_000 - KEPT_SECONDS..=1_000 + AHEAD_SECONDS;
-        assert!(load.watch(1_000).into_keys().eq(kept));
+        let retained = 1_000 - RETENTION_SECONDS..=1_000 + CLOCK_SKEW_SECONDS;
+        assert!(load.watch(1_000).into_keys().eq(retained));
     }
 }

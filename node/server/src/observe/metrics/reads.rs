@@ -1,21 +1,21 @@
 //! Metrics of hedged reads and of queries.
 
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
-use quorate_core::cluster::hedging::Hedging;
+use quorate_core::cluster::hedging::HedgeBudget;
 
 use super::family::register_family;
 
 /// The metrics of reads.
 #[derive(Debug)]
-pub(crate) struct Reads {
+pub(crate) struct ReadMetrics {
     /// The records that queries have examined, read again, and returned.
-    queried: [Counter; 3],
+    query_records: [Counter; 3],
     /// Reads that asked an extra replica because a replica was slow.
     hedged: Counter,
-    denied: Counter,
+    hedges_denied: Counter,
 }
 
-impl Reads {
+impl ReadMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let help =
             "Reads with a slow replica: hedged to another replica, or over the hedging budget";
@@ -24,24 +24,24 @@ impl Reads {
         let help = "Records that queries examined, read individually, and returned";
         let records = register_family::<Counter>(registry, "query_records", help);
         Self {
-            queried: ["examined", "read", "found"]
-                .map(|what| records.get_or_create(&[("what", what)]).clone()),
+            query_records: ["examined", "read", "found"]
+                .map(|label| records.get_or_create(&[("what", label)]).clone()),
             hedged: outcome("asked"),
-            denied: outcome("denied"),
+            hedges_denied: outcome("denied"),
         }
     }
 
     /// Counts the records of a page: examined, read one by one, and found.
     pub(crate) fn count_query_records(&self, counts: [u64; 3]) {
-        for (counter, count) in self.queried.iter().zip(counts) {
+        for (counter, count) in self.query_records.iter().zip(counts) {
             counter.inc_by(count);
         }
     }
 
-    pub(super) fn update_hedge_counters(&self, hedging: &Hedging) {
+    pub(super) fn update_hedge_counters(&self, hedging: &HedgeBudget) {
         for (counter, now) in [
             (&self.hedged, hedging.hedged()),
-            (&self.denied, hedging.denied()),
+            (&self.hedges_denied, hedging.denied()),
         ] {
             counter.inc_by(now.saturating_sub(counter.get()));
         }

@@ -70,7 +70,7 @@ impl Tracer {
         let exporter = SpanExporter::builder()
             .with_http()
             .with_protocol(Protocol::HttpBinary)
-            .with_http_client(Collector::new())
+            .with_http_client(CollectorClient::new())
             .build()
             .inspect_err(|error| tracing::warn!(%error, "no traces are exported"))
             .ok()?;
@@ -139,16 +139,16 @@ impl Tracer {
         });
         for (number, (call, node)) in timeline.calls.iter().zip(names).enumerate() {
             // A repair that leaves with the answer is no part of the request.
-            if call.answered.is_none() && call.asked == timeline.ended {
+            if call.answered.is_none() && call.sent_at == timeline.ended {
                 continue;
             }
-            let (what, span_kind) = match call.kind {
+            let (label, span_kind) = match call.kind {
                 CallKind::Disk => ("disk", SpanKind::Internal),
                 CallKind::Read => ("read", SpanKind::Client),
                 CallKind::Write => ("write", SpanKind::Client),
                 CallKind::Forward => ("forward", SpanKind::Client),
                 CallKind::Vote => ("vote", SpanKind::Client),
-                CallKind::Page => ("page", SpanKind::Client),
+                CallKind::RangeRead => ("page", SpanKind::Client),
             };
             self.processor.on_end(SpanData {
                 span_context: context(
@@ -157,8 +157,8 @@ impl Tracer {
                 parent_span_id: trace.span_id.into(),
                 parent_span_is_remote: false,
                 span_kind,
-                name: format!("{what} {node}").into(),
-                start_time: time(call.asked),
+                name: format!("{label} {node}").into(),
+                start_time: time(call.sent_at),
                 end_time: time(call.answered.unwrap_or(timeline.ended)),
                 attributes: vec![
                     KeyValue::new("quorate.replica", node),
@@ -178,12 +178,12 @@ impl Tracer {
 
 /// Posts batches to the collector. It may block, because the SDK calls it on a thread of its own.
 #[derive(Debug)]
-struct Collector {
+struct CollectorClient {
     agent: ureq::Agent,
     is_failing: AtomicBool,
 }
 
-impl Collector {
+impl CollectorClient {
     fn new() -> Self {
         let config = ureq::Agent::config_builder()
             .timeout_global(Some(EXPORT_TIMEOUT))
@@ -203,7 +203,7 @@ impl Collector {
 }
 
 #[async_trait]
-impl HttpClient for Collector {
+impl HttpClient for CollectorClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let result = self.post(request);
         let failure = match &result {

@@ -8,7 +8,7 @@ use std::{
 use quorate_redis::command::{Handler, lookup};
 
 use super::*;
-use crate::{memory::budget::MemoryBudget, redis::broadcast::Published};
+use crate::{memory::budget::MemoryBudget, redis::broadcast::PubSubMessage};
 
 const MIB: usize = 1 << 20;
 
@@ -19,13 +19,13 @@ fn channels() -> Arc<Channels> {
     ))
 }
 
-fn words(text: &str) -> Vec<Bytes> {
+fn split_args(text: &str) -> Vec<Bytes> {
     text.split(' ').map(|word| word.to_owned().into()).collect()
 }
 
-fn shown(reply: &Reply) -> String {
+fn format_reply(reply: &Reply) -> String {
     if let Reply::Push(parts) | Reply::Array(parts) = reply {
-        return parts.iter().map(shown).collect::<Vec<_>>().join(" ");
+        return parts.iter().map(format_reply).collect::<Vec<_>>().join(" ");
     }
     if let Reply::Bulk(text) = reply {
         return text.escape_ascii().to_string();
@@ -37,16 +37,16 @@ fn shown(reply: &Reply) -> String {
 }
 
 fn run(subscriber: &mut Subscriber, command: &str) -> Vec<String> {
-    let words = words(command);
-    let spec = lookup(&words[0]).unwrap();
+    let argv = split_args(command);
+    let spec = lookup(&argv[0]).unwrap();
     let Handler::Subscription(change) = spec.handler else {
         panic!("{command} changes no subscription");
     };
-    let replies = subscriber.change_subscriptions(spec.name, change, &words[1..]);
+    let replies = subscriber.change_subscriptions(spec.name, change, &argv[1..]);
     replies
         .unwrap_or_else(|error| vec![error])
         .iter()
-        .map(shown)
+        .map(format_reply)
         .collect()
 }
 
@@ -56,8 +56,8 @@ fn subscribed(channels: &Arc<Channels>, command: &str) -> Subscriber {
     subscriber
 }
 
-fn message(channel: &str, payload: impl Into<Bytes>) -> Published {
-    Published {
+fn message(channel: &str, payload: impl Into<Bytes>) -> PubSubMessage {
+    PubSubMessage {
         is_sharded: false,
         channel: channel.to_owned().into(),
         payload: payload.into(),
@@ -80,7 +80,7 @@ async fn a_message_reaches_each_subscription_once_and_none_that_has_ended() {
                 .is_none()
     );
     let other = subscribed(&channels, "subscribe a");
-    for (question, answer) in [
+    for (query, answer) in [
         ("CHANNELS", "a b"),
         ("channels b*", "b"),
         ("numsub a c", "a 2 c 0"),
@@ -88,19 +88,19 @@ async fn a_message_reaches_each_subscription_once_and_none_that_has_ended() {
         ("shardnumsub a b", "a 1 b 0"),
     ] {
         assert_eq!(
-            shown(&channels.on_pubsub("app", &words(question)).await.unwrap()),
+            format_reply(&channels.on_pubsub("app", &split_args(query)).await.unwrap()),
             answer
         );
     }
     drop(other);
 
     assert_eq!(channels.deliver("app", message("a", "1")).await, 2);
-    let sharded = Published {
+    let sharded = PubSubMessage {
         is_sharded: true,
         ..message("a", "2")
     };
     assert_eq!(channels.deliver("app", sharded).await, 1);
-    assert_eq!(shown(&one.next_message().await), "message a 1");
+    assert_eq!(format_reply(&one.next_message().await), "message a 1");
     let last = [
         "pmessage [ac]* a 1",
         "smessage a 2",
@@ -185,8 +185,8 @@ fn costly_patterns_are_matched_on_another_thread() {
         let channels = channels();
         let _hostile = subscribed(&channels, &format!("psubscribe *{}b a*", "a".repeat(250)));
         // While the only other thread is busy, only cheap matching ends.
-        let (release, held) = std::sync::mpsc::channel::<()>();
-        runtime.spawn_blocking(move || held.recv());
+        let (release, blocker) = std::sync::mpsc::channel::<()>();
+        runtime.spawn_blocking(move || blocker.recv());
         assert_eq!(channels.deliver("app", message("a", "")).await, 1);
         let mut costly = pin!(channels.deliver("app", message(&"a".repeat(1_000), "")));
         let polled = costly

@@ -7,7 +7,7 @@ use quorate_wire::{AccessChange, AccessRules, ErrorCode, Subject};
 use serde::Serialize;
 
 use crate::cli::{
-    bulk::{checkpoint::Checkpoint, retry::Attempts, tally::BulkTally},
+    bulk::{checkpoint::Checkpoint, retry::Backoff, tally::BulkTally},
     failure::Failure,
     terminal::output::note,
 };
@@ -39,7 +39,7 @@ pub(super) async fn fetch(
     retry_for: Option<Duration>,
 ) -> Result<Option<AccessRules>, Failure> {
     let tally = BulkTally::default();
-    let mut attempts = Attempts::new(&tally, retry_for.or(Some(RETRY_FOR)));
+    let mut backoff = Backoff::new(&tally, retry_for.or(Some(RETRY_FOR)));
     loop {
         match client.admin().access().await {
             Ok(reply) => return Ok(Some(reply.rules)),
@@ -49,12 +49,12 @@ pub(super) async fn fetch(
                 );
                 return Ok(None);
             }
-            Err(error) => attempts.again(error.into()).await?,
+            Err(error) => backoff.on_error(error.into()).await?,
         }
     }
 }
 
-pub(super) fn revoked(rules: &AccessRules) -> impl Iterator<Item = Subject> {
+pub(super) fn revoked_subjects(rules: &AccessRules) -> impl Iterator<Item = Subject> {
     let users = rules.revoked_users.iter().cloned().map(Subject::User);
     users.chain(
         rules
@@ -66,7 +66,7 @@ pub(super) fn revoked(rules: &AccessRules) -> impl Iterator<Item = Subject> {
 }
 
 /// True if a grant names the bucket or has a wildcard.
-pub(super) fn may_cover(rules: &AccessRules, bucket: &str) -> bool {
+pub(super) fn may_grant_bucket(rules: &AccessRules, bucket: &str) -> bool {
     rules
         .grants
         .values()
@@ -82,7 +82,7 @@ impl AccessPlan {
             Subject::User(user) => !current.revoked_users.contains(user),
             Subject::Credential(id) => !current.revoked_credentials.contains(id),
         };
-        for subject in revoked(saved).filter(is_missing) {
+        for subject in revoked_subjects(saved).filter(is_missing) {
             if scope == AccessScope::Nothing {
                 plan.warnings.push(format!(
                     "{subject} is revoked in the backup, but not in this cluster"
@@ -121,12 +121,12 @@ impl AccessPlan {
         let tally = BulkTally::default();
         let mut unconfirmed = Vec::new();
         for change in &self.changes {
-            let mut attempts = Attempts::new(&tally, retry_for.or(Some(RETRY_FOR)));
+            let mut backoff = Backoff::new(&tally, retry_for.or(Some(RETRY_FOR)));
             // A node that confirms a change also has all earlier ones.
             unconfirmed = loop {
                 match client.admin().change_access(change.clone()).await {
                     Ok(reply) => break reply.unconfirmed,
-                    Err(error) => attempts.again(error.into()).await.map_err(|mut failure| {
+                    Err(error) => backoff.on_error(error.into()).await.map_err(|mut failure| {
                         failure.message = format!(
                             "no data was restored, because an access rule of the backup could not be \
                              applied: {failure}"

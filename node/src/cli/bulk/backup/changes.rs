@@ -10,14 +10,14 @@ use quorate_wire::{BucketInfo, KeyItem, Mode, Name, name};
 
 use super::{
     manifest::KeyPosition,
-    read::{BackupChain, DELETED},
+    read::{BackupChain, DELETED_HASH},
 };
 use crate::cli::terminal::output::note;
 
 /// With more changed keys than this, a listing is no dearer, and needs less memory.
-const CHANGED_MAX: usize = 1_000_000;
+const CHANGED_KEYS_MAX: usize = 1_000_000;
 /// The feed is given up after this many pages in a row that are stalled.
-const STALLED_MAX: u32 = 20;
+const STALLED_PAGES_MAX: u32 = 20;
 
 /// Returns a cursor for all that changes from now on. `None` if the bucket has no feed, or that fails.
 pub(super) async fn cursor_now(client: &Client, bucket: &BucketInfo) -> Option<Cursor> {
@@ -30,7 +30,7 @@ pub(super) async fn cursor_now(client: &Client, bucket: &BucketInfo) -> Option<C
 
 /// Returns the keys that have changed since the newest backup of `chain`, and the cursor after them. `None`
 /// if the feed cannot tell. The bucket must then be listed.
-pub(super) async fn since(
+pub(super) async fn since_backup(
     client: &Client,
     chain: &BackupChain,
     bucket: &BucketInfo,
@@ -42,9 +42,9 @@ pub(super) async fn since(
     let manifest = chain.newest();
     let name = &bucket.name;
     let earlier = manifest
-        .part(name)
+        .bucket(name)
         .filter(|part| part.unreadable.is_empty() && bucket.feed_ms > 0)?;
-    let cursor = Cursor::from_text(earlier.feed.as_ref()?).ok()?;
+    let cursor = Cursor::from_text(earlier.feed_cursor.as_ref()?).ok()?;
     let mut feed = client.feed(name).cursor(Some(&cursor)).wait(Duration::ZERO);
     let mut changed = BTreeSet::new();
     let mut stalled = 0;
@@ -66,7 +66,7 @@ pub(super) async fn since(
         changed.extend(names.map(|key| manifest.position(name, key)));
         if page.current {
             return Some((changed, Cursor::from_bytes(page.cursor)));
-        } else if changed.len() > CHANGED_MAX || stalled > STALLED_MAX {
+        } else if changed.len() > CHANGED_KEYS_MAX || stalled > STALLED_PAGES_MAX {
             break "the backup could not catch up with it".to_owned();
         }
     };
@@ -84,26 +84,26 @@ pub(super) fn listing<'a>(
     id: BucketId,
     changed: BTreeSet<KeyPosition>,
 ) -> impl Iterator<Item = (KeyItem, Bytes)> + 'a {
-    let mut known = chain
-        .known(&bucket.name)
-        .filter(|(_, known)| known.hash != DELETED)
+    let mut indexed = chain
+        .index_entries(&bucket.name)
+        .filter(|(_, indexed)| indexed.hash != DELETED_HASH)
         .peekable();
     let mut changed = changed.into_iter().peekable();
     let listed = iter::from_fn(move || {
         let unchanged =
-            known.next_if(|(position, _)| changed.peek().is_none_or(|next| position < next));
+            indexed.next_if(|(position, _)| changed.peek().is_none_or(|next| position < next));
         let unchanged = unchanged
-            .map(|(position, known)| (position, known.outline.map(|outline| outline.digest)));
+            .map(|(position, indexed)| (position, indexed.outline.map(|outline| outline.digest)));
         unchanged.or_else(|| {
             let position = changed.next()?;
-            known.next_if(|(there, _)| *there == position);
+            indexed.next_if(|(there, _)| *there == position);
             Some((position, Some(0)))
         })
     });
     listed.map(
         move |(((token, _), Name { key, sort }), digest): (((Token, _), _), _)| {
             let stored = if bucket.sorted {
-                name::of_item(&key, &sort)
+                name::encode_item(&key, &sort)
             } else {
                 key.clone()
             };
@@ -116,7 +116,7 @@ pub(super) fn listing<'a>(
                     key,
                     sort,
                     digest,
-                    found: None,
+                    values: None,
                 },
                 cursor,
             )

@@ -23,7 +23,7 @@ use quorate_wire::ErrorCode;
 use super::encryption::BackupKeys;
 use crate::cli::{
     failure::Failure,
-    files::{DRAFT_PREFIX, replace_file},
+    files::{TEMP_FILE_PREFIX, replace_file},
     terminal::{output::note, quoting::show_key},
 };
 
@@ -31,10 +31,10 @@ use crate::cli::{
 use self::objects::Objects;
 
 /// The file names of a manifest. A directory with either file holds a backup.
-pub(super) const FINISHED: &str = "backup.json";
-pub(super) const UNFINISHED: &str = "unfinished.json";
-const MANIFESTS: [&str; 2] = [FINISHED, UNFINISHED];
-const ENCRYPTED: &str = ".age";
+pub(super) const FINISHED_MANIFEST: &str = "backup.json";
+pub(super) const UNFINISHED_MANIFEST: &str = "unfinished.json";
+const MANIFESTS: [&str; 2] = [FINISHED_MANIFEST, UNFINISHED_MANIFEST];
+const ENCRYPTED_SUFFIX: &str = ".age";
 
 /// The directory or object store prefix that holds one backup.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub(super) struct Folder {
     name: String,
     files: Files,
     pub(super) keys: Arc<BackupKeys>,
-    /// The end of every stored file's name: [`ENCRYPTED`], or nothing.
+    /// The end of every stored file's name: [`ENCRYPTED_SUFFIX`], or nothing.
     suffix: &'static str,
 }
 
@@ -65,7 +65,7 @@ pub(super) struct BackupLock(
 impl Folder {
     /// Opens a backup for reading. The name of its manifest tells whether it is encrypted.
     pub(super) fn open(target: &Path, keys: &Arc<BackupKeys>) -> Result<Self, Failure> {
-        let mut folder = Self::new(target, keys, ENCRYPTED)?;
+        let mut folder = Self::new(target, keys, ENCRYPTED_SUFFIX)?;
         if !folder.has_manifest()? {
             folder.suffix = "";
             if keys.decrypts() && folder.has_manifest()? {
@@ -85,11 +85,11 @@ impl Folder {
         keys: &Arc<BackupKeys>,
     ) -> Result<(Self, BackupLock), Failure> {
         let (suffix, other, kind) = if keys.encrypts() {
-            (ENCRYPTED, "", "is not encrypted; choose a new directory")
+            (ENCRYPTED_SUFFIX, "", "is not encrypted; choose a new directory")
         } else {
             (
                 "",
-                ENCRYPTED,
+                ENCRYPTED_SUFFIX,
                 "is encrypted; resume it with the same recipients and --identity, or choose a new \
                  directory",
             )
@@ -121,11 +121,11 @@ impl Folder {
     }
 
     fn has_manifest(&self) -> Result<bool, Failure> {
-        Ok(self.size(FINISHED)?.is_some() || self.size(UNFINISHED)?.is_some())
+        Ok(self.size(FINISHED_MANIFEST)?.is_some() || self.size(UNFINISHED_MANIFEST)?.is_some())
     }
 
     /// Returns the name under which a file is stored.
-    fn stored(&self, file: &str) -> String {
+    fn stored_name(&self, file: &str) -> String {
         assert!(
             !file.contains('/'),
             "a manifest with such a name is refused"
@@ -134,7 +134,7 @@ impl Folder {
     }
 
     pub(super) fn is_encrypted(&self) -> bool {
-        self.suffix == ENCRYPTED
+        self.suffix == ENCRYPTED_SUFFIX
     }
 
     pub(super) fn name(&self) -> &str {
@@ -142,8 +142,8 @@ impl Folder {
     }
 
     /// Returns the full path or URL of a file, for messages.
-    pub(super) fn at(&self, file: &str) -> String {
-        self.path_of(&self.stored(file))
+    pub(super) fn display_path(&self, file: &str) -> String {
+        self.path_of(&self.stored_name(file))
     }
 
     fn path_of(&self, stored: &str) -> String {
@@ -169,7 +169,7 @@ impl Folder {
             return Ok(BackupLock(None));
         };
         match DirBuilder::new().mode(0o700).create(path) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => self.check(path)?,
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => self.check_empty_or_backup(path)?,
             Err(error) => return Err(self.trouble("", &error)),
             Ok(()) => {}
         }
@@ -182,7 +182,7 @@ impl Folder {
             Ok(()) => {
                 // Remove leftover temporary files only now: the lock proves that no other backup is
                 // still writing them.
-                remove_drafts(path).map_err(|error| self.trouble("", &error))?;
+                remove_temp_files(path).map_err(|error| self.trouble("", &error))?;
                 Ok(BackupLock(Some(lock)))
             }
             Err(TryLockError::WouldBlock) => Err(Failure::usage(format!(
@@ -194,15 +194,15 @@ impl Folder {
     }
 
     /// Checks that a directory is empty or holds a backup.
-    fn check(&self, path: &Path) -> Result<(), Failure> {
+    fn check_empty_or_backup(&self, path: &Path) -> Result<(), Failure> {
         let files = fs::read_dir(path).map_err(|error| self.trouble("", &error))?;
         let names = files.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
         let names: io::Result<Vec<String>> = names.collect();
         let names = names.map_err(|error| self.trouble("", &error))?;
-        let is_ours = |name: &String| MANIFESTS.contains(&name.trim_end_matches(ENCRYPTED));
+        let is_ours = |name: &String| MANIFESTS.contains(&name.trim_end_matches(ENCRYPTED_SUFFIX));
         // A new file system has `lost+found`, and a killed backup may have left a temporary file.
         let other = |name: &&String| {
-            !["lock", "lost+found"].contains(&name.as_str()) && !name.starts_with(DRAFT_PREFIX)
+            !["lock", "lost+found"].contains(&name.as_str()) && !name.starts_with(TEMP_FILE_PREFIX)
         };
         match names.iter().find(other) {
             Some(other) if !names.iter().any(is_ours) => Err(Failure::usage(format!(
@@ -215,7 +215,7 @@ impl Folder {
 
     /// Returns the size of a file, or `None` if it does not exist.
     pub(super) fn size(&self, file: &str) -> Result<Option<u64>, Failure> {
-        let file = &self.stored(file);
+        let file = &self.stored_name(file);
         match &self.files {
             Files::Directory(path) => match fs::symlink_metadata(path.join(file)) {
                 Ok(file) => Ok(Some(file.len())),
@@ -229,7 +229,7 @@ impl Folder {
 
     /// Returns a suffix that makes this process's file names unique. An object store has no lock,
     /// so two backups may start under one prefix, and they must not overwrite each other's files.
-    pub(super) fn tag(&self) -> String {
+    pub(super) fn unique_suffix(&self) -> String {
         match &self.files {
             Files::Directory(_) => String::new(),
             #[cfg(feature = "object-store")]
@@ -240,14 +240,14 @@ impl Folder {
     /// Returns the content of a file, or `None` if it does not exist. Reads at most `bytes_max` stored bytes,
     /// so the end of a longer file is missing.
     pub(super) fn read(&self, file: &str, bytes_max: u64) -> Result<Option<Vec<u8>>, Failure> {
-        let file = &self.stored(file);
+        let file = &self.stored_name(file);
         let read = match &self.files {
             Files::Directory(path) => read_regular(&path.join(file), bytes_max),
             #[cfg(feature = "object-store")]
             Files::Objects(objects) => objects.read(file, bytes_max),
         };
         match read.map_err(|error| self.trouble(file, &error))? {
-            Some(bytes) if self.suffix == ENCRYPTED => {
+            Some(bytes) if self.suffix == ENCRYPTED_SUFFIX => {
                 self.keys.decrypt(&self.path_of(file), &bytes).map(Some)
             }
             plain => Ok(plain),
@@ -256,8 +256,8 @@ impl Folder {
 
     /// Writes a file atomically and durably. Returns the number of bytes stored.
     pub(super) fn write(&self, file: &str, bytes: &[u8]) -> Result<u64, Failure> {
-        let file = &self.stored(file);
-        let encrypted = (self.suffix == ENCRYPTED)
+        let file = &self.stored_name(file);
+        let encrypted = (self.suffix == ENCRYPTED_SUFFIX)
             .then(|| self.keys.encrypt(bytes))
             .transpose()?;
         let bytes = encrypted.as_deref().unwrap_or(bytes);
@@ -272,7 +272,7 @@ impl Folder {
     }
 
     pub(super) fn remove(&self, file: &str) -> Result<(), Failure> {
-        let file = &self.stored(file);
+        let file = &self.stored_name(file);
         let removed = match &self.files {
             Files::Directory(path) => fs::remove_file(path.join(file)),
             #[cfg(feature = "object-store")]
@@ -288,9 +288,9 @@ impl Folder {
 
     /// Returns the name under which this backup's manifest refers to an earlier backup. If both
     /// have the same parent directory, the name is relative, so that they can be moved together.
-    pub(super) fn refer_to(&self, earlier: &Self) -> Result<String, Failure> {
-        let here = self.whole()?;
-        let there = earlier.whole()?;
+    pub(super) fn base_reference(&self, base: &Self) -> Result<String, Failure> {
+        let here = self.canonical_path()?;
+        let there = base.canonical_path()?;
         let (parent, last) = there.rsplit_once('/').unwrap_or_default();
         let beside = here
             .rsplit_once('/')
@@ -298,20 +298,20 @@ impl Folder {
         Ok(if beside { last.to_owned() } else { there })
     }
 
-    /// Opens the earlier backup that [`refer_to`](Self::refer_to) has named, if it is beside this one.
+    /// Opens the earlier backup that [`base_reference`](Self::base_reference) has named, if it is beside this one.
     /// A manifest may lead nowhere else.
-    pub(super) fn earlier(&self, name: &str) -> Result<Self, Failure> {
-        let here = self.whole()?;
+    pub(super) fn open_base(&self, name: &str) -> Result<Self, Failure> {
+        let here = self.canonical_path()?;
         let (parent, _) = here.rsplit_once('/').unwrap_or_default();
         let path = PathBuf::from(format!("{parent}/{name}"));
-        let leads_away = match self.directory() {
+        let escapes = match self.directory() {
             Some(_) => path.is_symlink(),
             // In `s3://NAME`, the name would be another bucket. URLs can also disguise `..` and `/`.
             None => {
                 parent.ends_with('/') || name.contains(['%', '\\', '?', '#']) || name.trim() != name
             }
         };
-        if leads_away || name.contains('/') || matches!(name, "" | "." | "..") {
+        if escapes || name.contains('/') || matches!(name, "" | "." | "..") {
             return Err(Failure::usage(format!(
                 "{name:?} does not name a backup in the same parent directory"
             )));
@@ -319,7 +319,7 @@ impl Folder {
         Self::open(&path, &self.keys)
     }
 
-    fn whole(&self) -> Result<String, Failure> {
+    fn canonical_path(&self) -> Result<String, Failure> {
         let Some(path) = self.directory() else {
             return Ok(self.name.trim_end_matches('/').to_owned());
         };
@@ -358,10 +358,10 @@ fn read_regular(path: &Path, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// Removes the half-written files that a killed backup has left.
-fn remove_drafts(dir: &Path) -> io::Result<()> {
+fn remove_temp_files(dir: &Path) -> io::Result<()> {
     for file in fs::read_dir(dir)? {
         let file = file?;
-        if file.file_name().to_string_lossy().starts_with(DRAFT_PREFIX) {
+        if file.file_name().to_string_lossy().starts_with(TEMP_FILE_PREFIX) {
             fs::remove_file(file.path())?;
         }
     }
@@ -392,7 +392,7 @@ mod tests {
     #[test]
     fn files_are_private_and_the_drafts_of_a_killed_backup_are_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let draft = dir.path().join(format!("{DRAFT_PREFIX}abc"));
+        let draft = dir.path().join(format!("{TEMP_FILE_PREFIX}abc"));
         fs::write(&draft, "half").unwrap();
         let (folder, _lock) = Folder::create(dir.path(), &Arc::default()).unwrap();
         assert!(!draft.exists());

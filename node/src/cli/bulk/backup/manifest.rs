@@ -16,11 +16,11 @@ use quorate_ring::Token;
 use quorate_wire::{AccessRules, BucketInfo, ErrorCode, Name};
 use serde::{Deserialize, Serialize};
 
-use super::folder::{FINISHED, Folder, UNFINISHED};
+use super::folder::{FINISHED_MANIFEST, Folder, UNFINISHED_MANIFEST};
 use crate::cli::{failure::Failure, terminal::quoting::show_key};
 
 /// The version number of the backup format. Increase it for a change that older releases would misread.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 /// The most that is read of a manifest. It has about 300 bytes for each 16 MiB of records.
 const BYTES_MAX: u64 = 64 << 20;
 /// The most that is written, which leaves room for encryption.
@@ -33,7 +33,8 @@ const COUNTS_MAX: u64 = 1 << 52;
 pub(super) struct Manifest {
     format: u32,
     /// The version of Quorate that wrote the backup.
-    pub(super) quorate: String,
+    #[serde(rename = "quorate")]
+    pub(super) quorate_version: String,
     /// A unique id, by which incremental backups refer to this one.
     pub(super) id: String,
     /// The id of the cluster.
@@ -45,12 +46,13 @@ pub(super) struct Manifest {
     pub(super) ended: Option<String>,
     /// The earlier backup that this one builds on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) since: Option<Since>,
+    pub(super) since: Option<BaseBackupRef>,
     /// The public keys to which the files are encrypted. An interrupted backup continues only with the same.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) recipients: Vec<String>,
     /// The names of all buckets to copy. An interrupted backup continues with the same buckets.
-    pub(super) chosen: Vec<String>,
+    #[serde(rename = "chosen")]
+    pub(super) selected_buckets: Vec<String>,
     pub(super) buckets: Vec<BucketBackup>,
     /// The grants and revocations when the backup ended. Absent up to release 0.3.0, and if the backup was
     /// taken without the role `admin`.
@@ -60,7 +62,7 @@ pub(super) struct Manifest {
 
 /// The reference from an incremental backup to its base, the earlier backup that it builds on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Since {
+pub(super) struct BaseBackupRef {
     /// The base's directory or URL. Only its last component if both backups have the same parent.
     pub(super) target: String,
     pub(super) id: String,
@@ -73,7 +75,8 @@ pub(super) struct BucketBackup {
     /// The number of keys in the bucket, including unchanged keys that are stored only in a base backup.
     pub(super) keys: u64,
     /// The number of keys whose values were read. The other keys were unchanged since the base backup.
-    pub(super) read: u64,
+    #[serde(rename = "read")]
+    pub(super) keys_read: u64,
     pub(super) siblings: u64,
     /// The total size of the keys and values in bytes.
     pub(super) bytes: u64,
@@ -83,10 +86,12 @@ pub(super) struct BucketBackup {
     pub(super) unreadable: Vec<String>,
     /// Where an interrupted backup of this bucket continues; absent if the bucket is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) next: Option<ResumePoint>,
+    #[serde(rename = "next")]
+    pub(super) resume_at: Option<ResumePoint>,
     /// A cursor of the bucket's feed from before its values were read, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) feed: Option<String>,
+    #[serde(rename = "feed")]
+    pub(super) feed_cursor: Option<String>,
 }
 
 /// The position in a bucket's key listing up to which the backup has been written.
@@ -180,8 +185,8 @@ impl Manifest {
 
     pub(super) fn new(id: String, cluster: String, seed: u32, began: String) -> Self {
         Self {
-            format: FORMAT,
-            quorate: env!("CARGO_PKG_VERSION").to_owned(),
+            format: FORMAT_VERSION,
+            quorate_version: env!("CARGO_PKG_VERSION").to_owned(),
             id,
             cluster,
             seed,
@@ -193,9 +198,9 @@ impl Manifest {
     /// Reads the manifest of a finished backup.
     pub(super) fn open(folder: &Folder) -> Result<Self, Failure> {
         let at = folder.name();
-        match Self::read(folder, FINISHED)? {
+        match Self::read(folder, FINISHED_MANIFEST)? {
             Some(manifest) => Ok(manifest),
-            None if Self::unfinished(folder)?.is_some() => Err(Failure::usage(format!(
+            None if Self::read_unfinished(folder)?.is_some() => Err(Failure::usage(format!(
                 "the backup in {at} is not finished; run `quorate backup {at}` again to finish it"
             ))),
             None => Err(Failure::new(
@@ -207,18 +212,18 @@ impl Manifest {
 
     /// Whether the directory has a finished backup.
     pub(super) fn exists(folder: &Folder) -> Result<bool, Failure> {
-        Ok(folder.size(FINISHED)?.is_some())
+        Ok(folder.size(FINISHED_MANIFEST)?.is_some())
     }
 
     /// Reads the manifest of an interrupted backup, if there is one.
-    pub(super) fn unfinished(folder: &Folder) -> Result<Option<Self>, Failure> {
-        Self::read(folder, UNFINISHED)
+    pub(super) fn read_unfinished(folder: &Folder) -> Result<Option<Self>, Failure> {
+        Self::read(folder, UNFINISHED_MANIFEST)
     }
 
     fn read(folder: &Folder, name: &str) -> Result<Option<Self>, Failure> {
         /// The fields that all formats of the manifest share.
         #[derive(Deserialize)]
-        struct Any {
+        struct FormatHeader {
             format: u32,
             /// The manifest's checksum. Absent if an operator has repaired the file by hand.
             checksum: Option<String>,
@@ -226,19 +231,19 @@ impl Manifest {
         let Some(bytes) = folder.read(name, BYTES_MAX)? else {
             return Ok(None);
         };
-        let at = folder.at(name);
+        let at = folder.display_path(name);
         let damaged = |error: String| {
             Failure::new(
                 ErrorCode::Internal,
                 format!("{at} is damaged: {}", show_key(error.as_bytes())),
             )
         };
-        let Any { format, checksum } =
+        let FormatHeader { format, checksum } =
             serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
-        if format > FORMAT {
+        if format > FORMAT_VERSION {
             return Err(Failure::usage(format!(
                 "{at} has format {format} and was written by a newer release; this release reads \
-                 format {FORMAT}. Use a newer quorate binary"
+                 format {FORMAT_VERSION}. Use a newer quorate binary"
             )));
         }
         let rest = bytes
@@ -260,7 +265,7 @@ impl Manifest {
         let manifest: Self = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         let names = manifest.buckets.iter().map(|part| &part.settings.name);
         let files = manifest.buckets.iter().flat_map(|part| &part.files);
-        check_names(manifest.chosen.iter())?;
+        check_names(manifest.selected_buckets.iter())?;
         check_names(names)?;
         check_names(files.clone().map(|pair| &pair.name))?;
         if let Some(rules) = &manifest.access {
@@ -283,7 +288,7 @@ impl Manifest {
         let counts = manifest
             .buckets
             .iter()
-            .flat_map(|part| [part.keys, part.read, part.siblings, part.bytes]);
+            .flat_map(|part| [part.keys, part.keys_read, part.siblings, part.bytes]);
         let counts = counts.chain(files.flat_map(|pair| [pair.records, pair.bytes]));
         if counts.fold(0, u64::saturating_add) > COUNTS_MAX {
             return Err("its key or byte counts are too large to be valid".to_owned());
@@ -293,13 +298,13 @@ impl Manifest {
 
     /// Writes the manifest as `unfinished.json`.
     pub(super) fn store(&self, folder: &Folder) -> Result<(), Failure> {
-        folder.write(UNFINISHED, &self.to_json()?).map(drop)
+        folder.write(UNFINISHED_MANIFEST, &self.to_json()?).map(drop)
     }
 
     /// Writes the manifest as `backup.json`, which marks the backup as finished.
     pub(super) fn finish(&self, folder: &Folder) -> Result<(), Failure> {
-        folder.write(FINISHED, &self.to_json()?)?;
-        folder.remove(UNFINISHED)
+        folder.write(FINISHED_MANIFEST, &self.to_json()?)?;
+        folder.remove(UNFINISHED_MANIFEST)
     }
 
     /// Removes a bucket and its files from a backup that is being written.
@@ -331,7 +336,7 @@ impl Manifest {
         Ok(format!("{{\n  \"checksum\": \"{checksum}\",\n{rest}").into_bytes())
     }
 
-    pub(super) fn part(&self, bucket: &str) -> Option<&BucketBackup> {
+    pub(super) fn bucket(&self, bucket: &str) -> Option<&BucketBackup> {
         let mut parts = self.buckets.iter();
         parts.find(|part| part.settings.name == bucket)
     }
@@ -340,7 +345,7 @@ impl Manifest {
     pub(super) fn key_order(&self, bucket: &str) -> (u32, bool) {
         (
             self.seed,
-            self.part(bucket).is_some_and(|part| part.settings.sorted),
+            self.bucket(bucket).is_some_and(|part| part.settings.sorted),
         )
     }
 
@@ -373,12 +378,12 @@ fn check_printable(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-impl Since {
-    /// Creates the reference from the backup in `folder` to the finished backup in `earlier`.
-    pub(super) fn new(folder: &Folder, earlier: &Folder) -> Result<Self, Failure> {
+impl BaseBackupRef {
+    /// Creates the reference from the backup in `folder` to the finished backup in `base`.
+    pub(super) fn new(folder: &Folder, base: &Folder) -> Result<Self, Failure> {
         Ok(Self {
-            target: folder.refer_to(earlier)?,
-            id: Manifest::open(earlier)?.id,
+            target: folder.base_reference(base)?,
+            id: Manifest::open(base)?.id,
         })
     }
 
@@ -391,16 +396,16 @@ impl Since {
                 folder.name()
             ))
         };
-        let earlier = folder.earlier(&self.target).map_err(missing)?;
-        let manifest = Manifest::open(&earlier).map_err(missing)?;
+        let base = folder.open_base(&self.target).map_err(missing)?;
+        let manifest = Manifest::open(&base).map_err(missing)?;
         if manifest.id == self.id {
-            return Ok((earlier, manifest));
+            return Ok((base, manifest));
         }
         Err(Failure::usage(format!(
             "the backup in {} is incremental, but the backup in {} is not its base; specify the \
              correct one with --base",
             folder.name(),
-            earlier.name()
+            base.name()
         )))
     }
 }

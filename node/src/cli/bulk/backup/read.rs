@@ -33,7 +33,7 @@ use crate::cli::{
 };
 
 /// The special hash value that marks a key as deleted in a backup's index file.
-pub(super) const DELETED: u64 = 0;
+pub(super) const DELETED_HASH: u64 = 0;
 /// The most that is read of a record file, and of an index file. Old releases wrote large ones.
 const RECORD_FILE_BYTES_MAX: u64 = 2 << 30;
 const INDEX_FILE_BYTES_MAX: u64 = 256 << 20;
@@ -65,17 +65,17 @@ impl ChainArgs {
     pub(super) fn open(&self, target: &Path) -> Result<BackupChain, Failure> {
         let folder = self.folder(target)?;
         let manifest = Manifest::open(&folder)?;
-        let below = BackupChain::below(&folder, &manifest, &self.base)?;
+        let bases = BackupChain::open_bases(&folder, &manifest, &self.base)?;
         let mut layers = vec![(folder, manifest)];
-        layers.extend(below.into_iter().flat_map(|chain| chain.layers));
+        layers.extend(bases.into_iter().flat_map(|chain| chain.layers));
         Ok(BackupChain::new(layers))
     }
 }
 
 /// What a backup's index file stores about one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct KeySummary {
-    /// The hash of the key's JSON line in the record file, or [`DELETED`].
+pub(super) struct IndexEntry {
+    /// The hash of the key's JSON line in the record file, or [`DELETED_HASH`].
     pub(super) hash: u64,
     /// The digest and size of the key's values. `None` for a deleted key.
     pub(super) outline: Option<Outline>,
@@ -92,12 +92,13 @@ pub(super) enum StoredRecord {
 
 #[derive(Deserialize)]
 struct IndexBlock {
-    at: usize,
-    keys: Vec<KeySummaryLine>,
+    #[serde(rename = "at")]
+    offset: usize,
+    keys: Vec<IndexEntryLine>,
 }
 
 #[derive(Deserialize)]
-struct KeySummaryLine {
+struct IndexEntryLine {
     key: Option<String>,
     key_base64: Option<String>,
     sort: Option<String>,
@@ -110,7 +111,7 @@ struct KeySummaryLine {
 #[derive(Debug)]
 pub(super) struct BackupChain {
     pub(super) layers: Vec<(Folder, Manifest)>,
-    /// The first failure to read an index file in [`Self::known`], on any thread.
+    /// The first failure to read an index file in [`Self::index_entries`], on any thread.
     index_failure: OnceLock<Failure>,
 }
 
@@ -118,7 +119,7 @@ pub(super) struct BackupChain {
 #[derive(Debug, Default)]
 pub(super) struct BackupDamage {
     /// The number of damaged records whose keys are unknown, because the index is damaged too.
-    pub(super) unnamed: u64,
+    pub(super) unknown_keys: u64,
     /// The damaged or missing files.
     pub(super) files: Vec<String>,
 }
@@ -133,7 +134,7 @@ impl BackupChain {
 
     /// Opens the backups that `manifest` builds on, if any. Each is one of `bases`, which the user has named,
     /// or else is beside its successor.
-    pub(super) fn below(
+    pub(super) fn open_bases(
         folder: &Folder,
         manifest: &Manifest,
         bases: &[PathBuf],
@@ -181,7 +182,7 @@ impl BackupChain {
         let mut newest = None;
         self.layers
             .iter()
-            .filter_map(move |(folder, manifest)| Some((folder, manifest, manifest.part(bucket)?)))
+            .filter_map(move |(folder, manifest)| Some((folder, manifest, manifest.bucket(bucket)?)))
             .take_while(move |(_, manifest, _)| {
                 let order = manifest.key_order(bucket);
                 *newest.get_or_insert(order) == order
@@ -190,11 +191,11 @@ impl BackupChain {
 
     /// Returns the newest index entry of each key of a bucket, sorted by ring token and key.
     ///
-    /// An unreadable index file is skipped, so call [`Self::check_known`] before saving any result.
-    pub(super) fn known<'a>(
+    /// An unreadable index file is skipped, so call [`Self::check_indexes`] before saving any result.
+    pub(super) fn index_entries<'a>(
         &'a self,
         bucket: &'a str,
-    ) -> impl Iterator<Item = (KeyPosition, KeySummary)> {
+    ) -> impl Iterator<Item = (KeyPosition, IndexEntry)> {
         let layers = self.layers_of(bucket).map(|(folder, manifest, part)| {
             let files = &part.files;
             let blocks = files
@@ -206,13 +207,13 @@ impl BackupChain {
                 })
                 .flat_map(blocks);
             let keys = blocks.flat_map(|(_, keys)| keys);
-            keys.map(move |(key, known)| Some((manifest.position(bucket, key), known)))
+            keys.map(move |(key, entry)| Some((manifest.position(bucket, key), entry)))
         });
-        newest(layers.collect(), |known| known)
+        merge_layers(layers.collect(), |entry| entry)
     }
 
-    /// Fails if any iterator from [`Self::known`] has skipped an index file.
-    pub(super) fn check_known(&self) -> Result<(), Failure> {
+    /// Fails if any iterator from [`Self::index_entries`] has skipped an index file.
+    pub(super) fn check_indexes(&self) -> Result<(), Failure> {
         self.index_failure.get().map_or(Ok(()), |failure| {
             let message =
                 format!("the backup is unfinished, because its base cannot be read: {failure}");
@@ -223,11 +224,11 @@ impl BackupChain {
     /// Returns a function that looks up the digest and size of a key's values in the backup. Call the
     /// function with keys sorted by ring token and key.
     pub(super) fn outlines<'a>(&'a self, bucket: &'a str) -> impl FnMut(&Name) -> Option<Outline> {
-        let mut known = self.known(bucket).peekable();
+        let mut entries = self.index_entries(bucket).peekable();
         move |key| {
             let position = self.newest().position(bucket, key.clone());
-            while known.next_if(|(there, _)| *there < position).is_some() {}
-            known.next_if(|(there, _)| *there == position)?.1.outline
+            while entries.next_if(|(there, _)| *there < position).is_some() {}
+            entries.next_if(|(there, _)| *there == position)?.1.outline
         }
     }
 
@@ -249,33 +250,33 @@ impl BackupChain {
         // A base backup may have outdated values of the keys that the cluster could not read.
         let unreadable = self
             .newest()
-            .part(bucket)
+            .bucket(bucket)
             .into_iter()
             .flat_map(|part| &part.unreadable);
         let unreadable: BTreeSet<Name> = unreadable.map(|key| decode_name(key)).collect();
-        newest(layers.collect(), |_| StoredRecord::Damaged)
+        merge_layers(layers.collect(), |_| StoredRecord::Damaged)
             .filter(move |((_, key), _)| !unreadable.contains(key))
     }
 }
 
 /// Checks that a backup can be resumed, or be the base of an incremental one: its keys can be read, and no
 /// file is missing or truncated. For an unfinished backup, also verifies the hashes of the record files.
-pub(super) fn check(folder: &Folder, manifest: &Manifest, advice: &str) -> Result<(), Failure> {
+pub(super) fn check_reusable(folder: &Folder, manifest: &Manifest, advice: &str) -> Result<(), Failure> {
     for pair in manifest.buckets.iter().flat_map(|part| &part.files) {
         let records = pair.records_file();
-        let is_whole = if manifest.ended.is_some() {
+        let is_intact = if manifest.ended.is_some() {
             folder.size(&records)? == Some(pair.bytes)
         } else {
             has_hash(&record_file(folder, pair)?, &pair.blake3)
         };
-        let damaged = if !is_whole {
+        let damaged = if !is_intact {
             records
         } else if intact_index(folder, pair).is_none() {
             pair.keys_file()
         } else {
             continue;
         };
-        let message = format!("{} is damaged or missing; {advice}", folder.at(&damaged));
+        let message = format!("{} is damaged or missing; {advice}", folder.display_path(&damaged));
         return Err(Failure::new(ErrorCode::Internal, message));
     }
     Ok(())
@@ -284,10 +285,10 @@ pub(super) fn check(folder: &Folder, manifest: &Manifest, advice: &str) -> Resul
 /// Merges the sorted entries of several backups, given newest first. For each key, the newest entry wins.
 ///
 /// `None` is a gap: entries whose keys are unknown. An older entry that falls into a gap may be outdated, and
-/// is passed through `doubt`.
-fn newest<T>(
+/// is passed through `mark_stale`.
+fn merge_layers<T>(
     layers: Vec<impl Iterator<Item = Option<(KeyPosition, T)>>>,
-    doubt: fn(T) -> T,
+    mark_stale: fn(T) -> T,
 ) -> impl Iterator<Item = (KeyPosition, T)> {
     let mut layers: Vec<_> = layers
         .into_iter()
@@ -304,21 +305,21 @@ fn newest<T>(
             .filter_map(|(layer, _)| layer.peek()?.as_ref());
         let first = heads.map(|(position, _)| position).min()?.clone();
         let mut found = None;
-        let mut is_doubtful = false;
+        let mut may_be_stale = false;
         for (layer, is_in_gap) in &mut layers {
             let here = layer.next_if(|head| head.as_ref().is_some_and(|(at, _)| *at == first));
             if let Some((_, entry)) = here.flatten() {
                 *is_in_gap = false;
-                found.get_or_insert_with(|| if is_doubtful { doubt(entry) } else { entry });
+                found.get_or_insert_with(|| if may_be_stale { mark_stale(entry) } else { entry });
             }
-            is_doubtful |= *is_in_gap;
+            may_be_stale |= *is_in_gap;
         }
         Some((first, found?))
     })
 }
 
 /// A compressed block of a file of records: its offset, and the index entries of its keys.
-type IndexedBlock = (usize, Vec<(Name, KeySummary)>);
+type IndexedBlock = (usize, Vec<(Name, IndexEntry)>);
 
 fn has_hash(bytes: &[u8], hash: &str) -> bool {
     blake3::hash(bytes).to_string() == hash
@@ -340,7 +341,7 @@ fn index_file(folder: &Folder, pair: &FilePair) -> Result<Bytes, Failure> {
     let bytes = folder.read(&file, INDEX_FILE_BYTES_MAX)?;
     let intact = bytes.filter(|bytes| has_hash(bytes, &pair.keys_blake3));
     intact.map(Bytes::from).ok_or_else(|| {
-        let message = format!("{} is damaged or missing", folder.at(&file));
+        let message = format!("{} is damaged or missing", folder.display_path(&file));
         Failure::new(ErrorCode::Internal, message)
     })
 }
@@ -363,15 +364,15 @@ fn intact_index(folder: &Folder, pair: &FilePair) -> Option<Bytes> {
 fn blocks(index: Bytes) -> impl Iterator<Item = IndexedBlock> {
     lines(MultiGzDecoder::new(Cursor::new(index)), BLOCK_BYTES_MAX).map_while(|line| {
         let block: IndexBlock = serde_json::from_slice(&line).ok()?;
-        let keys = block.keys.into_iter().map(|known| {
-            let key = record::name(
-                [known.key, known.key_base64],
-                [known.sort, known.sort_base64],
+        let keys = block.keys.into_iter().map(|entry| {
+            let key = record::decode_key(
+                [entry.key, entry.key_base64],
+                [entry.sort, entry.sort_base64],
             );
-            let KeySummaryLine { hash, outline, .. } = known;
-            Some((key.ok().filter(fits)?, KeySummary { hash, outline }))
+            let IndexEntryLine { hash, outline, .. } = entry;
+            Some((key.ok().filter(has_valid_length)?, IndexEntry { hash, outline }))
         });
-        Some((block.at, keys.collect::<Option<Vec<_>>>()?))
+        Some((block.offset, keys.collect::<Option<Vec<_>>>()?))
     })
 }
 
@@ -386,18 +387,18 @@ fn read<'a>(
     let data = record_file(folder, pair)
         .inspect_err(|failure| note(&format!("warning: {failure}")))
         .unwrap_or_default();
-    let is_whole = has_hash(&data, &pair.blake3);
-    if !is_whole {
+    let is_intact = has_hash(&data, &pair.blake3);
+    if !is_intact {
         damage
             .borrow_mut()
             .files
-            .push(folder.at(&pair.records_file()));
+            .push(folder.display_path(&pair.records_file()));
     }
     match intact_index(folder, pair) {
-        Some(index) if !is_whole => {
+        Some(index) if !is_intact => {
             return Box::new(
                 blocks(index)
-                    .flat_map(move |block| salvage(&data, block))
+                    .flat_map(move |block| salvage_block(&data, block))
                     .map(Some),
             );
         }
@@ -412,14 +413,14 @@ fn read<'a>(
                 ))
             }));
         }
-        None => damage.borrow_mut().files.push(folder.at(&pair.keys_file())),
+        None => damage.borrow_mut().files.push(folder.display_path(&pair.keys_file())),
     }
     // Each record counts as lost until it has been read.
-    damage.borrow_mut().unnamed += pair.records;
+    damage.borrow_mut().unknown_keys += pair.records;
     let records = records_in(intact_blocks(&data)).chain([None]);
     Box::new((0..pair.records).zip(records).map(move |(_, record)| {
-        let record = record.filter(|record| fits(&record.key))?;
-        damage.borrow_mut().unnamed -= 1;
+        let record = record.filter(|record| has_valid_length(&record.key))?;
+        damage.borrow_mut().unknown_keys -= 1;
         Some((record.key.clone(), StoredRecord::Intact(record)))
     }))
 }
@@ -447,7 +448,7 @@ fn intact_blocks(data: &Bytes) -> Bytes {
 }
 
 /// Reads one block of a damaged file.
-fn salvage(data: &[u8], (at, keys): IndexedBlock) -> Vec<(Name, StoredRecord)> {
+fn salvage_block(data: &[u8], (at, keys): IndexedBlock) -> Vec<(Name, StoredRecord)> {
     let mut block = HashMap::new();
     let mut bytes = 0;
     for line in lines(
@@ -462,10 +463,10 @@ fn salvage(data: &[u8], (at, keys): IndexedBlock) -> Vec<(Name, StoredRecord)> {
             break;
         }
     }
-    let found = keys.into_iter().map(|(key, KeySummary { hash, .. })| {
+    let found = keys.into_iter().map(|(key, IndexEntry { hash, .. })| {
         // Check the hash: the gzip decoder may return garbage before it notices the damage.
         let record = block.remove(&key).filter(|record| match hash {
-            DELETED => record.siblings.is_empty(),
+            DELETED_HASH => record.siblings.is_empty(),
             hash => xxh3_64(&record.to_line()) == hash,
         });
         (
@@ -476,7 +477,7 @@ fn salvage(data: &[u8], (at, keys): IndexedBlock) -> Vec<(Name, StoredRecord)> {
     found.collect()
 }
 
-fn fits(name: &Name) -> bool {
+fn has_valid_length(name: &Name) -> bool {
     name.key.len() <= KEY_BYTES_MAX && name.sort.len() <= SORT_BYTES_MAX
 }
 
@@ -518,7 +519,7 @@ mod tests {
                 (key != b'?').then_some((position, age))
             })
         });
-        let merged = newest(layers.into(), |_| '?').map(|(_, age)| age);
+        let merged = merge_layers(layers.into(), |_| '?').map(|(_, age)| age);
         assert_eq!(merged.collect::<String>(), "02?2?");
     }
 

@@ -16,13 +16,13 @@ use std::{
 
 use futures_util::StreamExt as _;
 use quorate_client::{Client, tools};
-use quorate_core::cluster::buckets::{DEFAULT_BUCKET, REPLICAS, check_name};
+use quorate_core::cluster::buckets::{DEFAULT_BUCKET, DEFAULT_REPLICAS, check_name};
 use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode, Restore};
 use serde_json::json;
 
 use self::{
     counts::RestoreCounts,
-    settings::{Replicas, create, floor_above, options, raise},
+    settings::{Replication, create, version_floor_above, options, raise_floor},
     writes::RestoreWrites,
 };
 use super::{
@@ -37,8 +37,8 @@ use crate::cli::{
         batcher::Batchers,
         checkpoint::Checkpoint,
         progress::{ProgressTask, stuck_on_full_disks},
-        record::{Purpose, RecordResult, RecordWriter, RestoreStart, still_exists},
-        retry::Attempts,
+        record::{WritePurpose, RecordResult, RecordWriter, RestoreStart, check_same_bucket},
+        retry::Backoff,
         tally::BulkTally,
     },
     failure::Failure,
@@ -86,8 +86,8 @@ pub(crate) struct RestoreArgs {
 /// A bucket of the backup, and the bucket of this cluster into which it is restored.
 struct Destination<'a> {
     /// The replicas of the bucket, if the restore creates it.
-    replicas: Replicas,
-    part: &'a BucketBackup,
+    replicas: Replication,
+    backup: &'a BucketBackup,
     /// The bucket in this cluster, if it exists.
     bucket: Option<BucketInfo>,
     name: &'a str,
@@ -105,15 +105,15 @@ impl RestoreArgs {
     ) -> Result<u8, Failure> {
         let began = Instant::now();
         let chain = self.chain.open(&self.target)?;
-        let goals = self.goals(client, &chain).await?;
+        let dests = self.destinations(client, &chain).await?;
         // Only some restores need their start time. `--replace` keeps values written after it. Writes to
         // last-write-wins buckets are backdated before it. Version numbers in strong buckets derive from it.
         // A dry run tells by it which keys have expired.
-        let is_timed = goals
+        let is_timed = dests
             .iter()
-            .any(|goal| goal.part.settings.mode != Mode::Siblings);
+            .any(|dest| dest.backup.settings.mode != Mode::Siblings);
         let start = if self.replace || self.dry_run || is_timed {
-            Some(RestoreStart::ask(client, began, retry_for).await?)
+            Some(RestoreStart::fetch(client, began, retry_for).await?)
         } else {
             None
         };
@@ -127,36 +127,36 @@ impl RestoreArgs {
             note(&format!("warning: {warning}"));
         }
         let tally = Arc::new(BulkTally::default());
-        let keys: u64 = goals.iter().map(|goal| goal.part.keys).sum();
+        let keys: u64 = dests.iter().map(|dest| dest.backup.keys).sum();
         let progress = ProgressTask::start(tally.clone(), "keys", {
             let tally = tally.clone();
             let is_whole = !self.keys.is_partial();
             move || is_whole.then(|| (tally.done_count(), keys))
         });
-        let mut sum = BackupTotals::default();
+        let mut totals = BackupTotals::default();
         let mut rows = Vec::new();
         let mut ended = Ok(());
         let mut checkpoints = Vec::new();
-        for goal in &goals {
-            let input = self.input_name(&chain, goal.part);
+        for dest in &dests {
+            let input = self.checkpoint_name(&chain, dest.backup);
             let restoring = async {
-                let apply = self.apply(client, retry_for, start, goal).await?;
+                let writer = self.prepare_bucket(client, retry_for, start, dest).await?;
                 let checkpoint = Arc::new(
-                    match apply.as_ref().filter(|_| self.writes_whole_buckets()) {
-                        Some(apply) => Checkpoint::open(client, &apply.bucket, Some(&input)).await,
+                    match writer.as_ref().filter(|_| self.writes_whole_buckets()) {
+                        Some(writer) => Checkpoint::open(client, &writer.bucket, Some(&input)).await,
                         None => Checkpoint::default(),
                     },
                 );
                 checkpoints.push(checkpoint.clone());
-                Self::restore(&chain, goal, apply, start, &checkpoint, &tally, &mut sum).await
+                Self::restore(&chain, dest, writer, start, &checkpoint, &tally, &mut totals).await
             };
             let restored = tokio::select! {
                 biased;
                 counts = restoring => counts,
-                failure = Self::stuck(client, &tally, keys), if retry_for.is_none() => Err(failure),
+                failure = Self::full_disk_failure(client, &tally, keys), if retry_for.is_none() => Err(failure),
             };
             match restored {
-                Ok(counts) => rows.push((goal.name, counts)),
+                Ok(counts) => rows.push((dest.name, counts)),
                 Err(failure) => {
                     ended = Err(failure);
                     break;
@@ -166,7 +166,7 @@ impl RestoreArgs {
         progress.end().await;
         ended?;
         Checkpoint::finish(checkpoints.iter().map(Arc::as_ref));
-        self.report(&sum, &rows, &access, began, out)
+        self.report(&totals, &rows, &access, began, out)
     }
 
     const fn writes_whole_buckets(&self) -> bool {
@@ -218,8 +218,8 @@ impl RestoreArgs {
             // An operator may have tried the successor of a lost cluster with a bucket of another name.
             if is_new
                 && (!is_refounded
-                    || manifest.part(&name).is_some()
-                    || access::may_cover(saved, &name))
+                    || manifest.bucket(&name).is_some()
+                    || access::may_grant_bucket(saved, &name))
             {
                 is_new = !has_keys(client, &name).await?;
             }
@@ -246,7 +246,7 @@ impl RestoreArgs {
     }
 
     /// Names what this command writes of a bucket, for its checkpoint.
-    fn input_name(&self, chain: &BackupChain, part: &BucketBackup) -> String {
+    fn checkpoint_name(&self, chain: &BackupChain, part: &BucketBackup) -> String {
         format!(
             "{:?}",
             (
@@ -260,7 +260,7 @@ impl RestoreArgs {
 
     /// Waits until full disks have stalled the restore, and returns the error to report. Otherwise it
     /// never returns. `keys` is the total number of keys to restore.
-    async fn stuck(client: &Client, tally: &BulkTally, keys: u64) -> Failure {
+    async fn full_disk_failure(client: &Client, tally: &BulkTally, keys: u64) -> Failure {
         let advice = "repeat this command";
         let mut failure = stuck_on_full_disks(client, tally, advice).await;
         let done = tally.done_count();
@@ -270,22 +270,22 @@ impl RestoreArgs {
     }
 
     /// Selects the buckets to restore, and checks them all before anything is written.
-    async fn goals<'a>(
+    async fn destinations<'a>(
         &'a self,
         client: &Client,
         chain: &'a BackupChain,
     ) -> Result<Vec<Destination<'a>>, Failure> {
         let parts = &chain.newest().buckets;
         for name in &self.bucket {
-            if chain.newest().part(name).is_none() {
+            if chain.newest().bucket(name).is_none() {
                 let message = format!("the backup has no bucket {name}");
                 return Err(Failure::new(ErrorCode::UnknownBucket, message));
             }
         }
-        let wanted = |part: &&BucketBackup| {
+        let is_selected = |part: &&BucketBackup| {
             self.bucket.is_empty() || self.bucket.contains(&part.settings.name)
         };
-        let parts: Vec<&BucketBackup> = parts.iter().filter(wanted).collect();
+        let parts: Vec<&BucketBackup> = parts.iter().filter(is_selected).collect();
         if (self.name.is_some() || self.keys.is_partial()) && parts.len() != 1 {
             let message = format!(
                 "--as, --key and --prefix require exactly one bucket, but {} are selected; choose one \
@@ -296,7 +296,7 @@ impl RestoreArgs {
         }
         let existing = client.admin().buckets().await?;
         let ring = tools::ring(client).await?.ring;
-        let mut goals = Vec::new();
+        let mut dests = Vec::new();
         for part in parts {
             let name = self.name.as_ref().unwrap_or(&part.settings.name);
             check_name(name)?;
@@ -306,33 +306,33 @@ impl RestoreArgs {
             } else {
                 None
             };
-            let replicas = Replicas::choose(&part.settings, &ring, &existing);
+            let replicas = Replication::choose(&part.settings, &ring, &existing);
             if let Some(bucket) = &bucket {
-                self.check(client, chain, part, bucket).await?;
-            } else if let Some(instead) = &replicas.instead {
+                self.check_destination(client, chain, part, bucket).await?;
+            } else if let Some(substitute) = &replicas.substitute_note {
                 note(&format!(
-                    "bucket {name} will use {instead}; to replicate it differently, create the \
+                    "bucket {name} will use {substitute}; to replicate it differently, create the \
                      bucket before restoring"
                 ));
-            } else if part.settings.n < REPLICAS && replicas.placement.is_none() {
+            } else if part.settings.n < DEFAULT_REPLICAS && replicas.placement.is_none() {
                 note(&format!(
                     "bucket {name} will have a replication factor of only n={}, as in the backup; \
                      for more replicas, create the bucket before restoring",
                     part.settings.n
                 ));
             }
-            goals.push(Destination {
+            dests.push(Destination {
                 replicas,
-                part,
+                backup: part,
                 bucket,
                 name,
                 keys: &self.keys,
             });
         }
-        Ok(goals)
+        Ok(dests)
     }
 
-    async fn check(
+    async fn check_destination(
         &self,
         client: &Client,
         chain: &BackupChain,
@@ -357,7 +357,7 @@ impl RestoreArgs {
         if self.merge || self.replace || self.keys.is_partial() {
             return Ok(());
         }
-        if Checkpoint::is_interrupted(client, bucket, &self.input_name(chain, part)).await {
+        if Checkpoint::is_interrupted(client, bucket, &self.checkpoint_name(chain, part)).await {
             return Ok(());
         }
         if has_keys(client, name).await? {
@@ -382,20 +382,20 @@ impl RestoreArgs {
 
     /// Creates or adjusts the bucket, and returns the writer for its records. Returns `None` in a
     /// dry run if the bucket does not exist.
-    async fn apply(
+    async fn prepare_bucket(
         &self,
         client: &Client,
         retry_for: Option<Duration>,
         began: Option<RestoreStart>,
-        goal: &Destination<'_>,
+        dest: &Destination<'_>,
     ) -> Result<Option<Arc<RecordWriter>>, Failure> {
-        let settings = &goal.part.settings;
+        let settings = &dest.backup.settings;
         let is_plain = self.writes_whole_buckets() && !(self.merge || self.replace);
-        let is_default = goal.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
+        let is_default = dest.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
         // In the bucket that was backed up, versions increase as with any write. Leaving its floor alone lets
         // single keys be restored during a ring change.
         let keeps_floor = self.keys.is_partial()
-            && goal.bucket.as_ref().is_some_and(|bucket| {
+            && dest.bucket.as_ref().is_some_and(|bucket| {
                 incarnation(bucket).is_some()
                     && (incarnation(bucket), bucket.id) == (incarnation(settings), settings.id)
             });
@@ -403,7 +403,7 @@ impl RestoreArgs {
         let version_floor = match began.filter(|_| raises_floor) {
             Some(began) => {
                 let here = client.admin().bucket(DEFAULT_BUCKET).await?.version_bound;
-                Some(floor_above(
+                Some(version_floor_above(
                     settings,
                     here.unwrap_or_default(),
                     began.now_ms(),
@@ -411,16 +411,16 @@ impl RestoreArgs {
             }
             None => None,
         };
-        let mut bucket = match &goal.bucket {
+        let mut bucket = match &dest.bucket {
             None if self.dry_run => return Ok(None),
             None => {
                 let settings = BucketInfo {
                     version_floor,
                     ..settings.clone()
                 };
-                create(client, goal.name, goal.replicas.options(&settings)).await?
+                create(client, dest.name, dest.replicas.options(&settings)).await?
             }
-            Some(_) if version_floor.is_some() => raise(client, goal.name, version_floor).await?,
+            Some(_) if version_floor.is_some() => raise_floor(client, dest.name, version_floor).await?,
             // Only the default bucket gets the backup's settings. Any other existing bucket was
             // created by an operator, whose settings stay.
             Some(bucket) if is_plain && is_default && bucket.n == settings.n => {
@@ -432,14 +432,14 @@ impl RestoreArgs {
                     mode: None,
                     ..options(settings)
                 };
-                client.admin().set_bucket(goal.name, changes.into()).await?
+                client.admin().set_bucket(dest.name, changes.into()).await?
             }
             Some(bucket) => bucket.clone(),
         };
         // The response to a change lacks the id, which names the checkpoint and reveals a dropped bucket.
-        bucket.id = match &goal.bucket {
+        bucket.id = match &dest.bucket {
             Some(existing) => existing.id,
-            None => client.admin().bucket(goal.name).await?.id,
+            None => client.admin().bucket(dest.name).await?.id,
         };
         let is_missing =
             |index: &&IndexInfo| bucket.indexes.iter().all(|other| other.name != index.name);
@@ -447,24 +447,24 @@ impl RestoreArgs {
             .indexes
             .iter()
             .filter(is_missing)
-            .filter(|_| self.writes_whole_buckets() || goal.bucket.is_none())
+            .filter(|_| self.writes_whole_buckets() || dest.bucket.is_none())
         {
             client
                 .admin()
-                .create_index(goal.name, &index.name, &index.pointer, index.kind)
+                .create_index(dest.name, &index.name, &index.pointer, index.kind)
                 .await?;
-            if goal.bucket.is_some() {
+            if dest.bucket.is_some() {
                 note(&format!(
                     "created index {} of bucket {}, as in the backup; if it is no longer needed, remove it \
                      with `quorate index drop`",
-                    index.name, goal.name
+                    index.name, dest.name
                 ));
             }
         }
         let purpose = if self.replace {
-            Purpose::Replace
+            WritePurpose::Replace
         } else {
-            Purpose::Merge
+            WritePurpose::Merge
         };
         Ok(Some(Arc::new(RecordWriter {
             client: client.clone(),
@@ -480,34 +480,34 @@ impl RestoreArgs {
 
     async fn restore(
         chain: &BackupChain,
-        goal: &Destination<'_>,
-        apply: Option<Arc<RecordWriter>>,
+        dest: &Destination<'_>,
+        writer: Option<Arc<RecordWriter>>,
         start: Option<RestoreStart>,
         checkpoint: &Arc<Checkpoint>,
         tally: &Arc<BulkTally>,
-        sum: &mut BackupTotals,
+        totals: &mut BackupTotals,
     ) -> Result<RestoreCounts, Failure> {
         let mut counts = RestoreCounts::default();
-        let settings = &goal.part.settings;
-        let mut selection = goal.keys.selection();
+        let settings = &dest.backup.settings;
+        let mut selection = dest.keys.selection();
         let damage = RefCell::new(BackupDamage::default());
-        let mut writes = apply
+        let mut writes = writer
             .clone()
-            .map(|apply| RestoreWrites::new(apply, checkpoint, tally));
+            .map(|writer| RestoreWrites::new(writer, checkpoint, tally));
         for ((_, key), found) in chain.records(&settings.name, &damage) {
             if let Some(writes) = &mut writes {
-                writes.on_record_scanned(&mut counts, sum).await?;
+                writes.on_record_scanned(&mut counts, totals).await?;
             }
             let record = match found {
                 // A record without siblings marks a key that was deleted before the backup, so there
                 // is nothing to restore.
                 StoredRecord::Intact(record) if record.siblings.is_empty() => continue,
-                StoredRecord::Intact(_) | StoredRecord::Damaged if !selection.takes(&key) => {
+                StoredRecord::Intact(_) | StoredRecord::Damaged if !selection.matches(&key) => {
                     continue;
                 }
                 StoredRecord::Intact(record) => record,
                 StoredRecord::Damaged => {
-                    sum.count_damaged(&settings.name, key);
+                    totals.count_damaged(&settings.name, key);
                     continue;
                 }
             };
@@ -517,43 +517,43 @@ impl RestoreArgs {
                 } else {
                     Ok(RecordResult::Added)
                 };
-                counts.take(Ok((record, outcome)), sum)?;
+                counts.record(Ok((record, outcome)), totals)?;
                 continue;
             };
-            writes.push(record, &mut counts, sum).await?;
+            writes.push(record, &mut counts, totals).await?;
         }
         if let Some(writes) = writes {
-            writes.finish(&mut counts, sum).await?;
+            writes.finish(&mut counts, totals).await?;
         }
-        if let Some(apply) = &apply {
-            still_exists(&apply.client, &apply.bucket).await?;
+        if let Some(writer) = &writer {
+            check_same_bucket(&writer.client, &writer.bucket).await?;
         }
-        sum.unreadable(goal.part, |key| selection.takes(key));
+        totals.add_unreadable(dest.backup, |key| selection.matches(key));
         let damage = damage.into_inner();
         for key in selection.missing() {
-            if damage.unnamed == 0 {
+            if damage.unknown_keys == 0 {
                 counts.missing.push(key);
             } else {
                 // The key may be among those whose names are lost.
-                sum.count_damaged(&settings.name, key);
+                totals.count_damaged(&settings.name, key);
             }
         }
-        sum.take(damage);
+        totals.add_corruption(damage);
         Ok(counts)
     }
 
     fn report(
         &self,
-        sum: &BackupTotals,
+        totals: &BackupTotals,
         rows: &[(&str, RestoreCounts)],
         access: &AccessPlan,
         began: Instant,
         out: &mut Out,
     ) -> Result<u8, Failure> {
-        let failed: usize = rows.iter().map(|(_, counts)| counts.failures).sum();
+        let failed: usize = rows.iter().map(|(_, counts)| counts.failure_count).sum();
         let is_missing = rows.iter().any(|(_, counts)| !counts.missing.is_empty());
-        let exit = sum.exit() | u8::from(failed != 0 || is_missing);
-        let mut json = sum.json(began);
+        let exit = totals.exit_code() | u8::from(failed != 0 || is_missing);
+        let mut json = totals.json(began);
         json["access"] = json!(access);
         json["dry_run"] = json!(self.dry_run);
         let buckets = rows.iter().map(|(name, counts)| counts.json(name));
@@ -565,7 +565,7 @@ impl RestoreArgs {
                 lines.push(format!(
                     "{name}: {} keys {would}added, {} {would}replaced, {} already as in the backup, \
                      {} with other values {would}kept",
-                    counts.added, counts.replaced, counts.same, counts.kept
+                    counts.added, counts.replaced, counts.identical, counts.kept_existing
                 ));
                 if counts.expired != 0 {
                     lines.push(format!(
@@ -580,8 +580,8 @@ impl RestoreArgs {
                 lines.extend(failed.map(|(key, failure)| {
                     format!("not restored: {name} {}: {failure}", show_name(key))
                 }));
-                if counts.failures > FAILURES_SHOWN {
-                    let more = counts.failures - FAILURES_SHOWN;
+                if counts.failure_count > FAILURES_SHOWN {
+                    let more = counts.failure_count - FAILURES_SHOWN;
                     lines.push(format!("not restored: {more} more keys of {name}"));
                 }
             }
@@ -589,7 +589,7 @@ impl RestoreArgs {
                 let option = if self.replace { "--replace" } else { "--merge" };
                 lines.push(format!("Fix the errors above, then repeat the restore with {option}"));
             }
-            lines.extend(sum.lines());
+            lines.extend(totals.lines());
             if exit == 0 && !self.dry_run {
                 let whole = if self.keys.is_partial() {
                     "the selection"
@@ -598,7 +598,7 @@ impl RestoreArgs {
                 } else {
                     "the chosen buckets"
                 };
-                lines.push(verdict(rows, whole));
+                lines.push(summary_line(rows, whole));
             }
             lines
         })?;
@@ -623,31 +623,31 @@ async fn has_keys(client: &Client, bucket: &str) -> Result<bool, Failure> {
 /// request without a bucket reveals this before anything has been changed.
 async fn check_allowed(client: &Client, retry_for: Option<Duration>) -> Result<(), Failure> {
     let tally = BulkTally::default();
-    let mut attempts = Attempts::new(&tally, retry_for);
+    let mut backoff = Backoff::new(&tally, retry_for);
     let probe = tools::restore(client.put("", "probe", ""), Restore::default());
     while let Err(error) = tools::write(probe.clone()).await
         && error.code() != ErrorCode::UnknownBucket
     {
-        attempts.again(error.into()).await?;
+        backoff.on_error(error.into()).await?;
     }
     Ok(())
 }
 
 /// Returns the summary line that a restore without failures prints last. `whole` names what it has read.
-fn verdict(rows: &[(&str, RestoreCounts)], whole: &str) -> String {
+fn summary_line(rows: &[(&str, RestoreCounts)], whole: &str) -> String {
     let sum = |count: fn(&RestoreCounts) -> u64| {
         rows.iter().map(|(_, counts)| count(counts)).sum::<u64>()
     };
     let keys = match sum(|counts| counts.expired) {
         0 => format!("every key of {whole} is there"),
         expired
-            if sum(|counts| counts.added + counts.replaced + counts.same + counts.kept) == 0 =>
+            if sum(|counts| counts.added + counts.replaced + counts.identical + counts.kept_existing) == 0 =>
         {
             return format!("nothing was restored: all {expired} keys of {whole} have expired");
         }
         expired => format!("{expired} keys have expired; every other key of {whole} is there"),
     };
-    match sum(|counts| counts.kept) {
+    match sum(|counts| counts.kept_existing) {
         0 => format!("ok  {keys}, with its values"),
         kept => format!("ok  {keys}, {kept} with other values"),
     }

@@ -18,7 +18,7 @@ pub(super) struct SelectionArgs {
 
 /// The keys or the prefix to restore, and whether each was found. An empty selection takes every key.
 pub(super) struct Selection {
-    found: BTreeMap<Bytes, bool>,
+    matched: BTreeMap<Bytes, bool>,
     prefix_bytes: Option<usize>,
 }
 
@@ -28,9 +28,9 @@ impl SelectionArgs {
     }
 
     pub(super) fn selection(&self) -> Selection {
-        let wanted = self.key.iter().chain(&self.prefix);
+        let selected = self.key.iter().chain(&self.prefix);
         Selection {
-            found: wanted
+            matched: selected
                 .map(|key| (Bytes::copy_from_slice(key.as_encoded_bytes()), false))
                 .collect(),
             prefix_bytes: self.prefix.as_ref().map(|prefix| prefix.len()),
@@ -40,18 +40,18 @@ impl SelectionArgs {
 
 impl Selection {
     /// Notes that the backup has this key. Returns true if the key is selected.
-    pub(super) fn takes(&mut self, Name { key, .. }: &Name) -> bool {
+    pub(super) fn matches(&mut self, Name { key, .. }: &Name) -> bool {
         let compared = key.get(..self.prefix_bytes.unwrap_or(key.len()));
-        if let Some(found) = compared.and_then(|key| self.found.get_mut(key)) {
+        if let Some(found) = compared.and_then(|key| self.matched.get_mut(key)) {
             *found = true;
             return true;
         }
-        self.found.is_empty()
+        self.matched.is_empty()
     }
 
     /// Returns the keys, or the prefix, that matched nothing.
     pub(super) fn missing(self) -> Vec<Name> {
-        let missing = self.found.into_iter().filter(|(_, found)| !found);
+        let missing = self.matched.into_iter().filter(|(_, found)| !found);
         missing
             .map(|(key, _)| Name::new(key, Bytes::new()))
             .collect()

@@ -15,7 +15,7 @@ use crate::cli::{bulk::record::BulkRecord, terminal::quoting::show_name};
 /// The maximum number of damaged keys that the text output lists.
 const KEYS_SHOWN: usize = 20;
 /// Damaged keys are named up to this number, and up to this size of their names. Further ones are counted.
-pub(super) const NAMES_MAX: usize = 100_000;
+pub(super) const LISTED_KEYS_MAX: usize = 100_000;
 const NAME_BYTES_MAX: usize = 16 << 20;
 
 /// The totals of a backup, a verification or a restore.
@@ -27,9 +27,9 @@ pub(super) struct BackupTotals {
     /// Keys that cannot be read, each with its bucket.
     damaged: Vec<(String, Name)>,
     name_bytes: usize,
-    unlisted: u64,
-    unnamed: u64,
-    files: Vec<String>,
+    corrupt_unlisted: u64,
+    corrupt_unnamed: u64,
+    corrupt_files: Vec<String>,
 }
 
 impl BackupTotals {
@@ -40,21 +40,21 @@ impl BackupTotals {
     }
 
     pub(super) fn count_damaged(&mut self, bucket: &str, key: Name) {
-        if self.damaged.len() < NAMES_MAX && self.name_bytes < NAME_BYTES_MAX {
+        if self.damaged.len() < LISTED_KEYS_MAX && self.name_bytes < NAME_BYTES_MAX {
             self.name_bytes += bucket.len() + key.bytes();
             self.damaged.push((bucket.to_owned(), key));
         } else {
-            self.unlisted += 1;
+            self.corrupt_unlisted += 1;
         }
     }
 
-    pub(super) fn take(&mut self, damage: BackupDamage) {
-        self.unnamed += damage.unnamed;
-        self.files.extend(damage.files);
+    pub(super) fn add_corruption(&mut self, damage: BackupDamage) {
+        self.corrupt_unnamed += damage.unknown_keys;
+        self.corrupt_files.extend(damage.files);
     }
 
     /// Adds the selected keys that could not be read when the backup was made.
-    pub(super) fn unreadable(
+    pub(super) fn add_unreadable(
         &mut self,
         part: &BucketBackup,
         is_selected: impl FnMut(&Name) -> bool,
@@ -70,8 +70,8 @@ impl BackupTotals {
     }
 
     /// Returns the exit code: 1 if anything is missing or damaged.
-    pub(super) fn exit(&self) -> u8 {
-        u8::from(!self.damaged.is_empty() || self.unnamed != 0 || !self.files.is_empty())
+    pub(super) fn exit_code(&self) -> u8 {
+        u8::from(!self.damaged.is_empty() || self.corrupt_unnamed != 0 || !self.corrupt_files.is_empty())
     }
 
     pub(super) fn json(&self, began: Instant) -> Value {
@@ -79,8 +79,8 @@ impl BackupTotals {
         let damaged = damaged.map(|(bucket, key)| view::json(BucketKeyView::new(bucket, key)));
         json!({
             "keys": self.keys, "siblings": self.siblings, "bytes": self.bytes,
-            "damaged": damaged.collect::<Vec<_>>(), "damaged_unnamed": self.unnamed + self.unlisted,
-            "damaged_files": self.files,
+            "damaged": damaged.collect::<Vec<_>>(), "damaged_unnamed": self.corrupt_unnamed + self.corrupt_unlisted,
+            "damaged_files": self.corrupt_files,
             "seconds": (began.elapsed().as_secs_f64() * 1e3).round() / 1e3,
         })
     }
@@ -89,7 +89,7 @@ impl BackupTotals {
     pub(super) fn lines(&self) -> Vec<String> {
         let mut lines: Vec<String> = Vec::new();
         lines.extend(
-            self.files
+            self.corrupt_files
                 .iter()
                 .map(|file| format!("damaged file: {file}")),
         );
@@ -101,17 +101,17 @@ impl BackupTotals {
                 "{more} more keys are damaged; use --output json to list them"
             ));
         }
-        if self.unlisted != 0 {
+        if self.corrupt_unlisted != 0 {
             lines.push(format!(
                 "{} further keys are damaged, too many to list",
-                self.unlisted
+                self.corrupt_unlisted
             ));
         }
-        if self.unnamed != 0 {
+        if self.corrupt_unnamed != 0 {
             lines.push(format!(
                 "{} more keys are damaged, and their names are unreadable. Values in a base backup \
                  that they may have replaced are not restored",
-                self.unnamed
+                self.corrupt_unnamed
             ));
         }
         lines

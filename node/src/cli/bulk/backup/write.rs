@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{
     folder::Folder,
     manifest::{BucketBackup, FilePair, KeyPosition, Manifest, ResumePoint, encode_name},
-    read::{BackupChain, DELETED, KeySummary},
+    read::{BackupChain, DELETED_HASH, IndexEntry},
 };
 use crate::cli::{
     bulk::record::{BulkRecord, ValuePage},
@@ -28,36 +28,37 @@ const BLOCK_BYTES: usize = 64 << 10;
 /// redo only the file that was open.
 const FILE_BYTES: usize = 16 << 20;
 /// A file is also closed after this time, so that a slow backup saves its progress too.
-const FILE_TIME: Duration = Duration::from_secs(30);
+const FILE_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// One line of a backup's index file. It describes one compressed block of the record file.
 #[derive(Serialize)]
 struct IndexBlockView<'a> {
     /// The offset of the block in the file of records.
-    at: usize,
-    keys: Vec<KeySummaryView<'a>>,
+    #[serde(rename = "at")]
+    offset: usize,
+    keys: Vec<IndexEntryView<'a>>,
 }
 
 #[derive(Serialize)]
-struct KeySummaryView<'a> {
+struct IndexEntryView<'a> {
     #[serde(flatten)]
     key: NameView<'a>,
     #[serde(flatten)]
-    known: KeySummary,
+    entry: IndexEntry,
 }
 
 /// Writes the backup files of one bucket: the bucket that was added to the manifest last.
-pub(super) struct BucketWriter<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> {
+pub(super) struct BucketWriter<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> {
     folder: &'a Folder,
-    tag: String,
+    file_suffix: String,
     manifest: &'a mut Manifest,
     base: Option<&'a BackupChain>,
     /// This bucket's index entries in the base backups, sorted by ring token and key.
-    earlier: Peekable<I>,
+    base_entries: Peekable<I>,
     /// The last key that the bucket's listing has returned so far.
-    last: Name,
+    last_key: Name,
     lines: Vec<u8>,
-    keys: Vec<(Name, KeySummary)>,
+    keys: Vec<(Name, IndexEntry)>,
     data: Vec<u8>,
     index: Vec<u8>,
     /// The number of records in the open file, and their uncompressed size.
@@ -66,20 +67,20 @@ pub(super) struct BucketWriter<'a, I: Iterator<Item = (KeyPosition, KeySummary)>
     began: Instant,
 }
 
-impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
+impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
     pub(super) fn new(
         folder: &'a Folder,
         manifest: &'a mut Manifest,
         base: Option<&'a BackupChain>,
-        earlier: I,
+        base_entries: I,
     ) -> Self {
         let mut writer = Self {
             folder,
-            tag: folder.tag(),
+            file_suffix: folder.unique_suffix(),
             manifest,
             base,
-            earlier: earlier.peekable(),
-            last: Name::default(),
+            base_entries: base_entries.peekable(),
+            last_key: Name::default(),
             lines: Vec::new(),
             keys: Vec::new(),
             data: Vec::new(),
@@ -90,13 +91,13 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         };
         // When resuming an interrupted incremental backup, skip the base backup's keys that were
         // already compared.
-        if let Some(next) = writer.part().next.clone()
+        if let Some(next) = writer.bucket().resume_at.clone()
             && !next.key().key.is_empty()
         {
-            writer.last = next.key();
+            writer.last_key = next.key();
             let last = writer.position(next.key());
             while writer
-                .earlier
+                .base_entries
                 .next_if(|(position, _)| *position <= last)
                 .is_some()
             {}
@@ -104,7 +105,7 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         writer
     }
 
-    fn part(&mut self) -> &mut BucketBackup {
+    fn bucket(&mut self) -> &mut BucketBackup {
         if self.manifest.buckets.is_empty() {
             self.manifest.buckets.push(BucketBackup::default());
         }
@@ -113,45 +114,45 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
     }
 
     fn position(&mut self, key: Name) -> KeyPosition {
-        let bucket = self.part().settings.name.clone();
+        let bucket = self.bucket().settings.name.clone();
         self.manifest.position(&bucket, key)
     }
 
     /// Writes the changed records of a page to the open file. The bucket's last page also closes the file.
-    pub(super) fn take(&mut self, page: ValuePage) -> Result<(), Failure> {
+    pub(super) fn append_page(&mut self, page: ValuePage) -> Result<(), Failure> {
         let unreadable = page.damaged.iter().map(|(key, _)| encode_name(key));
-        self.part().unreadable.extend(unreadable);
-        self.part().read += page.records.len() as u64;
+        self.bucket().unreadable.extend(unreadable);
+        self.bucket().keys_read += page.records.len() as u64;
         let mut records = page.records.into_iter().peekable();
         for (key, outline) in page.outlines {
-            let mut known = None;
-            if self.earlier.peek().is_some() {
+            let mut entry = None;
+            if self.base_entries.peek().is_some() {
                 let position = self.position(key.clone());
-                self.delete_before(Some(&position))?;
-                known = self.earlier.next_if(|(there, _)| *there == position);
+                self.mark_deleted_before(Some(&position))?;
+                entry = self.base_entries.next_if(|(there, _)| *there == position);
             }
             if let Some(record) = records.next_if(|record| record.key == key) {
                 let line = record.to_line();
                 let hash = xxh3_64(&line);
                 let outline = Some(outline);
-                if known.is_none_or(|(_, known)| known.hash != hash) {
-                    self.add(record.key, KeySummary { hash, outline }, &line)?;
+                if entry.is_none_or(|(_, entry)| entry.hash != hash) {
+                    self.add(record.key, IndexEntry { hash, outline }, &line)?;
                 }
             }
-            let part = self.part();
+            let part = self.bucket();
             part.keys += 1;
             part.siblings = part.siblings.saturating_add(outline.siblings);
             part.bytes = part.bytes.saturating_add(outline.bytes);
-            self.last = key;
+            self.last_key = key;
         }
         if page.cursor.is_none() {
-            self.delete_before(None)?;
+            self.mark_deleted_before(None)?;
         }
         // Without all keys of the base, the deletion markers are wrong. A resumed backup would keep them
         // if the manifest listed their file.
-        self.base.map_or(Ok(()), BackupChain::check_known)?;
+        self.base.map_or(Ok(()), BackupChain::check_indexes)?;
         match page.cursor {
-            Some(cursor) if self.bytes >= FILE_BYTES || self.began.elapsed() > FILE_TIME => {
+            Some(cursor) if self.bytes >= FILE_BYTES || self.began.elapsed() > FILE_AGE_MAX => {
                 self.began = Instant::now();
                 self.end_file(Some(&cursor))
             }
@@ -162,28 +163,28 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
 
     /// Writes a deletion marker for each key that the base backup has, but the bucket no longer
     /// lists. Covers the keys before `position`, or all remaining keys if `position` is `None`.
-    fn delete_before(&mut self, position: Option<&KeyPosition>) -> Result<(), Failure> {
+    fn mark_deleted_before(&mut self, position: Option<&KeyPosition>) -> Result<(), Failure> {
         let before = |there: &KeyPosition| position.is_none_or(|position| there < position);
-        while let Some(((_, key), known)) = self.earlier.next_if(|(there, _)| before(there)) {
-            let is_there = self.part().unreadable.contains(&encode_name(&key));
-            if known.hash != DELETED && !is_there {
+        while let Some(((_, key), entry)) = self.base_entries.next_if(|(there, _)| before(there)) {
+            let is_unreadable = self.bucket().unreadable.contains(&encode_name(&key));
+            if entry.hash != DELETED_HASH && !is_unreadable {
                 let record = BulkRecord {
                     key,
                     siblings: Vec::new(),
                 };
                 let line = record.to_line();
-                let hash = DELETED;
+                let hash = DELETED_HASH;
                 let outline = None;
-                self.add(record.key, KeySummary { hash, outline }, &line)?;
+                self.add(record.key, IndexEntry { hash, outline }, &line)?;
             }
         }
         Ok(())
     }
 
-    fn add(&mut self, key: Name, known: KeySummary, line: &[u8]) -> Result<(), Failure> {
+    fn add(&mut self, key: Name, entry: IndexEntry, line: &[u8]) -> Result<(), Failure> {
         self.lines.extend_from_slice(line);
         self.lines.push(b'\n');
-        self.keys.push((key, known));
+        self.keys.push((key, entry));
         self.records += 1;
         self.bytes += line.len();
         if self.lines.len() >= BLOCK_BYTES {
@@ -200,12 +201,12 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         if self.keys.is_empty() {
             return Ok(());
         }
-        let keys = self.keys.iter().map(|(key, known)| KeySummaryView {
+        let keys = self.keys.iter().map(|(key, entry)| IndexEntryView {
             key: NameView::new(key),
-            known: *known,
+            entry: *entry,
         });
         let block = IndexBlockView {
-            at: self.data.len(),
+            offset: self.data.len(),
             keys: keys.collect(),
         };
         let json = serde_json::to_vec(&block).map_err(|e| Failure::usage(e.to_string()))?;
@@ -221,7 +222,7 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
     /// Closes the open file, and records that the backup can be resumed at `cursor`.
     fn end_file(&mut self, cursor: Option<&[u8]>) -> Result<(), Failure> {
         self.write_files()?;
-        self.part().next = cursor.map(|cursor| ResumePoint::new(cursor, &self.last));
+        self.bucket().resume_at = cursor.map(|cursor| ResumePoint::new(cursor, &self.last_key));
         self.manifest.store(self.folder)
     }
 
@@ -233,8 +234,8 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         let records = std::mem::take(&mut self.records);
         self.bytes = 0;
         let folder = self.folder;
-        let tag = self.tag.clone();
-        let part = self.part();
+        let tag = self.file_suffix.clone();
+        let part = self.bucket();
         if records != 0 {
             let mut pair = FilePair {
                 name: format!("{}.{}{tag}", part.settings.name, part.files.len() + 1),

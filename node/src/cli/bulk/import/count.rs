@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 
 /// Returns the text of the count. `key_fields` are the fields or JSON pointers of key and sort key. Without
 /// any, `value` is the count. Otherwise it is a JSON object, and the count is its only other field.
-pub(super) fn count_in(value: &Bytes, key_fields: &[String]) -> Result<Bytes, String> {
+pub(super) fn extract_count(value: &Bytes, key_fields: &[String]) -> Result<Bytes, String> {
     if key_fields.is_empty() {
         return Ok(value.clone());
     }

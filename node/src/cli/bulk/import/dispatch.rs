@@ -24,19 +24,19 @@ use super::{
 use crate::cli::{
     bulk::{
         checkpoint::ImportLock,
-        pager::{CHUNK_BYTES, Candidate, Paged, Pager},
+        pager::{CHUNK_BYTES, BatchCandidate, Paged, Pager},
     },
     failure::Failure,
 };
 
 /// The number of lines that may wait for one worker.
-const QUEUE: usize = 8;
+const WORKER_QUEUE_LINES: usize = 8;
 /// The memory budget for the lines that workers hold, in KiB.
-const LINES_KIB: u32 = 16 << 10;
+const MEMORY_BUDGET_KIB: u32 = 16 << 10;
 /// The number of lines that are taken from the reading thread at once, so that it is seldom woken.
 const LINES_AT_ONCE: usize = 512;
 /// How long a line from a slow pipe waits for its chunk to fill.
-const CHUNK_TIME: Duration = Duration::from_millis(500);
+const CHUNK_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// Writes all lines. Fails only at an error that would affect every further line.
 pub(super) async fn write_all(
@@ -47,7 +47,7 @@ pub(super) async fn write_all(
     let mut chunk = Chunk::read(run, &mut lines).await;
     let _lock = match (chunk.lines.first(), run.bucket.mode) {
         (Some(first), Mode::Siblings | Mode::Counter) => {
-            ImportLock::take(run.client, &run.bucket, first.key_hash()).await?
+            ImportLock::acquire(run.client, &run.bucket, first.key_hash()).await?
         }
         _ => None,
     };
@@ -56,8 +56,8 @@ pub(super) async fn write_all(
         worker,
         workers: JoinSet::new(),
         queues: vec![None; run.args.concurrency.into()],
-        room: Arc::new(Semaphore::new(LINES_KIB as usize)),
-        seen: HashSet::new(),
+        memory: Arc::new(Semaphore::new(MEMORY_BUDGET_KIB as usize)),
+        seen_keys: HashSet::new(),
     };
     loop {
         if let Some(end) = chunk.end {
@@ -69,7 +69,7 @@ pub(super) async fn write_all(
         chunk = if chunk.bytes > 2 * CHUNK_BYTES {
             // There is no memory for reading ahead of a huge line.
             dispatcher.write(chunk.lines).await?;
-            drop(dispatcher.room.acquire_many(LINES_KIB).await);
+            drop(dispatcher.memory.acquire_many(MEMORY_BUDGET_KIB).await);
             Chunk::read(run, &mut lines).await
         } else {
             let next = async { Ok(Chunk::read(run, &mut lines).await) };
@@ -104,11 +104,11 @@ impl Chunk {
             for line in next.drain(..) {
                 match line {
                     Ok(Ok(line)) => {
-                        deadline.get_or_insert_with(|| Instant::now() + CHUNK_TIME);
+                        deadline.get_or_insert_with(|| Instant::now() + CHUNK_WAIT_MAX);
                         chunk.bytes += size_of::<ImportLine>() + line.bytes();
                         chunk.lines.push(line);
                     }
-                    Ok(Err(bad)) => run.tally.failed(
+                    Ok(Err(bad)) => run.tally.add_failure(
                         bad.number,
                         &Failure::new(ErrorCode::InvalidArgument, bad.message),
                     ),
@@ -125,18 +125,18 @@ struct Dispatcher<'a> {
     worker: &'a Arc<ImportWorker>,
     workers: JoinSet<Result<(), Failure>>,
     queues: Vec<Option<mpsc::Sender<QueuedLine>>>,
-    room: Arc<Semaphore>,
+    memory: Arc<Semaphore>,
     /// The hashes of the first [`SEEN_KEYS_MAX`] keys.
-    seen: HashSet<u64>,
+    seen_keys: HashSet<u64>,
 }
 
 impl Dispatcher<'_> {
     async fn write(&mut self, lines: Vec<ImportLine>) -> Result<(), Failure> {
         // Setting a counter takes several requests.
         let mut uses_pages = self.run.bucket.mode != Mode::Counter;
-        if self.seen.len() >= SEEN_KEYS_MAX {
+        if self.seen_keys.len() >= SEEN_KEYS_MAX {
             // Any line may now repeat a key that a worker has yet to write, and must not overtake it.
-            drop(self.room.acquire_many(LINES_KIB).await);
+            drop(self.memory.acquire_many(MEMORY_BUDGET_KIB).await);
             uses_pages &= !self.worker.has_postponed_lines();
         }
         let repeats = self.find_repeats(&lines);
@@ -144,7 +144,7 @@ impl Dispatcher<'_> {
             .iter()
             .enumerate()
             .filter(|(position, _)| uses_pages && !repeats[*position])
-            .map(|(position, line)| Candidate {
+            .map(|(position, line)| BatchCandidate {
                 position,
                 key: &line.key,
                 bytes: line.bytes(),
@@ -163,29 +163,29 @@ impl Dispatcher<'_> {
             .zip(results)
             .filter_map(|((line, repeats_key), result)| match result {
                 Paged::Written => None,
-                Paged::Left(unsettled) => Some((line, repeats_key, unsettled)),
+                Paged::Pending(retry_id) => Some((line, repeats_key, retry_id)),
             })
             .collect();
         // Retries go first. Each is the first line of its key.
-        left.sort_by_key(|(.., unsettled)| unsettled.is_none());
-        for (line, repeats_key, unsettled) in left {
-            let room = self
-                .room
+        left.sort_by_key(|(.., retry_id)| retry_id.is_none());
+        for (line, repeats_key, retry_id) in left {
+            let permit = self
+                .memory
                 .clone()
-                .acquire_many_owned(LINES_KIB.min(line.kib()))
+                .acquire_many_owned(MEMORY_BUDGET_KIB.min(line.memory_kib()))
                 .await;
-            let room = room.expect("the semaphore is never closed");
+            let permit = permit.expect("the semaphore is never closed");
             let at = usize::try_from(line.key_hash() % self.queues.len() as u64).unwrap_or(0);
             let queue = self.queues[at].get_or_insert_with(|| {
-                let (queue, jobs) = mpsc::channel(QUEUE);
+                let (queue, jobs) = mpsc::channel(WORKER_QUEUE_LINES);
                 self.workers.spawn(self.worker.clone().run(jobs));
                 queue
             });
             let queued = QueuedLine {
                 line,
                 repeats_key,
-                unsettled,
-                _room: room,
+                retry_id,
+                _permit: permit,
             };
             if queue.send(queued).await.is_err() {
                 // The worker has stopped at a fatal error.
@@ -199,10 +199,10 @@ impl Dispatcher<'_> {
     fn find_repeats(&mut self, lines: &[ImportLine]) -> Vec<bool> {
         let mut in_chunk = HashSet::new();
         let is_repeat = |hash| {
-            if self.seen.len() < SEEN_KEYS_MAX {
-                !self.seen.insert(hash)
+            if self.seen_keys.len() < SEEN_KEYS_MAX {
+                !self.seen_keys.insert(hash)
             } else {
-                self.seen.contains(&hash) || !in_chunk.insert(hash)
+                self.seen_keys.contains(&hash) || !in_chunk.insert(hash)
             }
         };
         lines

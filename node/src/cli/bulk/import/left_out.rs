@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_redis::rdb::Obstacle;
+use quorate_redis::rdb::SkipReason;
 use quorate_wire::{
     BucketInfo, Mode,
     frame::VALUE_BYTES_MAX,
@@ -13,14 +13,14 @@ use serde_json::{Value, json};
 use crate::cli::terminal::quoting::{quote, show_key};
 
 /// The number of names that are shown for each reason.
-const EXAMPLES: usize = 5;
+const EXAMPLES_MAX: usize = 5;
 /// Longer names are cut.
 const EXAMPLE_BYTES_MAX: usize = 100;
 
 /// Why a part of a snapshot was left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Omission {
-    Key(Obstacle),
+    Key(SkipReason),
     Functions,
     ModuleData,
 }
@@ -29,31 +29,31 @@ impl Omission {
     /// Returns the reason as JSON names it, and as a person reads it.
     fn describe(self, bucket: &BucketInfo) -> (&'static str, String) {
         let (reason, text) = match self {
-            Self::Key(Obstacle::Stream) => ("stream", "streams"),
-            Self::Key(Obstacle::Array) => ("array", "arrays"),
-            Self::Key(Obstacle::Module) => {
+            Self::Key(SkipReason::Stream) => ("stream", "streams"),
+            Self::Key(SkipReason::Array) => ("array", "arrays"),
+            Self::Key(SkipReason::Module) => {
                 ("module", "keys whose type is defined by a Redis module")
             }
-            Self::Key(Obstacle::FieldExpiry) => (
+            Self::Key(SkipReason::FieldExpiry) => (
                 "field_expiry",
                 "hashes with per-field expiry, which need a sorted bucket",
             ),
-            Self::Key(Obstacle::Ordered) => (
+            Self::Key(SkipReason::ListOrZset) => (
                 "ordered",
                 "lists and sorted sets, which need a bucket that is not sorted",
             ),
-            Self::Key(Obstacle::NotDocument) => (
+            Self::Key(SkipReason::NotDocument) => (
                 "not_document",
                 "keys that a document bucket cannot store (it accepts only JSON objects, and \
                  hashes of UTF-8 text without per-field expiry)",
             ),
-            Self::Key(Obstacle::TooLarge) => return ("too_large", too_large(bucket)),
-            Self::Key(Obstacle::KeyLength) => {
+            Self::Key(SkipReason::TooLarge) => return ("too_large", too_large(bucket)),
+            Self::Key(SkipReason::KeyLength) => {
                 let text = format!("keys that are empty, or longer than {KEY_BYTES_MAX} bytes");
                 return ("key_length", text);
             }
-            Self::Key(Obstacle::Expired) => ("expired", "keys that have expired"),
-            Self::Key(Obstacle::Database(number)) => {
+            Self::Key(SkipReason::Expired) => ("expired", "keys that have expired"),
+            Self::Key(SkipReason::OtherDatabase(number)) => {
                 let text = format!("keys of database {number} (import them with --db {number})");
                 return ("other_database", text);
             }
@@ -65,15 +65,15 @@ impl Omission {
 }
 
 fn too_large(bucket: &BucketInfo) -> String {
-    let most = bucket.value_bytes_max as usize;
-    let mut text = format!("values of more than {most} bytes");
-    if most < VALUE_BYTES_MAX {
+    let max = bucket.value_bytes_max as usize;
+    let mut text = format!("values of more than {max} bytes");
+    if max < VALUE_BYTES_MAX {
         text += " (raise the limit with `quorate bucket set --value-bytes-max 4MiB`)";
     }
     if bucket.sorted && bucket.mode != Mode::Document {
-        let most = SORT_BYTES_MAX - 1;
+        let max = SORT_BYTES_MAX - 1;
         text = format!(
-            "{text}, or members of more than {most} bytes; the other members of these keys were \
+            "{text}, or members of more than {max} bytes; the other members of these keys were \
              imported"
         );
     }
@@ -82,7 +82,7 @@ fn too_large(bucket: &BucketInfo) -> String {
 
 /// For each reason, how much was left out, and the first names.
 #[derive(Debug, Default)]
-pub(super) struct LeftOut(BTreeMap<Omission, OmissionCount>);
+pub(super) struct SkippedEntries(BTreeMap<Omission, OmissionCount>);
 
 #[derive(Debug, Default)]
 struct OmissionCount {
@@ -90,11 +90,11 @@ struct OmissionCount {
     examples: Vec<Vec<u8>>,
 }
 
-impl LeftOut {
+impl SkippedEntries {
     pub(super) fn add(&mut self, omission: Omission, name: &[u8]) {
         let row = self.0.entry(omission).or_default();
         row.count += 1;
-        if row.examples.len() < EXAMPLES {
+        if row.examples.len() < EXAMPLES_MAX {
             row.examples.push(match name.get(..EXAMPLE_BYTES_MAX) {
                 Some(begin) if begin.len() < name.len() => [begin, b"..."].concat(),
                 Some(_) | None => name.to_vec(),
@@ -105,16 +105,16 @@ impl LeftOut {
     /// Adds keys that expired between their reading and their writing.
     pub(super) fn add_expired(&mut self, count: u64) {
         if count > 0 {
-            let expired = Omission::Key(Obstacle::Expired);
+            let expired = Omission::Key(SkipReason::Expired);
             self.0.entry(expired).or_default().count += count;
         }
     }
 
     /// Whether the bucket lacks a live key of the chosen database, or a part of one.
-    pub(super) fn has_wanted_keys(&self) -> bool {
+    pub(super) fn has_live_keys(&self) -> bool {
         self.0.keys().any(|omission| match omission {
-            Omission::Key(obstacle) => {
-                !matches!(obstacle, Obstacle::Expired | Obstacle::Database(_))
+            Omission::Key(reason) => {
+                !matches!(reason, SkipReason::Expired | SkipReason::OtherDatabase(_))
             }
             Omission::Functions | Omission::ModuleData => false,
         })
@@ -127,7 +127,7 @@ impl LeftOut {
             let mut json = json!({
                 "reason": reason, "count": row.count, "message": message, "examples": examples,
             });
-            if let Omission::Key(Obstacle::Database(number)) = omission {
+            if let Omission::Key(SkipReason::OtherDatabase(number)) = omission {
                 json["database"] = json!(number);
             }
             json

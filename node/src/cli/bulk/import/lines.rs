@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{
-    numbers::{SortOrder, number, padded},
+    numbers::{NumericOrderCheck, json_number, padded_sort_key},
     rows::CheckedRows,
     sniff,
     text::{BYTE_ORDER_MARK, TextInput},
@@ -38,7 +38,7 @@ use crate::cli::{
 };
 
 /// The number of lines that are read ahead.
-const QUEUE: usize = 1_024;
+const QUEUE_LINES: usize = 1_024;
 /// The bytes that are read ahead, besides one line.
 const QUEUE_BYTES: usize = 4 << 20;
 /// The most bytes from which the format is detected.
@@ -57,21 +57,21 @@ pub(crate) enum LineFormat {
 
 impl LineFormat {
     /// Guesses the format from the beginning of a file and its name.
-    pub(crate) fn guess(begin: &[u8], file: &Path) -> Result<Self, Failure> {
-        let begin = begin.strip_prefix(BYTE_ORDER_MARK).unwrap_or(begin);
-        let begin = begin.trim_ascii_start();
-        let first = begin.split(|byte| *byte == b'\n').next();
+    pub(crate) fn guess(head: &[u8], file: &Path) -> Result<Self, Failure> {
+        let head = head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(head);
+        let head = head.trim_ascii_start();
+        let first = head.split(|byte| *byte == b'\n').next();
         let name = file.to_string_lossy().to_lowercase();
         let ending = Path::new(name.trim_end_matches(".gz")).extension();
         if first.is_some_and(is_utf16) {
-            Err(utf16())
-        } else if begin.starts_with(b"{") || begin.is_empty() {
+            Err(utf16_error())
+        } else if head.starts_with(b"{") || head.is_empty() {
             Ok(Self::Jsonl)
         } else if ending.is_some_and(|ending| ending == "csv") {
             Ok(Self::Csv)
         } else if first.is_some_and(|line| line.contains(&b'\t')) {
             Ok(Self::Tsv)
-        } else if begin.starts_with(b"[") {
+        } else if head.starts_with(b"[") {
             let message = "a JSON array cannot be imported; convert it to one object per line \
                 with `jq -c '.[]'`";
             Err(Failure::usage(message))
@@ -122,7 +122,7 @@ impl ImportLine {
     }
 
     /// Returns about how much memory the line takes, in KiB.
-    pub(crate) fn kib(&self) -> u32 {
+    pub(crate) fn memory_kib(&self) -> u32 {
         u32::try_from(1 + self.bytes() / 1024).unwrap_or(u32::MAX)
     }
 
@@ -145,13 +145,13 @@ pub(crate) struct LineReader {
     pub(crate) format: LineFormat,
     /// The field or column that contains the key. If `None`, jsonl lines are records from `export`, and
     /// tsv has no header line.
-    pub(crate) field: Option<String>,
+    pub(crate) key_field: Option<String>,
     /// The field or column that contains the sort key.
-    pub(crate) sort: Option<String>,
+    pub(crate) sort_field: Option<String>,
     /// The number of digits to which numeric sort keys are padded.
     pub(crate) sort_width: Option<u8>,
     /// The columns that contain numbers.
-    pub(crate) numbers: Vec<String>,
+    pub(crate) number_columns: Vec<String>,
     /// The maximum length of a line in bytes. A longer value could not be stored.
     pub(crate) bytes_max: usize,
 }
@@ -165,17 +165,17 @@ pub(super) struct LineSender {
     /// The bytes that were sent since the queue was last seen empty.
     bytes: usize,
     warnings: BTreeSet<&'static str>,
-    sort_order: SortOrder,
+    sort_order: NumericOrderCheck,
 }
 
 impl LineSender {
     pub(super) fn channel() -> (Self, mpsc::Receiver<LineResult>) {
-        let (queue, lines) = mpsc::channel(QUEUE);
+        let (queue, lines) = mpsc::channel(QUEUE_LINES);
         let sender = Self {
             queue,
             bytes: 0,
             warnings: BTreeSet::new(),
-            sort_order: SortOrder::default(),
+            sort_order: NumericOrderCheck::default(),
         };
         (sender, lines)
     }
@@ -189,7 +189,7 @@ impl LineSender {
         };
         let _ = self.queue.blocking_send(line);
         if self.bytes >= QUEUE_BYTES {
-            while self.queue.capacity() < QUEUE && self.is_open() {
+            while self.queue.capacity() < QUEUE_LINES && self.is_open() {
                 std::thread::sleep(Duration::from_millis(1));
             }
             self.bytes = 0;
@@ -213,8 +213,8 @@ impl LineSender {
 
 impl LineReader {
     /// Whether the input is the output of `export`, in which each line holds a key with all its siblings.
-    pub(crate) fn has_records(&self) -> bool {
-        self.format == LineFormat::Jsonl && self.field.is_none()
+    pub(crate) fn is_export(&self) -> bool {
+        self.format == LineFormat::Jsonl && self.key_field.is_none()
     }
 
     /// Reads all lines in a thread of its own, because reading may block. Stops when the receiver
@@ -234,13 +234,13 @@ impl LineReader {
         mut input: Box<dyn BufRead + Send>,
         sender: &mut LineSender,
     ) -> Result<(), Failure> {
-        let begin = input.fill_buf()?;
-        let first = begin.split(|byte| *byte == b'\n').next().unwrap_or(begin);
+        let head = input.fill_buf()?;
+        let first = head.split(|byte| *byte == b'\n').next().unwrap_or(head);
         if is_utf16(first) {
-            return Err(utf16());
+            return Err(utf16_error());
         }
-        let has_only_cr = first == begin && first.trim_ascii_end().contains(&b'\r');
-        let is_table = self.format != LineFormat::Jsonl && self.field.is_some();
+        let has_only_cr = first == head && first.trim_ascii_end().contains(&b'\r');
+        let is_table = self.format != LineFormat::Jsonl && self.key_field.is_some();
         let is_line = |part: &[u8]| self.parse(1, Bytes::copy_from_slice(part)).is_ok();
         if has_only_cr && !is_table && first.split(|byte| *byte == b'\r').take(2).all(is_line) {
             return Err(Failure::usage(
@@ -257,7 +257,7 @@ impl LineReader {
             input,
             newline,
             bytes_max: self.bytes_max,
-            number: 0,
+            line_number: 0,
         };
         if is_table {
             self.send_rows(text, sender)
@@ -279,9 +279,9 @@ impl LineReader {
             } else if is_blank || line.is_empty() {
                 continue;
             } else {
-                self.parse(text.number, line.into())
+                self.parse(text.line_number, line.into())
             };
-            self.send(text.number, parsed, sender);
+            self.send(text.line_number, parsed, sender);
         }
         Ok(())
     }
@@ -303,9 +303,9 @@ impl LineReader {
         })?;
         check_distinct(&names)?;
         let column = |field: &str| column_of(&names, field);
-        let key = column(self.field.as_deref().unwrap_or_default())?;
-        let sort = self.sort.as_deref().map(column).transpose()?;
-        let numbers = self.numbers.iter().map(|name| column(name));
+        let key = column(self.key_field.as_deref().unwrap_or_default())?;
+        let sort = self.sort_field.as_deref().map(column).transpose()?;
+        let numbers = self.number_columns.iter().map(|name| column(name));
         let numbers = numbers.collect::<Result<Vec<_>, _>>()?;
         let newline = text.newline;
         let mut rows = CheckedRows::new(text, separator, names.len());
@@ -313,15 +313,15 @@ impl LineReader {
             && let Some(row) = rows.row()?
         {
             if let Some(warning) = rows.warning_for(&row) {
-                sender.warn(row.number, warning);
+                sender.warn(row.line_number, warning);
             }
             let parsed = row.fields.and_then(|fields| {
                 check_row(&names, &fields, row.text.ends_with(&[newline]))?;
-                let name = name_in(&names, &fields, key, sort)?;
-                let value = object(&names, &fields, &numbers)?;
-                Ok(ImportLine::of_value(row.number, name, value))
+                let name = row_key(&names, &fields, key, sort)?;
+                let value = row_to_json(&names, &fields, &numbers)?;
+                Ok(ImportLine::of_value(row.line_number, name, value))
             });
-            self.send(row.number, parsed, sender);
+            self.send(row.line_number, parsed, sender);
         }
         Ok(())
     }
@@ -330,14 +330,14 @@ impl LineReader {
     fn send(&self, number: u64, parsed: Result<ImportLine, String>, sender: &mut LineSender) {
         let parsed = parsed.and_then(|mut line| {
             if let Some(width) = self.sort_width {
-                let sort = padded(&line.key.sort, width.into()).ok_or_else(|| {
+                let sort = padded_sort_key(&line.key.sort, width.into()).ok_or_else(|| {
                     format!(
                         "the sort key must be a number with at most {width} digits before the \
                          decimal point (--sort-width), and without an exponent"
                     )
                 })?;
                 line.key.sort = sort.into();
-            } else if self.sort.is_some() && sender.sort_order.is_broken_by(&line.key.sort) {
+            } else if self.sort_field.is_some() && sender.sort_order.is_violated_by(&line.key.sort) {
                 let warning = "numeric sort keys are ordered as text, so 10 comes before 9. For \
                     numeric order, import into an empty bucket with --sort-width DIGITS";
                 sender.warn(number, warning);
@@ -348,10 +348,10 @@ impl LineReader {
     }
 
     fn parse(&self, number: u64, line: Bytes) -> Result<ImportLine, String> {
-        let key = match (self.format, &self.field) {
+        let key = match (self.format, &self.key_field) {
             (LineFormat::Jsonl, Some(field)) => {
                 let sort = self
-                    .sort
+                    .sort_field
                     .as_ref()
                     .map(|sort| field_of(sort, &line))
                     .transpose()?;
@@ -368,7 +368,7 @@ impl LineReader {
                     key if key.is_empty() => Err("the key is empty".to_owned()),
                     key => Ok(ImportLine::of_value(
                         number,
-                        Name::plain(key),
+                        Name::from_key(key),
                         line.slice(tab + 1..),
                     )),
                 };
@@ -380,11 +380,11 @@ impl LineReader {
 
 /// Decompresses the input if it begins like gzip. Its first buffer suffices to detect the format.
 pub(super) fn unzipped(input: Box<dyn BufRead + Send>) -> io::Result<Box<dyn BufRead + Send>> {
-    let mut input = read_ahead(input, |begin| begin.len() >= 2)?;
+    let mut input = read_ahead(input, |head| head.len() >= 2)?;
     if input.fill_buf()?.starts_with(b"\x1f\x8b") {
         input = Box::new(BufReader::new(MultiGzDecoder::new(input)));
     }
-    read_ahead(input, sniff::is_enough)
+    read_ahead(input, sniff::has_enough_input)
 }
 
 /// Joins the first reads of the input into one buffer, because a pipe may deliver a few bytes at a time.
@@ -392,16 +392,16 @@ fn read_ahead(
     mut input: Box<dyn BufRead + Send>,
     is_enough: fn(&[u8]) -> bool,
 ) -> io::Result<Box<dyn BufRead + Send>> {
-    let mut begin = Vec::new();
-    while begin.len() < SNIFF_BYTES
-        && !is_enough(&begin)
+    let mut head = Vec::new();
+    while head.len() < SNIFF_BYTES
+        && !is_enough(&head)
         && let chunk @ [_, ..] = input.fill_buf()?
     {
         let length = chunk.len();
-        begin.extend_from_slice(chunk);
+        head.extend_from_slice(chunk);
         input.consume(length);
     }
-    Ok(Box::new(io::Cursor::new(begin).chain(input)))
+    Ok(Box::new(io::Cursor::new(head).chain(input)))
 }
 
 /// Parses a line of an export. Suggests `--key` only if the line lacks the fields of one.
@@ -492,7 +492,7 @@ fn check_row(names: &[String], row: &[String], is_terminated: bool) -> Result<()
 }
 
 /// Returns the key and the sort key in these columns of a row.
-fn name_in(
+fn row_key(
     names: &[String],
     row: &[String],
     key: usize,
@@ -509,12 +509,12 @@ fn name_in(
 }
 
 /// Converts a row to a JSON object, and keeps the order of the columns. Those at `numbers` become numbers.
-fn object(names: &[String], row: &[String], numbers: &[usize]) -> Result<Bytes, String> {
+fn row_to_json(names: &[String], row: &[String], numbers: &[usize]) -> Result<Bytes, String> {
     let mut fields = Vec::new();
     for (at, name) in names.iter().enumerate() {
         let cell = row.get(at).map_or("", String::as_str);
         let value = if numbers.contains(&at) {
-            number(cell.trim()).ok_or_else(|| {
+            json_number(cell.trim()).ok_or_else(|| {
                 format!("column {name:?} contains {cell:?}, which is not a number")
             })?
         } else {
@@ -525,7 +525,7 @@ fn object(names: &[String], row: &[String], numbers: &[usize]) -> Result<Bytes, 
     Ok(format!("{{{}}}", fields.join(",")).into())
 }
 
-fn utf16() -> Failure {
+fn utf16_error() -> Failure {
     Failure::usage(
         "the input is UTF-16, which is not supported; nothing was imported. To convert it: iconv \
          -f UTF-16 -t UTF-8 FILE",
@@ -546,15 +546,15 @@ mod tests {
     fn lines(format: LineFormat) -> LineReader {
         LineReader {
             format,
-            field: (format != LineFormat::Tsv).then(|| "id".to_owned()),
-            sort: None,
+            key_field: (format != LineFormat::Tsv).then(|| "id".to_owned()),
+            sort_field: None,
             sort_width: None,
-            numbers: Vec::new(),
+            number_columns: Vec::new(),
             bytes_max: 40,
         }
     }
 
-    fn all(format: LineFormat, text: &'static [u8]) -> Vec<Result<(Bytes, Bytes), u64>> {
+    fn parse_all(format: LineFormat, text: &'static [u8]) -> Vec<Result<(Bytes, Bytes), u64>> {
         let mut sender = lines(format).read(Box::new(text));
         let mut found = Vec::new();
         while let Some(line) = sender.blocking_recv() {
@@ -583,7 +583,7 @@ mod tests {
             Err(8),
             Ok(pair("z", b"{\"id\":\"z\"}")),
         ];
-        assert_eq!(all(LineFormat::Jsonl, text), expected);
+        assert_eq!(parse_all(LineFormat::Jsonl, text), expected);
     }
 
     #[test]
@@ -599,7 +599,7 @@ mod tests {
     fn a_number_is_a_key_with_the_digits_as_written() {
         let text = b"{\"id\":18446744073709551616}\n{\"id\":18446744073709551617}\n\
             {\"id\":-1.50}\n{\"id\":1e3}\n{\"id\":true}\n{\"id\":[1]}";
-        let found = all(LineFormat::Jsonl, text);
+        let found = parse_all(LineFormat::Jsonl, text);
         let keys = found
             .iter()
             .map(|line| line.as_ref().map(|(key, _)| &key[..]));
@@ -636,10 +636,10 @@ mod tests {
             ("1E-3", "1E-3"),
             ("", "null"),
         ] {
-            assert_eq!(number(cell).unwrap(), json);
+            assert_eq!(json_number(cell).unwrap(), json);
         }
         for cell in ["NaN", "-inf", "1,5", "-", ".", "e5", "0-1", "0x10"] {
-            assert_eq!(number(cell), None, "{cell}");
+            assert_eq!(json_number(cell), None, "{cell}");
         }
     }
 
@@ -651,7 +651,7 @@ mod tests {
             format!("d,\"4\ne,{long}\nf,6\"\ng,7\n"),
         ] {
             let text = format!("id,n\na,1\n{rest}").leak();
-            assert_eq!(all(LineFormat::Csv, text.as_bytes())[1..], [Err(3)]);
+            assert_eq!(parse_all(LineFormat::Csv, text.as_bytes())[1..], [Err(3)]);
         }
     }
 
@@ -674,7 +674,7 @@ mod tests {
             ("id,v\na, \"x\nb,1\ny\"\n", "2"),
             ("id,v\na,5\"\nb,1\n", "2 b"),
         ] {
-            let rows = all(LineFormat::Csv, text.as_bytes()).into_iter();
+            let rows = parse_all(LineFormat::Csv, text.as_bytes()).into_iter();
             let rows = rows.map(|row| row.map_or_else(|line| line.to_string().into(), |row| row.0));
             assert_eq!(
                 rows.collect::<Vec<_>>().join(&b' '),
@@ -700,7 +700,7 @@ mod tests {
                 "a".into(),
                 json!({ "id": "a", "v": value }).to_string().into(),
             );
-            assert_eq!(all(LineFormat::Csv, text.as_bytes()), [Ok(row)]);
+            assert_eq!(parse_all(LineFormat::Csv, text.as_bytes()), [Ok(row)]);
         }
     }
 
@@ -717,7 +717,7 @@ mod tests {
     #[test]
     fn a_tsv_line_is_split_at_its_first_tab() {
         let text = b"k\tv\tw\nno tab\n\tv\nk\t\n \n\xff\t\xfe\n";
-        let mut found = all(LineFormat::Tsv, text);
+        let mut found = parse_all(LineFormat::Tsv, text);
         let bytes = found.pop().unwrap().unwrap();
         assert_eq!((&bytes.0[..], &bytes.1[..]), (&b"\xff"[..], &b"\xfe"[..]));
         let expected = [
@@ -738,13 +738,13 @@ mod tests {
             Ok(pair("l", b"a\rb\tc")),
             Ok(pair("m", b"w")),
         ];
-        assert_eq!(all(LineFormat::Tsv, text), expected);
+        assert_eq!(parse_all(LineFormat::Tsv, text), expected);
         let text = b"\xef\xbb\xbf{\"id\":1}\r\n{\"id\":2}\r\n";
         let expected = [Ok(pair("1", b"{\"id\":1}")), Ok(pair("2", b"{\"id\":2}"))];
-        assert_eq!(all(LineFormat::Jsonl, text), expected);
+        assert_eq!(parse_all(LineFormat::Jsonl, text), expected);
         // A CR inside a line that ends with LF is part of the value, not a line break.
         let text = b"k\ta\rb\tc\n";
-        assert_eq!(all(LineFormat::Tsv, text), [Ok(pair("k", b"a\rb\tc"))]);
+        assert_eq!(parse_all(LineFormat::Tsv, text), [Ok(pair("k", b"a\rb\tc"))]);
     }
 
     #[test]

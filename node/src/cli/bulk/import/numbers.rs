@@ -4,7 +4,7 @@ use quorate_core::storage::index;
 use quorate_wire::TermKind;
 
 /// Returns a cell as a number of JSON, which allows neither `+5` nor `05` nor `.5`. No digit is rounded.
-pub(super) fn number(cell: &str) -> Option<String> {
+pub(super) fn json_number(cell: &str) -> Option<String> {
     if cell.is_empty() {
         return Some("null".to_owned());
     }
@@ -15,13 +15,13 @@ pub(super) fn number(cell: &str) -> Option<String> {
         .trim_end_matches('.');
     let has_whole_part = digits.starts_with(|first: char| first.is_ascii_digit());
     let json = [sign, if has_whole_part { "" } else { "0" }, digits].concat();
-    index::term(TermKind::Number, json.as_bytes()).map(|_| json)
+    index::encode_term(TermKind::Number, json.as_bytes()).map(|_| json)
 }
 
 /// Pads a decimal number to `width` digits before its point. Returns `None` if it has more digits there, has
 /// an exponent, or is no number.
-pub(super) fn padded(text: &[u8], width: usize) -> Option<String> {
-    let json = number(str::from_utf8(text).ok()?.trim())?;
+pub(super) fn padded_sort_key(text: &[u8], width: usize) -> Option<String> {
+    let json = json_number(str::from_utf8(text).ok()?.trim())?;
     let magnitude = json.trim_start_matches('-');
     let (whole, fraction) = magnitude.split_once('.').unwrap_or((magnitude, ""));
     if whole.len() > width || json.contains(char::is_alphabetic) {
@@ -48,14 +48,14 @@ pub(super) fn padded(text: &[u8], width: usize) -> Option<String> {
 
 /// Detects numeric sort keys that are not in numeric order as text.
 #[derive(Default)]
-pub(super) struct SortOrder {
+pub(super) struct NumericOrderCheck {
     /// The number of digits before the point of the first number.
     width: Option<usize>,
 }
 
-impl SortOrder {
+impl NumericOrderCheck {
     /// Returns whether `sort` is a number that may be out of order with the earlier ones.
-    pub(super) fn is_broken_by(&mut self, sort: &[u8]) -> bool {
+    pub(super) fn is_violated_by(&mut self, sort: &[u8]) -> bool {
         let text = str::from_utf8(sort).unwrap_or_default().trim();
         if !text.parse().is_ok_and(f64::is_finite) {
             return false;
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn padded_numbers_are_in_numeric_order() {
-        let key = |text: &str| padded(text.as_bytes(), 3);
+        let key = |text: &str| padded_sort_key(text.as_bytes(), 3);
         let numbers = "-999 -10 -9 -1.55 -1.5 -1.05 -1 -0.5 0 0.05 .5 1 1.5 9 10 999.9";
         let keys: Vec<_> = numbers.split(' ').map(|text| key(text).unwrap()).collect();
         assert!(keys.is_sorted_by(|a, b| a < b), "{keys:?}");

@@ -12,7 +12,7 @@ pub(super) struct CheckedRows {
     text: TextInput,
     separator: u8,
     columns: usize,
-    held: VecDeque<TableRow>,
+    lookahead: VecDeque<TableRow>,
 }
 
 impl CheckedRows {
@@ -21,38 +21,38 @@ impl CheckedRows {
             text,
             separator,
             columns,
-            held: VecDeque::new(),
+            lookahead: VecDeque::new(),
         }
     }
 
     pub(super) fn row(&mut self) -> io::Result<Option<TableRow>> {
-        while self.held.len() < PIECES_MAX
+        while self.lookahead.len() < PIECES_MAX
             && self
-                .held
+                .lookahead
                 .back()
                 .is_none_or(|row| width(row).is_some_and(|width| width < self.columns))
             && let Some(mut row) = self.text.row(self.separator)?
         {
-            if self.held.is_empty() && self.columns > 1 && width(&row) == Some(1) {
+            if self.lookahead.is_empty() && self.columns > 1 && width(&row) == Some(1) {
                 let problem = "the line has no separator. If it is part of an adjacent row, that row is \
                     incomplete: quote the field with the line break. Otherwise, add the missing separators";
                 row.fields = Err(problem.to_owned());
-            } else if row.fields.is_ok() && self.has_swallowed_rows(&row) {
+            } else if row.fields.is_ok() && self.has_rows_in_quotes(&row) {
                 row.fields = Err(format!(
                     "a quoted field contains the rows up to line {}; remove the stray quotes, or use JSON \
                      Lines if this is intended",
-                    self.text.number
+                    self.text.line_number
                 ));
             }
-            self.held.push_back(row);
+            self.lookahead.push_back(row);
             self.reject_pieces();
         }
-        Ok(self.held.pop_front())
+        Ok(self.lookahead.pop_front())
     }
 
     /// Rejects the last short rows if together they have exactly the columns of one row.
     fn reject_pieces(&mut self) {
-        let widths = self.held.iter().rev().map_while(width);
+        let widths = self.lookahead.iter().rev().map_while(width);
         let mut joined = 1;
         let earlier = widths
             .take_while(|width| *width < self.columns)
@@ -63,7 +63,7 @@ impl CheckedRows {
         let problem = "this line and an adjacent one look like parts of one row; quote the field with the \
             line break, or add the missing separators";
         for row in self
-            .held
+            .lookahead
             .iter_mut()
             .rev()
             .take(earlier.map_or(0, |count| count + 1))
@@ -73,7 +73,7 @@ impl CheckedRows {
     }
 
     /// True if a row has three or more lines that are all complete rows. Commas in prose precede a space.
-    fn has_swallowed_rows(&self, row: &TableRow) -> bool {
+    fn has_rows_in_quotes(&self, row: &TableRow) -> bool {
         self.columns > 1
             && lines(row).count() > 2
             && lines(row).all(|line| {

@@ -8,12 +8,12 @@ use std::{
     sync::Arc,
 };
 
-use quorate_redis::rdb::{SnapshotEntry, SnapshotError, SnapshotReader, SnapshotRecord, Target};
+use quorate_redis::rdb::{SnapshotEntry, SnapshotError, SnapshotReader, SnapshotRecord, ImportTarget};
 use quorate_wire::{BucketInfo, ErrorCode, Mode};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    left_out::{LeftOut, Omission},
+    left_out::{SkippedEntries, Omission},
     lines::{ImportLine, LineResult, LineSender, unzipped},
 };
 use crate::cli::{
@@ -76,7 +76,7 @@ impl SnapshotFile {
         let checked = in_thread(move || {
             let mut reader = file.reader()?;
             while reader.next_entry().map_err(unreadable)?.is_some() {
-                tally.done(1);
+                tally.add_done(1);
             }
             Ok::<_, Failure>(reader)
         });
@@ -87,7 +87,7 @@ impl SnapshotFile {
             advice: Some("fetch a new snapshot: redis-cli --rdb dump.rdb".to_owned()),
             ..failure
         })?;
-        if reader.is_of_one_shard() {
+        if reader.is_cluster_shard() {
             note(
                 "the snapshot contains only one shard of a Redis Cluster; import the snapshots of \
                  the other primaries too",
@@ -107,56 +107,56 @@ impl SnapshotFile {
         start: RestoreStart,
     ) -> (
         mpsc::Receiver<LineResult>,
-        impl Future<Output = Result<LeftOut, Failure>> + use<>,
+        impl Future<Output = Result<SkippedEntries, Failure>> + use<>,
     ) {
         let (mut sender, lines) = LineSender::channel();
         let is_document = bucket.mode == Mode::Document;
         // A document keeps its fields in one record, even in a sorted bucket.
         let is_sorted = bucket.sorted && !is_document;
         let value_bytes_max = bucket.value_bytes_max as usize;
-        let target = move || Target {
+        let target = move || ImportTarget {
             database,
             is_sorted,
             is_document,
             value_bytes_max,
             now_ms: start.now_ms(),
         };
-        let left_out = in_thread(move || {
+        let skipped = in_thread(move || {
             self.send_lines(target, &mut sender)
                 .unwrap_or_else(|failure| {
                     sender.send(Err(failure));
-                    LeftOut::default()
+                    SkippedEntries::default()
                 })
         });
-        (lines, left_out)
+        (lines, skipped)
     }
 
     fn send_lines(
         &self,
-        target: impl Fn() -> Target,
+        target: impl Fn() -> ImportTarget,
         sender: &mut LineSender,
-    ) -> Result<LeftOut, Failure> {
+    ) -> Result<SkippedEntries, Failure> {
         let mut reader = self.reader()?;
-        let mut left_out = LeftOut::default();
+        let mut skipped = SkippedEntries::default();
         let mut number = 0;
         while sender.is_open()
             && let Some(entry) = reader.next_entry().map_err(unreadable)?
         {
             match entry {
-                SnapshotEntry::Functions(name) => left_out.add(Omission::Functions, &name),
-                SnapshotEntry::ModuleData(name) => left_out.add(Omission::ModuleData, &name),
+                SnapshotEntry::Functions(name) => skipped.add(Omission::Functions, &name),
+                SnapshotEntry::ModuleData(name) => skipped.add(Omission::ModuleData, &name),
                 SnapshotEntry::Key(key) => {
                     let converted = target().convert(&mut reader, &key, |record| {
                         number += 1;
                         sender.send(Ok(Ok(line(number, record))));
                     });
-                    if let Some(obstacle) = converted.map_err(unreadable)? {
-                        left_out.add(Omission::Key(obstacle), &key.name);
+                    if let Some(reason) = converted.map_err(unreadable)? {
+                        skipped.add(Omission::Key(reason), &key.name);
                     }
                 }
             }
         }
-        Ok(left_out)
+        Ok(skipped)
     }
 }
 

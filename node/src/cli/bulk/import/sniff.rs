@@ -8,26 +8,26 @@ use serde::de::IgnoredAny;
 use super::text::BYTE_ORDER_MARK;
 
 /// The number of rows that are sampled to guess whether the first line is a header.
-const ROWS: usize = 20;
+const SAMPLE_ROWS: usize = 20;
 
 /// Whether the checks have a whole line to look at, or two if the first one may be a header.
-pub(super) fn is_enough(begin: &[u8]) -> bool {
-    match begin.split(|byte| *byte == b'\n').take(3).count() - 1 {
+pub(super) fn has_enough_input(head: &[u8]) -> bool {
+    match head.split(|byte| *byte == b'\n').take(3).count() - 1 {
         0 => false,
-        1 => !has_header(&[begin, b"row"].concat()),
+        1 => !has_header(&[head, b"row"].concat()),
         _ => true,
     }
 }
 
 /// Whether the file begins with a JSON value that spans several lines.
-pub(super) fn is_pretty_json(begin: &[u8]) -> bool {
-    let begin = begin
+pub(super) fn is_pretty_json(head: &[u8]) -> bool {
+    let head = head
         .strip_prefix(BYTE_ORDER_MARK)
-        .unwrap_or(begin)
+        .unwrap_or(head)
         .trim_ascii();
-    let mut values = serde_json::Deserializer::from_slice(begin).into_iter::<IgnoredAny>();
+    let mut values = serde_json::Deserializer::from_slice(head).into_iter::<IgnoredAny>();
     match values.next() {
-        Some(Ok(_)) => begin[..values.byte_offset()].contains(&b'\n'),
+        Some(Ok(_)) => head[..values.byte_offset()].contains(&b'\n'),
         // A truncated line and one whole line can also look like the start of one value.
         Some(Err(error)) => error.is_eof() && error.line() > 2,
         None => false,
@@ -35,13 +35,13 @@ pub(super) fn is_pretty_json(begin: &[u8]) -> bool {
 }
 
 /// Whether the file begins with the header of a snapshot, and goes on in binary.
-pub(super) fn is_redis_snapshot(begin: &[u8]) -> bool {
-    quorate_redis::rdb::is_snapshot(begin) && !is_text(begin)
+pub(super) fn is_redis_snapshot(head: &[u8]) -> bool {
+    quorate_redis::rdb::is_snapshot(head) && !is_text(head)
 }
 
 /// Whether the file has the commands of an append-only file of Redis, or is the manifest of its parts.
-pub(super) fn is_append_only(begin: &[u8]) -> bool {
-    let text = String::from_utf8_lossy(begin);
+pub(super) fn is_append_only(head: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(head);
     let mut lines = text.lines().filter(|line| !line.starts_with("#TS:"));
     let first = lines.next().unwrap_or_default();
     let is_length = |line: &str, mark| {
@@ -54,17 +54,17 @@ pub(super) fn is_append_only(begin: &[u8]) -> bool {
 }
 
 /// Whether the bytes are UTF-8 without zeros. The last character may be incomplete.
-pub(super) fn is_text(begin: &[u8]) -> bool {
-    let invalid = std::str::from_utf8(begin).err();
-    invalid.is_none_or(|error| error.error_len().is_none()) && !begin.contains(&0)
+pub(super) fn is_text(head: &[u8]) -> bool {
+    let invalid = std::str::from_utf8(head).err();
+    invalid.is_none_or(|error| error.error_len().is_none()) && !head.contains(&0)
 }
 
 /// Whether the first line seems to name the columns: all its fields are words, and one field is a
 /// common name for a key column or has numbers below it.
-pub(super) fn has_header(begin: &[u8]) -> bool {
-    let text = String::from_utf8_lossy(begin).to_lowercase();
+pub(super) fn has_header(head: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(head).to_lowercase();
     let lines = text.trim_start_matches(['\u{feff}', '#', ' ']).lines();
-    let lines = lines.filter(|line| !line.is_empty()).take(1 + ROWS);
+    let lines = lines.filter(|line| !line.is_empty()).take(1 + SAMPLE_ROWS);
     let table: Vec<Vec<&str>> = lines.map(|line| line.split('\t').collect()).collect();
     let [names, rows @ ..] = &table[..] else {
         return false;

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{ImportArgs, ImportReport, open_input};
 use crate::cli::{
-    bulk::{retry::Attempts, tally::BulkTally},
+    bulk::{retry::Backoff, tally::BulkTally},
     failure::Failure,
     terminal::{
         output::{Out, note},
@@ -72,7 +72,7 @@ impl SwapRun<'_> {
         // An open load blocks writers, so a signal must not leave one without a word.
         let mut signals = Signals::catch()?;
         let mut signalled = pin!(signals.next());
-        let mut begun = pin!(self.insist(|| admin.begin_load(bucket, &source, lease)));
+        let mut begun = pin!(self.retry(|| admin.begin_load(bucket, &source, lease)));
         let load = tokio::select! {
             biased;
             load = &mut begun => load?,
@@ -87,7 +87,7 @@ impl SwapRun<'_> {
             biased;
             signal = signalled => return Ok(self.interrupt(Some(&load), signal).await),
             result = self.load_and_swap(&load) => result,
-            failure = self.renew(&load) => Err(failure),
+            failure = self.renew_lease(&load) => Err(failure),
         };
         match result {
             Ok((mut report, swapped)) => {
@@ -95,12 +95,12 @@ impl SwapRun<'_> {
                 report.json["swapped"] = json!(swapped.is_some());
                 match swapped {
                     Some(info) => add_kept(&mut report, &info),
-                    None => report.text.push(self.give_up(&load).await.0),
+                    None => report.text.push(self.cancel(&load).await.0),
                 }
                 report.print(out)
             }
             Err(mut failure) => {
-                let (outcome, cause) = self.give_up(&load).await;
+                let (outcome, cause) = self.cancel(&load).await;
                 failure.cause = cause.or(failure.cause);
                 failure.message = format!("{failure}; {outcome}");
                 Err(failure)
@@ -111,7 +111,7 @@ impl SwapRun<'_> {
     /// Ends the command after a signal, and cancels its load. Returns the exit code.
     async fn interrupt(&self, load: Option<&BulkLoad>, signal: i32) -> u8 {
         let outcome = match load {
-            Some(load) => self.give_up(load).await.0,
+            Some(load) => self.cancel(load).await.0,
             None => {
                 "nothing was swapped; run `bucket show` to check whether a bulk load is still in \
                  progress"
@@ -128,12 +128,12 @@ impl SwapRun<'_> {
         load: &BulkLoad,
     ) -> Result<(ImportReport, Option<BucketInfo>), Failure> {
         let admin = self.client.admin();
-        let hidden = self.insist(|| admin.bucket(&load.contents)).await?;
+        let hidden = self.retry(|| admin.bucket(&load.contents)).await?;
         let report = self
             .args
             .import_into(hidden, &tools::loading(self.client, load), self.retry_for)
             .await?;
-        if report.exit != 0 {
+        if report.exit_code != 0 {
             return Ok((report, None));
         }
         if report.json["imported"] == 0 || report.json["imported"] == report.json["expired"] {
@@ -142,12 +142,12 @@ impl SwapRun<'_> {
                  bucket; check the job that produced it",
             ));
         }
-        let swapped = self.insist(|| admin.swap(&self.args.bucket, load)).await?;
+        let swapped = self.retry(|| admin.swap(&self.args.bucket, load)).await?;
         Ok((report, Some(swapped)))
     }
 
     /// Renews the lease, until the load is another command's.
-    async fn renew(&self, load: &BulkLoad) -> Failure {
+    async fn renew_lease(&self, load: &BulkLoad) -> Failure {
         let admin = self.client.admin();
         loop {
             sleep(RENEW_EVERY).await;
@@ -165,31 +165,31 @@ impl SwapRun<'_> {
     }
 
     /// Repeats a request while the cluster cannot serve it, and says once why.
-    async fn insist<T, F>(&self, request: impl Fn() -> F) -> Result<T, Failure>
+    async fn retry<T, F>(&self, request: impl Fn() -> F) -> Result<T, Failure>
     where
         F: Future<Output = quorate_client::Result<T>>,
     {
         let tally = BulkTally::default();
-        let mut attempts = Attempts::new(&tally, self.retry_for);
+        let mut backoff = Backoff::new(&tally, self.retry_for);
         loop {
             let failure = match request().await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => Failure::from(error),
             };
-            let news = tally
+            let notice = tally
                 .trouble()
                 .is_none()
                 .then(|| format!("waiting: {failure}"));
-            attempts.again(failure).await?;
-            if let Some(news) = news {
-                note(&news);
+            backoff.on_error(failure).await?;
+            if let Some(notice) = notice {
+                note(&notice);
             }
         }
     }
 
     /// Cancels the load, so that the bucket accepts writes again. Says what is true afterwards, with a cause
     /// if the load is still open.
-    async fn give_up(&self, load: &BulkLoad) -> (String, Option<Cause>) {
+    async fn cancel(&self, load: &BulkLoad) -> (String, Option<Cause>) {
         let bucket = &self.args.bucket;
         let admin = self.client.admin();
         let program = program();
@@ -232,8 +232,8 @@ fn add_kept(report: &mut ImportReport, info: &BucketInfo) {
     report.text.push(format!(
         "swapped {name}; to undo this, run `{program} bucket rollback {name}`"
     ));
-    for kept in info.kept().iter().filter(|kept| kept.may_have_late_writes) {
-        let contents = &kept.contents;
+    for retained in info.kept().iter().filter(|retained| retained.may_have_late_writes) {
+        let contents = &retained.contents;
         note(&format!(
             "a node was unreachable during the swap and may have acknowledged late writes to the \
              bucket's old version. That version is retained: inspect it with `{program} export \

@@ -16,13 +16,13 @@ pub(super) struct TextInput {
     /// The maximum length of a line or row in bytes.
     pub(super) bytes_max: usize,
     /// The number of the line that was read last, from 1.
-    pub(super) number: u64,
+    pub(super) line_number: u64,
 }
 
 /// A row of a table.
 pub(super) struct TableRow {
     /// The number of the row's first line.
-    pub(super) number: u64,
+    pub(super) line_number: u64,
     /// The row as it is written, including its line breaks.
     pub(super) text: Vec<u8>,
     /// The fields, or why the row is malformed.
@@ -47,12 +47,12 @@ impl TextInput {
         if limited.read_until(self.newline, &mut line)? == 0 {
             return Ok(None);
         }
-        self.number += 1;
+        self.line_number += 1;
         if line.len() > self.bytes_max {
             if line.last() != Some(&self.newline) {
                 self.input.skip_until(self.newline)?;
             }
-        } else if self.number == 1 && line.starts_with(BYTE_ORDER_MARK) {
+        } else if self.line_number == 1 && line.starts_with(BYTE_ORDER_MARK) {
             line.drain(..BYTE_ORDER_MARK.len());
         }
         Ok(Some(line))
@@ -68,7 +68,7 @@ impl TextInput {
             };
             text = line;
         }
-        let number = self.number;
+        let number = self.line_number;
         let mut fields = Vec::new();
         let mut field = Vec::new();
         let mut state = FieldState::Start;
@@ -88,9 +88,9 @@ impl TextInput {
                 text.extend(line);
                 continue;
             }
-            match state.after(text[at], separator, &mut field) {
+            match state.advance(text[at], separator, &mut field) {
                 Ok(next) => state = next,
-                Err(problem) => break Some(format!("line {} has {problem}", self.number)),
+                Err(problem) => break Some(format!("line {} has {problem}", self.line_number)),
             }
             if state == FieldState::Start {
                 fields.push(std::mem::take(&mut field));
@@ -99,7 +99,7 @@ impl TextInput {
         };
         fields.push(field);
         if let Some(problem) = &mut problem
-            && (self.number > number
+            && (self.line_number > number
                 || matches!(state, FieldState::Quoted | FieldState::Closed)
                 || separator == b',' && (text.len() > self.bytes_max || may_end_in_quotes(&text)))
         {
@@ -110,7 +110,7 @@ impl TextInput {
         let fields: Result<_, _> = fields.into_iter().map(String::from_utf8).collect();
         let fields = fields.map_err(|error| format!("the row is not valid UTF-8: {error}"));
         Ok(Some(TableRow {
-            number,
+            line_number: number,
             text,
             fields: problem.map_or(fields, Err),
         }))
@@ -119,7 +119,7 @@ impl TextInput {
 
 impl FieldState {
     /// Returns the state after `byte`, and appends the byte to `field` if it is data.
-    fn after(self, byte: u8, separator: u8, field: &mut Vec<u8>) -> Result<Self, &'static str> {
+    fn advance(self, byte: u8, separator: u8, field: &mut Vec<u8>) -> Result<Self, &'static str> {
         let is_quote = byte == b'"' && separator == b',';
         let next = match (self, is_quote) {
             (Self::Start, true) => return Ok(Self::Quoted),

@@ -16,12 +16,12 @@ use quorate_client::{Client, Context, OpId, Put, tools};
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, Mode, Name};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::{count::count_in, lines::ImportLine};
+use super::{count::extract_count, lines::ImportLine};
 use crate::cli::{
     bulk::{
         batcher::Batchers,
-        record::{BulkRecord, CounterExpiry, Purpose, RecordResult, RecordWriter},
-        retry::Attempts,
+        record::{BulkRecord, CounterExpiry, WritePurpose, RecordResult, RecordWriter},
+        retry::Backoff,
         tally::BulkTally,
     },
     failure::Failure,
@@ -38,18 +38,18 @@ pub(super) struct QueuedLine {
     /// True if an earlier line is known to have the same key.
     pub(super) repeats_key: bool,
     /// The operation id of the line's write in a page, if its outcome is unknown.
-    pub(super) unsettled: Option<OpId>,
-    pub(super) _room: OwnedSemaphorePermit,
+    pub(super) retry_id: Option<OpId>,
+    pub(super) _permit: OwnedSemaphorePermit,
 }
 
 /// The result of the first attempt to import a line, which writes only if the key has no value.
 enum FirstWrite {
     /// The write is acknowledged.
-    Yes,
+    Written,
     /// An earlier import has applied this line, and its key has changed since.
-    Before,
+    Superseded,
     /// The key already has another value, so the line must read the key and replace that value.
-    Taken,
+    KeyExists,
     /// All values of the line have expired, so nothing was written.
     Expired,
 }
@@ -74,16 +74,16 @@ pub(super) struct ImportWorker {
     has_ttl: bool,
     /// The seed from which the import derives its operation ids: the bucket's name, plus a random id
     /// if the bucket has a time to live.
-    scope: Vec<u8>,
+    op_id_seed: Vec<u8>,
     /// Writes lines that `export` produced, each a key with all its siblings, and counters. `None` for other
     /// input.
-    apply: Option<RecordWriter>,
+    writer: Option<RecordWriter>,
     /// The fields or columns that contain the key and the sort key.
     key_fields: Vec<String>,
     retry_for: Option<Duration>,
     tally: Arc<BulkTally>,
     batchers: Batchers,
-    postponed_room: Semaphore,
+    postponed_memory: Semaphore,
 }
 
 impl ImportWorker {
@@ -97,37 +97,37 @@ impl ImportWorker {
     ) -> Self {
         let batchers = Batchers::start(bucket);
         let writes_records = source != LineSource::Values || bucket.mode == Mode::Counter;
-        let apply = writes_records.then(|| RecordWriter {
+        let writer = writes_records.then(|| RecordWriter {
             client: client.clone(),
             batchers: batchers.clone(),
             bucket: bucket.clone(),
             purpose: if source == LineSource::Export {
-                Purpose::ImportExport
+                WritePurpose::ImportExport
             } else {
-                Purpose::Import
+                WritePurpose::Import
             },
             reads_first: false.into(),
             began: None,
             dry_run: false,
             retry_for,
         });
-        let mut scope = bucket.name.clone().into_bytes();
+        let mut seed = bucket.name.clone().into_bytes();
         if bucket.ttl_ms > 0 {
-            scope.extend(client.op_id().as_bytes());
+            seed.extend(client.op_id().as_bytes());
         }
         Self {
             source,
             client,
-            scope,
+            op_id_seed: seed,
             bucket: bucket.name.clone(),
             mode: bucket.mode,
             has_ttl: bucket.ttl_ms > 0,
-            apply,
+            writer,
             key_fields,
             retry_for,
             tally,
             batchers,
-            postponed_room: Semaphore::new(POSTPONED_KIB),
+            postponed_memory: Semaphore::new(POSTPONED_KIB),
         }
     }
 
@@ -140,29 +140,29 @@ impl ImportWorker {
         while let Some(QueuedLine {
             line,
             repeats_key,
-            unsettled,
-            _room,
+            retry_id,
+            _permit,
         }) = jobs.recv().await
         {
             if let Some((superseded, _)) = postponed.remove(&line.key) {
                 self.record_result(&superseded, Ok(()))?;
             }
-            let written = self.write(&line, repeats_key, unsettled).await;
-            if matches!(written, Ok(FirstWrite::Before))
-                && let Ok(room) = self.postponed_room.try_acquire_many(line.kib())
+            let written = self.write(&line, repeats_key, retry_id).await;
+            if matches!(written, Ok(FirstWrite::Superseded))
+                && let Ok(permit) = self.postponed_memory.try_acquire_many(line.memory_kib())
             {
-                postponed.insert(line.key.clone(), (line, room));
+                postponed.insert(line.key.clone(), (line, permit));
                 continue;
             }
             let replaces = repeats_key && !matches!(written, Ok(FirstWrite::Expired));
             let result = match written {
-                Ok(FirstWrite::Yes) if self.mode == Mode::Counter => self.check_count(&line).await,
-                Ok(FirstWrite::Yes | FirstWrite::Expired) => Ok(()),
-                Ok(FirstWrite::Before | FirstWrite::Taken) => self.replace(&line).await,
+                Ok(FirstWrite::Written) if self.mode == Mode::Counter => self.check_count(&line).await,
+                Ok(FirstWrite::Written | FirstWrite::Expired) => Ok(()),
+                Ok(FirstWrite::Superseded | FirstWrite::KeyExists) => self.replace(&line).await,
                 Err(failure) => Err(failure),
             };
             if replaces && result.is_ok() {
-                self.tally.replaced();
+                self.tally.add_replaced();
             }
             self.record_result(&line, result)?;
         }
@@ -175,21 +175,21 @@ impl ImportWorker {
 
     /// True if some worker holds a line back until the end.
     pub(super) fn has_postponed_lines(&self) -> bool {
-        self.postponed_room.available_permits() < POSTPONED_KIB
+        self.postponed_memory.available_permits() < POSTPONED_KIB
     }
 
     /// Returns the first write of a line for a page. It is the write that a worker would begin with.
     pub(super) fn put_for_page(&self, line: &ImportLine) -> Option<(Put, OpId)> {
-        if let Some(apply) = &self.apply {
-            apply.put_for_page(&BulkRecord {
+        if let Some(writer) = &self.writer {
+            writer.put_for_page(&BulkRecord {
                 key: line.key.clone(),
                 siblings: line.siblings.clone(),
             })
         } else if self.mode == Mode::Document {
             let op = self.client.op_id();
-            Some((tools::first_attempt(self.put(line), op).sloppy(false), op))
+            Some((tools::with_fresh_op_id(self.put(line), op).sloppy(false), op))
         } else {
-            let op = operation(&self.scope, line, None);
+            let op = derive_op_id(&self.op_id_seed, line, None);
             Some((self.put(line).op_id(op).if_absent(), op))
         }
     }
@@ -197,7 +197,7 @@ impl ImportWorker {
     /// Counts an input line as imported or failed.
     fn record_result(&self, line: &ImportLine, result: Result<(), Failure>) -> Result<(), Failure> {
         match result {
-            Ok(()) => self.tally.done(1),
+            Ok(()) => self.tally.add_done(1),
             Err(mut failure) => {
                 if matches!(failure.code, ErrorCode::Denied | ErrorCode::UnknownBucket) {
                     return Err(failure);
@@ -205,7 +205,7 @@ impl ImportWorker {
                 if self.source == LineSource::Snapshot {
                     failure.message = format!("key {}: {failure}", show_name(&line.key));
                 }
-                self.tally.failed(line.number, &failure);
+                self.tally.add_failure(line.number, &failure);
             }
         }
         Ok(())
@@ -215,54 +215,54 @@ impl ImportWorker {
         &self,
         line: &ImportLine,
         repeats_key: bool,
-        unsettled: Option<OpId>,
+        retry_id: Option<OpId>,
     ) -> Result<FirstWrite, Failure> {
-        if let (Some(apply), LineSource::Values) = (&self.apply, self.source) {
-            return self.set_counter(apply, line).await.map(|_| FirstWrite::Yes);
+        if let (Some(writer), LineSource::Values) = (&self.writer, self.source) {
+            return self.set_counter(writer, line).await.map(|_| FirstWrite::Written);
         }
-        if let Some(apply) = &self.apply {
+        if let Some(writer) = &self.writer {
             let record = BulkRecord {
                 key: line.key.clone(),
                 siblings: line.siblings.clone(),
             };
             if matches!(
-                apply.run(&record, unsettled, &self.tally).await?,
+                writer.run(&record, retry_id, &self.tally).await?,
                 RecordResult::Expired
             ) {
-                self.tally.expired();
+                self.tally.add_expired();
                 return Ok(FirstWrite::Expired);
             }
-            return Ok(FirstWrite::Yes);
+            return Ok(FirstWrite::Written);
         }
         if self.mode == Mode::Document {
             return self
-                .put_document(line, unsettled)
+                .put_document(line, retry_id)
                 .await
-                .map(|()| FirstWrite::Yes);
+                .map(|()| FirstWrite::Written);
         }
         if repeats_key {
-            return Ok(FirstWrite::Taken);
+            return Ok(FirstWrite::KeyExists);
         }
         self.write_first(line).await
     }
 
     async fn set_counter(
         &self,
-        apply: &RecordWriter,
+        writer: &RecordWriter,
         line: &ImportLine,
     ) -> Result<RecordResult, Failure> {
-        let count = count_in(&line.value, &self.key_fields).map_err(Failure::usage)?;
+        let count = extract_count(&line.value, &self.key_fields).map_err(Failure::usage)?;
         let record = BulkRecord {
             key: line.key.clone(),
             siblings: Vec::new(),
         };
-        let mut attempts = Attempts::new(&self.tally, self.retry_for);
-        apply
+        let mut backoff = Backoff::new(&self.tally, self.retry_for);
+        writer
             .set_counter(
                 &record,
                 count.trim_ascii(),
-                CounterExpiry::OfBucket,
-                &mut attempts,
+                CounterExpiry::BucketTtl,
+                &mut backoff,
             )
             .await
     }
@@ -271,25 +271,25 @@ impl ImportWorker {
     /// increment, so the counts of concurrent imports on different machines add up.
     async fn check_count(&self, line: &ImportLine) -> Result<(), Failure> {
         let parse = |text: &[u8]| str::from_utf8(text).ok()?.trim().parse::<i128>().ok();
-        let wanted = match &line.siblings[..] {
+        let expected = match &line.siblings[..] {
             // The value may have expired since it was written.
-            [only] if !only.has_expired(tools::time_ms(&self.client)) => parse(&only.value),
-            _ => count_in(&line.value, &self.key_fields)
+            [only] if !only.has_expired(tools::cluster_time_ms(&self.client)) => parse(&only.value),
+            _ => extract_count(&line.value, &self.key_fields)
                 .ok()
                 .and_then(|text| parse(&text)),
         };
         let got = self
-            .get(line, &mut Attempts::new(&self.tally, self.retry_for))
+            .get(line, &mut Backoff::new(&self.tally, self.retry_for))
             .await?;
         let found = got
             .siblings
             .first()
             .and_then(|live| parse(live.value.as_ref()?));
-        if let Some((found, wanted)) = found.zip(wanted)
-            && found != wanted
+        if let Some((found, expected)) = found.zip(expected)
+            && found != expected
         {
             let message = format!(
-                "the counter was set to {wanted} but is now {found}, because a client or another import \
+                "the counter was set to {expected} but is now {found}, because a client or another import \
                  has changed it; if that is not intended, repeat this import afterwards"
             );
             return Err(Failure::new(ErrorCode::Conflict, message));
@@ -307,16 +307,16 @@ impl ImportWorker {
     async fn put_document(
         &self,
         line: &ImportLine,
-        unsettled: Option<OpId>,
+        retry_id: Option<OpId>,
     ) -> Result<(), Failure> {
-        let op = unsettled.unwrap_or_else(|| self.client.op_id());
-        let mut attempts = Attempts::new(&self.tally, self.retry_for);
-        let mut put = match unsettled {
+        let op = retry_id.unwrap_or_else(|| self.client.op_id());
+        let mut backoff = Backoff::new(&self.tally, self.retry_for);
+        let mut put = match retry_id {
             Some(_) => self.put(line).again(op),
-            None => tools::first_attempt(self.put(line), op),
+            None => tools::with_fresh_op_id(self.put(line), op),
         };
         while let Err(failure) = self.batchers.puts.send(put.sloppy(false)).await {
-            attempts.again(failure).await?;
+            backoff.on_error(failure).await?;
             put = self.put(line).again(op);
         }
         Ok(())
@@ -324,8 +324,8 @@ impl ImportWorker {
 
     /// Writes a line whose key probably has no value yet.
     async fn write_first(&self, line: &ImportLine) -> Result<FirstWrite, Failure> {
-        let op = operation(&self.scope, line, None);
-        let mut attempts = Attempts::new(&self.tally, self.retry_for);
+        let op = derive_op_id(&self.op_id_seed, line, None);
+        let mut backoff = Backoff::new(&self.tally, self.retry_for);
         loop {
             let put = self.put(line);
             match self.batchers.puts.send(put.op_id(op).if_absent()).await {
@@ -337,9 +337,9 @@ impl ImportWorker {
                         if only.op_id == op.as_bytes()[..]
                             && (self.has_ttl || only.expires_at_ms.is_none()));
                     return Ok(if ours {
-                        FirstWrite::Yes
+                        FirstWrite::Written
                     } else {
-                        FirstWrite::Before
+                        FirstWrite::Superseded
                     });
                 }
                 Err(failure) => {
@@ -347,9 +347,9 @@ impl ImportWorker {
                         failure.code,
                         ErrorCode::Conflict | ErrorCode::TooManySiblings
                     ) {
-                        return Ok(FirstWrite::Taken);
+                        return Ok(FirstWrite::KeyExists);
                     }
-                    attempts.again(failure).await?;
+                    backoff.on_error(failure).await?;
                 }
             }
         }
@@ -357,17 +357,17 @@ impl ImportWorker {
 
     /// Replaces all current versions of the key with a line.
     async fn replace(&self, line: &ImportLine) -> Result<(), Failure> {
-        let mut attempts = Attempts::new(&self.tally, self.retry_for);
-        let mut seen = self.read(line, &mut attempts).await?;
+        let mut backoff = Backoff::new(&self.tally, self.retry_for);
+        let mut seen = self.read_context(line, &mut backoff).await?;
         loop {
             // Each write changes the context, so no random seed is needed to renew a TTL. Without that seed,
             // two imports that replace the same versions make one write instead of two siblings.
-            let scope = if seen.is_some() {
+            let seed = if seen.is_some() {
                 self.bucket.as_bytes()
             } else {
-                &self.scope
+                &self.op_id_seed
             };
-            let op = operation(scope, line, seen.as_ref());
+            let op = derive_op_id(seed, line, seen.as_ref());
             let put = self.put(line);
             match self.batchers.puts.send(put.context(&seen).op_id(op)).await {
                 Ok(_) => return Ok(()),
@@ -377,23 +377,23 @@ impl ImportWorker {
                         ErrorCode::TooManySiblings | ErrorCode::OpIdReused
                     ) {
                         // Another client has written the key meanwhile, so read it again before the retry.
-                        attempts.pause(failure).await?;
-                        seen = self.read(line, &mut attempts).await?;
+                        backoff.pause(failure).await?;
+                        seen = self.read_context(line, &mut backoff).await?;
                     } else {
-                        attempts.again(failure).await?;
+                        backoff.on_error(failure).await?;
                     }
                 }
             }
         }
     }
 
-    async fn read(
+    async fn read_context(
         &self,
         line: &ImportLine,
-        attempts: &mut Attempts<'_>,
+        backoff: &mut Backoff<'_>,
     ) -> Result<Option<Context>, Failure> {
         Ok(self
-            .get(line, attempts)
+            .get(line, backoff)
             .await?
             .context
             .map(Context::from_bytes))
@@ -402,23 +402,23 @@ impl ImportWorker {
     async fn get(
         &self,
         line: &ImportLine,
-        attempts: &mut Attempts<'_>,
+        backoff: &mut Backoff<'_>,
     ) -> Result<GetReply, Failure> {
         loop {
             let get = self.client.get(self.bucket.as_str(), &line.key.key);
             match self.batchers.gets.send(get.sort(&line.key.sort)).await {
                 Ok(got) => return Ok(got),
-                Err(failure) => attempts.again(failure).await?,
+                Err(failure) => backoff.on_error(failure).await?,
             }
         }
     }
 }
 
 /// Derives the operation id of a line. `context` is what the write replaces.
-fn operation(scope: &[u8], line: &ImportLine, context: Option<&Context>) -> OpId {
+fn derive_op_id(seed: &[u8], line: &ImportLine, context: Option<&Context>) -> OpId {
     let mut hasher = blake3::Hasher::new_keyed(b"quorate 2026 import operation id");
     let context = context.map(|context| &context.as_bytes()[..]);
-    for part in [scope, &line.key.key, &line.key.sort, &line.value] {
+    for part in [seed, &line.key.key, &line.key.sort, &line.value] {
         hasher.update(&(part.len() as u64).to_le_bytes());
         hasher.update(part);
     }
@@ -442,18 +442,18 @@ mod tests {
             value: value.into(),
             siblings: Vec::new(),
         };
-        let id = operation(b"b", &line("k", "v"), None);
+        let id = derive_op_id(b"b", &line("k", "v"), None);
         let again = ImportLine {
             number: 9,
             ..line("k", "v")
         };
-        assert_eq!(operation(b"b", &again, None), id);
+        assert_eq!(derive_op_id(b"b", &again, None), id);
         let seen = Context::from_bytes(Bytes::from_static(b"c"));
         for other in [
-            operation(b"c", &line("k", "v"), None),
-            operation(b"b", &line("kv", ""), None),
-            operation(b"b", &line("k", "w"), None),
-            operation(b"b", &line("k", "v"), Some(&seen)),
+            derive_op_id(b"c", &line("k", "v"), None),
+            derive_op_id(b"b", &line("kv", ""), None),
+            derive_op_id(b"b", &line("k", "w"), None),
+            derive_op_id(b"b", &line("k", "v"), Some(&seen)),
         ] {
             assert_ne!(other, id);
         }

@@ -14,18 +14,18 @@ use quorate_wire::{
 
 use super::line::{BulkRecord, BulkSibling};
 use crate::cli::{
-    bulk::{batcher::Batchers, retry::Attempts, tally::BulkTally},
+    bulk::{batcher::Batchers, retry::Backoff, tally::BulkTally},
     failure::Failure,
 };
 
 /// The timeout of a request for a key that is larger than any single value.
 const LARGE_KEY_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long a restore waits for the cluster's time, unless `--timeout` is given.
-const WAIT_FOR_TIME: Duration = Duration::from_secs(30);
+const CLUSTER_TIME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The command for which records are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum WritePurpose {
     /// A restore that keeps existing values.
     Merge,
     /// A restore that replaces existing values.
@@ -44,9 +44,9 @@ pub(crate) enum RecordResult {
     /// The key had other values. They were replaced.
     Replaced,
     /// The key has exactly these values already.
-    Same,
+    Identical,
     /// The key has other values, and keeps them.
-    Kept,
+    KeptExisting,
     /// All values of the record have expired, so the key was left as it is.
     Expired,
 }
@@ -55,32 +55,32 @@ pub(crate) enum RecordResult {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RestoreStart {
     /// The cluster's time at the start of the restore, in Unix milliseconds.
-    ms: u64,
-    at: Instant,
+    cluster_ms: u64,
+    instant: Instant,
 }
 
 impl RestoreStart {
-    /// Finds the cluster's time at the moment `at`. Nodes that have just started do not know the time
+    /// Finds the cluster's time at the moment `instant`. Nodes that have just started do not know the time
     /// yet, so this function retries for `retry_for`.
-    pub(crate) async fn ask(
+    pub(crate) async fn fetch(
         client: &Client,
         at: Instant,
         retry_for: Option<Duration>,
     ) -> Result<Self, Failure> {
         let tally = BulkTally::default();
-        let mut attempts = Attempts::new(&tally, retry_for.or(Some(WAIT_FOR_TIME)));
+        let mut backoff = Backoff::new(&tally, retry_for.or(Some(CLUSTER_TIME_TIMEOUT)));
         loop {
             if let Err(error) = tools::ring(client).await {
-                attempts.again(error.into()).await?;
-            } else if let now_ms @ 1.. = tools::time_ms(client) {
+                backoff.on_error(error.into()).await?;
+            } else if let now_ms @ 1.. = tools::cluster_time_ms(client) {
                 let ms = now_ms.saturating_sub(elapsed_ms(at));
-                return Ok(Self { ms, at });
+                return Ok(Self { cluster_ms: ms, instant: at });
             } else {
                 let message = "the nodes have not synchronized with cluster time yet; nothing was \
                     written. A majority of the nodes must be up: check quorate cluster status, \
                     then try again";
                 let failure = Failure::new(ErrorCode::Unavailable, message);
-                attempts.pause(failure).await?;
+                backoff.pause(failure).await?;
                 // A status request makes the node compare clocks with all members, so the next
                 // attempt may get the time.
                 let _ = client.admin().status().await;
@@ -90,18 +90,18 @@ impl RestoreStart {
 
     /// Returns the cluster's time, as counted from the start.
     pub(crate) fn now_ms(self) -> u64 {
-        self.ms + elapsed_ms(self.at)
+        self.cluster_ms + elapsed_ms(self.instant)
     }
 }
 
 /// Returns the cluster's time in Unix milliseconds. If the client does not know it, asks for `retry_for`, or
 /// without end.
 async fn cluster_time_ms(client: &Client, retry_for: Option<Duration>) -> Result<u64, Failure> {
-    if let known_ms @ 1.. = tools::time_ms(client) {
+    if let known_ms @ 1.. = tools::cluster_time_ms(client) {
         return Ok(known_ms);
     }
     let retry_for = retry_for.or(Some(Duration::MAX));
-    Ok(RestoreStart::ask(client, Instant::now(), retry_for)
+    Ok(RestoreStart::fetch(client, Instant::now(), retry_for)
         .await?
         .now_ms())
 }
@@ -116,7 +116,7 @@ pub(crate) struct RecordWriter {
     pub(crate) client: Client,
     pub(crate) batchers: Batchers,
     pub(crate) bucket: BucketInfo,
-    pub(crate) purpose: Purpose,
+    pub(crate) purpose: WritePurpose,
     /// When the restore began. Values that clients write after this time are never replaced.
     pub(crate) began: Option<RestoreStart>,
     /// If set, nothing is written, and the result says what would be done.
@@ -159,10 +159,10 @@ impl RecordWriter {
         let may_have_expired = |value: &BulkSibling| {
             value
                 .expires_at_ms
-                .is_some_and(|at_ms| !(1..at_ms).contains(&tools::time_ms(&self.client)))
+                .is_some_and(|at_ms| !(1..at_ms).contains(&tools::cluster_time_ms(&self.client)))
         };
         // Any writer may import, and one restore request would get a whole page denied.
-        let is_import = matches!(self.purpose, Purpose::Import | Purpose::ImportExport);
+        let is_import = matches!(self.purpose, WritePurpose::Import | WritePurpose::ImportExport);
         if is_import && self.uses_restore_request(record)
             || record.siblings.iter().any(may_have_expired)
         {
@@ -172,15 +172,15 @@ impl RecordWriter {
         record.siblings.sort_unstable();
         let put = self.put_of(&record, record.siblings.first()?, None).ok()?;
         let id = self.client.op_id();
-        Some((tools::first_attempt(put, id), id))
+        Some((tools::with_fresh_op_id(put, id), id))
     }
 
     /// Writes a record to the bucket. A restore reads the key again if a client writes it meanwhile.
-    /// `unsettled` is the operation id of a write in a page whose outcome is unknown.
+    /// `retry_id` is the operation id of a write in a page whose outcome is unknown.
     pub(crate) async fn run(
         &self,
         record: &BulkRecord,
-        mut unsettled: Option<OpId>,
+        mut retry_id: Option<OpId>,
         tally: &BulkTally,
     ) -> Result<RecordResult, Failure> {
         let mut record = record.clone();
@@ -196,29 +196,29 @@ impl RecordWriter {
             }
         }
         record.siblings.sort_unstable();
-        let mut attempts = Attempts::new(tally, self.retry_for);
+        let mut backoff = Backoff::new(tally, self.retry_for);
         if let (Mode::Counter, [value]) = (self.bucket.mode, &record.siblings[..])
             && !self.uses_restore_request(&record)
         {
             let expiry = counter::CounterExpiry::At(value.expires_at_ms);
             return self
-                .set_counter(&record, &value.value, expiry, &mut attempts)
+                .set_counter(&record, &value.value, expiry, &mut backoff)
                 .await;
         }
         let mut reads = self.dry_run
             || record.siblings.is_empty()
-            || unsettled.is_none() && self.reads_first.load(Ordering::Relaxed);
+            || retry_id.is_none() && self.reads_first.load(Ordering::Relaxed);
         loop {
             let (outcome, seen) = if reads {
-                self.compare(&record, self.read(&record, &mut attempts).await?)
+                self.compare(&record, self.read(&record, &mut backoff).await?)
             } else {
                 (RecordResult::Added, None)
             };
-            if self.dry_run || matches!(outcome, RecordResult::Same | RecordResult::Kept) {
+            if self.dry_run || matches!(outcome, RecordResult::Identical | RecordResult::KeptExisting) {
                 return Ok(outcome);
             }
             let Err(failure) = self
-                .write(&record, seen, unsettled.take(), &mut attempts)
+                .write(&record, seen, retry_id.take(), &mut backoff)
                 .await
             else {
                 return Ok(outcome);
@@ -230,52 +230,52 @@ impl RecordWriter {
                 return Err(failure);
             }
             if std::mem::replace(&mut reads, true) {
-                attempts.pause(failure).await?;
+                backoff.pause(failure).await?;
             }
         }
     }
 
     fn uses_restore_request(&self, record: &BulkRecord) -> bool {
         match self.purpose {
-            Purpose::Merge | Purpose::Replace => true,
-            Purpose::Import => false,
-            Purpose::ImportExport => {
+            WritePurpose::Merge | WritePurpose::Replace => true,
+            WritePurpose::Import => false,
+            WritePurpose::ImportExport => {
                 record.siblings.len() > 1
                     || record.has_conflicts()
-                    || record.is_outgrown_document(&self.bucket)
+                    || record.is_oversized_document(&self.bucket)
             }
         }
     }
 
     /// Decides what to do with a key that was read, and returns the context for its write.
     fn compare(&self, record: &BulkRecord, got: GetReply) -> (RecordResult, Option<Context>) {
-        let keeps = self.purpose == Purpose::Merge || self.was_written_meanwhile(&got);
-        let held = BulkRecord::new(record.key.clone(), got.siblings);
+        let keeps = self.purpose == WritePurpose::Merge || self.was_written_since_start(&got);
+        let current = BulkRecord::new(record.key.clone(), got.siblings);
         // A strong key has a context even if it is absent.
         let seen = got
             .context
-            .filter(|_| !(self.is_strong() && held.siblings.is_empty()));
+            .filter(|_| !(self.is_strong() && current.siblings.is_empty()));
         self.reads_first.store(seen.is_some(), Ordering::Relaxed);
-        let outcome = if held == *record {
-            RecordResult::Same
-        } else if held.siblings.is_empty() {
+        let outcome = if current == *record {
+            RecordResult::Identical
+        } else if current.siblings.is_empty() {
             RecordResult::Added
         } else if keeps {
-            RecordResult::Kept
+            RecordResult::KeptExisting
         } else {
             RecordResult::Replaced
         };
         (outcome, seen.map(Context::from_bytes))
     }
 
-    fn was_written_meanwhile(&self, got: &GetReply) -> bool {
+    fn was_written_since_start(&self, got: &GetReply) -> bool {
         self.began.is_some_and(|began| {
             // The client's estimate of the cluster's time may have been dropped,
             // so also derive the time from the start of the restore.
-            let now_ms = tools::time_ms(&self.client).max(began.now_ms());
+            let now_ms = tools::cluster_time_ms(&self.client).max(began.now_ms());
             // Ignore timestamps that lie far in the future. They come from a wrong clock, and would
             // otherwise keep every restore from replacing the value.
-            let meanwhile = began.ms..=now_ms + SKEW_MAX_MS;
+            let meanwhile = began.cluster_ms..=now_ms + SKEW_MAX_MS;
             got.siblings
                 .iter()
                 .any(|live| meanwhile.contains(&live.written_at_ms))
@@ -289,7 +289,7 @@ impl RecordWriter {
     async fn read(
         &self,
         record: &BulkRecord,
-        attempts: &mut Attempts<'_>,
+        backoff: &mut Backoff<'_>,
     ) -> Result<GetReply, Failure> {
         loop {
             let get = self
@@ -308,7 +308,7 @@ impl RecordWriter {
             };
             match self.batchers.gets.send(get).await {
                 Ok(got) => return Ok(got),
-                Err(failure) => attempts.again(failure).await?,
+                Err(failure) => backoff.on_error(failure).await?,
             }
         }
     }
@@ -340,8 +340,8 @@ impl RecordWriter {
         &self,
         record: &BulkRecord,
         seen: Option<Context>,
-        unsettled: Option<OpId>,
-        attempts: &mut Attempts<'_>,
+        retry_id: Option<OpId>,
+        backoff: &mut Backoff<'_>,
     ) -> Result<(), Failure> {
         let Self { client, bucket, .. } = self;
         let Some(first) = record.siblings.first() else {
@@ -352,20 +352,20 @@ impl RecordWriter {
             return send!(
                 self.batchers.deletes,
                 client.op_id(),
-                attempts,
+                backoff,
                 delete.clone()
             );
         };
         let restores = self.uses_restore_request(record);
         let put = self.put_of(record, first, seen.as_ref())?;
-        let id = unsettled.unwrap_or_else(|| client.op_id());
-        let begin = if unsettled.is_some() {
+        let id = retry_id.unwrap_or_else(|| client.op_id());
+        let begin = if retry_id.is_some() {
             Put::again
         } else {
-            tools::first_attempt
+            tools::with_fresh_op_id
         };
-        send!(self.batchers.puts, id, attempts, put.clone(), begin).map_err(|failure| {
-            if restores && self.purpose == Purpose::ImportExport && failure.code == ErrorCode::Denied {
+        send!(self.batchers.puts, id, backoff, put.clone(), begin).map_err(|failure| {
+            if restores && self.purpose == WritePurpose::ImportExport && failure.code == ErrorCode::Denied {
                 return Failure::usage(format!(
                     "the key was not changed, because siblings, conflicts and oversized documents are \
                      imported with restore requests: {failure}"
@@ -407,11 +407,11 @@ pub(crate) fn restore_request(
         content_type: other.content_type.clone(),
     });
     let restore = Restore {
-        began_ms: began.map(|began| began.ms),
+        began_ms: began.map(|began| began.cluster_ms),
         siblings: siblings.collect(),
         conflicts: first.conflicts.clone(),
     };
-    let client = tools::planned_for(client, bucket);
+    let client = tools::with_bucket_guard(client, bucket);
     let request = tools::restore(put(&client, bucket, &record.key, first), restore);
     Ok(if is_large(record) {
         request.timeout(LARGE_KEY_TIMEOUT)
@@ -421,7 +421,7 @@ pub(crate) fn restore_request(
 }
 
 /// Parses the value of a counter.
-pub(crate) fn amount(value: &[u8]) -> Result<i64, ErrorBody> {
+pub(crate) fn parse_counter(value: &[u8]) -> Result<i64, ErrorBody> {
     let number = str::from_utf8(value)
         .ok()
         .and_then(|text| text.parse().ok());
@@ -434,7 +434,7 @@ pub(crate) fn amount(value: &[u8]) -> Result<i64, ErrorBody> {
 }
 
 /// Turns the result of a conditional write into true if it was applied, and false after a conflict.
-fn settled(result: Result<(), Failure>) -> Result<bool, Failure> {
+fn was_applied(result: Result<(), Failure>) -> Result<bool, Failure> {
     match result {
         Ok(()) => Ok(true),
         Err(failure) if failure.code == ErrorCode::Conflict => Ok(false),

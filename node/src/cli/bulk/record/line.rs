@@ -163,7 +163,7 @@ impl BulkRecord {
     /// Parses a line that [`to_line`](Self::to_line) has written.
     pub(crate) fn parse(line: &[u8]) -> Result<Self, String> {
         let parsed: RecordLine = serde_json::from_slice(line).map_err(|error| error.to_string())?;
-        let key = name(
+        let key = decode_key(
             [parsed.key, parsed.key_base64],
             [parsed.sort, parsed.sort_base64],
         )?;
@@ -183,7 +183,7 @@ impl BulkRecord {
         });
         let siblings = parsed.siblings.into_iter().map(|sibling| {
             Ok(BulkSibling {
-                value: bytes("value", sibling.value, sibling.value_base64)?,
+                value: decode_field("value", sibling.value, sibling.value_base64)?,
                 content_type: sibling.content_type,
                 conflicts: conflicts.clone().collect(),
                 expires_at_ms: sibling.expires_at_ms,
@@ -202,14 +202,14 @@ impl BulkRecord {
     }
 
     /// True for a document that exceeds the limits of a put, as the result of a merge can.
-    pub(crate) fn is_outgrown_document(&self, bucket: &BucketInfo) -> bool {
-        let is_outgrown = |BulkSibling { value, .. }: &BulkSibling| {
-            json::parse_within(value, usize::MAX).is_ok_and(|object| {
+    pub(crate) fn is_oversized_document(&self, bucket: &BucketInfo) -> bool {
+        let is_oversized = |BulkSibling { value, .. }: &BulkSibling| {
+            json::parse_with_limit(value, usize::MAX).is_ok_and(|object| {
                 value.len() > bucket.value_bytes_max as usize
                     || json::count_fields(&object) > json::FIELDS_MAX
             })
         };
-        bucket.mode == Mode::Document && self.siblings.iter().any(is_outgrown)
+        bucket.mode == Mode::Document && self.siblings.iter().any(is_oversized)
     }
 
     /// True if the record has values, and all have expired.
@@ -234,19 +234,19 @@ impl BulkRecord {
 }
 
 /// Decodes a key and an optional sort key, each given either as text or as base64.
-pub(crate) fn name(
+pub(crate) fn decode_key(
     [key, key_base64]: [Option<String>; 2],
     sort: [Option<String>; 2],
 ) -> Result<Name, String> {
     let sort = match sort {
         [None, None] => Bytes::new(),
-        [text, base64] => bytes("sort", text, base64)?,
+        [text, base64] => decode_field("sort", text, base64)?,
     };
-    Ok(Name::new(bytes("key", key, key_base64)?, sort))
+    Ok(Name::new(decode_field("key", key, key_base64)?, sort))
 }
 
 /// Decodes a field that is given either as text or as base64.
-fn bytes(field: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, String> {
+fn decode_field(field: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, String> {
     match (text, base64) {
         (Some(text), None) => Ok(text.into()),
         (None, Some(code)) => match STANDARD.decode(code) {

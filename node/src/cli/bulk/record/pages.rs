@@ -10,54 +10,54 @@ use std::{
 
 use bytes::Bytes;
 use quorate_client::{Client, Error, Get, tools};
-use quorate_core::{message::BucketId, model::versions::listed_digest};
+use quorate_core::{message::BucketId, model::versions::listing_digest};
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeyItem, KeysReply, Name};
 use serde::{Deserialize, Serialize};
 
 use super::{line::BulkRecord, ranges::RangeListing};
 use crate::cli::{
-    bulk::{retry::Attempts, tally::BulkTally},
+    bulk::{retry::Backoff, tally::BulkTally},
     failure::Failure,
 };
 
 /// How long a read is repeated while too few replicas answer, unless `--timeout` is given.
 const RETRY_FOR: Duration = Duration::from_mins(1);
 /// The number of concurrent reads.
-const READS: usize = 128;
+const CONCURRENT_READS: usize = 128;
 /// The maximum number of keys in a page.
-const KEYS: u64 = 500;
+const PAGE_KEYS_MAX: u64 = 500;
 /// The number of token ranges that are listed at once, while the nodes have time.
-const RANGES: usize = 8;
+const CONCURRENT_RANGES: usize = 8;
 /// An incremental backup lists values if more than one in this many keys has changed.
 const KEYS_PER_CHANGE: usize = 8;
 /// The target size of a page in bytes. The number of keys is estimated from the previous page.
-const BYTES: u64 = 16 << 20;
+const PAGE_BYTES: u64 = 16 << 20;
 /// 100 %, in thousandths. At this share of the nodes' time, reading a bucket is not throttled at all.
-const SHARE_ALL: u32 = 1_000;
+const TIME_SHARE_FULL: u32 = 1_000;
 /// The smallest fraction of the time that a throttled backup still reads, in thousandths. It is
 /// higher than the minimum for the nodes' own background work, because a person waits for a backup.
-const SHARE_LEAST: u32 = 200;
-const REST_MAX: Duration = Duration::from_secs(2);
+const TIME_SHARE_MIN: u32 = 200;
+const THROTTLE_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// All keys of a bucket with their values, in the order of their tokens.
-pub(crate) struct Pages<'a> {
+pub(crate) struct BucketScan<'a> {
     reader: ValueReader<'a>,
     /// `None` if the keys are known.
     listing: Option<RangeListing>,
     lists_values: bool,
     is_throttled: bool,
     /// The number of keys in the next page. The first page is small, to learn how long values are.
-    most: u32,
-    earlier: Box<Earlier<'a>>,
+    page_size: u32,
+    base_lookup: Box<BaseLookup<'a>>,
     /// The keys, if they are known without a listing.
-    known: Option<Box<KnownKeys<'a>>>,
+    known_keys: Option<Box<KnownKeys<'a>>>,
 }
 
 /// The items of a listing, each with the cursor that follows it.
 type KnownKeys<'a> = dyn Iterator<Item = (KeyItem, Bytes)> + Send + 'a;
 
 /// Looks up the digest and size of a key's values in an earlier backup. Call it with keys in order.
-type Earlier<'a> = dyn FnMut(&Name) -> Option<Outline> + Send + 'a;
+type BaseLookup<'a> = dyn FnMut(&Name) -> Option<Outline> + Send + 'a;
 
 /// A summary of a key's values, from which an incremental backup sees whether the key has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,10 +91,10 @@ pub(crate) struct ValuePage {
     /// Where the next page begins.
     pub(crate) cursor: Option<Bytes>,
     /// The fraction of the time that the busiest node can spare for background reads, in thousandths.
-    share: u32,
+    time_share: u32,
 }
 
-impl<'a> Pages<'a> {
+impl<'a> BucketScan<'a> {
     /// Starts after `cursor`, which is empty or comes from an earlier page. Reads wait for `r`
     /// replicas, by default the bucket's r. A read that too few replicas answer is repeated for
     /// `retry_for`. `seed` is that of the ring.
@@ -121,9 +121,9 @@ impl<'a> Pages<'a> {
             listing: Some(RangeListing::new(seed, id, cursor)),
             lists_values: true,
             is_throttled: false,
-            most: 16,
-            earlier: Box::new(|_| None),
-            known: None,
+            page_size: 16,
+            base_lookup: Box::new(|_| None),
+            known_keys: None,
         })
     }
 
@@ -133,29 +133,29 @@ impl<'a> Pages<'a> {
         self
     }
 
-    /// Makes the reader skip the keys whose digest is the same as in `earlier`.
-    pub(crate) fn since(mut self, earlier: Box<Earlier<'a>>) -> Self {
-        self.earlier = earlier;
+    /// Makes the reader skip the keys whose digest is the same as in `base_lookup`.
+    pub(crate) fn skip_unchanged(mut self, base_lookup: Box<BaseLookup<'a>>) -> Self {
+        self.base_lookup = base_lookup;
         self.lists_values = false;
         self
     }
 
     /// Takes these keys instead of a listing.
-    pub(crate) fn listed(mut self, known: Box<KnownKeys<'a>>) -> Self {
+    pub(crate) fn with_known_keys(mut self, known: Box<KnownKeys<'a>>) -> Self {
         self.listing = None;
-        self.known = Some(known);
+        self.known_keys = Some(known);
         self
     }
 
     /// Returns the next page of the known keys. The last one is empty.
     fn next_known(&mut self) -> Option<KeysReply> {
         let (items, mut cursors): (Vec<_>, Vec<_>) =
-            self.known.as_mut()?.take(self.most as usize).unzip();
-        self.known.take_if(|_| items.is_empty());
+            self.known_keys.as_mut()?.take(self.page_size as usize).unzip();
+        self.known_keys.take_if(|_| items.is_empty());
         Some(KeysReply {
             items,
             cursor: cursors.pop(),
-            share: None,
+            background_share: None,
         })
     }
 
@@ -174,9 +174,9 @@ impl<'a> Pages<'a> {
         if self.lists_values {
             keys = tools::with_values(keys);
         }
-        let at_once = if self.is_throttled { 1 } else { RANGES };
+        let at_once = if self.is_throttled { 1 } else { CONCURRENT_RANGES };
         listing
-            .next(&keys, self.most, at_once, reader.attempts())
+            .next(&keys, self.page_size, at_once, reader.backoff())
             .await
     }
 
@@ -187,30 +187,30 @@ impl<'a> Pages<'a> {
             return Ok(None);
         };
         let unchanged = page.items.iter().map(|item| {
-            (self.earlier)(&item.name()).filter(|outline| Some(outline.digest) == item.digest)
+            (self.base_lookup)(&item.name()).filter(|outline| Some(outline.digest) == item.digest)
         });
         let unchanged = unchanged.collect();
         let read = self.reader.read(page, unchanged).await?;
-        self.is_throttled = read.share < SHARE_ALL;
+        self.is_throttled = read.time_share < TIME_SHARE_FULL;
         let bytes: u64 = read.outlines.iter().map(|(_, outline)| outline.bytes).sum();
         if let Some(each) = bytes.checked_div(read.outlines.len() as u64) {
             self.lists_values = read.records.len() * KEYS_PER_CHANGE > read.outlines.len();
-            let most = (BYTES / each.max(1)).min(KEYS);
+            let limit = (PAGE_BYTES / each.max(1)).min(PAGE_KEYS_MAX);
             // Other clients' requests may queue behind a whole page, so pages shrink when nodes are
             // busy.
-            self.most = (u32::try_from(most).unwrap_or(1) * read.share / SHARE_ALL).max(1);
+            self.page_size = (u32::try_from(limit).unwrap_or(1) * read.time_share / TIME_SHARE_FULL).max(1);
         }
         if self.is_throttled {
-            let rest = began.elapsed() * (SHARE_ALL - read.share) / read.share;
-            tokio::time::sleep(rest.min(REST_MAX)).await;
+            let pause = began.elapsed() * (TIME_SHARE_FULL - read.time_share) / read.time_share;
+            tokio::time::sleep(pause.min(THROTTLE_PAUSE_MAX)).await;
         }
         Ok(Some(read))
     }
 }
 
 impl<'a> ValueReader<'a> {
-    fn attempts(self) -> Attempts<'a> {
-        Attempts::new(self.tally, Some(self.retry_for))
+    fn backoff(self) -> Backoff<'a> {
+        Backoff::new(self.tally, Some(self.retry_for))
     }
 
     fn get(self, Name { key, sort }: Name) -> Get {
@@ -219,23 +219,23 @@ impl<'a> ValueReader<'a> {
             get = get.r(r);
         }
         if self.is_paced {
-            get = tools::background(get);
+            get = tools::background_get(get);
         }
         get
     }
 
-    /// Reads the items with the indexes in `open`. Returns the result for each index.
+    /// Reads the items with the indexes in `pending`. Returns the result for each index.
     async fn get_all(
         self,
         items: &[KeyItem],
-        mut open: Vec<usize>,
+        mut pending: Vec<usize>,
     ) -> Result<BTreeMap<usize, Result<GetReply, Error>>, Failure> {
-        let mut attempts = self.attempts();
+        let mut backoff = self.backoff();
         let mut results = BTreeMap::new();
         let mut is_retry = false;
-        while !open.is_empty() {
+        while !pending.is_empty() {
             let mut failed = Vec::new();
-            for batch in open.chunks(READS) {
+            for batch in pending.chunks(CONCURRENT_READS) {
                 let gets = batch.iter().map(|at| self.get(items[*at].name()));
                 // A very large key can need more than the usual timeout.
                 let gets = gets
@@ -256,7 +256,7 @@ impl<'a> ValueReader<'a> {
                 }
             }
             if let Some((_, error)) = failed.last()
-                && let Err(failure) = attempts.again(error.clone().into()).await
+                && let Err(failure) = backoff.on_error(error.clone().into()).await
             {
                 // The retries are used up. If the listing had no digest for any failed key, their
                 // copies are damaged: report them and go on. Any other failure ends the command.
@@ -266,7 +266,7 @@ impl<'a> ValueReader<'a> {
                 results.extend(failed.drain(..).map(|(at, error)| (at, Err(error))));
             }
             is_retry = true;
-            open = failed.into_iter().map(|(at, _)| at).collect();
+            pending = failed.into_iter().map(|(at, _)| at).collect();
         }
         Ok(results)
     }
@@ -276,16 +276,16 @@ impl<'a> ValueReader<'a> {
         page: KeysReply,
         unchanged: Vec<Option<Outline>>,
     ) -> Result<ValuePage, Failure> {
-        let open = (0..page.items.len())
-            .filter(|at| unchanged[*at].is_none() && page.items[*at].found.is_none())
+        let pending = (0..page.items.len())
+            .filter(|at| unchanged[*at].is_none() && page.items[*at].values.is_none())
             .collect();
-        let mut results = self.get_all(&page.items, open).await?;
-        let shares = results.values().flatten().filter_map(|got| got.share);
+        let mut results = self.get_all(&page.items, pending).await?;
+        let shares = results.values().flatten().filter_map(|got| got.background_share);
         let mut read = ValuePage {
-            share: shares
-                .chain(page.share)
-                .fold(SHARE_ALL, u32::min)
-                .max(SHARE_LEAST),
+            time_share: shares
+                .chain(page.background_share)
+                .fold(TIME_SHARE_FULL, u32::min)
+                .max(TIME_SHARE_MIN),
             cursor: page.cursor,
             ..ValuePage::default()
         };
@@ -297,7 +297,7 @@ impl<'a> ValueReader<'a> {
             }
             let siblings = match results.remove(&at) {
                 Some(result) => result.map(|got| got.siblings),
-                None => Ok(item.found.unwrap_or_default().siblings),
+                None => Ok(item.values.unwrap_or_default().siblings),
             };
             match siblings {
                 // A key may have been deleted after it was listed.
@@ -306,7 +306,7 @@ impl<'a> ValueReader<'a> {
                     // Compute the key's digest from the values just read. The digest in the listing
                     // may describe another state of the key, and the next incremental backup would
                     // then skip a change.
-                    let digest = listed_digest(&siblings);
+                    let digest = listing_digest(&siblings);
                     let record = BulkRecord::new(key.clone(), siblings);
                     let outline = Outline {
                         digest,
@@ -329,7 +329,7 @@ impl<'a> ValueReader<'a> {
                 Err(error) => return Err(error.into()),
             }
         }
-        self.tally.done(read.outlines.len() as u64);
+        self.tally.add_done(read.outlines.len() as u64);
         Ok(read)
     }
 }
@@ -340,7 +340,7 @@ pub(crate) fn bucket_id(bucket: &BucketInfo) -> Result<BucketId, Failure> {
 }
 
 /// Fails with `unknown_bucket` if the bucket was dropped, even if a new bucket has its name now.
-pub(crate) async fn still_exists(client: &Client, bucket: &BucketInfo) -> Result<(), Failure> {
+pub(crate) async fn check_same_bucket(client: &Client, bucket: &BucketInfo) -> Result<(), Failure> {
     let now = client.admin().bucket(&bucket.name).await?;
     // A swap and its rollback leave the id as it was.
     let is_rolled_back =

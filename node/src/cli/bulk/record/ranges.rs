@@ -10,7 +10,7 @@ use quorate_core::{cursor_position, listing_cursor, message::BucketId, storage::
 use quorate_wire::{ErrorCode, KeysReply};
 use tokio::task::{JoinHandle, yield_now};
 
-use crate::cli::{bulk::retry::Attempts, failure::Failure};
+use crate::cli::{bulk::retry::Backoff, failure::Failure};
 
 /// The keys after a cursor, up to those of a token.
 struct TokenRange {
@@ -31,9 +31,9 @@ pub(super) struct RangeListing {
     unfinished: Option<TokenRange>,
     requests: FuturesOrdered<JoinHandle<RangeAnswer>>,
     /// Where the next new range begins; `None` if the ranges have reached the last token.
-    unplanned: Option<Bytes>,
+    next_range_start: Option<Bytes>,
     /// The number of tokens in a new range.
-    width: u64,
+    range_width: u64,
     has_begun: bool,
 }
 
@@ -45,8 +45,8 @@ impl RangeListing {
             bucket,
             unfinished: None,
             requests: FuturesOrdered::new(),
-            unplanned: Some(cursor),
-            width: u64::MAX,
+            next_range_start: Some(cursor),
+            range_width: u64::MAX,
             has_begun: false,
         }
     }
@@ -58,7 +58,7 @@ impl RangeListing {
         keys: &Keys,
         limit: u32,
         at_once: usize,
-        mut attempts: Attempts<'_>,
+        mut backoff: Backoff<'_>,
     ) -> Result<Option<KeysReply>, Failure> {
         loop {
             if let Some(range) = self.unfinished.take() {
@@ -75,20 +75,20 @@ impl RangeListing {
             match answer.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))? {
                 None => return Ok(None),
                 Some((range, limit, Ok(page))) => {
-                    return Ok(Some(self.accept(&range, limit, page)));
+                    return Ok(Some(self.on_page(&range, limit, page)));
                 }
                 Some((range, _, Err(error))) => {
                     self.unfinished = Some(range);
-                    attempts.again(error.into()).await?;
+                    backoff.on_error(error.into()).await?;
                 }
             }
         }
     }
 
     fn plan_range(&mut self) -> Option<TokenRange> {
-        let cursor = self.unplanned.take()?;
-        let last_token = token_in(&cursor).saturating_add(self.width);
-        self.unplanned = self.cursor_after(last_token);
+        let cursor = self.next_range_start.take()?;
+        let last_token = cursor_token(&cursor).saturating_add(self.range_width);
+        self.next_range_start = self.cursor_after(last_token);
         Some(TokenRange {
             cursor,
             last_token,
@@ -102,22 +102,22 @@ impl RangeListing {
     }
 
     /// Notes what is left of a range. Returns its page, with the cursor of a listing of the whole bucket.
-    fn accept(&mut self, range: &TokenRange, limit: u32, mut page: KeysReply) -> KeysReply {
+    fn on_page(&mut self, range: &TokenRange, limit: u32, mut page: KeysReply) -> KeysReply {
         let last_token = range.last_token;
         // The first page is short, and shows only how long values are.
         if std::mem::replace(&mut self.has_begun, true) && range.is_whole {
-            let reached = page.cursor.as_ref().map_or(last_token, token_in);
-            let covered = reached.saturating_sub(token_in(&range.cursor));
+            let reached = page.cursor.as_ref().map_or(last_token, cursor_token);
+            let covered = reached.saturating_sub(cursor_token(&range.cursor));
             // Ranges aim at three quarters of a page, so that few overflow by chance.
             let percent = match page.cursor {
                 Some(_) => 75,
                 None => (75 * u64::from(limit) / page.items.len().max(1) as u64).min(400),
             };
-            self.width = (covered / 100 + 1).saturating_mul(percent);
+            self.range_width = (covered / 100 + 1).saturating_mul(percent);
         }
         match page.cursor.clone() {
             None => page.cursor = self.cursor_after(last_token),
-            Some(cursor) if last_token == u64::MAX => self.unplanned = Some(cursor),
+            Some(cursor) if last_token == u64::MAX => self.next_range_start = Some(cursor),
             Some(cursor) => {
                 self.unfinished = Some(TokenRange {
                     cursor,
@@ -131,14 +131,14 @@ impl RangeListing {
 }
 
 fn request(keys: &Keys, limit: u32, range: TokenRange) -> JoinHandle<RangeAnswer> {
-    let keys = tools::through_token(keys.clone(), range.last_token)
+    let keys = tools::with_last_token(keys.clone(), range.last_token)
         .after(&Cursor::from_bytes(range.cursor.clone()))
         .limit(limit.into());
     tokio::spawn(async move { (range, limit, tools::page(&keys).await) })
 }
 
 /// Returns the token at which a listing's cursor stands; zero for the empty one.
-fn token_in(cursor: &Bytes) -> u64 {
+fn cursor_token(cursor: &Bytes) -> u64 {
     let position = cursor_position(cursor);
     position
         .first_chunk()

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_server::view::text::size;
+use quorate_server::view::text::format_size;
 use quorate_wire::{NodeState, NodeStatus};
 
 use crate::cli::terminal::table::{
@@ -50,10 +50,10 @@ pub(super) fn zone_table(nodes: &[NodeStatus]) -> Vec<String> {
             (*site).clone(),
             (*zone).clone(),
             format!("{up} of {}", nodes.len()),
-            size(sum(|node| node.disk_bytes)),
+            format_size(sum(|node| node.disk_bytes)),
             fullest.map_or_else(
                 || "-".to_owned(),
-                |node| format!("{} ({})", node.name, size(node.disk_bytes)),
+                |node| format!("{} ({})", node.name, format_size(node.disk_bytes)),
             ),
             sum(|node| node.hints_held).to_string(),
             sum(|node| node.hints_owed).to_string(),
@@ -69,7 +69,7 @@ pub(super) fn zone_table(nodes: &[NodeStatus]) -> Vec<String> {
 }
 
 /// Returns the nodes that need a row of their own, at most [`ROWS_MAX`]. Those that are down come first.
-pub(super) fn unusual(nodes: &[NodeStatus]) -> Vec<NodeStatus> {
+pub(super) fn nodes_needing_attention(nodes: &[NodeStatus]) -> Vec<NodeStatus> {
     let is_unusual = |node: &&NodeStatus| {
         node.state != NodeState::Up
             || !node.has_answered()
@@ -86,7 +86,7 @@ pub(super) fn unusual(nodes: &[NodeStatus]) -> Vec<NodeStatus> {
 }
 
 /// Keeps the first of the lines that differ only in their node and their figures, and names the other nodes.
-pub(super) fn without_repeats(lines: Vec<(&str, String)>) -> Vec<String> {
+pub(super) fn merge_similar_lines(lines: Vec<(&str, String)>) -> Vec<String> {
     let mut kinds: Vec<(String, String, Vec<&str>)> = Vec::new();
     for (node, line) in lines {
         let words = line.split([' ', ':', ',']);

@@ -32,10 +32,10 @@ use super::processes::{KILL_PERIOD, Process, descendants, kill_descendants};
 use crate::cli::terminal::signals::exit_code;
 
 /// Started under this name, the program is a watchdog. `pkill quorate` does not match it.
-const NAME: &str = "lock-watchdog";
+const PROCESS_NAME: &str = "lock-watchdog";
 
 /// A command to run under a lock.
-pub(super) struct Job<'a> {
+pub(super) struct LockedCommand<'a> {
     pub(super) command: &'a [OsString],
     pub(super) token: u64,
     pub(super) held_until: Instant,
@@ -45,7 +45,7 @@ pub(super) struct Job<'a> {
 
 /// The watchdog's first argument. The command follows it.
 #[derive(Serialize, Deserialize)]
-struct Setup {
+struct WatchdogConfig {
     /// The paths of the two pipes. The standard streams belong to the command.
     events: String,
     report: String,
@@ -64,7 +64,7 @@ impl Deadline {
         Self(Self::now() + instant.saturating_duration_since(Instant::now()))
     }
 
-    fn left(self) -> Duration {
+    fn remaining(self) -> Duration {
         self.0.saturating_sub(Self::now())
     }
 
@@ -89,7 +89,7 @@ enum Event {
 
 /// How the command has ended.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Report {
+pub(super) enum ExitReport {
     Ended(u8),
     Stopped,
     NotStarted(String),
@@ -101,16 +101,16 @@ pub(super) struct Watchdog {
     events: (PipeReader, PipeWriter),
     report: (PipeReader, PipeWriter),
     /// The holder's descendants from before, such as the nodes of `quorate dev`.
-    unrelated: Vec<Pid>,
+    unrelated_pids: Vec<Pid>,
 }
 
 impl Watchdog {
-    pub(super) fn start(job: &Job<'_>) -> io::Result<Self> {
+    pub(super) fn start(job: &LockedCommand<'_>) -> io::Result<Self> {
         let events = io::pipe()?;
         let report = io::pipe()?;
         // With a terminal, the command stays in the shell's job, so that it can read from the terminal.
         let on_terminal = Process::read(Pid::this()).filter(|this| this.foreground.is_some());
-        let setup = Setup {
+        let setup = WatchdogConfig {
             events: path_of(&events.0),
             report: path_of(&report.1),
             deadline: Deadline::at(job.held_until),
@@ -121,7 +121,7 @@ impl Watchdog {
         prctl::set_child_subreaper(true)?;
         // This path works also after an upgrade has replaced the file.
         let child = Command::new("/proc/self/exe")
-            .arg0(NAME)
+            .arg0(PROCESS_NAME)
             .arg(serde_json::to_string(&setup)?)
             .args(job.command)
             .env("QUORATE_FENCING_TOKEN", job.token.to_string())
@@ -131,7 +131,7 @@ impl Watchdog {
             child,
             events,
             report,
-            unrelated,
+            unrelated_pids: unrelated,
         })
     }
 
@@ -147,25 +147,25 @@ impl Watchdog {
     /// Passes a signal on, unless the command gets it from the terminal: many programs take a second Ctrl-C
     /// as the order to skip their cleanup.
     pub(super) fn forward(&mut self, signal: i32) -> io::Result<()> {
-        let has_key = matches!(
+        let is_keyboard = matches!(
             Signal::try_from(signal),
             Ok(Signal::SIGINT | Signal::SIGQUIT)
         );
         let this = Process::read(Pid::this());
-        if has_key && this.is_some_and(|this| this.foreground == Some(this.group)) {
+        if is_keyboard && this.is_some_and(|this| this.foreground == Some(this.group)) {
             return Ok(());
         }
         self.send(&Event::Signal(signal))
     }
 
     /// Stops the command if it still runs, and blocks until it has ended.
-    pub(super) fn finish(self) -> Report {
+    pub(super) fn finish(self) -> ExitReport {
         let report = self.report.0.try_clone();
         drop(self);
         let report = report
             .ok()
             .and_then(|pipe| serde_json::from_reader(pipe).ok());
-        report.unwrap_or(Report::Stopped)
+        report.unwrap_or(ExitReport::Stopped)
     }
 
     fn send(&mut self, event: &Event) -> io::Result<()> {
@@ -178,7 +178,7 @@ impl Drop for Watchdog {
         if self.send(&Event::Stop).is_err()
             || !self.child.wait().is_ok_and(|status| status.success())
         {
-            kill_descendants(&self.unrelated);
+            kill_descendants(&self.unrelated_pids);
         }
     }
 }
@@ -188,10 +188,10 @@ fn path_of(pipe: &impl AsRawFd) -> String {
 }
 
 /// If this process was started as a watchdog, does that work and returns its exit code.
-pub(crate) fn run_if_asked() -> Option<u8> {
+pub(crate) fn run_if_watchdog() -> Option<u8> {
     let mut args = env::args_os();
-    args.next().filter(|name| name == NAME)?;
-    let setup: Setup = serde_json::from_str(args.next()?.to_str()?).ok()?;
+    args.next().filter(|name| name == PROCESS_NAME)?;
+    let setup: WatchdogConfig = serde_json::from_str(args.next()?.to_str()?).ok()?;
     let mut command = Command::new(args.next()?);
     command.args(args).process_group(setup.group);
     // Open it first: when the holder has died, its id may become that of another process.
@@ -201,41 +201,41 @@ pub(crate) fn run_if_asked() -> Option<u8> {
         .and_then(|pipe| {
             let report = watch(&setup, &mut command).unwrap_or_else(|error| {
                 kill_descendants(&[]);
-                Report::NotStarted(error.to_string())
+                ExitReport::NotStarted(error.to_string())
             });
             Ok(serde_json::to_writer(pipe, &report)?)
         });
     Some(u8::from(reported.is_err()))
 }
 
-fn watch(setup: &Setup, command: &mut Command) -> io::Result<Report> {
+fn watch(setup: &WatchdogConfig, command: &mut Command) -> io::Result<ExitReport> {
     let pipe = File::open(&setup.events)?;
     prctl::set_child_subreaper(true)?;
     let mut deadline = setup.deadline;
-    if deadline.left().is_zero() {
-        return Ok(Report::Stopped);
+    if deadline.remaining().is_zero() {
+        return Ok(ExitReport::Stopped);
     }
     let command = Pid::from_raw(command.spawn()?.id().cast_signed());
     // The threads must inherit this mask, and the command must not.
     SigSet::all().thread_block()?;
     let events = listen(pipe, command)?;
     loop {
-        match events.recv_timeout(deadline.left()) {
+        match events.recv_timeout(deadline.remaining()) {
             Ok(Event::Renewed(later)) => deadline = later,
             // nix cannot send real-time signals. By default they end a process, as SIGTERM does.
             Ok(Event::Signal(number)) => {
-                deliver(command, Signal::try_from(number).unwrap_or(Signal::SIGTERM));
+                deliver_signal(command, Signal::try_from(number).unwrap_or(Signal::SIGTERM));
             }
-            Ok(Event::Ended(code)) => return Ok(Report::Ended(code)),
+            Ok(Event::Ended(code)) => return Ok(ExitReport::Ended(code)),
             Ok(Event::Stop) | Err(_) => break,
         }
     }
     let mut kill_at = Deadline(deadline.0.min(Deadline::now()) + setup.grace);
-    deliver(command, Signal::SIGTERM);
+    deliver_signal(command, Signal::SIGTERM);
     loop {
-        match events.recv_timeout(kill_at.left()) {
+        match events.recv_timeout(kill_at.remaining()) {
             Ok(Event::Ended(_)) | Err(RecvTimeoutError::Disconnected) => {
-                return Ok(Report::Stopped);
+                return Ok(ExitReport::Stopped);
             }
             Ok(Event::Renewed(_) | Event::Signal(_) | Event::Stop) => {}
             Err(RecvTimeoutError::Timeout) => {
@@ -253,8 +253,8 @@ fn listen(pipe: File, command: Pid) -> io::Result<Receiver<Event>> {
     thread::Builder::new().spawn(move || ended.send(Event::Ended(reap_all(command))))?;
     thread::Builder::new().spawn(move || {
         let lines = BufReader::new(pipe).lines();
-        let told = lines.map_while(|line| serde_json::from_str::<Event>(&line.ok()?).ok());
-        told.chain([Event::Stop])
+        let received = lines.map_while(|line| serde_json::from_str::<Event>(&line.ok()?).ok());
+        received.chain([Event::Stop])
             .try_for_each(|event| sender.send(event))
     })?;
     Ok(events)
@@ -277,7 +277,7 @@ fn reap_all(command: Pid) -> u8 {
 
 /// Sends a request to end to all descendants. Any other signal, such as SIGUSR1, is for the command alone:
 /// it would kill the helpers of a command that handles it.
-fn deliver(command: Pid, signal: Signal) {
+fn deliver_signal(command: Pid, signal: Signal) {
     let mut targets = descendants(&[]);
     if ![
         Signal::SIGTERM,

@@ -20,11 +20,11 @@ use quorate_core::{
     storage::{
         BucketId, RecordKey, Table, format,
         identity::{Identity, META_IDENTITY_KEY},
-        quarantine::{self, Quarantined},
+        quarantine::{self, QuarantineKey},
     },
 };
 use quorate_ring::ClusterConfig;
-use quorate_store::salvage::Salvage;
+use quorate_store::salvage::SalvageReader;
 use quorate_wire::{BucketInfo, ErrorCode, Mode, QuarantineReason, QuarantineRow};
 use serde::Serialize;
 use tokio::{
@@ -40,23 +40,23 @@ use crate::cli::{
 
 pub(super) const PAGE_ROWS: usize = 64;
 const PAGE_BYTES: u64 = 4 << 20;
-const WARNING: &str = "these records may be outdated or may have been deleted since, and the records of \
+const STALE_DATA_WARNING: &str = "these records may be outdated or may have been deleted since, and the records of \
     lost files are absent";
 
 /// What the reader should return.
-pub(super) struct Selection {
+pub(super) struct BucketSelection {
     /// The only bucket to read.
     pub(super) bucket: Option<String>,
     pub(super) cluster_id: String,
     /// The buckets of the cluster.
-    pub(super) existing: Vec<BucketInfo>,
+    pub(super) cluster_buckets: Vec<BucketInfo>,
     /// Whether to omit the records for which the cluster has no suitable bucket.
     pub(super) is_restoring: bool,
 }
 
 /// What could not be salvaged.
 #[derive(Default, Serialize)]
-pub(super) struct Report {
+pub(super) struct SalvageReport {
     warning: &'static str,
     /// The reason for each file.
     unreadable: BTreeMap<String, String>,
@@ -68,7 +68,7 @@ pub(super) struct Report {
     skipped_buckets: BTreeMap<String, u64>,
 }
 
-impl Report {
+impl SalvageReport {
     pub(super) fn is_complete(&self) -> bool {
         self.unreadable.is_empty()
             && self.missing_buckets.is_empty()
@@ -105,13 +105,13 @@ impl Report {
 pub(super) struct DirectoryReader {
     path: PathBuf,
     pages: mpsc::Receiver<Vec<QuarantineRow>>,
-    thread: JoinHandle<io::Result<Result<Report, Failure>>>,
+    thread: JoinHandle<io::Result<Result<SalvageReport, Failure>>>,
     progress: ProgressTask,
 }
 
 impl DirectoryReader {
     /// Starts reading an engine's directory, or the only store of a data directory.
-    pub(super) fn start(path: &Path, selection: Selection) -> Result<Self, Failure> {
+    pub(super) fn start(path: &Path, selection: BucketSelection) -> Result<Self, Failure> {
         let entries = path
             .read_dir()
             .map_err(|error| Failure::usage(cannot_read(path, &error)))?;
@@ -141,7 +141,7 @@ impl DirectoryReader {
         // RocksDB keeps all SSTables open during a scan.
         let _ = getrlimit(Resource::RLIMIT_NOFILE)
             .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
-        note(&format!("warning: {WARNING}"));
+        note(&format!("warning: {STALE_DATA_WARNING}"));
         note(&format!(
             "checking all files in {} before reading their records",
             path.display()
@@ -153,13 +153,13 @@ impl DirectoryReader {
             pages,
             progress: ProgressTask::start(tally.clone(), "records", || None),
             thread: spawn_blocking(move || {
-                let store = Salvage::open(&path)?;
+                let store = SalvageReader::open(&path)?;
                 let is_identified = match selection.check_cluster(&store) {
                     Ok(is_identified) => is_identified,
                     Err(failure) => return Ok(Err(failure)),
                 };
                 read(&path, &store, &selection, is_identified, |page| {
-                    tally.done(page.len() as u64);
+                    tally.add_done(page.len() as u64);
                     sender.blocking_send(page).map_err(io::Error::other)
                 })
                 .map(Ok)
@@ -172,7 +172,7 @@ impl DirectoryReader {
     }
 
     /// Stops reading. Fails unless the whole directory has been read.
-    pub(super) async fn finish(self) -> Result<Report, Failure> {
+    pub(super) async fn finish(self) -> Result<SalvageReport, Failure> {
         drop(self.pages);
         self.progress.end().await;
         let report = self.thread.await.map_err(io::Error::other).flatten();
@@ -191,24 +191,24 @@ fn cannot_read(path: &Path, error: &io::Error) -> String {
 
 fn read(
     path: &Path,
-    store: &Salvage,
-    selection: &Selection,
+    store: &SalvageReader,
+    selection: &BucketSelection,
     is_identified: bool,
     send: impl Fn(Vec<QuarantineRow>) -> io::Result<()>,
-) -> io::Result<Report> {
+) -> io::Result<SalvageReport> {
     let catalogue = catalogue(store).unwrap_or_else(|| Catalogue::founding(1));
     let modified = path.metadata()?.modified()?.duration_since(UNIX_EPOCH);
     let since_ms = modified.unwrap_or_default().as_secs() * 1_000;
     let mut buckets = BTreeMap::new();
-    let mut report = Report {
-        warning: WARNING,
-        ..Report::default()
+    let mut report = SalvageReport {
+        warning: STALE_DATA_WARNING,
+        ..SalvageReport::default()
     };
     let mut page = Vec::new();
     for (key, own, others) in records(store) {
-        let select = || selection.target(&catalogue, key.bucket, is_identified, &mut report);
+        let select = || selection.destination(&catalogue, key.bucket, is_identified, &mut report);
         match buckets.entry(key.bucket).or_insert_with(select) {
-            Target::Bucket(name, mode) => {
+            Destination::Bucket(name, mode) => {
                 // Version vectors do not order the copies of a strong key, and the node's own is the newest.
                 let is_final = *mode == Some(Mode::Strong) && !own.is_empty();
                 let copies = if is_final {
@@ -216,22 +216,22 @@ fn read(
                 } else {
                     [own, others].concat()
                 };
-                page.push(describe(name, &key, &copies, since_ms));
+                page.push(quarantine_row(name, &key, &copies, since_ms));
             }
-            Target::Skipped(name) => *report.skipped_buckets.entry(name.clone()).or_default() += 1,
-            Target::Unselected => {}
+            Destination::Skipped(name) => *report.skipped_buckets.entry(name.clone()).or_default() += 1,
+            Destination::Unselected => {}
         }
         if page.len() == PAGE_ROWS || page.iter().map(|row| row.bytes).sum::<u64>() >= PAGE_BYTES {
             send(mem::take(&mut page))?;
         }
     }
     send(page)?;
-    report.unreadable = store.unreadable();
+    report.unreadable = store.unreadable_files();
     Ok(report)
 }
 
 /// Returns each key once, with the node's own copies, and with those in its hints and its quarantine.
-fn records(store: &Salvage) -> impl Iterator<Item = (RecordKey, Vec<Bytes>, Vec<Bytes>)> {
+fn records(store: &SalvageReader) -> impl Iterator<Item = (RecordKey, Vec<Bytes>, Vec<Bytes>)> {
     // Only their locations are kept, because the values may not fit in memory.
     let mut locations = BTreeMap::<Bytes, Vec<(Table, Bytes)>>::new();
     for table in [Table::Hints, Table::Meta] {
@@ -239,7 +239,7 @@ fn records(store: &Salvage) -> impl Iterator<Item = (RecordKey, Vec<Bytes>, Vec<
             let key = if table == Table::Hints {
                 RecordKey::parse_hint(&store_key).map(|(_, key)| key)
             } else {
-                Quarantined::parse(&store_key).map(|quarantined| quarantined.key)
+                QuarantineKey::parse(&store_key).map(|quarantined| quarantined.key)
             };
             if let Some(key) = key {
                 locations
@@ -263,7 +263,7 @@ fn records(store: &Salvage) -> impl Iterator<Item = (RecordKey, Vec<Bytes>, Vec<
                 others.extend(
                     values
                         .iter()
-                        .filter_map(|value| Some(quarantine::unwrap(value)?.1)),
+                        .filter_map(|value| Some(quarantine::decode_value(value)?.1)),
                 );
             }
         }
@@ -273,7 +273,7 @@ fn records(store: &Salvage) -> impl Iterator<Item = (RecordKey, Vec<Bytes>, Vec<
 }
 
 /// Returns the buckets in the newest readable configuration of the store.
-fn catalogue(store: &Salvage) -> Option<Catalogue> {
+fn catalogue(store: &SalvageReader) -> Option<Catalogue> {
     let (_, values) = store
         .rows(Table::Meta)
         .find(|(key, _)| key == META_CONFIG_KEY)?;
@@ -285,21 +285,21 @@ fn catalogue(store: &Salvage) -> Option<Catalogue> {
 }
 
 /// Where the records of a stored bucket go.
-enum Target {
+enum Destination {
     Bucket(String, Option<Mode>),
     /// They are only counted, under this description.
     Skipped(String),
     Unselected,
 }
 
-impl Selection {
+impl BucketSelection {
     /// Rejects a store of another cluster. Returns false if the store has lost its identity.
-    fn check_cluster(&self, store: &Salvage) -> Result<bool, Failure> {
+    fn check_cluster(&self, store: &SalvageReader) -> Result<bool, Failure> {
         let row = store
             .rows(Table::Meta)
             .find(|(key, _)| key == META_IDENTITY_KEY);
         let identity = row
-            .and_then(|(_, values)| values.iter().find_map(|bytes| Identity::stored(bytes).ok()));
+            .and_then(|(_, values)| values.iter().find_map(|bytes| Identity::from_bytes(bytes).ok()));
         match identity.map(|identity| format!("{:032x}", identity.cluster)) {
             Some(found) if found != self.cluster_id => Err(Failure::usage(format!(
                 "the store belongs to cluster {found}, not to {}; nothing was restored. Connect to a \
@@ -311,17 +311,17 @@ impl Selection {
     }
 
     /// Matches a stored bucket with one of the cluster, and reports it if there is no certain match.
-    fn target(
+    fn destination(
         &self,
         catalogue: &Catalogue,
         id: BucketId,
         is_identified: bool,
-        report: &mut Report,
-    ) -> Target {
+        report: &mut SalvageReport,
+    ) -> Destination {
         // The default bucket has the same id in every cluster.
         let is_unique = is_identified || Catalogue::founding(1).name(id).is_none();
         let same = self
-            .existing
+            .cluster_buckets
             .iter()
             .find(|info| is_unique && info.id == Some(id.0));
         let name = same
@@ -329,24 +329,24 @@ impl Selection {
             .or_else(|| catalogue.name(id));
         let name = name.map_or_else(|| format!("unknown-{:x}", id.0), str::to_owned);
         if self.bucket.as_ref().is_some_and(|only| *only != name) {
-            return Target::Unselected;
+            return Destination::Unselected;
         } else if let Some(info) = same {
-            return Target::Bucket(name, Some(info.mode));
+            return Destination::Bucket(name, Some(info.mode));
         } else if catalogue.is_dropped(id) {
-            return Target::Skipped(format!("{name} (dropped)"));
+            return Destination::Skipped(format!("{name} (dropped)"));
         } else if name.contains('@') {
-            return Target::Skipped(format!("{name} (staged or swapped out)"));
+            return Destination::Skipped(format!("{name} (staged or swapped out)"));
         }
         let stored = catalogue.find(&name).ok().map(|bucket| bucket.info);
         let mode = stored.as_ref().map(|info| info.mode);
         let is_sorted = id.0 & BucketId::SORTED != 0;
-        let namesake = self.existing.iter().find(|info| {
+        let namesake = self.cluster_buckets.iter().find(|info| {
             info.name == name
                 && info.sorted == is_sorted
                 && mode.is_none_or(|mode| mode == info.mode)
         });
         match namesake {
-            Some(info) if self.bucket.is_some() => return Target::Bucket(name, Some(info.mode)),
+            Some(info) if self.bucket.is_some() => return Destination::Bucket(name, Some(info.mode)),
             Some(_) => report.unconfirmed_buckets.push(name.clone()),
             None => {
                 let options = stored
@@ -358,9 +358,9 @@ impl Selection {
             }
         }
         if self.is_restoring {
-            Target::Skipped(name)
+            Destination::Skipped(name)
         } else {
-            Target::Bucket(name, mode)
+            Destination::Bucket(name, mode)
         }
     }
 }
@@ -377,7 +377,7 @@ fn create_options(info: &BucketInfo) -> String {
     )
 }
 
-fn describe(
+fn quarantine_row(
     bucket: &str,
     record_key: &RecordKey,
     copies: &[Bytes],
@@ -390,7 +390,7 @@ fn describe(
         key,
         sort,
         since_ms,
-        why: Some(QuarantineReason::Lossy),
+        reason: Some(QuarantineReason::LostWrites),
         bytes: copies
             .iter()
             .map(|copy| copy.len() as u64)

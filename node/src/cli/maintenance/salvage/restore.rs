@@ -11,7 +11,7 @@ use quorate_core::model::json::conflict_layers;
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Mode, Name, QuarantineRow, Version};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use crate::cli::bulk::record::{BulkRecord, amount, restore_request};
+use crate::cli::bulk::record::{BulkRecord, parse_counter, restore_request};
 
 /// The operation ids of all restores of one version share this many leading bytes.
 const ID_PREFIX_BYTES: usize = 8;
@@ -21,14 +21,14 @@ fn operation_id(row: &QuarantineRow, version: &Version, salt: u64) -> OpId {
     OpId::from_hash((xxh3_128(&seed) ^ u128::from(salt)).to_be_bytes())
 }
 
-/// True if `held` is a value that an earlier restore of `version` has written.
-pub(super) fn is_restored_copy(held: &Version, row: &QuarantineRow, version: &Version) -> bool {
+/// True if `stored` is a value that an earlier restore of `version` has written.
+pub(super) fn is_restored_copy(stored: &Version, row: &QuarantineRow, version: &Version) -> bool {
     let id = operation_id(row, version, 0);
-    !held.tombstone && held.op_id.starts_with(&id.as_bytes()[..ID_PREFIX_BYTES])
+    !stored.tombstone && stored.op_id.starts_with(&id.as_bytes()[..ID_PREFIX_BYTES])
 }
 
 /// A version that no replica holds.
-pub(super) struct Restore<'a> {
+pub(super) struct VersionRestore<'a> {
     pub(super) bucket: &'a str,
     pub(super) row: &'a QuarantineRow,
     pub(super) version: &'a Version,
@@ -37,10 +37,10 @@ pub(super) struct Restore<'a> {
     /// Whether the replicas know that the version was replaced or deleted.
     pub(super) is_replaced: bool,
     /// Whether the operator has named the key, and so wants the value even if it was deleted.
-    pub(super) is_explicit: bool,
+    pub(super) is_key_specified: bool,
 }
 
-impl Restore<'_> {
+impl VersionRestore<'_> {
     /// Writes the version as a new value. Returns false if it is skipped, because it was restored before and
     /// has since been replaced or deleted.
     pub(super) async fn run(&self, client: &Client) -> Result<bool, ErrorBody> {
@@ -49,8 +49,8 @@ impl Restore<'_> {
             .admin()
             .bucket(self.bucket)
             .await
-            .map_err(tools::body)?;
-        let (client, mode) = (&tools::planned_for(client, &info), info.mode);
+            .map_err(tools::error_body)?;
+        let (client, mode) = (&tools::with_bucket_guard(client, &info), info.mode);
         if mode == Mode::Document {
             return put_document(client, self.bucket, &info, row, self.version)
                 .await
@@ -61,12 +61,12 @@ impl Restore<'_> {
         if !may_hide_repeat && self.write(client, mode, 0).await? {
             return Ok(true);
         }
-        if !self.is_explicit {
+        if !self.is_key_specified {
             return Ok(false);
         }
         // Each change of the key yields a new id, while a repeat after a timeout keeps its id.
         let get = client.get(self.bucket, &row.key).sort(&row.sort);
-        let context = tools::get(get).await.map_err(tools::body)?.context;
+        let context = tools::get(get).await.map_err(tools::error_body)?.context;
         if self
             .write(client, mode, xxh3_64(&context.unwrap_or_default()))
             .await?
@@ -88,7 +88,7 @@ impl Restore<'_> {
         let put = if mode == Mode::Counter {
             client
                 .bucket(self.bucket)
-                .increment(&row.key, amount(value)?)
+                .increment(&row.key, parse_counter(value)?)
         } else {
             client
                 .put(self.bucket, &row.key, value.clone())
@@ -102,10 +102,10 @@ impl Restore<'_> {
         if mode != Mode::Siblings {
             put = put.if_absent();
         }
-        let is_written = |held: &Version| {
-            is_restored_copy(held, row, version) || mode == Mode::Counter && !held.tombstone
+        let is_written = |stored: &Version| {
+            is_restored_copy(stored, row, version) || mode == Mode::Counter && !stored.tombstone
         };
-        match tools::write(put).await.map_err(tools::body) {
+        match tools::write(put).await.map_err(tools::error_body) {
             Ok(reply) => Ok(reply.siblings.iter().any(is_written)),
             // The earlier restore had a longer TTL.
             Err(error) if error.code == ErrorCode::OpIdReused => Ok(false),
@@ -126,17 +126,17 @@ async fn put_document(
     let documents: Vec<_> = version.value.iter().cloned().chain(layers).collect();
     let present = tools::get(client.get(bucket, &row.key).sort(&row.sort))
         .await
-        .map_err(tools::body)?;
+        .map_err(tools::error_body)?;
     let record = BulkRecord::new(
         Name::new(row.key.clone(), row.sort.clone()),
         vec![version.clone()],
     );
     if present.siblings.is_empty()
-        && record.is_outgrown_document(info)
+        && record.is_oversized_document(info)
         && let Ok(restore) = restore_request(client, info, &record, None)
     {
         let restore = restore.context(&present.context.map(Context::from_bytes));
-        return tools::write(restore).await.map(drop).map_err(tools::body);
+        return tools::write(restore).await.map(drop).map_err(tools::error_body);
     }
     // A present document keeps its expiry. With the earliest dates, its values are still those shown.
     let (expires_at_ms, mut at_ms) = match present.siblings.first() {
@@ -154,12 +154,12 @@ async fn put_document(
         }
     };
     for document in documents {
-        tools::write(tools::dated(put(document), at_ms))
+        tools::write(tools::backdated(put(document), at_ms))
             .await
-            .map_err(tools::body)?;
+            .map_err(tools::error_body)?;
         at_ms -= 1;
     }
     // Readers see the date of the last write, which should be a true one.
-    tools::write(put("{}".into())).await.map_err(tools::body)?;
+    tools::write(put("{}".into())).await.map_err(tools::error_body)?;
     Ok(())
 }

@@ -6,10 +6,10 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use crate::{
     message::paxos::{Ballot, Vote},
-    storage::metadata::Format,
+    storage::metadata::MetadataFormat,
 };
 
-const FORMAT: Format = Format {
+const FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QACC",
     version: 1,
 };
@@ -97,11 +97,11 @@ impl Acceptor {
         let epoch = rest.get_u64_le();
         let promised = get_ballot(&mut rest);
         let ballot = get_ballot(&mut rest);
-        let has = rest.get_u8() != 0;
+        let has_accepted = rest.get_u8() != 0;
         Ok(Self {
             epoch,
             promised,
-            accepted: has.then_some((ballot, rest)),
+            accepted: has_accepted.then_some((ballot, rest)),
         })
     }
 }

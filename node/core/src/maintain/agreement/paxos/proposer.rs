@@ -26,10 +26,10 @@ pub(crate) enum ProposerStep {
 }
 
 #[derive(Debug)]
-enum BallotStep {
+enum BallotPhase {
     Preparing(LiteMap<NodeId, Option<(Ballot, Bytes)>>),
     Proposing(Bytes, BTreeSet<NodeId>),
-    Over,
+    Idle,
 }
 
 /// One node's proposal for one epoch.
@@ -38,20 +38,20 @@ pub(crate) struct Proposer {
     epoch: u64,
     voters: Vec<NodeId>,
     quorum: usize,
-    wanted: Bytes,
+    own_value: Bytes,
     ballot: Ballot,
-    beat: u64,
-    step: BallotStep,
+    round_to_beat: u64,
+    phase: BallotPhase,
 }
 
 impl Proposer {
-    /// Returns a proposer of the value `wanted` for `epoch`, which needs `quorum` of the voters.
+    /// Returns a proposer of the value `own_value` for `epoch`, which needs `quorum` of the voters.
     /// [`begin_ballot`](Self::begin_ballot) starts the first ballot.
     pub(crate) fn new(
         epoch: u64,
         voters: Vec<NodeId>,
         quorum: usize,
-        wanted: Bytes,
+        own_value: Bytes,
         own: Ballot,
     ) -> Self {
         assert!(
@@ -62,10 +62,10 @@ impl Proposer {
             epoch,
             voters,
             quorum,
-            wanted,
-            beat: own.round,
+            own_value,
+            round_to_beat: own.round,
             ballot: own,
-            step: BallotStep::Over,
+            phase: BallotPhase::Idle,
         }
     }
 
@@ -75,33 +75,33 @@ impl Proposer {
 
     /// The value that this proposer wants, chosen or not.
     pub(crate) const fn own_value(&self) -> &Bytes {
-        &self.wanted
+        &self.own_value
     }
 
     /// Starts the next ballot, above every ballot seen so far.
     pub(crate) fn begin_ballot(&mut self) -> Ballot {
-        self.ballot.round = self.ballot.round.max(self.beat) + 1;
-        self.step = BallotStep::Preparing(LiteMap::new());
+        self.ballot.round = self.ballot.round.max(self.round_to_beat) + 1;
+        self.phase = BallotPhase::Preparing(LiteMap::new());
         self.ballot
     }
 
     /// Returns what to resend: the ballot, the value in phase 2, and the voters that have not
     /// answered.
     pub(crate) fn pending_request(&self) -> Option<(Ballot, Option<Bytes>, Vec<NodeId>)> {
-        let silent = |known: &dyn Fn(&NodeId) -> bool| {
+        let silent = |has_voted: &dyn Fn(&NodeId) -> bool| {
             let voters = self.voters.iter().copied();
-            voters.filter(|node| !known(node)).collect()
+            voters.filter(|node| !has_voted(node)).collect()
         };
-        match &self.step {
-            BallotStep::Preparing(promises) => {
+        match &self.phase {
+            BallotPhase::Preparing(promises) => {
                 let silent = silent(&|node| promises.contains_key(node));
                 Some((self.ballot, None, silent))
             }
-            BallotStep::Proposing(value, accepted) => {
+            BallotPhase::Proposing(value, accepted) => {
                 let silent = silent(&|node| accepted.contains(node));
                 Some((self.ballot, Some(value.clone()), silent))
             }
-            BallotStep::Over => None,
+            BallotPhase::Idle => None,
         }
     }
 
@@ -111,13 +111,13 @@ impl Proposer {
             return ProposerStep::Wait;
         }
         let quorum = self.quorum;
-        match (vote, &mut self.step) {
-            (Vote::Refused(other), BallotStep::Preparing(_) | BallotStep::Proposing(..)) => {
-                self.beat = self.beat.max(other.round_to_beat());
-                self.step = BallotStep::Over;
+        match (vote, &mut self.phase) {
+            (Vote::Refused(other), BallotPhase::Preparing(_) | BallotPhase::Proposing(..)) => {
+                self.round_to_beat = self.round_to_beat.max(other.round_to_beat());
+                self.phase = BallotPhase::Idle;
                 ProposerStep::Preempted
             }
-            (Vote::Promise(accepted), BallotStep::Preparing(promises)) => {
+            (Vote::Promise(accepted), BallotPhase::Preparing(promises)) => {
                 promises.insert(from, accepted);
                 if promises.len() < quorum {
                     return ProposerStep::Wait;
@@ -127,11 +127,11 @@ impl Proposer {
                 // our own.
                 let earlier = promises.values().flatten();
                 let earlier = earlier.max_by_key(|(ballot, _)| *ballot);
-                let value = earlier.map_or_else(|| self.wanted.clone(), |(_, v)| v.clone());
-                self.step = BallotStep::Proposing(value.clone(), BTreeSet::new());
+                let value = earlier.map_or_else(|| self.own_value.clone(), |(_, v)| v.clone());
+                self.phase = BallotPhase::Proposing(value.clone(), BTreeSet::new());
                 ProposerStep::Propose(self.ballot, value)
             }
-            (Vote::Accepted, BallotStep::Proposing(value, accepted)) => {
+            (Vote::Accepted, BallotPhase::Proposing(value, accepted)) => {
                 accepted.insert(from);
                 if accepted.len() < quorum {
                     return ProposerStep::Wait;
@@ -141,7 +141,7 @@ impl Proposer {
                     "only voters choose a value"
                 );
                 let value = value.clone();
-                self.step = BallotStep::Over;
+                self.phase = BallotPhase::Idle;
                 ProposerStep::Chosen(value)
             }
             (Vote::Promise(_) | Vote::Accepted | Vote::Refused(_), _) => ProposerStep::Wait,

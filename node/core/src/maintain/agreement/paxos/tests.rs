@@ -16,42 +16,42 @@ use super::{Acceptor, Proposer, ProposerStep};
 use crate::message::paxos::{Ballot, Vote};
 
 #[derive(Clone, Debug)]
-enum Said {
+enum PaxosMessage {
     Prepare(usize, Ballot),
     Propose(usize, Ballot, Bytes),
     Answer(usize, NodeId, Ballot, Vote),
 }
 
-/// What a crash does to the voters' state. `Forgetful` is a mutant.
+/// What a crash does to the voters' state. `Volatile` is a mutant.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Memory {
+enum VoterStorage {
     Durable,
-    Forgetful,
+    Volatile,
 }
 
 struct Voter {
     id: NodeId,
-    now: Acceptor,
+    in_memory: Acceptor,
     durable: Acceptor,
-    unsent: Vec<Said>,
+    unsent: Vec<PaxosMessage>,
 }
 
-struct World {
+struct PaxosModel {
     voters: Vec<Voter>,
     proposers: Vec<Option<Proposer>>,
     boots: Vec<u64>,
-    said: Vec<(usize, Said)>,
+    network: Vec<(usize, PaxosMessage)>,
     accepts: BTreeMap<Ballot, (Bytes, BTreeSet<NodeId>)>,
     chosen: BTreeSet<Bytes>,
     rng: Pcg64Mcg,
-    memory: Memory,
+    storage: VoterStorage,
 }
 
-impl World {
-    fn new(seed: u64, memory: Memory) -> Self {
+impl PaxosModel {
+    fn new(seed: u64, storage: VoterStorage) -> Self {
         let voter = |id| Voter {
             id: NodeId::new(id),
-            now: Acceptor::new(2),
+            in_memory: Acceptor::new(2),
             durable: Acceptor::new(2),
             unsent: Vec::new(),
         };
@@ -59,11 +59,11 @@ impl World {
             voters: (0..3).map(voter).collect(),
             proposers: vec![None, None],
             boots: vec![0, 0],
-            said: Vec::new(),
+            network: Vec::new(),
             accepts: BTreeMap::new(),
             chosen: BTreeSet::new(),
             rng: Pcg64Mcg::seed_from_u64(seed),
-            memory,
+            storage,
         }
     }
 
@@ -75,13 +75,13 @@ impl World {
                 uuid: at as u128 + 1,
                 boot: self.boots[at],
             };
-            let wanted = format!("value {at}.{}", self.boots[at]);
+            let value = format!("value {at}.{}", self.boots[at]);
             let voters = (0..3).map(NodeId::new).collect();
-            Proposer::new(2, voters, 2, wanted.into(), own)
+            Proposer::new(2, voters, 2, value.into(), own)
         });
         let ballot = proposer.begin_ballot();
         for voter in 0..3 {
-            self.said.push((voter, Said::Prepare(at, ballot)));
+            self.network.push((voter, PaxosMessage::Prepare(at, ballot)));
         }
     }
 
@@ -99,23 +99,23 @@ impl World {
                 let at = self.rng.random_range(0..3);
                 let voter = &mut self.voters[at];
                 voter.unsent.clear();
-                voter.now = match self.memory {
-                    Memory::Durable => {
+                voter.in_memory = match self.storage {
+                    VoterStorage::Durable => {
                         let bytes = voter.durable.to_bytes();
                         Acceptor::from_bytes(&bytes).expect("its own bytes")
                     }
-                    Memory::Forgetful => Acceptor::new(2),
+                    VoterStorage::Volatile => Acceptor::new(2),
                 };
             }
             4..=8 => {
                 let at = self.rng.random_range(0..3);
                 self.sync(at);
             }
-            _ if self.said.is_empty() => {}
+            _ if self.network.is_empty() => {}
             _ => {
-                let at = self.rng.random_range(0..self.said.len());
-                let (to, said) = self.said[at].clone();
-                self.deliver(to, said);
+                let at = self.rng.random_range(0..self.network.len());
+                let (to, message) = self.network[at].clone();
+                self.deliver(to, message);
             }
         }
     }
@@ -123,10 +123,10 @@ impl World {
     /// Makes a voter's state durable, which releases its pending answers to the proposers.
     fn sync(&mut self, at: usize) {
         let voter = &mut self.voters[at];
-        voter.durable = voter.now.clone();
+        voter.durable = voter.in_memory.clone();
         let id = voter.id;
-        for said in std::mem::take(&mut voter.unsent) {
-            if let Said::Answer(to, _, ballot, vote) = &said {
+        for message in std::mem::take(&mut voter.unsent) {
+            if let PaxosMessage::Answer(to, _, ballot, vote) = &message {
                 if *vote == Vote::Accepted {
                     let (value, accepted) = self.accepts.get_mut(ballot).expect("was proposed");
                     accepted.insert(id);
@@ -134,28 +134,28 @@ impl World {
                         self.chosen.insert(value.clone());
                     }
                 }
-                self.said.push((*to, said));
+                self.network.push((*to, message));
             }
         }
     }
 
-    fn deliver(&mut self, to: usize, said: Said) {
-        match said {
-            Said::Prepare(from, ballot) => {
+    fn deliver(&mut self, to: usize, message: PaxosMessage) {
+        match message {
+            PaxosMessage::Prepare(from, ballot) => {
                 let voter = &mut self.voters[to];
-                let vote = voter.now.prepare(ballot);
+                let vote = voter.in_memory.prepare(ballot);
                 voter
                     .unsent
-                    .push(Said::Answer(from, voter.id, ballot, vote));
+                    .push(PaxosMessage::Answer(from, voter.id, ballot, vote));
             }
-            Said::Propose(from, ballot, value) => {
+            PaxosMessage::Propose(from, ballot, value) => {
                 let voter = &mut self.voters[to];
-                let vote = voter.now.accept(ballot, value);
+                let vote = voter.in_memory.accept(ballot, value);
                 voter
                     .unsent
-                    .push(Said::Answer(from, voter.id, ballot, vote));
+                    .push(PaxosMessage::Answer(from, voter.id, ballot, vote));
             }
-            Said::Answer(_, from, ballot, vote) => {
+            PaxosMessage::Answer(_, from, ballot, vote) => {
                 let Some(proposer) = &mut self.proposers[to] else {
                     return;
                 };
@@ -164,8 +164,8 @@ impl World {
                         let entry = (value.clone(), BTreeSet::new());
                         self.accepts.insert(ballot, entry);
                         for voter in 0..3 {
-                            let said = Said::Propose(to, ballot, value.clone());
-                            self.said.push((voter, said));
+                            let message = PaxosMessage::Propose(to, ballot, value.clone());
+                            self.network.push((voter, message));
                         }
                     }
                     ProposerStep::Chosen(value) => {
@@ -178,11 +178,11 @@ impl World {
     }
 }
 
-fn histories(count: u64, memory: Memory) -> (u64, u64) {
+fn run_histories(count: u64, storage: VoterStorage) -> (u64, u64) {
     let mut decided = 0;
     let mut forked = 0;
     for seed in 0..count {
-        let mut world = World::new(seed, memory);
+        let mut world = PaxosModel::new(seed, storage);
         for _ in 0..240 {
             world.step();
         }
@@ -194,7 +194,7 @@ fn histories(count: u64, memory: Memory) -> (u64, u64) {
 
 #[test]
 fn no_epoch_gets_two_values_in_any_of_many_histories() {
-    let (decided, forked) = histories(20_000, Memory::Durable);
+    let (decided, forked) = run_histories(20_000, VoterStorage::Durable);
     assert_eq!(forked, 0);
     assert!(
         decided > 1_000,
@@ -204,7 +204,7 @@ fn no_epoch_gets_two_values_in_any_of_many_histories() {
 
 #[test]
 fn voters_that_forget_their_promises_are_caught() {
-    let (_, forked) = histories(20_000, Memory::Forgetful);
+    let (_, forked) = run_histories(20_000, VoterStorage::Volatile);
     assert!(forked > 0, "the model cannot see a fork");
 }
 

@@ -17,15 +17,15 @@ use crate::{
     },
 };
 
-const LARGE: usize = 1_000;
-const SMALL: usize = 600;
+const LARGE_BUCKET_KEYS: usize = 1_000;
+const SMALL_BUCKET_KEYS: usize = 600;
 
 fn change_buckets(fixture: &mut Fixture, change: impl FnOnce(&mut Catalogue)) {
     let mut catalogue = Catalogue::clone(&fixture.node.shared.cluster.catalogue);
     change(&mut catalogue);
     let config = fixture
         .config()
-        .defining(catalogue.to_bytes().into(), "change".to_owned());
+        .with_buckets(catalogue.to_bytes().into(), "change".to_owned());
     fixture.adopt(&config);
 }
 
@@ -43,13 +43,13 @@ fn with_two_buckets() -> (Fixture, BucketId) {
             .create(node(2), "small", &BucketOptions::default(), &ring_for(3))
             .unwrap();
     });
-    for number in 0..LARGE {
+    for number in 0..LARGE_BUCKET_KEYS {
         fixture.put(&number.to_string(), |write| write.w = Some(1));
     }
-    for number in 0..SMALL {
+    for number in 0..SMALL_BUCKET_KEYS {
         put_small(&mut fixture, &number.to_string());
     }
-    fixture.pass(20_000);
+    fixture.advance_ms(20_000);
     let small = fixture
         .node
         .shared
@@ -58,7 +58,7 @@ fn with_two_buckets() -> (Fixture, BucketId) {
         .find("small")
         .unwrap()
         .id;
-    assert_eq!(records(&fixture, small), SMALL);
+    assert_eq!(count_records(&fixture, small), SMALL_BUCKET_KEYS);
     fixture.scanned.clear();
     (fixture, small)
 }
@@ -69,14 +69,14 @@ fn drop_small(fixture: &mut Fixture) {
     });
 }
 
-fn records(fixture: &Fixture, bucket: BucketId) -> usize {
+fn count_records(fixture: &Fixture, bucket: BucketId) -> usize {
     let all = fixture.table(Table::Objects);
     all.iter()
         .filter(|(key, _)| bucket_of(key) == bucket)
         .count()
 }
 
-fn assert_trees_are_right(fixture: &Fixture) {
+fn assert_trees_match_records(fixture: &Fixture) {
     let objects = fixture.table(Table::Objects);
     let view = fixture.node.view();
     assert!(view.is_tree_ready());
@@ -97,7 +97,7 @@ fn is_comparable(fixture: &Fixture) -> bool {
     let placements = fixture.node.shared.cluster.catalogue.placements();
     fixture
         .node
-        .parts
+        .components
         .anti_entropy
         .forest
         .is_comparable(placements[0])
@@ -107,12 +107,12 @@ fn is_comparable(fixture: &Fixture) -> bool {
 fn a_drop_reads_only_its_bucket_and_keeps_the_trees() {
     let (mut fixture, small) = with_two_buckets();
     drop_small(&mut fixture);
-    assert_trees_are_right(&fixture);
+    assert_trees_match_records(&fixture);
     assert!(!is_comparable(&fixture));
-    fixture.pass(10_000);
-    assert_eq!(fixture.scanned, [(small, SMALL)].into());
-    assert_eq!(fixture.table(Table::Objects).len(), LARGE);
-    assert_trees_are_right(&fixture);
+    fixture.advance_ms(10_000);
+    assert_eq!(fixture.scanned, [(small, SMALL_BUCKET_KEYS)].into());
+    assert_eq!(fixture.table(Table::Objects).len(), LARGE_BUCKET_KEYS);
+    assert_trees_match_records(&fixture);
     assert!(is_comparable(&fixture));
 }
 
@@ -121,22 +121,22 @@ fn a_drop_goes_on_after_a_restart() {
     let (mut fixture, small) = with_two_buckets();
     drop_small(&mut fixture);
     fixture.hold_disk();
-    fixture.pass(300);
-    while records(&fixture, small) == SMALL {
+    fixture.advance_ms(300);
+    while count_records(&fixture, small) == SMALL_BUCKET_KEYS {
         fixture.release_one();
     }
-    let left = records(&fixture, small);
+    let left = count_records(&fixture, small);
     assert_ne!(left, 0);
     fixture.restart();
     fixture.scanned.clear();
-    fixture.pass(10_000);
+    fixture.advance_ms(10_000);
     assert_eq!(fixture.scanned.remove(&small), Some(left));
     assert!(
         fixture.scanned.values().sum::<usize>() <= 256,
         "one page of the scrub"
     );
-    assert_eq!(records(&fixture, small), 0);
-    assert_trees_are_right(&fixture);
+    assert_eq!(count_records(&fixture, small), 0);
+    assert_trees_match_records(&fixture);
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn a_stored_leaf_includes_no_bucket_that_the_seal_lacks() {
     let cluster = &fixture.node.shared.cluster;
     let small = cluster.catalogue.find("small").unwrap();
     let depth = cluster.tree_depth();
-    let by_leaf: BTreeMap<u32, String> = (0..SMALL)
+    let by_leaf: BTreeMap<u32, String> = (0..SMALL_BUCKET_KEYS)
         .map(|number| {
             let key = cluster.record_key(&small, &number.to_string().into(), &[]);
             (depth.leaf_of(key.token), number.to_string())
@@ -159,14 +159,14 @@ fn a_stored_leaf_includes_no_bucket_that_the_seal_lacks() {
     let neighbour = fixture.key_with(|key, _| by_leaf.contains_key(&depth.leaf_of(key.token)));
     let leaf = depth.leaf_of(fixture.record_key(&neighbour).token);
     fixture.put(&neighbour, |write| write.w = Some(1));
-    fixture.pass(3_000);
+    fixture.advance_ms(3_000);
     // No time passes until the restart, so the seal lists only the neighbour's bucket.
     put_small(&mut fixture, &by_leaf[&leaf]);
     fixture.put(&neighbour, |write| write.w = Some(1));
     drop_small(&mut fixture);
     fixture.restart();
-    fixture.pass(10_000);
-    assert_trees_are_right(&fixture);
+    fixture.advance_ms(10_000);
+    assert_trees_match_records(&fixture);
 }
 
 #[test]
@@ -174,11 +174,11 @@ fn a_drop_deletes_later_what_a_full_disk_has_refused() {
     let (mut fixture, small) = with_two_buckets();
     drop_small(&mut fixture);
     fixture.is_disk_full = true;
-    fixture.pass(1_500);
+    fixture.advance_ms(1_500);
     fixture.is_disk_full = false;
-    fixture.pass(10_000);
-    assert_eq!(records(&fixture, small), 0);
-    assert_trees_are_right(&fixture);
+    fixture.advance_ms(10_000);
+    assert_eq!(count_records(&fixture, small), 0);
+    assert_trees_match_records(&fixture);
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn a_listing_and_an_index_build_read_only_their_bucket() {
         prefix: Bytes::new(),
     };
     fixture.read_range(2, &ReadRange::new(kind, StoreRange::default(), 1_000));
-    assert_eq!(fixture.scanned, [(bucket, SMALL)].into());
+    assert_eq!(fixture.scanned, [(bucket, SMALL_BUCKET_KEYS)].into());
     change_buckets(&mut fixture, |catalogue| {
         let index = IndexInfo {
             name: "t".to_owned(),
@@ -198,8 +198,8 @@ fn a_listing_and_an_index_build_read_only_their_bucket() {
         };
         catalogue.create_index(node(2), "small", &index).unwrap();
     });
-    fixture.pass(10_000);
-    assert_eq!(fixture.scanned, [(bucket, 2 * SMALL)].into());
+    fixture.advance_ms(10_000);
+    assert_eq!(fixture.scanned, [(bucket, 2 * SMALL_BUCKET_KEYS)].into());
 }
 
 #[test]
@@ -210,8 +210,8 @@ fn the_refill_of_a_small_bucket_pulls_no_other() {
         bucket,
         ..Gap::new(0, u64::MAX)
     }]);
-    fixture.pass(2_000);
-    let request = fixture.range_reads().remove(0).request;
+    fixture.advance_ms(2_000);
+    let request = fixture.take_range_reads().remove(0).request;
     fixture.scanned.clear();
     fixture.read_range(2, &request);
     assert!(fixture.scanned.keys().eq([&small]));

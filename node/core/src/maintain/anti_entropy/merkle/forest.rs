@@ -23,16 +23,16 @@ use bytes::Bytes;
 use litemap::LiteMap;
 use quorate_ring::{NodeId, NodeUuid, Placement};
 
-use self::saved::{BATCH_LEAVES, Saved};
+use self::saved::{BATCH_LEAVES, PersistedHashes};
 use super::leaf_set::LeafSet;
 use crate::{
     cluster::buckets::Catalogue,
     message::BucketId,
     model::{key::successor, versions::ContextKey},
-    replica::{Held, RecordChange, Replica, hash::Hasher},
+    replica::{LocalRecord, RecordChange, Replica, hash::RecordHasher},
     storage::{
-        Bounds, Command, RecordKey, ScanResult, Table, Ticket,
-        trie::{Depth, Span, Trie},
+        ScanBounds, Command, RecordKey, ScanResult, Table, Ticket,
+        trie::{Depth, LeafRange, MerkleTrie},
     },
 };
 
@@ -42,121 +42,121 @@ const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 256 << 10;
 
 /// The most keys that may be written during one scan.
-const TOUCHED_MAX: usize = 32_768;
+const SCAN_WRITES_MAX: usize = 32_768;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reason {
+enum ScanReason {
     /// The leaf has never been scanned.
-    First,
+    InitialBuild,
     /// The leaf must be scanned because its hash was not saved before a restart, or lacks the records
     /// of a new bucket.
-    Unread,
+    MissingHash,
     /// The hash of the leaf may be wrong.
-    Doubt,
+    SuspectHash,
     /// The leaf is scanned by the routine background check of hashes against records.
     Audit,
 }
 
 #[derive(Debug)]
-struct Scan {
+struct TreeScan {
     depth: Depth,
     ticket: Ticket,
-    reason: Reason,
+    reason: ScanReason,
     /// The Merkle leaves that this scan covers. The scan replaces a leaf's hash once it has read the
     /// whole leaf.
-    span: Span,
+    span: LeafRange,
     /// The store key at which the requested page begins.
     start: Bytes,
     /// During a binary search for a damaged disk block: the range of leaves that contains the first
     /// leaf whose records cannot be read.
-    search: Option<Span>,
+    bisection: Option<LeafRange>,
     /// The records of the current page, and those before it that are damaged, with their hashes.
-    found: BTreeMap<RecordKey, u64>,
+    scanned_hashes: BTreeMap<RecordKey, u64>,
     /// Keys written since the page before, with the hashes of their latest states.
-    touched: BTreeMap<RecordKey, u64>,
+    written_hashes: BTreeMap<RecordKey, u64>,
     /// If the first leaf has several pages: the last key of the earlier ones, and for each bucket the sum of
-    /// their records that are not in `found`. Writes keep it up to date.
-    passed: Option<(RecordKey, BTreeMap<BucketId, u64>)>,
+    /// their records that are not in `scanned_hashes`. Writes keep it up to date.
+    partial_leaf: Option<(RecordKey, BTreeMap<BucketId, u64>)>,
     /// True between two pages of one leaf.
     is_paused: bool,
 }
 
 /// How far a scan of Merkle leaves has got after one page of records.
-enum Reach {
+enum ScanProgress {
     /// The scan's first leaf has more records after this one.
     Paused(RecordKey),
     /// The scan searches for damage. This store command reads the next page.
-    Further(Command),
-    /// The scan has read all leaves below `end`, except the leaf `blind`, which the store could not list.
-    Through { end: u32, blind: Option<u32> },
+    Bisecting(Command),
+    /// The scan has read all leaves below `end`, except the leaf `unreadable_leaf`, which the store could not list.
+    Finished { end: u32, unreadable_leaf: Option<u32> },
 }
 
-impl Scan {
+impl TreeScan {
     /// Records that a record's hash has changed from `old`, if that is known. Returns false if the scan can
     /// no longer be exact, or would take too much memory.
     fn track_write(&mut self, record_key: &RecordKey, old: Option<u64>, new: u64) -> bool {
         if !(self.span.first..self.span.end).contains(&self.depth.leaf_of(record_key.token)) {
             return true;
         }
-        match &mut self.passed {
-            Some((last, sums)) if record_key <= last && !self.found.contains_key(record_key) => {
+        match &mut self.partial_leaf {
+            Some((last, sums)) if record_key <= last && !self.scanned_hashes.contains_key(record_key) => {
                 let sum = sums.entry(record_key.bucket).or_default();
                 *sum = sum.wrapping_add(new).wrapping_sub(old.unwrap_or(0));
                 old.is_some()
             }
             Some(_) | None => {
-                self.touched.insert(record_key.clone(), new);
-                self.touched.len() <= TOUCHED_MAX
+                self.written_hashes.insert(record_key.clone(), new);
+                self.written_hashes.len() <= SCAN_WRITES_MAX
             }
         }
     }
 
-    fn advance_past_page(&mut self, items: ScanResult<'_>, more: bool) -> Reach {
+    fn advance_past_page(&mut self, items: ScanResult<'_>, more: bool) -> ScanProgress {
         let last = items.as_ref().ok().and_then(|items| items.last());
-        let search = match (last, self.search) {
+        let search = match (last, self.bisection) {
             (Some((last, _)), search) if more || search.is_some() => {
-                self.search = None;
+                self.bisection = None;
                 let key = RecordKey::parse(last);
                 let end = key
                     .as_ref()
                     .map_or_else(|| self.depth.leaves(), |key| self.depth.leaf_of(key.token));
                 let Some(key) = key.filter(|_| end == self.span.first) else {
-                    return Reach::Through { end, blind: None };
+                    return ScanProgress::Finished { end, unreadable_leaf: None };
                 };
                 self.start = successor(last);
-                return Reach::Paused(key);
+                return ScanProgress::Paused(key);
             }
-            (None, Some(search)) if items.is_ok() => Span {
+            (None, Some(search)) if items.is_ok() => LeafRange {
                 first: middle(search),
                 ..search
             },
             (Some(_) | None, None) if items.is_ok() && !more => {
                 let end = self.span.end;
-                let blind = None;
-                return Reach::Through { end, blind };
+                let unreadable_leaf = None;
+                return ScanProgress::Finished { end, unreadable_leaf };
             }
             // The page contains damage at an unknown place. Find the damaged leaf by binary search:
             // list the first half of the span, and see whether that fails too.
-            (_, Some(search)) => Span {
+            (_, Some(search)) => LeafRange {
                 end: middle(search),
                 ..search
             },
-            (_, None) => Span {
+            (_, None) => LeafRange {
                 first: RecordKey::parse(&self.start).map_or(0, |key| self.depth.leaf_of(key.token)),
                 end: self.span.end,
             },
         };
-        self.search = Some(search);
+        self.bisection = Some(search);
         if search.end - search.first == 1 {
             let end = search.end;
-            let blind = Some(search.first);
-            return Reach::Through { end, blind };
+            let unreadable_leaf = Some(search.first);
+            return ScanProgress::Finished { end, unreadable_leaf };
         }
-        let before = Span {
+        let before = LeafRange {
             end: middle(search),
             ..search
         };
-        Reach::Further(page_command(
+        ScanProgress::Bisecting(page_command(
             self.ticket,
             self.start.clone(),
             self.depth.start_key(before.end),
@@ -165,7 +165,7 @@ impl Scan {
 }
 
 /// Returns the middle leaf of a range of at least two Merkle leaves.
-const fn middle(span: Span) -> u32 {
+const fn middle(span: LeafRange) -> u32 {
     span.first + (span.end - span.first) / 2
 }
 
@@ -175,25 +175,25 @@ pub(crate) struct PageFindings {
     /// The store command that reads the next page at once, in a search for damage.
     pub(crate) next: Option<Command>,
     /// Number of leaves whose hashes were wrong.
-    pub(crate) corrected: u64,
+    pub(crate) corrected_leaves: u64,
     /// The leaves whose earlier hashes were wrong or in doubt.
-    pub(crate) distrusted: Option<Span>,
+    pub(crate) suspect_span: Option<LeafRange>,
     /// The keys of records that are unreadable, or marked as possibly lacking writes.
     pub(crate) damaged: Vec<RecordKey>,
     /// The records that a pass over all of them has read.
-    pub(crate) records: Vec<(RecordKey, Held)>,
+    pub(crate) records: Vec<(RecordKey, LocalRecord)>,
     /// True if the scan reached the end of the token space.
-    pub(crate) round: bool,
+    pub(crate) is_pass_complete: bool,
 }
 
 /// This node's Merkle trees: one for each replica count (placement) that a bucket uses.
 #[derive(Debug)]
-pub(crate) struct Forest {
+pub(crate) struct MerkleForest {
     /// The uuid of this node's data directory, and its boot counter.
-    life: (NodeUuid, u64),
+    process_id: (NodeUuid, u64),
     depth: Depth,
-    hasher: Hasher,
-    tries: LiteMap<Placement, Trie>,
+    hasher: RecordHasher,
+    tries: LiteMap<Placement, MerkleTrie>,
     /// The placement (replica count) of each bucket whose records the tries include.
     placements: BTreeMap<BucketId, Placement>,
     /// The dropped buckets that may have records. The tries include those that are in `placements`.
@@ -202,36 +202,36 @@ pub(crate) struct Forest {
     /// bucket catalogue when they were scanned. They are rescanned when the catalogue changes.
     unknown_buckets: Option<(u64, LeafSet)>,
     /// The initial scan has covered all Merkle leaves below this leaf number.
-    frontier: u32,
-    unread: LeafSet,
-    doubts: LeafSet,
+    built_until: u32,
+    unhashed_leaves: LeafSet,
+    suspect_leaves: LeafSet,
     /// The Merkle leaf at which the background check of hashes against records continues.
-    cursor: u32,
-    scan: Option<Scan>,
-    saved: Saved,
+    audit_cursor: u32,
+    scan: Option<TreeScan>,
+    persisted: PersistedHashes,
 }
 
-impl Forest {
+impl MerkleForest {
     pub(crate) fn new(
         secret: &ContextKey,
         me: NodeId,
-        life: (NodeUuid, u64),
+        process_id: (NodeUuid, u64),
         depth: Depth,
     ) -> Self {
         Self {
-            life,
+            process_id,
             depth,
-            hasher: Hasher::new(secret, me),
+            hasher: RecordHasher::new(secret, me),
             tries: LiteMap::new(),
             placements: BTreeMap::new(),
             dropped: BTreeSet::new(),
             unknown_buckets: None,
-            frontier: 0,
-            unread: LeafSet::default(),
-            doubts: LeafSet::default(),
-            cursor: 0,
+            built_until: 0,
+            unhashed_leaves: LeafSet::default(),
+            suspect_leaves: LeafSet::default(),
+            audit_cursor: 0,
             scan: None,
-            saved: Saved::default(),
+            persisted: PersistedHashes::default(),
         }
     }
 
@@ -239,17 +239,17 @@ impl Forest {
         self.depth
     }
 
-    pub(crate) fn trie(&self, placement: Placement) -> Option<&Trie> {
+    pub(crate) fn trie(&self, placement: Placement) -> Option<&MerkleTrie> {
         self.tries.get(&placement)
     }
 
-    pub(crate) fn hasher(&mut self) -> &mut Hasher {
+    pub(crate) fn hasher(&mut self) -> &mut RecordHasher {
         &mut self.hasher
     }
 
     /// True once every leaf has been scanned.
     pub(crate) const fn is_built(&self) -> bool {
-        self.frontier == self.depth.leaves()
+        self.built_until == self.depth.leaves()
     }
 
     /// True if replicas with the same records have the same trie: it is built, and has no dropped bucket.
@@ -287,35 +287,35 @@ impl Forest {
 
     /// True if leaves wait to be scanned.
     pub(crate) fn has_leaves_to_scan(&self) -> bool {
-        !self.is_built() || !self.unread.is_empty() || !self.doubts.is_empty()
+        !self.is_built() || !self.unhashed_leaves.is_empty() || !self.suspect_leaves.is_empty()
     }
 
     pub(crate) const fn rescan_count(&self) -> usize {
-        self.unread.len() + self.doubts.len()
+        self.unhashed_leaves.len() + self.suspect_leaves.len()
     }
 
     /// Marks a leaf to be scanned again.
     pub(crate) fn mark_for_rescan(&mut self, leaf: u32) {
         if self.is_loading() {
-            self.unread.insert(leaf);
-        } else if leaf < self.frontier {
-            self.doubts.insert(leaf);
+            self.unhashed_leaves.insert(leaf);
+        } else if leaf < self.built_until {
+            self.suspect_leaves.insert(leaf);
         }
     }
 
     /// Moves the audit, the background check of hashes against records, to the leaf of a token. A page that
     /// the audit is still reading will be ignored.
     pub(crate) fn move_audit_to(&mut self, token: u64) {
-        self.cursor = self.depth.leaf_of(token);
-        self.scan.take_if(|scan| scan.reason == Reason::Audit);
+        self.audit_cursor = self.depth.leaf_of(token);
+        self.scan.take_if(|scan| scan.reason == ScanReason::Audit);
     }
 
     /// The token at which the current pass over all records goes on.
     pub(crate) fn next_token(&self) -> u64 {
         let leaf = if self.is_built() {
-            self.cursor
+            self.audit_cursor
         } else {
-            self.frontier
+            self.built_until
         };
         self.depth.first_token(leaf).unwrap_or(0)
     }
@@ -323,20 +323,20 @@ impl Forest {
     /// Updates the Merkle tries after a change of the bucket catalogue. Rebuilds them if a bucket has
     /// another placement, and rescans the leaves that held records of an unknown bucket.
     fn on_catalogue_changed(&mut self, catalogue: &Catalogue) {
-        self.follow_placements(catalogue);
-        let known = |(seen, _): &mut (u64, LeafSet)| *seen != catalogue.hash();
-        if let Some((_, leaves)) = self.unknown_buckets.take_if(known) {
+        self.update_placements(catalogue);
+        let has_changed = |(seen, _): &mut (u64, LeafSet)| *seen != catalogue.hash();
+        if let Some((_, leaves)) = self.unknown_buckets.take_if(has_changed) {
             self.scan = None;
             let mut next = leaves.first_at_or_after(0);
             while let Some(leaf) = next {
-                self.unread.insert(leaf);
+                self.unhashed_leaves.insert(leaf);
                 next = leaves.first_at_or_after(leaf + 1);
             }
         }
     }
 
     /// Notes the dropped buckets. Begins to rebuild the tries if a bucket has another placement now.
-    fn follow_placements(&mut self, catalogue: &Catalogue) {
+    fn update_placements(&mut self, catalogue: &Catalogue) {
         let included = self.placements.keys().copied();
         self.dropped
             .extend(included.filter(|id| catalogue.is_dropped(*id)));
@@ -345,13 +345,13 @@ impl Forest {
             .retain(|id, placement| stays_in_trie(catalogue, *id, *placement));
         if self.placements.len() < before {
             // The seal would look valid again once that bucket is dropped.
-            self.saved.void_seal();
+            self.persisted.invalidate_seal();
             // Reset only the scan's progress. The leaf hashes stay until the scan replaces them,
             // because they must equal the hashes on disk.
-            self.unread = LeafSet::default();
-            self.doubts = LeafSet::default();
-            self.frontier = 0;
-            self.cursor = 0;
+            self.unhashed_leaves = LeafSet::default();
+            self.suspect_leaves = LeafSet::default();
+            self.built_until = 0;
+            self.audit_cursor = 0;
             self.scan = None;
         }
     }
@@ -377,11 +377,11 @@ impl Forest {
                 .get_or_insert_with(unknown)
                 .1
                 .insert(leaf);
-            self.saved.outdated.insert(leaf);
+            self.persisted.outdated.insert(leaf);
             return None;
         };
         self.placements.insert(bucket, placement);
-        self.saved.unsealed.insert(bucket);
+        self.persisted.unsealed_buckets.insert(bucket);
         Some(placement)
     }
 
@@ -390,13 +390,13 @@ impl Forest {
         let RecordChange { location, old, new } = change;
         let record_key = &location.key;
         let leaf = self.depth.leaf_of(record_key.token);
-        let is_readable = !matches!(old, Held::Unreadable);
+        let is_readable = !matches!(old, LocalRecord::Unreadable);
         let old = self.hasher.hash_record(record_key, old);
         let new = self.hasher.hash_record(record_key, new);
         // A scan that cannot follow the change begins again later.
         self.scan
             .take_if(|scan| !scan.track_write(record_key, is_readable.then_some(old), new));
-        if self.frontier <= leaf {
+        if self.built_until <= leaf {
             return;
         }
         if !is_readable {
@@ -407,7 +407,7 @@ impl Forest {
             let trie = self.tries.entry(placement).or_default();
             trie.add(leaf, new.wrapping_sub(old));
         } else {
-            self.saved.outdated.insert(leaf);
+            self.persisted.outdated.insert(leaf);
         }
     }
 
@@ -427,40 +427,40 @@ impl Forest {
                 self.depth.start_key(scan.span.end),
             ));
         }
-        let all = |first| Span {
+        let all = |first| LeafRange {
             first,
             end: self.depth.leaves(),
         };
-        let unread = self
-            .unread
+        let unhashed_leaves = self
+            .unhashed_leaves
             .first_at_or_after(0)
-            .map(|leaf| (Reason::Unread, leaf));
+            .map(|leaf| (ScanReason::MissingHash, leaf));
         let again = || {
-            self.doubts
+            self.suspect_leaves
                 .first_at_or_after(0)
-                .map(|leaf| (Reason::Doubt, leaf))
+                .map(|leaf| (ScanReason::SuspectHash, leaf))
         };
-        let (reason, span) = match unread.or_else(again) {
+        let (reason, span) = match unhashed_leaves.or_else(again) {
             Some((reason, first)) => {
                 let end = first + 1;
-                (reason, Span { first, end })
+                (reason, LeafRange { first, end })
             }
-            None if !self.is_built() => (Reason::First, self.limit_replaced(all(self.frontier))),
-            None if audit => (Reason::Audit, all(self.cursor)),
+            None if !self.is_built() => (ScanReason::InitialBuild, self.limit_scan_span(all(self.built_until))),
+            None if audit => (ScanReason::Audit, all(self.audit_cursor)),
             None => return None,
         };
         let start = self.depth.start_key(span.first);
         let command = page_command(ticket, start.clone(), self.depth.start_key(span.end));
-        self.scan = Some(Scan {
+        self.scan = Some(TreeScan {
             depth: self.depth,
             ticket,
             reason,
             span,
             start,
-            search: None,
-            found: BTreeMap::new(),
-            touched: BTreeMap::new(),
-            passed: None,
+            bisection: None,
+            scanned_hashes: BTreeMap::new(),
+            written_hashes: BTreeMap::new(),
+            partial_leaf: None,
             is_paused: false,
         });
         Some(command)
@@ -468,11 +468,11 @@ impl Forest {
 
     /// Shortens a span so that one page replaces few sums. After a change of depth, a long run of leaves may
     /// have sums and no records.
-    fn limit_replaced(&self, span: Span) -> Span {
+    fn limit_scan_span(&self, span: LeafRange) -> LeafRange {
         let tries = self.tries.values();
-        let ends = tries.filter_map(|trie| trie.used(span).nth(BATCH_LEAVES));
+        let ends = tries.filter_map(|trie| trie.nonzero_leaves(span).nth(BATCH_LEAVES));
         let end = ends.map(|(leaf, _)| leaf).min().unwrap_or(span.end);
-        Span { end, ..span }
+        LeafRange { end, ..span }
     }
 
     /// Handles a page of the current scan, and updates the hashes of the leaves that it completes.
@@ -484,113 +484,113 @@ impl Forest {
         replica: &Replica,
         catalogue: &Catalogue,
     ) -> PageFindings {
-        let mut progress = PageFindings::default();
-        let Some(mut open) = self.scan.take_if(|scan| scan.ticket == ticket) else {
-            return progress;
+        let mut findings = PageFindings::default();
+        let Some(mut active) = self.scan.take_if(|scan| scan.ticket == ticket) else {
+            return findings;
         };
         if let Ok(items) = items {
             for (store_key, value) in items {
                 self.inspect_record(
-                    &mut open,
+                    &mut active,
                     store_key,
                     value,
                     replica,
                     catalogue,
-                    &mut progress,
+                    &mut findings,
                 );
             }
         }
-        let (end, blind) = match open.advance_past_page(items, more) {
-            Reach::Paused(last) => {
-                self.pause_within_leaf(&mut open, last, replica);
-                self.scan = Some(open);
-                return progress;
+        let (end, unreadable_leaf) = match active.advance_past_page(items, more) {
+            ScanProgress::Paused(last) => {
+                self.pause_within_leaf(&mut active, last, replica);
+                self.scan = Some(active);
+                return findings;
             }
-            Reach::Further(command) => {
-                progress.next = Some(command);
-                self.scan = Some(open);
-                return progress;
+            ScanProgress::Bisecting(command) => {
+                findings.next = Some(command);
+                self.scan = Some(active);
+                return findings;
             }
-            Reach::Through { end, blind } => (end, blind),
+            ScanProgress::Finished { end, unreadable_leaf } => (end, unreadable_leaf),
         };
-        let span = Span {
-            first: open.span.first,
+        let span = LeafRange {
+            first: active.span.first,
             end,
         };
-        let reason = open.reason;
-        let corrected = self.replace_leaf_hashes(open, span, blind, replica, catalogue);
+        let reason = active.reason;
+        let corrected = self.replace_leaf_hashes(active, span, unreadable_leaf, replica, catalogue);
         match reason {
-            Reason::First => {
-                self.frontier = end;
-                self.cursor = 0;
+            ScanReason::InitialBuild => {
+                self.built_until = end;
+                self.audit_cursor = 0;
             }
-            Reason::Unread => {}
-            Reason::Doubt => progress.corrected = corrected,
-            Reason::Audit => {
-                progress.corrected = corrected;
-                self.cursor = end % self.depth.leaves();
+            ScanReason::MissingHash => {}
+            ScanReason::SuspectHash => findings.corrected_leaves = corrected,
+            ScanReason::Audit => {
+                findings.corrected_leaves = corrected;
+                self.audit_cursor = end % self.depth.leaves();
             }
         }
-        progress.round =
-            end == self.depth.leaves() && matches!(reason, Reason::First | Reason::Audit);
-        let was_in_doubt = matches!(reason, Reason::First | Reason::Doubt);
-        progress.distrusted = (was_in_doubt || progress.corrected > 0).then_some(span);
-        self.unread.remove_span(span);
-        self.doubts.remove_span(span);
-        progress
+        findings.is_pass_complete =
+            end == self.depth.leaves() && matches!(reason, ScanReason::InitialBuild | ScanReason::Audit);
+        let was_suspect = matches!(reason, ScanReason::InitialBuild | ScanReason::SuspectHash);
+        findings.suspect_span = (was_suspect || findings.corrected_leaves > 0).then_some(span);
+        self.unhashed_leaves.remove_span(span);
+        self.suspect_leaves.remove_span(span);
+        findings
     }
 
     fn inspect_record(
         &mut self,
-        scan: &mut Scan,
+        scan: &mut TreeScan,
         store_key: &Bytes,
         value: &Bytes,
         replica: &Replica,
         catalogue: &Catalogue,
-        told: &mut PageFindings,
+        findings: &mut PageFindings,
     ) {
         let Some(record_key) = RecordKey::parse(store_key) else {
             return;
         };
-        let held = replica.decode_with_cache(&(&record_key).into(), value);
-        let hash = self.hasher.hash_record(&record_key, &held);
+        let local_state = replica.decode_with_cache(&(&record_key).into(), value);
+        let hash = self.hasher.hash_record(&record_key, &local_state);
         if catalogue.is_dropped(record_key.bucket) {
-            scan.found.insert(record_key, hash);
+            scan.scanned_hashes.insert(record_key, hash);
             return;
         }
-        let is_single = matches!(scan.reason, Reason::Unread | Reason::Doubt);
+        let is_single = matches!(scan.reason, ScanReason::MissingHash | ScanReason::SuspectHash);
         if !is_single {
-            told.records.push((record_key.clone(), held.clone()));
+            findings.records.push((record_key.clone(), local_state.clone()));
         }
-        if !is_single && held.is_suspect() {
-            told.damaged.push(record_key.clone());
+        if !is_single && local_state.is_suspect() {
+            findings.damaged.push(record_key.clone());
         }
-        scan.found.insert(record_key, hash);
+        scan.scanned_hashes.insert(record_key, hash);
     }
 
     /// Returns the hashes of the records that a scan has not summed up yet, as of now.
     fn take_record_hashes(
         &mut self,
-        open: &mut Scan,
-        span: Span,
+        active: &mut TreeScan,
+        span: LeafRange,
         replica: &Replica,
     ) -> BTreeMap<RecordKey, u64> {
-        let mut states = std::mem::take(&mut open.found);
-        states.append(&mut open.touched);
+        let mut states = std::mem::take(&mut active.scanned_hashes);
+        states.append(&mut active.written_hashes);
         states.retain(|record_key, _| {
             (span.first..span.end).contains(&self.depth.leaf_of(record_key.token))
         });
         // For a key with a write in progress, hash its last completed state. The scan may have read
         // either state.
-        for (record_key, held) in replica.active_durable_states(self.depth.tokens(span)) {
-            let is_passed = open
-                .passed
+        for (record_key, local_state) in replica.active_durable_states(self.depth.tokens(span)) {
+            let is_passed = active
+                .partial_leaf
                 .as_ref()
                 .is_some_and(|(last, _)| record_key <= last);
             if !is_passed || states.contains_key(record_key) {
                 states.insert(
                     record_key.clone(),
-                    self.hasher.hash_record(record_key, held),
+                    self.hasher.hash_record(record_key, local_state),
                 );
             }
         }
@@ -599,30 +599,30 @@ impl Forest {
 
     /// Pauses a scan within its first leaf, and sums up the records up to `last`. So the memory of a scan
     /// does not grow with a collection. Later pages will show what was written to later keys.
-    fn pause_within_leaf(&mut self, scan: &mut Scan, last: RecordKey, replica: &Replica) {
+    fn pause_within_leaf(&mut self, scan: &mut TreeScan, last: RecordKey, replica: &Replica) {
         let first = scan.span.first;
         let states = self.take_record_hashes(
             scan,
-            Span {
+            LeafRange {
                 first,
                 end: first + 1,
             },
             replica,
         );
-        let mut sums = scan.passed.take().map(|(_, sums)| sums).unwrap_or_default();
+        let mut sums = scan.partial_leaf.take().map(|(_, sums)| sums).unwrap_or_default();
         for (record_key, hash) in states
             .into_iter()
             .filter(|(record_key, _)| *record_key <= last)
         {
             // The write that repairs a damaged record may not know what the scan has read.
             if hash == self.hasher.hash_damaged_record(&record_key) {
-                scan.found.insert(record_key, hash);
+                scan.scanned_hashes.insert(record_key, hash);
             } else {
                 let sum = sums.entry(record_key.bucket).or_default();
                 *sum = sum.wrapping_add(hash);
             }
         }
-        scan.passed = Some((last, sums));
+        scan.partial_leaf = Some((last, sums));
         scan.is_paused = true;
     }
 
@@ -630,22 +630,22 @@ impl Forest {
     /// were wrong.
     fn replace_leaf_hashes(
         &mut self,
-        mut open: Scan,
-        span: Span,
-        blind: Option<u32>,
+        mut active: TreeScan,
+        span: LeafRange,
+        unreadable_leaf: Option<u32>,
         replica: &Replica,
         catalogue: &Catalogue,
     ) -> u64 {
         let states = self
-            .take_record_hashes(&mut open, span, replica)
+            .take_record_hashes(&mut active, span, replica)
             .into_iter();
         let depth = self.depth;
         let states = states
             .map(|(record_key, hash)| (depth.leaf_of(record_key.token), record_key.bucket, hash));
-        let passed = open.passed.into_iter().flat_map(|(_, sums)| sums);
-        let passed = passed.map(|(bucket, sum)| (span.first, bucket, sum));
+        let partial_leaf = active.partial_leaf.into_iter().flat_map(|(_, sums)| sums);
+        let partial_leaf = partial_leaf.map(|(bucket, sum)| (span.first, bucket, sum));
         let mut sums: LiteMap<Placement, BTreeMap<u32, u64>> = LiteMap::new();
-        for (leaf, bucket, hash) in states.chain(passed) {
+        for (leaf, bucket, hash) in states.chain(partial_leaf) {
             if let Some(placement) = self.resolve_placement(bucket, leaf, catalogue)
                 && hash != 0
             {
@@ -657,7 +657,7 @@ impl Forest {
         for placement in sums.keys() {
             self.tries.entry(*placement).or_default();
         }
-        if let Some(leaf) = blind {
+        if let Some(leaf) = unreadable_leaf {
             let hash = self.hasher.hash_unreadable_leaf(leaf);
             for placement in self.tries.keys() {
                 let leaves = sums.entry(*placement).or_default();
@@ -668,18 +668,18 @@ impl Forest {
         let none = BTreeMap::new();
         let mut wrong = 0;
         for (placement, trie) in &mut self.tries {
-            let right = sums.get(placement).unwrap_or(&none);
+            let expected = sums.get(placement).unwrap_or(&none);
             let gone: Vec<u32> = trie
-                .used(span)
+                .nonzero_leaves(span)
                 .map(|(leaf, _)| leaf)
-                .filter(|leaf| !right.contains_key(leaf))
+                .filter(|leaf| !expected.contains_key(leaf))
                 .collect();
             let gone = gone.into_iter().map(|leaf| (leaf, 0));
-            for (leaf, sum) in right.iter().map(|(leaf, sum)| (*leaf, *sum)).chain(gone) {
+            for (leaf, sum) in expected.iter().map(|(leaf, sum)| (*leaf, *sum)).chain(gone) {
                 if trie.leaf(leaf) != sum {
                     wrong += 1;
                     trie.set(leaf, sum);
-                    self.saved.outdated.insert(leaf);
+                    self.persisted.outdated.insert(leaf);
                 }
             }
         }
@@ -695,8 +695,8 @@ impl Forest {
         objects: &[(Bytes, Bytes)],
         catalogue: &Catalogue,
     ) -> Option<String> {
-        let mut hasher = Hasher::new(secret, me);
-        let mut right: LiteMap<Placement, Trie> = LiteMap::new();
+        let mut hasher = RecordHasher::new(secret, me);
+        let mut expected: LiteMap<Placement, MerkleTrie> = LiteMap::new();
         for (store_key, value) in objects {
             let key = RecordKey::parse(store_key)?;
             let placement = match self.placements.get(&key.bucket) {
@@ -704,26 +704,26 @@ impl Forest {
                 Some(placement) => *placement,
                 None => continue,
             };
-            let hash = hasher.hash_record(&key, &Held::decode(&key, value));
-            right
+            let hash = hasher.hash_record(&key, &LocalRecord::decode(&key, value));
+            expected
                 .entry(placement)
                 .or_default()
                 .add(self.depth.leaf_of(key.token), hash);
         }
-        let empty = Trie::default();
-        let all = self.depth.all();
-        let placements: BTreeSet<&Placement> = self.tries.keys().chain(right.keys()).collect();
+        let empty = MerkleTrie::default();
+        let all = self.depth.all_leaves();
+        let placements: BTreeSet<&Placement> = self.tries.keys().chain(expected.keys()).collect();
         placements.into_iter().find_map(|placement| {
             let ours = self.tries.get(placement).unwrap_or(&empty);
-            let right = right.get(placement).unwrap_or(&empty);
-            let mut leaves = ours.used(all).chain(right.used(all));
+            let expected = expected.get(placement).unwrap_or(&empty);
+            let mut leaves = ours.nonzero_leaves(all).chain(expected.nonzero_leaves(all));
             let is_wrong =
-                |leaf| ours.leaf(leaf) != right.leaf(leaf) && !self.unread.contains(leaf);
+                |leaf| ours.leaf(leaf) != expected.leaf(leaf) && !self.unhashed_leaves.contains(leaf);
             let (leaf, _) = leaves.find(|(leaf, _)| is_wrong(*leaf))?;
-            let is = ours.leaf(leaf);
-            let should = right.leaf(leaf);
+            let actual = ours.leaf(leaf);
+            let correct = expected.leaf(leaf);
             Some(format!(
-                "leaf {leaf} of {placement} is {is:x}, stored is {should:x}"
+                "leaf {leaf} of {placement} is {actual:x}, stored is {correct:x}"
             ))
         })
     }
@@ -739,7 +739,7 @@ fn page_command(ticket: Ticket, start: Bytes, end: Bytes) -> Command {
     Command::Scan {
         ticket,
         table: Table::Objects,
-        bounds: Bounds::new(start, end, PAGE_ITEMS, PAGE_BYTES),
+        bounds: ScanBounds::new(start, end, PAGE_ITEMS, PAGE_BYTES),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::storage::trie::Span;
+use crate::storage::trie::LeafRange;
 
 /// A set of leaves.
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ impl LeafSet {
     }
 
     /// Removes the leaves that lie in the span.
-    pub(crate) fn remove_span(&mut self, span: Span) {
+    pub(crate) fn remove_span(&mut self, span: LeafRange) {
         while let Some(leaf) = self
             .first_at_or_after(span.first)
             .filter(|leaf| *leaf < span.end)

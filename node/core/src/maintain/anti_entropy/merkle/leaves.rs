@@ -13,22 +13,22 @@ use crate::{
     cluster::buckets::Catalogue,
     message::anti_entropy::{ASK_CHUNKS_MAX, KeyRange, LeafKey, RecordSummary},
     model::key::successor,
-    replica::{Held, hash::Hasher},
-    storage::{Bounds, Command, RecordKey, ScanResult, Table, Ticket, trie::Depth},
+    replica::{LocalRecord, hash::RecordHasher},
+    storage::{ScanBounds, Command, RecordKey, ScanResult, Table, Ticket, trie::Depth},
 };
 
 /// The most leaves that one page covers.
-const WIDTH_MAX: usize = 256;
+const PAGE_LEAVES_MAX: usize = 256;
 const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 512 << 10;
 /// One scan covers several Merkle leaves only while it reads at most this many unwanted records per leaf.
-const BETWEEN_MAX: usize = 4;
+const SKIPPED_PER_LEAF_MAX: usize = 4;
 /// The leader of a comparison sums up about this many bytes of records for one request.
 const SUMMED_BYTES: usize = 16 << 20;
 
 /// What a scan of Merkle leaves is for.
 #[derive(Debug)]
-pub(crate) enum Wanted {
+pub(crate) enum LeafScanMode {
     /// The list of the first keys, at most this many.
     Keys(usize),
     /// The ends and sums of the first chunks with this many records each.
@@ -42,16 +42,16 @@ pub(crate) enum Wanted {
 pub(crate) struct LeafScan {
     depth: Depth,
     placement: Placement,
-    pub(crate) wanted: Wanted,
+    pub(crate) mode: LeafScanMode,
     /// The leaves to read, in ascending order.
     leaves: Vec<u32>,
     /// The first leaf of the current page, as an index into `leaves`.
-    at: usize,
+    leaf_index: usize,
     /// Where the current page starts, if not at the edge of its first leaf.
-    resumed: Option<Bytes>,
-    /// How many leaves the current page covers. It doubles with each page, up to `width_max`.
-    width: usize,
-    width_max: usize,
+    resume_key: Option<Bytes>,
+    /// How many leaves the current page covers. It doubles with each page, up to `page_width_max`.
+    page_width: usize,
+    page_width_max: usize,
     until: Option<RecordKey>,
     pub(crate) entries: Vec<LeafKey>,
     /// The complete chunks, each with its last key and its sum.
@@ -63,7 +63,7 @@ pub(crate) struct LeafScan {
     /// True if the scan has stopped before the end of its range.
     pub(crate) more: bool,
     /// True if damage has kept the store from listing some keys.
-    pub(crate) blind: bool,
+    pub(crate) is_incomplete: bool,
     /// The keys of records that are unreadable, or marked as possibly lacking writes.
     pub(crate) damaged: Vec<RecordKey>,
 }
@@ -75,7 +75,7 @@ impl LeafScan {
         (depth, placement): (Depth, Placement),
         mut leaves: Vec<u32>,
         KeyRange { after, until }: KeyRange,
-        wanted: Wanted,
+        mode: LeafScanMode,
         sections: &Sections,
     ) -> (Self, Option<Command>) {
         let first = after
@@ -89,24 +89,24 @@ impl LeafScan {
         let mut scan = Self {
             depth,
             placement,
-            wanted,
+            mode,
             leaves,
-            at: 0,
-            resumed: None,
-            width: 1,
-            width_max: WIDTH_MAX,
+            leaf_index: 0,
+            resume_key: None,
+            page_width: 1,
+            page_width_max: PAGE_LEAVES_MAX,
             until,
             entries: Vec::new(),
             chunks: Vec::new(),
             sum: 0,
             summed: (0, 0),
             more: false,
-            blind: false,
+            is_incomplete: false,
             damaged: Vec::new(),
         };
         if let Some(after) = &resumed {
             let passed = scan.add_sections(sections, after).unwrap_or(after);
-            scan.resumed = Some(successor(&passed.store_key()));
+            scan.resume_key = Some(successor(&passed.store_key()));
         }
         let command = scan.next_page_command(ticket);
         (scan, command)
@@ -114,13 +114,13 @@ impl LeafScan {
 
     /// Returns the leaves that the current page covers.
     fn page_leaves(&self) -> &[u32] {
-        &self.leaves[self.at..self.leaves.len().min(self.at + self.width)]
+        &self.leaves[self.leaf_index..self.leaves.len().min(self.leaf_index + self.page_width)]
     }
 
     /// Searches the covered leaves for that of a key in the current page. `Err` if it lies between two.
     fn find_leaf_of(&self, store_key: &Bytes) -> Result<usize, usize> {
         match store_key.first_chunk() {
-            Some(token) if self.width > 1 => {
+            Some(token) if self.page_width > 1 => {
                 let leaf = self.depth.leaf_of(u64::from_be_bytes(*token));
                 self.page_leaves().binary_search(&leaf)
             }
@@ -132,7 +132,7 @@ impl LeafScan {
     fn next_page_command(&mut self, ticket: Ticket) -> Option<Command> {
         let (Some(&first), Some(&last)) = (self.page_leaves().first(), self.page_leaves().last())
         else {
-            if let Wanted::Chunks(_) = self.wanted {
+            if let LeafScanMode::Chunks(_) = self.mode {
                 self.close_chunk(None);
             }
             self.close_chunks_before(None);
@@ -146,19 +146,19 @@ impl LeafScan {
             || self.depth.start_key(last + 1),
             |until| successor(&until.store_key()),
         );
-        if self.resumed.as_ref() == Some(&end) {
-            self.at = self.leaves.len();
+        if self.resume_key.as_ref() == Some(&end) {
+            self.leaf_index = self.leaves.len();
             return self.next_page_command(ticket);
         }
-        if !matches!(self.wanted, Wanted::Keys(_)) && self.is_full() {
+        if !matches!(self.mode, LeafScanMode::Keys(_)) && self.is_full() {
             self.more = true;
             return None;
         }
         Some(Command::Scan {
             ticket,
             table: Table::Objects,
-            bounds: Bounds::new(
-                self.resumed
+            bounds: ScanBounds::new(
+                self.resume_key
                     .clone()
                     .unwrap_or_else(|| self.depth.start_key(first)),
                 end,
@@ -175,21 +175,21 @@ impl LeafScan {
         items: ScanResult<'_>,
         more: bool,
         sections: &Sections,
-        hasher: &mut Hasher,
+        hasher: &mut RecordHasher,
         catalogue: &Catalogue,
     ) -> Option<Command> {
         let Ok(items) = items else {
             // Damage must hide no more than its own leaf, so a wider page is repeated leaf by leaf.
             if self.page_leaves().len() == 1 {
-                self.blind = true;
-                self.at += 1;
-                self.resumed = None;
+                self.is_incomplete = true;
+                self.leaf_index += 1;
+                self.resume_key = None;
             }
-            self.width = 1;
-            self.width_max = 1;
+            self.page_width = 1;
+            self.page_width_max = 1;
             return self.next_page_command(ticket);
         };
-        let mut between = 0;
+        let mut skipped = 0;
         // The records through this key are counted by the sums of their sections.
         let mut passed = Bytes::new();
         for (store_key, value) in items {
@@ -197,7 +197,7 @@ impl LeafScan {
                 continue;
             }
             if self.find_leaf_of(store_key).is_err() {
-                between += 1;
+                skipped += 1;
             } else if self.is_full() {
                 self.more = true;
                 return None;
@@ -216,22 +216,22 @@ impl LeafScan {
             Some((Ok(finished), key)) => (finished, Some(successor(key.max(&passed)))),
             Some((Err(finished), _)) => (finished, None),
         };
-        self.at += finished;
-        self.resumed = resumed;
-        if between > BETWEEN_MAX * finished {
-            self.width_max = self.width.div_ceil(2);
+        self.leaf_index += finished;
+        self.resume_key = resumed;
+        if skipped > SKIPPED_PER_LEAF_MAX * finished {
+            self.page_width_max = self.page_width.div_ceil(2);
         }
-        self.width = self.width_max.min(2 * self.width);
+        self.page_width = self.page_width_max.min(2 * self.page_width);
         self.next_page_command(ticket)
     }
 
     fn is_full(&self) -> bool {
         let (records, bytes) = self.summed;
-        match self.wanted {
-            Wanted::Keys(max) => max <= self.entries.len(),
-            Wanted::Chunks(_) => ASK_CHUNKS_MAX <= self.chunks.len() || SUMMED_BYTES <= bytes,
+        match self.mode {
+            LeafScanMode::Keys(max) => max <= self.entries.len(),
+            LeafScanMode::Chunks(_) => ASK_CHUNKS_MAX <= self.chunks.len() || SUMMED_BYTES <= bytes,
             // This node may have far more records in these chunks. Their sums then differ anyway.
-            Wanted::Sums(_, each) => {
+            LeafScanMode::Sums(_, each) => {
                 2 * ASK_CHUNKS_MAX * each <= records || 2 * SUMMED_BYTES <= bytes
             }
         }
@@ -246,17 +246,17 @@ impl LeafScan {
     ) -> Option<&'a RecordKey> {
         let mut passed: Option<&RecordKey> = None;
         while !self.is_full()
-            && let Some((end, sum)) = sections.known_after(passed.unwrap_or(after))
+            && let Some((end, sum)) = sections.section_after(passed.unwrap_or(after))
         {
             let start = passed.unwrap_or(after);
-            match &self.wanted {
-                Wanted::Keys(_) => break,
-                Wanted::Chunks(_) if self.sum != 0 => {
+            match &self.mode {
+                LeafScanMode::Keys(_) => break,
+                LeafScanMode::Chunks(_) if self.sum != 0 => {
                     self.close_chunk(Some(start.clone()));
                     continue;
                 }
-                Wanted::Chunks(_) => self.chunks.push((Some(end.clone()), sum)),
-                Wanted::Sums(ends, _) => {
+                LeafScanMode::Chunks(_) => self.chunks.push((Some(end.clone()), sum)),
+                LeafScanMode::Sums(ends, _) => {
                     // The section must lie within one of the peer's chunks.
                     let mut open = ends.iter().skip(self.chunks.len()).map(Option::as_ref);
                     let around = open.find(|last| last.is_none_or(|last| start < last));
@@ -271,27 +271,27 @@ impl LeafScan {
         passed
     }
 
-    fn add_record(&mut self, record_key: RecordKey, value: &Bytes, hasher: &mut Hasher) {
-        let held = Held::decode(&record_key, value);
-        if !matches!(self.wanted, Wanted::Keys(_)) {
-            let hash = hasher.hash_record(&record_key, &held);
+    fn add_record(&mut self, record_key: RecordKey, value: &Bytes, hasher: &mut RecordHasher) {
+        let local_state = LocalRecord::decode(&record_key, value);
+        if !matches!(self.mode, LeafScanMode::Keys(_)) {
+            let hash = hasher.hash_record(&record_key, &local_state);
             return self.add_to_chunk(record_key, hash, value.len());
         }
-        if held.is_suspect() {
+        if local_state.is_suspect() {
             self.damaged.push(record_key.clone());
         }
-        let holds = match &held {
-            Held::Present(stored) if stored.record.version_set.version_vector().is_empty() => {
+        let summary = match &local_state {
+            LocalRecord::Present(stored) if stored.record.version_set.version_vector().is_empty() => {
                 return;
             }
-            Held::Present(stored) => RecordSummary::Record {
+            LocalRecord::Present(stored) => RecordSummary::Record {
                 vector: stored.record.version_set.version_vector().clone(),
                 hash: hasher.hash_version_set(&record_key, &stored.record.version_set),
             },
-            Held::Absent => return,
-            Held::Unreadable => RecordSummary::Unreadable,
+            LocalRecord::Absent => return,
+            LocalRecord::Unreadable => RecordSummary::Unreadable,
         };
-        self.entries.push(LeafKey { record_key, holds });
+        self.entries.push(LeafKey { record_key, summary });
     }
 
     /// Adds a record to its chunk.
@@ -299,7 +299,7 @@ impl LeafScan {
         self.close_chunks_before(Some(&record_key));
         self.sum = self.sum.wrapping_add(hash);
         self.summed = (self.summed.0 + 1, self.summed.1 + bytes);
-        if let Wanted::Chunks(each) = self.wanted
+        if let LeafScanMode::Chunks(each) = self.mode
             && (self.summed.0.is_multiple_of(each) || self.is_full())
         {
             self.close_chunk(Some(record_key));
@@ -308,7 +308,7 @@ impl LeafScan {
 
     /// Completes the peer's chunks that end before a key, or all of them.
     fn close_chunks_before(&mut self, record_key: Option<&RecordKey>) {
-        while let Wanted::Sums(ends, _) = &self.wanted
+        while let LeafScanMode::Sums(ends, _) = &self.mode
             && let Some(end) = ends.get(self.chunks.len())
             && record_key.is_none_or(|record_key| end.as_ref().is_some_and(|end| end < record_key))
         {
@@ -336,7 +336,7 @@ pub(crate) struct LeafDifference {
 
 /// Compares this node's and the peer's sorted key lists of the same Merkle leaves.
 pub(crate) fn diff_key_lists(depth: Depth, ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDifference {
-    let mut found = LeafDifference::default();
+    let mut diff = LeafDifference::default();
     let mut a = ours.iter().peekable();
     let mut b = theirs.iter().peekable();
     loop {
@@ -344,27 +344,27 @@ pub(crate) fn diff_key_lists(depth: Depth, ours: &[LeafKey], theirs: &[LeafKey])
             (Some(a), Some(b)) => a.record_key.cmp(&b.record_key),
             (Some(_), None) => std::cmp::Ordering::Less,
             (None, Some(_)) => std::cmp::Ordering::Greater,
-            (None, None) => return found,
+            (None, None) => return diff,
         };
         let our = if order.is_le() { a.next() } else { None };
         let their = if order.is_ge() { b.next() } else { None };
         let Some(record_key) = our.or(their).map(|entry| &entry.record_key) else {
-            return found;
+            return diff;
         };
         let (pull, push) = repair_directions(our, their);
         if !pull && !push {
             continue;
         }
-        found.keys += 1;
+        diff.keys += 1;
         let leaf = depth.leaf_of(record_key.token);
-        if found.leaves.last() != Some(&leaf) {
-            found.leaves.push(leaf);
+        if diff.leaves.last() != Some(&leaf) {
+            diff.leaves.push(leaf);
         }
         if pull {
-            found.pulls.push(record_key.clone());
+            diff.pulls.push(record_key.clone());
         }
         if push {
-            found.pushes.push(record_key.clone());
+            diff.pushes.push(record_key.clone());
         }
     }
 }
@@ -372,7 +372,7 @@ pub(crate) fn diff_key_lists(depth: Depth, ours: &[LeafKey], theirs: &[LeafKey])
 /// Returns whether a key has to be pulled, and whether it has to be pushed. A record that the other
 /// node's version vector covers is not sent.
 fn repair_directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
-    let readable = |entry: Option<&LeafKey>| match entry.map(|entry| &entry.holds) {
+    let readable = |entry: Option<&LeafKey>| match entry.map(|entry| &entry.summary) {
         Some(RecordSummary::Record { vector, hash }) => Some((vector.clone(), *hash)),
         Some(RecordSummary::Unreadable) | None => None,
     };
@@ -418,14 +418,14 @@ mod tests {
                 bucket: BucketId(1),
                 key: Bytes::copy_from_slice(&[key]),
             },
-            holds: RecordSummary::Record { vector, hash },
+            summary: RecordSummary::Record { vector, hash },
         }
     }
 
     fn unreadable(key: u8) -> LeafKey {
-        let holds = RecordSummary::Unreadable;
+        let summary = RecordSummary::Unreadable;
         LeafKey {
-            holds,
+            summary,
             ..entry(key, &[], 0)
         }
     }
@@ -457,13 +457,13 @@ mod tests {
             entry(8, &[(1, 1)], 88),
             entry(9, &[(1, 1)], 9),
         ];
-        let found = diff_key_lists(Depth::MIN, &ours, &theirs);
-        assert_eq!(keys(&found.pulls), [4, 5, 6, 8, 9]);
-        assert_eq!(keys(&found.pushes), [2, 3, 6, 8]);
-        assert_eq!(found.keys, 7);
+        let diff = diff_key_lists(Depth::MIN, &ours, &theirs);
+        assert_eq!(keys(&diff.pulls), [4, 5, 6, 8, 9]);
+        assert_eq!(keys(&diff.pushes), [2, 3, 6, 8]);
+        assert_eq!(diff.keys, 7);
         let back = diff_key_lists(Depth::MIN, &theirs, &ours);
-        assert_eq!(keys(&back.pulls), keys(&found.pushes));
-        assert_eq!(keys(&back.pushes), keys(&found.pulls));
+        assert_eq!(keys(&back.pulls), keys(&diff.pushes));
+        assert_eq!(keys(&back.pushes), keys(&diff.pulls));
     }
 
     /// Lists `leaves` in a store that has `each` records in each of its first 2,000 leaves, and cannot read
@@ -477,24 +477,24 @@ mod tests {
         let catalogue = Catalogue::founding(3);
         let bucket = catalogue.find("default").unwrap().id;
         let placement = Placement::new(3);
-        let mut hasher = Hasher::new(&ContextKey::new([1; 32]), NodeId::new(1));
+        let mut hasher = RecordHasher::new(&ContextKey::new([1; 32]), NodeId::new(1));
         let tokens = (0..2_000)
             .flat_map(|leaf| (0..each).map(move |at| Depth::MIN.first_token(leaf).unwrap() + at));
         let store: Vec<Bytes> = tokens
             .map(|token| RecordKey::new(token, bucket, Bytes::new()).store_key())
             .collect();
-        let sections = Sections::new(Hasher::new(&ContextKey::new([1; 32]), NodeId::new(1)), 1);
+        let sections = Sections::new(RecordHasher::new(&ContextKey::new([1; 32]), NodeId::new(1)), 1);
         let range = KeyRange::default();
-        let wanted = Wanted::Keys(usize::MAX);
+        let mode = LeafScanMode::Keys(usize::MAX);
         let (mut scan, mut next) = LeafScan::start(
             Ticket(1),
             (Depth::MIN, placement),
             leaves.to_vec(),
             range,
-            wanted,
+            mode,
             &sections,
         );
-        scan.width_max = width;
+        scan.page_width_max = width;
         let mut commands = 0;
         let mut records = 0;
         while let Some(Command::Scan { ticket, bounds, .. }) = next {
@@ -515,7 +515,7 @@ mod tests {
             };
             next = scan.on_page_scanned(ticket, &items, more, &sections, &mut hasher, &catalogue);
         }
-        assert_eq!(scan.blind, leaves.contains(&damaged));
+        assert_eq!(scan.is_incomplete, leaves.contains(&damaged));
         let keys = scan.entries.into_iter().map(|entry| entry.record_key);
         (keys.collect(), commands, records)
     }
@@ -529,7 +529,7 @@ mod tests {
                 assert_eq!(commands, leaves.len());
                 let (same, fewer, more) = list(&leaves, each, damaged, 256);
                 assert_eq!(keys, same);
-                assert!(more <= records + BETWEEN_MAX * leaves.len() + 2 * PAGE_ITEMS);
+                assert!(more <= records + SKIPPED_PER_LEAF_MAX * leaves.len() + 2 * PAGE_ITEMS);
                 assert!(damaged < 2_000 || step > 3 || each > 3 || fewer * 20 < commands);
             }
         }
@@ -537,7 +537,7 @@ mod tests {
 
     #[test]
     fn two_unreadable_records_cannot_help_each_other() {
-        let found = diff_key_lists(Depth::MIN, &[unreadable(1)], &[unreadable(1)]);
-        assert_eq!(found.keys, 0);
+        let diff = diff_key_lists(Depth::MIN, &[unreadable(1)], &[unreadable(1)]);
+        assert_eq!(diff.keys, 0);
     }
 }

@@ -26,13 +26,13 @@ use bytes::Bytes;
 
 use crate::{
     model::key::successor,
-    replica::{Held, RecordChange, RecordWrite, hash::Hasher},
+    replica::{LocalRecord, RecordChange, RecordWrite, hash::RecordHasher},
     runtime::{
         context::Cx,
-        derived::{Derived, Maintenance, Trigger},
-        governor::Work,
+        derived::{DerivedTable, MaintenanceStep, Trigger},
+        governor::BackgroundJob,
     },
-    storage::{Bounds, RecordKey, ScanResult, Table, Write, gap::Loss, trees},
+    storage::{ScanBounds, RecordKey, ScanResult, Table, Write, gap::RecordLoss, trees},
 };
 
 /// The most records or sections in one step of the background work.
@@ -55,7 +55,7 @@ struct Section {
 
 /// What the store does for the background work.
 #[derive(Debug, Default)]
-enum Step {
+enum SectionTask {
     #[default]
     Idle,
     /// Reads the section that ends here. Holds the sum of the earlier pages.
@@ -68,7 +68,7 @@ enum Step {
 /// The sections of all collections on this node.
 #[derive(Debug)]
 pub(crate) struct Sections {
-    hasher: Hasher,
+    hasher: RecordHasher,
     mean_items: u64,
     /// Each section, by the boundary that ends it. The first one of a collection never has a sum.
     by_end: BTreeMap<RecordKey, Section>,
@@ -77,32 +77,32 @@ pub(crate) struct Sections {
     unsaved: BTreeSet<RecordKey>,
     /// The last of them that this round has looked at.
     cursor: Option<RecordKey>,
-    step: Step,
+    task: SectionTask,
     /// Where the next page of stored rows begins; `None` once all are loaded.
     load: Option<Bytes>,
-    trusts_disk: bool,
+    trusts_stored_hashes: bool,
     /// How many writes were staged, and how many of them have ended.
-    staged: u64,
-    ended: u64,
+    writes_staged: u64,
+    writes_ended: u64,
     /// How many had ended when the last round did. A section with a later write is not quiet.
-    quiet_through: u64,
+    idle_through_write: u64,
 }
 
 /// True if no record of another bucket or token can lie between these two.
-fn are_neighbours(left: &RecordKey, right: &RecordKey) -> bool {
+fn is_same_collection(left: &RecordKey, right: &RecordKey) -> bool {
     (left.token, left.bucket) == (right.token, right.bucket)
 }
 
 /// Reads the first records from the store key `first` through the boundary `end`.
-fn scan_through(first: Bytes, end: &RecordKey) -> Maintenance {
-    let bounds = Bounds::new(first, successor(&end.store_key()), PAGE_ITEMS, PAGE_BYTES);
+fn scan_through(first: Bytes, end: &RecordKey) -> MaintenanceStep {
+    let bounds = ScanBounds::new(first, successor(&end.store_key()), PAGE_ITEMS, PAGE_BYTES);
     let only = Some(end.bucket);
-    Maintenance::Scan(Table::Objects, Bounds { only, ..bounds })
+    MaintenanceStep::Scan(Table::Objects, ScanBounds { only_bucket: only, ..bounds })
 }
 
 impl Sections {
     /// Returns a table that has yet to load its rows. Its sections have `mean_items` on average.
-    pub(crate) fn new(hasher: Hasher, mean_items: usize) -> Self {
+    pub(crate) fn new(hasher: RecordHasher, mean_items: usize) -> Self {
         Self {
             hasher,
             mean_items: mean_items as u64,
@@ -110,20 +110,20 @@ impl Sections {
             bytes: 0,
             unsaved: BTreeSet::new(),
             cursor: None,
-            step: Step::Idle,
+            task: SectionTask::Idle,
             load: Some(trees::SECTIONS_START.into()),
-            trusts_disk: true,
-            staged: 0,
-            ended: 0,
-            quiet_through: 0,
+            trusts_stored_hashes: true,
+            writes_staged: 0,
+            writes_ended: 0,
+            idle_through_write: 0,
         }
     }
 
     /// Returns the end and the sum of the section that begins after this key, if they are known.
-    pub(crate) fn known_after(&self, start: &RecordKey) -> Option<(&RecordKey, u64)> {
+    pub(crate) fn section_after(&self, start: &RecordKey) -> Option<(&RecordKey, u64)> {
         let mut later = self.by_end.range(start..);
         later.next().filter(|(first, _)| *first == start)?;
-        let (end, section) = later.next().filter(|(end, _)| are_neighbours(start, end))?;
+        let (end, section) = later.next().filter(|(end, _)| is_same_collection(start, end))?;
         Some((end, section.sum?))
     }
 
@@ -139,8 +139,8 @@ impl Sections {
     }
 
     /// Has the sums with these tokens read again, because the store may have lost or damaged records.
-    pub(crate) fn distrust(&mut self, tokens: RangeInclusive<u64>) {
-        self.trusts_disk = false;
+    pub(crate) fn invalidate_range(&mut self, tokens: RangeInclusive<u64>) {
+        self.trusts_stored_hashes = false;
         let ends: Vec<RecordKey> = self.boundaries(tokens).cloned().collect();
         for end in ends {
             self.forget_sum(end);
@@ -155,23 +155,23 @@ impl Sections {
     /// Returns the end of the section that has this key.
     fn end_of(&self, key: &RecordKey) -> Option<RecordKey> {
         let (end, _) = self.by_end.range(key..).next()?;
-        are_neighbours(key, end).then(|| end.clone())
+        is_same_collection(key, end).then(|| end.clone())
     }
 
     fn boundary_before(&self, key: &RecordKey) -> Option<&RecordKey> {
         let (start, _) = self.by_end.range(..key).next_back()?;
-        are_neighbours(start, key).then_some(start)
+        is_same_collection(start, key).then_some(start)
     }
 
     fn boundary_after(&self, key: &RecordKey) -> Option<RecordKey> {
         let (end, _) = self.by_end.range((Excluded(key), Unbounded)).next()?;
-        are_neighbours(key, end).then(|| end.clone())
+        is_same_collection(key, end).then(|| end.clone())
     }
 
     /// Notes that the writes in progress may change a section, which may be a new one.
-    fn touch(&mut self, end: RecordKey) -> &mut Section {
-        if matches!(&self.step, Step::Summing(read, _) if *read == end) {
-            self.step = Step::Idle;
+    fn mark_dirty(&mut self, end: RecordKey) -> &mut Section {
+        if matches!(&self.task, SectionTask::Summing(read, _) if *read == end) {
+            self.task = SectionTask::Idle;
         }
         self.unsaved.insert(end.clone());
         let bytes = &mut self.bytes;
@@ -182,17 +182,17 @@ impl Sections {
                 last_write: 0,
             }
         });
-        section.last_write = self.staged;
+        section.last_write = self.writes_staged;
         section
     }
 
     fn forget_sum(&mut self, end: RecordKey) {
-        self.touch(end).sum = None;
+        self.mark_dirty(end).sum = None;
     }
 
     /// Returns the row that must be in the batch of a record.
-    fn on_staged(&mut self, key: &RecordKey, is_removal: bool) -> Option<Write> {
-        self.staged += 1;
+    fn on_write_staged(&mut self, key: &RecordKey, is_removal: bool) -> Option<Write> {
+        self.writes_staged += 1;
         if !key.bucket.is_sorted() {
             return None;
         }
@@ -205,7 +205,7 @@ impl Sections {
             }
             self.forget_sum(key.deep_copy());
         } else if is_loading && !self.by_end.contains_key(key) {
-            self.distrust(key.token..=key.token);
+            self.invalidate_range(key.token..=key.token);
             return Some(trees::put_section(key, None));
         }
         let end = self.end_of(key)?;
@@ -214,14 +214,14 @@ impl Sections {
             // The scan of the section will notice that its boundary is gone.
             self.forget_sum(end);
         } else {
-            self.touch(end);
+            self.mark_dirty(end);
         }
         Some(row)
     }
 
     /// Handles the end of the oldest staged write. `change` is `None` if a full disk has refused it.
-    fn on_ended(&mut self, change: Option<&RecordChange>) {
-        self.ended += 1;
+    fn on_write_ended(&mut self, change: Option<&RecordChange>) {
+        self.writes_ended += 1;
         let Some(RecordChange { location, old, new }) = change else {
             return;
         };
@@ -229,34 +229,34 @@ impl Sections {
         let Some(end) = key.bucket.is_sorted().then(|| self.end_of(key)).flatten() else {
             return;
         };
-        if matches!(old, Held::Unreadable) {
+        if matches!(old, LocalRecord::Unreadable) {
             self.forget_sum(end);
         } else if let Some(Section { sum: Some(sum), .. }) = self.by_end.get_mut(&end) {
-            let [old, new] = [old, new].map(|held| self.hasher.hash_record(key, held));
+            let [old, new] = [old, new].map(|local_state| self.hasher.hash_record(key, local_state));
             *sum = sum.wrapping_add(new).wrapping_sub(old);
         }
     }
 
     /// Takes one step of the background work. Returns `None` if the next may follow after a short pause.
-    fn advance(&mut self, trigger: Trigger<'_>) -> Option<Maintenance> {
-        match (trigger, std::mem::take(&mut self.step)) {
+    fn advance(&mut self, trigger: Trigger<'_>) -> Option<MaintenanceStep> {
+        match (trigger, std::mem::take(&mut self.task)) {
             (Trigger::Due, _) => {
                 return Some(match self.load.clone() {
-                    Some(from) => Maintenance::Scan(
+                    Some(from) => MaintenanceStep::Scan(
                         Table::Trees,
-                        Bounds::new(from, Bytes::new(), PAGE_ITEMS, PAGE_BYTES),
+                        ScanBounds::new(from, Bytes::new(), PAGE_ITEMS, PAGE_BYTES),
                     ),
                     None => self.continue_round(),
                 });
             }
             (Trigger::Scanned { page, more }, _) if self.load.is_some() => {
                 self.load_rows(page, more);
-                return Some(Maintenance::Wait(Duration::ZERO));
+                return Some(MaintenanceStep::Wait(Duration::ZERO));
             }
-            (Trigger::Scanned { page, more }, Step::Summing(end, sum)) => {
+            (Trigger::Scanned { page, more }, SectionTask::Summing(end, sum)) => {
                 return self.add_page(end, sum, page, more);
             }
-            (Trigger::Written, Step::Removing(end)) => {
+            (Trigger::Written, SectionTask::Removing(end)) => {
                 self.by_end.remove(&end);
                 self.unsaved.remove(&end);
                 self.bytes -= SECTION_BYTES + end.key.len();
@@ -264,7 +264,7 @@ impl Sections {
                     self.forget_sum(longer);
                 }
             }
-            (Trigger::Refused, Step::Saving(ends)) => self.unsaved.extend(ends),
+            (Trigger::Refused, SectionTask::Saving(ends)) => self.unsaved.extend(ends),
             (Trigger::Scanned { .. } | Trigger::Written | Trigger::Refused, _) => {}
         }
         None
@@ -277,8 +277,8 @@ impl Sections {
                 continue;
             };
             let before = self.boundary_before(&end).map(|start| &start.key);
-            let known = known.filter(|(start, _)| self.trusts_disk && before == Some(start));
-            self.touch(end.deep_copy()).sum = known.as_ref().map(|(_, sum)| *sum);
+            let known = known.filter(|(start, _)| self.trusts_stored_hashes && before == Some(start));
+            self.mark_dirty(end.deep_copy()).sum = known.as_ref().map(|(_, sum)| *sum);
             if known.is_some() {
                 self.unsaved.remove(&end);
             }
@@ -288,13 +288,13 @@ impl Sections {
     }
 
     /// Saves the sums of the next quiet sections, or begins to read one that has none.
-    fn continue_round(&mut self) -> Maintenance {
+    fn continue_round(&mut self) -> MaintenanceStep {
         let from = self.cursor.take().map_or(Unbounded, Excluded);
         let next = self.unsaved.range((from, Unbounded)).take(PAGE_ITEMS);
         let next: Vec<RecordKey> = next.cloned().collect();
         if next.is_empty() {
-            self.quiet_through = self.ended;
-            return Maintenance::Wait(ROUND_PAUSE);
+            self.idle_through_write = self.writes_ended;
+            return MaintenanceStep::Wait(ROUND_PAUSE);
         }
         let mut ends = Vec::new();
         let mut rows = Vec::new();
@@ -302,7 +302,7 @@ impl Sections {
             let section = self.by_end[&end];
             let start = self.boundary_before(&end);
             match start.zip(section.sum) {
-                _ if self.quiet_through < section.last_write => {}
+                _ if self.idle_through_write < section.last_write => {}
                 known @ Some(_) => {
                     rows.push(trees::put_section(&end, known));
                     self.unsaved.remove(&end);
@@ -313,15 +313,15 @@ impl Sections {
                     let first = start
                         .map_or_else(|| end.store_key(), |start| successor(&start.store_key()));
                     self.cursor = Some(end.clone());
-                    self.step = Step::Summing(end.clone(), 0);
+                    self.task = SectionTask::Summing(end.clone(), 0);
                     return scan_through(first, &end);
                 }
                 None => break,
             }
             self.cursor = Some(end);
         }
-        self.step = Step::Saving(ends);
-        Maintenance::Write(rows)
+        self.task = SectionTask::Saving(ends);
+        MaintenanceStep::Write(rows)
     }
 
     /// Adds a page of a section's records to the `sum` of the earlier ones.
@@ -331,7 +331,7 @@ impl Sections {
         mut sum: u64,
         page: ScanResult<'_>,
         more: bool,
-    ) -> Option<Maintenance> {
+    ) -> Option<MaintenanceStep> {
         let Ok(items) = page else {
             // The write that repairs the damage brings the section back here.
             self.unsaved.remove(&end);
@@ -339,13 +339,13 @@ impl Sections {
         };
         for (store_key, value) in items {
             if let Some(key) = RecordKey::parse(store_key) {
-                sum = sum.wrapping_add(self.hasher.hash_record(&key, &Held::decode(&key, value)));
+                sum = sum.wrapping_add(self.hasher.hash_record(&key, &LocalRecord::decode(&key, value)));
             }
         }
         let end_key = end.store_key();
         let last = items.last().map(|(key, _)| key);
         if let Some(last) = last.filter(|last| more && **last < end_key) {
-            self.step = Step::Summing(end.clone(), sum);
+            self.task = SectionTask::Summing(end.clone(), sum);
             return Some(scan_through(successor(last), &end));
         }
         if last != Some(&end_key) || !self.is_boundary(&end) {
@@ -353,8 +353,8 @@ impl Sections {
             let longer = self.boundary_after(&end);
             let mut rows = vec![trees::delete_section(&end)];
             rows.extend(longer.map(|longer| trees::put_section(&longer, None)));
-            self.step = Step::Removing(end);
-            return Some(Maintenance::Write(rows));
+            self.task = SectionTask::Removing(end);
+            return Some(MaintenanceStep::Write(rows));
         }
         if self.boundary_before(&end).is_some() {
             self.by_end.get_mut(&end)?.sum = Some(sum);
@@ -365,30 +365,30 @@ impl Sections {
     }
 }
 
-impl Derived for Sections {
-    fn stage(&mut self, _cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
-        batch.extend(self.on_staged(write.key, matches!(write.new, Held::Absent)));
+impl DerivedTable for Sections {
+    fn stage_rows(&mut self, _cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
+        batch.extend(self.on_write_staged(write.key, matches!(write.new, LocalRecord::Absent)));
     }
 
-    fn finished(&mut self, _cx: &Cx<'_>, change: Option<&RecordChange>) {
-        self.on_ended(change);
+    fn on_write_finished(&mut self, _cx: &Cx<'_>, change: Option<&RecordChange>) {
+        self.on_write_ended(change);
     }
 
-    fn invalidate(&mut self, _cx: &Cx<'_>, loss: Loss) {
-        self.distrust(match loss {
-            Loss::Gap(gap) => gap.first..=gap.last,
-            Loss::Quarantine => 0..=u64::MAX,
+    fn invalidate(&mut self, _cx: &Cx<'_>, loss: RecordLoss) {
+        self.invalidate_range(match loss {
+            RecordLoss::Gap(gap) => gap.first..=gap.last,
+            RecordLoss::Quarantine => 0..=u64::MAX,
         });
     }
 
     /// The scans that build and correct the Merkle trees also have the sections read again.
-    fn invalidate_on_disk(&self, _loss: Loss) -> Option<Write> {
+    fn invalidate_on_disk(&self, _loss: RecordLoss) -> Option<Write> {
         None
     }
 
-    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> Maintenance {
+    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> MaintenanceStep {
         self.advance(trigger)
-            .unwrap_or_else(|| Maintenance::Wait(cx.governor.pause_after_step(Work::Compare, busy)))
+            .unwrap_or_else(|| MaintenanceStep::Wait(cx.governor.pause_after_step(BackgroundJob::AntiEntropy, busy)))
     }
 }
 

@@ -25,8 +25,8 @@ fn push(fixture: &mut Fixture, tokens: impl Iterator<Item = u64>) {
     let body = TreeMessage::Push {
         records: records.collect(),
     };
-    fixture.hear(2, Message::Tree { id, body });
-    assert!(requests(fixture).contains(&(node(2), (id, TreeMessage::Pushed { failed: 0 }))));
+    fixture.receive(2, Message::Tree { id, body });
+    assert!(take_tree_messages(fixture).contains(&(node(2), (id, TreeMessage::Pushed { failed: 0 }))));
 }
 
 #[test]
@@ -45,17 +45,17 @@ fn pushed_records_share_their_reads_and_writes() {
 fn several_pages_are_on_their_way_to_a_replica_that_answers_quickly() {
     let mut fixture = Fixture::new(3);
     push(&mut fixture, (0..4_096).map(|number| number << 43));
-    let mut open = vec![compare(&mut fixture, None, false)];
+    let mut pending = vec![run_until_transfer(&mut fixture, None, false)];
     let mut pages = Vec::new();
     let mut most_pages = 0;
     let mut pushed = 0;
     // The peer answers all other requests first, as if its disk were the limit.
     for _ in 0..200 {
-        let asked = requests(&mut fixture)
+        let sent = take_tree_messages(&mut fixture)
             .into_iter()
             .filter(|(to, _)| *to == node(2));
-        open.extend(asked.map(|(_, request)| request));
-        let (id, body) = match open.pop() {
+        pending.extend(sent.map(|(_, request)| request));
+        let (id, body) = match pending.pop() {
             Some((id, TreeMessage::Push { records })) => {
                 pushed += records.len();
                 pages.push(id);
@@ -69,8 +69,8 @@ fn several_pages_are_on_their_way_to_a_replica_that_answers_quickly() {
             None if pages.is_empty() => break,
             None => (pages.remove(0), TreeMessage::Pushed { failed: 0 }),
         };
-        fixture.hear(2, Message::Tree { id, body });
-        fixture.pass(1);
+        fixture.receive(2, Message::Tree { id, body });
+        fixture.advance_ms(1);
     }
     assert_eq!(most_pages, 4);
     assert!(pushed >= 4_096, "{pushed}");
@@ -82,7 +82,7 @@ fn each_level_of_the_tree_divides_the_reads_of_a_repair_by_sixteen() {
     push(&mut fixture, (0..512).map(|number| number << 35));
     for (deepens_at, expected) in [([4, 4], 512), ([3, 4], 32), ([3, 3], 2), ([4, 4], 512)] {
         fixture.deepen_trees_at(deepens_at);
-        fixture.pass(5_000);
+        fixture.advance_ms(5_000);
         let view = fixture.node.view();
         let objects = fixture.table(Table::Objects);
         let stored = fixture.table(Table::Trees);
@@ -100,7 +100,7 @@ fn each_level_of_the_tree_divides_the_reads_of_a_repair_by_sixteen() {
             range: KeyRange::default(),
         };
         fixture.scanned.clear();
-        fixture.hear(2, Message::Tree { id: RpcId(8), body });
+        fixture.receive(2, Message::Tree { id: RpcId(8), body });
         assert_eq!(fixture.scanned.values().sum::<usize>(), expected);
     }
 }
@@ -114,7 +114,7 @@ fn leaves_are_not_listed_for_another_epoch() {
         leaves: vec![0],
         range: KeyRange::default(),
     };
-    fixture.hear(2, Message::Tree { id: RpcId(8), body });
-    let mut answers = requests(&mut fixture).into_iter();
+    fixture.receive(2, Message::Tree { id: RpcId(8), body });
+    let mut answers = take_tree_messages(&mut fixture).into_iter();
     assert!(!answers.any(|(_, (_, answer))| matches!(answer, TreeMessage::Leaves { .. })));
 }

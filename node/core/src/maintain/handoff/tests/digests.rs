@@ -2,33 +2,33 @@
 
 use super::*;
 use crate::{
-    message::range::{PageAnnex, RangeKind, RangePage, ReadRange},
+    message::range::{PageExtra, RangeKind, RangePage, ReadRange},
     node::fixture::ranges::SentRead,
     replica::{Caller, Job, OpHandle},
     storage::{Command, RecordKey, scan::StoreRange},
 };
 
-fn reply(fixture: &mut Fixture, read: &SentRead, hashes: Vec<u64>, stop: Option<Bytes>) {
-    let annex = Some(PageAnnex::Digest {
+fn send_hashes(fixture: &mut Fixture, read: &SentRead, hashes: Vec<u64>, stop: Option<Bytes>) {
+    let extra = Some(PageExtra::Digest {
         hashes,
-        share: 1_000,
+        time_share: 1_000,
     });
     fixture.send_page(
         read,
         Ok(RangePage {
             rows: Vec::new(),
-            stop,
-            annex,
+            last_key: stop,
+            extra,
         }),
     );
 }
 
-fn agree(fixture: &mut Fixture, reads: &[SentRead]) {
+fn confirm_digests(fixture: &mut Fixture, reads: &[SentRead]) {
     for read in reads {
         let RangeKind::Digest { expected, .. } = read.request.kind else {
             panic!("{read:?} is no digest");
         };
-        reply(fixture, read, vec![expected], None);
+        send_hashes(fixture, read, vec![expected], None);
     }
 }
 
@@ -47,14 +47,14 @@ fn stored_hashes(fixture: &Fixture) -> Vec<u64> {
 #[test]
 fn a_page_that_all_owners_have_is_neither_sent_nor_read_again() {
     let mut fixture = former_owner("value");
-    let reads = fixture.range_reads();
+    let reads = fixture.take_range_reads();
     assert_eq!(reads.len(), 3);
     fixture.store_log = Some(Vec::new());
-    agree(&mut fixture, &reads[..2]);
+    confirm_digests(&mut fixture, &reads[..2]);
     assert_eq!(fixture.table(Table::Objects).len(), 200);
-    agree(&mut fixture, &reads[2..]);
+    confirm_digests(&mut fixture, &reads[2..]);
     assert_eq!(fixture.table(Table::Objects), []);
-    assert_eq!(fixture.handoffs(), []);
+    assert_eq!(fixture.take_handoffs(), []);
     assert!(matches!(
         fixture.store_log.unwrap()[..],
         [Command::Write { .. }]
@@ -64,30 +64,30 @@ fn a_page_that_all_owners_have_is_neither_sent_nor_read_again() {
 #[test]
 fn only_a_record_that_differs_is_sent_and_only_to_its_owner() {
     let mut fixture = former_owner("value");
-    let reads = fixture.range_reads();
-    agree(&mut fixture, &reads[1..]);
+    let reads = fixture.take_range_reads();
+    confirm_digests(&mut fixture, &reads[1..]);
     let mut hashes = stored_hashes(&fixture);
     hashes[7] ^= 1;
-    reply(&mut fixture, &reads[0], hashes, None);
+    send_hashes(&mut fixture, &reads[0], hashes, None);
     let [(owner, (id, records))] = take_pages(&mut fixture).try_into().unwrap();
     assert_eq!((owner, records.len()), (reads[0].to, 1));
     let differing = fixture.table(Table::Objects).remove(7);
-    answer(&mut fixture, owner, id, vec![Verdict::Stored]);
+    answer(&mut fixture, owner, id, vec![WriteAck::Stored]);
     assert_eq!(fixture.table(Table::Objects), [differing]);
 }
 
 #[test]
 fn a_scan_that_stops_early_continues_with_the_next_partition() {
     let mut fixture = former_owner("value");
-    let reads = fixture.range_reads();
-    agree(&mut fixture, &reads[1..]);
+    let reads = fixture.take_range_reads();
+    confirm_digests(&mut fixture, &reads[1..]);
     let stop = reads[0].request.keys.start.clone();
-    reply(&mut fixture, &reads[0], Vec::new(), Some(stop));
-    let rest = fixture.range_reads();
-    agree(&mut fixture, &rest);
+    send_hashes(&mut fixture, &reads[0], Vec::new(), Some(stop));
+    let next_reads = fixture.take_range_reads();
+    confirm_digests(&mut fixture, &next_reads);
     let skipped = fixture
         .table(Table::Objects)
-        .partition_point(|(key, _)| *key < rest[0].request.keys.start);
+        .partition_point(|(key, _)| *key < next_reads[0].request.keys.start);
     let [(_, (_, records))] = take_pages(&mut fixture).try_into().unwrap();
     assert_eq!(records.len(), skipped);
 }
@@ -96,14 +96,14 @@ fn a_scan_that_stops_early_continues_with_the_next_partition() {
 fn a_scan_that_stops_inside_a_later_partition_causes_no_record_to_be_sent() {
     for scanned in 100..104 {
         let mut fixture = former_owner("value");
-        let reads = fixture.range_reads();
-        agree(&mut fixture, &reads[1..]);
+        let reads = fixture.take_range_reads();
+        confirm_digests(&mut fixture, &reads[1..]);
         let hashes = stored_hashes(&fixture)[..scanned].to_vec();
         let (stop, _) = fixture.table(Table::Objects).remove(scanned - 1);
-        reply(&mut fixture, &reads[0], hashes, Some(stop));
-        let rest = fixture.range_reads();
-        agree(&mut fixture, &rest);
-        assert_eq!(fixture.handoffs(), []);
+        send_hashes(&mut fixture, &reads[0], hashes, Some(stop));
+        let next_reads = fixture.take_range_reads();
+        confirm_digests(&mut fixture, &next_reads);
+        assert_eq!(fixture.take_handoffs(), []);
         assert_eq!(fixture.table(Table::Objects), []);
     }
 }
@@ -111,9 +111,9 @@ fn a_scan_that_stops_inside_a_later_partition_causes_no_record_to_be_sent() {
 #[test]
 fn no_digest_crosses_a_ring_change() {
     let mut fixture = former_owner("value");
-    let reads = fixture.range_reads();
-    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3]));
-    agree(&mut fixture, &reads);
+    let reads = fixture.take_range_reads();
+    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3]));
+    confirm_digests(&mut fixture, &reads);
     assert_eq!(fixture.table(Table::Objects).len(), 200);
 }
 
@@ -126,13 +126,13 @@ fn replicate(fixture: &mut Fixture, key: RecordKey) {
         key,
         gc_epoch: GcEpoch::ZERO,
     };
-    fixture.hear(3, message);
+    fixture.receive(3, message);
 }
 
 #[test]
 fn a_record_that_is_written_after_the_scan_stays() {
     let mut fixture = former_owner("value");
-    let reads = fixture.range_reads();
+    let reads = fixture.take_range_reads();
     let key = RecordKey::parse(&reads[0].request.keys.start).unwrap();
     replicate(&mut fixture, key.clone());
     // Bulk work takes the record out of the cache, so that only the watch knows of the write.
@@ -140,8 +140,8 @@ fn a_record_that_is_written_after_the_scan_stays() {
         .node
         .shared
         .cx()
-        .submit_for(Caller::Item(OpHandle(0), 0), &key, Job::ReadLatest);
-    agree(&mut fixture, &reads);
+        .submit_for(Caller::BulkItem(OpHandle(0), 0), &key, Job::ReadLatest);
+    confirm_digests(&mut fixture, &reads);
     assert_eq!(fixture.table(Table::Objects).len(), 1);
 }
 
@@ -155,24 +155,24 @@ fn an_owner_confirms_only_what_has_moved_to_it_and_is_synced() {
     replicate(&mut fixture, key);
     let hashes = stored_hashes(&fixture);
     let foreign = fixture.key(false);
-    fixture.plant(&foreign, fixture.record(&foreign, "value"));
+    fixture.store_raw(&foreign, fixture.record(&foreign, "value"));
     let kind = RangeKind::Digest {
         expected: 0,
-        only: None,
+        only_bucket: None,
     };
     // The scan overtakes the write.
-    let held = fixture.held.replace(<_>::default()).unwrap();
+    let held = fixture.held_completions.replace(<_>::default()).unwrap();
     fixture.read_range(2, &ReadRange::new(kind, StoreRange::default(), 10));
-    fixture.held.as_mut().unwrap().extend(held);
+    fixture.held_completions.as_mut().unwrap().extend(held);
     fixture.release_one();
-    assert_eq!(fixture.pages(), []);
+    assert_eq!(fixture.take_pages(), []);
     fixture.release_disk();
-    let annex = fixture.pages().remove(0).unwrap().annex;
+    let extra = fixture.take_pages().remove(0).unwrap().extra;
     assert_eq!(
-        annex,
-        Some(PageAnnex::Digest {
+        extra,
+        Some(PageExtra::Digest {
             hashes,
-            share: 1_000
+            time_share: 1_000
         })
     );
 }

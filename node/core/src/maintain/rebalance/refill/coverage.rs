@@ -11,7 +11,7 @@ use quorate_ring::{NodeId, Token};
 use crate::{
     cluster::Cluster,
     maintain::transfer::plan::Transfer,
-    message::range::Missing,
+    message::range::MissingRanges,
     runtime::context::Cx,
     storage::{
         BucketId, RecordKey,
@@ -20,24 +20,24 @@ use crate::{
 };
 
 /// Returns the parts of `gaps` whose tokens satisfy `keeps`, in canonical form: sorted, as wide as possible,
-/// and each with one existing bucket. `keeps` may change only at the ends of partitions and of `edges`.
-pub(super) fn select(
+/// and each with one existing bucket. `keeps` may change only at the ends of partitions and of `boundaries`.
+pub(super) fn filter_gaps(
     cluster: &Cluster,
     gaps: &[Gap],
-    edges: &[Gap],
+    boundaries: &[Gap],
     keeps: impl Fn(BucketId, u64) -> bool,
 ) -> Vec<Gap> {
-    let rings = || [&cluster.ring].into_iter().chain(&cluster.other);
+    let rings = || [&cluster.ring].into_iter().chain(&cluster.second_ring);
     let mut gaps = gaps.to_vec();
     gaps.sort_unstable();
     let mut parts: Vec<Gap> = Vec::new();
     for bucket in cluster.catalogue.ids() {
-        let edges = edges.iter().filter(|edge| edge.affects(bucket));
-        let ends: BTreeSet<u64> = edges
+        let boundaries = boundaries.iter().filter(|edge| edge.affects_bucket(bucket));
+        let ends: BTreeSet<u64> = boundaries
             .flat_map(|edge| [edge.first.wrapping_sub(1), edge.last])
             .collect();
         let mut next = Some(0);
-        for gap in gaps.iter().filter(|gap| gap.affects(bucket)) {
+        for gap in gaps.iter().filter(|gap| gap.affects_bucket(bucket)) {
             while let Some(first) = next.map(|next| gap.first.max(next))
                 && first <= gap.last
             {
@@ -69,17 +69,17 @@ pub(super) fn select(
 }
 
 pub(super) fn union(cluster: &Cluster, gaps: &[Gap], others: &[Gap]) -> Vec<Gap> {
-    select(cluster, &[gaps, others].concat(), &[], |_, _| true)
+    filter_gaps(cluster, &[gaps, others].concat(), &[], |_, _| true)
 }
 
 pub(super) fn intersection(cluster: &Cluster, gaps: &[Gap], others: &[Gap]) -> Vec<Gap> {
-    select(cluster, gaps, others, |bucket, token| {
+    filter_gaps(cluster, gaps, others, |bucket, token| {
         in_gaps(others, bucket, token)
     })
 }
 
 pub(super) fn difference(cluster: &Cluster, gaps: &[Gap], others: &[Gap]) -> Vec<Gap> {
-    select(cluster, gaps, others, |bucket, token| {
+    filter_gaps(cluster, gaps, others, |bucket, token| {
         !in_gaps(others, bucket, token)
     })
 }
@@ -91,7 +91,7 @@ pub(super) fn replicas(cluster: &Cluster, bucket: BucketId, token: u64) -> Vec<N
 
 /// Returns the parts of this node's gaps that have no other replica.
 pub(super) fn unreplicated(cluster: &Cluster) -> Vec<Gap> {
-    select(cluster, &cluster.gaps, &[], |bucket, token| {
+    filter_gaps(cluster, &cluster.gaps, &[], |bucket, token| {
         replicas(cluster, bucket, token) == [cluster.me]
     })
 }
@@ -110,7 +110,7 @@ pub(super) struct Coverage<'a> {
 }
 
 impl<'a> Coverage<'a> {
-    pub(super) fn new(cx: &Cx<'a>, reports: Vec<(Transfer, Missing)>) -> Self {
+    pub(super) fn new(cx: &Cx<'a>, reports: Vec<(Transfer, MissingRanges)>) -> Self {
         let cluster = cx.cluster;
         let mut gaps = BTreeMap::from([(cluster.me, cluster.gaps.clone())]);
         let mut incomplete: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -120,7 +120,7 @@ impl<'a> Coverage<'a> {
             .dead
             .iter()
             .copied()
-            .filter(|_| cluster.other.is_some());
+            .filter(|_| cluster.second_ring.is_some());
         for node in dead.chain(cx.must_rebuild().then_some(cluster.me)) {
             incomplete.insert(node, vec![Gap::new(0, u64::MAX)]);
         }
@@ -129,10 +129,10 @@ impl<'a> Coverage<'a> {
                 let range = Gap::new(transfer.first, transfer.last);
                 incomplete.entry(transfer.source).or_default().push(range);
             }
-            let known = gaps.entry(transfer.source).or_default();
-            known.extend(missing.gaps);
-            known.sort_unstable();
-            known.dedup();
+            let source_gaps = gaps.entry(transfer.source).or_default();
+            source_gaps.extend(missing.gaps);
+            source_gaps.sort_unstable();
+            source_gaps.dedup();
         }
         Self {
             cluster,
@@ -144,7 +144,7 @@ impl<'a> Coverage<'a> {
     /// Returns the parts of the replicas' gaps that nobody covers, among the tokens that the plan has pulled.
     pub(super) fn uncovered(&self, is_pulled: impl Fn(BucketId, u64) -> bool) -> Vec<Gap> {
         let gaps: Vec<Gap> = self.gaps.values().flatten().copied().collect();
-        select(self.cluster, &gaps, &self.edges(), |bucket, token| {
+        filter_gaps(self.cluster, &gaps, &self.boundaries(), |bucket, token| {
             is_pulled(bucket, token)
                 && self.count_gaps(bucket, token) > 0
                 && !self.is_covered(bucket, token)
@@ -153,15 +153,15 @@ impl<'a> Coverage<'a> {
 
     /// Returns the parts of this node's gaps that are covered, among the tokens that the plan has pulled.
     pub(super) fn covered(&self, is_pulled: impl Fn(BucketId, u64) -> bool) -> Vec<Gap> {
-        select(
+        filter_gaps(
             self.cluster,
             &self.cluster.gaps,
-            &self.edges(),
+            &self.boundaries(),
             |bucket, token| is_pulled(bucket, token) && self.is_covered(bucket, token),
         )
     }
 
-    fn edges(&self) -> Vec<Gap> {
+    fn boundaries(&self) -> Vec<Gap> {
         self.gaps
             .values()
             .chain(self.incomplete.values())
@@ -196,7 +196,7 @@ impl<'a> Coverage<'a> {
     pub(super) fn is_provisional(&self) -> bool {
         let config = &self.cluster.config;
         self.incomplete.keys().any(|node| {
-            *node != self.cluster.me && !config.suspends(*node) && !config.dead.contains(node)
+            *node != self.cluster.me && !config.is_suspended(*node) && !config.dead.contains(node)
         })
     }
 }

@@ -10,17 +10,17 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 
 use crate::{
-    effect::{notice::Notice, outbox::Purpose},
+    effect::{notice::Notice, outbox::ScanPurpose},
     message::range::PAGE_BYTES,
     model::key::successor,
-    replica::{Caller, Done, Held, Job, OpHandle},
+    replica::{Caller, JobResult, LocalRecord, Job, OpHandle},
     runtime::{
         context::Cx,
         derived::BACKOFF,
         operation::{Flow, Input, Operation},
     },
     storage::{
-        Bounds, Command, RecordKey, Table,
+        ScanBounds, Command, RecordKey, Table,
         gap::{Gap, in_gaps},
         scan::StoreRange,
     },
@@ -32,63 +32,63 @@ pub(super) const RECOVERY_POLL: Duration = Duration::from_millis(100);
 pub(super) const RECOVERY_POLLS_MAX: u32 = 100;
 
 #[derive(Debug)]
-pub(super) struct SweepOp {
+pub(super) struct GapSweepOp {
     handle: OpHandle,
     /// The ranges that are left. The last one is being scanned.
     ranges: Vec<Gap>,
     /// The number of ranges at the front whose recovery is given up.
-    given_up: usize,
-    stays_open: Vec<Gap>,
+    abandoned_ranges: usize,
+    open_gaps: Vec<Gap>,
     /// The store key at which the current page begins; `None` at the start of a range.
     cursor: Option<Bytes>,
     /// The same for the next page.
-    next: Option<Bytes>,
+    next_cursor: Option<Bytes>,
     /// The number of scans and jobs in progress.
     pending: usize,
     has_failed: bool,
     is_recovering: bool,
     polls: u32,
-    wake: Instant,
+    wake_at: Instant,
 }
 
-impl SweepOp {
+impl GapSweepOp {
     pub(super) fn new(
         handle: OpHandle,
-        to_give_up: Vec<Gap>,
+        to_abandon: Vec<Gap>,
         to_recover: Vec<Gap>,
-        stays_open: Vec<Gap>,
+        open_gaps: Vec<Gap>,
         now: Instant,
     ) -> Self {
         Self {
             handle,
-            given_up: to_give_up.len(),
-            ranges: [to_give_up, to_recover].concat(),
-            stays_open,
+            abandoned_ranges: to_abandon.len(),
+            ranges: [to_abandon, to_recover].concat(),
+            open_gaps,
             cursor: None,
-            next: None,
+            next_cursor: None,
             pending: 0,
             has_failed: false,
             is_recovering: false,
             polls: 0,
-            wake: now,
+            wake_at: now,
         }
     }
 
     fn scan(&mut self, cx: &mut Cx<'_>) -> Flow {
         let Some(range) = self.ranges.last() else {
-            return Flow::Over;
+            return Flow::Finished;
         };
         let first = RecordKey::first(range.first).store_key();
         let keys = StoreRange::through_token(self.cursor.clone().unwrap_or(first), range.last);
         let scan = Command::Scan {
             ticket: cx.out.new_ticket(),
             table: Table::Objects,
-            bounds: Bounds {
-                only: range.bucket,
-                ..Bounds::new(keys.start, keys.end, cx.limits.slice_keys(), PAGE_BYTES)
+            bounds: ScanBounds {
+                only_bucket: range.bucket,
+                ..ScanBounds::new(keys.start, keys.end, cx.limits.keys_per_slice(), PAGE_BYTES)
             },
         };
-        cx.out.scan(Purpose::Comparison(self.handle), scan);
+        cx.out.scan(ScanPurpose::ExistingRecords(self.handle), scan);
         self.pending = 1;
         self.has_failed = false;
         self.is_recovering = false;
@@ -100,48 +100,48 @@ impl SweepOp {
             let Some(key) = RecordKey::parse(store_key) else {
                 continue;
             };
-            let deletes_unreadable = !in_gaps(&self.stays_open, key.bucket, key.token);
-            let held = Held::decode(&key, value);
-            let job = if !held.is_suspect() {
+            let deletes_unreadable = !in_gaps(&self.open_gaps, key.bucket, key.token);
+            let local_state = LocalRecord::decode(&key, value);
+            let job = if !local_state.is_suspect() {
                 continue;
-            } else if self.ranges.len() > self.given_up {
+            } else if self.ranges.len() > self.abandoned_ranges {
                 // The read starts the recovery.
                 self.is_recovering = true;
                 Job::Read
-            } else if deletes_unreadable || matches!(held, Held::Present(_)) {
+            } else if deletes_unreadable || matches!(local_state, LocalRecord::Present(_)) {
                 Job::EndRecovery { deletes_unreadable }
             } else {
                 continue;
             };
-            cx.submit_for(Caller::Item(self.handle, 0), &key, job);
+            cx.submit_for(Caller::BulkItem(self.handle, 0), &key, job);
             self.pending += 1;
         }
     }
 }
 
-impl Operation for SweepOp {
+impl Operation for GapSweepOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
-        self.wake = cx.now.mono + BACKOFF;
+        self.wake_at = cx.now.mono + BACKOFF;
         match input {
-            Input::Notice(Notice::Page { records, more, .. }) => {
+            Input::Notice(Notice::ScanPage { records, more, .. }) => {
                 self.has_failed = records.is_err();
                 let records = records.unwrap_or_default();
-                self.next = records
+                self.next_cursor = records
                     .last()
                     .filter(|_| more)
                     .map(|(key, _)| successor(key));
-                cx.together(|cx| self.submit_jobs(cx, &records));
+                cx.batch_jobs(|cx| self.submit_jobs(cx, &records));
             }
-            Input::Notice(Notice::Item(_, done)) => {
-                self.has_failed |= matches!(done, Done::Refused(_));
+            Input::Notice(Notice::BulkItemDone(_, done)) => {
+                self.has_failed |= matches!(done, JobResult::Refused(_));
             }
             Input::Timeout if self.pending == 0 => return self.scan(cx),
             Input::Timeout
             | Input::Notice(_)
             | Input::Reply(_)
             | Input::Cancel
-            | Input::Replan
-            | Input::Refresh => return self.wait(),
+            | Input::ConfigChanged
+            | Input::GcEpochRaised => return self.wait(),
         }
         self.pending -= 1;
         if self.pending > 0 || self.has_failed {
@@ -149,11 +149,11 @@ impl Operation for SweepOp {
         }
         if self.is_recovering && self.polls < RECOVERY_POLLS_MAX {
             self.polls += 1;
-            self.wake = cx.now.mono + RECOVERY_POLL;
+            self.wake_at = cx.now.mono + RECOVERY_POLL;
             return self.wait();
         }
         self.polls = 0;
-        self.cursor = self.next.take();
+        self.cursor = self.next_cursor.take();
         if self.cursor.is_none() {
             self.ranges.pop();
         }
@@ -161,6 +161,6 @@ impl Operation for SweepOp {
     }
 
     fn wait(&self) -> Flow {
-        Flow::Until(self.wake)
+        Flow::WaitUntil(self.wake_at)
     }
 }

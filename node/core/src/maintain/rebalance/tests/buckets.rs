@@ -7,11 +7,11 @@ use crate::{
     message::{Message, RpcId, ring::RingMessage},
     node::fixture::{Fixture, member, node},
 };
-use crate::{cluster::buckets::tests::ring_for, message::ring::Confirm};
+use crate::{cluster::buckets::tests::ring_for, message::ring::ConfirmEpoch};
 
 /// Makes the node propose to drop a bucket, and then learn that another node dropped it first. The node
 /// learns this from a configuration `later` epochs after that drop. Returns its answer to the client.
-fn drop_what_is_dropped(later: usize) -> &'static str {
+fn race_bucket_drop(later: usize) -> &'static str {
     let mut fixture = Fixture::new(3);
     let config = fixture.config();
     let mut catalogue = Catalogue::founding(3);
@@ -19,9 +19,9 @@ fn drop_what_is_dropped(later: usize) -> &'static str {
     catalogue
         .create(node(2), "carts", &options, &ring_for(3))
         .unwrap();
-    let created = config.defining(catalogue.to_bytes().into(), "created".to_owned());
+    let created = config.with_buckets(catalogue.to_bytes().into(), "created".to_owned());
     fixture.adopt(&created);
-    let drop = fixture.ask(BucketChange::Drop.of("carts").within(0));
+    let drop = fixture.request(BucketChange::Drop.for_bucket("carts").with_timeout(0));
     assert!(fixture.reply(drop).is_none(), "nobody has voted yet");
     let next_epoch = quorate_ring::RingEpoch::new(created.epoch.get() + 1);
     catalogue = crate::maintain::agreement::floors::catalogue_for_epoch(
@@ -29,32 +29,32 @@ fn drop_what_is_dropped(later: usize) -> &'static str {
         next_epoch,
     );
     catalogue.drop_bucket("carts").unwrap();
-    let mut newest = created.defining(catalogue.to_bytes().into(), "dropped".to_owned());
+    let mut newest = created.with_buckets(catalogue.to_bytes().into(), "dropped".to_owned());
     for _ in 0..later {
-        newest = newest.defining(catalogue.to_bytes().into(), "something else".to_owned());
+        newest = newest.with_buckets(catalogue.to_bytes().into(), "something else".to_owned());
     }
     fixture.adopt(&newest);
-    fixture.pass(60_000);
-    fixture.code(drop)
+    fixture.advance_ms(60_000);
+    fixture.error_code(drop)
 }
 
 #[test]
 fn the_same_change_by_another_node_is_not_taken_for_ours() {
-    assert_eq!(drop_what_is_dropped(0), "unknown_bucket");
-    assert_eq!(drop_what_is_dropped(1), "unknown_bucket");
-    assert_eq!(drop_what_is_dropped(2), "unknown_outcome");
+    assert_eq!(race_bucket_drop(0), "unknown_bucket");
+    assert_eq!(race_bucket_drop(1), "unknown_bucket");
+    assert_eq!(race_bucket_drop(2), "unknown_outcome");
 }
 
 /// The replication factor that a new bucket gets in a ring of `nodes` nodes.
-fn replicas_of_new(nodes: usize, n: Option<u8>) -> Result<u8, &'static str> {
+fn new_bucket_replicas(nodes: usize, n: Option<u8>) -> Result<u8, &'static str> {
     let mut fixture = Fixture::new(nodes);
-    let create = fixture.ask(
+    let create = fixture.request(
         BucketChange::Create(BucketOptions {
             n,
             ..BucketOptions::default()
         })
-        .of("carts")
-        .within(0),
+        .for_bucket("carts")
+        .with_timeout(0),
     );
     match fixture.reply(create) {
         Some(Response::Bucket(bucket)) => Ok(bucket.n),
@@ -65,10 +65,10 @@ fn replicas_of_new(nodes: usize, n: Option<u8>) -> Result<u8, &'static str> {
 
 #[test]
 fn a_bucket_may_have_more_replicas_than_the_ring_has_nodes() {
-    assert_eq!(replicas_of_new(1, None), Ok(3));
-    assert_eq!(replicas_of_new(1, Some(1)), Ok(1));
-    assert_eq!(replicas_of_new(1, Some(3)), Ok(3));
-    assert_eq!(replicas_of_new(1, Some(4)), Err("invalid_argument"));
+    assert_eq!(new_bucket_replicas(1, None), Ok(3));
+    assert_eq!(new_bucket_replicas(1, Some(1)), Ok(1));
+    assert_eq!(new_bucket_replicas(1, Some(3)), Ok(3));
+    assert_eq!(new_bucket_replicas(1, Some(4)), Err("invalid_argument"));
 }
 
 #[test]
@@ -76,15 +76,15 @@ fn a_change_waits_for_a_live_node_outside_the_ring() {
     let mut fixture = Fixture::new(1);
     let shared = &mut fixture.node.shared;
     shared.cluster.add_peer(&mut shared.out, member(2));
-    let create = fixture.ask(
+    let create = fixture.request(
         BucketChange::Create(BucketOptions::default())
-            .of("carts")
-            .within(0),
+            .for_bucket("carts")
+            .with_timeout(0),
     );
-    let confirms = fixture.take(|message| {
+    let confirms = fixture.take_sent(|message| {
         let Message::Ring {
             id,
-            message: RingMessage::Confirm(Confirm { epoch }),
+            message: RingMessage::Confirm(ConfirmEpoch { epoch }),
         } = message
         else {
             return None;
@@ -100,7 +100,7 @@ fn a_change_waits_for_a_live_node_outside_the_ring() {
         "n2 does not know the bucket"
     );
     let message = RingMessage::Confirmed;
-    fixture.hear(2, Message::Ring { id, message });
+    fixture.receive(2, Message::Ring { id, message });
     assert!(matches!(fixture.reply(create), Some(Response::Bucket(_))));
 }
 
@@ -113,12 +113,12 @@ fn a_node_confirms_a_change_only_once_it_knows_the_bucket() {
         .unwrap();
     let config = fixture
         .config()
-        .defining(catalogue.to_bytes().into(), String::new());
+        .with_buckets(catalogue.to_bytes().into(), String::new());
     let id = RpcId(7);
     let ring = |message| Message::Ring { id, message };
-    fixture.hear(
+    fixture.receive(
         2,
-        ring(RingMessage::Confirm(Confirm {
+        ring(RingMessage::Confirm(ConfirmEpoch {
             epoch: config.epoch,
         })),
     );

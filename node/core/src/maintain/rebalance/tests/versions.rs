@@ -25,14 +25,14 @@ fn a_new_cluster_is_at_the_newest_version_when_it_is_ready() {
 fn a_node_stops_serving_if_any_part_of_the_configuration_is_unreadable() {
     let changes: [fn(&ClusterConfig) -> ClusterConfig; 3] = [
         |config| config.with_access(vec![0xc1]),
-        |config| config.defining(vec![0xc1], String::new()),
+        |config| config.with_buckets(vec![0xc1], String::new()),
         |config| config.with_version(ClusterVersion::new(ClusterVersion::NEWEST.get() + 1)),
     ];
     for change in changes {
         let mut fixture = Fixture::new(3);
         let before = fixture.config();
         let message = RingMessage::ClusterConfig(change(&before).to_bytes().into());
-        fixture.hear(
+        fixture.receive(
             2,
             Message::Ring {
                 id: RpcId(0),
@@ -62,15 +62,15 @@ fn corrupt_state_that_can_be_recomputed_is_reported() {
     assert!(
         fixture
             .events
-            .contains(&Event::Unreadable("the progress of the scrub"))
+            .contains(&Event::UnreadableMetadata("the progress of the scrub"))
     );
 }
 
 #[test]
 fn a_lone_founder_reports_no_unfinished_upgrade() {
-    let mut fixture = Fixture::with(3, None);
-    let request = fixture.ask(Request::Status);
-    fixture.pass(5_000);
+    let mut fixture = Fixture::with_verdict(3, None);
+    let request = fixture.request(Request::Status);
+    fixture.advance_ms(5_000);
     let Some(Response::Status(status)) = fixture.reply(request) else {
         panic!("{:?}", fixture.reply(request));
     };
@@ -79,13 +79,13 @@ fn a_lone_founder_reports_no_unfinished_upgrade() {
 
 #[test]
 fn unfinalized_configuration_stops_a_new_founder_but_not_a_member_that_is_ahead() {
-    let mut founder = Fixture::with(3, None);
-    let mut old = founder.config().naming(&[], String::new());
+    let mut founder = Fixture::with_verdict(3, None);
+    let mut old = founder.config().with_directories(&[], String::new());
     old.version = ClusterVersion::V1;
     for (fixture, stops) in [(&mut founder, true), (&mut Fixture::new(3), false)] {
         let before = fixture.read(Table::Meta, META_CONFIG_KEY);
         let (id, message) = (RpcId(0), RingMessage::ClusterConfig(old.to_bytes().into()));
-        fixture.hear(2, Message::Ring { id, message });
+        fixture.receive(2, Message::Ring { id, message });
         let reason = NotFinalized.to_string();
         assert_eq!(
             fixture.events.contains(&Event::UnreadableConfig { reason }),

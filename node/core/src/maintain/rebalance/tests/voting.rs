@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::{effect::event::Event, node::fixture::moving};
+use crate::{effect::event::Event, node::fixture::moving_config};
 
 fn ballot(round: u64) -> Ballot {
     Ballot {
@@ -15,8 +15,8 @@ fn ballot(round: u64) -> Ballot {
 
 /// Delivers another member's Paxos message to the node, and returns the node's vote, if any.
 fn vote(fixture: &mut Fixture, from: usize, message: RingMessage) -> Option<Vote> {
-    tell(fixture, from, message);
-    let mut votes = said(fixture).into_iter();
+    deliver(fixture, from, message);
+    let mut votes = take_ring_messages(fixture).into_iter();
     votes.find_map(|(_, message)| match message {
         RingMessage::Voted { vote, .. } => Some(vote),
         _ => None,
@@ -24,31 +24,31 @@ fn vote(fixture: &mut Fixture, from: usize, message: RingMessage) -> Option<Vote
 }
 
 /// A configuration in which `n3` leaves the ring.
-fn leave(fixture: &Fixture) -> ClusterConfig {
-    moving(&fixture.config(), &[1, 2])
+fn config_without_n3(fixture: &Fixture) -> ClusterConfig {
+    moving_config(&fixture.config(), &[1, 2])
 }
 
 fn prepare(fixture: &Fixture, round: u64) -> RingMessage {
     RingMessage::Prepare {
-        epoch: next(fixture),
+        epoch: next_epoch(fixture),
         ballot: ballot(round),
     }
 }
 
 fn propose(fixture: &Fixture, round: u64, config: &ClusterConfig) -> RingMessage {
     RingMessage::Propose {
-        epoch: next(fixture),
+        epoch: next_epoch(fixture),
         ballot: ballot(round),
         value: config.to_bytes().into(),
     }
 }
 
 /// The value that the node proposes after a promise of `n2`.
-fn proposed(fixture: &mut Fixture, promise: Option<(Ballot, Bytes)>) -> ClusterConfig {
-    let epoch = next(fixture);
-    let ballot = prepared(fixture);
+fn proposed_after_promise(fixture: &mut Fixture, promise: Option<(Ballot, Bytes)>) -> ClusterConfig {
+    let epoch = next_epoch(fixture);
+    let ballot = last_ballot(fixture);
     let vote = Vote::Promise(promise);
-    tell(
+    deliver(
         fixture,
         2,
         RingMessage::Voted {
@@ -57,7 +57,7 @@ fn proposed(fixture: &mut Fixture, promise: Option<(Ballot, Bytes)>) -> ClusterC
             vote,
         },
     );
-    let value = said(fixture)
+    let value = take_ring_messages(fixture)
         .into_iter()
         .find_map(|(_, message)| match message {
             RingMessage::Propose { value, .. } => Some(value),
@@ -70,7 +70,7 @@ fn proposed(fixture: &mut Fixture, promise: Option<(Ballot, Bytes)>) -> ClusterC
 #[test]
 fn a_voter_tells_a_rival_what_it_has_accepted() {
     let mut fixture = Fixture::new(3);
-    let leave = leave(&fixture);
+    let leave = config_without_n3(&fixture);
     let first = prepare(&fixture, 5);
     let accept = propose(&fixture, 5, &leave);
     assert_eq!(vote(&mut fixture, 2, first), Some(Vote::Promise(None)));
@@ -86,8 +86,8 @@ fn a_voter_keeps_its_promise_after_a_restart() {
     let rival = prepare(&fixture, 6);
     vote(&mut fixture, 3, rival);
     fixture.restart();
-    fixture.pass(500);
-    let late = propose(&fixture, 5, &leave(&fixture));
+    fixture.advance_ms(500);
+    let late = propose(&fixture, 5, &config_without_n3(&fixture));
     let refused = Some(Vote::Refused(ballot(6)));
     assert_eq!(vote(&mut fixture, 2, late), refused);
 }
@@ -96,11 +96,11 @@ fn a_voter_keeps_its_promise_after_a_restart() {
 fn a_voter_accepts_only_what_follows_the_configuration_in_force() {
     let mut fixture = Fixture::new(3);
     let other = ClusterConfig {
-        previous: 1,
-        ..leave(&fixture)
+        previous_hash: 1,
+        ..config_without_n3(&fixture)
     };
-    let strange = propose(&fixture, 5, &other);
-    assert_eq!(vote(&mut fixture, 2, strange), None);
+    let forked = propose(&fixture, 5, &other);
+    assert_eq!(vote(&mut fixture, 2, forked), None);
 }
 
 #[test]
@@ -109,11 +109,11 @@ fn a_proposer_completes_what_its_rival_has_begun() {
     stage(&mut fixture);
     let digest = plan(&mut fixture);
     let request = commit(&mut fixture, &digest);
-    let leave = leave(&fixture);
+    let leave = config_without_n3(&fixture);
     let accepted = Some((ballot(1), leave.to_bytes().into()));
-    assert_eq!(proposed(&mut fixture, accepted), leave);
+    assert_eq!(proposed_after_promise(&mut fixture, accepted), leave);
     fixture.adopt(&leave);
-    assert_eq!(fixture.code(request), "conflict", "another change has won");
+    assert_eq!(fixture.error_code(request), "conflict", "another change has won");
 }
 
 #[test]
@@ -122,37 +122,37 @@ fn a_beaten_proposer_begins_again_above_its_rival() {
     stage(&mut fixture);
     let digest = plan(&mut fixture);
     commit(&mut fixture, &digest);
-    let epoch = next(&fixture);
-    let beaten = prepared(&mut fixture);
+    let epoch = next_epoch(&fixture);
+    let preempted = last_ballot(&mut fixture);
     let refused = RingMessage::Voted {
         epoch,
-        ballot: beaten,
+        ballot: preempted,
         vote: Vote::Refused(ballot(50)),
     };
-    tell(&mut fixture, 2, refused);
-    fixture.pass(500);
-    assert!(ballot(50) < prepared(&mut fixture));
+    deliver(&mut fixture, 2, refused);
+    fixture.advance_ms(500);
+    assert!(ballot(50) < last_ballot(&mut fixture));
 }
 
 #[test]
 fn an_accepted_change_that_nobody_completes_is_proposed_again() {
     let mut fixture = Fixture::new(3);
-    let leave = leave(&fixture);
+    let leave = config_without_n3(&fixture);
     let accept = propose(&fixture, 5, &leave);
     assert_eq!(vote(&mut fixture, 2, accept), Some(Vote::Accepted));
-    fixture.pass(2_500);
+    fixture.advance_ms(2_500);
     assert!(
-        said(&mut fixture).is_empty(),
+        take_ring_messages(&mut fixture).is_empty(),
         "its proposer may still do it"
     );
-    fixture.pass(2_500);
-    assert_eq!(proposed(&mut fixture, None), leave);
+    fixture.advance_ms(2_500);
+    assert_eq!(proposed_after_promise(&mut fixture, None), leave);
 }
 
 #[test]
 fn a_configuration_is_in_force_when_it_is_on_disk() {
     let mut fixture = Fixture::new(3);
-    let leave = leave(&fixture);
+    let leave = config_without_n3(&fixture);
     fixture.hold_disk();
     fixture.adopt(&leave);
     assert_ne!(fixture.config(), leave);
@@ -166,8 +166,8 @@ fn a_configuration_is_in_force_when_it_is_on_disk() {
 fn a_configuration_with_another_past_is_reported_and_not_adopted() {
     let mut fixture = Fixture::new(3);
     let other = ClusterConfig {
-        previous: 1,
-        ..leave(&fixture)
+        previous_hash: 1,
+        ..config_without_n3(&fixture)
     };
     fixture.adopt(&other);
     assert_ne!(fixture.config(), other);

@@ -9,20 +9,20 @@ pub(super) fn messages() -> Vec<Message> {
     let actor = Actor { uuid, epoch: 2 };
     vector.insert(Dot { actor, n: 5 });
     let epoch = RingEpoch::FIRST;
-    let entry = |holds| LeafKey {
+    let entry = |summary| LeafKey {
         record_key: record_key(),
-        holds,
+        summary,
     };
     let bodies = [
-        TreeMessage::Ask {
+        TreeMessage::CompareHashes {
             epoch,
             placement: Placement::new(3),
-            branches: vec![Branch { prefix, sum: 9 }],
-            doubtful: vec![1],
+            branches: vec![SubtreeHash { prefix, sum: 9 }],
+            suspect_leaves: vec![1],
         },
         TreeMessage::Sums {
             readiness: TreeReadiness::Ready,
-            differing: vec![Differing {
+            differing: vec![DifferingSubtree {
                 prefix,
                 sums: vec![0, u64::MAX],
             }],
@@ -42,7 +42,7 @@ pub(super) fn messages() -> Vec<Message> {
                 entry(RecordSummary::Unreadable),
             ],
             more: true,
-            blind: false,
+            is_incomplete: false,
         },
         TreeMessage::Pull {
             record_keys: vec![record_key()],
@@ -72,7 +72,7 @@ pub(super) fn messages() -> Vec<Message> {
         TreeMessage::Leaves {
             entries: Vec::new(),
             more: false,
-            blind: true,
+            is_incomplete: true,
         },
     ];
     let id = ID;

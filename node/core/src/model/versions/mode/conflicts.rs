@@ -6,16 +6,16 @@ use quorate_wire::Conflicts;
 /// The conflicts of a record, as far as their JSON pointers fit into a given number of bytes.
 #[derive(Debug, Default)]
 pub(crate) struct ConflictList {
-    pub(crate) listed: Conflicts,
+    pub(crate) by_pointer: Conflicts,
     /// The number of conflicting fields that are not listed.
-    pub(crate) omitted: u32,
+    pub(crate) omitted_fields: u32,
     /// The bytes of all pointers and values, listed or not.
     pub(crate) total_bytes: usize,
     pointer_bytes_left: usize,
 }
 
 impl ConflictList {
-    pub(super) fn within(pointer_bytes_max: usize) -> Self {
+    pub(super) fn with_limit(pointer_bytes_max: usize) -> Self {
         Self {
             pointer_bytes_left: pointer_bytes_max,
             ..Self::default()
@@ -26,9 +26,9 @@ impl ConflictList {
         self.total_bytes += pointer.len() + values.iter().map(Bytes::len).sum::<usize>();
         if let Some(left) = self.pointer_bytes_left.checked_sub(pointer.len()) {
             self.pointer_bytes_left = left;
-            self.listed.insert(pointer.to_owned(), values);
+            self.by_pointer.insert(pointer.to_owned(), values);
         } else {
-            self.omitted += 1;
+            self.omitted_fields += 1;
         }
     }
 }

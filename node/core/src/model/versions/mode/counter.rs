@@ -7,7 +7,7 @@
 //! deletes too, which change without the version vector.
 //!
 //! The version expires with the counter's last window. Its value changes when an earlier window ends, so
-//! whoever shows it to a client takes it from [`VersionSet::at`].
+//! whoever shows it to a client takes it from [`VersionSet::visible_at`].
 
 mod fold;
 pub(in crate::model::versions) mod state;
@@ -16,18 +16,18 @@ mod tests;
 pub(super) mod window;
 
 use quorate_ring::NodeUuid;
-use quorate_wire::{BucketInfo, Condition, ErrorBody, Update, WriteRequest};
+use quorate_wire::{BucketInfo, Condition, ErrorBody, UpdateKind, WriteRequest};
 
-pub(crate) use self::window::Counting;
+pub(crate) use self::window::IncrementArgs;
 pub use self::{
     state::{
-        Answer, Base, Counter, CounterRefusal, DUPLICATES_MAX, Duplicate, End, FoldRound,
-        Increment, Listed, Seen, Shard, Tally, Windows,
+        Answer, Base, Counter, CounterRefusal, DUPLICATES_MAX, IncrementCopies, WindowEnd, FoldRound,
+        Increment, RecentIncrement, CounterContext, Shard, ShardTotal, WindowSums,
     },
-    window::Lifetime,
+    window::WindowLifetime,
 };
 use super::interface::{
-    BucketRules, Compaction, Effect, Protocol, RecordRules, Retries, TtlStart, WriteRules,
+    BucketRules, RecordCompaction, WriteEffect, Protocol, RecordRules, RetryHandling, TtlStart, WriteRules,
     bucket_error, parse_amount, unsupported_update,
 };
 use crate::model::versions::{
@@ -38,22 +38,22 @@ use crate::model::versions::{
     writers::DatedOp,
 };
 
-pub(super) const BUCKET: BucketRules = BucketRules {
+pub(super) const BUCKET_RULES: BucketRules = BucketRules {
     protocol: Protocol::Eventual(effect_of_request),
-    retries: Retries::Subtracted,
-    ttl_start: TtlStart::Window,
+    retries: RetryHandling::Subtracted,
+    ttl_start: TtlStart::CounterWindow,
     stamps_writes: false,
-    numbers_versions: false,
-    takes_renewals: false,
-    takes_blind_deletes: false,
-    takes_indexes: Err("a counter bucket cannot have indexes"),
+    has_version_numbers: false,
+    supports_renewals: false,
+    supports_blind_deletes: false,
+    supports_indexes: Err("a counter bucket cannot have indexes"),
 };
 
-pub(super) const INCREMENT: WriteRules = WriteRules {
+pub(super) const INCREMENT_RULES: WriteRules = WriteRules {
     // A fold needs the same time on all copies of an increment.
-    keeps_date: true,
+    uses_first_attempt_time: true,
     // A retry gets a number even if the counter has expired since.
-    default_number: Some(0),
+    default_numeric_value: Some(0),
     ..WriteRules::PUT
 };
 
@@ -61,16 +61,16 @@ pub(super) const INCREMENT: WriteRules = WriteRules {
     clippy::wildcard_enum_match_arm,
     reason = "a mode refuses each update that it does not name"
 )]
-fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
+fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<WriteEffect, ErrorBody> {
     match request.update {
-        Update::Increment => {
+        UpdateKind::Increment => {
             check_options(bucket, request)?;
-            Ok(Effect::Increment(Counting {
+            Ok(WriteEffect::Increment(IncrementArgs {
                 amount: parse_amount(request)?,
                 lifetime: window_lifetime(bucket, request),
             }))
         }
-        Update::Set | Update::Add => {
+        UpdateKind::Set | UpdateKind::Add => {
             check_options(bucket, request)?;
             if request.value.is_some() {
                 return Err(bucket_error(
@@ -78,9 +78,9 @@ fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effe
                     "has counters, which can only be incremented or deleted",
                 ));
             }
-            Ok(Effect::DeleteCounter)
+            Ok(WriteEffect::DeleteCounter)
         }
-        Update::Renew => Err(bucket_error(
+        UpdateKind::Renew => Err(bucket_error(
             bucket,
             "has counters, whose ttl is renewed only by an increment",
         )),
@@ -90,7 +90,7 @@ fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effe
 
 fn check_options(bucket: &BucketInfo, request: &WriteRequest) -> Result<(), ErrorBody> {
     let has_ttl = request.ttl_ms.is_some() || request.expires_at_ms.is_some();
-    let creates = request.update == Update::Increment && request.condition == Condition::IfAbsent;
+    let creates = request.update == UpdateKind::Increment && request.condition == Condition::IfAbsent;
     if has_ttl && !creates {
         let why = "has counters, which take their ttl from the bucket; only an increment with \
                    if-absent can have its own";
@@ -106,12 +106,12 @@ fn check_options(bucket: &BucketInfo, request: &WriteRequest) -> Result<(), Erro
 }
 
 /// Returns how long a window of a counter lasts, if this increment begins one.
-fn window_lifetime(bucket: &BucketInfo, request: &WriteRequest) -> Lifetime {
+fn window_lifetime(bucket: &BucketInfo, request: &WriteRequest) -> WindowLifetime {
     let ttl_ms = request.ttl_ms.unwrap_or(bucket.ttl_ms);
     match request.expires_at_ms {
-        Some(at_ms) => Lifetime::Until(End(at_ms)),
-        None if ttl_ms == 0 => Lifetime::Until(End::NEVER),
-        None => Lifetime::Ttl(ttl_ms),
+        Some(at_ms) => WindowLifetime::Until(WindowEnd(at_ms)),
+        None if ttl_ms == 0 => WindowLifetime::Until(WindowEnd::NEVER),
+        None => WindowLifetime::Ttl(ttl_ms),
     }
 }
 
@@ -124,28 +124,28 @@ impl RecordRules for Counter {
         true
     }
 
-    fn knows(&self, _: &VersionSet, op: OpId) -> Option<u32> {
+    fn find_op(&self, _: &VersionSet, op: OpId) -> Option<u32> {
         self.amount_of(op.hash()).map(|_| 0)
     }
 
-    fn may_have_forgotten(&self, _: &VersionSet, dated: DatedOp) -> bool {
+    fn may_have_evicted_op(&self, _: &VersionSet, dated: DatedOp) -> bool {
         self.may_have_dropped(dated.op, dated.at_ms)
     }
 
     fn context(&self, set: &VersionSet) -> Context {
         Context {
             vector: set.vector.clone(),
-            counter: Some(Box::new(self.seen())),
+            counter: Some(Box::new(self.causal_context())),
             ..Context::default()
         }
     }
 
     /// Hashes the value, because a fold changes the dot too.
-    fn shown_hash(&self, _: Dot, sibling: &Sibling) -> u32 {
+    fn value_hash(&self, _: Dot, sibling: &Sibling) -> u32 {
         short_hash(sibling.value.as_deref().unwrap_or_default(), 0)
     }
 
-    fn number(&self) -> Option<i64> {
+    fn numeric_value(&self) -> Option<i64> {
         self.value()
     }
 
@@ -153,15 +153,15 @@ impl RecordRules for Counter {
         self.windows().into_keys().next()?.at_ms()
     }
 
-    fn window_end(&self, dot: Dot) -> Option<End> {
-        self.shards.get(&dot.actor).map(|shard| shard.end)
+    fn window_end(&self, dot: Dot) -> Option<WindowEnd> {
+        self.shards.get(&dot.actor).map(|shard| shard.window_end)
     }
 
     fn includes(&self, set: &VersionSet, other: &VersionSet) -> bool {
         !set.clone().merge_counter(other)
     }
 
-    fn holds_all_of(&self, set: &VersionSet, other: &VersionSet) -> bool {
+    fn has_all_versions_of(&self, set: &VersionSet, other: &VersionSet) -> bool {
         set.includes(other)
     }
 
@@ -170,8 +170,8 @@ impl RecordRules for Counter {
         true
     }
 
-    fn compaction(&self) -> Compaction<'_> {
-        Compaction::Fold(self)
+    fn compaction(&self) -> RecordCompaction<'_> {
+        RecordCompaction::Fold(self)
     }
 
     fn may_have_dropped_nodes(&self) -> bool {
@@ -196,7 +196,7 @@ impl VersionSet {
         state.vector.insert(Dot { actor, n });
         for (actor, shard) in &counter.shards {
             let actor = *actor;
-            let n = shard.now.n;
+            let n = shard.current.n;
             state.vector.insert(Dot { actor, n });
         }
         let last_end = counter.windows().into_keys().next_back();
@@ -208,15 +208,15 @@ impl VersionSet {
             },
             request_hash: 0,
             renewed_at_ms: 0,
-            written_at_ms: counter.touched_ms(),
-            expires_at_ms: last_end.and_then(End::at_ms),
+            written_at_ms: counter.modified_ms(),
+            expires_at_ms: last_end.and_then(WindowEnd::at_ms),
             content_type: None,
         };
         let n = counter.hash();
         Self {
             siblings: vec![(Dot { actor, n }, version)],
             vector: state.vector,
-            recent: RecentOps::default(),
+            recent_ops: RecentOps::default(),
             mode: ModeState::Counter(Box::new(counter)),
         }
     }
@@ -246,7 +246,7 @@ impl VersionSet {
         let ModeState::Counter(counter) = self.mode else {
             return None;
         };
-        let is_bare = self.vector.is_empty() && self.recent == RecentOps::default();
+        let is_bare = self.vector.is_empty() && self.recent_ops == RecentOps::default();
         is_bare.then(|| Self::of_counter(*counter))
     }
 

@@ -24,18 +24,18 @@ pub(crate) mod write;
 use std::{mem, sync::Arc};
 
 use quorate_ring::NodeUuid;
-use quorate_wire::{BucketInfo, ErrorBody, Update, WriteBasis, WriteRequest};
+use quorate_wire::{BucketInfo, ErrorBody, UpdateKind, WriteBasis, WriteRequest};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::{
-    edit::{Edit, EditKind, OUTGROWN_FIELDS_MAX},
-    state::{Content, Field, Knowledge, Tag},
-    view::{Size, View},
+    edit::{Edit, EditKind, OVERSIZE_FIELDS_MAX},
+    state::{Content, Field, SeenWrites, RequestTag},
+    view::{DocumentSize, View},
 };
 pub use self::{hashes::FieldHashes, state::Document};
 use super::conflicts::ConflictList;
 use super::interface::{
-    BucketRules, Effect, FirstRead, Protocol, RecordRules, Retries, TtlStart, WriteRules,
+    BucketRules, WriteEffect, PreReadRule, Protocol, RecordRules, RetryHandling, TtlStart, WriteRules,
     unsupported_update,
 };
 use crate::model::{
@@ -47,76 +47,76 @@ use crate::model::{
     },
 };
 
-pub(super) const BUCKET: BucketRules = BucketRules {
+pub(super) const BUCKET_RULES: BucketRules = BucketRules {
     protocol: Protocol::Eventual(effect_of_request),
-    retries: Retries::Merged,
+    retries: RetryHandling::Merged,
     ttl_start: TtlStart::FirstAttempt,
     stamps_writes: false,
-    numbers_versions: false,
-    takes_renewals: true,
-    takes_blind_deletes: true,
-    takes_indexes: Ok(()),
+    has_version_numbers: false,
+    supports_renewals: true,
+    supports_blind_deletes: true,
+    supports_indexes: Ok(()),
 };
 
 pub(super) const fn write_rules(edit: Edit) -> WriteRules {
     let is_renewal = matches!(edit.kind, EditKind::Renew);
     WriteRules {
-        first_read: if is_renewal {
-            FirstRead::Always
+        pre_read: if is_renewal {
+            PreReadRule::Always
         } else {
-            FirstRead::LikeGet {
-                is_removal: edit.is_unread_removal,
+            PreReadRule::LikeGet {
+                is_removal: edit.removes_without_context,
             }
         },
-        needs_time: is_renewal,
+        needs_cluster_time: is_renewal,
         replaces_context: !is_renewal,
         // All copies of a write must have the same rank.
-        keeps_date: true,
-        may_be_backdated: matches!(edit.kind, EditKind::BlindPut | EditKind::WholePut),
+        uses_first_attempt_time: true,
+        may_be_backdated: matches!(edit.kind, EditKind::BlindPut | EditKind::PutAllFields),
         counts_changes: edit.kind.is_patch(),
         ..WriteRules::PUT
     }
 }
 
-fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
-    let is_unread = request.context.is_none();
+fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<WriteEffect, ErrorBody> {
+    let lacks_context = request.context.is_none();
     let has_ttl = request.ttl_ms.or(request.expires_at_ms).is_some() || bucket.ttl_ms != 0;
     let (kind, sets_expiry, removes) = match (request.update, &request.value) {
-        (Update::Set, None) if is_unread && !request.blind => (EditKind::EmptyDelete, false, false),
-        (Update::Set, None) => (EditKind::Delete, false, true),
-        (Update::Set, Some(value)) => {
-            json::parse_within(
+        (UpdateKind::Set, None) if lacks_context && !request.blind => (EditKind::NoOpDelete, false, false),
+        (UpdateKind::Set, None) => (EditKind::Delete, false, true),
+        (UpdateKind::Set, Some(value)) => {
+            json::parse_with_limit(
                 value,
-                if is_unread {
+                if lacks_context {
                     FIELDS_MAX
                 } else {
-                    OUTGROWN_FIELDS_MAX
+                    OVERSIZE_FIELDS_MAX
                 },
             )?;
-            let kind = match (request.blind, is_unread) {
+            let kind = match (request.blind, lacks_context) {
                 (false, _) => EditKind::Put,
-                (true, false) => EditKind::WholePut,
+                (true, false) => EditKind::PutAllFields,
                 (true, true) => EditKind::BlindPut,
             };
             // A put with a context changes only what differs, so it must not undo a concurrent renewal.
             let has_new_ttl = has_ttl && request.basis != Some(WriteBasis::CopiedExpiry);
-            (kind, has_new_ttl || is_unread || request.blind, false)
+            (kind, has_new_ttl || lacks_context || request.blind, false)
         }
-        (Update::Patch, Some(value)) => {
+        (UpdateKind::Patch, Some(value)) => {
             let removes = has_null(&json::parse(value)?);
-            if request.blind && is_unread {
+            if request.blind && lacks_context {
                 (EditKind::BlindPatch, has_ttl, false)
             } else {
                 (EditKind::Patch, has_ttl, removes)
             }
         }
-        (Update::Renew, _) => (EditKind::Renew, true, false),
+        (UpdateKind::Renew, _) => (EditKind::Renew, true, false),
         (other, _) => return Err(unsupported_update(bucket, other)),
     };
-    Ok(Effect::EditDocument(Edit {
+    Ok(WriteEffect::EditDocument(Edit {
         kind,
         sets_expiry,
-        is_unread_removal: removes && is_unread,
+        removes_without_context: removes && lacks_context,
         bytes_max: bucket.value_bytes_max,
         fields_max: FIELDS_MAX,
     }))
@@ -134,26 +134,26 @@ impl RecordRules for Document {
         true
     }
 
-    fn knows(&self, set: &VersionSet, op: OpId) -> Option<u32> {
-        set.recent.find(op.hash()).map(|known| known.request_hash)
+    fn find_op(&self, set: &VersionSet, op: OpId) -> Option<u32> {
+        set.recent_ops.find(op.hash()).map(|known| known.request_hash)
     }
 
     fn context(&self, set: &VersionSet) -> Context {
         Context {
             vector: set.vector.clone(),
-            fields: View::of(self).hashes(),
+            field_hashes: View::of(self).hashes(),
             ..Context::default()
         }
     }
 
     fn has_dot(&self, _: &VersionSet, test: &dyn Fn(Dot) -> bool) -> bool {
-        self.root.has_entry(|entry| test(entry.source.dot))
+        self.root.has_entry(|entry| test(entry.origin.dot))
     }
 
     /// A delete leaves no dot, so this also compares what the writer was shown.
-    fn is_as_read(&self, set: &VersionSet, context: &Context) -> bool {
-        let is_same = || !set.is_all_tombstones() && context.fields == View::of(self).hashes();
-        !self.has_edit(|dot| !context.vector.covers(dot)) && (context.shown == 0 || is_same())
+    fn is_unchanged_since(&self, set: &VersionSet, context: &Context) -> bool {
+        let is_same = || !set.is_all_tombstones() && context.field_hashes == View::of(self).hashes();
+        !self.has_edit(|dot| !context.vector.covers(dot)) && (context.values_hash == 0 || is_same())
     }
 
     fn conflicts(&self, pointer_bytes_max: usize) -> ConflictList {
@@ -164,9 +164,9 @@ impl RecordRules for Document {
     fn count_changes(&self, before: Option<&VersionSet>, now_ms: u64) -> Option<i64> {
         let live = before.filter(|before| before.live_values(now_ms).next().is_some());
         let old = live.and_then(VersionSet::document).map(View::of);
-        let mut old = old.into_iter().flat_map(View::names).peekable();
+        let mut old = old.into_iter().flat_map(View::top_level_names).peekable();
         let mut count = 0;
-        for name in View::of(self).names() {
+        for name in View::of(self).top_level_names() {
             while old.next_if(|gone| *gone < name).is_some() {
                 count += 1;
             }
@@ -176,7 +176,7 @@ impl RecordRules for Document {
     }
 
     fn decoded_bytes(&self) -> usize {
-        let size = Size::of(&self.root);
+        let size = DocumentSize::of(&self.root);
         // Names and leaves are in the JSON text, and in the buffers that they came from.
         (size.fields + 1) * size_of::<Field>() + 2 * size.bytes
     }
@@ -186,14 +186,14 @@ impl Document {
     /// True if the dot of some entry passes the test. Renewals do not count: they leave contexts valid.
     fn has_edit(&self, test: impl Fn(Dot) -> bool) -> bool {
         self.root
-            .has_entry(|entry| !entry.is_renewal() && test(entry.source.dot))
+            .has_entry(|entry| !entry.is_renewal() && test(entry.origin.dot))
     }
 
     /// Computes the version that the rest of the node sees.
     fn version(&self) -> (Dot, Sibling) {
         let view = View::of(self);
         let value = view.render();
-        let writes = self.root.entries.iter().filter(|entry| !entry.is_reserve);
+        let writes = self.root.entries.iter().filter(|entry| !entry.is_superseded);
         let dot = Dot {
             actor: Actor {
                 uuid: NodeUuid::ANY,
@@ -211,7 +211,7 @@ impl Document {
             },
             request_hash: 0,
             written_at_ms: writes
-                .map(|entry| entry.source.date_ms)
+                .map(|entry| entry.origin.date_ms)
                 .max()
                 .unwrap_or(self.deleted_at_ms),
             expires_at_ms: view
@@ -229,7 +229,7 @@ impl Document {
         self.root.for_each_field(&mut |field| {
             hash = xxh3_64_with_seed(&field.name, hash ^ field.children.len() as u64);
             for entry in &field.entries {
-                let Dot { actor, n } = entry.source.dot;
+                let Dot { actor, n } = entry.origin.dot;
                 let words = [
                     hash,
                     xxh3_64(&actor.uuid.get().to_le_bytes()),
@@ -237,7 +237,7 @@ impl Document {
                     n,
                     entry.expiry.set_at_ms,
                     entry.expiry.end_ms,
-                    entry.is_reserve.into(),
+                    entry.is_superseded.into(),
                     is_missing(&entry.content).into(),
                 ];
                 hash = xxh3_64(words.map(u64::to_le_bytes).as_flattened());
@@ -281,18 +281,18 @@ impl VersionSet {
 
     /// Returns the tags of the writes that this state knows, ascending. Returns none if `other` cannot have
     /// an unknown copy of them, as is usual: one of the states has then seen all that the other has.
-    fn tags_against(&self, other: &Self) -> Vec<Tag> {
+    fn dedup_tags_for_merge(&self, other: &Self) -> Vec<RequestTag> {
         if other.vector.dominates(&self.vector) || self.vector.dominates(&other.vector) {
             return Vec::new();
         }
         let mut tags: Vec<_> = self
-            .recent()
-            .map(|known| Tag::of(known.op, known.request_hash))
+            .superseded_ops()
+            .map(|known| RequestTag::of(known.op, known.request_hash))
             .collect();
         if let Some(document) = self.document() {
             document
                 .root
-                .for_each_entry(|entry| tags.push(entry.source.tag));
+                .for_each_entry(|entry| tags.push(entry.origin.tag));
         }
         tags.sort_unstable();
         tags
@@ -308,8 +308,8 @@ impl VersionSet {
             Some(_) | None => false,
         };
         changed |= self.vector.join(&other.vector);
-        changed |= self.recent.merge(&other.recent);
-        changed |= self.merge_forgotten_ops(other);
+        changed |= self.recent_ops.merge(&other.recent_ops);
+        changed |= self.merge_dedup_horizon(other);
         changed
     }
 
@@ -321,14 +321,14 @@ impl VersionSet {
                 .all(|one| one.omitted.is_none()),
             "a partial document is completed before it is merged"
         );
-        let theirs = Knowledge {
+        let theirs = SeenWrites {
             vector: &other.vector,
-            tags: other.tags_against(self),
+            tags: other.dedup_tags_for_merge(self),
         };
-        let tags = self.tags_against(other);
+        let tags = self.dedup_tags_for_merge(other);
         let mut changed = self.document().is_none();
         let mut document = self.take_document();
-        let ours = Knowledge {
+        let ours = SeenWrites {
             vector: &self.vector,
             tags,
         };

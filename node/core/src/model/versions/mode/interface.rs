@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Update, WriteRequest};
+use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, UpdateKind, WriteRequest};
 
 use super::{
     conflicts::ConflictList,
     counter::{
-        state::{Counter, End},
-        window::Counting,
+        state::{Counter, WindowEnd},
+        window::IncrementArgs,
     },
     document::edit::Edit,
-    restore::payload::Restoration,
+    restore::payload::RestorePayload,
 };
 use crate::model::versions::{
     context::{self, Context},
@@ -29,18 +29,18 @@ use crate::model::versions::{
 )]
 pub(crate) struct BucketRules {
     pub(crate) protocol: Protocol,
-    pub(crate) retries: Retries,
+    pub(crate) retries: RetryHandling,
     pub(crate) ttl_start: TtlStart,
     /// True if each write gets a timestamp from the hybrid clock.
     pub(crate) stamps_writes: bool,
     /// True if keys have version numbers. These never repeat, not even in a later bucket of the same name.
-    pub(crate) numbers_versions: bool,
+    pub(crate) has_version_numbers: bool,
     /// True if a value can get a new ttl without being written again.
-    pub(crate) takes_renewals: bool,
+    pub(crate) supports_renewals: bool,
     /// True if a delete without a context removes whatever is there.
-    pub(crate) takes_blind_deletes: bool,
+    pub(crate) supports_blind_deletes: bool,
     /// `Err` says why the bucket can have no secondary index.
-    pub(crate) takes_indexes: Result<(), &'static str>,
+    pub(crate) supports_indexes: Result<(), &'static str>,
 }
 
 impl BucketRules {
@@ -60,24 +60,24 @@ impl BucketRules {
 #[derive(Debug)]
 pub(crate) enum Protocol {
     /// One replica applies a write, and the others merge its state, as in Dynamo.
-    Eventual(EffectOf),
+    Eventual(WriteEffectFn),
     /// A majority agrees on each state, by Paxos.
     Consensus,
 }
 
 /// Returns what a request does to its key, or the error of a mode that does not take it.
-pub(crate) type EffectOf = fn(&BucketInfo, &WriteRequest) -> Result<Effect, ErrorBody>;
+pub(crate) type WriteEffectFn = fn(&BucketInfo, &WriteRequest) -> Result<WriteEffect, ErrorBody>;
 
 /// What becomes of a retry whose first attempt was applied elsewhere.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Retries {
+pub(crate) enum RetryHandling {
     /// It is applied too, and a merge drops one copy. At worst a reader sees a second sibling.
     Merged,
     /// It is applied too, and the record keeps an entry that subtracts it. These entries take room, so only
     /// a write whose sender knows of an earlier attempt counts as a retry.
     Subtracted,
     /// It is never applied.
-    Excluded,
+    NeverApplied,
 }
 
 /// When a ttl begins.
@@ -88,12 +88,12 @@ pub(crate) enum TtlStart {
     /// When the write is proposed, as a lease must.
     Proposal,
     /// With the first write after the key's last expiry. Later writes join that window.
-    Window,
+    CounterWindow,
 }
 
 /// What a write does to a key of an eventually consistent bucket. Most variants belong to one mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
+pub(crate) enum WriteEffect {
     /// Adds a value or a tombstone, in place of the siblings that the context covers.
     AddSibling,
     /// Like `AddSibling`, but the value inherits a renewal of those that it replaces.
@@ -101,38 +101,38 @@ pub(crate) enum Effect {
     /// Gives the key's value the write's expiry, and adds no version.
     Renew,
     /// Makes an item a member of its set.
-    AddMember,
+    AddSetMember,
     /// Replaces the only version, unless that has a later timestamp.
     Overwrite,
     /// Adds to a counter.
-    Increment(Counting),
+    Increment(IncrementArgs),
     /// Deletes the increments that the context has seen.
     DeleteCounter,
     /// Changes the fields of a document, or its expiry.
     EditDocument(Edit),
     /// In any mode: replaces all values with those from a backup.
-    Restore(Arc<Restoration>),
+    Restore(Arc<RestorePayload>),
 }
 
-/// What an [`Effect`] demands of the coordinator.
+/// What an [`WriteEffect`] demands of the coordinator.
 #[derive(Clone, Copy, Debug)]
 #[expect(
     clippy::struct_excessive_bools,
     reason = "a table of independent answers"
 )]
 pub(crate) struct WriteRules {
-    pub(crate) first_read: FirstRead,
+    pub(crate) pre_read: PreReadRule,
     /// True if a node that does not know the cluster's time must refuse the write.
-    pub(crate) needs_time: bool,
+    pub(crate) needs_cluster_time: bool,
     /// True if the write replaces what its context covers. Otherwise a context is a condition.
     pub(crate) replaces_context: bool,
     /// True if the key remembers the write under the time of its first attempt. Otherwise it takes the
     /// present, so that an old date cannot make it forget the replaced writes early.
-    pub(crate) keeps_date: bool,
+    pub(crate) uses_first_attempt_time: bool,
     /// True if the write may be dated before its operation id, as `salvage` does to lose against others.
     pub(crate) may_be_backdated: bool,
     /// The number in the reply if the key has none.
-    pub(crate) default_number: Option<i64>,
+    pub(crate) default_numeric_value: Option<i64>,
     /// True if the number in the reply is that of [`RecordRules::count_changes`].
     pub(crate) counts_changes: bool,
 }
@@ -140,19 +140,19 @@ pub(crate) struct WriteRules {
 impl WriteRules {
     /// The rules of an ordinary put or delete.
     pub(super) const PUT: Self = Self {
-        first_read: FirstRead::No,
-        needs_time: false,
+        pre_read: PreReadRule::No,
+        needs_cluster_time: false,
         replaces_context: true,
-        keeps_date: false,
+        uses_first_attempt_time: false,
         may_be_backdated: false,
-        default_number: None,
+        default_numeric_value: None,
         counts_changes: false,
     };
 }
 
 /// Whether a write must read a quorum first, although it has no condition and is no retry.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum FirstRead {
+pub(crate) enum PreReadRule {
     No,
     /// Only if its quorum is strict and a majority, so that the read finds all earlier such writes.
     IfStrictMajority,
@@ -166,8 +166,8 @@ pub(crate) enum FirstRead {
 
 /// How garbage collection shrinks a record that is not deleted.
 #[derive(Debug)]
-pub(crate) enum Compaction<'a> {
-    /// It drops the [closed epochs](VersionSet::closed_epochs) from the version vector, while the key is
+pub(crate) enum RecordCompaction<'a> {
+    /// It drops the [closed epochs](VersionSet::prunable_actors) from the version vector, while the key is
     /// idle.
     PruneVector,
     /// It folds the old shards of this counter, which may be busy meanwhile.
@@ -197,12 +197,12 @@ pub(crate) trait RecordRules {
     }
 
     /// True if no put or delete has changed the key since `context` was read.
-    fn is_as_read(&self, set: &VersionSet, context: &Context) -> bool {
+    fn is_unchanged_since(&self, set: &VersionSet, context: &Context) -> bool {
         !self.has_dot(set, &|dot| !context.vector.covers(dot))
     }
 
     fn conflicts(&self, pointer_bytes_max: usize) -> ConflictList {
-        ConflictList::within(pointer_bytes_max)
+        ConflictList::with_limit(pointer_bytes_max)
     }
 
     /// Counts what a write at `now_ms` has changed, which made this state from `before`.
@@ -215,19 +215,19 @@ pub(crate) trait RecordRules {
         0
     }
 
-    fn knows(&self, set: &VersionSet, op: OpId) -> Option<u32> {
+    fn find_op(&self, set: &VersionSet, op: OpId) -> Option<u32> {
         if let Some((_, live)) = set.siblings().find(|(_, sibling)| sibling.op == op) {
             return Some(short_hash(live.request_hash));
         }
-        set.recent.find(op.hash()).map(|known| known.request_hash)
+        set.recent_ops.find(op.hash()).map(|known| known.request_hash)
     }
 
-    fn may_have_forgotten(&self, set: &VersionSet, op: DatedOp) -> bool {
-        set.recent.may_have_dropped(op)
+    fn may_have_evicted_op(&self, set: &VersionSet, op: DatedOp) -> bool {
+        set.recent_ops.may_have_evicted(op)
     }
 
-    fn remembered(&self, set: &VersionSet) -> usize {
-        set.recent.len()
+    fn recent_op_count(&self, set: &VersionSet) -> usize {
+        set.recent_ops.len()
     }
 
     fn context(&self, set: &VersionSet) -> Context {
@@ -236,7 +236,7 @@ pub(crate) trait RecordRules {
     }
 
     /// Hashes a value that a reader is shown. A client that waits for a change compares these hashes.
-    fn shown_hash(&self, dot: Dot, sibling: &Sibling) -> u32 {
+    fn value_hash(&self, dot: Dot, sibling: &Sibling) -> u32 {
         context::short_hash(
             &dot.actor.uuid.get().to_le_bytes(),
             dot.actor.epoch.rotate_left(32) ^ dot.n ^ sibling.renewed_at_ms.rotate_left(16),
@@ -244,7 +244,7 @@ pub(crate) trait RecordRules {
     }
 
     /// Returns the number for the reply to a write, if the key is one.
-    fn number(&self) -> Option<i64> {
+    fn numeric_value(&self) -> Option<i64> {
         None
     }
 
@@ -257,13 +257,13 @@ pub(crate) trait RecordRules {
             .min()
     }
 
-    /// Returns when the write with this dot expires, if it has joined a [window](TtlStart::Window).
-    fn window_end(&self, _dot: Dot) -> Option<End> {
+    /// Returns when the write with this dot expires, if it has joined a [window](TtlStart::CounterWindow).
+    fn window_end(&self, _dot: Dot) -> Option<WindowEnd> {
         None
     }
 
-    fn since(&self, set: &VersionSet, before: &VersionSet, named: &[OpId]) -> Delta {
-        set.delta(before, named, set.mode.clone())
+    fn delta_since(&self, set: &VersionSet, before: &VersionSet, op_ids: &[OpId]) -> Delta {
+        set.build_delta(before, op_ids, set.mode.clone())
     }
 
     /// Here `self` may also belong to `other`, if `set` is empty.
@@ -271,7 +271,7 @@ pub(crate) trait RecordRules {
         set.vector.dominates(&other.vector)
     }
 
-    fn holds_all_of(&self, set: &VersionSet, other: &VersionSet) -> bool {
+    fn has_all_versions_of(&self, set: &VersionSet, other: &VersionSet) -> bool {
         set.vector.dominates(&other.vector)
             && other.siblings().all(|(dot, _)| set.position(dot).is_some())
     }
@@ -281,12 +281,12 @@ pub(crate) trait RecordRules {
     }
 
     /// Returns when the mode's state last changed, in unix milliseconds, if the versions do not tell.
-    fn touched_at_ms(&self) -> Option<u64> {
+    fn modified_at_ms(&self) -> Option<u64> {
         None
     }
 
-    fn compaction(&self) -> Compaction<'_> {
-        Compaction::PruneVector
+    fn compaction(&self) -> RecordCompaction<'_> {
+        RecordCompaction::PruneVector
     }
 
     /// True if compaction may have dropped all actors of some node from the version vector.
@@ -301,17 +301,17 @@ pub(crate) fn bucket_error(bucket: &BucketInfo, why: &str) -> ErrorBody {
 }
 
 /// Returns the error for an update that only other modes take.
-pub(super) fn unsupported_update(bucket: &BucketInfo, update: Update) -> ErrorBody {
+pub(super) fn unsupported_update(bucket: &BucketInfo, update: UpdateKind) -> ErrorBody {
     let why = match update {
-        Update::Append | Update::Read | Update::Expire => {
+        UpdateKind::Append | UpdateKind::Read | UpdateKind::Expire => {
             "is not strong, so it does not support append"
         }
-        Update::Increment => {
+        UpdateKind::Increment => {
             "does not support increments: an increment needs the mode counter or strong"
         }
-        Update::Patch => "does not support patches: a patch needs the mode document or strong",
-        Update::Add => "does not support sets: use a sorted bucket with the mode siblings",
-        Update::Set | Update::Renew => "has a mode that does not support this kind of write",
+        UpdateKind::Patch => "does not support patches: a patch needs the mode document or strong",
+        UpdateKind::Add => "does not support sets: use a sorted bucket with the mode siblings",
+        UpdateKind::Set | UpdateKind::Renew => "has a mode that does not support this kind of write",
     };
     bucket_error(bucket, why)
 }

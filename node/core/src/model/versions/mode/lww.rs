@@ -7,35 +7,35 @@
 
 use std::{cmp::Ordering, mem};
 
-use quorate_wire::{BucketInfo, ErrorBody, Update, WriteRequest};
+use quorate_wire::{BucketInfo, ErrorBody, UpdateKind, WriteRequest};
 
 use super::interface::{
-    BucketRules, Effect, FirstRead, Protocol, RecordRules, Retries, TtlStart, WriteRules,
+    BucketRules, WriteEffect, PreReadRule, Protocol, RecordRules, RetryHandling, TtlStart, WriteRules,
     bucket_error, unsupported_update,
 };
 use crate::model::versions::{
-    admission::{Admission, Refusal},
+    admission::{WriteChecks, Refusal},
     dot::Dot,
-    mint::{Coordinated, Minter, VersionWrite, coordinate},
+    mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
     stamp::Stamp,
-    version_set::{EqualDotsDiffer, ModeState, Sibling, Superseded, VersionSet, superseded_op},
+    version_set::{EqualDotsDiffer, ModeState, Sibling, SupersededOps, VersionSet, superseded_op},
 };
 
-pub(super) const BUCKET: BucketRules = BucketRules {
-    protocol: Protocol::Eventual(effect),
-    retries: Retries::Merged,
+pub(super) const BUCKET_RULES: BucketRules = BucketRules {
+    protocol: Protocol::Eventual(effect_of_request),
+    retries: RetryHandling::Merged,
     ttl_start: TtlStart::FirstAttempt,
     stamps_writes: true,
-    numbers_versions: false,
-    takes_renewals: false,
-    takes_blind_deletes: true,
-    takes_indexes: Ok(()),
+    has_version_numbers: false,
+    supports_renewals: false,
+    supports_blind_deletes: true,
+    supports_indexes: Ok(()),
 };
 
 /// A write that has read the highest timestamp of a majority wins over all earlier writes, even if the
 /// nodes' clocks differ.
-pub(super) const OVERWRITE: WriteRules = WriteRules {
-    first_read: FirstRead::IfStrictMajority,
+pub(super) const OVERWRITE_RULES: WriteRules = WriteRules {
+    pre_read: PreReadRule::IfStrictMajority,
     ..WriteRules::PUT
 };
 
@@ -48,10 +48,10 @@ impl RecordRules for Lww {}
     clippy::wildcard_enum_match_arm,
     reason = "a mode refuses each update that it does not name"
 )]
-fn effect(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
+fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<WriteEffect, ErrorBody> {
     match request.update {
-        Update::Set | Update::Add => Ok(Effect::Overwrite),
-        Update::Renew => Err(bucket_error(
+        UpdateKind::Set | UpdateKind::Add => Ok(WriteEffect::Overwrite),
+        UpdateKind::Renew => Err(bucket_error(
             bucket,
             "is last-write-wins and does not support ttl renewals: put the value again with a ttl",
         )),
@@ -64,8 +64,8 @@ pub(crate) fn put(
     local: Option<&VersionSet>,
     minter: &mut Minter,
     write: VersionWrite,
-    admission: &Admission,
-) -> Result<Coordinated, Refusal> {
+    admission: &WriteChecks,
+) -> Result<ApplyOutcome, Refusal> {
     admission.check(local, &write)?;
     Ok(coordinate(local, minter, write))
 }
@@ -106,7 +106,7 @@ impl VersionSet {
 
     /// Adds a version under a new dot, and keeps the version with the greatest rank. The new version loses
     /// if it is the late retry of a write that has been replaced.
-    pub(in crate::model::versions) fn add_latest(
+    pub(in crate::model::versions) fn add_lww_version(
         &mut self,
         dot: Dot,
         sibling: Sibling,
@@ -120,26 +120,26 @@ impl VersionSet {
             mem::swap(&mut self.siblings, &mut losers);
         }
         for (_, loser) in &losers {
-            self.recent.remember(superseded_op(loser, issued_ms));
+            self.recent_ops.insert(superseded_op(loser, issued_ms));
         }
         self.drop_live_op_from_recent();
-        self.recent.forget_oldest(self.last_write_ms());
+        self.recent_ops.evict_oldest(self.last_write_ms());
     }
 
     pub(super) fn merge_lww(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
         let mut changed = self.merge_causal(other, Self::keep_latest)?;
         changed |= self.drop_live_op_from_recent();
-        changed |= self.merge_forgotten_ops(other);
+        changed |= self.merge_dedup_horizon(other);
         Ok(changed)
     }
 
-    /// Keeps the version with the greater rank, and adds the other one to `gone`. Returns true if this
+    /// Keeps the version with the greater rank, and adds the other one to `superseded`. Returns true if this
     /// version set's version changed.
-    fn keep_latest(&mut self, other: &Self, gone: &mut Superseded) -> bool {
+    fn keep_latest(&mut self, other: &Self, superseded: &mut SupersededOps) -> bool {
         let lost = |(_, loser): &(Dot, Sibling)| superseded_op(loser, loser.written_at_ms);
         match self.rank().cmp(&other.rank()) {
             Ordering::Less => {
-                gone.extend(self.siblings.iter().map(lost));
+                superseded.extend(self.siblings.iter().map(lost));
                 self.siblings.clone_from(&other.siblings);
                 self.mode = other.mode.clone();
                 true
@@ -156,7 +156,7 @@ impl VersionSet {
                         .any(|(_, ours)| ours.value.take().is_some())
             }
             Ordering::Greater => {
-                gone.extend(other.siblings.iter().map(lost));
+                superseded.extend(other.siblings.iter().map(lost));
                 false
             }
         }
@@ -166,6 +166,6 @@ impl VersionSet {
     /// is listed if a retried write created two versions, and the second one is the last write.
     fn drop_live_op_from_recent(&mut self) -> bool {
         let live = self.siblings.first().map(|(_, live)| live.op.hash());
-        live.is_some_and(|op| self.recent.remove(op))
+        live.is_some_and(|op| self.recent_ops.remove(op))
     }
 }

@@ -14,23 +14,23 @@ use bytes::Bytes;
 use quorate_wire::{BucketInfo, ErrorBody, Limit, Mode, Restore, WriteRequest};
 use xxhash_rust::xxh3::Xxh3;
 
-pub(crate) use self::payload::{Restoration, Shape};
+pub(crate) use self::payload::{RestorePayload, RestoreAs};
 use super::{
-    counter::{Counting, End, Lifetime},
+    counter::{IncrementArgs, WindowEnd, WindowLifetime},
     document::{
         self,
         edit::{Edit, EditKind},
     },
-    interface::{FirstRead, WriteRules, bucket_error, parse_amount},
+    interface::{PreReadRule, WriteRules, bucket_error, parse_amount},
 };
 use crate::model::{
     json,
     versions::{
-        admission::{Admission, Precondition, Refusal},
+        admission::{WriteChecks, Precondition, Refusal},
         context::Context,
         dot::{Dot, OpId},
-        mint::{Coordinated, Minter, VersionWrite, coordinate},
-        retry::Retry,
+        mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
+        retry::RetryStatus,
         stamp::Stamp,
         version_set::{Sibling, VersionSet},
     },
@@ -41,30 +41,30 @@ pub const SKEW_MAX_MS: u64 = 60_000;
 
 /// Equal restores share an operation id only within a period of this many milliseconds. Much later, the key
 /// may be absent again, while a replica that has yet to collect its tombstone remembers the id as deleted.
-const ID_PERIOD_MS: u64 = 300_000;
+const OP_ID_PERIOD_MS: u64 = 300_000;
 
-pub(super) const RESTORE: WriteRules = WriteRules {
-    first_read: FirstRead::Always,
-    keeps_date: true,
+pub(super) const RESTORE_RULES: WriteRules = WriteRules {
+    pre_read: PreReadRule::Always,
+    uses_first_attempt_time: true,
     ..WriteRules::PUT
 };
 
 /// The admission of the writes that make up a restore.
-pub(crate) const UNLIMITED: Admission = Admission {
+pub(crate) const UNLIMITED: WriteChecks = WriteChecks {
     precondition: Precondition::None,
     disk_low: false,
     siblings_max: usize::MAX,
     siblings_bytes_max: usize::MAX,
 };
 
-impl Restoration {
+impl RestorePayload {
     /// Checks that the bucket's mode can hold the values of a request that was first sent at `issued_ms`.
     pub(crate) fn new(
         bucket: &BucketInfo,
         request: &WriteRequest,
         restore: &Restore,
         issued_ms: u64,
-        retry: Retry,
+        retry: RetryStatus,
     ) -> Result<Self, ErrorBody> {
         if !restore.siblings.is_empty() && bucket.mode != Mode::Siblings {
             let why = "stores only one value per key, but this key has siblings";
@@ -75,28 +75,28 @@ impl Restoration {
             return Err(bucket_error(bucket, why).not_applied());
         }
         let shape = match bucket.mode {
-            Mode::Siblings | Mode::Lww | Mode::Strong => Shape::Versions,
-            Mode::Counter => Shape::Counter(Counting {
+            Mode::Siblings | Mode::Lww | Mode::Strong => RestoreAs::Versions,
+            Mode::Counter => RestoreAs::Counter(IncrementArgs {
                 amount: parse_amount(request)?,
-                lifetime: Lifetime::Until(request.expires_at_ms.map_or(End::NEVER, End)),
+                lifetime: WindowLifetime::Until(request.expires_at_ms.map_or(WindowEnd::NEVER, WindowEnd)),
             }),
-            Mode::Document => Shape::Document(json::conflict_layers(&restore.conflicts)?),
+            Mode::Document => RestoreAs::Document(json::conflict_layers(&restore.conflicts)?),
         };
         let began_ms = restore.began_ms.unwrap_or(issued_ms).min(issued_ms);
         Ok(Self {
-            shape,
+            restore_as: shape,
             siblings: restore.siblings.clone(),
             conflicts: restore.conflicts.clone(),
-            rank_ms: began_ms.saturating_sub(SKEW_MAX_MS),
+            write_time_ms: began_ms.saturating_sub(SKEW_MAX_MS),
             retry,
         })
     }
 
     /// Derives the operation id. `request_hash` covers the first value and the context.
-    pub(crate) fn op(&self, request_hash: u64, expires_at_ms: Option<u64>, issued_ms: u64) -> OpId {
+    pub(crate) fn derive_op_id(&self, request_hash: u64, expires_at_ms: Option<u64>, issued_ms: u64) -> OpId {
         let parts = (
             expires_at_ms,
-            issued_ms / ID_PERIOD_MS,
+            issued_ms / OP_ID_PERIOD_MS,
             &self.siblings,
             &self.conflicts,
         );
@@ -111,23 +111,23 @@ impl Restoration {
 
     /// True if an earlier attempt has been applied, and `local` still has exactly its values.
     pub(crate) fn is_applied(&self, local: &VersionSet, write: &VersionWrite) -> bool {
-        if !self.retry.is_resent() || local.knows(write.op).is_none() {
+        if !self.retry.is_resent() || local.find_op(write.op).is_none() {
             return false;
         }
         let others = self
             .siblings
             .iter()
             .map(|other| (Some(&other.value), other.expires_at_ms));
-        let mut wanted: Vec<_> = others
+        let mut expected: Vec<_> = others
             .chain([(write.value.as_ref(), write.expires_at_ms)])
             .collect();
         let live = local.live_values(write.now_ms);
-        let mut held: Vec<_> = live
-            .map(|(_, held)| (held.value.as_ref(), held.expires_at_ms))
+        let mut stored: Vec<_> = live
+            .map(|(_, stored)| (stored.value.as_ref(), stored.expires_at_ms))
             .collect();
-        wanted.sort_unstable();
-        held.sort_unstable();
-        held == wanted && local.conflicts() == self.conflicts
+        expected.sort_unstable();
+        stored.sort_unstable();
+        stored == expected && local.conflicts() == self.conflicts
     }
 
     /// Checks the disk, and that `local` has nothing that the write's context has not seen.
@@ -135,7 +135,7 @@ impl Restoration {
         &self,
         local: Option<&VersionSet>,
         write: &VersionWrite,
-        admission: &Admission,
+        admission: &WriteChecks,
     ) -> Result<(), Refusal> {
         if admission.disk_low {
             return Err(Refusal::Limit(Limit::DiskFull));
@@ -147,9 +147,9 @@ impl Restoration {
         } else {
             local.rules().has_dot(local, &|dot| !seen.covers(dot))
         };
-        let is_superseded = |n| local.recent.holds(nth_op(write.op, n).hash());
+        let is_superseded = |n| local.recent_ops.contains(nth_op_id(write.op, n).hash());
         if is_changed
-            || local.knows(write.op).is_some()
+            || local.find_op(write.op).is_some()
             || (1..=self.siblings.len() as u64).any(is_superseded)
         {
             return Err(Refusal::PreconditionFailed);
@@ -163,13 +163,13 @@ impl Restoration {
         local: Option<&VersionSet>,
         minter: &mut Minter,
         mut write: VersionWrite,
-    ) -> Coordinated {
+    ) -> ApplyOutcome {
         write.stamp = write
             .stamp
-            .map(|stamp| stamp.min(Stamp::at_ms(self.rank_ms)));
+            .map(|stamp| stamp.min(Stamp::at_ms(self.write_time_ms)));
         write.written_at_ms = write.written_at_ms.max(write.now_ms);
         let mut coordinated = coordinate(local, minter, write.clone());
-        if let Coordinated::Minted {
+        if let ApplyOutcome::Minted {
             dot, version_set, ..
         } = &mut coordinated
         {
@@ -177,7 +177,7 @@ impl Restoration {
                 let sibling = Sibling {
                     value: Some(other.value.clone()),
                     content_type: other.content_type.clone(),
-                    op: nth_op(write.op, n),
+                    op: nth_op_id(write.op, n),
                     request_hash: write.request_hash,
                     written_at_ms: write.written_at_ms,
                     expires_at_ms: other.expires_at_ms,
@@ -202,34 +202,34 @@ impl Restoration {
         minter: &mut Minter,
         write: &VersionWrite,
         layers: &[Bytes],
-    ) -> Result<Coordinated, Refusal> {
+    ) -> Result<ApplyOutcome, Refusal> {
         let mut put =
             |state: Option<&VersionSet>, n: u64, value: Option<Bytes>, context: Context| {
                 let edit = Edit {
                     kind: if context.is_empty() {
                         EditKind::BlindPut
                     } else {
-                        EditKind::WholePut
+                        EditKind::PutAllFields
                     },
                     sets_expiry: true,
-                    is_unread_removal: false,
+                    removes_without_context: false,
                     bytes_max: u32::MAX,
                     fields_max: usize::MAX,
                 };
                 let layer = VersionWrite {
-                    op: nth_op(write.op, n),
+                    op: nth_op_id(write.op, n),
                     context,
                     value,
-                    written_at_ms: self.rank_ms.saturating_sub(n),
-                    retry: Retry::No,
+                    written_at_ms: self.write_time_ms.saturating_sub(n),
+                    retry: RetryStatus::No,
                     ..write.clone()
                 };
                 document::write::apply(state, minter, layer, &UNLIMITED, edit)
             };
         let mut coordinated = put(local, 0, write.value.clone(), write.context.clone())?;
-        if let Coordinated::Minted { version_set, .. } = &mut coordinated {
+        if let ApplyOutcome::Minted { version_set, .. } = &mut coordinated {
             for (n, layer) in (1..).zip(layers) {
-                let Coordinated::Minted {
+                let ApplyOutcome::Minted {
                     version_set: next, ..
                 } = put(
                     Some(version_set),
@@ -262,7 +262,7 @@ pub(crate) fn cleared_counter(
 }
 
 /// Returns the operation id of a restore's value with this index.
-fn nth_op(first: OpId, n: u64) -> OpId {
+fn nth_op_id(first: OpId, n: u64) -> OpId {
     OpId {
         id: first.id ^ u128::from(n),
         ..first

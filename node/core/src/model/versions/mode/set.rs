@@ -8,31 +8,31 @@ use std::cmp::Reverse;
 
 use bytes::Bytes;
 
-use super::siblings::{apply_admitted_write, check_siblings};
+use super::siblings::{apply_checked_write, check_siblings};
 use crate::model::versions::{
-    admission::{Admission, Refusal},
+    admission::{WriteChecks, Refusal},
     dot::{Dot, OpId},
-    mint::{Coordinated, Minter, VersionWrite},
+    mint::{ApplyOutcome, Minter, VersionWrite},
     version_set::{Sibling, VersionSet},
 };
 
 /// A member keeps its newest adds, this many. An older add is lost only if removes have seen all of these,
 /// and it has begun before them.
-const ADDS_KEPT: usize = 8;
+const ADDS_PER_MEMBER_MAX: usize = 8;
 
 /// Applies an add to `local`, the merged state of its item.
 pub(crate) fn add(
     local: Option<&VersionSet>,
     minter: &mut Minter,
     write: VersionWrite,
-    admission: &Admission,
-) -> Result<Coordinated, Refusal> {
+    admission: &WriteChecks,
+) -> Result<ApplyOutcome, Refusal> {
     // Adds limit their own number, so earlier ones do not count as siblings.
     admission.check_with_growth(local, &write, |local| {
         check_siblings(local, &write, admission, 0)
     })?;
     let pruned = local.and_then(|local| local.without_old_adds(&write));
-    Ok(apply_admitted_write(
+    Ok(apply_checked_write(
         pruned.as_ref().or(local),
         minter,
         write,
@@ -54,7 +54,7 @@ impl Sibling {
 
 impl VersionSet {
     /// Returns the values that a reader is shown at `now_ms`. Of the empty ones, that is the last to expire.
-    pub fn shown_values(&self, now_ms: u64) -> impl Iterator<Item = (Dot, &Sibling)> + Clone {
+    pub fn visible_values(&self, now_ms: u64) -> impl Iterator<Item = (Dot, &Sibling)> + Clone {
         let live = self.live_values(now_ms);
         let members = live.clone().filter(|(_, sibling)| sibling.is_set_member());
         let last = members.max_by_key(|(_, sibling)| (sibling.end_ms(), sibling.age_order()));
@@ -64,7 +64,7 @@ impl VersionSet {
 
     /// Returns the versions that the answer to the write `op` lists: its `new` one, tombstones, and what a
     /// reader is shown. An add stands for the other adds of its member.
-    pub(crate) fn shown_to_writer(
+    pub(crate) fn visible_to_writer(
         &self,
         op: OpId,
         new: Option<Dot>,
@@ -72,7 +72,7 @@ impl VersionSet {
     ) -> impl Iterator<Item = (Dot, &Sibling)> {
         let own = self.siblings().filter(|(_, sibling)| sibling.op == op);
         let member = own
-            .chain(self.shown_values(now_ms))
+            .chain(self.visible_values(now_ms))
             .find(|(_, sibling)| sibling.is_set_member());
         let member = member.map(|(dot, _)| dot);
         self.siblings().filter(move |(dot, sibling)| {
@@ -90,18 +90,18 @@ impl VersionSet {
         let mut adds: Vec<_> = self
             .siblings
             .iter()
-            .filter(|(_, held)| held.is_set_member())
+            .filter(|(_, existing)| existing.is_set_member())
             .collect();
-        adds.sort_by_key(|(_, held)| Reverse(held.age_order()));
-        let mut gone = adds.split_off(adds.len().min(ADDS_KEPT - 1));
+        adds.sort_by_key(|(_, existing)| Reverse(existing.age_order()));
+        let mut replaced = adds.split_off(adds.len().min(ADDS_PER_MEMBER_MAX - 1));
         // The latest add sets the member's ttl.
-        gone.extend(adds.into_iter().filter(|(_, held)| {
-            let is_earlier = held.age_order() < (add.op.first_sent_ms(add.written_at_ms), add.op);
+        replaced.extend(adds.into_iter().filter(|(_, existing)| {
+            let is_earlier = existing.age_order() < (add.op.first_sent_ms(add.written_at_ms), add.op);
             is_earlier
                 && add
                     .expires_at_ms
-                    .is_some_and(|end_ms| end_ms < held.end_ms())
+                    .is_some_and(|end_ms| end_ms < existing.end_ms())
         }));
-        self.without_versions(&gone)
+        self.without_versions(&replaced)
     }
 }

@@ -17,26 +17,26 @@ pub(crate) mod renewal;
 use std::cmp::Reverse;
 
 use bytes::Bytes;
-use quorate_wire::{BucketInfo, ErrorBody, Update, WriteBasis, WriteRequest};
+use quorate_wire::{BucketInfo, ErrorBody, UpdateKind, WriteBasis, WriteRequest};
 
 use super::interface::{
-    BucketRules, Effect, Protocol, RecordRules, Retries, TtlStart, unsupported_update,
+    BucketRules, WriteEffect, Protocol, RecordRules, RetryHandling, TtlStart, unsupported_update,
 };
 use crate::model::versions::{
-    admission::{Admission, Refusal},
+    admission::{WriteChecks, Refusal},
     context::Context,
     dot::{Dot, OpId},
-    mint::{Coordinated, Minter, VersionWrite, coordinate},
-    version_set::{EqualDotsDiffer, ModeState, Sibling, Superseded, VersionSet, superseded_op},
+    mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
+    version_set::{EqualDotsDiffer, ModeState, Sibling, SupersededOps, VersionSet, superseded_op},
 };
 
 impl VersionSet {
-    /// Merges the versions, and adds the discarded ones to `gone`. Returns true if the versions changed.
+    /// Merges the versions, and adds the discarded ones to `superseded`. Returns true if the versions changed.
     ///
     /// A version survives if both sides have it. It also survives if the side without it has neither
     /// seen its dot nor superseded its operation. If several versions belong to one operation, the one
     /// with the lowest dot survives.
-    fn keep_concurrent(&mut self, other: &Self, gone: &mut Superseded) -> bool {
+    fn keep_concurrent(&mut self, other: &Self, superseded: &mut SupersededOps) -> bool {
         let renewals = self.renewed_versions_of_both(other);
         let mut new = Vec::new();
         let mut expired = false;
@@ -50,7 +50,7 @@ impl VersionSet {
                 }
                 Some(_) => {}
                 None if self.has_superseded(*dot, their.op) => {
-                    gone.push(superseded_op(their, their.written_at_ms));
+                    superseded.push(superseded_op(their, their.written_at_ms));
                 }
                 None => new.push((*dot, their.clone())),
             }
@@ -59,7 +59,7 @@ impl VersionSet {
         self.siblings.retain(|(dot, ours)| {
             let stays = other.position(*dot).is_some() || !other.has_superseded(*dot, ours.op);
             if !stays {
-                gone.push(superseded_op(ours, ours.written_at_ms));
+                superseded.push(superseded_op(ours, ours.written_at_ms));
             }
             stays
         });
@@ -72,7 +72,7 @@ impl VersionSet {
         }
         let renewed = self.apply_renewals(&renewals);
         if expired || (added > 0 && kept > 0) {
-            self.collapse();
+            self.dedup_retries();
         }
         kept < before || added > 0 || expired || renewed
     }
@@ -80,12 +80,12 @@ impl VersionSet {
     /// True if this state has superseded the version: its version vector covers `dot`, or it lists `op` as
     /// superseded. Call it only for a version that this state does not hold.
     fn has_superseded(&self, dot: Dot, op: OpId) -> bool {
-        self.vector.covers(dot) || self.recent.holds(op.hash())
+        self.vector.covers(dot) || self.recent_ops.contains(op.hash())
     }
 
     pub(super) fn merge_siblings(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
         let mut changed = self.merge_causal(other, Self::keep_concurrent)?;
-        changed |= self.merge_forgotten_ops(other);
+        changed |= self.merge_dedup_horizon(other);
         Ok(changed)
     }
 
@@ -93,7 +93,7 @@ impl VersionSet {
     pub(in crate::model::versions) fn add(&mut self, dot: Dot, sibling: Sibling) {
         self.mode = ModeState::Siblings;
         self.vector.insert(dot);
-        let index = self.siblings.partition_point(|(held, _)| *held < dot);
+        let index = self.siblings.partition_point(|(existing, _)| *existing < dot);
         self.siblings.insert(index, (dot, sibling));
     }
 
@@ -110,10 +110,10 @@ impl VersionSet {
         issued_ms: u64,
         now_ms: u64,
     ) -> bool {
-        let Context { vector, seen, .. } = context;
-        let is_new = self.knows(op) == Some(0)
+        let Context { vector, seen_ops: seen, .. } = context;
+        let is_new = self.find_op(op) == Some(0)
             && self.mode == ModeState::Siblings
-            && seen.iter().any(|op| !self.recent.holds(op.hash()))
+            && seen.iter().any(|op| !self.recent_ops.contains(op.hash()))
             && self.vector.dominates(vector)
             && self.siblings().all(|(dot, _)| !vector.covers(dot))
             && self.siblings().any(|(_, live)| !seen.contains(&live.op));
@@ -125,10 +125,10 @@ impl VersionSet {
 
     /// Returns a copy without tombstones and expired values. Returns `None` if there is nothing to drop.
     ///
-    /// The most recently expired values stay, as many as `kept` allows. If this node's wall clock is
+    /// The most recently expired values stay, as many as `limits` allows. If this node's wall clock is
     /// ahead, they may not really have expired.
     #[must_use]
-    pub(crate) fn without_dead_versions(&self, now_ms: u64, kept: ExpiredLimits) -> Option<Self> {
+    pub(crate) fn without_dead_versions(&self, now_ms: u64, limits: ExpiredValueLimits) -> Option<Self> {
         let is_dead = |(_, sibling): &&(_, Sibling)| !sibling.is_live_value(now_ms);
         let mut dead: Vec<_> = self.siblings.iter().filter(is_dead).collect();
         if dead.is_empty() {
@@ -141,36 +141,36 @@ impl VersionSet {
             (Reverse(expires), *dot)
         });
         let mut bytes = 0;
-        let stays = dead.iter().take(kept.count).take_while(|(_, sibling)| {
+        let stays = dead.iter().take(limits.count).take_while(|(_, sibling)| {
             bytes += sibling.value.as_ref().map_or(0, Bytes::len);
-            sibling.value.is_some() && bytes <= kept.bytes
+            sibling.value.is_some() && bytes <= limits.bytes
         });
         let stays = stays.count();
-        let gone = dead.split_off(stays);
-        self.without_versions(&gone)
+        let superseded = dead.split_off(stays);
+        self.without_versions(&superseded)
     }
 
     /// Returns a copy in which these versions are superseded.
-    pub(super) fn without_versions(&self, gone: &[&(Dot, Sibling)]) -> Option<Self> {
-        if gone.is_empty() || self.mode != ModeState::Siblings {
+    pub(super) fn without_versions(&self, superseded: &[&(Dot, Sibling)]) -> Option<Self> {
+        if superseded.is_empty() || self.mode != ModeState::Siblings {
             return None;
         }
-        let mut rest = self.clone();
-        rest.siblings
-            .retain(|(dot, _)| gone.iter().all(|(dropped, _)| dropped != dot));
-        for (_, sibling) in gone {
-            if rest.siblings.iter().all(|(_, live)| live.op != sibling.op) {
-                rest.recent
-                    .remember(superseded_op(sibling, sibling.written_at_ms));
+        let mut pruned = self.clone();
+        pruned.siblings
+            .retain(|(dot, _)| superseded.iter().all(|(dropped, _)| dropped != dot));
+        for (_, sibling) in superseded {
+            if pruned.siblings.iter().all(|(_, live)| live.op != sibling.op) {
+                pruned.recent_ops
+                    .insert(superseded_op(sibling, sibling.written_at_ms));
             }
         }
-        Some(rest)
+        Some(pruned)
     }
 
     /// Removes the duplicate versions of retried writes, and keeps the one with the lowest dot.
     /// Different values under one operation id are a client's mistake, and all stay, so that no value
     /// is lost. An expired version has no value left, so its request hash is compared instead.
-    pub(in crate::model::versions) fn collapse(&mut self) {
+    pub(in crate::model::versions) fn dedup_retries(&mut self) {
         let siblings = &mut self.siblings;
         let mut index = 1;
         while index < siblings.len() {
@@ -195,15 +195,15 @@ fn is_duplicate(one: &Sibling, other: &Sibling) -> bool {
     is_equal || (expired && one.request_hash == other.request_hash)
 }
 
-pub(super) const BUCKET: BucketRules = BucketRules {
+pub(super) const BUCKET_RULES: BucketRules = BucketRules {
     protocol: Protocol::Eventual(effect_of_request),
-    retries: Retries::Merged,
+    retries: RetryHandling::Merged,
     ttl_start: TtlStart::FirstAttempt,
     stamps_writes: false,
-    numbers_versions: false,
-    takes_renewals: true,
-    takes_blind_deletes: false,
-    takes_indexes: Ok(()),
+    has_version_numbers: false,
+    supports_renewals: true,
+    supports_blind_deletes: false,
+    supports_indexes: Ok(()),
 };
 
 /// A record with siblings follows the default rules.
@@ -213,7 +213,7 @@ impl RecordRules for Siblings {}
 
 /// Limits on the number and total size of expired values that a coordinator keeps.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ExpiredLimits {
+pub(crate) struct ExpiredValueLimits {
     pub(crate) count: usize,
     pub(crate) bytes: usize,
 }
@@ -222,14 +222,14 @@ pub(crate) struct ExpiredLimits {
     clippy::wildcard_enum_match_arm,
     reason = "a mode refuses each update that it does not name"
 )]
-fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
+fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<WriteEffect, ErrorBody> {
     match request.update {
-        Update::Set if request.basis == Some(WriteBasis::CopiedExpiry) => {
-            Ok(Effect::UpdateSiblings)
+        UpdateKind::Set if request.basis == Some(WriteBasis::CopiedExpiry) => {
+            Ok(WriteEffect::UpdateSiblings)
         }
-        Update::Set => Ok(Effect::AddSibling),
-        Update::Add => Ok(Effect::AddMember),
-        Update::Renew => Ok(Effect::Renew),
+        UpdateKind::Set => Ok(WriteEffect::AddSibling),
+        UpdateKind::Add => Ok(WriteEffect::AddSetMember),
+        UpdateKind::Renew => Ok(WriteEffect::Renew),
         other => Err(unsupported_update(bucket, other)),
     }
 }
@@ -239,29 +239,29 @@ pub(crate) fn put(
     local: Option<&VersionSet>,
     minter: &mut Minter,
     write: VersionWrite,
-    admission: &Admission,
-) -> Result<Coordinated, Refusal> {
+    admission: &WriteChecks,
+) -> Result<ApplyOutcome, Refusal> {
     // All adds of a set's member count as one value. But blind puts of the empty value must not pile up.
     let is_empty = write.value.as_ref().is_some_and(Bytes::is_empty);
     let members_max = if is_empty { usize::MAX } else { 1 };
     admission.check_with_growth(local, &write, |local| {
         check_siblings(local, &write, admission, members_max)
     })?;
-    Ok(apply_admitted_write(local, minter, write, admission))
+    Ok(apply_checked_write(local, minter, write, admission))
 }
 
 /// Adds the version of a write that has passed its checks, and drops the dead versions.
-pub(super) fn apply_admitted_write(
+pub(super) fn apply_checked_write(
     local: Option<&VersionSet>,
     minter: &mut Minter,
     write: VersionWrite,
-    admission: &Admission,
-) -> Coordinated {
-    let kept = ExpiredLimits {
+    admission: &WriteChecks,
+) -> ApplyOutcome {
+    let limits = ExpiredValueLimits {
         count: admission.siblings_max,
         bytes: admission.siblings_bytes_max,
     };
-    let pruned = local.and_then(|local| local.without_dead_versions(write.now_ms, kept));
+    let pruned = local.and_then(|local| local.without_dead_versions(write.now_ms, limits));
     coordinate(pruned.as_ref().or(local), minter, write)
 }
 
@@ -271,7 +271,7 @@ pub(super) fn apply_admitted_write(
 pub(super) fn check_siblings(
     local: &VersionSet,
     write: &VersionWrite,
-    admission: &Admission,
+    admission: &WriteChecks,
     members_max: usize,
 ) -> Result<(), Refusal> {
     let Some(bytes) = write.value.as_ref().map(Bytes::len) else {
@@ -279,7 +279,7 @@ pub(super) fn check_siblings(
     };
     let vector = &write.context.vector;
     let mut count = 0;
-    let mut held = 0;
+    let mut live_bytes = 0;
     let mut replaced = 0;
     let mut replaced_bytes = 0;
     let mut members_counted = 0..members_max;
@@ -289,7 +289,7 @@ pub(super) fn check_siblings(
         }
         let size = sibling.value.as_ref().map_or(0, Bytes::len);
         count += 1;
-        held += size;
+        live_bytes += size;
         if vector.covers(dot) {
             replaced += 1;
             replaced_bytes += size;
@@ -298,7 +298,7 @@ pub(super) fn check_siblings(
     if count >= admission.siblings_max && replaced == 0 {
         return Err(Refusal::TooManySiblings(count));
     }
-    let left = held - replaced_bytes;
+    let left = live_bytes - replaced_bytes;
     if replaced < count && left + bytes > admission.siblings_bytes_max && bytes > replaced_bytes {
         return Err(Refusal::SiblingsTooLarge {
             held: left,

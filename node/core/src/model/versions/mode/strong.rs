@@ -14,11 +14,11 @@ pub(in crate::model::versions) mod state;
 use std::{mem, sync::Arc};
 
 use bytes::Bytes;
-use quorate_wire::{BucketInfo, Condition, ErrorBody, Update, WriteRequest};
+use quorate_wire::{BucketInfo, Condition, ErrorBody, UpdateKind, WriteRequest};
 
-pub use self::state::{Ballot, KnownOp, OPS_KEPT, OPS_STEP, OpOutcome, OpRefusal, Round, Strong};
+pub use self::state::{Ballot, RecordedOp, RECENT_OPS_MIN, OPS_PER_EVICTION, OpOutcome, OpRefusal, Round, StrongState};
 use super::interface::{
-    BucketRules, Protocol, RecordRules, Retries, TtlStart, bucket_error, invalid, parse_amount,
+    BucketRules, Protocol, RecordRules, RetryHandling, TtlStart, bucket_error, invalid, parse_amount,
 };
 use crate::model::{
     json,
@@ -31,15 +31,15 @@ use crate::model::{
     },
 };
 
-pub(super) const BUCKET: BucketRules = BucketRules {
+pub(super) const BUCKET_RULES: BucketRules = BucketRules {
     protocol: Protocol::Consensus,
-    retries: Retries::Excluded,
+    retries: RetryHandling::NeverApplied,
     ttl_start: TtlStart::Proposal,
     stamps_writes: false,
-    numbers_versions: true,
-    takes_renewals: true,
-    takes_blind_deletes: true,
-    takes_indexes: Ok(()),
+    has_version_numbers: true,
+    supports_renewals: true,
+    supports_blind_deletes: true,
+    supports_indexes: Ok(()),
 };
 
 /// Returns what a request does to the value.
@@ -49,12 +49,12 @@ pub(crate) fn update_of_request(
 ) -> Result<apply::Update, ErrorBody> {
     let value = request.value.clone();
     Ok(match request.update {
-        Update::Set => apply::Update::Set(value),
+        UpdateKind::Set => apply::Update::Set(value),
         // An empty suffix creates the item, and leaves a value as it is.
-        Update::Append | Update::Add => {
+        UpdateKind::Append | UpdateKind::Add => {
             apply::Update::Append(value.ok_or_else(|| invalid("append needs a value"))?)
         }
-        Update::Patch => {
+        UpdateKind::Patch => {
             let patch = value.ok_or_else(|| invalid("a patch needs a value"))?;
             let (size, size_max) = (patch.len(), bucket.value_bytes_max as usize);
             if size > size_max {
@@ -63,19 +63,19 @@ pub(crate) fn update_of_request(
             }
             apply::Update::Patch(Arc::new(json::parse(&patch)?))
         }
-        Update::Renew => apply::Update::Renew,
-        Update::Increment => apply::Update::Increment(parse_amount(request)?),
-        Update::Read => apply::Update::Read,
-        Update::Expire => apply::Update::Expire(request.if_version.unwrap_or_default()),
+        UpdateKind::Renew => apply::Update::Renew,
+        UpdateKind::Increment => apply::Update::Increment(parse_amount(request)?),
+        UpdateKind::Read => apply::Update::Read,
+        UpdateKind::Expire => apply::Update::Expire(request.if_version.unwrap_or_default()),
     })
 }
 
 /// True if the new value inherits the expiry of the old one.
 pub(crate) const fn keeps_expiry(request: &WriteRequest) -> bool {
     match request.update {
-        Update::Set | Update::Add | Update::Renew => false,
-        Update::Patch => request.ttl_ms.is_none() && request.expires_at_ms.is_none(),
-        Update::Increment | Update::Append | Update::Read | Update::Expire => {
+        UpdateKind::Set | UpdateKind::Add | UpdateKind::Renew => false,
+        UpdateKind::Patch => request.ttl_ms.is_none() && request.expires_at_ms.is_none(),
+        UpdateKind::Increment | UpdateKind::Append | UpdateKind::Read | UpdateKind::Expire => {
             request.ttl_ms.is_none()
         }
     }
@@ -94,16 +94,16 @@ pub(crate) fn condition_of_request(
             apply::Condition::Absent
         }
         // A read of a key that was never written returns a context with version 0.
-        (Condition::None | Condition::IfMatch, Some(0), None) => apply::Condition::New,
+        (Condition::None | Condition::IfMatch, Some(0), None) => apply::Condition::NeverWritten,
         (Condition::None | Condition::IfMatch, Some(version), None)
         | (Condition::None, None, Some(version)) => apply::Condition::Version(version),
         _ => return Err(invalid("a write can have only one condition")),
     })
 }
 
-impl RecordRules for Strong {
-    fn remembered(&self, _: &VersionSet) -> usize {
-        self.ops.len() + self.writers.len()
+impl RecordRules for StrongState {
+    fn recent_op_count(&self, _: &VersionSet) -> usize {
+        self.ops.len() + self.writer_table.len()
     }
 
     /// Takes the replica's word. If it has a greater ballot, its version vector rightly names only that one.
@@ -117,17 +117,17 @@ impl RecordRules for Strong {
     }
 
     /// The delta lists only the operations of the last proposal.
-    fn since(&self, set: &VersionSet, before: &VersionSet, named: &[OpId]) -> Delta {
+    fn delta_since(&self, set: &VersionSet, before: &VersionSet, op_ids: &[OpId]) -> Delta {
         let ballot = set.ballot().expect("a strong state has one version");
         let mode = ModeState::Strong {
             round: ballot.round.stamp,
             state: Box::new(Self {
                 ops: self.ops_of_ballot(ballot).to_vec(),
-                writers: Arc::default(),
+                writer_table: Arc::default(),
                 ..*self
             }),
         };
-        let mut delta = set.delta(before, named, mode);
+        let mut delta = set.build_delta(before, op_ids, mode);
         // A proposal with so many operations that none of the older ones is left needs no base.
         if delta.outline == *set {
             delta.base = VersionVector::new();
@@ -139,12 +139,12 @@ impl RecordRules for Strong {
         other.ballot() <= set.ballot()
     }
 
-    fn touched_at_ms(&self) -> Option<u64> {
-        Some(self.touched_ms)
+    fn modified_at_ms(&self) -> Option<u64> {
+        Some(self.modified_ms)
     }
 }
 
-impl Strong {
+impl StrongState {
     /// Rebuilds the state of a delta exactly. False unless `local` is the state that it was proposed on.
     pub(super) fn rebuild_from_delta(&mut self, base: &VersionVector, local: &VersionSet) -> bool {
         // The version vector of a strong state is the dot of its ballot, and one ballot names one state.
@@ -152,7 +152,7 @@ impl Strong {
             return false;
         };
         let proposed = mem::replace(&mut self.ops, before.ops.clone());
-        self.writers = Arc::clone(&before.writers);
+        self.writer_table = Arc::clone(&before.writer_table);
         self.remember_ops(&proposed);
         true
     }
@@ -160,7 +160,7 @@ impl Strong {
 
 impl VersionSet {
     /// Makes the state of a strong key that was proposed under `ballot`.
-    pub(crate) fn of_strong(ballot: Ballot, sibling: Sibling, state: Strong) -> Self {
+    pub(crate) fn of_strong(ballot: Ballot, sibling: Sibling, state: StrongState) -> Self {
         let dot = Dot {
             actor: ballot.round.actor,
             n: ballot.n,
@@ -175,18 +175,18 @@ impl VersionSet {
     }
 
     /// Checks the invariant of a strong key: one version, a version vector that covers only its dot, and
-    /// an empty `recent` list.
+    /// an empty `recent_ops` list.
     pub(super) fn is_valid_strong_state(&self) -> bool {
         let dots = self.siblings().map(|(dot, _)| (dot.actor, dot.n));
         self.siblings.len() == 1
             && self.vector.iter().eq(dots)
-            && self.recent == RecentOps::default()
+            && self.recent_ops == RecentOps::default()
     }
 
     /// Returns a strong key's version number and operations. Returns `None` for other modes, and for
     /// absent keys.
     #[must_use]
-    pub fn strong(&self) -> Option<&Strong> {
+    pub fn strong(&self) -> Option<&StrongState> {
         let ModeState::Strong { state, .. } = &self.mode else {
             return None;
         };

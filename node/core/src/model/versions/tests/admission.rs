@@ -2,26 +2,26 @@
 
 use quorate_wire::Limit;
 
-use super::sample::{coordinated, minter, put, write};
+use super::sample::{apply_write, minter, put, write};
 use crate::model::versions::{
-    Admission, Coordinated, Minter, Precondition, Refusal, Stamp, VersionSet, VersionWrite,
+    WriteChecks, ApplyOutcome, Minter, Precondition, Refusal, Stamp, VersionSet, VersionWrite,
     mode::{lww, set, siblings},
 };
 
-type Apply =
-    fn(Option<&VersionSet>, &mut Minter, VersionWrite, &Admission) -> Result<Coordinated, Refusal>;
+type ApplyFn =
+    fn(Option<&VersionSet>, &mut Minter, VersionWrite, &WriteChecks) -> Result<ApplyOutcome, Refusal>;
 
-struct Intent {
-    apply: Apply,
+struct TestWrite {
+    apply: ApplyFn,
     write: VersionWrite,
-    admission: Admission,
+    admission: WriteChecks,
 }
 
-fn intent(id: u128, value: Option<&str>, disk_low: bool, siblings_max: usize) -> Intent {
-    Intent {
+fn test_write(id: u128, value: Option<&str>, disk_low: bool, siblings_max: usize) -> TestWrite {
+    TestWrite {
         apply: siblings::put,
         write: write(id, value),
-        admission: Admission {
+        admission: WriteChecks {
             precondition: Precondition::None,
             disk_low,
             siblings_max,
@@ -30,7 +30,7 @@ fn intent(id: u128, value: Option<&str>, disk_low: bool, siblings_max: usize) ->
     }
 }
 
-fn check(local: Option<&VersionSet>, intent: &Intent) -> Result<(), Refusal> {
+fn check(local: Option<&VersionSet>, intent: &TestWrite) -> Result<(), Refusal> {
     (intent.apply)(
         local,
         &mut minter(2),
@@ -42,22 +42,22 @@ fn check(local: Option<&VersionSet>, intent: &Intent) -> Result<(), Refusal> {
 
 #[test]
 fn with_little_space_new_data_is_refused_and_a_delete_is_not() {
-    let refused = check(None, &intent(1, Some("milk"), true, 100)).unwrap_err();
+    let refused = check(None, &test_write(1, Some("milk"), true, 100)).unwrap_err();
     assert_eq!(refused, Refusal::Limit(Limit::DiskFull));
-    check(None, &intent(2, None, true, 100)).unwrap();
-    check(None, &intent(3, Some("milk"), false, 100)).unwrap();
+    check(None, &test_write(2, None, true, 100)).unwrap();
+    check(None, &test_write(3, Some("milk"), false, 100)).unwrap();
 }
 
 #[test]
 fn a_write_done_already_is_answered_however_little_space_there_is() {
     let done = put(None, &mut minter(1), 1, &[], Some("milk"));
-    check(Some(&done), &intent(1, Some("milk"), true, 1)).unwrap();
+    check(Some(&done), &test_write(1, Some("milk"), true, 1)).unwrap();
 }
 
 #[test]
 fn where_the_last_write_wins_one_version_is_not_too_many() {
     let one = put(None, &mut minter(1), 1, &[], Some("milk"));
-    let mut second = intent(2, Some("eggs"), false, 1);
+    let mut second = test_write(2, Some("eggs"), false, 1);
     second.apply = lww::put;
     second.write.stamp = Some(Stamp::at_ms(1));
     check(Some(&one), &second).unwrap();
@@ -68,7 +68,7 @@ fn beyond_the_limit_of_siblings_only_a_write_that_has_seen_one_is_let_in() {
     let mut minter = minter(1);
     let one = put(None, &mut minter, 1, &[], Some("milk"));
     let two = put(Some(&one), &mut minter, 2, &[], Some("eggs"));
-    let mut third = intent(3, Some("tea"), false, 2);
+    let mut third = test_write(3, Some("tea"), false, 2);
     let refused = check(Some(&two), &third).unwrap_err();
     assert_eq!(refused, Refusal::TooManySiblings(2));
     third.write.context = one.context();
@@ -87,12 +87,12 @@ fn beyond_the_limit_of_bytes_only_a_write_that_replaces_as_many_is_let_in() {
             bytes_max: 10,
         })
     };
-    let mut third = intent(3, Some("tea"), false, 100);
+    let mut third = test_write(3, Some("tea"), false, 100);
     assert_eq!(check(Some(&two), &third), too_large(8, 3));
     check(Some(&one), &third).unwrap();
     third.write.context = one.context();
     check(Some(&two), &third).unwrap();
-    let mut large = intent(4, Some("chocolate"), false, 100);
+    let mut large = test_write(4, Some("chocolate"), false, 100);
     large.write.context = one.context();
     assert_eq!(check(Some(&two), &large), too_large(4, 9));
     large.write.context = two.context();
@@ -104,8 +104,8 @@ fn the_adds_of_a_member_are_one_sibling_and_never_refuse_another() {
     let mut minter = minter(1);
     let one = put(None, &mut minter, 1, &[], Some(""));
     let two = put(Some(&one), &mut minter, 2, &[], Some(""));
-    check(Some(&two), &intent(3, Some("tea"), false, 2)).unwrap();
-    let mut third = intent(3, Some(""), false, 1);
+    check(Some(&two), &test_write(3, Some("tea"), false, 2)).unwrap();
+    let mut third = test_write(3, Some(""), false, 1);
     assert_eq!(check(Some(&two), &third), Err(Refusal::TooManySiblings(2)));
     third.apply = set::add;
     check(Some(&two), &third).unwrap();
@@ -116,21 +116,21 @@ fn only_live_versions_count_as_siblings() {
     let mut minter = minter(1);
     let mut expiring = write(1, Some("milk"));
     expiring.expires_at_ms = Some(expiring.now_ms);
-    let one = coordinated(None, &mut minter, expiring);
+    let one = apply_write(None, &mut minter, expiring);
     let two = put(Some(&one), &mut minter, 2, &[], None);
-    check(Some(&two), &intent(3, Some("tea"), false, 1)).unwrap();
+    check(Some(&two), &test_write(3, Some("tea"), false, 1)).unwrap();
     let three = put(Some(&two), &mut minter, 3, &[], Some("tea"));
-    let refused = check(Some(&three), &intent(4, Some("eggs"), false, 1));
+    let refused = check(Some(&three), &test_write(4, Some("eggs"), false, 1));
     assert_eq!(refused, Err(Refusal::TooManySiblings(1)));
-    check(Some(&three), &intent(5, None, false, 1)).unwrap();
+    check(Some(&three), &test_write(5, None, false, 1)).unwrap();
 }
 
 #[test]
 fn siblings_that_differ_are_not_renewed() {
     let milk = put(None, &mut minter(1), 1, &[], Some("milk"));
-    let renewal = Intent {
+    let renewal = TestWrite {
         apply: siblings::renewal::renew,
-        ..intent(3, None, false, 100)
+        ..test_write(3, None, false, 100)
     };
     for (other, outcome) in [("milk", Ok(())), ("eggs", Err(Refusal::ValuesDiffer))] {
         let both = put(Some(&milk), &mut minter(3), 2, &[], Some(other));
@@ -144,7 +144,7 @@ fn if_match_fails_exactly_if_a_value_has_expired_since_the_read() {
     let mut expiring = write(1, Some("milk"));
     let end_ms = expiring.now_ms + 10;
     expiring.expires_at_ms = Some(end_ms);
-    let alone = coordinated(None, &mut minter, expiring);
+    let alone = apply_write(None, &mut minter, expiring);
     let with_sibling = put(Some(&alone), &mut minter, 2, &[], Some("eggs"));
     for state in [&alone, &with_sibling] {
         for (read_ms, now_ms, outcome) in [
@@ -153,7 +153,7 @@ fn if_match_fails_exactly_if_a_value_has_expired_since_the_read() {
             (end_ms, end_ms + 1, Ok(())),
             (end_ms - 1, 0, Err(Refusal::Limit(Limit::ClocksCompared))),
         ] {
-            let mut next = intent(3, Some("tea"), false, 100);
+            let mut next = test_write(3, Some("tea"), false, 100);
             next.admission.precondition = Precondition::Match;
             next.write.context = state.context_at(read_ms);
             next.write.now_ms = now_ms;
@@ -167,12 +167,12 @@ fn if_match_fails_exactly_if_a_value_has_expired_since_the_read() {
 
 #[test]
 fn an_update_inherits_a_renewal_only_from_a_replica_that_is_not_behind_its_read() {
-    let apply = |apply: Apply, local: &VersionSet, read: &VersionSet, id: u8, end_ms| {
-        let mut next = intent(id.into(), Some("tea"), false, 100);
+    let apply = |apply: ApplyFn, local: &VersionSet, read: &VersionSet, id: u8, end_ms| {
+        let mut next = test_write(id.into(), Some("tea"), false, 100);
         next.write.context = read.context_at(next.write.now_ms);
         next.write.expires_at_ms = Some(end_ms);
         let result = apply(Some(local), &mut minter(id), next.write, &next.admission);
-        let Ok(Coordinated::Minted { version_set, .. }) = result else {
+        let Ok(ApplyOutcome::Minted { version_set, .. }) = result else {
             panic!("{result:?}");
         };
         version_set
@@ -182,7 +182,7 @@ fn an_update_inherits_a_renewal_only_from_a_replica_that_is_not_behind_its_read(
     let once = apply(siblings::renewal::renew, &milk, &milk, 2, early);
     let twice = apply(siblings::renewal::renew, &once, &once, 3, late);
     for (local, read, copied) in [(&twice, &once, early), (&once, &twice, late)] {
-        let updated = apply(siblings::renewal::update, local, read, 4, copied);
+        let updated = apply(siblings::renewal::put_keeping_expiry, local, read, 4, copied);
         assert_eq!(updated.expires_at_ms(), Some(late));
     }
 }

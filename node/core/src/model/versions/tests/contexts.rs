@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::sample;
 use crate::{
-    model::versions::{BadContext, Context, ContextKey, OpId, SEEN_MAX},
+    model::versions::{BadContext, Context, ContextKey, OpId, SEEN_OPS_MAX},
     storage::{BucketId, RecordKey},
 };
 use bytes::Bytes;
@@ -35,8 +35,8 @@ fn a_secret_is_not_printed() {
 
 #[test]
 fn a_context_keeps_its_bytes_while_its_format_is_1() {
-    let held = sample::put(None, &mut sample::minter(1), 1, &[], Some("one"));
-    let token = secret().seal(CLUSTER, &KEY, &held.context());
+    let state = sample::put(None, &mut sample::minter(1), 1, &[], Some("one"));
+    let token = secret().seal(CLUSTER, &KEY, &state.context());
     let hex = token.iter().map(|byte| format!("{byte:02x}"));
     let golden = include_str!("../../../../../../tests/fixtures/formats/context.hex");
     assert_eq!(hex.collect::<String>(), golden.trim_end());
@@ -46,7 +46,7 @@ fn a_context_keeps_its_bytes_while_its_format_is_1() {
 fn a_context_names_a_bounded_number_of_operations() {
     let seen = (0..1_000).map(sample::op).collect();
     let context = Context::new(crate::model::versions::VersionVector::new(), seen);
-    assert_eq!(context.seen.len(), SEEN_MAX);
+    assert_eq!(context.seen_ops.len(), SEEN_OPS_MAX);
 }
 
 #[test]
@@ -79,12 +79,12 @@ proptest! {
         let elsewhere = u128::from(offset);
         let open = |cluster, bucket, key: &[u8]| secret().open(cluster, &key_in(bucket, key), &token);
         prop_assert_eq!(open(CLUSTER, BUCKET, &other), Err(BadContext::OtherKey));
-        prop_assert_eq!(open(CLUSTER, BUCKET + offset, &key), Err(BadContext::NotOurs));
-        prop_assert_eq!(open(CLUSTER + elsewhere, BUCKET, &key), Err(BadContext::NotOurs));
+        prop_assert_eq!(open(CLUSTER, BUCKET + offset, &key), Err(BadContext::NotAuthentic));
+        prop_assert_eq!(open(CLUSTER + elsewhere, BUCKET, &key), Err(BadContext::NotAuthentic));
         let forger = ContextKey::new([43; 32]);
         let forged = forger.seal(CLUSTER, &key_in(BUCKET, &key), &context);
         let refused = secret().open(CLUSTER, &key_in(BUCKET, &key), &forged);
-        prop_assert_eq!(refused, Err(BadContext::NotOurs));
+        prop_assert_eq!(refused, Err(BadContext::NotAuthentic));
     }
 
     #[test]

@@ -2,10 +2,10 @@
 
 use proptest::prelude::*;
 
-use super::sample::{NOW_MS, coordinated, minter, put, write};
-use crate::model::versions::{Context, Minter, VersionSet, mode::siblings::ExpiredLimits, receive};
+use super::sample::{NOW_MS, apply_write, minter, put, write};
+use crate::model::versions::{Context, Minter, VersionSet, mode::siblings::ExpiredValueLimits, receive};
 
-const KEPT: ExpiredLimits = ExpiredLimits {
+const EXPIRED_LIMITS: ExpiredValueLimits = ExpiredValueLimits {
     count: 2,
     bytes: 10,
 };
@@ -13,80 +13,80 @@ const KEPT: ExpiredLimits = ExpiredLimits {
 /// A step of a test history: a write at a replica, blind or with the context of the last read there, or
 /// a merge between replicas.
 #[derive(Clone, Copy, Debug)]
-enum Step {
-    Write { at: usize, kind: Kind, blind: bool },
+enum HistoryStep {
+    Write { at: usize, kind: WriteKind, blind: bool },
     Read { at: usize },
     Send { from: usize, to: usize },
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum WriteKind {
     Value,
     Expired,
     Delete,
 }
 
-fn history() -> impl Strategy<Value = Vec<Step>> {
-    let kind = prop_oneof![Just(Kind::Value), Just(Kind::Expired), Just(Kind::Delete)];
+fn history() -> impl Strategy<Value = Vec<HistoryStep>> {
+    let kind = prop_oneof![Just(WriteKind::Value), Just(WriteKind::Expired), Just(WriteKind::Delete)];
     let write = (0..3_usize, kind, any::<bool>());
     let step = prop_oneof![
-        4 => write.prop_map(|(at, kind, blind)| Step::Write { at, kind, blind }),
-        1 => (0..3_usize).prop_map(|at| Step::Read { at }),
-        4 => (0..3_usize, 0..3_usize).prop_map(|(from, to)| Step::Send { from, to }),
+        4 => write.prop_map(|(at, kind, blind)| HistoryStep::Write { at, kind, blind }),
+        1 => (0..3_usize).prop_map(|at| HistoryStep::Read { at }),
+        4 => (0..3_usize, 0..3_usize).prop_map(|(from, to)| HistoryStep::Send { from, to }),
     ];
     prop::collection::vec(step, 1..60)
 }
 
 /// Three replicas that either drop tombstones and expired values, or keep them.
-struct World {
-    drops: bool,
-    held: Vec<VersionSet>,
+struct PruningModel {
+    prunes: bool,
+    states: Vec<VersionSet>,
     minters: Vec<Minter>,
-    read: Context,
+    last_context: Context,
     writes: u128,
 }
 
-impl World {
-    fn new(drops: bool) -> Self {
+impl PruningModel {
+    fn new(prunes: bool) -> Self {
         Self {
-            drops,
-            held: vec![VersionSet::new(); 3],
+            prunes,
+            states: vec![VersionSet::new(); 3],
             minters: vec![minter(1), minter(2), minter(3)],
-            read: Context::default(),
+            last_context: Context::default(),
             writes: 0,
         }
     }
 
-    fn step(&mut self, step: Step) {
+    fn step(&mut self, step: HistoryStep) {
         match step {
-            Step::Write { at, kind, blind } => {
+            HistoryStep::Write { at, kind, blind } => {
                 self.writes += 1;
-                let value = (!matches!(kind, Kind::Delete)).then_some("value");
+                let value = (!matches!(kind, WriteKind::Delete)).then_some("value");
                 let mut write = write(self.writes, value);
-                write.expires_at_ms = matches!(kind, Kind::Expired).then_some(NOW_MS - 1);
+                write.expires_at_ms = matches!(kind, WriteKind::Expired).then_some(NOW_MS - 1);
                 if !blind {
-                    write.context = self.read.clone();
+                    write.context = self.last_context.clone();
                 }
-                let held = &self.held[at];
-                let rest = held
-                    .without_dead_versions(NOW_MS, KEPT)
-                    .filter(|_| self.drops);
-                let local = rest.as_ref().unwrap_or(held);
-                self.held[at] = coordinated(Some(local), &mut self.minters[at], write);
+                let state = &self.states[at];
+                let pruned = state
+                    .without_dead_versions(NOW_MS, EXPIRED_LIMITS)
+                    .filter(|_| self.prunes);
+                let local = pruned.as_ref().unwrap_or(state);
+                self.states[at] = apply_write(Some(local), &mut self.minters[at], write);
             }
-            Step::Read { at } => self.read = self.held[at].context(),
-            Step::Send { from, to } => {
-                let incoming = self.held[from].clone();
-                let local = &self.held[to];
+            HistoryStep::Read { at } => self.last_context = self.states[at].context(),
+            HistoryStep::Send { from, to } => {
+                let incoming = self.states[from].clone();
+                let local = &self.states[to];
                 let received = receive(Some(local), incoming, &mut self.minters[to]);
-                self.held[to] = received.expect("no dot is reused").version_set;
+                self.states[to] = received.expect("no dot is reused").version_set;
             }
         }
     }
 
     /// Returns the operation ids of the values that a reader sees at replica `at`.
-    fn shown(&self, at: usize) -> Vec<u128> {
-        let live = self.held[at].live_values(NOW_MS);
+    fn visible_ops(&self, at: usize) -> Vec<u128> {
+        let live = self.states[at].live_values(NOW_MS);
         let mut ops: Vec<_> = live.map(|(_, sibling)| sibling.op.id).collect();
         ops.sort_unstable();
         ops
@@ -98,57 +98,57 @@ proptest! {
 
     #[test]
     fn readers_see_the_same_whether_or_not_it_is_dropped(history in history()) {
-        let mut dropping = World::new(true);
-        let mut keeping = World::new(false);
-        let all = (0..3).flat_map(|from| (0..3).map(move |to| Step::Send { from, to }));
-        let all: Vec<Step> = all.collect();
+        let mut dropping = PruningModel::new(true);
+        let mut keeping = PruningModel::new(false);
+        let all = (0..3).flat_map(|from| (0..3).map(move |to| HistoryStep::Send { from, to }));
+        let all: Vec<HistoryStep> = all.collect();
         for step in history.iter().chain(&all).chain(&all) {
             dropping.step(*step);
             keeping.step(*step);
             for at in 0..3 {
-                prop_assert_eq!(dropping.shown(at), keeping.shown(at));
+                prop_assert_eq!(dropping.visible_ops(at), keeping.visible_ops(at));
             }
         }
-        prop_assert!(dropping.held.iter().all(|held| *held == dropping.held[0]));
+        prop_assert!(dropping.states.iter().all(|state| *state == dropping.states[0]));
     }
 }
 
 #[test]
 fn deletes_without_a_context_leave_one_version() {
     let mut minter = minter(1);
-    let mut held = put(None, &mut minter, 0, &[], None);
+    let mut state = put(None, &mut minter, 0, &[], None);
     for id in 1..200 {
-        let rest = held
-            .without_dead_versions(NOW_MS, KEPT)
+        let pruned = state
+            .without_dead_versions(NOW_MS, EXPIRED_LIMITS)
             .expect("a tombstone");
-        held = put(Some(&rest), &mut minter, id, &[], None);
-        assert_eq!(held.siblings().len(), 1);
-        assert!(held.knows(super::sample::op(id - 1)).is_some());
+        state = put(Some(&pruned), &mut minter, id, &[], None);
+        assert_eq!(state.siblings().len(), 1);
+        assert!(state.find_op(super::sample::op(id - 1)).is_some());
     }
 }
 
 #[test]
 fn of_expired_values_those_stay_that_expire_last() {
     let mut minter = minter(1);
-    let mut held = VersionSet::new();
+    let mut state = VersionSet::new();
     for id in 1..=5 {
         let mut write = write(id, Some("milk"));
         write.expires_at_ms = Some(NOW_MS - 10 + u64::try_from(id).expect("small"));
-        held = coordinated(Some(&held), &mut minter, write);
+        state = apply_write(Some(&state), &mut minter, write);
     }
-    let ids = |held: &VersionSet| -> Vec<u128> {
-        held.siblings().map(|(_, sibling)| sibling.op.id).collect()
+    let ids = |state: &VersionSet| -> Vec<u128> {
+        state.siblings().map(|(_, sibling)| sibling.op.id).collect()
     };
-    let rest = held
-        .without_dead_versions(NOW_MS, KEPT)
+    let pruned = state
+        .without_dead_versions(NOW_MS, EXPIRED_LIMITS)
         .expect("three are dropped");
-    assert_eq!(ids(&rest), [4, 5]);
-    let few = ExpiredLimits { count: 5, bytes: 7 };
-    let rest = held
+    assert_eq!(ids(&pruned), [4, 5]);
+    let few = ExpiredValueLimits { count: 5, bytes: 7 };
+    let pruned = state
         .without_dead_versions(NOW_MS, few)
         .expect("four are dropped");
-    assert_eq!(ids(&rest), [5]);
-    assert!(rest.without_dead_versions(NOW_MS, few).is_none());
+    assert_eq!(ids(&pruned), [5]);
+    assert!(pruned.without_dead_versions(NOW_MS, few).is_none());
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn a_dropped_tombstone_is_remembered_unless_a_live_version_has_its_id() {
     for (id, remembered) in [(1, 0), (2, 1)] {
         let mut both = put(None, &mut minter(2), id, &[], None);
         both.merge(&value).unwrap();
-        let rest = both.without_dead_versions(NOW_MS, KEPT).unwrap();
-        assert_eq!(rest.recent().count(), remembered);
+        let pruned = both.without_dead_versions(NOW_MS, EXPIRED_LIMITS).unwrap();
+        assert_eq!(pruned.superseded_ops().count(), remembered);
     }
 }

@@ -2,19 +2,19 @@
 
 use proptest::prelude::*;
 
-use super::sample::{NOW_MS, coordinated, minter, op, put, write};
+use super::sample::{NOW_MS, apply_write, minter, op, put, write};
 use crate::model::versions::{
-    Delta, Retry, Stamp, VersionSet, receive,
+    Delta, RetryStatus, Stamp, VersionSet, receive,
     strong::{
         Ballot, Round,
-        apply::{Anchor, Condition, StrongCommand, Update, VersionFloor, apply},
+        apply::{DedupProof, Condition, StrongCommand, Update, VersionFloor, apply},
     },
 };
 
 /// Returns `local` after it has merged the delta. None if it lacks the base.
 fn merged(local: Option<&VersionSet>, delta: &Delta) -> Option<VersionSet> {
     let mut state = delta.outline.clone();
-    state.complete(&delta.base, local).then(|| {
+    state.complete_delta(&delta.base, local).then(|| {
         let received = receive(local, state, &mut minter(9));
         received.expect("no dot is reused").version_set
     })
@@ -27,13 +27,13 @@ fn a_delta_has_neither_older_values_nor_older_ids() {
     let two = put(Some(&one), &mut a, 2, &[&one], Some("two"));
     let three = put(Some(&two), &mut a, 3, &[], Some("three"));
     let four = put(Some(&three), &mut a, 4, &[&two], Some("four"));
-    let delta = four.since(&three, &[op(2), op(4)]);
+    let delta = four.delta_since(&three, &[op(2), op(4)]);
     let values = delta
         .outline
         .siblings()
         .filter_map(|(_, s)| s.value.clone());
     assert_eq!(values.collect::<Vec<_>>(), ["", "four"]);
-    assert!(delta.outline.knows(op(1)).is_none() && delta.outline.knows(op(2)).is_some());
+    assert!(delta.outline.find_op(op(1)).is_none() && delta.outline.find_op(op(2)).is_some());
     assert_eq!(merged(Some(&three), &delta).as_ref(), Some(&four));
     assert_eq!(merged(Some(&four), &delta).as_ref(), Some(&four));
     assert_eq!(merged(Some(&two), &delta), None);
@@ -43,11 +43,11 @@ fn a_delta_has_neither_older_values_nor_older_ids() {
 #[test]
 fn a_value_that_has_expired_here_does_not_come_back_empty() {
     let mut a = minter(1);
-    let mut mortal = write(1, Some("one"));
-    mortal.expires_at_ms = Some(NOW_MS + 1);
-    let one = coordinated(None, &mut a, mortal);
+    let mut expiring = write(1, Some("one"));
+    expiring.expires_at_ms = Some(NOW_MS + 1);
+    let one = apply_write(None, &mut a, expiring);
     let mut two = put(Some(&one), &mut a, 2, &[], Some("two"));
-    let delta = two.since(&one, &[op(2)]);
+    let delta = two.delta_since(&one, &[op(2)]);
     let mut here = one;
     assert!(here.expire(NOW_MS + 1) && two.expire(NOW_MS + 1));
     assert_eq!(merged(Some(&here), &delta), Some(two));
@@ -59,13 +59,13 @@ fn the_last_write_keeps_its_value_when_a_late_retry_loses() {
     let mut stamped = |local: Option<&VersionSet>, id, at_ms| {
         let mut write = write(id, Some("value"));
         write.stamp = Some(Stamp::at_ms(at_ms));
-        write.retry = Retry::Resent;
-        coordinated(local, &mut a, write)
+        write.retry = RetryStatus::Resent;
+        apply_write(local, &mut a, write)
     };
     let winner = stamped(None, 1, NOW_MS);
     let after = stamped(Some(&winner), 2, NOW_MS - 1);
     let later = stamped(Some(&after), 3, NOW_MS + 1);
-    let delta = after.since(&winner, &[op(2)]);
+    let delta = after.delta_since(&winner, &[op(2)]);
     assert_eq!(merged(Some(&winner), &delta), Some(after));
     assert_eq!(merged(Some(&later), &delta), None);
 }
@@ -79,7 +79,7 @@ fn increment(id: u128) -> StrongCommand {
         expires_at_ms: None,
         value_bytes_max: 100,
         may_run_elsewhere: false,
-        anchor: Anchor::Now,
+        dedup_proof: DedupProof::StateUnchanged,
         sent_ms: 0,
         keeps_expiry: false,
         content_type: None,
@@ -99,13 +99,13 @@ proptest! {
             let before = states.last().expect("it begins with one");
             let (next, _) = apply(before, ballot, VersionFloor::default(), &commands, NOW_MS);
             let next = next.expect("an increment changes the key");
-            let Delta { base, outline } = next.since(before, &[]);
-            prop_assert!(outline.remembered() <= count);
-            for held in &states {
+            let Delta { base, outline } = next.delta_since(before, &[]);
+            prop_assert!(outline.recent_op_count() <= count);
+            for local in &states {
                 let mut state = outline.clone();
                 // A proposal that has pushed out all older operations is whole, and needs no base.
-                let fits = held == before || outline == next;
-                prop_assert_eq!(state.complete(&base, Some(held)), fits);
+                let fits = local == before || outline == next;
+                prop_assert_eq!(state.complete_delta(&base, Some(local)), fits);
                 prop_assert!(!fits || state == next);
             }
             states.push(next);
@@ -124,7 +124,7 @@ fn a_replica_with_a_version_that_the_sender_has_not_seen_needs_the_whole_state()
     let duplicate = put(None, &mut b, 1, &[], Some("x"));
     let mut local = put(Some(&duplicate), &mut b, 3, &[&replaced], Some("z"));
     let next = put(Some(&replaced), &mut a, 4, &[&replaced], Some("w"));
-    let delta = next.since(&replaced, &[op(2), op(4)]);
+    let delta = next.delta_since(&replaced, &[op(2), op(4)]);
     assert!(local.version_vector().dominates(&delta.base));
     assert_eq!(merged(Some(&local), &delta), None);
     local.merge(&next).expect("no dot is reused");

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::{
-    model::{REPLICAS, Step, World, faulty_history, retrying_history},
+    model::{REPLICAS, HistoryStep, CausalModel, faulty_history, retrying_history},
     sample,
 };
 use crate::model::versions::{Stamp, VersionSet};
@@ -16,13 +16,13 @@ fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
 
 /// Asserts that merging a record without its values (a digest) gives the same result as merging the full
 /// record, or reports a missing value.
-pub(super) fn is_as_good_as_full(a: &VersionSet, b: &VersionSet) {
+pub(super) fn assert_matches_full_merge(a: &VersionSet, b: &VersionSet) {
     let unseen = |version_set: &VersionSet| {
         let mut values = version_set.siblings().filter(|(_, s)| s.value.is_some());
         values.any(|(dot, _)| !a.version_vector().covers(dot))
     };
     match a
-        .with_digest(&b.without_values())
+        .merged_with_digest(&b.without_values())
         .expect("no dot is reused")
     {
         Some(merged) => assert_eq!(merged, merge_of(a, b)),
@@ -30,14 +30,14 @@ pub(super) fn is_as_good_as_full(a: &VersionSet, b: &VersionSet) {
     }
 }
 
-fn compare_all(history: &[Step]) {
-    let mut world = World::after(&[]);
+fn compare_all(history: &[HistoryStep]) {
+    let mut world = CausalModel::from_history(&[]);
     for step in history {
         world.step(*step);
-        let held = |replica: usize| world.held[replica].clone().unwrap_or_default();
+        let state_of = |replica: usize| world.states[replica].clone().unwrap_or_default();
         for one in 0..REPLICAS {
             for other in 0..REPLICAS {
-                is_as_good_as_full(&held(one), &held(other));
+                assert_matches_full_merge(&state_of(one), &state_of(other));
             }
         }
     }
@@ -59,11 +59,11 @@ proptest! {
 fn an_expired_value_needs_no_value() {
     let mut write = sample::write(1, Some("milk"));
     write.expires_at_ms = Some(sample::NOW_MS);
-    let whole = sample::coordinated(None, &mut sample::minter(1), write);
+    let whole = sample::apply_write(None, &mut sample::minter(1), write);
     let mut expired = whole.clone();
     expired.expire(sample::NOW_MS);
     for (one, other) in [(&whole, &expired), (&expired, &whole)] {
-        let merged = one.with_digest(&other.without_values());
+        let merged = one.merged_with_digest(&other.without_values());
         assert_eq!(merged, Ok(Some(expired.clone())));
     }
 }
@@ -72,7 +72,7 @@ fn an_expired_value_needs_no_value() {
 fn different_values_under_one_dot_are_told_apart_by_their_requests() {
     let one = sample::put(None, &mut sample::minter(1), 1, &[], Some("milk"));
     let other = sample::put(None, &mut sample::minter(1), 1, &[], Some("cream"));
-    assert!(one.with_digest(&other.without_values()).is_err());
+    assert!(one.merged_with_digest(&other.without_values()).is_err());
 }
 
 #[test]
@@ -84,9 +84,9 @@ fn where_the_last_write_wins_a_request_applied_twice_needs_its_value() {
         write.stamp = Some(Stamp::at_ms(ms));
         write
     };
-    let first = sample::coordinated(None, &mut one, stamped(1, 10));
-    let replaced = sample::coordinated(Some(&first), &mut one, stamped(2, 20));
-    let again = sample::coordinated(None, &mut two, stamped(1, 30));
-    assert_eq!(replaced.with_digest(&again.without_values()), Ok(None));
-    is_as_good_as_full(&again, &replaced);
+    let first = sample::apply_write(None, &mut one, stamped(1, 10));
+    let replaced = sample::apply_write(Some(&first), &mut one, stamped(2, 20));
+    let again = sample::apply_write(None, &mut two, stamped(1, 30));
+    assert_eq!(replaced.merged_with_digest(&again.without_values()), Ok(None));
+    assert_matches_full_merge(&again, &replaced);
 }

@@ -1,10 +1,10 @@
 //! One short example for each rule of the version set.
 
-use super::sample::{NOW_MS, coordinated, minter, op, put, uuid, write};
+use super::sample::{NOW_MS, apply_write, minter, op, put, uuid, write};
 use crate::{
     model::versions::{
-        Actor, Context, Coordinated, Dot, Minter, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS,
-        ReceiveError, Rule, VersionSet, coordinate, receive,
+        Actor, Context, ApplyOutcome, Dot, Minter, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS,
+        ReceiveError, NewActorRule, VersionSet, coordinate, receive,
     },
     storage::{
         RecordKey,
@@ -64,7 +64,7 @@ fn a_delete_hides_what_it_saw_and_leaves_a_context() {
     let mut a = minter(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let deleted = put(Some(&one), &mut a, 2, &[&one], None);
-    assert!(deleted.is_tombstone_only(NOW_MS));
+    assert!(deleted.reads_as_deleted(NOW_MS));
     let stale = merge_of(&deleted, &one);
     assert_eq!(stale, deleted, "an old replica brings nothing back");
     let again = put(Some(&deleted), &mut a, 3, &[&deleted], Some("again"));
@@ -85,10 +85,10 @@ fn a_blind_delete_removes_nothing_it_has_not_seen() {
 fn an_expired_value_is_hidden_and_still_known() {
     let mut dated = write(1, Some("short-lived"));
     dated.expires_at_ms = Some(NOW_MS + 1);
-    let held = coordinated(None, &mut minter(1), dated);
-    assert_eq!(values(&held), ["short-lived"]);
-    assert!(held.live_values(NOW_MS + 1).next().is_none());
-    assert!(held.is_tombstone_only(NOW_MS + 1));
+    let current = apply_write(None, &mut minter(1), dated);
+    assert_eq!(values(&current), ["short-lived"]);
+    assert!(current.live_values(NOW_MS + 1).next().is_none());
+    assert!(current.reads_as_deleted(NOW_MS + 1));
 }
 
 #[test]
@@ -96,10 +96,10 @@ fn a_retry_at_the_same_coordinator_is_applied_once() {
     let mut a = minter(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let retry = coordinate(Some(&one), &mut a, write(1, Some("one")));
-    assert_eq!(retry, Coordinated::AlreadyApplied);
+    assert_eq!(retry, ApplyOutcome::AlreadyApplied);
     let two = put(Some(&one), &mut a, 2, &[&one], Some("two"));
     let late = coordinate(Some(&two), &mut a, write(1, Some("one")));
-    assert_eq!(late, Coordinated::AlreadyApplied, "also when superseded");
+    assert_eq!(late, ApplyOutcome::AlreadyApplied, "also when superseded");
 }
 
 #[test]
@@ -107,13 +107,13 @@ fn an_id_used_for_another_request_is_refused() {
     let mut a = minter(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let other = coordinate(Some(&one), &mut a, write(1, Some("another")));
-    assert_eq!(other, Coordinated::OpIdReused);
+    assert_eq!(other, ApplyOutcome::OpIdReused);
     let mut based = write(1, Some("one"));
     based.context = one.context();
     let elsewhere = coordinate(None, &mut minter(2), based);
     assert_eq!(
         elsewhere,
-        Coordinated::OpIdReused,
+        ApplyOutcome::OpIdReused,
         "it has read its own result"
     );
 }
@@ -161,9 +161,9 @@ fn replacing_one_of_two_values_under_one_id_leaves_the_other() {
     let mut write = write(4, Some("new"));
     write.context = Context::new(last.version_vector().clone(), vec![op(3)]);
     let both = merge_of(&one, &other);
-    let held = coordinated(Some(&both), &mut a, write);
-    assert_eq!(values(&held), ["one", "new"]);
-    let record = Record::of(held);
+    let current = apply_write(Some(&both), &mut a, write);
+    assert_eq!(values(&current), ["one", "new"]);
+    let record = Record::of(current);
     let stored = format::encode(&RecordKey::first(1), &record);
     assert_eq!(format::decode(&RecordKey::first(1), &stored), Ok(record));
 }
@@ -173,9 +173,9 @@ fn one_dot_with_two_values_is_refused() {
     let one = put(None, &mut minter(1), 1, &[], Some("one"));
     let two = put(None, &mut minter(1), 2, &[], Some("two"));
     let before = one.clone();
-    let mut held = one.clone();
-    assert!(held.merge(&two).is_err());
-    assert_eq!(held, before);
+    let mut current = one.clone();
+    assert!(current.merge(&two).is_err());
+    assert_eq!(current, before);
     let refused = receive(Some(&one), two.clone(), &mut minter(1));
     assert!(matches!(refused, Err(ReceiveError::EqualDotsDiffer(_))));
 }
@@ -188,21 +188,21 @@ fn each_rule_ends_the_epoch() {
     let rule = |local: Option<&VersionSet>, minter: &mut Minter, seen: &VersionSet| {
         let mut next = write(9, Some("nine"));
         next.context = seen.context();
-        let Coordinated::Minted { rule, dot, .. } = coordinate(local, minter, next) else {
+        let ApplyOutcome::Minted { rule, dot, .. } = coordinate(local, minter, next) else {
             panic!("the write was not given a dot");
         };
         (rule, dot.actor.epoch, dot.n)
     };
     let none = VersionSet::new();
     assert_eq!(rule(Some(&two), &mut first, &two), (None, 1, 3));
-    assert_eq!(rule(None, &mut first, &none), (Some(Rule::Absent), 2, 1));
+    assert_eq!(rule(None, &mut first, &none), (Some(NewActorRule::Absent), 2, 1));
     assert_eq!(
         rule(Some(&one), &mut first, &two),
-        (Some(Rule::LostWrites), 3, 1)
+        (Some(NewActorRule::LostWrites), 3, 1)
     );
     let mut second = Minter::new(uuid(1), 10_001, 20_001);
     let restarted = rule(Some(&two), &mut second, &two);
-    assert_eq!(restarted, (Some(Rule::Restart), 10_001, 1));
+    assert_eq!(restarted, (Some(NewActorRule::Restart), 10_001, 1));
 }
 
 #[test]
@@ -227,26 +227,26 @@ fn a_replica_that_knows_more_of_us_starts_an_epoch_without_a_version() {
 fn a_used_up_lease_refuses_and_changes_nothing() {
     let mut empty = Minter::new(uuid(1), 5, 5);
     let refused = coordinate(None, &mut empty, write(1, Some("one")));
-    assert_eq!(refused, Coordinated::LeaseExhausted);
+    assert_eq!(refused, ApplyOutcome::LeaseExhausted);
     let own = put(None, &mut minter(1), 1, &[], Some("one"));
     let refused = receive(None, own.clone(), &mut empty);
     assert!(matches!(refused, Err(ReceiveError::LeaseExhausted(_))));
-    empty.extended(6);
+    empty.extend_lease(6);
     assert!(receive(None, own.clone(), &mut empty).is_ok());
 }
 
 /// A key written `times` times, with `pause_ms` milliseconds between the writes.
 fn overwritten(times: u128, pause_ms: u64) -> VersionSet {
     let mut a = minter(1);
-    let mut held = put(None, &mut a, 0, &[], Some("v"));
+    let mut current = put(None, &mut a, 0, &[], Some("v"));
     for (id, number) in (1..times).zip(1_u64..) {
         let mut next = write(id, Some("v"));
-        next.context = held.context();
+        next.context = current.context();
         next.written_at_ms += number * pause_ms;
         next.now_ms = next.written_at_ms;
-        held = coordinated(Some(&held), &mut a, next);
+        current = apply_write(Some(&current), &mut a, next);
     }
-    held
+    current
 }
 
 #[test]
@@ -254,69 +254,69 @@ fn ids_are_kept_by_count_and_in_a_burst_for_a_while() {
     let slow = overwritten(200, 1_000);
     // Each of these ids is a writer of its own, so the writer table has those of 30 more seconds.
     // Ids are forgotten at folds, so the tail since the last fold comes on top.
-    assert!((RECENT_MIN + 30..RECENT_MIN + 30 + 64).contains(&slow.recent().count()));
+    assert!((RECENT_MIN + 30..RECENT_MIN + 30 + 64).contains(&slow.superseded_ops().count()));
     let burst = overwritten(200, 10);
-    assert_eq!(burst.recent().count(), 199, "all within ten seconds");
+    assert_eq!(burst.superseded_ops().count(), 199, "all within ten seconds");
     let flood = overwritten(5_700, 1);
     let most = RECENT_MAX + crate::model::versions::WRITERS_MAX;
-    assert!((most..most + 512).contains(&flood.recent().count()));
-    assert!(flood.knows(op(5_698)).is_some());
-    assert!(burst.forgotten_ms() == 0 && flood.forgotten_ms() != 0);
+    assert!((most..most + 512).contains(&flood.superseded_ops().count()));
+    assert!(flood.find_op(op(5_698)).is_some());
+    assert!(burst.dedup_horizon_ms() == 0 && flood.dedup_horizon_ms() != 0);
 }
 
 #[test]
 fn after_a_quarter_of_an_hour_only_live_ids_are_known() {
-    let held = overwritten(3, 10);
+    let current = overwritten(3, 10);
     let mut late = write(100, Some("v"));
     late.now_ms += 1_000 + RECENT_WINDOW_MS;
-    let held = coordinated(Some(&held), &mut minter(1), late);
-    assert_eq!(held.recent().count(), 0);
-    assert!(held.knows(op(2)).is_some(), "it is live still");
+    let current = apply_write(Some(&current), &mut minter(1), late);
+    assert_eq!(current.superseded_ops().count(), 0);
+    assert!(current.find_op(op(2)).is_some(), "it is live still");
 }
 
 #[test]
 fn the_ids_of_a_page_expire_too() {
     let mut late = write(1_000, Some("v"));
     late.now_ms += 2 * RECENT_WINDOW_MS;
-    let held = coordinated(Some(&overwritten(200, 10)), &mut minter(1), late);
-    assert_eq!(held.recent().count(), 0);
+    let current = apply_write(Some(&overwritten(200, 10)), &mut minter(1), late);
+    assert_eq!(current.superseded_ops().count(), 0);
 }
 
 #[test]
 fn a_replica_that_has_missed_writes_ends_with_the_same_page() {
     let mut behind = overwritten(100, 1_000);
-    let mut held = overwritten(150, 1_000);
-    behind.merge(&held).expect("no dot is reused");
-    assert!((86..149).all(|id| behind.knows(op(id)).is_some()));
+    let mut current = overwritten(150, 1_000);
+    behind.merge(&current).expect("no dot is reused");
+    assert!((86..149).all(|id| behind.find_op(op(id)).is_some()));
     let mut minter = minter(2);
     for id in 150..200 {
         let mut next = write(id, Some("v"));
-        next.context = held.context();
+        next.context = current.context();
         next.written_at_ms += 1_000 * u64::try_from(id).unwrap();
         next.now_ms = next.written_at_ms;
-        let named = next.context.seen.clone();
-        let before = std::mem::take(&mut held);
-        held = coordinated(Some(&before), &mut minter, next);
-        let mut delta = held.since(&before, &named);
-        assert!(delta.outline.complete(&delta.base, Some(&behind)));
+        let named = next.context.seen_ops.clone();
+        let before = std::mem::take(&mut current);
+        current = apply_write(Some(&before), &mut minter, next);
+        let mut delta = current.delta_since(&before, &named);
+        assert!(delta.outline.complete_delta(&delta.base, Some(&behind)));
         delta.outline.merge(&behind).expect("no dot is reused");
         behind = delta.outline;
     }
-    assert_eq!(behind.recent_ops().parts(), held.recent_ops().parts());
+    assert_eq!(behind.recent_ops().parts(), current.recent_ops().parts());
 }
 
 #[test]
 fn a_request_that_may_have_been_forgotten_is_not_applied_again() {
-    let held = overwritten(200, 1_000);
+    let current = overwritten(200, 1_000);
     let mut old = write(5, Some("v"));
     old.sent_ms = Some(old.written_at_ms + 5_000);
-    let outcome = coordinate(Some(&held), &mut minter(2), old.clone());
-    assert_eq!(outcome, Coordinated::TooOld);
+    let outcome = coordinate(Some(&current), &mut minter(2), old.clone());
+    assert_eq!(outcome, ApplyOutcome::TooOld);
     old.op = op(1_000);
     old.sent_ms = Some(old.written_at_ms + 190_000);
-    let outcome = coordinate(Some(&held), &mut minter(2), old);
+    let outcome = coordinate(Some(&current), &mut minter(2), old);
     assert!(
-        matches!(outcome, Coordinated::Minted { .. }),
+        matches!(outcome, ApplyOutcome::Minted { .. }),
         "it is known not to be"
     );
 }
@@ -324,29 +324,29 @@ fn a_request_that_may_have_been_forgotten_is_not_applied_again() {
 #[test]
 fn a_fast_clock_that_no_majority_has_confirmed_makes_no_replica_forget() {
     let mut other = overwritten(200, 10);
-    let mut held = other.clone();
+    let mut current = other.clone();
     let mut minter = minter(2);
     for id in 1_000..1_300 {
         let mut next = write(id, Some("v"));
-        next.context = held.context();
+        next.context = current.context();
         next.written_at_ms += 3_600_000;
         next.now_ms = 0;
-        held = coordinated(Some(&held), &mut minter, next);
-        other.merge(&held).expect("no dot is reused");
+        current = apply_write(Some(&current), &mut minter, next);
+        other.merge(&current).expect("no dot is reused");
     }
-    for state in [held, other] {
-        assert_eq!(state.forgotten_ms(), 0);
-        assert!((0..200).all(|id| state.knows(op(id)).is_some()));
+    for state in [current, other] {
+        assert_eq!(state.dedup_horizon_ms(), 0);
+        assert!((0..200).all(|id| state.find_op(op(id)).is_some()));
     }
 }
 
 #[test]
 fn what_one_replica_has_forgotten_no_other_takes_for_new() {
     let mut other = put(None, &mut minter(2), 5_000, &[], Some("other"));
-    let held = overwritten(200, 1_000);
-    assert!(other.merge(&held).expect("no dot is reused"));
-    assert_eq!(other.forgotten_ms(), held.forgotten_ms());
-    assert!(!other.clone().merge(&held).expect("no dot is reused"));
+    let current = overwritten(200, 1_000);
+    assert!(other.merge(&current).expect("no dot is reused"));
+    assert_eq!(other.dedup_horizon_ms(), current.dedup_horizon_ms());
+    assert!(!other.clone().merge(&current).expect("no dot is reused"));
 }
 
 #[test]
@@ -356,10 +356,10 @@ fn a_retry_that_is_known_only_by_its_id_tells_what_it_has_replaced() {
     let second = put(Some(&first), &mut there, 2, &[&first], Some("second"));
     // On the other side of a network partition, a client replaces the second write.
     let mut here = put(None, &mut minter(2), 3, &[&second], Some("third"));
-    assert_eq!(here.knows(op(1)), None);
+    assert_eq!(here.find_op(op(1)), None);
     let reused = here.context();
     assert!(!here.record_replaced_ops(op(2), &reused, NOW_MS, NOW_MS));
     assert!(here.record_replaced_ops(op(2), &first.context(), NOW_MS, NOW_MS));
     let late = coordinate(Some(&here), &mut minter(2), write(1, Some("first")));
-    assert_eq!(late, Coordinated::AlreadyApplied);
+    assert_eq!(late, ApplyOutcome::AlreadyApplied);
 }

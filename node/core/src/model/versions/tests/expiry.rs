@@ -5,12 +5,12 @@ use proptest::prelude::*;
 use super::sample;
 use crate::model::versions::{Minter, VersionSet};
 
-const PAST: u64 = sample::NOW_MS + 1_000;
+const EXPIRY_MS: u64 = sample::NOW_MS + 1_000;
 
-fn mortal(local: Option<&VersionSet>, minter: &mut Minter, id: u128, at_ms: u64) -> VersionSet {
+fn put_expiring(local: Option<&VersionSet>, minter: &mut Minter, id: u128, at_ms: u64) -> VersionSet {
     let mut write = sample::write(id, Some("milk"));
     write.expires_at_ms = Some(at_ms);
-    sample::coordinated(local, minter, write)
+    sample::apply_write(local, minter, write)
 }
 
 fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
@@ -22,12 +22,12 @@ fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
 
 #[test]
 fn an_expired_value_becomes_what_a_delete_leaves_under_its_own_name() {
-    let whole = mortal(None, &mut sample::minter(1), 1, PAST);
+    let whole = put_expiring(None, &mut sample::minter(1), 1, EXPIRY_MS);
     let mut expired = whole.clone();
-    assert!(!expired.expire(PAST - 1), "not yet");
-    assert!(expired.expire(PAST) && !expired.expire(PAST));
+    assert!(!expired.expire(EXPIRY_MS - 1), "not yet");
+    assert!(expired.expire(EXPIRY_MS) && !expired.expire(EXPIRY_MS));
     assert!(
-        expired.is_tombstone_only(0),
+        expired.reads_as_deleted(0),
         "whatever a clock says from now on"
     );
     assert_eq!(expired.version_vector(), whole.version_vector());
@@ -44,30 +44,30 @@ fn what_an_expired_value_had_replaced_stays_replaced() {
     let first = sample::put(None, &mut minter, 1, &[], Some("eggs"));
     let mut write = sample::write(2, Some("milk"));
     write.context = first.context();
-    write.expires_at_ms = Some(PAST);
-    let mut second = sample::coordinated(Some(&first), &mut minter, write);
-    second.expire(PAST);
+    write.expires_at_ms = Some(EXPIRY_MS);
+    let mut second = sample::apply_write(Some(&first), &mut minter, write);
+    second.expire(EXPIRY_MS);
     assert_eq!(merge_of(&first, &second).live_values(0).count(), 0);
 }
 
 #[test]
 fn a_request_coordinated_twice_expires_as_one() {
-    let one = mortal(None, &mut sample::minter(1), 1, PAST);
-    let other = mortal(None, &mut sample::minter(2), 1, PAST + 5);
+    let one = put_expiring(None, &mut sample::minter(1), 1, EXPIRY_MS);
+    let other = put_expiring(None, &mut sample::minter(2), 1, EXPIRY_MS + 5);
     let mut both = merge_of(&one, &other);
-    both.expire(PAST + 5);
+    both.expire(EXPIRY_MS + 5);
     assert_eq!(both.siblings().len(), 1);
     let mut early = one;
-    early.expire(PAST);
+    early.expire(EXPIRY_MS);
     assert_eq!(merge_of(&early, &other).siblings().len(), 1);
 }
 
 #[test]
 fn another_value_under_a_reused_id_does_not_go_with_the_expired_one() {
-    let mut one = mortal(None, &mut sample::minter(1), 1, PAST);
+    let mut one = put_expiring(None, &mut sample::minter(1), 1, EXPIRY_MS);
     let other = sample::put(None, &mut sample::minter(2), 1, &[], Some("cream"));
-    one.expire(PAST);
-    assert_eq!(merge_of(&one, &other).live_values(PAST).count(), 1);
+    one.expire(EXPIRY_MS);
+    assert_eq!(merge_of(&one, &other).live_values(EXPIRY_MS).count(), 1);
 }
 
 #[test]
@@ -84,28 +84,28 @@ proptest! {
         times in prop::array::uniform3(0..25_u64),
     ) {
         let mut minters = [sample::minter(1), sample::minter(2), sample::minter(3)];
-        let mut held = vec![VersionSet::new(); 3];
+        let mut states = vec![VersionSet::new(); 3];
         for (id, end) in (1..).zip(ends) {
             let at = usize::try_from(end % 3).expect("a few");
-            let local = (!held[at].version_vector().is_empty()).then(|| held[at].clone());
-            held[at] = mortal(local.as_ref(), &mut minters[at], id, end);
-            held[2] = merge_of(&held[2], &held[at]);
+            let local = (!states[at].version_vector().is_empty()).then(|| states[at].clone());
+            states[at] = put_expiring(local.as_ref(), &mut minters[at], id, end);
+            states[2] = merge_of(&states[2], &states[at]);
         }
-        for (version_set, time) in held.iter_mut().zip(times) {
+        for (version_set, time) in states.iter_mut().zip(times) {
             version_set.expire(time);
         }
-        let a = &held[0];
-        let b = &held[1];
-        let c = &held[2];
+        let a = &states[0];
+        let b = &states[1];
+        let c = &states[2];
         prop_assert_eq!(merge_of(a, b), merge_of(b, a));
         prop_assert_eq!(merge_of(&merge_of(a, b), c), merge_of(a, &merge_of(b, c)));
         let mut all = merge_of(&merge_of(a, b), c);
         let mut later = all.clone();
         all.expire(20);
-        for version_set in &mut held {
+        for version_set in &mut states {
             version_set.expire(20);
         }
-        later = merge_of(&later, &merge_of(&merge_of(&held[0], &held[1]), &held[2]));
+        later = merge_of(&later, &merge_of(&merge_of(&states[0], &states[1]), &states[2]));
         prop_assert_eq!(later, all);
     }
 }

@@ -6,20 +6,20 @@ use super::sample;
 use crate::model::versions::{EPOCH_LEASE, Minter};
 
 #[derive(Clone, Copy, Debug)]
-enum Step {
-    Take(u16),
-    AskForMore,
-    MoreIsDurable,
+enum LeaseStep {
+    AllocateEpochs(u16),
+    RequestExtension,
+    ExtensionStored,
     /// The node crashes. The flag says whether its pending reservation of actor epochs has reached the disk.
     Crash(bool),
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = LeaseStep> {
     prop_oneof![
-        (1..6_000_u16).prop_map(Step::Take),
-        Just(Step::AskForMore),
-        Just(Step::MoreIsDurable),
-        any::<bool>().prop_map(Step::Crash),
+        (1..6_000_u16).prop_map(LeaseStep::AllocateEpochs),
+        Just(LeaseStep::RequestExtension),
+        Just(LeaseStep::ExtensionStored),
+        any::<bool>().prop_map(LeaseStep::Crash),
     ]
 }
 
@@ -30,30 +30,30 @@ proptest! {
     ) {
         let mut durable = 1 + EPOCH_LEASE;
         let mut minter = Minter::new(sample::uuid(1), 1, durable);
-        let mut asked = None;
+        let mut requested = None;
         let mut last = 0;
         for step in steps {
             match step {
-                Step::Take(times) => {
+                LeaseStep::AllocateEpochs(times) => {
                     for _ in 0..times {
-                        let Ok(epoch) = minter.take() else {
-                            prop_assert!(minter.wants_extension().is_some());
+                        let Ok(epoch) = minter.allocate_epoch() else {
+                            prop_assert!(minter.next_lease_end().is_some());
                             break;
                         };
                         prop_assert!(last < epoch && epoch < durable);
                         last = epoch;
                     }
                 }
-                Step::AskForMore => asked = asked.or_else(|| minter.wants_extension()),
-                Step::MoreIsDurable => {
-                    if let Some(end) = asked.take() {
+                LeaseStep::RequestExtension => requested = requested.or_else(|| minter.next_lease_end()),
+                LeaseStep::ExtensionStored => {
+                    if let Some(end) = requested.take() {
                         durable = end;
-                        minter.extended(end);
+                        minter.extend_lease(end);
                     }
                 }
-                Step::Crash(written) => {
-                    let asked = asked.take().filter(|_| written);
-                    let start = asked.unwrap_or(durable);
+                LeaseStep::Crash(written) => {
+                    let requested = requested.take().filter(|_| written);
+                    let start = requested.unwrap_or(durable);
                     durable = start + EPOCH_LEASE;
                     minter = Minter::new(sample::uuid(1), start, durable);
                     prop_assert!(last < minter.boot_epoch());
@@ -67,9 +67,9 @@ proptest! {
 fn more_is_asked_for_when_four_fifths_are_used() {
     let mut minter = sample::minter(1);
     for _ in 0..EPOCH_LEASE / 5 * 4 - 1 {
-        minter.take().unwrap();
+        minter.allocate_epoch().unwrap();
     }
-    assert_eq!(minter.wants_extension(), None);
-    minter.take().unwrap();
-    assert_eq!(minter.wants_extension(), Some(1 + 2 * EPOCH_LEASE));
+    assert_eq!(minter.next_lease_end(), None);
+    minter.allocate_epoch().unwrap();
+    assert_eq!(minter.next_lease_end(), Some(1 + 2 * EPOCH_LEASE));
 }

@@ -8,15 +8,15 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::sample;
-use crate::model::versions::{Context, Dot, Minter, Retry, Stamp, VersionSet, coordinate, receive};
+use crate::model::versions::{Context, Dot, Minter, RetryStatus, Stamp, VersionSet, coordinate, receive};
 
 const REPLICAS: usize = 3;
 
 #[derive(Clone, Copy, Debug)]
-enum Step {
+enum HistoryStep {
     Put {
         replica: usize,
-        wall: u64,
+        wall_ms: u64,
         delete: bool,
     },
     Read {
@@ -26,53 +26,53 @@ enum Step {
         from: usize,
         to: usize,
     },
-    Lose {
+    LoseRecord {
         replica: usize,
     },
 }
 
-fn history() -> impl Strategy<Value = Vec<Step>> {
+fn history() -> impl Strategy<Value = Vec<HistoryStep>> {
     let replica = || 0..REPLICAS;
     let put = (replica(), 0..20_u64, prop::bool::weighted(0.2));
-    let put = put.prop_map(|(replica, wall, delete)| Step::Put {
+    let put = put.prop_map(|(replica, wall_ms, delete)| HistoryStep::Put {
         replica,
-        wall,
+        wall_ms,
         delete,
     });
     let step = prop_oneof![
         4 => put,
-        2 => replica().prop_map(|replica| Step::Read { replica }),
-        4 => (replica(), replica()).prop_map(|(from, to)| Step::Send { from, to }),
-        1 => replica().prop_map(|replica| Step::Lose { replica }),
+        2 => replica().prop_map(|replica| HistoryStep::Read { replica }),
+        4 => (replica(), replica()).prop_map(|(from, to)| HistoryStep::Send { from, to }),
+        1 => replica().prop_map(|replica| HistoryStep::LoseRecord { replica }),
     ];
     prop::collection::vec(step, 1..40)
 }
 
 type SeenWrites = BTreeSet<(Stamp, Dot)>;
 
-struct World {
-    held: Vec<Option<VersionSet>>,
-    known: Vec<SeenWrites>,
+struct LwwModel {
+    states: Vec<Option<VersionSet>>,
+    seen_writes: Vec<SeenWrites>,
     minters: Vec<Minter>,
     /// The only client's latest causal context, and the (timestamp, dot) pairs that it represents in
     /// the model.
-    read: (Context, SeenWrites),
+    last_read: (Context, SeenWrites),
     writes: u128,
 }
 
-impl World {
+impl LwwModel {
     fn new() -> Self {
         let nodes = 1..=u8::try_from(REPLICAS).expect("a few");
         Self {
-            held: vec![None; REPLICAS],
-            known: vec![SeenWrites::new(); REPLICAS],
+            states: vec![None; REPLICAS],
+            seen_writes: vec![SeenWrites::new(); REPLICAS],
             minters: nodes.map(sample::minter).collect(),
-            read: (Context::default(), SeenWrites::new()),
+            last_read: (Context::default(), SeenWrites::new()),
             writes: 0,
         }
     }
 
-    fn after(history: Vec<Step>) -> Self {
+    fn from_history(history: Vec<HistoryStep>) -> Self {
         let mut world = Self::new();
         for step in history {
             world.step(step);
@@ -80,57 +80,57 @@ impl World {
         world
     }
 
-    fn step(&mut self, step: Step) {
+    fn step(&mut self, step: HistoryStep) {
         match step {
-            Step::Put {
+            HistoryStep::Put {
                 replica,
-                wall,
+                wall_ms,
                 delete,
-            } => self.put(replica, wall, delete),
-            Step::Read { replica } => {
-                if let Some(held) = &self.held[replica] {
-                    self.read = (held.context(), self.known[replica].clone());
+            } => self.put(replica, wall_ms, delete),
+            HistoryStep::Read { replica } => {
+                if let Some(stored) = &self.states[replica] {
+                    self.last_read = (stored.context(), self.seen_writes[replica].clone());
                 }
             }
-            Step::Send { from, to } => {
-                let Some(incoming) = self.held[from].clone() else {
+            HistoryStep::Send { from, to } => {
+                let Some(incoming) = self.states[from].clone() else {
                     return;
                 };
-                let local = self.held[to].as_ref();
+                let local = self.states[to].as_ref();
                 let received = receive(local, incoming, &mut self.minters[to]);
-                self.held[to] = Some(received.expect("no dot is reused").version_set);
-                let known = self.known[from].clone();
-                self.known[to].extend(known);
+                self.states[to] = Some(received.expect("no dot is reused").version_set);
+                let seen_writes = self.seen_writes[from].clone();
+                self.seen_writes[to].extend(seen_writes);
             }
-            Step::Lose { replica } => {
-                self.held[replica] = None;
-                self.known[replica].clear();
+            HistoryStep::LoseRecord { replica } => {
+                self.states[replica] = None;
+                self.seen_writes[replica].clear();
             }
         }
     }
 
-    fn put(&mut self, replica: usize, wall: u64, delete: bool) {
+    fn put(&mut self, replica: usize, wall_ms: u64, delete: bool) {
         self.writes += 1;
         let mut write = sample::write(self.writes, (!delete).then_some("value"));
-        write.stamp = Some(Stamp::at_ms(wall));
-        write.context = self.read.0.clone();
-        let local = self.held[replica].as_ref();
-        let version_set = sample::coordinated(local, &mut self.minters[replica], write);
+        write.stamp = Some(Stamp::at_ms(wall_ms));
+        write.context = self.last_read.0.clone();
+        let local = self.states[replica].as_ref();
+        let version_set = sample::apply_write(local, &mut self.minters[replica], write);
         let (dot, _) = version_set.siblings().next().expect("just written");
         let stamp = version_set.stamp().expect("every version has one");
-        let read = self.read.1.clone();
-        let known = &mut self.known[replica];
-        known.extend(read);
+        let read = self.last_read.1.clone();
+        let seen_writes = &mut self.seen_writes[replica];
+        seen_writes.extend(read);
         assert!(
-            known.iter().all(|(other, _)| *other < stamp),
+            seen_writes.iter().all(|(other, _)| *other < stamp),
             "above all it has seen"
         );
-        known.insert((stamp, dot));
-        self.held[replica] = Some(version_set);
+        seen_writes.insert((stamp, dot));
+        self.states[replica] = Some(version_set);
     }
 
-    fn held(&self, replica: usize) -> VersionSet {
-        self.held[replica].clone().unwrap_or_default()
+    fn state_of(&self, replica: usize) -> VersionSet {
+        self.states[replica].clone().unwrap_or_default()
     }
 }
 
@@ -152,20 +152,20 @@ fn a_request_executed_late_does_not_come_out_above_what_has_replaced_it() {
     let old = |repeated| {
         let mut write = sample::write(1, Some("old"));
         write.stamp = Some(Stamp::at_ms(10));
-        write.retry = if repeated { Retry::Resent } else { Retry::No };
+        write.retry = if repeated { RetryStatus::Resent } else { RetryStatus::No };
         write
     };
-    let first = sample::coordinated(None, &mut sample::minter(1), old(false));
+    let first = sample::apply_write(None, &mut sample::minter(1), old(false));
     let mut delete = sample::write(2, None);
     delete.stamp = Some(Stamp::at_ms(20));
     delete.context = first.context();
-    let deleted = sample::coordinated(Some(&first), &mut sample::minter(1), delete);
+    let deleted = sample::apply_write(Some(&first), &mut sample::minter(1), delete);
     // A stalled replica now executes its copy of the old write. It has seen a later write, but not the
     // delete.
     let mut another = sample::write(3, Some("another"));
     another.stamp = Some(Stamp::at_ms(25));
-    let held = sample::coordinated(None, &mut sample::minter(2), another);
-    let late = sample::coordinated(Some(&held), &mut sample::minter(2), old(true));
+    let stored = sample::apply_write(None, &mut sample::minter(2), another);
+    let late = sample::apply_write(Some(&stored), &mut sample::minter(2), old(true));
     let merged = merge_of(&late, &deleted);
     let live: Vec<_> = merged
         .live_values(0)
@@ -179,13 +179,13 @@ proptest! {
 
     #[test]
     fn a_replica_holds_the_last_write_it_knows_and_no_other(history in history()) {
-        let mut world = World::new();
+        let mut world = LwwModel::new();
         for step in history {
             world.step(step);
             for replica in 0..REPLICAS {
-                let held = world.held(replica);
-                let versions = held.siblings().map(|(dot, _)| (held.stamp(), dot));
-                let last = world.known[replica].last().map(|(stamp, dot)| (Some(*stamp), *dot));
+                let stored = world.state_of(replica);
+                let versions = stored.siblings().map(|(dot, _)| (stored.stamp(), dot));
+                let last = world.seen_writes[replica].last().map(|(stamp, dot)| (Some(*stamp), *dot));
                 prop_assert_eq!(versions.collect::<Vec<_>>(), Vec::from_iter(last));
             }
         }
@@ -193,10 +193,10 @@ proptest! {
 
     #[test]
     fn merging_where_the_last_write_wins_does_not_depend_on_the_order(history in history()) {
-        let world = World::after(history);
-        let a = world.held(0);
-        let b = world.held(1);
-        let c = world.held(2);
+        let world = LwwModel::from_history(history);
+        let a = world.state_of(0);
+        let b = world.state_of(1);
+        let c = world.state_of(2);
         prop_assert_eq!(state(&merge_of(&a, &b)), state(&merge_of(&b, &a)));
         let left = merge_of(&merge_of(&a, &b), &c);
         let right = merge_of(&a, &merge_of(&b, &c));
@@ -208,18 +208,18 @@ proptest! {
 
     #[test]
     fn values_that_are_left_out_are_not_missed(history in history()) {
-        let world = World::after(history);
+        let world = LwwModel::from_history(history);
         for (one, other) in [(0, 1), (1, 2), (2, 0), (1, 0), (2, 1), (0, 2)] {
-            super::digest::is_as_good_as_full(&world.held(one), &world.held(other));
+            super::digest::assert_matches_full_merge(&world.state_of(one), &world.state_of(other));
         }
     }
 
     #[test]
     fn who_has_the_greater_vector_has_the_later_write(history in history()) {
-        let world = World::after(history);
+        let world = LwwModel::from_history(history);
         for (a, b) in [(0, 1), (1, 2), (2, 0)] {
-            let a = world.held(a);
-            let b = world.held(b);
+            let a = world.state_of(a);
+            let b = world.state_of(b);
             if a.version_vector().dominates(b.version_vector()) {
                 prop_assert!(b.stamp() <= a.stamp());
             }
@@ -236,9 +236,9 @@ fn a_request_coordinated_twice_is_live_once_and_can_be_stored() {
         write.stamp = Some(Stamp::at_ms(ms));
         write
     };
-    let first = sample::coordinated(None, &mut one, stamped(1, 10));
-    let replaced = sample::coordinated(Some(&first), &mut one, stamped(2, 20));
-    let again = sample::coordinated(None, &mut two, stamped(1, 30));
+    let first = sample::apply_write(None, &mut one, stamped(1, 10));
+    let replaced = sample::apply_write(Some(&first), &mut one, stamped(2, 20));
+    let again = sample::apply_write(None, &mut two, stamped(1, 30));
     for merged in [merge_of(&replaced, &again), merge_of(&again, &replaced)] {
         assert_eq!(merged.siblings().len(), 1);
         assert_eq!(merged.stamp(), Some(Stamp::at_ms(30)));
@@ -247,6 +247,6 @@ fn a_request_coordinated_twice_is_live_once_and_can_be_stored() {
         let recent = merged.recent_ops().clone();
         assert!(VersionSet::from_parts(merged.mode().clone(), parts, vector, recent).is_some());
     }
-    let known = coordinate(Some(&replaced), &mut one, stamped(1, 40));
-    assert_eq!(known, crate::model::versions::Coordinated::AlreadyApplied);
+    let seen_writes = coordinate(Some(&replaced), &mut one, stamped(1, 40));
+    assert_eq!(seen_writes, crate::model::versions::ApplyOutcome::AlreadyApplied);
 }

@@ -2,15 +2,15 @@
 
 use proptest::prelude::*;
 
-use super::sample::{self, NOW_MS, coordinated, minter, put};
-use crate::model::versions::{Coordinated, Minter, VersionSet, VersionWrite, coordinate};
+use super::sample::{self, NOW_MS, apply_write, minter, put};
+use crate::model::versions::{ApplyOutcome, Minter, VersionSet, VersionWrite, coordinate};
 
 /// Merges two states. Checks that their order does not matter, and that a digest does not mislead.
 fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let [merged, reversed] = [(a, b), (b, a)].map(|(ours, theirs)| {
         let mut merged = ours.clone();
         merged.merge(theirs).unwrap();
-        if let Some(by_digest) = ours.with_digest(&theirs.without_values()).unwrap() {
+        if let Some(by_digest) = ours.merged_with_digest(&theirs.without_values()).unwrap() {
             assert_eq!(by_digest, merged);
         }
         merged
@@ -20,10 +20,10 @@ fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
 }
 
 /// Returns the expiries of the values that a reader is shown.
-fn ends(state: &VersionSet) -> Vec<Option<u64>> {
+fn expiries(state: &VersionSet) -> Vec<Option<u64>> {
     state
-        .shown_values(NOW_MS)
-        .map(|(_, shown)| shown.expires_at_ms)
+        .visible_values(NOW_MS)
+        .map(|(_, visible)| visible.expires_at_ms)
         .collect()
 }
 
@@ -31,20 +31,20 @@ fn ends(state: &VersionSet) -> Vec<Option<u64>> {
 fn add(local: &VersionSet, minter: &mut Minter, id: u128, end_ms: Option<u64>) -> VersionSet {
     let mut add = sample::write(id, Some(""));
     add.expires_at_ms = end_ms;
-    let rest = local.without_old_adds(&add);
-    coordinated(rest.as_ref().or(Some(local)), minter, add)
+    let pruned = local.without_old_adds(&add);
+    apply_write(pruned.as_ref().or(Some(local)), minter, add)
 }
 
-fn session(minter: &mut Minter) -> VersionSet {
+fn expiring_value(minter: &mut Minter) -> VersionSet {
     let mut write = sample::write(1, Some("open"));
     write.expires_at_ms = Some(NOW_MS + 1);
-    coordinated(None, minter, write)
+    apply_write(None, minter, write)
 }
 
 fn renew(local: &VersionSet, minter: &mut Minter, id: u128, end_ms: u64) -> VersionSet {
     let mut write = sample::write(id, None);
     write.expires_at_ms = Some(end_ms);
-    let Coordinated::Minted {
+    let ApplyOutcome::Minted {
         dot,
         mut version_set,
         ..
@@ -63,7 +63,7 @@ fn a_remove_ends_the_copies_of_its_adds_and_no_other_add() {
     {
         let [mut one, mut other] = [1, 2].map(minter);
         let mut near =
-            (0..earlier).fold(VersionSet::new(), |held, id| add(&held, &mut one, id, None));
+            (0..earlier).fold(VersionSet::new(), |state, id| add(&state, &mut one, id, None));
         let mut far = near.clone();
         if is_unseen {
             far = add(&far, &mut other, 50, None);
@@ -73,10 +73,10 @@ fn a_remove_ends_the_copies_of_its_adds_and_no_other_add() {
             near = add(&near, &mut one, id, None);
         }
         assert!(far.siblings().len() <= 8);
-        assert_eq!(ends(&far), [None]);
+        assert_eq!(expiries(&far), [None]);
         let removed = put(Some(&near), &mut one, 200, &[&near], None);
         assert_eq!(
-            ends(&merge_of(&removed, &far)).len(),
+            expiries(&merge_of(&removed, &far)).len(),
             usize::from(is_unseen)
         );
     }
@@ -85,10 +85,10 @@ fn a_remove_ends_the_copies_of_its_adds_and_no_other_add() {
 #[test]
 fn the_latest_add_sets_the_ttl_and_a_late_one_does_not() {
     let mut minter = minter(1);
-    let mut held = add(&VersionSet::new(), &mut minter, 1, None);
-    for (id, end_ms, shown_ms) in [(3, 5, 5), (4, 9, 9), (2, 1, 9)] {
-        held = add(&held, &mut minter, id, Some(NOW_MS + end_ms));
-        assert_eq!(ends(&held), [Some(NOW_MS + shown_ms)]);
+    let mut state = add(&VersionSet::new(), &mut minter, 1, None);
+    for (id, end_ms, expected_ms) in [(3, 5, 5), (4, 9, 9), (2, 1, 9)] {
+        state = add(&state, &mut minter, id, Some(NOW_MS + end_ms));
+        assert_eq!(expiries(&state), [Some(NOW_MS + expected_ms)]);
     }
 }
 
@@ -96,10 +96,10 @@ fn the_latest_add_sets_the_ttl_and_a_late_one_does_not() {
 fn adds_never_replace_a_value() {
     let mut minter = minter(1);
     let value = put(None, &mut minter, 1, &[], Some("kept"));
-    let held = (2..20).fold(value, |held, id| {
-        add(&held, &mut minter, id, Some(NOW_MS + 5))
+    let state = (2..20).fold(value, |state, id| {
+        add(&state, &mut minter, id, Some(NOW_MS + 5))
     });
-    assert_eq!(ends(&held), [None, Some(NOW_MS + 5)]);
+    assert_eq!(expiries(&state), [None, Some(NOW_MS + 5)]);
 }
 
 #[test]
@@ -109,14 +109,14 @@ fn another_write_under_a_known_id_is_no_retry() {
         request_hash,
         ..sample::write(1, Some("open"))
     };
-    let held = coordinated(None, &mut minter, write(7));
+    let state = apply_write(None, &mut minter, write(7));
     assert!(matches!(
-        coordinate(Some(&held), &mut minter, write(7)),
-        Coordinated::AlreadyApplied
+        coordinate(Some(&state), &mut minter, write(7)),
+        ApplyOutcome::AlreadyApplied
     ));
     assert!(matches!(
-        coordinate(Some(&held), &mut minter, write(8)),
-        Coordinated::OpIdReused
+        coordinate(Some(&state), &mut minter, write(8)),
+        ApplyOutcome::OpIdReused
     ));
 }
 
@@ -126,44 +126,44 @@ fn late_copies_of_removed_adds_do_not_replace_a_newer_add() {
     let mut near = VersionSet::new();
     let mut far = add(&near, &mut other, 1, None);
     for writer in 0..20 {
-        let id = quorate_wire::Writers::default().begin(NOW_MS - 100 + writer, || writer);
+        let id = quorate_wire::WriterPool::default().begin(NOW_MS - 100 + writer, || writer);
         near = add(&near, &mut one, id, None);
         far = add(&far, &mut other, id, None);
     }
     let removed = put(Some(&near), &mut one, 2, &[&near], None);
-    assert_eq!(ends(&merge_of(&removed, &far)), [None]);
+    assert_eq!(expiries(&merge_of(&removed, &far)), [None]);
 }
 
 #[test]
 fn a_write_replaces_what_it_has_seen_although_that_was_renewed() {
-    let read = session(&mut minter(1));
+    let read = expiring_value(&mut minter(1));
     let renewed = renew(&read, &mut minter(2), 2, NOW_MS + 9);
     assert!(!read.includes(&renewed));
     assert_ne!(
-        read.context_at(NOW_MS).shown,
-        renewed.context_at(NOW_MS).shown
+        read.context_at(NOW_MS).values_hash,
+        renewed.context_at(NOW_MS).values_hash
     );
     for (value, left) in [(None, vec![]), (Some("other"), vec![None])] {
         let replaced = put(Some(&read), &mut minter(3), 3, &[&read], value);
-        assert_eq!(ends(&merge_of(&replaced, &renewed)), left);
+        assert_eq!(expiries(&merge_of(&replaced, &renewed)), left);
     }
 }
 
 #[test]
 fn a_renewal_reaches_duplicates_and_copies_that_have_expired() {
     let mut second = minter(2);
-    let read = session(&mut second);
+    let read = expiring_value(&mut second);
     let renewed = renew(&read, &mut second, 2, NOW_MS + 9);
-    let duplicate = session(&mut minter(1));
+    let duplicate = expiring_value(&mut minter(1));
     for mut behind in [merge_of(&duplicate, &read), duplicate, read.clone()] {
-        assert_eq!(ends(&merge_of(&behind, &renewed)), [Some(NOW_MS + 9)]);
+        assert_eq!(expiries(&merge_of(&behind, &renewed)), [Some(NOW_MS + 9)]);
         assert!(behind.expire(NOW_MS + 1));
-        assert_eq!(ends(&merge_of(&behind, &renewed)), [Some(NOW_MS + 9)]);
-        let mut delta = renewed.since(&read, &[]);
-        assert!(!delta.outline.complete(&delta.base, Some(&behind)));
+        assert_eq!(expiries(&merge_of(&behind, &renewed)), [Some(NOW_MS + 9)]);
+        let mut delta = renewed.delta_since(&read, &[]);
+        assert!(!delta.outline.complete_delta(&delta.base, Some(&behind)));
     }
     let shortened = renew(&renewed, &mut second, 3, NOW_MS + 4);
-    assert_eq!(ends(&merge_of(&renewed, &shortened)), [Some(NOW_MS + 4)]);
+    assert_eq!(expiries(&merge_of(&renewed, &shortened)), [Some(NOW_MS + 4)]);
 }
 
 proptest! {
@@ -172,14 +172,14 @@ proptest! {
         steps in prop::collection::vec((0..3_u8, 0..3_usize, 0..3_usize, 1..5_u64), 0..20),
     ) {
         let mut minters = [1, 2, 3].map(minter);
-        let mut held = minters.each_mut().map(session);
+        let mut state = minters.each_mut().map(expiring_value);
         for (id, (step, at, from, ms)) in (2..).zip(steps) {
             match step {
-                0 => held[at] = renew(&held[at], &mut minters[at], id, NOW_MS + ms),
-                1 => held[at] = merge_of(&held[at], &held[from]),
-                _ => _ = held[at].expire(NOW_MS + ms),
+                0 => state[at] = renew(&state[at], &mut minters[at], id, NOW_MS + ms),
+                1 => state[at] = merge_of(&state[at], &state[from]),
+                _ => _ = state[at].expire(NOW_MS + ms),
             }
-            let [a, b, c] = &held;
+            let [a, b, c] = &state;
             prop_assert_eq!(merge_of(&merge_of(a, b), c), merge_of(a, &merge_of(b, c)));
         }
     }

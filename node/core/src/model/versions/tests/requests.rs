@@ -1,35 +1,35 @@
 //! Which requests each eventually consistent mode takes.
 
-use quorate_wire::{BucketInfo, Mode, Update, WriteRequest};
+use quorate_wire::{BucketInfo, Mode, UpdateKind, WriteRequest};
 
 use crate::model::versions::{
-    counter::{Counting, End, Lifetime},
-    mode::{self, Effect, Protocol},
+    counter::{IncrementArgs, WindowEnd, WindowLifetime},
+    mode::{self, WriteEffect, Protocol},
 };
 
 #[test]
 fn a_mode_takes_its_own_updates_and_says_why_it_refuses_the_others() {
-    let add_five = Effect::Increment(Counting {
+    let add_five = WriteEffect::Increment(IncrementArgs {
         amount: 5,
-        lifetime: Lifetime::Until(End::NEVER),
+        lifetime: WindowLifetime::Until(WindowEnd::NEVER),
     });
     for (mode, update, expected) in [
-        (Mode::Siblings, Update::Set, Ok(Effect::AddSibling)),
-        (Mode::Siblings, Update::Add, Ok(Effect::AddMember)),
-        (Mode::Siblings, Update::Renew, Ok(Effect::Renew)),
-        (Mode::Siblings, Update::Increment, Err("counter or strong")),
-        (Mode::Siblings, Update::Append, Err("not support append")),
-        (Mode::Siblings, Update::Patch, Err("document or strong")),
-        (Mode::Counter, Update::Patch, Err("document or strong")),
-        (Mode::Lww, Update::Patch, Err("document or strong")),
-        (Mode::Lww, Update::Set, Ok(Effect::Overwrite)),
-        (Mode::Lww, Update::Add, Ok(Effect::Overwrite)),
-        (Mode::Lww, Update::Renew, Err("put the value again")),
-        (Mode::Lww, Update::Increment, Err("counter or strong")),
-        (Mode::Counter, Update::Increment, Ok(add_five)),
-        (Mode::Counter, Update::Set, Err("only be incremented")),
-        (Mode::Counter, Update::Renew, Err("only by an increment")),
-        (Mode::Counter, Update::Append, Err("not support append")),
+        (Mode::Siblings, UpdateKind::Set, Ok(WriteEffect::AddSibling)),
+        (Mode::Siblings, UpdateKind::Add, Ok(WriteEffect::AddSetMember)),
+        (Mode::Siblings, UpdateKind::Renew, Ok(WriteEffect::Renew)),
+        (Mode::Siblings, UpdateKind::Increment, Err("counter or strong")),
+        (Mode::Siblings, UpdateKind::Append, Err("not support append")),
+        (Mode::Siblings, UpdateKind::Patch, Err("document or strong")),
+        (Mode::Counter, UpdateKind::Patch, Err("document or strong")),
+        (Mode::Lww, UpdateKind::Patch, Err("document or strong")),
+        (Mode::Lww, UpdateKind::Set, Ok(WriteEffect::Overwrite)),
+        (Mode::Lww, UpdateKind::Add, Ok(WriteEffect::Overwrite)),
+        (Mode::Lww, UpdateKind::Renew, Err("put the value again")),
+        (Mode::Lww, UpdateKind::Increment, Err("counter or strong")),
+        (Mode::Counter, UpdateKind::Increment, Ok(add_five)),
+        (Mode::Counter, UpdateKind::Set, Err("only be incremented")),
+        (Mode::Counter, UpdateKind::Renew, Err("only by an increment")),
+        (Mode::Counter, UpdateKind::Append, Err("not support append")),
     ] {
         let bucket = BucketInfo {
             mode,

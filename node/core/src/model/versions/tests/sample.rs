@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use quorate_ring::NodeUuid;
 
 use crate::model::versions::{
-    Actor, Context, Coordinated, Dot, Minter, ModeState, OpHash, OpId, RecentOp, RecentOps, Retry,
+    Actor, Context, ApplyOutcome, Dot, Minter, ModeState, OpHash, OpId, RecentOp, RecentOps, RetryStatus,
     Sibling, VersionSet, VersionVector, VersionWrite, coordinate,
 };
 
@@ -31,8 +31,8 @@ pub(crate) fn op(id: u128) -> OpId {
 }
 
 /// The id of a writer's operation with this number.
-pub(crate) fn numbered(writer: u64, number: u16) -> OpId {
-    op(quorate_wire::Writers::default().begin(NOW_MS, || writer) + u128::from(number))
+pub(crate) fn numbered_op(writer: u64, number: u16) -> OpId {
+    op(quorate_wire::WriterPool::default().begin(NOW_MS, || writer) + u128::from(number))
 }
 
 /// A blind write whose request hash depends on its value.
@@ -49,7 +49,7 @@ pub(crate) fn write(id: u128, value: Option<&str>) -> VersionWrite {
         written_at_ms: NOW_MS,
         expires_at_ms: None,
         stamp: None,
-        retry: Retry::No,
+        retry: RetryStatus::No,
         sent_ms: None,
         now_ms: NOW_MS,
         content_type,
@@ -57,12 +57,12 @@ pub(crate) fn write(id: u128, value: Option<&str>) -> VersionWrite {
 }
 
 /// Applies a write to `local`, and returns the key's new state. The write must create a new version.
-pub(crate) fn coordinated(
+pub(crate) fn apply_write(
     local: Option<&VersionSet>,
     minter: &mut Minter,
     write: VersionWrite,
 ) -> VersionSet {
-    let Coordinated::Minted { version_set, .. } = coordinate(local, minter, write) else {
+    let ApplyOutcome::Minted { version_set, .. } = coordinate(local, minter, write) else {
         panic!("the write was not given a dot");
     };
     version_set
@@ -82,7 +82,7 @@ pub(crate) fn put(
         read.merge(version_set).expect("samples do not conflict");
     }
     write.context = read.context();
-    coordinated(local, minter, write)
+    apply_write(local, minter, write)
 }
 
 fn op_id() -> impl Strategy<Value = OpId> {

@@ -15,21 +15,21 @@ use super::{Delta, ModeState, VersionSet};
 use crate::model::versions::{dot::OpId, version_vector::VersionVector};
 
 impl VersionSet {
-    /// Returns the delta of the write that made this state from `before`. `named` has the ids of that write
+    /// Returns the delta of the write that made this state from `before`. `op_ids` has the ids of that write
     /// and of its context.
     ///
     /// The delta has the ids of the context even if `before` had them. So a replica that holds the new
     /// version always knows which operations it replaced.
     #[must_use]
-    pub fn since(&self, before: &Self, named: &[OpId]) -> Delta {
-        self.rules().since(self, before, named)
+    pub fn delta_since(&self, before: &Self, op_ids: &[OpId]) -> Delta {
+        self.rules().delta_since(self, before, op_ids)
     }
 
     /// Returns the delta of the versions and operation ids, with `mode` as the state of its mode.
-    pub(in crate::model::versions) fn delta(
+    pub(in crate::model::versions) fn build_delta(
         &self,
         before: &Self,
-        named: &[OpId],
+        op_ids: &[OpId],
         mode: ModeState,
     ) -> Delta {
         let mut siblings = self.siblings.clone();
@@ -38,17 +38,17 @@ impl VersionSet {
                 sibling.value = sibling.value.as_ref().map(|_| Bytes::new());
             }
         }
-        let mut recent = self.recent.without_ops();
+        let mut recent = self.recent_ops.without_ops();
         let was_live = before.siblings().map(|(_, sibling)| &sibling.op);
-        for op in was_live.chain(named) {
-            if let Some(known) = self.recent.find(op.hash()) {
-                recent.remember(known);
+        for op in was_live.chain(op_ids) {
+            if let Some(entry) = self.recent_ops.find(op.hash()) {
+                recent.insert(entry);
             }
         }
         let outline = Self {
             siblings,
             vector: self.vector.clone(),
-            recent,
+            recent_ops: recent,
             mode,
         };
         let base = before.vector.clone();
@@ -92,7 +92,7 @@ impl VersionSet {
 
     /// Returns how many operations this state remembers, apart from those of its live siblings.
     #[must_use]
-    pub fn remembered(&self) -> usize {
-        self.rules().remembered(self)
+    pub fn recent_op_count(&self) -> usize {
+        self.rules().recent_op_count(self)
     }
 }

@@ -49,31 +49,31 @@ pub(crate) struct RecentOps {
     /// The ids since the last flush, strictly ascending by hash. An entry overrides that of the page.
     tail: Vec<RecentOp>,
     /// The ids of operations sent up to this time, in unix milliseconds, may have been dropped.
-    pub(crate) forgotten_ms: u64,
+    pub(crate) dedup_horizon_ms: u64,
 }
 
 impl PartialEq for RecentOps {
     fn eq(&self, other: &Self) -> bool {
         let is_same = self.tail == other.tail && self.page == other.page;
-        self.forgotten_ms == other.forgotten_ms && (is_same || self.iter().eq(other.iter()))
+        self.dedup_horizon_ms == other.dedup_horizon_ms && (is_same || self.iter().eq(other.iter()))
     }
 }
 
 impl RecentOps {
     /// Makes a list from an encoded page, which may be empty, and a tail. `None` if either is malformed.
-    pub(crate) fn from_parts(page: Bytes, tail: Vec<RecentOp>, forgotten_ms: u64) -> Option<Self> {
+    pub(crate) fn from_parts(page: Bytes, tail: Vec<RecentOp>, dedup_horizon_ms: u64) -> Option<Self> {
         let page = Page::decode(page)?;
         tail.is_sorted_by(|a, b| a.op < b.op).then_some(Self {
             page,
             tail,
-            forgotten_ms,
+            dedup_horizon_ms,
         })
     }
 
     /// Returns a list without ids that has forgotten as much as this one.
     pub(crate) fn without_ops(&self) -> Self {
         Self {
-            forgotten_ms: self.forgotten_ms,
+            dedup_horizon_ms: self.dedup_horizon_ms,
             ..Self::default()
         }
     }
@@ -98,39 +98,39 @@ impl RecentOps {
         let mut page = self.page.iter().peekable();
         let mut tail = self.tail.iter().peekable();
         iter::from_fn(move || {
-            let next = tail.peek().map(|known| known.op);
-            page.next_if(|known| Some(known.op) == next);
-            page.next_if(|known| next.is_none_or(|next| known.op < next))
+            let next = tail.peek().map(|entry| entry.op);
+            page.next_if(|entry| Some(entry.op) == next);
+            page.next_if(|entry| next.is_none_or(|next| entry.op < next))
                 .or_else(|| tail.next().copied())
         })
     }
 
     pub(crate) fn find(&self, op: OpHash) -> Option<RecentOp> {
-        match self.tail.binary_search_by(|known| known.op.cmp(&op)) {
+        match self.tail.binary_search_by(|entry| entry.op.cmp(&op)) {
             Ok(index) => Some(self.tail[index]),
             Err(_) => self.page.find(op),
         }
     }
 
-    pub(crate) fn holds(&self, op: OpHash) -> bool {
+    pub(crate) fn contains(&self, op: OpHash) -> bool {
         self.find(op).is_some()
     }
 
     /// True if an operation that is not found may have been dropped.
-    pub(crate) fn may_have_dropped(&self, wanted: DatedOp) -> bool {
-        let paged = self.page.iter_from(wanted.op);
-        let later = paged.take_while(|known| known.op.is_later_of_same_writer(wanted.op));
-        let mut known = later.chain(self.tail.iter().copied());
-        wanted.at_ms <= self.forgotten_ms || known.any(|known| known.dated_op().subsumes(wanted))
+    pub(crate) fn may_have_evicted(&self, target: DatedOp) -> bool {
+        let paged = self.page.iter_from(target.op);
+        let later = paged.take_while(|entry| entry.op.is_later_of_same_writer(target.op));
+        let mut entry = later.chain(self.tail.iter().copied());
+        target.at_ms <= self.dedup_horizon_ms || entry.any(|entry| entry.dated_op().subsumes(target))
     }
 
     /// Removes an operation because it has a live version. Returns true if it was listed.
     pub(crate) fn remove(&mut self, op: OpHash) -> bool {
-        let is_listed = self.holds(op);
+        let is_listed = self.contains(op);
         if self.page.find(op).is_some() {
             self.unpack_page();
         }
-        self.tail.retain(|known| known.op != op);
+        self.tail.retain(|entry| entry.op != op);
         is_listed
     }
 
@@ -143,19 +143,19 @@ impl RecentOps {
             return issued_ms;
         }
         let paged = self.page.time_range_ms().map(|(_, newest)| newest);
-        let times = self.tail.iter().map(|known| known.at_ms);
+        let times = self.tail.iter().map(|entry| entry.at_ms);
         times.chain(paged).fold(issued_ms, u64::max)
     }
 
     /// Forgets the ids that are older than [`RECENT_WINDOW_MS`].
-    pub(crate) fn forget_expired(&mut self, now_ms: u64) {
+    pub(crate) fn evict_expired(&mut self, now_ms: u64) {
         let since = now_ms.saturating_sub(RECENT_WINDOW_MS);
         let times = self.page.time_range_ms();
         if times.is_some_and(|(oldest, _)| oldest.saturating_add(PAGE_GRACE_MS) < since) {
             self.unpack_page();
         }
-        let forgotten = self.tail.extract_if(.., |known| known.at_ms < since);
-        self.forgotten_ms = forgotten.fold(self.forgotten_ms, |at, known| at.max(known.at_ms));
+        let forgotten = self.tail.extract_if(.., |entry| entry.at_ms < since);
+        self.dedup_horizon_ms = forgotten.fold(self.dedup_horizon_ms, |at, entry| at.max(entry.at_ms));
     }
 
     /// Adds the ids that another replica remembers. Returns true if the list changed.
@@ -164,34 +164,34 @@ impl RecentOps {
             // The usual case is a delta that meets a whole list. Sharing the page makes that cheap.
             let ours = mem::replace(&mut self.tail, theirs.tail.clone());
             self.page = theirs.page.clone();
-            for known in ours {
-                self.remember(known);
+            for entry in ours {
+                self.insert(entry);
             }
             return true;
         }
         let page = (self.page != theirs.page).then(|| theirs.page.iter());
         let mut changed = false;
-        for known in page
+        for entry in page
             .into_iter()
             .flatten()
             .chain(theirs.tail.iter().copied())
         {
-            changed |= !self.is_past_retention(known) && self.remember(known);
+            changed |= !self.is_past_retention(entry) && self.insert(entry);
         }
         changed
     }
 
     /// Adds one id. Returns true if the list changed.
-    pub(crate) fn remember(&mut self, known: RecentOp) -> bool {
-        match self.tail.binary_search_by(|held| held.op.cmp(&known.op)) {
+    pub(crate) fn insert(&mut self, entry: RecentOp) -> bool {
+        match self.tail.binary_search_by(|existing| existing.op.cmp(&entry.op)) {
             Ok(index) => {
-                let held = &mut self.tail[index];
-                let merged = held.merged(known);
-                mem::replace(held, merged) != merged
+                let existing = &mut self.tail[index];
+                let merged = existing.merged(entry);
+                mem::replace(existing, merged) != merged
             }
             Err(index) => {
-                let paged = self.page.find(known.op);
-                let merged = paged.map_or(known, |held| held.merged(known));
+                let paged = self.page.find(entry.op);
+                let merged = paged.map_or(entry, |existing| existing.merged(entry));
                 let is_new = paged != Some(merged);
                 if is_new {
                     self.tail.insert(index, merged);
@@ -206,14 +206,14 @@ impl RecentOps {
     ///
     /// The ids from around `now_ms` stay, even if the list has later dates: those come from a wrong clock, or
     /// the cluster's time has gone back. A node that does not know that time passes zero, and no id ages.
-    pub(crate) fn forget_oldest(&mut self, now_ms: u64) {
+    pub(crate) fn evict_oldest(&mut self, now_ms: u64) {
         if !self.is_flush_due() {
             return;
         }
         let mut ops: Vec<_> = self.iter().collect();
-        let newest = ops.iter().map(|known| known.at_ms).max().unwrap_or(0);
+        let newest = ops.iter().map(|entry| entry.at_ms).max().unwrap_or(0);
         let since = newest.saturating_sub(RECENT_BURST_MS);
-        let young = ops.iter().filter(|known| since <= known.at_ms).count();
+        let young = ops.iter().filter(|entry| since <= entry.at_ms).count();
         let excess = ops
             .len()
             .saturating_sub(young.clamp(RECENT_MIN, RECENT_MAX));
@@ -223,8 +223,8 @@ impl RecentOps {
             let last_unlisted = *ages.select_nth_unstable(excess - 1).1;
             unlisted_ms = last_unlisted.at_ms;
             let listed_since_ms = ages[excess..].iter().min().map_or(0, |first| first.at_ms);
-            let unlisted = ops.extract_if(.., |known| known.dated_op() <= last_unlisted);
-            let horizon_ms = &mut self.forgotten_ms;
+            let unlisted = ops.extract_if(.., |entry| entry.dated_op() <= last_unlisted);
+            let horizon_ms = &mut self.dedup_horizon_ms;
             let table = writers::build_writer_table(
                 unlisted.collect(),
                 RecentOp::dated_op,
@@ -232,7 +232,7 @@ impl RecentOps {
                 horizon_ms,
             );
             ops.extend(table);
-            ops.sort_by_key(|known| known.op);
+            ops.sort_by_key(|entry| entry.op);
         }
         self.page = Page::of(&ops, unlisted_ms);
         self.tail = Vec::new();
@@ -246,7 +246,7 @@ impl RecentOps {
         }
         // Each write stores the tail, and each flush the page. Their sum is least near the square root.
         let interval = self.page.len().isqrt().next_power_of_two();
-        let ends_tail = |known: &RecentOp| known.op.is_sampled_one_in(interval);
+        let ends_tail = |entry: &RecentOp| entry.op.is_sampled_one_in(interval);
         self.tail.len() >= 4 * interval || self.tail.iter().any(ends_tail)
     }
 
@@ -256,9 +256,9 @@ impl RecentOps {
         self.page = Page::default();
     }
 
-    /// True if this list may have dropped `known`, and the next flush would drop it again.
-    fn is_past_retention(&self, known: RecentOp) -> bool {
+    /// True if this list may have dropped `entry`, and the next flush would drop it again.
+    fn is_past_retention(&self, entry: RecentOp) -> bool {
         let unlisted_ms = self.page.evicted_up_to_ms();
-        unlisted_ms.is_some_and(|ms| known.at_ms <= ms) && self.may_have_dropped(known.dated_op())
+        unlisted_ms.is_some_and(|ms| entry.at_ms <= ms) && self.may_have_evicted(entry.dated_op())
     }
 }

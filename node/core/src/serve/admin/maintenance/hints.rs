@@ -9,9 +9,9 @@ use crate::{
 
 pub(super) fn report(cx: &Cx<'_>, answers: &Gather<CountHints>) -> Response {
     let mut reply = HintsReport::default();
-    for node in answers.asked() {
+    for node in answers.called_nodes() {
         let holder = cx.cluster.name(node);
-        let Some(HintCounts { complete, kept }) = answers.answer(node) else {
+        let Some(HintCounts { complete, by_owner: totals }) = answers.answer(node) else {
             reply.reasons.push(format!("{holder} is not responding"));
             reply.silent.push(holder);
             continue;
@@ -20,15 +20,15 @@ pub(super) fn report(cx: &Cx<'_>, answers: &Gather<CountHints>) -> Response {
             let reason = format!("{holder} is still loading its hints");
             reply.reasons.push(reason);
         }
-        for (owner, kept) in kept {
+        for (owner, totals) in totals {
             reply.kept.push(HintStatus {
                 holder: holder.clone(),
                 owner: cx.cluster.name(*owner),
-                count: kept.count,
-                bytes: kept.bytes,
-                oldest_ms: kept.oldest_ms,
-                per_minute: kept.per_minute,
-                trouble: Some(kept.trouble.clone()).filter(|why| !why.is_empty()),
+                count: totals.count,
+                bytes: totals.bytes,
+                oldest_ms: totals.oldest_ms,
+                per_minute: totals.per_minute,
+                trouble: Some(totals.trouble.clone()).filter(|why| !why.is_empty()),
             });
         }
     }

@@ -9,7 +9,7 @@ use quorate_wire::{MaintenanceReply, PairStatus, RepairReport, Response};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    message::anti_entropy::{AskRoots, PairReport, Roots},
+    message::anti_entropy::{AskRoots, PeerSyncReport, Roots},
     runtime::{context::Cx, gather::Gather},
 };
 
@@ -31,7 +31,7 @@ pub(super) fn report(
         digest: xxh3_64(&roots),
         ..RepairReport::default()
     };
-    for node in answers.asked() {
+    for node in answers.called_nodes() {
         let name = cx.cluster.name(node);
         let Some(roots) = answers.answer(node) else {
             reply.reasons.push(format!("{name} is not responding"));
@@ -63,7 +63,7 @@ pub(super) fn report(
 fn add_pair_report(
     cx: &Cx<'_>,
     node: NodeId,
-    pair: &PairReport,
+    pair: &PeerSyncReport,
     repair_seq: u64,
     answers: &Gather<AskRoots>,
     reply: &mut RepairReport,
@@ -76,13 +76,13 @@ fn add_pair_report(
     let equal = mirror.is_some_and(|mirror| mirror.root == pair.root);
     // Both nodes of a replica pair report on it. Use the report of the node that starts their
     // anti-entropy, or the other node's if that one has not answered.
-    if !pair.leads && mirror.is_some() {
+    if !pair.is_initiator && mirror.is_some() {
         return;
     }
     let name = cx.cluster.name(node);
     let peer = cx.cluster.name(pair.peer);
     if !equal && theirs.is_some() {
-        let placement = cx.cluster.ring.describe(pair.placement);
+        let placement = cx.cluster.ring.describe_placement(pair.placement);
         let reason = format!("{name} and {peer} differ ({placement})");
         reply.reasons.push(reason);
     }
@@ -92,10 +92,10 @@ fn add_pair_report(
         n: cx
             .cluster
             .ring
-            .counts(pair.placement)
+            .site_counts(pair.placement)
             .fold(0, |sum: u8, (_, count)| sum.saturating_add(count)),
         equal,
-        done: pair.leads && repair_seq <= pair.repair_seq,
+        done: pair.is_initiator && repair_seq <= pair.repair_seq,
         agreed_ms_ago: pair.agreed_ms_ago,
         behind_keys: pair.behind_keys,
         moved_keys: pair.moved_keys,

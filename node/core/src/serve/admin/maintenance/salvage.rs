@@ -16,7 +16,7 @@ use crate::{
     serve::describe_versions,
     storage::{
         format,
-        quarantine::{self, Quarantined},
+        quarantine::{self, QuarantineKey},
         scan::StoreRange,
     },
 };
@@ -48,14 +48,14 @@ pub(super) fn report(
         rows: stored
             .filter_map(|stored| quarantine_row(cx, &stored.key, &stored.record))
             .collect(),
-        next: page.stop.as_deref().map(successor),
+        next: page.last_key.as_deref().map(successor),
     }))
 }
 
 /// Describes a quarantined record. Returns `None` if its store key is invalid, or the cluster's time
 /// is unknown.
 fn quarantine_row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<QuarantineRow> {
-    let quarantined = Quarantined::parse(store_key)?;
+    let quarantined = QuarantineKey::parse(store_key)?;
     let bucket = cx.cluster.catalogue.name(quarantined.key.bucket);
     let (key, sort) = quarantined.key.parts();
     let mut row = QuarantineRow {
@@ -69,8 +69,8 @@ fn quarantine_row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<Quara
         damaged: true,
         ..QuarantineRow::default()
     };
-    if let Some((why, record)) = quarantine::unwrap(value) {
-        row.why = Some(why);
+    if let Some((why, record)) = quarantine::decode_value(value) {
+        row.reason = Some(why);
         if let Ok(record) = format::decode(&quarantined.key, &record) {
             describe_versions(&mut row, &record.version_set, cx.cluster_time_ms()?);
         }

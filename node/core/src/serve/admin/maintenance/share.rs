@@ -8,7 +8,7 @@ use crate::{
     model::transfer_share::TransferShare,
     runtime::{
         context::{Cx, Origin},
-        survey::survey,
+        survey::poll_nodes,
     },
     serve::{admin::status, validate::invalid},
     storage::ring::store_transfer_share,
@@ -34,7 +34,7 @@ pub(super) fn begin(
     }
     let stamp = cx.now.wall_ms.max(current.stamp.saturating_add(1));
     let members = status::admitted_members(cx.cluster);
-    survey(
+    poll_nodes(
         cx,
         origin,
         members,
@@ -45,7 +45,7 @@ pub(super) fn begin(
                 Some(stored) => stored.percent != percent,
                 None => cx.cluster.is_up(*node),
             };
-            let lacking = cx.cluster.names(answers.asked().filter(lacks)).join(", ");
+            let lacking = cx.cluster.names(answers.called_nodes().filter(lacks)).join(", ");
             if lacking.is_empty() {
                 return reply(percent);
             }
@@ -60,7 +60,7 @@ pub(super) fn begin(
 }
 
 /// Puts a value that has won into force, and stores it.
-pub(crate) fn adopt(cx: &mut Cx<'_>, share: TransferShare, then: Continuation) {
+pub(crate) fn adopt(cx: &mut Cx<'_>, share: TransferShare, continuation: Continuation) {
     cx.governor.transfer_share = share;
-    cx.out.persist(vec![store_transfer_share(share)], then);
+    cx.out.persist(vec![store_transfer_share(share)], continuation);
 }

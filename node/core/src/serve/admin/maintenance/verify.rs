@@ -12,17 +12,17 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Phase};
-use quorate_wire::{Defect, Difference, MaintenanceReply, Response, Verified};
+use quorate_wire::{Defect, ReplicaDifference, MaintenanceReply, Response, VerifyPage};
 
 use crate::{
-    message::range::{EpochFence, PageAnnex, RangeKind, RangePage, ReadRange, Row},
+    message::range::{EpochFence, PageExtra, RangeKind, RangePage, ReadRange, Row},
     model::key::successor,
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
         operation::{Flow, Input, Operation},
-        resend::Resend,
+        resend::ResendTimer,
     },
     serve::{
         admin::status,
@@ -62,11 +62,11 @@ pub(crate) struct VerifyOp {
     pages: Gather<ReadRange, RangePage>,
     round: u32,
     /// The problems that were the same in all earlier rounds.
-    persistent: Findings,
+    stable_findings: Findings,
     /// True between two rounds.
     is_paused: bool,
     /// When the round or the pause ends.
-    until: Instant,
+    phase_end: Instant,
     deadline: Instant,
 }
 
@@ -94,9 +94,9 @@ impl VerifyOp {
             down,
             pages: Gather::new(handle),
             round: 0,
-            persistent: Findings::new(),
+            stable_findings: Findings::new(),
             is_paused: false,
-            until: deadline,
+            phase_end: deadline,
             deadline,
         };
         op.begin_round(cx);
@@ -106,14 +106,14 @@ impl VerifyOp {
     fn begin_round(&mut self, cx: &mut Cx<'_>) {
         self.round += 1;
         self.is_paused = false;
-        self.until = cx.now.mono + cx.limits.status_wait * ATTEMPTS;
+        self.phase_end = cx.now.mono + cx.limits.status_wait * ATTEMPTS;
         let request = ReadRange {
             fence: EpochFence::Off,
             ..ReadRange::new(RangeKind::Inspection, self.keys.clone(), PAGE_ROWS)
         };
-        self.pages.ask_all(cx, self.nodes.iter().copied(), &request);
+        self.pages.call_all(cx, self.nodes.iter().copied(), &request);
         self.pages
-            .set_timer(cx, Resend::every(cx.limits.status_wait));
+            .set_timer(cx, ResendTimer::every(cx.limits.status_wait));
     }
 
     /// Compares the pages that have arrived. Replies if nothing is wrong or this was the last round.
@@ -123,20 +123,20 @@ impl VerifyOp {
             .extract_if(.., |node| !self.pages.has_answered(*node));
         self.down.extend(silent);
         let merged = MergedPages::of(self.pages.answers(), ScanOrder::Ascending);
-        if let Some(stop) = &merged.stop {
+        if let Some(stop) = &merged.last_key {
             self.keys.end_before(successor(stop));
         }
         let mut findings = self.find_defective_keys(cx, &merged);
         let found = findings.len();
         let is_last = self.round == ROUNDS || self.deadline <= cx.now.mono;
         if self.round > 1 || is_last {
-            findings.retain(|key, finding| self.persistent.get(key) == Some(finding));
+            findings.retain(|key, finding| self.stable_findings.get(key) == Some(finding));
         }
-        self.persistent = findings;
+        self.stable_findings = findings;
         if found == 0 || is_last {
-            let verified = Verified {
+            let verified = VerifyPage {
                 records: merged.rows.len() as u64,
-                changing: (found - self.persistent.len()) as u64,
+                changing_keys: (found - self.stable_findings.len()) as u64,
                 ..self.report(cx)
             };
             let reply = MaintenanceReply::Verify(Box::new(verified));
@@ -144,7 +144,7 @@ impl VerifyOp {
         }
         self.pages.restart();
         self.is_paused = true;
-        self.until = cx.now.mono + cx.limits.status_wait / 2;
+        self.phase_end = cx.now.mono + cx.limits.status_wait / 2;
         self.wait()
     }
 
@@ -163,8 +163,8 @@ impl VerifyOp {
 
     /// True if the node's page would have a row for this key, if the node had the record.
     fn page_covers_key(&self, node: NodeId, key: &RecordKey) -> bool {
-        let annex = self.pages.answer(node).and_then(|page| page.annex.as_ref());
-        let Some(PageAnnex::Inspection { unlisted, .. }) = annex else {
+        let metadata = self.pages.answer(node).and_then(|page| page.extra.as_ref());
+        let Some(PageExtra::Inspection { unreadable_range: unlisted, .. }) = metadata else {
             return false;
         };
         unlisted
@@ -178,9 +178,9 @@ impl VerifyOp {
         record_key: &RecordKey,
         copies: &RowCopies<'_>,
     ) -> Vec<(NodeId, Defect)> {
-        let mut wrong = Vec::new();
+        let mut defects = Vec::new();
         if cx.cluster.catalogue.placement(record_key.bucket).is_none() {
-            return wrong;
+            return defects;
         }
         let owners = cx.cluster.owners(record_key);
         let settled = cx.cluster.config.phase == Phase::Stable;
@@ -188,11 +188,11 @@ impl VerifyOp {
             let owns =
                 owners.contains(node) || cx.cluster.second_ring_owners(record_key).contains(node);
             if row.digest.is_none() {
-                wrong.push((*node, Defect::Damaged));
+                defects.push((*node, Defect::Damaged));
             } else if row.is_suspect {
-                wrong.push((*node, Defect::Suspect));
+                defects.push((*node, Defect::Suspect));
             } else if !owns && settled {
-                wrong.push((*node, Defect::Misplaced));
+                defects.push((*node, Defect::Misplaced));
             }
         }
         let find = |owner: &NodeId| copies.iter().find(|(node, ..)| node == owner);
@@ -206,45 +206,45 @@ impl VerifyOp {
         });
         let states = states.filter_map(|(owner, hash)| hash.map(|hash| (owner, hash)));
         let states: Vec<(NodeId, u64)> = states.collect();
-        let right = most_common_hash(&states);
+        let expected = most_common_hash(&states);
         for (owner, hash) in states {
-            if hash == 0 && right != Some(0) {
-                wrong.push((owner, Defect::Missing));
-            } else if Some(hash) != right {
-                wrong.push((owner, Defect::Differs));
+            if hash == 0 && expected != Some(0) {
+                defects.push((owner, Defect::Missing));
+            } else if Some(hash) != expected {
+                defects.push((owner, Defect::Differs));
             }
         }
-        wrong
+        defects
     }
 
-    fn report(&self, cx: &Cx<'_>) -> Verified {
-        let mut verified = Verified {
+    fn report(&self, cx: &Cx<'_>) -> VerifyPage {
+        let mut verified = VerifyPage {
             next: (!self.keys.end.is_empty()).then(|| self.keys.end.clone()),
             silent: cx.cluster.names(self.down.iter().copied()),
-            ..Verified::default()
+            ..VerifyPage::default()
         };
         for (node, page) in self.pages.answers() {
-            if let Some(PageAnnex::Inspection { bytes, unlisted }) = &page.annex {
+            if let Some(PageExtra::Inspection { bytes, unreadable_range: unlisted }) = &page.extra {
                 verified.bytes = verified.bytes.saturating_add(*bytes);
                 verified
-                    .unlisted
+                    .unlistable_nodes
                     .extend(unlisted.is_some().then(|| cx.cluster.name(node)));
             }
         }
-        for (record_key, finding) in &self.persistent {
+        for (record_key, finding) in &self.stable_findings {
             let name = cx
                 .cluster
                 .catalogue
                 .name(record_key.bucket)
                 .unwrap_or_default();
-            for (node, wrong) in &finding.defects {
+            for (node, defect) in &finding.defects {
                 let (key, sort) = record_key.parts();
-                verified.differences.push(Difference {
+                verified.differences.push(ReplicaDifference {
                     node: cx.cluster.name(*node),
                     bucket: name.to_owned(),
                     key,
                     sort,
-                    what: *wrong,
+                    defect: *defect,
                 });
             }
         }
@@ -264,16 +264,16 @@ impl Operation for VerifyOp {
                 }
             }
             Input::Timeout if self.deadline <= cx.now.mono => return self.end_round(cx),
-            Input::Timeout if cx.now.mono < self.until => self.pages.resend_if_due(cx),
+            Input::Timeout if cx.now.mono < self.phase_end => self.pages.resend_if_due(cx),
             Input::Timeout if self.is_paused => self.begin_round(cx),
             Input::Timeout => return self.end_round(cx),
-            Input::Notice(_) | Input::Cancel | Input::Replan | Input::Refresh => {}
+            Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {}
         }
         self.wait()
     }
 
     fn wait(&self) -> Flow {
-        self.pages.wait(self.until.min(self.deadline))
+        self.pages.wait(self.phase_end.min(self.deadline))
     }
 }
 

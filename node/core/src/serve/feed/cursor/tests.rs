@@ -11,20 +11,20 @@ use crate::{
 const BUCKET: &str = "followed";
 
 /// Returns a cluster of one node, and a cursor in the middle of the snapshot of its three keys.
-fn following() -> (Fixture, FeedCursor) {
+fn mid_snapshot_cursor() -> (Fixture, FeedCursor) {
     let mut fixture = Fixture::new(1);
-    fixture.pass(5_000);
+    fixture.advance_ms(5_000);
     let options = BucketOptions {
         feed_ms: Some(3_600_000),
         ..BucketOptions::default()
     };
-    let create = fixture.ask(BucketChange::Create(options).of(BUCKET).within(0));
-    fixture.pass(1_000);
+    let create = fixture.request(BucketChange::Create(options).for_bucket(BUCKET).with_timeout(0));
+    fixture.advance_ms(1_000);
     let created = fixture.reply(create);
     assert!(matches!(created, Some(Response::Bucket(_))), "{created:?}");
     for key in ["a", "b", "c"] {
         let put = fixture.put(key, |write| BUCKET.clone_into(&mut write.bucket));
-        fixture.written(put);
+        fixture.expect_written(put);
     }
     let first = page(&mut fixture, Bytes::new(), 1).unwrap().cursor;
     let cursor = decode_body(&CursorScope::Feed(BUCKET).decode_cursor(&first).unwrap()).unwrap();
@@ -32,7 +32,7 @@ fn following() -> (Fixture, FeedCursor) {
 }
 
 fn page(fixture: &mut Fixture, cursor: Bytes, limit: u32) -> Result<FeedReply, ErrorCode> {
-    let request = fixture.ask(Request::Feed(FeedRequest {
+    let request = fixture.request(Request::Feed(FeedRequest {
         bucket: BUCKET.to_owned(),
         cursor,
         limit,
@@ -40,18 +40,18 @@ fn page(fixture: &mut Fixture, cursor: Bytes, limit: u32) -> Result<FeedReply, E
         ..FeedRequest::default()
     }));
     if fixture.reply(request).is_none() {
-        fixture.pass(100);
+        fixture.advance_ms(100);
     }
     match fixture.reply(request) {
-        Some(Response::Changes(page)) => Ok(page.clone()),
+        Some(Response::Feed(page)) => Ok(page.clone()),
         Some(Response::Error(error)) => Err(error.code),
         other => panic!("{other:?}"),
     }
 }
 
 /// Asks for a page with these bytes as the body of the cursor. Returns whether the page is current.
-fn forged(fixture: &mut Fixture, body: &[u8]) -> Result<bool, ErrorCode> {
-    page(fixture, CursorScope::Feed(BUCKET).seal(body), 10).map(|page| page.current)
+fn request_with_forged_cursor(fixture: &mut Fixture, body: &[u8]) -> Result<bool, ErrorCode> {
+    page(fixture, CursorScope::Feed(BUCKET).encode_cursor(body), 10).map(|page| page.current)
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn a_forged_field_gives_an_error_or_a_feed_that_becomes_current() {
     type Forgery = fn(&mut FeedCursor);
     fn add_unknown_logs(cursor: &mut FeedCursor, count: usize) {
         let log = cursor.logs[0].clone();
-        cursor.logs.extend((2..).take(count).map(|number| Followed {
+        cursor.logs.extend((2..).take(count).map(|number| LogCursor {
             node: node(number),
             ..log.clone()
         }));
@@ -70,7 +70,7 @@ fn a_forged_field_gives_an_error_or_a_feed_that_becomes_current() {
         (|it| it.incarnation += 1, Err(Resync)),
         (|it| it.logs.clear(), Ok(true)),
         (|it| it.logs[0].directory = Some(7), Ok(true)),
-        (|it| it.logs[0].listing = Some("no key".into()), Ok(true)),
+        (|it| it.logs[0].snapshot_key = Some("no key".into()), Ok(true)),
         (|it| add_unknown_logs(it, 5), Ok(true)),
         (|it| add_unknown_logs(it, MEMBERS_MAX), Err(InvalidArgument)),
         (|it| it.logs.push(it.logs[0].clone()), Err(InvalidArgument)),
@@ -80,7 +80,7 @@ fn a_forged_field_gives_an_error_or_a_feed_that_becomes_current() {
             Err(InvalidArgument),
         ),
         (
-            |it| it.logs[0].listing = Some(vec![0; 1 << 20].into()),
+            |it| it.logs[0].snapshot_key = Some(vec![0; 1 << 20].into()),
             Err(InvalidArgument),
         ),
         (
@@ -89,41 +89,41 @@ fn a_forged_field_gives_an_error_or_a_feed_that_becomes_current() {
         ),
         (|it| it.logs[0].after = None, Err(Resync)),
         (|it| it.interest.bucket = BucketId(u64::MAX), Err(Resync)),
-        (|it| it.retired_max = 0, Err(Resync)),
+        (|it| it.retired_dirs_max = 0, Err(Resync)),
         // A node cannot tell this from a configuration that it has not learnt yet.
         (|it| it.epoch = RingEpoch::new(u64::MAX), Err(Unavailable)),
     ];
-    let (mut fixture, cursor) = following();
+    let (mut fixture, cursor) = mid_snapshot_cursor();
     for (at, (forge, expected)) in forgeries.into_iter().enumerate() {
         let mut cursor = cursor.clone();
         forge(&mut cursor);
         let body = rmp_serde::to_vec(&cursor).unwrap();
-        assert_eq!(forged(&mut fixture, &body), expected, "forgery {at}");
+        assert_eq!(request_with_forged_cursor(&mut fixture, &body), expected, "forgery {at}");
     }
 }
 
 #[test]
 fn a_body_that_claims_billions_of_items_or_is_nested_deeply_is_invalid() {
-    let (mut fixture, _) = following();
+    let (mut fixture, _) = mid_snapshot_cursor();
     // In `MessagePack`, 0xdd begins an array, 0xdf a map, and 0xc6 bytes, each with a length of 32 bits.
     let claims = [0xdd, 0xdf, 0xc6].map(|marker| vec![marker, 0xff, 0xff, 0xff, 0xff]);
     let nested = [&b"\x81\xa1x"[..], &vec![0x91; 100_000]].concat();
     for body in claims.into_iter().chain([nested, Vec::new()]) {
-        assert_eq!(forged(&mut fixture, &body), Err(ErrorCode::InvalidArgument));
+        assert_eq!(request_with_forged_cursor(&mut fixture, &body), Err(ErrorCode::InvalidArgument));
     }
 }
 
 #[test]
 fn a_cursor_with_any_byte_changed_or_cut_short_is_answered() {
     use ErrorCode::{InvalidArgument, Resync, Unavailable};
-    let (mut fixture, cursor) = following();
+    let (mut fixture, cursor) = mid_snapshot_cursor();
     let body = rmp_serde::to_vec(&cursor).unwrap();
     for at in 0..body.len() {
-        assert_eq!(forged(&mut fixture, &body[..at]), Err(InvalidArgument));
+        assert_eq!(request_with_forged_cursor(&mut fixture, &body[..at]), Err(InvalidArgument));
         for byte in [0, 1, 0x7f, 0x90, 0x9f, 0xc0, 0xc3, 0xc6, 0xcf, 0xdd, 0xff] {
             let mut body = body.clone();
             body[at] = byte;
-            let answer = forged(&mut fixture, &body);
+            let answer = request_with_forged_cursor(&mut fixture, &body);
             let is_clear = matches!(
                 answer,
                 Ok(true) | Err(InvalidArgument | Resync | Unavailable)
@@ -135,7 +135,7 @@ fn a_cursor_with_any_byte_changed_or_cut_short_is_answered() {
 
 #[test]
 fn a_forced_change_ends_only_the_cursors_of_epochs_that_it_has_replaced() {
-    let (mut fixture, mut cursor) = following();
+    let (mut fixture, mut cursor) = mid_snapshot_cursor();
     let forced = RingEpoch::new(cursor.epoch.get() + 1);
     fixture
         .node
@@ -144,12 +144,12 @@ fn a_forced_change_ends_only_the_cursors_of_epochs_that_it_has_replaced() {
         .catalogue
         .record_forced_change(forced);
     assert_eq!(
-        forged(&mut fixture, &rmp_serde::to_vec(&cursor).unwrap()),
+        request_with_forged_cursor(&mut fixture, &rmp_serde::to_vec(&cursor).unwrap()),
         Ok(true)
     );
     cursor.epoch = forced;
     assert_eq!(
-        forged(&mut fixture, &rmp_serde::to_vec(&cursor).unwrap()),
+        request_with_forged_cursor(&mut fixture, &rmp_serde::to_vec(&cursor).unwrap()),
         Err(ErrorCode::Resync)
     );
 }

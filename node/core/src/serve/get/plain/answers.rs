@@ -12,9 +12,9 @@ use quorate_ring::NodeId;
 use super::{FetchedCopy, ReadOp, call::ReadReply};
 use crate::{
     effect::event::Event,
-    message::{ReplicaState, fetch::Fetched, hint::HeldHints},
+    message::{ReplicaState, fetch::FetchReply, hint::StoredHints},
     model::versions::VersionSet,
-    replica::Stored,
+    replica::StoredRecord,
     runtime::{
         context::Cx,
         operation::{Flow, Operation as _, Reply},
@@ -32,19 +32,19 @@ impl ReadOp {
         };
         let gc_epoch = match &reply {
             ReadReply::Record(fetched) => fetched.gc_epoch,
-            ReadReply::Hints(held) => held.gc_epoch,
+            ReadReply::Hints(response) => response.gc_epoch,
         };
         if !cx.check_gc_epoch(from, self.record_key.token, gc_epoch) {
             return self.schedule_early_retry(cx, from);
         }
         match reply {
             ReadReply::Record(fetched) => self.on_replica_answer(cx, from, fetched),
-            ReadReply::Hints(held) => self.on_fallback_answer(cx, from, &held),
+            ReadReply::Hints(response) => self.on_fallback_answer(cx, from, &response),
         }
     }
 
-    fn on_replica_answer(&mut self, cx: &mut Cx<'_>, from: NodeId, fetched: Fetched) -> Flow {
-        let Fetched {
+    fn on_replica_answer(&mut self, cx: &mut Cx<'_>, from: NodeId, fetched: FetchReply) -> Flow {
+        let FetchReply {
             state,
             suspect,
             digest,
@@ -65,19 +65,19 @@ impl ReadOp {
         }
         let counts = !suspect || self.counts_for_recovery(cx, &state);
         match state {
-            ReplicaState::Absent => self.record_copy(cx, from, FetchedCopy::Nothing, counts),
+            ReplicaState::Absent => self.record_copy(cx, from, FetchedCopy::Absent, counts),
             ReplicaState::Present(bytes) => {
                 if let Some(stored) = self.find_decoded_record(&bytes) {
                     return self.record_copy(cx, from, FetchedCopy::Full(stored), counts);
                 }
                 match format::decode(&self.record_key, &bytes) {
                     Ok(record) => {
-                        let known = if digest {
+                        let copy = if digest {
                             FetchedCopy::Digest(Box::new(record))
                         } else {
-                            FetchedCopy::Full(Arc::new(Stored::new(record, bytes)))
+                            FetchedCopy::Full(Arc::new(StoredRecord::new(record, bytes)))
                         };
-                        self.record_copy(cx, from, known, counts)
+                        self.record_copy(cx, from, copy, counts)
                     }
                     Err(_) => {
                         cx.out.event(Event::DamagedMessage { from });
@@ -85,12 +85,12 @@ impl ReadOp {
                     }
                 }
             }
-            ReplicaState::Known => match self.known.clone() {
+            ReplicaState::NotModified => match self.cached.clone() {
                 Some(stored) => self.record_copy(cx, from, FetchedCopy::Full(stored), counts),
                 None => self.record_failure(cx, from),
             },
             ReplicaState::Unreadable => {
-                self.has_met_corruption = true;
+                self.saw_corruption = true;
                 self.record_failure(cx, from)
             }
         }
@@ -102,7 +102,7 @@ impl ReadOp {
         let at = cx.now.mono + STALE_GC_EPOCH_DELAY;
         self.resend_at.insert(outdated, at);
         self.retry_at = self.retry_at.min(at);
-        self.wake = self.wake.min(self.retry_at);
+        self.wake_at = self.wake_at.min(self.retry_at);
         self.wait()
     }
 
@@ -117,9 +117,9 @@ impl ReadOp {
     }
 
     /// Handles a fallback's answer, which holds its hints for the key.
-    fn on_fallback_answer(&mut self, cx: &mut Cx<'_>, from: NodeId, held: &HeldHints) -> Flow {
+    fn on_fallback_answer(&mut self, cx: &mut Cx<'_>, from: NodeId, response: &StoredHints) -> Flow {
         let mut merged = VersionSet::new();
-        for (_, bytes) in &held.hints {
+        for (_, bytes) in &response.hints {
             let decoded = format::decode(&self.record_key, bytes);
             match decoded {
                 Ok(record) if merged.merge(&record.version_set).is_ok() => {}
@@ -130,16 +130,16 @@ impl ReadOp {
             }
         }
         if merged.version_vector().is_empty() {
-            return self.record_copy(cx, from, FetchedCopy::Nothing, held.complete);
+            return self.record_copy(cx, from, FetchedCopy::Absent, response.complete);
         }
         let record = Record::of(merged);
         let bytes = format::encode(&self.record_key, &record);
-        let stored = Arc::new(Stored::new(record, bytes));
-        self.record_copy(cx, from, FetchedCopy::Full(stored), held.complete)
+        let stored = Arc::new(StoredRecord::new(record, bytes));
+        self.record_copy(cx, from, FetchedCopy::Full(stored), response.complete)
     }
 
     /// Returns the decoded record of an earlier answer with exactly these bytes, to avoid decoding twice.
-    fn find_decoded_record(&self, bytes: &Bytes) -> Option<Arc<Stored>> {
+    fn find_decoded_record(&self, bytes: &Bytes) -> Option<Arc<StoredRecord>> {
         self.full_records()
             .find(|stored| stored.has_bytes(bytes))
             .cloned()

@@ -8,13 +8,13 @@ use quorate_ring::RingEpoch;
 
 use crate::{
     message::{
-        Class, Message, RpcId,
+        TrafficClass, Message, RpcId,
         call::Call,
-        fetch::{Fetch, Fetched},
-        hint::{FetchHints, HeldHints},
+        fetch::{Fetch, FetchReply},
+        hint::{FetchHints, StoredHints},
     },
     model::versions::VersionSet,
-    replica::Stored,
+    replica::StoredRecord,
     storage::format::Record,
 };
 
@@ -25,27 +25,27 @@ pub(super) struct ReadCall {
     /// True if the node is asked for its hints of the key, and not for its record.
     pub(super) is_fallback: bool,
     /// When to ask another replica as well, if this node is still silent. `None` to never hedge.
-    pub(super) hedge: Option<Instant>,
+    pub(super) hedge_at: Option<Instant>,
 }
 
 impl ReadCall {
     /// True if the reply may not leave out large values.
     pub(super) const fn wants_full_record(&self) -> bool {
-        self.fetch.full_max.is_none()
+        self.fetch.digest_threshold.is_none()
     }
 }
 
 #[derive(Debug)]
 pub(super) enum ReadReply {
-    Record(Fetched),
-    Hints(HeldHints),
+    Record(FetchReply),
+    Hints(StoredHints),
 }
 
 impl Call for ReadCall {
     type Reply = ReadReply;
 
-    fn class(&self) -> Class {
-        Class::Data
+    fn class(&self) -> TrafficClass {
+        TrafficClass::Data
     }
 
     fn message(&self, id: RpcId, epoch: RingEpoch) -> Message {
@@ -85,8 +85,8 @@ impl Answer {
 /// The record of a node that answered.
 #[derive(Debug)]
 pub(super) enum FetchedCopy {
-    Nothing,
-    Full(Arc<Stored>),
+    Absent,
+    Full(Arc<StoredRecord>),
     /// The record without its large values.
     Digest(Box<Record>),
 }
@@ -95,7 +95,7 @@ impl FetchedCopy {
     /// Returns the versions and version vector of the fetched record. Large values may have been left out.
     pub(super) fn version_set(&self) -> Option<&VersionSet> {
         match self {
-            Self::Nothing => None,
+            Self::Absent => None,
             Self::Full(stored) => Some(&stored.record.version_set),
             Self::Digest(record) => Some(&record.version_set),
         }

@@ -18,17 +18,17 @@ use quorate_ring::NodeId;
 use super::{FetchedCopy, ReadOp};
 use crate::{
     model::versions::{EqualDotsDiffer, VersionSet, VersionVector},
-    replica::Stored,
+    replica::StoredRecord,
     runtime::context::Cx,
     storage::format::Record,
 };
 
 impl ReadOp {
     /// Returns the full records received so far.
-    pub(super) fn full_records(&self) -> impl Iterator<Item = &Arc<Stored>> {
+    pub(super) fn full_records(&self) -> impl Iterator<Item = &Arc<StoredRecord>> {
         self.copies().filter_map(|(_, copy)| match copy {
             FetchedCopy::Full(stored) => Some(stored),
-            FetchedCopy::Nothing | FetchedCopy::Digest(_) => None,
+            FetchedCopy::Absent | FetchedCopy::Digest(_) => None,
         })
     }
 
@@ -38,11 +38,11 @@ impl ReadOp {
 
     /// Returns the record on which all answers agree. None if they differ, or if the local record
     /// is suspect (may lack versions).
-    pub(super) fn unanimous_record(&self) -> Option<Arc<Stored>> {
-        let first = self.full_records().next().filter(|_| !self.own_suspect)?;
+    pub(super) fn unanimous_record(&self) -> Option<Arc<StoredRecord>> {
+        let first = self.full_records().next().filter(|_| !self.is_local_suspect)?;
         let mut outline = None;
-        let mut same = |known: &FetchedCopy| match known {
-            FetchedCopy::Nothing => false,
+        let mut same = |copy: &FetchedCopy| match copy {
+            FetchedCopy::Absent => false,
             FetchedCopy::Full(stored) => {
                 Arc::ptr_eq(stored, first) || stored.has_bytes(&first.bytes)
             }
@@ -73,7 +73,7 @@ impl ReadOp {
         let mut missing = Vec::new();
         for (node, copy) in self.copies() {
             if let FetchedCopy::Digest(record) = copy {
-                match merged.with_digest(&record.version_set)? {
+                match merged.merged_with_digest(&record.version_set)? {
                     Some(more) => merged = more,
                     None => missing.push((node, record.version_set.version_vector())),
                 }
@@ -83,10 +83,10 @@ impl ReadOp {
             return Ok(Some(merged));
         }
         missing.sort_by_key(|(node, _)| {
-            (!cx.cluster.reaches(*node), cx.peers.expected_latency(*node))
+            (!cx.cluster.reaches(*node), cx.latencies.expected_latency(*node))
         });
         for node in choose_nodes_to_fetch(&missing) {
-            self.ask(cx, node, true);
+            self.fetch_from(cx, node, true);
         }
         Ok(None)
     }

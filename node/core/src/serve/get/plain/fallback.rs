@@ -28,7 +28,7 @@ impl ReadOp {
         match self.calls.answer(node) {
             Some(Answer::Copy { counts, .. }) => !counts,
             Some(Answer::Failed) => false,
-            None if self.calls.is_asked(node) && self.fallback_at <= cx.now.mono => true,
+            None if self.calls.was_called(node) && self.fallback_at <= cx.now.mono => true,
             None => !cx.cluster.reaches(node),
         }
     }
@@ -41,15 +41,15 @@ impl ReadOp {
         }
         // A replica that is listed in `fallbacks` has answered, but its data is not trusted. Treat it
         // as away; its answer counts as a fallback's.
-        let is_away = |node| self.fallbacks.contains(&node) || self.is_unavailable(cx, node);
-        let away = self
+        let is_replaceable = |node| self.fallbacks.contains(&node) || self.is_unavailable(cx, node);
+        let replaceable = self
             .quorum
             .voters()
-            .filter(|node| !self.has_failed(*node) && is_away(*node));
-        let room = self
+            .filter(|node| !self.has_failed(*node) && is_replaceable(*node));
+        let allowed = self
             .quorum
-            .room_for_stand_ins(|node| !self.has_failed(node) && !is_away(node));
-        room.min(away.count())
+            .fallbacks_needed(|node| !self.has_failed(node) && !is_replaceable(node));
+        allowed.min(replaceable.count())
     }
 
     /// If this node reaches no majority, counts a replica's untrusted answer as if a fallback had
@@ -69,7 +69,7 @@ impl ReadOp {
     /// Sloppy writes succeed in this state, so their values must be readable too. The full replicas count as
     /// fallbacks, which tells the client that a later read may return older data. Returns `None` if the
     /// repair can still succeed, or if PR needs those replicas.
-    pub(super) fn end_without_full_replicas(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
+    pub(super) fn finish_if_full_disks_block_repair(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
         let ReadPhase::Repairing {
             merged,
             holders,
@@ -93,7 +93,7 @@ impl ReadOp {
             || self.quorum.is_met(is_primary)
             || !self
                 .quorum
-                .is_met_with(is_primary, SloppyFallbacks::For(&full))
+                .is_met_with(is_primary, SloppyFallbacks::Replacing(&full))
         {
             return None;
         }
@@ -107,9 +107,9 @@ impl ReadOp {
         if self.is_recovery() {
             let everybody = self.quorum.voters().chain(self.fallbacks.iter().copied());
             return Quorum::all_of(everybody)
-                .lacking(|node| node == cx.cluster.me || self.counts_for_quorum(node));
+                .votes_missing(|node| node == cx.cluster.me || self.counts_for_quorum(node));
         }
-        let lacking = self.quorum.lacking(|node| self.counts_as_replica(node));
+        let lacking = self.quorum.votes_missing(|node| self.counts_as_replica(node));
         if self.fallbacks.is_empty() {
             return lacking;
         }
@@ -122,7 +122,7 @@ impl ReadOp {
     /// True if only fallback nodes have answered, and the caller relies on a "not found" result. Fallbacks
     /// cannot prove that a key is absent, so the read then succeeds only if one of them has a value.
     pub(super) fn cannot_prove_absence(&self) -> bool {
-        self.rules.trusts_absence && self.replica_answer_count() == 0
+        self.rules.must_prove_absence && self.replica_answer_count() == 0
     }
 
     /// True if the read can succeed only with a value from a fallback, and no node has sent a value.
@@ -139,17 +139,17 @@ impl ReadOp {
 
     /// Returns the next fallback to ask, if its answer can help.
     pub(super) fn next_fallback(&self, cx: &Cx<'_>) -> Option<NodeId> {
-        let wanted = match self.usable_fallbacks(cx) {
+        let needed = match self.usable_fallbacks(cx) {
             0 => 0,
             // A write uses up to one fallback for each owner, and any of these fallbacks may hold a value.
             _ if self.is_inconclusive() => self.quorum.owners().len(),
             usable_fallbacks => usable_fallbacks,
         };
-        if self.fallback_answer_count() >= wanted {
+        if self.fallback_answer_count() >= needed {
             return None;
         }
         let mut fallbacks = self.reachable_fallbacks(cx).into_iter();
-        fallbacks.find(|node| !self.calls.is_asked(*node))
+        fallbacks.find(|node| !self.calls.was_called(*node))
     }
 
     /// Returns the error for a read that only fallbacks have answered, none of them with a value.

@@ -22,7 +22,7 @@ impl ReadOp {
     /// Returns the pending nodes that have not been hedged, each with the instant at which it will be.
     fn hedge_deadlines(&self) -> impl Iterator<Item = (NodeId, Instant)> {
         let requests = self.calls.pending_requests();
-        let hedges = requests.filter_map(|(node, request)| Some((node, request.call.hedge?)));
+        let hedges = requests.filter_map(|(node, request)| Some((node, request.call.hedge_at?)));
         hedges.filter(|(_, at)| self.hedged_until < Some(*at))
     }
 
@@ -46,17 +46,17 @@ impl ReadOp {
                     self.retry(cx);
                 }
                 self.resend_to_outdated(cx);
-                self.wake = self.next_wake(now);
+                self.wake_at = self.next_wake(now);
                 // Check the quorum again: if a replica has now been silent for too long, a fallback
                 // node's answer counts in its place.
                 return self.check_quorum(cx);
             }
             ReadPhase::Repairing { .. } => {
-                if self.retry_at <= now && !self.ask_another_replica(cx) {
+                if self.retry_at <= now && !self.fetch_from_next_replica(cx) {
                     self.resend_repairs(cx);
                 }
                 self.resend_to_outdated(cx);
-                self.wake = self.retry_at;
+                self.wake_at = self.retry_at;
             }
         }
         self.wait()
@@ -73,12 +73,12 @@ impl ReadOp {
         self.hedged_until = Some(now);
         for (node, _) in slow {
             if node != cx.cluster.me {
-                cx.peers.record_slow_read(node, cx.limits);
+                cx.latencies.record_slow_read(node, cx.limits);
             }
             if let Some(another) = self.next_replica(cx)
-                && cx.peers.hedging.try_hedge()
+                && cx.latencies.hedging.try_hedge()
             {
-                self.ask(cx, another, !self.has_full_record());
+                self.fetch_from(cx, another, !self.has_full_record());
             }
         }
     }
@@ -86,9 +86,9 @@ impl ReadOp {
     fn retry(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         for (node, request) in self.calls.pending_requests() {
-            cx.peers.record_timeout(node, now.since(request.since));
+            cx.latencies.record_timeout(node, now.since(request.sent_at));
         }
-        if !self.ask_another(cx) {
+        if !self.fetch_from_another(cx) {
             self.resend_to_silent(cx);
         }
     }
@@ -98,20 +98,20 @@ impl ReadOp {
     pub(super) fn next_replica(&self, cx: &Cx<'_>) -> Option<NodeId> {
         cx.reachable_by_latency(self.quorum.owners())
             .into_iter()
-            .find(|node| !self.calls.is_asked(*node))
+            .find(|node| !self.calls.was_called(*node))
             .filter(|_| !self.is_recovery())
     }
 
     /// Asks the best replica that has not been asked yet, or else a fallback. False if there is
     /// none.
-    pub(super) fn ask_another(&mut self, cx: &mut Cx<'_>) -> bool {
+    pub(super) fn fetch_from_another(&mut self, cx: &mut Cx<'_>) -> bool {
         let mut next = self.next_replica(cx);
         if next.is_none() {
             next = self.next_fallback(cx);
             self.fallbacks.extend(next);
         }
         if let Some(node) = next {
-            self.ask(cx, node, !self.has_full_record());
+            self.fetch_from(cx, node, !self.has_full_record());
         }
         next.is_some()
     }
@@ -137,10 +137,10 @@ impl ReadOp {
         let rpc_timeout = silent.iter().map(|(node, _)| cx.rpc_timeout(*node)).max();
         for (node, full) in silent {
             if node != cx.cluster.me {
-                self.ask(cx, node, full);
+                self.fetch_from(cx, node, full);
             }
         }
-        let pause = rpc_timeout.unwrap_or(cx.limits.replica_limit_max) * 2;
+        let pause = rpc_timeout.unwrap_or(cx.limits.replica_timeout_max) * 2;
         self.retry_at = cx.now.mono + pause + cx.jitter(pause);
     }
 
@@ -151,22 +151,22 @@ impl ReadOp {
         if self.is_recovery() || !self.quorum.owners().contains(&node) {
             return None;
         }
-        let usual = if node == cx.cluster.me {
-            cx.limits.replica_limit_min.max(cx.limits.hedge_min)
+        let delay = if node == cx.cluster.me {
+            cx.limits.replica_timeout_min.max(cx.limits.hedge_min)
         } else {
-            cx.peers.tail_latency(node, cx.limits)
+            cx.latencies.tail_latency(node, cx.limits)
         };
-        Some(cx.now.mono + usual)
+        Some(cx.now.mono + delay)
     }
 
     /// Records the latency of an answer. The answer counts as quick if it came before its hedge was
     /// due.
     pub(super) fn record_latency(&self, cx: &mut Cx<'_>, node: NodeId) {
         if let Some(request) = self.calls.pending_request(node) {
-            let elapsed = cx.now.mono.since(request.since);
-            cx.peers.record_reply(node, request.since, cx.now.mono);
+            let elapsed = cx.now.mono.since(request.sent_at);
+            cx.latencies.record_reply(node, request.sent_at, cx.now.mono);
             if self.hedge_deadlines().any(|(unhedged, _)| unhedged == node) {
-                cx.peers.record_fast_read(node, elapsed, cx.limits);
+                cx.latencies.record_fast_read(node, elapsed, cx.limits);
             }
         }
     }

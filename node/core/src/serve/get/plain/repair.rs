@@ -108,7 +108,7 @@ impl ReadOp {
         let record = Record::of(merged.clone());
         let bytes = format::encode(&self.record_key, &record);
         let rpc_timeout = stale.iter().map(|node| cx.rpc_timeout(*node)).max();
-        let rpc_timeout = rpc_timeout.unwrap_or(cx.limits.replica_limit_max);
+        let rpc_timeout = rpc_timeout.unwrap_or(cx.limits.replica_timeout_max);
         let is_enough = self
             .repair_quorum
             .is_met(|node| holders.contains(&node) || stale.contains(&node));
@@ -117,7 +117,7 @@ impl ReadOp {
         }
         if blocking {
             if !self.fallbacks.is_empty() {
-                cx.out.event(Event::Reached(Mark::ReadOutranFallback));
+                cx.out.event(Event::Covered(Mark::ReadOutranFallback));
             }
             self.phase = ReadPhase::Repairing {
                 merged,
@@ -125,10 +125,10 @@ impl ReadOp {
                 refusals: LiteMap::new(),
             };
             self.retry_at = cx.now.mono + rpc_timeout;
-            self.wake = self.retry_at;
+            self.wake_at = self.retry_at;
             // The other ring of a ring change may need a replica that the read has not asked.
             if !is_enough {
-                self.ask_another_replica(cx);
+                self.fetch_from_next_replica(cx);
             }
             return self.wait();
         }
@@ -163,7 +163,7 @@ impl ReadOp {
             incoming: merged.clone(),
             base: VersionVector::new(),
             bytes: Some(bytes.clone()),
-            recovers: self.damage.filter(|_| recovery),
+            repairs_corruption: self.damage.filter(|_| recovery),
             gc_epoch: self.gc_epoch,
             may_vote: false,
             is_known_absent: false,
@@ -173,7 +173,7 @@ impl ReadOp {
             blocking,
         });
         let caller = if blocking {
-            self.own_repairs += 1;
+            self.local_repairs += 1;
             Caller::Op(self.handle)
         } else {
             Caller::Nobody
@@ -222,7 +222,7 @@ impl ReadOp {
     /// True if the local record is corrupt, and every other replica, in every site, has responded since.
     fn recovers_local_record(&self, cx: &Cx<'_>) -> bool {
         // A former owner's cleanup may have ended, and nothing would then remove a recovered record.
-        self.own_suspect
+        self.is_local_suspect
             && self.damage.is_some()
             && cx.cluster.is_owned_here(&self.record_key)
             && Quorum::all_of(cx.cluster.owners(&self.record_key))
@@ -232,10 +232,10 @@ impl ReadOp {
     /// Handles the completion of a repair of the local record.
     pub(super) fn on_local_repair_done(&mut self, cx: &mut Cx<'_>) -> Flow {
         assert!(
-            self.outdated_repairs <= self.own_repairs,
+            self.outdated_repairs <= self.local_repairs,
             "outdated repairs are among the pending ones"
         );
-        self.own_repairs = self.own_repairs.saturating_sub(1);
+        self.local_repairs = self.local_repairs.saturating_sub(1);
         if self.outdated_repairs > 0 {
             self.outdated_repairs -= 1;
             return self.wait();
@@ -268,17 +268,17 @@ impl ReadOp {
     ) -> Flow {
         if let ReadPhase::Repairing { refusals, .. } = &mut self.phase {
             refusals.insert(node, why);
-            self.ask_another_replica(cx);
+            self.fetch_from_next_replica(cx);
         }
-        self.end_without_full_replicas(cx)
+        self.finish_if_full_disks_block_repair(cx)
             .unwrap_or_else(|| self.wait())
     }
 
     /// Asks the best replica that has not been asked yet. False if there is none.
-    pub(super) fn ask_another_replica(&mut self, cx: &mut Cx<'_>) -> bool {
+    pub(super) fn fetch_from_next_replica(&mut self, cx: &mut Cx<'_>) -> bool {
         let next = self.next_replica(cx);
         if let Some(node) = next {
-            self.ask(cx, node, false);
+            self.fetch_from(cx, node, false);
         }
         next.is_some()
     }
@@ -292,8 +292,8 @@ impl ReadOp {
         if !self.is_repairable(node) {
             return self.wait();
         }
-        let known = self.calls.answer(node).and_then(Answer::copy);
-        let outline = known.and_then(FetchedCopy::version_set);
+        let copy = self.calls.answer(node).and_then(Answer::copy);
+        let outline = copy.and_then(FetchedCopy::version_set);
         let holds = |outline: &VersionSet| {
             outline.includes(merged) && !self.has_expired_leftover(outline, merged)
         };
@@ -346,13 +346,13 @@ impl ReadOp {
             .iter()
             .map(|(node, why)| format!("{}: {why}", cx.cluster.name(*node)));
         let mut troubles: Vec<String> = refused.collect();
-        let down = self.repair_quorum.missing(|node| cx.cluster.reaches(node));
+        let down = self.repair_quorum.missing_voters(|node| cx.cluster.reaches(node));
         troubles.extend(down.map(|node| format!("{}: unreachable", cx.cluster.name(node))));
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
              ({}). Check these replicas, and try again. A lower r may return stale data",
             &self.record_key,
-            self.repair_quorum.needed(),
+            self.repair_quorum.votes_needed(),
             self.quorum.owners().len(),
             troubles.join(", "),
         );

@@ -12,16 +12,16 @@ use quorate_wire::{
     BucketOptions, Cause, ErrorBody, ErrorCode, Mode, Response, WriteReply, WriteRequest,
 };
 
-use super::{FORWARDS_MAX, ForwardDedup};
+use super::{DEDUP_ENTRIES_MAX, ForwardDedup};
 use crate::cluster::buckets::tests::ring_for;
 use crate::{
     message::{ForwardRequest, Message, RpcId, ring::RingMessage},
-    node::fixture::{Fixture, moving, node, record_key},
+    node::fixture::{Fixture, moving_config, node, record_key},
     storage::RecordKey,
 };
 
 /// A write that the node has forwarded to a replica.
-struct Forwarded {
+struct SentForward {
     to: NodeId,
     id: RpcId,
     write: WriteRequest,
@@ -29,20 +29,20 @@ struct Forwarded {
     budget: Duration,
 }
 
-fn forwarded(fixture: &mut Fixture) -> Vec<Forwarded> {
-    let taken = fixture.take(|message| match message {
+fn take_forwards(fixture: &mut Fixture) -> Vec<SentForward> {
+    let taken = fixture.take_sent(|message| match message {
         Message::Forward(ForwardRequest {
             id,
             write,
             is_fallback,
-            budget,
+            time_left: budget,
             ..
         }) => Some((*id, write.clone(), *is_fallback, *budget)),
         _ => None,
     });
     let taken = taken.into_iter();
     taken
-        .map(|(to, (id, write, is_fallback, budget))| Forwarded {
+        .map(|(to, (id, write, is_fallback, budget))| SentForward {
             to,
             id,
             write,
@@ -54,20 +54,20 @@ fn forwarded(fixture: &mut Fixture) -> Vec<Forwarded> {
 
 /// Returns a node that is no replica of a key, the id of a client's put of that key, and the
 /// message with which the node has forwarded the put.
-fn forwarding() -> (Fixture, u64, Forwarded) {
+fn start_forwarded_put() -> (Fixture, u64, SentForward) {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(false);
     let put = fixture.put(&key, |_| {});
-    let first = forwarded(&mut fixture).remove(0);
+    let first = take_forwards(&mut fixture).remove(0);
     (fixture, put, first)
 }
 
-fn answer(fixture: &mut Fixture, forwarded: &Forwarded, response: Response) {
+fn answer(fixture: &mut Fixture, forwarded: &SentForward, response: Response) {
     let id = forwarded.id;
     fixture.answer(forwarded.to, Message::Forwarded { id, response });
 }
 
-fn refuse(fixture: &mut Fixture, forwarded: &Forwarded, code: ErrorCode) {
+fn refuse(fixture: &mut Fixture, forwarded: &SentForward, code: ErrorCode) {
     answer(
         fixture,
         forwarded,
@@ -76,17 +76,17 @@ fn refuse(fixture: &mut Fixture, forwarded: &Forwarded, code: ErrorCode) {
 }
 
 /// Answers a forwarded write with `Stale`: the receiver has another ring, and has not executed it.
-fn is_stale(fixture: &mut Fixture, forwarded: &Forwarded) {
-    let message = RingMessage::Stale(fixture.config().to_bytes().into());
+fn reject_as_stale(fixture: &mut Fixture, forwarded: &SentForward) {
+    let message = RingMessage::StaleEpoch(fixture.config().to_bytes().into());
     let id = forwarded.id;
     fixture.answer(forwarded.to, Message::Ring { id, message });
 }
 
 #[test]
 fn a_replica_that_refuses_has_not_applied_the_write() {
-    let (mut fixture, put, first) = forwarding();
+    let (mut fixture, put, first) = start_forwarded_put();
     refuse(&mut fixture, &first, ErrorCode::Overloaded);
-    let next = forwarded(&mut fixture).remove(0);
+    let next = take_forwards(&mut fixture).remove(0);
     assert_ne!(next.to, first.to, "another replica is asked at once");
     assert!(!next.write.retry);
     answer(
@@ -94,7 +94,7 @@ fn a_replica_that_refuses_has_not_applied_the_write() {
         &next,
         Response::Written(WriteReply::default()),
     );
-    fixture.written(put);
+    fixture.expect_written(put);
 }
 
 /// Returns a node that knows the bucket `strong`, with `n` replicas.
@@ -112,7 +112,7 @@ fn with_strong(n: u8) -> Fixture {
     fixture.adopt(
         &fixture
             .config()
-            .defining(catalogue.to_bytes().into(), String::new()),
+            .with_buckets(catalogue.to_bytes().into(), String::new()),
     );
     fixture
 }
@@ -121,13 +121,13 @@ fn with_strong(n: u8) -> Fixture {
 fn strong_key(fixture: &Fixture, meets: impl Fn(&[NodeId]) -> bool) -> String {
     let cluster = &fixture.node.shared.cluster;
     let bucket = cluster.catalogue.find("strong").unwrap();
-    let is_wanted = |key: &String| {
+    let is_match = |key: &String| {
         let record_key = cluster.record_key(&bucket, &key.clone().into(), &[]);
         !cluster.is_owned_here(&record_key) && meets(&cluster.owners_in_both_rings(&record_key))
     };
     (0..1_000)
         .map(|number| number.to_string())
-        .find(is_wanted)
+        .find(is_match)
         .unwrap()
 }
 
@@ -135,21 +135,21 @@ fn strong_key(fixture: &Fixture, meets: impl Fn(&[NodeId]) -> bool) -> String {
 fn a_strong_write_that_its_last_owner_gives_up_waits_a_little_for_the_next_ring() {
     for switches in [true, false] {
         let mut fixture = with_strong(1);
-        let change = moving(&fixture.config(), &[1, 2, 3, 4]);
+        let change = moving_config(&fixture.config(), &[1, 2, 3, 4]);
         fixture.adopt(&change);
         let key = strong_key(&fixture, |owners| owners[0] == node(5));
         let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
-        let first = forwarded(&mut fixture).remove(0);
+        let first = take_forwards(&mut fixture).remove(0);
         refuse(&mut fixture, &first, ErrorCode::UnknownOutcome);
         assert!(fixture.reply(put).is_none());
         if switches {
-            fixture.adopt(&change.switched(|_| NodeUuid::ANY));
-            fixture.pass(1);
-            let next = forwarded(&mut fixture).remove(0);
+            fixture.adopt(&change.switch_reads(|_| NodeUuid::ANY));
+            fixture.advance_ms(1);
+            let next = take_forwards(&mut fixture).remove(0);
             assert!(next.to != first.to && next.write.retry);
         } else {
-            fixture.pass(600);
-            assert_eq!(fixture.code(put), "unknown_outcome");
+            fixture.advance_ms(600);
+            assert_eq!(fixture.error_code(put), "unknown_outcome");
         }
     }
 }
@@ -159,30 +159,30 @@ fn a_strong_write_that_its_proposer_gives_up_is_retried_at_another_owner() {
     let mut fixture = with_strong(3);
     let key = strong_key(&fixture, |_| true);
     let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
-    let first = forwarded(&mut fixture).remove(0);
+    let first = take_forwards(&mut fixture).remove(0);
     refuse(&mut fixture, &first, ErrorCode::UnknownOutcome);
-    let next = forwarded(&mut fixture).remove(0);
+    let next = take_forwards(&mut fixture).remove(0);
     assert!(next.to != first.to && next.write.retry);
     answer(
         &mut fixture,
         &next,
         Response::Written(WriteReply::default()),
     );
-    fixture.written(put);
+    fixture.expect_written(put);
 }
 
 #[test]
 fn if_all_replicas_refuse_the_write_is_not_applied() {
-    let (mut fixture, put, first) = forwarding();
+    let (mut fixture, put, first) = start_forwarded_put();
     let mut next = first;
     for _ in 0..2 {
         refuse(&mut fixture, &next, ErrorCode::Overloaded);
-        next = forwarded(&mut fixture).remove(0);
+        next = take_forwards(&mut fixture).remove(0);
     }
     refuse(&mut fixture, &next, ErrorCode::Overloaded);
-    assert_eq!(fixture.code(put), "overloaded");
+    assert_eq!(fixture.error_code(put), "overloaded");
     assert!(
-        forwarded(&mut fixture).is_empty(),
+        take_forwards(&mut fixture).is_empty(),
         "replicas that answer need no fallback"
     );
 }
@@ -195,12 +195,12 @@ fn rejection_after_an_unanswered_attempt_becomes_unknown_outcome() {
         ErrorCode::BadContext,
         ErrorCode::Denied,
     ] {
-        let (mut fixture, put, first) = forwarding();
-        fixture.pass(2_000);
-        let second = forwarded(&mut fixture).remove(0);
+        let (mut fixture, put, first) = start_forwarded_put();
+        fixture.advance_ms(2_000);
+        let second = take_forwards(&mut fixture).remove(0);
         assert_ne!(second.to, first.to);
         refuse(&mut fixture, &second, code);
-        assert_eq!(fixture.code(put), "unknown_outcome", "{code:?}");
+        assert_eq!(fixture.error_code(put), "unknown_outcome", "{code:?}");
     }
 }
 
@@ -215,9 +215,9 @@ fn rejection_of_a_resent_strong_write_is_final_only_if_the_key_stored_it() {
             let mut fixture = with_strong(3);
             let key = strong_key(&fixture, |_| true);
             let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
-            let first = forwarded(&mut fixture).remove(0);
-            fixture.pass(2_000);
-            let last = forwarded(&mut fixture).pop().unwrap();
+            let first = take_forwards(&mut fixture).remove(0);
+            fixture.advance_ms(2_000);
+            let last = take_forwards(&mut fixture).pop().unwrap();
             refuse(&mut fixture, &first, code);
             assert_eq!(fixture.reply(put), None, "a later attempt may succeed");
             let error = ErrorBody {
@@ -225,7 +225,7 @@ fn rejection_of_a_resent_strong_write_is_final_only_if_the_key_stored_it() {
                 ..ErrorBody::new(code, "no")
             };
             answer(&mut fixture, &last, Response::Error(error));
-            assert_eq!(fixture.code(put), expected.as_str());
+            assert_eq!(fixture.error_code(put), expected.as_str());
         }
     }
 }
@@ -241,8 +241,8 @@ fn unknown_outcome_keeps_the_cause_of_a_rejection_but_not_its_outcome() {
         let mut fixture = with_strong(3);
         let key = strong_key(&fixture, |_| true);
         let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
-        fixture.pass(2_000);
-        let last = forwarded(&mut fixture).pop().unwrap();
+        fixture.advance_ms(2_000);
+        let last = take_forwards(&mut fixture).pop().unwrap();
         answer(&mut fixture, &last, Response::Error(rejection));
         let Some(Response::Error(error)) = fixture.reply(put) else {
             panic!("the write has not failed");
@@ -258,9 +258,9 @@ fn unknown_outcome_keeps_the_cause_of_a_rejection_but_not_its_outcome() {
 
 #[test]
 fn if_all_replicas_are_silent_the_outcome_is_unknown() {
-    let (mut fixture, put, _) = forwarding();
-    fixture.pass(5_100);
-    assert_eq!(fixture.code(put), "unknown_outcome");
+    let (mut fixture, put, _) = start_forwarded_put();
+    fixture.advance_ms(5_100);
+    assert_eq!(fixture.error_code(put), "unknown_outcome");
 }
 
 #[test]
@@ -273,39 +273,39 @@ fn if_all_replicas_are_down_a_fallback_coordinates() {
     });
     let fallback = fallback(&record_key(cluster, &key));
     for peer in (2..=5).map(node).filter(|peer| *peer != fallback) {
-        fixture.stop(peer);
+        fixture.stop_peer(peer);
     }
     let strict = fixture.put(&key, |write| write.sloppy = Some(false));
-    assert_eq!(fixture.code(strict), "unavailable");
+    assert_eq!(fixture.error_code(strict), "unavailable");
     fixture.put(&key, |_| {});
-    let forwarded = forwarded(&mut fixture).remove(0);
+    let forwarded = take_forwards(&mut fixture).remove(0);
     assert!(forwarded.is_fallback);
     assert_eq!(forwarded.to, fallback);
 }
 
 #[test]
 fn a_replica_with_another_ring_is_asked_again_soon() {
-    let (mut fixture, _, first) = forwarding();
-    is_stale(&mut fixture, &first);
-    fixture.pass(10);
-    let again = forwarded(&mut fixture).remove(0);
+    let (mut fixture, _, first) = start_forwarded_put();
+    reject_as_stale(&mut fixture, &first);
+    fixture.advance_ms(10);
+    let again = take_forwards(&mut fixture).remove(0);
     assert!(!again.write.retry, "it was not executed");
 }
 
 #[test]
 fn stale_attempts_back_off_and_their_timeout_has_applied_nothing() {
-    let (mut fixture, put, first) = forwarding();
-    is_stale(&mut fixture, &first);
+    let (mut fixture, put, first) = start_forwarded_put();
+    reject_as_stale(&mut fixture, &first);
     let mut attempts = 0;
     while fixture.reply(put).is_none() {
-        fixture.pass(5);
-        for attempt in forwarded(&mut fixture) {
-            is_stale(&mut fixture, &attempt);
+        fixture.advance_ms(5);
+        for attempt in take_forwards(&mut fixture) {
+            reject_as_stale(&mut fixture, &attempt);
             attempts += 1;
         }
     }
     assert!((10..50).contains(&attempts), "{attempts}");
-    assert_eq!(fixture.code(put), "unavailable");
+    assert_eq!(fixture.error_code(put), "unavailable");
 }
 
 #[test]
@@ -318,8 +318,8 @@ fn the_timeout_of_a_coordinator_reaches_the_client() {
         } else {
             fixture.put(&fixture.key(false), |write| write.sloppy = Some(false))
         };
-        let first = forwarded(&mut fixture).remove(0);
-        fixture.pass(u64::try_from(first.budget.as_millis()).unwrap() + 10);
+        let first = take_forwards(&mut fixture).remove(0);
+        fixture.advance_ms(u64::try_from(first.budget.as_millis()).unwrap() + 10);
         let error = Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, "n9: no response"));
         answer(&mut fixture, &first, error.clone());
         assert_eq!(fixture.reply(put), Some(&error));
@@ -328,16 +328,16 @@ fn the_timeout_of_a_coordinator_reaches_the_client() {
 
 #[test]
 fn an_old_refusal_says_nothing_about_a_later_attempt() {
-    let (mut fixture, put, first) = forwarding();
-    is_stale(&mut fixture, &first);
-    fixture.pass(10);
-    let second = forwarded(&mut fixture).remove(0);
+    let (mut fixture, put, first) = start_forwarded_put();
+    reject_as_stale(&mut fixture, &first);
+    fixture.advance_ms(10);
+    let second = take_forwards(&mut fixture).remove(0);
     // Deliver a duplicate of the first attempt's refusal. It must not count for the second attempt.
-    is_stale(&mut fixture, &first);
-    fixture.pass(10);
-    assert!(forwarded(&mut fixture).is_empty());
+    reject_as_stale(&mut fixture, &first);
+    fixture.advance_ms(10);
+    assert!(take_forwards(&mut fixture).is_empty());
     refuse(&mut fixture, &second, ErrorCode::Conflict);
-    assert_eq!(fixture.code(put), "conflict");
+    assert_eq!(fixture.error_code(put), "conflict");
 }
 
 /// A coordinator may apply a write, restart before it answers, and then refuse the next attempt.
@@ -346,17 +346,17 @@ fn refusals_of_later_attempts_say_nothing_about_an_unanswered_one() {
     let mut fixture = with_strong(1);
     let key = strong_key(&fixture, |_| true);
     let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
-    let first = forwarded(&mut fixture).remove(0);
+    let first = take_forwards(&mut fixture).remove(0);
     let mut was_asked_again = false;
     while fixture.reply(put).is_none() {
-        fixture.pass(5);
-        for attempt in forwarded(&mut fixture) {
+        fixture.advance_ms(5);
+        for attempt in take_forwards(&mut fixture) {
             was_asked_again |= attempt.to == first.to;
-            is_stale(&mut fixture, &attempt);
+            reject_as_stale(&mut fixture, &attempt);
         }
     }
     assert!(was_asked_again);
-    assert_eq!(fixture.code(put), "unknown_outcome");
+    assert_eq!(fixture.error_code(put), "unknown_outcome");
 }
 
 #[test]
@@ -377,8 +377,8 @@ fn only_the_latest_forwards_are_remembered() {
     for id in 0..10_000 {
         assert!(forward_dedup.is_new(node, RpcId(id), Duration::ZERO));
     }
-    assert_eq!(forward_dedup.known.len(), FORWARDS_MAX);
-    assert_eq!(forward_dedup.order.len(), FORWARDS_MAX);
+    assert_eq!(forward_dedup.seen_ids.len(), DEDUP_ENTRIES_MAX);
+    assert_eq!(forward_dedup.order.len(), DEDUP_ENTRIES_MAX);
 }
 
 /// The coordinator's time may then be minutes ahead, and it would take the write for a late retry.
@@ -387,7 +387,7 @@ fn a_write_is_forwarded_without_a_date_while_most_clocks_disagree() {
     let mut fixture = Fixture::new(4);
     let key = fixture.key(false);
     fixture.put(&key, |_| ());
-    assert_ne!(forwarded(&mut fixture)[0].write.issued_ms, 0);
+    assert_ne!(take_forwards(&mut fixture)[0].write.issued_ms, 0);
     let now = fixture.now;
     for peer in 2..=4 {
         let wall_ms = now.wall_ms + 60_000 * peer as u64;
@@ -395,5 +395,5 @@ fn a_write_is_forwarded_without_a_date_while_most_clocks_disagree() {
         clock.record_peer_clock(node(peer), wall_ms, now);
     }
     fixture.put(&key, |_| ());
-    assert_eq!(forwarded(&mut fixture)[0].write.issued_ms, 0);
+    assert_eq!(take_forwards(&mut fixture)[0].write.issued_ms, 0);
 }

@@ -12,19 +12,19 @@ use crate::{
     model::{
         quorum::Quorum,
         versions::{
-            Context, Retry,
+            Context, RetryStatus,
             mode::document::edit::{Edit, EditKind},
             tests::sample::op,
         },
     },
     replica::OpHandle,
     runtime::context::Origin,
-    serve::{put::timing::Timing, validate::EventualWrite},
+    serve::{put::timing::WriteTiming, validate::EventualWrite},
     storage::{BucketId, RecordKey},
 };
 
 /// Plans a sloppy write to two sites with N = 3 and R = 2, after `change` has modified it.
-fn plan(effect: Effect, w: u8, change: impl FnOnce(&mut Coordinator)) -> PreRead {
+fn plan(effect: WriteEffect, w: u8, change: impl FnOnce(&mut Coordinator)) -> PreRead {
     let nodes = &[1, 2, 3].map(NodeId::new);
     let (id, handle, node) = (BucketId(1), OpHandle(1), nodes[0]);
     let (rpc, info) = (handle.first_rpc_id(), Arc::new(bucket()));
@@ -42,7 +42,7 @@ fn plan(effect: Effect, w: u8, change: impl FnOnce(&mut Coordinator)) -> PreRead
             content_type: None,
             effect,
             precondition: Precondition::None,
-            timing: Timing::default(),
+            timing: WriteTiming::default(),
             threshold,
             w,
             sites: 2,
@@ -51,7 +51,7 @@ fn plan(effect: Effect, w: u8, change: impl FnOnce(&mut Coordinator)) -> PreRead
         },
         role: CoordinatorRole::Owner,
         scope: SiteScope {
-            via: node,
+            entry_node: node,
             count: 2,
         },
         quorum: Quorum::in_sites(
@@ -64,7 +64,7 @@ fn plan(effect: Effect, w: u8, change: impl FnOnce(&mut Coordinator)) -> PreRead
         ),
         deadline: Instant::START,
         needs_read: false,
-        stands_in_for: None,
+        fallback_for: None,
         first_rpc: rpc,
         request: None,
     };
@@ -82,23 +82,23 @@ fn bucket() -> BucketInfo {
 
 fn overlapping(sites: u8) -> ReadPlan {
     ReadPlan {
-        threshold: Threshold::Overlapping { w: 2, of: 0 },
+        threshold: Threshold::Overlapping { w: 2, bucket_n: 0 },
         sites,
         age_max: READ_AGE_MAX,
     }
 }
 
-fn patch(is_unread_removal: bool) -> (Effect, ReadPlan) {
+fn patch(is_unread_removal: bool) -> (WriteEffect, ReadPlan) {
     let edit = Edit {
         kind: EditKind::Patch,
         sets_expiry: false,
-        is_unread_removal,
+        removes_without_context: is_unread_removal,
         bytes_max: 1,
         fields_max: 1,
     };
     let threshold = Threshold::read(&bucket(), None, Some(is_unread_removal.into()));
     (
-        Effect::EditDocument(edit),
+        WriteEffect::EditDocument(edit),
         ReadPlan {
             threshold,
             ..overlapping(2)
@@ -112,37 +112,37 @@ fn strict(coordinator: &mut Coordinator) {
 
 #[test]
 fn ordinary_put_skips_the_read() {
-    assert_eq!(plan(Effect::AddSibling, 2, |_| ()), PreRead::Skip);
-    assert_eq!(plan(Effect::AddSibling, 2, strict), PreRead::Skip);
+    assert_eq!(plan(WriteEffect::AddSibling, 2, |_| ()), PreRead::Skip);
+    assert_eq!(plan(WriteEffect::AddSibling, 2, strict), PreRead::Skip);
 }
 
 #[test]
 fn retried_or_restarted_put_tries_to_read_one_site() {
     let read = PreRead::BestEffort(overlapping(1));
-    for retry in [Retry::Possible, Retry::SameDate, Retry::Resent] {
+    for retry in [RetryStatus::Possible, RetryStatus::SameDate, RetryStatus::Resent] {
         assert_eq!(
-            plan(Effect::AddSibling, 2, |it| it.write.timing.retry = retry),
+            plan(WriteEffect::AddSibling, 2, |it| it.write.timing.retry = retry),
             read
         );
     }
-    assert_eq!(plan(Effect::AddSibling, 2, |it| it.needs_read = true), read);
+    assert_eq!(plan(WriteEffect::AddSibling, 2, |it| it.needs_read = true), read);
 }
 
 #[test]
 fn conditional_write_and_renewal_require_a_read_of_all_their_sites() {
     let read = PreRead::Required(overlapping(2));
     let conditional = |it: &mut Coordinator| it.write.precondition = Precondition::Absent;
-    assert_eq!(plan(Effect::AddSibling, 2, conditional), read);
+    assert_eq!(plan(WriteEffect::AddSibling, 2, conditional), read);
     assert_eq!(plan(patch(false).0, 2, conditional), read);
-    assert_eq!(plan(Effect::Renew, 2, |_| ()), read);
+    assert_eq!(plan(WriteEffect::Renew, 2, |_| ()), read);
 }
 
 #[test]
 fn lww_put_reads_only_with_a_strict_majority() {
     let read = PreRead::Required(overlapping(1));
-    assert_eq!(plan(Effect::Overwrite, 2, strict), read);
-    assert_eq!(plan(Effect::Overwrite, 1, strict), PreRead::Skip);
-    assert_eq!(plan(Effect::Overwrite, 2, |_| ()), PreRead::Skip);
+    assert_eq!(plan(WriteEffect::Overwrite, 2, strict), read);
+    assert_eq!(plan(WriteEffect::Overwrite, 1, strict), PreRead::Skip);
+    assert_eq!(plan(WriteEffect::Overwrite, 2, |_| ()), PreRead::Skip);
 }
 
 #[test]

@@ -18,7 +18,7 @@ pub(crate) struct Acks(LiteMap<NodeId, Ack>);
 
 impl Acks {
     /// Whether the acknowledgements satisfy both W and PW.
-    pub(super) fn meet(&self, quorum: &Quorum) -> bool {
+    pub(super) fn satisfy(&self, quorum: &Quorum) -> bool {
         debug_assert!(
             self.nodes()
                 .all(|node| self.has_replica(node) == quorum.has_voter(node)),
@@ -26,7 +26,7 @@ impl Acks {
         );
         let stored = |node| self.has_replica(node);
         let hinted: Nodes = self.hints().map(|(_, owner)| owner).collect();
-        let is_met = quorum.is_met_with(stored, SloppyFallbacks::For(&hinted));
+        let is_met = quorum.is_met_with(stored, SloppyFallbacks::Replacing(&hinted));
         debug_assert!(
             !is_met || quorum.has_enough_primaries(stored),
             "a hint never satisfies PW"

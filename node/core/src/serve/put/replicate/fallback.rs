@@ -23,16 +23,16 @@ use crate::{
 
 impl Replication {
     /// Asks a free node, from the zone with the fewest copies, to store a hint for the replica `owner`.
-    fn ask_next_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
+    fn send_to_next_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
         let copies = self.expected_copies(cx);
         if let Some(holder) = self.routes.best_fallback(cx.cluster, owner, &copies, free) {
-            self.ask_fallback(cx, holder, owner);
+            self.send_to_fallback(cx, holder, owner);
         }
     }
 
-    fn ask_fallback(&mut self, cx: &mut Cx<'_>, holder: NodeId, owner: NodeId) {
-        cx.out.event(Event::FallbackUsed { owner, holder });
+    fn send_to_fallback(&mut self, cx: &mut Cx<'_>, holder: NodeId, owner: NodeId) {
+        cx.out.event(Event::FallbackUsed { owner, fallback: holder });
         self.assign_fallback(holder, owner);
         self.await_ack(cx, holder);
         self.send_record(cx, holder);
@@ -47,7 +47,7 @@ impl Replication {
     /// Asks a fallback for an owner that is down or silent, unless that owner has a fallback already.
     pub(super) fn ensure_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         if !self.fallbacks.values().any(|known| *known == owner) {
-            self.ask_next_fallback(cx, owner);
+            self.send_to_next_fallback(cx, owner);
         }
     }
 
@@ -55,20 +55,20 @@ impl Replication {
     pub(crate) fn replace_silent_nodes(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let mut silent = Vec::new();
-        for (node, copy) in &mut self.waiting {
+        for (node, copy) in &mut self.pending {
             if copy.fallback_at.take_if(|at| *at <= now).is_some() {
                 silent.push(*node);
             }
         }
         // Once W is reached, only PW can be lacking, and no fallback helps with that.
-        if self.acks.meet(&self.quorum.without_primaries()) && self.zone_deadline.is_none() {
+        if self.acks.satisfy(&self.quorum.without_primaries()) && self.zone_deadline.is_none() {
             return;
         }
         for node in silent {
             match self.fallbacks.get(&node).copied() {
                 None => self.ensure_fallback(cx, node),
                 Some(owner) if self.acks.has_replica(owner) || self.acks.has_hint_for(owner) => {}
-                Some(owner) => self.ask_next_fallback(cx, owner),
+                Some(owner) => self.send_to_next_fallback(cx, owner),
             }
         }
         self.reuse_fallback(cx);
@@ -76,11 +76,11 @@ impl Replication {
 
     /// Asks the next fallback after `holder` has refused the hint, if the hint is still needed.
     pub(super) fn on_hint_refused(&mut self, cx: &mut Cx<'_>, holder: NodeId) {
-        self.waiting.remove(&holder);
+        self.pending.remove(&holder);
         if let Some(owner) = self.fallbacks.get(&holder).copied()
             && !self.acks.has_hint_for(owner)
         {
-            self.ask_next_fallback(cx, owner);
+            self.send_to_next_fallback(cx, owner);
         }
     }
 
@@ -98,12 +98,12 @@ impl Replication {
         // Collect the replicas for which an acknowledgement may still come, from them or from their
         // fallback node.
         let awaited: Vec<NodeId> = self
-            .waiting
+            .pending
             .iter()
             .filter(|(_, copy)| copy.fallback_at.is_some())
             .map(|(node, _)| *self.fallbacks.get(node).unwrap_or(node))
             .collect();
-        let lacking = self.waiting.iter().find(|(node, copy)| {
+        let lacking = self.pending.iter().find(|(node, copy)| {
             let is_overloaded = copy.limit.is_some_and(is_overload);
             let is_silent = self.quorum.has_voter(**node) && !is_overloaded;
             let is_near = cx.cluster.site_of(**node) == cx.cluster.site_of(holder);
@@ -115,17 +115,17 @@ impl Replication {
         // Change the message id, so that a duplicate acknowledgement of the fallback's first hint
         // does not count for the second. The pending copies are resent with the new id.
         self.routes.rpc = self.routes.rpc.next_round();
-        for node in self.waiting.keys() {
+        for node in self.pending.keys() {
             self.send_record(cx, *node);
         }
         self.forget_ack(holder);
-        self.ask_fallback(cx, holder, owner);
+        self.send_to_fallback(cx, holder, owner);
     }
 
     /// Returns the nodes that have the record or should soon have it. Nodes that have timed out are omitted,
     /// even if they seem reachable.
     fn expected_copies(&self, cx: &Cx<'_>) -> Nodes {
-        let awaited = self.waiting.iter().filter_map(|(&node, copy)| {
+        let awaited = self.pending.iter().filter_map(|(&node, copy)| {
             (copy.fallback_at.is_some() && cx.cluster.reaches(node)).then_some(node)
         });
         let stored = self.acks.nodes().filter(|node| *node != cx.cluster.me);
@@ -133,22 +133,22 @@ impl Replication {
     }
 
     /// True if a write that has met its quorum should wait for a copy in another zone. It waits at most
-    /// `replica_limit_max`, or a quarter of its remaining time.
+    /// `replica_timeout_max`, or a quarter of its remaining time.
     pub(super) fn awaits_another_zone(&mut self, cx: &Cx<'_>) -> bool {
         if self.fallbacks.is_empty() || self.quorum.is_met(|node| self.acks.has_replica(node)) {
             return false;
         }
-        let awaited = self.waiting.iter().filter(|(node, copy)| {
+        let awaited = self.pending.iter().filter(|(node, copy)| {
             // A node that has refused the copy matters only until its fallback is asked.
             cx.cluster.reaches(**node) && (copy.limit.is_none() || copy.fallback_at.is_some())
         });
         // The coordinator's own disk may be the slow one.
         let awaited = awaited.map(|(node, _)| *node).chain([cx.cluster.me]);
-        if !can_add_zone(cx.cluster, &self.acks, self.quorum.needed(), awaited) {
+        if !can_add_zone(cx.cluster, &self.acks, self.quorum.votes_needed(), awaited) {
             return false;
         }
         let now = cx.now.mono;
-        let wait = (self.deadline.since(now) / 4).min(cx.limits.replica_limit_max);
+        let wait = (self.deadline.since(now) / 4).min(cx.limits.replica_timeout_max);
         now < *self.zone_deadline.get_or_insert(now + wait)
     }
 

@@ -16,7 +16,7 @@ use super::acks::Acks;
 use crate::{
     cluster::Cluster,
     effect::activity::timeline::CallKind,
-    message::{Class, Message, Relay, RpcId, hint::HintMessage},
+    message::{TrafficClass, Message, Relay, RpcId, hint::HintMessage},
     model::{
         gc_epoch::GcEpoch,
         quorum::{Nodes, Quorum},
@@ -94,14 +94,14 @@ impl Routes {
         let relay = replicas.remove(first);
         let message = Message::Relay(Box::new(Relay {
             coordinator: cx.cluster.me,
-            onward: replicas.into_vec(),
+            forward_to: replicas.into_vec(),
             id: self.rpc,
             epoch: cx.cluster.ring.epoch(),
             key: self.key.clone(),
             record: delta.unwrap_or(&self.record).clone(),
             gc_epoch: self.gc_epoch,
         }));
-        cx.out.send(relay, Class::Data, message);
+        cx.out.send(relay, TrafficClass::Data, message);
     }
 
     pub(super) fn send(&self, cx: &mut Cx<'_>, replica: NodeId, delta: Option<&Bytes>) {
@@ -109,7 +109,7 @@ impl Routes {
         let message = cx
             .cluster
             .replicate_message(&self.key, self.rpc, bytes, self.gc_epoch);
-        cx.out.send(replica, Class::Data, message);
+        cx.out.send(replica, TrafficClass::Data, message);
     }
 
     /// Asks `fallback` to keep the record for `owner`.
@@ -122,7 +122,7 @@ impl Routes {
             gc_epoch: self.gc_epoch,
         };
         let message = Message::Hint { id: self.rpc, body };
-        cx.out.send(fallback, Class::Data, message);
+        cx.out.send(fallback, TrafficClass::Data, message);
     }
 
     /// Returns the free fallback for `owner` whose zone has the fewest of the `copies`. Among equals, that is

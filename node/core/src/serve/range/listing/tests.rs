@@ -11,7 +11,7 @@ use crate::node::fixture::{
 
 /// Sends a client's request for the page of keys that begins at `cursor`.
 fn list(fixture: &mut Fixture, cursor: Bytes) -> u64 {
-    fixture.ask(Request::Keys(KeysRequest {
+    fixture.request(Request::Keys(KeysRequest {
         bucket: "default".to_owned(),
         cursor,
         limit: 2,
@@ -29,7 +29,7 @@ fn page(fixture: &Fixture, request: u64) -> KeysReply {
 
 #[test]
 fn every_live_key_is_on_one_page() {
-    pages_have_every_live_key(Fixture::new(1));
+    assert_lists_all_live_keys(Fixture::new(1));
 }
 
 #[test]
@@ -39,23 +39,23 @@ fn a_page_ends_among_many_deleted_keys_and_the_next_goes_on() {
     for number in 0..20 {
         let key = format!("deleted-{number}");
         let put = fixture.put(&key, |write| write.w = Some(1));
-        let seen = fixture.written(put).context.clone();
+        let seen = fixture.expect_written(put).context.clone();
         fixture.delete(&key, Some(seen));
     }
     let request = list(&mut fixture, Bytes::new());
     let first = page(&fixture, request);
     assert!(first.items.is_empty() && first.cursor.is_some());
-    pages_have_every_live_key(fixture);
+    assert_lists_all_live_keys(fixture);
 }
 
 #[test]
 fn an_answer_may_end_at_any_record() {
     let mut fixture = Fixture::new(1);
     fixture.node.shared.cluster.limits.listing_records_max = 1;
-    fixture.ask(
+    fixture.request(
         BucketChange::Create(BucketOptions::default())
-            .of("other")
-            .within(0),
+            .for_bucket("other")
+            .with_timeout(0),
     );
     // Write records of another bucket. Their tokens lie before, between and after those of the listed bucket.
     for number in 0..20 {
@@ -63,17 +63,17 @@ fn an_answer_may_end_at_any_record() {
             write.w = Some(1);
             "other".clone_into(&mut write.bucket);
         });
-        assert_eq!(fixture.written(put).primaries, 1);
+        assert_eq!(fixture.expect_written(put).primaries, 1);
     }
-    pages_have_every_live_key(fixture);
+    assert_lists_all_live_keys(fixture);
 }
 
-fn pages_have_every_live_key(mut fixture: Fixture) {
+fn assert_lists_all_live_keys(mut fixture: Fixture) {
     for key in ["a", "b", "c", "d", "e"] {
         fixture.put(key, |write| write.w = Some(1));
     }
     let read = fixture.get("c", 1);
-    let seen = fixture.got(read).context.clone();
+    let seen = fixture.expect_read(read).context.clone();
     fixture.delete("c", seen);
     let mut listed = Vec::new();
     let mut cursor = Some(Bytes::new());
@@ -92,10 +92,10 @@ fn a_key_is_listed_if_one_replica_of_the_quorum_has_it() {
     let mut fixture = Fixture::new(3);
     let request = list(&mut fixture, Bytes::new());
     assert!(fixture.reply(request).is_none(), "r is 2");
-    let asked = fixture.range_reads();
+    let sent = fixture.take_range_reads();
     let record_key = fixture.record_key("cart");
     let items = vec![row(&record_key, fixture.record("cart", ""))];
-    fixture.send_page(&asked[0], Ok(last_page(items)));
+    fixture.send_page(&sent[0], Ok(last_page(items)));
     assert_eq!(page(&fixture, request).items[0].key, "cart");
 }
 
@@ -103,14 +103,14 @@ fn a_key_is_listed_if_one_replica_of_the_quorum_has_it() {
 fn a_small_cluster_is_asked_once_and_each_node_counts_for_its_own_keys() {
     let mut fixture = Fixture::new(5);
     let request = list(&mut fixture, Bytes::new());
-    let asked = fixture.range_reads();
-    assert_eq!(asked.len(), 4, "and this node");
-    let key = fixture.key_with(|_, owners| !owners.contains(&asked[0].to));
+    let sent = fixture.take_range_reads();
+    assert_eq!(sent.len(), 4, "and this node");
+    let key = fixture.key_with(|_, owners| !owners.contains(&sent[0].to));
     let record_key = fixture.record_key(&key);
     let items = vec![row(&record_key, fixture.record(&key, ""))];
-    fixture.send_page(&asked[0], Ok(last_page(items)));
-    for asked in &asked[1..] {
-        fixture.send_page(asked, Ok(last_page(Vec::new())));
+    fixture.send_page(&sent[0], Ok(last_page(items)));
+    for sent in &sent[1..] {
+        fixture.send_page(sent, Ok(last_page(Vec::new())));
     }
     let page = page(&fixture, request);
     assert_eq!(page.items, [], "that node is no replica any more");
@@ -119,54 +119,54 @@ fn a_small_cluster_is_asked_once_and_each_node_counts_for_its_own_keys() {
 
 #[test]
 fn a_late_answer_for_one_range_does_not_count_for_the_next() {
-    let mut fixture = Fixture::new(2 * ASKED_MAX);
+    let mut fixture = Fixture::new(2 * NODES_PER_ROUND_MAX);
     list(&mut fixture, Bytes::new());
-    let first = fixture.range_reads();
-    for asked in &first {
-        fixture.send_page(asked, Ok(last_page(Vec::new())));
+    let first = fixture.take_range_reads();
+    for sent in &first {
+        fixture.send_page(sent, Ok(last_page(Vec::new())));
     }
-    assert!(!fixture.range_reads().is_empty(), "the next range");
-    for asked in first {
-        fixture.send_page(&asked, Ok(last_page(Vec::new())));
+    assert!(!fixture.take_range_reads().is_empty(), "the next range");
+    for sent in first {
+        fixture.send_page(&sent, Ok(last_page(Vec::new())));
     }
     assert!(
-        fixture.range_reads().is_empty(),
+        fixture.take_range_reads().is_empty(),
         "nobody has answered for it"
     );
 }
 
 #[test]
 fn a_page_ends_in_time_although_it_is_not_full() {
-    let mut fixture = Fixture::new(2 * ASKED_MAX);
+    let mut fixture = Fixture::new(2 * NODES_PER_ROUND_MAX);
     let request = list(&mut fixture, Bytes::new());
-    let asked = fixture.range_reads();
-    fixture.pass(4_000);
+    let sent = fixture.take_range_reads();
+    fixture.advance_ms(4_000);
     // The answers for the first partitions arrive late, so the node leaves the others to the next page.
-    for asked in asked {
-        fixture.send_page(&asked, Ok(last_page(Vec::new())));
+    for sent in sent {
+        fixture.send_page(&sent, Ok(last_page(Vec::new())));
     }
     let page = page(&fixture, request);
     assert!(page.items.is_empty() && page.cursor.is_some(), "{page:?}");
     let next = list(&mut fixture, page.cursor.unwrap_or_default());
     assert!(fixture.reply(next).is_none());
-    assert!(!fixture.range_reads().is_empty());
+    assert!(!fixture.take_range_reads().is_empty());
 }
 
 #[test]
 fn a_listing_does_not_wait_for_replicas_that_are_down() {
     let mut fixture = Fixture::new(3);
-    fixture.stop(node(2));
-    fixture.stop(node(3));
+    fixture.stop_peer(node(2));
+    fixture.stop_peer(node(3));
     let request = list(&mut fixture, Bytes::new());
-    fixture.pass(1_100);
-    assert_eq!(fixture.code(request), "unavailable");
+    fixture.advance_ms(1_100);
+    assert_eq!(fixture.error_code(request), "unavailable");
 }
 
 #[test]
 fn a_listing_waits_for_as_many_replicas_as_the_client_asks_for() {
     let mut fixture = Fixture::new(3);
     let mut list = |r| {
-        fixture.ask(Request::Keys(KeysRequest {
+        fixture.request(Request::Keys(KeysRequest {
             bucket: "default".to_owned(),
             limit: 2,
             r: Some(r),
@@ -175,11 +175,11 @@ fn a_listing_waits_for_as_many_replicas_as_the_client_asks_for() {
         }))
     };
     let [none, one, all] = [0, 1, 3].map(&mut list);
-    assert_eq!(fixture.code(none), "invalid_argument");
+    assert_eq!(fixture.error_code(none), "invalid_argument");
     assert_eq!(page(&fixture, one).cursor, None, "this node is enough");
-    for asked in fixture.range_reads() {
+    for sent in fixture.take_range_reads() {
         assert!(fixture.reply(all).is_none());
-        fixture.send_page(&asked, Ok(last_page(Vec::new())));
+        fixture.send_page(&sent, Ok(last_page(Vec::new())));
     }
     assert_eq!(page(&fixture, all).cursor, None);
 }
@@ -187,30 +187,30 @@ fn a_listing_waits_for_as_many_replicas_as_the_client_asks_for() {
 #[test]
 fn a_replica_that_may_lack_records_does_not_count() {
     let mut fixture = Fixture::new(3);
-    fixture.name_directories();
+    fixture.register_directories();
     let lost = Voter {
         node: node(1),
         uuid: NodeUuid::NONE,
     };
-    fixture.adopt(&fixture.config().naming(&[lost], "lost".to_owned()));
+    fixture.adopt(&fixture.config().with_directories(&[lost], "lost".to_owned()));
     let request = list(&mut fixture, Bytes::new());
-    let asked = fixture.range_reads();
-    fixture.send_page(&asked[0], Ok(last_page(Vec::new())));
+    let sent = fixture.take_range_reads();
+    fixture.send_page(&sent[0], Ok(last_page(Vec::new())));
     assert!(
         fixture.reply(request).is_none(),
         "the third replica may have the only copy"
     );
-    fixture.send_page(&asked[1], Ok(last_page(Vec::new())));
+    fixture.send_page(&sent[1], Ok(last_page(Vec::new())));
     assert_eq!(page(&fixture, request).items, []);
 }
 
 #[test]
 fn a_key_with_too_few_sound_copies_is_listed_without_a_digest() {
     let mut fixture = Fixture::new(3);
-    fixture.plant("cart", Bytes::from_static(b"rotten"));
+    fixture.store_raw("cart", Bytes::from_static(b"rotten"));
     let request = list(&mut fixture, Bytes::new());
-    let asked = fixture.range_reads();
-    fixture.send_page(&asked[0], Ok(last_page(Vec::new())));
+    let sent = fixture.take_range_reads();
+    fixture.send_page(&sent[0], Ok(last_page(Vec::new())));
     let key = Bytes::from_static(b"cart");
     let digest = None;
     assert_eq!(
@@ -232,14 +232,14 @@ fn the_digest_of_a_key_is_that_of_a_read() {
         fixture.put("cart", |write| write.w = Some(1));
         let listing = list(&mut fixture, Bytes::new());
         let read = fixture.get("cart", 1);
-        let digest = listed_digest(&fixture.got(read).siblings);
+        let digest = listing_digest(&fixture.expect_read(read).siblings);
         assert_eq!(page(&fixture, listing).items[0].digest, Some(digest));
         assert!(digests.insert(digest), "every write changes it");
     }
 }
 
 fn list_values(fixture: &mut Fixture, last_token: Option<u64>) -> u64 {
-    fixture.ask(Request::Keys(KeysRequest {
+    fixture.request(Request::Keys(KeysRequest {
         bucket: "default".to_owned(),
         limit: 100,
         last_token,
@@ -250,55 +250,55 @@ fn list_values(fixture: &mut Fixture, last_token: Option<u64>) -> u64 {
 }
 
 /// Returns three nodes, of which this one has these keys.
-fn holding(keys: &[&'static str]) -> Fixture {
+fn with_keys(keys: &[&'static str]) -> Fixture {
     let mut fixture = Fixture::new(3);
     for key in keys {
         let record = fixture.record(key, "milk");
-        fixture.plant(key, record);
+        fixture.store_raw(key, record);
     }
     fixture
 }
 
 #[test]
 fn values_come_from_one_owner_and_only_where_the_copies_agree() {
-    let mut fixture = holding(&["a", "b", "c", "d"]);
+    let mut fixture = with_keys(&["a", "b", "c", "d"]);
     let request = list_values(&mut fixture, None);
-    let asked = fixture.range_reads();
-    assert_eq!(asked.len(), 1, "and this node");
-    let mut theirs = fixture.own_page(&asked[0].request).unwrap();
+    let sent = fixture.take_range_reads();
+    assert_eq!(sent.len(), 1, "and this node");
+    let mut theirs = fixture.own_page(&sent[0].request).unwrap();
     assert!(theirs.rows.iter().all(|row| row.record.is_empty()));
     // The peer has the same, another, a damaged, and no copy.
     theirs.rows[1].digest = Some(1);
     theirs.rows[2].digest = None;
     theirs.rows[2].is_suspect = true;
     theirs.rows.pop();
-    fixture.send_page(&asked[0], Ok(theirs));
+    fixture.send_page(&sent[0], Ok(theirs));
     let items = page(&fixture, request).items;
-    let siblings = &items[0].found.as_ref().unwrap().siblings;
+    let siblings = &items[0].values.as_ref().unwrap().siblings;
     assert_eq!(siblings[0].value.as_ref().unwrap(), "milk");
-    assert!(items[1..].iter().all(|item| item.found.is_none()));
+    assert!(items[1..].iter().all(|item| item.values.is_none()));
     let digests: Vec<_> = items.iter().map(|item| item.digest).collect();
     assert_eq!(
         digests,
-        [Some(listed_digest(siblings)), Some(0), None, Some(0)]
+        [Some(listing_digest(siblings)), Some(0), None, Some(0)]
     );
     // An owner says that its own copy is damaged.
-    fixture.plant("e", "damaged".into());
-    let rows = fixture.own_page(&asked[0].request).unwrap().rows;
+    fixture.store_raw("e", "damaged".into());
+    let rows = fixture.own_page(&sent[0].request).unwrap().rows;
     assert_eq!(rows.iter().filter(|row| row.is_suspect).count(), 1);
 }
 
 #[test]
 fn a_listing_with_values_asks_another_owner_for_a_silent_one() {
-    let mut fixture = holding(&["a"]);
+    let mut fixture = with_keys(&["a"]);
     let request = list_values(&mut fixture, None);
-    let silent = fixture.range_reads()[0].to;
-    fixture.pass(300);
-    let asked = fixture.range_reads();
-    let other = asked.iter().find(|read| read.to != silent).unwrap();
+    let silent = fixture.take_range_reads()[0].to;
+    fixture.advance_ms(300);
+    let sent = fixture.take_range_reads();
+    let other = sent.iter().find(|read| read.to != silent).unwrap();
     let theirs = fixture.own_page(&other.request);
     fixture.send_page(other, theirs);
-    assert!(page(&fixture, request).items[0].found.is_some());
+    assert!(page(&fixture, request).items[0].values.is_some());
 }
 
 #[test]
@@ -320,9 +320,9 @@ fn a_listing_ends_with_the_keys_of_its_last_token() {
 fn a_cancelled_listing_asks_no_more_replicas() {
     let mut fixture = Fixture::new(3);
     let request = list(&mut fixture, Bytes::new());
-    assert!(!fixture.range_reads().is_empty());
+    assert!(!fixture.take_range_reads().is_empty());
     fixture.cancel(request);
-    assert_eq!(fixture.code(request), "unavailable");
-    fixture.pass(3_000);
-    assert!(fixture.range_reads().is_empty());
+    assert_eq!(fixture.error_code(request), "unavailable");
+    fixture.advance_ms(3_000);
+    assert!(fixture.take_range_reads().is_empty());
 }

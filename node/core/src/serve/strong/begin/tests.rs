@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_wire::{
-    BucketChange, BucketOptions, Condition, GetRequest, Mode, Request, Response, Update,
+    BucketChange, BucketOptions, Condition, GetRequest, Mode, Request, Response, UpdateKind,
     WriteRequest,
 };
 
@@ -15,8 +15,8 @@ fn with_strong_bucket() -> Fixture {
         n: Some(1),
         ..BucketOptions::default()
     };
-    let created = fixture.ask(BucketChange::Create(options).of("strong").within(5_000));
-    fixture.pass(3_000);
+    let created = fixture.request(BucketChange::Create(options).for_bucket("strong").with_timeout(5_000));
+    fixture.advance_ms(3_000);
     let reply = fixture.reply(created);
     assert!(matches!(reply, Some(Response::Bucket(_))), "{reply:?}");
     fixture
@@ -27,18 +27,18 @@ fn put(fixture: &mut Fixture, change: impl FnOnce(&mut WriteRequest)) -> u64 {
         write.bucket = "strong".to_owned();
         change(write);
     });
-    fixture.pass(10);
+    fixture.advance_ms(10);
     put
 }
 
 fn get(fixture: &mut Fixture) -> u64 {
-    let get = fixture.ask(Request::Get(GetRequest {
+    let get = fixture.request(Request::Get(GetRequest {
         bucket: "strong".to_owned(),
         key: Bytes::from_static(b"k"),
         timeout_ms: 5_000,
         ..GetRequest::default()
     }));
-    fixture.pass(10);
+    fixture.advance_ms(10);
     get
 }
 
@@ -46,8 +46,8 @@ fn get(fixture: &mut Fixture) -> u64 {
 fn the_context_of_a_missing_key_allows_one_write() {
     let mut fixture = with_strong_bucket();
     let read = get(&mut fixture);
-    assert_eq!(fixture.got(read).version, Some(0));
-    let context = fixture.got(read).context.clone();
+    assert_eq!(fixture.expect_read(read).version, Some(0));
+    let context = fixture.expect_read(read).context.clone();
     let with_context = |condition| {
         let context = context.clone();
         move |write: &mut WriteRequest| {
@@ -56,13 +56,13 @@ fn the_context_of_a_missing_key_allows_one_write() {
         }
     };
     let first = put(&mut fixture, with_context(Condition::IfMatch));
-    assert_eq!(fixture.written(first).version, Some(1));
+    assert_eq!(fixture.expect_written(first).version, Some(1));
     for value in [Some(Bytes::from_static(b"v")), None] {
         // The old context conflicts after a later put, and also after a delete.
         put(&mut fixture, |write| write.value = value);
         for condition in [Condition::None, Condition::IfMatch] {
             let second = put(&mut fixture, with_context(condition));
-            assert_eq!(fixture.code(second), "conflict");
+            assert_eq!(fixture.error_code(second), "conflict");
         }
     }
 }
@@ -75,10 +75,10 @@ fn an_operation_id_may_look_like_a_time_in_the_future() {
         let add = put(&mut fixture, |write| {
             write.op_id = id.clone();
             write.retry = true;
-            write.update = Update::Increment;
+            write.update = UpdateKind::Increment;
             write.value = Some(Bytes::from_static(b"2"));
         });
-        assert_eq!(fixture.written(add).number, Some(2));
+        assert_eq!(fixture.expect_written(add).number, Some(2));
     }
 }
 
@@ -86,33 +86,33 @@ fn an_operation_id_may_look_like_a_time_in_the_future() {
 fn an_increment_is_refused_elsewhere_and_quorums_are_refused_here() {
     let mut fixture = with_strong_bucket();
     let add = |write: &mut WriteRequest| {
-        write.update = Update::Increment;
+        write.update = UpdateKind::Increment;
         write.value = Some(Bytes::from_static(b"2"));
     };
     let elsewhere = fixture.put("k", add);
-    assert_eq!(fixture.code(elsewhere), "invalid_argument");
+    assert_eq!(fixture.error_code(elsewhere), "invalid_argument");
     let here = put(&mut fixture, add);
-    assert_eq!(fixture.written(here).number, Some(2));
+    assert_eq!(fixture.expect_written(here).number, Some(2));
     let quorum = put(&mut fixture, |write| write.w = Some(1));
-    assert_eq!(fixture.code(quorum), "invalid_argument");
+    assert_eq!(fixture.error_code(quorum), "invalid_argument");
     // `if_version` 0 requires that the key has no value; a deleted key qualifies.
     let not_there = |write: &mut WriteRequest| write.if_version = Some(0);
     let refused = put(&mut fixture, not_there);
-    assert_eq!(fixture.code(refused), "conflict");
-    let deleted = fixture.ask(Request::Delete(WriteRequest {
+    assert_eq!(fixture.error_code(refused), "conflict");
+    let deleted = fixture.request(Request::Delete(WriteRequest {
         bucket: "strong".to_owned(),
         key: Bytes::from_static(b"k"),
         op_id: Bytes::from_static(&[9; 16]),
         timeout_ms: 5_000,
         ..WriteRequest::default()
     }));
-    fixture.pass(10);
-    fixture.written(deleted);
+    fixture.advance_ms(10);
+    fixture.expect_written(deleted);
     let created = put(&mut fixture, not_there);
-    fixture.written(created);
+    fixture.expect_written(created);
     let two = put(&mut fixture, |write| {
         write.condition = Condition::IfAbsent;
         write.if_version = Some(1);
     });
-    assert_eq!(fixture.code(two), "invalid_argument");
+    assert_eq!(fixture.error_code(two), "invalid_argument");
 }

@@ -31,7 +31,7 @@ pub(super) struct Objects {
     pub(super) tag: String,
     /// For each object that this process has read or written: the precondition for overwriting it,
     /// which fails if another process has written it since.
-    seen: Mutex<BTreeMap<String, PutMode>>,
+    preconditions: Mutex<BTreeMap<String, PutMode>>,
     /// The runtime that runs the requests to the object store. `None` only during `drop`.
     runtime: Option<Runtime>,
 }
@@ -53,14 +53,14 @@ impl Objects {
             store,
             prefix,
             tag,
-            seen: Mutex::default(),
+            preconditions: Mutex::default(),
             runtime: Some(runtime),
         })
     }
 
     pub(super) fn read(&self, file: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
         let path = self.prefix.clone().join(file);
-        let read = self.wait(async {
+        let read = self.block_on(async {
             let found = self.store.get(&path).await?;
             let e_tag = found.meta.e_tag.clone();
             let version = found.meta.version.clone();
@@ -73,28 +73,28 @@ impl Objects {
         });
         match read {
             Ok((version, bytes)) => {
-                self.see(file, PutMode::Update(version));
+                self.set_precondition(file, PutMode::Update(version));
                 Ok(Some(bytes.to_vec()))
             }
             Err(Error::NotFound { .. }) => {
-                self.see(file, PutMode::Create);
+                self.set_precondition(file, PutMode::Create);
                 Ok(None)
             }
             Err(error) => Err(error.into()),
         }
     }
 
-    fn see(&self, file: &str, next: PutMode) {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.insert(file.to_owned(), next);
+    fn set_precondition(&self, file: &str, next: PutMode) {
+        let mut preconditions = self.preconditions.lock().unwrap_or_else(PoisonError::into_inner);
+        preconditions.insert(file.to_owned(), next);
     }
 
     pub(super) fn size(&self, file: &str) -> io::Result<Option<u64>> {
         let path = self.prefix.clone().join(file);
-        match self.wait(async { self.store.head(&path).await }) {
+        match self.block_on(async { self.store.head(&path).await }) {
             Ok(about) => Ok(Some(about.size)),
             Err(Error::NotFound { .. }) => {
-                self.see(file, PutMode::Create);
+                self.set_precondition(file, PutMode::Create);
                 Ok(None)
             }
             Err(error) => Err(error.into()),
@@ -104,10 +104,10 @@ impl Objects {
     pub(super) fn write(&self, file: &str, bytes: &[u8]) -> io::Result<()> {
         let path = self.prefix.clone().join(file);
         let bytes = Bytes::copy_from_slice(bytes);
-        let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let mode = seen.get(file).cloned().unwrap_or_default();
-        drop(seen);
-        let written = self.wait(async {
+        let preconditions = self.preconditions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mode = preconditions.get(file).cloned().unwrap_or_default();
+        drop(preconditions);
+        let written = self.block_on(async {
             let conditional = self
                 .store
                 .put_opts(&path, bytes.clone().into(), mode.into());
@@ -121,7 +121,7 @@ impl Objects {
             Ok(put) => {
                 let e_tag = put.e_tag;
                 let version = put.version;
-                self.see(file, PutMode::Update(UpdateVersion { e_tag, version }));
+                self.set_precondition(file, PutMode::Update(UpdateVersion { e_tag, version }));
                 Ok(())
             }
             Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => {
@@ -133,10 +133,10 @@ impl Objects {
 
     pub(super) fn remove(&self, file: &str) -> io::Result<()> {
         let path = self.prefix.clone().join(file);
-        Ok(self.wait(async { self.store.delete(&path).await })?)
+        Ok(self.block_on(async { self.store.delete(&path).await })?)
     }
 
-    fn wait<T: Send>(
+    fn block_on<T: Send>(
         &self,
         request: impl Future<Output = object_store::Result<T>> + Send,
     ) -> object_store::Result<T> {

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::cli::{
     bulk::{
-        backup::totals::{BackupTotals, NAMES_MAX},
+        backup::totals::{BackupTotals, LISTED_KEYS_MAX},
         record::{BulkRecord, RecordResult},
     },
     failure::Failure,
@@ -17,11 +17,11 @@ use crate::cli::{
 pub(super) struct RestoreCounts {
     pub(super) added: u64,
     pub(super) replaced: u64,
-    pub(super) same: u64,
-    pub(super) kept: u64,
+    pub(super) identical: u64,
+    pub(super) kept_existing: u64,
     pub(super) expired: u64,
-    pub(super) failures: usize,
-    /// The first [`NAMES_MAX`] failures.
+    pub(super) failure_count: usize,
+    /// The first [`LISTED_KEYS_MAX`] failures.
     pub(super) failed: Vec<(Name, Failure)>,
     /// The selected keys, or the prefix, that the backup lacks.
     pub(super) missing: Vec<Name>,
@@ -29,18 +29,18 @@ pub(super) struct RestoreCounts {
 
 impl RestoreCounts {
     /// Counts the result of restoring one record, and returns the record's size in bytes.
-    pub(super) fn take(
+    pub(super) fn record(
         &mut self,
         written: Result<(BulkRecord, Result<RecordResult, Failure>), tokio::task::JoinError>,
-        sum: &mut BackupTotals,
+        totals: &mut BackupTotals,
     ) -> Result<u64, Failure> {
         let (record, outcome) =
             written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
         match outcome {
             Ok(RecordResult::Added) => self.added += 1,
             Ok(RecordResult::Replaced) => self.replaced += 1,
-            Ok(RecordResult::Same) => self.same += 1,
-            Ok(RecordResult::Kept) => self.kept += 1,
+            Ok(RecordResult::Identical) => self.identical += 1,
+            Ok(RecordResult::KeptExisting) => self.kept_existing += 1,
             Ok(RecordResult::Expired) => {
                 self.expired += 1;
                 return Ok(record.bytes());
@@ -52,14 +52,14 @@ impl RestoreCounts {
             }
             Err(failure) => {
                 let bytes = record.bytes();
-                self.failures += 1;
-                if self.failed.len() < NAMES_MAX {
+                self.failure_count += 1;
+                if self.failed.len() < LISTED_KEYS_MAX {
                     self.failed.push((record.key, failure));
                 }
                 return Ok(bytes);
             }
         }
-        sum.count(&record);
+        totals.count(&record);
         Ok(record.bytes())
     }
 
@@ -75,8 +75,8 @@ impl RestoreCounts {
             .iter()
             .map(|key| view::json(BucketKeyView::new(name, key)));
         json!({
-            "bucket": name, "added": self.added, "replaced": self.replaced, "same": self.same,
-            "kept": self.kept, "expired": self.expired, "failed": failed.collect::<Vec<_>>(),
+            "bucket": name, "added": self.added, "replaced": self.replaced, "same": self.identical,
+            "kept": self.kept_existing, "expired": self.expired, "failed": failed.collect::<Vec<_>>(),
             "missing": missing.collect::<Vec<_>>(),
         })
     }

@@ -2,7 +2,7 @@
 
 use quorate_client::Client;
 use quorate_core::{
-    cluster::buckets::{DEFAULT_BUCKET, REPLICAS},
+    cluster::buckets::{DEFAULT_BUCKET, DEFAULT_REPLICAS},
     model::quorum::QuorumSettings,
 };
 use quorate_ring::Ring;
@@ -11,19 +11,19 @@ use quorate_wire::{BucketInfo, BucketOptions, Mode, VersionBound};
 use crate::cli::failure::Failure;
 
 /// For how many epochs after its backup a restore allows. Each may have raised versions by 2^32.
-const LATER_EPOCHS: u64 = 256;
+const EPOCH_MARGIN: u64 = 256;
 
 /// The replicas that a restored bucket gets in this cluster.
-pub(super) struct Replicas {
+pub(super) struct Replication {
     /// The name of its placement, if it gets one.
     pub(super) placement: Option<String>,
     /// The n that follows: the replicas among which its quorums count.
     n: u8,
     /// What it gets and why, if this cluster cannot give it what the backup has.
-    pub(super) instead: Option<String>,
+    pub(super) substitute_note: Option<String>,
 }
 
-impl Replicas {
+impl Replication {
     /// Chooses the backup's n or placement if the ring allows that, and else those of the default bucket.
     pub(super) fn choose(backup: &BucketInfo, ring: &Ring, existing: &[BucketInfo]) -> Self {
         let default = existing.iter().find(|bucket| bucket.name == DEFAULT_BUCKET);
@@ -33,28 +33,28 @@ impl Replicas {
                 return Self {
                     placement: None,
                     n: backup.n,
-                    instead: None,
+                    substitute_note: None,
                 };
             }
             None => (default, Some("this cluster has several sites".to_owned())),
-            Some(wanted) => match ring.rules().values().find(|rule| rule.name == wanted.name) {
-                Some(rule) if rule == wanted => (Some(rule), None),
+            Some(saved) => match ring.rules().values().find(|rule| rule.name == saved.name) {
+                Some(rule) if rule == saved => (Some(rule), None),
                 Some(rule) => (
                     Some(rule),
-                    Some(format!("the backup used {}", wanted.counts)),
+                    Some(format!("the backup used {}", saved.counts)),
                 ),
                 None => (
                     default,
                     Some(format!(
                         "this cluster has no placement {} ({})",
-                        wanted.name, wanted.counts
+                        saved.name, saved.counts
                     )),
                 ),
             },
         };
         let (n, gets) = rule.map_or_else(
             || {
-                let n = REPLICAS.min(ring.replicas_limit());
+                let n = DEFAULT_REPLICAS.min(ring.replicas_limit());
                 (n, format!("n={n}"))
             },
             |rule| {
@@ -69,7 +69,7 @@ impl Replicas {
         Self {
             placement: rule.map(|rule| rule.name.clone()),
             n,
-            instead: reason.map(|reason| format!("{gets}: {reason}")),
+            substitute_note: reason.map(|reason| format!("{gets}: {reason}")),
         }
     }
 
@@ -81,7 +81,7 @@ impl Replicas {
             .apply_to(&mut scaled);
         let options = options(&scaled);
         BucketOptions {
-            n: Some(self.n).filter(|_| self.placement.is_none() && self.instead.is_none()),
+            n: Some(self.n).filter(|_| self.placement.is_none() && self.substitute_note.is_none()),
             placement: self.placement.clone(),
             ..options
         }
@@ -107,7 +107,7 @@ pub(super) async fn create(
 
 /// Returns a number above all versions that the cluster of a backup has given out, also after the backup.
 /// Versions are fencing tokens. `here` is the bound of the cluster that gets the bucket.
-pub(super) fn floor_above(backup: &BucketInfo, here: VersionBound, now_ms: u64) -> u64 {
+pub(super) fn version_floor_above(backup: &BucketInfo, here: VersionBound, now_ms: u64) -> u64 {
     let micros = now_ms.saturating_mul(1_000);
     let lead = match backup.version_bound {
         // The cluster knows its own epochs. A margin would add up with each restore.
@@ -121,11 +121,11 @@ pub(super) fn floor_above(backup: &BucketInfo, here: VersionBound, now_ms: u64) 
     let known = micros
         .saturating_add(lead)
         .max(backup.version_floor.unwrap_or(0));
-    known.saturating_add(LATER_EPOCHS << 32)
+    known.saturating_add(EPOCH_MARGIN << 32)
 }
 
 /// Raises the version floor of an existing strong bucket: the number above which new versions start.
-pub(super) async fn raise(
+pub(super) async fn raise_floor(
     client: &Client,
     name: &str,
     version_floor: Option<u64>,
@@ -190,9 +190,9 @@ mod tests {
             version_bound: Some(bound(1, 1_000)),
             ..BucketInfo::default()
         };
-        assert_eq!(floor_above(&backup, bound(2, 3), 7), (1_256 << 32) + 7_000);
+        assert_eq!(version_floor_above(&backup, bound(2, 3), 7), (1_256 << 32) + 7_000);
         assert_eq!(
-            floor_above(&backup, bound(1, 5_000), 7),
+            version_floor_above(&backup, bound(1, 5_000), 7),
             (5_000 << 32) + 7_000
         );
     }

@@ -11,7 +11,7 @@ use crate::cli::{
         backup::totals::BackupTotals,
         batcher::KEYS_IN_PROGRESS,
         checkpoint::Checkpoint,
-        pager::{CHUNK_BYTES, Candidate, Paged, Pager},
+        pager::{CHUNK_BYTES, BatchCandidate, Paged, Pager},
         record::{BulkRecord, RecordResult, RecordWriter},
         tally::BulkTally,
     },
@@ -32,7 +32,7 @@ pub(super) struct RestoreWrites<'a> {
     scanned: usize,
     /// The task that sends the pages of the previous chunk.
     paging: JoinSet<Vec<(BulkRecord, Paged)>>,
-    singles: JoinSet<(BulkRecord, Result<RecordResult, Failure>)>,
+    single_writes: JoinSet<(BulkRecord, Result<RecordResult, Failure>)>,
     single_bytes: u64,
 }
 
@@ -50,7 +50,7 @@ impl<'a> RestoreWrites<'a> {
             chunk_bytes: 0,
             scanned: 0,
             paging: JoinSet::new(),
-            singles: JoinSet::new(),
+            single_writes: JoinSet::new(),
             single_bytes: 0,
         }
     }
@@ -60,17 +60,17 @@ impl<'a> RestoreWrites<'a> {
         &mut self,
         record: BulkRecord,
         counts: &mut RestoreCounts,
-        sum: &mut BackupTotals,
+        totals: &mut BackupTotals,
     ) -> Result<(), Failure> {
         self.chunk_bytes += record.memory_bytes();
         self.chunk.push(record);
         if self.chunk_bytes >= CHUNK_BYTES {
-            self.end_chunk(counts, sum).await?;
+            self.end_chunk(counts, totals).await?;
             let has_huge_record = self.chunk_bytes > 2 * CHUNK_BYTES;
             self.begin_chunk();
             if has_huge_record {
                 // Reading ahead might take as much memory again.
-                self.end_chunk(counts, sum).await?;
+                self.end_chunk(counts, totals).await?;
             }
         }
         Ok(())
@@ -80,7 +80,7 @@ impl<'a> RestoreWrites<'a> {
     pub(super) async fn on_record_scanned(
         &mut self,
         counts: &mut RestoreCounts,
-        sum: &mut BackupTotals,
+        totals: &mut BackupTotals,
     ) -> Result<(), Failure> {
         self.scanned += 1;
         if self.scanned.is_multiple_of(PAGE_WRITES_MAX) {
@@ -88,7 +88,7 @@ impl<'a> RestoreWrites<'a> {
             yield_now().await;
             // Keys remember operation ids only for a while, so retries cannot wait for a full chunk.
             let ended = self.paging.try_join_next();
-            self.collect_pages(ended, counts, sum).await?;
+            self.collect_pages(ended, counts, totals).await?;
         }
         Ok(())
     }
@@ -97,13 +97,13 @@ impl<'a> RestoreWrites<'a> {
     pub(super) async fn finish(
         mut self,
         counts: &mut RestoreCounts,
-        sum: &mut BackupTotals,
+        totals: &mut BackupTotals,
     ) -> Result<(), Failure> {
-        self.end_chunk(counts, sum).await?;
+        self.end_chunk(counts, totals).await?;
         self.begin_chunk();
-        self.end_chunk(counts, sum).await?;
-        while let Some(written) = self.singles.join_next().await {
-            counts.take(written, sum)?;
+        self.end_chunk(counts, totals).await?;
+        while let Some(written) = self.single_writes.join_next().await {
+            counts.record(written, totals)?;
         }
         Ok(())
     }
@@ -117,7 +117,7 @@ impl<'a> RestoreWrites<'a> {
                 .iter()
                 .enumerate()
                 .filter(|_| !writer.dry_run)
-                .map(|(position, record)| Candidate {
+                .map(|(position, record)| BatchCandidate {
                     position,
                     key: &record.key,
                     bytes: record.memory_bytes(),
@@ -139,10 +139,10 @@ impl<'a> RestoreWrites<'a> {
     async fn end_chunk(
         &mut self,
         counts: &mut RestoreCounts,
-        sum: &mut BackupTotals,
+        totals: &mut BackupTotals,
     ) -> Result<(), Failure> {
         let ended = self.paging.join_next().await;
-        self.collect_pages(ended, counts, sum).await
+        self.collect_pages(ended, counts, totals).await
     }
 
     /// Counts the records that a chunk's pages have written, and starts a task for each of the others.
@@ -150,7 +150,7 @@ impl<'a> RestoreWrites<'a> {
         &mut self,
         ended: Option<Result<Vec<(BulkRecord, Paged)>, JoinError>>,
         counts: &mut RestoreCounts,
-        sum: &mut BackupTotals,
+        totals: &mut BackupTotals,
     ) -> Result<(), Failure> {
         let Some(ended) = ended else {
             return Ok(());
@@ -158,10 +158,10 @@ impl<'a> RestoreWrites<'a> {
         let mut results =
             ended.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
         // Retries go before first attempts.
-        results.sort_by_key(|(_, result)| *result == Paged::Left(None));
+        results.sort_by_key(|(_, result)| *result == Paged::Pending(None));
         for (record, result) in results {
-            let Paged::Left(unsettled) = result else {
-                counts.take(Ok((record, Ok(RecordResult::Added))), sum)?;
+            let Paged::Pending(retry_id) = result else {
+                counts.record(Ok((record, Ok(RecordResult::Added))), totals)?;
                 continue;
             };
             self.single_bytes += record.bytes();
@@ -170,19 +170,19 @@ impl<'a> RestoreWrites<'a> {
                 self.checkpoint.clone(),
                 self.tally.clone(),
             );
-            self.singles.spawn(async move {
-                let outcome = writer.run(&record, unsettled, &tally).await;
+            self.single_writes.spawn(async move {
+                let outcome = writer.run(&record, retry_id, &tally).await;
                 if let Err(failure) = &outcome {
                     checkpoint.note_failure(failure);
                 }
-                tally.done(1);
+                tally.add_done(1);
                 (record, outcome)
             });
-            while (self.singles.len() >= usize::from(KEYS_IN_PROGRESS)
+            while (self.single_writes.len() >= usize::from(KEYS_IN_PROGRESS)
                 || self.single_bytes >= SINGLE_BYTES_MAX)
-                && let Some(written) = self.singles.join_next().await
+                && let Some(written) = self.single_writes.join_next().await
             {
-                self.single_bytes -= counts.take(written, sum)?;
+                self.single_bytes -= counts.record(written, totals)?;
             }
         }
         Ok(())

@@ -5,9 +5,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use quorate_client::{Context, Put, tools};
 use quorate_wire::{ErrorCode, GetReply};
 
-use super::{RecordResult, RecordWriter, amount, settled};
+use super::{RecordResult, RecordWriter, parse_counter, was_applied};
 use crate::cli::{
-    bulk::{record::line::BulkRecord, retry::Attempts},
+    bulk::{record::line::BulkRecord, retry::Backoff},
     failure::Failure,
 };
 
@@ -15,15 +15,15 @@ use crate::cli::{
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CounterExpiry {
     /// After the ttl of its bucket, if there is one.
-    OfBucket,
+    BucketTtl,
     /// At this time in Unix milliseconds, or never.
     At(Option<u64>),
 }
 
 impl CounterExpiry {
-    fn set_on(self, increment: Put) -> Put {
+    fn apply_to(self, increment: Put) -> Put {
         match self {
-            Self::OfBucket => increment,
+            Self::BucketTtl => increment,
             Self::At(None) => increment.never_expires(),
             Self::At(Some(at_ms)) => {
                 increment.expires_at(UNIX_EPOCH + Duration::from_millis(at_ms))
@@ -40,32 +40,32 @@ impl RecordWriter {
         record: &BulkRecord,
         value: &[u8],
         expiry: CounterExpiry,
-        attempts: &mut Attempts<'_>,
+        backoff: &mut Backoff<'_>,
     ) -> Result<RecordResult, Failure> {
-        let sum = amount(value)?;
+        let sum = parse_counter(value)?;
         let bucket = self.client.bucket(&self.bucket.name);
         let add = bucket
             .increment(&record.key.key, sum)
             .sort(&record.key.sort)
             .sloppy(false);
-        let create = expiry.set_on(add.clone().if_absent());
+        let create = expiry.apply_to(add.clone().if_absent());
         let mut result = RecordResult::Added;
         loop {
-            let got = self.read(record, attempts).await?;
+            let got = self.read(record, backoff).await?;
             // Once a delete was sent, the old value may be gone, so the new one must follow.
             if result == RecordResult::Added && !got.siblings.is_empty() {
-                if self.is_set(&got, sum, expiry) {
-                    return Ok(RecordResult::Same);
+                if self.counter_matches(&got, sum, expiry) {
+                    return Ok(RecordResult::Identical);
                 }
                 result = RecordResult::Replaced;
             }
-            if !self.clear_counter(record, got, attempts).await? {
+            if !self.clear_counter(record, got, backoff).await? {
                 continue;
             }
-            if settled(send!(
+            if was_applied(send!(
                 self.batchers.puts,
                 self.client.op_id(),
-                attempts,
+                backoff,
                 create.clone()
             ))? {
                 return Ok(result);
@@ -74,7 +74,7 @@ impl RecordWriter {
                 send!(
                     self.batchers.puts,
                     self.client.op_id(),
-                    attempts,
+                    backoff,
                     add.clone()
                 )?;
                 return Ok(result);
@@ -83,10 +83,10 @@ impl RecordWriter {
     }
 
     /// True if the counter has this sum and expiry. A ttl of the bucket must begin anew.
-    fn is_set(&self, got: &GetReply, sum: i64, expiry: CounterExpiry) -> bool {
+    fn counter_matches(&self, got: &GetReply, sum: i64, expiry: CounterExpiry) -> bool {
         let expires_at_ms = match expiry {
-            CounterExpiry::OfBucket if self.bucket.ttl_ms != 0 => return false,
-            CounterExpiry::OfBucket => None,
+            CounterExpiry::BucketTtl if self.bucket.ttl_ms != 0 => return false,
+            CounterExpiry::BucketTtl => None,
             CounterExpiry::At(at_ms) => at_ms,
         };
         let value = Some(sum.to_string().into());
@@ -100,7 +100,7 @@ impl RecordWriter {
         &self,
         record: &BulkRecord,
         got: GetReply,
-        attempts: &mut Attempts<'_>,
+        backoff: &mut Backoff<'_>,
     ) -> Result<bool, Failure> {
         if got.siblings.is_empty() {
             return Ok(true);
@@ -115,9 +115,9 @@ impl RecordWriter {
             return Ok(true);
         };
         if matches!(failure.code, ErrorCode::Conflict | ErrorCode::Stale) {
-            attempts.pause(failure).await?;
+            backoff.pause(failure).await?;
         } else {
-            attempts.again(failure).await?;
+            backoff.on_error(failure).await?;
         }
         Ok(false)
     }

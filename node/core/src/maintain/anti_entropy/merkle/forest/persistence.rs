@@ -22,8 +22,8 @@ use bytes::Bytes;
 use quorate_ring::{NodeUuid, Placement};
 
 use super::{
-    Forest,
-    saved::{BATCH_LEAVES, Saving},
+    MerkleForest,
+    saved::{BATCH_LEAVES, PendingSave},
     stays_in_trie,
 };
 use crate::{
@@ -31,24 +31,24 @@ use crate::{
     maintain::anti_entropy::merkle::leaf_set::LeafSet,
     message::BucketId,
     model::key::successor,
-    replica::{Held, RecordChange, RecordWrite, Replica},
+    replica::{LocalRecord, RecordChange, RecordWrite, Replica},
     runtime::{
         context::Cx,
-        derived::{BACKOFF, Derived, Maintenance, Trigger},
+        derived::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
     },
     storage::{
-        Bounds, ScanResult, Table, Write,
-        gap::Loss,
-        trees::{self, TreeItem},
-        trie::{Depth, Span},
+        ScanBounds, ScanResult, Table, Write,
+        gap::RecordLoss,
+        trees::{self, TreeRow},
+        trie::{Depth, LeafRange},
     },
 };
 
 const PAGE_BYTES: usize = 256 << 10;
 /// Interval for storing the sums that could not be written in the same batch as their record.
-const SAVE_PAUSE: Duration = Duration::from_secs(1);
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Derived for Forest {
+impl DerivedTable for MerkleForest {
     fn configure(&mut self, cx: &Cx<'_>) {
         self.set_depth(cx.cluster.tree_depth(), cx.replica);
         let buckets = self.placements.len();
@@ -56,28 +56,28 @@ impl Derived for Forest {
         if self.placements.len() < buckets {
             // These writes will change the sum of the old placement on disk, and of the new one in memory.
             for token in cx.replica.tokens_being_written() {
-                self.saved.outdated.insert(self.depth.leaf_of(token));
+                self.persisted.outdated.insert(self.depth.leaf_of(token));
             }
         }
     }
 
     /// Stores the new sum of the record's leaf, or marks the leaf as unknown: once for each batch.
-    fn stage(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
-        if self.saved.is_seal_void {
+    fn stage_rows(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
+        if self.persisted.is_seal_invalid {
             batch.push(trees::invalidate_trees());
         }
         let leaf = self.depth.leaf_of(write.key.token);
         let change = self.exact_hash_delta(write, &cx.cluster.catalogue);
-        self.saved.staged.push(change);
+        self.persisted.staged_deltas.push(change);
         if !write.is_last_in_leaf {
             return;
         }
-        let changes = std::mem::take(&mut self.saved.staged);
+        let changes = std::mem::take(&mut self.persisted.staged_deltas);
         let is_certain = changes.iter().all(Option::is_some);
         if !is_certain {
-            self.saved.outdated.insert(leaf);
+            self.persisted.outdated.insert(leaf);
             if self.is_loading() {
-                self.unread.insert(leaf);
+                self.unhashed_leaves.insert(leaf);
             }
         }
         let sums = is_certain.then(|| {
@@ -95,71 +95,71 @@ impl Derived for Forest {
         batch.push(trees::put_leaf(leaf, sums));
     }
 
-    fn finished(&mut self, cx: &Cx<'_>, change: Option<&RecordChange>) {
+    fn on_write_finished(&mut self, cx: &Cx<'_>, change: Option<&RecordChange>) {
         if let Some(change) = change {
             self.on_record_changed(change, &cx.cluster.catalogue);
         }
     }
 
-    fn invalidate(&mut self, cx: &Cx<'_>, loss: Loss) {
+    fn invalidate(&mut self, cx: &Cx<'_>, loss: RecordLoss) {
         let cluster = cx.cluster;
         match loss {
-            Loss::Gap(gap) if self.is_loading() => self.saved.lost.push((gap.first, gap.last)),
-            Loss::Gap(gap) => self.rescan_lost(gap.first, gap.last),
-            Loss::Quarantine => {
+            RecordLoss::Gap(gap) if self.is_loading() => self.persisted.lost_ranges.push((gap.first, gap.last)),
+            RecordLoss::Gap(gap) => self.rescan_lost(gap.first, gap.last),
+            RecordLoss::Quarantine => {
                 *self = Self::new(
                     &cluster.context_key,
                     cluster.me,
-                    cluster.gossip.life(),
+                    cluster.gossip.process_identity(),
                     self.depth,
                 );
             }
         }
     }
 
-    fn invalidate_on_disk(&self, loss: Loss) -> Option<Write> {
+    fn invalidate_on_disk(&self, loss: RecordLoss) -> Option<Write> {
         match loss {
             // Each refetched record has marked its leaf as unknown, and the scrub corrects the others. If the
             // lost block had sums, the store itself has deleted the seal.
-            Loss::Gap(_) => None,
-            Loss::Quarantine => Some(trees::invalidate_trees()),
+            RecordLoss::Gap(_) => None,
+            RecordLoss::Quarantine => Some(trees::invalidate_trees()),
         }
     }
 
     /// Loads the stored sums, and from then on saves the outdated ones.
-    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> Maintenance {
+    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> MaintenanceStep {
         match trigger {
-            Trigger::Due => match self.saved.load.clone() {
-                Some(from) => Maintenance::Scan(
+            Trigger::Due => match self.persisted.load.clone() {
+                Some(from) => MaintenanceStep::Scan(
                     Table::Trees,
-                    Bounds::new(
+                    ScanBounds::new(
                         from,
                         Bytes::from_static(trees::SECTIONS_START),
                         BATCH_LEAVES,
                         PAGE_BYTES,
                     ),
                 ),
-                None => Maintenance::Write(self.save_outdated_hashes(cx.replica)),
+                None => MaintenanceStep::Write(self.save_outdated_hashes(cx.replica)),
             },
             Trigger::Scanned { page, more } => {
                 self.load_hash_page(page, more, &cx.cluster.catalogue);
                 // A bucket may have been dropped since the page with the seal.
                 self.on_catalogue_changed(&cx.cluster.catalogue);
                 // Loading gets half of the time however busy the node is: until it ends, no peer can compare.
-                Maintenance::Wait(busy)
+                MaintenanceStep::Wait(busy)
             }
-            Trigger::Written => Maintenance::Wait(self.on_hashes_saved()),
+            Trigger::Written => MaintenanceStep::Wait(self.on_hashes_saved()),
             Trigger::Refused => {
-                for leaf in self.saved.saving.take().unwrap_or_default().leaves {
-                    self.saved.outdated.insert(leaf);
+                for leaf in self.persisted.pending_save.take().unwrap_or_default().leaves {
+                    self.persisted.outdated.insert(leaf);
                 }
-                Maintenance::Wait(BACKOFF)
+                MaintenanceStep::Wait(BACKOFF)
             }
         }
     }
 }
 
-impl Forest {
+impl MerkleForest {
     /// Begins to build the tries again if the depth has changed.
     fn set_depth(&mut self, depth: Depth, replica: &Replica) {
         if self.depth == depth {
@@ -167,27 +167,27 @@ impl Forest {
         }
         // These writes will change their old leaves on disk, and their new ones in memory.
         for token in replica.tokens_being_written() {
-            self.saved.outdated.insert(self.depth.leaf_of(token));
-            self.saved.outdated.insert(depth.leaf_of(token));
+            self.persisted.outdated.insert(self.depth.leaf_of(token));
+            self.persisted.outdated.insert(depth.leaf_of(token));
         }
-        self.saved.void_seal();
+        self.persisted.invalidate_seal();
         self.depth = depth;
         self.unknown_buckets = None;
-        self.unread = LeafSet::default();
-        self.doubts = LeafSet::default();
-        self.frontier = 0;
-        self.cursor = 0;
+        self.unhashed_leaves = LeafSet::default();
+        self.suspect_leaves = LeafSet::default();
+        self.built_until = 0;
+        self.audit_cursor = 0;
         self.scan = None;
     }
 
     /// Marks the leaves with these tokens to be scanned again. Most leaves of a deep tree have no records,
     /// and so have lost none.
     fn rescan_lost(&mut self, first: u64, last: u64) {
-        let span = Span {
+        let span = LeafRange {
             first: self.depth.leaf_of(first),
             end: self.depth.leaf_of(last.max(first)) + 1,
         };
-        let used = self.tries.values().flat_map(|trie| trie.used(span));
+        let used = self.tries.values().flat_map(|trie| trie.nonzero_leaves(span));
         let leaves: Vec<u32> = used.map(|(leaf, _)| leaf).collect();
         for leaf in leaves {
             self.mark_for_rescan(leaf);
@@ -196,16 +196,16 @@ impl Forest {
 
     /// Takes a batch of the leaves that only an earlier, deeper tree has had. They must be deleted on disk.
     fn take_surplus_leaves(&mut self) -> Vec<u32> {
-        let surplus = Span {
+        let surplus = LeafRange {
             first: self.depth.leaves(),
             end: Depth::MAX.leaves(),
         };
-        let outdated = &mut self.saved.outdated;
-        let marked = std::iter::successors(outdated.first_at_or_after(surplus.first), |leaf| {
+        let outdated = &mut self.persisted.outdated;
+        let marker_sequence = std::iter::successors(outdated.first_at_or_after(surplus.first), |leaf| {
             outdated.first_at_or_after(leaf + 1)
         });
-        let used = self.tries.values().flat_map(|trie| trie.used(surplus));
-        let leaves: Vec<u32> = marked
+        let used = self.tries.values().flat_map(|trie| trie.nonzero_leaves(surplus));
+        let leaves: Vec<u32> = marker_sequence
             .chain(used.map(|(leaf, _)| leaf))
             .take(BATCH_LEAVES / 2)
             .collect();
@@ -220,7 +220,7 @@ impl Forest {
 
     /// Returns true until the stored leaf hashes are loaded. Writes continue meanwhile.
     pub(super) const fn is_loading(&self) -> bool {
-        self.saved.load.is_some()
+        self.persisted.load.is_some()
     }
 
     /// Loads a page of stored leaf hashes into the tries.
@@ -232,79 +232,79 @@ impl Forest {
     ) {
         for (key, value) in items.iter().flatten() {
             match trees::parse(key, value) {
-                Some(TreeItem::Seal(check, buckets)) if self.is_seal_current(check) => {
+                Some(TreeRow::Seal(check, buckets)) if self.is_seal_current(check) => {
                     let replicas = buckets.into_iter().map(|(id, placement)| {
                         let id = BucketId(id);
                         stays_in_trie(catalogue, id, placement).then_some((id, placement))
                     });
                     // A bucket with another placement voids the seal: its records are in the wrong sums.
-                    self.saved.sealed = replicas.collect();
-                    self.saved.is_seal_void = self.saved.sealed.is_none();
+                    self.persisted.sealed_buckets = replicas.collect();
+                    self.persisted.is_seal_invalid = self.persisted.sealed_buckets.is_none();
                 }
-                Some(TreeItem::Leaf(leaf, sums)) if leaf < Depth::MAX.leaves() => {
+                Some(TreeRow::Leaf(leaf, sums)) if leaf < Depth::MAX.leaves() => {
                     if sums.is_empty() {
-                        self.unread.insert(leaf);
-                        self.saved.outdated.insert(leaf);
+                        self.unhashed_leaves.insert(leaf);
+                        self.persisted.outdated.insert(leaf);
                     }
                     for (placement, sum) in sums {
                         self.tries.entry(placement).or_default().set(leaf, sum);
                     }
                 }
-                Some(TreeItem::Seal(..) | TreeItem::Leaf(..)) | None => {}
+                Some(TreeRow::Seal(..) | TreeRow::Leaf(..)) | None => {}
             }
         }
         let last = items.as_ref().map(|items| items.last());
         if let Ok(Some((last, _))) = last
             && more
         {
-            self.saved.load = Some(successor(last));
+            self.persisted.load = Some(successor(last));
             return;
         }
         if last.is_err() {
-            self.saved.has_unreadable = true;
-            self.saved.void_seal();
+            self.persisted.has_unreadable = true;
+            self.persisted.invalidate_seal();
         }
-        for (first, last) in std::mem::take(&mut self.saved.lost) {
+        for (first, last) in std::mem::take(&mut self.persisted.lost_ranges) {
             self.rescan_lost(first, last);
         }
-        self.unread.remove_span(Span {
+        self.unhashed_leaves.remove_span(LeafRange {
             first: self.depth.leaves(),
             end: Depth::MAX.leaves(),
         });
-        self.saved.load = None;
-        let Some(sealed) = &self.saved.sealed else {
-            self.unread = LeafSet::default();
+        self.persisted.load = None;
+        let Some(sealed) = &self.persisted.sealed_buckets else {
+            self.unhashed_leaves = LeafSet::default();
             return;
         };
         self.placements.clone_from(sealed);
-        self.frontier = self.depth.leaves();
+        self.built_until = self.depth.leaves();
         // Until a leaf without a stored hash is rescanned, give it a hash that no peer can have, so
         // that it never compares as equal.
-        let mut next = self.unread.first_at_or_after(0);
+        let mut next = self.unhashed_leaves.first_at_or_after(0);
         while let Some(leaf) = next {
             let sum = self.hasher.hash_unreadable_leaf(leaf);
             for placement in catalogue.placements() {
                 self.tries.entry(placement).or_default().set(leaf, sum);
             }
-            next = self.unread.first_at_or_after(leaf + 1);
+            next = self.unhashed_leaves.first_at_or_after(leaf + 1);
         }
     }
 
     /// Returns the first process that might rely on the stored seal: this one, unless it has voided the seal.
-    pub(crate) fn next_life_to_trust_seal(&self) -> (NodeUuid, u64) {
-        let (uuid, boot) = self.life;
-        (uuid, boot + u64::from(self.saved.is_seal_void))
+    pub(crate) fn next_process_to_trust_seal(&self) -> (NodeUuid, u64) {
+        let (uuid, boot) = self.process_id;
+        (uuid, boot + u64::from(self.persisted.is_seal_invalid))
     }
 
     /// Returns true if this process or its predecessor wrote the seal, the marker that stored hashes
     /// are valid.
     fn is_seal_current(&mut self, check: u64) -> bool {
-        let (uuid, boot) = self.life;
-        let lives = [(uuid, boot), (uuid, boot.saturating_sub(1))];
-        !self.saved.is_seal_void
-            && lives
+        let (uuid, boot) = self.process_id;
+        let processes = [(uuid, boot), (uuid, boot.saturating_sub(1))];
+        !self.persisted.is_seal_invalid
+            && processes
                 .into_iter()
-                .any(|life| self.hasher.hash_boot_identity(life, self.depth) == check)
+                .any(|process_id| self.hasher.hash_boot_identity(process_id, self.depth) == check)
     }
 
     /// Returns how a write changes the hash of its leaf, and in which trie. `None` if the resulting
@@ -319,8 +319,8 @@ impl Forest {
         // writes to this record do not matter, because each write replaces the whole record.
         let certain = write.is_alone_in_leaf
             && self.is_leaf_up_to_date(leaf)
-            && self.saved.may_include(write.key.bucket);
-        if !certain || matches!(write.durable, Held::Unreadable) {
+            && self.persisted.seal_covers(write.key.bucket);
+        if !certain || matches!(write.durable, LocalRecord::Unreadable) {
             return None;
         }
         let placement = self.resolve_placement(write.key.bucket, leaf, catalogue)?;
@@ -333,9 +333,9 @@ impl Forest {
     /// True if a leaf's hashes in memory include all completed writes.
     fn is_leaf_up_to_date(&self, leaf: u32) -> bool {
         let unknown_buckets = self.unknown_buckets.as_ref();
-        leaf < self.frontier
-            && !self.unread.contains(leaf)
-            && !self.doubts.contains(leaf)
+        leaf < self.built_until
+            && !self.unhashed_leaves.contains(leaf)
+            && !self.suspect_leaves.contains(leaf)
             && !unknown_buckets.is_some_and(|(_, leaves)| leaves.contains(leaf))
     }
 
@@ -343,29 +343,29 @@ impl Forest {
     /// valid.
     fn save_outdated_hashes(&mut self, replica: &Replica) -> Vec<Write> {
         assert!(
-            self.saved.saving.is_none(),
+            self.persisted.pending_save.is_none(),
             "one batch of sums is written at a time"
         );
-        if self.saved.is_seal_void {
-            self.saved.saving = Some(Saving {
+        if self.persisted.is_seal_invalid {
+            self.persisted.pending_save = Some(PendingSave {
                 deletes_seal: true,
-                ..Saving::default()
+                ..PendingSave::default()
             });
             return vec![trees::invalidate_trees()];
         }
-        let sealed = self.saved.sealed.as_ref();
+        let sealed = self.persisted.sealed_buckets.as_ref();
         // Without a valid seal, a new one must wait until every leaf on disk is correct or marked unknown.
-        let holds = sealed.is_some();
-        let is_due = sealed != Some(&self.placements) || !self.saved.is_renewed;
-        let mut seals = is_due && (holds || self.is_built() && !self.has_leaves_to_scan());
-        seals &= !self.saved.has_unreadable;
+        let has_valid_seal = sealed.is_some();
+        let is_due = sealed != Some(&self.placements) || !self.persisted.is_seal_renewed;
+        let mut writes_seal = is_due && (has_valid_seal || self.is_built() && !self.has_leaves_to_scan());
+        writes_seal &= !self.persisted.has_unreadable;
         let mut leaves = self.take_surplus_leaves();
         let delete = |leaf: &u32| trees::put_leaf(*leaf, Some(std::iter::empty()));
         let mut writes: Vec<Write> = leaves.iter().map(delete).collect();
-        let mut next = self.saved.outdated.first_at_or_after(0);
-        while let Some(leaf) = next.filter(|leaf| *leaf < self.frontier) {
+        let mut next = self.persisted.outdated.first_at_or_after(0);
+        while let Some(leaf) = next.filter(|leaf| *leaf < self.built_until) {
             if writes.len() >= BATCH_LEAVES {
-                seals &= holds;
+                writes_seal &= has_valid_seal;
                 break;
             }
             if self.is_leaf_up_to_date(leaf) && !replica.is_writing_leaf(leaf) {
@@ -375,14 +375,14 @@ impl Forest {
                     .map(|(placement, trie)| (*placement, trie.leaf(leaf)));
                 writes.push(trees::put_leaf(leaf, Some(sums)));
                 leaves.push(leaf);
-            } else if seals && !holds {
+            } else if writes_seal && !has_valid_seal {
                 let unknown: Option<std::iter::Empty<_>> = None;
                 writes.push(trees::put_leaf(leaf, unknown));
             }
-            next = self.saved.outdated.first_at_or_after(leaf + 1);
+            next = self.persisted.outdated.first_at_or_after(leaf + 1);
         }
-        if seals {
-            let check = self.hasher.hash_boot_identity(self.life, self.depth);
+        if writes_seal {
+            let check = self.hasher.hash_boot_identity(self.process_id, self.depth);
             writes.push(trees::mark_trees_valid(
                 check,
                 self.placements
@@ -391,10 +391,10 @@ impl Forest {
             ));
         }
         for leaf in &leaves {
-            self.saved.outdated.remove(*leaf);
+            self.persisted.outdated.remove(*leaf);
         }
-        let seal = seals.then(|| self.placements.clone());
-        self.saved.saving = Some(Saving {
+        let seal = writes_seal.then(|| self.placements.clone());
+        self.persisted.pending_save = Some(PendingSave {
             leaves,
             deletes_seal: false,
             seal,
@@ -405,25 +405,25 @@ impl Forest {
     /// Handles the completion of the batch from [`save_outdated_hashes`](Self::save_outdated_hashes).
     /// Returns the pause before the next one.
     fn on_hashes_saved(&mut self) -> Duration {
-        let Saving {
+        let PendingSave {
             leaves,
             deletes_seal,
             seal,
-        } = self.saved.saving.take().unwrap_or_default();
-        self.saved.is_seal_void &= !deletes_seal;
+        } = self.persisted.pending_save.take().unwrap_or_default();
+        self.persisted.is_seal_invalid &= !deletes_seal;
         if seal.is_some() {
-            self.saved.is_renewed = true;
-            self.saved.sealed = seal;
+            self.persisted.is_seal_renewed = true;
+            self.persisted.sealed_buckets = seal;
         }
-        if let Some(sealed) = &self.saved.sealed {
-            self.saved
-                .unsealed
+        if let Some(sealed) = &self.persisted.sealed_buckets {
+            self.persisted
+                .unsealed_buckets
                 .retain(|id| self.placements.contains_key(id) && !sealed.contains_key(id));
         }
         if leaves.len() < BATCH_LEAVES {
-            SAVE_PAUSE
+            SAVE_INTERVAL
         } else {
-            SAVE_PAUSE / 4
+            SAVE_INTERVAL / 4
         }
     }
 }

@@ -24,12 +24,12 @@ const BUCKET: &str = "carts";
 
 /// The stored records, and the key that the disk cannot read.
 #[derive(Default)]
-struct Disk {
+struct FakeDisk {
     records: BTreeMap<Bytes, Bytes>,
     unreadable: Option<Bytes>,
 }
 
-impl Disk {
+impl FakeDisk {
     /// Returns a page of the simulated disk, and whether more follows. The page ends before an
     /// unreadable key; the scan fails if it begins at that key.
     fn scan(
@@ -59,8 +59,8 @@ impl Disk {
 }
 
 struct ForestFixture {
-    disk: Disk,
-    forest: Forest,
+    disk: FakeDisk,
+    forest: MerkleForest,
     replica: Replica,
     catalogue: Catalogue,
     secret: ContextKey,
@@ -104,8 +104,8 @@ impl ForestFixture {
             cluster: 1,
             node: NodeId::new(1),
             uuid: NodeUuid::new(7),
-            boot: 1,
-            starts: 1,
+            boot_count: 1,
+            total_starts: 1,
             lease_start: 1,
             lease_end: 1_000,
             rebuilding: false,
@@ -117,10 +117,10 @@ impl ForestFixture {
         catalogue
             .create(me, BUCKET, &options, &ring_for(3))
             .unwrap();
-        let mut forest = Forest::new(&secret, NodeId::new(1), (NodeUuid::new(7), 1), Depth::MIN);
+        let mut forest = MerkleForest::new(&secret, NodeId::new(1), (NodeUuid::new(7), 1), Depth::MIN);
         forest.load_hash_page(&Ok(Vec::new()), false, &catalogue);
         Self {
-            disk: Disk::default(),
+            disk: FakeDisk::default(),
             forest,
             replica: Replica::new(identity, true, &Limits::default(), GcEpochs::default()),
             catalogue,
@@ -137,19 +137,19 @@ impl ForestFixture {
         }
     }
 
-    /// Writes a record to the simulated disk, and tells the Merkle forest about it only if `told`.
-    fn put(&mut self, token: u64, n: u64, told: bool) {
+    /// Writes a record to the simulated disk, and tells the Merkle forest about it only if `notify`.
+    fn put(&mut self, token: u64, n: u64, notify: bool) {
         let record_key = self.record_key(token);
         let value = format::encode(&record_key, &record(n));
         let key = record_key.store_key();
-        let new = Held::decode(&record_key, &value);
+        let new = LocalRecord::decode(&record_key, &value);
         let unreadable = self.disk.unreadable.take_if(|damaged| *damaged == key);
         let old = match self.disk.records.insert(key, value) {
-            Some(_) if unreadable.is_some() => Held::Unreadable,
-            None => Held::Absent,
-            Some(old) => Held::decode(&record_key, &old),
+            Some(_) if unreadable.is_some() => LocalRecord::Unreadable,
+            None => LocalRecord::Absent,
+            Some(old) => LocalRecord::decode(&record_key, &old),
         };
-        if told {
+        if notify {
             let change = RecordChange {
                 location: (&record_key).into(),
                 old,
@@ -165,7 +165,7 @@ impl ForestFixture {
     }
 
     /// Runs one scan command. `between` runs after the disk has read the page, before the forest gets it.
-    fn page(&mut self, command: Command, between: impl FnOnce(&mut Self)) -> PageFindings {
+    fn scan_page(&mut self, command: Command, between: impl FnOnce(&mut Self)) -> PageFindings {
         let Command::Scan { ticket, bounds, .. } = command else {
             unreachable!("a forest only scans")
         };
@@ -178,7 +178,7 @@ impl ForestFixture {
     }
 
     /// Scans to the end of the token space. Returns the numbers of pages read and of leaf hashes corrected.
-    fn round(&mut self) -> (u64, u64) {
+    fn scan_all(&mut self) -> (u64, u64) {
         let mut pages = 0;
         let mut corrected = 0;
         loop {
@@ -187,9 +187,9 @@ impl ForestFixture {
             let mut over = false;
             while let Some(command) = next {
                 pages += 1;
-                let progress = self.page(command, |_| {});
-                corrected += progress.corrected;
-                over |= progress.round;
+                let progress = self.scan_page(command, |_| {});
+                corrected += progress.corrected_leaves;
+                over |= progress.is_pass_complete;
                 next = progress.next;
             }
             if over {
@@ -198,7 +198,7 @@ impl ForestFixture {
         }
     }
 
-    fn check(&self) {
+    fn assert_matches_disk(&self) {
         let (items, _) = self
             .disk
             .scan(&Bytes::new(), &Bytes::new(), usize::MAX)
@@ -222,19 +222,19 @@ fn what_is_stored_is_built_and_then_kept_in_step() {
         fixture.put(token, n, false);
     }
     assert!(!fixture.forest.is_built());
-    fixture.round();
+    fixture.scan_all();
     assert!(fixture.forest.is_up_to_date());
-    fixture.check();
+    fixture.assert_matches_disk();
     for (n, token) in (1_000..).zip(tokens().step_by(7)) {
         fixture.put(token, n, true);
     }
-    fixture.check();
-    assert_eq!(fixture.round().1, 0, "the audit finds nothing to correct");
+    fixture.assert_matches_disk();
+    assert_eq!(fixture.scan_all().1, 0, "the audit finds nothing to correct");
 }
 
 #[test]
 fn writes_beside_a_scan_are_counted_once() {
-    for told_late in [false, true] {
+    for notify_late in [false, true] {
         let mut fixture = ForestFixture::new();
         for (n, token) in (1..).zip(tokens()) {
             fixture.put(token, n, false);
@@ -252,19 +252,19 @@ fn writes_beside_a_scan_are_counted_once() {
                 };
                 let before = several();
                 let between = several();
-                if !told_late {
+                if !notify_late {
                     fixture.put(before.0, before.1, true);
                 }
                 let built = fixture.forest.is_built();
-                let progress = fixture.page(command, |fixture| {
+                let progress = fixture.scan_page(command, |fixture| {
                     fixture.put(between.0, between.1, true);
                 });
-                assert!(!built || progress.corrected == 0, "all of it is right");
+                assert!(!built || progress.corrected_leaves == 0, "all of it is right");
                 next = progress.next;
             }
         }
         assert!(fixture.forest.is_built());
-        fixture.check();
+        fixture.assert_matches_disk();
     }
 }
 
@@ -274,15 +274,15 @@ fn what_was_lost_rotten_or_copied_back_is_noticed_by_the_audit() {
     for (n, token) in (1..).zip(tokens()) {
         fixture.put(token, n, false);
     }
-    fixture.round();
+    fixture.scan_all();
     let lost = fixture.record_key(5 << 55).store_key();
     fixture.disk.records.remove(&lost);
     let rotten = fixture.stored(7 << 55);
     *rotten = rotten.slice(1..);
     fixture.put(9 << 55, 5_000, false);
-    assert_eq!(fixture.round().1, 3);
-    fixture.check();
-    let absent = Trie::default();
+    assert_eq!(fixture.scan_all().1, 3);
+    fixture.assert_matches_disk();
+    let absent = MerkleTrie::default();
     let trie = fixture.forest.trie(Placement::new(3)).unwrap_or(&absent);
     assert_ne!(
         trie.leaf(Depth::MIN.leaf_of(7 << 55)),
@@ -297,10 +297,10 @@ fn the_sums_of_a_dropped_bucket_are_no_errors() {
     for (n, token) in (1..).zip(tokens()) {
         fixture.put(token, n, false);
     }
-    fixture.round();
+    fixture.scan_all();
     fixture.catalogue.drop_bucket(BUCKET).unwrap();
-    assert_eq!(fixture.round().1, 0);
-    fixture.check();
+    assert_eq!(fixture.scan_all().1, 0);
+    fixture.assert_matches_disk();
 }
 
 #[test]
@@ -309,28 +309,28 @@ fn a_leaf_that_cannot_be_listed_is_found_quickly_and_differs() {
     for (n, token) in (1..).zip(tokens()) {
         fixture.put(token, n, false);
     }
-    fixture.round();
+    fixture.scan_all();
     let leaf = Depth::MIN.leaf_of(200 << 55);
     let sound = fixture
         .forest
         .trie(Placement::new(3))
         .map(|trie| trie.leaf(leaf));
     fixture.disk.unreadable = Some(fixture.record_key(200 << 55).store_key());
-    let (pages, corrected) = fixture.round();
+    let (pages, corrected) = fixture.scan_all();
     assert_eq!(corrected, 1);
     assert!(pages < 60, "{pages}");
-    let blind = fixture
+    let unreadable = fixture
         .forest
         .trie(Placement::new(3))
         .map(|trie| trie.leaf(leaf));
-    assert!(blind != sound && blind != Some(0));
+    assert!(unreadable != sound && unreadable != Some(0));
     fixture.put(200 << 55, 7_000, true);
-    let doubts = &fixture.forest.doubts;
+    let doubts = &fixture.forest.suspect_leaves;
     assert_eq!(
         (doubts.first_at_or_after(0), doubts.len()),
         (Some(leaf), 1),
         "its old sum is not known"
     );
-    fixture.round();
-    fixture.check();
+    fixture.scan_all();
+    fixture.assert_matches_disk();
 }

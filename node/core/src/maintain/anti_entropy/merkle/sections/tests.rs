@@ -21,8 +21,8 @@ const ITEMS: u8 = 24;
 
 type Rows = BTreeMap<Bytes, Bytes>;
 
-fn hasher() -> Hasher {
-    Hasher::new(&ContextKey::new([1; 32]), NodeId::new(1))
+fn hasher() -> RecordHasher {
+    RecordHasher::new(&ContextKey::new([1; 32]), NodeId::new(1))
 }
 
 fn item(number: u8) -> RecordKey {
@@ -30,18 +30,18 @@ fn item(number: u8) -> RecordKey {
 }
 
 /// A write in progress: its rows, and the item with its new record unless it is background work.
-type Batch = (Vec<Write>, Option<(RecordKey, Option<Bytes>)>);
+type InFlightWrite = (Vec<Write>, Option<(RecordKey, Option<Bytes>)>);
 
-struct Model {
+struct SectionsModel {
     sections: Sections,
     records: Rows,
     rows: Rows,
-    writes: VecDeque<Batch>,
+    writes: VecDeque<InFlightWrite>,
     /// A page that was read and not delivered, and whether more follows.
     page: Option<(Vec<(Bytes, Bytes)>, bool)>,
 }
 
-impl Model {
+impl SectionsModel {
     fn start(records: Rows, rows: Rows) -> Self {
         Self {
             sections: Sections::new(hasher(), 3),
@@ -58,7 +58,7 @@ impl Model {
             let state = put(None, &mut minter(9), 9, &[], Some(&value.to_string()));
             format::encode(&key, &Record::of(state))
         });
-        let row = self.sections.on_staged(&key, record.is_none());
+        let row = self.sections.on_write_staged(&key, record.is_none());
         self.writes
             .push_back((Vec::from_iter(row), Some((key, record))));
     }
@@ -76,23 +76,23 @@ impl Model {
         match (record, is_applied) {
             (None, true) => self.advance(Trigger::Written),
             (None, false) => self.advance(Trigger::Refused),
-            (Some(_), false) => self.sections.on_ended(None),
+            (Some(_), false) => self.sections.on_write_ended(None),
             (Some((key, new)), true) => {
                 let old = self.records.remove(&key.store_key());
                 self.records
                     .extend(new.clone().map(|new| (key.store_key(), new)));
                 let [old, new] = [old, new]
-                    .map(|bytes| bytes.map_or(Held::Absent, |bytes| Held::decode(&key, &bytes)));
+                    .map(|bytes| bytes.map_or(LocalRecord::Absent, |bytes| LocalRecord::decode(&key, &bytes)));
                 let location = (&key).into();
                 self.sections
-                    .on_ended(Some(&RecordChange { location, old, new }));
+                    .on_write_ended(Some(&RecordChange { location, old, new }));
             }
         }
     }
 
     fn advance(&mut self, trigger: Trigger<'_>) {
         match self.sections.advance(trigger) {
-            Some(Maintenance::Scan(table, Bounds { start, end, .. })) => {
+            Some(MaintenanceStep::Scan(table, ScanBounds { start, end, .. })) => {
                 let table = if table == Table::Trees {
                     &self.rows
                 } else {
@@ -104,13 +104,13 @@ impl Model {
                 let mut all = all.map(|(key, value)| (key.clone(), value.clone()));
                 self.page = Some((all.by_ref().take(3).collect(), all.next().is_some()));
             }
-            Some(Maintenance::Write(rows)) if rows.is_empty() => self.advance(Trigger::Written),
-            Some(Maintenance::Write(rows)) => self.writes.push_back((rows, None)),
-            Some(Maintenance::Wait(_) | Maintenance::Idle) | None => {}
+            Some(MaintenanceStep::Write(rows)) if rows.is_empty() => self.advance(Trigger::Written),
+            Some(MaintenanceStep::Write(rows)) => self.writes.push_back((rows, None)),
+            Some(MaintenanceStep::Wait(_) | MaintenanceStep::Idle) | None => {}
         }
     }
 
-    fn work(&mut self) {
+    fn run_background_step(&mut self) {
         if let Some((page, more)) = self.page.take() {
             self.advance(Trigger::Scanned {
                 page: &Ok(page),
@@ -121,18 +121,18 @@ impl Model {
         }
     }
 
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         for _ in 0..300 {
             self.end_write(true);
-            self.work();
+            self.run_background_step();
         }
     }
 
     /// Checks the known sums against the records, and returns their number.
-    fn check(&mut self) -> usize {
+    fn check_hashes(&mut self) -> usize {
         let mut known = 0;
         for start in (0..ITEMS).map(item) {
-            let Some((end, sum)) = self.sections.known_after(&start) else {
+            let Some((end, sum)) = self.sections.section_after(&start) else {
                 continue;
             };
             let records = self
@@ -142,7 +142,7 @@ impl Model {
                 let key = RecordKey::parse(key).unwrap();
                 self.sections
                     .hasher
-                    .hash_record(&key, &Held::decode(&key, value))
+                    .hash_record(&key, &LocalRecord::decode(&key, value))
             });
             assert_eq!(sum, hashes.fold(0, u64::wrapping_add));
             known += 1;
@@ -150,13 +150,13 @@ impl Model {
         known
     }
 
-    /// Like `check`, for the sums that a restart would load.
+    /// Like `check_hashes`, for the sums that a restart would load.
     fn check_stored(&self) -> usize {
         let mut next = Self::start(self.records.clone(), self.rows.clone());
         while next.sections.load.is_some() {
-            next.work();
+            next.run_background_step();
         }
-        next.check()
+        next.check_hashes()
     }
 }
 
@@ -167,27 +167,27 @@ proptest! {
     fn the_sums_of_sections_fit_the_records_after_every_step(
         steps in prop::collection::vec((0_u8..40, 0..ITEMS, any::<u8>()), 0..200),
     ) {
-        let mut model = Model::start(Rows::new(), Rows::new());
+        let mut model = SectionsModel::start(Rows::new(), Rows::new());
         (0..ITEMS).for_each(|number| model.stage(number, Some(0)));
-        model.settle();
+        model.run_until_idle();
         prop_assert!(model.check_stored() > 2);
         for (kind, number, value) in steps {
             match kind {
                 0..6 => model.stage(number, Some(value)),
                 6..9 => model.stage(number, None),
                 9..21 => model.end_write(kind > 10),
-                21 => model = Model::start(model.records, model.rows),
-                22 => model.settle(),
-                _ => model.work(),
+                21 => model = SectionsModel::start(model.records, model.rows),
+                22 => model.run_until_idle(),
+                _ => model.run_background_step(),
             }
-            model.check();
+            model.check_hashes();
             model.check_stored();
         }
-        model.settle();
-        prop_assert_eq!(model.check(), model.sections.by_end.len().saturating_sub(1));
-        let mut model = Model::start(model.records, model.rows);
+        model.run_until_idle();
+        prop_assert_eq!(model.check_hashes(), model.sections.by_end.len().saturating_sub(1));
+        let mut model = SectionsModel::start(model.records, model.rows);
         (0..ITEMS).for_each(|number| model.stage(number, None));
-        model.settle();
+        model.run_until_idle();
         prop_assert_eq!((model.rows.len(), model.sections.bytes), (0, 0));
     }
 }

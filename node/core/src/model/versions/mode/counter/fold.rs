@@ -6,7 +6,7 @@
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::state::{Base, Counter, Duplicate, FoldRound, Increment, Shard};
+use super::state::{Base, Counter, IncrementCopies, FoldRound, Increment, Shard};
 use crate::model::versions::dot::Actor;
 
 impl Counter {
@@ -18,13 +18,13 @@ impl Counter {
     /// True if [`propose`](Self::propose) will find something to fold for these `owners`, once it is old.
     pub(crate) fn has_closed_part(&self, owners: &[NodeUuid]) -> bool {
         // Each owner keeps its newest shard open.
-        let open = owners.iter().filter_map(|owner| self.newest_of(*owner));
+        let open = owners.iter().filter_map(|owner| self.newest_actor_of(*owner));
         !self.duplicates.is_empty() || open.count() < self.shards.len()
     }
 
     /// Returns the actor under which a data directory goes on counting, if it has a shard.
     #[must_use]
-    pub fn newest_of(&self, uuid: NodeUuid) -> Option<Actor> {
+    pub fn newest_actor_of(&self, uuid: NodeUuid) -> Option<Actor> {
         self.shards
             .keys()
             .rfind(|actor| actor.uuid == uuid)
@@ -37,17 +37,17 @@ impl Counter {
     pub fn propose(&self, owners: &[NodeUuid], upto_ms: u64) -> Option<Base> {
         let upto_ms = upto_ms.max(self.base.upto_ms);
         let is_open = |actor: Actor| {
-            owners.contains(&actor.uuid) && self.newest_of(actor.uuid) == Some(actor)
+            owners.contains(&actor.uuid) && self.newest_actor_of(actor.uuid) == Some(actor)
         };
-        let mut names: Vec<Actor> = self.shards.keys().copied().collect();
-        names.retain(|actor| !is_open(*actor) && self.is_shard_idle(*actor, upto_ms));
+        let mut actors: Vec<Actor> = self.shards.keys().copied().collect();
+        actors.retain(|actor| !is_open(*actor) && self.is_shard_idle(*actor, upto_ms));
         let mut base = Base {
-            names,
+            actors,
             upto_ms,
             ..Base::default()
         };
         base.sums = self.sums_by_window(self.folded_shards(&base), self.folded_duplicates(&base));
-        let is_new = !base.names.is_empty() || self.folded_duplicates(&base).next().is_some();
+        let is_new = !base.actors.is_empty() || self.folded_duplicates(&base).next().is_some();
         is_new.then_some(base)
     }
 
@@ -63,13 +63,13 @@ impl Counter {
     }
 
     fn folded_shards<'a>(&'a self, base: &'a Base) -> impl Iterator<Item = &'a Shard> {
-        base.names.iter().filter_map(|actor| self.shards.get(actor))
+        base.actors.iter().filter_map(|actor| self.shards.get(actor))
     }
 
     fn folded_duplicates<'a>(
         &'a self,
         base: &'a Base,
-    ) -> impl Iterator<Item = (&'a Increment, &'a Duplicate)> {
+    ) -> impl Iterator<Item = (&'a Increment, &'a IncrementCopies)> {
         let duplicates = self.duplicates.iter();
         duplicates.filter(|(_, duplicate)| duplicate.at_ms <= base.upto_ms)
     }
@@ -77,9 +77,9 @@ impl Counter {
     /// Returns a hash of the part that `base` folds. `None` if this state cannot fold it.
     #[must_use]
     pub fn part(&self, base: &Base) -> Option<u128> {
-        let is_at_rest = |actor: &Actor| self.is_shard_idle(*actor, base.upto_ms);
+        let is_idle = |actor: &Actor| self.is_shard_idle(*actor, base.upto_ms);
         let sums = self.sums_by_window(self.folded_shards(base), self.folded_duplicates(base));
-        if !base.names.iter().all(is_at_rest) || sums != base.sums {
+        if !base.actors.iter().all(is_idle) || sums != base.sums {
             return None;
         }
         let mut hash = Xxh3::new();
@@ -118,7 +118,7 @@ impl Counter {
             hash_round(&mut hash, round);
         }
         hash.update(&self.deleted_ms.to_le_bytes());
-        hash.update(&self.expired.0.to_le_bytes());
+        hash.update(&self.expired_until.0.to_le_bytes());
         hash.digest()
     }
 }
@@ -134,11 +134,11 @@ fn hash_actor(hash: &mut Xxh3, actor: Actor) {
 }
 
 fn hash_shard(hash: &mut Xxh3, shard: &Shard) {
-    hash.update(&shard.now.n.to_le_bytes());
+    hash.update(&shard.current.n.to_le_bytes());
     hash.update(&shard.deleted.n.to_le_bytes());
 }
 
-fn hash_duplicate(hash: &mut Xxh3, (increment, duplicate): (&Increment, &Duplicate)) {
+fn hash_duplicate(hash: &mut Xxh3, (increment, duplicate): (&Increment, &IncrementCopies)) {
     hash.update(&increment.op.to_bytes());
     for dot in &duplicate.dots {
         hash_actor(hash, dot.actor);

@@ -2,9 +2,9 @@
 //!
 //! | part | content | merge |
 //! |---|---|---|
-//! | [`Shard`] of an actor | its count of dots `n`, total, [`End`] and last increments | higher `n` |
-//! | [`Tally`] of a shard | the `n` and total that a delete saw | higher `n` |
-//! | [`Duplicate`] of an operation | the dots under which it was applied | union |
+//! | [`Shard`] of an actor | its count of dots `n`, total, [`WindowEnd`] and last increments | higher `n` |
+//! | [`ShardTotal`] of a shard | the `n` and total that a delete saw | higher `n` |
+//! | [`IncrementCopies`] of an operation | the dots under which it was applied | union |
 //! | [`Base`] | for each end, the sum of the shards and duplicates that were folded | higher round |
 //! | `voted`, `base_deleted`, `deleted_ms`, `expired` | two rounds and two times | maximum |
 //!
@@ -17,7 +17,7 @@
 //! Each term has an end, and counts only while that is after `expired`.
 //!
 //! Only its actor changes a shard, so this is a PN-counter (Shapiro, Preguiça, Baquero, Zawirski). An
-//! increment that was applied twice is never taken out of a shard: its [`Duplicate`] subtracts it. Sums wrap
+//! increment that was applied twice is never taken out of a shard: its [`IncrementCopies`] subtracts it. Sums wrap
 //! at 64 bits. No rule assumes a quorum.
 //!
 //! Not decided here: when an actor ends (`versions::rules`), and how owners agree on a fold (`gc`).
@@ -38,15 +38,15 @@ use crate::model::versions::{
 pub const DUPLICATES_MAX: usize = 2_048;
 /// A shard lists at most this many increments besides its writer table, those in progress included. Further
 /// ones are refused.
-const LISTED_MAX: usize = 1_024;
+const RECENT_INCREMENTS_MAX: usize = 1_024;
 /// A counter with more shards than this has smaller writer tables, so that its record stays bounded.
-const FULL_TABLES_MAX: usize = 4;
+const FULL_WRITER_TABLES_MAX: usize = 4;
 
 /// When increments expire, in unix milliseconds. The default has always passed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct End(pub u64);
+pub struct WindowEnd(pub u64);
 
-impl End {
+impl WindowEnd {
     /// The end of increments without a ttl.
     pub const NEVER: Self = Self(u64::MAX);
 
@@ -58,7 +58,7 @@ impl End {
 }
 
 /// The sum of each window.
-pub type Windows = BTreeMap<End, i64>;
+pub type WindowSums = BTreeMap<WindowEnd, i64>;
 
 /// The sum of all that was folded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,9 +66,10 @@ pub struct Base {
     /// The round of the last fold; zero if there was none.
     pub round: FoldRound,
     /// The sums. Empty if every folded increment was deleted or had expired.
-    pub sums: Windows,
+    pub sums: WindowSums,
     /// The shards that the last fold took, ascending. Merges drop them. Older states are fenced off.
-    pub names: Vec<Actor>,
+    #[serde(rename = "names")]
+    pub actors: Vec<Actor>,
     /// The duplicates up to this time, in unix milliseconds, are folded, and are never made again.
     pub upto_ms: u64,
 }
@@ -93,7 +94,7 @@ pub struct Increment {
 
 /// An increment in the list of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub struct RecentIncrement {
     /// The counter of its dot.
     pub n: u64,
     /// Which increment it is.
@@ -102,7 +103,7 @@ pub struct Listed {
     pub at_ms: u64,
 }
 
-impl Listed {
+impl RecentIncrement {
     const fn dated_op(&self) -> DatedOp {
         DatedOp {
             at_ms: self.at_ms,
@@ -113,7 +114,7 @@ impl Listed {
 
 /// The state of a shard at one of its dots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Tally {
+pub struct ShardTotal {
     /// The counter of the dot.
     pub n: u64,
     /// The sum of the increments up to that dot.
@@ -124,88 +125,88 @@ pub struct Tally {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shard {
     /// The newest state. A delete takes a dot too, but adds nothing.
-    pub now: Tally,
+    pub current: ShardTotal,
     /// The newest state that a delete has seen, or that belongs to an earlier window.
-    pub deleted: Tally,
+    pub deleted: ShardTotal,
     /// When the increments after `deleted` expire.
-    pub end: End,
+    pub window_end: WindowEnd,
     /// The writer table and the last increments, ascending by dot. Never empty once there was one.
-    pub listed: Arc<[Listed]>,
+    pub recent: Arc<[RecentIncrement]>,
     /// The newest time of an increment that has left the writer table.
-    pub forgotten_ms: u64,
+    pub dedup_horizon_ms: u64,
 }
 
 impl Shard {
     /// True if some increment of this shard is not deleted.
     pub(super) fn is_live(&self) -> bool {
-        self.listed
+        self.recent
             .last()
             .is_some_and(|last| self.deleted.n < last.n)
     }
 
     pub(super) fn net_total(&self) -> i64 {
-        self.now.total.wrapping_sub(self.deleted.total)
+        self.current.total.wrapping_sub(self.deleted.total)
     }
 
-    /// Lists `new`, and drops what is neither among the last `listed` increments, nor in progress, nor in a
-    /// writer table of `room` entries. Returns the dropped increments whose answer is missing.
+    /// Lists `new`, and drops what is neither among the last `recent_max` increments, nor in progress, nor in a
+    /// writer table of `capacity` entries. Returns the dropped increments whose answer is missing.
     fn remember_increment(
         &mut self,
-        new: Listed,
-        listed: usize,
-        room: usize,
+        new: RecentIncrement,
+        recent_max: usize,
+        capacity: usize,
         answer: impl Fn(u64) -> Answer,
-    ) -> Result<Vec<Listed>, CounterRefusal> {
+    ) -> Result<Vec<RecentIncrement>, CounterRefusal> {
         // Choosing the table costs a sort, so increments leave the list in steps.
-        let is_due = new.n.is_multiple_of(listed as u64 / 8 + 1) || LISTED_MAX <= self.listed.len();
-        let unlisted = (self.listed.len() + 1).saturating_sub(listed.max(1));
-        let (old, young) = self.listed.split_at(if is_due { unlisted } else { 0 });
+        let is_due = new.n.is_multiple_of(recent_max as u64 / 8 + 1) || RECENT_INCREMENTS_MAX <= self.recent.len();
+        let unlisted = (self.recent.len() + 1).saturating_sub(recent_max.max(1));
+        let (old, young) = self.recent.split_at(if is_due { unlisted } else { 0 });
         let since_ms = young.iter().fold(new.at_ms, |ms, one| ms.min(one.at_ms));
-        let dates: Vec<_> = old.iter().map(Listed::dated_op).collect();
-        let mut kept = Vec::with_capacity(self.listed.len() + 1);
+        let dates: Vec<_> = old.iter().map(RecentIncrement::dated_op).collect();
+        let mut kept = Vec::with_capacity(self.recent.len() + 1);
         let mut missing = Vec::new();
-        let mut open = 0;
+        let mut pending = 0;
         for (old, retention) in old
             .iter()
-            .zip(writers::decide_retention(&dates, since_ms, room))
+            .zip(writers::decide_retention(&dates, since_ms, capacity))
         {
             let answer = answer(old.n);
-            open += usize::from(answer == Answer::Open);
-            if answer == Answer::Open || retention == Retention::Kept {
+            pending += usize::from(answer == Answer::Open);
+            if answer == Answer::Open || retention == Retention::InTable {
                 kept.push(*old);
                 continue;
             }
-            if retention == Retention::Forgotten {
-                self.forgotten_ms = self.forgotten_ms.max(old.at_ms);
+            if retention == Retention::Evicted {
+                self.dedup_horizon_ms = self.dedup_horizon_ms.max(old.at_ms);
             }
             missing.extend((answer == Answer::Missing).then_some(old));
         }
-        if open + young.len() >= LISTED_MAX {
-            return Err(CounterRefusal::Busy);
+        if pending + young.len() >= RECENT_INCREMENTS_MAX {
+            return Err(CounterRefusal::TooManyInFlight);
         }
         kept.extend_from_slice(young);
         kept.push(new);
-        self.listed = kept.into();
+        self.recent = kept.into();
         Ok(missing)
     }
 
     pub(super) fn last_increment_ms(&self) -> u64 {
-        let times = self.listed.iter().map(|listed| listed.at_ms);
-        times.fold(self.forgotten_ms, u64::max)
+        let times = self.recent.iter().map(|listed| listed.at_ms);
+        times.fold(self.dedup_horizon_ms, u64::max)
     }
 }
 
 /// Where an increment was applied, if that may be more than once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Duplicate {
+pub struct IncrementCopies {
     /// The newest time among its copies, in unix milliseconds.
     pub at_ms: u64,
     /// The dots of its copies.
     pub dots: BTreeSet<Dot>,
 }
 
-impl Duplicate {
-    fn of(actor: Actor, listed: &Listed) -> Self {
+impl IncrementCopies {
+    fn of(actor: Actor, listed: &RecentIncrement) -> Self {
         let n = listed.n;
         let at_ms = listed.at_ms;
         let dots = BTreeSet::from([Dot { actor, n }]);
@@ -220,9 +221,9 @@ impl Duplicate {
 
 /// What a reader has seen of a counter. A delete removes exactly this.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct CounterContext {
     /// The state of each shard, ascending by actor.
-    pub shards: Vec<(Actor, Tally)>,
+    pub shards: Vec<(Actor, ShardTotal)>,
     /// The last round of folding that was voted on.
     pub voted: FoldRound,
     /// The round of the base.
@@ -244,19 +245,19 @@ pub enum Answer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CounterRefusal {
     /// The increment was applied before.
-    Known,
+    AlreadyApplied,
     /// The operation id has added another amount.
-    Reused,
+    OpIdReused,
     /// The retry is so old that the first attempt may have been forgotten.
     TooOld,
     /// The counter has its maximum of duplicates.
-    Full,
+    TooManyDuplicates,
     /// Too many increments of this shard are in progress.
-    Busy,
+    TooManyInFlight,
     /// The context of the delete has seen more than this state.
-    Behind,
+    BehindContext,
     /// The owners have voted on a fold since the context of the delete was read.
-    Outdated,
+    OutdatedContext,
 }
 
 /// The state of a counter on one replica.
@@ -265,7 +266,7 @@ pub struct Counter {
     /// What each actor has counted.
     pub shards: BTreeMap<Actor, Shard>,
     /// The increments that were, or may be, applied twice. All are newer than the base.
-    pub duplicates: BTreeMap<Increment, Duplicate>,
+    pub duplicates: BTreeMap<Increment, IncrementCopies>,
     /// What was folded.
     pub base: Base,
     /// The last round of folding on which an owner has voted.
@@ -275,7 +276,7 @@ pub struct Counter {
     /// When the last delete was sent, in unix milliseconds. The age of a tombstone counts from then.
     pub deleted_ms: u64,
     /// The latest end that a node has seen pass.
-    pub expired: End,
+    pub expired_until: WindowEnd,
 }
 
 impl Counter {
@@ -288,27 +289,27 @@ impl Counter {
     /// True if `actor` has a shard, or its data directory has fewer than `shards_max`. The shards of
     /// other nodes do not count, so they never stop this one.
     #[must_use]
-    pub fn has_room_for(&self, actor: Actor, shards_max: usize) -> bool {
+    pub fn within_shard_limit(&self, actor: Actor, shards_max: usize) -> bool {
         let own = self.shards.keys().filter(|other| other.uuid == actor.uuid);
         self.shards.contains_key(&actor) || own.count() < shards_max
     }
 
     /// Returns the newest time of an increment or delete, in unix milliseconds.
     #[must_use]
-    pub fn touched_ms(&self) -> u64 {
+    pub fn modified_ms(&self) -> u64 {
         let times = self.shards.values().map(Shard::last_increment_ms);
         times.fold(self.base.upto_ms.max(self.deleted_ms), u64::max)
     }
 
     /// True if the shard of `actor` may soon need more duplicates than the counter has room for.
-    pub fn lacks_duplicates_for(&self, actor: Actor, answer: impl Fn(Dot) -> Answer) -> bool {
-        let room = DUPLICATES_MAX.saturating_sub(self.duplicates.len());
+    pub fn nears_duplicate_limit(&self, actor: Actor, answer: impl Fn(Dot) -> Answer) -> bool {
+        let capacity = DUPLICATES_MAX.saturating_sub(self.duplicates.len());
         let shard = self
             .shards
             .get(&actor)
-            .filter(|shard| room < shard.listed.len());
-        let is_missing = |listed: &&Listed| answer(Dot { actor, n: listed.n }) == Answer::Missing;
-        shard.is_some_and(|shard| room < shard.listed.iter().filter(is_missing).count())
+            .filter(|shard| capacity < shard.recent.len());
+        let is_missing = |listed: &&RecentIncrement| answer(Dot { actor, n: listed.n }) == Answer::Missing;
+        shard.is_some_and(|shard| capacity < shard.recent.iter().filter(is_missing).count())
     }
 
     /// Merges the state of another replica into this one.
@@ -318,8 +319,8 @@ impl Counter {
         for (actor, theirs) in &other.shards {
             let ours = self.shards.entry(*actor).or_default();
             let deleted = ours.deleted.max(theirs.deleted);
-            if ours.now.n < theirs.now.n {
-                let listed = theirs.listed.iter().filter(|listed| ours.now.n < listed.n);
+            if ours.current.n < theirs.current.n {
+                let listed = theirs.recent.iter().filter(|listed| ours.current.n < listed.n);
                 added.extend(listed.map(|listed| listed.increment));
                 *ours = theirs.clone();
             }
@@ -334,7 +335,7 @@ impl Counter {
         if self.base.round < other.base.round {
             self.base = other.base.clone();
         }
-        for actor in &self.base.names {
+        for actor in &self.base.actors {
             self.shards.remove(actor);
         }
         self.record_duplicates(&added);
@@ -343,7 +344,7 @@ impl Counter {
         self.voted = self.voted.max(other.voted);
         self.base_deleted = self.base_deleted.max(other.base_deleted);
         self.deleted_ms = self.deleted_ms.max(other.deleted_ms);
-        self.expired = self.expired.max(other.expired);
+        self.expired_until = self.expired_until.max(other.expired_until);
     }
 
     /// Adds each listed copy of these increments to its duplicate. Two copies without a duplicate get one.
@@ -352,7 +353,7 @@ impl Counter {
         for (actor, shard) in self.shards.iter().filter(|_| !increments.is_empty()) {
             // The duplicate of an older copy is folded, and would subtract it a second time.
             let listed = shard
-                .listed
+                .recent
                 .iter()
                 .filter(|listed| self.base.upto_ms < listed.at_ms);
             let listed = listed.filter(|listed| increments.contains(&listed.increment));
@@ -364,7 +365,7 @@ impl Counter {
             if copies.len() > 1 || self.duplicates.contains_key(&increment) {
                 let duplicate = self.duplicates.entry(increment).or_default();
                 for (listed, actor) in copies {
-                    duplicate.join(&Duplicate::of(*actor, listed));
+                    duplicate.join(&IncrementCopies::of(*actor, listed));
                 }
             }
         }
@@ -373,7 +374,7 @@ impl Counter {
     /// Returns the amount that an operation has added, if the counter lists it or has a duplicate for it.
     #[must_use]
     pub fn amount_of(&self, op: OpHash) -> Option<i64> {
-        let listed = self.shards.values().flat_map(|shard| shard.listed.iter());
+        let listed = self.shards.values().flat_map(|shard| shard.recent.iter());
         let mut known = listed
             .map(|listed| &listed.increment)
             .chain(self.duplicates.keys());
@@ -384,8 +385,8 @@ impl Counter {
     /// not sent before `at_ms`.
     #[must_use]
     pub fn may_have_dropped(&self, op: OpHash, at_ms: u64) -> bool {
-        let forgotten = self.shards.values().map(|shard| shard.forgotten_ms);
-        let mut listed = self.shards.values().flat_map(|shard| shard.listed.iter());
+        let forgotten = self.shards.values().map(|shard| shard.dedup_horizon_ms);
+        let mut listed = self.shards.values().flat_map(|shard| shard.recent.iter());
         at_ms <= forgotten.fold(self.base.upto_ms, u64::max)
             || listed.any(|listed| listed.dated_op().subsumes(DatedOp { at_ms, op }))
     }
@@ -396,7 +397,7 @@ impl Counter {
     /// # Errors
     ///
     /// If it was applied before, or may have been.
-    pub fn admit(
+    pub fn check_retry(
         &self,
         increment: Increment,
         at_ms: u64,
@@ -404,67 +405,67 @@ impl Counter {
     ) -> Result<(), CounterRefusal> {
         let is_old = is_resent && self.may_have_dropped(increment.op, at_ms);
         match self.amount_of(increment.op) {
-            Some(amount) if amount == increment.amount => Err(CounterRefusal::Known),
-            Some(_) => Err(CounterRefusal::Reused),
+            Some(amount) if amount == increment.amount => Err(CounterRefusal::AlreadyApplied),
+            Some(_) => Err(CounterRefusal::OpIdReused),
             None if is_old => Err(CounterRefusal::TooOld),
             None => Ok(()),
         }
     }
 
-    /// Applies an increment under the next dot of `actor`. The shard then lists its last `listed`
+    /// Applies an increment under the next dot of `actor`. The shard then lists its last `recent_max`
     /// increments, its writer table, and the older ones whose `answer` is still open.
     ///
     /// # Errors
     ///
     /// If the counter would outgrow a limit. It must then be dropped.
-    pub fn count(
+    pub fn apply_increment(
         &mut self,
         actor: Actor,
         increment: Increment,
         at_ms: u64,
         is_resent: bool,
-        listed: usize,
+        recent_max: usize,
         answer: impl Fn(Dot) -> Answer,
     ) -> Result<Dot, CounterRefusal> {
         let duplicates_before = self.duplicates.len();
         let dot = self.next_dot(actor);
-        let room = WRITERS_MAX.min(WRITERS_MAX * FULL_TABLES_MAX / self.shards.len());
+        let capacity = WRITERS_MAX.min(WRITERS_MAX * FULL_WRITER_TABLES_MAX / self.shards.len());
         let shard = self.shards.entry(actor).or_default();
-        shard.now.total = shard.now.total.wrapping_add(increment.amount);
+        shard.current.total = shard.current.total.wrapping_add(increment.amount);
         let n = dot.n;
-        let new = Listed {
+        let new = RecentIncrement {
             n,
             increment,
             at_ms,
         };
         let mut repeatable = Vec::from_iter(is_resent.then_some(new));
         repeatable
-            .extend(shard.remember_increment(new, listed, room, |n| answer(Dot { actor, n }))?);
-        for listed in repeatable
+            .extend(shard.remember_increment(new, recent_max, capacity, |n| answer(Dot { actor, n }))?);
+        for recent_max in repeatable
             .iter()
-            .filter(|listed| self.base.upto_ms < listed.at_ms)
+            .filter(|recent_max| self.base.upto_ms < recent_max.at_ms)
         {
-            let duplicate = self.duplicates.entry(listed.increment).or_default();
-            duplicate.join(&Duplicate::of(actor, listed));
+            let duplicate = self.duplicates.entry(recent_max.increment).or_default();
+            duplicate.join(&IncrementCopies::of(actor, recent_max));
         }
-        let has_room = self.duplicates.len() <= DUPLICATES_MAX.max(duplicates_before);
-        has_room.then_some(dot).ok_or(CounterRefusal::Full)
+        let fits = self.duplicates.len() <= DUPLICATES_MAX.max(duplicates_before);
+        fits.then_some(dot).ok_or(CounterRefusal::TooManyDuplicates)
     }
 
     /// Takes the next dot of an actor, and adds nothing.
     pub fn next_dot(&mut self, actor: Actor) -> Dot {
         let shard = self.shards.entry(actor).or_default();
-        shard.now.n += 1;
-        let n = shard.now.n;
+        shard.current.n += 1;
+        let n = shard.current.n;
         Dot { actor, n }
     }
 
     /// Returns what a reader of this state sees.
     #[must_use]
-    pub fn seen(&self) -> Seen {
+    pub fn causal_context(&self) -> CounterContext {
         let shards = self.shards.iter();
-        Seen {
-            shards: shards.map(|(actor, shard)| (*actor, shard.now)).collect(),
+        CounterContext {
+            shards: shards.map(|(actor, shard)| (*actor, shard.current)).collect(),
             voted: self.voted,
             base: self.base.round,
         }
@@ -475,25 +476,25 @@ impl Counter {
     /// # Errors
     ///
     /// If this state lacks some of them, or they may have been folded with others since.
-    pub fn delete(&mut self, seen: &Seen) -> Result<(), CounterRefusal> {
+    pub fn delete(&mut self, seen: &CounterContext) -> Result<(), CounterRefusal> {
         if seen.voted < self.voted {
-            return Err(CounterRefusal::Outdated);
+            return Err(CounterRefusal::OutdatedContext);
         }
-        let holds = |(actor, tally): &(Actor, Tally)| {
+        let holds = |(actor, tally): &(Actor, ShardTotal)| {
             let shard = self.shards.get(actor);
-            self.base.names.contains(actor) || shard.is_some_and(|shard| tally.n <= shard.now.n)
+            self.base.actors.contains(actor) || shard.is_some_and(|shard| tally.n <= shard.current.n)
         };
         let covers = seen.voted == self.voted
             && seen.base <= self.base.round
             && seen.shards.iter().all(holds);
         if !covers {
-            return Err(CounterRefusal::Behind);
+            return Err(CounterRefusal::BehindContext);
         }
         self.delete_seen(seen);
         Ok(())
     }
 
-    fn delete_seen(&mut self, seen: &Seen) {
+    fn delete_seen(&mut self, seen: &CounterContext) {
         for (actor, tally) in &seen.shards {
             if let Some(shard) = self.shards.get_mut(actor) {
                 shard.deleted = shard.deleted.max(*tally);

@@ -19,16 +19,16 @@ const OWNERS: usize = 3;
 
 /// A replica's state, and the truth about it.
 #[derive(Clone, Debug, Default)]
-struct Held {
+struct ModelReplica {
     state: Option<VersionSet>,
-    seen: BTreeSet<u32>,
-    removed: BTreeSet<u32>,
+    seen_ops: BTreeSet<u32>,
+    deleted_ops: BTreeSet<u32>,
     /// The end that each copy of an operation got when it was applied.
-    ends: BTreeSet<(End, u32)>,
+    expiries: BTreeSet<(WindowEnd, u32)>,
     gc_epoch: u64,
 }
 
-impl Held {
+impl ModelReplica {
     fn counter(&self) -> Counter {
         self.state
             .as_ref()
@@ -38,7 +38,7 @@ impl Held {
     }
 
     fn read(&self, now_ms: u64) -> Option<i64> {
-        let state = self.state.as_ref()?.at(now_ms);
+        let state = self.state.as_ref()?.visible_at(now_ms);
         let (_, version) = state.live_values(now_ms).next()?;
         str::from_utf8(version.value.as_ref()?)
             .unwrap()
@@ -50,7 +50,7 @@ impl Held {
         self.state = Some(VersionSet::of_counter(counter));
     }
 
-    fn forget(&mut self) {
+    fn lose_record(&mut self) {
         *self = Self {
             gc_epoch: self.gc_epoch,
             ..Self::default()
@@ -58,21 +58,21 @@ impl Held {
     }
 }
 
-struct World {
-    nodes: [(Minter, Held); 5],
+struct CounterModel {
+    nodes: [(Minter, ModelReplica); 5],
     unanswered: BTreeSet<Dot>,
     /// A message on its way, and what a client has read.
-    message: Held,
-    context: Held,
+    message: ModelReplica,
+    context: ModelReplica,
     /// The folds that the owners have agreed on.
-    agreed: Vec<Base>,
-    /// Operation k is sent at time k. Those up to `retired` arrive no more.
-    sent: BTreeMap<u32, bool>,
-    retired: u32,
-    listed: usize,
+    agreed_bases: Vec<Base>,
+    /// Operation k is sent at time k. Those up to `last_retired_op` arrive no more.
+    sent_ops: BTreeMap<u32, bool>,
+    last_retired_op: u32,
+    recent_max: usize,
     /// The time by which counters expire.
     now_ms: u64,
-    lifetime: Lifetime,
+    lifetime: WindowLifetime,
 }
 
 fn amount(op: u32) -> i64 {
@@ -83,45 +83,45 @@ fn uuid(node: usize) -> NodeUuid {
     NodeUuid::new(node as u128 + 1)
 }
 
-impl World {
-    fn play(history: &str, listed: usize) -> Self {
+impl CounterModel {
+    fn run(history: &str, recent_max: usize) -> Self {
         let mut world = Self {
             nodes: std::array::from_fn(|node| {
-                (Minter::new(uuid(node), 1, u64::MAX), Held::default())
+                (Minter::new(uuid(node), 1, u64::MAX), ModelReplica::default())
             }),
             unanswered: BTreeSet::new(),
-            message: Held::default(),
-            context: Held::default(),
-            agreed: Vec::new(),
-            sent: BTreeMap::new(),
-            retired: 0,
-            listed,
+            message: ModelReplica::default(),
+            context: ModelReplica::default(),
+            agreed_bases: Vec::new(),
+            sent_ops: BTreeMap::new(),
+            last_retired_op: 0,
+            recent_max,
             now_ms: 1,
-            lifetime: Lifetime::Until(End::NEVER),
+            lifetime: WindowLifetime::Until(WindowEnd::NEVER),
         };
         for step in history
             .split("; ")
             .chain(["handoff F A", "handoff G A", "settle"])
         {
             world.step(&step.split(' ').collect::<Vec<_>>());
-            for (_, held) in &world.nodes {
-                let ended = held.ends.iter().filter(|(end, _)| end.0 <= world.now_ms);
+            for (_, replica) in &world.nodes {
+                let ended = replica.expiries.iter().filter(|(end, _)| end.0 <= world.now_ms);
                 let expired: BTreeSet<u32> = ended.map(|(_, op)| *op).collect();
-                let sum = held
-                    .seen
-                    .difference(&held.removed)
+                let sum = replica
+                    .seen_ops
+                    .difference(&replica.deleted_ops)
                     .filter(|op| !expired.contains(op))
                     .copied()
                     .map(amount)
                     .sum::<i64>();
                 assert_eq!(
-                    held.read(world.now_ms).unwrap_or(0),
+                    replica.read(world.now_ms).unwrap_or(0),
                     sum,
-                    "at {step:?} of {history:?}: {held:?}"
+                    "at {step:?} of {history:?}: {replica:?}"
                 );
             }
         }
-        let owners = world.nodes[..OWNERS].iter().map(|(_, held)| held.counter());
+        let owners = world.nodes[..OWNERS].iter().map(|(_, replica)| replica.counter());
         assert!(
             owners
                 .clone()
@@ -143,29 +143,29 @@ impl World {
             "read" => self.context = self.nodes[node(1)].1.clone(),
             "delete" => self.delete(node(1)),
             "send" => self.message = self.nodes[node(1)].1.clone(),
-            "take" => self.take(node(1), &self.message.clone()),
+            "take" => self.deliver(node(1), &self.message.clone()),
             "repair" => self.repair(node(1), node(2)),
             "handoff" => {
                 self.repair(node(1), node(2));
-                self.nodes[node(1)].1.forget();
+                self.nodes[node(1)].1.lose_record();
             }
             "settle" => [(1, 0), (2, 0), (0, 1), (0, 2)]
                 .repeat(3)
                 .into_iter()
                 .for_each(|(from, to)| self.repair(from, to)),
             "restart" => self.restart(node(1)),
-            "damage" => self.nodes[node(1)].1.forget(),
-            "age" => self.retired = self.sent.keys().last().copied().unwrap_or(0),
+            "damage" => self.nodes[node(1)].1.lose_record(),
+            "age" => self.last_retired_op = self.sent_ops.keys().last().copied().unwrap_or(0),
             "fold" => _ = self.fold(),
             "commit" => self.commit(node(1)),
             "collect" => self.nodes[..OWNERS]
                 .iter_mut()
-                .for_each(|(_, held)| held.forget()),
+                .for_each(|(_, replica)| replica.lose_record()),
             "tick" => self.now_ms += 1,
             "ttl" => {
                 self.lifetime = words[1]
                     .parse()
-                    .map_or(Lifetime::Until(End::NEVER), Lifetime::Ttl);
+                    .map_or(WindowLifetime::Until(WindowEnd::NEVER), WindowLifetime::Ttl);
             }
             "expire" => {
                 if let Some(state) = &mut self.nodes[node(1)].1.state {
@@ -181,28 +181,28 @@ impl World {
     fn add(&mut self, node: usize, op: u32, is_retry: bool, outcome: Option<&str>) {
         // A short list forgets an acknowledged first attempt, which is the counter's one limit.
         let is_beyond = self
-            .sent
+            .sent_ops
             .get(&op)
-            .is_some_and(|is_acknowledged| !is_retry || *is_acknowledged && self.listed == 1);
+            .is_some_and(|is_acknowledged| !is_retry || *is_acknowledged && self.recent_max == 1);
         let increment = Increment {
             op: OpHash::new(op.into()),
             amount: amount(op),
         };
-        let (minter, held) = &mut self.nodes[node];
-        let mut counter = held.counter();
-        if op <= self.retired || is_beyond || counter.admit(increment, op.into(), is_retry).is_err()
+        let (minter, replica) = &mut self.nodes[node];
+        let mut counter = replica.counter();
+        if op <= self.last_retired_op || is_beyond || counter.check_retry(increment, op.into(), is_retry).is_err()
         {
             return;
         }
-        *self.sent.entry(op).or_default() |= !is_retry && outcome.is_none();
+        *self.sent_ops.entry(op).or_default() |= !is_retry && outcome.is_none();
         counter.expire(self.now_ms);
-        let fresh = counter.fresh_end(self.now_ms, self.lifetime);
-        let newest = counter.newest_of(minter.uuid());
-        let goes_on = newest.is_none_or(|actor| !counter.outlasts(actor, fresh));
-        let vector = held.state.as_ref().map(VersionSet::version_vector);
-        let (actor, _) = minter.actor(vector.filter(|_| goes_on)).unwrap();
+        let fresh = counter.new_window_end(self.now_ms, self.lifetime);
+        let newest = counter.newest_actor_of(minter.uuid());
+        let reuses_actor = newest.is_none_or(|actor| !counter.shard_ends_after(actor, fresh));
+        let vector = replica.state.as_ref().map(VersionSet::version_vector);
+        let (actor, _) = minter.actor_for_write(vector.filter(|_| reuses_actor)).unwrap();
         counter.enter_window(actor, fresh);
-        let end = counter.shards[&actor].end;
+        let end = counter.shards[&actor].window_end;
         assert!(self.now_ms < end.0 && end <= fresh, "{counter:?}");
         let answer = |dot| {
             if self.unanswered.contains(&dot) {
@@ -212,53 +212,53 @@ impl World {
             }
         };
         let dot = counter
-            .count(actor, increment, op.into(), is_retry, self.listed, answer)
+            .apply_increment(actor, increment, op.into(), is_retry, self.recent_max, answer)
             .unwrap();
-        let mut new = held.clone();
+        let mut new = replica.clone();
         new.store(counter);
-        new.seen.insert(op);
-        new.ends.insert((end, op));
+        new.seen_ops.insert(op);
+        new.expiries.insert((end, op));
         self.unanswered.extend(outcome.map(|_| dot));
         if outcome == Some("cut") {
             self.message = new;
             self.restart(node);
         } else {
-            *held = new;
+            *replica = new;
         }
     }
 
     fn restart(&mut self, node: usize) {
         let minter = &mut self.nodes[node].0;
-        *minter = Minter::new(uuid(node), minter.take().unwrap(), u64::MAX);
+        *minter = Minter::new(uuid(node), minter.allocate_epoch().unwrap(), u64::MAX);
     }
 
     fn delete(&mut self, node: usize) {
-        let held = &mut self.nodes[node].1;
-        let mut counter = held.counter();
-        if held.state.is_some() && counter.delete(&self.context.counter().seen()).is_ok() {
-            held.store(counter);
-            held.removed.extend(&self.context.seen);
+        let replica = &mut self.nodes[node].1;
+        let mut counter = replica.counter();
+        if replica.state.is_some() && counter.delete(&self.context.counter().causal_context()).is_ok() {
+            replica.store(counter);
+            replica.deleted_ops.extend(&self.context.seen_ops);
         }
     }
 
     fn repair(&mut self, from: usize, to: usize) {
         // A sender whose state is refused as too old reads it again.
         let gc_epoch = self.nodes[to].1.gc_epoch;
-        self.take(
+        self.deliver(
             to,
-            &Held {
+            &ModelReplica {
                 gc_epoch,
                 ..self.nodes[from].1.clone()
             },
         );
     }
 
-    fn take(&mut self, node: usize, message: &Held) {
-        let (minter, held) = &mut self.nodes[node];
+    fn deliver(&mut self, node: usize, message: &ModelReplica) {
+        let (minter, replica) = &mut self.nodes[node];
         let Some(version_set) = message
             .state
             .clone()
-            .filter(|_| held.gc_epoch <= message.gc_epoch)
+            .filter(|_| replica.gc_epoch <= message.gc_epoch)
         else {
             return;
         };
@@ -266,38 +266,38 @@ impl World {
         let bytes = format::encode(&key, &format::Record::of(version_set));
         let incoming = format::decode(&key, &bytes).unwrap().version_set;
         assert_eq!(Some(&incoming), message.state.as_ref());
-        let merged = receive(held.state.as_ref(), incoming, minter)
+        let merged = receive(replica.state.as_ref(), incoming, minter)
             .unwrap()
             .version_set;
-        if let Some(before) = &held.state {
+        if let Some(before) = &replica.state {
             assert_eq!(
                 digest(before) == digest(&merged),
                 *before == merged,
                 "trees must see every change"
             );
         }
-        held.state = Some(merged);
-        held.seen.extend(&message.seen);
-        held.ends.extend(&message.ends);
-        held.removed.extend(&message.removed);
+        replica.state = Some(merged);
+        replica.seen_ops.extend(&message.seen_ops);
+        replica.expiries.extend(&message.expiries);
+        replica.deleted_ops.extend(&message.deleted_ops);
     }
 
     /// Runs a round up to the decision, with no other step in between. The tests of `gc` cover its messages.
     fn fold(&mut self) -> Option<()> {
         let directories: Vec<_> = (0..OWNERS).map(uuid).collect();
         let first = self.nodes[0].1.counter();
-        let mut base = first.propose(&directories, self.retired.into())?;
-        base.round.number = self.nodes[0].0.take().ok()?;
-        for (minter, held) in &mut self.nodes[..OWNERS] {
-            let mut counter = held.counter();
+        let mut base = first.propose(&directories, self.last_retired_op.into())?;
+        base.round.number = self.nodes[0].0.allocate_epoch().ok()?;
+        for (minter, replica) in &mut self.nodes[..OWNERS] {
+            let mut counter = replica.counter();
             let is_counting = counter
-                .newest_of(minter.uuid())
-                .is_some_and(|own| base.names.contains(&own));
+                .newest_actor_of(minter.uuid())
+                .is_some_and(|own| base.actors.contains(&own));
             counter
                 .part(&base)
                 .filter(|part| Some(*part) == first.part(&base) && !is_counting)?;
             counter.voted = base.round;
-            held.store(counter);
+            replica.store(counter);
         }
         self.nodes[OWNERS..]
             .iter()
@@ -305,20 +305,20 @@ impl World {
             .then_some(())?;
         self.nodes
             .iter_mut()
-            .for_each(|(_, held)| held.gc_epoch += 1);
-        self.agreed.push(base);
+            .for_each(|(_, replica)| replica.gc_epoch += 1);
+        self.agreed_bases.push(base);
         Some(())
     }
 
     fn commit(&mut self, node: usize) {
-        let held = &mut self.nodes[node].1;
-        let mut counter = held.counter();
+        let replica = &mut self.nodes[node].1;
+        let mut counter = replica.counter();
         if self
-            .agreed
+            .agreed_bases
             .last()
             .is_some_and(|base| counter.commit(base.clone()))
         {
-            held.store(counter);
+            replica.store(counter);
         }
     }
 
@@ -332,7 +332,7 @@ macro_rules! histories {
     ($($name:ident: $history:literal,)*) => {$(
         #[test]
         fn $name() {
-            World::play(&$history.replace("FOLD", "settle; age; fold"), 1);
+            World::run(&$history.replace("FOLD", "settle; age; fold"), 1);
         }
     )*};
 }
@@ -375,9 +375,9 @@ fn an_increment_is_forgotten_only_if_it_is_old_and_was_acknowledged() {
         op: OpHash::new(op),
         amount: 1,
     };
-    let kept_ms = crate::model::versions::WRITER_KEPT_MS;
+    let kept_ms = crate::model::versions::WRITER_RETENTION_MS;
     for (age_ms, answer, is_resent, retry) in [
-        (kept_ms, Answer::Acknowledged, false, CounterRefusal::Known),
+        (kept_ms, Answer::Acknowledged, false, CounterRefusal::AlreadyApplied),
         (
             kept_ms + 1,
             Answer::Acknowledged,
@@ -388,32 +388,32 @@ fn an_increment_is_forgotten_only_if_it_is_old_and_was_acknowledged() {
             kept_ms + 1,
             Answer::Acknowledged,
             true,
-            CounterRefusal::Known,
+            CounterRefusal::AlreadyApplied,
         ),
-        (kept_ms + 1, Answer::Missing, false, CounterRefusal::Known),
-        (kept_ms + 1, Answer::Open, false, CounterRefusal::Known),
+        (kept_ms + 1, Answer::Missing, false, CounterRefusal::AlreadyApplied),
+        (kept_ms + 1, Answer::Open, false, CounterRefusal::AlreadyApplied),
     ] {
         let mut counter = Counter::default();
         for (new, at_ms) in [(increment(1), 1), (increment(2), 1 + age_ms)] {
             counter
-                .count(actor, new, at_ms, is_resent, 1, |_| answer)
+                .apply_increment(actor, new, at_ms, is_resent, 1, |_| answer)
                 .unwrap();
         }
-        assert_eq!(counter.admit(increment(1), 1, true), Err(retry));
+        assert_eq!(counter.check_retry(increment(1), 1, true), Err(retry));
     }
 }
 
 #[test]
 fn the_shard_on_which_an_owner_counts_is_not_folded() {
-    let world = World::play(
+    let world = CounterModel::run(
         "add B 1; add F 2; handoff F A; settle; age; fold; add B 3; commit C",
         1,
     );
     assert_eq!(
         world
-            .agreed
+            .agreed_bases
             .iter()
-            .map(|base| base.sums[&End::NEVER])
+            .map(|base| base.sums[&WindowEnd::NEVER])
             .collect::<Vec<_>>(),
         [amount(2)]
     );
@@ -421,16 +421,16 @@ fn the_shard_on_which_an_owner_counts_is_not_folded() {
 
 #[test]
 fn a_deleted_counter_has_no_value_and_counts_again_from_zero() {
-    assert_eq!(World::play("add A 1; read A; delete A", 9).value(), None);
+    assert_eq!(CounterModel::run("add A 1; read A; delete A", 9).value(), None);
     assert_eq!(
-        World::play("add A 1; read A; delete A; delete A; add A 2", 9).value(),
+        CounterModel::run("add A 1; read A; delete A; delete A; add A 2", 9).value(),
         Some(amount(2))
     );
 }
 
 #[test]
 fn the_ttl_runs_from_the_first_increment_and_a_delete_starts_it_afresh() {
-    let value = |history| World::play(history, 9).value();
+    let value = |history| CounterModel::run(history, 9).value();
     assert_eq!(value("ttl 2; add A 1; settle; tick; add B 2; tick"), None);
     assert_eq!(
         value("add A 1; ttl 1; read A; delete A; add A 2; tick"),
@@ -444,10 +444,10 @@ fn the_ttl_runs_from_the_first_increment_and_a_delete_starts_it_afresh() {
 
 #[test]
 fn a_slow_clock_neither_shows_nor_joins_a_window_that_has_ended() {
-    let world = World::play("ttl 2; add A 1; settle; tick; tick; expire A", 9);
-    let (_, held) = &world.nodes[1];
-    assert_eq!(held.read(1), None);
-    assert_eq!(held.counter().fresh_end(1, Lifetime::Ttl(2)), End(5));
+    let world = CounterModel::run("ttl 2; add A 1; settle; tick; tick; expire A", 9);
+    let (_, replica) = &world.nodes[1];
+    assert_eq!(replica.read(1), None);
+    assert_eq!(replica.counter().new_window_end(1, WindowLifetime::Ttl(2)), WindowEnd(5));
 }
 
 fn steps() -> impl Strategy<Value = String> {
@@ -504,10 +504,10 @@ proptest! {
     #[test]
     fn every_history_counts_right_and_one_fold_leaves_a_shard_for_each_owner(
         history in steps(),
-        listed in select(vec![1, 99]),
+        recent_max in select(vec![1, 99]),
     ) {
         let healed = format!("{history}; handoff F A; handoff G A; settle; age; fold; commit A");
-        let counter = World::play(&healed, listed).nodes[0].1.counter();
+        let counter = CounterModel::run(&healed, recent_max).nodes[0].1.counter();
         prop_assert!(counter.shards.len() <= OWNERS && counter.duplicates.is_empty(), "{counter:?}");
     }
 }

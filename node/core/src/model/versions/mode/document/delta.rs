@@ -5,7 +5,7 @@
 //! its own document, and accepts the result only if it has the hash of the sender's.
 
 use super::{
-    state::{Document, Entry, Expiry, Field, Omitted},
+    state::{Document, FieldEntry, Expiry, Field, OmittedFields},
     view::View,
 };
 use crate::model::versions::{version_set::VersionSet, version_vector::VersionVector};
@@ -19,13 +19,13 @@ impl VersionSet {
             return;
         };
         let expiry = View::of(new).expiry().unwrap_or(Expiry::UNSET);
-        let Some(root) = changes(&old.root, &new.root, expiry) else {
+        let Some(root) = diff_fields(&old.root, &new.root, expiry) else {
             return;
         };
         let partial = Document {
             root,
             deleted_at_ms: new.deleted_at_ms,
-            omitted: Some(Omitted { hash, expiry }),
+            omitted: Some(OmittedFields { hash, expiry }),
         };
         self.set_document(partial.into());
     }
@@ -73,13 +73,13 @@ impl VersionSet {
 }
 
 /// Returns what turns `old` into `new`, once all entries of `old` have this expiry; `None` if that suffices.
-fn changes(old: &Field, new: &Field, expiry: Expiry) -> Option<Field> {
+fn diff_fields(old: &Field, new: &Field, expiry: Expiry) -> Option<Field> {
     let removal = |gone: &Field| {
         let empty = Field {
             name: gone.name.clone(),
             ..Field::default()
         };
-        changes(gone, &empty, expiry)
+        diff_fields(gone, &empty, expiry)
     };
     let mut children = Vec::new();
     let mut olds = old.children.iter().peekable();
@@ -88,14 +88,14 @@ fn changes(old: &Field, new: &Field, expiry: Expiry) -> Option<Field> {
             children.extend(removal(gone));
         }
         children.extend(match olds.next_if(|same| same.name == child.name) {
-            Some(same) => changes(same, child, expiry),
+            Some(same) => diff_fields(same, child, expiry),
             None => Some(child.clone()),
         });
     }
     children.extend(olds.filter_map(removal));
-    let is_kept = |(old, new): (&Entry, &Entry)| {
-        (old.source, old.is_reserve, expiry, &old.content)
-            == (new.source, new.is_reserve, new.expiry, &new.content)
+    let is_kept = |(old, new): (&FieldEntry, &FieldEntry)| {
+        (old.origin, old.is_superseded, expiry, &old.content)
+            == (new.origin, new.is_superseded, new.expiry, &new.content)
     };
     let is_same = children.is_empty()
         && old.entries.len() == new.entries.len()

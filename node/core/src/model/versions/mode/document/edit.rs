@@ -5,16 +5,16 @@ use smallvec::SmallVec;
 
 use super::{
     hashes::{FieldHashes, PathHash, ReadFields},
-    state::{Content, Entry, Expiry, Field, Source, Tag},
-    view::{Shown, View},
+    state::{Content, FieldEntry, Expiry, Field, EntryOrigin, RequestTag},
+    view::{VisibleValue, View},
 };
 use crate::model::{
-    json::{FIELDS_MAX, Json, OUTGROWN_FACTOR, Object},
+    json::{FIELDS_MAX, Json, OVERSIZE_FACTOR, Object},
     versions::version_vector::VersionVector,
 };
 
 /// A document that merges have made too large can be put back with up to this many fields.
-pub(super) const OUTGROWN_FIELDS_MAX: usize = OUTGROWN_FACTOR as usize * FIELDS_MAX;
+pub(super) const OVERSIZE_FIELDS_MAX: usize = OVERSIZE_FACTOR as usize * FIELDS_MAX;
 
 /// What a request does to a document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(crate) struct Edit {
     /// True if the write gives an existing document a new expiry.
     pub(crate) sets_expiry: bool,
     /// True if the write names something to remove, and no context says what its writer has seen.
-    pub(crate) is_unread_removal: bool,
+    pub(crate) removes_without_context: bool,
     /// The JSON text must not grow beyond this many bytes.
     pub(crate) bytes_max: u32,
     pub(crate) fields_max: usize,
@@ -34,7 +34,7 @@ pub(crate) enum EditKind {
     /// Sets the fields of its value, and removes all others. It skips those that are as its writer read them.
     Put,
     /// A put with a context that skips no field, and so ends all conflicts that were read.
-    WholePut,
+    PutAllFields,
     /// Sets the fields of its value beside what is there, as a concurrent write would.
     BlindPut,
     /// Sets and removes fields as in RFC 7396.
@@ -43,7 +43,7 @@ pub(crate) enum EditKind {
     BlindPatch,
     Delete,
     /// A delete whose writer has read the key, and found no record. It removes nothing.
-    EmptyDelete,
+    NoOpDelete,
     Renew,
 }
 
@@ -55,32 +55,32 @@ impl EditKind {
 
 /// The entries that a write may replace.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Sight<'a> {
+pub(super) enum ReplaceScope<'a> {
     Nothing,
     /// Those that the writer's context covers.
-    Covered(&'a VersionVector),
+    InContext(&'a VersionVector),
     /// Those that are not dated after the write. Later ones may have followed its first attempt.
     Earlier,
     All,
 }
 
 /// Returns what the writer of the put `new` has read, or `None` if the hashes of its context cannot tell.
-pub(super) fn baseline(read: &FieldHashes, held: View<'_>, new: &Object) -> Option<ReadFields> {
+pub(super) fn fields_read_by_client(read: &FieldHashes, stored: View<'_>, new: &Object) -> Option<ReadFields> {
     if !read.is_grouped() {
-        return Some(read.of_fields());
+        return Some(read.to_read_fields());
     }
     let mut fields = Vec::new();
     collect_fields(new, PathHash::ROOT, &mut fields);
-    read.ungroup(&fields, &held.fields())
+    read.ungroup(&fields, &stored.fields())
 }
 
 fn collect_fields<'a>(object: &'a Object, path: PathHash, out: &mut Vec<(PathHash, &'a [u8])>) {
     for (name, value) in object {
         let path = path.child(name.as_bytes());
         match value {
-            Json::Leaf(text) => out.push((path, Shown::Leaf(text).text())),
+            Json::Leaf(text) => out.push((path, VisibleValue::Leaf(text).text())),
             Json::Object(inner) => {
-                out.push((path, Shown::Object.text()));
+                out.push((path, VisibleValue::Object.text()));
                 collect_fields(inner, path, out);
             }
         }
@@ -90,21 +90,21 @@ fn collect_fields<'a>(object: &'a Object, path: PathHash, out: &mut Vec<(PathHas
 /// One write on its way through the fields.
 pub(super) struct Editor<'a> {
     pub(super) kind: EditKind,
-    pub(super) source: Source,
+    pub(super) source: EntryOrigin,
     pub(super) expiry: Expiry,
-    pub(super) sight: Sight<'a>,
+    pub(super) scope: ReplaceScope<'a>,
     /// True if the write also replaces expired entries, which a renewal elsewhere could bring back.
-    pub(super) sees_expired: bool,
-    pub(super) baseline: Option<ReadFields>,
+    pub(super) replaces_expired: bool,
+    pub(super) read_fields: Option<ReadFields>,
     /// False if another copy of the write may have an earlier date, and so a lower rank.
-    pub(super) is_rank_certain: bool,
+    pub(super) has_stable_rank: bool,
 }
 
 impl Editor<'_> {
     pub(super) fn apply(&self, root: &mut Field, object: &Object) {
         match self.kind {
             EditKind::Put
-            | EditKind::WholePut
+            | EditKind::PutAllFields
             | EditKind::BlindPut
             | EditKind::Patch
             | EditKind::BlindPatch => {
@@ -112,7 +112,7 @@ impl Editor<'_> {
                 self.set(root, Content::Object);
             }
             EditKind::Delete => self.remove(root),
-            EditKind::EmptyDelete | EditKind::Renew => {}
+            EditKind::NoOpDelete | EditKind::Renew => {}
         }
     }
 
@@ -127,7 +127,7 @@ impl Editor<'_> {
                 Some((name, value)) => {
                     is_set |= self.write(child, path.child(name.as_bytes()), value);
                 }
-                None if matches!(self.kind, EditKind::Put | EditKind::WholePut) => {
+                None if matches!(self.kind, EditKind::Put | EditKind::PutAllFields) => {
                     self.remove(child);
                 }
                 None => {}
@@ -141,7 +141,7 @@ impl Editor<'_> {
     fn write(&self, field: &mut Field, path: PathHash, value: &Json) -> bool {
         match value {
             Json::Leaf(text) => {
-                if self.was_read(path, Shown::Leaf(text)) {
+                if self.was_read(path, VisibleValue::Leaf(text)) {
                     return false;
                 }
                 field.children.retain_mut(|child| {
@@ -152,7 +152,7 @@ impl Editor<'_> {
                 self.set(field, Content::Leaf(Bytes::copy_from_slice(text)));
             }
             Json::Object(object) => {
-                if !self.write_children(field, path, object) && self.was_read(path, Shown::Object) {
+                if !self.write_children(field, path, object) && self.was_read(path, VisibleValue::Object) {
                     return false;
                 }
                 self.set(field, Content::Object);
@@ -162,30 +162,30 @@ impl Editor<'_> {
     }
 
     /// True if the writer of a put has read this very value in the field.
-    fn was_read(&self, path: PathHash, value: Shown<'_>) -> bool {
-        let Some(read) = &self.baseline else {
+    fn was_read(&self, path: PathHash, value: VisibleValue<'_>) -> bool {
+        let Some(read) = &self.read_fields else {
             return false;
         };
         read.contains(path, value.text())
     }
 
-    fn sees(&self, entry: &Entry) -> bool {
-        if entry.content == Content::Expired && !self.sees_expired {
+    fn may_replace(&self, entry: &FieldEntry) -> bool {
+        if entry.content == Content::Expired && !self.replaces_expired {
             return false;
         }
-        match self.sight {
-            Sight::Nothing => false,
-            Sight::Covered(vector) => vector.covers(entry.source.dot),
-            Sight::Earlier => entry.is_reserve || entry.source.date_ms <= self.source.date_ms,
-            Sight::All => true,
+        match self.scope {
+            ReplaceScope::Nothing => false,
+            ReplaceScope::InContext(vector) => vector.covers(entry.origin.dot),
+            ReplaceScope::Earlier => entry.is_superseded || entry.origin.date_ms <= self.source.date_ms,
+            ReplaceScope::All => true,
         }
     }
 
     /// Removes what the write has seen in a field and below it.
     fn remove(&self, field: &mut Field) {
         field.change_entries(&|entries| {
-            let seen = tags_of(entries, |entry| self.sees(entry));
-            entries.retain(|entry| !seen.contains(&entry.source.tag));
+            let seen = tags_of(entries, |entry| self.may_replace(entry));
+            entries.retain(|entry| !seen.contains(&entry.origin.tag));
         });
     }
 
@@ -193,64 +193,64 @@ impl Editor<'_> {
     fn set(&self, field: &mut Field, content: Content) {
         let entries = &mut field.entries;
         let unseen_leaves = tags_of(entries, |entry| {
-            entry.content != Content::Object && !self.sees(entry)
+            entry.content != Content::Object && !self.may_replace(entry)
         });
         // One entry is enough to say that a field is an object, so writes with old contexts add none. But an
         // entry that hides an unseen leaf stays: the leaf would return if a copy of this write were replaced.
-        let is_redundant = |entry: &Entry| {
+        let is_redundant = |entry: &FieldEntry| {
             content == Content::Object
                 && entry.content == content
-                && !matches!(self.sight, Sight::Earlier)
-                && !entry.hides.iter().any(|tag| unseen_leaves.contains(tag))
+                && !matches!(self.scope, ReplaceScope::Earlier)
+                && !entry.supersedes.iter().any(|tag| unseen_leaves.contains(tag))
         };
-        let seen = tags_of(entries, |entry| self.sees(entry) || is_redundant(entry));
-        let ranks = entries.iter().map(|entry| entry.source.rank());
+        let seen = tags_of(entries, |entry| self.may_replace(entry) || is_redundant(entry));
+        let ranks = entries.iter().map(|entry| entry.origin.rank());
         let highest = ranks.filter(|(_, tag)| seen.contains(tag)).max();
         // Without a certain rank, a copy of any current value may replace this write elsewhere.
-        let may_outrank = |entry: &Entry| {
-            let is_current_leaf = !entry.is_reserve && matches!(entry.content, Content::Leaf(_));
-            self.source.rank() < entry.source.rank() || !self.is_rank_certain && is_current_leaf
+        let may_outrank = |entry: &FieldEntry| {
+            let is_current_leaf = !entry.is_superseded && matches!(entry.content, Content::Leaf(_));
+            self.source.rank() < entry.origin.rank() || !self.has_stable_rank && is_current_leaf
         };
-        let mut reserves = tags_of(entries, may_outrank);
-        reserves.retain(|tag| seen.contains(tag));
-        reserves.extend(
+        let mut superseded = tags_of(entries, may_outrank);
+        superseded.retain(|tag| seen.contains(tag));
+        superseded.extend(
             highest
-                .filter(|_| !self.is_rank_certain)
+                .filter(|_| !self.has_stable_rank)
                 .map(|(_, tag)| tag),
         );
         // What a replaced entry has hidden stays hidden, even if this write has not seen it.
         let replaced = entries
             .iter()
-            .filter(|entry| seen.contains(&entry.source.tag));
-        let mut hides: Vec<Tag> = replaced
-            .flat_map(|entry| &entry.hides)
-            .chain(&reserves)
+            .filter(|entry| seen.contains(&entry.origin.tag));
+        let mut hides: Vec<RequestTag> = replaced
+            .flat_map(|entry| &entry.supersedes)
+            .chain(&superseded)
             .copied()
             .collect();
         entries.retain(|entry| {
-            let is_reserve = reserves.contains(&entry.source.tag);
-            entry.is_reserve |= is_reserve;
-            is_reserve || !seen.contains(&entry.source.tag)
+            let is_superseded = superseded.contains(&entry.origin.tag);
+            entry.is_superseded |= is_superseded;
+            is_superseded || !seen.contains(&entry.origin.tag)
         });
-        hides.retain(|tag| entries.iter().any(|entry| entry.source.tag == *tag));
+        hides.retain(|tag| entries.iter().any(|entry| entry.origin.tag == *tag));
         hides.sort_unstable();
         hides.dedup();
-        let entry = Entry {
-            source: self.source,
+        let entry = FieldEntry {
+            origin: self.source,
             content,
             expiry: self.expiry,
-            is_reserve: false,
-            hides: hides.into(),
+            is_superseded: false,
+            supersedes: hides.into(),
         };
         field.insert(entry);
     }
 }
 
 /// Returns the tags of the chosen entries. A write replaces by tag, so that no copy of them stays.
-fn tags_of(entries: &[Entry], is_chosen: impl Fn(&Entry) -> bool) -> SmallVec<[Tag; 4]> {
+fn tags_of(entries: &[FieldEntry], is_chosen: impl Fn(&FieldEntry) -> bool) -> SmallVec<[RequestTag; 4]> {
     entries
         .iter()
         .filter(|entry| is_chosen(entry))
-        .map(|entry| entry.source.tag)
+        .map(|entry| entry.origin.tag)
         .collect()
 }

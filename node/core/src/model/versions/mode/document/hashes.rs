@@ -63,7 +63,7 @@ impl FieldHashes {
     }
 
     /// Returns the hashes of single fields, ascending. They must not be grouped.
-    pub(super) fn of_fields(&self) -> ReadFields {
+    pub(super) fn to_read_fields(&self) -> ReadFields {
         ReadFields(self.0.clone())
     }
 
@@ -72,10 +72,10 @@ impl FieldHashes {
     pub(super) fn ungroup(
         &self,
         put: &[(PathHash, &[u8])],
-        held: &[(PathHash, &[u8])],
+        stored: &[(PathHash, &[u8])],
     ) -> Option<ReadFields> {
         let mut groups = vec![[Vec::new(), Vec::new()]; HASHES_MAX];
-        for (side, fields) in [put, held].into_iter().enumerate() {
+        for (side, fields) in [put, stored].into_iter().enumerate() {
             for (path, text) in fields {
                 groups[path.group()][side].push(path.with_text(text));
             }
@@ -96,14 +96,14 @@ impl FieldHashes {
         self.0.is_empty()
     }
 
-    pub(crate) fn put(&self, out: &mut BytesMut) {
+    pub(crate) fn encode_into(&self, out: &mut BytesMut) {
         codec::put_count(out, self.0.len());
         for hash in &self.0 {
             out.put_u64_le(*hash);
         }
     }
 
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+    pub(crate) fn decode_from(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
         let hashes = (0..reader.count(8)?).map(|_| reader.array().map(u64::from_le_bytes));
         hashes.collect::<Result<_, _>>().map(Self)
     }

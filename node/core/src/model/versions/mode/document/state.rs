@@ -1,6 +1,6 @@
 //! The state of a document, and its merge: an observed-remove map whose fields are multi-value registers.
 //!
-//! Two coordinators may apply one request, under two dots. These *copies* have one [`Tag`], write the same
+//! Two coordinators may apply one request, under two dots. These *copies* have one [`RequestTag`], write the same
 //! paths, and count as one: a state that knows the tag, but has no entry with it in a field, has replaced
 //! that field of every copy.
 
@@ -15,10 +15,10 @@ use crate::model::versions::{
 
 /// A hash of a request and its operation id. Different requests under one id are no copies of each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Tag(pub(crate) u64);
+pub(crate) struct RequestTag(pub(crate) u64);
 
-impl Tag {
-    /// The tag of all [renewal entries](Entry::renewal). Only their dots tell whether they were replaced.
+impl RequestTag {
+    /// The tag of all [renewal entries](FieldEntry::renewal). Only their dots tell whether they were replaced.
     const RENEWAL: Self = Self(0);
 
     pub(super) fn of(op: OpHash, request_hash: u32) -> Self {
@@ -28,16 +28,16 @@ impl Tag {
 
 /// The write that has made an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Source {
+pub(crate) struct EntryOrigin {
     pub(crate) dot: Dot,
-    pub(crate) tag: Tag,
+    pub(crate) tag: RequestTag,
     /// The time of the first attempt, in unix milliseconds.
     pub(crate) date_ms: u64,
 }
 
-impl Source {
+impl EntryOrigin {
     /// Orders concurrent values, in the same way in all fields. The greatest is shown.
-    pub(super) const fn rank(&self) -> (u64, Tag) {
+    pub(super) const fn rank(&self) -> (u64, RequestTag) {
         (self.date_ms, self.tag)
     }
 }
@@ -71,36 +71,36 @@ pub(crate) enum Content {
 
 /// One of the concurrent values of a field.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Entry {
-    pub(crate) source: Source,
+pub(crate) struct FieldEntry {
+    pub(crate) origin: EntryOrigin,
     pub(crate) content: Content,
     /// The document's expiry after the last write that has seen this entry.
     pub(crate) expiry: Expiry,
     /// True if a write of lower rank has replaced the entry. It is kept, because the copies of two writes
     /// can replace each other, and both values would be lost.
-    pub(crate) is_reserve: bool,
+    pub(crate) is_superseded: bool,
     /// The reserves that this entry has replaced. The view decides which of them stay hidden.
-    pub(crate) hides: Box<[Tag]>,
+    pub(crate) supersedes: Box<[RequestTag]>,
 }
 
-impl Entry {
+impl FieldEntry {
     /// Returns the entry that a renewal adds to the root. It carries the new expiry even if concurrent writes
     /// replace all other entries. As a reserve without content, it cannot undo a concurrent delete.
-    pub(super) fn renewal(source: Source, expiry: Expiry) -> Self {
+    pub(super) fn renewal(origin: EntryOrigin, expiry: Expiry) -> Self {
         Self {
-            source: Source {
-                tag: Tag::RENEWAL,
-                ..source
+            origin: EntryOrigin {
+                tag: RequestTag::RENEWAL,
+                ..origin
             },
             content: Content::Expired,
             expiry,
-            is_reserve: true,
-            hides: Box::default(),
+            is_superseded: true,
+            supersedes: Box::default(),
         }
     }
 
     pub(super) fn is_renewal(&self) -> bool {
-        self.source.tag == Tag::RENEWAL
+        self.origin.tag == RequestTag::RENEWAL
     }
 }
 
@@ -110,7 +110,7 @@ pub(crate) struct Field {
     /// Valid UTF-8, without escapes.
     pub(crate) name: Bytes,
     /// Strictly ascending by dot.
-    pub(crate) entries: SmallVec<[Entry; 1]>,
+    pub(crate) entries: SmallVec<[FieldEntry; 1]>,
     /// Strictly ascending by name.
     pub(crate) children: Vec<Self>,
 }
@@ -122,12 +122,12 @@ pub struct Document {
     /// When the last delete was applied, in unix milliseconds; zero if never.
     pub(crate) deleted_at_ms: u64,
     /// Present only in a [delta](super::delta) whose `root` has just the changed fields.
-    pub(crate) omitted: Option<Omitted>,
+    pub(crate) omitted: Option<OmittedFields>,
 }
 
 /// What a replica needs to fill in the fields that a delta omits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Omitted {
+pub(crate) struct OmittedFields {
     /// The hash of all entries of the whole document.
     pub(crate) hash: u64,
     /// The expiry of the omitted entries. A write with a ttl changes it in every field.
@@ -135,21 +135,21 @@ pub(crate) struct Omitted {
 }
 
 /// The writes that one side of a merge has seen.
-pub(super) struct Knowledge<'a> {
+pub(super) struct SeenWrites<'a> {
     pub(super) vector: &'a VersionVector,
     /// Ascending.
-    pub(super) tags: Vec<Tag>,
+    pub(super) tags: Vec<RequestTag>,
 }
 
-impl Knowledge<'_> {
-    /// True if this side, which has `held` in a field, has replaced the other side's `entry` there.
-    fn has_replaced(&self, entry: &Entry, held: &[Entry]) -> bool {
-        let Source { dot, tag, .. } = entry.source;
+impl SeenWrites<'_> {
+    /// True if this side, which has `existing` in a field, has replaced the other side's `entry` there.
+    fn has_replaced(&self, entry: &FieldEntry, existing: &[FieldEntry]) -> bool {
+        let EntryOrigin { dot, tag, .. } = entry.origin;
         if self.vector.covers(dot) {
-            return held.iter().all(|own| own.source.dot != dot);
+            return existing.iter().all(|own| own.origin.dot != dot);
         }
         let is_copy = self.tags.binary_search(&tag).is_ok();
-        is_copy && held.iter().all(|own| own.source.tag != tag)
+        is_copy && existing.iter().all(|own| own.origin.tag != tag)
     }
 }
 
@@ -168,8 +168,8 @@ impl Field {
     }
 
     /// Adds an entry whose dot this field does not have.
-    pub(super) fn insert(&mut self, entry: Entry) {
-        let is_lower = |held: &Entry| held.source.dot < entry.source.dot;
+    pub(super) fn insert(&mut self, entry: FieldEntry) {
+        let is_lower = |existing: &FieldEntry| existing.origin.dot < entry.origin.dot;
         let at = self.entries.partition_point(is_lower);
         self.entries.insert(at, entry);
     }
@@ -195,18 +195,18 @@ impl Field {
         }
     }
 
-    pub(super) fn for_each_entry(&self, mut visit: impl FnMut(&Entry)) {
+    pub(super) fn for_each_entry(&self, mut visit: impl FnMut(&FieldEntry)) {
         self.for_each_field(&mut |field| field.entries.iter().for_each(&mut visit));
     }
 
-    pub(super) fn has_entry(&self, test: impl Fn(&Entry) -> bool) -> bool {
+    pub(super) fn has_entry(&self, test: impl Fn(&FieldEntry) -> bool) -> bool {
         let mut is_found = false;
         self.for_each_entry(|entry| is_found |= test(entry));
         is_found
     }
 
     /// Changes the entries of this field and of all below it, and drops the fields that become empty.
-    pub(super) fn change_entries(&mut self, change: &impl Fn(&mut SmallVec<[Entry; 1]>)) {
+    pub(super) fn change_entries(&mut self, change: &impl Fn(&mut SmallVec<[FieldEntry; 1]>)) {
         change(&mut self.entries);
         self.children.retain_mut(|child| {
             child.change_entries(change);
@@ -217,9 +217,9 @@ impl Field {
     /// Merges the same field of another state into this one. Returns true if this one changed.
     pub(super) fn merge(
         &mut self,
-        ours: &Knowledge<'_>,
+        ours: &SeenWrites<'_>,
         other: &Self,
-        theirs: &Knowledge<'_>,
+        theirs: &SeenWrites<'_>,
     ) -> bool {
         let mut changed =
             self.entries != other.entries && self.merge_entries(ours, &other.entries, theirs);
@@ -242,9 +242,9 @@ impl Field {
 
     fn merge_entries(
         &mut self,
-        ours: &Knowledge<'_>,
-        other: &[Entry],
-        theirs: &Knowledge<'_>,
+        ours: &SeenWrites<'_>,
+        other: &[FieldEntry],
+        theirs: &SeenWrites<'_>,
     ) -> bool {
         let kept = self
             .entries
@@ -253,16 +253,16 @@ impl Field {
         let taken = other
             .iter()
             .filter(|entry| !ours.has_replaced(entry, &self.entries));
-        let mut both: SmallVec<[&Entry; 4]> = kept.chain(taken).collect();
+        let mut both: SmallVec<[&FieldEntry; 4]> = kept.chain(taken).collect();
         // Of one dot, the last stays: a renewal brings back content that has expired before it arrived.
-        both.sort_by_key(|&entry| (entry.source.dot, entry.expiry, &entry.content));
-        let merged: SmallVec<[Entry; 1]> = both
-            .chunk_by(|a, b| a.source.dot == b.source.dot)
+        both.sort_by_key(|&entry| (entry.origin.dot, entry.expiry, &entry.content));
+        let merged: SmallVec<[FieldEntry; 1]> = both
+            .chunk_by(|a, b| a.origin.dot == b.origin.dot)
             .filter_map(<[_]>::last)
-            .map(|&entry| Entry {
-                is_reserve: both
+            .map(|&entry| FieldEntry {
+                is_superseded: both
                     .iter()
-                    .any(|copy| copy.is_reserve && copy.source.tag == entry.source.tag),
+                    .any(|copy| copy.is_superseded && copy.origin.tag == entry.origin.tag),
                 ..entry.clone()
             })
             .collect();

@@ -8,13 +8,13 @@ use bytes::Bytes;
 
 use super::{
     hashes::{FieldHashes, PathHash},
-    state::{Content, Document, Entry, Expiry, Field},
+    state::{Content, Document, FieldEntry, Expiry, Field},
 };
 use crate::model::{json, versions::mode::conflicts::ConflictList};
 
 /// What a reader sees in a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Shown<'a> {
+pub(super) enum VisibleValue<'a> {
     Object,
     Leaf(&'a Bytes),
 }
@@ -24,7 +24,7 @@ pub(super) enum Shown<'a> {
 pub(super) struct View<'a> {
     root: &'a Field,
     /// The time of the last write. What had expired by then does not share that write's expiry.
-    cutoff_ms: u64,
+    last_write_ms: u64,
 }
 
 impl<'a> View<'a> {
@@ -33,15 +33,15 @@ impl<'a> View<'a> {
         let times = root
             .entries
             .iter()
-            .filter(|entry| !entry.is_reserve)
+            .filter(|entry| !entry.is_superseded)
             .flat_map(|entry| {
-                let times = [entry.source.date_ms, entry.expiry.set_at_ms];
+                let times = [entry.origin.date_ms, entry.expiry.set_at_ms];
                 times
                     .into_iter()
                     .filter(move |ms| *ms < entry.expiry.end_ms)
             });
-        let cutoff_ms = times.max().unwrap_or(0);
-        Self { root, cutoff_ms }
+        let last_write_ms = times.max().unwrap_or(0);
+        Self { root, last_write_ms }
     }
 
     /// Returns the expiry that was set last. `None` if the document is deleted.
@@ -56,11 +56,11 @@ impl<'a> View<'a> {
     }
 
     /// False if the entry had expired at the document's last write.
-    pub(super) const fn shares_expiry(self, entry: &Entry) -> bool {
-        self.cutoff_ms < entry.expiry.end_ms
+    pub(super) const fn shares_expiry(self, entry: &FieldEntry) -> bool {
+        self.last_write_ms < entry.expiry.end_ms
     }
 
-    pub(super) fn is_live(self, entry: &Entry) -> bool {
+    pub(super) fn is_live(self, entry: &FieldEntry) -> bool {
         entry.content != Content::Expired && self.shares_expiry(entry)
     }
 
@@ -68,59 +68,59 @@ impl<'a> View<'a> {
     ///
     /// Reserves can hide each other in a cycle, of which one value must remain. So a reserve that is hidden
     /// itself hides only lower ranks.
-    fn candidates(self, field: &'a Field) -> impl Iterator<Item = &'a Entry> {
+    fn concurrent_entries(self, field: &'a Field) -> impl Iterator<Item = &'a FieldEntry> {
         let live = field
             .entries
             .iter()
             .filter(move |entry| self.is_live(entry));
         let all = live.clone();
-        let hiders = move |tag| all.clone().filter(move |other| other.hides.contains(&tag));
+        let hiders = move |tag| all.clone().filter(move |other| other.supersedes.contains(&tag));
         live.filter(move |entry| {
-            if !entry.is_reserve {
+            if !entry.is_superseded {
                 return true;
             }
             // Nearly always a current entry hides it, which saves the nested search.
-            if hiders(entry.source.tag).any(|hider| !hider.is_reserve) {
+            if hiders(entry.origin.tag).any(|hider| !hider.is_superseded) {
                 return false;
             }
-            !hiders(entry.source.tag).any(|hider| {
-                let outranks = entry.source.rank() < hider.source.rank();
-                outranks || hiders(hider.source.tag).next().is_none()
+            !hiders(entry.origin.tag).any(|hider| {
+                let outranks = entry.origin.rank() < hider.origin.rank();
+                outranks || hiders(hider.origin.tag).next().is_none()
             })
         })
     }
 
     /// An object wins over a leaf, so that no nested edit is hidden.
-    pub(super) fn shown(self, field: &'a Field) -> Option<Shown<'a>> {
+    pub(super) fn visible_value(self, field: &'a Field) -> Option<VisibleValue<'a>> {
         if field
             .children
             .iter()
-            .any(|child| self.shown(child).is_some())
+            .any(|child| self.visible_value(child).is_some())
         {
-            return Some(Shown::Object);
+            return Some(VisibleValue::Object);
         }
-        let order = |entry: &&Entry| (entry.content == Content::Object, entry.source.rank());
-        self.candidates(field)
+        let order = |entry: &&FieldEntry| (entry.content == Content::Object, entry.origin.rank());
+        self.concurrent_entries(field)
             .max_by_key(order)
-            .and_then(Entry::shown)
+            .and_then(FieldEntry::visible_value)
     }
 
-    fn shown_children(self, field: &'a Field) -> impl Iterator<Item = (&'a Field, Shown<'a>)> {
+    fn visible_children(self, field: &'a Field) -> impl Iterator<Item = (&'a Field, VisibleValue<'a>)> {
         field
             .children
             .iter()
-            .filter_map(move |child| Some((child, self.shown(child)?)))
+            .filter_map(move |child| Some((child, self.visible_value(child)?)))
     }
 
     /// Returns the names of the top-level fields.
-    pub(super) fn names(self) -> impl Iterator<Item = &'a Bytes> {
-        self.shown_children(self.root).map(|(child, _)| &child.name)
+    pub(super) fn top_level_names(self) -> impl Iterator<Item = &'a Bytes> {
+        self.visible_children(self.root).map(|(child, _)| &child.name)
     }
 
     /// Returns the compact JSON text, with sorted names. `None` if the document is deleted or has expired.
     pub(super) fn render(self) -> Option<Bytes> {
-        self.shown(self.root)?;
-        let size = Size::of(self.root);
+        self.visible_value(self.root)?;
+        let size = DocumentSize::of(self.root);
         let mut out = Vec::with_capacity(size.bytes + 6 * size.fields + 2);
         self.write_object(self.root, &mut out);
         Some(out.into())
@@ -128,15 +128,15 @@ impl<'a> View<'a> {
 
     fn write_object(self, field: &'a Field, out: &mut Vec<u8>) {
         out.push(b'{');
-        for (index, (child, shown)) in self.shown_children(field).enumerate() {
+        for (index, (child, visible)) in self.visible_children(field).enumerate() {
             if index > 0 {
                 out.push(b',');
             }
             json::write_name(out, child.name());
             out.push(b':');
-            match shown {
-                Shown::Object => self.write_object(child, out),
-                Shown::Leaf(text) => out.extend_from_slice(text),
+            match visible {
+                VisibleValue::Object => self.write_object(child, out),
+                VisibleValue::Leaf(text) => out.extend_from_slice(text),
             }
         }
         out.push(b'}');
@@ -144,7 +144,7 @@ impl<'a> View<'a> {
 
     /// Returns the distinct values that are not shown, those of the highest rank first.
     pub(super) fn conflicts(self, pointer_bytes_max: usize) -> ConflictList {
-        let mut conflicts = ConflictList::within(pointer_bytes_max);
+        let mut conflicts = ConflictList::with_limit(pointer_bytes_max);
         self.collect_conflicts(self.root, &mut String::new(), &mut conflicts);
         conflicts
     }
@@ -154,12 +154,12 @@ impl<'a> View<'a> {
         let may_have_any = |child: &&Field| child.entries.len() > 1 || !child.children.is_empty();
         for child in field.children.iter().filter(may_have_any) {
             pointer.push_str(&json::pointer([child.name()]));
-            let shown = self.shown(child);
+            let visible = self.visible_value(child);
             let mut losers: Vec<_> = self
-                .candidates(child)
-                .filter(|entry| entry.shown() != shown)
+                .concurrent_entries(child)
+                .filter(|entry| entry.visible_value() != visible)
                 .collect();
-            losers.sort_by_key(|entry| Reverse(entry.source.rank()));
+            losers.sort_by_key(|entry| Reverse(entry.origin.rank()));
             let mut texts = Vec::new();
             for loser in losers {
                 if let Content::Leaf(text) = &loser.content
@@ -188,15 +188,15 @@ impl<'a> View<'a> {
     }
 
     fn collect_hashes(self, field: &'a Field, path: PathHash, out: &mut Vec<(PathHash, &'a [u8])>) {
-        for (child, shown) in self.shown_children(field) {
+        for (child, visible) in self.visible_children(field) {
             let path = path.child(&child.name);
-            out.push((path, shown.text()));
+            out.push((path, visible.text()));
             self.collect_hashes(child, path, out);
         }
     }
 }
 
-impl<'a> Shown<'a> {
+impl<'a> VisibleValue<'a> {
     /// Returns the text of a leaf, which is never empty, or nothing for an object.
     pub(super) fn text(self) -> &'a [u8] {
         match self {
@@ -206,11 +206,11 @@ impl<'a> Shown<'a> {
     }
 }
 
-impl Entry {
-    pub(super) const fn shown(&self) -> Option<Shown<'_>> {
+impl FieldEntry {
+    pub(super) const fn visible_value(&self) -> Option<VisibleValue<'_>> {
         match &self.content {
-            Content::Object => Some(Shown::Object),
-            Content::Leaf(text) => Some(Shown::Leaf(text)),
+            Content::Object => Some(VisibleValue::Object),
+            Content::Leaf(text) => Some(VisibleValue::Leaf(text)),
             Content::Expired => None,
         }
     }
@@ -218,32 +218,32 @@ impl Entry {
 
 /// How much a document holds, with its conflicts and without reserves and expired entries.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Size {
+pub(crate) struct DocumentSize {
     pub(crate) fields: usize,
     /// The bytes of names and leaves.
     pub(crate) bytes: usize,
     /// The greatest number of concurrent leaves in one field.
-    pub(super) values_in_field: usize,
+    pub(super) siblings_per_field: usize,
 }
 
-impl Size {
+impl DocumentSize {
     pub(crate) fn of(root: &Field) -> Self {
         let mut size = Self::default();
         root.for_each_field(&mut |field| {
             let has_content =
-                |child: &&Field| child.entries.iter().any(|entry| entry.shown().is_some());
+                |child: &&Field| child.entries.iter().any(|entry| entry.visible_value().is_some());
             for child in field.children.iter().filter(has_content) {
                 size.fields += 1;
                 size.bytes += child.name.len();
             }
             let mut values = 0;
-            for entry in field.entries.iter().filter(|entry| !entry.is_reserve) {
+            for entry in field.entries.iter().filter(|entry| !entry.is_superseded) {
                 if let Content::Leaf(text) = &entry.content {
                     size.bytes += text.len();
                     values += 1;
                 }
             }
-            size.values_in_field = size.values_in_field.max(values);
+            size.siblings_per_field = size.siblings_per_field.max(values);
         });
         size
     }

@@ -3,51 +3,51 @@
 use std::mem;
 
 use bytes::Bytes;
-use quorate_wire::{IdParts, Limit};
+use quorate_wire::{OpIdParts, Limit};
 
 use super::{
-    edit::{Edit, EditKind, Editor, OUTGROWN_FIELDS_MAX, Sight, baseline},
-    state::{Content, Document, Entry, Expiry, Source, Tag},
-    view::{Size, View},
+    edit::{Edit, EditKind, Editor, OVERSIZE_FIELDS_MAX, ReplaceScope, fields_read_by_client},
+    state::{Content, Document, FieldEntry, Expiry, EntryOrigin, RequestTag},
+    view::{DocumentSize, View},
 };
 use crate::model::{
     json,
     versions::{
-        admission::{Admission, Precondition, Refusal},
+        admission::{WriteChecks, Precondition, Refusal},
         context::Context,
         dot::short_hash,
-        mint::{Coordinated, Minter, VersionWrite, coordinate},
+        mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
         version_set::{VersionSet, superseded_op},
     },
 };
 
 /// How long writes keep an expired entry for a renewal that is still on its way, in milliseconds.
-const EXPIRED_KEPT_MS: u64 = 24 * 3_600 * 1_000;
+const EXPIRED_RETENTION_MS: u64 = 24 * 3_600 * 1_000;
 
 /// Applies a write to `local`, the merged state of its key.
 pub(crate) fn apply(
     local: Option<&VersionSet>,
     minter: &mut Minter,
     mut write: VersionWrite,
-    admission: &Admission,
+    admission: &WriteChecks,
     edit: Edit,
-) -> Result<Coordinated, Refusal> {
-    let tag = Tag::of(write.op.hash(), short_hash(write.request_hash));
+) -> Result<ApplyOutcome, Refusal> {
+    let tag = RequestTag::of(write.op.hash(), short_hash(write.request_hash));
     let absent = (VersionSet::new(), Document::default());
     let before = local.unwrap_or(&absent.0);
     let old = before.document().unwrap_or(&absent.1);
-    if old.root.has_entry(|entry| entry.source.tag == tag) {
-        return Ok(Coordinated::AlreadyApplied);
+    if old.root.has_entry(|entry| entry.origin.tag == tag) {
+        return Ok(ApplyOutcome::AlreadyApplied);
     }
     write.value.take_if(|_| edit.kind == EditKind::Renew);
-    if before.knows(write.op).is_none() {
+    if before.find_op(write.op).is_none() {
         check_applicable(before, &write, admission, edit)?;
         admission.check(local, &write)?;
     }
     let object = write
         .value
         .as_ref()
-        .map(|text| json::parse_within(text, OUTGROWN_FIELDS_MAX.max(edit.fields_max)))
+        .map(|text| json::parse_with_limit(text, OVERSIZE_FIELDS_MAX.max(edit.fields_max)))
         .transpose();
     let object = object
         .map_err(|_| Refusal::Invalid("the value is not a JSON object".into()))?
@@ -55,7 +55,7 @@ pub(crate) fn apply(
     // The context stays out of the version vector: it covers all fields, and the write replaces only some.
     let context = mem::take(&mut write.context);
     let mut coordinated = mint(local, minter, write.clone());
-    let Coordinated::Minted {
+    let ApplyOutcome::Minted {
         dot, version_set, ..
     } = &mut coordinated
     else {
@@ -69,8 +69,8 @@ pub(crate) fn apply(
     let baseline = if edit.kind != EditKind::Put {
         None
     } else if !has_expired {
-        Some(baseline(&context.fields, view, &object).ok_or(Refusal::Overtaken)?)
-    } else if context.fields.is_empty()
+        Some(fields_read_by_client(&context.field_hashes, view, &object).ok_or(Refusal::Overtaken)?)
+    } else if context.field_hashes.is_empty()
         || edit.sets_expiry && context.vector.dominates(&before.vector)
     {
         // No writer has removed the fields that were read, so the put writes them all again.
@@ -79,25 +79,25 @@ pub(crate) fn apply(
     } else {
         return Err(Refusal::Overtaken);
     };
-    if matches!(edit.kind, EditKind::Delete | EditKind::EmptyDelete) {
+    if matches!(edit.kind, EditKind::Delete | EditKind::NoOpDelete) {
         new.deleted_at_ms = new.deleted_at_ms.max(write.written_at_ms).max(write.now_ms);
     }
     let editor = Editor {
         kind: edit.kind,
-        source: Source {
+        source: EntryOrigin {
             dot: *dot,
             tag,
             date_ms: entry_date_ms(&write),
         },
         expiry,
-        sight: sight(&write, &context, edit),
-        sees_expired: sees_expired(&context, &new, edit),
-        baseline,
-        is_rank_certain: write.sent_ms.is_none() || has_dated_id(&write),
+        scope: replace_scope(&write, &context, edit),
+        replaces_expired: replaces_expired(&context, &new, edit),
+        read_fields: baseline,
+        has_stable_rank: write.sent_ms.is_none() || has_dated_id(&write),
     };
     editor.apply(&mut new.root, &object);
-    if let Some(renewal) = renewal_in_force(old, &editor)
-        && View::of(&new).shown(&new.root).is_some()
+    if let Some(renewal) = active_renewal(old, &editor)
+        && View::of(&new).visible_value(&new.root).is_some()
     {
         new.root.insert(renewal);
     }
@@ -109,11 +109,11 @@ pub(crate) fn apply(
 }
 
 /// Returns the entry of the renewal that has set the expiry which holds after a write, if a renewal has.
-fn renewal_in_force(old: &Document, editor: &Editor<'_>) -> Option<Entry> {
-    let is_in_force = |entry: &&Entry| entry.is_renewal() && entry.expiry == editor.expiry;
-    let held = old.root.entries.iter().find(is_in_force).cloned();
+fn active_renewal(old: &Document, editor: &Editor<'_>) -> Option<FieldEntry> {
+    let is_in_force = |entry: &&FieldEntry| entry.is_renewal() && entry.expiry == editor.expiry;
+    let current = old.root.entries.iter().find(is_in_force).cloned();
     let is_renewal = editor.kind == EditKind::Renew;
-    held.or_else(|| is_renewal.then(|| Entry::renewal(editor.source, editor.expiry)))
+    current.or_else(|| is_renewal.then(|| FieldEntry::renewal(editor.source, editor.expiry)))
 }
 
 /// Returns a copy whose live entries have this expiry, which is `None` if the document has expired. The copy
@@ -124,7 +124,7 @@ fn renewal_in_force(old: &Document, editor: &Editor<'_>) -> Option<Entry> {
 fn with_expiry(old: &Document, expiry: Option<Expiry>, now_ms: u64) -> Document {
     let view = View::of(old);
     let ended = view.expiry().filter(|_| expiry.is_none());
-    let kept_ms = now_ms.saturating_sub(EXPIRED_KEPT_MS)..=now_ms;
+    let kept_ms = now_ms.saturating_sub(EXPIRED_RETENTION_MS)..=now_ms;
     let mut new = old.clone();
     new.root.entries.retain(|entry| !entry.is_renewal());
     new.root.change_entries(&|entries| {
@@ -147,15 +147,15 @@ fn with_expiry(old: &Document, expiry: Option<Expiry>, now_ms: u64) -> Document 
 
 /// True if a write also replaces expired entries. Only a writer who has read after the expiry spares them:
 /// it has decided without their values.
-fn sees_expired(context: &Context, document: &Document, edit: Edit) -> bool {
+fn replaces_expired(context: &Context, document: &Document, edit: Edit) -> bool {
     edit.kind == EditKind::Delete || context.is_empty() || has_read_before_expiry(context, document)
 }
 
 /// True if the writer was shown a document, but nothing of what has been written since the last expiry.
 fn has_read_before_expiry(context: &Context, document: &Document) -> bool {
-    context.shown != 0
+    context.values_hash != 0
         && !document.root.has_entry(|entry| {
-            entry.content != Content::Expired && context.vector.covers(entry.source.dot)
+            entry.content != Content::Expired && context.vector.covers(entry.origin.dot)
         })
 }
 
@@ -163,7 +163,7 @@ fn has_read_before_expiry(context: &Context, document: &Document) -> bool {
 fn check_applicable(
     before: &VersionSet,
     write: &VersionWrite,
-    admission: &Admission,
+    admission: &WriteChecks,
     edit: Edit,
 ) -> Result<(), Refusal> {
     if write.now_ms == 0 && before.can_expire() && write.value.is_some() {
@@ -179,12 +179,12 @@ fn check_applicable(
         && (!is_live
             || before
                 .document()
-                .is_some_and(|held| held.has_edit(is_unseen)))
+                .is_some_and(|current| current.has_edit(is_unseen)))
     {
         return Ok(());
     }
     // Fields have no tombstones, so a coordinator cannot replace a value that it has not received.
-    if write.context.shown != 0 && !before.vector.dominates(&write.context.vector) {
+    if write.context.values_hash != 0 && !before.vector.dominates(&write.context.vector) {
         return Err(Refusal::BehindContext);
     }
     Ok(())
@@ -192,23 +192,23 @@ fn check_applicable(
 
 /// Gives a write its dot, unless it is a retry. The new state has only the version vector and the
 /// operation ids.
-fn mint(local: Option<&VersionSet>, minter: &mut Minter, mut write: VersionWrite) -> Coordinated {
+fn mint(local: Option<&VersionSet>, minter: &mut Minter, mut write: VersionWrite) -> ApplyOutcome {
     // The id of a backdated write is remembered under the time when it was sent.
     write.written_at_ms = write.written_at_ms.max(write.sent_ms.unwrap_or(0));
     let history = local.map(|local| VersionSet {
         vector: local.vector.clone(),
-        recent: local.recent.clone(),
+        recent_ops: local.recent_ops.clone(),
         ..VersionSet::new()
     });
     let now_ms = write.now_ms;
     let mut coordinated = coordinate(history.as_ref(), minter, write);
-    if let Coordinated::Minted { version_set, .. } = &mut coordinated
+    if let ApplyOutcome::Minted { version_set, .. } = &mut coordinated
         && let Some((_, version)) = version_set.siblings.pop()
     {
-        let recent = &mut version_set.recent;
+        let recent = &mut version_set.recent_ops;
         let at_ms = recent.replacement_time_ms(version.written_at_ms.max(now_ms), now_ms);
-        recent.remember(superseded_op(&version, at_ms));
-        recent.forget_oldest(now_ms);
+        recent.insert(superseded_op(&version, at_ms));
+        recent.evict_oldest(now_ms);
     }
     coordinated
 }
@@ -216,7 +216,7 @@ fn mint(local: Option<&VersionSet>, minter: &mut Minter, mut write: VersionWrite
 /// Returns the date of a write's entries. A caller's fast clock must not put them after the retry of a later
 /// write, which would spare them.
 fn entry_date_ms(write: &VersionWrite) -> u64 {
-    if write.now_ms != 0 && matches!(IdParts::of(write.op.id), IdParts::Timed { .. }) {
+    if write.now_ms != 0 && matches!(OpIdParts::of(write.op.id), OpIdParts::UuidV7 { .. }) {
         write.written_at_ms.min(write.now_ms)
     } else {
         write.written_at_ms
@@ -224,18 +224,18 @@ fn entry_date_ms(write: &VersionWrite) -> u64 {
 }
 
 fn has_dated_id(write: &VersionWrite) -> bool {
-    matches!(IdParts::of(write.op.id), IdParts::Numbered { date_ms, .. } if date_ms == write.written_at_ms)
+    matches!(OpIdParts::of(write.op.id), OpIdParts::Sequenced { date_ms, .. } if date_ms == write.written_at_ms)
 }
 
-fn sight<'a>(write: &VersionWrite, context: &'a Context, edit: Edit) -> Sight<'a> {
+fn replace_scope<'a>(write: &VersionWrite, context: &'a Context, edit: Edit) -> ReplaceScope<'a> {
     if matches!(edit.kind, EditKind::BlindPut | EditKind::BlindPatch) {
-        Sight::Nothing
+        ReplaceScope::Nothing
     } else if !context.is_empty() {
-        Sight::Covered(&context.vector)
+        ReplaceScope::InContext(&context.vector)
     } else if write.retry.keeps_stamp() {
-        Sight::Earlier
+        ReplaceScope::Earlier
     } else {
-        Sight::All
+        ReplaceScope::All
     }
 }
 
@@ -243,7 +243,7 @@ fn sight<'a>(write: &VersionWrite, context: &'a Context, edit: Edit) -> Sight<'a
 fn next_expiry(old: &Document, is_live: bool, write: &VersionWrite, edit: Edit) -> Expiry {
     let date_ms = write.written_at_ms;
     // A retry must not undo a later renewal. A whole put restores an old document under its old date.
-    let yields = write.retry.keeps_stamp() && edit.kind != EditKind::WholePut;
+    let yields = write.retry.keeps_stamp() && edit.kind != EditKind::PutAllFields;
     let has_no_ttl = !edit.sets_expiry && write.expires_at_ms.is_none();
     let never = |set_at_ms| Expiry {
         set_at_ms,
@@ -251,16 +251,16 @@ fn next_expiry(old: &Document, is_live: bool, write: &VersionWrite, edit: Edit) 
     };
     let least_ms = match View::of(old).expiry() {
         // The document may have been renewed elsewhere, so this outranks only the expiry that has passed.
-        Some(held) if !is_live && has_no_ttl && held.end_ms <= date_ms => {
-            return never(held.set_at_ms.saturating_add(1));
+        Some(current) if !is_live && has_no_ttl && current.end_ms <= date_ms => {
+            return never(current.set_at_ms.saturating_add(1));
         }
-        Some(held) if !is_live => held
+        Some(current) if !is_live => current
             .end_ms
             .min(write.now_ms)
-            .max(held.set_at_ms.saturating_add(1)),
-        Some(held) if !edit.sets_expiry || yields && date_ms < held.set_at_ms => return held,
+            .max(current.set_at_ms.saturating_add(1)),
+        Some(current) if !edit.sets_expiry || yields && date_ms < current.set_at_ms => return current,
         // An expiry wins over those that its write has seen, whatever their dates.
-        Some(held) => held.set_at_ms.saturating_add(1),
+        Some(current) => current.set_at_ms.saturating_add(1),
         // The document may exist elsewhere, and then keeps its expiry, unless that precedes the last delete.
         None if has_no_ttl => return never(old.deleted_at_ms.min(date_ms)),
         None => 0,
@@ -276,11 +276,11 @@ fn next_expiry(old: &Document, is_live: bool, write: &VersionWrite, edit: Edit) 
 fn check_growth(
     before: &VersionSet,
     after: &VersionSet,
-    admission: &Admission,
+    admission: &WriteChecks,
     edit: Edit,
 ) -> Result<(), Refusal> {
     let [(old, old_text), (new, new_text)] = [before, after].map(|state| {
-        let size = state.document().map(|document| Size::of(&document.root));
+        let size = state.document().map(|document| DocumentSize::of(&document.root));
         let text = state
             .siblings()
             .find_map(|(_, version)| version.value.as_ref());
@@ -304,8 +304,8 @@ fn check_growth(
             )));
         }
     }
-    if new.values_in_field > admission.siblings_max.max(old.values_in_field) {
-        return Err(Refusal::TooManySiblings(old.values_in_field));
+    if new.siblings_per_field > admission.siblings_max.max(old.siblings_per_field) {
+        return Err(Refusal::TooManySiblings(old.siblings_per_field));
     }
     Ok(())
 }

@@ -9,17 +9,17 @@
 use std::mem;
 
 use crate::model::versions::{
-    admission::{Admission, Precondition, Refusal},
+    admission::{WriteChecks, Precondition, Refusal},
     dot::Dot,
-    mint::{Coordinated, Minter, VersionWrite, coordinate},
-    mode::interface::{FirstRead, WriteRules},
+    mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
+    mode::interface::{PreReadRule, WriteRules},
     version_set::{Sibling, VersionSet, superseded_op},
 };
 
 /// A renewal must find the value, and tell whether it has expired.
-pub(crate) const RENEW: WriteRules = WriteRules {
-    first_read: FirstRead::Always,
-    needs_time: true,
+pub(crate) const RENEW_RULES: WriteRules = WriteRules {
+    pre_read: PreReadRule::Always,
+    needs_cluster_time: true,
     replaces_context: false,
     ..WriteRules::PUT
 };
@@ -29,17 +29,17 @@ pub(crate) fn renew(
     local: Option<&VersionSet>,
     minter: &mut Minter,
     mut write: VersionWrite,
-    admission: &Admission,
-) -> Result<Coordinated, Refusal> {
+    admission: &WriteChecks,
+) -> Result<ApplyOutcome, Refusal> {
     let local = local.ok_or(Refusal::NoValue)?;
     let now_ms = write.now_ms;
     // The write takes a dot, but has no value, and replaces none.
     let context = mem::take(&mut write.context);
     write.value = None;
-    if local.knows(write.op).is_none() {
+    if local.find_op(write.op).is_none() {
         let mut live = local.live_values(now_ms).map(|(_, sibling)| sibling);
         let first = live.next().ok_or(Refusal::NoValue)?;
-        if admission.precondition == Precondition::Match && !local.matches(&context, now_ms) {
+        if admission.precondition == Precondition::Match && !local.passes_if_match(&context, now_ms) {
             return Err(Refusal::PreconditionFailed);
         }
         if live.any(|other| other.value != first.value || other.content_type != first.content_type)
@@ -49,7 +49,7 @@ pub(crate) fn renew(
     }
     // A renewal leaves no version, so it must not drop the tombstones that stand for other writes.
     let mut coordinated = coordinate(Some(local), minter, write);
-    if let Coordinated::Minted {
+    if let ApplyOutcome::Minted {
         dot, version_set, ..
     } = &mut coordinated
     {
@@ -60,12 +60,12 @@ pub(crate) fn renew(
 
 /// Applies a put whose expiry was copied from a read. If a value that it replaces has been renewed, the put
 /// takes the latest current expiry of those values instead.
-pub(crate) fn update(
+pub(crate) fn put_keeping_expiry(
     local: Option<&VersionSet>,
     minter: &mut Minter,
     mut write: VersionWrite,
-    admission: &Admission,
-) -> Result<Coordinated, Refusal> {
+    admission: &WriteChecks,
+) -> Result<ApplyOutcome, Refusal> {
     let read = &write.context.vector;
     // A replica that is behind the read may have an older expiry than the writer.
     if let Some(local) = local.filter(|local| local.vector.dominates(read))
@@ -106,9 +106,9 @@ impl VersionSet {
             return;
         };
         let (_, renewal) = self.siblings.remove(at);
-        self.recent
-            .remember(superseded_op(&renewal, renewal.written_at_ms));
-        self.recent.forget_oldest(now_ms);
+        self.recent_ops
+            .insert(superseded_op(&renewal, renewal.written_at_ms));
+        self.recent_ops.evict_oldest(now_ms);
         let date_ms = renewal.op.first_sent_ms(renewal.written_at_ms);
         for (_, sibling) in &mut self.siblings {
             if sibling.is_live_value(now_ms) {

@@ -5,7 +5,7 @@ use std::{cell::OnceCell, sync::Arc};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_wire::ContentType;
 
-use super::state::{Ballot, KnownOp, OpOutcome, OpRefusal, Strong};
+use super::state::{Ballot, RecordedOp, OpOutcome, OpRefusal, StrongState};
 use crate::model::{
     json::{self, Object},
     versions::{
@@ -44,20 +44,20 @@ pub enum Condition {
     /// The key must have this version number, whether or not it has a value.
     Version(u64),
     /// The key must never have been written, or its tombstone must have been garbage-collected.
-    New,
+    NeverWritten,
     /// The key must have no value.
     Absent,
 }
 
 /// The lower bound of the versions that writes to a strong bucket get.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct BucketFloor {
+pub(crate) struct BucketVersionFloor {
     pub(crate) version: u64,
     /// The first GC epoch of the ring epoch that set the floor. The floor covers all earlier ones.
     pub(crate) gc_epoch: u64,
 }
 
-impl BucketFloor {
+impl BucketVersionFloor {
     /// Returns the bounds for a key with this GC epoch.
     pub(crate) const fn of_key(self, gc_epoch: u64) -> VersionFloor {
         VersionFloor {
@@ -114,7 +114,7 @@ pub struct StrongCommand {
     /// refused, the key then remembers the refusal, so that every attempt gets the same answer.
     pub may_run_elsewhere: bool,
     /// Evidence that this is not the retry of an operation whose id the key has already forgotten.
-    pub anchor: Anchor,
+    pub dedup_proof: DedupProof,
     /// When the client first sent the operation, in unix milliseconds; the same in every attempt. Zero
     /// if unknown.
     pub sent_ms: u64,
@@ -126,15 +126,15 @@ pub struct StrongCommand {
 /// evidence is the list of operations that the key remembered when the request arrived. A key forgets
 /// oldest first: while it remembers one of these, it has forgotten nothing that was applied later.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Anchor {
+pub enum DedupProof {
     /// The key's state has not changed since the request arrived, so no operation id was forgotten meanwhile.
-    Now,
+    StateUnchanged,
     /// Identifies, by the hashes of their ballots, the operations that the key remembered when the
     /// request arrived.
-    After(Arc<[u64]>),
+    OpsAtArrival(Arc<[u64]>),
     /// The proposer did not know the key's state when the request arrived. Only the request's send time
     /// can then show that it is not the retry of a forgotten operation.
-    Nothing,
+    SendTimeOnly,
 }
 
 /// Returns the ballot hashes of the operations that a strong key's state remembers.
@@ -157,34 +157,34 @@ pub enum OpAnswer {
     Read,
 }
 
-impl Strong {
+impl StrongState {
     /// True if the key remembers enough to recognise `command` as a retry. If the command is not
     /// found, it is then certainly new.
     fn can_detect_retry(&self, command: &StrongCommand, now_ms: u64) -> bool {
-        let wanted = DatedOp {
+        let dated = DatedOp {
             at_ms: command.sent_ms,
             op: command.op.hash(),
         };
         if self
-            .writers
+            .writer_table
             .iter()
-            .any(|last| last.dated_op().subsumes(wanted))
+            .any(|last| last.dated_op().subsumes(dated))
         {
             return false;
         }
-        let known = match &command.anchor {
-            Anchor::Now => true,
-            Anchor::After(ballot_hashes) => self
+        let known = match &command.dedup_proof {
+            DedupProof::StateUnchanged => true,
+            DedupProof::OpsAtArrival(ballot_hashes) => self
                 .ops
                 .iter()
                 .any(|known| ballot_hashes.contains(&known.ballot_hash)),
-            Anchor::Nothing => false,
+            DedupProof::SendTimeOnly => false,
         };
-        // Every other operation that was dropped was sent no later than `forgotten_ms`, so a command that
+        // Every other operation that was dropped was sent no later than `dedup_horizon_ms`, so a command that
         // was sent later is not one of them.
         known
-            || self.forgotten_ms < command.sent_ms
-            || self.forgotten_ms + RECENT_WINDOW_MS < now_ms
+            || self.dedup_horizon_ms < command.sent_ms
+            || self.dedup_horizon_ms + RECENT_WINDOW_MS < now_ms
     }
 }
 
@@ -193,34 +193,34 @@ impl Strong {
 struct NextState {
     value: Option<Bytes>,
     /// The tree of `value`, or `None` if it has none. The patches of one proposal share one parse.
-    tree: OnceCell<Option<Object>>,
+    json_tree: OnceCell<Option<Object>>,
     content_type: Option<ContentType>,
     op: OpId,
     request_hash: u64,
     written_at_ms: u64,
     expires_at_ms: Option<u64>,
-    strong: Strong,
+    strong: StrongState,
     floor: VersionFloor,
     /// The operations of this Paxos proposal, which `strong` does not list yet.
-    applied: Vec<KnownOp>,
+    applied: Vec<RecordedOp>,
     changed: bool,
 }
 
 /// The result of an update.
-struct Evaluated {
+struct UpdateResult {
     value: Option<Bytes>,
     /// The sum, after an increment.
     number: Option<i64>,
     /// The tree of `value`, after a patch.
-    tree: Option<Object>,
+    json_tree: Option<Object>,
 }
 
 impl NextState {
     fn new(base: &VersionSet, floor: VersionFloor) -> Self {
         let last = base.siblings().next().map(|(_, sibling)| sibling.clone());
-        let strong = base.strong().cloned().unwrap_or_else(|| Strong {
+        let strong = base.strong().cloned().unwrap_or_else(|| StrongState {
             version: floor.unwritten_version(),
-            ..Strong::default()
+            ..StrongState::default()
         });
         let last = last.unwrap_or_else(|| Sibling {
             value: None,
@@ -236,7 +236,7 @@ impl NextState {
         });
         Self {
             value: last.value,
-            tree: OnceCell::new(),
+            json_tree: OnceCell::new(),
             content_type: last.content_type,
             op: last.op,
             request_hash: last.request_hash,
@@ -254,7 +254,7 @@ impl NextState {
             self.content_type = None;
         }
         self.value = value;
-        self.tree.take();
+        self.json_tree.take();
         self.expires_at_ms = expires_at_ms;
         self.written_at_ms = now_ms;
         // A key below the floor keeps its version until its next write, so that the holder of a lock can
@@ -297,7 +297,7 @@ impl NextState {
             .strong
             .ops
             .iter()
-            .chain(self.strong.writers.iter())
+            .chain(self.strong.writer_table.iter())
             .chain(&self.applied);
         if let Some(known) = known.find(|known| known.op == op) {
             return if known.request_hash == request_hash {
@@ -310,10 +310,10 @@ impl NextState {
             return OpAnswer::Unknown;
         }
         let outcome = match self.evaluate_command(command) {
-            Ok(Evaluated {
+            Ok(UpdateResult {
                 value,
                 number,
-                tree,
+                json_tree: tree,
             }) => {
                 self.op = command.op;
                 self.request_hash = command.request_hash;
@@ -327,7 +327,7 @@ impl NextState {
                 }
                 let version = self.write(value, expires, now_ms);
                 if tree.is_some() {
-                    self.tree = OnceCell::from(tree);
+                    self.json_tree = OnceCell::from(tree);
                     self.content_type.get_or_insert_with(json::content_type);
                 }
                 OpOutcome::Applied { version, number }
@@ -336,7 +336,7 @@ impl NextState {
         };
         if matches!(outcome, OpOutcome::Applied { .. }) || command.may_run_elsewhere {
             self.changed = true;
-            self.applied.push(KnownOp {
+            self.applied.push(RecordedOp {
                 op,
                 request_hash,
                 outcome,
@@ -348,37 +348,37 @@ impl NextState {
     }
 
     /// Returns the result of an operation, or why it is refused.
-    fn evaluate_command(&self, command: &StrongCommand) -> Result<Evaluated, OpRefusal> {
+    fn evaluate_command(&self, command: &StrongCommand) -> Result<UpdateResult, OpRefusal> {
         if command.update == Update::Renew && self.value.is_none() {
             return Err(OpRefusal::NoValue);
         }
         let version = self.strong.version;
-        let applied = |known: &KnownOp| matches!(known.outcome, OpOutcome::Applied { .. });
+        let applied = |known: &RecordedOp| matches!(known.outcome, OpOutcome::Applied { .. });
         let holds = match command.condition {
             Condition::None => true,
-            Condition::Version(wanted) => version == wanted,
-            Condition::New => {
-                let is_all_listed = self.strong.forgotten_ms == 0 && self.strong.writers.is_empty();
+            Condition::Version(expected) => version == expected,
+            Condition::NeverWritten => {
+                let is_all_listed = self.strong.dedup_horizon_ms == 0 && self.strong.writer_table.is_empty();
                 is_all_listed && !self.strong.ops.iter().chain(&self.applied).any(applied)
             }
             Condition::Absent => self.value.is_none(),
         };
         if !holds {
-            return Err(OpRefusal::Condition);
+            return Err(OpRefusal::ConditionFailed);
         }
-        let held = self.value.as_deref();
+        let current = self.value.as_deref();
         let mut tree = None;
         let (value, number) = match &command.update {
             Update::Set(value) => (value.clone(), None),
             Update::Increment(by) => {
-                let before = held.map_or(Ok(0), parse_number)?;
-                let sum = before.checked_add(*by).ok_or(OpRefusal::Range)?;
+                let before = current.map_or(Ok(0), parse_number)?;
+                let sum = before.checked_add(*by).ok_or(OpRefusal::Overflow)?;
                 (Some(sum.to_string().into()), Some(sum))
             }
             Update::Append(more) => {
-                let held = held.unwrap_or_default();
-                let mut value = BytesMut::with_capacity(held.len() + more.len());
-                value.put_slice(held);
+                let current = current.unwrap_or_default();
+                let mut value = BytesMut::with_capacity(current.len() + more.len());
+                value.put_slice(current);
                 value.put_slice(more);
                 (Some(value.freeze()), None)
             }
@@ -391,19 +391,19 @@ impl NextState {
         if value.as_ref().map_or(0, Bytes::len) > command.value_bytes_max {
             return Err(OpRefusal::TooLarge);
         }
-        Ok(Evaluated {
+        Ok(UpdateResult {
             value,
             number,
-            tree,
+            json_tree: tree,
         })
     }
 
     fn patched(&self, patch: &Object) -> Result<Object, OpRefusal> {
-        let held = self.tree.get_or_init(|| match &self.value {
+        let current = self.json_tree.get_or_init(|| match &self.value {
             Some(value) => json::parse(value).ok(),
             None => Some(Object::new()),
         });
-        let mut object = held.clone().ok_or(OpRefusal::NoObject)?;
+        let mut object = current.clone().ok_or(OpRefusal::NotJsonObject)?;
         json::merge_patch(&mut object, patch);
         if json::count_fields(&object) > json::FIELDS_MAX {
             return Err(OpRefusal::TooManyFields);
@@ -414,12 +414,12 @@ impl NextState {
 
 /// Parses a decimal number in exactly the form that [`Update::Increment`] writes.
 fn parse_number(value: &[u8]) -> Result<i64, OpRefusal> {
-    let text = std::str::from_utf8(value).map_err(|_| OpRefusal::NoNumber)?;
-    let number: i64 = text.parse().map_err(|_| OpRefusal::NoNumber)?;
+    let text = std::str::from_utf8(value).map_err(|_| OpRefusal::NotInteger)?;
+    let number: i64 = text.parse().map_err(|_| OpRefusal::NotInteger)?;
     if text == number.to_string() {
         Ok(number)
     } else {
-        Err(OpRefusal::NoNumber)
+        Err(OpRefusal::NotInteger)
     }
 }
 
@@ -445,13 +445,13 @@ pub fn apply(
     if !draft.changed {
         return (None, answers);
     }
-    draft.strong.touched_ms = now_ms.max(draft.strong.touched_ms);
+    draft.strong.modified_ms = now_ms.max(draft.strong.modified_ms);
     (Some(draft.into_version_set(ballot)), answers)
 }
 
 /// Returns the state `base` under a new ballot, to be proposed again. An absent key becomes a tombstone.
 #[must_use]
-pub fn reproposed(
+pub fn with_new_ballot(
     base: &VersionSet,
     ballot: Ballot,
     floor: VersionFloor,
@@ -459,7 +459,7 @@ pub fn reproposed(
 ) -> VersionSet {
     let mut draft = NextState::new(base, floor);
     if base.strong().is_none() {
-        draft.strong.touched_ms = now_ms;
+        draft.strong.modified_ms = now_ms;
         draft.written_at_ms = now_ms;
     }
     draft.into_version_set(ballot)

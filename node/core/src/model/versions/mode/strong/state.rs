@@ -14,11 +14,11 @@ use crate::model::versions::{
 };
 
 /// A strong key remembers at least this many of its latest operations, with their outcomes, for retries.
-pub const OPS_KEPT: usize = 64;
+pub const RECENT_OPS_MIN: usize = 64;
 
 /// This many operations leave the list at once. In between, the older part of the list does not
 /// change, and need not be stored again.
-pub const OPS_STEP: usize = 16;
+pub const OPS_PER_EVICTION: usize = 16;
 
 /// A Paxos round: a series of proposals by one proposer for one key. A replica that has promised a
 /// round refuses lower ones.
@@ -81,61 +81,61 @@ impl Ballot {
 
 /// The part of a strong key's state that other keys do not have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Strong {
+pub struct StrongState {
     /// The version number that clients compare. It rises by one with each write.
     pub version: u64,
     /// The key's latest operations with their outcomes, oldest first. They are kept to answer retries.
-    pub ops: Vec<KnownOp>,
+    pub ops: Vec<RecordedOp>,
     /// The writer table: of the operations that have left `ops`, the last one of each recent writer.
-    pub writers: Arc<[KnownOp]>,
+    pub writer_table: Arc<[RecordedOp]>,
     /// The latest time, in unix milliseconds, of the operations that have left the writer table. Zero if
     /// none has.
-    pub forgotten_ms: u64,
+    pub dedup_horizon_ms: u64,
     /// When the state last changed, in unix milliseconds. Only decides when a tombstone may be collected.
-    pub touched_ms: u64,
+    pub modified_ms: u64,
 }
 
-impl Strong {
-    /// Lists the operations of a proposal. Older ones move to the writer table, in steps of [`OPS_STEP`], as
-    /// long as [`OPS_KEPT`] remain. An acceptor repeats this to complete a delta.
-    pub(super) fn remember_ops(&mut self, proposed: &[KnownOp]) {
+impl StrongState {
+    /// Lists the operations of a proposal. Older ones move to the writer table, in steps of [`OPS_PER_EVICTION`], as
+    /// long as [`RECENT_OPS_MIN`] remain. An acceptor repeats this to complete a delta.
+    pub(super) fn remember_ops(&mut self, proposed: &[RecordedOp]) {
         let older = self.ops.len();
         self.ops.extend_from_slice(proposed);
-        let excess = self.ops.len().saturating_sub(OPS_KEPT).min(older) / OPS_STEP * OPS_STEP;
+        let excess = self.ops.len().saturating_sub(RECENT_OPS_MIN).min(older) / OPS_PER_EVICTION * OPS_PER_EVICTION;
         if excess == 0 {
             return;
         }
         // The table has gaps, so its entries are no anchors, and need no ballot hashes.
-        let leaving = self.ops.drain(..excess).map(|known| KnownOp {
+        let leaving = self.ops.drain(..excess).map(|recorded| RecordedOp {
             ballot_hash: 0,
-            ..known
+            ..recorded
         });
-        let unlisted = self.writers.iter().copied().chain(leaving).collect();
-        let since_ms = self.ops.iter().map(|known| known.sent_ms).min();
+        let unlisted = self.writer_table.iter().copied().chain(leaving).collect();
+        let since_ms = self.ops.iter().map(|recorded| recorded.sent_ms).min();
         let since_ms = since_ms.unwrap_or(0);
-        self.writers = writers::build_writer_table(
+        self.writer_table = writers::build_writer_table(
             unlisted,
-            KnownOp::dated_op,
+            RecordedOp::dated_op,
             since_ms,
-            &mut self.forgotten_ms,
+            &mut self.dedup_horizon_ms,
         )
         .into();
     }
 
     /// Returns the remembered operations that the proposal with this ballot has added. They are the last.
-    pub(super) fn ops_of_ballot(&self, ballot: Ballot) -> &[KnownOp] {
+    pub(super) fn ops_of_ballot(&self, ballot: Ballot) -> &[RecordedOp] {
         let ballot_hash = ballot.short_hash();
         let older = self
             .ops
             .iter()
-            .rposition(|known| known.ballot_hash != ballot_hash);
+            .rposition(|recorded| recorded.ballot_hash != ballot_hash);
         &self.ops[older.map_or(0, |at| at + 1)..]
     }
 }
 
 /// An operation that a strong key remembers, with its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KnownOp {
+pub struct RecordedOp {
     /// Hash of the operation's id.
     pub op: OpHash,
     /// 32 bits of the hash of its request, to distinguish a retry from a reused id.
@@ -149,7 +149,7 @@ pub struct KnownOp {
     pub sent_ms: u64,
 }
 
-impl KnownOp {
+impl RecordedOp {
     pub(super) const fn dated_op(&self) -> DatedOp {
         DatedOp {
             at_ms: self.sent_ms,
@@ -177,17 +177,17 @@ pub enum OpOutcome {
 #[repr(u8)]
 pub enum OpRefusal {
     /// The operation's condition does not hold.
-    Condition = 1,
+    ConditionFailed = 1,
     /// The operation is an increment, but the stored value is not an integer.
-    NoNumber = 2,
+    NotInteger = 2,
     /// The result of an increment does not fit 64 bits.
-    Range = 3,
+    Overflow = 3,
     /// The new value would exceed the bucket's maximum value size.
     TooLarge = 4,
     /// The operation is a renewal, but the key has no value.
     NoValue = 5,
     /// The operation is a patch, but the stored value is no JSON object within the limits of a document.
-    NoObject = 6,
+    NotJsonObject = 6,
     /// The result of a patch would have too many fields.
     TooManyFields = 7,
 }
@@ -195,12 +195,12 @@ pub enum OpRefusal {
 impl OpRefusal {
     /// All reasons for refusing an operation.
     pub const ALL: [Self; 7] = [
-        Self::Condition,
-        Self::NoNumber,
-        Self::Range,
+        Self::ConditionFailed,
+        Self::NotInteger,
+        Self::Overflow,
         Self::TooLarge,
         Self::NoValue,
-        Self::NoObject,
+        Self::NotJsonObject,
         Self::TooManyFields,
     ];
 }

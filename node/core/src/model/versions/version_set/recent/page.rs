@@ -58,19 +58,19 @@ impl PartialEq for Page {
 
 impl Page {
     /// Encodes operations that ascend strictly by hash. There must be at least one.
-    pub(super) fn of(ops: &[RecentOp], unlisted_ms: u64) -> Self {
-        let times = || ops.iter().map(|known| known.at_ms);
+    pub(super) fn of(ops: &[RecentOp], evicted_ms: u64) -> Self {
+        let times = || ops.iter().map(|recent| recent.at_ms);
         let oldest = times().min().unwrap_or(0);
         let newest = times().max().unwrap_or(0);
         let width = time_bytes((oldest, newest));
         let mut out = Vec::with_capacity(HEADER_BYTES + ops.len() * (HASHES_BYTES + width));
         out.put_u64_le(oldest);
         out.put_u64_le(newest);
-        out.put_u64_le(unlisted_ms);
-        for known in ops {
-            out.put_slice(&known.op.to_bytes());
-            out.put_u32_le(known.request_hash);
-            out.put_uint_le(known.at_ms - oldest, width);
+        out.put_u64_le(evicted_ms);
+        for recent in ops {
+            out.put_slice(&recent.op.to_bytes());
+            out.put_u32_le(recent.request_hash);
+            out.put_uint_le(recent.at_ms - oldest, width);
         }
         Self { bytes: out.into() }
     }
@@ -144,7 +144,7 @@ impl Page {
     }
 
     pub(super) fn find(&self, op: OpHash) -> Option<RecentOp> {
-        self.iter_from(op).next().filter(|known| known.op == op)
+        self.iter_from(op).next().filter(|recent| recent.op == op)
     }
 
     fn decode_entry(&self, mut entry: &[u8]) -> RecentOp {

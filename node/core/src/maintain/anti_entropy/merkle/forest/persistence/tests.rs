@@ -20,14 +20,14 @@ impl Fixture {
     /// Changes the depth of the trees, as a ring of another size would. A restart undoes that.
     pub(crate) fn deepen_trees_at(&mut self, sizes: [u32; 2]) {
         let shared = &mut self.node.shared;
-        shared.cluster.limits.tree_deepens_at = sizes;
+        shared.cluster.limits.tree_depth_thresholds = sizes;
         shared.replica.set_tree_depth(shared.cluster.tree_depth());
-        self.node.parts.derived().configure(&shared.cx());
+        self.node.components.derived_tables().configure(&shared.cx());
     }
 }
 
 /// Returns test keys of which some share a Merkle leaf and some do not.
-fn keys(fixture: &Fixture) -> Vec<String> {
+fn keys_sharing_leaves(fixture: &Fixture) -> Vec<String> {
     let mut leaves: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     for number in 0..4_000 {
         let key = format!("key-{number}");
@@ -42,7 +42,7 @@ fn keys(fixture: &Fixture) -> Vec<String> {
 }
 
 /// Asserts that the leaf hashes a restart would load match the records. True if it would load any.
-fn check(fixture: &Fixture) -> bool {
+fn check_stored_hashes(fixture: &Fixture) -> bool {
     let objects = fixture.table(Table::Objects);
     let stored = fixture.table(Table::Trees);
     let is_sealed = stored.iter().any(|(key, _)| key.len() == 1);
@@ -61,27 +61,27 @@ fn is_ready(fixture: &Fixture) -> bool {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Step {
+enum TestStep {
     Put(usize),
     Delete(usize),
-    /// The simulated disk stops completing writes, until the next `Hold` step.
-    Hold,
-    /// The disk is full until the next `Fill` step.
-    Fill,
-    Pass(u64),
+    /// The simulated disk stops completing writes, until the next `ToggleDiskStall` step.
+    ToggleDiskStall,
+    /// The disk is full until the next `ToggleDiskFull` step.
+    ToggleDiskFull,
+    AdvanceTime(u64),
     Restart,
     DeepenAt([u32; 2]),
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn any_step() -> impl Strategy<Value = TestStep> {
     prop_oneof![
-        8 => (0_usize..8).prop_map(Step::Put),
-        2 => (0_usize..8).prop_map(Step::Delete),
-        2 => Just(Step::Hold),
-        1 => Just(Step::Fill),
-        2 => (1_u64..1_500).prop_map(Step::Pass),
-        1 => Just(Step::Restart),
-        2 => [1_u32..3, 1_u32..3].prop_map(Step::DeepenAt),
+        8 => (0_usize..8).prop_map(TestStep::Put),
+        2 => (0_usize..8).prop_map(TestStep::Delete),
+        2 => Just(TestStep::ToggleDiskStall),
+        1 => Just(TestStep::ToggleDiskFull),
+        2 => (1_u64..1_500).prop_map(TestStep::AdvanceTime),
+        1 => Just(TestStep::Restart),
+        2 => [1_u32..3, 1_u32..3].prop_map(TestStep::DeepenAt),
     ]
 }
 
@@ -90,39 +90,39 @@ proptest! {
 
     #[test]
     fn the_stored_trees_fit_the_records_after_every_batch(
-        steps in prop::collection::vec(step(), 0..60),
+        steps in prop::collection::vec(any_step(), 0..60),
     ) {
         let mut fixture = Fixture::new(1);
-        let keys = keys(&fixture);
-        let mut holds = false;
+        let keys = keys_sharing_leaves(&fixture);
+        let mut is_stalled = false;
         for step in steps {
             match step {
-                Step::Put(key) => {
+                TestStep::Put(key) => {
                     fixture.put(&keys[key], |_| ());
                 }
-                Step::Delete(key) => {
+                TestStep::Delete(key) => {
                     fixture.delete(&keys[key], None);
                 }
-                Step::Hold if holds => fixture.release_disk(),
-                Step::Hold => fixture.hold_disk(),
-                Step::Fill => fixture.is_disk_full = !fixture.is_disk_full,
-                Step::Pass(ms) => fixture.pass(ms),
-                Step::Restart => fixture.restart(),
-                Step::DeepenAt(sizes) => fixture.deepen_trees_at(sizes),
+                TestStep::ToggleDiskStall if is_stalled => fixture.release_disk(),
+                TestStep::ToggleDiskStall => fixture.hold_disk(),
+                TestStep::ToggleDiskFull => fixture.is_disk_full = !fixture.is_disk_full,
+                TestStep::AdvanceTime(ms) => fixture.advance_ms(ms),
+                TestStep::Restart => fixture.restart(),
+                TestStep::DeepenAt(sizes) => fixture.deepen_trees_at(sizes),
             }
-            holds = match step {
-                Step::Hold => !holds,
-                Step::Restart => false,
-                Step::Put(_) | Step::Delete(_) | Step::Fill | Step::Pass(_) | Step::DeepenAt(_) => holds,
+            is_stalled = match step {
+                TestStep::ToggleDiskStall => !is_stalled,
+                TestStep::Restart => false,
+                TestStep::Put(_) | TestStep::Delete(_) | TestStep::ToggleDiskFull | TestStep::AdvanceTime(_) | TestStep::DeepenAt(_) => is_stalled,
             };
-            check(&fixture);
+            check_stored_hashes(&fixture);
         }
         fixture.is_disk_full = false;
         fixture.release_disk();
         // Wait until the background scan resumes. It pauses as long as its last page took, which is at
         // most the duration of all test steps.
-        fixture.pass(60 * 1_500 + 5_000);
-        prop_assert!(check(&fixture) && is_ready(&fixture));
+        fixture.advance_ms(60 * 1_500 + 5_000);
+        prop_assert!(check_stored_hashes(&fixture) && is_ready(&fixture));
         let is_correction = |event: &Event| matches!(event, Event::TreeCorrected { .. });
         prop_assert!(!fixture.events.iter().any(is_correction));
     }
@@ -131,106 +131,106 @@ proptest! {
 #[test]
 fn a_start_loads_the_trees_and_reads_no_record() {
     let mut fixture = Fixture::new(1);
-    for key in keys(&fixture) {
+    for key in keys_sharing_leaves(&fixture) {
         fixture.put(&key, |_| ());
     }
-    fixture.pass(2_000);
-    assert!(check(&fixture));
+    fixture.advance_ms(2_000);
+    assert!(check_stored_hashes(&fixture));
     // Put a record directly into the store. A Merkle tree rebuilt from the records would include it; a
     // tree loaded from stored hashes would not.
     let planted = fixture.record("unknown", "value");
-    fixture.plant("unknown", planted);
+    fixture.store_raw("unknown", planted);
     fixture.restart();
-    fixture.pass(2_000);
+    fixture.advance_ms(2_000);
     let is_correction = |event: &Event| matches!(event, Event::TreeCorrected { leaves: 1 });
     assert!(fixture.events.iter().any(is_correction), "by the scrub");
-    assert!(is_ready(&fixture) && check(&fixture));
+    assert!(is_ready(&fixture) && check_stored_hashes(&fixture));
 }
 
 #[test]
 fn a_disk_may_be_slow_to_load_the_trees() {
     let mut fixture = Fixture::new(1);
     fixture.put("key", |_| ());
-    fixture.pass(2_000);
+    fixture.advance_ms(2_000);
     fixture.restart();
     fixture.hold_disk();
-    fixture.pass(2_000);
+    fixture.advance_ms(2_000);
     assert!(!fixture.node.view().is_tree_ready());
     fixture.release_disk();
-    fixture.pass(10_000);
-    assert!(is_ready(&fixture) && check(&fixture));
+    fixture.advance_ms(10_000);
+    assert!(is_ready(&fixture) && check_stored_hashes(&fixture));
 }
 
 #[test]
 fn without_a_seal_the_trees_are_built_from_the_records() {
     let mut fixture = Fixture::new(1);
-    for key in keys(&fixture) {
+    for key in keys_sharing_leaves(&fixture) {
         fixture.put(&key, |_| ());
     }
-    fixture.pass(2_000);
+    fixture.advance_ms(2_000);
     fixture.write(vec![trees::invalidate_trees()]);
-    fixture.plant("unknown", Bytes::from_static(b"rotten"));
-    assert!(!check(&fixture));
+    fixture.store_raw("unknown", Bytes::from_static(b"rotten"));
+    assert!(!check_stored_hashes(&fixture));
     fixture.restart();
-    fixture.pass(2_000);
-    assert!(is_ready(&fixture) && check(&fixture));
+    fixture.advance_ms(2_000);
+    assert!(is_ready(&fixture) && check_stored_hashes(&fixture));
 }
 
 #[test]
 fn a_seal_counts_only_if_the_last_process_has_renewed_it() {
     let mut fixture = Fixture::new(1);
     fixture.put("key", |_| ());
-    fixture.pass(2_000);
+    fixture.advance_ms(2_000);
     fixture.restart();
     // Imitate a release that changes records but updates neither the leaf hashes nor their validity seal.
     let planted = fixture.record("unknown", "value");
-    fixture.plant("unknown", planted);
+    fixture.store_raw("unknown", planted);
     fixture.restart();
-    fixture.pass(2_000);
+    fixture.advance_ms(2_000);
     let is_correction = |event: &Event| matches!(event, Event::TreeCorrected { .. });
     assert!(
         !fixture.events.iter().any(is_correction),
         "it was built from the records"
     );
-    assert!(is_ready(&fixture) && check(&fixture));
+    assert!(is_ready(&fixture) && check_stored_hashes(&fixture));
 }
 
 #[test]
 fn a_quarantine_breaks_the_seal() {
     let mut fixture = Fixture::new(3);
     fixture.put("key", |write| write.w = Some(1));
-    fixture.pass(2_000);
-    assert!(check(&fixture));
-    fixture.opinion = Some(DirectoryVerdict::Refused);
+    fixture.advance_ms(2_000);
+    assert!(check_stored_hashes(&fixture));
+    fixture.directory_verdict = Some(DirectoryVerdict::Refused);
     fixture.put("another", |write| write.w = Some(1));
     fixture.hold_disk();
-    fixture.pass(2_500);
+    fixture.advance_ms(2_500);
     fixture.release_disk();
-    assert_eq!(fixture.quarantined(), 2);
-    assert!(!check(&fixture));
+    assert_eq!(fixture.quarantined_count(), 2);
+    assert!(!check_stored_hashes(&fixture));
 }
 
 #[test]
 fn a_write_at_another_depth_breaks_the_seal() {
     let mut fixture = Fixture::new(1);
     fixture.put("key", |_| ());
-    fixture.pass(2_000);
-    assert!(check(&fixture));
+    fixture.advance_ms(2_000);
+    assert!(check_stored_hashes(&fixture));
     fixture.deepen_trees_at([1, 1]);
     fixture.put("another", |_| ());
     fixture.restart();
-    assert!(!check(&fixture));
+    assert!(!check_stored_hashes(&fixture));
 }
 
 #[test]
 fn a_batch_stores_the_leaves_at_the_depth_of_an_adopted_configuration() {
     let mut fixture = Fixture::new(3);
-    fixture.pass(3_000);
-    fixture.node.shared.cluster.limits.tree_deepens_at = [1, 1];
+    fixture.advance_ms(3_000);
+    fixture.node.shared.cluster.limits.tree_depth_thresholds = [1, 1];
     fixture.adopt(&fixture.config().with_access(Vec::new()));
-    fixture.pass(3_000);
+    fixture.advance_ms(3_000);
     // The records of a handoff share one batch. Some shared a leaf at the old depth.
-    let keys = keys(&fixture);
+    let keys = keys_sharing_leaves(&fixture);
     let records = keys.iter().map(|key| HandoffRecord {
         key: fixture.record_key(key),
         record: fixture.record(key, "value"),
@@ -244,7 +244,7 @@ fn a_batch_stores_the_leaves_at_the_depth_of_an_adopted_configuration() {
             records: records.collect(),
         },
     };
-    fixture.hear(2, handoff);
+    fixture.receive(2, handoff);
     assert!(keys.iter().all(|key| fixture.stored(key).is_some()));
-    assert!(is_ready(&fixture) && check(&fixture));
+    assert!(is_ready(&fixture) && check_stored_hashes(&fixture));
 }

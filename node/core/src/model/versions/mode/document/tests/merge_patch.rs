@@ -10,9 +10,9 @@ fn the_examples_of_the_rfc_hold() {
     for [target, patch, result] in sample::RFC_EXAMPLES {
         let mut replicas = Replicas::new();
         replicas.write(0, &Request::new(EditKind::Put, 1, target));
-        replicas.heal();
+        replicas.converge();
         replicas.write(1, &Request::new(EditKind::Patch, 2, patch));
-        assert_eq!(replicas.heal(), *result);
+        assert_eq!(replicas.converge(), *result);
     }
 }
 
@@ -25,16 +25,16 @@ proptest! {
     ) {
         let mut replicas = Replicas::new();
         replicas.write(0, &Request::new(EditKind::Put, 500, &expected.to_string()));
-        prop_assert_eq!(replicas.heal(), expected.to_string());
+        prop_assert_eq!(replicas.converge(), expected.to_string());
         for (number, (patch, at, skew, [is_put, has_context])) in (1_u64..).zip(changes) {
             json_patch::merge(&mut expected, &patch);
             let (kind, value) = if is_put { (EditKind::Put, &expected) } else { (EditKind::Patch, &patch) };
             let mut request = Request::new(kind, 100 * skew + number, &format!("{value:#}"));
             if has_context {
-                request = request.after(&replicas.context(at));
+                request = request.with_context(&replicas.context(at));
             }
             replicas.write(at, &request);
-            prop_assert_eq!(replicas.heal(), expected.to_string());
+            prop_assert_eq!(replicas.converge(), expected.to_string());
         }
     }
 }

@@ -21,13 +21,13 @@ const OBJECT: &str = "{}";
 type Assignment = (String, u64, String);
 
 #[derive(Clone, Default)]
-struct History {
+struct ReferenceDocument {
     requests: BTreeSet<u64>,
-    made: BTreeSet<Assignment>,
+    assignments: BTreeSet<Assignment>,
     replaced: BTreeSet<Assignment>,
     /// Assignments that a retry of an earlier request has replaced. Another copy of that request may be
     /// deleted without them, so they count again when nothing hides them.
-    reserves: BTreeSet<Assignment>,
+    superseded: BTreeSet<Assignment>,
     /// Each reserve with the date of a request that hides it.
     hidden: BTreeSet<(Assignment, u64)>,
 }
@@ -50,21 +50,21 @@ fn flatten(path: &str, value: &Value, out: &mut BTreeMap<String, String>) {
     }
 }
 
-impl History {
+impl ReferenceDocument {
     fn live(&self) -> impl Iterator<Item = &Assignment> {
-        let kept = self.made.difference(&self.replaced);
+        let kept = self.assignments.difference(&self.replaced);
         kept.clone().filter(move |one| {
             let mut in_field = kept.clone().filter(|other| other.0 == one.0);
-            !self.reserves.contains(one)
+            !self.superseded.contains(one)
                 || in_field.all(|other| {
-                    self.reserves.contains(other) && other.1 <= one.1
+                    self.superseded.contains(other) && other.1 <= one.1
                         || !self.hidden.contains(&((*one).clone(), other.1))
                 })
         })
     }
 
-    fn shown(&self) -> BTreeMap<String, String> {
-        let mut shown: BTreeMap<_, _> = self
+    fn visible_fields(&self) -> BTreeMap<String, String> {
+        let mut visible: BTreeMap<_, _> = self
             .live()
             .map(|(path, _, text)| (path.clone(), text.clone()))
             .collect();
@@ -73,14 +73,14 @@ impl History {
                 .match_indices('/')
                 .map(|(at, _)| at)
                 .chain((text == OBJECT).then_some(path.len()));
-            shown.extend(ends.map(|end| (path[..end].to_owned(), OBJECT.to_owned())));
+            visible.extend(ends.map(|end| (path[..end].to_owned(), OBJECT.to_owned())));
         }
-        shown
+        visible
     }
 
     fn document(&self) -> Value {
         let mut document = Value::Null;
-        for (path, text) in self.shown() {
+        for (path, text) in self.visible_fields() {
             let field = path
                 .split('/')
                 .skip(1)
@@ -94,11 +94,11 @@ impl History {
         let document = Some(self.document()).filter(Value::is_object);
         let mut parts: Vec<_> = document.iter().map(Value::to_string).collect();
         let live: Vec<_> = self.live().collect();
-        for (path, shown) in self.shown() {
+        for (path, visible) in self.visible_fields() {
             for (_, _, text) in live
                 .iter()
                 .rev()
-                .filter(|one| one.0 == path && one.2 != shown)
+                .filter(|one| one.0 == path && one.2 != visible)
             {
                 let conflict = format!("{path}={text}");
                 if !parts.contains(&conflict) {
@@ -118,7 +118,7 @@ impl History {
         let is_patch = request.kind == EditKind::Patch;
         let old = read
             .filter(|_| !is_patch)
-            .map(Self::shown)
+            .map(Self::visible_fields)
             .unwrap_or_default();
         let has_change = |parent: &str| {
             fields
@@ -129,10 +129,10 @@ impl History {
         written.retain(|path, _| path.is_empty() || has_change(path));
         let is_seen = |one: &Assignment| match read {
             Some(read) => {
-                read.made.contains(one) || one.2 == OBJECT && written.get(&one.0) == Some(&one.2)
+                read.assignments.contains(one) || one.2 == OBJECT && written.get(&one.0) == Some(&one.2)
             }
             None => {
-                !request.write.retry.keeps_stamp() || one.1 <= date || self.reserves.contains(one)
+                !request.write.retry.keeps_stamp() || one.1 <= date || self.superseded.contains(one)
             }
         };
         let is_touched = |path: &String| {
@@ -142,7 +142,7 @@ impl History {
                     .any(|(parent, text)| text != OBJECT && is_within(path, parent))
                 || !is_patch && !fields.contains_key(path)
         };
-        let kept = self.made.difference(&self.replaced);
+        let kept = self.assignments.difference(&self.replaced);
         let mut replaced: BTreeSet<_> = kept
             .filter(|one| is_seen(one) && is_touched(&one.0))
             .cloned()
@@ -156,17 +156,17 @@ impl History {
         for path in written.keys().filter(|_| request.write.retry.keeps_stamp()) {
             for later in replaced.extract_if(.., |one| one.0 == *path && date < one.1) {
                 self.hidden.insert((later.clone(), date));
-                self.reserves.insert(later);
+                self.superseded.insert(later);
             }
         }
         self.replaced.extend(replaced);
-        self.made
+        self.assignments
             .extend(written.into_iter().map(|(path, text)| (path, date, text)));
     }
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum HistoryStep {
     Write(EditKind, Value),
     /// A write with the context of the last read. A put changes the top-level fields of what was read.
     WriteAfterRead(EditKind, Value),
@@ -175,14 +175,14 @@ enum Step {
     SendTo(usize),
 }
 
-struct World {
+struct DocumentModel {
     replicas: Replicas,
-    histories: [History; 3],
-    requests: Vec<(Request, Option<History>)>,
-    read: Option<(Context, History)>,
+    histories: [ReferenceDocument; 3],
+    requests: Vec<(Request, Option<ReferenceDocument>)>,
+    read: Option<(Context, ReferenceDocument)>,
 }
 
-impl World {
+impl DocumentModel {
     fn new() -> Self {
         Self {
             replicas: Replicas::new(),
@@ -192,9 +192,9 @@ impl World {
         }
     }
 
-    fn step(&mut self, at: usize, date: u64, step: &Step) {
+    fn step(&mut self, at: usize, date: u64, step: &HistoryStep) {
         match (step, self.read.clone()) {
-            (Step::WriteAfterRead(kind, value), Some((context, history))) => {
+            (HistoryStep::WriteAfterRead(kind, value), Some((context, history))) => {
                 let mut fields = history.document().as_object().cloned().unwrap_or_default();
                 fields.extend(value.as_object().unwrap().clone());
                 fields.retain(|_, field| !field.is_null());
@@ -205,41 +205,41 @@ impl World {
                 };
                 self.write(
                     at,
-                    Request::new(*kind, date, &value.to_string()).after(&context),
+                    Request::new(*kind, date, &value.to_string()).with_context(&context),
                     Some(history),
                 );
             }
-            (Step::Write(kind, value) | Step::WriteAfterRead(kind, value), _) => {
+            (HistoryStep::Write(kind, value) | HistoryStep::WriteAfterRead(kind, value), _) => {
                 self.write(at, Request::new(*kind, date, &value.to_string()), None);
             }
-            (Step::Retry(back), _) => {
+            (HistoryStep::Retry(back), _) => {
                 if let Some((request, read)) = self.requests.iter().nth_back(*back).cloned() {
                     self.write(at, request.resent(), read);
                 }
             }
-            (Step::Read, _) => {
+            (HistoryStep::Read, _) => {
                 let context = self.replicas.context(at);
-                self.read = (context.shown != 0).then(|| (context, self.histories[at].clone()));
+                self.read = (context.values_hash != 0).then(|| (context, self.histories[at].clone()));
             }
-            (Step::SendTo(to), _) => {
+            (HistoryStep::SendTo(to), _) => {
                 self.replicas.send(at, *to);
-                let History {
+                let ReferenceDocument {
                     requests,
-                    made,
+                    assignments: made,
                     replaced,
-                    reserves,
+                    superseded,
                     hidden,
                 } = self.histories[at].clone();
                 self.histories[*to].requests.extend(requests);
-                self.histories[*to].made.extend(made);
+                self.histories[*to].assignments.extend(made);
                 self.histories[*to].replaced.extend(replaced);
-                self.histories[*to].reserves.extend(reserves);
+                self.histories[*to].superseded.extend(superseded);
                 self.histories[*to].hidden.extend(hidden);
             }
         }
     }
 
-    fn write(&mut self, at: usize, request: Request, read: Option<History>) {
+    fn write(&mut self, at: usize, request: Request, read: Option<ReferenceDocument>) {
         let outcome = self.replicas.try_write(at, &request);
         if !matches!(outcome, Err(Refusal::BehindContext | Refusal::Overtaken)) {
             let is_new = self.histories[at]
@@ -254,7 +254,7 @@ impl World {
     }
 }
 
-fn check_laws([a, b, c]: &[VersionSet; 3]) {
+fn assert_merge_laws([a, b, c]: &[VersionSet; 3]) {
     let merge = |ours: &VersionSet, theirs: &VersionSet| {
         let mut merged = ours.clone();
         assert_eq!(merged.merge(theirs), Ok(merged != *ours));
@@ -268,12 +268,12 @@ fn check_laws([a, b, c]: &[VersionSet; 3]) {
 }
 
 /// Runs steps under the dates that `date_of` gives their numbers, and then merges all replicas.
-fn check_history(steps: &[(usize, Step)], date_of: fn(u64) -> u64) {
-    let mut world = World::new();
-    let healing = [(1, Step::SendTo(0)), (2, Step::SendTo(0))];
+fn check_history(steps: &[(usize, HistoryStep)], date_of: fn(u64) -> u64) {
+    let mut world = DocumentModel::new();
+    let healing = [(1, HistoryStep::SendTo(0)), (2, HistoryStep::SendTo(0))];
     for ((at, step), number) in steps.iter().chain(&healing).zip(1..) {
         world.step(*at, date_of(number), step);
-        let changed = if let Step::SendTo(to) = step {
+        let changed = if let HistoryStep::SendTo(to) = step {
             *to
         } else {
             *at
@@ -283,7 +283,7 @@ fn check_history(steps: &[(usize, Step)], date_of: fn(u64) -> u64) {
             world.histories[changed].read(),
             "{number} of {steps:?}"
         );
-        check_laws(&world.replicas.states);
+        assert_merge_laws(&world.replicas.states);
     }
 }
 
@@ -302,7 +302,7 @@ fn object() -> impl Strategy<Value = Value> {
     object_of(leaf.prop_recursive(2, 6, 2, object_of).boxed())
 }
 
-fn steps() -> impl Strategy<Value = Vec<(usize, Step)>> {
+fn steps() -> impl Strategy<Value = Vec<(usize, HistoryStep)>> {
     let kind = || {
         prop_oneof![
             4 => Just(EditKind::Patch),
@@ -311,11 +311,11 @@ fn steps() -> impl Strategy<Value = Vec<(usize, Step)>> {
         ]
     };
     let step = prop_oneof![
-        3 => (kind(), object()).prop_map(|(kind, value)| Step::Write(kind, value)),
-        2 => (kind(), object()).prop_map(|(kind, value)| Step::WriteAfterRead(kind, value)),
-        2 => (0..4_usize).prop_map(Step::Retry),
-        1 => Just(Step::Read),
-        4 => (0..3_usize).prop_map(Step::SendTo),
+        3 => (kind(), object()).prop_map(|(kind, value)| HistoryStep::Write(kind, value)),
+        2 => (kind(), object()).prop_map(|(kind, value)| HistoryStep::WriteAfterRead(kind, value)),
+        2 => (0..4_usize).prop_map(HistoryStep::Retry),
+        1 => Just(HistoryStep::Read),
+        4 => (0..3_usize).prop_map(HistoryStep::SendTo),
     ];
     prop::collection::vec((0..3_usize, step), 1..28)
 }
@@ -329,8 +329,8 @@ fn all_histories_of_four_steps_agree_with_the_reference() {
             json!({"a": {"b": at}}),
             json!({"a": null}),
         ];
-        choices.extend(patches.map(|patch| (at, Step::Write(EditKind::Patch, patch))));
-        choices.extend([(at, Step::Retry(1)), (at, Step::SendTo(1 - at))]);
+        choices.extend(patches.map(|patch| (at, HistoryStep::Write(EditKind::Patch, patch))));
+        choices.extend([(at, HistoryStep::Retry(1)), (at, HistoryStep::SendTo(1 - at))]);
     }
     let count = choices.len();
     // The replicas are alike, so it is enough that the first one begins, with a write.
@@ -342,15 +342,15 @@ fn all_histories_of_four_steps_agree_with_the_reference() {
 
 #[test]
 fn a_late_retry_does_not_let_a_delete_remove_a_patch_that_it_has_not_seen() {
-    let patch = || Step::Write(EditKind::Patch, json!({}));
+    let patch = || HistoryStep::Write(EditKind::Patch, json!({}));
     let steps = [
         (0, patch()),
-        (0, Step::Read),
-        (0, Step::SendTo(1)),
-        (1, Step::WriteAfterRead(EditKind::Patch, json!({}))),
+        (0, HistoryStep::Read),
+        (0, HistoryStep::SendTo(1)),
+        (1, HistoryStep::WriteAfterRead(EditKind::Patch, json!({}))),
         (0, patch()),
-        (1, Step::Write(EditKind::Delete, json!({}))),
-        (0, Step::Retry(2)),
+        (1, HistoryStep::Write(EditKind::Delete, json!({}))),
+        (0, HistoryStep::Retry(2)),
     ];
     check_history(&steps, |number| number);
 }
@@ -363,7 +363,7 @@ proptest! {
 
     #[test]
     fn wrong_clocks_only_choose_among_concurrent_values(mut steps in steps()) {
-        steps.retain(|(_, step)| !matches!(step, Step::Retry(_)));
+        steps.retain(|(_, step)| !matches!(step, HistoryStep::Retry(_)));
         check_history(&steps, |number| number * 12 % 31);
     }
 
@@ -379,7 +379,7 @@ proptest! {
                 let patch = Request::new(EditKind::Patch, choice.into(), &json!({"a": choice}).to_string());
                 replicas.try_write(at, &patch).unwrap();
             }
-            check_laws(&replicas.states);
+            assert_merge_laws(&replicas.states);
             prop_assert!(replicas.states[at].version_vector().is_empty() || replicas.read(at).contains('a'));
             // Nor does a write that has seen none of them hide them all.
             let mut outside = Replicas::new();
@@ -400,11 +400,11 @@ proptest! {
             match choice {
                 0..3 => replicas.send(choice, at),
                 3 => replicas.write(at, &request(EditKind::Patch)),
-                4 => replicas.write(at, &request(EditKind::Patch).until(now + ttl)),
-                5 => _ = replicas.try_write(at, &request(EditKind::Renew).until(now + ttl)),
+                4 => replicas.write(at, &request(EditKind::Patch).expiring_at(now + ttl)),
+                5 => _ = replicas.try_write(at, &request(EditKind::Renew).expiring_at(now + ttl)),
                 _ => _ = replicas.states[at].expire(NOW_MS + now),
             }
-            check_laws(&replicas.states);
+            assert_merge_laws(&replicas.states);
         }
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::{
     model::json::FIELDS_MAX,
     model::versions::{
-        Admission, Context, ContextKey, Coordinated, Minter, Precondition, Refusal, Retry,
+        WriteChecks, Context, ContextKey, ApplyOutcome, Minter, Precondition, Refusal, RetryStatus,
         VersionSet, VersionWrite,
         mode::document::{
             edit::{Edit, EditKind},
@@ -49,19 +49,19 @@ impl Request {
         }
     }
 
-    pub(super) fn after(mut self, context: &Context) -> Self {
+    pub(super) fn with_context(mut self, context: &Context) -> Self {
         self.write.context = context.clone();
         self
     }
 
-    pub(super) fn until(mut self, end: u64) -> Self {
+    pub(super) fn expiring_at(mut self, end: u64) -> Self {
         self.write.expires_at_ms = Some(NOW_MS + end);
         self
     }
 
     pub(super) fn resent(&self) -> Self {
         let mut retry = self.clone();
-        retry.write.retry = Retry::Resent;
+        retry.write.retry = RetryStatus::Resent;
         retry
     }
 }
@@ -81,7 +81,7 @@ impl Replicas {
 
     /// Returns false if the request is a known retry.
     pub(super) fn try_write(&mut self, at: usize, request: &Request) -> Result<bool, Refusal> {
-        let admission = Admission {
+        let admission = WriteChecks {
             precondition: request.precondition.clone(),
             disk_low: false,
             siblings_max: 30,
@@ -91,7 +91,7 @@ impl Replicas {
             kind: request.kind,
             sets_expiry: request.kind == EditKind::Put && request.write.context.is_empty()
                 || request.write.expires_at_ms.is_some(),
-            is_unread_removal: false,
+            removes_without_context: false,
             bytes_max: 1 << 16,
             fields_max: FIELDS_MAX,
         };
@@ -103,8 +103,8 @@ impl Replicas {
             &admission,
             edit,
         )?;
-        let Coordinated::Minted { version_set, .. } = outcome else {
-            assert_eq!(outcome, Coordinated::AlreadyApplied);
+        let ApplyOutcome::Minted { version_set, .. } = outcome else {
+            assert_eq!(outcome, ApplyOutcome::AlreadyApplied);
             return Ok(false);
         };
         self.check_delta(at, &version_set);
@@ -115,7 +115,7 @@ impl Replicas {
     /// Each replica rebuilds the writer's document from the delta, or refuses it. The base never refuses.
     fn check_delta(&self, at: usize, after: &VersionSet) {
         let before = &self.states[at];
-        let mut delta = after.since(before, &[]);
+        let mut delta = after.delta_since(before, &[]);
         delta.outline.omit_unchanged_fields(before);
         let Some(bytes) = format::encode_delta(&key(), delta, 1 << 30) else {
             return;
@@ -123,7 +123,7 @@ impl Replicas {
         assert!(format::decode(&key(), &bytes).is_err());
         for local in &self.states {
             let (mut sent, base) = format::decode_with_base(&key(), &bytes).unwrap();
-            if sent.version_set.complete(&base, Some(local)) {
+            if sent.version_set.complete_delta(&base, Some(local)) {
                 assert_eq!(sent.version_set.mode, after.mode);
             } else {
                 assert_ne!(local, before);
@@ -170,7 +170,7 @@ impl Replicas {
     }
 
     /// Brings all replicas to the same state, and reads that.
-    pub(super) fn heal(&mut self) -> String {
+    pub(super) fn converge(&mut self) -> String {
         for (from, to) in [(1, 0), (2, 0), (0, 1), (0, 2)] {
             self.send(from, to);
         }

@@ -29,7 +29,7 @@ fn delete(at: u64) -> Request {
 fn starting_with(request: &Request) -> Replicas {
     let mut replicas = Replicas::new();
     replicas.write(0, request);
-    replicas.heal();
+    replicas.converge();
     replicas
 }
 
@@ -41,7 +41,7 @@ fn merge_of(left: &[Request], right: &[Request]) -> String {
             replicas.write(at, request);
         }
     }
-    replicas.heal()
+    replicas.converge()
 }
 
 fn numbered_fields(numbers: Range<u32>) -> Value {
@@ -62,13 +62,13 @@ fn one_patch_wins_in_all_fields_and_a_conflict_lasts_until_its_field_is_written(
     let mut replicas = Replicas::new();
     replicas.write(0, &patch(3, r#"{"a":1,"b":9}"#));
     replicas.write(1, &patch(2, r#"{"a":9,"b":1}"#));
-    assert_eq!(replicas.heal(), r#"{"a":1,"b":9} /a=9 /b=1"#);
+    assert_eq!(replicas.converge(), r#"{"a":1,"b":9} /a=9 /b=1"#);
     replicas.write(2, &patch(1, r#"{"a":5}"#));
     replicas.write(
         2,
-        &put(4, r#"{"a":5,"b":9,"c":null}"#).after(&replicas.context(2)),
+        &put(4, r#"{"a":5,"b":9,"c":null}"#).with_context(&replicas.context(2)),
     );
-    assert_eq!(replicas.heal(), r#"{"a":5,"b":9,"c":null} /b=1"#);
+    assert_eq!(replicas.converge(), r#"{"a":5,"b":9,"c":null} /b=1"#);
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn a_concurrent_write_does_not_hide_two_writes_whose_copies_replace_each_other()
         replicas.write(at, request);
     }
     replicas.write(2, &patch(3, r#"{"a":3}"#));
-    assert_eq!(replicas.heal(), r#"{"a":3} /a=2"#);
+    assert_eq!(replicas.converge(), r#"{"a":3} /a=2"#);
 }
 
 /// Here "nothing that was replaced comes back" cannot hold, because each value was replaced by the other.
@@ -158,13 +158,13 @@ fn one_of_two_undated_writes_that_replace_each_other_stays_beside_a_concurrent_v
         request
     };
     let mut replicas = starting_with(&put(0, r#"{"b":0}"#));
-    let concurrent = patch(3, r#"{"a":3}"#).after(&replicas.context(0));
+    let concurrent = patch(3, r#"{"a":3}"#).with_context(&replicas.context(0));
     for (at, first, second) in [(0, 1, 2), (1, 2, 1)] {
         replicas.write(at, &undated(first, 1));
         replicas.write(at, &concurrent);
         replicas.write(at, &undated(second, 5));
     }
-    let merged = replicas.heal();
+    let merged = replicas.converge();
     assert!(merged.contains(['1', '2']), "{merged}");
 }
 
@@ -190,7 +190,7 @@ fn a_reserve_stays_hidden_when_a_late_copy_comes_and_goes() {
 fn a_copy_with_an_old_context_does_not_uncover_a_leaf_that_an_object_has_replaced() {
     for (leaf_at, twice_at) in [(3, 1), (3, 6), (5, 1), (5, 6)] {
         let mut replicas = starting_with(&put(0, "{}"));
-        let twice = patch(twice_at, r#"{"a":{"y":1}}"#).after(&replicas.context(0));
+        let twice = patch(twice_at, r#"{"a":{"y":1}}"#).with_context(&replicas.context(0));
         let mut object = patch(4, r#"{"a":{"x":1}}"#);
         object.write.sent_ms = Some(NOW_MS);
         for request in [&patch(leaf_at, r#"{"a":1}"#), &object, &twice] {
@@ -198,7 +198,7 @@ fn a_copy_with_an_old_context_does_not_uncover_a_leaf_that_an_object_has_replace
         }
         replicas.write(1, &twice);
         replicas.write(1, &patch(9, r#"{"a":{"y":2}}"#));
-        assert_eq!(replicas.heal(), r#"{"a":{"x":1,"y":2}}"#);
+        assert_eq!(replicas.converge(), r#"{"a":{"x":1,"y":2}}"#);
     }
 }
 
@@ -211,9 +211,9 @@ fn a_put_changes_only_what_differs_from_what_was_read() {
         replicas.write(0, &patch(1, r#"{"f0":1,"f1":null,"new":1}"#));
         document["f2"] = json!(2);
         document.as_object_mut().unwrap().remove("f3");
-        replicas.write(0, &put(2, &document.to_string()).after(&context));
+        replicas.write(0, &put(2, &document.to_string()).with_context(&context));
         json_patch::merge(&mut document, &json!({"f0": 1, "f1": null, "new": 1}));
-        assert_eq!(replicas.heal().parse::<Value>().unwrap(), document);
+        assert_eq!(replicas.converge().parse::<Value>().unwrap(), document);
     }
 }
 
@@ -228,9 +228,9 @@ fn a_put_of_a_large_document_merges_although_both_writers_change_half_of_it() {
         for number in 500..1_000 {
             document[format!("f{number}")] = json!(2);
         }
-        replicas.write(0, &put(2, &document.to_string()).after(&context));
+        replicas.write(0, &put(2, &document.to_string()).with_context(&context));
         json_patch::merge(&mut document, &other.parse().unwrap());
-        assert_eq!(replicas.heal().parse::<Value>().unwrap(), document);
+        assert_eq!(replicas.converge().parse::<Value>().unwrap(), document);
     }
 }
 
@@ -239,11 +239,11 @@ fn a_put_is_refused_if_nothing_tells_what_its_writer_has_changed() {
     // A large document in which both have changed one field, and a small one that has expired.
     for (count, end_ms) in [(1_000, 50), (2, 10)] {
         let mut document = numbered_fields(0..count);
-        let mut replicas = starting_with(&put(0, &document.to_string()).until(end_ms));
+        let mut replicas = starting_with(&put(0, &document.to_string()).expiring_at(end_ms));
         let context = replicas.context(0);
         replicas.write(0, &patch(1, r#"{"f0":1,"f1":null}"#));
         document["f0"] = json!(2);
-        let late = put(11, &document.to_string()).after(&context).until(50);
+        let late = put(11, &document.to_string()).with_context(&context).expiring_at(50);
         assert_eq!(replicas.try_write(0, &late), Err(Refusal::Overtaken));
     }
 }
@@ -257,36 +257,36 @@ fn two_writes_whose_copies_remove_the_fields_of_each_other_both_succeed() {
 
 #[test]
 fn a_renewal_saves_the_fields_that_it_has_seen_from_an_expiry_on_the_other_side() {
-    let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).until(10));
-    replicas.write(0, &Request::new(EditKind::Renew, 5, "").until(50));
+    let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).expiring_at(10));
+    replicas.write(0, &Request::new(EditKind::Renew, 5, "").expiring_at(50));
     replicas.write(1, &patch(6, r#"{"b":1}"#));
     replicas.write(1, &patch(15, r#"{"c":1}"#));
     replicas.write(1, &patch(16, r#"{"c":2}"#));
     assert_eq!(replicas.read(1), r#"{"c":2}"#);
     // The new value of b has expired before any renewal saw it.
-    assert_eq!(replicas.heal(), r#"{"a":0,"c":2}"#);
+    assert_eq!(replicas.converge(), r#"{"a":0,"c":2}"#);
 }
 
 #[test]
 fn only_a_put_with_a_ttl_writes_all_its_fields_if_the_document_has_expired_since_it_was_read() {
-    let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).until(10));
-    let late = put(11, r#"{"a":0,"b":1}"#).after(&replicas.context(0));
+    let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).expiring_at(10));
+    let late = put(11, r#"{"a":0,"b":1}"#).with_context(&replicas.context(0));
     assert_eq!(replicas.try_write(0, &late), Err(Refusal::Overtaken));
-    replicas.write(0, &late.until(50));
-    assert_eq!(replicas.heal(), r#"{"a":0,"b":1}"#);
+    replicas.write(0, &late.expiring_at(50));
+    assert_eq!(replicas.converge(), r#"{"a":0,"b":1}"#);
 }
 
 #[test]
 fn a_renewal_elsewhere_brings_back_nothing_that_a_late_put_has_read_and_replaced() {
     for is_created_again in [false, true] {
-        let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).until(10));
+        let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).expiring_at(10));
         let read = replicas.context(1);
-        replicas.write(0, &Request::new(EditKind::Renew, 5, "").until(50));
+        replicas.write(0, &Request::new(EditKind::Renew, 5, "").expiring_at(50));
         if is_created_again {
             replicas.write(1, &patch(11, "{}"));
         }
-        replicas.write(1, &put(12, r#"{"a":1}"#).after(&read).until(50));
-        assert_eq!(replicas.heal(), r#"{"a":1}"#);
+        replicas.write(1, &put(12, r#"{"a":1}"#).with_context(&read).expiring_at(50));
+        assert_eq!(replicas.converge(), r#"{"a":1}"#);
     }
 }
 
@@ -294,7 +294,7 @@ fn a_renewal_elsewhere_brings_back_nothing_that_a_late_put_has_read_and_replaced
 fn a_coordinator_that_lacks_what_was_read_refuses() {
     let mut replicas = Replicas::new();
     replicas.write(0, &put(0, r#"{"a":0,"b":0}"#));
-    let removal = patch(1, r#"{"a":null}"#).after(&replicas.context(0));
+    let removal = patch(1, r#"{"a":null}"#).with_context(&replicas.context(0));
     assert_eq!(replicas.try_write(1, &removal), Err(Refusal::BehindContext));
 }
 
@@ -302,7 +302,7 @@ fn a_coordinator_that_lacks_what_was_read_refuses() {
 fn a_condition_notices_each_kind_of_change() {
     for change in [patch(1, r#"{"a":1}"#), patch(1, r#"{"a":null}"#), delete(1)] {
         let mut replicas = starting_with(&put(0, r#"{"a":0}"#));
-        let mut request = patch(2, "{}").after(&replicas.context(0));
+        let mut request = patch(2, "{}").with_context(&replicas.context(0));
         request.precondition = Precondition::Match;
         replicas.write(0, &change);
         assert_eq!(
@@ -322,14 +322,14 @@ fn blind_puts_restore_conflicts_and_a_whole_put_ends_them() {
     );
     replicas.write(0, &Request::new(EditKind::BlindPut, 3, r#"{"a":{"x":3}}"#));
     assert_eq!(
-        replicas.heal(),
+        replicas.converge(),
         r#"{"a":{"x":1},"b":1} /a=2 /a/x=3 /b=null"#
     );
     replicas.write(
         0,
-        &Request::new(EditKind::WholePut, 2, r#"{"b":1}"#).after(&replicas.context(0)),
+        &Request::new(EditKind::PutAllFields, 2, r#"{"b":1}"#).with_context(&replicas.context(0)),
     );
-    assert_eq!(replicas.heal(), r#"{"b":1}"#);
+    assert_eq!(replicas.converge(), r#"{"b":1}"#);
 }
 
 #[test]
@@ -339,51 +339,51 @@ fn a_write_without_a_context_replaces_the_same_fields_before_and_after_an_expiry
             (put(at, r#"{"c":1}"#), r#"{"c":1}"#),
             (patch(at, r#"{"a":null,"c":1}"#), r#"{"b":0,"c":1}"#),
         ] {
-            let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).until(10));
-            replicas.write(0, &Request::new(EditKind::Renew, 5, "").until(50));
-            replicas.write(1, &write.until(50));
-            assert_eq!(replicas.heal(), expected, "at {at}");
+            let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).expiring_at(10));
+            replicas.write(0, &Request::new(EditKind::Renew, 5, "").expiring_at(50));
+            replicas.write(1, &write.expiring_at(50));
+            assert_eq!(replicas.converge(), expected, "at {at}");
         }
     }
 }
 
 #[test]
 fn a_renewal_keeps_the_whole_document_although_a_replica_has_expired_it() {
-    let mut replicas = starting_with(&put(0, r#"{"a":0}"#).until(10));
-    replicas.write(0, &Request::new(EditKind::Renew, 5, "").until(50));
+    let mut replicas = starting_with(&put(0, r#"{"a":0}"#).expiring_at(10));
+    replicas.write(0, &Request::new(EditKind::Renew, 5, "").expiring_at(50));
     replicas.write(1, &patch(6, r#"{"b":1}"#));
     assert!(replicas.states[2].expire(NOW_MS + 10));
-    assert_eq!(replicas.heal(), r#"{"a":0,"b":1}"#);
+    assert_eq!(replicas.converge(), r#"{"a":0,"b":1}"#);
     assert!(!replicas.states[0].expire(NOW_MS + 49));
     assert!(replicas.states[0].expire(NOW_MS + 50));
-    assert_eq!(replicas.heal(), "");
+    assert_eq!(replicas.converge(), "");
 }
 
 #[test]
 fn removing_an_expired_document_keeps_its_dot() {
-    let [mut removed, held, _] = starting_with(&put(0, r#"{"a":0}"#).until(10)).states;
+    let [mut removed, stored, _] = starting_with(&put(0, r#"{"a":0}"#).expiring_at(10)).states;
     assert!(removed.expire(NOW_MS + 10));
-    assert_eq!(removed.siblings[0].0, held.siblings[0].0);
+    assert_eq!(removed.siblings[0].0, stored.siblings[0].0);
 }
 
 fn renew(at: u64, end: u64) -> Request {
-    Request::new(EditKind::Renew, at, "").until(end)
+    Request::new(EditKind::Renew, at, "").expiring_at(end)
 }
 
 #[test]
 fn no_write_without_a_ttl_undoes_a_concurrent_renewal() {
     let first = put(0, r#"{"a":0}"#);
-    for first in [first.clone().until(10), first.clone().until(90), first] {
+    for first in [first.clone().expiring_at(10), first.clone().expiring_at(90), first] {
         for write in [
             patch(4, r#"{"a":1}"#),
             patch(6, r#"{"a":null}"#),
             patch(15, r#"{"a":1}"#),
-            put(6, r#"{"b":1}"#).after(&starting_with(&first).context(1)),
+            put(6, r#"{"b":1}"#).with_context(&starting_with(&first).context(1)),
         ] {
             let mut replicas = starting_with(&first);
             replicas.write(0, &renew(5, 50));
             replicas.write(1, &write);
-            replicas.heal();
+            replicas.converge();
             assert_eq!(
                 replicas.states[0].expires_at_ms(),
                 Some(NOW_MS + 50),
@@ -395,13 +395,13 @@ fn no_write_without_a_ttl_undoes_a_concurrent_renewal() {
 
 #[test]
 fn a_renewal_outlasts_the_copy_of_a_patch_that_has_seen_it() {
-    let mut replicas = starting_with(&put(0, r#"{"a":0}"#).until(10));
+    let mut replicas = starting_with(&put(0, r#"{"a":0}"#).expiring_at(10));
     let twice = patch(2, r#"{"a":1}"#);
     replicas.write(0, &renew(1, 50));
     replicas.write(0, &twice.resent());
     replicas.write(1, &twice);
     replicas.write(1, &patch(3, r#"{"a":2}"#));
-    assert_eq!(replicas.heal(), r#"{"a":2}"#);
+    assert_eq!(replicas.converge(), r#"{"a":2}"#);
     assert_eq!(replicas.states[0].expires_at_ms(), Some(NOW_MS + 50));
 }
 
@@ -413,10 +413,10 @@ fn a_renewal_neither_undoes_a_concurrent_delete_nor_applies_to_the_next_document
         replicas.write(0, &renew(1, 50));
         replicas.write(1, &delete(2));
         if is_merged_first {
-            replicas.heal();
+            replicas.converge();
         }
         replicas.write(1, &patch(3, r#"{"b":1}"#));
-        assert_eq!(replicas.heal(), r#"{"b":1}"#);
+        assert_eq!(replicas.converge(), r#"{"b":1}"#);
         assert!(!replicas.states[0].can_expire());
     }
 }
@@ -432,8 +432,8 @@ fn renewals_do_not_accumulate() {
 
 #[test]
 fn a_condition_fails_on_an_expired_or_collected_document_and_passes_on_a_renewed_one() {
-    let mut replicas = starting_with(&put(0, r#"{"a":0}"#).until(10));
-    let mut request = patch(11, r#"{"b":1}"#).after(&replicas.context(0));
+    let mut replicas = starting_with(&put(0, r#"{"a":0}"#).expiring_at(10));
+    let mut request = patch(11, r#"{"b":1}"#).with_context(&replicas.context(0));
     request.precondition = Precondition::Match;
     replicas.states[1] = <_>::default();
     for at in [0, 1] {
@@ -450,9 +450,9 @@ fn a_condition_fails_on_an_expired_or_collected_document_and_passes_on_a_renewed
 fn a_patch_after_expiry_revives_nothing_whether_it_sees_the_document_or_not() {
     for at in [0, 1] {
         let mut replicas = Replicas::new();
-        replicas.write(0, &put(0, r#"{"a":0}"#).until(10));
+        replicas.write(0, &put(0, r#"{"a":0}"#).expiring_at(10));
         replicas.write(at, &patch(10, r#"{"b":1}"#));
-        assert_eq!(replicas.heal(), r#"{"b":1}"#);
+        assert_eq!(replicas.converge(), r#"{"b":1}"#);
         assert!(!replicas.states[0].can_expire());
     }
 }
@@ -467,7 +467,7 @@ fn a_document_that_outgrew_a_limit_can_shrink_but_not_grow() {
         let mut replicas = Replicas::new();
         replicas.write(0, &patch(0, &halves[0].to_string()));
         replicas.write(1, &patch(1, &halves[1].to_string()));
-        replicas.heal();
+        replicas.converge();
         assert!(matches!(
             replicas.try_write(0, &patch(2, r#"{"new":1}"#)),
             Err(Refusal::Invalid(_))
@@ -494,26 +494,26 @@ fn compaction_keeps_the_actors_of_live_fields() {
         replicas.minters[0] = Minter::new(uuid(1), restart * 10, 100);
         replicas.write(0, &patch(restart, r#"{"b":1}"#));
     }
-    replicas.states[0] = replicas.states[0].compacted();
+    replicas.states[0] = replicas.states[0].with_pruned_vector();
     assert_eq!(replicas.states[0].version_vector().len(), 2);
-    assert_eq!(replicas.heal(), r#"{"a":0,"b":1}"#);
+    assert_eq!(replicas.converge(), r#"{"a":0,"b":1}"#);
 }
 
 #[test]
 fn a_delta_gives_the_same_state_as_the_whole_record() {
     let mut replicas = Replicas::new();
     for at in 0..25 {
-        replicas.heal();
+        replicas.converge();
         replicas.write(0, &patch(at, r#"{"a":1}"#));
     }
     replicas.write(2, &patch(30, r#"{"b":1}"#));
     let [after, before, concurrent] = &replicas.states;
-    let delta = after.since(before, &[patch(24, "").write.op]);
+    let delta = after.delta_since(before, &[patch(24, "").write.op]);
     let bytes = format::encode_delta(&key(), delta, encode(after).len()).unwrap();
     let (record, base) = format::decode_with_base(&key(), &bytes).unwrap();
     let mut outline = record.version_set;
-    assert!(!outline.complete(&base, Some(concurrent)));
-    assert!(outline.complete(&base, Some(before)));
+    assert!(!outline.complete_delta(&base, Some(concurrent)));
+    assert!(outline.complete_delta(&base, Some(before)));
     outline.merge(before).unwrap();
     assert_eq!(outline, *after);
 }

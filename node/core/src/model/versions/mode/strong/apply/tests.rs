@@ -1,8 +1,8 @@
 //! Tests how operations change one strong key's state, without a cluster.
 
 use super::*;
-use crate::model::versions::strong::{OPS_KEPT, OPS_STEP};
-use crate::model::versions::{WRITER_KEPT_MS, strong::Round};
+use crate::model::versions::strong::{RECENT_OPS_MIN, OPS_PER_EVICTION};
+use crate::model::versions::{WRITER_RETENTION_MS, strong::Round};
 
 const NOW_MS: u64 = 1_000;
 
@@ -22,7 +22,7 @@ fn command(id: u128, update: Update) -> StrongCommand {
         expires_at_ms: None,
         value_bytes_max: 100,
         may_run_elsewhere: false,
-        anchor: Anchor::Now,
+        dedup_proof: DedupProof::StateUnchanged,
         sent_ms: 0,
         keeps_expiry: false,
         content_type: None,
@@ -35,9 +35,9 @@ fn set(text: &'static str) -> Update {
 
 /// A key, and the number of proposals so far.
 #[derive(Default)]
-struct Key(VersionSet, u64);
+struct StrongKey(VersionSet, u64);
 
-impl Key {
+impl StrongKey {
     fn run(&mut self, command: &StrongCommand, now_ms: u64) -> OpAnswer {
         self.1 += 1;
         let commands = std::slice::from_ref(command);
@@ -59,9 +59,9 @@ impl Key {
     }
 
     /// Increments the key when an operation of `NOW_MS` has become too old for the writer table.
-    fn much_later(&mut self) {
+    fn increment_much_later(&mut self) {
         let add = command(1_000 + u128::from(self.1), Update::Increment(1));
-        self.run(&add, NOW_MS + WRITER_KEPT_MS + 1);
+        self.run(&add, NOW_MS + WRITER_RETENTION_MS + 1);
     }
 
     fn value(&self, now_ms: u64) -> Option<&[u8]> {
@@ -74,7 +74,7 @@ fn applied(version: u64) -> OpAnswer {
     OpAnswer::Done(OpOutcome::Applied { version, number })
 }
 
-fn sum(version: u64, number: i64) -> OpAnswer {
+fn incremented(version: u64, number: i64) -> OpAnswer {
     let number = Some(number);
     OpAnswer::Done(OpOutcome::Applied { version, number })
 }
@@ -85,13 +85,13 @@ const fn refused(why: OpRefusal) -> OpAnswer {
 
 #[test]
 fn a_number_is_what_an_increment_writes() {
-    let mut key = Key::default();
-    assert_eq!(key.new_op(Update::Increment(-3)), sum(1, -3));
+    let mut key = StrongKey::default();
+    assert_eq!(key.new_op(Update::Increment(-3)), incremented(1, -3));
     assert_eq!(
         key.new_op(Update::Increment(i64::MAX)),
-        sum(2, i64::MAX - 3)
+        incremented(2, i64::MAX - 3)
     );
-    assert_eq!(key.new_op(Update::Increment(4)), refused(OpRefusal::Range));
+    assert_eq!(key.new_op(Update::Increment(4)), refused(OpRefusal::Overflow));
     for text in [
         "",
         "a",
@@ -105,14 +105,14 @@ fn a_number_is_what_an_increment_writes() {
         key.new_op(set(text));
         assert_eq!(
             key.new_op(Update::Increment(1)),
-            refused(OpRefusal::NoNumber)
+            refused(OpRefusal::NotInteger)
         );
     }
 }
 
 #[test]
 fn a_value_grows_up_to_the_maximum() {
-    let mut key = Key::default();
+    let mut key = StrongKey::default();
     let half = || Update::Append(Bytes::from_static(&[b'x'; 50]));
     assert_eq!(key.new_op(half()), applied(1));
     assert_eq!(key.new_op(half()), applied(2));
@@ -123,9 +123,9 @@ fn a_value_grows_up_to_the_maximum() {
 
 #[test]
 fn a_condition_is_about_the_version_or_about_a_missing_value() {
-    let mut key = Key::default();
+    let mut key = StrongKey::default();
     let mut id = 0;
-    let mut put = |key: &mut Key, condition| {
+    let mut put = |key: &mut StrongKey, condition| {
         id += 1;
         let write = StrongCommand {
             condition,
@@ -135,17 +135,17 @@ fn a_condition_is_about_the_version_or_about_a_missing_value() {
     };
     assert_eq!(
         put(&mut key, Condition::Version(1)),
-        refused(OpRefusal::Condition)
+        refused(OpRefusal::ConditionFailed)
     );
     assert_eq!(put(&mut key, Condition::Absent), applied(1));
     assert_eq!(
         put(&mut key, Condition::Absent),
-        refused(OpRefusal::Condition)
+        refused(OpRefusal::ConditionFailed)
     );
     assert_eq!(put(&mut key, Condition::Version(1)), applied(2));
     assert_eq!(
         put(&mut key, Condition::Version(1)),
-        refused(OpRefusal::Condition)
+        refused(OpRefusal::ConditionFailed)
     );
     assert_eq!(key.new_op(Update::Set(None)), applied(3));
     assert_eq!(put(&mut key, Condition::Version(3)), applied(4));
@@ -153,15 +153,15 @@ fn a_condition_is_about_the_version_or_about_a_missing_value() {
 
 #[test]
 fn a_repeated_operation_gets_its_first_answer() {
-    let mut key = Key::default();
+    let mut key = StrongKey::default();
     let add = command(7, Update::Increment(1));
-    assert_eq!(key.run(&add, NOW_MS), sum(1, 1));
-    assert_eq!(key.new_op(Update::Increment(5)), sum(2, 6));
+    assert_eq!(key.run(&add, NOW_MS), incremented(1, 1));
+    assert_eq!(key.new_op(Update::Increment(5)), incremented(2, 6));
     let retry = StrongCommand {
-        anchor: Anchor::Nothing,
+        dedup_proof: DedupProof::SendTimeOnly,
         ..add.clone()
     };
-    assert_eq!(key.run(&retry, NOW_MS), sum(1, 1));
+    assert_eq!(key.run(&retry, NOW_MS), incremented(1, 1));
     let other = StrongCommand {
         request_hash: 2,
         ..add
@@ -173,79 +173,79 @@ fn a_repeated_operation_gets_its_first_answer() {
 #[test]
 fn a_refusal_is_remembered_if_the_operation_may_be_elsewhere() {
     for may_run_elsewhere in [false, true] {
-        let mut key = Key::default();
+        let mut key = StrongKey::default();
         key.new_op(set("v"));
         let create = StrongCommand {
             condition: Condition::Absent,
             may_run_elsewhere,
             ..command(7, set("w"))
         };
-        assert_eq!(key.run(&create, NOW_MS), refused(OpRefusal::Condition));
+        assert_eq!(key.run(&create, NOW_MS), refused(OpRefusal::ConditionFailed));
         key.new_op(Update::Set(None));
         let second = key.run(&create, NOW_MS);
-        assert_eq!(second == refused(OpRefusal::Condition), may_run_elsewhere);
+        assert_eq!(second == refused(OpRefusal::ConditionFailed), may_run_elsewhere);
     }
 }
 
 #[test]
 fn a_forgotten_operation_is_neither_applied_again_nor_called_new() {
-    let mut key = Key::default();
+    let mut key = StrongKey::default();
     let add = command(7, Update::Increment(1));
     key.run(&add, NOW_MS);
     let mut known = ballot_hashes(&key.0);
-    for _ in 1..OPS_KEPT + OPS_STEP {
+    for _ in 1..RECENT_OPS_MIN + OPS_PER_EVICTION {
         // Note which operations the key remembers just before the next operation is applied.
         known = ballot_hashes(&key.0);
-        key.much_later();
+        key.increment_much_later();
     }
     let retry = |anchor| StrongCommand {
-        anchor,
+        dedup_proof: anchor,
         ..add.clone()
     };
-    assert_eq!(key.run(&retry(Anchor::Nothing), NOW_MS), OpAnswer::Unknown);
+    assert_eq!(key.run(&retry(DedupProof::SendTimeOnly), NOW_MS), OpAnswer::Unknown);
     let sent = |sent_ms| StrongCommand {
         sent_ms,
-        ..retry(Anchor::Nothing)
+        ..retry(DedupProof::SendTimeOnly)
     };
     assert_eq!(key.run(&sent(NOW_MS), NOW_MS), OpAnswer::Unknown);
-    let arrived = Anchor::After(known);
-    assert_eq!(key.run(&retry(arrived), NOW_MS), sum(81, 81));
+    let arrived = DedupProof::OpsAtArrival(known);
+    assert_eq!(key.run(&retry(arrived), NOW_MS), incremented(81, 81));
 }
 
 #[test]
 fn the_time_of_an_operation_proves_that_it_was_not_forgotten() {
     let forgot = || {
-        let mut key = Key::default();
+        let mut key = StrongKey::default();
         key.new_op(Update::Increment(1));
-        for _ in 1..OPS_KEPT + OPS_STEP {
-            key.much_later();
+        for _ in 1..RECENT_OPS_MIN + OPS_PER_EVICTION {
+            key.increment_much_later();
         }
         key
     };
     let retry = |sent_ms| StrongCommand {
-        anchor: Anchor::Nothing,
+        dedup_proof: DedupProof::SendTimeOnly,
         sent_ms,
         ..command(7, Update::Increment(1))
     };
-    assert_eq!(forgot().run(&retry(NOW_MS + 1), NOW_MS), sum(81, 81));
+    assert_eq!(forgot().run(&retry(NOW_MS + 1), NOW_MS), incremented(81, 81));
     assert_eq!(forgot().run(&retry(0), NOW_MS), OpAnswer::Unknown);
     let later = NOW_MS + RECENT_WINDOW_MS + 1;
-    assert_eq!(forgot().run(&retry(0), later), sum(81, 81));
+    assert_eq!(forgot().run(&retry(0), later), incremented(81, 81));
 }
 
 #[test]
 fn an_expired_value_is_deleted_by_whoever_finds_it() {
-    let mut key = Key::default();
+    let mut key = StrongKey::default();
     let short = StrongCommand {
         expires_at_ms: Some(NOW_MS + 5),
         ..command(1, Update::Increment(1))
     };
-    assert_eq!(key.run(&short, NOW_MS), sum(1, 1));
+    assert_eq!(key.run(&short, NOW_MS), incremented(1, 1));
     let keeps = StrongCommand {
         keeps_expiry: true,
         ..command(2, Update::Increment(1))
     };
-    assert_eq!(key.run(&keeps, NOW_MS + 4), sum(2, 2));
+    assert_eq!(key.run(&keeps, NOW_MS + 4), incremented(2, 2));
     assert_eq!(key.value(NOW_MS + 5), None);
     let read = command(3, Update::Read);
     assert_eq!(key.run(&read, NOW_MS + 5), OpAnswer::Read);
@@ -256,7 +256,7 @@ fn an_expired_value_is_deleted_by_whoever_finds_it() {
     );
     assert_eq!(
         key.run(&command(4, Update::Increment(1)), NOW_MS),
-        sum(4, 1)
+        incremented(4, 1)
     );
 }
 
@@ -274,13 +274,13 @@ fn operations_of_one_proposal_see_each_other() {
         &commands,
         NOW_MS,
     );
-    assert_eq!(answers, [sum(1, 1), sum(2, 2), sum(1, 1)]);
+    assert_eq!(answers, [incremented(1, 1), incremented(2, 2), incremented(1, 1)]);
     assert_eq!(next.unwrap().ballot(), Some(ballot(1)));
 }
 
 #[test]
 fn a_renewed_value_outlives_its_first_expiry() {
-    let mut key = Key::default();
+    let mut key = StrongKey::default();
     for (id, update, ms) in [(1, set("open"), 5), (2, Update::Renew, 50)] {
         let expires_at_ms = Some(NOW_MS + ms);
         key.run(
@@ -305,7 +305,7 @@ fn each_patch_of_a_proposal_sees_exactly_the_writes_before_it() {
     let (commands, expected): (Vec<_>, Vec<_>) = [
         (1, patch(r#"{"a":1}"#), applied(1)),
         (2, set("[]"), applied(2)),
-        (3, patch("{}"), refused(OpRefusal::NoObject)),
+        (3, patch("{}"), refused(OpRefusal::NotJsonObject)),
         (4, set(r#"{"b": 1.10}"#), applied(3)),
         (5, patch(r#"{"c":1,"d":1}"#), applied(4)),
         (6, patch(&too_large), refused(OpRefusal::TooLarge)),
@@ -328,7 +328,7 @@ fn each_patch_of_a_proposal_sees_exactly_the_writes_before_it() {
 
 #[test]
 fn a_patch_never_makes_an_object_that_the_next_one_cannot_read() {
-    let mut key = Key::default();
+    let mut key = StrongKey::default();
     let full: serde_json::Value = (0..json::FIELDS_MAX).map(|n| (n.to_string(), n)).collect();
     for (id, text, answer) in [
         (1, full.to_string().as_str(), applied(1)),
