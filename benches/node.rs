@@ -24,7 +24,7 @@ use quorate_core::{
         BucketId, RecordKey,
         format::{self, Record},
         identity::{Identity, Incarnations},
-        trie::{Depth, MerkleTrie},
+        merkle_trie::{Depth, MerkleTrie},
     },
 };
 use quorate_gossip::Instant;

@@ -7,7 +7,7 @@ use std::{
     os::unix::process::CommandExt as _, path::Path, process::Command, str::FromStr, time::Duration,
 };
 
-use crate::machine::quorate_binary;
+use crate::system_stats::quorate_binary;
 
 /// The subcommands of `quorate dev node`, which are also the actions that a fault may name.
 const ACTIONS: [&str; 5] = ["kill", "start", "stop", "pause", "resume"];

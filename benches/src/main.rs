@@ -3,21 +3,21 @@
 //! The load is either a closed loop, in which each client has one operation in progress, or an open
 //! loop with a fixed arrival rate (Schroeder et al., "Open Versus Closed", 2006). The generator records
 //! acknowledged writes, and `--verify` checks them after the run. It can also measure other stores,
-//! which `peers` starts for a comparison.
+//! which `store_comparison` starts for a comparison.
 
 mod compare;
-mod connections;
+mod http_connections;
 mod driver;
 mod fault;
 mod html;
-mod keys;
-mod ledger;
-mod live;
-mod load;
-mod machine;
+mod key_distribution;
+mod write_ledger;
+mod progress;
+mod runner;
+mod system_stats;
 mod options;
-mod pace;
-mod peers;
+mod pacer;
+mod store_comparison;
 mod quorums;
 mod report;
 mod stats;
@@ -32,7 +32,7 @@ use std::{process::ExitCode, time::Duration};
 use clap::Parser as _;
 use quorate_wire::ErrorBody;
 
-use load::internal_error;
+use runner::internal_error;
 use options::{BenchCli, BenchCommand, RunOptions};
 use report::FaultEvent;
 
@@ -47,8 +47,8 @@ fn main() -> ExitCode {
     let outcome = match verb {
         BenchCommand::Run(options) => run(*options),
         BenchCommand::Compare(options) => compare::run(&options).map(|()| true),
-        BenchCommand::Connections(options) => block_on(connections::run(&options)),
-        BenchCommand::Peers(options) => block_on(peers::run(&options)),
+        BenchCommand::Connections(options) => block_on(http_connections::run(&options)),
+        BenchCommand::Peers(options) => block_on(store_comparison::run(&options)),
         BenchCommand::Quorums(options) => block_on(quorums::run(&options)),
     };
     match outcome {
@@ -64,7 +64,7 @@ fn main() -> ExitCode {
 /// Runs the load. Returns false if a write was lost or applied twice, an overwritten value reappeared, or
 /// a fault could not be injected.
 fn run(options: RunOptions) -> Result<bool, ErrorBody> {
-    let report = block_on(load::run(&options.validated()?))?;
+    let report = block_on(runner::run(&options.validated()?))?;
     report.publish().map_err(internal_error)?;
     Ok(report.has_no_anomalies() && !report.events.iter().any(FaultEvent::has_failed))
 }

@@ -24,7 +24,7 @@ use std::{
 use quorate_client::{
     Client,
     admin::{BucketInfo, BucketSettings},
-    tools,
+    raw,
 };
 use quorate_wire::{ErrorBody, ErrorCode};
 use rand::{RngExt as _, SeedableRng as _, seq::SliceRandom as _};
@@ -39,10 +39,10 @@ use self::results::{ProbeOutcome, ProbeRead, QuorumResults};
 use crate::{
     driver::quorate::{connect, warn_of_unoptimised_nodes},
     fault,
-    live::progress_bar,
-    load::{FaultLog, cluster_dir, internal_error, profile_path, spawn_faults},
+    progress::progress_bar,
+    runner::{FaultLog, cluster_dir, internal_error, profile_path, spawn_faults},
     options::QuorumsOptions,
-    pace::Pacer,
+    pacer::Pacer,
     terminal::{shutdown_signal, print_note},
 };
 
@@ -98,7 +98,7 @@ async fn create_bucket(client: &Client, options: &QuorumsOptions) -> Result<Buck
     }
     let error = match client.admin().create_bucket(&name, settings).await {
         Ok(bucket) => return Ok(bucket),
-        Err(error) => tools::error_body(error),
+        Err(error) => raw::error_body(error),
     };
     let mut message = format!(
         "cannot create a scratch bucket, so nothing was measured: {}",
@@ -243,7 +243,7 @@ impl ProbeClients {
     ) -> Result<Self, ErrorBody> {
         // Quorums count within a site, and are capped at its number of nodes.
         let site = admin.site();
-        let ring = tools::ring(admin).await.map_err(tools::error_body)?.ring;
+        let ring = raw::ring(admin).await.map_err(raw::error_body)?.ring;
         let nodes = u8::try_from(ring.members_in(site).count()).unwrap_or(u8::MAX);
         let placed = bucket.placed.as_ref();
         let n = nodes.min(placed.map_or(bucket.n, |placed| placed.rule.counts.in_site(site)));
@@ -277,7 +277,7 @@ impl ProbeClients {
         let get = self.readers[usize::from(r - 1)].get(&*self.bucket, &key);
         async move {
             let began = Instant::now();
-            let written = put.w(w).send().await.map_err(tools::error_body);
+            let written = put.w(w).send().await.map_err(raw::error_body);
             let acknowledged = Instant::now();
             let write = written.map(|_| acknowledged - began);
             let mut read = None;
@@ -287,7 +287,7 @@ impl ProbeClients {
                     sleep(wait).await;
                 }
                 let began = Instant::now();
-                let got = get.r(r).send().await.map_err(tools::error_body);
+                let got = get.r(r).send().await.map_err(raw::error_body);
                 read = Some(got.map(|got| ProbeRead {
                     age: began - acknowledged,
                     is_late: began - acknowledged > wait + LATENESS_MAX,

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::{
     compare, html,
-    machine::{ProcessUsage, command_line},
+    system_stats::{ProcessUsage, command_line},
     options::RunOptions,
     stats::{OpStats, micros},
     terminal::{print_note, table},

@@ -2,7 +2,7 @@
 //!
 //! The mixes are those of YCSB. Each client writes only records of its own, so that their values
 //! can carry sequence numbers that reads check. It draws the records to write from the same
-//! distribution as the records to read. The module `pace` decides when an operation begins.
+//! distribution as the records to read. The module `pacer` decides when an operation begins.
 
 use std::{
     collections::BTreeSet,
@@ -16,10 +16,10 @@ use rand_pcg::Pcg64Mcg;
 
 use crate::{
     driver::Driver,
-    keys::KeyChooser,
-    ledger::WriteLedger,
+    key_distribution::KeyChooser,
+    write_ledger::WriteLedger,
     options::{OpMix, RunOptions},
-    pace::Pacer,
+    pacer::Pacer,
     stats::{OpKind, OpStats},
     value::{self, KeyNames},
 };

@@ -37,7 +37,7 @@ use quorate_wire::{
 };
 
 use crate::{
-    call::{Idempotency, unexpected_response},
+    attempts::{Idempotency, unexpected_response},
     client::Client,
     error::{Error, Result},
     ops::millis_ceil,

@@ -10,13 +10,13 @@ use tokio::{
 use tracing::{Instrument as _, field};
 
 use crate::{
-    call::{self, Idempotency},
+    attempts::{self, Idempotency},
     error::ConnectError,
     ids::OpId,
     pool::{Pool, ClientSettings},
     profile::Profile,
-    queue::Timeout,
-    runtime::IoRuntime,
+    backpressure::Timeout,
+    io_runtime::IoRuntime,
 };
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -286,12 +286,12 @@ impl Client {
         let permit = if self.skips_queue {
             None
         } else {
-            Some(call::queue_of(&self.pool, request).admit(0, limit).await?)
+            Some(attempts::queue_of(&self.pool, request).admit(0, limit).await?)
         };
         let time_left = permit
             .as_ref()
             .map_or_else(|| limit.duration(), |permit| permit.time_left);
-        let call = call::run(&self.pool, request, idempotency, time_left);
+        let call = attempts::run(&self.pool, request, idempotency, time_left);
         call.instrument(span).await
     }
 }

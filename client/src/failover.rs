@@ -10,7 +10,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::link::NodeLink;
+use crate::node_link::NodeLink;
 
 /// How long a node is avoided. It is longer than several requests that wait.
 const AVOIDED_FOR: Duration = Duration::from_secs(30);

@@ -24,7 +24,7 @@ use tokio::{
 };
 use tokio_util::task::TaskTracker;
 
-use crate::{pending::PendingRequests, routing::NEARBY_RTT_MARGIN, transport::close};
+use crate::{pending_requests::PendingRequests, node_selection::NEARBY_RTT_MARGIN, transport::close};
 use quorate_wire::{
     EncodeError, Frame, FrameReader, Limit, Request,
     frame::{append_cancel, kind},

@@ -151,32 +151,32 @@
 pub mod admin;
 pub mod blocking;
 mod bucket;
-mod call;
+mod attempts;
 mod client;
-mod clock;
-mod dial;
+mod cluster_clock;
+mod handshake;
 mod document;
 mod error;
 mod failover;
 mod ids;
 mod lane;
 mod latency;
-mod link;
+mod node_link;
 mod ops;
-mod pending;
+mod pending_requests;
 mod pool;
 mod profile;
-mod queue;
+mod backpressure;
 mod retry;
-mod routing;
-mod runtime;
+mod node_selection;
+mod io_runtime;
 mod session;
 mod sibling;
-mod table;
+mod routing_table;
 #[doc(hidden)]
 pub mod tls;
 #[doc(hidden)]
-pub mod tools;
+pub mod raw;
 #[doc(hidden)]
 pub mod transport;
 

@@ -6,9 +6,9 @@ pub(crate) mod get;
 pub(crate) mod keys;
 pub(crate) mod lock;
 pub(crate) mod query;
-mod target;
+mod scope;
 pub(crate) mod update;
-mod wait;
+mod long_poll;
 pub(crate) mod write;
 
-pub(crate) use target::{OpScope, millis_ceil};
+pub(crate) use scope::{OpScope, millis_ceil};

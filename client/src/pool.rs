@@ -24,18 +24,18 @@ use tokio_util::{
 };
 
 use crate::{
-    clock::ClusterClock,
-    dial,
+    cluster_clock::ClusterClock,
+    handshake,
     error::ConnectError,
     failover::Failover,
     ids::OpId,
     lane::Lane,
-    link::{DialCause, DialError, FAILOVER_AFTER, NodeLink},
+    node_link::{DialCause, DialError, FAILOVER_AFTER, NodeLink},
     profile::Profile,
-    queue::{AdmissionQueue, Timeout},
-    routing::{Preference, splitmix64},
-    runtime::IoRuntime,
-    table::{Route, RoutingInputs, RoutingTable},
+    backpressure::{AdmissionQueue, Timeout},
+    node_selection::{Preference, splitmix64},
+    io_runtime::IoRuntime,
+    routing_table::{Route, RoutingInputs, RoutingTable},
     tls::Credentials,
     transport,
     transport::close,
@@ -315,7 +315,7 @@ impl Pool {
     /// Makes one connection attempt. Must run on the client's own runtime, with the link's lock held.
     async fn dial(self: &Arc<Self>, link: &NodeLink) -> Result<Arc<Lane>, DialError> {
         let epoch = self.epoch();
-        let open = dial::open(&self.endpoint, &self.credentials, link, epoch);
+        let open = handshake::open(&self.endpoint, &self.credentials, link, epoch);
         let mut open = Box::pin(timeout(DIAL_TIMEOUT, open));
         let opened = if let Ok(opened) = timeout(FAILOVER_AFTER, &mut open).await {
             opened

@@ -5,7 +5,7 @@
 //! replicas. If they lack a version, it asks all other replicas, and if none has it, the read
 //! fails. So a session never reads anything older than it has seen, for any r and w.
 
-mod seen;
+mod context_cache;
 
 use std::{
     num::NonZeroUsize,
@@ -16,7 +16,7 @@ use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::{Bytes, BytesMut};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, SessionToken, WriteReply};
 
-use self::seen::{BucketKey, Mark, ContextCache};
+use self::context_cache::{BucketKey, Mark, ContextCache};
 use crate::{
     client::Client,
     error::Result,

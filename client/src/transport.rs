@@ -3,7 +3,7 @@
 mod connect;
 mod endpoint;
 pub(crate) mod failure;
-mod resolve;
+mod dns;
 pub(crate) mod settings;
 
 use quinn::Connection;
@@ -13,7 +13,7 @@ pub use self::{
     connect::{connect, connect_any, client_endpoint},
     endpoint::{EndpointKeys, bind},
     failure::ConnectFailure,
-    resolve::{DnsFailure, Resolver},
+    dns::{DnsFailure, Resolver},
     settings::{PACKET_BYTES_MAX, client, peer, server},
 };
 

@@ -10,12 +10,12 @@ mod backpressure;
 mod connecting;
 #[path = "client/documents.rs"]
 mod documents;
-#[path = "client/many.rs"]
-mod many;
-#[path = "client/requests.rs"]
-mod requests;
-#[path = "client/traps.rs"]
-mod traps;
+#[path = "client/batches_and_sessions.rs"]
+mod batches_and_sessions;
+#[path = "client/routing_and_retries.rs"]
+mod routing_and_retries;
+#[path = "client/api_pitfalls.rs"]
+mod api_pitfalls;
 
 use std::{
     collections::BTreeSet,
@@ -29,13 +29,13 @@ use std::{
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use quorate_client::{
-    Client, ConnectError, Context, Outcome, Sibling, admin::BucketSettings, tools,
+    Client, ConnectError, Context, Outcome, Sibling, admin::BucketSettings, raw,
 };
 use quorate_wire::{
     BucketInfo, BucketRequest, ErrorCode, KeyItem, KeysReply, Request, Response, WriteReply,
 };
 use support::{
-    server::{MockCluster, Handler, Reaction, MockStore, error},
+    mock_cluster::{MockCluster, Handler, Reaction, MockStore, error},
     wait_until,
 };
 use tokio::time::Instant;
@@ -95,12 +95,12 @@ async fn what_is_put_is_got() {
 async fn the_ring_tells_the_time_once_the_node_knows_it() {
     let cluster = MockCluster::start(1, store_handler());
     let client = cluster.client(LONG_TIMEOUT).await;
-    tools::ring(&client).await.unwrap();
-    assert_eq!(tools::cluster_time_ms(&client), 0);
+    raw::ring(&client).await.unwrap();
+    assert_eq!(raw::cluster_time_ms(&client), 0);
     // Let the node report a time in 1970, which the client cannot have taken from its own clock.
     cluster.nodes[0].time_ms.store(1_000, Ordering::SeqCst);
-    tools::ring(&client).await.unwrap();
-    assert!((1_000..1_000_000).contains(&tools::cluster_time_ms(&client)));
+    raw::ring(&client).await.unwrap();
+    assert!((1_000..1_000_000).contains(&raw::cluster_time_ms(&client)));
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@
 mod broadcasts;
 mod neighbours;
 mod probing;
-mod spreading;
+mod dissemination;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -29,8 +29,8 @@ use rand_pcg::Pcg64Mcg;
 use self::broadcasts::Broadcasts;
 use crate::{
     config::Config,
-    distance::RttEstimator,
-    health::LocalHealth,
+    round_trip::RttEstimator,
+    local_health::LocalHealth,
     member::{MemberState, MemberUpdate},
     message::{MessageKind, Message},
     time::Instant,

@@ -28,9 +28,9 @@
 //! ```
 
 mod config;
-mod distance;
+mod round_trip;
 mod gossip;
-mod health;
+mod local_health;
 mod member;
 mod message;
 pub mod time;

@@ -38,7 +38,7 @@ mod terminal;
 use std::{env, ffi::OsString};
 
 use clap::FromArgMatches as _;
-use quorate_server::observe::telemetry;
+use quorate_server::observe::logging;
 
 #[doc(hidden)]
 pub use self::bulk::files_of_backup;
@@ -68,7 +68,7 @@ pub fn main() -> u8 {
                 None => cli.output,
             };
             let result = run(cli);
-            telemetry::flush();
+            logging::flush();
             result.unwrap_or_else(|failure| print_failure(&failure, format))
         }
         Err(error) if error.use_stderr() && format_from_args(env::args_os()) == OutputFormat::Json => {
@@ -132,7 +132,7 @@ fn run(cli: Cli) -> Result<u8, Failure> {
         cli => cli,
     };
     if cli.verbose {
-        telemetry::init("warn,quorate_client=trace,quorate_node=trace");
+        logging::init("warn,quorate_client=trace,quorate_node=trace");
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -11,8 +11,8 @@ use crate::{
     partition::Partitions,
     placement::{Placement, PlacementRule, SiteCounts},
     ring::{MEMBERS_MAX, Ring},
-    table::{self, SiteTable, members_by_site},
-    version::ClusterVersion,
+    site_table::{self, SiteTable, members_by_site},
+    cluster_version::ClusterVersion,
 };
 
 const MAGIC: &[u8; 4] = b"QRNG";
@@ -119,7 +119,7 @@ impl Ring {
         }
         let mut tables = Vec::new();
         for (site, site_members) in members_by_site(&members) {
-            let length = table::list_length(site_members.len(), replicas_max);
+            let length = site_table::list_length(site_members.len(), replicas_max);
             let mut lists = Vec::new();
             for _ in 0..partitions.count() as usize * length {
                 let member = members.get(usize::from(u16::from_le_bytes(take(&mut rest)?)));

@@ -8,7 +8,7 @@
 //!
 //! # Example
 //!
-//! A lookup is [`Token::of`] (`token.rs`) followed by [`Ring::owners`] (`ring.rs`). `assign.rs` builds the
+//! A lookup is [`Token::of`] (`token.rs`) followed by [`Ring::owners`] (`ring.rs`). `assignment.rs` builds the
 //! preference lists.
 //!
 //! ```
@@ -44,30 +44,30 @@
 //! The crate uses no IO, clocks or randomness, so every node and client computes the same placement
 //! from the same inputs.
 
-mod assign;
+mod assignment;
 mod codec;
-mod config;
+mod cluster_config;
 pub mod ids;
 mod member;
-mod outcome;
+mod apply_changes;
 mod partition;
 mod placement;
 mod plan;
 mod ring;
-mod staged;
-mod table;
+mod staged_changes;
+mod site_table;
 mod token;
-mod version;
+mod cluster_version;
 
 pub use codec::RingDecodeError;
-pub use config::{BUCKETS_BYTES_MAX, ClusterConfig, NOTE_BYTES_MAX, Phase, SiteHistory, Voter};
+pub use cluster_config::{BUCKETS_BYTES_MAX, ClusterConfig, NOTE_BYTES_MAX, Phase, SiteHistory, Voter};
 pub use ids::{NodeId, NodeUuid, RingEpoch};
 pub use member::{MAIN_SITE, Member, MemberError, NAME_BYTES_MAX, WEIGHT_MAX};
-pub use outcome::{BucketPlacements, PlanError};
+pub use apply_changes::{BucketPlacements, PlanError};
 pub use partition::{PARTITIONS_MAX, PARTITIONS_MIN, Partition, Partitions};
 pub use placement::{BadCounts, DEFAULT_PLACEMENT, Placement, PlacementRule, SiteCounts};
 pub use plan::{ReplicaMove, ChangePlan};
 pub use ring::{MEMBERS_MAX, Owners, Ring, RingError, SiteOwners};
-pub use staged::{Change, StagedChanges, Target};
+pub use staged_changes::{Change, StagedChanges, Target};
 pub use token::Token;
-pub use version::{ClusterVersion, NotFinalized};
+pub use cluster_version::{ClusterVersion, NotFinalized};

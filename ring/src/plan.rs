@@ -11,13 +11,13 @@ use std::{
 };
 
 use crate::{
-    config::ClusterConfig,
+    cluster_config::ClusterConfig,
     ids::{NodeId, NodeUuid},
-    outcome::{BucketPlacements, AppliedChanges, PlanError},
+    apply_changes::{BucketPlacements, AppliedChanges, PlanError},
     partition::Partition,
     placement::Placement,
     ring::Ring,
-    staged::StagedChanges,
+    staged_changes::StagedChanges,
     token::Token,
 };
 

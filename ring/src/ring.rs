@@ -18,7 +18,7 @@ use crate::{
     member::Member,
     partition::{Partition, Partitions},
     placement::{DEFAULT_PLACEMENT, Placement, PlacementRule, SiteCounts},
-    table::{SiteTable, members_by_site},
+    site_table::{SiteTable, members_by_site},
     token::Token,
 };
 

@@ -2,8 +2,8 @@
 
 mod backup;
 mod backup_security;
-mod cut;
-mod data;
+mod network_partitions;
+mod queries;
 mod documents;
 mod engines;
 mod health;
@@ -11,8 +11,8 @@ mod import;
 mod init;
 mod joining;
 mod maintenance;
-mod manual;
-mod process;
+mod help;
+mod lifecycle;
 mod readme;
 mod redis;
 mod refusals;

@@ -4,17 +4,17 @@
 
 mod handoff;
 mod host_names;
-mod programs;
+mod client_library;
 mod redis_documents;
-mod redis_promises;
-mod redis_recursion;
-mod redis_relay;
+mod redis_guarantees;
+mod redis_script_recursion;
+mod redis_pubsub;
 
 use std::time::Instant;
 
 use quorate_harness::{
     DevCluster,
-    writers::{sleep_during_fault, check_durability},
+    checked_writers::{sleep_during_fault, check_durability},
 };
 
 #[test]

@@ -1,6 +1,6 @@
 //! Scoped credentials: what they may do, what they see of others, and what a narrowed grant ends.
 
-mod matrix;
+mod permission_matrix;
 
 use std::{
     io::{BufRead as _, BufReader, Write as _},

@@ -3,14 +3,14 @@
 mod buckets;
 mod deletes;
 mod feed;
-mod items;
+mod collections;
 mod routing;
-mod saved;
+mod stale_etags_and_cursors;
 pub(crate) mod tls;
 #[cfg(feature = "otlp")]
 mod traces;
-mod unused;
-mod values;
+mod unused_parameters;
+mod content_type_and_ttl;
 
 use quorate_harness::{
     DevCluster,

@@ -14,12 +14,12 @@ mod cli;
 mod cluster;
 /// The suite itself injects faults and waits for leases, so it runs in the second tier.
 mod conformance {
-    mod documents;
+    mod doc_coverage;
 }
 mod grants;
 mod http;
 mod limits;
-mod load;
+mod load_generator;
 mod packaging;
 mod revocation;
 mod serve;

@@ -1,6 +1,6 @@
 //! The server over real QUIC: its start, its stop, and its answers to raw frames.
 
-mod unasked;
+mod cancel_and_push;
 
 use std::{
     env, fs,
@@ -14,7 +14,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use quorate_client::tls::{Alpn, Role};
 use quorate_harness::{
-    embedded::{CLUSTER_ID, EmbeddedCluster, EmbeddedNode, FrameClient},
+    embedded_cluster::{CLUSTER_ID, EmbeddedCluster, EmbeddedNode, FrameClient},
     quorate, signal, wait_until_async,
 };
 use quorate_server::{ExitReason, ServeError};

@@ -119,7 +119,7 @@ fn who_has_no_place_is_forgotten_after_a_while() {
     assert!(left.is_empty(), "all have forgotten it: {left:?}");
     let moment = story.world.processes[0].clock.moment(story.world.now);
     let member =
-        quorate_sim::world::layout::KeyLayout::member(&story.world.processes[spare].name.clone());
+        quorate_sim::world::key_layout::KeyLayout::member(&story.world.processes[spare].name.clone());
     let machine = story.world.processes[0].machine.as_mut().expect("it lives");
     machine
         .handle_join_request(moment, &member)

@@ -2,8 +2,8 @@
 
 mod gossip;
 mod mutants;
-mod ring;
-mod search;
+mod ring_changes;
+mod exhaustive_search;
 
 use quorate_sim::{
     Options,

@@ -1,18 +1,18 @@
 //! Everybody who sends requests to the simulated cluster, and the [`history`] of these requests.
 
-mod behaviour;
+mod sessions_and_cancels;
 pub(crate) mod bucket_changes;
-pub mod callers;
+pub mod ids_and_affinity;
 pub mod convergence;
 pub(crate) mod counters;
 pub(crate) mod documents;
 pub mod feeds;
 pub mod history;
-pub(crate) mod lifetimes;
+pub(crate) mod expiring_keys;
 mod listings;
 mod monitoring;
 pub mod operator;
-pub mod overlap;
+pub mod quorum_overlap;
 pub mod pages;
 pub mod queries;
 pub mod redis;
@@ -20,7 +20,7 @@ pub(crate) mod restores;
 pub(crate) mod revocations;
 pub mod strong;
 pub(crate) mod swaps;
-pub mod terms;
-pub(crate) mod tokens;
+pub mod index_terms;
+pub(crate) mod fencing_tokens;
 pub mod upgrade;
 pub mod workload;

@@ -18,7 +18,7 @@ pub mod options;
 pub mod oracle;
 pub mod process;
 pub mod run;
-pub mod search;
+pub mod model_check;
 pub mod story;
 pub mod world;
 

@@ -16,7 +16,7 @@ use clap::{Parser, Subcommand};
 use quorate_sim::{
     mutation::{
         MutationError,
-        strength::{MutationOptions, run_mutants, write_mutated_copy},
+        runner::{MutationOptions, run_mutants, write_mutated_copy},
     },
     options::{DirFaults, Options},
     run::{
@@ -25,7 +25,7 @@ use quorate_sim::{
         shrink,
         soak::{SoakOptions, Summary, hashes, soak},
     },
-    search,
+    model_check,
     story::{Story, scale::IdleCost},
 };
 
@@ -322,8 +322,8 @@ fn exit_code(outcome: Result<bool, MutationError>) -> ExitCode {
 
 fn search_models(depth: usize) -> ExitCode {
     for (question, reports) in [
-        ("minting dots", search::minting(depth, &[])),
-        ("repeating requests", search::retries(depth)),
+        ("minting dots", model_check::minting(depth, &[])),
+        ("repeating requests", model_check::retries(depth)),
     ] {
         print_line(&format!("{question}, depth {depth}\n{reports}"));
         if let Some(finding) = reports.violation() {
@@ -333,7 +333,7 @@ fn search_models(depth: usize) -> ExitCode {
         }
     }
     print_line("changing the owners of a key, to the end");
-    for outcome in search::transition::transitions(None) {
+    for outcome in model_check::ring_change::transitions(None) {
         print_line(&outcome.to_string());
         if outcome.violation.is_some() {
             print_line(&format!("quorate-sim search --depth {depth}"));
@@ -341,13 +341,13 @@ fn search_models(depth: usize) -> ExitCode {
         }
     }
     print_line("deleting and collecting a key, to the end; then without each rule");
-    let outcome = search::gc::gc(3, None);
+    let outcome = model_check::gc::gc(3, None);
     print_line(&outcome.to_string());
     if outcome.violation.is_some() {
         return ExitCode::from(1);
     }
-    for need in search::gc::GcRule::ALL {
-        print_line(&search::gc::gc(3, Some(need)).to_string());
+    for need in model_check::gc::GcRule::ALL {
+        print_line(&model_check::gc::gc(3, Some(need)).to_string());
     }
     ExitCode::SUCCESS
 }

@@ -1,14 +1,14 @@
 //! Mutation testing: inserts mutants in a copy of the sources, and checks that the tests find them.
 //!
-//! [`strength`] builds all mutants in `tests/mutants` (see [`mutant`] for their format) into one copy of the
-//! sources ([`scratch`]), enables one mutant at a time, and runs a [`judge`]. The switches exist only in that
+//! [`runner`] builds all mutants in `tests/mutants` (see [`mutant`] for their format) into one copy of the
+//! sources ([`scratch`]), enables one mutant at a time, and runs a [`detector`]. The switches exist only in that
 //! copy, not in the product.
 
-pub mod judge;
+pub mod detector;
 pub mod mutant;
 pub mod scratch;
-pub mod strength;
-mod table;
+pub mod runner;
+mod results_table;
 
 /// Why mutation testing could not run.
 #[derive(Debug, thiserror::Error)]

@@ -6,11 +6,11 @@
 
 mod basics;
 pub(crate) mod data;
-mod extras;
+mod directory_faults;
 mod faults;
 mod features;
 pub mod sites;
-mod situations;
+mod rare_situations;
 mod swarm;
 
 use std::time::Duration;
@@ -20,7 +20,7 @@ use quorate_ring::Phase;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use self::swarm::OperationMix;
-pub use self::{data::DataOptions, extras::DirFaults, sites::SiteOptions, swarm::Focus};
+pub use self::{data::DataOptions, directory_faults::DirFaults, sites::SiteOptions, swarm::Focus};
 use crate::world::rng::nanos;
 
 /// The classes of fault a run may contain.

@@ -15,7 +15,7 @@ use quorate_core::{
     node::{META_CONFIG_KEY, META_MEMBERS_KEY, Node, Options as NodeOptions, StoredRing},
     storage::{
         Command, Completion, Table, Ticket,
-        identity::{self, META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
+        identity::{self, META_IDENTITY_KEY, incarnation_table::META_INCARNATIONS_KEY},
     },
 };
 use quorate_gossip::Config as GossipConfig;
@@ -24,8 +24,8 @@ use quorate_ring::{RingDecodeError, Member, NodeId, NodeUuid, Ring};
 use crate::{
     clients::workload::Attempt,
     options::{Options, AntiEntropyOptions},
-    oracle::bounds::QueueGauge,
-    world::{clock::Clock, disk::Disk, layout, rng::Rng},
+    oracle::resource_limits::QueueGauge,
+    world::{clock::Clock, disk::Disk, key_layout, rng::Rng},
 };
 
 /// The secret key with which simulated nodes authenticate the causal contexts that they give to clients.
@@ -117,7 +117,7 @@ impl Process {
     pub fn new(name: String, clock: Clock, disk: Disk, rng: Rng) -> Self {
         Self {
             id: NodeId::of_name(&name),
-            address: layout::KeyLayout::member(&name).address,
+            address: key_layout::KeyLayout::member(&name).address,
             peer_addresses: BTreeMap::new(),
             name,
             clock,
@@ -167,7 +167,7 @@ impl Process {
         // A node whose disk has no cluster configuration yet uses the initial one, which already has the
         // run's buckets.
         let founding =
-            |key| (key == META_CONFIG_KEY).then(|| layout::founding(ring, run).to_bytes().into());
+            |key| (key == META_CONFIG_KEY).then(|| key_layout::founding(ring, run).to_bytes().into());
         let read =
             |key| Ok::<_, RingDecodeError>(self.disk.synced(Table::Meta, key).or_else(|| founding(key)));
         let stored_ring = StoredRing::read(read).expect("what this disk says of the ring is sound");
@@ -195,7 +195,7 @@ impl Process {
             incarnations: self.disk.synced(Table::Meta, META_INCARNATIONS_KEY),
             local_member: Member {
                 address: self.address.clone(),
-                ..layout::KeyLayout::member_in(&self.name, &run.sites)
+                ..key_layout::KeyLayout::member_in(&self.name, &run.sites)
             },
         });
         node.handle_host_status(host_status(self.is_disk_low));

@@ -5,13 +5,13 @@
 //! nobody reads them. Then every key is read from all its replicas, the Merkle trees must agree,
 //! and the last oracles check the final state.
 
-mod last_writes;
+mod final_writes;
 pub(crate) mod maintenance;
 pub mod replay;
 mod salvage;
 pub mod shrink;
 pub mod soak;
-pub mod without;
+pub mod disabled_faults;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ use crate::{
     clients::history::{OpIndex, index_of},
     options::Options,
     oracle::{
-        Violation, CheckResult, Excuses, bounds, convergence, durability, expiry, idempotence, latest,
+        Violation, CheckResult, Excuses, resource_limits, convergence, durability, expiry, idempotence, last_write_wins,
         listing, merkle, ring,
     },
     process::{PlannedCrash, Process},
@@ -439,7 +439,7 @@ impl World {
     fn quiesce(&mut self) -> CheckResult {
         let mut busy: Vec<usize> = (0..self.processes.len()).collect();
         let idle = |process: &Process, now| {
-            bounds::check_idle(&process.name, &merkle::foreground_gauges(process), now)
+            resource_limits::check_idle(&process.name, &merkle::foreground_gauges(process), now)
         };
         for _ in 0..1_000 {
             busy.retain(|&node| idle(&self.processes[node], self.now).is_err());
@@ -492,7 +492,7 @@ impl World {
                     .and_then(|record| record.version_set.stamp())
                     .max(latest.and_then(|latest| latest.forgotten(key)))
             };
-            latest::check_final_state(&self.history, stored, self.now)?;
+            last_write_wins::check_final_state(&self.history, stored, self.now)?;
         } else {
             durability::check_final_state(&mut self.history, &all, self.now)?;
         }

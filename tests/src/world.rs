@@ -11,7 +11,7 @@ pub mod disk;
 mod disk_answers;
 mod event;
 pub mod event_queue;
-pub mod layout;
+pub mod key_layout;
 pub mod net;
 pub mod rng;
 pub mod trace;
@@ -41,9 +41,9 @@ use crate::{
         documents::DocumentClients,
         feeds::Consumers,
         history::{History, ReadContext},
-        lifetimes::ExpiryClients,
+        expiring_keys::ExpiryClients,
         operator::Operator,
-        overlap::OverlapClient,
+        quorum_overlap::OverlapClient,
         pages::PageClients,
         queries::QueryClients,
         redis::RedisQueues,
@@ -51,7 +51,7 @@ use crate::{
         revocations::Revocations,
         strong::StrongClients,
         swaps::SwapClients,
-        tokens::TokenClients,
+        fencing_tokens::TokenClients,
         upgrade::Upgrade,
         workload::{Attempt, Call, CallOutcome, Workload},
     },
@@ -62,7 +62,7 @@ use crate::{
     options::Options,
     oracle::sites::SiteOracle,
     oracle::{
-        Violation, bounds,
+        Violation, resource_limits,
         causality::CausalityOracle,
         damage::Damage,
         health::Health,
@@ -74,7 +74,7 @@ use crate::{
             process::Observer,
         },
         ring::RingHistory,
-        session::ReadOracle,
+        read_consistency::ReadOracle,
         stamps::Stamps,
     },
     process::{Input, PlannedCrash, Process, OpenRequest},
@@ -84,7 +84,7 @@ use crate::{
         clock::Clock,
         disk::Disk,
         event_queue::EventQueue,
-        layout::KeyLayout,
+        key_layout::KeyLayout,
         net::Network,
         rng::Rng,
         trace::{Trace, fingerprint},
@@ -258,7 +258,7 @@ impl World {
             causality: CausalityOracle::default(),
             nemesis: Nemesis::new(&options),
             trace: Trace::new(print),
-            rings: RingHistory::new(layout::founding(&layout.ring(), &options)),
+            rings: RingHistory::new(key_layout::founding(&layout.ring(), &options)),
             operator: Operator::new(&options, names.clone()),
             members: names
                 .iter()
@@ -312,7 +312,7 @@ impl World {
             overlap: OverlapClient::new(options.seed),
             redis_queues: RedisQueues::new(options.seed),
             clocks_were_wrong: false,
-            site_oracle: SiteOracle::new(&options, &layout::founding(&layout.ring(), &options)),
+            site_oracle: SiteOracle::new(&options, &key_layout::founding(&layout.ring(), &options)),
             health: Health::new(count),
             disk_space_rng: Rng::new(options.seed, 0x0e35),
             has_large_siblings: false,
@@ -361,7 +361,7 @@ impl World {
             return;
         };
         self.now = at;
-        self.record_check(bounds::check_event_count(self.queue.pending(), at));
+        self.record_check(resource_limits::check_event_count(self.queue.pending(), at));
         match event {
             Event::Deliver { from, to, payload } => {
                 for message in payload.into_messages() {
@@ -699,9 +699,9 @@ impl World {
         let mut outputs = 0_u32;
         while let Some(output) = machine.poll_output() {
             outputs += 1;
-            if outputs > bounds::OUTPUTS_MAX {
+            if outputs > resource_limits::OUTPUTS_MAX {
                 let name = &self.processes[node].name;
-                let violation = bounds::endless_outputs(name, self.now);
+                let violation = resource_limits::endless_outputs(name, self.now);
                 self.record_check(Err(violation));
                 break;
             }

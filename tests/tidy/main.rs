@@ -11,7 +11,7 @@
 mod imports;
 mod links;
 mod phrases;
-mod words;
+mod retired_words;
 
 use std::{
     fs,

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use quorate_client::{Client, Context, Profile, admin::BucketSettings, tools};
+use quorate_client::{Client, Context, Profile, admin::BucketSettings, raw};
 use quorate_wire::{ErrorBody, ErrorCode, Mode};
 
 use crate::{
@@ -20,14 +20,14 @@ const DOCUMENT_FIELDS: usize = 20;
 /// Connects a client. As with the other drivers, one thread does all work, and only the workload limits
 /// concurrency.
 pub(crate) async fn connect(profile: &Path) -> Result<Client, ErrorBody> {
-    let profile = Profile::load(profile).map_err(|error| tools::error_body(error.into()))?;
+    let profile = Profile::load(profile).map_err(|error| raw::error_body(error.into()))?;
     let builder = Client::builder(&profile)
         .runtime(tokio::runtime::Handle::current())
         .max_in_flight(usize::MAX);
     builder
         .connect()
         .await
-        .map_err(|error| tools::error_body(error.into()))
+        .map_err(|error| raw::error_body(error.into()))
 }
 
 /// Prints a warning if a node is a debug build.
@@ -74,7 +74,7 @@ impl Quorate {
             }
             found => found,
         };
-        let is_sorted = bucket.map_err(tools::error_body)?.sorted;
+        let is_sorted = bucket.map_err(raw::error_body)?.sorted;
         warn_of_unoptimised_nodes(&client).await;
         Ok(Self {
             client,
@@ -106,7 +106,7 @@ impl Driver for Quorate {
         if let Some(r) = self.r {
             get = get.r(r);
         }
-        let got = get.send().await.map_err(tools::error_body)?;
+        let got = get.send().await.map_err(raw::error_body)?;
         let values = got.siblings.into_iter().map(|sibling| {
             if self.uses_patches {
                 from_document(&sibling.value).unwrap_or_default()
@@ -135,7 +135,7 @@ impl Driver for Quorate {
         } else if context.is_some() {
             self.client.put(&*self.bucket, key, value).context(context)
         } else {
-            tools::without_implicit_context(self.client.put(&*self.bucket, key, value))
+            raw::without_implicit_context(self.client.put(&*self.bucket, key, value))
         };
         let mut put = put.sort(sort);
         if let Some(w) = self.w {
@@ -144,7 +144,7 @@ impl Driver for Quorate {
         if let Some(sites) = self.sites {
             put = put.sites(sites);
         }
-        let written = tools::write(put).await.map_err(tools::error_body)?;
+        let written = raw::write(put).await.map_err(raw::error_body)?;
         // Reusing this context is safe although it covers all siblings: each record has one writer,
         // so they are that writer's own failed writes.
         Ok(Some(Context::from_bytes(written.context)))
@@ -159,9 +159,9 @@ impl Driver for Quorate {
         if let Some(r) = self.r {
             query = query.r(r);
         }
-        let first = query.next().await.transpose().map_err(tools::error_body)?;
+        let first = query.next().await.transpose().map_err(raw::error_body)?;
         while let Some(item) = query.next().await {
-            item.map_err(tools::error_body)?;
+            item.map_err(raw::error_body)?;
         }
         let siblings = first.into_iter().flat_map(|first| first.siblings);
         Ok(siblings.map(|sibling| sibling.value).collect())
@@ -180,7 +180,7 @@ impl Driver for Quorate {
         if let Some(sites) = self.sites {
             increment = increment.sites(sites);
         }
-        increment.send().await.map(drop).map_err(tools::error_body)
+        increment.send().await.map(drop).map_err(raw::error_body)
     }
 
     async fn close(&self) {

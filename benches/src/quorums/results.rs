@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::plot::{self, StalenessCurve};
 use crate::{
-    html, machine,
+    html, system_stats,
     options::QuorumsOptions,
     report::{self, FaultEvent},
     stats::{OpKind, OpStats, micros},
@@ -77,7 +77,7 @@ impl<'a> QuorumResults<'a> {
             options,
             n,
             site: site.to_owned(),
-            environment: machine::environment(),
+            environment: system_stats::environment(),
             combinations: all.collect(),
             events: Vec::new(),
             late_reads: 0,
@@ -167,7 +167,7 @@ impl<'a> QuorumResults<'a> {
     pub(super) fn publish(&self) -> io::Result<()> {
         let text = self.text();
         let page = self.options.report.as_deref().map(|path| {
-            let text = format!("{text}\n{}", machine::command_line());
+            let text = format!("{text}\n{}", system_stats::command_line());
             (
                 path,
                 html::plot_page("Quorate · quorums", &self.plot(), &text),
@@ -202,7 +202,7 @@ impl<'a> QuorumResults<'a> {
             "sloppy": self.options.sloppy, "rate": self.options.rate,
             "seconds": self.options.duration.as_secs_f64(), "saturated": self.is_saturated(),
             "events": self.events.iter().map(FaultEvent::json).collect::<Value>(),
-            "environment": self.environment, "command": machine::command_line(),
+            "environment": self.environment, "command": system_stats::command_line(),
         })
     }
 
@@ -334,7 +334,7 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
-    use crate::load::internal_error;
+    use crate::runner::internal_error;
 
     fn probe(w: u8, age_us: u64, is_stale: bool) -> ProbeOutcome {
         let (age, latency) = (Duration::from_micros(age_us), Duration::from_millis(70));

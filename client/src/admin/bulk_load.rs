@@ -10,11 +10,11 @@ use quorate_wire::{
 use super::Admin;
 use crate::{
     bucket::Bucket,
-    call::{Idempotency, unexpected_response},
+    attempts::{Idempotency, unexpected_response},
     client::Client,
     error::{Error, Result},
     ops::millis_ceil,
-    tools,
+    raw,
 };
 
 impl Client {
@@ -22,7 +22,7 @@ impl Client {
     /// with [`UnknownBucket`](ErrorCode::UnknownBucket) once the load has ended or has another owner.
     #[must_use]
     pub fn loading(&self, load: &BulkLoad) -> Bucket {
-        tools::loading(self, load).bucket(&load.contents)
+        raw::loading(self, load).bucket(&load.contents)
     }
 }
 

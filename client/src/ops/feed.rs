@@ -9,10 +9,10 @@ use quorate_wire::{ErrorCode, FeedPart, FeedReply, FeedRequest, QueryItem, Reque
 use super::{
     OpScope,
     keys::PAGE_ITEMS_MAX,
-    wait::{RETRY_PAUSE, wait_and_timeout},
+    long_poll::{RETRY_PAUSE, wait_and_timeout},
 };
 use crate::{
-    call::{Idempotency, unexpected_response},
+    attempts::{Idempotency, unexpected_response},
     error::{Error, Result, Retry},
     ids::{Context, Cursor},
     retry::Backoff,

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use quorate_wire::{Conflicts, ErrorCode, GetReply, GetRequest, Request, Response, Sites, WatchedRead};
 use serde::de::DeserializeOwned;
 
-use super::{OpScope, wait::until_changed};
+use super::{OpScope, long_poll::until_changed};
 use crate::{
-    call::{Idempotency, unexpected_response},
+    attempts::{Idempotency, unexpected_response},
     error::{Error, Result},
     ids::Context,
     sibling::{Conflict, Sibling, conflicts_of},

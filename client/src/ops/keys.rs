@@ -8,7 +8,7 @@ use quorate_wire::{KeysReply, KeysRequest, Request, Response};
 
 use super::OpScope;
 use crate::{
-    call::{Idempotency, unexpected_response},
+    attempts::{Idempotency, unexpected_response},
     error::{Error, Result},
     ids::Cursor,
 };

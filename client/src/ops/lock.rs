@@ -17,12 +17,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{
     OpScope,
     get::Get,
-    wait::RETRY_PAUSE,
+    long_poll::RETRY_PAUSE,
     write::{Delete, Put, Write},
 };
 use crate::{
     error::{Error, Result, Retry},
-    queue::Permit,
+    backpressure::Permit,
     retry::Backoff,
 };
 

@@ -10,9 +10,9 @@ use quorate_wire::{
 };
 use serde::de::DeserializeOwned;
 
-use super::{OpScope, batch::Batch, keys::PAGE_ITEMS_MAX, wait::until_changed, write::Delete};
+use super::{OpScope, batch::Batch, keys::PAGE_ITEMS_MAX, long_poll::until_changed, write::Delete};
 use crate::{
-    call::{Idempotency, unexpected_response},
+    attempts::{Idempotency, unexpected_response},
     error::{Error, Result},
     ids::{Context, Cursor},
     sibling::{Conflict, Sibling, conflicts_of},

@@ -14,11 +14,11 @@ use tokio::time::Instant;
 
 use super::{OpScope, get::Get, millis_ceil};
 use crate::{
-    call::{Idempotency, unexpected_response},
+    attempts::{Idempotency, unexpected_response},
     document,
     error::{Error, Result},
     ids::{Context, OpId},
-    queue::Timeout,
+    backpressure::Timeout,
     sibling::{Conflict, Sibling},
 };
 

@@ -17,7 +17,7 @@ use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
 use super::{
     endpoint::{EndpointKeys, bind},
     failure::ConnectFailure,
-    resolve::{DnsFailure, Resolver},
+    dns::{DnsFailure, Resolver},
 };
 use crate::tls::SERVER_NAME;
 

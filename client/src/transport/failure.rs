@@ -7,7 +7,7 @@ use quinn_proto::TransportErrorCode;
 use quorate_wire::ConnectCause;
 use rustls::AlertDescription;
 
-use super::resolve::{DnsFailure, Resolution, Resolver};
+use super::dns::{DnsFailure, Resolution, Resolver};
 
 /// Why a connection failed. The messages do not repeat the address that was dialled.
 #[derive(Debug, thiserror::Error)]

@@ -17,7 +17,7 @@ use tokio::runtime::{Builder, Runtime};
 use super::{
     LONG_TIMEOUT, handler, store_handler,
     support::{
-        server::{MockCluster, Reaction, error},
+        mock_cluster::{MockCluster, Reaction, error},
         wait_until,
     },
     write_ack,

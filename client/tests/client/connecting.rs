@@ -9,14 +9,14 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Client, tools};
+use quorate_client::{Client, raw};
 use quorate_wire::{GetReply, Response};
 use tokio::{net::UdpSocket, time::sleep};
 
 use super::{
     LONG_TIMEOUT, handler, store_handler,
     support::{
-        server::{MockCluster, Reaction},
+        mock_cluster::{MockCluster, Reaction},
         wait_until,
     },
 };
@@ -84,7 +84,7 @@ async fn a_node_whose_handshake_was_slow_is_used_once_it_is_fast() {
     cluster.profile.nodes = vec![slow_relay(cluster.nodes[0].address, delay_ms.clone()).await];
     let client = cluster.client(LONG_TIMEOUT).await;
     // Let the client connect to the other nodes, and finish its path MTU discovery.
-    tools::ring(&client).await.unwrap();
+    raw::ring(&client).await.unwrap();
     sleep(Duration::from_secs(1)).await;
     delay_ms.store(0, Ordering::SeqCst);
     wait_until("the first node gets a read", async || {

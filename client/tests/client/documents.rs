@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{
     LONG_TIMEOUT, handler,
-    support::server::{MockCluster, Reaction},
+    support::mock_cluster::{MockCluster, Reaction},
 };
 
 const DOCUMENT: &str = r#"{"city":"Oslo","price":1.10}"#;

@@ -7,7 +7,7 @@
 )]
 #![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
 
-pub mod server;
+pub mod mock_cluster;
 
 use std::time::Duration;
 

@@ -10,7 +10,7 @@ use crate::{
     version::is_zero,
 };
 
-use super::words::string_enum;
+use super::string_enum::string_enum;
 
 string_enum! {
     /// How a bucket handles concurrent writes to one key.

@@ -1,6 +1,6 @@
 //! Typed causes, for programs that must distinguish failures without reading their messages.
 
-use super::words::string_enum;
+use super::string_enum::string_enum;
 
 string_enum! {
     /// Why a request failed, where its error code and limit are not specific enough.

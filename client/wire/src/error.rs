@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{cause::Cause, limit::Limit, words::string_enum};
+use super::{cause::Cause, limit::Limit, string_enum::string_enum};
 
 string_enum! {
     /// The machine-readable kind of an error.

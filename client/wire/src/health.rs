@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::words::string_enum;
+use super::string_enum::string_enum;
 
 string_enum! {
     /// The kind of a [`NodeCondition`].

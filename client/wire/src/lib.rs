@@ -49,7 +49,7 @@ pub mod maintenance;
 pub mod name;
 pub mod op_id;
 mod page;
-mod progress;
+mod job_progress;
 pub mod query;
 pub mod request;
 pub mod response;
@@ -59,7 +59,7 @@ pub mod session;
 mod sites;
 pub mod upgrade;
 pub mod version;
-mod words;
+mod string_enum;
 
 pub use access::{
     AccessChange, AccessReply, AccessRequest, AccessRules, BadCredentialId, CredentialId,
@@ -84,7 +84,7 @@ pub use maintenance::*;
 pub use name::Name;
 pub use op_id::{OpIdParts, WriterPool};
 pub use page::{PAGE_WRITES_MAX, PageOutcome, PageReply, PageRequest};
-pub use progress::{JobKind, JobProgress, NodeJob};
+pub use job_progress::{JobKind, JobProgress, NodeJob};
 pub use query::{QueryItem, QueryReply, QueryRequest, QueryRange, QuerySource};
 pub use request::{
     Condition, ExplainRequest, GetRequest, KeysRequest, Request, WithTimeout, UpdateKind, WaitRequest,
@@ -100,4 +100,4 @@ pub use ring::{PlanMove, PlanNode, RingPlan, RingRequest, RingStatus, StagedChan
 pub use session::{KeyContexts, SessionToken};
 pub use sites::{BadSites, Sites};
 pub use version::{Conflicts, Version};
-pub use words::UnknownWord;
+pub use string_enum::UnknownWord;

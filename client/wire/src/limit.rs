@@ -1,6 +1,6 @@
 //! The resource limits that a node or client library names when it refuses a request.
 
-use super::words::string_enum;
+use super::string_enum::string_enum;
 
 string_enum! {
     /// The limit or temporary condition that caused a request to be refused.

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     activity::{SlowReport, TopReport},
-    progress::JobProgress,
+    job_progress::JobProgress,
     version::Version,
-    words::string_enum,
+    string_enum::string_enum,
 };
 
 /// A maintenance request. Its answer is the variant of [`MaintenanceReply`] with the same name.

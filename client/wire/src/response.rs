@@ -14,11 +14,11 @@ use super::{
     health::NodeCondition,
     maintenance::MaintenanceReply,
     name::Name,
-    progress::{JobProgress, NodeJob},
+    job_progress::{JobProgress, NodeJob},
     query::{QueryItem, QueryReply},
     ring::{RingPlan, RingStatus},
     version::Version,
-    words::string_enum,
+    string_enum::string_enum,
 };
 
 /// An answer; the variant determines the kind of the frame.

@@ -3,7 +3,7 @@
 use quorate_ring::Phase;
 use serde::{Deserialize, Serialize};
 
-use super::{health::ConditionKind, progress::JobProgress};
+use super::{health::ConditionKind, job_progress::JobProgress};
 
 /// A query or change of the ring. Changes are staged first; a commit applies all of them together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use quorate_ring::{ClusterVersion, RingEpoch};
 use crate::{
     error::{ErrorBody, ErrorCode},
     response::{ClusterStatus, NodeStatus},
-    words::string_enum,
+    string_enum::string_enum,
 };
 
 string_enum! {

@@ -18,7 +18,7 @@ use crate::{
         buckets::{BadCatalogue, Bucket, Catalogue},
         heartbeats::Heartbeats,
         options::Options,
-        pending::PendingMember,
+        pending_members::PendingMember,
     },
     effect::{
         api::{HostStatus, Moment},
@@ -30,8 +30,8 @@ use crate::{
     storage::{
         BucketId, RecordKey,
         gap::Gap,
-        identity::{Identity, state::Lifecycle},
-        trie::Depth,
+        identity::{Identity, lifecycle::Lifecycle},
+        merkle_trie::Depth,
     },
 };
 
@@ -39,19 +39,19 @@ pub mod access;
 pub(crate) mod addresses;
 mod admission;
 pub mod buckets;
-mod floors;
+mod version_floors;
 mod health;
 pub(crate) mod heartbeats;
 pub mod hedging;
 pub(crate) mod hybrid_clock;
 pub mod lineage;
-pub(crate) mod majorities;
+pub(crate) mod majority_cache;
 pub(crate) mod members;
 pub(crate) mod options;
 pub(crate) mod owners;
-pub(crate) mod peers;
-pub mod pending;
-pub mod unopenable;
+pub(crate) mod peer_latency;
+pub mod pending_members;
+pub mod unopenable_store;
 
 /// The fewest members with which a site works alone. In a smaller site, no majority could outvote a node with
 /// a wrong clock or an outdated data directory.
@@ -167,7 +167,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Returns the cluster version, which opens the gates of [`crate::model::gate`].
+    /// Returns the cluster version, which opens the gates of [`crate::model::format_gate`].
     pub(crate) fn version(&self) -> ClusterVersion {
         self.config.version
     }

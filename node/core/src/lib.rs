@@ -12,7 +12,7 @@
 //! | quorum reads and writes | Dynamo 4.5 | `serve::get`, `serve::put` |
 //! | sloppy quorums, hinted handoff | Dynamo 4.6 | `serve::put::replicate`, `maintain::hints` |
 //! | Merkle tree anti-entropy | Dynamo 4.7 | [`maintain::anti_entropy`] |
-//! | read repair | Dynamo 5 | `serve::get::plain::repair` |
+//! | read repair | Dynamo 5 | `serve::get::quorum_read::repair` |
 //! | strong buckets, ring changes | Paxos (Lamport, 1998) | `serve::strong`, `maintain::rebalance` |
 //!
 //! # Example

@@ -8,6 +8,6 @@ pub(crate) mod handoff;
 pub(crate) mod hints;
 pub(crate) mod lifecycle;
 pub(crate) mod rebalance;
-pub(crate) mod recover;
-pub(crate) mod reports;
+pub(crate) mod record_recovery;
+pub(crate) mod progress_reports;
 pub(crate) mod transfer;

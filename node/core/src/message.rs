@@ -9,7 +9,7 @@
 //! frequent messages go without the names of their fields.
 
 pub mod anti_entropy;
-mod basics;
+mod common;
 pub mod batch;
 pub(crate) mod call;
 pub mod feed;
@@ -35,7 +35,7 @@ use serde::{Deserialize, Serialize};
 
 pub use quorate_wire::CredentialId;
 
-pub use self::basics::{TrafficClass, Principal, ReplicaState, Role, RpcId, TraceParent, WriteAck};
+pub use self::common::{TrafficClass, Principal, ReplicaState, Role, RpcId, TraceParent, WriteAck};
 use self::{
     anti_entropy::TreeMessage,
     feed::WatchRequest,
@@ -53,7 +53,7 @@ use crate::{
     model::gc_epoch::GcEpoch,
     storage::{
         RecordKey,
-        identity::table::{Announcement, DirectoryVerdict, KnownIncarnation},
+        identity::incarnation_table::{Announcement, DirectoryVerdict, KnownIncarnation},
     },
 };
 

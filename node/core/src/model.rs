@@ -1,6 +1,6 @@
 //! The data model: keys, versions, quorums and limits. Plain values and their laws, without a node.
 
-pub mod gate;
+pub mod format_gate;
 pub mod gc_epoch;
 pub(crate) mod indexed_queue;
 pub mod json;

@@ -1,7 +1,7 @@
 //! A node of the cluster: its inputs and outputs.
 //!
 //! The node does no IO, never awaits and reads no clock. It decides no protocol either: it routes each input
-//! to one of its `parts`, and then `pump` passes on what the parts have queued for each other.
+//! to one of its `components`, and then `internal_queues` passes on what the parts have queued for each other.
 //!
 //! | input | routed in |
 //! |---|---|
@@ -15,12 +15,12 @@
 
 mod completions;
 mod configuration;
-mod coordination;
+mod ring_changes;
 #[cfg(test)]
 pub(crate) mod fixture;
 mod messages;
-mod parts;
-mod pump;
+mod components;
+mod internal_queues;
 mod requests;
 mod timer;
 pub(crate) mod view;
@@ -32,20 +32,20 @@ use quorate_ring::{Member, NodeId};
 use quorate_wire::{ErrorBody, ErrorCode, NodeCondition, Request, Response};
 
 use crate::{
-    cluster::{buckets::BadCatalogue, pending::JoinResponse},
+    cluster::{buckets::BadCatalogue, pending_members::JoinResponse},
     effect::{
         activity::timeline::Timeline,
         api::{HostStatus, KnownMembers, Moment, Output, RequestId},
         event::Event,
     },
     message::{ClientProtocol, Message, Principal, TraceParent, maintenance::ScrubProgress},
-    node::parts::Components,
+    node::components::Components,
     runtime::context::SharedState,
     storage::{Completion, gap::Gap},
 };
 
 pub use crate::{
-    cluster::{options::Options, pending::META_MEMBERS_KEY},
+    cluster::{options::Options, pending_members::META_MEMBERS_KEY},
     node::view::StateView,
     storage::ring::{META_CONFIG_KEY, StoredRing},
 };

@@ -11,33 +11,33 @@
 //!
 //! Access control, quorum sizes and key placement are the responsibility of the callers.
 
-pub(crate) mod absence;
+pub(crate) mod absence_proof;
 mod answer;
 mod cache;
 mod collect;
 mod coordinate;
 mod counter;
 mod damage;
-mod entries;
+mod index_entries;
 mod expiry;
 mod fallback_shards;
 mod fold;
-pub(crate) mod hash;
-mod held;
+pub(crate) mod merkle_hash;
+mod local_record;
 mod hint_queries;
-mod hints;
+mod hint_index;
 mod identity;
 mod job;
 mod location;
 mod ownership;
 mod queue;
-mod size;
-mod slice;
-mod slice_state;
+mod size_limit;
+mod io_batching;
+mod io_batch_state;
 mod strong;
 #[cfg(test)]
 mod tests;
-mod vote;
+mod paxos_jobs;
 mod writes;
 
 use std::{
@@ -53,15 +53,15 @@ use smallvec::SmallVec;
 use quorate_wire::Limit;
 
 use self::{
-    absence::{RangeTracker, RangeTrackers},
+    absence_proof::{RangeTracker, RangeTrackers},
     cache::RecordCache,
     counter::Counters,
     damage::Damages,
     expiry::expire,
-    held::encode_record,
-    hints::HintIndex,
+    local_record::encode_record,
+    hint_index::HintIndex,
     job::{ActiveKey, NextWrite, WritePurpose, JobWait},
-    slice_state::{Load, JobSlice},
+    io_batch_state::{Load, JobSlice},
 };
 use crate::{
     model::{gc_epoch::GcEpoch, limits::Limits, versions::Minter},
@@ -70,22 +70,22 @@ use crate::{
         format::Record,
         gap::Gap,
         gc_epochs::{GcEpochs, slot_of},
-        identity::{Identity, state::Lifecycle},
+        identity::{Identity, lifecycle::Lifecycle},
         scan::StoreRange,
-        trie::Depth,
+        merkle_trie::Depth,
     },
 };
 
 pub(crate) use self::{
     damage::{Damage, DamageId},
-    held::{LocalRecord, StoredRecord},
-    hints::HintSummary,
+    local_record::{LocalRecord, StoredRecord},
+    hint_index::HintSummary,
     job::{
         Caller, JobResult, FoldVote, GcRequest, WriteIntent, Job, Merge, FetchOptions, OpHandle, RecordChange,
         RecordWrite, Refusal,
     },
     location::Location,
-    vote::{PaxosResult, Proposal, AcceptorVote},
+    paxos_jobs::{PaxosResult, Proposal, AcceptorVote},
 };
 
 #[expect(clippy::disallowed_types, reason = "it is never iterated")]
@@ -589,7 +589,7 @@ impl Replica {
                 tickets,
                 &mut entry,
                 &location,
-                sync.then(hints::sync_marker),
+                sync.then(hint_index::sync_marker),
                 callers,
             );
         }

@@ -2,14 +2,14 @@
 //! background work.
 
 pub(crate) mod context;
-pub(crate) mod derived;
-pub(crate) mod gather;
+pub(crate) mod derived_tables;
+pub(crate) mod scatter_gather;
 pub mod governor;
-pub(crate) mod meter;
+pub(crate) mod progress_meter;
 pub(crate) mod operation;
-mod origin;
+mod request_origin;
 pub(crate) mod read_repair;
 pub(crate) mod resend;
-mod step;
-pub(crate) mod survey;
-pub(crate) mod wakeups;
+mod operation_step;
+pub(crate) mod poll_nodes;
+pub(crate) mod wake_permits;

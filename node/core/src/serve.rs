@@ -1,17 +1,17 @@
 //! Request handling: the operations that coordinate client requests, and this node's responses to other
 //! coordinators.
 //!
-//! To follow a request, start at `begin`, which admits it. Writes continue in `put` and reads in `get`.
+//! To follow a request, start at `dispatch`, which admits it. Writes continue in `put` and reads in `get`.
 //! Strongly consistent buckets use Paxos instead, in `strong`.
 
 pub(crate) mod admin;
-pub(crate) mod begin;
+pub(crate) mod dispatch;
 pub(crate) mod feed;
 pub(crate) mod get;
 pub(crate) mod indexes;
 pub(crate) mod page;
-pub(crate) mod peers;
-mod probe;
+pub(crate) mod peer_requests;
+mod latency_probe;
 pub(crate) mod put;
 pub(crate) mod range;
 pub(crate) mod strong;

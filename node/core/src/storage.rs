@@ -4,23 +4,23 @@
 
 use bytes::Bytes;
 
-pub(crate) mod checkpoint;
+pub(crate) mod transfer_checkpoint;
 mod command;
-pub mod due;
+pub mod due_work;
 pub mod feed;
 pub mod format;
 pub mod gap;
 pub mod gc_epochs;
 pub mod identity;
 pub mod index;
-pub mod json;
+pub mod json_pointer;
 pub(crate) mod metadata;
 pub mod pieces;
 pub mod quarantine;
 pub mod ring;
 pub mod scan;
-pub(crate) mod trees;
-pub mod trie;
+pub(crate) mod merkle_format;
+pub mod merkle_trie;
 
 pub use crate::model::key::{BucketId, RecordKey};
 pub use command::{

@@ -9,9 +9,9 @@
 
 mod blocking;
 mod handler;
-mod join;
+mod multi_key;
 mod spec;
-mod step;
+mod key_command;
 mod table;
 
 pub use self::{
@@ -20,12 +20,12 @@ pub use self::{
         Handler, SortedSupport, ItemCommand, KeyspaceCommand, RangeCommand, ScriptSource, ServerCommand,
         ArgSplit, SubscriptionChange, Topic,
     },
-    join::{ReplyJoin, SetOperation, join},
+    multi_key::{ReplyJoin, SetOperation, join},
     spec::{CommandSpec, Flag, KeyPositions, AccessScope},
-    step::KeyCommand,
+    key_command::KeyCommand,
     table::{COMMANDS, DEL, SMEMBERS, TYPE, find, lookup},
 };
 pub(crate) use self::{
     spec::CostModel,
-    step::{CausalPut, KeyEffect},
+    key_command::{CausalPut, KeyEffect},
 };

@@ -10,7 +10,7 @@ pub(crate) mod hashes;
 pub(crate) mod keys;
 pub(crate) mod lists;
 pub(crate) mod sets;
-pub(crate) mod sorted;
+pub(crate) mod zsets;
 pub(crate) mod strings;
 
 use std::{fmt::Debug, sync::Arc};

@@ -2,7 +2,7 @@
 //!
 //! [`resp`] implements versions 2 and 3 of the Redis serialization protocol, and [`command`] holds the
 //! command table. Commands run under optimistic concurrency control (Kung and Robinson, 1981): a
-//! [`KeyQueue`](queue::KeyQueue) reads a key from the cluster, applies all commands that are waiting
+//! [`KeyQueue`](key_queue::KeyQueue) reads a key from the cluster, applies all commands that are waiting
 //! for it, and writes the result on condition that the key has not changed. A [`script`] or an attempt
 //! at a blocking pop goes through the same queue.
 //!
@@ -32,7 +32,7 @@ mod commands;
 mod document;
 pub mod glob;
 pub mod plan;
-pub mod queue;
+pub mod key_queue;
 pub mod rdb;
 pub mod resp;
 pub mod script;

@@ -9,7 +9,7 @@
 mod input;
 mod packed;
 mod reader;
-mod target;
+mod convert;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -17,5 +17,5 @@ mod values;
 pub use self::{
     input::{Damage, SnapshotError},
     reader::{SnapshotEntry, SnapshotKey, SnapshotReader, is_snapshot},
-    target::{SkipReason, SnapshotRecord, ImportTarget},
+    convert::{SkipReason, SnapshotRecord, ImportTarget},
 };

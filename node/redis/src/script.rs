@@ -3,23 +3,23 @@
 //! A [`Script`] is compiled once. A [`ScriptCall`] runs it on a copy of the key's state, and keeps the copy only if
 //! the script ends well. So a call is one atomic step, and may be repeated when its write loses a race.
 //!
-//! The language is Luau, a descendant of Lua 5.1 that is made for code which nobody trusts. `machine` builds
-//! the sandbox, `meter` counts what a script uses, and `access` carries out its commands. `checkpoints`
+//! The language is Luau, a descendant of Lua 5.1 that is made for code which nobody trusts. `sandbox` builds
+//! the sandbox, `limits` counts what a script uses, and `redis_call` carries out its commands. `interrupt_checks`
 //! lets the meter stop any code.
 
-mod access;
-mod checkpoints;
+mod redis_call;
+mod interrupt_checks;
 mod convert;
 mod json;
-mod machine;
-mod meter;
+mod sandbox;
+mod limits;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use self::meter::MEMORY_BYTES_MAX;
-use self::{access::KeyAccess, machine::ScriptOutcome, meter::Meter};
+pub use self::limits::MEMORY_BYTES_MAX;
+use self::{redis_call::KeyAccess, sandbox::ScriptOutcome, limits::Meter};
 use crate::{
     commands::{Deadline, Env},
     resp::Reply,
@@ -48,7 +48,7 @@ const IGNORED_FLAGS: [&str; 4] = [
 /// Returns the name of a script: the SHA-1 of its source, in lower-case hexadecimal.
 #[must_use]
 pub fn sha_of(source: &[u8]) -> String {
-    machine::sha1_hex(source)
+    sandbox::sha1_hex(source)
 }
 
 /// A compiled script.
@@ -89,7 +89,7 @@ impl Script {
             ));
         }
         let (writes, body) = parse_shebang(&source)?;
-        let bytecode = machine::compile(body).map_err(|why| invalid(&why))?;
+        let bytecode = sandbox::compile(body).map_err(|why| invalid(&why))?;
         Ok(Self {
             sha: sha_of(&source),
             bytecode: bytecode.into(),
@@ -192,7 +192,7 @@ impl ScriptCall {
             result,
             line,
             state,
-        } = machine::run(&self.script.bytecode, &self.keys, &self.args, access, meter);
+        } = sandbox::run(&self.script.bytecode, &self.keys, &self.args, access, meter);
         match result {
             Ok(reply) => {
                 if state.changed {

@@ -1,9 +1,9 @@
 //! Starts and stops a node: opens its data directory, and connects the layers below.
 
-mod addresses;
+mod dns_cache;
 mod bootstrap;
 mod open;
-mod record;
+mod membership_file;
 mod rejoin;
 mod reload;
 pub(crate) mod run;

@@ -6,7 +6,7 @@
 //!
 //! Parsing does no IO: `files` reads the file.
 
-pub mod build;
+pub mod build_info;
 mod engine;
 pub(crate) mod error;
 pub(crate) mod files;

@@ -16,16 +16,16 @@ mod inbox;
 mod load;
 mod membership;
 mod op_ids;
-pub(crate) mod process;
+pub(crate) mod split_brain;
 mod quotas;
-mod relay;
+mod redis_relay;
 mod requests;
-pub(crate) mod resident;
+pub(crate) mod memory_monitor;
 mod revocation;
-mod scoped;
-pub(crate) mod service;
+mod scoped_request;
+pub(crate) mod service_status;
 pub(super) mod submit;
-mod upkeep;
+mod store_pauses;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -65,19 +65,19 @@ use crate::{
     access::{Connections, token::TokenVerifier},
     config::error::ServeError,
     disk::{
-        evidence::{CorruptionEvidence, add_corrupt_records},
+        corruption_evidence::{CorruptionEvidence, add_corrupt_records},
         readers::{ReadResult, Readers},
         store_thread::StoreHandle,
         watchdog::Watchdog,
     },
-    net::{buffers::Buffers, clients::ConnectedClients, codec::send_response, link::Link},
+    net::{buffers::Buffers, ring_push::ConnectedClients, codec::send_response, link::Link},
     observe::{
         metrics::{Metrics, buckets::BucketLabels},
         recent_events::{NameResolver, RecentEvents},
-        report::report_event,
+        event_log::report_event,
         traces::Tracer,
     },
-    os::{alarm::reschedule, clock::Clock},
+    os::{timer::reschedule, clock::Clock},
 };
 
 /// The maximum number of group commits whose results are passed to the node's state machine at once.
@@ -119,9 +119,9 @@ pub(super) struct Host {
     pub(super) site: String,
     disk: DiskMonitor,
     dialler: Dialler,
-    broadcast_handler: relay::BroadcastHandler,
+    broadcast_handler: redis_relay::BroadcastHandler,
     op_ids: op_ids::OpIdPool,
-    pub(super) process: process::ProcessIdentity,
+    pub(super) process: split_brain::ProcessIdentity,
     /// Cancelled when the node has to stop, for example because its store failed.
     pub(super) failed: CancellationToken,
 }
@@ -164,7 +164,7 @@ enum Outgoing {
 /// The arguments of `Host::new`.
 pub(super) struct HostParts {
     pub(super) node: Node,
-    pub(super) process: process::ProcessIdentity,
+    pub(super) process: split_brain::ProcessIdentity,
     pub(super) tokens: TokenVerifier,
     pub(super) store: StoreHandle,
     pub(super) readers: Readers,
@@ -282,7 +282,7 @@ impl Host {
             process: parts.process,
             disk: parts.disk,
             dialler: parts.dialler,
-            broadcast_handler: relay::BroadcastHandler::new(),
+            broadcast_handler: redis_relay::BroadcastHandler::new(),
             failed: CancellationToken::new(),
         };
         host.drive_node(|_, _| ());

@@ -9,15 +9,15 @@
 //! This module limits the number and size of requests. The node decides what they mean, and treats them
 //! like any other client's requests. The port serves HTTP and HTTPS alike.
 
-mod accept;
+mod content_negotiation;
 mod access;
 mod batch;
 mod body;
 mod buckets;
-mod closing;
+mod graceful_close;
 mod cluster;
 mod cors;
-mod data;
+mod read;
 mod events;
 mod feed;
 mod headers;
@@ -28,12 +28,12 @@ mod proxy;
 mod query;
 mod refusal;
 mod server;
-mod size;
-mod stall;
-mod target;
-mod unused;
-mod waiting;
-mod web;
+mod bucket_size;
+mod write_timeout;
+mod url_params;
+mod unused_input;
+mod long_poll;
+mod frontend;
 mod write;
 mod write_spec;
 
@@ -51,11 +51,11 @@ use quorate_core::{cluster::access::Right, message::ClientProtocol};
 use quorate_wire::{ConditionKind, ErrorCode};
 use tokio::{net::TcpListener, sync::watch};
 
-pub(super) use self::web::{HttpFrontend, HttpSettings};
+pub(super) use self::frontend::{HttpFrontend, HttpSettings};
 use self::{
     refusal::{HttpError, NeedsAuditEntry, NeedsErrorCount},
-    target::KeyPath,
-    web::HttpState,
+    url_params::KeyPath,
+    frontend::HttpState,
 };
 use crate::{
     access::{
@@ -95,9 +95,9 @@ fn router(web: Arc<HttpFrontend>) -> Router {
         .route("/health/quorum", get(health_quorum))
         .route("/metrics", get(metrics))
         .route("/openapi.json", get(openapi::document))
-        .route_layer(middleware::map_request(unused::reject_params))
+        .route_layer(middleware::map_request(unused_input::reject_params))
         .route("/health/ready", get(health_ready))
-        .route_layer(middleware::map_request(unused::reject_body));
+        .route_layer(middleware::map_request(unused_input::reject_body));
     page::routes(Router::new())
         .route("/v1/status", get(cluster::status))
         .route("/v1/nodes", get(cluster::nodes))
@@ -119,12 +119,12 @@ fn router(web: Arc<HttpFrontend>) -> Router {
                 .delete(buckets::remove_index)
                 .fallback(|| async { method_not_allowed("PUT, DELETE") }),
         )
-        .route("/v1/buckets/{bucket}/size", get(size::measure))
+        .route("/v1/buckets/{bucket}/size", get(bucket_size::measure))
         .route("/v1/load", get(load::recent))
         .route("/v1/top", get(cluster::top))
         .route("/v1/events", get(events::recent))
         .route("/events", get(events::stream))
-        .route_layer(middleware::map_request(unused::reject_params))
+        .route_layer(middleware::map_request(unused_input::reject_params))
         // The handlers below check their own parameters.
         .route("/kv/_batch", post(batch::run).fallback(handle_kv))
         .route("/kv/{*path}", axum::routing::any(handle_kv))
@@ -133,7 +133,7 @@ fn router(web: Arc<HttpFrontend>) -> Router {
         .route("/feed/{*path}", get(feed::follow))
         .route("/v1/slow", get(cluster::slow))
         .route("/v1/explain/{*path}", get(cluster::explain))
-        .route_layer(middleware::map_request(unused::reject_body))
+        .route_layer(middleware::map_request(unused_input::reject_body))
         .fallback(not_found)
         .layer(DefaultBodyLimit::disable())
         .layer(middleware::from_fn_with_state(web.clone(), check_request))
@@ -153,9 +153,9 @@ async fn handle_kv(State(web): HttpState, request: Request) -> Result<Response, 
     // Writes are boxed, so that thousands of waiting reads do not each hold the memory for one.
     match *request.method() {
         Method::GET | Method::HEAD if target.key.is_none() => {
-            data::list_keys(&web, &principal, target.bucket, request.uri()).await
+            read::list_keys(&web, &principal, target.bucket, request.uri()).await
         }
-        Method::GET | Method::HEAD => data::get(&web, &principal, target, request).await,
+        Method::GET | Method::HEAD => read::get(&web, &principal, target, request).await,
         Method::PUT | Method::POST | Method::PATCH | Method::DELETE => {
             Box::pin(write::handle_write(&web, &principal, target, request)).await
         }
@@ -182,7 +182,7 @@ fn not_ready(web: &HttpFrontend, tolerated: Option<ConditionKind>) -> Option<(St
 async fn health_ready(State(web): HttpState, request: Request) -> Result<(StatusCode, String), HttpError> {
     let must_be_admitted = request.uri().query() == Some("admitted");
     if !must_be_admitted {
-        unused::reject_params(request).await?;
+        unused_input::reject_params(request).await?;
     }
     let tolerated = (!must_be_admitted).then_some(ConditionKind::NotAdmitted);
     let text = if web.host.is_rebuilding() {

@@ -4,7 +4,7 @@
 
 pub(crate) mod address;
 pub(crate) mod buffers;
-pub(crate) mod clients;
+pub(crate) mod ring_push;
 pub(crate) mod codec;
 pub(crate) mod frames;
 pub(crate) mod link;

@@ -3,6 +3,6 @@
 pub(crate) mod audit;
 pub(crate) mod metrics;
 pub(crate) mod recent_events;
-pub(crate) mod report;
-pub mod telemetry;
+pub(crate) mod event_log;
+pub mod logging;
 pub(crate) mod traces;

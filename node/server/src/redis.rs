@@ -29,14 +29,14 @@
 //! | `channels` | the subscriptions of the node; publishes messages, and limits the unread ones |
 //! | `contention` | lets the nodes take turns at a key that all of them write |
 //! | `broadcast` | what `channels` and `contention` tell other nodes |
-//! | `inbox` | receives the broadcasts of other nodes |
-//! | `about` | commands about the server, such as `HELLO` and `CONFIG` |
+//! | `broadcast_receiver` | receives the broadcasts of other nodes |
+//! | `server_commands` | commands about the server, such as `HELLO` and `CONFIG` |
 //! | `info`, `stats` | `INFO`, and the counters that it reports |
 //! | `command_info` | `COMMAND`: where the keys of each command are |
 //! | `topology` | the nodes, as clients for Redis Cluster and Sentinel ask for them |
 //! | `readiness` | whether this node is ready for clients now; closes their connections if it is not |
 
-mod about;
+mod server_commands;
 mod broadcast;
 mod caller;
 mod channels;
@@ -45,29 +45,29 @@ mod command_info;
 mod connection;
 mod contention;
 mod cursors;
-mod database;
+mod keyspace;
 mod dispatch;
 mod exec;
 mod fair_cache;
 mod frontend;
-mod inbox;
+mod broadcast_receiver;
 mod info;
 mod input;
-mod keys;
-mod order;
+mod key_queues;
+mod pipeline_order;
 mod outbox;
-mod pops;
+mod blocking_pops;
 mod pubsub;
 mod quotas;
 mod readiness;
-mod rights;
+mod authorization;
 mod scripts;
 mod session;
 mod slowlog;
 mod stats;
 mod topology;
 mod transaction;
-mod waiting;
+mod wait_queues;
 
 use std::sync::Arc;
 
@@ -86,7 +86,7 @@ use crate::{
 
 /// Accepts connections until the node stops.
 pub(super) async fn serve(frontend: Arc<RedisFrontend>, listener: TcpListener) {
-    inbox::start_receiving(&frontend);
+    broadcast_receiver::start_receiving(&frontend);
     let watch = frontend.readiness.clone().watch_node_state();
     frontend
         .tasks

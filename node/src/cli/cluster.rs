@@ -7,7 +7,7 @@ mod finalize;
 mod index;
 mod ring;
 mod ring_show;
-mod rotation;
+mod ca_rotation;
 mod status;
 
 use std::time::Duration;

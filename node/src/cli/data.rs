@@ -2,11 +2,11 @@
 
 mod explain;
 mod last_context;
-mod lines;
+mod text_output;
 pub(super) mod lock;
 mod query;
 mod read;
-mod target;
+mod key_args;
 mod write;
 mod write_options;
 

@@ -4,7 +4,7 @@
 //! waits until each is ready. In an existing directory the cluster keeps its data, and running
 //! nodes are not restarted. If the start fails, all new processes and files are removed.
 
-mod layout;
+mod directory;
 mod network;
 mod node;
 
@@ -19,7 +19,7 @@ use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::{
-    layout::{DevDirectory, DevLock},
+    directory::{DevDirectory, DevLock},
     network::DevNetwork,
     node::{DevNode, by_site},
 };
@@ -182,7 +182,7 @@ impl DevArgs {
                 return Err(failure);
             }
         };
-        if let Some(warning) = quorate_server::config::build::UNOPTIMISED_WARNING {
+        if let Some(warning) = quorate_server::config::build_info::UNOPTIMISED_WARNING {
             note(&format!("warning: {warning}"));
         }
         let text = self.banner(format, &cluster)?;

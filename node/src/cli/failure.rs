@@ -2,7 +2,7 @@
 
 use std::{fmt, io};
 
-use quorate_client::{Error, tools};
+use quorate_client::{Error, raw};
 use quorate_server::view;
 use quorate_wire::{Cause, ErrorBody, ErrorCode};
 use serde_json::{Value, json};
@@ -77,6 +77,6 @@ impl From<io::Error> for Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        tools::error_body(error).into()
+        raw::error_body(error).into()
     }
 }

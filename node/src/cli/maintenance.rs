@@ -1,7 +1,7 @@
 //! The commands that check and repair the stored data, find trouble, and prepare a node for a restart.
 
 mod accept_loss;
-mod activity;
+mod top_and_slow;
 mod compact;
 mod drain;
 mod hints;
@@ -26,10 +26,10 @@ pub(crate) enum MaintenanceCommand {
     Hints(hints::HintsArgs),
     /// Show the busiest keys, buckets and users, and the largest keys.
     #[command(after_help = examples(&["top", "top --once"]))]
-    Top(activity::TopArgs),
+    Top(top_and_slow::TopArgs),
     /// Show slow and failed requests, and what they waited for.
     #[command(after_help = examples(&["slow", "slow --limit 100"]))]
-    Slow(activity::SlowArgs),
+    Slow(top_and_slow::SlowArgs),
     /// Check every record for corruption, wrong placement and replica disagreement.
     #[command(after_help = examples(&["verify", "verify --output json"]))]
     Verify(verify::VerifyArgs),

@@ -5,10 +5,10 @@
 pub(super) mod dev_options;
 mod init;
 pub(super) mod pki;
-mod rotate;
-mod secret;
+mod rotate_ca;
+mod kubernetes_secret;
 mod serve;
-pub(super) mod texts;
+pub(super) mod config_text;
 mod tls;
 
 use self::dev_options::DevArgs;

@@ -1,8 +1,8 @@
 //! Tests that every engine must pass. They run on each engine, and also compare the engines' results.
 
-pub(crate) mod child;
+pub(crate) mod child_process;
 mod faults;
-mod injection;
+mod fault_injection;
 pub(crate) mod support;
 
 use bytes::Bytes;

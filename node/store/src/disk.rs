@@ -7,23 +7,23 @@
 //!
 //! Both engines handle a corrupt SSTable alike. The read or compaction that meets it reports to the
 //! maintenance thread, and waits. That thread drops the unreadable key ranges, and records them as gaps
-//! (`loss`), which the node refills from other replicas.
+//! (`block_loss`), which the node refills from other replicas.
 //!
 //! A panic inside an engine, on any thread, leaves locks poisoned. The process must not continue
 //! after it, so its panic hook should abort. Install that hook after [`DiskEngine::open`], which
 //! catches a panic during opening and quarantines the engine.
 
 pub(crate) mod adapter;
-mod buckets;
-pub(crate) mod layout;
+mod bucket_merge;
+pub(crate) mod key_layout;
 pub(crate) mod lifecycle;
-pub(crate) mod loss;
+pub(crate) mod block_loss;
 pub(crate) mod maintenance;
 mod meta_copy;
 mod reader;
-pub(crate) mod sectors;
+pub(crate) mod bad_sectors;
 pub(crate) mod statistics;
-pub(crate) mod wal;
+pub(crate) mod wal_watch;
 pub(crate) mod writer;
 
 use std::{error::Error, fmt, fs, io, path::Path, thread};

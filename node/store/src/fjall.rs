@@ -9,34 +9,34 @@
 //!   could keep the engine from opening.
 //!
 //! The maintenance thread replaces a corrupt SSTable by its readable parts (`repair`), and gives back the
-//! space of dead values (`space`).
+//! space of dead values (`reclaim_space`).
 
 mod adapter;
 #[cfg(test)]
 mod damage;
 mod database;
-mod draft;
-mod journal;
+mod sstable_rewrite;
+mod journal_audit;
 mod maintenance;
 #[cfg(test)]
 pub(crate) mod maintenance_tests;
-mod markers;
+mod deletion_markers;
 mod reindex;
 mod repair;
-mod space;
+mod reclaim_space;
 
 use std::{io, sync::Arc};
 
 use self::{
     adapter::FjallAdapter,
     database::{WORKERS, is_damage},
-    journal::JournalAudit,
+    journal_audit::JournalAudit,
 };
 use crate::{
     directory::{DataDirectory, OpenError},
     disk::{
         adapter::{EngineAdapter as _, ReadError, read_commit_number},
-        layout::SEQUENCE_KEY,
+        key_layout::SEQUENCE_KEY,
         lifecycle::{EngineOpenError, OpenedEngine},
     },
     engine::TrimmedJournal,

@@ -42,7 +42,7 @@ mod fjall;
 mod mark;
 pub mod memory;
 mod options;
-mod probe;
+mod fsync_probe;
 #[cfg(feature = "rocksdb")]
 mod rocks;
 pub mod salvage;
@@ -55,6 +55,6 @@ pub use self::{
     engine::{ScanBounds, CommitError, Engine, LostWrites, OpenReport, Page, Persist, QuarantinedEngine, TrimmedJournal},
     memory::MemoryEngine,
     options::{DiskOptions, EngineKind},
-    probe::fdatasync_probe,
+    fsync_probe::fdatasync_probe,
     worker::{Durability, CommitWorker},
 };

@@ -6,17 +6,17 @@
 //!   So `repair` replaces the database by a copy without the file.
 //! - **A full disk.** RocksDB refuses writes after `ENOSPC`, and resumes by itself when there is room. It
 //!   does not if it was just starting a new WAL, and only then is the database reopened.
-//! - **Space.** RocksDB compacts runs of deleted keys by itself; `garbage` covers scattered deletes.
+//! - **Space.** RocksDB compacts runs of deleted keys by itself; `garbage_estimate` covers scattered deletes.
 
 mod adapter;
 mod database;
-mod fault;
+mod error_class;
 #[cfg(test)]
 mod full_disk_tests;
-mod garbage;
+mod garbage_estimate;
 mod maintenance;
 mod manifest;
-mod readable;
+mod tolerant_scan;
 mod repair;
 pub(crate) mod salvage;
 mod settings;
@@ -33,10 +33,10 @@ use crate::{
     directory::{DataDirectory, OpenError},
     disk::{
         adapter::{ReadError, read_commit_number},
-        layout::SEQUENCE_KEY,
+        key_layout::SEQUENCE_KEY,
         lifecycle::{EngineOpenError, OpenedEngine},
-        sectors::BadSectors,
-        wal::numbered_files,
+        bad_sectors::BadSectors,
+        wal_watch::numbered_files,
     },
     options::DiskOptions,
 };
@@ -49,7 +49,7 @@ pub(crate) fn open(
 ) -> Result<OpenedEngine, EngineOpenError> {
     let path = directory.engine_path();
     let is_bad_sector = |reason: &str| {
-        fault::unreadable_file(reason).is_some_and(|name| {
+        error_class::unreadable_file(reason).is_some_and(|name| {
             matches!(
                 BadSectors::find(directory.path(), &path.join(name)),
                 Ok(Some(_))
@@ -66,7 +66,7 @@ pub(crate) fn open(
     let rocks = Arc::new(RocksAdapter::new(directory, options, sequence));
     match table_error.map_or_else(|| rocks.reopen(), Err) {
         Ok(()) => {}
-        Err(error) if fault::needs_repair(&error) => drop(rocks.queue.request_repair(&[], &error)),
+        Err(error) if error_class::needs_repair(&error) => drop(rocks.queue.request_repair(&[], &error)),
         Err(error) => return Err(open_error(error)),
     }
     Ok(OpenedEngine {
@@ -101,7 +101,7 @@ fn inspect_read_only(
         .first()
         .map(|file| ReadError::Corrupt(format!("Corruption: missing or truncated: {}", file.name)));
     let mut read_or = |key: &[u8], assumed| match read_commit_number(&database, key) {
-        Err(error) if fault::needs_repair(&error) => {
+        Err(error) if error_class::needs_repair(&error) => {
             table_error.get_or_insert(error);
             Ok(assumed)
         }

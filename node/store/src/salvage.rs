@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quorate_core::storage::{Table, pieces};
 
 use self::source::{SalvagedEntry, FileErrors, SalvageSource, files_with_extensions};
-use crate::disk::layout::{engine_key, store_key};
+use crate::disk::key_layout::{engine_key, store_key};
 
 /// The readable parts of a store.
 pub struct SalvageReader {

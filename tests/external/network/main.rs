@@ -1,7 +1,7 @@
 //! A network that is split in two and joined again, with real processes in network namespaces. Both
 //! sides write and read, and both try to change the ring. `sites` has the tests with several sites.
 
-mod lan;
+mod namespaces;
 mod sites;
 
 use std::{
@@ -12,7 +12,7 @@ use std::{
 use quorate_harness::{JsonRepl, CliResult, parse_output, wait_until};
 use serde_json::Value;
 
-use lan::NetnsCluster;
+use namespaces::NetnsCluster;
 
 const MINORITY: [usize; 2] = [1, 2];
 const MAJORITY: [usize; 3] = [3, 4, 5];

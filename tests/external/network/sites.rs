@@ -15,7 +15,7 @@ use std::{
 use quorate_harness::{JsonRepl, files_containing, wait_until, words};
 use serde_json::Value;
 
-use crate::{plan_digest, lan::NetnsCluster, put, values};
+use crate::{plan_digest, namespaces::NetnsCluster, put, values};
 
 const SITES: [&str; 6] = ["eu", "eu", "eu", "us", "us", "us"];
 const EU: RangeInclusive<usize> = 1..=3;

@@ -9,7 +9,7 @@ use std::{
 use quorate_core::message::Role;
 use quorate_harness::{
     WAIT_MAX,
-    embedded::{EmbeddedCluster, EmbeddedNode},
+    embedded_cluster::{EmbeddedCluster, EmbeddedNode},
     wait_until,
 };
 use quorate_server::access::token::Claims;

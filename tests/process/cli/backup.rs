@@ -2,7 +2,7 @@
 
 use std::{fs, io::Write as _, path::Path, process::Stdio};
 
-use quorate_harness::{DevCluster, output::export, spawn, wait_until, words};
+use quorate_harness::{DevCluster, cli_output::export, spawn, wait_until, words};
 use serde_json::json;
 
 /// Backups carry data across changes of the nodes' formats, so every release must restore this

@@ -1,6 +1,6 @@
 //! Documents on the command line, over HTTP, and in exports and backups. The parts share one cluster.
 
-use quorate_harness::{DevCluster, parse_output, http::HttpClient, output::stdout_of, words};
+use quorate_harness::{DevCluster, parse_output, http::HttpClient, cli_output::stdout_of, words};
 use serde_json::json;
 
 const MERGE_PATCH: (&str, &str) = (

@@ -6,7 +6,7 @@ use std::{
     net::TcpStream,
 };
 
-use quorate_harness::{DevCluster, CliResult, parse_output, output::json_lines, words};
+use quorate_harness::{DevCluster, CliResult, parse_output, cli_output::json_lines, words};
 use serde_json::json;
 
 const RDB_SNAPSHOT: &[u8] = include_bytes!("../../../node/redis/snapshots/valkey-9.1.rdb");

@@ -1,18 +1,18 @@
 //! The command line while nodes, disks and its own processes fail, and with large inputs.
 
 mod accept_loss;
-mod activity;
-mod advice;
+mod top_and_slow;
+mod operator_advice;
 mod backup;
-mod data;
+mod queries;
 mod disks;
 mod feed;
-mod hardship;
+mod node_environment;
 mod loads;
 mod lock;
-mod process;
-mod repeats;
-mod round_trip;
-mod stolen;
-mod swap;
-mod unopenable;
+mod node_failures;
+mod killed_commands;
+mod backup_round_trip;
+mod removed_nodes;
+mod import_swap;
+mod unopenable_store;

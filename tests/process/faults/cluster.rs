@@ -1,28 +1,28 @@
 //! Clients of the library and Redis clients, while nodes are killed, paused, moved and restored.
 
 mod counters;
-mod directories;
+mod data_directories;
 #[cfg(feature = "rocksdb")]
 mod engines;
 mod examples;
-mod late;
-mod library;
+mod delayed_writes;
+mod client_library;
 mod linearizability;
-mod machines;
-mod many_keys;
-mod mirror;
-mod moving;
-mod operator;
+mod machine_replacement;
+mod request_batching;
+mod feed_mirror;
+mod address_change;
+mod ring_change_failover;
 mod redis;
 mod redis_bounds;
 mod redis_failover;
-mod redis_pages;
-mod redis_relay;
+mod redis_pagination;
+mod redis_contention;
 mod redis_writes;
-mod restart;
+mod rolling_restart;
 mod salvage;
 mod sites;
-mod strong;
+mod strong_keys;
 
 use std::{
     io::Write as _,
@@ -36,7 +36,7 @@ use std::{
 use quorate_client::{ErrorCode, Got};
 use quorate_harness::{
     DevCluster, on_each_engine, wait_until, wait_until_async,
-    writers::{sleep_during_fault, check_durability, with_writers},
+    checked_writers::{sleep_during_fault, check_durability, with_writers},
 };
 
 on_each_engine!(acknowledged_writes_survive_the_killing_of_all_nodes_at_once);

@@ -3,22 +3,22 @@
 //! This module interprets the cases, causes the faults, and judges the answers. A driver for each library
 //! only makes the calls. All libraries take each step at the same time, so they share the slow faults.
 //!
-//! `QUORATE_LIBRARIES` names the libraries, by default `rust`. `ONLY` selects cases by a part of their title.
+//! `QUORATE_LIBRARIES` names the libraries, by default `rust_driver`. `ONLY` selects cases by a part of their title.
 
 mod proxy;
-mod rust;
+mod rust_driver;
 
 use std::{env, process::Command, thread, time::Duration};
 
 use quorate_harness::{
     DevCluster, JsonRepl,
-    cases::{self, Case, StepArgs},
+    conformance_cases::{self, Case, StepArgs},
     wait_until, words, workspace,
 };
 use serde_json::{Map, Value, json};
 use tokio::runtime::Runtime;
 
-use self::{proxy::FaultProxy, rust::RustDriver};
+use self::{proxy::FaultProxy, rust_driver::RustDriver};
 
 enum Driver {
     Rust(RustDriver),
@@ -55,7 +55,7 @@ fn the_libraries_pass_all_cases() {
         .map(|name| LibraryRunner::start(name, &dev, &runtime))
         .collect();
     let only = env::var("ONLY").unwrap_or_default();
-    let mut cases = cases::all();
+    let mut cases = conformance_cases::all();
     cases.retain(|case| case.title == "Setup" || case.title.contains(&only));
     assert!(cases.len() > 1, "no title contains {only:?}");
     let failures: Vec<String> = cases

@@ -1,6 +1,6 @@
 //! The HTTP interface at its limits, and on a disk that hangs.
 
-mod busy;
+mod abandoned_requests;
 mod capacity;
 mod floods;
 mod hanging_reads;

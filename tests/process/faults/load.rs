@@ -2,8 +2,8 @@
 
 mod churn;
 mod memory;
-mod peers;
-mod quorums;
+mod bench_peers;
+mod bench_quorums;
 
 use quorate_harness::DevCluster;
 

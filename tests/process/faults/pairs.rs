@@ -2,20 +2,20 @@
 //!
 //! One replica of every key stays intact, so no case may lose an acknowledged write.
 
-mod data;
-mod disk;
+mod workload;
+mod disk_faults;
 
 use std::{fs, thread, time::Duration};
 
-use quorate_harness::{DevCluster, output::stdout_of, wait_until, words};
+use quorate_harness::{DevCluster, cli_output::stdout_of, wait_until, words};
 use serde_json::{Value, json};
 
 use self::{
-    data::{
+    workload::{
         Availability::{Optional, Required},
         Workload,
     },
-    disk::{FaultyDisk, Fault},
+    disk_faults::{FaultyDisk, Fault},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use std::{
 
 use serde_json::Value;
 
-use crate::programs::quorate;
+use crate::binaries::quorate;
 
 /// The result of a command.
 #[derive(Debug)]

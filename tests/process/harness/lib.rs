@@ -1,8 +1,8 @@
 //! The harness for tests with real processes.
 //!
 //! - [`DevCluster`] runs a cluster through `quorate dev`, and commands against it. Most tests need only this.
-//! - [`http`] and [`redis`] are small clients for those ports, and [`writers`] checks durability.
-//! - [`embedded`] runs nodes on threads of the test, and sends raw frames to them.
+//! - [`http`] and [`redis`] are small clients for those ports, and [`checked_writers`] checks durability.
+//! - [`embedded_cluster`] runs nodes on threads of the test, and sends raw frames to them.
 //! - [`wait_until`] waits for a state. A test sleeps only where the passing of time is its scenario.
 //! - [`quorate`], [`quorate_bench`] and [`example`] return the paths of freshly built programs.
 
@@ -12,26 +12,26 @@
     reason = "anything unexpected fails the test"
 )]
 
-pub mod cases;
+pub mod conformance_cases;
 mod command;
-mod dev;
-pub mod embedded;
+mod dev_cluster;
+pub mod embedded_cluster;
 mod engines;
-pub mod files;
+pub mod engine_files;
 pub mod http;
-pub mod output;
+pub mod cli_output;
 mod ports;
-mod programs;
+mod binaries;
 pub mod redis;
 mod wait;
 mod watchdog;
-pub mod writers;
+pub mod checked_writers;
 
 pub use command::{
     JsonRepl, CliResult, bash, copy_dir, parse_output, files_containing, quorate_in, run_in, signal, spawn, words,
 };
-pub use dev::{DevCluster, print_log_tail};
+pub use dev_cluster::{DevCluster, print_log_tail};
 pub use engines::DEFAULT_ENGINE;
 pub use ports::Ports;
-pub use programs::{example, quorate, quorate_bench, workspace};
+pub use binaries::{example, quorate, quorate_bench, workspace};
 pub use wait::{PollResult, WAIT_MAX, wait_for_forks, wait_until, wait_until_async};

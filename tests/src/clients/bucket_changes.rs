@@ -12,7 +12,7 @@ use crate::{
     oracle::{
         CheckResult,
         buckets::{BucketOracle, RequestedChange},
-        tokens::BUCKETS,
+        fencing_tokens::BUCKETS,
     },
     world::{Event, World, rng::Rng},
 };

@@ -2,7 +2,7 @@
 //! contexts, and renew members.
 
 mod expiry;
-pub(crate) mod members;
+pub(crate) mod set_members;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,10 +17,10 @@ use quorate_wire::{
     ErrorCode, GetReply, GetRequest, Limit, Request, Response, UpdateKind, WriteRequest,
 };
 
-use self::members::{MemberRead, SetMembers, SET_KEY};
+use self::set_members::{MemberRead, SetMembers, SET_KEY};
 use crate::{
     clients::{
-        callers::{ClientOpId, ClientHabits},
+        ids_and_affinity::{ClientOpId, ClientHabits},
         workload::{Call, CallOutcome},
     },
     faults::nemesis::Fault,
@@ -32,7 +32,7 @@ use crate::{
     },
     world::{
         Event, World,
-        layout::{COUNTER_BUCKET, SET_BUCKET, TOKEN_SEED},
+        key_layout::{COUNTER_BUCKET, SET_BUCKET, TOKEN_SEED},
         rng::{Rng, nanos},
     },
 };

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::{
     clients::{
-        callers::{ClientOpId, ClientHabits},
+        ids_and_affinity::{ClientOpId, ClientHabits},
         workload::{Call, CallOutcome},
     },
     options::{OperationMix, Options},
@@ -24,11 +24,11 @@ use crate::{
             DocumentHistory, CheckedRead, DocumentWrite,
             fields::{FieldChanges, Fields},
         },
-        linear::merge_patch,
+        linearizability::merge_patch,
     },
     world::{
         Event, World,
-        layout::{DOCUMENT_BUCKET, DOCUMENT_INDEX, TOKEN_SEED},
+        key_layout::{DOCUMENT_BUCKET, DOCUMENT_INDEX, TOKEN_SEED},
         rng::{Rng, nanos},
     },
 };

@@ -13,10 +13,10 @@ use quorate_wire::{
 use crate::{
     clients::workload::{Call, CallOutcome},
     options::{Options, STRONG_BUCKET},
-    oracle::{CheckResult, feed, session::PendingRead},
+    oracle::{CheckResult, feed, read_consistency::PendingRead},
     world::{
         Event, World,
-        layout::{COUNTER_BUCKET, DOCUMENT_BUCKET, SET_BUCKET, TOKEN_SEED},
+        key_layout::{COUNTER_BUCKET, DOCUMENT_BUCKET, SET_BUCKET, TOKEN_SEED},
         rng::Rng,
     },
 };

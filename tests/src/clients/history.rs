@@ -17,8 +17,8 @@ use quorate_wire::{Condition, TermKind};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    clients::{callers::ClientOpId, terms},
-    oracle::{retries::RETRY_WINDOW, session::VisibleWrite},
+    clients::{ids_and_affinity::ClientOpId, index_terms},
+    oracle::{retries::RETRY_WINDOW, read_consistency::VisibleWrite},
 };
 
 /// Number of an operation in this run.
@@ -226,7 +226,7 @@ impl History {
             && let Some(kind) = self.term_kind
             && !self.terms(index, op.value_bytes).is_empty()
         {
-            let json = terms::json(kind, index.0, &self.terms(index, op.value_bytes));
+            let json = index_terms::json(kind, index.0, &self.terms(index, op.value_bytes));
             *value = format!("{json:0$}", op.value_bytes).into();
             op.value_bytes = value.len();
         }
@@ -239,7 +239,7 @@ impl History {
     pub fn terms(&self, index: OpIndex, bytes: usize) -> Vec<&'static str> {
         let hash = xxh3_64_with_seed(&index.0.to_le_bytes(), 1).to_le_bytes();
         let count = [1, 1, 1, 1, 2, 3, 0][usize::from(hash[0]) % 7];
-        let Some(all) = self.term_kind.filter(|_| bytes < 10_000).map(terms::all) else {
+        let Some(all) = self.term_kind.filter(|_| bytes < 10_000).map(index_terms::all) else {
             return Vec::new();
         };
         let term = |byte: &u8| all[usize::from(*byte) % all.len()];

@@ -11,7 +11,7 @@ use crate::{
         history::index_of,
         workload::{Call, R_DEFAULT},
     },
-    oracle::{CheckResult, listing, session::PendingRead},
+    oracle::{CheckResult, listing, read_consistency::PendingRead},
     world::{Event, World, rng::Rng},
 };
 

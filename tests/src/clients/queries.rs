@@ -11,12 +11,12 @@ use quorate_wire::{
 
 use crate::{
     clients::{
-        terms,
+        index_terms,
         workload::{Call, CallOutcome, R_DEFAULT},
     },
     oracle::{
         Violation, CheckResult, index,
-        pages::{self, SentQuery},
+        query_pages::{self, SentQuery},
     },
     world::{Event, World, rng::Rng},
 };
@@ -119,7 +119,7 @@ impl World {
         };
         let kind = self.options.data.term_kind;
         let bounds = if of_index {
-            let all = terms::all(kind);
+            let all = index_terms::all(kind);
             let mut ranks = [(); 2].map(|()| rng.index(all.len()));
             ranks.sort_unstable();
             ranks.map(|rank| Bytes::from(all[rank]))
@@ -280,7 +280,7 @@ impl World {
             match self.queries.last_page.take().map(|page| page.cursor) {
                 Some(Some(cursor)) => (request.cursor, failures) = (cursor, 0),
                 Some(None) => break,
-                None if failures == 20 => return Err(pages::query_never_finished(&request, self.now)),
+                None if failures == 20 => return Err(query_pages::query_never_finished(&request, self.now)),
                 None => failures += 1,
             }
         }

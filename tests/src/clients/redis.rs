@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_redis::{
     Env,
     command::{KeyCommand, find},
-    queue::{KeyQueue, Replies, Submission, TIMEOUT_MS},
+    key_queue::{KeyQueue, Replies, Submission, TIMEOUT_MS},
     resp::{Reply, Argv},
 };
 use quorate_wire::{Mode, Name, Request, Response, WriterPool};
@@ -18,7 +18,7 @@ use crate::{
         workload::{Attempt, Call},
     },
     options::STRONG_BUCKET,
-    oracle::linear::{RegisterOp, OpResult, Precondition},
+    oracle::linearizability::{RegisterOp, OpResult, Precondition},
     process::Input,
     world::{Event, World},
 };

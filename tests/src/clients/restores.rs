@@ -18,7 +18,7 @@ use quorate_wire::{
 use serde_json::{Value, json};
 
 use crate::{
-    clients::{callers::ClientHabits, lifetimes::bucket_name, workload::CallOutcome},
+    clients::{ids_and_affinity::ClientHabits, expiring_keys::bucket_name, workload::CallOutcome},
     options::Options,
     oracle::{Violation, excuse_if},
     world::{Event, World, rng::Rng},

@@ -19,17 +19,17 @@ use quorate_core::{
 
 use crate::{
     clients::{
-        callers::{ClientOpId, ClientHabits},
+        ids_and_affinity::{ClientOpId, ClientHabits},
         redis::restrict_to_redis,
         workload::{Attempt, Call, CallOutcome},
     },
     options::{DataOptions, Options, STRONG_BUCKET, StrongOptions},
     oracle::{
         Violation, CheckResult,
-        linear::{RegisterOp, VersionFloor, Register, OpResult, Precondition},
+        linearizability::{RegisterOp, VersionFloor, Register, OpResult, Precondition},
         strong_availability,
     },
-    world::{Event, World, layout::TOKEN_SEED, rng::Rng},
+    world::{Event, World, key_layout::TOKEN_SEED, rng::Rng},
 };
 
 /// The error codes that a request for a strong (linearizable) key may legitimately get during faults.

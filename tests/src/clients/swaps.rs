@@ -13,7 +13,7 @@ use quorate_wire::{
 };
 
 use crate::{
-    clients::{callers::ClientHabits, workload::Call},
+    clients::{ids_and_affinity::ClientHabits, workload::Call},
     faults::nemesis::Corruption,
     options::Options,
     oracle::{

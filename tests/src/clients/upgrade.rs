@@ -1,7 +1,7 @@
 //! The operator who upgrades nodes, rolls some back, and finalizes while faults strike.
 //!
 //! All simulated nodes run the same code. A node of the previous release differs only in what it reports,
-//! and in not understanding the messages of finalization. `oracle::formats` checks that it meets nothing
+//! and in not understanding the messages of finalization. `oracle::upgrade_formats` checks that it meets nothing
 //! else that is new.
 
 use std::collections::BTreeSet;
@@ -18,7 +18,7 @@ use quorate_wire::{MaintenanceReply, MaintenanceRequest, Response};
 use crate::{
     faults::nemesis::Fault,
     options::Options,
-    oracle::{Violation, CheckResult, formats},
+    oracle::{Violation, CheckResult, upgrade_formats},
     world::{Event, World, rng::Rng},
 };
 
@@ -123,7 +123,7 @@ impl World {
             self.run_until(self.now + 3_000 * MS);
         }
         let detail = "a healthy cluster cannot be finalized".to_owned();
-        Err(Violation::new(formats::GUARANTEE, self.now, detail))
+        Err(Violation::new(upgrade_formats::GUARANTEE, self.now, detail))
     }
 
     /// Checks a node's output during an upgrade, and returns what the releases involved make of it.
@@ -172,9 +172,9 @@ impl World {
                 let has_begun = is_sole || !self.upgrade.raise_requests.is_empty();
                 writes
                     .iter()
-                    .try_for_each(|write| formats::check_write(write, has_begun))
+                    .try_for_each(|write| upgrade_formats::check_write(write, has_begun))
             }
-            Output::Event(NodeEvent::RingChanged { .. }) => formats::check_definitions(machine),
+            Output::Event(NodeEvent::RingChanged { .. }) => upgrade_formats::check_definitions(machine),
             Output::Reply {
                 response: Response::Maintenance(MaintenanceReply::Finalize(_)),
                 ..
@@ -189,7 +189,7 @@ impl World {
         };
         let name = &self.processes[node].name;
         let result = verdict
-            .map_err(|problem| Violation::new(formats::GUARANTEE, self.now, format!("{name} {problem}")));
+            .map_err(|problem| Violation::new(upgrade_formats::GUARANTEE, self.now, format!("{name} {problem}")));
         self.record_check(result);
         is_understood.then_some(output)
     }
@@ -255,6 +255,6 @@ impl World {
                 ));
             }
         }
-        formats::check_value(message)
+        upgrade_formats::check_value(message)
     }
 }

@@ -6,7 +6,7 @@
 //! misbehave: they send contexts that are damaged, forged or of another key, or use an operation id
 //! twice.
 
-mod names;
+mod key_names;
 mod pages;
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
@@ -16,18 +16,18 @@ use quorate_wire::{
     Condition, ErrorCode, GetRequest, Name, Request, Response, Version, WriteRequest, name,
 };
 
-use self::names::{item_name, shared_leaves_first};
+use self::key_names::{item_name, shared_leaves_first};
 use crate::{
     clients::{
-        callers::ClientHabits,
+        ids_and_affinity::ClientHabits,
         feeds::FeedPoll,
         history::{History, Op, OpIndex, OpStatus, IdReuse, ReadContext, index_of},
         strong::StrongOpId,
     },
     options::{Options, WorkloadOptions},
     oracle::{
-        pages::SentQuery,
-        session::{PendingRead, ReadOracle},
+        query_pages::SentQuery,
+        read_consistency::{PendingRead, ReadOracle},
     },
     world::rng::{Rng, nanos},
 };

@@ -14,7 +14,7 @@ use quorate_store::memory::Rot;
 
 use crate::{
     faults::nemesis::{Corruption, Fault},
-    oracle::gaps::{ReplicaLocator, contains, overlap},
+    oracle::lost_ranges::{ReplicaLocator, contains, overlap},
     world::{Event, World, rng::Rng},
 };
 

@@ -9,7 +9,7 @@ use quorate_core::storage::{
     gap::Gap,
     identity::{
         META_IDENTITY_KEY,
-        table::{DIRECTORIES_MAX, META_INCARNATIONS_KEY, knows_later_incarnation},
+        incarnation_table::{DIRECTORIES_MAX, META_INCARNATIONS_KEY, knows_later_incarnation},
     },
     scan::{bucket_of, token_of},
 };
@@ -19,7 +19,7 @@ use quorate_store::memory::{DiskImage, Rot};
 use crate::{
     clients::{history::index_of, workload::CallOutcome},
     faults::nemesis::{Corruption, Fault},
-    oracle::session::ReadOracle,
+    oracle::read_consistency::ReadOracle,
     process::{Input, PlannedCrash},
     world::{Event, FaultEnd, REFUSAL, RESTART_DELAY, World, disk::Disk},
 };

@@ -5,13 +5,13 @@
 //! get no more answers, and what only they were told is owed to no later read. A write may be lost if only
 //! this site has acknowledged it, and no other site had it when the site died.
 //!
-//! The buckets of `oracle::tokens` are the exception: they lose their home site, and even all replicas.
+//! The buckets of `oracle::fencing_tokens` are the exception: they lose their home site, and even all replicas.
 
 use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::{Change, Partition, Placement, Ring, SiteCounts};
 use quorate_wire::{BucketInfo, Mode, StagedChange};
 
-use crate::{clients::history::OpIndex, options::sites::SITES, oracle::tokens, world::World};
+use crate::{clients::history::OpIndex, options::sites::SITES, oracle::fencing_tokens, world::World};
 
 /// True if the replicas in `site` answer the clients in `clients`.
 fn serves(ring: &Ring, placement: Placement, site: usize, clients: usize) -> bool {
@@ -41,7 +41,7 @@ impl World {
         let buckets = catalogue.list();
         let outlives = |ring: &Ring, site: usize| {
             let is_safe = |bucket: &BucketInfo| {
-                if tokens::BUCKETS.contains(&&bucket.name[..]) {
+                if fencing_tokens::BUCKETS.contains(&&bucket.name[..]) {
                     return true;
                 }
                 if bucket.mode == Mode::Strong {
@@ -99,7 +99,7 @@ impl World {
                 let mut left: Vec<_> = left
                     .map(|(name, count)| format!("{name}={count}"))
                     .collect();
-                if left.is_empty() && tokens::BUCKETS.contains(&&rule.name[..]) {
+                if left.is_empty() && fencing_tokens::BUCKETS.contains(&&rule.name[..]) {
                     left.extend(
                         ring.sites()
                             .find(|other| *other != SITES[site])

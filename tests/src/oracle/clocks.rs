@@ -124,7 +124,7 @@ impl World {
         let is_checked = op.ttl_ms > 0
             && op.reuse == IdReuse::No
             && self.workload.time_offset_ms == self.options.wall_shift_ms;
-        let Some(version) = super::phantom::created_value(reply).filter(|_| is_checked) else {
+        let Some(version) = super::phantom_values::created_value(reply).filter(|_| is_checked) else {
             return Ok(());
         };
         let date_ms = op.id.and_then(|id| stamps::date_ms(id.id));

@@ -16,7 +16,7 @@ use quorate_wire::Request;
 
 use super::{
     durability, excuse_if,
-    gaps::{LostRecord, ReplicaLocator, contains, overlap},
+    lost_ranges::{LostRecord, ReplicaLocator, contains, overlap},
     merkle, swaps,
 };
 use crate::{

@@ -13,10 +13,10 @@ use quorate_core::{
 use quorate_ring::Phase;
 use quorate_wire::{FeedReply, GetReply, Name, Response};
 
-use super::{Violation, CheckResult, excuse_if, session::LOST_DURING_READ};
+use super::{Violation, CheckResult, excuse_if, read_consistency::LOST_DURING_READ};
 use crate::{
     clients::feeds::{Consumer, FeedPoll},
-    world::{World, layout::DOCUMENT_BUCKET},
+    world::{World, key_layout::DOCUMENT_BUCKET},
 };
 
 const MIRROR_GUARANTEE: &str = "feed: mirror (P1, P4)";

@@ -2,7 +2,7 @@
 //! request had to succeed.
 
 mod feed;
-mod hindrance;
+mod failure_causes;
 mod strong;
 
 use std::{
@@ -15,7 +15,7 @@ use quorate_core::{message::Message, node::Node};
 use quorate_ring::ClusterConfig;
 use quorate_wire::{Cause, Condition, ErrorBody, ErrorCode, Limit, Request, Response};
 
-use self::hindrance::{FailureCause, Refusals, RequestRoute, crdt_key};
+use self::failure_causes::{FailureCause, Refusals, RequestRoute, crdt_key};
 use crate::{
     clients::{
         history::{Op, index_of},
@@ -24,7 +24,7 @@ use crate::{
     oracle::{
         availability::{NodeCount, GUARANTEE, is_refusal, refused, check_not_stalled, unreadable_key},
         excuse, excuse_if,
-        session::PendingRead,
+        read_consistency::PendingRead,
     },
     process::OpenRequest,
     world::World,

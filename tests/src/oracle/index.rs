@@ -13,13 +13,13 @@ use quorate_wire::{Name, QueryReply};
 
 use super::{
     Violation, CheckResult, excuse_if,
-    pages::SentQuery,
-    session::{LOST_DURING_READ, PendingRead},
+    query_pages::SentQuery,
+    read_consistency::{LOST_DURING_READ, PendingRead},
 };
 use crate::{
     clients::{
         history::{OpIndex, IdReuse, index_of},
-        terms,
+        index_terms,
     },
     world::World,
 };
@@ -61,7 +61,7 @@ impl World {
     /// Returns the entry that marks a key's value as skipped, if it needs one.
     fn skipped_entry(&self, id: u64, key: u32, value: Option<&Bytes>) -> Option<Bytes> {
         let record = &self.layout.record_keys[index_of(key)];
-        terms::is_skipped(value?).then(|| index::entry_key(id, index::SKIPPED_TERM, record))
+        index_terms::is_skipped(value?).then(|| index::entry_key(id, index::SKIPPED_TERM, record))
     }
 
     /// Returns the entries that the records on a disk need. The operations say which terms they have.
@@ -143,7 +143,7 @@ impl World {
             let kind = self.options.data.term_kind;
             let matching = self
                 .entries(0, op)
-                .filter(|(term, _)| terms::is_in_range(kind, range, term));
+                .filter(|(term, _)| index_terms::is_in_range(kind, range, term));
             matching.map(|(_, entry)| entry).collect()
         };
         matching

@@ -6,7 +6,7 @@ use quorate_wire::Name;
 
 use super::{
     Violation, CheckResult, excuse_if,
-    session::{LOST_DURING_READ, PendingRead, ReadOracle},
+    read_consistency::{LOST_DURING_READ, PendingRead, ReadOracle},
 };
 use crate::clients::history::{History, OpIndex, index_of};
 

@@ -5,7 +5,7 @@
 //! has no delay: it must match after every crash.
 
 use super::{Violation, CheckResult};
-use crate::{oracle::bounds::QueueGauge, process::Process};
+use crate::{oracle::resource_limits::QueueGauge, process::Process};
 
 pub(crate) const GUARANTEE: &str = "merkle truth (P5, W15)";
 

@@ -34,8 +34,8 @@ use crate::{
     },
     options::DirFaults,
     oracle::{
-        CheckResult, age, excuse_if, handover, observe::process::Observer, outside, rebuilt,
-        receipts, votes::VoteOracle,
+        CheckResult, stale_records, excuse_if, handoff, observe::process::Observer, departed_nodes, rebuilds,
+        replica_acks, paxos_votes::VoteOracle,
     },
     world::{World, rng::nanos},
 };
@@ -342,15 +342,15 @@ impl World {
         }
         let name = &self.processes[node].name;
         if received.newest_epoch < config.epoch && config.fences_older_epochs(Token::new(received.token)) {
-            return Err(receipts::acked_across_ring_change(name, received.newest_epoch, config.epoch, self.now));
+            return Err(replica_acks::acked_across_ring_change(name, received.newest_epoch, config.epoch, self.now));
         }
         let is_clone = self.options.dir_faults.cloned_directory && self.tampered_dirs.contains(&node);
         let reason = "a copied directory may not know of the loss";
         match received
             .min_gc_epoch
-            .filter(|_| received.acks_allowed == 0 && !excuse_if(is_clone, age::GUARANTEE, reason))
+            .filter(|_| received.acks_allowed == 0 && !excuse_if(is_clone, stale_records::GUARANTEE, reason))
         {
-            Some(least) => Err(age::merged_stale_record(name, least, self.now)),
+            Some(least) => Err(stale_records::merged_stale_record(name, least, self.now)),
             None => Ok(()),
         }
     }
@@ -366,7 +366,7 @@ impl World {
         let is_unregistered = is_new && !state.is_registered && config.members_of_both_rings().iter().any(|other| *other != me);
         if is_unregistered {
             let name = &self.processes[node].name;
-            return Err(receipts::acked_before_registration(name, action, self.now));
+            return Err(replica_acks::acked_before_registration(name, action, self.now));
         }
         self.check_quarantine_done(node, config, action)
     }
@@ -374,7 +374,7 @@ impl World {
     fn check_quarantine_done(&mut self, node: usize, config: &ClusterConfig, action: &str) -> CheckResult {
         if self.message_oracle.process(node).quarantining && config.voters.len() != 1 {
             let name = &self.processes[node].name;
-            return Err(age::served_during_quarantine(name, action, self.now));
+            return Err(stale_records::served_during_quarantine(name, action, self.now));
         }
         Ok(())
     }
@@ -428,7 +428,7 @@ impl World {
         };
         if is_current
             || self.excuses_copy(
-                age::GUARANTEE,
+                stale_records::GUARANTEE,
                 node,
                 number,
                 self.latest_write_in(number, vector),
@@ -437,7 +437,7 @@ impl World {
             return Ok(());
         }
         let name = &self.processes[node].name;
-        Err(age::resent_stale_record(name, number, first, *gc_epoch, self.now))
+        Err(stale_records::resent_stale_record(name, number, first, *gc_epoch, self.now))
     }
 
     fn check_progress_report(
@@ -459,7 +459,7 @@ impl World {
         if hints == 0 && records == 0 {
             return Ok(());
         }
-        Err(outside::still_holds_data(
+        Err(departed_nodes::still_holds_data(
             &process.name,
             progress.epoch,
             records,
@@ -523,7 +523,7 @@ impl World {
         };
         if excuse_if(
             lacks.iter().any(is_lost),
-            handover::GUARANTEE,
+            handoff::GUARANTEE,
             "a copy was damaged",
         ) {
             return Ok(());
@@ -532,7 +532,7 @@ impl World {
         let names = lacking.iter().map(|other| &self.processes[*other].name[..]);
         let names: Vec<&str> = names.collect();
         let holder = &self.processes[node].name;
-        Err(handover::deleted_too_early(holder, number, &names, self.now))
+        Err(handoff::deleted_too_early(holder, number, &names, self.now))
     }
 
     /// Checks that the replicas which a coordinator counts for a write's quorum really hold the write. If the
@@ -586,13 +586,13 @@ impl World {
                 let reason =
                     "a replica has lost its directory, and the coordinator cannot know yet";
                 if missing == 0
-                    || excuse_if(missing <= lost_unnoticed.count(), receipts::GUARANTEE, reason)
+                    || excuse_if(missing <= lost_unnoticed.count(), replica_acks::GUARANTEE, reason)
                 {
                     continue;
                 }
             }
             let coordinator = &self.processes[node].name;
-            return Err(receipts::counted_lost_copy(coordinator, key, name, self.now));
+            return Err(replica_acks::counted_lost_copy(coordinator, key, name, self.now));
         }
         Ok(())
     }
@@ -639,10 +639,10 @@ impl World {
         let again = self.message_oracle.lost_at.get(&node);
         let again = again.is_some_and(|again| lost.at <= *again);
         let is_excused = || {
-            excuse_if(again, rebuilt::GUARANTEE, "the directory was lost again")
+            excuse_if(again, rebuilds::GUARANTEE, "the directory was lost again")
                 || excuse_if(
                     lost.ring_hash != before.ring.hash(),
-                    rebuilt::GUARANTEE,
+                    rebuilds::GUARANTEE,
                     "the ring has changed since the loss",
                 )
         };
@@ -671,7 +671,7 @@ impl World {
             {
                 let name = &self.processes[node].name;
                 let other = &self.processes[*other].name;
-                return Err(rebuilt::rebuilt_node_lacks_write(name, op.key, index, other, self.now));
+                return Err(rebuilds::rebuilt_node_lacks_write(name, op.key, index, other, self.now));
             }
         }
         Ok(())
@@ -733,8 +733,8 @@ mod tests {
             story.ring_request(owner, commit(&digest)).unwrap();
             story.wait_until_settled();
         });
-        assert_eq!(after_leaving, Some(receipts::GUARANTEE));
+        assert_eq!(after_leaving, Some(replica_acks::GUARANTEE));
         let unregistered = confirm_digest_after(|story, owner| story.world.record_process_start(owner));
-        assert_eq!(unregistered, Some(receipts::GUARANTEE));
+        assert_eq!(unregistered, Some(replica_acks::GUARANTEE));
     }
 }

@@ -7,7 +7,7 @@ pub mod deltas;
 pub mod digests;
 mod gc;
 pub mod hints;
-mod moved;
+mod transfers;
 pub(crate) mod process;
 mod time;
 
@@ -35,9 +35,9 @@ use crate::{
         workload::{Attempt, Call, versions},
     },
     oracle::{
-        Violation, CheckResult, SiblingList, availability, bounds, causality, conditional, contexts,
-        durability, excuse_if, idempotence, identity, merkle, outcome, phantom, pieces,
-        session::PendingRead, sizes,
+        Violation, CheckResult, SiblingList, availability, resource_limits, causality, conditional_writes, contexts,
+        durability, excuse_if, idempotence, directory_fencing, merkle, definite_failures, phantom_values, pieces,
+        read_consistency::PendingRead, sizes,
     },
     process::{CLUSTER_ID, CONTEXT_SECRET},
     world::{Event, World},
@@ -124,7 +124,7 @@ impl World {
             // passed on bad data.
             NodeEvent::DamagedMessage { .. } => self.fail_on_event("no phantom (P8)", event),
             NodeEvent::UnreadableConfig { .. } | NodeEvent::UnreadableMetadata(_) => {
-                self.fail_on_event(super::formats::GUARANTEE, event)
+                self.fail_on_event(super::upgrade_formats::GUARANTEE, event)
             }
             NodeEvent::RingFork { .. } => self.fail_on_event("single ring history (W8)", event),
             NodeEvent::FallbackUsed { .. }
@@ -215,7 +215,7 @@ impl World {
     fn check_fenced(&mut self, node: usize) -> bool {
         if !self.tampered_dirs.contains(&node) {
             let name = &self.processes[node].name;
-            self.record_check(Err(identity::refused(name, self.now)));
+            self.record_check(Err(directory_fencing::refused(name, self.now)));
         }
         false
     }
@@ -247,7 +247,7 @@ impl World {
             let detail = format!("{index:?} was minted for {key:?}");
             self.record_check(Err(Violation::new("no phantom (P8)", at, detail)));
         }
-        let result = outcome::minted(&self.history, index, at);
+        let result = definite_failures::minted(&self.history, index, at);
         self.record_check(result);
         let result = contexts::minted(&self.history, index, at);
         self.record_check(result);
@@ -330,9 +330,9 @@ impl World {
                 idempotence::refused(&self.history, *index, error.code, self.now)?;
                 let history = &mut self.history;
                 let session = &self.read_oracle;
-                conditional::refused(history, session, *index, error.code, self.now)?;
+                conditional_writes::refused(history, session, *index, error.code, self.now)?;
                 if error.code != ErrorCode::UnknownOutcome {
-                    outcome::refused(&mut self.history, *index, error.code, self.now)?;
+                    definite_failures::refused(&mut self.history, *index, error.code, self.now)?;
                 }
                 Ok(None)
             }
@@ -385,7 +385,7 @@ impl World {
                 super::stamps::check_beats_context(&self.history, *index, &listing)?;
                 self.check_local_quorum(node, attempt, *index, reply)?;
                 self.check_assigned_expiry(self.history.op(*index), reply)?;
-                conditional::check_ack(self.history.op(*index), reply, self.now)?;
+                conditional_writes::check_ack(self.history.op(*index), reply, self.now)?;
                 let bytes_max = self.options.limits.siblings_bytes_max;
                 sizes::check_ack(self.history.op(*index), reply, bytes_max, self.now)?;
                 Ok(self.read_context(&listing, Some(&reply.context)))
@@ -437,15 +437,15 @@ impl World {
         let with_value = matches!(response, Response::Got(_));
         let mut ops = Vec::with_capacity(versions.len());
         for version in versions {
-            let index = phantom::identify_write(&self.history, key, version, with_value, at)?;
-            phantom::minted(&self.history, index, at)?;
+            let index = phantom_values::identify_write(&self.history, key, version, with_value, at)?;
+            phantom_values::minted(&self.history, index, at)?;
             ops.push(index);
         }
         let listing = SiblingList { key, at, ops };
         causality::check_siblings(&self.history, &listing)?;
-        outcome::check_siblings(&self.history, &listing)?;
+        definite_failures::check_siblings(&self.history, &listing)?;
         idempotence::check_siblings(&self.history, &listing)?;
-        conditional::check_siblings(&self.history, &self.read_oracle, &listing)?;
+        conditional_writes::check_siblings(&self.history, &self.read_oracle, &listing)?;
         Ok(listing)
     }
 
@@ -707,7 +707,7 @@ impl World {
     pub(crate) fn check_refusal(&mut self, attempt: &Attempt) {
         if let Call::Write(index) = attempt.call {
             let code = ErrorCode::Unavailable;
-            let result = outcome::refused(&mut self.history, index, code, self.now);
+            let result = definite_failures::refused(&mut self.history, index, code, self.now);
             self.record_check(result);
         }
     }
@@ -715,7 +715,7 @@ impl World {
     /// Reports that a node has answered a request twice.
     pub(crate) fn fail_on_second_reply(&mut self, node: usize, request: u64) {
         let name = &self.processes[node].name;
-        let violation = bounds::answered_twice(name, request, self.now);
+        let violation = resource_limits::answered_twice(name, request, self.now);
         self.record_check(Err(violation));
     }
 
@@ -730,21 +730,21 @@ impl World {
         }
         let mut results = Vec::new();
         for process in self.processes.iter().filter(|process| process.is_up()) {
-            results.push(bounds::check_gauges(&process.name, &process.gauges(), self.now));
+            results.push(resource_limits::check_gauges(&process.name, &process.gauges(), self.now));
             if let Some(node) = &process.machine
                 && !node.view().hedging().is_within_budget()
             {
                 let hedging = node.view().hedging();
-                results.push(Err(bounds::excess_hedging(&process.name, &hedging, self.now)));
+                results.push(Err(resource_limits::excess_hedging(&process.name, &hedging, self.now)));
             }
             let overdue = process
                 .open_requests
                 .iter()
-                .find(|(_, waiting)| waiting.deadline + bounds::DEADLINE_SLACK < self.now);
+                .find(|(_, waiting)| waiting.deadline + resource_limits::DEADLINE_SLACK < self.now);
             if let Some((request, waiting)) = overdue {
                 let name = &process.name;
                 let due = waiting.deadline;
-                results.push(Err(bounds::unanswered(name, *request, due, self.now)));
+                results.push(Err(resource_limits::unanswered(name, *request, due, self.now)));
             }
         }
         for result in results {

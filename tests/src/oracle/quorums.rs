@@ -27,7 +27,7 @@ use super::{Violation, CheckResult, excuse_if};
 use crate::{
     clients::workload::{Attempt, Call},
     process::Input,
-    world::{World, layout::TOKEN_SEED},
+    world::{World, key_layout::TOKEN_SEED},
 };
 
 const GUARANTEE: &str = "quorums (P1, P3)";

@@ -5,7 +5,7 @@ use quorate_core::{effect::event::Event, node::Node};
 use quorate_wire::{OpIdParts, Limit, Request, Response};
 
 use super::{Violation, CheckResult, excuse_if, swaps};
-use crate::world::{World, clock::unix_ms, layout::COUNTER_BUCKET, rng::nanos};
+use crate::world::{World, clock::unix_ms, key_layout::COUNTER_BUCKET, rng::nanos};
 
 const GUARANTEE: &str = "definite retry (P6)";
 /// For how long a key must recognise a retry, in nanoseconds.

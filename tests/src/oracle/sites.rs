@@ -66,7 +66,7 @@ pub(super) fn bucket_of(table: Table, key: &Bytes) -> Option<BucketId> {
         Table::Objects => RecordKey::parse(key).map(|key| key.bucket),
         Table::Hints => RecordKey::parse_hint(key).map(|(_, key)| key.bucket),
         Table::Index => index::record_of(key).map(|key| key.bucket),
-        Table::DueWork => quorate_core::storage::due::DueWork::parse(key).map(|(_, key)| key.bucket),
+        Table::DueWork => quorate_core::storage::due_work::DueWork::parse(key).map(|(_, key)| key.bucket),
         Table::Feed => LogPosition::parse(key).map(|(bucket, _)| bucket),
         // Pieces are written and deleted with their records.
         Table::Meta | Table::Trees | Table::Pieces => None,

@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{Violation, CheckResult, excuses::excuse_if, rollbacks::RollbackOracle};
 use crate::{
     process::{CLUSTER_ID, CONTEXT_SECRET},
-    world::{World, clock::unix_ms, layout::TOKEN_SEED},
+    world::{World, clock::unix_ms, key_layout::TOKEN_SEED},
 };
 
 /// The bucket that is loaded.

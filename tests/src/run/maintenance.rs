@@ -8,16 +8,16 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_core::storage::{Table, trie::Depth};
+use quorate_core::storage::{Table, merkle_trie::Depth};
 use quorate_wire::{Defect, MaintenanceRequest, Request, VerifyPage};
 
 use crate::{
-    clients::{history::index_of, lifetimes},
+    clients::{history::index_of, expiring_keys},
     options::{Options, STRONG_BUCKET},
-    oracle::{CheckResult, maintenance, swaps, tokens},
+    oracle::{CheckResult, maintenance, swaps, fencing_tokens},
     world::{
         Event, World,
-        layout::{COUNTER_BUCKET, DOCUMENT_BUCKET, SET_BUCKET},
+        key_layout::{COUNTER_BUCKET, DOCUMENT_BUCKET, SET_BUCKET},
         rng::Rng,
     },
 };
@@ -225,9 +225,9 @@ impl World {
             let mut found = page.differences.iter();
             let waits = found.any(|found| {
                 found.defect == Defect::Suspect
-                    || found.bucket.starts_with(lifetimes::PREFIX)
+                    || found.bucket.starts_with(expiring_keys::PREFIX)
                     || found.bucket.starts_with(swaps::BUCKET) && self.swaps.oracle.has_counters()
-                    || tokens::BUCKETS.contains(&&found.bucket[..])
+                    || fencing_tokens::BUCKETS.contains(&&found.bucket[..])
                     || [STRONG_BUCKET, COUNTER_BUCKET, SET_BUCKET, DOCUMENT_BUCKET]
                         .contains(&&found.bucket[..])
             });

@@ -7,7 +7,7 @@ use std::fmt;
 
 use crate::{
     options::{DirFaults, Options},
-    run::without::DisabledFaults,
+    run::disabled_faults::DisabledFaults,
 };
 
 /// Everything that determines a run, except the build.

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::run::{Report, replay::RunSpec, soak::run_catching_panics, without::DisabledFaults};
+use crate::run::{Report, replay::RunSpec, soak::run_catching_panics, disabled_faults::DisabledFaults};
 
 const SECOND: u64 = 1_000_000_000;
 

@@ -13,7 +13,7 @@
 //! not even one that is founded again with the same certificates. Contexts, tags and cursors rely on that.
 //!
 //! Not decided here: when a change is proposed (`agreement::buckets`), and which nodes must have
-//! the change before the client gets its reply (`agreement::define`).
+//! the change before the client gets its reply (`agreement::config_change`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,7 +37,7 @@ use self::settings::{
     POINTER_BYTES_MAX, apply_options, check_index, check_options, check_settings, invalid,
     truncate_name,
 };
-use super::floors::VersionHistory;
+use super::version_floors::VersionHistory;
 use crate::{
     message::BucketId,
     model::{

@@ -20,7 +20,7 @@ use crate::{
     cluster::{
         Cluster,
         addresses::{ForgottenNode, LastSeen},
-        pending::{
+        pending_members::{
             META_MEMBERS_KEY, MemberRecord, PendingMember, JoinResponse, records_from_bytes,
             records_to_bytes,
         },

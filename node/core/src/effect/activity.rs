@@ -1,4 +1,4 @@
-//! Follows the requests of clients through this node, for `top`, `slow` and traces.
+//! Follows the requests of clients through this node, for `top`, `slow_log` and traces.
 //!
 //! Each open request has a [`Timeline`]: which replica or disk was asked when, and when it answered. The
 //! protocols know nothing of that. An operation that starts while a request is *current* works for that
@@ -6,7 +6,7 @@
 //!
 //! No decision depends on what is kept here, and it takes none of the node's random numbers.
 
-pub(crate) mod slow;
+pub(crate) mod slow_log;
 #[cfg(test)]
 mod tests;
 pub mod timeline;
@@ -22,7 +22,7 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::{
-    slow::SlowLog,
+    slow_log::SlowLog,
     timeline::{CallKind, RequestSummary, Timeline, Trace},
     top::TopTracker,
 };

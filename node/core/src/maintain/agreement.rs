@@ -5,8 +5,8 @@
 //!
 //! The other modules decide what to propose, or apply the result:
 //!
-//! - `staging`, `commands` and `status` serve an operator's requests about the ring.
-//! - `buckets`, `access` and `finalize` make the changes that leave the ring as it is, through `define`.
+//! - `staging`, `ring_commands` and `ring_status` serve an operator's requests about the ring.
+//! - `buckets`, `access` and `finalize_upgrade` make the changes that leave the ring as it is, through `config_change`.
 //! - `leases` cancels abandoned bulk loads.
 //! - `fencing` holds back or rejects messages that were sent under another configuration.
 //!
@@ -14,18 +14,18 @@
 
 pub(crate) mod access;
 pub(crate) mod buckets;
-pub(crate) mod commands;
-pub(crate) mod define;
+pub(crate) mod ring_commands;
+pub(crate) mod config_change;
 pub(crate) mod fencing;
-pub(crate) mod finalize;
-pub(crate) mod floors;
+pub(crate) mod finalize_upgrade;
+pub(crate) mod version_floors;
 pub(crate) mod leases;
 mod paxos;
-mod stage;
+mod stage_broadcast;
 pub(crate) mod staging;
-pub(crate) mod status;
+pub(crate) mod ring_status;
 mod voting;
-mod warnings;
+mod plan_warnings;
 
 use std::{sync::Arc, time::Duration};
 
@@ -38,7 +38,7 @@ use self::voting::Voting;
 use crate::{
     cluster::{Cluster, lineage::is_of_second_cluster},
     effect::{event::Event, notice::InternalEvent, outbox::Continuation},
-    maintain::lifecycle::{directory::DirectoryState, gc_epochs::mark_left_ring_if_leaving},
+    maintain::lifecycle::{directory_state::DirectoryState, gc_epochs::mark_left_ring_if_leaving},
     message::{
         Message, RpcId,
         paxos::{Ballot, Vote},

@@ -11,28 +11,28 @@
 //! intervals, and sooner when a peer comes back up or an operator requests a repair. The governor
 //! throttles them to protect client traffic.
 //!
-//! - `layout` determines the pairs and the token ranges that they share.
-//! - `session` runs a comparison on the initiating node; `serving` and `answer` are the peer's side.
+//! - `shared_ranges` determines the pairs and the token ranges that they share.
+//! - `session` runs a comparison on the initiating node; `peer_requests` and `answer` are the peer's side.
 //! - `merkle` maintains the trees, and `scan` builds and audits them.
 //! - `scrub` uses the same scan to detect corrupt records.
 
 mod answer;
-mod drops;
-pub(crate) mod lags;
-mod layout;
+mod dropped_buckets;
+pub(crate) mod site_lag;
+mod shared_ranges;
 mod merger;
 pub mod merkle;
-mod mover;
-mod rebuild;
-mod reports;
+mod record_exchange;
+mod rebuild_monitor;
+mod status;
 mod request;
 mod scan;
 pub(crate) mod scrub;
-mod serving;
+mod peer_requests;
 mod session;
 #[cfg(test)]
 mod tests;
-mod trees;
+mod tree_context;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -45,13 +45,13 @@ use quorate_ring::NodeId;
 
 use self::{
     answer::PendingAnswer,
-    drops::{DELETE_TASK_ID, BucketDeleter},
-    layout::{SharedRanges, PairKey},
-    merkle::{forest::MerkleForest, sections::Sections},
-    rebuild::RebuildMonitor,
+    dropped_buckets::{DELETE_TASK_ID, BucketDeleter},
+    shared_ranges::{SharedRanges, PairKey},
+    merkle::{forest::MerkleForest, collection_sections::Sections},
+    rebuild_monitor::RebuildMonitor,
     scrub::{REREAD_TASK_ID, Scrub},
     session::{Session, SessionStatus},
-    trees::TreeContext,
+    tree_context::TreeContext,
 };
 use crate::{
     cluster::Cluster,
@@ -61,7 +61,7 @@ use crate::{
         RpcId,
         anti_entropy::{AskRoots, TreeMessage, TreeReadiness},
     },
-    replica::{JobResult, Refusal, hash::RecordHasher},
+    replica::{JobResult, Refusal, merkle_hash::RecordHasher},
     runtime::{context::Cx, resend::ResendTimer},
     storage::{RecordKey, ScanResult, Ticket},
 };

@@ -1,7 +1,7 @@
 //! Removes expired values, and finds other records that are due for cleanup: old tombstones, long
 //! version vectors and counters to fold.
 //!
-//! To avoid scanning all records, each owner maintains a [table of due work](crate::storage::due),
+//! To avoid scanning all records, each owner maintains a [table of due work](crate::storage::due_work),
 //! ordered by time and updated in the same batch as the record. Workers read the rows that are due and
 //! then check the record itself, so stale rows are harmless. A row is deleted by the write that does
 //! its work, so a restart loses nothing.
@@ -11,10 +11,10 @@
 //! value as a new write. Only strong keys require a Paxos round. The other kinds of cleanup are passed
 //! to [`gc`].
 //!
-//! The table can become wrong only through corruption. After a known data loss, `build` adds the
+//! The table can become wrong only through corruption. After a known data loss, `backfill` adds the
 //! missing rows and a *sweep* deletes stale ones. The scrub does the same for silent corruption.
 
-mod build;
+mod backfill;
 mod cursor;
 mod rules;
 
@@ -29,7 +29,7 @@ use quorate_gossip::Instant;
 use quorate_wire::Limit;
 
 use self::{
-    build::{Backfill, PAGE_BYTES},
+    backfill::{Backfill, PAGE_BYTES},
     cursor::DueCursor,
     rules::{due_horizon, is_responsible, is_strong, pending_maintenance},
 };
@@ -40,12 +40,12 @@ use crate::{
     replica::{Caller, JobResult, LocalRecord, Job, RecordChange, RecordWrite, Refusal},
     runtime::{
         context::Cx,
-        derived::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
+        derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
         governor::BackgroundJob,
     },
     storage::{
         ScanBounds, RecordKey, Table, Write,
-        due::{self, DueKind, DueWork},
+        due_work::{self, DueKind, DueWork},
         gap::RecordLoss,
     },
 };
@@ -134,7 +134,7 @@ impl DerivedTable for Expiry {
         for state in write.possible_prior_states() {
             for old in pending_maintenance(cx.cluster, write.key, state) {
                 if !new.contains(&old) && deleted.insert(old) {
-                    batch.push(due::delete(old.row_key(write.key)));
+                    batch.push(due_work::delete(old.row_key(write.key)));
                 }
             }
         }
@@ -143,7 +143,7 @@ impl DerivedTable for Expiry {
             if let Some(step) = &mut self.step {
                 step.stale_rows.remove(&row);
             }
-            batch.push(due::put(row, write.new.bytes().map_or(0, Bytes::len)));
+            batch.push(due_work::put(row, write.new.bytes().map_or(0, Bytes::len)));
         }
     }
 
@@ -215,7 +215,7 @@ impl DerivedTable for Expiry {
 }
 
 impl Expiry {
-    /// `built` is the stored value of [`due::META_BUILT_KEY`].
+    /// `built` is the stored value of [`due_work::META_BUILT_KEY`].
     pub(crate) fn new(built: Option<&Bytes>, now: Instant) -> Self {
         let tasks = DueKind::ALL.map(ExpiryTask::ProcessDue).into_iter();
         let tasks = tasks.chain([ExpiryTask::Sweep, ExpiryTask::Backfill, ExpiryTask::VerifyRow]);
@@ -490,7 +490,7 @@ impl Expiry {
         let mut batch = Vec::new();
         if let Some((row, record_bytes)) = self.rows_to_verify.pop_front().filter(|_| page.is_empty()) {
             step.rows.extend(DueWork::parse(&row).map(|(work, _)| work));
-            batch.push(due::put(row, record_bytes));
+            batch.push(due_work::put(row, record_bytes));
         }
         MaintenanceStep::Write(batch)
     }
@@ -535,7 +535,7 @@ impl ExpiryStep {
         if self.pending_jobs > 0 || (!self.awaiting_paxos.is_empty() && took < PROPOSALS_WAIT) {
             return MaintenanceStep::Wait((took / 4).clamp(Duration::from_millis(1), TICK));
         }
-        MaintenanceStep::Write(self.stale_rows.iter().cloned().map(due::delete).collect())
+        MaintenanceStep::Write(self.stale_rows.iter().cloned().map(due_work::delete).collect())
     }
 }
 
@@ -552,7 +552,7 @@ fn parse_page(page: &[(Bytes, Bytes)], more: bool) -> (Vec<(DueWork, RecordKey)>
         if bytes >= PAGE_BYTES {
             return (rows, Some(row.clone()));
         }
-        bytes += due::record_bytes(value);
+        bytes += due_work::record_bytes(value);
         rows.extend(DueWork::parse(row));
     }
     (

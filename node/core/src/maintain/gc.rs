@@ -34,7 +34,7 @@
 //!   later were read after the fence.
 //!
 //! Two rounds, with the fence in the vote, are not enough: a member that is fenced early could read
-//! from an owner that does not have the tombstone yet (the search in `tests/src/search/gc.rs`
+//! from an owner that does not have the tombstone yet (the search in `tests/src/model_check/gc.rs`
 //! finds the loss).
 //!
 //! What else could go wrong:
@@ -96,13 +96,13 @@
 mod fence;
 pub(crate) mod queue;
 mod round;
-mod rules;
+mod eligibility;
 mod voter;
 
 pub(crate) use self::{
     queue::CANDIDATES_MAX,
     round::TombstoneGc,
-    rules::{cutoff_ms, has_long_vector, owner_directories, proposal},
+    eligibility::{cutoff_ms, has_long_vector, owner_directories, proposal},
 };
 
 #[cfg(test)]

@@ -8,14 +8,14 @@
 //! recipient rejects the record, or the local copy or the ring changes in the meantime, the copy is
 //! kept for a later attempt. The deletions for a page share one store write.
 //!
-//! In a cleanup the owners usually have the records already, so `compare` first finds out which ones
-//! they lack. `window` limits the size and number of pages in flight.
+//! In a cleanup the owners usually have the records already, so `compare_digests` first finds out which ones
+//! they lack. `congestion` limits the size and number of pages in flight.
 
-mod compare;
+mod compare_digests;
 pub(crate) mod receive;
 #[cfg(test)]
 mod tests;
-pub(crate) mod window;
+pub(crate) mod congestion;
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,7 +25,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
-use self::compare::DigestComparison;
+use self::compare_digests::DigestComparison;
 use crate::{
     cluster::Cluster,
     effect::notice::{HandoffResult, HandoffOutcome, InternalEvent, Notice},
@@ -39,11 +39,11 @@ use crate::{
         versions::{VersionSet, VersionVector},
     },
     replica::{
-        Caller, JobResult, LocalRecord, Job, Location, OpHandle, Refusal, StoredRecord, absence::RangeTracker, hash::RecordHasher,
+        Caller, JobResult, LocalRecord, Job, Location, OpHandle, Refusal, StoredRecord, absence_proof::RangeTracker, merkle_hash::RecordHasher,
     },
     runtime::{
         context::Cx,
-        gather::Gather,
+        scatter_gather::Gather,
         governor::{PageWork, SHARE_ALL},
         operation::{Flow, Input, Operation, Reply},
         resend::ResendTimer,

@@ -11,7 +11,7 @@
 //! If the ring has changed and the intended replica no longer owns the key, the hint goes to the
 //! current owners instead.
 
-pub(crate) mod inquiry;
+pub(crate) mod lookup;
 pub(crate) mod receive;
 #[cfg(test)]
 mod tests;
@@ -26,7 +26,7 @@ use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use self::inquiry::HintLookups;
+use self::lookup::HintLookups;
 use crate::{
     cluster::Cluster,
     effect::{
@@ -34,7 +34,7 @@ use crate::{
         notice::{HandoffResult, HandoffOutcome},
         outbox::ScanPurpose,
     },
-    maintain::handoff::{self, HandoffOp, recipients, window::CongestionWindow},
+    maintain::handoff::{self, HandoffOp, recipients, congestion::CongestionWindow},
     message::hint::HintTotals,
     model::key::successor,
     replica::{HintSummary, OpHandle, Replica},

@@ -2,11 +2,11 @@
 //! with the members, tracks its GC epochs, and quarantines the records of an outdated
 //! directory.
 
-pub(crate) mod directory;
+pub(crate) mod directory_state;
 pub(crate) mod gc_epochs;
 pub(crate) mod quarantine;
 pub(crate) mod readiness;
 pub(crate) mod registration;
-pub(crate) mod salvage;
+pub(crate) mod quarantine_count;
 #[cfg(test)]
 mod tests;

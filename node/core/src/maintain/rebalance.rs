@@ -37,7 +37,7 @@ use crate::{
         },
     },
     message::ring::RingChangeProgress,
-    model::gate::TRANSFER_STALLS,
+    model::format_gate::TRANSFER_STALLS,
     replica::{OpHandle, Replica},
     runtime::{context::Cx, governor::Governor, operation::Operations},
     storage::{Ticket, Unreadable, identity::Identity, ring::StoredRing},

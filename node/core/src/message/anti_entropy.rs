@@ -7,10 +7,10 @@ use bytes::Bytes;
 use quorate_ring::{NodeId, Placement, RingEpoch};
 use serde::{Deserialize, Serialize};
 
-use super::basics::ReplicaState;
+use super::common::ReplicaState;
 use crate::{
     model::{gc_epoch::GcEpoch, versions::VersionVector},
-    storage::{RecordKey, trie::Prefix},
+    storage::{RecordKey, merkle_trie::Prefix},
 };
 
 /// Maximum number of chunks in one request.

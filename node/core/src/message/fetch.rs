@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::basics::ReplicaState;
+use super::common::ReplicaState;
 use crate::{model::gc_epoch::GcEpoch, storage::RecordKey};
 
 /// Asks a replica for its record of a key.

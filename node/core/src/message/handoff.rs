@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::basics::WriteAck;
+use super::common::WriteAck;
 use crate::{
     model::{gc_epoch::GcEpoch, versions::VersionVector},
     storage::RecordKey,

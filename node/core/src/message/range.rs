@@ -10,7 +10,7 @@ use quorate_ring::{ClusterConfig, Placement, RingEpoch, Token};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    basics::TrafficClass,
+    common::TrafficClass,
     feed::{LogPage, LogRequest},
 };
 use crate::{

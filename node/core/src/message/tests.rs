@@ -24,7 +24,7 @@ use crate::{
         wire::{decode, decode_frame, encode},
     },
     model::gc_epoch::GcEpoch,
-    storage::{RecordKey, trie::Prefix},
+    storage::{RecordKey, merkle_trie::Prefix},
 };
 
 /// The frame of each sample in hex, one on each line. A line that changes is a change of the

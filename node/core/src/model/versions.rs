@@ -4,7 +4,7 @@
 //! everything seen. A merge of two version sets ([`VersionSet::merge`]) drops a version only if the
 //! other side has seen it and no longer holds it. Everything rests on one rule: *if a version vector covers
 //! (a, n), then the same state has seen every (a, m) with m < n*, either live or superseded.
-//! [`rules`] decides when a node must stop using an actor, because it can no longer prove that
+//! [`actor_rules`] decides when a node must stop using an actor, because it can no longer prove that
 //! rule. [`coordinate`] and [`receive`] are the only two functions that change a version set on a
 //! replica.
 //!
@@ -20,7 +20,7 @@
 //! Time is used for display, for expiry, and to forget old operation ids. It never orders versions,
 //! except in buckets where the last write wins ([`Stamp`]).
 
-mod admission;
+mod write_checks;
 pub(crate) mod codec;
 mod context;
 mod digest;
@@ -28,15 +28,15 @@ mod dot;
 mod mint;
 pub mod mode;
 mod retry;
-pub mod rules;
+pub mod actor_rules;
 mod stamp;
 #[cfg(test)]
 pub(crate) mod tests;
 mod version_set;
 mod version_vector;
-mod writers;
+mod writer_table;
 
-pub(crate) use admission::{WriteChecks, Precondition, Refusal};
+pub(crate) use write_checks::{WriteChecks, Precondition, Refusal};
 pub(crate) use digest::digest;
 pub use digest::listing_digest;
 pub(crate) use version_set::RecentOps;
@@ -49,11 +49,11 @@ pub use mint::{
 };
 pub use mode::{counter, strong};
 pub use retry::RetryStatus;
-pub use rules::NewActorRule;
+pub use actor_rules::NewActorRule;
 pub use stamp::Stamp;
 pub use version_set::{
     Delta, EqualDotsDiffer, ModeState, RECENT_BURST_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS,
     RecentOp, Sibling, VersionSet,
 };
 pub use version_vector::VersionVector;
-pub use writers::{WRITER_RETENTION_MS, WRITERS_MAX};
+pub use writer_table::{WRITER_RETENTION_MS, WRITERS_MAX};

@@ -14,7 +14,7 @@ use crate::{
     },
     maintain::lifecycle::gc_epochs::{apply_stored_gc_epoch, restore_left_ring_flag},
     message::TrafficClass,
-    node::parts::Components,
+    node::components::Components,
     runtime::context::SharedState,
     serve::range::{kinds::PageSources, server::send_digest},
     storage::{

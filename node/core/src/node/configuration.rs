@@ -8,10 +8,10 @@ use quorate_ring::ClusterConfig;
 
 use crate::{
     effect::event::Event,
-    maintain::agreement::{buckets::resolve_pending_changes, status::ring_status},
-    node::parts::Components,
+    maintain::agreement::{buckets::resolve_pending_changes, ring_status::ring_status},
+    node::components::Components,
     runtime::context::SharedState,
-    serve::peers::resend_after_stale_epoch,
+    serve::peer_requests::resend_after_stale_epoch,
 };
 
 impl Components {

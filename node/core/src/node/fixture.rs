@@ -29,7 +29,7 @@ use quorate_wire::{
 };
 
 use crate::{
-    cluster::{Cluster, pending::META_MEMBERS_KEY},
+    cluster::{Cluster, pending_members::META_MEMBERS_KEY},
     effect::{
         api::{KnownMembers, Moment, Output, RequestId},
         event::Event,
@@ -53,7 +53,7 @@ use crate::{
         format::{self, Record},
         identity::{
             self, Identity, Incarnations, META_IDENTITY_KEY,
-            table::{DirectoryVerdict, META_INCARNATIONS_KEY},
+            incarnation_table::{DirectoryVerdict, META_INCARNATIONS_KEY},
         },
         pieces,
         quarantine::QUARANTINE_PREFIX,

@@ -18,14 +18,14 @@ use crate::{
         maintenance::{AskCompaction, AskScrub, AskSlow, DiscardQuarantined, Drain, MaintenanceMessage},
         ring::RingMessage,
     },
-    node::{parts::Components, view::StateView},
+    node::{components::Components, view::StateView},
     replica::OpHandle,
     runtime::context::{Cx, SharedState},
     serve::{
-        admin::maintenance::share,
-        begin::begin_forwarded,
-        page::lookup,
-        peers,
+        admin::maintenance::transfer_share,
+        dispatch::begin_forwarded,
+        page::absence_check,
+        peer_requests,
         range::{kinds::PageSources, query::delete_stale_entries, server::PageCaller},
         strong,
     },
@@ -86,12 +86,12 @@ impl Components {
                 record,
                 gc_epoch,
                 ..
-            } => peers::merge_from_peer(cx, from, id, &key, record, gc_epoch),
+            } => peer_requests::merge_from_peer(cx, from, id, &key, record, gc_epoch),
             Message::Replicated { id, verdict } => self.route_verdict(shared, from, id, verdict),
-            Message::BaseMissing { id, key } => peers::on_missing_base(cx, from, id, &key),
-            Message::Fetch { id, request, .. } => peers::on_fetch(cx, from, id, &request),
+            Message::BaseMissing { id, key } => peer_requests::on_missing_base(cx, from, id, &key),
+            Message::Fetch { id, request, .. } => peer_requests::on_fetch(cx, from, id, &request),
             Message::FindAbsent { id, request, .. } => {
-                lookup::serve(cx, operations, from, id, request);
+                absence_check::serve(cx, operations, from, id, request);
             }
             Message::Fetched { id, .. } => {
                 cx.latencies.record_probe_reply(from, id, cx.now.mono);
@@ -128,7 +128,7 @@ impl Components {
                 }
             }
             Message::Strong { id, request, .. } => {
-                strong::serve::on_paxos_request(cx, from, id, request);
+                strong::acceptor::on_paxos_request(cx, from, id, request);
             }
             Message::Members { members } => {
                 shared.cluster.merge_members(&mut shared.out, &members);
@@ -213,7 +213,7 @@ impl Components {
                 let latest = theirs.max(cx.governor.transfer_share);
                 let body = MaintenanceMessage::CurrentShare(latest);
                 let answer = Box::new(Message::Maintenance { id, body });
-                return share::adopt(cx, latest, Continuation::Send(from, answer));
+                return transfer_share::adopt(cx, latest, Continuation::Send(from, answer));
             }
             MaintenanceMessage::ListCredentials => {
                 MaintenanceMessage::Credentials(cx.cluster.host_status.credentials.clone())

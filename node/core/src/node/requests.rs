@@ -1,6 +1,6 @@
 //! Admits a client's request, checks its rights, and routes it to the part that serves it.
 //!
-//! Gets, puts and all other requests for data go on in `serve::begin`.
+//! Gets, puts and all other requests for data go on in `serve::dispatch`.
 
 use quorate_wire::{ErrorBody, MaintenanceRequest, Request, Response, RingRequest, StagedChange};
 
@@ -10,11 +10,11 @@ use crate::{
         api::{Output, RequestId},
         event::Event,
     },
-    maintain::agreement::{access, buckets, define::ConfigChangeOp, finalize, status::ring_status},
+    maintain::agreement::{access, buckets, config_change::ConfigChangeOp, finalize_upgrade, ring_status::ring_status},
     message::Principal,
-    node::parts::Components,
+    node::components::Components,
     runtime::context::{Origin, SharedState},
-    serve::begin::{admit, dispatch_request, classify_urgency, overload_error},
+    serve::dispatch::{admit, dispatch_request, classify_urgency, overload_error},
 };
 
 impl Components {
@@ -73,7 +73,7 @@ impl Components {
             Request::Bucket(request) => buckets::on_request(cx, origin, request)?,
             Request::Access(request) => access::on_request(cx, origin, principal, request)?,
             Request::Maintenance(request) if request.action == MaintenanceRequest::Finalize => {
-                finalize::begin(cx, origin, request.timeout_ms);
+                finalize_upgrade::begin(cx, origin, request.timeout_ms);
                 None
             }
             Request::Get(_)

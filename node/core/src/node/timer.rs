@@ -9,7 +9,7 @@
 use quorate_gossip::Instant;
 
 use crate::{
-    node::parts::{Components, UPKEEP_INTERVAL},
+    node::components::{Components, UPKEEP_INTERVAL},
     runtime::context::SharedState,
 };
 

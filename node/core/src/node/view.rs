@@ -15,14 +15,14 @@ use quorate_wire::{
 };
 
 use crate::{
-    cluster::{access::AccessTable, hedging::HedgeBudget, pending::ReplicaReport},
+    cluster::{access::AccessTable, hedging::HedgeBudget, pending_members::ReplicaReport},
     effect::api::{Gauges, Moment},
     maintain::transfer::{plan::TransferReason, stall},
     message::{BucketId, anti_entropy::PeerSyncReport, hint::HintTotals, ring::RingChangeProgress},
-    node::parts::Components,
+    node::components::Components,
     runtime::context::SharedState,
     serve::{admin::status, range::kinds::ReadPool},
-    storage::identity::state::Lifecycle,
+    storage::identity::lifecycle::Lifecycle,
 };
 
 /// A read-only view of a node's state.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Replica,
-    held::{LocalRecord, StoredRecord},
+    local_record::{LocalRecord, StoredRecord},
     job::FetchOptions,
 };
 use crate::{

@@ -18,7 +18,7 @@ use quorate_ring::NodeId;
 use rustc_hash::FxBuildHasher;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{held::StoredRecord, location::Location};
+use super::{local_record::StoredRecord, location::Location};
 use crate::storage::RecordKey;
 
 /// Approximate memory of a cached record, in addition to its key and its encoded bytes.

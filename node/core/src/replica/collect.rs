@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{
     Replica,
-    held::{LocalRecord, encode_record},
+    local_record::{LocalRecord, encode_record},
     job::{ActiveKey, Caller, JobResult, GcRequest, Refusal},
     location::Location,
 };

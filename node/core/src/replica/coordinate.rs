@@ -10,10 +10,10 @@ use smallvec::SmallVec;
 
 use super::{
     Replica,
-    held::{LocalRecord, encode_record},
+    local_record::{LocalRecord, encode_record},
     job::{ActiveKey, Caller, JobResult, WriteIntent, Refusal, JobWait},
     location::Location,
-    size::check_record_size,
+    size_limit::check_record_size,
 };
 use crate::{
     model::versions::{

@@ -1,7 +1,7 @@
 //! Removes expired values.
 
 use super::{
-    held::encode_record,
+    local_record::encode_record,
     job::{ActiveKey, JobWait},
     location::Location,
 };

@@ -2,7 +2,7 @@
 
 use super::{
     Replica,
-    held::encode_record,
+    local_record::encode_record,
     job::{ActiveKey, Caller, FoldVote, Refusal, JobWait},
     location::Location,
 };

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use super::{
     Replica,
-    hints::{HintBacklog, HintIndex},
+    hint_index::{HintBacklog, HintIndex},
     job::JobWait,
     location::Location,
 };

@@ -10,7 +10,7 @@ use quorate_ring::NodeUuid;
 use super::{
     Replica,
     damage::Damages,
-    hints::HintIndex,
+    hint_index::HintIndex,
     job::{WritePurpose, next_ticket},
 };
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
     },
     storage::{
         Command,
-        identity::{Identity, state::Lifecycle},
+        identity::{Identity, lifecycle::Lifecycle},
     },
 };
 

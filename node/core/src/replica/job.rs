@@ -9,9 +9,9 @@ use smallvec::SmallVec;
 
 use super::{
     damage::DamageId,
-    held::{LocalRecord, StoredRecord},
+    local_record::{LocalRecord, StoredRecord},
     location::Location,
-    vote::{PaxosResult, Proposal, AcceptorVote},
+    paxos_jobs::{PaxosResult, Proposal, AcceptorVote},
 };
 pub(crate) use crate::model::versions::Refusal;
 use crate::{
@@ -226,7 +226,7 @@ pub(crate) enum Job {
     /// Deletes the record if it still has these bytes and no write is in progress. The caller has
     /// confirmed that the key's owners hold it. Empty bytes mean that the key must be absent.
     ///
-    /// The decoded record is present if a [watch](super::absence) has just proved that the store still has
+    /// The decoded record is present if a [watch](super::absence_proof) has just proved that the store still has
     /// it. The key is then not read.
     DeleteIfUnchanged(Bytes, Option<Arc<StoredRecord>>),
     /// Moves the record into quarantine if it still has these bytes. The number is the current time in
@@ -277,7 +277,7 @@ pub(crate) struct Merge {
     pub(crate) gc_epoch: GcEpoch,
     /// For strong keys: true if this node may count the state as accepted in Paxos, not merely copy it.
     pub(crate) may_vote: bool,
-    /// True if a [watch](super::absence) has just proved that the store lacks the key. It is then not read.
+    /// True if a [watch](super::absence_proof) has just proved that the store lacks the key. It is then not read.
     pub(crate) is_known_absent: bool,
 }
 

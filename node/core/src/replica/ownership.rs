@@ -12,8 +12,8 @@ use quorate_wire::QuarantineReason;
 
 use super::{
     Replica,
-    held::LocalRecord,
-    hints::sync_marker,
+    local_record::LocalRecord,
+    hint_index::sync_marker,
     job::{ActiveKey, Caller, Job, Refusal},
     location::Location,
 };

@@ -17,10 +17,10 @@ use quorate_wire::Limit;
 use super::{
     Replica,
     damage::DamageId,
-    held::{LocalRecord, encode_with_vote},
+    local_record::{LocalRecord, encode_with_vote},
     job::{ActiveKey, Caller, JobResult, Merge, Refusal, JobWait},
     location::Location,
-    vote::{PaxosResult, Proposal, AcceptorVote},
+    paxos_jobs::{PaxosResult, Proposal, AcceptorVote},
 };
 use crate::{
     model::versions::{

@@ -11,10 +11,10 @@ use smallvec::SmallVec;
 
 use super::{
     Replica,
-    held::LocalRecord,
+    local_record::LocalRecord,
     job::{ActiveKey, Callers, JobResult, RecordChange, RecordWrite, WritePurpose, WriteInFlight},
     location::Location,
-    slice_state::WriteKind,
+    io_batch_state::WriteKind,
 };
 use crate::storage::{BucketId, RecordKey, Ticket, Write, pieces};
 

@@ -13,11 +13,11 @@ use quorate_wire::{ErrorBody, Limit, Response, compat};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
-pub(crate) use super::origin::{OpenRequests, Origin, RequestUrgency};
+pub(crate) use super::request_origin::{OpenRequests, Origin, RequestUrgency};
 use crate::{
     cluster::{
-        Cluster, buckets::BadCatalogue, hybrid_clock::HybridClock, majorities::MajorityCache,
-        options::Options, peers::PeerLatencies,
+        Cluster, buckets::BadCatalogue, hybrid_clock::HybridClock, majority_cache::MajorityCache,
+        options::Options, peer_latency::PeerLatencies,
     },
     effect::{
         activity::timeline::CallKind,
@@ -28,7 +28,7 @@ use crate::{
     },
     message::{TrafficClass, Message, RpcId, gc::GcMessage, ring::RingMessage},
     model::{
-        gate::ERROR_CAUSES,
+        format_gate::ERROR_CAUSES,
         gc_epoch::GcEpoch,
         limits::Limits,
         quorum::Nodes,
@@ -38,10 +38,10 @@ use crate::{
     runtime::{
         governor::{Governor, RequestKind},
         read_repair::ReadRepairs,
-        step::{Flow, Input, OpTags},
-        wakeups::WakePermits,
+        operation_step::{Flow, Input, OpTags},
+        wake_permits::WakePermits,
     },
-    storage::{RecordKey, gap::in_gaps, gc_epochs::slot_of, identity::state::Lifecycle},
+    storage::{RecordKey, gap::in_gaps, gc_epochs::slot_of, identity::lifecycle::Lifecycle},
 };
 
 /// A request of a client, or a piece of background work, as a state machine.

@@ -22,7 +22,7 @@
 pub(crate) mod cursor;
 pub(crate) mod log;
 pub(crate) mod log_page;
-mod names;
+mod changed_keys;
 pub(crate) mod page;
 pub(crate) mod wait;
 pub(crate) mod watchers;

@@ -1,9 +1,9 @@
 //! Starts a single-record read on behalf of a client, a query or a feed.
 //!
-//! The bucket's mode selects the protocol: a quorum read (`plain`) for eventually consistent buckets,
+//! The bucket's mode selects the protocol: a quorum read (`quorum_read`) for eventually consistent buckets,
 //! or a linearizable read (`serve::strong`) for strong buckets.
 
-pub(crate) mod plain;
+pub(crate) mod quorum_read;
 
 use quorate_gossip::Instant;
 use quorate_wire::{ErrorBody, GetRequest};
@@ -19,7 +19,7 @@ use crate::{
     },
     runtime::context::{Cx, Origin},
     serve::{
-        get::plain::{ReadRequester, ReadOp, ReadRules},
+        get::quorum_read::{ReadRequester, ReadOp, ReadRules},
         strong,
         validate::{quorum_options_error, resolve_key, session_vector},
     },
@@ -131,7 +131,7 @@ fn start_with_notifiers(
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
     if let Some(bucket) = cx.cluster.catalogue.consensus_bucket(record_key.bucket) {
-        return strong::begin::read(cx, origin, bucket, record_key, notifiers, deadline);
+        return strong::start::read(cx, origin, bucket, record_key, notifiers, deadline);
     }
     let handle = cx.out.new_handle();
     let reader = ReadRequester::Client {

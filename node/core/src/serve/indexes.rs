@@ -29,9 +29,9 @@ use crate::{
     replica::{Caller, LocalRecord, Job, RecordWrite},
     runtime::{
         context::Cx,
-        derived::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
+        derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
         governor::BackgroundJob,
-        meter::{ProgressMeter, millionths_below},
+        progress_meter::{ProgressMeter, millionths_below},
     },
     storage::{
         ScanBounds, BucketId, RecordKey, Table, Write,

@@ -1,6 +1,6 @@
 //! Coordinates a page of writes to new keys as one operation.
 //!
-//! 1. Each replica reports which of its keys it lacks (`lookup`). This is the quorum read of all the writes.
+//! 1. Each replica reports which of its keys it lacks (`absence_check`). This is the quorum read of all the writes.
 //! 2. For the keys that no replica has, the coordinator creates ordinary versions in one store write.
 //! 3. It sends each replica one page of records, as a handoff does, and counts the receipts for each key.
 //!
@@ -9,7 +9,7 @@
 //! needs forwarding, a fallback or another site, and it ends when the configuration changes. The client sends
 //! the remaining writes one by one.
 
-pub(crate) mod lookup;
+pub(crate) mod absence_check;
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use quorate_wire::{
     PAGE_WRITES_MAX, PageOutcome, PageReply, PageRequest, Response, UpdateKind, WriteRequest,
 };
 
-use self::lookup::AbsenceCheck;
+use self::absence_check::AbsenceCheck;
 use crate::{
     cluster::owners::SiteScope,
     effect::{event::Event, notice::Notice},
@@ -37,7 +37,7 @@ use crate::{
     replica::{Caller, JobResult, Job, OpHandle},
     runtime::{
         context::{Cx, Origin},
-        gather::Gather,
+        scatter_gather::Gather,
         operation::{Flow, Input, Operation, Operations, Reply, OpTags},
         resend::ResendTimer,
     },

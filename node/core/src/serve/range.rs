@@ -26,7 +26,7 @@ pub(crate) mod cursor;
 pub(crate) mod kinds;
 pub(crate) mod listing;
 pub(crate) mod merge;
-mod plan;
+mod query_plan;
 pub(crate) mod query;
 mod read;
 pub(crate) mod server;

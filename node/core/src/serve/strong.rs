@@ -10,14 +10,14 @@
 //! | file | what it does |
 //! |---|---|
 //! | `serve/validate.rs` | turns a request into a `Command` |
-//! | `serve/strong/begin.rs` | starts reads and writes, and hands a write to the local proposer |
+//! | `serve/strong/start.rs` | starts reads and writes, and hands a write to the local proposer |
 //! | `serve/put/forward.rs` | chooses the proposing owner, and asks another if that one fails |
 //! | `serve/strong/propose.rs` | the proposer: both phases, batching, and pauses after lost rounds |
 //! | `quorum.rs` | decides when a majority of each ring has voted |
 //! | `message/strong.rs` | `Prepare`, `Accept` and their answers |
-//! | `serve/strong/serve.rs` | the acceptor's messages: who may vote, and on which rounds |
+//! | `serve/strong/acceptor.rs` | the acceptor's messages: who may vote, and on which rounds |
 //! | `replica/strong.rs` | the rules of the acceptor, as jobs that promise, accept and propose |
-//! | `replica/vote.rs` | the arguments and results of those jobs |
+//! | `replica/paxos_jobs.rs` | the arguments and results of those jobs |
 //! | `model/versions/mode/strong.rs` | the key's state, and how two states merge |
 //! | `model/versions/mode/strong/apply.rs` | applies a `Command` to a state, at most once |
 //! | `model/versions/version_set/delta.rs` | what an `Accept` leaves out, and how an acceptor restores it |
@@ -25,11 +25,11 @@
 //! | `serve/strong/read.rs` | reads, which repair or propose when the owners differ |
 //! | `serve/strong/recover.rs` | replaces a damaged record |
 
-pub(crate) mod begin;
+pub(crate) mod start;
 pub(crate) mod propose;
 pub(crate) mod read;
 pub(crate) mod recover;
-pub(crate) mod serve;
+pub(crate) mod acceptor;
 
 use bytes::Bytes;
 use quorate_ring::NodeId;

@@ -5,14 +5,14 @@
     reason = "a test looks for one kind of message"
 )]
 
-mod activity;
+mod slow_requests;
 mod documents;
 mod feeds;
-mod operators;
-mod pages;
+mod admin_requests;
+mod range_reads;
 mod queries;
 mod reads;
-mod sizes;
+mod size_limits;
 mod strong;
 mod writes;
 

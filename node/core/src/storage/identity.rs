@@ -15,8 +15,8 @@
 //! does about such a directory (`incarnations`, `registration`).
 
 mod incarnations;
-pub(crate) mod state;
-pub mod table;
+pub(crate) mod lifecycle;
+pub mod incarnation_table;
 
 use bytes::{BufMut as _, Bytes};
 use quorate_ring::{NodeId, NodeUuid};
@@ -27,7 +27,7 @@ use crate::{
     storage::{
         DATA_LOSS_KEY, Table, Write,
         metadata::{BadMetadata, MetadataFormat},
-        quarantine, trees,
+        quarantine, merkle_format,
     },
 };
 
@@ -142,7 +142,7 @@ pub fn for_startup(
             QuarantineReason::LostWrites
         }));
         // Any write may be among the lost ones, so the stored Merkle trees may not match the records.
-        writes.push(trees::invalidate_trees());
+        writes.push(merkle_format::invalidate_trees());
     }
     if lost_data {
         // The store has lost data, but under the new UUID no dot can be issued twice. So delete the
@@ -206,7 +206,7 @@ impl Identity {
         self.lease_end = self.lease_start + EPOCH_LEASE;
         let forget = Write::Delete {
             table: Table::Meta,
-            key: Bytes::from_static(table::META_INCARNATIONS_KEY),
+            key: Bytes::from_static(incarnation_table::META_INCARNATIONS_KEY),
         };
         [self.to_write(), forget]
     }

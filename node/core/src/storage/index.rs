@@ -21,7 +21,7 @@ use serde_json::value::RawValue;
 
 use super::{
     command::{Table, Write},
-    json,
+    json_pointer,
     metadata::MetadataFormat,
 };
 use crate::model::key::RecordKey;
@@ -113,7 +113,7 @@ fn terms_by_index(indexes: &[IndexInfo], value: &[u8]) -> Vec<Vec<Vec<u8>>> {
         return vec![vec![SKIPPED_TERM.into()]; indexes.len()];
     }
     let pointers: Vec<&str> = indexes.iter().map(|index| index.pointer.as_str()).collect();
-    let fields = json::extract_fields(value, &pointers);
+    let fields = json_pointer::extract_fields(value, &pointers);
     indexes
         .iter()
         .zip(&fields)
@@ -126,7 +126,7 @@ fn array_elements(json: &RawValue) -> Option<Vec<&RawValue>> {
 }
 
 /// A field that is missing or null has no term, and does not count as skipped.
-fn terms_of(index: &IndexInfo, field: &json::Field<'_>) -> Vec<Vec<u8>> {
+fn terms_of(index: &IndexInfo, field: &json_pointer::Field<'_>) -> Vec<Vec<u8>> {
     let Ok(field) = *field else {
         return vec![SKIPPED_TERM.into()];
     };

@@ -11,7 +11,7 @@ use crate::{
     storage::{
         Table, Write,
         gc_epochs::{GcEpochs, META_GC_EPOCHS_KEY},
-        identity::table::META_INCARNATIONS_KEY,
+        identity::incarnation_table::META_INCARNATIONS_KEY,
         metadata::{MetadataFormat, verify_checksum},
         quarantine::{self, META_QUARANTINE_KEY},
     },
@@ -127,7 +127,7 @@ impl StoredRing {
                 .and_then(|bytes| parse_transfer_share(&bytes))
                 .unwrap_or_default(),
             site_sync_times: get(META_SITE_SYNC_KEY)?,
-            due_work_state: get(super::due::META_BUILT_KEY)?,
+            due_work_state: get(super::due_work::META_BUILT_KEY)?,
             scrub_progress: get(META_SCRUB_KEY)?,
             feed_trim_positions: get(super::feed::META_TRIM_POSITIONS_KEY)?,
             built_indexes: get(super::index::META_BUILT_KEY)?,

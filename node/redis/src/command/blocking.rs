@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::step::KeyCommand;
+use super::key_command::KeyCommand;
 use crate::{
-    commands::{CommandFn, lists, parse_float, sorted},
+    commands::{CommandFn, lists, parse_float, zsets},
     resp::Reply,
 };
 
@@ -55,8 +55,8 @@ impl BlockingPop {
         let pop: CommandFn = match self {
             Self::Left => lists::lpop,
             Self::Right => lists::rpop,
-            Self::Min => sorted::zpopmin,
-            Self::Max => sorted::zpopmax,
+            Self::Min => zsets::zpopmin,
+            Self::Max => zsets::zpopmax,
         };
         KeyCommand::custom(true, key.len(), move |entry, env| {
             if entry.value.is_none() {

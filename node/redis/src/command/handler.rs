@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     blocking::BlockingPop,
-    join::{ReplyJoin, SetOperation},
+    multi_key::{ReplyJoin, SetOperation},
 };
 use crate::commands::CommandFn;
 

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::{
     handler::{Handler, SortedSupport, ArgSplit},
-    join::ReplyJoin,
-    step::{KeyCommand, KeyEffect},
+    multi_key::ReplyJoin,
+    key_command::{KeyCommand, KeyEffect},
 };
 use crate::{
     commands::CommandFn,

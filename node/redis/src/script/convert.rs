@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use mlua::{IntoLua, Lua, LuaString, Result, Value};
 
-use super::meter::{ByteBudget, Meter};
+use super::limits::{ByteBudget, Meter};
 use crate::resp::{Reply, format_double};
 
 /// The maximum depth of the tables in a script's reply.

@@ -6,7 +6,7 @@ use mlua::{Error, Lua, Result, Table, Value};
 
 use super::{
     convert::{format_printf_g, number},
-    meter::{ByteBudget, Meter, STEP_BYTES},
+    limits::{ByteBudget, Meter, STEP_BYTES},
 };
 
 /// The maximum depth of arrays and objects. It bounds the recursion.

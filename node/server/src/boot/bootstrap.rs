@@ -4,22 +4,22 @@
 //! configuration lists the founders, the operator lets the node found a cluster alone, or another
 //! member answers.
 //!
-//! A node that was a member before (see module `record`) gets the ring from another member, and never
+//! A node that was a member before (see module `membership_file`) gets the ring from another member, and never
 //! founds a second cluster.
 
 use bytes::Bytes;
 use quorate_core::{
-    cluster::pending::JoinResponse,
+    cluster::pending_members::JoinResponse,
     node::{META_CONFIG_KEY, META_MEMBERS_KEY},
     storage::{Table, Write, ring::store_directory_version},
 };
 use quorate_ring::{ClusterConfig, Member, Partitions, Ring};
 use quorate_store::{DiskEngine, Engine as _, OpenError, Persist};
 
-use super::record::MembershipFile;
+use super::membership_file::MembershipFile;
 use crate::{
     config::{MemberConfig, NodeConfig, error::ServeError},
-    dev::cut::NetworkPartition,
+    dev::partition::NetworkPartition,
     quic::join::Joiner,
 };
 

@@ -14,7 +14,7 @@ use quorate_core::{
     node::{META_MEMBERS_KEY, Node, Options, StoredRing},
     storage::{
         Table, Write,
-        identity::{self, Identity, META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
+        identity::{self, Identity, META_IDENTITY_KEY, incarnation_table::META_INCARNATIONS_KEY},
     },
 };
 use quorate_ring::{RingDecodeError, Member, NodeId, NodeUuid, Ring};
@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     bootstrap::{self, read_meta},
-    record::MembershipFile,
+    membership_file::MembershipFile,
     rejoin, store,
 };
 use crate::{
@@ -33,8 +33,8 @@ use crate::{
         error::ServeError,
         files::{KeyFile, endpoint_keys, load_credentials, read_key_file},
     },
-    dev::cut::NetworkPartition,
-    host::process::ProcessIdentity,
+    dev::partition::NetworkPartition,
+    host::split_brain::ProcessIdentity,
     memory::budget::{MemoryBudget, available_memory},
     os::{clock::Clock, process, random::random},
     quic::join::Joiner,

@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{
-    cluster::pending::JoinResponse,
+    cluster::pending_members::JoinResponse,
     model::key::successor,
     storage::{
         ScanBounds, Table, Write,
@@ -29,8 +29,8 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::bootstrap::adopt_join_response;
 use crate::{
     config::{NodeConfig, error::ServeError, files::write_durably},
-    dev::cut::NetworkPartition,
-    host::process::{ClusterClaim, EvictionReason, Founding},
+    dev::partition::NetworkPartition,
+    host::split_brain::{ClusterClaim, EvictionReason, Founding},
     quic::join::Joiner,
 };
 

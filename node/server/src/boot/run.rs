@@ -29,22 +29,22 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    addresses,
+    dns_cache,
     open::{self, BootedNode},
-    record::MembershipFile,
+    membership_file::MembershipFile,
     rejoin,
     reload::{self, Reloader},
 };
 use crate::{
     access::{Connections, Port},
-    config::{NodeConfig, build::UNOPTIMISED_WARNING, error::ServeError, files},
-    dev::{cut::NetworkPartition, delay},
+    config::{NodeConfig, build_info::UNOPTIMISED_WARNING, error::ServeError, files},
+    dev::{partition::NetworkPartition, delay},
     disk::{
         readers::{ReadResult, Readers},
         store_thread::{self, StoreJoinHandle, StoreThread},
         watchdog::Watchdog,
     },
-    host::{Dialler, DiskMonitor, Host, HostParts, health::HealthMonitor, resident},
+    host::{Dialler, DiskMonitor, Host, HostParts, health::HealthMonitor, memory_monitor},
     http::{self, HttpFrontend},
     net::{
         address,
@@ -53,11 +53,11 @@ use crate::{
         link::{Link, REDIALS_MAX},
         listener,
     },
-    observe::{metrics::Metrics, telemetry, traces},
-    os::{alarm::QuicRuntime, clock::Clock, random},
+    observe::{metrics::Metrics, logging, traces},
+    os::{timer::QuicRuntime, clock::Clock, random},
     quic::{
         accept::{self, QuicAcceptor},
-        incumbents::PeerProcesses,
+        clone_detection::PeerProcesses,
         join::Joiner,
     },
     redis::{self, RedisFrontend},
@@ -104,7 +104,7 @@ impl StopHandle {
 /// Runs a node as this process. Logs to standard error (debug lines too if `verbose`), stops at
 /// SIGTERM or SIGINT, and aborts at a panic.
 pub fn serve(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeError> {
-    telemetry::init(if verbose { VERBOSE_LOG_FILTER } else { LOG_FILTER });
+    logging::init(if verbose { VERBOSE_LOG_FILTER } else { LOG_FILTER });
     traces::check_supported()?;
     if let Some(warning) = UNOPTIMISED_WARNING {
         tracing::warn!("{warning}");
@@ -127,7 +127,7 @@ enum ProcessMode {
 
 fn run(config: &NodeConfig, stop: &StopHandle, process: ProcessMode) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
-    addresses::load(&config.data_dir);
+    dns_cache::load(&config.data_dir);
     let mut early_signals = None;
     let before_wait = || {
         if process == ProcessMode::Standalone {
@@ -139,7 +139,7 @@ fn run(config: &NodeConfig, stop: &StopHandle, process: ProcessMode) -> Result<E
     };
     let booted = open::boot(config, clock, before_wait, || {
         if process == ProcessMode::Standalone {
-            telemetry::abort_on_panic();
+            logging::abort_on_panic();
         }
     });
     if early_signals.is_some() && stop.gracefully.is_cancelled() {
@@ -272,7 +272,7 @@ async fn run_node(
     if process == ProcessMode::Standalone {
         let buffers = &host.buffers;
         let pools = [&buffers.requests, &buffers.answers, &buffers.reads].map(Arc::clone);
-        resident::spawn_memory_monitor(buffers.budget.total(), pools, host.connections.clone())
+        memory_monitor::spawn_memory_monitor(buffers.budget.total(), pools, host.connections.clone())
             .map_err(ServeError::Start)?;
         tasks.spawn(handle_stop_signals(stop.clone()));
         if let Some(file) = config.file.clone() {
@@ -286,7 +286,7 @@ async fn run_node(
             tasks.spawn(reload.run(hangup, ended.clone()));
         }
     }
-    let saving = addresses::save_on_change(config.data_dir.clone());
+    let saving = dns_cache::save_on_change(config.data_dir.clone());
     tasks.spawn(ended.clone().run_until_cancelled_owned(saving));
     let http_tasks = HttpTasks::default();
     let (completing, thread) = server.spawn(&tasks, &http_tasks, &ended);

@@ -11,14 +11,14 @@ use std::{
 };
 
 use quorate_core::cluster::{
-    pending::{JoinResponse, records_from_bytes},
-    unopenable::{RebuildBlocker, check_rebuild},
+    pending_members::{JoinResponse, records_from_bytes},
+    unopenable_store::{RebuildBlocker, check_rebuild},
 };
 use quorate_ring::ClusterConfig;
 use quorate_store::{DiskEngine, DiskOptions, OpenError, OpenReport};
 use tokio_util::sync::CancellationToken;
 
-use super::{bootstrap, record::MembershipFile};
+use super::{bootstrap, membership_file::MembershipFile};
 use crate::{
     config::{NodeConfig, error::ServeError},
     quic::join::Joiner,

@@ -1,6 +1,6 @@
 //! Delays the packets between the sites of `quorate dev`, without root.
 //!
-//! A file lists the addresses of each site, in the format of [`PartitionSides`](crate::dev::cut::PartitionSides). Each node
+//! A file lists the addresses of each site, in the format of [`PartitionSides`](crate::dev::partition::PartitionSides). Each node
 //! holds back the packets that it sends to another site. Clients are in no site, and see no delay.
 
 use std::{
@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::cut::NetworkPartition;
+use super::partition::NetworkPartition;
 use crate::config::NodeConfig;
 
 /// The most sends that are held back. Further ones are lost, as in a router whose queue is full.

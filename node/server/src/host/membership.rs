@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::cluster::pending::JoinResponse;
+use quorate_core::cluster::pending_members::JoinResponse;
 use quorate_ring::{Member, NodeId};
 use quorate_wire::ErrorBody;
 

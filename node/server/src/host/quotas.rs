@@ -9,10 +9,10 @@ use quorate_core::{
 };
 use quorate_wire::{Limit, Request, Response};
 
-use super::{HostState, OpenRequest, Outgoing, Recipient, scoped::ScopedRequest};
+use super::{HostState, OpenRequest, Outgoing, Recipient, scoped_request::ScopedRequest};
 use crate::{
     memory::{
-        estimates::BucketSlot,
+        response_sizes::BucketSlot,
         pool::{Permit, Permits},
     },
     net::buffers::overloaded,

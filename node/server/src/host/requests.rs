@@ -11,9 +11,9 @@ use quorate_wire::{Limit, Response};
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
-use super::scoped::ScopedRequest;
+use super::scoped_request::ScopedRequest;
 use crate::{
-    memory::{estimates::BucketSlot, pool::Permit},
+    memory::{response_sizes::BucketSlot, pool::Permit},
     net::{codec::ClientBatch, send_queue::SendQueue},
     observe::{
         audit::AuditEntry,

@@ -12,7 +12,7 @@ use quorate_core::{cluster::access::Right, message::Principal};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use tokio_util::sync::CancellationToken;
 
-use super::{headers::SITE, refusal::HttpError, web::HttpFrontend};
+use super::{headers::SITE, refusal::HttpError, frontend::HttpFrontend};
 use crate::{
     access::{ConnectionHandle, user::User},
     net::address::host_of,

@@ -27,12 +27,12 @@ use serde_json::Value;
 use super::{
     body::{detect_disconnect, receive},
     refusal::{HttpError, http_status, invalid},
-    target, unused,
-    web::{HttpFrontend, HttpState},
+    url_params, unused_input,
+    frontend::{HttpFrontend, HttpState},
     write_spec::{Precondition, NodeRequest, WriteKind, WriteSpec},
 };
 use crate::{
-    memory::{estimates::response_bytes, pool::ByteLease},
+    memory::{response_sizes::response_bytes, pool::ByteLease},
     net::{buffers::shorten_response, codec::ANSWER_PARTS},
     view::{
         data::{ReadView, WriteView},
@@ -159,7 +159,7 @@ impl BatchOperation {
             ("op_id", self.op_id.is_some()),
             ("retry", self.retry),
         ];
-        unused::refuse_inputs("a get", &of_writes)?;
+        unused_input::refuse_inputs("a get", &of_writes)?;
         Ok(GetRequest {
             bucket: self.bucket.clone(),
             key: name.key,
@@ -179,7 +179,7 @@ impl BatchOperation {
         timeout_ms: u32,
     ) -> Result<WriteSpec<'_>, ErrorBody> {
         let of_reads = [("r", self.r.is_some()), ("pr", self.pr.is_some())];
-        unused::refuse_inputs("a write", &of_reads)?;
+        unused_input::refuse_inputs("a write", &of_reads)?;
         Ok(WriteSpec {
             kind,
             bucket: &self.bucket,
@@ -249,7 +249,7 @@ type Answer = Result<(quorate_wire::Response, Option<String>), ErrorBody>;
 /// Executes a batch.
 pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
-    let (head, body) = unused::reject_params(request).await?.into_parts();
+    let (head, body) = unused_input::reject_params(request).await?.into_parts();
     let (body, _lease) = receive(&web, &principal, &head.headers, body).await?;
     let batch: BatchBody = serde_json::from_slice(&body)
         .map_err(|error| HttpError::bad_request(format!("invalid batch: {error}")))?;
@@ -260,7 +260,7 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
             batch.operations.len()
         )));
     }
-    let timeout_ms = target::parse_timeout_ms(batch.timeout.as_deref())?;
+    let timeout_ms = url_params::parse_timeout_ms(batch.timeout.as_deref())?;
     detect_disconnect(&web).await;
     let mut waiting = FuturesOrdered::new();
     let mut results = BatchResponse {

@@ -12,7 +12,7 @@ use quorate_core::message::Principal;
 use quorate_wire::{Limit, frame};
 use tokio::{task::yield_now, time::timeout};
 
-use super::{refusal::HttpError, web::HttpFrontend};
+use super::{refusal::HttpError, frontend::HttpFrontend};
 use crate::{
     memory::pool::{ByteLease, SMALL_LEASE_BYTES},
     net::buffers::{MEMORY_WAIT, refuse_for_memory},

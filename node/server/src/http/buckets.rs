@@ -16,7 +16,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use super::{
     body::receive,
     refusal::HttpError,
-    web::{HttpFrontend, HttpState},
+    frontend::{HttpFrontend, HttpState},
 };
 use crate::view::{self, cluster::BucketView};
 

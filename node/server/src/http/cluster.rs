@@ -17,8 +17,8 @@ use serde_json::{Value, value::RawValue};
 
 use super::{
     refusal::HttpError,
-    target::{KeyPath, parse_query},
-    web::{HttpFrontend, HttpState},
+    url_params::{KeyPath, parse_query},
+    frontend::{HttpFrontend, HttpState},
 };
 use crate::{
     access::transport::{PlaintextPolicy, Transport},

@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     refusal::HttpError,
-    web::{HttpFrontend, HttpState},
+    frontend::{HttpFrontend, HttpState},
 };
 use crate::{access::ConnectionHandle, host::Host};
 

@@ -19,14 +19,14 @@ use serde_json::json;
 
 use super::{
     access::access_ended_error,
-    data::{DEFAULT_PAGE_LIMIT, parse_cursor},
+    read::{DEFAULT_PAGE_LIMIT, parse_cursor},
     events::send,
     headers::{EVENT_STREAM, set},
     query::parse_optional,
     refusal::HttpError,
-    target::{KeyPath, parse_query, parse_timeout_ms, parse_wait},
-    unused,
-    web::{HttpFrontend, HttpState},
+    url_params::{KeyPath, parse_query, parse_timeout_ms, parse_wait},
+    unused_input,
+    frontend::{HttpFrontend, HttpState},
 };
 use crate::{
     access::ConnectionHandle,
@@ -92,7 +92,7 @@ pub(super) async fn follow(
             .map(|token| (header::AUTHORIZATION, token)),
     );
     let ended = web.register_user(&handle, &headers)?;
-    unused::refuse_inputs(
+    unused_input::refuse_inputs(
         "a page of a feed",
         &[("token", !is_stream && params.token.is_some())],
     )?;

@@ -15,7 +15,7 @@ use super::{
     batch::BatchBody,
     buckets::IndexBody,
     cluster::{ExplainQuery, NodesBody, RingBody, SlowQuery, StatusBody, TransfersBody},
-    data::{GetQuery, KeysPage, KeysQuery},
+    read::{GetQuery, KeysPage, KeysQuery},
     feed::{FeedParameters, FeedView},
     headers::MERGE_PATCH,
     load::view::LoadView,

@@ -14,13 +14,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 
 use super::{
-    data::{DEFAULT_PAGE_LIMIT, parse_cursor},
+    read::{DEFAULT_PAGE_LIMIT, parse_cursor},
     headers::{if_none_match_etag, set},
     proxy,
     refusal::HttpError,
-    target::{KeyPath, param_bytes, parse_query, parse_timeout_ms, parse_wait},
-    unused,
-    web::{HttpFrontend, HttpState},
+    url_params::{KeyPath, param_bytes, parse_query, parse_timeout_ms, parse_wait},
+    unused_input,
+    frontend::{HttpFrontend, HttpState},
 };
 use crate::view::data::ItemView;
 
@@ -86,7 +86,7 @@ pub(super) async fn items(State(web): HttpState, request: Request) -> Result<Res
 }
 
 pub(super) async fn find(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
-    unused::refuse_inputs(
+    unused_input::refuse_inputs(
         "an index",
         &[("key", param_bytes(request.uri(), "key")?.is_some())],
     )?;
@@ -121,7 +121,7 @@ async fn answer_query(
     };
     let headers = request.headers();
     let is_of_items = matches!(source, QuerySource::Items(_));
-    unused::refuse_inputs(
+    unused_input::refuse_inputs(
         "an index",
         &[("wait", !is_of_items && !params.wait.is_empty())],
     )?;

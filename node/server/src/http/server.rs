@@ -30,9 +30,9 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
 
 use super::{
-    closing::{IN_FLIGHT_GRACE, close},
-    stall::WriteTimeout,
-    web::HttpFrontend,
+    graceful_close::{IN_FLIGHT_GRACE, close},
+    write_timeout::WriteTimeout,
+    frontend::HttpFrontend,
 };
 use crate::{
     access::{Port, ConnectionHandle, transport::Transport},

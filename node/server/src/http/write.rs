@@ -21,9 +21,9 @@ use super::{
         set_sibling_count, set_version,
     },
     refusal::HttpError,
-    target::{KeyPath, parse_query, parse_sites, parse_timeout_ms},
-    unused,
-    web::{HttpFrontend, response_to_result},
+    url_params::{KeyPath, parse_query, parse_sites, parse_timeout_ms},
+    unused_input,
+    frontend::{HttpFrontend, response_to_result},
     write_spec::{Operand, Precondition, WriteKind, WriteSpec},
 };
 use crate::{memory::pool::SMALL_LEASE_BYTES, net::buffers::reserve_with_timeout, view::data::WriteView};
@@ -79,7 +79,7 @@ pub(super) async fn handle_write(
     }
     let operand = kind.shape().operand;
     if operand == Operand::Tombstone {
-        request = unused::refuse_any_body(request).await?;
+        request = unused_input::refuse_any_body(request).await?;
     }
     let (head, body) = request.into_parts();
     let headers = &head.headers;
@@ -127,11 +127,11 @@ fn resolve_write_kind(method: &Method, op: Option<WriteKind>) -> Result<WriteKin
     match (method, op) {
         (&Method::POST, Some(kind)) => Ok(kind),
         (&Method::DELETE, _) => {
-            unused::refuse_inputs("a delete", &[("op", op.is_some())])?;
+            unused_input::refuse_inputs("a delete", &[("op", op.is_some())])?;
             Ok(WriteKind::Delete)
         }
         (&Method::PATCH, _) => {
-            unused::refuse_inputs("a patch", &[("op", op.is_some())])?;
+            unused_input::refuse_inputs("a patch", &[("op", op.is_some())])?;
             Ok(WriteKind::Patch)
         }
         (_, Some(_)) => Err(HttpError::bad_request(

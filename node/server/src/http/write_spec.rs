@@ -5,7 +5,7 @@
 //! a bucket takes the write.
 
 use bytes::Bytes;
-use quorate_client::{Context, OpId, tools};
+use quorate_client::{Context, OpId, raw};
 use quorate_core::{cluster::buckets::Bucket, message::Principal};
 use quorate_wire::{
     Condition, ErrorBody, ErrorCode, GetRequest, Mode, Name, Request, Response, Sites, UpdateKind,
@@ -15,7 +15,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::{refusal::invalid, unused, web::HttpFrontend};
+use super::{refusal::invalid, unused_input, frontend::HttpFrontend};
 use crate::view::text::parse_duration;
 
 /// The kind of a write. `increment` adds `by` to a counter, or to a number in a strong bucket. `append`
@@ -249,9 +249,9 @@ impl WriteSpec<'_> {
                 self.keeps_ttl && self.kind != WriteKind::Put,
             ),
         ];
-        unused::refuse_inputs(error_prefix, &inputs)?;
+        unused_input::refuse_inputs(error_prefix, &inputs)?;
         if !self.precondition.is_missing() {
-            unused::refuse_inputs(
+            unused_input::refuse_inputs(
                 "a delete with a context or condition",
                 &[("blind", self.blind)],
             )?;
@@ -322,7 +322,7 @@ async fn fetch_delete_context(
     let began = Instant::now();
     let seen = match web.host.reserve_and_submit(get, principal).await {
         Ok(Response::Got(seen)) => seen,
-        Ok(Response::Error(error)) => return Err(tools::with_delete_advice(error.into())),
+        Ok(Response::Error(error)) => return Err(raw::with_delete_advice(error.into())),
         Ok(_) | Err(_) => {
             let message = "the node stopped before it had read the key";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message).not_applied());

@@ -94,7 +94,7 @@ impl MemoryBudget {
         self.fraction(256 * KIB, 8_192)
     }
 
-    /// At this limit, connections may outgrow the reserve. So `resident.rs` stops them earlier
+    /// At this limit, connections may outgrow the reserve. So `memory_monitor.rs` stops them earlier
     /// if the rest of the budget is in use.
     pub(crate) fn http_connections(self) -> usize {
         self.fraction(48 * KIB, 65_536)

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use crate::{
     memory::{
         budget::MemoryBudget,
-        estimates::{AnswerSizes, response_bytes},
+        response_sizes::{AnswerSizes, response_bytes},
         pool::{ByteLease, BytePool, Permits, SMALL_LEASE_BYTES},
     },
     observe::metrics::Metrics,

@@ -8,11 +8,11 @@ mod background;
 pub(crate) mod buckets;
 mod cluster;
 mod engine;
-mod family;
+mod register;
 mod gossip;
 mod hints;
 pub(crate) mod load;
-mod op;
+mod op_label;
 mod reads;
 
 use std::{
@@ -42,14 +42,14 @@ use self::{
     buckets::BucketFamilies,
     cluster::ClusterMetrics,
     engine::EngineMetrics,
-    family::{Label, register_family, register},
+    register::{Label, register_family, register},
     gossip::GossipMetrics,
     hints::HintMetrics,
     load::Load,
-    op::OPS,
+    op_label::OPS,
     reads::ReadMetrics,
 };
-pub(crate) use self::{cluster::ClusterState, op::Op};
+pub(crate) use self::{cluster::ClusterState, op_label::Op};
 use crate::access::{Connections, Port};
 
 /// Every outcome of a request: success, nothing found, the code of an error, or cancelled by its

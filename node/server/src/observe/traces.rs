@@ -13,7 +13,7 @@ use quorate_core::message::TraceParent;
 pub(crate) use self::disabled::{Tracer, parent_in};
 #[cfg(feature = "otlp")]
 pub(crate) use self::otlp::{Tracer, parent_in};
-use crate::config::{build::missing_feature, error::ServeError};
+use crate::config::{build_info::missing_feature, error::ServeError};
 
 tokio::task_local! {
     static PARENT: TraceParent;

@@ -20,8 +20,8 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    incumbents::{PeerProcesses, Refusal, canonical_address},
-    intake::{RequestReader, set_receive_window},
+    clone_detection::{PeerProcesses, Refusal, canonical_address},
+    request_reader::{RequestReader, set_receive_window},
     join,
 };
 use crate::{

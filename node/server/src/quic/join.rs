@@ -13,7 +13,7 @@ use quorate_client::{
     transport::{ConnectFailure, Resolver, close, connect, client_endpoint, certificate_rejection},
 };
 use quorate_core::{
-    cluster::pending::{MemberRecord, JoinResponse},
+    cluster::pending_members::{MemberRecord, JoinResponse},
     message::{Principal, wire::kind},
 };
 use quorate_ring::{Member, NodeId};
@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     access::user::User,
     config::error::ServeError,
-    dev::cut::NetworkPartition,
+    dev::partition::NetworkPartition,
     host::Host,
     net::{
         frames::{FrameStream, HANDSHAKE_TIMEOUT, HandshakeError, quic_close_code},

@@ -5,7 +5,7 @@ use quorate_redis::{
     ScanOptions,
     command::{CommandSpec, DEL, Handler, SortedSupport, ReplyJoin, RangeCommand, ArgSplit, join},
     plan::{FIELD_PREFIX, MEMBER_PREFIX},
-    queue::{TIMEOUT_MS, siblings_error, error_reply},
+    key_queue::{TIMEOUT_MS, siblings_error, error_reply},
     resp::Reply,
     value::Value,
 };
@@ -14,7 +14,7 @@ use quorate_wire::{
 };
 
 use super::{
-    keys::{Database, unexpected_response},
+    key_queues::{Database, unexpected_response},
     session::RedisSession,
 };
 

@@ -13,7 +13,7 @@ use quorate_redis::{
 use quorate_wire::Name;
 
 use super::{
-    about, command_info,
+    server_commands, command_info,
     info::info,
     outbox::{Disconnect, PendingReply},
     pubsub::Subscriber,
@@ -126,13 +126,13 @@ impl RedisSession {
         let user = &self.caller.user;
         match command {
             ServerCommand::Auth => self.authenticate(args),
-            ServerCommand::Client => about::on_client(&mut self.client, args),
+            ServerCommand::Client => server_commands::on_client(&mut self.client, args),
             ServerCommand::Cluster => topology::on_cluster(frontend, args),
             ServerCommand::Command => command_info::on_command(args),
-            ServerCommand::Config => about::on_config(args),
+            ServerCommand::Config => server_commands::on_config(args),
             ServerCommand::Discard => self.on_discard(),
             ServerCommand::Echo => Ok(Reply::Bulk(args[0].clone())),
-            ServerCommand::Function => about::on_function(args),
+            ServerCommand::Function => server_commands::on_function(args),
             ServerCommand::Hello => self.on_hello(args),
             ServerCommand::Info => Ok(Reply::text(info(frontend, args))),
             ServerCommand::Memory => self.on_memory_usage(args).await,
@@ -162,7 +162,7 @@ impl RedisSession {
             ServerCommand::Select => self.on_select(&args[0]),
             ServerCommand::Sentinel => topology::on_sentinel(frontend, args),
             ServerCommand::SlowLog => slowlog::on_slowlog(frontend, self.principal()?, args).await,
-            ServerCommand::Time => about::on_time(frontend),
+            ServerCommand::Time => server_commands::on_time(frontend),
             ServerCommand::Unwatch => {
                 self.watch = WatchState::Unwatched;
                 Ok(Reply::OK)
@@ -179,7 +179,7 @@ impl RedisSession {
         let is_granted = self
             .check_database_access(self.client.database, Role::Read)
             .is_ok();
-        about::on_ping(
+        server_commands::on_ping(
             &self.frontend,
             is_granted.then_some(self.client.database),
             args,

@@ -12,9 +12,9 @@ use quorate_wire::Name;
 
 use super::{
     dispatch::Nesting,
-    keys::Database,
+    key_queues::Database,
     outbox::{PendingReply, await_replies},
-    rights::required_database_role,
+    authorization::required_database_role,
     session::RedisSession,
     transaction::{QueuedCommand, Transaction, WatchState, multi_key_error, not_in_multi_error},
 };

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use quorate_redis::{queue::error_reply, resp::Reply};
+use quorate_redis::{key_queue::error_reply, resp::Reply};
 use quorate_wire::Limit;
 use tokio::{
     sync::{Semaphore, watch},
@@ -17,8 +17,8 @@ use tokio_util::{
 };
 
 use super::{
-    caller::RedisCaller, channels::Channels, cursors::ScanCursors, keys::KeyQueues,
-    readiness::Readiness, scripts::Scripts, stats::Stats, waiting::WaitQueues,
+    caller::RedisCaller, channels::Channels, cursors::ScanCursors, key_queues::KeyQueues,
+    readiness::Readiness, scripts::Scripts, stats::Stats, wait_queues::WaitQueues,
 };
 use crate::{
     access::{Port, transport::PlaintextPolicy},

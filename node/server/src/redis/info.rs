@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 
 use super::frontend::RedisFrontend;
-use crate::{access::Port, host::service::ServiceStage, os::process};
+use crate::{access::Port, host::service_status::ServiceStage, os::process};
 
 /// The Redis release that this interface reports. Client libraries choose their commands by this version.
 pub(super) const REDIS_VERSION: &str = "7.2.0";

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_redis::{
     command::{ReplyJoin, join},
-    queue::Replies,
+    key_queue::Replies,
     resp::Reply,
 };
 use tokio::sync::{mpsc, oneshot, watch};

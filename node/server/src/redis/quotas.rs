@@ -12,7 +12,7 @@ use std::{
 };
 
 use nix::time::ClockId;
-use quorate_redis::{Deadline, queue::DeferReason};
+use quorate_redis::{Deadline, key_queue::DeferReason};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;

@@ -32,7 +32,7 @@ use crate::{
     access::Port,
     host::{
         Host,
-        service::{ServiceStatus, ServiceStage},
+        service_status::{ServiceStatus, ServiceStage},
     },
     net::{
         address::OwnAddress,

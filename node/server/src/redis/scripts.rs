@@ -14,7 +14,7 @@ use quorate_core::message::Role;
 use quorate_redis::{
     Deadline,
     command::{CommandSpec, KeyCommand, ScriptSource},
-    queue::error_reply,
+    key_queue::error_reply,
     resp::{ARGUMENT_BYTES_MAX, Reply},
     script::{ScriptCall, Script, sha_of},
 };
@@ -22,7 +22,7 @@ use quorate_redis::{
 use super::{
     caller::{RedisCaller, client_gone_error},
     fair_cache::FairCache,
-    keys::KeyQueues,
+    key_queues::KeyQueues,
     quotas::FIRST_TIME_SLICE,
 };
 

@@ -11,7 +11,7 @@ use quorate_core::{
 use quorate_redis::{
     command::{CommandSpec, Flag, Handler, KeyCommand, ScriptSource, ServerCommand, find},
     plan::{Steps, check_key},
-    queue::error_reply,
+    key_queue::error_reply,
     resp::{Reply, Argv, deep_copy, argv_bytes},
 };
 use quorate_wire::Name;
@@ -22,14 +22,14 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    about::{self, ClientState},
+    server_commands::{self, ClientState},
     caller::{RedisCaller, client_gone_error},
     frontend::RedisFrontend,
-    keys::Database,
-    order::KeyFootprint,
+    key_queues::Database,
+    pipeline_order::KeyFootprint,
     outbox::{Disconnect, Outbox, LeasedReplies, PendingReply, StallCounter, await_single_reply},
     pubsub::Subscriber,
-    rights,
+    authorization,
     scripts::SlowScriptTime,
     transaction::{QueuedBytes, Transaction, WatchState},
 };
@@ -190,7 +190,7 @@ impl RedisSession {
             return Err(Disconnect);
         }
         self.is_read_only = !command.writes() && !matches!(command.handler, Handler::Exec);
-        self.database_role = rights::required_database_role(command, &argv);
+        self.database_role = authorization::required_database_role(command, &argv);
         self.command_start = Instant::now();
         let begun = self.start_command(command, &argv).await;
         let reply = begun
@@ -219,7 +219,7 @@ impl RedisSession {
 
     fn check_channel(&self, name: &[u8]) -> Result<(), Reply> {
         let user = self.principal()?;
-        rights::check_channel(&self.frontend.host.access_table(), user, Role::Read, name)
+        authorization::check_channel(&self.frontend.host.access_table(), user, Role::Read, name)
             .map_err(|why| error_reply(&why))
     }
 
@@ -288,7 +288,7 @@ impl RedisSession {
             None => Err(noauth_error()),
             Some(user) => {
                 let bucket = self.frontend.key_queues.bucket_name(self.client.database);
-                rights::check_command(
+                authorization::check_command(
                     &self.frontend.host.access_table(),
                     user,
                     bucket,
@@ -640,7 +640,7 @@ impl RedisSession {
             return Err(error(message));
         }
         self.client.resp_version = version;
-        Ok(about::hello_reply(&self.client))
+        Ok(server_commands::hello_reply(&self.client))
     }
 
     pub(super) fn on_select(&mut self, number: &Bytes) -> Result<Reply, Reply> {

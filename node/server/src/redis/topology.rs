@@ -15,7 +15,7 @@ use quorate_redis::resp::Reply;
 use quorate_wire::Mode;
 
 use super::{frontend::RedisFrontend, stats::redis_hex_id};
-use crate::host::service::ServiceStage;
+use crate::host::service_status::ServiceStage;
 
 /// The number of hash slots of Redis Cluster.
 const HASH_SLOTS: usize = 16_384;

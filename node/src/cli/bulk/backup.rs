@@ -4,7 +4,7 @@
 //! was acknowledged before it began, but it is no snapshot of one moment.
 
 mod access;
-mod changes;
+mod changed_keys;
 mod encryption;
 mod folder;
 mod manifest;
@@ -29,7 +29,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{Client, tools};
+use quorate_client::{Client, raw};
 use quorate_ring::Token;
 use quorate_server::view::text::{rfc3339, format_size};
 use quorate_wire::{ErrorCode, Mode};
@@ -216,7 +216,7 @@ impl BackupArgs {
         }
         chosen.retain(|name| self.bucket.is_empty() || self.bucket.contains(name));
         chosen.sort_unstable();
-        let seed = tools::ring(client).await?.ring.seed();
+        let seed = raw::ring(client).await?.ring.seed();
         let id = client.op_id().to_string();
         let mut manifest = Manifest::new(id, Manifest::cluster_of(client), seed, now());
         manifest.selected_buckets = chosen;
@@ -394,11 +394,11 @@ impl BucketCopy {
             None => {
                 let settings = client.admin().bucket(&name).await?;
                 if let Some(chain) = &*self.base_chain {
-                    changed = changes::since_backup(client, chain, &settings).await;
+                    changed = changed_keys::since_backup(client, chain, &settings).await;
                 }
                 let cursor = match &changed {
                     Some((_, cursor)) => Some(cursor.clone()),
-                    None => changes::cursor_now(client, &settings).await,
+                    None => changed_keys::cursor_now(client, &settings).await,
                 };
                 manifest.buckets.push(BucketBackup {
                     feed_cursor: cursor.map(|cursor| cursor.to_text()),
@@ -431,7 +431,7 @@ impl BucketCopy {
         if let Some(chain) = &*base_chain {
             source = source.skip_unchanged(Box::new(chain.outlines(&name)));
             if let Some((changed, _)) = changed {
-                let listing = changes::listing(chain, &settings, bucket_id(&settings)?, changed);
+                let listing = changed_keys::listing(chain, &settings, bucket_id(&settings)?, changed);
                 source = source.with_known_keys(Box::new(listing));
             }
         }

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_client::{Delete, Error, Get, Put, tools};
+use quorate_client::{Delete, Error, Get, Put, raw};
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, WriteReply};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -37,9 +37,9 @@ impl Batchers {
     pub(super) fn start(bucket: &BucketInfo) -> Self {
         let gets_max = READ_BYTES / bucket.value_bytes_max.max(1) as usize;
         Self {
-            gets: Batcher::start(tools::get_many, 1, gets_max.min(BATCH_KEYS_MAX)),
-            puts: Batcher::start(tools::write_many, WRITE_BATCHES_MAX, BATCH_KEYS_MAX),
-            deletes: Batcher::start(tools::write_many, WRITE_BATCHES_MAX, BATCH_KEYS_MAX),
+            gets: Batcher::start(raw::get_many, 1, gets_max.min(BATCH_KEYS_MAX)),
+            puts: Batcher::start(raw::write_many, WRITE_BATCHES_MAX, BATCH_KEYS_MAX),
+            deletes: Batcher::start(raw::write_many, WRITE_BATCHES_MAX, BATCH_KEYS_MAX),
         }
     }
 }

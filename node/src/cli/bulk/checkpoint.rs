@@ -10,7 +10,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-use quorate_client::{Client, tools};
+use quorate_client::{Client, raw};
 use quorate_wire::{BucketInfo, ErrorCode};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -118,7 +118,7 @@ fn hash(input: &str) -> String {
 /// The name differs for another cluster, and for a bucket that was created again. A bucket whose id is
 /// unknown has no checkpoint.
 async fn path_for(client: &Client, bucket: &BucketInfo) -> Option<PathBuf> {
-    let seed = tools::ring(client).await.ok()?.ring.seed();
+    let seed = raw::ring(client).await.ok()?.ring.seed();
     let name = format!("load-{seed:x}-{:x}", bucket.id?);
     Some(state_dir()?.join(name))
 }

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{Client, tools};
+use quorate_client::{Client, raw};
 use quorate_server::view::data::{BucketKeyView, ValueView};
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -84,7 +84,7 @@ impl ExportArgs {
         let mut pages = BucketScan::new(
             client,
             &bucket,
-            tools::ring(client).await?.ring.seed(),
+            raw::ring(client).await?.ring.seed(),
             self.r,
             retry_for,
             Bytes::new(),

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_client::{Client, Cursor, Retry, tools};
+use quorate_client::{Client, Cursor, Retry, raw};
 use quorate_wire::{ErrorCode, FeedPart, FeedReply, Name};
 use serde_json::value::RawValue;
 
@@ -75,7 +75,7 @@ impl FeedArgs {
         let mut notes = WaitNotes::default();
         out.begin_items();
         loop {
-            let reason = match tools::feed(&mut feed).await {
+            let reason = match raw::feed(&mut feed).await {
                 Ok(page) => {
                     let current = page.current;
                     let stall = page.stalled.then(|| stall_reason(&page));

@@ -11,16 +11,16 @@
 //!
 //! The keys of a snapshot of Redis are written like the lines of an export.
 
-mod count;
+mod counter_value;
 mod dispatch;
-mod left_out;
+mod skipped_entries;
 mod lines;
 mod numbers;
-mod rows;
-mod snapshot;
-mod sniff;
+mod row_checks;
+mod redis_snapshot;
+mod detect;
 mod swap;
-mod text;
+mod row_parser;
 mod worker;
 
 use std::{
@@ -41,9 +41,9 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use self::{
-    left_out::SkippedEntries,
+    skipped_entries::SkippedEntries,
     lines::{LineFormat, LineReader, LineResult, unzipped},
-    snapshot::{SnapshotFile, in_thread},
+    redis_snapshot::{SnapshotFile, in_thread},
     worker::{ImportWorker, LineSource},
 };
 use super::{
@@ -184,7 +184,7 @@ impl ImportArgs {
         retry_for: Option<Duration>,
     ) -> Result<ImportReport, Failure> {
         let began = Instant::now();
-        let client = &quorate_client::tools::with_bucket_guard(client, &bucket);
+        let client = &quorate_client::raw::with_bucket_guard(client, &bucket);
         if self.sort.is_some() && !bucket.sorted {
             let message =
                 "--sort needs a bucket that was created with --sorted; nothing was imported";
@@ -243,7 +243,7 @@ impl ImportArgs {
     /// header is reported as damaged.
     fn is_snapshot(&self, head: &[u8]) -> Result<bool, Failure> {
         let expects_lines = self.format.is_some() || self.key.is_some();
-        if !sniff::is_redis_snapshot(head) {
+        if !detect::is_redis_snapshot(head) {
             return Ok(self.db.is_some() || (self.is_named_like_snapshot() && !expects_lines));
         }
         if expects_lines {
@@ -258,7 +258,7 @@ impl ImportArgs {
     /// Determines the format from the options and the first bytes. Refuses a file that would be
     /// misread.
     fn detect_format(&self, head: &[u8]) -> Result<LineFormat, Failure> {
-        if sniff::is_append_only(head) {
+        if detect::is_append_only(head) {
             return Err(Failure::usage(
                 "the input is part of a Redis append-only file, which is not supported; nothing \
                  was imported. Create a snapshot instead: redis-cli --rdb dump.rdb",
@@ -270,16 +270,16 @@ impl ImportArgs {
         };
         let is_guessed_tsv = self.format.is_none() && format == LineFormat::Tsv;
         let problem = match (format, &self.key) {
-            _ if is_guessed_tsv && !sniff::is_text(head) => {
+            _ if is_guessed_tsv && !detect::is_text(head) => {
                 "the input is not UTF-8 text; nothing was imported. If each line is a key, a tab \
                  and a binary value, use --format tsv"
             }
-            (LineFormat::Tsv, None) if is_guessed_tsv && sniff::has_header(head) => {
+            (LineFormat::Tsv, None) if is_guessed_tsv && detect::has_header(head) => {
                 "the first line looks like a header with column names; nothing was imported. If \
                  it is a header, select the key column with --key COLUMN. If it is a key and a \
                  value, use --format tsv"
             }
-            (LineFormat::Jsonl, _) if sniff::is_pretty_json(head) => {
+            (LineFormat::Jsonl, _) if detect::is_pretty_json(head) => {
                 "the input is pretty-printed JSON; nothing was imported. Convert it to one object \
                  per line with `jq -c .`, or with `jq -c '.[]'` if it is an array"
             }

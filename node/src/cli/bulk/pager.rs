@@ -5,7 +5,7 @@
 //! is also where errors are reported and retried.
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use quorate_client::{Client, OpId, Put, tools};
+use quorate_client::{Client, OpId, Put, raw};
 use quorate_ring::{Partition, Ring, Token};
 use quorate_wire::{BucketInfo, ErrorCode, Mode, Name, PAGE_WRITES_MAX, PageOutcome};
 
@@ -64,7 +64,7 @@ impl Pager<'_> {
             return results;
         }
         // This request also refreshes the cluster time in the operation ids.
-        let Ok(info) = tools::ring(self.client).await else {
+        let Ok(info) = raw::ring(self.client).await else {
             return results;
         };
         let mut pages = self.group_by_replicas(&info.ring, candidates).into_iter();
@@ -81,7 +81,7 @@ impl Pager<'_> {
                     .unzip();
                 running.push(async {
                     (
-                        tools::write_page(self.client, &self.bucket.name, puts).await,
+                        raw::write_page(self.client, &self.bucket.name, puts).await,
                         sent,
                     )
                 });

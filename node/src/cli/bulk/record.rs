@@ -1,15 +1,15 @@
 //! Records (keys with all their values): their JSON lines, and reading and writing them in bulk.
 
-mod apply;
-mod line;
-mod pages;
-mod ranges;
+mod writer;
+mod json_line;
+mod scan;
+mod parallel_listing;
 
 pub(crate) use self::{
-    apply::{
+    writer::{
         WritePurpose, RecordResult, RecordWriter, RestoreStart, parse_counter, counter::CounterExpiry,
         restore_request,
     },
-    line::{BulkRecord, BulkSibling, RECORD_LINE_BYTES_MAX, decode_key},
-    pages::{Outline, BucketScan, ValuePage, bucket_id, check_same_bucket},
+    json_line::{BulkRecord, BulkSibling, RECORD_LINE_BYTES_MAX, decode_key},
+    scan::{Outline, BucketScan, ValuePage, bucket_id, check_same_bucket},
 };

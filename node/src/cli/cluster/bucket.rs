@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, tools};
+use quorate_client::{Client, raw};
 use quorate_ring::Target;
 use quorate_server::view::{
     self,
@@ -321,7 +321,7 @@ impl BucketCommand {
                     .create_bucket(name, BucketOptions::from(settings).into())
                     .await?;
                 // The bucket exists now, so a failure to get the ring must not fail the command.
-                let nodes = tools::ring(client)
+                let nodes = raw::ring(client)
                     .await
                     .map(|about| about.ring.members().len());
                 let nodes = nodes.ok().and_then(|nodes| u8::try_from(nodes).ok());

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_client::{Client, tools};
+use quorate_client::{Client, raw};
 use quorate_core::model::quorum::{Quorum, SloppyFallbacks, Threshold};
 use quorate_ring::{NodeId, Partition, Phase, Ring};
 use quorate_server::view::{cluster::SiteView, health::conditions, text::format_duration};
@@ -16,7 +16,7 @@ use quorate_wire::{
 };
 use serde_json::{Value, json};
 
-use super::rotation::lockout_warning;
+use super::ca_rotation::lockout_warning;
 use crate::cli::{failure::Failure, terminal::output::Out};
 
 /// Ask whether nodes may stop now; exit code 6 if not.
@@ -417,7 +417,7 @@ impl CheckArgs {
 
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let status = client.admin().status().await?;
-        let ring = tools::ring(client).await?.ring;
+        let ring = raw::ring(client).await?.ring;
         let buckets = client.admin().buckets().await?;
         let down = self.nodes_to_stop(&status, &ring)?;
         let after = StateAfterStop::new(&ring, &status, &down);

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_client::{Client, tools};
+use quorate_client::{Client, raw};
 use quorate_ring::SiteCounts;
 use quorate_server::view::{
     health::{delay_reason, is_change_complete, stall_reasons},
@@ -250,7 +250,7 @@ impl CommitArgs {
         let request = RingRequest::Commit { digest, force };
         let began = Instant::now();
         let answer = loop {
-            match tools::change_ring(client, request.clone()).await {
+            match raw::change_ring(client, request.clone()).await {
                 Err(error)
                     if error.limit() == Some(Limit::NotEmpty)
                         && began.elapsed() < COMMIT_RETRY_FOR =>
@@ -278,7 +278,7 @@ pub(crate) async fn cancel(
     request: RingRequest,
     out: &mut Out,
 ) -> Result<(), Failure> {
-    let answer = tools::change_ring(client, request).await?;
+    let answer = raw::change_ring(client, request).await?;
     out.answer(state_json(&answer), || vec![state_line(&answer)])
 }
 

@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
 
-use quorate_client::{Client, tools};
+use quorate_client::{Client, raw};
 use quorate_ring::{Partition, Ring, Token};
 use quorate_server::view::ring::{PartitionView, RingView};
 
@@ -21,7 +21,7 @@ pub(crate) struct RingShowArgs {
 
 impl RingShowArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let info = tools::ring(client).await?;
+        let info = raw::ring(client).await?;
         let ring = &info.ring;
         let partition = if let Some([bucket, key]) = self.key.as_deref() {
             let bucket = bucket.to_string_lossy();

@@ -16,7 +16,7 @@ use quorate_wire::{
     ClusterStatus, ConditionKind, ConnectCause, GcBlocker, NodeState, NodeStatus, SiteLag,
 };
 
-use super::{finalize, rotation::mixed_ca_warning};
+use super::{finalize, ca_rotation::mixed_ca_warning};
 use crate::cli::{
     failure::Failure,
     terminal::{

@@ -4,7 +4,7 @@ use quorate_client::Client;
 use quorate_server::view::{data::ExplainView, text::format_value};
 use quorate_wire::{AgreementReport, Explanation, Name, RoundReport};
 
-use super::target::KeyArgs;
+use super::key_args::KeyArgs;
 use crate::cli::{
     failure::Failure,
     terminal::{

@@ -5,7 +5,7 @@ pub(crate) mod watchdog;
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 
-use quorate_client::{Client, LockGuard, tools};
+use quorate_client::{Client, LockGuard, raw};
 use quorate_server::view::text::parse_duration;
 use quorate_wire::ErrorCode;
 use tokio::{
@@ -97,7 +97,7 @@ impl LockArgs {
     /// Runs the command until all its processes have ended, and returns its exit code.
     async fn supervise(&self, lock: &LockGuard, signals: &mut Signals) -> Result<u8, Failure> {
         let mut child_ended = signal(SignalKind::child())?;
-        let mut held_until = tools::lock_deadline(lock);
+        let mut held_until = raw::lock_deadline(lock);
         let job = LockedCommand {
             command: &self.command,
             token: lock.token(),

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_client::{Client, Cursor, Query, tools};
+use quorate_client::{Client, Cursor, Query, raw};
 use quorate_server::view::{data::ItemView, text::format_value};
 use quorate_wire::{QueryItem, Name, QuerySource};
 use serde::Serialize;
@@ -210,7 +210,7 @@ impl QueryArgs {
         let mut count = 0;
         out.begin_items();
         let resume = loop {
-            let page = tools::query(&query).await?;
+            let page = raw::query(&query).await?;
             count += page.items.len() as u64;
             let next = page.cursor.map(Cursor::from_bytes);
             let resume = next

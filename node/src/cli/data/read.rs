@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 
-use quorate_client::{Client, Context, Sites, tools};
+use quorate_client::{Client, Context, Sites, raw};
 use quorate_server::view::{
     data::{NameView, ReadView},
     text::parse_duration,
@@ -11,8 +11,8 @@ use quorate_wire::{ErrorCode, GetReply, Name};
 
 use super::{
     last_context::{self, LastAnswer, parse_context},
-    lines::{context_line, get_reply_lines},
-    target::KeyArgs,
+    text_output::{context_line, get_reply_lines},
+    key_args::KeyArgs,
 };
 use crate::cli::{
     bulk::record::check_same_bucket,
@@ -72,7 +72,7 @@ impl GetArgs {
             get = get.sites(sites);
         }
         let got = match self.wait {
-            None => tools::get(get).await?,
+            None => raw::get(get).await?,
             Some(wait) => {
                 let seen = self
                     .unless
@@ -87,7 +87,7 @@ impl GetArgs {
                         ),
                     )
                 };
-                tools::wait(get.unless(&seen.transpose()?.flatten()).wait(wait))
+                raw::wait(get.unless(&seen.transpose()?.flatten()).wait(wait))
                     .await?
                     .ok_or_else(unchanged)?
             }

@@ -8,8 +8,8 @@ use quorate_wire::{ContentType, Name};
 
 use super::{
     last_context::{self, LastAnswer, parse_context},
-    lines::{context_line, value_lines, write_reply_lines},
-    target::KeyArgs,
+    text_output::{context_line, value_lines, write_reply_lines},
+    key_args::KeyArgs,
     write_options::{WriteOptions, send},
 };
 use crate::cli::{

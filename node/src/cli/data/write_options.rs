@@ -1,13 +1,13 @@
 //! What the writing commands share: their options, and how a write is sent and reported.
 
-use quorate_client::{Client, Context, Error, OpId, Retry, Sites, Write, tools};
+use quorate_client::{Client, Context, Error, OpId, Retry, Sites, Write, raw};
 use quorate_server::view::data::WriteView;
 use quorate_wire::{ErrorCode, Mode, Name, Version, WriteReply};
 use serde_json::json;
 
 use super::{
     last_context::{self, LastAnswer, parse_context},
-    lines::{context_line, merged_document, value_lines, write_reply_lines},
+    text_output::{context_line, merged_document, value_lines, write_reply_lines},
 };
 use crate::cli::{
     failure::Failure,
@@ -132,10 +132,10 @@ impl WriteOptions {
         } else {
             None
         };
-        let planned = info.as_ref().map(|info| tools::with_bucket_guard(client, info));
+        let planned = info.as_ref().map(|info| raw::with_bucket_guard(client, info));
         let client = planned.as_ref().unwrap_or(client);
         // This command reads the key itself, so that an error can name the context.
-        let delete = tools::without_implicit_context(client.delete(bucket, &key.key));
+        let delete = raw::without_implicit_context(client.delete(bucket, &key.key));
         let (mut delete, mut seen) = self.apply(delete, |text| {
             let context = parse_context(text, client, bucket, key)?;
             // Fail if `--context last` finds no context. The delete would otherwise read the key
@@ -159,7 +159,7 @@ impl WriteOptions {
             if let Some(sites) = self.sites {
                 get = get.sites(sites);
             }
-            let read = get.send().await.map_err(tools::with_delete_advice)?;
+            let read = get.send().await.map_err(raw::with_delete_advice)?;
             let is_strong = read.version.is_some();
             if !is_strong && self.op_id.is_some() {
                 let message = "a delete with --op-id needs a context, because a retry could \
@@ -186,7 +186,7 @@ pub(super) async fn send<Kind>(
     if let Some(id) = op_id {
         write = write.op_id(id);
     }
-    tools::write(write)
+    raw::write(write)
         .await
         .map_err(|error| write_failure(error, retry_flags))
 }

@@ -1,13 +1,13 @@
 //! `quorate dev cut` and `heal`: writes the file from which the nodes learn who is cut off.
 //!
-//! Cuts add up, and last until `heal`, also if nodes restart. `server::cut` drops the packets.
+//! Cuts add up, and last until `heal`, also if nodes restart. `server::partition` drops the packets.
 
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
 };
 
-use quorate_server::dev::cut::{FILE_CACHE_TTL, PartitionSides};
+use quorate_server::dev::partition::{FILE_CACHE_TTL, PartitionSides};
 
 use super::node::{DevNode, by_site};
 use crate::cli::{failure::Failure, files::replace_file};

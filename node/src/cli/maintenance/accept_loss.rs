@@ -5,8 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_client::{Client, tools};
-use quorate_core::model::gate::GAP_REPORTS;
+use quorate_client::{Client, raw};
+use quorate_core::model::format_gate::GAP_REPORTS;
 use quorate_wire::{ErrorCode, LossReport, LostRange, MaintenanceReply, MaintenanceRequest};
 use serde_json::json;
 
@@ -109,7 +109,7 @@ async fn request(client: &Client, node: &str, ranges: &[LostRange]) -> Result<Lo
         node: node.to_owned(),
         ranges: ranges.to_vec(),
     };
-    let MaintenanceReply::AcceptLoss(report) = tools::maintenance(client, request).await? else {
+    let MaintenanceReply::AcceptLoss(report) = raw::maintenance(client, request).await? else {
         return Err(Failure::wrong_answer());
     };
     Ok(report)

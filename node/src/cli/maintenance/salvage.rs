@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, ffi::OsString};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use quorate_client::{Client, tools};
+use quorate_client::{Client, raw};
 use quorate_server::view::{
     self,
     data::{BucketKeyView, ConflictsView, VersionView},
@@ -252,7 +252,7 @@ impl SalvageArgs {
         };
         let node = self.node.clone();
         let request = MaintenanceRequest::Quarantine { node, after };
-        let MaintenanceReply::Quarantine(page) = tools::maintenance(client, request).await? else {
+        let MaintenanceReply::Quarantine(page) = raw::maintenance(client, request).await? else {
             return Err(Failure::wrong_answer());
         };
         *pages = page
@@ -267,7 +267,7 @@ impl SalvageArgs {
         }
         let node = self.node.clone();
         let request = MaintenanceRequest::Discard { node, ids };
-        let MaintenanceReply::Discard(count) = tools::maintenance(client, request).await? else {
+        let MaintenanceReply::Discard(count) = raw::maintenance(client, request).await? else {
             return Err(Failure::wrong_answer());
         };
         Ok(count)

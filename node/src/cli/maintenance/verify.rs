@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_client::{Client, tools};
+use quorate_client::{Client, raw};
 use quorate_server::view::{
     self,
     data::BucketKeyView,
@@ -140,7 +140,7 @@ impl VerifyArgs {
         let mut after = None;
         loop {
             let request = MaintenanceRequest::Verify { after };
-            let MaintenanceReply::Verify(page) = tools::maintenance(client, request).await? else {
+            let MaintenanceReply::Verify(page) = raw::maintenance(client, request).await? else {
                 return Err(Failure::wrong_answer());
             };
             totals.add(&page);

@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use quorate_ring::SiteCounts;
 use quorate_server::{
-    config::{EngineSetting, build::missing_feature},
+    config::{EngineSetting, build_info::missing_feature},
     view::text::{parse_duration, parse_origin},
 };
 

@@ -15,7 +15,7 @@ use quorate_server::config::{MemberConfig, NodeConfig};
 use rustls::pki_types::ServerName;
 use serde_json::json;
 
-use super::{pki, texts};
+use super::{pki, config_text};
 use crate::cli::{
     failure::Failure,
     terminal::output::{OutputFormat, line},
@@ -231,11 +231,11 @@ impl InitArgs {
         let listen = founder.listen;
         let http = SocketAddr::new(listen.ip(), founder.http_port);
         let hosts = self.hosts(founder).into_iter();
-        let names = texts::list(hosts.filter(|host| host.parse::<IpAddr>().is_err()));
+        let names = config_text::list(hosts.filter(|host| host.parse::<IpAddr>().is_err()));
         let data_dir = toml::Value::from(self.data_dir.as_str());
         let members: String = all
             .iter()
-            .map(|other| texts::member(&other.member))
+            .map(|other| config_text::member(&other.member))
             .collect();
         format!(
             "name = \"{name}\"\nlisten = \"{listen}\"\nhttp = \"{http}\"\nhttp_allowed_hosts = {names}\n\
@@ -243,7 +243,7 @@ impl InitArgs {
              # The settings below describe the initial cluster, and must match on all its initial nodes.\n\
              # Do not edit them when you add or remove nodes.\n\
              [cluster]\nname = \"{}\"\npartitions = {}\n{members}",
-            texts::TLS_SECTION,
+            config_text::TLS_SECTION,
             self.cluster_name,
             self.partitions,
         )
@@ -271,7 +271,7 @@ impl InitArgs {
         // The nodes of a profile must be in one site.
         let profile = |site: &str| {
             let own = founders.iter().filter(|node| node.member.site == site);
-            texts::profile(own.map(|node| &node.member.address))
+            config_text::profile(own.map(|node| &node.member.address))
         };
         let sites: BTreeSet<_> = founders.iter().map(|node| &node.member.site).collect();
         for site in sites.iter().filter(|_| sites.len() > 1) {

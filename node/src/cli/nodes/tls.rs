@@ -10,8 +10,8 @@ use serde_json::json;
 
 use super::{
     pki::{UserArgs, issue_client, create_ca, issue_node, renew, issue_token},
-    rotate::RotateCommand,
-    secret::SecretArgs,
+    rotate_ca::RotateCommand,
+    kubernetes_secret::SecretArgs,
 };
 use crate::cli::{
     examples::examples,

@@ -25,8 +25,8 @@ use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
 
 use super::{
-    child::{rerun_on_small_disk, current_test_args},
-    injection::{DiskResource, FaultyStore, options},
+    child_process::{rerun_on_small_disk, current_test_args},
+    fault_injection::{DiskResource, FaultyStore, options},
     support::{BlockKind, LsmLevel, compact, wait_until},
 };
 use crate::{ScanBounds, CommitError, DiskEngine, EngineKind, OpenError, Persist};

@@ -16,8 +16,8 @@ use quorate_core::{
 
 use super::{
     adapter::{EngineAdapter, Entries, Entry, ReadError, EngineView},
-    buckets::{KnownBuckets, BucketMerge, entry_bytes},
-    layout::{engine_key, engine_range, key_in_bucket, store_key, table_of},
+    bucket_merge::{KnownBuckets, BucketMerge, entry_bytes},
+    key_layout::{engine_key, engine_range, key_in_bucket, store_key, table_of},
     maintenance::MaintenanceQueue,
     statistics::Statistics,
 };

@@ -17,7 +17,7 @@ use quorate_core::storage::{
 
 use super::{
     adapter::CommitBatch,
-    layout::{SEQUENCE_KEY, engine_key},
+    key_layout::{SEQUENCE_KEY, engine_key},
     maintenance::WriteError,
     meta_copy,
     reader::DiskReader,

@@ -17,16 +17,16 @@ use fjall::{AbstractTree as _, Database, Keyspace, PersistMode};
 
 use super::{
     database::{self, is_damage},
-    markers, reindex,
+    deletion_markers, reindex,
 };
 use crate::{
     directory::free_bytes,
     disk::{
         adapter::{EngineAdapter, CommitBatch, Entries, ReadError, EngineView},
-        layout::SEQUENCE_KEY,
+        key_layout::SEQUENCE_KEY,
         maintenance::{WriteError, MaintenanceQueue},
         statistics::{WriteStalls, Statistics},
-        wal::WalWatch,
+        wal_watch::WalWatch,
         writer::Writer,
     },
     engine::{self, CommitError, Persist},
@@ -366,7 +366,7 @@ impl EngineView for ReadGuard<'_> {
         entries: usize,
         markers_max: usize,
     ) -> Option<Bytes> {
-        let key = markers::scan_horizon(
+        let key = deletion_markers::scan_horizon(
             self.keyspace.as_ref()?,
             range,
             reverse,

@@ -24,8 +24,8 @@ use rand::Rng;
 use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
 
-use super::{journal::AuditKeys, *};
-use crate::{CommitError, DiskEngine, Engine as _, OpenReport, Persist, disk::layout::engine_key};
+use super::{journal_audit::AuditKeys, *};
+use crate::{CommitError, DiskEngine, Engine as _, OpenReport, Persist, disk::key_layout::engine_key};
 
 type AckedVersions = BTreeMap<u32, u32>;
 
@@ -366,7 +366,7 @@ fn the_audit_understands_what_the_engine_writes() {
         sequence: &SEQUENCE_KEY,
         data_loss: &skip,
     };
-    let audit = journal::audit(&dir.path().join("engine"), keys).unwrap();
+    let audit = journal_audit::audit(&dir.path().join("engine"), keys).unwrap();
     assert!(audit.missing_commits.is_none() && audit.torn_tail.is_none(), "{audit:?}");
     drop(engine);
 }
@@ -459,7 +459,7 @@ fn commits_missing_between_journals_are_a_hole() {
             sequence: &SEQUENCE_KEY,
             data_loss: b"",
         };
-        journal::audit(dir.path(), keys).unwrap().missing_commits.is_some()
+        journal_audit::audit(dir.path(), keys).unwrap().missing_commits.is_some()
     };
     let before = ends[20];
     let at = ends[21];

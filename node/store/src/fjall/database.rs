@@ -14,9 +14,9 @@ use fjall::{
 };
 use quorate_core::storage::{DATA_LOSS_KEY, Table};
 
-use super::journal::{self, JournalAudit, AuditKeys};
+use super::journal_audit::{self, JournalAudit, AuditKeys};
 use crate::{
-    disk::layout::{SEQUENCE_KEY, engine_key},
+    disk::key_layout::{SEQUENCE_KEY, engine_key},
     options::{DiskOptions, MIB},
 };
 
@@ -84,7 +84,7 @@ pub(super) fn audit_journals(engine: &Path) -> io::Result<JournalAudit> {
         sequence: &SEQUENCE_KEY,
         data_loss: &skip,
     };
-    journal::audit(engine, keys)
+    journal_audit::audit(engine, keys)
 }
 
 /// Whether the error means that files are damaged. A lack of file descriptors, permissions or disk

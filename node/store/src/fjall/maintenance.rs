@@ -19,7 +19,7 @@ use super::{
     adapter::FjallAdapter,
     database::{self, WORKERS},
     repair::{is_data_loss, repair},
-    space::SpaceReclaimer,
+    reclaim_space::SpaceReclaimer,
 };
 use crate::{
     disk::{

@@ -13,9 +13,9 @@ use lsm_tree::{
 
 use super::{
     database::{self, is_damage},
-    draft::{RewrittenTable, TableFormat},
+    sstable_rewrite::{RewrittenTable, TableFormat},
 };
-use crate::{directory::DataDirectory, disk::loss, options::DiskOptions};
+use crate::{directory::DataDirectory, disk::block_loss, options::DiskOptions};
 
 /// Like [`database::open`], but repairs the indexes and filters that prevent it.
 pub(super) fn open(
@@ -100,6 +100,6 @@ fn reindex(directory: &DataDirectory, table: &Path) -> lsm_tree::Result<()> {
     let draft = RewrittenTable::write_with_format(&directory.drafts_path(), table, format, entries)?;
     let saved_as = directory.keep_corrupt_table(table)?;
     draft.install()?;
-    loss::log_repair(table, &saved_as, 0);
+    block_loss::log_repair(table, &saved_as, 0);
     Ok(())
 }

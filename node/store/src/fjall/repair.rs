@@ -17,14 +17,14 @@ use quorate_core::{model::key::successor, storage::Write};
 use super::{
     adapter::FjallAdapter,
     database::{WORKERS, is_invalid_file},
-    draft::RewrittenTable,
+    sstable_rewrite::RewrittenTable,
 };
 use crate::disk::{
     adapter::EngineAdapter as _,
-    layout::KeyRange,
-    loss,
+    key_layout::KeyRange,
+    block_loss,
     maintenance::RepairError,
-    sectors::{BadSectors, is_eio},
+    bad_sectors::{BadSectors, is_eio},
     writer::{SharedWriter, Writer},
 };
 
@@ -82,7 +82,7 @@ pub(super) fn repair(
             Ok(())
         }
     })?;
-    loss::log_repair(&corruption.file, &saved_as?, corruption.lost.len());
+    block_loss::log_repair(&corruption.file, &saved_as?, corruption.lost.len());
     writer.save_meta()?;
     Ok(true)
 }
@@ -219,10 +219,10 @@ fn commit_loss(
     for range in lost {
         for entry in possibly_superseded(&keyspace, writer.directory.path(), file, range)? {
             let value = Bytes::copy_from_slice(&entry.value);
-            batch.extend(loss::invalidate_row(&*view, &entry.key.user_key, &value));
+            batch.extend(block_loss::invalidate_row(&*view, &entry.key.user_key, &value));
         }
     }
-    batch.extend(loss::writes_for_loss(writer, &*view, &*view, lost)?);
+    batch.extend(block_loss::writes_for_loss(writer, &*view, &*view, lost)?);
     drop(view);
     corruption.check_unchanged(&keyspace)?;
     if !fjall.has_disk_space(batch.iter().map(Write::bytes).sum()) {

@@ -15,17 +15,17 @@ use rocksdb::{DB, ErrorKind, WriteBatch, WriteOptions};
 
 use super::{
     database::{COMMIT_COUNT_KEY, Database},
-    fault::{self, ErrorClass},
-    garbage::GarbageEstimate,
+    error_class::{self, ErrorClass},
+    garbage_estimate::GarbageEstimate,
 };
 use crate::{
     directory::DataDirectory,
     disk::{
         adapter::{EngineAdapter, CommitBatch, ReadError, EngineView, read_commit_number},
-        layout::SEQUENCE_KEY,
+        key_layout::SEQUENCE_KEY,
         maintenance::{WriteError, MaintenanceQueue},
         statistics::{WriteStalls, Statistics},
-        wal::WalWatch,
+        wal_watch::WalWatch,
     },
     engine::{CommitError, Persist},
     options::{DiskOptions, MIB},
@@ -259,7 +259,7 @@ impl EngineAdapter for RocksAdapter {
     }
 
     fn needs_repair(&self, error: &ReadError) -> bool {
-        fault::needs_repair(error)
+        error_class::needs_repair(error)
     }
 
     fn write(&self, batch: &CommitBatch<'_>, persist: Persist) -> Result<(), WriteError> {

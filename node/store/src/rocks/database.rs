@@ -9,7 +9,7 @@ use super::settings;
 use crate::{
     disk::{
         adapter::{Entries, ReadError, EngineView},
-        layout::KeyRange,
+        key_layout::KeyRange,
     },
     options::DiskOptions,
 };

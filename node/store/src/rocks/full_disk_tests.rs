@@ -10,7 +10,7 @@ use rand_pcg::Pcg64Mcg;
 use crate::{
     CommitError, DiskEngine, DiskOptions, Engine as _, EngineKind, Persist,
     conformance::{
-        child::{DISK_BYTES, rerun_on_small_disk},
+        child_process::{DISK_BYTES, rerun_on_small_disk},
         support::{compact, wait_until},
     },
 };

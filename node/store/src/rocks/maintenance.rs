@@ -7,7 +7,7 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
 use super::{
     adapter::RocksAdapter,
-    garbage::{self, GarbageSpan},
+    garbage_estimate::{self, GarbageSpan},
     repair::repair,
     settings::memtable_bytes,
 };
@@ -40,7 +40,7 @@ pub(super) fn run(rocks: &RocksAdapter, writer: &SharedWriter) {
         // No commit follows a request to stop, so the estimate is then final.
         let must_stop = rocks.queue.state().stop;
         let spans = rocks.garbage().spans();
-        if spans != saved_spans && garbage::save(&rocks.engine_dir, &spans) {
+        if spans != saved_spans && garbage_estimate::save(&rocks.engine_dir, &spans) {
             saved_spans = spans;
         }
         if must_stop {

@@ -18,19 +18,19 @@ use rocksdb::{DB, LiveFile, WriteBatch};
 use super::{
     adapter::RocksAdapter,
     database::{COMMIT_COUNT_KEY, Database},
-    fault::{ErrorClass, table_in_error},
+    error_class::{ErrorClass, table_in_error},
     manifest,
-    readable::{self, ScanItem},
+    tolerant_scan::{self, ScanItem},
     settings,
 };
 use crate::{
     directory::free_bytes,
     disk::{
         adapter::{Entries, Entry, ReadError, EngineView as _},
-        layout::{KeyRange, SEQUENCE_KEY, engine_key},
-        loss,
+        key_layout::{KeyRange, SEQUENCE_KEY, engine_key},
+        block_loss,
         maintenance::RepairError,
-        sectors::BadSectors,
+        bad_sectors::BadSectors,
         writer::{SharedWriter, Writer},
     },
     options::MIB,
@@ -265,7 +265,7 @@ impl Repair<'_> {
             .map(|run| run[0].start.clone()..run[run.len() - 1].end.clone())
             .collect();
         draft.write_batch()?;
-        let changes = loss::writes_for_loss(writer, &corrupt, &database, &lost)?;
+        let changes = block_loss::writes_for_loss(writer, &corrupt, &database, &lost)?;
         self.check_unchanged(&corrupt, blocks)?;
         draft.apply(&changes)?;
         for key in [&SEQUENCE_KEY[..], &COMMIT_COUNT_KEY] {
@@ -318,7 +318,7 @@ impl Repair<'_> {
                 .next_if(|entry| !entry.as_ref().is_ok_and(|(key, _)| &key[..] >= end))
                 .transpose()
         };
-        for (rows, part) in (1..u64::MAX).zip(readable::scan_items(corrupt, range.clone())) {
+        for (rows, part) in (1..u64::MAX).zip(tolerant_scan::scan_items(corrupt, range.clone())) {
             self.rocks.queue.check_running()?;
             if rows.is_multiple_of(PROGRESS_ROWS) {
                 tracing::info!(rows, "still repairing the store");
@@ -360,7 +360,7 @@ impl Repair<'_> {
             Ok(current) => draft.set(key, current.as_deref())?,
             Err(error) => {
                 self.ignore_known_loss(error)?;
-                let changes = loss::invalidate_row(draft.database, key, value);
+                let changes = block_loss::invalidate_row(draft.database, key, value);
                 draft.invalidated_bytes += changes.iter().map(Write::bytes).sum::<usize>() as u64;
                 if draft.invalidated_bytes > INVALIDATED_TABLES_MAX * self.rocks.options.table_bytes {
                     self.check_unchanged(corrupt, Vec::new())?;
@@ -382,7 +382,7 @@ impl Repair<'_> {
     ) -> Result<(), AttemptError> {
         let transient = || RepairError::Io("the disk fails intermittently".to_owned());
         for block in blocks {
-            self.ignore_known_loss(readable::seek_error(corrupt, block).ok_or_else(transient)?)?;
+            self.ignore_known_loss(tolerant_scan::seek_error(corrupt, block).ok_or_else(transient)?)?;
         }
         let checked = self
             .bad_sectors
@@ -413,7 +413,7 @@ impl Repair<'_> {
         writer.on_loss_recorded(changes);
         writer.save_meta()?;
         for (saved, path) in saved {
-            loss::log_repair(&path, &saved, lost_ranges);
+            block_loss::log_repair(&path, &saved, lost_ranges);
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use super::{
     database::Database,
     manifest,
-    readable::{ScanItem, scan_items},
+    tolerant_scan::{ScanItem, scan_items},
 };
 use crate::{
     disk::adapter::EngineView as _,

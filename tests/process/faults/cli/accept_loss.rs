@@ -91,7 +91,7 @@ fn lost_keys_fail_until_accept_loss_and_then_read_as_absent(engine: &str) {
 #[cfg(feature = "rocksdb")]
 #[test]
 fn strong_requests_and_queries_in_a_lost_range_name_accept_loss() {
-    use quorate_harness::{files::sstables, wait_until, words};
+    use quorate_harness::{engine_files::sstables, wait_until, words};
 
     let dev = DevCluster::with_engine(1, "rocksdb");
     for line in [

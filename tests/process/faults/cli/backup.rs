@@ -4,7 +4,7 @@ use std::{fs, path::Path, process::Stdio};
 
 use quorate_harness::{
     DevCluster, parse_output,
-    output::{export, stdout_of},
+    cli_output::{export, stdout_of},
     signal, spawn, wait_until, words,
 };
 use serde_json::json;

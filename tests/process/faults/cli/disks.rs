@@ -10,9 +10,9 @@ use std::{
 
 use quorate_harness::{
     DevCluster,
-    files::{list_files, sstables},
+    engine_files::{list_files, sstables},
     on_each_engine,
-    output::{export, stdout_of},
+    cli_output::{export, stdout_of},
     quorate, wait_until, words,
 };
 

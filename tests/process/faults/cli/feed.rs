@@ -104,7 +104,7 @@ fn a_backup_with_a_feed_lists_nothing_and_misses_nothing() {
             let counts = metrics
                 .lines()
                 .filter(is_listing)
-                .map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap());
+                .map(|line| json_line.rsplit(' ').next().unwrap().parse::<usize>().unwrap());
             counts.sum::<usize>()
         };
         (1..=3).map(of_node).sum()

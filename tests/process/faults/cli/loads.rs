@@ -7,7 +7,7 @@ use std::{
     process::{Child, Stdio},
 };
 
-use quorate_harness::{DevCluster, parse_output, output::export, wait_until, words};
+use quorate_harness::{DevCluster, parse_output, cli_output::export, wait_until, words};
 
 const KEYS: usize = 3_000;
 

@@ -2,9 +2,9 @@
 
 use std::{fmt::Write as _, fs};
 
-use quorate_harness::{DevCluster, output::export, words, writers::with_writers};
+use quorate_harness::{DevCluster, cli_output::export, words, checked_writers::with_writers};
 
-use super::directories::{data_dir, data_dir_id, wait_until_rebuilt};
+use super::data_directories::{data_dir, data_dir_id, wait_until_rebuilt};
 
 #[test]
 fn a_cluster_switches_engines_by_rebuilding_one_node_at_a_time_under_load() {

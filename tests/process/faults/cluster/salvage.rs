@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use quorate_harness::{DevCluster, copy_dir, output::export, spawn, wait_until, words};
+use quorate_harness::{DevCluster, copy_dir, cli_output::export, spawn, wait_until, words};
 use serde_json::{Value, json};
 
-use super::directories::{data_dir, data_dir_id, put, status_row, get_value, wait_until_rebuilt};
+use super::data_directories::{data_dir, data_dir_id, put, status_row, get_value, wait_until_rebuilt};
 
 /// Returns the quarantined values of a key on n2, each with its state.
 fn quarantined(dev: &DevCluster, key: &str) -> Vec<(String, String)> {

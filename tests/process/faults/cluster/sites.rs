@@ -8,7 +8,7 @@ use quorate_harness::{
     http::{HttpClient, metrics},
     redis::{RedisClient, has_prefix},
     wait_until, words,
-    writers::with_writers,
+    checked_writers::with_writers,
 };
 use serde_json::{Value, json};
 

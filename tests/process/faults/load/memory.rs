@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use quorate_harness::{DevCluster, embedded::FrameClient, wait_until_async};
+use quorate_harness::{DevCluster, embedded_cluster::FrameClient, wait_until_async};
 use quorate_wire::{GetRequest, Limit, Request, Response, WriteRequest};
 use tokio::task::JoinSet;
 

@@ -9,7 +9,7 @@ use super::{CounterAction, SECOND};
 use crate::{
     options::data::COUNTER_TTLS_MS,
     oracle::counter::AppliedIncrement,
-    world::{World, clock::unix_ms, layout::COUNTER_BUCKET},
+    world::{World, clock::unix_ms, key_layout::COUNTER_BUCKET},
 };
 
 impl World {

@@ -16,7 +16,7 @@ use crate::{
         documents::{DocumentHistory, GUARANTEE, TimedQuorum, ReadInfo, CheckedRead, fields::Fields},
         excuse_if,
     },
-    world::{World, layout::DOCUMENT_INDEX},
+    world::{World, key_layout::DOCUMENT_INDEX},
 };
 
 impl DocumentClients {

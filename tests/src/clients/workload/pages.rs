@@ -5,7 +5,7 @@ use quorate_wire::Condition;
 use super::{Attempt, Workload};
 use crate::{
     clients::history::{History, Op},
-    oracle::session::ReadOracle,
+    oracle::read_consistency::ReadOracle,
 };
 
 impl Workload {

@@ -6,7 +6,7 @@ use quorate_wire::{Limit, Request, Response};
 
 use super::{
     TIMEOUT_MIN, HealthLevel, JUST_RECOVERED, SETTLE_TIME,
-    hindrance::{FailureCause, RequestRoute},
+    failure_causes::{FailureCause, RequestRoute},
 };
 use crate::{
     clients::workload::Call,
@@ -17,7 +17,7 @@ use crate::{
         strong_availability::{GUARANTEE, has_majorities, refused},
     },
     process::OpenRequest,
-    world::{World, layout::TOKEN_SEED, net::Trouble},
+    world::{World, key_layout::TOKEN_SEED, net::Trouble},
 };
 
 /// The messages in sequence of a write that is forwarded, and runs both phases of Paxos.

@@ -7,7 +7,7 @@
 //! A load stops the writes of clients, but a node that has not heard of it still acknowledges them. So a swap
 //! deletes kept contents only if all nodes had confirmed the stop. Only an operator deletes the others.
 //!
-//! Not decided here: when all have confirmed (`agreement::define`), and when a load is abandoned
+//! Not decided here: when all have confirmed (`agreement::config_change`), and when a load is abandoned
 //! (`agreement::leases`).
 
 use std::{collections::BTreeMap, sync::Arc};

@@ -2,7 +2,7 @@
 
 use quorate_wire::{BucketInfo, BucketOptions, ErrorBody, ErrorCode, IndexInfo};
 
-use crate::{cluster::floors::FLOOR_MAX, model::versions::mode};
+use crate::{cluster::version_floors::FLOOR_MAX, model::versions::mode};
 
 /// Maximum length of a bucket name in bytes.
 pub const BUCKET_NAME_BYTES_MAX: usize = 64;

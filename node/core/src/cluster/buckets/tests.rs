@@ -183,7 +183,7 @@ fn after_many_drops_or_a_forced_change_every_new_bucket_gets_a_floor() {
         create_strong(&mut forced, "new", None),
         Some((3 << 32) + 5_000)
     );
-    for number in 0..=crate::cluster::floors::DROPPED_NAMES_MAX {
+    for number in 0..=crate::cluster::version_floors::DROPPED_NAMES_MAX {
         assert_eq!(
             create_strong(&mut catalogue, &number.to_string(), None),
             None

@@ -3,7 +3,7 @@
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, GetRequest, SlowRequest, WriteReply};
 
 use super::{
-    slow::{self, CLASS_REQUESTS_MAX},
+    slow_log::{self, CLASS_REQUESTS_MAX},
     timeline::label,
     top::{self, RATE_PERIOD, SIZE_PERIOD},
     *,
@@ -112,7 +112,7 @@ fn floods_of_failures_and_of_slightly_slow_requests_hide_no_very_slow_one() {
     assert_eq!(keys, ["very", "slightly", "failed"]);
     let all = slow_requests(&activity, now, u32::MAX);
     assert_eq!(all.len(), 1 + 2 * CLASS_REQUESTS_MAX);
-    assert_eq!(slow_requests(&activity, now + slow::AGE_MAX, 9), []);
+    assert_eq!(slow_requests(&activity, now + slow_log::AGE_MAX, 9), []);
 }
 
 #[test]
@@ -158,8 +158,8 @@ fn a_forwarded_write_names_what_its_coordinator_waited_for() {
     let forwarded = waited("n1", &["n2", "n3"], 2_000_000);
     let mut attempt = waited("n2", &["n3"], 1_900_000);
     attempt.forwarded_by = Some("n1".to_owned());
-    let merged = slow::merge(&[&forwarded, &attempt], 1);
+    let merged = slow_log::merge(&[&forwarded, &attempt], 1);
     assert_eq!(merged, [waited("n1", &["n3"], 2_000_000)]);
     attempt.ended_ms = 60_000;
-    assert_eq!(slow::merge(&[&forwarded, &attempt], 2)[0], forwarded);
+    assert_eq!(slow_log::merge(&[&forwarded, &attempt], 2)[0], forwarded);
 }

@@ -1,19 +1,19 @@
 //! Answers operators' requests about access.
 //!
-//! A change of access is agreed on like a change of the buckets (`buckets`, `define`). A list asks all nodes
+//! A change of access is agreed on like a change of the buckets (`buckets`, `config_change`). A list asks all nodes
 //! for the credentials that they serve.
 
 use quorate_gossip::Instant;
 use quorate_wire::{AccessReply, AccessRequest, ErrorBody, Response, WithTimeout};
 
-use super::define::{ConfigChange, serving_nodes};
+use super::config_change::{ConfigChange, serving_nodes};
 use crate::{
     cluster::access::check_self_revocation,
     message::{Principal, call::ListCredentials},
     runtime::{
         context::{Cx, Origin},
-        gather::Gather,
-        survey::poll_nodes,
+        scatter_gather::Gather,
+        poll_nodes::poll_nodes,
     },
 };
 

@@ -4,8 +4,8 @@
 //! chooses another configuration instead, the node proposes the change again. Some changes wait until a
 //! ring change has ended: see `ConfigChange::needs_stable_ring`.
 //!
-//! Not decided here: when a change is complete (`define`), and how a node that was away learns of
-//! it (`reports`, like any other configuration).
+//! Not decided here: when a change is complete (`config_change`), and how a node that was away learns of
+//! it (`progress_reports`, like any other configuration).
 
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, Phase, RingEpoch};
@@ -16,13 +16,13 @@ use quorate_wire::{
 
 use super::{
     Agreement,
-    define::{ConfigChangeOp, ConfigChange, ChangeResult, catalogue_to_change, next_epoch},
-    finalize,
-    floors::catalogue_for_epoch,
+    config_change::{ConfigChangeOp, ConfigChange, ChangeResult, catalogue_to_change, next_epoch},
+    finalize_upgrade,
+    version_floors::catalogue_for_epoch,
 };
 use crate::{
     cluster::buckets::Catalogue,
-    maintain::reports::VotersUp,
+    maintain::progress_reports::VotersUp,
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
@@ -80,7 +80,7 @@ pub(crate) fn propose_waiting_change(
             }
             ConfigChange::WritesStopped { bucket, epoch } => plan_confirmed_stop(cx, bucket, *epoch),
             ConfigChange::Access(change) => plan_access_change(cx, voters(cx), change),
-            ConfigChange::Version { raised } => finalize::plan(cx, raised),
+            ConfigChange::Version { raised } => finalize_upgrade::plan(cx, raised),
         };
         let Some(op) = operations.get::<ConfigChangeOp>(key) else {
             return;

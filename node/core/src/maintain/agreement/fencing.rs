@@ -22,7 +22,7 @@ use crate::{
         strong::StrongRequest,
     },
     runtime::{context::Cx, operation::Operations},
-    serve::peers::resend_after_stale_epoch,
+    serve::peer_requests::resend_after_stale_epoch,
     storage::RecordKey,
 };
 

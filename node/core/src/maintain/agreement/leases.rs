@@ -12,9 +12,9 @@ use quorate_wire::bulk_load::LoadChange;
 use super::{
     Agreement,
     buckets::config_with_catalogue,
-    define::{catalogue_to_change, next_epoch},
+    config_change::{catalogue_to_change, next_epoch},
 };
-use crate::{maintain::reports::VotersUp, runtime::context::Cx};
+use crate::{maintain::progress_reports::VotersUp, runtime::context::Cx};
 
 /// The leases of the open loads.
 #[derive(Debug, Default)]

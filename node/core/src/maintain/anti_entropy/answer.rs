@@ -6,12 +6,12 @@
 
 use quorate_ring::{NodeId, Placement};
 
-use super::layout::batch_limits;
+use super::shared_ranges::batch_limits;
 use super::merger::{RecordMerger, SentRecord};
-use super::trees::TreeContext;
+use super::tree_context::TreeContext;
 use crate::{
     effect::outbox::ScanPurpose,
-    maintain::anti_entropy::merkle::leaves::{LeafScan, LeafScanMode},
+    maintain::anti_entropy::merkle::leaf_scan::{LeafScan, LeafScanMode},
     message::{
         TrafficClass, Message, ReplicaState, RpcId,
         anti_entropy::{BatchLimits, SubtreeHash, DifferingSubtree, KeyRange, TreeMessage, TreeReadiness},

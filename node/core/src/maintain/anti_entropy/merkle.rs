@@ -6,5 +6,5 @@
 
 pub(crate) mod forest;
 pub(crate) mod leaf_set;
-pub(crate) mod leaves;
-pub(crate) mod sections;
+pub(crate) mod leaf_scan;
+pub(crate) mod collection_sections;

@@ -23,7 +23,7 @@ use crate::{
     replica::{Caller, JobResult, Job, Refusal},
     runtime::{
         context::Cx,
-        meter::{ProgressMeter, millionths_below},
+        progress_meter::{ProgressMeter, millionths_below},
     },
     storage::{BucketId, RecordKey, Write, metadata::MetadataFormat, ring::META_SCRUB_KEY},
 };

@@ -10,7 +10,7 @@
 //! 3. Pull and merge the records for which the peer has changes that this node lacks.
 //! 4. Push the records for which this node has changes that the peer lacks.
 //!
-//! `Session::advance` drives these steps. The tree is in `storage::trie`, which calls its hashes *sums*.
+//! `Session::advance` drives these steps. The tree is in `storage::merkle_trie`, which calls its hashes *sums*.
 //!
 //! Steps 1 and 2 have one request outstanding at a time, while the `RecordExchange` runs steps 3 and 4
 //! concurrently. If a session fails, the records that it has merged remain, and the next session finds
@@ -27,16 +27,16 @@ use std::{
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Placement};
 
-use super::layout::batch_limits;
-use super::mover::RecordExchange;
+use super::shared_ranges::batch_limits;
+use super::record_exchange::RecordExchange;
 use super::request::{PendingRequest, SessionStats, first_timeout};
-use super::trees::TreeContext;
+use super::tree_context::TreeContext;
 use crate::{
     effect::{
         event::{Event, Mark},
         outbox::ScanPurpose,
     },
-    maintain::anti_entropy::merkle::leaves::{LeafScan, LeafScanMode, diff_key_lists},
+    maintain::anti_entropy::merkle::leaf_scan::{LeafScan, LeafScanMode, diff_key_lists},
     message::{
         RpcId,
         anti_entropy::{
@@ -51,7 +51,7 @@ use crate::{
     },
     storage::{
         RecordKey, ScanResult, Ticket,
-        trie::{Depth, Prefix, MerkleTrie},
+        merkle_trie::{Depth, Prefix, MerkleTrie},
     },
 };
 

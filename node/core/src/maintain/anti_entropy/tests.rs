@@ -5,7 +5,7 @@
     reason = "a test looks for one kind of message"
 )]
 
-mod work;
+mod io_cost;
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
@@ -26,7 +26,7 @@ use crate::{
     node::fixture::{Fixture, node},
     storage::{
         RecordKey,
-        trie::{Depth, Prefix},
+        merkle_trie::{Depth, Prefix},
     },
 };
 

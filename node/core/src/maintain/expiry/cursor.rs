@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_gossip::Instant;
 
 use crate::storage::{
-    due::{DueKind, DueWork},
+    due_work::{DueKind, DueWork},
     scan::StoreRange,
 };
 

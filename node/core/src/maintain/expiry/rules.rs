@@ -10,7 +10,7 @@ use crate::{
     runtime::context::Cx,
     storage::{
         RecordKey,
-        due::{DueKind, DueWork},
+        due_work::{DueKind, DueWork},
     },
 };
 

@@ -24,7 +24,7 @@ fn is_removed(fixture: &Fixture) -> bool {
 
 fn delete_due_rows(fixture: &mut Fixture) {
     let rows = fixture.table(Table::DueWork).into_iter();
-    fixture.write(rows.map(|(row, _)| due::delete(row)).collect());
+    fixture.write(rows.map(|(row, _)| due_work::delete(row)).collect());
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn a_stale_row_goes_and_its_value_stays() {
     let key = fixture.record_key("session");
     fixture.write(
         DueKind::ALL
-            .map(|kind| due::put(DueWork { kind, unix_second: 0 }.row_key(&key), 1))
+            .map(|kind| due_work::put(DueWork { kind, unix_second: 0 }.row_key(&key), 1))
             .into(),
     );
     fixture.restart();

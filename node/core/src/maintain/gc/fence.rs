@@ -9,7 +9,7 @@ use quorate_ring::NodeId;
 
 use super::{
     round::TombstoneGc,
-    rules::holds_hint,
+    eligibility::holds_hint,
     voter::{readiness, send},
 };
 use crate::{

@@ -19,7 +19,7 @@ use crate::{
     },
     message::gc::{Candidate, GcMessage, GcReadiness, GcAction},
     model::{gc_epoch::GcEpoch, versions::counter::FoldRound},
-    runtime::{context::Cx, gather::Gather, operation::Reply, resend::ResendTimer},
+    runtime::{context::Cx, scatter_gather::Gather, operation::Reply, resend::ResendTimer},
 };
 
 /// Pause between two checks for keys that are due for GC.

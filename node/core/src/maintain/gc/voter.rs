@@ -10,7 +10,7 @@ use quorate_wire::Limit;
 
 use super::{
     queue::ROUND_KEYS_MAX,
-    rules::{holds_hint, is_past_tombstone_age},
+    eligibility::{holds_hint, is_past_tombstone_age},
 };
 use crate::{
     effect::event::Event,
@@ -24,7 +24,7 @@ use crate::{
     },
     replica::{Caller, DamageId, JobResult, FoldVote, GcRequest, LocalRecord, Job},
     runtime::context::Cx,
-    storage::{RecordKey, identity::state::Lifecycle},
+    storage::{RecordKey, identity::lifecycle::Lifecycle},
 };
 
 /// Maximum number of GC vote and commit requests that wait for the local replica at once.

@@ -6,7 +6,7 @@ use quorate_wire::{Limit, frame::ANSWER_BYTES_MAX};
 use super::HintedHandoff;
 use crate::{
     effect::event::Event,
-    maintain::hints::inquiry::{LOOKUPS_MAX, HintLookup},
+    maintain::hints::lookup::{LOOKUPS_MAX, HintLookup},
     message::{
         TrafficClass, Message, RpcId, WriteAck,
         hint::{FetchHints, StoredHints, HintCounts, HintMessage},

@@ -11,7 +11,7 @@ use quorate_wire::QuarantineReason;
 use crate::{
     cluster::is_ring_member,
     effect::outbox::{Continuation, GcEpochRaise},
-    maintain::lifecycle::directory::DirectoryState,
+    maintain::lifecycle::directory_state::DirectoryState,
     model::gc_epoch::GcEpoch,
     runtime::context::Cx,
     storage::{Write, gc_epochs::META_GC_EPOCHS_KEY},

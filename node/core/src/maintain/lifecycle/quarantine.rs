@@ -26,13 +26,13 @@ use crate::{
         notice::InternalEvent,
         outbox::{Continuation, ScanPurpose},
     },
-    maintain::lifecycle::directory::{DirectoryState, NEVER, QuarantineStep, ScanPosition},
+    maintain::lifecycle::directory_state::{DirectoryState, NEVER, QuarantineStep, ScanPosition},
     message::{Message, hint::HintMessage, range::RangeKind},
     model::key::successor,
     runtime::context::Cx,
     storage::{
-        ScanBounds, Command, RecordKey, Table, Ticket, Unreadable, Write, checkpoint, gap::RecordLoss,
-        gc_epochs::META_GC_EPOCHS_KEY, identity::state::Lifecycle, quarantine,
+        ScanBounds, Command, RecordKey, Table, Ticket, Unreadable, Write, transfer_checkpoint, gap::RecordLoss,
+        gc_epochs::META_GC_EPOCHS_KEY, identity::lifecycle::Lifecycle, quarantine,
     },
 };
 
@@ -174,7 +174,7 @@ impl DirectoryState {
             let gc_epochs = &mut cx.replica.gc_epochs;
             gc_epochs.clear_left_ring();
             writes.push(Write::meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes()));
-            writes.push(checkpoint::delete());
+            writes.push(transfer_checkpoint::delete());
             writes.push(quarantine::delete_marker());
         }
         self.write_quarantine(cx, writes, next);

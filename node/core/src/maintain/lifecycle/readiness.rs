@@ -8,7 +8,7 @@
 
 use quorate_ring::{NodeId, NodeUuid};
 
-use crate::{maintain::lifecycle::directory::DirectoryState, runtime::context::Cx};
+use crate::{maintain::lifecycle::directory_state::DirectoryState, runtime::context::Cx};
 
 /// If a majority is up but its copies do not count for reads yet, the node reports ready after this
 /// many times `registration_wait`. It cannot wait for rebuilds of members, which may take much longer.

@@ -24,7 +24,7 @@ use rand::{RngExt as _, seq::SliceRandom as _};
 
 use crate::{
     effect::{event::Event, notice::InternalEvent, outbox::Continuation},
-    maintain::lifecycle::directory::{
+    maintain::lifecycle::directory_state::{
         ANNOUNCE_INTERVAL, DirectoryState, Registration, RegistrationState as State,
     },
     message::{AnnounceAnswer, TrafficClass, Message, RpcId, ring::RingMessage},
@@ -33,8 +33,8 @@ use crate::{
         Write,
         identity::{
             Identity,
-            state::Lifecycle,
-            table::{
+            lifecycle::Lifecycle,
+            incarnation_table::{
                 Announcement, DirectoryVerdict, IncarnationTable, KnownIncarnation,
                 META_INCARNATIONS_KEY,
             },

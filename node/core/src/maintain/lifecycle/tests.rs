@@ -15,7 +15,7 @@ use crate::{
         ring::RingMessage,
     },
     node::fixture::{Fixture, OWN_UUID, node, ranges::row},
-    storage::identity::{state::Lifecycle, table::DirectoryVerdict},
+    storage::identity::{lifecycle::Lifecycle, incarnation_table::DirectoryVerdict},
 };
 
 /// A registered node that has stored a key.

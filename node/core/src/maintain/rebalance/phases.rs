@@ -9,9 +9,9 @@ use quorate_ring::{NodeUuid, Phase, Voter};
 
 use crate::{
     maintain::{
-        agreement::{Agreement, floors::raise_version_floors},
-        lifecycle::directory::DirectoryState,
-        reports::ProgressReports,
+        agreement::{Agreement, version_floors::raise_version_floors},
+        lifecycle::directory_state::DirectoryState,
+        progress_reports::ProgressReports,
         transfer::{plan::TransferReason, queue::TransferQueue},
     },
     runtime::context::Cx,

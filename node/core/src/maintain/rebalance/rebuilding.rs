@@ -20,8 +20,8 @@ use super::Rebalancer;
 use crate::{
     effect::event::Event,
     maintain::{
-        agreement::{Agreement, floors::raise_version_floors},
-        lifecycle::directory::DirectoryState,
+        agreement::{Agreement, version_floors::raise_version_floors},
+        lifecycle::directory_state::DirectoryState,
     },
     runtime::{context::Cx, operation::Operations},
 };

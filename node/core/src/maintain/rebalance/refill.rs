@@ -5,7 +5,7 @@
 //! closes the parts of its gaps that another replica covers (`coverage`), or that it does not own.
 //!
 //! The remainder is *lost*. It stays open, so that absent keys give an error, but the node accepts writes in
-//! it and serves the records that it has (`sweep`). A lost range closes when an operator accepts the loss, or
+//! it and serves the records that it has (`suspect_records`). A lost range closes when an operator accepts the loss, or
 //! when another replica turns out to be complete. Only the gaps are stored: after a restart, the node finds
 //! out again which parts are lost.
 //!
@@ -16,7 +16,7 @@
 //! (`maintain::recover`).
 
 mod coverage;
-mod sweep;
+mod suspect_records;
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -28,13 +28,13 @@ use self::{
     coverage::{
         Coverage, difference, intersection, is_strong, replicas, filter_gaps, union, unreplicated,
     },
-    sweep::{RECOVERY_POLL, RECOVERY_POLLS_MAX, GapSweepOp},
+    suspect_records::{RECOVERY_POLL, RECOVERY_POLLS_MAX, GapSweepOp},
 };
 use crate::{
     cluster::Cluster,
     effect::{event::Event, notice::InternalEvent, outbox::Continuation},
     maintain::{
-        agreement::floors::raise_version_floors,
+        agreement::version_floors::raise_version_floors,
         transfer::{
             plan::{self, TransferReason, Transfer},
             queue::TransferQueue,

@@ -6,8 +6,8 @@
 )]
 
 mod buckets;
-mod moving;
-mod versions;
+mod data_movement;
+mod cluster_version;
 mod voting;
 
 use quorate_ring::{Change, ClusterConfig, NodeId, NodeUuid, Phase, RingEpoch, StagedChanges, Voter};

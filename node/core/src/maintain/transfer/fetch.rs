@@ -3,7 +3,7 @@
 //! The node first scans a page of its own records. The keys that this scan covers are a *window*, and no
 //! request reaches beyond it. The scan serves twice. The source gets the hashes of its records, and leaves
 //! those out: so the second source of a range sends next to nothing. And the keys that it has not found are
-//! [known absent](crate::replica::absence). On an empty node, one window covers the whole transfer.
+//! [known absent](crate::replica::absence_proof). On an empty node, one window covers the whole transfer.
 //!
 //! Pages grow while they arrive quickly, and shrink otherwise, so that a narrow link causes no timeouts.
 
@@ -21,10 +21,10 @@ use crate::{
         ring::StallCause,
     },
     model::key::successor,
-    replica::{OpHandle, absence::RangeTracker, hash::RecordHasher},
+    replica::{OpHandle, absence_proof::RangeTracker, merkle_hash::RecordHasher},
     runtime::{
         context::Cx,
-        gather::Gather,
+        scatter_gather::Gather,
         governor::{PageWork, SHARE_ALL},
         operation::Reply,
     },

@@ -16,7 +16,7 @@ use crate::{
         ring::StallCause,
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, JobResult, Job, Location, Merge, OpHandle, Refusal, absence::RangeTracker},
+    replica::{Caller, JobResult, Job, Location, Merge, OpHandle, Refusal, absence_proof::RangeTracker},
     runtime::context::Cx,
     storage::{RecordKey, format, gc_epochs::slot_of},
 };

@@ -21,8 +21,8 @@ use super::plan::{TransferReason, Transfer};
 use crate::{
     cluster::Cluster,
     message::{range::MissingRanges, ring::TransferStall},
-    runtime::meter::ProgressMeter,
-    storage::{RecordKey, checkpoint::Checkpoint, scan::token_of},
+    runtime::progress_meter::ProgressMeter,
+    storage::{RecordKey, transfer_checkpoint::Checkpoint, scan::token_of},
 };
 
 /// The transfers for one reason.

@@ -37,7 +37,7 @@ use crate::{
         context::Cx,
         operation::{Flow, Operations},
     },
-    storage::{checkpoint::Checkpoint, gap::Gap},
+    storage::{transfer_checkpoint::Checkpoint, gap::Gap},
 };
 
 /// A checkpoint is due after this many pages, or with the first page after this time.

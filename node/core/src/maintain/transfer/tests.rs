@@ -20,13 +20,13 @@ use crate::{
         ranges::{SentRead, row},
         record,
     },
-    replica::{Caller, Job, Merge, absence::TRACKED_KEYS_MAX},
+    replica::{Caller, Job, Merge, absence_proof::TRACKED_KEYS_MAX},
     storage::{
         Command, RecordKey, Table, Write, format,
         gap::Gap,
         ring::META_CHECKPOINT_KEY,
         scan::StoreRange,
-        trees::{self, TreeRow},
+        merkle_format::{self, TreeRow},
     },
 };
 
@@ -169,7 +169,7 @@ fn a_slice_stores_the_sum_of_its_leaf() {
     let stored = fixture.table(Table::Trees);
     let mut items = stored
         .iter()
-        .filter_map(|(key, value)| trees::parse(key, value));
+        .filter_map(|(key, value)| merkle_format::parse(key, value));
     assert!(items.any(|item| matches!(item, TreeRow::Leaf(0, sums) if !sums.is_empty())));
     let records = fixture.table(Table::Objects);
     assert_eq!(

@@ -40,10 +40,10 @@ use crate::{
         gap::Gap,
         identity::{
             Incarnations,
-            table::{Announcement, DirectoryVerdict, KnownIncarnation},
+            incarnation_table::{Announcement, DirectoryVerdict, KnownIncarnation},
         },
         scan::{ScanOrder, StoreRange},
-        trie::Prefix,
+        merkle_trie::Prefix,
     },
 };
 

@@ -17,7 +17,7 @@ use super::{
     dot::OpId,
     mode::{
         counter::state::{FoldRound, CounterContext, ShardTotal},
-        document::hashes::FieldHashes,
+        document::field_hashes::FieldHashes,
     },
     stamp::Stamp,
     version_vector::VersionVector,

@@ -1,7 +1,7 @@
 //! Changes a version set on a replica, in the only two ways there are: by a write that the replica
 //! coordinates, and by a state that it receives.
 //!
-//! Both start a new epoch (a new actor) when [`rules`] require it. The epoch comes from a *lease*: a
+//! Both start a new epoch (a new actor) when [`actor_rules`] require it. The epoch comes from a *lease*: a
 //! range of numbers already reserved on disk. The functions themselves store nothing. The caller may
 //! send the returned version set to other replicas at once, but must acknowledge only after it is on disk.
 //! `NewActorRule::Restart` covers a crash in between.
@@ -14,7 +14,7 @@ use super::{
     context::Context,
     dot::{Actor, Dot, OpId, short_hash},
     retry::RetryStatus,
-    rules::{self, NewActorRule},
+    actor_rules::{self, NewActorRule},
     stamp::Stamp,
     version_set::{EqualDotsDiffer, Sibling, VersionSet},
     version_vector::VersionVector,
@@ -131,7 +131,7 @@ impl Minter {
         &mut self,
         vector: Option<&VersionVector>,
     ) -> Result<(Actor, Option<NewActorRule>), LeaseExhausted> {
-        let rule = rules::for_write(self.uuid, self.boot_epoch, vector, &VersionVector::new());
+        let rule = actor_rules::for_write(self.uuid, self.boot_epoch, vector, &VersionVector::new());
         let dot = match vector.filter(|_| rule.is_none()) {
             Some(vector) => next_dot(vector, self.uuid),
             None => self.mint_with_new_actor()?,
@@ -218,7 +218,7 @@ pub fn coordinate(
     write: VersionWrite,
 ) -> ApplyOutcome {
     let vector = local.map(VersionSet::version_vector);
-    let rule = rules::for_write(
+    let rule = actor_rules::for_write(
         minter.uuid,
         minter.boot_epoch,
         vector,
@@ -325,7 +325,7 @@ pub fn receive(
     minter: &mut Minter,
 ) -> Result<MergeOutcome, ReceiveError> {
     let vector = local.map(VersionSet::version_vector);
-    let rule = rules::for_merge(minter.uuid, vector, incoming.version_vector());
+    let rule = actor_rules::for_merge(minter.uuid, vector, incoming.version_vector());
     receive_with_rule(rule, local, incoming, minter)
 }
 

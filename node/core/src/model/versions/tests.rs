@@ -1,17 +1,17 @@
 //! Tests of versions: examples, laws, comparisons with models, and client contexts.
 
-mod admission;
+mod write_checks;
 mod codec;
 mod contexts;
-mod dead;
+mod tombstone_pruning;
 mod deltas;
 mod digest;
 mod examples;
 mod expiry;
-mod laws;
-mod leases;
+mod merge_properties;
+mod epoch_leases;
 mod lww;
-mod model;
-mod removals;
-mod requests;
+mod reference_model;
+mod sets_and_renewals;
+mod supported_updates;
 pub(crate) mod sample;

@@ -6,14 +6,14 @@
 //!
 //! Operation ids are a second causal context. The same request may have been coordinated twice,
 //! under two dots; a write that replaces one of these versions also replaces the other. An id
-//! belongs either to a live version or to `recent`, never to both.
+//! belongs either to a live version or to `recent_ops`, never to both.
 //!
 //! Each mode of a bucket is a variant of [`ModeState`], and has its rules in [`super::mode`].
 //!
 //! Not decided here: who mints dots, see [`super::coordinate`].
 
 mod delta;
-mod recent;
+mod recent_ops;
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -21,16 +21,16 @@ use bytes::Bytes;
 use quorate_wire::{Conflicts, ContentType};
 use smallvec::SmallVec;
 
-pub use self::recent::{RECENT_BURST_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS, RecentOp};
+pub use self::recent_ops::{RECENT_BURST_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS, RecentOp};
 
-pub(crate) use self::recent::RecentOps;
+pub(crate) use self::recent_ops::RecentOps;
 use super::{
     context::Context,
     dot::{Dot, OpId, short_hash},
     mode::{counter::state::Counter, document::state::Document, strong::state::StrongState},
     stamp::Stamp,
     version_vector::VersionVector,
-    writers::{DatedOp, WRITER_RETENTION_MS},
+    writer_table::{DatedOp, WRITER_RETENTION_MS},
 };
 
 /// One version of a key.

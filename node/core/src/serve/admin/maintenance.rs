@@ -1,12 +1,12 @@
 //! Starts the maintenance requests of operators.
 //!
-//! Most requests are a [`survey`] of every member. The reply names the nodes that did not answer.
+//! Most requests are a [`poll_nodes`] of every member. The reply names the nodes that did not answer.
 
 mod activity;
 mod hints;
-mod pairs;
+mod repair_status;
 mod salvage;
-pub(crate) mod share;
+pub(crate) mod transfer_share;
 mod verify;
 
 use quorate_gossip::Instant;
@@ -27,11 +27,11 @@ use crate::{
             QUARANTINE_ITEMS_MAX,
         },
     },
-    model::gate::GAP_REPORTS,
+    model::format_gate::GAP_REPORTS,
     runtime::{
         context::{Cx, Origin},
-        gather::Gather,
-        survey::poll_nodes,
+        scatter_gather::Gather,
+        poll_nodes::poll_nodes,
     },
     serve::{admin::status, validate::invalid},
 };
@@ -70,7 +70,7 @@ pub(crate) fn begin(
             let placement = bucket.transpose()?.map(|bucket| bucket.info.placement());
             let call = AskRoots { compare: start };
             poll_nodes(cx, origin, ring, &call, short_deadline, move |cx, answers| {
-                pairs::report(cx, answers, placement)
+                repair_status::report(cx, answers, placement)
             });
         }
         MaintenanceRequest::Quarantine { node, after } => {
@@ -92,7 +92,7 @@ pub(crate) fn begin(
                 Some(MaintenanceReply::Discard(*count))
             });
         }
-        MaintenanceRequest::TransferShare { percent } => share::begin(cx, origin, percent, short_deadline)?,
+        MaintenanceRequest::TransferShare { percent } => transfer_share::begin(cx, origin, percent, short_deadline)?,
         MaintenanceRequest::Drain { node, on } => {
             let node = find_node_by_name(cx, &node)?;
             call_node(cx, origin, node, &Drain { on }, short_deadline, |_, ()| {

@@ -10,8 +10,8 @@ use crate::{
     message::call::AskStatus,
     runtime::{
         context::{Cx, Origin},
-        gather::Gather,
-        survey::poll_nodes,
+        scatter_gather::Gather,
+        poll_nodes::poll_nodes,
     },
 };
 

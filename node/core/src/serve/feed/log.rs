@@ -14,7 +14,7 @@ use crate::{
     replica::{RecordChange, RecordWrite},
     runtime::{
         context::Cx,
-        derived::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
+        derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
     },
     storage::{
         ScanBounds, BucketId, Table, Write,

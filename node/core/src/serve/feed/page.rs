@@ -17,7 +17,7 @@ use quorate_wire::{
 
 use super::{
     cursor::{FeedCursor, FeedStage, LogCursor, resync_error},
-    names::{MemberChanges, ChangedKeys},
+    changed_keys::{MemberChanges, ChangedKeys},
     watchers::is_notification,
 };
 use crate::{
@@ -31,7 +31,7 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        gather::Gather,
+        scatter_gather::Gather,
         operation::{Flow, Input, Operation, Reply, OpTags},
         resend::ResendTimer,
     },

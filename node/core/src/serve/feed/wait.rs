@@ -36,7 +36,7 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        gather::Gather,
+        scatter_gather::Gather,
         operation::{Flow, Input, Operation, Reply, OpTags, cancelled_error},
     },
     serve::{

@@ -5,7 +5,7 @@ use quorate_wire::{BucketChange, IndexInfo, Response};
 
 use crate::{
     node::fixture::Fixture,
-    storage::{Table, index, json::PARSED_BYTES},
+    storage::{Table, index, json_pointer::PARSED_BYTES},
 };
 
 const DOCUMENT_BYTES: usize = 10_000;

@@ -14,7 +14,7 @@ use crate::{
     model::versions::{Precondition, mode::PreReadRule},
     runtime::context::Cx,
     serve::{
-        get::plain::{ReadRequester, ReadOp, ReadRules},
+        get::quorum_read::{ReadRequester, ReadOp, ReadRules},
         validate::EventualWrite,
     },
 };

@@ -2,7 +2,7 @@
 //!
 //! Replication knows only the encoded record and its [`Quorum`], so it is the same for every bucket mode.
 //! `acks` counts the acknowledgements, `fallback` replaces unavailable replicas, and `routes` deals with
-//! sites and zones. Replicas receive the record in `serve::peers::merge_from_peer`, and fallbacks in
+//! sites and zones. Replicas receive the record in `serve::peer_requests::merge_from_peer`, and fallbacks in
 //! `maintain::hints::receive::store_hint`. Their responses arrive in `on_reply`.
 //!
 //! Unlike most requests to several nodes, replication does not use `Gather`: each destination has its
@@ -32,7 +32,7 @@ use crate::{
         operation::{Reply, ReplyBody},
         resend::ResendTimer,
     },
-    serve::peers::repair_lagging,
+    serve::peer_requests::repair_lagging,
 };
 
 /// The first pause before the coordinator resends a record that a replica has refused. The pause

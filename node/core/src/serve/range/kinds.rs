@@ -10,8 +10,8 @@ use crate::{
         MissingRanges, PAGE_BYTES, PageExtra, PageRefusal, RangeKind, ReadRange, Row,
         TRANSFER_PAGE_RECORDS,
     },
-    model::{gate::GAP_REPORTS, gc_epoch::GcEpoch, limits::Limits, versions::digest},
-    replica::{Caller, LocalRecord, Job, hash::RecordHasher},
+    model::{format_gate::GAP_REPORTS, gc_epoch::GcEpoch, limits::Limits, versions::digest},
+    replica::{Caller, LocalRecord, Job, merkle_hash::RecordHasher},
     runtime::context::Cx,
     serve::{
         KEYS_PAGE_MAX,

@@ -34,7 +34,7 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        gather::Gather,
+        scatter_gather::Gather,
         operation::{Flow, Input, Operation, OpTags, cancelled_error},
         resend::ResendTimer,
     },

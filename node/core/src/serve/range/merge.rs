@@ -12,7 +12,7 @@ use crate::{
     message::range::{RangePage, Row},
     model::quorum::Threshold,
     runtime::context::Cx,
-    serve::{get::plain, strong},
+    serve::{get::quorum_read, strong},
     storage::{RecordKey, format, scan::ScanOrder},
 };
 
@@ -81,7 +81,7 @@ pub(super) fn result_if_copies_agree(
     let (_, full) = copies.iter().find(|(_, row)| !row.record.is_empty())?;
     let state = format::decode(key, &full.record).ok()?.version_set;
     if !bucket.rules().uses_consensus() {
-        return plain::to_get_reply(cx, key, &state).ok();
+        return quorum_read::to_get_reply(cx, key, &state).ok();
     }
     // The owners must agree on the end of a strong value before anybody sees it.
     let now_ms = cx.time_for_expiry(&state)?;

@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     merge::{MergedPages, result_if_copies_agree},
-    plan::{QueryPlan, RowSource, RowMatch},
+    query_plan::{QueryPlan, RowSource, RowMatch},
 };
 use crate::{
     effect::{event::Event, notice::Notice},
@@ -35,7 +35,7 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        gather::Gather,
+        scatter_gather::Gather,
         operation::{Flow, Input, Operation, OpTags, cancelled_error},
         resend::ResendTimer,
     },

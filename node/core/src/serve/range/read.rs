@@ -18,7 +18,7 @@ use crate::{
         ScanBounds, RecordKey, ScanResult, Table, Unreadable,
         scan::token_of,
         scan::{ScanOrder, StoreRange},
-        trie::Depth,
+        merkle_trie::Depth,
     },
 };
 

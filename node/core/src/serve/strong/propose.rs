@@ -40,11 +40,11 @@ use crate::{
     replica::{JobResult, Job, OpHandle, PaxosResult, Proposal, Refusal, StoredRecord, AcceptorVote},
     runtime::{
         context::{Cx, Origin},
-        gather::Gather,
+        scatter_gather::Gather,
         operation::{ExclusiveRole, Flow, Input, Operation, Reply, GcSlots, OpTags},
         resend::ResendTimer,
     },
-    serve::{peers::repair_lagging, to_client_version},
+    serve::{peer_requests::repair_lagging, to_client_version},
     storage::{RecordKey, format},
 };
 

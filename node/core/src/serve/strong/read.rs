@@ -30,13 +30,13 @@ use crate::{
     replica::{JobResult, LocalRecord, Job, OpHandle, StoredRecord},
     runtime::{
         context::{Cx, Origin},
-        gather::Gather,
+        scatter_gather::Gather,
         operation::{Flow, Input, Operation, Reply, GcSlots, OpTags, cancelled_error},
         resend::ResendTimer,
     },
     serve::{
-        get::plain::feed_digest,
-        probe::probe_slow_replica,
+        get::quorum_read::feed_digest,
+        latency_probe::probe_slow_replica,
         put::forward::{Coordinators, ForwardOp},
     },
     storage::{RecordKey, format, gap::CORRUPTION_ADVICE},

@@ -16,7 +16,7 @@ use crate::{
     replica::{Caller, DamageId, Job, OpHandle},
     runtime::{
         context::Cx,
-        gather::Gather,
+        scatter_gather::Gather,
         operation::{ExclusiveRole, Flow, Input, Operation, Reply, GcSlots, OpTags},
     },
     storage::{RecordKey, format},

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use super::{TestKey, KeyState, SOURCE_BYTES_MAX, Script, call, compile, assert_errors, eval, assert_replies, show};
-use crate::script::machine;
+use crate::script::sandbox;
 
 #[test]
 fn an_endless_script_ends_whatever_it_catches() {
@@ -181,7 +181,7 @@ fn nothing_leads_out_of_the_sandbox() {
 /// CVE-2015-4335.
 #[test]
 fn bytecode_is_refused() {
-    let luau = machine::compile(b"return 1").unwrap();
+    let luau = sandbox::compile(b"return 1").unwrap();
     for bytecode in [b"\x1bLuaQ".to_vec(), b"return 1\0 hidden".to_vec(), luau] {
         assert!(show(&Script::compile(bytecode.into()).unwrap_err()).contains("not bytecode"));
     }

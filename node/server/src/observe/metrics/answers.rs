@@ -9,7 +9,7 @@ use prometheus_client::{
 };
 use quorate_wire::Response;
 
-use super::family::register;
+use super::register::register;
 
 /// The metrics of the answers to reads and writes.
 #[derive(Debug)]

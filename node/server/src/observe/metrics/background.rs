@@ -7,7 +7,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::family::{Label, register_family, register};
+use super::register::{Label, register_family, register};
 
 /// The metrics of background work.
 #[derive(Debug)]

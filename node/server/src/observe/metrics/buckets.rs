@@ -17,7 +17,7 @@ use quorate_core::cluster::access::{Resource, Right};
 use quorate_wire::{Request, Response};
 use rustc_hash::FxHashMap;
 
-use super::op::Op;
+use super::op_label::Op;
 
 /// The most buckets with a label of their own. Each has 17 series.
 const LABELS_MAX: usize = 100;

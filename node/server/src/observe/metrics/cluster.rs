@@ -20,7 +20,7 @@ use quorate_core::message::{anti_entropy::PeerSyncReport, ring::RingChangeProgre
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId, Phase, Placement, Ring};
 use quorate_wire::{GcBlocker, SiteLag};
 
-use super::family::{Label, register_family, register};
+use super::register::{Label, register_family, register};
 
 /// One label whose values are names of nodes or sites.
 type NameLabel = [(&'static str, String); 1];

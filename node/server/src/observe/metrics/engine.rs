@@ -8,7 +8,7 @@ use prometheus_client::{
 };
 use quorate_store::Statistics;
 
-use super::family::register;
+use super::register::register;
 
 #[derive(Debug)]
 pub(crate) struct EngineMetrics {

@@ -7,7 +7,7 @@ use prometheus_client::{
 use quorate_core::message::hint::HintTotals;
 use quorate_ring::NodeId;
 
-use super::family::{register_family, register};
+use super::register::{register_family, register};
 
 type OwnerLabel = [(&'static str, String); 1];
 

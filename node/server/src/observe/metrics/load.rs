@@ -19,7 +19,7 @@ use quorate_core::message::LoadReport;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorCode, Response};
 
-use super::op::Op;
+use super::op_label::Op;
 
 /// How many seconds the history keeps, and how far a report may be ahead of this node's clock.
 pub(crate) const RETENTION_SECONDS: u64 = 320;

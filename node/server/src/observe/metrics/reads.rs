@@ -3,7 +3,7 @@
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use quorate_core::cluster::hedging::HedgeBudget;
 
-use super::family::register_family;
+use super::register::register_family;
 
 /// The metrics of reads.
 #[derive(Debug)]

@@ -15,7 +15,7 @@ use std::{
 };
 
 use futures_util::StreamExt as _;
-use quorate_client::{Client, tools};
+use quorate_client::{Client, raw};
 use quorate_core::cluster::buckets::{DEFAULT_BUCKET, DEFAULT_REPLICAS, check_name};
 use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode, Restore};
 use serde_json::json;
@@ -295,7 +295,7 @@ impl RestoreArgs {
             return Err(Failure::usage(message));
         }
         let existing = client.admin().buckets().await?;
-        let ring = tools::ring(client).await?.ring;
+        let ring = raw::ring(client).await?.ring;
         let mut dests = Vec::new();
         for part in parts {
             let name = self.name.as_ref().unwrap_or(&part.settings.name);
@@ -624,8 +624,8 @@ async fn has_keys(client: &Client, bucket: &str) -> Result<bool, Failure> {
 async fn check_allowed(client: &Client, retry_for: Option<Duration>) -> Result<(), Failure> {
     let tally = BulkTally::default();
     let mut backoff = Backoff::new(&tally, retry_for);
-    let probe = tools::restore(client.put("", "probe", ""), Restore::default());
-    while let Err(error) = tools::write(probe.clone()).await
+    let probe = raw::restore(client.put("", "probe", ""), Restore::default());
+    while let Err(error) = raw::write(probe.clone()).await
         && error.code() != ErrorCode::UnknownBucket
     {
         backoff.on_error(error.into()).await?;

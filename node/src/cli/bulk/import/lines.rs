@@ -19,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
-use quorate_core::storage::json;
+use quorate_core::storage::json_pointer;
 use quorate_wire::Name;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -27,9 +27,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{
     numbers::{NumericOrderCheck, json_number, padded_sort_key},
-    rows::CheckedRows,
-    sniff,
-    text::{BYTE_ORDER_MARK, TextInput},
+    row_checks::CheckedRows,
+    detect,
+    row_parser::{BYTE_ORDER_MARK, TextInput},
 };
 use crate::cli::{
     bulk::record::{BulkRecord, BulkSibling},
@@ -384,7 +384,7 @@ pub(super) fn unzipped(input: Box<dyn BufRead + Send>) -> io::Result<Box<dyn Buf
     if input.fill_buf()?.starts_with(b"\x1f\x8b") {
         input = Box::new(BufReader::new(MultiGzDecoder::new(input)));
     }
-    read_ahead(input, sniff::has_enough_input)
+    read_ahead(input, detect::has_enough_input)
 }
 
 /// Joins the first reads of the input into one buffer, because a pipe may deliver a few bytes at a time.
@@ -407,7 +407,7 @@ fn read_ahead(
 /// Parses a line of an export. Suggests `--key` only if the line lacks the fields of one.
 fn parse_exported(line: &[u8]) -> Result<BulkRecord, String> {
     BulkRecord::parse(line).map_err(|error| {
-        let has = |pointer: &str| matches!(json::field(line, pointer), Ok(Some(_)));
+        let has = |pointer: &str| matches!(json_pointer::field(line, pointer), Ok(Some(_)));
         if has("/siblings") && (has("/key") || has("/key_base64")) {
             return error;
         }
@@ -430,7 +430,7 @@ fn field_of(field: &str, line: &[u8]) -> Result<Bytes, String> {
     } else {
         pointer_to(field)
     };
-    let value = json::field(line, &pointer);
+    let value = json_pointer::field(line, &pointer);
     let value = value.map_err(|error| format!("the line is not a JSON object: {error}"))?;
     let value = value.ok_or_else(|| format!("there is no field {field:?}"))?;
     match value.get().as_bytes() {
@@ -707,7 +707,7 @@ mod tests {
     #[test]
     fn the_format_is_detected_from_a_slow_pipe_and_from_a_compressed_name() {
         let pipe = BufReader::with_capacity(1, &b"id\tcity\n7\tOslo\n"[..]);
-        assert!(sniff::has_header(
+        assert!(detect::has_header(
             unzipped(Box::new(pipe)).unwrap().fill_buf().unwrap()
         ));
         let format = LineFormat::guess(b"id,v\n", Path::new("a.CSV.gz"));

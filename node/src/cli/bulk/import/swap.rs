@@ -5,7 +5,7 @@
 
 use std::{pin::pin, time::Duration};
 
-use quorate_client::{Client, admin::BulkLoad, tools};
+use quorate_client::{Client, admin::BulkLoad, raw};
 use quorate_wire::{BucketInfo, Cause, ErrorCode, bulk_load::contents_name};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -131,7 +131,7 @@ impl SwapRun<'_> {
         let hidden = self.retry(|| admin.bucket(&load.contents)).await?;
         let report = self
             .args
-            .import_into(hidden, &tools::loading(self.client, load), self.retry_for)
+            .import_into(hidden, &raw::loading(self.client, load), self.retry_for)
             .await?;
         if report.exit_code != 0 {
             return Ok((report, None));

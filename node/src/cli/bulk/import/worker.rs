@@ -12,11 +12,11 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use quorate_client::{Client, Context, OpId, Put, tools};
+use quorate_client::{Client, Context, OpId, Put, raw};
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, Mode, Name};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::{count::extract_count, lines::ImportLine};
+use super::{counter_value::extract_count, lines::ImportLine};
 use crate::cli::{
     bulk::{
         batcher::Batchers,
@@ -187,7 +187,7 @@ impl ImportWorker {
             })
         } else if self.mode == Mode::Document {
             let op = self.client.op_id();
-            Some((tools::with_fresh_op_id(self.put(line), op).sloppy(false), op))
+            Some((raw::with_fresh_op_id(self.put(line), op).sloppy(false), op))
         } else {
             let op = derive_op_id(&self.op_id_seed, line, None);
             Some((self.put(line).op_id(op).if_absent(), op))
@@ -273,7 +273,7 @@ impl ImportWorker {
         let parse = |text: &[u8]| str::from_utf8(text).ok()?.trim().parse::<i128>().ok();
         let expected = match &line.siblings[..] {
             // The value may have expired since it was written.
-            [only] if !only.has_expired(tools::cluster_time_ms(&self.client)) => parse(&only.value),
+            [only] if !only.has_expired(raw::cluster_time_ms(&self.client)) => parse(&only.value),
             _ => extract_count(&line.value, &self.key_fields)
                 .ok()
                 .and_then(|text| parse(&text)),
@@ -313,7 +313,7 @@ impl ImportWorker {
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
         let mut put = match retry_id {
             Some(_) => self.put(line).again(op),
-            None => tools::with_fresh_op_id(self.put(line), op),
+            None => raw::with_fresh_op_id(self.put(line), op),
         };
         while let Err(failure) = self.batchers.puts.send(put.sloppy(false)).await {
             backoff.on_error(failure).await?;

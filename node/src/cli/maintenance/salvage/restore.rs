@@ -6,7 +6,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use quorate_client::{Client, Context, OpId, tools};
+use quorate_client::{Client, Context, OpId, raw};
 use quorate_core::model::json::conflict_layers;
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Mode, Name, QuarantineRow, Version};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
@@ -49,8 +49,8 @@ impl VersionRestore<'_> {
             .admin()
             .bucket(self.bucket)
             .await
-            .map_err(tools::error_body)?;
-        let (client, mode) = (&tools::with_bucket_guard(client, &info), info.mode);
+            .map_err(raw::error_body)?;
+        let (client, mode) = (&raw::with_bucket_guard(client, &info), info.mode);
         if mode == Mode::Document {
             return put_document(client, self.bucket, &info, row, self.version)
                 .await
@@ -66,7 +66,7 @@ impl VersionRestore<'_> {
         }
         // Each change of the key yields a new id, while a repeat after a timeout keeps its id.
         let get = client.get(self.bucket, &row.key).sort(&row.sort);
-        let context = tools::get(get).await.map_err(tools::error_body)?.context;
+        let context = raw::get(get).await.map_err(raw::error_body)?.context;
         if self
             .write(client, mode, xxh3_64(&context.unwrap_or_default()))
             .await?
@@ -105,7 +105,7 @@ impl VersionRestore<'_> {
         let is_written = |stored: &Version| {
             is_restored_copy(stored, row, version) || mode == Mode::Counter && !stored.tombstone
         };
-        match tools::write(put).await.map_err(tools::error_body) {
+        match raw::write(put).await.map_err(raw::error_body) {
             Ok(reply) => Ok(reply.siblings.iter().any(is_written)),
             // The earlier restore had a longer TTL.
             Err(error) if error.code == ErrorCode::OpIdReused => Ok(false),
@@ -124,9 +124,9 @@ async fn put_document(
 ) -> Result<(), ErrorBody> {
     let layers = conflict_layers(&version.conflicts)?;
     let documents: Vec<_> = version.value.iter().cloned().chain(layers).collect();
-    let present = tools::get(client.get(bucket, &row.key).sort(&row.sort))
+    let present = raw::get(client.get(bucket, &row.key).sort(&row.sort))
         .await
-        .map_err(tools::error_body)?;
+        .map_err(raw::error_body)?;
     let record = BulkRecord::new(
         Name::new(row.key.clone(), row.sort.clone()),
         vec![version.clone()],
@@ -136,7 +136,7 @@ async fn put_document(
         && let Ok(restore) = restore_request(client, info, &record, None)
     {
         let restore = restore.context(&present.context.map(Context::from_bytes));
-        return tools::write(restore).await.map(drop).map_err(tools::error_body);
+        return raw::write(restore).await.map(drop).map_err(raw::error_body);
     }
     // A present document keeps its expiry. With the earliest dates, its values are still those shown.
     let (expires_at_ms, mut at_ms) = match present.siblings.first() {
@@ -147,19 +147,19 @@ async fn put_document(
         ),
     };
     let put = |document: Bytes| {
-        let put = tools::blind(client.put(bucket, &row.key, document)).sort(&row.sort);
+        let put = raw::blind(client.put(bucket, &row.key, document)).sort(&row.sort);
         match expires_at_ms {
             Some(at) => put.expires_at(UNIX_EPOCH + Duration::from_millis(at)),
             None => put.never_expires(),
         }
     };
     for document in documents {
-        tools::write(tools::backdated(put(document), at_ms))
+        raw::write(raw::backdated(put(document), at_ms))
             .await
-            .map_err(tools::error_body)?;
+            .map_err(raw::error_body)?;
         at_ms -= 1;
     }
     // Readers see the date of the last write, which should be a true one.
-    tools::write(put("{}".into())).await.map_err(tools::error_body)?;
+    raw::write(put("{}".into())).await.map_err(raw::error_body)?;
     Ok(())
 }

@@ -15,7 +15,7 @@
 //! A leaf whose sum is uncertain is scanned again.
 
 mod persistence;
-mod saved;
+mod persisted_hashes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,16 +23,16 @@ use bytes::Bytes;
 use litemap::LiteMap;
 use quorate_ring::{NodeId, NodeUuid, Placement};
 
-use self::saved::{BATCH_LEAVES, PersistedHashes};
+use self::persisted_hashes::{BATCH_LEAVES, PersistedHashes};
 use super::leaf_set::LeafSet;
 use crate::{
     cluster::buckets::Catalogue,
     message::BucketId,
     model::{key::successor, versions::ContextKey},
-    replica::{LocalRecord, RecordChange, Replica, hash::RecordHasher},
+    replica::{LocalRecord, RecordChange, Replica, merkle_hash::RecordHasher},
     storage::{
         ScanBounds, Command, RecordKey, ScanResult, Table, Ticket,
-        trie::{Depth, LeafRange, MerkleTrie},
+        merkle_trie::{Depth, LeafRange, MerkleTrie},
     },
 };
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::storage::trie::LeafRange;
+use crate::storage::merkle_trie::LeafRange;
 
 /// A set of leaves.
 #[derive(Debug, Default)]

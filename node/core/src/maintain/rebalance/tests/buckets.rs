@@ -24,7 +24,7 @@ fn race_bucket_drop(later: usize) -> &'static str {
     let drop = fixture.request(BucketChange::Drop.for_bucket("carts").with_timeout(0));
     assert!(fixture.reply(drop).is_none(), "nobody has voted yet");
     let next_epoch = quorate_ring::RingEpoch::new(created.epoch.get() + 1);
-    catalogue = crate::maintain::agreement::floors::catalogue_for_epoch(
+    catalogue = crate::maintain::agreement::version_floors::catalogue_for_epoch(
         &fixture.node.shared.cx(),
         next_epoch,
     );

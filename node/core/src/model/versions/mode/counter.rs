@@ -13,18 +13,18 @@ mod fold;
 pub(in crate::model::versions) mod state;
 #[cfg(test)]
 mod tests;
-pub(super) mod window;
+pub(super) mod expiry;
 
 use quorate_ring::NodeUuid;
 use quorate_wire::{BucketInfo, Condition, ErrorBody, UpdateKind, WriteRequest};
 
-pub(crate) use self::window::IncrementArgs;
+pub(crate) use self::expiry::IncrementArgs;
 pub use self::{
     state::{
         Answer, Base, Counter, CounterRefusal, DUPLICATES_MAX, IncrementCopies, WindowEnd, FoldRound,
         Increment, RecentIncrement, CounterContext, Shard, ShardTotal, WindowSums,
     },
-    window::WindowLifetime,
+    expiry::WindowLifetime,
 };
 use super::interface::{
     BucketRules, RecordCompaction, WriteEffect, Protocol, RecordRules, RetryHandling, TtlStart, WriteRules,
@@ -35,7 +35,7 @@ use crate::model::versions::{
     dot::{Actor, Dot, OpId},
     version_set::{ModeState, RecentOps, Sibling, VersionSet},
     version_vector::VersionVector,
-    writers::DatedOp,
+    writer_table::DatedOp,
 };
 
 pub(super) const BUCKET_RULES: BucketRules = BucketRules {

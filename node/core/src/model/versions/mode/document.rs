@@ -10,11 +10,11 @@
 //! | `view` | what a reader sees: the JSON text, the conflicts, the expiry |
 //! | `write`, `edit` | what a write does to the record, and to its fields |
 //! | `delta` | what a write sends to the other replicas |
-//! | `hashes` | what a context remembers of the fields |
+//! | `field_hashes` | what a context remembers of the fields |
 
 mod delta;
 pub(crate) mod edit;
-pub(crate) mod hashes;
+pub(crate) mod field_hashes;
 pub(crate) mod state;
 #[cfg(test)]
 mod tests;
@@ -32,7 +32,7 @@ use self::{
     state::{Content, Field, SeenWrites, RequestTag},
     view::{DocumentSize, View},
 };
-pub use self::{hashes::FieldHashes, state::Document};
+pub use self::{field_hashes::FieldHashes, state::Document};
 use super::conflicts::ConflictList;
 use super::interface::{
     BucketRules, WriteEffect, PreReadRule, Protocol, RecordRules, RetryHandling, TtlStart, WriteRules,

@@ -8,7 +8,7 @@ use super::{
     conflicts::ConflictList,
     counter::{
         state::{Counter, WindowEnd},
-        window::IncrementArgs,
+        expiry::IncrementArgs,
     },
     document::edit::Edit,
     restore::payload::RestorePayload,
@@ -18,7 +18,7 @@ use crate::model::versions::{
     dot::{Dot, OpId, short_hash},
     version_set::{Delta, Sibling, VersionSet},
     version_vector::VersionVector,
-    writers::DatedOp,
+    writer_table::DatedOp,
 };
 
 /// What a mode decides for a whole bucket.

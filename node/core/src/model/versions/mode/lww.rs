@@ -14,7 +14,7 @@ use super::interface::{
     bucket_error, unsupported_update,
 };
 use crate::model::versions::{
-    admission::{WriteChecks, Refusal},
+    write_checks::{WriteChecks, Refusal},
     dot::Dot,
     mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
     stamp::Stamp,

@@ -26,7 +26,7 @@ use super::{
 use crate::model::{
     json,
     versions::{
-        admission::{WriteChecks, Precondition, Refusal},
+        write_checks::{WriteChecks, Precondition, Refusal},
         context::Context,
         dot::{Dot, OpId},
         mint::{ApplyOutcome, Minter, VersionWrite, coordinate},

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::siblings::{apply_checked_write, check_siblings};
 use crate::model::versions::{
-    admission::{WriteChecks, Refusal},
+    write_checks::{WriteChecks, Refusal},
     dot::{Dot, OpId},
     mint::{ApplyOutcome, Minter, VersionWrite},
     version_set::{Sibling, VersionSet},

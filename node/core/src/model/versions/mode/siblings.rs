@@ -23,7 +23,7 @@ use super::interface::{
     BucketRules, WriteEffect, Protocol, RecordRules, RetryHandling, TtlStart, unsupported_update,
 };
 use crate::model::versions::{
-    admission::{WriteChecks, Refusal},
+    write_checks::{WriteChecks, Refusal},
     context::Context,
     dot::{Dot, OpId},
     mint::{ApplyOutcome, Minter, VersionWrite, coordinate},

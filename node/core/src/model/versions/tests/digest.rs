@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::{
-    model::{REPLICAS, HistoryStep, CausalModel, faulty_history, retrying_history},
+    reference_model::{REPLICAS, HistoryStep, CausalModel, faulty_history, retrying_history},
     sample,
 };
 use crate::model::versions::{Stamp, VersionSet};

@@ -1,14 +1,14 @@
-//! Combines what the nodes report for `top` and `slow`.
+//! Combines what the nodes report for `top` and `slow_log`.
 
 use quorate_wire::{MaintenanceReply, Response, SlowReport};
 
 use crate::{
-    effect::activity::{slow, top},
+    effect::activity::{slow_log, top},
     message::{
         call::{AskTop, Call},
         maintenance::AskSlow,
     },
-    runtime::{context::Cx, gather::Gather},
+    runtime::{context::Cx, scatter_gather::Gather},
 };
 
 pub(super) fn report_top(cx: &Cx<'_>, answers: &Gather<AskTop>) -> Response {
@@ -23,7 +23,7 @@ pub(super) fn report_slow(cx: &Cx<'_>, answers: &Gather<AskSlow>, limit: u32) ->
         .flat_map(|(_, requests)| requests)
         .collect();
     Response::Maintenance(MaintenanceReply::Slow(SlowReport {
-        requests: slow::merge(&requests, limit),
+        requests: slow_log::merge(&requests, limit),
         silent: silent(cx, answers),
     }))
 }

@@ -4,7 +4,7 @@ use quorate_wire::{HintStatus, HintsReport, MaintenanceReply, Response};
 
 use crate::{
     message::{call::CountHints, hint::HintCounts},
-    runtime::{context::Cx, gather::Gather},
+    runtime::{context::Cx, scatter_gather::Gather},
 };
 
 pub(super) fn report(cx: &Cx<'_>, answers: &Gather<CountHints>) -> Response {

@@ -23,7 +23,7 @@ use quorate_ring::{NodeUuid, Placement};
 
 use super::{
     MerkleForest,
-    saved::{BATCH_LEAVES, PendingSave},
+    persisted_hashes::{BATCH_LEAVES, PendingSave},
     stays_in_trie,
 };
 use crate::{
@@ -34,13 +34,13 @@ use crate::{
     replica::{LocalRecord, RecordChange, RecordWrite, Replica},
     runtime::{
         context::Cx,
-        derived::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
+        derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
     },
     storage::{
         ScanBounds, ScanResult, Table, Write,
         gap::RecordLoss,
-        trees::{self, TreeRow},
-        trie::{Depth, LeafRange},
+        merkle_format::{self, TreeRow},
+        merkle_trie::{Depth, LeafRange},
     },
 };
 
@@ -64,7 +64,7 @@ impl DerivedTable for MerkleForest {
     /// Stores the new sum of the record's leaf, or marks the leaf as unknown: once for each batch.
     fn stage_rows(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
         if self.persisted.is_seal_invalid {
-            batch.push(trees::invalidate_trees());
+            batch.push(merkle_format::invalidate_trees());
         }
         let leaf = self.depth.leaf_of(write.key.token);
         let change = self.exact_hash_delta(write, &cx.cluster.catalogue);
@@ -92,7 +92,7 @@ impl DerivedTable for MerkleForest {
                 (placement, sum)
             })
         });
-        batch.push(trees::put_leaf(leaf, sums));
+        batch.push(merkle_format::put_leaf(leaf, sums));
     }
 
     fn on_write_finished(&mut self, cx: &Cx<'_>, change: Option<&RecordChange>) {
@@ -122,7 +122,7 @@ impl DerivedTable for MerkleForest {
             // Each refetched record has marked its leaf as unknown, and the scrub corrects the others. If the
             // lost block had sums, the store itself has deleted the seal.
             RecordLoss::Gap(_) => None,
-            RecordLoss::Quarantine => Some(trees::invalidate_trees()),
+            RecordLoss::Quarantine => Some(merkle_format::invalidate_trees()),
         }
     }
 
@@ -134,7 +134,7 @@ impl DerivedTable for MerkleForest {
                     Table::Trees,
                     ScanBounds::new(
                         from,
-                        Bytes::from_static(trees::SECTIONS_START),
+                        Bytes::from_static(merkle_format::SECTIONS_START),
                         BATCH_LEAVES,
                         PAGE_BYTES,
                     ),
@@ -231,7 +231,7 @@ impl MerkleForest {
         catalogue: &Catalogue,
     ) {
         for (key, value) in items.iter().flatten() {
-            match trees::parse(key, value) {
+            match merkle_format::parse(key, value) {
                 Some(TreeRow::Seal(check, buckets)) if self.is_seal_current(check) => {
                     let replicas = buckets.into_iter().map(|(id, placement)| {
                         let id = BucketId(id);
@@ -351,7 +351,7 @@ impl MerkleForest {
                 deletes_seal: true,
                 ..PendingSave::default()
             });
-            return vec![trees::invalidate_trees()];
+            return vec![merkle_format::invalidate_trees()];
         }
         let sealed = self.persisted.sealed_buckets.as_ref();
         // Without a valid seal, a new one must wait until every leaf on disk is correct or marked unknown.
@@ -360,7 +360,7 @@ impl MerkleForest {
         let mut writes_seal = is_due && (has_valid_seal || self.is_built() && !self.has_leaves_to_scan());
         writes_seal &= !self.persisted.has_unreadable;
         let mut leaves = self.take_surplus_leaves();
-        let delete = |leaf: &u32| trees::put_leaf(*leaf, Some(std::iter::empty()));
+        let delete = |leaf: &u32| merkle_format::put_leaf(*leaf, Some(std::iter::empty()));
         let mut writes: Vec<Write> = leaves.iter().map(delete).collect();
         let mut next = self.persisted.outdated.first_at_or_after(0);
         while let Some(leaf) = next.filter(|leaf| *leaf < self.built_until) {
@@ -373,17 +373,17 @@ impl MerkleForest {
                     .tries
                     .iter()
                     .map(|(placement, trie)| (*placement, trie.leaf(leaf)));
-                writes.push(trees::put_leaf(leaf, Some(sums)));
+                writes.push(merkle_format::put_leaf(leaf, Some(sums)));
                 leaves.push(leaf);
             } else if writes_seal && !has_valid_seal {
                 let unknown: Option<std::iter::Empty<_>> = None;
-                writes.push(trees::put_leaf(leaf, unknown));
+                writes.push(merkle_format::put_leaf(leaf, unknown));
             }
             next = self.persisted.outdated.first_at_or_after(leaf + 1);
         }
         if writes_seal {
             let check = self.hasher.hash_boot_identity(self.process_id, self.depth);
-            writes.push(trees::mark_trees_valid(
+            writes.push(merkle_format::mark_trees_valid(
                 check,
                 self.placements
                     .iter()

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::versions::{
     dot::{Actor, Dot, OpHash},
-    writers::{self, DatedOp, Retention, WRITERS_MAX},
+    writer_table::{self, DatedOp, Retention, WRITERS_MAX},
 };
 
 /// No increment adds a duplicate to a counter that has this many.
@@ -168,7 +168,7 @@ impl Shard {
         let mut pending = 0;
         for (old, retention) in old
             .iter()
-            .zip(writers::decide_retention(&dates, since_ms, capacity))
+            .zip(writer_table::decide_retention(&dates, since_ms, capacity))
         {
             let answer = answer(old.n);
             pending += usize::from(answer == Answer::Open);

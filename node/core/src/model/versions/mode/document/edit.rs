@@ -4,7 +4,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::{
-    hashes::{FieldHashes, PathHash, ReadFields},
+    field_hashes::{FieldHashes, PathHash, ReadFields},
     state::{Content, FieldEntry, Expiry, Field, EntryOrigin, RequestTag},
     view::{VisibleValue, View},
 };

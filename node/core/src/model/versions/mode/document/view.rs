@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use bytes::Bytes;
 
 use super::{
-    hashes::{FieldHashes, PathHash},
+    field_hashes::{FieldHashes, PathHash},
     state::{Content, Document, FieldEntry, Expiry, Field},
 };
 use crate::model::{json, versions::mode::conflicts::ConflictList};

@@ -13,7 +13,7 @@ use super::{
 use crate::model::{
     json,
     versions::{
-        admission::{WriteChecks, Precondition, Refusal},
+        write_checks::{WriteChecks, Precondition, Refusal},
         context::Context,
         dot::short_hash,
         mint::{ApplyOutcome, Minter, VersionWrite, coordinate},

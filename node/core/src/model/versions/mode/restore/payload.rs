@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_wire::{Conflicts, RestoredSibling};
 
-use crate::model::versions::{mode::counter::window::IncrementArgs, retry::RetryStatus};
+use crate::model::versions::{mode::counter::expiry::IncrementArgs, retry::RetryStatus};
 
 /// What a valid restore request adds to the write of its first value.
 #[derive(Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@
 use std::mem;
 
 use crate::model::versions::{
-    admission::{WriteChecks, Precondition, Refusal},
+    write_checks::{WriteChecks, Precondition, Refusal},
     dot::Dot,
     mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
     mode::interface::{PreReadRule, WriteRules},

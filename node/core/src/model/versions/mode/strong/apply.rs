@@ -11,7 +11,7 @@ use crate::model::{
     versions::{
         dot::{OpId, short_hash},
         version_set::{RECENT_WINDOW_MS, Sibling, VersionSet},
-        writers::DatedOp,
+        writer_table::DatedOp,
     },
 };
 

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::model::versions::{
     dot::{Actor, OpHash},
     stamp::Stamp,
-    writers::{self, DatedOp},
+    writer_table::{self, DatedOp},
 };
 
 /// A strong key remembers at least this many of its latest operations, with their outcomes, for retries.
@@ -113,7 +113,7 @@ impl StrongState {
         let unlisted = self.writer_table.iter().copied().chain(leaving).collect();
         let since_ms = self.ops.iter().map(|recorded| recorded.sent_ms).min();
         let since_ms = since_ms.unwrap_or(0);
-        self.writer_table = writers::build_writer_table(
+        self.writer_table = writer_table::build_writer_table(
             unlisted,
             RecordedOp::dated_op,
             since_ms,

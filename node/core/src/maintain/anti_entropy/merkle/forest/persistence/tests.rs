@@ -13,7 +13,7 @@ use crate::{
     },
     model::gc_epoch::GcEpoch,
     node::fixture::{Fixture, record_key},
-    storage::{Table, identity::table::DirectoryVerdict, trees, trie::Depth},
+    storage::{Table, identity::incarnation_table::DirectoryVerdict, merkle_format, merkle_trie::Depth},
 };
 
 impl Fixture {
@@ -168,7 +168,7 @@ fn without_a_seal_the_trees_are_built_from_the_records() {
         fixture.put(&key, |_| ());
     }
     fixture.advance_ms(2_000);
-    fixture.write(vec![trees::invalidate_trees()]);
+    fixture.write(vec![merkle_format::invalidate_trees()]);
     fixture.store_raw("unknown", Bytes::from_static(b"rotten"));
     assert!(!check_stored_hashes(&fixture));
     fixture.restart();

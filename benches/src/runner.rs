@@ -1,0 +1,543 @@
+//! The steps of a run: create records, warm up, measure while faults are injected, and verify. Then
+//! the same for each other store to compare.
+
+use std::{
+    future::pending,
+    path::{Path, PathBuf},
+    pin::pin,
+    sync::{Arc, Mutex, PoisonError},
+    thread,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use indicatif::ProgressBar;
+use quorate_wire::{ErrorBody, ErrorCode};
+use rand::SeedableRng as _;
+use rand_pcg::Pcg64Mcg;
+use tokio::{
+    task::{JoinHandle, JoinSet, spawn_blocking},
+    time::{sleep, sleep_until},
+};
+
+#[cfg(feature = "etcd")]
+use crate::driver::etcd::Etcd;
+use crate::{
+    driver::{Driver, ReadValues, TargetStore, http::Http, quorate::Quorate, redis::Redis},
+    fault::FaultSchedule,
+    key_distribution::KeyChooser,
+    write_ledger::{WriteLedger, ReadCheck},
+    progress::{ProgressDisplay, progress_bar},
+    system_stats::{self, Processes},
+    options::{OpMix, RunOptions},
+    pacer::Pacer,
+    report::{FaultEvent, RunReport, IntervalSample},
+    stats::OpStats,
+    terminal,
+    value::KeyNames,
+    worker::{InsertTracker, LoadClient, OwnRecord, RunState},
+};
+
+/// Most attempts to read or write a record before or after the measurement.
+const ATTEMPTS_MAX: u32 = 10;
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The faults that have been injected so far, in order.
+pub(crate) type FaultLog = Arc<Mutex<Vec<FaultEvent>>>;
+
+/// Measures `--target`, and then each store of `--also`.
+pub(crate) async fn run(run: &RunOptions) -> Result<RunReport, ErrorBody> {
+    let mut report = run_against(run, &run.target).await?;
+    let without_faults = RunOptions {
+        fault: None,
+        ..run.clone()
+    };
+    for other in &run.also {
+        report
+            .other_stores
+            .push(run_against(&without_faults, other).await?);
+    }
+    Ok(report)
+}
+
+/// Connects to one store, and runs the load against it.
+async fn run_against(run: &RunOptions, target: &TargetStore) -> Result<RunReport, ErrorBody> {
+    let profile = || profile_path(run.profile.as_deref(), run.dir.as_deref());
+    let (processes, dir) = match target {
+        TargetStore::Quorate => {
+            let dir = cluster_dir(run.dir.as_deref(), &profile()?);
+            (Processes::in_dev_dir(&dir), dir)
+        }
+        TargetStore::Http(servers)
+        | TargetStore::Redis { servers, .. }
+        | TargetStore::Etcd(servers) => {
+            let dir = run.dir.clone().unwrap_or_else(|| PathBuf::from("."));
+            (Processes::from_pids(&servers.pids), dir)
+        }
+    };
+    match target {
+        TargetStore::Quorate => {
+            let driver = Quorate::connect(&profile()?, run).await?;
+            run_with_driver(run, target, driver, processes, &dir).await
+        }
+        TargetStore::Http(servers) => {
+            let driver = Http::connect(servers, &run.bucket).await?;
+            run_with_driver(run, target, driver, processes, &dir).await
+        }
+        TargetStore::Redis { servers, waitaof } => {
+            let driver = Redis::connect(servers, *waitaof).await?;
+            run_with_driver(run, target, driver, processes, &dir).await
+        }
+        #[cfg(feature = "etcd")]
+        TargetStore::Etcd(servers) => {
+            let driver = Etcd::connect(&servers.addresses, run.clients).await?;
+            run_with_driver(run, target, driver, processes, &dir).await
+        }
+        #[cfg(not(feature = "etcd"))]
+        TargetStore::Etcd(_) => Err(no_etcd_driver()),
+    }
+}
+
+/// Returns the error of a build without the feature `etcd`.
+pub(crate) fn no_etcd_driver() -> ErrorBody {
+    let message = "this build has no driver for etcd: install `protoc`, and build with `--features \
+                   quorate-bench/etcd`";
+    ErrorBody::new(ErrorCode::InvalidArgument, message)
+}
+
+/// Returns the directory of the dev cluster: `--dir`, or else the directory of the profile.
+pub(crate) fn cluster_dir(dir: Option<&Path>, profile: &Path) -> PathBuf {
+    let beside = profile.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let dir = dir.or(beside);
+    dir.unwrap_or_else(|| Path::new(".")).to_owned()
+}
+
+/// Finds the client profile, given `--profile` and `--dir`.
+pub(crate) fn profile_path(
+    profile: Option<&Path>,
+    dir: Option<&Path>,
+) -> Result<PathBuf, ErrorBody> {
+    let of_dir = dir.map(|dir| dir.join("client.toml"));
+    let default_path = of_dir.unwrap_or_else(|| PathBuf::from("quorate-dev/client.toml"));
+    match profile {
+        Some(path) => Ok(path.to_owned()),
+        None if default_path.exists() => Ok(default_path),
+        None => {
+            let message = "no client profile found: specify one with --profile, or start a local \
+                cluster with `quorate dev`";
+            Err(ErrorBody::new(
+                ErrorCode::InvalidArgument,
+                message.to_owned(),
+            ))
+        }
+    }
+}
+
+pub(crate) fn internal_error(error: impl ToString) -> ErrorBody {
+    ErrorBody::new(ErrorCode::Internal, error.to_string())
+}
+
+async fn run_with_driver<D: Driver>(
+    run: &RunOptions,
+    target: &TargetStore,
+    driver: D,
+    mut processes: Processes,
+    dir: &Path,
+) -> Result<RunReport, ErrorBody> {
+    let started = SystemTime::now().duration_since(UNIX_EPOCH);
+    let started = started.map_err(internal_error)?.as_secs();
+    let mut report = RunReport::new(run, target.name(), started);
+    report.fdatasync_p50 = system_stats::fdatasync_p50(dir).map_err(internal_error)?;
+    report.environment = system_stats::environment();
+    report.nodes = processes.names();
+    let names = KeyNames::new(run.records, started);
+    let inserts_max = match run.workload {
+        OpMix::D | OpMix::E => run.inserts_max,
+        OpMix::A
+        | OpMix::B
+        | OpMix::C
+        | OpMix::F
+        | OpMix::Put
+        | OpMix::Get
+        | OpMix::Patch
+        | OpMix::Counter => 0,
+    };
+    let shared = Arc::new(RunState {
+        options: run.clone(),
+        driver,
+        key_names: names,
+        ledger: WriteLedger::new(run.records + inserts_max, names.first_sequence()),
+        inserts: Mutex::new(InsertTracker::new(inserts_max)),
+        stats: Mutex::new(OpStats::new()),
+    });
+    let workers = load_records(&shared).await?;
+    let counts = run.verify && run.workload == OpMix::Counter;
+    let sum_before = if counts {
+        sum_of_counters(&shared).await?
+    } else {
+        0
+    };
+    // Reset the usage counters, so that the CPU time and disk writes of loading the records are not reported.
+    processes.usage();
+    measure(&shared, workers, &mut processes, dir, &mut report).await?;
+    if run.verify {
+        report.lost_writes = Some(if counts {
+            verify_counters(&shared, sum_before).await?
+        } else {
+            count_lost_writes(&shared).await?
+        });
+        report.total.add(&shared.with_stats(|stats| stats.clone()));
+    }
+    shared.driver.close().await;
+    Ok(report)
+}
+
+/// Creates the missing records. Returns the clients, each with the contexts of its own records.
+async fn load_records<D: Driver>(
+    shared: &Arc<RunState<D>>,
+) -> Result<Vec<LoadClient<D>>, ErrorBody> {
+    let run = &shared.options;
+    let all = KeyChooser::new(run.distribution(), run.records);
+    let own = KeyChooser::new(run.distribution(), run.records.div_ceil(run.clients));
+    let template = "loading {bar:40} {human_pos}/{human_len} records, {eta} left";
+    let bar = progress_bar(run.records as u64, template);
+    let mut loading = JoinSet::new();
+    for number in 0..run.clients {
+        let worker = LoadClient {
+            shared: shared.clone(),
+            owned: Vec::with_capacity(run.records.div_ceil(run.clients)),
+            read_chooser: all.clone(),
+            write_chooser: own.clone(),
+            rng: Pcg64Mcg::seed_from_u64(number as u64),
+        };
+        loading.spawn(load_own_records(worker, number, bar.clone()));
+    }
+    let mut workers = Vec::new();
+    while let Some(worker) = loading.join_next().await {
+        workers.push(worker.map_err(internal_error)??);
+    }
+    // The writes of this phase are not part of the measurement.
+    shared.with_stats(|stats| *stats = OpStats::new());
+    Ok(workers)
+}
+
+/// Reads the records that client `number` owns, and writes those that do not exist.
+async fn load_own_records<D: Driver>(
+    mut worker: LoadClient<D>,
+    number: usize,
+    bar: ProgressBar,
+) -> Result<LoadClient<D>, ErrorBody> {
+    let first = worker.shared.key_names.first_sequence();
+    let clients = worker.shared.options.clients;
+    if worker.shared.options.workload == OpMix::Counter {
+        return Ok(worker);
+    }
+    for record in (number..worker.shared.options.records).step_by(clients) {
+        let (newest, context) = read_newest(&worker.shared, record).await?;
+        worker.shared.ledger.acknowledge(record, newest);
+        worker.owned.push(OwnRecord {
+            record,
+            context,
+            sequence: newest.max(first),
+        });
+        let mut tries = 0;
+        while newest == 0
+            && let Err(body) = worker.write(worker.owned.len() - 1, Instant::now()).await
+        {
+            tries += 1;
+            if tries == ATTEMPTS_MAX {
+                return Err(body);
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        bar.inc(1);
+    }
+    Ok(worker)
+}
+
+/// Runs the warm-up and the measurement.
+async fn measure<D: Driver>(
+    shared: &Arc<RunState<D>>,
+    workers: Vec<LoadClient<D>>,
+    processes: &mut Processes,
+    dir: &Path,
+    report: &mut RunReport,
+) -> Result<(), ErrorBody> {
+    let run = &shared.options;
+    // Fetching the nodes' metrics blocks all load clients if a node does not answer. So fetch them
+    // once before the load starts, and again during the warm-up only if that succeeded.
+    let mut traffic = processes.traffic();
+    let pace = Arc::new(Pacer::new(run.rate));
+    let pacer = thread::spawn({
+        let pace = pace.clone();
+        move || pace.release_due_ops()
+    });
+    let start = Instant::now();
+    let begin = start + run.warm_up;
+    let mut working = JoinSet::new();
+    for worker in workers {
+        working.spawn(worker.run(pace.clone()));
+    }
+    let mut own_cpu = system_stats::own_cpu();
+    let events = FaultLog::default();
+    let faults = spawn_faults(run.fault.as_ref(), dir, begin, &events, pending::<()>());
+    let mut sampler = Sampler {
+        display: ProgressDisplay::new(run, report.target),
+        last_sample_at: start,
+        measurement_start: begin,
+        events_printed: 0,
+    };
+    for boundary in sample_times(run.warm_up, run.duration) {
+        sleep_until((start + boundary).into()).await;
+        let second = sampler.take_sample(shared, &pace, processes);
+        sampler.show(&second, &events);
+        if second.at <= 0.0 {
+            // Still warming up: take new baselines, so that the report excludes the warm-up's CPU
+            // time and traffic.
+            own_cpu = system_stats::own_cpu();
+            traffic = traffic.and_then(|_| processes.traffic());
+        }
+        report.push(second);
+    }
+    pace.stop();
+    // The clock stops before the last operations end. Fewer and fewer clients work meanwhile, and a
+    // store that batches its work may be slow to answer those.
+    report.seconds = begin.elapsed().as_secs_f64();
+    report.not_started = pace.backlog();
+    while let Some(ended) = working.join_next().await {
+        ended.map_err(internal_error)?;
+    }
+    let last_sample = sampler.take_sample(shared, &pace, processes);
+    drop(sampler);
+    report.push(last_sample);
+    report.generator_cpu = system_stats::own_cpu().saturating_sub(own_cpu);
+    report.traffic = processes
+        .traffic()
+        .zip(traffic)
+        .and_then(|(now, before)| now.since(before));
+    faults.await.map_err(internal_error)?;
+    report.events = std::mem::take(&mut events.lock().unwrap_or_else(PoisonError::into_inner));
+    pacer
+        .join()
+        .map_err(|_| internal_error("the pacing thread panicked"))
+}
+
+/// Returns the end of each interval, counted from the start of the warm-up. Intervals last a second,
+/// except for the last one of the warm-up and of the measurement.
+fn sample_times(warm_up: Duration, duration: Duration) -> Vec<Duration> {
+    let mut all = Vec::new();
+    for (start, length) in [(Duration::ZERO, warm_up), (warm_up, duration)] {
+        let mut at = Duration::ZERO;
+        while at < length {
+            at = (at + SECOND).min(length);
+            all.push(start + at);
+        }
+    }
+    all
+}
+
+/// Injects the faults at their times after `begin`. Once `cancelled` completes, no further fault begins.
+pub(crate) fn spawn_faults(
+    schedule: Option<&FaultSchedule>,
+    dir: &Path,
+    begin: Instant,
+    events: &FaultLog,
+    cancelled: impl Future + Send + 'static,
+) -> JoinHandle<()> {
+    let faults = schedule.map_or(&[][..], FaultSchedule::faults).to_vec();
+    let dir = dir.to_owned();
+    let events = events.clone();
+    tokio::spawn(async move {
+        let mut cancelled = pin!(cancelled);
+        for fault in faults {
+            tokio::select! {
+                biased; // Cancellation also applies to overdue faults.
+                _ = &mut cancelled => return,
+                () = sleep_until((begin + fault.at).into()) => {}
+            }
+            let name = fault.name();
+            let at = begin.elapsed().as_secs_f64();
+            let dir = dir.clone();
+            let done = spawn_blocking(move || fault.inject(&dir)).await;
+            let error = match done {
+                Ok(Ok(())) => None,
+                Ok(Err(message)) => Some(message),
+                Err(panic) => Some(panic.to_string()),
+            };
+            let event = FaultEvent {
+                at,
+                duration_seconds: begin.elapsed().as_secs_f64() - at,
+                name,
+                error,
+            };
+            events
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .push(event);
+        }
+    })
+}
+
+/// Collects the figures of each second of a run, and shows them.
+#[derive(Debug)]
+struct Sampler {
+    display: ProgressDisplay,
+    /// The end of the warm-up.
+    measurement_start: Instant,
+    /// The end of the previous sampling interval, which usually lasts a second.
+    last_sample_at: Instant,
+    /// Number of fault events already shown.
+    events_printed: usize,
+}
+
+impl Sampler {
+    /// Returns the figures since the last call, and resets them.
+    fn take_sample<D: Driver>(
+        &mut self,
+        shared: &RunState<D>,
+        pace: &Pacer,
+        processes: &mut Processes,
+    ) -> IntervalSample {
+        let now = Instant::now();
+        let is_before = now < self.measurement_start;
+        let at = if is_before {
+            -(self.measurement_start - now).as_secs_f64()
+        } else {
+            (now - self.measurement_start).as_secs_f64()
+        };
+        let seconds = (now - self.last_sample_at).as_secs_f64();
+        // The timer may fire slightly after the warm-up has ended. Count an interval as warm-up if
+        // most of it was.
+        let is_warm_up = self.last_sample_at < self.measurement_start && at < seconds / 2.0;
+        self.last_sample_at = now;
+        IntervalSample {
+            at: if is_warm_up { at.min(0.0) } else { at },
+            seconds,
+            stats: shared.with_stats(|stats| std::mem::replace(stats, OpStats::new())),
+            backlog: pace.backlog(),
+            usage: processes.usage(),
+            load_average: system_stats::load_average(),
+        }
+    }
+
+    fn show(&mut self, second: &IntervalSample, events: &FaultLog) {
+        let events = events.lock().unwrap_or_else(PoisonError::into_inner);
+        for event in &events[self.events_printed..] {
+            self.display.print_line(&event.text());
+        }
+        self.events_printed = events.len();
+        self.display.show(second);
+    }
+}
+
+/// Counts the records that have lost an acknowledged write. A sloppy quorum may have left it in a hint,
+/// so one that appears within half a minute counts as a stale read.
+async fn count_lost_writes<D: Driver>(shared: &Arc<RunState<D>>) -> Result<u64, ErrorBody> {
+    let clients = shared.options.clients;
+    let count = shared.record_count();
+    let deadline = Instant::now() + 30 * SECOND;
+    let mut reading = JoinSet::new();
+    for number in 0..clients {
+        let shared = shared.clone();
+        reading.spawn(async move {
+            let mut lost = 0;
+            for record in (number..count).step_by(clients) {
+                let acked = shared.ledger.acknowledged(record);
+                let mut check = ReadCheck::default();
+                while acked > 0 && read_newest(&shared, record).await?.0 < acked {
+                    check.stale = Instant::now() < deadline;
+                    if !check.stale {
+                        lost += 1;
+                        terminal::print_note(&format!("lost: {}", shared.key_names.key(record)));
+                        break;
+                    }
+                    sleep(RETRY_PAUSE).await;
+                }
+                shared.with_stats(|stats| stats.record_anomalies(check));
+            }
+            Ok::<u64, ErrorBody>(lost)
+        });
+    }
+    let mut lost = 0;
+    while let Some(count) = reading.join_next().await {
+        lost += count.map_err(internal_error)??;
+    }
+    Ok(lost)
+}
+
+/// Counts the acknowledged increments that the counters lack. A sum that is too high counts as a duplicate.
+async fn verify_counters<D: Driver>(shared: &RunState<D>, before: u64) -> Result<u64, ErrorBody> {
+    let added = sum_of_counters(shared).await?.saturating_sub(before);
+    let [least, most] = shared.ledger.increment_bounds();
+    terminal::print_note(&format!(
+        "the counters have grown by {added}; {least} increments were acknowledged, and {} had an \
+         unknown outcome",
+        most - least
+    ));
+    let duplicated = most < added;
+    shared.with_stats(|stats| {
+        stats.record_anomalies(ReadCheck {
+            duplicated,
+            ..ReadCheck::default()
+        });
+    });
+    Ok(least.saturating_sub(added))
+}
+
+async fn sum_of_counters<D: Driver>(shared: &RunState<D>) -> Result<u64, ErrorBody> {
+    let mut sum = 0;
+    for record in 0..shared.options.records {
+        for value in read_with_retries(shared, record).await?.values {
+            sum += String::from_utf8_lossy(&value)
+                .parse::<u64>()
+                .map_err(internal_error)?;
+        }
+    }
+    Ok(sum)
+}
+
+/// Reads a record before or after the measurement. Returns the sequence number of its
+/// newest value (0 if it has none), and the context.
+async fn read_newest<D: Driver>(
+    shared: &RunState<D>,
+    record: usize,
+) -> Result<(u64, Option<D::Context>), ErrorBody> {
+    let read = read_with_retries(shared, record).await?;
+    let check = shared.ledger.check_read(record, &read.values, 0);
+    shared.with_stats(|stats| stats.record_anomalies(check));
+    Ok((check.newest, read.context))
+}
+
+/// Reads a record, with retries.
+async fn read_with_retries<D: Driver>(
+    shared: &RunState<D>,
+    record: usize,
+) -> Result<ReadValues<D::Context>, ErrorBody> {
+    let mut attempts = 0;
+    loop {
+        match shared.driver.read(&shared.key_names.key(record)).await {
+            Ok(read) => return Ok(read),
+            Err(body) if attempts == ATTEMPTS_MAX => return Err(body),
+            Err(_) => sleep(RETRY_PAUSE).await,
+        }
+        attempts += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seconds_are_cut_within_each_phase() {
+        let millis = |warm_up, duration| {
+            let all = sample_times(
+                Duration::from_millis(warm_up),
+                Duration::from_millis(duration),
+            );
+            all.into_iter().map(|at| at.as_millis()).collect::<Vec<_>>()
+        };
+        assert_eq!(millis(0, 2_500), [1_000, 2_000, 2_500]);
+        assert_eq!(millis(1_500, 2_000), [1_000, 1_500, 2_500, 3_500]);
+    }
+}

@@ -1,0 +1,131 @@
+//! `quorate-bench peers`: measures each interface of Quorate beside the store that a user would pick instead.
+//!
+//! The speed of a machine drifts, so the comparison has several short rounds. A round starts each
+//! contender on empty directories, measures puts and then gets, and stops it. Only one contender runs
+//! at a time. Every second round goes backwards, so that a steady drift favours no contender.
+
+mod cluster;
+mod contender;
+mod results_table;
+
+use std::{
+    io::{self, Write as _},
+    time::{Duration, Instant},
+};
+
+use indicatif::HumanDuration;
+use quorate_wire::{ErrorBody, ErrorCode};
+
+use self::{
+    cluster::LocalCluster,
+    contender::Contender,
+    results_table::{RoundResult, ResultsTable},
+};
+use crate::{
+    runner::{self, internal_error},
+    system_stats,
+    options::{OpMix, PeersOptions, StoreProduct, RunOptions},
+    terminal::{shutdown_signal, print_note},
+    units,
+};
+
+/// Runs the comparison, and prints its table. Returns false if a value was duplicated or resurrected.
+pub(crate) async fn run(options: &PeersOptions) -> Result<bool, ErrorBody> {
+    let interrupted = shutdown_signal().map_err(internal_error)?;
+    // Biased: Ctrl-C also ends the servers of the peers, and that is no failure to report. A signal drops
+    // the comparison, and with it the running cluster.
+    tokio::select! {
+        biased;
+        () = interrupted => {}
+        is_clean = Box::pin(compare(options)) => return is_clean,
+    }
+    Err(internal_error(
+        "interrupted; the servers are stopped, and their data is deleted",
+    ))
+}
+
+async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
+    let runs = [options.run_options(OpMix::Put)?, options.run_options(OpMix::Get)?];
+    let mut contenders = Contender::ALL.to_vec();
+    contenders.retain(|contender| !options.without.contains(&contender.product()));
+    let settings = describe_setup(options)?;
+    let mut results = ResultsTable::default();
+    let began = Instant::now();
+    let mut done = 0;
+    let turns = contenders.len() * options.rounds as usize;
+    for round in 1..=options.rounds {
+        for &contender in &contenders {
+            let left = time_left(began, done, turns);
+            print_note(&format!(
+                "round {round} of {}{left}: {}",
+                options.rounds,
+                contender.label()
+            ));
+            let cluster = LocalCluster::start(contender, options, &runs[0].bucket).await?;
+            for run in &runs {
+                let run = RunOptions {
+                    dir: Some(cluster.dir().to_owned()),
+                    target: cluster.target().clone(),
+                    ..run.clone()
+                };
+                let report = runner::run(&run).await;
+                // A dead server explains an error, and makes the figures worthless.
+                cluster.check_alive()?;
+                results.add(run.workload, contender, RoundResult::of(&report?));
+            }
+            done += 1;
+        }
+        contenders.reverse();
+    }
+    write!(io::stdout().lock(), "{}\n{settings}", results.markdown()).map_err(internal_error)?;
+    Ok(results.has_no_anomalies())
+}
+
+/// Estimates the time for the remaining turns from those that are done.
+#[expect(clippy::cast_precision_loss, reason = "a figure for people")]
+fn time_left(began: Instant, done: usize, turns: usize) -> String {
+    if done == 0 {
+        return String::new();
+    }
+    let left: Duration = began.elapsed().mul_f64((turns - done) as f64 / done as f64);
+    format!(", {} left", HumanDuration(left))
+}
+
+/// Describes the load, the stores and the machine as a Markdown list. Fails if a store cannot be measured.
+fn describe_setup(options: &PeersOptions) -> Result<String, ErrorBody> {
+    let mut lines = vec![format!(
+        "{} clients; {} records of {}, Zipfian. Medians of {} × {}, each after a warm-up of {}. In brackets: \
+         the lowest and the highest ratio within a round.",
+        options.clients,
+        units::count(options.records as u64),
+        options.value_bytes,
+        options.rounds,
+        humantime::format_duration(options.duration),
+        humantime::format_duration(options.warm_up),
+    )];
+    for product in [StoreProduct::Quorate, StoreProduct::Etcd, StoreProduct::Valkey] {
+        if !options.without.contains(&product) {
+            lines.push(cluster::describe(product, options)?);
+        }
+    }
+    let sync = system_stats::fdatasync_p50(&options.dir).map_err(|error| {
+        let message = format!("--dir {}: {error}", options.dir.display());
+        ErrorBody::new(ErrorCode::InvalidArgument, message)
+    })?;
+    let machine = system_stats::environment();
+    lines.push(format!(
+        "Servers and clients on one machine: {} cores of {}, Linux {}, `fdatasync` in {}, load average {} \
+         before the start.",
+        machine["cores"],
+        machine["cpu"].as_str().unwrap_or("an unknown CPU"),
+        machine["kernel"].as_str().unwrap_or_default(),
+        units::time(sync.as_secs_f64() * 1e6),
+        machine["load_before"],
+    ));
+    if cfg!(debug_assertions) {
+        lines.push(
+            "**The load generator is a debug build, so these figures mean little.**".to_owned(),
+        );
+    }
+    Ok(format!("- {}\n", lines.join("\n- ")))
+}

@@ -1,0 +1,633 @@
+//! Runs one operation: which node to ask next, how long to wait, and what the attempts mean
+//! together.
+//!
+//! For writes: once an attempt may have reached a node and its outcome is unknown, no later refusal
+//! can turn the result into *not applied*, unless the node calls it definite.
+//!
+//! A slow replica is the coordinator's problem, which hedges. The client only leaves a coordinator that
+//! has stalled: a read that takes much longer than usual for its node is retried on another one. The
+//! first answer wins, and the other request is cancelled. Dropping an operation cancels its requests.
+
+use std::{sync::Arc, time::Duration};
+
+use smallvec::SmallVec;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tracing::Span;
+
+use crate::{
+    lane::{Lane, SendError, PendingResponse},
+    node_link::{DialCause, DialError, InFlightGuard, NodeLink},
+    pool::Pool,
+    backpressure::AdmissionQueue,
+    retry::{Backoff, RetryPolicy},
+    node_selection::Preference,
+    routing_table::Route,
+};
+use quorate_wire::{
+    ErrorBody, ErrorCode, Frame, Limit, QueryRequest, Request, Response, RingReply, QuerySource,
+    WatchedRead, WriteReply, compat,
+};
+
+/// An operation gives up after this many errors that may be specific to the node that was asked.
+const NODE_ERRORS_MAX: u32 = 3;
+/// The timeout sent to a node is shorter than the client's by at most this margin, so that the node's
+/// answer arrives before the client gives up.
+const TIMEOUT_MARGIN_MAX: Duration = Duration::from_millis(100);
+/// A query is sent to a second node this much later than a get.
+const QUERY_HEDGE_DELAY: Duration = Duration::from_millis(250);
+/// Without retry budget, a request that was refused for overload waits this much longer. To fail it would
+/// not lower the load: the next one in the queue would follow at once.
+const OVERLOAD_PAUSE: Duration = Duration::from_secs(1);
+
+/// What happens if an operation is sent twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Idempotency {
+    /// Repeating the request is harmless, because it only reads. So a second node may be asked while
+    /// the first is slow.
+    Read,
+    /// Repeating the request is harmless: its operation id, or its nature, makes it idempotent.
+    Idempotent,
+    /// A repeated request might be applied twice, so it is not sent again once it may have been applied.
+    AtMostOnce,
+}
+
+/// Returns the error for a response whose type does not match the request. For a write, this error
+/// means that the outcome is unknown.
+pub(crate) fn unexpected_response(response: &Response) -> ErrorBody {
+    let message = format!(
+        "the node responded with unexpected message kind {}",
+        response.kind()
+    );
+    ErrorBody::new(ErrorCode::UnknownOutcome, message)
+}
+
+/// The result of one attempt.
+enum AttemptResult {
+    /// A node answered.
+    Answer(Response),
+    /// Nothing was sent.
+    NotSent(String),
+    /// Nothing was sent, because the node does not accept the client's certificate.
+    Denied(String),
+    /// Nothing was sent, because too many requests to this node are unfinished.
+    QueueFull(Limit, String),
+    /// There is no answer yet. The request stays open while another node is asked too.
+    Slow,
+    /// The request was sent, and its outcome is unknown.
+    NoResponse(String),
+    /// The request cannot be sent to any node, so a retry is pointless.
+    InvalidRequest(String),
+}
+
+impl AttemptResult {
+    /// True if a feed or a waiter should go on with another node.
+    fn needs_failover(&self) -> bool {
+        match self {
+            Self::Answer(Response::Feed(page)) => page.stalled,
+            Self::Answer(Response::Error(error)) => RetryPolicy::of(error.code) != RetryPolicy::Never,
+            Self::Answer(_) | Self::InvalidRequest(_) => false,
+            Self::NotSent(_) | Self::Denied(_) | Self::QueueFull(..) | Self::Slow | Self::NoResponse(_) => {
+                true
+            }
+        }
+    }
+}
+
+/// An attempt in progress.
+struct PendingAttempt {
+    pending: PendingResponse,
+    link: Arc<NodeLink>,
+    started: Instant,
+    /// Counts this request in the node's load. Set only for gets, puts and deletes, whose latency
+    /// reflects the speed of that node.
+    in_flight: Option<InFlightGuard>,
+}
+
+/// The state of an operation between attempts.
+struct RetryState<'a> {
+    pool: &'a Arc<Pool>,
+    queue: &'a AdmissionQueue,
+    request: &'a mut Request,
+    idempotency: Idempotency,
+    deadline: Instant,
+    /// The last tenth of the timeout, in which a refused write is not retried. If the deadline
+    /// interrupted such a retry, the caller would get "outcome unknown" instead of "not applied".
+    no_retry_window: Duration,
+    /// The nodes that this operation has tried since its last backoff pause.
+    tried: SmallVec<[Arc<NodeLink>; 2]>,
+    /// An earlier attempt of this read that is slow, and stays open while another node is asked.
+    slow_attempt: Option<PendingAttempt>,
+    backoff: Option<Backoff>,
+    /// True if an earlier attempt may have been applied.
+    maybe_applied: bool,
+    attempts: u32,
+    /// The number of errors so far that allow only a few retries on other nodes ([`RetryPolicy::FewNodes`]).
+    node_errors: u32,
+    /// The last error that a node returned.
+    answer: Option<ErrorBody>,
+    /// The last failure in which no node answered, such as a lost connection.
+    trouble: Option<ErrorBody>,
+}
+
+/// Runs an operation until it succeeds, fails for good, or runs out of time.
+pub(crate) async fn run(
+    pool: &Arc<Pool>,
+    request: &mut Request,
+    idempotency: Idempotency,
+    timeout: Duration,
+) -> Result<Response, ErrorBody> {
+    if pool.stop.is_cancelled() {
+        let message = "this client was closed";
+        return Err(ErrorBody::new(ErrorCode::InvalidArgument, message)
+            .not_applied()
+            .with_advice("Connect again"));
+    }
+    let deadline = Instant::now() + timeout;
+    let mut call = RetryState {
+        pool,
+        queue: queue_of(pool, request),
+        request,
+        idempotency,
+        deadline,
+        no_retry_window: timeout / 10,
+        tried: SmallVec::new(),
+        slow_attempt: None,
+        backoff: None,
+        maybe_applied: false,
+        attempts: 0,
+        node_errors: 0,
+        answer: None,
+        trouble: None,
+    };
+    let answer = call.run().await;
+    Span::current().record("tries", call.attempts);
+    if let Err(error) = &answer {
+        tracing::debug!(code = error.code.as_str(), "failed");
+    }
+    answer
+}
+
+impl RetryState<'_> {
+    async fn run(&mut self) -> Result<Response, ErrorBody> {
+        let mut denial = None;
+        loop {
+            let mut outcome = match (self.next_link(), self.slow_attempt.take()) {
+                (Some(link), slow) => {
+                    self.slow_attempt = slow;
+                    self.tried.push(link.clone());
+                    let outcome = self.attempt(&link).await;
+                    if is_long_poll(self.request) && outcome.needs_failover() {
+                        self.pool.failover.avoid(&link);
+                    }
+                    outcome
+                }
+                (None, Some(slow)) => self.wait_until(slow, self.deadline).await,
+                (None, None) => {
+                    // One node may have a wrong clock or old files. So a refusal of the certificate is
+                    // final only if no other node has accepted it.
+                    let is_accepted = self.tried.iter().any(|link| link.lane().is_some());
+                    if let Some(reason) = denial.take().filter(|_| !is_accepted) {
+                        self.answer = Some(ErrorBody::new(ErrorCode::Denied, reason));
+                        return Err(self.final_error());
+                    }
+                    self.tried.clear();
+                    if !self.back_off(Duration::ZERO).await {
+                        return Err(self.final_error());
+                    }
+                    continue;
+                }
+            };
+            if let AttemptResult::Answer(Response::Error(body)) = &mut outcome {
+                compat::upgrade(body);
+            }
+            match outcome {
+                AttemptResult::Answer(Response::Error(body)) if self.avoid_if_draining(&body) => {
+                    self.answer = Some(body);
+                }
+                AttemptResult::Answer(Response::Error(body)) => {
+                    let Some(delay) = self.refused(body) else {
+                        return Err(self.final_error());
+                    };
+                    if !self.back_off(delay).await {
+                        return Err(self.final_error());
+                    }
+                }
+                AttemptResult::Answer(response) => {
+                    self.queue.record_progress();
+                    return Ok(response);
+                }
+                AttemptResult::NotSent(reason) => {
+                    self.trouble = Some(ErrorBody::new(ErrorCode::Unavailable, reason));
+                }
+                AttemptResult::Denied(reason) => {
+                    self.trouble = Some(ErrorBody::new(ErrorCode::Denied, reason.clone()));
+                    denial = Some(reason);
+                }
+                AttemptResult::QueueFull(limit, reason) => {
+                    self.trouble = Some(ErrorBody::overloaded(limit, reason));
+                }
+                AttemptResult::Slow => {}
+                AttemptResult::NoResponse(reason) => {
+                    self.maybe_applied |= self.idempotency != Idempotency::Read;
+                    self.trouble = Some(ErrorBody::new(ErrorCode::Unavailable, reason));
+                    // The first failover needs no budget, so that the loss of one node fails nothing.
+                    let is_free = self.attempts == 1 && Instant::now() < self.deadline;
+                    // A second attempt of an operation with `Idempotency::AtMostOnce` could apply it twice.
+                    if self.idempotency == Idempotency::AtMostOnce || !(is_free || self.try_spend_retry()) {
+                        return Err(self.final_error());
+                    }
+                }
+                AttemptResult::InvalidRequest(reason) => {
+                    return Err(ErrorBody::new(ErrorCode::InvalidArgument, reason));
+                }
+            }
+        }
+    }
+
+    fn next_link(&self) -> Option<Arc<NodeLink>> {
+        let preference = match self.idempotency {
+            Idempotency::Read if is_latency_sample(self.request) => Preference::Batched,
+            Idempotency::Read => Preference::LowestDelay,
+            Idempotency::Idempotent | Idempotency::AtMostOnce => Preference::First,
+        };
+        let choose = |tried: &[Arc<NodeLink>]| self.pool.choose_node(route(self.request), preference, tried);
+        if is_long_poll(self.request) {
+            self.pool.failover.choose(&self.tried, choose)
+        } else {
+            choose(&self.tried)
+        }
+    }
+
+    /// True if the node refused the request because it is draining; the client then avoids that node.
+    /// The retry on another node is immediate, and does not use the retry budget.
+    fn avoid_if_draining(&self, body: &ErrorBody) -> bool {
+        let drains = body.limit == Some(Limit::Draining) && !self.pool.is_pinned();
+        if let Some(link) = self.tried.last().filter(|_| drains) {
+            link.mark_draining(Instant::now());
+        }
+        drains
+    }
+
+    /// Handles an error that a node returned. Returns the least pause before a retry, or `None` for no retry.
+    fn refused(&mut self, body: ErrorBody) -> Option<Duration> {
+        let policy = RetryPolicy::of(body.code);
+        if policy == RetryPolicy::Never {
+            self.queue.record_progress();
+        }
+        let is_overloaded = body.code == ErrorCode::Overloaded;
+        let is_unknown = body.code == ErrorCode::UnknownOutcome;
+        // An unknown outcome that names a limit means that the key no longer
+        // remembers this operation id. No retry can learn the outcome.
+        let is_forgotten = is_unknown && body.limit.is_some();
+        self.maybe_applied = is_unknown || self.maybe_applied && !body.definite;
+        self.node_errors += u32::from(policy == RetryPolicy::FewNodes);
+        self.answer = Some(body);
+        let is_final = policy == RetryPolicy::Never
+            || is_forgotten
+            || self.node_errors >= NODE_ERRORS_MAX
+            || (self.idempotency == Idempotency::AtMostOnce && self.maybe_applied);
+        if is_final {
+            None
+        } else if self.try_spend_retry() {
+            Some(Duration::ZERO)
+        } else {
+            is_overloaded.then_some(OVERLOAD_PAUSE)
+        }
+    }
+
+    fn try_spend_retry(&self) -> bool {
+        Instant::now() < self.deadline && self.queue.retry_budget.try_spend()
+    }
+
+    /// Waits for `delay` and the backoff; returns false if no time is left.
+    async fn back_off(&mut self, delay: Duration) -> bool {
+        let seed = self.pool.rng_seed();
+        let pause = self
+            .backoff
+            .get_or_insert_with(|| Backoff::new(seed))
+            .next_delay();
+        let until = Instant::now() + delay + pause;
+        let is_refused_write =
+            self.idempotency != Idempotency::Read && self.answer.is_some() && !self.maybe_applied;
+        let reserve = if is_refused_write {
+            self.no_retry_window
+        } else {
+            Duration::ZERO
+        };
+        if until + reserve >= self.deadline || self.pool.stop.is_cancelled() {
+            return false;
+        }
+        sleep_until(until).await;
+        true
+    }
+
+    /// Returns the final error of the operation. If any attempt may have been applied, the error is
+    /// `UnknownOutcome`.
+    fn final_error(&mut self) -> ErrorBody {
+        // Prefer an error that a node returned to a connection failure: it tells the caller more.
+        let last = self.answer.take().or_else(|| self.trouble.take());
+        let last = last.unwrap_or_else(|| {
+            ErrorBody::new(
+                ErrorCode::Unavailable,
+                "timed out before the request could be sent to any node",
+            )
+        });
+        if !self.maybe_applied || last.code == ErrorCode::UnknownOutcome {
+            return last;
+        }
+        // The outcome in the last message does not hold for the earlier attempts.
+        let message = format!(
+            "the write may or may not have been applied: the request failed after it was sent: {}",
+            last.problem()
+        );
+        let error = ErrorBody {
+            code: ErrorCode::UnknownOutcome,
+            message,
+            problem: None,
+            advice: None,
+            ..last
+        };
+        match last.advice {
+            Some(advice) => error.with_advice(&advice),
+            None => error,
+        }
+    }
+
+    /// Sends the request to one node, and waits until there is an answer or another node should be
+    /// asked.
+    async fn attempt(&mut self, link: &Arc<NodeLink>) -> AttemptResult {
+        let lane = match link.lane() {
+            Some(lane) => lane,
+            // Boxed: the state of a handshake would make the future of every operation large.
+            None => match Box::pin(self.dial(link)).await {
+                Ok(lane) => lane,
+                Err(ended) => return ended,
+            },
+        };
+        if is_long_poll(self.request)
+            && Box::pin(timeout_at(self.deadline, lane.admit_long_poll()))
+                .await
+                .is_err()
+        {
+            return AttemptResult::NotSent(format!("{} is not reading requests", link.label()));
+        }
+        self.attempts += 1;
+        tracing::trace!(node = link.label(), "asked");
+        let started = Instant::now();
+        let left = self.deadline.saturating_duration_since(started);
+        if left.is_zero() {
+            return AttemptResult::NotSent("timed out before the request was sent".to_owned());
+        }
+        // The node should give up and answer before the client's own timeout.
+        let budget = left.saturating_sub((left / 20).min(TIMEOUT_MARGIN_MAX));
+        set_timeout_and_retry(self.request, budget, self.maybe_applied);
+        let pending = match lane.send(self.request) {
+            Ok(pending) => pending,
+            Err(SendError::Closed) => {
+                return AttemptResult::NotSent(format!(
+                    "{}: the connection is closed",
+                    link.label()
+                ));
+            }
+            Err(SendError::Full(limit)) => {
+                let node = link.label();
+                let reason =
+                    format!("limit {limit} is reached: {node} is not keeping up with requests");
+                return AttemptResult::QueueFull(limit, reason);
+            }
+            Err(SendError::Encode(error)) => return AttemptResult::InvalidRequest(error.to_string()),
+        };
+        let attempt = PendingAttempt {
+            pending,
+            link: link.clone(),
+            started,
+            in_flight: is_latency_sample(self.request).then(|| link.begin_request(started)),
+        };
+        self.wait(attempt).await
+    }
+
+    /// Connects to a node. If an earlier, slow attempt of this read is answered meanwhile, stops
+    /// connecting and returns that answer as `Err`.
+    async fn dial(&mut self, link: &Arc<NodeLink>) -> Result<Arc<Lane>, AttemptResult> {
+        let dialling = timeout_at(self.deadline, self.pool.connection_to(link.clone()));
+        tokio::pin!(dialling);
+        let mut slow = self.slow_attempt.take();
+        let dialled = match &mut slow {
+            None => dialling.await,
+            // Poll the earlier attempt first: its answer makes the new connection unnecessary.
+            Some(attempt) => tokio::select! {
+                biased;
+                frame = attempt.pending.answer() => match (frame, slow.take()) {
+                    (Some(frame), Some(attempt)) => return Err(self.decode_response(frame, &attempt)),
+                    // The earlier attempt has lost its connection, so keep connecting to the new node.
+                    _ => dialling.await,
+                },
+                dialled = &mut dialling => dialled,
+            },
+        };
+        self.slow_attempt = slow;
+        match dialled {
+            Ok(Ok(lane)) => Ok(lane),
+            Ok(Err(reason)) if reason.cause == DialCause::Refused => {
+                Err(AttemptResult::Denied(format!("{}: {reason}", link.label())))
+            }
+            Ok(Err(reason)) => Err(AttemptResult::NotSent(format!("{}: {reason}", link.label()))),
+            Err(_) => {
+                let reason = format!("{}: {}", link.label(), DialError::timed_out(link));
+                Err(AttemptResult::NotSent(reason))
+            }
+        }
+    }
+
+    /// Waits for the answer to an attempt. A read may return `AttemptResult::Slow` early, so that the caller
+    /// can ask a second node.
+    async fn wait(&mut self, attempt: PendingAttempt) -> AttemptResult {
+        // Hedge only reads, but not key listings: they are always slow, and a second listing would
+        // read the same disks.
+        let may_hedge = self.idempotency == Idempotency::Read && !matches!(self.request, Request::Keys(_));
+        let skips_hedge = !may_hedge || self.pool.is_pinned() || self.slow_attempt.is_some();
+        if skips_hedge {
+            return self.wait_until(attempt, self.deadline).await;
+        }
+        let stalled_at = attempt.started + attempt.link.slow_threshold() + extra_hedge_delay(self.request);
+        let outcome = self.wait_until(attempt, stalled_at.min(self.deadline)).await;
+        // If no other node or no retry budget is left, keep waiting for the slow attempt until the deadline.
+        if matches!(outcome, AttemptResult::Slow)
+            && !(self.next_link().is_some() && self.try_spend_retry())
+            && let Some(slow) = self.slow_attempt.take()
+        {
+            return self.wait_until(slow, self.deadline).await;
+        }
+        outcome
+    }
+
+    /// Waits until `until` for the answer to this attempt, or to an earlier, slow attempt of the same read.
+    async fn wait_until(&mut self, mut attempt: PendingAttempt, until: Instant) -> AttemptResult {
+        let slow = self.slow_attempt.take();
+        let (frame, attempt) = match first_answer(&mut attempt, slow, until).await {
+            HedgeOutcome::Current(frame) => (frame, attempt),
+            HedgeOutcome::Earlier(frame, slow) => (frame, slow),
+            HedgeOutcome::TimedOut if self.deadline <= until => {
+                let reason = format!("{} did not respond in time", attempt.link.label());
+                return AttemptResult::NoResponse(reason);
+            }
+            HedgeOutcome::TimedOut => {
+                self.slow_attempt = Some(attempt);
+                return AttemptResult::Slow;
+            }
+        };
+        let Some(frame) = frame else {
+            return AttemptResult::NoResponse(format!(
+                "{}: the connection was lost",
+                attempt.link.label()
+            ));
+        };
+        self.decode_response(frame, &attempt)
+    }
+
+    /// Decodes an answer, and records its latency, its time and the bucket's replica count.
+    fn decode_response(&self, frame: Frame, attempt: &PendingAttempt) -> AttemptResult {
+        let now = Instant::now();
+        if attempt.in_flight.is_some() {
+            let took = now - attempt.started;
+            attempt.link.answered(took, now);
+        }
+        match Response::decode(frame.kind, &frame.body) {
+            Ok(response) => {
+                if let Response::Written(WriteReply { time_ms, .. })
+                | Response::Ring(RingReply { time_ms, .. }) = response
+                {
+                    self.pool.clock.observe(time_ms, attempt.started, now);
+                }
+                if let Response::Got(got) = &response
+                    && let Some(count) = got.replicas
+                    && let Request::Get(get) = &*self.request
+                {
+                    self.pool.set_replicas(&get.bucket, count);
+                }
+                AttemptResult::Answer(response)
+            }
+            Err(error) => AttemptResult::NoResponse(format!("{}: {error}", attempt.link.label())),
+        }
+    }
+}
+
+/// What ended a wait: the current attempt, an earlier slow attempt, or the timeout.
+enum HedgeOutcome {
+    Current(Option<Frame>),
+    Earlier(Option<Frame>, PendingAttempt),
+    TimedOut,
+}
+
+/// Waits for the first answer to attempt `this` or to the earlier attempt `slow`, at most until `until`.
+async fn first_answer(
+    this: &mut PendingAttempt,
+    slow: Option<PendingAttempt>,
+    until: Instant,
+) -> HedgeOutcome {
+    let both = async {
+        let Some(mut slow) = slow else {
+            return HedgeOutcome::Current(this.pending.answer().await);
+        };
+        // Poll the earlier attempt first. If one attempt loses its connection, keep waiting for the other.
+        tokio::select! {
+            biased;
+            Some(frame) = slow.pending.answer() => HedgeOutcome::Earlier(Some(frame), slow),
+            Some(frame) = this.pending.answer() => HedgeOutcome::Current(Some(frame)),
+            else => HedgeOutcome::Current(None),
+        }
+    };
+    timeout_at(until, both).await.unwrap_or(HedgeOutcome::TimedOut)
+}
+
+/// True for requests whose latency reflects the speed of the node that was asked. Requests that
+/// involve all nodes do not: they wait for the slowest node.
+const fn is_latency_sample(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Get(_) | Request::Put(_) | Request::Delete(_)
+    )
+}
+
+/// True for the requests that wait for a change, and that their callers repeat.
+const fn is_long_poll(request: &Request) -> bool {
+    matches!(request, Request::Feed(_) | Request::Wait(_))
+}
+
+/// Returns how much longer a read may take than the gets by which a node's usual time is known.
+fn extra_hedge_delay(request: &Request) -> Duration {
+    if let Request::Wait(wait) = request {
+        QUERY_HEDGE_DELAY + Duration::from_millis(wait.wait_ms.into())
+    } else if let Request::Feed(feed) = request {
+        QUERY_HEDGE_DELAY * 8 + Duration::from_millis(feed.wait_ms.into())
+    } else {
+        QUERY_HEDGE_DELAY * u32::from(matches!(request, Request::Query(_)))
+    }
+}
+
+fn route(request: &Request) -> Route<'_> {
+    match request {
+        Request::Get(get) => Route::Key(&get.bucket, &get.key),
+        Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
+            Route::Key(&write.bucket, &write.key)
+        }
+        Request::Page(page) => page
+            .writes
+            .first()
+            .map_or(Route::Any, |write| Route::Key(&page.bucket, &write.key)),
+        Request::Explain(explain) => Route::Key(&explain.bucket, &explain.key),
+        Request::Query(query) => query_route(query),
+        Request::Wait(wait) => match &wait.watched {
+            WatchedRead::Key { get, .. } => Route::Key(&get.bucket, &get.key),
+            WatchedRead::Items { query, .. } => query_route(query),
+        },
+        Request::Keys(_)
+        | Request::Feed(_)
+        | Request::Bucket(_)
+        | Request::Ring
+        | Request::Status
+        | Request::Maintenance(_)
+        | Request::Access(_)
+        | Request::RingChange(_) => Route::Any,
+    }
+}
+
+fn query_route(query: &QueryRequest) -> Route<'_> {
+    match &query.source {
+        QuerySource::Items(key) => Route::Key(&query.bucket, key),
+        QuerySource::Index(_) => Route::Any,
+    }
+}
+
+/// Returns the queue of a request. Long polls have their own, so that they cannot starve the others.
+pub(crate) fn queue_of<'a>(pool: &'a Pool, request: &Request) -> &'a AdmissionQueue {
+    if is_long_poll(request) {
+        &pool.long_poll_queue
+    } else {
+        &pool.operation_queue
+    }
+}
+
+/// Sets the request's timeout to `left`. In a write, also sets the retry flags.
+fn set_timeout_and_retry(request: &mut Request, left: Duration, is_retry: bool) {
+    let left = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
+    match request {
+        Request::Get(get) => get.timeout_ms = left,
+        Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
+            write.timeout_ms = left;
+            write.retry |= is_retry;
+            write.resent |= is_retry;
+        }
+        Request::Page(page) => page.timeout_ms = left,
+        Request::Keys(keys) => keys.timeout_ms = left,
+        Request::Query(query) => query.timeout_ms = left,
+        Request::Wait(wait) => wait.timeout_ms = left,
+        Request::Feed(feed) => feed.timeout_ms = left,
+        Request::Explain(explain) => explain.timeout_ms = left,
+        Request::Bucket(bucket) => bucket.timeout_ms = left,
+        Request::Maintenance(request) => request.timeout_ms = left,
+        Request::Access(access) => access.timeout_ms = left,
+        Request::RingChange(change) => change.timeout_ms = left,
+        Request::Ring | Request::Status => {}
+    }
+}

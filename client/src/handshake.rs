@@ -1,0 +1,204 @@
+//! Connects to a node: name resolution, TLS handshake and Hello.
+
+use std::error::Error;
+
+use bytes::BytesMut;
+use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
+use quorate_ring::MAIN_SITE;
+
+use crate::{
+    node_link::{DialCause, DialError, NodeLink},
+    tls,
+    tls::{Alpn, Credentials},
+    transport::{
+        ConnectFailure, DnsFailure, close, connect,
+        failure::{describe, is_expiry_alert, is_tls_alert},
+    },
+};
+use quorate_wire::{
+    ErrorBody, Frame, FrameReader, Hello, HelloReply, decode_body, frame, frame::kind,
+};
+
+/// A connection on which client and node have exchanged their Hello messages.
+pub(crate) struct NewConnection {
+    pub(crate) connection: Connection,
+    pub(crate) streams: (SendStream, RecvStream),
+    pub(crate) reader: FrameReader,
+    pub(crate) reply: HelloReply,
+}
+
+impl NewConnection {
+    /// Returns the site of the node.
+    pub(crate) fn site(&self) -> &str {
+        match self.reply.site.as_str() {
+            "" => MAIN_SITE,
+            site => site,
+        }
+    }
+
+    /// Closes the connection unless the node is in `site`.
+    pub(crate) fn require_site(self, site: &str) -> Result<Self, DialError> {
+        if self.site() == site {
+            return Ok(self);
+        }
+        self.connection.close(close::SHUTDOWN.into(), b"");
+        Err(DialError {
+            message: format!(
+                "the node is in site {}, but this client uses only site {site:?}: correct site \
+                 or nodes in the profile",
+                self.site()
+            ),
+            cause: DialCause::OtherSite,
+        })
+    }
+}
+
+fn transient(message: impl Into<Box<dyn Error>>) -> DialError {
+    DialError {
+        message: message.into().to_string(),
+        cause: DialCause::Transient,
+    }
+}
+
+fn denied(message: impl Into<Box<dyn Error>>) -> DialError {
+    DialError {
+        message: message.into().to_string(),
+        cause: DialCause::Denied,
+    }
+}
+
+const fn not_accepted(message: String) -> DialError {
+    DialError {
+        message,
+        cause: DialCause::Refused,
+    }
+}
+
+/// Connects to a node. The caller sets a timeout.
+pub(crate) async fn open(
+    endpoint: &Endpoint,
+    credentials: &Credentials,
+    link: &NodeLink,
+    ring_epoch: u64,
+) -> Result<NewConnection, DialError> {
+    let config = credentials
+        .client_config(Alpn::Client, link.name.as_deref())
+        .map_err(denied)?;
+    let connected = connect(endpoint, &config, &link.address).await;
+    let connection = connected.map_err(|failure| match failure {
+        ConnectFailure::Connection(why) => classify_error(&why),
+        ConnectFailure::Silent | ConnectFailure::CachedAddress(DnsFailure::Slow, _) => {
+            DialError::timed_out(link)
+        }
+        other @ (ConnectFailure::Dns(_)
+        | ConnectFailure::CachedAddress(..)
+        | ConnectFailure::NoIpv6(_)
+        | ConnectFailure::Dial(_)
+        | ConnectFailure::Refused) => transient(other),
+    })?;
+    match exchange_hello(&connection, credentials, ring_epoch).await {
+        Ok((streams, reader, reply)) => Ok(NewConnection {
+            connection,
+            streams,
+            reader,
+            reply,
+        }),
+        Err(why) => {
+            // If the node closed the connection, report its close reason, which says more than the
+            // stream error.
+            let why = connection.close_reason().map_or(why, |gone| classify_error(&gone));
+            connection.close(close::HELLO.into(), b"");
+            Err(why)
+        }
+    }
+}
+
+type HelloExchange = ((SendStream, RecvStream), FrameReader, HelloReply);
+
+async fn exchange_hello(
+    connection: &Connection,
+    credentials: &Credentials,
+    ring_epoch: u64,
+) -> Result<HelloExchange, DialError> {
+    tls::peer_identity(connection).map_err(denied)?;
+    let identity = credentials.identity();
+    let mut out = BytesMut::new();
+    let hello = Hello::new(identity.cluster, identity.name.as_str(), ring_epoch);
+    frame::append(&mut out, kind::HELLO, 0, &hello).map_err(transient)?;
+    let (mut send, mut receive) = connection.open_bi().await.map_err(transient)?;
+    send.write_chunk(out.freeze()).await.map_err(transient)?;
+    let mut reader = FrameReader::new();
+    let frame = first_frame(&mut receive, &mut reader).await?;
+    match frame.kind {
+        kind::HELLO_REPLY => {
+            let reply: HelloReply = decode_body(&frame.body).map_err(transient)?;
+            reply.check(identity.cluster).map_err(denied)?;
+            Ok(((send, receive), reader, reply))
+        }
+        kind::ERROR => {
+            let body: ErrorBody = decode_body(&frame.body).map_err(transient)?;
+            Err(denied(body))
+        }
+        other => Err(transient(format!(
+            "unexpected message kind {other} in the node's handshake"
+        ))),
+    }
+}
+
+async fn first_frame(
+    receive: &mut RecvStream,
+    reader: &mut FrameReader,
+) -> Result<Frame, DialError> {
+    loop {
+        if let Some(frame) = reader.next_frame().map_err(transient)? {
+            return Ok(frame);
+        }
+        match receive.read_chunk(frame::BODY_BYTES_MAX, true).await {
+            Ok(Some(chunk)) => reader.feed(chunk.bytes),
+            Ok(None) => return Err(transient("the node closed the stream")),
+            Err(why) => return Err(transient(why)),
+        }
+    }
+}
+
+/// Converts a QUIC connection error. Only problems with certificates or roles count as permanent.
+fn classify_error(why: &ConnectionError) -> DialError {
+    match why {
+        ConnectionError::TransportError(local) if is_expiry_alert(local.code) => {
+            denied(describe(why))
+        }
+        ConnectionError::TransportError(local) if is_tls_alert(local.code) => denied(format!(
+            "the server is not a node of this cluster ({}): check nodes, ca and cert in the \
+             profile",
+            local.reason
+        )),
+        ConnectionError::ConnectionClosed(remote) if is_tls_alert(remote.error_code) => {
+            not_accepted(format!(
+                "the node rejected the client certificate ({}): check cert and key in the profile",
+                String::from_utf8_lossy(&remote.reason).escape_debug()
+            ))
+        }
+        ConnectionError::ApplicationClosed(remote)
+            if remote.error_code == quinn::VarInt::from_u32(close::ROLE) =>
+        {
+            denied("the certificate has the wrong role: clients need read, write or admin")
+        }
+        ConnectionError::ApplicationClosed(remote)
+            if remote.error_code == quinn::VarInt::from_u32(close::ACCESS_ENDED) =>
+        {
+            not_accepted(format!(
+                "{}: ask an admin for a new one (quorate tls client), under another name if the \
+                 whole user was revoked",
+                String::from_utf8_lossy(&remote.reason).escape_debug()
+            ))
+        }
+        ConnectionError::TransportError(_)
+        | ConnectionError::ConnectionClosed(_)
+        | ConnectionError::ApplicationClosed(_)
+        | ConnectionError::VersionMismatch
+        | ConnectionError::Reset
+        | ConnectionError::TimedOut
+        | ConnectionError::LocallyClosed
+        | ConnectionError::CidsExhausted => transient(why.to_string()),
+    }
+}

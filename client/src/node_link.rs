@@ -1,0 +1,332 @@
+//! The client's state for one node: its address, its connection if there is one, and its latency.
+//! This state is called a link.
+
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use arc_swap::ArcSwapOption;
+use tokio::time::Instant;
+
+use crate::{
+    error::ConnectError,
+    lane::Lane,
+    latency::LatencyEstimator,
+    retry::Backoff,
+    node_selection::{Candidate, LinkHealth},
+    transport::ConnectFailure,
+};
+
+/// When a connection attempt has taken this long, requests turn to other nodes. The attempt continues.
+pub(crate) const FAILOVER_AFTER: Duration = Duration::from_secs(1);
+/// How long a request waits for a connection attempt that is already overdue.
+const OVERDUE_DIAL_WAIT: Duration = Duration::from_millis(100);
+
+/// How long the client avoids a draining node after that node has refused a request.
+const AVOID_DRAINING_FOR: Duration = Duration::from_secs(2);
+
+/// How often the client reads a connection's round-trip time. Reading it takes the connection's lock.
+const RTT_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Why the client could not connect to a node.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct DialError {
+    pub(crate) message: String,
+    pub(crate) cause: DialCause,
+}
+
+/// The kinds of [`DialError`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DialCause {
+    /// Another attempt may succeed.
+    Transient,
+    /// The node or DNS has not responded yet, and may only be slow.
+    TimedOut,
+    /// The node has refused the client's certificate: it is revoked, has expired, or is not trusted.
+    Refused,
+    /// The two sides do not fit for another permanent reason, such as a role or the cluster id.
+    Denied,
+    /// The node is not in the client's site.
+    OtherSite,
+}
+
+impl DialError {
+    pub(crate) fn timed_out(link: &NodeLink) -> Self {
+        Self {
+            message: ConnectFailure::timed_out(&link.address).to_string(),
+            cause: DialCause::TimedOut,
+        }
+    }
+
+    /// Returns the error for a client that cannot connect at all. `None` if another attempt may succeed.
+    pub(crate) fn permanent_error(&self, node: &str) -> Option<ConnectError> {
+        let message = format!("{node}: {self}");
+        match self.cause {
+            DialCause::Transient | DialCause::TimedOut => None,
+            DialCause::Refused | DialCause::Denied => Some(ConnectError::Denied(message)),
+            DialCause::OtherSite => Some(ConnectError::Site(message)),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct DialState {
+    /// Why the last connection attempt failed, and when the next attempt is allowed.
+    last_failure: Option<(DialError, Instant)>,
+    backoff: Option<Backoff>,
+    /// When the latest attempt began.
+    began: Option<Instant>,
+}
+
+/// Latency and unanswered requests of a node.
+#[derive(Debug, Default)]
+struct NodeStats {
+    latency: LatencyEstimator,
+    /// The shortest round-trip time of the connection; `rtt_measured_at` is when it was last read.
+    min_rtt: Duration,
+    rtt_measured_at: Option<Instant>,
+    in_flight: usize,
+    /// The start of the node's present silence: its last answer, or the first request sent to it
+    /// after it had answered all earlier ones.
+    heard: Option<Instant>,
+    /// Until this time the client avoids the node, because the node is draining.
+    draining_until: Option<Instant>,
+}
+
+impl NodeStats {
+    /// True if the node has unanswered requests, and has been silent for much longer than its usual latency.
+    fn is_silent(&self, now: Instant) -> bool {
+        let silence = self.heard.map(|heard| now.duration_since(heard));
+        self.in_flight > 0 && silence.is_some_and(|silence| 2 * self.latency.slow_threshold() < silence)
+    }
+}
+
+/// A node, as the client knows it.
+#[derive(Debug)]
+pub(crate) struct NodeLink {
+    /// The name that the node's certificate must have, if known from the ring.
+    pub(crate) name: Option<String>,
+    pub(crate) address: String,
+    /// Held while connecting, so that only one task connects.
+    pub(crate) dial_lock: Arc<tokio::sync::Mutex<()>>,
+    lane: ArcSwapOption<Lane>,
+    dial_state: Mutex<DialState>,
+    is_dial_requested: AtomicBool,
+    stats: Mutex<NodeStats>,
+}
+
+impl NodeLink {
+    pub(crate) fn new(name: Option<String>, address: String) -> Self {
+        Self {
+            name,
+            address,
+            dial_lock: Arc::default(),
+            lane: ArcSwapOption::empty(),
+            dial_state: Mutex::new(DialState {
+                last_failure: None,
+                backoff: None,
+                began: None,
+            }),
+            is_dial_requested: AtomicBool::new(false),
+            stats: Mutex::default(),
+        }
+    }
+
+    /// Returns the text by which error messages and logs name this node.
+    pub(crate) fn label(&self) -> String {
+        match &self.name {
+            Some(name) => format!("{name} ({})", self.address),
+            None => self.address.clone(),
+        }
+    }
+
+    /// The connection, if it is open.
+    pub(crate) fn lane(&self) -> Option<Arc<Lane>> {
+        self.lane.load_full().filter(|lane| !lane.is_closed())
+    }
+
+    pub(crate) fn on_dial_started(&self, now: Instant) {
+        self.dial_state().began = Some(now);
+    }
+
+    /// Returns until when a request waits for a connection to this node, before it tries another node.
+    pub(crate) fn failover_at(&self, now: Instant) -> Instant {
+        let is_dialling = self.dial_lock.try_lock().is_err();
+        let began = self.dial_state().began.filter(|_| is_dialling).unwrap_or(now);
+        (began + FAILOVER_AFTER).max(now + OVERDUE_DIAL_WAIT)
+    }
+
+    pub(crate) fn on_connected(&self, lane: Arc<Lane>) {
+        let mut dial_state = self.dial_state();
+        dial_state.last_failure = None;
+        dial_state.backoff = None;
+        self.lane.store(Some(lane));
+    }
+
+    pub(crate) fn on_dial_failed(&self, error: DialError, now: Instant, seed: u64) {
+        let mut dial_state = self.dial_state();
+        let backoff = dial_state.backoff.get_or_insert_with(|| Backoff::new(seed));
+        let pause = backoff.next_delay();
+        dial_state.last_failure = Some((error, now + pause));
+    }
+
+    /// Returns the error of the last connection attempt during the backoff after it; otherwise `None`.
+    pub(crate) fn backoff_error(&self, now: Instant) -> Option<DialError> {
+        let dial_state = self.dial_state();
+        let (error, until) = dial_state.last_failure.as_ref()?;
+        (now < *until).then(|| error.clone())
+    }
+
+    /// The error of the last connection attempt, if it failed.
+    pub(crate) fn last_error(&self) -> Option<DialError> {
+        self.dial_state().last_failure.as_ref().map(|(error, _)| error.clone())
+    }
+
+    /// Returns the node's health, load and latency, for routing. If the node is not connected, also
+    /// asks the background maintenance task to connect.
+    pub(crate) fn candidate(&self, replica: bool, now: Instant) -> Candidate {
+        let unsent = self.lane.load().as_ref().and_then(|lane| lane.unsent());
+        let mut stats = self.stats();
+        if stats.rtt_measured_at.is_none_or(|at| now >= at + RTT_SAMPLE_INTERVAL)
+            && let Some(lane) = self.lane.load().as_ref()
+        {
+            stats.min_rtt = lane.min_rtt();
+            stats.rtt_measured_at = Some(now);
+        }
+        // The latency estimate of an unused node decays towards zero, so use the network's round-trip
+        // time as its lower bound.
+        let latency = stats.latency.expected(now);
+        let least = if latency.is_zero() {
+            latency
+        } else {
+            stats.min_rtt
+        };
+        let health = if stats.draining_until.is_some_and(|until| now < until) {
+            LinkHealth::Down
+        } else if unsent.is_some() {
+            LinkHealth::Up
+        } else {
+            self.request_dial()
+        };
+        Candidate {
+            health,
+            is_replica: replica,
+            in_flight: stats.in_flight,
+            unsent: unsent.unwrap_or(0),
+            latency: latency.max(least),
+            min_rtt: stats.min_rtt,
+            silent: stats.is_silent(now),
+        }
+    }
+
+    /// Asks the maintenance task to connect, and returns the health of this unconnected node.
+    fn request_dial(&self) -> LinkHealth {
+        self.is_dial_requested.store(true, Ordering::Relaxed);
+        // A lost connection means that the node is down, until a new attempt succeeds.
+        if self.lane.load().is_some() || self.dial_state().last_failure.is_some() {
+            LinkHealth::Down
+        } else {
+            LinkHealth::Untried
+        }
+    }
+
+    /// Records that the node has refused a request because it is draining, so that routing avoids it.
+    pub(crate) fn mark_draining(&self, now: Instant) {
+        self.stats().draining_until = Some(now + AVOID_DRAINING_FOR);
+    }
+
+    /// Whether the maintenance task should connect to the node.
+    pub(crate) fn needs_dial(&self, now: Instant) -> bool {
+        self.is_dial_requested.load(Ordering::Relaxed)
+            && self.backoff_error(now).is_none()
+            && self.lane().is_none()
+            && self.dial_lock.try_lock().is_ok()
+    }
+
+    /// Counts a new request to the node as unanswered, until the returned guard is dropped.
+    pub(crate) fn begin_request(self: &Arc<Self>, now: Instant) -> InFlightGuard {
+        let mut stats = self.stats();
+        if stats.in_flight == 0 {
+            stats.heard = Some(now);
+        }
+        stats.in_flight += 1;
+        InFlightGuard(self.clone())
+    }
+
+    /// Records that the node has answered a request, and how long that took.
+    pub(crate) fn answered(&self, took: Duration, now: Instant) {
+        let mut stats = self.stats();
+        stats.latency.record(took, now);
+        stats.heard = Some(now);
+    }
+
+    /// How long an answer may take before the node counts as slow.
+    pub(crate) fn slow_threshold(&self) -> Duration {
+        self.stats().latency.slow_threshold()
+    }
+
+    fn stats(&self) -> MutexGuard<'_, NodeStats> {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn dial_state(&self) -> MutexGuard<'_, DialState> {
+        self.dial_state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A guard that counts one request to a node as unanswered, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct InFlightGuard(Arc<NodeLink>);
+
+impl Drop for InFlightGuard {
+    fn drop(&mut self) {
+        self.0.stats().in_flight -= 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_share_the_wait_for_one_connection_attempt() {
+        let link = NodeLink::new(None, "a:1".to_owned());
+        let start = Instant::now();
+        let late = start + 3 * FAILOVER_AFTER;
+        let guard = link.dial_lock.try_lock().unwrap();
+        link.on_dial_started(start);
+        assert_eq!(
+            link.failover_at(start + FAILOVER_AFTER / 2),
+            start + FAILOVER_AFTER
+        );
+        assert_eq!(link.failover_at(late), late + OVERDUE_DIAL_WAIT);
+        drop(guard);
+        assert_eq!(link.failover_at(late), late + FAILOVER_AFTER);
+    }
+
+    #[test]
+    fn a_node_that_owes_answers_and_gives_none_is_silent() {
+        let link = Arc::new(NodeLink::new(None, "a:1".to_owned()));
+        let start = Instant::now();
+        let silent = |at| link.candidate(true, at).silent;
+        for _ in 0..50 {
+            let request = link.begin_request(start);
+            link.answered(Duration::from_millis(1), start);
+            drop(request);
+        }
+        let later = start + Duration::from_mins(1);
+        assert!(!silent(later), "it owes nothing");
+        let request = link.begin_request(later);
+        assert!(!silent(later + Duration::from_millis(50)));
+        assert!(silent(later + Duration::from_millis(100)));
+        link.answered(Duration::from_millis(90), later + Duration::from_millis(90));
+        assert!(!silent(later + Duration::from_millis(100)));
+        drop(request);
+        assert_eq!(link.candidate(true, later).in_flight, 0);
+    }
+}

@@ -1,0 +1,56 @@
+//! Waiting until a key, or a page of items, differs from what the caller has seen.
+
+use std::time::Duration;
+
+use quorate_wire::{Request, Response, WaitRequest, WatchedRead};
+use tokio::time::{Instant, sleep};
+
+use super::{OpScope, millis_ceil};
+use crate::{
+    attempts::Idempotency,
+    error::{Error, Result, Retry},
+    retry::Backoff,
+};
+
+/// The pause after a read that too few replicas have answered.
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// The longest wait of one request. Each new request costs a read.
+const POLL_WAIT_MAX: Duration = Duration::from_mins(1);
+
+/// Returns the wait of one request in milliseconds, and its timeout.
+pub(super) fn wait_and_timeout(scope: &OpScope, wait: Duration) -> (u32, Option<Duration>) {
+    let wait_ms = u32::try_from(millis_ceil(wait)).unwrap_or(u32::MAX);
+    let timeout = scope.client.timeout(scope.timeout) + Duration::from_millis(wait_ms.into());
+    (wait_ms, Some(timeout))
+}
+
+/// Returns the answer to the read once it differs, or `None` after `wait`. Outlasts failures that pass.
+pub(super) async fn until_changed(
+    scope: &OpScope,
+    watched: WatchedRead,
+    wait: Duration,
+) -> Result<Option<Response>> {
+    let began = Instant::now();
+    let mut backoff = Backoff::new(scope.client.pool.rng_seed());
+    loop {
+        let (wait_ms, timeout) =
+            wait_and_timeout(scope, wait.saturating_sub(began.elapsed()).min(POLL_WAIT_MAX));
+        let request = Request::Wait(Box::new(WaitRequest {
+            watched: watched.clone(),
+            wait_ms,
+            timeout_ms: 0,
+        }));
+        let answer = scope.client.call(request, Idempotency::Read, timeout).await;
+        let has_time_left = began.elapsed() < wait;
+        match answer.map_err(Error::from_read) {
+            Ok(Response::Unchanged) if has_time_left => {}
+            Ok(Response::Unchanged) => return Ok(None),
+            Err(error) if has_time_left && error.retry() == Retry::AfterPause => {
+                let left = wait.saturating_sub(began.elapsed());
+                sleep(RETRY_PAUSE + backoff.next_delay().min(left)).await;
+            }
+            answer => return answer.map(Some),
+        }
+    }
+}

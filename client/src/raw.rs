@@ -1,0 +1,239 @@
+//! Low-level access for Quorate's own programs: the nodes' raw replies, and the options that backups
+//! and imports need. Nothing here is stable.
+
+use quorate_ring::{Phase, Ring};
+use quorate_wire::{
+    BucketInfo, ErrorBody, ErrorCode, FeedReply, GetReply, KeysReply, MaintenanceReply,
+    MaintenanceRequest, PageOutcome, PageRequest, QueryReply, Request, Response, Restore,
+    RingRequest, RingStatus, WriteGuard, WriteReply, WriteRequest, bulk_load::BulkLoad,
+};
+use tokio::{sync::watch, time::Instant};
+
+use crate::{
+    attempts::{Idempotency, unexpected_response},
+    client::Client,
+    error::{Error, Result},
+    ids::OpId,
+    ops::{
+        batch::send_all,
+        feed::Feed,
+        get::{Get, WaitingGet},
+        keys::Keys,
+        lock::LockGuard,
+        query::Query,
+        write::{Put, Write},
+    },
+};
+
+/// Sends a get, and returns the node's raw reply with all conflicts. Fails if they do not fit into a frame.
+pub async fn get(mut get: Get) -> Result<GetReply> {
+    loop {
+        let reply = get.clone().send_raw().await?;
+        if reply
+            .siblings
+            .iter()
+            .all(|version| version.omitted_conflicts == 0)
+        {
+            return Ok(reply);
+        }
+        if std::mem::replace(&mut get.request.all_conflicts, true) {
+            return Err(Error::invalid(
+                "the conflicts of the document exceed the limit response_bytes; patch or remove the \
+                 conflicting fields",
+            ));
+        }
+    }
+}
+
+/// Returns a client for writes that depend on these settings. They fail if the bucket is recreated or
+/// swapped. A client that already has a guard keeps it.
+#[must_use]
+pub fn with_bucket_guard(client: &Client, bucket: &BucketInfo) -> Client {
+    let mut client = client.clone();
+    client.write_guard = client.write_guard.or_else(|| bucket.id.map(WriteGuard::BucketId));
+    client
+}
+
+/// Returns a client for the writes of a bulk load. They fail if the load ends or gets another owner.
+#[must_use]
+pub fn loading(client: &Client, load: &BulkLoad) -> Client {
+    let mut client = client.clone();
+    client.write_guard = Some(WriteGuard::LoadTicket(load.ticket));
+    client
+}
+
+/// Sends a put or a delete, and returns the node's raw reply.
+pub async fn write<Kind>(write: Write<Kind>) -> Result<WriteReply> {
+    Ok(write.send_raw().await?.0)
+}
+
+/// Sends gets as one batch, and returns the nodes' raw replies in the same order.
+pub async fn get_many(gets: Vec<Get>) -> Vec<Result<GetReply>> {
+    send_all(gets, usize::MAX, get).await
+}
+
+/// Sends puts or deletes of distinct keys as one batch, and returns the nodes' raw replies in the same order.
+pub async fn write_many<Kind>(writes: Vec<Write<Kind>>) -> Vec<Result<WriteReply>> {
+    send_all(writes, usize::MAX, write).await
+}
+
+/// Sends puts as one [page](PageRequest) to a replica of the first key, and returns their outcomes in the
+/// same order. Each put needs an operation id. A page that may have been applied is not sent again.
+pub async fn write_page(client: &Client, bucket: &str, puts: Vec<Put>) -> Result<Vec<PageOutcome>> {
+    let count = puts.len();
+    let writes = puts.into_iter().map(|put| WriteRequest {
+        op_id: put.op_id.map(OpId::to_bytes).unwrap_or_default(),
+        ..put.request
+    });
+    let request = Request::Page(PageRequest {
+        bucket: bucket.to_owned(),
+        writes: writes.collect(),
+        timeout_ms: 0,
+    });
+    let mut response = client.call(request, Idempotency::AtMostOnce, None).await?;
+    if let Response::Page(reply) = &mut response
+        && reply.outcomes.len() == count
+    {
+        return Ok(std::mem::take(&mut reply.outcomes));
+    }
+    Err(unexpected_response(&response).into())
+}
+
+/// Converts the error of the read that precedes a delete, so that its advice fits the delete.
+#[must_use]
+pub fn with_delete_advice(error: Error) -> ErrorBody {
+    *error.with_delete_advice().body
+}
+
+/// Fetches one page of a listing.
+pub async fn page(keys: &Keys) -> Result<KeysReply> {
+    keys.page_raw().await
+}
+
+/// Makes a listing end with the keys of this token.
+pub const fn with_last_token(mut keys: Keys, last_token: u64) -> Keys {
+    keys.request.last_token = Some(last_token);
+    keys
+}
+
+/// Makes the [pages](page) of a listing carry the values on which the replicas agree.
+pub const fn with_values(mut keys: Keys) -> Keys {
+    keys.request.values = true;
+    keys
+}
+
+/// Marks a listing as [`background`] work.
+pub const fn background_listing(mut keys: Keys) -> Keys {
+    keys.request.background = true;
+    keys
+}
+
+/// Waits for a change of a key.
+pub async fn wait(get: WaitingGet) -> Result<Option<GetReply>> {
+    get.send_raw().await
+}
+
+/// Fetches the next page of a feed.
+pub async fn feed(feed: &mut Feed) -> Result<FeedReply> {
+    feed.next_raw().await
+}
+
+/// Fetches one page of a query.
+pub async fn query(query: &Query) -> Result<QueryReply> {
+    query.page_raw().await
+}
+
+/// Sends a maintenance request, which must not be `Drain`.
+pub async fn maintenance(client: &Client, request: MaintenanceRequest) -> Result<MaintenanceReply> {
+    let response = client.call(request.with_timeout(0), Idempotency::Read, None).await?;
+    let Response::Maintenance(reply) = response else {
+        return Err(unexpected_response(&response).into());
+    };
+    Ok(reply)
+}
+
+/// Sends a request about ring changes. It must not be `Plan`, which has another type of answer.
+pub async fn change_ring(client: &Client, request: RingRequest) -> Result<RingStatus> {
+    client.admin().change_ring(request).await
+}
+
+/// Returns until when a lock is certainly held. The channel closes when the lock is lost.
+#[must_use]
+pub fn lock_deadline(lock: &LockGuard) -> watch::Receiver<Instant> {
+    lock.held_until.clone()
+}
+
+/// Returns the error as a node would send it.
+#[must_use]
+pub fn error_body(error: Error) -> ErrorBody {
+    *error.body
+}
+
+/// Marks a get as background work. The reply then says what fraction of the time the background job may work.
+pub const fn background_get(mut get: Get) -> Get {
+    get.request.background = true;
+    get
+}
+
+/// Sets an operation id that has never been sent before. The coordinator can then skip its check
+/// whether the write was already applied.
+pub const fn with_fresh_op_id<Kind>(mut write: Write<Kind>, id: OpId) -> Write<Kind> {
+    write.op_id = Some(id);
+    write.request.retry = false;
+    write
+}
+
+/// Backdates a write to `at_ms`, in Unix milliseconds. In a last-write-wins bucket it replaces what
+/// its context covers, but loses to every later write. Other buckets may refuse it.
+pub const fn backdated<Kind>(mut write: Write<Kind>, at_ms: u64) -> Write<Kind> {
+    write.request.issued_ms = at_ms;
+    write
+}
+
+/// Makes the put of a document write all its fields, and replace only what its context has seen. Without a
+/// context, its values are concurrent with all that the document has.
+pub const fn blind<Kind>(mut write: Write<Kind>) -> Write<Kind> {
+    write.request.blind = true;
+    write
+}
+
+/// Keeps a session, or the read before a delete, from supplying a context. Unlike `context(None)`, this sets
+/// no condition on a strong key.
+pub const fn without_implicit_context<Kind>(write: Write<Kind>) -> Write<Kind> {
+    write.without_implicit_context()
+}
+
+/// Turns a put into a [restore request](Request::Restore).
+pub fn restore(mut put: Put, restore: Restore) -> Put {
+    put.request.restore = Some(Box::new(restore));
+    put
+}
+
+/// Returns the cluster's time in Unix milliseconds, or zero if no node has reported it.
+/// Nodes report it in replies to writes and to [`ring`].
+#[must_use]
+pub fn cluster_time_ms(client: &Client) -> u64 {
+    client.pool.clock.time_ms(Instant::now())
+}
+
+/// The ring, as one node knows it.
+#[derive(Clone, Debug)]
+pub struct RingInfo {
+    /// Members and preference lists.
+    pub ring: Ring,
+    /// Whether the ring is changing.
+    pub state: Phase,
+}
+
+/// Fetches the ring.
+pub async fn ring(client: &Client) -> Result<RingInfo> {
+    let response = client.call(Request::Ring, Idempotency::Read, None).await?;
+    let Response::Ring(reply) = response else {
+        return Err(unexpected_response(&response).into());
+    };
+    let ring = Ring::from_bytes(&reply.ring)
+        .map_err(|error| ErrorBody::new(ErrorCode::Internal, error.to_string()))?;
+    client.pool.install_ring(ring.clone());
+    let state = reply.state;
+    Ok(RingInfo { ring, state })
+}

@@ -1,0 +1,299 @@
+//! The client's copy of the ring, with the connection state (link) of each member of its site.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use arc_swap::ArcSwap;
+use quorate_ring::{Member, NodeId, Ring, Token};
+use quorate_wire::GetReply;
+use smallvec::SmallVec;
+use tokio::time::Instant;
+
+use crate::{
+    node_link::NodeLink,
+    node_selection::{Candidate, LinkHealth, Preference, is_healthy_replica, pick},
+};
+
+const REPLICAS: usize = GetReply::DEFAULT_REPLICAS as usize;
+
+/// The nodes that can serve a request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Route<'a> {
+    /// The replicas of a key.
+    Key(&'a str, &'a [u8]),
+    /// Any node.
+    Any,
+}
+
+/// The routing table: the ring, and the connection state (link) of each member of the client's site.
+#[derive(Debug)]
+pub(crate) struct RoutingTable {
+    epoch: u64,
+    ring: Ring,
+    site: String,
+    links: BTreeMap<NodeId, Arc<NodeLink>>,
+    /// The replica counts that reads have reported under this ring, by bucket. Other buckets are assumed to
+    /// have the usual number. If they have fewer, a node that is not a replica forwards the request.
+    replica_counts: ArcSwap<BTreeMap<String, u8>>,
+}
+
+impl RoutingTable {
+    /// Builds the routing table for `ring`. Members whose address is unchanged keep their connection
+    /// from `old`.
+    pub(crate) fn new(ring: Ring, site: &str, old: Option<&Self>) -> Self {
+        let links = ring.members_in(site).map(|member| {
+            let existing = old
+                .and_then(|old| old.links.get(&member.id))
+                .filter(|link| link.address == member.address);
+            let link = existing.cloned().unwrap_or_else(|| {
+                Arc::new(NodeLink::new(Some(member.name.clone()), member.address.clone()))
+            });
+            (member.id, link)
+        });
+        Self {
+            epoch: ring.epoch().get(),
+            links: links.collect(),
+            replica_counts: ArcSwap::default(),
+            site: site.to_owned(),
+            ring,
+        }
+    }
+
+    fn replica_count(&self, bucket: &str) -> u8 {
+        let reported = self.replica_counts.load().get(bucket).copied();
+        reported.unwrap_or(GetReply::DEFAULT_REPLICAS)
+    }
+
+    /// Records how many replicas a bucket has in this site.
+    pub(crate) fn set_replicas(&self, bucket: &str, count: u8) {
+        if self.replica_count(bucket) != count {
+            // If a concurrent call overwrites this entry, the next read restores it.
+            let mut all = BTreeMap::clone(&self.replica_counts.load());
+            all.insert(bucket.to_owned(), count);
+            self.replica_counts.store(Arc::new(all));
+        }
+    }
+
+    /// Leaves only the seeds to choose from.
+    pub(crate) fn clear_links(&mut self) {
+        self.links.clear();
+    }
+
+    /// True if `ring` is newer, or has the same epoch but other addresses.
+    pub(crate) fn is_outdated_by(&self, ring: &Ring) -> bool {
+        let addresses_differ = || {
+            let id_and_address = |member: &Member| (member.id, member.address.clone());
+            !ring.members().iter().map(id_and_address).eq(self
+                .ring
+                .members()
+                .iter()
+                .map(id_and_address))
+        };
+        let epoch = ring.epoch().get();
+        self.epoch < epoch || self.epoch == epoch && addresses_differ()
+    }
+
+    pub(crate) const fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// Returns the connection state of the ring member with this name.
+    pub(crate) fn link(&self, name: &str) -> Option<&Arc<NodeLink>> {
+        self.links.get(&NodeId::of_name(name))
+    }
+
+    pub(crate) fn links(&self) -> impl Iterator<Item = &Arc<NodeLink>> {
+        self.links.values()
+    }
+
+    /// Chooses the best node for a request among those not in `tried`. The `seeds` (addresses from
+    /// the profile) are a last resort.
+    pub(crate) fn choose<'a>(
+        &'a self,
+        seeds: &'a [Arc<NodeLink>],
+        route: Route<'_>,
+        preference: Preference,
+        tried: &[Arc<NodeLink>],
+        inputs: RoutingInputs,
+    ) -> Option<&'a Arc<NodeLink>> {
+        let mut eligible = Candidates::default();
+        let untried = |link: &&Arc<NodeLink>| !tried.iter().any(|tried| Arc::ptr_eq(tried, link));
+        match route {
+            Route::Key(bucket, key) => {
+                let token = Token::of(self.ring.seed(), bucket, key);
+                let partition = self.ring.partitions().of(token);
+                let owners = self
+                    .ring
+                    .preference_list(&self.site, partition, self.replica_count(bucket));
+                let replicas = owners.iter().filter_map(|id| self.links.get(id));
+                eligible.add(replicas.filter(untried), true, inputs.now);
+                if let Some(good) = eligible.healthy_replica(preference, inputs.random) {
+                    return Some(good);
+                }
+                let others = self.links.iter().filter(|(id, _)| !owners.contains(id));
+                eligible.add(
+                    others.map(|(_, link)| link).filter(untried),
+                    false,
+                    inputs.now,
+                );
+            }
+            Route::Any => {
+                eligible.add(self.links().filter(untried), true, inputs.now);
+            }
+        }
+        // Seeds (the addresses in the profile) lead to ring members too, so use them only if no
+        // member can be reached. Skip a seed whose address has already answered this request.
+        let was_tried = |seed: &Arc<NodeLink>| {
+            let mut tried = tried.iter();
+            tried.any(|tried| tried.address == seed.address && tried.lane().is_some())
+        };
+        if eligible
+            .candidates
+            .iter()
+            .all(|one| one.health == LinkHealth::Down)
+        {
+            let seeds = seeds.iter().filter(untried).filter(|seed| !was_tried(seed));
+            eligible.add(seeds, false, inputs.now);
+        }
+        let best = pick(&eligible.candidates, preference, inputs.random)?;
+        Some(eligible.links[best])
+    }
+}
+
+/// The changing inputs for choosing a node: the current time and a random number.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RoutingInputs {
+    pub(crate) now: Instant,
+    pub(crate) random: u64,
+}
+
+/// The nodes collected so far as candidates for a request, each with its connection state.
+#[derive(Default)]
+struct Candidates<'a> {
+    links: SmallVec<[&'a Arc<NodeLink>; REPLICAS]>,
+    candidates: SmallVec<[Candidate; REPLICAS]>,
+}
+
+impl<'a> Candidates<'a> {
+    fn add(&mut self, links: impl Iterator<Item = &'a Arc<NodeLink>>, replica: bool, now: Instant) {
+        for link in links {
+            self.links.push(link);
+            self.candidates.push(link.candidate(replica, now));
+        }
+    }
+
+    /// Returns the best candidate collected so far, if it is a healthy replica that no other node can beat.
+    fn healthy_replica(&self, preference: Preference, random: u64) -> Option<&'a Arc<NodeLink>> {
+        let best = pick(&self.candidates, preference, random)?;
+        is_healthy_replica(&self.candidates, best).then(|| self.links[best])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use quorate_ring::{MAIN_SITE, Partitions, Placement};
+
+    use super::*;
+    use crate::node_selection::splitmix64;
+
+    fn ring(count: usize) -> Ring {
+        let members = (1..=count)
+            .map(|n| Member::new(&format!("n{n}"), &format!("127.0.0.1:{n}"), "z", 1).unwrap())
+            .collect();
+        Ring::founding(members, Partitions::new(64).unwrap(), 7, 3).unwrap()
+    }
+
+    fn inputs(random: u64) -> RoutingInputs {
+        RoutingInputs {
+            now: Instant::now(),
+            random: splitmix64(random),
+        }
+    }
+
+    fn failover_order(table: &RoutingTable, seeds: &[Arc<NodeLink>], route: Route<'_>) -> Vec<String> {
+        let mut tried: Vec<Arc<NodeLink>> = Vec::new();
+        let first = Preference::First;
+        while let Some(link) = table.choose(seeds, route, first, &tried, inputs(0)) {
+            tried.push(link.clone());
+        }
+        tried.iter().map(|link| link.label()).collect()
+    }
+
+    #[test]
+    fn a_key_is_asked_of_its_replicas_first_then_of_everyone_then_of_the_profile() {
+        let table = RoutingTable::new(ring(5), MAIN_SITE, None);
+        let seeds = [Arc::new(NodeLink::new(None, "seed:1".to_owned()))];
+        let order = failover_order(&table, &seeds, Route::Key("b", b"k"));
+        let token = Token::of(7, "b", b"k");
+        let owners = table.ring.owners(token, Placement::new(3)).to_vec();
+        for (label, id) in order.iter().zip(&owners) {
+            assert_eq!(*label, table.links[id].label());
+        }
+        assert_eq!(order.len(), 6);
+        assert_eq!(order.iter().collect::<BTreeSet<_>>().len(), 6);
+        assert_eq!(order[5], "seed:1");
+    }
+
+    #[test]
+    fn no_request_goes_to_another_site() {
+        let link_of = |member: &Member| {
+            let site = if member.name.as_str() < "n5" {
+                "eu"
+            } else {
+                "us"
+            };
+            member.clone().in_site(site).unwrap()
+        };
+        let members = ring(6).members().iter().map(link_of).collect();
+        let ring = Ring::founding(members, Partitions::new(64).unwrap(), 7, 3).unwrap();
+        let table = RoutingTable::new(ring, "us", None);
+        for route in [Route::Key("b", b"k"), Route::Any] {
+            let mut contacted = failover_order(&table, &[], route);
+            contacted.sort();
+            assert_eq!(contacted, ["n5 (127.0.0.1:5)", "n6 (127.0.0.1:6)"]);
+        }
+    }
+
+    #[test]
+    fn reads_go_where_little_is_in_flight() {
+        let table = RoutingTable::new(ring(3), MAIN_SITE, None);
+        let route = Route::Key("b", b"k");
+        let choose = |random| {
+            let link = table.choose(&[], route, Preference::LowestDelay, &[], inputs(random));
+            link.unwrap().clone()
+        };
+        let now = Instant::now();
+        let requests: Vec<_> = (0..300).map(|random| choose(random).begin_request(now)).collect();
+        let in_flight = |link: &Arc<NodeLink>| link.candidate(true, now).in_flight;
+        assert!(table.links().all(|link| (98..=102).contains(&in_flight(link))));
+        drop(requests);
+        assert!(table.links().all(|link| in_flight(link) == 0));
+    }
+
+    #[test]
+    fn a_member_that_moved_gets_a_new_link() {
+        let old = RoutingTable::new(ring(3), MAIN_SITE, None);
+        assert!(!old.is_outdated_by(&ring(3)));
+        let n2 = NodeId::of_name("n2");
+        let moved = ring(3).with_addresses(|node| (node == n2).then_some("127.0.0.1:99"));
+        assert!(old.is_outdated_by(&moved));
+        let new = RoutingTable::new(moved, MAIN_SITE, Some(&old));
+        let link = |table: &RoutingTable, name| table.link(name).unwrap().clone();
+        assert!(Arc::ptr_eq(&link(&old, "n1"), &link(&new, "n1")));
+        assert_eq!(link(&new, "n2").label(), "n2 (127.0.0.1:99)");
+    }
+
+    #[test]
+    fn a_new_ring_keeps_the_links_of_members_that_stay() {
+        let old = RoutingTable::new(ring(3), MAIN_SITE, None);
+        let new = RoutingTable::new(ring(4), MAIN_SITE, Some(&old));
+        for name in ["n1", "n2", "n3"] {
+            assert!(Arc::ptr_eq(
+                old.link(name).unwrap(),
+                new.link(name).unwrap()
+            ));
+        }
+        assert!(old.link("n4").is_none() && new.link("n4").is_some());
+    }
+}

@@ -1,0 +1,220 @@
+//! Operations on many keys, sessions, and the blocking client.
+
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicUsize, Ordering},
+};
+
+use bytes::Bytes;
+use quorate_client::{Batch, Client, Outcome, Retry, blocking};
+use quorate_wire::{ErrorCode, GetReply, Request, Response, WriteReply};
+
+use super::{
+    LONG_TIMEOUT, SHORT_TIMEOUT, handler, store_handler,
+    support::mock_cluster::{MockCluster, Reaction, error},
+};
+
+#[tokio::test]
+async fn each_of_many_has_an_outcome_of_its_own() {
+    let recorded = Arc::new(Mutex::new(Vec::new()));
+    let ids = recorded.clone();
+    let busy = Arc::new(AtomicUsize::new(0));
+    let cluster = MockCluster::start(
+        3,
+        handler(move |_, request| match request {
+            Request::Put(put) => {
+                ids.lock().unwrap().push((put.op_id.clone(), put.retry));
+                match &put.key[..] {
+                    b"conflict" => Reaction::Answer(error(ErrorCode::Conflict)),
+                    b"silence" => Reaction::Silence,
+                    _ => Reaction::Answer(Response::Written(WriteReply::default())),
+                }
+            }
+            Request::Get(get) if get.key == "absent" => {
+                Reaction::Answer(error(ErrorCode::UnknownBucket))
+            }
+            Request::Get(_) => {
+                busy.fetch_add(1, Ordering::SeqCst);
+                Reaction::Answer(Response::Got(GetReply::default()))
+            }
+            _ => Reaction::Silence,
+        }),
+    );
+    let client = cluster.client(LONG_TIMEOUT).await;
+    let bucket = client.bucket("b");
+    let explicit_id = client.op_id();
+    let puts = ["a", "conflict", "silence", "b"].map(|key| bucket.put(key, "v"));
+    let [a, conflict, silence, b] = puts;
+    let silence = silence.timeout(SHORT_TIMEOUT);
+    let puts = [
+        a,
+        conflict,
+        silence,
+        b,
+        bucket.put("named", "v").op_id(explicit_id),
+    ];
+    let many = Batch::from_iter(puts).concurrency(2).send().await;
+    let outcomes: Vec<_> = many.iter().map(Result::is_ok).collect();
+    assert_eq!(outcomes, [true, false, false, true, true]);
+    let error = |at: usize| many[at].clone().unwrap_err();
+    assert!(error(1).code() == ErrorCode::Conflict);
+    assert_eq!(error(2).outcome(), Outcome::Unknown);
+    let ids = many.iter().map(|result| match result {
+        Ok(written) => written.op_id,
+        Err(error) => error.op_id().unwrap(),
+    });
+    let mut ids: Vec<_> = ids.collect();
+    assert_eq!(error(2).retry(), Retry::SameOperation(ids[2]));
+    let op = |id: quorate_client::OpId| Bytes::copy_from_slice(id.as_bytes());
+    {
+        let recorded = recorded.lock().unwrap();
+        // Only an operation id that the caller has chosen is flagged as possibly used before.
+        assert!(recorded.contains(&(op(explicit_id), true)));
+        assert!(recorded.contains(&(op(ids[0]), false)));
+    }
+    ids.sort_unstable();
+    ids.dedup();
+    assert_eq!(ids.len(), 5);
+    let got = client
+        .bucket("b")
+        .get_many(["x", "absent", "y"])
+        .send()
+        .await;
+    let succeeded: Vec<_> = got.iter().map(Result::is_ok).collect();
+    assert_eq!(succeeded, [true, false, true]);
+}
+
+#[tokio::test]
+async fn a_thousand_keys_are_written_and_read_in_order() {
+    let cluster = MockCluster::start(3, store_handler());
+    let client = cluster.client(LONG_TIMEOUT).await;
+    let items = (0..1000_u32).map(|n| (n.to_be_bytes(), n.to_string()));
+    let written = client.bucket("b").put_many(items).send().await;
+    assert!(written.iter().all(Result::is_ok));
+    let keys = (0..1000_u32).map(u32::to_be_bytes);
+    let got = client
+        .bucket("b")
+        .get_many(keys)
+        .concurrency(300)
+        .send()
+        .await;
+    for (n, got) in got.into_iter().enumerate() {
+        assert_eq!(got.unwrap().value().unwrap().unwrap(), &n.to_string());
+    }
+    assert!(client.bucket("b").get_many([""; 0]).send().await.is_empty());
+}
+
+#[tokio::test]
+async fn a_session_brings_along_what_it_has_seen() {
+    let sent_contexts = Arc::new(Mutex::new(Vec::new()));
+    let recorded = sent_contexts.clone();
+    let count = AtomicUsize::new(0);
+    let cluster = MockCluster::start(
+        3,
+        handler(move |_, request| {
+            let number = count.fetch_add(1, Ordering::SeqCst);
+            let context = Bytes::from(number.to_string());
+            match request {
+                Request::Get(get) => {
+                    recorded.lock().unwrap().push(get.session_contexts.clone());
+                    Reaction::Answer(match number {
+                        3 => error(ErrorCode::Stale),
+                        6 => error(ErrorCode::BadContext),
+                        _ => Response::Got(GetReply {
+                            context: (number != 5).then_some(context),
+                            ..GetReply::default()
+                        }),
+                    })
+                }
+                Request::Put(put) => {
+                    let sent = put.context.clone();
+                    recorded.lock().unwrap().push(sent.into_iter().collect());
+                    Reaction::Answer(Response::Written(WriteReply {
+                        context,
+                        ..WriteReply::default()
+                    }))
+                }
+                _ => Reaction::Silence,
+            }
+        }),
+    );
+    let client = cluster.client(LONG_TIMEOUT).await;
+    let session = client.session();
+    let get = async || session.bucket("b").get("k").send().await;
+    get().await.unwrap();
+    session.bucket("b").put("k", "v").send().await.unwrap();
+    get().await.unwrap();
+    // The first attempt is refused as stale, the second is answered.
+    get().await.unwrap();
+    assert_eq!(session.len(), 1);
+    // No replica knows the key: it was deleted, and its tombstone collected.
+    get().await.unwrap();
+    assert!(session.is_empty());
+    let other = client.session();
+    session.bucket("b").put("k", "v").send().await.ok();
+    other.take_in(&session.to_text()).unwrap();
+    assert!(other.take_in("AAAA").is_err() && other.take_in("!").is_err());
+    let sent_contexts = sent_contexts.lock().unwrap();
+    let texts: Vec<Vec<&str>> = sent_contexts
+        .iter()
+        .map(|recorded| {
+            recorded.iter()
+                .map(|s| std::str::from_utf8(s).unwrap())
+                .collect()
+        })
+        .collect();
+    let expected: [&[&str]; 7] = [&[], &["0"], &["1"], &["2"], &["2"], &["4"], &[]];
+    assert_eq!(texts, expected);
+}
+
+#[tokio::test]
+async fn a_session_that_nobody_can_satisfy_says_so() {
+    let cluster = MockCluster::start(
+        3,
+        handler(|_, request| match request {
+            Request::Put(_) => Reaction::Answer(Response::Written(WriteReply {
+                hinted: 1,
+                ..WriteReply::default()
+            })),
+            Request::Get(get) if get.key == "hinted" => {
+                Reaction::Answer(Response::Got(GetReply::default()))
+            }
+            _ => Reaction::Answer(error(ErrorCode::Stale)),
+        }),
+    );
+    let client = cluster.client(LONG_TIMEOUT).await;
+    let session = client.session();
+    for key in ["hinted", "lost"] {
+        session.bucket("b").put(key, "v").send().await.unwrap();
+        let get = session.bucket("b").get(key).timeout(SHORT_TIMEOUT);
+        let error = get.send().await.unwrap_err();
+        assert!(error.code() == ErrorCode::Stale, "{error:?}");
+        assert_eq!(error.retry(), Retry::AfterPause);
+    }
+    session.forget("b", "hinted");
+    session.bucket("b").get("hinted").send().await.unwrap();
+}
+
+#[test]
+fn a_blocking_client_serves_several_threads() {
+    let cluster = MockCluster::start(3, store_handler());
+    let builder = Client::builder(&cluster.profile).timeout(LONG_TIMEOUT);
+    let client = blocking::Client::connect_with(builder).unwrap();
+    let bucket = client.bucket("b");
+    client
+        .wait(bucket.put_json("k", &[1, 2]).unwrap().send())
+        .unwrap();
+    let refused = client.wait(bucket.put("k", "w").if_absent().send());
+    assert_eq!(refused.unwrap_err().code(), ErrorCode::Conflict);
+    let longer = |old: Vec<Vec<u8>>| [old.concat(), vec![3]].concat();
+    client.wait(bucket.update_json("k", longer).send()).unwrap();
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                let got = client.wait(bucket.get("k").send()).unwrap();
+                assert_eq!(got.json().unwrap(), Some([1, 2, 3]));
+            });
+        }
+    });
+    client.close();
+}

@@ -1,0 +1,271 @@
+//! Routing, cancellation and retries of requests.
+
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_client::{ErrorCode, Outcome, raw};
+use quorate_ring::{Placement, Token};
+use quorate_wire::{FeedReply, QueryItem, KeysReply, QueryReply, Request, Response};
+
+use super::{
+    LONG_TIMEOUT, SHORT_TIMEOUT, handler, store_handler,
+    support::{
+        mock_cluster::{MockCluster, Reaction, MockStore},
+        wait_until,
+    },
+};
+
+/// The number of gets that each of these tests sends.
+const READS: usize = 1000;
+
+#[tokio::test]
+async fn a_request_that_is_dropped_is_cancelled() {
+    let requests = Arc::new(AtomicUsize::new(0));
+    let count = requests.clone();
+    let cluster = MockCluster::start(
+        1,
+        handler(move |_, _| {
+            count.fetch_add(1, Ordering::SeqCst);
+            Reaction::Silence
+        }),
+    );
+    let client = cluster.client(LONG_TIMEOUT).await;
+    let mut tasks = tokio::task::JoinSet::new();
+    for n in 0..10_u8 {
+        let client = client.clone();
+        tasks.spawn(async move { client.put("b", [n], "v").send().await });
+    }
+    wait_until("all requests have arrived", async || {
+        requests.load(Ordering::SeqCst) == 10
+    })
+    .await;
+    tasks.shutdown().await;
+    wait_until("all requests are cancelled", async || {
+        cluster.cancelled() == 10
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_answered_request_is_not_cancelled() {
+    // Use a single node. With several, the client might hedge a slow get and cancel the slower request.
+    let cluster = MockCluster::start(1, store_handler());
+    let client = cluster.client(LONG_TIMEOUT).await;
+    for n in 0..50_u8 {
+        client.put("b", [n], "v").send().await.unwrap();
+        client.get("b", [n]).send().await.unwrap();
+    }
+    client.close().await;
+    assert_eq!(cluster.cancelled(), 0);
+}
+
+#[tokio::test]
+async fn a_ring_that_a_node_tells_is_followed_at_once() {
+    let requests = Arc::new(Mutex::new(Vec::new()));
+    let recorded = requests.clone();
+    let store = MockStore::default();
+    let cluster = MockCluster::start(
+        3,
+        handler(move |node, request| {
+            recorded.lock().unwrap().push(node);
+            Reaction::Answer(store.answer(request))
+        }),
+    );
+    let client = cluster.client(LONG_TIMEOUT).await;
+    client.put("b", "k", "v").send().await.unwrap();
+    // One of the three nodes leaves, and sends the new ring itself.
+    let ring = raw::ring(&client).await.unwrap().ring;
+    let token = Token::of(ring.seed(), "b", b"k");
+    let leaving = ring.owners(token, Placement::new(1))[0];
+    let name = &ring.member(leaving).unwrap().name;
+    let number = name[1..].parse::<usize>().unwrap() - 1;
+    let rest = ring.members().iter().filter(|member| member.id != leaving);
+    let next = ring.successor(rest.cloned().collect()).unwrap();
+    let mut in_a_row = 0;
+    wait_until("20 puts in a row avoid the node", async || {
+        // A client that has just connected may have missed the first announcement of the ring.
+        cluster.push_ring(number, &next);
+        requests.lock().unwrap().clear();
+        client.put("b", "k", "v").send().await.unwrap();
+        let avoided = !requests.lock().unwrap().contains(&number);
+        in_a_row = if avoided { in_a_row + 1 } else { 0 };
+        in_a_row == 20
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_slow_node_is_gray_and_the_others_answer() {
+    let slow = Arc::new(Mutex::new(None));
+    let counts = Arc::new([const { AtomicUsize::new(0) }; 3]);
+    let chosen = slow.clone();
+    let counted = counts.clone();
+    let store = MockStore::default();
+    let cluster = MockCluster::start(
+        3,
+        handler(move |node, request| {
+            counted[node].fetch_add(1, Ordering::SeqCst);
+            let answer = store.answer(request);
+            if *chosen.lock().unwrap() == Some(node) {
+                Reaction::Late(Duration::from_millis(150), answer)
+            } else {
+                Reaction::Answer(answer)
+            }
+        }),
+    );
+    let client = cluster.client(LONG_TIMEOUT).await;
+    for n in 0..100_u8 {
+        client.get("b", [n]).send().await.unwrap();
+    }
+    *slow.lock().unwrap() = Some(1);
+    for n in 0..20_u8 {
+        client.put("b", [n], "v").send().await.unwrap();
+    }
+    let before = counts[1].load(Ordering::SeqCst);
+    for n in 0..100_u8 {
+        client.put("b", [n], "v").send().await.unwrap();
+        client.get("b", [n]).send().await.unwrap();
+    }
+    let requests = counts[1].load(Ordering::SeqCst) - before;
+    assert!(requests < 30, "the slow node was asked {requests} times");
+}
+
+#[tokio::test]
+async fn stalled_reads_are_asked_of_another_node_and_then_cancelled() {
+    let count = Arc::new(AtomicUsize::new(0));
+    let counter = count.clone();
+    let store = MockStore::default();
+    let cluster = MockCluster::start(
+        3,
+        handler(move |_, request| {
+            // One read in fifty gets no answer, on any node.
+            match counter.fetch_add(1, Ordering::SeqCst) % 50 {
+                49 => Reaction::Silence,
+                _ => Reaction::Answer(store.answer(request)),
+            }
+        }),
+    );
+    let client = cluster.client(LONG_TIMEOUT).await;
+    for n in 0..READS {
+        client.get("b", n.to_string()).send().await.unwrap();
+    }
+    let extra = count.load(Ordering::SeqCst) - READS;
+    assert!((10..=READS / 20 + 64).contains(&extra), "{extra} extra");
+    wait_until("the cancellations have arrived", async || {
+        cluster.cancelled() >= 10
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_feed_leaves_the_nodes_whose_pages_are_stalled() {
+    let cluster = MockCluster::start(
+        5,
+        handler(|node, _| {
+            Reaction::Answer(Response::Feed(FeedReply {
+                stalled: node != 4,
+                ..FeedReply::default()
+            }))
+        }),
+    );
+    let mut feed = cluster.client(LONG_TIMEOUT).await.feed("b");
+    let mut stalled = 0;
+    for _ in 0..100 {
+        stalled += usize::from(feed.next().await.unwrap().stalled);
+    }
+    // Each of four nodes is asked once. On a slow machine, they may get further turns.
+    assert!(stalled <= 20, "{stalled}");
+}
+
+#[tokio::test]
+async fn a_slow_listing_goes_to_one_node_only() {
+    let listings = Arc::new(AtomicUsize::new(0));
+    let count = listings.clone();
+    let store = MockStore::default();
+    let cluster = MockCluster::start(
+        3,
+        handler(move |_, request| {
+            if !matches!(request, Request::Keys(_)) {
+                return Reaction::Answer(store.answer(request));
+            }
+            count.fetch_add(1, Ordering::SeqCst);
+            let page = Response::Keys(KeysReply::default());
+            Reaction::Late(Duration::from_millis(500), page)
+        }),
+    );
+    let client = cluster.client(LONG_TIMEOUT).await;
+    // Send many fast gets first, so that the client expects a low latency from the nodes.
+    for n in 0..READS {
+        client.get("b", n.to_string()).send().await.unwrap();
+    }
+    assert!(
+        client
+            .bucket("b")
+            .keys()
+            .page()
+            .await
+            .unwrap()
+            .next
+            .is_none()
+    );
+    assert_eq!(listings.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
+async fn a_query_passes_empty_pages_and_counts_what_it_has_fetched_already() {
+    let store = MockStore::default();
+    let cluster = MockCluster::start(
+        1,
+        handler(move |_, request| {
+            let Request::Query(query) = request else {
+                return Reaction::Answer(store.answer(request));
+            };
+            let mut page = QueryReply::default();
+            if query.cursor.is_empty() {
+                page.cursor = Some("behind deleted items".into());
+            } else {
+                page.items = vec![QueryItem::default(); 3];
+            }
+            Reaction::Answer(Response::Query(page))
+        }),
+    );
+    let mut items = cluster.client(LONG_TIMEOUT).await.items("b", "k");
+    items.next().await.unwrap().unwrap();
+    assert_eq!(items.count().await.unwrap(), 2);
+}
+
+#[tokio::test]
+async fn one_node_that_takes_nothing_in_does_not_hold_up_the_others() {
+    // Answers never arrive, so all requests stay unfinished.
+    let cluster = MockCluster::start(1, handler(|_, _| Reaction::Silence));
+    let client = cluster.client(LONG_TIMEOUT).await;
+    let value = Bytes::from(vec![7; 3 << 20]);
+    let mut tasks = tokio::task::JoinSet::new();
+    for n in 0..30_u8 {
+        let client = client.clone();
+        let value = value.clone();
+        tasks.spawn(async move {
+            let put = client.put("b", [n], value);
+            put.timeout(SHORT_TIMEOUT).send().await
+        });
+    }
+    let mut unknown = 0;
+    while let Some(done) = tasks.join_next().await {
+        match done.unwrap().unwrap_err() {
+            // The write was sent.
+            error if error.code() == ErrorCode::UnknownOutcome => {
+                assert_eq!(error.outcome(), Outcome::Unknown);
+                unknown += 1;
+            }
+            // The write was not sent.
+            error => assert_eq!(error.outcome(), Outcome::NotApplied, "{error:?}"),
+        }
+    }
+    assert!(unknown > 0);
+}

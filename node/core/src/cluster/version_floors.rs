@@ -1,0 +1,100 @@
+//! Keeps the versions of strong keys rising where their history may be lost: they are fencing tokens.
+//!
+//! Nobody knows the last version of a lost key, but there is a bound. A version rises by one with each write,
+//! and no key is written once per microsecond. After a tombstone is collected, it jumps to the GC epoch,
+//! which grows by 2^32 with each ring epoch. So every version in the cluster is below the *ceiling*:
+//!
+//! ```text
+//! time in microseconds + 2^32 * next epoch + offset
+//! ```
+//!
+//! Where history may be lost, a bucket's *floor* is raised to the ceiling, and later writes get versions
+//! above the floor. The epoch alone covers 2^31 writes of a key, so a wrong clock does no harm below that.
+//!
+//! Not decided here: which configurations raise the floors (`agreement::version_floors`).
+
+use std::collections::BTreeSet;
+
+use quorate_ring::RingEpoch;
+use serde::{Deserialize, Serialize};
+
+use crate::model::versions::strong::apply::BucketVersionFloor;
+
+/// The highest floor that a client or a clock can cause. That leaves a million epochs until 2^53, above which
+/// the numbers of JavaScript are not exact.
+pub(super) const FLOOR_MAX: u64 = 1 << 52;
+/// How many names of dropped strong buckets the cluster remembers.
+pub(super) const DROPPED_NAMES_MAX: usize = 256;
+
+/// What bounds all versions that the cluster has given out. The members agree on it with the buckets.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct VersionHistory {
+    /// The latest time of a change of the buckets, in Unix microseconds. It never falls.
+    time_us: u64,
+    /// The first GC epoch of that change's epoch.
+    gc_epoch: u64,
+    /// What restores have added to the ceiling.
+    offset: u64,
+    /// The names of dropped strong buckets.
+    #[serde(rename = "dropped")]
+    dropped_names: BTreeSet<String>,
+    /// True if `dropped` may lack names.
+    #[serde(rename = "has_forgotten")]
+    has_forgotten_names: bool,
+    /// The first epoch that the last forced change has skipped; zero if there was none.
+    #[serde(rename = "forced_in")]
+    pub(super) last_forced_epoch: RingEpoch,
+}
+
+impl VersionHistory {
+    /// Moves on to a change that is proposed for `epoch`.
+    pub(super) fn advance(&mut self, epoch: RingEpoch, now_ms: u64) {
+        let micros = now_ms.saturating_mul(1_000).min(FLOOR_MAX);
+        self.time_us = self.time_us.max(micros);
+        self.gc_epoch = epoch.get() << 32;
+    }
+
+    /// Returns a number above all versions of earlier epochs.
+    pub(super) const fn ceiling(&self) -> u64 {
+        self.time_us
+            .saturating_add(self.gc_epoch)
+            .saturating_add(self.offset)
+    }
+
+    /// Returns a floor of at least `minimum` that replaces `old`, and lifts the ceiling to it.
+    pub(super) fn raise_floor(&mut self, old: BucketVersionFloor, minimum: u64) -> BucketVersionFloor {
+        let above_collected = old
+            .version
+            .saturating_add(self.gc_epoch.saturating_sub(old.gc_epoch));
+        let version = minimum.max(above_collected);
+        self.offset += version.saturating_sub(self.ceiling());
+        BucketVersionFloor {
+            version,
+            gc_epoch: self.gc_epoch,
+        }
+    }
+
+    /// Records that a strong bucket is dropped.
+    pub(super) fn record_drop(&mut self, name: &str) {
+        self.dropped_names.insert(name.to_owned());
+        if self.dropped_names.len() > DROPPED_NAMES_MAX {
+            self.forget_dropped_names();
+        }
+    }
+
+    /// Records a forced change. The lost majority may have had buckets that no survivor knows.
+    pub(super) fn record_forced_change(&mut self, epoch: RingEpoch) {
+        self.last_forced_epoch = epoch;
+        self.forget_dropped_names();
+    }
+
+    fn forget_dropped_names(&mut self) {
+        self.dropped_names.clear();
+        self.has_forgotten_names = true;
+    }
+
+    /// True if an earlier bucket of this name may have given out versions.
+    pub(super) fn may_have_used_name(&self, name: &str) -> bool {
+        self.has_forgotten_names || self.dropped_names.contains(name)
+    }
+}

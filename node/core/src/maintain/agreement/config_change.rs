@@ -1,0 +1,399 @@
+//! Tracks one change of the buckets or of access: waiting, proposed, or chosen and not yet confirmed.
+//!
+//! The buckets are part of the cluster configuration, so the members agree on them as on the ring.
+//! Of two concurrent changes, one is chosen first, and the other is checked against its result.
+//!
+//! The node answers the client once a majority of the ring and every live node, even outside the
+//! ring, have adopted the configuration. So the client's next request sees the change through any
+//! live node. A node that was down fetches the configuration before it reports that it is ready.
+//! A change of access waits only briefly for confirmations, and its answer names the nodes that gave none.
+//! If all nodes confirm that a load or a rollback has stopped writes, a second change records that.
+//!
+//! Not decided here: which buckets result from a change (`cluster::buckets`), and when it is
+//! proposed (`buckets`).
+
+use std::{collections::BTreeSet, time::Duration};
+
+use quorate_gossip::Instant;
+use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
+use quorate_wire::{
+    AccessChange, AccessReply, BucketChange, BucketInfo, BucketOptions, ErrorBody, ErrorCode,
+    MaintenanceReply, Response, bulk_load::LoadChange,
+};
+
+use super::version_floors::catalogue_for_epoch;
+use crate::{
+    cluster::{buckets::Catalogue, is_ring_member},
+    message::ring::ConfirmEpoch,
+    replica::OpHandle,
+    runtime::{
+        context::{Cx, Origin},
+        scatter_gather::Gather,
+        operation::{Flow, Input, Operation},
+        resend::ResendTimer,
+    },
+};
+
+/// How long a chosen change of access waits for nodes that seem to be up.
+const ACCESS_CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A change of the cluster configuration that leaves the ring as it is.
+#[derive(Clone, Debug)]
+pub(crate) enum ConfigChange {
+    Bucket {
+        name: String,
+        change: BucketChange,
+    },
+    Access(AccessChange),
+    /// Raises the cluster version, now that these nodes have raised their data directories.
+    Version {
+        raised: BTreeSet<NodeId>,
+    },
+    /// All nodes have adopted `epoch`, in which the client's change has stopped writes, and left `bucket`.
+    WritesStopped {
+        bucket: Box<BucketInfo>,
+        epoch: RingEpoch,
+    },
+}
+
+impl ConfigChange {
+    /// True if the change waits for the end of a ring change. A revocation cannot wait for hours, nor can the
+    /// writers that an open load keeps out, nor a change that frees the space which the transfers need.
+    pub(super) fn needs_stable_ring(&self, cx: &Cx<'_>) -> bool {
+        let (name, change) = match self {
+            Self::Bucket { name, change } => (name, change),
+            Self::Access(_) | Self::Version { .. } => return false,
+            Self::WritesStopped { .. } => return true,
+        };
+        let catalogue = &cx.cluster.catalogue;
+        match change {
+            // A new bucket needs no transfer: all its writes go to the owners in both rings.
+            BucketChange::Create(_) => {
+                cx.cluster.config.is_changing_placements() && catalogue.find_served(name).is_err()
+            }
+            BucketChange::Set(options) => affects_replication(cx, name, options),
+            BucketChange::Load(LoadChange::Begin { .. }) => {
+                catalogue.open_loads().all(|(of, _)| of != name)
+            }
+            BucketChange::Drop
+            | BucketChange::Load(
+                LoadChange::Renew(_)
+                | LoadChange::Swap(_)
+                | LoadChange::Cancel(_)
+                | LoadChange::Free(_),
+            ) => false,
+            BucketChange::CreateIndex(_)
+            | BucketChange::DropIndex(_)
+            | BucketChange::Load(LoadChange::Rollback(_)) => true,
+        }
+    }
+}
+
+/// True if `options` change more than the bucket's TTL and limits, on which no ring change depends.
+fn affects_replication(cx: &Cx<'_>, name: &str, options: &BucketOptions) -> bool {
+    let others = BucketOptions {
+        ttl_ms: None,
+        value_bytes_max: None,
+        siblings_warn: None,
+        siblings_max: None,
+        ..options.clone()
+    };
+    let mut catalogue = catalogue_to_change(cx);
+    let limit = cx.cluster.ring.replicas_limit();
+    let before = catalogue.find_served(name);
+    before.is_ok_and(|before| {
+        catalogue.set(name, &others, limit).ok().as_ref() != Some(&*before.info)
+    })
+}
+
+pub(super) fn next_epoch(cx: &Cx<'_>) -> RingEpoch {
+    RingEpoch::new(cx.cluster.config.epoch.get() + 1)
+}
+
+/// Returns the catalogue that a bucket change edits. While placements change, that is the stored one: the one
+/// in force may have the new replica counts, and writes still need the old ones too.
+pub(super) fn catalogue_to_change(cx: &Cx<'_>) -> Catalogue {
+    let config = &cx.cluster.config;
+    if config.is_changing_placements()
+        && let Ok(stored) = Catalogue::from_bytes(&config.buckets)
+    {
+        return stored;
+    }
+    catalogue_for_epoch(cx, next_epoch(cx))
+}
+
+/// What the answer reports if a proposal is chosen.
+#[derive(Clone, Debug)]
+pub(crate) enum ChangeResult {
+    Bucket(Box<BucketInfo>),
+    Access,
+    Version,
+}
+
+#[derive(Debug)]
+enum ChangeState {
+    /// Not proposed yet, or another configuration was chosen instead.
+    Waiting,
+    /// This node has proposed `config`, which contains the change.
+    Proposed {
+        config: Box<ClusterConfig>,
+        outcome: ChangeResult,
+    },
+    /// Paxos has chosen the change, and the nodes are adopting it.
+    Propagating {
+        outcome: ChangeResult,
+        /// The epoch of the configuration that the nodes have to confirm.
+        epoch: RingEpoch,
+    },
+}
+
+#[derive(Debug)]
+pub(crate) struct ConfigChangeOp {
+    origin: Origin,
+    change: ConfigChange,
+    deadline: Instant,
+    state: ChangeState,
+    confirmations: Gather<ConfirmEpoch>,
+}
+
+impl ConfigChangeOp {
+    pub(crate) const fn new(
+        handle: OpHandle,
+        origin: Origin,
+        change: ConfigChange,
+        deadline: Instant,
+    ) -> Self {
+        let state = ChangeState::Waiting;
+        Self {
+            origin,
+            change,
+            deadline,
+            state,
+            confirmations: Gather::new(handle),
+        }
+    }
+
+    /// Returns the change and its deadline, if the change is not proposed yet.
+    pub(crate) fn unproposed_change(&self) -> Option<(&ConfigChange, Instant)> {
+        match self.state {
+            ChangeState::Waiting => Some((&self.change, self.deadline)),
+            ChangeState::Proposed { .. } | ChangeState::Propagating { .. } => None,
+        }
+    }
+
+    /// Records that this node has proposed `config` to carry out this change.
+    pub(crate) fn mark_proposed(&mut self, config: ClusterConfig, outcome: ChangeResult) {
+        let config = Box::new(config);
+        self.state = ChangeState::Proposed { config, outcome };
+    }
+
+    /// Answers the client with an error, unless its own change is made already.
+    pub(crate) fn refuse(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
+        if let ConfigChange::WritesStopped { bucket, .. } = &self.change {
+            return cx.finish(self.origin, Response::Bucket((**bucket).clone()));
+        }
+        cx.fail(self.origin, error)
+    }
+
+    /// Returns true if the adopted configuration shows that this operation's proposal was chosen.
+    /// Equal buckets do not prove that: another node may have made the same change.
+    pub(crate) fn on_config_adopted(&mut self, cx: &mut Cx<'_>, adopted: &ClusterConfig) -> bool {
+        let ChangeState::Proposed { config, outcome } = &self.state else {
+            return false;
+        };
+        let ours = if adopted.epoch == config.epoch {
+            adopted == &**config
+        } else if adopted.epoch.get() == config.epoch.get() + 1 {
+            adopted.previous_hash == config.hash()
+        } else {
+            // The adopted configuration is two or more epochs ahead, so it does not show whether
+            // ours was chosen.
+            return false;
+        };
+        if ours {
+            if matches!(outcome, ChangeResult::Access) {
+                // Half of the time stays for the answer, which must arrive before its client gives up.
+                let left = self.deadline.since(cx.now.mono);
+                self.deadline = cx.now.mono + ACCESS_CONFIRM_TIMEOUT.min(left / 2);
+            }
+            let epoch = config.epoch;
+            let outcome = outcome.clone();
+            self.state = ChangeState::Propagating { outcome, epoch };
+            let nodes = self.unconfirmed_nodes(cx);
+            self.confirmations.call_all(cx, nodes, &ConfirmEpoch { epoch });
+            self.confirmations
+                .set_timer(cx, ResendTimer::every(cx.limits.replica_timeout_max / 2));
+            return true;
+        }
+        self.state = ChangeState::Waiting;
+        false
+    }
+
+    /// Returns the other nodes that serve clients, and have not confirmed the chosen configuration.
+    fn unconfirmed_nodes(&self, cx: &Cx<'_>) -> BTreeSet<NodeId> {
+        let mut nodes = serving_nodes(cx);
+        nodes.retain(|node| *node != cx.cluster.me && !self.confirmations.has_answered(*node));
+        nodes
+    }
+
+    /// Counts this node as having confirmed the chosen configuration.
+    pub(crate) fn confirm_locally(&mut self, cx: &mut Cx<'_>) -> Flow {
+        self.confirmations.record(cx.cluster.me, ());
+        self.reply_if_confirmed(cx)
+    }
+
+    fn reply_if_confirmed(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let ChangeState::Propagating { outcome, epoch } = &self.state else {
+            return self.wait();
+        };
+        if let ChangeResult::Bucket(bucket) = outcome
+            && cx
+                .cluster
+                .catalogue
+                .has_stopped_writes_in(&bucket.name, *epoch)
+            && self.unconfirmed_nodes(cx).is_empty()
+        {
+            self.change = ConfigChange::WritesStopped {
+                bucket: bucket.clone(),
+                epoch: *epoch,
+            };
+            self.state = ChangeState::Waiting;
+            self.confirmations.restart();
+            return self.wait();
+        }
+        let members = cx.cluster.ring.members();
+        let confirmed = members
+            .iter()
+            .filter(|member| self.confirmations.has_answered(member.id));
+        let is_majority = 2 * confirmed.count() > members.len();
+        let is_up = |node| cx.cluster.is_up(node);
+        let is_confirmed = is_majority && !self.unconfirmed_nodes(cx).into_iter().any(is_up);
+        let response = match outcome {
+            ChangeResult::Bucket(info) if is_confirmed => Response::Bucket((**info).clone()),
+            ChangeResult::Access if is_confirmed || self.deadline <= cx.now.mono => {
+                Response::Access(Box::new(AccessReply {
+                    rules: cx.cluster.access.rules().clone(),
+                    in_use: Vec::new(),
+                    unconfirmed: cx.cluster.names(self.unconfirmed_nodes(cx)),
+                }))
+            }
+            ChangeResult::Version if is_confirmed => {
+                Response::Maintenance(MaintenanceReply::Finalize(cx.cluster.version()))
+            }
+            ChangeResult::Bucket(_) | ChangeResult::Access | ChangeResult::Version => return self.wait(),
+        };
+        cx.finish(self.origin, response)
+    }
+
+    fn timeout_error(&self, cx: &Cx<'_>) -> ErrorBody {
+        let (subject, command) = match &self.change {
+            ConfigChange::Bucket { name, .. } => (format!("bucket {name:?}"), "bucket show"),
+            ConfigChange::WritesStopped { bucket, .. } => {
+                (format!("bucket {:?}", bucket.name), "bucket show")
+            }
+            ConfigChange::Access(_) => ("access".to_owned(), "access list"),
+            ConfigChange::Version { .. } => ("the cluster version".to_owned(), "cluster status"),
+        };
+        let needs_stable = self.change.needs_stable_ring(cx);
+        // For the owner of a load, `conflict` means that it has lost the load.
+        let is_load = matches!(
+            self.change,
+            ConfigChange::Bucket {
+                change: BucketChange::Load(_),
+                ..
+            }
+        );
+        let busy = if is_load {
+            ErrorCode::Unavailable
+        } else {
+            ErrorCode::Conflict
+        };
+        match &self.state {
+            ChangeState::Waiting if needs_stable && cx.cluster.config.phase != Phase::Stable => {
+                let message = format!(
+                    "the ring is changing ({}), and this bucket change is not possible until \
+                     that finishes; {subject} was not changed. See quorate ring transfers",
+                    cx.cluster.config.phase.as_str(),
+                );
+                ErrorBody::new(busy, message)
+            }
+            ChangeState::Waiting => {
+                let message = format!(
+                    "concurrent configuration changes kept taking precedence; {subject} was not \
+                     changed. Try again"
+                );
+                ErrorBody::new(busy, message)
+            }
+            ChangeState::Proposed { .. } => {
+                let message = format!(
+                    "timed out waiting for a majority of the ring's members; the change to \
+                     {subject} may still be committed. See quorate {command}"
+                );
+                ErrorBody::new(ErrorCode::UnknownOutcome, message)
+            }
+            ChangeState::Propagating { .. } => {
+                let silent = cx.cluster.names_with_conditions(self.unconfirmed_nodes(cx));
+                let message = format!(
+                    "the change to {subject} is committed, but not confirmed by {silent}; those nodes \
+                     will apply it when they are reachable again"
+                );
+                ErrorBody::new(ErrorCode::UnknownOutcome, message)
+            }
+        }
+    }
+
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if self.deadline <= cx.now.mono {
+            if let ChangeState::Propagating {
+                outcome: ChangeResult::Access,
+                ..
+            } = self.state
+            {
+                return self.reply_if_confirmed(cx);
+            }
+            let error = self.timeout_error(cx);
+            return self.refuse(cx, error);
+        }
+        if let ChangeState::Propagating { epoch, .. } = self.state
+            && self.confirmations.back_off_if_due(cx)
+        {
+            for node in self.unconfirmed_nodes(cx) {
+                // The configuration, or the peer's request for it, may have been lost.
+                cx.send_config(node);
+                self.confirmations.call(cx, node, ConfirmEpoch { epoch });
+            }
+        }
+        // A member may have gone down meanwhile. Then fewer answers are needed.
+        self.reply_if_confirmed(cx)
+    }
+}
+
+/// Returns the nodes that may serve clients: those in the old or the new ring, and those outside.
+pub(super) fn serving_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
+    let config = &cx.cluster.config;
+    let members = config
+        .members_of_both_rings()
+        .into_iter()
+        .filter(|node| is_ring_member(config, *node));
+    members
+        .chain(cx.cluster.pending_members.keys().copied())
+        .filter(|node| !cx.cluster.is_unadmitted(*node))
+        .collect()
+}
+
+impl Operation for ConfigChangeOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(reply) => {
+                self.confirmations.record_reply(cx, reply);
+                self.reply_if_confirmed(cx)
+            }
+            Input::Timeout => self.on_timeout(cx),
+            Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => self.wait(),
+        }
+    }
+
+    fn wait(&self) -> Flow {
+        self.confirmations.wait(self.deadline)
+    }
+}

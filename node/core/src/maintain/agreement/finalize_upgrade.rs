@@ -1,0 +1,163 @@
+//! Finalizes a rolling upgrade, which raises the cluster version.
+//!
+//! 1. Every node reports its release. The request fails without any change if one is older or silent.
+//! 2. Every node durably raises the version of its data directory, which older releases then reject.
+//! 3. The members agree on a configuration with the new version (`config_change`). That opens the gates.
+//!
+//! A node could be rolled back just after step 1, so only step 2 proves that no older release will see a new
+//! format. Every step is idempotent, so repeating the request through any node completes an interrupted one.
+
+use std::collections::BTreeSet;
+
+use quorate_gossip::Instant;
+use quorate_ring::{ClusterConfig, ClusterVersion, NodeId};
+use quorate_wire::{ErrorBody, ErrorCode, MaintenanceReply, Response, upgrade::check_releases};
+
+use super::config_change::{ConfigChangeOp, ConfigChange, ChangeResult, serving_nodes};
+use crate::{
+    message::call::{AskStatus, RaiseDirectoryVersion},
+    runtime::{
+        context::{Cx, Origin},
+        scatter_gather::Gather,
+        operation::{Flow, Input, Operation},
+        resend::ResendTimer,
+    },
+    serve::admin::status::{has_left, recently_departed},
+};
+
+const RETRY_ADVICE: &str =
+    "Do not roll any node back. Repeat `quorate cluster finalize` when all nodes are up";
+
+/// Steps 1 and 2 of one request.
+#[derive(Debug)]
+struct FinalizeOp {
+    origin: Origin,
+    deadline: Instant,
+    releases: Gather<AskStatus>,
+    raise_calls: Gather<RaiseDirectoryVersion>,
+}
+
+/// Starts to finalize the upgrade, or responds at once if that is done.
+pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin, timeout_ms: u32) {
+    if cx.cluster.version() == ClusterVersion::NEWEST {
+        let reply = MaintenanceReply::Finalize(cx.cluster.version());
+        return cx.reply(origin, Response::Maintenance(reply));
+    }
+    let handle = cx.out.new_handle();
+    let mut op = FinalizeOp {
+        origin,
+        deadline: cx.cluster.deadline(timeout_ms),
+        releases: Gather::new(handle),
+        raise_calls: Gather::secondary(handle),
+    };
+    op.releases.call_all(cx, required_nodes(cx), &AskStatus);
+    op.releases
+        .set_timer(cx, ResendTimer::every(cx.limits.replica_timeout_max / 2));
+    cx.spawn(handle, op);
+}
+
+/// Returns the nodes that must take part. A node that has left the ring may have been switched off for good.
+fn required_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
+    let mut nodes = serving_nodes(cx);
+    nodes.retain(|node| cx.cluster.is_up(*node) || !has_left(cx.cluster, *node));
+    let former = recently_departed(cx.cluster).map(|member| member.id);
+    nodes.extend(former.filter(|node| cx.cluster.is_up(*node)));
+    nodes
+}
+
+/// Returns the configuration of step 3, unless a node has joined that is not among those `raised`.
+pub(super) fn plan(
+    cx: &Cx<'_>,
+    raised: &BTreeSet<NodeId>,
+) -> Result<(ClusterConfig, ChangeResult), ErrorBody> {
+    let missing = cx
+        .cluster
+        .names(required_nodes(cx).difference(raised).copied());
+    if !missing.is_empty() {
+        let message = format!(
+            "finalizing has begun, but {} joined meanwhile. {RETRY_ADVICE}",
+            missing.join(", ")
+        );
+        return Err(ErrorBody::new(ErrorCode::UnknownOutcome, message));
+    }
+    let config = cx.cluster.config.with_version(ClusterVersion::NEWEST);
+    Ok((config, ChangeResult::Version))
+}
+
+impl FinalizeOp {
+    fn check_releases(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if cx.now.mono < self.deadline && self.releases.pending().any(|node| cx.cluster.is_up(node))
+        {
+            return self.wait();
+        }
+        if let Err(error) = check_releases(self.releases.answers().map(|(_, status)| status)) {
+            return cx.fail(self.origin, error);
+        }
+        if !self.releases.is_complete() {
+            let message = format!(
+                "cannot finalize the upgrade: no response from {}; nothing was changed. Start every node \
+                 with the new release, or remove those that are lost (quorate ring stage remove NODE --dead)",
+                cx.cluster.names(self.releases.pending()).join(", ")
+            );
+            return cx.fail(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
+        }
+        self.raise_calls.call_all(
+            cx,
+            self.releases.called_nodes(),
+            &RaiseDirectoryVersion(ClusterVersion::NEWEST),
+        );
+        self.wait()
+    }
+
+    fn check_directories(&self, cx: &mut Cx<'_>) -> Flow {
+        if self.raise_calls.is_complete() {
+            let handle = cx.out.new_handle();
+            let raised = self.raise_calls.called_nodes().collect();
+            let op = ConfigChangeOp::new(
+                handle,
+                self.origin,
+                ConfigChange::Version { raised },
+                self.deadline,
+            );
+            cx.spawn(handle, op);
+            return Flow::Finished;
+        }
+        if cx.now.mono < self.deadline {
+            return self.wait();
+        }
+        let silent = cx.cluster.names(self.raise_calls.pending()).join(", ");
+        let message = format!("finalizing has begun, but was not confirmed by {silent}. {RETRY_ADVICE}");
+        cx.fail(
+            self.origin,
+            ErrorBody::new(ErrorCode::UnknownOutcome, message),
+        )
+    }
+}
+
+impl Operation for FinalizeOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        let is_raising = self.releases.is_complete();
+        match input {
+            Input::Reply(reply) if is_raising => self.raise_calls.record_reply(cx, reply),
+            Input::Reply(reply) => self.releases.record_reply(cx, reply),
+            Input::Timeout => {
+                if self.releases.back_off_if_due(cx) {
+                    self.releases.resend(cx);
+                    self.raise_calls.resend(cx);
+                }
+            }
+            Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {
+                return self.wait();
+            }
+        }
+        if is_raising {
+            self.check_directories(cx)
+        } else {
+            self.check_releases(cx)
+        }
+    }
+
+    fn wait(&self) -> Flow {
+        self.releases.wait(self.deadline)
+    }
+}

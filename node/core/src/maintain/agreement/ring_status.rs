@@ -1,0 +1,184 @@
+//! Describes a plan, and the progress of a ring change, to an operator.
+
+use litemap::LiteMap;
+use quorate_ring::{Change, ReplicaMove, NodeId, Phase, ChangePlan, StagedChanges};
+use quorate_wire::{BucketInfo, PlanMove, PlanNode, RingPlan, RingStatus, TransferRow};
+
+use super::plan_warnings::{PlanWarnings, quorum_changes, replica_bytes, site_losses};
+use crate::{
+    cluster::is_ring_member,
+    maintain::{
+        progress_reports::ProgressReports,
+        transfer::{plan::participants, stall},
+    },
+    message::ring::RingChangeProgress,
+    runtime::context::Cx,
+};
+
+/// The state of the ring, the staged changes, and the progress of every member.
+pub(crate) fn ring_status(
+    cx: &Cx<'_>,
+    staged: &StagedChanges,
+    peers: &ProgressReports,
+    own: &RingChangeProgress,
+) -> RingStatus {
+    let config = &cx.cluster.config;
+    let reports = peers.with_own(cx, own);
+    let mut nodes = config.members_of_both_rings();
+    // Leave out a node that has left the ring and reported that it holds no data: it may be
+    // switched off, and nothing waits for it.
+    let is_gone = |node| !is_ring_member(config, node) && peers.is_empty_nonmember(node);
+    nodes.retain(|node| reports.contains_key(node) || !is_gone(*node));
+    // Nor does anything wait for a node that is down, and takes no part in the change.
+    nodes.retain(|node| cx.cluster.is_up(*node) || peers.participants().contains(node));
+    let rows = nodes.into_iter().map(|node| {
+        let report = reports.get(&node).copied().unwrap_or_default();
+        TransferRow {
+            node: cx.cluster.name(node),
+            up: cx.cluster.is_up(node),
+            adopted: report.epoch == config.epoch.get(),
+            done: report.done,
+            total: report.total,
+            bytes: report.bytes,
+            clean: report.is_cleaned_up,
+            progress: report.job,
+            obstacle: cx.cluster.blocking_condition(node),
+            unreachable_source: report
+                .unreachable_source
+                .map(|source| cx.cluster.name(source)),
+            waits_for: report.stall.map(|cause| stall::describe(cx.cluster, cause)),
+        }
+    });
+    RingStatus {
+        epoch: config.epoch.get(),
+        state: cx.cluster.config.phase,
+        note: config.note.clone(),
+        staged: staged.changes().map(Change::describe).collect(),
+        forgotten: false,
+        transfers: rows.collect(),
+    }
+}
+
+pub(super) fn plan_reply(
+    cx: &Cx<'_>,
+    staged: &StagedChanges,
+    reports: &LiteMap<NodeId, RingChangeProgress>,
+    plan: &ChangePlan,
+) -> RingPlan {
+    let config = &cx.cluster.config;
+    let name = |node: NodeId| {
+        let member = plan.ring.member(node).or_else(|| config.member(node));
+        member.map_or_else(|| node.to_string(), |member| member.name.clone())
+    };
+    let bytes = |node: NodeId| replica_bytes(plan, reports, node);
+    let moves = plan.moves.iter().map(|step| PlanMove {
+        partition: step.partition.0,
+        from: name(step.from),
+        to: name(step.to),
+        bytes: bytes(step.from),
+    });
+    let count = |hit: &dyn Fn(&ReplicaMove) -> bool| {
+        let hits = plan.moves.iter().filter(|step| hit(step)).count();
+        u32::try_from(hits).unwrap_or(u32::MAX)
+    };
+    let has_sites = plan
+        .old
+        .sites()
+        .chain(plan.ring.sites())
+        .any(|site| site != plan.old.home_site());
+    let nodes = plan.replicas_per_node.iter().map(|(node, (before, after))| PlanNode {
+        name: name(*node),
+        site: Some(cx.cluster.site_of(*node).to_owned())
+            .filter(|_| has_sites)
+            .unwrap_or_default(),
+        zone: plan
+            .ring
+            .member(*node)
+            .or_else(|| config.member(*node))
+            .map_or_else(String::new, |member| member.zone.clone()),
+        before: *before,
+        after: *after,
+        moves_in: count(&|step| step.to == *node),
+        moves_out: count(&|step| step.from == *node),
+    });
+    let digest = &plan.digest;
+    let commit = if plan.needs_force(&cx.cluster.ring) {
+        format!("quorate ring commit --force {} {digest}", cx.cluster.name)
+    } else {
+        format!("quorate ring commit {digest}")
+    };
+    let buckets = planned_buckets(cx, plan);
+    RingPlan {
+        epoch: config.epoch.get(),
+        staged: staged.changes().map(Change::describe).collect(),
+        digest: digest.clone(),
+        commit,
+        partitions: plan.ring.partitions().count(),
+        moves: moves.collect(),
+        nodes: nodes.collect(),
+        balance_before_ppm: ppm(plan.imbalance.0),
+        balance_after_ppm: ppm(plan.imbalance.1),
+        moved_share_ppm: ppm(plan.moved_share),
+        minimum_share_ppm: ppm(plan.min_moved_share),
+        quorums: quorum_changes(&cx.cluster.catalogue.list(), &buckets, plan),
+        site_losses: site_losses(&plan.ring, &buckets),
+        under_replicated: plan.under_replicated,
+        warnings: plan_warnings(cx, reports, plan),
+    }
+}
+
+/// The warnings of the plan, and those about nodes that are down, unhealthy or short of space.
+fn plan_warnings(cx: &Cx<'_>, reports: &LiteMap<NodeId, RingChangeProgress>, plan: &ChangePlan) -> Vec<String> {
+    let placements = cx.cluster.catalogue.placements();
+    let mut members = participants(&plan.old, &plan.ring, &placements);
+    members.retain(|node| !plan.dead.contains(node));
+    let down = members
+        .iter()
+        .copied()
+        .filter(|node| !cx.cluster.is_up(*node));
+    let plan_warnings = PlanWarnings {
+        old: &plan.old,
+        plan,
+        buckets: &planned_buckets(cx, plan),
+        down: down.collect(),
+        reports,
+        name: &|node| cx.cluster.name(node),
+    };
+    let config = &cx.cluster.config;
+    let mut warnings = plan.warnings.clone();
+    if config.phase == Phase::Moving {
+        let note = &config.note;
+        warnings.push(format!("this aborts the ring change in progress: {note}"));
+    }
+    let rebuilt = plan.replicas_per_node.keys().copied();
+    let rebuilt = rebuilt.filter(|node| config.is_suspended(*node) && !plan.dead.contains(node));
+    warnings.extend(cx.cluster.names(rebuilt).iter().map(|name| {
+        format!(
+            "{name} is being rebuilt, and this change would pause the rebuild: consider \
+             waiting for the rebuild to finish"
+        )
+    }));
+    warnings.extend(
+        members
+            .iter()
+            .filter_map(|&node| plan_warnings.health_warning(node, cx.cluster.blocking_condition(node)?)),
+    );
+    warnings.extend(plan_warnings.warnings());
+    warnings
+}
+
+/// Returns the buckets as they are after a plan.
+fn planned_buckets(cx: &Cx<'_>, plan: &ChangePlan) -> Vec<BucketInfo> {
+    let mut catalogue = cx.cluster.catalogue.clone();
+    catalogue.set_placements(&plan.ring, &plan.buckets);
+    catalogue.list()
+}
+
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "shares and balances are small and positive"
+)]
+fn ppm(fraction: f64) -> u64 {
+    (fraction * 1e6).round() as u64
+}

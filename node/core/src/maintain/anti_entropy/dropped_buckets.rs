@@ -1,0 +1,181 @@
+//! Deletes the records of dropped buckets page by page, without scanning other buckets.
+//!
+//! A dropped bucket remains part of its Merkle tree until it is empty. Each deletion updates the hashes
+//! like any other write, so the tree does not need to be rebuilt. Replicas delete at different speeds,
+//! and therefore suspend comparisons of that tree in the meantime. The stored trees still list the
+//! bucket, which lets deletion resume after a restart.
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+
+use super::merkle::forest::MerkleForest;
+use crate::{
+    effect::{event::Event, outbox::ScanPurpose},
+    model::key::successor,
+    replica::{Caller, JobResult, Job},
+    runtime::{context::Cx, derived_tables::BACKOFF, governor::BackgroundJob},
+    storage::{ScanBounds, BucketId, Command, RecordKey, ScanResult, Table, Ticket},
+};
+
+/// The task id of the replica jobs that delete records. Merkle tree comparisons use other ids.
+pub(crate) const DELETE_TASK_ID: u64 = u64::MAX;
+const PAGE_BYTES: usize = 1 << 20;
+
+#[derive(Clone, Copy, Debug)]
+enum DeletionPhase {
+    Paused(Instant),
+    /// `is_final` if an empty page proves that the bucket is empty for good.
+    Page {
+        ticket: Ticket,
+        is_final: bool,
+    },
+    Deleting {
+        pending: usize,
+        is_refused: bool,
+    },
+}
+
+/// The deletion of one bucket's records.
+#[derive(Debug)]
+struct BucketDeletion {
+    bucket: BucketId,
+    /// The store key at which the next page begins.
+    next_key: Bytes,
+    phase: DeletionPhase,
+    page_started_at: Instant,
+    deleted: u64,
+}
+
+/// Empties the dropped buckets, one after the other.
+#[derive(Debug, Default)]
+pub(crate) struct BucketDeleter(Option<BucketDeletion>);
+
+impl BucketDeleter {
+    /// When the next page is due. A new deletion begins at any call of [`on_timeout`](Self::on_timeout).
+    pub(crate) fn next_timeout(&self) -> Option<Instant> {
+        match self.0.as_ref()?.phase {
+            DeletionPhase::Paused(due) => Some(due),
+            DeletionPhase::Page { .. } | DeletionPhase::Deleting { .. } => None,
+        }
+    }
+
+    /// Requests the next page from the store, if that is due.
+    pub(crate) fn on_timeout(&mut self, cx: &mut Cx<'_>, forest: &MerkleForest) {
+        let now = cx.now.mono;
+        if self.0.is_none() {
+            self.0 = forest.next_dropped_bucket().map(|bucket| BucketDeletion {
+                bucket,
+                next_key: Bytes::new(),
+                phase: DeletionPhase::Paused(now),
+                page_started_at: now,
+                deleted: 0,
+            });
+        }
+        let is_due = self.next_timeout().is_some_and(|due| due <= now);
+        let Some(deletion) = self.0.as_mut().filter(|_| is_due) else {
+            return;
+        };
+        let ticket = cx.out.new_ticket();
+        // A job from before the drop may still store a record. Later ones are refused.
+        let is_final = deletion.next_key.is_empty() && !cx.replica.has_jobs_in(deletion.bucket);
+        deletion.phase = DeletionPhase::Page { ticket, is_final };
+        deletion.page_started_at = now;
+        let bounds = ScanBounds {
+            only_bucket: Some(deletion.bucket),
+            ..ScanBounds::new(
+                deletion.next_key.clone(),
+                Bytes::new(),
+                cx.limits.keys_per_slice(),
+                PAGE_BYTES,
+            )
+        };
+        let table = Table::Objects;
+        cx.out.scan(
+            ScanPurpose::Trees,
+            Command::Scan {
+                ticket,
+                table,
+                bounds,
+            },
+        );
+    }
+
+    /// True if the scan with this ticket reads a dropped bucket.
+    pub(crate) fn is_waiting_for(&self, scan: Ticket) -> bool {
+        let phase = self.0.as_ref().map(|deletion| deletion.phase);
+        matches!(phase, Some(DeletionPhase::Page { ticket, .. }) if ticket == scan)
+    }
+
+    /// Deletes the records of a page. After the last page, the scan begins again, until it finds nothing.
+    pub(crate) fn on_page_scanned(
+        &mut self,
+        cx: &mut Cx<'_>,
+        forest: &mut MerkleForest,
+        page: ScanResult<'_>,
+        more: bool,
+    ) {
+        let Some(deletion) = &mut self.0 else { return };
+        let phase = std::mem::replace(&mut deletion.phase, DeletionPhase::Paused(cx.now.mono + BACKOFF));
+        // The store replaces a damaged file by itself.
+        let Ok(page) = page else { return };
+        let last = page.last().filter(|_| more);
+        deletion.next_key = last.map(|(key, _)| successor(key)).unwrap_or_default();
+        let keys: Vec<_> = page
+            .iter()
+            .filter_map(|(key, _)| RecordKey::parse(key))
+            .collect();
+        if !keys.is_empty() {
+            deletion.phase = DeletionPhase::Deleting {
+                pending: keys.len(),
+                is_refused: false,
+            };
+            cx.batch_jobs(|cx| {
+                for key in &keys {
+                    cx.submit_for(Caller::AntiEntropy(DELETE_TASK_ID), key, Job::Remove);
+                }
+            });
+        } else if matches!(phase, DeletionPhase::Page { is_final: true, .. })
+            && !more
+            // A scan may see a delete before the trees hear of it.
+            && !cx.replica.has_jobs_in(deletion.bucket)
+        {
+            forest.forget_bucket(deletion.bucket);
+            cx.replica
+                .forget_unowned_damage(|key| key.bucket != deletion.bucket);
+            if deletion.deleted > 0 {
+                cx.out.event(Event::DroppedBucketsPurged {
+                    records: deletion.deleted,
+                });
+            }
+            self.0 = None;
+            self.on_timeout(cx, forest);
+        }
+    }
+
+    /// Handles the end of one delete. The next pass finds a record whose delete was refused.
+    pub(crate) fn on_job_done(&mut self, cx: &mut Cx<'_>, done: &JobResult) {
+        let Some(deletion) = &mut self.0 else { return };
+        let DeletionPhase::Deleting { pending, is_refused } = &mut deletion.phase else {
+            return;
+        };
+        if matches!(done, JobResult::Stored { .. }) {
+            deletion.deleted += 1;
+        } else {
+            *is_refused = true;
+        }
+        *pending -= 1;
+        if *pending == 0 {
+            let now = cx.now.mono;
+            let pause = if *is_refused {
+                BACKOFF
+            } else {
+                cx.governor
+                    .pause_after_step(BackgroundJob::Expiry, now.since(deletion.page_started_at))
+            };
+            deletion.phase = DeletionPhase::Paused(now + pause);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

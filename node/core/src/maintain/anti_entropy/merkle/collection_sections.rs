@@ -1,0 +1,396 @@
+//! Divides large collections into hashed *sections*, so that anti-entropy does not have to read a whole
+//! collection to find one difference.
+//!
+//! All items of a collection share a token, and therefore a Merkle leaf, however deep the tree is.
+//! About one item in 512 is chosen as a *boundary* by the hash of its name, so all replicas choose the
+//! same boundaries. A section starts after one boundary and ends with the next. Comparisons use the sum
+//! of a section's hashes instead of reading its items.
+//!
+//! A write updates the sum in memory and marks the stored sum as unknown. The sum is saved again once
+//! the section has been idle for a while. Unknown sums, such as those next to a new boundary, are
+//! recomputed in the background; until then, comparisons read the section's items.
+//!
+//! Each stored sum records the preceding boundary, and is valid only if that boundary is the previous
+//! row. Inserting a boundary thus automatically invalidates the sum of the section that it splits.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::{
+        Bound::{Excluded, Unbounded},
+        RangeInclusive,
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+
+use crate::{
+    model::key::successor,
+    replica::{LocalRecord, RecordChange, RecordWrite, merkle_hash::RecordHasher},
+    runtime::{
+        context::Cx,
+        derived_tables::{DerivedTable, MaintenanceStep, Trigger},
+        governor::BackgroundJob,
+    },
+    storage::{ScanBounds, RecordKey, ScanResult, Table, Write, gap::RecordLoss, merkle_format},
+};
+
+/// The most records or sections in one step of the background work.
+const PAGE_ITEMS: usize = 256;
+const PAGE_BYTES: usize = 256 << 10;
+/// The pause between two rounds over the sections that are not saved.
+const ROUND_PAUSE: Duration = Duration::from_secs(1);
+/// The memory of a section, besides the name of its boundary.
+const SECTION_BYTES: usize = 200;
+/// The most memory of all sections. Beyond it, no new boundary counts, and so sections get longer.
+const BYTES_MAX: usize = 32 << 20;
+
+#[derive(Clone, Copy, Debug)]
+struct Section {
+    /// The sum of the hashes of its records, with all completed writes; `None` if it is unknown.
+    sum: Option<u64>,
+    /// No staged write with a higher number is in this section.
+    last_write: u64,
+}
+
+/// What the store does for the background work.
+#[derive(Debug, Default)]
+enum SectionTask {
+    #[default]
+    Idle,
+    /// Reads the section that ends here. Holds the sum of the earlier pages.
+    Summing(RecordKey, u64),
+    Saving(Vec<RecordKey>),
+    /// Deletes the row of a boundary whose item is gone.
+    Removing(RecordKey),
+}
+
+/// The sections of all collections on this node.
+#[derive(Debug)]
+pub(crate) struct Sections {
+    hasher: RecordHasher,
+    mean_items: u64,
+    /// Each section, by the boundary that ends it. The first one of a collection never has a sum.
+    by_end: BTreeMap<RecordKey, Section>,
+    bytes: usize,
+    /// The sections whose sums are to be read or saved.
+    unsaved: BTreeSet<RecordKey>,
+    /// The last of them that this round has looked at.
+    cursor: Option<RecordKey>,
+    task: SectionTask,
+    /// Where the next page of stored rows begins; `None` once all are loaded.
+    load: Option<Bytes>,
+    trusts_stored_hashes: bool,
+    /// How many writes were staged, and how many of them have ended.
+    writes_staged: u64,
+    writes_ended: u64,
+    /// How many had ended when the last round did. A section with a later write is not quiet.
+    idle_through_write: u64,
+}
+
+/// True if no record of another bucket or token can lie between these two.
+fn is_same_collection(left: &RecordKey, right: &RecordKey) -> bool {
+    (left.token, left.bucket) == (right.token, right.bucket)
+}
+
+/// Reads the first records from the store key `first` through the boundary `end`.
+fn scan_through(first: Bytes, end: &RecordKey) -> MaintenanceStep {
+    let bounds = ScanBounds::new(first, successor(&end.store_key()), PAGE_ITEMS, PAGE_BYTES);
+    let only = Some(end.bucket);
+    MaintenanceStep::Scan(Table::Objects, ScanBounds { only_bucket: only, ..bounds })
+}
+
+impl Sections {
+    /// Returns a table that has yet to load its rows. Its sections have `mean_items` on average.
+    pub(crate) fn new(hasher: RecordHasher, mean_items: usize) -> Self {
+        Self {
+            hasher,
+            mean_items: mean_items as u64,
+            by_end: BTreeMap::new(),
+            bytes: 0,
+            unsaved: BTreeSet::new(),
+            cursor: None,
+            task: SectionTask::Idle,
+            load: Some(merkle_format::SECTIONS_START.into()),
+            trusts_stored_hashes: true,
+            writes_staged: 0,
+            writes_ended: 0,
+            idle_through_write: 0,
+        }
+    }
+
+    /// Returns the end and the sum of the section that begins after this key, if they are known.
+    pub(crate) fn section_after(&self, start: &RecordKey) -> Option<(&RecordKey, u64)> {
+        let mut later = self.by_end.range(start..);
+        later.next().filter(|(first, _)| *first == start)?;
+        let (end, section) = later.next().filter(|(end, _)| is_same_collection(start, end))?;
+        Some((end, section.sum?))
+    }
+
+    /// Returns the boundaries with these tokens.
+    pub(crate) fn boundaries(
+        &self,
+        tokens: RangeInclusive<u64>,
+    ) -> impl Iterator<Item = &RecordKey> {
+        let later = self.by_end.range(RecordKey::first(*tokens.start())..);
+        later
+            .map(|(end, _)| end)
+            .take_while(move |end| tokens.contains(&end.token))
+    }
+
+    /// Has the sums with these tokens read again, because the store may have lost or damaged records.
+    pub(crate) fn invalidate_range(&mut self, tokens: RangeInclusive<u64>) {
+        self.trusts_stored_hashes = false;
+        let ends: Vec<RecordKey> = self.boundaries(tokens).cloned().collect();
+        for end in ends {
+            self.forget_sum(end);
+        }
+    }
+
+    fn is_boundary(&mut self, key: &RecordKey) -> bool {
+        let hash = self.hasher.hash_stored_bytes(&key.key, &[]);
+        hash.is_multiple_of(self.mean_items)
+    }
+
+    /// Returns the end of the section that has this key.
+    fn end_of(&self, key: &RecordKey) -> Option<RecordKey> {
+        let (end, _) = self.by_end.range(key..).next()?;
+        is_same_collection(key, end).then(|| end.clone())
+    }
+
+    fn boundary_before(&self, key: &RecordKey) -> Option<&RecordKey> {
+        let (start, _) = self.by_end.range(..key).next_back()?;
+        is_same_collection(start, key).then_some(start)
+    }
+
+    fn boundary_after(&self, key: &RecordKey) -> Option<RecordKey> {
+        let (end, _) = self.by_end.range((Excluded(key), Unbounded)).next()?;
+        is_same_collection(key, end).then(|| end.clone())
+    }
+
+    /// Notes that the writes in progress may change a section, which may be a new one.
+    fn mark_dirty(&mut self, end: RecordKey) -> &mut Section {
+        if matches!(&self.task, SectionTask::Summing(read, _) if *read == end) {
+            self.task = SectionTask::Idle;
+        }
+        self.unsaved.insert(end.clone());
+        let bytes = &mut self.bytes;
+        let section = self.by_end.entry(end).or_insert_with_key(|end| {
+            *bytes += SECTION_BYTES + end.key.len();
+            Section {
+                sum: None,
+                last_write: 0,
+            }
+        });
+        section.last_write = self.writes_staged;
+        section
+    }
+
+    fn forget_sum(&mut self, end: RecordKey) {
+        self.mark_dirty(end).sum = None;
+    }
+
+    /// Returns the row that must be in the batch of a record.
+    fn on_write_staged(&mut self, key: &RecordKey, is_removal: bool) -> Option<Write> {
+        self.writes_staged += 1;
+        if !key.bucket.is_sorted() {
+            return None;
+        }
+        // Until the rows are loaded, the key's section is unknown. A boundary at the key voids its sum.
+        let is_loading = self.load.is_some();
+        let splits = is_loading || (!is_removal && self.is_boundary(key));
+        if splits && self.bytes < BYTES_MAX && !self.by_end.contains_key(key) {
+            if let Some(split) = self.boundary_after(key) {
+                self.forget_sum(split);
+            }
+            self.forget_sum(key.deep_copy());
+        } else if is_loading && !self.by_end.contains_key(key) {
+            self.invalidate_range(key.token..=key.token);
+            return Some(merkle_format::put_section(key, None));
+        }
+        let end = self.end_of(key)?;
+        let row = merkle_format::put_section(&end, None);
+        if is_removal && end == *key {
+            // The scan of the section will notice that its boundary is gone.
+            self.forget_sum(end);
+        } else {
+            self.mark_dirty(end);
+        }
+        Some(row)
+    }
+
+    /// Handles the end of the oldest staged write. `change` is `None` if a full disk has refused it.
+    fn on_write_ended(&mut self, change: Option<&RecordChange>) {
+        self.writes_ended += 1;
+        let Some(RecordChange { location, old, new }) = change else {
+            return;
+        };
+        let key = &location.key;
+        let Some(end) = key.bucket.is_sorted().then(|| self.end_of(key)).flatten() else {
+            return;
+        };
+        if matches!(old, LocalRecord::Unreadable) {
+            self.forget_sum(end);
+        } else if let Some(Section { sum: Some(sum), .. }) = self.by_end.get_mut(&end) {
+            let [old, new] = [old, new].map(|local_state| self.hasher.hash_record(key, local_state));
+            *sum = sum.wrapping_add(new).wrapping_sub(old);
+        }
+    }
+
+    /// Takes one step of the background work. Returns `None` if the next may follow after a short pause.
+    fn advance(&mut self, trigger: Trigger<'_>) -> Option<MaintenanceStep> {
+        match (trigger, std::mem::take(&mut self.task)) {
+            (Trigger::Due, _) => {
+                return Some(match self.load.clone() {
+                    Some(from) => MaintenanceStep::Scan(
+                        Table::Trees,
+                        ScanBounds::new(from, Bytes::new(), PAGE_ITEMS, PAGE_BYTES),
+                    ),
+                    None => self.continue_round(),
+                });
+            }
+            (Trigger::Scanned { page, more }, _) if self.load.is_some() => {
+                self.load_rows(page, more);
+                return Some(MaintenanceStep::Wait(Duration::ZERO));
+            }
+            (Trigger::Scanned { page, more }, SectionTask::Summing(end, sum)) => {
+                return self.add_page(end, sum, page, more);
+            }
+            (Trigger::Written, SectionTask::Removing(end)) => {
+                self.by_end.remove(&end);
+                self.unsaved.remove(&end);
+                self.bytes -= SECTION_BYTES + end.key.len();
+                if let Some(longer) = self.boundary_after(&end) {
+                    self.forget_sum(longer);
+                }
+            }
+            (Trigger::Refused, SectionTask::Saving(ends)) => self.unsaved.extend(ends),
+            (Trigger::Scanned { .. } | Trigger::Written | Trigger::Refused, _) => {}
+        }
+        None
+    }
+
+    fn load_rows(&mut self, page: ScanResult<'_>, more: bool) {
+        for (key, value) in page.iter().flatten() {
+            let row = merkle_format::parse_section(key, value);
+            let Some((end, known)) = row.filter(|(end, _)| !self.by_end.contains_key(end)) else {
+                continue;
+            };
+            let before = self.boundary_before(&end).map(|start| &start.key);
+            let known = known.filter(|(start, _)| self.trusts_stored_hashes && before == Some(start));
+            self.mark_dirty(end.deep_copy()).sum = known.as_ref().map(|(_, sum)| *sum);
+            if known.is_some() {
+                self.unsaved.remove(&end);
+            }
+        }
+        let last = page.iter().flatten().next_back().filter(|_| more);
+        self.load = last.map(|(key, _)| successor(key));
+    }
+
+    /// Saves the sums of the next quiet sections, or begins to read one that has none.
+    fn continue_round(&mut self) -> MaintenanceStep {
+        let from = self.cursor.take().map_or(Unbounded, Excluded);
+        let next = self.unsaved.range((from, Unbounded)).take(PAGE_ITEMS);
+        let next: Vec<RecordKey> = next.cloned().collect();
+        if next.is_empty() {
+            self.idle_through_write = self.writes_ended;
+            return MaintenanceStep::Wait(ROUND_PAUSE);
+        }
+        let mut ends = Vec::new();
+        let mut rows = Vec::new();
+        for end in next {
+            let section = self.by_end[&end];
+            let start = self.boundary_before(&end);
+            match start.zip(section.sum) {
+                _ if self.idle_through_write < section.last_write => {}
+                known @ Some(_) => {
+                    rows.push(merkle_format::put_section(&end, known));
+                    self.unsaved.remove(&end);
+                    ends.push(end.clone());
+                }
+                None if rows.is_empty() => {
+                    // The first boundary of a collection is read only to see whether it exists.
+                    let first = start
+                        .map_or_else(|| end.store_key(), |start| successor(&start.store_key()));
+                    self.cursor = Some(end.clone());
+                    self.task = SectionTask::Summing(end.clone(), 0);
+                    return scan_through(first, &end);
+                }
+                None => break,
+            }
+            self.cursor = Some(end);
+        }
+        self.task = SectionTask::Saving(ends);
+        MaintenanceStep::Write(rows)
+    }
+
+    /// Adds a page of a section's records to the `sum` of the earlier ones.
+    fn add_page(
+        &mut self,
+        end: RecordKey,
+        mut sum: u64,
+        page: ScanResult<'_>,
+        more: bool,
+    ) -> Option<MaintenanceStep> {
+        let Ok(items) = page else {
+            // The write that repairs the damage brings the section back here.
+            self.unsaved.remove(&end);
+            return None;
+        };
+        for (store_key, value) in items {
+            if let Some(key) = RecordKey::parse(store_key) {
+                sum = sum.wrapping_add(self.hasher.hash_record(&key, &LocalRecord::decode(&key, value)));
+            }
+        }
+        let end_key = end.store_key();
+        let last = items.last().map(|(key, _)| key);
+        if let Some(last) = last.filter(|last| more && **last < end_key) {
+            self.task = SectionTask::Summing(end.clone(), sum);
+            return Some(scan_through(successor(last), &end));
+        }
+        if last != Some(&end_key) || !self.is_boundary(&end) {
+            // Without this row, an old sum in the next one could count again.
+            let longer = self.boundary_after(&end);
+            let mut rows = vec![merkle_format::delete_section(&end)];
+            rows.extend(longer.map(|longer| merkle_format::put_section(&longer, None)));
+            self.task = SectionTask::Removing(end);
+            return Some(MaintenanceStep::Write(rows));
+        }
+        if self.boundary_before(&end).is_some() {
+            self.by_end.get_mut(&end)?.sum = Some(sum);
+        } else {
+            self.unsaved.remove(&end);
+        }
+        None
+    }
+}
+
+impl DerivedTable for Sections {
+    fn stage_rows(&mut self, _cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
+        batch.extend(self.on_write_staged(write.key, matches!(write.new, LocalRecord::Absent)));
+    }
+
+    fn on_write_finished(&mut self, _cx: &Cx<'_>, change: Option<&RecordChange>) {
+        self.on_write_ended(change);
+    }
+
+    fn invalidate(&mut self, _cx: &Cx<'_>, loss: RecordLoss) {
+        self.invalidate_range(match loss {
+            RecordLoss::Gap(gap) => gap.first..=gap.last,
+            RecordLoss::Quarantine => 0..=u64::MAX,
+        });
+    }
+
+    /// The scans that build and correct the Merkle trees also have the sections read again.
+    fn invalidate_on_disk(&self, _loss: RecordLoss) -> Option<Write> {
+        None
+    }
+
+    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> MaintenanceStep {
+        self.advance(trigger)
+            .unwrap_or_else(|| MaintenanceStep::Wait(cx.governor.pause_after_step(BackgroundJob::AntiEntropy, busy)))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,543 @@
+//! Lists the keys and version vectors in a set of Merkle leaves, and compares two such lists to find
+//! the records that replicas must exchange.
+//!
+//! The in-memory tree has no keys, so listing requires a scan of the store. After a network partition,
+//! almost every new key is in a different leaf, and a separate scan for each leaf would dominate the
+//! repair time. One scan therefore covers several leaves when few unrelated records lie between them.
+
+use bytes::Bytes;
+use quorate_ring::Placement;
+
+use super::collection_sections::Sections;
+use crate::{
+    cluster::buckets::Catalogue,
+    message::anti_entropy::{ASK_CHUNKS_MAX, KeyRange, LeafKey, RecordSummary},
+    model::key::successor,
+    replica::{LocalRecord, merkle_hash::RecordHasher},
+    storage::{ScanBounds, Command, RecordKey, ScanResult, Table, Ticket, merkle_trie::Depth},
+};
+
+/// The most leaves that one page covers.
+const PAGE_LEAVES_MAX: usize = 256;
+const PAGE_ITEMS: usize = 256;
+const PAGE_BYTES: usize = 512 << 10;
+/// One scan covers several Merkle leaves only while it reads at most this many unwanted records per leaf.
+const SKIPPED_PER_LEAF_MAX: usize = 4;
+/// The leader of a comparison sums up about this many bytes of records for one request.
+const SUMMED_BYTES: usize = 16 << 20;
+
+/// What a scan of Merkle leaves is for.
+#[derive(Debug)]
+pub(crate) enum LeafScanMode {
+    /// The list of the first keys, at most this many.
+    Keys(usize),
+    /// The ends and sums of the first chunks with this many records each.
+    Chunks(usize),
+    /// The sums of the chunks with these ends, which the peer has made of this many records each.
+    Sums(Vec<Option<RecordKey>>, usize),
+}
+
+/// A scan that lists the keys and version vectors in some Merkle leaves, or sums them up in chunks.
+#[derive(Debug)]
+pub(crate) struct LeafScan {
+    depth: Depth,
+    placement: Placement,
+    pub(crate) mode: LeafScanMode,
+    /// The leaves to read, in ascending order.
+    leaves: Vec<u32>,
+    /// The first leaf of the current page, as an index into `leaves`.
+    leaf_index: usize,
+    /// Where the current page starts, if not at the edge of its first leaf.
+    resume_key: Option<Bytes>,
+    /// How many leaves the current page covers. It doubles with each page, up to `page_width_max`.
+    page_width: usize,
+    page_width_max: usize,
+    until: Option<RecordKey>,
+    pub(crate) entries: Vec<LeafKey>,
+    /// The complete chunks, each with its last key and its sum.
+    pub(crate) chunks: Vec<(Option<RecordKey>, u64)>,
+    /// The sum of the chunk that is not complete.
+    sum: u64,
+    /// How many records were summed up, and their bytes.
+    summed: (usize, usize),
+    /// True if the scan has stopped before the end of its range.
+    pub(crate) more: bool,
+    /// True if damage has kept the store from listing some keys.
+    pub(crate) is_incomplete: bool,
+    /// The keys of records that are unreadable, or marked as possibly lacking writes.
+    pub(crate) damaged: Vec<RecordKey>,
+}
+
+impl LeafScan {
+    /// Starts the scan. The caller must pass the returned command to the store.
+    pub(crate) fn start(
+        ticket: Ticket,
+        (depth, placement): (Depth, Placement),
+        mut leaves: Vec<u32>,
+        KeyRange { after, until }: KeyRange,
+        mode: LeafScanMode,
+        sections: &Sections,
+    ) -> (Self, Option<Command>) {
+        let first = after
+            .as_ref()
+            .map_or(0, |record_key| depth.leaf_of(record_key.token));
+        let last = until
+            .as_ref()
+            .map_or(u32::MAX, |record_key| depth.leaf_of(record_key.token));
+        leaves.retain(|leaf| (first..=last).contains(leaf));
+        let resumed = after.filter(|_| leaves.first() == Some(&first));
+        let mut scan = Self {
+            depth,
+            placement,
+            mode,
+            leaves,
+            leaf_index: 0,
+            resume_key: None,
+            page_width: 1,
+            page_width_max: PAGE_LEAVES_MAX,
+            until,
+            entries: Vec::new(),
+            chunks: Vec::new(),
+            sum: 0,
+            summed: (0, 0),
+            more: false,
+            is_incomplete: false,
+            damaged: Vec::new(),
+        };
+        if let Some(after) = &resumed {
+            let passed = scan.add_sections(sections, after).unwrap_or(after);
+            scan.resume_key = Some(successor(&passed.store_key()));
+        }
+        let command = scan.next_page_command(ticket);
+        (scan, command)
+    }
+
+    /// Returns the leaves that the current page covers.
+    fn page_leaves(&self) -> &[u32] {
+        &self.leaves[self.leaf_index..self.leaves.len().min(self.leaf_index + self.page_width)]
+    }
+
+    /// Searches the covered leaves for that of a key in the current page. `Err` if it lies between two.
+    fn find_leaf_of(&self, store_key: &Bytes) -> Result<usize, usize> {
+        match store_key.first_chunk() {
+            Some(token) if self.page_width > 1 => {
+                let leaf = self.depth.leaf_of(u64::from_be_bytes(*token));
+                self.page_leaves().binary_search(&leaf)
+            }
+            Some(_) | None => Ok(0),
+        }
+    }
+
+    /// Returns the command for the next page. If the range is over, completes the last chunks.
+    fn next_page_command(&mut self, ticket: Ticket) -> Option<Command> {
+        let (Some(&first), Some(&last)) = (self.page_leaves().first(), self.page_leaves().last())
+        else {
+            if let LeafScanMode::Chunks(_) = self.mode {
+                self.close_chunk(None);
+            }
+            self.close_chunks_before(None);
+            return None;
+        };
+        let until = self
+            .until
+            .as_ref()
+            .filter(|until| self.depth.leaf_of(until.token) == last);
+        let end = until.map_or_else(
+            || self.depth.start_key(last + 1),
+            |until| successor(&until.store_key()),
+        );
+        if self.resume_key.as_ref() == Some(&end) {
+            self.leaf_index = self.leaves.len();
+            return self.next_page_command(ticket);
+        }
+        if !matches!(self.mode, LeafScanMode::Keys(_)) && self.is_full() {
+            self.more = true;
+            return None;
+        }
+        Some(Command::Scan {
+            ticket,
+            table: Table::Objects,
+            bounds: ScanBounds::new(
+                self.resume_key
+                    .clone()
+                    .unwrap_or_else(|| self.depth.start_key(first)),
+                end,
+                PAGE_ITEMS,
+                PAGE_BYTES,
+            ),
+        })
+    }
+
+    /// Takes a page of the store. Returns the next store command, or `None` when the scan is complete.
+    pub(crate) fn on_page_scanned(
+        &mut self,
+        ticket: Ticket,
+        items: ScanResult<'_>,
+        more: bool,
+        sections: &Sections,
+        hasher: &mut RecordHasher,
+        catalogue: &Catalogue,
+    ) -> Option<Command> {
+        let Ok(items) = items else {
+            // Damage must hide no more than its own leaf, so a wider page is repeated leaf by leaf.
+            if self.page_leaves().len() == 1 {
+                self.is_incomplete = true;
+                self.leaf_index += 1;
+                self.resume_key = None;
+            }
+            self.page_width = 1;
+            self.page_width_max = 1;
+            return self.next_page_command(ticket);
+        };
+        let mut skipped = 0;
+        // The records through this key are counted by the sums of their sections.
+        let mut passed = Bytes::new();
+        for (store_key, value) in items {
+            if *store_key <= passed {
+                continue;
+            }
+            if self.find_leaf_of(store_key).is_err() {
+                skipped += 1;
+            } else if self.is_full() {
+                self.more = true;
+                return None;
+            } else if let Some(record_key) = RecordKey::parse(store_key)
+                && catalogue.placement(record_key.bucket) == Some(self.placement)
+            {
+                self.add_record(record_key.clone(), value, hasher);
+                if let Some(end) = self.add_sections(sections, &record_key) {
+                    passed = end.store_key();
+                }
+            }
+        }
+        let stop = items.last().filter(|_| more);
+        let (finished, resumed) = match stop.map(|(key, _)| (self.find_leaf_of(key), key)) {
+            None => (self.page_leaves().len(), None),
+            Some((Ok(finished), key)) => (finished, Some(successor(key.max(&passed)))),
+            Some((Err(finished), _)) => (finished, None),
+        };
+        self.leaf_index += finished;
+        self.resume_key = resumed;
+        if skipped > SKIPPED_PER_LEAF_MAX * finished {
+            self.page_width_max = self.page_width.div_ceil(2);
+        }
+        self.page_width = self.page_width_max.min(2 * self.page_width);
+        self.next_page_command(ticket)
+    }
+
+    fn is_full(&self) -> bool {
+        let (records, bytes) = self.summed;
+        match self.mode {
+            LeafScanMode::Keys(max) => max <= self.entries.len(),
+            LeafScanMode::Chunks(_) => ASK_CHUNKS_MAX <= self.chunks.len() || SUMMED_BYTES <= bytes,
+            // This node may have far more records in these chunks. Their sums then differ anyway.
+            LeafScanMode::Sums(_, each) => {
+                2 * ASK_CHUNKS_MAX * each <= records || 2 * SUMMED_BYTES <= bytes
+            }
+        }
+    }
+
+    /// Adds the known sums of the sections that follow a key, so that their records need not be read. Returns
+    /// the end of the last one.
+    fn add_sections<'a>(
+        &mut self,
+        sections: &'a Sections,
+        after: &RecordKey,
+    ) -> Option<&'a RecordKey> {
+        let mut passed: Option<&RecordKey> = None;
+        while !self.is_full()
+            && let Some((end, sum)) = sections.section_after(passed.unwrap_or(after))
+        {
+            let start = passed.unwrap_or(after);
+            match &self.mode {
+                LeafScanMode::Keys(_) => break,
+                LeafScanMode::Chunks(_) if self.sum != 0 => {
+                    self.close_chunk(Some(start.clone()));
+                    continue;
+                }
+                LeafScanMode::Chunks(_) => self.chunks.push((Some(end.clone()), sum)),
+                LeafScanMode::Sums(ends, _) => {
+                    // The section must lie within one of the peer's chunks.
+                    let mut open = ends.iter().skip(self.chunks.len()).map(Option::as_ref);
+                    let around = open.find(|last| last.is_none_or(|last| start < last));
+                    if around.is_none_or(|last| last.is_some_and(|last| last < end)) {
+                        break;
+                    }
+                    self.add_to_chunk(end.clone(), sum, 0);
+                }
+            }
+            passed = Some(end);
+        }
+        passed
+    }
+
+    fn add_record(&mut self, record_key: RecordKey, value: &Bytes, hasher: &mut RecordHasher) {
+        let local_state = LocalRecord::decode(&record_key, value);
+        if !matches!(self.mode, LeafScanMode::Keys(_)) {
+            let hash = hasher.hash_record(&record_key, &local_state);
+            return self.add_to_chunk(record_key, hash, value.len());
+        }
+        if local_state.is_suspect() {
+            self.damaged.push(record_key.clone());
+        }
+        let summary = match &local_state {
+            LocalRecord::Present(stored) if stored.record.version_set.version_vector().is_empty() => {
+                return;
+            }
+            LocalRecord::Present(stored) => RecordSummary::Record {
+                vector: stored.record.version_set.version_vector().clone(),
+                hash: hasher.hash_version_set(&record_key, &stored.record.version_set),
+            },
+            LocalRecord::Absent => return,
+            LocalRecord::Unreadable => RecordSummary::Unreadable,
+        };
+        self.entries.push(LeafKey { record_key, summary });
+    }
+
+    /// Adds a record to its chunk.
+    fn add_to_chunk(&mut self, record_key: RecordKey, hash: u64, bytes: usize) {
+        self.close_chunks_before(Some(&record_key));
+        self.sum = self.sum.wrapping_add(hash);
+        self.summed = (self.summed.0 + 1, self.summed.1 + bytes);
+        if let LeafScanMode::Chunks(each) = self.mode
+            && (self.summed.0.is_multiple_of(each) || self.is_full())
+        {
+            self.close_chunk(Some(record_key));
+        }
+    }
+
+    /// Completes the peer's chunks that end before a key, or all of them.
+    fn close_chunks_before(&mut self, record_key: Option<&RecordKey>) {
+        while let LeafScanMode::Sums(ends, _) = &self.mode
+            && let Some(end) = ends.get(self.chunks.len())
+            && record_key.is_none_or(|record_key| end.as_ref().is_some_and(|end| end < record_key))
+        {
+            self.close_chunk(end.clone());
+        }
+    }
+
+    fn close_chunk(&mut self, end: Option<RecordKey>) {
+        self.chunks.push((end, std::mem::take(&mut self.sum)));
+    }
+}
+
+/// The records that two replicas must exchange to become equal.
+#[derive(Debug, Default)]
+pub(crate) struct LeafDifference {
+    /// Keys for which the peer has versions that we lack.
+    pub(crate) pulls: Vec<RecordKey>,
+    /// Keys for which we have versions that the peer lacks.
+    pub(crate) pushes: Vec<RecordKey>,
+    /// Number of keys that differ.
+    pub(crate) keys: u64,
+    /// Leaves in which a key differs.
+    pub(crate) leaves: Vec<u32>,
+}
+
+/// Compares this node's and the peer's sorted key lists of the same Merkle leaves.
+pub(crate) fn diff_key_lists(depth: Depth, ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDifference {
+    let mut diff = LeafDifference::default();
+    let mut a = ours.iter().peekable();
+    let mut b = theirs.iter().peekable();
+    loop {
+        let order = match (a.peek(), b.peek()) {
+            (Some(a), Some(b)) => a.record_key.cmp(&b.record_key),
+            (Some(_), None) => std::cmp::Ordering::Less,
+            (None, Some(_)) => std::cmp::Ordering::Greater,
+            (None, None) => return diff,
+        };
+        let our = if order.is_le() { a.next() } else { None };
+        let their = if order.is_ge() { b.next() } else { None };
+        let Some(record_key) = our.or(their).map(|entry| &entry.record_key) else {
+            return diff;
+        };
+        let (pull, push) = repair_directions(our, their);
+        if !pull && !push {
+            continue;
+        }
+        diff.keys += 1;
+        let leaf = depth.leaf_of(record_key.token);
+        if diff.leaves.last() != Some(&leaf) {
+            diff.leaves.push(leaf);
+        }
+        if pull {
+            diff.pulls.push(record_key.clone());
+        }
+        if push {
+            diff.pushes.push(record_key.clone());
+        }
+    }
+}
+
+/// Returns whether a key has to be pulled, and whether it has to be pushed. A record that the other
+/// node's version vector covers is not sent.
+fn repair_directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
+    let readable = |entry: Option<&LeafKey>| match entry.map(|entry| &entry.summary) {
+        Some(RecordSummary::Record { vector, hash }) => Some((vector.clone(), *hash)),
+        Some(RecordSummary::Unreadable) | None => None,
+    };
+    match (readable(our), readable(their)) {
+        (None, None) => (false, false),
+        (None, Some(_)) => (true, false),
+        (Some(_), None) => (false, true),
+        (Some((_, ours)), Some((_, theirs))) if ours == theirs => (false, false),
+        (Some((ours, _)), Some((theirs, _))) => {
+            let above = ours.dominates(&theirs);
+            let below = theirs.dominates(&ours);
+            // Transfer from the node whose version vector is ahead. If the version vectors are
+            // concurrent, or equal although the versions differ, transfer in both directions.
+            let is_unordered = ours.has_synthetic_actor();
+            (
+                !above || below || is_unordered,
+                !below || above || is_unordered,
+            )
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::{NodeId, NodeUuid};
+
+    use super::*;
+    use crate::{
+        model::versions::{Actor, ContextKey, Dot, VersionVector},
+        storage::{BucketId, Unreadable},
+    };
+
+    fn entry(key: u8, counters: &[(u8, u64)], hash: u64) -> LeafKey {
+        let mut vector = VersionVector::new();
+        for (uuid, n) in counters {
+            let uuid = NodeUuid::new(u128::from(*uuid));
+            let actor = Actor { uuid, epoch: 1 };
+            vector.insert(Dot { actor, n: *n });
+        }
+        LeafKey {
+            record_key: RecordKey {
+                token: u64::from(key) << 56,
+                bucket: BucketId(1),
+                key: Bytes::copy_from_slice(&[key]),
+            },
+            summary: RecordSummary::Record { vector, hash },
+        }
+    }
+
+    fn unreadable(key: u8) -> LeafKey {
+        let summary = RecordSummary::Unreadable;
+        LeafKey {
+            summary,
+            ..entry(key, &[], 0)
+        }
+    }
+
+    fn keys(record_keys: &[RecordKey]) -> Vec<u8> {
+        record_keys
+            .iter()
+            .map(|record_key| record_key.key[0])
+            .collect()
+    }
+
+    #[test]
+    fn only_what_differs_moves_and_in_the_direction_of_causality() {
+        let ours = [
+            entry(1, &[(1, 1)], 1),
+            entry(2, &[(1, 1)], 2),
+            entry(3, &[(1, 2)], 3),
+            entry(4, &[(1, 1)], 4),
+            entry(6, &[(1, 1), (2, 1)], 6),
+            entry(8, &[(1, 1)], 8),
+            unreadable(9),
+        ];
+        let theirs = [
+            entry(1, &[(1, 1)], 1),
+            entry(3, &[(1, 1)], 33),
+            entry(4, &[(1, 1), (2, 1)], 44),
+            entry(5, &[(1, 1)], 5),
+            entry(6, &[(1, 1), (3, 1)], 66),
+            entry(8, &[(1, 1)], 88),
+            entry(9, &[(1, 1)], 9),
+        ];
+        let diff = diff_key_lists(Depth::MIN, &ours, &theirs);
+        assert_eq!(keys(&diff.pulls), [4, 5, 6, 8, 9]);
+        assert_eq!(keys(&diff.pushes), [2, 3, 6, 8]);
+        assert_eq!(diff.keys, 7);
+        let back = diff_key_lists(Depth::MIN, &theirs, &ours);
+        assert_eq!(keys(&back.pulls), keys(&diff.pushes));
+        assert_eq!(keys(&back.pushes), keys(&diff.pulls));
+    }
+
+    /// Lists `leaves` in a store that has `each` records in each of its first 2,000 leaves, and cannot read
+    /// leaf `damaged`. Returns the keys, and how many commands and records that took.
+    fn list(
+        leaves: &[u32],
+        each: u64,
+        damaged: u32,
+        width: usize,
+    ) -> (Vec<RecordKey>, usize, usize) {
+        let catalogue = Catalogue::founding(3);
+        let bucket = catalogue.find("default").unwrap().id;
+        let placement = Placement::new(3);
+        let mut hasher = RecordHasher::new(&ContextKey::new([1; 32]), NodeId::new(1));
+        let tokens = (0..2_000)
+            .flat_map(|leaf| (0..each).map(move |at| Depth::MIN.first_token(leaf).unwrap() + at));
+        let store: Vec<Bytes> = tokens
+            .map(|token| RecordKey::new(token, bucket, Bytes::new()).store_key())
+            .collect();
+        let sections = Sections::new(RecordHasher::new(&ContextKey::new([1; 32]), NodeId::new(1)), 1);
+        let range = KeyRange::default();
+        let mode = LeafScanMode::Keys(usize::MAX);
+        let (mut scan, mut next) = LeafScan::start(
+            Ticket(1),
+            (Depth::MIN, placement),
+            leaves.to_vec(),
+            range,
+            mode,
+            &sections,
+        );
+        scan.page_width_max = width;
+        let mut commands = 0;
+        let mut records = 0;
+        while let Some(Command::Scan { ticket, bounds, .. }) = next {
+            let [start, end] =
+                [&bounds.start, &bounds.end].map(|edge| store.partition_point(|key| key < edge));
+            let page = store[start..end].iter().take(bounds.items_max);
+            let page: Vec<_> = page.map(|key| (key.clone(), Bytes::new())).collect();
+            commands += 1;
+            records += page.len();
+            let more = start + page.len() < end;
+            let is_damaged = (bounds.start..bounds.end).contains(&Depth::MIN.start_key(damaged));
+            let items = if is_damaged {
+                Err(Unreadable {
+                    reason: String::new(),
+                })
+            } else {
+                Ok(page)
+            };
+            next = scan.on_page_scanned(ticket, &items, more, &sections, &mut hasher, &catalogue);
+        }
+        assert_eq!(scan.is_incomplete, leaves.contains(&damaged));
+        let keys = scan.entries.into_iter().map(|entry| entry.record_key);
+        (keys.collect(), commands, records)
+    }
+
+    #[test]
+    fn wide_pages_list_the_same_keys_with_few_commands_and_little_waste() {
+        for (step, each) in [(1, 1), (2, 1), (3, 0), (1, 100), (2, 3), (50, 1), (7, 40)] {
+            let leaves: Vec<u32> = (0..2_000).step_by(step).collect();
+            for damaged in [700, 701, 5_000] {
+                let (keys, commands, records) = list(&leaves, each, damaged, 1);
+                assert_eq!(commands, leaves.len());
+                let (same, fewer, more) = list(&leaves, each, damaged, 256);
+                assert_eq!(keys, same);
+                assert!(more <= records + SKIPPED_PER_LEAF_MAX * leaves.len() + 2 * PAGE_ITEMS);
+                assert!(damaged < 2_000 || step > 3 || each > 3 || fewer * 20 < commands);
+            }
+        }
+    }
+
+    #[test]
+    fn two_unreadable_records_cannot_help_each_other() {
+        let diff = diff_key_lists(Depth::MIN, &[unreadable(1)], &[unreadable(1)]);
+        assert_eq!(diff.keys, 0);
+    }
+}

@@ -1,0 +1,167 @@
+//! Admits and tracks requests from a peer that has initiated a comparison. `answer` computes the
+//! responses.
+
+use quorate_ring::NodeId;
+use quorate_wire::Limit;
+
+use super::{
+    ANSWERS_MAX, AntiEntropy,
+    answer::{self, PendingAnswer},
+    shared_ranges,
+    tree_context::TreeContext,
+};
+use crate::{
+    effect::event::Event,
+    maintain::anti_entropy::merkle::leaf_scan::LeafScanMode,
+    message::{
+        RpcId,
+        anti_entropy::{BatchLimits, KeyRange, TreeMessage, TreeReadiness},
+    },
+    runtime::context::Cx,
+};
+
+impl AntiEntropy {
+    /// Starts answering a peer's request that needs the store or the replica.
+    pub(super) fn start_answer(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        request: TreeMessage,
+    ) {
+        if self
+            .answers
+            .values()
+            .any(|answer| (answer.from, answer.rpc) == (from, id))
+        {
+            // The peer has repeated a request that a slow disk still works on.
+            return;
+        }
+        if self.answers.len() >= ANSWERS_MAX {
+            cx.out.event(Event::Refused {
+                limit: Limit::TreeAnswers,
+            });
+            return;
+        }
+        let task = self.new_task_id();
+        let trees = TreeContext {
+            forest: &mut self.forest,
+            sections: &self.sections,
+            shared_ranges: &self.shared_ranges,
+        };
+        let answer = match request {
+            TreeMessage::AskLeaves {
+                placement,
+                leaves,
+                range,
+                ..
+            } => {
+                let mode = LeafScanMode::Keys(
+                    cx.limits.chunk_records * shared_ranges::batch_limits(cx.cluster, from).chunks_listed,
+                );
+                PendingAnswer::start_leaf_scan(
+                    cx,
+                    &trees,
+                    (from, id),
+                    placement,
+                    leaves,
+                    range,
+                    mode,
+                )
+            }
+            TreeMessage::AskChunks {
+                placement,
+                leaves,
+                after,
+                ends,
+            } => {
+                let until = ends.last().cloned().flatten();
+                let range = KeyRange { after, until };
+                let mode = LeafScanMode::Sums(ends, cx.limits.chunk_records);
+                PendingAnswer::start_leaf_scan(
+                    cx,
+                    &trees,
+                    (from, id),
+                    placement,
+                    leaves,
+                    range,
+                    mode,
+                )
+            }
+            TreeMessage::Pull { record_keys } => {
+                Some(PendingAnswer::for_pull(cx, from, id, record_keys))
+            }
+            TreeMessage::Push { records } => Some(PendingAnswer::for_push(from, id, records)),
+            TreeMessage::CompareHashes { .. }
+            | TreeMessage::Sums { .. }
+            | TreeMessage::Leaves { .. }
+            | TreeMessage::Pulled { .. }
+            | TreeMessage::Chunks { .. }
+            | TreeMessage::Pushed { .. }
+            | TreeMessage::AskRoots(_)
+            | TreeMessage::Agreed { .. }
+            | TreeMessage::Roots(_) => None,
+        };
+        if let Some(answer) = answer {
+            self.answers.insert(task, answer);
+            self.advance_answer(cx, task);
+        }
+    }
+
+    pub(super) fn advance_answer(&mut self, cx: &mut Cx<'_>, task: u64) {
+        if self
+            .answers
+            .get_mut(&task)
+            .is_some_and(|answer| answer.advance(cx, task))
+            && let Some(answer) = self.answers.remove(&task)
+        {
+            let to = answer.from;
+            let rpc = answer.rpc;
+            answer::send(cx, to, rpc, answer.into_message());
+        }
+    }
+
+    pub(super) fn answer_hash_request(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        request: &TreeMessage,
+    ) {
+        let TreeMessage::CompareHashes {
+            epoch,
+            placement,
+            branches,
+            suspect_leaves,
+        } = request
+        else {
+            return;
+        };
+        for leaf in suspect_leaves.iter().take(BatchLimits::SAME_SITE.leaves) {
+            self.forest
+                .mark_for_rescan((*leaf).min(self.forest.depth().leaves() - 1));
+        }
+        let readiness = if *epoch != cx.cluster.ring.epoch() {
+            TreeReadiness::EpochMismatch
+        } else if self.forest.is_comparable(*placement) && !self.rebuild.is_progressing(cx) {
+            TreeReadiness::Ready
+        } else {
+            TreeReadiness::Building
+        };
+        let trees = TreeContext {
+            forest: &mut self.forest,
+            sections: &self.sections,
+            shared_ranges: &self.shared_ranges,
+        };
+        let body = if readiness == TreeReadiness::Ready {
+            answer::differing_subtrees(&trees, from, *placement, branches)
+        } else {
+            let differing = Vec::new();
+            TreeMessage::Sums {
+                readiness,
+                differing,
+            }
+        };
+        answer::send(cx, from, id, body);
+    }
+}

@@ -1,0 +1,11 @@
+//! Bundles the local Merkle trees and the token ranges shared with peers, for use in comparisons.
+
+use super::shared_ranges::SharedRanges;
+use crate::maintain::anti_entropy::merkle::{forest::MerkleForest, collection_sections::Sections};
+
+/// This node's Merkle trees, and the ranges that it shares with each peer.
+pub(crate) struct TreeContext<'a> {
+    pub(crate) forest: &'a mut MerkleForest,
+    pub(crate) sections: &'a Sections,
+    pub(crate) shared_ranges: &'a SharedRanges,
+}

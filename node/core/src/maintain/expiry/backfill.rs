@@ -1,0 +1,197 @@
+//! Adds the rows of stored records, in the two cases in which writes have not done that.
+//!
+//! - The store has lost a block, which may have held any rows. The build reads all records.
+//! - The owners of counters have changed, so the shards of former owners can be folded. The build reads the
+//!   buckets of counters.
+//!
+//! A build first stores that it has begun. Writes complete in order, so its scan then sees all earlier ones.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::rules::pending_maintenance;
+use crate::{
+    cluster::Cluster,
+    model::key::successor,
+    replica::LocalRecord,
+    runtime::{context::Cx, derived_tables::MaintenanceStep},
+    storage::{ScanBounds, BucketId, RecordKey, Table, Write, due_work, gap::RecordLoss},
+};
+
+/// A step takes no more records once they have this many bytes.
+pub(super) const PAGE_BYTES: usize = 1 << 20;
+
+/// Which records have their rows: one of the constants, or else the [`hash_counter_owners`] for which all do.
+type BackfillState = u64;
+/// All records have their rows, and there is no bucket of counters. A new store begins with this.
+const NO_COUNTERS: BackfillState = 0;
+const ALL_BUT_COUNTERS: BackfillState = 1;
+const NOT_BUILT: BackfillState = 2;
+
+/// What a build has not read yet.
+#[derive(Clone, Debug)]
+struct RemainingScan {
+    /// The last one is being read. `None` stands for all buckets.
+    buckets: Vec<Option<BucketId>>,
+    from: Bytes,
+}
+
+/// Whether the table is complete, and the work on it if not.
+#[derive(Debug)]
+pub(super) struct Backfill {
+    current: BackfillState,
+    target: BackfillState,
+    remaining: Option<RemainingScan>,
+    /// What `remaining` becomes when the batch in progress is stored.
+    after_batch: Option<RemainingScan>,
+}
+
+impl Backfill {
+    pub(super) fn new(stored: Option<&Bytes>) -> Self {
+        let parse = |value: &Bytes| value[..].try_into().map_or(NOT_BUILT, u64::from_le_bytes);
+        Self {
+            current: stored.map_or(NO_COUNTERS, parse),
+            target: NO_COUNTERS,
+            remaining: None,
+            after_batch: None,
+        }
+    }
+
+    pub(super) fn configure(&mut self, cluster: &Cluster) {
+        let target = hash_counter_owners(cluster);
+        let has_changed = std::mem::replace(&mut self.target, target) != target;
+        if has_changed && self.current != target {
+            self.restart(if self.current == NOT_BUILT {
+                NOT_BUILT
+            } else {
+                ALL_BUT_COUNTERS
+            });
+        }
+    }
+
+    pub(super) fn invalidate(&mut self) {
+        self.restart(NOT_BUILT);
+    }
+
+    pub(super) fn invalidate_on_disk(&self, loss: RecordLoss) -> Write {
+        state_write(match loss {
+            // A build since the gap opened still holds, because refilled records bring their rows.
+            RecordLoss::Gap(_) => self.current,
+            RecordLoss::Quarantine => NOT_BUILT,
+        })
+    }
+
+    fn restart(&mut self, current: BackfillState) {
+        self.current = current;
+        self.remaining = None;
+        self.after_batch = None;
+    }
+
+    /// Returns the next store command, if there is work.
+    pub(super) fn next_step(&mut self, cx: &Cx<'_>) -> Option<MaintenanceStep> {
+        // A build must not take the last disk space.
+        if self.current == self.target || cx.cluster.host_status.disk_low {
+            return None;
+        }
+        let Some(remaining) = &self.remaining else {
+            let buckets = if self.current == NOT_BUILT {
+                vec![None]
+            } else {
+                cx.cluster.catalogue.counter_buckets().map(Some).collect()
+            };
+            let from = Bytes::new();
+            return Some(self.write(vec![state_write(self.current)], RemainingScan { buckets, from }));
+        };
+        let page = ScanBounds::new(
+            remaining.from.clone(),
+            Bytes::new(),
+            cx.limits.keys_per_slice(),
+            PAGE_BYTES,
+        );
+        let only = *remaining.buckets.last()?;
+        Some(MaintenanceStep::Scan(Table::Objects, ScanBounds { only_bucket: only, ..page }))
+    }
+
+    /// Returns the batch with the rows of a page of records.
+    pub(super) fn on_page(
+        &mut self,
+        cx: &Cx<'_>,
+        page: &[(Bytes, Bytes)],
+        more: bool,
+    ) -> MaintenanceStep {
+        let mut batch = Vec::new();
+        let Some(mut remaining) = self.remaining.clone() else {
+            return MaintenanceStep::Write(batch);
+        };
+        for (store_key, value) in page {
+            if let Some(key) = RecordKey::parse(store_key) {
+                let pending = pending_maintenance(cx.cluster, &key, &LocalRecord::decode(&key, value));
+                batch.extend(
+                    pending
+                        .iter()
+                        .map(|work| due_work::put(work.row_key(&key), value.len())),
+                );
+            }
+        }
+        if let Some((last, _)) = page.last().filter(|_| more) {
+            remaining.from = successor(last);
+        } else {
+            remaining.buckets.pop();
+            remaining.from = Bytes::new();
+        }
+        self.write(batch, remaining)
+    }
+
+    fn write(&mut self, mut batch: Vec<Write>, remaining: RemainingScan) -> MaintenanceStep {
+        if remaining.buckets.is_empty() {
+            batch.push(state_write(self.target));
+        }
+        self.after_batch = Some(remaining);
+        MaintenanceStep::Write(batch)
+    }
+
+    /// Handles a batch that the store has applied. Returns true if it has completed the build.
+    pub(super) fn on_written(&mut self) -> bool {
+        self.remaining = self.after_batch.take();
+        let is_complete = self.remaining.take_if(|remaining| remaining.buckets.is_empty()).is_some();
+        if is_complete {
+            self.current = self.target;
+        }
+        is_complete
+    }
+}
+
+fn state_write(current: BackfillState) -> Write {
+    Write::meta(
+        due_work::META_BUILT_KEY,
+        Bytes::copy_from_slice(&current.to_le_bytes()),
+    )
+}
+
+/// Returns a number that changes whenever some counter gets other owners, or an owner another data directory.
+fn hash_counter_owners(cluster: &Cluster) -> BackfillState {
+    let mut hash = Xxh3::new();
+    let mut placements = BTreeSet::new();
+    let partitions = u64::from(cluster.ring.partitions().count());
+    for bucket in cluster.catalogue.counter_buckets() {
+        let placement = cluster.catalogue.placement(bucket);
+        hash.update(&[placement.map_or(0, quorate_ring::Placement::id)]);
+        if !placements.insert(placement) {
+            continue;
+        }
+        for token in (1..=partitions).map(|number| u64::MAX / partitions * number) {
+            for owner in cluster.owners(&RecordKey::new(token, bucket, Bytes::new())) {
+                hash.update(&owner.get().to_le_bytes());
+            }
+        }
+    }
+    if placements.is_empty() {
+        return NO_COUNTERS;
+    }
+    for voter in &cluster.config.voters {
+        hash.update(&voter.uuid.get().to_le_bytes());
+    }
+    hash.digest().max(NOT_BUILT + 1)
+}

@@ -1,0 +1,143 @@
+//! The first step of a cleanup's handoff: finds out which records of a page the owners already have.
+//!
+//! Each owner receives one digest, the sum of the hashes of its records in the page, and scans their key
+//! range. If its own digest differs, it replies with the hash of each record. A write since the ring change
+//! therefore causes one record to be sent, and not the whole page.
+
+use bytes::Bytes;
+use litemap::LiteMap;
+use quorate_ring::{NodeId, Token};
+
+use crate::{
+    message::{
+        handoff::{HANDOFF_RECORDS_MAX, HandoffRecord},
+        range::{PageExtra, RangeKind, RangePage, ReadRange, page_digest},
+    },
+    model::key::successor,
+    replica::{OpHandle, merkle_hash::RecordHasher},
+    runtime::{context::Cx, scatter_gather::Gather, operation::Reply, resend::ResendTimer},
+    storage::scan::{StoreRange, bucket_of, token_of},
+};
+
+/// The most records that an owner scans for one request. Its range may have more records than the page.
+const SCANNED_MAX: usize = 4 * HANDOFF_RECORDS_MAX;
+
+/// A record that an owner has not compared yet.
+#[derive(Clone, Debug)]
+struct HashedRecord {
+    store_key: Bytes,
+    hash: u64,
+    /// The record's position in the page.
+    position: usize,
+}
+
+/// What one reply has proved.
+#[derive(Debug)]
+pub(super) struct ConfirmedRecords {
+    pub(super) owner: NodeId,
+    /// The positions in the page of the records that the owner has on disk.
+    pub(super) positions: Vec<usize>,
+    /// The share of its time that the owner grants to handoffs, in thousandths.
+    pub(super) time_share: u32,
+}
+
+/// The comparison of one page with all its owners.
+#[derive(Debug)]
+pub(super) struct DigestComparison {
+    pub(super) calls: Gather<ReadRange, ()>,
+    /// In the order of their keys.
+    records: LiteMap<NodeId, Vec<HashedRecord>>,
+}
+
+impl DigestComparison {
+    pub(super) fn new(handle: OpHandle) -> Self {
+        Self {
+            calls: Gather::secondary(handle),
+            records: LiteMap::new(),
+        }
+    }
+
+    /// Sends the digests. `page` has each record with its recipients.
+    pub(super) fn begin<'a>(
+        &mut self,
+        cx: &mut Cx<'_>,
+        page: impl Iterator<Item = (&'a HandoffRecord, &'a [NodeId])>,
+    ) {
+        let mut hasher = RecordHasher::new(&cx.cluster.context_key, cx.cluster.me);
+        let mut by_owner: LiteMap<NodeId, Vec<HashedRecord>> = LiteMap::new();
+        for (position, (copy, owners)) in page.enumerate() {
+            let store_key = copy.key.store_key();
+            let hash = hasher.hash_without_vote(&store_key, &copy.record);
+            let record = HashedRecord {
+                store_key,
+                hash,
+                position,
+            };
+            for owner in owners {
+                by_owner.entry(*owner).or_default().push(record.clone());
+            }
+        }
+        for (owner, mut records) in by_owner {
+            records.sort_by(|left, right| left.store_key.cmp(&right.store_key));
+            self.send_digest(cx, owner, records);
+        }
+        self.calls
+            .set_timer(cx, ResendTimer::new(cx.limits.replica_timeout_max / 2));
+    }
+
+    fn send_digest(&mut self, cx: &mut Cx<'_>, owner: NodeId, records: Vec<HashedRecord>) {
+        let (Some(first), Some(last)) = (records.first(), records.last()) else {
+            return;
+        };
+        let bucket = bucket_of(&first.store_key);
+        let has_one_bucket = records
+            .iter()
+            .all(|record| bucket_of(&record.store_key) == bucket);
+        let kind = RangeKind::Digest {
+            expected: digest(&records),
+            only_bucket: has_one_bucket.then_some(bucket),
+        };
+        let keys = StoreRange {
+            start: first.store_key.clone(),
+            end: successor(&last.store_key),
+        };
+        self.calls
+            .call(cx, owner, ReadRange::new(kind, keys, SCANNED_MAX));
+        self.records.insert(owner, records);
+    }
+
+    /// Handles an owner's reply. A refusal confirms nothing, so that owner is sent all its records.
+    pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Option<ConfirmedRecords> {
+        let (owner, page) = self.calls.accept(cx, reply)?;
+        self.calls.record(owner, ());
+        let mut records = self.records.remove(&owner)?;
+        let RangePage { last_key: stop, extra, .. } = page.ok()?;
+        let PageExtra::Digest { mut hashes, time_share: share } = extra? else {
+            return None;
+        };
+        if hashes != [digest(&records)] {
+            // The scan may have spent its limit on partitions between those of the page. If it has not even
+            // left the first partition, that has so many other records that sending is cheaper than scanning.
+            if let Some(stop) = stop {
+                let partitions = cx.cluster.ring.partitions();
+                let partition = |key: &Bytes| partitions.of(Token::new(token_of(key))).0;
+                let first = partition(&records.first()?.store_key);
+                let reached = records.partition_point(|record| {
+                    record.store_key <= stop || partition(&record.store_key) == first
+                });
+                self.send_digest(cx, owner, records.split_off(reached));
+            }
+            hashes.sort_unstable();
+            records.retain(|record| hashes.binary_search(&record.hash).is_ok());
+        }
+        Some(ConfirmedRecords {
+            owner,
+            positions: records.iter().map(|record| record.position).collect(),
+            time_share: share,
+        })
+    }
+}
+
+fn digest(records: &[HashedRecord]) -> u64 {
+    page_digest(records.iter().map(|record| record.hash))
+}

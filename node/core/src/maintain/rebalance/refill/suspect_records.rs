@@ -1,0 +1,166 @@
+//! Deals with the suspect and unreadable records in gaps, after all other replicas have sent what they have.
+//!
+//! In a lost range, their recovery is given up: a suspect record counts for quorums again, and an unreadable
+//! one is deleted unless its gap stays open. In a covered range, strong keys are recovered before the gap
+//! closes. If another replica lost them meanwhile, neither could recover, and only the gaps would show that.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+
+use crate::{
+    effect::{notice::Notice, outbox::ScanPurpose},
+    message::range::PAGE_BYTES,
+    model::key::successor,
+    replica::{Caller, JobResult, LocalRecord, Job, OpHandle},
+    runtime::{
+        context::Cx,
+        derived_tables::BACKOFF,
+        operation::{Flow, Input, Operation},
+    },
+    storage::{
+        ScanBounds, Command, RecordKey, Table,
+        gap::{Gap, in_gaps},
+        scan::StoreRange,
+    },
+};
+
+/// How often a page is scanned again while its keys are being recovered, and how many times. After that, a
+/// key is left to its next access.
+pub(super) const RECOVERY_POLL: Duration = Duration::from_millis(100);
+pub(super) const RECOVERY_POLLS_MAX: u32 = 100;
+
+#[derive(Debug)]
+pub(super) struct GapSweepOp {
+    handle: OpHandle,
+    /// The ranges that are left. The last one is being scanned.
+    ranges: Vec<Gap>,
+    /// The number of ranges at the front whose recovery is given up.
+    abandoned_ranges: usize,
+    open_gaps: Vec<Gap>,
+    /// The store key at which the current page begins; `None` at the start of a range.
+    cursor: Option<Bytes>,
+    /// The same for the next page.
+    next_cursor: Option<Bytes>,
+    /// The number of scans and jobs in progress.
+    pending: usize,
+    has_failed: bool,
+    is_recovering: bool,
+    polls: u32,
+    wake_at: Instant,
+}
+
+impl GapSweepOp {
+    pub(super) fn new(
+        handle: OpHandle,
+        to_abandon: Vec<Gap>,
+        to_recover: Vec<Gap>,
+        open_gaps: Vec<Gap>,
+        now: Instant,
+    ) -> Self {
+        Self {
+            handle,
+            abandoned_ranges: to_abandon.len(),
+            ranges: [to_abandon, to_recover].concat(),
+            open_gaps,
+            cursor: None,
+            next_cursor: None,
+            pending: 0,
+            has_failed: false,
+            is_recovering: false,
+            polls: 0,
+            wake_at: now,
+        }
+    }
+
+    fn scan(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let Some(range) = self.ranges.last() else {
+            return Flow::Finished;
+        };
+        let first = RecordKey::first(range.first).store_key();
+        let keys = StoreRange::through_token(self.cursor.clone().unwrap_or(first), range.last);
+        let scan = Command::Scan {
+            ticket: cx.out.new_ticket(),
+            table: Table::Objects,
+            bounds: ScanBounds {
+                only_bucket: range.bucket,
+                ..ScanBounds::new(keys.start, keys.end, cx.limits.keys_per_slice(), PAGE_BYTES)
+            },
+        };
+        cx.out.scan(ScanPurpose::ExistingRecords(self.handle), scan);
+        self.pending = 1;
+        self.has_failed = false;
+        self.is_recovering = false;
+        self.wait()
+    }
+
+    fn submit_jobs(&mut self, cx: &mut Cx<'_>, records: &[(Bytes, Bytes)]) {
+        for (store_key, value) in records {
+            let Some(key) = RecordKey::parse(store_key) else {
+                continue;
+            };
+            let deletes_unreadable = !in_gaps(&self.open_gaps, key.bucket, key.token);
+            let local_state = LocalRecord::decode(&key, value);
+            let job = if !local_state.is_suspect() {
+                continue;
+            } else if self.ranges.len() > self.abandoned_ranges {
+                // The read starts the recovery.
+                self.is_recovering = true;
+                Job::Read
+            } else if deletes_unreadable || matches!(local_state, LocalRecord::Present(_)) {
+                Job::EndRecovery { deletes_unreadable }
+            } else {
+                continue;
+            };
+            cx.submit_for(Caller::BulkItem(self.handle, 0), &key, job);
+            self.pending += 1;
+        }
+    }
+}
+
+impl Operation for GapSweepOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        self.wake_at = cx.now.mono + BACKOFF;
+        match input {
+            Input::Notice(Notice::ScanPage { records, more, .. }) => {
+                self.has_failed = records.is_err();
+                let records = records.unwrap_or_default();
+                self.next_cursor = records
+                    .last()
+                    .filter(|_| more)
+                    .map(|(key, _)| successor(key));
+                cx.batch_jobs(|cx| self.submit_jobs(cx, &records));
+            }
+            Input::Notice(Notice::BulkItemDone(_, done)) => {
+                self.has_failed |= matches!(done, JobResult::Refused(_));
+            }
+            Input::Timeout if self.pending == 0 => return self.scan(cx),
+            Input::Timeout
+            | Input::Notice(_)
+            | Input::Reply(_)
+            | Input::Cancel
+            | Input::ConfigChanged
+            | Input::GcEpochRaised => return self.wait(),
+        }
+        self.pending -= 1;
+        if self.pending > 0 || self.has_failed {
+            return self.wait();
+        }
+        if self.is_recovering && self.polls < RECOVERY_POLLS_MAX {
+            self.polls += 1;
+            self.wake_at = cx.now.mono + RECOVERY_POLL;
+            return self.wait();
+        }
+        self.polls = 0;
+        self.cursor = self.next_cursor.take();
+        if self.cursor.is_none() {
+            self.ranges.pop();
+        }
+        self.scan(cx)
+    }
+
+    fn wait(&self) -> Flow {
+        Flow::WaitUntil(self.wake_at)
+    }
+}

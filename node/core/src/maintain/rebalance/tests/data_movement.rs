@@ -1,0 +1,387 @@
+//! Tests of how data moves to its new owners, and of requests during the move.
+
+use quorate_ring::{Placement, Token};
+use quorate_wire::{ConditionKind, Limit, RingRequest};
+
+use super::*;
+use crate::{
+    message::{
+        WriteAck,
+        range::{PageExtra, RangeKind, ReadRange},
+    },
+    model::{gc_epoch::GcEpoch, versions::VersionVector},
+    node::fixture::{
+        member, moving_config,
+        ranges::{SentRead, row, transfer_page},
+    },
+    replica::merkle_hash::RecordHasher,
+    storage::{gc_epochs::slot_of, scan::StoreRange},
+};
+
+/// Delivers a copy of the key's record that another node has replicated under ring epoch `epoch`.
+fn replicate(fixture: &mut Fixture, key: &str, epoch: RingEpoch) {
+    let record_key = fixture.record_key(key);
+    let copy = Message::Replicate {
+        id: RpcId(1),
+        epoch,
+        key: record_key,
+        record: fixture.record(key, "value"),
+        gc_epoch: GcEpoch::ZERO,
+    };
+    fixture.receive(2, copy);
+}
+
+/// True if the node acknowledged the replicated record, false if it refused its epoch; else `None`.
+fn acknowledged(fixture: &mut Fixture) -> Option<bool> {
+    let answers = fixture.take_sent(|message| match message {
+        Message::Replicated {
+            verdict: WriteAck::Durable,
+            ..
+        } => Some(true),
+        Message::Ring {
+            message: RingMessage::StaleEpoch(_),
+            ..
+        } => Some(false),
+        _ => None,
+    });
+    answers.first().map(|(_, acknowledged)| *acknowledged)
+}
+
+/// Returns a key that `n1` owns now, and whose owners change under `config` if and only if `moves`.
+fn key(fixture: &Fixture, config: &ClusterConfig, moves: bool) -> String {
+    fixture.key_with(|record_key, owners| {
+        owners.contains(&node(1)) && config.changes_owners(Token::new(record_key.token)) == moves
+    })
+}
+
+#[test]
+fn a_new_owner_pulls_from_every_old_owner_that_is_not_dead() {
+    for dead in [None, Some(node(5))] {
+        let mut fixture = Fixture::new(5);
+        let before = fixture.config().ring;
+        let mut without = moving_config(&fixture.config(), &[1, 2, 3, 4]);
+        without.dead.extend(dead);
+        fixture.adopt(&without);
+        let pulled = fixture.serve_transfers(&[]);
+        assert!(!pulled.is_empty());
+        for (_, tokens) in &pulled {
+            let same = pulled.iter().filter(|(_, other)| other == tokens);
+            let mut sources: Vec<NodeId> = same.map(|(from, _)| *from).collect();
+            let owners = before.owners(Token::new(*tokens.start()), Placement::new(3));
+            let mut owners = owners.to_vec();
+            owners.retain(|owner| *owner != node(1) && Some(*owner) != dead);
+            sources.sort_unstable();
+            owners.sort_unstable();
+            assert_eq!(sources, owners);
+        }
+    }
+}
+
+#[test]
+fn a_source_that_goes_down_holds_up_no_transfer_from_the_others() {
+    let mut fixture = Fixture::new(5);
+    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
+    let stalled = fixture.take_range_reads().remove(0);
+    fixture.stop_peer(stalled.to);
+    fixture.advance_ms(300);
+    let started = fixture.take_range_reads();
+    assert!(
+        started
+            .iter()
+            .any(|pull| pull.to != stalled.to && pull.request.keys == stalled.request.keys)
+    );
+}
+
+/// Returns how many records the node says it has already.
+fn claimed_count(pull: &SentRead) -> usize {
+    let RangeKind::Transfer { existing_hashes: hashes, .. } = &pull.request.kind else {
+        panic!("no transfer: {pull:?}")
+    };
+    hashes.len()
+}
+
+#[test]
+fn what_one_old_owner_has_sent_is_not_transferred_from_the_next() {
+    let mut fixture = Fixture::new(5);
+    let config = moving_config(&fixture.config(), &[1, 2, 3, 4]);
+    let key = fixture.key_with(|record_key, owners| {
+        let token = Token::new(record_key.token);
+        !owners.contains(&node(1))
+            && config
+                .ring
+                .owners(token, Placement::new(3))
+                .contains(&node(1))
+    });
+    let record_key = fixture.record_key(&key);
+    let row = row(&record_key, fixture.record(&key, "value"));
+    fixture.adopt(&config);
+    let mut claimed = Vec::new();
+    while claimed.len() < 3 {
+        for pull in fixture.take_range_reads() {
+            let has_key = pull.request.keys.contains(&row.key);
+            claimed.extend(has_key.then(|| claimed_count(&pull)));
+            let rows = Vec::from_iter((has_key && claimed_count(&pull) == 0).then(|| row.clone()));
+            fixture.send_page(&pull, Ok(transfer_page(rows)));
+        }
+        fixture.advance_ms(300);
+    }
+    assert_eq!(claimed, [0, 1, 1]);
+}
+
+#[test]
+fn an_old_owner_leaves_out_what_the_new_one_holds() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let put = fixture.put(&key, |write| write.w = Some(1));
+    fixture.expect_written(put);
+    let record_key = fixture.record_key(&key);
+    let record = fixture.read_raw(&key).expect("it is stored");
+    let mut hasher = RecordHasher::new(&fixture.node.shared.cluster.context_key, node(9));
+    let store_key = record_key.store_key();
+    let hash = hasher.hash_stored_bytes(&store_key, &record);
+    for (hashes, expected) in [(hash ^ 1, 1), (hash, 0)] {
+        let kind = RangeKind::Transfer {
+            existing_hashes: [hashes].into(),
+            skipped_placements: Vec::new(),
+            only_bucket: None,
+            bytes_max: usize::MAX,
+        };
+        let page = fixture.own_page(&ReadRange::new(kind, StoreRange::default(), 10));
+        assert_eq!(page.unwrap().transferred().len(), expected);
+    }
+}
+
+#[test]
+fn a_node_of_another_site_gets_no_record_that_it_does_not_own_even_if_it_asks() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    fixture.put(&key, |write| write.w = Some(1));
+    let config = fixture.config();
+    let members = (1..=3).map(member).chain(member(4).in_site("us"));
+    let ring = config.ring.successor(members.collect()).unwrap();
+    fixture.adopt(&config.begin_change(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY));
+    let kind = RangeKind::Transfer {
+        existing_hashes: [].into(),
+        skipped_placements: Vec::new(),
+        only_bucket: None,
+        bytes_max: usize::MAX,
+    };
+    let everything = ReadRange::new(kind, StoreRange::default(), 10);
+    for (from, expected) in [(2, 1), (4, 0)] {
+        fixture.read_range(from, &everything);
+        let page = fixture.take_pages().pop().unwrap().unwrap();
+        assert_eq!(page.transferred().len(), expected);
+    }
+}
+
+#[test]
+fn reads_follow_when_every_member_has_its_data() {
+    let mut fixture = Fixture::new(3);
+    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
+    fixture.serve_transfers(&[]);
+    for from in 2..=4 {
+        send_progress(&mut fixture, from, |progress| {
+            progress.total = 8;
+            progress.done = if from == 4 { 7 } else { 8 };
+        });
+    }
+    fixture.advance_ms(5_000);
+    let ballots = |fixture: &mut Fixture| {
+        let sent = take_ring_messages(fixture);
+        let ballots = sent.iter();
+        ballots
+            .filter(|(_, message)| matches!(message, RingMessage::Prepare { .. }))
+            .count()
+    };
+    assert_eq!(ballots(&mut fixture), 0, "n4 would answer reads without it");
+    send_progress(&mut fixture, 4, |_| {});
+    fixture.advance_ms(5_000);
+    assert_ne!(ballots(&mut fixture), 0);
+}
+
+#[test]
+fn a_copy_that_was_planned_before_a_change_is_refused_where_data_moves() {
+    let mut fixture = Fixture::new(5);
+    let config = moving_config(&fixture.config(), &[1, 2, 3, 4]);
+    let before = fixture.config().epoch;
+    for moves in [true, false] {
+        let key = key(&fixture, &config, moves);
+        fixture.adopt(&config);
+        replicate(&mut fixture, &key, before);
+        assert_eq!(acknowledged(&mut fixture), Some(!moves));
+    }
+}
+
+#[test]
+fn a_copy_that_a_change_has_overtaken_is_not_acknowledged() {
+    let mut fixture = Fixture::new(5);
+    let config = moving_config(&fixture.config(), &[1, 2, 3, 4]);
+    let key = key(&fixture, &config, true);
+    fixture.hold_disk();
+    fixture.adopt(&config);
+    let before = fixture.config().epoch;
+    replicate(&mut fixture, &key, before);
+    fixture.release_disk();
+    assert_eq!(acknowledged(&mut fixture), Some(false));
+}
+
+#[test]
+fn a_message_from_a_later_configuration_waits_until_that_is_known() {
+    let mut fixture = Fixture::new(3);
+    let config = moving_config(&fixture.config(), &[1, 2, 3, 4]);
+    let key = fixture.key(true);
+    replicate(&mut fixture, &key, config.epoch);
+    assert_eq!(acknowledged(&mut fixture), None);
+    assert_eq!(take_ring_messages(&mut fixture), [(node(2), RingMessage::FetchConfig)]);
+    fixture.adopt(&config);
+    assert_eq!(acknowledged(&mut fixture), Some(true));
+}
+
+fn vector(fixture: &Fixture, key: &str) -> VersionVector {
+    let record = fixture.stored(key).expect("it is stored");
+    record.version_set.version_vector().clone()
+}
+
+/// A node that has just ceased to own the key that it holds.
+fn former_owner() -> (Fixture, String) {
+    let mut fixture = Fixture::new(3);
+    let config = stable_config(&fixture.config(), &[1, 2, 3, 4]);
+    let key = fixture.key_with(|record_key, _| {
+        let owners = config
+            .ring
+            .owners(Token::new(record_key.token), Placement::new(3));
+        !owners.contains(&node(1))
+    });
+    let put = fixture.put(&key, |write| write.w = Some(1));
+    fixture.expect_written(put);
+    fixture.take_replicates();
+    fixture.adopt(&config);
+    (fixture, key)
+}
+
+#[test]
+fn a_cleanup_does_not_wait_for_a_record_of_an_old_gc_epoch() {
+    let (mut fixture, _) = former_owner();
+    let (owner, id) = fixture.take_handoffs()[0];
+    let verdict = WriteAck::Overloaded(Limit::GcEpoch);
+    fixture.ack_handoff(owner, id, verdict, &VersionVector::new());
+    fixture.advance_ms(3_000);
+    assert!(
+        fixture.take_handoffs().iter().any(|(_, new)| *new != id),
+        "it is read again"
+    );
+}
+
+#[test]
+fn a_former_owner_deletes_a_record_when_all_owners_have_it() {
+    let (mut fixture, key) = former_owner();
+    let vector = vector(&fixture, &key);
+    let mut sent = fixture.take_handoffs();
+    assert_eq!(sent.len(), 3);
+    let last = sent.pop().expect("there are three");
+    for (to, id) in sent {
+        fixture.ack_handoff(to, id, WriteAck::Durable, &vector);
+    }
+    assert!(fixture.stored(&key).is_some(), "one owner may lack it");
+    fixture.ack_handoff(last.0, last.1, WriteAck::Durable, &vector);
+    assert!(fixture.stored(&key).is_none());
+}
+
+#[test]
+fn a_node_that_owns_a_record_again_does_not_claim_it_while_its_deletion_waits() {
+    let (mut fixture, key) = former_owner();
+    fixture.node.shared.replica.clear_cache();
+    fixture.holds_reads = true;
+    fixture.hold_disk();
+    let vector = vector(&fixture, &key);
+    for (to, id) in fixture.take_handoffs() {
+        fixture.ack_handoff(to, id, WriteAck::Durable, &vector);
+    }
+    // Only the read before the deletion hangs.
+    assert_eq!(fixture.drop_held_completions(), 1);
+    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3]));
+    let store_key = fixture.record_key(&key).store_key();
+    let mut claimed = Vec::new();
+    for _ in 0..20 {
+        for pull in fixture.take_range_reads() {
+            claimed.extend(pull.request.keys.contains(&store_key).then(|| claimed_count(&pull)));
+            fixture.send_page(&pull, Ok(transfer_page(Vec::new())));
+        }
+        fixture.advance_ms(300);
+    }
+    assert_eq!(claimed, [0, 0, 0], "each old owner must send the record");
+}
+
+#[test]
+fn a_change_can_be_aborted_until_reads_follow_it() {
+    let mut fixture = Fixture::new(3);
+    let config = moving_config(&fixture.config(), &[1, 2, 3, 4]);
+    fixture.adopt(&config);
+    let abort = |fixture: &mut Fixture| fixture.ring_request(RingRequest::Abort);
+    let aborted = abort(&mut fixture);
+    assert!(fixture.reply(aborted).is_none(), "it is being agreed on");
+    fixture.adopt(&config.switch_reads(|_| NodeUuid::ANY));
+    let late = abort(&mut fixture);
+    assert_eq!(fixture.error_code(late), "conflict");
+}
+
+/// The GC epochs are all that is left of keys whose tombstones were collected.
+#[test]
+fn a_new_owner_adopts_the_gc_epochs_of_the_old_ones() {
+    let mut fixture = Fixture::new(5);
+    let gc_epoch = GcEpoch::ZERO.next(fixture.config().epoch);
+    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
+    let pull = fixture.take_range_reads().remove(0);
+    let first = *pull.request.keys.tokens().start();
+    let mut page = transfer_page(Vec::new());
+    page.extra = Some(PageExtra::Transfer {
+        gc_epochs: vec![(slot_of(first), gc_epoch)],
+        time_share: 0,
+        missing: <_>::default(),
+    });
+    // The next page names only the slots from its own start on.
+    page.last_key = Some(pull.request.keys.start.clone());
+    fixture.send_page(&pull, Ok(page));
+    fixture.advance_ms(300);
+    fixture.serve_transfers(&[]);
+    fixture.advance_ms(1_000);
+    assert_eq!(fixture.node.shared.replica.gc_epoch(first), gc_epoch);
+}
+
+#[test]
+fn a_member_that_cannot_adopt_a_change_is_reported_with_its_obstacle() {
+    let mut fixture = Fixture::new(3);
+    let hanging = Some(ConditionKind::DiskHanging);
+    send_progress(&mut fixture, 3, |progress| progress.blocking_condition = hanging);
+    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
+    let condition = |fixture: &mut Fixture| {
+        let request = fixture.ring_request(RingRequest::Transfers);
+        fixture
+            .expect_ring_status(request)
+            .transfers
+            .iter()
+            .find_map(|row| row.obstacle)
+    };
+    assert_eq!(condition(&mut fixture), hanging);
+    send_progress(&mut fixture, 3, |_| {});
+    assert_eq!(condition(&mut fixture), None);
+}
+
+#[test]
+fn a_condition_of_a_later_release_does_not_make_a_report_unreadable() {
+    let kind = quorate_wire::decode_body(b"\xa7on_fire");
+    assert_eq!(kind.ok(), Some(ConditionKind::Other));
+}
+
+#[test]
+fn a_failed_connection_is_reported_only_while_the_peer_is_unreachable() {
+    let mut fixture = Fixture::new(3);
+    fixture.node.shared.cluster.host_status.unreachable = vec![(
+        "n2".to_owned(),
+        quorate_wire::ConnectCause::Other,
+        "refused".to_owned(),
+    )];
+    assert_eq!(fixture.node.view().status().unreachable, []);
+    fixture.stop_peer(node(2));
+    assert_eq!(fixture.node.view().status().unreachable.len(), 1);
+}

@@ -1,0 +1,81 @@
+//! Decides when a damaged record is recovered from the other replicas, and how many recoveries run
+//! at the same time.
+//!
+//! Not decided here: what the recovered record is (the read operation and the replica).
+
+use std::time::Duration;
+
+use crate::{
+    effect::event::Event,
+    replica::{Caller, Damage, Job},
+    runtime::{context::Cx, operation::Operations},
+    serve::{get::quorum_read::ReadOp, strong::recover::RecoveryOp},
+    storage::gap::in_gaps,
+};
+
+/// How long a recovery waits for the answers of all other replicas.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Counts the damaged records that this process has found and repaired.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DamageTotals {
+    pub(crate) found: u64,
+    /// Unreadable records that were replaced by a readable record.
+    pub(crate) repaired: u64,
+}
+
+/// Handles a record that was found damaged: reads it from all other replicas, unless that is in
+/// progress. A damaged hint is lost; its owner gets the data from the other replicas.
+pub(crate) fn recover(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    totals: &mut DamageTotals,
+    damage: &Damage,
+) {
+    let record_key = &damage.location().key;
+    let is_hint = damage.location().is_hint();
+    if !is_hint && operations.recoveries().contains_key(record_key) {
+        return;
+    }
+    if is_hint || matches!(damage, Damage::Unreadable(_)) {
+        totals.found += u64::from(!cx.replica.is_unrecoverable(record_key));
+        // A gap is reported as a whole, because it may contain any number of keys.
+        if is_hint || !in_gaps(&cx.cluster.gaps, record_key.bucket, record_key.token) {
+            cx.out.event(Event::CorruptRecord {
+                key: record_key.clone(),
+            });
+        }
+    } else if cx.replica.is_unrecoverable(record_key) {
+        let job = Job::EndRecovery {
+            deletes_unreadable: false,
+        };
+        return cx.submit_for(Caller::Nobody, record_key, job);
+    }
+    // If too many recoveries are running, skip this one. The next access to the key tries again.
+    if is_hint
+        || cx.cluster.catalogue.placement(record_key.bucket).is_none()
+        || operations.recoveries().len() >= cx.limits.recoveries_max
+    {
+        return;
+    }
+    let handle = cx.out.new_handle();
+    if cx
+        .cluster
+        .catalogue
+        .consensus_bucket(record_key.bucket)
+        .is_some()
+    {
+        if let Some(op) = RecoveryOp::start(cx, handle, record_key.clone()) {
+            operations.register(handle, op);
+        }
+        return;
+    }
+    let deadline = cx.now.mono + TIMEOUT;
+
+    if let Some(op) = ReadOp::start_recovery(cx, handle, record_key.clone(), deadline) {
+        operations.register(handle, op);
+    }
+}
+
+#[cfg(test)]
+mod tests;

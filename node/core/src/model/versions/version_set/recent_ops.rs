@@ -1,0 +1,264 @@
+//! Remembers the ids of operations whose versions were superseded, so that a retry is not applied twice.
+//!
+//! The list is limited by count and by age, and ids that leave it go to the writer table, which is stored
+//! among them. Forgetting an id can bring back a duplicate, but cannot lose a version.
+//!
+//! A write must not pay for the length of the list. So the list has two parts: a short *tail*, which writes
+//! change, and an immutable *page*, which they share. Now and then the tail is *flushed* into a new page,
+//! and only then are ids forgotten.
+
+mod page;
+
+use std::{iter, mem};
+
+use bytes::Bytes;
+
+use self::page::Page;
+pub use self::page::RecentOp;
+use crate::model::versions::{
+    dot::OpHash,
+    writer_table::{self, DatedOp},
+};
+
+/// A key keeps at least this many ids of superseded operations, the newest ones, until they are older
+/// than [`RECENT_WINDOW_MS`].
+pub const RECENT_MIN: usize = 64;
+
+/// A flush keeps at most this many ids of superseded operations, besides the writer table.
+pub const RECENT_MAX: usize = 1_024;
+
+/// A key keeps more than [`RECENT_MIN`] operation ids only if they are at most this many milliseconds
+/// older than the newest. A request that the client has retried at another node may still be in transit
+/// for that long.
+pub const RECENT_BURST_MS: u64 = 10_000;
+
+/// How long a key keeps the id of a superseded write, in milliseconds. A later retry may create a duplicate.
+pub const RECENT_WINDOW_MS: u64 = 15 * 60 * 1_000;
+
+/// A list with fewer ids has no page.
+const PAGE_OPS_MIN: usize = 32;
+
+/// Expired ids stay in a page for this many more milliseconds, so that not each of them costs a new page.
+const PAGE_GRACE_MS: u64 = 60 * 1_000;
+
+/// The superseded operations that a key remembers. Two lists are equal if they have the same ids, however
+/// these are divided between page and tail.
+#[derive(Clone, Debug, Default, Eq)]
+pub(crate) struct RecentOps {
+    page: Page,
+    /// The ids since the last flush, strictly ascending by hash. An entry overrides that of the page.
+    tail: Vec<RecentOp>,
+    /// The ids of operations sent up to this time, in unix milliseconds, may have been dropped.
+    pub(crate) dedup_horizon_ms: u64,
+}
+
+impl PartialEq for RecentOps {
+    fn eq(&self, other: &Self) -> bool {
+        let is_same = self.tail == other.tail && self.page == other.page;
+        self.dedup_horizon_ms == other.dedup_horizon_ms && (is_same || self.iter().eq(other.iter()))
+    }
+}
+
+impl RecentOps {
+    /// Makes a list from an encoded page, which may be empty, and a tail. `None` if either is malformed.
+    pub(crate) fn from_parts(page: Bytes, tail: Vec<RecentOp>, dedup_horizon_ms: u64) -> Option<Self> {
+        let page = Page::decode(page)?;
+        tail.is_sorted_by(|a, b| a.op < b.op).then_some(Self {
+            page,
+            tail,
+            dedup_horizon_ms,
+        })
+    }
+
+    /// Returns a list without ids that has forgotten as much as this one.
+    pub(crate) fn without_ops(&self) -> Self {
+        Self {
+            dedup_horizon_ms: self.dedup_horizon_ms,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the encoded page, which is empty if there is none, and the tail.
+    pub(crate) fn parts(&self) -> (&Bytes, &[RecentOp]) {
+        (self.page.bytes(), &self.tail)
+    }
+
+    /// Replaces the page by equal bytes in another buffer.
+    pub(crate) fn reuse_buffer(&mut self, bytes: Bytes) {
+        self.page.reuse_buffer(bytes);
+    }
+
+    /// Returns an upper bound of the number of ids.
+    pub(crate) fn len(&self) -> usize {
+        self.page.len() + self.tail.len()
+    }
+
+    /// Returns all operations, ascending by hash.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = RecentOp> {
+        let mut page = self.page.iter().peekable();
+        let mut tail = self.tail.iter().peekable();
+        iter::from_fn(move || {
+            let next = tail.peek().map(|entry| entry.op);
+            page.next_if(|entry| Some(entry.op) == next);
+            page.next_if(|entry| next.is_none_or(|next| entry.op < next))
+                .or_else(|| tail.next().copied())
+        })
+    }
+
+    pub(crate) fn find(&self, op: OpHash) -> Option<RecentOp> {
+        match self.tail.binary_search_by(|entry| entry.op.cmp(&op)) {
+            Ok(index) => Some(self.tail[index]),
+            Err(_) => self.page.find(op),
+        }
+    }
+
+    pub(crate) fn contains(&self, op: OpHash) -> bool {
+        self.find(op).is_some()
+    }
+
+    /// True if an operation that is not found may have been dropped.
+    pub(crate) fn may_have_evicted(&self, target: DatedOp) -> bool {
+        let paged = self.page.iter_from(target.op);
+        let later = paged.take_while(|entry| entry.op.is_later_of_same_writer(target.op));
+        let mut entry = later.chain(self.tail.iter().copied());
+        target.at_ms <= self.dedup_horizon_ms || entry.any(|entry| entry.dated_op().subsumes(target))
+    }
+
+    /// Removes an operation because it has a live version. Returns true if it was listed.
+    pub(crate) fn remove(&mut self, op: OpHash) -> bool {
+        let is_listed = self.contains(op);
+        if self.page.find(op).is_some() {
+            self.unpack_page();
+        }
+        self.tail.retain(|entry| entry.op != op);
+        is_listed
+    }
+
+    /// Returns the time under which to remember the ids that a write of `issued_ms` replaces.
+    ///
+    /// `now_ms` is zero on a node that does not know the cluster's time. Its clock may be far behind, and
+    /// the next flush would then forget the newest ids first.
+    pub(crate) fn replacement_time_ms(&self, issued_ms: u64, now_ms: u64) -> u64 {
+        if now_ms != 0 {
+            return issued_ms;
+        }
+        let paged = self.page.time_range_ms().map(|(_, newest)| newest);
+        let times = self.tail.iter().map(|entry| entry.at_ms);
+        times.chain(paged).fold(issued_ms, u64::max)
+    }
+
+    /// Forgets the ids that are older than [`RECENT_WINDOW_MS`].
+    pub(crate) fn evict_expired(&mut self, now_ms: u64) {
+        let since = now_ms.saturating_sub(RECENT_WINDOW_MS);
+        let times = self.page.time_range_ms();
+        if times.is_some_and(|(oldest, _)| oldest.saturating_add(PAGE_GRACE_MS) < since) {
+            self.unpack_page();
+        }
+        let forgotten = self.tail.extract_if(.., |entry| entry.at_ms < since);
+        self.dedup_horizon_ms = forgotten.fold(self.dedup_horizon_ms, |at, entry| at.max(entry.at_ms));
+    }
+
+    /// Adds the ids that another replica remembers. Returns true if the list changed.
+    pub(crate) fn merge(&mut self, theirs: &Self) -> bool {
+        if self.page.is_empty() && !theirs.page.is_empty() {
+            // The usual case is a delta that meets a whole list. Sharing the page makes that cheap.
+            let ours = mem::replace(&mut self.tail, theirs.tail.clone());
+            self.page = theirs.page.clone();
+            for entry in ours {
+                self.insert(entry);
+            }
+            return true;
+        }
+        let page = (self.page != theirs.page).then(|| theirs.page.iter());
+        let mut changed = false;
+        for entry in page
+            .into_iter()
+            .flatten()
+            .chain(theirs.tail.iter().copied())
+        {
+            changed |= !self.is_past_retention(entry) && self.insert(entry);
+        }
+        changed
+    }
+
+    /// Adds one id. Returns true if the list changed.
+    pub(crate) fn insert(&mut self, entry: RecentOp) -> bool {
+        match self.tail.binary_search_by(|existing| existing.op.cmp(&entry.op)) {
+            Ok(index) => {
+                let existing = &mut self.tail[index];
+                let merged = existing.merged(entry);
+                mem::replace(existing, merged) != merged
+            }
+            Err(index) => {
+                let paged = self.page.find(entry.op);
+                let merged = paged.map_or(entry, |existing| existing.merged(entry));
+                let is_new = paged != Some(merged);
+                if is_new {
+                    self.tail.insert(index, merged);
+                }
+                is_new
+            }
+        }
+    }
+
+    /// Flushes the tail into a new page if that is due. A flush forgets the oldest ids beyond the limits, and
+    /// records the time up to which ids were forgotten.
+    ///
+    /// The ids from around `now_ms` stay, even if the list has later dates: those come from a wrong clock, or
+    /// the cluster's time has gone back. A node that does not know that time passes zero, and no id ages.
+    pub(crate) fn evict_oldest(&mut self, now_ms: u64) {
+        if !self.is_flush_due() {
+            return;
+        }
+        let mut ops: Vec<_> = self.iter().collect();
+        let newest = ops.iter().map(|entry| entry.at_ms).max().unwrap_or(0);
+        let since = newest.saturating_sub(RECENT_BURST_MS);
+        let young = ops.iter().filter(|entry| since <= entry.at_ms).count();
+        let excess = ops
+            .len()
+            .saturating_sub(young.clamp(RECENT_MIN, RECENT_MAX));
+        let mut unlisted_ms = 0;
+        if excess > 0 {
+            let mut ages: Vec<_> = ops.iter().map(RecentOp::dated_op).collect();
+            let last_unlisted = *ages.select_nth_unstable(excess - 1).1;
+            unlisted_ms = last_unlisted.at_ms;
+            let listed_since_ms = ages[excess..].iter().min().map_or(0, |first| first.at_ms);
+            let unlisted = ops.extract_if(.., |entry| entry.dated_op() <= last_unlisted);
+            let horizon_ms = &mut self.dedup_horizon_ms;
+            let table = writer_table::build_writer_table(
+                unlisted.collect(),
+                RecentOp::dated_op,
+                listed_since_ms.min(now_ms),
+                horizon_ms,
+            );
+            ops.extend(table);
+            ops.sort_by_key(|entry| entry.op);
+        }
+        self.page = Page::of(&ops, unlisted_ms);
+        self.tail = Vec::new();
+    }
+
+    /// The ids themselves decide when a flush is due, not their number. So replicas flush at the same write
+    /// even if they have come by different ways, and then have equal pages again.
+    fn is_flush_due(&self) -> bool {
+        if self.page.is_empty() {
+            return self.tail.len() >= PAGE_OPS_MIN;
+        }
+        // Each write stores the tail, and each flush the page. Their sum is least near the square root.
+        let interval = self.page.len().isqrt().next_power_of_two();
+        let ends_tail = |entry: &RecentOp| entry.op.is_sampled_one_in(interval);
+        self.tail.len() >= 4 * interval || self.tail.iter().any(ends_tail)
+    }
+
+    /// Moves the ids of the page into the tail.
+    fn unpack_page(&mut self) {
+        self.tail = self.iter().collect();
+        self.page = Page::default();
+    }
+
+    /// True if this list may have dropped `entry`, and the next flush would drop it again.
+    fn is_past_retention(&self, entry: RecentOp) -> bool {
+        let unlisted_ms = self.page.evicted_up_to_ms();
+        unlisted_ms.is_some_and(|ms| entry.at_ms <= ms) && self.may_have_evicted(entry.dated_op())
+    }
+}

@@ -1,0 +1,139 @@
+//! The parts of a node: one state machine for each protocol.
+//!
+//! No part holds a reference to another. If several must react to one input, the files beside this one
+//! decide their order, and lend one part to another for the call.
+
+use std::time::Duration;
+
+use quorate_gossip::Instant;
+
+use crate::{
+    cluster::{Cluster, options::Options},
+    maintain::{
+        agreement::{Agreement, fencing::Fencing, leases::Leases, staging::Staging},
+        anti_entropy::{AntiEntropy, site_lag::SiteLags},
+        expiry::Expiry,
+        gc::TombstoneGc,
+        hints::HintedHandoff,
+        lifecycle::directory_state::DirectoryState,
+        rebalance::Rebalancer,
+        record_recovery::DamageTotals,
+        progress_reports::{ProgressReports, polling::ProgressPoller},
+    },
+    runtime::{
+        derived_tables::{DerivedTable, DerivedTables, MaintenanceSchedule},
+        operation::Operations,
+    },
+    serve::{
+        feed::{log::FeedLogs, watchers::Watchers},
+        indexes::Indexes,
+        put::forward::ForwardDedup,
+        range::server::RangeServer,
+    },
+};
+
+/// The time between two sweeps for expired entries.
+pub(super) const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The state machines of a node. What they all use is in `Shared`.
+#[derive(Debug)]
+pub(crate) struct Components {
+    /// The requests that this node coordinates, and its own work that waits for peers.
+    pub(crate) operations: Operations,
+    /// Serves ranges of this node's store, page by page.
+    pub(crate) range_server: RangeServer,
+    pub(crate) indexes: Indexes,
+    /// When each derived table goes on with its background work.
+    pub(crate) derived_schedule: MaintenanceSchedule,
+    #[cfg(test)]
+    pub(crate) test_table: Option<Box<dyn DerivedTable>>,
+    /// The change logs that feeds read.
+    pub(crate) feed_logs: FeedLogs,
+    /// Who waits for the next change of a record on this node.
+    pub(crate) watchers: Watchers,
+    /// Recognises duplicates of forwarded writes.
+    pub(crate) forward_dedup: ForwardDedup,
+    /// Hinted handoff.
+    pub(crate) hints: HintedHandoff,
+    pub(crate) anti_entropy: AntiEntropy,
+    /// How far the other sites may be behind.
+    pub(crate) site_lags: SiteLags,
+    /// Removes expired values, and finds the candidates of `gc`.
+    pub(crate) expiry: Expiry,
+    pub(crate) gc: TombstoneGc,
+    /// The life cycle of the data directory, which the members may refuse as outdated.
+    pub(crate) directory: DirectoryState,
+    /// Chooses and stores the next cluster configuration.
+    pub(crate) agreement: Agreement,
+    pub(crate) staging: Staging,
+    pub(crate) leases: Leases,
+    pub(crate) fencing: Fencing,
+    /// The progress that the other members have reported.
+    pub(crate) reports: ProgressReports,
+    pub(crate) polling: ProgressPoller,
+    /// Moves data to its new owners.
+    pub(crate) rebalance: Rebalancer,
+    pub(crate) damage_totals: DamageTotals,
+    /// A scrub runs before each compaction. This is the number of the scrub request that the latest
+    /// compaction waits for; zero if there is none.
+    pub(crate) compaction_requested: u64,
+    /// When the node next drops expired entries from its tables.
+    pub(crate) next_upkeep: Instant,
+    /// True once the store has failed.
+    pub(crate) store_failed: bool,
+}
+
+impl Components {
+    pub(super) fn new(options: Options, cluster: &Cluster) -> Self {
+        let now = cluster.now.mono;
+        let identity = options.identity;
+        let stored = options.stored_ring;
+        let rebalance = Rebalancer::new(&stored, cluster, &identity);
+        Self {
+            operations: Operations::default(),
+            range_server: RangeServer::default(),
+            indexes: Indexes::new(stored.built_indexes.as_ref()),
+            derived_schedule: MaintenanceSchedule::default(),
+            #[cfg(test)]
+            test_table: None,
+            feed_logs: FeedLogs::new(cluster, identity.total_starts, stored.feed_trim_positions.as_ref()),
+            watchers: Watchers::default(),
+            forward_dedup: ForwardDedup::default(),
+            hints: HintedHandoff::new(now),
+            anti_entropy: AntiEntropy::new(cluster, stored.scrub_progress.as_ref()),
+            site_lags: SiteLags::new(stored.site_sync_times.as_ref(), now),
+            expiry: Expiry::new(stored.due_work_state.as_ref(), now),
+            gc: TombstoneGc::new(now),
+            directory: DirectoryState::new(identity, now),
+            agreement: Agreement::new(&stored, cluster),
+            staging: Staging::new(stored.staged, cluster.config.epoch),
+            leases: Leases::default(),
+            fencing: Fencing::default(),
+            reports: ProgressReports::new(cluster, rebalance.is_clean()),
+            polling: ProgressPoller::default(),
+            rebalance,
+            damage_totals: DamageTotals::default(),
+            compaction_requested: 0,
+            next_upkeep: now + UPKEEP_INTERVAL,
+            store_failed: false,
+        }
+    }
+
+    /// The list of derived tables.
+    pub(crate) fn derived_tables(&mut self) -> DerivedTables<'_> {
+        let tables: [&mut dyn DerivedTable; _] = [
+            &mut self.anti_entropy.forest,
+            &mut self.anti_entropy.sections,
+            &mut self.indexes,
+            &mut self.feed_logs,
+            &mut self.expiry,
+        ];
+        let tables = tables.into_iter();
+        #[cfg(test)]
+        let tables = tables.chain(self.test_table.as_deref_mut().map(|table| table as _));
+        DerivedTables {
+            tables: tables.collect(),
+            schedule: &mut self.derived_schedule,
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! Runs an input to completion: passes the work that the parts have queued for each other.
+//!
+//! No part calls another one back. So each finishes its step before it sees what that step has caused.
+
+use quorate_gossip::{Event as MemberEvent, MemberState};
+use quorate_wire::Limit;
+
+use crate::{
+    effect::{
+        api::Output,
+        event::Event,
+        notice::{InternalEvent, Notice},
+        outbox::Continuation,
+    },
+    maintain::{anti_entropy::AntiEntropy, gc::queue::GcQueue, record_recovery::recover},
+    message::{TrafficClass, Message},
+    node::components::Components,
+    replica::{Caller, JobResult, Location, RecordChange},
+    runtime::context::SharedState,
+    serve::{page, peer_requests, put, range::server::RangeServer, strong},
+    storage::{
+        Command,
+        gap::{GapChange, RecordLoss},
+    },
+};
+
+impl Components {
+    /// Passes queued work between the parts of the node until every queue is empty.
+    ///
+    /// The queues are not merged, because they have priorities. After each item the loop starts
+    /// again with the first queue:
+    ///
+    /// 1. Changes of records update the derived tables first, because
+    /// 2. each store command of the replica carries their new rows, such as the sum of its Merkle leaf.
+    /// 3. Urgent events, such as the start of a quarantine, must take effect before any result is
+    ///    acknowledged.
+    /// 4. Results of replica jobs become answers to peers, or
+    /// 5. notices for operations.
+    /// 6. Messages of this node to itself wait for those two, as a peer's message would.
+    /// 7. Other events start follow-up work, such as the next transfer.
+    /// 8. Damaged records start their recovery.
+    /// 9. Gossip's messages and events leave.
+    /// 10. Queued waiters get the permits that have become free.
+    ///
+    /// Correctness relies on the order of 1 to 4. The rest finishes current work before it starts
+    /// new work, and is fixed so that runs are repeatable.
+    pub(super) fn drain_queues(&mut self, shared: &mut SharedState) {
+        loop {
+            while let Some(change) = shared.replica.poll_change() {
+                self.on_record_changed(shared, &change);
+            }
+            while let Some(mut command) = shared.replica.poll_command() {
+                if let Command::Write { ticket, writes } = &mut command {
+                    self.derived_tables()
+                        .add_rows_to_batch(&mut shared.cx(), *ticket, writes);
+                }
+                shared.out.push(Output::Store(command));
+            }
+            if let Some(event) = shared.out.poll_urgent_event() {
+                self.route_internal_event(shared, event);
+            } else if let Some((caller, location, done)) = shared.replica.poll_job_result() {
+                self.route_job_result(shared, caller, &location, done);
+            } else if let Some((handle, notice)) = shared.out.poll_notice() {
+                self.operations
+                    .deliver_notice(&mut shared.cx(), handle, notice);
+            } else if let Some(message) = shared.out.poll_loopback() {
+                let me = shared.cluster.me;
+                self.receive(shared, me, message);
+            } else if let Some(event) = shared.out.poll_internal_event() {
+                self.route_internal_event(shared, event);
+            } else if let Some(damage) = shared.replica.poll_damaged() {
+                if !damage.location().is_hint() {
+                    self.anti_entropy
+                        .invalidate_leaf_of(damage.location().key.token);
+                }
+                let operations = &mut self.operations;
+                let totals = &mut self.damage_totals;
+                recover(&mut shared.cx(), operations, totals, &damage);
+            } else if let Some(output) = shared.cluster.gossip.poll_output() {
+                self.route_gossip(shared, output);
+            } else if let Some(handle) = shared
+                .wake_permits
+                .grant_next_permit(shared.cluster.now.mono, shared.cluster.limits.waiter_reads_max)
+            {
+                shared.out.notify(handle, Notice::ReadPermit);
+            } else {
+                break;
+            }
+        }
+        self.operations.register_spawned(&mut shared.cx());
+        // Moving records into quarantine must wait for the replica's jobs, so check only once all
+        // queues are empty.
+        self.directory.continue_quarantine(&mut shared.cx());
+        if !shared.cluster.ready && self.directory.may_report_ready(&shared.cx()) {
+            shared.cluster.ready = true;
+            shared.out.event(Event::Ready);
+        }
+    }
+
+    /// Tells the parts that the store has written a record or a hint.
+    fn on_record_changed(&mut self, shared: &mut SharedState, change: &RecordChange) {
+        if change.location.is_hint() {
+            self.hints.on_hints_changed(shared.cluster.now.mono);
+        } else {
+            if change.repairs_damage() {
+                self.damage_totals.repaired += 1;
+            }
+            self.watchers.notify_of_change(&mut shared.cx(), change);
+            self.derived_tables().on_write_finished(&shared.cx(), Some(change));
+        }
+    }
+
+    /// Passes the result of a local replica job to the part that submitted the job.
+    fn route_job_result(
+        &mut self,
+        shared: &mut SharedState,
+        caller: Caller,
+        location: &Location,
+        done: JobResult,
+    ) {
+        let record_key = &location.key;
+        let is_stored = matches!(done, JobResult::Stored { .. } | JobResult::Strong(_));
+        let cx = &mut shared.cx();
+        // Do not acknowledge a peer's write that began under an earlier ring if its key has moved since. Call
+        // `is_fenced` even if the write failed, because the call also stops tracking the write.
+        if let Some((node, id)) = caller.peer_awaiting_ack()
+            && self.fencing.is_write_fenced(cx, node, id, record_key)
+            && is_stored
+        {
+            return cx.refuse_stale_epoch(node, id);
+        }
+        match caller {
+            Caller::Nobody => {}
+            Caller::AntiEntropy(task) => self.anti_entropy.on_job_done(cx, task, record_key, done),
+            Caller::HintLookup(number) => self.hints.on_hint_read(cx, number, location, done),
+            Caller::Expiry(position) => {
+                self.expiry
+                    .on_job_done(cx, &mut self.gc.candidates, position, record_key, done);
+            }
+            Caller::Gc(task) => self.gc.voter.on_job_done(cx, task, record_key, done),
+            Caller::Op(handle)
+                if is_stored && !cx.may_acknowledge() && self.operations.counts_local_acks(handle) =>
+            {
+                cx.out.delay_ack(handle, done);
+            }
+            Caller::Op(handle) => cx.out.notify(handle, Notice::JobDone(done)),
+            Caller::BulkItem(handle, number) => cx.out.notify(handle, Notice::BulkItemDone(number, done)),
+            Caller::Peer(node, id) => peer_requests::send_write_verdict(cx, node, id, record_key, done),
+            Caller::Proposer(node, id) => {
+                strong::acceptor::on_vote_stored(cx, node, id, record_key, done);
+            }
+            Caller::PeerRead(node, id, omissions) => {
+                peer_requests::answer_fetch(cx, node, id, omissions, record_key, done);
+            }
+            Caller::LaggingPeer(node, id) => {
+                peer_requests::send_whole_record(cx, &mut self.operations, node, id, record_key, &done);
+            }
+        }
+    }
+
+    /// Passes an event from one part of the node to the parts that must act on it.
+    fn route_internal_event(&mut self, shared: &mut SharedState, event: InternalEvent) {
+        let now = shared.cluster.now.mono;
+        let operations = &mut self.operations;
+        match event {
+            InternalEvent::PageStored {
+                transfer,
+                bytes,
+                next_key: next,
+                missing,
+            } => {
+                self.rebalance.transfers.on_page_stored(
+                    &mut shared.cx(),
+                    transfer,
+                    bytes,
+                    next,
+                    missing,
+                );
+                self.anti_entropy
+                    .rebuild
+                    .on_page_stored(shared.cluster.now.mono);
+            }
+            InternalEvent::TransferDone(handle) => self.on_transfer_done(&mut shared.cx(), handle),
+            InternalEvent::HandoffEnded(handle, end) => {
+                let cx = &mut shared.cx();
+                self.hints.on_handoff_ended(cx, handle, &end);
+                self.rebalance.on_handoff_ended(cx, handle, &end);
+                self.drive_cleanup(cx);
+            }
+            InternalEvent::NeedsPaxosRound(key) => {
+                strong::start::repropose_state(&mut shared.cx(), operations, &key);
+            }
+            InternalEvent::Reached(node) => {
+                self.anti_entropy.on_peer_up(&mut shared.cx(), node);
+                self.hints.on_peer_up(&mut shared.cx(), node);
+            }
+            InternalEvent::UnreadableConfig(reason) => {
+                self.store_failed = true;
+                shared.out.event(Event::UnreadableConfig { reason });
+            }
+            InternalEvent::DirectoryRefused => {
+                self.rebalance.restart_moves(&shared.cx(), operations);
+            }
+            InternalEvent::QuarantineBegan => {
+                // The node's records are being set aside as outdated, so stop all work that reads or counts
+                // them. Stop transfers too, because the records that they have merged are also set aside.
+                self.range_server = RangeServer::default();
+                self.rebalance.restart_moves(&shared.cx(), operations);
+                shared.out.fail_delayed_acks(Limit::Quarantining);
+                put::forget_local_acks(operations, shared.cluster.me);
+                page::abandon_all(&mut shared.cx(), operations);
+            }
+            InternalEvent::ClearLossMarker(loss, mut batch) => {
+                self.derived_tables().invalidate_on_disk(loss, &mut batch);
+                let continuation = match loss {
+                    RecordLoss::Gap(_) => Continuation::Gaps(GapChange::of(&batch)),
+                    RecordLoss::Quarantine => Continuation::Quarantine,
+                };
+                shared.out.persist(batch, continuation);
+            }
+            InternalEvent::QuarantineEnded => {
+                // Discard the Merkle trees and all other state derived from the quarantined
+                // records, before the node serves again.
+                self.anti_entropy = AntiEntropy::new(&shared.cluster, None);
+                self.gc.candidates = GcQueue::default();
+                self.derived_tables().invalidate(&shared.cx(), RecordLoss::Quarantine);
+                self.hints.reset_deliveries(now);
+                self.on_gc_epoch_raised(shared, 0..=u8::MAX);
+                self.directory.update_lifecycle(&mut shared.cx());
+                self.directory.register_soon(&shared.cx());
+                self.reports.report_soon(now);
+            }
+        }
+    }
+
+    /// Sends gossip, or tells the parts that a member has changed its state.
+    fn route_gossip(&mut self, shared: &mut SharedState, output: quorate_gossip::Output) {
+        match output {
+            quorate_gossip::Output::Send { to, message } => {
+                let message = Message::Gossip(message);
+                shared.out.send(to, TrafficClass::Gossip, message);
+            }
+            quorate_gossip::Output::Event(event @ MemberEvent::Changed(update)) => {
+                if update.state == MemberState::Up {
+                    shared.cluster.set_draining(update.node, false);
+                    self.hints.on_peer_up(&mut shared.cx(), update.node);
+                }
+                // All nodes hear when a slow peer refutes a suspicion. Their handshakes would make it slower.
+                if update.state == MemberState::Up && shared.cluster.pushes_updates_to(update.node) {
+                    self.anti_entropy.on_peer_up(&mut shared.cx(), update.node);
+                    self.directory
+                        .announce_directory(&mut shared.cx(), update.node);
+                    self.send_progress(&mut shared.cx(), update.node);
+                }
+                shared.out.event(Event::Membership(event));
+            }
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! Connects agreement on the configuration, the members' reports, and the movement of data.
+//!
+//! A ring change is a cycle: an adopted configuration starts transfers, their progress is reported, and the
+//! reports lead to the proposal of the next configuration.
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, Response, RingRequest, WithTimeout};
+
+use crate::{
+    effect::outbox::Continuation,
+    maintain::{
+        agreement::{buckets, ring_commands::RingCommand},
+        rebalance::{phases, rebuilding},
+        transfer::plan::TransferReason,
+    },
+    message::{
+        Message, Principal, RpcId,
+        ring::{RingChangeProgress, RingMessage},
+    },
+    node::components::Components,
+    replica::OpHandle,
+    runtime::context::{Cx, Origin},
+    serve::admin::maintenance::transfer_share,
+};
+
+impl Components {
+    /// Starts the transfers, the cleanup, the rebuild or the next phase of a ring change, wherever
+    /// their conditions hold.
+    pub(super) fn start_due_work(&mut self, cx: &mut Cx<'_>) {
+        for ready in self.polling.take_ready(cx, &self.reports) {
+            let result = self.run_ring_command(cx, ready.origin, &ready.principal, &ready.request);
+            if let Err(error) = result {
+                cx.reply(ready.origin, Response::Error(error));
+            }
+        }
+        self.directory.quarantine_on_rejoin(cx);
+        if cx.replica.is_quarantining() {
+            return;
+        }
+        self.drive_cleanup(cx);
+        self.rebalance.clear_left_ring_if_empty(cx);
+        phases::propose_next_phase(
+            cx,
+            &mut self.agreement,
+            &self.directory,
+            &self.reports,
+            &self.rebalance.transfers,
+        );
+        self.drive_transfers(cx);
+    }
+
+    pub(super) fn drive_cleanup(&mut self, cx: &mut Cx<'_>) {
+        if self.rebalance.drive_cleanup(cx, &mut self.operations) {
+            self.reports.report_soon(cx.now.mono);
+        }
+    }
+
+    /// Starts the transfers that are due, and acts on a rebuild or a refill that is complete.
+    fn drive_transfers(&mut self, cx: &mut Cx<'_>) {
+        self.rebalance.start_transfers(cx, &mut self.operations);
+        self.drive_rebuild(cx);
+        if !self.agreement.is_proposing()
+            && let Some(fence) = self.rebalance.refill.fence_to_propose(cx)
+        {
+            self.agreement.propose(cx, &fence, None);
+        }
+    }
+
+    fn drive_rebuild(&mut self, cx: &mut Cx<'_>) {
+        rebuilding::drive_rebuild(
+            cx,
+            &mut self.operations,
+            &mut self.rebalance,
+            &mut self.agreement,
+            &mut self.directory,
+        );
+    }
+
+    /// Handles the end of a transfer, and starts the next ones.
+    pub(super) fn on_transfer_done(&mut self, cx: &mut Cx<'_>, handle: OpHandle) {
+        if self.rebalance.transfers.end_transfer(handle) == Some(TransferReason::RingChange) {
+            self.reports.report_soon(cx.now.mono);
+        }
+        if !cx.replica.is_quarantining() {
+            self.drive_transfers(cx);
+        }
+    }
+
+    pub(super) fn next_coordination_timeout(&self) -> Instant {
+        let timeouts = [
+            self.rebalance.next_timeout(),
+            self.agreement.next_timeout(),
+            self.polling.next_timeout(),
+        ];
+        let report = self.reports.next_report_at();
+        timeouts.into_iter().flatten().fold(report, Instant::min)
+    }
+
+    /// Runs the timers of voting, registration, quarantine and progress reports that are due.
+    pub(super) fn on_coordination_timeout(&mut self, cx: &mut Cx<'_>) {
+        if self.agreement.on_timeout(cx) {
+            self.propose_waiting_change(cx);
+        }
+        self.directory.on_quarantine_timeout(cx);
+        if self.directory.announce_if_due(cx) {
+            self.drive_rebuild(cx);
+            self.directory.schedule_recheck(cx);
+        }
+        if self.reports.next_report_at() <= cx.now.mono {
+            let transfers = &mut self.rebalance.transfers;
+            transfers.update_stalls(cx.cluster, &mut self.operations);
+            let own = self.own_progress(cx);
+            self.reports.send(cx, &own, self.rebalance.is_clean());
+            self.polling.poll_if_due(cx, &self.reports, &own);
+            let config = &cx.cluster.config;
+            let voters = |cx: &Cx<'_>| self.reports.voters_up(cx, &self.directory, config);
+            self.leases
+                .cancel_abandoned_load(cx, &mut self.agreement, voters);
+        }
+        self.start_due_work(cx);
+    }
+
+    pub(super) fn propose_waiting_change(&mut self, cx: &mut Cx<'_>) {
+        let config = &cx.cluster.config;
+        let voters = |cx: &Cx<'_>| self.reports.voters_up(cx, &self.directory, config);
+        buckets::propose_waiting_change(cx, &mut self.operations, &mut self.agreement, voters);
+    }
+
+    pub(super) fn run_ring_command(
+        &mut self,
+        cx: &mut Cx<'_>,
+        origin: Origin,
+        principal: &Principal,
+        request: &WithTimeout<RingRequest>,
+    ) -> Result<(), ErrorBody> {
+        let command = RingCommand {
+            origin,
+            principal,
+            deadline: cx.cluster.deadline(request.timeout_ms),
+            own_progress: &self.own_progress(cx),
+            staging: &mut self.staging,
+            agreement: &mut self.agreement,
+            directory: &mut self.directory,
+            reports: &self.reports,
+        };
+        command.run(cx, &mut self.operations, &request.action)
+    }
+
+    pub(super) fn route_ring_message(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        message: RingMessage,
+    ) {
+        let agreement = &mut self.agreement;
+        let directory = &mut self.directory;
+        let operations = &mut self.operations;
+        match message {
+            RingMessage::Prepare { epoch, ballot } => {
+                agreement.on_ballot(cx, directory, from, epoch, ballot, None);
+            }
+            RingMessage::Propose {
+                epoch,
+                ballot,
+                value,
+            } => agreement.on_ballot(cx, directory, from, epoch, ballot, Some(value)),
+            RingMessage::Voted {
+                epoch,
+                ballot,
+                vote,
+            } => agreement.on_vote(cx, directory, from, epoch, ballot, vote),
+            RingMessage::ClusterConfig(bytes) => {
+                agreement.learn_encoded_config(cx, directory, &bytes);
+            }
+            RingMessage::StaleEpoch(bytes) => {
+                let fencing = &mut self.fencing;
+                if let Some(newer) = fencing.on_stale_refusal(cx, operations, from, id, &bytes) {
+                    agreement.learn_config(cx, directory, newer);
+                }
+            }
+            // No check is needed: `fencing` holds this request back until this node has adopted its epoch.
+            RingMessage::Confirm(_) => cx.send_ring_message(from, id, RingMessage::Confirmed),
+            RingMessage::RaiseDirectoryVersion(version) => {
+                agreement.raise_directory_version(cx, from, id, version);
+            }
+            RingMessage::FetchConfig => cx.send_config(from),
+            RingMessage::ProgressReport(progress) => {
+                // A report with an id is a poll. The first report of an epoch is answered anyway.
+                if id != RpcId(0) && self.reports.latest_from(from).is_some() {
+                    self.send_progress(cx, from);
+                }
+                self.on_report(cx, from, &progress);
+            }
+            RingMessage::Staged(bytes) => self.staging.merge(cx, from, id, &bytes),
+            RingMessage::StagedAck(_) | RingMessage::Confirmed => {
+                operations.deliver_reply(cx, from, id, Message::Ring { id, message });
+                // The last confirmation of a load or of an upgrade is followed by another change.
+                operations.register_spawned(cx);
+                self.propose_waiting_change(cx);
+            }
+        }
+    }
+
+    fn on_report(&mut self, cx: &mut Cx<'_>, from: NodeId, progress: &RingChangeProgress) {
+        if progress.share > cx.governor.transfer_share {
+            transfer_share::adopt(cx, progress.share, Continuation::Nothing);
+        }
+        let ours = cx.cluster.config.epoch.get();
+        if progress.epoch < ours {
+            return cx.send_config(from);
+        }
+        if ours < progress.epoch {
+            return cx.send_ring_message(from, RpcId(0), RingMessage::FetchConfig);
+        }
+        self.staging.reconcile(cx, from, progress.staged_hash);
+        if cx.cluster.is_known_node(from) && self.reports.record(cx, from, progress) {
+            // The peer may have adopted this configuration only after our last report, so report again.
+            self.send_progress(cx, from);
+        }
+        self.start_due_work(cx);
+    }
+
+    pub(super) fn own_progress(&self, cx: &Cx<'_>) -> RingChangeProgress {
+        let staged = self.staging.hash();
+        self.rebalance
+            .own_progress(cx.cluster, cx.replica, cx.out, cx.governor, staged)
+    }
+
+    /// Sends this node's ring change progress to a peer that may not have it yet.
+    pub(super) fn send_progress(&self, cx: &mut Cx<'_>, node: NodeId) {
+        let progress = self.own_progress(cx);
+        cx.send_ring_message(node, RpcId(0), RingMessage::ProgressReport(progress));
+    }
+
+    /// Reports this node's progress to all others at once.
+    pub(super) fn broadcast_progress(&self, cx: &mut Cx<'_>) {
+        let progress = self.own_progress(cx);
+        let mut peers = cx.cluster.config.members_of_both_rings();
+        peers.extend(cx.cluster.pending_members.keys().copied());
+        peers.retain(|node| *node != cx.cluster.me);
+        for node in peers {
+            cx.send_ring_message(node, RpcId(0), RingMessage::ProgressReport(progress));
+        }
+    }
+}

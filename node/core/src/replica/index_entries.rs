@@ -1,0 +1,93 @@
+//! The index entries of a record in memory.
+//!
+//! A write needs the entries of its new state, and of each state that it may replace. So a record keeps its
+//! entries, and hands those of an unchanged value on to its successor: a value is parsed once for as long as
+//! its key is active or cached.
+
+use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
+use quorate_wire::IndexInfo;
+
+use super::{
+    Replica,
+    local_record::{LocalRecord, IndexEntries, StoredRecord},
+    job::ActiveKey,
+    location::Location,
+};
+use crate::storage::{RecordKey, index};
+
+impl LocalRecord {
+    /// Returns the entries of all values, expired ones included. A value that `previous`, an earlier state of
+    /// the key, has too is not parsed again.
+    pub(crate) fn index_entries(
+        &self,
+        key: &RecordKey,
+        indexes: &Arc<[IndexInfo]>,
+        previous: Option<&Self>,
+    ) -> BTreeSet<Bytes> {
+        let Self::Present(stored) = self else {
+            return BTreeSet::new();
+        };
+        let compute = || {
+            let entries_of = |value: &Bytes| {
+                let cached =
+                    previous.and_then(|previous| previous.cached_index_entries(indexes, value));
+                cached.unwrap_or_else(|| index::entries_of_value(indexes, key, value))
+            };
+            IndexEntries {
+                indexes: Arc::clone(indexes),
+                by_value: values(stored).map(entries_of).collect(),
+            }
+        };
+        let mut entries = Cow::Borrowed(stored.index_entries.get_or_init(compute));
+        if entries.indexes != *indexes {
+            entries = Cow::Owned(compute());
+        }
+        entries.by_value.iter().flatten().cloned().collect()
+    }
+
+    fn cached_index_entries(
+        &self,
+        indexes: &Arc<[IndexInfo]>,
+        value: &Bytes,
+    ) -> Option<Vec<Bytes>> {
+        let Self::Present(stored) = self else {
+            return None;
+        };
+        let cached = stored
+            .index_entries
+            .get()
+            .filter(|cached| cached.indexes == *indexes)?;
+        let position = values(stored).position(|own| own == value)?;
+        Some(cached.by_value[position].clone())
+    }
+}
+
+fn values(stored: &StoredRecord) -> impl Iterator<Item = &Bytes> {
+    let siblings = stored.record.version_set.siblings();
+    siblings.filter_map(|(_, sibling)| sibling.value.as_ref())
+}
+
+impl Replica {
+    /// Deletes an entry that looks stale, unless this replica's own record has its term.
+    pub(super) fn drop_stale_index_entry(
+        &mut self,
+        tickets: &mut u64,
+        entry: &mut ActiveKey,
+        location: &Location,
+        stale: Bytes,
+        indexes: &Arc<[IndexInfo]>,
+    ) {
+        let needed = entry.latest.index_entries(&location.key, indexes, None);
+        if !entry.latest.is_suspect() && !needed.contains(&stale) {
+            self.store_latest_state(
+                tickets,
+                entry,
+                location,
+                Some(index::delete(stale)),
+                <_>::default(),
+            );
+        }
+    }
+}

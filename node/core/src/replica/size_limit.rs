@@ -1,0 +1,71 @@
+//! The limit `record_bytes`: how large a client's write may make a record.
+//!
+//! The limits of each mode count values and fields. This one measures the encoded result, so it also covers
+//! whatever a mode stores besides. It never applies to merges, which must not lose an acknowledged write.
+//!
+//! Strong keys need no check: a record has one value and a bounded list of operations, and is never merged.
+
+use bytes::Bytes;
+
+use super::{local_record::StoredRecord, job::Refusal};
+use crate::{
+    model::versions::VersionSet,
+    storage::{
+        RecordKey,
+        format::{self, Record},
+    },
+};
+
+/// Even a write that only removes data adds its operation id, and possibly an entry to the version vector.
+const WRITE_OVERHEAD_BYTES: usize = 4 << 10;
+
+/// The size of a record in bytes.
+#[derive(Clone, Copy, Default)]
+struct RecordSize {
+    /// The encoding, without expired siblings. A client cannot remove those, and they have their own limit.
+    encoded: usize,
+    /// The values and conflicts of a complete read, as a backup stores them.
+    visible: usize,
+}
+
+impl RecordSize {
+    fn of(state: &VersionSet, encoded: usize, now_ms: u64) -> Self {
+        let visible = state.rules().conflicts(0).total_bytes;
+        let mut size = Self { encoded, visible };
+        for (_, sibling) in state.siblings() {
+            let bytes = sibling.value.as_ref().map_or(0, Bytes::len);
+            if sibling.is_live_value(now_ms) || state.rules().computes_version() {
+                size.visible += bytes;
+            } else {
+                size.encoded -= bytes;
+            }
+        }
+        size
+    }
+}
+
+/// Rejects a write that leaves its record above `bytes_max`, unless it makes an oversized record smaller.
+pub(super) fn check_record_size(
+    key: &RecordKey,
+    before: Option<&VersionSet>,
+    after: &StoredRecord,
+    bytes_max: usize,
+    now_ms: u64,
+) -> Result<(), Refusal> {
+    let new = RecordSize::of(&after.record.version_set, after.bytes.len(), now_ms);
+    let bytes = new.encoded.max(new.visible);
+    if bytes <= bytes_max {
+        return Ok(());
+    }
+    let old = before.map_or_else(RecordSize::default, |before| {
+        let encoded = format::encode(key, &Record::of(before.clone()));
+        RecordSize::of(before, encoded.len(), now_ms)
+    });
+    let shows_less =
+        new.visible < old.visible && new.encoded <= bytes_max.max(old.encoded + WRITE_OVERHEAD_BYTES);
+    let stores_less = new.encoded < old.encoded && new.visible <= bytes_max.max(old.visible);
+    if shows_less || stores_less {
+        return Ok(());
+    }
+    Err(Refusal::RecordTooLarge { bytes, bytes_max })
+}

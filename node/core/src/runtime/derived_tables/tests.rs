@@ -1,0 +1,217 @@
+//! Adds a fourth derived table to a node, and takes it through the whole life cycle.
+
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+
+use bytes::Bytes;
+
+use super::*;
+use crate::{
+    model::key::{prefix_upper_bound, successor},
+    node::fixture::Fixture,
+    storage::{BucketId, gap::Gap, identity::incarnation_table::DirectoryVerdict},
+};
+
+const ROW_PREFIX: &[u8] = b"names/";
+/// This key is on disk while the table is complete.
+const COMPLETE_MARKER: &[u8] = b"names";
+
+/// A toy table with one empty row for each record. It lives in `Meta`, to need no [`Table`] of its own.
+#[derive(Debug)]
+struct ToyTable {
+    rebuild: Rebuild,
+    /// Tells the test of each finished write whether it was stored.
+    outcomes: SyncSender<bool>,
+}
+
+#[derive(Debug)]
+enum Rebuild {
+    Clearing,
+    Filling { from: Bytes },
+    Done,
+}
+
+fn put_row(record: &[u8]) -> Write {
+    Write::Put {
+        table: Table::Meta,
+        key: [ROW_PREFIX, record].concat().into(),
+        value: Bytes::new(),
+    }
+}
+
+fn delete(key: &[u8]) -> Write {
+    Write::Delete {
+        table: Table::Meta,
+        key: Bytes::copy_from_slice(key),
+    }
+}
+
+impl DerivedTable for ToyTable {
+    fn stage_rows(&mut self, _cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
+        let row = put_row(&write.key.store_key());
+        batch.push(if write.new.bytes().is_some() {
+            row
+        } else {
+            delete(row.key())
+        });
+    }
+
+    fn on_write_finished(&mut self, _cx: &Cx<'_>, change: Option<&RecordChange>) {
+        self.outcomes.try_send(change.is_some()).unwrap();
+    }
+
+    fn invalidate(&mut self, _cx: &Cx<'_>, _loss: RecordLoss) {
+        self.rebuild = Rebuild::Clearing;
+    }
+
+    fn invalidate_on_disk(&self, _loss: RecordLoss) -> Option<Write> {
+        Some(delete(COMPLETE_MARKER))
+    }
+
+    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, _busy: Duration) -> MaintenanceStep {
+        let scan_one =
+            |table, from, end| MaintenanceStep::Scan(table, ScanBounds::new(from, end, 1, 1_000));
+        match trigger {
+            Trigger::Due | Trigger::Written => match &self.rebuild {
+                _ if !cx.cluster.gaps.is_empty() => MaintenanceStep::Wait(BACKOFF),
+                Rebuild::Clearing => scan_one(Table::Meta, ROW_PREFIX.into(), prefix_upper_bound(ROW_PREFIX)),
+                Rebuild::Filling { from } => scan_one(Table::Objects, from.clone(), Bytes::new()),
+                Rebuild::Done => MaintenanceStep::Idle,
+            },
+            Trigger::Scanned { page: Ok(page), .. } => {
+                let (rebuild, batch) = match (&self.rebuild, page.first()) {
+                    (Rebuild::Clearing, Some((row, _))) => (Rebuild::Clearing, vec![delete(row)]),
+                    (Rebuild::Clearing, None) => (Rebuild::Filling { from: Bytes::new() }, vec![]),
+                    (_, Some((key, _))) => (
+                        Rebuild::Filling {
+                            from: successor(key),
+                        },
+                        vec![put_row(key)],
+                    ),
+                    (_, None) => (Rebuild::Done, vec![Write::meta(COMPLETE_MARKER, Bytes::new())]),
+                };
+                self.rebuild = rebuild;
+                MaintenanceStep::Write(batch)
+            }
+            Trigger::Scanned { page: Err(_), .. } | Trigger::Refused => {
+                self.rebuild = Rebuild::Clearing;
+                MaintenanceStep::Wait(BACKOFF)
+            }
+        }
+    }
+}
+
+/// Returns a node with two records, to which the table has just been added.
+fn node_with_table(members: usize) -> (Fixture, Receiver<bool>) {
+    let mut fixture = Fixture::new(members);
+    put(&mut fixture, "a");
+    put(&mut fixture, "b");
+    let (outcomes, received) = sync_channel(100);
+    let rebuild = Rebuild::Clearing;
+    fixture.node.components.test_table = Some(Box::new(ToyTable { rebuild, outcomes }));
+    fixture
+        .node
+        .components
+        .derived_tables()
+        .configure(&fixture.node.shared.cx());
+    (fixture, received)
+}
+
+fn put(fixture: &mut Fixture, key: &str) {
+    fixture.put(key, |write| write.w = Some(1));
+}
+
+/// Returns the number of rows if the disk says that the table is complete, and checks that it is.
+fn checked_row_count(fixture: &Fixture) -> Option<usize> {
+    let meta = fixture.table(Table::Meta);
+    meta.iter().find(|(key, _)| key == COMPLETE_MARKER)?;
+    let rows = meta.iter().filter_map(|(key, _)| key.strip_prefix(ROW_PREFIX));
+    let records = fixture.table(Table::Objects);
+    assert!(rows.eq(records.iter().map(|(key, _)| key)));
+    Some(records.len())
+}
+
+/// A loss in derived tables only. Unlike a loss of records, a single node closes it by itself.
+const DERIVED_GAP: Gap = Gap {
+    bucket: Some(BucketId(u64::MAX)),
+    ..Gap::new(0, 0)
+};
+
+#[test]
+fn a_table_is_built_and_follows_the_records_although_the_disk_is_full_at_times() {
+    let (mut fixture, outcomes) = node_with_table(1);
+    fixture.is_disk_full = true;
+    fixture.advance_ms(1_500);
+    assert_eq!(checked_row_count(&fixture), None);
+    fixture.is_disk_full = false;
+    fixture.advance_ms(1_500);
+    assert_eq!(checked_row_count(&fixture), Some(2));
+    fixture.hold_disk();
+    for (key, is_full, expected) in [("c", true, 2), ("c", false, 3), ("d", true, 3)] {
+        fixture.is_disk_full = is_full;
+        put(&mut fixture, key);
+        assert_eq!(checked_row_count(&fixture), Some(expected));
+    }
+    assert_eq!(outcomes.try_iter().count(), 0);
+    fixture.release_disk();
+    assert_eq!(
+        outcomes.try_iter().collect::<Vec<_>>(),
+        [false, true, false]
+    );
+}
+
+#[test]
+fn a_table_is_invalid_on_disk_when_a_gap_closes_and_is_built_again() {
+    let (mut fixture, _outcomes) = node_with_table(1);
+    fixture.advance_ms(1_500);
+    assert_eq!(checked_row_count(&fixture), Some(2));
+    let gap = DERIVED_GAP;
+    let lost = put_row(&fixture.record_key("a").store_key());
+    fixture.write(vec![delete(lost.key()), gap.put_marker()]);
+    fixture.node.handle_gaps(vec![gap]);
+    // The gap stays open until the scans that began before its refill have ended.
+    fixture.hold_disk();
+    fixture.advance_ms(1);
+    fixture.release_disk();
+    fixture.hold_disk();
+    // The batch that closes the gap reaches the disk, and the node might crash before it hears of that.
+    fixture.advance_ms(3_000);
+    assert!(
+        fixture
+            .table(Table::Meta)
+            .iter()
+            .all(|(key, _)| Gap::parse(key).is_none())
+    );
+    assert_eq!(checked_row_count(&fixture), None);
+    fixture.release_disk();
+    fixture.advance_ms(3_000);
+    assert_eq!(checked_row_count(&fixture), Some(2));
+}
+
+#[test]
+fn a_table_is_invalid_on_disk_when_a_quarantine_ends_and_is_built_again() {
+    let (mut fixture, _outcomes) = node_with_table(3);
+    fixture.advance_ms(2_000);
+    assert_eq!(checked_row_count(&fixture), Some(2));
+    fixture.directory_verdict = Some(DirectoryVerdict::Refused);
+    put(&mut fixture, "c");
+    fixture.hold_disk();
+    fixture.advance_ms(2_500);
+    fixture.release_disk();
+    assert_eq!(fixture.quarantined_count(), 3);
+    assert_eq!(checked_row_count(&fixture), None);
+    fixture.advance_ms(1);
+    assert_eq!(checked_row_count(&fixture), Some(0));
+}
+
+#[test]
+fn a_page_from_before_a_loss_is_not_delivered() {
+    let (mut fixture, _outcomes) = node_with_table(1);
+    fixture.hold_disk();
+    // The table reads that it has no rows to clear. Then it gets one, whose record is lost.
+    fixture.advance_ms(1);
+    fixture.write(vec![put_row(b"lost")]);
+    fixture.node.handle_gaps(vec![DERIVED_GAP]);
+    fixture.release_disk();
+    fixture.advance_ms(5_000);
+    assert_eq!(checked_row_count(&fixture), Some(2));
+}

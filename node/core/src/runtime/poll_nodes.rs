@@ -1,0 +1,76 @@
+//! Makes the same call to many nodes, and reports their answers to an operator.
+//!
+//! A survey ends when all nodes that are up have answered, or at its deadline. A lost request is not
+//! repeated, because the operator's CLI command asks again.
+
+use std::fmt;
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::Response;
+
+use crate::{
+    message::call::Call,
+    runtime::{
+        context::{Cx, Origin},
+        scatter_gather::Gather,
+        operation::{Flow, Input, Operation},
+    },
+};
+
+/// Starts a survey. At its end, `report` builds the response; the silent nodes are still pending then.
+pub(crate) fn poll_nodes<C: Call + Clone>(
+    cx: &mut Cx<'_>,
+    origin: Origin,
+    nodes: impl IntoIterator<Item = NodeId>,
+    call: &C,
+    deadline: Instant,
+    report: impl Fn(&Cx<'_>, &Gather<C>) -> Response + Send + 'static,
+) {
+    let handle = cx.out.new_handle();
+    let mut answers = Gather::new(handle);
+    answers.call_all(cx, nodes, call);
+    let op = PollNodesOp {
+        origin,
+        answers,
+        report: Box::new(report),
+        deadline,
+    };
+    cx.spawn(handle, op);
+}
+
+type ReportFn<C> = dyn Fn(&Cx<'_>, &Gather<C>) -> Response + Send;
+
+struct PollNodesOp<C: Call> {
+    origin: Origin,
+    answers: Gather<C>,
+    report: Box<ReportFn<C>>,
+    deadline: Instant,
+}
+
+impl<C: Call> Operation for PollNodesOp<C> {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(reply) => self.answers.record_reply(cx, reply),
+            Input::Timeout => {}
+            Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {
+                return self.wait();
+            }
+        }
+        if cx.now.mono < self.deadline && self.answers.pending().any(|node| cx.cluster.is_up(node))
+        {
+            return self.wait();
+        }
+        cx.finish(self.origin, (self.report)(cx, &self.answers))
+    }
+
+    fn wait(&self) -> Flow {
+        Flow::WaitUntil(self.deadline)
+    }
+}
+
+impl<C: Call> fmt::Debug for PollNodesOp<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Survey").field(&self.answers).finish()
+    }
+}

@@ -1,0 +1,66 @@
+//! Shows and changes the [`TransferShare`]. Nodes that miss a change learn it from their peers later.
+
+use quorate_gossip::Instant;
+use quorate_wire::{ErrorBody, ErrorCode, MaintenanceReply, Response};
+
+use crate::{
+    effect::outbox::Continuation,
+    model::transfer_share::TransferShare,
+    runtime::{
+        context::{Cx, Origin},
+        poll_nodes::poll_nodes,
+    },
+    serve::{admin::status, validate::invalid},
+    storage::ring::store_transfer_share,
+};
+
+/// Answers an operator. A new `percent` is confirmed once the members that are up have stored it.
+pub(super) fn begin(
+    cx: &mut Cx<'_>,
+    origin: Origin,
+    percent: Option<u8>,
+    deadline: Instant,
+) -> Result<(), ErrorBody> {
+    let reply = |percent| Response::Maintenance(MaintenanceReply::TransferShare(percent));
+    let current = cx.governor.transfer_share;
+    let Some(percent) = percent else {
+        cx.reply(origin, reply(current.percent));
+        return Ok(());
+    };
+    if !(1..=100).contains(&percent) {
+        return Err(invalid(format!(
+            "the transfer share must be 1 to 100 percent, not {percent}"
+        )));
+    }
+    let stamp = cx.now.wall_ms.max(current.stamp.saturating_add(1));
+    let members = status::admitted_members(cx.cluster);
+    poll_nodes(
+        cx,
+        origin,
+        members,
+        &TransferShare { stamp, percent },
+        deadline,
+        move |cx, answers| {
+            let lacks = |node: &_| match answers.answer(*node) {
+                Some(stored) => stored.percent != percent,
+                None => cx.cluster.is_up(*node),
+            };
+            let lacking = cx.cluster.names(answers.called_nodes().filter(lacks)).join(", ");
+            if lacking.is_empty() {
+                return reply(percent);
+            }
+            let message = format!(
+                "the transfer share was not confirmed by {lacking}, but may still \
+                     propagate. Try again"
+            );
+            Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, message))
+        },
+    );
+    Ok(())
+}
+
+/// Puts a value that has won into force, and stores it.
+pub(crate) fn adopt(cx: &mut Cx<'_>, share: TransferShare, continuation: Continuation) {
+    cx.governor.transfer_share = share;
+    cx.out.persist(vec![store_transfer_share(share)], continuation);
+}

@@ -1,0 +1,430 @@
+//! The entry point for client requests: applies admission control and starts the matching operation.
+//!
+//! Arguments are checked by `validate`. For a write, this module also chooses between coordinating it
+//! locally and forwarding it to a replica of the key. Changes to the ring or to bucket definitions are
+//! handled by `maintain::rebalance` instead.
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::{
+    ErrorBody, ErrorCode, KeysRequest, Limit, QueryRequest, Request, Response, RingReply,
+    WriteRequest, frame::VALUE_BYTES_MAX,
+};
+
+use crate::{
+    message::{BucketId, ForwardRequest, Principal, RpcId},
+    runtime::{
+        context::{Cx, Origin, RequestUrgency},
+        operation::Operations,
+    },
+    serve::{
+        admin::{explain::ExplainOp, maintenance, status},
+        feed::{page::FeedOp, wait::WaitOp},
+        get, page,
+        put::{
+            self, Coordinator, CoordinatorRole,
+            forward::{ClientWrite, Coordinators, ForwardDedup, ForwardOp},
+        },
+        range::{listing::ListingOp, query::QueryOp},
+        strong,
+        validate::{WriteSource, EventualWrite, ValidWrite, invalid, resolve_key, validate},
+    },
+};
+
+/// Returns the bytes that a request adds to the node's load. `Err` names the limit that refuses it.
+pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usize, Limit> {
+    let (bytes, _) = size_and_error_suffix(request);
+    let refuses = |drains: Option<Instant>| {
+        drains.is_some_and(|since| since + cx.limits.drain_grace <= cx.now.mono)
+    };
+    let drained = refuses(cx.cluster.drained_since) && is_data_request(request);
+    if failed || drained || refuses(cx.cluster.stopping_since) {
+        return Err(Limit::Draining);
+    }
+    let waits = classify_urgency(cx, request) == RequestUrgency::LongPoll;
+    if waits && cx.open_requests().waiters >= cx.limits.waiters_max {
+        return Err(Limit::Waiters);
+    }
+    if !waits && cx.open_requests().requests >= cx.limits.requests_max {
+        return Err(Limit::RequestsInFlight);
+    }
+    if is_data_request(request) && cx.open_requests().bytes + bytes > cx.limits.request_bytes_max {
+        return Err(Limit::RequestBytesInFlight);
+    }
+    Ok(bytes)
+}
+
+/// Returns what the duration of a request that arrives now says about the load.
+pub(crate) const fn classify_urgency(cx: &Cx<'_>, request: &Request) -> RequestUrgency {
+    if matches!(request, Request::Wait(_) | Request::Feed(_)) {
+        RequestUrgency::LongPoll
+    } else if matches!(request, Request::Get(get) if get.background)
+        || matches!(request, Request::Keys(keys) if keys.background)
+    {
+        RequestUrgency::Background
+    } else {
+        RequestUrgency::Urgent(cx.now.mono)
+    }
+}
+
+/// Returns the error for a request that a limit of this node has refused.
+pub(crate) fn overload_error(limit: Limit, request: &Request) -> ErrorBody {
+    let (_, outcome) = size_and_error_suffix(request);
+    let message = format!("limit {limit} is reached on this node");
+    ErrorBody::overloaded(limit, message).with_outcome(outcome)
+}
+
+/// Returns the bytes that a request adds to the node's load, and the suffix of its error message in
+/// case a limit refuses the request.
+fn size_and_error_suffix(request: &Request) -> (usize, &'static str) {
+    match request {
+        Request::Put(write) | Request::Delete(write) => (
+            write.key.len() + write.sort.len() + write.value.as_ref().map_or(0, Bytes::len),
+            "; nothing was applied",
+        ),
+        // A restored key may be larger than the whole limit. The server has reserved memory for all of it.
+        Request::Restore(write) => (
+            write
+                .value
+                .as_ref()
+                .map_or(0, Bytes::len)
+                .min(VALUE_BYTES_MAX),
+            "; nothing was applied",
+        ),
+        Request::Page(page) => (page.bytes(), "; nothing was applied"),
+        Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => {
+            (0, "; nothing was changed")
+        }
+        Request::Get(_)
+        | Request::Keys(_)
+        | Request::Query(_)
+        | Request::Wait(_)
+        | Request::Feed(_)
+        | Request::Explain(_)
+        | Request::Ring
+        | Request::Status
+        | Request::Maintenance(_) => (0, "; nothing was applied"),
+    }
+}
+
+/// True for the reads and writes of applications, which a client can send to any other node instead.
+const fn is_data_request(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Get(_)
+            | Request::Put(_)
+            | Request::Delete(_)
+            | Request::Restore(_)
+            | Request::Page(_)
+            | Request::Keys(_)
+            | Request::Query(_)
+            | Request::Wait(_)
+            | Request::Feed(_)
+    )
+}
+
+/// Starts the operation of a request.
+pub(crate) fn dispatch_request(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    origin: Origin,
+    principal: &Principal,
+    request: Request,
+) -> Result<(), ErrorBody> {
+    let mut client_write = |request: WriteRequest, source| {
+        let deadline = cx.cluster.deadline(request.timeout_ms);
+        let principal = principal.clone();
+        begin_write(
+            cx,
+            operations,
+            origin,
+            ClientWrite { principal, request },
+            source,
+            deadline,
+        )
+    };
+    match request {
+        Request::Get(request) => get::validate_and_start(
+            cx,
+            origin,
+            &request,
+            cx.cluster.deadline(request.timeout_ms),
+        ),
+        Request::Put(write) => client_write(write, WriteSource::Put),
+        Request::Delete(write) => client_write(write, WriteSource::Delete),
+        Request::Restore(write) => client_write(write, WriteSource::Restore),
+        Request::Page(request) => {
+            page::begin(cx, operations, origin, principal, request);
+            Ok(())
+        }
+        Request::Keys(request) => {
+            let handle = cx.out.new_handle();
+            let op = in_contents_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
+                ListingOp::start(
+                    cx,
+                    handle,
+                    origin,
+                    KeysRequest {
+                        bucket,
+                        ..request.clone()
+                    },
+                )
+            })?;
+            operations.register(handle, op);
+            Ok(())
+        }
+        Request::Query(request) => {
+            let handle = cx.out.new_handle();
+            let deadline = cx.cluster.deadline(request.timeout_ms);
+            let op = in_contents_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
+                QueryOp::start(
+                    cx,
+                    handle,
+                    origin,
+                    &QueryRequest {
+                        bucket,
+                        ..request.clone()
+                    },
+                    deadline,
+                )
+            })?;
+            operations.register(handle, op);
+            Ok(())
+        }
+        Request::Wait(request) => {
+            let handle = cx.out.new_handle();
+            operations.register(handle, WaitOp::start(cx, handle, origin, *request)?);
+            Ok(())
+        }
+        Request::Feed(request) => {
+            let handle = cx.out.new_handle();
+            operations.register(handle, FeedOp::start(cx, handle, origin, request)?);
+            Ok(())
+        }
+        Request::Maintenance(request) => maintenance::begin(cx, origin, request),
+        Request::Explain(explain) => {
+            let (_, record_key) = resolve_key(cx, &explain.bucket, &explain.key, &explain.sort)?;
+            let handle = cx.out.new_handle();
+            let deadline = cx.cluster.deadline(explain.timeout_ms);
+            let op = ExplainOp::start(cx, handle, origin, record_key, deadline);
+            operations.register(handle, op);
+            Ok(())
+        }
+        Request::Status => {
+            status::begin(cx, origin);
+            Ok(())
+        }
+        Request::Ring => {
+            let reply = ring_reply(cx);
+            cx.reply(origin, Response::Ring(reply));
+            Ok(())
+        }
+        Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => Err(invalid(
+            "configuration changes cannot be handled as data requests",
+        )),
+    }
+}
+
+/// Starts a page in the bucket `name`, or else in those of its hidden contents that accept the cursor. So a
+/// listing or a query ends in the contents in which it began, whatever is swapped meanwhile.
+fn in_contents_of_cursor<T>(
+    cx: &mut Cx<'_>,
+    name: &str,
+    cursor: &Bytes,
+    start: impl Fn(&mut Cx<'_>, String) -> Result<T, ErrorBody>,
+) -> Result<T, ErrorBody> {
+    let catalogue = &cx.cluster.catalogue;
+    let mut started = start(cx, name.to_owned());
+    for hidden in catalogue
+        .hidden_ids(name)
+        .filter_map(|id| catalogue.name(id))
+    {
+        if cursor.is_empty()
+            || !matches!(&started, Err(error) if error.code == ErrorCode::InvalidArgument)
+        {
+            break;
+        }
+        started = start(cx, hidden.to_owned());
+    }
+    started
+}
+
+/// Returns the ring by which clients route their requests.
+pub(crate) fn ring_reply(cx: &Cx<'_>) -> RingReply {
+    RingReply {
+        ring: cx.cluster.routing_ring().to_bytes().into(),
+        state: cx.cluster.config.phase,
+        time_ms: cx.cluster_time_ms().unwrap_or(0),
+    }
+}
+
+/// Starts a write that a peer has forwarded to this node, as an owner or as a fallback.
+pub(crate) fn begin_forwarded(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    dedup: &mut ForwardDedup,
+    from: NodeId,
+    request: ForwardRequest,
+) {
+    let ForwardRequest {
+        id: rpc,
+        principal,
+        time_left: budget,
+        bucket: bucket_id,
+        write,
+        is_fallback,
+        gc_epoch,
+        trace,
+    } = request;
+    if !dedup.is_new(from, rpc, budget) {
+        return;
+    }
+    let deadline = cx.now.mono + budget.min(cx.limits.timeout_max);
+    let origin = Origin::Peer { node: from, rpc };
+    if let Ok(bucket) = cx.cluster.catalogue.find(&write.bucket) {
+        if bucket.id != bucket_id {
+            return refuse_bucket_mismatch(cx, from, rpc, bucket_id);
+        }
+        let token = cx.cluster.record_key(&bucket, &write.key, &[]).token;
+        // The sender's GC epoch is outdated: it has missed a tombstone collection. Refuse the
+        // write, which might bring a deleted value back.
+        if gc_epoch < cx.replica.gc_epoch(token) {
+            cx.send_gc_epoch(from, token);
+            return cx.refuse_stale_epoch(from, rpc);
+        }
+    }
+    cx.out.activity.begin_forwarded(
+        cx.now,
+        from,
+        rpc,
+        &principal,
+        &write,
+        trace.map(|parent| *parent),
+    );
+    let write = ClientWrite {
+        principal,
+        request: write,
+    };
+    let source = WriteSource::Forwarded { is_fallback };
+    if let Err(error) = begin_write(cx, operations, origin, write, source, deadline) {
+        cx.reply(origin, Response::Error(error));
+    }
+    cx.out.activity.leave();
+}
+
+/// Refuses a forwarded write for the bucket `bucket_id`, whose name stands for another bucket here. A late write
+/// must not enter the successor of its bucket, and a new one must not be lost with the predecessor.
+fn refuse_bucket_mismatch(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, bucket_id: BucketId) {
+    if cx.cluster.catalogue.info(bucket_id).is_some() {
+        // One of the two nodes has not heard of a swap yet.
+        cx.send_config(from);
+    } else if !cx.cluster.catalogue.is_dropped(bucket_id) {
+        return cx.refuse_stale_epoch(from, rpc);
+    }
+    let message = "the bucket was dropped and recreated, or swapped";
+    let error = ErrorBody::new(ErrorCode::Unavailable, message)
+        .not_applied()
+        .with_advice("Try again");
+    cx.reply(Origin::Peer { node: from, rpc }, Response::Error(error));
+}
+
+/// Validates a write, and then coordinates it or forwards it.
+fn begin_write(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    origin: Origin,
+    mut original: ClientWrite,
+    source: WriteSource,
+    deadline: Instant,
+) -> Result<(), ErrorBody> {
+    let write = match validate(cx, &original.principal, &mut original.request, source)? {
+        ValidWrite::Eventual(write) => write,
+        ValidWrite::Strong(write) => {
+            return strong::start::write(cx, operations, origin, write, original, deadline);
+        }
+    };
+    let handle = cx.out.new_handle();
+    let role = match (coordinator_role(cx, &write, source), origin) {
+        (Some(CoordinatorRole::FallbackFor(_)), Origin::Peer { node, .. })
+            if should_try_owners_first(cx, &write, node) =>
+        {
+            let coordinators =
+                Coordinators::owners_then_this_node(cx, write.record_key).without(node);
+            let op = ForwardOp::new(cx, handle, origin, original, coordinators, deadline);
+            operations.register(handle, op.start(cx)?);
+            return Ok(());
+        }
+        (Some(role), _) => role,
+        (None, Origin::Peer { node, rpc }) => {
+            // The two nodes have different rings. The refusal makes the node with the older ring
+            // learn the newer ring.
+            cx.refuse_stale_epoch(node, rpc);
+            return Ok(());
+        }
+        (None, Origin::Client { .. } | Origin::Query { .. }) => {
+            let coordinators = Coordinators::for_eventual_key(cx, write.record_key, write.sloppy);
+            let op = ForwardOp::new(cx, handle, origin, original, coordinators, deadline);
+            operations.register(handle, op.start(cx)?);
+            return Ok(());
+        }
+    };
+    let coordinator = Coordinator::new(cx, handle, origin, write, original, role, deadline)?;
+    operations.register(handle, put::start(cx, coordinator)?);
+    Ok(())
+}
+
+/// True if this fallback asks the owners before it coordinates a write from `sender`. An owner keeps its
+/// actor for a key, whereas a fallback needs new ones, which stay in the key's version vector.
+fn should_try_owners_first(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -> bool {
+    let may_answer = |owner: &NodeId| *owner != sender && cx.cluster.reaches(*owner);
+    let owners = cx.cluster.serving_owners(&write.record_key);
+    // This node sends a write to itself only after it has asked them. A write that is sent again may have
+    // waited for the same owners already, and a second wait would use up its time.
+    sender != cx.cluster.me && !write.timing.retry.is_resent() && owners.iter().any(may_answer)
+}
+
+/// Returns the role in which this node coordinates a write, or None if another node should.
+fn coordinator_role(
+    cx: &Cx<'_>,
+    write: &EventualWrite,
+    source: WriteSource,
+) -> Option<CoordinatorRole> {
+    let cluster = cx.cluster;
+    let me = cx.cluster.me;
+    let owners = cluster.serving_owners(&write.record_key);
+    let fallbacks = || {
+        let fallbacks = write
+            .sloppy
+            .then(|| cluster.fallbacks_for(&write.record_key, me));
+        fallbacks.unwrap_or_default()
+    };
+    match source {
+        WriteSource::Put | WriteSource::Delete | WriteSource::Restore => {
+            // Prefer another coordinator if this node's disk is nearly full, or if the write needs the
+            // cluster's time and this node does not know it yet.
+            let is_disk_low = cluster.host_status.disk_low && write.value.is_some();
+            let is_other = |node: &NodeId| *node != me && cluster.reaches(*node);
+            let forwards = (is_disk_low || write.timing.lacks_cluster_time)
+                && (owners.iter().any(is_other) || fallbacks().iter().any(is_other));
+            (owners.contains(&me) && !forwards).then_some(CoordinatorRole::Owner)
+        }
+        WriteSource::Forwarded { .. } if owners.contains(&me) => Some(CoordinatorRole::Owner),
+        WriteSource::Forwarded { is_fallback }
+            if is_fallback
+                && fallbacks().contains(&me)
+                && !owners.iter().any(|node| cluster.is_in_remote_site(*node)) =>
+        {
+            // Stand in for an owner that is out of reach. If there is none, stand in for the first
+            // owner, which has not answered the forwarding node.
+            let down = owners.iter().find(|node| !cluster.reaches(**node));
+            down.or_else(|| owners.first())
+                .copied()
+                .map(CoordinatorRole::FallbackFor)
+        }
+        WriteSource::Forwarded { .. } => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,825 @@
+//! Coordinates a quorum read (Dynamo, section 4.5).
+//!
+//! 1. The coordinator requests the record from just enough replicas to reach the read quorum, R. It
+//!    prefers its own copy and tries slow replicas last. Only one replica is asked to include large
+//!    values (`digest`).
+//! 2. If a replica is slow (`hedge`), has a corrupt record or may have lost the key, the coordinator
+//!    contacts an additional replica. With a sloppy quorum, fallback nodes can substitute for
+//!    unavailable replicas (`fallback`).
+//! 3. Once enough responses count towards the quorum (`answers`), the coordinator merges them. Version
+//!    vectors distinguish superseded versions from concurrent ones.
+//! 4. Stale replicas receive the merged record (`repair`).
+//!
+//! A majority read delays its response until enough replicas have been repaired, so that a later
+//! majority read cannot return older data. Other reads respond immediately and repair in the
+//! background.
+
+mod answers;
+mod call;
+mod digest;
+mod fallback;
+mod hedge;
+mod repair;
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use litemap::LiteMap;
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::{BucketInfo, Cause, ErrorBody, ErrorCode, GetReply, Response};
+
+use self::call::{Answer, FetchedCopy, ReadCall};
+use crate::{
+    cluster::{hybrid_clock::unknown_time_error, owners::SiteScope},
+    effect::{
+        event::Event,
+        notice::{Notice, ReadOutcome, RepairFailure, RepairOutcome},
+    },
+    message::fetch::Fetch,
+    model::{
+        gc_epoch::GcEpoch,
+        quorum::{Nodes, Quorum, SloppyFallbacks, Threshold},
+        versions::{Actor, VersionSet, VersionVector},
+    },
+    replica::{DamageId, JobResult, LocalRecord, Job, OpHandle, Refusal, StoredRecord},
+    runtime::{
+        context::{Cx, Origin},
+        scatter_gather::Gather,
+        operation::{ExclusiveRole, Flow, Input, Operation, GcSlots, OpTags, cancelled_error},
+    },
+    serve::{
+        add_omitted_conflicts, latency_probe::probe_slow_replica, to_full_version, validate::check_not_dropped,
+    },
+    storage::{RecordKey, feed::state_digest, gap::CORRUPTION_ADVICE, identity::lifecycle::Lifecycle},
+};
+
+/// The recipient of a read's result.
+#[derive(Debug)]
+pub(crate) enum ReadRequester {
+    Client {
+        origin: Origin,
+
+        /// The versions that the client's session has seen. The answer must include them.
+        seen: VersionVector,
+        /// For a feed: the nodes whose logs have named the key, owners or not. The answer must include their
+        /// states. Empty for all other reads.
+        notifiers: Nodes,
+    },
+    /// Another operation of this node waits for the result.
+    ParentOp(OpHandle),
+    /// This node recovers its own record, which is unreadable or suspect (it may lack versions).
+    /// The read asks all other replicas for their records, and the fallbacks for their hints.
+    Recovery,
+}
+
+/// The rules that decide which answers a read needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReadRules {
+    pub(crate) threshold: Threshold,
+    pub(crate) scope: SiteScope,
+    /// True for a sloppy quorum: fallback nodes may stand in for replicas that do not answer.
+    pub(crate) sloppy: bool,
+    /// True if the caller relies on a "not found" result. At least one owner of the key must then
+    /// answer, because fallback nodes hold only hints of recent writes.
+    pub(crate) must_prove_absence: bool,
+    /// True if the client has asked for the conflicts that are normally omitted.
+    pub(crate) all_conflicts: bool,
+}
+
+impl ReadRules {
+    /// Returns the rules for a read of `count` sites.
+    pub(crate) fn in_sites(mut self, count: u8, bucket: &BucketInfo) -> Self {
+        self.scope.count = count;
+        // A reader of several sites wants what their owners hold, and not just what is reachable.
+        self.sloppy &= count == 1 || bucket.site_count() == 1;
+        self
+    }
+}
+
+#[derive(Debug)]
+enum ReadPhase {
+    Gathering,
+    /// The read waits until enough replicas have stored its result.
+    Repairing {
+        merged: VersionSet,
+        holders: BTreeSet<NodeId>,
+        /// Replicas that refused the repair, and why.
+        refusals: LiteMap<NodeId, RepairFailure>,
+    },
+}
+
+/// A read of a key that is not strong, coordinated by this node.
+#[derive(Debug)]
+pub(crate) struct ReadOp {
+    handle: OpHandle,
+    reader: ReadRequester,
+    record_key: RecordKey,
+    rules: ReadRules,
+    quorum: Quorum,
+    /// The replicas that must hold the result of a majority read, so that every later one asks at least one
+    /// of them. During a ring change, a client's read needs them in both rings.
+    repair_quorum: Quorum,
+    /// The nodes whose answers count as a fallback's in a sloppy quorum: the fallback nodes that were
+    /// asked for hints, and replicas that are not trusted yet or are too full to be repaired.
+    fallbacks: Vec<NodeId>,
+    calls: Gather<ReadCall, Answer>,
+    /// The hedges that were due up to this instant have been handled.
+    hedged_until: Option<Instant>,
+    /// A record that replicas need not send, because this node has it.
+    cached: Option<Arc<StoredRecord>>,
+    phase: ReadPhase,
+    /// When the read asks one more node if it still lacks answers. Unlike a hedged request, this one is
+    /// not rate-limited.
+    retry_at: Instant,
+    /// The nodes that have answered under an old GC epoch, and when each is asked again.
+    resend_at: LiteMap<NodeId, Instant>,
+    /// When the read next checks for nodes that have not answered. Arriving answers do not postpone the
+    /// check.
+    wake_at: Instant,
+    /// From this instant, fallbacks stand in for replicas that are within reach but silent.
+    fallback_at: Instant,
+    deadline: Instant,
+    is_local_suspect: bool,
+    saw_corruption: bool,
+    /// Identifies the damage of the local record, if that damage was known before the read asked
+    /// the other replicas.
+    damage: Option<DamageId>,
+    /// This node's GC epoch when the read began.
+    gc_epoch: GcEpoch,
+    /// How many read repairs of the local record this read has submitted that are not stored yet. A
+    /// refused repair stays counted, because the refusal does not say which repair it concerns. Too
+    /// high a count only causes extra repairs.
+    local_repairs: u32,
+    /// How many of the pending repairs of the local record (`local_repairs`) began before the read was
+    /// restarted, and so carry an outdated result.
+    outdated_repairs: u32,
+    /// The memory that a read for a write has reserved. A client's read counts its memory in its origin.
+    reserved_bytes: usize,
+}
+
+impl ReadOp {
+    /// Starts to recover the local damaged record from all other replicas. None if there are no
+    /// others, or not all of them are within reach.
+    pub(crate) fn start_recovery(
+        cx: &mut Cx<'_>,
+        handle: OpHandle,
+        record_key: RecordKey,
+        deadline: Instant,
+    ) -> Option<Self> {
+        if cx.cluster.owners(&record_key).len() < 2 {
+            return None;
+        }
+        let rules = ReadRules {
+            threshold: Threshold::All,
+            scope: SiteScope {
+                entry_node: cx.cluster.me,
+                count: u8::MAX,
+            },
+            sloppy: false,
+            must_prove_absence: true,
+            all_conflicts: false,
+        };
+        Self::start(cx, handle, ReadRequester::Recovery, record_key, rules, deadline).ok()
+    }
+
+    /// Starts a read. Fails if too few nodes are within reach.
+    pub(crate) fn start(
+        cx: &mut Cx<'_>,
+        handle: OpHandle,
+        reader: ReadRequester,
+        record_key: RecordKey,
+        rules: ReadRules,
+        deadline: Instant,
+    ) -> Result<Self, ErrorBody> {
+        let gc_epoch = cx.replica.gc_epoch(record_key.token);
+        let mut op = Self {
+            handle,
+            reader,
+            quorum: cx
+                .cluster
+                .quorum_for(&record_key, rules.threshold, rules.scope),
+            repair_quorum: Quorum::all_of([]),
+            record_key,
+            rules,
+            fallbacks: Vec::new(),
+            calls: Gather::new(handle),
+            hedged_until: None,
+            cached: None,
+            phase: ReadPhase::Gathering,
+            retry_at: deadline,
+            resend_at: LiteMap::new(),
+            wake_at: deadline,
+            fallback_at: deadline,
+            deadline,
+            is_local_suspect: false,
+            saw_corruption: false,
+            damage: None,
+            gc_epoch,
+            local_repairs: 0,
+            outdated_repairs: 0,
+            reserved_bytes: 0,
+        };
+        op.damage = cx.replica.damage_id(&op.record_key);
+        op.is_local_suspect = op.is_recovery();
+        op.cached = cx
+            .replica
+            .cached_record_for_read(&op.record_key)
+            .filter(|_| !op.is_recovery());
+        cx.latencies.hedging.record_read();
+        if !op.fetch_initial_quorum(cx) {
+            return Err(cx.cluster.unavailable_error(
+                op.record_key.bucket,
+                "r",
+                op.quorum.votes_needed(),
+                op.quorum.owners(),
+            ));
+        }
+        probe_slow_replica(cx, &op.record_key, &op.quorum);
+        Ok(op)
+    }
+
+    /// Asks as many nodes as the quorum needs. False if too few are within reach.
+    fn fetch_initial_quorum(&mut self, cx: &mut Cx<'_>) -> bool {
+        let reaches = |node| cx.cluster.reaches(node);
+        let lacking = self.quorum.votes_missing(reaches);
+        self.fallbacks.clear();
+        if lacking > 0 {
+            let mut fallbacks = self.reachable_fallbacks(cx);
+            fallbacks.truncate(lacking);
+            if !self.rules.sloppy
+                || !self
+                    .quorum
+                    .is_met_with(reaches, SloppyFallbacks::Spare(&fallbacks))
+            {
+                return false;
+            }
+            self.fallbacks = fallbacks;
+        }
+        self.repair_quorum = self.current_repair_quorum(cx);
+        let mut order = cx.reachable_by_latency(self.quorum.owners());
+        order.sort_by_key(|node| !self.notifiers().contains(node));
+        let mut order = self.quorum.shortest_quorum(order);
+        let others: Nodes = self
+            .notifiers()
+            .iter()
+            .filter(|node| !order.contains(node))
+            .copied()
+            .collect();
+        order.extend(others);
+        order.extend_from_slice(&self.fallbacks);
+        // Wait for the replicas for at most a quarter of the remaining time. The rest is for fallback
+        // nodes, which may be slow to answer too.
+        let share = self.deadline.since(cx.now.mono) / 4;
+        self.fallback_at = cx.now.mono + share.min(cx.limits.replica_timeout_max);
+        self.wake_at = self.fallback_at;
+        let mut full = true;
+        for node in order {
+            if node != cx.cluster.me || !self.is_recovery() {
+                self.fetch_from(cx, node, full);
+                full = self.is_recovery();
+            }
+        }
+        if self.is_recovery() {
+            self.fetch_hints(cx);
+        }
+        true
+    }
+
+    /// Asks the fallbacks for their hints. If this node and a fallback were the only nodes to
+    /// acknowledge a write, no other replica has it, so recovery needs the hints as well.
+    fn fetch_hints(&mut self, cx: &mut Cx<'_>) {
+        self.fallbacks = self.reachable_fallbacks(cx);
+        self.fallbacks.retain(|node| *node != cx.cluster.me);
+        for node in self.fallbacks.clone() {
+            self.fetch_from(cx, node, true);
+        }
+    }
+
+    fn notifiers(&self) -> &[NodeId] {
+        match &self.reader {
+            ReadRequester::Client { notifiers, .. } => notifiers,
+            ReadRequester::ParentOp(_) | ReadRequester::Recovery => &[],
+        }
+    }
+
+    /// Returns the replicas that must hold the result. A sloppy read does without a ring that is out of
+    /// reach.
+    fn current_repair_quorum(&self, cx: &Cx<'_>) -> Quorum {
+        let joint = cx
+            .cluster
+            .joint_quorum(&self.record_key, Threshold::Half, self.rules.scope);
+        let needs_both_rings = matches!(self.reader, ReadRequester::Client { .. })
+            && (!self.rules.sloppy
+                || !joint.is_joint()
+                || joint.is_met(|node| cx.cluster.reaches(node)));
+        if needs_both_rings { joint } else { joint.for_read_ring() }
+    }
+
+    const fn is_recovery(&self) -> bool {
+        matches!(self.reader, ReadRequester::Recovery)
+    }
+
+    /// Asks a node for its record. Large values are left out unless `full` is set.
+    fn fetch_from(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
+        self.resend_at.remove(&node);
+        let sent = cx.now.mono;
+        let hedge = self.hedge_deadline(cx, node);
+        self.retry_at = sent + cx.rpc_timeout(node);
+        self.wake_at = hedge
+            .map_or(self.retry_at, |at| at.min(self.retry_at))
+            .min(self.wake_at);
+        let mut call = ReadCall {
+            fetch: Fetch {
+                key: self.record_key.clone(),
+                digest_threshold: (!full).then_some(cx.limits.digest_threshold),
+                cached_hash: None,
+            },
+            is_fallback: self.fallbacks.contains(&node),
+            hedge_at: hedge,
+        };
+        if call.is_fallback {
+            self.calls.call(cx, node, call);
+        } else if node == cx.cluster.me {
+            // A job returns the decoded record, which a message to this node would not.
+            cx.submit(self.handle, &self.record_key, Job::Read);
+            self.calls.mark_pending(cx, node, call);
+        } else {
+            call.fetch.cached_hash = self.cached.as_deref().map(StoredRecord::fingerprint);
+            cx.latencies.record_request(node, sent);
+            self.calls.call(cx, node, call);
+        }
+    }
+
+    /// Records the answer of a node. `counts` says whether it may count towards the quorum.
+    fn record_copy(
+        &mut self,
+        cx: &mut Cx<'_>,
+        node: NodeId,
+        copy: FetchedCopy,
+        counts: bool,
+    ) -> Flow {
+        if let FetchedCopy::Full(stored) = &copy {
+            let reserved = match &mut self.reader {
+                ReadRequester::Client { origin, .. } => cx.reserve_record_memory(origin, stored),
+                ReadRequester::ParentOp(_) => cx.reserve_memory_for_write(&mut self.reserved_bytes, stored),
+                ReadRequester::Recovery => Ok(()),
+            };
+            if let Err(error) = reserved {
+                return self.end(cx, Err(error));
+            }
+        }
+        let counts = counts || self.try_count_as_fallback(cx, node);
+        self.calls.record(node, Answer::Copy { copy, counts });
+        match self.phase {
+            ReadPhase::Gathering => self.check_quorum(cx),
+            ReadPhase::Repairing { .. } => self.on_copy_while_repairing(cx, node),
+        }
+    }
+
+    /// Records that a node has no usable copy of the key.
+    fn record_failure(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
+        self.calls.record(node, Answer::Failed);
+        match self.phase {
+            ReadPhase::Gathering => self.check_quorum(cx),
+            ReadPhase::Repairing { .. } => {
+                self.fetch_from_next_replica(cx);
+                self.wait()
+            }
+        }
+    }
+
+    /// True if `node` has sent an answer that counts towards the quorum.
+    fn counts_for_quorum(&self, node: NodeId) -> bool {
+        matches!(
+            self.calls.answer(node),
+            Some(Answer::Copy { counts: true, .. })
+        )
+    }
+
+    /// True if the answer of `node` counts towards the quorum as an owner's, and not only as a fallback's.
+    fn counts_as_replica(&self, node: NodeId) -> bool {
+        self.counts_for_quorum(node) && !self.fallbacks.contains(&node)
+    }
+
+    /// Returns the number of answers that count towards the quorum.
+    fn quorum_answer_count(&self) -> usize {
+        self.calls
+            .called_nodes()
+            .filter(|node| self.counts_for_quorum(*node))
+            .count()
+    }
+
+    /// Returns the number of answers from fallbacks that count towards the quorum.
+    fn fallback_answer_count(&self) -> usize {
+        self.fallbacks
+            .iter()
+            .filter(|node| self.counts_for_quorum(**node))
+            .count()
+    }
+
+    /// Returns the number of answers from replicas that count towards the quorum.
+    fn replica_answer_count(&self) -> usize {
+        self.quorum_answer_count() - self.fallback_answer_count()
+    }
+
+    /// Returns the copies that the nodes have sent.
+    fn copies(&self) -> impl Iterator<Item = (NodeId, &FetchedCopy)> {
+        let answers = self.calls.answers();
+        answers.filter_map(|(node, answer)| Some((node, answer.copy()?)))
+    }
+
+    /// Returns the versions and version vectors of those copies.
+    fn fetched_version_sets(&self) -> impl Iterator<Item = &VersionSet> {
+        self.copies().filter_map(|(_, copy)| copy.version_set())
+    }
+
+    fn has_failed(&self, node: NodeId) -> bool {
+        matches!(self.calls.answer(node), Some(Answer::Failed))
+    }
+
+    /// Asks more nodes if answers are lacking. Otherwise merges the answers, and repairs or
+    /// replies.
+    fn check_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
+        assert!(
+            matches!(self.phase, ReadPhase::Gathering),
+            "the result of a read is fixed once its repair has begun"
+        );
+        let lacking = self.answers_still_needed(cx);
+        if lacking > 0 {
+            let expected = self
+                .calls
+                .pending()
+                .filter(|node| !self.is_unavailable(cx, *node))
+                .count();
+            if expected < lacking && !self.fetch_from_another(cx) && self.calls.is_complete() {
+                return self.fail_without_quorum(cx);
+            }
+            return self.wait();
+        }
+        if cfg!(debug_assertions) && !self.is_recovery() {
+            let responded = |node| self.counts_as_replica(node);
+            if !self.rules.sloppy {
+                assert!(
+                    self.quorum.is_met(responded),
+                    "a strict read has R replicas"
+                );
+            } else if self.rules.scope.count == 1 {
+                let has_pr = self.quorum.has_enough_primaries(responded);
+                assert!(has_pr, "a fallback never satisfies PR");
+            }
+        }
+        if let Some(notifier) = self
+            .notifiers()
+            .iter()
+            .find(|node| !self.has_answered(**node))
+        {
+            return if self.has_failed(*notifier) || !cx.cluster.reaches(*notifier) {
+                self.fail_without_quorum(cx)
+            } else {
+                self.wait()
+            };
+        }
+        if let Some(flow) = self.ensure_session_covered(cx) {
+            return flow;
+        }
+        if let Some(agreed) = self
+            .unanimous_record()
+            .filter(|_| !self.repair_quorum.is_joint())
+        {
+            return self.end(cx, Ok(&agreed.record.version_set));
+        }
+        match self.merge_answers(cx) {
+            Ok(Some(merged)) => self.repair_stale(cx, merged),
+            Ok(None) => self.wait(),
+            Err(_) => {
+                cx.out.event(Event::EqualDotsDiffer {
+                    key: self.record_key.clone(),
+                    from: cx.cluster.me,
+                });
+                let message = "replicas hold different values with the same version id (dot)";
+                let error = ErrorBody::new(ErrorCode::Internal, message);
+                self.end(cx, Err(error))
+            }
+        }
+    }
+
+    /// Returns the versions of the key that the client's session has already seen.
+    const fn session_vector(&self) -> Option<&VersionVector> {
+        match &self.reader {
+            ReadRequester::Client { seen, .. } => Some(seen),
+            ReadRequester::ParentOp(_) | ReadRequester::Recovery => None,
+        }
+    }
+
+    /// Checks that the quorum's answers include every version that the session has seen. If they do
+    /// not, asks all other replicas, in all sites, and fails with `stale` if those lack it too.
+    /// Returns None if the read can go on.
+    ///
+    /// Once all replicas have answered, two gaps are harmless: no replica knows the key, because
+    /// its tombstone was collected; or the missing version vector entries were compacted or folded away.
+    fn ensure_session_covered(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
+        let seen = self
+            .session_vector()
+            .filter(|seen| !seen.is_empty())?
+            .clone();
+        let mut found = VersionVector::new();
+        let mut is_folded = false;
+        for outline in self.fetched_version_sets() {
+            found.join(outline.version_vector());
+            is_folded |= outline.rules().may_have_dropped_nodes();
+        }
+        if found.dominates(&seen) {
+            return None;
+        }
+        while self.fetch_from_another(cx) {}
+        let owners = cx.cluster.owners(&self.record_key);
+        for node in cx.reachable_by_latency(&owners) {
+            if !self.calls.was_called(node) {
+                self.fetch_from(cx, node, !self.has_full_record());
+            }
+        }
+        if !self.calls.is_complete() {
+            return Some(self.wait());
+        }
+        let is_covered = |(actor, n): (Actor, u64)| {
+            let is_gone = is_folded && found.get(actor) == 0 || actor.is_synthetic();
+            n <= found.get(actor) || actor.epoch < found.newest_entry_of(actor.uuid).0 || is_gone
+        };
+        let all = Quorum::all_of(owners).is_met(|node| self.counts_as_replica(node));
+        if all && (found.is_empty() || seen.iter().all(is_covered)) {
+            return None;
+        }
+        Some(self.fail_behind_session(cx))
+    }
+
+    fn fail_behind_session(&self, cx: &mut Cx<'_>) -> Flow {
+        let owners = Quorum::all_of(cx.cluster.owners(&self.record_key));
+        let silent = owners.missing_voters(|node| self.has_answered(node));
+        let message = format!(
+            "{} of {} replicas of key {} responded, but none has every version that this session \
+             has seen (no response from: {}). Try again when those nodes are back",
+            self.quorum_answer_count(),
+            owners.owners().len(),
+            &self.record_key,
+            cx.cluster.names(silent).join(", "),
+        );
+        self.end(cx, Err(ErrorBody::new(ErrorCode::Stale, message)))
+    }
+
+    fn has_answered(&self, node: NodeId) -> bool {
+        matches!(self.calls.answer(node), Some(Answer::Copy { .. }))
+    }
+
+    /// Discards all answers, and starts the read again.
+    fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
+        self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
+        // Repairs that are under way carry the old result, so they must not count for the restarted read.
+        cx.repairs.remove_waiter(&self.record_key, self.handle);
+        self.outdated_repairs = self.local_repairs;
+        self.calls.restart();
+        self.phase = ReadPhase::Gathering;
+        self.is_local_suspect = self.is_recovery();
+        self.damage = cx.replica.damage_id(&self.record_key);
+        if !self.fetch_initial_quorum(cx) {
+            return self.fail_without_quorum(cx);
+        }
+        self.wait()
+    }
+
+    /// Fails the read because too few nodes have answered or were repaired.
+    fn fail_without_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if let ReadPhase::Repairing { refusals, .. } = &self.phase {
+            let error = self.repair_timeout_error(cx, refusals);
+            return self.end(cx, Err(error));
+        }
+        if self.answers_still_needed(cx) == 0 {
+            // A quorum has answered, but lacks versions that the client has seen, or has sent only digests.
+            if self.session_vector().is_some_and(|seen| !seen.is_empty()) {
+                return self.fail_behind_session(cx);
+            }
+            let key = &self.record_key;
+            let message = format!("no replica sent the value of key {key} in time. Try again");
+            return self.end(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)));
+        }
+        if self.fallback_answer_count() > 0 && self.is_inconclusive() {
+            return self.end(cx, Err(self.inconclusive_error(cx)));
+        }
+        let failed = |node: &NodeId| self.calls.was_called(*node) || !cx.cluster.reaches(*node);
+        let others = self
+            .quorum
+            .missing_voters(|node| self.counts_for_quorum(node))
+            .filter(failed);
+        let (cause, advice) = if self.saw_corruption {
+            (None, CORRUPTION_ADVICE)
+        } else {
+            (
+                Some(Cause::ReadQuorum),
+                "Try again, or ask for fewer with a lower r",
+            )
+        };
+        let message = format!(
+            "{} of {} replicas of key {} responded in time, r={} needed (no usable response from \
+             {})",
+            self.replica_answer_count(),
+            self.quorum.owners().len(),
+            &self.record_key,
+            self.quorum.votes_needed(),
+            cx.cluster.names(others).join(", ")
+        );
+        let error = ErrorBody::new(ErrorCode::Unavailable, message).with_advice(advice);
+        self.end(cx, Err(ErrorBody { cause, ..error }))
+    }
+
+    fn end(&self, cx: &mut Cx<'_>, mut result: Result<&VersionSet, ErrorBody>) -> Flow {
+        // Hints may have held values that are all deleted or expired after the merge. Fallbacks
+        // alone cannot prove that the key has no value.
+        let now_ms = cx.cluster_time_ms().unwrap_or(0);
+        let is_empty = |merged: &&VersionSet| merged.live_values(now_ms).next().is_none();
+        if self.cannot_prove_absence() && result.as_ref().is_ok_and(is_empty) {
+            result = Err(self.inconclusive_error(cx));
+        }
+        match &self.reader {
+            ReadRequester::Recovery => {}
+            ReadRequester::ParentOp(parent) => {
+                cx.release_memory(self.reserved_bytes);
+                let outcome = match result {
+                    Ok(version_set) => ReadOutcome::Quorum(version_set.clone(), self.gc_epoch),
+                    Err(error) => ReadOutcome::Failed(error),
+                };
+                cx.out.notify(*parent, Notice::Read(outcome));
+            }
+            ReadRequester::Client { origin, .. } => {
+                let reply = result.and_then(|merged| self.build_reply(cx, merged));
+                cx.reply(*origin, reply.map_or_else(Response::Error, Response::Got));
+            }
+        }
+        Flow::Finished
+    }
+
+    fn build_reply(&self, cx: &Cx<'_>, merged: &VersionSet) -> Result<GetReply, ErrorBody> {
+        // No clock hides a value from a feed. Its removal is a change of its own.
+        let now_ms = if self.notifiers().is_empty() {
+            cx.time_for_expiry(merged).ok_or_else(unknown_time_error)?
+        } else {
+            0
+        };
+        let mut reply = to_get_reply_at(cx, &self.record_key, merged, now_ms);
+        if self.rules.all_conflicts {
+            add_omitted_conflicts(merged, &mut reply.siblings);
+        }
+        Ok(GetReply {
+            digest: feed_digest(self.notifiers(), &self.record_key, merged),
+            contacted: u8::try_from(self.calls.called_nodes().count()).unwrap_or(u8::MAX),
+            answered: u8::try_from(self.quorum_answer_count()).unwrap_or(u8::MAX),
+            fallbacks: u8::try_from(self.fallback_answer_count()).unwrap_or(u8::MAX),
+            replicas: cx.cluster.replicas_to_report(self.record_key.bucket),
+            ..reply
+        })
+    }
+
+    /// Handles the result of a job of the local replica.
+    fn on_local_result(&mut self, cx: &mut Cx<'_>, done: JobResult) -> Flow {
+        match done {
+            // The cluster has not accepted this node's data directory yet, so ignore the local record.
+            // It may hold a deleted value whose tombstone the other replicas have collected.
+            JobResult::Read(_) if !cx.may_acknowledge() => self.record_failure(cx, cx.cluster.me),
+            JobResult::Read(state) => {
+                let me = cx.cluster.me;
+                let alone =
+                    cx.replica.lifecycle() == Lifecycle::Isolated && self.quorum.votes_needed() == 1;
+                let counts = cx.replica.counts_for_reads() || alone;
+                match state {
+                    LocalRecord::Absent => self.record_copy(cx, me, FetchedCopy::Absent, counts),
+                    LocalRecord::Present(stored) => {
+                        let suspect = stored.record.suspect;
+                        self.is_local_suspect |= suspect;
+                        self.record_copy(cx, me, FetchedCopy::Full(stored), !suspect && counts)
+                    }
+                    LocalRecord::Unreadable => {
+                        self.is_local_suspect = true;
+                        self.saw_corruption = true;
+                        self.record_failure(cx, me)
+                    }
+                }
+            }
+            JobResult::Refused(refusal) => match self.phase {
+                ReadPhase::Gathering => self.record_failure(cx, cx.cluster.me),
+                ReadPhase::Repairing { .. } => {
+                    let why = if let Refusal::Limit(limit) = refusal {
+                        RepairFailure::Limit(limit)
+                    } else {
+                        RepairFailure::Other(refusal.name())
+                    };
+                    self.on_repair_refused(cx, cx.cluster.me, why)
+                }
+            },
+            JobResult::Stored { .. } => self.on_local_repair_done(cx),
+            JobResult::Coordinated { .. } | JobResult::GcStarted(_) | JobResult::Strong(_) => self.wait(),
+        }
+    }
+
+    /// Handles the client's cancellation.
+    fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
+        cx.replica.cancel_queued_jobs(&self.record_key, self.handle);
+        self.end(cx, Err(cancelled_error()))
+    }
+
+    /// Restarts the read after a ring change, if the owners differ or a repair is under way.
+    fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if matches!(self.reader, ReadRequester::Client { .. })
+            && let Err(error) = check_not_dropped(cx, self.record_key.bucket)
+        {
+            return self.end(cx, Err(error));
+        }
+        let quorum =
+            cx.cluster
+                .quorum_for(&self.record_key, self.rules.threshold, self.rules.scope);
+        if quorum == self.quorum && matches!(self.phase, ReadPhase::Gathering) {
+            self.repair_quorum = self.current_repair_quorum(cx);
+            return self.wait();
+        }
+        self.quorum = quorum;
+        self.restart(cx)
+    }
+}
+
+/// Returns what a client sees of a state that is not strong.
+pub(crate) fn to_get_reply(
+    cx: &Cx<'_>,
+    key: &RecordKey,
+    state: &VersionSet,
+) -> Result<GetReply, ErrorBody> {
+    Ok(to_get_reply_at(
+        cx,
+        key,
+        state,
+        cx.time_for_expiry(state).ok_or_else(unknown_time_error)?,
+    ))
+}
+
+/// Returns the digest of a state, if it has one and was read for a feed.
+pub(crate) fn feed_digest(
+    notifiers: &[NodeId],
+    key: &RecordKey,
+    state: &VersionSet,
+) -> Option<u64> {
+    notifiers
+        .first()
+        .map(|_| state_digest(key, Some(state)))
+        .filter(|digest| *digest != 0)
+}
+
+fn to_get_reply_at(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet, now_ms: u64) -> GetReply {
+    let state = state.visible_at(now_ms);
+    let live = state.visible_values(now_ms);
+    let cluster = cx.cluster;
+    let seal = || {
+        cluster
+            .context_key
+            .seal(cluster.id, key, &state.context_at(now_ms))
+    };
+    GetReply {
+        siblings: live
+            .map(|(dot, sibling)| to_full_version(&state, dot, sibling, true))
+            .collect(),
+        context: (!state.version_vector().is_empty()).then(seal),
+        ..GetReply::default()
+    }
+}
+
+impl Operation for ReadOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(reply) => self.on_reply(cx, reply),
+            Input::Notice(Notice::JobDone(done)) => self.on_local_result(cx, done),
+            Input::Notice(Notice::Repaired(RepairOutcome { replica, refusal })) => match refusal {
+                None => self.on_repair_done(cx, replica),
+                Some(why) => self.on_repair_refused(cx, replica, why),
+            },
+            Input::Notice(_) => self.wait(),
+            Input::Timeout => self.on_timeout(cx),
+            Input::Cancel => self.on_cancel(cx),
+            Input::ConfigChanged => self.on_config_changed(cx),
+            Input::GcEpochRaised => self.restart(cx),
+        }
+    }
+
+    fn wait(&self) -> Flow {
+        let resends = self.resend_at.values().copied();
+        Flow::WaitUntil(resends.fold(self.wake_at.min(self.deadline), Instant::min))
+    }
+
+    fn tags(&self) -> OpTags {
+        let of_reader = match self.reader {
+            ReadRequester::Client { origin, .. } => OpTags::cancellable(origin),
+            ReadRequester::ParentOp(_) | ReadRequester::Recovery => OpTags::default(),
+        };
+        let recovery = || ExclusiveRole::Recovery(self.record_key.clone());
+        OpTags {
+            gc_slots: GcSlots::of(self.record_key.token),
+            role: self.is_recovery().then(recovery),
+            counts_local_acks: true,
+            ..of_reader
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Finds out which keys of a page this node lacks, with at most two store commands.
+//!
+//! A scan of the keys' range answers for all of them if the range holds few records. Scanning a dense range
+//! for every page would take quadratic time, so the scan is limited, and one read of many keys checks the
+//! rest. A [watch](crate::replica::absence_proof) detects the writes that arrive meanwhile.
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::PAGE_WRITES_MAX;
+
+use crate::{
+    effect::{notice::Notice, outbox::ScanPurpose},
+    message::{TrafficClass, Message, RpcId, fetch::FindAbsent},
+    model::key::successor,
+    replica::{OpHandle, absence_proof::RangeTracker},
+    runtime::{
+        context::Cx,
+        operation::{Flow, Input, Operation, Operations},
+    },
+    storage::{
+        Command, RecordKey, Table,
+        scan::{ScanBounds, StoreRange},
+    },
+};
+
+/// The limits of the scan, in records and in bytes.
+const SCAN_RECORDS: usize = 64;
+const SCAN_BYTES: usize = 64 << 10;
+
+/// A check of the local store.
+#[derive(Debug)]
+pub(super) struct AbsenceCheck {
+    handle: OpHandle,
+    /// Each key with its store key, in ascending order.
+    keys: Vec<(RecordKey, Bytes)>,
+    range: StoreRange,
+    watch: RangeTracker,
+    /// How many of the first keys the scan has covered.
+    scanned: usize,
+    /// The store keys that may have a record. The values are not used.
+    present_keys: Vec<(Bytes, Bytes)>,
+}
+
+impl AbsenceCheck {
+    /// Starts the scan. Returns `None` if this node does not count for reads, or the keys are not as in a
+    /// [`FindAbsent`].
+    pub(super) fn start(cx: &mut Cx<'_>, handle: OpHandle, keys: Vec<RecordKey>) -> Option<Self> {
+        let is_valid = keys.len() <= PAGE_WRITES_MAX
+            && keys.is_sorted_by(|left, right| left < right && left.bucket == right.bucket);
+        let first = keys
+            .first()
+            .filter(|_| is_valid && cx.replica.counts_for_reads())?;
+        let range = StoreRange {
+            start: first.store_key(),
+            end: successor(&keys.last()?.store_key()),
+        };
+        let bounds = ScanBounds {
+            only_bucket: Some(first.bucket),
+            is_urgent: true,
+            delete_markers_max: Some(PAGE_WRITES_MAX),
+            ..ScanBounds::new(
+                range.start.clone(),
+                range.end.clone(),
+                SCAN_RECORDS.min(keys.len()),
+                SCAN_BYTES,
+            )
+        };
+        let watch = cx.replica.track_range(range.clone());
+        let scan = Command::Scan {
+            ticket: cx.out.new_ticket(),
+            table: Table::Objects,
+            bounds,
+        };
+        cx.out.scan(ScanPurpose::ExistingRecords(handle), scan);
+        let keys = keys.into_iter().map(|key| {
+            let store_key = key.store_key();
+            (key, store_key)
+        });
+        Some(Self {
+            handle,
+            keys: keys.collect(),
+            range,
+            watch,
+            scanned: 0,
+            present_keys: Vec::new(),
+        })
+    }
+
+    /// Handles a result of the store. Returns true if it completes the lookup.
+    pub(super) fn on_notice(&mut self, cx: &mut Cx<'_>, notice: Notice) -> bool {
+        if let Notice::ScanPage { records, more, .. } = notice {
+            // A scan does not reveal lost records, and the gap may close before the keys are written.
+            if let Ok(records) = records
+                && cx.cluster.gaps.is_empty()
+            {
+                let last = records.last().map(|(key, _)| key);
+                self.scanned = self
+                    .keys
+                    .partition_point(|(_, key)| !more || Some(key) <= last);
+                self.present_keys = records;
+            }
+            let unscanned = &self.keys[self.scanned..];
+            if !unscanned.is_empty() {
+                let read = Command::ReadMany {
+                    ticket: cx.out.new_ticket(),
+                    keys: unscanned
+                        .iter()
+                        .map(|(_, key)| (Table::Objects, key.clone()))
+                        .collect(),
+                    background: false,
+                };
+                cx.out.scan(ScanPurpose::ExistingRecords(self.handle), read);
+                return false;
+            }
+        } else if let Notice::Records(values) = notice {
+            for (position, (_, key)) in self.keys[self.scanned..].iter().enumerate() {
+                if !matches!(values.get(position), Some(Ok(None))) {
+                    self.present_keys.push((key.clone(), Bytes::new()));
+                }
+            }
+        } else {
+            return false;
+        }
+        let found = std::mem::take(&mut self.present_keys);
+        cx.replica
+            .range_trackers
+            .on_range_scanned(&self.watch, &self.range, &found);
+        true
+    }
+
+    /// True if the key at this position has no record and no job now. Positions must ascend from call to
+    /// call.
+    pub(super) fn prove_absent(&self, cx: &mut Cx<'_>, position: usize) -> bool {
+        let (key, store_key) = &self.keys[position];
+        cx.replica.counts_for_reads()
+            && cx.replica.has_no_state_for(key)
+            && cx
+                .replica
+                .range_trackers
+                .prove_absent(&self.watch, &cx.cluster.gaps, key, store_key)
+    }
+}
+
+/// Starts to answer the coordinator of a page.
+pub(crate) fn serve(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    coordinator: NodeId,
+    id: RpcId,
+    request: FindAbsent,
+) {
+    let handle = cx.out.new_handle();
+    if operations.handles_of_type::<AbsenceCheckOp>().len() < cx.limits.scans_max
+        && let Some(lookup) = AbsenceCheck::start(cx, handle, request.keys)
+    {
+        // The operation outlasts the page, so that a hanging disk does not collect ever more scans.
+        let deadline = cx.now.mono + cx.limits.timeout_max;
+        operations.register(
+            handle,
+            AbsenceCheckOp {
+                coordinator,
+                id,
+                lookup,
+                deadline,
+            },
+        );
+    } else {
+        let absent = Vec::new();
+        cx.out.send(
+            coordinator,
+            TrafficClass::Data,
+            Message::FoundAbsent { id, absent },
+        );
+    }
+}
+
+#[derive(Debug)]
+struct AbsenceCheckOp {
+    coordinator: NodeId,
+    id: RpcId,
+    lookup: AbsenceCheck,
+    deadline: Instant,
+}
+
+impl Operation for AbsenceCheckOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        let mut absent = Vec::new();
+        match input {
+            Input::Notice(notice) => {
+                if !self.lookup.on_notice(cx, notice) {
+                    return self.wait();
+                }
+                for (position, (key, _)) in self.lookup.keys.iter().enumerate() {
+                    absent.push(self.lookup.prove_absent(cx, position));
+                    if absent[position] {
+                        cx.replica.cache_absence(key);
+                    }
+                }
+            }
+            // After a ring change, a key may be absent because it has moved away.
+            Input::ConfigChanged | Input::Timeout => {}
+            Input::Reply(_) | Input::Cancel | Input::GcEpochRaised => return self.wait(),
+        }
+        cx.out.send(
+            self.coordinator,
+            TrafficClass::Data,
+            Message::FoundAbsent {
+                id: self.id,
+                absent,
+            },
+        );
+        Flow::Finished
+    }
+
+    fn wait(&self) -> Flow {
+        Flow::WaitUntil(self.deadline)
+    }
+}

@@ -1,0 +1,237 @@
+//! How a replica answers other nodes.
+
+#![allow(
+    clippy::wildcard_enum_match_arm,
+    reason = "a test looks for one kind of message"
+)]
+
+use bytes::Bytes;
+use quorate_wire::{BucketOptions, Limit};
+
+use crate::{
+    cluster::buckets::tests::ring_for,
+    message::fetch::{Fetch, FetchReply},
+};
+use crate::{
+    effect::event::Event,
+    message::{BucketId, Message, ReplicaState, RpcId, WriteAck, gc::GcMessage},
+    model::{
+        gc_epoch::GcEpoch,
+        versions::tests::sample::{minter, put},
+    },
+    node::fixture::{Fixture, node, record},
+    storage::{RecordKey, gc_epochs::slot_of, identity::incarnation_table::DirectoryVerdict},
+};
+
+/// Delivers a record from another node, and returns this node's verdict, if it answers.
+fn replicate(
+    fixture: &mut Fixture,
+    key: &str,
+    record: Bytes,
+    bucket: Option<BucketId>,
+) -> Option<WriteAck> {
+    let record_key = fixture.record_key(key);
+    let copy = Message::Replicate {
+        id: RpcId(1),
+        epoch: fixture.config().epoch,
+        key: RecordKey {
+            bucket: bucket.unwrap_or(record_key.bucket),
+            ..record_key
+        },
+        record,
+        gc_epoch: GcEpoch::ZERO,
+    };
+    fixture.receive(2, copy);
+    verdict(fixture)
+}
+
+fn verdict(fixture: &mut Fixture) -> Option<WriteAck> {
+    let verdicts = fixture.take_sent(|message| match message {
+        Message::Replicated { verdict, .. } => Some(verdict.clone()),
+        _ => None,
+    });
+    verdicts.into_iter().map(|(_, verdict)| verdict).next()
+}
+
+/// Delivers another node's read. Returns the record's state, whether it is marked as suspect, and
+/// whether it is a digest.
+fn fetch(fixture: &mut Fixture, key: &str, full_max: Option<u32>) -> (ReplicaState, bool, bool) {
+    let record_key = fixture.record_key(key);
+    let fetch = Message::Fetch {
+        id: RpcId(1),
+        epoch: fixture.config().epoch,
+        request: Fetch {
+            key: record_key,
+            digest_threshold: full_max,
+            cached_hash: None,
+        },
+    };
+    fixture.receive(2, fetch);
+    let answers = fixture.take_sent(|message| match message {
+        Message::Fetched {
+            reply:
+                FetchReply {
+                    state,
+                    suspect,
+                    digest,
+                    ..
+                },
+            ..
+        } => Some((state.clone(), *suspect, *digest)),
+        _ => None,
+    });
+    answers.into_iter().next().expect("it is answered").1
+}
+
+#[test]
+fn a_copy_is_acknowledged_when_it_is_on_disk() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let record = fixture.record(&key, "value");
+    fixture.hold_disk();
+    assert_eq!(replicate(&mut fixture, &key, record, None), None);
+    let (state, ..) = fetch(&mut fixture, &key, None);
+    assert_eq!(state, ReplicaState::Absent, "a power cut could undo it");
+    fixture.release_disk();
+    assert_eq!(verdict(&mut fixture), Some(WriteAck::Durable));
+}
+
+#[test]
+fn a_copy_that_arrives_damaged_is_not_stored() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let mut record = fixture.record(&key, "value").to_vec();
+    *record.last_mut().unwrap() ^= 1;
+    let verdict = replicate(&mut fixture, &key, record.into(), None);
+    assert!(matches!(verdict, Some(WriteAck::Failed(_))));
+    assert!(fixture.stored(&key).is_none());
+}
+
+#[test]
+fn two_values_under_one_dot_are_kept_apart() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let one = fixture.record(&key, "one");
+    let other = fixture.record(&key, "other");
+    replicate(&mut fixture, &key, one.clone(), None);
+    let verdict = replicate(&mut fixture, &key, other, None);
+    assert!(matches!(verdict, Some(WriteAck::Failed(_))));
+    assert_eq!(fixture.read_raw(&key), Some(one), "neither of them is chosen");
+    let seen = |event: &Event| matches!(event, Event::EqualDotsDiffer { .. });
+    assert!(fixture.events.iter().any(seen));
+}
+
+#[test]
+fn an_unregistered_node_wants_to_get_the_copy_again() {
+    let mut fixture = Fixture::with_verdict(3, None);
+    let key = fixture.key(true);
+    let record = fixture.record(&key, "value");
+    let verdict = replicate(&mut fixture, &key, record, None);
+    assert_eq!(verdict, Some(WriteAck::Overloaded(Limit::Unregistered)));
+}
+
+#[test]
+fn a_copy_from_before_a_collection_is_refused() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let record = fixture.record(&key, "collected");
+    let slot = slot_of(fixture.record_key(&key).token);
+    fixture
+        .node
+        .shared
+        .replica
+        .gc_epochs
+        .raise(slot, GcEpoch::new(5));
+    let verdict = replicate(&mut fixture, &key, record, None);
+    assert!(
+        matches!(verdict, Some(WriteAck::Overloaded(_))),
+        "{verdict:?}"
+    );
+    assert!(
+        fixture.stored(&key).is_none(),
+        "it would bring a deleted key back"
+    );
+    let sent_epochs = fixture.take_sent(|message| match message {
+        Message::Gc {
+            body: GcMessage::StaleGcEpoch { gc_epoch, .. },
+            ..
+        } => Some(*gc_epoch),
+        _ => None,
+    });
+    assert_eq!(
+        sent_epochs,
+        [(node(2), GcEpoch::new(5))],
+        "the sender reads its record again"
+    );
+}
+
+#[test]
+fn a_late_copy_does_not_bring_a_dropped_bucket_back() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let catalogue = &mut fixture.node.shared.cluster.catalogue;
+    let options = BucketOptions::default();
+    catalogue
+        .create(node(1), "carts", &options, &ring_for(3))
+        .unwrap();
+    let bucket = catalogue.find("carts").unwrap().id;
+    catalogue.drop_bucket("carts").unwrap();
+    let version = put(None, &mut minter(9), 9, &[], Some("value"));
+    let record = record(
+        &RecordKey {
+            bucket,
+            ..fixture.record_key(&key)
+        },
+        version,
+    );
+    let verdict = replicate(&mut fixture, &key, record, Some(bucket));
+    let refused = WriteAck::Overloaded(Limit::BucketDropped);
+    assert_eq!(verdict, Some(refused));
+}
+
+#[test]
+fn a_digest_leaves_large_values_out() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let record = fixture.record(&key, &"large".repeat(100));
+    replicate(&mut fixture, &key, record.clone(), None);
+    let (_, _, digest) = fetch(&mut fixture, &key, Some(1_000));
+    assert!(!digest, "it is not that large");
+    let (state, _, digest) = fetch(&mut fixture, &key, Some(100));
+    assert!(digest);
+    assert_ne!(state, ReplicaState::Present(record.clone()));
+    let (state, ..) = fetch(&mut fixture, &key, None);
+    assert_eq!(state, ReplicaState::Present(record));
+}
+
+#[test]
+fn while_a_node_is_rebuilt_what_it_has_does_not_count() {
+    let mut fixture = Fixture::with_verdict(3, Some(DirectoryVerdict::Refused));
+    let key = fixture.key(true);
+    let (state, suspect, _) = fetch(&mut fixture, &key, None);
+    assert_eq!((state, suspect), (ReplicaState::Absent, true));
+}
+
+#[test]
+fn copies_that_wait_for_one_hanging_read_are_limited_and_leave_room_for_other_keys() {
+    let mut fixture = Fixture::new(3);
+    fixture.node.shared.cluster.limits.store_bytes_max = 8_000;
+    let value = "v".repeat(600);
+    let deliver = |fixture: &mut Fixture, key: &str| {
+        let record = fixture.record(key, &value);
+        replicate(fixture, key, record, None)
+    };
+    fixture.holds_reads = true;
+    fixture.hold_disk();
+    let verdicts = [(); 3].map(|()| deliver(&mut fixture, "hangs"));
+    assert_eq!(
+        verdicts,
+        [
+            None,
+            None,
+            Some(WriteAck::Overloaded(Limit::StoreQueueBytes))
+        ]
+    );
+    assert_eq!(fixture.drop_held_completions(), 1);
+    assert_eq!(deliver(&mut fixture, "other"), Some(WriteAck::Durable));
+}

@@ -1,0 +1,230 @@
+//! The server of pages, with each kind of range read.
+
+use super::*;
+use crate::{
+    message::{
+        feed::{WatchScope, LogRequest},
+        range::{EpochFence, PageExtra, PageRefusal, RangeKind, ReadRange},
+        ring::RingMessage,
+    },
+    serve::range::kinds::ReadPool,
+    storage::{
+        Table,
+        gap::Gap,
+        scan::{ScanOrder, StoreRange},
+    },
+};
+
+fn full_range_read(kind: RangeKind) -> ReadRange {
+    ReadRange::new(kind, StoreRange::default(), 1_000)
+}
+
+fn listing(fixture: &Fixture) -> ReadRange {
+    full_range_read(RangeKind::Keys {
+        bucket: fixture.record_key("any").bucket,
+        prefix: Bytes::new(),
+    })
+}
+
+fn transfer() -> ReadRange {
+    full_range_read(RangeKind::Transfer {
+        existing_hashes: [].into(),
+        skipped_placements: Vec::new(),
+        only_bucket: None,
+        bytes_max: usize::MAX,
+    })
+}
+
+/// Returns a node, and a read of each kind whose caller takes a missing record for never written.
+fn quorum_reads() -> (Fixture, [ReadRange; 3]) {
+    let fixture = feeds::with_feed();
+    let bucket = fixture
+        .node
+        .shared
+        .cluster
+        .catalogue
+        .find("siblings")
+        .unwrap()
+        .id;
+    let interest = WatchScope {
+        bucket,
+        first: 0,
+        last: u64::MAX,
+        item: None,
+    };
+    let reads = [
+        listing(&fixture),
+        full_range_read(RangeKind::Items {
+            collection: fixture.record_key("any"),
+            values: true,
+        }),
+        full_range_read(RangeKind::Changes(LogRequest {
+            interest,
+            after: None,
+            starts_watch: false,
+        })),
+    ];
+    (fixture, reads)
+}
+
+/// Lets the epoch change while the store scans. True if the node then refuses the read as stale.
+fn is_fenced(fixture: &mut Fixture, request: &ReadRange) -> bool {
+    fixture.hold_disk();
+    let config = fixture.config().with_directories(&[], "next".to_owned());
+    fixture.adopt(&config);
+    fixture.read_range(2, request);
+    fixture.release_disk();
+    assert_eq!(fixture.config().epoch, config.epoch);
+    let refusals = fixture.take_sent(|message| {
+        matches!(
+            message,
+            Message::Ring {
+                message: RingMessage::StaleEpoch(_),
+                ..
+            }
+        )
+        .then_some(())
+    });
+    assert_eq!(refusals.len() + fixture.take_pages().len(), 1);
+    !refusals.is_empty()
+}
+
+#[test]
+fn a_listing_gets_no_page_that_was_read_across_a_change_of_the_epoch() {
+    let mut fixture = Fixture::new(3);
+    admin_requests::list(&mut fixture, 10);
+    let read = fixture.take_range_reads().remove(0);
+    assert!(is_fenced(&mut fixture, &read.request));
+}
+
+#[test]
+fn the_fence_alone_decides_whether_a_new_epoch_voids_a_page() {
+    let (mut fixture, reads) = quorum_reads();
+    for mut read in reads
+        .into_iter()
+        .chain([transfer(), full_range_read(RangeKind::Inspection)])
+    {
+        assert!(is_fenced(&mut fixture, &read), "{read:?}");
+        read.fence = EpochFence::Off;
+        assert!(!is_fenced(&mut fixture, &read), "{read:?}");
+    }
+}
+
+#[test]
+fn records_that_are_lost_during_a_scan_do_not_look_absent() {
+    let (mut fixture, reads) = quorum_reads();
+    let mut read_with_loss = |read: &ReadRange| {
+        fixture.node.shared.cluster.gaps.clear();
+        fixture.hold_disk();
+        fixture.read_range(2, read);
+        fixture.node.shared.cluster.gaps.push(Gap::new(7, 9));
+        fixture.release_disk();
+        fixture.take_pages().remove(0)
+    };
+    for read in &reads {
+        assert_eq!(read_with_loss(read), Err(PageRefusal::Gap));
+    }
+    let before_gap = ReadRange {
+        keys: StoreRange::through_token(Bytes::new(), 6),
+        ..reads[0].clone()
+    };
+    assert!(read_with_loss(&before_gap).is_ok());
+    let metadata = read_with_loss(&full_range_read(RangeKind::Inspection)).unwrap().extra;
+    assert!(matches!(
+        metadata,
+        Some(PageExtra::Inspection {
+            unreadable_range: Some(_),
+            ..
+        })
+    ));
+}
+
+#[test]
+fn a_replica_answers_before_it_has_read_all_large_values() {
+    let mut fixture = Fixture::new(3);
+    fixture.node.shared.cluster.limits.listing_bytes_max = 1 << 20;
+    let value = "x".repeat(1 << 20);
+    for key in ["a", "b", "c", "d", "e", "f"] {
+        fixture.store_raw(key, fixture.record(key, &value));
+    }
+    let mut read = listing(&fixture);
+    let first = fixture.own_page(&read).unwrap();
+    assert!(first.rows.len() < 6);
+    read.keys
+        .advance_past(&first.last_key.unwrap(), ScanOrder::Ascending);
+    let second = fixture.own_page(&read).unwrap();
+    assert_eq!(first.rows.len() + second.rows.len(), 6);
+    assert_eq!(second.last_key, None);
+}
+
+#[test]
+fn a_page_of_items_has_rows_for_tombstones() {
+    let (mut fixture, [_, items, _]) = quorum_reads();
+    let deleted = put(None, &mut minter(9), 1, &[], None);
+    fixture.store_raw("any", record(&fixture.record_key("any"), deleted));
+    assert!(matches!(&fixture.own_page(&items).unwrap().rows[..], [row] if row.is_deleted));
+}
+
+#[test]
+fn a_repeated_question_starts_no_second_scan() {
+    let mut fixture = Fixture::new(3);
+    let read = listing(&fixture);
+    fixture.hold_disk();
+    for from in [2, 2, 3] {
+        fixture.read_range(from, &read);
+    }
+    fixture.release_disk();
+    assert_eq!(fixture.take_pages().len(), 2);
+    assert!(
+        fixture.own_page(&read).is_ok(),
+        "the answer may have been lost"
+    );
+}
+
+#[test]
+fn listings_at_their_limit_stop_no_transfer() {
+    let mut fixture = Fixture::new(3);
+    fixture.node.shared.cluster.limits.scans_max = 1;
+    let read = listing(&fixture);
+    fixture.hold_disk();
+    fixture.read_range(3, &read);
+    assert_eq!(fixture.own_page(&read), Err(PageRefusal::Busy));
+    fixture.read_range(2, &transfer());
+    fixture.release_disk();
+    assert!(matches!(fixture.take_pages()[..], [Ok(_), Ok(_)]));
+    assert_eq!(
+        fixture
+            .node
+            .components
+            .range_server
+            .reads_in_progress(ReadPool::Listings),
+        0
+    );
+}
+
+#[test]
+fn a_page_of_the_quarantine_has_nothing_else_of_its_table() {
+    let mut fixture = Fixture::new(3);
+    assert!(!fixture.table(Table::Meta).is_empty());
+    assert_eq!(
+        fixture
+            .own_page(&full_range_read(RangeKind::Quarantine))
+            .unwrap()
+            .rows,
+        []
+    );
+}
+
+/// A get would still answer with the older state.
+#[test]
+fn a_row_proves_nothing_while_its_write_is_not_reported_as_complete() {
+    let mut fixture = Fixture::new(3);
+    let items = full_range_read(RangeKind::Items {
+        collection: fixture.record_key("cart"),
+        values: true,
+    });
+    fixture.hold_disk();
+    fixture.put("cart", |_| ());
+    assert_eq!(fixture.drop_held_completions(), 1);
+    assert!(matches!(&fixture.own_page(&items).unwrap().rows[..], [row] if row.digest.is_none()));
+}

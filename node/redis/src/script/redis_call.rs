@@ -1,0 +1,215 @@
+//! The commands that a script calls, carried out on a copy of its key's state.
+
+use bytes::Bytes;
+use mlua::{Error, Lua, MultiValue, Result, Value as LuaValue};
+
+use super::{
+    convert::Converter,
+    limits::{ByteBudget, MEMORY_BYTES_MAX, Meter, STEP_BYTES},
+};
+use crate::{
+    command::{self, BlockingPop, CommandSpec, CostModel, Handler, KeyCommand, ServerCommand},
+    commands::{Env, clock_unsynced},
+    resp::Reply,
+    value::{KeyState, Value},
+};
+
+/// The maximum number of commands that a script calls.
+const CALLS_MAX: usize = 100_000;
+
+/// A script's access to its key.
+pub(super) struct KeyAccess {
+    key: Option<Bytes>,
+    /// The copy. It counts as changed only if this script has written.
+    pub(super) state: KeyState,
+    pub(super) env: Env,
+    writes: bool,
+    /// True after `redis.setresp(3)`.
+    pub(super) is_resp3: bool,
+    calls: usize,
+    command_budget: ByteBudget,
+}
+
+impl KeyAccess {
+    pub(super) fn new(key: Option<&Bytes>, state: &KeyState, env: Env, writes: bool) -> Self {
+        Self {
+            key: key.cloned(),
+            state: KeyState {
+                changed: false,
+                ..state.clone()
+            },
+            env,
+            writes,
+            is_resp3: false,
+            calls: 0,
+            command_budget: ByteBudget::new("commands and their replies"),
+        }
+    }
+
+    /// `redis.pcall`. Fails only if the script must end; the error of a command is a value.
+    pub(super) fn call(
+        &mut self,
+        lua: &Lua,
+        meter: &mut Meter,
+        args: MultiValue,
+    ) -> Result<LuaValue> {
+        self.calls += 1;
+        if self.calls > CALLS_MAX {
+            return Err(meter.limit_error(&format!("{CALLS_MAX} commands")));
+        }
+        let mut converter = self.converter(lua, meter);
+        let argv = args.iter().map(|value| converter.argument(value));
+        let reply = match argv.collect::<Result<Option<Vec<_>>>>()? {
+            None => Reply::error("Lua redis lib command arguments must be strings or integers"),
+            Some(argv) if argv.is_empty() => {
+                Reply::error("Please specify at least one argument for this redis lib call")
+            }
+            Some(argv) => self.command(&argv, meter)?,
+        };
+        // A script that went on without the time could grant a lock that never expires.
+        if let Reply::Error(error) = &reply
+            && reply == clock_unsynced()
+        {
+            return Err(meter.abort(format!("{error}; nothing was applied.")));
+        }
+        self.converter(lua, meter).lua_value(reply)
+    }
+
+    fn converter<'a>(&'a mut self, lua: &'a Lua, meter: &'a mut Meter) -> Converter<'a> {
+        Converter {
+            lua,
+            meter,
+            budget: &mut self.command_budget,
+            is_resp3: self.is_resp3,
+        }
+    }
+
+    fn command(&mut self, argv: &[Bytes], meter: &mut Meter) -> Result<Reply> {
+        let command = match command::find(argv) {
+            Ok(command) => command,
+            Err(_)
+                if argv
+                    .first()
+                    .and_then(|name| command::lookup(name))
+                    .is_none() =>
+            {
+                return Ok(Reply::error("Unknown Redis command called from script"));
+            }
+            Err(_) => return Ok(wrong_arity()),
+        };
+        let args = &argv[1..];
+        let is_forbidden = command.writes() && !self.writes;
+        match command.handler {
+            Handler::Key(apply, split) => {
+                self.check_keys(split.parts(args).map(|part| &part[0]), meter)?;
+                if is_forbidden {
+                    return Ok(read_only());
+                }
+                let mut replies = Vec::new();
+                for part in split.parts(args) {
+                    let step = command.partial_step(apply, part[1..].to_vec());
+                    replies.push(self.run(&step, self.cost(command, &part[1..]), meter)?);
+                }
+                Ok(match split.reply_join() {
+                    Some(joined) => command::join(replies, joined, false),
+                    None => replies.swap_remove(0),
+                })
+            }
+            // A script cannot wait, so a blocking pop makes one attempt.
+            Handler::Pop(pop) => {
+                self.check_keys(command.keys_of(argv).into_iter().flatten(), meter)?;
+                if let Err(error) = BlockingPop::parse_args(args) {
+                    return Ok(error);
+                }
+                if is_forbidden {
+                    return Ok(read_only());
+                }
+                self.run(
+                    &pop.attempt(args[0].clone()),
+                    self.cost(command, &[]),
+                    meter,
+                )
+            }
+            Handler::Keyspace(_) | Handler::CrossKey => Err(refuse(
+                &format!("'{}' uses several keys", command.name),
+                meter,
+            )),
+            Handler::Server(command) => Ok(self.run_keyless(command, args)),
+            Handler::Script(_) | Handler::Exec | Handler::Subscription(_) => Ok(not_allowed()),
+        }
+    }
+
+    fn run(&mut self, step: &KeyCommand, cost: usize, meter: &mut Meter) -> Result<Reply> {
+        meter.spend(cost)?;
+        let reply = step.run(&mut self.state, &mut self.env);
+        // `SETRANGE` and `SETBIT` make a large string from short arguments.
+        if matches!(&self.state.value, Some(Value::String(bytes)) if bytes.len() > MEMORY_BYTES_MAX) {
+            return Err(meter.out_of_memory());
+        }
+        Ok(reply)
+    }
+
+    /// Estimates the steps of a command. Most commands go through the whole value.
+    fn cost(&self, command: &CommandSpec, args: &[Bytes]) -> usize {
+        let (elements, bytes) = match &self.state.value {
+            None => (0, 0),
+            Some(Value::String(bytes)) => (0, bytes.len()),
+            Some(Value::Hash(fields)) => (fields.len(), fields.keys().map(Bytes::len).sum()),
+            Some(Value::Set(members)) => (members.len(), members.iter().map(Bytes::len).sum()),
+            Some(Value::Zset(members)) => (members.len(), members.keys().map(Bytes::len).sum()),
+            Some(Value::List(elements)) => (elements.len(), elements.iter().map(Bytes::len).sum()),
+        };
+        let passes = match command.cost {
+            // Each byte of a pattern may be tried on each byte of a name.
+            CostModel::Pattern => args.iter().map(Bytes::len).sum(),
+            CostModel::Bits => 64,
+            CostModel::Linear | CostModel::Offset | CostModel::Count => 1,
+        };
+        elements + bytes.saturating_mul(passes) / STEP_BYTES
+    }
+
+    fn check_keys<'a>(
+        &self,
+        mut keys: impl Iterator<Item = &'a Bytes>,
+        meter: &mut Meter,
+    ) -> Result<()> {
+        let Some(other) = keys.find(|key| Some(*key) != self.key.as_ref()) else {
+            return Ok(());
+        };
+        let other = other[..other.len().min(128)].escape_ascii();
+        Err(refuse(&format!("this one touched '{other}'"), meter))
+    }
+
+    fn run_keyless(&self, command: ServerCommand, args: &[Bytes]) -> Reply {
+        match (command, args) {
+            (ServerCommand::Ping, []) => Reply::Simple("PONG"),
+            (ServerCommand::Ping | ServerCommand::Echo, [text]) => Reply::Bulk(text.clone()),
+            (ServerCommand::Ping, _) => wrong_arity(),
+            (ServerCommand::Time, _) => self.env.time_ms.map_or_else(clock_unsynced, |now_ms| {
+                let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
+                Reply::Array(parts.map(|part| Reply::text(part.to_string())).into())
+            }),
+            _ => not_allowed(),
+        }
+    }
+}
+
+fn not_allowed() -> Reply {
+    Reply::error("This Redis command is not allowed from script")
+}
+
+fn read_only() -> Reply {
+    Reply::error("Write commands are not allowed from read-only scripts.")
+}
+
+fn wrong_arity() -> Reply {
+    Reply::error("Wrong number of args calling Redis command from script")
+}
+
+/// Ends a script that wants another key than its own.
+fn refuse(why: &str, meter: &mut Meter) -> Error {
+    meter.abort(format!(
+        "ERR only one key changes at a time: a script may use only KEYS[1], but {why}; nothing \
+         was applied."
+    ))
+}

@@ -1,0 +1,340 @@
+//! The Lua machine, and the sandbox in it.
+//!
+//! Building a machine costs far more than a short script, so each thread keeps one. Scripts cannot leave
+//! anything in it: they see only the tables that `library.lua` returns, and those are read-only. Only `KEYS`,
+//! `ARGV` and the random numbers can change, and each run gets new ones.
+
+use std::{cell::RefCell, rc::Rc};
+
+use bytes::Bytes;
+use mlua::{
+    Error, FromLuaMulti, Function, IntoLua, Lua, LuaOptions, LuaString, MultiValue, Result, StdLib,
+    Table, Value, VmState,
+    chunk::{ChunkMode, Compiler},
+};
+
+use super::{
+    redis_call::KeyAccess,
+    interrupt_checks,
+    convert::{self, Converter},
+    json,
+    limits::{ByteBudget, MEMORY_BYTES_MAX, Meter, STEP_BYTES},
+};
+use crate::{resp::Reply, value::KeyState};
+
+/// A machine whose heap is larger after a script is dropped, so that an idle thread holds little memory.
+const IDLE_HEAP_BYTES_MAX: usize = 4 << 20;
+/// The error that Luau raises when the limit of memory refuses an allocation.
+const NO_MEMORY: &str = "not enough memory";
+/// The steps that a caught error counts. Luau raises errors as exceptions of C++, which are slow.
+const CATCH_STEPS: usize = 200;
+
+thread_local! {
+    static IDLE: RefCell<Option<LuaVm>> = const { RefCell::new(None) };
+}
+
+pub(super) fn sha1_hex(bytes: &[u8]) -> String {
+    sha1_smol::Sha1::from(bytes).digest().to_string()
+}
+
+/// Returns the bytecode of a script, or what is wrong with its syntax.
+pub(super) fn compile(source: &[u8]) -> std::result::Result<Vec<u8>, String> {
+    // The attribute `@native` switches the optimizer on, which recurses over types for exponential time.
+    // So `@` may be only in strings and comments. The compiler checks just that for a control character.
+    if source.contains(&b'@') {
+        let masked = |byte: &u8| if *byte == b'@' { 1 } else { *byte };
+        let probe: Vec<u8> = source.iter().map(masked).collect();
+        compile_unoptimized(&probe).map_err(|why| why.replace('\x01', "@"))?;
+    }
+    interrupt_checks::insert(&compile_unoptimized(source)?).ok_or_else(|| {
+        "user_script: a branch or loop is too long; move a part into a function".to_owned()
+    })
+}
+
+fn compile_unoptimized(source: &[u8]) -> std::result::Result<Vec<u8>, String> {
+    // An optimizing compiler replaces calls of the library with its own code, which is not metered. A comment
+    // before the first statement could switch it on, so an empty statement comes first.
+    let compiler = Compiler::new().set_optimization_level(0);
+    let bytecode = compiler.compile([b"do end ", source].concat());
+    bytecode.map_err(|error| {
+        if let Error::SyntaxError { message, .. } = error {
+            format!("user_script:{message}")
+        } else {
+            error.to_string()
+        }
+    })
+}
+
+/// How a script has ended.
+pub(super) struct ScriptOutcome {
+    /// The script's reply, or the error that has ended it.
+    pub(super) result: std::result::Result<Reply, String>,
+    /// The line of the error, if it is known.
+    pub(super) line: Option<usize>,
+    /// The copy of the key's state, with the script's writes.
+    pub(super) state: KeyState,
+}
+
+/// Runs bytecode from [`compile`] on this thread's machine.
+pub(super) fn run(
+    bytecode: &[u8],
+    keys: &[Bytes],
+    args: &[Bytes],
+    access: KeyAccess,
+    meter: Meter,
+) -> ScriptOutcome {
+    // The machine is taken out while it runs, so that a panic drops it.
+    let vm = IDLE.take().unwrap_or_else(|| {
+        LuaVm::new().expect("the library is valid, and has no limit of memory yet")
+    });
+    vm.running.replace(Some(RunState {
+        access,
+        meter,
+        line: None,
+    }));
+    let returned = vm.call(bytecode, keys, args);
+    let mut run = vm
+        .running
+        .take()
+        .expect("only this function takes the run");
+    let result = returned.and_then(|(is_ok, value)| {
+        if is_ok {
+            run.reply(&vm.lua, &value).map(Ok)
+        } else {
+            run.error(&value).map(Err)
+        }
+    });
+    // Luau itself fails only for lack of memory. All other limits have stopped the meter before.
+    let result = result.unwrap_or_else(|_| Err(run.meter.out_of_memory().to_string()));
+    let is_clean = vm.set_arguments(Value::Nil, Value::Nil).is_ok();
+    if is_clean && run.meter.abort_error.is_none() && vm.lua.used_memory() <= IDLE_HEAP_BYTES_MAX {
+        IDLE.set(Some(vm));
+    }
+    ScriptOutcome {
+        result: run.meter.abort_error.map_or(result, Err),
+        line: run.line,
+        state: run.access.state,
+    }
+}
+
+/// The state of the script that is running.
+struct RunState {
+    access: KeyAccess,
+    meter: Meter,
+    /// The line of the error that the script has not caught.
+    line: Option<usize>,
+}
+
+impl RunState {
+    fn reply(&mut self, lua: &Lua, value: &Value) -> Result<Reply> {
+        let mut converter = Converter {
+            lua,
+            meter: &mut self.meter,
+            budget: &mut ByteBudget::new("reply"),
+            is_resp3: self.access.is_resp3,
+        };
+        converter.reply(value, 0)
+    }
+
+    /// Ends the script if this error is a lack of memory. Errors of Rust reach Lua only for that reason, or
+    /// after the meter has stopped.
+    fn check_memory(&mut self, error: &Value) -> Result<()> {
+        if error.is_error() || error.as_string().is_some_and(|text| *text == NO_MEMORY) {
+            return Err(self.meter.out_of_memory());
+        }
+        Ok(())
+    }
+
+    /// Returns the text for an error that the script has not caught.
+    fn error(&mut self, error: &Value) -> Result<String> {
+        self.check_memory(error)?;
+        if let Some(table) = error.as_table()
+            && let Value::String(text) = table.raw_get("err")?
+        {
+            return Ok(convert::single_line(&text));
+        }
+        let text = error.as_string().map(convert::single_line);
+        let text = text.unwrap_or_else(|| "unknown error".to_owned());
+        // Redis has this message with a capital.
+        let text = text.replace(
+            "attempt to modify a readonly",
+            "Attempt to modify a readonly",
+        );
+        Ok(format!("ERR {text}"))
+    }
+}
+
+type SharedRunState = Rc<RefCell<Option<RunState>>>;
+
+struct LuaVm {
+    /// The global variables of scripts.
+    globals: Table,
+    /// Takes a script and a seed, and returns what `xpcall` returns.
+    launcher: Function,
+    running: SharedRunState,
+    lua: Lua,
+}
+
+impl LuaVm {
+    fn new() -> Result<Self> {
+        let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::BIT;
+        let lua = Lua::new_with(libraries, LuaOptions::new())?;
+        let running = SharedRunState::default();
+        let natives = NativeFunctions {
+            lua: &lua,
+            running: &running,
+            table: lua.create_table()?,
+        };
+        natives.add_all()?;
+        // The library has no numbers of lines, so that errors name the line of the script.
+        let compiler = Compiler::new().set_optimization_level(0).set_debug_level(0);
+        let library = lua.load(include_str!("library.lua")).set_name("=library");
+        let (globals, launcher) = library.set_compiler(compiler).call(natives.table)?;
+        lua.gc_stop();
+        lua.set_memory_limit(MEMORY_BYTES_MAX)?;
+        let metered = Rc::clone(&running);
+        lua.set_interrupt(move |lua| {
+            if let Some(run) = &mut *metered.borrow_mut() {
+                run.meter.step(lua)?;
+            }
+            Ok(VmState::Continue)
+        });
+        Ok(Self {
+            globals,
+            launcher,
+            running,
+            lua,
+        })
+    }
+
+    fn set_arguments(&self, keys: Value, args: Value) -> Result<()> {
+        self.globals.set_readonly(false);
+        self.globals.raw_set("KEYS", keys)?;
+        self.globals.raw_set("ARGV", args)?;
+        self.globals.set_readonly(true);
+        Ok(())
+    }
+
+    fn strings(&self, words: &[Bytes]) -> Result<Value> {
+        let table = self.lua.create_table_with_capacity(words.len(), 0)?;
+        for (word, position) in words.iter().zip(1..) {
+            // Strings whose hashes collide take quadratic time.
+            if let Some(run) = &mut *self.running.borrow_mut() {
+                run.meter.spend(1)?;
+            }
+            table.raw_seti(position, self.lua.create_string(word)?)?;
+        }
+        Ok(Value::Table(table))
+    }
+
+    /// Returns true and the script's value, or false and its error.
+    fn call(&self, bytecode: &[u8], keys: &[Bytes], args: &[Bytes]) -> Result<(bool, Value)> {
+        let seed = self.running.borrow_mut().as_mut().map(|run| {
+            run.meter.start(&self.lua);
+            // Luau takes a seed of 31 bits.
+            run.access.env.random() >> 33
+        });
+        self.set_arguments(self.strings(keys)?, self.strings(args)?)?;
+        let chunk = self.lua.load(bytecode).set_mode(ChunkMode::Binary);
+        let chunk = chunk
+            .set_name("@user_script")
+            .set_environment(self.globals.clone());
+        self.launcher.call((chunk.into_function()?, seed))
+    }
+}
+
+/// Collects the functions that `library.lua` gets from Rust.
+struct NativeFunctions<'a> {
+    lua: &'a Lua,
+    running: &'a SharedRunState,
+    table: Table,
+}
+
+impl NativeFunctions<'_> {
+    /// Adds a function, which must not call Lua code. In Lua, it returns its value, or nil and an error. It
+    /// does not raise the error: that would be an object with memory outside the machine's limit.
+    fn add<A: FromLuaMulti, R: IntoLua>(
+        &self,
+        name: &str,
+        native: impl Fn(&Lua, &mut RunState, A) -> Result<R> + 'static,
+    ) -> Result<()> {
+        let running = Rc::clone(self.running);
+        let function = self.lua.create_function(move |lua, args: MultiValue| {
+            let mut running = running.borrow_mut();
+            let run = running
+                .as_mut()
+                .ok_or_else(|| Error::runtime("no script is running"))?;
+            let result = lua
+                .unpack_multi(args)
+                .and_then(|args| native(lua, run, args));
+            let error = match result.and_then(|value| value.into_lua(lua)) {
+                Ok(value) => return Ok((value, None)),
+                Err(Error::RuntimeError(message)) => message,
+                Err(Error::MemoryError(_) | Error::StackError) => {
+                    run.meter.out_of_memory().to_string()
+                }
+                Err(other) => other.to_string(),
+            };
+            Ok((Value::Nil, Some(error)))
+        })?;
+        self.table.raw_set(name, function)
+    }
+
+    fn add_all(&self) -> Result<()> {
+        self.table.raw_set("null", Value::NULL)?;
+        self.add("call", |lua, run, args| {
+            run.access.call(lua, &mut run.meter, args)
+        })?;
+        self.add("setresp", |_, run, version: Value| {
+            let version = version
+                .as_integer()
+                .filter(|version| [2, 3].contains(version));
+            let version = version.ok_or_else(|| Error::runtime("RESP version must be 2 or 3."))?;
+            run.access.is_resp3 = version == 3;
+            Ok(Value::Nil)
+        })?;
+        self.add("sha1hex", |_, run, text: Option<LuaString>| {
+            let text = text.ok_or_else(|| Error::runtime("wrong number of arguments"))?;
+            let bytes = text.as_bytes();
+            run.meter.spend(20 + bytes.len() * 16 / STEP_BYTES)?;
+            Ok(sha1_hex(&bytes))
+        })?;
+        self.add("encode", |lua, run, value: Value| {
+            lua.create_string(json::encode(&value, &mut run.meter)?)
+        })?;
+        self.add("decode", |lua, run, text: LuaString| {
+            json::decode(lua, &text.as_bytes(), &mut run.meter)
+        })?;
+        self.add("spend", |_, run, steps| {
+            run.meter.spend(saturating_steps(steps)).map(|()| true)
+        })?;
+        self.add("weigh", |_, run, steps| {
+            run.meter.raise_step_cost(saturating_steps(steps));
+            Ok(true)
+        })?;
+        self.add("caught", |_, run, error: Value| {
+            run.check_memory(&error)?;
+            run.meter.spend(CATCH_STEPS).map(|()| true)
+        })?;
+        // The handler of errors that the script does not catch. The first levels may be in the library.
+        self.add("locate", |lua, run, error: Value| {
+            let line = |level| lua.inspect_stack(level, |frame| frame.current_line().unwrap_or(0));
+            run.line = (0..16).map_while(line).find(|line| *line > 0);
+            Ok(error)
+        })
+    }
+}
+
+/// Converts a number of steps that was computed from a script's arguments, and so may be anything.
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "the cast saturates"
+)]
+fn saturating_steps(steps: f64) -> usize {
+    if steps.is_nan() {
+        usize::MAX
+    } else {
+        steps as usize
+    }
+}

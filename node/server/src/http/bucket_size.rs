@@ -1,0 +1,138 @@
+//! Measures a bucket with a bounded effort: lists its first keys, and reads some of them.
+//!
+//! No node keeps a count for each bucket. These are ordinary reads with the caller's role and the bucket's
+//! quorum, so they work wherever the bucket is placed, and while nodes are down.
+
+use std::time::Duration;
+
+use axum::{Json, extract::State, http::HeaderMap};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use quorate_core::message::Principal;
+use quorate_ring::Token;
+use quorate_wire::{GetRequest, KeyItem, KeysRequest, Request, Response, Version};
+use tokio::time::Instant;
+
+use super::{
+    buckets::{PathParams, path_params},
+    refusal::HttpError,
+    frontend::{HttpFrontend, HttpState},
+};
+use crate::{
+    observe::metrics::Op,
+    view::size::{BucketSample, SizeView},
+};
+
+const TIMEOUT_MS: u32 = 5_000;
+const PAGE_ITEMS: u32 = 1_000;
+/// No further page is listed after this many items, or after this time.
+const LISTED_ITEMS_MAX: usize = 5_000;
+const LISTING_TIME: Duration = Duration::from_secs(2);
+/// No further item is read after this many, or after this many bytes.
+const READS_MAX: usize = 100;
+const READ_BYTES_MAX: usize = 16 << 20;
+const CONCURRENT_READS: usize = 4;
+
+/// `/v1/buckets/NAME/size`: the keys, items and bytes of a bucket, each exact or marked as not.
+pub(super) async fn measure(
+    State(web): HttpState,
+    name: PathParams<String>,
+    headers: HeaderMap,
+) -> Result<Json<SizeView>, HttpError> {
+    let principal = web.principal(&headers)?;
+    let bucket = path_params(name)?;
+    let reader = BucketReader {
+        web: &web,
+        principal: &principal,
+        bucket: &bucket,
+    };
+    let (listed, is_complete) = reader.list_first_items().await?;
+    let seed = web.host.config().ring.seed();
+    let last = listed
+        .last()
+        .map(|item| Token::of(seed, &bucket, &item.key));
+    Ok(Json(SizeView::new(&BucketSample {
+        listed: &listed,
+        reached: (!is_complete).then(|| last.unwrap_or(Token::new(0))),
+        sizes: &reader.sample_sizes(&listed).await?,
+    })))
+}
+
+struct BucketReader<'a> {
+    web: &'a HttpFrontend,
+    principal: &'a Principal,
+    bucket: &'a str,
+}
+
+impl BucketReader<'_> {
+    /// Returns the first items of the bucket, and whether they are all.
+    async fn list_first_items(&self) -> Result<(Vec<KeyItem>, bool), HttpError> {
+        let mut listed = Vec::new();
+        let mut cursor = Bytes::new();
+        let began = Instant::now();
+        while listed.len() < LISTED_ITEMS_MAX && began.elapsed() < LISTING_TIME {
+            let request = Request::Keys(KeysRequest {
+                bucket: self.bucket.to_owned(),
+                prefix: Bytes::new(),
+                cursor,
+                limit: PAGE_ITEMS,
+                r: None,
+                timeout_ms: TIMEOUT_MS,
+                ..KeysRequest::default()
+            });
+            let Response::Keys(page) = self.send_request(request).await? else {
+                return Err(HttpError::unexpected_answer());
+            };
+            listed.extend(page.items);
+            let Some(next) = page.cursor else {
+                return Ok((listed, true));
+            };
+            cursor = next;
+        }
+        Ok((listed, false))
+    }
+
+    /// Returns the sizes of some items, which are spread evenly over `listed`.
+    async fn sample_sizes(&self, listed: &[KeyItem]) -> Result<Vec<usize>, HttpError> {
+        let count = listed.len().min(READS_MAX);
+        let reads = (0..count).map(|at| self.read_item_size(&listed[at * listed.len() / count]));
+        let mut reads = stream::iter(reads).buffered(CONCURRENT_READS);
+        let mut sizes = Vec::new();
+        while sizes.iter().sum::<usize>() < READ_BYTES_MAX
+            && let Some(size) = reads.next().await
+        {
+            sizes.push(size?);
+        }
+        Ok(sizes)
+    }
+
+    async fn read_item_size(&self, item: &KeyItem) -> Result<usize, HttpError> {
+        let request = Request::Get(GetRequest {
+            bucket: self.bucket.to_owned(),
+            key: item.key.clone(),
+            sort: item.sort.clone(),
+            timeout_ms: TIMEOUT_MS,
+            ..GetRequest::default()
+        });
+        let mut bytes = item.key.len() + item.sort.len();
+        if let Response::Got(got) = self.send_request(request).await? {
+            bytes += got.siblings.iter().map(Version::value_bytes).sum::<usize>();
+        }
+        Ok(bytes)
+    }
+
+    async fn send_request(&self, request: Request) -> Result<Response, HttpError> {
+        let host = &self.web.host;
+        let expected = host.buffers.response_sizes.estimate(&request);
+        let submit = |request| host.submit_counted_as(Op::Admin, request, self.principal);
+        let answer = host
+            .buffers
+            .read_with_reservation(&self.principal.name, request, expected, &host.metrics, submit)
+            .await;
+        let response = answer.map_err(|_| HttpError::stopping())?;
+        if let Response::Error(error) = response {
+            return Err(error.into());
+        }
+        Ok(response)
+    }
+}

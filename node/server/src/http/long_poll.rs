@@ -1,0 +1,84 @@
+//! Long polls, which are reads that wait for a change: `?wait=60s`.
+
+use std::time::Duration;
+
+use quorate_core::message::Principal;
+use quorate_wire::{Limit, Request, Response, WaitRequest, WatchedRead};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{refusal::HttpError, frontend::HttpFrontend};
+
+/// The backoff of a long poll after a transient refusal.
+const BACKOFF: Duration = Duration::from_millis(100);
+/// The memory that a long poll reserves for its retry, after its answer was refused for lack of memory.
+const LARGE_ANSWER_BYTES: usize = 1 << 20;
+
+impl HttpFrontend {
+    /// Returns the answer to a read as soon as it differs, or `Unchanged` after `wait`. The token is checked
+    /// again before the answer.
+    pub(super) async fn long_poll(
+        &self,
+        principal: impl Fn() -> Result<Principal, HttpError>,
+        watched: WatchedRead,
+        wait: Duration,
+        timeout_ms: u32,
+    ) -> Result<Response, HttpError> {
+        let from = principal()?;
+        let _permit = (!wait.is_zero())
+            .then(|| self.acquire_waiter_permit(&from))
+            .transpose()?;
+        let answer = Box::pin(self.until_changed(&from, watched, wait, timeout_ms)).await;
+        principal().and(answer)
+    }
+
+    /// Thousands of waiters may wake together, and overload the node for a moment. Those that are refused
+    /// then read again, as long as their clients wait anyway.
+    async fn until_changed(
+        &self,
+        from: &Principal,
+        watched: WatchedRead,
+        wait: Duration,
+        timeout_ms: u32,
+    ) -> Result<Response, HttpError> {
+        let began = Instant::now();
+        let left = || wait.saturating_sub(began.elapsed());
+        let mut memory = None;
+        loop {
+            // A request that holds memory must not sleep.
+            let left_ms = if memory.is_some() {
+                0
+            } else {
+                left().as_micros().div_ceil(1_000)
+            };
+            let wait_ms = u32::try_from(left_ms).unwrap_or(u32::MAX);
+            let request = Request::Wait(Box::new(WaitRequest {
+                watched: watched.clone(),
+                wait_ms,
+                timeout_ms: timeout_ms.saturating_add(wait_ms),
+            }));
+            let answer = self.send_request(request, from).await;
+            memory = None;
+            match answer {
+                _ if left().is_zero() => return answer,
+                Ok(Response::Unchanged) => {}
+                Err(error) if error.limit == Some(Limit::RequestsInFlight) => sleep(BACKOFF).await,
+                Err(error)
+                    if matches!(
+                        error.limit,
+                        Some(Limit::AnswerBytes | Limit::RequestBytesInFlight)
+                    ) =>
+                {
+                    sleep(BACKOFF).await;
+                    let pool = self.large_answers.user_share(&from.name);
+                    let reserve = timeout(left(), pool.reserve(LARGE_ANSWER_BYTES));
+                    memory = self
+                        .stop
+                        .run_until_cancelled(Box::pin(reserve))
+                        .await
+                        .and_then(Result::ok);
+                }
+                answer => return answer,
+            }
+        }
+    }
+}

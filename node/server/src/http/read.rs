@@ -1,0 +1,279 @@
+//! Reads keys and lists them: `/kv/BUCKET/KEY`.
+//!
+//! A single value is sent as raw bytes; siblings are sent together, with status 300. Either answer has
+//! the causal context for the next write of the key. Quorums are query parameters with the same names
+//! as on the command line.
+
+use axum::{
+    extract::Request,
+    http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header},
+    response::{IntoResponse, Response},
+};
+use bytes::Bytes;
+use quorate_client::{Context, Cursor, TextError};
+use quorate_core::message::Principal;
+use quorate_wire::{
+    ContentType, ErrorBody, ErrorCode, GetRequest, KeysReply, KeysRequest, Version, WatchedRead,
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize, de::IgnoredAny};
+use serde_json::Value;
+
+use super::{
+    content_negotiation::ResponseFormat,
+    headers::{
+        CONTEXT, OP_ID, if_none_match_etag, set, set_context, set_sibling_count, set_version,
+    },
+    proxy,
+    refusal::HttpError,
+    url_params::{
+        KeyPath, param_bytes_or_empty, parse_query, parse_sites, parse_timeout_ms, parse_wait,
+    },
+    frontend::HttpFrontend,
+};
+use crate::view::{
+    self,
+    data::{NameView, ReadView},
+    text::{hex, rfc3339},
+};
+
+const EXPECT_HEADER: HeaderName = HeaderName::from_static("x-quorate-expect");
+const REPLICAS_HEADER: HeaderName = HeaderName::from_static("x-quorate-replicas");
+const WRITTEN_AT_HEADER: HeaderName = HeaderName::from_static("x-quorate-written-at");
+const EXPIRES_AT_HEADER: HeaderName = HeaderName::from_static("x-quorate-expires-at");
+const DOT_HEADER: HeaderName = HeaderName::from_static("x-quorate-dot");
+const OCTET_STREAM: &str = "application/octet-stream";
+/// The size of a page, unless the request has a `limit`.
+pub(super) const DEFAULT_PAGE_LIMIT: u32 = 100;
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct GetQuery {
+    /// The item's sort key, in a sorted bucket.
+    // `KeyPath` parses it, because it need not be UTF-8.
+    #[schemars(with = "String")]
+    #[serde(default, rename = "sort")]
+    _sort: IgnoredAny,
+    /// The key, if the path ends with the bucket. Proxies and browsers leave this form unchanged.
+    #[schemars(with = "String")]
+    #[serde(default, rename = "key")]
+    _key: IgnoredAny,
+    /// The number of replicas that must answer.
+    r: Option<u8>,
+    /// How many of them must be primaries.
+    pr: Option<u8>,
+    /// In how many sites the quorum must be met: a number, or `all`.
+    sites: Option<String>,
+    /// How long to wait for a change since `If-None-Match`, or else for a value.
+    #[serde(default)]
+    wait: String,
+    /// How long the request may take, such as `250ms`; `5s` by default.
+    timeout: Option<String>,
+}
+
+pub(super) async fn get(
+    web: &HttpFrontend,
+    principal: &Principal,
+    target: KeyPath,
+    request: Request,
+) -> Result<Response, HttpError> {
+    let query: GetQuery = parse_query(request.uri())?;
+    let key = target.key_name()?;
+    let headers = request.headers();
+    let get = build_get_request(&target, &query, session_contexts(headers)?)?;
+    let unless = if_none_match_etag(headers).and_then(|tag| tag.map(parse_context).transpose());
+    let wait_max = proxy::wait_max(&request);
+    let answer = match (unless, &query.wait[..]) {
+        // A cache may send tags of its own. The value is always a right answer to those.
+        (Ok(None) | Err(_), "") => {
+            web.send_request(quorate_wire::Request::Get(get), principal)
+                .await?
+        }
+        (unless, wait) => {
+            let unless = unless?;
+            let timeout_ms = get.timeout_ms;
+            web.long_poll(
+                || web.principal(headers),
+                WatchedRead::Key { get, unless },
+                parse_wait(wait)?.min(wait_max),
+                timeout_ms,
+            )
+            .await?
+        }
+    };
+    let quorate_wire::Response::Got(got) = answer else {
+        return Ok(StatusCode::NOT_MODIFIED.into_response());
+    };
+    let format = ResponseFormat::negotiate(headers);
+    let as_json = |status: StatusCode| {
+        let json = ReadView::new(&target.bucket, &key, &got);
+        (status, web.json_response(principal, &json)).into_response()
+    };
+    let mut response = match got.siblings.as_slice() {
+        [] => as_json(StatusCode::NOT_FOUND),
+        [one] if format != ResponseFormat::Json => single_value_response(one),
+        [_] => as_json(StatusCode::OK),
+        _ if headers.get(EXPECT_HEADER).is_some_and(|expect| expect == "one") => {
+            as_json(StatusCode::PRECONDITION_FAILED)
+        }
+        many if format == ResponseFormat::Multipart => multipart_response(web, principal, many),
+        _ => as_json(StatusCode::MULTIPLE_CHOICES),
+    };
+    let headers = response.headers_mut();
+    let answered = format!("{}/{}", got.answered, got.contacted);
+    set(headers, REPLICAS_HEADER, &answered);
+    set_sibling_count(headers, &got.siblings);
+    set_version(headers, got.version);
+    if let Some(context) = &got.context.map(Context::from_bytes) {
+        set_context(headers, context);
+    }
+    Ok(response)
+}
+
+/// Returns the causal contexts in the request's headers. The read must be at least as new as each.
+fn session_contexts(headers: &HeaderMap) -> Result<Vec<Bytes>, HttpError> {
+    let parse = |text: &HeaderValue| parse_context(text.to_str().unwrap_or("?"));
+    headers.get_all(CONTEXT).iter().map(parse).collect()
+}
+
+fn parse_context(text: &str) -> Result<Bytes, HttpError> {
+    let bad = |_| ErrorBody::new(ErrorCode::BadContext, TextError::Context.to_string());
+    Ok(Context::from_text(text).map_err(bad)?.as_bytes().clone())
+}
+
+fn build_get_request(
+    target: &KeyPath,
+    query: &GetQuery,
+    seen: Vec<Bytes>,
+) -> Result<GetRequest, HttpError> {
+    let name = target.key_name()?;
+    Ok(GetRequest {
+        bucket: target.bucket.clone(),
+        key: name.key,
+        sort: name.sort,
+        r: query.r,
+        pr: query.pr,
+        sites: parse_sites(query.sites.as_deref())?,
+        session_contexts: seen,
+        timeout_ms: parse_timeout_ms(query.timeout.as_deref())?,
+        background: false,
+        all_conflicts: false,
+    })
+}
+
+fn content_type_of(version: &Version) -> &str {
+    version
+        .content_type
+        .as_ref()
+        .map_or(OCTET_STREAM, ContentType::as_str)
+}
+
+fn single_value_response(version: &Version) -> Response {
+    let value = version.value.clone().unwrap_or_default();
+    let mut response = ([(header::CONTENT_TYPE, content_type_of(version))], value).into_response();
+    let headers = response.headers_mut();
+    set(headers, DOT_HEADER, &version.dot);
+    set(headers, WRITTEN_AT_HEADER, &rfc3339(version.written_at_ms));
+    if let Some(at) = version.expires_at_ms {
+        set(headers, EXPIRES_AT_HEADER, &rfc3339(at));
+    }
+    set(headers, OP_ID, &hex(&version.op_id));
+    response
+}
+
+fn multipart_response(web: &HttpFrontend, to: &Principal, versions: &[Version]) -> Response {
+    let mut hash = blake3::Hasher::new();
+    for version in versions {
+        hash.update(version.value.as_deref().unwrap_or_default());
+    }
+    // The multipart boundary is a hash of the values, so no value can contain it.
+    let boundary = format!("quorate-{}", &hash.finalize().to_hex()[..32]);
+    let mut body = Vec::new();
+    for version in versions {
+        let head = format!(
+            "--{boundary}\r\nContent-Type: {}\r\n{DOT_HEADER}: {}\r\n{WRITTEN_AT_HEADER}: {}\r\n\
+             {OP_ID}: {}\r\n\r\n",
+            content_type_of(version),
+            version.dot,
+            rfc3339(version.written_at_ms),
+            hex(&version.op_id),
+        );
+        body.extend(head.as_bytes());
+        body.extend(version.value.as_deref().unwrap_or_default());
+        body.extend(b"\r\n");
+    }
+    body.extend(format!("--{boundary}--\r\n").as_bytes());
+    let kind = format!("multipart/mixed; boundary={boundary}");
+    (
+        StatusCode::MULTIPLE_CHOICES,
+        [(header::CONTENT_TYPE, kind)],
+        web.host.buffers.charge_answer(&to.name, body.into()),
+    )
+        .into_response()
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct KeysQuery {
+    /// What the keys begin with.
+    // `bytes_of` parses it, because it need not be UTF-8.
+    #[schemars(with = "String")]
+    #[serde(default, rename = "prefix")]
+    _prefix: IgnoredAny,
+    /// The cursor of the previous page.
+    #[serde(default)]
+    cursor: String,
+    /// The most keys in the page; 100 by default.
+    limit: Option<u32>,
+    /// How long the request may take, such as `250ms`; `5s` by default.
+    timeout: Option<String>,
+}
+
+pub(super) async fn list_keys(
+    web: &HttpFrontend,
+    principal: &Principal,
+    bucket: String,
+    uri: &Uri,
+) -> Result<Response, HttpError> {
+    let query: KeysQuery = parse_query(uri)?;
+    let request = quorate_wire::Request::Keys(KeysRequest {
+        bucket: bucket.clone(),
+        prefix: param_bytes_or_empty(uri, "prefix")?,
+        cursor: parse_cursor(&query.cursor)?,
+        limit: query.limit.unwrap_or(DEFAULT_PAGE_LIMIT),
+        r: None,
+        timeout_ms: parse_timeout_ms(query.timeout.as_deref())?,
+        ..KeysRequest::default()
+    });
+    let quorate_wire::Response::Keys(reply) = web.send_request(request, principal).await? else {
+        return Err(HttpError::unexpected_answer());
+    };
+    Ok(axum::Json(keys_page_json(&bucket, &reply)).into_response())
+}
+
+/// Parses the parameter `cursor`, which is empty for the first page.
+pub(super) fn parse_cursor(text: &str) -> Result<Bytes, HttpError> {
+    let cursor = Cursor::from_text(text).map_err(|_| HttpError::bad_request("invalid cursor"))?;
+    Ok(cursor.as_bytes().clone())
+}
+
+/// A page of keys. Only a cursor of `null` means the end.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct KeysPage<'a> {
+    bucket: &'a str,
+    items: Vec<NameView<'a>>,
+    cursor: Option<String>,
+}
+
+fn keys_page_json(bucket: &str, reply: &KeysReply) -> Value {
+    let items = reply
+        .items
+        .iter()
+        .map(|item| NameView::of(&item.key, &item.sort));
+    let cursor = reply.cursor.clone().map(Cursor::from_bytes);
+    view::json(KeysPage {
+        bucket,
+        items: items.collect(),
+        cursor: cursor.map(|cursor| cursor.to_text()),
+    })
+}

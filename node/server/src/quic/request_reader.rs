@@ -1,0 +1,200 @@
+//! Reads the requests of a QUIC client, and passes them to the node as fast as its memory allows.
+//!
+//! While requests wait for memory, their stream is not read, and QUIC's flow control stops the client.
+
+use std::sync::Arc;
+
+use quinn::{Connection, ConnectionError, VarInt};
+use quorate_core::message::{Principal, Role};
+use quorate_wire::{Frame, Limit, Response, frame::kind};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::{
+    host::Host,
+    memory::{
+        response_sizes::BucketSlot,
+        pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
+    },
+    net::{
+        buffers::{MEMORY_WAIT, refuse_for_memory},
+        codec::{ClientBatch, cancel_positions, decode_request, remove_cancelled, send_response},
+        frames::{ARRIVAL_TIMEOUT, StreamEvent, FrameStream, ReceiveError},
+        send_queue::SendQueue,
+    },
+};
+
+/// A batch takes no further request once it needs this much memory. A batch keeps all its memory until
+/// its last request is answered.
+const BATCH_BYTES: usize = 256 << 10;
+
+/// The receiving side of one stream of a client.
+pub(crate) struct RequestReader {
+    pub(crate) host: Arc<Host>,
+    pub(crate) connection: Connection,
+    pub(crate) principal: Arc<Principal>,
+    pub(crate) answers: Arc<SendQueue>,
+    /// The user's share of the memory for requests.
+    pub(crate) request_pool: Arc<BytePool>,
+    /// The large frames that are arriving on all streams of the connection. So a client that sends slowly
+    /// keeps only a part of the memory for requests.
+    pub(crate) partial_frames: Arc<BytePool>,
+}
+
+impl RequestReader {
+    /// Serves the stream until it ends. `window` returns how many bytes the client may send ahead.
+    pub(crate) async fn run(
+        &self,
+        mut stream: FrameStream,
+        window: impl Fn() -> usize,
+    ) -> Result<(), ReceiveError> {
+        if self.principal.role == Role::Admin && !self.principal.scoped {
+            stream.allow_restore_frame_size();
+        }
+        let mut frames = Vec::new();
+        let mut granted = 0;
+        loop {
+            let window = window();
+            if std::mem::replace(&mut granted, window) != window {
+                set_receive_window(&self.connection, window);
+            }
+            let arrived = stream.receive_up_to(SMALL_LEASE_BYTES, &mut frames).await?;
+            let mut large = None;
+            let _turn = match arrived {
+                StreamEvent::End => return Ok(()),
+                StreamEvent::Frames => None,
+                StreamEvent::LargeHeader(length) => {
+                    // A client that sends a byte now and then must not keep its memory.
+                    let received = timeout(
+                        ARRIVAL_TIMEOUT,
+                        self.receive_large(&mut stream, length, &mut frames),
+                    );
+                    let Some((turn, lease)) =
+                        received.await.map_err(|_| ReceiveError::Stalled)??
+                    else {
+                        if let Some(id) = stream.skip_body() {
+                            self.refuse(id, Limit::RequestBytesInFlight);
+                        }
+                        continue;
+                    };
+                    large = Some(lease);
+                    Some(turn)
+                }
+            };
+            remove_cancelled(&mut frames);
+            let deadline = Instant::now() + MEMORY_WAIT;
+            while !frames.is_empty() {
+                // A stream still yields what it had buffered when the node closed its connection.
+                if self.connection.close_reason() == Some(ConnectionError::LocallyClosed) {
+                    return Ok(());
+                }
+                self.reserve_and_start(&mut frames, large.take(), deadline)
+                    .await;
+            }
+            // An idle connection keeps no large buffer.
+            frames.shrink_to(64);
+        }
+    }
+
+    /// Waits for the memory of the first requests in `frames`, and starts them. Refuses them at the
+    /// `deadline`. `large` is the memory of the first frame, if that was reserved during its arrival.
+    async fn reserve_and_start(
+        &self,
+        frames: &mut Vec<Frame>,
+        large: Option<ByteLease>,
+        deadline: Instant,
+    ) {
+        let buffers = &self.host.buffers;
+        let mut requests = Vec::with_capacity(frames.len());
+        let mut count = 0;
+        let mut written = 0;
+        let mut read = 0;
+        for frame in frames.iter() {
+            count += 1;
+            if matches!(frame.kind, kind::PUT | kind::RESTORE | kind::PAGE) {
+                written += frame.body.len();
+            }
+            if frame.kind != kind::CANCEL
+                && let Some(request) = decode_request(frame, &self.answers)
+            {
+                read += buffers.response_sizes.estimate(&request);
+                requests.push((frame.id, request));
+            }
+            if large.is_some() || BATCH_BYTES <= written + read {
+                break;
+            }
+        }
+        let cancelled = cancel_positions(&frames[..count]);
+        frames.drain(..count);
+        let mut limit = Limit::AnswerBytes;
+        let reserve = async {
+            // Answers come first, so that a client that does not read keeps no memory for requests.
+            let answers = self.answers.pool.reserve(read).await;
+            limit = Limit::RequestBytesInFlight;
+            let requests = match large {
+                Some(lease) => lease,
+                None if written == 0
+                    || (written <= SMALL_LEASE_BYTES && !self.request_pool.is_exhausted()) =>
+                {
+                    self.request_pool.charge(written)
+                }
+                None => self.request_pool.reserve(written).await,
+            };
+            [answers, requests]
+        };
+        let leases = timeout_at(deadline, reserve).await.ok();
+        if leases.is_none() {
+            // The requests of operators pass even if there is no memory.
+            let is_data = |(_, request): &mut (u64, _)| BucketSlot::for_request(request).is_some();
+            for (id, request) in requests.extract_if(.., is_data) {
+                buffers
+                    .response_sizes
+                    .lower_estimates(BucketSlot::for_request(&request));
+                self.refuse(id, limit);
+            }
+        }
+        let send_queue = self.answers.clone();
+        let batch = Arc::new(ClientBatch { send_queue, leases });
+        self.host
+            .on_client_requests(requests, &cancelled, &batch, &self.principal);
+    }
+
+    /// Receives a large frame. Returns its leases from the connection's pool and from the user's pool, or
+    /// `None` if one of them takes longer than `MEMORY_WAIT`.
+    async fn receive_large(
+        &self,
+        stream: &mut FrameStream,
+        length: usize,
+        frames: &mut Vec<Frame>,
+    ) -> Result<Option<(ByteLease, ByteLease)>, ReceiveError> {
+        let Ok(turn) = timeout(MEMORY_WAIT, self.partial_frames.reserve(length)).await else {
+            return Ok(None);
+        };
+        let mut lease = self.request_pool.charge(0);
+        // This stands for the bytes that came with the header.
+        let mut arrived = SMALL_LEASE_BYTES;
+        while frames.is_empty() {
+            if timeout(
+                MEMORY_WAIT,
+                lease.grow_to_cover(arrived.min(length), length),
+            )
+            .await
+            .is_err()
+            {
+                return Ok(None);
+            }
+            arrived += stream.receive_more(frames).await?;
+        }
+        lease.grow(length - lease.bytes());
+        Ok(Some((turn, lease)))
+    }
+
+    fn refuse(&self, id: u64, limit: Limit) {
+        let error = refuse_for_memory(limit, &self.host.metrics);
+        send_response(&self.answers, id, &Response::Error(error));
+    }
+}
+
+/// Sets how many bytes the other side may send that this node has not read yet.
+pub(crate) fn set_receive_window(connection: &Connection, bytes: usize) {
+    connection.set_receive_window(VarInt::try_from(bytes).unwrap_or(VarInt::MAX));
+}

@@ -1,0 +1,171 @@
+//! `BLPOP`, `BRPOP`, `BZPOPMIN` and `BZPOPMAX`: pop; if all keys are empty, wait for a value, and try again.
+
+use std::{
+    future::pending,
+    pin::pin,
+    sync::atomic::{AtomicUsize, Ordering},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use quorate_core::message::Role;
+use quorate_redis::{
+    command::{BlockingPop, KeyCommand},
+    plan::check_key,
+    key_queue::error_reply,
+    resp::{Reply, argv_bytes},
+};
+use quorate_wire::{Limit, Name};
+use tokio::{task::yield_now, time::sleep};
+
+use super::{
+    key_queues::Database,
+    outbox::await_single_reply,
+    session::{POP_ARGS_BYTES_MAX, RedisSession},
+};
+use crate::net::buffers::refuse_for_memory;
+
+/// The most keys of one blocking pop.
+const KEYS_MAX: usize = 256;
+
+/// Counts a client as blocked until it is dropped.
+struct BlockedClientGuard<'a>(&'a AtomicUsize);
+
+impl<'a> BlockedClientGuard<'a> {
+    fn enter(clients: &'a AtomicUsize) -> Self {
+        clients.fetch_add(1, Ordering::Relaxed);
+        Self(clients)
+    }
+}
+
+impl Drop for BlockedClientGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl RedisSession {
+    /// Runs a blocking pop. It waits only if it `may_wait`: in a transaction it does not.
+    pub(super) async fn on_blocking_pop(
+        &self,
+        pop: BlockingPop,
+        name: &str,
+        args: &[Bytes],
+        may_wait: bool,
+    ) -> Result<Reply, Reply> {
+        let (keys, wait) = BlockingPop::parse_args(args)?;
+        if keys.len() > KEYS_MAX || argv_bytes(args) > POP_ARGS_BYTES_MAX {
+            let most = POP_ARGS_BYTES_MAX >> 10;
+            let message = format!(
+                "'{name}' takes at most {KEYS_MAX} keys and {most} KiB; nothing was applied"
+            );
+            return Err(Reply::error(&message));
+        }
+        keys.iter().try_for_each(|key| check_key(key))?;
+        let database = self.selected_database().await?;
+        database.kind.check_whole_values(name)?;
+        // Even the first attempt may take long, so the connection must notice from now on that its client
+        // leaves. Yielding lets it see whether that has happened already.
+        let _stall = may_wait.then(|| self.stalls.begin());
+        yield_now().await;
+        for key in keys {
+            self.check_may_continue()?;
+            if let Some(reply) = self.try_pop(&database, pop, key, may_wait).await {
+                return Ok(reply);
+            }
+        }
+        if !may_wait {
+            return Ok(Reply::NilArray);
+        }
+        let _blocked = BlockedClientGuard::enter(&self.frontend.stats.blocked);
+        self.wait_and_pop(&database, pop, keys, wait).await
+    }
+
+    /// Returns the element or an error, or `None` if the key is empty. A pop that `may_wait` takes nothing
+    /// for a client that has left by the time when the key has been read.
+    async fn try_pop(
+        &self,
+        database: &Database,
+        pop: BlockingPop,
+        key: &Bytes,
+        may_wait: bool,
+    ) -> Option<Reply> {
+        let name = Name::from_key(key.clone());
+        let take = pop.attempt(key.clone());
+        let disconnected = self.caller.disconnected.clone();
+        let closing = self.closing.clone();
+        let step = KeyCommand::custom(true, key.len(), move |entry, env| {
+            if may_wait && (disconnected.is_cancelled() || closing.is_cancelled()) {
+                return Reply::NilArray;
+            }
+            take.run(entry, env)
+        });
+        let reply = await_single_reply(self.frontend.key_queues.submit(
+            &self.caller,
+            database,
+            name,
+            vec![step],
+            None,
+        ))
+        .await;
+        (reply != Reply::NilArray).then_some(reply)
+    }
+
+    async fn wait_and_pop(
+        &self,
+        database: &Database,
+        pop: BlockingPop,
+        keys: &[Bytes],
+        wait: Option<Duration>,
+    ) -> Result<Reply, Reply> {
+        let frontend = &*self.frontend;
+        let mut waiters = FuturesUnordered::new();
+        for key in keys {
+            let too_many = || error_reply(&refuse_for_memory(Limit::Waiters, &frontend.host.metrics));
+            let waiter = frontend
+                .wait_queues
+                .enqueue_waiter(&self.caller.user, &database.bucket, key, pop.is_zset())
+                .ok_or_else(too_many)?;
+            waiters.push(waiter.await_turn_and_value(
+                &frontend.key_queues,
+                &self.caller,
+                &frontend.readiness,
+                false,
+            ));
+        }
+        let mut timed_out = pin!(async {
+            match wait {
+                Some(wait) => sleep(wait).await,
+                None => pending().await,
+            }
+        });
+        let mut access_changes = frontend.host.access_changed.subscribe();
+        loop {
+            self.check_database_access(self.client.database, Role::Write)?;
+            // Only the waiting is ever cancelled. A cancelled pop would lose its element.
+            let waiter = tokio::select! {
+                biased;
+                _ = self.closing.run_until_cancelled(self.caller.disconnected.cancelled()) => {
+                    let message = "UNBLOCKED the connection is closing; nothing was popped";
+                    return Err(Reply::Error(message.to_owned()));
+                }
+                Ok(()) = access_changes.changed() => continue,
+                () = &mut timed_out => return Ok(Reply::NilArray),
+                Some(waiter) = waiters.next() => waiter?,
+            };
+            let has_wrong_type = match self.try_pop(database, pop, waiter.key(), true).await {
+                // As in Redis, a value of another type does not end the waiting.
+                Some(Reply::Error(error)) if error.starts_with("WRONGTYPE") => true,
+                Some(reply) => return Ok(reply),
+                None => false,
+            };
+            waiters.push(waiter.await_turn_and_value(
+                &frontend.key_queues,
+                &self.caller,
+                &frontend.readiness,
+                has_wrong_type,
+            ));
+        }
+    }
+}

@@ -1,0 +1,603 @@
+//! Drives a `KeyQueue` for each key with waiting Redis commands, and passes its requests to the node.
+//!
+//! A queue has a task of its own. But the queues that a command on many keys opens share a task, so that
+//! their requests reach the inbox together.
+
+use std::{
+    collections::{BTreeMap, HashMap, hash_map},
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use quorate_core::message::Principal;
+use quorate_redis::{
+    Env,
+    command::{CommandSpec, Flag, KeyCommand},
+    plan::BucketKind,
+    key_queue::{KeyQueue, Submission, TIMEOUT_MS, run_atomically, error_reply},
+    resp::Reply,
+    value::KeyState,
+};
+use quorate_wire::{
+    BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Limit, Mode,
+    Name, Request, Response, WriteGuard,
+    bulk_load::{contents_name, split_contents_name},
+    frame::VALUE_BYTES_MAX,
+};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::task::TaskTracker;
+
+use super::{
+    caller::RedisCaller,
+    contention::{KeyAccess, AdvisoryLocks},
+    outbox::{LeasedReplies, into_single_reply},
+    quotas::{Quotas, LongRunPermit, deadline, try_reserve_replies},
+};
+use crate::{
+    host::Host,
+    memory::pool::{ByteLease, Permit, Permits},
+    net::buffers::refuse_for_memory,
+};
+
+/// The most queues that share a task, and so a thread.
+const QUEUES_PER_TASK: usize = 64;
+/// How long a step of a command on many keys waits for the memory of its read. It mostly waits for the
+/// command's other steps, and its failure would leave the command half done.
+const STEP_MEMORY_WAIT: Duration = Duration::from_secs(30);
+/// The pause before such a step asks for memory again.
+const STEP_BACKOFF: Duration = Duration::from_millis(50);
+
+/// A Redis database, and the bucket that stores its keys.
+#[derive(Debug)]
+pub(super) struct Database {
+    pub(super) bucket: String,
+    /// The id of the bucket whose settings these are.
+    id: u64,
+    pub(super) kind: BucketKind,
+    /// The bucket's default time to live, in milliseconds.
+    ttl_ms: Option<u64>,
+    value_bytes_max: usize,
+}
+
+impl Database {
+    /// Returns a database that reads the contents with this id, whatever is swapped meanwhile.
+    pub(super) fn pinned(&self, id: u64) -> Self {
+        Self {
+            bucket: contents_name(&self.bucket, id),
+            id,
+            ..*self
+        }
+    }
+
+    /// Refuses a command that cannot keep its promise because of the bucket's time to live.
+    pub(super) fn check_expiry(&self, command: &CommandSpec) -> Result<(), Reply> {
+        if self.ttl_ms.is_some() && command.has(Flag::RemovesTtl) {
+            let message = format!("bucket {} has a ttl, so every key expires", self.bucket);
+            return Err(Reply::error(&message));
+        }
+        Ok(())
+    }
+}
+
+/// The name of a bucket, a key, and the id of the bucket. A recreated bucket may have another mode, so it
+/// gets new queues.
+type BucketAndKey = (Arc<str>, Name, u64);
+
+/// Where the replies to a submission go, and the memory that is counted for them.
+struct ReplySender {
+    caller: Arc<RedisCaller>,
+    sender: oneshot::Sender<LeasedReplies>,
+    lease: ByteLease,
+    /// For a step of a command on many keys: until when it waits for memory.
+    memory_deadline: Option<Instant>,
+    /// The settings that the bucket had at the submission. A busy queue outlives a change of them.
+    ttl_ms: Option<u64>,
+    value_bytes_max: usize,
+}
+
+/// A queue that no task drives yet.
+type NewQueue = (BucketAndKey, KeyQueue<ReplySender>);
+
+/// Separates the node's errors from its other answers. `None` means that the node has stopped.
+fn into_result(answer: Option<Response>) -> Result<Response, ErrorBody> {
+    match answer {
+        Some(Response::Error(error)) => Err(error),
+        Some(response) => Ok(response),
+        None => {
+            let message = "the node is stopping; the command may have been applied";
+            Err(ErrorBody::new(ErrorCode::UnknownOutcome, message))
+        }
+    }
+}
+
+/// Returns the error for a response that does not fit its request.
+pub(super) fn unexpected_response() -> Reply {
+    Reply::error("unexpected response from the node")
+}
+
+/// The queues of Redis commands for each key, and a cache of the recently used databases.
+pub(super) struct KeyQueues {
+    host: Arc<Host>,
+    tasks: TaskTracker,
+    /// The name of the bucket behind each Redis database.
+    bucket_names: Vec<String>,
+    pub(super) quotas: Quotas,
+    /// A permit for each request in progress. Redis clients wait for one, because they do not retry a
+    /// refusal. They get a third of the node's requests, so the user's other clients are not refused.
+    request_permits: Permits,
+    pub(super) contention: AdvisoryLocks,
+    inner: Mutex<QueueTable>,
+}
+
+struct QueueTable {
+    /// For each key that has a task: the submitted Redis commands that the task has not taken yet.
+    submissions: HashMap<BucketAndKey, Vec<Submission<ReplySender>>>,
+    /// The databases, each with the epoch of the configuration for which it is valid.
+    databases: BTreeMap<u32, (u64, Arc<Database>)>,
+    env: Env,
+}
+
+impl KeyQueues {
+    pub(super) fn new(host: Arc<Host>, tasks: TaskTracker, bucket_names: Vec<String>, seed: u64) -> Self {
+        let relay = host.clone();
+        Self {
+            request_permits: Permits::new(host.buffers.budget.core_limits().requests_max / 3),
+            contention: AdvisoryLocks::new(move |broadcast| relay.broadcast(broadcast.encode())),
+            quotas: Quotas::new(host.clone()),
+            host,
+            tasks,
+            bucket_names,
+            inner: Mutex::new(QueueTable {
+                submissions: HashMap::new(),
+                databases: BTreeMap::new(),
+                env: Env::new(seed),
+            }),
+        }
+    }
+
+    fn inner(&self) -> MutexGuard<'_, QueueTable> {
+        self.inner.lock().expect("a panic ends the process")
+    }
+
+    /// Sends a request to the node within the quotas of the caller, whose session has checked its rights.
+    pub(super) async fn send_request(
+        &self,
+        caller: &RedisCaller,
+        request: Request,
+    ) -> Result<Response, ErrorBody> {
+        let _permit = self.admit(caller).await?;
+        self.send_request_as(&caller.principal(), request).await
+    }
+
+    async fn admit(&self, caller: &RedisCaller) -> Result<Permit, ErrorBody> {
+        let permit = timeout(
+            Duration::from_millis(TIMEOUT_MS.into()),
+            self.request_permits.acquire(&caller.user),
+        );
+        let refused = |_| refuse_for_memory(Limit::RequestsInFlight, &self.host.metrics);
+        permit.await.map_err(refused)
+    }
+
+    /// Sends the request of a queue whose oldest submission is `first`.
+    async fn send_for_queue(
+        &self,
+        queue_key: &BucketAndKey,
+        caller: &RedisCaller,
+        first: Option<&ReplySender>,
+        mut request: Request,
+    ) -> Result<Response, ErrorBody> {
+        if let Request::Put(write) | Request::Delete(write) = &mut request {
+            write.guard = Some(WriteGuard::BucketId(queue_key.2));
+        }
+        let step =
+            first.filter(|first| first.memory_deadline.is_some() && matches!(request, Request::Get(_)));
+        loop {
+            let again = step.map(|step| (step, request.clone()));
+            let answer = self.send_request(caller, request).await;
+            let lacks_memory = answer
+                .as_ref()
+                .is_err_and(|error| error.limit == Some(Limit::AnswerBytes));
+            match again {
+                Some((step, again)) if lacks_memory && self.may_wait_for_memory(queue_key, step) => {
+                    request = again;
+                }
+                Some(_) | None => return answer,
+            }
+            sleep(STEP_BACKOFF).await;
+        }
+    }
+
+    /// True if a step may wait longer for memory: its reply is still wanted, and it holds up no other user.
+    fn may_wait_for_memory(&self, queue_key: &BucketAndKey, step: &ReplySender) -> bool {
+        let inner = self.inner();
+        let mut later = inner.submissions.get(queue_key).into_iter().flatten();
+        step.memory_deadline.is_some_and(|until| Instant::now() < until)
+            && !step.sender.is_closed()
+            && !step.caller.disconnected.is_cancelled()
+            && later.all(|job| job.waiter.caller.user == step.caller.user)
+    }
+
+    /// Like [`send_request`](Self::send_request), for a request that waits for a change. The node limits
+    /// those by itself.
+    pub(super) async fn send_wait_request(
+        &self,
+        caller: &RedisCaller,
+        request: Request,
+    ) -> Result<Response, ErrorBody> {
+        self.send_request_as(&caller.principal(), request).await
+    }
+
+    /// True if the database is known to keep each key in one record.
+    pub(super) fn has_one_record_per_key(&self, number: u32) -> bool {
+        let inner = self.inner();
+        inner
+            .databases
+            .get(&number)
+            .is_some_and(|(epoch, database)| {
+                *epoch == self.host.ring_epoch() && !database.kind.is_sorted
+            })
+    }
+
+    async fn send_request_as(
+        &self,
+        user: &Principal,
+        request: Request,
+    ) -> Result<Response, ErrorBody> {
+        into_result(self.host.reserve_and_submit(request, user).await.ok())
+    }
+
+    /// Queues Redis commands that are applied to one key atomically. The submissions for a key run in
+    /// the order in which they were queued.
+    pub(super) fn submit(
+        self: &Arc<Self>,
+        caller: &Arc<RedisCaller>,
+        database: &Database,
+        name: Name,
+        steps: Vec<KeyCommand>,
+        watched: Option<u64>,
+    ) -> oneshot::Receiver<LeasedReplies> {
+        let (answers, opened) = self.enqueue(caller, database, name, steps, watched, None);
+        if let Some(opened) = opened {
+            self.tasks
+                .spawn(self.clone().run_queue(opened, caller.clone()));
+        }
+        answers
+    }
+
+    /// Like [`submit`](Self::submit) for each step, but the requests for idle keys share messages and syncs.
+    pub(super) fn submit_many(
+        self: &Arc<Self>,
+        caller: &Arc<RedisCaller>,
+        database: &Database,
+        steps: impl Iterator<Item = (Name, KeyCommand)>,
+    ) -> Vec<oneshot::Receiver<LeasedReplies>> {
+        let memory_deadline = Some(Instant::now() + STEP_MEMORY_WAIT);
+        let (answers, opened): (Vec<_>, Vec<_>) = steps
+            .map(|(name, step)| self.enqueue(caller, database, name, vec![step], None, memory_deadline))
+            .unzip();
+        let mut opened = opened.into_iter().flatten().peekable();
+        while opened.peek().is_some() {
+            let group = opened.by_ref().take(QUEUES_PER_TASK).collect();
+            self.tasks
+                .spawn(self.clone().run_queues(group, caller.clone()));
+        }
+        answers
+    }
+
+    async fn run_queues(self: Arc<Self>, group: Vec<NewQueue>, opener: Arc<RedisCaller>) {
+        let run = |queue| self.clone().run_queue(queue, opener.clone());
+        let queues: FuturesUnordered<_> = group.into_iter().map(run).collect();
+        queues.count().await;
+    }
+
+    /// Adds a submission to its key's queue. Also returns the queue if it is new; the caller must run it.
+    fn enqueue(
+        &self,
+        caller: &Arc<RedisCaller>,
+        database: &Database,
+        name: Name,
+        steps: Vec<KeyCommand>,
+        watched: Option<u64>,
+        memory_deadline: Option<Instant>,
+    ) -> (oneshot::Receiver<LeasedReplies>, Option<NewQueue>) {
+        let (sender, answers) = oneshot::channel();
+        let lease = caller.reply_pool.charge(0);
+        let job = Submission {
+            waiter: ReplySender {
+                caller: caller.clone(),
+                sender,
+                lease,
+                memory_deadline,
+                ttl_ms: database.ttl_ms,
+                value_bytes_max: database.value_bytes_max,
+            },
+            steps,
+            watched_version: watched,
+        };
+        // A busy queue outlives this command, and must not keep its memory.
+        let name = Name {
+            key: Bytes::copy_from_slice(&name.key),
+            ..name
+        };
+        let queue_key = (Arc::from(&*database.bucket), name, database.id);
+        match self.inner().submissions.entry(queue_key) {
+            hash_map::Entry::Occupied(mut jobs) => jobs.get_mut().push(job),
+            hash_map::Entry::Vacant(vacant) => {
+                let queue_key = vacant.key().clone();
+                let bucket = database.bucket.clone();
+                let queue = KeyQueue::new(bucket, queue_key.1.clone(), database.kind.mode).with_reserve(
+                    |waiter: &mut ReplySender, bytes| try_reserve_replies(&mut waiter.lease, bytes),
+                );
+                vacant.insert(vec![job]);
+                return (answers, Some((queue_key, queue)));
+            }
+        }
+        (answers, None)
+    }
+
+    /// Runs a script that has no key, and so no queue. Returns its reply, and the memory of that.
+    pub(super) async fn run_keyless_script(
+        &self,
+        caller: &RedisCaller,
+        step: KeyCommand,
+    ) -> Result<(Reply, ByteLease), Reply> {
+        let mut lease = caller.reply_pool.charge(0);
+        let mut slow: Option<LongRunPermit> = None;
+        loop {
+            let steps = [step.clone()];
+            let mut env = Env::new(self.random());
+            env.time_ms = self.host.cluster_time_ms();
+            let run = move || {
+                env.deadline = Some(deadline(slow.as_ref()));
+                let reserve = |bytes| try_reserve_replies(&mut lease, bytes);
+                (
+                    run_atomically(&steps, &mut KeyState::default(), &mut env, reserve),
+                    lease,
+                    slow,
+                )
+            };
+            let ran;
+            (ran, lease, slow) = self.quotas.run_blocking(&caller.user, run).await;
+            let supplied = match ran {
+                Ok(replies) => return Ok((into_single_reply(replies), lease)),
+                Err(shortage) => {
+                    self.quotas
+                        .await_resources(caller, shortage, &mut lease, slow)
+                        .await
+                }
+            };
+            slow = supplied.map_err(|error| error_reply(&error))?;
+        }
+    }
+
+    /// Runs the queued Redis commands of one key until none is left.
+    async fn run_queue(
+        self: Arc<Self>,
+        (queue_key, mut queue): NewQueue,
+        opener: Arc<RedisCaller>,
+    ) {
+        let mut env = Env::new(self.random());
+        let mut answer = None;
+        let mut contender = self
+            .contention
+            .contender(&queue_key.0, &queue_key.1, env.random());
+        let mut slow: Option<LongRunPermit> = None;
+        while let Some(jobs) = self.take_submissions(&queue_key, answer.is_none()) {
+            for job in jobs {
+                env.ttl_ms = job.waiter.ttl_ms;
+                env.value_bytes_max = job.waiter.value_bytes_max;
+                queue.push(job);
+            }
+            let keys = self.clone();
+            // An expensive batch runs on a thread from the quota of the oldest submission's user.
+            let is_heavy = !queue.is_cheap(answer.as_ref());
+            let payer = queue
+                .oldest_waiter()
+                .filter(|_| is_heavy)
+                .map(|first| first.caller.clone());
+            let advance = move || {
+                env.deadline = is_heavy.then(|| deadline(slow.as_ref()));
+                env.time_ms = keys.host.cluster_time_ms();
+                (queue.advance(answer, &mut env), queue, env, slow)
+            };
+            let progress;
+            (progress, queue, env, slow) = match payer {
+                Some(caller) => self.quotas.run_blocking(&caller.user, advance).await,
+                None => advance(),
+            };
+            if !progress.done.is_empty() {
+                contender.release_turn();
+                // The submission that had the permit is done.
+                slow = None;
+            }
+            for (ReplySender { sender, lease, .. }, answers) in progress.done {
+                // Ignore a send error: the Redis client has disconnected.
+                drop(sender.send((answers, Some(lease))));
+            }
+            // The permit for a slow run is valid for one run only.
+            let last_permit = slow.take();
+            if let Some((waiter, shortage)) = queue.deferred() {
+                match self
+                    .quotas
+                    .await_resources(&waiter.caller, shortage, &mut waiter.lease, last_permit)
+                    .await
+                {
+                    Ok(permit) => slow = permit,
+                    Err(error) => {
+                        answer = Some(Response::Error(error));
+                        continue;
+                    }
+                }
+            }
+            answer = match progress.request {
+                Some(mut request) => {
+                    if contender
+                        .wait_for_turn(KeyAccess::for_request(&request, queue.conflicts()))
+                        .await
+                    {
+                        request = queue.read_again().unwrap_or(request);
+                    }
+                    let first = queue.oldest_waiter();
+                    let caller = first.map_or(&opener, |first| &first.caller);
+                    Some(
+                        self.send_for_queue(&queue_key, caller, first, request)
+                            .await
+                            .unwrap_or_else(Response::Error),
+                    )
+                }
+                None => None,
+            };
+        }
+    }
+
+    /// Takes the newly submitted Redis commands for a key. Returns `None` if there are none and the
+    /// queue is idle; the key's task must then end.
+    fn take_submissions(
+        &self,
+        queue_key: &BucketAndKey,
+        is_idle: bool,
+    ) -> Option<Vec<Submission<ReplySender>>> {
+        let mut inner = self.inner();
+        let jobs = std::mem::take(inner.submissions.get_mut(queue_key)?);
+        if is_idle && jobs.is_empty() {
+            inner.submissions.remove(queue_key);
+            return None;
+        }
+        Some(jobs)
+    }
+
+    /// Returns the name of a database's bucket, which need not exist.
+    pub(super) fn bucket_name(&self, number: u32) -> &str {
+        &self.bucket_names[number as usize]
+    }
+
+    /// Returns the bucket of a Redis database. Creates a missing bucket in strong mode, if the user has
+    /// the role admin.
+    pub(super) async fn get_or_create_database(
+        &self,
+        user: &Principal,
+        number: u32,
+    ) -> Result<Arc<Database>, Reply> {
+        let epoch = self.host.ring_epoch();
+        if let Some((valid_in, database)) = self.inner().databases.get(&number)
+            && *valid_in == epoch
+        {
+            return Ok(database.clone());
+        }
+        let name = self.bucket_names[number as usize].clone();
+        let show = || BucketRequest::Show { name: name.clone() };
+        let info = match self.send_bucket_request(user, show()).await {
+            Err(error) if error.code == ErrorCode::UnknownBucket => {
+                let options = BucketOptions {
+                    mode: Some(Mode::Strong),
+                    value_bytes_max: u32::try_from(VALUE_BYTES_MAX).ok(),
+                    ..BucketOptions::default()
+                };
+                match self
+                    .send_bucket_request(user, BucketChange::Create(options).for_bucket(&name))
+                    .await
+                {
+                    // This user may not create the bucket. Return an error instead of treating the database
+                    // as empty: the bucket may exist, and this node may just not have heard of it yet.
+                    Err(error) if error.code == ErrorCode::Denied => {
+                        return Err(Reply::Error(format!(
+                            "NOPERM database {number} does not exist yet, and only the role admin \
+                             may create it: quorate bucket create {name} --mode strong \
+                             --value-bytes-max 4MiB"
+                        )));
+                    }
+                    Err(error) if error.code != ErrorCode::Conflict => Err(error),
+                    // This client or another has created the bucket. Only `Show` returns its id.
+                    Ok(_) | Err(_) => self.send_bucket_request(user, show()).await,
+                }
+            }
+            result => result,
+        };
+        let info = info.map_err(|error| error_reply(&error))?;
+        let database = Arc::new(Database {
+            bucket: name,
+            id: info.id.ok_or_else(unexpected_response)?,
+            kind: BucketKind {
+                mode: info.mode,
+                is_sorted: info.sorted,
+            },
+            ttl_ms: Some(info.ttl_ms).filter(|ttl_ms| *ttl_ms > 0),
+            value_bytes_max: info.value_bytes_max as usize,
+        });
+        let entry = (epoch, database.clone());
+        self.inner().databases.insert(number, entry);
+        Ok(database)
+    }
+
+    /// Returns the present id of a database's bucket. A bucket that is created again has another.
+    pub(super) async fn bucket_id(
+        &self,
+        caller: &RedisCaller,
+        database: &Database,
+    ) -> Result<u64, Reply> {
+        Ok(self.contents_ids(caller, database).await?[0])
+    }
+
+    /// Returns the id of the contents that a database's bucket serves, and then of those that it keeps.
+    pub(super) async fn contents_ids(
+        &self,
+        caller: &RedisCaller,
+        database: &Database,
+    ) -> Result<Vec<u64>, Reply> {
+        let name = database.bucket.clone();
+        let request = BucketRequest::Show { name }.with_timeout(TIMEOUT_MS);
+        let answer = self
+            .send_request(caller, request)
+            .await
+            .map_err(|error| error_reply(&error))?;
+        let Response::Bucket(info) = answer else {
+            return Err(unexpected_response());
+        };
+        let mut ids = vec![info.id.ok_or_else(unexpected_response)?];
+        for retained in info.kept() {
+            ids.extend(split_contents_name(&retained.contents).map(|(_, id)| id));
+        }
+        Ok(ids)
+    }
+
+    /// Returns the numbers of the databases whose buckets exist.
+    pub(super) async fn existing_databases(&self, caller: &RedisCaller) -> Result<Vec<u32>, Reply> {
+        let request = BucketRequest::List.with_timeout(TIMEOUT_MS);
+        let answer = self
+            .send_request(caller, request)
+            .await
+            .map_err(|error| error_reply(&error))?;
+        let Response::Buckets(buckets) = answer else {
+            return Err(unexpected_response());
+        };
+        let exists = |name: &String| buckets.iter().any(|info| info.name == *name);
+        let used = (0..).zip(&self.bucket_names).filter(|(_, name)| exists(name));
+        Ok(used.map(|(number, _)| number).collect())
+    }
+
+    pub(super) fn random(&self) -> u64 {
+        self.inner().env.random()
+    }
+
+    async fn send_bucket_request(
+        &self,
+        user: &Principal,
+        request: BucketRequest,
+    ) -> Result<BucketInfo, ErrorBody> {
+        let Response::Bucket(bucket) = self
+            .send_request_as(user, request.with_timeout(TIMEOUT_MS))
+            .await?
+        else {
+            return Err(ErrorBody::new(
+                ErrorCode::Internal,
+                "the bucket cannot be read",
+            ));
+        };
+        Ok(bucket)
+    }
+}

@@ -1,0 +1,190 @@
+//! Reads a snapshot of Redis or Valkey, and turns its keys into the lines of an export.
+//!
+//! The file is read twice. The first pass only checks it, so that a damaged snapshot changes nothing.
+
+use std::{
+    fs::File,
+    io::{self, BufRead, BufReader, Seek as _},
+    sync::Arc,
+};
+
+use quorate_redis::rdb::{SnapshotEntry, SnapshotError, SnapshotReader, SnapshotRecord, ImportTarget};
+use quorate_wire::{BucketInfo, ErrorCode, Mode};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{
+    skipped_entries::{SkippedEntries, Omission},
+    lines::{ImportLine, LineResult, LineSender, unzipped},
+};
+use crate::cli::{
+    bulk::{
+        progress::ProgressTask,
+        record::{BulkRecord, BulkSibling, RestoreStart},
+        tally::BulkTally,
+    },
+    failure::Failure,
+    terminal::output::note,
+};
+
+/// An open snapshot. Both passes read the same file, even if a server saves a new one under its name.
+#[derive(Clone)]
+pub(super) struct SnapshotFile {
+    file: Arc<File>,
+    size: u64,
+}
+
+impl SnapshotFile {
+    pub(super) fn new(file: File) -> io::Result<Self> {
+        Ok(Self {
+            size: file.metadata()?.len(),
+            file: Arc::new(file),
+        })
+    }
+
+    /// Copies input that can be read only once into a temporary file.
+    pub(super) async fn copy_of(mut input: Box<dyn BufRead + Send>) -> Result<Self, Failure> {
+        let copy = in_thread(move || {
+            let mut file = tempfile::tempfile()?;
+            io::copy(&mut input, &mut file)?;
+            Self::new(file)
+        });
+        copy.await?.map_err(|error| {
+            Failure::usage(format!(
+                "the snapshot cannot be copied into a temporary file: {error}; nothing was imported"
+            ))
+        })
+    }
+
+    /// Returns how many bytes of the file the current pass has read, and how many there are.
+    pub(super) fn progress(&self) -> Option<(u64, u64)> {
+        Some(((&*self.file).stream_position().ok()?, self.size))
+    }
+
+    fn reader(&self) -> Result<SnapshotReader<Box<dyn BufRead + Send>>, Failure> {
+        (&*self.file).rewind()?;
+        let input = BufReader::with_capacity(1 << 16, self.file.clone());
+        SnapshotReader::new(unzipped(Box::new(input))?).map_err(unreadable)
+    }
+
+    /// Reads the whole snapshot, and fails if it is damaged.
+    pub(super) async fn check(&self) -> Result<(), Failure> {
+        let tally = Arc::new(BulkTally::default());
+        let watched = self.clone();
+        let file = self.clone();
+        let progress =
+            ProgressTask::start(tally.clone(), "keys checked", move || watched.progress());
+        let checked = in_thread(move || {
+            let mut reader = file.reader()?;
+            while reader.next_entry().map_err(unreadable)?.is_some() {
+                tally.add_done(1);
+            }
+            Ok::<_, Failure>(reader)
+        });
+        let checked = checked.await;
+        progress.end().await;
+        let reader = checked?.map_err(|failure| Failure {
+            message: format!("{failure}; nothing was imported"),
+            advice: Some("fetch a new snapshot: redis-cli --rdb dump.rdb".to_owned()),
+            ..failure
+        })?;
+        if reader.is_cluster_shard() {
+            note(
+                "the snapshot contains only one shard of a Redis Cluster; import the snapshots of \
+                 the other primaries too",
+            );
+        }
+        if !reader.is_verified() {
+            note("the snapshot has no checksum, so corrupt values cannot be detected");
+        }
+        Ok(())
+    }
+
+    /// Starts to read the keys of one database. Returns their lines, and what is known once they have ended.
+    pub(super) fn read(
+        self,
+        database: u16,
+        bucket: &BucketInfo,
+        start: RestoreStart,
+    ) -> (
+        mpsc::Receiver<LineResult>,
+        impl Future<Output = Result<SkippedEntries, Failure>> + use<>,
+    ) {
+        let (mut sender, lines) = LineSender::channel();
+        let is_document = bucket.mode == Mode::Document;
+        // A document keeps its fields in one record, even in a sorted bucket.
+        let is_sorted = bucket.sorted && !is_document;
+        let value_bytes_max = bucket.value_bytes_max as usize;
+        let target = move || ImportTarget {
+            database,
+            is_sorted,
+            is_document,
+            value_bytes_max,
+            now_ms: start.now_ms(),
+        };
+        let skipped = in_thread(move || {
+            self.send_lines(target, &mut sender)
+                .unwrap_or_else(|failure| {
+                    sender.send(Err(failure));
+                    SkippedEntries::default()
+                })
+        });
+        (lines, skipped)
+    }
+
+    fn send_lines(
+        &self,
+        target: impl Fn() -> ImportTarget,
+        sender: &mut LineSender,
+    ) -> Result<SkippedEntries, Failure> {
+        let mut reader = self.reader()?;
+        let mut skipped = SkippedEntries::default();
+        let mut number = 0;
+        while sender.is_open()
+            && let Some(entry) = reader.next_entry().map_err(unreadable)?
+        {
+            match entry {
+                SnapshotEntry::Functions(name) => skipped.add(Omission::Functions, &name),
+                SnapshotEntry::ModuleData(name) => skipped.add(Omission::ModuleData, &name),
+                SnapshotEntry::Key(key) => {
+                    let converted = target().convert(&mut reader, &key, |record| {
+                        number += 1;
+                        sender.send(Ok(Ok(line(number, record))));
+                    });
+                    if let Some(reason) = converted.map_err(unreadable)? {
+                        skipped.add(Omission::Key(reason), &key.name);
+                    }
+                }
+            }
+        }
+        Ok(skipped)
+    }
+}
+
+fn line(number: u64, record: SnapshotRecord) -> ImportLine {
+    let record = BulkRecord {
+        key: record.name,
+        siblings: vec![BulkSibling {
+            value: record.value,
+            expires_at_ms: record.expires_at_ms,
+            ..BulkSibling::default()
+        }],
+    };
+    ImportLine::of_record(number, record)
+}
+
+fn unreadable(error: SnapshotError) -> Failure {
+    Failure::usage(format!("the Redis snapshot cannot be read: {error}"))
+}
+
+/// Starts work that blocks. Unlike a blocking task, a thread does not delay the end of the program.
+pub(super) fn in_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = Result<T, Failure>> {
+    let (sender, result) = oneshot::channel();
+    std::thread::spawn(move || drop(sender.send(work())));
+    async {
+        let stopped =
+            |_| Failure::new(ErrorCode::Internal, "the input reader stopped unexpectedly");
+        result.await.map_err(stopped)
+    }
+}

@@ -1,0 +1,114 @@
+//! Finds rows of a table that parse, but were split by an unquoted line break or joined by stray quotes.
+
+use std::{collections::VecDeque, io};
+
+use super::row_parser::{TableRow, TextInput};
+
+/// The most lines that are recognised as the pieces of one row.
+const PIECES_MAX: usize = 16;
+
+/// The rows after the header. A short row is held back until the next rows show whether it is a piece of one.
+pub(super) struct CheckedRows {
+    text: TextInput,
+    separator: u8,
+    columns: usize,
+    lookahead: VecDeque<TableRow>,
+}
+
+impl CheckedRows {
+    pub(super) const fn new(text: TextInput, separator: u8, columns: usize) -> Self {
+        Self {
+            text,
+            separator,
+            columns,
+            lookahead: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn row(&mut self) -> io::Result<Option<TableRow>> {
+        while self.lookahead.len() < PIECES_MAX
+            && self
+                .lookahead
+                .back()
+                .is_none_or(|row| width(row).is_some_and(|width| width < self.columns))
+            && let Some(mut row) = self.text.row(self.separator)?
+        {
+            if self.lookahead.is_empty() && self.columns > 1 && width(&row) == Some(1) {
+                let problem = "the line has no separator. If it is part of an adjacent row, that row is \
+                    incomplete: quote the field with the line break. Otherwise, add the missing separators";
+                row.fields = Err(problem.to_owned());
+            } else if row.fields.is_ok() && self.has_rows_in_quotes(&row) {
+                row.fields = Err(format!(
+                    "a quoted field contains the rows up to line {}; remove the stray quotes, or use JSON \
+                     Lines if this is intended",
+                    self.text.line_number
+                ));
+            }
+            self.lookahead.push_back(row);
+            self.reject_pieces();
+        }
+        Ok(self.lookahead.pop_front())
+    }
+
+    /// Rejects the last short rows if together they have exactly the columns of one row.
+    fn reject_pieces(&mut self) {
+        let widths = self.lookahead.iter().rev().map_while(width);
+        let mut joined = 1;
+        let earlier = widths
+            .take_while(|width| *width < self.columns)
+            .position(|width| {
+                joined += width - 1;
+                joined == self.columns
+            });
+        let problem = "this line and an adjacent one look like parts of one row; quote the field with the \
+            line break, or add the missing separators";
+        for row in self
+            .lookahead
+            .iter_mut()
+            .rev()
+            .take(earlier.map_or(0, |count| count + 1))
+        {
+            row.fields = Err(problem.to_owned());
+        }
+    }
+
+    /// True if a row has three or more lines that are all complete rows. Commas in prose precede a space.
+    fn has_rows_in_quotes(&self, row: &TableRow) -> bool {
+        self.columns > 1
+            && lines(row).count() > 2
+            && lines(row).all(|line| {
+                let fields = line.split(|byte| *byte == self.separator);
+                fields.filter(|field| !field.starts_with(b" ")).count() == self.columns
+            })
+    }
+
+    /// Returns a warning if a row is accepted, but may not mean what it says.
+    pub(super) fn warning_for(&self, row: &TableRow) -> Option<&'static str> {
+        let fields = row.fields.as_ref().ok()?;
+        let is_row =
+            |line: &&[u8]| line.split(|byte| *byte == self.separator).count() >= self.columns;
+        if lines(row).filter(is_row).count() > 1 {
+            Some("a quoted field contains lines that look like rows; check for stray quotes")
+        } else if fields.len() < self.columns {
+            Some(
+                "the row has fewer columns than the header; its last columns are taken to be empty",
+            )
+        } else if self.separator == b'\t' && fields.iter().any(|field| field.starts_with('"')) {
+            Some("a field begins with a quote, which is stored as data because tsv has no quoting")
+        } else {
+            None
+        }
+    }
+}
+
+/// Returns the number of fields, unless the row is malformed.
+fn width(row: &TableRow) -> Option<usize> {
+    row.fields.as_ref().ok().map(Vec::len)
+}
+
+/// Returns the lines of a row that are not blank.
+fn lines(row: &TableRow) -> impl Iterator<Item = &[u8]> {
+    row.text
+        .split(|byte| matches!(byte, b'\r' | b'\n'))
+        .filter(|line| !line.trim_ascii().is_empty())
+}

@@ -1,0 +1,146 @@
+//! Lists several token ranges of a bucket at once, and returns their pages in order.
+//!
+//! The first range is the whole bucket, so a small bucket takes few requests. Tokens are spread evenly, so
+//! each page tells how wide the next ranges may be to fit into one page each.
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream::FuturesOrdered};
+use quorate_client::{Cursor, Error, Keys, raw};
+use quorate_core::{cursor_position, listing_cursor, message::BucketId, storage::RecordKey};
+use quorate_wire::{ErrorCode, KeysReply};
+use tokio::task::{JoinHandle, yield_now};
+
+use crate::cli::{bulk::retry::Backoff, failure::Failure};
+
+/// The keys after a cursor, up to those of a token.
+struct TokenRange {
+    cursor: Bytes,
+    last_token: u64,
+    /// False for what a page has left over. That says little about the bucket: it may be of one collection.
+    is_whole: bool,
+}
+
+/// A range, the limit of its request, and its first page.
+type RangeAnswer = (TokenRange, u32, Result<KeysReply, Error>);
+
+/// A listing in progress.
+pub(super) struct RangeListing {
+    seed: u32,
+    bucket: BucketId,
+    /// The range before those in `requests`, if it needs another request.
+    unfinished: Option<TokenRange>,
+    requests: FuturesOrdered<JoinHandle<RangeAnswer>>,
+    /// Where the next new range begins; `None` if the ranges have reached the last token.
+    next_range_start: Option<Bytes>,
+    /// The number of tokens in a new range.
+    range_width: u64,
+    has_begun: bool,
+}
+
+impl RangeListing {
+    /// Starts after `cursor`, in a ring with this seed.
+    pub(super) fn new(seed: u32, bucket: BucketId, cursor: Bytes) -> Self {
+        Self {
+            seed,
+            bucket,
+            unfinished: None,
+            requests: FuturesOrdered::new(),
+            next_range_start: Some(cursor),
+            range_width: u64::MAX,
+            has_begun: false,
+        }
+    }
+
+    /// Returns the next page, or `None` at the end. Keeps `at_once` requests in flight; new ones have the
+    /// options of `keys`, and ask for `limit` keys.
+    pub(super) async fn next(
+        &mut self,
+        keys: &Keys,
+        limit: u32,
+        at_once: usize,
+        mut backoff: Backoff<'_>,
+    ) -> Result<Option<KeysReply>, Failure> {
+        loop {
+            if let Some(range) = self.unfinished.take() {
+                self.requests.push_front(request(keys, limit, range));
+            }
+            while self.requests.len() < at_once
+                && let Some(range) = self.plan_range()
+            {
+                self.requests.push_back(request(keys, limit, range));
+            }
+            // The new requests must leave now, or the nodes would idle while pages wait here.
+            yield_now().await;
+            let answer = self.requests.next().await.transpose();
+            match answer.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))? {
+                None => return Ok(None),
+                Some((range, limit, Ok(page))) => {
+                    return Ok(Some(self.on_page(&range, limit, page)));
+                }
+                Some((range, _, Err(error))) => {
+                    self.unfinished = Some(range);
+                    backoff.on_error(error.into()).await?;
+                }
+            }
+        }
+    }
+
+    fn plan_range(&mut self) -> Option<TokenRange> {
+        let cursor = self.next_range_start.take()?;
+        let last_token = cursor_token(&cursor).saturating_add(self.range_width);
+        self.next_range_start = self.cursor_after(last_token);
+        Some(TokenRange {
+            cursor,
+            last_token,
+            is_whole: true,
+        })
+    }
+
+    fn cursor_after(&self, token: u64) -> Option<Bytes> {
+        let position = RecordKey::new(token.checked_add(1)?, self.bucket, Bytes::new());
+        Some(listing_cursor(self.seed, &position))
+    }
+
+    /// Notes what is left of a range. Returns its page, with the cursor of a listing of the whole bucket.
+    fn on_page(&mut self, range: &TokenRange, limit: u32, mut page: KeysReply) -> KeysReply {
+        let last_token = range.last_token;
+        // The first page is short, and shows only how long values are.
+        if std::mem::replace(&mut self.has_begun, true) && range.is_whole {
+            let reached = page.cursor.as_ref().map_or(last_token, cursor_token);
+            let covered = reached.saturating_sub(cursor_token(&range.cursor));
+            // Ranges aim at three quarters of a page, so that few overflow by chance.
+            let percent = match page.cursor {
+                Some(_) => 75,
+                None => (75 * u64::from(limit) / page.items.len().max(1) as u64).min(400),
+            };
+            self.range_width = (covered / 100 + 1).saturating_mul(percent);
+        }
+        match page.cursor.clone() {
+            None => page.cursor = self.cursor_after(last_token),
+            Some(cursor) if last_token == u64::MAX => self.next_range_start = Some(cursor),
+            Some(cursor) => {
+                self.unfinished = Some(TokenRange {
+                    cursor,
+                    last_token,
+                    is_whole: false,
+                });
+            }
+        }
+        page
+    }
+}
+
+fn request(keys: &Keys, limit: u32, range: TokenRange) -> JoinHandle<RangeAnswer> {
+    let keys = raw::with_last_token(keys.clone(), range.last_token)
+        .after(&Cursor::from_bytes(range.cursor.clone()))
+        .limit(limit.into());
+    tokio::spawn(async move { (range, limit, raw::page(&keys).await) })
+}
+
+/// Returns the token at which a listing's cursor stands; zero for the empty one.
+fn cursor_token(cursor: &Bytes) -> u64 {
+    let position = cursor_position(cursor);
+    position
+        .first_chunk()
+        .map_or(0, |token| u64::from_be_bytes(*token))
+}

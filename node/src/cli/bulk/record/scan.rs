@@ -1,0 +1,361 @@
+//! Reads a whole bucket, page by page.
+//!
+//! Listings carry the values on which a quorum agrees. Only the other keys are read with gets. An incremental
+//! backup lists without values while few keys have changed.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use quorate_client::{Client, Error, Get, raw};
+use quorate_core::{message::BucketId, model::versions::listing_digest};
+use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeyItem, KeysReply, Name};
+use serde::{Deserialize, Serialize};
+
+use super::{json_line::BulkRecord, parallel_listing::RangeListing};
+use crate::cli::{
+    bulk::{retry::Backoff, tally::BulkTally},
+    failure::Failure,
+};
+
+/// How long a read is repeated while too few replicas answer, unless `--timeout` is given.
+const RETRY_FOR: Duration = Duration::from_mins(1);
+/// The number of concurrent reads.
+const CONCURRENT_READS: usize = 128;
+/// The maximum number of keys in a page.
+const PAGE_KEYS_MAX: u64 = 500;
+/// The number of token ranges that are listed at once, while the nodes have time.
+const CONCURRENT_RANGES: usize = 8;
+/// An incremental backup lists values if more than one in this many keys has changed.
+const KEYS_PER_CHANGE: usize = 8;
+/// The target size of a page in bytes. The number of keys is estimated from the previous page.
+const PAGE_BYTES: u64 = 16 << 20;
+/// 100 %, in thousandths. At this share of the nodes' time, reading a bucket is not throttled at all.
+const TIME_SHARE_FULL: u32 = 1_000;
+/// The smallest fraction of the time that a throttled backup still reads, in thousandths. It is
+/// higher than the minimum for the nodes' own background work, because a person waits for a backup.
+const TIME_SHARE_MIN: u32 = 200;
+const THROTTLE_PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// All keys of a bucket with their values, in the order of their tokens.
+pub(crate) struct BucketScan<'a> {
+    reader: ValueReader<'a>,
+    /// `None` if the keys are known.
+    listing: Option<RangeListing>,
+    lists_values: bool,
+    is_throttled: bool,
+    /// The number of keys in the next page. The first page is small, to learn how long values are.
+    page_size: u32,
+    base_lookup: Box<BaseLookup<'a>>,
+    /// The keys, if they are known without a listing.
+    known_keys: Option<Box<KnownKeys<'a>>>,
+}
+
+/// The items of a listing, each with the cursor that follows it.
+type KnownKeys<'a> = dyn Iterator<Item = (KeyItem, Bytes)> + Send + 'a;
+
+/// Looks up the digest and size of a key's values in an earlier backup. Call it with keys in order.
+type BaseLookup<'a> = dyn FnMut(&Name) -> Option<Outline> + Send + 'a;
+
+/// A summary of a key's values, from which an incremental backup sees whether the key has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Outline {
+    /// The digest of the key's versions, as a listing reports it.
+    pub(crate) digest: u64,
+    pub(crate) siblings: u64,
+    /// The total size of the key and its values in bytes.
+    pub(crate) bytes: u64,
+}
+
+/// Reads the values of keys.
+#[derive(Clone, Copy)]
+struct ValueReader<'a> {
+    client: &'a Client,
+    bucket: &'a str,
+    r: Option<u8>,
+    is_paced: bool,
+    retry_for: Duration,
+    tally: &'a BulkTally,
+}
+
+/// One page of a bucket's keys, with the values that were read for them.
+#[derive(Debug, Default)]
+pub(crate) struct ValuePage {
+    pub(crate) records: Vec<BulkRecord>,
+    /// A summary of every key of the page in order, including the unchanged keys that were not read.
+    pub(crate) outlines: Vec<(Name, Outline)>,
+    /// The keys that no replica can read, and why.
+    pub(crate) damaged: Vec<(Name, Failure)>,
+    /// Where the next page begins.
+    pub(crate) cursor: Option<Bytes>,
+    /// The fraction of the time that the busiest node can spare for background reads, in thousandths.
+    time_share: u32,
+}
+
+impl<'a> BucketScan<'a> {
+    /// Starts after `cursor`, which is empty or comes from an earlier page. Reads wait for `r`
+    /// replicas, by default the bucket's r. A read that too few replicas answer is repeated for
+    /// `retry_for`. `seed` is that of the ring.
+    pub(crate) fn new(
+        client: &'a Client,
+        bucket: &'a BucketInfo,
+        seed: u32,
+        r: Option<u8>,
+        retry_for: Option<Duration>,
+        cursor: Bytes,
+        tally: &'a BulkTally,
+    ) -> Result<Self, Failure> {
+        let reader = ValueReader {
+            client,
+            bucket: &bucket.name,
+            r,
+            is_paced: false,
+            retry_for: retry_for.unwrap_or(RETRY_FOR),
+            tally,
+        };
+        let id = bucket_id(bucket)?;
+        Ok(Self {
+            reader,
+            listing: Some(RangeListing::new(seed, id, cursor)),
+            lists_values: true,
+            is_throttled: false,
+            page_size: 16,
+            base_lookup: Box::new(|_| None),
+            known_keys: None,
+        })
+    }
+
+    /// Makes the reader slow down while the nodes are busy with other clients.
+    pub(crate) const fn paced(mut self) -> Self {
+        self.reader.is_paced = true;
+        self
+    }
+
+    /// Makes the reader skip the keys whose digest is the same as in `base_lookup`.
+    pub(crate) fn skip_unchanged(mut self, base_lookup: Box<BaseLookup<'a>>) -> Self {
+        self.base_lookup = base_lookup;
+        self.lists_values = false;
+        self
+    }
+
+    /// Takes these keys instead of a listing.
+    pub(crate) fn with_known_keys(mut self, known: Box<KnownKeys<'a>>) -> Self {
+        self.listing = None;
+        self.known_keys = Some(known);
+        self
+    }
+
+    /// Returns the next page of the known keys. The last one is empty.
+    fn next_known(&mut self) -> Option<KeysReply> {
+        let (items, mut cursors): (Vec<_>, Vec<_>) =
+            self.known_keys.as_mut()?.take(self.page_size as usize).unzip();
+        self.known_keys.take_if(|_| items.is_empty());
+        Some(KeysReply {
+            items,
+            cursor: cursors.pop(),
+            background_share: None,
+        })
+    }
+
+    async fn next_keys(&mut self) -> Result<Option<KeysReply>, Failure> {
+        let Some(listing) = &mut self.listing else {
+            return Ok(self.next_known());
+        };
+        let reader = self.reader;
+        let mut keys = reader.client.bucket(reader.bucket).keys();
+        if let Some(r) = reader.r {
+            keys = keys.r(r);
+        }
+        if reader.is_paced {
+            keys = raw::background_listing(keys);
+        }
+        if self.lists_values {
+            keys = raw::with_values(keys);
+        }
+        let at_once = if self.is_throttled { 1 } else { CONCURRENT_RANGES };
+        listing
+            .next(&keys, self.page_size, at_once, reader.backoff())
+            .await
+    }
+
+    /// Returns the next page, or `None` at the end.
+    pub(crate) async fn next(&mut self) -> Result<Option<ValuePage>, Failure> {
+        let began = Instant::now();
+        let Some(page) = self.next_keys().await? else {
+            return Ok(None);
+        };
+        let unchanged = page.items.iter().map(|item| {
+            (self.base_lookup)(&item.name()).filter(|outline| Some(outline.digest) == item.digest)
+        });
+        let unchanged = unchanged.collect();
+        let read = self.reader.read(page, unchanged).await?;
+        self.is_throttled = read.time_share < TIME_SHARE_FULL;
+        let bytes: u64 = read.outlines.iter().map(|(_, outline)| outline.bytes).sum();
+        if let Some(each) = bytes.checked_div(read.outlines.len() as u64) {
+            self.lists_values = read.records.len() * KEYS_PER_CHANGE > read.outlines.len();
+            let limit = (PAGE_BYTES / each.max(1)).min(PAGE_KEYS_MAX);
+            // Other clients' requests may queue behind a whole page, so pages shrink when nodes are
+            // busy.
+            self.page_size = (u32::try_from(limit).unwrap_or(1) * read.time_share / TIME_SHARE_FULL).max(1);
+        }
+        if self.is_throttled {
+            let pause = began.elapsed() * (TIME_SHARE_FULL - read.time_share) / read.time_share;
+            tokio::time::sleep(pause.min(THROTTLE_PAUSE_MAX)).await;
+        }
+        Ok(Some(read))
+    }
+}
+
+impl<'a> ValueReader<'a> {
+    fn backoff(self) -> Backoff<'a> {
+        Backoff::new(self.tally, Some(self.retry_for))
+    }
+
+    fn get(self, Name { key, sort }: Name) -> Get {
+        let mut get = self.client.get(self.bucket, key).sort(sort);
+        if let Some(r) = self.r {
+            get = get.r(r);
+        }
+        if self.is_paced {
+            get = raw::background_get(get);
+        }
+        get
+    }
+
+    /// Reads the items with the indexes in `pending`. Returns the result for each index.
+    async fn get_all(
+        self,
+        items: &[KeyItem],
+        mut pending: Vec<usize>,
+    ) -> Result<BTreeMap<usize, Result<GetReply, Error>>, Failure> {
+        let mut backoff = self.backoff();
+        let mut results = BTreeMap::new();
+        let mut is_retry = false;
+        while !pending.is_empty() {
+            let mut failed = Vec::new();
+            for batch in pending.chunks(CONCURRENT_READS) {
+                let gets = batch.iter().map(|at| self.get(items[*at].name()));
+                // A very large key can need more than the usual timeout.
+                let gets = gets
+                    .map(|get| {
+                        if is_retry {
+                            get.timeout(self.retry_for)
+                        } else {
+                            get
+                        }
+                    })
+                    .collect();
+                let answers = raw::get_many(gets).await;
+                for (&at, result) in batch.iter().zip(answers) {
+                    match result {
+                        Err(error) if is_transient(&error) => failed.push((at, error)),
+                        result => drop(results.insert(at, result)),
+                    }
+                }
+            }
+            if let Some((_, error)) = failed.last()
+                && let Err(failure) = backoff.on_error(error.clone().into()).await
+            {
+                // The retries are used up. If the listing had no digest for any failed key, their
+                // copies are damaged: report them and go on. Any other failure ends the command.
+                if failed.iter().any(|(at, _)| items[*at].digest.is_some()) {
+                    return Err(failure);
+                }
+                results.extend(failed.drain(..).map(|(at, error)| (at, Err(error))));
+            }
+            is_retry = true;
+            pending = failed.into_iter().map(|(at, _)| at).collect();
+        }
+        Ok(results)
+    }
+
+    async fn read(
+        self,
+        page: KeysReply,
+        unchanged: Vec<Option<Outline>>,
+    ) -> Result<ValuePage, Failure> {
+        let pending = (0..page.items.len())
+            .filter(|at| unchanged[*at].is_none() && page.items[*at].values.is_none())
+            .collect();
+        let mut results = self.get_all(&page.items, pending).await?;
+        let shares = results.values().flatten().filter_map(|got| got.background_share);
+        let mut read = ValuePage {
+            time_share: shares
+                .chain(page.background_share)
+                .fold(TIME_SHARE_FULL, u32::min)
+                .max(TIME_SHARE_MIN),
+            cursor: page.cursor,
+            ..ValuePage::default()
+        };
+        for (at, item) in page.items.into_iter().enumerate() {
+            let key = Name::new(item.key, item.sort);
+            if let Some(outline) = unchanged[at] {
+                read.outlines.push((key, outline));
+                continue;
+            }
+            let siblings = match results.remove(&at) {
+                Some(result) => result.map(|got| got.siblings),
+                None => Ok(item.values.unwrap_or_default().siblings),
+            };
+            match siblings {
+                // A key may have been deleted after it was listed.
+                Ok(siblings) if siblings.is_empty() => {}
+                Ok(siblings) => {
+                    // Compute the key's digest from the values just read. The digest in the listing
+                    // may describe another state of the key, and the next incremental backup would
+                    // then skip a change.
+                    let digest = listing_digest(&siblings);
+                    let record = BulkRecord::new(key.clone(), siblings);
+                    let outline = Outline {
+                        digest,
+                        siblings: record.siblings.len() as u64,
+                        bytes: record.bytes(),
+                    };
+                    read.outlines.push((key, outline));
+                    read.records.push(record);
+                }
+                // A key that does not fit into a response must not cost the other keys.
+                Err(error)
+                    if is_transient(&error)
+                        || matches!(
+                            error.code(),
+                            ErrorCode::Internal | ErrorCode::InvalidArgument
+                        ) =>
+                {
+                    read.damaged.push((key, error.into()));
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        self.tally.add_done(read.outlines.len() as u64);
+        Ok(read)
+    }
+}
+
+/// Returns the id of a bucket. Fails if the settings lack it, since any default would name another bucket.
+pub(crate) fn bucket_id(bucket: &BucketInfo) -> Result<BucketId, Failure> {
+    bucket.id.map(BucketId).ok_or_else(Failure::wrong_answer)
+}
+
+/// Fails with `unknown_bucket` if the bucket was dropped, even if a new bucket has its name now.
+pub(crate) async fn check_same_bucket(client: &Client, bucket: &BucketInfo) -> Result<(), Failure> {
+    let now = client.admin().bucket(&bucket.name).await?;
+    // A swap and its rollback leave the id as it was.
+    let is_rolled_back =
+        now.name == bucket.name && now.loads.is_some() && now.feed_starts != bucket.feed_starts;
+    if !is_rolled_back && now.id.zip(bucket.id).is_none_or(|(now, then)| now == then) {
+        return Ok(());
+    }
+    let message = format!(
+        "bucket {} was swapped, or dropped and recreated, while it was being read; repeat the \
+         command",
+        bucket.name
+    );
+    Err(Failure::new(ErrorCode::UnknownBucket, message))
+}
+
+fn is_transient(error: &Error) -> bool {
+    matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Overloaded)
+}

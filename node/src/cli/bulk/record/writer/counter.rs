@@ -1,0 +1,124 @@
+//! Imports a counter. No ordinary write replaces increments, so that takes a delete and an increment.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use quorate_client::{Context, Put, raw};
+use quorate_wire::{ErrorCode, GetReply};
+
+use super::{RecordResult, RecordWriter, parse_counter, was_applied};
+use crate::cli::{
+    bulk::{record::json_line::BulkRecord, retry::Backoff},
+    failure::Failure,
+};
+
+/// When a counter expires after it was set.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CounterExpiry {
+    /// After the ttl of its bucket, if there is one.
+    BucketTtl,
+    /// At this time in Unix milliseconds, or never.
+    At(Option<u64>),
+}
+
+impl CounterExpiry {
+    fn apply_to(self, increment: Put) -> Put {
+        match self {
+            Self::BucketTtl => increment,
+            Self::At(None) => increment.never_expires(),
+            Self::At(Some(at_ms)) => {
+                increment.expires_at(UNIX_EPOCH + Duration::from_millis(at_ms))
+            }
+        }
+    }
+}
+
+impl RecordWriter {
+    /// Gives the counter with the key of `record` a decimal `value`. Increments that come while the
+    /// counter is replaced are added to that value.
+    pub(crate) async fn set_counter(
+        &self,
+        record: &BulkRecord,
+        value: &[u8],
+        expiry: CounterExpiry,
+        backoff: &mut Backoff<'_>,
+    ) -> Result<RecordResult, Failure> {
+        let sum = parse_counter(value)?;
+        let bucket = self.client.bucket(&self.bucket.name);
+        let add = bucket
+            .increment(&record.key.key, sum)
+            .sort(&record.key.sort)
+            .sloppy(false);
+        let create = expiry.apply_to(add.clone().if_absent());
+        let mut result = RecordResult::Added;
+        loop {
+            let got = self.read(record, backoff).await?;
+            // Once a delete was sent, the old value may be gone, so the new one must follow.
+            if result == RecordResult::Added && !got.siblings.is_empty() {
+                if self.counter_matches(&got, sum, expiry) {
+                    return Ok(RecordResult::Identical);
+                }
+                result = RecordResult::Replaced;
+            }
+            if !self.clear_counter(record, got, backoff).await? {
+                continue;
+            }
+            if was_applied(send!(
+                self.batchers.puts,
+                self.client.op_id(),
+                backoff,
+                create.clone()
+            ))? {
+                return Ok(result);
+            }
+            if result == RecordResult::Replaced {
+                send!(
+                    self.batchers.puts,
+                    self.client.op_id(),
+                    backoff,
+                    add.clone()
+                )?;
+                return Ok(result);
+            }
+        }
+    }
+
+    /// True if the counter has this sum and expiry. A ttl of the bucket must begin anew.
+    fn counter_matches(&self, got: &GetReply, sum: i64, expiry: CounterExpiry) -> bool {
+        let expires_at_ms = match expiry {
+            CounterExpiry::BucketTtl if self.bucket.ttl_ms != 0 => return false,
+            CounterExpiry::BucketTtl => None,
+            CounterExpiry::At(at_ms) => at_ms,
+        };
+        let value = Some(sum.to_string().into());
+        let mut versions = got.siblings.iter();
+        versions.any(|live| live.value == value && live.expires_at_ms == expires_at_ms)
+    }
+
+    /// Deletes the increments in `got`. Returns false if the counter must be read again: a fold outdates
+    /// its context, so a retry with that one may never succeed.
+    async fn clear_counter(
+        &self,
+        record: &BulkRecord,
+        got: GetReply,
+        backoff: &mut Backoff<'_>,
+    ) -> Result<bool, Failure> {
+        if got.siblings.is_empty() {
+            return Ok(true);
+        }
+        let delete = self
+            .client
+            .delete(self.bucket.name.as_str(), &record.key.key)
+            .sort(&record.key.sort)
+            .context(&got.context.map(Context::from_bytes))
+            .sloppy(false);
+        let Err(failure) = self.batchers.deletes.send(delete).await else {
+            return Ok(true);
+        };
+        if matches!(failure.code, ErrorCode::Conflict | ErrorCode::Stale) {
+            backoff.pause(failure).await?;
+        } else {
+            backoff.on_error(failure).await?;
+        }
+        Ok(false)
+    }
+}

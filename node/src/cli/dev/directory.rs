@@ -1,0 +1,480 @@
+//! Creates and extends the directory of a dev cluster: certificates, configurations, client
+//! profile.
+//! `client.toml` is written last, so its presence means that the directory is complete. A marker file
+//! exists while the directory is being filled; if the next start finds it, it clears the directory and
+//! begins again. A directory with any other content is refused.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, File, TryLockError},
+    io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use quorate_ring::{MAIN_SITE, Member, SiteCounts};
+use quorate_server::{
+    config::{EngineSetting, MemberConfig},
+    dev::partition::PartitionSides,
+};
+use quorate_wire::ErrorCode;
+
+use super::{
+    network,
+    node::{DevNode, by_site},
+};
+use crate::cli::{
+    failure::Failure,
+    files::replace_file,
+    nodes::{
+        dev_options::DevTopology,
+        pki,
+        config_text::{self, site_setting},
+    },
+};
+
+const PROFILE_FILE: &str = "client.toml";
+const INCOMPLETE_MARKER: &str = ".incomplete";
+const LOCK_FILE: &str = ".lock";
+const TOKEN_FILE: &str = "http.token";
+/// The most nodes of a new cluster.
+const NODES_MAX: u16 = 100;
+/// By default, a node's Redis port is this much lower than its QUIC port.
+const REDIS_PORT_OFFSET: u16 = 1_000;
+
+/// The ports of a node for QUIC, HTTP and Redis clients.
+struct NodePorts {
+    quic: u16,
+    http: u16,
+    redis: u16,
+}
+
+/// Returns how many nodes each site has. `None` if no node has a site.
+fn site_counts(nodes: &[DevNode]) -> Option<SiteCounts> {
+    let counts = by_site(nodes)
+        .into_iter()
+        .map(|(site, own)| format!("{site}={}", own.len()));
+    let counts = counts.collect::<Vec<_>>().join(",").parse().ok();
+    counts.filter(|_| nodes.iter().any(|node| node.site != MAIN_SITE))
+}
+
+/// Returns the line of a configuration that delays the packets to other sites.
+fn delay_setting(delay: Option<Duration>) -> String {
+    delay.map_or_else(String::new, |delay| {
+        let ms = delay.as_millis();
+        let file = network::SITES_FILE;
+        format!("dev_delay = {{ each_way = \"{ms}ms\", sites_file = \"../{file}\" }}\n")
+    })
+}
+
+fn engine_setting(engine: Option<EngineSetting>) -> String {
+    engine.map_or_else(String::new, |engine| format!("engine = \"{}\"\n", engine.0))
+}
+
+fn origins_setting(origins: &[String]) -> String {
+    if origins.is_empty() {
+        return String::new();
+    }
+    format!("http_origins = {}\n", toml::Value::from(origins.to_vec()))
+}
+
+impl DevTopology {
+    /// Checks that the options agree with an existing dev cluster, whose nodes, ports and zones are fixed.
+    pub(super) fn check(&self, nodes: &[DevNode]) -> Result<(), Failure> {
+        let zones = nodes.iter().map(|node| &node.zone);
+        let zones = zones.collect::<BTreeSet<_>>().len();
+        let first = &nodes[0];
+        for (flag, given, actual) in [
+            ("--nodes", self.nodes, nodes.len()),
+            ("--base-port", self.base_port, first.quic.port().into()),
+            ("--base-http", self.base_http, first.http.port().into()),
+            ("--base-redis", self.base_redis, first.redis.port().into()),
+            ("--zones", self.zones, zones),
+        ] {
+            if given.is_some_and(|given| usize::from(given) != actual) {
+                return Err(Failure::usage(format!(
+                    "the cluster in this directory was created with {flag} {actual}: omit {flag}, use \
+                     another --dir, or delete its data and start again with --fresh"
+                )));
+            }
+        }
+        for (flag, differs) in [
+            (
+                "--sites",
+                self.sites.is_some() && self.sites != site_counts(nodes),
+            ),
+            (
+                "--engine",
+                self.engine.is_some() && self.engine != first.engine,
+            ),
+            ("--delay", self.delay.is_some() && self.delay != first.delay),
+            (
+                "--http-origins",
+                self.http_origins
+                    .as_ref()
+                    .is_some_and(|given| *given != first.http_origins),
+            ),
+        ] {
+            if differs {
+                return Err(Failure::usage(format!(
+                    "the cluster in this directory was not created with that {flag}: omit {flag}, \
+                     use another --dir, or delete its data and start again with --fresh"
+                )));
+            }
+        }
+        let actual = &first.redis_multi;
+        if self.redis_multi.as_ref().is_some_and(|given| given != actual) {
+            return Err(Failure::usage(format!(
+                "the cluster in this directory has redis_multi = \"{actual}\": change the setting in \
+                 each node.toml, use another --dir, or delete its data and start again with \
+                 --fresh"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns these options, with the missing ones taken from an existing dev cluster.
+    pub(super) fn with_defaults_from(&self, nodes: &[DevNode]) -> Self {
+        let first = &nodes[0];
+        let zones = nodes.iter().map(|node| &node.zone);
+        let zones = zones.collect::<BTreeSet<_>>().len();
+        let sites = site_counts(nodes).filter(|_| self.nodes.is_none());
+        let nodes = u16::try_from(nodes.len());
+        let zones = u16::try_from(zones);
+        let quic = first.quic.port();
+        let http = first.http.port();
+        let redis = first.redis.port();
+        Self {
+            nodes: self.nodes.or_else(|| nodes.ok()),
+            sites: self.sites.clone().or(sites),
+            engine: self.engine.or(first.engine),
+            delay: self.delay.or(first.delay),
+            base_port: Some(self.base_port.unwrap_or(quic)),
+            base_http: Some(self.base_http.unwrap_or(http)),
+            base_redis: Some(self.base_redis.unwrap_or(redis)),
+            zones: self.zones.or_else(|| zones.ok()),
+            http_origins: self
+                .http_origins
+                .clone()
+                .or_else(|| Some(first.http_origins.clone())),
+            redis_multi: self
+                .redis_multi
+                .clone()
+                .or_else(|| Some(first.redis_multi.clone())),
+        }
+    }
+
+    fn node_count(&self) -> u16 {
+        let in_sites = |sites: &SiteCounts| sites.iter().map(|(_, count)| u16::from(count)).sum();
+        self.sites
+            .as_ref()
+            .map(in_sites)
+            .or(self.nodes)
+            .unwrap_or(3)
+    }
+
+    fn site(&self, number: u16) -> &str {
+        let sites = self.sites.iter().flat_map(SiteCounts::iter);
+        let mut node_sites =
+            sites.flat_map(|(site, count)| std::iter::repeat_n(site, count.into()));
+        node_sites.nth(usize::from(number) - 1).unwrap_or(MAIN_SITE)
+    }
+
+    fn zone(&self, number: u16) -> String {
+        format!("z{}", (number - 1) % self.zones.unwrap_or(1) + 1)
+    }
+
+    /// The ports of a node for QUIC, HTTP and Redis clients.
+    fn ports(&self, number: u16) -> Result<NodePorts, Failure> {
+        let port = |base: u16| {
+            let port = base.checked_add(number - 1);
+            let message = || {
+                format!(
+                    "{number} ports starting at {base} would exceed port 65535; choose a lower \
+                     base port"
+                )
+            };
+            port.ok_or_else(|| Failure::usage(message()))
+        };
+        let base = self.base_port.unwrap_or(7400);
+        let below = if base > REDIS_PORT_OFFSET {
+            base - REDIS_PORT_OFFSET
+        } else {
+            6400
+        };
+        Ok(NodePorts {
+            quic: port(base)?,
+            http: port(self.base_http.unwrap_or(8400))?,
+            redis: port(self.base_redis.unwrap_or(below))?,
+        })
+    }
+}
+
+/// Ensures that only one process at a time creates or starts a cluster in a directory.
+pub(super) struct DevLock {
+    _file: File,
+}
+
+impl DevLock {
+    /// Locks the directory, and creates it if necessary.
+    pub(super) fn acquire(dir: &Path) -> Result<Self, Failure> {
+        let problem = |error: io::Error| Failure::usage(format!("{}: {error}", dir.display()));
+        fs::create_dir_all(dir).map_err(problem)?;
+        let file = File::create(dir.join(LOCK_FILE)).map_err(problem)?;
+        match file.try_lock() {
+            Ok(()) => Ok(Self { _file: file }),
+            Err(TryLockError::WouldBlock) => {
+                let message = format!("another `quorate dev` is starting in {}", dir.display());
+                Err(Failure::new(ErrorCode::Conflict, message))
+            }
+            Err(TryLockError::Error(error)) => Err(problem(error)),
+        }
+    }
+}
+
+/// A directory that holds a dev cluster.
+pub(super) struct DevDirectory {
+    dir: PathBuf,
+}
+
+impl DevDirectory {
+    /// Whether the directory contains a complete cluster.
+    pub(super) fn exists(dir: &Path) -> bool {
+        dir.join(PROFILE_FILE).exists()
+    }
+
+    pub(super) fn open(dir: &Path) -> Result<Self, Failure> {
+        DevNode::all(dir)?;
+        Ok(Self {
+            dir: dir.to_owned(),
+        })
+    }
+
+    /// The bearer token for HTTP, created on first use.
+    pub(super) fn token(dir: &Path) -> Result<String, Failure> {
+        let path = dir.join(TOKEN_FILE);
+        if !path.exists() {
+            let token = pki::issue_token(&dir.join("ca"), &pki::UserArgs::admin("dev-admin"), None)?.text;
+            pki::write_new(&path, &format!("{token}\n"), 0o600)?;
+        }
+        Ok(fs::read_to_string(path)?.trim().to_owned())
+    }
+
+    /// Removes the cluster with all its data. The empty directory remains.
+    pub(super) fn remove(&self) -> Result<(), Failure> {
+        clear(&self.dir)
+    }
+
+    /// Creates the files of a new cluster.
+    pub(super) fn create(dir: &Path, shape: &DevTopology) -> Result<Self, Failure> {
+        let marker = dir.join(INCOMPLETE_MARKER);
+        if marker.exists() {
+            clear(dir)?;
+        }
+        let mut entries = fs::read_dir(dir)?.filter_map(Result::ok);
+        if let Some(entry) = entries.find(|entry| entry.file_name() != LOCK_FILE) {
+            let message = format!(
+                "{} is not a dev cluster and is not empty (it contains {}): use another --dir",
+                dir.display(),
+                entry.file_name().display()
+            );
+            return Err(Failure::usage(message));
+        }
+        if shape.node_count() > NODES_MAX {
+            return Err(Failure::usage(format!(
+                "a dev cluster can be created with at most {NODES_MAX} nodes"
+            )));
+        }
+        shape.ports(shape.node_count())?;
+        File::create(&marker)?;
+        pki::write_gitignore(dir, "*")?;
+        let layout = Self {
+            dir: dir.to_owned(),
+        };
+        match layout.write_files(shape) {
+            Ok(()) => {
+                fs::remove_file(&marker)?;
+                Ok(layout)
+            }
+            Err(failure) => {
+                // Ignore an error of the removal: the original failure matters more.
+                let _ = layout.remove();
+                Err(failure)
+            }
+        }
+    }
+
+    fn write_files(&self, shape: &DevTopology) -> Result<(), Failure> {
+        let ca = self.dir.join("ca");
+        pki::create_ca(&ca, "dev", None)?;
+        let mut members = String::new();
+        for number in 1..=shape.node_count() {
+            let port = shape.ports(number)?.quic;
+            members.push_str(&config_text::member(&MemberConfig {
+                name: format!("n{number}"),
+                address: format!("127.0.0.1:{port}"),
+                site: shape.site(number).to_owned(),
+                zone: shape.zone(number),
+                weight: 1,
+            }));
+        }
+        let cluster = format!("\n[cluster]\nname = \"dev\"\npartitions = 256\n{members}");
+        for number in 1..=shape.node_count() {
+            self.create_node(
+                number,
+                shape.ports(number)?,
+                &shape.zone(number),
+                &format!(
+                    "{}{}{}{}redis_multi = \"{}\"\n",
+                    engine_setting(shape.engine),
+                    site_setting(shape.site(number)),
+                    delay_setting(shape.delay),
+                    origins_setting(shape.http_origins.as_deref().unwrap_or_default()),
+                    shape.redis_multi.as_deref().unwrap_or("refuse")
+                ),
+                &cluster,
+            )?;
+        }
+        pki::issue_client(
+            &ca,
+            &pki::UserArgs::admin("dev-admin"),
+            &self.dir.join("client"),
+            None,
+        )?;
+        self.write_node_lists()
+    }
+
+    /// Creates the certificate and configuration of one node. `before` and `after` are added to the
+    /// configuration before and after its `[tls]` section.
+    fn create_node(
+        &self,
+        number: u16,
+        ports: NodePorts,
+        zone: &str,
+        before: &str,
+        after: &str,
+    ) -> Result<(), Failure> {
+        let home = self.dir.join(format!("node{number}"));
+        let hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
+        let ca = self.dir.join("ca");
+        pki::issue_node(&ca, &hosts, &home.join("tls"), &format!("n{number}"), None)?;
+        let NodePorts { quic, http, redis } = ports;
+        let cut = network::CUT_FILE;
+        let tls = config_text::TLS_SECTION;
+        let text = format!(
+            "name = \"n{number}\"\nlisten = \"127.0.0.1:{quic}\"\n\
+             http = \"127.0.0.1:{http}\"\nredis = \"127.0.0.1:{redis}\"\n\
+             data_dir = \"data\"\nzone = \"{zone}\"\n\
+             memory = \"512MiB\"\ndrain_grace = \"0s\"\n\
+             dev_cut_file = \"../{cut}\"\n{before}{tls}{after}"
+        );
+        Ok(fs::write(home.join("node.toml"), text)?)
+    }
+
+    /// Writes the files that list the nodes: a profile for each site if there are several, and `client.toml`
+    /// with the nodes of the first. That profile names no site, so that `--node` can reach every node.
+    fn write_node_lists(&self) -> Result<(), Failure> {
+        let nodes = DevNode::all(&self.dir)?;
+        let sites = by_site(&nodes);
+        let profile = |own: &[&DevNode]| config_text::profile(own.iter().map(|node| node.quic));
+        if nodes[0].delay.is_some() {
+            let mut groups = BTreeMap::<_, Vec<_>>::new();
+            for node in &nodes {
+                let group = if sites.len() > 1 {
+                    &node.site
+                } else {
+                    &node.zone
+                };
+                groups.entry(group).or_default().push(node.quic);
+            }
+            let text = PartitionSides(groups.into_values().collect()).to_string();
+            replace_file(&self.dir.join(network::SITES_FILE), text.as_bytes(), 0o644)?;
+        }
+        for (site, own) in sites.iter().filter(|_| sites.len() > 1) {
+            let text = format!("{}site = \"{site}\"\n", profile(own));
+            fs::write(self.dir.join(Self::profile_of(site)), text)?;
+        }
+        Ok(fs::write(self.dir.join(PROFILE_FILE), profile(&sites[0].1))?)
+    }
+
+    /// Returns the file name of the profile for the clients of a site.
+    pub(super) fn profile_of(site: &str) -> String {
+        format!("client-{site}.toml")
+    }
+
+    /// Creates the files of one more node, which joins the cluster through the existing nodes.
+    pub(super) fn add(&self, site: Option<&str>) -> Result<DevNode, Failure> {
+        let nodes = DevNode::all(&self.dir)?;
+        let first = &nodes[0];
+        let site = site.unwrap_or(&first.site);
+        // The name goes into files, and into the name of one.
+        Member::new(&first.name, &first.quic.to_string(), &first.zone, 1)
+            .and_then(|member| member.in_site(site))
+            .map_err(|error| Failure::usage(error.to_string()))?;
+        let count = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
+        let port = |first: u16| {
+            let port = first.checked_add(count);
+            port.ok_or_else(|| Failure::usage("there is no port left for another node"))
+        };
+        let ports = NodePorts {
+            quic: port(first.quic.port())?,
+            http: port(first.http.port())?,
+            redis: port(first.redis.port())?,
+        };
+        let zones: BTreeSet<&String> = nodes.iter().map(|node| &node.zone).collect();
+        let zone = format!("z{}", usize::from(count) % zones.len() + 1);
+        let mut through: Vec<&DevNode> = nodes.iter().collect();
+        through.sort_by_key(|node| node.site != site);
+        let addresses: Vec<_> = through
+            .iter()
+            .map(|node| format!("\"{}\"", node.quic))
+            .collect();
+        let join = format!(
+            "{}{}{}{}join = [{}]\nredis_multi = \"{}\"\n",
+            engine_setting(first.engine),
+            site_setting(site),
+            delay_setting(first.delay),
+            origins_setting(&first.http_origins),
+            addresses.join(", "),
+            first.redis_multi
+        );
+        self.create_node(count + 1, ports, &zone, &join, "")?;
+        self.write_node_lists()?;
+        DevNode::from_config(&self.dir, count + 1)
+    }
+
+    /// Reverts [`add`](Self::add): removes the new node from the dev cluster's files.
+    pub(super) fn undo_add(&self, node: &DevNode) -> Result<(), Failure> {
+        fs::remove_dir_all(node.home())?;
+        // The node may have been the only one of its site. Any other profile is written again.
+        let _ = fs::remove_file(self.dir.join(Self::profile_of(&node.site)));
+        self.write_node_lists()
+    }
+}
+
+/// Removes all files of a dev cluster, and `client.toml` first: without it the directory is
+/// incomplete.
+fn clear(dir: &Path) -> Result<(), Failure> {
+    let profile = dir.join(PROFILE_FILE);
+    if profile.exists() {
+        File::create(dir.join(INCOMPLETE_MARKER))?;
+        fs::remove_file(profile)?;
+    }
+    let mut marked = None;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_name() == LOCK_FILE {
+            continue;
+        }
+        if entry.file_name() == INCOMPLETE_MARKER {
+            marked = Some(entry.path());
+        } else if entry.file_type()?.is_dir() {
+            fs::remove_dir_all(entry.path())?;
+        } else {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    // Remove the file that marks the directory as unfinished last, so that the next start can
+    // complete an interrupted removal.
+    marked.map_or(Ok(()), |path| Ok(fs::remove_file(path)?))
+}

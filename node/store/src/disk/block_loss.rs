@@ -1,0 +1,195 @@
+//! Decides what a store writes when it drops the unreadable key ranges of an SSTable.
+//!
+//! The keys in a corrupt block are unknown, and the block may have overwritten or deleted rows in older
+//! SSTables. Both engines therefore make the following changes, no later than they drop the block:
+//!
+//! | lost | change |
+//! |---|---|
+//! | records | a gap is opened, and possibly superseded records move to the quarantine |
+//! | pieces | a gap is opened for their records, which read as corrupt until they are refilled |
+//! | hints | possibly superseded hints are emptied, so that the node counts them as lost |
+//! | the node's own state | it is restored from the writer's copy |
+//! | Merkle hashes | their seal is deleted |
+//! | other derived rows | a gap without records is opened, because any gap makes the node rebuild them |
+#![expect(
+    clippy::disallowed_methods,
+    reason = "a quarantined record has a timestamp"
+)]
+
+use std::{collections::BTreeSet, path::Path, time::SystemTime};
+
+use bytes::Bytes;
+use quorate_core::storage::{
+    BucketId, MERKLE_SEAL_KEY, Table, Write,
+    gap::Gap,
+    pieces,
+    quarantine::{self, QUARANTINE_END, QUARANTINE_PREFIX},
+    scan::token_of,
+};
+use quorate_wire::QuarantineReason;
+
+use super::{
+    adapter::EngineView,
+    key_layout::{self, KeyRange, engine_key, store_key, table_of},
+    maintenance::RepairError,
+    writer::Writer,
+};
+
+/// Marks a loss of derived rows. No bucket has this id, so there is nothing to refill.
+const GAP_WITHOUT_RECORDS: Gap = Gap {
+    bucket: Some(BucketId(u64::MAX)),
+    ..Gap::new(0, 0)
+};
+
+/// Returns the writes that withdraw an older row, which a corrupt block may have overwritten or deleted.
+/// `view` supplies the pieces of a record.
+pub(crate) fn invalidate_row(view: &dyn EngineView, full_key: &[u8], value: &Bytes) -> Vec<Write> {
+    let Some(table) = table_of(full_key) else {
+        return Vec::new();
+    };
+    let key = Bytes::copy_from_slice(store_key(full_key));
+    match table {
+        Table::Objects => quarantine_record(view, &key, value)
+            .unwrap_or_else(|| vec![Write::Delete { table, key }]),
+        Table::Hints => vec![Write::Put {
+            table,
+            key,
+            value: Bytes::new(),
+        }],
+        // Pieces and quarantined records are never overwritten, so they cannot be outdated.
+        Table::Pieces => Vec::new(),
+        Table::Meta if key.starts_with(QUARANTINE_PREFIX) => Vec::new(),
+        Table::Meta | Table::Trees | Table::Index | Table::Feed | Table::DueWork => {
+            vec![Write::Delete { table, key }]
+        }
+    }
+}
+
+/// Returns the writes that move a record to the quarantine, or `None` if some of its pieces are gone.
+fn quarantine_record(view: &dyn EngineView, key: &Bytes, head: &Bytes) -> Option<Vec<Write>> {
+    let mut record = head.to_vec();
+    for piece in pieces::keys(key, head) {
+        record.extend(view.get(&engine_key(Table::Pieces, &piece)).ok()??);
+    }
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0);
+    let reason = QuarantineReason::LostWrites;
+    let mut writes = quarantine::move_record(reason, now_ms, Table::Objects, key, &record.into());
+    // A commit that waits for this repair may rely on the pieces.
+    writes.retain(|write| write.table() != Table::Pieces);
+    (!writes.is_empty()).then_some(writes)
+}
+
+/// Returns the writes that record the loss of these key ranges. Apply them after those of [`invalidate_row`].
+/// `corrupt` reads the store while it still has the corrupt blocks. `surviving` returns only rows that remain.
+///
+/// # Errors
+///
+/// If the node's own state is affected, and the writer has no copy of it.
+pub(crate) fn writes_for_loss(
+    writer: &Writer,
+    corrupt: &dyn EngineView,
+    surviving: &dyn EngineView,
+    lost: &[KeyRange],
+) -> Result<Vec<Write>, RepairError> {
+    let buckets = writer.known_buckets();
+    let mut batch = Vec::new();
+    let mut gaps = BTreeSet::new();
+    for range in lost {
+        for table in Table::ALL {
+            let Some(range) = key_layout::within_prefix(range, &[table as u8]) else {
+                continue;
+            };
+            match table {
+                Table::Objects => gaps.extend(key_layout::record_gaps(&range, buckets.as_deref())),
+                Table::Pieces => gaps.extend(piece_gaps(surviving, &range, buckets.as_deref())),
+                Table::Meta => batch.extend(restore_node_metadata(writer, corrupt, &range)?),
+                Table::Hints => {}
+                Table::Trees => batch.push(Write::Delete {
+                    table,
+                    key: MERKLE_SEAL_KEY.into(),
+                }),
+                Table::Index | Table::Feed | Table::DueWork => gaps.extend([GAP_WITHOUT_RECORDS]),
+            }
+        }
+    }
+    let gaps = gaps
+        .into_iter()
+        .flat_map(|gap| gap.distinct_from(&writer.earlier_gaps));
+    batch.extend(gaps.map(Gap::put_marker));
+    Ok(batch)
+}
+
+/// Returns the gaps that cover the records whose pieces were in the range `lost`.
+fn piece_gaps(surviving: &dyn EngineView, lost: &KeyRange, buckets: Option<&[BucketId]>) -> Vec<Gap> {
+    let tokens = key_layout::tokens_after_prefix(lost, &[Table::Pieces as u8]);
+    let Some(buckets) = buckets else {
+        return vec![tokens];
+    };
+    let is_lost = |piece: Bytes| {
+        let key = engine_key(Table::Pieces, &piece);
+        lost.contains(&key) && !matches!(surviving.get(&key), Ok(Some(_)))
+    };
+    let gap_in = |bucket: BucketId| {
+        let widest = Gap {
+            bucket: Some(bucket),
+            ..tokens
+        };
+        let mut gap = None;
+        for entry in surviving.range(key_layout::record_range(bucket, tokens), false) {
+            let Ok((key, head)) = entry else {
+                return Some(widest);
+            };
+            let key = store_key(&key);
+            if pieces::keys(key, &head).any(is_lost) {
+                let first = token_of(key);
+                gap.get_or_insert(Gap { first, ..widest }).last = first;
+            }
+        }
+        gap
+    };
+    buckets.iter().copied().filter_map(gap_in).collect()
+}
+
+/// Returns the writes that restore the rows of the `Meta` table in the range `lost`.
+fn restore_node_metadata(
+    writer: &Writer,
+    corrupt: &dyn EngineView,
+    lost: &KeyRange,
+) -> Result<Vec<Write>, RepairError> {
+    let table = Table::Meta;
+    if engine_key(table, QUARANTINE_PREFIX) <= lost.start
+        && lost.end <= engine_key(table, QUARANTINE_END)
+    {
+        return Ok(Vec::new());
+    }
+    let Some(meta) = &writer.meta else {
+        let reason =
+            "a block with the node's own state is unreadable, and there is no current copy";
+        return Err(RepairError::Unrepairable(reason.to_owned()));
+    };
+    let restore = |(key, copy): (&Bytes, &Bytes)| {
+        let full_key = Some(engine_key(table, key)).filter(|key| lost.contains(key))?;
+        // At startup, a readable row may be newer than the copy.
+        let value = corrupt
+            .get(&full_key)
+            .unwrap_or_else(|_| Some(copy.clone()))?;
+        Some(Write::Put {
+            table,
+            key: key.clone(),
+            value,
+        })
+    };
+    Ok(meta.iter().filter_map(restore).collect())
+}
+
+/// Logs that a corrupt SSTable has been replaced, and where the original is kept.
+pub(crate) fn log_repair(file: &Path, saved_as: &Path, lost_ranges: usize) {
+    tracing::error!(
+        file = %file.display(),
+        kept = %saved_as.display(),
+        lost_ranges,
+        "a store file was corrupt and has been replaced by its readable parts; the node fetches any lost \
+         records from the other replicas. The disk may be failing"
+    );
+}

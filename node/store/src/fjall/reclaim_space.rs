@@ -1,0 +1,245 @@
+//! Gives back the space of values that were replaced or deleted.
+//!
+//! fjall compacts only when its levels grow, so a tombstone of a few bytes can keep megabytes on disk
+//! for ever. This module measures the dead values in the tables, and removes them in one of two ways:
+//!
+//! - A small store is compacted as a whole, if the disk has room for its live data.
+//! - Otherwise each table with dead values is replaced by a draft without them. That needs room for
+//!   one table only. The database is reopened for each batch of drafts. Tombstones stay until fjall
+//!   compacts them. Reopening pauses requests, so the nodes take turns unless the disk is nearly full.
+//!
+//! Not decided here: when that happens (`maintenance`).
+#![expect(
+    clippy::disallowed_methods,
+    reason = "a flush that fails is noticed by its time"
+)]
+
+use std::{
+    error::Error,
+    thread,
+    time::{Duration, Instant},
+};
+
+use fjall::{AbstractTree as _, Keyspace};
+use lsm_tree::{InternalValue, SeqNo, Table, TableId};
+
+use super::{adapter::FjallAdapter, database::WORKERS, sstable_rewrite::RewrittenTable};
+use crate::{
+    directory::free_bytes,
+    disk::{maintenance::TICK, writer::SharedWriter},
+    options::MIB,
+};
+
+/// How many milliseconds the maintenance thread waits for reads that may still need replaced values.
+const READ_WAIT_MS: u32 = 5_000;
+/// To estimate an SSTable's reclaimable space, one entry is checked for every so many bytes.
+const SAMPLE_BYTES: u64 = 8 << 10;
+/// The longest wait for the memtable to be written.
+const FLUSH_WAIT: Duration = Duration::from_secs(10);
+
+type SpaceResult<T> = Result<T, Box<dyn Error>>;
+
+/// The size of one SSTable, and an estimate of its dead bytes: overwritten or deleted values.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TableUsage {
+    id: TableId,
+    pub(super) bytes: u64,
+    pub(super) dead_bytes: u64,
+}
+
+impl TableUsage {
+    const fn live_bytes(&self) -> u64 {
+        self.bytes - self.dead_bytes
+    }
+}
+
+/// The handles with which the maintenance thread measures and reclaims disk space.
+pub(super) struct SpaceReclaimer<'a> {
+    pub(super) writer: &'a SharedWriter,
+    pub(super) fjall: &'a FjallAdapter,
+}
+
+impl SpaceReclaimer<'_> {
+    pub(super) fn free_bytes(&self) -> SpaceResult<u64> {
+        Ok(free_bytes(self.writer.lock().directory.path())?)
+    }
+
+    /// Estimates the reclaimable space in an evenly spread sample of at most `tables_max` SSTables. Each
+    /// `round` selects another sample.
+    pub(super) fn measure(&self, tables_max: usize, round: usize) -> SpaceResult<Vec<TableUsage>> {
+        let keyspace = self.keyspace()?;
+        let version = keyspace.tree.current_version();
+        let step = version.table_count().div_ceil(tables_max).max(1);
+        let tables: Vec<&Table> = version
+            .iter_tables()
+            .skip(round % step)
+            .step_by(step)
+            .collect();
+        let mut usages = Vec::new();
+        for table in &tables {
+            self.report_progress(0, usages.len(), tables.len())?;
+            usages.push(estimate_usage(&keyspace, table)?);
+        }
+        Ok(usages)
+    }
+
+    /// Removes overwritten and deleted values from the measured SSTables, or from all of a small store. A
+    /// single SSTable is rewritten only if they make up more than 1/`divisor` of it.
+    pub(super) fn reclaim(&self, mut usages: Vec<TableUsage>, divisor: u64) -> SpaceResult<()> {
+        let dead: u64 = usages.iter().map(|usage| usage.dead_bytes).sum();
+        let live = self.keyspace()?.disk_space().saturating_sub(dead);
+        let options = self.fjall.options;
+        // Leave a wide margin: writes go on during the compaction, and other nodes may use the same disk.
+        let fits = live + options.memtable_bytes_max <= self.free_bytes()? / 4;
+        if fits && live <= options.whole_compaction_bytes_max {
+            return self.compact_whole(options.table_bytes);
+        }
+        usages.retain(|usage| usage.dead_bytes > usage.bytes / divisor);
+        // Rewrite SSTables with little live data first: their copies fit on a nearly full disk, and free
+        // space for the others.
+        usages.sort_by_key(TableUsage::live_bytes);
+        let mut done = 0;
+        while done < usages.len() {
+            let drafts = self.rewrite_next_tables(&usages, &mut done)?;
+            while self.free_bytes()? >= options.disk_low_bytes
+                && self.fjall.queue.state().reclaim_policy.defers_reopen
+            {
+                self.report_progress(50, done - 1, usages.len())?;
+                self.fjall.queue.sleep(TICK);
+            }
+            let mut writer = self.writer.lock();
+            // Sync first: once the old values are gone, a power cut must not lose the entries that
+            // replaced them.
+            writer.flush()?;
+            let install = || drafts.into_iter().try_for_each(RewrittenTable::install);
+            self.fjall.reopen(&writer, WORKERS, install)?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the files of tables that compactions have replaced. fjall keeps them for old readers,
+    /// and checks that only when the next memtable is full.
+    pub(super) fn delete_obsolete_files(&self) -> SpaceResult<()> {
+        let keyspace = self.keyspace()?;
+        if keyspace.tree.version_free_list_len() > 0 {
+            let oldest = self.oldest_reader()?;
+            let mut versions = keyspace.tree.get_version_history_lock();
+            versions.maintenance(keyspace.path(), oldest)?;
+        }
+        Ok(())
+    }
+
+    fn compact_whole(&self, table_bytes: u64) -> SpaceResult<()> {
+        let keyspace = self.keyspace()?;
+        keyspace.rotate_memtable()?;
+        let began = Instant::now();
+        while keyspace.sealed_memtable_count() > 0 && began.elapsed() < FLUSH_WAIT {
+            self.report_progress(50, 0, 1)?;
+            thread::sleep(Duration::from_millis(10));
+        }
+        keyspace
+            .tree
+            .major_compact(table_bytes, self.oldest_reader()?)?;
+        self.delete_obsolete_files()
+    }
+
+    /// Copies the SSTables in `usages[*done..]` without their overwritten or deleted values. Stops when
+    /// the copies take half of the free disk space.
+    fn rewrite_next_tables(&self, usages: &[TableUsage], done: &mut usize) -> SpaceResult<Vec<RewrittenTable>> {
+        let keyspace = self.keyspace()?;
+        let folder = self.writer.lock().directory.drafts_path();
+        let mut drafts = Vec::new();
+        let floor = self.free_bytes()? / 2;
+        for usage in &usages[*done..] {
+            self.report_progress(50, *done, usages.len())?;
+            let free = self.free_bytes()?;
+            let needed = usage.live_bytes() + MIB;
+            if free < floor + needed {
+                if drafts.is_empty() {
+                    let free = free / MIB;
+                    let needed = 2 * needed.div_ceil(MIB);
+                    return Err(format!(
+                        "it needs {needed} MiB of free disk space, and has {free}"
+                    )
+                    .into());
+                }
+                break;
+            }
+            let version = keyspace.tree.current_version();
+            // Another compaction may have removed the table since.
+            if let Some(table) = version.iter_tables().find(|table| table.id() == usage.id) {
+                let live =
+                    |entry: InternalValue| Ok((!is_dead(&keyspace, &entry)?).then_some(entry));
+                let entries = table
+                    .scan()?
+                    .filter_map(|entry| entry.and_then(live).transpose());
+                drafts.push(RewrittenTable::write(&folder, table, entries)?);
+            }
+            *done += 1;
+        }
+        Ok(drafts)
+    }
+
+    /// Reports the compaction's progress: `done` of `all` steps of its current half, which begins at
+    /// `percent` (0 or 50). Fails if the maintenance thread must interrupt the compaction.
+    fn report_progress(&self, percent: u8, done: usize, all: usize) -> SpaceResult<()> {
+        let mut state = self.fjall.queue.state();
+        state.compaction.percent = percent + u8::try_from(50 * done / all).unwrap_or(50);
+        if state.must_interrupt() {
+            return Err("it was interrupted".into());
+        }
+        Ok(())
+    }
+
+    /// Returns the oldest sequence number that a present or future read can see.
+    fn oldest_reader(&self) -> SpaceResult<SeqNo> {
+        let writer = self.writer.lock();
+        let (db, _) = self.fjall.handles()?;
+        let oldest = db.visible_seqno();
+        let have_ended = self.fjall.read_barrier();
+        // Commits and new reads go on meanwhile, because a read may hang.
+        drop(writer);
+        for _ in 0..READ_WAIT_MS {
+            if have_ended() {
+                return Ok(oldest);
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        Err("a disk read is hanging".into())
+    }
+
+    fn keyspace(&self) -> SpaceResult<Keyspace> {
+        Ok(self.fjall.handles()?.1)
+    }
+}
+
+fn estimate_usage(keyspace: &Keyspace, table: &Table) -> lsm_tree::Result<TableUsage> {
+    let mut read = 0;
+    let mut dead = 0;
+    for entry in table.scan()? {
+        let entry = entry?;
+        let before = read / SAMPLE_BYTES;
+        read += (entry.key.user_key.len() + entry.value.len()) as u64;
+        let samples = read / SAMPLE_BYTES - before;
+        if samples > 0 && is_dead(keyspace, &entry)? {
+            dead += samples;
+        }
+    }
+    let bytes = table.metadata.file_size;
+    Ok(TableUsage {
+        id: table.id(),
+        bytes,
+        dead_bytes: bytes * dead / (read / SAMPLE_BYTES).max(1),
+    })
+}
+
+/// True for a value that has been replaced or deleted.
+fn is_dead(keyspace: &Keyspace, entry: &InternalValue) -> lsm_tree::Result<bool> {
+    if entry.is_tombstone() {
+        return Ok(false);
+    }
+    let newest = keyspace
+        .tree
+        .get_internal_entry(&entry.key.user_key, SeqNo::MAX)?;
+    Ok(newest.is_none_or(|newest| newest.key.seqno > entry.key.seqno))
+}

@@ -1,0 +1,144 @@
+//! Estimates in which key ranges deletes have left much garbage.
+//!
+//! RocksDB compacts a level when it grows. A client's delete replaces a large record by a tiny tombstone
+//! record, so no level grows, and the space would stay in use on an idle store. The writer therefore samples
+//! how much its deletes and tiny values free. The estimate is saved in a file, so that it survives a restart.
+
+use std::{collections::BTreeMap, fs, path::Path};
+
+use rand::Rng as _;
+use rand_pcg::Pcg64Mcg;
+use rocksdb::DB;
+
+use crate::disk::{adapter::CommitBatch, key_layout::store_key};
+
+/// A larger value is not a tombstone. Such values make levels grow.
+const TOMBSTONE_BYTES_MAX: usize = 512;
+/// So many changes after each look are measured exactly, because a few deletes may free large values.
+const EXACT_CHANGES: u64 = 512;
+/// Of further changes, one in so many is measured.
+const SAMPLE_STEP: u64 = 64;
+
+/// The file in the engine's folder that holds the estimate. If it is lost, space comes back with ordinary
+/// compactions, at the latest after RocksDB's 30 days.
+const ESTIMATE_FILE: &str = "GARBAGE";
+
+/// An estimate of the bytes that compactions would free.
+pub(super) struct GarbageEstimate {
+    /// By the key prefix of a table or bucket.
+    pub(super) by_prefix: BTreeMap<Vec<u8>, GarbageSpan>,
+    /// The deletes and tiny values since the last look.
+    pub(super) changes: u64,
+    /// The bytes of all batches since the last look.
+    pub(super) written_bytes: u64,
+    random: Pcg64Mcg,
+}
+
+/// The keys from `first` to `last`, with the uncompressed bytes of their garbage. Dropping a bucket
+/// deletes keys in order, and the span spares compacting those that it has not reached.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct GarbageSpan {
+    pub(super) first: Vec<u8>,
+    pub(super) last: Vec<u8>,
+    pub(super) dead_bytes: u64,
+}
+
+impl GarbageSpan {
+    pub(super) fn everything(dead_bytes: u64) -> Self {
+        Self {
+            first: Vec::new(),
+            last: vec![u8::MAX],
+            dead_bytes,
+        }
+    }
+
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        (&self.first[..]..=&self.last[..]).contains(&key)
+    }
+}
+
+/// Saves the spans of an estimate in the folder `engine`. Returns false after an error.
+pub(super) fn save(engine: &Path, spans: &[GarbageSpan]) -> bool {
+    let spans: Vec<_> = spans
+        .iter()
+        .map(|span| (&span.first, &span.last, span.dead_bytes))
+        .collect();
+    rmp_serde::to_vec(&spans).is_ok_and(|bytes| fs::write(engine.join(ESTIMATE_FILE), bytes).is_ok())
+}
+
+impl GarbageEstimate {
+    /// Returns the estimate that was saved in the folder `engine`, or an empty one.
+    pub(super) fn load(engine: &Path) -> Self {
+        let mut garbage = Self {
+            by_prefix: BTreeMap::new(),
+            changes: 0,
+            written_bytes: 0,
+            random: Pcg64Mcg::new(1),
+        };
+        let bytes = fs::read(engine.join(ESTIMATE_FILE)).unwrap_or_default();
+        let spans: Vec<(Vec<u8>, Vec<u8>, u64)> = rmp_serde::from_slice(&bytes).unwrap_or_default();
+        for (first, last, dead_bytes) in spans {
+            garbage.add_span(&GarbageSpan { first, last, dead_bytes });
+        }
+        garbage
+    }
+
+    pub(super) fn spans(&self) -> Vec<GarbageSpan> {
+        self.by_prefix.values().cloned().collect()
+    }
+
+    pub(super) fn add_span(&mut self, span: &GarbageSpan) {
+        self.add_dead_bytes(&span.first, span.dead_bytes);
+        self.add_dead_bytes(&span.last, 0);
+    }
+
+    /// Estimates the bytes that a batch is about to free, by key.
+    pub(super) fn sample<'a>(&mut self, db: &DB, batch: &'a CommitBatch<'_>) -> Vec<(&'a [u8], u64)> {
+        let mut freed = Vec::new();
+        for (key, value) in &batch.changes {
+            if value.is_some_and(|value| value.len() > TOMBSTONE_BYTES_MAX) {
+                continue;
+            }
+            self.changes += 1;
+            let step = if self.changes <= EXACT_CHANGES {
+                1
+            } else {
+                SAMPLE_STEP
+            };
+            // An error only makes the estimate too low.
+            if self.random.next_u64().is_multiple_of(step)
+                && let Ok(Some(old)) = db.get_pinned(key)
+            {
+                let bytes = value.map_or(key.len() + old.len(), |new| {
+                    old.len().saturating_sub(new.len())
+                });
+                freed.push((&key[..], bytes as u64 * step));
+            }
+        }
+        freed.retain(|(_, bytes)| *bytes > 0);
+        freed
+    }
+
+    /// Counts a batch of `written` bytes that has been applied.
+    pub(super) fn add(&mut self, freed: Vec<(&[u8], u64)>, written: usize) {
+        self.written_bytes += written as u64;
+        for (key, bytes) in freed {
+            self.add_dead_bytes(key, bytes);
+        }
+    }
+
+    fn add_dead_bytes(&mut self, key: &[u8], dead_bytes: u64) {
+        let prefix = key[..key.len() - store_key(key).len()].to_vec();
+        let span = self.by_prefix.entry(prefix).or_insert_with(|| GarbageSpan {
+            first: key.to_vec(),
+            last: key.to_vec(),
+            dead_bytes: 0,
+        });
+        span.dead_bytes += dead_bytes;
+        if *key < *span.first {
+            key.clone_into(&mut span.first);
+        } else if *key > *span.last {
+            key.clone_into(&mut span.last);
+        }
+    }
+}

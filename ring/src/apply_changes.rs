@@ -1,0 +1,337 @@
+//! Applies staged changes to a ring: first those of its members, then those of placements and buckets.
+//!
+//! A bucket has the same placement id in the old and the new ring; only the rule behind the id changes. A
+//! bucket that parts from others therefore gets a new id, which the old ring learns too.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    cluster_config::ClusterConfig,
+    ids::NodeId,
+    member::{Member, check_name},
+    partition::Partitions,
+    placement::{Placement, PlacementRule, SiteCounts},
+    ring::{Ring, RingError},
+    staged_changes::{Change, StagedChanges, Target},
+};
+
+/// Why the staged changes cannot be turned into a plan.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PlanError {
+    /// Nothing is staged.
+    #[error("nothing is staged; see quorate ring stage --help")]
+    NothingStaged,
+    /// The node to change is not a member.
+    #[error("{0:?} is not a member of the ring")]
+    NotAMember(String),
+    /// The node to join is already a member.
+    #[error("{0:?} is already a member of the ring")]
+    AlreadyMember(String),
+    /// One staged change declares the node dead, and another one makes it a member.
+    #[error(
+        "{0:?} cannot be removed as dead and join in one change; withdraw the staged changes with \
+         quorate ring unstage, and stage one of the two"
+    )]
+    DeadMember(String),
+    /// An invalid number of partitions.
+    #[error(
+        "cannot change to {0} partitions: the count must be a power of two from 8 to 65,536, \
+             and twice or half the current count"
+    )]
+    Partitions(u32),
+    /// The changes do not lead to a valid ring.
+    #[error(transparent)]
+    Ring(#[from] RingError),
+    /// An invalid weight, zone or placement.
+    #[error("{0}")]
+    InvalidSetting(String),
+}
+
+/// The placement of each bucket, by the bucket's name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BucketPlacements(pub BTreeMap<String, Placement>);
+
+impl BucketPlacements {
+    pub(crate) fn placements_in_use(&self) -> BTreeSet<Placement> {
+        self.0.values().copied().collect()
+    }
+}
+
+/// A cluster with one bucket.
+impl From<Placement> for BucketPlacements {
+    fn from(placement: Placement) -> Self {
+        Self([("default".to_owned(), placement)].into())
+    }
+}
+
+/// What follows from the staged changes.
+pub(crate) struct AppliedChanges {
+    /// The ring in force, with a rule for each new id of a bucket.
+    pub(crate) old: Ring,
+    pub(crate) ring: Ring,
+    pub(crate) dead: Vec<NodeId>,
+    pub(crate) buckets: BucketPlacements,
+}
+
+impl AppliedChanges {
+    pub(crate) fn new(
+        config: &ClusterConfig,
+        staged: &StagedChanges,
+        buckets: BucketPlacements,
+    ) -> Result<Self, PlanError> {
+        let (ring, dead) = apply_member_changes(config, staged)?;
+        let mut applied = Self {
+            old: config.ring.clone(),
+            ring,
+            dead,
+            buckets,
+        };
+        for change in staged.changes() {
+            if let Change::Placement(name, counts) = change {
+                applied.define_placement(name, counts)?;
+            }
+        }
+        // The buckets that go the same way, by their present id and the text of their new rule.
+        let mut groups: BTreeMap<(Placement, String), (PlacementRule, Vec<&String>)> =
+            BTreeMap::new();
+        for change in staged.changes() {
+            // A bucket may have been dropped since its change was staged.
+            if let Change::Bucket(name, target) = change
+                && let Some(&from) = applied.buckets.0.get(name)
+            {
+                let rule = applied.rule_for(target)?;
+                let group = (from, format!("{} {}", rule.name, rule.counts));
+                groups.entry(group).or_insert((rule, Vec::new())).1.push(name);
+            }
+        }
+        for ((from, _), (rule, names)) in groups {
+            applied.change_placement(from, rule, &names)?;
+        }
+        applied.check_sites()?;
+        applied.drop_unused_rules();
+        Ok(applied)
+    }
+
+    fn check_counts(&self, counts: &SiteCounts) -> Result<(), PlanError> {
+        let limit = self.ring.replicas_limit();
+        for (site, count) in counts.iter() {
+            let nodes = self.ring.members_in(site).count();
+            let scope = if self.ring.has_several_sites() {
+                format!("site {site}")
+            } else {
+                "the ring".to_owned()
+            };
+            return Err(PlanError::InvalidSetting(if nodes == 0 {
+                let known = self.ring.sites().collect::<Vec<_>>().join(", ");
+                format!(
+                    "no member is in site {site:?}; the sites are {known}. Stage the join of its nodes first"
+                )
+            } else if nodes < count.into() {
+                format!("{scope} has {nodes} nodes, too few for {count} replicas")
+            } else if limit < count {
+                format!("{count} replicas are more than replicas_max = {limit} of this cluster")
+            } else {
+                continue;
+            }));
+        }
+        Ok(())
+    }
+
+    fn free_placement_id(&self) -> Result<Placement, PlanError> {
+        let is_free =
+            |id: &Placement| !self.ring.rules.contains_key(id) && !self.old.rules.contains_key(id);
+        let full = || {
+            PlanError::InvalidSetting("the ring already has the maximum number of placements".to_owned())
+        };
+        Placement::rule_ids().find(is_free).ok_or_else(full)
+    }
+
+    fn define_placement(&mut self, name: &str, counts: &SiteCounts) -> Result<(), PlanError> {
+        check_name(name).map_err(|error| PlanError::InvalidSetting(error.to_string()))?;
+        self.check_counts(counts)?;
+        if self.ring.placement(name).is_none() {
+            let rule = PlacementRule {
+                name: name.to_owned(),
+                counts: counts.clone(),
+            };
+            self.ring.rules.insert(self.free_placement_id()?, rule);
+        }
+        for rule in self
+            .ring
+            .rules
+            .values_mut()
+            .filter(|rule| rule.name == name)
+        {
+            rule.counts = counts.clone();
+        }
+        Ok(())
+    }
+
+    fn rule_for(&self, target: &Target) -> Result<PlacementRule, PlanError> {
+        let rule = match target {
+            Target::Placement(name) => {
+                let rule = self
+                    .ring
+                    .placement(name)
+                    .map(|id| self.ring.rules[&id].clone());
+                let advice = "define it with `quorate ring stage placement`";
+                rule.ok_or_else(|| format!("there is no placement {name:?}; {advice}"))
+            }
+            Target::Replicas(_) if self.ring.has_several_sites() => Err(
+                "the ring has several sites, so a bucket needs a placement, not an n".to_owned(),
+            ),
+            Target::Replicas(0) => Err("n must be at least 1".to_owned()),
+            Target::Replicas(n) => Ok(PlacementRule {
+                name: String::new(),
+                counts: SiteCounts::single_site(self.ring.home_site(), *n),
+            }),
+        };
+        let rule = rule.map_err(PlanError::InvalidSetting)?;
+        self.check_counts(&rule.counts)?;
+        Ok(rule)
+    }
+
+    /// Gives the buckets `names`, which have the id `from`, a new rule.
+    fn change_placement(
+        &mut self,
+        from: Placement,
+        rule: PlacementRule,
+        names: &[&String],
+    ) -> Result<(), PlanError> {
+        let plain = from.plain().map(|n| PlacementRule {
+            name: String::new(),
+            counts: SiteCounts::single_site(self.old.home_site(), n),
+        });
+        let Some(before) = plain.clone().or_else(|| self.old.rules.get(&from).cloned()) else {
+            return Ok(());
+        };
+        let present = self.ring.rules.get(&from).or(plain.as_ref()).cloned();
+        if present.as_ref() == Some(&rule) {
+            return Ok(());
+        }
+        let is_shared = self.buckets.0.values().filter(|id| **id == from).count() > names.len();
+        let id = if is_shared || plain.is_some() {
+            self.free_placement_id()?
+        } else {
+            from
+        };
+        self.old.rules.insert(id, before);
+        self.ring.rules.insert(id, rule);
+        // The name of the former placement stays known.
+        if let Some(former_rule) = present
+            .filter(|former_rule| !former_rule.name.is_empty() && self.ring.placement(&former_rule.name).is_none())
+        {
+            self.ring.rules.insert(self.free_placement_id()?, former_rule);
+        }
+        self.buckets
+            .0
+            .extend(names.iter().map(|name| ((*name).clone(), id)));
+        Ok(())
+    }
+
+    /// Refuses to remove the last member of a site in which a bucket has replicas.
+    fn check_sites(&self) -> Result<(), PlanError> {
+        for (bucket, placement) in &self.buckets.0 {
+            let ring = if placement.plain().is_some() {
+                &self.old
+            } else {
+                &self.ring
+            };
+            if let Some((site, _)) = ring
+                .site_counts(*placement)
+                .find(|(site, _)| self.ring.table(site).is_none())
+            {
+                return Err(PlanError::InvalidSetting(format!(
+                    "site {site} would have no member, but bucket {bucket:?} has replicas there. \
+                     First stage a placement without that site, then stage this change again"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the sites that are gone, and the rules that neither a bucket nor a name needs.
+    fn drop_unused_rules(&mut self) {
+        let used = self.buckets.placements_in_use();
+        let before = self.ring.clone();
+        self.ring.rules.retain(|id, rule| {
+            rule.counts
+                .0
+                .retain(|(site, _)| before.table(site).is_some());
+            let is_named = before.placement(&rule.name) == Some(*id) && !rule.counts.0.is_empty();
+            is_named || used.contains(id)
+        });
+    }
+}
+
+fn with_zone_and_weight(member: &Member, zone: &str, weight: u32) -> Result<Member, PlanError> {
+    let changed = Member::new(&member.name, &member.address, zone, weight);
+    let changed = changed.and_then(|changed| changed.in_site(&member.site));
+    changed.map_err(|error| PlanError::InvalidSetting(error.to_string()))
+}
+
+/// Returns the ring with the staged members and partitions, and the members that are declared dead.
+fn apply_member_changes(config: &ClusterConfig, staged: &StagedChanges) -> Result<(Ring, Vec<NodeId>), PlanError> {
+    let old = &config.ring;
+    // An operator may declare a node dead even after it has left the ring: the other members are
+    // still waiting for it to hand over its records.
+    let has_left = |id: NodeId| old.member(id).is_none() && config.members_of_both_rings().contains(&id);
+    let mut members = old.members().to_vec();
+    let mut replacements = BTreeMap::new();
+    let mut dead = Vec::new();
+    let mut base = old.clone();
+    let find = |members: &[Member], name: &str| {
+        let at = members.iter().position(|member| member.name == name);
+        at.ok_or_else(|| PlanError::NotAMember(name.to_owned()))
+    };
+    let check_new = |members: &[Member], member: &Member| {
+        if members.iter().any(|known| known.name == member.name) {
+            return Err(PlanError::AlreadyMember(member.name.clone()));
+        }
+        Ok(member.clone())
+    };
+    for change in staged.changes() {
+        match change {
+            Change::Join(member) => members.push(check_new(&members, member)?),
+            Change::Leave(name) => {
+                members.remove(find(&members, name)?);
+            }
+            Change::Remove(name) if has_left(NodeId::of_name(name)) => {
+                dead.push(NodeId::of_name(name));
+            }
+            Change::Remove(name) => dead.push(members.remove(find(&members, name)?).id),
+            Change::Replace(name, member) => {
+                let member = check_new(&members, member)?;
+                let at = find(&members, name)?;
+                if members[at].site != member.site {
+                    return Err(PlanError::InvalidSetting(format!(
+                        "{name} is in site {}, and {} in site {}: stage a join and a leave instead",
+                        members[at].site, member.name, member.site
+                    )));
+                }
+                replacements.insert(members[at].id, member.id);
+                members[at] = member;
+            }
+            Change::Weight(name, weight) => {
+                let at = find(&members, name)?;
+                members[at] = with_zone_and_weight(&members[at], &members[at].zone, *weight)?;
+            }
+            Change::Zone(name, zone) => {
+                let at = find(&members, name)?;
+                members[at] = with_zone_and_weight(&members[at], zone, members[at].weight)?;
+            }
+            Change::Placement(..) | Change::Bucket(..) => {}
+            Change::Resize(count) => {
+                base = Partitions::new(*count)
+                    .and_then(|partitions| base.resized(partitions))
+                    .ok_or(PlanError::Partitions(*count))?;
+            }
+        }
+    }
+    // Refuse a member that is also declared dead. The ring change would not wait for its transfers,
+    // so it would serve reads without any data.
+    if let Some(member) = members.iter().find(|member| dead.contains(&member.id)) {
+        return Err(PlanError::DeadMember(member.name.clone()));
+    }
+    Ok((base.successor_with(members, &replacements)?, dead))
+}

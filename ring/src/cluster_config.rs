@@ -1,0 +1,670 @@
+//! Cluster configurations: what the members agree on in each epoch.
+//!
+//! A configuration names the ring in force, or the two rings between which data is moving, and the
+//! members that vote on the next epoch. It carries the hash of its predecessor, so that two
+//! different histories cannot be confused. Everything else about an epoch, such as which nodes
+//! serve reads and which tokens change owners, is a function of its configuration.
+//!
+//! Not decided here: how a configuration is chosen, and when the next one may follow.
+
+use std::{collections::BTreeMap, io::Cursor};
+
+use crate::{
+    codec::{RingDecodeError, put_text, take, take_text},
+    ids::{NodeId, NodeUuid, RingEpoch},
+    member::Member,
+    ring::{MEMBERS_MAX, Ring},
+    token::Token,
+    cluster_version::{ClusterVersion, NotFinalized},
+};
+
+const MAGIC: &[u8; 4] = b"QDCR";
+const FORMAT: u16 = 4;
+/// The format at cluster version 1, which does not state the version.
+const FORMAT_V1: u16 = 3;
+/// Maximum length of a configuration's `note` in bytes.
+pub const NOTE_BYTES_MAX: usize = 1_000;
+/// Maximum length of a configuration's encoded bucket catalogue in bytes.
+pub const BUCKETS_BYTES_MAX: usize = 1 << 20;
+/// Maximum length of a configuration's encoded table of access in bytes.
+const ACCESS_BYTES_MAX: usize = 1 << 20;
+/// No cluster gets this far. An epoch is the upper half of other 64-bit numbers, which must not overflow.
+const EPOCH_MAX: u64 = 1 << 31;
+
+/// The step of a ring change.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum Phase {
+    /// No ring change is running: one ring serves all reads and writes.
+    #[default]
+    Stable = 1,
+    /// The new owners are receiving data. Reads use the old ring; writes need a quorum in both rings.
+    Moving = 2,
+    /// All data has moved. Reads use the new ring; writes still need a quorum in both rings.
+    Switched = 3,
+}
+
+impl Phase {
+    /// The name of the phase in output and logs.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Stable => "stable",
+            Self::Moving => "moving",
+            Self::Switched => "switched",
+        }
+    }
+}
+
+impl std::fmt::Display for Phase {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+/// A member that votes on the next cluster configuration, and the id of the data directory with which
+/// it may vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Voter {
+    /// The member.
+    pub node: NodeId,
+    /// The id of the member's data directory. [`NodeUuid::ANY`] until a configuration names the
+    /// directory; [`NodeUuid::NONE`] while the member is rebuilt.
+    pub uuid: NodeUuid,
+}
+
+/// What one site has lost since the cluster began.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SiteHistory {
+    /// How many data directories have stopped serving reads: they were lost, have left, or were given up.
+    pub retired_directories: u64,
+    /// The last epoch in which a placement stopped naming the site; zero if none has.
+    pub vacated_epoch: RingEpoch,
+}
+
+/// The configuration of a cluster during one epoch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterConfig {
+    /// The number of this configuration's epoch.
+    pub epoch: RingEpoch,
+    /// Hash of the previous configuration; zero for the first.
+    pub previous_hash: u128,
+    /// The step of a ring change.
+    pub phase: Phase,
+    /// Nodes refuse requests that were routed with an older epoch than this. It is the stable epoch
+    /// from which the last ring change began, or the epoch that began the last rebuild of a member.
+    pub base_epoch: RingEpoch,
+    /// The ring in force; during a change, the new ring.
+    pub ring: Ring,
+    /// The old ring during a change; in a stable configuration the previous ring, if any.
+    pub old_ring: Option<Ring>,
+    /// The members that vote on the next configuration, ordered by node id.
+    pub voters: Vec<Voter>,
+    /// During a ring change, the members that are in only one of the two rings, ordered by node.
+    /// Paxos on the keys of strong buckets needs them in both `Moving` and `Switched`, but `voters`
+    /// has each in only one of these phases.
+    pub joining_or_leaving: Vec<Voter>,
+    /// Members that the operator has declared permanently dead. A ring change does not wait for them.
+    pub dead: Vec<NodeId>,
+    /// The nodes that were ever declared dead and have not entered the ring again, oldest first. Members
+    /// shut them out. Only the last [`MEMBERS_MAX`] are kept.
+    pub removed: Vec<NodeId>,
+    /// What each site has lost so far. The consumers of feeds need that, because it may happen while they
+    /// are away.
+    pub history: BTreeMap<String, SiteHistory>,
+    /// A description for people: what was agreed, and who forced it, if anybody did.
+    pub note: String,
+    /// The cluster's buckets, encoded by the node; empty until the first change of a bucket.
+    pub buckets: Vec<u8>,
+    /// The grants and revocations, encoded by the node; empty until their first change.
+    pub access: Vec<u8>,
+    /// The formats that nodes may use. It never decreases.
+    pub version: ClusterVersion,
+}
+
+impl ClusterConfig {
+    /// Returns the first configuration of a cluster. No data directory is registered for its members yet.
+    ///
+    /// A founder with an empty directory cannot tell whether its cluster is new or in the middle of an
+    /// upgrade. This configuration therefore has cluster version 1, in every release, because its successor
+    /// contains its hash. Only a new cluster has yet to choose that successor, which gets the newest version.
+    #[must_use]
+    pub fn founding(ring: Ring) -> Self {
+        Self {
+            epoch: ring.epoch(),
+            previous_hash: 0,
+            phase: Phase::Stable,
+            base_epoch: ring.epoch(),
+            voters: voters(&ring, &[], |_| NodeUuid::ANY),
+            joining_or_leaving: Vec::new(),
+            ring,
+            old_ring: None,
+            dead: Vec::new(),
+            removed: Vec::new(),
+            history: BTreeMap::new(),
+            note: "founded".to_owned(),
+            buckets: Vec::new(),
+            access: Vec::new(),
+            version: ClusterVersion::V1,
+        }
+    }
+
+    /// Checks that the cluster version is recent enough for this release.
+    ///
+    /// # Errors
+    ///
+    /// If it is too old, unless this is the [founding](Self::founding) configuration.
+    pub fn check_version(&self) -> Result<(), NotFinalized> {
+        if self.previous_hash != 0 && self.version < ClusterVersion::OLDEST {
+            return Err(NotFinalized);
+        }
+        Ok(())
+    }
+
+    /// Returns the next configuration, which begins a ring change to `ring` in phase `Moving`.
+    #[must_use]
+    pub fn begin_change(
+        &self,
+        ring: Ring,
+        dead: Vec<NodeId>,
+        note: String,
+        uuid: impl Fn(NodeId) -> NodeUuid,
+    ) -> Self {
+        let old = self.ring.clone();
+        let voters_of = |ring| voters(ring, &dead, |node| self.next_directory(node, &uuid));
+        let mut joining_or_leaving = [voters_of(&old), voters_of(&ring)].concat();
+        joining_or_leaving
+            .retain(|voter| old.member(voter.node).is_none() || ring.member(voter.node).is_none());
+        joining_or_leaving.sort_unstable();
+        self.record_departures(Self {
+            base_epoch: self.epoch,
+            voters: voters_of(&old),
+            joining_or_leaving,
+            ring,
+            old_ring: Some(old),
+            dead,
+            ..self.next(Phase::Moving, note)
+        })
+    }
+
+    /// Returns the next configuration of a ring change after all data has moved: phase `Switched`.
+    #[must_use]
+    pub fn switch_reads(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
+        let next = self.next(Phase::Switched, self.note.clone());
+        let voters = voters(&next.ring, &next.dead, |node| self.next_directory(node, &uuid));
+        self.record_departures(Self { voters, ..next })
+    }
+
+    /// Returns the configuration that completes a ring change: only the new ring is in force.
+    #[must_use]
+    pub fn complete_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
+        let next = self.next(Phase::Stable, self.note.clone());
+        let voters = voters(&next.ring, &[], |node| self.next_directory(node, &uuid));
+        self.record_departures(Self { voters, ..next })
+    }
+
+    /// Returns the configuration that aborts a ring change in phase `Moving`: the old ring stays in
+    /// force. `None` in any other phase.
+    #[must_use]
+    pub fn abort_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Option<Self> {
+        let old = self.old_ring.clone().filter(|_| self.phase == Phase::Moving)?;
+        let next = self.next(Phase::Stable, format!("{}; aborted", self.note));
+        Some(self.record_departures(Self {
+            voters: voters(&old, &[], |node| self.next_directory(node, &uuid)),
+            old_ring: Some(next.ring.clone()),
+            ring: old,
+            dead: Vec::new(),
+            ..next
+        }))
+    }
+
+    /// Returns the stable configuration with the ring that serves reads now. That aborts a ring
+    /// change in phase `Moving`, and completes it in phase `Switched`.
+    #[must_use]
+    pub fn end_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
+        match self.phase {
+            Phase::Switched => self.complete_change(uuid),
+            Phase::Stable | Phase::Moving => self.abort_change(uuid).unwrap_or_else(|| self.clone()),
+        }
+    }
+
+    /// Returns the next configuration, which marks these members as having lost their data, so that
+    /// they are rebuilt. Requests from older epochs must then be repeated, because their quorums may
+    /// include these members.
+    #[must_use]
+    pub fn with_suspended(&self, nodes: &[NodeId], note: String) -> Self {
+        let mut next = self.next(self.phase, note);
+        next.base_epoch = next.epoch;
+        for voter in &mut next.voters {
+            if nodes.contains(&voter.node) {
+                voter.uuid = NodeUuid::NONE;
+            }
+        }
+        self.record_departures(next)
+    }
+
+    /// Returns the next configuration, which records the id of each given member's data directory.
+    #[must_use]
+    pub fn with_directories(&self, directories: &[Voter], note: String) -> Self {
+        let mut next = self.next(self.phase, note);
+        for voter in next.voters.iter_mut().chain(&mut next.joining_or_leaving) {
+            if let Some(registered) = directories.iter().find(|registered| registered.node == voter.node) {
+                voter.uuid = registered.uuid;
+            }
+        }
+        self.record_departures(next)
+    }
+
+    /// Returns the next configuration, which has this encoded bucket catalogue.
+    #[must_use]
+    pub fn with_buckets(&self, buckets: Vec<u8>, note: String) -> Self {
+        Self {
+            buckets,
+            ..self.next(self.phase, note)
+        }
+    }
+
+    /// Returns the next configuration, which has this encoded table of access. A ring change goes on.
+    #[must_use]
+    pub fn with_access(&self, access: Vec<u8>) -> Self {
+        Self {
+            access,
+            ..self.next(self.phase, self.note.clone())
+        }
+    }
+
+    /// Returns the next configuration, which raises the cluster version. A ring change goes on.
+    #[must_use]
+    pub fn with_version(&self, version: ClusterVersion) -> Self {
+        Self {
+            version: version.max(self.version),
+            ..self.next(self.phase, self.note.clone())
+        }
+    }
+
+    /// Returns the id of the data directory registered for a member; `None` if the member does not vote.
+    #[must_use]
+    pub fn directory(&self, node: NodeId) -> Option<NodeUuid> {
+        let voter = self.voters.iter().find(|voter| voter.node == node);
+        voter.map(|voter| voter.uuid)
+    }
+
+    /// Returns the id of the data directory with which a member takes part in Paxos on keys of strong
+    /// buckets. Covers joining and leaving members too.
+    #[must_use]
+    pub fn strong_directory(&self, node: NodeId) -> Option<NodeUuid> {
+        let mut all = self.voters.iter().chain(&self.joining_or_leaving);
+        all.find(|voter| voter.node == node).map(|voter| voter.uuid)
+    }
+
+    /// True if the member has lost its data and is being rebuilt, so that its earlier
+    /// acknowledgements do not count.
+    #[must_use]
+    pub fn is_suspended(&self, node: NodeId) -> bool {
+        self.directory(node) == Some(NodeUuid::NONE)
+    }
+
+    /// Returns the id of a member's data directory for the next configuration. A registered id
+    /// stays, since only a rebuild may change it. A member without an id gets `uuid(node)`.
+    fn next_directory(&self, node: NodeId, uuid: &impl Fn(NodeId) -> NodeUuid) -> NodeUuid {
+        self.strong_directory(node).unwrap_or_else(|| uuid(node))
+    }
+
+    /// Returns `next`, with the directories counted as retired that vote now and not there, and with
+    /// the removed nodes and the sites that a placement leaves recorded.
+    fn record_departures(&self, mut next: Self) -> Self {
+        let newly_dead = next.dead.iter().filter(|node| !self.removed.contains(node));
+        next.removed.extend(newly_dead);
+        next.removed
+            .retain(|node| next.ring.member(*node).is_none());
+        let excess = next.removed.len().saturating_sub(MEMBERS_MAX);
+        next.removed.drain(..excess);
+        let is_retired = |voter: &&Voter| match (voter.uuid, next.directory(voter.node)) {
+            (NodeUuid::NONE, _) => false,
+            (_, None | Some(NodeUuid::NONE)) => true,
+            (before, Some(after)) => before != after && before != NodeUuid::ANY,
+        };
+        let retired: Vec<_> = self
+            .voters
+            .iter()
+            .filter(is_retired)
+            .filter_map(|voter| self.member(voter.node))
+            .collect();
+        for member in retired {
+            next.history.entry(member.site.clone()).or_default().retired_directories += 1;
+        }
+        if let (Phase::Moving, Phase::Switched, Some(old)) = (self.phase, next.phase, &self.old_ring) {
+            for (id, after) in self.ring.rules() {
+                for (site, _) in old
+                    .site_counts(*id)
+                    .filter(|(site, _)| after.counts.in_site(site) == 0)
+                {
+                    next.history.entry(site.to_owned()).or_default().vacated_epoch = next.epoch;
+                }
+            }
+        }
+        next
+    }
+
+    fn next(&self, phase: Phase, mut note: String) -> Self {
+        while note.len() > NOTE_BYTES_MAX {
+            note.pop();
+        }
+        let mut next = Self {
+            epoch: RingEpoch::new(self.epoch.get() + 1),
+            previous_hash: self.hash(),
+            phase,
+            note,
+            ..self.clone()
+        };
+        if self.previous_hash == 0 {
+            next.version = ClusterVersion::NEWEST;
+        }
+        if phase == Phase::Stable {
+            next.joining_or_leaving.clear();
+        }
+        next
+    }
+
+    /// Returns how many data directories of a site, or of all sites, have ever stopped serving reads.
+    #[must_use]
+    pub fn retired_directories(&self, site: Option<&str>) -> u64 {
+        let sites = self
+            .history
+            .iter()
+            .filter(|(name, _)| site.is_none_or(|site| site == *name));
+        sites.map(|(_, history)| history.retired_directories).sum()
+    }
+
+    /// Returns the ring that serves reads, with the epoch of this configuration.
+    #[must_use]
+    pub fn read_ring(&self) -> Ring {
+        match (self.phase, &self.old_ring) {
+            (Phase::Moving, Some(old)) => old.at_epoch(self.epoch),
+            _ => self.ring.at_epoch(self.epoch),
+        }
+    }
+
+    /// During a ring change, returns the ring that does not serve reads. Writes need a quorum in it too.
+    #[must_use]
+    pub fn write_only_ring(&self) -> Option<Ring> {
+        let old = self.old_ring.as_ref()?;
+        match self.phase {
+            Phase::Stable => None,
+            Phase::Moving => Some(self.ring.at_epoch(self.epoch)),
+            Phase::Switched => Some(old.at_epoch(self.epoch)),
+        }
+    }
+
+    /// True while a ring change runs that changes placements or sites.
+    #[must_use]
+    pub fn is_changing_placements(&self) -> bool {
+        let differs = |old: &Ring| !old.has_same_placements(&self.ring);
+        self.phase != Phase::Stable && self.old_ring.as_ref().is_some_and(differs)
+    }
+
+    /// True if the last ring change may give the token different owners.
+    #[must_use]
+    pub fn changes_owners(&self, token: Token) -> bool {
+        self.old_ring
+            .as_ref()
+            .is_some_and(|old| !old.has_same_owners(&self.ring, token))
+    }
+
+    /// True if a request that was routed with the ring of `epoch` may still be executed for this
+    /// token. Within one ring change, older epochs stay valid for tokens whose owners do not change.
+    #[must_use]
+    pub fn accepts_epoch(&self, epoch: RingEpoch, token: Token) -> bool {
+        self.oldest_valid_epoch(token) <= epoch
+    }
+
+    /// Returns the oldest ring epoch with which a request for this token may have been routed, and still run.
+    #[must_use]
+    pub fn oldest_valid_epoch(&self, token: Token) -> RingEpoch {
+        if self.changes_owners(token) {
+            self.epoch
+        } else {
+            self.base_epoch.min(self.epoch)
+        }
+    }
+
+    /// True if this configuration invalidates requests from all older epochs for this token. A node
+    /// that adopts it must not acknowledge such writes if they are still in progress.
+    #[must_use]
+    pub fn fences_older_epochs(&self, token: Token) -> bool {
+        self.base_epoch == self.epoch || self.changes_owners(token)
+    }
+
+    /// Looks a member up in the current and the old ring.
+    #[must_use]
+    pub fn member(&self, id: NodeId) -> Option<&Member> {
+        let old = self.old_ring.as_ref().and_then(|old| old.member(id));
+        self.ring.member(id).or(old)
+    }
+
+    /// Returns the members of the old or the new ring that were not declared dead.
+    #[must_use]
+    pub fn members_of_both_rings(&self) -> Vec<NodeId> {
+        let old = self.old_ring.iter().flat_map(Ring::members);
+        let all = self.ring.members().iter().chain(old);
+        let mut all: Vec<NodeId> = all.map(|member| member.id).collect();
+        all.retain(|id| !self.dead.contains(id));
+        all.sort_unstable();
+        all.dedup();
+        all
+    }
+
+    /// True if `node`, running on the data directory `uuid`, may vote on the next epoch.
+    #[must_use]
+    pub fn may_vote(&self, node: NodeId, uuid: NodeUuid) -> bool {
+        let registered = self.directory(node);
+        registered.is_some_and(|registered| registered == uuid || registered == NodeUuid::ANY)
+    }
+
+    /// A hash that identifies this configuration and its whole history.
+    ///
+    /// # Panics
+    ///
+    /// Never: reading from memory cannot fail.
+    #[must_use]
+    pub fn hash(&self) -> u128 {
+        murmur3::murmur3_x64_128(&mut Cursor::new(self.to_bytes()), 0)
+            .expect("reading from memory cannot fail")
+    }
+
+    /// The canonical bytes of this configuration, for disk, wire and hash.
+    ///
+    /// # Panics
+    ///
+    /// Never: rings and member lists are bounded.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut out = MAGIC.to_vec();
+        if self.version == ClusterVersion::V1 {
+            out.extend(FORMAT_V1.to_le_bytes());
+        } else {
+            out.extend(FORMAT.to_le_bytes());
+            out.extend(self.version.get().to_le_bytes());
+        }
+        out.extend(self.epoch.get().to_le_bytes());
+        out.extend(self.previous_hash.to_le_bytes());
+        out.push(self.phase as u8);
+        out.extend(self.base_epoch.get().to_le_bytes());
+        let old = self.old_ring.as_ref().map(Ring::to_bytes).unwrap_or_default();
+        let ring = self.ring.to_bytes();
+        for bytes in [
+            &ring,
+            &old,
+            self.note.as_bytes(),
+            &self.buckets,
+            &self.access,
+        ] {
+            out.extend(length_prefix(bytes.len()).to_le_bytes());
+            out.extend(bytes);
+        }
+        put_voters(&mut out, &self.voters);
+        put_nodes(&mut out, &self.dead);
+        put_nodes(&mut out, &self.removed);
+        put_voters(&mut out, &self.joining_or_leaving);
+        out.extend(length_prefix(self.history.len()).to_le_bytes());
+        for (site, history) in &self.history {
+            put_text(&mut out, site);
+            out.extend(history.retired_directories.to_le_bytes());
+            out.extend(history.vacated_epoch.get().to_le_bytes());
+        }
+        out
+    }
+
+    /// Decodes a configuration that [`to_bytes`](Self::to_bytes) has encoded.
+    ///
+    /// # Errors
+    ///
+    /// If the bytes are damaged or of another format.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
+        let mut rest = bytes;
+        if &take::<4>(&mut rest)? != MAGIC {
+            return Err(RingDecodeError::Damaged);
+        }
+        let version = take_version(&mut rest)?;
+        let epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
+        let previous_hash = u128::from_le_bytes(take(&mut rest)?);
+        let [phase] = take::<1>(&mut rest)?;
+        let phase = [Phase::Stable, Phase::Moving, Phase::Switched]
+            .into_iter()
+            .find(|known| *known as u8 == phase)
+            .ok_or(RingDecodeError::Damaged)?;
+        let base_epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
+        let ring = Ring::from_bytes(take_block(&mut rest)?)?;
+        let old_ring = take_block(&mut rest)?;
+        let old_ring = (!old_ring.is_empty())
+            .then(|| Ring::from_bytes(old_ring))
+            .transpose()?;
+        let text = std::str::from_utf8(take_block(&mut rest)?).map_err(|_| RingDecodeError::Damaged)?;
+        let buckets = take_block(&mut rest)?;
+        let access = take_block(&mut rest)?;
+        let voters = take_voters(&mut rest, MEMBERS_MAX)?;
+        let dead = take_nodes(&mut rest)?;
+        let removed = take_nodes(&mut rest)?;
+        let joining_or_leaving = take_voters(&mut rest, 2 * MEMBERS_MAX)?;
+        let mut history = BTreeMap::new();
+        for _ in 0..take_count(&mut rest, usize::MAX)? {
+            let site = take_text(&mut rest)?;
+            let retired = u64::from_le_bytes(take(&mut rest)?);
+            let vacated_epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
+            history.insert(site.to_owned(), SiteHistory { retired_directories: retired, vacated_epoch });
+        }
+        let lacks_old_ring = phase != Phase::Stable && old_ring.is_none();
+        let has_other_seed = old_ring.as_ref().is_some_and(|old_ring| old_ring.seed() != ring.seed());
+        let is_too_long = text.len() > NOTE_BYTES_MAX
+            || buckets.len() > BUCKETS_BYTES_MAX
+            || access.len() > ACCESS_BYTES_MAX;
+        if !rest.is_empty() || lacks_old_ring || has_other_seed || is_too_long || epoch.get() > EPOCH_MAX {
+            return Err(RingDecodeError::Damaged);
+        }
+        Ok(Self {
+            epoch,
+            previous_hash,
+            phase,
+            base_epoch,
+            ring,
+            old_ring,
+            voters,
+            joining_or_leaving,
+            dead,
+            removed,
+            history,
+            note: text.to_owned(),
+            buckets: buckets.to_vec(),
+            access: access.to_vec(),
+            version,
+        })
+    }
+}
+
+/// Reads the format of a configuration and its cluster version.
+fn take_version(rest: &mut &[u8]) -> Result<ClusterVersion, RingDecodeError> {
+    match u16::from_le_bytes(take(rest)?) {
+        FORMAT_V1 => Ok(ClusterVersion::V1),
+        FORMAT => match ClusterVersion::new(u16::from_le_bytes(take(rest)?)) {
+            version if version <= ClusterVersion::V1 => Err(RingDecodeError::Damaged),
+            version if version > ClusterVersion::NEWEST => Err(RingDecodeError::NewerVersion(version)),
+            version => Ok(version),
+        },
+        other => Err(RingDecodeError::UnsupportedFormat(other)),
+    }
+}
+
+fn voters(ring: &Ring, dead: &[NodeId], uuid: impl Fn(NodeId) -> NodeUuid) -> Vec<Voter> {
+    let alive = ring.members().iter().map(|member| member.id);
+    let alive = alive.filter(|node| !dead.contains(node));
+    alive
+        .map(|node| Voter {
+            node,
+            uuid: uuid(node),
+        })
+        .collect()
+}
+
+fn length_prefix(length: usize) -> u32 {
+    u32::try_from(length).expect("rings and lists are bounded")
+}
+
+fn put_nodes(out: &mut Vec<u8>, nodes: &[NodeId]) {
+    out.extend(length_prefix(nodes.len()).to_le_bytes());
+    for node in nodes {
+        out.extend(node.get().to_le_bytes());
+    }
+}
+
+fn take_nodes(rest: &mut &[u8]) -> Result<Vec<NodeId>, RingDecodeError> {
+    let mut nodes = Vec::new();
+    for _ in 0..take_count(rest, MEMBERS_MAX)? {
+        nodes.push(NodeId::new(u64::from_le_bytes(take(rest)?)));
+    }
+    Ok(nodes)
+}
+
+fn put_voters(out: &mut Vec<u8>, voters: &[Voter]) {
+    out.extend(length_prefix(voters.len()).to_le_bytes());
+    for voter in voters {
+        out.extend(voter.node.get().to_le_bytes());
+        out.extend(voter.uuid.get().to_le_bytes());
+    }
+}
+
+fn take_voters(rest: &mut &[u8], max: usize) -> Result<Vec<Voter>, RingDecodeError> {
+    let mut voters = Vec::new();
+    for _ in 0..take_count(rest, max)? {
+        let node = NodeId::new(u64::from_le_bytes(take(rest)?));
+        let uuid = NodeUuid::new(u128::from_le_bytes(take(rest)?));
+        voters.push(Voter { node, uuid });
+    }
+    Ok(voters)
+}
+
+fn take_count(rest: &mut &[u8], max: usize) -> Result<usize, RingDecodeError> {
+    let count = u32::from_le_bytes(take(rest)?) as usize;
+    if count > max {
+        return Err(RingDecodeError::Damaged);
+    }
+    Ok(count)
+}
+
+fn take_block<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RingDecodeError> {
+    let length = u32::from_le_bytes(take(rest)?) as usize;
+    let (head, tail) = rest.split_at_checked(length).ok_or(RingDecodeError::Damaged)?;
+    *rest = tail;
+    Ok(head)
+}

@@ -1,0 +1,240 @@
+//! Whole machines that are replaced, cloned, or restored from snapshots.
+
+use std::{
+    fs,
+    process::{Child, Stdio},
+};
+
+use quorate_harness::{DevCluster, copy_dir, wait_until, words};
+
+use super::data_directories::{data_dir, data_dir_id, put, status_row, get_value, wait_until_rebuilt};
+
+/// A node that the test has started with `quorate serve`. Dropping this kills it.
+struct ServeProcess(Child);
+
+impl ServeProcess {
+    fn start(dev: &DevCluster, arguments: &str) -> Self {
+        let mut command = dev.command(&words(&format!("serve --config quorate-dev/{arguments}")));
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        Self(command.spawn().unwrap())
+    }
+
+    fn exit_code(mut self) -> Option<i32> {
+        wait_until("the process stops", || self.0.try_wait().unwrap()).code()
+    }
+}
+
+impl Drop for ServeProcess {
+    fn drop(&mut self) {
+        // Ignore errors: the node may have exited already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn snapshot(dev: &DevCluster, number: u16, to: &str) {
+    dev.node("pause", number);
+    copy_dir(&dev.path(&format!("node{number}")), &dev.path(to));
+    dev.node("resume", number);
+}
+
+/// Returns a cluster of three nodes that n1 has founded alone.
+fn grown_from_one_node() -> DevCluster {
+    let dev = DevCluster::with_nodes(1);
+    put(&dev, "old", "tea");
+    for name in ["n2", "n3"] {
+        dev.ok(&["dev", "add"]);
+        dev.change_ring(&["join", name]);
+    }
+    dev
+}
+
+/// Kills all three nodes, and lets successors of `founders` acknowledge a write in a second cluster.
+fn found_again(dev: &DevCluster, founders: &[u16]) {
+    for number in 1..=3 {
+        dev.node("kill", number);
+    }
+    for &number in founders {
+        fs::remove_dir_all(data_dir(dev, number)).unwrap();
+        fs::remove_file(dev.path(&format!("node{number}/node.joined"))).unwrap();
+        dev.node("start", number);
+    }
+    wait_until("the ring names the data directories", || {
+        dev.run(&["ring", "show"]).json["epoch"].as_u64() >= Some(2)
+    });
+    dev.retry(&words("put default new milk"));
+    dev.retry(&words("bucket create stray"));
+}
+
+fn wait_until_rejoined(dev: &DevCluster, number: u16) {
+    wait_until("the node has rejoined", || {
+        let answer = dev.run_on(number, &words("get default old --r 1")).json;
+        answer["siblings"][0]["value"] == "tea"
+    });
+}
+
+#[test]
+fn a_replaced_founder_rejoins_once_confirmed_and_quarantines_what_it_has_acknowledged() {
+    let dev = grown_from_one_node();
+    let before = data_dir_id(&dev, "n1");
+    found_again(&dev, &[1]);
+    dev.node("start", 2);
+    wait_until("n1 stops", || !dev.is_running(1));
+    dev.node("start", 3);
+    let refusal = dev
+        .run(&words("serve --config quorate-dev/node1/node.toml"))
+        .json
+        .to_string();
+    assert!(
+        refusal.contains("(certificate ") && refusal.contains(&dev.address(2)),
+        "{refusal}"
+    );
+
+    let _n1 = ServeProcess::start(&dev, &format!("node1/node.toml --join {}", dev.address(3)));
+    wait_until_rejoined(&dev, 1);
+    wait_until_rebuilt(&dev, "n1", &before);
+    assert_eq!(get_value(&dev, "old", "3").as_deref(), Some("tea"));
+    assert_eq!(get_value(&dev, "new", "3"), None);
+    let buckets = dev.ok(&["bucket", "list"]).json.to_string();
+    assert!(!buckets.contains("stray"));
+    dev.ok(&["salvage", "n1", "--restore", "--all"]);
+    assert_eq!(get_value(&dev, "new", "3").as_deref(), Some("milk"));
+}
+
+#[test]
+fn a_kept_cluster_only_warns_of_further_claims() {
+    let dev = grown_from_one_node();
+    found_again(&dev, &[1]);
+    dev.node("start", 2);
+    wait_until("n1 stops", || !dev.is_running(1));
+    for arguments in ["node1/node.toml --keep-cluster", "node1/node.toml"] {
+        let _n1 = ServeProcess::start(&dev, arguments);
+        wait_until("n1 warns", || {
+            dev.run_on(1, &["status"])
+                .json
+                .to_string()
+                .contains("second_cluster")
+        });
+        assert_eq!(dev.run_on(1, &words("get default new")).values(), ["milk"]);
+    }
+}
+
+#[test]
+fn another_founder_makes_only_a_young_node_rejoin_unconfirmed() {
+    let dev = DevCluster::start();
+    dev.retry(&words("put default old tea --w 3"));
+    dev.wait_until_settled();
+    found_again(&dev, &[1, 2]);
+    dev.node("kill", 2);
+    fs::write(data_dir(&dev, 2).join("founding.toml"), "at_ms = 0").unwrap();
+    dev.node("start", 2);
+    dev.node("start", 3);
+    wait_until("n2 stops", || !dev.is_running(2));
+    assert_eq!(ServeProcess::start(&dev, "node2/node.toml").exit_code(), Some(2));
+    wait_until_rejoined(&dev, 1);
+    let _n2 = ServeProcess::start(&dev, &format!("node2/node.toml --join {}", dev.address(3)));
+    wait_until_rejoined(&dev, 2);
+}
+
+#[test]
+fn a_clone_stops_while_the_original_runs_and_the_original_returns_after_a_takeover() {
+    let dev = DevCluster::start();
+    put(&dev, "k", "tea");
+    dev.wait_until_settled();
+    let before = data_dir_id(&dev, "n1");
+    snapshot(&dev, 1, "clone");
+    let file = dev.path("clone/node.toml");
+    let text = fs::read_to_string(&file).unwrap();
+    let text = text.replace(&dev.address(1), &dev.address(4));
+    let lines: Vec<_> = text
+        .lines()
+        .filter(|line| !line.starts_with("redis =") && !line.starts_with("dev_cut_file ="))
+        .collect();
+    let (cut, clone_cut) = (dev.path("cut"), dev.path("clone/cut"));
+    let setting = format!("dev_cut_file = \"{}\"\n", clone_cut.display());
+    fs::write(file, setting + &lines.join("\n")).unwrap();
+    let clone = || ServeProcess::start(&dev, "clone/node.toml --http 127.0.0.1:0");
+    dev.retry(&words("put default all tea --w 3"));
+
+    // The clone reaches only n3, which hears of the original only through n2.
+    fs::write(&cut, format!("{}\n{}", dev.address(1), dev.address(3))).unwrap();
+    fs::write(
+        &clone_cut,
+        format!("{}\n{}", dev.address(4), dev.address(2)),
+    )
+    .unwrap();
+    wait_until("n3 is cut off", || {
+        dev.log(3).contains("changed the simulated")
+    });
+    let waiting = clone();
+    wait_until("n3 defers the clone", || {
+        dev.log(3).contains("still seems to be running")
+    });
+    fs::remove_file(cut).unwrap();
+    fs::remove_file(clone_cut).unwrap();
+    assert_eq!(waiting.exit_code(), Some(2));
+    assert_eq!(data_dir_id(&dev, "n1"), before);
+    assert_eq!(status_row(&dev, "n1")["address"], *dev.address(1));
+
+    // While the original is down, the clone is a node that has moved, but only once an operator says so.
+    dev.node("kill", 1);
+    assert_eq!(clone().exit_code(), Some(2));
+    fs::remove_file(dev.path("clone/data/refused-clone")).unwrap();
+    let moved = clone();
+    assert_eq!(get_value(&dev, "k", "3").as_deref(), Some("tea"));
+    drop(moved);
+    dev.node("start", 1);
+    wait_until_rebuilt(&dev, "n1", &before);
+    assert_eq!(get_value(&dev, "k", "3").as_deref(), Some("tea"));
+}
+
+/// Follows "Restore all nodes from volume snapshots" in `node/docs/how-to/recover.md`.
+#[test]
+fn all_nodes_are_restored_from_snapshots_taken_seconds_apart() {
+    let dev = DevCluster::with_nodes(4);
+    let run = |line: &str| dev.ok(&words(line));
+    run("bucket create locks --mode strong");
+    run("bucket create hits --mode counter");
+    run("increment hits k");
+    for key in 0..10 {
+        put(&dev, &format!("k{key}"), "before");
+    }
+    for number in 1..=4 {
+        run(&format!("put locks k {number}"));
+        run(&format!("bucket create b{number}"));
+        for key in 0..4 {
+            put(&dev, &format!("between{key}"), "v");
+        }
+        dev.sleep_until_copy_is_stale();
+        snapshot(&dev, number, &format!("snapshot{number}"));
+    }
+    for number in 1..=4 {
+        dev.node("kill", number);
+        copy_dir(
+            &dev.path(&format!("snapshot{number}/data")),
+            &data_dir(&dev, number),
+        );
+    }
+    let nodes =
+        [1, 2, 3, 4].map(|n| ServeProcess::start(&dev, &format!("node{n}/node.toml --from-snapshot")));
+    dev.retry(&words("repair --wait"));
+    dev.retry(&words("verify"));
+    run("put locks k after");
+    run("increment hits k");
+    run("put b4 k after");
+
+    drop(nodes);
+    dev.start_nodes().result().unwrap();
+    for key in 0..10 {
+        assert_eq!(
+            get_value(&dev, &format!("k{key}"), "3").as_deref(),
+            Some("before")
+        );
+    }
+    assert_eq!(run("get locks k").values(), ["after"]);
+    assert_eq!(run("get hits k").values(), ["2"]);
+    assert_eq!(run("get b4 k").values(), ["after"]);
+    for number in 1..=4 {
+        assert_eq!(run(&format!("salvage n{number}")).json["records"], 0);
+    }
+}

@@ -1,0 +1,84 @@
+//! Decides when clients send the contexts that they have seen, and when they cancel requests.
+//!
+//! A cancelled request is answered and checked like any other: the outcome that the node reports must
+//! be true.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_core::{
+    effect::api::RequestId,
+    model::versions::{ContextKey, VersionVector},
+};
+use quorate_wire::{GetReply, Request};
+
+use crate::{
+    clients::{
+        history::index_of,
+        workload::{Attempt, Call},
+    },
+    oracle::{CheckResult, session_contexts},
+    process::{CLUSTER_ID, CONTEXT_SECRET, Input},
+    world::{Event, World},
+};
+
+impl World {
+    /// Decides whether the client cancels this attempt after a while, and schedules the cancellation.
+    pub(crate) fn plan_cancel(&mut self, attempt: &Attempt) {
+        if let Some(pause) = self.workload.cancel_delay(attempt) {
+            let event = Event::Cancel(attempt.target, attempt.serial);
+            self.queue.push(self.now + pause, event);
+        }
+    }
+
+    /// Tells a node that the client has cancelled the attempt with this serial number.
+    pub(crate) fn cancel(&mut self, node: usize, serial: u64) {
+        self.trace.hash_event(self.now, node as u64, serial);
+        self.health.cancel(serial);
+        self.handle_input(node, Input::Cancel(serial));
+    }
+
+    /// Returns the requests of a node that belong to the attempt with this serial number.
+    pub(crate) fn requests_of(&self, node: usize, serial: u64) -> BTreeSet<RequestId> {
+        let waiting = self.processes[node].open_requests.iter();
+        let same = waiting.filter(|(_, waiting)| waiting.attempt.serial == serial);
+        same.map(|(id, _)| RequestId(*id)).collect()
+    }
+
+    /// Checks that the answer to a get is not older than the causal contexts that the reader sent.
+    pub(crate) fn check_session_read(&self, attempt: &Attempt, reply: &GetReply) -> CheckResult {
+        let (Request::Get(get), Call::Read(read)) = (&attempt.request, &attempt.call) else {
+            return Ok(());
+        };
+        if get.session_contexts.is_empty() {
+            return Ok(());
+        }
+        let key = &self.layout.record_keys[index_of(read.key)];
+        let open = |sealed: &Bytes| {
+            let secret = ContextKey::new(CONTEXT_SECRET);
+            let opened = secret.open(CLUSTER_ID, key, sealed);
+            opened.map(|context| context.vector)
+        };
+        let mut seen = VersionVector::new();
+        for sealed in &get.session_contexts {
+            // Decoding cannot fail: readers only send causal contexts that a node gave them.
+            seen.join(&open(sealed).expect("a context that a node gave out"));
+        }
+        let shown = reply.context.as_ref().and_then(|sealed| open(sealed).ok());
+        // While a ring grows, reads ask the old ring, which may have fewer than n members.
+        let newest = self.rings.newest();
+        let rings = newest.old_ring.iter().chain([&newest.ring]);
+        let owners = rings.map(|ring| self.owners_in(ring, index_of(read.key)).len());
+        let owners = owners.min().unwrap_or_default();
+        let answer = session_contexts::SessionAnswer {
+            key: read.key,
+            seen: &seen,
+            returned: shown.as_ref(),
+            collected: self.collected_vectors.get(&read.key),
+            answered: reply.answered,
+            fallbacks: reply.fallbacks,
+            replicas: u8::try_from(owners).unwrap_or(u8::MAX),
+        };
+        session_contexts::answered(&answer, self.now)
+    }
+}

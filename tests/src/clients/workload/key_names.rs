@@ -1,0 +1,36 @@
+//! Chooses the keys of a workload so that they meet in the store and in Merkle trees.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_core::storage::merkle_trie::Depth;
+use quorate_ring::Token;
+use quorate_wire::name;
+
+use crate::world::key_layout::TOKEN_SEED;
+
+/// Moves the keys that share a leaf of the Merkle tree with another key to the front of `keys`.
+pub(super) fn shared_leaves_first(keys: &mut [Bytes], bucket: &str) {
+    let leaf = |key: &Bytes| Depth::MIN.leaf_of(Token::of(TOKEN_SEED, bucket, key).get());
+    let mut count: BTreeMap<u32, u32> = BTreeMap::new();
+    for key in &*keys {
+        *count.entry(leaf(key)).or_default() += 1;
+    }
+    keys.sort_by_cached_key(|key| {
+        let leaf = leaf(key);
+        let is_alone = count[&leaf] == 1;
+        (is_alone, if is_alone { 0 } else { leaf })
+    });
+}
+
+/// Returns the stored name of an item. Sort keys are all short strings of the lowest, a middle and the
+/// highest byte, so many are prefixes of others, and so are the keys.
+pub(super) fn item_name(number: usize, collections: usize) -> Bytes {
+    let mut rest = number / collections;
+    let mut sort = Vec::new();
+    while rest > 0 {
+        sort.push([0, b'c', u8::MAX][(rest - 1) % 3]);
+        rest = (rest - 1) / 3;
+    }
+    name::encode_item("c".repeat(1 + number % collections).as_bytes(), &sort)
+}

@@ -1,0 +1,116 @@
+//! Searches every short history of a small cluster for a lost write.
+//!
+//! Three primaries and one fallback hold one key. Clients write with no context, or with one that they read
+//! at any node. A write is acknowledged when two nodes have it on disk. The nodes run the product's own
+//! `coordinate` and `receive`.
+//!
+//! The search is breadth-first over all interleavings and visits each state once, so the first counterexample
+//! is a shortest one. The families of faults (hand-off and drop, a node that loses the key, a power cut
+//! between send and fsync) are searched separately, because each alone allows a greater depth.
+//!
+//! *Lost* means: a write was acknowledged, a replica that had it on disk never lost it, no known write had
+//! seen it, and yet it is missing when all replicas are merged.
+//!
+//! A search without one of the minting rules (the rules that keep dots unique) must find a loss, and a search
+//! with all rules none. The rules are left out here, by composing the product's predicates: the product has
+//! no switch for that.
+
+mod explore;
+pub mod gc;
+mod version_set_pool;
+mod parameters;
+pub mod ring_change;
+mod cluster_model;
+
+use std::{fmt, thread};
+
+use quorate_core::model::versions::NewActorRule;
+
+pub use explore::{Counterexample, SearchReport};
+pub use parameters::{ModelStep, FaultFamily, StampChoice};
+
+/// The results of one search, which may cover several families of faults.
+#[derive(Debug)]
+pub struct Reports {
+    /// One report for each family (combination) of faults that was searched.
+    pub families: Vec<SearchReport>,
+}
+
+impl Reports {
+    /// Returns the first lost write.
+    #[must_use]
+    pub fn lost_write(&self) -> Option<&Counterexample> {
+        self.families.iter().find_map(|report| report.lost_write.as_ref())
+    }
+
+    /// Returns the first broken promise of any kind.
+    #[must_use]
+    pub fn violation(&self) -> Option<&Counterexample> {
+        self.families.iter().find_map(SearchReport::violation)
+    }
+}
+
+impl fmt::Display for Reports {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.families.iter().try_for_each(|report| report.fmt(f))
+    }
+}
+
+/// Searches all histories of up to `depth` steps without the given minting rules (the rules that keep dots
+/// unique). If no rule is left out, it searches every family of faults, otherwise those that need the rules.
+/// Families with more states are searched some steps less deep (see [`FaultFamily::depth_reduction`]). All run in
+/// parallel.
+///
+/// With all rules and two idle cores, depth 9 takes about ten seconds, and depth 10 less than a minute.
+///
+/// # Panics
+///
+/// Never: the searches it waits for do not panic.
+#[must_use]
+pub fn minting(depth: usize, rules_off: &[NewActorRule]) -> Reports {
+    let families = if rules_off.is_empty() {
+        FaultFamily::FAMILIES.to_vec()
+    } else {
+        rules_off.iter().copied().map(FaultFamily::requiring_rule).collect()
+    };
+    let families = thread::scope(|scope| {
+        let begin = |faults: FaultFamily| scope.spawn(move || explore_family(faults, depth, rules_off));
+        let running: Vec<_> = families.into_iter().map(begin).collect();
+        let end = |search: thread::ScopedJoinHandle<'_, SearchReport>| search.join();
+        let ended = running.into_iter().map(end);
+        ended
+            .collect::<Result<_, _>>()
+            .expect("a search does not panic")
+    });
+    Reports { families }
+}
+
+fn explore_family(faults: FaultFamily, depth: usize, rules_off: &[NewActorRule]) -> SearchReport {
+    let depth = depth.saturating_sub(faults.depth_reduction);
+    explore::explore(&parameters::SearchParams { faults, rules_off }, depth)
+}
+
+/// Searches all histories of up to `depth` steps in which requests are retried at any node. Each
+/// must take effect once, and none may be lost. Depth 9 takes a few seconds, and depth 10 half a
+/// minute; see [`FaultFamily::depth_reduction`].
+#[must_use]
+pub fn retries(depth: usize) -> Reports {
+    let families = [FaultFamily::RETRIES, FaultFamily::LWW_RETRIES];
+    let families = families.map(|faults| explore_family(faults, depth, &[]));
+    Reports {
+        families: families.into(),
+    }
+}
+
+/// Searches histories with retried requests like [`retries`], but only with last-write-wins, and with a
+/// new timestamp for each retry.
+#[must_use]
+pub fn retries_stamped_anew(depth: usize) -> Reports {
+    let faults = FaultFamily {
+        stamps: StampChoice::ExecutionTime,
+        ..FaultFamily::LWW_RETRIES
+    };
+    Reports {
+        families: vec![explore_family(faults, depth, &[])],
+    }
+}

@@ -1,0 +1,130 @@
+//! P6: preconditions are advisory, but not arbitrary.
+//!
+//! A conditional write asks a quorum first, so it sees every version that was *established*
+//! (acknowledged, or returned by a quorum read) before it began. An `if-absent` write is not
+//! acknowledged beside such a version, and an `if-match` write not beside one that its author had not
+//! seen. Concurrent writes may both succeed, and become siblings.
+//!
+//! A refusal is certain (the outcome oracle checks that) and needs a reason. `if-absent` is never
+//! refused for a key that nobody wrote, and `if-match` never if its author had seen every write.
+//!
+//! These checks skip retries, which may meet their first attempt. But no attempt, with any quorum, may pass
+//! its condition beside a value that its own coordinator holds.
+
+use quorate_wire::{Condition, ErrorCode, WriteReply};
+
+use super::{
+    Violation, CheckResult, SiblingList, excuse_if, expiry,
+    phantom_values::created_value,
+    read_consistency::{LOST_DURING_READ, ReadOracle},
+};
+use crate::clients::history::{History, Op, OpIndex, index_of};
+
+const GUARANTEE: &str = "conditional writes (P6)";
+
+/// Checks that a conditional put has left no other value on its coordinator, unless that can expire.
+pub(super) fn check_ack(op: &Op, reply: &WriteReply, at: u64) -> CheckResult {
+    let mut lasting = reply
+        .siblings
+        .iter()
+        .filter(|other| other.expires_at_ms.is_none());
+    if op.condition != Condition::None
+        && created_value(reply).is_some()
+        && let Some(other) = lasting.find(|other| other.value.is_some())
+    {
+        let detail = format!(
+            "{:?} has passed on key {} beside {}",
+            op.condition, op.key, other.dot
+        );
+        return Err(Violation::new(GUARANTEE, at, detail));
+    }
+    Ok(())
+}
+
+/// Checks that no conditional write among an answer's siblings should have been refused. A sibling that was
+/// acknowledged or read by a quorum before that write began was visible to its precondition check.
+pub fn check_siblings(history: &History, session: &ReadOracle, listing: &SiblingList) -> CheckResult {
+    for &index in &listing.ops {
+        check_precondition(history, session, index, listing)?;
+    }
+    Ok(())
+}
+
+fn check_precondition(history: &History, session: &ReadOracle, index: OpIndex, listing: &SiblingList) -> CheckResult {
+    let op = history.op(index);
+    // Check only conditional writes that were sent once with a strict quorum. A sloppy quorum may miss
+    // earlier writes, and a retry may meet its own first attempt.
+    if op.condition == Condition::None || op.sloppy || op.attempts != 1 || op.dots.len() != 1 {
+        return Ok(());
+    }
+    let n = session.n();
+    let read_quorum = (n - op.w + 1).max(n / 2 + 1);
+    for known in &op.frontier {
+        let other = history.op(known.op);
+        let once = other.dots.len() < 2 && !other.delete && !expiry::may_be_expired(other, listing.at);
+        let lives = known.op != index && listing.ops.contains(&known.op);
+        if once
+            && lives
+            && session.must_see(op.key, read_quorum, known)
+            && !excuse_if(session.lost_since(op.key, op.started), GUARANTEE, LOST_DURING_READ)
+        {
+            let detail = format!(
+                "{index:?} of key {} had the condition {:?} and was minted beside {:?}, \
+                 established at {}",
+                op.key, op.condition, known.op, known.at
+            );
+            return Err(Violation::new(GUARANTEE, listing.at, detail));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a write was refused for its precondition only if that precondition could really have been
+/// false.
+pub fn refused(
+    history: &mut History,
+    session: &ReadOracle,
+    index: OpIndex,
+    code: ErrorCode,
+    at: u64,
+) -> CheckResult {
+    let op = history.op(index);
+    if code != ErrorCode::Conflict || op.attempts != 1 {
+        return Ok(());
+    }
+    let key = op.key;
+    let condition = op.condition;
+    let wrong = match condition {
+        Condition::None => true,
+        Condition::IfAbsent => history.dots[index_of(key)].is_empty(),
+        Condition::IfMatch if op.sloppy => false,
+        Condition::IfMatch => {
+            let n = session.n();
+            let read_quorum = (n - op.w + 1).max(n / 2 + 1);
+            let seen = op.seen.as_ref().map(|seen| &seen.ops[..]);
+            let had_seen = |op: OpIndex| seen.is_some_and(|seen| seen.contains(&op));
+            let lives = op
+                .frontier
+                .iter()
+                .any(|known| had_seen(known.op) && session.must_see(key, read_quorum, known));
+            let raced_with_loss = session.lost_since(key, op.started);
+            lives && saw_all_writes(history, index) && !excuse_if(raced_with_loss, GUARANTEE, LOST_DURING_READ)
+        }
+    };
+    if wrong {
+        let detail = format!("{index:?} of key {key} is refused without a reason: {condition:?}");
+        return Err(Violation::new(GUARANTEE, at, detail));
+    }
+    Ok(())
+}
+
+/// Returns whether this write's client had seen all other writes to the key, so that `if-match` must succeed.
+/// Returns false if any write to the key is a delete, has a ttl, or got several dots.
+fn saw_all_writes(history: &mut History, index: OpIndex) -> bool {
+    history.visit_ancestors(&[index], |_, _| true);
+    let mut minted = history.dots[index_of(history.op(index).key)].values();
+    minted.all(|&other| {
+        let op = history.op(other);
+        history.was_visited(other) && !op.may_vanish() && op.dots.len() == 1
+    })
+}

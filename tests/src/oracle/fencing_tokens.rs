@@ -1,0 +1,273 @@
+//! Fencing tokens rise, and a dropped bucket is gone.
+//!
+//! A write to a strong key gets a version above all that were acknowledged before it was sent, in its bucket
+//! and in earlier ones of that name. A lost disk, node or site excuses lost values, but never a lower
+//! version. No value or version of a dropped bucket counts in its successor, and no disk keeps its records.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_core::{
+    cluster::buckets::Catalogue,
+    message::BucketId,
+    model::versions::ContextKey,
+    storage::{RecordKey, Table},
+};
+use quorate_ring::{ClusterConfig, RingEpoch, Token};
+use quorate_wire::{Request, Response};
+
+use super::{Violation, CheckResult, sites::bucket_of};
+use crate::{
+    process::{CLUSTER_ID, CONTEXT_SECRET},
+    world::{World, key_layout::TOKEN_SEED},
+};
+
+/// The names of the buckets whose history breaks.
+pub(crate) const BUCKETS: [&str; 2] = ["b0", "b1"];
+const MONOTONIC_GUARANTEE: &str = "fencing tokens rise";
+const DROP_GUARANTEE: &str = "a dropped bucket is gone (P4)";
+
+/// A request of a client.
+#[derive(Clone, Copy, Debug)]
+struct SentRequest {
+    bucket: &'static str,
+    key: &'static str,
+    /// The epoch of its node when it was sent.
+    epoch: RingEpoch,
+    /// How many processes had died by then.
+    crashes: u64,
+    /// How many tokens its key had given out by then.
+    tokens_before: usize,
+    /// The creation of the bucket that has acknowledged it.
+    bucket_epoch: Option<RingEpoch>,
+}
+
+/// A version that a write was answered with.
+#[derive(Clone, Copy, Debug)]
+struct IssuedToken {
+    version: u64,
+    /// The creation of its bucket.
+    created: RingEpoch,
+}
+
+/// The buckets that each name has stood for, and the tokens of their keys.
+#[derive(Debug, Default)]
+pub(crate) struct FencingTokenOracle {
+    epoch: RingEpoch,
+    /// The name of each bucket, and the epoch of its creation.
+    buckets: BTreeMap<BucketId, (&'static str, RingEpoch)>,
+    requests: Vec<SentRequest>,
+    issued: BTreeMap<(&'static str, &'static str), Vec<IssuedToken>>,
+    /// For each bucket name and key, the context of the first write and the creation of its bucket.
+    contexts: BTreeMap<(&'static str, &'static str), (RingEpoch, Bytes)>,
+}
+
+impl FencingTokenOracle {
+    /// Records the buckets of the newest configuration.
+    pub(crate) fn record_config(&mut self, config: &ClusterConfig) {
+        if std::mem::replace(&mut self.epoch, config.epoch) == config.epoch {
+            return;
+        }
+        let catalogue = Catalogue::from_bytes(&config.buckets).ok();
+        for name in BUCKETS {
+            if let Some(bucket) = catalogue.as_ref().and_then(|all| all.find(name).ok()) {
+                self.buckets
+                    .entry(bucket.id)
+                    .or_insert((name, config.epoch));
+            }
+        }
+    }
+
+    /// Records a request to a node that has adopted `epoch`. Returns its number, which a put has as its
+    /// value.
+    pub(crate) fn record_request(
+        &mut self,
+        bucket: &'static str,
+        key: &'static str,
+        epoch: RingEpoch,
+        crashes: u64,
+    ) -> usize {
+        let tokens_before = self.issued.entry((bucket, key)).or_default().len();
+        self.requests.push(SentRequest {
+            bucket,
+            key,
+            epoch,
+            crashes,
+            tokens_before,
+            bucket_epoch: None,
+        });
+        self.requests.len() - 1
+    }
+
+    /// Returns the tokens that a key has given out.
+    pub(crate) fn versions(&self, bucket: &'static str, key: &'static str) -> Vec<u64> {
+        let issued = self.issued.get(&(bucket, key)).into_iter().flatten();
+        issued.map(|issued| issued.version).collect()
+    }
+
+    /// Returns how many tokens were checked.
+    pub(crate) fn count(&self) -> u64 {
+        self.issued.values().map(|issued| issued.len() as u64).sum()
+    }
+
+    /// Returns the creation of the bucket that has answered with `context`. Fails if the node knew better.
+    fn answering(
+        &self,
+        sent: SentRequest,
+        context: &[u8],
+        crashes: u64,
+        at: u64,
+    ) -> Result<RingEpoch, Violation> {
+        let token = Token::of(TOKEN_SEED, sent.bucket, sent.key.as_bytes()).get();
+        let secret = ContextKey::new(CONTEXT_SECRET);
+        let mut named = self
+            .buckets
+            .iter()
+            .filter(|(_, (name, _))| *name == sent.bucket);
+        let found = named.clone().find(|(id, _)| {
+            let key = RecordKey::new(token, **id, sent.key.into());
+            secret.open(CLUSTER_ID, &key, context).is_ok()
+        });
+        let Some((_, &(_, created))) = found else {
+            return Err(Violation::new(
+                DROP_GUARANTEE,
+                at,
+                format!("{sent:?} got a context of no bucket"),
+            ));
+        };
+        // A node that has died since may have started with an older directory.
+        if sent.crashes == crashes
+            && named.any(|(_, (_, later))| created < *later && *later <= sent.epoch)
+        {
+            let detail = format!("{sent:?} was answered by the dropped bucket of epoch {created}");
+            return Err(Violation::new(DROP_GUARANTEE, at, detail));
+        }
+        Ok(created)
+    }
+
+    fn check_version(
+        &mut self,
+        sent: SentRequest,
+        new: IssuedToken,
+        condition: Option<u64>,
+        at: u64,
+    ) -> CheckResult {
+        let issued = self.issued.entry((sent.bucket, sent.key)).or_default();
+        for old in &issued[..sent.tokens_before] {
+            if old.created <= new.created && new.version <= old.version {
+                return Err(Violation::new(
+                    MONOTONIC_GUARANTEE,
+                    at,
+                    format!("{sent:?} got {new:?} after {old:?}"),
+                ));
+            }
+            if old.created < new.created && condition == Some(old.version) {
+                return Err(Violation::new(
+                    DROP_GUARANTEE,
+                    at,
+                    format!("{sent:?} has matched {old:?}"),
+                ));
+            }
+        }
+        issued.push(new);
+        Ok(())
+    }
+
+    /// Returns the context of the first acknowledged write to a key.
+    pub(crate) fn first_context(&self, bucket: &'static str, key: &'static str) -> Option<Bytes> {
+        Some(self.contexts.get(&(bucket, key))?.1.clone())
+    }
+
+    /// Checks that only the bucket which has issued that context acknowledges a write with it.
+    fn check_context(
+        &mut self,
+        sent: SentRequest,
+        has_context: bool,
+        new: (RingEpoch, Bytes),
+        at: u64,
+    ) -> CheckResult {
+        let created = new.0;
+        let (issuer, _) = self.contexts.entry((sent.bucket, sent.key)).or_insert(new);
+        if has_context && *issuer != created {
+            let detail =
+                format!("{sent:?} was accepted with a context of the bucket of epoch {issuer}");
+            return Err(Violation::new(DROP_GUARANTEE, at, detail));
+        }
+        Ok(())
+    }
+
+    fn writer_of(&self, value: &Bytes) -> Option<&SentRequest> {
+        let number: usize = std::str::from_utf8(value).ok()?.parse().ok()?;
+        self.requests.get(number)
+    }
+}
+
+impl World {
+    /// Checks the answer to the request with this number.
+    pub(crate) fn check_token(
+        &mut self,
+        number: usize,
+        request: &Request,
+        response: &Response,
+    ) -> CheckResult {
+        let oracle = &mut self.tokens.oracle;
+        let sent = oracle.requests[number];
+        if let (Request::Put(write) | Request::Delete(write), Response::Written(reply)) =
+            (request, response)
+        {
+            let created = oracle.answering(sent, &reply.context, self.crashes, self.now)?;
+            oracle.requests[number].bucket_epoch = Some(created);
+            oracle.check_context(
+                sent,
+                write.context.is_some(),
+                (created, reply.context.clone()),
+                self.now,
+            )?;
+            if let Some(version) = reply.version {
+                oracle.check_version(
+                    sent,
+                    IssuedToken { version, created },
+                    write.if_version,
+                    self.now,
+                )?;
+            }
+        }
+        if let Response::Got(got) = response
+            && let Some(context) = &got.context
+        {
+            let created = oracle.answering(sent, context, self.crashes, self.now)?;
+            for value in got
+                .siblings
+                .iter()
+                .filter_map(|sibling| sibling.value.as_ref())
+            {
+                let writer = oracle.writer_of(value);
+                if writer.is_none_or(|writer| writer.bucket_epoch.is_some_and(|then| then != created))
+                {
+                    let detail =
+                        format!("the bucket of epoch {created} has the value of {writer:?}");
+                    return Err(Violation::new(DROP_GUARANTEE, self.now, detail));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no disk keeps anything of a dropped bucket.
+    pub(crate) fn check_dropped_buckets(&self) -> CheckResult {
+        let Ok(catalogue) = Catalogue::from_bytes(&self.rings.newest().buckets) else {
+            return Ok(());
+        };
+        for process in self.survivors() {
+            for table in Table::ALL {
+                let keys = process.disk.keys(table);
+                let mut buckets = keys.iter().filter_map(|key| bucket_of(table, key));
+                if let Some(bucket) = buckets.find(|bucket| catalogue.is_dropped(*bucket)) {
+                    let detail = format!("{} keeps {bucket:?} in {table:?}", process.name);
+                    return Err(Violation::new(DROP_GUARANTEE, self.now, detail));
+                }
+            }
+        }
+        Ok(())
+    }
+}

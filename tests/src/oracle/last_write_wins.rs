@@ -1,0 +1,154 @@
+//! P1 with last-write-wins: an acknowledged write is replaced only by one with a greater timestamp (*stamp*).
+//! In the end, every key holds a write whose stamp is at least that of every write acknowledged for it.
+//!
+//! P3: with R + W > N, a read shows no write with a smaller stamp than one established before it
+//! began, and nothing that an acknowledged write had seen and replaced.
+//!
+//! Nodes report stamps when they mint. A write that was minted twice counts by its smaller stamp.
+
+use quorate_core::model::versions::Stamp;
+
+use super::{
+    Violation, CheckResult, SiblingList,
+    durability::SITE_LOST,
+    excuse_if,
+    read_consistency::{VisibleWrite, LOST_DURING_READ, PendingRead, ReadOracle},
+};
+use crate::clients::history::{History, OpIndex, OpStatus, index_of};
+
+const GUARANTEE: &str = "last write wins (P1, P3)";
+
+/// For each key, the lowest last-write-wins timestamps that reads may still show.
+#[derive(Debug)]
+pub struct LwwOracle {
+    frontiers: Vec<Vec<(Stamp, VisibleWrite)>>,
+    /// Per key: the greatest timestamp of a garbage-collected delete.
+    collected: Vec<Option<Stamp>>,
+}
+
+impl LwwOracle {
+    /// Returns the oracle for this many keys.
+    #[must_use]
+    pub fn new(keys: usize) -> Self {
+        Self {
+            frontiers: vec![Vec::new(); keys],
+            collected: vec![None; keys],
+        }
+    }
+
+    /// Records that a delete was garbage-collected, and with it everything that it had replaced.
+    pub fn collected(&mut self, key: u32, stamp: Stamp) {
+        let collected = &mut self.collected[index_of(key)];
+        *collected = Some(stamp).max(*collected);
+    }
+
+    /// Returns the greatest timestamp of a garbage-collected delete of a key.
+    #[must_use]
+    pub fn forgotten(&self, key: u32) -> Option<Stamp> {
+        self.collected[index_of(key)]
+    }
+
+    /// Returns the writes to a key that were acknowledged or returned by a quorum read, with their
+    /// timestamps. A read that starts now must return nothing older.
+    #[must_use]
+    pub fn frontier(&self, key: u32) -> Vec<(Stamp, VisibleWrite)> {
+        self.frontiers[index_of(key)].clone()
+    }
+
+    /// Records a write that later quorum reads must see: it was acknowledged, or a quorum read has
+    /// returned it.
+    pub fn record_visible(&mut self, history: &History, new: VisibleWrite) {
+        let op = history.op(new.op);
+        let Some(stamp) = op.stamps.iter().min().copied() else {
+            return;
+        };
+        let frontier = &mut self.frontiers[index_of(op.key)];
+        frontier.retain(|(old, known)| {
+            stamp < *old || new.w < known.w || new.at < known.at || known.sites & !new.sites != 0
+        });
+        frontier.push((stamp, new));
+    }
+
+    /// Checks that a read of a last-write-wins key returns nothing older than it must. `shown` has the
+    /// returned version, or the delete or expired value that the answer hides.
+    pub fn answered(
+        history: &History,
+        session: &ReadOracle,
+        read: &PendingRead,
+        listing: &SiblingList,
+        shown: &[OpIndex],
+    ) -> CheckResult {
+        let result = Self::check_current(history, session, read, listing, shown);
+        if result.is_err() && excuse_if(session.raced_with_loss(read), GUARANTEE, LOST_DURING_READ) {
+            return Ok(());
+        }
+        result
+    }
+
+    fn check_current(
+        history: &History,
+        session: &ReadOracle,
+        read: &PendingRead,
+        listing: &SiblingList,
+        shown: &[OpIndex],
+    ) -> CheckResult {
+        for &index in &listing.ops {
+            let replaced = history.op(index).replaced;
+            if let Some((at, w, sites)) = replaced
+                && at < read.started
+                && session.must_see(
+                    read.key,
+                    read.r,
+                    &VisibleWrite {
+                        op: index,
+                        w,
+                        at,
+                        sites,
+                    },
+                )
+            {
+                let detail = format!(
+                    "{index:?} of key {} is back after it was replaced by a write that had seen it",
+                    read.key
+                );
+                return Err(Violation::new(GUARANTEE, listing.at, detail));
+            }
+        }
+        let stamps = shown.iter().flat_map(|&index| &history.op(index).stamps);
+        let forgotten = session.lww.as_ref();
+        let forgotten = forgotten.and_then(|latest| latest.forgotten(read.key));
+        let reached = stamps.max().copied().max(forgotten);
+        for (stamp, known) in &read.lww_frontier {
+            if reached < Some(*stamp) && session.must_see(read.key, read.r, known) {
+                let detail = format!(
+                    "a read of key {} with r = {} started at {} shows {shown:?} with stamp \
+                     {reached:?}, below that of {known:?}, {stamp}",
+                    read.key, read.r, read.started
+                );
+                return Err(Violation::new(GUARANTEE, listing.at, detail));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks at the end that each key holds a timestamp at least as great as those of all writes
+/// acknowledged for it. `stored` returns the timestamp that a key holds.
+pub fn check_final_state(history: &History, stored: impl Fn(u32) -> Option<Stamp>, at: u64) -> CheckResult {
+    for (number, op) in (0_u32..).zip(&history.ops) {
+        let stored = stored(op.key);
+        if matches!(op.outcome, OpStatus::Acknowledged { .. })
+            && stored < op.stamps.iter().min().copied()
+            && !excuse_if(op.may_be_lost(), GUARANTEE, SITE_LOST)
+        {
+            let detail = format!(
+                "{:?} of key {} was acknowledged with stamps {:?}, and {stored:?} is left",
+                OpIndex(number),
+                op.key,
+                op.stamps
+            );
+            return Err(Violation::new(GUARANTEE, at, detail));
+        }
+    }
+    Ok(())
+}

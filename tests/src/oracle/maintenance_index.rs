@@ -1,0 +1,53 @@
+//! Due work. At any time, a disk has the row of each expiring value, tombstone and long version vector.
+//!
+//! The scrub cannot hide a wrong cursor, since it acts only on rows that are missing. It adds those of values
+//! and tombstones only when they are overdue, long after this oracle has looked.
+
+use quorate_core::storage::{
+    RecordKey, Table,
+    due_work::{DueKind, DueWork},
+    format,
+};
+
+use super::Violation;
+use crate::world::World;
+
+const GUARANTEE: &str = "due work (P4)";
+
+impl World {
+    /// Checks that the records on a disk have their rows.
+    pub(crate) fn check_due_rows(&mut self, node: usize) {
+        if let Some((task, key)) = self.missing_due_row(node) {
+            let detail = format!("{} lacks {task:?} for {key:?}", self.processes[node].name);
+            self.record_check(Err(Violation::new(GUARANTEE, self.now, detail)));
+        }
+    }
+
+    fn missing_due_row(&self, node: usize) -> Option<(DueWork, RecordKey)> {
+        let disk = &self.processes[node].disk;
+        disk.readable(Table::Objects)
+            .iter()
+            .find_map(|(store_key, bytes)| {
+                let key = RecordKey::parse(store_key)?;
+                let state = format::decode(&key, bytes).ok()?.version_set;
+                let expiry = state
+                    .expires_at_ms()
+                    .map(|ms| (DueKind::Expiry, ms.div_ceil(1_000)));
+                let garbage = if state.is_all_tombstones() {
+                    Some((DueKind::Tombstone, state.modified_at_ms() / 1_000))
+                } else {
+                    let is_long =
+                        self.options.limits.prunable_actors_min <= state.prunable_actors().len();
+                    is_long.then_some((DueKind::Compaction, 0))
+                };
+                let mut tasks = expiry
+                    .into_iter()
+                    .chain(garbage)
+                    .map(|(kind, second)| DueWork { kind, unix_second: second });
+                let missing =
+                    tasks.find(|task| disk.synced(Table::DueWork, &task.row_key(&key)).is_none())?;
+                (!self.excuses_entry(GUARANTEE, node, |damaged| *damaged == key))
+                    .then_some((missing, key))
+            })
+    }
+}

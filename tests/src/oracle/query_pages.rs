@@ -1,0 +1,218 @@
+//! Pages: a page has the items of its range in strict order, within its limits. Each item is a read for the
+//! other oracles, and so is each gap between them. A waiter that hears of no change has read its gaps again.
+//!
+//! The work follows the result: an owner sends at most one step of rows, and at most one chunk of keys.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use quorate_core::message::{
+    Message,
+    anti_entropy::{BatchLimits, TreeMessage},
+    range::RangeKind,
+};
+use quorate_wire::{QueryItem, GetReply, Name, QueryReply, QueryRequest, QueryRange, QuerySource};
+
+use super::{Violation, CheckResult, listing, read_consistency::PendingRead};
+use crate::world::World;
+
+const GUARANTEE: &str = "pages (P1, P3)";
+const WORK_GUARANTEE: &str = "work (P7)";
+/// A page is full with this many bytes.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// The request for one page.
+#[derive(Debug)]
+pub struct SentQuery {
+    /// The request.
+    pub request: QueryRequest,
+    /// For each key: what a read had to see when the request was sent.
+    pub reads: Rc<[PendingRead]>,
+    /// The page that the client has, if it waits for another.
+    pub known_page: Option<QueryReply>,
+}
+
+/// True if a sort key meets all conditions of a range.
+fn is_in_range(range: &QueryRange, bytes: &[u8]) -> bool {
+    range.eq.as_ref().is_none_or(|eq| eq == bytes)
+        && range
+            .prefix
+            .as_ref()
+            .is_none_or(|prefix| bytes.starts_with(prefix))
+        && range.from.as_ref().is_none_or(|from| &from[..] <= bytes)
+        && range.to.as_ref().is_none_or(|to| bytes < &to[..])
+}
+
+/// Returns the place that a cursor names. A checksum follows it.
+fn position_of(cursor: &Bytes) -> Option<&[u8]> {
+    cursor.split_last_chunk::<8>().map(|(position, _)| position)
+}
+
+impl SentQuery {
+    /// True if one place comes before another in the direction of the query.
+    pub(crate) fn precedes(&self, one: &[u8], other: &[u8]) -> bool {
+        if self.request.reverse {
+            other < one
+        } else {
+            one < other
+        }
+    }
+
+    /// True if a position lies after the cursor of the request.
+    pub(crate) fn is_after_cursor(&self, position: &[u8]) -> bool {
+        position_of(&self.request.cursor).is_none_or(|begin| self.precedes(begin, position))
+    }
+
+    /// True if a position lies between the cursors of the request and of its page.
+    pub(crate) fn page_covers(&self, page: &QueryReply, position: &[u8]) -> bool {
+        let end = page.cursor.as_ref().and_then(position_of);
+        self.is_after_cursor(position) && end.is_none_or(|end| !self.precedes(end, position))
+    }
+}
+
+impl World {
+    /// Checks a page of a collection or of an index.
+    pub(crate) fn check_query_page(&mut self, query: &SentQuery, page: &QueryReply) -> CheckResult {
+        let request = &query.request;
+        let now = self.now;
+        let violation = |problem: String| {
+            Err(Violation::new(
+                GUARANTEE,
+                now,
+                format!("{problem}: {request:?} = {page:?}"),
+            ))
+        };
+        let is_stuck = page
+            .cursor
+            .as_ref()
+            .and_then(position_of)
+            .is_some_and(|end| !query.is_after_cursor(end));
+        if is_stuck
+            || page.items.len() > request.limit as usize
+            || query.known_page.is_none()
+                && page.examined as usize > self.options.limits.query_records_max
+        {
+            return violation("the page is too long, or its cursor does not move".to_owned());
+        }
+        self.queries.pages += 1;
+        let QuerySource::Items(key) = &request.source else {
+            return self.check_index_hits(query, page);
+        };
+        let is_within = |name: &Name| {
+            name.key == key
+                && is_in_range(&request.range, &name.sort)
+                && query.page_covers(page, &name.sort)
+        };
+        let is_ordered = page
+            .items
+            .is_sorted_by(|a, b| query.precedes(&a.sort, &b.sort));
+        let mut shown = 0;
+        for read in query.reads.iter() {
+            let name = self.workload.name(read.key);
+            match page.items.iter().find(|item| item.sort == name.sort) {
+                _ if !is_within(&name) => {}
+                Some(item) => {
+                    shown += 1;
+                    self.check_item(read, item)?;
+                }
+                None => {
+                    listing::check_omitted_key(&self.history, &self.read_oracle, &self.as_answered(read), now)?;
+                }
+            }
+        }
+        if !is_ordered || shown != page.items.len() {
+            return violation("items are out of order, or out of the range".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Checks that no item is missing from the page that a waiter keeps. Unless that page is full, the
+    /// answer is about the whole range.
+    pub(crate) fn check_unchanged(&self, query: &SentQuery) -> CheckResult {
+        let request = &query.request;
+        let (Some(seen), QuerySource::Items(key)) = (&query.known_page, &request.source) else {
+            let detail = format!("{request:?} did not wait, and got no page");
+            return Err(Violation::new(GUARANTEE, self.now, detail));
+        };
+        let is_full = seen.items.len() == request.limit as usize
+            || seen.items.iter().map(QueryItem::bytes).sum::<usize>() >= PAGE_BYTES;
+        let last = seen.items.last().filter(|_| is_full);
+        for read in query.reads.iter() {
+            let name = self.workload.name(read.key);
+            let is_gap = name.key == key
+                && is_in_range(&request.range, &name.sort)
+                && query.is_after_cursor(&name.sort)
+                && last.is_none_or(|last| query.precedes(&name.sort, &last.sort))
+                && seen.items.iter().all(|item| item.sort != name.sort);
+            if is_gap {
+                listing::check_omitted_key(
+                    &self.history,
+                    &self.read_oracle,
+                    &self.as_answered(read),
+                    self.now,
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the read with as many replicas as a query must have heard, which a small ring may lack.
+    pub(crate) fn as_answered(&self, read: &PendingRead) -> PendingRead {
+        PendingRead {
+            r: read.r.min(self.rings.min_size_since(read.started)),
+            ..read.clone()
+        }
+    }
+
+    /// Checks an item as the answer to a get.
+    pub(crate) fn check_item(&mut self, read: &PendingRead, item: &QueryItem) -> CheckResult {
+        self.queries.items += 1;
+        let reply = GetReply {
+            siblings: item.siblings.clone(),
+            context: Some(item.context.clone()),
+            answered: self.as_answered(read).r,
+            ..GetReply::default()
+        };
+        self.check_get_reply(read, &reply).map(drop)
+    }
+
+    /// Checks and counts the rows and keys in a message.
+    pub(crate) fn check_row_limits(&mut self, from: usize, to: usize, message: &Message) {
+        if let Message::ReadRange { id, request, .. } = message
+            && matches!(request.kind, RangeKind::Items { .. } | RangeKind::Index(_))
+        {
+            self.queries.range_reads.insert((from, *id));
+        }
+        let limits = &self.options.limits;
+        let (count, max) = if let Message::RangePage { id, page } = message
+            && let Ok(page) = &**page
+            && self.queries.range_reads.contains(&(to, *id))
+        {
+            self.queries.rows += page.rows.len();
+            (page.rows.len(), limits.query_fetch_max)
+        } else if let Message::Tree {
+            body: TreeMessage::Leaves { entries, .. },
+            ..
+        } = message
+        {
+            self.queries.leaf_keys += entries.len();
+            let portions = if self.is_same_site(from, to) {
+                BatchLimits::SAME_SITE
+            } else {
+                BatchLimits::CROSS_SITE
+            };
+            (entries.len(), limits.chunk_records * portions.chunks_listed)
+        } else {
+            return;
+        };
+        if count > max {
+            let detail = format!("a message has {count} rows or keys, and may have {max}");
+            self.record_check(Err(Violation::new(WORK_GUARANTEE, self.now, detail)));
+        }
+    }
+}
+
+/// Reports that a query fails or does not end, although all faults have ended.
+pub(crate) fn query_never_finished(request: &QueryRequest, at: u64) -> Violation {
+    Violation::new(GUARANTEE, at, format!("no answer at rest to {request:?}"))
+}

@@ -1,0 +1,69 @@
+//! Until an upgrade is finalized, nodes send and store only what the previous release understands.
+//!
+//! The oracle does not consult the gates, because a forgotten gate is the bug to find. It compares with the
+//! frozen vocabulary in `formats/v2.txt` and in this file, which change only after a release.
+
+mod serde_names;
+
+use quorate_core::{
+    node::{META_CONFIG_KEY, Node},
+    storage::{Table, Write, ring::META_VERSION_KEY},
+};
+
+pub(crate) use self::serde_names::check_value;
+
+pub(crate) const GUARANTEE: &str = "rolling upgrade";
+
+/// The keys of the node's own state, each with the magic and format version that its value begins with. A key
+/// that ends with a slash is a prefix.
+const META_FORMATS: [(&[u8], &[u8]); 21] = [
+    (b"aside-run", b"\x01"),
+    (b"aside/", b"\x01"),
+    (b"decree", b"QDCR\x04\0\x02"),
+    (b"decree-clean", b""),
+    (b"decree-pulled-by", b"QTRF\x01"),
+    (b"decree-staged", b""),
+    (b"decree-vote", b"QACC\x01"),
+    (b"directory-version", b"\x02"),
+    (b"due-built", b""),
+    (b"feed", b"QFED\x01"),
+    (b"gap/", b""),
+    (b"generations", b"QGEN\x01"),
+    (b"hint-sync_marker", b""),
+    (b"identity", b"QIDN\x01"),
+    (b"indexes-built", b"QIDX\x02"),
+    (b"members", b""),
+    (b"register", b"QREG\x01"),
+    (b"scrub", b"QSCR\x01"),
+    (b"sites-agreed", b"QAGR\x01"),
+    (b"stamps", b""),
+    (b"transfer-share", b"QSHR\x01"),
+];
+
+/// Checks a write to a store. Once finalizing `has_begun`, a node may store the new version itself.
+pub(crate) fn check_write(write: &Write, has_begun: bool) -> Result<(), String> {
+    let Write::Put { table, key, value } = write else {
+        return Ok(());
+    };
+    let is_known = match table {
+        Table::Objects | Table::Hints => !serde_names::is_new_record(value),
+        Table::Meta if has_begun && [META_VERSION_KEY, META_CONFIG_KEY].contains(&&key[..]) => true,
+        Table::Meta => META_FORMATS.iter().any(|(known, format)| {
+            (key == known || (known.ends_with(b"/") && key.starts_with(known)))
+                && value.starts_with(format)
+        }),
+        // Rows of derived tables carry no format version.
+        Table::Trees | Table::Pieces | Table::Index | Table::Feed | Table::DueWork => true,
+    };
+    if is_known {
+        return Ok(());
+    }
+    Err(format!(
+        "stores a new format under {key:?} in {table:?} before finalizing"
+    ))
+}
+
+/// Checks the buckets and access rules that a node has adopted.
+pub(crate) fn check_definitions(node: &Node) -> Result<(), String> {
+    check_value(&(node.view().buckets(), node.view().access().rules()))
+}
