@@ -26,10 +26,10 @@ const CPU_WINDOW: Duration = Duration::from_secs(20);
 /// Writes one key after the other, and prints how long after its start and its answer each was `await_change`.
 async fn measure_delivery(name: &str, mut put: impl AsyncFnMut(String), mut await_change: impl AsyncFnMut(String)) {
     let mut from_start = Vec::new();
-    let mut from_answer = Vec::new();
+    let mut from_response = Vec::new();
     for number in 0..PUTS {
         let key = format!("{}-{number}", std::process::id());
-        let (began, answered, delivered) = {
+        let (began, responded, delivered) = {
             let write = async {
                 sleep(Duration::from_millis(20)).await;
                 let began = Instant::now();
@@ -40,13 +40,13 @@ async fn measure_delivery(name: &str, mut put: impl AsyncFnMut(String), mut awai
                 await_change(key.clone()).await;
                 Instant::now()
             };
-            let ((began, answered), delivered) = tokio::join!(write, receive);
-            (began, answered, delivered)
+            let ((began, responded), delivered) = tokio::join!(write, receive);
+            (began, responded, delivered)
         };
         from_start.push(delivered - began);
-        from_answer.push(delivered.saturating_duration_since(answered));
+        from_response.push(delivered.saturating_duration_since(responded));
     }
-    for (from, mut times) in [("start", from_start), ("answer", from_answer)] {
+    for (from, mut times) in [("start", from_start), ("answer", from_response)] {
         times.sort_unstable();
         let [p50, p99] = [50, 99].map(|percent| times[PUTS * percent / 100]);
         eprintln!("{name}, from the put's {from}: p50 {p50:.1?}, p99 {p99:.1?}");

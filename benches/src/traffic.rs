@@ -34,9 +34,9 @@ impl TrafficCounters {
         let request =
             format!("GET /metrics HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).ok()?;
-        parse(&answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).ok()?;
+        parse(&response)
     }
 
     pub(crate) fn plus(self, other: Self) -> Self {
@@ -55,9 +55,9 @@ impl TrafficCounters {
     }
 }
 
-fn parse(answer: &str) -> Option<TrafficCounters> {
+fn parse(response: &str) -> Option<TrafficCounters> {
     let total = |name: &str| {
-        let mut lines = answer.lines().filter_map(|line| line.split_once(' '));
+        let mut lines = response.lines().filter_map(|line| line.split_once(' '));
         lines.find(|(series, _)| *series == name)?.1.parse().ok()
     };
     Some(TrafficCounters {
@@ -72,8 +72,8 @@ mod tests {
 
     #[test]
     fn totals_are_found_among_other_series() {
-        let answer = format!("HTTP/1.1 200 OK\r\n\r\n{MESSAGES_METRIC}_x 9\n{MESSAGES_METRIC} 40\n{SYNCS_METRIC} 30\n");
-        let traffic = parse(&answer).unwrap();
+        let response = format!("HTTP/1.1 200 OK\r\n\r\n{MESSAGES_METRIC}_x 9\n{MESSAGES_METRIC} 40\n{SYNCS_METRIC} 30\n");
+        let traffic = parse(&response).unwrap();
         assert_eq!((traffic.messages, traffic.syncs), (40, 30));
         assert_eq!(parse(&format!("{MESSAGES_METRIC} 40\n")), None);
         assert_eq!(traffic.since(traffic), Some(TrafficCounters::default()));

@@ -64,7 +64,7 @@ pub(crate) fn unexpected_response(response: &Response) -> ErrorBody {
 /// The result of one attempt.
 enum AttemptResult {
     /// A node answered.
-    Answer(Response),
+    Response(Response),
     /// Nothing was sent.
     NotSent(String),
     /// Nothing was sent, because the node does not accept the client's certificate.
@@ -83,9 +83,9 @@ impl AttemptResult {
     /// True if a feed or a waiter should go on with another node.
     fn needs_failover(&self) -> bool {
         match self {
-            Self::Answer(Response::Feed(page)) => page.stalled,
-            Self::Answer(Response::Error(error)) => RetryPolicy::of(error.code) != RetryPolicy::Never,
-            Self::Answer(_) | Self::InvalidRequest(_) => false,
+            Self::Response(Response::Feed(page)) => page.stalled,
+            Self::Response(Response::Error(error)) => RetryPolicy::of(error.code) != RetryPolicy::Never,
+            Self::Response(_) | Self::InvalidRequest(_) => false,
             Self::NotSent(_) | Self::Denied(_) | Self::QueueFull(..) | Self::Slow | Self::NoResponse(_) => {
                 true
             }
@@ -159,12 +159,12 @@ pub(crate) async fn run(
         answer: None,
         trouble: None,
     };
-    let answer = call.run().await;
+    let result = call.run().await;
     Span::current().record("tries", call.attempts);
-    if let Err(error) = &answer {
+    if let Err(error) = &result {
         tracing::debug!(code = error.code.as_str(), "failed");
     }
-    answer
+    result
 }
 
 impl RetryState<'_> {
@@ -197,14 +197,14 @@ impl RetryState<'_> {
                     continue;
                 }
             };
-            if let AttemptResult::Answer(Response::Error(body)) = &mut outcome {
+            if let AttemptResult::Response(Response::Error(body)) = &mut outcome {
                 compat::upgrade(body);
             }
             match outcome {
-                AttemptResult::Answer(Response::Error(body)) if self.avoid_if_draining(&body) => {
+                AttemptResult::Response(Response::Error(body)) if self.avoid_if_draining(&body) => {
                     self.answer = Some(body);
                 }
-                AttemptResult::Answer(Response::Error(body)) => {
+                AttemptResult::Response(Response::Error(body)) => {
                     let Some(delay) = self.refused(body) else {
                         return Err(self.final_error());
                     };
@@ -212,7 +212,7 @@ impl RetryState<'_> {
                         return Err(self.final_error());
                     }
                 }
-                AttemptResult::Answer(response) => {
+                AttemptResult::Response(response) => {
                     self.queue.record_progress();
                     return Ok(response);
                 }
@@ -417,7 +417,7 @@ impl RetryState<'_> {
             // Poll the earlier attempt first: its answer makes the new connection unnecessary.
             Some(attempt) => tokio::select! {
                 biased;
-                frame = attempt.pending.answer() => match (frame, slow.take()) {
+                frame = attempt.pending.response() => match (frame, slow.take()) {
                     (Some(frame), Some(attempt)) => return Err(self.decode_response(frame, &attempt)),
                     // The earlier attempt has lost its connection, so keep connecting to the new node.
                     _ => dialling.await,
@@ -464,7 +464,7 @@ impl RetryState<'_> {
     /// Waits until `until` for the answer to this attempt, or to an earlier, slow attempt of the same read.
     async fn wait_until(&mut self, mut attempt: PendingAttempt, until: Instant) -> AttemptResult {
         let slow = self.slow_attempt.take();
-        let (frame, attempt) = match first_answer(&mut attempt, slow, until).await {
+        let (frame, attempt) = match first_response(&mut attempt, slow, until).await {
             HedgeOutcome::Current(frame) => (frame, attempt),
             HedgeOutcome::Earlier(frame, slow) => (frame, slow),
             HedgeOutcome::TimedOut if self.deadline <= until => {
@@ -490,7 +490,7 @@ impl RetryState<'_> {
         let now = Instant::now();
         if attempt.in_flight.is_some() {
             let took = now - attempt.started;
-            attempt.link.answered(took, now);
+            attempt.link.record_response(took, now);
         }
         match Response::decode(frame.kind, &frame.body) {
             Ok(response) => {
@@ -505,7 +505,7 @@ impl RetryState<'_> {
                 {
                     self.pool.set_replicas(&get.bucket, count);
                 }
-                AttemptResult::Answer(response)
+                AttemptResult::Response(response)
             }
             Err(error) => AttemptResult::NoResponse(format!("{}: {error}", attempt.link.label())),
         }
@@ -520,20 +520,20 @@ enum HedgeOutcome {
 }
 
 /// Waits for the first answer to attempt `this` or to the earlier attempt `slow`, at most until `until`.
-async fn first_answer(
+async fn first_response(
     this: &mut PendingAttempt,
     slow: Option<PendingAttempt>,
     until: Instant,
 ) -> HedgeOutcome {
     let both = async {
         let Some(mut slow) = slow else {
-            return HedgeOutcome::Current(this.pending.answer().await);
+            return HedgeOutcome::Current(this.pending.response().await);
         };
         // Poll the earlier attempt first. If one attempt loses its connection, keep waiting for the other.
         tokio::select! {
             biased;
-            Some(frame) = slow.pending.answer() => HedgeOutcome::Earlier(Some(frame), slow),
-            Some(frame) = this.pending.answer() => HedgeOutcome::Current(Some(frame)),
+            Some(frame) = slow.pending.response() => HedgeOutcome::Earlier(Some(frame), slow),
+            Some(frame) = this.pending.response() => HedgeOutcome::Current(Some(frame)),
             else => HedgeOutcome::Current(None),
         }
     };

@@ -58,7 +58,7 @@ pub(crate) struct Permit {
 pub(crate) struct AdmissionQueue {
     permits: Arc<Semaphore>,
     capacity: usize,
-    answered: AtomicU64,
+    completed: AtomicU64,
     pub(crate) retry_budget: RetryBudget,
 }
 
@@ -68,7 +68,7 @@ impl AdmissionQueue {
         Self {
             permits: Arc::new(Semaphore::new(capacity)),
             capacity,
-            answered: AtomicU64::new(0),
+            completed: AtomicU64::new(0),
             retry_budget: RetryBudget::new(),
         }
     }
@@ -76,7 +76,7 @@ impl AdmissionQueue {
     /// Records that the cluster has served an operation. Timeouts are no progress: a long queue would
     /// otherwise wait for a dead cluster many times over.
     pub(crate) fn record_progress(&self) {
-        self.answered.fetch_add(1, Ordering::Relaxed);
+        self.completed.fetch_add(1, Ordering::Relaxed);
         self.retry_budget.deposit();
     }
 
@@ -125,14 +125,14 @@ impl AdmissionQueue {
         let mut acquire = pin!(self.permits.clone().acquire_many_owned(count));
         let mut stalls = 0;
         while stalls < STALL_CHECKS {
-            let before = self.answered.load(Ordering::Relaxed);
+            let before = self.completed.load(Ordering::Relaxed);
             if let Ok(permits) = timeout(limit / STALL_CHECKS, &mut acquire).await {
                 return Some(Permit {
                     time_left: limit,
                     _permits: permits.ok()?,
                 });
             }
-            let has_progressed = self.answered.load(Ordering::Relaxed) != before;
+            let has_progressed = self.completed.load(Ordering::Relaxed) != before;
             stalls = if has_progressed { 0 } else { stalls + 1 };
         }
         None

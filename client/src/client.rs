@@ -233,14 +233,14 @@ impl Client {
                 write.op_id = id.to_bytes();
             }
             let left = Some(timeout.saturating_sub(begun.elapsed()));
-            let answer = self.run(&mut request, Idempotency::Idempotent, left).await;
+            let result = self.run(&mut request, Idempotency::Idempotent, left).await;
             let number = u128::from_be_bytes(*id.as_bytes());
-            self.pool.writers().end(number, answer.as_ref());
-            let is_future_dated = answer.as_ref().is_err_and(|error| {
+            self.pool.writers().end(number, result.as_ref());
+            let is_future_dated = result.as_ref().is_err_and(|error| {
                 error.code == ErrorCode::InvalidArgument && error.limit == Some(Limit::FutureDate)
             });
             if !(is_future_dated && mem::take(&mut is_first)) {
-                return (id, answer);
+                return (id, result);
             }
             // The cluster's time was set back. The node dates this write, and its answer has the time.
             self.pool.clock.invalidate();

@@ -190,7 +190,7 @@ impl Lane {
             lane: self.clone(),
             id,
             receiver,
-            answered: false,
+            is_complete: false,
         })
     }
 
@@ -208,7 +208,7 @@ impl Lane {
         while let Ok(group) = self.unread_long_polls.acquire_many(LONG_POLL_GROUP.into()).await {
             group.forget();
             if let Ok(mut probe) = self.send(&Request::Ring) {
-                probe.answer().await;
+                probe.response().await;
             }
             self.long_poll_permits.add_permits(LONG_POLL_GROUP.into());
         }
@@ -221,7 +221,7 @@ impl Lane {
         let mut pause = REMEASURE_RTT_AFTER;
         while timeout(pause, self.connection.closed()).await.is_err() && self.min_rtt() > NEARBY_RTT_MARGIN {
             if let Ok(mut probe) = self.send(&Request::Ring) {
-                probe.answer().await;
+                probe.response().await;
             }
             pause += pause / 2;
         }
@@ -343,7 +343,7 @@ impl Lane {
                     }
                 }
             }
-            dispatch(self.match_answers(&mut frames, &on_ring_update)).await;
+            dispatch(self.match_responses(&mut frames, &on_ring_update)).await;
             match receive.read_chunks(&mut chunks).await {
                 Ok(Some(count)) => {
                     let full = chunks.iter_mut().take(count);
@@ -361,11 +361,11 @@ impl Lane {
 
     /// Pairs each answer frame with the caller that waits for it. Passes rings that the node sent
     /// unasked to `on_ring_update`.
-    fn match_answers(
+    fn match_responses(
         &self,
         frames: &mut Vec<Frame>,
         on_ring_update: impl Fn(&str, &[u8]),
-    ) -> Vec<Answer> {
+    ) -> Vec<MatchedResponse> {
         // Frames with id zero answer no request: the node sends them unasked.
         let pushed = frames.extract_if(.., |frame| frame.id == 0);
         for frame in pushed.filter(|frame| frame.kind == kind::RING_REPLY) {
@@ -380,14 +380,14 @@ impl Lane {
 }
 
 /// An answer, and the caller that waits for it.
-type Answer = (oneshot::Sender<Frame>, Frame);
+type MatchedResponse = (oneshot::Sender<Frame>, Frame);
 
 /// Passes each answer to its caller. Yields after each group of gets, so that their callers can send
 /// new requests, and the nodes work meanwhile. Writes would gain nothing, since they wait for disks.
-async fn dispatch(answers: Vec<Answer>) {
-    let group = GETS_PER_YIELD.max(answers.len().div_ceil(DISPATCH_GROUPS_MAX));
+async fn dispatch(responses: Vec<MatchedResponse>) {
+    let group = GETS_PER_YIELD.max(responses.len().div_ceil(DISPATCH_GROUPS_MAX));
     let mut gets = 0;
-    for (sender, frame) in answers {
+    for (sender, frame) in responses {
         if gets == group {
             yield_now().await;
             gets = 0;
@@ -404,21 +404,21 @@ pub(crate) struct PendingResponse {
     lane: Arc<Lane>,
     id: u64,
     receiver: oneshot::Receiver<Frame>,
-    answered: bool,
+    is_complete: bool,
 }
 
 impl PendingResponse {
     /// Waits for the answer; `None` if the connection was lost first. Cancel-safe.
-    pub(crate) async fn answer(&mut self) -> Option<Frame> {
-        let answer = (&mut self.receiver).await.ok();
-        self.answered = true;
-        answer
+    pub(crate) async fn response(&mut self) -> Option<Frame> {
+        let response = (&mut self.receiver).await.ok();
+        self.is_complete = true;
+        response
     }
 }
 
 impl Drop for PendingResponse {
     fn drop(&mut self) {
-        if !self.answered {
+        if !self.is_complete {
             self.lane.cancel(self.id);
         }
     }
@@ -443,15 +443,15 @@ mod tests {
         };
         let (senders, mut callers): (Vec<_>, Vec<_>) =
             (0..count).map(|_| oneshot::channel()).unzip();
-        let answers = senders.into_iter().map(|sender| (sender, frame.clone()));
-        let mut dispatching = pin!(dispatch(answers.collect()));
+        let responses = senders.into_iter().map(|sender| (sender, frame.clone()));
+        let mut dispatching = pin!(dispatch(responses.collect()));
         let mut groups = Vec::new();
         loop {
             let state = dispatching
                 .as_mut()
                 .poll(&mut Context::from_waker(Waker::noop()));
-            let answered = callers.extract_if(.., |caller| caller.try_recv().is_ok());
-            groups.push(answered.count());
+            let completed = callers.extract_if(.., |caller| caller.try_recv().is_ok());
+            groups.push(completed.count());
             if state.is_ready() {
                 return groups;
             }

@@ -259,7 +259,7 @@ impl NodeLink {
     }
 
     /// Records that the node has answered a request, and how long that took.
-    pub(crate) fn answered(&self, took: Duration, now: Instant) {
+    pub(crate) fn record_response(&self, took: Duration, now: Instant) {
         let mut stats = self.stats();
         stats.latency.record(took, now);
         stats.heard = Some(now);
@@ -316,7 +316,7 @@ mod tests {
         let silent = |at| link.candidate(true, at).silent;
         for _ in 0..50 {
             let request = link.begin_request(start);
-            link.answered(Duration::from_millis(1), start);
+            link.record_response(Duration::from_millis(1), start);
             drop(request);
         }
         let later = start + Duration::from_mins(1);
@@ -324,7 +324,7 @@ mod tests {
         let request = link.begin_request(later);
         assert!(!silent(later + Duration::from_millis(50)));
         assert!(silent(later + Duration::from_millis(100)));
-        link.answered(Duration::from_millis(90), later + Duration::from_millis(90));
+        link.record_response(Duration::from_millis(90), later + Duration::from_millis(90));
         assert!(!silent(later + Duration::from_millis(100)));
         drop(request);
         assert_eq!(link.candidate(true, later).in_flight, 0);

@@ -427,7 +427,7 @@ impl Pool {
             .send(&Request::Ring)
             .map_err(|error| format!("{error:?}"))?;
         let frame = pending
-            .answer()
+            .response()
             .await
             .ok_or_else(|| format!("{} closed the connection", lane.node()))?;
         let response = Response::decode(frame.kind, &frame.body).map_err(|e| e.to_string())?;

@@ -51,11 +51,11 @@ fn handler(react: impl Fn(usize, &Request) -> Reaction + Send + Sync + 'static) 
 
 fn store_handler() -> Handler {
     let store = MockStore::default();
-    handler(move |_, request| Reaction::Answer(store.answer(request)))
+    handler(move |_, request| Reaction::Respond(store.respond(request)))
 }
 
 fn write_ack() -> Reaction {
-    Reaction::Answer(Response::Written(WriteReply::default()))
+    Reaction::Respond(Response::Written(WriteReply::default()))
 }
 
 #[tokio::test]
@@ -64,7 +64,7 @@ async fn reads_are_spread_over_all_replicas_that_a_node_reports() {
     let record = contacted.clone();
     let react = handler(move |node, _| {
         record.lock().unwrap().insert(node);
-        Reaction::Answer(Response::Got(quorate_wire::GetReply {
+        Reaction::Respond(Response::Got(quorate_wire::GetReply {
             replicas: Some(5),
             ..Default::default()
         }))
@@ -111,10 +111,10 @@ async fn hundreds_of_callers_share_one_connection_to_each_node() {
     let cluster = MockCluster::start(
         3,
         handler(move |_, request| {
-            let response = store.answer(request);
+            let response = store.respond(request);
             match count.fetch_add(1, Ordering::SeqCst) % 3 {
-                0 => Reaction::Late(Duration::from_millis(2), response),
-                _ => Reaction::Answer(response),
+                0 => Reaction::RespondAfter(Duration::from_millis(2), response),
+                _ => Reaction::Respond(response),
             }
         }),
     );
@@ -226,7 +226,7 @@ async fn a_refused_write_is_certainly_not_applied() {
         ErrorCode::Unavailable,
         ErrorCode::Overloaded,
     ] {
-        let cluster = MockCluster::start(3, handler(move |_, _| Reaction::Answer(error(code))));
+        let cluster = MockCluster::start(3, handler(move |_, _| Reaction::Respond(error(code))));
         let client = cluster.client(LONG_TIMEOUT).await;
         let put = client.put("b", "k", "v").timeout(Duration::from_secs(5));
         let error = put.send().await.unwrap_err();
@@ -246,7 +246,7 @@ async fn a_slow_read_is_asked_of_another_node_as_well() {
             if slow == node {
                 Reaction::Silence
             } else {
-                Reaction::Answer(store.answer(request))
+                Reaction::Respond(store.respond(request))
             }
         }),
     );
@@ -277,7 +277,7 @@ async fn a_pinned_client_asks_one_node_only() {
         3,
         handler(move |node, request| {
             recorded.lock().unwrap().insert(node);
-            Reaction::Answer(store.answer(request))
+            Reaction::Respond(store.respond(request))
         }),
     );
     let builder = Client::builder(&cluster.profile).timeout(LONG_TIMEOUT);
@@ -332,7 +332,7 @@ async fn keys_are_listed_page_by_page() {
                 digest: None,
                 ..KeyItem::default()
             };
-            Reaction::Answer(Response::Keys(KeysReply {
+            Reaction::Respond(Response::Keys(KeysReply {
                 items: (from..until).map(key).collect(),
                 cursor: (until < 10).then(|| Bytes::copy_from_slice(&[until])),
                 ..KeysReply::default()
@@ -364,7 +364,7 @@ async fn a_bucket_is_made_at_most_once() {
                 count.fetch_add(1, Ordering::SeqCst);
                 Reaction::HangUp
             }
-            Request::Bucket(_) => Reaction::Answer(Response::Bucket(BucketInfo {
+            Request::Bucket(_) => Reaction::Respond(Response::Bucket(BucketInfo {
                 name: request.op_and_bucket().1.to_owned(),
                 ..BucketInfo::default()
             })),
@@ -443,7 +443,7 @@ fn a_client_that_ends_tells_its_nodes_and_waits_for_no_answer() {
 async fn what_a_node_answers_is_told_rather_than_that_others_cannot_be_asked() {
     let mut cluster = MockCluster::start(
         3,
-        handler(|_, _| Reaction::Answer(error(ErrorCode::Unavailable))),
+        handler(|_, _| Reaction::Respond(error(ErrorCode::Unavailable))),
     );
     cluster.kill(1);
     cluster.kill(2);
@@ -460,7 +460,7 @@ async fn a_delete_that_cannot_read_advises_a_read_of_its_own() {
         1,
         handler(|_, _| {
             let error = quorate_wire::ErrorBody::new(ErrorCode::Unavailable, "n2 is down");
-            Reaction::Answer(Response::Error(
+            Reaction::Respond(Response::Error(
                 error.with_cause(quorate_wire::Cause::ReadQuorum),
             ))
         }),

@@ -274,7 +274,7 @@ impl Gossip {
             .as_ref()
             .is_some_and(|probe| probe.target == node)
         {
-            self.answered();
+            self.complete_probe();
         }
         if is_not_up && self.probe.is_none() {
             self.start_probe(now, node);

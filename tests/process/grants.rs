@@ -32,8 +32,8 @@ fn send(client: &HttpClient, head: &str) -> BufReader<TcpStream> {
 
 /// Sends only the head of a request, and reads only the status of its answer.
 fn http_status(client: &HttpClient, method: &str, path: &str, length: usize) -> u16 {
-    let answer = send(client, &client.request_head(method, path, &[], Some(length)));
-    words(&answer.lines().next().unwrap().unwrap())[1]
+    let response = send(client, &client.request_head(method, path, &[], Some(length)));
+    words(&response.lines().next().unwrap().unwrap())[1]
         .parse()
         .unwrap()
 }

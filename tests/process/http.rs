@@ -20,8 +20,8 @@ use quorate_harness::{
 use serde_json::{Value, json};
 
 /// Returns the values in the answer to a read, sorted.
-fn values(answer: &HttpResponse) -> Vec<String> {
-    let json = answer.json();
+fn values(response: &HttpResponse) -> Vec<String> {
+    let json = response.json();
     let siblings = json["siblings"].as_array().unwrap().clone();
     let value = |sibling: &Value| sibling["value"].as_str().unwrap().to_owned();
     let mut values: Vec<_> = siblings.iter().map(value).collect();
@@ -119,8 +119,8 @@ fn a_key_that_is_not_text_is_listed_read_and_deleted() {
         assert_eq!(put.status, 200, "{put:?}");
     }
     let keys = |prefix: &str| {
-        let answer = web.get(&format!("/kv/escaped?prefix={prefix}"), &[]);
-        answer.json()["items"].clone()
+        let response = web.get(&format!("/kv/escaped?prefix={prefix}"), &[]);
+        response.json()["items"].clone()
     };
     assert_eq!(keys("%ff%fe"), json!([{ "key_base64": "//4=" }]));
     assert_eq!(keys("%ff%2B"), json!([{ "key_base64": "/ys=" }]));
@@ -220,9 +220,9 @@ fn tokens_say_who_may_do_what() {
             "/v1/explain/tokens/k",
             "/events",
         ] {
-            let answer = outsider.get(path, &[]);
-            assert_eq!(answer.status, 401, "{path}");
-            assert!(answer.header("www-authenticate").is_some());
+            let response = outsider.get(path, &[]);
+            assert_eq!(response.status, 401, "{path}");
+            assert!(response.header("www-authenticate").is_some());
         }
         assert_eq!(outsider.put("/kv/tokens/k", b"w", &[]).status, 401);
         for open in ["/health/live", "/health/ready", "/metrics"] {
@@ -266,7 +266,7 @@ fn what_cannot_work_is_told_so() {
     let long = format!("/kv/errors/{}", "k".repeat(4_097));
     let forged = [("X-Quorate-Context", "AAECAwQF")];
     let torn = [("X-Quorate-Context", "!")];
-    for (answer, status, code) in [
+    for (response, status, code) in [
         (web.get("/kv/errors/%zz", &[]), 400, "invalid_argument"),
         (web.get("/kv/errors/", &[]), 400, "invalid_argument"),
         (web.get(&long, &[]), 400, "invalid_argument"),
@@ -287,9 +287,9 @@ fn what_cannot_work_is_told_so() {
         ),
     ] {
         assert_eq!(
-            (answer.status, answer.code().as_str()),
+            (response.status, response.code().as_str()),
             (status, code),
-            "{answer:?}"
+            "{response:?}"
         );
     }
     let wrong = web.put("/v1/status", b"v", &[]);
@@ -411,9 +411,9 @@ fn each_operation_of_a_batch_has_its_own_outcome() {
     let web = HttpClient::new(&dev, 1);
     let ask = |operations: Value| {
         let body = json!({ "operations": operations }).to_string();
-        let answer = web.post("/kv/_batch", body.as_bytes());
-        assert_eq!(answer.status, 200, "{answer:?}");
-        answer.json()["results"].as_array().unwrap().clone()
+        let response = web.post("/kv/_batch", body.as_bytes());
+        assert_eq!(response.status, 200, "{response:?}");
+        response.json()["results"].as_array().unwrap().clone()
     };
     let results = ask(json!([
         { "op": "put", "bucket": "default", "key": "a", "value": "1", "op_id": "07".repeat(16) },

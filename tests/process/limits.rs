@@ -117,9 +117,9 @@ fn a_rejected_patch_of_a_strong_key_names_its_limit() {
         ),
         ("field_name_bytes", json!({ "n".repeat(1_025): 1 })),
     ] {
-        let answer = dev
+        let response = dev
             .run(&["patch", "named-limits", "k", &patch.to_string()])
             .json;
-        assert!(answer["error"].to_string().contains(limit), "{answer}");
+        assert!(response["error"].to_string().contains(limit), "{response}");
     }
 }

@@ -135,8 +135,8 @@ async fn a_node_that_drains_is_not_ready_and_serves_until_its_grace_period_is_ov
     let mut drain = async |on| {
         let node = "n1".to_owned();
         let request = MaintenanceRequest::Drain { node, on }.with_timeout(TIMEOUT_MS);
-        let answer = client.call(&request).await;
-        assert!(!matches!(answer, Response::Error(_)), "{answer:?}");
+        let response = client.call(&request).await;
+        assert!(!matches!(response, Response::Error(_)), "{response:?}");
     };
     drain(true).await;
     wait_for_readiness(&cluster, 503).await;

@@ -32,9 +32,9 @@ fn a_write_goes_to_a_replica_that_has_space() {
             story.world.inject(Fault::DiskLow(low, 1_000 * MS));
         }
         for gateway in 0..5 {
-            let (op, answer) = story.put(gateway, KEY, seen.take());
-            assert_eq!(answer.ops(), [op]);
-            seen = Some(answer.context());
+            let (op, response) = story.put(gateway, KEY, seen.take());
+            assert_eq!(response.ops(), [op]);
+            seen = Some(response.context());
         }
         story.wait(1_000);
     }
@@ -56,8 +56,8 @@ fn a_sloppy_write_is_taken_as_soon_as_all_replicas_are_dead() {
             let mut others = (0..nodes).filter(|node| !owners.contains(node));
             let gateway = others.nth(gateway).expect("there are more nodes");
             let begun = story.world.now;
-            let (op, answer) = story.put(gateway, KEY, None);
-            assert_eq!(answer.ops(), [op], "{nodes} nodes, other {position}");
+            let (op, response) = story.put(gateway, KEY, None);
+            assert_eq!(response.ops(), [op], "{nodes} nodes, other {position}");
             let took = (story.world.now - begun) / MS;
             assert!(took < 2_000, "{took} ms");
             for node in owners {

@@ -3,7 +3,7 @@
 use quorate_sim::{
     Options,
     clients::history::OpIndex,
-    story::{Answer, Story},
+    story::{RequestResult, Story},
 };
 use quorate_wire::{Condition, ErrorCode};
 
@@ -33,7 +33,7 @@ fn start_batch(story: &mut Story, node: usize, puts: &[OpIndex]) -> Vec<u64> {
     serials
 }
 
-fn send_batch(story: &mut Story, node: usize, puts: &[OpIndex]) -> Vec<Answer> {
+fn send_batch(story: &mut Story, node: usize, puts: &[OpIndex]) -> Vec<RequestResult> {
     let serials = start_batch(story, node, puts);
     serials
         .into_iter()
@@ -47,8 +47,8 @@ fn a_batch_takes_few_frames_and_one_conflict_fails_no_other_key() {
     story.put(1, 7, None);
     story.wait(100);
     let before = story.world.batches.frames;
-    for (key, answer) in send_batch(&mut story, 0, &puts).iter().enumerate() {
-        assert_eq!(answer.code(), (key == 7).then_some(ErrorCode::Conflict));
+    for (key, response) in send_batch(&mut story, 0, &puts).iter().enumerate() {
+        assert_eq!(response.code(), (key == 7).then_some(ErrorCode::Conflict));
     }
     let frames = story.world.batches.frames - before;
     assert!(frames <= 20, "{frames} frames; a single put takes six");
@@ -64,8 +64,8 @@ fn a_batch_that_is_repeated_after_its_coordinator_died_applies_each_key_once() {
         story.wait(ms);
         story.world.crash(0, None);
         story.wait(3_000);
-        for (answer, put) in send_batch(&mut story, 1, &puts).iter().zip(&puts) {
-            assert_eq!(answer.ops(), [*put]);
+        for (response, put) in send_batch(&mut story, 1, &puts).iter().zip(&puts) {
+            assert_eq!(response.ops(), [*put]);
         }
         story.world.start(0);
         story.end();
@@ -77,8 +77,8 @@ fn a_key_that_was_just_found_absent_is_written_without_another_read() {
     let (mut story, _) = cluster_and_puts(2);
     assert_eq!(story.get(0, 0, 3).ops(), []);
     (0..3).for_each(|node| story.world.hang_reads(node));
-    let (put, answer) = story.put(0, 0, None);
-    assert_eq!(answer.ops(), [put]);
+    let (put, response) = story.put(0, 0, None);
+    assert_eq!(response.ops(), [put]);
     (0..3).for_each(|node| story.world.resume_reads(node));
     story.end();
 }
@@ -97,8 +97,8 @@ fn a_page_whose_coordinator_dies_is_completed_by_single_puts_that_apply_each_key
         story.world.crash(0, None);
         assert!(ms < 50 || (0..KEYS).all(|key| story.world.record(1, key).is_some()));
         story.wait(3_000);
-        for (answer, put) in send_batch(&mut story, 1, &puts).iter().zip(&puts) {
-            assert_eq!(answer.ops(), [*put]);
+        for (response, put) in send_batch(&mut story, 1, &puts).iter().zip(&puts) {
+            assert_eq!(response.ops(), [*put]);
         }
         story.world.start(0);
         story.end();

@@ -39,8 +39,8 @@ fn too_many_siblings_refuse_only_those_who_add_one() {
     let a = story.owner(KEY, 0);
     let mut written: Vec<OpIndex> = Vec::new();
     let refused = loop {
-        let (op, answer) = story.put(a, KEY, None);
-        match answer.code() {
+        let (op, response) = story.put(a, KEY, None);
+        match response.code() {
             None => written.push(op),
             Some(code) => break code,
         }
@@ -49,8 +49,8 @@ fn too_many_siblings_refuse_only_those_who_add_one() {
     assert_eq!(refused, ErrorCode::TooManySiblings);
     let all = story.get(a, KEY, 2);
     assert_eq!(all.ops(), written, "none was dropped to make room");
-    let (merged, answer) = story.put(a, KEY, Some(all.context()));
-    assert_eq!(answer.ops(), [merged]);
+    let (merged, response) = story.put(a, KEY, Some(all.context()));
+    assert_eq!(response.ops(), [merged]);
     assert_eq!(story.get(a, KEY, 3).ops(), [merged]);
     story.end();
 }
@@ -68,20 +68,20 @@ fn overload_is_refused_before_anything_happens() {
         .map(|_| story.prepare_write(KEY, false, None, Condition::None))
         .collect();
     let serials: Vec<u64> = ops.iter().map(|&op| story.start_write(a, op)).collect();
-    let answers: Vec<_> = serials
+    let responses: Vec<_> = serials
         .into_iter()
         .map(|serial| story.await_result(serial))
         .collect();
     let refused = |code| code == Some(ErrorCode::Overloaded);
-    let count = answers
+    let count = responses
         .iter()
-        .filter(|answer| refused(answer.code()))
+        .filter(|response| refused(response.code()))
         .count();
     assert!((1..20).contains(&count), "{count} were refused");
     story.wait(1_000);
     let live = story.get(a, KEY, 3).ops();
-    for (op, answer) in ops.iter().zip(&answers) {
-        assert_eq!(live.contains(op), answer.code().is_none(), "{op:?}");
+    for (op, response) in ops.iter().zip(&responses) {
+        assert_eq!(live.contains(op), response.code().is_none(), "{op:?}");
     }
     story.end();
 }
@@ -94,10 +94,10 @@ fn a_request_without_time_is_answered() {
     options.workload.timeout = std::time::Duration::ZERO;
     let mut story = Story::with(options);
     let a = story.owner(KEY, 0);
-    let (op, answer) = story.put(a, KEY, None);
+    let (op, response) = story.put(a, KEY, None);
     story.wait(5_000);
     let written = story.world.record(a, KEY).is_some();
-    match answer.code() {
+    match response.code() {
         None | Some(ErrorCode::UnknownOutcome) => {}
         Some(_) => assert!(!written, "{op:?} was called not applied"),
     }

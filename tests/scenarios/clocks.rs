@@ -24,8 +24,8 @@ fn doomed_future_timestamp() {
         let a = story.owner(KEY, 0);
         let b = story.owner(KEY, 1);
         story.world.processes[a].clock.set_offset(wrong);
-        let (_, answer) = story.put(a, KEY, None);
-        assert_eq!(answer.ops().len(), 1);
+        let (_, response) = story.put(a, KEY, None);
+        assert_eq!(response.ops().len(), 1);
         story.wait(100);
         let (second, _) = story.put(b, KEY, None);
         story.wait(100);
@@ -57,14 +57,14 @@ fn a_day_ahead_for_a_moment_stays_with_the_keys_written_in_it() {
     let all = story.world.processes.len();
     for restarted in [false, true] {
         for node in owners {
-            let (next, answer) = story.put(node, KEY, None);
-            assert_eq!(answer.ops(), [next]);
+            let (next, response) = story.put(node, KEY, None);
+            assert_eq!(response.ops(), [next]);
             assert_eq!(story.get(owners[0], KEY, 2).ops(), [next]);
         }
         for node in 0..all {
             let other = u32::try_from(1 + node).expect("a few");
-            let (next, answer) = story.put(node, other, None);
-            assert_eq!(answer.ops(), [next]);
+            let (next, response) = story.put(node, other, None);
+            assert_eq!(response.ops(), [next]);
             let stamp = story.world.history.op(next).stamps[0];
             let now_ms = story.world.processes[node]
                 .clock
@@ -124,8 +124,8 @@ fn what_an_expired_value_replaced_does_not_come_back() {
         story.wait(5_000);
         assert_eq!(story.get(b, KEY, 3).ops(), []);
         let seen = story.get(b, KEY, 2).context();
-        let (next, answer) = story.put(b, KEY, Some(seen));
-        assert_eq!(answer.ops(), [next]);
+        let (next, response) = story.put(b, KEY, Some(seen));
+        assert_eq!(response.ops(), [next]);
         story.end();
     }
 }
@@ -140,8 +140,8 @@ fn the_first_write_after_a_start_waits_for_the_lease_of_timestamps() {
     story.world.processes[a].disk.set_slow(true);
     story.world.start(a);
     story.wait(5);
-    let (op, answer) = story.put(a, KEY, None);
-    assert_eq!(answer.ops(), [op]);
+    let (op, response) = story.put(a, KEY, None);
+    assert_eq!(response.ops(), [op]);
     story.end();
 }
 

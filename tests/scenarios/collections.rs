@@ -49,9 +49,9 @@ fn query(story: &Story, reverse: bool, limit: u32) -> QueryRequest {
 fn first_page(story: &mut Story, reverse: bool, limit: u32) -> (QueryReply, usize) {
     let request = Request::Query(query(story, reverse, limit));
     let before = story.world.queries.rows;
-    let answer = story.request(story.owner(0, 0), request, 5_000);
-    let Some(Response::Query(page)) = answer else {
-        panic!("{answer:?}");
+    let response = story.request(story.owner(0, 0), request, 5_000);
+    let Some(Response::Query(page)) = response else {
+        panic!("{response:?}");
     };
     (page, story.world.queries.rows - before)
 }
@@ -157,8 +157,8 @@ fn a_waiter_for_a_prefix_is_woken_by_its_item() {
     let waiter = story.start_admin(owner, Request::Wait(Box::new(request)), 9_000);
     story.wait(500);
     story.put(owner, item, None);
-    let answer = story.await_admin(waiter);
-    assert!(matches!(answer, Some(Response::Query(_))), "{answer:?}");
+    let response = story.await_admin(waiter);
+    assert!(matches!(response, Some(Response::Query(_))), "{response:?}");
 }
 
 /// Waits for a change of the first two items, for half of `timeout_ms`. `None` if there is none.

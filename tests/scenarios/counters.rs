@@ -86,9 +86,9 @@ impl CounterFixture {
 
     /// Sends a write that must succeed, and leaves the time to deliver its hints.
     fn write(&mut self, node: usize, request: Request) -> WriteReply {
-        let answer = self.story.request(node, request, 5_000);
-        let Some(Response::Written(reply)) = answer else {
-            panic!("{answer:?}")
+        let response = self.story.request(node, request, 5_000);
+        let Some(Response::Written(reply)) = response else {
+            panic!("{response:?}")
         };
         self.story.wait(500);
         reply
@@ -117,9 +117,9 @@ impl CounterFixture {
             timeout_ms: 5_000,
             ..GetRequest::default()
         };
-        let answer = self.story.request(0, Request::Get(get), 5_000);
-        let Some(Response::Got(got)) = answer else {
-            panic!("{answer:?}")
+        let response = self.story.request(0, Request::Get(get), 5_000);
+        let Some(Response::Got(got)) = response else {
+            panic!("{response:?}")
         };
         got
     }

@@ -51,8 +51,8 @@ fn a_wiped_node_counts_for_no_read_until_rebuilt() {
         "one replica is away, one does not count"
     );
     let seen = story.get(a, KEY, 1).context();
-    let (second, answer) = story.put(a, KEY, Some(seen));
-    assert_eq!(answer.ops(), [second], "it counts for writes");
+    let (second, response) = story.put(a, KEY, Some(seen));
+    assert_eq!(response.ops(), [second], "it counts for writes");
     story.world.network.restore_links();
     story.wait(10_000);
     assert!(is_uuid_in_ring(&story.world, b));

@@ -88,11 +88,11 @@ fn what_a_put_sends_does_not_grow_with_the_past_of_its_key() {
         assert!(writes.bytes < 2 * (SMALL_BYTES + 200), "{writes:?}");
         assert!(replicas_agree(&story));
     }
-    story.world.answers = DigestCounts::default();
+    story.world.digest_counts = DigestCounts::default();
     story.get(a, KEY, 3);
-    let answers = story.world.answers;
+    let responses = story.world.digest_counts;
     assert_eq!(
-        (answers.not_modified, answers.full_records),
+        (responses.not_modified, responses.full_records),
         (2, 0),
         "reads send no ids either"
     );
@@ -187,7 +187,7 @@ impl StrongCounter {
         });
         match self.story.request(node, put, 2_000) {
             Some(Response::Written(reply)) => reply.number,
-            answer => panic!("{answer:?}"),
+            response => panic!("{response:?}"),
         }
     }
 
@@ -259,7 +259,7 @@ fn a_strong_write_sends_only_its_own_operations() {
         "a retry gets its first answer"
     );
 
-    counter.story.world.answers = DigestCounts::default();
+    counter.story.world.digest_counts = DigestCounts::default();
     let get = Request::Get(GetRequest {
         bucket: STRONG_BUCKET.to_owned(),
         key: "visits".into(),
@@ -269,8 +269,8 @@ fn a_strong_write_sends_only_its_own_operations() {
     counter.story.wait(50);
     let got = counter.story.request(c, get, 2_000);
     assert!(matches!(got, Some(Response::Got(got)) if got.version == Some(106)));
-    let answers = counter.story.world.answers;
-    assert!(answers.not_modified > 0 && answers.full_records == 0, "{answers:?}");
+    let responses = counter.story.world.digest_counts;
+    assert!(responses.not_modified > 0 && responses.full_records == 0, "{responses:?}");
     counter.story.end();
 }
 

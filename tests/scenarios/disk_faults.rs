@@ -138,8 +138,8 @@ fn a_full_disk_reads_on_and_reuses_no_dot() {
     story.world.processes[a].disk.set_full(true);
     assert_eq!(story.get(a, KEY, 1).ops(), [first]);
     // The coordinator cannot store the write, but the other two replicas can.
-    let (second, answer) = story.put(a, KEY, None);
-    assert_eq!(answer.ops(), [first, second]);
+    let (second, response) = story.put(a, KEY, None);
+    assert_eq!(response.ops(), [first, second]);
     story.wait(1_000);
     story.world.processes[a].disk.set_full(false);
     let (third, _) = story.put(a, KEY, None);
@@ -152,16 +152,16 @@ fn a_full_disk_reads_on_and_reuses_no_dot() {
 fn a_full_replica_does_not_make_changed_keys_unreadable() {
     let mut story = Story::begin(281);
     let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
-    let (_, mut answer) = story.put(owners[0], KEY, None);
+    let (_, mut response) = story.put(owners[0], KEY, None);
     for full in owners {
         story.wait(1_500);
         story.world.processes[full].disk.set_full(true);
         for asked in owners.into_iter().filter(|asked| *asked != full) {
-            let (op, changed) = story.put(asked, KEY, Some(answer.context()));
+            let (op, changed) = story.put(asked, KEY, Some(response.context()));
             for node in owners {
                 assert_eq!(story.get(node, KEY, 2).ops(), [op]);
             }
-            answer = changed;
+            response = changed;
         }
         story.world.processes[full].disk.set_full(false);
     }
@@ -200,8 +200,8 @@ fn nothing_is_acknowledged_when_all_disks_are_full() {
         let node = story.owner(KEY, position);
         story.world.processes[node].disk.set_full(true);
     }
-    let (op, answer) = story.put(a, KEY, None);
-    assert_eq!(answer.code(), Some(ErrorCode::UnknownOutcome));
+    let (op, response) = story.put(a, KEY, None);
+    assert_eq!(response.code(), Some(ErrorCode::UnknownOutcome));
     for position in 0..3 {
         let node = story.owner(KEY, position);
         story.world.processes[node].disk.set_full(false);
@@ -256,18 +256,18 @@ fn what_was_said_before_a_second_damage_recovers_nothing() {
     // not.
     story.get(a, KEY, 1);
     let seen = story.get(b, KEY, 1).context();
-    let (second, answer) = story.put(b, KEY, Some(seen));
-    assert_eq!(answer.ops(), [second], "stored by A and B");
+    let (second, response) = story.put(b, KEY, Some(seen));
+    assert_eq!(response.ops(), [second], "stored by A and B");
     assert!(story.world.damage(a, KEY), "it was written again");
     story.get(a, KEY, 1);
     story.world.network.restore_links();
     story.world.isolate(b);
     story.wait(4_000);
-    let answer = story.get(c, KEY, 2);
+    let response = story.get(c, KEY, 2);
     assert_eq!(
-        answer.code(),
+        response.code(),
         Some(ErrorCode::Unavailable),
-        "A cannot know what B has: {answer:?}"
+        "A cannot know what B has: {response:?}"
     );
     story.world.network.restore_links();
     story.wait(5_000);
@@ -320,8 +320,8 @@ fn two_damaged_copies_are_recovered_from_the_third() {
         }
         story.wait(30_000);
         story.world.isolate(c);
-        let answer = story.get(a, KEY, 2);
-        assert_eq!(answer.ops(), [op], "A and B have asked all there are");
+        let response = story.get(a, KEY, 2);
+        assert_eq!(response.ops(), [op], "A and B have asked all there are");
         story.end();
     }
 }
@@ -368,9 +368,9 @@ fn a_damaged_copy_waits_for_a_damaged_one_that_is_away() {
     }
     story.world.isolate(b);
     story.wait(10_000);
-    let answer = story.get(c, KEY, 2);
+    let response = story.get(c, KEY, 2);
     assert_eq!(
-        answer.code(),
+        response.code(),
         Some(ErrorCode::Unavailable),
         "B is not heard"
     );

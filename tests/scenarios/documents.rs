@@ -138,8 +138,8 @@ impl DocumentFixture {
         } else {
             Request::Delete(write)
         };
-        let answer = self.call(node, request);
-        assert!(matches!(answer, Response::Written(_)), "{answer:?}");
+        let response = self.call(node, request);
+        assert!(matches!(response, Response::Written(_)), "{response:?}");
     }
 
     /// Sends a patch, and returns its retry.
@@ -165,9 +165,9 @@ impl DocumentFixture {
     }
 
     fn get(&mut self, node: usize) -> GetReply {
-        let answer = self.call(node, Request::Get(get_request()));
-        let Response::Got(got) = answer else {
-            panic!("{answer:?}")
+        let response = self.call(node, Request::Get(get_request()));
+        let Response::Got(got) = response else {
+            panic!("{response:?}")
         };
         got
     }
@@ -195,9 +195,9 @@ impl DocumentFixture {
             r: None,
             timeout_ms: TIMEOUT_MS,
         };
-        let answer = self.call(node, Request::Query(query));
-        let Response::Query(page) = answer else {
-            panic!("{answer:?}")
+        let response = self.call(node, Request::Query(query));
+        let Response::Query(page) = response else {
+            panic!("{response:?}")
         };
         !page.items.is_empty()
     }
@@ -368,10 +368,10 @@ fn a_document_that_has_outgrown_its_limit_is_read_and_made_smaller() {
     fixture.patch(US, json!({"c": text, "d": text}));
     fixture.heal();
     let more = Request::Put(fixture.request(json!({"e": 1})));
-    let answer = fixture.call(EU, more);
+    let response = fixture.call(EU, more);
     assert!(
-        matches!(&answer, Response::Error(error) if error.code == ErrorCode::InvalidArgument),
-        "{answer:?}"
+        matches!(&response, Response::Error(error) if error.code == ErrorCode::InvalidArgument),
+        "{response:?}"
     );
     fixture.assert_value(
         json!({"a": text, "b": text, "c": text, "d": text}),
@@ -409,9 +409,9 @@ fn a_waiter_and_the_feed_hear_of_a_merge_that_adds_only_a_conflict() {
         ..FeedRequest::default()
     };
     let mut next_change = |fixture: &mut DocumentFixture| {
-        let answer = fixture.call(EU, Request::Feed(feed.clone()));
-        let Response::Feed(page) = answer else {
-            panic!("{answer:?}")
+        let response = fixture.call(EU, Request::Feed(feed.clone()));
+        let Response::Feed(page) = response else {
+            panic!("{response:?}")
         };
         feed.cursor = page.cursor.clone();
         feed.digests.extend(&page.digests);
@@ -431,11 +431,11 @@ fn a_waiter_and_the_feed_hear_of_a_merge_that_adds_only_a_conflict() {
     }));
     assert_eq!(fixture.call(EU, wait.clone()), Response::Unchanged);
     fixture.story.world.network.restore_links();
-    let answer = (0..10)
+    let response = (0..10)
         .map(|_| fixture.call(EU, wait.clone()))
-        .find(|answer| *answer != Response::Unchanged);
-    let Some(Response::Got(got)) = answer else {
-        panic!("{answer:?}")
+        .find(|response| *response != Response::Unchanged);
+    let Some(Response::Got(got)) = response else {
+        panic!("{response:?}")
     };
     let merged = (json!({"city": "Oslo"}), json!({"/city": ["Bergen"]}));
     assert_eq!(value_and_conflicts(&got.siblings), merged);
@@ -495,8 +495,8 @@ fn a_write_for_all_sites_reads_all_sites() {
         fixture.story.world.network.restore_links();
         if is_conditional {
             (write.context, write.condition) = (context, Condition::IfMatch);
-            let answer = fixture.call(EU, Request::Put(write));
-            assert!(matches!(answer, Response::Error(error) if error.code == ErrorCode::Conflict));
+            let response = fixture.call(EU, Request::Put(write));
+            assert!(matches!(response, Response::Error(error) if error.code == ErrorCode::Conflict));
         } else {
             fixture.send(EU, write);
             fixture.assert_value(json!({"a": 1}), json!({}));

@@ -38,10 +38,10 @@ fn story(seed: u64, mode: Mode) -> Story {
 }
 
 fn expect_ok(story: &mut Story, request: Request) {
-    let answer = story.request(0, request, TIMEOUT_MS);
+    let response = story.request(0, request, TIMEOUT_MS);
     assert!(
-        matches!(answer, Some(Response::Bucket(_) | Response::Written(_))),
-        "{answer:?}"
+        matches!(response, Some(Response::Bucket(_) | Response::Written(_))),
+        "{response:?}"
     );
 }
 

@@ -52,8 +52,8 @@ fn no_waiter_needs_its_five_seconds() {
             .run_until(story.world.now + step as u64 * MS / 100);
         let began = story.world.now;
         let request = wait_request(&story, "default", Some(seen.context.clone()));
-        let answer = story.request(step % 5, request, 9_000);
-        assert!(matches!(answer, Some(Response::Got(_))), "{answer:?}");
+        let response = story.request(step % 5, request, 9_000);
+        assert!(matches!(response, Some(Response::Got(_))), "{response:?}");
         assert!(story.world.now < began + 200 * MS, "step {step}");
         seen = story.await_result(write).context();
         story.wait(50);
@@ -103,12 +103,12 @@ fn feed_request(cursor: &Bytes) -> FeedRequest {
 }
 
 fn read_page(story: &mut Story, node: usize, cursor: &Bytes) -> Result<FeedReply, ErrorCode> {
-    let answer = story.request(node, Request::Feed(feed_request(cursor)), 9_000);
-    if let Some(Response::Error(error)) = &answer {
+    let response = story.request(node, Request::Feed(feed_request(cursor)), 9_000);
+    if let Some(Response::Error(error)) = &response {
         return Err(error.code);
     }
-    let Some(Response::Feed(page)) = answer else {
-        panic!("{answer:?}");
+    let Some(Response::Feed(page)) = response else {
+        panic!("{response:?}");
     };
     Ok(page)
 }
@@ -441,12 +441,12 @@ fn a_name_is_read_from_the_owner_that_has_logged_it() {
         story.world.run_until(began + step * step * MS / 50);
         story.world.network.stall(a, node, began + 1_500 * MS);
         story.await_result(serial);
-        let Some(CallOutcome::Answer(answer, _)) = story.world.outcomes.as_ref().unwrap().get(&serial)
+        let Some(CallOutcome::Response(response, _)) = story.world.outcomes.as_ref().unwrap().get(&serial)
         else {
             panic!("the page is answered");
         };
-        let Response::Feed(mut first) = (**answer).clone() else {
-            panic!("{answer:?}")
+        let Response::Feed(mut first) = (**response).clone() else {
+            panic!("{response:?}")
         };
         story.wait(2_000);
         let last = read_pages(&mut story, node, &mut first.cursor, 2);

@@ -164,8 +164,8 @@ fn nothing_that_was_saved_of_a_dropped_bucket_matches_its_successor() {
         wait_ms: 100,
         timeout_ms: TIMEOUT_MS,
     };
-    let answer = story.request(0, Request::Wait(Box::new(wait)), TIMEOUT_MS);
-    assert!(matches!(answer, Some(Response::Got(got)) if got.siblings.is_empty()));
+    let response = story.request(0, Request::Wait(Box::new(wait)), TIMEOUT_MS);
+    assert!(matches!(response, Some(Response::Got(got)) if got.siblings.is_empty()));
     assert!(before.version < put(&mut story, 0).version);
 }
 

@@ -180,8 +180,8 @@ fn gc_then_recreate_then_late_message() {
     late(&mut story, a);
     assert_eq!(story.get(a, KEY, 3).ops(), [new]);
     // A context from before the garbage collection replaces only what it has seen.
-    let (second, answer) = story.put(a, KEY, Some(seen));
-    assert_eq!(answer.ops(), [new, second]);
+    let (second, response) = story.put(a, KEY, Some(seen));
+    assert_eq!(response.ops(), [new, second]);
     story.end();
 }
 
@@ -266,8 +266,8 @@ fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
     let entries = record.version_set.version_vector().len();
     assert!(entries * 26 < 2_048, "{entries} entries");
     assert!(story.world.collected.contains_key(&false));
-    let answer = story.get(owners[1], KEY, 3);
-    assert_eq!(answer.ops(), [last.unwrap()]);
+    let response = story.get(owners[1], KEY, 3);
+    assert_eq!(response.ops(), [last.unwrap()]);
     story.end();
 }
 

@@ -1,6 +1,6 @@
 //! Disks whose reads hang, while their writes go on.
 
-use quorate_sim::story::{Answer, Story};
+use quorate_sim::story::{RequestResult, Story};
 use quorate_wire::{Condition, KeysRequest, Request};
 
 const KEY: u32 = 0;
@@ -24,8 +24,8 @@ fn a_node_whose_reads_hang_serves_through_the_other_replicas() {
         assert_eq!(story.get(a, KEY, r).ops(), [first]);
     }
     let seen = story.get(a, KEY, 2).context();
-    let (second, answer) = story.put(a, KEY, Some(seen));
-    assert_eq!(answer.ops(), [second]);
+    let (second, response) = story.put(a, KEY, Some(seen));
+    assert_eq!(response.ops(), [second]);
     // Even after 20 seconds of hanging disk reads, node `a` counts as alive and serves reads.
     story.wait(20_000);
     assert_eq!(story.get(a, KEY, 2).ops(), [second]);
@@ -49,7 +49,7 @@ fn a_write_waits_for_the_first_disk_that_answers_and_is_applied_once() {
     for node in owners {
         story.world.resume_reads(node);
     }
-    assert!(matches!(story.await_result(serial), Answer::Siblings(..)));
+    assert!(matches!(story.await_result(serial), RequestResult::Siblings(..)));
     story.wait(1_000);
     assert_eq!(story.get(owners[1], KEY, 3).ops(), [op]);
     story.end();

@@ -51,12 +51,12 @@ fn replicas_with_full_disks_get_hints_if_the_quorum_needs_them() {
     let mut story = Story::with(sloppy_options(103));
     let [a, b, c] = owners(&story);
     story.world.processes[b].disk.set_full(true);
-    let (first, answer) = story.put(a, KEY, None);
-    assert_eq!(answer.ops(), [first]);
+    let (first, response) = story.put(a, KEY, None);
+    assert_eq!(response.ops(), [first]);
     assert_eq!(total_hints(&story), 0, "two replicas are enough");
     story.world.processes[c].disk.set_full(true);
-    let (second, answer) = story.put(a, KEY, Some(answer.context()));
-    assert_eq!(answer.ops(), [second]);
+    let (second, response) = story.put(a, KEY, Some(response.context()));
+    assert_eq!(response.ops(), [second]);
     story.wait(10_000);
     assert!(total_hints(&story) > 0);
     for node in [b, c] {
@@ -71,11 +71,11 @@ fn replicas_with_full_disks_get_hints_if_the_quorum_needs_them() {
 fn a_write_is_readable_while_one_replica_is_dead_and_another_is_full() {
     let mut story = Story::with(sloppy_options(103));
     let [a, full, dead] = owners(&story);
-    let (_, answer) = story.put(a, KEY, None);
+    let (_, response) = story.put(a, KEY, None);
     story.wait(1_000);
     story.world.processes[full].disk.set_full(true);
     kill(&mut story, &[dead]);
-    let (second, _) = story.put(a, KEY, Some(answer.context()));
+    let (second, _) = story.put(a, KEY, Some(response.context()));
     for node in (0..5).filter(|node| *node != dead) {
         assert_eq!(story.get(node, KEY, 2).ops(), [second]);
     }
@@ -92,15 +92,15 @@ fn fallback_mints_after_handoff() {
     let [a, b, c] = owners(&story);
     let f = non_owners(&story)[0];
     kill(&mut story, &[a, b, c]);
-    let (first, answer) = story.put(f, KEY, None);
-    assert_eq!(answer.ops(), [first]);
+    let (first, response) = story.put(f, KEY, None);
+    assert_eq!(response.ops(), [first]);
     assert!(total_hints(&story) > 0);
     start(&mut story, &[a, b]);
     assert_eq!(total_hints(&story), 0, "all of it is delivered");
     kill(&mut story, &[a, b]);
-    let (second, answer) = story.put(f, KEY, None);
+    let (second, response) = story.put(f, KEY, None);
     assert_eq!(
-        answer.ops(),
+        response.ops(),
         [second],
         "it knows nothing of the first any more"
     );
@@ -169,8 +169,8 @@ fn a_fallback_that_flips_a_hundred_times_loses_nothing() {
         kill(&mut story, &nodes);
         let context = seen.take().filter(|_| round % 3 != 0);
         let replaced = context.is_some();
-        let (op, answer) = story.put(f, KEY, context);
-        assert!(answer.ops().contains(&op), "round {round}");
+        let (op, response) = story.put(f, KEY, context);
+        assert!(response.ops().contains(&op), "round {round}");
         start(&mut story, &nodes);
         assert_eq!(total_hints(&story), 0, "round {round}");
         let read = story.get(nodes[round % 3], KEY, 3);
@@ -193,15 +193,15 @@ fn a_full_holder_refuses_and_keeps_what_it_has() {
     let mut story = Story::with(options);
     let [a, b, c] = owners(&story);
     kill(&mut story, &[b, c]);
-    let (first, answer) = story.put(a, KEY, None);
-    assert_eq!(answer.ops(), [first], "each has room for one");
+    let (first, response) = story.put(a, KEY, None);
+    assert_eq!(response.ops(), [first], "each has room for one");
     story.wait(200);
     assert_eq!(total_hints(&story), 2);
     let before = story.world.refusals;
     let op = story.prepare_write(KEY, false, None, Condition::None);
     story.world.history.ops[op.index()].w = 3;
-    let answer = story.send(a, op);
-    assert!(answer.code().is_some(), "{answer:?}");
+    let response = story.send(a, op);
+    assert!(response.code().is_some(), "{response:?}");
     assert!(before < story.world.refusals, "a limit was met");
     assert_eq!(total_hints(&story), 2);
     start(&mut story, &[b, c]);
@@ -216,8 +216,8 @@ fn a_hint_stays_until_its_owner_has_it_on_disk() {
     let mut story = Story::with(sloppy_options(116));
     let [a, b, c] = owners(&story);
     kill(&mut story, &[b, c]);
-    let (op, answer) = story.put(a, KEY, None);
-    assert_eq!(answer.ops(), [op]);
+    let (op, response) = story.put(a, KEY, None);
+    assert_eq!(response.ops(), [op]);
     story.wait(200);
     assert_eq!(total_hints(&story), 2);
     for node in [b, c] {
@@ -244,8 +244,8 @@ fn hints_are_delivered_after_a_restart_without_traffic() {
     let [a, b, c] = owners(&story);
     let holders = non_owners(&story);
     kill(&mut story, &[b, c]);
-    let (op, answer) = story.put(a, KEY, None);
-    assert_eq!(answer.ops(), [op]);
+    let (op, response) = story.put(a, KEY, None);
+    assert_eq!(response.ops(), [op]);
     story.wait(200);
     for &node in &holders {
         assert_eq!(hint_count(&story, node), 1);
@@ -299,8 +299,8 @@ fn a_holder_that_stood_still_deletes_nothing_new() {
     story.wait(3_000);
     story.world.resume(holders[0]);
     story.wait(20_000);
-    let (second, answer) = story.put(a, KEY, None);
-    assert!(answer.ops().contains(&second));
+    let (second, response) = story.put(a, KEY, None);
+    assert!(response.ops().contains(&second));
     start(&mut story, &[b, c]);
     assert_eq!(story.get(b, KEY, 3).ops(), [first, second]);
     story.end();
@@ -319,8 +319,8 @@ fn a_damaged_copy_is_recovered_by_what_is_kept_for_the_other_owners() {
     story.world.isolate(b);
     story.world.isolate(c);
     story.wait(10_000);
-    let (op, answer) = story.put(a, KEY, None);
-    assert_eq!(answer.ops(), [op], "two fallbacks");
+    let (op, response) = story.put(a, KEY, None);
+    assert_eq!(response.ops(), [op], "two fallbacks");
     story.world.network.restore_links();
     for owner in [b, c] {
         for other in &others {

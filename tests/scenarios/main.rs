@@ -97,8 +97,8 @@ fn concurrent_writers_become_siblings_and_a_reader_joins_them() {
     let (second, _) = story.put(b, KEY, None);
     let both = story.get(a, KEY, 2);
     assert_eq!(both.ops(), [first, second]);
-    let (third, answer) = story.put(b, KEY, Some(both.context()));
-    assert_eq!(answer.ops(), [third]);
+    let (third, response) = story.put(b, KEY, Some(both.context()));
+    assert_eq!(response.ops(), [third]);
     assert_eq!(story.get(a, KEY, 2).ops(), [third]);
     story.end();
 }
@@ -191,8 +191,8 @@ fn a_power_cut_between_send_and_fsync_does_not_reuse_the_dot() {
     // The coordinator's own sync is so slow that the other two replicas acknowledge before it.
     story.world.processes[a].disk.set_slow(true);
     let seen = story.get(a, KEY, 2).context();
-    let (second, answer) = story.put(a, KEY, Some(seen));
-    assert_eq!(answer.ops(), [second]);
+    let (second, response) = story.put(a, KEY, Some(seen));
+    assert_eq!(response.ops(), [second]);
     story.world.crash(a, None);
     story.world.processes[a].disk.set_slow(false);
     story.world.start(a);
@@ -208,8 +208,8 @@ fn a_failed_write_surfaces_later_but_stays() {
     let a = story.owner(KEY, 0);
     let b = story.owner(KEY, 1);
     story.world.isolate(a);
-    let (op, answer) = story.put(a, KEY, None);
-    assert_eq!(answer.code(), Some(ErrorCode::UnknownOutcome));
+    let (op, response) = story.put(a, KEY, None);
+    assert_eq!(response.code(), Some(ErrorCode::UnknownOutcome));
     assert_eq!(
         story.get(b, KEY, 2).ops(),
         [],
@@ -235,8 +235,8 @@ fn a_corrupt_record_is_not_an_absent_one() {
     let (first, _) = story.put(b, KEY, None);
     story.wait(1_000);
     assert!(story.world.damage(a, KEY), "the record was there");
-    let (_, answer) = story.put_if(a, KEY, None, Condition::IfAbsent);
-    assert_eq!(answer.code(), Some(ErrorCode::Conflict));
+    let (_, response) = story.put_if(a, KEY, None, Condition::IfAbsent);
+    assert_eq!(response.code(), Some(ErrorCode::Conflict));
     assert_eq!(story.get(a, KEY, 2).ops(), [first]);
     let (second, _) = story.put(a, KEY, None);
     assert_eq!(story.get(b, KEY, 3).ops(), [first, second]);
@@ -299,8 +299,8 @@ fn a_failed_sync_stops_the_node_and_loses_nothing() {
     let b = story.owner(KEY, 1);
     let (first, _) = story.put(a, KEY, None);
     story.world.processes[b].disk.fail_next_sync();
-    let (second, answer) = story.put(a, KEY, None);
-    assert_eq!(answer.ops(), [first, second], "two of three are enough");
+    let (second, response) = story.put(a, KEY, None);
+    assert_eq!(response.ops(), [first, second], "two of three are enough");
     story.wait(100);
     assert!(
         story.world.processes[b].machine.is_none(),
@@ -321,7 +321,7 @@ fn two_racing_conditional_writes_never_leave_one_value_for_two_oks() {
     let second = story.prepare_write(KEY, false, Some(seen), Condition::IfMatch);
     let one = story.start_write(a, first);
     let two = story.start_write(b, second);
-    let failed = [story.await_result(one), story.await_result(two)].map(|answer| answer.code());
+    let failed = [story.await_result(one), story.await_result(two)].map(|response| response.code());
     let live = story.get(a, KEY, 3).ops();
     match failed {
         [None, None] => assert_eq!(live, [first, second]),

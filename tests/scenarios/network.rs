@@ -17,10 +17,10 @@ fn doubled_acknowledgements_count_once() {
     story.world.isolate(c);
     let three = story.prepare_write(KEY, false, None, Condition::None);
     story.world.history.ops[three.index()].w = 3;
-    let answer = story.send(a, three);
-    assert_ne!(answer.code(), None, "two nodes are not three");
-    let (two, answer) = story.put(b, KEY, None);
-    assert!(answer.ops().contains(&two), "w = 2 has its two");
+    let response = story.send(a, three);
+    assert_ne!(response.code(), None, "two nodes are not three");
+    let (two, response) = story.put(b, KEY, None);
+    assert!(response.ops().contains(&two), "w = 2 has its two");
     story.world.network.restore_links();
     story.wait(10_000);
     story.end();
@@ -36,8 +36,8 @@ fn an_answer_that_cannot_return_is_not_counted() {
     let c = story.owner(KEY, 2);
     story.world.network.set_cut(b, a, true);
     story.world.network.set_cut(c, a, true);
-    let (op, answer) = story.put(a, KEY, None);
-    assert_eq!(answer.code(), Some(ErrorCode::UnknownOutcome));
+    let (op, response) = story.put(a, KEY, None);
+    assert_eq!(response.code(), Some(ErrorCode::UnknownOutcome));
     let again = story.send(b, op);
     assert_eq!(again.ops(), [op]);
     assert_eq!(story.world.history.op(op).dots.len(), 1, "applied once");

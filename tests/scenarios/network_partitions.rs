@@ -68,19 +68,19 @@ fn three_seconds_after_a_network_partition_no_sloppy_request_fails_or_waits() {
                     links.contains(&(node, *owner)) || links.contains(&(*owner, node))
                 };
                 let began = story.world.now;
-                let answer = story.get(node, key, 2);
+                let response = story.get(node, key, 2);
                 if owners(&story, key).iter().all(is_cut) {
-                    assert_eq!(answer.code(), Some(ErrorCode::Unavailable));
+                    assert_eq!(response.code(), Some(ErrorCode::Unavailable));
                     unknown += 1;
                 } else {
-                    assert_eq!(answer.ops(), [old], "seed {seed}, key {key}, node {node}");
+                    assert_eq!(response.ops(), [old], "seed {seed}, key {key}, node {node}");
                 }
                 assert!(story.world.now - began < 100 * MS);
             }
             let node = key as usize % NODES;
             let began = story.world.now;
-            let (new, answer) = story.put(node, key, None);
-            assert!(answer.ops().contains(&new));
+            let (new, response) = story.put(node, key, None);
+            assert!(response.ops().contains(&new));
             assert!(story.get(node, key, 2).ops().contains(&new));
             assert!(story.world.now - began < 200 * MS);
         }
@@ -106,13 +106,13 @@ fn fallbacks_with_only_a_tombstone_do_not_know_that_a_key_is_gone() {
     let others: Vec<usize> = (0..NODES).filter(|node| !owners.contains(node)).collect();
     cut(&mut story, &links_between(&owners, &others));
     story.wait(3_000);
-    let (_, answer) = story.put(others[0], 0, None);
-    story.delete(others[1], 0, answer.context());
+    let (_, response) = story.put(others[0], 0, None);
+    story.delete(others[1], 0, response.context());
     for node in others.iter().copied() {
         assert_eq!(story.get(node, 0, 2).code(), Some(ErrorCode::Unavailable));
     }
-    let (_, answer) = story.put_if(others[0], 0, None, Condition::IfAbsent);
-    assert_eq!(answer.code(), Some(ErrorCode::Unavailable));
+    let (_, response) = story.put_if(others[0], 0, None, Condition::IfAbsent);
+    assert_eq!(response.code(), Some(ErrorCode::Unavailable));
     assert_eq!(story.get(owners[0], 0, 2).ops(), [old[0]]);
     story.end();
 }
@@ -155,8 +155,8 @@ fn a_node_that_is_alone_refuses_at_once() {
     story.wait(3_000);
     let began = story.world.now;
     assert_eq!(story.get(alone, 0, 2).code(), Some(ErrorCode::Unavailable));
-    let (_, answer) = story.put(alone, 0, None);
-    assert_eq!(answer.code(), Some(ErrorCode::Unavailable));
+    let (_, response) = story.put(alone, 0, None);
+    assert_eq!(response.code(), Some(ErrorCode::Unavailable));
     assert_eq!(story.get(alone, 0, 1).ops(), [old[0]]);
     assert!(story.world.now - began < 20 * MS);
     story.end();
@@ -213,8 +213,8 @@ fn strong_requests_do_not_wait_for_owners_that_are_out_of_reach() {
     for number in 0..120_u8 {
         let node = usize::from(number) % NODES;
         let began = story.world.now;
-        let answer = story.request(node, lock_request(&format!("l{number}"), number.into()), 5_000);
-        match answer {
+        let response = story.request(node, lock_request(&format!("l{number}"), number.into()), 5_000);
+        match response {
             Some(Response::Written(_)) => {}
             Some(Response::Error(error)) if node != 2 => {
                 assert_eq!(error.code, ErrorCode::Unavailable);

@@ -83,7 +83,7 @@ fn a_new_node_is_heard_only_while_its_join_is_staged() {
     restart(&mut story, 1);
     for node in 0..5 {
         let effects = outputs_for_message(&mut story, node, "n6", RingMessage::FetchConfig);
-        let is_answer = |output: &Output| {
+        let is_response = |output: &Output| {
             matches!(
                 output,
                 Output::Send {
@@ -95,7 +95,7 @@ fn a_new_node_is_heard_only_while_its_join_is_staged() {
                 }
             )
         };
-        assert!(effects.iter().any(is_answer), "{effects:?}");
+        assert!(effects.iter().any(is_response), "{effects:?}");
     }
 
     story

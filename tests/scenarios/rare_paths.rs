@@ -38,9 +38,9 @@ fn a_replica_that_refuses_a_copy_for_a_moment_gets_it_again_soon() {
     story.world.crash(c, None);
     story.world.inject(Fault::DiskFull(b, 100 * MS));
     let began = story.world.now;
-    let (op, answer) = story.put(a, KEY, None);
+    let (op, response) = story.put(a, KEY, None);
     assert!(story.has_reported(b, is_refusal));
-    assert_eq!(answer.ops(), [op]);
+    assert_eq!(response.ops(), [op]);
     assert!(story.world.now - began < 500 * MS);
     story.end();
 }
@@ -70,8 +70,8 @@ fn the_last_replica_hands_a_write_to_a_fallback_if_it_has_no_space() {
     story.world.crash(c, None);
     story.wait(15_000);
     story.world.inject(Fault::DiskLow(a, 5_000 * MS));
-    let (op, answer) = story.put(a, KEY, None);
-    assert_eq!(answer.ops(), [op]);
+    let (op, response) = story.put(a, KEY, None);
+    assert_eq!(response.ops(), [op]);
     let mints = |node: &usize| story.has_reported(*node, |it| matches!(it, Event::Minted { .. }));
     let coordinator = (0..5).find(mints).expect("the write has a dot");
     assert!(![a, b, c].contains(&coordinator));

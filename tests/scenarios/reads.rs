@@ -11,16 +11,16 @@ fn new_cluster(seed: u64) -> Story {
 
 /// Runs `action`, and counts the answers of replicas meanwhile.
 fn count_responses<T>(story: &mut Story, action: impl FnOnce(&mut Story) -> T) -> (T, DigestCounts) {
-    let before = story.world.answers;
+    let before = story.world.digest_counts;
     let result = action(story);
-    let after = story.world.answers;
-    let answers = DigestCounts {
+    let after = story.world.digest_counts;
+    let responses = DigestCounts {
         full_records: after.full_records - before.full_records,
         digest: after.digest - before.digest,
         not_modified: after.not_modified - before.not_modified,
         bytes: after.bytes - before.bytes,
     };
-    (result, answers)
+    (result, responses)
 }
 
 /// Bytes of all replicas' answers for one read of 64 KiB with this `r`.
@@ -37,10 +37,10 @@ fn read_response_bytes(full_max: u32, at_owner: bool, r: u8) -> u64 {
     let node = if at_owner { a } else { other };
     // The first read also measures the latency of replicas that it does not need.
     story.get(node, KEY, r);
-    let (answer, answers) = count_responses(&mut story, |story| story.get(node, KEY, r));
-    assert_eq!(answer.ops(), [op]);
+    let (response, responses) = count_responses(&mut story, |story| story.get(node, KEY, r));
+    assert_eq!(response.ops(), [op]);
     story.end();
-    answers.bytes
+    responses.bytes
 }
 
 #[test]
@@ -71,9 +71,9 @@ fn a_version_that_the_whole_record_lacks_is_asked_for() {
         story.world.isolate(c);
         let (second, _) = story.put_large(b, KEY, None, LARGE_BYTES);
         story.world.network.restore_links();
-        let (answer, answers) = count_responses(&mut story, |story| story.get(c, KEY, 2));
-        assert_eq!(answer.ops(), [first, second]);
-        assert!(answers.digest > 0 && answers.full_records > 0, "{answers:?}");
+        let (response, responses) = count_responses(&mut story, |story| story.get(c, KEY, 2));
+        assert_eq!(response.ops(), [first, second]);
+        assert!(responses.digest > 0 && responses.full_records > 0, "{responses:?}");
         story.end();
     }
 }
@@ -104,15 +104,15 @@ fn a_read_does_not_wait_for_a_replica_that_is_slow_for_once() {
 fn a_version_that_was_replaced_is_not_asked_for() {
     let mut story = new_cluster(66);
     let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
-    let (_, answer) = story.put_large(a, KEY, None, LARGE_BYTES);
+    let (_, response) = story.put_large(a, KEY, None, LARGE_BYTES);
     story.wait(1_500);
     story.world.isolate(c);
-    let (second, _) = story.put_large(b, KEY, Some(answer.context()), LARGE_BYTES);
+    let (second, _) = story.put_large(b, KEY, Some(response.context()), LARGE_BYTES);
     story.world.network.restore_links();
     story.world.isolate(a);
-    let (answer, answers) = count_responses(&mut story, |story| story.get(b, KEY, 2));
-    assert_eq!(answer.ops(), [second]);
-    assert_eq!(answers.full_records, 0, "{answers:?}");
+    let (response, responses) = count_responses(&mut story, |story| story.get(b, KEY, 2));
+    assert_eq!(response.ops(), [second]);
+    assert_eq!(responses.full_records, 0, "{responses:?}");
     story.world.network.restore_links();
     story.end();
 }

@@ -173,8 +173,8 @@ impl RetryFixture {
     }
 }
 
-fn exceeded_limit(answer: Result<WriteReply, ErrorBody>) -> Option<Limit> {
-    answer.err()?.limit
+fn exceeded_limit(response: Result<WriteReply, ErrorBody>) -> Option<Limit> {
+    response.err()?.limit
 }
 
 #[test]
@@ -187,11 +187,11 @@ fn a_retry_has_one_effect_however_many_writes_came_between() {
             key.write(id, value)
         });
         key.send(0, &applied).unwrap();
-        let answered = key.write_many(if key.uses_increments() { 600 } else { RECENT_MAX + 300 });
+        let acked = key.write_many(if key.uses_increments() { 600 } else { RECENT_MAX + 300 });
         assert!(key.resend(&applied).unwrap().resent);
         // Its writer has gone on, so this write is forgotten. A last write keeps its old timestamp.
         let forgotten = (mode != Mode::Lww).then_some(Limit::RememberedOperations);
-        assert_eq!(exceeded_limit(key.resend(&answered)), forgotten, "{mode}");
+        assert_eq!(exceeded_limit(key.resend(&acked)), forgotten, "{mode}");
         key.resend(&lost).unwrap();
         let mut values = key.values();
         values.sort();

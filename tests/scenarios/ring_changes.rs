@@ -32,8 +32,8 @@ fn check_all_keys(story: &mut Story, through: &[usize]) {
         let position = usize::try_from(key).expect("a few");
         let read = story.get(at(position), key, 2);
         let seen = (!read.ops().is_empty()).then(|| read.context());
-        let (op, answer) = story.put(at(position + 1), key, seen);
-        assert_eq!(answer.ops(), [op]);
+        let (op, response) = story.put(at(position + 1), key, seen);
+        assert_eq!(response.ops(), [op]);
         assert_eq!(story.get(at(position + 2), key, 2).ops(), [op]);
     }
 }
@@ -551,9 +551,9 @@ fn filled_cluster() -> Story {
     story.fill_bucket(0, "strong", 3, 15);
     story.fill_bucket(0, "single", 1, 15);
     for key in 0..40 {
-        let (_, answer) = story.put(0, key, None);
+        let (_, response) = story.put(0, key, None);
         if key % 2 == 0 {
-            story.put(1, key, Some(answer.context()));
+            story.put(1, key, Some(response.context()));
         }
     }
     story.wait(2_000);

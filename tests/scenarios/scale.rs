@@ -89,8 +89,8 @@ fn requests_find_a_partial_partition_between_nodes_that_are_no_neighbours() {
     };
     let gateway = (0..NODES).find(is_far).unwrap();
     story.world.network.set_cut(gateway, owners[0], true);
-    let (op, answer) = story.put(gateway, KEY, None);
-    assert_eq!(answer.ops(), [op]);
+    let (op, response) = story.put(gateway, KEY, None);
+    assert_eq!(response.ops(), [op]);
     assert_eq!(story.get(gateway, KEY, 2).ops(), [op]);
     story.wait(3_000);
     assert_eq!(out_of_reach(&story, gateway), 1);
@@ -162,11 +162,11 @@ fn a_change_ends_without_a_node_that_has_no_part_in_it_and_that_node_catches_up(
     let latest = story.get(0, moved, 3).ops();
     story.world.network.restore_links();
     // It may refuse while it reaches nobody, but the first answer has the last write.
-    let mut answer = story.get(away, moved, 2);
-    while answer.code().is_some() {
-        answer = story.get(away, moved, 2);
+    let mut response = story.get(away, moved, 2);
+    while response.code().is_some() {
+        response = story.get(away, moved, 2);
     }
-    assert_eq!(answer.ops(), latest);
+    assert_eq!(response.ops(), latest);
     story.wait_until_settled();
     story.use_all_keys(&[away]);
     story.end();

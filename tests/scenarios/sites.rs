@@ -77,8 +77,8 @@ fn put_key(
         timeout_ms: 3_000,
         ..WriteRequest::default()
     });
-    let answer = story.request(node, put, 3_000).expect("an answer");
-    let code = if let Response::Error(error) = answer {
+    let response = story.request(node, put, 3_000).expect("an answer");
+    let code = if let Response::Error(error) = response {
         Some(error.code)
     } else {
         None
@@ -165,10 +165,10 @@ fn a_write_to_all_sites_in_a_network_partition_is_told_which_site_to_do_without(
         timeout_ms: 3_000,
         ..WriteRequest::default()
     });
-    let answer = story.request(EU, put, 3_000);
+    let response = story.request(EU, put, 3_000);
     assert!(
-        matches!(&answer, Some(Response::Error(error)) if error.message.ends_with("proceed without us")),
-        "{answer:?}"
+        matches!(&response, Some(Response::Error(error)) if error.message.ends_with("proceed without us")),
+        "{response:?}"
     );
 }
 
@@ -187,8 +187,8 @@ fn each_site_works_alone_after_all_its_nodes_have_restarted() {
         }
         story.wait(4_000);
         for (key, node) in (0..).zip(0..6) {
-            let (op, answer) = story.put(node, key, None);
-            assert_eq!(answer.code(), None);
+            let (op, response) = story.put(node, key, None);
+            assert_eq!(response.code(), None);
             assert_eq!(story.get(node / 3 * 3, key, 2).ops(), [op]);
         }
         let mut machines = story
@@ -210,12 +210,12 @@ fn each_site_works_alone_after_all_its_nodes_have_restarted() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_session_finds_in_another_site_what_its_own_lacks() {
     let mut story = two_sites();
-    let (op, answer) = story.put(EU, 0, None);
+    let (op, response) = story.put(EU, 0, None);
     assert!(story.world.record(US, 0).is_none());
     story.world.crash(story.owner(0, 3), Some(2_000 * MS));
     assert_eq!(
         story
-            .get_in_session(story.owner(0, 4), 0, 2, &answer.context())
+            .get_in_session(story.owner(0, 4), 0, 2, &response.context())
             .ops(),
         [op]
     );
@@ -437,8 +437,8 @@ fn a_relay_that_gets_a_write_late_does_not_bring_a_collected_value_back() {
     let writer = story.owner(0, 1);
     let arrives = story.world.now + 40_000 * MS;
     story.world.network.stall(writer, story.owner(0, 3), arrives);
-    let (_, answer) = story.put(writer, 0, None);
-    story.delete(first, 0, answer.context());
+    let (_, response) = story.put(writer, 0, None);
+    story.delete(first, 0, response.context());
     let is_gone = |story: &Story| super::gc::copy_count(story) == 0;
     story.wait(39_000);
     assert!(is_gone(&story));
@@ -450,10 +450,10 @@ fn a_relay_that_gets_a_write_late_does_not_bring_a_collected_value_back() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_tombstone_stays_while_a_site_is_cut_off() {
     let mut story = collecting();
-    let (_, answer) = story.put(EU, 0, None);
+    let (_, response) = story.put(EU, 0, None);
     story.wait(200);
     story.world.cut_site(0, true, true);
-    story.delete(EU, 0, answer.context());
+    story.delete(EU, 0, response.context());
     story.wait(60_000);
     assert_eq!(super::gc::copy_count(&story), 6);
     story.world.cut_site(0, false, false);
@@ -703,8 +703,8 @@ fn a_lost_site_takes_along_only_what_it_alone_has_acknowledged() {
     let (crossed, _) = story.put(6, 0, None);
     story.wait(200);
     story.world.cut_site(1, true, true);
-    let (stranded, answer) = story.put(6, 1, None);
-    assert_eq!(answer.code(), None);
+    let (stranded, response) = story.put(6, 1, None);
+    assert_eq!(response.code(), None);
     story.world.lose_site(1);
     assert!(!story.world.history.op(crossed).may_be_lost());
     assert!(story.world.history.op(stranded).may_be_lost());

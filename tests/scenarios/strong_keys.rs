@@ -95,18 +95,18 @@ impl AppendLogs {
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         });
-        let answer = self.story.request(self.gateway, get, TIMEOUT_MS);
-        let Some(Response::Got(got)) = answer else {
-            panic!("{}: {answer:?}", self.story.config().note);
+        let response = self.story.request(self.gateway, get, TIMEOUT_MS);
+        let Some(Response::Got(got)) = response else {
+            panic!("{}: {response:?}", self.story.config().note);
         };
         got.siblings[0].value.as_ref().map_or(0, Bytes::len)
     }
 
     fn append(&mut self, key: &Bytes) {
         self.last_op_id += 1;
-        let answer = self.story.request(self.gateway, append(key, self.last_op_id), TIMEOUT_MS);
-        let is_written = matches!(answer, Some(Response::Written(_)));
-        assert!(is_written, "{}: {answer:?}", self.story.config().note);
+        let response = self.story.request(self.gateway, append(key, self.last_op_id), TIMEOUT_MS);
+        let is_written = matches!(response, Some(Response::Written(_)));
+        assert!(is_written, "{}: {response:?}", self.story.config().note);
     }
 
     /// Kills a node, so that the ring change stays in its current phase.
@@ -296,9 +296,9 @@ fn the_last_member_of_two_serves_when_the_other_is_given_up() {
         timeout_ms: TIMEOUT_MS,
         ..GetRequest::default()
     });
-    let answer = logs.story.request(0, get, TIMEOUT_MS);
+    let response = logs.story.request(0, get, TIMEOUT_MS);
     assert!(
-        matches!(answer, Some(Response::Error(_))),
+        matches!(response, Some(Response::Error(_))),
         "a member that is down counts"
     );
     let digest = logs.story.stage(0, &[(NodeChange::Remove, 1)]);

@@ -56,10 +56,10 @@ fn a_blind_delete_is_refused_where_it_would_remove_nothing() {
             blind: true,
             ..write_request(UpdateKind::Set, 1, false)
         };
-        let answer = with_bucket(mode, false).request(0, Request::Delete(delete), 5_000);
+        let response = with_bucket(mode, false).request(0, Request::Delete(delete), 5_000);
         assert!(
-            matches!(&answer, Some(Response::Error(error)) if error.message.contains("blind")),
-            "{answer:?}"
+            matches!(&response, Some(Response::Error(error)) if error.message.contains("blind")),
+            "{response:?}"
         );
     }
 }
@@ -67,8 +67,8 @@ fn a_blind_delete_is_refused_where_it_would_remove_nothing() {
 /// Applies an update through the first node, and returns that node's only record.
 fn apply(story: &mut Story, update: UpdateKind, op: u8, resent: bool) -> VersionSet {
     let put = Request::Put(write_request(update, op, resent));
-    let answer = story.request(0, put, 5_000);
-    assert!(matches!(answer, Some(Response::Written(_))), "{answer:?}");
+    let response = story.request(0, put, 5_000);
+    assert!(matches!(response, Some(Response::Written(_))), "{response:?}");
     story.wait(100);
     let objects = story.world.processes[0].disk.objects().unwrap_or_default();
     let mut records = objects
@@ -112,8 +112,8 @@ fn remove(story: &mut Story, seen: GetReply) {
         context: seen.context,
         ..write_request(UpdateKind::Set, 99, false)
     };
-    let answer = story.request(0, Request::Delete(delete), 5_000);
-    assert!(matches!(answer, Some(Response::Written(_))), "{answer:?}");
+    let response = story.request(0, Request::Delete(delete), 5_000);
+    assert!(matches!(response, Some(Response::Written(_))), "{response:?}");
 }
 
 /// The first attempt of an add stays on a node that is cut off. The others apply its retry, and remove it.

@@ -30,7 +30,7 @@ fn put_and_count_zones(story: &mut Story, coordinator: usize) -> usize {
     let serial = story.start_write(coordinator, op);
     story.await_result(serial);
     let received = &story.world.outcomes.as_ref().expect("responses are recorded")[&serial];
-    let CallOutcome::Answer(response, _) = received else {
+    let CallOutcome::Response(response, _) = received else {
         panic!("the write got no response");
     };
     let Response::Written(reply) = &**response else {

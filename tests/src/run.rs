@@ -521,14 +521,14 @@ impl World {
             ("client_lost", net.client_lost),
             ("limits_met", self.refusals),
             ("answers_owed", self.health.required_successes),
-            ("strong_answers", self.strong.answered),
+            ("strong_answers", self.strong.completed),
             (
                 "strong_answers_owed_in_changes",
                 self.strong.required_in_changes,
             ),
-            ("answered_whole", self.answers.full_records),
-            ("answered_with_digest", self.answers.digest),
-            ("answered_as_known", self.answers.not_modified),
+            ("answered_whole", self.digest_counts.full_records),
+            ("answered_with_digest", self.digest_counts.digest),
+            ("answered_as_known", self.digest_counts.not_modified),
             ("deltas", self.delta_counts.delta),
             ("deltas_without_base", self.delta_counts.base_missing),
             (

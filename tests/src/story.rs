@@ -30,7 +30,7 @@ pub struct Story {
 
 /// The result that a scripted test receives for a request.
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum RequestResult {
     /// The writes whose versions the node returned, and the causal context of the answer.
     Siblings(Vec<OpIndex>, Option<ReadContext>),
     /// An error.
@@ -39,7 +39,7 @@ pub enum Answer {
     Silence,
 }
 
-impl Answer {
+impl RequestResult {
     /// Returns the writes whose versions the answer contains, in order.
     ///
     /// # Panics
@@ -137,7 +137,7 @@ impl Story {
     }
 
     /// Puts a value. Returns the operation and its answer.
-    pub fn put(&mut self, node: usize, key: u32, seen: Option<ReadContext>) -> (OpIndex, Answer) {
+    pub fn put(&mut self, node: usize, key: u32, seen: Option<ReadContext>) -> (OpIndex, RequestResult) {
         let op = self.prepare_write(key, false, seen, Condition::None);
         (op, self.send(node, op))
     }
@@ -149,7 +149,7 @@ impl Story {
         key: u32,
         seen: Option<ReadContext>,
         bytes: usize,
-    ) -> (OpIndex, Answer) {
+    ) -> (OpIndex, RequestResult) {
         let op = Op::new(key, false, self.world.now);
         let op = self.world.history.push(Op {
             seen,
@@ -161,7 +161,7 @@ impl Story {
     }
 
     /// Deletes the versions that the context `seen` covers. Returns the operation and its answer.
-    pub fn delete(&mut self, node: usize, key: u32, seen: ReadContext) -> (OpIndex, Answer) {
+    pub fn delete(&mut self, node: usize, key: u32, seen: ReadContext) -> (OpIndex, RequestResult) {
         let op = self.prepare_write(key, true, Some(seen), Condition::None);
         (op, self.send(node, op))
     }
@@ -173,7 +173,7 @@ impl Story {
         key: u32,
         seen: Option<ReadContext>,
         condition: Condition,
-    ) -> (OpIndex, Answer) {
+    ) -> (OpIndex, RequestResult) {
         let op = self.prepare_write(key, false, seen, condition);
         (op, self.send(node, op))
     }
@@ -196,7 +196,7 @@ impl Story {
     }
 
     /// Sends an operation, for the first time or as a retry, and waits for the answer.
-    pub fn send(&mut self, node: usize, op: OpIndex) -> Answer {
+    pub fn send(&mut self, node: usize, op: OpIndex) -> RequestResult {
         let serial = self.start_write(node, op);
         self.await_result(serial)
     }
@@ -212,7 +212,7 @@ impl Story {
     }
 
     /// Reads a key.
-    pub fn get(&mut self, node: usize, key: u32, r: u8) -> Answer {
+    pub fn get(&mut self, node: usize, key: u32, r: u8) -> RequestResult {
         let world = &mut self.world;
         let read = world.read_oracle.begin_read(key, r, world.now);
         let mut attempt = world.workload.get(0, read, Some(r));
@@ -223,7 +223,7 @@ impl Story {
     }
 
     /// Reads a key with the context that the reader has seen.
-    pub fn get_in_session(&mut self, node: usize, key: u32, r: u8, seen: &ReadContext) -> Answer {
+    pub fn get_in_session(&mut self, node: usize, key: u32, r: u8, seen: &ReadContext) -> RequestResult {
         let world = &mut self.world;
         let read = world.read_oracle.begin_read(key, r, world.now);
         let attempt = world.workload.get(0, read, Some(r));
@@ -245,7 +245,7 @@ impl Story {
     /// # Panics
     ///
     /// If a promise is broken meanwhile.
-    pub fn await_result(&mut self, serial: u64) -> Answer {
+    pub fn await_result(&mut self, serial: u64) -> RequestResult {
         loop {
             self.check();
             let outcome = self.world.outcomes.as_ref().and_then(|outcomes| outcomes.get(&serial));
@@ -254,21 +254,21 @@ impl Story {
                 continue;
             };
             return match outcome {
-                CallOutcome::Answer(response, seen) => self.answer(response, seen.clone()),
-                CallOutcome::Refused | CallOutcome::Silence => Answer::Silence,
+                CallOutcome::Response(response, seen) => self.to_result(response, seen.clone()),
+                CallOutcome::Refused | CallOutcome::Silence => RequestResult::Silence,
             };
         }
     }
 
-    fn answer(&self, response: &Response, seen: Option<ReadContext>) -> Answer {
+    fn to_result(&self, response: &Response, seen: Option<ReadContext>) -> RequestResult {
         if let Response::Error(error) = response {
-            return Answer::Failed(error.code);
+            return RequestResult::Failed(error.code);
         }
         let (versions, _) = versions(response).unwrap_or_default();
         let ops = versions
             .iter()
             .filter_map(|version| self.world.history.find(&version.op_id));
-        Answer::Siblings(ops.collect(), seen)
+        RequestResult::Siblings(ops.collect(), seen)
     }
 
     /// Ends all faults and checks that the replicas agree and nothing acknowledged is lost.

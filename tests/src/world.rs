@@ -8,7 +8,7 @@ pub mod batches;
 pub mod clock;
 mod codec;
 pub mod disk;
-mod disk_answers;
+mod disk_completions;
 mod event;
 pub mod event_queue;
 pub mod key_layout;
@@ -163,7 +163,7 @@ pub struct World {
     /// How often any node has reached one of its resource limits.
     pub refusals: u64,
     /// Counts how many answers of replicas to reads carried full records, and how many only digests.
-    pub answers: DigestCounts,
+    pub digest_counts: DigestCounts,
     /// Counts the whole records and the deltas that replicas are sent.
     pub delta_counts: DeltaCounts,
     /// Counts hints.
@@ -280,7 +280,7 @@ impl World {
             crashes: 0,
             focused_writes: 0,
             refusals: 0,
-            answers: DigestCounts::default(),
+            digest_counts: DigestCounts::default(),
             delta_counts: DeltaCounts::default(),
             hint_counts: HintCounts::default(),
             fallbacks: FallbackTracker::default(),
@@ -407,7 +407,7 @@ impl World {
             Event::FencingTokenOp => self.step_fencing_tokens(),
             Event::Strong(client) => self.step_strong(client),
             Event::RedisCommand(node, key, waiter) => self.on_redis_command(node, key, waiter),
-            Event::Answer(node, boot, key, response) => {
+            Event::RedisResponse(node, boot, key, response) => {
                 if self.processes[node].boot_count == boot {
                     self.advance_queue(node, key, Some(*response));
                 }
@@ -469,7 +469,7 @@ impl World {
         if let Some(outcomes) = &mut self.outcomes {
             outcomes.entry(serial).or_insert_with(|| outcome.clone());
         }
-        if let CallOutcome::Answer(response, _) = &outcome
+        if let CallOutcome::Response(response, _) = &outcome
             && let Some(request) = self.operator_follow_up(response)
         {
             self.send_admin(request);
@@ -614,13 +614,13 @@ impl World {
     }
 
     /// Sends an answer back to its client.
-    pub(crate) fn send_answer(&mut self, serial: u64, response: Response, seen: Option<ReadContext>) {
+    pub(crate) fn send_response(&mut self, serial: u64, response: Response, seen: Option<ReadContext>) {
         let response = if self.options.encode_messages {
             codec::reencode_response(&response)
         } else {
             response
         };
-        let outcome = CallOutcome::Answer(Box::new(response), seen);
+        let outcome = CallOutcome::Response(Box::new(response), seen);
         if let Some(at) = self.network.client_send(self.now) {
             self.queue.push(at, Event::ClientOutcome(serial, outcome));
         }
@@ -756,7 +756,7 @@ impl World {
         };
         self.check_fallback_use(from, to, &message);
         self.record_rejection(to, &message);
-        self.answers.record(&message);
+        self.digest_counts.record(&message);
         self.delta_counts.record(&message);
         self.check_row_limits(from, to, &message);
         let receiver = &self.processes[to];

@@ -81,8 +81,8 @@ impl Driver for Etcd {
     type Context = i64;
 
     async fn read(&self, key: &str) -> Result<ReadValues<i64>, ErrorBody> {
-        let answer = self.next_connection().get(key, None).await;
-        let entry = answer.map_err(unknown_outcome)?.take_kvs().pop();
+        let response = self.next_connection().get(key, None).await;
+        let entry = response.map_err(unknown_outcome)?.take_kvs().pop();
         let revision = entry
             .as_ref()
             .map_or(0, etcd_client::KeyValue::mod_revision);
@@ -110,8 +110,8 @@ impl Driver for Etcd {
         let put_if_unchanged = Txn::new()
             .when([Compare::mod_revision(key, CompareOp::Equal, revision)])
             .and_then([TxnOp::put(key, value, None)]);
-        let answer = connection.txn(put_if_unchanged).await;
-        if answer.map_err(unknown_outcome)?.succeeded() {
+        let response = connection.txn(put_if_unchanged).await;
+        if response.map_err(unknown_outcome)?.succeeded() {
             Ok(None)
         } else {
             let message = format!("{key} has changed since revision {revision}");
@@ -121,8 +121,8 @@ impl Driver for Etcd {
 
     async fn scan(&self, key: &str, count: u8) -> Result<Vec<Bytes>, ErrorBody> {
         let range = GetOptions::new().with_from_key().with_limit(count.into());
-        let answer = self.next_connection().get(key, Some(range)).await;
-        let first = answer
+        let response = self.next_connection().get(key, Some(range)).await;
+        let first = response
             .map_err(unknown_outcome)?
             .take_kvs()
             .into_iter()

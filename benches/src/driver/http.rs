@@ -52,7 +52,7 @@ impl Http {
         key: &str,
         context: Option<&String>,
         body: &[u8],
-    ) -> Result<HttpAnswer, ErrorBody> {
+    ) -> Result<HttpResponse, ErrorBody> {
         let idle = self.pool.idle().pop();
         let mut connection = match idle {
             Some(connection) => connection,
@@ -72,11 +72,11 @@ impl Http {
         }
         let _ = write!(request, "content-length: {}\r\n\r\n", body.len());
         request.extend_from_slice(body);
-        let answer = connection.exchange(&request, HttpAnswer::parse).await?;
-        if answer.keeps_alive {
+        let response = connection.exchange(&request, HttpResponse::parse).await?;
+        if response.keeps_alive {
             self.pool.idle().push(connection);
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -84,15 +84,15 @@ impl Driver for Http {
     type Context = String;
 
     async fn read(&self, key: &str) -> Result<ReadValues<String>, ErrorBody> {
-        let answer = self.request("GET", key, None, &[]).await?;
-        let values = match answer.status {
-            200 => vec![answer.body],
-            300 | 404 => answer.siblings().ok_or_else(|| answer.error())?,
-            _ => return Err(answer.error()),
+        let response = self.request("GET", key, None, &[]).await?;
+        let values = match response.status {
+            200 => vec![response.body],
+            300 | 404 => response.siblings().ok_or_else(|| response.error())?,
+            _ => return Err(response.error()),
         };
         Ok(ReadValues {
             values,
-            context: answer.context,
+            context: response.context,
         })
     }
 
@@ -102,10 +102,10 @@ impl Driver for Http {
         value: Bytes,
         context: Option<&String>,
     ) -> Result<Option<String>, ErrorBody> {
-        let answer = self.request("PUT", key, context, &value).await?;
-        match answer.status {
-            200..300 => Ok(answer.context),
-            _ => Err(answer.error()),
+        let response = self.request("PUT", key, context, &value).await?;
+        match response.status {
+            200..300 => Ok(response.context),
+            _ => Err(response.error()),
         }
     }
 
@@ -116,14 +116,14 @@ impl Driver for Http {
 
 /// The parts of a node's answer that the driver needs.
 #[derive(Debug)]
-struct HttpAnswer {
+struct HttpResponse {
     status: u16,
     context: Option<String>,
     keeps_alive: bool,
     body: Bytes,
 }
 
-impl HttpAnswer {
+impl HttpResponse {
     /// Returns the answer in `bytes`, or `None` if it is incomplete.
     fn parse(bytes: &[u8]) -> io::Result<Option<Self>> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
@@ -192,10 +192,10 @@ mod tests {
         );
         let bytes = format!("{head}\r\n\r\n{body}").into_bytes();
         for length in 0..bytes.len() {
-            assert!(HttpAnswer::parse(&bytes[..length]).unwrap().is_none());
+            assert!(HttpResponse::parse(&bytes[..length]).unwrap().is_none());
         }
-        let answer = HttpAnswer::parse(&bytes).unwrap().unwrap();
-        assert_eq!((answer.status, answer.context.as_deref()), (300, Some("c")));
-        assert_eq!(answer.siblings().unwrap(), [&b"a"[..], b"\xff"]);
+        let response = HttpResponse::parse(&bytes).unwrap().unwrap();
+        assert_eq!((response.status, response.context.as_deref()), (300, Some("c")));
+        assert_eq!(response.siblings().unwrap(), [&b"a"[..], b"\xff"]);
     }
 }

@@ -78,19 +78,19 @@ impl TcpConnection {
         parse: impl Fn(&[u8]) -> io::Result<Option<T>>,
     ) -> Result<T, ErrorBody> {
         self.received.clear();
-        let answer = async {
+        let response = async {
             self.stream.write_all(request).await?;
             loop {
                 self.received.reserve(READ_BYTES);
                 if self.stream.read_buf(&mut self.received).await? == 0 {
                     return Err(io::Error::other("the server closed the connection"));
                 }
-                if let Some(answer) = parse(&self.received)? {
-                    return Ok(answer);
+                if let Some(response) = parse(&self.received)? {
+                    return Ok(response);
                 }
             }
         };
-        answer.await.map_err(|error| {
+        response.await.map_err(|error| {
             let message = format!("no response from {}: {error}", self.address);
             ErrorBody::new(ErrorCode::UnknownOutcome, message)
         })

@@ -216,19 +216,19 @@ impl Feed {
             wait_ms,
             ..self.request.clone()
         });
-        let answer = self
+        let result = self
             .scope
             .client
             .call(request, Idempotency::Read, timeout)
             .await;
-        if answer
+        if result
             .as_ref()
             .is_err_and(|error| error.code == ErrorCode::Resync)
         {
             *self = self.clone().cursor(None);
             self.request.from_now = false;
         }
-        let response = answer.map_err(Error::from_read)?;
+        let response = result.map_err(Error::from_read)?;
         let Response::Feed(reply) = response else {
             return Err(Error::from_read(unexpected_response(&response)));
         };

@@ -39,7 +39,7 @@ impl Got {
             siblings: reply.siblings.into_iter().filter_map(Sibling::from_version).collect(),
             context: reply.context.map(Context::from_bytes),
             version: reply.version,
-            answered: reply.answered,
+            answered: reply.responded,
             fallbacks: reply.fallbacks,
         }
     }
@@ -188,7 +188,7 @@ impl Get {
                 request.session_contexts = Vec::new();
                 send_get(scope, request).await?
             }
-            answer => answer?,
+            result => result?,
         };
         // Only keys of strong buckets have a `version`. Their reads are linearizable, so the session
         // need not remember a context for them.

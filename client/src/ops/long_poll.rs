@@ -41,16 +41,16 @@ pub(super) async fn until_changed(
             wait_ms,
             timeout_ms: 0,
         }));
-        let answer = scope.client.call(request, Idempotency::Read, timeout).await;
+        let result = scope.client.call(request, Idempotency::Read, timeout).await;
         let has_time_left = began.elapsed() < wait;
-        match answer.map_err(Error::from_read) {
+        match result.map_err(Error::from_read) {
             Ok(Response::Unchanged) if has_time_left => {}
             Ok(Response::Unchanged) => return Ok(None),
             Err(error) if has_time_left && error.retry() == Retry::AfterPause => {
                 let left = wait.saturating_sub(began.elapsed());
                 sleep(RETRY_PAUSE + backoff.next_delay().min(left)).await;
             }
-            answer => return answer.map(Some),
+            result => return result.map(Some),
         }
     }
 }

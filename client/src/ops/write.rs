@@ -501,12 +501,12 @@ impl<Kind> Write<Kind> {
             Request::Delete(self.request)
         };
         let timeout = self.scope.timeout;
-        let (op_id, answer) = match self.op_id {
+        let (op_id, result) = match self.op_id {
             Some(id) => (id, client.call(request, Idempotency::Idempotent, timeout).await),
             None => client.call_with_new_id(request, timeout).await,
         };
         let failed = |body| Error::from_write(body, is_repeatable.then_some(op_id));
-        let response = answer.map_err(failed)?;
+        let response = result.map_err(failed)?;
         let Response::Written(reply) = response else {
             return Err(failed(unexpected_response(&response)));
         };

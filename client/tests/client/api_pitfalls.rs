@@ -34,7 +34,7 @@ impl TwoSiblingsNode {
             ..Version::default()
         };
         let react = handler(move |_, request| match request {
-            Request::Get(_) => Reaction::Answer(Response::Got(GetReply {
+            Request::Get(_) => Reaction::Respond(Response::Got(GetReply {
                 siblings: vec![version("1"), version("2")],
                 context: Some("both".into()),
                 ..GetReply::default()
@@ -46,7 +46,7 @@ impl TwoSiblingsNode {
                 recorded.lock().unwrap().push(write.clone());
                 write_ack()
             }
-            _ => Reaction::Answer(error(ErrorCode::UnknownBucket)),
+            _ => Reaction::Respond(error(ErrorCode::UnknownBucket)),
         });
         let cluster = MockCluster::start(1, react);
         let client = cluster.client(LONG_TIMEOUT).await;

@@ -32,7 +32,7 @@ async fn a_full_queue_sends_nothing_more_but_releases_a_lock() {
     let cluster = MockCluster::start(
         1,
         handler(|_, request| match request {
-            Request::Bucket(_) => Reaction::Answer(Response::Bucket(BucketInfo {
+            Request::Bucket(_) => Reaction::Respond(Response::Bucket(BucketInfo {
                 mode: Mode::Strong,
                 ..BucketInfo::default()
             })),
@@ -74,10 +74,10 @@ async fn a_full_queue_sends_nothing_more_but_releases_a_lock() {
 
 #[tokio::test]
 async fn a_moving_queue_may_take_longer_than_the_default_timeout() {
-    let answer = Response::Written(WriteReply::default());
+    let response = Response::Written(WriteReply::default());
     let cluster = MockCluster::start(
         1,
-        handler(move |_, _| Reaction::Late(Duration::from_millis(100), answer.clone())),
+        handler(move |_, _| Reaction::RespondAfter(Duration::from_millis(100), response.clone())),
     );
     let client = Client::builder(&cluster.profile)
         .max_in_flight(1)
@@ -95,7 +95,7 @@ async fn an_overload_that_outlasts_the_retry_budget_fails_nothing() {
     let cluster = MockCluster::start(
         3,
         handler(move |_, _| match requests.fetch_add(1, Ordering::SeqCst) {
-            0..1_300 => Reaction::Answer(error(ErrorCode::Overloaded)),
+            0..1_300 => Reaction::Respond(error(ErrorCode::Overloaded)),
             _ => write_ack(),
         }),
     );
@@ -119,7 +119,7 @@ fn a_client_outlives_its_first_runtime_and_closes_when_it_is_dropped() {
             if recorded.lock().unwrap().insert(node) {
                 write_ack()
             } else {
-                Reaction::Answer(error(ErrorCode::Unavailable))
+                Reaction::Respond(error(ErrorCode::Unavailable))
             }
         }),
     );

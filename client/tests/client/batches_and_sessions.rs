@@ -25,17 +25,17 @@ async fn each_of_many_has_an_outcome_of_its_own() {
             Request::Put(put) => {
                 ids.lock().unwrap().push((put.op_id.clone(), put.retry));
                 match &put.key[..] {
-                    b"conflict" => Reaction::Answer(error(ErrorCode::Conflict)),
+                    b"conflict" => Reaction::Respond(error(ErrorCode::Conflict)),
                     b"silence" => Reaction::Silence,
-                    _ => Reaction::Answer(Response::Written(WriteReply::default())),
+                    _ => Reaction::Respond(Response::Written(WriteReply::default())),
                 }
             }
             Request::Get(get) if get.key == "absent" => {
-                Reaction::Answer(error(ErrorCode::UnknownBucket))
+                Reaction::Respond(error(ErrorCode::UnknownBucket))
             }
             Request::Get(_) => {
                 busy.fetch_add(1, Ordering::SeqCst);
-                Reaction::Answer(Response::Got(GetReply::default()))
+                Reaction::Respond(Response::Got(GetReply::default()))
             }
             _ => Reaction::Silence,
         }),
@@ -117,7 +117,7 @@ async fn a_session_brings_along_what_it_has_seen() {
             match request {
                 Request::Get(get) => {
                     recorded.lock().unwrap().push(get.session_contexts.clone());
-                    Reaction::Answer(match number {
+                    Reaction::Respond(match number {
                         3 => error(ErrorCode::Stale),
                         6 => error(ErrorCode::BadContext),
                         _ => Response::Got(GetReply {
@@ -129,7 +129,7 @@ async fn a_session_brings_along_what_it_has_seen() {
                 Request::Put(put) => {
                     let sent = put.context.clone();
                     recorded.lock().unwrap().push(sent.into_iter().collect());
-                    Reaction::Answer(Response::Written(WriteReply {
+                    Reaction::Respond(Response::Written(WriteReply {
                         context,
                         ..WriteReply::default()
                     }))
@@ -172,14 +172,14 @@ async fn a_session_that_nobody_can_satisfy_says_so() {
     let cluster = MockCluster::start(
         3,
         handler(|_, request| match request {
-            Request::Put(_) => Reaction::Answer(Response::Written(WriteReply {
+            Request::Put(_) => Reaction::Respond(Response::Written(WriteReply {
                 hinted: 1,
                 ..WriteReply::default()
             })),
             Request::Get(get) if get.key == "hinted" => {
-                Reaction::Answer(Response::Got(GetReply::default()))
+                Reaction::Respond(Response::Got(GetReply::default()))
             }
-            _ => Reaction::Answer(error(ErrorCode::Stale)),
+            _ => Reaction::Respond(error(ErrorCode::Stale)),
         }),
     );
     let client = cluster.client(LONG_TIMEOUT).await;

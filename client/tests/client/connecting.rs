@@ -77,7 +77,7 @@ async fn a_node_whose_handshake_was_slow_is_used_once_it_is_fast() {
     let flag = is_used.clone();
     let react = handler(move |node, _| {
         flag.fetch_or(node == 0, Ordering::SeqCst);
-        Reaction::Answer(Response::Got(GetReply::default()))
+        Reaction::Respond(Response::Got(GetReply::default()))
     });
     let mut cluster = MockCluster::start(3, react);
     let delay_ms = Arc::new(AtomicU64::new(10));

@@ -23,7 +23,7 @@ fn start() -> (MockCluster, Receiver<WriteRequest>) {
             conflicts: Conflicts::from([("/city".to_owned(), vec![r#""Bergen""#.into()])]),
             ..Version::default()
         }];
-        Reaction::Answer(if let Request::Put(write) = request {
+        Reaction::Respond(if let Request::Put(write) = request {
             sender.send(write.clone()).unwrap();
             Response::Written(WriteReply {
                 siblings,

@@ -74,7 +74,7 @@ async fn a_ring_that_a_node_tells_is_followed_at_once() {
         3,
         handler(move |node, request| {
             recorded.lock().unwrap().push(node);
-            Reaction::Answer(store.answer(request))
+            Reaction::Respond(store.respond(request))
         }),
     );
     let client = cluster.client(LONG_TIMEOUT).await;
@@ -111,11 +111,11 @@ async fn a_slow_node_is_gray_and_the_others_answer() {
         3,
         handler(move |node, request| {
             counted[node].fetch_add(1, Ordering::SeqCst);
-            let answer = store.answer(request);
+            let response = store.respond(request);
             if *chosen.lock().unwrap() == Some(node) {
-                Reaction::Late(Duration::from_millis(150), answer)
+                Reaction::RespondAfter(Duration::from_millis(150), response)
             } else {
-                Reaction::Answer(answer)
+                Reaction::Respond(response)
             }
         }),
     );
@@ -147,7 +147,7 @@ async fn stalled_reads_are_asked_of_another_node_and_then_cancelled() {
             // One read in fifty gets no answer, on any node.
             match counter.fetch_add(1, Ordering::SeqCst) % 50 {
                 49 => Reaction::Silence,
-                _ => Reaction::Answer(store.answer(request)),
+                _ => Reaction::Respond(store.respond(request)),
             }
         }),
     );
@@ -168,7 +168,7 @@ async fn a_feed_leaves_the_nodes_whose_pages_are_stalled() {
     let cluster = MockCluster::start(
         5,
         handler(|node, _| {
-            Reaction::Answer(Response::Feed(FeedReply {
+            Reaction::Respond(Response::Feed(FeedReply {
                 stalled: node != 4,
                 ..FeedReply::default()
             }))
@@ -192,11 +192,11 @@ async fn a_slow_listing_goes_to_one_node_only() {
         3,
         handler(move |_, request| {
             if !matches!(request, Request::Keys(_)) {
-                return Reaction::Answer(store.answer(request));
+                return Reaction::Respond(store.respond(request));
             }
             count.fetch_add(1, Ordering::SeqCst);
             let page = Response::Keys(KeysReply::default());
-            Reaction::Late(Duration::from_millis(500), page)
+            Reaction::RespondAfter(Duration::from_millis(500), page)
         }),
     );
     let client = cluster.client(LONG_TIMEOUT).await;
@@ -224,7 +224,7 @@ async fn a_query_passes_empty_pages_and_counts_what_it_has_fetched_already() {
         1,
         handler(move |_, request| {
             let Request::Query(query) = request else {
-                return Reaction::Answer(store.answer(request));
+                return Reaction::Respond(store.respond(request));
             };
             let mut page = QueryReply::default();
             if query.cursor.is_empty() {
@@ -232,7 +232,7 @@ async fn a_query_passes_empty_pages_and_counts_what_it_has_fetched_already() {
             } else {
                 page.items = vec![QueryItem::default(); 3];
             }
-            Reaction::Answer(Response::Query(page))
+            Reaction::Respond(Response::Query(page))
         }),
     );
     let mut items = cluster.client(LONG_TIMEOUT).await.items("b", "k");

@@ -29,9 +29,9 @@ use super::{CLUSTER_ID, CertificateAuthority, key_usages};
 
 /// How a node reacts to a request.
 pub enum Reaction {
-    Answer(Response),
+    Respond(Response),
     /// Answer after this time.
-    Late(Duration, Response),
+    RespondAfter(Duration, Response),
     /// Never answer.
     Silence,
     /// Close the connection.
@@ -275,8 +275,8 @@ async fn serve(connection: Connection, state: ConnectionContext) -> Option<()> {
         while let Some(frame) = reader.next_frame().unwrap() {
             let id = frame.id;
             match react(&frame, &state) {
-                Reaction::Answer(response) => queue.send(encode(&response, id)).await.ok()?,
-                Reaction::Late(pause, response) => {
+                Reaction::Respond(response) => queue.send(encode(&response, id)).await.ok()?,
+                Reaction::RespondAfter(pause, response) => {
                     let queue = queue.clone();
                     tokio::spawn(async move {
                         tokio::time::sleep(pause).await;
@@ -314,7 +314,7 @@ fn react(frame: &Frame, state: &ConnectionContext) -> Reaction {
         return Reaction::Silence;
     }
     match Request::decode(frame.kind, &frame.body).unwrap() {
-        Request::Ring => Reaction::Answer(Response::Ring(RingReply {
+        Request::Ring => Reaction::Respond(Response::Ring(RingReply {
             ring: state.ring.get().unwrap().to_bytes().into(),
             state: Phase::Stable,
             time_ms: state.time_ms.load(Ordering::SeqCst),
@@ -334,7 +334,7 @@ fn encode(response: &Response, id: u64) -> Bytes {
 pub struct MockStore(Arc<Mutex<BTreeMap<Bytes, (u64, Bytes)>>>);
 
 impl MockStore {
-    pub fn answer(&self, request: &Request) -> Response {
+    pub fn respond(&self, request: &Request) -> Response {
         let mut values = self.0.lock().unwrap();
         match request {
             Request::Get(get) => Response::Got(match values.get(&get.key) {
@@ -342,7 +342,7 @@ impl MockStore {
                     siblings: vec![version(value)],
                     context: Some(context(*count)),
                     contacted: 1,
-                    answered: 1,
+                    responded: 1,
                     ..GetReply::default()
                 },
                 None => GetReply::default(),

@@ -24,7 +24,7 @@ pub const BODY_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
 /// Largest body of a response, a restore or a message between nodes, which may contain all siblings of a key.
 /// Each coordinator limits a key's siblings to a few values of the largest size, but siblings that
 /// many coordinators wrote concurrently can add up to more.
-pub const ANSWER_BYTES_MAX: usize = 256 << 20;
+pub const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// The types of messages. A number never changes its meaning and is never reused. The node defines
 /// the numbers 201 to 999, for messages between nodes.
@@ -284,7 +284,7 @@ fn put_header(out: &mut BytesMut, start: usize, kind: u16, id: u64) -> Result<()
     let body_max = if kind < kind::GET_REPLY && kind != kind::RESTORE {
         BODY_BYTES_MAX
     } else {
-        ANSWER_BYTES_MAX
+        RESPONSE_BYTES_MAX
     };
     let header = Header {
         length: u32::try_from(length)
@@ -344,7 +344,7 @@ impl FrameReader {
     /// A reader for a stream from a node, with answers or messages between nodes.
     #[must_use]
     pub fn new() -> Self {
-        Self::with_body_max(ANSWER_BYTES_MAX)
+        Self::with_body_max(RESPONSE_BYTES_MAX)
     }
 
     /// A reader for a stream from a client. It enforces the smaller size limit for requests.
@@ -367,8 +367,8 @@ impl FrameReader {
     }
 
     /// Raises the body size limit to that for answers, once the stream is known to come from a node.
-    pub const fn allow_answers(&mut self) {
-        self.body_max = ANSWER_BYTES_MAX;
+    pub const fn allow_responses(&mut self) {
+        self.body_max = RESPONSE_BYTES_MAX;
     }
 
     /// Raises the size limit of restore requests to that of responses, for a client that may send them.
@@ -440,7 +440,7 @@ impl FrameReader {
                 self.header_filled += taken;
                 self.pop_empty_chunk();
             }
-            let restore = Header::decode(self.header_buffer, ANSWER_BYTES_MAX)
+            let restore = Header::decode(self.header_buffer, RESPONSE_BYTES_MAX)
                 .ok()
                 .filter(|header| self.allows_restores && header.kind == kind::RESTORE);
             self.header =

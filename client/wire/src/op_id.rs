@@ -83,8 +83,8 @@ impl WriterPool {
 
     /// Ends the write with an `id` from [`begin`](Self::begin). Its writer is used again if the write has
     /// had one effect, or has failed on its condition. A writer whose write is never ended is retired.
-    pub fn end(&mut self, id: u128, answer: Result<&Response, &ErrorBody>) {
-        let is_definite = match answer {
+    pub fn end(&mut self, id: u128, response: Result<&Response, &ErrorBody>) {
+        let is_definite = match response {
             Ok(Response::Written(reply)) => !reply.resent,
             Ok(Response::Error(error)) | Err(error) => {
                 matches!(error.code, ErrorCode::Conflict | ErrorCode::NotFound)
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn a_writer_whose_write_may_be_repeated_is_retired() {
         let error = |code| Response::Error(ErrorBody::new(code, ""));
-        for (answer, is_reused) in [
+        for (response, is_reused) in [
             (written(false), true),
             (error(ErrorCode::Conflict), true),
             (written(true), false),
@@ -139,8 +139,8 @@ mod tests {
             let mut writers = WriterPool::default();
             let id = writers.begin(1, || 1);
             assert_ne!(writers.begin(1, || 2), id + 1, "one write at a time");
-            writers.end(id, Ok(&answer));
-            assert_eq!(writers.begin(1, || 3) == id + 1, is_reused, "{answer:?}");
+            writers.end(id, Ok(&response));
+            assert_eq!(writers.begin(1, || 3) == id + 1, is_reused, "{response:?}");
         }
     }
 }

@@ -74,7 +74,8 @@ pub struct GetReply {
     #[serde(rename = "asked")]
     pub contacted: u8,
     /// The number of replicas that answered in time.
-    pub answered: u8,
+    #[serde(rename = "answered")]
+    pub responded: u8,
     /// How many of the `answered` replies came from fallback nodes, which answer from their hints.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub fallbacks: u8,

@@ -41,7 +41,7 @@ impl Gossip {
             .as_ref()
             .is_some_and(|probe| probe.sequence == sequence)
         {
-            self.answered();
+            self.complete_probe();
         }
         if let Some(relay) = self.relays.remove(&sequence) {
             self.send(relay.requester, MessageKind::Ack(relay.requester_sequence));
@@ -49,7 +49,7 @@ impl Gossip {
     }
 
     /// Ends the probe in progress successfully.
-    pub(super) fn answered(&mut self) {
+    pub(super) fn complete_probe(&mut self) {
         if let Some(probe) = self.probe.take()
             && let Some(row) = self.members.get_mut(&probe.target)
         {
@@ -130,14 +130,14 @@ impl Gossip {
         let target = probe.target;
         // If no other member was asked to ping the target, the fault may be ours. Count that as one
         // sign that this process is unhealthy.
-        let unheard = u32::from(!probe.is_indirect || self.members.len() < 2);
+        let no_helpers = u32::from(!probe.is_indirect || self.members.len() < 2);
         let row = self.members.get_mut(&target)?;
         let silent = self.config.probe_interval <= now.since(row.last_message_at);
         if row.update.state == MemberState::Down || !silent {
             row.missed_last_probe = false;
             return None;
         }
-        self.health.degrade(probe.missing_nacks.max(unheard));
+        self.health.degrade(probe.missing_nacks.max(no_helpers));
         if row.update.state != MemberState::Up {
             return None;
         }

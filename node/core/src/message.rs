@@ -308,17 +308,18 @@ pub enum Message {
         peer_incarnations: Vec<KnownIncarnation>,
     },
     /// The answer to an `Announce`, sent once the answering node has stored the announcement durably.
-    Announced(AnnounceAnswer),
+    Announced(AnnounceResponse),
     /// Asks for an answer, to find out whether the sender reaches the receiver.
     Heartbeat {
-        /// The heartbeat's id, which [`Message::HeartbeatAnswer`] repeats.
+        /// The heartbeat's id, which [`Message::HeartbeatResponse`] repeats.
         id: RpcId,
         /// Where the sender serves clients now.
         #[serde(default, skip_serializing_if = "ClientAddresses::is_empty")]
         addresses: ClientAddresses,
     },
     /// The answer to a `Heartbeat`.
-    HeartbeatAnswer {
+    #[serde(rename = "HeartbeatAnswer")]
+    HeartbeatResponse {
         /// The id of the [`Message::Heartbeat`] that this answers.
         id: RpcId,
         /// The node's wall clock in unix milliseconds.
@@ -408,7 +409,7 @@ pub struct ForwardRequest {
 
 /// A member's answer to an `Announce`: whether the announced process may use its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AnnounceAnswer {
+pub struct AnnounceResponse {
     /// The announced data directory.
     pub uuid: NodeUuid,
     /// The sequence number of the data directory's checkpoint (incarnation) that was announced.

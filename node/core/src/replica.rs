@@ -12,7 +12,7 @@
 //! Access control, quorum sizes and key placement are the responsibility of the callers.
 
 pub(crate) mod absence_proof;
-mod answer;
+mod read_reply;
 mod cache;
 mod collect;
 mod coordinate;

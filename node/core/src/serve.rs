@@ -23,7 +23,7 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 pub use quorate_wire::name::KEY_BYTES_MAX;
-use quorate_wire::{QuarantineRow, Version, frame::ANSWER_BYTES_MAX, version::POINTER_BYTES_MAX};
+use quorate_wire::{QuarantineRow, Version, frame::RESPONSE_BYTES_MAX, version::POINTER_BYTES_MAX};
 
 use crate::model::versions::{Dot, Sibling, VersionSet};
 
@@ -64,7 +64,7 @@ pub(crate) fn add_omitted_conflicts(state: &VersionSet, versions: &mut [Version]
         .iter_mut()
         .filter(|version| version.omitted_conflicts > 0)
     {
-        list_conflicts(state, version, ANSWER_BYTES_MAX / 4 * 3);
+        list_conflicts(state, version, RESPONSE_BYTES_MAX / 4 * 3);
     }
 }
 

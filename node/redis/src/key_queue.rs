@@ -190,10 +190,10 @@ impl<W> KeyQueue<W> {
     /// Returns true if [`advance`](Self::advance) with this response is cheap enough to run on a
     /// thread that serves requests.
     #[must_use]
-    pub fn is_cheap(&self, answer: Option<&Response>) -> bool {
+    pub fn is_cheap(&self, response: Option<&Response>) -> bool {
         let mut bytes = self.value_bytes;
         let mut active = &[][..];
-        match (&self.phase, answer) {
+        match (&self.phase, response) {
             (QueuePhase::Reading(jobs), Some(Response::Got(reply))) => {
                 let values = reply.siblings.iter().filter_map(|only| only.value.as_ref());
                 bytes = values.map(Bytes::len).sum();
@@ -210,9 +210,9 @@ impl<W> KeyQueue<W> {
     }
 
     /// Handles the node's answer to the queue's last request. Returns the next request and finished replies.
-    pub fn advance(&mut self, answer: Option<Response>, env: &mut Env) -> QueueProgress<W> {
+    pub fn advance(&mut self, response: Option<Response>, env: &mut Env) -> QueueProgress<W> {
         let mut done = Vec::new();
-        let mut request = answer.and_then(|answer| self.answered(answer, env, &mut done));
+        let mut request = response.and_then(|response| self.on_response(response, env, &mut done));
         while request.is_none() && !self.waiting.is_empty() {
             let max = if self.unbatched_left == 0 { BATCH_JOBS_MAX } else { 1 };
             self.unbatched_left = self.unbatched_left.saturating_sub(1);
@@ -374,7 +374,7 @@ impl<W> KeyQueue<W> {
         if !was_read && entry.expires_at_ms.is_some_and(is_expired) {
             entry = KeyState::default();
         }
-        let mut answers = Vec::with_capacity(jobs.len());
+        let mut results = Vec::with_capacity(jobs.len());
         let mut bytes = 0;
         let mut size_bound = self.value_bytes;
         let is_unknown = !was_read && base.version.is_none();
@@ -384,7 +384,7 @@ impl<W> KeyQueue<W> {
             let is_invalid = if entry.changed {
                 !fits(&entry, &mut size_bound, env.value_bytes_max)
             } else {
-                is_unknown && !answers.is_empty()
+                is_unknown && !results.is_empty()
             };
             if is_invalid || bytes > REPLIES_BYTES_MAX {
                 break;
@@ -393,7 +393,7 @@ impl<W> KeyQueue<W> {
                 && !entry.changed
                 && needs_value(job, self.mode)
             {
-                answers.push(Err(error.clone()));
+                results.push(Err(error.clone()));
                 continue;
             }
             size_bound += job
@@ -403,7 +403,7 @@ impl<W> KeyQueue<W> {
                 .sum::<usize>();
             let is_same = |watched| base.version == Some(watched) && !entry.changed;
             if job.watched_version.is_some_and(|watched| !is_same(watched)) {
-                answers.push(Ok(None));
+                results.push(Ok(None));
                 continue;
             }
             let reserve = |size| {
@@ -419,16 +419,16 @@ impl<W> KeyQueue<W> {
                 Ok(Ok(Some(replies)))
             };
             match ran {
-                Ok(replies) => answers.push(replies),
+                Ok(replies) => results.push(replies),
                 Err(reason) => {
                     // A later submission may lack only what the earlier ones have used.
-                    self.defer_reason = answers.is_empty().then_some(reason);
+                    self.defer_reason = results.is_empty().then_some(reason);
                     break;
                 }
             }
         }
-        let is_deferred = answers.is_empty() && !jobs.is_empty();
-        for job in jobs.drain(answers.len() + usize::from(is_deferred)..).rev() {
+        let is_deferred = results.is_empty() && !jobs.is_empty();
+        for job in jobs.drain(results.len() + usize::from(is_deferred)..).rev() {
             self.waiting.push_front(job);
         }
         if is_deferred {
@@ -440,7 +440,7 @@ impl<W> KeyQueue<W> {
                 return Some(self.read(jobs));
             }
             self.phase = QueuePhase::Idle;
-            done.extend(jobs.into_iter().map(|job| job.waiter).zip(answers));
+            done.extend(jobs.into_iter().map(|job| job.waiter).zip(results));
             return None;
         }
         let write = WriteRequest {
@@ -448,7 +448,7 @@ impl<W> KeyQueue<W> {
             ..self.write_of(&jobs, &entry, base.context, env)
         };
         let is_delete = entry.value.is_none();
-        self.phase = QueuePhase::Writing(jobs, answers, entry);
+        self.phase = QueuePhase::Writing(jobs, results, entry);
         Some(if is_delete {
             Request::Delete(write)
         } else {
@@ -490,14 +490,14 @@ impl<W> KeyQueue<W> {
         write
     }
 
-    fn answered(
+    fn on_response(
         &mut self,
-        answer: Response,
+        response: Response,
         env: &mut Env,
         done: &mut Vec<(W, Replies)>,
     ) -> Option<Request> {
         let phase = std::mem::replace(&mut self.phase, QueuePhase::Idle);
-        match (phase, answer) {
+        match (phase, response) {
             (QueuePhase::Reading(jobs), Response::Got(reply)) => {
                 let base = self.base_state(reply);
                 return self.apply(jobs, base, env, true, done);
@@ -510,9 +510,9 @@ impl<W> KeyQueue<W> {
                 fail(others, &error_reply(&error), done);
                 return self.apply(patches, BaseState::default(), env, true, done);
             }
-            (QueuePhase::Writing(jobs, answers, entry), Response::Written(reply)) => {
+            (QueuePhase::Writing(jobs, results, entry), Response::Written(reply)) => {
                 self.cached = (self.mode == Mode::Strong).then(|| state_after_write(entry, &reply));
-                done.extend(jobs.into_iter().map(|job| job.waiter).zip(answers));
+                done.extend(jobs.into_iter().map(|job| job.waiter).zip(results));
             }
             (QueuePhase::Incrementing(jobs, amounts), Response::Written(reply)) => {
                 let mut sum = reply

@@ -156,7 +156,7 @@ struct HostState {
 /// released.
 enum Outgoing {
     Message(Arc<Link>, TrafficClass, Message),
-    Answer(OpenRequest, Response),
+    Response(OpenRequest, Response),
     /// A traced request that has ended, and the name of the node of each of its calls.
     Trace(Box<Timeline>, Vec<String>),
 }
@@ -445,7 +445,7 @@ impl Host {
                 }
                 Output::Reply { id, response } => {
                     if let Some(request) = inner.open_requests.remove(id.0) {
-                        inner.outgoing.push(Outgoing::Answer(request, response));
+                        inner.outgoing.push(Outgoing::Response(request, response));
                     }
                 }
                 Output::Store(write @ Command::Write { .. }) => inner.store.queue_write(write),

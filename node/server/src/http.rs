@@ -279,7 +279,7 @@ async fn finalize_response(State(web): HttpState, request: Request, next: Next) 
     // Other paths contain keys, and a query may contain a token.
     let path = request.uri().path();
     let path = path.starts_with("/v1/buckets/").then(|| path.to_owned());
-    let mut response = match origin.answer_preflight(&request) {
+    let mut response = match origin.preflight_response(&request) {
         Some(response) => response,
         None => next.run(request).await,
     };

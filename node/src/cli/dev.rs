@@ -94,14 +94,14 @@ impl DevArgs {
                     1 => "stopped 1 node".to_owned(),
                     _ => format!("stopped {stopped} nodes"),
                 };
-                answer(format, &json!({ "stopped": stopped }), &text)
+                print_result(format, &json!({ "stopped": stopped }), &text)
             }
             Some(DevCommand::Add { site }) => self.add(site.as_deref(), format).await,
             Some(DevCommand::Node { action, number }) => {
                 let node = DevNode::by_number(&self.dir, *number)?;
                 node.run_action(action).await?;
                 let json = json!({ "node": node.name, "done": action });
-                answer(format, &json, &format!("{action} {}", node.name))
+                print_result(format, &json, &format!("{action} {}", node.name))
             }
             Some(DevCommand::Cut {
                 site: Some(site), ..
@@ -120,7 +120,7 @@ impl DevArgs {
     async fn apply_network(&self, network: &DevNetwork, format: OutputFormat) -> Result<(), Failure> {
         network.apply().await?;
         let json = json!({ "sides": network.names_by_side() });
-        answer(format, &json, &self.describe(network))
+        print_result(format, &json, &self.describe(network))
     }
 
     fn describe(&self, network: &DevNetwork) -> String {
@@ -159,7 +159,7 @@ impl DevArgs {
             node.quic,
             program = program()
         );
-        answer(format, &json, &text)
+        print_result(format, &json, &text)
     }
 
     async fn run_cluster(
@@ -362,7 +362,7 @@ impl DevArgs {
                     Some(b"quit") => return,
                     Some(verb) => {
                         match run_prompt_command(&self.dir, &String::from_utf8_lossy(verb)).await {
-                            Ok(answer) => note(&answer),
+                            Ok(output) => note(&output),
                             Err(failure) => note(&format!("error: {failure}")),
                         }
                     }
@@ -446,7 +446,7 @@ async fn run_prompt_command(dir: &Path, text: &str) -> Result<String, Failure> {
     Ok(network.describe(":heal"))
 }
 
-fn answer(format: OutputFormat, json: &serde_json::Value, text: &str) -> Result<(), Failure> {
+fn print_result(format: OutputFormat, json: &serde_json::Value, text: &str) -> Result<(), Failure> {
     match format {
         OutputFormat::Json => line(&json.to_string()),
         OutputFormat::Table => line(text),

@@ -23,7 +23,7 @@ pub(crate) struct Failure {
 
 impl Failure {
     /// Returns the failure for an answer that does not fit its request, which is a bug.
-    pub(crate) fn wrong_answer() -> Self {
+    pub(crate) fn unexpected_response() -> Self {
         Self::new(
             ErrorCode::Internal,
             "the node sent an unexpected type of response; please report this as a bug",

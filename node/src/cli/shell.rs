@@ -46,8 +46,8 @@ pub(crate) async fn run(
     }
     while let Some(text) = prompt.next().await {
         if !prompt.is_terminal() {
-            if let Some(answer) = shell.answer(&text).await {
-                line(answer.get())?;
+            if let Some(response) = shell.run_scripted(&text).await {
+                line(response.get())?;
             }
         } else if matches!(text.trim_ascii(), b"exit" | b"quit") {
             break;
@@ -101,7 +101,7 @@ impl Shell {
     }
 
     /// Runs a command for a program that drives the shell, and returns its JSON. `None` for an empty line.
-    async fn answer(&mut self, text: &[u8]) -> Option<Box<RawValue>> {
+    async fn run_scripted(&mut self, text: &[u8]) -> Option<Box<RawValue>> {
         let mut out = Out::capturing();
         let result = match self.parse(text) {
             Ok(ShellLine::Empty) => return None,
@@ -115,10 +115,10 @@ impl Shell {
             }
             Err(failure) => Err(failure),
         };
-        let (answer, exit) = result
+        let (response, exit) = result
             .unwrap_or_else(|failure| (json_text(failure.to_json()), failure.code.exit_code()));
         let mut fields: BTreeMap<String, Box<RawValue>> =
-            serde_json::from_str(answer.get()).expect("every answer is an object");
+            serde_json::from_str(response.get()).expect("every answer is an object");
         fields.insert("exit".to_owned(), json_text(exit));
         Some(json_text(fields))
     }

@@ -28,22 +28,22 @@ fn put(shell: &mut JsonRepl, key: &str, value: &str, context: Option<&str>) -> (
         let again = id
             .as_ref()
             .map_or_else(String::new, |id| format!(" --op-id {id}"));
-        let answer = shell.call(&format!("{line}{again}"));
-        if answer["exit"] == 0 {
-            let context = answer["context"].as_str().expect("a put leaves one");
-            let hinted = answer["hinted"].as_u64().expect("a number");
+        let response = shell.call(&format!("{line}{again}"));
+        if response["exit"] == 0 {
+            let context = response["context"].as_str().expect("a put leaves one");
+            let hinted = response["hinted"].as_u64().expect("a number");
             return Ok((context.to_owned(), hinted > 0));
         }
         // The write was certainly not applied, or must be retried under its operation id.
-        if answer["exit"] == 4 {
-            id = answer["error"]["op_id"].as_str().map(str::to_owned);
+        if response["exit"] == 4 {
+            id = response["error"]["op_id"].as_str().map(str::to_owned);
         }
-        Err(answer)
+        Err(response)
     })
 }
 
-fn values(answer: &Value) -> BTreeSet<String> {
-    let siblings = answer["siblings"].as_array().into_iter().flatten();
+fn values(response: &Value) -> BTreeSet<String> {
+    let siblings = response["siblings"].as_array().into_iter().flatten();
     let values = siblings.filter_map(|sibling| sibling["value"].as_str());
     values.map(str::to_owned).collect()
 }

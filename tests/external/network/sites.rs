@@ -37,8 +37,8 @@ fn retry(lan: &NetnsCluster, node: usize, line: &str) -> Value {
 fn get(shell: &mut JsonRepl, key: &str, quorum: &str) -> BTreeSet<String> {
     wait_until(&format!("{key} can be read"), || {
         let got = shell.call(&format!("get default {key} {quorum}"));
-        let is_answered = got["exit"] == 0 || got["exit"] == 3;
-        is_answered.then(|| values(&got)).ok_or(got)
+        let has_responded = got["exit"] == 0 || got["exit"] == 3;
+        has_responded.then(|| values(&got)).ok_or(got)
     })
 }
 

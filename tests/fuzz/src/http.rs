@@ -38,7 +38,7 @@ thread_local! {
 /// No request is answered with 500. The input is the method and the path, lines of headers, an empty line,
 /// and the body.
 pub(crate) fn run(input: &[u8]) -> Option<()> {
-    let answer = NODE.with(|node| {
+    let response = NODE.with(|node| {
         // An input must not drop the buckets that later ones need.
         let is_harmless = input.starts_with(b"GET ") || input.starts_with(b"PUT /v1/buckets/e");
         node.send(
@@ -51,7 +51,7 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
             TIMEOUT,
         )
     });
-    match answer {
+    match response {
         Ok(status) => {
             assert_ne!(status, 500);
             (status < 400).then_some(())

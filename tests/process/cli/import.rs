@@ -190,9 +190,9 @@ fn redis_call(dev: &DevCluster, database: u8, command: &str) -> String {
         "AUTH {token}\r\nSELECT {database}\r\n{command}\r\nQUIT\r\n"
     )
     .unwrap();
-    let mut answers = String::new();
-    stream.read_to_string(&mut answers).unwrap();
-    let lines = answers
+    let mut responses = String::new();
+    stream.read_to_string(&mut responses).unwrap();
+    let lines = responses
         .lines()
         .filter(|line| *line != "+OK" && !line.starts_with(['$', '*']));
     lines.collect::<Vec<_>>().join(" ")
@@ -244,7 +244,7 @@ fn redis_clients_read_an_imported_snapshot_with_its_types_and_expiry() {
     assert_eq!(import_file(RDB_SNAPSHOT, &["redis-1"]).json["failed"], 0);
     assert_eq!(import(&dev, &["redis-3", "--db", "3"], RDB_SNAPSHOT).exit, 0);
 
-    for (database, command, answer) in [
+    for (database, command, response) in [
         (0, "GET string", "hello"),
         (0, "TTL string", ":-1"),
         (0, "INCR int8", ":-6"),
@@ -259,7 +259,7 @@ fn redis_clients_read_an_imported_snapshot_with_its_types_and_expiry() {
         (1, "SISMEMBER set:small a", ":1"),
         (3, "KEYS *", "elsewhere"),
     ] {
-        assert_eq!(redis_call(&dev, database, command), answer, "{command}");
+        assert_eq!(redis_call(&dev, database, command), response, "{command}");
     }
 }
 

@@ -133,9 +133,9 @@ impl Founded {
             let head = "GET /v1/buckets HTTP/1.1\r\nHost: localhost\r\nConnection: close";
             let request = format!("{head}\r\nAuthorization: Bearer {token}\r\n\r\n");
             stream.write_all(request.as_bytes()).unwrap();
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).unwrap();
-            words(&answer)[1].parse().unwrap()
+            let mut response = String::new();
+            stream.read_to_string(&mut response).unwrap();
+            words(&response)[1].parse().unwrap()
         })
     }
 }

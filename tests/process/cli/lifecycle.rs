@@ -67,7 +67,7 @@ fn the_commands_that_dev_prints_work_as_they_are() {
 fn a_cluster_in_the_foreground_takes_commands_and_ends_with_its_program() {
     let dev = DevCluster::unstarted();
     let mut repl = JsonRepl::start(&mut dev.dev_command(&["--output", "json"]));
-    assert_eq!(repl.answer()["ready"], true);
+    assert_eq!(repl.read_response()["ready"], true);
     assert!((1..=3).all(|number| dev.is_running(number)));
     repl.send_line(":kill n2");
     assert!(
@@ -156,10 +156,10 @@ fn what_is_watched_is_told_when_it_changes() {
     let dev = DevCluster::start();
     let mut watch = JsonRepl::start(&mut dev.command(&["cluster", "status", "--watch"]));
     let state = |status: &Value| status["nodes"][1]["state"].as_str().map(str::to_owned);
-    assert_eq!(state(&watch.answer()).as_deref(), Some("up"));
+    assert_eq!(state(&watch.read_response()).as_deref(), Some("up"));
     dev.node("kill", 2);
     wait_until("the kill is reported", || {
-        state(&watch.answer()).as_deref() != Some("up")
+        state(&watch.read_response()).as_deref() != Some("up")
     });
     // If the reader closes the pipe, the command ends without an error.
     assert_eq!(watch.close_stdout(), Some(0));

@@ -88,9 +88,9 @@ fn run_case(case: &Case, dev: &DevCluster, libraries: &mut [LibraryRunner<'_>]) 
                     }
                 }
                 for (name, thread) in threads {
-                    if let Err(answer) = thread.join().unwrap() {
+                    if let Err(response) = thread.join().unwrap() {
                         let failure = format!("cases.txt:{line}: {name}: {step}");
-                        eprintln!("{failure}\n    got {answer:.600}");
+                        eprintln!("{failure}\n    got {response:.600}");
                         failures.push(failure);
                     }
                 }
@@ -142,18 +142,18 @@ impl<'a> LibraryRunner<'a> {
             step = step.replace(&format!("${name}"), &value.to_string());
         }
         let (call, expected) = step.split_once(" -> ").unwrap_or((&step, "ok"));
-        let answer = self.answer(call);
+        let response = self.execute_call(call);
         if expected
             .split(" or ")
-            .any(|args| StepArgs::parse(args).matches(&answer))
+            .any(|args| StepArgs::parse(args).matches(&response))
         {
             Ok(())
         } else {
-            Err(answer.to_string())
+            Err(response.to_string())
         }
     }
 
-    fn answer(&mut self, call: &str) -> Value {
+    fn execute_call(&mut self, call: &str) -> Value {
         let (verb, rest) = call.split_once(' ').unwrap_or((call, ""));
         let mut args = StepArgs::parse(rest);
         match verb {
@@ -179,12 +179,12 @@ impl<'a> LibraryRunner<'a> {
             }
             _ => {}
         }
-        let answer = match &mut self.driver {
+        let response = match &mut self.driver {
             Driver::Rust(driver) => self.runtime.block_on(driver.execute(verb, args)),
             Driver::Subprocess(program) => program.call(&json!([verb, args.to_json()]).to_string()),
         };
-        self.last_fields.extend(answer.as_object().unwrap().clone());
-        answer
+        self.last_fields.extend(response.as_object().unwrap().clone());
+        response
     }
 
     /// Returns the address of `proxy`, or of a node such as `n1`.

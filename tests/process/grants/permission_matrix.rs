@@ -425,21 +425,21 @@ async fn check_quic(dev: &DevCluster, user: &str, rights: &[Permission]) {
     let credentials = Credentials::load(&ca, &certificate, &key).unwrap();
     let mut client = FrameClient::try_connect(dev.ports.quic(1), &credentials, Alpn::Client).await;
     for (required, request) in quic_rows() {
-        let answer = match &mut client {
+        let response = match &mut client {
             Ok(client) => client.try_call(&request).await.ok(),
             Err(_) => None,
         };
-        let is_allowed = match &answer {
+        let is_allowed = match &response {
             Some(Response::Error(error)) if error.code == ErrorCode::Denied => {
                 assert!(error.message.contains(user), "{error}");
                 false
             }
-            answer => answer.is_some(),
+            response => response.is_some(),
         };
         assert_eq!(
             is_allowed,
             rights.contains(&required),
-            "{user}: {request:?}: {answer:?}"
+            "{user}: {request:?}: {response:?}"
         );
     }
 }

@@ -141,7 +141,7 @@ pub fn files_containing(dir: &Path, text: &str) -> Vec<PathBuf> {
 #[derive(Debug)]
 pub struct JsonRepl {
     child: Child,
-    answers: BufReader<ChildStdout>,
+    responses: BufReader<ChildStdout>,
 }
 
 impl JsonRepl {
@@ -149,8 +149,8 @@ impl JsonRepl {
     pub fn start(command: &mut Command) -> Self {
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
-        let answers = BufReader::new(child.stdout.take().unwrap());
-        Self { child, answers }
+        let responses = BufReader::new(child.stdout.take().unwrap());
+        Self { child, responses }
     }
 
     /// Returns the process id of the program.
@@ -164,16 +164,16 @@ impl JsonRepl {
     }
 
     /// Reads the next answer.
-    pub fn answer(&mut self) -> Value {
+    pub fn read_response(&mut self) -> Value {
         let mut line = String::new();
-        self.answers.read_line(&mut line).unwrap();
+        self.responses.read_line(&mut line).unwrap();
         serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error}: {line:?}"))
     }
 
     /// Sends a line, and reads its answer.
     pub fn call(&mut self, line: &str) -> Value {
         self.send_line(line);
-        self.answer()
+        self.read_response()
     }
 
     /// Closes the program's input, waits for its end, and returns its exit code.
@@ -183,7 +183,7 @@ impl JsonRepl {
 
     /// Closes the program's output, waits for its end, and returns its exit code.
     pub fn close_stdout(mut self) -> Option<i32> {
-        drop(self.answers);
+        drop(self.responses);
         self.child.wait().unwrap().code()
     }
 }

@@ -86,16 +86,16 @@ impl StepArgs {
         json!({ "words": self.positional, "options": self.options, "entries": batch_entries })
     }
 
-    /// Returns true if these terms describe `answer`.
-    pub fn matches(&self, answer: &Value) -> bool {
-        let outcome = answer["error"].as_str().unwrap_or("ok");
-        let batch_entries = answer["entries"].as_array().map_or(&[][..], Vec::as_slice);
+    /// Returns true if these terms describe `response`.
+    pub fn matches(&self, response: &Value) -> bool {
+        let outcome = response["error"].as_str().unwrap_or("ok");
+        let batch_entries = response["entries"].as_array().map_or(&[][..], Vec::as_slice);
         outcome == self.positional.first().and_then(Value::as_str).unwrap_or("ok")
-            && (answer["maybe_applied"] == true) == (outcome == "unknown_outcome")
+            && (response["maybe_applied"] == true) == (outcome == "unknown_outcome")
             && self
                 .options
                 .iter()
-                .all(|(name, expected)| answer.get(name).is_some_and(|actual| value_matches(expected, actual)))
+                .all(|(name, expected)| response.get(name).is_some_and(|actual| value_matches(expected, actual)))
             && self.batch_entries.len() == batch_entries.len()
             && self
                 .batch_entries

@@ -146,10 +146,10 @@ impl HttpClient {
         let bytes = bytes.to_vec();
         let sent = std::thread::spawn(move || drop(sending.write_all(&bytes)));
         let mut reader = BufReader::new(stream);
-        let answer = read_response(&mut reader);
+        let response = read_response(&mut reader);
         drop(reader);
         sent.join().unwrap();
-        answer
+        response
     }
 
     /// Opens the stream of server-sent events, which begins by replaying earlier events.
@@ -158,16 +158,16 @@ impl HttpClient {
         let head_bytes = self.request_head("GET", "/events", &[], None);
         stream.write_all(head_bytes.as_bytes()).unwrap();
         let mut reader = BufReader::new(stream);
-        let answer = read_head(&mut reader);
-        assert_eq!(answer.status, 200);
-        assert_eq!(answer.header("content-type"), Some("text/event-stream"));
+        let response = read_head(&mut reader);
+        assert_eq!(response.status, 200);
+        assert_eq!(response.header("content-type"), Some("text/event-stream"));
         EventStream(reader)
     }
 
     /// Returns all samples of `/metrics`, keyed by name and labels.
     pub fn metrics(&self) -> BTreeMap<String, f64> {
-        let answer = self.get("/metrics", &[]);
-        let text = String::from_utf8(answer.body).unwrap();
+        let response = self.get("/metrics", &[]);
+        let text = String::from_utf8(response.body).unwrap();
         assert!(text.ends_with("# EOF\n"), "OpenMetrics ends so");
         let lines = text.lines().filter(|line| !line.starts_with('#'));
         let samples = lines.map(|line| {
@@ -200,19 +200,19 @@ impl EventStream {
 
 /// Reads the next response of a connection.
 pub fn read_response(reader: &mut BufReader<TcpStream>) -> HttpResponse {
-    let mut answer = read_head(reader);
-    let length = answer
+    let mut response = read_head(reader);
+    let length = response
         .header("content-length")
         .map(|text| text.parse().unwrap());
     match length {
         Some(length) => {
-            answer.body.resize(length, 0);
-            reader.read_exact(&mut answer.body).unwrap();
+            response.body.resize(length, 0);
+            reader.read_exact(&mut response.body).unwrap();
         }
-        None if matches!(answer.status, 204 | 304) => {}
-        None => panic!("an answer without a length: {answer:?}"),
+        None if matches!(response.status, 204 | 304) => {}
+        None => panic!("an answer without a length: {response:?}"),
     }
-    answer
+    response
 }
 
 fn read_head(reader: &mut BufReader<TcpStream>) -> HttpResponse {

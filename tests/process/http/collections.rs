@@ -120,8 +120,8 @@ fn a_retried_increment_counts_once_across_a_network_partition() {
     let id = [("X-Quorate-Op-Id", "000102030405060708090a0b0c0d0e0f")];
     for (node, retry) in [(1, false), (3, true)] {
         let path = format!("/kv/likes/post?op=increment&by=5&w=1&retry={retry}");
-        let answer = HttpClient::new(&dev, node).request("POST", &path, &id, b"");
-        assert_eq!(answer.json()["value"], 5, "{answer:?}");
+        let response = HttpClient::new(&dev, node).request("POST", &path, &id, b"");
+        assert_eq!(response.json()["value"], 5, "{response:?}");
     }
     dev.ok(&words("dev heal"));
     dev.ok(&words("repair --wait"));

@@ -102,11 +102,11 @@ fn a_node_lists_all_nodes_and_serves_only_its_own_site_and_listed_origins() {
         ("https://shop.example.evil", 403, None),
     ] {
         let headers = [("Origin", origin), ("Access-Control-Request-Method", "PUT")];
-        let answer = web
+        let response = web
             .without_token()
             .request("OPTIONS", "/v1/buckets/b", &headers, b"");
-        assert_eq!(answer.status, status);
-        assert_eq!(answer.header("access-control-allow-origin"), allowed);
+        assert_eq!(response.status, status);
+        assert_eq!(response.header("access-control-allow-origin"), allowed);
     }
 
     // Only this status makes a browser repeat a request that it sends on a connection that has just closed.

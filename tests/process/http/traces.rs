@@ -46,8 +46,8 @@ fn receive_spans(stream: TcpStream) -> Option<Vec<Span>> {
         .find_map(|line| line.strip_prefix("content-length: "))?;
     let mut body = vec![0; length.parse().unwrap()];
     reader.read_exact(&mut body).ok()?;
-    let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-    reader.get_mut().write_all(answer).ok()?;
+    let response = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+    reader.get_mut().write_all(response).ok()?;
     let export = ExportTraceServiceRequest::decode(&body[..]).unwrap();
     let scopes = export
         .resource_spans
@@ -102,8 +102,8 @@ fn a_traced_request_has_a_span_for_each_replica_even_if_it_is_forwarded() {
         let unsampled = traceparent(7).replace("-01", "-00");
         for header in ["00-8-9-01", "nonsense", &unsampled, &traceparent(trace)] {
             wait_until("the request succeeds", || {
-                let answer = web.request(method, &path, &[("traceparent", header)], body.as_bytes());
-                answer.status <= 300
+                let response = web.request(method, &path, &[("traceparent", header)], body.as_bytes());
+                response.status <= 300
             });
         }
         wait_until("each replica has a span", || {
@@ -142,13 +142,13 @@ fn a_collector_that_hangs_and_then_dies_holds_up_no_request_and_no_stop() {
     let read = |count: usize| {
         let operation = serde_json::json!({ "op": "get", "bucket": "default", "key": "k" });
         let batch = serde_json::json!({ "operations": vec![operation; count] }).to_string();
-        let answer = web.request(
+        let response = web.request(
             "POST",
             "/kv/_batch",
             &[("traceparent", &header)],
             batch.as_bytes(),
         );
-        assert_eq!(answer.status, 200);
+        assert_eq!(response.status, 200);
     };
     read(1);
     let hanging = collector.accept().unwrap();

@@ -4,14 +4,14 @@ use quorate_harness::{DevCluster, http::HttpClient, words};
 use serde_json::{Value, json};
 
 #[track_caller]
-fn assert_refused(answer: &Value, name: &str, case: &str) {
+fn assert_refused(response: &Value, name: &str, case: &str) {
     assert_eq!(
-        answer["error"]["code"], "invalid_argument",
-        "{case}: {answer}"
+        response["error"]["code"], "invalid_argument",
+        "{case}: {response}"
     );
     assert!(
-        answer.to_string().contains(&format!("`{name}`")),
-        "{case}: {answer}"
+        response.to_string().contains(&format!("`{name}`")),
+        "{case}: {response}"
     );
 }
 
@@ -23,8 +23,8 @@ fn check_every_route(web: &HttpClient) {
         for (method, operation) in methods.as_object().unwrap() {
             let method = method.to_uppercase();
             let case = format!("{method} {path}");
-            let answer = web.request(&method, &format!("{path}?dry_run=true"), &[], b"");
-            assert_refused(&answer.json(), "dry_run", &case);
+            let response = web.request(&method, &format!("{path}?dry_run=true"), &[], b"");
+            assert_refused(&response.json(), "dry_run", &case);
             let with_body = || web.request(&method, &path, &[], br#"{"dry_run": true}"#).json();
             if operation["requestBody"].is_null() {
                 assert_refused(&with_body(), "body", &case);

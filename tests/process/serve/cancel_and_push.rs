@@ -50,7 +50,7 @@ async fn clients_are_told_a_new_ring_without_asking() {
     let mut ask =
         async |request: RingRequest| match operator.call(&request.with_timeout(super::TIMEOUT_MS)).await {
             Response::Error(error) => panic!("{error:?}"),
-            answer => answer,
+            response => response,
         };
     let node = "n1".to_owned();
     ask(RingRequest::Stage(StagedChange::Weight { node, weight: 3 })).await;

@@ -77,7 +77,7 @@ impl World {
         };
         self.queue.push(self.now + POLL_INTERVAL, Event::PollConvergence);
         let [sent, received] = [sent, self.now].map(Duration::from_nanos);
-        if let CallOutcome::Answer(response, _) = outcome
+        if let CallOutcome::Response(response, _) = outcome
             && let Response::Maintenance(MaintenanceReply::Repair(report)) = &**response
             && client.wait.has_converged(report, sent, received)
             && let Some(began) = client.began.take()

@@ -70,7 +70,7 @@ struct Operation {
     id: Option<ClientOpId>,
     began: u64,
     attempts: u32,
-    is_answered: bool,
+    has_response: bool,
 }
 
 /// The clients of counters and sets, and what they know.
@@ -183,7 +183,7 @@ impl CounterClients {
     }
 
     /// Records the answer of a coordinator, which may never reach the client.
-    pub(crate) fn record_answer(&mut self, response: &Response) {
+    pub(crate) fn record_response(&mut self, response: &Response) {
         if let Response::Written(reply) = response
             && let Ok(op_id) = reply.op_id[..].try_into()
             && let Some((increment, _)) = self.increment(u128::from_be_bytes(op_id))
@@ -300,7 +300,7 @@ impl World {
             began,
             id: None,
             attempts: 0,
-            is_answered: false,
+            has_response: false,
         });
         self.send_counter_attempt(op);
         op
@@ -344,7 +344,7 @@ impl World {
         let operation = &self.counters.operations[op];
         let work = &self.options.workload;
         let is_written = |response: &Response| matches!(response, Response::Written(_));
-        let is_done = matches!(outcome, CallOutcome::Answer(response, _) if is_written(response));
+        let is_done = matches!(outcome, CallOutcome::Response(response, _) if is_written(response));
         let may =
             !matches!(operation.request, Request::Get(_)) && operation.attempts < ATTEMPTS_MAX;
         if may
@@ -365,7 +365,7 @@ impl World {
 
     /// Checks a node's answer to an operation on a counter or a set.
     pub(crate) fn check_counter_response(&mut self, op: usize, response: &Response) -> CheckResult {
-        self.counters.record_answer(response);
+        self.counters.record_response(response);
         let has_majority =
             matches!(response, Response::Written(reply) if self.effective_primaries(reply) >= 2);
         let clients = &mut self.counters;
@@ -405,7 +405,7 @@ impl World {
         let establish = |known: &mut Option<u64>| *known = known.or(since);
         match action {
             CounterAction::Increment(counter, k) => {
-                clients.operations[op].is_answered = true;
+                clients.operations[op].has_response = true;
                 establish(&mut clients.counters[counter][k].visible_since);
             }
             CounterAction::Reset(counter, value) => {
@@ -434,7 +434,7 @@ impl World {
         let clients = &mut self.counters;
         let at = self.now;
         let operation = &mut clients.operations[op];
-        operation.is_answered = true;
+        operation.has_response = true;
         let is_sure = must_be_current(&operation.request, got);
         let reflects_until = if is_sure { operation.began } else { 0 };
         let values: Vec<&[u8]> = got
@@ -591,7 +591,7 @@ impl World {
         for operation in clients
             .operations
             .iter()
-            .filter(|operation| operation.is_answered)
+            .filter(|operation| operation.has_response)
         {
             if let CounterAction::Increment(counter, k) = operation.action {
                 clients.counters[counter][k].visible_since = Some(0);
@@ -611,7 +611,7 @@ impl World {
             open.retain(|_| {
                 reads
                     .next()
-                    .is_some_and(|op| !self.counters.operations[op].is_answered)
+                    .is_some_and(|op| !self.counters.operations[op].has_response)
             });
             if open.is_empty() || self.violation.is_some() {
                 return Ok(());
@@ -629,7 +629,7 @@ impl World {
 /// the owners, even if it ends afterwards.
 const fn must_be_current(request: &Request, got: &GetReply) -> bool {
     let is_final = matches!(request, Request::Get(get) if get.r.is_some());
-    got.answered - got.fallbacks >= 2 || is_final && got.answered >= 3
+    got.responded - got.fallbacks >= 2 || is_final && got.responded >= 3
 }
 
 /// Returns the names of owners that certainly have a write on their disks.
@@ -663,7 +663,7 @@ mod tests {
                 ..GetRequest::default()
             });
             let got = GetReply {
-                answered: 3,
+                responded: 3,
                 fallbacks,
                 ..GetReply::default()
             };

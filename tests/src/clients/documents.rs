@@ -1,7 +1,7 @@
 //! Clients of documents, in all sites. They patch, put, edit what they have read, delete and query. They
 //! repeat writes through other nodes: before the first answer, after a failure, and seconds after a success.
 
-mod answers;
+mod responses;
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -67,7 +67,7 @@ struct Operation {
     id: Option<ClientOpId>,
     began: u64,
     attempts: u32,
-    is_answered: bool,
+    has_response: bool,
 }
 
 /// An answer on which a write may build.
@@ -396,7 +396,7 @@ impl World {
             id,
             began: self.now,
             attempts: 0,
-            is_answered: false,
+            has_response: false,
         });
         self.send_document_attempt(self.documents.operations.len() - 1);
     }

@@ -297,7 +297,7 @@ impl World {
         };
         self.queue
             .push(self.now + 1 + rng.exponential(mean), Event::PollFeed(number));
-        let CallOutcome::Answer(response, _) = outcome else {
+        let CallOutcome::Response(response, _) = outcome else {
             return;
         };
         if let Response::Feed(page) = &**response {

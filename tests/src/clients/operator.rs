@@ -225,8 +225,8 @@ impl Operator {
     ) -> Option<Request> {
         let staged = if let Response::Plan(plan) = response {
             &plan.staged
-        } else if let Response::RingChange(answer) = response {
-            &answer.staged
+        } else if let Response::RingChange(status) = response {
+            &status.staged
         } else {
             return None;
         };
@@ -279,11 +279,11 @@ impl Operator {
             let force = None;
             return Some(RingRequest::Commit { digest, force }.with_timeout(TIMEOUT_MS));
         }
-        let Response::RingChange(answer) = response else {
+        let Response::RingChange(status) = response else {
             return None;
         };
-        let removes_node = answer.staged.iter().any(|it| it.starts_with("remove"));
-        let wants = removes_node || (answer.state == Phase::Stable && !answer.staged.is_empty());
+        let removes_node = status.staged.iter().any(|it| it.starts_with("remove"));
+        let wants = removes_node || (status.state == Phase::Stable && !status.staged.is_empty());
         // The operator does not always ask for the plan at once, so that one plan may hold several
         // changes.
         (wants && self.rng.chance(700_000)).then(|| RingRequest::Plan.with_timeout(TIMEOUT_MS))

@@ -200,7 +200,7 @@ impl World {
 
     /// Lets a client that has received a page ask some node for the next one, wait for a change, or stop.
     pub(crate) fn on_query_outcome(&mut self, query: &SentQuery, outcome: &CallOutcome) {
-        let CallOutcome::Answer(response, _) = outcome else {
+        let CallOutcome::Response(response, _) = outcome else {
             return;
         };
         let Response::Query(page) = &**response else {

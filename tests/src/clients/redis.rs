@@ -158,7 +158,7 @@ impl World {
     }
 
     /// Passes the node's response to a key's queue of Redis commands, and sends the queue's next request.
-    pub(crate) fn advance_queue(&mut self, node: usize, key: usize, answer: Option<Response>) {
+    pub(crate) fn advance_queue(&mut self, node: usize, key: usize, response: Option<Response>) {
         let process = &self.processes[node];
         let Some(machine) = &process.machine else {
             return;
@@ -174,10 +174,10 @@ impl World {
         let Some(queue) = queues.get_mut(&(node, key)) else {
             return;
         };
-        if let Some((id, answer)) = writing.remove(&(node, key)).zip(answer.as_ref()) {
-            writers.end(id, Ok(answer));
+        if let Some((id, response)) = writing.remove(&(node, key)).zip(response.as_ref()) {
+            writers.end(id, Ok(response));
         }
-        let mut turn = queue.advance(answer, env);
+        let mut turn = queue.advance(response, env);
         if let Some(Request::Put(write) | Request::Delete(write)) = &mut turn.request {
             let id = writers.begin(env.time_ms.unwrap_or(0), || env.random());
             write.op_id = Bytes::copy_from_slice(&id.to_be_bytes());
@@ -186,8 +186,8 @@ impl World {
         if turn.request.is_none() {
             queues.remove(&(node, key));
         }
-        for (waiter, answers) in turn.done {
-            self.command_done(waiter, answers);
+        for (waiter, results) in turn.done {
+            self.command_done(waiter, results);
         }
         if let Some(request) = turn.request {
             self.send_queue_request(node, key, request);
@@ -207,11 +207,11 @@ impl World {
         self.handle_input(node, Input::Request(Box::new(attempt)));
     }
 
-    fn command_done(&mut self, waiter: StrongOpId, answers: Replies) {
+    fn command_done(&mut self, waiter: StrongOpId, results: Replies) {
         let Some(action) = self.strong.action(waiter) else {
             return;
         };
-        let reply = match answers {
+        let reply = match results {
             Ok(replies) => replies
                 .and_then(|mut replies| replies.pop())
                 .unwrap_or(Reply::Nil),

@@ -70,15 +70,15 @@ impl World {
         let rings = newest.old_ring.iter().chain([&newest.ring]);
         let owners = rings.map(|ring| self.owners_in(ring, index_of(read.key)).len());
         let owners = owners.min().unwrap_or_default();
-        let answer = session_contexts::SessionAnswer {
+        let response = session_contexts::SessionRead {
             key: read.key,
             seen: &seen,
             returned: shown.as_ref(),
             collected: self.collected_vectors.get(&read.key),
-            answered: reply.answered,
+            responded: reply.responded,
             fallbacks: reply.fallbacks,
             replicas: u8::try_from(owners).unwrap_or(u8::MAX),
         };
-        session_contexts::answered(&answer, self.now)
+        session_contexts::check_read(&response, self.now)
     }
 }

@@ -73,7 +73,7 @@ struct PendingOp {
     serial: u64,
     /// True if an earlier request for this operation got no answer, and so may still take effect.
     may_apply: bool,
-    answered: bool,
+    has_response: bool,
     /// True while the client pauses before the next attempt.
     is_backing_off: bool,
 }
@@ -103,7 +103,7 @@ pub struct StrongClients {
     delayed_nodes: u64,
     delayed_until: u64,
     /// The number of operations on strong keys that got an answer.
-    pub answered: u64,
+    pub completed: u64,
     /// The number of requests during ring changes that the availability oracle required to succeed, and that
     /// did.
     pub required_in_changes: u64,
@@ -131,7 +131,7 @@ impl StrongClients {
             callers: ClientHabits::new(options, 0x5319),
             delayed_nodes: 0,
             delayed_until: 0,
-            answered: 0,
+            completed: 0,
             required_in_changes: 0,
         }
     }
@@ -453,7 +453,7 @@ impl World {
             attempts: 0,
             serial: 0,
             may_apply: false,
-            answered: false,
+            has_response: false,
             is_backing_off: false,
         };
         self.strong.registers[key].record_call(op, action);
@@ -479,7 +479,7 @@ impl World {
         let register = &mut self.strong.registers[open.key];
         match result {
             Some(result) => {
-                self.strong.answered += 1;
+                self.strong.completed += 1;
                 register.record_result(op, result, self.now);
             }
             None => register.record_failure(op, is_certain),
@@ -588,15 +588,15 @@ impl World {
             | Response::Maintenance(_)
             | Response::RingChange(_) => return Ok(()),
         };
-        if open.answered {
+        if open.has_response {
             return Ok(());
         }
-        open.answered = true;
+        open.has_response = true;
         let key = open.key;
         if let OpResult::Value(_, Some(version)) | OpResult::Applied(Some(version), _) = result {
             self.strong.versions.insert((client, key), version);
         }
-        self.strong.answered += 1;
+        self.strong.completed += 1;
         // A node may combine several Redis commands into one write, so versions rise by unknown steps.
         let result = if self.strong.options.redis {
             result.without_version()
@@ -626,25 +626,25 @@ impl World {
         let certain = match outcome {
             CallOutcome::Refused => true,
             CallOutcome::Silence => false,
-            CallOutcome::Answer(response, _) => {
+            CallOutcome::Response(response, _) => {
                 !matches!(&**response, Response::Error(error) if error.code == ErrorCode::UnknownOutcome)
             }
         };
         open.may_apply |= !certain;
         self.strong.callers.on_response(client, outcome.response());
         if let (true, 1, Some(id), Some(response)) =
-            (open.answered, open.attempts, open.id, outcome.response())
+            (open.has_response, open.attempts, open.id, outcome.response())
         {
             self.strong.callers.end_write(id, response);
         }
         let key = open.key;
-        let answered = open.answered;
+        let has_response = open.has_response;
         let may_apply = open.may_apply;
         let is_read = matches!(
             open.request,
             Request::Get(_) | Request::Keys(_) | Request::Query(_) | Request::Feed(_)
         );
-        if !answered {
+        if !has_response {
             let options = &self.strong.options;
             if !is_read && open.attempts < ATTEMPTS_MAX && self.strong.rng.chance(options.retry) {
                 open.is_backing_off = true;
@@ -670,9 +670,9 @@ impl World {
                 RegisterOp::Append(Bytes::from_static(b"0")),
                 RegisterOp::Get,
             ] {
-                let before = self.strong.answered;
+                let before = self.strong.completed;
                 for _ in 0..ATTEMPTS_MAX {
-                    if self.strong.answered != before || self.violation.is_some() {
+                    if self.strong.completed != before || self.violation.is_some() {
                         break;
                     }
                     // End the drain of every node first: a delayed drain request may have taken a node out of
@@ -680,7 +680,7 @@ impl World {
                     self.undrain_all();
                     self.run_strong_op(key, action.clone());
                 }
-                if self.violation.is_none() && self.strong.answered == before {
+                if self.violation.is_none() && self.strong.completed == before {
                     return Err(strong_availability::silent(key, self.now));
                 }
             }

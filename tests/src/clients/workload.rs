@@ -95,7 +95,7 @@ pub struct Attempt {
 pub enum CallOutcome {
     /// The node answered. For a read or an acknowledged write, the second field has the operations that
     /// the returned context covers.
-    Answer(Box<Response>, Option<ReadContext>),
+    Response(Box<Response>, Option<ReadContext>),
     /// The node could not be reached, so it certainly did not receive the request.
     Refused,
     /// No answer before the client gave up.
@@ -107,7 +107,7 @@ impl CallOutcome {
     #[must_use]
     pub fn response(&self) -> Option<&Response> {
         match self {
-            Self::Answer(response, _) => Some(response),
+            Self::Response(response, _) => Some(response),
             Self::Refused | Self::Silence => None,
         }
     }
@@ -631,7 +631,7 @@ impl Workload {
         let attempt = self.waiting.remove(&serial)?;
         self.callers.on_response(attempt.client, outcome.response());
         let chance = match &outcome {
-            CallOutcome::Answer(response, seen) => {
+            CallOutcome::Response(response, seen) => {
                 let is_ok = !matches!(**response, Response::Error(_));
                 if let Some(seen) = seen {
                     self.save_context(&attempt, seen.clone(), history);

@@ -55,7 +55,7 @@ pub enum GcRule {
     EpochFromReadStart,
     /// A read also ignores replicas' answers that date from before its node began to refuse old records for a
     /// garbage collection.
-    AnswersToo,
+    FenceResponses,
     /// A replica deletes its record only if the record is unchanged since all replicas agreed to collect it.
     SameAtCommit,
 }
@@ -69,7 +69,7 @@ impl GcRule {
         Self::Fence,
         Self::FenceAfterVotes,
         Self::EpochFromReadStart,
-        Self::AnswersToo,
+        Self::FenceResponses,
         Self::SameAtCommit,
     ];
 }
@@ -129,8 +129,8 @@ struct GcState {
     /// The node that reads, plus one; zero if no read is in progress.
     reader: u8,
     read: SentState,
-    answer: SentState,
-    answered: bool,
+    response: SentState,
+    has_response: bool,
     writes: u8,
     /// The set of writes that are puts, not deletes.
     values: WriteSet,
@@ -266,7 +266,7 @@ impl GcSearch {
                 steps.push(GcStep::BeginRead { node });
             }
             steps.extend(OWNERS.map(|from| GcStep::Fetch { from }));
-            if state.answered {
+            if state.has_response {
                 steps.push(GcStep::MergeResponse);
             }
             let to = OWNERS.filter(|to| fits(self.repair_message(state), *to));
@@ -351,10 +351,10 @@ impl GcSearch {
                 let node = state.nodes[usize::from(from)];
                 let stored = node.store;
                 let after_fence = node.fenced;
-                state.answer = SentState { state: stored, after_fence };
-                state.answered = true;
+                state.response = SentState { state: stored, after_fence };
+                state.has_response = true;
             }
-            GcStep::MergeResponse => self.take_answer(state),
+            GcStep::MergeResponse => self.merge_response(state),
             GcStep::Repair { to } => self.merge(state, to, state.read.state),
             GcStep::Propose { node } => state.proposed = state.nodes[usize::from(node)].store,
             GcStep::Vote { node } => state.yes_votes |= 1 << node,
@@ -369,15 +369,15 @@ impl GcSearch {
         None
     }
 
-    fn take_answer(&mut self, state: &mut GcState) {
-        let answer = std::mem::take(&mut state.answer);
-        state.answered = false;
+    fn merge_response(&mut self, state: &mut GcState) {
+        let response = std::mem::take(&mut state.response);
+        state.has_response = false;
         let reader = usize::from(state.reader - 1);
-        let old = state.nodes[reader].fenced && !answer.after_fence;
-        if old && self.uses_rule(GcRule::AnswersToo) {
+        let old = state.nodes[reader].fenced && !response.after_fence;
+        if old && self.uses_rule(GcRule::FenceResponses) {
             return;
         }
-        let read = self.pool.merge(state.read.state, answer.state);
+        let read = self.pool.merge(state.read.state, response.state);
         state.read.state = read.expect("dots are used once");
     }
 

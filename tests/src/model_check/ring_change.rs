@@ -411,8 +411,8 @@ impl OwnerChange {
         }
         let overlooked = (STABLE..=state.agreed_epoch).any(|view| {
             let requested = nodes_in(self.read_owners(state, view) & !state.holders & !state.lost);
-            let answer = requested.filter(|node| !self.is_fenced(state, *node, view));
-            self.r <= u32::try_from(answer.count()).expect("a few nodes")
+            let responders = requested.filter(|node| !self.is_fenced(state, *node, view));
+            self.r <= u32::try_from(responders.count()).expect("a few nodes")
         });
         overlooked.then_some("a quorum read overlooks an acknowledged write")
     }

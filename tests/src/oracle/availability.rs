@@ -65,7 +65,7 @@ pub fn check_not_stalled(node: &str, key: u32, began: u64, at: u64) -> CheckResu
 
 /// Checks that a read reports a key as absent only if a replica has answered.
 pub fn check_absence(key: u32, reply: &GetReply, at: u64) -> CheckResult {
-    if !reply.siblings.is_empty() || reply.answered > reply.fallbacks {
+    if !reply.siblings.is_empty() || reply.responded > reply.fallbacks {
         return Ok(());
     }
     let detail = format!("key {key} is said to have no value, and no replica has answered");

@@ -53,7 +53,7 @@ impl World {
         }
         let Some(time_ms) = machine.view().time_ms(moment) else {
             if let Input::Message(from, message) = input
-                && matches!(**message, Message::HeartbeatAnswer { .. })
+                && matches!(**message, Message::HeartbeatResponse { .. })
             {
                 self.observers[node].clocks.responders.insert(*from);
             }

@@ -25,7 +25,7 @@ pub fn may_be_expired(op: &Op, at: u64) -> bool {
 /// Checks that a read returns no expired value, and hides no value before it expires. The read began at
 /// `started`. `shown` has the returned versions, plus the deletes and expired values that the answer's
 /// context covers.
-pub fn answered(
+pub fn check_read(
     history: &History,
     started: u64,
     listing: &SiblingList,

@@ -59,7 +59,7 @@ impl World {
                 let reply = GetReply {
                     siblings: change.siblings.clone(),
                     context: Some(change.context.clone()).filter(|context| !context.is_empty()),
-                    answered: self.as_answered(read).r,
+                    responded: self.capped_to_ring(read).r,
                     ..GetReply::default()
                 };
                 self.check_get_reply(read, &reply)?;
@@ -73,7 +73,7 @@ impl World {
         let consumer = &self.consumers.all[poll.consumer];
         for read in &poll.reads {
             let name = self.workload.name(read.key);
-            let read = self.as_answered(read);
+            let read = self.capped_to_ring(read);
             let versions = consumer
                 .rows
                 .get(&name)

@@ -111,7 +111,7 @@ impl FencingTokenOracle {
     }
 
     /// Returns the creation of the bucket that has answered with `context`. Fails if the node knew better.
-    fn answering(
+    fn responding_bucket(
         &self,
         sent: SentRequest,
         context: &[u8],
@@ -215,7 +215,7 @@ impl World {
         if let (Request::Put(write) | Request::Delete(write), Response::Written(reply)) =
             (request, response)
         {
-            let created = oracle.answering(sent, &reply.context, self.crashes, self.now)?;
+            let created = oracle.responding_bucket(sent, &reply.context, self.crashes, self.now)?;
             oracle.requests[number].bucket_epoch = Some(created);
             oracle.check_context(
                 sent,
@@ -235,7 +235,7 @@ impl World {
         if let Response::Got(got) = response
             && let Some(context) = &got.context
         {
-            let created = oracle.answering(sent, context, self.crashes, self.now)?;
+            let created = oracle.responding_bucket(sent, context, self.crashes, self.now)?;
             for value in got
                 .siblings
                 .iter()

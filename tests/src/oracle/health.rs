@@ -496,11 +496,11 @@ impl World {
         } else {
             HealthLevel::Readable
         };
-        let answers = |other: usize| {
+        let responds = |other: usize| {
             self.are_connected(node, other, since) && self.is_healthy(other, level, since)
         };
         let is_sound = |owner: &&usize| {
-            answers(**owner)
+            responds(**owner)
                 && !self.is_damaged(**owner, read.key, since)
                 && !self.health.was_unregistered(**owner, began)
         };
@@ -512,7 +512,7 @@ impl World {
                 && is_member
                 && self.is_same_site(node, *other)
                 && !owners.contains(other)
-                && answers(*other)
+                && responds(*other)
         });
         let away = owners.iter().filter(|owner| self.is_away(node, **owner));
         let away = away.count() * usize::from(self.health.changed_at <= began);

@@ -25,7 +25,7 @@ use crate::{
 };
 
 const DISK_GUARANTEE: &str = "index on disk (P1)";
-const ANSWERS: &str = "index answers (P3)";
+const QUERY_GUARANTEE: &str = "index answers (P3)";
 
 impl World {
     /// Returns the id of the index in the newest configuration, if there is one.
@@ -156,7 +156,7 @@ impl World {
         let now = self.now;
         let violation = |problem: String| {
             Err(Violation::new(
-                ANSWERS,
+                QUERY_GUARANTEE,
                 now,
                 format!("{problem}: {:?} = {page:?}", query.request),
             ))
@@ -195,10 +195,10 @@ impl World {
             }
         }
         let mut others = query.reads.iter().filter(|read| !hits.contains(&read.key));
-        match others.find(|read| self.must_be_in_page(query, page, &self.as_answered(read))) {
+        match others.find(|read| self.must_be_in_page(query, page, &self.capped_to_ring(read))) {
             Some(read) => {
                 let required: Vec<_> = self
-                    .required_values(&self.as_answered(read), |_| true)
+                    .required_values(&self.capped_to_ring(read), |_| true)
                     .collect();
                 violation(format!("key {} is missed, with {required:?}", read.key))
             }
@@ -219,7 +219,7 @@ impl World {
             && writes
                 .flat_map(|op| positions(*op))
                 .all(|position| query.is_after_cursor(&position))
-            && !excuse_if(self.read_oracle.raced_with_loss(read), ANSWERS, LOST_DURING_READ)
+            && !excuse_if(self.read_oracle.raced_with_loss(read), QUERY_GUARANTEE, LOST_DURING_READ)
     }
 
     /// Returns the missing values that a read must see, and that nothing may have replaced.

@@ -71,7 +71,7 @@ impl LwwOracle {
 
     /// Checks that a read of a last-write-wins key returns nothing older than it must. `shown` has the
     /// returned version, or the delete or expired value that the answer hides.
-    pub fn answered(
+    pub fn check_read(
         history: &History,
         session: &ReadOracle,
         read: &PendingRead,

@@ -105,7 +105,7 @@ struct PartialHistory {
 
 /// The moment at which a client got an answer.
 #[derive(Debug)]
-struct AnswerMoment {
+struct ResponseEvent {
     op: u32,
     at: u64,
     /// The other operations that were in progress.
@@ -127,7 +127,7 @@ pub struct Register {
     /// All operations that may have taken effect.
     actions: BTreeMap<u32, RegisterOp>,
     results: BTreeMap<u32, OpResult>,
-    answers: Vec<AnswerMoment>,
+    responses: Vec<ResponseEvent>,
     pending: BTreeSet<u32>,
     unknown_outcomes: u32,
     /// The values that clients have read from the key.
@@ -300,7 +300,7 @@ impl Register {
         }
         self.results.insert(op, result);
         let concurrent = self.pending.iter().copied().collect();
-        self.answers.push(AnswerMoment { op, at, concurrent });
+        self.responses.push(ResponseEvent { op, at, concurrent });
     }
 
     /// Records that an operation has failed. `is_certain` says that it has had no effect, and will have
@@ -329,15 +329,15 @@ impl Register {
         let mut count = 0;
         let mut stack = vec![PartialHistory::default()];
         while let Some(prefix) = stack.pop().filter(|_| count < STATES_MAX) {
-            let Some(answer) = self.answers.get(prefix.responses_matched) else {
+            let Some(response) = self.responses.get(prefix.responses_matched) else {
                 return Ok(());
             };
-            let mut answered = prefix.clone();
-            let used = answered
+            let mut responded = prefix.clone();
+            let used = responded
                 .linearized_early
                 .extract_if(.., |op| !self.results.contains_key(op));
             let used: Vec<u32> = used.collect();
-            let tried = seen.entry(answered).or_default();
+            let tried = seen.entry(responded).or_default();
             // Skip this state if it was already tried with a subset of its unanswered operations. They are
             // optional, so including more of them cannot explain more answers.
             if !tried
@@ -346,11 +346,11 @@ impl Register {
             {
                 tried.push(used);
                 count += 1;
-                self.extend(prefix, answer, &mut stack);
+                self.extend(prefix, response, &mut stack);
             }
         }
         let (longest, _) = seen.last_key_value().expect("the empty prefix is there");
-        let AnswerMoment { op, at, .. } = self.answers[longest.responses_matched];
+        let ResponseEvent { op, at, .. } = self.responses[longest.responses_matched];
         let action = &self.actions[&op];
         let result = &self.results[&op];
         let detail = format!(
@@ -400,15 +400,15 @@ impl Register {
     }
 
     /// Pushes every prefix that is one operation longer onto the search's stack, the likeliest one last.
-    fn extend(&self, mut prefix: PartialHistory, answer: &AnswerMoment, stack: &mut Vec<PartialHistory>) {
-        if let Ok(position) = prefix.linearized_early.binary_search(&answer.op) {
+    fn extend(&self, mut prefix: PartialHistory, response: &ResponseEvent, stack: &mut Vec<PartialHistory>) {
+        if let Ok(position) = prefix.linearized_early.binary_search(&response.op) {
             prefix.linearized_early.remove(position);
             prefix.responses_matched += 1;
             return stack.push(prefix);
         }
-        let mut ops = answer.concurrent.clone();
+        let mut ops = response.concurrent.clone();
         ops.sort_by_key(|op| self.results.contains_key(op));
-        ops.push(answer.op);
+        ops.push(response.op);
         for op in ops {
             let (Some(action), Err(position)) =
                 (self.actions.get(&op), prefix.linearized_early.binary_search(&op))
@@ -416,7 +416,7 @@ impl Register {
                 continue;
             };
             for (mut state, expected) in self
-                .outcomes(&prefix.state, action, answer.at)
+                .outcomes(&prefix.state, action, response.at)
                 .into_iter()
                 .rev()
             {

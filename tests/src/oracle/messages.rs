@@ -267,7 +267,7 @@ impl World {
                 self.check_replica_ack(node, machine.view().config(), (to, *id, 0))
             }
             Message::Forwarded { response, .. } => {
-                self.counters.record_answer(response);
+                self.counters.record_response(response);
                 Ok(())
             }
             Message::Tree {

@@ -306,8 +306,8 @@ impl World {
             self.record_check(self.check_op_id_date(&attempt.request, &response));
         }
         if let Call::RedisQueue(key, boot) = attempt.call {
-            let answer = Event::Answer(node, boot, key, Box::new(response));
-            return self.queue.push(self.now + 1, answer);
+            let event = Event::RedisResponse(node, boot, key, Box::new(response));
+            return self.queue.push(self.now + 1, event);
         }
         self.read_oracle.current_sites = self.sites_of(node, attempt);
         let checked = self.check_response(node, attempt, &response);
@@ -315,7 +315,7 @@ impl World {
             self.record_check(Err(violation));
             None
         });
-        self.send_answer(attempt.serial, response, seen);
+        self.send_response(attempt.serial, response, seen);
     }
 
     fn check_response(
@@ -418,7 +418,7 @@ impl World {
     ) -> Result<Option<ReadContext>, Violation> {
         let listing = self.sibling_list(read.key, &Response::Got(reply.clone()))?;
         let seen = self.read_context(&listing, reply.context.as_ref());
-        let mut primaries = reply.answered - reply.fallbacks;
+        let mut primaries = reply.responded - reply.fallbacks;
         if self.options.sites.is_on() {
             // A session's read may also count answers from other sites, which are no part of its quorum.
             primaries = primaries.min(read.r.saturating_sub(reply.fallbacks));
@@ -469,7 +469,7 @@ impl World {
             ..read.clone()
         };
         self.read_oracle
-            .answered(&mut self.history, read, listing, shown)?;
+            .check_read(&mut self.history, read, listing, shown)?;
         // Later reads must see what this read returned, unless a fallback has answered. A sloppy read may
         // also do without the second ring of a ring change, if that is out of reach.
         let is_spread = self.rings.is_stable() || !self.options.sloppy;
@@ -715,7 +715,7 @@ impl World {
     /// Reports that a node has answered a request twice.
     pub(crate) fn fail_on_second_reply(&mut self, node: usize, request: u64) {
         let name = &self.processes[node].name;
-        let violation = resource_limits::answered_twice(name, request, self.now);
+        let violation = resource_limits::responded_twice(name, request, self.now);
         self.record_check(Err(violation));
     }
 
@@ -744,7 +744,7 @@ impl World {
             if let Some((request, waiting)) = overdue {
                 let name = &process.name;
                 let due = waiting.deadline;
-                results.push(Err(resource_limits::unanswered(name, *request, due, self.now)));
+                results.push(Err(resource_limits::missed_deadline(name, *request, due, self.now)));
             }
         }
         for result in results {

@@ -116,7 +116,7 @@ impl World {
                     self.check_item(read, item)?;
                 }
                 None => {
-                    listing::check_omitted_key(&self.history, &self.read_oracle, &self.as_answered(read), now)?;
+                    listing::check_omitted_key(&self.history, &self.read_oracle, &self.capped_to_ring(read), now)?;
                 }
             }
         }
@@ -148,7 +148,7 @@ impl World {
                 listing::check_omitted_key(
                     &self.history,
                     &self.read_oracle,
-                    &self.as_answered(read),
+                    &self.capped_to_ring(read),
                     self.now,
                 )?;
             }
@@ -157,7 +157,7 @@ impl World {
     }
 
     /// Returns the read with as many replicas as a query must have heard, which a small ring may lack.
-    pub(crate) fn as_answered(&self, read: &PendingRead) -> PendingRead {
+    pub(crate) fn capped_to_ring(&self, read: &PendingRead) -> PendingRead {
         PendingRead {
             r: read.r.min(self.rings.min_size_since(read.started)),
             ..read.clone()
@@ -170,7 +170,7 @@ impl World {
         let reply = GetReply {
             siblings: item.siblings.clone(),
             context: Some(item.context.clone()),
-            answered: self.as_answered(read).r,
+            responded: self.capped_to_ring(read).r,
             ..GetReply::default()
         };
         self.check_get_reply(read, &reply).map(drop)

@@ -392,16 +392,16 @@ impl World {
         reply: &GetReply,
     ) -> Result<(), String> {
         let GetReply {
-            answered,
+            responded,
             fallbacks,
             ..
         } = *reply;
         for group in groups {
-            if usize::from(answered) < group.total.max(group.primaries + usize::from(fallbacks))
+            if usize::from(responded) < group.total.max(group.primaries + usize::from(fallbacks))
                 || fallbacks > 0 && !quorum.is_sloppy
             {
                 return Err(format!(
-                    "reports {answered} responses with {fallbacks} fallbacks for {group:?}"
+                    "reports {responded} responses with {fallbacks} fallbacks for {group:?}"
                 ));
             }
             self.check_responses(node, quorum, group, fallbacks)?;

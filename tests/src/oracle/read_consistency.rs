@@ -241,7 +241,7 @@ impl ReadOracle {
 
     /// Checks that a read sees every write that it must see, and no replaced one. `listing` has the returned
     /// versions; `shown` also has the deletes that the answer's context covers.
-    pub fn answered(
+    pub fn check_read(
         &mut self,
         history: &mut History,
         read: &PendingRead,
@@ -249,7 +249,7 @@ impl ReadOracle {
         shown: &[OpIndex],
     ) -> CheckResult {
         if self.lww.is_some() {
-            return LwwOracle::answered(history, self, read, listing, shown);
+            return LwwOracle::check_read(history, self, read, listing, shown);
         }
         let reaches = |known: &VisibleWrite| {
             self.must_see(read.key, read.r, known) && !excuse_if(self.raced_with_loss(read), GUARANTEE, LOST_DURING_READ)

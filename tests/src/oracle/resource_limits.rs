@@ -85,14 +85,14 @@ pub fn endless_outputs(node: &str, at: u64) -> Violation {
 
 /// Reports a second answer to a request, or an answer to no request.
 #[must_use]
-pub fn answered_twice(node: &str, request: u64, at: u64) -> Violation {
+pub fn responded_twice(node: &str, request: u64, at: u64) -> Violation {
     let detail = format!("{node} answered request {request}, which was not waiting");
     Violation::new(GUARANTEE, at, detail)
 }
 
 /// Reports that a request is still unanswered `DEADLINE_SLACK` after its deadline.
 #[must_use]
-pub fn unanswered(node: &str, request: u64, deadline: u64, at: u64) -> Violation {
+pub fn missed_deadline(node: &str, request: u64, deadline: u64, at: u64) -> Violation {
     let detail = format!("{node} has not answered request {request}, due at {deadline}");
     Violation::new(GUARANTEE, at, detail)
 }

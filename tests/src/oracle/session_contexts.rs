@@ -14,7 +14,7 @@ const GUARANTEE: &str = "sessions (P3)";
 
 /// The causal contexts that a reader sent with a get, and what the node answered.
 #[derive(Debug)]
-pub struct SessionAnswer<'a> {
+pub struct SessionRead<'a> {
     /// The index of the key that was read.
     pub key: u32,
     /// The merged version vector of all contexts that the reader sent.
@@ -24,7 +24,7 @@ pub struct SessionAnswer<'a> {
     /// The merged version vectors of the key's garbage-collected states.
     pub collected: Option<&'a VersionVector>,
     /// The number of nodes that answered the read.
-    pub answered: u8,
+    pub responded: u8,
     /// How many of these count as fallbacks.
     pub fallbacks: u8,
     /// The number of replicas of the key.
@@ -32,26 +32,26 @@ pub struct SessionAnswer<'a> {
 }
 
 /// Checks the answer to a read that carried contexts.
-pub fn answered(answer: &SessionAnswer<'_>, at: u64) -> CheckResult {
-    let all = answer.replicas <= answer.answered;
-    let holds = match answer.returned {
+pub fn check_read(response: &SessionRead<'_>, at: u64) -> CheckResult {
+    let all = response.replicas <= response.responded;
+    let holds = match response.returned {
         Some(shown) => {
-            let mut seen = answer.seen.iter();
+            let mut seen = response.seen.iter();
             let later = |actor: Actor| all && actor.epoch < shown.newest_entry_of(actor.uuid).0;
             seen.all(|(actor, n)| n <= shown.get(actor) || later(actor))
         }
-        None => answer.seen.is_empty() || answer.replicas + answer.fallbacks <= answer.answered,
+        None => response.seen.is_empty() || response.replicas + response.fallbacks <= response.responded,
     };
-    let known = [answer.returned, answer.collected];
+    let known = [response.returned, response.collected];
     let is_known = |(actor, n)| known.iter().flatten().any(|known| n <= known.get(actor));
     let reason = "no replica has a session's write, which is taken for collected";
     if holds {
-        excuse_if(!answer.seen.iter().all(is_known), GUARANTEE, reason);
+        excuse_if(!response.seen.iter().all(is_known), GUARANTEE, reason);
         return Ok(());
     }
     let detail = format!(
         "a reader of key {} had seen {:?} and was shown {:?} by {} replicas",
-        answer.key, answer.seen, answer.returned, answer.answered
+        response.key, response.seen, response.returned, response.responded
     );
     Err(Violation::new(GUARANTEE, at, detail))
 }

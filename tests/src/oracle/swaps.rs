@@ -164,14 +164,14 @@ impl Swaps {
     /// True if a write that was sent in `epoch`, and answered with `context`, leaves a trace.
     fn is_write_retained(&self, epoch: u64, context: &[u8]) -> bool {
         let token = Token::of(TOKEN_SEED, BUCKET, CLIENTS_KEY.as_bytes()).get();
-        let has_answered = |bucket: &&Bucket| {
+        let has_responded = |bucket: &&Bucket| {
             let key = RecordKey::new(token, bucket.id, CLIENTS_KEY.into());
             ContextKey::new(CONTEXT_SECRET)
                 .open(CLUSTER_ID, &key, context)
                 .is_ok()
         };
         self.since(0)
-            .find(has_answered)
+            .find(has_responded)
             .map(served)
             .is_some_and(|contents| {
                 self.freed.contains(&contents)

@@ -101,7 +101,7 @@ impl World {
                 self.step();
             }
             match self.outcomes.as_mut().and_then(|all| all.remove(&serial)) {
-                Some(CallOutcome::Answer(answer, _)) if matches!(*answer, Response::Written(_)) => {}
+                Some(CallOutcome::Response(response, _)) if matches!(*response, Response::Written(_)) => {}
                 outcome => failed.extend(outcome.map(|outcome| (target, outcome))),
             }
         }

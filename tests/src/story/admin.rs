@@ -88,9 +88,9 @@ impl Story {
             })
         });
         for request in std::iter::once(create).chain(puts) {
-            let answer = self.request(node, request, timeout_ms);
-            let is_done = matches!(answer, Some(Response::Bucket(_) | Response::Written(_)));
-            assert!(is_done, "{answer:?}");
+            let reply = self.request(node, request, timeout_ms);
+            let is_done = matches!(reply, Some(Response::Bucket(_) | Response::Written(_)));
+            assert!(is_done, "{reply:?}");
         }
     }
 
@@ -117,7 +117,7 @@ impl Story {
     /// Waits for the answer about the ring.
     pub fn await_ring(&mut self, serial: u64) -> RingResult {
         match self.await_admin(serial) {
-            Some(Response::RingChange(answer)) => Ok(*answer),
+            Some(Response::RingChange(reply)) => Ok(*reply),
             Some(Response::Error(error)) => Err(Some(error)),
             _ => Err(None),
         }
@@ -127,7 +127,7 @@ impl Story {
     pub fn await_admin(&mut self, serial: u64) -> Option<Response> {
         self.await_result(serial);
         let outcome = self.world.outcomes.as_ref().and_then(|all| all.get(&serial));
-        let Some(CallOutcome::Answer(response, _)) = outcome else {
+        let Some(CallOutcome::Response(response, _)) = outcome else {
             return None;
         };
         Some(Response::clone(response))
@@ -203,9 +203,9 @@ impl Story {
     /// their records.
     pub fn reports_change_done(&mut self, by: usize) -> bool {
         let result = self.ring_request(by, RingRequest::Transfers);
-        let done = |answer: RingStatus| {
-            let mut rows = answer.transfers.iter();
-            answer.state == Phase::Stable && rows.all(|row| row.adopted && row.clean)
+        let done = |reply: RingStatus| {
+            let mut rows = reply.transfers.iter();
+            reply.state == Phase::Stable && rows.all(|row| row.adopted && row.clean)
         };
         result.is_ok_and(done)
     }

@@ -67,8 +67,8 @@ impl Story {
         for key in 0..KEYS {
             let read = self.get(next(), key, 2);
             let seen = (!read.ops().is_empty()).then(|| read.context());
-            let (op, answer) = self.put(next(), key, seen);
-            assert_eq!(answer.ops(), [op]);
+            let (op, response) = self.put(next(), key, seen);
+            assert_eq!(response.ops(), [op]);
             assert_eq!(self.get(next(), key, 2).ops(), [op]);
         }
     }

@@ -103,7 +103,7 @@ pub enum Event {
     RedisCommand(usize, usize, StrongOpId),
     /// A node answers a request that it made for its queued Redis commands. The fields are the node, how
     /// often it has been started, the key, and the response.
-    Answer(usize, u32, usize, Box<Response>),
+    RedisResponse(usize, u32, usize, Box<Response>),
     /// A client no longer waits for the answer to a Redis command.
     ClientTimeout(StrongOpId),
 }

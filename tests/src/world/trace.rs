@@ -10,7 +10,7 @@ use std::{fmt, io::Write as _};
 use bytes::Bytes;
 use quorate_core::message::ForwardRequest;
 use quorate_core::message::{
-    AnnounceAnswer,
+    AnnounceResponse,
     fetch::{Fetch, FetchReply},
 };
 use quorate_core::message::{Message, ReplicaState, RpcId};
@@ -131,13 +131,13 @@ pub fn fingerprint(message: &Message) -> u64 {
         Message::Announce { announcement: who, .. } => {
             hash_parts(27, RpcId(0), &who.incarnations.newest().1.to_le_bytes())
         }
-        Message::Announced(AnnounceAnswer { nonce: mark, .. }) => hash_parts(28, RpcId(0), &mark.to_le_bytes()),
+        Message::Announced(AnnounceResponse { nonce: mark, .. }) => hash_parts(28, RpcId(0), &mark.to_le_bytes()),
         Message::Relay(relay) => hash_parts(39, relay.id, &relay.record),
         Message::Gossip(_) => 15,
         Message::Redis { note } => hash_parts(38, RpcId(0), note),
         Message::Load(report) => hash_parts(40, RpcId(report.second), &[]),
         Message::Heartbeat { id, .. } => hash_parts(32, *id, &[]),
-        Message::HeartbeatAnswer { id, .. } => hash_parts(33, *id, &[]),
+        Message::HeartbeatResponse { id, .. } => hash_parts(33, *id, &[]),
         Message::Ring { id, .. } => hash_parts(16, *id, &[]),
     }
 }

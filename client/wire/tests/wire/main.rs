@@ -309,21 +309,21 @@ fn responses() -> Vec<(Response, &'static str)> {
              6f705f6964c41030313233343536373839616263646566a7636f6e74657874c40163a663\
              7572736f72c0a86578616d696e656402";
     [
-        answers_for_keys(),
-        answers_for_buckets_and_nodes(),
+        responses_for_keys(),
+        responses_for_buckets_and_nodes(),
         vec![(query, golden)],
     ]
     .concat()
 }
 
-fn answers_for_keys() -> Vec<(Response, &'static str)> {
+fn responses_for_keys() -> Vec<(Response, &'static str)> {
     vec![
         (
             Response::Got(GetReply {
                 siblings: vec![version()],
                 context: Some(bytes("c")),
                 contacted: 3,
-                answered: 2,
+                responded: 2,
                 fallbacks: 0,
                 replicas: None,
                 version: None,
@@ -391,7 +391,7 @@ fn answers_for_keys() -> Vec<(Response, &'static str)> {
     ]
 }
 
-fn answers_for_buckets_and_nodes() -> Vec<(Response, &'static str)> {
+fn responses_for_buckets_and_nodes() -> Vec<(Response, &'static str)> {
     vec![
         (
             Response::Buckets(vec![bucket()]),
@@ -625,7 +625,7 @@ fn a_request_with_an_unknown_field_is_refused() {
 
 #[test]
 fn an_unknown_field_of_an_answer_is_skipped() {
-    for (response, _) in answers_for_keys() {
+    for (response, _) in responses_for_keys() {
         let body = with_unknown_field(&response_bytes(&response));
         assert_eq!(Response::decode(response.kind(), &body).unwrap(), response);
     }

@@ -70,7 +70,7 @@ fn any_get_reply() -> impl Strategy<Value = GetReply> {
         any::<(u8, u8, u8, Option<u64>)>(),
     )
         .prop_map(
-            |(siblings, context, (contacted, answered, fallbacks, version))| GetReply {
+            |(siblings, context, (contacted, responded, fallbacks, version))| GetReply {
                 siblings: siblings
                     .into_iter()
                     .map(|(dot, value, (tombstone, written_at_ms))| Version {
@@ -86,7 +86,7 @@ fn any_get_reply() -> impl Strategy<Value = GetReply> {
                     .collect(),
                 context,
                 contacted,
-                answered,
+                responded,
                 fallbacks,
                 replicas: None,
                 version,
@@ -136,7 +136,7 @@ proptest! {
         let all: Vec<(u16, Bytes)> = requests()
             .iter()
             .map(|(request, _)| (request.kind(), request_bytes(request)))
-            .chain(responses().iter().map(|(answer, _)| (answer.kind(), response_bytes(answer))))
+            .chain(responses().iter().map(|(response, _)| (response.kind(), response_bytes(response))))
             .collect();
         let (kind, encoded) = which.get(&all);
         let body = &encoded[16..];

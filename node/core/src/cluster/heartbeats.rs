@@ -37,7 +37,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const RESEND_INTERVAL: Duration = Duration::from_millis(125);
 /// A peer is out of reach after this many unanswered heartbeats in a row. If 30 % of all packets
 /// are lost, that happens by chance to one series in a thousand.
-const UNANSWERED_MAX: u32 = 10;
+const MISSED_MAX: u32 = 10;
 /// A heartbeat answer that took more milliseconds than this is not used to estimate the peer's clock.
 const CLOCK_SAMPLE_AGE_MAX_MS: u64 = 1_000;
 /// A peer's clock has jumped if two answers differ by more milliseconds than this, which no delay explains.
@@ -54,7 +54,7 @@ const PARTITION_NEIGHBOURS: usize = 2;
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerHeartbeats {
     /// Heartbeats since the peer's last answer.
-    unanswered: u32,
+    missed: u32,
     /// When a message from this unreachable peer last prompted an extra heartbeat to it.
     extra_sent_at: Option<Instant>,
     /// The peer's boot counter, as last announced. A new value shows that the peer has restarted.
@@ -73,11 +73,11 @@ struct PeerHeartbeats {
 
 impl PeerHeartbeats {
     const fn is_unreachable(self) -> bool {
-        self.unanswered > UNANSWERED_MAX || self.is_presumed_lost
+        self.missed > MISSED_MAX || self.is_presumed_lost
     }
 
     const fn is_response_pending(self) -> bool {
-        self.unanswered > 0 && !self.is_unreachable()
+        self.missed > 0 && !self.is_unreachable()
     }
 
     /// Returns whether the peer is watched in this interval.
@@ -89,7 +89,7 @@ impl PeerHeartbeats {
         is_large: bool,
     ) -> bool {
         let is_down = gossip.state(node) == Some(MemberState::Down);
-        let is_up_but_unreachable = !is_down && self.unanswered > UNANSWERED_MAX;
+        let is_up_but_unreachable = !is_down && self.missed > MISSED_MAX;
         let is_watched = self.rounds_left > 0
             || gossip.is_neighbour(node)
             || (!is_large && (is_up_but_unreachable || self.is_due));
@@ -99,7 +99,7 @@ impl PeerHeartbeats {
             self.rounds_left = self.rounds_left.max(1);
         } else if (self.is_presumed_lost && !is_down) || (is_up_but_unreachable && !is_watched) {
             self.mark_reached(out, node);
-        } else if is_down && !is_watched && self.unanswered == 0 && !self.is_presumed_lost {
+        } else if is_down && !is_watched && self.missed == 0 && !self.is_presumed_lost {
             self.is_presumed_lost = true;
             out.event(Event::OutOfReach { node });
         }
@@ -111,7 +111,7 @@ impl PeerHeartbeats {
             out.event(Event::WithinReach { node });
             out.emit(InternalEvent::Reached(node));
         }
-        self.unanswered = 0;
+        self.missed = 0;
         self.is_presumed_lost = false;
     }
 
@@ -119,11 +119,11 @@ impl PeerHeartbeats {
     fn count_heartbeat(&mut self, out: &mut Outbox, node: NodeId) {
         if std::mem::take(&mut self.is_presumed_lost) {
             // From now on, only an answer brings the peer back.
-            self.unanswered = UNANSWERED_MAX;
-        } else if self.unanswered == UNANSWERED_MAX {
+            self.missed = MISSED_MAX;
+        } else if self.missed == MISSED_MAX {
             out.event(Event::OutOfReach { node });
         }
-        self.unanswered = self.unanswered.saturating_add(1);
+        self.missed = self.missed.saturating_add(1);
     }
 
     /// Records the wall clock in the answer to the heartbeat `id`. True if that clock has jumped.
@@ -226,9 +226,9 @@ impl Heartbeats {
     }
 
     /// Returns the answer to the heartbeat `id`.
-    pub(crate) fn answer(&self, id: RpcId, wall_ms: u64) -> Message {
+    pub(crate) fn response(&self, id: RpcId, wall_ms: u64) -> Message {
         let addresses = self.own_addresses.clone();
-        Message::HeartbeatAnswer {
+        Message::HeartbeatResponse {
             id,
             wall_ms,
             addresses,
@@ -340,13 +340,13 @@ impl Heartbeats {
         message: &Message,
     ) {
         let id = self.heartbeat_id_at(now);
-        if let Message::Heartbeat { addresses, .. } | Message::HeartbeatAnswer { addresses, .. } =
+        if let Message::Heartbeat { addresses, .. } | Message::HeartbeatResponse { addresses, .. } =
             message
         {
             self.addresses.insert(from, addresses.clone());
         }
         // The cluster's time is that of most clocks, so it follows them only if all are read again.
-        if let Message::HeartbeatAnswer { id, wall_ms, .. } = message
+        if let Message::HeartbeatResponse { id, wall_ms, .. } = message
             && self.is_fresh(*id, now)
             && let Some(peer) = self.peers.get_mut(&from)
             && peer.record_clock(*id, *wall_ms)
@@ -354,7 +354,7 @@ impl Heartbeats {
             self.schedule_all_peers();
         }
         // Gossip has called many peers down meanwhile, and each must refute that.
-        if matches!(message, Message::HeartbeatAnswer { .. }) && std::mem::take(&mut self.is_isolated) {
+        if matches!(message, Message::HeartbeatResponse { .. }) && std::mem::take(&mut self.is_isolated) {
             self.schedule_all_peers();
             self.next_round = now;
             self.next_timeout = now;
@@ -365,7 +365,7 @@ impl Heartbeats {
         let is_reached = match message {
             // Answers to requests count too: a busy link may drop heartbeat datagrams while its
             // streams still work.
-            Message::HeartbeatAnswer { .. }
+            Message::HeartbeatResponse { .. }
             | Message::Fetched { .. }
             | Message::Replicated { .. }
             | Message::Forwarded { .. } => true,
@@ -409,7 +409,7 @@ impl Heartbeats {
     /// Marks a peer as out of reach.
     #[cfg(test)]
     pub(crate) fn mark_unreachable(&mut self, node: NodeId) {
-        self.peers.entry(node).or_default().unanswered = UNANSWERED_MAX + 1;
+        self.peers.entry(node).or_default().missed = MISSED_MAX + 1;
     }
 }
 
@@ -465,8 +465,8 @@ mod tests {
         }
     }
 
-    const fn answer(id: RpcId) -> Message {
-        Message::HeartbeatAnswer {
+    const fn response(id: RpcId) -> Message {
+        Message::HeartbeatResponse {
             id,
             wall_ms: id.0,
             addresses: ClientAddresses::new(),
@@ -477,7 +477,7 @@ mod tests {
     fn a_peer_that_sends_but_does_not_answer_is_out_of_reach_until_it_answers() {
         let mut test = Harness::new();
         let first = test.run_timeout(0).unwrap();
-        test.receive(&answer(first));
+        test.receive(&response(first));
         while test.reaches() {
             let id = test.run_timeout(0).unwrap_or(first);
             test.receive(&Message::Heartbeat {
@@ -488,7 +488,7 @@ mod tests {
         assert_eq!(test.now.since(Instant::START).as_millis(), 2_250);
         let prompted = sent_messages(&mut test.out);
         assert_eq!(prompted.len(), 1, "its message prompts a heartbeat");
-        test.receive(&answer(heartbeat_id(&prompted[0].1)));
+        test.receive(&response(heartbeat_id(&prompted[0].1)));
         assert!(test.reaches());
     }
 
@@ -499,7 +499,7 @@ mod tests {
         let id = test.run_timeout(0).unwrap();
         for address in [Some("b:6379"), None, Some("b:6380")] {
             peer.advertise_address(test.now, ClientProtocol::Redis, address.map(str::to_owned));
-            test.receive(&peer.answer(id, 1));
+            test.receive(&peer.response(id, 1));
             assert_eq!(test.heartbeats.redis_address_of(node(2)), address);
         }
         test.heartbeats.mark_unreachable(node(2));
@@ -546,8 +546,8 @@ mod tests {
                 .on_timeout(&mut test.out, now, &peers, &gossip, true);
             for (to, heartbeat) in sent_messages(&mut test.out) {
                 *sent_counts.entry(to).or_default() += 1;
-                let answer = answer(heartbeat_id(&heartbeat));
-                test.heartbeats.on_message(&mut test.out, now, to, &answer);
+                let response = response(heartbeat_id(&heartbeat));
+                test.heartbeats.on_message(&mut test.out, now, to, &response);
             }
         }
         assert!(peers.iter().all(|peer| sent_counts[peer] >= 2), "{sent_counts:?}");

@@ -228,14 +228,14 @@ impl RequestTracker {
     }
 
     /// Records the answer to a call.
-    pub(crate) fn on_answer(
+    pub(crate) fn on_response(
         &mut self,
         now: Instant,
         operation: OpHandle,
         node: NodeId,
         kind: CallKind,
     ) {
-        self.for_each_timeline(operation, |timeline| timeline.answer(node, kind, now));
+        self.for_each_timeline(operation, |timeline| timeline.record_response(node, kind, now));
     }
 
     /// Looks at a message that leaves: it may be a call, or end a forwarded request.

@@ -46,7 +46,7 @@ pub(crate) enum Notice {
     /// The first of the records that the operation has asked this node's store for by key.
     Records(Vec<Result<Option<Bytes>, Unreadable>>),
     /// The answer to a read that the operation has started, with the number that it gave that read.
-    Answered(usize, Box<Response>),
+    ReadResponse(usize, Box<Response>),
     /// A queued waiter or page of a feed has got its permit to read.
     ReadPermit,
 }

@@ -12,11 +12,11 @@
 //! throttles them to protect client traffic.
 //!
 //! - `shared_ranges` determines the pairs and the token ranges that they share.
-//! - `session` runs a comparison on the initiating node; `peer_requests` and `answer` are the peer's side.
+//! - `session` runs a comparison on the initiating node; `peer_requests` and `responses` are the peer's side.
 //! - `merkle` maintains the trees, and `scan` builds and audits them.
 //! - `scrub` uses the same scan to detect corrupt records.
 
-mod answer;
+mod responses;
 mod dropped_buckets;
 pub(crate) mod site_lag;
 mod shared_ranges;
@@ -44,7 +44,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
 use self::{
-    answer::PendingAnswer,
+    responses::PendingResponse,
     dropped_buckets::{DELETE_TASK_ID, BucketDeleter},
     shared_ranges::{SharedRanges, PairKey},
     merkle::{forest::MerkleForest, collection_sections::Sections},
@@ -70,7 +70,7 @@ use crate::{
 /// with other sites, so that those slow ones never hold up local repair.
 const SESSIONS_MAX: usize = 2;
 /// Maximum number of peers' requests that wait for the local store at once.
-const ANSWERS_MAX: usize = 32;
+const PENDING_RESPONSES_MAX: usize = 32;
 /// With more partners than this, the interval between comparisons grows, so that their rate stays the same.
 const PARTNERS_PER_INTERVAL: u32 = 8;
 const TICK: Duration = Duration::from_millis(250);
@@ -106,7 +106,7 @@ pub(crate) struct AntiEntropy {
     shared_ranges: SharedRanges,
     pairs: BTreeMap<PairKey, PairState>,
     sessions: BTreeMap<u64, Session>,
-    answers: BTreeMap<u64, PendingAnswer>,
+    responses: BTreeMap<u64, PendingResponse>,
     next_task: u64,
     next_tick: Instant,
     /// The background scan of the local store pauses until this instant.
@@ -141,7 +141,7 @@ impl AntiEntropy {
             shared_ranges: SharedRanges::default(),
             pairs: BTreeMap::new(),
             sessions: BTreeMap::new(),
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
             next_task: 0,
             next_tick: now,
             scan_paused_until: now,
@@ -337,7 +337,7 @@ impl AntiEntropy {
             if cx.cluster.is_in_remote_site(session.peer) {
                 let ms_ago =
                     u64::try_from(now.since(session.started_at).as_millis()).unwrap_or(u64::MAX);
-                answer::send(
+                responses::send(
                     cx,
                     session.peer,
                     RpcId(0),
@@ -369,20 +369,20 @@ impl AntiEntropy {
     ) {
         self.refresh_pairs(cx);
         match message {
-            TreeMessage::CompareHashes { .. } => self.answer_hash_request(cx, from, id, &message),
+            TreeMessage::CompareHashes { .. } => self.on_hash_request(cx, from, id, &message),
             // In another epoch, the leaves may have other numbers.
             TreeMessage::AskLeaves { epoch, .. } if epoch != cx.cluster.ring.epoch() => {
                 let body = TreeMessage::Sums {
                     readiness: TreeReadiness::EpochMismatch,
                     differing: Vec::new(),
                 };
-                answer::send(cx, from, id, body);
+                responses::send(cx, from, id, body);
             }
             TreeMessage::AskLeaves { .. }
             | TreeMessage::AskChunks { .. }
             | TreeMessage::Pull { .. }
             | TreeMessage::Push { .. } => {
-                self.start_answer(cx, from, id, message);
+                self.start_response(cx, from, id, message);
             }
             TreeMessage::Agreed { placement, ms_ago } => {
                 self.record_peer_in_sync(cx, (from, placement), ms_ago);
@@ -423,16 +423,16 @@ impl AntiEntropy {
         }
         if matches!(done, JobResult::Refused(Refusal::EqualDotsDiffer)) {
             let session = self.sessions.get(&task).map(|session| session.peer);
-            let from = session.or_else(|| self.answers.get(&task).map(|answer| answer.from));
+            let from = session.or_else(|| self.responses.get(&task).map(|response| response.from));
             cx.out.event(Event::EqualDotsDiffer {
                 key: record_key.clone(),
                 from: from.unwrap_or(cx.cluster.me),
             });
         }
         let gc_epoch = cx.replica.gc_epoch(record_key.token);
-        if let Some(answer) = self.answers.get_mut(&task) {
-            answer.on_job_done(record_key, done, gc_epoch);
-            self.advance_answer(cx, task);
+        if let Some(response) = self.responses.get_mut(&task) {
+            response.on_job_done(record_key, done, gc_epoch);
+            self.advance_response(cx, task);
         } else {
             self.with_session(cx, task, |session, _, _| {
                 session.on_job_done(record_key, &done, gc_epoch);
@@ -464,16 +464,16 @@ impl AntiEntropy {
             sections: &self.sections,
             shared_ranges: &self.shared_ranges,
         };
-        for (task, answer) in &mut self.answers {
-            match answer.on_page_scanned(cx, &mut trees, ticket, items, more) {
+        for (task, response) in &mut self.responses {
+            match response.on_page_scanned(cx, &mut trees, ticket, items, more) {
                 None => {}
                 Some(false) => return,
                 Some(true) => {
                     let task = *task;
-                    if let Some(answer) = self.answers.remove(&task) {
-                        let to = answer.from;
-                        let rpc = answer.rpc;
-                        answer::send(cx, to, rpc, answer.into_message());
+                    if let Some(response) = self.responses.remove(&task) {
+                        let to = response.from;
+                        let rpc = response.rpc;
+                        responses::send(cx, to, rpc, response.into_message());
                     }
                     return;
                 }
@@ -554,7 +554,7 @@ impl AntiEntropy {
     pub(crate) fn load(&self) -> Vec<(&'static str, usize, usize)> {
         vec![
             ("tree_sessions", self.sessions.len(), 2 * SESSIONS_MAX),
-            ("tree_answers", self.answers.len(), ANSWERS_MAX),
+            ("tree_answers", self.responses.len(), PENDING_RESPONSES_MAX),
             (
                 "tree_doubts",
                 self.forest.rescan_count(),

@@ -86,9 +86,9 @@ impl Components {
                 self.directory
                     .on_identity_stored(&mut shared.cx(), identity);
             }
-            Continuation::IncarnationTable(version, to, answer) => {
+            Continuation::IncarnationTable(version, to, response) => {
                 self.directory
-                    .on_incarnations_stored(cx, version, to, *answer);
+                    .on_incarnations_stored(cx, version, to, *response);
             }
             Continuation::GcEpochRaised(raise) => {
                 let first = apply_stored_gc_epoch(cx, raise);

@@ -36,7 +36,7 @@ use crate::{
         outbox::Outbox,
     },
     message::{
-        AnnounceAnswer, Message, Principal, Role, RpcId, WriteAck, handoff::HandoffReceipt, range::Row,
+        AnnounceResponse, Message, Principal, Role, RpcId, WriteAck, handoff::HandoffReceipt, range::Row,
         ring::RingMessage,
     },
     model::{
@@ -309,11 +309,11 @@ impl Fixture {
 
     /// Delivers a message to the node from the peer with this number.
     pub(crate) fn receive(&mut self, from: usize, message: Message) {
-        self.answer(node(from), message);
+        self.receive_from(node(from), message);
     }
 
     /// Delivers a message to the node from the peer with this id; [`receive`](Self::receive) takes a number.
-    pub(crate) fn answer(&mut self, from: NodeId, message: Message) {
+    pub(crate) fn receive_from(&mut self, from: NodeId, message: Message) {
         self.node.handle_message(self.now, from, message);
         self.drain_outputs();
     }
@@ -368,7 +368,7 @@ impl Fixture {
             me: self.gossip_update(witness),
             updates: vec![down],
         };
-        self.answer(witness, Message::Gossip(message));
+        self.receive_from(witness, Message::Gossip(message));
     }
 
     /// Brings all stopped peers back up.
@@ -380,12 +380,12 @@ impl Fixture {
                 me: self.gossip_update(from),
                 updates: Vec::new(),
             };
-            self.answer(from, Message::Gossip(message));
+            self.receive_from(from, Message::Gossip(message));
             let id = RpcId(0);
             let wall_ms = self.now.wall_ms;
-            self.answer(
+            self.receive_from(
                 from,
-                Message::HeartbeatAnswer {
+                Message::HeartbeatResponse {
                     id,
                     wall_ms,
                     addresses: [].into(),
@@ -422,7 +422,7 @@ impl Fixture {
 
     fn deliver(&mut self, to: NodeId, message: Message) {
         let is_down = self.down.contains(&to);
-        let answer = match &message {
+        let response = match &message {
             Message::Announce { .. }
             | Message::Status { .. }
             | Message::Heartbeat { .. }
@@ -439,7 +439,7 @@ impl Fixture {
                     _ => DirectoryVerdict::AcceptedReplacement,
                 };
                 let (number, mark) = process.incarnations.newest();
-                Message::Announced(AnnounceAnswer {
+                Message::Announced(AnnounceResponse {
                     uuid: process.uuid,
                     number,
                     nonce: mark,
@@ -452,7 +452,7 @@ impl Fixture {
                 id: *id,
                 status: Box::<NodeStatus>::default(),
             },
-            Message::Heartbeat { id, .. } => Message::HeartbeatAnswer {
+            Message::Heartbeat { id, .. } => Message::HeartbeatResponse {
                 addresses: [].into(),
                 id: *id,
                 wall_ms: self.now.wall_ms,
@@ -472,7 +472,7 @@ impl Fixture {
             }
             _ => return self.sent.push_back((to, message)),
         };
-        self.node.handle_message(self.now, to, answer);
+        self.node.handle_message(self.now, to, response);
     }
 
     /// Applies these writes directly to the simulated disk, bypassing the node.
@@ -613,7 +613,7 @@ impl Fixture {
 
     pub(crate) fn expect_ring_status(&self, request: u64) -> &RingStatus {
         match self.reply(request) {
-            Some(Response::RingChange(answer)) => answer,
+            Some(Response::RingChange(response)) => response,
             other => panic!("no answer about the ring: {other:?}"),
         }
     }
@@ -669,13 +669,13 @@ impl Fixture {
             verdicts,
             time_share: 1_000,
         };
-        self.answer(from, Message::Receipt { id, reply });
+        self.receive_from(from, Message::Receipt { id, reply });
     }
 
     /// Delivers a replica's acknowledgement that a record is durable.
     pub(crate) fn ack_durable(&mut self, from: NodeId, id: RpcId) {
         let verdict = WriteAck::Durable;
-        self.answer(from, Message::Replicated { id, verdict });
+        self.receive_from(from, Message::Replicated { id, verdict });
     }
 
     /// Builds the encoded record of a key as it would be after one write on another replica.

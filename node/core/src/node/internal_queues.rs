@@ -150,7 +150,7 @@ impl Components {
                 strong::acceptor::on_vote_stored(cx, node, id, record_key, done);
             }
             Caller::PeerRead(node, id, omissions) => {
-                peer_requests::answer_fetch(cx, node, id, omissions, record_key, done);
+                peer_requests::respond_to_fetch(cx, node, id, omissions, record_key, done);
             }
             Caller::LaggingPeer(node, id) => {
                 peer_requests::send_whole_record(cx, &mut self.operations, node, id, record_key, &done);

@@ -137,9 +137,9 @@ impl Components {
                 self.directory
                     .handle_announcement(cx, from, &process, left, &known);
             }
-            Message::Announced(answer) => self.directory.on_announce_answer(cx, from, answer),
+            Message::Announced(response) => self.directory.on_announce_response(cx, from, response),
             Message::Heartbeat { id, .. } => cx.send_wall_clock(from, id),
-            Message::HeartbeatAnswer { id, wall_ms, .. } => cx.record_peer_clock(from, id, wall_ms),
+            Message::HeartbeatResponse { id, wall_ms, .. } => cx.record_peer_clock(from, id, wall_ms),
             Message::Gossip(message) => shared.cluster.handle_gossip(from, message),
         }
     }
@@ -150,7 +150,7 @@ impl Components {
         if cx.repairs.on_verdict(cx.out, from, id, &verdict) {
             cx.out
                 .activity
-                .on_answer(cx.now.mono, OpHandle::of(id), from, CallKind::Write);
+                .on_response(cx.now.mono, OpHandle::of(id), from, CallKind::Write);
         } else {
             self.operations
                 .deliver_reply(cx, from, id, Message::Replicated { id, verdict });
@@ -195,7 +195,7 @@ impl Components {
         body: MaintenanceMessage,
     ) {
         let cx = &mut shared.cx();
-        let answer = match body {
+        let response = match body {
             MaintenanceMessage::Scrub(AskScrub { begin }) => {
                 MaintenanceMessage::Scrubbing(self.anti_entropy.on_scrub_request(cx, begin))
             }
@@ -212,8 +212,8 @@ impl Components {
             MaintenanceMessage::SetShare(theirs) => {
                 let latest = theirs.max(cx.governor.transfer_share);
                 let body = MaintenanceMessage::CurrentShare(latest);
-                let answer = Box::new(Message::Maintenance { id, body });
-                return transfer_share::adopt(cx, latest, Continuation::Send(from, answer));
+                let response = Box::new(Message::Maintenance { id, body });
+                return transfer_share::adopt(cx, latest, Continuation::Send(from, response));
             }
             MaintenanceMessage::ListCredentials => {
                 MaintenanceMessage::Credentials(cx.cluster.host_status.credentials.clone())
@@ -248,7 +248,7 @@ impl Components {
                 );
             }
         };
-        let message = Message::Maintenance { id, body: answer };
+        let message = Message::Maintenance { id, body: response };
         shared.out.send(from, TrafficClass::Control, message);
     }
 

@@ -111,11 +111,11 @@ impl Components {
         let SharedState { cluster, out, .. } = shared;
         cluster.forget_node(out, name)?;
         let own = self.own_progress(&shared.cx());
-        let mut answer = ring_status(&shared.cx(), self.staging.staged(), &self.reports, &own);
-        answer.forgotten = true;
-        answer.note =
+        let mut status = ring_status(&shared.cx(), self.staging.staged(), &self.reports, &own);
+        status.forgotten = true;
+        status.note =
             format!("{name} was not in the ring and has been removed from the member list");
-        let response = Response::RingChange(Box::new(answer));
+        let response = Response::RingChange(Box::new(status));
         shared.cx().reply(origin, response);
         Ok(())
     }

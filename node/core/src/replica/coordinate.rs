@@ -18,7 +18,7 @@ use super::{
 use crate::{
     model::versions::{
         WriteChecks, ApplyOutcome, OpId, ReceiveError, MergeOutcome, VersionSet, VersionWrite,
-        counter::{Answer, IncrementArgs},
+        counter::{AckState, IncrementArgs},
         mode::{
             WriteEffect, document, lww,
             restore::{self, RestorePayload, RestoreAs},
@@ -112,7 +112,7 @@ impl Replica {
                 };
                 // A rejected increment has never left this node, so it needs no tracking.
                 check_record_size(&location.key, seen, stored, bytes_max, now_ms)
-                    .inspect_err(|_| self.counters.record_outcome(dot, Answer::Acknowledged))?;
+                    .inspect_err(|_| self.counters.record_outcome(dot, AckState::Acknowledged))?;
                 let result = JobResult::Coordinated {
                     dot: Some(dot),
                     changes: count,

@@ -14,18 +14,18 @@ use crate::model::{
     limits::Limits,
     versions::{
         Actor, ApplyOutcome, Dot, Minter, NewActorRule, VersionSet, VersionWrite,
-        counter::{Answer, Counter, CounterRefusal, IncrementArgs, WindowEnd, Increment},
+        counter::{AckState, Counter, CounterRefusal, IncrementArgs, WindowEnd, Increment},
     },
 };
 
 /// The most increments without an acknowledgement that a node remembers. Then it ends all its shards.
-const UNANSWERED_MAX: usize = 16_384;
+const UNACKNOWLEDGED_MAX: usize = 16_384;
 
 #[derive(Debug)]
 pub(crate) struct Counters {
     /// The increments that this process has coordinated and not acknowledged. Their retries may come late,
     /// so they must become duplicates when they leave the list of their shard.
-    unanswered: BTreeMap<Dot, Answer>,
+    unacknowledged: BTreeMap<Dot, AckState>,
     pub(crate) fallback_shards: FallbackShards,
     /// See [`Limits::recent_increments`].
     recent_increments: usize,
@@ -36,7 +36,7 @@ pub(crate) struct Counters {
 impl Counters {
     pub(super) fn new(limits: &Limits) -> Self {
         Self {
-            unanswered: BTreeMap::new(),
+            unacknowledged: BTreeMap::new(),
             fallback_shards: FallbackShards::new(limits.hints_max),
             recent_increments: limits.recent_increments,
             shards_max: limits.counter_shards_max,
@@ -76,10 +76,10 @@ impl Counters {
             return Ok(ApplyOutcome::AlreadyApplied);
         }
         admitted.map_err(Refusal::from)?;
-        if self.unanswered.len() >= UNANSWERED_MAX {
+        if self.unacknowledged.len() >= UNACKNOWLEDGED_MAX {
             // No increment leaves the list of a shard that has ended.
             minter.retire_actors();
-            self.unanswered.clear();
+            self.unacknowledged.clear();
         }
         counter.expire(write.now_ms);
         let new_end = args.map_or(WindowEnd::NEVER, |args| {
@@ -104,7 +104,7 @@ impl Counters {
                 self.recent_increments,
                 |dot| self.increment_outcome(dot),
             )?;
-            self.unanswered.insert(dot, Answer::Open);
+            self.unacknowledged.insert(dot, AckState::Pending);
             dot
         } else {
             counter.deleted_ms = counter.deleted_ms.max(at_ms);
@@ -160,9 +160,9 @@ impl Counters {
         actor.map_err(|_| Refusal::Limit(Limit::EpochLease))
     }
 
-    fn increment_outcome(&self, dot: Dot) -> Answer {
-        let answer = self.unanswered.get(&dot);
-        answer.copied().unwrap_or(Answer::Acknowledged)
+    fn increment_outcome(&self, dot: Dot) -> AckState {
+        let ack_state = self.unacknowledged.get(&dot);
+        ack_state.copied().unwrap_or(AckState::Acknowledged)
     }
 
     /// Lets the write of a fallback build on the hint that it has delivered last, if that is of a counter.
@@ -183,9 +183,9 @@ impl Counters {
     }
 
     /// Records how the write with this dot has ended, if it is an increment.
-    pub(crate) fn record_outcome(&mut self, dot: Dot, answer: Answer) {
-        if self.unanswered.remove(&dot).is_some() && answer == Answer::Missing {
-            self.unanswered.insert(dot, answer);
+    pub(crate) fn record_outcome(&mut self, dot: Dot, ack_state: AckState) {
+        if self.unacknowledged.remove(&dot).is_some() && ack_state == AckState::Unacknowledged {
+            self.unacknowledged.insert(dot, ack_state);
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::model::{
         VersionSet,
         strong::{
             Ballot, Round,
-            apply::{BucketVersionFloor, OpAnswer, StrongCommand},
+            apply::{BucketVersionFloor, OpResult, StrongCommand},
         },
     },
 };
@@ -59,7 +59,7 @@ pub(crate) enum PaxosResult {
         stored: Arc<StoredRecord>,
         /// The encoded delta, if it is worth sending instead of the record.
         delta: Option<Bytes>,
-        answers: Vec<OpAnswer>,
+        results: Vec<OpResult>,
         ballot_hashes: Arc<[u64]>,
     },
     /// Nothing was applied: the proposer must first collect promises for a round higher than `highest_round`.

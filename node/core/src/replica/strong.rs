@@ -229,10 +229,10 @@ impl Replica {
         let ballot = Ballot { round, n: n + 1 };
         let version_min = self.gc_epochs.of_slot(slot_of(location.key.token)).get();
         let floor = proposal.version_floor.of_key(version_min);
-        let (next, answers) =
+        let (next, results) =
             apply::apply(&base, ballot, floor, &proposal.commands, proposal.now_ms);
         assert_eq!(
-            answers.len(),
+            results.len(),
             proposal.commands.len(),
             "each operation has one outcome"
         );
@@ -260,7 +260,7 @@ impl Replica {
         let result = JobResult::Strong(PaxosResult::Proposed {
             stored,
             delta,
-            answers,
+            results,
             ballot_hashes,
         });
         Ok((result, JobWait::ForVote(AcceptorVote::Accepted(ballot), changed)))

@@ -266,7 +266,7 @@ impl Cx<'_> {
             } => {
                 self.load.bytes -= bytes;
                 self.out
-                    .notify(query, Notice::Answered(number, Box::new(response)));
+                    .notify(query, Notice::ReadResponse(number, Box::new(response)));
             }
         }
     }

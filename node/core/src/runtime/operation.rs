@@ -149,8 +149,8 @@ impl Operations {
     fn step(&mut self, cx: &mut Cx<'_>, handle: OpHandle, input: Input) {
         self.register_spawned(cx);
         // A request can outlive this operation, and must not blame a node for a reply that was not needed.
-        if let Some((node, kind)) = input.answered_call(cx.cluster.me) {
-            cx.out.activity.on_answer(cx.now.mono, handle, node, kind);
+        if let Some((node, kind)) = input.completed_call(cx.cluster.me) {
+            cx.out.activity.on_response(cx.now.mono, handle, node, kind);
         }
         let Some(running) = self.running.get_mut(&handle) else {
             return;

@@ -36,7 +36,7 @@ pub(crate) enum Input {
 
 impl Input {
     /// Returns the call that this input ends, for the timeline of its request.
-    pub(super) fn answered_call(&self, me: NodeId) -> Option<(NodeId, CallKind)> {
+    pub(super) fn completed_call(&self, me: NodeId) -> Option<(NodeId, CallKind)> {
         match self {
             Self::Reply(reply) => match &reply.body {
                 ReplyBody::Message(message) => Some((reply.from, CallKind::of_reply(message)?)),

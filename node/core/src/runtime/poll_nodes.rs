@@ -28,11 +28,11 @@ pub(crate) fn poll_nodes<C: Call + Clone>(
     report: impl Fn(&Cx<'_>, &Gather<C>) -> Response + Send + 'static,
 ) {
     let handle = cx.out.new_handle();
-    let mut answers = Gather::new(handle);
-    answers.call_all(cx, nodes, call);
+    let mut responses = Gather::new(handle);
+    responses.call_all(cx, nodes, call);
     let op = PollNodesOp {
         origin,
-        answers,
+        responses,
         report: Box::new(report),
         deadline,
     };
@@ -43,7 +43,7 @@ type ReportFn<C> = dyn Fn(&Cx<'_>, &Gather<C>) -> Response + Send;
 
 struct PollNodesOp<C: Call> {
     origin: Origin,
-    answers: Gather<C>,
+    responses: Gather<C>,
     report: Box<ReportFn<C>>,
     deadline: Instant,
 }
@@ -51,17 +51,17 @@ struct PollNodesOp<C: Call> {
 impl<C: Call> Operation for PollNodesOp<C> {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Reply(reply) => self.answers.record_reply(cx, reply),
+            Input::Reply(reply) => self.responses.record_reply(cx, reply),
             Input::Timeout => {}
             Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {
                 return self.wait();
             }
         }
-        if cx.now.mono < self.deadline && self.answers.pending().any(|node| cx.cluster.is_up(node))
+        if cx.now.mono < self.deadline && self.responses.pending().any(|node| cx.cluster.is_up(node))
         {
             return self.wait();
         }
-        cx.finish(self.origin, (self.report)(cx, &self.answers))
+        cx.finish(self.origin, (self.report)(cx, &self.responses))
     }
 
     fn wait(&self) -> Flow {
@@ -71,6 +71,6 @@ impl<C: Call> Operation for PollNodesOp<C> {
 
 impl<C: Call> fmt::Debug for PollNodesOp<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Survey").field(&self.answers).finish()
+        f.debug_tuple("Survey").field(&self.responses).finish()
     }
 }

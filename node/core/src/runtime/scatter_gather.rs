@@ -36,7 +36,7 @@ pub(crate) struct PendingCall<C> {
 #[derive(Debug)]
 enum CallState<C, A> {
     Pending(PendingCall<C>),
-    Answered(A),
+    Responded(A),
 }
 
 /// The calls of type `C` that an operation has made in its current round. An *answer*, of type `A`, is what
@@ -121,8 +121,8 @@ impl<C: Call, A> Gather<C, A> {
     }
 
     /// Sets a node's answer. The node need not have been asked: the local replica answers without a message.
-    pub(crate) fn record(&mut self, node: NodeId, answer: A) {
-        self.nodes.insert(node, CallState::Answered(answer));
+    pub(crate) fn record(&mut self, node: NodeId, response: A) {
+        self.nodes.insert(node, CallState::Responded(response));
     }
 
     /// Starts the timer of this round.
@@ -187,13 +187,13 @@ impl<C: Call, A> Gather<C, A> {
         self.nodes.contains_key(&node)
     }
 
-    pub(crate) fn has_answered(&self, node: NodeId) -> bool {
-        self.answer(node).is_some()
+    pub(crate) fn has_responded(&self, node: NodeId) -> bool {
+        self.response(node).is_some()
     }
 
     /// True if the nodes that have answered meet the quorum.
     pub(crate) fn meets_quorum(&self, quorum: &Quorum) -> bool {
-        quorum.is_met(|node| self.has_answered(node))
+        quorum.is_met(|node| self.has_responded(node))
     }
 
     /// True if no node is pending.
@@ -215,7 +215,7 @@ impl<C: Call, A> Gather<C, A> {
     pub(crate) fn pending_request(&self, node: NodeId) -> Option<&PendingCall<C>> {
         match self.nodes.get(&node)? {
             CallState::Pending(pending) => Some(pending),
-            CallState::Answered(_) => None,
+            CallState::Responded(_) => None,
         }
     }
 
@@ -225,43 +225,43 @@ impl<C: Call, A> Gather<C, A> {
             .iter()
             .filter_map(|(node, progress)| match progress {
                 CallState::Pending(pending) => Some((*node, pending)),
-                CallState::Answered(_) => None,
+                CallState::Responded(_) => None,
             })
     }
 
-    pub(crate) fn answer(&self, node: NodeId) -> Option<&A> {
+    pub(crate) fn response(&self, node: NodeId) -> Option<&A> {
         match self.nodes.get(&node)? {
             CallState::Pending(_) => None,
-            CallState::Answered(answer) => Some(answer),
+            CallState::Responded(response) => Some(response),
         }
     }
 
-    pub(crate) fn answers(&self) -> impl Iterator<Item = (NodeId, &A)> {
+    pub(crate) fn responses(&self) -> impl Iterator<Item = (NodeId, &A)> {
         self.nodes
             .iter()
             .filter_map(|(node, progress)| match progress {
                 CallState::Pending(_) => None,
-                CallState::Answered(answer) => Some((*node, answer)),
+                CallState::Responded(response) => Some((*node, response)),
             })
     }
 
     /// Ends the round, and returns its answers. The id stays until the next [`restart`](Self::restart).
-    pub(crate) fn take_answers(&mut self) -> LiteMap<NodeId, A> {
+    pub(crate) fn take_responses(&mut self) -> LiteMap<NodeId, A> {
         self.timer = None;
         let nodes = std::mem::take(&mut self.nodes).into_iter();
-        let answers = nodes.filter_map(|(node, progress)| match progress {
+        let responses = nodes.filter_map(|(node, progress)| match progress {
             CallState::Pending(_) => None,
-            CallState::Answered(answer) => Some((node, answer)),
+            CallState::Responded(response) => Some((node, response)),
         });
-        answers.collect()
+        responses.collect()
     }
 }
 
 impl<C: Call> Gather<C> {
     /// [Accepts](Self::accept) a reply, and records it as it is.
     pub(crate) fn record_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) {
-        if let Some((from, answer)) = self.accept(cx, reply) {
-            self.record(from, answer);
+        if let Some((from, response)) = self.accept(cx, reply) {
+            self.record(from, response);
         }
     }
 }

@@ -377,11 +377,11 @@ fn begin_write(
 /// True if this fallback asks the owners before it coordinates a write from `sender`. An owner keeps its
 /// actor for a key, whereas a fallback needs new ones, which stay in the key's version vector.
 fn should_try_owners_first(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -> bool {
-    let may_answer = |owner: &NodeId| *owner != sender && cx.cluster.reaches(*owner);
+    let may_respond = |owner: &NodeId| *owner != sender && cx.cluster.reaches(*owner);
     let owners = cx.cluster.serving_owners(&write.record_key);
     // This node sends a write to itself only after it has asked them. A write that is sent again may have
     // waited for the same owners already, and a second wait would use up its time.
-    sender != cx.cluster.me && !write.timing.retry.is_resent() && owners.iter().any(may_answer)
+    sender != cx.cluster.me && !write.timing.retry.is_resent() && owners.iter().any(may_respond)
 }
 
 /// Returns the role in which this node coordinates a write, or None if another node should.

@@ -32,7 +32,7 @@ use crate::{
     model::{
         gc_epoch::GcEpoch,
         quorum::{Nodes, Quorum, Threshold},
-        versions::{Dot, VersionSet, counter::Answer},
+        versions::{Dot, VersionSet, counter::AckState},
     },
     replica::{Caller, JobResult, Job, OpHandle},
     runtime::{
@@ -277,7 +277,7 @@ impl PageOp {
         let reaches = |node| cx.cluster.reaches(node);
         match self.phase {
             PagePhase::CheckingAbsence(_, stale_at) if stale_at <= cx.now.mono => return self.finish(cx),
-            PagePhase::CheckingAbsence(..) if self.lookups.has_answered(cx.cluster.me) => {
+            PagePhase::CheckingAbsence(..) if self.lookups.has_responded(cx.cluster.me) => {
                 let is_complete = !self.lookups.pending().any(reaches);
                 if is_complete || self.has_waited_enough(cx, Entry::has_read_quorum) {
                     cx.batch_jobs(|cx| self.mint(cx));
@@ -421,21 +421,21 @@ impl PageOp {
             .iter()
             .filter(|entry| has_minted && !entry.is_skipped)
         {
-            let (outcome, answer) = if entry.has_write_quorum() {
+            let (outcome, ack) = if entry.has_write_quorum() {
                 let holders = entry
                     .acks
                     .iter()
                     .filter_map(|node| self.entries_by_node.find_index(node).ok());
                 (
                     PageOutcome::Written(holders.collect()),
-                    Answer::Acknowledged,
+                    AckState::Acknowledged,
                 )
             } else {
-                (PageOutcome::Unknown, Answer::Missing)
+                (PageOutcome::Unknown, AckState::Unacknowledged)
             };
             outcomes[entry.position] = outcome;
             if let Some(dot) = entry.dot {
-                cx.replica.counters.record_outcome(dot, answer);
+                cx.replica.counters.record_outcome(dot, ack);
             }
         }
         let replicas = self

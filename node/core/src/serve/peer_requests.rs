@@ -151,7 +151,7 @@ pub(crate) fn repair_lagging(cx: &mut Cx<'_>, record_key: &RecordKey, missing: &
 }
 
 /// Sends this node's copy to the peer that reads it.
-pub(crate) fn answer_fetch(
+pub(crate) fn respond_to_fetch(
     cx: &mut Cx<'_>,
     node: NodeId,
     id: RpcId,

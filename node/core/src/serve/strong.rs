@@ -128,7 +128,7 @@ pub(crate) fn to_get_reply(
     key: &RecordKey,
     state: &VersionSet,
     contacted: usize,
-    answered: usize,
+    responded: usize,
 ) -> GetReply {
     // Show a value even if it has expired during the read. It is gone only once the owners have
     // agreed on its deletion. Hiding it earlier would let a later read show it again.
@@ -143,7 +143,7 @@ pub(crate) fn to_get_reply(
             .collect(),
         context: Some(sign_context(cx, key, number)),
         contacted: count(contacted),
-        answered: count(answered),
+        responded: count(responded),
         fallbacks: 0,
         replicas: cx.cluster.replicas_to_report(key.bucket),
         version: Some(number),

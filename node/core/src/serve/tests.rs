@@ -72,7 +72,7 @@ fn respond_to_fetches(fixture: &mut Fixture) -> usize {
             let state = stored.map_or(ReplicaState::Absent, |(_, record)| {
                 ReplicaState::Present(record)
             });
-            fixture.answer(from, fetch_reply(id, state));
+            fixture.receive_from(from, fetch_reply(id, state));
             gets.insert(id);
         }
     }
@@ -172,7 +172,7 @@ fn a_copy_that_was_refused_does_not_count() {
     let copies = fixture.take_replicates();
     let (from, id) = copies[0];
     let verdict = WriteAck::Overloaded(Limit::StoreQueueBytes);
-    fixture.answer(from, Message::Replicated { id, verdict });
+    fixture.receive_from(from, Message::Replicated { id, verdict });
     assert!(fixture.reply(put).is_none());
     fixture.ack_durable(copies[1].0, copies[1].1);
     assert_eq!(fixture.expect_written(put).durable_on.len(), 2);
@@ -184,7 +184,7 @@ fn a_write_without_a_quorum_says_why_each_replica_is_missing() {
     let put = fixture.put(&fixture.key(true), |write| write.timeout_ms = 1_000);
     let (from, id) = fixture.take_replicates()[0];
     let verdict = WriteAck::Overloaded(Limit::DiskFull);
-    fixture.answer(from, Message::Replicated { id, verdict });
+    fixture.receive_from(from, Message::Replicated { id, verdict });
     fixture.advance_ms(1_500);
     let Some(Response::Error(error)) = fixture.reply(put) else {
         panic!("one copy is too few");
@@ -296,8 +296,8 @@ fn a_write_goes_to_a_replica_and_after_a_while_to_the_next() {
     assert!(write.retry, "the first replica may have applied it");
     assert_eq!(write.op_id, first[0].1.1.op_id);
     let response = Response::Written(quorate_wire::WriteReply::default());
-    let answer = Message::Forwarded { id: *id, response };
-    fixture.answer(*to, answer);
+    let message = Message::Forwarded { id: *id, response };
+    fixture.receive_from(*to, message);
     fixture.expect_written(put);
 }
 
@@ -313,7 +313,7 @@ fn a_write_on_a_damaged_record_goes_to_another_replica() {
     let (to, (id, write)) = &forwarded[0];
     assert!(!write.retry, "nobody has applied it");
     let response = Response::Written(quorate_wire::WriteReply::default());
-    fixture.answer(*to, Message::Forwarded { id: *id, response });
+    fixture.receive_from(*to, Message::Forwarded { id: *id, response });
     fixture.expect_written(put);
     assert!(fixture.take_replicates().is_empty());
 }
@@ -366,7 +366,7 @@ fn a_majority_read_repairs_before_it_answers() {
     let (from, id) = take_fetches(&mut fixture)[0];
     let state = ReplicaState::Present(fixture.record(&key, "newer"));
     fixture.hold_disk();
-    fixture.answer(from, fetch_reply(id, state));
+    fixture.receive_from(from, fetch_reply(id, state));
     assert!(
         fixture.reply(get).is_none(),
         "this node does not have it on disk yet"
@@ -390,10 +390,10 @@ fn a_read_that_begins_again_does_not_count_the_repair_with_its_previous_result()
     let second = put(Some(&first), &mut minter(8), 2, &[], Some("second"));
     let record_key = fixture.record_key(&key);
     let state = |version_set| ReplicaState::Present(record(&record_key, version_set));
-    fixture.answer(from, fetch_reply(id, state(first)));
+    fixture.receive_from(from, fetch_reply(id, state(first)));
     fixture.release_one(); // The new ring: the read begins again.
     let (from, id) = take_fetches(&mut fixture)[0];
-    fixture.answer(from, fetch_reply(id, state(second)));
+    fixture.receive_from(from, fetch_reply(id, state(second)));
     fixture.release_one(); // The first repair.
     assert!(fixture.reply(get).is_none());
     fixture.release_disk();
@@ -407,7 +407,7 @@ fn an_unreadable_record_is_no_absent_key() {
     let get = fixture.get(&key, 2);
     let (from, id) = take_fetches(&mut fixture)[0];
     let damaged = fetch_reply(id, ReplicaState::Unreadable);
-    fixture.answer(from, damaged);
+    fixture.receive_from(from, damaged);
     assert!(fixture.reply(get).is_none());
     let next = take_fetches(&mut fixture);
     assert_eq!(next.len(), 1, "another replica is asked instead");

@@ -25,7 +25,7 @@ struct FakeStrongKey {
 }
 
 impl FakeStrongKey {
-    fn answer(&mut self, request: &Request) -> Response {
+    fn respond(&mut self, request: &Request) -> Response {
         match request {
             Request::Get(_) => {
                 let sibling = self.value.clone().map(|value| Version {
@@ -115,7 +115,7 @@ fn with_siblings_a_new_expiry_is_a_renewal_and_a_racing_delete_wins() {
         let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Siblings);
         queue.push(job(0, command));
         let read = queue.advance(None, &mut env).request.unwrap();
-        let write = queue.advance(Some(register.answer(&read)), &mut env).request;
+        let write = queue.advance(Some(register.respond(&read)), &mut env).request;
         assert!(matches!(write, Some(Request::Put(put)) if put.update == update));
         let deleted = Response::Error(ErrorBody::new(ErrorCode::NotFound, "no value"));
         assert_eq!(queue.advance(Some(deleted), &mut env).request, Some(read));
@@ -134,9 +134,9 @@ fn a_causal_put_keeps_its_position_in_the_queue_and_is_sent_alone() {
     queue.push(job(2, "append k c"));
     let mut register = FakeStrongKey::default();
     let mut puts = Vec::new();
-    let mut answer = None;
-    while let Some(request) = queue.advance(answer, &mut Env::new(1)).request {
-        answer = Some(register.answer(&request));
+    let mut response = None;
+    while let Some(request) = queue.advance(response, &mut Env::new(1)).request {
+        response = Some(register.respond(&request));
         if let Request::Put(put) = request {
             puts.push((put.value.unwrap(), put.context));
         }
@@ -158,11 +158,11 @@ fn run(register: &mut FakeStrongKey, commands: &[&str]) -> Vec<Reply> {
         queue.push(job(0, command));
         let mut progress = queue.advance(None, &mut env);
         loop {
-            for (_, answers) in progress.done {
-                replies.extend(answers.unwrap().unwrap());
+            for (_, results) in progress.done {
+                replies.extend(results.unwrap().unwrap());
             }
             let Some(request) = progress.request else { break };
-            progress = queue.advance(Some(register.answer(&request)), &mut env);
+            progress = queue.advance(Some(register.respond(&request)), &mut env);
         }
     }
     replies
@@ -183,19 +183,19 @@ fn run_batch_at(
         queue.push(job(0, command));
     }
     let mut env = Env::new(1);
-    let mut answers = Vec::new();
+    let mut results = Vec::new();
     let mut requests = 0;
     let mut response = None;
     env.time_ms = time_ms;
     env.value_bytes_max = VALUE_BYTES_MAX;
     loop {
         let progress = queue.advance(response, &mut env);
-        answers.extend(progress.done.into_iter().map(|(_, answers)| answers));
+        results.extend(progress.done.into_iter().map(|(_, results)| results));
         let Some(request) = progress.request else {
-            return (answers, requests);
+            return (results, requests);
         };
         requests += 1;
-        response = Some(register.answer(&request));
+        response = Some(register.respond(&request));
     }
 }
 
@@ -203,8 +203,8 @@ fn run_batch_at(
 fn a_value_that_is_too_large_fails_no_other_command() {
     let mut register = FakeStrongKey::default();
     let commands = ["append k a", "setrange k 20000 x", "append k b", "get k"];
-    let (answers, _) = run_batch(&mut register, &commands);
-    let passed: Vec<bool> = answers.iter().map(Result::is_ok).collect();
+    let (results, _) = run_batch(&mut register, &commands);
+    let passed: Vec<bool> = results.iter().map(Result::is_ok).collect();
     assert_eq!(passed, [true, false, true, true]);
     assert_eq!(register.value.unwrap(), "ab");
 }
@@ -243,7 +243,7 @@ fn many_steps_large_values_and_patterns_are_heavy() {
             value: Some(vec![0; bytes].into()),
             ..FakeStrongKey::default()
         };
-        queue.is_cheap(Some(&register.answer(&read)))
+        queue.is_cheap(Some(&register.respond(&read)))
     };
     assert!(is_cheap("bitcount k", 1, 10_000));
     assert!(!is_cheap("bitcount k", 100, 10_000));
@@ -374,14 +374,14 @@ fn a_transaction_runs_only_if_the_watched_version_is_still_there() {
     }
     let read = queue.advance(None, &mut env).request.unwrap();
     let written = queue
-        .advance(Some(register.answer(&read)), &mut env)
+        .advance(Some(register.respond(&read)), &mut env)
         .request
         .unwrap();
     let done = queue
-        .advance(Some(register.answer(&written)), &mut env)
+        .advance(Some(register.respond(&written)), &mut env)
         .done;
-    let answers: Vec<Replies> = done.into_iter().map(|(_, answers)| answers).collect();
-    assert_eq!(answers, [Ok(Some(vec![Reply::Integer(2)])), Ok(None)]);
+    let results: Vec<Replies> = done.into_iter().map(|(_, results)| results).collect();
+    assert_eq!(results, [Ok(Some(vec![Reply::Integer(2)])), Ok(None)]);
 }
 
 proptest! {
@@ -428,17 +428,17 @@ proptest! {
                 }
                 queues[node].advance(None, &mut env)
             } else if let Some(request) = pending[node].take() {
-                let mut answer = register.answer(&request);
-                if choice == 8 && matches!(answer, Response::Written(_)) {
-                    answer = Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, "lost"));
+                let mut response = register.respond(&request);
+                if choice == 8 && matches!(response, Response::Written(_)) {
+                    response = Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, "lost"));
                 }
-                queues[node].advance(Some(answer), &mut env)
+                queues[node].advance(Some(response), &mut env)
             } else {
                 continue;
             };
             pending[node] = progress.request;
-            for (waiter, answers) in progress.done {
-                match answers {
+            for (waiter, results) in progress.done {
+                match results {
                     Ok(_) => acknowledged.push(waiter),
                     Err(_) => unknown.push(waiter),
                 }
@@ -466,7 +466,7 @@ fn without_the_time_no_expiry_is_computed() {
     queue.push(job(0, "set k a EX 10"));
     let mut progress = queue.advance(None, &mut env);
     while let Some(request) = progress.request {
-        progress = queue.advance(Some(register.answer(&request)), &mut env);
+        progress = queue.advance(Some(register.respond(&request)), &mut env);
     }
     assert_eq!(progress.done, [(0, Ok(Some(vec![crate::clock_unsynced()])))]);
     assert_eq!(register.value, None);
@@ -486,7 +486,7 @@ fn a_queue_that_always_loses_gives_up_in_time_and_applies_nothing() {
                 register.version += 1;
                 env.time_ms = env.time_ms.map(|now_ms| now_ms + step_ms);
             }
-            progress = queue.advance(Some(register.answer(&request)), &mut env);
+            progress = queue.advance(Some(register.respond(&request)), &mut env);
         }
         let error = format_reply(progress.done[0].1.as_ref().unwrap_err());
         assert!(error.contains("TRYAGAIN") && error.contains("nothing was applied"));
@@ -501,11 +501,11 @@ fn a_write_that_was_not_sent_is_made_anew() {
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     queue.push(job(0, "RPUSH k b"));
     let read = queue.advance(None, &mut env).request.unwrap();
-    queue.advance(Some(register.answer(&read)), &mut env);
+    queue.advance(Some(register.respond(&read)), &mut env);
     run(&mut register, &["RPUSH k a"]);
     let read = queue.read_again().unwrap();
-    let write = queue.advance(Some(register.answer(&read)), &mut env);
-    let progress = queue.advance(Some(register.answer(&write.request.unwrap())), &mut env);
+    let write = queue.advance(Some(register.respond(&read)), &mut env);
+    let progress = queue.advance(Some(register.respond(&write.request.unwrap())), &mut env);
     assert_eq!(progress.done, [(0, Ok(Some(vec![Reply::Integer(2)])))]);
 }
 
@@ -530,7 +530,7 @@ fn replies_beyond_their_limit_undo_a_transaction_and_delay_single_commands() {
     let mut progress = queue.advance(None, &mut env);
     let mut done = Vec::new();
     while let Some(request) = progress.request {
-        progress = queue.advance(Some(register.answer(&request)), &mut env);
+        progress = queue.advance(Some(register.respond(&request)), &mut env);
         let large = progress.done.iter().filter(|(_, replies)| replies.is_ok());
         assert!(large.count() <= REPLIES_BYTES_MAX >> 20);
         done.append(&mut progress.done);
@@ -559,7 +559,7 @@ type FinishedJobs = Vec<(usize, Replies)>;
 fn until_deferred(
     queue: &mut KeyQueue<usize>,
     register: &mut FakeStrongKey,
-    mut answer: Option<Response>,
+    mut response: Option<Response>,
     alarm: Option<&Arc<ManualDeadline>>,
 ) -> (FinishedJobs, Option<(DeferReason, Request)>) {
     let mut env = Env::new(1);
@@ -569,12 +569,12 @@ fn until_deferred(
             alarm.0.store(false, Ordering::Relaxed);
             alarm.clone() as _
         });
-        let progress = queue.advance(answer, &mut env);
+        let progress = queue.advance(response, &mut env);
         done.extend(progress.done);
         match (progress.request, queue.deferred()) {
             (None, _) => return (done, None),
             (Some(read), Some((_, reason))) => return (done, Some((reason, read))),
-            (Some(request), None) => answer = Some(register.answer(&request)),
+            (Some(request), None) => response = Some(register.respond(&request)),
         }
     }
 }
@@ -598,8 +598,8 @@ fn a_slow_transaction_is_undone_and_keeps_its_place() {
     assert_eq!((done.len(), reason), (1, DeferReason::Time));
     assert_eq!(register.value, Some("a".into()));
 
-    let answer = Some(register.answer(&read));
-    let (done, _) = until_deferred(&mut queue, &mut register, answer, None);
+    let response = Some(register.respond(&read));
+    let (done, _) = until_deferred(&mut queue, &mut register, response, None);
     assert!(done.iter().map(|(waiter, _)| *waiter).eq([1, 2]));
     assert_eq!(register.value, Some("abc".into()));
 }
@@ -627,8 +627,8 @@ fn a_transaction_without_room_for_its_replies_is_undone_and_fails_alone() {
 
 /// Returns the last reply to commands that share a write.
 fn last_reply(commands: &[&str]) -> Reply {
-    let (mut answers, _) = run_batch(&mut FakeStrongKey::default(), commands);
-    answers.pop().unwrap().unwrap().unwrap().remove(0)
+    let (mut results, _) = run_batch(&mut FakeStrongKey::default(), commands);
+    results.pop().unwrap().unwrap().unwrap().remove(0)
 }
 
 #[test]

@@ -271,7 +271,7 @@ async fn run_node(
     let ended = CancellationToken::new();
     if process == ProcessMode::Standalone {
         let buffers = &host.buffers;
-        let pools = [&buffers.requests, &buffers.answers, &buffers.reads].map(Arc::clone);
+        let pools = [&buffers.requests, &buffers.responses, &buffers.reads].map(Arc::clone);
         memory_monitor::spawn_memory_monitor(buffers.budget.total(), pools, host.connections.clone())
             .map_err(ServeError::Start)?;
         tasks.spawn(handle_stop_signals(stop.clone()));
@@ -609,7 +609,7 @@ async fn until_stopped(host: &Host, stop: &StopHandle) -> ExitReason {
         () = stop.now.cancelled() => return ExitReason::Forced,
         () = sleep_until(refuses) => {}
     }
-    let answered = async {
+    let drained = async {
         while host.requests_in_flight() != 0 {
             sleep(Duration::from_millis(5)).await;
         }
@@ -620,7 +620,7 @@ async fn until_stopped(host: &Host, stop: &StopHandle) -> ExitReason {
         biased;
         () = host.failed.cancelled() => ExitReason::Forced,
         () = stop.now.cancelled() => ExitReason::Forced,
-        answered = timeout(STOP_TIMEOUT, answered) => match answered {
+        drained = timeout(STOP_TIMEOUT, drained) => match drained {
             Ok(()) => ExitReason::Graceful,
             Err(_) => ExitReason::Forced,
         },

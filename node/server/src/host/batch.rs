@@ -62,7 +62,7 @@ impl Host {
                 Outgoing::Message(link, class, message) => {
                     link.send(class, &message, &self.metrics);
                 }
-                Outgoing::Answer(request, response) => {
+                Outgoing::Response(request, response) => {
                     self.deliver_response(request, response, now);
                 }
                 Outgoing::Trace(timeline, names) => {

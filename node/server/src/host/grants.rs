@@ -36,7 +36,7 @@ impl Host {
             if let Some(open) = inner.open_requests.remove(id) {
                 inner
                     .outgoing
-                    .push(Outgoing::Answer(open, Response::Error(error)));
+                    .push(Outgoing::Response(open, Response::Error(error)));
             }
         }
         inner.node.handle_cancel(now, &ids);

@@ -38,7 +38,7 @@ pub(super) struct Submission {
     pub(super) op: Op,
     pub(super) address: Option<SocketAddr>,
     pub(super) trace_parent: Option<TraceParent>,
-    pub(super) answer: oneshot::Sender<Response>,
+    pub(super) response_sender: oneshot::Sender<Response>,
 }
 
 impl Inbox {

@@ -46,10 +46,10 @@ impl OpIdPool {
 
 impl PendingOpId {
     /// Returns the writer id to the pool, if the answer shows that it is safe to reuse.
-    pub(super) fn release_writer_id(self, answer: &Response) {
+    pub(super) fn release_writer_id(self, response: &Response) {
         if let Some(OpIdPool(writers)) = self.pool {
             let mut writers = writers.lock().unwrap_or_else(PoisonError::into_inner);
-            writers.end(self.id, Ok(answer));
+            writers.end(self.id, Ok(response));
         }
     }
 }

@@ -70,7 +70,7 @@ impl HostState {
             let response = Response::Error(overloaded(limit));
             self.node
                 .record_refusal(now, RequestId(id), from, &request, &response);
-            self.outgoing.push(Outgoing::Answer(open, response));
+            self.outgoing.push(Outgoing::Response(open, response));
             return;
         }
         self.open_requests.insert(id, open);

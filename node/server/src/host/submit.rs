@@ -19,7 +19,7 @@ use crate::observe::{audit, metrics::Op, traces};
 pub(crate) struct PendingResponse {
     host: Arc<Host>,
     id: u64,
-    answer: oneshot::Receiver<Response>,
+    receiver: oneshot::Receiver<Response>,
     write: Option<PendingOpId>,
 }
 
@@ -35,19 +35,19 @@ impl Future for PendingResponse {
     type Output = Result<Response, oneshot::error::RecvError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let answer = std::task::ready!(Pin::new(&mut self.answer).poll(context))?;
+        let response = std::task::ready!(Pin::new(&mut self.receiver).poll(context))?;
         if let Some(write) = self.write.take() {
-            write.release_writer_id(&answer);
+            write.release_writer_id(&response);
         }
-        Poll::Ready(Ok(answer))
+        Poll::Ready(Ok(response))
     }
 }
 
 impl Drop for PendingResponse {
     fn drop(&mut self) {
-        if !self.answer.is_terminated() {
+        if !self.receiver.is_terminated() {
             // The request may still be in the inbox.
-            self.answer.close();
+            self.receiver.close();
             self.host.cancel(self.id);
         }
     }
@@ -74,7 +74,7 @@ impl Host {
             .op_ids
             .assign_op_id(&mut request, || self.cluster_time_ms());
         let id = self.new_request_id();
-        let (sender, answer) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let submission = Submission {
             id,
             request,
@@ -82,7 +82,7 @@ impl Host {
             op,
             address: audit::remote_address(),
             trace_parent: traces::current_parent(),
-            answer: sender,
+            response_sender: sender,
         };
         let mut queue = self.inbox.queue();
         if queue.is_closed {
@@ -97,7 +97,7 @@ impl Host {
         PendingResponse {
             host: self.clone(),
             id,
-            answer,
+            receiver,
             write,
         }
     }
@@ -131,17 +131,17 @@ impl Host {
                 op,
                 address,
                 trace_parent: parent,
-                answer,
+                response_sender,
             } = submission;
             // Checked under the node's lock, so a later cancellation finds the request open.
-            if answer.is_closed() {
+            if response_sender.is_closed() {
                 return;
             }
             if let Some(parent) = parent {
                 inner.node.trace_next_request(parent);
             }
             audit::on_behalf_of(address, || {
-                inner.start_request(now, id, op, Recipient::Task(answer), &from, request);
+                inner.start_request(now, id, op, Recipient::Task(response_sender), &from, request);
             });
         });
     }

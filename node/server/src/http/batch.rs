@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     memory::{response_sizes::response_bytes, pool::ByteLease},
-    net::{buffers::shorten_response, codec::ANSWER_PARTS},
+    net::{buffers::shorten_response, codec::RESPONSE_POOL_PARTS},
     view::{
         data::{ReadView, WriteView},
         error::error_json,
@@ -46,7 +46,7 @@ const OPERATIONS_MAX: usize = 1_000;
 const IN_FLIGHT_MAX: usize = 128;
 /// The size of an encoded answer beyond which it takes no values (limit `batch_answer_bytes`). It is half of
 /// the smallest memory for answers, so a client that does not read leaves room for others.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -244,7 +244,7 @@ struct PendingOperation {
 }
 
 /// The node's response and the operation id of a write, or why the operation was not sent.
-type Answer = Result<(quorate_wire::Response, Option<String>), ErrorBody>;
+type OperationResult = Result<(quorate_wire::Response, Option<String>), ErrorBody>;
 
 /// Executes a batch.
 pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
@@ -265,10 +265,10 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
     let mut waiting = FuturesOrdered::new();
     let mut results = BatchResponse {
         body: br#"{"results":["#.to_vec(),
-        lease: web.host.buffers.answers.user_share(&principal.name).charge(0),
+        lease: web.host.buffers.responses.user_share(&principal.name).charge(0),
     };
     // Like a QUIC connection, a batch starts only the operations whose answers fit its part of the memory.
-    let bytes_max = web.host.buffers.answers.max() / ANSWER_PARTS;
+    let bytes_max = web.host.buffers.responses.max() / RESPONSE_POOL_PARTS;
     let mut expected_bytes = 0;
     let mut operations = batch.operations.into_iter();
     loop {
@@ -279,15 +279,15 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
             && expected_bytes < bytes_max
             && let Some(operation) = operations.next()
         {
-            let (pending_op, answer) = start_operation(&web, &principal, operation, timeout_ms);
+            let (pending_op, response) = start_operation(&web, &principal, operation, timeout_ms);
             expected_bytes += pending_op.expected_bytes;
-            waiting.push_back(answer.map(|answer| (pending_op, answer)));
+            waiting.push_back(response.map(|response| (pending_op, response)));
         }
-        let Some((pending_op, answer)) = waiting.next().await else {
+        let Some((pending_op, response)) = waiting.next().await else {
             break;
         };
         expected_bytes -= pending_op.expected_bytes;
-        results.push(&web, &pending_op, answer);
+        results.push(&web, &pending_op, response);
     }
     Ok(results.into_response())
 }
@@ -320,10 +320,10 @@ struct BatchResponse {
     lease: ByteLease,
 }
 
-/// Appends to the answer, and fails at [`ANSWER_BYTES_MAX`].
+/// Appends to the answer, and fails at [`RESPONSE_BYTES_MAX`].
 impl io::Write for BatchResponse {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.body.len() + bytes.len() > ANSWER_BYTES_MAX {
+        if self.body.len() + bytes.len() > RESPONSE_BYTES_MAX {
             return Err(io::ErrorKind::QuotaExceeded.into());
         }
         self.body.write(bytes)
@@ -335,19 +335,19 @@ impl io::Write for BatchResponse {
 }
 
 impl BatchResponse {
-    fn push(&mut self, web: &HttpFrontend, pending_op: &PendingOperation, answer: Answer) {
-        let (mut answer, op_id) =
-            answer.unwrap_or_else(|error| (quorate_wire::Response::Error(error), None));
+    fn push(&mut self, web: &HttpFrontend, pending_op: &PendingOperation, response: OperationResult) {
+        let (mut response, op_id) =
+            response.unwrap_or_else(|error| (quorate_wire::Response::Error(error), None));
         let op_id = op_id.as_deref();
         let start = self.body.len();
-        let fits = start + response_bytes(&answer) <= ANSWER_BYTES_MAX
-            && serde_json::to_writer(&mut *self, &BatchResult::new(pending_op, &answer, op_id)).is_ok();
+        let fits = start + response_bytes(&response) <= RESPONSE_BYTES_MAX
+            && serde_json::to_writer(&mut *self, &BatchResult::new(pending_op, &response, op_id)).is_ok();
         if !fits {
             self.body.truncate(start);
-            shorten_response(&mut answer, Limit::BatchAnswerBytes, |limit| {
+            shorten_response(&mut response, Limit::BatchAnswerBytes, |limit| {
                 web.host.metrics.count_refused(limit);
             });
-            serde_json::to_writer(&mut self.body, &BatchResult::new(pending_op, &answer, op_id))
+            serde_json::to_writer(&mut self.body, &BatchResult::new(pending_op, &response, op_id))
                 .expect("names of fields are text");
         }
         self.body.push(b',');
@@ -367,12 +367,12 @@ impl BatchResponse {
 impl<'a> BatchResult<'a> {
     fn new(
         pending_op: &'a PendingOperation,
-        answer: &'a quorate_wire::Response,
+        response: &'a quorate_wire::Response,
         op_id: Option<&'a str>,
     ) -> Self {
         let bucket = &pending_op.bucket;
         let key = &pending_op.key;
-        let (status, body) = match answer {
+        let (status, body) = match response {
             quorate_wire::Response::Got(reply) => {
                 let status = match reply.siblings.len() {
                     0 => StatusCode::NOT_FOUND,
@@ -414,7 +414,7 @@ impl<'a> BatchResult<'a> {
         };
         Self {
             status: status.as_u16(),
-            resent: matches!(answer, quorate_wire::Response::Written(reply) if reply.resent),
+            resent: matches!(response, quorate_wire::Response::Written(reply) if reply.resent),
             op_id: op_id.filter(|_| !status.is_success()),
             body,
         }
@@ -434,7 +434,7 @@ fn start_operation(
     principal: &Principal,
     operation: BatchOperation,
     timeout_ms: u32,
-) -> (PendingOperation, impl Future<Output = Answer>) {
+) -> (PendingOperation, impl Future<Output = OperationResult>) {
     let name = operation.parse_key_name();
     let find_bucket = |bucket: &str| web.host.find_bucket(bucket);
     let translated = name
@@ -447,7 +447,7 @@ fn start_operation(
         is_conditional: valid.is_some_and(|valid| valid.is_conditional),
         expected_bytes: valid.map_or(0, |valid| web.host.buffers.response_sizes.estimate(&valid.request)),
     };
-    let answer = async move {
+    let response = async move {
         let mut request = translated?.prepare_request(web, principal).await?;
         let _permit = web.admit(&mut request, principal).await?;
         let pending = web.host.submit_request(request, principal);
@@ -462,7 +462,7 @@ fn start_operation(
         let response = buffers.charge_response(&principal.name, response, &web.host.metrics);
         Ok((response, op_id))
     };
-    (pending_op, answer)
+    (pending_op, response)
 }
 
 fn decode_text_or_base64(

@@ -81,7 +81,7 @@ impl BucketReader<'_> {
                 ..KeysRequest::default()
             });
             let Response::Keys(page) = self.send_request(request).await? else {
-                return Err(HttpError::unexpected_answer());
+                return Err(HttpError::unexpected_response());
             };
             listed.extend(page.items);
             let Some(next) = page.cursor else {
@@ -125,11 +125,11 @@ impl BucketReader<'_> {
         let host = &self.web.host;
         let expected = host.buffers.response_sizes.estimate(&request);
         let submit = |request| host.submit_counted_as(Op::Admin, request, self.principal);
-        let answer = host
+        let response = host
             .buffers
             .read_with_reservation(&self.principal.name, request, expected, &host.metrics, submit)
             .await;
-        let response = answer.map_err(|_| HttpError::stopping())?;
+        let response = response.map_err(|_| HttpError::stopping())?;
         if let Response::Error(error) = response {
             return Err(error.into());
         }

@@ -176,7 +176,7 @@ async fn send_bucket_request(
         .send_request(request.with_timeout(TIMEOUT_MS), principal)
         .await?
     else {
-        return Err(HttpError::unexpected_answer());
+        return Err(HttpError::unexpected_response());
     };
     Ok(bucket)
 }

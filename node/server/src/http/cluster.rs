@@ -48,7 +48,8 @@ async fn authenticate_and_send(
 pub(super) struct StatusBody<'a> {
     #[serde(flatten)]
     status: StatusView<'a>,
-    answered_by: &'a str,
+    #[serde(rename = "answered_by")]
+    responded_by: &'a str,
 }
 
 /// `/v1/status`: the output of `cluster status`, and the name of this node.
@@ -56,11 +57,11 @@ pub(super) async fn status(State(web): HttpState, headers: HeaderMap) -> JsonRes
     let quorate_wire::Response::Status(reply) =
         authenticate_and_send(&web, &headers, quorate_wire::Request::Status).await?
     else {
-        return Err(HttpError::unexpected_answer());
+        return Err(HttpError::unexpected_response());
     };
     Ok(Json(view::json(StatusBody {
         status: StatusView::new(&reply),
-        answered_by: &web.host.name,
+        responded_by: &web.host.name,
     })))
 }
 
@@ -128,7 +129,7 @@ pub(super) async fn repair_status(State(web): HttpState, headers: HeaderMap) -> 
     let quorate_wire::Response::Maintenance(MaintenanceReply::Repair(reply)) =
         authenticate_and_send(&web, &headers, request).await?
     else {
-        return Err(HttpError::unexpected_answer());
+        return Err(HttpError::unexpected_response());
     };
     Ok(Json(view::json(SyncView::new(&reply))))
 }
@@ -139,7 +140,7 @@ pub(super) async fn top(State(web): HttpState, headers: HeaderMap) -> JsonResult
     let quorate_wire::Response::Maintenance(MaintenanceReply::Top(report)) =
         authenticate_and_send(&web, &headers, request).await?
     else {
-        return Err(HttpError::unexpected_answer());
+        return Err(HttpError::unexpected_response());
     };
     Ok(Json(view::json(TopView::new(&report))))
 }
@@ -160,7 +161,7 @@ pub(super) async fn slow(State(web): HttpState, uri: Uri, headers: HeaderMap) ->
     let quorate_wire::Response::Maintenance(MaintenanceReply::Slow(report)) =
         web.send_request(request, &principal).await?
     else {
-        return Err(HttpError::unexpected_answer());
+        return Err(HttpError::unexpected_response());
     };
     Ok(Json(view::json(SlowView::new(&report))))
 }
@@ -179,7 +180,7 @@ pub(super) async fn ring(State(web): HttpState, headers: HeaderMap) -> JsonResul
     let quorate_wire::Response::Ring(reply) =
         authenticate_and_send(&web, &headers, quorate_wire::Request::Ring).await?
     else {
-        return Err(HttpError::unexpected_answer());
+        return Err(HttpError::unexpected_response());
     };
     let ring = Ring::from_bytes(&reply.ring);
     let ring = ring.map_err(|error| HttpError::bad_request(error.to_string()))?;
@@ -208,7 +209,7 @@ async fn list_buckets(
     let quorate_wire::Response::Buckets(list) =
         authenticate_and_send(web, headers, request).await?
     else {
-        return Err(HttpError::unexpected_answer());
+        return Err(HttpError::unexpected_response());
     };
     Ok(list)
 }
@@ -250,7 +251,7 @@ pub(super) async fn explain(
     let quorate_wire::Response::Explained(reply) =
         authenticate_and_send(&web, request.headers(), explain).await?
     else {
-        return Err(HttpError::unexpected_answer());
+        return Err(HttpError::unexpected_response());
     };
     let explained = ExplainView::new(&target.bucket, &key, &reply);
     Ok(Json(view::json_text(explained)))
@@ -266,14 +267,14 @@ pub(super) struct TransfersBody<'a> {
 /// `/v1/transfers`: the output of `ring transfers`, and the staged changes.
 pub(super) async fn transfers(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let request = RingRequest::Transfers.with_timeout(TIMEOUT_MS);
-    let quorate_wire::Response::RingChange(answer) =
+    let quorate_wire::Response::RingChange(response) =
         authenticate_and_send(&web, &headers, request).await?
     else {
-        return Err(HttpError::unexpected_answer());
+        return Err(HttpError::unexpected_response());
     };
     Ok(Json(view::json(TransfersBody {
-        transfers: TransfersView::new(&answer),
-        staged: &answer.staged,
+        transfers: TransfersView::new(&response),
+        staged: &response.staged,
     })))
 }
 
@@ -282,7 +283,7 @@ pub(super) async fn plan(State(web): HttpState, headers: HeaderMap) -> JsonResul
     let request = RingRequest::Plan.with_timeout(TIMEOUT_MS);
     let quorate_wire::Response::Plan(plan) = authenticate_and_send(&web, &headers, request).await?
     else {
-        return Err(HttpError::unexpected_answer());
+        return Err(HttpError::unexpected_response());
     };
     Ok(Json(view::json(PlanView::new(&plan))))
 }

@@ -36,7 +36,7 @@ impl Origin {
 
     /// Answers the request if it is a preflight. That needs no token and meets no limit, because a page
     /// could not see why its preflight was refused.
-    pub(super) fn answer_preflight(&self, request: &Request) -> Option<Response> {
+    pub(super) fn preflight_response(&self, request: &Request) -> Option<Response> {
         let request_headers = request.headers();
         if request.method() != Method::OPTIONS
             || !request_headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)

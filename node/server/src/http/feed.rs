@@ -219,7 +219,7 @@ async fn read_page(
     let request = quorate_wire::Request::Feed(request.clone());
     let principal = web.principal(headers)?;
     let quorate_wire::Response::Feed(page) = web.send_request(request, &principal).await? else {
-        return Err(HttpError::unexpected_answer());
+        return Err(HttpError::unexpected_response());
     };
     web.principal(headers).map(|_| page)
 }
@@ -275,14 +275,14 @@ async fn send_events(
             }
             Err(error) => {
                 write!(text, "event: error\ndata: {}\n\n", error.json()).ok()?;
-                return send(sender, web.host.buffers.charge_answer(user, text.into())).await;
+                return send(sender, web.host.buffers.charge_bytes(user, text.into())).await;
             }
         }
         send(
             sender,
             web.host
                 .buffers
-                .charge_answer(user, std::mem::take(&mut text).into()),
+                .charge_bytes(user, std::mem::take(&mut text).into()),
         )
         .await?;
         next = read_page(web, headers, &request).await;

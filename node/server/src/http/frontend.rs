@@ -30,7 +30,7 @@ const EVENT_STREAMS_MAX: usize = 32;
 /// HTTP may use the node's requests in flight divided by this number. Its other requests queue.
 const REQUEST_SHARE_DIVISOR: usize = 4;
 /// Waiters that queue for the memory of answers get one of this many parts of it.
-const LARGE_ANSWER_PARTS: usize = 2;
+const LARGE_RESPONSE_DIVISOR: usize = 2;
 
 /// What the node's configuration says about HTTP.
 pub(crate) struct HttpSettings {
@@ -51,7 +51,7 @@ pub(crate) struct HttpFrontend {
     pub(super) stream_permits: Permits,
     waiter_permits: Permits,
     in_flight: Permits,
-    pub(super) large_answers: Arc<BytePool>,
+    pub(super) large_responses: Arc<BytePool>,
 }
 
 pub(super) type HttpState = State<Arc<HttpFrontend>>;
@@ -66,7 +66,7 @@ impl HttpFrontend {
         Self {
             waiter_permits: Permits::new(host.connections.limits.http_waiters_max()),
             in_flight: Permits::new(host.buffers.budget.core_limits().requests_max / REQUEST_SHARE_DIVISOR),
-            large_answers: host.buffers.answers.sub_pool(LARGE_ANSWER_PARTS),
+            large_responses: host.buffers.responses.sub_pool(LARGE_RESPONSE_DIVISOR),
             host,
             settings,
             tasks,
@@ -82,7 +82,7 @@ impl HttpFrontend {
         let body = self
             .host
             .buffers
-            .charge_answer(&to.name, body.into_boxed_slice().into());
+            .charge_bytes(&to.name, body.into_boxed_slice().into());
         ([(header::CONTENT_TYPE, "application/json")], body).into_response()
     }
 
@@ -144,7 +144,7 @@ impl HttpFrontend {
         // Biased: a stopping node refuses at once, which tells the client more.
         tokio::select! {
             biased;
-            answer = pending => answer.ok(),
+            response = pending => response.ok(),
             () = self.stop.cancelled() => None,
         }
     }
@@ -157,19 +157,19 @@ impl HttpFrontend {
     ) -> Result<quorate_wire::Response, HttpError> {
         let _permit = self.admit(&mut request, from).await?;
         let waits = matches!(request, Request::Wait(_) | Request::Feed(_));
-        let answer = Box::pin(self.host.reserve_and_submit(request, from));
-        match self.stop.run_until_cancelled(answer).await {
+        let response = Box::pin(self.host.reserve_and_submit(request, from));
+        match self.stop.run_until_cancelled(response).await {
             None if waits => Err(self.refuse(Limit::Draining).into()),
-            answer => response_to_result(answer.and_then(Result::ok)),
+            response => response_to_result(response.and_then(Result::ok)),
         }
     }
 }
 
 /// Separates the node's errors from its other answers. `None` means that the node has stopped.
 pub(super) fn response_to_result(
-    answer: Option<quorate_wire::Response>,
+    response: Option<quorate_wire::Response>,
 ) -> Result<quorate_wire::Response, HttpError> {
-    match answer {
+    match response {
         Some(quorate_wire::Response::Error(error)) => Err(HttpError::from_node_error(error)),
         Some(response) => Ok(response),
         None => Err(HttpError::stopping()),

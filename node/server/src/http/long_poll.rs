@@ -11,7 +11,7 @@ use super::{refusal::HttpError, frontend::HttpFrontend};
 /// The backoff of a long poll after a transient refusal.
 const BACKOFF: Duration = Duration::from_millis(100);
 /// The memory that a long poll reserves for its retry, after its answer was refused for lack of memory.
-const LARGE_ANSWER_BYTES: usize = 1 << 20;
+const LARGE_RESPONSE_BYTES: usize = 1 << 20;
 
 impl HttpFrontend {
     /// Returns the answer to a read as soon as it differs, or `Unchanged` after `wait`. The token is checked
@@ -27,8 +27,8 @@ impl HttpFrontend {
         let _permit = (!wait.is_zero())
             .then(|| self.acquire_waiter_permit(&from))
             .transpose()?;
-        let answer = Box::pin(self.until_changed(&from, watched, wait, timeout_ms)).await;
-        principal().and(answer)
+        let response = Box::pin(self.until_changed(&from, watched, wait, timeout_ms)).await;
+        principal().and(response)
     }
 
     /// Thousands of waiters may wake together, and overload the node for a moment. Those that are refused
@@ -56,10 +56,10 @@ impl HttpFrontend {
                 wait_ms,
                 timeout_ms: timeout_ms.saturating_add(wait_ms),
             }));
-            let answer = self.send_request(request, from).await;
+            let response = self.send_request(request, from).await;
             memory = None;
-            match answer {
-                _ if left().is_zero() => return answer,
+            match response {
+                _ if left().is_zero() => return response,
                 Ok(Response::Unchanged) => {}
                 Err(error) if error.limit == Some(Limit::RequestsInFlight) => sleep(BACKOFF).await,
                 Err(error)
@@ -69,15 +69,15 @@ impl HttpFrontend {
                     ) =>
                 {
                     sleep(BACKOFF).await;
-                    let pool = self.large_answers.user_share(&from.name);
-                    let reserve = timeout(left(), pool.reserve(LARGE_ANSWER_BYTES));
+                    let pool = self.large_responses.user_share(&from.name);
+                    let reserve = timeout(left(), pool.reserve(LARGE_RESPONSE_BYTES));
                     memory = self
                         .stop
                         .run_until_cancelled(Box::pin(reserve))
                         .await
                         .and_then(Result::ok);
                 }
-                answer => return answer,
+                response => return response,
             }
         }
     }

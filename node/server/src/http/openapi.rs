@@ -46,14 +46,14 @@ fn build_document() -> Value {
     });
     let mut api = ApiBuilder {
         paths: Map::new(),
-        answers: settings.for_serialize().into_generator(),
+        response_schemas: settings.for_serialize().into_generator(),
     };
     add_key_operations(&mut api);
     add_paged_operations(&mut api);
     add_bucket_operations(&mut api);
     add_cluster_operations(&mut api);
     add_activity_operations(&mut api);
-    let mut schemas = api.answers.take_definitions(true);
+    let mut schemas = api.response_schemas.take_definitions(true);
     let text = json!({ "type": "string" });
     let error = json!({
         "type": "object",
@@ -84,7 +84,7 @@ fn build_document() -> Value {
 }
 
 fn add_key_operations(api: &mut ApiBuilder) {
-    let read = api.answers.subschema_for::<ReadView<'_>>();
+    let read = api.response_schemas.subschema_for::<ReadView<'_>>();
     let error = error_schema();
     api.add("get", KEY_PATH, "get", "Reads a key")
         .query_params::<GetQuery>()
@@ -358,13 +358,13 @@ fn add_cluster_operations(api: &mut ApiBuilder) {
 /// The paths so far, and the schemas that their answers refer to.
 struct ApiBuilder {
     paths: Map<String, Value>,
-    answers: SchemaGenerator,
+    response_schemas: SchemaGenerator,
 }
 
 /// One method on one path, while it is being described.
 struct OperationBuilder<'a> {
     json: &'a mut Value,
-    answers: &'a mut SchemaGenerator,
+    response_schemas: &'a mut SchemaGenerator,
     /// The status of the answer that was described last.
     last_status: u16,
 }
@@ -382,7 +382,7 @@ impl ApiBuilder {
         *json = json!({ "operationId": id, "summary": summary, "parameters": parameters });
         let operation = OperationBuilder {
             json,
-            answers: &mut self.answers,
+            response_schemas: &mut self.response_schemas,
             last_status: 0,
         };
         operation.errors(&[400, 401, 403, 404, 421, 503])
@@ -456,7 +456,7 @@ impl OperationBuilder<'_> {
     }
 
     fn json<T: JsonSchema>(self, status: u16, description: &str) -> Self {
-        let schema = self.answers.subschema_for::<T>();
+        let schema = self.response_schemas.subschema_for::<T>();
         self.response(status, description, JSON, schema.into())
     }
 

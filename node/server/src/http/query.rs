@@ -82,7 +82,7 @@ pub(super) async fn items(State(web): HttpState, request: Request) -> Result<Res
     let key = target
         .key
         .ok_or_else(|| HttpError::bad_request("this request needs a key: /items/BUCKET?key=KEY"))?;
-    answer_query(&web, target.bucket, QuerySource::Items(key), request).await
+    run_query(&web, target.bucket, QuerySource::Items(key), request).await
 }
 
 pub(super) async fn find(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
@@ -95,10 +95,10 @@ pub(super) async fn find(State(web): HttpState, request: Request) -> Result<Resp
         .key
         .ok_or_else(|| HttpError::bad_request("this request needs an index: /index/BUCKET/NAME"))?;
     let name = String::from_utf8_lossy(&name).into_owned();
-    answer_query(&web, target.bucket, QuerySource::Index(name), request).await
+    run_query(&web, target.bucket, QuerySource::Index(name), request).await
 }
 
-async fn answer_query(
+async fn run_query(
     web: &HttpFrontend,
     bucket: String,
     source: QuerySource,
@@ -126,7 +126,7 @@ async fn answer_query(
         &[("wait", !is_of_items && !params.wait.is_empty())],
     )?;
     let wait_max = proxy::wait_max(&request);
-    let answer = match (
+    let result = match (
         if_none_match_etag(headers)?.filter(|_| is_of_items),
         &params.wait[..],
     ) {
@@ -146,7 +146,7 @@ async fn answer_query(
             .await?
         }
     };
-    let quorate_wire::Response::Query(reply) = answer else {
+    let quorate_wire::Response::Query(reply) = result else {
         return Ok(StatusCode::NOT_MODIFIED.into_response());
     };
     let mut response = web.json_response(

@@ -83,7 +83,7 @@ pub(super) async fn get(
     let get = build_get_request(&target, &query, session_contexts(headers)?)?;
     let unless = if_none_match_etag(headers).and_then(|tag| tag.map(parse_context).transpose());
     let wait_max = proxy::wait_max(&request);
-    let answer = match (unless, &query.wait[..]) {
+    let reply = match (unless, &query.wait[..]) {
         // A cache may send tags of its own. The value is always a right answer to those.
         (Ok(None) | Err(_), "") => {
             web.send_request(quorate_wire::Request::Get(get), principal)
@@ -101,7 +101,7 @@ pub(super) async fn get(
             .await?
         }
     };
-    let quorate_wire::Response::Got(got) = answer else {
+    let quorate_wire::Response::Got(got) = reply else {
         return Ok(StatusCode::NOT_MODIFIED.into_response());
     };
     let format = ResponseFormat::negotiate(headers);
@@ -120,8 +120,8 @@ pub(super) async fn get(
         _ => as_json(StatusCode::MULTIPLE_CHOICES),
     };
     let headers = response.headers_mut();
-    let answered = format!("{}/{}", got.answered, got.contacted);
-    set(headers, REPLICAS_HEADER, &answered);
+    let replicas = format!("{}/{}", got.responded, got.contacted);
+    set(headers, REPLICAS_HEADER, &replicas);
     set_sibling_count(headers, &got.siblings);
     set_version(headers, got.version);
     if let Some(context) = &got.context.map(Context::from_bytes) {
@@ -207,7 +207,7 @@ fn multipart_response(web: &HttpFrontend, to: &Principal, versions: &[Version]) 
     (
         StatusCode::MULTIPLE_CHOICES,
         [(header::CONTENT_TYPE, kind)],
-        web.host.buffers.charge_answer(&to.name, body.into()),
+        web.host.buffers.charge_bytes(&to.name, body.into()),
     )
         .into_response()
 }
@@ -246,7 +246,7 @@ pub(super) async fn list_keys(
         ..KeysRequest::default()
     });
     let quorate_wire::Response::Keys(reply) = web.send_request(request, principal).await? else {
-        return Err(HttpError::unexpected_answer());
+        return Err(HttpError::unexpected_response());
     };
     Ok(axum::Json(keys_page_json(&bucket, &reply)).into_response())
 }

@@ -85,7 +85,7 @@ impl HttpError {
     }
 
     /// Returns the error for an answer of the wrong kind from the node, which is a bug.
-    pub(super) fn unexpected_answer() -> Self {
+    pub(super) fn unexpected_response() -> Self {
         let message = "unexpected response type from the node";
         Self::from(ErrorBody::new(ErrorCode::Internal, message))
     }

@@ -209,13 +209,13 @@ async fn execute_write(
     // This only paces writes with large responses. If the wait fails, the response is shortened instead.
     let _expected = match buffers.response_sizes.estimate(&request) {
         0..=SMALL_LEASE_BYTES => None,
-        bytes => reserve_with_timeout(&buffers.answers.user_share(&principal.name), bytes).await,
+        bytes => reserve_with_timeout(&buffers.responses.user_share(&principal.name), bytes).await,
     };
     detect_disconnect(web).await;
     let pending = web.host.submit_request(request, principal);
     let op_id = pending.op_id().unwrap_or_default();
-    let answer = response_to_result(web.await_response(pending).await)
-        .map(|answer| buffers.charge_response(&principal.name, answer, metrics));
+    let result = response_to_result(web.await_response(pending).await)
+        .map(|result| buffers.charge_response(&principal.name, result, metrics));
     let refused = |refusal: HttpError| {
         let refusal = refusal
             .or_too_large(is_too_large)
@@ -226,8 +226,8 @@ async fn execute_write(
             refusal
         }
     };
-    let quorate_wire::Response::Written(reply) = answer.map_err(refused)? else {
-        return Err(HttpError::unexpected_answer());
+    let quorate_wire::Response::Written(reply) = result.map_err(refused)? else {
+        return Err(HttpError::unexpected_response());
     };
     let json = WriteView::new(bucket, &key, &reply);
     let mut response = web.json_response(principal, &json);

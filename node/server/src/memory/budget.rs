@@ -76,7 +76,7 @@ impl MemoryBudget {
     }
 
     /// The most bytes of answers, from the start of their request until the client has them.
-    pub(crate) fn answer_bytes(self) -> usize {
+    pub(crate) fn response_bytes(self) -> usize {
         self.fraction(16, 256 * MIB)
     }
 
@@ -152,7 +152,7 @@ impl MemoryBudget {
         let reserve = FIXED_OVERHEAD_BYTES + self.total / 4;
         // The queues for the peers and the store are full at different times: a coordinator waits for
         // the slower one.
-        let queues = self.request_bytes() + self.answer_bytes() + self.store_queue_bytes();
+        let queues = self.request_bytes() + self.response_bytes() + self.store_queue_bytes();
         self.total - reserve - queues - MEMTABLES * self.memtable_bytes()
     }
 
@@ -173,7 +173,7 @@ impl MemoryBudget {
             requests_max: self.fraction(64 * KIB, defaults.requests_max),
             // The server paces requests by their expected size. This limit holds if it is mistaken.
             // Only writes get the last quarter, and their bytes are in the pool of requests already.
-            request_bytes_max: (2 * self.request_bytes() + self.answer_bytes()) / 3 * 4,
+            request_bytes_max: (2 * self.request_bytes() + self.response_bytes()) / 3 * 4,
             replica_keys_max: self.fraction(32 * KIB, defaults.replica_keys_max),
             store_bytes_max: self.store_queue_bytes(),
             transfer_page_bytes: self.fraction(KIB, defaults.transfer_page_bytes),

@@ -57,13 +57,13 @@ impl BucketSlot {
 
 /// The mean bytes of the values in recent answers, for each bucket.
 #[derive(Debug)]
-pub(crate) struct AnswerSizes {
+pub(crate) struct ResponseSizes {
     reads: Vec<AtomicUsize>,
     pages: Vec<AtomicUsize>,
     writes: Vec<AtomicUsize>,
 }
 
-impl AnswerSizes {
+impl ResponseSizes {
     pub(crate) fn new() -> Self {
         let all = |first| (0..BUCKET_SLOTS).map(|_| AtomicUsize::new(first)).collect();
         Self {
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn large_values_raise_only_the_estimate_for_gets_in_their_bucket() {
-        let sizes = AnswerSizes::new();
+        let sizes = ResponseSizes::new();
         let after_puts = |bucket: &str, bytes| {
             let put = Request::Put(WriteRequest {
                 bucket: bucket.to_owned(),

@@ -9,14 +9,14 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_wire::{
-    ErrorBody, GetReply, Limit, Request, Response, WriteReply, frame::ANSWER_BYTES_MAX,
+    ErrorBody, GetReply, Limit, Request, Response, WriteReply, frame::RESPONSE_BYTES_MAX,
 };
 use tokio::time::{Instant, timeout};
 
 use crate::{
     memory::{
         budget::MemoryBudget,
-        response_sizes::{AnswerSizes, response_bytes},
+        response_sizes::{ResponseSizes, response_bytes},
         pool::{ByteLease, BytePool, Permits, SMALL_LEASE_BYTES},
     },
     observe::metrics::Metrics,
@@ -32,13 +32,13 @@ pub(crate) const TINY_RESPONSE_BYTES: usize = 1 << 10;
 pub(crate) struct Buffers {
     pub(crate) budget: MemoryBudget,
     pub(crate) requests: Arc<BytePool>,
-    pub(crate) answers: Arc<BytePool>,
+    pub(crate) responses: Arc<BytePool>,
     pub(crate) peers: Arc<BytePool>,
     pub(crate) pubsub_relay: Arc<BytePool>,
     pub(crate) reads: Arc<BytePool>,
     /// The streams of QUIC clients beyond the first of each. Each may buffer a small frame.
     pub(crate) stream_permits: Permits,
-    pub(crate) response_sizes: AnswerSizes,
+    pub(crate) response_sizes: ResponseSizes,
 }
 
 impl Buffers {
@@ -46,12 +46,12 @@ impl Buffers {
         Self {
             budget,
             requests: BytePool::new(budget.request_bytes()),
-            answers: BytePool::new(budget.answer_bytes()),
+            responses: BytePool::new(budget.response_bytes()),
             peers: BytePool::new(budget.peer_queue_bytes()),
             pubsub_relay: BytePool::new(budget.pubsub_relay_bytes()),
             reads: BytePool::new(budget.read_bytes()),
             stream_permits: Permits::new(budget.quic_connections()),
-            response_sizes: AnswerSizes::new(),
+            response_sizes: ResponseSizes::new(),
         }
     }
 
@@ -63,17 +63,17 @@ impl Buffers {
         bytes_max: usize,
         count: impl FnOnce(Limit),
     ) {
-        if bytes_max.min(ANSWER_BYTES_MAX) < response_bytes(response) || pool.is_exhausted() {
+        if bytes_max.min(RESPONSE_BYTES_MAX) < response_bytes(response) || pool.is_exhausted() {
             shorten_response(response, Limit::AnswerBytes, count);
         }
     }
 
     /// Counts a large part of an answer for HTTP or Redis, until its last slice is dropped.
-    pub(crate) fn charge_answer(&self, user: &str, data: Bytes) -> Bytes {
+    pub(crate) fn charge_bytes(&self, user: &str, data: Bytes) -> Bytes {
         if data.len() <= TINY_RESPONSE_BYTES {
             return data;
         }
-        self.answers
+        self.responses
             .user_share(user)
             .charge(data.len())
             .attach_to_bytes(data)
@@ -89,7 +89,7 @@ impl Buffers {
         metrics: &Metrics,
         submit: impl FnOnce(Request) -> F,
     ) -> Result<Response, E> {
-        let pool = self.answers.user_share(user);
+        let pool = self.responses.user_share(user);
         let timeout_ms = queueing_timeout_ms(&mut request);
         let share_ms = timeout_ms.as_deref().map_or(0, |ms| ms / 3);
         let wait = MEMORY_WAIT.max(Duration::from_millis(share_ms.into()));
@@ -115,7 +115,7 @@ impl Buffers {
         mut response: Response,
         metrics: &Metrics,
     ) -> Response {
-        let pool = &self.answers.user_share(user);
+        let pool = &self.responses.user_share(user);
         Self::fit_response(pool, &mut response, usize::MAX, |limit| {
             metrics.count_refused(limit);
         });

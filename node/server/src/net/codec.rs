@@ -12,10 +12,10 @@ use super::{
 use crate::{memory::pool::ByteLease, observe::metrics::Metrics};
 
 /// A client's requests wait while it holds one of this many parts of the memory for answers.
-pub(crate) const ANSWER_PARTS: usize = 4;
+pub(crate) const RESPONSE_POOL_PARTS: usize = 4;
 /// Answers that are larger than expected may fill this many parts. So a client that does not read leaves
 /// room for others.
-const ANSWER_PARTS_MAX: usize = ANSWER_PARTS - 1;
+const CLIENT_PARTS_MAX: usize = RESPONSE_POOL_PARTS - 1;
 
 /// Requests of one client that start together. Each holds a reference until it is answered.
 pub(crate) struct ClientBatch {
@@ -40,19 +40,19 @@ impl ClientBatch {
         Buffers::fit_response(
             &self.send_queue.pool,
             response,
-            self.answer_bytes_max(),
+            self.response_bytes_max(),
             count,
         );
     }
 
     /// Returns the size of the largest answer that the connection may still take. A connection within
-    /// its part of the memory takes any, and no other gets beyond `ANSWER_PARTS_MAX` parts.
-    pub(crate) fn answer_bytes_max(&self) -> usize {
+    /// its part of the memory takes any, and no other gets beyond `CLIENT_PARTS_MAX` parts.
+    pub(crate) fn response_bytes_max(&self) -> usize {
         let pool = &self.send_queue.pool;
         let reserved = self.leases.as_ref().map_or(0, |[own, _]| own.bytes());
         match pool.used().saturating_sub(reserved) {
             used if used < pool.max() => usize::MAX,
-            used => (ANSWER_PARTS_MAX * pool.max()).saturating_sub(used),
+            used => (CLIENT_PARTS_MAX * pool.max()).saturating_sub(used),
         }
     }
 }

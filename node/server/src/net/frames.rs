@@ -86,7 +86,7 @@ impl FrameStream {
 
     /// Accepts the larger frames of messages between nodes, which may carry all versions of a key.
     pub(crate) const fn allow_peer_frame_size(&mut self) {
-        self.reader.allow_answers();
+        self.reader.allow_responses();
     }
 
     /// Accepts restore requests of the same size.

@@ -3,7 +3,7 @@
 //! Labels never contain a key, an address or a partition. Series that change with every request are
 //! found by index, not by name.
 
-mod answers;
+mod responses;
 mod background;
 pub(crate) mod buckets;
 mod cluster;
@@ -37,7 +37,7 @@ use quorate_wire::{ErrorCode, Limit, Response};
 use quorate_core::cluster::hedging::HedgeBudget;
 
 use self::{
-    answers::AnswerMetrics,
+    responses::ResponseMetrics,
     background::BackgroundMetrics,
     buckets::BucketFamilies,
     cluster::ClusterMetrics,
@@ -141,7 +141,7 @@ pub(crate) struct Metrics {
     pub(crate) background: BackgroundMetrics,
     pub(crate) hints: HintMetrics,
     pub(crate) buckets: BucketFamilies,
-    answers: AnswerMetrics,
+    responses: ResponseMetrics,
     pub(crate) reads: ReadMetrics,
     pub(crate) gossip: GossipMetrics,
     pub(crate) cluster: ClusterMetrics,
@@ -225,7 +225,7 @@ impl Metrics {
         let repairs = register_family::<Counter>(&mut registry, "read_repairs", help);
         let kind = |kind| repairs.get_or_create(&[("kind", kind)]).clone();
         let repair_counters = [kind("async"), kind("sync")];
-        let answers = AnswerMetrics::new(&mut registry);
+        let responses = ResponseMetrics::new(&mut registry);
         let reads = ReadMetrics::new(&mut registry);
         let gossip = GossipMetrics::new(&mut registry);
         let cluster = ClusterMetrics::new(&mut registry);
@@ -240,7 +240,7 @@ impl Metrics {
             load: Load::new(),
             sync_latency,
             engine,
-            answers,
+            responses,
             reads,
             gossip,
             cluster,
@@ -341,7 +341,7 @@ impl Metrics {
     pub(crate) fn count_served(&self, op: Op, response: &Response, took: Duration) {
         self.count_request(op, outcome_index(response), took);
         if op != Op::Admin {
-            self.answers.observe(response);
+            self.responses.observe(response);
         }
         self.load.count_request(op, response, took);
     }

@@ -32,7 +32,7 @@ use crate::{
     host::Host,
     memory::{budget::MemoryBudget, pool::BytePool},
     net::{
-        codec::ANSWER_PARTS,
+        codec::RESPONSE_POOL_PARTS,
         frames::{FrameStream, HANDSHAKE_TIMEOUT, HandshakeError, ReceiveError, quic_close_code},
         send_queue::{SendQueue, SendQueueError},
     },
@@ -51,7 +51,7 @@ const CLIENT_STREAMS_MAX: u32 = 64;
 const PEER_STREAMS_MAX: u32 = 8;
 /// An admin who has revoked itself keeps its connection for this time, to learn which nodes have confirmed.
 /// The node refuses its new requests meanwhile.
-const LAST_ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const SELF_REVOCATION_GRACE: Duration = Duration::from_secs(3);
 
 /// Returns the QUIC settings for accepted connections. Each begins with the smallest window, because a
 /// window cannot be taken back once it is granted.
@@ -209,7 +209,7 @@ impl QuicAcceptor {
             .run_until_cancelled(Box::pin(served))
             .await;
         if outcome.is_none() && self.host.awaits_own_revocation(connection.remote_address()) {
-            let _ = timeout(LAST_ANSWER_TIMEOUT, connection.closed()).await;
+            let _ = timeout(SELF_REVOCATION_GRACE, connection.closed()).await;
         }
         if outcome.is_none() && check().is_ok() {
             connection.close(
@@ -280,9 +280,9 @@ impl QuicAcceptor {
             .accept_hello(connection, self.host.config().version)
             .await?;
         if hello.is_join_request {
-            let answer = join::on_join_request(&self.host, &user.principal, send, control);
-            let answered = timeout(2 * HANDSHAKE_TIMEOUT, answer).await;
-            return answered.unwrap_or(Ok(())).map_err(AcceptError::Handshake);
+            let response = join::on_join_request(&self.host, &user.principal, send, control);
+            let result = timeout(2 * HANDSHAKE_TIMEOUT, response).await;
+            return result.unwrap_or(Ok(())).map_err(AcceptError::Handshake);
         }
         let name = &user.principal.name;
         let peer = hello.peer.as_ref();
@@ -414,9 +414,9 @@ impl QuicAcceptor {
         let pool = self
             .host
             .buffers
-            .answers
+            .responses
             .user_share(&principal.name)
-            .sub_pool(ANSWER_PARTS);
+            .sub_pool(RESPONSE_POOL_PARTS);
         let partial_frames = BytePool::new(self.host.buffers.requests.max() / PARTIAL_FRAMES_DIVISOR);
         let spawn = |send, frames| {
             let mut queue = SendQueue::new(pool.clone());
@@ -478,7 +478,7 @@ impl QuicAcceptor {
             host: self.host.clone(),
             connection: connection.clone(),
             principal: principal.clone(),
-            answers: send_queue.clone(),
+            send_queue: send_queue.clone(),
             request_pool: self.host.buffers.requests.user_share(&principal.name),
             partial_frames: partial_frames.clone(),
         };

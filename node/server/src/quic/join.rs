@@ -89,7 +89,7 @@ enum JoinError {
     #[error(transparent)]
     Write(#[from] quinn::WriteError),
     #[error("invalid response: {0}")]
-    Answer(#[from] quorate_wire::DecodeError),
+    InvalidResponse(#[from] quorate_wire::DecodeError),
     #[error("{}", .0.message)]
     Refused(ErrorBody),
 }
@@ -110,7 +110,7 @@ impl JoinError {
             | Self::Connect(_)
             | Self::Handshake(_)
             | Self::Write(_)
-            | Self::Answer(_) => false,
+            | Self::InvalidResponse(_) => false,
         }
     }
 }
@@ -267,12 +267,12 @@ impl Joiner {
             },
         };
         write_frame(&mut send, kind::JOIN, &request).await?;
-        let answer = frames.receive_one().await?;
+        let response = frames.receive_one().await?;
         connection.close(quic_close_code(close::SHUTDOWN), b"answered");
         endpoint.wait_idle().await;
-        match answer.kind {
-            kind::WELCOME => Ok((member, decode_body(&answer.body)?)),
-            frame::kind::ERROR => Err(JoinError::Refused(decode_body(&answer.body)?)),
+        match response.kind {
+            kind::WELCOME => Ok((member, decode_body(&response.body)?)),
+            frame::kind::ERROR => Err(JoinError::Refused(decode_body(&response.body)?)),
             _ => Err(JoinError::Handshake(HandshakeError::NoHello)),
         }
     }
@@ -354,7 +354,7 @@ pub(crate) async fn on_join_request(
     let member = record
         .member()
         .map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()));
-    let answer = member.and_then(|member| {
+    let response = member.and_then(|member| {
         if member.name == name {
             host.on_join_request(&member, unopenable.as_deref())
         } else {
@@ -362,7 +362,7 @@ pub(crate) async fn on_join_request(
             Err(ErrorBody::new(ErrorCode::Denied, text))
         }
     });
-    match answer {
+    match response {
         Ok(welcome) => {
             AuditEntry::begin(applicant, "ask to join".to_owned()).log_outcome(None);
             write_frame(&mut send, kind::WELCOME, &welcome).await?;

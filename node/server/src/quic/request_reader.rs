@@ -32,7 +32,7 @@ pub(crate) struct RequestReader {
     pub(crate) host: Arc<Host>,
     pub(crate) connection: Connection,
     pub(crate) principal: Arc<Principal>,
-    pub(crate) answers: Arc<SendQueue>,
+    pub(crate) send_queue: Arc<SendQueue>,
     /// The user's share of the memory for requests.
     pub(crate) request_pool: Arc<BytePool>,
     /// The large frames that are arriving on all streams of the connection. So a client that sends slowly
@@ -114,7 +114,7 @@ impl RequestReader {
                 written += frame.body.len();
             }
             if frame.kind != kind::CANCEL
-                && let Some(request) = decode_request(frame, &self.answers)
+                && let Some(request) = decode_request(frame, &self.send_queue)
             {
                 read += buffers.response_sizes.estimate(&request);
                 requests.push((frame.id, request));
@@ -128,7 +128,7 @@ impl RequestReader {
         let mut limit = Limit::AnswerBytes;
         let reserve = async {
             // Answers come first, so that a client that does not read keeps no memory for requests.
-            let answers = self.answers.pool.reserve(read).await;
+            let responses = self.send_queue.pool.reserve(read).await;
             limit = Limit::RequestBytesInFlight;
             let requests = match large {
                 Some(lease) => lease,
@@ -139,7 +139,7 @@ impl RequestReader {
                 }
                 None => self.request_pool.reserve(written).await,
             };
-            [answers, requests]
+            [responses, requests]
         };
         let leases = timeout_at(deadline, reserve).await.ok();
         if leases.is_none() {
@@ -152,7 +152,7 @@ impl RequestReader {
                 self.refuse(id, limit);
             }
         }
-        let send_queue = self.answers.clone();
+        let send_queue = self.send_queue.clone();
         let batch = Arc::new(ClientBatch { send_queue, leases });
         self.host
             .on_client_requests(requests, &cancelled, &batch, &self.principal);
@@ -190,7 +190,7 @@ impl RequestReader {
 
     fn refuse(&self, id: u64, limit: Limit) {
         let error = refuse_for_memory(limit, &self.host.metrics);
-        send_response(&self.answers, id, &Response::Error(error));
+        send_response(&self.send_queue, id, &Response::Error(error));
     }
 }
 

@@ -35,14 +35,14 @@ impl ItemPager<'_> {
             return Ok(None);
         }
         self.session.check_may_continue()?;
-        let answer = self
+        let response = self
             .session
             .frontend
             .key_queues
             .send_request(&self.session.caller, Request::Query(self.request.clone()))
             .await;
         let Response::Query(QueryReply { items, cursor, .. }) =
-            answer.map_err(|error| error_reply(&error))?
+            response.map_err(|error| error_reply(&error))?
         else {
             return Err(unexpected_response());
         };
@@ -293,7 +293,7 @@ async fn collect_items<T>(
         .frontend
         .host
         .buffers
-        .answers
+        .responses
         .user_share(&pages.session.caller.user)
         .charge(0);
     while let Some(items) = pages.next().await? {

@@ -48,7 +48,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
 const LINGER: Duration = Duration::from_millis(200);
 const LINGER_BYTES: u64 = 4 << 20;
 /// The estimated size of a reply, until real replies have been seen.
-const ANSWER_BYTES: usize = 1 << 20;
+const INITIAL_REPLY_ESTIMATE: usize = 1 << 20;
 
 /// Serves a client until it leaves, or the node stops.
 pub(super) async fn serve_connection<S>(
@@ -72,9 +72,9 @@ pub(super) async fn serve_connection<S>(
     let writer = ReplyWriter {
         stream: writer,
         handle: handle.clone(),
-        answers: frontend.host.buffers.answers.clone(),
+        responses: frontend.host.buffers.responses.clone(),
         large_replies: frontend.key_queues.quotas.reply_pool.clone(),
-        answer_bytes: Arc::new(AtomicUsize::new(ANSWER_BYTES)),
+        reply_estimate: Arc::new(AtomicUsize::new(INITIAL_REPLY_ESTIMATE)),
         stalls: stalls.clone(),
         disconnected: session.caller.disconnected.clone(),
     };
@@ -88,7 +88,7 @@ pub(super) async fn serve_connection<S>(
         session,
         parser: Parser::default(),
         has_authenticated: false,
-        answer_bytes: writer.answer_bytes.clone(),
+        reply_estimate: writer.reply_estimate.clone(),
         pipelined_bytes: 0,
         command_lease: None,
         receiving_since: None,
@@ -136,7 +136,7 @@ struct CommandReader {
     parser: Parser,
     has_authenticated: bool,
     /// The estimated size of a reply.
-    answer_bytes: Arc<AtomicUsize>,
+    reply_estimate: Arc<AtomicUsize>,
     /// The bytes of pipelined commands received since the client last had no unanswered ones.
     pipelined_bytes: usize,
     /// The memory of a large command or transaction.
@@ -209,8 +209,8 @@ impl CommandReader {
         self.pipelined_bytes +=
             charge_command(&session.frontend, &session.caller.user, &mut argv) + COMMAND_OVERHEAD_BYTES;
         self.command_lease = None;
-        let answers = session.outbox.queue_len() * self.answer_bytes.load(Ordering::Relaxed);
-        if self.pipelined_bytes.max(answers) > session.frontend.pipeline_window() {
+        let responses = session.outbox.queue_len() * self.reply_estimate.load(Ordering::Relaxed);
+        if self.pipelined_bytes.max(responses) > session.frontend.pipeline_window() {
             session.drain_pipeline().await?;
             self.pipelined_bytes = 0;
         }
@@ -332,7 +332,7 @@ async fn write_replies<S: AsyncWrite>(
         completed,
     }: OutboxReceiver,
 ) {
-    let answer_bytes = writer.answer_bytes.clone();
+    let reply_estimate = writer.reply_estimate.clone();
     let mut buffer = BytesMut::new();
     while let Some((version, awaited)) = waiting.recv().await {
         let mut next = Some((version, awaited));
@@ -359,15 +359,15 @@ async fn write_replies<S: AsyncWrite>(
                 let before = buffer.len();
                 is_complete = encoder.fill(&mut buffer, WRITE_BUFFER_BYTES);
                 bytes += buffer.len() - before;
-                answer_bytes.fetch_max(bytes, Ordering::Relaxed);
+                reply_estimate.fetch_max(bytes, Ordering::Relaxed);
                 if buffer.len() >= WRITE_BUFFER_BYTES && !writer.send(&mut buffer).await {
                     return;
                 }
             }
             // Lower the estimated reply size only slowly: a client that got one large reply may
             // ask for more.
-            let estimate = answer_bytes.load(Ordering::Relaxed) / 4 * 3;
-            answer_bytes.store(estimate.max(bytes), Ordering::Relaxed);
+            let estimate = reply_estimate.load(Ordering::Relaxed) / 4 * 3;
+            reply_estimate.store(estimate.max(bytes), Ordering::Relaxed);
             next = waiting.try_recv().ok();
         }
         if !writer.send(&mut buffer).await {
@@ -385,11 +385,11 @@ async fn write_replies<S: AsyncWrite>(
 struct ReplyWriter<S> {
     stream: WriteHalf<S>,
     handle: Arc<ConnectionHandle>,
-    answers: Arc<BytePool>,
-    /// The part of `answers` for scripts, transactions and `KEYS`.
+    responses: Arc<BytePool>,
+    /// The part of `responses` for scripts, transactions and `KEYS`.
     large_replies: Arc<BytePool>,
     /// The estimated size of a reply.
-    answer_bytes: Arc<AtomicUsize>,
+    reply_estimate: Arc<AtomicUsize>,
     stalls: StallCounter,
     /// Cancelled when a write fails.
     disconnected: CancellationToken,
@@ -415,10 +415,10 @@ impl<S: AsyncWrite> ReplyWriter<S> {
                 if !self.large_replies.user_share(&user).has_waiters() {
                     uncontended_at = Instant::now();
                 }
-                let is_large = SMALL_LEASE_BYTES < self.answer_bytes.load(Ordering::Relaxed);
+                let is_large = SMALL_LEASE_BYTES < self.reply_estimate.load(Ordering::Relaxed);
                 if is_large
                     && (uncontended_at.elapsed() > MEMORY_WAIT / 2
-                        || timeout(MEMORY_WAIT / 2, self.answers.user_share(&user).reserve(0))
+                        || timeout(MEMORY_WAIT / 2, self.responses.user_share(&user).reserve(0))
                             .await
                             .is_err())
                 {

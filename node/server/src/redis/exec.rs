@@ -167,7 +167,7 @@ impl RedisSession {
             .frontend
             .host
             .buffers
-            .answers
+            .responses
             .user_share(&self.caller.user)
             .charge(0);
         while let Some(first) = remaining.next() {

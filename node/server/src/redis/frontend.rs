@@ -107,7 +107,7 @@ impl RedisFrontend {
             wait_queues: WaitQueues::new(),
             read_ahead_pool: BytePool::new(host.buffers.budget.pipeline_bytes()),
             step_permits: Semaphore::new(SHARED_STEPS_MAX),
-            page_pool: host.buffers.answers.sub_pool(PAGE_POOL_DIVISOR),
+            page_pool: host.buffers.responses.sub_pool(PAGE_POOL_DIVISOR),
             plaintext,
             multi,
             pipeline,
@@ -137,7 +137,7 @@ impl RedisFrontend {
 
     /// The most bytes of the reply to a command on many keys.
     pub(super) fn reply_bytes_max(&self) -> usize {
-        self.host.buffers.answers.max() / 2
+        self.host.buffers.responses.max() / 2
     }
 
     /// Lets a reply that is put together from many requests grow further. A large one waits while the memory
@@ -147,9 +147,9 @@ impl RedisFrontend {
         caller: &RedisCaller,
         lease: &ByteLease,
     ) -> Result<(), Reply> {
-        let answers = &self.host.buffers.answers.user_share(&caller.user);
-        if SMALL_LEASE_BYTES < lease.bytes() && answers.is_full() {
-            let reserved = reserve_with_timeout(answers, lease.bytes()).await;
+        let responses = &self.host.buffers.responses.user_share(&caller.user);
+        if SMALL_LEASE_BYTES < lease.bytes() && responses.is_full() {
+            let reserved = reserve_with_timeout(responses, lease.bytes()).await;
             reserved.ok_or_else(|| self.no_memory_error())?;
         }
         Ok(())
@@ -165,7 +165,7 @@ impl RedisFrontend {
     ) {
         loop {
             sleep(MEMORY_WAIT / 4).await;
-            if self.host.buffers.answers.user_share(&caller.user).is_full() && holds() {
+            if self.host.buffers.responses.user_share(&caller.user).is_full() && holds() {
                 return;
             }
         }

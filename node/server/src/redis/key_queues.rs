@@ -104,8 +104,8 @@ struct ReplySender {
 type NewQueue = (BucketAndKey, KeyQueue<ReplySender>);
 
 /// Separates the node's errors from its other answers. `None` means that the node has stopped.
-fn into_result(answer: Option<Response>) -> Result<Response, ErrorBody> {
-    match answer {
+fn into_result(response: Option<Response>) -> Result<Response, ErrorBody> {
+    match response {
         Some(Response::Error(error)) => Err(error),
         Some(response) => Ok(response),
         None => {
@@ -198,15 +198,15 @@ impl KeyQueues {
             first.filter(|first| first.memory_deadline.is_some() && matches!(request, Request::Get(_)));
         loop {
             let again = step.map(|step| (step, request.clone()));
-            let answer = self.send_request(caller, request).await;
-            let lacks_memory = answer
+            let response = self.send_request(caller, request).await;
+            let lacks_memory = response
                 .as_ref()
                 .is_err_and(|error| error.limit == Some(Limit::AnswerBytes));
             match again {
                 Some((step, again)) if lacks_memory && self.may_wait_for_memory(queue_key, step) => {
                     request = again;
                 }
-                Some(_) | None => return answer,
+                Some(_) | None => return response,
             }
             sleep(STEP_BACKOFF).await;
         }
@@ -261,12 +261,12 @@ impl KeyQueues {
         steps: Vec<KeyCommand>,
         watched: Option<u64>,
     ) -> oneshot::Receiver<LeasedReplies> {
-        let (answers, opened) = self.enqueue(caller, database, name, steps, watched, None);
+        let (receiver, opened) = self.enqueue(caller, database, name, steps, watched, None);
         if let Some(opened) = opened {
             self.tasks
                 .spawn(self.clone().run_queue(opened, caller.clone()));
         }
-        answers
+        receiver
     }
 
     /// Like [`submit`](Self::submit) for each step, but the requests for idle keys share messages and syncs.
@@ -277,7 +277,7 @@ impl KeyQueues {
         steps: impl Iterator<Item = (Name, KeyCommand)>,
     ) -> Vec<oneshot::Receiver<LeasedReplies>> {
         let memory_deadline = Some(Instant::now() + STEP_MEMORY_WAIT);
-        let (answers, opened): (Vec<_>, Vec<_>) = steps
+        let (receivers, opened): (Vec<_>, Vec<_>) = steps
             .map(|(name, step)| self.enqueue(caller, database, name, vec![step], None, memory_deadline))
             .unzip();
         let mut opened = opened.into_iter().flatten().peekable();
@@ -286,7 +286,7 @@ impl KeyQueues {
             self.tasks
                 .spawn(self.clone().run_queues(group, caller.clone()));
         }
-        answers
+        receivers
     }
 
     async fn run_queues(self: Arc<Self>, group: Vec<NewQueue>, opener: Arc<RedisCaller>) {
@@ -305,7 +305,7 @@ impl KeyQueues {
         watched: Option<u64>,
         memory_deadline: Option<Instant>,
     ) -> (oneshot::Receiver<LeasedReplies>, Option<NewQueue>) {
-        let (sender, answers) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let lease = caller.reply_pool.charge(0);
         let job = Submission {
             waiter: ReplySender {
@@ -334,10 +334,10 @@ impl KeyQueues {
                     |waiter: &mut ReplySender, bytes| try_reserve_replies(&mut waiter.lease, bytes),
                 );
                 vacant.insert(vec![job]);
-                return (answers, Some((queue_key, queue)));
+                return (receiver, Some((queue_key, queue)));
             }
         }
-        (answers, None)
+        (receiver, None)
     }
 
     /// Runs a script that has no key, and so no queue. Returns its reply, and the memory of that.
@@ -382,12 +382,12 @@ impl KeyQueues {
         opener: Arc<RedisCaller>,
     ) {
         let mut env = Env::new(self.random());
-        let mut answer = None;
+        let mut response = None;
         let mut contender = self
             .contention
             .contender(&queue_key.0, &queue_key.1, env.random());
         let mut slow: Option<LongRunPermit> = None;
-        while let Some(jobs) = self.take_submissions(&queue_key, answer.is_none()) {
+        while let Some(jobs) = self.take_submissions(&queue_key, response.is_none()) {
             for job in jobs {
                 env.ttl_ms = job.waiter.ttl_ms;
                 env.value_bytes_max = job.waiter.value_bytes_max;
@@ -395,7 +395,7 @@ impl KeyQueues {
             }
             let keys = self.clone();
             // An expensive batch runs on a thread from the quota of the oldest submission's user.
-            let is_heavy = !queue.is_cheap(answer.as_ref());
+            let is_heavy = !queue.is_cheap(response.as_ref());
             let payer = queue
                 .oldest_waiter()
                 .filter(|_| is_heavy)
@@ -403,7 +403,7 @@ impl KeyQueues {
             let advance = move || {
                 env.deadline = is_heavy.then(|| deadline(slow.as_ref()));
                 env.time_ms = keys.host.cluster_time_ms();
-                (queue.advance(answer, &mut env), queue, env, slow)
+                (queue.advance(response, &mut env), queue, env, slow)
             };
             let progress;
             (progress, queue, env, slow) = match payer {
@@ -415,9 +415,9 @@ impl KeyQueues {
                 // The submission that had the permit is done.
                 slow = None;
             }
-            for (ReplySender { sender, lease, .. }, answers) in progress.done {
+            for (ReplySender { sender, lease, .. }, replies) in progress.done {
                 // Ignore a send error: the Redis client has disconnected.
-                drop(sender.send((answers, Some(lease))));
+                drop(sender.send((replies, Some(lease))));
             }
             // The permit for a slow run is valid for one run only.
             let last_permit = slow.take();
@@ -429,12 +429,12 @@ impl KeyQueues {
                 {
                     Ok(permit) => slow = permit,
                     Err(error) => {
-                        answer = Some(Response::Error(error));
+                        response = Some(Response::Error(error));
                         continue;
                     }
                 }
             }
-            answer = match progress.request {
+            response = match progress.request {
                 Some(mut request) => {
                     if contender
                         .wait_for_turn(KeyAccess::for_request(&request, queue.conflicts()))
@@ -551,11 +551,11 @@ impl KeyQueues {
     ) -> Result<Vec<u64>, Reply> {
         let name = database.bucket.clone();
         let request = BucketRequest::Show { name }.with_timeout(TIMEOUT_MS);
-        let answer = self
+        let response = self
             .send_request(caller, request)
             .await
             .map_err(|error| error_reply(&error))?;
-        let Response::Bucket(info) = answer else {
+        let Response::Bucket(info) = response else {
             return Err(unexpected_response());
         };
         let mut ids = vec![info.id.ok_or_else(unexpected_response)?];
@@ -568,11 +568,11 @@ impl KeyQueues {
     /// Returns the numbers of the databases whose buckets exist.
     pub(super) async fn existing_databases(&self, caller: &RedisCaller) -> Result<Vec<u32>, Reply> {
         let request = BucketRequest::List.with_timeout(TIMEOUT_MS);
-        let answer = self
+        let response = self
             .send_request(caller, request)
             .await
             .map_err(|error| error_reply(&error))?;
-        let Response::Buckets(buckets) = answer else {
+        let Response::Buckets(buckets) = response else {
             return Err(unexpected_response());
         };
         let exists = |name: &String| buckets.iter().any(|info| info.name == *name);

@@ -155,8 +155,8 @@ impl RedisSession {
             timeout_ms: TIMEOUT_MS,
             ..KeysRequest::default()
         });
-        let answer = self.frontend.key_queues.send_request(&self.caller, request).await;
-        let Response::Keys(mut reply) = answer.map_err(|error| error_reply(&error))? else {
+        let response = self.frontend.key_queues.send_request(&self.caller, request).await;
+        let Response::Keys(mut reply) = response.map_err(|error| error_reply(&error))? else {
             return Err(unexpected_response());
         };
         reply.cursor = reply.cursor.as_ref().map(cursor_position);
@@ -184,7 +184,7 @@ impl RedisSession {
                 .frontend
                 .host
                 .buffers
-                .answers
+                .responses
                 .user_share(&self.caller.user)
                 .charge(argv_bytes(&keys)),
             next_token: reply.cursor.as_ref().and_then(next).unwrap_or(0),
@@ -335,7 +335,7 @@ impl RedisSession {
         let buffers = &self.frontend.host.buffers;
         let keys: Vec<_> = keys
             .into_iter()
-            .map(|key| buffers.charge_answer(&self.caller.user, key))
+            .map(|key| buffers.charge_bytes(&self.caller.user, key))
             .collect();
         let next = if next == 0 {
             0
@@ -438,8 +438,8 @@ impl RedisSession {
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         });
-        let answer = self.frontend.key_queues.send_request(&self.caller, get).await;
-        let Response::Got(reply) = answer.map_err(|error| error_reply(&error))? else {
+        let response = self.frontend.key_queues.send_request(&self.caller, get).await;
+        let Response::Got(reply) = response.map_err(|error| error_reply(&error))? else {
             return Err(unexpected_response());
         };
         Ok(reply)

@@ -60,7 +60,7 @@ impl Quotas {
             threads: Permits::new(THREADS_MAX),
             slow_threads: Permits::new(SLOW_THREADS_MAX),
             slow_per_user: Permits::new(1),
-            reply_pool: host.buffers.answers.sub_pool(REPLY_POOL_DIVISOR),
+            reply_pool: host.buffers.responses.sub_pool(REPLY_POOL_DIVISOR),
             host,
         }
     }

@@ -426,7 +426,7 @@ impl RedisSession {
             .frontend
             .host
             .buffers
-            .answers
+            .responses
             .user_share(&self.caller.user)
             .charge(0);
         // Steps start in groups, which share messages and syncs: once half of the last ones have ended.

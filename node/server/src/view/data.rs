@@ -177,7 +177,8 @@ impl<'a> ConflictsView<'a> {
 struct Replicas {
     #[serde(rename = "asked")]
     contacted: u8,
-    answered: u8,
+    #[serde(rename = "answered")]
+    responded: u8,
     #[serde(skip_serializing_if = "is_zero")]
     fallbacks: u8,
 }
@@ -213,7 +214,7 @@ impl<'a> ReadView<'a> {
             conflicts: ConflictsView::of(&got.siblings),
             replicas: Replicas {
                 contacted: got.contacted,
-                answered: got.answered,
+                responded: got.responded,
                 fallbacks: got.fallbacks,
             },
             version: got.version,
@@ -410,7 +411,7 @@ mod tests {
             ],
             context: None,
             contacted: 3,
-            answered: 2,
+            responded: 2,
             fallbacks: 0,
             replicas: None,
             version: None,

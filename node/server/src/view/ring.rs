@@ -270,13 +270,13 @@ pub struct TransfersView<'a> {
 
 impl<'a> TransfersView<'a> {
     /// Creates the view of the transfers in a ring answer.
-    pub fn new(answer: &'a RingStatus) -> Self {
+    pub fn new(status: &'a RingStatus) -> Self {
         Self {
-            epoch: answer.epoch,
-            state: answer.state,
-            note: &answer.note,
-            transfers: &answer.transfers,
-            stalls: stall_reasons(answer),
+            epoch: status.epoch,
+            state: status.state,
+            note: &status.note,
+            transfers: &status.transfers,
+            stalls: stall_reasons(status),
         }
     }
 }

@@ -523,7 +523,7 @@ fn report(
         totals.add_unreadable(part, |_| true);
     }
     let exit = totals.exit_code();
-    out.answer(totals.json(began), || {
+    out.print(totals.json(began), || {
         let state = if exit == 0 { "ok" } else { "incomplete" };
         let mut lines = vec![format!(
             "{state}  {} keys of {} buckets, {}, in {:.1} s",
@@ -568,7 +568,7 @@ fn verify(chain: &BackupChain, out: &mut Out) -> Result<u8, Failure> {
         totals.add_unreadable(part, |_| true);
     }
     let exit = totals.exit_code();
-    out.answer(totals.json(began), || {
+    out.print(totals.json(began), || {
         let state = if exit == 0 { "ok" } else { "damaged" };
         let mut lines = vec![format!(
             "{state}  {} keys with {} values can be read, {}",
@@ -585,7 +585,7 @@ fn verify(chain: &BackupChain, out: &mut Out) -> Result<u8, Failure> {
 fn show(folder: &Folder, out: &mut Out) -> Result<(), Failure> {
     let manifest = Manifest::open(folder)?;
     let json = serde_json::to_value(&manifest).unwrap_or_default();
-    out.answer(json, || {
+    out.print(json, || {
         let since = manifest.since.as_ref();
         let since =
             since.map(|since| format!(", incremental since {}", show_key(since.target.as_bytes())));

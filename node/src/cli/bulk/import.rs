@@ -139,7 +139,7 @@ struct ImportReport {
 
 impl ImportReport {
     fn print(self, out: &mut Out) -> Result<u8, Failure> {
-        out.answer(self.json, || self.text)?;
+        out.print(self.json, || self.text)?;
         Ok(self.exit_code)
     }
 }

@@ -285,7 +285,7 @@ impl AccessCommand {
         if let Some(warning) = &warning {
             json["warning"] = json!(warning);
         }
-        out.answer(json, || {
+        out.print(json, || {
             let confirmation = if unconfirmed.is_empty() {
                 "all nodes have confirmed".to_owned()
             } else {
@@ -314,7 +314,7 @@ fn list(reply: &AccessReply, out: &mut Out) -> Result<(), Failure> {
     let mut json = json!(rules);
     json["in_use"] = json!(reply.in_use);
     json["silent"] = json!(reply.unconfirmed);
-    out.answer(json, || {
+    out.print(json, || {
         let grants = rules
             .grants
             .iter()

@@ -287,14 +287,14 @@ async fn set(
             Target::Placement(rule.name.clone())
         });
     let Some(target) = target.filter(|target| *target != present) else {
-        return out.answer(BucketView::new(&info), || vec![bucket_line(&info)]);
+        return out.print(BucketView::new(&info), || vec![bucket_line(&info)]);
     };
     let name = name.to_owned();
     let staged = client
         .admin()
         .stage(StagedChange::Bucket { name, target })
         .await;
-    let answer = staged.map_err(|error| {
+    let response = staged.map_err(|error| {
         let mut failure = Failure::from(error);
         if has_settings {
             failure.message = format!(
@@ -306,9 +306,9 @@ async fn set(
         failure
     })?;
     let mut json = view::json(BucketView::new(&info));
-    json["staged"] = json!(answer.staged);
-    out.answer(json, || {
-        [vec![bucket_line(&info)], staged_lines(&answer)].concat()
+    json["staged"] = json!(response.staged);
+    out.print(json, || {
+        [vec![bucket_line(&info)], staged_lines(&response)].concat()
     })
 }
 
@@ -340,7 +340,7 @@ impl BucketCommand {
             },
             Self::List => {
                 let buckets = &client.admin().buckets().await?;
-                return out.answer(BucketsView { buckets }, || {
+                return out.print(BucketsView { buckets }, || {
                     buckets.iter().flat_map(bucket_lines).collect()
                 });
             }
@@ -388,11 +388,11 @@ impl BucketCommand {
             }
             Self::Drop { name, yes: true } => {
                 client.admin().drop_bucket(name).await?;
-                return out.answer(json!({ "name": name, "dropped": true }), || {
+                return out.print(json!({ "name": name, "dropped": true }), || {
                     vec![format!("dropped {name}")]
                 });
             }
         };
-        out.answer(BucketView::new(&info), || bucket_lines(&info))
+        out.print(BucketView::new(&info), || bucket_lines(&info))
     }
 }

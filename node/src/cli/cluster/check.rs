@@ -444,7 +444,7 @@ impl CheckArgs {
             .collect::<Vec<_>>()
             .join(", ");
         if reasons.is_empty() {
-            return out.answer(json, || {
+            return out.print(json, || {
                 let mut lines = vec![format!("{names} may stop now")];
                 lines.extend(left.iter().map(BucketAvailability::line));
                 lines.extend(warnings.iter().map(|warning| format!("note   {warning}")));

@@ -26,7 +26,7 @@ pub(super) async fn run(client: &Client, is_confirmed: bool, out: &mut Out) -> R
         ));
     }
     let version = client.admin().finalize_upgrade().await?;
-    out.answer(json!({ "cluster_version": version }), || {
+    out.print(json!({ "cluster_version": version }), || {
         vec![format!(
             "the upgrade is finalized; the cluster is at version {version}"
         )]

@@ -173,7 +173,7 @@ impl IndexCommand {
                     .await?;
                 let json =
                     json!({ "bucket": bucket, "name": name, "pointer": pointer, "kind": kind });
-                out.answer(json, || {
+                out.print(json, || {
                     vec![format!(
                         "created {name}; `{} index wait {bucket} {name}` waits until it is built",
                         program()
@@ -184,7 +184,7 @@ impl IndexCommand {
             Self::Wait { bucket, name } => {
                 wait(client, bucket, name, timeout).await?;
                 let skipped = SkippedKeys::of(client, bucket, name).await;
-                out.answer(
+                out.print(
                     json!({ "bucket": bucket, "name": name, "built": true, "skipped": skipped }),
                     || {
                         let mut lines = vec![format!("{name} is built")];
@@ -195,7 +195,7 @@ impl IndexCommand {
             }
             Self::Drop { bucket, name } => {
                 client.admin().drop_index(bucket, name).await?;
-                out.answer(
+                out.print(
                     json!({ "bucket": bucket, "name": name, "dropped": true }),
                     || vec![format!("dropped {name}")],
                 )
@@ -219,7 +219,7 @@ async fn list(client: &Client, bucket: &str, out: &mut Out) -> Result<(), Failur
         })
     });
     let json = json!({ "bucket": bucket, "indexes": shown.collect::<Vec<_>>() });
-    out.answer(json, || {
+    out.print(json, || {
         let rows = counted.iter().map(|(index, skipped)| {
             [
                 index.name.clone(),

@@ -134,39 +134,39 @@ impl StageCommand {
     }
 
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let answer = client.admin().stage(self.change()).await?;
+        let status = client.admin().stage(self.change()).await?;
         if let Self::Remove { node, .. } = self
-            && answer.forgotten
+            && status.forgotten
         {
             // The node never entered the ring, so the cluster forgot it at once, and nothing is staged.
-            let mut json = state_json(&answer);
+            let mut json = state_json(&status);
             json["forgotten"] = json!(node);
-            return out.answer(json, || vec![answer.note.clone()]);
+            return out.print(json, || vec![status.note.clone()]);
         }
-        out.answer(state_json(&answer), || staged_lines(&answer))
+        out.print(state_json(&status), || staged_lines(&status))
     }
 }
 
 /// Lists the staged changes, and the commands that come next.
-pub(super) fn staged_lines(answer: &RingStatus) -> Vec<String> {
+pub(super) fn staged_lines(status: &RingStatus) -> Vec<String> {
     let mut lines = vec!["staged".to_owned()];
-    lines.extend(answer.staged.iter().map(|change| format!("  {change}")));
+    lines.extend(status.staged.iter().map(|change| format!("  {change}")));
     lines.push("next   quorate ring plan        discard   quorate ring unstage".to_owned());
     lines
 }
 
-fn state_json(answer: &RingStatus) -> Value {
-    json!({ "epoch": answer.epoch, "state": answer.state, "staged": answer.staged })
+fn state_json(status: &RingStatus) -> Value {
+    json!({ "epoch": status.epoch, "state": status.state, "staged": status.staged })
 }
 
-fn state_line(answer: &RingStatus) -> String {
-    format!("ring {} {}   {}", answer.epoch, answer.state, answer.note)
+fn state_line(status: &RingStatus) -> String {
+    format!("ring {} {}   {}", status.epoch, status.state, status.note)
 }
 
 /// Runs `ring plan`.
 pub(crate) async fn plan(client: &Client, out: &mut Out) -> Result<(), Failure> {
     let plan = client.admin().plan().await?;
-    out.answer(PlanView::new(&plan), || plan_lines(&plan))
+    out.print(PlanView::new(&plan), || plan_lines(&plan))
 }
 
 fn plan_lines(plan: &RingPlan) -> Vec<String> {
@@ -249,7 +249,7 @@ impl CommitArgs {
         };
         let request = RingRequest::Commit { digest, force };
         let began = Instant::now();
-        let answer = loop {
+        let status = loop {
             match raw::change_ring(client, request.clone()).await {
                 Err(error)
                     if error.limit() == Some(Limit::NotEmpty)
@@ -257,14 +257,14 @@ impl CommitArgs {
                 {
                     tokio::time::sleep(COMMIT_RETRY_FOR / 150).await;
                 }
-                answer => break answer?,
+                status => break status?,
             }
         };
-        out.answer(state_json(&answer), || {
+        out.print(state_json(&status), || {
             let next = "watch    quorate ring transfers --watch      stop      quorate ring abort";
             [
-                vec![state_line(&answer)],
-                stall_reasons(&answer),
+                vec![state_line(&status)],
+                stall_reasons(&status),
                 vec![next.to_owned()],
             ]
             .concat()
@@ -278,11 +278,11 @@ pub(crate) async fn cancel(
     request: RingRequest,
     out: &mut Out,
 ) -> Result<(), Failure> {
-    let answer = raw::change_ring(client, request).await?;
-    out.answer(state_json(&answer), || vec![state_line(&answer)])
+    let status = raw::change_ring(client, request).await?;
+    out.print(state_json(&status), || vec![state_line(&status)])
 }
 
-fn transfers_lines(answer: &RingStatus) -> Vec<String> {
+fn transfers_lines(status: &RingStatus) -> Vec<String> {
     let columns = [
         Left("NODE"),
         Left("STATE"),
@@ -292,7 +292,7 @@ fn transfers_lines(answer: &RingStatus) -> Vec<String> {
         Left("CLEANUP"),
         LeftIfUsed("PROGRESS"),
     ];
-    let rows = answer.transfers.iter().map(|row| {
+    let rows = status.transfers.iter().map(|row| {
         [
             row.node.clone(),
             if row.up { "up" } else { "down" }.to_owned(),
@@ -308,9 +308,9 @@ fn transfers_lines(answer: &RingStatus) -> Vec<String> {
             row.progress.map(format_progress).unwrap_or_default(),
         ]
     });
-    let mut lines = vec![state_line(answer)];
+    let mut lines = vec![state_line(status)];
     lines.extend(table(columns, rows));
-    lines.extend(stall_reasons(answer).iter().map(|text| format!("! {text}")));
+    lines.extend(stall_reasons(status).iter().map(|text| format!("! {text}")));
     lines
 }
 
@@ -328,16 +328,16 @@ impl TransfersArgs {
         let mut screen = (is_text && io::stdout().is_terminal()).then(Screen::default);
         let mut printed = Vec::new();
         loop {
-            let answer = client.admin().transfers().await?;
-            let lines = transfers_lines(&answer);
-            let view = TransfersView::new(&answer);
-            let is_done = !self.watch || is_change_complete(&answer);
+            let status = client.admin().transfers().await?;
+            let lines = transfers_lines(&status);
+            let view = TransfersView::new(&status);
+            let is_done = !self.watch || is_change_complete(&status);
             if !is_done && out.format() == OutputFormat::Json && !out.is_captured() && lines != printed {
-                out.answer(&view, Vec::new)?;
+                out.print(&view, Vec::new)?;
             }
             match &mut screen {
                 Some(screen) if self.watch => screen.show(&lines)?,
-                _ if is_done => return out.answer(view, || lines),
+                _ if is_done => return out.print(view, || lines),
                 _ if is_text && lines != printed => lines.iter().for_each(|line| note(line)),
                 _ => {}
             }
@@ -360,19 +360,19 @@ pub(crate) async fn wait(
     let until = tokio::time::Instant::now() + limit.unwrap_or(DEFAULT_TIMEOUT);
     let mut notes = WaitNotes::default();
     loop {
-        let answer = client.admin().transfers().await?;
-        if is_change_complete(&answer) {
-            return out.answer(TransfersView::new(&answer), || vec![state_line(&answer)]);
+        let status = client.admin().transfers().await?;
+        if is_change_complete(&status) {
+            return out.print(TransfersView::new(&status), || vec![state_line(&status)]);
         }
-        let delay = delay_reason(&answer);
+        let delay = delay_reason(&status);
         if tokio::time::Instant::now() >= until {
-            let epoch = answer.epoch;
-            let state = &answer.state;
+            let epoch = status.epoch;
+            let state = &status.state;
             let message = format!("ring {epoch} is {state} and not finished: {delay}");
             let code = quorate_wire::ErrorCode::UnknownOutcome;
             return Err(Failure::new(code, message));
         }
-        let rows = answer.transfers.iter();
+        let rows = status.transfers.iter();
         notes.report_jobs(
             &delay,
             rows.filter_map(|row| Some((row.node.as_str(), row.progress?))),
@@ -391,7 +391,7 @@ pub(crate) async fn transfer_share(
         Some(percent) => client.admin().set_transfer_share(percent).await?,
         None => client.admin().transfer_share().await?,
     };
-    out.answer(json!({ "percent": percent }), || {
+    out.print(json!({ "percent": percent }), || {
         vec![format!(
             "rebuilds, rebalancing and hinted handoff get at least {percent} % of a busy node's \
              time"

@@ -39,9 +39,9 @@ impl RingShowArgs {
             PartitionView::new(ring, Partition(partition), quorate_ring::Placement::ALL)
         } else {
             let view = RingView::new(ring, info.state);
-            return out.answer(&view, || ring_lines(ring, &view));
+            return out.print(&view, || ring_lines(ring, &view));
         };
-        out.answer(&partition, || partition_lines(&partition))
+        out.print(&partition, || partition_lines(&partition))
     }
 }
 

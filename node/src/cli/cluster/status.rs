@@ -69,7 +69,7 @@ impl StatusArgs {
             return watch::watch(out, fetch).await;
         }
         let RenderedOutput { json, lines } = fetch().await?;
-        out.answer(json, || lines)
+        out.print(json, || lines)
     }
 }
 

@@ -30,7 +30,7 @@ impl ExplainArgs {
             .admin()
             .explain_item(&self.target.bucket, &key.key, &key.sort)
             .await?;
-        out.answer(ExplainView::new(&self.target.bucket, &key, &reply), || {
+        out.print(ExplainView::new(&self.target.bucket, &key, &reply), || {
             explained_lines(&key, &reply)
         })
     }

@@ -29,7 +29,7 @@ const CONTEXTS_BYTES_MAX: usize = 64 << 10;
 
 /// What the user saw in the last answer about a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum LastAnswer {
+pub(crate) enum SavedContext {
     /// The user saw all values that this causal context covers, so a write with it is safe.
     Complete(Context),
     /// The key did not exist.
@@ -39,7 +39,7 @@ pub(crate) enum LastAnswer {
 }
 
 /// Remembers the last answer about a key.
-pub(crate) fn remember(client: &Client, bucket: &str, key: &Name, seen: &LastAnswer) {
+pub(crate) fn remember(client: &Client, bucket: &str, key: &Name, seen: &SavedContext) {
     if let Some(dir) = state_dir() {
         let name = key_hash(bucket, key);
         // Ignore errors: the command itself has succeeded, and `--context last` reports a missing
@@ -59,9 +59,9 @@ pub(crate) fn read_saved(client: &Client, bucket: &str, key: &Name) -> Result<Op
     );
     let shown = show_name(key);
     let why = match found {
-        Ok(LastAnswer::Complete(context)) => return Ok(Some(context)),
-        Ok(LastAnswer::KeyAbsent) => return Ok(None),
-        Ok(LastAnswer::UnseenSiblings) => format!("key {shown} has values that you have not read yet"),
+        Ok(SavedContext::Complete(context)) => return Ok(Some(context)),
+        Ok(SavedContext::KeyAbsent) => return Ok(None),
+        Ok(SavedContext::UnseenSiblings) => format!("key {shown} has values that you have not read yet"),
         Err(NoContext::NotSaved) => format!("no context is saved for key {shown}"),
         Err(NoContext::OtherCluster) => {
             format!("the saved context for key {shown} belongs to another cluster")
@@ -100,7 +100,7 @@ fn key_hash(bucket: &str, key: &Name) -> String {
 }
 
 /// Finds the newest line for a key. A line has the cluster, the hash of the key, and what was seen.
-fn find(text: &str, cluster: u128, name: &str) -> Result<LastAnswer, NoContext> {
+fn find(text: &str, cluster: u128, name: &str) -> Result<SavedContext, NoContext> {
     let cluster = format!("{cluster:032x}");
     let mut missing = NoContext::NotSaved;
     for line in text.lines().rev() {
@@ -116,22 +116,22 @@ fn find(text: &str, cluster: u128, name: &str) -> Result<LastAnswer, NoContext> 
             continue;
         }
         return match seen {
-            Some("nothing") => Ok(LastAnswer::KeyAbsent),
-            Some("part") => Ok(LastAnswer::UnseenSiblings),
+            Some("nothing") => Ok(SavedContext::KeyAbsent),
+            Some("part") => Ok(SavedContext::UnseenSiblings),
             text => {
                 let context = text.and_then(|text| Context::from_text(text).ok());
-                context.map(LastAnswer::Complete).ok_or(NoContext::NotSaved)
+                context.map(SavedContext::Complete).ok_or(NoContext::NotSaved)
             }
         };
     }
     Err(missing)
 }
 
-fn append(path: &Path, cluster: u128, name: &str, seen: &LastAnswer) -> io::Result<()> {
+fn append(path: &Path, cluster: u128, name: &str, seen: &SavedContext) -> io::Result<()> {
     let seen = match seen {
-        LastAnswer::Complete(context) => context.to_text(),
-        LastAnswer::KeyAbsent => "nothing".to_owned(),
-        LastAnswer::UnseenSiblings => "part".to_owned(),
+        SavedContext::Complete(context) => context.to_text(),
+        SavedContext::KeyAbsent => "nothing".to_owned(),
+        SavedContext::UnseenSiblings => "part".to_owned(),
     };
     let line = format!("{cluster:032x} {name} {seen}\n");
     let mut file = OpenOptions::new();
@@ -184,8 +184,8 @@ pub(super) fn parse_context(
 mod tests {
     use super::*;
 
-    fn complete(text: &str) -> LastAnswer {
-        LastAnswer::Complete(Context::from_text(text).unwrap())
+    fn complete(text: &str) -> SavedContext {
+        SavedContext::Complete(Context::from_text(text).unwrap())
     }
 
     #[test]
@@ -197,16 +197,16 @@ mod tests {
         assert_ne!(k, key_hash("bk", &"".into()));
         for (cluster, key, seen) in [
             (1, &k, complete("AAAA")),
-            (1, &l, LastAnswer::UnseenSiblings),
+            (1, &l, SavedContext::UnseenSiblings),
             (1, &k, complete("BBBB")),
-            (2, &k, LastAnswer::KeyAbsent),
+            (2, &k, SavedContext::KeyAbsent),
         ] {
             append(&path, cluster, key, &seen).unwrap();
         }
         let text = fs::read_to_string(&path).unwrap();
         assert_eq!(find(&text, 1, &k), Ok(complete("BBBB")));
-        assert_eq!(find(&text, 1, &l), Ok(LastAnswer::UnseenSiblings));
-        assert_eq!(find(&text, 2, &k), Ok(LastAnswer::KeyAbsent));
+        assert_eq!(find(&text, 1, &l), Ok(SavedContext::UnseenSiblings));
+        assert_eq!(find(&text, 2, &k), Ok(SavedContext::KeyAbsent));
         assert_eq!(find(&text, 3, &k), Err(NoContext::OtherCluster));
         assert_eq!(
             find(&text, 1, &key_hash("b", &"m".into())),

@@ -123,7 +123,7 @@ impl ItemsArgs {
                     ..error.into()
                 }
             })?;
-        out.answer(json!({ "deleted": deleted }), || {
+        out.print(json!({ "deleted": deleted }), || {
             vec![format!("deleted {deleted} items")]
         })
     }
@@ -228,7 +228,7 @@ impl QueryArgs {
             }
         };
         if self.count {
-            out.answer(json!({ "count": count, "cursor": resume }), || {
+            out.print(json!({ "count": count, "cursor": resume }), || {
                 vec![count.to_string()]
             })?;
         }

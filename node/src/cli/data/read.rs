@@ -10,7 +10,7 @@ use quorate_server::view::{
 use quorate_wire::{ErrorCode, GetReply, Name};
 
 use super::{
-    last_context::{self, LastAnswer, parse_context},
+    last_context::{self, SavedContext, parse_context},
     text_output::{context_line, get_reply_lines},
     key_args::KeyArgs,
 };
@@ -93,9 +93,9 @@ impl GetArgs {
             }
         };
         let seen = match &got.context {
-            Some(_) if self.value && got.siblings.len() > 1 => LastAnswer::UnseenSiblings,
-            Some(context) => LastAnswer::Complete(Context::from_bytes(context.clone())),
-            None => LastAnswer::KeyAbsent,
+            Some(_) if self.value && got.siblings.len() > 1 => SavedContext::UnseenSiblings,
+            Some(context) => SavedContext::Complete(Context::from_bytes(context.clone())),
+            None => SavedContext::KeyAbsent,
         };
         last_context::remember(client, &self.target.bucket, key, &seen);
         Ok(got)
@@ -131,7 +131,7 @@ impl GetArgs {
                 }
             };
         }
-        out.answer(ReadView::new(bucket, &key, &got), || {
+        out.print(ReadView::new(bucket, &key, &got), || {
             let mut lines = get_reply_lines(bucket, &key, &got);
             lines.extend(
                 got.context

@@ -88,17 +88,17 @@ pub(super) fn write_reply_lines(bucket: &str, key: &Name, written: &WriteReply) 
 }
 
 pub(super) fn get_reply_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<String> {
-    let answered = match got.fallbacks {
-        0 => format!("{} of {} replicas answered", got.answered, got.contacted),
+    let responded = match got.fallbacks {
+        0 => format!("{} of {} replicas answered", got.responded, got.contacted),
         some => format!(
             "{} replicas answered, plus {some} fallback nodes standing in for unavailable replicas",
-            got.answered.saturating_sub(some)
+            got.responded.saturating_sub(some)
         ),
     };
     let mut lines = vec![match got.siblings.len() {
-        0 => format!("not found    {answered}"),
-        1 => format!("1 value    {answered}"),
-        many => format!("{many} siblings, written concurrently    {answered}"),
+        0 => format!("not found    {responded}"),
+        1 => format!("1 value    {responded}"),
+        many => format!("{many} siblings, written concurrently    {responded}"),
     }];
     lines.extend(value_lines(got.siblings.iter()));
     if let Some(version) = got.version {

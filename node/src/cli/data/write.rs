@@ -7,7 +7,7 @@ use quorate_server::view::{data::WriteView, text::parse_duration};
 use quorate_wire::{ContentType, Name};
 
 use super::{
-    last_context::{self, LastAnswer, parse_context},
+    last_context::{self, SavedContext, parse_context},
     text_output::{context_line, value_lines, write_reply_lines},
     key_args::KeyArgs,
     write_options::{WriteOptions, send},
@@ -132,12 +132,12 @@ impl RenewArgs {
         let written = send(renew.sort(&key.sort), self.options.op_id, "").await?;
         // With siblings, the answer has the value. It is shown, so `--context last` may replace it.
         let seen = if written.unread_context.is_some() {
-            LastAnswer::UnseenSiblings
+            SavedContext::UnseenSiblings
         } else {
-            LastAnswer::Complete(Context::from_bytes(written.context.clone()))
+            SavedContext::Complete(Context::from_bytes(written.context.clone()))
         };
         last_context::remember(client, bucket, key, &seen);
-        out.answer(WriteView::new(bucket, key, &written), || {
+        out.print(WriteView::new(bucket, key, &written), || {
             let mut lines = write_reply_lines(bucket, key, &written);
             let values = written
                 .siblings
@@ -233,7 +233,7 @@ impl IncrementArgs {
             write = write.again(id);
         }
         let written = send(write, self.op_id, " --retry").await?;
-        out.answer(WriteView::new(bucket, key, &written), || {
+        out.print(WriteView::new(bucket, key, &written), || {
             let sum = written.number.iter().map(i64::to_string);
             sum.chain(write_reply_lines(bucket, key, &written)).collect()
         })
@@ -271,7 +271,7 @@ impl AppendArgs {
             .append(&key.key, value)
             .sort(&key.sort);
         let written = send(write, self.op_id, "").await?;
-        out.answer(WriteView::new(bucket, key, &written), || {
+        out.print(WriteView::new(bucket, key, &written), || {
             write_reply_lines(bucket, key, &written)
         })
     }

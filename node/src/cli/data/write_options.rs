@@ -6,7 +6,7 @@ use quorate_wire::{ErrorCode, Mode, Name, Version, WriteReply};
 use serde_json::json;
 
 use super::{
-    last_context::{self, LastAnswer, parse_context},
+    last_context::{self, SavedContext, parse_context},
     text_output::{context_line, merged_document, value_lines, write_reply_lines},
 };
 use crate::cli::{
@@ -110,7 +110,7 @@ impl WriteOptions {
         )
         .await?;
         last_context::remember(client, bucket, key, &context_to_save(&written));
-        out.answer(WriteView::new(bucket, key, &written), || {
+        out.print(WriteView::new(bucket, key, &written), || {
             let mut lines = write_reply_lines(bucket, key, &written);
             lines.extend(value_lines(merged_document(&written).into_iter()));
             lines.extend(self.show_context.then(|| context_line(&written.context)));
@@ -210,12 +210,12 @@ fn write_failure(error: Error, retry_flags: &str) -> Failure {
 
 /// Returns what to remember for `--context last` after a write. If the answer lists siblings of
 /// other writers, its context must not be reused: it covers values that the user has not seen.
-fn context_to_save(written: &WriteReply) -> LastAnswer {
+fn context_to_save(written: &WriteReply) -> SavedContext {
     let ours = |version: &Version| version.op_id == written.op_id;
     let is_shown = written.siblings.iter().all(ours) || merged_document(written).is_some();
     if is_shown && written.unread_context.is_none() {
-        LastAnswer::Complete(Context::from_bytes(written.context.clone()))
+        SavedContext::Complete(Context::from_bytes(written.context.clone()))
     } else {
-        LastAnswer::UnseenSiblings
+        SavedContext::UnseenSiblings
     }
 }

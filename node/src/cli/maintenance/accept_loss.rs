@@ -38,7 +38,7 @@ impl AcceptLossArgs {
         let shares = shares_by_bucket(&lost);
         let json = json!({ "node": node, "accepted": shares });
         if lost.is_empty() {
-            return out.answer(json, || {
+            return out.print(json, || {
                 vec![format!("{node} has no loss to accept; nothing was changed")]
             });
         }
@@ -64,7 +64,7 @@ impl AcceptLossArgs {
             pending.extend(others.map(|other| &other.name));
         }
         accept(client, pending, &lost, timeout.unwrap_or(DEFAULT_TIMEOUT)).await?;
-        out.answer(json, || {
+        out.print(json, || {
             vec![
                 format!("accepted the loss on {node}, in {extent}"),
                 format!(
@@ -110,7 +110,7 @@ async fn request(client: &Client, node: &str, ranges: &[LostRange]) -> Result<Lo
         ranges: ranges.to_vec(),
     };
     let MaintenanceReply::AcceptLoss(report) = raw::maintenance(client, request).await? else {
-        return Err(Failure::wrong_answer());
+        return Err(Failure::unexpected_response());
     };
     Ok(report)
 }

@@ -138,9 +138,9 @@ impl CompactArgs {
                         awaited_request: None,
                         bytes_before: None,
                     });
-                let answers = !status.silent;
+                let responds = !status.silent;
                 node.on_status(status, start);
-                needs_request |= answers && node.awaited_request.is_none();
+                needs_request |= responds && node.awaited_request.is_none();
             }
             start = needs_request;
             let json =
@@ -150,7 +150,7 @@ impl CompactArgs {
                 .values()
                 .all(|node| node.has_ended() || has_failed(node))
             {
-                out.answer(json, || lines(&nodes))?;
+                out.print(json, || lines(&nodes))?;
                 return Ok(u8::from(nodes.values().any(has_failed)));
             }
             if Instant::now() >= until {

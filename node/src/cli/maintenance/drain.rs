@@ -23,7 +23,7 @@ impl DrainArgs {
             client.admin().drain(&self.node).await?;
         }
         let node = &self.node;
-        out.answer(json!({ "node": node, "draining": !self.undo }), || {
+        out.print(json!({ "node": node, "draining": !self.undo }), || {
             if self.undo {
                 return vec![format!("{node} serves clients again")];
             }

@@ -38,7 +38,7 @@ impl HintsArgs {
             return watch::watch(out, fetch).await;
         }
         let RenderedOutput { json, lines } = fetch().await?;
-        out.answer(json, || lines)
+        out.print(json, || lines)
     }
 }
 

@@ -131,7 +131,7 @@ impl RepairArgs {
         let bucket = self.bucket.as_deref();
         let mut reply = fetch_report(client, bucket, true).await?;
         if !self.wait {
-            return out.answer(SyncView::new(&reply), || {
+            return out.print(SyncView::new(&reply), || {
                 let mut lines = vec![format!("comparing {} pairs of replicas", reply.pairs.len())];
                 lines.extend(silent(&reply).map(|reason| format!("! {reason}")));
                 lines
@@ -141,7 +141,7 @@ impl RepairArgs {
             let must_ask_again = discard_earlier_comparisons(&mut reply, began.elapsed());
             let pending = pending_reasons(&reply);
             if pending.is_empty() {
-                return out.answer(SyncView::new(&reply), || lines(&reply));
+                return out.print(SyncView::new(&reply), || lines(&reply));
             }
             if Instant::now() >= until {
                 return Err(timeout_failure(
@@ -193,7 +193,7 @@ pub(crate) async fn wait_converged(
         let now = Instant::now();
         match reply {
             Ok(reply) if reply.converged => {
-                return out.answer(SyncView::new(&reply), || vec!["converged".to_owned()]);
+                return out.print(SyncView::new(&reply), || vec!["converged".to_owned()]);
             }
             Ok(reply) if now >= until => {
                 return Err(timeout_failure("not converged", &reply.reasons, &reply));

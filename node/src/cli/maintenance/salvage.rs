@@ -253,7 +253,7 @@ impl SalvageArgs {
         let node = self.node.clone();
         let request = MaintenanceRequest::Quarantine { node, after };
         let MaintenanceReply::Quarantine(page) = raw::maintenance(client, request).await? else {
-            return Err(Failure::wrong_answer());
+            return Err(Failure::unexpected_response());
         };
         *pages = page
             .next
@@ -268,7 +268,7 @@ impl SalvageArgs {
         let node = self.node.clone();
         let request = MaintenanceRequest::Discard { node, ids };
         let MaintenanceReply::Discard(count) = raw::maintenance(client, request).await? else {
-            return Err(Failure::wrong_answer());
+            return Err(Failure::unexpected_response());
         };
         Ok(count)
     }
@@ -308,7 +308,7 @@ impl SalvageArgs {
             "since": totals.oldest_ms.map(rfc3339),
         });
         let more = totals.records - listed.len() as u64;
-        out.answer(
+        out.print(
             QuarantineView {
                 totals: json,
                 listed: Some(listed),
@@ -376,7 +376,7 @@ impl SalvageArgs {
             listed: None,
             report: report.as_ref(),
         };
-        out.answer(view, || {
+        out.print(view, || {
             let mut lines = counts.lines(&self.node);
             lines.extend(report.iter().flat_map(SalvageReport::lines));
             lines

@@ -57,7 +57,7 @@ fn scrub_lines(rows: &[ScrubStatus]) -> Vec<String> {
         Right("BYTES"),
         Right("DAMAGED"),
     ];
-    let answered = rows.iter().filter(|row| !row.silent).map(|row| {
+    let responded = rows.iter().filter(|row| !row.silent).map(|row| {
         let covered = if row.running {
             format!("{}%", row.reached_millionths / 10_000)
         } else {
@@ -71,7 +71,7 @@ fn scrub_lines(rows: &[ScrubStatus]) -> Vec<String> {
             row.damaged.to_string(),
         ]
     });
-    let mut lines = table(columns, answered);
+    let mut lines = table(columns, responded);
     lines.extend(silent(rows).map(|node| format!("{node} is not responding")));
     lines
 }
@@ -88,7 +88,7 @@ impl ScrubArgs {
         let mut awaited = BTreeMap::new();
         record_awaited_scrubs(&mut awaited, &rows);
         if !self.wait {
-            out.answer(scrubs_json(&rows, &awaited), || {
+            out.print(scrubs_json(&rows, &awaited), || {
                 let names: Vec<&str> = awaited.keys().map(|node| &node[..]).collect();
                 let mut lines = vec![format!("the scrub has begun on {}", names.join(", "))];
                 lines.extend(silent(&rows).map(|node| format!("{node} is not responding")));
@@ -109,7 +109,7 @@ impl ScrubArgs {
                     let code = u8::from(!losses.is_empty());
                     let mut json = scrubs_json(&rows, &awaited);
                     json["data_loss"] = json!(losses);
-                    out.answer(json, || [scrub_lines(&rows), losses].concat())?;
+                    out.print(json, || [scrub_lines(&rows), losses].concat())?;
                     return Ok(code);
                 };
                 format!("{name} has not refilled its gaps yet; see `quorate cluster status`")

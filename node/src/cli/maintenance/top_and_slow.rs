@@ -57,7 +57,7 @@ impl TopArgs {
             return watch::watch(out, fetch).await;
         }
         let RenderedOutput { json, lines } = fetch().await?;
-        out.answer(json, || lines)
+        out.print(json, || lines)
     }
 }
 
@@ -72,7 +72,7 @@ pub(crate) struct SlowArgs {
 impl SlowArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let report = client.admin().slow(self.limit).await?;
-        out.answer(SlowView::new(&report), || slow_lines(&report))
+        out.print(SlowView::new(&report), || slow_lines(&report))
     }
 }
 

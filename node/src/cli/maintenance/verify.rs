@@ -141,7 +141,7 @@ impl VerifyArgs {
         loop {
             let request = MaintenanceRequest::Verify { after };
             let MaintenanceReply::Verify(page) = raw::maintenance(client, request).await? else {
-                return Err(Failure::wrong_answer());
+                return Err(Failure::unexpected_response());
             };
             totals.add(&page);
             for difference in page.differences {
@@ -173,7 +173,7 @@ impl VerifyArgs {
             "changing": totals.changing_keys, "silent": totals.silent, "unlisted": totals.unlistable_nodes,
             "under_replicated": short.collect::<Vec<_>>(), "seconds": seconds,
         });
-        out.answer(json, || totals.lines(seconds))?;
+        out.print(json, || totals.lines(seconds))?;
         Ok(u8::from(!totals.is_clean()))
     }
 }

@@ -80,7 +80,7 @@ impl Out {
     }
 
     /// Writes the whole answer of a command: as JSON, or as lines for people.
-    pub(crate) fn answer(
+    pub(crate) fn print(
         &mut self,
         view: impl Serialize,
         lines: impl FnOnce() -> Vec<String>,

@@ -51,7 +51,7 @@ pub(crate) async fn watch(
         };
         if poll.json != printed {
             match out.format() {
-                OutputFormat::Json => out.answer(&poll.json, Vec::new)?,
+                OutputFormat::Json => out.print(&poll.json, Vec::new)?,
                 OutputFormat::Table => screen.show(&poll.lines)?,
             }
             printed = poll.json;

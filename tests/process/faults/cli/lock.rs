@@ -17,7 +17,7 @@ fn no_signal_lets_a_command_outlive_its_lock() {
     dev.ok(&words("bucket create locks --mode strong"));
     let holders = ["KILL", "STOP", "ILL", "watchdog"].map(|case| {
         let mut holder = JsonRepl::start(&mut under_lock(&dev, case, SIGTERM_IGNORING_SCRIPT));
-        let [watchdog, child]: [u32; 2] = serde_json::from_value(holder.answer()).unwrap();
+        let [watchdog, child]: [u32; 2] = serde_json::from_value(holder.read_response()).unwrap();
         match case {
             "watchdog" => signal(watchdog, "KILL"),
             name => signal(holder.pid(), name),
@@ -44,7 +44,7 @@ fn no_signal_lets_a_command_outlive_its_lock() {
     ] {
         let script = format!("trap 'exit 9' {received}; echo 0; while :; do sleep 0.1; done");
         let mut holder = JsonRepl::start(&mut under_lock(&dev, "caught", &script));
-        holder.answer();
+        holder.read_response();
         signal(holder.pid(), sent);
         assert_eq!(holder.wait_for_exit(), Some(9), "{sent}");
         assert_eq!(dev.run(&words("get locks caught")).exit, 3, "{sent}");

@@ -107,10 +107,10 @@ fn a_write_of_unknown_outcome_is_repeated_by_the_id_it_names() {
     let unknown = wait_until("a put has an unknown outcome", || {
         dev.node("pause", 2);
         dev.node("pause", 3);
-        let answer = shell.call(&format!("{put} --timeout 500ms"));
+        let response = shell.call(&format!("{put} --timeout 500ms"));
         dev.node("resume", 2);
         dev.node("resume", 3);
-        (answer["exit"] != 5).then_some(answer)
+        (response["exit"] != 5).then_some(response)
     });
     assert_eq!(unknown["error"]["code"], "unknown_outcome", "{unknown}");
     let message = unknown["error"]["message"].as_str().unwrap();

@@ -86,8 +86,8 @@ fn a_hot_key_and_a_paused_replica_are_found() {
     assert_eq!([&found["op"], &found["bucket"]], ["put", "carts"]);
     assert!(found["seconds"].is_f64() && found["user"].is_string());
     let paused = json!("n3");
-    for answer in [&slow, &dev.retry(&words("top --once"))] {
-        assert!(answer["silent"].as_array().unwrap().contains(&paused));
+    for response in [&slow, &dev.retry(&words("top --once"))] {
+        assert!(response["silent"].as_array().unwrap().contains(&paused));
     }
     let shown = table_output(&dev, "slow --limit 100");
     // On a busy machine, the many reads may have waited longer for a disk.

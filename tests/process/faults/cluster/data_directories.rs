@@ -8,15 +8,15 @@ use serde_json::Value;
 /// Reads a key with `r` replicas. Retries, because the answers of a node that was just rebuilt may
 /// not count yet.
 pub(super) fn get_value(dev: &DevCluster, key: &str, r: &str) -> Option<String> {
-    let answer = wait_until(&format!("{r} replicas answer for {key}"), || {
-        let answer = dev.run(&["get", "default", key, "--r", r]).json;
-        if answer["error"].is_null() {
-            Ok(answer)
+    let response = wait_until(&format!("{r} replicas answer for {key}"), || {
+        let response = dev.run(&["get", "default", key, "--r", r]).json;
+        if response["error"].is_null() {
+            Ok(response)
         } else {
-            Err(answer)
+            Err(response)
         }
     });
-    answer["siblings"][0]["value"].as_str().map(str::to_owned)
+    response["siblings"][0]["value"].as_str().map(str::to_owned)
 }
 
 pub(super) fn put(dev: &DevCluster, key: &str, value: &str) -> Value {

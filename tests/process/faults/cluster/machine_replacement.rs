@@ -68,8 +68,8 @@ fn found_again(dev: &DevCluster, founders: &[u16]) {
 
 fn wait_until_rejoined(dev: &DevCluster, number: u16) {
     wait_until("the node has rejoined", || {
-        let answer = dev.run_on(number, &words("get default old --r 1")).json;
-        answer["siblings"][0]["value"] == "tea"
+        let response = dev.run_on(number, &words("get default old --r 1")).json;
+        response["siblings"][0]["value"] == "tea"
     });
 }
 

@@ -48,10 +48,10 @@ fn run_client(addresses: &[SocketAddr], token: &str, client: u16, stop: &AtomicB
         let element = format!("{client}.{}", history.pushed.len());
         let sum = open.try_call("INCR visits");
         let pushed = open.try_call(&format!("RPUSH log {element}"));
-        let is_unknown = |answer: &Option<Value>| {
-            answer
+        let is_unknown = |response: &Option<Value>| {
+            response
                 .as_ref()
-                .is_none_or(|answer| has_prefix(answer, "-UNKNOWN"))
+                .is_none_or(|response| has_prefix(response, "-UNKNOWN"))
         };
         history.incr_results.extend(sum.as_ref().and_then(Value::as_u64));
         history.unknown_incrs += u64::from(is_unknown(&sum));
@@ -108,16 +108,16 @@ fn what_redis_clients_are_told_has_happened_once() {
         .parse()
         .expect("a number");
     let mut sums: Vec<u64> = history.iter().flat_map(|history| history.incr_results.clone()).collect();
-    let answered = sums.len();
+    let acked = sums.len();
     let unknown = history.iter().map(|t| t.unknown_incrs).sum::<u64>();
     sums.sort_unstable();
     sums.dedup();
     assert_eq!(
         sums.len(),
-        answered,
+        acked,
         "two increments were told the same sum"
     );
-    let possible = answered as u64..=answered as u64 + unknown;
+    let possible = acked as u64..=acked as u64 + unknown;
     assert!(possible.contains(&sum), "{sum} is not in {possible:?}");
 
     let mut occurrences = BTreeMap::new();
@@ -133,7 +133,7 @@ fn what_redis_clients_are_told_has_happened_once() {
         );
     }
     assert!(occurrences.is_empty(), "nobody pushed {occurrences:?}");
-    assert!(answered > 100, "only {answered} increments were answered");
+    assert!(acked > 100, "only {acked} increments were answered");
 }
 
 #[test]

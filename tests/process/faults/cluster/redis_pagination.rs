@@ -17,12 +17,12 @@ fn hashes_and_sets_of_a_sorted_bucket_are_collections_and_counters_count() {
     let mut redis = RedisClient::open(&dev, 1);
     let members: Vec<String> = (0..1_500).map(|n| format!("m{n:04}")).collect();
     let mut expect = |lines: &[(&str, &str)]| {
-        for (command, answer) in lines {
+        for (command, response) in lines {
             let line = redis.call(command);
             let is_number = line
                 .as_i64()
-                .is_some_and(|number| *answer == format!(":{number}"));
-            assert!(is_number || has_prefix(&line, answer), "{command}: {line}");
+                .is_some_and(|number| *response == format!(":{number}"));
+            assert!(is_number || has_prefix(&line, response), "{command}: {line}");
         }
     };
     expect(&[

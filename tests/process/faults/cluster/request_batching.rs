@@ -40,8 +40,8 @@ fn many_keys_take_fewer_messages_than_keys() {
 
     let put = |key| json!({ "op": "put", "bucket": "default", "key": key, "value": "v" });
     let batch = json!({ "operations": keys.iter().map(put).collect::<Value>() });
-    let answer = web.post("/kv/_batch", batch.to_string().as_bytes()).json();
-    assert!((0..keys.len()).all(|at| answer["results"][at]["status"] == 200));
+    let response = web.post("/kv/_batch", batch.to_string().as_bytes()).json();
+    assert!((0..keys.len()).all(|at| response["results"][at]["status"] == 200));
     count_messages("HTTP");
 }
 

@@ -9,8 +9,8 @@ use super::data_directories::{data_dir, data_dir_id, put, status_row, get_value,
 
 /// Returns the quarantined values of a key on n2, each with its state.
 fn quarantined(dev: &DevCluster, key: &str) -> Vec<(String, String)> {
-    let answer = dev.run(&["salvage", "n2", "default", key]).json;
-    let listed = answer["listed"].as_array().cloned().unwrap_or_default();
+    let response = dev.run(&["salvage", "n2", "default", key]).json;
+    let listed = response["listed"].as_array().cloned().unwrap_or_default();
     let versions = listed.iter().filter_map(|row| row["versions"].as_array());
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let versions = versions.flatten();

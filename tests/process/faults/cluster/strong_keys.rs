@@ -25,14 +25,14 @@ struct AckedOperation {
 
 #[derive(Debug, Default)]
 struct StrongHistory {
-    answered: Vec<AckedOperation>,
+    acked: Vec<AckedOperation>,
     unknown_outcomes: u64,
 }
 
 impl StrongHistory {
     fn add(&mut self, began_at: Instant, position: Option<u64>) {
         match position {
-            Some(position) => self.answered.push(AckedOperation {
+            Some(position) => self.acked.push(AckedOperation {
                 began_at,
                 ended_at: Instant::now(),
                 position,
@@ -44,11 +44,11 @@ impl StrongHistory {
     /// Checks linearizability: no two operations returned the same counter value or version, and their order
     /// agrees with real time.
     fn check(&mut self) {
-        self.answered.sort_by_key(|one| one.position);
-        let positions: BTreeSet<u64> = self.answered.iter().map(|one| one.position).collect();
-        assert_eq!(positions.len(), self.answered.len());
+        self.acked.sort_by_key(|one| one.position);
+        let positions: BTreeSet<u64> = self.acked.iter().map(|one| one.position).collect();
+        assert_eq!(positions.len(), self.acked.len());
         let mut latest_start = None;
-        for one in &self.answered {
+        for one in &self.acked {
             assert!(latest_start <= Some(one.ended_at), "{one:?} began later");
             latest_start = latest_start.max(Some(one.began_at));
         }
@@ -136,9 +136,9 @@ async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
     let mut own = vec![];
     for task in tasks {
         let ended = task.await.expect("the client does not panic");
-        sums.answered.extend(ended.0.answered);
+        sums.acked.extend(ended.0.acked);
         sums.unknown_outcomes += ended.0.unknown_outcomes;
-        words.answered.extend(ended.1.answered);
+        words.acked.extend(ended.1.acked);
         own.extend(ended.2);
     }
     sums.check();
@@ -153,10 +153,10 @@ async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
         String::from_utf8_lossy(got.value().unwrap().expect("it was written")).into_owned()
     };
     let sum: u64 = value("sum").await.parse().expect("a number");
-    let answered = sums.answered.len() as u64;
+    let acked = sums.acked.len() as u64;
     assert!(
-        (answered..=answered + sums.unknown_outcomes).contains(&sum),
-        "{answered} increments were answered, {} are unknown, and the sum is {sum}",
+        (acked..=acked + sums.unknown_outcomes).contains(&sum),
+        "{acked} increments were answered, {} are unknown, and the sum is {sum}",
         sums.unknown_outcomes
     );
     let text = value("words").await;
@@ -173,5 +173,5 @@ async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
             "{word}, with version {version:?}, is there {times} times"
         );
     }
-    assert!(answered > 50, "only {answered} increments were answered");
+    assert!(acked > 50, "only {acked} increments were answered");
 }

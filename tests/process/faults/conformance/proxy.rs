@@ -143,14 +143,14 @@ impl FaultProxy {
         let (mut to_client, mut from_client) = client.accept_bi().await.ok()?;
         let (mut to_node, mut from_node) = node.open_bi().await.ok()?;
         let mut requests = FrameReader::new();
-        let mut answers = FrameReader::new();
+        let mut responses = FrameReader::new();
         let mut lost = BTreeSet::new();
         loop {
             let frame = tokio::select! {
                 request = next_frame(&mut from_client, &mut requests) => request?,
-                answer = next_frame(&mut from_node, &mut answers) => {
-                    let answer = answer.filter(|answer| !lost.contains(&answer.id))?;
-                    to_client.write_all(&encode(&answer)).await.ok()?;
+                response = next_frame(&mut from_node, &mut responses) => {
+                    let response = response.filter(|response| !lost.contains(&response.id))?;
+                    to_client.write_all(&encode(&response)).await.ok()?;
                     continue;
                 }
             };
@@ -180,7 +180,7 @@ impl FaultProxy {
         let mut client = BufReader::new(client);
         let request = HttpMessage::read(&mut client).await?;
         let target = request.head[0].split(' ').nth(1)?;
-        let answer = if target == "/kv/_batch" {
+        let response = if target == "/kv/_batch" {
             self.relay_batch(request, node).await?
         } else if ["/kv/", "/items/", "/index/"]
             .iter()
@@ -190,19 +190,19 @@ impl FaultProxy {
             match self.next_action(op_id, target.contains("retry=true")).await {
                 ProxyAction::Forward => request.send_to(node).await?,
                 ProxyAction::DropResponse => return request.send_to(node).await.map(drop),
-                ProxyAction::Refuse(error) => HttpMessage::answer(
+                ProxyAction::Refuse(error) => HttpMessage::response(
                     http_status(&error),
                     "application/json",
                     json!({ "error": error }).to_string(),
                 ),
                 ProxyAction::Page(status) => {
-                    HttpMessage::answer(status, "text/html", "<h1>Sorry</h1>".to_owned())
+                    HttpMessage::response(status, "text/html", "<h1>Sorry</h1>".to_owned())
                 }
             }
         } else {
             request.send_to(node).await?
         };
-        client.write_all(&answer.encode()).await.ok()
+        client.write_all(&response.encode()).await.ok()
     }
 
     /// Each operation of a batch has a fate of its own, as it has over QUIC.
@@ -219,8 +219,8 @@ impl FaultProxy {
             actions.push(action);
         }
         request.body = batch.to_string().into_bytes();
-        let mut answer = request.send_to(node).await?;
-        let mut body: Value = serde_json::from_slice(&answer.body).unwrap();
+        let mut response = request.send_to(node).await?;
+        let mut body: Value = serde_json::from_slice(&response.body).unwrap();
         for (at, action) in actions.iter().enumerate() {
             if let (ProxyAction::Refuse(error), Some(Value::Array(results))) =
                 (action, body.get_mut("results"))
@@ -228,8 +228,8 @@ impl FaultProxy {
                 results.insert(at, json!({ "status": http_status(error), "error": error }));
             }
         }
-        answer.body = body.to_string().into_bytes();
-        (!actions.contains(&ProxyAction::DropResponse)).then_some(answer)
+        response.body = body.to_string().into_bytes();
+        (!actions.contains(&ProxyAction::DropResponse)).then_some(response)
     }
 }
 
@@ -271,7 +271,7 @@ struct HttpMessage {
 }
 
 impl HttpMessage {
-    fn answer(status: u16, content_type: &str, body: String) -> Self {
+    fn response(status: u16, content_type: &str, body: String) -> Self {
         let mut head = vec![
             format!("HTTP/1.1 {status} Scripted"),
             format!("content-type: {content_type}"),

@@ -41,7 +41,7 @@ fn unfinished_uploads_hold_up_nobody() {
     let refused = wait_until("all connections are busy", || {
         // The connection of the last request may have counted for a moment after its answer.
         rest.extend(many(1, ""));
-        Some(web.get("/kv/default/k", &[])).filter(|answer| answer.status != 200)
+        Some(web.get("/kv/default/k", &[])).filter(|response| response.status != 200)
     });
     assert_refused(&refused, "http_connections");
     assert_eq!(web.get("/health/ready", &[]).status, 200);
@@ -89,8 +89,8 @@ fn a_write_whose_client_left_before_it_was_read_is_not_executed() {
         ("kept", 200),
         ("after", 200),
     ] {
-        let answer = other.get(&format!("/kv/default/{key}?r=3"), &[]);
-        assert_eq!(answer.status, status, "{key}");
+        let response = other.get(&format!("/kv/default/{key}?r=3"), &[]);
+        assert_eq!(response.status, status, "{key}");
     }
 }
 

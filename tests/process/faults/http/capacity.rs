@@ -52,7 +52,7 @@ impl KeepAlive {
         self.0.get_mut().write_all(request.as_bytes()).unwrap();
     }
 
-    pub(super) fn answer(&mut self) -> HttpResponse {
+    pub(super) fn receive(&mut self) -> HttpResponse {
         read_response(&mut self.0)
     }
 
@@ -65,14 +65,14 @@ impl KeepAlive {
 }
 
 #[track_caller]
-pub(super) fn assert_refused(answer: &HttpResponse, limit: &str) {
+pub(super) fn assert_refused(response: &HttpResponse, limit: &str) {
     assert_eq!(
-        (answer.status, answer.header("retry-after")),
+        (response.status, response.header("retry-after")),
         (503, Some("1")),
-        "{answer:?}"
+        "{response:?}"
     );
-    assert_eq!(answer.code(), "overloaded");
-    let message = answer.json()["error"]["message"].to_string();
+    assert_eq!(response.code(), "overloaded");
+    let message = response.json()["error"]["message"].to_string();
     assert!(
         message.contains(limit) && message.contains("nothing was applied"),
         "{message}"
@@ -108,7 +108,7 @@ fn ten_thousand_connections_wait_and_wake_at_once() {
         200
     );
     for waiter in &mut waiters {
-        assert_eq!(waiter.answer().body, b"on");
+        assert_eq!(waiter.receive().body, b"on");
     }
 
     // The connections are idle now, and count against no limit of work.
@@ -122,7 +122,7 @@ fn ten_thousand_connections_wait_and_wake_at_once() {
         worker.send(&get);
     }
     for worker in &mut waiters {
-        assert_eq!(worker.answer().body, b"on");
+        assert_eq!(worker.receive().body, b"on");
     }
 }
 
@@ -149,13 +149,13 @@ fn a_refused_waiter_shows_in_the_load_and_a_stop_answers_all_others() {
     let upload = web.request_head("PUT", "/kv/default/k", &[("Content-Length", "9")], None);
     for unfinished in ["", "PUT /kv/def", &upload] {
         let mut connection = KeepAlive::send_get(&web, "/v1/nodes", &[]);
-        assert_eq!(connection.answer().status, 200);
+        assert_eq!(connection.receive().status, 200);
         connection.send(unfinished);
         open.push(connection);
     }
     dev.node("stop", 1);
     for connection in &mut open {
-        assert_refused(&connection.answer(), "draining");
+        assert_refused(&connection.receive(), "draining");
     }
 }
 
@@ -164,19 +164,19 @@ fn idle_connections_give_way_and_a_request_that_crosses_the_close_is_refused() {
     let dev = start_with_low_fd_limit();
     let web = HttpClient::new(&dev, 1);
     let mut oldest = KeepAlive::send_get(&web, "/v1/nodes", &[]);
-    assert_eq!(oldest.answer().status, 200);
+    assert_eq!(oldest.receive().status, 200);
     let mut idle = Vec::new();
     while idle.len() < CONNECTIONS_MAX {
         idle.push(wait_until("a connection is served", || {
             let mut connection = KeepAlive::send_get(&web, "/v1/nodes", &[]);
-            (connection.answer().status == 200).then_some(connection)
+            (connection.receive().status == 200).then_some(connection)
         }));
     }
     for path in ["/health/live", "/health/ready", "/metrics"] {
         assert_eq!(web.get(path, &[]).status, 200, "{path}");
     }
     oldest.send(&web.request_head("PUT", "/kv/default/late", &[], Some(0)));
-    assert_refused(&oldest.answer(), "http_connections");
+    assert_refused(&oldest.receive(), "http_connections");
     wait_until("a new connection is served", || {
         web.get("/kv/default/late", &[]).status == 404
     });

@@ -96,7 +96,7 @@ fn a_user_with_all_connections_waiters_and_streams_gives_way_to_another() {
     let mut waiters = Vec::new();
     for _ in 0..WAITERS_MAX / 2 {
         let mut waiter = KeepAlive::send_get(&victim, "/v1/nodes", &[]);
-        assert_eq!(waiter.answer().status, 200);
+        assert_eq!(waiter.receive().status, 200);
         waiter.send(&victim.request_head("GET", "/kv/default/flag?wait=10m&timeout=1m", &[], None));
         waiters.push(waiter);
     }
@@ -105,7 +105,7 @@ fn a_user_with_all_connections_waiters_and_streams_gives_way_to_another() {
         200
     );
     for mut waiter in waiters {
-        assert_eq!(waiter.answer().body, b"on");
+        assert_eq!(waiter.receive().body, b"on");
     }
 }
 
@@ -149,5 +149,5 @@ fn slow_senders_and_readers_hold_up_only_their_own_user() {
         is_rejected()
     });
     drop(slow);
-    assert!(patient.answer().body == value);
+    assert!(patient.receive().body == value);
 }

@@ -71,8 +71,8 @@ fn a_node_whose_reads_hang_fails_its_health_checks_but_answers_requests_and_stop
     });
     for check in ["/health/ready", "/health/quorum"] {
         wait_until("the node says that its disk hangs", || {
-            let answer = http.get(check, &[]);
-            answer.status == 503 && answer.body == b"not ready: the disk hangs\n"
+            let response = http.get(check, &[]);
+            response.status == 503 && response.body == b"not ready: the disk hangs\n"
         });
     }
     assert_eq!(http.get("/health/live", &[]).status, 200);

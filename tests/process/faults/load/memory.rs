@@ -153,9 +153,9 @@ async fn a_connection_that_sends_slowly_leaves_memory_for_others() {
     }
     // Only two of the requests get memory.
     for _ in 2..streams.len() {
-        let answer = refusals.join_next().await.unwrap().unwrap().bytes;
+        let response = refusals.join_next().await.unwrap().unwrap().bytes;
         let limit = Limit::RequestBytesInFlight.to_string();
-        assert!(String::from_utf8_lossy(&answer).contains(&limit));
+        assert!(String::from_utf8_lossy(&response).contains(&limit));
     }
     assert_serves_large_values(&dev, "quic").await;
     slow.connection.close(0_u8.into(), b"");

@@ -216,7 +216,7 @@ impl World {
                 reads.push((member, self.begin_counter_op(CounterAction::ReadMember(member), read)));
             }
             self.run_until(self.now + SECOND);
-            reads.retain(|(_, op)| !self.counters.operations[*op].is_answered);
+            reads.retain(|(_, op)| !self.counters.operations[*op].has_response);
             unread = reads.into_iter().map(|(member, _)| member).collect();
             if unread.is_empty() || self.violation.is_some() {
                 return Ok(());

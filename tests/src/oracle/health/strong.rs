@@ -55,14 +55,14 @@ impl World {
         let Response::Error(error) = response else {
             self.health.refusals.remove(&route);
             self.strong.required_in_changes +=
-                u64::from(!self.rings.is_stable() && self.is_strong_answer_owed(node, key, began));
+                u64::from(!self.rings.is_stable() && self.must_serve_strong(node, key, began));
             return;
         };
         // `check_op_id_date` judges whether the key may have forgotten the write.
         if !is_refusal(error) || error.limit == Some(Limit::RememberedOperations) {
             return;
         }
-        if !self.is_strong_answer_owed(node, key, began) {
+        if !self.must_serve_strong(node, key, began) {
             excuse_if(self.has_healthy_majority(node, key, began), GUARANTEE, JUST_RECOVERED);
         } else if let Some(cause) = self.strong_failure_cause(node, key, waiting) {
             self.excuse_refusal(GUARANTEE, route, cause, error);
@@ -164,7 +164,7 @@ impl World {
 
     /// Returns whether the key had a healthy majority of owners in each ring, under every configuration
     /// that a node may have followed since the request `began`.
-    fn is_strong_answer_owed(&self, node: usize, key: &Bytes, began: u64) -> bool {
+    fn must_serve_strong(&self, node: usize, key: &Bytes, began: u64) -> bool {
         // A node outside the ring becomes known through the member list, which one peer a second receives.
         let is_member = self
             .rings
@@ -209,7 +209,7 @@ impl World {
     /// not vote at all until such a majority has recorded its directory.
     fn cannot_register(&self, node: usize, since: u64) -> bool {
         let voters = &self.rings.newest().voters;
-        let answers = |other: &usize| {
+        let responds = |other: &usize| {
             let stores = self.health.nodes[*other].since(HealthLevel::Writable);
             stores.is_some_and(|at| at <= since) && self.are_connected(node, *other, since)
         };
@@ -218,7 +218,7 @@ impl World {
             .filter_map(|voter| self.node_indexes.get(&voter.node));
         let is_founding =
             self.rings.newest().directory(self.processes[node].id) == Some(NodeUuid::ANY);
-        2 * numbers.copied().filter(answers).count() <= voters.len()
+        2 * numbers.copied().filter(responds).count() <= voters.len()
             && (is_founding || self.processes[node].is_site_only)
     }
 }

@@ -43,7 +43,7 @@ pub struct HintCounts {
 #[derive(Clone, Debug, Default)]
 pub struct FallbackTracker {
     overloaded: BTreeMap<(usize, RpcId, NodeId), Option<u64>>,
-    fallbacks_answered: BTreeSet<(usize, RpcId, NodeId)>,
+    hints_requested: BTreeSet<(usize, RpcId, NodeId)>,
 }
 
 impl HintCounts {
@@ -101,7 +101,7 @@ impl World {
             return;
         };
         let requested = (node, *id, *owner);
-        let first = self.fallbacks.fallbacks_answered.insert(requested);
+        let first = self.fallbacks.hints_requested.insert(requested);
         // A coordinator restarts its writes in a new epoch, and forgets which replicas reported overload.
         let began = self.now.saturating_sub(self.workload.client_timeout());
         let moves = self.health.epoch_at(node, began) != self.health.epoch_at(node, self.now);

@@ -80,6 +80,6 @@ impl World {
         seen: Option<&ReadContext>,
     ) -> CheckResult {
         let shown = seen.map_or(&listing.ops[..], |seen| &seen.ops);
-        expiry::answered(&self.history, started, listing, shown)
+        expiry::check_read(&self.history, started, listing, shown)
     }
 }

@@ -142,7 +142,7 @@ fn a_successful_write_names_the_silent_replica_that_a_fallback_replaced() {
     let mut timeline = Timeline::new(summary, after(0));
     timeline.record_call(node(2), CallKind::Write, after(0).mono);
     timeline.record_call(node(4), CallKind::Write, after(90).mono);
-    timeline.answer(node(4), CallKind::Write, after(100).mono);
+    timeline.record_response(node(4), CallKind::Write, after(100).mono);
     timeline.end(after(100).mono, &Response::Written(WriteReply::default()));
     assert_eq!(timeline.waited_for(), [node(2)]);
 }

@@ -176,7 +176,7 @@ pub struct TimedCall {
     /// When it was first asked. Resending does not change this.
     pub sent_at: Instant,
     /// When it answered; `None` if the request ended before.
-    pub answered: Option<Instant>,
+    pub responded_at: Option<Instant>,
 }
 
 /// The place of a request in a distributed trace.
@@ -228,7 +228,7 @@ impl Timeline {
 
     fn pending_call(&mut self, node: NodeId, kind: CallKind) -> Option<&mut TimedCall> {
         let mut calls = self.calls.iter_mut();
-        calls.find(|call| call.node == node && call.kind == kind && call.answered.is_none())
+        calls.find(|call| call.node == node && call.kind == kind && call.responded_at.is_none())
     }
 
     pub(super) fn record_call(&mut self, node: NodeId, kind: CallKind, now: Instant) {
@@ -239,10 +239,10 @@ impl Timeline {
             node,
             kind,
             sent_at: now,
-            answered: None,
+            responded_at: None,
         };
         let wait =
-            |call: &&mut TimedCall| call.answered.map_or(Duration::MAX, |at| at - call.sent_at);
+            |call: &&mut TimedCall| call.responded_at.map_or(Duration::MAX, |at| at - call.sent_at);
         if self.calls.len() < CALLS_MAX {
             self.calls.push(call);
         } else if let Some(quickest) = self.calls.iter_mut().min_by_key(wait) {
@@ -250,9 +250,9 @@ impl Timeline {
         }
     }
 
-    pub(super) fn answer(&mut self, node: NodeId, kind: CallKind, now: Instant) {
+    pub(super) fn record_response(&mut self, node: NodeId, kind: CallKind, now: Instant) {
         if let Some(call) = self.pending_call(node, kind) {
-            call.answered = Some(now);
+            call.responded_at = Some(now);
         }
     }
 
@@ -304,17 +304,17 @@ impl Timeline {
     /// Returns how long the request has waited for a call. If it succeeded without the answer, only the time
     /// that no answered call explains is counted, such as the wait before a fallback was asked.
     fn wait_time(&self, call: &TimedCall) -> Duration {
-        if call.answered.is_some() || self.error.is_some() {
-            return call.answered.unwrap_or(self.ended) - call.sent_at;
+        if call.responded_at.is_some() || self.error.is_some() {
+            return call.responded_at.unwrap_or(self.ended) - call.sent_at;
         }
-        let interval = |other: &TimedCall| Some((other.sent_at, other.answered?));
+        let interval = |other: &TimedCall| Some((other.sent_at, other.responded_at?));
         let mut explained: Vec<_> = self.calls.iter().filter_map(interval).collect();
         explained.sort_unstable();
         let mut wait = Duration::ZERO;
         let mut counted_until = call.sent_at;
-        for (sent, answered) in explained {
+        for (sent, responded) in explained {
             wait += sent.since(counted_until);
-            counted_until = counted_until.max(answered);
+            counted_until = counted_until.max(responded);
         }
         wait + self.ended.since(counted_until)
     }

@@ -40,7 +40,7 @@ pub(crate) fn on_request(
 }
 
 fn list_response(cx: &Cx<'_>, credentials: &Gather<ListCredentials>) -> Response {
-    let in_use = credentials.answers().flat_map(|(_, in_use)| in_use);
+    let in_use = credentials.responses().flat_map(|(_, in_use)| in_use);
     let mut reply = AccessReply {
         rules: cx.cluster.access.rules().clone(),
         unconfirmed: cx.cluster.names(credentials.pending()),

@@ -232,7 +232,7 @@ impl ConfigChangeOp {
     /// Returns the other nodes that serve clients, and have not confirmed the chosen configuration.
     fn unconfirmed_nodes(&self, cx: &Cx<'_>) -> BTreeSet<NodeId> {
         let mut nodes = serving_nodes(cx);
-        nodes.retain(|node| *node != cx.cluster.me && !self.confirmations.has_answered(*node));
+        nodes.retain(|node| *node != cx.cluster.me && !self.confirmations.has_responded(*node));
         nodes
     }
 
@@ -264,7 +264,7 @@ impl ConfigChangeOp {
         let members = cx.cluster.ring.members();
         let confirmed = members
             .iter()
-            .filter(|member| self.confirmations.has_answered(member.id));
+            .filter(|member| self.confirmations.has_responded(member.id));
         let is_majority = 2 * confirmed.count() > members.len();
         let is_up = |node| cx.cluster.is_up(node);
         let is_confirmed = is_majority && !self.unconfirmed_nodes(cx).into_iter().any(is_up);

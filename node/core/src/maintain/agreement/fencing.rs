@@ -115,7 +115,7 @@ impl Fencing {
             | Message::Announce { .. }
             | Message::Announced(_)
             | Message::Heartbeat { .. }
-            | Message::HeartbeatAnswer { .. }
+            | Message::HeartbeatResponse { .. }
             | Message::Gc { .. }
             | Message::StrongVoted { .. }
             | Message::Tree { .. }

@@ -90,7 +90,7 @@ impl FinalizeOp {
         {
             return self.wait();
         }
-        if let Err(error) = check_releases(self.releases.answers().map(|(_, status)| status)) {
+        if let Err(error) = check_releases(self.releases.responses().map(|(_, status)| status)) {
             return cx.fail(self.origin, error);
         }
         if !self.releases.is_complete() {

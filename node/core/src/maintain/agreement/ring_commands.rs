@@ -86,8 +86,8 @@ impl RingCommand<'_> {
     fn broadcast_staged(&self, cx: &mut Cx<'_>, operations: &mut Operations) {
         let handle = cx.out.new_handle();
         let staged = self.staging.staged().to_bytes().into();
-        let answer = self.status(cx);
-        let op = StageBroadcastOp::start(cx, handle, self.origin, staged, answer, self.deadline);
+        let response = self.status(cx);
+        let op = StageBroadcastOp::start(cx, handle, self.origin, staged, response, self.deadline);
         operations.register(handle, op);
         // A member gets its own request, and stores the changes then.
         if cx.cluster.ring.member(cx.cluster.me).is_none() {

@@ -23,7 +23,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct StageBroadcastOp {
     origin: Origin,
-    answer: RingStatus,
+    response: RingStatus,
     store_calls: Gather<StoreStagedChanges>,
     deadline: Instant,
 }
@@ -34,7 +34,7 @@ impl StageBroadcastOp {
         handle: OpHandle,
         origin: Origin,
         staged: Bytes,
-        answer: RingStatus,
+        response: RingStatus,
         deadline: Instant,
     ) -> Self {
         let members = cx.cluster.ring.members().iter().map(|member| member.id);
@@ -43,7 +43,7 @@ impl StageBroadcastOp {
         store_calls.set_timer(cx, ResendTimer::every(cx.limits.replica_timeout_max / 2));
         Self {
             origin,
-            answer,
+            response,
             store_calls,
             deadline,
         }
@@ -52,7 +52,7 @@ impl StageBroadcastOp {
     fn is_complete(&self, cx: &Cx<'_>) -> bool {
         let is_majority = |count| 2 * count > self.store_calls.called_nodes().count();
         let up = self.store_calls.called_nodes().filter(|node| cx.cluster.is_up(*node));
-        let is_enough = is_majority(self.store_calls.answers().count()) || !is_majority(up.count());
+        let is_enough = is_majority(self.store_calls.responses().count()) || !is_majority(up.count());
         is_enough && !self.store_calls.pending().any(|node| cx.cluster.is_up(node))
     }
 
@@ -82,7 +82,7 @@ impl Operation for StageBroadcastOp {
         }
         cx.finish(
             self.origin,
-            Response::RingChange(Box::new(self.answer.clone())),
+            Response::RingChange(Box::new(self.response.clone())),
         )
     }
 

@@ -1,12 +1,12 @@
-//! Admits and tracks requests from a peer that has initiated a comparison. `answer` computes the
+//! Admits and tracks requests from a peer that has initiated a comparison. `responses` computes the
 //! responses.
 
 use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
 use super::{
-    ANSWERS_MAX, AntiEntropy,
-    answer::{self, PendingAnswer},
+    PENDING_RESPONSES_MAX, AntiEntropy,
+    responses::{self, PendingResponse},
     shared_ranges,
     tree_context::TreeContext,
 };
@@ -22,7 +22,7 @@ use crate::{
 
 impl AntiEntropy {
     /// Starts answering a peer's request that needs the store or the replica.
-    pub(super) fn start_answer(
+    pub(super) fn start_response(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
@@ -30,14 +30,14 @@ impl AntiEntropy {
         request: TreeMessage,
     ) {
         if self
-            .answers
+            .responses
             .values()
-            .any(|answer| (answer.from, answer.rpc) == (from, id))
+            .any(|response| (response.from, response.rpc) == (from, id))
         {
             // The peer has repeated a request that a slow disk still works on.
             return;
         }
-        if self.answers.len() >= ANSWERS_MAX {
+        if self.responses.len() >= PENDING_RESPONSES_MAX {
             cx.out.event(Event::Refused {
                 limit: Limit::TreeAnswers,
             });
@@ -49,7 +49,7 @@ impl AntiEntropy {
             sections: &self.sections,
             shared_ranges: &self.shared_ranges,
         };
-        let answer = match request {
+        let response = match request {
             TreeMessage::AskLeaves {
                 placement,
                 leaves,
@@ -59,7 +59,7 @@ impl AntiEntropy {
                 let mode = LeafScanMode::Keys(
                     cx.limits.chunk_records * shared_ranges::batch_limits(cx.cluster, from).chunks_listed,
                 );
-                PendingAnswer::start_leaf_scan(
+                PendingResponse::start_leaf_scan(
                     cx,
                     &trees,
                     (from, id),
@@ -78,7 +78,7 @@ impl AntiEntropy {
                 let until = ends.last().cloned().flatten();
                 let range = KeyRange { after, until };
                 let mode = LeafScanMode::Sums(ends, cx.limits.chunk_records);
-                PendingAnswer::start_leaf_scan(
+                PendingResponse::start_leaf_scan(
                     cx,
                     &trees,
                     (from, id),
@@ -89,9 +89,9 @@ impl AntiEntropy {
                 )
             }
             TreeMessage::Pull { record_keys } => {
-                Some(PendingAnswer::for_pull(cx, from, id, record_keys))
+                Some(PendingResponse::for_pull(cx, from, id, record_keys))
             }
-            TreeMessage::Push { records } => Some(PendingAnswer::for_push(from, id, records)),
+            TreeMessage::Push { records } => Some(PendingResponse::for_push(from, id, records)),
             TreeMessage::CompareHashes { .. }
             | TreeMessage::Sums { .. }
             | TreeMessage::Leaves { .. }
@@ -102,26 +102,26 @@ impl AntiEntropy {
             | TreeMessage::Agreed { .. }
             | TreeMessage::Roots(_) => None,
         };
-        if let Some(answer) = answer {
-            self.answers.insert(task, answer);
-            self.advance_answer(cx, task);
+        if let Some(response) = response {
+            self.responses.insert(task, response);
+            self.advance_response(cx, task);
         }
     }
 
-    pub(super) fn advance_answer(&mut self, cx: &mut Cx<'_>, task: u64) {
+    pub(super) fn advance_response(&mut self, cx: &mut Cx<'_>, task: u64) {
         if self
-            .answers
+            .responses
             .get_mut(&task)
-            .is_some_and(|answer| answer.advance(cx, task))
-            && let Some(answer) = self.answers.remove(&task)
+            .is_some_and(|response| response.advance(cx, task))
+            && let Some(response) = self.responses.remove(&task)
         {
-            let to = answer.from;
-            let rpc = answer.rpc;
-            answer::send(cx, to, rpc, answer.into_message());
+            let to = response.from;
+            let rpc = response.rpc;
+            responses::send(cx, to, rpc, response.into_message());
         }
     }
 
-    pub(super) fn answer_hash_request(
+    pub(super) fn on_hash_request(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
@@ -154,7 +154,7 @@ impl AntiEntropy {
             shared_ranges: &self.shared_ranges,
         };
         let body = if readiness == TreeReadiness::Ready {
-            answer::differing_subtrees(&trees, from, *placement, branches)
+            responses::differing_subtrees(&trees, from, *placement, branches)
         } else {
             let differing = Vec::new();
             TreeMessage::Sums {
@@ -162,6 +162,6 @@ impl AntiEntropy {
                 differing,
             }
         };
-        answer::send(cx, from, id, body);
+        responses::send(cx, from, id, body);
     }
 }

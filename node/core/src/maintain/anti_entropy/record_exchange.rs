@@ -208,7 +208,7 @@ impl RecordExchange {
         &mut self,
         cx: &Cx<'_>,
         request: PendingRequest,
-        answer: TreeMessage,
+        response: TreeMessage,
         stats: &mut SessionStats,
     ) -> Result<(), &'static str> {
         let is_quick = cx.now.mono.since(request.sent_at) < first_timeout(cx, self.peer) / 2;
@@ -217,7 +217,7 @@ impl RecordExchange {
         } else {
             1
         };
-        match (request.message, answer) {
+        match (request.message, response) {
             (TreeMessage::Pull { record_keys }, TreeMessage::Pulled { records }) => {
                 self.on_pulled(record_keys, records, stats)
             }

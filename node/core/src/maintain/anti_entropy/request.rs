@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use super::answer::send;
+use super::responses::send;
 use crate::{
     message::{RpcId, anti_entropy::TreeMessage},
     runtime::context::Cx,

@@ -540,15 +540,15 @@ impl Session {
         &mut self,
         cx: &mut Cx<'_>,
         request: &PendingRequest,
-        answer: &TreeMessage,
+        response: &TreeMessage,
     ) -> Duration {
         let now = cx.now.mono;
         let round_trip = cx.cluster.gossip.round_trip(self.peer);
         let took = now.since(request.sent_at).saturating_sub(round_trip);
-        let received = answer.estimated_size();
+        let received = response.estimated_size();
         self.stats.moved_bytes += received as u64;
         // An answer with sums is small, however much was read for it.
-        let is_walk = matches!(answer, TreeMessage::Chunks { .. });
+        let is_walk = matches!(response, TreeMessage::Chunks { .. });
         let pause = if is_walk || self.stats.behind_keys + self.stats.moved_keys < CATCH_UP_KEYS {
             cx.governor.pause_after_step(BackgroundJob::AntiEntropy, took)
         } else {
@@ -571,21 +571,21 @@ impl Session {
         cx: &mut Cx<'_>,
         trees: &mut TreeContext<'_>,
         id: RpcId,
-        answer: TreeMessage,
+        response: TreeMessage,
     ) -> SessionStatus {
         if let Some(request) = self.exchange.take_request(id) {
-            self.record_response(cx, &request, &answer);
-            let handled = self.exchange.on_reply(cx, request, answer, &mut self.stats);
+            self.record_response(cx, &request, &response);
+            let handled = self.exchange.on_reply(cx, request, response, &mut self.stats);
             return handled.map_or_else(SessionStatus::Failed, |()| SessionStatus::InProgress);
         }
         let Some(request) = self.request.take() else {
             return SessionStatus::InProgress;
         };
-        let took = self.record_response(cx, &request, &answer);
-        if matches!(answer, TreeMessage::Leaves { .. }) {
+        let took = self.record_response(cx, &request, &response);
+        if matches!(response, TreeMessage::Leaves { .. }) {
             self.resize_batches(took, first_timeout(cx, self.peer));
         }
-        match answer {
+        match response {
             TreeMessage::Sums {
                 readiness: TreeReadiness::Ready,
                 differing,

@@ -38,7 +38,7 @@ fn take_tree_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, TreeMessage
 }
 
 /// Returns the answer of a peer that holds only the key `peer_key`, or gives back a `Pull` or `Push`.
-fn answer_to(
+fn peer_response(
     request: TreeMessage,
     peer_key: Option<&LeafKey>,
     is_incomplete: bool,
@@ -75,9 +75,9 @@ fn run_until_transfer(fixture: &mut Fixture, peer_key: Option<&LeafKey>, is_inco
         fixture.advance_ms(50);
         let mut first_transfer = None;
         for (from, (id, request)) in take_tree_messages(fixture) {
-            match answer_to(request, peer_key, is_incomplete) {
+            match peer_response(request, peer_key, is_incomplete) {
                 _ if from != node(2) => {}
-                Ok(body) => fixture.answer(from, Message::Tree { id, body }),
+                Ok(body) => fixture.receive_from(from, Message::Tree { id, body }),
                 Err(transfer) => first_transfer = first_transfer.or(Some((id, *transfer))),
             }
         }
@@ -121,7 +121,7 @@ fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
             },
             _ => TreeMessage::Pushed { failed: 0 },
         };
-        fixture.answer(node(2), Message::Tree { id, body });
+        fixture.receive_from(node(2), Message::Tree { id, body });
         let pairs = fixture.node.view().pair_reports();
         assert!(pairs.iter().all(|pair| pair.agreed_ms_ago.is_none()));
         if pairs
@@ -148,8 +148,8 @@ fn a_record_that_is_larger_than_a_batch_travels_alone() {
         ReplicaState::Present(record),
         GcEpoch::ZERO,
     )];
-    let answer = (node(2), (id, TreeMessage::Pulled { records }));
-    assert!(take_tree_messages(&mut fixture).contains(&answer));
+    let response = (node(2), (id, TreeMessage::Pulled { records }));
+    assert!(take_tree_messages(&mut fixture).contains(&response));
 }
 
 #[test]

@@ -56,8 +56,8 @@ impl TombstoneGc {
                             fence,
                         });
                     }
-                    Ok(false) => answer_fence(cx, from, id, GcReadiness::Ready),
-                    Err(readiness) => answer_fence(cx, from, id, readiness),
+                    Ok(false) => respond_to_fence(cx, from, id, GcReadiness::Ready),
+                    Err(readiness) => respond_to_fence(cx, from, id, readiness),
                 }
             }
             // The node passes `Behind` messages to the `lifecycle` module, so none arrives here.
@@ -98,11 +98,11 @@ impl TombstoneGc {
             if readiness == GcReadiness::Ready {
                 self.voter.record_fence(from, slot, gc_epoch);
             }
-            answer_fence(cx, from, id, readiness);
+            respond_to_fence(cx, from, id, readiness);
         }
     }
 }
 
-fn answer_fence(cx: &mut Cx<'_>, to: NodeId, id: RpcId, readiness: GcReadiness) {
+fn respond_to_fence(cx: &mut Cx<'_>, to: NodeId, id: RpcId, readiness: GcReadiness) {
     send(cx, to, id, GcMessage::Fenced { readiness });
 }

@@ -199,10 +199,10 @@ impl TombstoneGc {
         let Some(round) = &mut self.round else {
             return;
         };
-        let Some((from, answer)) = round.calls.accept(cx, reply) else {
+        let Some((from, response)) = round.calls.accept(cx, reply) else {
             return;
         };
-        let readiness = match (&round.step, answer) {
+        let readiness = match (&round.step, response) {
             (
                 GcStep::Vote | GcStep::VoteAgain,
                 GcMessage::Voted {

@@ -23,7 +23,7 @@ use crate::{
         gc_epoch::GcEpoch,
         versions::{
             Actor, OpHash, VersionSet,
-            counter::{Answer, Counter, WindowEnd, Increment},
+            counter::{AckState, Counter, WindowEnd, Increment},
             digest,
         },
     },
@@ -76,7 +76,7 @@ fn accept_request(fixture: &mut Fixture, (from, (id, request)): (NodeId, (RpcId,
         GcMessage::Fence { .. } => GcMessage::Fenced { readiness },
         _ => GcMessage::Committed { done: 1 },
     };
-    fixture.answer(from, Message::Gc { id, body });
+    fixture.receive_from(from, Message::Gc { id, body });
 }
 
 /// Delivers another member's GC request to the node, and returns the node's answer, if any.
@@ -152,7 +152,7 @@ fn a_tombstone_stays_while_an_owner_has_another_state() {
         gc_epoch: GcEpoch::ZERO,
         agreed: vec![false],
     };
-    fixture.answer(from, Message::Gc { id, body });
+    fixture.receive_from(from, Message::Gc { id, body });
     assert_eq!(take_gc_messages(&mut fixture), [], "there is nothing to fence");
     assert!(fixture.stored(&key).is_some());
 }
@@ -175,7 +175,7 @@ fn folding() -> (Fixture, String) {
     };
     counter.enter_window(actor, WindowEnd::NEVER);
     counter
-        .apply_increment(actor, increment, 1, true, 1, |_| Answer::Acknowledged)
+        .apply_increment(actor, increment, 1, true, 1, |_| AckState::Acknowledged)
         .unwrap();
     let state = VersionSet::of_counter(counter);
     fixture.store_raw(&key, record(&record_key, state.clone()));
@@ -215,7 +215,7 @@ fn a_fold_needs_a_second_vote_of_all_owners_after_the_fence() {
             gc_epoch: GcEpoch::ZERO,
             agreed: vec![agrees],
         };
-        fixture.answer(from, Message::Gc { id, body });
+        fixture.receive_from(from, Message::Gc { id, body });
         let state = fixture.stored(&key).unwrap().version_set;
         let counter = state.counter().unwrap();
         assert_eq!(
@@ -349,8 +349,8 @@ fn a_fence_is_confirmed_when_it_is_on_disk() {
     fixture.hold_disk();
     assert_eq!(send_request(&mut fixture, 2, request), None);
     fixture.release_disk();
-    let answer = take_gc_messages(&mut fixture).remove(0).1.1;
-    assert_eq!(answer, fenced(GcReadiness::Ready));
+    let response = take_gc_messages(&mut fixture).remove(0).1.1;
+    assert_eq!(response, fenced(GcReadiness::Ready));
     fixture.restart();
     let slot = slot_of(fixture.record_key(&key).token);
     let gc_epoch = fixture.node.shared.replica.gc_epochs.of_slot(slot);
@@ -390,8 +390,8 @@ fn questions_under_an_earlier_configuration_neither_fence_nor_delete() {
     let commit_request = commit(&fixture, &key);
     send_request(&mut fixture, 2, request.clone());
     fixture.adopt(&fixture.config().with_directories(&[], String::new()));
-    let answer = send_request(&mut fixture, 2, request);
-    assert_eq!(answer, Some(fenced(GcReadiness::MovingData)));
+    let response = send_request(&mut fixture, 2, request);
+    assert_eq!(response, Some(fenced(GcReadiness::MovingData)));
     let done = send_request(&mut fixture, 2, commit_request);
     assert_eq!(done, Some(GcMessage::Committed { done: 0 }));
 }
@@ -405,8 +405,8 @@ fn a_member_whose_directory_is_not_named_yet_takes_part() {
     };
     fixture.adopt(&fixture.config().with_directories(&[unnamed], String::new()));
     let request = fence(&fixture, &key);
-    let answer = send_request(&mut fixture, 2, request);
-    assert_eq!(answer, Some(fenced(GcReadiness::Ready)));
+    let response = send_request(&mut fixture, 2, request);
+    assert_eq!(response, Some(fenced(GcReadiness::Ready)));
 }
 
 #[test]
@@ -455,9 +455,9 @@ fn a_write_that_is_too_old_for_a_replica_is_read_and_sent_again() {
     let slot = slot_of(fixture.record_key(&key).token);
     let gc_epoch = GcEpoch::ZERO.next(fixture.config().epoch);
     let body = GcMessage::StaleGcEpoch { slot, gc_epoch };
-    fixture.answer(to, Message::Gc { id: RpcId(0), body });
+    fixture.receive_from(to, Message::Gc { id: RpcId(0), body });
     let verdict = WriteAck::Overloaded(Limit::GcEpoch);
-    fixture.answer(to, Message::Replicated { id, verdict });
+    fixture.receive_from(to, Message::Replicated { id, verdict });
     let again = fixture.take_sent(|message| match message {
         Message::Replicate { id, gc_epoch, .. } => Some((*id, *gc_epoch)),
         _ => None,
@@ -504,7 +504,7 @@ fn a_blocked_slot_that_fills_the_queue_does_not_starve_the_others() {
                     gc_epoch: GcEpoch::ZERO,
                     agreed: Vec::new(),
                 };
-                fixture.answer(from, Message::Gc { id, body });
+                fixture.receive_from(from, Message::Gc { id, body });
             } else {
                 accept_request(&mut fixture, (from, (id, request)));
             }

@@ -54,7 +54,7 @@ fn take_pages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, Vec<HandoffRecord>)
     })
 }
 
-fn answer(fixture: &mut Fixture, owner: NodeId, id: RpcId, verdicts: Vec<WriteAck>) {
+fn send_receipt(fixture: &mut Fixture, owner: NodeId, id: RpcId, verdicts: Vec<WriteAck>) {
     let written = put(None, &mut minter(9), 9, &[], Some("value"));
     let verdicts = verdicts
         .into_iter()
@@ -64,7 +64,7 @@ fn answer(fixture: &mut Fixture, owner: NodeId, id: RpcId, verdicts: Vec<WriteAc
         verdicts,
         time_share: 1_000,
     };
-    fixture.answer(owner, Message::Receipt { id, reply });
+    fixture.receive_from(owner, Message::Receipt { id, reply });
 }
 
 /// Plays the owners for 30 seconds. Each takes another few records of a page, and refuses the rest.
@@ -75,7 +75,7 @@ fn run_overloaded_owners(fixture: &mut Fixture) {
             let mut verdicts = vec![WriteAck::Durable; ACCEPTED_PER_BATCH];
             verdicts.resize(records.len(), WriteAck::Overloaded(Limit::StoreQueueBytes));
             verdicts.rotate_right(number % 3 * records.len() / 3);
-            answer(fixture, owner, id, verdicts);
+            send_receipt(fixture, owner, id, verdicts);
         }
     }
 }
@@ -143,7 +143,7 @@ fn a_page_is_one_message_to_each_owner_and_one_write_that_spares_unconfirmed_rec
     for (number, (owner, (id, _))) in pages.into_iter().enumerate() {
         let mut verdicts = vec![WriteAck::Durable; 199];
         verdicts[number] = WriteAck::Stored;
-        answer(&mut fixture, owner, id, verdicts);
+        send_receipt(&mut fixture, owner, id, verdicts);
     }
     fixture.release_one();
     assert_eq!(fixture.drop_held_completions(), 0);

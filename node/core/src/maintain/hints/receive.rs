@@ -1,7 +1,7 @@
 //! Handles requests from peers to store a hint on this node, or to look up the hints that it holds.
 
 use quorate_ring::NodeId;
-use quorate_wire::{Limit, frame::ANSWER_BYTES_MAX};
+use quorate_wire::{Limit, frame::RESPONSE_BYTES_MAX};
 
 use super::HintedHandoff;
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
 
 /// Maximum size of the hints in one answer. All hints of a key have to fit, or a read cannot rely
 /// on the answer.
-const LOOKUP_BYTES_MAX: usize = ANSWER_BYTES_MAX / 2;
+const LOOKUP_BYTES_MAX: usize = RESPONSE_BYTES_MAX / 2;
 
 impl HintedHandoff {
     pub(crate) fn on_message(

@@ -27,7 +27,7 @@ use crate::{
     maintain::lifecycle::directory_state::{
         ANNOUNCE_INTERVAL, DirectoryState, Registration, RegistrationState as State,
     },
-    message::{AnnounceAnswer, TrafficClass, Message, RpcId, ring::RingMessage},
+    message::{AnnounceResponse, TrafficClass, Message, RpcId, ring::RingMessage},
     runtime::context::Cx,
     storage::{
         Write,
@@ -63,10 +63,10 @@ impl Registration {
         missing.shuffle(cx.rng);
         // The neighbours come first, because they know the directory's newest checkpoint.
         missing.sort_by_key(|node| {
-            let is_answered = self.confirmed_by.contains(node);
+            let has_responded = self.confirmed_by.contains(node);
             (
                 !cluster.reaches(*node),
-                is_answered,
+                has_responded,
                 !cluster.gossip.is_neighbour(*node),
             )
         });
@@ -218,7 +218,7 @@ impl DirectoryState {
             }
         }
         let (number, mark) = announcement.incarnations.newest();
-        let answer = Message::Announced(AnnounceAnswer {
+        let response = Message::Announced(AnnounceResponse {
             uuid: announcement.uuid,
             number,
             nonce: mark,
@@ -234,10 +234,10 @@ impl DirectoryState {
                 META_INCARNATIONS_KEY,
                 self.registration.incarnation_table.to_bytes(),
             );
-            let then = Continuation::IncarnationTable(version, from, Box::new(answer));
+            let then = Continuation::IncarnationTable(version, from, Box::new(response));
             cx.out.persist(vec![write], then);
         } else {
-            cx.out.send(from, TrafficClass::Control, answer);
+            cx.out.send(from, TrafficClass::Control, response);
         }
         if own {
             self.on_directory_refused(
@@ -254,11 +254,11 @@ impl DirectoryState {
         cx: &mut Cx<'_>,
         version: u64,
         to: NodeId,
-        answer: Message,
+        response: Message,
     ) {
         let durable = &mut self.registration.table_versions.1;
         *durable = version.max(*durable);
-        cx.out.send(to, TrafficClass::Control, answer);
+        cx.out.send(to, TrafficClass::Control, response);
     }
 
     /// True if another member knows a checkpoint (incarnation) of this node's data directory that
@@ -271,20 +271,20 @@ impl DirectoryState {
     }
 
     /// Handles a member's verdict on whether this node's data directory was rolled back or copied.
-    pub(crate) fn on_announce_answer(
+    pub(crate) fn on_announce_response(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
-        answer: AnnounceAnswer,
+        response: AnnounceResponse,
     ) {
-        let AnnounceAnswer {
+        let AnnounceResponse {
             uuid,
             number,
             nonce: mark,
             verdict,
             epoch,
             counts_for_reads: counts,
-        } = answer;
+        } = response;
         let durable = self.registration.stored_identity;
         if uuid != durable.uuid {
             return;

@@ -9,7 +9,7 @@ use quorate_ring::{ClusterConfig, NodeUuid, RingEpoch, Voter};
 
 use crate::{
     message::{
-        AnnounceAnswer, Message, RpcId, WriteAck,
+        AnnounceResponse, Message, RpcId, WriteAck,
         fetch::Fetch,
         gc::{GcMessage, GcReadiness},
         ring::RingMessage,
@@ -36,7 +36,7 @@ fn uuid(fixture: &Fixture) -> NodeUuid {
 /// member's own copies count towards read quorums.
 fn register(fixture: &mut Fixture, from: usize, counts: bool) {
     let (number, mark) = newest_incarnation(fixture);
-    let registered = Message::Announced(AnnounceAnswer {
+    let registered = Message::Announced(AnnounceResponse {
         uuid: uuid(fixture),
         number,
         nonce: mark,
@@ -157,7 +157,7 @@ fn a_refused_directory_begins_again_and_keeps_its_records_in_quarantine() {
 fn a_copy_of_the_directory_in_another_process_is_noticed() {
     let mut fixture = Fixture::new(3);
     let (number, mark) = newest_incarnation(&fixture);
-    let other = Message::Announced(AnnounceAnswer {
+    let other = Message::Announced(AnnounceResponse {
         uuid: OWN_UUID,
         number,
         nonce: mark + 1,
@@ -307,7 +307,7 @@ fn a_refused_directory_never_gets_its_uuid_back() {
     ] {
         fixture.receive(
             from,
-            Message::Announced(AnnounceAnswer {
+            Message::Announced(AnnounceResponse {
                 uuid: OWN_UUID,
                 number,
                 nonce: mark,

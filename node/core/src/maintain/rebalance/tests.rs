@@ -51,7 +51,7 @@ fn take_stage_requests(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
 /// Delivers a member's confirmation that it has the staged changes on disk.
 fn confirm_staged(fixture: &mut Fixture, (from, id): (NodeId, RpcId)) {
     let message = RingMessage::StagedAck(1);
-    fixture.answer(from, Message::Ring { id, message });
+    fixture.receive_from(from, Message::Ring { id, message });
 }
 
 /// Stages a change, and confirms that the other members have heard of it.

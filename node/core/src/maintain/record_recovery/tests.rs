@@ -60,18 +60,18 @@ fn read(fixture: &mut Fixture, key: &str) {
 }
 
 /// Takes the node's answers to reads: each record's state, and whether it is marked as suspect.
-fn answers(fixture: &mut Fixture) -> Vec<(ReplicaState, bool)> {
-    let answers = fixture.take_sent(|message| match message {
+fn take_responses(fixture: &mut Fixture) -> Vec<(ReplicaState, bool)> {
+    let responses = fixture.take_sent(|message| match message {
         Message::Fetched {
             reply: FetchReply { state, suspect, .. },
             ..
         } => Some((state.clone(), *suspect)),
         _ => None,
     });
-    answers.into_iter().map(|(_, answer)| answer).collect()
+    responses.into_iter().map(|(_, response)| response).collect()
 }
 
-fn answer(fixture: &mut Fixture, (from, id): (NodeId, RpcId), state: ReplicaState) {
+fn respond(fixture: &mut Fixture, (from, id): (NodeId, RpcId), state: ReplicaState) {
     let fetched = Message::Fetched {
         id,
         reply: FetchReply {
@@ -82,13 +82,13 @@ fn answer(fixture: &mut Fixture, (from, id): (NodeId, RpcId), state: ReplicaStat
             accepted: false,
         },
     };
-    fixture.answer(from, fetched);
+    fixture.receive_from(from, fetched);
 }
 
 #[test]
 fn a_damaged_record_is_neither_absent_nor_sent() {
     let (mut fixture, _) = damaged();
-    assert_eq!(answers(&mut fixture), [(ReplicaState::Unreadable, true)]);
+    assert_eq!(take_responses(&mut fixture), [(ReplicaState::Unreadable, true)]);
     let is_reported = |event: &Event| matches!(event, Event::CorruptRecord { .. });
     assert!(fixture.events.iter().any(is_reported), "an operator can see it");
 }
@@ -99,9 +99,9 @@ fn a_damaged_record_is_recovered_from_all_other_replicas() {
     let fetches = take_fetches(&mut fixture);
     assert_eq!(fetches.len(), 2);
     let record = fixture.record(&key, "kept");
-    answer(&mut fixture, fetches[0], ReplicaState::Present(record));
+    respond(&mut fixture, fetches[0], ReplicaState::Present(record));
     assert_eq!(fixture.read_raw(&key), Some(ROTTEN), "the other may have more");
-    answer(&mut fixture, fetches[1], ReplicaState::Absent);
+    respond(&mut fixture, fetches[1], ReplicaState::Absent);
     let recovered = fixture.stored(&key).expect("it is readable again");
     assert!(!recovered.suspect);
     assert_eq!(recovered.version_set.siblings().len(), 1);
@@ -130,7 +130,7 @@ fn a_record_is_not_recovered_without_a_replica() {
 #[test]
 fn a_copy_over_a_damaged_record_does_not_count() {
     let (mut fixture, key) = damaged();
-    answers(&mut fixture);
+    take_responses(&mut fixture);
     let record_key = fixture.record_key(&key);
     let record = fixture.record(&key, "newer");
     let copy = Message::Replicate {
@@ -147,7 +147,7 @@ fn a_copy_over_a_damaged_record_does_not_count() {
     });
     assert_eq!(verdicts[0].1, WriteAck::Durable, "the copy itself is safe");
     read(&mut fixture, &key);
-    let (state, suspect) = answers(&mut fixture).remove(0);
+    let (state, suspect) = take_responses(&mut fixture).remove(0);
     assert!(matches!(state, ReplicaState::Present(_)));
     assert!(suspect, "older versions may be lost");
 }
@@ -167,7 +167,7 @@ fn a_recovery_stores_nothing_on_a_node_that_has_lost_the_key_and_cleaned_up() {
     assert!(fixture.node.components.rebalance.is_clean());
     let record = fixture.record(&key, "kept");
     for fetch in fetches {
-        answer(
+        respond(
             &mut fixture,
             fetch,
             ReplicaState::Present(record.clone()),

@@ -98,7 +98,7 @@ fn rescan(fixture: &mut Fixture, pull: &SentRead) -> SentRead {
 }
 
 /// Answers with the source's versions of these keys. More pages follow.
-fn answer(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) {
+fn respond(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) {
     let rows = tokens.map(|token| row_by_writer(fixture, token, SOURCE_WRITER, "theirs"));
     let mut page = fixture.current_transfer_page(rows.collect());
     page.last_key = page.rows.last().map(|row| row.key.clone());
@@ -136,10 +136,10 @@ fn sibling_counts(fixture: &Fixture) -> Vec<usize> {
         .collect()
 }
 
-/// Answers like [`answer`]. Returns how many point reads and writes of records the store gets for that.
+/// Answers like [`respond`]. Returns how many point reads and writes of records the store gets for that.
 fn count_store_io(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) -> (usize, usize) {
     fixture.store_log = Some(Vec::new());
-    answer(fixture, pull, tokens);
+    respond(fixture, pull, tokens);
     let (mut reads, mut batches) = (0, 0);
     for command in fixture.store_log.take().unwrap() {
         match command {
@@ -165,7 +165,7 @@ fn a_slice_stores_the_sum_of_its_leaf() {
     let (mut fixture, pull) = start_rebuild();
     write(&mut fixture, 3..5, "ours");
     fixture.advance_ms(10_000);
-    answer(&mut fixture, &pull, 3..5);
+    respond(&mut fixture, &pull, 3..5);
     let stored = fixture.table(Table::Trees);
     let mut items = stored
         .iter()
@@ -199,9 +199,9 @@ fn large_records_of_a_slice_are_read_in_parts() {
 fn one_page_is_fetched_ahead_of_the_disk() {
     let (mut fixture, first) = start_rebuild();
     fixture.hold_disk();
-    answer(&mut fixture, &first, 1..3);
+    respond(&mut fixture, &first, 1..3);
     let second = next_pull(&mut fixture);
-    answer(&mut fixture, &second, 3..5);
+    respond(&mut fixture, &second, 3..5);
     fixture.advance_ms(500);
     assert!(sent_pull(&mut fixture).is_none());
     fixture.release_disk();
@@ -213,7 +213,7 @@ fn one_page_is_fetched_ahead_of_the_disk() {
 fn a_transfer_pauses_while_its_source_has_little_time() {
     for (granted, pauses) in [(1_000, false), (20, true)] {
         let (mut fixture, first) = start_rebuild();
-        answer(&mut fixture, &first, 1..2);
+        respond(&mut fixture, &first, 1..2);
         let pull = sent_pull(&mut fixture).unwrap();
         let row = row_by_writer(&fixture, 2, SOURCE_WRITER, "theirs");
         let mut page = fixture.current_transfer_page(vec![row.clone()]);
@@ -246,7 +246,7 @@ fn a_source_with_clients_grants_only_a_part_of_its_time() {
 fn a_key_that_is_written_after_the_scan_is_not_known_absent() {
     let (mut fixture, pull) = start_rebuild();
     write(&mut fixture, 2..3, "ours");
-    answer(&mut fixture, &pull, 1..4);
+    respond(&mut fixture, &pull, 1..4);
     assert_eq!(sibling_counts(&fixture), [1, 2, 1]);
 }
 
@@ -275,7 +275,7 @@ fn nothing_is_known_absent_after_a_failed_scan() {
     write(&mut fixture, 1..2, "ours");
     fixture.fails_scans = true;
     let pull = rescan(&mut fixture, &pull);
-    answer(&mut fixture, &pull, 1..2);
+    respond(&mut fixture, &pull, 1..2);
     assert_eq!(sibling_counts(&fixture), [2]);
 }
 
@@ -284,7 +284,7 @@ fn nothing_is_known_absent_beyond_the_end_of_a_scan() {
     let (mut fixture, pull) = start_rebuild();
     write(&mut fixture, 1..4, &"x".repeat(600_000));
     let pull = rescan(&mut fixture, &pull);
-    answer(&mut fixture, &pull, 3..4);
+    respond(&mut fixture, &pull, 3..4);
     assert_eq!(sibling_counts(&fixture), [1, 1, 2]);
 }
 
@@ -294,7 +294,7 @@ fn nothing_is_known_absent_after_the_watch_overflows() {
     let last = TRACKED_KEYS_MAX as u64 + 1;
     write(&mut fixture, 1..last, "ours");
     write(&mut fixture, last..last + 1, "ours");
-    answer(&mut fixture, &pull, last..last + 1);
+    respond(&mut fixture, &pull, last..last + 1);
     assert_eq!(sibling_counts(&fixture).last(), Some(&2));
 }
 
@@ -375,7 +375,7 @@ fn stalled_rebuild_reports_its_current_cause_and_no_time_left() {
         assert_eq!(time_left(&fixture), None);
     }
     let pull = next_pull(&mut fixture);
-    answer(&mut fixture, &pull, MID_TOKEN + 1..MID_TOKEN + 2);
+    respond(&mut fixture, &pull, MID_TOKEN + 1..MID_TOKEN + 2);
     assert!(fixture.node.view().status().stalls.is_empty() && time_left(&fixture).is_some());
 
     fixture.stop_peer(node(3));
@@ -393,7 +393,7 @@ fn stalled_rebuild_reports_its_current_cause_and_no_time_left() {
 fn start_partial_rebuild() -> (Fixture, SentRead) {
     let (mut fixture, pull) = start_rebuild();
     fixture.advance_ms(1_000);
-    answer(&mut fixture, &pull, MID_TOKEN..MID_TOKEN + 1);
+    respond(&mut fixture, &pull, MID_TOKEN..MID_TOKEN + 1);
     let pull = next_pull(&mut fixture);
     assert_eq!(
         pull.request.keys.start,
@@ -427,10 +427,10 @@ fn a_cursor_passes_no_page_that_the_disk_has_refused() {
     fixture.advance_ms(1_000);
     fixture.hold_disk();
     fixture.is_disk_full = true;
-    answer(&mut fixture, &pull, MID_TOKEN + 1..MID_TOKEN + 3);
+    respond(&mut fixture, &pull, MID_TOKEN + 1..MID_TOKEN + 3);
     fixture.is_disk_full = false;
     let ahead = next_pull(&mut fixture);
-    answer(&mut fixture, &ahead, MID_TOKEN + 3..MID_TOKEN + 5);
+    respond(&mut fixture, &ahead, MID_TOKEN + 3..MID_TOKEN + 5);
     fixture.release_disk();
     assert_eq!(next_pull(&mut fixture).request.keys, pull.request.keys);
     assert_eq!(restart(&mut fixture), MID_TOKEN);
@@ -492,7 +492,7 @@ fn a_rebuild_resumes_without_gaps_after_the_last_bucket_of_a_placement_is_droppe
         for pull in fixture.take_range_reads() {
             let tokens = pull.request.keys.tokens();
             if *tokens.start() == 0 {
-                answer(&mut fixture, &pull, 7..8);
+                respond(&mut fixture, &pull, 7..8);
                 slow = Some(pull.to);
             } else if *tokens.start() != 7 {
                 let page = fixture.current_transfer_page(Vec::new());

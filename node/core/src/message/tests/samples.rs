@@ -59,7 +59,7 @@ pub(super) fn samples() -> Vec<Message> {
             id: ID,
             addresses: [].into(),
         },
-        Message::HeartbeatAnswer {
+        Message::HeartbeatResponse {
             id: ID,
             wall_ms: 7,
             addresses: [].into(),
@@ -317,7 +317,7 @@ fn digest_reads() -> [Message; 2] {
             cached_hash: None,
         },
     };
-    let answer = Message::Fetched {
+    let response = Message::Fetched {
         id: ID,
         reply: FetchReply {
             state: ReplicaState::Present(RECORD),
@@ -327,7 +327,7 @@ fn digest_reads() -> [Message; 2] {
             accepted: false,
         },
     };
-    [ask, answer]
+    [ask, response]
 }
 
 fn replication() -> Vec<Message> {
@@ -490,7 +490,7 @@ fn announcements() -> Vec<Message> {
     vec![
         announce(None, Vec::new()),
         announce(Some(NodeUuid::new(1)), vec![known]),
-        Message::Announced(AnnounceAnswer {
+        Message::Announced(AnnounceResponse {
             uuid,
             number: 2,
             nonce: 0x22,
@@ -498,7 +498,7 @@ fn announcements() -> Vec<Message> {
             epoch: RingEpoch::new(4),
             counts_for_reads: false,
         }),
-        Message::Announced(AnnounceAnswer {
+        Message::Announced(AnnounceResponse {
             uuid,
             number: 3,
             nonce: 0x33,

@@ -18,8 +18,8 @@ impl Cx<'_> {
     /// Answers a peer's heartbeat with this node's wall clock.
     pub(crate) fn send_wall_clock(&mut self, to: NodeId, id: RpcId) {
         let wall_ms = self.now.wall_ms;
-        let answer = self.cluster.heartbeats.answer(id, wall_ms);
-        self.out.send(to, TrafficClass::Gossip, answer);
+        let response = self.cluster.heartbeats.response(id, wall_ms);
+        self.out.send(to, TrafficClass::Gossip, response);
     }
 
     /// Records the wall clock in a peer's heartbeat answer, unless the answer was delayed.

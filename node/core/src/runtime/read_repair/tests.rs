@@ -83,7 +83,7 @@ fn notified_readers(shared: &mut SharedState) -> Vec<(u64, bool)> {
 }
 
 /// Delivers `n2`'s verdict on a repair. False if `id` belongs to no repair in progress.
-fn answer(shared: &mut SharedState, id: RpcId, verdict: &WriteAck) -> bool {
+fn respond(shared: &mut SharedState, id: RpcId, verdict: &WriteAck) -> bool {
     let SharedState { repairs, out, .. } = shared;
     repairs.on_verdict(out, node(2), id, verdict)
 }
@@ -101,7 +101,7 @@ fn many_readers_of_a_stale_key_share_one_message() {
     }
     let sent = sent_repairs(&mut shared);
     assert_eq!(sent.len(), 1);
-    assert!(answer(&mut shared, sent[0].0, &WriteAck::Durable));
+    assert!(respond(&mut shared, sent[0].0, &WriteAck::Durable));
     assert_eq!(notified_readers(&mut shared), [(1, true), (2, true), (3, true)]);
 }
 
@@ -112,9 +112,9 @@ fn a_repair_that_replaces_another_one_carries_what_that_one_owed() {
     repair(&mut shared, &version(9), 2);
     let sent = sent_repairs(&mut shared);
     assert_eq!((sent[0].1, sent[1].1), (1, 2));
-    assert!(!answer(&mut shared, sent[0].0, &WriteAck::Durable));
+    assert!(!respond(&mut shared, sent[0].0, &WriteAck::Durable));
     assert_eq!(notified_readers(&mut shared), [], "the second version may be missing");
-    assert!(answer(&mut shared, sent[1].0, &WriteAck::Durable));
+    assert!(respond(&mut shared, sent[1].0, &WriteAck::Durable));
     assert_eq!(notified_readers(&mut shared), [(1, true), (2, true)]);
 }
 
@@ -125,7 +125,7 @@ fn a_reader_that_begins_again_does_not_hear_of_its_previous_repair() {
     let key = repair(&mut shared, &version(8), 2);
     let sent = sent_repairs(&mut shared);
     shared.repairs.remove_waiter(&key, OpHandle(1));
-    assert!(answer(&mut shared, sent[0].0, &WriteAck::Durable));
+    assert!(respond(&mut shared, sent[0].0, &WriteAck::Durable));
     assert_eq!(notified_readers(&mut shared), [(2, true)]);
 }
 
@@ -158,7 +158,7 @@ fn a_refused_repair_brings_nobody_up_to_date() {
     repair(&mut shared, &version(8), 1);
     let sent = sent_repairs(&mut shared);
     let refused = WriteAck::Overloaded(Limit::DiskFull);
-    assert!(answer(&mut shared, sent[0].0, &refused));
+    assert!(respond(&mut shared, sent[0].0, &refused));
     assert_eq!(notified_readers(&mut shared), [(1, false)]);
 }
 
@@ -196,7 +196,7 @@ fn a_record_from_before_a_collection_is_not_sent_again() {
     repair(&mut shared, &version(8), 2);
     let new = sent_repairs(&mut shared);
     assert_ne!(new[0].0, old[0].0, "its reader has read it again");
-    assert!(!answer(&mut shared, old[0].0, &WriteAck::Durable));
+    assert!(!respond(&mut shared, old[0].0, &WriteAck::Durable));
 }
 
 #[test]

@@ -47,7 +47,7 @@ fn only_the_first_reply_of_a_node_that_was_asked_counts() {
         gather.record_reply(&mut shared.cx(), reply(from, gather.id, count));
     }
     assert!(gather.pending().eq([node(3)]));
-    assert_eq!(gather.take_answers(), LiteMap::from_iter([(node(2), 7)]));
+    assert_eq!(gather.take_responses(), LiteMap::from_iter([(node(2), 7)]));
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn a_late_reply_counts_in_none_of_a_thousand_later_rounds() {
         gather.record_reply(cx, reply(2, first, 1));
         gather.record_reply(cx, reply(2, secondary, 2));
         gather.record_reply(cx, reply(2, gather.id, 3));
-        assert_eq!(gather.answer(node(2)), Some(&3));
+        assert_eq!(gather.response(node(2)), Some(&3));
         assert_eq!(OpHandle::of(gather.id), OPERATION);
     }
 }

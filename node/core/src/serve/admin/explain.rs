@@ -84,7 +84,7 @@ impl ExplainOp {
     }
 
     fn replica_report(&self, cx: &Cx<'_>, node: NodeId) -> ReplicaReport {
-        let state = match self.records.answer(node).map(|fetched| &fetched.state) {
+        let state = match self.records.response(node).map(|fetched| &fetched.state) {
             None => CopyState::Silent,
             Some(ReplicaState::Absent) => CopyState::Absent,
             Some(ReplicaState::Present(bytes)) => match format::decode(&self.record_key, bytes) {
@@ -99,7 +99,7 @@ impl ExplainOp {
 
     fn hint_reports(&self, cx: &Cx<'_>) -> Vec<HintReport> {
         let mut reports = Vec::new();
-        for (holder, response) in self.hints.answers() {
+        for (holder, response) in self.hints.responses() {
             for (owner, bytes) in &response.hints {
                 if let Ok(record) = format::decode(&self.record_key, bytes) {
                     reports.push(HintReport {

@@ -69,8 +69,8 @@ pub(crate) fn begin(
             let bucket = bucket.map(|name| cx.cluster.catalogue.find(&name));
             let placement = bucket.transpose()?.map(|bucket| bucket.info.placement());
             let call = AskRoots { compare: start };
-            poll_nodes(cx, origin, ring, &call, short_deadline, move |cx, answers| {
-                repair_status::report(cx, answers, placement)
+            poll_nodes(cx, origin, ring, &call, short_deadline, move |cx, responses| {
+                repair_status::report(cx, responses, placement)
             });
         }
         MaintenanceRequest::Quarantine { node, after } => {
@@ -115,8 +115,8 @@ pub(crate) fn begin(
             }
             let nodes = status::admitted_members(cx.cluster);
             let call = AskSlow { limit };
-            poll_nodes(cx, origin, nodes, &call, short_deadline, move |cx, answers| {
-                activity::report_slow(cx, answers, limit)
+            poll_nodes(cx, origin, nodes, &call, short_deadline, move |cx, responses| {
+                activity::report_slow(cx, responses, limit)
             });
         }
     }
@@ -175,8 +175,8 @@ fn call_node<C: Call + Clone>(
     deadline: Instant,
     report: fn(&Cx<'_>, &C::Reply) -> Option<MaintenanceReply>,
 ) {
-    poll_nodes(cx, origin, [node], call, deadline, move |cx, answers| {
-        let Some(reply) = answers.answer(node).and_then(|answer| report(cx, answer)) else {
+    poll_nodes(cx, origin, [node], call, deadline, move |cx, responses| {
+        let Some(reply) = responses.response(node).and_then(|response| report(cx, response)) else {
             let message = format!("{} is not responding; try again", cx.cluster.name(node));
             return Response::Error(ErrorBody::new(ErrorCode::Unavailable, message));
         };
@@ -184,23 +184,23 @@ fn call_node<C: Call + Clone>(
     });
 }
 
-fn report_compactions(cx: &Cx<'_>, answers: &Gather<AskCompaction>) -> Response {
+fn report_compactions(cx: &Cx<'_>, responses: &Gather<AskCompaction>) -> Response {
     let row = |node| CompactionStatus {
         node: cx.cluster.name(node),
-        silent: !answers.has_answered(node),
-        ..answers.answer(node).cloned().unwrap_or_default()
+        silent: !responses.has_responded(node),
+        ..responses.response(node).cloned().unwrap_or_default()
     };
-    let mut rows: Vec<_> = answers.called_nodes().map(row).collect();
+    let mut rows: Vec<_> = responses.called_nodes().map(row).collect();
     rows.sort_by(|a, b| a.node.cmp(&b.node));
     Response::Maintenance(MaintenanceReply::Compact(rows))
 }
 
-fn report_scrubs(cx: &Cx<'_>, answers: &Gather<AskScrub>) -> Response {
+fn report_scrubs(cx: &Cx<'_>, responses: &Gather<AskScrub>) -> Response {
     let row = |node| {
-        let progress = answers.answer(node).copied().unwrap_or_default();
+        let progress = responses.response(node).copied().unwrap_or_default();
         ScrubStatus {
             node: cx.cluster.name(node),
-            silent: !answers.has_answered(node),
+            silent: !responses.has_responded(node),
             wished: progress.requested,
             fulfilled: progress.fulfilled,
             passes: progress.passes,
@@ -213,7 +213,7 @@ fn report_scrubs(cx: &Cx<'_>, answers: &Gather<AskScrub>) -> Response {
             progress: progress.job,
         }
     };
-    let mut rows: Vec<_> = answers.called_nodes().map(row).collect();
+    let mut rows: Vec<_> = responses.called_nodes().map(row).collect();
     rows.sort_by(|a, b| a.node.cmp(&b.node));
     Response::Maintenance(MaintenanceReply::Scrub(rows))
 }

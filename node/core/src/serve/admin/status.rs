@@ -24,13 +24,13 @@ pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin) {
     poll_nodes(cx, origin, members, &AskStatus, deadline, report);
 }
 
-fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
+fn report(cx: &Cx<'_>, responses: &Gather<AskStatus>) -> Response {
     let mut nodes: Vec<NodeStatus> = Vec::new();
     let members = members(cx.cluster);
     let has_sites = members.iter().any(|member| member.site != members[0].site);
     for member in members {
-        let mut row = answers.answer(member.id).cloned().unwrap_or_default();
-        if answers.answer(member.id).is_none() {
+        let mut row = responses.response(member.id).cloned().unwrap_or_default();
+        if responses.response(member.id).is_none() {
             row.conditions
                 .extend(cx.cluster.unopenable_condition(member.id));
         }
@@ -85,7 +85,7 @@ fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
         cluster_id: format!("{:032x}", cx.cluster.id),
         epoch: cx.cluster.ring.epoch().get(),
         ring_state: cx.cluster.config.phase,
-        departed: departed_but_running(cx.cluster, answers, &nodes),
+        departed: departed_but_running(cx.cluster, responses, &nodes),
         nodes,
         under_replicated: cx.cluster.catalogue.under_replicated(&cx.cluster.ring),
     };
@@ -101,7 +101,7 @@ pub(crate) fn recently_departed(cluster: &Cluster) -> impl Iterator<Item = &Memb
 /// Returns the former members that are known to be running, except those in `listed`.
 fn departed_but_running(
     cluster: &Cluster,
-    answers: &Gather<AskStatus>,
+    responses: &Gather<AskStatus>,
     listed: &[NodeStatus],
 ) -> Vec<NodeStatus> {
     let pending = cluster
@@ -110,9 +110,9 @@ fn departed_but_running(
         .map(|pending| &pending.member);
     let mut rows = Vec::new();
     for member in recently_departed(cluster).chain(pending) {
-        let answer = answers.answer(member.id);
+        let response = responses.response(member.id);
         let was_seen = |by: &NodeStatus| by.removed_but_running.contains(&member.name);
-        let is_running = answer.is_some() || listed.iter().any(was_seen);
+        let is_running = response.is_some() || listed.iter().any(was_seen);
         if is_running && listed.iter().all(|row| row.name != member.name) {
             rows.push(NodeStatus {
                 name: member.name.clone(),
@@ -120,7 +120,7 @@ fn departed_but_running(
                 zone: member.zone.clone(),
                 state: NodeState::Leaving,
                 conditions: Vec::from_iter(cluster.membership_condition(member.id)),
-                ..answer.cloned().unwrap_or_default()
+                ..response.cloned().unwrap_or_default()
             });
         }
     }

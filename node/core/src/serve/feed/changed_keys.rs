@@ -59,18 +59,18 @@ pub(super) struct ChangedKeys {
 impl ChangedKeys {
     /// Takes the entries of all logs and the listed records in turn, so that a short page advances each of
     /// them. The listings advance together: only what lies before the nearest stop is read.
-    pub(super) fn from_answers(
+    pub(super) fn from_responses(
         members: &Gather<ReadRange, MemberChanges>,
         delivered: &BTreeSet<u64>,
     ) -> Self {
         let mut queues: Vec<Vec<(NodeId, LoggedChange)>> = Vec::new();
-        for (node, answer) in members.answers() {
-            let entries = answer.log.entries.iter();
+        for (node, response) in members.responses() {
+            let entries = response.log.entries.iter();
             queues.push(entries.map(|(_, name)| (node, name.clone())).collect());
         }
         let listings = members
-            .answers()
-            .map(|(node, answer)| (node, &answer.listing));
+            .responses()
+            .map(|(node, response)| (node, &response.listing));
         let listed = MergedPages::of(listings, ScanOrder::Ascending)
             .rows
             .into_iter();
@@ -110,7 +110,7 @@ impl ChangedKeys {
     pub(super) fn advance_log_position(
         &self,
         log: &mut LogCursor,
-        answer: &MemberChanges,
+        response: &MemberChanges,
         delivered: &BTreeSet<u64>,
     ) -> bool {
         let is_passed = |LoggedChange(key, digest): &LoggedChange| {
@@ -119,24 +119,24 @@ impl ChangedKeys {
                 || changed
                     .is_some_and(|changed| changed.is_read && changed.notifiers.contains(&log.node))
         };
-        let entries = &answer.log.entries;
+        let entries = &response.log.entries;
         let passed = entries
             .iter()
             .take_while(|(_, name)| is_passed(name))
             .count();
         let is_all_passed = passed == entries.len();
         if is_all_passed {
-            log.after = Some(answer.log.read_up_to);
+            log.after = Some(response.log.read_up_to);
         } else if let Some((position, _)) = entries[..passed].last() {
             log.after = Some(*position);
         }
-        let mut listed = answer.listing.rows.iter().filter_map(row_as_log_entry);
+        let mut listed = response.listing.rows.iter().filter_map(row_as_log_entry);
         log.snapshot_key = match listed.find(|name| !is_passed(name)) {
             Some(LoggedChange(key, _)) => Some(key.store_key()),
-            None => answer.listing.last_key.as_deref().map(successor),
+            None => response.listing.last_key.as_deref().map(successor),
         };
-        log.directory = Some(answer.log.directory);
-        let is_at_head = is_all_passed && answer.log.is_head && log.snapshot_key.is_none();
+        log.directory = Some(response.log.directory);
+        let is_at_head = is_all_passed && response.log.is_head && log.snapshot_key.is_none();
         log.is_caught_up |= is_at_head;
         is_at_head
     }

@@ -222,7 +222,7 @@ impl FeedOp {
     /// Returns the members within reach that have not answered in this round.
     fn awaited_members(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
         let members = self.cursor.logs.iter().map(|log| log.node);
-        members.filter(|node| !self.members.has_answered(*node) && cx.cluster.reaches(*node))
+        members.filter(|node| !self.members.has_responded(*node) && cx.cluster.reaches(*node))
     }
 
     /// Asks those members for the next entries of their logs, and the next records of their listings.
@@ -231,7 +231,7 @@ impl FeedOp {
         let watches = cx.now.mono < self.wait_until;
         let limit = self.request.limit as usize;
         for log in &self.cursor.logs {
-            if !self.members.has_answered(log.node) && cx.cluster.reaches(log.node) {
+            if !self.members.has_responded(log.node) && cx.cluster.reaches(log.node) {
                 let kind = RangeKind::Changes(LogRequest {
                     interest,
                     after: log.after,
@@ -250,7 +250,7 @@ impl FeedOp {
     }
 
     fn has_majority(&self) -> bool {
-        self.is_majority(|node| self.members.has_answered(node))
+        self.is_majority(|node| self.members.has_responded(node))
     }
 
     fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
@@ -259,7 +259,7 @@ impl FeedOp {
         }
         match self.members.accept(cx, reply) {
             Some((from, Ok(page))) => match MemberChanges::from_page(page) {
-                Some(answer) => self.on_changed_keys(cx, from, answer),
+                Some(response) => self.on_changed_keys(cx, from, response),
                 None => self.wait(),
             },
             Some((from, Err(PageRefusal::LogTrimmed))) => {
@@ -275,10 +275,10 @@ impl FeedOp {
         }
     }
 
-    fn on_changed_keys(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: MemberChanges) -> Flow {
+    fn on_changed_keys(&mut self, cx: &mut Cx<'_>, from: NodeId, response: MemberChanges) -> Flow {
         let FeedPhase::FetchingLogs(until) = self.phase else {
             // A log that was too late for this round may have changes for the next.
-            return if answer.log.entries.is_empty() {
+            return if response.log.entries.is_empty() {
                 self.wait()
             } else {
                 self.on_change_notified(cx)
@@ -287,7 +287,7 @@ impl FeedOp {
         // A position means nothing in the log of another data directory.
         let is_same = |log: &&LogCursor| {
             log.directory
-                .is_none_or(|known| known == answer.log.directory)
+                .is_none_or(|known| known == response.log.directory)
         };
         let Some(log) = self.cursor.followed_log(from).filter(is_same) else {
             return self.wait();
@@ -297,7 +297,7 @@ impl FeedOp {
             let why = format!("{name} was unresponsive or still joining when the snapshot began");
             return self.fail(cx, resync_error(&why));
         }
-        self.members.record(from, answer);
+        self.members.record(from, response);
         if self.awaited_members(cx).next().is_none() {
             return self.begin_reads(cx);
         }
@@ -315,7 +315,7 @@ impl FeedOp {
         if self.is_first_round && !self.has_majority() {
             return self.fail_without_majority(cx);
         }
-        self.changed = ChangedKeys::from_answers(&self.members, &self.delivered);
+        self.changed = ChangedKeys::from_responses(&self.members, &self.delivered);
         self.phase = FeedPhase::ReadingKeys {
             started: 0,
             in_flight: 0,
@@ -358,7 +358,7 @@ impl FeedOp {
         }
     }
 
-    fn on_key_read(&mut self, cx: &mut Cx<'_>, number: usize, answer: Response) -> Flow {
+    fn on_key_read(&mut self, cx: &mut Cx<'_>, number: usize, response: Response) -> Flow {
         let FeedPhase::ReadingKeys { in_flight, .. } = &mut self.phase else {
             return self.wait();
         };
@@ -366,7 +366,7 @@ impl FeedOp {
             return self.wait();
         };
         *in_flight -= 1;
-        if let Response::Got(got) = answer {
+        if let Response::Got(got) = response {
             let changed = &mut self.changed.keys[at];
             let digest = got.digest;
             let (key, sort) = changed.key.parts();
@@ -394,13 +394,13 @@ impl FeedOp {
         let mut at_head = BTreeSet::new();
         let mut has_moved = false;
         for log in &mut self.cursor.logs {
-            let Some(answer) = self.members.answer(log.node) else {
+            let Some(response) = self.members.response(log.node) else {
                 continue;
             };
             let before = (log.after, log.snapshot_key.clone());
             if self
                 .changed
-                .advance_log_position(log, answer, &self.delivered)
+                .advance_log_position(log, response, &self.delivered)
             {
                 at_head.insert(log.node);
             } else {
@@ -432,7 +432,7 @@ impl FeedOp {
         let now = cx.now.mono;
         let has_caught_up =
             self.page.snapshot_ends || self.page.current && before != FeedStage::Current;
-        let are_all_at_head = at_head.len() == self.members.answers().count();
+        let are_all_at_head = at_head.len() == self.members.responses().count();
         // The delete of a collected key has no digest, so each page repeats it while its log cannot move.
         let is_stuck = !has_moved && !are_all_at_head && self.page.digests.is_empty();
         if is_stuck && !has_caught_up && !self.page.changes.is_empty() {
@@ -474,7 +474,7 @@ impl FeedOp {
             .followed_members(cx.cluster)
             .map(|voter| voter.node);
         cx.cluster
-            .names(members.filter(|node| !self.members.has_answered(*node)))
+            .names(members.filter(|node| !self.members.has_responded(*node)))
     }
 
     fn reply_with_page(&mut self, cx: &mut Cx<'_>) -> Flow {
@@ -546,8 +546,8 @@ impl Operation for FeedOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(Notice::Answered(number, answer)) => {
-                self.on_key_read(cx, number, *answer)
+            Input::Notice(Notice::ReadResponse(number, response)) => {
+                self.on_key_read(cx, number, *response)
             }
             Input::Notice(Notice::ReadPermit) if matches!(self.phase, FeedPhase::Queued(_)) => {
                 self.begin_round(cx);

@@ -236,7 +236,7 @@ impl WaitOp {
         request: fn(WatchScope) -> WatchRequest,
     ) {
         // A renewal keeps the id of its watch, but needs new confirmations.
-        self.watches.take_answers();
+        self.watches.take_responses();
         let latest = cx.now.mono + RENEWAL_INTERVAL;
         self.renew_at = if latest < self.wait_until {
             let steps = latest.since(Instant::START).as_millis() / RENEWAL_ALIGNMENT.as_millis();
@@ -275,7 +275,7 @@ impl WaitOp {
             return self.wait();
         }
         let majority = cx.cluster.quorum(&self.record_key, Threshold::Majority);
-        let has_confirmed = |node| self.watches.has_answered(node);
+        let has_confirmed = |node| self.watches.has_responded(node);
         let is_enough = majority.is_met(has_confirmed)
             || majority
                 .missing_voters(has_confirmed)
@@ -324,13 +324,13 @@ impl WaitOp {
     fn values_if_unchanged<'a>(
         &self,
         cx: &Cx<'_>,
-        answer: &'a Response,
+        response: &'a Response,
     ) -> Option<Vec<&'a Version>> {
-        if let (Response::Query(page), WatchedRead::Items { unless, .. }) = (answer, &self.watched) {
+        if let (Response::Query(page), WatchedRead::Items { unless, .. }) = (response, &self.watched) {
             return (page.digest == *unless)
                 .then(|| page.items.iter().flat_map(|item| &item.siblings).collect());
         }
-        let Response::Got(got) = answer else {
+        let Response::Got(got) = response else {
             return None;
         };
         let known = self.seen_context.as_ref()?;
@@ -365,9 +365,9 @@ impl WaitOp {
         }
     }
 
-    fn finish_if_changed(&mut self, cx: &mut Cx<'_>, answer: Response) -> Flow {
-        let Some(values) = self.values_if_unchanged(cx, &answer) else {
-            return self.end(cx, answer);
+    fn finish_if_changed(&mut self, cx: &mut Cx<'_>, response: Response) -> Flow {
+        let Some(values) = self.values_if_unchanged(cx, &response) else {
+            return self.end(cx, response);
         };
         let expires_at_ms = values
             .iter()
@@ -470,11 +470,11 @@ impl Operation for WaitOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(Notice::Answered(_, answer)) => {
-                if let Response::Query(page) = *answer {
+            Input::Notice(Notice::ReadResponse(_, response)) => {
+                if let Response::Query(page) = *response {
                     return self.on_query_page(cx, page);
                 }
-                self.finish_if_changed(cx, *answer)
+                self.finish_if_changed(cx, *response)
             }
             Input::Notice(Notice::ReadPermit) if matches!(self.phase, WaitPhase::Queued(_)) => {
                 self.register_watches(cx);

@@ -6,7 +6,7 @@
 //! 2. If a replica is slow (`hedge`), has a corrupt record or may have lost the key, the coordinator
 //!    contacts an additional replica. With a sloppy quorum, fallback nodes can substitute for
 //!    unavailable replicas (`fallback`).
-//! 3. Once enough responses count towards the quorum (`answers`), the coordinator merges them. Version
+//! 3. Once enough responses count towards the quorum (`responses`), the coordinator merges them. Version
 //!    vectors distinguish superseded versions from concurrent ones.
 //! 4. Stale replicas receive the merged record (`repair`).
 //!
@@ -14,7 +14,7 @@
 //! majority read cannot return older data. Other reads respond immediately and repair in the
 //! background.
 
-mod answers;
+mod responses;
 mod call;
 mod digest;
 mod fallback;
@@ -28,7 +28,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{BucketInfo, Cause, ErrorBody, ErrorCode, GetReply, Response};
 
-use self::call::{Answer, FetchedCopy, ReadCall};
+use self::call::{FetchResult, FetchedCopy, ReadCall};
 use crate::{
     cluster::{hybrid_clock::unknown_time_error, owners::SiteScope},
     effect::{
@@ -122,7 +122,7 @@ pub(crate) struct ReadOp {
     /// The nodes whose answers count as a fallback's in a sloppy quorum: the fallback nodes that were
     /// asked for hints, and replicas that are not trusted yet or are too full to be repaired.
     fallbacks: Vec<NodeId>,
-    calls: Gather<ReadCall, Answer>,
+    calls: Gather<ReadCall, FetchResult>,
     /// The hedges that were due up to this instant have been handled.
     hedged_until: Option<Instant>,
     /// A record that replicas need not send, because this node has it.
@@ -369,7 +369,7 @@ impl ReadOp {
             }
         }
         let counts = counts || self.try_count_as_fallback(cx, node);
-        self.calls.record(node, Answer::Copy { copy, counts });
+        self.calls.record(node, FetchResult::Copy { copy, counts });
         match self.phase {
             ReadPhase::Gathering => self.check_quorum(cx),
             ReadPhase::Repairing { .. } => self.on_copy_while_repairing(cx, node),
@@ -378,7 +378,7 @@ impl ReadOp {
 
     /// Records that a node has no usable copy of the key.
     fn record_failure(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
-        self.calls.record(node, Answer::Failed);
+        self.calls.record(node, FetchResult::Failed);
         match self.phase {
             ReadPhase::Gathering => self.check_quorum(cx),
             ReadPhase::Repairing { .. } => {
@@ -391,8 +391,8 @@ impl ReadOp {
     /// True if `node` has sent an answer that counts towards the quorum.
     fn counts_for_quorum(&self, node: NodeId) -> bool {
         matches!(
-            self.calls.answer(node),
-            Some(Answer::Copy { counts: true, .. })
+            self.calls.response(node),
+            Some(FetchResult::Copy { counts: true, .. })
         )
     }
 
@@ -402,7 +402,7 @@ impl ReadOp {
     }
 
     /// Returns the number of answers that count towards the quorum.
-    fn quorum_answer_count(&self) -> usize {
+    fn quorum_response_count(&self) -> usize {
         self.calls
             .called_nodes()
             .filter(|node| self.counts_for_quorum(*node))
@@ -410,7 +410,7 @@ impl ReadOp {
     }
 
     /// Returns the number of answers from fallbacks that count towards the quorum.
-    fn fallback_answer_count(&self) -> usize {
+    fn fallback_response_count(&self) -> usize {
         self.fallbacks
             .iter()
             .filter(|node| self.counts_for_quorum(**node))
@@ -418,14 +418,14 @@ impl ReadOp {
     }
 
     /// Returns the number of answers from replicas that count towards the quorum.
-    fn replica_answer_count(&self) -> usize {
-        self.quorum_answer_count() - self.fallback_answer_count()
+    fn replica_response_count(&self) -> usize {
+        self.quorum_response_count() - self.fallback_response_count()
     }
 
     /// Returns the copies that the nodes have sent.
     fn copies(&self) -> impl Iterator<Item = (NodeId, &FetchedCopy)> {
-        let answers = self.calls.answers();
-        answers.filter_map(|(node, answer)| Some((node, answer.copy()?)))
+        let responses = self.calls.responses();
+        responses.filter_map(|(node, response)| Some((node, response.copy()?)))
     }
 
     /// Returns the versions and version vectors of those copies.
@@ -434,7 +434,7 @@ impl ReadOp {
     }
 
     fn has_failed(&self, node: NodeId) -> bool {
-        matches!(self.calls.answer(node), Some(Answer::Failed))
+        matches!(self.calls.response(node), Some(FetchResult::Failed))
     }
 
     /// Asks more nodes if answers are lacking. Otherwise merges the answers, and repairs or
@@ -444,7 +444,7 @@ impl ReadOp {
             matches!(self.phase, ReadPhase::Gathering),
             "the result of a read is fixed once its repair has begun"
         );
-        let lacking = self.answers_still_needed(cx);
+        let lacking = self.responses_still_needed(cx);
         if lacking > 0 {
             let expected = self
                 .calls
@@ -471,7 +471,7 @@ impl ReadOp {
         if let Some(notifier) = self
             .notifiers()
             .iter()
-            .find(|node| !self.has_answered(**node))
+            .find(|node| !self.has_responded(**node))
         {
             return if self.has_failed(*notifier) || !cx.cluster.reaches(*notifier) {
                 self.fail_without_quorum(cx)
@@ -488,7 +488,7 @@ impl ReadOp {
         {
             return self.end(cx, Ok(&agreed.record.version_set));
         }
-        match self.merge_answers(cx) {
+        match self.merge_responses(cx) {
             Ok(Some(merged)) => self.repair_stale(cx, merged),
             Ok(None) => self.wait(),
             Err(_) => {
@@ -554,11 +554,11 @@ impl ReadOp {
 
     fn fail_behind_session(&self, cx: &mut Cx<'_>) -> Flow {
         let owners = Quorum::all_of(cx.cluster.owners(&self.record_key));
-        let silent = owners.missing_voters(|node| self.has_answered(node));
+        let silent = owners.missing_voters(|node| self.has_responded(node));
         let message = format!(
             "{} of {} replicas of key {} responded, but none has every version that this session \
              has seen (no response from: {}). Try again when those nodes are back",
-            self.quorum_answer_count(),
+            self.quorum_response_count(),
             owners.owners().len(),
             &self.record_key,
             cx.cluster.names(silent).join(", "),
@@ -566,8 +566,8 @@ impl ReadOp {
         self.end(cx, Err(ErrorBody::new(ErrorCode::Stale, message)))
     }
 
-    fn has_answered(&self, node: NodeId) -> bool {
-        matches!(self.calls.answer(node), Some(Answer::Copy { .. }))
+    fn has_responded(&self, node: NodeId) -> bool {
+        matches!(self.calls.response(node), Some(FetchResult::Copy { .. }))
     }
 
     /// Discards all answers, and starts the read again.
@@ -592,7 +592,7 @@ impl ReadOp {
             let error = self.repair_timeout_error(cx, refusals);
             return self.end(cx, Err(error));
         }
-        if self.answers_still_needed(cx) == 0 {
+        if self.responses_still_needed(cx) == 0 {
             // A quorum has answered, but lacks versions that the client has seen, or has sent only digests.
             if self.session_vector().is_some_and(|seen| !seen.is_empty()) {
                 return self.fail_behind_session(cx);
@@ -601,7 +601,7 @@ impl ReadOp {
             let message = format!("no replica sent the value of key {key} in time. Try again");
             return self.end(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)));
         }
-        if self.fallback_answer_count() > 0 && self.is_inconclusive() {
+        if self.fallback_response_count() > 0 && self.is_inconclusive() {
             return self.end(cx, Err(self.inconclusive_error(cx)));
         }
         let failed = |node: &NodeId| self.calls.was_called(*node) || !cx.cluster.reaches(*node);
@@ -620,7 +620,7 @@ impl ReadOp {
         let message = format!(
             "{} of {} replicas of key {} responded in time, r={} needed (no usable response from \
              {})",
-            self.replica_answer_count(),
+            self.replica_response_count(),
             self.quorum.owners().len(),
             &self.record_key,
             self.quorum.votes_needed(),
@@ -670,8 +670,8 @@ impl ReadOp {
         Ok(GetReply {
             digest: feed_digest(self.notifiers(), &self.record_key, merged),
             contacted: u8::try_from(self.calls.called_nodes().count()).unwrap_or(u8::MAX),
-            answered: u8::try_from(self.quorum_answer_count()).unwrap_or(u8::MAX),
-            fallbacks: u8::try_from(self.fallback_answer_count()).unwrap_or(u8::MAX),
+            responded: u8::try_from(self.quorum_response_count()).unwrap_or(u8::MAX),
+            fallbacks: u8::try_from(self.fallback_response_count()).unwrap_or(u8::MAX),
             replicas: cx.cluster.replicas_to_report(self.record_key.bucket),
             ..reply
         })

@@ -44,7 +44,7 @@ fn page(count: u128) -> PageRequest {
 }
 
 /// Both peers answer their one lookup. Only n3 has a key, the given one.
-fn answer_lookups(fixture: &mut Fixture, present_key: &str) {
+fn respond_to_lookups(fixture: &mut Fixture, present_key: &str) {
     let lookups = fixture.take_sent(|message| match message {
         Message::FindAbsent { id, request, .. } => Some((*id, request.keys.clone())),
         _ => None,
@@ -55,12 +55,12 @@ fn answer_lookups(fixture: &mut Fixture, present_key: &str) {
             .iter()
             .map(|key| peer != node(3) || key.key != present_key)
             .collect();
-        fixture.answer(peer, Message::FoundAbsent { id, absent });
+        fixture.receive_from(peer, Message::FoundAbsent { id, absent });
     }
 }
 
 /// Both peers answer their one page of records. n3 fails to store one key.
-fn answer_copies(fixture: &mut Fixture, rejected: &str) {
+fn respond_to_copies(fixture: &mut Fixture, rejected: &str) {
     let copies = fixture.take_sent(|message| match message {
         Message::Handoff { id, request, .. } => Some((*id, request.records.clone())),
         _ => None,
@@ -82,7 +82,7 @@ fn answer_copies(fixture: &mut Fixture, rejected: &str) {
             verdicts: verdicts.collect(),
             time_share: 0,
         };
-        fixture.answer(peer, Message::Receipt { id, reply });
+        fixture.receive_from(peer, Message::Receipt { id, reply });
     }
 }
 
@@ -107,8 +107,8 @@ fn commands(fixture: &Fixture) -> Vec<&'static str> {
 fn a_page_takes_one_scan_one_write_and_two_calls_to_each_peer() {
     let mut fixture = cluster();
     let request = fixture.request(Request::Page(page(256)));
-    answer_lookups(&mut fixture, "");
-    answer_copies(&mut fixture, "");
+    respond_to_lookups(&mut fixture, "");
+    respond_to_copies(&mut fixture, "");
     assert!(
         outcomes(&fixture, request)
             .iter()
@@ -164,8 +164,8 @@ fn a_dense_range_takes_one_more_command() {
         fixture.store_raw(&key, fixture.record(&key, "old"));
     }
     let request = fixture.request(Request::Page(page(256)));
-    answer_lookups(&mut fixture, "");
-    answer_copies(&mut fixture, "");
+    respond_to_lookups(&mut fixture, "");
+    respond_to_copies(&mut fixture, "");
     for (number, outcome) in outcomes(&fixture, request).iter().enumerate() {
         assert_eq!(*outcome == Skipped, number >= 128);
     }
@@ -182,8 +182,8 @@ fn a_write_that_cannot_be_applied_is_skipped_alone() {
     fixture.store_raw("4", "corrupt".into());
     let request = fixture.request(Request::Page(page));
     fixture.put("5", |_| {});
-    answer_lookups(&mut fixture, "6");
-    answer_copies(&mut fixture, "");
+    respond_to_lookups(&mut fixture, "6");
+    respond_to_copies(&mut fixture, "");
     assert!(matches!(outcomes(&fixture, request)[0], Written(_)));
     assert_eq!(outcomes(&fixture, request)[1..], vec![Skipped; 6]);
 }
@@ -193,8 +193,8 @@ fn on_a_full_disk_each_key_needs_its_quorum_among_the_peers() {
     let mut fixture = cluster();
     fixture.is_disk_full = true;
     let request = fixture.request(Request::Page(page(2)));
-    answer_lookups(&mut fixture, "");
-    answer_copies(&mut fixture, "1");
+    respond_to_lookups(&mut fixture, "");
+    respond_to_copies(&mut fixture, "1");
     assert!(matches!(outcomes(&fixture, request), [Written(on), Unknown] if on.len() == 2));
 }
 
@@ -203,7 +203,7 @@ fn nothing_is_written_without_a_read_quorum() {
     let mut fixture = cluster();
     let request = fixture.request(Request::Page(page(1)));
     fixture.advance_ms(1_100);
-    answer_lookups(&mut fixture, "");
+    respond_to_lookups(&mut fixture, "");
     assert_eq!(outcomes(&fixture, request), [Skipped]);
     assert_eq!(fixture.read_raw("0"), None);
 }
@@ -212,8 +212,8 @@ fn nothing_is_written_without_a_read_quorum() {
 fn a_ring_change_ends_a_page() {
     let mut fixture = cluster();
     let request = fixture.request(Request::Page(page(1)));
-    answer_lookups(&mut fixture, "");
+    respond_to_lookups(&mut fixture, "");
     fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
-    answer_copies(&mut fixture, "");
+    respond_to_copies(&mut fixture, "");
     assert_eq!(outcomes(&fixture, request), [Unknown]);
 }

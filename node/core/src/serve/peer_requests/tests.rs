@@ -67,7 +67,7 @@ fn fetch(fixture: &mut Fixture, key: &str, full_max: Option<u32>) -> (ReplicaSta
         },
     };
     fixture.receive(2, fetch);
-    let answers = fixture.take_sent(|message| match message {
+    let responses = fixture.take_sent(|message| match message {
         Message::Fetched {
             reply:
                 FetchReply {
@@ -80,7 +80,7 @@ fn fetch(fixture: &mut Fixture, key: &str, full_max: Option<u32>) -> (ReplicaSta
         } => Some((state.clone(), *suspect, *digest)),
         _ => None,
     });
-    answers.into_iter().next().expect("it is answered").1
+    responses.into_iter().next().expect("it is answered").1
 }
 
 #[test]

@@ -8,7 +8,7 @@ use quorate_wire::WriteReply;
 use super::{coordinator::Coordinator, replicate::Acks};
 use crate::{
     effect::event::Event,
-    model::versions::{Dot, OpId, NewActorRule, Stamp, VersionSet, counter::Answer, mode::WriteEffect},
+    model::versions::{Dot, OpId, NewActorRule, Stamp, VersionSet, counter::AckState, mode::WriteEffect},
     replica::StoredRecord,
     runtime::context::Cx,
     serve::{to_full_version, validate::EventualWrite},
@@ -68,7 +68,7 @@ impl AppliedWrite {
         Coordinator { write, quorum, .. }: &Coordinator,
         acks: &Acks,
     ) -> WriteReply {
-        self.record_outcome(cx, Answer::Acknowledged);
+        self.record_outcome(cx, AckState::Acknowledged);
         let cluster = cx.cluster;
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         // A new increment has just ended the old windows of its counter. A known retry has not.
@@ -102,12 +102,12 @@ impl AppliedWrite {
 
     /// Records that the write ends with an unknown outcome, so that its client may retry it.
     pub(super) fn record_unknown_outcome(&self, cx: &mut Cx<'_>) {
-        self.record_outcome(cx, Answer::Missing);
+        self.record_outcome(cx, AckState::Unacknowledged);
     }
 
-    fn record_outcome(&self, cx: &mut Cx<'_>, answer: Answer) {
+    fn record_outcome(&self, cx: &mut Cx<'_>, outcome: AckState) {
         if let Some(dot) = self.dot {
-            cx.replica.counters.record_outcome(dot, answer);
+            cx.replica.counters.record_outcome(dot, outcome);
         }
     }
 

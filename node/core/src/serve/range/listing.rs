@@ -235,7 +235,7 @@ impl ListingOp {
 
     /// Adds the keys of this round to the page. Then ends the page, or begins the next round.
     fn end_round(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let pages = self.pages.take_answers();
+        let pages = self.pages.take_responses();
         let merged = MergedPages::of(
             pages.iter().map(|(node, page)| (*node, page)),
             ScanOrder::Ascending,
@@ -404,16 +404,16 @@ impl ListingOp {
     }
 
     fn can_succeed(&self, cx: &Cx<'_>) -> bool {
-        let may_answer = |node| self.pages.has_answered(node) || cx.cluster.reaches(node);
-        cx.now.mono < self.deadline && self.quorums.iter().all(|quorum| quorum.is_met(may_answer))
+        let may_respond = |node| self.pages.has_responded(node) || cx.cluster.reaches(node);
+        cx.now.mono < self.deadline && self.quorums.iter().all(|quorum| quorum.is_met(may_respond))
     }
 
     fn no_quorum_error(&self, cx: &Cx<'_>) -> ErrorBody {
-        let has_answered = |node| self.pages.has_answered(node);
+        let has_responded = |node| self.pages.has_responded(node);
         let silent = self
             .quorums
             .iter()
-            .flat_map(|quorum| quorum.missing_voters(has_answered));
+            .flat_map(|quorum| quorum.missing_voters(has_responded));
         let silent: BTreeSet<NodeId> = silent.collect();
         let mut message = format!(
             "too few replicas of bucket {:?} responded in time, r={} needed (no usable response \

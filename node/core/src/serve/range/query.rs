@@ -193,7 +193,7 @@ impl QueryOp {
     }
 
     fn check_quorum_reachable(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
-        let may_count = |node| self.may_answer(cx, node);
+        let may_count = |node| self.may_respond(cx, node);
         match self.quorums.iter().find(|quorum| !quorum.is_met(may_count)) {
             Some(_) if self.plan.bucket.rules().uses_consensus() => Err(self.no_quorum_error(cx)),
             Some(short) => Err(cx.cluster.unavailable_error(
@@ -251,7 +251,7 @@ impl QueryOp {
     ) -> Result<(), ErrorBody> {
         self.refusals.insert(from, refusal);
         // A build takes longer than a request may wait.
-        let is_lost = |node| self.is_building_index(node) || !self.may_answer(cx, node);
+        let is_lost = |node| self.is_building_index(node) || !self.may_respond(cx, node);
         if self.is_building_index(from)
             && !self.quorums.iter().all(|quorum| quorum.can_be_met(is_lost))
         {
@@ -266,8 +266,8 @@ impl QueryOp {
         self.refusals.get(&node) == Some(&PageRefusal::IndexBuilding)
     }
 
-    fn may_answer(&self, cx: &Cx<'_>, node: NodeId) -> bool {
-        self.pages.has_answered(node) || cx.cluster.reaches(node)
+    fn may_respond(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+        self.pages.has_responded(node) || cx.cluster.reaches(node)
     }
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
@@ -296,7 +296,7 @@ impl QueryOp {
 
     /// Makes the union of the owners' rows the candidates.
     fn choose_candidates(&mut self, cx: &Cx<'_>) {
-        let pages = self.pages.take_answers();
+        let pages = self.pages.take_responses();
         let merged = MergedPages::of(
             pages.iter().map(|(node, page)| (*node, page)),
             self.plan.order,
@@ -424,12 +424,12 @@ impl QueryOp {
         &mut self,
         cx: &mut Cx<'_>,
         number: usize,
-        answer: Response,
+        response: Response,
     ) -> Result<(), ErrorBody> {
-        let got = if let Response::Got(got) = answer {
+        let got = if let Response::Got(got) = response {
             cx.reserve_memory(&mut self.origin, reply_size(&got))?;
             Ok(got)
-        } else if let Response::Error(error) = answer {
+        } else if let Response::Error(error) = response {
             Err(error)
         } else {
             Err(ErrorBody::new(
@@ -475,7 +475,7 @@ impl QueryOp {
         for node in self
             .voters()
             .into_iter()
-            .filter(|node| !self.pages.has_answered(*node))
+            .filter(|node| !self.pages.has_responded(*node))
         {
             let name = cx.cluster.name(node);
             troubles.push(match self.refusals.get(&node) {
@@ -529,8 +529,8 @@ impl QueryOp {
                 Some((from, Err(refusal))) => self.on_refusal(cx, from, refusal)?,
                 None => {}
             },
-            Input::Notice(Notice::Answered(number, answer)) => {
-                self.on_candidate_read(cx, number, *answer)?;
+            Input::Notice(Notice::ReadResponse(number, response)) => {
+                self.on_candidate_read(cx, number, *response)?;
                 return self.fill_page(cx);
             }
             Input::Timeout => self.on_timeout(cx)?,

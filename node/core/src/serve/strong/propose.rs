@@ -33,7 +33,7 @@ use crate::{
             VersionSet,
             strong::{
                 Ballot, OpOutcome, OpRefusal, Round,
-                apply::{DedupProof, Condition, OpAnswer, StrongCommand, ballot_hashes},
+                apply::{DedupProof, Condition, OpResult, StrongCommand, ballot_hashes},
             },
         },
     },
@@ -104,7 +104,7 @@ enum ProposalPhase {
     },
     /// Phase 2 of Paxos: the proposer waits until a quorum has accepted the new state.
     Accepting {
-        writes: IndexedQueue<Instant, (PendingWrite, OpAnswer)>,
+        writes: IndexedQueue<Instant, (PendingWrite, OpResult)>,
         ballot: Ballot,
         stored: Arc<StoredRecord>,
     },
@@ -266,7 +266,7 @@ impl ProposeOp {
 
     /// Returns the owners that have given this vote in the current phase.
     fn owners_with_vote(&self, vote: Vote) -> Nodes {
-        let votes = self.votes.answers().filter(|(_, given)| **given == vote);
+        let votes = self.votes.responses().filter(|(_, given)| **given == vote);
         votes.map(|(node, _)| node).collect()
     }
 
@@ -342,8 +342,8 @@ impl ProposeOp {
             );
             let state = &stored.record.version_set;
             self.recent_ops = Some(ballot_hashes(state));
-            for (write, answer) in writes.drain() {
-                let response = self.build_response(cx, &write.command, answer, state, &accepted);
+            for (write, result) in writes.drain() {
+                let response = self.build_response(cx, &write.command, result, state, &accepted);
                 cx.reply(write.origin, response);
             }
         }
@@ -418,8 +418,8 @@ impl ProposeOp {
 
     fn timeout_error(&self, cx: &Cx<'_>, sent: bool) -> ErrorBody {
         let key = &self.record_key;
-        let answered = self.owners_with_vote(Vote::Granted);
-        let silent = self.quorum.missing_voters(|node| answered.contains(&node));
+        let granted = self.owners_with_vote(Vote::Granted);
+        let silent = self.quorum.missing_voters(|node| granted.contains(&node));
         let silent = cx.cluster.names(silent).join(", ");
         if sent {
             let message = format!(
@@ -440,14 +440,14 @@ impl ProposeOp {
         &self,
         cx: &Cx<'_>,
         command: &StrongCommand,
-        answer: OpAnswer,
+        result: OpResult,
         state: &VersionSet,
         accepted: &[NodeId],
     ) -> Response {
         let key = self.record_key.to_string();
         let error = |code, message| Response::Error(ErrorBody::new(code, message));
-        let (number, counted) = match answer {
-            OpAnswer::Read => {
+        let (number, counted) = match result {
+            OpResult::Read => {
                 let contacted = self.quorum.voters().count();
 
                 return Response::Got(to_get_reply(
@@ -458,22 +458,22 @@ impl ProposeOp {
                     accepted.len(),
                 ));
             }
-            OpAnswer::Done(OpOutcome::Applied { version, number }) => (version, number),
-            OpAnswer::Done(OpOutcome::Refused(why)) => {
+            OpResult::Done(OpOutcome::Applied { version, number }) => (version, number),
+            OpResult::Done(OpOutcome::Refused(why)) => {
                 // The key has recorded the refusal of such a command, and gives it to every other attempt.
                 return Response::Error(ErrorBody {
                     definite: command.may_run_elsewhere,
                     ..refusal_error(why, command.condition, &key)
                 });
             }
-            OpAnswer::OpIdReused => {
+            OpResult::OpIdReused => {
                 let message = format!(
                     "this operation id was already used for a different operation on key \
                          {key}; use a new id"
                 );
                 return error(ErrorCode::OpIdReused, message);
             }
-            OpAnswer::Unknown => {
+            OpResult::Unknown => {
                 let message = format!(
                     "key {key} no longer remembers whether this operation was already applied, \
                      so this attempt was not applied; read the key to check. On a busy key, the \
@@ -543,7 +543,7 @@ impl ProposeOp {
             JobResult::Strong(PaxosResult::Proposed {
                 stored,
                 delta,
-                answers,
+                results: responses,
                 ballot_hashes: known,
             }) => {
                 let ProposalPhase::Applying { writes, .. } = &mut self.phase else {
@@ -554,9 +554,9 @@ impl ProposeOp {
                     write.record_preceding_ops(&known);
                 }
                 self.recent_ops = Some(known);
-                let answered = writes.into_iter().zip(answers);
-                let writes = answered
-                    .map(|(write, answer)| (write.deadline, (write, answer)))
+                let with_results = writes.into_iter().zip(responses);
+                let writes = with_results
+                    .map(|(write, result)| (write.deadline, (write, result)))
                     .collect();
                 let Some(ballot) = stored.record.version_set.ballot() else {
                     return self.wait();

@@ -267,7 +267,7 @@ impl StrongReadOp {
     fn check_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
         let mut least = None;
         for node in &self.notifiers {
-            let Some(state) = self.states.answer(*node) else {
+            let Some(state) = self.states.response(*node) else {
                 return self.wait();
             };
             least = least.max(state.ballot);
@@ -289,21 +289,21 @@ impl StrongReadOp {
     }
 
     fn ballots(&self) -> impl Iterator<Item = Option<Ballot>> {
-        self.states.answers().map(|(_, state)| state.ballot)
+        self.states.responses().map(|(_, state)| state.ballot)
     }
 
     /// True if a quorum has accepted the ballot, before this read or through its repair.
     fn is_chosen(&self, ballot: Option<Ballot>) -> bool {
         self.quorum.is_met(|node| {
-            let is_repaired = self.repair_ballot == ballot && self.repairs.has_answered(node);
-            let state = self.states.answer(node);
+            let is_repaired = self.repair_ballot == ballot && self.repairs.has_responded(node);
+            let state = self.states.response(node);
             is_repaired || state.is_some_and(|state| state.has_accepted(ballot))
         })
     }
 
     /// Returns the record with this ballot, if an owner has sent it with its value.
     fn full_record(&self, ballot: Option<Ballot>) -> Option<&StoredRecord> {
-        let mut states = self.states.answers().map(|(_, state)| state);
+        let mut states = self.states.responses().map(|(_, state)| state);
         let full = states.find(|state| state.ballot == ballot && !state.is_digest)?;
         full.stored.as_deref()
     }
@@ -312,7 +312,7 @@ impl StrongReadOp {
     fn fetch_value(&mut self, cx: &mut Cx<'_>, ballot: Option<Ballot>) -> Flow {
         let holder = self
             .states
-            .answers()
+            .responses()
             .find(|(_, state)| state.ballot == ballot);
         if let Some((node, _)) = holder {
             self.fetch_from(cx, node, true);
@@ -340,8 +340,8 @@ impl StrongReadOp {
             return self.forward_to_proposer(cx, UpdateKind::Expire, version);
         }
         let contacted = self.states.called_nodes().count();
-        let answered = self.states.answers().count();
-        let mut reply = to_get_reply(cx, &self.record_key, state, contacted, answered);
+        let responded = self.states.responses().count();
+        let mut reply = to_get_reply(cx, &self.record_key, state, contacted, responded);
         reply.digest = feed_digest(&self.notifiers, &self.record_key, state);
         cx.finish(self.origin, Response::Got(reply))
     }
@@ -364,7 +364,7 @@ impl StrongReadOp {
             gc_epoch: self.gc_epoch,
         };
         for node in self.quorum.voters() {
-            match self.states.answer(node) {
+            match self.states.response(node) {
                 Some(state) if state.has_accepted(ballot) => self.repairs.record(node, ()),
                 Some(_) | None => self.repairs.call(cx, node, accept.clone()),
             }
@@ -398,7 +398,7 @@ impl StrongReadOp {
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.deadline <= cx.now.mono {
-            let answered = self.states.answers().map(|(node, _)| node);
+            let responded = self.states.responses().map(|(node, _)| node);
             let advice = if self.saw_corruption {
                 CORRUPTION_ADVICE
             } else {
@@ -408,7 +408,7 @@ impl StrongReadOp {
                 "a majority of the replicas of key {} did not reach consensus in time \
                  (responded: {}). {advice}",
                 &self.record_key,
-                cx.cluster.names(answered).join(", "),
+                cx.cluster.names(responded).join(", "),
             );
             return cx.fail(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
         }
@@ -437,7 +437,7 @@ impl StrongReadOp {
             if self.states.meets_quorum(&self.quorum) {
                 return self.write_back_newest(cx);
             }
-            let silent = self.quorum.missing_voters(|node| self.states.has_answered(node));
+            let silent = self.quorum.missing_voters(|node| self.states.has_responded(node));
             for node in silent.collect::<Nodes>() {
                 self.fetch_from(cx, node, false);
             }

@@ -92,7 +92,7 @@ impl RecoveryOp {
             return self.wait();
         }
         let mut newest = VersionSet::new();
-        for (_, state) in self.promises.answers() {
+        for (_, state) in self.promises.responses() {
             newest.merge(state).ok();
         }
         let job = Job::Recover(self.damage, self.round, newest);

@@ -109,7 +109,7 @@ fn explain_waits_for_the_hints_of_other_members() {
     let sent = std::mem::take(&mut fixture.sent);
     for (from, message) in &sent {
         if let Message::Fetch { id, .. } = message {
-            fixture.answer(*from, fetch_reply(*id, ReplicaState::Absent));
+            fixture.receive_from(*from, fetch_reply(*id, ReplicaState::Absent));
         }
     }
     for (from, message) in sent {
@@ -119,7 +119,7 @@ fn explain_waits_for_the_hints_of_other_members() {
                 hints: vec![(node(1), fixture.record("cart", "milk"))],
                 gc_epoch: GcEpoch::ZERO,
             });
-            fixture.answer(from, Message::Hint { id, body });
+            fixture.receive_from(from, Message::Hint { id, body });
         }
     }
     let Some(Response::Explained(reply)) = fixture.reply(request) else {

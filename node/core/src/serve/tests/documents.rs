@@ -31,7 +31,7 @@ fn a_patch_whose_read_fails_goes_on_unless_it_has_promised_more() {
         assert_eq!(fixture.take_replicates(), [], "it reads first");
         for _ in 0..2 {
             for (from, id) in take_fetches(&mut fixture) {
-                fixture.answer(from, fetch_reply(id, ReplicaState::Unreadable));
+                fixture.receive_from(from, fetch_reply(id, ReplicaState::Unreadable));
             }
         }
         assert_eq!(fixture.take_replicates().is_empty(), !proceeds, "{text} {w} {sloppy}");

@@ -198,7 +198,7 @@ fn start_waiter() -> (Fixture, u64) {
 fn a_waiter_ignores_other_buckets_but_not_a_rebuild() {
     let (mut fixture, _) = start_waiter();
     let (peer, (id, _)) = take_watches(&mut fixture)[0];
-    fixture.answer(peer, Message::Watching { id });
+    fixture.receive_from(peer, Message::Watching { id });
     assert_eq!(respond_to_fetches(&mut fixture), 1);
 
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
@@ -224,7 +224,7 @@ fn a_waiter_watches_before_it_reads_and_reads_again_only_when_notified() {
     let (mut fixture, request) = start_waiter();
     assert_eq!(respond_to_fetches(&mut fixture), 0, "no majority watches yet");
     let (peer, (first, _)) = take_watches(&mut fixture)[0];
-    fixture.answer(peer, Message::Watching { id: first });
+    fixture.receive_from(peer, Message::Watching { id: first });
     assert_eq!(respond_to_fetches(&mut fixture), 1);
 
     fixture.advance_ms(5_000);
@@ -233,9 +233,9 @@ fn a_waiter_watches_before_it_reads_and_reads_again_only_when_notified() {
 
     write(&mut fixture, "a");
     let (peer, (second, _)) = take_watches(&mut fixture)[0];
-    fixture.answer(peer, Message::Watching { id: first });
+    fixture.receive_from(peer, Message::Watching { id: first });
     assert_eq!(respond_to_fetches(&mut fixture), 0, "that watch has ended");
-    fixture.answer(peer, Message::Watching { id: second });
+    fixture.receive_from(peer, Message::Watching { id: second });
     respond_to_fetches(&mut fixture);
     assert_eq!(fixture.expect_read(request).siblings.len(), 1);
 }

@@ -166,11 +166,11 @@ fn a_query_that_runs_out_of_time_returns_what_it_has() {
     let mut fixture = with_items("ab");
     let begun = query(&mut fixture, |_| {});
     reply(&mut fixture, stop_after_first_row);
-    let unanswered = query(&mut fixture, |_| {});
+    let outstanding = query(&mut fixture, |_| {});
     fixture.advance_ms(4_000);
     assert_eq!(sort_keys(&fixture, begun), "a");
     assert!(query_reply(&fixture, begun).cursor.is_some());
-    assert_eq!(fixture.error_code(unanswered), "unavailable");
+    assert_eq!(fixture.error_code(outstanding), "unavailable");
 }
 
 #[test]

@@ -58,7 +58,7 @@ fn read_after_compaction(is_damaged: bool) -> (Fixture, u64) {
         } else {
             present(&fixture, "cart", &stored)
         };
-        fixture.answer(from, fetch_reply(id, state));
+        fixture.receive_from(from, fetch_reply(id, state));
     }
     (fixture, get)
 }
@@ -79,7 +79,7 @@ fn a_digest_confirms_the_local_record() {
     let get = fixture.get("cart", 2);
     let (from, id) = take_fetches(&mut fixture)[0];
     let state = present(&fixture, "cart", &stored.without_values());
-    fixture.answer(from, fetch_reply_with_flags(id, state, false, true));
+    fixture.receive_from(from, fetch_reply_with_flags(id, state, false, true));
     assert_eq!(
         fixture.expect_read(get).siblings[0].value.as_deref(),
         Some(&b"milk"[..])
@@ -101,7 +101,7 @@ fn a_get_is_refused_while_other_gets_hold_too_many_large_records() {
     assert_eq!(fixture.error_code(second), "overloaded");
     let (from, id) = take_fetches(&mut fixture)[0];
     let state = present(&fixture, "cart", &stored);
-    fixture.answer(from, fetch_reply(id, state));
+    fixture.receive_from(from, fetch_reply(id, state));
     assert_eq!(fixture.expect_read(first).siblings.len(), 1);
     assert_eq!(fixture.node.shared.load.bytes, 0);
 }
@@ -182,8 +182,8 @@ fn with_suspect_record() -> (Fixture, VersionSet) {
 fn a_replica_that_is_being_rebuilt_and_has_nothing_does_not_end_a_recovery() {
     let (mut fixture, sent) = start_recovery();
     let state = ReplicaState::Present(fixture.record("cart", "old"));
-    fixture.answer(sent[0].0, fetch_reply(sent[0].1, state));
-    fixture.answer(
+    fixture.receive_from(sent[0].0, fetch_reply(sent[0].1, state));
+    fixture.receive_from(
         sent[1].0,
         fetch_reply_with_flags(sent[1].1, ReplicaState::Absent, true, false),
     );
@@ -199,13 +199,13 @@ fn a_suspect_record_is_marked_and_sent_with_its_values() {
         digest_threshold: Some(0),
         cached_hash: None,
     };
-    let answer =
+    let response =
         fixture
             .node
             .shared
             .replica
             .build_read_reply(RpcId(1), &key, &stored, omissions, false);
-    assert!(matches!(answer, Message::Fetched { reply, .. } if reply.suspect && !reply.digest));
+    assert!(matches!(response, Message::Fetched { reply, .. } if reply.suspect && !reply.digest));
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn a_read_of_one_other_replica_does_not_clear_a_suspect_record() {
     let (mut fixture, stored) = with_suspect_record();
     let get = fixture.get("cart", 1);
     let (from, id) = take_fetches(&mut fixture)[0];
-    fixture.answer(from, fetch_reply(id, present(&fixture, "cart", &stored)));
+    fixture.receive_from(from, fetch_reply(id, present(&fixture, "cart", &stored)));
     fixture.expect_read(get);
     assert!(fixture.stored("cart").unwrap().suspect);
 }
@@ -224,7 +224,7 @@ fn a_read_of_all_other_replicas_repairs_a_suspect_record_once() {
     let newer = put(Some(&stored), &mut minter(8), 2, &[], Some("eggs"));
     fixture.get("cart", 2);
     for (from, id) in take_fetches(&mut fixture) {
-        fixture.answer(from, fetch_reply(id, present(&fixture, "cart", &newer)));
+        fixture.receive_from(from, fetch_reply(id, present(&fixture, "cart", &newer)));
     }
     let is_repair = |event: &&Event| matches!(event, Event::ReadRepair { .. });
     assert_eq!(fixture.events.iter().filter(is_repair).count(), 1);
@@ -237,7 +237,7 @@ fn a_read_repairs_the_replica_that_is_behind() {
     fixture.store_raw("cart", fixture.record("cart", "milk"));
     fixture.get("cart", 2);
     let (from, id) = take_fetches(&mut fixture)[0];
-    fixture.answer(from, fetch_reply(id, ReplicaState::Absent));
+    fixture.receive_from(from, fetch_reply(id, ReplicaState::Absent));
     assert_eq!(fixture.take_replicates()[0].0, from);
 }
 
@@ -252,10 +252,10 @@ fn read_with_full_replica(fixture: &mut Fixture, pr: u8) -> u64 {
         ..GetRequest::default()
     }));
     let (from, id) = take_fetches(fixture)[0];
-    fixture.answer(from, fetch_reply(id, ReplicaState::Absent));
+    fixture.receive_from(from, fetch_reply(id, ReplicaState::Absent));
     let (from, id) = fixture.take_replicates()[0];
     let verdict = WriteAck::Overloaded(Limit::DiskFull);
-    fixture.answer(from, Message::Replicated { id, verdict });
+    fixture.receive_from(from, Message::Replicated { id, verdict });
     get
 }
 
@@ -272,7 +272,7 @@ fn a_full_replica_counts_as_a_fallback_only_as_a_last_resort() {
     fixture.stop_peer(node(3));
     let get = read_with_full_replica(&mut fixture, 1);
     let got = fixture.expect_read(get);
-    assert_eq!((got.siblings.len(), got.answered, got.fallbacks), (1, 2, 1));
+    assert_eq!((got.siblings.len(), got.responded, got.fallbacks), (1, 2, 1));
 
     let get = read_with_full_replica(&mut fixture, 2);
     fixture.advance_ms(5_000);
@@ -329,16 +329,16 @@ fn a_replica_with_an_old_gc_epoch_is_soon_asked_again_although_another_is_asked_
     fence(&mut fixture, "cart", 0);
     let get = fixture.get("cart", 2);
     let (outdated, id) = take_fetches(&mut fixture)[0];
-    let mut answer = fetch_reply(id, ReplicaState::Absent);
-    fixture.answer(outdated, answer.clone());
+    let mut response = fetch_reply(id, ReplicaState::Absent);
+    fixture.receive_from(outdated, response.clone());
     fixture.advance_ms(6);
     assert!(fixture.reply(get).is_none());
     let sent = take_fetches(&mut fixture);
     assert_eq!(sent.len(), 2, "each peer is asked once");
     assert!(sent.contains(&(outdated, id)));
-    if let Message::Fetched { reply, .. } = &mut answer {
+    if let Message::Fetched { reply, .. } = &mut response {
         reply.gc_epoch = GcEpoch::ZERO.next(fixture.config().epoch);
     }
-    fixture.answer(outdated, answer);
+    fixture.receive_from(outdated, response);
     assert!(matches!(fixture.reply(get), Some(Response::Got(_))));
 }

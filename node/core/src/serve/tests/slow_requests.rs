@@ -77,13 +77,13 @@ fn a_replica_is_not_blamed_for_a_reply_after_the_read_quorum() {
     }
     fixture.hold_disk();
     for (peer, id) in sent {
-        fixture.answer(peer, fetch_reply(id, ReplicaState::Absent));
+        fixture.receive_from(peer, fetch_reply(id, ReplicaState::Absent));
     }
     let (peer, id) = fixture.take_replicates()[0];
     fixture.ack_durable(peer, id);
     let other = if peer == node(2) { node(3) } else { node(2) };
     let verdict = WriteAck::Failed(String::new());
-    fixture.answer(other, Message::Replicated { id, verdict });
+    fixture.receive_from(other, Message::Replicated { id, verdict });
     fixture.advance_ms(3_000);
     fixture.release_disk();
     fixture.expect_written(request);

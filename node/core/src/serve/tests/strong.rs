@@ -66,7 +66,7 @@ fn grant_all_votes(fixture: &mut Fixture, key: &str) -> Vec<Bytes> {
                 gc_epoch: GcEpoch::ZERO,
             }
         };
-        fixture.answer(from, Message::StrongVoted { id, vote });
+        fixture.receive_from(from, Message::StrongVoted { id, vote });
     }
     proposed
 }
@@ -98,7 +98,7 @@ fn respond_to_fetch(fixture: &mut Fixture, state: ReplicaState, accepted: bool, 
     };
     let suspect = false;
     let gc_epoch = GcEpoch::ZERO;
-    fixture.answer(
+    fixture.receive_from(
         from,
         Message::Fetched {
             id,
@@ -125,7 +125,7 @@ fn a_proposer_that_most_owners_refuse_begins_a_higher_round_soon() {
         let stamp = Stamp::next(round.stamp);
         let promised = Round { stamp, ..round };
         let vote = StrongVote::Refused { promised };
-        fixture.answer(from, Message::StrongVoted { id, vote });
+        fixture.receive_from(from, Message::StrongVoted { id, vote });
     }
     fixture.advance_ms(20);
     assert_eq!(paxos_requests(&mut fixture).len(), 2);
@@ -145,7 +145,7 @@ fn a_slow_proposal_on_the_first_node_is_retried_by_another_owner() {
     let (to, (id, write)) = take_forwards(&mut fixture).remove(0);
     assert!(write.retry, "the first proposal may still win");
     let response = Response::Written(WriteReply::default());
-    fixture.answer(to, Message::Forwarded { id, response });
+    fixture.receive_from(to, Message::Forwarded { id, response });
     assert!(
         fixture.expect_written(put).resent,
         "so the client's writer retires"
@@ -199,7 +199,7 @@ fn a_read_that_a_later_write_overtakes_does_not_wait_for_its_timer() {
     let mut later = decode(&fixture, &key, &record).ballot().unwrap();
     later.n += 1;
     let vote = StrongVote::accepted(later);
-    fixture.answer(from, Message::StrongVoted { id, vote });
+    fixture.receive_from(from, Message::StrongVoted { id, vote });
     grant_all_votes(&mut fixture, &key);
     assert_eq!(fixture.expect_read(get).version, Some(1));
 }
@@ -269,7 +269,7 @@ fn a_tombstone_that_two_owners_do_not_agree_to_is_proposed_again_once() {
             gc_epoch: GcEpoch::ZERO,
             agreed: vec![false],
         };
-        fixture.answer(from, Message::Gc { id, body });
+        fixture.receive_from(from, Message::Gc { id, body });
     }
     assert_eq!(grant_all_votes(&mut fixture, &key).len(), 1);
 }
@@ -300,8 +300,8 @@ fn a_state_from_a_later_epoch_is_not_collected() {
             candidates: vec![candidate.clone()],
         };
         fixture.receive(2, Message::Gc { id: RpcId(1), body });
-        let (_, (_, answer)) = gc_messages(&mut fixture).remove(0);
-        assert!(matches!(answer, GcMessage::Voted { agreed, .. } if agreed == [expected]));
+        let (_, (_, response)) = gc_messages(&mut fixture).remove(0);
+        assert!(matches!(response, GcMessage::Voted { agreed, .. } if agreed == [expected]));
         fixture.adopt(&later);
     }
 }
@@ -348,7 +348,7 @@ fn a_read_shows_a_value_that_expires_while_the_owners_agree_on_it() {
     let (from, (id, _)) = paxos_requests(&mut fixture).remove(0);
     let promised = decode(&fixture, &key, &record).ballot().unwrap().round;
     let vote = StrongVote::Refused { promised };
-    fixture.answer(from, Message::StrongVoted { id, vote });
+    fixture.receive_from(from, Message::StrongVoted { id, vote });
     fixture.advance_ms(150);
     grant_all_votes(&mut fixture, &key);
     assert_eq!(fixture.expect_read(get).siblings.len(), 1);
@@ -446,7 +446,7 @@ fn a_feed_hands_out_no_state_below_that_of_the_node_that_names_it() {
             } else {
                 ReplicaState::Absent
             };
-            let answer = Message::Fetched {
+            let response = Message::Fetched {
                 id,
                 reply: FetchReply {
                     state,
@@ -456,7 +456,7 @@ fn a_feed_hands_out_no_state_below_that_of_the_node_that_names_it() {
                     accepted: true,
                 },
             };
-            fixture.answer(from, answer);
+            fixture.receive_from(from, response);
         }
     }
     grant_all_votes(&mut fixture, &key);

@@ -62,7 +62,7 @@ fn a_replica_that_refuses_gets_a_fallback_unless_it_is_only_overloaded() {
         for _ in 0..100 {
             for (from, id) in fixture.take_replicates() {
                 let verdict = WriteAck::Overloaded(limit);
-                fixture.answer(from, Message::Replicated { id, verdict });
+                fixture.receive_from(from, Message::Replicated { id, verdict });
             }
             fixture.advance_ms(10);
         }
@@ -111,7 +111,7 @@ fn after_failed_read(change: fn(&mut WriteRequest)) -> (Fixture, u64) {
         change(write);
     });
     for (from, id) in take_fetches(&mut fixture) {
-        fixture.answer(from, fetch_reply(id, ReplicaState::Unreadable));
+        fixture.receive_from(from, fetch_reply(id, ReplicaState::Unreadable));
     }
     (fixture, put)
 }
@@ -192,7 +192,7 @@ fn a_write_that_has_waited_long_for_its_read_keeps_its_timestamp() {
     });
     for _ in 0..5 {
         for (from, id) in take_fetches(&mut fixture) {
-            fixture.answer(from, fetch_reply(id, ReplicaState::Absent));
+            fixture.receive_from(from, fetch_reply(id, ReplicaState::Absent));
         }
         for (from, id) in fixture.take_replicates() {
             fixture.ack_durable(from, id);

@@ -30,13 +30,13 @@ fn run_commands(read: &Response, commands: &[&str]) -> (Vec<WriteRequest>, Vec<R
     }
     let mut writes = Vec::new();
     let mut replies = vec![Reply::Nil; commands.len()];
-    let mut answer = None;
+    let mut response = None;
     loop {
-        let progress = queue.advance(answer, &mut env);
+        let progress = queue.advance(response, &mut env);
         for (waiter, done) in progress.done {
             replies[waiter] = done.map_or_else(|error| error, |all| all.unwrap().remove(0));
         }
-        answer = Some(match progress.request {
+        response = Some(match progress.request {
             None => return (writes, replies),
             Some(Request::Put(write) | Request::Delete(write)) => {
                 writes.push(write);

@@ -39,7 +39,7 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping node tries to export its last spans.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most bytes of a collector's answer.
-const ANSWER_BYTES_MAX: u64 = 64 << 10;
+const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 
 /// Returns the span in the header `traceparent`. `None` if that is absent, broken or not sampled.
 pub(crate) fn parent_in(headers: &HeaderMap) -> Option<TraceParent> {
@@ -139,7 +139,7 @@ impl Tracer {
         });
         for (number, (call, node)) in timeline.calls.iter().zip(names).enumerate() {
             // A repair that leaves with the answer is no part of the request.
-            if call.answered.is_none() && call.sent_at == timeline.ended {
+            if call.responded_at.is_none() && call.sent_at == timeline.ended {
                 continue;
             }
             let (label, span_kind) = match call.kind {
@@ -159,10 +159,10 @@ impl Tracer {
                 span_kind,
                 name: format!("{label} {node}").into(),
                 start_time: time(call.sent_at),
-                end_time: time(call.answered.unwrap_or(timeline.ended)),
+                end_time: time(call.responded_at.unwrap_or(timeline.ended)),
                 attributes: vec![
                     KeyValue::new("quorate.replica", node),
-                    KeyValue::new("quorate.answered", call.answered.is_some()),
+                    KeyValue::new("quorate.answered", call.responded_at.is_some()),
                 ],
                 ..request.clone()
             });
@@ -197,7 +197,7 @@ impl CollectorClient {
 
     fn post(&self, request: Request<Bytes>) -> Result<Response<Bytes>, ureq::Error> {
         let (head, mut body) = self.agent.run(request.map(Vec::from))?.into_parts();
-        let body = body.with_config().limit(ANSWER_BYTES_MAX).read_to_vec()?;
+        let body = body.with_config().limit(RESPONSE_BYTES_MAX).read_to_vec()?;
         Ok(Response::from_parts(head, body.into()))
     }
 }
@@ -207,8 +207,8 @@ impl HttpClient for CollectorClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let result = self.post(request);
         let failure = match &result {
-            Ok(answer) if answer.status().is_success() => None,
-            Ok(answer) => Some(answer.status().to_string()),
+            Ok(response) if response.status().is_success() => None,
+            Ok(response) => Some(response.status().to_string()),
             Err(error) => Some(error.to_string()),
         };
         let was_failing = self.is_failing.swap(failure.is_some(), Ordering::Relaxed);

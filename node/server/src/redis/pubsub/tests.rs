@@ -80,7 +80,7 @@ async fn a_message_reaches_each_subscription_once_and_none_that_has_ended() {
                 .is_none()
     );
     let other = subscribed(&channels, "subscribe a");
-    for (query, answer) in [
+    for (query, expected) in [
         ("CHANNELS", "a b"),
         ("channels b*", "b"),
         ("numsub a c", "a 2 c 0"),
@@ -89,7 +89,7 @@ async fn a_message_reaches_each_subscription_once_and_none_that_has_ended() {
     ] {
         assert_eq!(
             format_reply(&channels.on_pubsub("app", &split_args(query)).await.unwrap()),
-            answer
+            expected
         );
     }
     drop(other);

@@ -558,7 +558,7 @@ impl RestoreArgs {
         json["dry_run"] = json!(self.dry_run);
         let buckets = rows.iter().map(|(name, counts)| counts.json(name));
         json["buckets"] = buckets.collect();
-        out.answer(json, || {
+        out.print(json, || {
             let would = if self.dry_run { "would be " } else { "" };
             let mut lines = access.lines(would);
             for (name, counts) in rows {

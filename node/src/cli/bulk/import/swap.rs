@@ -173,7 +173,7 @@ impl SwapRun<'_> {
         let mut backoff = Backoff::new(&tally, self.retry_for);
         loop {
             let failure = match request().await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(error) => Failure::from(error),
             };
             let notice = tally

@@ -17,13 +17,13 @@ use bytes::Bytes;
 use quorate_core::model::json;
 use quorate_server::view::data::{ConflictsView, NameView, ValueView};
 use quorate_wire::{
-    BucketInfo, Conflicts, ContentType, Mode, Name, Version, frame::ANSWER_BYTES_MAX,
+    BucketInfo, Conflicts, ContentType, Mode, Name, Version, frame::RESPONSE_BYTES_MAX,
 };
 use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::value::RawValue;
 
 /// The maximum length of a record's line. It holds all siblings, and JSON may escape one byte as six.
-pub(crate) const RECORD_LINE_BYTES_MAX: usize = 6 * ANSWER_BYTES_MAX;
+pub(crate) const RECORD_LINE_BYTES_MAX: usize = 6 * RESPONSE_BYTES_MAX;
 /// Far more siblings than a key can have. An empty one takes much more memory than text.
 const LINE_SIBLINGS_MAX: usize = 100_000;
 

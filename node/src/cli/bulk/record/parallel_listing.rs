@@ -21,7 +21,7 @@ struct TokenRange {
 }
 
 /// A range, the limit of its request, and its first page.
-type RangeAnswer = (TokenRange, u32, Result<KeysReply, Error>);
+type RangeResponse = (TokenRange, u32, Result<KeysReply, Error>);
 
 /// A listing in progress.
 pub(super) struct RangeListing {
@@ -29,7 +29,7 @@ pub(super) struct RangeListing {
     bucket: BucketId,
     /// The range before those in `requests`, if it needs another request.
     unfinished: Option<TokenRange>,
-    requests: FuturesOrdered<JoinHandle<RangeAnswer>>,
+    requests: FuturesOrdered<JoinHandle<RangeResponse>>,
     /// Where the next new range begins; `None` if the ranges have reached the last token.
     next_range_start: Option<Bytes>,
     /// The number of tokens in a new range.
@@ -71,8 +71,8 @@ impl RangeListing {
             }
             // The new requests must leave now, or the nodes would idle while pages wait here.
             yield_now().await;
-            let answer = self.requests.next().await.transpose();
-            match answer.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))? {
+            let response = self.requests.next().await.transpose();
+            match response.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))? {
                 None => return Ok(None),
                 Some((range, limit, Ok(page))) => {
                     return Ok(Some(self.on_page(&range, limit, page)));
@@ -130,7 +130,7 @@ impl RangeListing {
     }
 }
 
-fn request(keys: &Keys, limit: u32, range: TokenRange) -> JoinHandle<RangeAnswer> {
+fn request(keys: &Keys, limit: u32, range: TokenRange) -> JoinHandle<RangeResponse> {
     let keys = raw::with_last_token(keys.clone(), range.last_token)
         .after(&Cursor::from_bytes(range.cursor.clone()))
         .limit(limit.into());

@@ -247,8 +247,8 @@ impl<'a> ValueReader<'a> {
                         }
                     })
                     .collect();
-                let answers = raw::get_many(gets).await;
-                for (&at, result) in batch.iter().zip(answers) {
+                let responses = raw::get_many(gets).await;
+                for (&at, result) in batch.iter().zip(responses) {
                     match result {
                         Err(error) if is_transient(&error) => failed.push((at, error)),
                         result => drop(results.insert(at, result)),
@@ -336,7 +336,7 @@ impl<'a> ValueReader<'a> {
 
 /// Returns the id of a bucket. Fails if the settings lack it, since any default would name another bucket.
 pub(crate) fn bucket_id(bucket: &BucketInfo) -> Result<BucketId, Failure> {
-    bucket.id.map(BucketId).ok_or_else(Failure::wrong_answer)
+    bucket.id.map(BucketId).ok_or_else(Failure::unexpected_response)
 }
 
 /// Fails with `unknown_bucket` if the bucket was dropped, even if a new bucket has its name now.

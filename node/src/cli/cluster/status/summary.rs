@@ -44,8 +44,8 @@ pub(super) fn zone_table(nodes: &[NodeStatus]) -> Vec<String> {
     let rows = zones.iter().take(ROWS_MAX).map(|((site, zone), nodes)| {
         let sum = |figure: fn(&NodeStatus) -> u64| nodes.iter().copied().map(figure).sum::<u64>();
         let up = sum(|node| node.state.is_alive().into());
-        let answered = nodes.iter().filter(|node| node.has_answered());
-        let fullest = answered.max_by_key(|node| node.disk_bytes);
+        let responded = nodes.iter().filter(|node| node.has_answered());
+        let fullest = responded.max_by_key(|node| node.disk_bytes);
         [
             (*site).clone(),
             (*zone).clone(),

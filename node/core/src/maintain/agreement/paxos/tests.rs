@@ -19,7 +19,7 @@ use crate::message::paxos::{Ballot, Vote};
 enum PaxosMessage {
     Prepare(usize, Ballot),
     Propose(usize, Ballot, Bytes),
-    Answer(usize, NodeId, Ballot, Vote),
+    Vote(usize, NodeId, Ballot, Vote),
 }
 
 /// What a crash does to the voters' state. `Volatile` is a mutant.
@@ -126,7 +126,7 @@ impl PaxosModel {
         voter.durable = voter.in_memory.clone();
         let id = voter.id;
         for message in std::mem::take(&mut voter.unsent) {
-            if let PaxosMessage::Answer(to, _, ballot, vote) = &message {
+            if let PaxosMessage::Vote(to, _, ballot, vote) = &message {
                 if *vote == Vote::Accepted {
                     let (value, accepted) = self.accepts.get_mut(ballot).expect("was proposed");
                     accepted.insert(id);
@@ -146,16 +146,16 @@ impl PaxosModel {
                 let vote = voter.in_memory.prepare(ballot);
                 voter
                     .unsent
-                    .push(PaxosMessage::Answer(from, voter.id, ballot, vote));
+                    .push(PaxosMessage::Vote(from, voter.id, ballot, vote));
             }
             PaxosMessage::Propose(from, ballot, value) => {
                 let voter = &mut self.voters[to];
                 let vote = voter.in_memory.accept(ballot, value);
                 voter
                     .unsent
-                    .push(PaxosMessage::Answer(from, voter.id, ballot, vote));
+                    .push(PaxosMessage::Vote(from, voter.id, ballot, vote));
             }
-            PaxosMessage::Answer(_, from, ballot, vote) => {
+            PaxosMessage::Vote(_, from, ballot, vote) => {
                 let Some(proposer) = &mut self.proposers[to] else {
                     return;
                 };

@@ -64,7 +64,7 @@ fn several_pages_are_on_their_way_to_a_replica_that_answers_quickly() {
             }
             Some((id, request)) => (
                 id,
-                answer_to(request, None, false).expect("nothing is pulled"),
+                peer_response(request, None, false).expect("nothing is pulled"),
             ),
             None if pages.is_empty() => break,
             None => (pages.remove(0), TreeMessage::Pushed { failed: 0 }),
@@ -115,6 +115,6 @@ fn leaves_are_not_listed_for_another_epoch() {
         range: KeyRange::default(),
     };
     fixture.receive(2, Message::Tree { id: RpcId(8), body });
-    let mut answers = take_tree_messages(&mut fixture).into_iter();
-    assert!(!answers.any(|(_, (_, answer))| matches!(answer, TreeMessage::Leaves { .. })));
+    let mut responses = take_tree_messages(&mut fixture).into_iter();
+    assert!(!responses.any(|(_, (_, response))| matches!(response, TreeMessage::Leaves { .. })));
 }

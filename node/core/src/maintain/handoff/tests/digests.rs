@@ -72,7 +72,7 @@ fn only_a_record_that_differs_is_sent_and_only_to_its_owner() {
     let [(owner, (id, records))] = take_pages(&mut fixture).try_into().unwrap();
     assert_eq!((owner, records.len()), (reads[0].to, 1));
     let differing = fixture.table(Table::Objects).remove(7);
-    answer(&mut fixture, owner, id, vec![WriteAck::Stored]);
+    send_receipt(&mut fixture, owner, id, vec![WriteAck::Stored]);
     assert_eq!(fixture.table(Table::Objects), [differing]);
 }
 

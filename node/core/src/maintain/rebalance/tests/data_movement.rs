@@ -33,7 +33,7 @@ fn replicate(fixture: &mut Fixture, key: &str, epoch: RingEpoch) {
 
 /// True if the node acknowledged the replicated record, false if it refused its epoch; else `None`.
 fn acknowledged(fixture: &mut Fixture) -> Option<bool> {
-    let answers = fixture.take_sent(|message| match message {
+    let responses = fixture.take_sent(|message| match message {
         Message::Replicated {
             verdict: WriteAck::Durable,
             ..
@@ -44,7 +44,7 @@ fn acknowledged(fixture: &mut Fixture) -> Option<bool> {
         } => Some(false),
         _ => None,
     });
-    answers.first().map(|(_, acknowledged)| *acknowledged)
+    responses.first().map(|(_, acknowledged)| *acknowledged)
 }
 
 /// Returns a key that `n1` owns now, and whose owners change under `config` if and only if `moves`.

@@ -11,25 +11,25 @@ use crate::{
     runtime::{context::Cx, scatter_gather::Gather},
 };
 
-pub(super) fn report_top(cx: &Cx<'_>, answers: &Gather<AskTop>) -> Response {
-    let reports: Vec<_> = answers.answers().map(|(_, report)| report).collect();
-    let report = top::merge(&reports, silent(cx, answers));
+pub(super) fn report_top(cx: &Cx<'_>, responses: &Gather<AskTop>) -> Response {
+    let reports: Vec<_> = responses.responses().map(|(_, report)| report).collect();
+    let report = top::merge(&reports, silent(cx, responses));
     Response::Maintenance(MaintenanceReply::Top(Box::new(report)))
 }
 
-pub(super) fn report_slow(cx: &Cx<'_>, answers: &Gather<AskSlow>, limit: u32) -> Response {
-    let requests: Vec<_> = answers
-        .answers()
+pub(super) fn report_slow(cx: &Cx<'_>, responses: &Gather<AskSlow>, limit: u32) -> Response {
+    let requests: Vec<_> = responses
+        .responses()
         .flat_map(|(_, requests)| requests)
         .collect();
     Response::Maintenance(MaintenanceReply::Slow(SlowReport {
         requests: slow_log::merge(&requests, limit),
-        silent: silent(cx, answers),
+        silent: silent(cx, responses),
     }))
 }
 
-fn silent<C: Call>(cx: &Cx<'_>, answers: &Gather<C>) -> Vec<String> {
-    let mut names = cx.cluster.names(answers.pending());
+fn silent<C: Call>(cx: &Cx<'_>, responses: &Gather<C>) -> Vec<String> {
+    let mut names = cx.cluster.names(responses.pending());
     names.sort_unstable();
     names
 }

@@ -19,21 +19,21 @@ const REASONS_MAX: usize = 20;
 /// Builds the report. With a `placement`, it covers only the replicas of buckets that are placed so.
 pub(super) fn report(
     cx: &Cx<'_>,
-    answers: &Gather<AskRoots>,
+    responses: &Gather<AskRoots>,
     placement: Option<Placement>,
 ) -> Response {
     let is_settled = |(_, roots): (NodeId, &Roots)| roots.ready && roots.hints == 0;
-    let pairs = answers.answers().flat_map(|(_, roots)| &roots.pairs);
+    let pairs = responses.responses().flat_map(|(_, roots)| &roots.pairs);
     let roots: Vec<u8> = pairs.flat_map(|pair| pair.root.to_le_bytes()).collect();
     let mut reply = RepairReport {
-        settled: answers.is_complete() && answers.answers().all(is_settled),
+        settled: responses.is_complete() && responses.responses().all(is_settled),
         epoch: cx.cluster.config.epoch.get(),
         digest: xxh3_64(&roots),
         ..RepairReport::default()
     };
-    for node in answers.called_nodes() {
+    for node in responses.called_nodes() {
         let name = cx.cluster.name(node);
-        let Some(roots) = answers.answer(node) else {
+        let Some(roots) = responses.response(node) else {
             reply.reasons.push(format!("{name} is not responding"));
             reply.silent.push(name);
             continue;
@@ -49,7 +49,7 @@ pub(super) fn report(
         }
         for pair in &roots.pairs {
             if placement.is_none_or(|only| only == pair.placement) {
-                add_pair_report(cx, node, pair, roots.repair_seq, answers, &mut reply);
+                add_pair_report(cx, node, pair, roots.repair_seq, responses, &mut reply);
             }
         }
     }
@@ -65,10 +65,10 @@ fn add_pair_report(
     node: NodeId,
     pair: &PeerSyncReport,
     repair_seq: u64,
-    answers: &Gather<AskRoots>,
+    responses: &Gather<AskRoots>,
     reply: &mut RepairReport,
 ) {
-    let theirs = answers.answer(pair.peer);
+    let theirs = responses.response(pair.peer);
     let mirror = theirs.and_then(|theirs| {
         let mut pairs = theirs.pairs.iter();
         pairs.find(|their| their.peer == node && their.placement == pair.placement)

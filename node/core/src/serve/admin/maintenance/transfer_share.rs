@@ -40,12 +40,12 @@ pub(super) fn begin(
         members,
         &TransferShare { stamp, percent },
         deadline,
-        move |cx, answers| {
-            let lacks = |node: &_| match answers.answer(*node) {
+        move |cx, responses| {
+            let lacks = |node: &_| match responses.response(*node) {
                 Some(stored) => stored.percent != percent,
                 None => cx.cluster.is_up(*node),
             };
-            let lacking = cx.cluster.names(answers.called_nodes().filter(lacks)).join(", ");
+            let lacking = cx.cluster.names(responses.called_nodes().filter(lacks)).join(", ");
             if lacking.is_empty() {
                 return reply(percent);
             }

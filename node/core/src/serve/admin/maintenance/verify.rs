@@ -120,9 +120,9 @@ impl VerifyOp {
     fn end_round(&mut self, cx: &mut Cx<'_>) -> Flow {
         let silent = self
             .nodes
-            .extract_if(.., |node| !self.pages.has_answered(*node));
+            .extract_if(.., |node| !self.pages.has_responded(*node));
         self.down.extend(silent);
-        let merged = MergedPages::of(self.pages.answers(), ScanOrder::Ascending);
+        let merged = MergedPages::of(self.pages.responses(), ScanOrder::Ascending);
         if let Some(stop) = &merged.last_key {
             self.keys.end_before(successor(stop));
         }
@@ -163,7 +163,7 @@ impl VerifyOp {
 
     /// True if the node's page would have a row for this key, if the node had the record.
     fn page_covers_key(&self, node: NodeId, key: &RecordKey) -> bool {
-        let metadata = self.pages.answer(node).and_then(|page| page.extra.as_ref());
+        let metadata = self.pages.response(node).and_then(|page| page.extra.as_ref());
         let Some(PageExtra::Inspection { unreadable_range: unlisted, .. }) = metadata else {
             return false;
         };
@@ -223,7 +223,7 @@ impl VerifyOp {
             silent: cx.cluster.names(self.down.iter().copied()),
             ..VerifyPage::default()
         };
-        for (node, page) in self.pages.answers() {
+        for (node, page) in self.pages.responses() {
             if let Some(PageExtra::Inspection { bytes, unreadable_range: unlisted }) = &page.extra {
                 verified.bytes = verified.bytes.saturating_add(*bytes);
                 verified

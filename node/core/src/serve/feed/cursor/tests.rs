@@ -123,12 +123,12 @@ fn a_cursor_with_any_byte_changed_or_cut_short_is_answered() {
         for byte in [0, 1, 0x7f, 0x90, 0x9f, 0xc0, 0xc3, 0xc6, 0xcf, 0xdd, 0xff] {
             let mut body = body.clone();
             body[at] = byte;
-            let answer = request_with_forged_cursor(&mut fixture, &body);
+            let response = request_with_forged_cursor(&mut fixture, &body);
             let is_clear = matches!(
-                answer,
+                response,
                 Ok(true) | Err(InvalidArgument | Resync | Unavailable)
             );
-            assert!(is_clear, "{byte:#x} at {at}: {answer:?}");
+            assert!(is_clear, "{byte:#x} at {at}: {response:?}");
         }
     }
 }

@@ -66,14 +66,14 @@ impl Call for ReadCall {
 
 /// A node's answer to a read.
 #[derive(Debug)]
-pub(super) enum Answer {
+pub(super) enum FetchResult {
     /// The node's copy. It is merged even if it does not count towards the quorum.
     Copy { copy: FetchedCopy, counts: bool },
     /// The node has no usable copy.
     Failed,
 }
 
-impl Answer {
+impl FetchResult {
     pub(super) const fn copy(&self) -> Option<&FetchedCopy> {
         match self {
             Self::Copy { copy, .. } => Some(copy),

@@ -62,7 +62,7 @@ impl ReadOp {
 
     /// Merges all answers. If a digest has versions whose values are missing, asks its replica for
     /// the full record and returns None.
-    pub(super) fn merge_answers(
+    pub(super) fn merge_responses(
         &mut self,
         cx: &mut Cx<'_>,
     ) -> Result<Option<VersionSet>, EqualDotsDiffer> {

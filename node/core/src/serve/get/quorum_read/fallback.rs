@@ -11,7 +11,7 @@
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
-use super::{Answer, ReadOp, ReadPhase};
+use super::{FetchResult, ReadOp, ReadPhase};
 use crate::{
     effect::notice::RepairFailure,
     model::{
@@ -25,9 +25,9 @@ impl ReadOp {
     /// True if a node is out of reach, silent for too long, or has sent an answer that does not
     /// count towards the quorum.
     pub(super) fn is_unavailable(&self, cx: &Cx<'_>, node: NodeId) -> bool {
-        match self.calls.answer(node) {
-            Some(Answer::Copy { counts, .. }) => !counts,
-            Some(Answer::Failed) => false,
+        match self.calls.response(node) {
+            Some(FetchResult::Copy { counts, .. }) => !counts,
+            Some(FetchResult::Failed) => false,
             None if self.calls.was_called(node) && self.fallback_at <= cx.now.mono => true,
             None => !cx.cluster.reaches(node),
         }
@@ -103,7 +103,7 @@ impl ReadOp {
     }
 
     /// Returns how many more answers the read needs.
-    pub(super) fn answers_still_needed(&self, cx: &Cx<'_>) -> usize {
+    pub(super) fn responses_still_needed(&self, cx: &Cx<'_>) -> usize {
         if self.is_recovery() {
             let everybody = self.quorum.voters().chain(self.fallbacks.iter().copied());
             return Quorum::all_of(everybody)
@@ -113,7 +113,7 @@ impl ReadOp {
         if self.fallbacks.is_empty() {
             return lacking;
         }
-        let usable_fallbacks = self.fallback_answer_count().min(self.usable_fallbacks(cx));
+        let usable_fallbacks = self.fallback_response_count().min(self.usable_fallbacks(cx));
         lacking
             .saturating_sub(usable_fallbacks)
             .max(usize::from(self.is_inconclusive()))
@@ -122,7 +122,7 @@ impl ReadOp {
     /// True if only fallback nodes have answered, and the caller relies on a "not found" result. Fallbacks
     /// cannot prove that a key is absent, so the read then succeeds only if one of them has a value.
     pub(super) fn cannot_prove_absence(&self) -> bool {
-        self.rules.must_prove_absence && self.replica_answer_count() == 0
+        self.rules.must_prove_absence && self.replica_response_count() == 0
     }
 
     /// True if the read can succeed only with a value from a fallback, and no node has sent a value.
@@ -145,7 +145,7 @@ impl ReadOp {
             _ if self.is_inconclusive() => self.quorum.owners().len(),
             usable_fallbacks => usable_fallbacks,
         };
-        if self.fallback_answer_count() >= needed {
+        if self.fallback_response_count() >= needed {
             return None;
         }
         let mut fallbacks = self.reachable_fallbacks(cx).into_iter();

@@ -18,7 +18,7 @@ use litemap::LiteMap;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode};
 
-use super::{Answer, FetchedCopy, ReadOp, ReadPhase};
+use super::{FetchResult, FetchedCopy, ReadOp, ReadPhase};
 use crate::{
     effect::{
         event::{Event, Mark},
@@ -95,7 +95,7 @@ impl ReadOp {
         if blocking {
             stale.extend(
                 self.other_ring_replicas(cx)
-                    .filter(|node| !holders.contains(node) && !self.has_answered(*node)),
+                    .filter(|node| !holders.contains(node) && !self.has_responded(*node)),
             );
         }
         debug_assert!(
@@ -292,7 +292,7 @@ impl ReadOp {
         if !self.is_repairable(node) {
             return self.wait();
         }
-        let copy = self.calls.answer(node).and_then(Answer::copy);
+        let copy = self.calls.response(node).and_then(FetchResult::copy);
         let outline = copy.and_then(FetchedCopy::version_set);
         let holds = |outline: &VersionSet| {
             outline.includes(merged) && !self.has_expired_leftover(outline, merged)
@@ -311,7 +311,7 @@ impl ReadOp {
         let ReadPhase::Repairing { holders, .. } = &self.phase else {
             return;
         };
-        let lacks = |node: &&NodeId| self.has_answered(**node) && !holders.contains(node);
+        let lacks = |node: &&NodeId| self.has_responded(**node) && !holders.contains(node);
         let mut lacking: Vec<NodeId> = self.quorum.owners().iter().filter(lacks).copied().collect();
         lacking.extend(
             self.other_ring_replicas(cx)

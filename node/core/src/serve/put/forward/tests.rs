@@ -62,13 +62,13 @@ fn start_forwarded_put() -> (Fixture, u64, SentForward) {
     (fixture, put, first)
 }
 
-fn answer(fixture: &mut Fixture, forwarded: &SentForward, response: Response) {
+fn respond(fixture: &mut Fixture, forwarded: &SentForward, response: Response) {
     let id = forwarded.id;
-    fixture.answer(forwarded.to, Message::Forwarded { id, response });
+    fixture.receive_from(forwarded.to, Message::Forwarded { id, response });
 }
 
 fn refuse(fixture: &mut Fixture, forwarded: &SentForward, code: ErrorCode) {
-    answer(
+    respond(
         fixture,
         forwarded,
         Response::Error(ErrorBody::new(code, "no")),
@@ -79,7 +79,7 @@ fn refuse(fixture: &mut Fixture, forwarded: &SentForward, code: ErrorCode) {
 fn reject_as_stale(fixture: &mut Fixture, forwarded: &SentForward) {
     let message = RingMessage::StaleEpoch(fixture.config().to_bytes().into());
     let id = forwarded.id;
-    fixture.answer(forwarded.to, Message::Ring { id, message });
+    fixture.receive_from(forwarded.to, Message::Ring { id, message });
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn a_replica_that_refuses_has_not_applied_the_write() {
     let next = take_forwards(&mut fixture).remove(0);
     assert_ne!(next.to, first.to, "another replica is asked at once");
     assert!(!next.write.retry);
-    answer(
+    respond(
         &mut fixture,
         &next,
         Response::Written(WriteReply::default()),
@@ -163,7 +163,7 @@ fn a_strong_write_that_its_proposer_gives_up_is_retried_at_another_owner() {
     refuse(&mut fixture, &first, ErrorCode::UnknownOutcome);
     let next = take_forwards(&mut fixture).remove(0);
     assert!(next.to != first.to && next.write.retry);
-    answer(
+    respond(
         &mut fixture,
         &next,
         Response::Written(WriteReply::default()),
@@ -224,7 +224,7 @@ fn rejection_of_a_resent_strong_write_is_final_only_if_the_key_stored_it() {
                 definite,
                 ..ErrorBody::new(code, "no")
             };
-            answer(&mut fixture, &last, Response::Error(error));
+            respond(&mut fixture, &last, Response::Error(error));
             assert_eq!(fixture.error_code(put), expected.as_str());
         }
     }
@@ -243,7 +243,7 @@ fn unknown_outcome_keeps_the_cause_of_a_rejection_but_not_its_outcome() {
         let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
         fixture.advance_ms(2_000);
         let last = take_forwards(&mut fixture).pop().unwrap();
-        answer(&mut fixture, &last, Response::Error(rejection));
+        respond(&mut fixture, &last, Response::Error(rejection));
         let Some(Response::Error(error)) = fixture.reply(put) else {
             panic!("the write has not failed");
         };
@@ -321,7 +321,7 @@ fn the_timeout_of_a_coordinator_reaches_the_client() {
         let first = take_forwards(&mut fixture).remove(0);
         fixture.advance_ms(u64::try_from(first.budget.as_millis()).unwrap() + 10);
         let error = Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, "n9: no response"));
-        answer(&mut fixture, &first, error.clone());
+        respond(&mut fixture, &first, error.clone());
         assert_eq!(fixture.reply(put), Some(&error));
     }
 }

@@ -155,7 +155,7 @@ impl Shard {
         new: RecentIncrement,
         recent_max: usize,
         capacity: usize,
-        answer: impl Fn(u64) -> Answer,
+        ack_state: impl Fn(u64) -> AckState,
     ) -> Result<Vec<RecentIncrement>, CounterRefusal> {
         // Choosing the table costs a sort, so increments leave the list in steps.
         let is_due = new.n.is_multiple_of(recent_max as u64 / 8 + 1) || RECENT_INCREMENTS_MAX <= self.recent.len();
@@ -170,16 +170,16 @@ impl Shard {
             .iter()
             .zip(writer_table::decide_retention(&dates, since_ms, capacity))
         {
-            let answer = answer(old.n);
-            pending += usize::from(answer == Answer::Open);
-            if answer == Answer::Open || retention == Retention::InTable {
+            let ack_state = ack_state(old.n);
+            pending += usize::from(ack_state == AckState::Pending);
+            if ack_state == AckState::Pending || retention == Retention::InTable {
                 kept.push(*old);
                 continue;
             }
             if retention == Retention::Evicted {
                 self.dedup_horizon_ms = self.dedup_horizon_ms.max(old.at_ms);
             }
-            missing.extend((answer == Answer::Missing).then_some(old));
+            missing.extend((ack_state == AckState::Unacknowledged).then_some(old));
         }
         if pending + young.len() >= RECENT_INCREMENTS_MAX {
             return Err(CounterRefusal::TooManyInFlight);
@@ -232,13 +232,13 @@ pub struct CounterContext {
 
 /// What the coordinator knows of the answer to one of its increments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum AckState {
     /// The increment is still in progress.
-    Open,
+    Pending,
     /// The client was told that it is stored.
     Acknowledged,
     /// The increment has ended otherwise, so a retry is likely.
-    Missing,
+    Unacknowledged,
 }
 
 /// Why a counter did not change.
@@ -302,13 +302,13 @@ impl Counter {
     }
 
     /// True if the shard of `actor` may soon need more duplicates than the counter has room for.
-    pub fn nears_duplicate_limit(&self, actor: Actor, answer: impl Fn(Dot) -> Answer) -> bool {
+    pub fn nears_duplicate_limit(&self, actor: Actor, ack_state: impl Fn(Dot) -> AckState) -> bool {
         let capacity = DUPLICATES_MAX.saturating_sub(self.duplicates.len());
         let shard = self
             .shards
             .get(&actor)
             .filter(|shard| capacity < shard.recent.len());
-        let is_missing = |listed: &&RecentIncrement| answer(Dot { actor, n: listed.n }) == Answer::Missing;
+        let is_missing = |listed: &&RecentIncrement| ack_state(Dot { actor, n: listed.n }) == AckState::Unacknowledged;
         shard.is_some_and(|shard| capacity < shard.recent.iter().filter(is_missing).count())
     }
 
@@ -413,7 +413,7 @@ impl Counter {
     }
 
     /// Applies an increment under the next dot of `actor`. The shard then lists its last `recent_max`
-    /// increments, its writer table, and the older ones whose `answer` is still open.
+    /// increments, its writer table, and the older ones whose `ack_state` is still open.
     ///
     /// # Errors
     ///
@@ -425,7 +425,7 @@ impl Counter {
         at_ms: u64,
         is_resent: bool,
         recent_max: usize,
-        answer: impl Fn(Dot) -> Answer,
+        ack_state: impl Fn(Dot) -> AckState,
     ) -> Result<Dot, CounterRefusal> {
         let duplicates_before = self.duplicates.len();
         let dot = self.next_dot(actor);
@@ -440,7 +440,7 @@ impl Counter {
         };
         let mut repeatable = Vec::from_iter(is_resent.then_some(new));
         repeatable
-            .extend(shard.remember_increment(new, recent_max, capacity, |n| answer(Dot { actor, n }))?);
+            .extend(shard.remember_increment(new, recent_max, capacity, |n| ack_state(Dot { actor, n }))?);
         for recent_max in repeatable
             .iter()
             .filter(|recent_max| self.base.upto_ms < recent_max.at_ms)

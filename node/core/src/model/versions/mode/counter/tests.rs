@@ -60,7 +60,7 @@ impl ModelReplica {
 
 struct CounterModel {
     nodes: [(Minter, ModelReplica); 5],
-    unanswered: BTreeSet<Dot>,
+    unacknowledged: BTreeSet<Dot>,
     /// A message on its way, and what a client has read.
     message: ModelReplica,
     context: ModelReplica,
@@ -89,7 +89,7 @@ impl CounterModel {
             nodes: std::array::from_fn(|node| {
                 (Minter::new(uuid(node), 1, u64::MAX), ModelReplica::default())
             }),
-            unanswered: BTreeSet::new(),
+            unacknowledged: BTreeSet::new(),
             message: ModelReplica::default(),
             context: ModelReplica::default(),
             agreed_bases: Vec::new(),
@@ -204,21 +204,21 @@ impl CounterModel {
         counter.enter_window(actor, fresh);
         let end = counter.shards[&actor].window_end;
         assert!(self.now_ms < end.0 && end <= fresh, "{counter:?}");
-        let answer = |dot| {
-            if self.unanswered.contains(&dot) {
-                Answer::Missing
+        let ack_state = |dot| {
+            if self.unacknowledged.contains(&dot) {
+                AckState::Unacknowledged
             } else {
-                Answer::Acknowledged
+                AckState::Acknowledged
             }
         };
         let dot = counter
-            .apply_increment(actor, increment, op.into(), is_retry, self.recent_max, answer)
+            .apply_increment(actor, increment, op.into(), is_retry, self.recent_max, ack_state)
             .unwrap();
         let mut new = replica.clone();
         new.store(counter);
         new.seen_ops.insert(op);
         new.expiries.insert((end, op));
-        self.unanswered.extend(outcome.map(|_| dot));
+        self.unacknowledged.extend(outcome.map(|_| dot));
         if outcome == Some("cut") {
             self.message = new;
             self.restart(node);
@@ -376,27 +376,27 @@ fn an_increment_is_forgotten_only_if_it_is_old_and_was_acknowledged() {
         amount: 1,
     };
     let kept_ms = crate::model::versions::WRITER_RETENTION_MS;
-    for (age_ms, answer, is_resent, retry) in [
-        (kept_ms, Answer::Acknowledged, false, CounterRefusal::AlreadyApplied),
+    for (age_ms, ack_state, is_resent, retry) in [
+        (kept_ms, AckState::Acknowledged, false, CounterRefusal::AlreadyApplied),
         (
             kept_ms + 1,
-            Answer::Acknowledged,
+            AckState::Acknowledged,
             false,
             CounterRefusal::TooOld,
         ),
         (
             kept_ms + 1,
-            Answer::Acknowledged,
+            AckState::Acknowledged,
             true,
             CounterRefusal::AlreadyApplied,
         ),
-        (kept_ms + 1, Answer::Missing, false, CounterRefusal::AlreadyApplied),
-        (kept_ms + 1, Answer::Open, false, CounterRefusal::AlreadyApplied),
+        (kept_ms + 1, AckState::Unacknowledged, false, CounterRefusal::AlreadyApplied),
+        (kept_ms + 1, AckState::Pending, false, CounterRefusal::AlreadyApplied),
     ] {
         let mut counter = Counter::default();
         for (new, at_ms) in [(increment(1), 1), (increment(2), 1 + age_ms)] {
             counter
-                .apply_increment(actor, new, at_ms, is_resent, 1, |_| answer)
+                .apply_increment(actor, new, at_ms, is_resent, 1, |_| ack_state)
                 .unwrap();
         }
         assert_eq!(counter.check_retry(increment(1), 1, true), Err(retry));

@@ -145,7 +145,7 @@ pub(crate) fn ballot_hashes(state: &VersionSet) -> Arc<[u64]> {
 
 /// The answer to an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OpAnswer {
+pub enum OpResult {
     /// The operation's outcome. For a retry, it is the remembered outcome of the earlier attempt.
     Done(OpOutcome),
     /// The id was used for another request.
@@ -273,17 +273,17 @@ impl NextState {
         is_new: bool,
         ballot_hash: u64,
         now_ms: u64,
-    ) -> OpAnswer {
+    ) -> OpResult {
         if self.expires_at_ms.is_some_and(|at| at <= now_ms) && self.value.is_some() {
             self.write(None, None, now_ms);
         }
         match command.update {
-            Update::Read => return OpAnswer::Read,
+            Update::Read => return OpResult::Read,
             Update::Expire(version) => {
                 if self.strong.version == version && self.expires_at_ms.is_some() {
                     self.write(None, None, now_ms);
                 }
-                return OpAnswer::Read;
+                return OpResult::Read;
             }
             Update::Set(_)
             | Update::Increment(_)
@@ -301,13 +301,13 @@ impl NextState {
             .chain(&self.applied);
         if let Some(known) = known.find(|known| known.op == op) {
             return if known.request_hash == request_hash {
-                OpAnswer::Done(known.outcome)
+                OpResult::Done(known.outcome)
             } else {
-                OpAnswer::OpIdReused
+                OpResult::OpIdReused
             };
         }
         if !is_new {
-            return OpAnswer::Unknown;
+            return OpResult::Unknown;
         }
         let outcome = match self.evaluate_command(command) {
             Ok(UpdateResult {
@@ -344,7 +344,7 @@ impl NextState {
                 sent_ms: command.sent_ms.max(now_ms),
             });
         }
-        OpAnswer::Done(outcome)
+        OpResult::Done(outcome)
     }
 
     /// Returns the result of an operation, or why it is refused.
@@ -432,21 +432,21 @@ pub fn apply(
     floor: VersionFloor,
     commands: &[StrongCommand],
     now_ms: u64,
-) -> (Option<VersionSet>, Vec<OpAnswer>) {
+) -> (Option<VersionSet>, Vec<OpResult>) {
     let mut draft = NextState::new(base, floor);
     let ballot_hash = ballot.short_hash();
-    let answers = commands.iter().map(|command| {
+    let results = commands.iter().map(|command| {
         let is_new = base
             .strong()
             .is_none_or(|strong| strong.can_detect_retry(command, now_ms));
         draft.apply(command, is_new, ballot_hash, now_ms)
     });
-    let answers = answers.collect();
+    let results = results.collect();
     if !draft.changed {
-        return (None, answers);
+        return (None, results);
     }
     draft.strong.modified_ms = now_ms.max(draft.strong.modified_ms);
-    (Some(draft.into_version_set(ballot)), answers)
+    (Some(draft.into_version_set(ballot)), results)
 }
 
 /// Returns the state `base` under a new ballot, to be proposed again. An absent key becomes a tombstone.

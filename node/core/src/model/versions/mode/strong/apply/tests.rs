@@ -38,10 +38,10 @@ fn set(text: &'static str) -> Update {
 struct StrongKey(VersionSet, u64);
 
 impl StrongKey {
-    fn run(&mut self, command: &StrongCommand, now_ms: u64) -> OpAnswer {
+    fn run(&mut self, command: &StrongCommand, now_ms: u64) -> OpResult {
         self.1 += 1;
         let commands = std::slice::from_ref(command);
-        let (next, answers) = apply(
+        let (next, results) = apply(
             &self.0,
             ballot(self.1),
             VersionFloor::default(),
@@ -49,11 +49,11 @@ impl StrongKey {
             now_ms,
         );
         self.0 = next.unwrap_or_else(|| self.0.clone());
-        answers[0]
+        results[0]
     }
 
     /// Applies `update` to the key under an unused operation id.
-    fn new_op(&mut self, update: Update) -> OpAnswer {
+    fn new_op(&mut self, update: Update) -> OpResult {
         let id = 1_000 + u128::from(self.1);
         self.run(&command(id, update), NOW_MS)
     }
@@ -69,18 +69,18 @@ impl StrongKey {
     }
 }
 
-fn applied(version: u64) -> OpAnswer {
+fn applied(version: u64) -> OpResult {
     let number = None;
-    OpAnswer::Done(OpOutcome::Applied { version, number })
+    OpResult::Done(OpOutcome::Applied { version, number })
 }
 
-fn incremented(version: u64, number: i64) -> OpAnswer {
+fn incremented(version: u64, number: i64) -> OpResult {
     let number = Some(number);
-    OpAnswer::Done(OpOutcome::Applied { version, number })
+    OpResult::Done(OpOutcome::Applied { version, number })
 }
 
-const fn refused(why: OpRefusal) -> OpAnswer {
-    OpAnswer::Done(OpOutcome::Refused(why))
+const fn refused(why: OpRefusal) -> OpResult {
+    OpResult::Done(OpOutcome::Refused(why))
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn a_repeated_operation_gets_its_first_answer() {
         request_hash: 2,
         ..add
     };
-    assert_eq!(key.run(&other, NOW_MS), OpAnswer::OpIdReused);
+    assert_eq!(key.run(&other, NOW_MS), OpResult::OpIdReused);
     assert_eq!(key.value(NOW_MS), Some(&b"6"[..]));
 }
 
@@ -202,12 +202,12 @@ fn a_forgotten_operation_is_neither_applied_again_nor_called_new() {
         dedup_proof: anchor,
         ..add.clone()
     };
-    assert_eq!(key.run(&retry(DedupProof::SendTimeOnly), NOW_MS), OpAnswer::Unknown);
+    assert_eq!(key.run(&retry(DedupProof::SendTimeOnly), NOW_MS), OpResult::Unknown);
     let sent = |sent_ms| StrongCommand {
         sent_ms,
         ..retry(DedupProof::SendTimeOnly)
     };
-    assert_eq!(key.run(&sent(NOW_MS), NOW_MS), OpAnswer::Unknown);
+    assert_eq!(key.run(&sent(NOW_MS), NOW_MS), OpResult::Unknown);
     let arrived = DedupProof::OpsAtArrival(known);
     assert_eq!(key.run(&retry(arrived), NOW_MS), incremented(81, 81));
 }
@@ -228,7 +228,7 @@ fn the_time_of_an_operation_proves_that_it_was_not_forgotten() {
         ..command(7, Update::Increment(1))
     };
     assert_eq!(forgot().run(&retry(NOW_MS + 1), NOW_MS), incremented(81, 81));
-    assert_eq!(forgot().run(&retry(0), NOW_MS), OpAnswer::Unknown);
+    assert_eq!(forgot().run(&retry(0), NOW_MS), OpResult::Unknown);
     let later = NOW_MS + RECENT_WINDOW_MS + 1;
     assert_eq!(forgot().run(&retry(0), later), incremented(81, 81));
 }
@@ -248,7 +248,7 @@ fn an_expired_value_is_deleted_by_whoever_finds_it() {
     assert_eq!(key.run(&keeps, NOW_MS + 4), incremented(2, 2));
     assert_eq!(key.value(NOW_MS + 5), None);
     let read = command(3, Update::Read);
-    assert_eq!(key.run(&read, NOW_MS + 5), OpAnswer::Read);
+    assert_eq!(key.run(&read, NOW_MS + 5), OpResult::Read);
     assert_eq!(
         key.value(NOW_MS),
         None,
@@ -267,14 +267,14 @@ fn operations_of_one_proposal_see_each_other() {
         command(2, Update::Increment(1)),
         command(1, Update::Increment(1)),
     ];
-    let (next, answers) = apply(
+    let (next, results) = apply(
         &VersionSet::new(),
         ballot(1),
         VersionFloor::default(),
         &commands,
         NOW_MS,
     );
-    assert_eq!(answers, [incremented(1, 1), incremented(2, 2), incremented(1, 1)]);
+    assert_eq!(results, [incremented(1, 1), incremented(2, 2), incremented(1, 1)]);
     assert_eq!(next.unwrap().ballot(), Some(ballot(1)));
 }
 
@@ -313,16 +313,16 @@ fn each_patch_of_a_proposal_sees_exactly_the_writes_before_it() {
         (5, patch(r#"{"c":1,"d":1}"#), applied(4)),
     ]
     .into_iter()
-    .map(|(id, update, answer)| (command(id, update), answer))
+    .map(|(id, update, result)| (command(id, update), result))
     .unzip();
-    let (next, answers) = apply(
+    let (next, results) = apply(
         &VersionSet::new(),
         ballot(1),
         VersionFloor::default(),
         &commands,
         NOW_MS,
     );
-    assert_eq!(answers, expected);
+    assert_eq!(results, expected);
     assert_eq!(next.unwrap().value(NOW_MS).unwrap(), r#"{"b":1.10,"d":1}"#);
 }
 
@@ -330,13 +330,13 @@ fn each_patch_of_a_proposal_sees_exactly_the_writes_before_it() {
 fn a_patch_never_makes_an_object_that_the_next_one_cannot_read() {
     let mut key = StrongKey::default();
     let full: serde_json::Value = (0..json::FIELDS_MAX).map(|n| (n.to_string(), n)).collect();
-    for (id, text, answer) in [
+    for (id, text, result) in [
         (1, full.to_string().as_str(), applied(1)),
         (2, r#"{"a":1}"#, refused(OpRefusal::TooManyFields)),
         (3, r#"{"a":1,"0":null}"#, applied(2)),
     ] {
         let mut command = command(id, patch(text));
         command.value_bytes_max = 1 << 20;
-        assert_eq!(key.run(&command, NOW_MS), answer);
+        assert_eq!(key.run(&command, NOW_MS), result);
     }
 }

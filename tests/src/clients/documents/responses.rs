@@ -173,7 +173,7 @@ impl World {
         for document in &mut self.documents.all {
             document.orphaned_sites = self.read_oracle.orphaned_sites;
         }
-        self.documents.operations[op].is_answered = true;
+        self.documents.operations[op].has_response = true;
         let Operation {
             document,
             action,
@@ -272,7 +272,7 @@ impl World {
             while self.violation.is_none()
                 && !self.documents.operations[first..]
                     .iter()
-                    .any(|read| read.is_answered)
+                    .any(|read| read.has_response)
             {
                 if began + 30 * SECOND < self.now {
                     let detail = format!("document {document}: {action:?} fails after all faults");

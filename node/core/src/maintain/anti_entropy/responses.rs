@@ -24,7 +24,7 @@ use crate::{
 
 /// An answer to a peer's request, pending until the local store or replica has done its work.
 #[derive(Debug)]
-pub(super) struct PendingAnswer {
+pub(super) struct PendingResponse {
     pub(super) from: NodeId,
     pub(super) rpc: RpcId,
     work: PendingWork,
@@ -75,7 +75,7 @@ pub(super) fn send(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: TreeMessage) {
     cx.out.send(to, TrafficClass::Bulk, Message::Tree { id, body });
 }
 
-impl PendingAnswer {
+impl PendingResponse {
     /// Starts listing or summing up the keys of these Merkle leaves. Skips leaves that the two nodes do not
     /// both own.
     pub(super) fn start_leaf_scan(

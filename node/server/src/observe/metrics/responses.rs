@@ -13,13 +13,13 @@ use super::register::register;
 
 /// The metrics of the answers to reads and writes.
 #[derive(Debug)]
-pub(super) struct AnswerMetrics {
+pub(super) struct ResponseMetrics {
     siblings: Histogram,
     context_bytes: Histogram,
     sloppy_writes: Counter,
 }
 
-impl AnswerMetrics {
+impl ResponseMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         // Histogram buckets double: from 1 to 64 siblings, and from 16 to 8,192 bytes of context.
         let siblings = Histogram::new(exponential_buckets(1.0, 2.0, 7));
@@ -65,18 +65,18 @@ mod tests {
     #[test]
     fn a_write_with_a_fallback_and_a_read_with_siblings_are_counted() {
         let mut registry = Registry::default();
-        let answers = AnswerMetrics::new(&mut registry);
+        let responses = ResponseMetrics::new(&mut registry);
         let written = WriteReply {
             context: Bytes::from_static(&[0; 20]),
             hinted: 1,
             ..WriteReply::default()
         };
-        answers.observe(&Response::Written(written));
+        responses.observe(&Response::Written(written));
         let got = GetReply {
             siblings: vec![Version::default(), Version::default()],
             ..GetReply::default()
         };
-        answers.observe(&Response::Got(got));
+        responses.observe(&Response::Got(got));
         let mut out = String::new();
         text::encode(&mut out, &registry).unwrap();
         for line in [

@@ -38,12 +38,12 @@ impl ReadOp {
             return self.schedule_early_retry(cx, from);
         }
         match reply {
-            ReadReply::Record(fetched) => self.on_replica_answer(cx, from, fetched),
-            ReadReply::Hints(response) => self.on_fallback_answer(cx, from, &response),
+            ReadReply::Record(fetched) => self.on_replica_response(cx, from, fetched),
+            ReadReply::Hints(response) => self.on_fallback_response(cx, from, &response),
         }
     }
 
-    fn on_replica_answer(&mut self, cx: &mut Cx<'_>, from: NodeId, fetched: FetchReply) -> Flow {
+    fn on_replica_response(&mut self, cx: &mut Cx<'_>, from: NodeId, fetched: FetchReply) -> Flow {
         let FetchReply {
             state,
             suspect,
@@ -117,7 +117,7 @@ impl ReadOp {
     }
 
     /// Handles a fallback's answer, which holds its hints for the key.
-    fn on_fallback_answer(&mut self, cx: &mut Cx<'_>, from: NodeId, response: &StoredHints) -> Flow {
+    fn on_fallback_response(&mut self, cx: &mut Cx<'_>, from: NodeId, response: &StoredHints) -> Flow {
         let mut merged = VersionSet::new();
         for (_, bytes) in &response.hints {
             let decoded = format::decode(&self.record_key, bytes);
