@@ -205,7 +205,7 @@ impl RetryState<'_> {
                     self.answer = Some(body);
                 }
                 AttemptResult::Response(Response::Error(body)) => {
-                    let Some(delay) = self.refused(body) else {
+                    let Some(delay) = self.on_rejection(body) else {
                         return Err(self.final_error());
                     };
                     if !self.back_off(delay).await {
@@ -269,7 +269,7 @@ impl RetryState<'_> {
     }
 
     /// Handles an error that a node returned. Returns the least pause before a retry, or `None` for no retry.
-    fn refused(&mut self, body: ErrorBody) -> Option<Duration> {
+    fn on_rejection(&mut self, body: ErrorBody) -> Option<Duration> {
         let policy = RetryPolicy::of(body.code);
         if policy == RetryPolicy::Never {
             self.queue.record_progress();
@@ -307,9 +307,9 @@ impl RetryState<'_> {
             .get_or_insert_with(|| Backoff::new(seed))
             .next_delay();
         let until = Instant::now() + delay + pause;
-        let is_refused_write =
+        let is_rejected_write =
             self.idempotency != Idempotency::Read && self.answer.is_some() && !self.maybe_applied;
-        let reserve = if is_refused_write {
+        let reserve = if is_rejected_write {
             self.no_retry_window
         } else {
             Duration::ZERO
@@ -428,7 +428,7 @@ impl RetryState<'_> {
         self.slow_attempt = slow;
         match dialled {
             Ok(Ok(lane)) => Ok(lane),
-            Ok(Err(reason)) if reason.cause == DialCause::Refused => {
+            Ok(Err(reason)) if reason.cause == DialCause::CertificateRejected => {
                 Err(AttemptResult::Denied(format!("{}: {reason}", link.label())))
             }
             Ok(Err(reason)) => Err(AttemptResult::NotSent(format!("{}: {reason}", link.label()))),

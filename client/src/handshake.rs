@@ -67,10 +67,10 @@ fn denied(message: impl Into<Box<dyn Error>>) -> DialError {
     }
 }
 
-const fn not_accepted(message: String) -> DialError {
+const fn certificate_rejected(message: String) -> DialError {
     DialError {
         message,
-        cause: DialCause::Refused,
+        cause: DialCause::CertificateRejected,
     }
 }
 
@@ -173,7 +173,7 @@ fn classify_error(why: &ConnectionError) -> DialError {
             local.reason
         )),
         ConnectionError::ConnectionClosed(remote) if is_tls_alert(remote.error_code) => {
-            not_accepted(format!(
+            certificate_rejected(format!(
                 "the node rejected the client certificate ({}): check cert and key in the profile",
                 String::from_utf8_lossy(&remote.reason).escape_debug()
             ))
@@ -186,7 +186,7 @@ fn classify_error(why: &ConnectionError) -> DialError {
         ConnectionError::ApplicationClosed(remote)
             if remote.error_code == quinn::VarInt::from_u32(close::ACCESS_ENDED) =>
         {
-            not_accepted(format!(
+            certificate_rejected(format!(
                 "{}: ask an admin for a new one (quorate tls client), under another name if the \
                  whole user was revoked",
                 String::from_utf8_lossy(&remote.reason).escape_debug()

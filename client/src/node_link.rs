@@ -48,7 +48,7 @@ pub(crate) enum DialCause {
     /// The node or DNS has not responded yet, and may only be slow.
     TimedOut,
     /// The node has refused the client's certificate: it is revoked, has expired, or is not trusted.
-    Refused,
+    CertificateRejected,
     /// The two sides do not fit for another permanent reason, such as a role or the cluster id.
     Denied,
     /// The node is not in the client's site.
@@ -68,7 +68,7 @@ impl DialError {
         let message = format!("{node}: {self}");
         match self.cause {
             DialCause::Transient | DialCause::TimedOut => None,
-            DialCause::Refused | DialCause::Denied => Some(ConnectError::Denied(message)),
+            DialCause::CertificateRejected | DialCause::Denied => Some(ConnectError::Denied(message)),
             DialCause::OtherSite => Some(ConnectError::Site(message)),
         }
     }

@@ -151,7 +151,7 @@ impl Pool {
     async fn bootstrap(self: Arc<Self>) -> Result<(), ConnectError> {
         let is_site_given = self.site.get().is_some();
         let mut seeds = self.entry_points().to_vec();
-        let mut refusal = None;
+        let mut rejection = None;
         let (lane, ring) = loop {
             if let Some((position, lane)) = self.connect_to_any_seed(&seeds).await {
                 if self.is_pinned() {
@@ -160,7 +160,7 @@ impl Pool {
                 match self.fetch_ring(&lane).await {
                     Ok(ring) => break (lane, ring),
                     // This seed may not have been admitted yet, while the others can serve.
-                    Err(why) => refusal = Some(ConnectError::Ring(why)),
+                    Err(why) => rejection = Some(ConnectError::Ring(why)),
                 }
                 seeds.remove(position);
                 continue;
@@ -169,7 +169,7 @@ impl Pool {
             let mut errors = seeds.iter().filter_map(|link| link.last_error());
             let is_slow = errors.any(|error| error.cause == DialCause::TimedOut);
             if !is_slow || self.permanent_error().is_some() {
-                return Err(refusal.unwrap_or_else(|| self.connect_error()));
+                return Err(rejection.unwrap_or_else(|| self.connect_error()));
             }
             sleep(SEED_DIAL_STAGGER).await;
         };

@@ -218,8 +218,8 @@ impl SessionWrite {
     }
 
     /// Forgets the key if a node has refused the session's own context: the bucket has other contents now.
-    pub(crate) fn forget_rejected_context(&self, refused: Option<&Context>) {
-        if refused == self.context.as_ref() {
+    pub(crate) fn forget_rejected_context(&self, rejected: Option<&Context>) {
+        if rejected == self.context.as_ref() {
             self.session.forget_record(&self.key);
         }
     }

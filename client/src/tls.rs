@@ -330,7 +330,7 @@ fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
 }
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    refuse_open_key(path)?;
+    check_key_permissions(path)?;
     PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|source| TlsError::Pem {
         path: path.to_owned(),
         expected: "a private key",
@@ -366,7 +366,7 @@ pub const fn has_private_permissions(mode: u32, owner: u32) -> bool {
 }
 
 #[cfg(unix)]
-fn refuse_open_key(path: &Path) -> Result<(), TlsError> {
+fn check_key_permissions(path: &Path) -> Result<(), TlsError> {
     use std::os::unix::fs::MetadataExt as _;
 
     let metadata = fs::metadata(path).map_err(|source| TlsError::Read {
@@ -384,6 +384,6 @@ fn refuse_open_key(path: &Path) -> Result<(), TlsError> {
 }
 
 #[cfg(not(unix))]
-fn refuse_open_key(_path: &Path) -> Result<(), TlsError> {
+fn check_key_permissions(_path: &Path) -> Result<(), TlsError> {
     Ok(())
 }

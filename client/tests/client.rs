@@ -466,10 +466,10 @@ async fn a_delete_that_cannot_read_advises_a_read_of_its_own() {
         }),
     );
     let client = cluster.client(LONG_TIMEOUT).await;
-    let refusal = client.delete("b", "k").send().await.unwrap_err();
+    let rejection = client.delete("b", "k").send().await.unwrap_err();
     assert!(
-        refusal.to_string().contains("delete with that context"),
-        "{refusal}"
+        rejection.to_string().contains("delete with that context"),
+        "{rejection}"
     );
 }
 

@@ -15,7 +15,7 @@ mod help;
 mod lifecycle;
 mod readme;
 mod redis;
-mod refusals;
+mod rejections;
 mod releases;
 mod tutorial;
 
@@ -51,7 +51,7 @@ fn a_value_is_written_read_replaced_and_deleted() {
     dev.ok(&["put", "basics", "k", "two"]);
     let both = dev.ok(&["get", "basics", "k"]);
     assert_eq!(both.values(), ["one", "two"]);
-    dev.refused(6, "conflict", &["get", "basics", "k", "--value"]);
+    dev.fails(6, "conflict", &["get", "basics", "k", "--value"]);
     dev.ok(&["put", "basics", "k", "three", "--context", both.context()]);
     assert_eq!(dev.ok(&["get", "basics", "k"]).values(), ["three"]);
 
@@ -148,14 +148,14 @@ fn a_key_that_is_no_text_is_written_listed_read_and_deleted() {
 fn the_last_context_is_the_one_of_the_last_answer() {
     let dev = DevCluster::shared_with_bucket("recent");
     let last = |value| ["put", "recent", "k", value, "--context", "last"];
-    dev.refused(2, "bad_context", &last("too soon"));
+    dev.fails(2, "bad_context", &last("too soon"));
     dev.run(&["get", "recent", "k"]);
     dev.ok(&last("one"));
     dev.ok(&last("two"));
     assert_eq!(dev.ok(&["get", "recent", "k"]).values(), ["two"]);
     // The remembered context has not seen the new sibling, so `--context last` is refused until a get.
     dev.ok(&["put", "recent", "k", "three"]);
-    let unread = dev.refused(2, "bad_context", &last("four"));
+    let unread = dev.fails(2, "bad_context", &last("four"));
     let message = unread.json["error"]["message"].as_str().unwrap();
     assert!(message.contains("get recent k"), "{message}");
     let siblings = run_raw_args(&dev, &["get", "recent"], &[b"k"]);
@@ -165,7 +165,7 @@ fn the_last_context_is_the_one_of_the_last_answer() {
     );
     dev.ok(&last("four"));
     assert_eq!(dev.ok(&["get", "recent", "k"]).values(), ["four"]);
-    dev.refused(
+    dev.fails(
         2,
         "bad_context",
         &["delete", "recent", "l", "--context", "last"],
@@ -202,14 +202,14 @@ fn one_operation_id_is_applied_once_and_preconditions_hold() {
         again.json["siblings"][0]["dot"]
     );
     assert_eq!(dev.ok(&["get", "once", "k"]).values(), ["v"]);
-    dev.refused(
+    dev.fails(
         6,
         "op_id_reused",
         &["put", "once", "k", "other", "--op-id", id],
     );
-    dev.refused(6, "conflict", &["put", "once", "k", "w", "--if-absent"]);
+    dev.fails(6, "conflict", &["put", "once", "k", "w", "--if-absent"]);
     dev.ok(&["put", "once", "k", "w", "--if-match", again.context()]);
-    dev.refused(
+    dev.fails(
         6,
         "conflict",
         &["put", "once", "k", "x", "--if-match", again.context()],
@@ -227,7 +227,7 @@ fn one_operation_id_is_applied_once_and_preconditions_hold() {
     assert_eq!(shown, Some(1), "what has expired is not shown to writers");
     // A delete without a context reads first, so a retry could delete a newer value. It takes no
     // operation id.
-    dev.refused(
+    dev.fails(
         2,
         "invalid_argument",
         &["delete", "once", "k", "--op-id", id],
@@ -289,20 +289,20 @@ fn buckets_are_made_changed_and_dropped() {
     );
     dev.ok(&["bucket", "set", "b", "--w", "2"]);
     assert_eq!(dev.ok(&["bucket", "show", "b"]).json["w"], 2);
-    dev.refused(
+    dev.fails(
         2,
         "invalid_argument",
         &["bucket", "set", "b", "--mode", "lww"],
     );
-    dev.refused(
+    dev.fails(
         2,
         "invalid_argument",
         &["bucket", "create", "c", "--w", "4"],
     );
-    dev.refused(2, "invalid_argument", &["bucket", "drop", "b"]);
+    dev.fails(2, "invalid_argument", &["bucket", "drop", "b"]);
     dev.ok(&["put", "b", "k", "v"]);
     dev.ok(&["bucket", "drop", "b", "--yes"]);
-    dev.refused(2, "unknown_bucket", &["get", "b", "k"]);
+    dev.fails(2, "unknown_bucket", &["get", "b", "k"]);
     let list = String::from_utf8(dev.output(&["bucket", "list"]).stdout).unwrap();
     assert!(
         list.contains("default") && !list.contains("\"b\""),
@@ -497,8 +497,8 @@ fn a_file_is_imported_exported_and_typed_line_by_line() {
     let counts = parse_output(&dev.run_with_stdin(&["import", "default", "-", "--format", "jsonl"], twice)).json;
     assert_eq!([&counts["expired"], &counts["replaced"]], [1, 0]);
     let wide = b"\xff\xfew\0\t\0v\0\n\0";
-    let refused = parse_output(&dev.run_with_stdin(&["import", "default", "-", "--format", "tsv"], wide));
-    assert_eq!((refused.exit, refused.code()), (2, "invalid_argument"));
+    let rejected = parse_output(&dev.run_with_stdin(&["import", "default", "-", "--format", "tsv"], wide));
+    assert_eq!((rejected.exit, rejected.code()), (2, "invalid_argument"));
 
     let printed = dev.run_with_stdin(
         &["shell"],
@@ -522,7 +522,7 @@ fn a_file_is_imported_exported_and_typed_line_by_line() {
 #[test]
 fn a_get_waits_for_a_write_a_delete_and_an_expiry() {
     let dev = DevCluster::shared_with_bucket("awaited");
-    dev.refused(4, "unknown_outcome", &words("get awaited k --wait 100ms"));
+    dev.fails(4, "unknown_outcome", &words("get awaited k --wait 100ms"));
     let mut wait = words("get awaited k --wait 2m");
     let mut seen = Vec::new();
     for change in [

@@ -39,7 +39,7 @@ fn http_status(client: &HttpClient, method: &str, path: &str, length: usize) -> 
 }
 
 #[track_caller]
-fn refuses(redis: &mut RedisClient, command: &str) {
+fn assert_noperm(redis: &mut RedisClient, command: &str) {
     let reply = redis.call(command);
     assert!(has_prefix(&reply, "-NOPERM"), "{command}: {reply}");
 }
@@ -83,10 +83,10 @@ fn a_scoped_user_learns_nothing_of_other_buckets_and_loses_what_is_taken_away() 
         "revoke dev-admin",
         "revoke --cert quorate-dev/ca/ca.pem",
     ] {
-        dev.refused(2, "invalid_argument", &words(&format!("access {bad}")));
+        dev.fails(2, "invalid_argument", &words(&format!("access {bad}")));
     }
     dev.ok(&words("access revoke shop"));
-    dev.refused(6, "conflict", &words("access grant shop --read shop"));
+    dev.fails(6, "conflict", &words("access grant shop --read shop"));
     assert_eq!(http.get("/v1/buckets", &[]).status, 401);
     dev.ok(&words("access reinstate shop"));
     assert_eq!(http.get("/v1/buckets", &[]).json()["buckets"], json!([]));
@@ -105,12 +105,12 @@ fn check_other_buckets_are_hidden(dev: &DevCluster, http: &HttpClient) {
     let admin = HttpClient::new(dev, 1);
     let text =
         |client: &HttpClient, path: &str| String::from_utf8(client.get(path, &[]).body).unwrap();
-    let refusals =
+    let rejections =
         || ["/kv/secret/k", "/v1/buckets/secret", "/feed/secret"].map(|path| text(http, path));
-    let before = refusals();
+    let before = rejections();
     dev.ok(&words("bucket create secret"));
     dev.ok(&words("index create secret i /a"));
-    assert_eq!(refusals(), before);
+    assert_eq!(rejections(), before);
     for path in ["/v1/buckets", "/v1/status", "/v1/transfers", "/v1/events"] {
         wait_until(path, || text(&admin, path).contains("secret"));
         assert!(!text(http, path).contains("secret"), "{path}");
@@ -122,23 +122,23 @@ fn check_other_buckets_are_hidden(dev: &DevCluster, http: &HttpClient) {
 
 fn check_other_redis_databases_are_denied(dev: &DevCluster, token: &str) {
     let mut redis = connect(dev, token);
-    refuses(&mut redis, "COPY k c DB 1");
-    refuses(&mut redis, "COPY k c DB 0 REPLACE DB 2");
+    assert_noperm(&mut redis, "COPY k c DB 1");
+    assert_noperm(&mut redis, "COPY k c DB 0 REPLACE DB 2");
     redis.call("SELECT 1");
     assert_eq!(redis.call("COPY k c DB 0"), 1);
     // Database 2 exists, 3 does not, and 4 is granted but does not exist.
     for database in 2..=4 {
         redis.call(&format!("SELECT {database}"));
-        refuses(&mut redis, "GET k");
+        assert_noperm(&mut redis, "GET k");
     }
     let mut other = RedisClient::open(dev, 1);
     other.call("HELLO 3");
     other.call("SUBSCRIBE secret:news");
     assert_eq!(redis.call("PUBSUB CHANNELS"), json!([]));
-    refuses(&mut redis, "PUBSUB NUMSUB secret:news");
-    refuses(&mut redis, "SUBSCRIBE shop secret:news");
+    assert_noperm(&mut redis, "PUBSUB NUMSUB secret:news");
+    assert_noperm(&mut redis, "SUBSCRIBE shop secret:news");
     for pattern in ["*", "s*", "sho[p]", "redis*", "redis?:*", "*:shop"] {
-        refuses(&mut redis, &format!("PSUBSCRIBE {pattern}"));
+        assert_noperm(&mut redis, &format!("PSUBSCRIBE {pattern}"));
     }
     assert_eq!(redis.call("PSUBSCRIBE redis:*")[2], 1);
     // A subscription does not pass to a user who may not have it.
@@ -178,7 +178,7 @@ fn check_narrowed_grant_ends_requests(dev: &DevCluster, http: &HttpClient, admin
     assert!(has_prefix(&lost.read(), "-NOPERM"));
     assert_eq!(lost.read_to_end(), 0);
     assert!(has_prefix(&popper.read(), "-NOPERM"));
-    refuses(&mut queued, "EXEC");
+    assert_noperm(&mut queued, "EXEC");
     assert_eq!(queued.call("GET k"), "v");
     assert_eq!(admin.call("PUBLISH redis:news still"), 1);
     assert_eq!(kept.read()[2], "still");

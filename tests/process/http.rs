@@ -192,11 +192,11 @@ fn tokens_say_who_may_do_what() {
     let write = with(&["--role", "write"]);
     assert_eq!(write.put("/kv/tokens/k", b"v", &[]).status, 200);
     assert_eq!(read.get("/kv/tokens/k", &[]).body, b"v");
-    for refused in [
+    for rejected in [
         read.put("/kv/tokens/k", b"w", &[]),
         read.delete("/kv/tokens/k", &[]),
     ] {
-        assert_eq!((refused.status, refused.code()), (403, "denied".to_owned()));
+        assert_eq!((rejected.status, rejected.code()), (403, "denied".to_owned()));
     }
     let expired = with(&["--role", "admin", "--name", "late", "--expires", "0s"]);
     let web = HttpClient::new(&dev, 2);
@@ -493,8 +493,8 @@ fn a_token_is_revoked_and_certificates_are_read_again_at_sighup() {
     std::fs::write(&file, format!("revoked_tokens = [\"{id}\"]\n{text}")).unwrap();
     hang_up();
     wait_until("the node has reloaded", || log().contains("were reloaded"));
-    let refused = other.put("/kv/default/k", b"v", &[]);
-    assert_eq!((refused.status, refused.code()), (401, "denied".to_owned()));
+    let rejected = other.put("/kv/default/k", b"v", &[]);
+    assert_eq!((rejected.status, rejected.code()), (401, "denied".to_owned()));
     assert_eq!(web.get("/kv/default/k", &[]).status, 200);
     assert_eq!(dev.ok(&["get", "default", "k"]).json["found"], true);
 }

@@ -68,7 +68,7 @@ fn the_http_and_redis_ports_are_measured_and_no_report_has_their_token() {
     for report in [stats.to_string(), text, page] {
         assert!(!report.contains(&token), "{report}");
     }
-    for (scheme, port, refusal) in [
+    for (scheme, port, rejection) in [
         ("http", dev.ports.http(1), "token"),
         ("redis", dev.ports.redis(1), "WRONGPASS"),
     ] {
@@ -76,7 +76,7 @@ fn the_http_and_redis_ports_are_measured_and_no_report_has_their_token() {
         let output = dev.bench(&["run", "--workload", "put", "--target", &target]);
         assert!(!output.status.success(), "{output:?}");
         assert!(
-            String::from_utf8_lossy(&output.stderr).contains(refusal),
+            String::from_utf8_lossy(&output.stderr).contains(rejection),
             "{output:?}"
         );
     }

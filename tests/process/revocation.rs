@@ -114,7 +114,7 @@ fn a_token_that_is_revoked_or_expires_loses_all_that_is_open() {
     dev.ok(&words("bucket set default --feed 1h"));
     dev.ok(&words("put default k v"));
     as_admin(&dev, "FLUSHALL");
-    dev.refused(
+    dev.fails(
         2,
         "invalid_argument",
         &words("tls token --ca quorate-dev/node1/tls --role read"),

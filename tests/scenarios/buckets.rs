@@ -134,8 +134,8 @@ fn a_bucket_is_made_by_the_side_with_the_majority_only() {
         ),
         (create("default", 1), ErrorCode::Conflict),
     ] {
-        let refused = story.start_bucket(4, change);
-        assert_eq!(error_code(&story.await_bucket(refused)), Some(expected));
+        let rejected = story.start_bucket(4, change);
+        assert_eq!(error_code(&story.await_bucket(rejected)), Some(expected));
     }
     story.world.network.restore_links();
     story.wait(20_000);

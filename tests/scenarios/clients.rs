@@ -38,7 +38,7 @@ fn too_many_siblings_refuse_only_those_who_add_one() {
     let mut story = Story::begin(43);
     let a = story.owner(KEY, 0);
     let mut written: Vec<OpIndex> = Vec::new();
-    let refused = loop {
+    let rejected = loop {
         let (op, response) = story.put(a, KEY, None);
         match response.code() {
             None => written.push(op),
@@ -46,7 +46,7 @@ fn too_many_siblings_refuse_only_those_who_add_one() {
         }
         assert!(written.len() < 1_000, "there is a limit");
     };
-    assert_eq!(refused, ErrorCode::TooManySiblings);
+    assert_eq!(rejected, ErrorCode::TooManySiblings);
     let all = story.get(a, KEY, 2);
     assert_eq!(all.ops(), written, "none was dropped to make room");
     let (merged, response) = story.put(a, KEY, Some(all.context()));
@@ -72,10 +72,10 @@ fn overload_is_refused_before_anything_happens() {
         .into_iter()
         .map(|serial| story.await_result(serial))
         .collect();
-    let refused = |code| code == Some(ErrorCode::Overloaded);
+    let rejected = |code| code == Some(ErrorCode::Overloaded);
     let count = responses
         .iter()
-        .filter(|response| refused(response.code()))
+        .filter(|response| rejected(response.code()))
         .count();
     assert!((1..20).contains(&count), "{count} were refused");
     story.wait(1_000);

@@ -219,8 +219,8 @@ fn only_the_increment_that_creates_a_counter_names_its_end() {
         expires_at_ms,
         ..hits.increment(7)
     };
-    let refused = hits.story.request(node, Request::Put(named.clone()), 5_000);
-    assert!(matches!(refused, Some(Response::Error(_))), "{refused:?}");
+    let rejected = hits.story.request(node, Request::Put(named.clone()), 5_000);
+    assert!(matches!(rejected, Some(Response::Error(_))), "{rejected:?}");
     named.condition = Condition::IfAbsent;
     hits.write(node, Request::Put(named));
     assert_eq!(hits.add(hits.owners[1], 1).number, Some(8));

@@ -180,8 +180,8 @@ fn siblings_of_many_bytes_are_a_key_like_any_other() {
     for _ in 0..8 {
         ops.push(story.put_large(a, KEY, None, 1 << 20).0);
     }
-    let (_, refused) = story.put_large(a, KEY, None, 1 << 20);
-    assert_eq!(refused.code(), Some(ErrorCode::TooManySiblings));
+    let (_, rejected) = story.put_large(a, KEY, None, 1 << 20);
+    assert_eq!(rejected.code(), Some(ErrorCode::TooManySiblings));
     story.world.network.restore_links();
     story.wait(8_000);
     let all = story.get(c, KEY, 1);

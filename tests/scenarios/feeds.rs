@@ -391,10 +391,10 @@ fn a_node_that_is_cut_off_sends_its_consumers_and_waiters_away() {
             .unwrap()
     };
     assert_eq!(wait_with_one_replica(alone, 0), Response::Unchanged);
-    let refused = wait_with_one_replica(alone, 1_000);
+    let rejected = wait_with_one_replica(alone, 1_000);
     assert!(
-        matches!(&refused, Response::Error(error) if error.code == ErrorCode::Unavailable),
-        "{refused:?}"
+        matches!(&rejected, Response::Error(error) if error.code == ErrorCode::Unavailable),
+        "{rejected:?}"
     );
     assert!(matches!(
         wait_with_one_replica(other, 1_000),

@@ -197,12 +197,12 @@ fn a_full_holder_refuses_and_keeps_what_it_has() {
     assert_eq!(response.ops(), [first], "each has room for one");
     story.wait(200);
     assert_eq!(total_hints(&story), 2);
-    let before = story.world.refusals;
+    let before = story.world.limit_hits;
     let op = story.prepare_write(KEY, false, None, Condition::None);
     story.world.history.ops[op.index()].w = 3;
     let response = story.send(a, op);
     assert!(response.code().is_some(), "{response:?}");
-    assert!(before < story.world.refusals, "a limit was met");
+    assert!(before < story.world.limit_hits, "a limit was met");
     assert_eq!(total_hints(&story), 2);
     start(&mut story, &[b, c]);
     assert!(story.get(c, KEY, 3).ops().contains(&first));

@@ -28,8 +28,8 @@ fn cluster_and_replicas(seed: u64, sloppy: bool) -> (Story, [usize; 3]) {
     (story, replicas)
 }
 
-fn is_refusal(event: &Event) -> bool {
-    matches!(event, Event::Refused { .. })
+fn is_rejection(event: &Event) -> bool {
+    matches!(event, Event::Rejected { .. })
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn a_replica_that_refuses_a_copy_for_a_moment_gets_it_again_soon() {
     story.world.inject(Fault::DiskFull(b, 100 * MS));
     let began = story.world.now;
     let (op, response) = story.put(a, KEY, None);
-    assert!(story.has_reported(b, is_refusal));
+    assert!(story.has_reported(b, is_rejection));
     assert_eq!(response.ops(), [op]);
     assert!(story.world.now - began < 500 * MS);
     story.end();
@@ -54,7 +54,7 @@ fn a_replica_that_refuses_a_copy_and_then_dies_gets_a_fallback() {
     let op = story.prepare_write(KEY, false, None, Condition::None);
     let serial = story.start_write(a, op);
     story.wait(40);
-    assert!(story.has_reported(b, is_refusal) && story.has_reported(c, is_refusal));
+    assert!(story.has_reported(b, is_rejection) && story.has_reported(c, is_rejection));
     assert!(!story.has_reported(a, uses_fallback));
     story.world.crash(b, None);
     story.world.crash(c, None);

@@ -276,8 +276,8 @@ fn a_node_whose_clock_is_behind_calls_no_write_forgotten() {
     key.write_many(198);
     key.restart_with_skewed_clocks(-3_600_000);
     let undated = key.uuid_v7_write(600_000, 2);
-    let refusal = key.send_with_w_1(undated).unwrap_err();
-    assert_eq!(refusal.limit, Some(Limit::ClocksCompared));
+    let rejection = key.send_with_w_1(undated).unwrap_err();
+    assert_eq!(rejection.limit, Some(Limit::ClocksCompared));
 }
 
 #[test]

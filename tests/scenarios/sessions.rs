@@ -22,8 +22,8 @@ fn a_reader_is_shown_nothing_older_than_what_it_has_seen() {
     // The replica is cut off, so it has only its stale copy. The reader's context makes it return an
     // error.
     assert_eq!(story.get(c, KEY, 1).ops(), [first]);
-    let refused = story.get_in_session(c, KEY, 1, &seen);
-    assert_eq!(refused.code(), Some(ErrorCode::Stale));
+    let rejected = story.get_in_session(c, KEY, 1, &seen);
+    assert_eq!(rejected.code(), Some(ErrorCode::Stale));
     story.world.network.restore_links();
     // Wait for the next heartbeat, from which the nodes learn that they can reach each other again.
     story.wait(1_100);
@@ -45,8 +45,8 @@ fn a_reader_that_saw_a_delete_is_not_shown_what_was_deleted() {
     let (_, deleted) = story.delete(a, KEY, seen);
     let seen = deleted.context();
     assert_eq!(story.get(c, KEY, 1).ops().len(), 1);
-    let refused = story.get_in_session(c, KEY, 1, &seen);
-    assert_eq!(refused.code(), Some(ErrorCode::Stale));
+    let rejected = story.get_in_session(c, KEY, 1, &seen);
+    assert_eq!(rejected.code(), Some(ErrorCode::Stale));
     story.world.network.restore_links();
     // Wait for the next heartbeat, from which the nodes learn that they can reach each other again.
     story.wait(1_100);

@@ -514,8 +514,8 @@ fn a_site_that_misses_an_abort_refuses_strong_keys_until_the_network_heals() {
     story.ring_request(EU, RingRequest::Abort).expect("an abort");
     story.world.plan_strong();
     story.wait(15_000);
-    let refusal = put(&mut story, us, STRONG_BUCKET, None).0;
-    assert_eq!(refusal, Some(ErrorCode::Unavailable));
+    let rejection = put(&mut story, us, STRONG_BUCKET, None).0;
+    assert_eq!(rejection, Some(ErrorCode::Unavailable));
     let excuse = "cannot learn of the ring";
     assert!(Excuses::take().to_string().contains(excuse));
 

@@ -389,9 +389,9 @@ fn a_majority_that_is_lost_during_a_change_is_given_up_by_force() {
     let digest = logs
         .story
         .stage(0, &[(NodeChange::Remove, 2), (NodeChange::Remove, 3)]);
-    let refused = logs.story.ring_request(0, commit(&digest)).unwrap_err();
+    let rejected = logs.story.ring_request(0, commit(&digest)).unwrap_err();
     assert_eq!(
-        refused.map(|error| error.code),
+        rejected.map(|error| error.code),
         Some(ErrorCode::Unavailable)
     );
     logs.story
@@ -486,11 +486,11 @@ fn a_proposer_reports_the_limit_for_which_it_refuses() {
     let mut options = Options::fault_free(14);
     options.limits.store_bytes_max = 1;
     let mut story = AppendLogs::with(options, 1).story;
-    let refusal = Event::Refused {
+    let rejection = Event::Rejected {
         limit: Limit::StoreQueueBytes,
     };
-    let has_refused =
-        |story: &Story| (0..5).any(|node| story.has_reported(node, |it| *it == refusal));
+    let has_rejected =
+        |story: &Story| (0..5).any(|node| story.has_reported(node, |it| *it == rejection));
     story.world.events = Some(Vec::new());
     let writes: Vec<u64> = (0..KEYS)
         .map(|number| {
@@ -501,7 +501,7 @@ fn a_proposer_reports_the_limit_for_which_it_refuses() {
     let failed = writes
         .into_iter()
         .filter_map(|write| story.await_result(write).code());
-    assert!(failed.count() > 0 && has_refused(&story));
+    assert!(failed.count() > 0 && has_rejected(&story));
 }
 
 /// The replica that reads have preferred stops, and no write has measured it.

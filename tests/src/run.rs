@@ -519,7 +519,7 @@ impl World {
             ("queued", net.queued),
             ("crowded_out", net.queue_drops),
             ("client_lost", net.client_lost),
-            ("limits_met", self.refusals),
+            ("limits_met", self.limit_hits),
             ("answers_owed", self.health.required_successes),
             ("strong_answers", self.strong.completed),
             (

@@ -255,7 +255,7 @@ impl Story {
             };
             return match outcome {
                 CallOutcome::Response(response, seen) => self.to_result(response, seen.clone()),
-                CallOutcome::Refused | CallOutcome::Silence => RequestResult::Silence,
+                CallOutcome::ConnectionRefused | CallOutcome::Silence => RequestResult::Silence,
             };
         }
     }

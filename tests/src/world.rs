@@ -161,7 +161,7 @@ pub struct World {
     /// The number of writes in the mode of a focused run that succeeded amid the faults.
     pub(crate) focused_writes: u64,
     /// How often any node has reached one of its resource limits.
-    pub refusals: u64,
+    pub limit_hits: u64,
     /// Counts how many answers of replicas to reads carried full records, and how many only digests.
     pub digest_counts: DigestCounts,
     /// Counts the whole records and the deltas that replicas are sent.
@@ -279,7 +279,7 @@ impl World {
             faults_on: true,
             crashes: 0,
             focused_writes: 0,
-            refusals: 0,
+            limit_hits: 0,
             digest_counts: DigestCounts::default(),
             delta_counts: DeltaCounts::default(),
             hint_counts: HintCounts::default(),
@@ -450,10 +450,10 @@ impl World {
         let process = &mut self.processes[target];
         if process.machine.is_none() {
             // The connection is refused, so the client knows that nothing has happened.
-            self.check_refusal(&attempt);
-            let outcome = CallOutcome::Refused;
+            self.record_connection_refused(&attempt);
+            let outcome = CallOutcome::ConnectionRefused;
             self.queue
-                .push(self.now + REFUSAL, Event::ClientOutcome(attempt.serial, outcome));
+                .push(self.now + CONNECTION_ERROR_DELAY, Event::ClientOutcome(attempt.serial, outcome));
             return;
         }
         self.handle_input(target, Input::Request(attempt));
@@ -779,14 +779,14 @@ impl World {
                 let result = self.observe_response(node, machine, &waiting.attempt, &response);
                 self.record_check(result);
                 self.check_counted_replicas(node, config, &waiting.attempt, &response);
-                self.check_strong_refusal(node, &waiting, &response);
+                self.check_strong_rejection(node, &waiting, &response);
                 // Check availability only if the node has the newest ring: otherwise it does not know the
                 // replicas of keys.
                 let newest = self.rings.newest().epoch;
                 let serves = machine.view().is_authoritative() || machine.view().is_accepted_by_site_only();
                 if serves && machine.view().config().epoch == newest {
-                    self.check_refusal_of(node, &waiting, &response);
-                    self.check_feed_refusal(node, &waiting, &response);
+                    self.check_availability(node, &waiting, &response);
+                    self.check_feed_rejection(node, &waiting, &response);
                     self.record_check(self.check_zones(node, &waiting, &response));
                 } else {
                     self.excuse_outdated_node(&waiting, &response);
@@ -802,7 +802,7 @@ impl World {
 const OPERATOR_TIMEOUT: u64 = 3_000_000_000;
 const CHECK_INTERVAL: u64 = 1_000_000_000;
 /// How soon a client notices a refused or broken connection, in nanoseconds.
-pub(crate) const REFUSAL: u64 = 2_000_000;
+pub(crate) const CONNECTION_ERROR_DELAY: u64 = 2_000_000;
 /// How long a node stays down after it stopped itself, in nanoseconds.
 pub(crate) const RESTART_DELAY: u64 = 1_000_000_000;
 

@@ -28,7 +28,7 @@ use super::{
 
 /// Why a certificate from the right CA is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-enum CertificateRefusal {
+enum CertificateRejection {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error("the certificate belongs to another cluster")]
@@ -39,8 +39,8 @@ enum CertificateRefusal {
     Name { expected: String, found: String },
 }
 
-impl From<CertificateRefusal> for Error {
-    fn from(why: CertificateRefusal) -> Self {
+impl From<CertificateRejection> for Error {
+    fn from(why: CertificateRejection) -> Self {
         CertificateError::Other(OtherError(Arc::new(why))).into()
     }
 }
@@ -69,15 +69,15 @@ impl ServerVerifier {
         }
     }
 
-    fn check(&self, identity: Identity) -> Result<(), CertificateRefusal> {
+    fn check(&self, identity: Identity) -> Result<(), CertificateRejection> {
         if identity.cluster != self.cluster {
-            return Err(CertificateRefusal::Cluster);
+            return Err(CertificateRejection::Cluster);
         }
         if identity.role != Role::Node {
-            return Err(CertificateRefusal::NotANode(identity.role));
+            return Err(CertificateRejection::NotANode(identity.role));
         }
         match &self.expected_name {
-            Some(expected) if *expected != identity.name => Err(CertificateRefusal::Name {
+            Some(expected) if *expected != identity.name => Err(CertificateRejection::Name {
                 expected: expected.clone(),
                 found: identity.name,
             }),
@@ -102,7 +102,7 @@ impl ServerCertVerifier for ServerVerifier {
             now,
             self.provider.signature_verification_algorithms.all,
         )?;
-        let identity = Identity::of(end_entity).map_err(CertificateRefusal::from)?;
+        let identity = Identity::of(end_entity).map_err(CertificateRejection::from)?;
         self.check(identity)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -167,9 +167,9 @@ impl ClientCertVerifier for ClientVerifier {
         let verified = self
             .webpki
             .verify_client_cert(end_entity, intermediates, now)?;
-        let identity = Identity::of(end_entity).map_err(CertificateRefusal::from)?;
+        let identity = Identity::of(end_entity).map_err(CertificateRejection::from)?;
         if identity.cluster != self.cluster {
-            return Err(CertificateRefusal::Cluster.into());
+            return Err(CertificateRejection::Cluster.into());
         }
         Ok(verified)
     }

@@ -204,8 +204,8 @@ fn a_blocking_client_serves_several_threads() {
     client
         .wait(bucket.put_json("k", &[1, 2]).unwrap().send())
         .unwrap();
-    let refused = client.wait(bucket.put("k", "w").if_absent().send());
-    assert_eq!(refused.unwrap_err().code(), ErrorCode::Conflict);
+    let rejected = client.wait(bucket.put("k", "w").if_absent().send());
+    assert_eq!(rejected.unwrap_err().code(), ErrorCode::Conflict);
     let longer = |old: Vec<Vec<u8>>| [old.concat(), vec![3]].concat();
     client.wait(bucket.update_json("k", longer).send()).unwrap();
     std::thread::scope(|scope| {

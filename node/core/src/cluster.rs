@@ -272,7 +272,7 @@ impl Cluster {
     /// Records what only the server can observe, such as free disk space.
     pub(crate) fn set_host_status(&mut self, out: &mut Outbox, host_status: HostStatus) {
         if host_status.disk_low && !self.host_status.disk_low {
-            out.event(Event::Refused {
+            out.event(Event::Rejected {
                 limit: Limit::DiskFull,
             });
         }

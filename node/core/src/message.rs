@@ -44,7 +44,7 @@ use self::{
     handoff::{Handoff, HandoffReceipt},
     hint::HintMessage,
     maintenance::MaintenanceMessage,
-    range::{PageRefusal, RangePage, ReadRange},
+    range::{PageRejection, RangePage, ReadRange},
     ring::RingMessage,
     strong::{StrongRequest, StrongVote},
 };
@@ -183,7 +183,7 @@ pub enum Message {
         /// From the request.
         id: RpcId,
         /// The page, or why there is none.
-        page: Box<Result<RangePage, PageRefusal>>,
+        page: Box<Result<RangePage, PageRejection>>,
     },
     /// Names index entries whose records did not have the term when a query read them. There is no answer.
     #[serde(rename = "StaleEntries")]
@@ -372,7 +372,8 @@ pub struct LoadReport {
     /// Requests that ended with an error of the cluster.
     pub failed: u32,
     /// Requests that ended with an error of the caller.
-    pub refused: u32,
+    #[serde(rename = "refused")]
+    pub rejected: u32,
     /// The durations of the reads without an error: pairs of a histogram's bin and its count.
     pub read_times: Vec<(u8, u32)>,
     /// The same for writes.

@@ -121,7 +121,7 @@ impl Node {
     }
 
     /// Shows a request in `top` and `slow` that the server has answered by itself. No output follows.
-    pub fn record_refusal(
+    pub fn record_rejection(
         &mut self,
         now: Moment,
         id: RequestId,
@@ -321,9 +321,9 @@ impl Node {
     /// refused as `draining`. If an operator has drained the node before, the period counts from then.
     pub fn shut_down(&mut self, now: Moment) -> Instant {
         self.shared.cluster.now = now;
-        let refuses = self.shared.cluster.begin_shutdown();
+        let rejects_at = self.shared.cluster.begin_shutdown();
         self.components.broadcast_progress(&mut self.shared.cx());
-        refuses
+        rejects_at
     }
 
     /// Begins or ends draining, and returns true if that is a change. After a grace period, a

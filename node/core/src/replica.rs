@@ -82,7 +82,7 @@ pub(crate) use self::{
     hint_index::HintSummary,
     job::{
         Caller, JobResult, FoldVote, GcRequest, WriteIntent, Job, Merge, FetchOptions, OpHandle, RecordChange,
-        RecordWrite, Refusal,
+        RecordWrite, Rejection,
     },
     location::Location,
     paxos_jobs::{PaxosResult, Proposal, AcceptorVote},
@@ -355,7 +355,7 @@ impl Replica {
         self.quarantined_count += u64::from(matches!(job, Job::Quarantine(..)));
         let writes = !matches!(job, Job::Read | Job::ReadDurable | Job::ReadLatest);
         if writes && self.pending_write_bytes >= limits.store_bytes_max {
-            return self.refuse_at_limit(caller, location, Limit::StoreQueueBytes);
+            return self.reject_at_limit(caller, location, Limit::StoreQueueBytes);
         }
         if let Some(entry) = self.active_keys.remove(&location) {
             return self.submit_to_active(limits, tickets, location, entry, caller, job);
@@ -377,7 +377,7 @@ impl Replica {
                 self.job_results.push_back((caller, location, JobResult::Read(record_state)));
             }
             _ if self.active_keys.len() >= limits.replica_keys_max => {
-                self.refuse_at_limit(caller, location, Limit::ReplicaKeys);
+                self.reject_at_limit(caller, location, Limit::ReplicaKeys);
             }
             Some(record_state) => self.run_jobs(
                 tickets,
@@ -397,7 +397,7 @@ impl Replica {
             None => {
                 let mut entry = Box::new(ActiveKey::loading());
                 if let Some(limit) = self.queue_limit(limits, &entry, &job) {
-                    return self.refuse_at_limit(caller, location, limit);
+                    return self.reject_at_limit(caller, location, limit);
                 }
                 self.load_key(tickets, location.clone(), caller.is_background(&job));
                 self.enqueue(&mut entry, caller, job);
@@ -407,13 +407,13 @@ impl Replica {
     }
 
     /// Refuses a job because a limit is reached.
-    pub(crate) fn refuse_at_limit(&mut self, caller: Caller, location: Location, limit: Limit) {
-        self.refuse_job(caller, location, Refusal::Limit(limit));
+    pub(crate) fn reject_at_limit(&mut self, caller: Caller, location: Location, limit: Limit) {
+        self.reject_job(caller, location, Rejection::Limit(limit));
     }
 
     /// Refuses a job for the given reason.
-    pub(crate) fn refuse_job(&mut self, caller: Caller, location: Location, why: Refusal) {
-        self.job_results.push_back((caller, location, JobResult::Refused(why)));
+    pub(crate) fn reject_job(&mut self, caller: Caller, location: Location, why: Rejection) {
+        self.job_results.push_back((caller, location, JobResult::Rejected(why)));
     }
 
     /// Empties the cache and ends all watches, because the store may have lost records.
@@ -538,9 +538,9 @@ impl Replica {
                 Caller::BulkItem(..) | Caller::Expiry(_) | Caller::AntiEntropy(_)
             );
             if location.is_hint()
-                && let Some(limit) = self.hints.refusing_limit(&job)
+                && let Some(limit) = self.hints.exceeded_limit(&job)
             {
-                self.refuse_at_limit(caller, location.clone(), limit);
+                self.reject_at_limit(caller, location.clone(), limit);
                 continue;
             }
             // A cached state does not prove that the record is still on disk. Read it again first.
@@ -611,7 +611,7 @@ impl Replica {
         match job {
             // These jobs compare with the durable record, so they would miss a pending change. Refuse them.
             Job::DeleteIfUnchanged(..) | Job::Quarantine(..) | Job::Gc(_) if !is_idle => {
-                self.refuse_job(caller, location.clone(), Refusal::PreconditionFailed);
+                self.reject_job(caller, location.clone(), Rejection::PreconditionFailed);
                 JobWait::No
             }
             Job::Read | Job::ReadDurable => {
@@ -682,7 +682,7 @@ impl Replica {
                     waits
                 }
                 Err(why) => {
-                    self.refuse_job(caller, location.clone(), why);
+                    self.reject_job(caller, location.clone(), why);
                     JobWait::No
                 }
             },
@@ -721,7 +721,7 @@ impl Replica {
     ) -> JobWait {
         let local = entry.latest.version_set();
         if !merge.incoming.complete_delta(&merge.base, local) {
-            self.refuse_job(caller, location.clone(), Refusal::BaseMissing);
+            self.reject_job(caller, location.clone(), Rejection::BaseMissing);
             return JobWait::No;
         }
         if merge.incoming.ballot().is_some() || local.is_some_and(|record_state| record_state.ballot().is_some()) {
@@ -730,7 +730,7 @@ impl Replica {
         let received = match self.merge_received(location, local, merge.incoming) {
             Ok(received) => received,
             Err(error) => {
-                self.refuse_job(caller, location.clone(), error.into());
+                self.reject_job(caller, location.clone(), error.into());
                 return JobWait::No;
             }
         };

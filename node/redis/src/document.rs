@@ -58,12 +58,12 @@ pub(crate) fn check_supported(name: &str, step: &KeyCommand) -> Result<(), Reply
             Ok(())
         }
         KeyEffect::NeedsValue | KeyEffect::Replaces | KeyEffect::NeedsPresence | KeyEffect::Adds(_) => {
-            Err(refusal(name))
+            Err(unsupported(name))
         }
     }
 }
 
-pub(crate) fn refusal(name: &str) -> Reply {
+pub(crate) fn unsupported(name: &str) -> Reply {
     Reply::error(&format!(
         "'{name}' is not possible in a document bucket; nothing was applied. Change fields with \
          HSET and HDEL, or use a bucket in strong mode"

@@ -70,7 +70,7 @@ impl BucketKind {
         match (self.is_sorted, self.mode) {
             (true, _) => Err(sorted_bucket_error(name)),
             (false, Mode::Counter) => Err(counter_bucket_error(name)),
-            (false, Mode::Document) => Err(document::refusal(name)),
+            (false, Mode::Document) => Err(document::unsupported(name)),
             (false, Mode::Siblings | Mode::Lww | Mode::Strong) => Ok(()),
         }
     }
@@ -109,7 +109,7 @@ impl BucketKind {
         // A document has its fields in one record. Like a string, it is the item with the empty sort key.
         if self.is_sorted && !(is_document && command.has(Flag::Hash)) {
             match command.sorted_support {
-                SortedSupport::Refused => return Err(sorted_bucket_error(command.name)),
+                SortedSupport::Unsupported => return Err(sorted_bucket_error(command.name)),
                 SortedSupport::Range(_) => return Ok(CommandPlan::RangeQueries),
                 SortedSupport::Items(item, split) => {
                     return self.plan_items(command, item, split, argv);

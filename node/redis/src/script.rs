@@ -120,19 +120,19 @@ fn parse_shebang(source: &[u8]) -> Result<(Option<bool>, &[u8]), Reply> {
     let (line, body) = source.split_at(end.ok_or_else(|| Reply::error("Invalid script shebang"))?);
     let line = String::from_utf8_lossy(line);
     let mut words = line.split_ascii_whitespace();
-    let refuse = |what: &str, word: &str| Reply::error(&format!("{what}: {word}"));
+    let reject = |what: &str, word: &str| Reply::error(&format!("{what}: {word}"));
     if let Some(engine) = words.next().filter(|engine| *engine != "#!lua") {
-        return Err(refuse("Unexpected engine in script shebang", engine));
+        return Err(reject("Unexpected engine in script shebang", engine));
     }
     let mut writes = true;
     for option in words {
         let flags = option.strip_prefix("flags=");
-        let flags = flags.ok_or_else(|| refuse("Unknown lua shebang option", option))?;
+        let flags = flags.ok_or_else(|| reject("Unknown lua shebang option", option))?;
         for flag in flags.split_terminator(',') {
             if flag == "no-writes" {
                 writes = false;
             } else if !IGNORED_FLAGS.contains(&flag) {
-                return Err(refuse("Unexpected flag in script shebang", flag));
+                return Err(reject("Unexpected flag in script shebang", flag));
             }
         }
     }

@@ -738,8 +738,8 @@ impl Host {
     /// which the node refuses new requests.
     pub(super) fn begin_stop(&self) -> tokio::time::Instant {
         self.close_inbox();
-        let refuses = self.drive_node(|inner, now| inner.node.shut_down(now));
-        self.clock.to_tokio_instant(refuses)
+        let rejects_at = self.drive_node(|inner, now| inner.node.shut_down(now));
+        self.clock.to_tokio_instant(rejects_at)
     }
 
     /// The number of requests that have no answer yet.

@@ -26,7 +26,7 @@ mod openapi;
 mod page;
 mod proxy;
 mod query;
-mod refusal;
+mod error;
 mod server;
 mod bucket_size;
 mod write_timeout;
@@ -53,7 +53,7 @@ use tokio::{net::TcpListener, sync::watch};
 
 pub(super) use self::frontend::{HttpFrontend, HttpSettings};
 use self::{
-    refusal::{HttpError, NeedsAuditEntry, NeedsErrorCount},
+    error::{HttpError, NeedsAuditEntry, NeedsErrorCount},
     url_params::KeyPath,
     frontend::HttpState,
 };
@@ -196,8 +196,8 @@ async fn health_ready(State(web): HttpState, request: Request) -> Result<(Status
 /// Tells a load balancer whether this node is ready and reaches a majority of the ring, or of its site if
 /// that can work alone.
 async fn health_quorum(State(web): HttpState) -> (StatusCode, String) {
-    if let Some(refusal) = not_ready(&web, None) {
-        return refusal;
+    if let Some(rejection) = not_ready(&web, None) {
+        return rejection;
     }
     let (members, unreachable) = web.host.member_reachability();
     let reached = members - unreachable.len();
@@ -255,8 +255,8 @@ async fn check_request(
             http_allowed_hosts in node.toml";
         return HttpError::new(StatusCode::FORBIDDEN, "denied", message).into_response();
     }
-    if let Err(refusal) = web.check_site(request.headers()) {
-        return refusal.into_response();
+    if let Err(rejection) = web.check_site(request.headers()) {
+        return rejection.into_response();
     }
     if web.host.tracer.is_some()
         && let Some(parent) = traces::parent_in(request.headers())
@@ -289,7 +289,7 @@ async fn finalize_response(State(web): HttpState, request: Request, next: Next) 
             .and_then(|given| Some(given.to_str().ok()?.split_once(' ')?.1));
         let action = format!("HTTP {method} {}", path.unwrap_or_default());
         web.host
-            .audit_refusal(token.unwrap_or_default(), action.trim_end(), why);
+            .audit_rejection(token.unwrap_or_default(), action.trim_end(), why);
     }
     web.host
         .metrics

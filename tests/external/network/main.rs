@@ -243,12 +243,12 @@ fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_i
 
     // Now the node knows that it is in the minority, so it refuses without trying.
     lan.wait_until_up(2, &MINORITY);
-    let refused = lan.run(2, &["ring", "commit", &lost]);
-    assert_eq!(refused.exit, 5, "{}", refused.json);
-    let message = refused.json["error"]["message"]
+    let rejected = lan.run(2, &["ring", "commit", &lost]);
+    assert_eq!(rejected.exit, 5, "{}", rejected.json);
+    let message = rejected.json["error"]["message"]
         .as_str()
         .expect("a message");
-    assert_eq!(refused.json["error"]["code"], "unavailable");
+    assert_eq!(rejected.json["error"]["code"], "unavailable");
     assert!(
         message.contains("2 of 5 members of the ring are up") && message.contains("--force"),
         "{message}"

@@ -134,12 +134,12 @@ fn a_bucket_that_is_dropped_during_a_backup_is_not_mixed_with_its_successor() {
         fs::write(folder.join("unfinished.json"), manifest.to_string()).unwrap();
     }
     fs::write(dev.dir.path().join("cut/day.1.jsonl.gz"), "").unwrap();
-    dev.refused(1, "internal", &["backup", "cut"]);
+    dev.fails(1, "internal", &["backup", "cut"]);
     let file = dev.dir.path().join("flipped/day.1.jsonl.gz");
     let mut bytes = fs::read(&file).unwrap();
     bytes[20] ^= 1;
     fs::write(file, bytes).unwrap();
-    dev.refused(1, "internal", &["backup", "flipped"]);
+    dev.fails(1, "internal", &["backup", "flipped"]);
     dev.ok(&["bucket", "drop", "day", "--yes"]);
     let named = dev.run(&["backup", "named", "--bucket", "day"]);
     assert_eq!(named.json["error"]["code"], "unknown_bucket");
@@ -158,7 +158,7 @@ fn a_restore_keeps_the_settings_of_a_bucket_and_may_exceed_its_limits() {
         dev.ok(&["put", "default", "k", value]);
     }
     dev.ok(&["backup", "b"]);
-    dev.refused(
+    dev.fails(
         2,
         "invalid_argument",
         &["restore", "b", "--as", "no name", "--dry-run"],
@@ -252,7 +252,7 @@ fn a_partial_restore_changes_only_the_selected_keys_and_reports_missing_ones() {
         dev.run(&words("restore b --bucket partly --prefix c")).exit,
         1
     );
-    dev.refused(2, "invalid_argument", &words("restore b --key a"));
+    dev.fails(2, "invalid_argument", &words("restore b --key a"));
 }
 
 #[test]

@@ -21,7 +21,7 @@ const BO_SECRET: &str = "AGE-SECRET-KEY-1PSQW4AQF68VR5YFAX0Q44SNTZW4KZMDUJ0JQC8T
 
 /// Runs a command that must fail, say `why`, and print no escape character.
 #[track_caller]
-fn refused(dev: &DevCluster, line: &str, why: &str) {
+fn assert_fails(dev: &DevCluster, line: &str, why: &str) {
     let output = dev.text_command(&words(line)).output().unwrap();
     let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(
@@ -78,9 +78,9 @@ fn a_forged_backup_reaches_nothing_outside_its_directory() {
         let forged = forge_backup(&dev, |manifest| {
             *manifest.pointer_mut(field).unwrap() = value;
         });
-        refused(&dev, "backup show forged", "backup.json is damaged");
+        assert_fails(&dev, "backup show forged", "backup.json is damaged");
         fs::rename(forged.join("backup.json"), forged.join("unfinished.json")).unwrap();
-        refused(&dev, "backup forged", "unfinished.json is damaged");
+        assert_fails(&dev, "backup forged", "unfinished.json is damaged");
     }
 
     let since = |target: &str, id: &Value| {
@@ -89,7 +89,7 @@ fn a_forged_backup_reaches_nothing_outside_its_directory() {
         })
     };
     since("forged", &json!("forged"));
-    refused(&dev, "backup verify forged", "forms a cycle");
+    assert_fails(&dev, "backup verify forged", "forms a cycle");
     let id = &dev.ok(&words("backup show good")).json["id"];
     symlink("good", dev.dir.path().join("link")).unwrap();
     for target in [
@@ -100,7 +100,7 @@ fn a_forged_backup_reaches_nothing_outside_its_directory() {
         "\x1b[2J",
     ] {
         since(target, id);
-        refused(&dev, "backup verify forged", "--base");
+        assert_fails(&dev, "backup verify forged", "--base");
         dev.ok(&words("backup verify forged --base good"));
     }
 
@@ -113,7 +113,7 @@ fn a_forged_backup_reaches_nothing_outside_its_directory() {
         let file = forge_backup(&dev, |_| {}).join(name);
         fs::remove_file(&file).unwrap();
         symlink(good.join(name), &file).unwrap();
-        refused(&dev, line, name);
+        assert_fails(&dev, line, name);
         fs::remove_file(&file).unwrap();
         assert!(
             Command::new("mkfifo")
@@ -122,7 +122,7 @@ fn a_forged_backup_reaches_nothing_outside_its_directory() {
                 .unwrap()
                 .success()
         );
-        refused(&dev, line, name);
+        assert_fails(&dev, line, name);
     }
     let hard = dev.dir.path().join("hard");
     fs::create_dir(&hard).unwrap();
@@ -139,7 +139,7 @@ fn without_the_feature_an_encrypted_backup_fails_and_writes_nothing() {
     fs::write(dev.dir.path().join("recipients"), ANNA_PUBLIC).unwrap();
     for option in [&format!("-r {ANNA_PUBLIC}"), "-R recipients"] {
         let backup = format!("backup monday --bucket secrets {option}");
-        refused(&dev, &backup, "--features encryption");
+        assert_fails(&dev, &backup, "--features encryption");
         assert!(!dev.dir.path().join("monday").exists());
     }
 }
@@ -156,8 +156,8 @@ fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key(
     dev.ok(&words("bucket create slow --r 3"));
     dev.ok(&words("put slow k v --w 3"));
     dev.ok(&words("put default old first --w 3"));
-    refused(&dev, "backup monday -R nobody", "no public key");
-    refused(&dev, "backup monday -R anna", "expected a public key");
+    assert_fails(&dev, "backup monday -R nobody", "no public key");
+    assert_fails(&dev, "backup monday -R anna", "expected a public key");
 
     // The backup waits for the stopped node when it comes to the second bucket.
     dev.node("stop", 3);
@@ -172,9 +172,9 @@ fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key(
     backup.kill().unwrap();
     backup.wait().unwrap();
     dev.node("start", 3);
-    refused(&dev, "backup monday", "is encrypted");
-    refused(&dev, "backup monday -R both", "--identity");
-    refused(
+    assert_fails(&dev, "backup monday", "is encrypted");
+    assert_fails(&dev, "backup monday -R both", "--identity");
+    assert_fails(
         &dev,
         &format!("backup monday -r {BO_PUBLIC} -i bo"),
         "other recipients",
@@ -182,7 +182,7 @@ fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key(
     dev.ok(&words("backup monday -R both -i bo"));
 
     dev.ok(&words("put default new second"));
-    refused(&dev, "backup tuesday --since monday -i bo", "--recipient");
+    assert_fails(&dev, "backup tuesday --since monday -i bo", "--recipient");
     dev.ok(&words(&format!(
         "backup tuesday --since monday -i bo -r {ANNA_PUBLIC}"
     )));
@@ -193,8 +193,8 @@ fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key(
             "{file:?}"
         );
     }
-    refused(&dev, "backup show tuesday", "--identity");
-    refused(&dev, "restore tuesday -i bo", "other keys");
+    assert_fails(&dev, "backup show tuesday", "--identity");
+    assert_fails(&dev, "restore tuesday -i bo", "other keys");
     let shown = dev.ok(&words("backup show tuesday -i anna")).json;
     assert_eq!(shown["buckets"][0]["files"][0]["records"], 1);
     dev.ok(&words("restore tuesday -i anna --bucket default --as copy"));
@@ -205,7 +205,7 @@ fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key(
     let mut bytes = fs::read(&file).unwrap();
     bytes.pop();
     fs::write(file, bytes).unwrap();
-    refused(
+    assert_fails(
         &dev,
         "backup verify tuesday -i anna",
         "damaged: default old",
@@ -221,5 +221,5 @@ fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key(
     let mixed = dev.output(&words("backup mixed --since plain -R both"));
     assert!(String::from_utf8_lossy(&mixed.stderr).contains("is not encrypted"));
     fs::rename(path("plain/backup.json"), path("plain/unfinished.json")).unwrap();
-    refused(&dev, "backup plain -R both", "is not encrypted");
+    assert_fails(&dev, "backup plain -R both", "is not encrypted");
 }

@@ -42,8 +42,8 @@ fn patch_on_the_command_line(dev: &DevCluster) {
         );
         assert!(piped.status.success(), "{piped:?}");
         assert_eq!(parse_output(&piped).json.get("value"), None);
-        dev.refused(2, "invalid_argument", &words(&format!("patch {key} [1]")));
-        dev.refused(
+        dev.fails(2, "invalid_argument", &words(&format!("patch {key} [1]")));
+        dev.fails(
             6,
             "conflict",
             &words(&format!("patch {key} {{}} --if-absent")),
@@ -65,8 +65,8 @@ fn patch_on_the_command_line(dev: &DevCluster) {
     assert_eq!(unread.json()["siblings"][0]["value"], r#"{"c":3,"d":4}"#);
     dev.ok(&words("delete copy k --blind"));
     assert_eq!(dev.run(&words("get copy k")).exit, 3);
-    dev.refused(6, "conflict", &words("patch exact k {} --if-version 1"));
-    let other = dev.refused(2, "invalid_argument", &words("patch default k {}"));
+    dev.fails(6, "conflict", &words("patch exact k {} --if-version 1"));
+    let other = dev.fails(2, "invalid_argument", &words("patch default k {}"));
     assert!(other.json.to_string().contains("document"), "{other:?}");
 }
 

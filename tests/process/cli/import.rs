@@ -107,9 +107,9 @@ fn files_that_only_look_like_keys_and_values_are_refused() {
         (&["formats"], b"PK\x03\x04\0\tx\n", "not UTF-8 text"),
         (&["formats"], b"id\tcity\n7\tOslo\n", "--key"),
     ] {
-        let refused = import(&dev, args, input);
-        assert_eq!(refused.exit, 2);
-        assert!(refused.json.to_string().contains(why), "{}", refused.json);
+        let rejected = import(&dev, args, input);
+        assert_eq!(rejected.exit, 2);
+        assert!(rejected.json.to_string().contains(why), "{}", rejected.json);
     }
     assert!(dev.output(&["keys", "formats"]).stdout.is_empty());
 }
@@ -219,9 +219,9 @@ fn redis_clients_read_an_imported_snapshot_with_its_types_and_expiry() {
         (b"", "redis", "truncated"),
         (RDB_SNAPSHOT, "counters", "counters"),
     ] {
-        let refused = import_file(bytes, &[bucket]);
-        assert_eq!(refused.exit, 2);
-        assert!(refused.json.to_string().contains(why), "{}", refused.json);
+        let rejected = import_file(bytes, &[bucket]);
+        assert_eq!(rejected.exit, 2);
+        assert!(rejected.json.to_string().contains(why), "{}", rejected.json);
     }
     assert!(dev.output(&["keys", "redis"]).stdout.is_empty());
 

@@ -209,8 +209,8 @@ fn the_ca_and_the_secret_of_tokens_are_replaced_under_load() {
 
     // The client "trusting" accepts the nodes, but its own certificate is of the old CA.
     for client in ["old", "trusting"] {
-        let refused = cluster.run_as(client, "get default cart");
-        assert_eq!(refused.code(), "denied", "{client}: {}", refused.json);
+        let rejected = cluster.run_as(client, "get default cart");
+        assert_eq!(rejected.code(), "denied", "{client}: {}", rejected.json);
     }
     assert_eq!(cluster.http_statuses(&old_token), [401; 3]);
     assert_eq!(cluster.http_statuses(&new_token), [200; 3]);
@@ -253,9 +253,9 @@ fn a_rotation_that_misses_a_node_is_noticed_before_it_locks_that_node_out() {
     });
     step_without_n3("sign");
     wait_until("n3 may not stop", || {
-        let refused = cluster.run_as("cluster", &check);
-        refused.exit == 6
-            && refused
+        let rejected = cluster.run_as("cluster", &check);
+        rejected.exit == 6
+            && rejected
                 .json
                 .to_string()
                 .contains("n3 would be unable to reconnect to n1, n2")
@@ -353,12 +353,12 @@ fn init_writes_sites_zones_and_names_and_overwrites_nothing() {
         "init b --out cluster/ca",
         "init b --out cluster/client.toml",
     ] {
-        let refused = run(again);
-        assert_eq!(refused.exit, 2);
+        let rejected = run(again);
+        assert_eq!(rejected.exit, 2);
         assert!(
-            refused.json.to_string().contains("Nothing was written"),
+            rejected.json.to_string().contains("Nothing was written"),
             "{}",
-            refused.json
+            rejected.json
         );
     }
     assert_eq!(read("ca/ca.key"), key);

@@ -35,11 +35,11 @@ fn a_node_added_to_a_running_cluster_takes_its_share_and_comes_back_after_a_kill
     let added = dev.ok(&["dev", "add"]);
     assert_eq!(added.json["node"], "n4");
     let waiting = to_string_pairs(&[("n1", "up"), ("n2", "up"), ("n3", "up"), ("n4", "joining")]);
-    let refused = dev.run_on(4, &["get", "default", "k0", "--timeout", "2s"]);
+    let rejected = dev.run_on(4, &["get", "default", "k0", "--timeout", "2s"]);
     assert!(
-        refused.json.to_string().contains("ring stage join n4"),
+        rejected.json.to_string().contains("ring stage join n4"),
         "{}",
-        refused.json
+        rejected.json
     );
     // A client that asks the waiting node first continues with its next seed.
     let (first, second) = (dev.address(4), dev.address(1));
@@ -300,12 +300,12 @@ fn whether_nodes_may_stop_is_asked_before_they_are() {
         (&bucket["name"], &bucket["least_replicas"]),
         (&"default".into(), &2.into())
     );
-    let two = dev.refused(6, "conflict", &["cluster", "check", "--down", "n2,n3"]);
+    let two = dev.fails(6, "conflict", &["cluster", "check", "--down", "n2,n3"]);
     assert_eq!(two.json["error"]["buckets"][0]["writes"], false);
-    dev.refused(2, "invalid_argument", &["cluster", "check", "--down", "n9"]);
+    dev.fails(2, "invalid_argument", &["cluster", "check", "--down", "n9"]);
     // The check whether a node may be stopped counts a killed node as down before gossip has noticed.
     dev.node("kill", 1);
-    let late = dev.refused(6, "conflict", &["cluster", "check", "--down", "n2"]);
+    let late = dev.fails(6, "conflict", &["cluster", "check", "--down", "n2"]);
     let message = late.json["error"]["message"].as_str().unwrap();
     assert!(
         message.contains("n1 is down or not responding"),

@@ -26,13 +26,13 @@ fn a_cluster_that_cannot_start_leaves_nothing_and_can_be_tried_again() {
     wait_for_forks();
     assert_eq!(dev.start_nodes().exit, 0);
     dev.ok(&["put", "default", "k", "v"]);
-    dev.refused(2, "invalid_argument", &["dev", "--detach", "--nodes", "5"]);
+    dev.fails(2, "invalid_argument", &["dev", "--detach", "--nodes", "5"]);
 
     // A directory with foreign files must not be touched.
     let home = dev.dir.path().join("home");
     fs::create_dir(&home).unwrap();
     fs::write(home.join("letter"), "dear").unwrap();
-    dev.refused(
+    dev.fails(
         2,
         "invalid_argument",
         &["dev", "--detach", "--fresh", "--dir", "home"],
@@ -148,7 +148,7 @@ fn options_come_from_the_environment_too_and_verbose_tells_more() {
     let addresses = [dev.address(1), dev.address(2)];
     let both = ["--node", &addresses[0], "--node", &addresses[1], "--pin"];
     let both = [&both[..], &["get", "options", "k"]].concat();
-    dev.refused(2, "invalid_argument", &both);
+    dev.fails(2, "invalid_argument", &both);
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn a_cluster_is_looked_after_by_the_command_line() {
         dev.ok(&["cluster", "check", "--down", "n2"]).json["ok"],
         true
     );
-    let both = dev.refused(6, "conflict", &["cluster", "check", "--down", "n2,n3"]);
+    let both = dev.fails(6, "conflict", &["cluster", "check", "--down", "n2,n3"]);
     let bucket = &both.json["error"]["buckets"][0];
     assert_eq!(
         (&bucket["reads"], &bucket["sloppy"]),

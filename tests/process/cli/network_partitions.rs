@@ -40,8 +40,8 @@ fn a_network_partition_separates_nodes_but_not_clients_and_outlasts_restarts() {
 #[test]
 fn cuts_add_up_and_a_new_node_joins_the_largest_side() {
     let dev = DevCluster::start();
-    dev.refused(2, "invalid_argument", &["dev", "cut", "n1,n2,n3"]);
-    dev.refused(2, "invalid_argument", &["dev", "cut", "n4"]);
+    dev.fails(2, "invalid_argument", &["dev", "cut", "n1,n2,n3"]);
+    dev.fails(2, "invalid_argument", &["dev", "cut", "n4"]);
     dev.ok(&["dev", "cut", "n3"]);
     dev.ok(&["dev", "add"]);
     let cut = dev.ok(&["dev", "cut", "n1"]);
@@ -56,12 +56,12 @@ fn a_node_that_other_machines_can_reach_cannot_be_cut() {
     let listen = format!("0.0.0.0:{}", dev.ports.quic(1).port());
     let config = "quorate-dev/node1/node.toml";
     let serve = ["serve", "--config", config, "--listen", &listen];
-    let refused = dev.refused(2, "invalid_argument", &serve);
-    assert!(refused.json.to_string().contains("dev_cut_file"));
+    let rejected = dev.fails(2, "invalid_argument", &serve);
+    assert!(rejected.json.to_string().contains("dev_cut_file"));
 
     // A node without `dev_cut_file` would ignore a network partition, so `dev cut` must refuse to make one.
     let file = dev.path("node1/node.toml");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, text.replace("dev_cut_file", "# dev_cut_file")).unwrap();
-    dev.refused(2, "invalid_argument", &["dev", "cut", "n3"]);
+    dev.fails(2, "invalid_argument", &["dev", "cut", "n3"]);
 }

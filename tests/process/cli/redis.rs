@@ -70,11 +70,11 @@ fn a_database_is_created_only_by_an_admin_and_has_three_replicas_on_one_node() {
         BufReader::new(stream).lines().nth(1).unwrap().unwrap()
     };
     for (role, command) in [("read", "GET k"), ("read", "DBSIZE"), ("write", "SET k v")] {
-        let refusal = ask(role, command);
-        assert!(refusal.starts_with("-NOPERM"), "{refusal}");
-        assert!(refusal.contains("quorate bucket create redis"), "{refusal}");
+        let rejection = ask(role, command);
+        assert!(rejection.starts_with("-NOPERM"), "{rejection}");
+        assert!(rejection.contains("quorate bucket create redis"), "{rejection}");
     }
-    dev.refused(2, "unknown_bucket", &["bucket", "show", "redis"]);
+    dev.fails(2, "unknown_bucket", &["bucket", "show", "redis"]);
     assert_eq!(ask("admin", "GET k"), "$-1");
     assert_eq!(ask("write", "SET k v"), "+OK");
     assert!(ask("read", "SCRIPT FLUSH").starts_with("-NOPERM"));

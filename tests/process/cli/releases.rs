@@ -160,12 +160,12 @@ fn finalize(dev: &DevCluster, engine_suffix: &str) {
 #[test]
 fn unfinalized_data_directory_is_rejected_unchanged() {
     let dev = prepare("0.3.0");
-    super::engines::check_refused(&dev, "quorate cluster finalize");
+    super::engines::assert_start_fails(&dev, "quorate cluster finalize");
 
     // An interrupted finalization has raised the format, but not the cluster version.
     fs::write(dev.path("node1/data/FORMAT"), "quorate store 4\n").unwrap();
     let serve = words("serve --config quorate-dev/node1/node.toml");
-    let error = dev.refused(2, "invalid_argument", &serve).json.to_string();
+    let error = dev.fails(2, "invalid_argument", &serve).json.to_string();
     assert!(error.contains("quorate cluster finalize"), "{error}");
 }
 

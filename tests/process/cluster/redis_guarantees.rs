@@ -100,8 +100,8 @@ fn a_transaction_on_several_keys_is_refused_by_default() {
     let dev = DevCluster::with_nodes(1);
     let mut redis = RedisClient::open_ready(&dev, 1);
     let mut other = RedisClient::open_ready(&dev, 1);
-    let refusal = last_reply(&mut redis, "MULTI, SET a 1, SET b 1").to_string();
-    assert!(refusal.contains("redis_multi"), "{refusal}");
+    let rejection = last_reply(&mut redis, "MULTI, SET a 1, SET b 1").to_string();
+    assert!(rejection.contains("redis_multi"), "{rejection}");
     assert!(has_prefix(&redis.call("EXEC"), "-EXECABORT"));
     assert_eq!(redis.call("EXISTS a b"), 0);
 

@@ -49,10 +49,10 @@ fn published_messages_reach_all_nodes_in_order() {
         assert!(old.read() == json!(["message", "news.a", payload]));
         assert!(new.read() == json!([">", "pmessage", "news.*", "news.a", payload]));
     }
-    let refusal = publisher
+    let rejection = publisher
         .call(&format!("PUBLISH news.a {}", large.repeat(4)))
         .to_string();
-    assert!(refusal.contains("nothing was published"), "{refusal}");
+    assert!(rejection.contains("nothing was published"), "{rejection}");
 
     assert_eq!(old.call("UNSUBSCRIBE"), json!(["unsubscribe", "news.a", 0]));
     assert_eq!(old.call("ECHO yes"), "yes");

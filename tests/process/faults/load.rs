@@ -16,13 +16,13 @@ fn nodes_with_several_threads_lose_nothing() {
         let text = std::fs::read_to_string(&file).unwrap();
         let start = |threads: usize| std::fs::write(&file, format!("threads = {threads}\n{text}"));
         start(0).unwrap();
-        let refused = dev.refused(
+        let rejected = dev.fails(
             2,
             "invalid_argument",
             &["serve", "--config", file.to_str().unwrap()],
         );
         assert!(
-            refused
+            rejected
                 .json
                 .to_string()
                 .contains("threads must be 1 to 256")

@@ -16,7 +16,7 @@ async fn a_revoked_certificate_loses_its_connections_also_after_a_renewal() {
     dev.ok(&words("access grant app --read default"));
     let profile = fs::read_to_string(dev.path("client.toml")).unwrap();
     fs::write(dev.path("app.toml"), profile.replace("client/", "app/")).unwrap();
-    dev.refused(
+    dev.fails(
         7,
         "denied",
         &words("put default k v --profile quorate-dev/app.toml"),
@@ -40,12 +40,12 @@ async fn a_revoked_certificate_loses_its_connections_also_after_a_renewal() {
         tokio::time::timeout(WAIT_MAX, closed).await,
         Ok(ErrorCode::Denied)
     );
-    let refused = dev.refused(
+    let rejected = dev.fails(
         7,
         "denied",
         &words("get default k --profile quorate-dev/app.toml"),
     );
-    assert!(refused.json.to_string().contains("revoked"));
+    assert!(rejected.json.to_string().contains("revoked"));
 
     // A member's connections end in both directions.
     dev.ok(&words(

@@ -341,7 +341,7 @@ fn check_all_routes_have_rows(admin: &HttpClient) {
 }
 
 fn check_http(client: &HttpClient, user: &str, rights: &[Permission]) {
-    let refusal = if rights.contains(&Login) { 403 } else { 401 };
+    let rejection = if rights.contains(&Login) { 403 } else { 401 };
     for (required, route, methods, parameters) in HTTP_ROWS {
         for method in words(methods) {
             let is_allowed = rights.contains(required);
@@ -352,10 +352,10 @@ fn check_http(client: &HttpClient, user: &str, rights: &[Permission]) {
                 0
             };
             let status = super::http_status(client, method, &path(route, parameters), length);
-            let refused = matches!(status, 401 | 403).then_some(status);
+            let rejected = matches!(status, 401 | 403).then_some(status);
             assert_eq!(
-                refused,
-                (!is_allowed).then_some(refusal),
+                rejected,
+                (!is_allowed).then_some(rejection),
                 "{user}: {method} {route} {parameters}: {status}"
             );
         }
@@ -398,7 +398,7 @@ fn redis_rows(admin: &mut RedisClient) -> Vec<(Permission, String)> {
 }
 
 fn check_redis(dev: &DevCluster, token: &str, user: &str, rights: &[Permission], rows: &[(Permission, String)]) {
-    let refusal = if rights.contains(&Login) {
+    let rejection = if rights.contains(&Login) {
         format!("-NOPERM User {user} ")
     } else {
         "-NOAUTH".to_owned()
@@ -413,7 +413,7 @@ fn check_redis(dev: &DevCluster, token: &str, user: &str, rights: &[Permission],
         let is_right = if rights.contains(required) {
             !has_prefix(&reply, "-NOPERM") && !has_prefix(&reply, "-NOAUTH")
         } else {
-            has_prefix(&reply, &refusal)
+            has_prefix(&reply, &rejection)
         };
         assert!(is_right, "{user}: {command}: {reply}");
     }

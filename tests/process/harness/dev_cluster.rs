@@ -276,7 +276,7 @@ impl DevCluster {
 
     /// Runs a command that must fail with this exit code and error code, and with a message.
     #[track_caller]
-    pub fn refused(&self, exit: i32, code: &str, args: &[&str]) -> CliResult {
+    pub fn fails(&self, exit: i32, code: &str, args: &[&str]) -> CliResult {
         let result = self.run(args);
         let json = &result.json;
         assert_eq!((result.exit, result.code()), (exit, code), "{args:?}: {json}");

@@ -60,11 +60,11 @@ fn items_are_written_paged_and_found() {
         web.get("/index/chat/by-author?eq=%ff", &[]).json()["items"],
         json!([])
     );
-    for refused in [
+    for rejected in [
         "/index/chat/by-author?skipped=true&eq=bo",
         "/items/chat/room?skipped=true",
     ] {
-        assert_eq!(web.get(refused, &[]).status, 400);
+        assert_eq!(web.get(rejected, &[]).status, 400);
     }
     assert_eq!(web.delete("/kv/chat/room?sort=a", &[]).status, 200);
     assert_eq!(
@@ -139,12 +139,12 @@ fn a_remove_that_cannot_read_gives_advice_that_works() {
     dev.ok(&words("dev cut n3"));
     let web = HttpClient::new(&dev, 3);
     let run = |line| dev.run_on(3, &words(line));
-    for refusal in [
+    for rejection in [
         run("remove sets k m --w 1").json,
         web.delete("/kv/sets/k?sort=m&w=1", &[]).json(),
     ] {
         let advice = "read with a lower r, and delete with that context";
-        assert!(refusal.to_string().contains(advice), "{refusal}");
+        assert!(rejection.to_string().contains(advice), "{rejection}");
     }
     assert_eq!(run("get sets k --sort m --r 1").exit, 0);
     assert_eq!(run("remove sets k m --w 1 --context last").exit, 0);

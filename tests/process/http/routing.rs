@@ -35,7 +35,7 @@ fn a_key_may_be_a_parameter_and_no_empty_or_repeated_one_widens_a_request() {
         assert_eq!(web.get(path, &[]).status, 400, "{path}");
     }
     for name in [".", "..", "_batch"] {
-        dev.refused(2, "invalid_argument", &["bucket", "create", name]);
+        dev.fails(2, "invalid_argument", &["bucket", "create", name]);
     }
 
     let delete = format!("{item}&op=delete");
@@ -76,15 +76,15 @@ fn a_node_lists_all_nodes_and_serves_only_its_own_site_and_listed_origins() {
     }
     assert_eq!(web.without_token().get("/v1/nodes", &[]).status, 401);
 
-    let refused = web.put(
+    let rejected = web.put(
         "/kv/default/k",
         b"v",
         &[("X-Quorate-Site", "us"), ("Origin", SHOP_ORIGIN)],
     );
-    assert_eq!(refused.status, 421);
-    assert_eq!(refused.code(), "wrong_site");
-    assert_eq!(refused.header("x-quorate-site"), Some("eu"));
-    assert_eq!(refused.header("access-control-allow-origin"), Some(SHOP_ORIGIN));
+    assert_eq!(rejected.status, 421);
+    assert_eq!(rejected.code(), "wrong_site");
+    assert_eq!(rejected.header("x-quorate-site"), Some("eu"));
+    assert_eq!(rejected.header("access-control-allow-origin"), Some(SHOP_ORIGIN));
     assert_eq!(
         web.get("/kv/default/k", &[("X-Quorate-Site", "eu")]).status,
         404

@@ -4,7 +4,7 @@ use quorate_harness::{DevCluster, http::HttpClient, words};
 use serde_json::{Value, json};
 
 #[track_caller]
-fn assert_refused(response: &Value, name: &str, case: &str) {
+fn assert_rejected(response: &Value, name: &str, case: &str) {
     assert_eq!(
         response["error"]["code"], "invalid_argument",
         "{case}: {response}"
@@ -24,12 +24,12 @@ fn check_every_route(web: &HttpClient) {
             let method = method.to_uppercase();
             let case = format!("{method} {path}");
             let response = web.request(&method, &format!("{path}?dry_run=true"), &[], b"");
-            assert_refused(&response.json(), "dry_run", &case);
+            assert_rejected(&response.json(), "dry_run", &case);
             let with_body = || web.request(&method, &path, &[], br#"{"dry_run": true}"#).json();
             if operation["requestBody"].is_null() {
-                assert_refused(&with_body(), "body", &case);
+                assert_rejected(&with_body(), "body", &case);
             } else if operation["requestBody"]["content"]["application/json"].is_object() {
-                assert_refused(&with_body(), "dry_run", &case);
+                assert_rejected(&with_body(), "dry_run", &case);
             }
         }
     }
@@ -49,7 +49,7 @@ fn check_single_requests(web: &HttpClient) {
         ("GET", "/feed/bucket?token=a", "token"),
     ] {
         let body = if name == "body" { "50" } else { "" };
-        assert_refused(
+        assert_rejected(
             &web.request(method, path, &[], body.as_bytes()).json(),
             name,
             path,
@@ -64,7 +64,7 @@ fn check_single_requests(web: &HttpClient) {
         );
         web.send_raw(format!("{head}{chunks}0\r\n\r\n").as_bytes())
     };
-    assert_refused(&chunked("DELETE", "1\r\na\r\n").json(), "body", "chunked");
+    assert_rejected(&chunked("DELETE", "1\r\na\r\n").json(), "body", "chunked");
     assert_eq!(chunked("GET", "").status, 200);
     // An escaped name is the same parameter, so this deletes another item.
     assert_eq!(
@@ -95,12 +95,12 @@ fn check_batches(web: &HttpClient) {
         for name in words(names) {
             let operation =
                 json!({ "op": op, "bucket": "bucket", "key": "key", name: fields[name] });
-            assert_refused(&web.send_in_batch(&operation), name, op);
+            assert_rejected(&web.send_in_batch(&operation), name, op);
         }
     }
     let delete = json!({ "op": "delete", "bucket": "bucket", "key": "key" });
     let batch = json!({ "operations": [delete, { "amount": 1 }] }).to_string();
-    assert_refused(
+    assert_rejected(
         &web.post("/kv/_batch", batch.as_bytes()).json(),
         "amount",
         "batch",

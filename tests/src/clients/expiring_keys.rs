@@ -140,7 +140,7 @@ impl WriteOutcome {
     /// Returns `None` if the outcome is unknown.
     fn of(result: &CallOutcome) -> Option<Self> {
         match result.response() {
-            None => matches!(result, CallOutcome::Refused).then_some(Self::Failed),
+            None => matches!(result, CallOutcome::ConnectionRefused).then_some(Self::Failed),
             Some(Response::Error(error))
                 if matches!(error.code, ErrorCode::Conflict | ErrorCode::NotFound) =>
             {

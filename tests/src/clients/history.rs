@@ -135,7 +135,7 @@ pub struct Op {
     /// How often the client has sent this write, including retries.
     pub attempts: u32,
     /// The number of attempts that were refused and certainly had no effect.
-    pub refused: u32,
+    pub rejections: u32,
     /// Whether the write is acknowledged, refused or still unknown.
     pub outcome: OpStatus,
     /// Whether a client used this write's operation id for another write.

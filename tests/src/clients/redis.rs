@@ -107,8 +107,8 @@ fn to_op_result(action: &RegisterOp, reply: Reply) -> Option<OpResult> {
         (RegisterOp::Get, Reply::Bulk(value)) => Some(OpResult::Value(Some(value), None)),
         (RegisterOp::Get, Reply::Nil) => Some(OpResult::Value(None, None)),
         (RegisterOp::Increment(_), Reply::Integer(sum)) => Some(OpResult::Applied(None, Some(sum))),
-        (_, Reply::Nil) => Some(OpResult::Refused),
-        (_, Reply::Error(error)) if error.starts_with("ERR") => Some(OpResult::Refused),
+        (_, Reply::Nil) => Some(OpResult::Rejected),
+        (_, Reply::Error(error)) if error.starts_with("ERR") => Some(OpResult::Rejected),
         (_, Reply::Error(_)) => None,
         _ => Some(OpResult::Applied(None, None)),
     }

@@ -357,7 +357,7 @@ impl World {
             return;
         };
         let key = &mut keys[number];
-        let is_rejected = matches!(outcome, CallOutcome::Refused)
+        let is_rejected = matches!(outcome, CallOutcome::ConnectionRefused)
             || matches!(outcome.response(), Some(Response::Error(error))
                 if error.code != ErrorCode::UnknownOutcome);
         let is_written = matches!(outcome.response(), Some(Response::Written(_)));

@@ -536,7 +536,7 @@ impl World {
             return Ok(());
         };
         let is_last = open.serial == attempt.serial && !open.is_backing_off;
-        let is_refusal = |code| {
+        let is_rejection = |code| {
             code == ErrorCode::Conflict
                 || code == ErrorCode::NotFound && open.action == RegisterOp::Renew
         };
@@ -564,10 +564,10 @@ impl World {
             Response::Written(reply) => OpResult::Applied(reply.version, reply.number),
             // A refusal ends the operation only if it is definite, or answers the latest retry. Otherwise a
             // later retry may still take effect.
-            Response::Error(error) if is_refusal(error.code) && (is_last || error.definite) => {
-                OpResult::Refused
+            Response::Error(error) if is_rejection(error.code) && (is_last || error.definite) => {
+                OpResult::Rejected
             }
-            Response::Error(error) if is_refusal(error.code) || EXPECTED_ERRORS.contains(&error.code) => {
+            Response::Error(error) if is_rejection(error.code) || EXPECTED_ERRORS.contains(&error.code) => {
                 return Ok(());
             }
             // `check_op_id_date` has judged this refusal.
@@ -624,7 +624,7 @@ impl World {
             return;
         }
         let certain = match outcome {
-            CallOutcome::Refused => true,
+            CallOutcome::ConnectionRefused => true,
             CallOutcome::Silence => false,
             CallOutcome::Response(response, _) => {
                 !matches!(&**response, Response::Error(error) if error.code == ErrorCode::UnknownOutcome)

@@ -97,7 +97,7 @@ pub enum CallOutcome {
     /// the returned context covers.
     Response(Box<Response>, Option<ReadContext>),
     /// The node could not be reached, so it certainly did not receive the request.
-    Refused,
+    ConnectionRefused,
     /// No answer before the client gave up.
     Silence,
 }
@@ -108,7 +108,7 @@ impl CallOutcome {
     pub fn response(&self) -> Option<&Response> {
         match self {
             Self::Response(response, _) => Some(response),
-            Self::Refused | Self::Silence => None,
+            Self::ConnectionRefused | Self::Silence => None,
         }
     }
 }
@@ -552,7 +552,7 @@ impl Workload {
     pub fn write(&mut self, client: usize, index: OpIndex, history: &mut History) -> Attempt {
         let timeout_ms = self.timeout_ms();
         let op = &mut history.ops[index.index()];
-        let retry = op.refused < op.attempts;
+        let retry = op.rejections < op.attempts;
         op.attempts += 1;
         if op.outcome == OpStatus::NotApplied {
             op.outcome = OpStatus::Unknown;
@@ -649,7 +649,7 @@ impl Workload {
                     self.retry_chance(response)
                 }
             }
-            CallOutcome::Refused | CallOutcome::Silence => self.options.retry,
+            CallOutcome::ConnectionRefused | CallOutcome::Silence => self.options.retry,
         };
         let Call::Write(index) = attempt.call else {
             return None;
@@ -792,7 +792,7 @@ impl Op {
             acked_sites: 0,
             lost_site: 0,
             attempts: 0,
-            refused: 0,
+            rejections: 0,
             outcome: OpStatus::Unknown,
             reuse: IdReuse::No,
             dots: Vec::new(),

@@ -21,7 +21,7 @@ use crate::{
     faults::nemesis::{Corruption, Fault},
     oracle::read_consistency::ReadOracle,
     process::{Input, PlannedCrash},
-    world::{Event, FaultEnd, REFUSAL, RESTART_DELAY, World, disk::Disk},
+    world::{Event, FaultEnd, CONNECTION_ERROR_DELAY, RESTART_DELAY, World, disk::Disk},
 };
 
 /// The time between two client requests of the burst that precedes a power cut, in nanoseconds.
@@ -529,7 +529,7 @@ impl World {
             // The connection breaks, and the client notices soon.
             let serial = waiting.attempt.serial;
             self.queue
-                .push(self.now + REFUSAL, Event::ClientOutcome(serial, CallOutcome::Silence));
+                .push(self.now + CONNECTION_ERROR_DELAY, Event::ClientOutcome(serial, CallOutcome::Silence));
         }
         if let Some(duration) = duration {
             let fault_end = FaultEnd::Start(node);

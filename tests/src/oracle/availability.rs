@@ -36,7 +36,7 @@ impl NodeCount {
 
 /// Returns whether an error says that too few nodes answered, or that they had no space.
 #[must_use]
-pub fn is_refusal(error: &ErrorBody) -> bool {
+pub fn is_unavailable(error: &ErrorBody) -> bool {
     let no_space = error.limit == Some(Limit::DiskFull);
     matches!(
         error.code,
@@ -73,7 +73,7 @@ pub fn check_absence(key: u32, reply: &GetReply, at: u64) -> CheckResult {
 }
 
 /// Checks that a request was refused only because too few nodes were healthy.
-pub fn refused(
+pub fn check_rejection(
     node: &str,
     key: u32,
     healthy: NodeCount,

@@ -37,7 +37,7 @@ pub struct BucketOracle {
     change_epochs: BTreeMap<u32, u64>,
     drop_epochs: BTreeMap<String, BTreeSet<u64>>,
     requests: BTreeMap<u32, RequestedChange>,
-    refused: BTreeSet<u32>,
+    rejected: BTreeSet<u32>,
     confirmed_epoch: u64,
     epoch: u64,
 }
@@ -133,7 +133,7 @@ impl BucketOracle {
             ));
         }
         let change_id = new.value_bytes_max;
-        if self.refused.contains(&change_id) {
+        if self.rejected.contains(&change_id) {
             return fail(format!("{new:?} is what a node said would not be"));
         }
         if old.is_some_and(|old| (old.n, &old.placed, old.mode) != (new.n, &new.placed, new.mode)) {
@@ -184,7 +184,7 @@ impl BucketOracle {
         if code == ErrorCode::UnknownOutcome {
             return Ok(());
         }
-        self.refused.insert(change_id);
+        self.rejected.insert(change_id);
         match self.change_epochs.get(&change_id) {
             None => Ok(()),
             Some(epoch) => {

@@ -81,7 +81,7 @@ fn check_precondition(history: &History, session: &ReadOracle, index: OpIndex, l
 
 /// Checks that a write was refused for its precondition only if that precondition could really have been
 /// false.
-pub fn refused(
+pub fn check_rejection(
     history: &mut History,
     session: &ReadOracle,
     index: OpIndex,

@@ -20,7 +20,7 @@ pub fn minted(history: &History, index: OpIndex, at: u64) -> CheckResult {
 }
 
 /// Checks that a write was refused for its context only if the context was forged.
-pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {
+pub fn check_rejection(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {
     if code != ErrorCode::BadContext || history.op(index).forged_context.is_some() {
         return Ok(());
     }

@@ -12,10 +12,10 @@ const GUARANTEE: &str = "unknown outcome (P6, W17)";
 
 /// Records an attempt that was answered with an error other than `unknown_outcome`, and checks that a
 /// refused operation has no dot.
-pub fn refused(history: &mut History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {
+pub fn check_rejection(history: &mut History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {
     let op = &mut history.ops[index.index()];
-    op.refused += 1;
-    if op.refused < op.attempts || op.outcome != OpStatus::Unknown {
+    op.rejections += 1;
+    if op.rejections < op.attempts || op.outcome != OpStatus::Unknown {
         return Ok(());
     }
     op.outcome = OpStatus::NotApplied;

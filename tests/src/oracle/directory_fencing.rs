@@ -10,7 +10,7 @@ const GUARANTEE: &str = "identity (P1)";
 /// Reports that the members shut out (fenced) a node's data directory as outdated, although it was never
 /// restored, copied or truncated.
 #[must_use]
-pub fn refused(node: &str, at: u64) -> Violation {
+pub fn wrongly_fenced(node: &str, at: u64) -> Violation {
     let detail = format!("{node} is fenced, and goes on from its last life");
     Violation::new(GUARANTEE, at, detail)
 }

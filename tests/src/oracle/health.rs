@@ -15,14 +15,14 @@ use quorate_core::{message::Message, node::Node};
 use quorate_ring::ClusterConfig;
 use quorate_wire::{Cause, Condition, ErrorBody, ErrorCode, Limit, Request, Response};
 
-use self::failure_causes::{FailureCause, Refusals, RequestRoute, crdt_key};
+use self::failure_causes::{FailureCause, RejectionStreak, RequestRoute, crdt_key};
 use crate::{
     clients::{
         history::{Op, index_of},
         workload::{Attempt, Call},
     },
     oracle::{
-        availability::{NodeCount, GUARANTEE, is_refusal, refused, check_not_stalled, unreadable_key},
+        availability::{NodeCount, GUARANTEE, is_unavailable, check_rejection, check_not_stalled, unreadable_key},
         excuse, excuse_if,
         read_consistency::PendingRead,
     },
@@ -69,7 +69,7 @@ pub struct Health {
     /// Since when each link has been open, by sender and receiver.
     links: Vec<Vec<Option<u64>>>,
     /// When each node last reached one of its resource limits.
-    refused_at: Vec<Option<u64>>,
+    overloaded_at: Vec<Option<u64>>,
     /// When the health of a node or a link last changed.
     changed_at: u64,
     /// When the ring last changed.
@@ -81,7 +81,7 @@ pub struct Health {
     /// By serial number of a write, the justified rejections that coordinators have sent to its node.
     rejections: BTreeMap<u64, Vec<String>>,
     /// The excused refusals that no success has followed yet.
-    refusals: BTreeMap<RequestRoute, Refusals>,
+    streaks: BTreeMap<RequestRoute, RejectionStreak>,
     /// The number of requests that succeeded while enough nodes were healthy, so that a failure would have
     /// been a bug.
     pub required_successes: u64,
@@ -114,20 +114,20 @@ impl Health {
         Self {
             nodes: vec![NodeHealth::default(); nodes],
             links: vec![vec![None; nodes]; nodes],
-            refused_at: vec![None; nodes],
+            overloaded_at: vec![None; nodes],
             changed_at: 0,
             ring_changed_at: 0,
             adoptions: vec![BTreeMap::new(); nodes],
             cancelled: BTreeSet::new(),
             rejections: BTreeMap::new(),
-            refusals: BTreeMap::new(),
+            streaks: BTreeMap::new(),
             required_successes: 0,
         }
     }
 
     /// Records that a node has reached one of its limits.
-    pub fn refuses(&mut self, node: usize, now: u64) {
-        self.refused_at[node] = Some(now);
+    pub fn record_overload(&mut self, node: usize, now: u64) {
+        self.overloaded_at[node] = Some(now);
     }
 
     /// Records whether a node is registered. Call this before it handles an input.
@@ -282,7 +282,7 @@ impl World {
             || self.has_unreliable_link(&nodes, since)
             || nodes
                 .iter()
-                .any(|node| self.health.refused_at[*node] >= Some(since))
+                .any(|node| self.health.overloaded_at[*node] >= Some(since))
     }
 
     /// Returns whether no fault has given `node` a reason to do without `replica` for the write `op`.
@@ -295,7 +295,7 @@ impl World {
             && !self.has_unreliable_link(&pair, since)
             && pair.into_iter().all(|node| {
                 self.is_healthy(node, HealthLevel::HasSpace, since)
-                    && self.health.refused_at[node] < Some(since)
+                    && self.health.overloaded_at[node] < Some(since)
                     && !self.health.was_unregistered(node, since)
             })
     }
@@ -306,7 +306,7 @@ impl World {
         let is_checked = self.plain_key(&attempt.call).is_some()
             || crdt_key(&attempt.request).is_some()
             || matches!(attempt.call, Call::Feed(_));
-        if is_checked && matches!(response, Response::Error(error) if is_refusal(error)) {
+        if is_checked && matches!(response, Response::Error(error) if is_unavailable(error)) {
             excuse(
                 GUARANTEE,
                 "the asked node is not registered, or lacks the newest ring",
@@ -316,7 +316,7 @@ impl World {
 
     /// Checks the refusal of a request whose quorum `promised` does not model: a conditional write, or a
     /// request that needs another site. It must succeed soon if all owners are healthy.
-    fn check_wide_refusal(&mut self, node: usize, key: u32, waiting: &OpenRequest, error: &ErrorBody) {
+    fn check_unmodelled_rejection(&mut self, node: usize, key: u32, waiting: &OpenRequest, error: &ErrorBody) {
         let since = waiting
             .deadline
             .saturating_sub(waiting.attempt.timeout + SETTLE_TIME);
@@ -334,7 +334,7 @@ impl World {
     }
 
     /// Checks a node's answer: a request may be refused only if too few nodes were healthy.
-    pub(crate) fn check_refusal_of(&mut self, node: usize, waiting: &OpenRequest, response: &Response) {
+    pub(crate) fn check_availability(&mut self, node: usize, waiting: &OpenRequest, response: &Response) {
         let is_read = matches!(waiting.attempt.call, Call::Read(_));
         let error = if let Response::Error(error) = response {
             // This is the response that the client asked for.
@@ -347,7 +347,7 @@ impl World {
                 return self.check_final_read_error(node, waiting, error);
             }
             // `check_op_id_date` judges whether the key may have forgotten a write.
-            if !is_refusal(error) || error.limit == Some(Limit::RememberedOperations) {
+            if !is_unavailable(error) || error.limit == Some(Limit::RememberedOperations) {
                 return;
             }
             let is_rejected = self.health.quotes_rejection(waiting.attempt.serial, error);
@@ -363,14 +363,14 @@ impl World {
             None
         };
         if let Some(target) = crdt_key(&waiting.attempt.request) {
-            return self.check_majority_refusal(node, target, waiting, error);
+            return self.check_majority_rejection(node, target, waiting, error);
         }
         let Some(key) = self.plain_key(&waiting.attempt.call) else {
             return;
         };
         let route = RequestRoute::of(node, key.into(), waiting);
         if error.is_none() {
-            self.health.refusals.remove(&route);
+            self.health.streaks.remove(&route);
         }
         // A site serves by itself what asks for no other site, in a bucket with three replicas there.
         let is_local = !self.options.sites.is_on()
@@ -379,7 +379,7 @@ impl World {
         let has_condition = |index| self.history.op(index).condition != Condition::None;
         if !is_local || matches!(waiting.attempt.call, Call::Write(index) if has_condition(index)) {
             if let Some(error) = error {
-                self.check_wide_refusal(node, key, waiting, error);
+                self.check_unmodelled_rejection(node, key, waiting, error);
             }
             return;
         }
@@ -423,7 +423,7 @@ impl World {
                     return self.excuse_refusal(GUARANTEE, route, cause, error);
                 }
                 let name = &self.processes[node].name;
-                let result = refused(name, key, healthy, needed, error, self.now);
+                let result = check_rejection(name, key, healthy, needed, error, self.now);
                 self.record_check(result);
             }
             None if cause.is_none() => {
@@ -589,7 +589,7 @@ impl World {
         let is_member = self.rings.newest().ring.member(id).is_some();
         let harmed = |node: &usize| self.is_damaged(*node, read.key, began);
         let is_busy = !self.options.has_default_limits()
-            && self.health.refused_at.iter().any(|at| *at >= Some(began));
+            && self.health.overloaded_at.iter().any(|at| *at >= Some(began));
         let has_cause = !is_final_check
             || !is_member
             || is_busy
@@ -724,13 +724,13 @@ mod tests {
         let owners = &story.world.layout.owners[0];
         let forwarder = (0..5).find(|node| !owners.contains(node));
         let forwarder = forwarder.expect("three of five nodes are owners");
-        let refused = (0..=super::SIBLINGS_MAX).find_map(|_| {
+        let rejected = (0..=super::SIBLINGS_MAX).find_map(|_| {
             let op = story.prepare_write(0, false, None, Condition::None);
             let serial = story.start_write(forwarder, op);
             let code = story.await_result(serial).code();
             (code == Some(ErrorCode::TooManySiblings)).then_some((op, serial))
         });
-        let (op, serial) = refused.expect("blind writes reach a limit");
+        let (op, serial) = rejected.expect("blind writes reach a limit");
         let seen = story.get(forwarder, 0, 3).context();
         assert_eq!(story.put(forwarder, 0, Some(seen)).1.code(), None);
         story.wait(1_000);

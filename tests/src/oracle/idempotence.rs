@@ -22,7 +22,7 @@ pub const OP_ID_WINDOW: usize = 32;
 pub(super) const OP_ID_FORGOTTEN: &str = "the id of a write that was applied twice may be forgotten";
 
 /// Checks that a write is refused for a reused operation id only if the id was reused.
-pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {
+pub fn check_rejection(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {
     if code != ErrorCode::OpIdReused || history.op(index).reuse != IdReuse::No {
         return Ok(());
     }

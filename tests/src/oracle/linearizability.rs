@@ -59,14 +59,14 @@ pub enum OpResult {
     /// of an increment.
     Applied(Option<u64>, Option<i64>),
     /// The write was refused, because its precondition does not hold.
-    Refused,
+    Rejected,
 }
 
 impl OpResult {
     const fn version(&self) -> Option<u64> {
         match self {
             Self::Value(_, version) | Self::Applied(version, _) => *version,
-            Self::Refused => None,
+            Self::Rejected => None,
         }
     }
 
@@ -76,7 +76,7 @@ impl OpResult {
         match self {
             Self::Value(value, _) => Self::Value(value, None),
             Self::Applied(_, number) => Self::Applied(None, number),
-            Self::Refused => Self::Refused,
+            Self::Rejected => Self::Rejected,
         }
     }
 }
@@ -176,18 +176,18 @@ impl RegisterState {
                     ends.push(done(self.write(value.clone()), None));
                 }
                 if !must {
-                    ends.push((self.clone(), OpResult::Refused));
+                    ends.push((self.clone(), OpResult::Rejected));
                 }
                 ends
             }
             RegisterOp::Patch(patch, condition) => {
                 let (may, must) = self.satisfies(*condition);
                 let value = patched(self.value.as_deref(), patch).filter(|_| may);
-                let refused = (!must || value.is_none()).then(|| (self.clone(), OpResult::Refused));
+                let rejected = (!must || value.is_none()).then(|| (self.clone(), OpResult::Rejected));
                 let applied = value.map(|value| done(self.write_keeping_ttl(value), None));
-                applied.into_iter().chain(refused).collect()
+                applied.into_iter().chain(rejected).collect()
             }
-            RegisterOp::Renew if self.value.is_none() => vec![(self.clone(), OpResult::Refused)],
+            RegisterOp::Renew if self.value.is_none() => vec![(self.clone(), OpResult::Rejected)],
             RegisterOp::Renew => vec![done(self.write(self.value.clone()), None)],
             RegisterOp::DeleteIfPresent if self.value.is_none() => vec![done(self.clone(), None)],
             RegisterOp::DeleteIfPresent => vec![done(self.write(None), None)],
@@ -200,7 +200,7 @@ impl RegisterState {
                 let stored = self.value.as_deref().map_or(Some(0), parse_number);
                 match stored.and_then(|stored| stored.checked_add(*by)) {
                     Some(sum) => vec![done(self.write_keeping_ttl(sum.to_string().into()), Some(sum))],
-                    None => vec![(self.clone(), OpResult::Refused)],
+                    None => vec![(self.clone(), OpResult::Rejected)],
                 }
             }
             RegisterOp::Append(more) => {

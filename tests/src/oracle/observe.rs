@@ -109,9 +109,9 @@ impl World {
                 false
             }
             NodeEvent::StoreFailed { .. } => true,
-            NodeEvent::Refused { .. } => {
-                self.refusals += 1;
-                self.health.refuses(node, self.now);
+            NodeEvent::Rejected { .. } => {
+                self.limit_hits += 1;
+                self.health.record_overload(node, self.now);
                 false
             }
             NodeEvent::TreeCorrected { leaves } => self.check_tree_correction(node, *leaves),
@@ -215,7 +215,7 @@ impl World {
     fn check_fenced(&mut self, node: usize) -> bool {
         if !self.tampered_dirs.contains(&node) {
             let name = &self.processes[node].name;
-            self.record_check(Err(directory_fencing::refused(name, self.now)));
+            self.record_check(Err(directory_fencing::wrongly_fenced(name, self.now)));
         }
         false
     }
@@ -326,13 +326,13 @@ impl World {
     ) -> Result<Option<ReadContext>, Violation> {
         match (&attempt.call, response) {
             (Call::Write(index), Response::Error(error)) => {
-                contexts::refused(&self.history, *index, error.code, self.now)?;
-                idempotence::refused(&self.history, *index, error.code, self.now)?;
+                contexts::check_rejection(&self.history, *index, error.code, self.now)?;
+                idempotence::check_rejection(&self.history, *index, error.code, self.now)?;
                 let history = &mut self.history;
                 let session = &self.read_oracle;
-                conditional_writes::refused(history, session, *index, error.code, self.now)?;
+                conditional_writes::check_rejection(history, session, *index, error.code, self.now)?;
                 if error.code != ErrorCode::UnknownOutcome {
-                    definite_failures::refused(&mut self.history, *index, error.code, self.now)?;
+                    definite_failures::check_rejection(&mut self.history, *index, error.code, self.now)?;
                 }
                 Ok(None)
             }
@@ -704,10 +704,10 @@ impl World {
     }
 
     /// Records that a request certainly did not reach its node.
-    pub(crate) fn check_refusal(&mut self, attempt: &Attempt) {
+    pub(crate) fn record_connection_refused(&mut self, attempt: &Attempt) {
         if let Call::Write(index) = attempt.call {
             let code = ErrorCode::Unavailable;
-            let result = definite_failures::refused(&mut self.history, index, code, self.now);
+            let result = definite_failures::check_rejection(&mut self.history, index, code, self.now);
             self.record_check(result);
         }
     }

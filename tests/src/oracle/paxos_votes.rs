@@ -43,7 +43,7 @@ impl VoteOracle {
     ) -> CheckResult {
         let acceptor = self.acceptors.entry((epoch, voter)).or_default();
         let known = match vote {
-            Vote::Refused(_) => return Ok(()),
+            Vote::Rejected(_) => return Ok(()),
             Vote::Promise(accepted) => accepted.as_ref().map(|(ballot, _)| *ballot),
             Vote::Accepted => Some(ballot),
         };

@@ -34,7 +34,7 @@ pub fn has_majorities(
 
 /// Reports that a request was refused although a majority of the key's owners in each ring was healthy.
 #[must_use]
-pub fn refused(
+pub fn rejected_despite_majority(
     node: &str,
     key: &[u8],
     config: &ClusterConfig,

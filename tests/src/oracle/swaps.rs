@@ -285,10 +285,10 @@ mod tests {
             bucket: BUCKET.to_owned(),
             ..WriteRequest::default()
         });
-        let refusal = Response::Error(ErrorBody::overloaded(Limit::ClocksCompared, String::new()));
+        let rejection = Response::Error(ErrorBody::overloaded(Limit::ClocksCompared, String::new()));
         for node in 0..3 {
             world.processes[node].clock.set_offset(3_600_000);
-            world.check_swap(1, 1, &put, &refusal).unwrap();
+            world.check_swap(1, 1, &put, &rejection).unwrap();
             assert_eq!(world.swaps.oracle.has_written, node == 2);
         }
     }

@@ -67,7 +67,7 @@ pub enum Event {
         key: RecordKey,
     },
     /// This node refused a request because it had reached a limit.
-    Refused {
+    Rejected {
         /// Name of the limit.
         limit: Limit,
     },

@@ -66,7 +66,7 @@ pub(crate) struct MissingBase {
 pub(crate) struct RepairOutcome {
     pub(crate) replica: NodeId,
     /// Why the replica refused the repair; none if the replica stored it.
-    pub(crate) refusal: Option<RepairFailure>,
+    pub(crate) rejection: Option<RepairFailure>,
 }
 
 /// Why a replica did not store a repair.
@@ -98,7 +98,7 @@ pub(crate) enum InternalEvent {
     Reached(NodeId),
     /// The members have refused this node's data directory as outdated. Its completed transfers no
     /// longer count.
-    DirectoryRefused,
+    DirectoryRejected,
     /// The node cannot read the cluster configuration for this reason, and has to stop.
     UnreadableConfig(String),
     /// A quarantine has begun. All work that relies on this node's records has to stop.

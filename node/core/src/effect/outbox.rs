@@ -24,7 +24,7 @@ use crate::{
         range::{EpochFence, RangePage},
     },
     model::gc_epoch::GcEpoch,
-    replica::{JobResult, OpHandle, Refusal},
+    replica::{JobResult, OpHandle, Rejection},
     storage::{Command, Ticket, Write, gap::GapChange, identity::Identity},
 };
 
@@ -221,8 +221,8 @@ impl Outbox {
     /// Fails the delayed local writes, because a quarantine removes their records.
     pub(crate) fn fail_delayed_acks(&mut self, limit: Limit) {
         for (op, _) in std::mem::take(&mut self.delayed_acks) {
-            let refused = JobResult::Refused(Refusal::Limit(limit));
-            self.notify(op, Notice::JobDone(refused));
+            let rejected = JobResult::Rejected(Rejection::Limit(limit));
+            self.notify(op, Notice::JobDone(rejected));
         }
     }
 

@@ -61,7 +61,7 @@ use crate::{
         RpcId,
         anti_entropy::{AskRoots, TreeMessage, TreeReadiness},
     },
-    replica::{JobResult, Refusal, merkle_hash::RecordHasher},
+    replica::{JobResult, Rejection, merkle_hash::RecordHasher},
     runtime::{context::Cx, resend::ResendTimer},
     storage::{RecordKey, ScanResult, Ticket},
 };
@@ -421,7 +421,7 @@ impl AntiEntropy {
         if task == REREAD_TASK_ID {
             return self.scrub.handle_reread(cx, record_key, &done);
         }
-        if matches!(done, JobResult::Refused(Refusal::EqualDotsDiffer)) {
+        if matches!(done, JobResult::Rejected(Rejection::EqualDotsDiffer)) {
             let session = self.sessions.get(&task).map(|session| session.peer);
             let from = session.or_else(|| self.responses.get(&task).map(|response| response.from));
             cx.out.event(Event::EqualDotsDiffer {

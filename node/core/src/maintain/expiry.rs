@@ -37,7 +37,7 @@ use super::gc::{self, queue::GcQueue};
 use crate::{
     effect::notice::InternalEvent,
     model::key::successor,
-    replica::{Caller, JobResult, LocalRecord, Job, RecordChange, RecordWrite, Refusal},
+    replica::{Caller, JobResult, LocalRecord, Job, RecordChange, RecordWrite, Rejection},
     runtime::{
         context::Cx,
         derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
@@ -204,7 +204,7 @@ impl DerivedTable for Expiry {
                 return MaintenanceStep::Wait(Duration::ZERO);
             }
             // A page is damaged or abandoned, or the disk is full.
-            (Trigger::Scanned { .. } | Trigger::Due | Trigger::Refused, task) => {
+            (Trigger::Scanned { .. } | Trigger::Due | Trigger::Rejected, task) => {
                 self.schedule.insert(task, cx.now.mono + BACKOFF);
                 return MaintenanceStep::Wait(Duration::ZERO);
             }
@@ -283,7 +283,7 @@ impl Expiry {
     ) {
         let step = self.step.as_mut().expect("a step waits for its jobs");
         step.pending_jobs -= 1;
-        step.is_disk_full |= matches!(done, JobResult::Refused(Refusal::Limit(Limit::DiskFull)));
+        step.is_disk_full |= matches!(done, JobResult::Rejected(Rejection::Limit(Limit::DiskFull)));
         let work = step.rows[position];
         let local_state = match done {
             JobResult::Stored { .. } => return,
@@ -291,7 +291,7 @@ impl Expiry {
             // A record that replaces a lost one brings its own rows.
             JobResult::Read(LocalRecord::Unreadable) if cx.replica.is_unrecoverable(key) => LocalRecord::Absent,
             JobResult::Read(LocalRecord::Unreadable)
-            | JobResult::Refused(_)
+            | JobResult::Rejected(_)
             | JobResult::Coordinated { .. }
             | JobResult::GcStarted(_)
             | JobResult::Strong(_) => return self.retry(cx, work),

@@ -39,7 +39,7 @@ use crate::{
         versions::{VersionSet, VersionVector},
     },
     replica::{
-        Caller, JobResult, LocalRecord, Job, Location, OpHandle, Refusal, StoredRecord, absence_proof::RangeTracker, merkle_hash::RecordHasher,
+        Caller, JobResult, LocalRecord, Job, Location, OpHandle, Rejection, StoredRecord, absence_proof::RangeTracker, merkle_hash::RecordHasher,
     },
     runtime::{
         context::Cx,
@@ -386,10 +386,10 @@ impl HandoffOp {
             JobResult::Stored { .. } => return,
             // The hint is damaged, or was deleted while the node was indexing its hints.
             JobResult::Read(_) => Disposition::Delete(HandoffOutcome::Unreadable),
-            JobResult::Refused(Refusal::Limit(limit)) => {
+            JobResult::Rejected(Rejection::Limit(limit)) => {
                 Disposition::Keep(HandoffOutcome::Overloaded(cx.cluster.me, limit))
             }
-            JobResult::Refused(_) | JobResult::Coordinated { .. } | JobResult::GcStarted(_) | JobResult::Strong(_) => {
+            JobResult::Rejected(_) | JobResult::Coordinated { .. } | JobResult::GcStarted(_) | JobResult::Strong(_) => {
                 Disposition::Keep(HandoffOutcome::Interrupted)
             }
         });
@@ -519,6 +519,6 @@ impl LocalCopy {
     fn has_missed_gc(&self, cx: &Cx<'_>) -> bool {
         cx.replica
             .gc_epochs
-            .is_slot_refused(slot_of(self.snapshot.key.token))
+            .is_slot_rejected(slot_of(self.snapshot.key.token))
     }
 }

@@ -22,7 +22,7 @@ use crate::message::{
         AcceptLoss, AskCompaction, AskScrub, AskSlow, DiscardQuarantined, Drain, MaintenanceMessage,
         ScrubProgress,
     },
-    range::{PageRefusal, RangePage, ReadRange},
+    range::{PageRejection, RangePage, ReadRange},
     ring::{ConfirmEpoch, RingMessage},
     strong::{StrongRequest, StrongVote},
 };
@@ -69,7 +69,7 @@ pub(crate) struct StoreStagedChanges(pub(crate) Bytes);
 pub(crate) struct RaiseDirectoryVersion(pub(crate) ClusterVersion);
 
 impl Call for ReadRange {
-    type Reply = Result<RangePage, PageRefusal>;
+    type Reply = Result<RangePage, PageRejection>;
 
     fn class(&self) -> TrafficClass {
         self.kind.class()

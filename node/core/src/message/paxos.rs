@@ -34,5 +34,6 @@ pub enum Vote {
     /// The voter has accepted the value.
     Accepted,
     /// The voter has promised this higher ballot.
-    Refused(Ballot),
+    #[serde(rename = "Refused")]
+    Rejected(Ballot),
 }

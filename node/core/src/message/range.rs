@@ -28,7 +28,7 @@ pub(crate) const PAGE_BYTES: usize = 1 << 20;
 /// The most records that a node scans for one page of a transfer.
 pub(crate) const TRANSFER_PAGE_RECORDS: usize = 4_096;
 
-/// Asks for the first rows of a range. The reply is a [`RangePage`] or a [`PageRefusal`].
+/// Asks for the first rows of a range. The reply is a [`RangePage`] or a [`PageRejection`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadRange {
     /// What the rows are.
@@ -299,7 +299,7 @@ pub struct TransferredRecord {
 
 /// Why a node sends no page. All reasons but `LogTrimmed` may pass.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PageRefusal {
+pub enum PageRejection {
     /// The node reads too many pages of this kind.
     Busy,
     /// The node is being rebuilt, or the members have not accepted its data directory.
@@ -319,7 +319,7 @@ pub enum PageRefusal {
 }
 
 /// Follows the name of the node in an error message.
-impl fmt::Display for PageRefusal {
+impl fmt::Display for PageRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Busy => "too many concurrent range reads",

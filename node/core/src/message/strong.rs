@@ -53,7 +53,8 @@ pub enum StrongVote {
         n: u64,
     },
     /// Refuses a `Prepare` or `Accept`, because the owner has promised a higher Paxos round.
-    Refused {
+    #[serde(rename = "Refused")]
+    Rejected {
         /// The higher Paxos round that the owner has promised.
         promised: Round,
     },

@@ -36,7 +36,7 @@ mod version_set;
 mod version_vector;
 mod writer_table;
 
-pub(crate) use write_checks::{WriteChecks, Precondition, Refusal};
+pub(crate) use write_checks::{WriteChecks, Precondition, Rejection};
 pub(crate) use digest::digest;
 pub use digest::listing_digest;
 pub(crate) use version_set::RecentOps;

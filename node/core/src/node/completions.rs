@@ -52,7 +52,7 @@ impl Components {
                     .replica
                     .handle_written(shared.out.ticket_counter(), ticket, durable),
             },
-            Completion::DiskFull { ticket } => self.on_write_refused(shared, ticket),
+            Completion::DiskFull { ticket } => self.on_write_rejected(shared, ticket),
             Completion::Scanned {
                 ticket,
                 items,
@@ -113,8 +113,8 @@ impl Components {
     }
 
     /// Handles a write that a full disk has refused. Nothing of it was applied.
-    fn on_write_refused(&mut self, shared: &mut SharedState, ticket: Ticket) {
-        shared.out.event(Event::Refused {
+    fn on_write_rejected(&mut self, shared: &mut SharedState, ticket: Ticket) {
+        shared.out.event(Event::Rejected {
             limit: Limit::DiskFull,
         });
         let continuation = shared.out.take_continuation(ticket);
@@ -130,7 +130,7 @@ impl Components {
             Some(Continuation::Stamps) => {
                 shared.clock.on_bound_written(ticket, false);
             }
-            Some(Continuation::DerivedTable) => self.derived_tables().on_batch_refused(cx, ticket),
+            Some(Continuation::DerivedTable) => self.derived_tables().on_batch_rejected(cx, ticket),
             Some(_) => {}
             None => {
                 for _ in cx.replica.record_writes(ticket) {

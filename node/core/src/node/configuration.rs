@@ -70,7 +70,7 @@ impl Components {
         // Replan before repeating the refused requests, so that the repeats go to the new owners.
         self.gc.on_ring_changed(&mut shared.cx());
         self.operations.on_config_changed(&mut shared.cx());
-        for (from, id) in self.fencing.take_refused() {
+        for (from, id) in self.fencing.take_rejected() {
             resend_after_stale_epoch(&mut shared.cx(), &mut self.operations, from, id);
         }
         // A node that rejoins the ring quarantines its old records. Start that before handling the postponed

@@ -649,7 +649,7 @@ impl Fixture {
 
     /// Takes the handoffs that the node has sent, and returns the recipient and id of each.
     pub(crate) fn take_handoffs(&mut self) -> Vec<(NodeId, RpcId)> {
-        self.refuse_digests();
+        self.reject_digests();
         self.take_sent(|message| match message {
             Message::Handoff { id, .. } => Some(*id),
             _ => None,

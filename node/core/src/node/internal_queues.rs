@@ -127,7 +127,7 @@ impl Components {
             && self.fencing.is_write_fenced(cx, node, id, record_key)
             && is_stored
         {
-            return cx.refuse_stale_epoch(node, id);
+            return cx.reject_stale_epoch(node, id);
         }
         match caller {
             Caller::Nobody => {}
@@ -198,7 +198,7 @@ impl Components {
                 self.store_failed = true;
                 shared.out.event(Event::UnreadableConfig { reason });
             }
-            InternalEvent::DirectoryRefused => {
+            InternalEvent::DirectoryRejected => {
                 self.rebalance.restart_moves(&shared.cx(), operations);
             }
             InternalEvent::QuarantineBegan => {

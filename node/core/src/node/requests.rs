@@ -35,7 +35,7 @@ impl Components {
                 }
             }
             Err(limit) => {
-                shared.out.event(Event::Refused { limit });
+                shared.out.event(Event::Rejected { limit });
                 let response = Response::Error(overload_error(limit, &request));
                 shared.out.push(Output::Reply { id, response });
             }

@@ -176,7 +176,7 @@ impl Components {
             }
             RingMessage::StaleEpoch(bytes) => {
                 let fencing = &mut self.fencing;
-                if let Some(newer) = fencing.on_stale_refusal(cx, operations, from, id, &bytes) {
+                if let Some(newer) = fencing.on_stale_rejection(cx, operations, from, id, &bytes) {
                     agreement.learn_config(cx, directory, newer);
                 }
             }

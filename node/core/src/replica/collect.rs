@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{
     Replica,
     local_record::{LocalRecord, encode_record},
-    job::{ActiveKey, Caller, JobResult, GcRequest, Refusal},
+    job::{ActiveKey, Caller, JobResult, GcRequest, Rejection},
     location::Location,
 };
 use crate::model::versions::digest;
@@ -29,20 +29,20 @@ impl Replica {
         let stored = match &entry.durable {
             LocalRecord::Present(stored) if !stored.record.suspect => Arc::clone(stored),
             LocalRecord::Present(_) | LocalRecord::Absent | LocalRecord::Unreadable => {
-                return self.refuse_gc(location, caller);
+                return self.reject_gc(location, caller);
             }
         };
         let version_set = &stored.record.version_set;
         if stored.record.has_pending_promise() {
-            return self.refuse_gc(location, caller);
+            return self.reject_gc(location, caller);
         }
         // The record has changed since the owners voted to collect it. Collecting it would lose that write.
         if digest(version_set) != request.digest {
-            return self.refuse_gc(location, caller);
+            return self.reject_gc(location, caller);
         }
         entry.latest = match request.deletes {
             true if !version_set.is_all_tombstones() => {
-                return self.refuse_gc(location, caller);
+                return self.reject_gc(location, caller);
             }
             true => LocalRecord::Absent,
             false => encode_record(&location.key, version_set.with_pruned_vector(), false),
@@ -52,7 +52,7 @@ impl Replica {
         self.store_latest_state(tickets, entry, location, None, [(caller, None)].into());
     }
 
-    fn refuse_gc(&mut self, location: &Location, caller: Caller) {
-        self.refuse_job(caller, location.clone(), Refusal::PreconditionFailed);
+    fn reject_gc(&mut self, location: &Location, caller: Caller) {
+        self.reject_job(caller, location.clone(), Rejection::PreconditionFailed);
     }
 }

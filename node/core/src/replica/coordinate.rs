@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 use super::{
     Replica,
     local_record::{LocalRecord, encode_record},
-    job::{ActiveKey, Caller, JobResult, WriteIntent, Refusal, JobWait},
+    job::{ActiveKey, Caller, JobResult, WriteIntent, Rejection, JobWait},
     location::Location,
     size_limit::check_record_size,
 };
@@ -42,8 +42,8 @@ impl Replica {
                 self.job_results.push_back((caller, location.clone(), result));
                 waits
             }
-            Err(refusal) => {
-                self.refuse_job(caller, location.clone(), refusal);
+            Err(rejection) => {
+                self.reject_job(caller, location.clone(), rejection);
                 JobWait::No
             }
         }
@@ -54,7 +54,7 @@ impl Replica {
         entry: &mut ActiveKey,
         location: &Location,
         mut intent: WriteIntent,
-    ) -> Result<(JobResult, JobWait), Refusal> {
+    ) -> Result<(JobResult, JobWait), Rejection> {
         if location.is_hint() {
             let gc_epoch = self.gc_epoch(location.key.token);
             self.counters
@@ -62,7 +62,7 @@ impl Replica {
         }
         let suspect = entry.latest.is_suspect() && !self.damages.is_unrecoverable(&location.key);
         let merged = match (&entry.latest, &intent.base) {
-            (LocalRecord::Unreadable, None) if suspect => return Err(Refusal::Unreadable),
+            (LocalRecord::Unreadable, None) if suspect => return Err(Rejection::Unreadable),
             (latest, Some(base)) => {
                 let received = self.merge_received(location, latest.version_set(), base.clone())?;
                 // If the key is absent here and the other replicas' state is empty too, the key stays
@@ -152,9 +152,9 @@ impl Replica {
                 };
                 Ok((result, waits))
             }
-            ApplyOutcome::OpIdReused => Err(Refusal::OpIdReused),
-            ApplyOutcome::TooOld => Err(Refusal::TooOld),
-            ApplyOutcome::LeaseExhausted => Err(Refusal::Limit(Limit::EpochLease)),
+            ApplyOutcome::OpIdReused => Err(Rejection::OpIdReused),
+            ApplyOutcome::TooOld => Err(Rejection::TooOld),
+            ApplyOutcome::LeaseExhausted => Err(Rejection::Limit(Limit::EpochLease)),
         }
     }
 
@@ -164,7 +164,7 @@ impl Replica {
         location: &Location,
         local: Option<&VersionSet>,
         intent: WriteIntent,
-    ) -> Result<ApplyOutcome, Refusal> {
+    ) -> Result<ApplyOutcome, Rejection> {
         let write = intent.write;
         let admission = &intent.admission;
         let minter = &mut self.minter;
@@ -196,7 +196,7 @@ impl Replica {
         write: &VersionWrite,
         admission: &WriteChecks,
         increment: Option<IncrementArgs>,
-    ) -> Result<ApplyOutcome, Refusal> {
+    ) -> Result<ApplyOutcome, Rejection> {
         admission.check(local, write)?;
         let gc_epoch = self.gc_epoch(location.key.token);
         self.counters
@@ -225,7 +225,7 @@ impl Replica {
         mut write: VersionWrite,
         admission: &WriteChecks,
         payload: &RestorePayload,
-    ) -> Result<ApplyOutcome, Refusal> {
+    ) -> Result<ApplyOutcome, Rejection> {
         if local.is_some_and(|local| payload.is_applied(local, &write)) {
             return Ok(ApplyOutcome::AlreadyApplied);
         }

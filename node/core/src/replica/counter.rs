@@ -6,7 +6,7 @@ use quorate_wire::Limit;
 
 use super::{
     fallback_shards::{FallbackShards, LastWrite},
-    job::{WriteIntent, Refusal},
+    job::{WriteIntent, Rejection},
     location::Location,
 };
 use crate::model::{
@@ -14,7 +14,7 @@ use crate::model::{
     limits::Limits,
     versions::{
         Actor, ApplyOutcome, Dot, Minter, NewActorRule, VersionSet, VersionWrite,
-        counter::{AckState, Counter, CounterRefusal, IncrementArgs, WindowEnd, Increment},
+        counter::{AckState, Counter, CounterRejection, IncrementArgs, WindowEnd, Increment},
     },
 };
 
@@ -52,7 +52,7 @@ impl Counters {
         local: Option<&VersionSet>,
         write: &VersionWrite,
         args: Option<IncrementArgs>,
-    ) -> Result<ApplyOutcome, Refusal> {
+    ) -> Result<ApplyOutcome, Rejection> {
         let mut counter = local
             .and_then(VersionSet::counter)
             .cloned()
@@ -72,10 +72,10 @@ impl Counters {
             // As in other buckets, a delete without a context removes nothing.
             (None, None) => Ok(()),
         };
-        if admitted == Err(CounterRefusal::AlreadyApplied) {
+        if admitted == Err(CounterRejection::AlreadyApplied) {
             return Ok(ApplyOutcome::AlreadyApplied);
         }
-        admitted.map_err(Refusal::from)?;
+        admitted.map_err(Rejection::from)?;
         if self.unacknowledged.len() >= UNACKNOWLEDGED_MAX {
             // No increment leaves the list of a shard that has ended.
             minter.retire_actors();
@@ -90,10 +90,10 @@ impl Counters {
         let dot = if let Some(increment) = increment {
             if write.now_ms == 0 && local.is_some_and(VersionSet::can_expire) {
                 // This increment might join a window that has ended.
-                return Err(Refusal::Limit(Limit::ClocksCompared));
+                return Err(Rejection::Limit(Limit::ClocksCompared));
             }
             if !counter.within_shard_limit(actor, self.shards_max) {
-                return Err(Refusal::CounterFull);
+                return Err(Rejection::CounterFull);
             }
             counter.enter_window(actor, new_end);
             let dot = counter.apply_increment(
@@ -136,7 +136,7 @@ impl Counters {
         local: Option<&VersionSet>,
         counter: &Counter,
         new_end: WindowEnd,
-    ) -> Result<(Actor, Option<NewActorRule>), Refusal> {
+    ) -> Result<(Actor, Option<NewActorRule>), Rejection> {
         let proof;
         let vector = if location.is_hint() {
             proof = local.and_then(|hint| {
@@ -157,7 +157,7 @@ impl Counters {
             !nears_limit && !counter.shard_ends_after(actor, new_end)
         });
         let actor = minter.actor_for_write(vector);
-        actor.map_err(|_| Refusal::Limit(Limit::EpochLease))
+        actor.map_err(|_| Rejection::Limit(Limit::EpochLease))
     }
 
     fn increment_outcome(&self, dot: Dot) -> AckState {
@@ -190,15 +190,15 @@ impl Counters {
     }
 }
 
-impl From<CounterRefusal> for Refusal {
-    fn from(why: CounterRefusal) -> Self {
+impl From<CounterRejection> for Rejection {
+    fn from(why: CounterRejection) -> Self {
         match why {
-            CounterRefusal::AlreadyApplied | CounterRefusal::OpIdReused => Self::OpIdReused,
-            CounterRefusal::TooOld => Self::TooOld,
-            CounterRefusal::TooManyDuplicates => Self::CounterFull,
-            CounterRefusal::TooManyInFlight => Self::Limit(Limit::KeyQueue),
-            CounterRefusal::BehindContext => Self::BehindContext,
-            CounterRefusal::OutdatedContext => Self::OutdatedContext,
+            CounterRejection::AlreadyApplied | CounterRejection::OpIdReused => Self::OpIdReused,
+            CounterRejection::TooOld => Self::TooOld,
+            CounterRejection::TooManyDuplicates => Self::CounterFull,
+            CounterRejection::TooManyInFlight => Self::Limit(Limit::KeyQueue),
+            CounterRejection::BehindContext => Self::BehindContext,
+            CounterRejection::OutdatedContext => Self::OutdatedContext,
         }
     }
 }

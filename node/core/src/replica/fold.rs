@@ -3,7 +3,7 @@
 use super::{
     Replica,
     local_record::encode_record,
-    job::{ActiveKey, Caller, FoldVote, Refusal, JobWait},
+    job::{ActiveKey, Caller, FoldVote, Rejection, JobWait},
     location::Location,
 };
 use crate::model::versions::{
@@ -66,7 +66,7 @@ impl Replica {
             .filter(|_| !entry.latest.is_suspect());
         let mut counter = sound.and_then(VersionSet::counter).cloned();
         let Some(counter) = counter.take_if(change) else {
-            self.refuse_job(caller, location.clone(), Refusal::PreconditionFailed);
+            self.reject_job(caller, location.clone(), Rejection::PreconditionFailed);
             return JobWait::No;
         };
         if sound.and_then(VersionSet::counter) == Some(&counter) {

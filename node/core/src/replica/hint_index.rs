@@ -219,7 +219,7 @@ impl HintIndex {
     }
 
     /// Returns the resource limit for which the node must refuse this job on a hint, if any.
-    pub(super) fn refusing_limit(&self, job: &Job) -> Option<Limit> {
+    pub(super) fn exceeded_limit(&self, job: &Job) -> Option<Limit> {
         match job {
             Job::Merge(_) | Job::Coordinate(_) if !self.complete => Some(Limit::HintIndex),
             Job::Merge(_) | Job::Coordinate(_) if self.is_full() => Some(Limit::HintBytes),

@@ -13,7 +13,7 @@ use super::{
     location::Location,
     paxos_jobs::{PaxosResult, Proposal, AcceptorVote},
 };
-pub(crate) use crate::model::versions::Refusal;
+pub(crate) use crate::model::versions::Rejection;
 use crate::{
     message::RpcId,
     model::{
@@ -329,7 +329,7 @@ pub(crate) enum JobResult {
     GcStarted(Arc<StoredRecord>),
     /// The result of a Paxos job on a strong key.
     Strong(PaxosResult),
-    Refused(Refusal),
+    Rejected(Rejection),
 }
 
 /// A write of a record that the store has not completed.

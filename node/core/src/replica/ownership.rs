@@ -14,7 +14,7 @@ use super::{
     Replica,
     local_record::LocalRecord,
     hint_index::sync_marker,
-    job::{ActiveKey, Caller, Job, Refusal},
+    job::{ActiveKey, Caller, Job, Rejection},
     location::Location,
 };
 use crate::{
@@ -146,7 +146,7 @@ impl Replica {
             LocalRecord::Unreadable => format::decode(&location.key, record).is_err(),
         };
         if !same {
-            return self.refuse_job(caller, location.clone(), Refusal::PreconditionFailed);
+            return self.reject_job(caller, location.clone(), Rejection::PreconditionFailed);
         }
         entry.latest = LocalRecord::Absent;
         self.store_latest_state(tickets, entry, location, extra, [(caller, None)].into());

@@ -44,7 +44,7 @@ pub(crate) enum AcceptorVote {
     /// The replica has accepted the state with this ballot: the proposed one, or a later one of its round.
     Accepted(Ballot),
     /// The replica refuses, because it has promised this higher round.
-    Refused(Round),
+    Rejected(Round),
 }
 
 /// The result of a job on a strong key.

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use super::{local_record::StoredRecord, job::Refusal};
+use super::{local_record::StoredRecord, job::Rejection};
 use crate::{
     model::versions::VersionSet,
     storage::{
@@ -51,7 +51,7 @@ pub(super) fn check_record_size(
     after: &StoredRecord,
     bytes_max: usize,
     now_ms: u64,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let new = RecordSize::of(&after.record.version_set, after.bytes.len(), now_ms);
     let bytes = new.encoded.max(new.visible);
     if bytes <= bytes_max {
@@ -67,5 +67,5 @@ pub(super) fn check_record_size(
     if shows_less || stores_less {
         return Ok(());
     }
-    Err(Refusal::RecordTooLarge { bytes, bytes_max })
+    Err(Rejection::RecordTooLarge { bytes, bytes_max })
 }

@@ -18,7 +18,7 @@ use super::{
     Replica,
     damage::DamageId,
     local_record::{LocalRecord, encode_with_vote},
-    job::{ActiveKey, Caller, JobResult, Merge, Refusal, JobWait},
+    job::{ActiveKey, Caller, JobResult, Merge, Rejection, JobWait},
     location::Location,
     paxos_jobs::{PaxosResult, Proposal, AcceptorVote},
 };
@@ -102,12 +102,12 @@ impl Replica {
         &mut self,
         location: &Location,
         caller: Caller,
-        voted: Result<(AcceptorVote, bool), Refusal>,
+        voted: Result<(AcceptorVote, bool), Rejection>,
     ) -> JobWait {
         match voted {
             Ok((voted, changed)) => JobWait::ForVote(voted, changed),
             Err(why) => {
-                self.refuse_job(caller, location.clone(), why);
+                self.reject_job(caller, location.clone(), why);
                 JobWait::No
             }
         }
@@ -119,12 +119,12 @@ impl Replica {
         entry: &mut ActiveKey,
         location: &Location,
         round: Round,
-    ) -> Result<(AcceptorVote, bool), Refusal> {
+    ) -> Result<(AcceptorVote, bool), Rejection> {
         let local = self
             .acceptor_state(entry, location)
-            .ok_or(Refusal::Unreadable)?;
+            .ok_or(Rejection::Unreadable)?;
         if round < local.round_min {
-            return Ok((AcceptorVote::Refused(local.round_min), false));
+            return Ok((AcceptorVote::Rejected(local.round_min), false));
         }
         let accepted = local.vote.is_some_and(|vote| vote.accepted);
         let vote = Some(AcceptorState {
@@ -149,13 +149,13 @@ impl Replica {
         location: &Location,
         mut incoming: VersionSet,
         base: &VersionVector,
-    ) -> Result<(AcceptorVote, bool), Refusal> {
+    ) -> Result<(AcceptorVote, bool), Rejection> {
         let local = self
             .acceptor_state(entry, location)
-            .ok_or(Refusal::Unreadable)?;
-        let proposed = incoming.ballot().ok_or(Refusal::PreconditionFailed)?;
+            .ok_or(Rejection::Unreadable)?;
+        let proposed = incoming.ballot().ok_or(Rejection::PreconditionFailed)?;
         if proposed.round < local.round_min {
-            return Ok((AcceptorVote::Refused(local.round_min), false));
+            return Ok((AcceptorVote::Rejected(local.round_min), false));
         }
         // The replica may already hold this state, or a later one of the same round.
         let later = local.version_set.ballot().filter(|ours| proposed <= *ours);
@@ -168,7 +168,7 @@ impl Replica {
         } else if incoming.complete_delta(base, Some(&local.version_set)) {
             incoming
         } else {
-            return Err(Refusal::BaseMissing);
+            return Err(Rejection::BaseMissing);
         };
         let vote = Some(AcceptorState {
             promised: proposed.round,
@@ -188,10 +188,10 @@ impl Replica {
         entry: &mut ActiveKey,
         location: &Location,
         proposal: Proposal,
-    ) -> Result<(JobResult, JobWait), Refusal> {
+    ) -> Result<(JobResult, JobWait), Rejection> {
         let local = self
             .acceptor_state(entry, location)
-            .ok_or(Refusal::Unreadable)?;
+            .ok_or(Rejection::Unreadable)?;
         let promised = local.vote.map(|vote| vote.promised);
         let is_prepared = proposal.prepared.is_some();
         let ballot_hashes = apply::ballot_hashes(&local.version_set);
@@ -224,7 +224,7 @@ impl Replica {
             .iter()
             .any(|command| command.may_run_elsewhere);
         if !proposal.is_time_confirmed && (base.can_expire() || has_forgotten && is_repeated) {
-            return Err(Refusal::Limit(Limit::ClocksCompared));
+            return Err(Rejection::Limit(Limit::ClocksCompared));
         }
         let ballot = Ballot { round, n: n + 1 };
         let version_min = self.gc_epochs.of_slot(slot_of(location.key.token)).get();

@@ -175,12 +175,12 @@ impl Replica {
             return;
         };
         for (location, _) in records {
-            let (mut entry, refused) = self.take_oldest_write(&location, ticket);
+            let (mut entry, rejected) = self.take_oldest_write(&location, ticket);
             if entry.writes.is_empty() {
                 entry.latest = entry.durable.clone();
             }
-            for (caller, _) in refused.callers {
-                self.refuse_at_limit(caller, location.clone(), Limit::DiskFull);
+            for (caller, _) in rejected.callers {
+                self.reject_at_limit(caller, location.clone(), Limit::DiskFull);
             }
             self.resume_queued_jobs(tickets, location, entry);
         }

@@ -34,7 +34,7 @@ use crate::{
         quorum::Nodes,
         versions::{Stamp, VersionSet, strong::Round},
     },
-    replica::{Caller, LocalRecord, Job, Location, OpHandle, Refusal, Replica, StoredRecord},
+    replica::{Caller, LocalRecord, Job, Location, OpHandle, Rejection, Replica, StoredRecord},
     runtime::{
         governor::{Governor, RequestKind},
         read_repair::ReadRepairs,
@@ -222,7 +222,7 @@ impl Cx<'_> {
         // A read's own records do not count here, so that one of any size can be read.
         if self.load.bytes - *reserved >= bytes_max {
             let limit = Limit::RequestBytesInFlight;
-            self.out.event(Event::Refused { limit });
+            self.out.event(Event::Rejected { limit });
             let message = format!("limit {limit} is reached on this node");
             return Err(ErrorBody::overloaded(limit, message).not_applied());
         }
@@ -315,7 +315,7 @@ impl Cx<'_> {
         if self.replica.is_quarantining() {
             return self
                 .replica
-                .refuse_at_limit(caller, location, Limit::Quarantining);
+                .reject_at_limit(caller, location, Limit::Quarantining);
         }
         // Bucket ids are never reused. A late write must not bring a dropped bucket back.
         let stores_data = matches!(
@@ -330,12 +330,12 @@ impl Cx<'_> {
         if stores_data && self.cluster.catalogue.is_dropped(record_key.bucket) {
             return self
                 .replica
-                .refuse_at_limit(caller, location, Limit::BucketDropped);
+                .reject_at_limit(caller, location, Limit::BucketDropped);
         }
         let current = self.replica.gc_epoch(record_key.token);
         if job.gc_epoch().is_some_and(|read| read < current) {
-            let why = Refusal::StaleGcEpoch;
-            return self.replica.refuse_job(caller, location, why);
+            let why = Rejection::StaleGcEpoch;
+            return self.replica.reject_job(caller, location, why);
         }
         if let Job::Merge(merge) | Job::MergeSynced(merge) = &mut job
             && let Some(ballot) = merge.incoming.ballot()
@@ -529,7 +529,7 @@ impl Cx<'_> {
     }
 
     /// Refuses a message that was planned under another configuration.
-    pub(crate) fn refuse_stale_epoch(&mut self, to: NodeId, id: RpcId) {
+    pub(crate) fn reject_stale_epoch(&mut self, to: NodeId, id: RpcId) {
         let message = RingMessage::StaleEpoch(self.cluster.config.to_bytes().into());
         self.out
             .send(to, TrafficClass::Data, Message::Ring { id, message });

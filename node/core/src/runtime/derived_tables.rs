@@ -65,7 +65,7 @@ pub(crate) enum Trigger<'a> {
     /// The store has applied the requested batch.
     Written,
     /// A full disk has refused the requested batch.
-    Refused,
+    Rejected,
 }
 
 /// What the background work of a table needs next.
@@ -212,8 +212,8 @@ impl DerivedTables<'_> {
     }
 
     /// Tells a table that a full disk has refused its batch.
-    pub(crate) fn on_batch_refused(self, cx: &mut Cx<'_>, ticket: Ticket) {
-        self.resume_maintenance(cx, Trigger::Refused, WaitingFor::Write(ticket));
+    pub(crate) fn on_batch_rejected(self, cx: &mut Cx<'_>, ticket: Ticket) {
+        self.resume_maintenance(cx, Trigger::Rejected, WaitingFor::Write(ticket));
     }
 
     /// Runs the next step of each table that has waited for `arrived`.

@@ -167,12 +167,12 @@ impl ReadRepairs {
         let Some(repair) = self.running.remove(&(record_key, from)) else {
             return true;
         };
-        let refusal = match verdict {
+        let rejection = match verdict {
             WriteAck::Durable | WriteAck::Stored => None,
             WriteAck::Overloaded(limit) => Some(RepairFailure::Limit(*limit)),
             WriteAck::Failed(reason) => Some(RepairFailure::Other(reason.clone())),
         };
-        notify_waiters(out, from, repair.waiters, refusal.as_ref());
+        notify_waiters(out, from, repair.waiters, rejection.as_ref());
         true
     }
 
@@ -254,11 +254,11 @@ fn notify_waiters(
     out: &mut Outbox,
     replica: NodeId,
     waiting: impl IntoIterator<Item = OpHandle>,
-    refusal: Option<&RepairFailure>,
+    rejection: Option<&RepairFailure>,
 ) {
     for op in waiting {
-        let refusal = refusal.cloned();
-        let repaired = RepairOutcome { replica, refusal };
+        let rejection = rejection.cloned();
+        let repaired = RepairOutcome { replica, rejection };
         out.notify(op, Notice::Repaired(repaired));
     }
 }

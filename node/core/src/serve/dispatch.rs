@@ -35,11 +35,11 @@ use crate::{
 /// Returns the bytes that a request adds to the node's load. `Err` names the limit that refuses it.
 pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usize, Limit> {
     let (bytes, _) = size_and_error_suffix(request);
-    let refuses = |drains: Option<Instant>| {
+    let rejects = |drains: Option<Instant>| {
         drains.is_some_and(|since| since + cx.limits.drain_grace <= cx.now.mono)
     };
-    let drained = refuses(cx.cluster.drained_since) && is_data_request(request);
-    if failed || drained || refuses(cx.cluster.stopping_since) {
+    let drained = rejects(cx.cluster.drained_since) && is_data_request(request);
+    if failed || drained || rejects(cx.cluster.stopping_since) {
         return Err(Limit::Draining);
     }
     let waits = classify_urgency(cx, request) == RequestUrgency::LongPoll;
@@ -284,14 +284,14 @@ pub(crate) fn begin_forwarded(
     let origin = Origin::Peer { node: from, rpc };
     if let Ok(bucket) = cx.cluster.catalogue.find(&write.bucket) {
         if bucket.id != bucket_id {
-            return refuse_bucket_mismatch(cx, from, rpc, bucket_id);
+            return reject_bucket_mismatch(cx, from, rpc, bucket_id);
         }
         let token = cx.cluster.record_key(&bucket, &write.key, &[]).token;
         // The sender's GC epoch is outdated: it has missed a tombstone collection. Refuse the
         // write, which might bring a deleted value back.
         if gc_epoch < cx.replica.gc_epoch(token) {
             cx.send_gc_epoch(from, token);
-            return cx.refuse_stale_epoch(from, rpc);
+            return cx.reject_stale_epoch(from, rpc);
         }
     }
     cx.out.activity.begin_forwarded(
@@ -315,12 +315,12 @@ pub(crate) fn begin_forwarded(
 
 /// Refuses a forwarded write for the bucket `bucket_id`, whose name stands for another bucket here. A late write
 /// must not enter the successor of its bucket, and a new one must not be lost with the predecessor.
-fn refuse_bucket_mismatch(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, bucket_id: BucketId) {
+fn reject_bucket_mismatch(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, bucket_id: BucketId) {
     if cx.cluster.catalogue.info(bucket_id).is_some() {
         // One of the two nodes has not heard of a swap yet.
         cx.send_config(from);
     } else if !cx.cluster.catalogue.is_dropped(bucket_id) {
-        return cx.refuse_stale_epoch(from, rpc);
+        return cx.reject_stale_epoch(from, rpc);
     }
     let message = "the bucket was dropped and recreated, or swapped";
     let error = ErrorBody::new(ErrorCode::Unavailable, message)
@@ -359,7 +359,7 @@ fn begin_write(
         (None, Origin::Peer { node, rpc }) => {
             // The two nodes have different rings. The refusal makes the node with the older ring
             // learn the newer ring.
-            cx.refuse_stale_epoch(node, rpc);
+            cx.reject_stale_epoch(node, rpc);
             return Ok(());
         }
         (None, Origin::Client { .. } | Origin::Query { .. }) => {

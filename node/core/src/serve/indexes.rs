@@ -158,7 +158,7 @@ impl DerivedTable for Indexes {
                 MaintenanceStep::Wait(cx.governor.pause_after_step(BackgroundJob::Index, busy))
             }
             // The sweep begins again, and the build returns to its cursor.
-            Trigger::Refused => {
+            Trigger::Rejected => {
                 self.must_sweep |= matches!(self.step.take(), Some(IndexTask::Sweep(_)) | None);
                 MaintenanceStep::Wait(BACKOFF)
             }

@@ -14,7 +14,7 @@ use crate::{
     },
     message::{TrafficClass, Message, RpcId, WriteAck, fetch::Fetch},
     model::gc_epoch::GcEpoch,
-    replica::{Caller, JobResult, LocalRecord, Job, Merge, FetchOptions, OpHandle, Refusal},
+    replica::{Caller, JobResult, LocalRecord, Job, Merge, FetchOptions, OpHandle, Rejection},
     runtime::{context::Cx, operation::Operations, read_repair::RepairRecord},
     storage::{RecordKey, format},
 };
@@ -67,27 +67,27 @@ pub(crate) fn send_write_verdict(
         }
         JobResult::Stored { durable: true } => verdict_message(id, WriteAck::Durable),
         JobResult::Stored { durable: false } => verdict_message(id, WriteAck::Stored),
-        JobResult::Refused(Refusal::Limit(limit)) => {
-            cx.out.event(Event::Refused { limit });
+        JobResult::Rejected(Rejection::Limit(limit)) => {
+            cx.out.event(Event::Rejected { limit });
             verdict_message(id, WriteAck::Overloaded(limit))
         }
         // The record was read before a tombstone collection. The sender must read it again.
-        JobResult::Refused(Refusal::StaleGcEpoch) => {
+        JobResult::Rejected(Rejection::StaleGcEpoch) => {
             cx.send_gc_epoch(node, record_key.token);
             verdict_message(id, WriteAck::Overloaded(Limit::GcEpoch))
         }
-        JobResult::Refused(Refusal::BaseMissing) => Message::BaseMissing {
+        JobResult::Rejected(Rejection::BaseMissing) => Message::BaseMissing {
             id,
             key: record_key.clone(),
         },
-        JobResult::Refused(refusal) => {
-            if refusal == Refusal::EqualDotsDiffer {
+        JobResult::Rejected(rejection) => {
+            if rejection == Rejection::EqualDotsDiffer {
                 cx.out.event(Event::EqualDotsDiffer {
                     key: record_key.clone(),
                     from: node,
                 });
             }
-            verdict_message(id, WriteAck::Failed(refusal.name()))
+            verdict_message(id, WriteAck::Failed(rejection.name()))
         }
         JobResult::Read(_) | JobResult::Coordinated { .. } | JobResult::GcStarted(_) | JobResult::Strong(_) => return,
     };
@@ -165,11 +165,11 @@ pub(crate) fn respond_to_fetch(
             cx.replica
                 .build_read_reply(id, record_key, &state, omissions, accepted)
         }
-        JobResult::Refused(Refusal::Limit(limit)) => {
-            cx.out.event(Event::Refused { limit });
+        JobResult::Rejected(Rejection::Limit(limit)) => {
+            cx.out.event(Event::Rejected { limit });
             verdict_message(id, WriteAck::Overloaded(limit))
         }
-        JobResult::Refused(_)
+        JobResult::Rejected(_)
         | JobResult::Stored { .. }
         | JobResult::Coordinated { .. }
         | JobResult::GcStarted(_)

@@ -42,7 +42,7 @@ pub(crate) use self::{
 };
 use crate::{
     effect::{event::Event, notice::Notice},
-    replica::{JobResult, LocalRecord, Job, Refusal},
+    replica::{JobResult, LocalRecord, Job, Rejection},
     runtime::{
         context::{Cx, Origin},
         operation::{Flow, Input, Operation, Operations, GcSlots, OpTags},
@@ -137,12 +137,12 @@ impl WriteOp {
                     return self.reply_if_quorum_met(cx);
                 }
                 // The local disk has rejected the record, but W other nodes may still store it.
-                JobResult::Refused(Refusal::Limit(limit)) => cx.out.event(Event::Refused { limit }),
+                JobResult::Rejected(Rejection::Limit(limit)) => cx.out.event(Event::Rejected { limit }),
                 JobResult::Read(LocalRecord::Present(latest)) if applied.is_included_in(&latest) => {
                     replication.resend_newer_record(cx, &latest.bytes);
                 }
                 JobResult::Coordinated { .. } => unreachable!("a write creates at most one version"),
-                JobResult::Read(_) | JobResult::Refused(_) | JobResult::GcStarted(_) | JobResult::Strong(_) => {}
+                JobResult::Read(_) | JobResult::Rejected(_) | JobResult::GcStarted(_) | JobResult::Strong(_) => {}
             },
             (WritePhase::Replicating(replication, applied), Notice::MissingBase(missing)) => {
                 let newer = missing
@@ -168,8 +168,8 @@ impl WriteOp {
         {
             let applied = AppliedWrite::new(cx, &self.coordinator.write, stored, dot, rule, changes);
             self.phase = replicate(cx, &self.coordinator, applied, delta.as_ref());
-        } else if let JobResult::Refused(refusal) = done {
-            let next = apply::on_rejected(cx, &mut self.coordinator, &refusal);
+        } else if let JobResult::Rejected(rejection) = done {
+            let next = apply::on_rejected(cx, &mut self.coordinator, &rejection);
             return self.proceed(cx, next);
         }
         self.wait()

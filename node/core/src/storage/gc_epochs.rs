@@ -39,7 +39,7 @@ pub(crate) struct GcEpochs {
     left_ring_at: u64,
     /// The slots in which tombstones were collected since this node left the ring, each with the GC epoch
     /// that another node reported. Other nodes refuse this node's old records in these slots.
-    refused: LiteMap<u8, GcEpoch>,
+    rejected_slots: LiteMap<u8, GcEpoch>,
 }
 
 impl Default for GcEpochs {
@@ -48,7 +48,7 @@ impl Default for GcEpochs {
             durable: vec![GcEpoch::ZERO; SLOTS],
             pending: vec![GcEpoch::ZERO; SLOTS],
             left_ring_at: 0,
-            refused: LiteMap::new(),
+            rejected_slots: LiteMap::new(),
         }
     }
 }
@@ -78,13 +78,13 @@ impl GcEpochs {
     /// Records that this node holds no data from its previous membership any more.
     pub(crate) fn clear_left_ring(&mut self) {
         self.left_ring_at = 0;
-        self.refused.clear();
+        self.rejected_slots.clear();
     }
 
     /// Records that tombstones were collected in `slot` since this node left the ring. Other nodes therefore
     /// refuse its old records in that slot.
-    pub(crate) fn mark_slot_refused(&mut self, slot: u8, gc_epoch: GcEpoch) {
-        let reported = self.refused.entry(slot).or_default();
+    pub(crate) fn mark_slot_rejected(&mut self, slot: u8, gc_epoch: GcEpoch) {
+        let reported = self.rejected_slots.entry(slot).or_default();
         *reported = gc_epoch.max(*reported);
     }
 
@@ -92,14 +92,14 @@ impl GcEpochs {
     /// this node's old records, so a node that has left the ring may use the newer value that others
     /// reported.
     pub(crate) fn epoch_for_requests(&self, slot: u8) -> GcEpoch {
-        let reported = self.refused.get(&slot).copied().unwrap_or_default();
+        let reported = self.rejected_slots.get(&slot).copied().unwrap_or_default();
         self.of_slot(slot).max(reported)
     }
 
     /// True if other nodes refuse this node's old records in `slot`, because they have collected tombstones
     /// there since this node left the ring.
-    pub(crate) fn is_slot_refused(&self, slot: u8) -> bool {
-        self.refused.contains_key(&slot)
+    pub(crate) fn is_slot_rejected(&self, slot: u8) -> bool {
+        self.rejected_slots.contains_key(&slot)
     }
 
     /// True if this node may adopt another node's GC epoch. It may if it has not
@@ -171,7 +171,7 @@ impl GcEpochs {
             pending: durable.clone(),
             durable,
             left_ring_at,
-            refused: LiteMap::new(),
+            rejected_slots: LiteMap::new(),
         })
     }
 }
@@ -240,7 +240,7 @@ mod tests {
         };
         assert!(gc_epochs.may_adopt(suspended(before)));
         assert!(!gc_epochs.may_adopt(suspended(since)));
-        gc_epochs.mark_slot_refused(7, since);
+        gc_epochs.mark_slot_rejected(7, since);
         assert_eq!(
             (gc_epochs.of_slot(7), gc_epochs.epoch_for_requests(7)),
             (GcEpoch::ZERO, since)

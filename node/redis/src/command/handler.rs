@@ -62,7 +62,7 @@ impl ArgSplit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SortedSupport {
     /// It is refused, because it needs the whole collection in one value.
-    Refused,
+    Unsupported,
     /// It works on the key's string, as in other buckets.
     Unchanged,
     /// It works on the records of the fields or members that it names.

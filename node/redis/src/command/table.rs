@@ -276,7 +276,7 @@ const fn row(
         handler,
         keys: KeyPositions::None,
         scope: AccessScope::Database,
-        sorted_support: SortedSupport::Refused,
+        sorted_support: SortedSupport::Unsupported,
         cost: CostModel::Linear,
         effect: |_| KeyEffect::NeedsValue,
         if_same_key: None,

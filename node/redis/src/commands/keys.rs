@@ -113,12 +113,12 @@ fn expire_at(
     }
     // A key without expiry counts as one that expires after all others.
     let current = entry.expires_at_ms;
-    let refused = entry.value.is_none()
+    let rejected = entry.value.is_none()
         || (if_none && current.is_some())
         || (if_some && current.is_none())
         || (if_later && current.is_none_or(|current| at <= current))
         || (if_sooner && current.is_some_and(|current| current <= at));
-    if refused {
+    if rejected {
         return Ok(Reply::flag(false));
     }
     if at <= now_ms {

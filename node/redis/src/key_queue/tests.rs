@@ -619,8 +619,8 @@ fn a_transaction_without_room_for_its_replies_is_undone_and_fails_alone() {
         DeferReason::Memory(2 * size_of::<Reply>() + 4)
     );
 
-    let refusal = Response::Error(ErrorBody::new(ErrorCode::Overloaded, "full"));
-    let (done, _) = until_deferred(&mut queue, &mut register, Some(refusal), None);
+    let rejection = Response::Error(ErrorBody::new(ErrorCode::Overloaded, "full"));
+    let (done, _) = until_deferred(&mut queue, &mut register, Some(rejection), None);
     assert_eq!(done[0], (0, Err(Reply::Error("TRYAGAIN full".to_owned()))));
     assert_eq!(register.value, Some("kept".into()));
 }

@@ -130,7 +130,7 @@ impl KeyAccess {
                     meter,
                 )
             }
-            Handler::Keyspace(_) | Handler::CrossKey => Err(refuse(
+            Handler::Keyspace(_) | Handler::CrossKey => Err(reject_other_key(
                 &format!("'{}' uses several keys", command.name),
                 meter,
             )),
@@ -177,7 +177,7 @@ impl KeyAccess {
             return Ok(());
         };
         let other = other[..other.len().min(128)].escape_ascii();
-        Err(refuse(&format!("this one touched '{other}'"), meter))
+        Err(reject_other_key(&format!("this one touched '{other}'"), meter))
     }
 
     fn run_keyless(&self, command: ServerCommand, args: &[Bytes]) -> Reply {
@@ -207,7 +207,7 @@ fn wrong_arity() -> Reply {
 }
 
 /// Ends a script that wants another key than its own.
-fn refuse(why: &str, meter: &mut Meter) -> Error {
+fn reject_other_key(why: &str, meter: &mut Meter) -> Error {
     meter.abort(format!(
         "ERR only one key changes at a time: a script may use only KEYS[1], but {why}; nothing \
          was applied."

@@ -271,16 +271,16 @@ fn a_read_only_script_cannot_write() {
         ..call(source, "")
     };
     let mut key = TestKey::new();
-    let refused = "not allowed from read-only scripts";
+    let rejected = "not allowed from read-only scripts";
     assert!(
         key.run(&read_only("redis.call('del', 'k')"))
-            .contains(refused)
+            .contains(rejected)
     );
     assert!(
         key.run(&read_only("redis.call('blpop', 'k', 0)"))
-            .contains(refused)
+            .contains(rejected)
     );
-    assert!(eval("#!lua flags=allow-oom,no-writes\nredis.call('del', 'k')").contains(refused));
+    assert!(eval("#!lua flags=allow-oom,no-writes\nredis.call('del', 'k')").contains(rejected));
     assert!(
         key.run(&read_only("#!lua\nreturn 1"))
             .contains("with write flag")

@@ -128,14 +128,14 @@ impl Connections {
         admission.expire_unauthenticated(now);
         // Thousands of connections share one token, which is checked once.
         let mut results = FxHashMap::default();
-        let mut refusal = |user: &Arc<User>| {
+        let mut rejection = |user: &Arc<User>| {
             results
                 .entry(Arc::as_ptr(user))
                 .or_insert_with(|| check(user).err())
                 .clone()
         };
         for (id, entry) in entries {
-            let Some(why) = entry.user.as_ref().and_then(&mut refusal) else {
+            let Some(why) = entry.user.as_ref().and_then(&mut rejection) else {
                 continue;
             };
             ended.extend(entry.user.take().map(|user| (user, entry.address, why)));

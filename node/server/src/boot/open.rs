@@ -113,7 +113,7 @@ pub(super) fn boot(
     store_opened();
     log_store_recovery(&config.data_dir, &opened);
     bootstrap::check_stored_version(config, &engine)?;
-    rejoin::refuse_clone(&config.data_dir)?;
+    rejoin::reject_clone(&config.data_dir)?;
     rejoin::resolve_cluster_claim(config, &mut engine, &joiner, clock.now().wall_ms)?;
     let site = bootstrap::bind_site(config, &engine, &me.site)?;
     let discovered =
@@ -315,8 +315,8 @@ impl StoredRingError {
 
 fn log_store_recovery(dir: &Path, opened: &OpenReport) {
     let dir = dir.display();
-    if let Some(refused) = &opened.quarantined {
-        tracing::error!(%dir, ?refused, "the store cannot be opened: it was moved aside");
+    if let Some(set_aside) = &opened.quarantined {
+        tracing::error!(%dir, ?set_aside, "the store cannot be opened: it was moved aside");
     }
     if let Some(data_loss) = &opened.lost_writes {
         tracing::error!(

@@ -63,7 +63,7 @@ pub(super) fn record_eviction(dir: &Path, eviction: EvictionReason) -> ServeErro
 }
 
 /// Fails if the data directory was once refused as a clone.
-pub(super) fn refuse_clone(dir: &Path) -> Result<(), ServeError> {
+pub(super) fn reject_clone(dir: &Path) -> Result<(), ServeError> {
     let file = dir.join(CLONE_FILE);
     read_if_exists(&file)?.map_or(Ok(()), |reason| Err(ServeError::DuplicateNode { reason, file }))
 }

@@ -185,7 +185,7 @@ struct Sockets {
 
 impl Sockets {
     fn bind(config: &NodeConfig) -> Result<Self, ServeError> {
-        let refused = |address: &str, key| {
+        let bind_error = |address: &str, key| {
             let address = address.to_owned();
             move |source| ServeError::Bind {
                 address,
@@ -201,10 +201,10 @@ impl Sockets {
         };
         let quic = parse(&config.listen)
             .and_then(transport::bind)
-            .map_err(refused(&config.listen, "listen"))?;
+            .map_err(bind_error(&config.listen, "listen"))?;
         let listen = |address: &String, key| {
             let listener = parse(address).and_then(listener::bind);
-            listener.map_err(refused(address, key))
+            listener.map_err(bind_error(address, key))
         };
         Ok(Self {
             quic,
@@ -595,10 +595,10 @@ async fn until_stopped(host: &Host, stop: &StopHandle) -> ExitReason {
         () = host.failed.cancelled() => return ExitReason::Forced,
         () = stop.gracefully.cancelled() => {}
     }
-    let refuses = host.begin_stop();
+    let rejects_at = host.begin_stop();
     tracing::info!(
         in_flight = host.requests_in_flight(),
-        grace_seconds = (refuses - Instant::now()).as_secs_f32().ceil(),
+        grace_seconds = (rejects_at - Instant::now()).as_secs_f32().ceil(),
         "stopping; send a second signal to exit immediately"
     );
     // The node is no longer ready, but still accepts requests, so that load balancers can notice
@@ -607,7 +607,7 @@ async fn until_stopped(host: &Host, stop: &StopHandle) -> ExitReason {
         biased;
         () = host.failed.cancelled() => return ExitReason::Forced,
         () = stop.now.cancelled() => return ExitReason::Forced,
-        () = sleep_until(refuses) => {}
+        () = sleep_until(rejects_at) => {}
     }
     let drained = async {
         while host.requests_in_flight() != 0 {

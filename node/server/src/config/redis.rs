@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 pub enum RedisMulti {
     /// Refuses the transaction. The default, because the application may rely on atomicity.
     #[default]
-    Refuse,
+    #[serde(rename = "refuse")]
+    Reject,
     /// Runs the commands in order. Others may see a part of them, and a failure may leave a part.
     InOrder,
 }

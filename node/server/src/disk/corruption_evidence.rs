@@ -13,7 +13,7 @@ use crate::{config::files::write_durably, view::text::format_size};
 /// Holds the number of records that have failed their checksum. Their repair leaves no other trace.
 const RECORD_COUNT_FILE: &str = "engine.corrupt-records";
 const DAMAGED_PREFIX: &str = "engine.damaged-";
-const REFUSED_PREFIX: &str = "engine.refused-";
+const SET_ASIDE_STORE_PREFIX: &str = "engine.refused-";
 const LISTED_NAMES_MAX: usize = 4;
 
 /// The entries of a data directory that corruption has left.
@@ -36,7 +36,7 @@ impl CorruptionEvidence {
             let name = entry.file_name().to_string_lossy().into_owned();
             if name == RECORD_COUNT_FILE {
                 evidence.findings += u64::from(read_record_count(dir).max(1));
-            } else if name.starts_with(DAMAGED_PREFIX) || name.starts_with(REFUSED_PREFIX) {
+            } else if name.starts_with(DAMAGED_PREFIX) || name.starts_with(SET_ASIDE_STORE_PREFIX) {
                 evidence.findings += 1;
             } else {
                 continue;
@@ -51,7 +51,7 @@ impl CorruptionEvidence {
 
     /// Returns the warning for node `name`. `lacks_space` is true if it is rebuilding on a nearly full disk.
     pub(crate) fn health_condition(&self, name: &str, lacks_space: bool) -> Option<NodeCondition> {
-        let has_store = self.names.first()?.starts_with(REFUSED_PREFIX);
+        let has_store = self.names.first()?.starts_with(SET_ASIDE_STORE_PREFIX);
         let mut names = self.names[..self.names.len().min(LISTED_NAMES_MAX)].join(", ");
         if self.names.len() > LISTED_NAMES_MAX {
             names.push_str(" and others");

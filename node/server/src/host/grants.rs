@@ -26,13 +26,13 @@ impl Host {
         let access = access.clone();
         self.access.store(access.clone());
         self.access_changed.send_replace(());
-        let refused: Vec<_> = inner
+        let rejected: Vec<_> = inner
             .open_requests
             .iter()
             .filter_map(|(id, open)| Some((*id, open.scope.as_ref()?.access_error(&access)?)))
             .collect();
-        let ids: BTreeSet<_> = refused.iter().map(|(id, _)| RequestId(*id)).collect();
-        for (id, error) in refused {
+        let ids: BTreeSet<_> = rejected.iter().map(|(id, _)| RequestId(*id)).collect();
+        for (id, error) in rejected {
             if let Some(open) = inner.open_requests.remove(id) {
                 inner
                     .outgoing

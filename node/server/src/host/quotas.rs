@@ -69,7 +69,7 @@ impl HostState {
         if let Err(limit) = open.permit {
             let response = Response::Error(overloaded(limit));
             self.node
-                .record_refusal(now, RequestId(id), from, &request, &response);
+                .record_rejection(now, RequestId(id), from, &request, &response);
             self.outgoing.push(Outgoing::Response(open, response));
             return;
         }

@@ -34,9 +34,9 @@ impl Host {
     }
 
     /// Writes a refusal to the audit log. Names the token's user also if it is revoked or has expired.
-    pub(crate) fn audit_refusal(&self, token: &str, action: &str, why: &str) {
+    pub(crate) fn audit_rejection(&self, token: &str, action: &str, why: &str) {
         let owner = self.token_user(token);
-        audit::log_refusal(owner.as_ref().map(|user| &user.principal), action, why);
+        audit::log_rejection(owner.as_ref().map(|user| &user.principal), action, why);
     }
 
     /// Fails if a credential is no longer valid.

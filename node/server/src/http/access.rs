@@ -12,7 +12,7 @@ use quorate_core::{cluster::access::Right, message::Principal};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use tokio_util::sync::CancellationToken;
 
-use super::{headers::SITE, refusal::HttpError, frontend::HttpFrontend};
+use super::{headers::SITE, error::HttpError, frontend::HttpFrontend};
 use crate::{
     access::{ConnectionHandle, user::User},
     net::address::host_of,
@@ -34,7 +34,7 @@ impl HttpFrontend {
         user: Arc<User>,
     ) -> Result<CancellationToken, HttpError> {
         handle.authenticate(user).map_err(|_| {
-            self.host.metrics.count_refused(Limit::HttpConnections);
+            self.host.metrics.count_rejected(Limit::HttpConnections);
             HttpError::overloaded(Limit::HttpConnections).with_header(header::CONNECTION, "close")
         })
     }
@@ -53,7 +53,7 @@ impl HttpFrontend {
             .transpose()
         {
             Ok(ended) => ended.unwrap_or_default(),
-            Err(refusal) => return refusal.into_response(),
+            Err(rejection) => return rejection.into_response(),
         };
         let only_reads = request.method().is_safe();
         match ended.run_until_cancelled(next.run(request)).await {
@@ -99,9 +99,9 @@ impl HttpFrontend {
     }
 
     fn authenticate(&self, headers: &HeaderMap) -> Result<Arc<User>, HttpError> {
-        let refuse = |message: &str| Err(unauthorized(message));
+        let reject = |message: &str| Err(unauthorized(message));
         let Some(given) = headers.get(header::AUTHORIZATION) else {
-            return refuse(
+            return reject(
                 "this request needs the header `Authorization: Bearer TOKEN`; `quorate tls \
                  token` creates tokens, and `quorate dev` writes one to its directory",
             );
@@ -109,17 +109,17 @@ impl HttpFrontend {
         let given = given.to_str().unwrap_or_default();
         let (scheme, token) = given.split_once(' ').unwrap_or((given, ""));
         if !scheme.eq_ignore_ascii_case("bearer") {
-            return refuse("the only supported authorization scheme is Bearer");
+            return reject("the only supported authorization scheme is Bearer");
         }
         self.host
             .authenticate_token(token)
-            .or_else(|error| refuse(&error.to_string()))
+            .or_else(|error| reject(&error.to_string()))
     }
 }
 
 fn unauthorized(message: &str) -> HttpError {
-    let refusal = HttpError::new(StatusCode::UNAUTHORIZED, "denied", message);
-    refusal.with_header(header::WWW_AUTHENTICATE, "Bearer realm=\"quorate\"")
+    let rejection = HttpError::new(StatusCode::UNAUTHORIZED, "denied", message);
+    rejection.with_header(header::WWW_AUTHENTICATE, "Bearer realm=\"quorate\"")
 }
 
 /// Returns the error that ends a read or a stream whose token is no longer valid.

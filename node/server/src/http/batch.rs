@@ -26,7 +26,7 @@ use serde_json::Value;
 
 use super::{
     body::{detect_disconnect, receive},
-    refusal::{HttpError, http_status, invalid},
+    error::{HttpError, http_status, invalid},
     url_params, unused_input,
     frontend::{HttpFrontend, HttpState},
     write_spec::{Precondition, NodeRequest, WriteKind, WriteSpec},
@@ -159,7 +159,7 @@ impl BatchOperation {
             ("op_id", self.op_id.is_some()),
             ("retry", self.retry),
         ];
-        unused_input::refuse_inputs("a get", &of_writes)?;
+        unused_input::reject_inputs("a get", &of_writes)?;
         Ok(GetRequest {
             bucket: self.bucket.clone(),
             key: name.key,
@@ -179,7 +179,7 @@ impl BatchOperation {
         timeout_ms: u32,
     ) -> Result<WriteSpec<'_>, ErrorBody> {
         let of_reads = [("r", self.r.is_some()), ("pr", self.pr.is_some())];
-        unused_input::refuse_inputs("a write", &of_reads)?;
+        unused_input::reject_inputs("a write", &of_reads)?;
         Ok(WriteSpec {
             kind,
             bucket: &self.bucket,
@@ -345,7 +345,7 @@ impl BatchResponse {
         if !fits {
             self.body.truncate(start);
             shorten_response(&mut response, Limit::BatchAnswerBytes, |limit| {
-                web.host.metrics.count_refused(limit);
+                web.host.metrics.count_rejected(limit);
             });
             serde_json::to_writer(&mut self.body, &BatchResult::new(pending_op, &response, op_id))
                 .expect("names of fields are text");

@@ -12,10 +12,10 @@ use quorate_core::message::Principal;
 use quorate_wire::{Limit, frame};
 use tokio::{task::yield_now, time::timeout};
 
-use super::{refusal::HttpError, frontend::HttpFrontend};
+use super::{error::HttpError, frontend::HttpFrontend};
 use crate::{
     memory::pool::{ByteLease, SMALL_LEASE_BYTES},
-    net::buffers::{MEMORY_WAIT, refuse_for_memory},
+    net::buffers::{MEMORY_WAIT, reject_for_memory},
 };
 
 /// The maximum size of a request body, which equals the maximum size of a value.
@@ -45,13 +45,13 @@ pub(super) async fn receive(
     let pool = web.host.buffers.requests.user_share(&principal.name);
     let received = timeout(BODY_TIMEOUT, collect(web, pool.charge(0), body, length));
     let Some(received) = web.stop.run_until_cancelled(Box::pin(received)).await else {
-        return Err(web.refuse(Limit::Draining).into());
+        return Err(web.reject(Limit::Draining).into());
     };
     received.unwrap_or_else(|_| {
         let message = "the body took too long to arrive";
-        let refusal =
+        let rejection =
             HttpError::new(StatusCode::REQUEST_TIMEOUT, "unavailable", message).not_applied(None);
-        Err(refusal.with_header(header::CONNECTION, "close"))
+        Err(rejection.with_header(header::CONNECTION, "close"))
     })
 }
 
@@ -62,8 +62,8 @@ async fn collect(
     mut body: Body,
     length: usize,
 ) -> Result<(Bytes, ByteLease), HttpError> {
-    let refuse = |_| {
-        HttpError::from(refuse_for_memory(
+    let reject = |_| {
+        HttpError::from(reject_for_memory(
             Limit::RequestBytesInFlight,
             &web.host.metrics,
         ))
@@ -82,7 +82,7 @@ async fn collect(
         if SMALL_LEASE_BYTES < arrived {
             timeout(MEMORY_WAIT, lease.grow_to_cover(arrived, length))
                 .await
-                .map_err(refuse)?;
+                .map_err(reject)?;
         }
         if buffer.capacity() < arrived {
             buffer.reserve_exact((4 * arrived).min(length).max(arrived) - buffer.len());

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::{
     buckets::{PathParams, path_params},
-    refusal::HttpError,
+    error::HttpError,
     frontend::{HttpFrontend, HttpState},
 };
 use crate::{

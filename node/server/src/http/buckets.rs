@@ -15,7 +15,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
     body::receive,
-    refusal::HttpError,
+    error::HttpError,
     frontend::{HttpFrontend, HttpState},
 };
 use crate::view::{self, cluster::BucketView};

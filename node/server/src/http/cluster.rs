@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::{Value, value::RawValue};
 
 use super::{
-    refusal::HttpError,
+    error::HttpError,
     url_params::{KeyPath, parse_query},
     frontend::{HttpFrontend, HttpState},
 };

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    refusal::HttpError,
+    error::HttpError,
     frontend::{HttpFrontend, HttpState},
 };
 use crate::{access::ConnectionHandle, host::Host};
@@ -79,7 +79,7 @@ pub(super) async fn stream(
     let ended = web.register_user(&handle, &headers)?;
     let principal = authorize(&web, &headers).await?;
     let Some(permit) = web.stream_permits.try_acquire(&principal.name) else {
-        web.host.metrics.count_refused(Limit::HttpEventStreams);
+        web.host.metrics.count_rejected(Limit::HttpEventStreams);
         return Err(HttpError::overloaded(Limit::HttpEventStreams));
     };
     let after = headers.get("last-event-id");

@@ -23,7 +23,7 @@ use super::{
     events::send,
     headers::{EVENT_STREAM, set},
     query::parse_optional,
-    refusal::HttpError,
+    error::HttpError,
     url_params::{KeyPath, parse_query, parse_timeout_ms, parse_wait},
     unused_input,
     frontend::{HttpFrontend, HttpState},
@@ -92,7 +92,7 @@ pub(super) async fn follow(
             .map(|token| (header::AUTHORIZATION, token)),
     );
     let ended = web.register_user(&handle, &headers)?;
-    unused_input::refuse_inputs(
+    unused_input::reject_inputs(
         "a page of a feed",
         &[("token", !is_stream && params.token.is_some())],
     )?;
@@ -196,8 +196,8 @@ pub(super) fn wants_event_stream(request: &Request) -> bool {
 
 /// Turns a refusal into a stream that ends after one `error` event. An `EventSource` then reconnects, whereas
 /// any status but 200 would close it for good.
-pub(super) async fn error_as_event_stream(refusal: Response) -> Response {
-    let (mut head, body) = refusal.into_parts();
+pub(super) async fn error_as_event_stream(rejection: Response) -> Response {
+    let (mut head, body) = rejection.into_parts();
     let error = to_bytes(body, usize::MAX).await.unwrap_or_default();
     let error = String::from_utf8_lossy(&error);
     head.status = StatusCode::OK;

@@ -14,7 +14,7 @@ use serde::Serialize;
 use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::refusal::HttpError;
+use super::error::HttpError;
 use crate::{
     access::transport::PlaintextPolicy,
     host::{Host, submit::PendingResponse},
@@ -93,16 +93,16 @@ impl HttpFrontend {
             .connections
             .lacks_memory(self.waiter_permits.held_by(&from.name))
         {
-            return Err(self.refuse(Limit::Waiters).into());
+            return Err(self.reject(Limit::Waiters).into());
         }
         self.waiter_permits
             .try_acquire(&from.name)
-            .ok_or_else(|| self.refuse(Limit::Waiters).into())
+            .ok_or_else(|| self.reject(Limit::Waiters).into())
     }
 
     /// Counts a request that a limit refuses, and returns its error.
-    pub(super) fn refuse(&self, limit: Limit) -> ErrorBody {
-        self.host.metrics.count_refused(limit);
+    pub(super) fn reject(&self, limit: Limit) -> ErrorBody {
+        self.host.metrics.count_rejected(limit);
         overloaded(limit)
     }
 
@@ -114,7 +114,7 @@ impl HttpFrontend {
         from: &Principal,
     ) -> Result<Option<Permit>, ErrorBody> {
         if self.stop.is_cancelled() {
-            return Err(self.refuse(Limit::Draining));
+            return Err(self.reject(Limit::Draining));
         }
         let Some(timeout_ms) = queueing_timeout_ms(request) else {
             return Ok(None);
@@ -129,7 +129,7 @@ impl HttpFrontend {
             self.in_flight.acquire(&from.name),
         );
         let Some(Ok(permit)) = self.stop.run_until_cancelled(Box::pin(queued)).await else {
-            return Err(self.refuse(Limit::RequestsInFlight));
+            return Err(self.reject(Limit::RequestsInFlight));
         };
         *timeout_ms -=
             u32::try_from(began.elapsed().as_millis()).map_or(half_ms, |ms| ms.min(half_ms));
@@ -159,7 +159,7 @@ impl HttpFrontend {
         let waits = matches!(request, Request::Wait(_) | Request::Feed(_));
         let response = Box::pin(self.host.reserve_and_submit(request, from));
         match self.stop.run_until_cancelled(response).await {
-            None if waits => Err(self.refuse(Limit::Draining).into()),
+            None if waits => Err(self.reject(Limit::Draining).into()),
             response => response_to_result(response.and_then(Result::ok)),
         }
     }

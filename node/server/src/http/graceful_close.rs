@@ -14,7 +14,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{headers::SITE, refusal::HttpError, frontend::HttpFrontend};
+use super::{headers::SITE, error::HttpError, frontend::HttpFrontend};
 use crate::access::ConnectionHandle;
 
 /// How long a closing connection waits for a request that may be on its way.
@@ -23,23 +23,23 @@ pub(super) const IN_FLIGHT_GRACE: Duration = Duration::from_millis(100);
 /// the client may lose its answer.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// Closes a connection. `refusal` is the reason, unless the last answer has announced the close.
+/// Closes a connection. `rejection` is the reason, unless the last answer has announced the close.
 pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
-    refusal: Option<Limit>,
+    rejection: Option<Limit>,
     handle: &ConnectionHandle,
     web: &HttpFrontend,
 ) {
     let closing = async {
-        if let Some(limit) = refusal {
+        if let Some(limit) = rejection {
             stream
-                .write_all(refusal_text(limit, handle, web).as_bytes())
+                .write_all(rejection_text(limit, handle, web).as_bytes())
                 .await?;
             stream.shutdown().await?;
         }
         timeout(IN_FLIGHT_GRACE, stream.read_u8()).await??;
-        if let Some(limit) = refusal {
-            web.host.metrics.count_refused(limit);
+        if let Some(limit) = rejection {
+            web.host.metrics.count_rejected(limit);
         }
         copy(stream, &mut sink()).await
     };
@@ -47,7 +47,7 @@ pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
     let _: Result<io::Result<u64>, _> = timeout(LINGER, closing).await;
 }
 
-fn refusal_text(limit: Limit, handle: &ConnectionHandle, web: &HttpFrontend) -> String {
+fn rejection_text(limit: Limit, handle: &ConnectionHandle, web: &HttpFrontend) -> String {
     // A browser may read this long after, on a connection that it has opened in advance. After 408 it sends
     // its request again. Any other status would close an `EventSource` for good.
     // Probes and proxies also expect 408 on a connection that they have left unused.

@@ -4,7 +4,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use quorate_client::Context;
 use quorate_wire::Version;
 
-use super::refusal::HttpError;
+use super::error::HttpError;
 
 /// The content type of server-sent events.
 pub(super) const EVENT_STREAM: &str = "text/event-stream";

@@ -6,7 +6,7 @@ use quorate_core::message::Principal;
 use quorate_wire::{Limit, Request, Response, WaitRequest, WatchedRead};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{refusal::HttpError, frontend::HttpFrontend};
+use super::{error::HttpError, frontend::HttpFrontend};
 
 /// The backoff of a long poll after a transient refusal.
 const BACKOFF: Duration = Duration::from_millis(100);

@@ -90,7 +90,7 @@ mod tests {
         for (path, _, text) in FILES {
             // The dashboard must not use these constructs, because its content security policy would
             // block them.
-            for refused in [
+            for forbidden in [
                 "https://",
                 "innerHTML",
                 "insertAdjacentHTML",
@@ -101,7 +101,7 @@ mod tests {
                 " onclick=",
                 "javascript:",
             ] {
-                assert!(!text.contains(refused), "{refused} in {path}");
+                assert!(!text.contains(forbidden), "{forbidden} in {path}");
             }
         }
     }

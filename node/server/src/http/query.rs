@@ -17,7 +17,7 @@ use super::{
     read::{DEFAULT_PAGE_LIMIT, parse_cursor},
     headers::{if_none_match_etag, set},
     proxy,
-    refusal::HttpError,
+    error::HttpError,
     url_params::{KeyPath, param_bytes, parse_query, parse_timeout_ms, parse_wait},
     unused_input,
     frontend::{HttpFrontend, HttpState},
@@ -86,7 +86,7 @@ pub(super) async fn items(State(web): HttpState, request: Request) -> Result<Res
 }
 
 pub(super) async fn find(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
-    unused_input::refuse_inputs(
+    unused_input::reject_inputs(
         "an index",
         &[("key", param_bytes(request.uri(), "key")?.is_some())],
     )?;
@@ -121,7 +121,7 @@ async fn run_query(
     };
     let headers = request.headers();
     let is_of_items = matches!(source, QuerySource::Items(_));
-    unused_input::refuse_inputs(
+    unused_input::reject_inputs(
         "an index",
         &[("wait", !is_of_items && !params.wait.is_empty())],
     )?;

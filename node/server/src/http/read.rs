@@ -25,7 +25,7 @@ use super::{
         CONTEXT, OP_ID, if_none_match_etag, set, set_context, set_sibling_count, set_version,
     },
     proxy,
-    refusal::HttpError,
+    error::HttpError,
     url_params::{
         KeyPath, param_bytes_or_empty, parse_query, parse_sites, parse_timeout_ms, parse_wait,
     },

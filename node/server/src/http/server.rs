@@ -205,10 +205,10 @@ impl HttpServer {
         handle: &Arc<ConnectionHandle>,
     ) {
         let mut stream = WriteTimeout::new(stream, WRITE_TIMEOUT, handle.clone());
-        let refusal = self
+        let rejection = self
             .serve_requests(&mut stream, transport, handle)
             .await;
-        close(&mut stream, refusal, handle, &self.web).await;
+        close(&mut stream, rejection, handle, &self.web).await;
     }
 
     /// Answers the requests of a connection. Returns a reason if it ends while the client may send another.

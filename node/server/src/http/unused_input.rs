@@ -11,13 +11,13 @@ use quorate_wire::{ErrorBody, ErrorCode};
 use serde::Deserialize;
 use tokio::time::timeout;
 
-use super::{refusal::HttpError, url_params::parse_query};
+use super::{error::HttpError, url_params::parse_query};
 
 /// How long a chunked body may take to turn out empty. It is short, because no token has been checked yet.
 const EMPTY_BODY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Refuses the first input that is marked as unused. `operation` begins the message.
-pub(super) fn refuse_inputs(operation: &str, inputs: &[(&str, bool)]) -> Result<(), ErrorBody> {
+pub(super) fn reject_inputs(operation: &str, inputs: &[(&str, bool)]) -> Result<(), ErrorBody> {
     let Some((name, _)) = inputs.iter().find(|(_, is_unused)| *is_unused) else {
         return Ok(());
     };
@@ -41,15 +41,15 @@ pub(super) async fn reject_body(request: Request) -> Result<Request, HttpError> 
         *request.method(),
         Method::GET | Method::HEAD | Method::DELETE
     ) {
-        return refuse_any_body(request).await;
+        return reject_any_body(request).await;
     }
     Ok(request)
 }
 
 /// Refuses the body of a read or delete, whatever its method.
-pub(super) async fn refuse_any_body(mut request: Request) -> Result<Request, HttpError> {
+pub(super) async fn reject_any_body(mut request: Request) -> Result<Request, HttpError> {
     let body: Body = std::mem::take(request.body_mut());
     let read = timeout(EMPTY_BODY_TIMEOUT, to_bytes(body, 0)).await;
-    refuse_inputs("a read or delete", &[("body", !matches!(read, Ok(Ok(_))))])?;
+    reject_inputs("a read or delete", &[("body", !matches!(read, Ok(Ok(_))))])?;
     Ok(request)
 }

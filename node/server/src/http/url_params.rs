@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate_wire::{Name, Sites};
 use serde::de::DeserializeOwned;
 
-use super::refusal::HttpError;
+use super::error::HttpError;
 use crate::view::text::{parse_duration, parse_timeout};
 
 const BAD_ESCAPE_MESSAGE: &str = "invalid percent-encoding: % must be followed by two hex digits";

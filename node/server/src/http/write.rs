@@ -20,7 +20,7 @@ use super::{
         ACCEPT_PATCH, CONTEXT, KEEP_TTL, MERGE_PATCH, OP_ID, RESENT, parse_etag, set, set_context,
         set_sibling_count, set_version,
     },
-    refusal::HttpError,
+    error::HttpError,
     url_params::{KeyPath, parse_query, parse_sites, parse_timeout_ms},
     unused_input,
     frontend::{HttpFrontend, response_to_result},
@@ -79,7 +79,7 @@ pub(super) async fn handle_write(
     }
     let operand = kind.shape().operand;
     if operand == Operand::Tombstone {
-        request = unused_input::refuse_any_body(request).await?;
+        request = unused_input::reject_any_body(request).await?;
     }
     let (head, body) = request.into_parts();
     let headers = &head.headers;
@@ -127,11 +127,11 @@ fn resolve_write_kind(method: &Method, op: Option<WriteKind>) -> Result<WriteKin
     match (method, op) {
         (&Method::POST, Some(kind)) => Ok(kind),
         (&Method::DELETE, _) => {
-            unused_input::refuse_inputs("a delete", &[("op", op.is_some())])?;
+            unused_input::reject_inputs("a delete", &[("op", op.is_some())])?;
             Ok(WriteKind::Delete)
         }
         (&Method::PATCH, _) => {
-            unused_input::refuse_inputs("a patch", &[("op", op.is_some())])?;
+            unused_input::reject_inputs("a patch", &[("op", op.is_some())])?;
             Ok(WriteKind::Patch)
         }
         (_, Some(_)) => Err(HttpError::bad_request(
@@ -149,12 +149,12 @@ fn require_merge_patch(headers: &HeaderMap) -> Result<(), HttpError> {
         return Ok(());
     }
     let message = format!("a PATCH needs the header Content-Type: {MERGE_PATCH}");
-    let refusal = HttpError::new(
+    let rejection = HttpError::new(
         StatusCode::UNSUPPORTED_MEDIA_TYPE,
         "invalid_argument",
         &message,
     );
-    Err(refusal
+    Err(rejection
         .not_applied(None)
         .with_header(ACCEPT_PATCH, MERGE_PATCH))
 }
@@ -216,17 +216,17 @@ async fn execute_write(
     let op_id = pending.op_id().unwrap_or_default();
     let result = response_to_result(web.await_response(pending).await)
         .map(|result| buffers.charge_response(&principal.name, result, metrics));
-    let refused = |refusal: HttpError| {
-        let refusal = refusal
+    let to_http_error = |rejection: HttpError| {
+        let rejection = rejection
             .or_too_large(is_too_large)
             .with_header(OP_ID, &op_id);
         if conditional {
-            refusal.conflict_to_412()
+            rejection.conflict_to_412()
         } else {
-            refusal
+            rejection
         }
     };
-    let quorate_wire::Response::Written(reply) = result.map_err(refused)? else {
+    let quorate_wire::Response::Written(reply) = result.map_err(to_http_error)? else {
         return Err(HttpError::unexpected_response());
     };
     let json = WriteView::new(bucket, &key, &reply);

@@ -15,7 +15,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::{refusal::invalid, unused_input, frontend::HttpFrontend};
+use super::{error::invalid, unused_input, frontend::HttpFrontend};
 use crate::view::text::parse_duration;
 
 /// The kind of a write. `increment` adds `by` to a counter, or to a number in a strong bucket. `append`
@@ -249,9 +249,9 @@ impl WriteSpec<'_> {
                 self.keeps_ttl && self.kind != WriteKind::Put,
             ),
         ];
-        unused_input::refuse_inputs(error_prefix, &inputs)?;
+        unused_input::reject_inputs(error_prefix, &inputs)?;
         if !self.precondition.is_missing() {
-            unused_input::refuse_inputs(
+            unused_input::reject_inputs(
                 "a delete with a context or condition",
                 &[("blind", self.blind)],
             )?;

@@ -95,7 +95,7 @@ impl Buffers {
         let wait = MEMORY_WAIT.max(Duration::from_millis(share_ms.into()));
         let began = Instant::now();
         let Some(_expected) = reserve_within(&pool, expected, wait).await else {
-            return Ok(Response::Error(refuse_for_memory(
+            return Ok(Response::Error(reject_for_memory(
                 Limit::AnswerBytes,
                 metrics,
             )));
@@ -117,7 +117,7 @@ impl Buffers {
     ) -> Response {
         let pool = &self.responses.user_share(user);
         Self::fit_response(pool, &mut response, usize::MAX, |limit| {
-            metrics.count_refused(limit);
+            metrics.count_rejected(limit);
         });
         if let Response::Got(GetReply { siblings, .. })
         | Response::Written(WriteReply { siblings, .. }) = &mut response
@@ -192,8 +192,8 @@ pub(crate) fn queueing_timeout_ms(request: &mut Request) -> Option<&mut u32> {
 }
 
 /// Counts a request that is refused for lack of memory, and returns its error.
-pub(crate) fn refuse_for_memory(limit: Limit, metrics: &Metrics) -> ErrorBody {
-    metrics.count_refused(limit);
+pub(crate) fn reject_for_memory(limit: Limit, metrics: &Metrics) -> ErrorBody {
+    metrics.count_rejected(limit);
     overloaded(limit)
 }
 

@@ -102,13 +102,13 @@ pub(crate) fn send_response(send_queue: &SendQueue, frame: u64, response: &Respo
 
 /// Decodes a client's request. If it is invalid, sends the client an error and returns `None`.
 pub(crate) fn decode_request(frame: &Frame, send_queue: &SendQueue) -> Option<Request> {
-    let refuse = |error| {
+    let reject = |error| {
         let text = format!("the request cannot be read: {error}");
         let error = ErrorBody::new(ErrorCode::InvalidArgument, text);
         send_response(send_queue, frame.id, &Response::Error(error));
     };
     Request::decode(frame.kind, &frame.body)
-        .map_err(refuse)
+        .map_err(reject)
         .ok()
 }
 

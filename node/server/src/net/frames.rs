@@ -65,7 +65,7 @@ pub(crate) enum HandshakeError {
     #[error("the first message is not a handshake")]
     NoHello,
     #[error("the peer refused the connection: {0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 /// Reads frames from the receiving half of a QUIC stream.
@@ -191,7 +191,7 @@ impl FrameStream {
             }
             kind::ERROR => {
                 let error: ErrorBody = decode_body(&frame.body)?;
-                Err(HandshakeError::Refused(error.message))
+                Err(HandshakeError::Rejected(error.message))
             }
             _ => Err(HandshakeError::NoHello),
         }

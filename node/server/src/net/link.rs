@@ -549,7 +549,7 @@ impl Link {
                 Err(error) => error.to_string(),
             }
         };
-        let refused = async {
+        let rejected = async {
             loop {
                 if let Err(why) = check() {
                     return why.to_string();
@@ -559,7 +559,7 @@ impl Link {
         };
         let failure = tokio::select! {
             biased;
-            reason = refused => Some(reason),
+            reason = rejected => Some(reason),
             error = self.control.write_to(&mut control) => Some(error.to_string()),
             error = self.data.write_to(&mut data) => Some(error.to_string()),
             error = self.bulk.write_to(&mut bulk) => Some(error.to_string()),

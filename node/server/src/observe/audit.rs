@@ -22,18 +22,18 @@ use quorate_wire::{
 pub(crate) const LOG_TARGET: &str = "audit";
 const TEXT_BYTES_MAX: usize = 1_024;
 /// How many refusals of one user are logged in a period.
-const REFUSALS_MAX: u32 = 100;
-const REFUSALS_PERIOD: Duration = Duration::from_mins(1);
+const REJECTIONS_MAX: u32 = 100;
+const REJECTIONS_PERIOD: Duration = Duration::from_mins(1);
 /// The most users with an allowance of their own. Further ones share that of unauthenticated clients.
 const USERS_MAX: usize = 1_024;
 /// The time between two reports of one user's suppressed refusals.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
 /// The allowances by user name; `None` stands for all unauthenticated clients.
-static LOG_QUOTAS: Mutex<BTreeMap<Option<String>, RefusalAllowance>> = Mutex::new(BTreeMap::new());
+static LOG_QUOTAS: Mutex<BTreeMap<Option<String>, RejectionLogQuota>> = Mutex::new(BTreeMap::new());
 
 /// Counts the refusals of one user in one period.
-struct RefusalAllowance {
+struct RejectionLogQuota {
     began: Instant,
     logged: u32,
     last_report: Instant,
@@ -148,7 +148,7 @@ impl AuditEntry {
     ) -> Option<Box<Self>> {
         let right = Right::of(request);
         if let Err(error) = access.check(principal, right) {
-            log_refusal(Some(principal), &describe(request), &error.message);
+            log_rejection(Some(principal), &describe(request), &error.message);
             return None;
         }
         // The dashboard and `quorate top` repeat these two all the time, which would bury all other lines.
@@ -205,20 +205,20 @@ impl Drop for AuditEntry {
 }
 
 /// Counts a refusal. Returns true if it is within its user's allowance.
-fn may_log_refusal(principal: Option<&Principal>) -> bool {
+fn may_log_rejection(principal: Option<&Principal>) -> bool {
     let mut all = LOG_QUOTAS.lock().unwrap_or_else(PoisonError::into_inner);
     let mut user = principal.map(|principal| principal.name.clone());
     if USERS_MAX <= all.len() && !all.contains_key(&user) {
         user = None;
     }
     let now = Instant::now();
-    let own = all.entry(user).or_insert(RefusalAllowance {
+    let own = all.entry(user).or_insert(RejectionLogQuota {
         began: now,
         logged: 0,
         last_report: now,
         suppressed: 0,
     });
-    let has_capacity = own.logged < REFUSALS_MAX;
+    let has_capacity = own.logged < REJECTIONS_MAX;
     if has_capacity {
         own.logged += 1;
     } else {
@@ -232,7 +232,7 @@ pub(crate) fn report_suppressed() {
     let now = Instant::now();
     let mut all = LOG_QUOTAS.lock().unwrap_or_else(PoisonError::into_inner);
     all.retain(|user, own| {
-        let is_over = own.began + REFUSALS_PERIOD <= now;
+        let is_over = own.began + REJECTIONS_PERIOD <= now;
         if own.suppressed != 0 && (is_over || own.last_report + REPORT_EVERY <= now) {
             own.last_report = now;
             let count = mem::take(&mut own.suppressed);
@@ -243,8 +243,8 @@ pub(crate) fn report_suppressed() {
 }
 
 /// Logs a refusal. `principal` is `None` without an authentic credential.
-pub(crate) fn log_refusal(principal: Option<&Principal>, action: &str, why: &str) {
-    if may_log_refusal(principal) {
+pub(crate) fn log_rejection(principal: Option<&Principal>, action: &str, why: &str) {
+    if may_log_rejection(principal) {
         tracing::warn!(
             target: LOG_TARGET,
             user = principal.map(|principal| principal.name.as_str()),

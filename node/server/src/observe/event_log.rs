@@ -49,7 +49,7 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
             let key = key_fingerprint(&key.key);
             tracing::warn!(bucket, key, count, "many siblings");
         }
-        Event::Refused { limit } => {
+        Event::Rejected { limit } => {
             metrics.count_limit_reached(*limit);
             tracing::debug!(%limit, "refused");
         }

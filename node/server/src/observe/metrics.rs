@@ -146,7 +146,7 @@ pub(crate) struct Metrics {
     pub(crate) gossip: GossipMetrics,
     pub(crate) cluster: ClusterMetrics,
     read_repairs: [Counter; 2],
-    refusals: Family<Label, Counter>,
+    rejections: Family<Label, Counter>,
     messages_dropped: Family<Label, Counter>,
     paxos_steps: Family<Label, Counter>,
     http_responses: Family<Label, Counter>,
@@ -275,7 +275,7 @@ impl Metrics {
                 "peer_messages_unknown",
                 "Messages that could not be decoded",
             ),
-            refusals: register_family(&mut registry, "refusals", "Requests rejected, by limit"),
+            rejections: register_family(&mut registry, "refusals", "Requests rejected, by limit"),
             messages_dropped: register_family(
                 &mut registry,
                 "peer_messages_dropped",
@@ -362,7 +362,7 @@ impl Metrics {
     }
 
     /// Counts a request that the server has refused by itself, also among the errors of the dashboard.
-    pub(crate) fn count_refused(&self, limit: Limit) {
+    pub(crate) fn count_rejected(&self, limit: Limit) {
         self.count_limit_reached(limit);
         self.load.count_error(ErrorCode::Overloaded);
     }
@@ -370,7 +370,7 @@ impl Metrics {
     /// Counts only the limit. If a client gets an error for it,
     /// [`count_served`](Self::count_served) counts that.
     pub(crate) fn count_limit_reached(&self, limit: Limit) {
-        self.refusals
+        self.rejections
             .get_or_create(&[("limit", limit.as_str())])
             .inc();
     }
@@ -484,7 +484,7 @@ mod tests {
         let error = ErrorBody::overloaded(Limit::RequestsInFlight, "no");
         metrics.count_served(Op::Put, &Response::Error(error), took);
         metrics.count_cancelled(Op::Get, took);
-        metrics.count_refused(Limit::RequestsInFlight);
+        metrics.count_rejected(Limit::RequestsInFlight);
         let text = metrics.encode(&GaugeSnapshot {
             in_flight: 3,
             epoch: 4,

@@ -279,7 +279,7 @@ mod tests {
         let recent_events = RecentEvents::default();
         record(
             &recent_events,
-            &Event::Refused {
+            &Event::Rejected {
                 limit: quorate_wire::Limit::KeyQueue,
             },
         );

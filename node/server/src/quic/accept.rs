@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    clone_detection::{PeerProcesses, Refusal, canonical_address},
+    clone_detection::{PeerProcesses, PeerRejection, canonical_address},
     request_reader::{RequestReader, set_receive_window},
     join,
 };
@@ -92,7 +92,7 @@ enum AcceptError {
     #[error("the peer belongs to an earlier cluster with the same certificates")]
     EarlierCluster,
     #[error(transparent)]
-    DuplicatePeer(#[from] Refusal),
+    DuplicatePeer(#[from] PeerRejection),
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
     #[error(transparent)]
@@ -156,7 +156,7 @@ impl QuicAcceptor {
                 let outcome = self.serve(&connection, &user, alpn, handle).await;
                 (Some(user), outcome)
             }
-            Ok(Err(refusal)) => (None, Err(refusal)),
+            Ok(Err(rejection)) => (None, Err(rejection)),
             Err(_) => (None, Err(AcceptError::Silent)),
         };
         match outcome {
@@ -171,11 +171,11 @@ impl QuicAcceptor {
             }
             Err(AcceptError::Silent) => tracing::debug!(%address, "connection silent"),
             Err(AcceptError::Handshake(why)) => tracing::info!(%address, %why, "hello failed"),
-            Err(refusal) => {
-                audit::log_refusal(
+            Err(rejection) => {
+                audit::log_rejection(
                     user.as_ref().map(|user| &user.principal),
                     "connect",
-                    &refusal.to_string(),
+                    &rejection.to_string(),
                 );
             }
         }
@@ -260,10 +260,10 @@ impl QuicAcceptor {
         let exchange = timeout(HANDSHAKE_TIMEOUT, exchange)
             .await
             .unwrap_or(Err(AcceptError::Silent));
-        if let Err(refusal) = &exchange {
+        if let Err(rejection) = &exchange {
             connection.close(
                 quic_close_code(close::HELLO),
-                refusal.to_string().as_bytes(),
+                rejection.to_string().as_bytes(),
             );
         }
         exchange
@@ -288,13 +288,13 @@ impl QuicAcceptor {
         let peer = hello.peer.as_ref();
         let from = canonical_address(connection.remote_address());
         if peer.is_some_and(|peer| self.host.detect_second_cluster(&user.principal, from, peer)) {
-            self.refuse_peer(connection, id);
+            self.reject_peer(connection, id);
             return Err(AcceptError::EarlierCluster);
         }
         let link = self.host.link_to(id);
         let Some(link) = link.filter(|link| link.is_to_node(&user.principal.name) && id != self.me)
         else {
-            self.refuse_peer(connection, id);
+            self.reject_peer(connection, id);
             // A joining node dials every second until it is staged. The audit log has its requests to join.
             if self.host.is_pending_member(id) {
                 return Ok(());
@@ -304,12 +304,12 @@ impl QuicAcceptor {
         let admit = self
             .peer_processes
             .admit(&self.host, name, link.address(), connection, peer);
-        if let Err(refusal) = Box::pin(admit).await {
+        if let Err(rejection) = Box::pin(admit).await {
             connection.close(
-                quic_close_code(refusal.close_code()),
-                refusal.to_string().as_bytes(),
+                quic_close_code(rejection.close_code()),
+                rejection.to_string().as_bytes(),
             );
-            return Err(refusal.into());
+            return Err(rejection.into());
         }
         // Another member may have stopped a clone meanwhile, whose messages are still in the buffers.
         if connection.close_reason().is_some() {
@@ -337,7 +337,7 @@ impl QuicAcceptor {
             tokio::select! {
                 biased;
                 () = &mut until_removed => {
-                    self.refuse_peer(connection, id);
+                    self.reject_peer(connection, id);
                     break;
                 }
                 datagram = connection.read_datagram() => match datagram {
@@ -358,7 +358,7 @@ impl QuicAcceptor {
         Ok(())
     }
 
-    fn refuse_peer(&self, connection: &Connection, peer: NodeId) {
+    fn reject_peer(&self, connection: &Connection, peer: NodeId) {
         // A removed node asks for the configuration next, and a barred one could not answer.
         let code = if self.host.is_removed(peer) && !self.host.is_unadmitted() {
             close::REMOVED
@@ -405,7 +405,7 @@ impl QuicAcceptor {
         handle
             .authenticate(user.clone())
             .inspect_err(|full| {
-                self.host.metrics.count_refused(Limit::Connections);
+                self.host.metrics.count_rejected(Limit::Connections);
                 connection.close(quic_close_code(close::HELLO), full.to_string().as_bytes());
             })?;
         let (hello, (send, frames)) = self.accept_hello(connection, ClusterVersion::V1).await?;

@@ -42,14 +42,14 @@ struct PeerProcess {
 
 /// Why a process is not admitted as the named peer.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Refusal {
+pub(super) enum PeerRejection {
     #[error("{0} is already running at {1}")]
     Duplicate(String, SocketAddr),
     #[error("another process of {0} still seems to be running; try again")]
     PossibleDuplicate(String),
 }
 
-impl Refusal {
+impl PeerRejection {
     /// Returns the close code, which makes the refused process either stop or retry.
     pub(super) const fn close_code(&self) -> u32 {
         match self {
@@ -85,7 +85,7 @@ impl PeerProcesses {
         listed: &str,
         connection: &Connection,
         hello: Option<&PeerHello>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), PeerRejection> {
         let id = NodeId::of_name(name);
         let caller = PeerProcess {
             process: hello.map(|hello| hello.process),
@@ -115,10 +115,10 @@ impl PeerProcesses {
                 () = until_unreachable(may_respond) => None,
             };
             if let Some(other) = running.filter(|other| other.process != caller.process) {
-                return Err(Refusal::Duplicate(name.to_owned(), other.address));
+                return Err(PeerRejection::Duplicate(name.to_owned(), other.address));
             }
             if running.is_none() && is_contested() {
-                return Err(Refusal::PossibleDuplicate(name.to_owned()));
+                return Err(PeerRejection::PossibleDuplicate(name.to_owned()));
             }
         }
         if connection.close_reason().is_none() {

@@ -91,7 +91,7 @@ enum JoinError {
     #[error("invalid response: {0}")]
     InvalidResponse(#[from] quorate_wire::DecodeError),
     #[error("{}", .0.message)]
-    Refused(ErrorBody),
+    Rejected(ErrorBody),
 }
 
 impl JoinError {
@@ -99,10 +99,10 @@ impl JoinError {
     /// cluster may still believe that this node's previous process is running at another address.
     fn is_final(&self, member: bool) -> bool {
         match self {
-            Self::Refused(error) if error.code == ErrorCode::Conflict => !member,
-            Self::Refused(error) => error.code != ErrorCode::Unavailable,
+            Self::Rejected(error) if error.code == ErrorCode::Conflict => !member,
+            Self::Rejected(error) => error.code != ErrorCode::Unavailable,
             Self::Tls(_)
-            | Self::Handshake(HandshakeError::Refused(_) | HandshakeError::Incompatible(_)) => true,
+            | Self::Handshake(HandshakeError::Rejected(_) | HandshakeError::Incompatible(_)) => true,
             Self::Connection(error) | Self::Connect(ConnectFailure::Connection(error)) => {
                 is_certificate_error(error)
             }
@@ -272,7 +272,7 @@ impl Joiner {
         endpoint.wait_idle().await;
         match response.kind {
             kind::WELCOME => Ok((member, decode_body(&response.body)?)),
-            frame::kind::ERROR => Err(JoinError::Refused(decode_body(&response.body)?)),
+            frame::kind::ERROR => Err(JoinError::Rejected(decode_body(&response.body)?)),
             _ => Err(JoinError::Handshake(HandshakeError::NoHello)),
         }
     }
@@ -368,7 +368,7 @@ pub(crate) async fn on_join_request(
             write_frame(&mut send, kind::WELCOME, &welcome).await?;
         }
         Err(error) => {
-            audit::log_refusal(Some(applicant), "ask to join", &error.message);
+            audit::log_rejection(Some(applicant), "ask to join", &error.message);
             let mut out = BytesMut::new();
             if Response::Error(error)
                 .append_to(&mut out, request.id)

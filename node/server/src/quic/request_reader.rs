@@ -16,7 +16,7 @@ use crate::{
         pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
     },
     net::{
-        buffers::{MEMORY_WAIT, refuse_for_memory},
+        buffers::{MEMORY_WAIT, reject_for_memory},
         codec::{ClientBatch, cancel_positions, decode_request, remove_cancelled, send_response},
         frames::{ARRIVAL_TIMEOUT, StreamEvent, FrameStream, ReceiveError},
         send_queue::SendQueue,
@@ -72,7 +72,7 @@ impl RequestReader {
                         received.await.map_err(|_| ReceiveError::Stalled)??
                     else {
                         if let Some(id) = stream.skip_body() {
-                            self.refuse(id, Limit::RequestBytesInFlight);
+                            self.reject(id, Limit::RequestBytesInFlight);
                         }
                         continue;
                     };
@@ -149,7 +149,7 @@ impl RequestReader {
                 buffers
                     .response_sizes
                     .lower_estimates(BucketSlot::for_request(&request));
-                self.refuse(id, limit);
+                self.reject(id, limit);
             }
         }
         let send_queue = self.send_queue.clone();
@@ -188,8 +188,8 @@ impl RequestReader {
         Ok(Some((turn, lease)))
     }
 
-    fn refuse(&self, id: u64, limit: Limit) {
-        let error = refuse_for_memory(limit, &self.host.metrics);
+    fn reject(&self, id: u64, limit: Limit) {
+        let error = reject_for_memory(limit, &self.host.metrics);
         send_response(&self.send_queue, id, &Response::Error(error));
     }
 }

@@ -24,7 +24,7 @@ use super::{
     outbox::await_single_reply,
     session::{POP_ARGS_BYTES_MAX, RedisSession},
 };
-use crate::net::buffers::refuse_for_memory;
+use crate::net::buffers::reject_for_memory;
 
 /// The most keys of one blocking pop.
 const KEYS_MAX: usize = 256;
@@ -122,7 +122,7 @@ impl RedisSession {
         let frontend = &*self.frontend;
         let mut waiters = FuturesUnordered::new();
         for key in keys {
-            let too_many = || error_reply(&refuse_for_memory(Limit::Waiters, &frontend.host.metrics));
+            let too_many = || error_reply(&reject_for_memory(Limit::Waiters, &frontend.host.metrics));
             let waiter = frontend
                 .wait_queues
                 .enqueue_waiter(&self.caller.user, &database.bucket, key, pop.is_zset())

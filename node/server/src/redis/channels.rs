@@ -174,21 +174,21 @@ pub(super) struct Channels {
     backlog_pool: Arc<BytePool>,
     /// The threads that match channels with patterns, if that is costly.
     matcher_permits: Permits,
-    refused: Box<dyn Fn(Limit) + Send + Sync>,
+    on_limit: Box<dyn Fn(Limit) + Send + Sync>,
 }
 
 impl Channels {
-    /// Returns a table without subscriptions. `refused` counts that a limit was reached.
+    /// Returns a table without subscriptions. `on_limit` counts that a limit was reached.
     pub(super) fn new(
         budget: MemoryBudget,
-        refused: impl Fn(Limit) + Send + Sync + 'static,
+        on_limit: impl Fn(Limit) + Send + Sync + 'static,
     ) -> Self {
         Self {
             table: Mutex::default(),
             subscription_pool: BytePool::new(budget.subscription_bytes()),
             backlog_pool: BytePool::new(budget.pubsub_backlog_bytes()),
             matcher_permits: Permits::new(MATCHING_THREADS),
-            refused: Box::new(refused),
+            on_limit: Box::new(on_limit),
         }
     }
 
@@ -256,7 +256,7 @@ impl Channels {
         let exceeds_share = of_user.used() + weight > self.subscription_pool.max() / USER_SHARE_DIVISOR;
         if exceeds_share || self.subscription_pool.used() + weight > self.subscription_pool.max() {
             let limit = Limit::RedisSubscriptions;
-            (self.refused)(limit);
+            (self.on_limit)(limit);
             let scope = if exceeds_share {
                 "for this user"
             } else {
@@ -489,7 +489,7 @@ impl Channels {
 
     fn disconnect(&self, backlog: &Backlog) {
         let limit = Limit::RedisBacklog;
-        (self.refused)(limit);
+        (self.on_limit)(limit);
         tracing::warn!(%limit, "disconnecting a Redis subscriber that reads too slowly");
         backlog.overflowed.cancel();
     }

@@ -197,7 +197,7 @@ impl CommandReader {
                 },
                 message = self.session.next_published_message() => match message {
                     Ok(message) => self.session.queue_reply(message).await.ok()?,
-                    Err(refusal) => return Some(refusal),
+                    Err(rejection) => return Some(rejection),
                 },
                 last_error = until_client_stalls(&frontend, &caller.user, self.receiving_since) => return last_error,
             }
@@ -224,7 +224,7 @@ impl CommandReader {
 
 /// Returns the error that takes the place of the first command which a full node has discarded.
 fn overflow_error(frontend: &RedisFrontend) -> Reply {
-    frontend.host.metrics.count_refused(Limit::RedisPipeline);
+    frontend.host.metrics.count_rejected(Limit::RedisPipeline);
     Reply::error(&format!(
         "limit {} is reached: this command and all later ones were not run, and the connection closes. \
          Read the replies while you send, or send shorter pipelines",
@@ -287,7 +287,7 @@ async fn reserve_command_memory(
         frontend
             .host
             .metrics
-            .count_refused(Limit::RequestBytesInFlight);
+            .count_rejected(Limit::RequestBytesInFlight);
         let message = "TRYAGAIN too many large commands are arriving at the same time";
         return Err(Reply::Error(message.to_owned()));
     }
@@ -317,7 +317,7 @@ async fn until_client_stalls(
     frontend
         .host
         .metrics
-        .count_refused(Limit::RequestBytesInFlight);
+        .count_rejected(Limit::RequestBytesInFlight);
     let message = "TRYAGAIN a large command or transaction stalled while other clients needed \
          its memory; nothing of it was applied";
     Some(Reply::Error(message.to_owned()))

@@ -27,7 +27,7 @@ use crate::{
     memory::pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
     net::{
         address::OwnAddress,
-        buffers::{MEMORY_WAIT, refuse_for_memory, reserve_with_timeout},
+        buffers::{MEMORY_WAIT, reject_for_memory, reserve_with_timeout},
     },
 };
 
@@ -97,10 +97,10 @@ impl RedisFrontend {
         stop: CancellationToken,
     ) -> Self {
         let counting = host.clone();
-        let refused = move |limit| counting.metrics.count_refused(limit);
+        let on_limit = move |limit| counting.metrics.count_rejected(limit);
         let readiness = Readiness::new(host.clone(), buckets.clone(), address, stop.clone());
         Self {
-            channels: Arc::new(Channels::new(host.buffers.budget, refused)),
+            channels: Arc::new(Channels::new(host.buffers.budget, on_limit)),
             readiness: Arc::new(readiness),
             stats: Stats::new(seed),
             scripts: scripts.then(Scripts::new),
@@ -173,7 +173,7 @@ impl RedisFrontend {
 
     /// Returns the error for a reply that finds no memory.
     pub(super) fn no_memory_error(&self) -> Reply {
-        error_reply(&refuse_for_memory(Limit::AnswerBytes, &self.host.metrics))
+        error_reply(&reject_for_memory(Limit::AnswerBytes, &self.host.metrics))
     }
 
     /// Fails if a reply that is put together from many requests has become too large.
@@ -181,7 +181,7 @@ impl RedisFrontend {
         if bytes <= self.reply_bytes_max() {
             return Ok(());
         }
-        self.host.metrics.count_refused(Limit::AnswerBytes);
+        self.host.metrics.count_rejected(Limit::AnswerBytes);
         let most = self.reply_bytes_max() >> 20;
         Err(Reply::error(&format!(
             "the reply would exceed {most} MiB; ask for less at a time, or use SCAN"

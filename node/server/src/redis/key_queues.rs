@@ -41,7 +41,7 @@ use super::{
 use crate::{
     host::Host,
     memory::pool::{ByteLease, Permit, Permits},
-    net::buffers::refuse_for_memory,
+    net::buffers::reject_for_memory,
 };
 
 /// The most queues that share a task, and so a thread.
@@ -179,8 +179,8 @@ impl KeyQueues {
             Duration::from_millis(TIMEOUT_MS.into()),
             self.request_permits.acquire(&caller.user),
         );
-        let refused = |_| refuse_for_memory(Limit::RequestsInFlight, &self.host.metrics);
-        permit.await.map_err(refused)
+        let rejected = |_| reject_for_memory(Limit::RequestsInFlight, &self.host.metrics);
+        permit.await.map_err(rejected)
     }
 
     /// Sends the request of a queue whose oldest submission is `first`.

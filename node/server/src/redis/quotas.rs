@@ -21,7 +21,7 @@ use super::caller::{RedisCaller, client_gone_error};
 use crate::{
     host::Host,
     memory::pool::{ByteLease, BytePool, Permit, Permits},
-    net::buffers::{TINY_RESPONSE_BYTES, refuse_for_memory, reserve_with_timeout},
+    net::buffers::{TINY_RESPONSE_BYTES, reject_for_memory, reserve_with_timeout},
 };
 
 /// The maximum number of threads that apply expensive Redis commands of one user at a time.
@@ -105,7 +105,7 @@ impl Quotas {
             *lease = caller.reply_pool.charge(0);
             let reserved = reserve_with_timeout(&caller.reply_pool, bytes).await;
             *lease =
-                reserved.ok_or_else(|| refuse_for_memory(Limit::AnswerBytes, &self.host.metrics))?;
+                reserved.ok_or_else(|| reject_for_memory(Limit::AnswerBytes, &self.host.metrics))?;
         }
         if !is_slow {
             return Ok(None);

@@ -146,20 +146,20 @@ impl RedisSession {
 
     /// Checks and runs one Redis command, and queues its reply.
     pub(super) async fn handle_command(&mut self, mut argv: Argv) -> Result<(), Disconnect> {
-        if let Err(refusal) = self.check_subscriptions() {
-            self.queue_reply(refusal).await?;
+        if let Err(rejection) = self.check_subscriptions() {
+            self.queue_reply(rejection).await?;
             return Err(Disconnect);
         }
         self.frontend.stats.count_command();
         let command = match find(&argv).and_then(|command| self.authorize_command(command, &argv))
         {
             Ok(command) => command,
-            Err(refusal) => {
-                self.audit_refusal(&argv, &refusal);
+            Err(rejection) => {
+                self.audit_rejection(&argv, &rejection);
                 if let Some(transaction) = &mut self.transaction {
                     transaction.is_aborted = true;
                 }
-                return self.queue_reply(refusal).await;
+                return self.queue_reply(rejection).await;
             }
         };
         if let Some(open) = self
@@ -177,7 +177,7 @@ impl RedisSession {
             let replies = self
                 .subscriber
                 .change_subscriptions(command.name, change, &argv[1..]);
-            for reply in replies.unwrap_or_else(|refusal| vec![refusal]) {
+            for reply in replies.unwrap_or_else(|rejection| vec![rejection]) {
                 self.queue_reply(reply).await?;
             }
             return Ok(());
@@ -194,7 +194,7 @@ impl RedisSession {
         self.command_start = Instant::now();
         let begun = self.start_command(command, &argv).await;
         let reply = begun
-            .inspect_err(|error| self.audit_refusal(&argv, error))
+            .inspect_err(|error| self.audit_rejection(&argv, error))
             .unwrap_or_else(PendingReply::Ready);
         self.outbox.send(self.client.resp_version, reply).await?;
         let quits = matches!(command.handler, Handler::Server(ServerCommand::Quit));
@@ -279,9 +279,9 @@ impl RedisSession {
             self.frontend.scripts()?;
         }
         if self.client.resp_version == 2
-            && let Some(refusal) = self.subscriber.subscribed_mode_error(command)
+            && let Some(rejection) = self.subscriber.subscribed_mode_error(command)
         {
-            return Err(refusal);
+            return Err(rejection);
         }
         match &self.user {
             _ if command.has(Flag::NoAuth) => Ok(command),
@@ -301,12 +301,12 @@ impl RedisSession {
     }
 
     /// Writes the error of a command to the audit log, if the reason is a missing right.
-    fn audit_refusal(&self, argv: &Argv, error: &Reply) {
+    fn audit_rejection(&self, argv: &Argv, error: &Reply) {
         if let Reply::Error(why) = error
             && (why.starts_with("NOPERM") || why.starts_with("NOAUTH"))
             && let Ok(command) = find(argv)
         {
-            audit::log_refusal(self.user.as_ref(), &command.name.to_uppercase(), why);
+            audit::log_rejection(self.user.as_ref(), &command.name.to_uppercase(), why);
         }
     }
 
@@ -583,7 +583,7 @@ impl RedisSession {
             .map_err(|why| {
                 self.frontend
                     .host
-                    .audit_refusal(&token, "AUTH", &why.to_string());
+                    .audit_rejection(&token, "AUTH", &why.to_string());
                 error("WRONGPASS invalid username-password pair or user is disabled.")
             })?;
         let principal = user.principal.clone();
@@ -599,7 +599,7 @@ impl RedisSession {
             self.frontend
                 .host
                 .metrics
-                .count_refused(quorate_wire::Limit::RedisConnections);
+                .count_rejected(quorate_wire::Limit::RedisConnections);
             self.frontend.stats.count_rejected();
             self.caller.aborted.cancel();
             return Err(Reply::error("max number of clients reached"));

@@ -62,7 +62,7 @@ fn serving_nodes(frontend: &RedisFrontend) -> Result<Vec<ServingNode>, Reply> {
         Err(_)
             if frontend.host.service_status().stage == ServiceStage::Draining
                 && !nodes.is_empty() => {}
-        Err(refusal) => return Err(refusal),
+        Err(rejection) => return Err(rejection),
     }
     nodes.sort_unstable_by(|a, b| a.id.cmp(&b.id));
     Ok(nodes)

@@ -110,7 +110,7 @@ impl Transaction {
         };
         match (self.is_multi_key, watch, setting) {
             (false, ..) | (true, WatchState::Unwatched, RedisMulti::InOrder) => {}
-            (true, WatchState::Unwatched, RedisMulti::Refuse) => {
+            (true, WatchState::Unwatched, RedisMulti::Reject) => {
                 return Err(multi_key_error(
                     "and this transaction has several. If it need not be atomic, set \
                      redis_multi = \"in-order\" in node.toml to run it as an ordered batch",
@@ -148,7 +148,7 @@ mod tests {
                 .map(|word| word.to_owned().into())
                 .collect();
             let pushed = transaction.push(find(&argv).unwrap(), argv, watch, setting);
-            pushed.map_err(|refusal| format!("{refusal:?}"))?;
+            pushed.map_err(|rejection| format!("{rejection:?}"))?;
         }
         Ok(transaction.is_multi_key)
     }
@@ -162,7 +162,7 @@ mod tests {
             bucket_id: 1,
         };
         let atomic = "set a 1, publish c m, eval x 1 a, blpop a 0, mget a, eval x 0";
-        assert_eq!(queue(atomic, &watch, RedisMulti::Refuse), Ok(false));
+        assert_eq!(queue(atomic, &watch, RedisMulti::Reject), Ok(false));
         for batch in [
             "set a 1, set b 1",
             "mset a 1 b 1",
@@ -170,8 +170,8 @@ mod tests {
             "get a, dbsize",
             "sunion a",
         ] {
-            let refusal = queue(batch, &WatchState::Unwatched, RedisMulti::Refuse).unwrap_err();
-            assert!(refusal.contains("redis_multi") && !refusal.contains("CROSSSLOT"));
+            let rejection = queue(batch, &WatchState::Unwatched, RedisMulti::Reject).unwrap_err();
+            assert!(rejection.contains("redis_multi") && !rejection.contains("CROSSSLOT"));
             assert_eq!(queue(batch, &WatchState::Unwatched, RedisMulti::InOrder), Ok(true));
             assert!(
                 queue(batch, &watch, RedisMulti::InOrder)

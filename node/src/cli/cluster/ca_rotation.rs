@@ -26,12 +26,12 @@ pub(super) fn mixed_ca_warning(nodes: &[NodeStatus]) -> Option<String> {
 
 /// Returns a warning if `node` could not connect to all others after a restart.
 pub(super) fn lockout_warning(node: &NodeStatus, nodes: &[NodeStatus]) -> Option<String> {
-    let refuses =
+    let rejects =
         |one: &NodeStatus, other: &NodeStatus| !one.trusted_issuers.contains(&other.issuer);
     let peers: Vec<&str> = nodes
         .iter()
         .filter(|peer| !peer.issuer.is_empty() && !node.issuer.is_empty())
-        .filter(|peer| refuses(node, peer) || refuses(peer, node))
+        .filter(|peer| rejects(node, peer) || rejects(peer, node))
         .map(|peer| peer.name.as_str())
         .collect();
     (!peers.is_empty()).then(|| {

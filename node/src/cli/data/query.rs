@@ -100,7 +100,7 @@ impl ItemsArgs {
                 .print(query, &QuerySource::Items(key.into()), out)
                 .await;
         }
-        self.query.refuse_empty_bounds()?;
+        self.query.reject_empty_bounds()?;
         if self
             .query
             .cursor
@@ -131,7 +131,7 @@ impl ItemsArgs {
 
 impl FindArgs {
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        self.query.refuse_empty_bounds()?;
+        self.query.reject_empty_bounds()?;
         let mut query = self.query.apply(client.find(&self.bucket, &self.index))?;
         if let Some(value) = &self.value {
             query = query.eq(self.query.encoding.bytes(value)?);
@@ -168,7 +168,7 @@ fn empty_option(name: &str) -> Failure {
 
 impl QueryArgs {
     /// An empty bound usually comes from a shell variable that is not set, and could select everything.
-    fn refuse_empty_bounds(&self) -> Result<(), Failure> {
+    fn reject_empty_bounds(&self) -> Result<(), Failure> {
         for (name, bound) in [
             ("prefix", &self.prefix),
             ("from", &self.from),

@@ -39,7 +39,7 @@ use crate::cli::{
 };
 
 /// The most failures that are listed individually.
-const REFUSED_SHOWN: usize = 1_000;
+const FAILURES_SHOWN: usize = 1_000;
 
 /// Show, restore or discard the records that a node has quarantined. Records are quarantined if
 /// they may have been deleted since: the node was out of the ring, or its data directory was
@@ -183,7 +183,7 @@ struct SalvageResult {
     discarded: u64,
     failed: u64,
     /// The first failures.
-    refused: Vec<Value>,
+    failures: Vec<Value>,
 }
 
 impl SalvageArgs {
@@ -398,7 +398,7 @@ impl SalvageArgs {
             } else {
                 "its bucket was dropped"
             };
-            counts.refuse(row, &ErrorBody::new(ErrorCode::NotFound, why));
+            counts.add_failure(row, &ErrorBody::new(ErrorCode::NotFound, why));
             return Ok(false);
         }
         let states = version_statuses(client, row).await?;
@@ -416,7 +416,7 @@ impl SalvageArgs {
                 VersionStatus::Unconfirmed if self.all => {
                     let why = "a replica that may know of its deletion has not responded; repeat the \
                                command when all replicas are up, or specify the key";
-                    counts.refuse(row, &ErrorBody::new(ErrorCode::Unavailable, why));
+                    counts.add_failure(row, &ErrorBody::new(ErrorCode::Unavailable, why));
                     can_discard = false;
                 }
                 VersionStatus::Replaced
@@ -439,7 +439,7 @@ impl SalvageArgs {
                             can_discard = false;
                         }
                         Err(error) => {
-                            counts.refuse(row, &error);
+                            counts.add_failure(row, &error);
                             can_discard = false;
                         }
                     }
@@ -579,7 +579,7 @@ fn row_lines(row: &QuarantineRow, states: &[VersionStatus]) -> Vec<String> {
 }
 
 impl SalvageResult {
-    fn refuse(&mut self, row: &QuarantineRow, error: &ErrorBody) {
+    fn add_failure(&mut self, row: &QuarantineRow, error: &ErrorBody) {
         let mut json = view::json(BucketKeyView::new(bucket(row), &name(row)));
         json["code"] = json!(error.code.as_str());
         json["message"] = json!(error.message);
@@ -591,7 +591,7 @@ impl SalvageResult {
             );
         }
         self.failed += 1;
-        self.refused.push(json);
+        self.failures.push(json);
     }
 
     fn add(&mut self, other: Self) {
@@ -599,14 +599,14 @@ impl SalvageResult {
         self.already_present += other.already_present;
         self.replaced += other.replaced;
         self.failed += other.failed;
-        self.refused.extend(other.refused);
-        self.refused.truncate(REFUSED_SHOWN);
+        self.failures.extend(other.failures);
+        self.failures.truncate(FAILURES_SHOWN);
     }
 
     fn json(&self, node: &str) -> Value {
         json!({
             "node": node, "restored": self.restored, "held": self.already_present, "failed": self.failed,
-            "replaced": self.replaced, "discarded": self.discarded, "refused": self.refused,
+            "replaced": self.replaced, "discarded": self.discarded, "refused": self.failures,
         })
     }
 
@@ -628,8 +628,8 @@ impl SalvageResult {
                 self.replaced
             ));
         }
-        for refused in &self.refused {
-            lines.push(format!("not restored: {refused}"));
+        for failure in &self.failures {
+            lines.push(format!("not restored: {failure}"));
         }
         lines
     }

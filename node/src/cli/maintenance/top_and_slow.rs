@@ -252,14 +252,14 @@ mod tests {
 
     #[test]
     fn a_quick_refusal_is_explained_by_its_latest_message() {
-        let refused = |ended_ms, message: &str| SlowRequest {
+        let rejected = |ended_ms, message: &str| SlowRequest {
             node: "n1".to_owned(),
             ended_ms,
             error: Some("unavailable".to_owned()),
             message: Some(message.to_owned()),
             ..SlowRequest::default()
         };
-        let lines = message_lines(&[refused(2, "n3\nis down"), refused(1, "older")]);
+        let lines = message_lines(&[rejected(2, "n3\nis down"), rejected(1, "older")]);
         assert_eq!(
             lines,
             [r"latest unavailable, on n1: n3\nis down", ATTEMPTS_NOTE]

@@ -584,8 +584,8 @@ mod tests {
         let [own, _] = key_ids(&ca.join("ca.pem"));
         let [_, issuer] = key_ids(&certificate);
         assert!(own.is_some() && own == issuer);
-        let refused = renew(&ca, &dirs, None, OutputFormat::Json).unwrap_err();
-        assert!(refused.message.contains("Renew it first"), "{refused}");
+        let rejected = renew(&ca, &dirs, None, OutputFormat::Json).unwrap_err();
+        assert!(rejected.message.contains("Renew it first"), "{rejected}");
         assert_eq!(fs::read(&certificate).unwrap(), before);
 
         renew(&ca, &[], None, OutputFormat::Json).unwrap();

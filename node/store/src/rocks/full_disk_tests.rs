@@ -55,15 +55,15 @@ fn deletes_empty_a_disk_that_the_store_has_filled() {
     let Some(disk) = rerun_on_small_disk() else { return };
     let (mut engine, _) = DiskEngine::open(&disk, options(8 << 20)).unwrap();
     let mut count = 0;
-    let mut refusals = 0;
+    let mut rejections = 0;
     wait_until("the disk stays full", || {
         while put(&mut engine, count, value(count)) {
             count += 1;
-            refusals = 0;
+            rejections = 0;
         }
-        refusals += 1;
+        rejections += 1;
         // A slow compaction causes early refusals, and may have ended since the last of them.
-        count > 1_500 && refusals > 10 && engine.reader().statistics().pending_compaction_bytes == 0
+        count > 1_500 && rejections > 10 && engine.reader().statistics().pending_compaction_bytes == 0
     });
     for number in 0..count {
         wait_until("a delete is accepted", || {
@@ -81,7 +81,7 @@ fn commits_resume_after_the_wal_a_flush_or_a_compaction_ran_out_of_space() {
     let (dir, ballast) = (disk.join("data"), disk.join("ballast"));
     let (mut engine, _) = DiskEngine::open(&dir, options(0)).unwrap();
     let mut count = 0;
-    let refused = u64::MAX;
+    let rejected = u64::MAX;
     for victim in ["WAL", "empty WAL", "new log", "flush", "compaction"] {
         for _ in 0..130 {
             assert!(put(&mut engine, count, value(count)));
@@ -102,7 +102,7 @@ fn commits_resume_after_the_wal_a_flush_or_a_compaction_ran_out_of_space() {
                 fs::write(&ballast, vec![0; length - 8_192]).ok();
             }
             if victim.contains("WAL") {
-                !put(&mut engine, refused, vec![1; 16 << 20].into())
+                !put(&mut engine, rejected, vec![1; 16 << 20].into())
             } else {
                 compact(&engine).is_some()
             }
@@ -118,7 +118,7 @@ fn commits_resume_after_the_wal_a_flush_or_a_compaction_ran_out_of_space() {
     drop(engine);
     let (engine, opened) = DiskEngine::open(&dir, options(0)).unwrap();
     assert_eq!((opened.lost_writes, opened.quarantined), (None, None));
-    assert!(engine.get(Table::Objects, &key(refused)) == Ok(None));
+    assert!(engine.get(Table::Objects, &key(rejected)) == Ok(None));
     assert!(
         (0..count)
             .all(|number| engine.get(Table::Objects, &key(number)) == Ok(Some(value(number))))

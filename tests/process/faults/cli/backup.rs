@@ -41,7 +41,7 @@ fn a_backup_holds_everything_and_comes_back() {
         (&backup["keys"], &backup["siblings"]),
         (&json!(3_003), &json!(3_004))
     );
-    dev.refused(2, "invalid_argument", &["backup", "monday"]);
+    dev.fails(2, "invalid_argument", &["backup", "monday"]);
     let verified = dev.ok(&["backup", "verify", "monday"]).json;
     for field in ["keys", "siblings", "bytes", "damaged"] {
         assert_eq!(verified[field], backup[field], "{field}");
@@ -76,7 +76,7 @@ fn a_backup_holds_everything_and_comes_back() {
     dev.ok(&["delete", "default", "k5"]);
     dev.ok(&["delete", "counters", "visits"]);
     let before = export(&dev, "default");
-    dev.refused(6, "conflict", &["restore", "tuesday"]);
+    dev.fails(6, "conflict", &["restore", "tuesday"]);
     let dry = dev
         .ok(&["restore", "tuesday", "--replace", "--dry-run"])
         .json;
@@ -106,7 +106,7 @@ fn a_backup_holds_everything_and_comes_back() {
     let other = [
         "restore", "monday", "--bucket", "default", "--as", "last", "--merge",
     ];
-    dev.refused(2, "invalid_argument", &other);
+    dev.fails(2, "invalid_argument", &other);
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn damage_is_named_and_the_rest_is_restored() {
     assert_eq!(verified.exit, 1);
     let unnamed = verified.json["damaged_unnamed"].as_u64().unwrap();
     assert_eq!(verified.json["keys"].as_u64().unwrap() + unnamed, 1_000);
-    dev.refused(1, "internal", &["backup", "next", "--since", "b"]);
+    dev.fails(1, "internal", &["backup", "next", "--since", "b"]);
 
     fs::remove_file(file("default.1.jsonl.gz")).unwrap();
     assert_eq!(
@@ -259,16 +259,16 @@ fn damage_is_named_and_the_rest_is_restored() {
         manifest.replace(r#""n": 3"#, r#""n": 2"#),
     )
     .unwrap();
-    dev.refused(1, "internal", &["restore", "b", "--merge"]);
+    dev.fails(1, "internal", &["restore", "b", "--merge"]);
     fs::write(file("backup.json"), r#"{"format":99}"#).unwrap();
-    let newer = dev.refused(2, "invalid_argument", &["restore", "b"]);
+    let newer = dev.fails(2, "invalid_argument", &["restore", "b"]);
     assert!(
         newer.json["error"]["message"]
             .as_str()
             .unwrap()
             .contains("newer release")
     );
-    dev.refused(3, "not_found", &["restore", "nowhere"]);
+    dev.fails(3, "not_found", &["restore", "nowhere"]);
 }
 
 #[test]
@@ -300,14 +300,14 @@ fn an_interrupted_backup_is_continued() {
         });
         signal(first.id(), "STOP");
         // A second backup to the same directory is refused, because it would write the same files.
-        dev.refused(2, "invalid_argument", &["backup", "b"]);
+        dev.fails(2, "invalid_argument", &["backup", "b"]);
         first.kill().unwrap();
         first.wait().unwrap();
         !folder.join("backup.json").exists()
     });
-    dev.refused(2, "invalid_argument", &["restore", "b"]);
+    dev.fails(2, "invalid_argument", &["restore", "b"]);
     dev.ok(&["bucket", "create", "other"]);
-    dev.refused(2, "invalid_argument", &["backup", "b", "--bucket", "other"]);
+    dev.fails(2, "invalid_argument", &["backup", "b", "--bucket", "other"]);
     assert_eq!(dev.ok(&["backup", "b"]).json["keys"], 40);
     assert_eq!(dev.ok(&["backup", "verify", "b"]).json["keys"], 40);
 
@@ -323,7 +323,7 @@ fn an_interrupted_backup_is_continued() {
     );
     assert!(export(&small, "default") == export(&dev, "default"));
     let since = ["backup", "next", "--since", backup.to_str().unwrap()];
-    small.refused(2, "invalid_argument", &since);
+    small.fails(2, "invalid_argument", &since);
     let copy = ["restore", backup.to_str().unwrap(), "--as", "copy"];
     small.ok(&copy);
     assert_eq!(small.ok(&["bucket", "show", "copy"]).json["n"], 3);

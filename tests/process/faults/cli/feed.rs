@@ -28,7 +28,7 @@ fn fill(dev: &DevCluster, keys: usize) {
 fn a_feed_prints_the_bucket_and_goes_on_from_its_cursor_file() {
     let dev = DevCluster::start();
     fill(&dev, 2_500);
-    dev.refused(2, "invalid_argument", &words("feed default"));
+    dev.fails(2, "invalid_argument", &words("feed default"));
     dev.ok(&words("bucket set default --feed 1h"));
     let follow = "feed default --until-current --cursor-file cursor";
     assert_eq!(lines(&dev, follow), lines(&dev, "export default"));
@@ -55,14 +55,14 @@ fn a_feed_prints_the_bucket_and_goes_on_from_its_cursor_file() {
     dev.node("start", 2);
 
     dev.ok(&words("bucket create other --feed 1h"));
-    dev.refused(
+    dev.fails(
         2,
         "invalid_argument",
         &words("feed other --cursor-file cursor"),
     );
     dev.ok(&words("bucket set default --feed 0s"));
     dev.ok(&words("bucket set default --feed 1h"));
-    dev.refused(6, "resync", &words(follow));
+    dev.fails(6, "resync", &words(follow));
 }
 
 #[test]
@@ -78,8 +78,8 @@ fn a_feed_leaves_a_partitioned_node_and_fails_if_no_node_has_a_majority() {
     assert!(format!("{:?}", lines(&dev, &from_cut_node)).contains("after"));
     dev.node("kill", 2);
     dev.node("kill", 3);
-    let refused = dev.refused(5, "unavailable", &words(follow));
-    let message = refused.json["error"]["message"].as_str().unwrap();
+    let rejected = dev.fails(5, "unavailable", &words(follow));
+    let message = rejected.json["error"]["message"].as_str().unwrap();
     assert!(message.contains("the feed is not current"), "{message}");
 }
 
@@ -130,7 +130,7 @@ fn a_backup_with_a_feed_lists_nothing_and_misses_nothing() {
 fn commands_under_a_lock_take_turns_and_one_that_loses_it_is_stopped() {
     let dev = DevCluster::start();
     dev.ok(&words("bucket create locks --mode strong"));
-    dev.refused(2, "invalid_argument", &words("lock default job -- true"));
+    dev.fails(2, "invalid_argument", &words("lock default job -- true"));
     let under_lock = |script: &str| {
         dev.command(&[&words("lock locks job --lease 6s -- sh -c")[..], &[script]].concat())
     };
@@ -163,7 +163,7 @@ fn commands_under_a_lock_take_turns_and_one_that_loses_it_is_stopped() {
     wait_until("the lock is renewed", || {
         dev.ok(&words("get locks job")).json["version"].as_u64() > first
     });
-    dev.refused(
+    dev.fails(
         4,
         "unknown_outcome",
         &words("lock locks job --wait 1s -- true"),

@@ -72,7 +72,7 @@ async fn indexes_and_feeds_follow_a_swap_and_a_rollback() {
         key_count(&dev, loads(&dev)["kept"][0]["contents"].as_str().unwrap()),
         3
     );
-    dev.refused(2, "invalid_argument", &words("bucket free default"));
+    dev.fails(2, "invalid_argument", &words("bucket free default"));
     dev.ok(&words("bucket free default --yes"));
     assert_eq!(loads(&dev), Value::Null);
 }
@@ -85,10 +85,10 @@ fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
     write_file(&dev, "empty", 0, "");
     write_file(&dev, "long", 1_500, "");
     assert_eq!(dev.run(&swap_args("bad")).json["errors"][0]["line"], 4);
-    dev.refused(2, "invalid_argument", &swap_args("empty"));
+    dev.fails(2, "invalid_argument", &swap_args("empty"));
     let expired = json!({ "key": "k", "siblings": [{ "value": "v", "expires_at_ms": 1 }] });
     write_file(&dev, "expired", 0, &format!("{expired}\n"));
-    dev.refused(
+    dev.fails(
         2,
         "invalid_argument",
         &words("import default expired --swap"),
@@ -101,7 +101,7 @@ fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
     assert!(!dev.output(&swap_args("cut")).status.success());
     assert_eq!((loads(&dev), key_count(&dev, "default")), (Value::Null, 1));
     dev.ok(&words("bucket create locks --mode strong"));
-    dev.refused(
+    dev.fails(
         2,
         "invalid_argument",
         &words("import locks long --key id --swap"),
@@ -114,7 +114,7 @@ fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
         .unwrap();
     let _open_stdin = piped.stdin.take();
     wait_until("the load is open", || loads(&dev)["open"].is_object());
-    let refusal = wait_until("writes are refused", || {
+    let rejection = wait_until("writes are refused", || {
         let put = dev
             .text_command(&words("delete default absent --timeout 1s"))
             .output()
@@ -123,7 +123,7 @@ fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
             .ok()
             .filter(|said| said.contains("bulk load"))
     });
-    assert!(!refusal.contains("cluster status"), "{refusal}");
+    assert!(!rejection.contains("cluster status"), "{rejection}");
     signal(piped.id(), "TERM");
     assert_eq!(piped.wait().unwrap().code(), Some(143));
     wait_until("the load is cancelled", || loads(&dev).is_null());
@@ -144,12 +144,12 @@ fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
     wait_until("the load is open", || loads(&dev)["open"].is_object());
     import.kill().unwrap();
     import.wait().unwrap();
-    dev.refused(5, "unavailable", &words("put default new 1"));
+    dev.fails(5, "unavailable", &words("put default new 1"));
     dev.node("start", 3);
     assert_eq!(
         dev.ok(&swap_args("long")).json["kept"][0]["may_have_late_writes"],
         true
     );
     assert_eq!(key_count(&dev, "default"), 1_500);
-    dev.refused(6, "conflict", &words("bucket cancel-load default"));
+    dev.fails(6, "conflict", &words("bucket cancel-load default"));
 }

@@ -87,14 +87,14 @@ fn a_killed_restore_checks_every_key_again() {
         }
         is_partial
     });
-    dev.refused(6, "conflict", &words("restore saved")); // Another bucket is not partly restored.
+    dev.fails(6, "conflict", &words("restore saved")); // Another bucket is not partly restored.
     dev.ok(&["delete", "copy", restored.trim()]);
     assert_eq!(
         dev.ok(&words("restore saved --as copy")).json["keys"],
         8 * KEYS
     );
     assert_exports(&dev, "copy", &text);
-    dev.refused(6, "conflict", &words("restore saved --as copy"));
+    dev.fails(6, "conflict", &words("restore saved --as copy"));
 }
 
 /// Kills the only node, and runs `act` while its disk is full. Then kills it again, and gives it room.

@@ -56,7 +56,7 @@ fn no_signal_lets_a_command_outlive_its_lock() {
     signal(holder.pid(), "HUP");
     assert_eq!(holder.call("2"), 2);
     assert_eq!(holder.wait_for_exit(), Some(0));
-    dev.refused(
+    dev.fails(
         2,
         "invalid_argument",
         &words("lock locks missing -- ./missing"),

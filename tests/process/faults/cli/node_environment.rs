@@ -64,9 +64,9 @@ fn a_low_limit_of_open_files_is_raised_or_named() {
         shell.stderr(Stdio::null());
         shell
     };
-    let refused = parse_output(&serve("-n").output().unwrap());
-    assert_eq!(refused.exit, 1);
-    let message = refused.json["error"]["message"].as_str().unwrap();
+    let rejected = parse_output(&serve("-n").output().unwrap());
+    assert_eq!(rejected.exit, 1);
+    let message = rejected.json["error"]["message"].as_str().unwrap();
     assert!(message.contains("may open 64 files"), "{message}");
 
     let mut raised = serve("-Sn").stdout(Stdio::null()).spawn().unwrap();
@@ -87,8 +87,8 @@ fn a_cluster_whose_volumes_are_missing_is_not_founded_again() {
     dev.ok(&["dev", "stop"]);
     fs::rename(dev.path("node1/data"), dev.path("volume")).unwrap();
     let serve = ["serve", "--config", "quorate-dev/node1/node.toml"];
-    let refused = dev.refused(1, "internal", &serve);
-    let message = refused.json["error"]["message"].as_str().unwrap();
+    let rejected = dev.fails(1, "internal", &serve);
+    let message = rejected.json["error"]["message"].as_str().unwrap();
     assert!(message.contains("is the volume mounted?"), "{message}");
 
     fs::remove_dir_all(dev.path("node1/data")).unwrap();
@@ -99,7 +99,7 @@ fn a_cluster_whose_volumes_are_missing_is_not_founded_again() {
         dev.path("node1/data/engine.refused-1"),
     )
     .unwrap();
-    let error = dev.refused(1, "internal", &serve).json["error"].to_string();
+    let error = dev.fails(1, "internal", &serve).json["error"].to_string();
     assert!(
         error.contains("corrupt store was moved") && !error.contains("the volume"),
         "{error}"
@@ -246,7 +246,7 @@ fn one_node_goes_on_when_the_others_are_lost_and_they_may_come_back() {
     let digest = plan["digest"].as_str().unwrap();
     let commit = format!("quorate ring commit --force dev {digest}");
     assert_eq!(plan["commit"], commit);
-    dev.refused(5, "unavailable", &["ring", "commit", digest]);
+    dev.fails(5, "unavailable", &["ring", "commit", digest]);
     let forced = dev.ok(&["ring", "commit", "--force", "dev", digest]).json;
     let next = plan["epoch"].as_u64().unwrap() + 1_001;
     assert_eq!(forced["epoch"], next, "the answer is about the new ring");

@@ -55,7 +55,7 @@ fn a_change_that_waits_for_a_dead_node_names_only_that_and_ends_as_advised() {
     assert!(commit(&dev).contains("nodes that are down: n3. "));
     let n1 = dev.address(1);
     let wait = ["ring", "wait", "--timeout", "2s", "--pin", "--node", &n1];
-    let late = dev.refused(4, "unknown_outcome", &wait).json.to_string();
+    let late = dev.fails(4, "unknown_outcome", &wait).json.to_string();
     assert!(
         late.contains("down: n3. ") && !late.contains("n2"),
         "{late}"

@@ -51,7 +51,7 @@ fn a_collection_is_read_in_ranges_and_pages_and_deleted() {
     let explained = dev.ok(&words("explain orders anna --sort 0002")).json;
     assert_eq!(explained["sort"], "0002");
 
-    for refused in [
+    for rejected in [
         &next,
         "items orders anna --cursor AAAAAAAAAAAAAAAA",
         "items orders anna --from b --to a",
@@ -61,7 +61,7 @@ fn a_collection_is_read_in_ranges_and_pages_and_deleted() {
         "increment orders anna",
         &format!("put orders anna --sort {} v", "s".repeat(1_025)),
     ] {
-        dev.refused(2, "invalid_argument", &words(refused));
+        dev.fails(2, "invalid_argument", &words(rejected));
     }
     assert_eq!(dev.run(&words("get default k")).exit, 3);
 
@@ -81,7 +81,7 @@ fn an_index_is_right_through_a_ring_change_and_a_lost_disk() {
     let dev = DevCluster::start();
     import_orders(&dev);
     dev.ok(&words("put orders anna --sort broken {"));
-    dev.refused(
+    dev.fails(
         2,
         "invalid_argument",
         &words("index create orders bad total"),
@@ -92,7 +92,7 @@ fn an_index_is_right_through_a_ring_change_and_a_lost_disk() {
         sort_keys(&dev, "find orders by-total --from 9 --to 12"),
         ["0009", "0010", "0011"]
     );
-    dev.refused(2, "invalid_argument", &words("find orders by-total nine"));
+    dev.fails(2, "invalid_argument", &words("find orders by-total nine"));
     dev.ok(&words("get orders bo --sort 0009"));
     dev.ok(&words(
         r#"put orders bo --sort 0009 --context last {"total":[-1.5,7]}"#,
@@ -112,7 +112,7 @@ fn an_index_is_right_through_a_ring_change_and_a_lost_disk() {
     );
 
     dev.ok(&words("index drop orders by-total"));
-    dev.refused(2, "unknown_index", &words("find orders by-total 1"));
+    dev.fails(2, "unknown_index", &words("find orders by-total 1"));
 }
 
 #[test]
@@ -129,8 +129,8 @@ fn a_backup_restores_collections_indexes_and_counters() {
     ] {
         dev.ok(&words(line));
     }
-    dev.refused(2, "invalid_argument", &words("put likes post 7"));
-    dev.refused(
+    dev.fails(2, "invalid_argument", &words("put likes post 7"));
+    dev.fails(
         2,
         "invalid_argument",
         &words("index create likes by-nothing /n"),

@@ -111,5 +111,5 @@ fn a_hot_key_and_a_paused_replica_are_found() {
     });
     assert!(redis.call("SLOWLOG LEN").is_number());
     dev.node("resume", 3);
-    dev.refused(2, "invalid_argument", &words("slow --limit 0"));
+    dev.fails(2, "invalid_argument", &words("slow --limit 0"));
 }

@@ -81,13 +81,13 @@ fn a_replaced_founder_rejoins_once_confirmed_and_quarantines_what_it_has_acknowl
     dev.node("start", 2);
     wait_until("n1 stops", || !dev.is_running(1));
     dev.node("start", 3);
-    let refusal = dev
+    let rejection = dev
         .run(&words("serve --config quorate-dev/node1/node.toml"))
         .json
         .to_string();
     assert!(
-        refusal.contains("(certificate ") && refusal.contains(&dev.address(2)),
-        "{refusal}"
+        rejection.contains("(certificate ") && rejection.contains(&dev.address(2)),
+        "{rejection}"
     );
 
     let _n1 = ServeProcess::start(&dev, &format!("node1/node.toml --join {}", dev.address(3)));

@@ -33,7 +33,7 @@ fn call(redis: &mut RedisClient, words: &[&str]) -> Value {
 }
 
 #[track_caller]
-fn refused(redis: &mut RedisClient, words: &[&str], why: &str) {
+fn assert_error(redis: &mut RedisClient, words: &[&str], why: &str) {
     let reply = call(redis, words).to_string();
     assert!(
         reply.starts_with("\"-") && reply.contains(why),
@@ -54,9 +54,9 @@ fn a_user_keeps_little_and_its_work_ends() {
 
     let attacker = &mut connect();
     let straight = format!("local s, x = ('1'):rep(8e6) {}", "x=s+1 ".repeat(10_000));
-    refused(attacker, &["EVAL_RO", &straight, "0"], "limit of time");
+    assert_error(attacker, &["EVAL_RO", &straight, "0"], "limit of time");
     assert_eq!(call(attacker, &["SADD", "set", &"m".repeat(100_000)]), 1);
-    refused(attacker, &["SRANDMEMBER", "set", "-100000"], "exceed 16 MiB");
+    assert_error(attacker, &["SRANDMEMBER", "set", "-100000"], "exceed 16 MiB");
 
     let lock = call(other, &["SCRIPT", "LOAD", "return 1"]);
     let load = |number| {
@@ -91,7 +91,7 @@ fn check_idle_connections_free_arguments(connect: &impl Fn() -> RedisClient) {
         (&["CONFIG", "GET", &long], "a pattern must be"),
     ] {
         for idle in &mut [(); 7].map(|()| connect()) {
-            refused(idle, words, why);
+            assert_error(idle, words, why);
         }
     }
     let watch = [vec!["WATCH"], vec![&long[..4_000]; 750]].concat();
@@ -124,10 +124,10 @@ fn check_scripts_can_be_disabled(dev: &DevCluster) {
     fs::write(path, format!("redis_scripts = false\n{settings}")).unwrap();
     dev.node("start", 1);
     let redis = &mut RedisClient::open_ready(dev, 1);
-    refused(redis, &["SCRIPT", "LOAD", "return 1"], "redis_scripts");
+    assert_error(redis, &["SCRIPT", "LOAD", "return 1"], "redis_scripts");
     assert_eq!(redis.call("MULTI"), "+OK");
     for name in ["EVAL", "EVAL_RO", "EVALSHA", "EVALSHA_RO"] {
-        refused(redis, &[name, "return 1", "1", "k"], "redis_scripts");
+        assert_error(redis, &[name, "return 1", "1", "k"], "redis_scripts");
     }
-    refused(redis, &["EXEC"], "EXECABORT");
+    assert_error(redis, &["EXEC"], "EXECABORT");
 }

@@ -92,7 +92,7 @@ fn many_keys_wait_for_memory_longer_than_a_single_one() {
     assert_eq!(written.status, 200);
     let reads = web.request_head("GET", path, &[], None).repeat(20);
     let mut unread = Vec::new();
-    let mut is_refused = || {
+    let mut is_rejected = || {
         for _ in 0..4 {
             let mut stream = web.connect();
             stream.write_all(reads.as_bytes()).unwrap();
@@ -100,11 +100,11 @@ fn many_keys_wait_for_memory_longer_than_a_single_one() {
         }
         web.get(path, &[]).status == 503
     };
-    wait_until("unread answers fill the memory", &mut is_refused);
+    wait_until("unread answers fill the memory", &mut is_rejected);
     let members: Vec<String> = (0..KEYS).map(|number| number.to_string()).collect();
     redis.send(&format!("SADD set {}", members.join(" ")));
     for _ in 0..2 {
-        wait_until("a later read has waited in vain", &mut is_refused);
+        wait_until("a later read has waited in vain", &mut is_rejected);
     }
     drop(unread);
     assert_eq!(redis.read(), KEYS);

@@ -46,7 +46,7 @@ fn commit(dev: &DevCluster) {
 #[track_caller]
 fn assert_invalid(dev: &DevCluster, line: &str, message: &str) {
     let error = dev
-        .refused(2, "invalid_argument", &words(line))
+        .fails(2, "invalid_argument", &words(line))
         .json
         .to_string();
     assert!(error.contains(message), "{line}: {error}");
@@ -186,7 +186,7 @@ fn a_bucket_stays_in_the_sites_of_its_placement() {
     let found =
         [1, 4, 5].map(|number| !files_containing(&dev.path(&format!("node{number}")), MARKER).is_empty());
     assert_eq!(found, [true, false, false]);
-    let check = dev.refused(6, "conflict", &words("cluster check --down-site eu"));
+    let check = dev.fails(6, "conflict", &words("cluster check --down-site eu"));
     assert!(
         check
             .json
@@ -280,15 +280,15 @@ fn bad_input_is_refused_and_nothing_moves() {
         ("eu=3", "too few for 3"),
     ] {
         let staged = dev.run(&["ring", "stage", "placement", "bad", counts]);
-        let refused = if staged.exit == 0 {
+        let rejected = if staged.exit == 0 {
             dev.run(&["ring", "plan"])
         } else {
             staged
         };
         assert!(
-            refused.exit != 0 && refused.json.to_string().contains(message),
+            rejected.exit != 0 && rejected.json.to_string().contains(message),
             "{}",
-            refused.json
+            rejected.json
         );
         dev.ok(&["ring", "unstage"]);
     }

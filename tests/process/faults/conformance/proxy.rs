@@ -40,7 +40,7 @@ enum ProxyAction {
     /// The node executes the attempt, and the connection breaks in place of the answer.
     DropResponse,
     /// The proxy answers with this error of a node.
-    Refuse(Value),
+    Reject(Value),
     /// The proxy answers with a page of HTML, and this status.
     Page(u16),
 }
@@ -125,7 +125,7 @@ impl FaultProxy {
             (_, "") => {}
             (_, limit) => error["limit"] = json!(limit),
         }
-        ProxyAction::Refuse(error)
+        ProxyAction::Reject(error)
     }
 
     fn is_delaying(&self) -> bool {
@@ -163,10 +163,10 @@ impl FaultProxy {
                 }
                 _ => ProxyAction::Forward,
             };
-            if let ProxyAction::Refuse(error) = action {
+            if let ProxyAction::Reject(error) = action {
                 let mut bytes = BytesMut::new();
-                let refusal = Response::Error(serde_json::from_str(&error.to_string()).unwrap());
-                refusal.append_to(&mut bytes, frame.id).unwrap();
+                let rejection = Response::Error(serde_json::from_str(&error.to_string()).unwrap());
+                rejection.append_to(&mut bytes, frame.id).unwrap();
                 to_client.write_all(&bytes).await.ok()?;
             } else {
                 lost.extend((action == ProxyAction::DropResponse).then_some(frame.id));
@@ -190,7 +190,7 @@ impl FaultProxy {
             match self.next_action(op_id, target.contains("retry=true")).await {
                 ProxyAction::Forward => request.send_to(node).await?,
                 ProxyAction::DropResponse => return request.send_to(node).await.map(drop),
-                ProxyAction::Refuse(error) => HttpMessage::response(
+                ProxyAction::Reject(error) => HttpMessage::response(
                     http_status(&error),
                     "application/json",
                     json!({ "error": error }).to_string(),
@@ -213,7 +213,7 @@ impl FaultProxy {
         for operation in std::mem::take(operations) {
             let op_id = operation["op_id"].as_str().map(str::as_bytes);
             let action = self.next_action(op_id, operation["retry"] == true).await;
-            if !matches!(action, ProxyAction::Refuse(_)) {
+            if !matches!(action, ProxyAction::Reject(_)) {
                 operations.push(operation);
             }
             actions.push(action);
@@ -222,7 +222,7 @@ impl FaultProxy {
         let mut response = request.send_to(node).await?;
         let mut body: Value = serde_json::from_slice(&response.body).unwrap();
         for (at, action) in actions.iter().enumerate() {
-            if let (ProxyAction::Refuse(error), Some(Value::Array(results))) =
+            if let (ProxyAction::Reject(error), Some(Value::Array(results))) =
                 (action, body.get_mut("results"))
             {
                 results.insert(at, json!({ "status": http_status(error), "error": error }));

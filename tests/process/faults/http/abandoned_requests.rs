@@ -4,7 +4,7 @@ use std::{io::Write as _, net::TcpStream};
 
 use quorate_harness::{DevCluster, http::HttpClient, wait_until};
 
-use super::capacity::{CONNECTIONS_MAX, assert_refused, start_with_low_fd_limit};
+use super::capacity::{CONNECTIONS_MAX, assert_rejected, start_with_low_fd_limit};
 
 /// Starts a put whose body never ends. An empty `length` selects chunked encoding.
 fn start_endless_put(web: &HttpClient, number: usize, length: &str) -> TcpStream {
@@ -38,12 +38,12 @@ fn unfinished_uploads_hold_up_nobody() {
 
     // With all connections in use, monitoring still works, and data requests get an error.
     let mut rest = many(CONNECTIONS_MAX - streamed.len() - announced.len(), "");
-    let refused = wait_until("all connections are busy", || {
+    let rejected = wait_until("all connections are busy", || {
         // The connection of the last request may have counted for a moment after its answer.
         rest.extend(many(1, ""));
         Some(web.get("/kv/default/k", &[])).filter(|response| response.status != 200)
     });
-    assert_refused(&refused, "http_connections");
+    assert_rejected(&rejected, "http_connections");
     assert_eq!(web.get("/health/ready", &[]).status, 200);
     let samples = web.metrics();
     assert!(1.0 <= samples["quorate_refusals_total{limit=\"http_connections\"}"]);

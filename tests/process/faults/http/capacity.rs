@@ -65,7 +65,7 @@ impl KeepAlive {
 }
 
 #[track_caller]
-pub(super) fn assert_refused(response: &HttpResponse, limit: &str) {
+pub(super) fn assert_rejected(response: &HttpResponse, limit: &str) {
     assert_eq!(
         (response.status, response.header("retry-after")),
         (503, Some("1")),
@@ -135,7 +135,7 @@ fn a_refused_waiter_shows_in_the_load_and_a_stop_answers_all_others() {
         .map(|_| KeepAlive::send_get(&web, path, &[]))
         .collect();
     wait_for_waiters(&web, WAITERS_MAX);
-    assert_refused(&web.get(path, &[]), "waiters");
+    assert_rejected(&web.get(path, &[]), "waiters");
     assert_eq!(web.without_token().get(path, &[]).status, 401);
     assert!(web.metrics()["quorate_refusals_total{limit=\"waiters\"}"] >= 1.0);
     wait_until("the load shows both errors", || {
@@ -155,7 +155,7 @@ fn a_refused_waiter_shows_in_the_load_and_a_stop_answers_all_others() {
     }
     dev.node("stop", 1);
     for connection in &mut open {
-        assert_refused(&connection.receive(), "draining");
+        assert_rejected(&connection.receive(), "draining");
     }
 }
 
@@ -176,7 +176,7 @@ fn idle_connections_give_way_and_a_request_that_crosses_the_close_is_refused() {
         assert_eq!(web.get(path, &[]).status, 200, "{path}");
     }
     oldest.send(&web.request_head("PUT", "/kv/default/late", &[], Some(0)));
-    assert_refused(&oldest.receive(), "http_connections");
+    assert_rejected(&oldest.receive(), "http_connections");
     wait_until("a new connection is served", || {
         web.get("/kv/default/late", &[]).status == 404
     });

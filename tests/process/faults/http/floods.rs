@@ -9,7 +9,7 @@ use std::{
 use quorate_harness::{DevCluster, WAIT_MAX, http::HttpClient, wait_until};
 
 use super::capacity::{
-    CONNECTIONS_MAX, KeepAlive, WAITERS_MAX, assert_refused, wait_for_waiters, start_with_low_fd_limit,
+    CONNECTIONS_MAX, KeepAlive, WAITERS_MAX, assert_rejected, wait_for_waiters, start_with_low_fd_limit,
 };
 
 fn attacker(dev: &DevCluster) -> HttpClient {
@@ -84,7 +84,7 @@ fn a_user_with_all_connections_waiters_and_streams_gives_way_to_another() {
     for stream in &mut streams {
         stream.skip_to("retry: 1000");
     }
-    assert_refused(&attacker.get("/events", &[]), "http_event_streams");
+    assert_rejected(&attacker.get("/events", &[]), "http_event_streams");
     KeepAlive::send_get(&victim, "/events", &[]).skip_to("retry: 1000");
     drop(streams);
     wait_until("the HTTP port is free", || {

@@ -144,16 +144,16 @@ async fn a_connection_that_sends_slowly_leaves_memory_for_others() {
     put("slow", 4_000_000).append_to(&mut frame, 9).unwrap();
     let slow = frame_client(&dev).await;
     let mut streams = Vec::new();
-    let mut refusals = JoinSet::new();
+    let mut rejections = JoinSet::new();
     for _ in 0..8 {
         let (mut send, mut receive) = slow.connection.open_bi().await.unwrap();
         send.write_all(&frame[..100]).await.unwrap();
         streams.push(send);
-        refusals.spawn(async move { receive.read_chunk(1 << 10, true).await.unwrap().unwrap() });
+        rejections.spawn(async move { receive.read_chunk(1 << 10, true).await.unwrap().unwrap() });
     }
     // Only two of the requests get memory.
     for _ in 2..streams.len() {
-        let response = refusals.join_next().await.unwrap().unwrap().bytes;
+        let response = rejections.join_next().await.unwrap().unwrap().bytes;
         let limit = Limit::RequestBytesInFlight.to_string();
         assert!(String::from_utf8_lossy(&response).contains(&limit));
     }
@@ -167,10 +167,10 @@ async fn a_connection_that_sends_slowly_leaves_memory_for_others() {
     assert_eq!(replies[8], "+QUEUED");
     assert_serves_large_values(&dev, "redis").await;
     slow.write_all(&set.as_bytes()[..1_000]).unwrap();
-    let refusal = BufReader::new(slow).lines().next().unwrap().unwrap();
+    let rejection = BufReader::new(slow).lines().next().unwrap().unwrap();
     assert!(
-        refusal.contains("too large for the node's memory"),
-        "{refusal}"
+        rejection.contains("too large for the node's memory"),
+        "{rejection}"
     );
 }
 

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// A node must not refuse a key this often in a row, if that takes longer than `SETTLE_TIME`.
-const REFUSALS_MAX: u32 = 8;
+const REJECTIONS_MAX: u32 = 8;
 /// A shorter timeout, in nanoseconds, may never suffice.
 const VIABLE_TIMEOUT_MIN: u64 = 500_000_000;
 
@@ -56,7 +56,7 @@ impl RequestRoute {
 
 /// The excused refusals since the last success on a route.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Refusals {
+pub(super) struct RejectionStreak {
     since: u64,
     count: u32,
 }
@@ -83,7 +83,7 @@ impl World {
         let is_busy = |other: usize| {
             (other == node || owners.contains(&other) || needs_fallback)
                 && self.are_connected(node, other, since)
-                && self.health.refused_at[other].is_some_and(|at| began <= at)
+                && self.health.overloaded_at[other].is_some_and(|at| began <= at)
         };
         let nodes: Vec<usize> = (0..self.processes.len())
             .filter(|other| {
@@ -92,7 +92,7 @@ impl World {
             .collect();
         // With small limits, a node also fails to serve requests without reporting each one.
         let is_short = |other: usize| {
-            !options.has_default_limits() && self.health.refused_at[other] >= Some(since)
+            !options.has_default_limits() && self.health.overloaded_at[other] >= Some(since)
         };
         Some(
             if let Some(cause) = self.persistent_network_cause(node, owners, &nodes, waiting) {
@@ -191,29 +191,29 @@ impl World {
             FailureCause::Persistent(reason) => {
                 // The links are still blocked, so they explain the refusals so far too.
                 if [LINKS_BLOCKED, LINK_CONGESTED].contains(&reason) {
-                    self.health.refusals.remove(&route);
+                    self.health.streaks.remove(&route);
                 }
                 return excuse(guarantee, reason);
             }
             FailureCause::Transient(reason) => reason,
         };
-        let first = Refusals {
+        let first = RejectionStreak {
             since: self.now,
             count: 0,
         };
-        let refusals = self.health.refusals.entry(route).or_insert(first);
-        refusals.count += 1;
-        if refusals.count < REFUSALS_MAX || self.now < refusals.since + SETTLE_TIME {
+        let streak = self.health.streaks.entry(route).or_insert(first);
+        streak.count += 1;
+        if streak.count < REJECTIONS_MAX || self.now < streak.since + SETTLE_TIME {
             return excuse(guarantee, reason);
         }
         let detail =
-            format!("{route:?} has only {refusals:?}, although enough nodes are healthy: {error}");
+            format!("{route:?} has only {streak:?}, although enough nodes are healthy: {error}");
         self.record_check(Err(Violation::new(guarantee, self.now, detail)));
     }
 
     /// Checks that a node answers a request for a set, a counter or a document if it reaches a healthy
     /// majority of the owners. With sites, it must reach them all. `error` is the refusal, if there is one.
-    pub(super) fn check_majority_refusal(
+    pub(super) fn check_majority_rejection(
         &mut self,
         node: usize,
         (bucket, token): (&str, Token),
@@ -222,7 +222,7 @@ impl World {
     ) {
         let route = RequestRoute::of(node, token.get(), waiting);
         let Some(error) = error else {
-            self.health.refusals.remove(&route);
+            self.health.streaks.remove(&route);
             return;
         };
         let began = waiting.deadline.saturating_sub(waiting.attempt.timeout);

@@ -12,7 +12,7 @@ use crate::{
 
 impl World {
     /// Checks that a member refuses a page only with a reason. One other node that is away is no reason.
-    pub(crate) fn check_feed_refusal(
+    pub(crate) fn check_feed_rejection(
         &mut self,
         node: usize,
         waiting: &OpenRequest,
@@ -30,7 +30,7 @@ impl World {
             && self.options.has_default_limits()
             && self.rings.is_stable()
             && self.health.changed_at.max(self.health.ring_changed_at) < since
-            && self.health.refused_at.iter().all(|at| *at < Some(began))
+            && self.health.overloaded_at.iter().all(|at| *at < Some(began))
             && !self.damages.iter().any(is_damaged);
         let has_long_timeout = waiting.attempt.timeout >= TIMEOUT_MIN
             && !self.health.cancelled.contains(&waiting.attempt.serial);

@@ -12,9 +12,9 @@ use crate::{
     clients::workload::Call,
     options::STRONG_BUCKET,
     oracle::{
-        availability::is_refusal,
+        availability::is_unavailable,
         excuse_if,
-        strong_availability::{GUARANTEE, has_majorities, refused},
+        strong_availability::{GUARANTEE, has_majorities, rejected_despite_majority},
     },
     process::OpenRequest,
     world::{World, key_layout::TOKEN_SEED, net::Trouble},
@@ -29,7 +29,7 @@ const OLDER_RING: &str = "a node cannot learn of the ring in which it has a majo
 
 impl World {
     /// Checks that a node refuses a request for a strong key only if it lacks a healthy majority.
-    pub(crate) fn check_strong_refusal(
+    pub(crate) fn check_strong_rejection(
         &mut self,
         node: usize,
         waiting: &OpenRequest,
@@ -53,13 +53,13 @@ impl World {
             waiting,
         );
         let Response::Error(error) = response else {
-            self.health.refusals.remove(&route);
+            self.health.streaks.remove(&route);
             self.strong.required_in_changes +=
                 u64::from(!self.rings.is_stable() && self.must_serve_strong(node, key, began));
             return;
         };
         // `check_op_id_date` judges whether the key may have forgotten the write.
-        if !is_refusal(error) || error.limit == Some(Limit::RememberedOperations) {
+        if !is_unavailable(error) || error.limit == Some(Limit::RememberedOperations) {
             return;
         }
         if !self.must_serve_strong(node, key, began) {
@@ -68,7 +68,7 @@ impl World {
             self.excuse_refusal(GUARANTEE, route, cause, error);
         } else {
             let name = &self.processes[node].name;
-            self.record_check(Err(refused(
+            self.record_check(Err(rejected_despite_majority(
                 name,
                 key,
                 self.rings.newest(),
@@ -108,7 +108,7 @@ impl World {
         Some(
             if nodes
                 .iter()
-                .any(|other| self.health.refused_at[*other] >= Some(began))
+                .any(|other| self.health.overloaded_at[*other] >= Some(began))
             {
                 Persistent("the asked node or an owner is at a limit")
             } else if self.is_cut_off_in_an_older_ring(node, key, began) {

@@ -89,8 +89,8 @@ fn a_name_belongs_to_the_node_that_is_up() {
     let mut shared = shared(3);
     let SharedState { cluster, out, .. } = &mut shared;
     mark_up(cluster, 2);
-    let refused = cluster.on_join_request(out, &moved_member(2)).unwrap_err();
-    assert_eq!(refused.code, ErrorCode::Conflict);
+    let rejected = cluster.on_join_request(out, &moved_member(2)).unwrap_err();
+    assert_eq!(rejected.code, ErrorCode::Conflict);
     cluster.on_join_request(out, &moved_member(3)).unwrap();
     let known = cluster.routing_ring();
     assert_eq!(known.member(node(2)), Some(&member(2)));
@@ -130,8 +130,8 @@ fn a_node_that_is_up_is_not_forgotten() {
     let SharedState { cluster, out, .. } = &mut shared;
     cluster.add_peer(out, member(9));
     mark_up(cluster, 9);
-    let refused = cluster.forget_node(out, "n9").unwrap_err();
-    assert_eq!(refused.code, ErrorCode::Conflict);
+    let rejected = cluster.forget_node(out, "n9").unwrap_err();
+    assert_eq!(rejected.code, ErrorCode::Conflict);
     assert!(cluster.is_known_node(node(9)));
 }
 

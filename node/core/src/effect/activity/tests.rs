@@ -95,12 +95,12 @@ fn floods_of_failures_and_of_slightly_slow_requests_hide_no_very_slow_one() {
     let mut activity = RequestTracker::new(node(1));
     let got = Response::Got(GetReply::default());
     let error = |code| Response::Error(ErrorBody::new(code, "why"));
-    let refused = error(ErrorCode::Overloaded);
+    let rejected = error(ErrorCode::Overloaded);
     let conflict = error(ErrorCode::Conflict);
     serve(&mut activity, Duration::ZERO, 2_000, "very", &got);
     for second in 2..200 {
         let now = Duration::from_secs(second);
-        serve(&mut activity, now, 0, "failed", &refused);
+        serve(&mut activity, now, 0, "failed", &rejected);
         serve(&mut activity, now, 0, "own fault", &conflict);
         serve(&mut activity, now, 9, "quick", &got);
         serve(&mut activity, now, 10, "slightly", &got);

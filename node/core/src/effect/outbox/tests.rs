@@ -120,7 +120,7 @@ fn a_copy_that_is_quarantined_before_it_counted_has_failed() {
     let notice = out.poll_notice();
     assert!(matches!(
         notice,
-        Some((OpHandle(1), Notice::JobDone(JobResult::Refused(_))))
+        Some((OpHandle(1), Notice::JobDone(JobResult::Rejected(_))))
     ));
     out.release_delayed_acks();
     assert!(out.poll_notice().is_none(), "it is reported once");

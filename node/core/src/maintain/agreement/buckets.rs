@@ -91,7 +91,7 @@ pub(crate) fn propose_waiting_change(
                 agreement.propose(cx, &config, Some(deadline));
             }
             Err(error) => {
-                let flow = op.refuse(cx, error);
+                let flow = op.reject(cx, error);
                 operations.reschedule_or_remove(key, flow);
             }
         }

@@ -188,7 +188,7 @@ impl ConfigChangeOp {
     }
 
     /// Answers the client with an error, unless its own change is made already.
-    pub(crate) fn refuse(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
+    pub(crate) fn reject(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
         if let ConfigChange::WritesStopped { bucket, .. } = &self.change {
             return cx.finish(self.origin, Response::Bucket((**bucket).clone()));
         }
@@ -352,7 +352,7 @@ impl ConfigChangeOp {
                 return self.reply_if_confirmed(cx);
             }
             let error = self.timeout_error(cx);
-            return self.refuse(cx, error);
+            return self.reject(cx, error);
         }
         if let ChangeState::Propagating { epoch, .. } = self.state
             && self.confirmations.back_off_if_due(cx)

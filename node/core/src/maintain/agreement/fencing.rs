@@ -37,7 +37,7 @@ pub(crate) struct Fencing {
     /// acknowledged if their key has moved. The value is the number of copies of the request received.
     fenced_writes: BTreeMap<(NodeId, RpcId), u32>,
     /// This node's messages that peers refused because they have a newer cluster configuration.
-    refused: Vec<(NodeId, RpcId)>,
+    rejected: Vec<(NodeId, RpcId)>,
 }
 
 impl Fencing {
@@ -50,7 +50,7 @@ impl Fencing {
         message: &Message,
     ) -> bool {
         if let Some(id) = stale_read_of_dropped(cx, message) {
-            cx.refuse_stale_epoch(from, id);
+            cx.reject_stale_epoch(from, id);
             return false;
         }
         let (id, epoch, fence) = match message {
@@ -143,7 +143,7 @@ impl Fencing {
         let is_admitted =
             fence.admits(config, epoch) && (!is_fallback || is_ring_member(config, cx.cluster.me));
         if !is_admitted {
-            cx.refuse_stale_epoch(from, id);
+            cx.reject_stale_epoch(from, id);
         }
         is_admitted
     }
@@ -160,7 +160,7 @@ impl Fencing {
 
     /// Handles a peer's refusal of a message because the two nodes have different configurations.
     /// The message is repeated once this node has the newer one. Returns the peer's, if that is newer.
-    pub(crate) fn on_stale_refusal(
+    pub(crate) fn on_stale_rejection(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -172,8 +172,8 @@ impl Fencing {
         let theirs = config.epoch;
         let ours = cx.cluster.config.epoch;
         if ours < theirs {
-            if self.refused.len() < POSTPONED_MAX {
-                self.refused.push((from, id));
+            if self.rejected.len() < POSTPONED_MAX {
+                self.rejected.push((from, id));
             }
             return Some(config);
         }
@@ -194,8 +194,8 @@ impl Fencing {
 
     /// Takes this node's messages that peers refused because it did not know the current
     /// configuration yet.
-    pub(crate) fn take_refused(&mut self) -> Vec<(NodeId, RpcId)> {
-        std::mem::take(&mut self.refused)
+    pub(crate) fn take_rejected(&mut self) -> Vec<(NodeId, RpcId)> {
+        std::mem::take(&mut self.rejected)
     }
 
     /// Takes the peers' messages that were postponed until a newer configuration is in force.

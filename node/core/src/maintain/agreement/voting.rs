@@ -158,7 +158,7 @@ impl Voting {
             "a promise never decreases"
         );
         assert!(
-            promised <= ballot || vote == Vote::Refused(promised),
+            promised <= ballot || vote == Vote::Rejected(promised),
             "a ballot below the promise is rejected"
         );
         let (id, message) = (

@@ -31,7 +31,7 @@ enum DeletionPhase {
     },
     Deleting {
         pending: usize,
-        is_refused: bool,
+        is_rejected: bool,
     },
 }
 
@@ -127,7 +127,7 @@ impl BucketDeleter {
         if !keys.is_empty() {
             deletion.phase = DeletionPhase::Deleting {
                 pending: keys.len(),
-                is_refused: false,
+                is_rejected: false,
             };
             cx.batch_jobs(|cx| {
                 for key in &keys {
@@ -155,18 +155,18 @@ impl BucketDeleter {
     /// Handles the end of one delete. The next pass finds a record whose delete was refused.
     pub(crate) fn on_job_done(&mut self, cx: &mut Cx<'_>, done: &JobResult) {
         let Some(deletion) = &mut self.0 else { return };
-        let DeletionPhase::Deleting { pending, is_refused } = &mut deletion.phase else {
+        let DeletionPhase::Deleting { pending, is_rejected } = &mut deletion.phase else {
             return;
         };
         if matches!(done, JobResult::Stored { .. }) {
             deletion.deleted += 1;
         } else {
-            *is_refused = true;
+            *is_rejected = true;
         }
         *pending -= 1;
         if *pending == 0 {
             let now = cx.now.mono;
-            let pause = if *is_refused {
+            let pause = if *is_rejected {
                 BACKOFF
             } else {
                 cx.governor

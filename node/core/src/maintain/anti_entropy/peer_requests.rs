@@ -38,7 +38,7 @@ impl AntiEntropy {
             return;
         }
         if self.responses.len() >= PENDING_RESPONSES_MAX {
-            cx.out.event(Event::Refused {
+            cx.out.event(Event::Rejected {
                 limit: Limit::TreeAnswers,
             });
             return;

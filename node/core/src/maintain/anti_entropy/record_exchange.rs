@@ -70,7 +70,7 @@ pub(super) struct RecordExchange {
     page_bytes: usize,
     in_flight: Vec<PendingRequest>,
     window: usize,
-    is_push_refused: bool,
+    is_push_rejected: bool,
 }
 
 impl RecordExchange {
@@ -89,7 +89,7 @@ impl RecordExchange {
             page_bytes: 0,
             in_flight: Vec::new(),
             window: 1,
-            is_push_refused: false,
+            is_push_rejected: false,
         }
     }
 
@@ -120,8 +120,8 @@ impl RecordExchange {
             && self.merger.is_idle()
     }
 
-    pub(super) const fn has_refusals(&self) -> bool {
-        self.is_push_refused || self.merger.failed > 0
+    pub(super) const fn has_rejections(&self) -> bool {
+        self.is_push_rejected || self.merger.failed > 0
     }
 
     /// Returns when a request must be repeated.
@@ -223,7 +223,7 @@ impl RecordExchange {
             }
             (TreeMessage::Push { records }, TreeMessage::Pushed { failed }) => {
                 let stored = (records.len() as u64).saturating_sub(failed.into());
-                self.is_push_refused |= failed > 0;
+                self.is_push_rejected |= failed > 0;
                 stats.moved_keys += stored;
                 stats.behind_keys = stats.behind_keys.saturating_sub(stored);
                 Ok(())
@@ -288,7 +288,7 @@ impl RecordExchange {
         } else if let JobResult::Read(_) = done {
             stats.behind_keys = stats.behind_keys.saturating_sub(1);
         } else {
-            self.is_push_refused = true;
+            self.is_push_rejected = true;
         }
     }
 }

@@ -159,7 +159,7 @@ impl PendingResponse {
                     }
                     JobResult::Read(LocalRecord::Absent) => ReplicaState::Absent,
                     JobResult::Read(LocalRecord::Unreadable) => ReplicaState::Unreadable,
-                    JobResult::Refused(_)
+                    JobResult::Rejected(_)
                     | JobResult::Stored { .. }
                     | JobResult::GcStarted(_)
                     | JobResult::Strong(_)

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     effect::{api::Moment, event::Event, outbox::Continuation},
     message::maintenance::ScrubProgress,
-    replica::{Caller, JobResult, Job, Refusal},
+    replica::{Caller, JobResult, Job, Rejection},
     runtime::{
         context::Cx,
         progress_meter::{ProgressMeter, millionths_below},
@@ -274,7 +274,7 @@ impl Scrub {
     /// Handles the result of rereading a damaged record.
     pub(crate) fn handle_reread(&mut self, cx: &mut Cx<'_>, record_key: &RecordKey, done: &JobResult) {
         self.rereads_in_flight = self.rereads_in_flight.saturating_sub(1);
-        if matches!(done, JobResult::Refused(Refusal::Limit(_))) {
+        if matches!(done, JobResult::Rejected(Rejection::Limit(_))) {
             self.reread_queue.push_back(record_key.clone());
         }
         self.end_pass_if_done(cx);

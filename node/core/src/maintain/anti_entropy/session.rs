@@ -340,7 +340,7 @@ impl Session {
         if !self.exchange.is_idle() {
             return SessionStatus::InProgress;
         }
-        if self.exchange.has_refusals() {
+        if self.exchange.has_rejections() {
             return SessionStatus::Failed("some records were rejected");
         }
         self.stats.passes += 1;

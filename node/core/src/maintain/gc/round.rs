@@ -61,7 +61,7 @@ struct GcRound {
     /// The requests of the current step.
     calls: Gather<GcMessage, ()>,
     /// The indexes of the keys on which an owner has voted no.
-    refused: BTreeSet<usize>,
+    rejected_keys: BTreeSet<usize>,
     started_at: Instant,
     /// When the round is abandoned, unless the current step has all its answers.
     deadline: Instant,
@@ -186,7 +186,7 @@ impl TombstoneGc {
             gc_epoch: GcEpoch::ZERO,
             step: GcStep::Vote,
             calls: Gather::new(cx.out.new_handle()),
-            refused: BTreeSet::new(),
+            rejected_keys: BTreeSet::new(),
             started_at: cx.now.mono,
             deadline: cx.now.mono,
         };
@@ -217,8 +217,8 @@ impl TombstoneGc {
                 }
                 let agreed = agreed.into_iter().chain(std::iter::repeat(false));
                 let votes = round.keys_for_member(from).into_iter().zip(agreed);
-                let refused = votes.filter_map(|(key, agreed)| (!agreed).then_some(key));
-                for key in refused {
+                let rejected = votes.filter_map(|(key, agreed)| (!agreed).then_some(key));
+                for key in rejected {
                     let record_key = round.keys[key].candidate.record_key.clone();
                     // An owner of a strongly consistent key may object because of a Paxos promise to a
                     // proposer that has died. Run Paxos for the key again, or that promise blocks GC.
@@ -227,7 +227,7 @@ impl TombstoneGc {
                         .catalogue
                         .consensus_bucket(record_key.bucket)
                         .is_some();
-                    if round.refused.insert(key) && has_promises {
+                    if round.rejected_keys.insert(key) && has_promises {
                         cx.out.emit(InternalEvent::NeedsPaxosRound(record_key));
                     }
                 }
@@ -257,11 +257,11 @@ impl TombstoneGc {
         let Some(round) = &mut self.round else {
             return;
         };
-        let refused = std::mem::take(&mut round.refused);
+        let rejected = std::mem::take(&mut round.rejected_keys);
         let mut at = 0..;
         round
             .keys
-            .retain(|_| at.next().is_some_and(|at| !refused.contains(&at)));
+            .retain(|_| at.next().is_some_and(|at| !rejected.contains(&at)));
         if round.keys.is_empty() {
             return self.end_round(cx);
         }

@@ -86,7 +86,7 @@ impl GcVoter {
     ) {
         if self.tasks.len() >= TASKS_MAX {
             let limit = Limit::GcTasks;
-            return cx.out.event(Event::Refused { limit });
+            return cx.out.event(Event::Rejected { limit });
         }
         let is_ready = readiness == GcReadiness::Ready;
         match body {

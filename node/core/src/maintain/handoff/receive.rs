@@ -19,7 +19,7 @@ use crate::{
         handoff::{HANDOFF_RECORDS_MAX, Handoff, HandoffRecord, HandoffReceipt},
     },
     model::versions::VersionVector,
-    replica::{Caller, JobResult, LocalRecord, Job, Merge, OpHandle, Refusal},
+    replica::{Caller, JobResult, LocalRecord, Job, Merge, OpHandle, Rejection},
     runtime::{
         context::Cx,
         operation::{Flow, Input, Operation, Operations},
@@ -62,7 +62,7 @@ pub(crate) fn begin(
         deadline: cx.now.mono + RECORD_TIMEOUT,
     };
     if running.len() >= PAGES_MAX {
-        op.refuse_all(Limit::StoreQueueBytes);
+        op.reject_all(Limit::StoreQueueBytes);
     } else {
         cx.batch_jobs(|cx| op.read_hashed(cx));
     }
@@ -106,7 +106,7 @@ impl ReceiveHandoffOp {
             return self.wait();
         }
         if !cx.may_acknowledge() {
-            self.refuse_all(Limit::Unregistered);
+            self.reject_all(Limit::Unregistered);
         }
         let reply = HandoffReceipt {
             verdicts: std::mem::take(&mut self.verdicts),
@@ -120,7 +120,7 @@ impl ReceiveHandoffOp {
         Flow::Finished
     }
 
-    fn refuse_all(&mut self, limit: Limit) {
+    fn reject_all(&mut self, limit: Limit) {
         self.verdicts
             .fill((WriteAck::Overloaded(limit), VersionVector::new()));
     }
@@ -156,7 +156,7 @@ impl ReceiveHandoffOp {
         self.pending_jobs -= 1;
         let sent = &mut self.records[number];
         let (verdict, vector) = &mut self.verdicts[number];
-        let refusal = match done {
+        let rejection = match done {
             JobResult::Read(LocalRecord::Present(stored)) if self.is_merging => {
                 return vector.clone_from(stored.record.version_set.version_vector());
             }
@@ -171,28 +171,28 @@ impl ReceiveHandoffOp {
             | JobResult::Coordinated { .. }
             | JobResult::GcStarted(_)
             | JobResult::Strong(_) => WriteAck::Stored,
-            JobResult::Refused(Refusal::StaleGcEpoch) => {
+            JobResult::Rejected(Rejection::StaleGcEpoch) => {
                 if self.stale_slots.insert(slot_of(sent.key.token)) {
                     cx.send_gc_epoch(self.sender, sent.key.token);
                 }
                 WriteAck::Overloaded(Limit::GcEpoch)
             }
-            JobResult::Refused(Refusal::Limit(limit)) => {
-                cx.out.event(Event::Refused { limit });
+            JobResult::Rejected(Rejection::Limit(limit)) => {
+                cx.out.event(Event::Rejected { limit });
                 WriteAck::Overloaded(limit)
             }
-            JobResult::Refused(refusal) => {
-                if refusal == Refusal::EqualDotsDiffer {
+            JobResult::Rejected(rejection) => {
+                if rejection == Rejection::EqualDotsDiffer {
                     cx.out.event(Event::EqualDotsDiffer {
                         key: sent.key.clone(),
                         from: self.sender,
                     });
                 }
-                WriteAck::Failed(refusal.name())
+                WriteAck::Failed(rejection.name())
             }
         };
         if *verdict == WriteAck::Durable {
-            *verdict = refusal;
+            *verdict = rejection;
         }
     }
 }
@@ -206,7 +206,7 @@ impl Operation for ReceiveHandoffOp {
             }
             // This node may have lost the keys, or its copies may no longer count.
             Input::ConfigChanged => {
-                cx.refuse_stale_epoch(self.sender, self.id);
+                cx.reject_stale_epoch(self.sender, self.id);
                 Flow::Finished
             }
             // The holder has given up.

@@ -47,7 +47,7 @@ fn with_unowned_keys() -> (Fixture, ClusterConfig, Vec<String>) {
 }
 
 fn take_pages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, Vec<HandoffRecord>))> {
-    fixture.refuse_digests();
+    fixture.reject_digests();
     fixture.take_sent(|message| match message {
         Message::Handoff { id, request, .. } => Some((*id, request.records.clone())),
         _ => None,

@@ -132,7 +132,7 @@ fn store_hint(
         }
         Ok(decoded) if cx.cluster.host_status.disk_low && !is_deleted(&decoded.version_set) => {
             let limit = Limit::DiskFull;
-            cx.out.event(Event::Refused { limit });
+            cx.out.event(Event::Rejected { limit });
             WriteAck::Overloaded(limit)
         }
         Ok(decoded) => {

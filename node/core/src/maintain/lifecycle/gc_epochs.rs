@@ -34,7 +34,7 @@ impl DirectoryState {
         let may_adopt = cx.replica.gc_epochs.may_adopt(gc_epoch);
         // Tombstones in this key range may have been collected while this node was out of the ring.
         if knows_epoch && !may_adopt {
-            cx.replica.gc_epochs.mark_slot_refused(slot, gc_epoch);
+            cx.replica.gc_epochs.mark_slot_rejected(slot, gc_epoch);
         }
         if !may_adopt || !knows_epoch || gc_epoch <= cx.replica.gc_epochs.of_slot(slot) {
             return;

@@ -240,7 +240,7 @@ impl DirectoryState {
             cx.out.send(from, TrafficClass::Control, response);
         }
         if own {
-            self.on_directory_refused(
+            self.on_directory_rejected(
                 cx,
                 "another member has seen a newer state of this data directory",
             );
@@ -292,7 +292,7 @@ impl DirectoryState {
         match durable.incarnations.contains(number, mark) {
             // The answer is about another process with the same uuid.
             Some(false) if durable.incarnations.newest().0 <= number => {
-                return self.on_directory_refused(
+                return self.on_directory_rejected(
                     cx,
                     "another process uses a copy of this data directory",
                 );
@@ -307,9 +307,9 @@ impl DirectoryState {
         match verdict {
             // The refusal answers an outdated announcement of ours: the member already knew a newer
             // state of our data directory. Ignore it.
-            DirectoryVerdict::Refused if (number, mark) != durable.incarnations.newest() => return,
-            DirectoryVerdict::Refused => {
-                return self.on_directory_refused(
+            DirectoryVerdict::Rejected if (number, mark) != durable.incarnations.newest() => return,
+            DirectoryVerdict::Rejected => {
+                return self.on_directory_rejected(
                     cx,
                     "another member has seen a newer state of this data directory",
                 );
@@ -418,7 +418,7 @@ impl DirectoryState {
     }
 
     /// Handles a member's refusal of this data directory: gives it a new uuid and quarantines its records.
-    fn on_directory_refused(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
+    fn on_directory_rejected(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
         if self.registration.is_changing_uuid() {
             return;
         }
@@ -436,7 +436,7 @@ impl DirectoryState {
         registration.confirmed_by.clear();
         registration.previous_uuid = Some(before.uuid);
         let identity = before.with_new_uuid(NodeUuid::new(uuid));
-        cx.out.emit_urgent(InternalEvent::DirectoryRefused);
+        cx.out.emit_urgent(InternalEvent::DirectoryRejected);
         self.begin_quarantine(cx, QuarantineReason::RolledBack);
         self.store_new_identity(cx, identity);
         self.update_lifecycle(cx);

@@ -109,7 +109,7 @@ fn an_unregistered_node_does_not_vote() {
 
 #[test]
 fn a_directory_that_is_refused_gets_another_name() {
-    let fixture = Fixture::with_verdict(3, Some(DirectoryVerdict::Refused));
+    let fixture = Fixture::with_verdict(3, Some(DirectoryVerdict::Rejected));
     let identity = fixture.node.shared.replica.identity();
     assert_ne!(identity.uuid, OWN_UUID);
     assert!(!fixture.may_acknowledge(), "its records are old");
@@ -143,7 +143,7 @@ fn a_node_that_may_hold_old_records_stands_against_garbage_collection() {
 #[test]
 fn a_refused_directory_begins_again_and_keeps_its_records_in_quarantine() {
     let (mut fixture, key) = with_record();
-    fixture.directory_verdict = Some(DirectoryVerdict::Refused);
+    fixture.directory_verdict = Some(DirectoryVerdict::Rejected);
     fixture.advance_ms(2_500);
     assert_ne!(uuid(&fixture), OWN_UUID);
     assert!(
@@ -172,7 +172,7 @@ fn a_copy_of_the_directory_in_another_process_is_noticed() {
 #[test]
 fn a_quarantine_that_was_interrupted_goes_on_after_a_restart() {
     let (mut fixture, key) = with_record();
-    fixture.directory_verdict = Some(DirectoryVerdict::Refused);
+    fixture.directory_verdict = Some(DirectoryVerdict::Rejected);
     fixture.hold_disk();
     fixture.advance_ms(2_500);
     assert!(
@@ -187,7 +187,7 @@ fn a_quarantine_that_was_interrupted_goes_on_after_a_restart() {
 #[test]
 fn a_write_on_its_way_to_the_disk_does_not_count_after_a_quarantine() {
     let (mut fixture, key) = with_record();
-    fixture.directory_verdict = Some(DirectoryVerdict::Refused);
+    fixture.directory_verdict = Some(DirectoryVerdict::Rejected);
     fixture.hold_disk();
     let put = fixture.put(&key, |write| {
         write.w = Some(1);
@@ -205,7 +205,7 @@ fn a_write_on_its_way_to_the_disk_does_not_count_after_a_quarantine() {
 #[test]
 fn during_a_quarantine_no_record_is_sent() {
     let (mut fixture, key) = with_record();
-    fixture.directory_verdict = Some(DirectoryVerdict::Refused);
+    fixture.directory_verdict = Some(DirectoryVerdict::Rejected);
     fixture.hold_disk();
     fixture.advance_ms(2_500);
     let record_key = fixture.record_key(&key);
@@ -302,7 +302,7 @@ fn a_refused_directory_never_gets_its_uuid_back() {
     let (number, mark) = fixture.node.shared.replica.identity().incarnations.newest();
     fixture.hold_disk();
     for (from, verdict) in [
-        (2, DirectoryVerdict::Refused),
+        (2, DirectoryVerdict::Rejected),
         (3, DirectoryVerdict::AcceptedReplacement),
     ] {
         fixture.receive(
@@ -325,7 +325,7 @@ fn a_refused_directory_never_gets_its_uuid_back() {
 fn a_refused_directory_gets_its_new_uuid_once_the_disk_has_room() {
     let mut fixture = Fixture::with_verdict(3, None);
     fixture.is_disk_full = true;
-    fixture.directory_verdict = Some(DirectoryVerdict::Refused);
+    fixture.directory_verdict = Some(DirectoryVerdict::Rejected);
     fixture.advance_ms(2_500);
     assert_eq!(fixture.node.shared.replica.identity().uuid, OWN_UUID);
     fixture.is_disk_full = false;

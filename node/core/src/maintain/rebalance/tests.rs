@@ -278,8 +278,8 @@ fn a_join_of_several_nodes_stages_all_or_none() {
     fixture.adopt(&without);
     fixture.restart();
     for nodes in [&["n4", "unknown"][..], &["n4", "n2"], &[]] {
-        let refused = stage_one(&mut fixture, join(nodes));
-        assert_eq!(fixture.error_code(refused), "invalid_argument", "{nodes:?}");
+        let rejected = stage_one(&mut fixture, join(nodes));
+        assert_eq!(fixture.error_code(rejected), "invalid_argument", "{nodes:?}");
         let state = fixture.ring_request(RingRequest::Transfers);
         assert!(fixture.expect_ring_status(state).staged.is_empty(), "{nodes:?}");
     }

@@ -17,7 +17,7 @@ use super::{merge::Page, plan::Transfer};
 use crate::{
     effect::outbox::ScanPurpose,
     message::{
-        range::{PageExtra, PageRefusal, RangeKind, RangePage, ReadRange, TRANSFER_PAGE_RECORDS},
+        range::{PageExtra, PageRejection, RangeKind, RangePage, ReadRange, TRANSFER_PAGE_RECORDS},
         ring::StallCause,
     },
     model::key::successor,
@@ -317,14 +317,14 @@ impl PageFetcher {
     }
 }
 
-const fn stall_cause(refusal: &PageRefusal) -> StallCause {
-    match refusal {
-        PageRefusal::Busy => StallCause::SourceBusy,
-        PageRefusal::Unreadable(_) | PageRefusal::Gap => StallCause::SourceUnreadable,
-        PageRefusal::Incomplete
-        | PageRefusal::NotVoting
-        | PageRefusal::IndexBuilding
-        | PageRefusal::NoLog
-        | PageRefusal::LogTrimmed => StallCause::SourceNotReady,
+const fn stall_cause(rejection: &PageRejection) -> StallCause {
+    match rejection {
+        PageRejection::Busy => StallCause::SourceBusy,
+        PageRejection::Unreadable(_) | PageRejection::Gap => StallCause::SourceUnreadable,
+        PageRejection::Incomplete
+        | PageRejection::NotVoting
+        | PageRejection::IndexBuilding
+        | PageRejection::NoLog
+        | PageRejection::LogTrimmed => StallCause::SourceNotReady,
     }
 }

@@ -16,7 +16,7 @@ use crate::{
         ring::StallCause,
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, JobResult, Job, Location, Merge, OpHandle, Refusal, absence_proof::RangeTracker},
+    replica::{Caller, JobResult, Job, Location, Merge, OpHandle, Rejection, absence_proof::RangeTracker},
     runtime::context::Cx,
     storage::{RecordKey, format, gc_epochs::slot_of},
 };
@@ -42,7 +42,7 @@ pub(super) enum MergeStatus {
     /// All records that this node needs are stored.
     Complete,
     /// Some record is not stored, so the page must be pulled again.
-    Refused,
+    Rejected,
 }
 
 /// The second stage of a transfer.
@@ -58,7 +58,7 @@ pub(super) struct PageMerger {
     /// The length of a slice. After a refusal it is what the replica has taken: otherwise the end of a slice
     /// could be refused every time. It doubles with each stored page.
     slice_keys: usize,
-    is_refused: bool,
+    is_rejected: bool,
     /// Why the last page was not stored.
     pub(super) failure: Option<StallCause>,
 }
@@ -72,7 +72,7 @@ impl PageMerger {
             submitted: 0,
             accepted: 0,
             slice_keys: cx.limits.keys_per_slice(),
-            is_refused: false,
+            is_rejected: false,
             failure: None,
         }
     }
@@ -80,12 +80,12 @@ impl PageMerger {
     /// Handles the end of one record's merge. Returns true if it was the last of its slice.
     pub(super) fn on_job_done(&mut self, done: &JobResult) -> bool {
         // Only these refusals are temporary. A record that can never be merged is left out.
-        self.is_refused |= matches!(
+        self.is_rejected |= matches!(
             done,
-            JobResult::Refused(Refusal::Limit(_) | Refusal::StaleGcEpoch)
+            JobResult::Rejected(Rejection::Limit(_) | Rejection::StaleGcEpoch)
         );
-        self.accepted += usize::from(!matches!(done, JobResult::Refused(Refusal::Limit(_))));
-        if let JobResult::Refused(Refusal::Limit(limit)) = done {
+        self.accepted += usize::from(!matches!(done, JobResult::Rejected(Rejection::Limit(_))));
+        if let JobResult::Rejected(Rejection::Limit(limit)) = done {
             self.failure = Some(StallCause::Limit(*limit));
         }
         self.in_flight -= 1;
@@ -95,13 +95,13 @@ impl PageMerger {
     /// Submits the next slice of the page, unless one is in progress.
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>, page: &mut Page) -> MergeStatus {
         while self.in_flight == 0 {
-            if std::mem::take(&mut self.is_refused) {
+            if std::mem::take(&mut self.is_rejected) {
                 if self.accepted < self.submitted {
                     self.slice_keys = self.accepted.max(1);
                 } else {
                     self.failure = Some(StallCause::InvalidPage);
                 }
-                return MergeStatus::Refused;
+                return MergeStatus::Rejected;
             }
             if page.rows.as_slice().is_empty() {
                 self.slice_keys = (self.slice_keys * 2).min(cx.limits.keys_per_slice());
@@ -114,7 +114,7 @@ impl PageMerger {
             self.accepted = 0;
             cx.batch_jobs(|cx| {
                 while self.in_flight < self.slice_keys
-                    && !self.is_refused
+                    && !self.is_rejected
                     && let Some(row) = page.rows.next()
                 {
                     self.submit_merge(cx, page, row);
@@ -133,7 +133,7 @@ impl PageMerger {
         let Ok(decoded) = format::decode(&key, &row.record) else {
             cx.out.event(Event::DamagedMessage { from: self.source });
             // With the right checksum, the source's own copy is malformed, and would come again.
-            self.is_refused |= !format::is_intact(&key, &row.record);
+            self.is_rejected |= !format::is_intact(&key, &row.record);
             return;
         };
         let gc_epoch = page

@@ -146,7 +146,7 @@ impl PullOp {
         while let Some(page) = self.pages.front_mut() {
             match self.merger.advance(cx, page) {
                 MergeStatus::Pending => return,
-                MergeStatus::Refused => {
+                MergeStatus::Rejected => {
                     self.pages.clear();
                     return self.fetcher.retry(cx, self.remaining.clone());
                 }

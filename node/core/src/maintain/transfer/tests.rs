@@ -10,7 +10,7 @@ use quorate_wire::{BucketOptions, JobProgress};
 
 use super::plan::{self, TransferReason};
 use crate::{
-    message::range::{PageExtra, PageRefusal, RangeKind, ReadRange, Row},
+    message::range::{PageExtra, PageRejection, RangeKind, ReadRange, Row},
     model::{
         key::successor,
         versions::tests::sample::{minter, put},
@@ -93,7 +93,7 @@ fn next_pull(fixture: &mut Fixture) -> SentRead {
 
 /// Makes the node scan its own records again.
 fn rescan(fixture: &mut Fixture, pull: &SentRead) -> SentRead {
-    fixture.send_page(pull, Err(PageRefusal::Busy));
+    fixture.send_page(pull, Err(PageRejection::Busy));
     next_pull(fixture)
 }
 
@@ -358,14 +358,14 @@ fn stalled_rebuild_reports_its_current_cause_and_no_time_left() {
     let (mut fixture, _) = start_partial_rebuild();
     let time_left = |fixture: &Fixture| fixture.node.view().status().jobs[0].progress.seconds_left;
     assert!(time_left(&fixture).is_some());
-    for (refusal, expected) in [
-        (Some(PageRefusal::Busy), "too many concurrent"),
-        (Some(PageRefusal::Unreadable("EIO".into())), "cannot read"),
+    for (rejection, expected) in [
+        (Some(PageRejection::Busy), "too many concurrent"),
+        (Some(PageRejection::Unreadable("EIO".into())), "cannot read"),
         (None, "does not respond"),
     ] {
         let report = stall_report(&mut fixture, |fixture, pull| {
-            if let Some(refusal) = &refusal {
-                fixture.send_page(pull, Err(refusal.clone()));
+            if let Some(rejection) = &rejection {
+                fixture.send_page(pull, Err(rejection.clone()));
             }
         });
         assert!(

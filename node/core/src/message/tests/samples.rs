@@ -214,9 +214,9 @@ fn range_pages() -> Vec<Message> {
             hashes: vec![7],
             time_share: 500,
         }),
-        Err(PageRefusal::Busy),
-        Err(PageRefusal::Incomplete),
-        Err(PageRefusal::Gap),
+        Err(PageRejection::Busy),
+        Err(PageRejection::Incomplete),
+        Err(PageRejection::Gap),
         page(PageExtra::Transfer {
             gc_epochs: Vec::new(),
             time_share: 1,
@@ -225,11 +225,11 @@ fn range_pages() -> Vec<Message> {
                 is_incomplete: true,
             },
         }),
-        Err(PageRefusal::NotVoting),
-        Err(PageRefusal::IndexBuilding),
-        Err(PageRefusal::NoLog),
-        Err(PageRefusal::LogTrimmed),
-        Err(PageRefusal::Unreadable("why".to_owned())),
+        Err(PageRejection::NotVoting),
+        Err(PageRejection::IndexBuilding),
+        Err(PageRejection::NoLog),
+        Err(PageRejection::LogTrimmed),
+        Err(PageRejection::Unreadable("why".to_owned())),
     ];
     pages
         .map(|page| Message::RangePage {
@@ -494,7 +494,7 @@ fn announcements() -> Vec<Message> {
             uuid,
             number: 2,
             nonce: 0x22,
-            verdict: DirectoryVerdict::Refused,
+            verdict: DirectoryVerdict::Rejected,
             epoch: RingEpoch::new(4),
             counts_for_reads: false,
         }),
@@ -743,7 +743,7 @@ fn ring() -> Vec<Message> {
         voted(Vote::Promise(None)),
         voted(Vote::Promise(Some((ballot(3), VALUE)))),
         voted(Vote::Accepted),
-        voted(Vote::Refused(ballot(5))),
+        voted(Vote::Rejected(ballot(5))),
         RingMessage::ClusterConfig(VALUE),
         RingMessage::StaleEpoch(VALUE),
         RingMessage::FetchConfig,
@@ -789,7 +789,7 @@ fn strong() -> Vec<Message> {
             gc_epoch: GcEpoch::ZERO,
         },
         StrongVote::Accepted { round, n: 4 },
-        StrongVote::Refused { promised: round },
+        StrongVote::Rejected { promised: round },
     ];
     let id = ID;
     let mut messages = requests

@@ -10,7 +10,7 @@ fn read(text: &str) -> Result<Object, BadDocument> {
     parse(&Bytes::copy_from_slice(text.as_bytes()))
 }
 
-fn refusal(text: &str) -> String {
+fn parse_error(text: &str) -> String {
     read(text).unwrap_err().to_string()
 }
 
@@ -61,7 +61,7 @@ fn a_refusal_says_why_and_where() {
         ),
         (r#"{"a":{"\ud800":1}}"#, "surrogate", r#""/a""#),
     ] {
-        let message = refusal(text);
+        let message = parse_error(text);
         assert!(
             message.contains(why) && message.ends_with(place),
             "{text}: {message}"
@@ -76,7 +76,7 @@ fn each_limit_is_exact() {
     let check = |limit: usize, why: &str, make: &dyn Fn(usize) -> String| {
         read(&make(limit)).unwrap();
         for beyond in [limit + 1, 50_000] {
-            let message = refusal(&make(beyond));
+            let message = parse_error(&make(beyond));
             assert!(message.contains(why) && message.len() < 400, "{message}");
         }
     };

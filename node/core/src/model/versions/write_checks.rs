@@ -37,7 +37,7 @@ impl WriteChecks {
         &self,
         local: Option<&VersionSet>,
         write: &VersionWrite,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         self.check_with_growth(local, write, |_| Ok(()))
     }
 
@@ -46,25 +46,25 @@ impl WriteChecks {
         &self,
         local: Option<&VersionSet>,
         write: &VersionWrite,
-        check_growth: impl FnOnce(&VersionSet) -> Result<(), Refusal>,
-    ) -> Result<(), Refusal> {
+        check_growth: impl FnOnce(&VersionSet) -> Result<(), Rejection>,
+    ) -> Result<(), Rejection> {
         if local.is_some_and(|local| local.find_op(write.op).is_some()) {
             return Ok(());
         }
         // A delete is accepted on a full disk, because it frees space later.
         if self.disk_low && write.value.is_some() {
-            return Err(Refusal::Limit(Limit::DiskFull));
+            return Err(Rejection::Limit(Limit::DiskFull));
         }
         let Some(local) = local else {
             return match self.precondition {
-                Precondition::Match => Err(Refusal::PreconditionFailed),
+                Precondition::Match => Err(Rejection::PreconditionFailed),
                 Precondition::None | Precondition::Absent => Ok(()),
             };
         };
         check_growth(local)?;
         // Like a read, a condition needs the cluster's time if a value can expire.
         if self.precondition != Precondition::None && write.now_ms == 0 && local.can_expire() {
-            return Err(Refusal::Limit(Limit::ClocksCompared));
+            return Err(Rejection::Limit(Limit::ClocksCompared));
         }
         let live = local.live_values(write.now_ms).next().is_some();
         let holds = match self.precondition {
@@ -76,16 +76,16 @@ impl WriteChecks {
             Ok(())
         } else if write.may_be_forgotten(local) {
             // Its own first attempt may be why the condition fails.
-            Err(Refusal::TooOld)
+            Err(Rejection::TooOld)
         } else {
-            Err(Refusal::PreconditionFailed)
+            Err(Rejection::PreconditionFailed)
         }
     }
 }
 
 /// Why a replica has refused a write, a merge or another job. The key is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum Rejection {
     /// The local record is unreadable. The caller should read the key from the other replicas, and
     /// retry with their state as `Intent::base`.
     Unreadable,
@@ -128,7 +128,7 @@ pub(crate) enum Refusal {
     Limit(Limit),
 }
 
-impl From<ReceiveError> for Refusal {
+impl From<ReceiveError> for Rejection {
     fn from(error: ReceiveError) -> Self {
         match error {
             ReceiveError::EqualDotsDiffer(_) => Self::EqualDotsDiffer,
@@ -137,7 +137,7 @@ impl From<ReceiveError> for Refusal {
     }
 }
 
-impl Refusal {
+impl Rejection {
     /// The name of the refusal in messages between nodes.
     pub(crate) fn name(&self) -> String {
         if let Self::Limit(limit) = self {

@@ -92,7 +92,7 @@ impl DerivedTable for ToyTable {
                 self.rebuild = rebuild;
                 MaintenanceStep::Write(batch)
             }
-            Trigger::Scanned { page: Err(_), .. } | Trigger::Refused => {
+            Trigger::Scanned { page: Err(_), .. } | Trigger::Rejected => {
                 self.rebuild = Rebuild::Clearing;
                 MaintenanceStep::Wait(BACKOFF)
             }
@@ -192,7 +192,7 @@ fn a_table_is_invalid_on_disk_when_a_quarantine_ends_and_is_built_again() {
     let (mut fixture, _outcomes) = node_with_table(3);
     fixture.advance_ms(2_000);
     assert_eq!(checked_row_count(&fixture), Some(2));
-    fixture.directory_verdict = Some(DirectoryVerdict::Refused);
+    fixture.directory_verdict = Some(DirectoryVerdict::Rejected);
     put(&mut fixture, "c");
     fixture.hold_disk();
     fixture.advance_ms(2_500);

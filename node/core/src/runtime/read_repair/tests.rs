@@ -76,7 +76,7 @@ fn sent_repairs(shared: &mut SharedState) -> Vec<(RpcId, usize)> {
 fn notified_readers(shared: &mut SharedState) -> Vec<(u64, bool)> {
     let notices = std::iter::from_fn(|| shared.out.poll_notice());
     let notified = notices.map(|(op, notice)| match notice {
-        Notice::Repaired(RepairOutcome { refusal, .. }) => (op.0, refusal.is_none()),
+        Notice::Repaired(RepairOutcome { rejection, .. }) => (op.0, rejection.is_none()),
         other => panic!("no repair: {other:?}"),
     });
     notified.collect()
@@ -157,8 +157,8 @@ fn a_refused_repair_brings_nobody_up_to_date() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
     let sent = sent_repairs(&mut shared);
-    let refused = WriteAck::Overloaded(Limit::DiskFull);
-    assert!(respond(&mut shared, sent[0].0, &refused));
+    let rejected = WriteAck::Overloaded(Limit::DiskFull);
+    assert!(respond(&mut shared, sent[0].0, &rejected));
     assert_eq!(notified_readers(&mut shared), [(1, false)]);
 }
 

@@ -99,9 +99,9 @@ fn a_stale_request_is_repeated_at_once_if_it_is_still_pending() {
     let (mut shared, mut gather) = pending_round();
     gather.record(node(2), 0);
     for from in 2..=4 {
-        let mut refusal = reply(from, gather.id, 0);
-        refusal.body = ReplyBody::StaleEpoch;
-        gather.record_reply(&mut shared.cx(), refusal);
+        let mut rejection = reply(from, gather.id, 0);
+        rejection.body = ReplyBody::StaleEpoch;
+        gather.record_reply(&mut shared.cx(), rejection);
     }
     assert_eq!(recipients(&mut shared), [node(3)]);
     assert!(!gather.is_complete());

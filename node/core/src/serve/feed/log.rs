@@ -188,7 +188,7 @@ impl DerivedTable for FeedLogs {
                 }
             }
             (Trigger::Written, _) => pause,
-            (Trigger::Refused, _) => {
+            (Trigger::Rejected, _) => {
                 self.has_unstored_floors = true;
                 MaintenanceStep::Wait(BACKOFF)
             }

@@ -6,7 +6,7 @@ use super::{cursor::directory_hash, log::FeedLogs};
 use crate::{
     message::{
         feed::{LogPage, LogRequest},
-        range::{PAGE_BYTES, PageRefusal},
+        range::{PAGE_BYTES, PageRejection},
     },
     model::key::successor,
     runtime::context::Cx,
@@ -18,13 +18,13 @@ pub(crate) fn empty_at_head(
     cx: &Cx<'_>,
     logs: &FeedLogs,
     request: &LogRequest,
-) -> Result<LogPage, PageRefusal> {
+) -> Result<LogPage, PageRejection> {
     Ok(LogPage {
         directory: directory_hash(cx.replica.identity().uuid),
         entries: Vec::new(),
         read_up_to: logs
             .head(request.interest.bucket)
-            .ok_or(PageRefusal::NoLog)?,
+            .ok_or(PageRejection::NoLog)?,
         is_head: true,
     })
 }
@@ -34,10 +34,10 @@ pub(crate) fn scan_bounds(
     logs: &FeedLogs,
     request: &LogRequest,
     limit: usize,
-) -> Result<Option<ScanBounds>, PageRefusal> {
+) -> Result<Option<ScanBounds>, PageRejection> {
     check_not_trimmed(logs, request)?;
     let bucket = request.interest.bucket;
-    let head = logs.head(bucket).ok_or(PageRefusal::NoLog)?;
+    let head = logs.head(bucket).ok_or(PageRejection::NoLog)?;
     let after = request
         .after
         .filter(|after| *after < head && logs.may_have_entries_after(bucket, *after));
@@ -58,11 +58,11 @@ pub(crate) fn add_entries(
     request: &LogRequest,
     pairs: &[(Bytes, Bytes)],
     more: bool,
-) -> Result<(), PageRefusal> {
+) -> Result<(), PageRejection> {
     // A trim may have overtaken the scan.
     check_not_trimmed(logs, request)?;
     for (key, value) in pairs {
-        let entry = LogEntry::parse(key, value).ok_or(PageRefusal::LogTrimmed)?;
+        let entry = LogEntry::parse(key, value).ok_or(PageRejection::LogTrimmed)?;
         if more {
             page.read_up_to = entry.position;
             page.is_head = false;
@@ -74,10 +74,10 @@ pub(crate) fn add_entries(
     Ok(())
 }
 
-fn check_not_trimmed(logs: &FeedLogs, request: &LogRequest) -> Result<(), PageRefusal> {
+fn check_not_trimmed(logs: &FeedLogs, request: &LogRequest) -> Result<(), PageRejection> {
     match request.after {
         Some(after) if !logs.is_complete_after(request.interest.bucket, after) => {
-            Err(PageRefusal::LogTrimmed)
+            Err(PageRejection::LogTrimmed)
         }
         Some(_) | None => Ok(()),
     }
@@ -102,7 +102,7 @@ mod tests {
             panic!("floors are stored");
         };
         let logs = FeedLogs::new(&shared(3).cluster, 2, Some(&value));
-        for (after, outcome) in [(4, Err(PageRefusal::LogTrimmed)), (5, Ok(()))] {
+        for (after, outcome) in [(4, Err(PageRejection::LogTrimmed)), (5, Ok(()))] {
             let interest = WatchScope {
                 bucket,
                 first: 0,

@@ -25,7 +25,7 @@ use crate::{
     effect::{event::Event, notice::Notice},
     message::{
         feed::LogRequest,
-        range::{PAGE_BYTES, PageRefusal, RangeKind, ReadRange},
+        range::{PAGE_BYTES, PageRejection, RangeKind, ReadRange},
     },
     model::quorum::Quorum,
     replica::OpHandle,
@@ -115,7 +115,7 @@ pub(super) fn acquire_permit(
 /// Reports an operation that has got no permit in time, and returns its error.
 pub(super) fn report_permit_timeout(cx: &mut Cx<'_>) -> ErrorBody {
     let limit = Limit::RequestsInFlight;
-    cx.out.event(Event::Refused { limit });
+    cx.out.event(Event::Rejected { limit });
     let message = format!("too many waiting requests are reading at once (limit {limit})");
     ErrorBody::overloaded(limit, message).not_applied()
 }
@@ -262,7 +262,7 @@ impl FeedOp {
                 Some(response) => self.on_changed_keys(cx, from, response),
                 None => self.wait(),
             },
-            Some((from, Err(PageRefusal::LogTrimmed))) => {
+            Some((from, Err(PageRejection::LogTrimmed))) => {
                 let name = cx.cluster.name(from);
                 let why = format!(
                     "the feed log of {name} no longer has entries that this cursor has \

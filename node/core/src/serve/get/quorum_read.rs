@@ -41,7 +41,7 @@ use crate::{
         quorum::{Nodes, Quorum, SloppyFallbacks, Threshold},
         versions::{Actor, VersionSet, VersionVector},
     },
-    replica::{DamageId, JobResult, LocalRecord, Job, OpHandle, Refusal, StoredRecord},
+    replica::{DamageId, JobResult, LocalRecord, Job, OpHandle, Rejection, StoredRecord},
     runtime::{
         context::{Cx, Origin},
         scatter_gather::Gather,
@@ -104,7 +104,7 @@ enum ReadPhase {
         merged: VersionSet,
         holders: BTreeSet<NodeId>,
         /// Replicas that refused the repair, and why.
-        refusals: LiteMap<NodeId, RepairFailure>,
+        rejections: LiteMap<NodeId, RepairFailure>,
     },
 }
 
@@ -588,8 +588,8 @@ impl ReadOp {
 
     /// Fails the read because too few nodes have answered or were repaired.
     fn fail_without_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if let ReadPhase::Repairing { refusals, .. } = &self.phase {
-            let error = self.repair_timeout_error(cx, refusals);
+        if let ReadPhase::Repairing { rejections, .. } = &self.phase {
+            let error = self.repair_timeout_error(cx, rejections);
             return self.end(cx, Err(error));
         }
         if self.responses_still_needed(cx) == 0 {
@@ -702,15 +702,15 @@ impl ReadOp {
                     }
                 }
             }
-            JobResult::Refused(refusal) => match self.phase {
+            JobResult::Rejected(rejection) => match self.phase {
                 ReadPhase::Gathering => self.record_failure(cx, cx.cluster.me),
                 ReadPhase::Repairing { .. } => {
-                    let why = if let Refusal::Limit(limit) = refusal {
+                    let why = if let Rejection::Limit(limit) = rejection {
                         RepairFailure::Limit(limit)
                     } else {
-                        RepairFailure::Other(refusal.name())
+                        RepairFailure::Other(rejection.name())
                     };
-                    self.on_repair_refused(cx, cx.cluster.me, why)
+                    self.on_repair_rejected(cx, cx.cluster.me, why)
                 }
             },
             JobResult::Stored { .. } => self.on_local_repair_done(cx),
@@ -792,9 +792,9 @@ impl Operation for ReadOp {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
             Input::Notice(Notice::JobDone(done)) => self.on_local_result(cx, done),
-            Input::Notice(Notice::Repaired(RepairOutcome { replica, refusal })) => match refusal {
+            Input::Notice(Notice::Repaired(RepairOutcome { replica, rejection })) => match rejection {
                 None => self.on_repair_done(cx, replica),
-                Some(why) => self.on_repair_refused(cx, replica, why),
+                Some(why) => self.on_repair_rejected(cx, replica, why),
             },
             Input::Notice(_) => self.wait(),
             Input::Timeout => self.on_timeout(cx),

@@ -185,8 +185,8 @@ fn a_late_copy_does_not_bring_a_dropped_bucket_back() {
         version,
     );
     let verdict = replicate(&mut fixture, &key, record, Some(bucket));
-    let refused = WriteAck::Overloaded(Limit::BucketDropped);
-    assert_eq!(verdict, Some(refused));
+    let rejected = WriteAck::Overloaded(Limit::BucketDropped);
+    assert_eq!(verdict, Some(rejected));
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn a_digest_leaves_large_values_out() {
 
 #[test]
 fn while_a_node_is_rebuilt_what_it_has_does_not_count() {
-    let mut fixture = Fixture::with_verdict(3, Some(DirectoryVerdict::Refused));
+    let mut fixture = Fixture::with_verdict(3, Some(DirectoryVerdict::Rejected));
     let key = fixture.key(true);
     let (state, suspect, _) = fetch(&mut fixture, &key, None);
     assert_eq!((state, suspect), (ReplicaState::Absent, true));

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     effect::{event::Event, notice::Notice},
-    replica::{JobResult, Job, Refusal},
+    replica::{JobResult, Job, Rejection},
     runtime::context::Cx,
 };
 
@@ -44,7 +44,7 @@ impl LocalWrite {
             }
             Err(Limit::StampLease) if cx.is_renewing_stamp_lease() => return None,
             Err(limit) => {
-                let rejected = JobResult::Refused(Refusal::Limit(limit));
+                let rejected = JobResult::Rejected(Rejection::Limit(limit));
                 cx.out.notify(coordinator.handle, Notice::JobDone(rejected));
             }
         }
@@ -74,22 +74,22 @@ pub(super) fn try_cancel(cx: &mut Cx<'_>, coordinator: &Coordinator) -> bool {
 }
 
 /// Decides how a write continues after the local replica has rejected it.
-pub(super) fn on_rejected(cx: &mut Cx<'_>, coordinator: &mut Coordinator, why: &Refusal) -> NextStep {
+pub(super) fn on_rejected(cx: &mut Cx<'_>, coordinator: &mut Coordinator, why: &Rejection) -> NextStep {
     // The other replicas may have what the local record lacks. After tombstone GC, the result of an earlier
     // read may contain deleted values.
-    let lacks_versions = matches!(why, Refusal::Unreadable | Refusal::BehindContext);
-    if lacks_versions && !coordinator.needs_read || *why == Refusal::StaleGcEpoch {
+    let lacks_versions = matches!(why, Rejection::Unreadable | Rejection::BehindContext);
+    if lacks_versions && !coordinator.needs_read || *why == Rejection::StaleGcEpoch {
         return NextStep::Read;
     }
-    if let Refusal::Limit(limit) = *why {
+    if let Rejection::Limit(limit) = *why {
         if matches!(limit, Limit::ReplicaKeys | Limit::KeyQueue) && coordinator.request.is_some() {
             return on_slow_disk(cx, coordinator);
         }
-        cx.out.event(Event::Refused { limit });
+        cx.out.event(Event::Rejected { limit });
     }
     let is_other = |node: &NodeId| *node != cx.cluster.me && cx.cluster.reaches(*node);
-    let may_succeed_elsewhere = *why == Refusal::Unreadable
-        || *why == Refusal::CounterFull && coordinator.quorum.owners().iter().any(is_other);
+    let may_succeed_elsewhere = *why == Rejection::Unreadable
+        || *why == Rejection::CounterFull && coordinator.quorum.owners().iter().any(is_other);
     if may_succeed_elsewhere && let Some(request) = coordinator.request.take() {
         return NextStep::Forward(request, candidates(cx, coordinator).without(cx.cluster.me));
     }

@@ -4,7 +4,7 @@ use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Mode};
 
 use super::{coordinator::Coordinator, replicate::Replication};
 use crate::{
-    cluster::hybrid_clock, replica::Refusal, runtime::context::Cx, serve::validate::EventualWrite,
+    cluster::hybrid_clock, replica::Rejection, runtime::context::Cx, serve::validate::EventualWrite,
 };
 
 fn limit_error(limit: Limit) -> ErrorBody {
@@ -112,25 +112,25 @@ fn too_large_error(write: &EventualWrite, bytes: usize, bytes_max: usize) -> Err
 }
 
 /// Returns the error for a version that the local replica refused to create.
-pub(super) fn rejected(cx: &Cx<'_>, write: &EventualWrite, refusal: &Refusal) -> ErrorBody {
+pub(super) fn rejected(cx: &Cx<'_>, write: &EventualWrite, rejection: &Rejection) -> ErrorBody {
     let key = &write.record_key;
-    match refusal {
-        Refusal::Limit(limit) => limit_error(*limit),
-        Refusal::OpIdReused => ErrorBody::new(
+    match rejection {
+        Rejection::Limit(limit) => limit_error(*limit),
+        Rejection::OpIdReused => ErrorBody::new(
             ErrorCode::OpIdReused,
             format!("another write to key {key} already used this operation id; use a new id"),
         ),
         // The write may only look old by this node's clock. Another node can tell.
-        Refusal::TooOld if cx.cluster_time_ms().is_none() => hybrid_clock::unknown_time_error(),
-        Refusal::TooOld => op_id_forgotten_error(write),
-        Refusal::TooManySiblings(count) => ErrorBody::new(
+        Rejection::TooOld if cx.cluster_time_ms().is_none() => hybrid_clock::unknown_time_error(),
+        Rejection::TooOld => op_id_forgotten_error(write),
+        Rejection::TooManySiblings(count) => ErrorBody::new(
             ErrorCode::TooManySiblings,
             format!(
                 "key {key} has {count} siblings (limit siblings_max); read the key, merge them, and \
                  write the result with the returned context"
             ),
         ),
-        Refusal::SiblingsTooLarge {
+        Rejection::SiblingsTooLarge {
             held,
             bytes,
             bytes_max,
@@ -143,29 +143,29 @@ pub(super) fn rejected(cx: &Cx<'_>, write: &EventualWrite, refusal: &Refusal) ->
         )
         .not_applied()
         .with_advice("Read the key, merge them, and write the result with the returned context"),
-        Refusal::RecordTooLarge { bytes, bytes_max } => too_large_error(write, *bytes, *bytes_max),
-        Refusal::PreconditionFailed => ErrorBody::new(
+        Rejection::RecordTooLarge { bytes, bytes_max } => too_large_error(write, *bytes, *bytes_max),
+        Rejection::PreconditionFailed => ErrorBody::new(
             ErrorCode::Conflict,
             format!("the precondition does not hold for key {key}"),
         )
         .not_applied(),
-        Refusal::Invalid(why) => {
+        Rejection::Invalid(why) => {
             ErrorBody::new(ErrorCode::InvalidArgument, format!("key {key}: {why}")).not_applied()
         }
-        Refusal::NoValue => ErrorBody::new(
+        Rejection::NoValue => ErrorBody::new(
             ErrorCode::NotFound,
             format!("key {key} has no value to renew"),
         )
         .not_applied()
         .with_cause(Cause::NothingToRenew),
-        Refusal::ValuesDiffer => ErrorBody::new(
+        Rejection::ValuesDiffer => ErrorBody::new(
             ErrorCode::TooManySiblings,
             format!("key {key} has siblings"),
         )
         .with_outcome("; nothing was renewed")
         .with_advice("Merge them first")
         .with_cause(Cause::RenewalOfSiblings),
-        Refusal::CounterFull => ErrorBody::new(
+        Rejection::CounterFull => ErrorBody::new(
             ErrorCode::CounterFull,
             format!(
                 "counter {key} has too many shards from this node or too many entries for \
@@ -174,26 +174,26 @@ pub(super) fn rejected(cx: &Cx<'_>, write: &EventualWrite, refusal: &Refusal) ->
         )
         .not_applied()
         .with_advice("These are compacted after tombstone_age, when all members are up"),
-        Refusal::BehindContext => ErrorBody::new(
+        Rejection::BehindContext => ErrorBody::new(
             ErrorCode::Stale,
             format!("no reachable replica has all versions of key {key} that the context has seen"),
         )
         .not_applied()
         .with_advice("Read the key again, and use the new context")
         .with_cause(Cause::BehindContext),
-        Refusal::Overtaken => ErrorBody::new(
+        Rejection::Overtaken => ErrorBody::new(
             ErrorCode::Conflict,
             format!("fields of key {key} that the context has seen have changed or expired"),
         )
         .not_applied()
         .with_advice("Read the key again, and use the new context")
         .with_cause(Cause::FieldsChanged),
-        Refusal::OutdatedContext => compacted_error(write).with_cause(Cause::CounterCompacted),
-        Refusal::Unreadable | Refusal::StaleGcEpoch | Refusal::BaseMissing => ErrorBody::new(
+        Rejection::OutdatedContext => compacted_error(write).with_cause(Cause::CounterCompacted),
+        Rejection::Unreadable | Rejection::StaleGcEpoch | Rejection::BaseMissing => ErrorBody::new(
             ErrorCode::Unavailable,
             format!("the coordinator's copy of key {key} is corrupt and not repaired yet"),
         ),
-        Refusal::EqualDotsDiffer => ErrorBody::new(
+        Rejection::EqualDotsDiffer => ErrorBody::new(
             ErrorCode::Internal,
             format!("replicas of key {key} hold different values with the same version id"),
         ),

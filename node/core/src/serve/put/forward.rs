@@ -141,7 +141,7 @@ pub(crate) struct ForwardOp {
     /// The attempts that may have applied the write, each with its id and its node.
     attempts: Vec<(RpcId, NodeId)>,
     /// The nodes that have refused to coordinate the write.
-    refused: Vec<NodeId>,
+    rejected_by: Vec<NodeId>,
     /// The answer, unless the next ring brings another coordinator before `retry_at`.
     deferred_response: Option<Response>,
     retry_at: Instant,
@@ -171,7 +171,7 @@ impl ForwardOp {
             coordinators,
             next_id: handle.first_rpc_id(),
             attempts: Vec::new(),
-            refused: Vec::new(),
+            rejected_by: Vec::new(),
             deferred_response: None,
             retry_at: deadline,
             stale_epoch_backoff: ResendTimer::new(STALE_RING_DELAY).with_max_pause(STALE_RING_DELAY_MAX),
@@ -263,7 +263,7 @@ impl ForwardOp {
     fn choose_coordinator(&self, cx: &Cx<'_>) -> Option<NodeId> {
         let has_space = !cx.cluster.host_status.disk_low || self.write.value.is_none();
         let is_eligible =
-            |node: &NodeId| !self.refused.contains(node) && (has_space || *node != cx.cluster.me);
+            |node: &NodeId| !self.rejected_by.contains(node) && (has_space || *node != cx.cluster.me);
         let replicas = &self.coordinators.owners;
         let mut order = cx.reachable_by_latency(replicas);
         if self.coordinators.is_strong {
@@ -279,7 +279,7 @@ impl ForwardOp {
         order.retain(|node| is_eligible(node));
         // Fallbacks come after every owner was tried, and only if some owner has not answered at
         // all.
-        let is_away = |node: &NodeId| !self.refused.contains(node);
+        let is_away = |node: &NodeId| !self.rejected_by.contains(node);
         if self.coordinators.fallbacks == FallbackPolicy::InReach
             && order.iter().all(|node| self.attempts_at(*node) > 0)
             && replicas.iter().any(is_away)
@@ -320,7 +320,7 @@ impl ForwardOp {
     fn may_have_newer_ring(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         let next_owners = cx.cluster.second_ring_owners(&self.coordinators.record_key);
         self.coordinators.is_strong
-            && self.refused.last() == Some(&node)
+            && self.rejected_by.last() == Some(&node)
             && cx.cluster.config.phase == Phase::Moving
             && !next_owners.is_empty()
             && !next_owners.contains(&node)
@@ -447,7 +447,7 @@ impl ForwardOp {
             )
         {
             self.attempts.retain(|tried| *tried != attempt);
-            self.refused.push(from);
+            self.rejected_by.push(from);
             if self
                 .choose_coordinator(cx)
                 .is_some_and(|next| has_time && self.attempts_at(next) == 0)
@@ -466,7 +466,7 @@ impl ForwardOp {
         {
             // This owner has given up proposing the write, so ask the next one. If the write has taken
             // effect, that owner recognises it by its operation id.
-            self.refused.push(from);
+            self.rejected_by.push(from);
             if has_time && self.try_next_coordinator(cx) {
                 return self.wait();
             }

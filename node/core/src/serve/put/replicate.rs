@@ -63,7 +63,7 @@ struct PendingCopy {
     /// When the coordinator asks a fallback instead, if the copy's recipient is still silent.
     fallback_at: Option<Instant>,
     /// The pause before the copy is resent after a refusal; shorter than the pause after silence.
-    after_refusal: ResendTimer,
+    rejection_backoff: ResendTimer,
     /// The resource limit that the recipient gave as the reason for its last refusal. None if it has
     /// not refused the copy.
     limit: Option<Limit>,
@@ -130,14 +130,14 @@ impl Replication {
                 }
             }
             WriteAck::Overloaded(_) | WriteAck::Failed(_) if self.fallbacks.contains_key(&from) => {
-                self.on_hint_refused(cx, from);
+                self.on_hint_rejected(cx, from);
             }
             WriteAck::Overloaded(limit) => {
                 if let Some(copy) = self.pending.get_mut(&from) {
                     copy.fallback_at.take_if(|_| is_overload(limit));
                     copy.limit = Some(limit);
                     copy.resend
-                        .set_due(cx.now.mono + copy.after_refusal.double_pause());
+                        .set_due(cx.now.mono + copy.rejection_backoff.double_pause());
                 }
             }
             WriteAck::Failed(_) => {
@@ -177,7 +177,7 @@ impl Replication {
             sent_at,
             resend,
             fallback_at: self.sloppy.then_some(sent_at + wait.min(share)),
-            after_refusal: ResendTimer::new(RESEND_BACKOFF_MIN).with_max_pause(RESEND_BACKOFF_MAX),
+            rejection_backoff: ResendTimer::new(RESEND_BACKOFF_MIN).with_max_pause(RESEND_BACKOFF_MAX),
             limit: None,
         };
         self.pending.insert(node, copy);

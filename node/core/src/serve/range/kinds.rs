@@ -7,7 +7,7 @@ use quorate_ring::{NodeId, Placement};
 
 use crate::{
     message::range::{
-        MissingRanges, PAGE_BYTES, PageExtra, PageRefusal, RangeKind, ReadRange, Row,
+        MissingRanges, PAGE_BYTES, PageExtra, PageRejection, RangeKind, ReadRange, Row,
         TRANSFER_PAGE_RECORDS,
     },
     model::{format_gate::GAP_REPORTS, gc_epoch::GcEpoch, limits::Limits, versions::digest},
@@ -176,25 +176,25 @@ pub(super) fn check_complete(
     cx: &Cx<'_>,
     sources: PageSources<'_>,
     request: &ReadRange,
-) -> Result<(), PageRefusal> {
+) -> Result<(), PageRejection> {
     let bucket = ScanRules::for_request(cx, request).bucket;
-    let refusal = match &request.kind {
+    let rejection = match &request.kind {
         // These callers want whatever the disk has.
         RangeKind::Inspection | RangeKind::Transfer { .. } | RangeKind::Quarantine => None,
         // The reply is a receipt. A missing record is merely not confirmed.
-        RangeKind::Digest { .. } => (!cx.may_acknowledge()).then_some(PageRefusal::Incomplete),
-        _ if !cx.replica.counts_for_reads() => Some(PageRefusal::Incomplete),
+        RangeKind::Digest { .. } => (!cx.may_acknowledge()).then_some(PageRejection::Incomplete),
+        _ if !cx.replica.counts_for_reads() => Some(PageRejection::Incomplete),
         RangeKind::Keys { .. } | RangeKind::Records { .. } | RangeKind::Items { .. }
             if has_gap(cx, bucket, &request.keys.tokens()) =>
         {
-            Some(PageRefusal::Gap)
+            Some(PageRejection::Gap)
         }
         RangeKind::Keys { .. } | RangeKind::Records { .. } => None,
         RangeKind::Items { collection, .. } => (uses_consensus(cx, collection)
             && !cx.may_vote(collection))
-        .then_some(PageRefusal::NotVoting),
+        .then_some(PageRejection::NotVoting),
         RangeKind::Index(id) => {
-            (!sources.indexes.is_built(*id)).then_some(PageRefusal::IndexBuilding)
+            (!sources.indexes.is_built(*id)).then_some(PageRejection::IndexBuilding)
         }
         RangeKind::Changes(log) => {
             // A consumer that begins, or is told to resync, needs a listing too.
@@ -203,10 +203,10 @@ pub(super) fn check_complete(
                 .is_some_and(|after| sources.logs.is_complete_after(log.interest.bucket, after));
             let needs_records = !follows || !request.keys.is_empty();
             let tokens = log.interest.first..=log.interest.last;
-            (needs_records && has_gap(cx, bucket, &tokens)).then_some(PageRefusal::Gap)
+            (needs_records && has_gap(cx, bucket, &tokens)).then_some(PageRejection::Gap)
         }
     };
-    refusal.map_or(Ok(()), Err)
+    rejection.map_or(Ok(()), Err)
 }
 
 /// True if the store has lost a block with some of these tokens, in this bucket or else in any.
@@ -240,7 +240,7 @@ pub(super) fn page_metadata(
     cx: &Cx<'_>,
     sources: PageSources<'_>,
     request: &ReadRange,
-) -> Result<Option<PageExtra>, PageRefusal> {
+) -> Result<Option<PageExtra>, PageRejection> {
     Ok(match &request.kind {
         RangeKind::Keys { .. }
         | RangeKind::Records { .. }

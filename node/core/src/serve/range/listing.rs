@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     cluster::buckets::{Bucket, check_quorum},
-    message::range::{PAGE_BYTES, PageRefusal, RangeKind, RangePage, ReadRange},
+    message::range::{PAGE_BYTES, PageRejection, RangeKind, RangePage, ReadRange},
     model::{
         key::successor,
         quorum::{Nodes, Quorum, Threshold},
@@ -442,8 +442,8 @@ impl Operation for ListingOp {
                     self.pages.record(node, page);
                 }
                 // A node that refuses counts as silent, and is asked again.
-                Some((_, Err(refusal))) => {
-                    self.saw_gap |= refusal == PageRefusal::Gap;
+                Some((_, Err(rejection))) => {
+                    self.saw_gap |= rejection == PageRejection::Gap;
                     self.call_remaining_owners(cx);
                 }
                 None => {}

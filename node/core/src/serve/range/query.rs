@@ -26,7 +26,7 @@ use crate::{
     effect::{event::Event, notice::Notice},
     message::{
         TrafficClass, Message,
-        range::{PAGE_BYTES, PageRefusal, RangePage, ReadRange},
+        range::{PAGE_BYTES, PageRejection, RangePage, ReadRange},
     },
     model::{
         quorum::{Nodes, Quorum},
@@ -69,7 +69,7 @@ pub(crate) struct QueryOp {
     quorums: BTreeSet<Quorum>,
     pages: Gather<ReadRange, RangePage>,
     /// Why nodes have refused in this round. They stay pending, and are asked again.
-    refusals: LiteMap<NodeId, PageRefusal>,
+    rejections: LiteMap<NodeId, PageRejection>,
     /// The rows of this round that are not examined yet. The first of them has the number `page.examined`.
     candidates: VecDeque<Candidate>,
     /// The candidates below this number need no further get.
@@ -111,7 +111,7 @@ impl QueryOp {
             plan,
             quorums: BTreeSet::new(),
             pages: Gather::new(handle),
-            refusals: LiteMap::new(),
+            rejections: LiteMap::new(),
             candidates: VecDeque::new(),
             next_to_read: 0,
             read_count: 0,
@@ -153,7 +153,7 @@ impl QueryOp {
     /// Asks enough owners for the next rows: of an index, all of them.
     fn begin_round(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
         self.pages.restart();
-        self.refusals.clear();
+        self.rejections.clear();
         self.quorums = self.current_quorums(cx);
         self.check_quorum_reachable(cx)?;
         let mut first = self.uncalled_owners(cx);
@@ -230,7 +230,7 @@ impl QueryOp {
         page: RangePage,
     ) -> Result<Flow, ErrorBody> {
         cx.reserve_memory(&mut self.origin, page.bytes())?;
-        self.refusals.remove(&from);
+        self.rejections.remove(&from);
         self.pages.record(from, page);
         if !self
             .quorums
@@ -243,13 +243,13 @@ impl QueryOp {
         self.fill_page(cx)
     }
 
-    fn on_refusal(
+    fn on_rejection(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
-        refusal: PageRefusal,
+        rejection: PageRejection,
     ) -> Result<(), ErrorBody> {
-        self.refusals.insert(from, refusal);
+        self.rejections.insert(from, rejection);
         // A build takes longer than a request may wait.
         let is_lost = |node| self.is_building_index(node) || !self.may_respond(cx, node);
         if self.is_building_index(from)
@@ -263,7 +263,7 @@ impl QueryOp {
     }
 
     fn is_building_index(&self, node: NodeId) -> bool {
-        self.refusals.get(&node) == Some(&PageRefusal::IndexBuilding)
+        self.rejections.get(&node) == Some(&PageRejection::IndexBuilding)
     }
 
     fn may_respond(&self, cx: &Cx<'_>, node: NodeId) -> bool {
@@ -478,8 +478,8 @@ impl QueryOp {
             .filter(|node| !self.pages.has_responded(*node))
         {
             let name = cx.cluster.name(node);
-            troubles.push(match self.refusals.get(&node) {
-                Some(refusal) => format!("{name}: {refusal}"),
+            troubles.push(match self.rejections.get(&node) {
+                Some(rejection) => format!("{name}: {rejection}"),
                 None if !cx.cluster.reaches(node) => format!("{name}: unreachable"),
                 None if self.pages.was_called(node) => format!("{name}: no response"),
                 None => continue,
@@ -508,9 +508,9 @@ impl QueryOp {
             return ErrorBody::new(ErrorCode::IndexBuilding, message);
         }
         let saw_gap = self
-            .refusals
+            .rejections
             .values()
-            .any(|refusal| *refusal == PageRefusal::Gap);
+            .any(|rejection| *rejection == PageRejection::Gap);
         let advice = if saw_gap {
             CORRUPTION_ADVICE
         } else {
@@ -526,7 +526,7 @@ impl QueryOp {
         match input {
             Input::Reply(reply) => match self.pages.accept(cx, reply) {
                 Some((from, Ok(page))) => return self.on_page(cx, from, page),
-                Some((from, Err(refusal))) => self.on_refusal(cx, from, refusal)?,
+                Some((from, Err(rejection))) => self.on_rejection(cx, from, rejection)?,
                 None => {}
             },
             Input::Notice(Notice::ReadResponse(number, response)) => {

@@ -9,7 +9,7 @@ use quorate_ring::NodeId;
 use super::kinds::{self, PageSources, RowBuilder, ScanRules};
 use crate::{
     message::range::{
-        PAGE_BYTES, PageExtra, PageRefusal, RangeKind, RangePage, ReadRange, page_digest,
+        PAGE_BYTES, PageExtra, PageRejection, RangeKind, RangePage, ReadRange, page_digest,
     },
     model::key::successor,
     runtime::context::Cx,
@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The scan that a page needs next; `None` if the page is complete.
-pub(super) type NextScan = Result<Option<(Table, ScanBounds)>, PageRefusal>;
+pub(super) type NextScan = Result<Option<(Table, ScanBounds)>, PageRejection>;
 
 /// A page that is being read.
 #[derive(Debug)]
@@ -150,7 +150,7 @@ impl PageRead {
     /// Skips an unreadable part in doubling steps, if the page can report that. Otherwise refuses the page.
     fn skip_unreadable(&mut self, cx: &Cx<'_>, unreadable: &Unreadable) -> NextScan {
         let Some(PageExtra::Inspection { unreadable_range: unlisted, .. }) = &mut self.page.extra else {
-            return Err(PageRefusal::Unreadable(unreadable.reason.clone()));
+            return Err(PageRejection::Unreadable(unreadable.reason.clone()));
         };
         let unlisted = unlisted.insert(self.request.keys.clone());
         let leaf = Depth::MIN

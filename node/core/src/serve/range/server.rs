@@ -17,7 +17,7 @@ use crate::{
     effect::outbox::{Continuation, PendingDigest, ScanPurpose},
     message::{
         TrafficClass, Message, RpcId,
-        range::{PageRefusal, RangeKind, ReadRange},
+        range::{PageRejection, RangeKind, ReadRange},
     },
     runtime::context::Cx,
     serve::feed::watchers::Watchers,
@@ -64,7 +64,7 @@ impl RangeServer {
         let is_busy = callers.len() >= rules.pool.max_concurrent_reads(cx.limits);
         let mut read = PageRead::new(caller.from, request, rules);
         let next = if is_busy {
-            Err(PageRefusal::Busy)
+            Err(PageRejection::Busy)
         } else {
             read.begin(cx, sources)
         };
@@ -95,7 +95,7 @@ impl RangeServer {
             .or_default()
             .remove(&caller);
         if !read.request.fence.admits(&cx.cluster.config, caller.epoch) {
-            return cx.refuse_stale_epoch(caller.from, caller.id);
+            return cx.reject_stale_epoch(caller.from, caller.id);
         }
         let next = read.add_scan_result(cx, sources, scanned, more);
         self.scan_or_reply(cx, caller, read, next);
@@ -156,12 +156,12 @@ impl RangeServer {
 pub(crate) fn send_digest(cx: &mut Cx<'_>, receipt: PendingDigest) {
     let PendingDigest { to, id, .. } = receipt;
     if !receipt.fence.admits(&cx.cluster.config, receipt.epoch) {
-        return cx.refuse_stale_epoch(to, id);
+        return cx.reject_stale_epoch(to, id);
     }
     let page = Box::new(if cx.may_acknowledge() {
         Ok(receipt.page)
     } else {
-        Err(PageRefusal::Incomplete)
+        Err(PageRejection::Incomplete)
     });
     cx.out
         .send(to, TrafficClass::Bulk, Message::RangePage { id, page });

@@ -10,7 +10,7 @@ use crate::{
         strong::{StrongRequest, StrongVote},
     },
     model::{gc_epoch::GcEpoch, versions::strong::Round},
-    replica::{Caller, JobResult, Job, PaxosResult, Refusal, AcceptorVote},
+    replica::{Caller, JobResult, Job, PaxosResult, Rejection, AcceptorVote},
     runtime::context::Cx,
     storage::{RecordKey, format},
 };
@@ -39,7 +39,7 @@ pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request
     if !cx.is_paxos_round_valid(&record_key, round) {
         // A ring change has ended the proposer's Paxos round.
         let first = Round::first(GcEpoch::first_in(cx.cluster.ring.epoch()).get());
-        return send_vote(cx, from, id, AcceptorVote::Refused(first), &record_key);
+        return send_vote(cx, from, id, AcceptorVote::Rejected(first), &record_key);
     }
     cx.submit_for(Caller::Proposer(from, id), &record_key, job);
 }
@@ -56,19 +56,19 @@ pub(crate) fn on_vote_stored(
         JobResult::Strong(PaxosResult::Voted(voted)) if cx.may_vote(record_key) => {
             send_vote(cx, to, id, voted, record_key);
         }
-        JobResult::Refused(Refusal::StaleGcEpoch) => cx.send_gc_epoch(to, record_key.token),
-        JobResult::Refused(Refusal::BaseMissing) => {
+        JobResult::Rejected(Rejection::StaleGcEpoch) => cx.send_gc_epoch(to, record_key.token),
+        JobResult::Rejected(Rejection::BaseMissing) => {
             let key = record_key.clone();
             cx.out
                 .send(to, TrafficClass::Data, Message::BaseMissing { id, key });
         }
-        JobResult::Refused(Refusal::Limit(limit)) => cx.out.event(Event::Refused { limit }),
+        JobResult::Rejected(Rejection::Limit(limit)) => cx.out.event(Event::Rejected { limit }),
         JobResult::Read(_)
         | JobResult::Coordinated { .. }
         | JobResult::Stored { .. }
         | JobResult::GcStarted(_)
         | JobResult::Strong(_)
-        | JobResult::Refused(_) => {}
+        | JobResult::Rejected(_) => {}
     }
 }
 
@@ -79,7 +79,7 @@ fn send_vote(cx: &mut Cx<'_>, to: NodeId, id: RpcId, voted: AcceptorVote, record
             gc_epoch: cx.replica.gc_epoch(record_key.token),
         },
         AcceptorVote::Accepted(ballot) => StrongVote::accepted(ballot),
-        AcceptorVote::Refused(promised) => StrongVote::Refused { promised },
+        AcceptorVote::Rejected(promised) => StrongVote::Rejected { promised },
     };
     cx.out
         .send(to, TrafficClass::Data, Message::StrongVoted { id, vote });

@@ -32,12 +32,12 @@ use crate::{
         versions::{
             VersionSet,
             strong::{
-                Ballot, OpOutcome, OpRefusal, Round,
+                Ballot, OpOutcome, OpRejection, Round,
                 apply::{DedupProof, Condition, OpResult, StrongCommand, ballot_hashes},
             },
         },
     },
-    replica::{JobResult, Job, OpHandle, PaxosResult, Proposal, Refusal, StoredRecord, AcceptorVote},
+    replica::{JobResult, Job, OpHandle, PaxosResult, Proposal, Rejection, StoredRecord, AcceptorVote},
     runtime::{
         context::{Cx, Origin},
         scatter_gather::Gather,
@@ -129,7 +129,7 @@ enum Vote {
     /// It has promised the round, or accepted the state.
     Granted,
     /// It has promised a higher round.
-    Refused,
+    Rejected,
 }
 
 /// This node's proposer for one strong key.
@@ -284,10 +284,10 @@ impl ProposeOp {
             }
             (
                 ProposalPhase::Preparing { .. } | ProposalPhase::Accepting { .. },
-                AcceptorVote::Refused(promised),
+                AcceptorVote::Rejected(promised),
             ) => {
                 self.highest_rival_round = self.highest_rival_round.max(Some(*promised));
-                self.votes.record(from, Vote::Refused);
+                self.votes.record(from, Vote::Rejected);
             }
             _ => {}
         }
@@ -298,11 +298,11 @@ impl ProposeOp {
     fn check_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
         let me = cx.cluster.me;
         let granted = self.owners_with_vote(Vote::Granted);
-        let refused = self.owners_with_vote(Vote::Refused);
+        let rejected = self.owners_with_vote(Vote::Rejected);
         // Once an owner has refused, do not wait for owners that are out of reach. A higher round
         // is more likely to succeed.
         let is_lost =
-            |node| !refused.is_empty() && (refused.contains(&node) || !cx.cluster.reaches(node));
+            |node| !rejected.is_empty() && (rejected.contains(&node) || !cx.cluster.reaches(node));
         match &mut self.phase {
             ProposalPhase::Preparing { round, newest } => {
                 let quorum = self.quorum.for_read_ring();
@@ -459,11 +459,11 @@ impl ProposeOp {
                 ));
             }
             OpResult::Done(OpOutcome::Applied { version, number }) => (version, number),
-            OpResult::Done(OpOutcome::Refused(why)) => {
+            OpResult::Done(OpOutcome::Rejected(why)) => {
                 // The key has recorded the refusal of such a command, and gives it to every other attempt.
                 return Response::Error(ErrorBody {
                     definite: command.may_run_elsewhere,
-                    ..refusal_error(why, command.condition, &key)
+                    ..rejection_error(why, command.condition, &key)
                 });
             }
             OpResult::OpIdReused => {
@@ -522,7 +522,7 @@ impl ProposeOp {
                 }
             }
             StrongVote::Accepted { round, n } => AcceptorVote::Accepted(Ballot { round, n }),
-            StrongVote::Refused { promised } => AcceptorVote::Refused(promised),
+            StrongVote::Rejected { promised } => AcceptorVote::Rejected(promised),
         };
         self.record_vote(cx, from, &voted)
     }
@@ -590,7 +590,7 @@ impl ProposeOp {
                         .record
                         .vote
                         .is_some_and(|vote| vote.promised == *round),
-                    (AcceptorVote::Accepted(_) | AcceptorVote::Refused(_), _) => true,
+                    (AcceptorVote::Accepted(_) | AcceptorVote::Rejected(_), _) => true,
                     (AcceptorVote::Promised(_), _) => false,
                 };
                 if is_current && cx.may_vote(&self.record_key) {
@@ -600,11 +600,11 @@ impl ProposeOp {
             }
             // Tombstones were collected after the promises were given, so the promised states may
             // be outdated.
-            JobResult::Refused(Refusal::StaleGcEpoch) => {
+            JobResult::Rejected(Rejection::StaleGcEpoch) => {
                 self.requeue();
                 self.propose_next_or_finish(cx)
             }
-            JobResult::Refused(refusal) => self.on_local_refusal(cx, &refusal),
+            JobResult::Rejected(rejection) => self.on_local_rejection(cx, &rejection),
             JobResult::Read(_) | JobResult::Coordinated { .. } | JobResult::Stored { .. } | JobResult::GcStarted(_) => {
                 self.wait()
             }
@@ -630,7 +630,7 @@ impl ProposeOp {
             return self.propose_next_or_finish(cx);
         }
         if self.wait() != Flow::Finished && self.votes.back_off_if_due(cx) {
-            if !self.owners_with_vote(Vote::Refused).is_empty() {
+            if !self.owners_with_vote(Vote::Rejected).is_empty() {
                 // An owner has refused this Paxos round, and those that could still complete a quorum
                 // have not answered.
                 return self.start_backoff(cx);
@@ -656,11 +656,11 @@ impl ProposeOp {
     }
 
     /// Fails all writes, because the local replica has refused to take part.
-    fn on_local_refusal(&mut self, cx: &mut Cx<'_>, refusal: &Refusal) -> Flow {
+    fn on_local_rejection(&mut self, cx: &mut Cx<'_>, rejection: &Rejection) -> Flow {
         self.requeue();
-        let name = refusal.name();
-        let why = if let Refusal::Limit(limit) = refusal {
-            cx.out.event(Event::Refused { limit: *limit });
+        let name = rejection.name();
+        let why = if let Rejection::Limit(limit) = rejection {
+            cx.out.event(Event::Rejected { limit: *limit });
             hybrid_clock::explain_clock_limit(*limit)
         } else {
             None
@@ -689,9 +689,9 @@ impl ProposeOp {
     }
 }
 
-fn refusal_error(why: OpRefusal, condition: Condition, key: &str) -> ErrorBody {
+fn rejection_error(why: OpRejection, condition: Condition, key: &str) -> ErrorBody {
     let (code, message) = match why {
-        OpRefusal::ConditionFailed => {
+        OpRejection::ConditionFailed => {
             let cause = match condition {
                 Condition::Absent => "it exists already",
                 Condition::NeverWritten => "it has been written since it was read",
@@ -704,21 +704,21 @@ fn refusal_error(why: OpRefusal, condition: Condition, key: &str) -> ErrorBody {
                 .not_applied()
                 .with_advice("Read it again");
         }
-        OpRefusal::NotInteger => (
+        OpRejection::NotInteger => (
             ErrorCode::Conflict,
             format!("the value of key {key} is not an integer"),
         ),
-        OpRefusal::Overflow => (
+        OpRejection::Overflow => (
             ErrorCode::Conflict,
             format!("incrementing key {key} would overflow 64 bits"),
         ),
-        OpRefusal::NoValue => {
+        OpRejection::NoValue => {
             let message = format!("key {key} has no value to renew");
             return ErrorBody::new(ErrorCode::NotFound, message)
                 .not_applied()
                 .with_cause(Cause::NothingToRenew);
         }
-        OpRefusal::NotJsonObject => {
+        OpRejection::NotJsonObject => {
             let message = format!(
                 "the value of key {key} is not a JSON object with at most {FIELDS_MAX} fields, \
                  {DEPTH_MAX} levels, and unique names of up to {NAME_BYTES_MAX} bytes"
@@ -727,11 +727,11 @@ fn refusal_error(why: OpRefusal, condition: Condition, key: &str) -> ErrorBody {
                 .not_applied()
                 .with_advice("Replace it with a put");
         }
-        OpRefusal::TooManyFields => (
+        OpRejection::TooManyFields => (
             ErrorCode::InvalidArgument,
             format!("key {key} would have more than {FIELDS_MAX} fields (limit document_fields)"),
         ),
-        OpRefusal::TooLarge => (
+        OpRejection::TooLarge => (
             ErrorCode::InvalidArgument,
             format!(
                 "the value of key {key} would exceed the bucket's maximum size (limit value_bytes_max)"

@@ -85,7 +85,7 @@ impl RecoveryOp {
                     self.promises.record(from, decoded.version_set);
                 }
             }
-            Some((_, StrongVote::Refused { promised })) => self.prepare(cx, promised),
+            Some((_, StrongVote::Rejected { promised })) => self.prepare(cx, promised),
             Some((_, StrongVote::Accepted { .. })) | None => {}
         }
         if !self.promises.is_complete() {

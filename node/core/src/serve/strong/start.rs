@@ -72,7 +72,7 @@ pub(crate) fn write(
     {
         // The two nodes have different rings. The refusal makes the node with the older ring learn
         // the newer ring.
-        cx.refuse_stale_epoch(node, rpc);
+        cx.reject_stale_epoch(node, rpc);
         return Ok(());
     }
     // If this node reaches too few owners, the error makes a forwarding node ask another owner.

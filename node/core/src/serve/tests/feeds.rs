@@ -7,7 +7,7 @@ use super::*;
 use crate::{
     message::{
         feed::{LogPage, WatchRequest},
-        range::{PageExtra, PageRefusal, RangePage, Row},
+        range::{PageExtra, PageRejection, RangePage, Row},
     },
     serve::feed::cursor::directory_hash,
 };
@@ -144,7 +144,7 @@ fn a_page_is_current_with_a_majority_of_the_logs_and_fails_without() {
 
     let request = request_page(&mut fixture, &cursor, 0);
     for read in fixture.take_range_reads() {
-        fixture.send_page(&read, Err(PageRefusal::Busy));
+        fixture.send_page(&read, Err(PageRejection::Busy));
     }
     fixture.advance_ms(6_000);
     assert_eq!(fixture.error_code(request), "unavailable");
@@ -155,7 +155,7 @@ fn one_trimmed_log_makes_the_consumer_resync() {
     let (mut fixture, cursor) = caught_up_cursor();
     let request = request_page(&mut fixture, &cursor, 0);
     let read = fixture.take_range_reads().remove(0);
-    fixture.send_page(&read, Err(PageRefusal::LogTrimmed));
+    fixture.send_page(&read, Err(PageRejection::LogTrimmed));
     assert_eq!(fixture.error_code(request), "resync");
 }
 

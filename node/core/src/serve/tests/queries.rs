@@ -4,7 +4,7 @@ use quorate_wire::{IndexInfo, QueryReply, QueryRequest, QueryRange, QuerySource,
 
 use super::*;
 use crate::{
-    message::range::{PageRefusal, RangeKind, RangePage, Row},
+    message::range::{PageRejection, RangeKind, RangePage, Row},
     node::fixture::{moving_config, ranges::last_page},
     storage::{RecordKey, Table, index},
 };
@@ -180,7 +180,7 @@ fn another_owner_is_asked_for_one_that_refuses() {
     let [first] = &fixture.take_range_reads()[..] else {
         panic!("r is 2")
     };
-    fixture.send_page(first, Err(PageRefusal::Incomplete));
+    fixture.send_page(first, Err(PageRejection::Incomplete));
     assert!(fixture.reply(page).is_none());
     let second = fixture.take_range_reads().remove(0);
     assert_ne!(second.to, first.to);
@@ -206,7 +206,7 @@ fn a_query_fails_at_once_if_too_many_owners_build_its_index() {
     let page = query(&mut fixture, use_index);
     for read in fixture.take_range_reads() {
         assert!(fixture.reply(page).is_none());
-        fixture.send_page(&read, Err(PageRefusal::IndexBuilding));
+        fixture.send_page(&read, Err(PageRejection::IndexBuilding));
     }
     assert_eq!(fixture.error_code(page), "index_building");
 }

@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     message::{
         feed::{WatchScope, LogRequest},
-        range::{EpochFence, PageExtra, PageRefusal, RangeKind, ReadRange},
+        range::{EpochFence, PageExtra, PageRejection, RangeKind, ReadRange},
         ring::RingMessage,
     },
     serve::range::kinds::ReadPool,
@@ -75,7 +75,7 @@ fn is_fenced(fixture: &mut Fixture, request: &ReadRange) -> bool {
     fixture.read_range(2, request);
     fixture.release_disk();
     assert_eq!(fixture.config().epoch, config.epoch);
-    let refusals = fixture.take_sent(|message| {
+    let rejections = fixture.take_sent(|message| {
         matches!(
             message,
             Message::Ring {
@@ -85,8 +85,8 @@ fn is_fenced(fixture: &mut Fixture, request: &ReadRange) -> bool {
         )
         .then_some(())
     });
-    assert_eq!(refusals.len() + fixture.take_pages().len(), 1);
-    !refusals.is_empty()
+    assert_eq!(rejections.len() + fixture.take_pages().len(), 1);
+    !rejections.is_empty()
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn records_that_are_lost_during_a_scan_do_not_look_absent() {
         fixture.take_pages().remove(0)
     };
     for read in &reads {
-        assert_eq!(read_with_loss(read), Err(PageRefusal::Gap));
+        assert_eq!(read_with_loss(read), Err(PageRejection::Gap));
     }
     let before_gap = ReadRange {
         keys: StoreRange::through_token(Bytes::new(), 6),
@@ -188,7 +188,7 @@ fn listings_at_their_limit_stop_no_transfer() {
     let read = listing(&fixture);
     fixture.hold_disk();
     fixture.read_range(3, &read);
-    assert_eq!(fixture.own_page(&read), Err(PageRefusal::Busy));
+    assert_eq!(fixture.own_page(&read), Err(PageRejection::Busy));
     fixture.read_range(2, &transfer());
     fixture.release_disk();
     assert!(matches!(fixture.take_pages()[..], [Ok(_), Ok(_)]));

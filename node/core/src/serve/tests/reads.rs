@@ -113,8 +113,8 @@ fn a_flood_of_large_gets_leaves_room_for_other_requests() {
     let stored = put(None, &mut minter(9), 1, &[], Some(large));
     fixture.store_raw("cart", record(&fixture.record_key("cart"), stored));
     fixture.node.shared.cluster.limits.request_bytes_max = 100_000;
-    let [.., refused] = [(); 20].map(|()| fixture.get("cart", 2));
-    assert_eq!(fixture.error_code(refused), "overloaded");
+    let [.., rejected] = [(); 20].map(|()| fixture.get("cart", 2));
+    assert_eq!(fixture.error_code(rejected), "overloaded");
     for admitted in [fixture.get("small", 2), fixture.put("small", |_| {})] {
         assert!(fixture.reply(admitted).is_none(), "it waits for replicas");
     }

@@ -124,7 +124,7 @@ fn a_proposer_that_most_owners_refuse_begins_a_higher_round_soon() {
         };
         let stamp = Stamp::next(round.stamp);
         let promised = Round { stamp, ..round };
-        let vote = StrongVote::Refused { promised };
+        let vote = StrongVote::Rejected { promised };
         fixture.receive_from(from, Message::StrongVoted { id, vote });
     }
     fixture.advance_ms(20);
@@ -347,7 +347,7 @@ fn a_read_shows_a_value_that_expires_while_the_owners_agree_on_it() {
     // A refusal of the repair makes this node propose the state again.
     let (from, (id, _)) = paxos_requests(&mut fixture).remove(0);
     let promised = decode(&fixture, &key, &record).ballot().unwrap().round;
-    let vote = StrongVote::Refused { promised };
+    let vote = StrongVote::Rejected { promised };
     fixture.receive_from(from, Message::StrongVoted { id, vote });
     fixture.advance_ms(150);
     grant_all_votes(&mut fixture, &key);

@@ -8,14 +8,14 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use crate::model::versions::{
     Actor, OpHash, Stamp,
     codec::{self, Malformed, Reader},
-    strong::{RecordedOp, OPS_PER_EVICTION, OpOutcome, OpRefusal, Round, StrongState},
+    strong::{RecordedOp, OPS_PER_EVICTION, OpOutcome, OpRejection, Round, StrongState},
 };
 
 /// Minimum and typical encoded size, in bytes, of a recent operation in a strong key's record.
 const OP_BYTES_MIN: usize = OpHash::BYTES + 4 + 1 + 1;
 const OP_BYTES: usize = OP_BYTES_MIN + 8 + 2;
 const VOTE_BYTES: usize = 1 + 8 + 16 + 3;
-/// The byte that encodes the outcome of a successful operation. Lower values are `OpRefusal` codes.
+/// The byte that encodes the outcome of a successful operation. Lower values are `OpRejection` codes.
 const APPLIED: u8 = 0x80;
 /// The byte that encodes the outcome of a successful increment. The encoded operation then ends with
 /// the resulting number.
@@ -58,7 +58,7 @@ pub(super) fn encode_op_page(strong: &StrongState) -> Bytes {
     };
     let version = ops.iter().rev().find_map(|recorded| match recorded.outcome {
         OpOutcome::Applied { version, .. } => Some(version),
-        OpOutcome::Refused(_) => None,
+        OpOutcome::Rejected(_) => None,
     });
     let mut out = BytesMut::with_capacity(16 + OP_BYTES * (ops.len() + strong.writer_table.len()));
     codec::put_varint(&mut out, version.unwrap_or(0));
@@ -82,7 +82,7 @@ fn put_ops(out: &mut BytesMut, ops: &[RecordedOp], newest_version: u64, newest_m
     let mut before = None;
     for recorded in ops {
         let outcome = match recorded.outcome {
-            OpOutcome::Refused(why) => why as u8,
+            OpOutcome::Rejected(why) => why as u8,
             OpOutcome::Applied { number: None, .. } => APPLIED,
             OpOutcome::Applied { .. } => INCREMENTED,
         };
@@ -164,8 +164,8 @@ fn read_ops(
                 },
             },
             code => {
-                let mut reasons = OpRefusal::ALL.into_iter();
-                OpOutcome::Refused(reasons.find(|why| *why as u8 == code).ok_or(Malformed)?)
+                let mut reasons = OpRejection::ALL.into_iter();
+                OpOutcome::Rejected(reasons.find(|why| *why as u8 == code).ok_or(Malformed)?)
             }
         };
         ops.push(RecordedOp {

@@ -9,7 +9,7 @@ use crate::{
     model::versions::{
         Minter,
         strong::{
-            Ballot, RecordedOp, OpOutcome, OpRefusal, Round, StrongState,
+            Ballot, RecordedOp, OpOutcome, OpRejection, Round, StrongState,
             apply::{DedupProof, Condition, StrongCommand, Update, VersionFloor, apply},
         },
         tests::sample,
@@ -187,8 +187,8 @@ fn every_flipped_bit_and_every_truncation_is_noticed() {
 fn a_newer_format_is_named() {
     let mut bytes = encode(&KEY, &golden()).to_vec();
     bytes[1] = 9;
-    let refused = decode(&KEY, &Bytes::from(bytes));
-    assert_eq!(refused, Err(CorruptRecord::UnknownVersion(9)));
+    let rejected = decode(&KEY, &Bytes::from(bytes));
+    assert_eq!(rejected, Err(CorruptRecord::UnknownVersion(9)));
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn strong_version_set() -> impl Strategy<Value = VersionSet> {
     let outcome = prop_oneof![
         (any::<u64>(), any::<Option<i64>>())
             .prop_map(|(version, number)| OpOutcome::Applied { version, number }),
-        prop::sample::select(&OpRefusal::ALL[..]).prop_map(OpOutcome::Refused),
+        prop::sample::select(&OpRejection::ALL[..]).prop_map(OpOutcome::Rejected),
     ];
     // Draw from only three ballot hashes, so that some consecutive operations share one.
     let op = (any::<(u64, u32, u64)>(), 0..3_u64, outcome).prop_map(

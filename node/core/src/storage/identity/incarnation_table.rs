@@ -76,7 +76,8 @@ pub enum DirectoryVerdict {
     #[serde(rename = "Another")]
     AcceptedReplacement,
     /// The data directory was rolled back or copied, so the process must stop using its UUID.
-    Refused,
+    #[serde(rename = "Refused")]
+    Rejected,
 }
 
 /// The known data directories of all members, each with the last known checkpoint (incarnation) of
@@ -98,7 +99,7 @@ impl IncarnationTable {
         announcement: &Announcement,
     ) -> (DirectoryVerdict, bool) {
         if self.is_uuid_of_other_node(node, announcement.uuid) || !self.has_capacity(node) {
-            return (DirectoryVerdict::Refused, false);
+            return (DirectoryVerdict::Rejected, false);
         }
         let known_incarnations = self.known_incarnations.entry(node).or_default();
         let (number, nonce) = announcement.incarnations.newest();
@@ -110,7 +111,7 @@ impl IncarnationTable {
                 // The member's list of data directories is full, so this unknown one could be an old one that
                 // was dropped from the list. Only a boot counter of 1 proves that it is new.
                 if announcement.boot != 1 {
-                    return (DirectoryVerdict::Refused, false);
+                    return (DirectoryVerdict::Rejected, false);
                 }
                 self.uuids.remove(&known_incarnations.remove(0).uuid);
             }
@@ -128,13 +129,13 @@ impl IncarnationTable {
         };
         let known = &mut known_incarnations[at];
         if known.cloned {
-            return (DirectoryVerdict::Refused, false);
+            return (DirectoryVerdict::Rejected, false);
         }
         if announcement.incarnations.contains(known.number, known.nonce) == Some(false) {
             // The data directory lacks the checkpoint that we know. If it has another checkpoint
             // with that number, two copies of it were in use. Otherwise it was only rolled back.
             known.cloned = known.number <= number;
-            return (DirectoryVerdict::Refused, known.cloned);
+            return (DirectoryVerdict::Rejected, known.cloned);
         }
         let has_changed = (known.number, known.nonce) != (number, nonce);
         known.number = number;
@@ -354,24 +355,24 @@ mod tests {
             incarnation_table
                 .check_announcement(NODE, &announcement(UUID, 2, &[1, 2]))
                 .0,
-            DirectoryVerdict::Refused
+            DirectoryVerdict::Rejected
         );
         assert_eq!(
             incarnation_table.check_announcement(NODE, &announcement(UUID, 3, &[1, 2, 9])),
-            (DirectoryVerdict::Refused, true)
+            (DirectoryVerdict::Rejected, true)
         );
         assert_eq!(
             incarnation_table
                 .check_announcement(NODE, &announcement(UUID, 4, &[1, 2, 9, 10]))
                 .0,
-            DirectoryVerdict::Refused
+            DirectoryVerdict::Rejected
         );
         // The copy was detected, so now the original data directory is refused too.
         assert_eq!(
             incarnation_table
                 .check_announcement(NODE, &announcement(UUID, 3, &[1, 2, 3, 4]))
                 .0,
-            DirectoryVerdict::Refused
+            DirectoryVerdict::Rejected
         );
         assert_eq!(incarnation_table.sole_directory(NODE), None);
     }
@@ -396,7 +397,7 @@ mod tests {
             incarnation_table
                 .check_announcement(NodeId::new(3), &announcement(UUID, 1, &[1]))
                 .0,
-            DirectoryVerdict::Refused
+            DirectoryVerdict::Rejected
         );
     }
 
@@ -428,7 +429,7 @@ mod tests {
         );
         assert_eq!(
             announce(&mut incarnation_table, 1, 2),
-            DirectoryVerdict::Refused
+            DirectoryVerdict::Rejected
         );
         assert_eq!(
             announce(&mut incarnation_table, many + 1, 2),
@@ -449,7 +450,7 @@ mod tests {
         assert_eq!(two, one);
         assert_eq!(
             two.check_announcement(NODE, &announcement(UUID, 2, &[1, 2, 9])).0,
-            DirectoryVerdict::Refused
+            DirectoryVerdict::Rejected
         );
     }
 

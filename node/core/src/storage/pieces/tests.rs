@@ -142,10 +142,10 @@ proptest! {
         let records = record_history(steps.iter().map(|(bytes, is_blind, _)| (*bytes, *is_blind)));
         let mut disk = Disk::default();
         let mut earlier = vec![&[][..]];
-        for (record, (_, _, is_refused)) in records.iter().zip(&steps) {
+        for (record, (_, _, is_rejected)) in records.iter().zip(&steps) {
             let batch = record_writes(KEY.store_key(), Some(record), earlier.iter().copied());
             earlier.push(record);
-            if *is_refused {
+            if *is_rejected {
                 continue;
             }
             disk.apply(batch);

@@ -43,7 +43,8 @@ struct SecondView {
     /// Requests that ended as `unknown_outcome`, `unavailable`, `overloaded` or `internal`.
     failed: u64,
     /// Requests that ended with any other error.
-    refused: u64,
+    #[serde(rename = "refused")]
+    rejected: u64,
     /// Absent if no read has succeeded.
     #[serde(skip_serializing_if = "Option::is_none")]
     read_us: Option<LatencyView>,
@@ -87,7 +88,7 @@ impl LoadView {
             writes: sum.writes,
             others: sum.other_requests,
             failed: sum.failed,
-            refused: sum.refused,
+            rejected: sum.rejected,
             read_us: LatencyView::new(&LatencyHistogram::sum(window(*at).map(|sum| &sum.read_times))),
             write_us: LatencyView::new(&LatencyHistogram::sum(window(*at).map(|sum| &sum.write_times))),
         });

@@ -36,7 +36,7 @@ pub(crate) struct Load {
     writes: AtomicU32,
     other_requests: AtomicU32,
     failed: AtomicU32,
-    refused: AtomicU32,
+    rejected: AtomicU32,
     read_times: [AtomicU32; HISTOGRAM_BINS as usize],
     write_times: [AtomicU32; HISTOGRAM_BINS as usize],
     history: Mutex<BTreeMap<u64, LoadPerSecond>>,
@@ -68,7 +68,7 @@ pub(crate) struct LoadPerSecond {
     pub(crate) writes: u64,
     pub(crate) other_requests: u64,
     pub(crate) failed: u64,
-    pub(crate) refused: u64,
+    pub(crate) rejected: u64,
     pub(crate) read_times: LatencyHistogram,
     pub(crate) write_times: LatencyHistogram,
 }
@@ -80,7 +80,7 @@ impl Load {
             writes: AtomicU32::new(0),
             other_requests: AtomicU32::new(0),
             failed: AtomicU32::new(0),
-            refused: AtomicU32::new(0),
+            rejected: AtomicU32::new(0),
             read_times: array::from_fn(|_| AtomicU32::new(0)),
             write_times: array::from_fn(|_| AtomicU32::new(0)),
             history: Mutex::default(),
@@ -110,7 +110,7 @@ impl Load {
         let errors = if code.is_failure() {
             &self.failed
         } else {
-            &self.refused
+            &self.rejected
         };
         errors.fetch_add(1, Ordering::Relaxed);
     }
@@ -128,7 +128,7 @@ impl Load {
             writes: take(&self.writes),
             other_requests: take(&self.other_requests),
             failed: take(&self.failed),
-            refused: take(&self.refused),
+            rejected: take(&self.rejected),
             read_times: used(&self.read_times),
             write_times: used(&self.write_times),
             is_dashboard_open: false,
@@ -181,7 +181,7 @@ impl Load {
         sum.writes += writes;
         sum.other_requests += others;
         sum.failed += u64::from(report.failed);
-        sum.refused += u64::from(report.refused);
+        sum.rejected += u64::from(report.rejected);
         sum.read_times.add(&report.read_times);
         sum.write_times.add(&report.write_times);
         if is_new {
@@ -270,7 +270,7 @@ mod tests {
 
         let sum = &fast.watch(8)[&7];
         assert_eq!((sum.reads, sum.writes, sum.other_requests), (100, 1, 1));
-        assert_eq!((sum.failed, sum.refused), (1, 1));
+        assert_eq!((sum.failed, sum.rejected), (1, 1));
         assert!(sum.nodes.values().eq(&[97, 5]));
         assert_eq!(sum.read_times.percentile(50), Some(288));
         assert_eq!(sum.read_times.percentile(99), Some(53_248));

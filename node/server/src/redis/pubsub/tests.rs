@@ -124,8 +124,8 @@ fn subscriptions_beyond_a_limit_are_refused_as_a_whole() {
     let many = format!("subscribe {}", names.join(" "));
     let mut first = subscribed(&channels, &many);
     let mut same_user = Subscriber::new(channels.clone());
-    let refusal = &run(&mut same_user, &many.replace(' ', " x"))[0];
-    assert!(refusal.contains("redis_subscriptions is reached for this user"));
+    let rejection = &run(&mut same_user, &many.replace(' ', " x"))[0];
+    assert!(rejection.contains("redis_subscriptions is reached for this user"));
     assert!(run(&mut first, &format!("psubscribe a {}", "*".repeat(257)))[0].contains("256 bytes"));
     assert_eq!(
         [Topic::Channel, Topic::Pattern].map(|topic| channels.count(topic)),

@@ -57,7 +57,7 @@ impl Acceptor {
     /// Handles the first phase of a ballot.
     pub(crate) fn prepare(&mut self, ballot: Ballot) -> Vote {
         if ballot < self.promised {
-            return Vote::Refused(self.promised);
+            return Vote::Rejected(self.promised);
         }
         self.promised = ballot;
         Vote::Promise(self.accepted.clone())
@@ -66,7 +66,7 @@ impl Acceptor {
     /// Handles the second phase of a ballot.
     pub(crate) fn accept(&mut self, ballot: Ballot, value: Bytes) -> Vote {
         if ballot < self.promised {
-            return Vote::Refused(self.promised);
+            return Vote::Rejected(self.promised);
         }
         self.promised = ballot;
         self.accepted = Some((ballot, value));

@@ -112,7 +112,7 @@ impl Proposer {
         }
         let quorum = self.quorum;
         match (vote, &mut self.phase) {
-            (Vote::Refused(other), BallotPhase::Preparing(_) | BallotPhase::Proposing(..)) => {
+            (Vote::Rejected(other), BallotPhase::Preparing(_) | BallotPhase::Proposing(..)) => {
                 self.round_to_beat = self.round_to_beat.max(other.round_to_beat());
                 self.phase = BallotPhase::Idle;
                 ProposerStep::Preempted
@@ -144,7 +144,7 @@ impl Proposer {
                 self.phase = BallotPhase::Idle;
                 ProposerStep::Chosen(value)
             }
-            (Vote::Promise(_) | Vote::Accepted | Vote::Refused(_), _) => ProposerStep::Wait,
+            (Vote::Promise(_) | Vote::Accepted | Vote::Rejected(_), _) => ProposerStep::Wait,
         }
     }
 }

@@ -264,8 +264,8 @@ impl Sections {
                     self.forget_sum(longer);
                 }
             }
-            (Trigger::Refused, SectionTask::Saving(ends)) => self.unsaved.extend(ends),
-            (Trigger::Scanned { .. } | Trigger::Written | Trigger::Refused, _) => {}
+            (Trigger::Rejected, SectionTask::Saving(ends)) => self.unsaved.extend(ends),
+            (Trigger::Scanned { .. } | Trigger::Written | Trigger::Rejected, _) => {}
         }
         None
     }

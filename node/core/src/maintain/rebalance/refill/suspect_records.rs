@@ -133,7 +133,7 @@ impl Operation for GapSweepOp {
                 cx.batch_jobs(|cx| self.submit_jobs(cx, &records));
             }
             Input::Notice(Notice::BulkItemDone(_, done)) => {
-                self.has_failed |= matches!(done, JobResult::Refused(_));
+                self.has_failed |= matches!(done, JobResult::Rejected(_));
             }
             Input::Timeout if self.pending == 0 => return self.scan(cx),
             Input::Timeout

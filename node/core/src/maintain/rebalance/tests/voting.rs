@@ -88,8 +88,8 @@ fn a_voter_keeps_its_promise_after_a_restart() {
     fixture.restart();
     fixture.advance_ms(500);
     let late = propose(&fixture, 5, &config_without_n3(&fixture));
-    let refused = Some(Vote::Refused(ballot(6)));
-    assert_eq!(vote(&mut fixture, 2, late), refused);
+    let rejected = Some(Vote::Rejected(ballot(6)));
+    assert_eq!(vote(&mut fixture, 2, late), rejected);
 }
 
 #[test]
@@ -124,12 +124,12 @@ fn a_beaten_proposer_begins_again_above_its_rival() {
     commit(&mut fixture, &digest);
     let epoch = next_epoch(&fixture);
     let preempted = last_ballot(&mut fixture);
-    let refused = RingMessage::Voted {
+    let rejected = RingMessage::Voted {
         epoch,
         ballot: preempted,
-        vote: Vote::Refused(ballot(50)),
+        vote: Vote::Rejected(ballot(50)),
     };
-    deliver(&mut fixture, 2, refused);
+    deliver(&mut fixture, 2, rejected);
     fixture.advance_ms(500);
     assert!(ballot(50) < last_ballot(&mut fixture));
 }

@@ -21,7 +21,7 @@ use quorate_wire::{BucketInfo, Condition, ErrorBody, UpdateKind, WriteRequest};
 pub(crate) use self::expiry::IncrementArgs;
 pub use self::{
     state::{
-        AckState, Base, Counter, CounterRefusal, DUPLICATES_MAX, IncrementCopies, WindowEnd, FoldRound,
+        AckState, Base, Counter, CounterRejection, DUPLICATES_MAX, IncrementCopies, WindowEnd, FoldRound,
         Increment, RecentIncrement, CounterContext, Shard, ShardTotal, WindowSums,
     },
     expiry::WindowLifetime,

@@ -14,7 +14,7 @@ use super::interface::{
     bucket_error, unsupported_update,
 };
 use crate::model::versions::{
-    write_checks::{WriteChecks, Refusal},
+    write_checks::{WriteChecks, Rejection},
     dot::Dot,
     mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
     stamp::Stamp,
@@ -65,7 +65,7 @@ pub(crate) fn put(
     minter: &mut Minter,
     write: VersionWrite,
     admission: &WriteChecks,
-) -> Result<ApplyOutcome, Refusal> {
+) -> Result<ApplyOutcome, Rejection> {
     admission.check(local, &write)?;
     Ok(coordinate(local, minter, write))
 }

@@ -26,7 +26,7 @@ use super::{
 use crate::model::{
     json,
     versions::{
-        write_checks::{WriteChecks, Precondition, Refusal},
+        write_checks::{WriteChecks, Precondition, Rejection},
         context::Context,
         dot::{Dot, OpId},
         mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
@@ -136,9 +136,9 @@ impl RestorePayload {
         local: Option<&VersionSet>,
         write: &VersionWrite,
         admission: &WriteChecks,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if admission.disk_low {
-            return Err(Refusal::Limit(Limit::DiskFull));
+            return Err(Rejection::Limit(Limit::DiskFull));
         }
         let Some(local) = local else { return Ok(()) };
         let seen = &write.context.vector;
@@ -152,7 +152,7 @@ impl RestorePayload {
             || local.find_op(write.op).is_some()
             || (1..=self.siblings.len() as u64).any(is_superseded)
         {
-            return Err(Refusal::PreconditionFailed);
+            return Err(Rejection::PreconditionFailed);
         }
         Ok(())
     }
@@ -202,7 +202,7 @@ impl RestorePayload {
         minter: &mut Minter,
         write: &VersionWrite,
         layers: &[Bytes],
-    ) -> Result<ApplyOutcome, Refusal> {
+    ) -> Result<ApplyOutcome, Rejection> {
         let mut put =
             |state: Option<&VersionSet>, n: u64, value: Option<Bytes>, context: Context| {
                 let edit = Edit {
@@ -238,7 +238,7 @@ impl RestorePayload {
                     Context::default(),
                 )?
                 else {
-                    return Err(Refusal::PreconditionFailed);
+                    return Err(Rejection::PreconditionFailed);
                 };
                 *version_set = next;
             }
@@ -251,12 +251,12 @@ impl RestorePayload {
 pub(crate) fn cleared_counter(
     local: &VersionSet,
     context: &Context,
-) -> Result<VersionSet, Refusal> {
+) -> Result<VersionSet, Rejection> {
     let mut counter = local.counter().cloned().unwrap_or_default();
     if let Some(seen) = &context.counter {
         counter
             .delete(seen)
-            .map_err(|_| Refusal::PreconditionFailed)?;
+            .map_err(|_| Rejection::PreconditionFailed)?;
     }
     Ok(VersionSet::of_counter(counter))
 }

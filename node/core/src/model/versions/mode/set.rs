@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::siblings::{apply_checked_write, check_siblings};
 use crate::model::versions::{
-    write_checks::{WriteChecks, Refusal},
+    write_checks::{WriteChecks, Rejection},
     dot::{Dot, OpId},
     mint::{ApplyOutcome, Minter, VersionWrite},
     version_set::{Sibling, VersionSet},
@@ -26,7 +26,7 @@ pub(crate) fn add(
     minter: &mut Minter,
     write: VersionWrite,
     admission: &WriteChecks,
-) -> Result<ApplyOutcome, Refusal> {
+) -> Result<ApplyOutcome, Rejection> {
     // Adds limit their own number, so earlier ones do not count as siblings.
     admission.check_with_growth(local, &write, |local| {
         check_siblings(local, &write, admission, 0)

@@ -23,7 +23,7 @@ use super::interface::{
     BucketRules, WriteEffect, Protocol, RecordRules, RetryHandling, TtlStart, unsupported_update,
 };
 use crate::model::versions::{
-    write_checks::{WriteChecks, Refusal},
+    write_checks::{WriteChecks, Rejection},
     context::Context,
     dot::{Dot, OpId},
     mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
@@ -240,7 +240,7 @@ pub(crate) fn put(
     minter: &mut Minter,
     write: VersionWrite,
     admission: &WriteChecks,
-) -> Result<ApplyOutcome, Refusal> {
+) -> Result<ApplyOutcome, Rejection> {
     // All adds of a set's member count as one value. But blind puts of the empty value must not pile up.
     let is_empty = write.value.as_ref().is_some_and(Bytes::is_empty);
     let members_max = if is_empty { usize::MAX } else { 1 };
@@ -273,7 +273,7 @@ pub(super) fn check_siblings(
     write: &VersionWrite,
     admission: &WriteChecks,
     members_max: usize,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let Some(bytes) = write.value.as_ref().map(Bytes::len) else {
         return Ok(());
     };
@@ -296,11 +296,11 @@ pub(super) fn check_siblings(
         }
     }
     if count >= admission.siblings_max && replaced == 0 {
-        return Err(Refusal::TooManySiblings(count));
+        return Err(Rejection::TooManySiblings(count));
     }
     let left = live_bytes - replaced_bytes;
     if replaced < count && left + bytes > admission.siblings_bytes_max && bytes > replaced_bytes {
-        return Err(Refusal::SiblingsTooLarge {
+        return Err(Rejection::SiblingsTooLarge {
             held: left,
             bytes,
             bytes_max: admission.siblings_bytes_max,

@@ -16,7 +16,7 @@ use std::{mem, sync::Arc};
 use bytes::Bytes;
 use quorate_wire::{BucketInfo, Condition, ErrorBody, UpdateKind, WriteRequest};
 
-pub use self::state::{Ballot, RecordedOp, RECENT_OPS_MIN, OPS_PER_EVICTION, OpOutcome, OpRefusal, Round, StrongState};
+pub use self::state::{Ballot, RecordedOp, RECENT_OPS_MIN, OPS_PER_EVICTION, OpOutcome, OpRejection, Round, StrongState};
 use super::interface::{
     BucketRules, Protocol, RecordRules, RetryHandling, TtlStart, bucket_error, invalid, parse_amount,
 };

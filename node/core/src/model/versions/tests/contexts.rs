@@ -53,8 +53,8 @@ fn a_context_names_a_bounded_number_of_operations() {
 fn an_unknown_format_is_named() {
     let mut token = secret().seal(CLUSTER, &KEY, &Context::default()).to_vec();
     token[0] = 3;
-    let refused = secret().open(CLUSTER, &KEY, &token);
-    assert_eq!(refused, Err(BadContext::UnknownFormat(3)));
+    let rejected = secret().open(CLUSTER, &KEY, &token);
+    assert_eq!(rejected, Err(BadContext::UnknownFormat(3)));
 }
 
 proptest! {
@@ -83,8 +83,8 @@ proptest! {
         prop_assert_eq!(open(CLUSTER + elsewhere, BUCKET, &key), Err(BadContext::NotAuthentic));
         let forger = ContextKey::new([43; 32]);
         let forged = forger.seal(CLUSTER, &key_in(BUCKET, &key), &context);
-        let refused = secret().open(CLUSTER, &key_in(BUCKET, &key), &forged);
-        prop_assert_eq!(refused, Err(BadContext::NotAuthentic));
+        let rejected = secret().open(CLUSTER, &key_in(BUCKET, &key), &forged);
+        prop_assert_eq!(rejected, Err(BadContext::NotAuthentic));
     }
 
     #[test]
@@ -95,14 +95,14 @@ proptest! {
     ) {
         let token = secret().seal(CLUSTER, &KEY, &context);
         let index = at.index(token.len());
-        let refused = |token: &[u8]| secret().open(CLUSTER, &KEY, token).is_err();
-        prop_assert!(refused(&token[..index]));
+        let rejected = |token: &[u8]| secret().open(CLUSTER, &KEY, token).is_err();
+        prop_assert!(rejected(&token[..index]));
         let mut edited = token.to_vec();
         edited[index] ^= 1 << bit;
-        prop_assert!(refused(&edited));
+        prop_assert!(rejected(&edited));
         let mut longer = token.to_vec();
         longer.insert(index, bit);
-        prop_assert!(refused(&longer));
+        prop_assert!(rejected(&longer));
     }
 
     #[test]

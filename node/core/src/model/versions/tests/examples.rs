@@ -176,8 +176,8 @@ fn one_dot_with_two_values_is_refused() {
     let mut current = one.clone();
     assert!(current.merge(&two).is_err());
     assert_eq!(current, before);
-    let refused = receive(Some(&one), two.clone(), &mut minter(1));
-    assert!(matches!(refused, Err(ReceiveError::EqualDotsDiffer(_))));
+    let rejected = receive(Some(&one), two.clone(), &mut minter(1));
+    assert!(matches!(rejected, Err(ReceiveError::EqualDotsDiffer(_))));
 }
 
 #[test]
@@ -226,11 +226,11 @@ fn a_replica_that_knows_more_of_us_starts_an_epoch_without_a_version() {
 #[test]
 fn a_used_up_lease_refuses_and_changes_nothing() {
     let mut empty = Minter::new(uuid(1), 5, 5);
-    let refused = coordinate(None, &mut empty, write(1, Some("one")));
-    assert_eq!(refused, ApplyOutcome::LeaseExhausted);
+    let rejected = coordinate(None, &mut empty, write(1, Some("one")));
+    assert_eq!(rejected, ApplyOutcome::LeaseExhausted);
     let own = put(None, &mut minter(1), 1, &[], Some("one"));
-    let refused = receive(None, own.clone(), &mut empty);
-    assert!(matches!(refused, Err(ReceiveError::LeaseExhausted(_))));
+    let rejected = receive(None, own.clone(), &mut empty);
+    assert!(matches!(rejected, Err(ReceiveError::LeaseExhausted(_))));
     empty.extend_lease(6);
     assert!(receive(None, own.clone(), &mut empty).is_ok());
 }

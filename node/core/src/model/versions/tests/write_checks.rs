@@ -4,12 +4,12 @@ use quorate_wire::Limit;
 
 use super::sample::{apply_write, minter, put, write};
 use crate::model::versions::{
-    WriteChecks, ApplyOutcome, Minter, Precondition, Refusal, Stamp, VersionSet, VersionWrite,
+    WriteChecks, ApplyOutcome, Minter, Precondition, Rejection, Stamp, VersionSet, VersionWrite,
     mode::{lww, set, siblings},
 };
 
 type ApplyFn =
-    fn(Option<&VersionSet>, &mut Minter, VersionWrite, &WriteChecks) -> Result<ApplyOutcome, Refusal>;
+    fn(Option<&VersionSet>, &mut Minter, VersionWrite, &WriteChecks) -> Result<ApplyOutcome, Rejection>;
 
 struct TestWrite {
     apply: ApplyFn,
@@ -30,7 +30,7 @@ fn test_write(id: u128, value: Option<&str>, disk_low: bool, siblings_max: usize
     }
 }
 
-fn check(local: Option<&VersionSet>, intent: &TestWrite) -> Result<(), Refusal> {
+fn check(local: Option<&VersionSet>, intent: &TestWrite) -> Result<(), Rejection> {
     (intent.apply)(
         local,
         &mut minter(2),
@@ -42,8 +42,8 @@ fn check(local: Option<&VersionSet>, intent: &TestWrite) -> Result<(), Refusal> 
 
 #[test]
 fn with_little_space_new_data_is_refused_and_a_delete_is_not() {
-    let refused = check(None, &test_write(1, Some("milk"), true, 100)).unwrap_err();
-    assert_eq!(refused, Refusal::Limit(Limit::DiskFull));
+    let rejected = check(None, &test_write(1, Some("milk"), true, 100)).unwrap_err();
+    assert_eq!(rejected, Rejection::Limit(Limit::DiskFull));
     check(None, &test_write(2, None, true, 100)).unwrap();
     check(None, &test_write(3, Some("milk"), false, 100)).unwrap();
 }
@@ -69,8 +69,8 @@ fn beyond_the_limit_of_siblings_only_a_write_that_has_seen_one_is_let_in() {
     let one = put(None, &mut minter, 1, &[], Some("milk"));
     let two = put(Some(&one), &mut minter, 2, &[], Some("eggs"));
     let mut third = test_write(3, Some("tea"), false, 2);
-    let refused = check(Some(&two), &third).unwrap_err();
-    assert_eq!(refused, Refusal::TooManySiblings(2));
+    let rejected = check(Some(&two), &third).unwrap_err();
+    assert_eq!(rejected, Rejection::TooManySiblings(2));
     third.write.context = one.context();
     check(Some(&two), &third).unwrap();
 }
@@ -81,7 +81,7 @@ fn beyond_the_limit_of_bytes_only_a_write_that_replaces_as_many_is_let_in() {
     let one = put(None, &mut minter, 1, &[], Some("milk"));
     let two = put(Some(&one), &mut minter, 2, &[], Some("eggs"));
     let too_large = |held, bytes| {
-        Err(Refusal::SiblingsTooLarge {
+        Err(Rejection::SiblingsTooLarge {
             held,
             bytes,
             bytes_max: 10,
@@ -106,7 +106,7 @@ fn the_adds_of_a_member_are_one_sibling_and_never_refuse_another() {
     let two = put(Some(&one), &mut minter, 2, &[], Some(""));
     check(Some(&two), &test_write(3, Some("tea"), false, 2)).unwrap();
     let mut third = test_write(3, Some(""), false, 1);
-    assert_eq!(check(Some(&two), &third), Err(Refusal::TooManySiblings(2)));
+    assert_eq!(check(Some(&two), &third), Err(Rejection::TooManySiblings(2)));
     third.apply = set::add;
     check(Some(&two), &third).unwrap();
 }
@@ -120,8 +120,8 @@ fn only_live_versions_count_as_siblings() {
     let two = put(Some(&one), &mut minter, 2, &[], None);
     check(Some(&two), &test_write(3, Some("tea"), false, 1)).unwrap();
     let three = put(Some(&two), &mut minter, 3, &[], Some("tea"));
-    let refused = check(Some(&three), &test_write(4, Some("eggs"), false, 1));
-    assert_eq!(refused, Err(Refusal::TooManySiblings(1)));
+    let rejected = check(Some(&three), &test_write(4, Some("eggs"), false, 1));
+    assert_eq!(rejected, Err(Rejection::TooManySiblings(1)));
     check(Some(&three), &test_write(5, None, false, 1)).unwrap();
 }
 
@@ -132,7 +132,7 @@ fn siblings_that_differ_are_not_renewed() {
         apply: siblings::renewal::renew,
         ..test_write(3, None, false, 100)
     };
-    for (other, outcome) in [("milk", Ok(())), ("eggs", Err(Refusal::ValuesDiffer))] {
+    for (other, outcome) in [("milk", Ok(())), ("eggs", Err(Rejection::ValuesDiffer))] {
         let both = put(Some(&milk), &mut minter(3), 2, &[], Some(other));
         assert_eq!(check(Some(&both), &renewal), outcome);
     }
@@ -149,9 +149,9 @@ fn if_match_fails_exactly_if_a_value_has_expired_since_the_read() {
     for state in [&alone, &with_sibling] {
         for (read_ms, now_ms, outcome) in [
             (end_ms - 2, end_ms - 1, Ok(())),
-            (end_ms - 1, end_ms, Err(Refusal::PreconditionFailed)),
+            (end_ms - 1, end_ms, Err(Rejection::PreconditionFailed)),
             (end_ms, end_ms + 1, Ok(())),
-            (end_ms - 1, 0, Err(Refusal::Limit(Limit::ClocksCompared))),
+            (end_ms - 1, 0, Err(Rejection::Limit(Limit::ClocksCompared))),
         ] {
             let mut next = test_write(3, Some("tea"), false, 100);
             next.admission.precondition = Precondition::Match;

@@ -9,7 +9,7 @@ use quorate_wire::{MaintenanceReply, QuarantinePage, QuarantineRow};
 use crate::{
     message::{
         maintenance::QUARANTINE_ITEMS_MAX,
-        range::{EpochFence, PageRefusal, RangeKind, RangePage, ReadRange},
+        range::{EpochFence, PageRejection, RangeKind, RangePage, ReadRange},
     },
     model::key::successor,
     runtime::context::Cx,
@@ -35,12 +35,12 @@ pub(super) fn page_request(start: Bytes) -> ReadRange {
 
 pub(super) fn report(
     cx: &Cx<'_>,
-    page: &Result<RangePage, PageRefusal>,
+    page: &Result<RangePage, PageRejection>,
 ) -> Option<MaintenanceReply> {
     let page = match page {
         Ok(page) => page,
         // A page that the store cannot read ends the list.
-        Err(PageRefusal::Unreadable(_)) => &RangePage::default(),
+        Err(PageRejection::Unreadable(_)) => &RangePage::default(),
         Err(_) => return None,
     };
     let stored = page.rows.iter();

@@ -73,12 +73,12 @@ impl ReadOp {
         let ReadPhase::Repairing {
             merged,
             holders,
-            refusals,
+            rejections,
         } = &self.phase
         else {
             return None;
         };
-        let full: Vec<NodeId> = refusals
+        let full: Vec<NodeId> = rejections
             .iter()
             .filter(|(_, why)| matches!(why, RepairFailure::Limit(Limit::DiskFull)))
             .map(|(node, _)| *node)

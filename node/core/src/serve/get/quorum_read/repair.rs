@@ -122,7 +122,7 @@ impl ReadOp {
             self.phase = ReadPhase::Repairing {
                 merged,
                 holders,
-                refusals: LiteMap::new(),
+                rejections: LiteMap::new(),
             };
             self.retry_at = cx.now.mono + rpc_timeout;
             self.wake_at = self.retry_at;
@@ -260,14 +260,14 @@ impl ReadOp {
     }
 
     /// Handles a refused repair by asking another replica, which may hold the result instead.
-    pub(super) fn on_repair_refused(
+    pub(super) fn on_repair_rejected(
         &mut self,
         cx: &mut Cx<'_>,
         node: NodeId,
         why: RepairFailure,
     ) -> Flow {
-        if let ReadPhase::Repairing { refusals, .. } = &mut self.phase {
-            refusals.insert(node, why);
+        if let ReadPhase::Repairing { rejections, .. } = &mut self.phase {
+            rejections.insert(node, why);
             self.fetch_from_next_replica(cx);
         }
         self.finish_if_full_disks_block_repair(cx)
@@ -340,12 +340,12 @@ impl ReadOp {
     pub(super) fn repair_timeout_error(
         &self,
         cx: &Cx<'_>,
-        refusals: &LiteMap<NodeId, RepairFailure>,
+        rejections: &LiteMap<NodeId, RepairFailure>,
     ) -> ErrorBody {
-        let refused = refusals
+        let rejected = rejections
             .iter()
             .map(|(node, why)| format!("{}: {why}", cx.cluster.name(*node)));
-        let mut troubles: Vec<String> = refused.collect();
+        let mut troubles: Vec<String> = rejected.collect();
         let down = self.repair_quorum.missing_voters(|node| cx.cluster.reaches(node));
         troubles.extend(down.map(|node| format!("{}: unreachable", cx.cluster.name(node))));
         let message = format!(

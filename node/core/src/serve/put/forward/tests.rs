@@ -67,7 +67,7 @@ fn respond(fixture: &mut Fixture, forwarded: &SentForward, response: Response) {
     fixture.receive_from(forwarded.to, Message::Forwarded { id, response });
 }
 
-fn refuse(fixture: &mut Fixture, forwarded: &SentForward, code: ErrorCode) {
+fn reject(fixture: &mut Fixture, forwarded: &SentForward, code: ErrorCode) {
     respond(
         fixture,
         forwarded,
@@ -85,7 +85,7 @@ fn reject_as_stale(fixture: &mut Fixture, forwarded: &SentForward) {
 #[test]
 fn a_replica_that_refuses_has_not_applied_the_write() {
     let (mut fixture, put, first) = start_forwarded_put();
-    refuse(&mut fixture, &first, ErrorCode::Overloaded);
+    reject(&mut fixture, &first, ErrorCode::Overloaded);
     let next = take_forwards(&mut fixture).remove(0);
     assert_ne!(next.to, first.to, "another replica is asked at once");
     assert!(!next.write.retry);
@@ -140,7 +140,7 @@ fn a_strong_write_that_its_last_owner_gives_up_waits_a_little_for_the_next_ring(
         let key = strong_key(&fixture, |owners| owners[0] == node(5));
         let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
         let first = take_forwards(&mut fixture).remove(0);
-        refuse(&mut fixture, &first, ErrorCode::UnknownOutcome);
+        reject(&mut fixture, &first, ErrorCode::UnknownOutcome);
         assert!(fixture.reply(put).is_none());
         if switches {
             fixture.adopt(&change.switch_reads(|_| NodeUuid::ANY));
@@ -160,7 +160,7 @@ fn a_strong_write_that_its_proposer_gives_up_is_retried_at_another_owner() {
     let key = strong_key(&fixture, |_| true);
     let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
     let first = take_forwards(&mut fixture).remove(0);
-    refuse(&mut fixture, &first, ErrorCode::UnknownOutcome);
+    reject(&mut fixture, &first, ErrorCode::UnknownOutcome);
     let next = take_forwards(&mut fixture).remove(0);
     assert!(next.to != first.to && next.write.retry);
     respond(
@@ -176,10 +176,10 @@ fn if_all_replicas_refuse_the_write_is_not_applied() {
     let (mut fixture, put, first) = start_forwarded_put();
     let mut next = first;
     for _ in 0..2 {
-        refuse(&mut fixture, &next, ErrorCode::Overloaded);
+        reject(&mut fixture, &next, ErrorCode::Overloaded);
         next = take_forwards(&mut fixture).remove(0);
     }
-    refuse(&mut fixture, &next, ErrorCode::Overloaded);
+    reject(&mut fixture, &next, ErrorCode::Overloaded);
     assert_eq!(fixture.error_code(put), "overloaded");
     assert!(
         take_forwards(&mut fixture).is_empty(),
@@ -199,7 +199,7 @@ fn rejection_after_an_unanswered_attempt_becomes_unknown_outcome() {
         fixture.advance_ms(2_000);
         let second = take_forwards(&mut fixture).remove(0);
         assert_ne!(second.to, first.to);
-        refuse(&mut fixture, &second, code);
+        reject(&mut fixture, &second, code);
         assert_eq!(fixture.error_code(put), "unknown_outcome", "{code:?}");
     }
 }
@@ -218,7 +218,7 @@ fn rejection_of_a_resent_strong_write_is_final_only_if_the_key_stored_it() {
             let first = take_forwards(&mut fixture).remove(0);
             fixture.advance_ms(2_000);
             let last = take_forwards(&mut fixture).pop().unwrap();
-            refuse(&mut fixture, &first, code);
+            reject(&mut fixture, &first, code);
             assert_eq!(fixture.reply(put), None, "a later attempt may succeed");
             let error = ErrorBody {
                 definite,
@@ -336,7 +336,7 @@ fn an_old_refusal_says_nothing_about_a_later_attempt() {
     reject_as_stale(&mut fixture, &first);
     fixture.advance_ms(10);
     assert!(take_forwards(&mut fixture).is_empty());
-    refuse(&mut fixture, &second, ErrorCode::Conflict);
+    reject(&mut fixture, &second, ErrorCode::Conflict);
     assert_eq!(fixture.error_code(put), "conflict");
 }
 

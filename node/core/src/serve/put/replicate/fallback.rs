@@ -75,7 +75,7 @@ impl Replication {
     }
 
     /// Asks the next fallback after `holder` has refused the hint, if the hint is still needed.
-    pub(super) fn on_hint_refused(&mut self, cx: &mut Cx<'_>, holder: NodeId) {
+    pub(super) fn on_hint_rejected(&mut self, cx: &mut Cx<'_>, holder: NodeId) {
         self.pending.remove(&holder);
         if let Some(owner) = self.fallbacks.get(&holder).copied()
             && !self.acks.has_hint_for(owner)

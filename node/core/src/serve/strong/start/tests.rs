@@ -97,8 +97,8 @@ fn an_increment_is_refused_elsewhere_and_quorums_are_refused_here() {
     assert_eq!(fixture.error_code(quorum), "invalid_argument");
     // `if_version` 0 requires that the key has no value; a deleted key qualifies.
     let not_there = |write: &mut WriteRequest| write.if_version = Some(0);
-    let refused = put(&mut fixture, not_there);
-    assert_eq!(fixture.error_code(refused), "conflict");
+    let rejected = put(&mut fixture, not_there);
+    assert_eq!(fixture.error_code(rejected), "conflict");
     let deleted = fixture.request(Request::Delete(WriteRequest {
         bucket: "strong".to_owned(),
         key: Bytes::from_static(b"k"),

@@ -75,7 +75,7 @@ impl SectionsModel {
         }
         match (record, is_applied) {
             (None, true) => self.advance(Trigger::Written),
-            (None, false) => self.advance(Trigger::Refused),
+            (None, false) => self.advance(Trigger::Rejected),
             (Some(_), false) => self.sections.on_write_ended(None),
             (Some((key, new)), true) => {
                 let old = self.records.remove(&key.store_key());

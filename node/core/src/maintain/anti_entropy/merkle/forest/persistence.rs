@@ -149,7 +149,7 @@ impl DerivedTable for MerkleForest {
                 MaintenanceStep::Wait(busy)
             }
             Trigger::Written => MaintenanceStep::Wait(self.on_hashes_saved()),
-            Trigger::Refused => {
+            Trigger::Rejected => {
                 for leaf in self.persisted.pending_save.take().unwrap_or_default().leaves {
                     self.persisted.outdated.insert(leaf);
                 }

@@ -156,7 +156,7 @@ impl Shard {
         recent_max: usize,
         capacity: usize,
         ack_state: impl Fn(u64) -> AckState,
-    ) -> Result<Vec<RecentIncrement>, CounterRefusal> {
+    ) -> Result<Vec<RecentIncrement>, CounterRejection> {
         // Choosing the table costs a sort, so increments leave the list in steps.
         let is_due = new.n.is_multiple_of(recent_max as u64 / 8 + 1) || RECENT_INCREMENTS_MAX <= self.recent.len();
         let unlisted = (self.recent.len() + 1).saturating_sub(recent_max.max(1));
@@ -182,7 +182,7 @@ impl Shard {
             missing.extend((ack_state == AckState::Unacknowledged).then_some(old));
         }
         if pending + young.len() >= RECENT_INCREMENTS_MAX {
-            return Err(CounterRefusal::TooManyInFlight);
+            return Err(CounterRejection::TooManyInFlight);
         }
         kept.extend_from_slice(young);
         kept.push(new);
@@ -243,7 +243,7 @@ pub enum AckState {
 
 /// Why a counter did not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CounterRefusal {
+pub enum CounterRejection {
     /// The increment was applied before.
     AlreadyApplied,
     /// The operation id has added another amount.
@@ -402,12 +402,12 @@ impl Counter {
         increment: Increment,
         at_ms: u64,
         is_resent: bool,
-    ) -> Result<(), CounterRefusal> {
+    ) -> Result<(), CounterRejection> {
         let is_old = is_resent && self.may_have_dropped(increment.op, at_ms);
         match self.amount_of(increment.op) {
-            Some(amount) if amount == increment.amount => Err(CounterRefusal::AlreadyApplied),
-            Some(_) => Err(CounterRefusal::OpIdReused),
-            None if is_old => Err(CounterRefusal::TooOld),
+            Some(amount) if amount == increment.amount => Err(CounterRejection::AlreadyApplied),
+            Some(_) => Err(CounterRejection::OpIdReused),
+            None if is_old => Err(CounterRejection::TooOld),
             None => Ok(()),
         }
     }
@@ -426,7 +426,7 @@ impl Counter {
         is_resent: bool,
         recent_max: usize,
         ack_state: impl Fn(Dot) -> AckState,
-    ) -> Result<Dot, CounterRefusal> {
+    ) -> Result<Dot, CounterRejection> {
         let duplicates_before = self.duplicates.len();
         let dot = self.next_dot(actor);
         let capacity = WRITERS_MAX.min(WRITERS_MAX * FULL_WRITER_TABLES_MAX / self.shards.len());
@@ -449,7 +449,7 @@ impl Counter {
             duplicate.join(&IncrementCopies::of(actor, recent_max));
         }
         let fits = self.duplicates.len() <= DUPLICATES_MAX.max(duplicates_before);
-        fits.then_some(dot).ok_or(CounterRefusal::TooManyDuplicates)
+        fits.then_some(dot).ok_or(CounterRejection::TooManyDuplicates)
     }
 
     /// Takes the next dot of an actor, and adds nothing.
@@ -476,9 +476,9 @@ impl Counter {
     /// # Errors
     ///
     /// If this state lacks some of them, or they may have been folded with others since.
-    pub fn delete(&mut self, seen: &CounterContext) -> Result<(), CounterRefusal> {
+    pub fn delete(&mut self, seen: &CounterContext) -> Result<(), CounterRejection> {
         if seen.voted < self.voted {
-            return Err(CounterRefusal::OutdatedContext);
+            return Err(CounterRejection::OutdatedContext);
         }
         let holds = |(actor, tally): &(Actor, ShardTotal)| {
             let shard = self.shards.get(actor);
@@ -488,7 +488,7 @@ impl Counter {
             && seen.base <= self.base.round
             && seen.shards.iter().all(holds);
         if !covers {
-            return Err(CounterRefusal::BehindContext);
+            return Err(CounterRejection::BehindContext);
         }
         self.delete_seen(seen);
         Ok(())

@@ -377,21 +377,21 @@ fn an_increment_is_forgotten_only_if_it_is_old_and_was_acknowledged() {
     };
     let kept_ms = crate::model::versions::WRITER_RETENTION_MS;
     for (age_ms, ack_state, is_resent, retry) in [
-        (kept_ms, AckState::Acknowledged, false, CounterRefusal::AlreadyApplied),
+        (kept_ms, AckState::Acknowledged, false, CounterRejection::AlreadyApplied),
         (
             kept_ms + 1,
             AckState::Acknowledged,
             false,
-            CounterRefusal::TooOld,
+            CounterRejection::TooOld,
         ),
         (
             kept_ms + 1,
             AckState::Acknowledged,
             true,
-            CounterRefusal::AlreadyApplied,
+            CounterRejection::AlreadyApplied,
         ),
-        (kept_ms + 1, AckState::Unacknowledged, false, CounterRefusal::AlreadyApplied),
-        (kept_ms + 1, AckState::Pending, false, CounterRefusal::AlreadyApplied),
+        (kept_ms + 1, AckState::Unacknowledged, false, CounterRejection::AlreadyApplied),
+        (kept_ms + 1, AckState::Pending, false, CounterRejection::AlreadyApplied),
     ] {
         let mut counter = Counter::default();
         for (new, at_ms) in [(increment(1), 1), (increment(2), 1 + age_ms)] {

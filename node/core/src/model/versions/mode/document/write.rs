@@ -13,7 +13,7 @@ use super::{
 use crate::model::{
     json,
     versions::{
-        write_checks::{WriteChecks, Precondition, Refusal},
+        write_checks::{WriteChecks, Precondition, Rejection},
         context::Context,
         dot::short_hash,
         mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
@@ -31,7 +31,7 @@ pub(crate) fn apply(
     mut write: VersionWrite,
     admission: &WriteChecks,
     edit: Edit,
-) -> Result<ApplyOutcome, Refusal> {
+) -> Result<ApplyOutcome, Rejection> {
     let tag = RequestTag::of(write.op.hash(), short_hash(write.request_hash));
     let absent = (VersionSet::new(), Document::default());
     let before = local.unwrap_or(&absent.0);
@@ -50,7 +50,7 @@ pub(crate) fn apply(
         .map(|text| json::parse_with_limit(text, OVERSIZE_FIELDS_MAX.max(edit.fields_max)))
         .transpose();
     let object = object
-        .map_err(|_| Refusal::Invalid("the value is not a JSON object".into()))?
+        .map_err(|_| Rejection::Invalid("the value is not a JSON object".into()))?
         .unwrap_or_default();
     // The context stays out of the version vector: it covers all fields, and the write replaces only some.
     let context = mem::take(&mut write.context);
@@ -69,7 +69,7 @@ pub(crate) fn apply(
     let baseline = if edit.kind != EditKind::Put {
         None
     } else if !has_expired {
-        Some(fields_read_by_client(&context.field_hashes, view, &object).ok_or(Refusal::Overtaken)?)
+        Some(fields_read_by_client(&context.field_hashes, view, &object).ok_or(Rejection::Overtaken)?)
     } else if context.field_hashes.is_empty()
         || edit.sets_expiry && context.vector.dominates(&before.vector)
     {
@@ -77,7 +77,7 @@ pub(crate) fn apply(
         // Without a ttl of its own, it would make them permanent.
         None
     } else {
-        return Err(Refusal::Overtaken);
+        return Err(Rejection::Overtaken);
     };
     if matches!(edit.kind, EditKind::Delete | EditKind::NoOpDelete) {
         new.deleted_at_ms = new.deleted_at_ms.max(write.written_at_ms).max(write.now_ms);
@@ -165,13 +165,13 @@ fn check_applicable(
     write: &VersionWrite,
     admission: &WriteChecks,
     edit: Edit,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     if write.now_ms == 0 && before.can_expire() && write.value.is_some() {
-        return Err(Refusal::Limit(Limit::ClocksCompared));
+        return Err(Rejection::Limit(Limit::ClocksCompared));
     }
     let is_live = before.live_values(write.now_ms).next().is_some();
     if edit.kind == EditKind::Renew {
-        return is_live.then_some(()).ok_or(Refusal::NoValue);
+        return is_live.then_some(()).ok_or(Rejection::NoValue);
     }
     // A document whose tombstone was collected only seems to be behind. Its condition simply fails.
     let is_unseen = |dot| !write.context.vector.covers(dot);
@@ -185,7 +185,7 @@ fn check_applicable(
     }
     // Fields have no tombstones, so a coordinator cannot replace a value that it has not received.
     if write.context.values_hash != 0 && !before.vector.dominates(&write.context.vector) {
-        return Err(Refusal::BehindContext);
+        return Err(Rejection::BehindContext);
     }
     Ok(())
 }
@@ -278,7 +278,7 @@ fn check_growth(
     after: &VersionSet,
     admission: &WriteChecks,
     edit: Edit,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let [(old, old_text), (new, new_text)] = [before, after].map(|state| {
         let size = state.document().map(|document| DocumentSize::of(&document.root));
         let text = state
@@ -298,14 +298,14 @@ fn check_growth(
         (old_text, new_text, text_max, "bytes", "value_bytes_max"),
     ] {
         if has > max.max(had) {
-            return Err(Refusal::Invalid(format!(
+            return Err(Rejection::Invalid(format!(
                 "the document would have {has} {unit}, and the limit is {max} ({limit}), so remove \
                  fields first"
             )));
         }
     }
     if new.siblings_per_field > admission.siblings_max.max(old.siblings_per_field) {
-        return Err(Refusal::TooManySiblings(old.siblings_per_field));
+        return Err(Rejection::TooManySiblings(old.siblings_per_field));
     }
     Ok(())
 }

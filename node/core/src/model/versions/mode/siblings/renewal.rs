@@ -9,7 +9,7 @@
 use std::mem;
 
 use crate::model::versions::{
-    write_checks::{WriteChecks, Precondition, Refusal},
+    write_checks::{WriteChecks, Precondition, Rejection},
     dot::Dot,
     mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
     mode::interface::{PreReadRule, WriteRules},
@@ -30,21 +30,21 @@ pub(crate) fn renew(
     minter: &mut Minter,
     mut write: VersionWrite,
     admission: &WriteChecks,
-) -> Result<ApplyOutcome, Refusal> {
-    let local = local.ok_or(Refusal::NoValue)?;
+) -> Result<ApplyOutcome, Rejection> {
+    let local = local.ok_or(Rejection::NoValue)?;
     let now_ms = write.now_ms;
     // The write takes a dot, but has no value, and replaces none.
     let context = mem::take(&mut write.context);
     write.value = None;
     if local.find_op(write.op).is_none() {
         let mut live = local.live_values(now_ms).map(|(_, sibling)| sibling);
-        let first = live.next().ok_or(Refusal::NoValue)?;
+        let first = live.next().ok_or(Rejection::NoValue)?;
         if admission.precondition == Precondition::Match && !local.passes_if_match(&context, now_ms) {
-            return Err(Refusal::PreconditionFailed);
+            return Err(Rejection::PreconditionFailed);
         }
         if live.any(|other| other.value != first.value || other.content_type != first.content_type)
         {
-            return Err(Refusal::ValuesDiffer);
+            return Err(Rejection::ValuesDiffer);
         }
     }
     // A renewal leaves no version, so it must not drop the tombstones that stand for other writes.
@@ -65,7 +65,7 @@ pub(crate) fn put_keeping_expiry(
     minter: &mut Minter,
     mut write: VersionWrite,
     admission: &WriteChecks,
-) -> Result<ApplyOutcome, Refusal> {
+) -> Result<ApplyOutcome, Rejection> {
     let read = &write.context.vector;
     // A replica that is behind the read may have an older expiry than the writer.
     if let Some(local) = local.filter(|local| local.vector.dominates(read))

@@ -5,7 +5,7 @@ use std::{cell::OnceCell, sync::Arc};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_wire::ContentType;
 
-use super::state::{Ballot, RecordedOp, OpOutcome, OpRefusal, StrongState};
+use super::state::{Ballot, RecordedOp, OpOutcome, OpRejection, StrongState};
 use crate::model::{
     json::{self, Object},
     versions::{
@@ -332,7 +332,7 @@ impl NextState {
                 }
                 OpOutcome::Applied { version, number }
             }
-            Err(why) => OpOutcome::Refused(why),
+            Err(why) => OpOutcome::Rejected(why),
         };
         if matches!(outcome, OpOutcome::Applied { .. }) || command.may_run_elsewhere {
             self.changed = true;
@@ -348,9 +348,9 @@ impl NextState {
     }
 
     /// Returns the result of an operation, or why it is refused.
-    fn evaluate_command(&self, command: &StrongCommand) -> Result<UpdateResult, OpRefusal> {
+    fn evaluate_command(&self, command: &StrongCommand) -> Result<UpdateResult, OpRejection> {
         if command.update == Update::Renew && self.value.is_none() {
-            return Err(OpRefusal::NoValue);
+            return Err(OpRejection::NoValue);
         }
         let version = self.strong.version;
         let applied = |known: &RecordedOp| matches!(known.outcome, OpOutcome::Applied { .. });
@@ -364,7 +364,7 @@ impl NextState {
             Condition::Absent => self.value.is_none(),
         };
         if !holds {
-            return Err(OpRefusal::ConditionFailed);
+            return Err(OpRejection::ConditionFailed);
         }
         let current = self.value.as_deref();
         let mut tree = None;
@@ -372,7 +372,7 @@ impl NextState {
             Update::Set(value) => (value.clone(), None),
             Update::Increment(by) => {
                 let before = current.map_or(Ok(0), parse_number)?;
-                let sum = before.checked_add(*by).ok_or(OpRefusal::Overflow)?;
+                let sum = before.checked_add(*by).ok_or(OpRejection::Overflow)?;
                 (Some(sum.to_string().into()), Some(sum))
             }
             Update::Append(more) => {
@@ -389,7 +389,7 @@ impl NextState {
             Update::Renew | Update::Read | Update::Expire(_) => (self.value.clone(), None),
         };
         if value.as_ref().map_or(0, Bytes::len) > command.value_bytes_max {
-            return Err(OpRefusal::TooLarge);
+            return Err(OpRejection::TooLarge);
         }
         Ok(UpdateResult {
             value,
@@ -398,28 +398,28 @@ impl NextState {
         })
     }
 
-    fn patched(&self, patch: &Object) -> Result<Object, OpRefusal> {
+    fn patched(&self, patch: &Object) -> Result<Object, OpRejection> {
         let current = self.json_tree.get_or_init(|| match &self.value {
             Some(value) => json::parse(value).ok(),
             None => Some(Object::new()),
         });
-        let mut object = current.clone().ok_or(OpRefusal::NotJsonObject)?;
+        let mut object = current.clone().ok_or(OpRejection::NotJsonObject)?;
         json::merge_patch(&mut object, patch);
         if json::count_fields(&object) > json::FIELDS_MAX {
-            return Err(OpRefusal::TooManyFields);
+            return Err(OpRejection::TooManyFields);
         }
         Ok(object)
     }
 }
 
 /// Parses a decimal number in exactly the form that [`Update::Increment`] writes.
-fn parse_number(value: &[u8]) -> Result<i64, OpRefusal> {
-    let text = std::str::from_utf8(value).map_err(|_| OpRefusal::NotInteger)?;
-    let number: i64 = text.parse().map_err(|_| OpRefusal::NotInteger)?;
+fn parse_number(value: &[u8]) -> Result<i64, OpRejection> {
+    let text = std::str::from_utf8(value).map_err(|_| OpRejection::NotInteger)?;
+    let number: i64 = text.parse().map_err(|_| OpRejection::NotInteger)?;
     if text == number.to_string() {
         Ok(number)
     } else {
-        Err(OpRefusal::NotInteger)
+        Err(OpRejection::NotInteger)
     }
 }
 

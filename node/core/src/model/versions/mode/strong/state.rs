@@ -169,13 +169,13 @@ pub enum OpOutcome {
         number: Option<i64>,
     },
     /// The operation was refused, and changed nothing.
-    Refused(OpRefusal),
+    Rejected(OpRejection),
 }
 
 /// Why an operation was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum OpRefusal {
+pub enum OpRejection {
     /// The operation's condition does not hold.
     ConditionFailed = 1,
     /// The operation is an increment, but the stored value is not an integer.
@@ -192,7 +192,7 @@ pub enum OpRefusal {
     TooManyFields = 7,
 }
 
-impl OpRefusal {
+impl OpRejection {
     /// All reasons for refusing an operation.
     pub const ALL: [Self; 7] = [
         Self::ConditionFailed,

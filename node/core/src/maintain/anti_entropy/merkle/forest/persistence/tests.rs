@@ -201,7 +201,7 @@ fn a_quarantine_breaks_the_seal() {
     fixture.put("key", |write| write.w = Some(1));
     fixture.advance_ms(2_000);
     assert!(check_stored_hashes(&fixture));
-    fixture.directory_verdict = Some(DirectoryVerdict::Refused);
+    fixture.directory_verdict = Some(DirectoryVerdict::Rejected);
     fixture.put("another", |write| write.w = Some(1));
     fixture.hold_disk();
     fixture.advance_ms(2_500);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::replicas::{Replicas, Request};
 use crate::model::versions::{
-    Context, Refusal, VersionSet,
+    Context, Rejection, VersionSet,
     mode::document::edit::EditKind,
     tests::sample::{self, NOW_MS},
 };
@@ -241,7 +241,7 @@ impl DocumentModel {
 
     fn write(&mut self, at: usize, request: Request, read: Option<ReferenceDocument>) {
         let outcome = self.replicas.try_write(at, &request);
-        if !matches!(outcome, Err(Refusal::BehindContext | Refusal::Overtaken)) {
+        if !matches!(outcome, Err(Rejection::BehindContext | Rejection::Overtaken)) {
             let is_new = self.histories[at]
                 .requests
                 .insert(request.write.written_at_ms);

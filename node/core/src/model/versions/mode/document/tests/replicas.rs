@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::{
     model::json::FIELDS_MAX,
     model::versions::{
-        WriteChecks, Context, ContextKey, ApplyOutcome, Minter, Precondition, Refusal, RetryStatus,
+        WriteChecks, Context, ContextKey, ApplyOutcome, Minter, Precondition, Rejection, RetryStatus,
         VersionSet, VersionWrite,
         mode::document::{
             edit::{Edit, EditKind},
@@ -80,7 +80,7 @@ impl Replicas {
     }
 
     /// Returns false if the request is a known retry.
-    pub(super) fn try_write(&mut self, at: usize, request: &Request) -> Result<bool, Refusal> {
+    pub(super) fn try_write(&mut self, at: usize, request: &Request) -> Result<bool, Rejection> {
         let admission = WriteChecks {
             precondition: request.precondition.clone(),
             disk_low: false,

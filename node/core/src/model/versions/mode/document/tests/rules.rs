@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::replicas::{Replicas, Request, encode, key};
 use crate::{
     model::versions::{
-        Minter, Precondition, RECENT_WINDOW_MS, Refusal,
+        Minter, Precondition, RECENT_WINDOW_MS, Rejection,
         mode::document::edit::EditKind,
         tests::sample::{NOW_MS, uuid},
     },
@@ -244,7 +244,7 @@ fn a_put_is_refused_if_nothing_tells_what_its_writer_has_changed() {
         replicas.write(0, &patch(1, r#"{"f0":1,"f1":null}"#));
         document["f0"] = json!(2);
         let late = put(11, &document.to_string()).with_context(&context).expiring_at(50);
-        assert_eq!(replicas.try_write(0, &late), Err(Refusal::Overtaken));
+        assert_eq!(replicas.try_write(0, &late), Err(Rejection::Overtaken));
     }
 }
 
@@ -271,7 +271,7 @@ fn a_renewal_saves_the_fields_that_it_has_seen_from_an_expiry_on_the_other_side(
 fn only_a_put_with_a_ttl_writes_all_its_fields_if_the_document_has_expired_since_it_was_read() {
     let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).expiring_at(10));
     let late = put(11, r#"{"a":0,"b":1}"#).with_context(&replicas.context(0));
-    assert_eq!(replicas.try_write(0, &late), Err(Refusal::Overtaken));
+    assert_eq!(replicas.try_write(0, &late), Err(Rejection::Overtaken));
     replicas.write(0, &late.expiring_at(50));
     assert_eq!(replicas.converge(), r#"{"a":0,"b":1}"#);
 }
@@ -295,7 +295,7 @@ fn a_coordinator_that_lacks_what_was_read_refuses() {
     let mut replicas = Replicas::new();
     replicas.write(0, &put(0, r#"{"a":0,"b":0}"#));
     let removal = patch(1, r#"{"a":null}"#).with_context(&replicas.context(0));
-    assert_eq!(replicas.try_write(1, &removal), Err(Refusal::BehindContext));
+    assert_eq!(replicas.try_write(1, &removal), Err(Rejection::BehindContext));
 }
 
 #[test]
@@ -307,7 +307,7 @@ fn a_condition_notices_each_kind_of_change() {
         replicas.write(0, &change);
         assert_eq!(
             replicas.try_write(0, &request),
-            Err(Refusal::PreconditionFailed)
+            Err(Rejection::PreconditionFailed)
         );
         replicas.write(1, &request);
     }
@@ -439,7 +439,7 @@ fn a_condition_fails_on_an_expired_or_collected_document_and_passes_on_a_renewed
     for at in [0, 1] {
         assert_eq!(
             replicas.try_write(at, &request),
-            Err(Refusal::PreconditionFailed)
+            Err(Rejection::PreconditionFailed)
         );
     }
     replicas.write(2, &renew(5, 50));
@@ -470,7 +470,7 @@ fn a_document_that_outgrew_a_limit_can_shrink_but_not_grow() {
         replicas.converge();
         assert!(matches!(
             replicas.try_write(0, &patch(2, r#"{"new":1}"#)),
-            Err(Refusal::Invalid(_))
+            Err(Rejection::Invalid(_))
         ));
         replicas.write(0, &patch(3, r#"{"f0":null}"#));
     }

@@ -79,8 +79,8 @@ fn incremented(version: u64, number: i64) -> OpResult {
     OpResult::Done(OpOutcome::Applied { version, number })
 }
 
-const fn refused(why: OpRefusal) -> OpResult {
-    OpResult::Done(OpOutcome::Refused(why))
+const fn rejected(why: OpRejection) -> OpResult {
+    OpResult::Done(OpOutcome::Rejected(why))
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn a_number_is_what_an_increment_writes() {
         key.new_op(Update::Increment(i64::MAX)),
         incremented(2, i64::MAX - 3)
     );
-    assert_eq!(key.new_op(Update::Increment(4)), refused(OpRefusal::Overflow));
+    assert_eq!(key.new_op(Update::Increment(4)), rejected(OpRejection::Overflow));
     for text in [
         "",
         "a",
@@ -105,7 +105,7 @@ fn a_number_is_what_an_increment_writes() {
         key.new_op(set(text));
         assert_eq!(
             key.new_op(Update::Increment(1)),
-            refused(OpRefusal::NotInteger)
+            rejected(OpRejection::NotInteger)
         );
     }
 }
@@ -117,7 +117,7 @@ fn a_value_grows_up_to_the_maximum() {
     assert_eq!(key.new_op(half()), applied(1));
     assert_eq!(key.new_op(half()), applied(2));
     let one = Update::Append(Bytes::from_static(b"x"));
-    assert_eq!(key.new_op(one), refused(OpRefusal::TooLarge));
+    assert_eq!(key.new_op(one), rejected(OpRejection::TooLarge));
     assert_eq!(key.value(NOW_MS), Some(&[b'x'; 100][..]));
 }
 
@@ -135,17 +135,17 @@ fn a_condition_is_about_the_version_or_about_a_missing_value() {
     };
     assert_eq!(
         put(&mut key, Condition::Version(1)),
-        refused(OpRefusal::ConditionFailed)
+        rejected(OpRejection::ConditionFailed)
     );
     assert_eq!(put(&mut key, Condition::Absent), applied(1));
     assert_eq!(
         put(&mut key, Condition::Absent),
-        refused(OpRefusal::ConditionFailed)
+        rejected(OpRejection::ConditionFailed)
     );
     assert_eq!(put(&mut key, Condition::Version(1)), applied(2));
     assert_eq!(
         put(&mut key, Condition::Version(1)),
-        refused(OpRefusal::ConditionFailed)
+        rejected(OpRejection::ConditionFailed)
     );
     assert_eq!(key.new_op(Update::Set(None)), applied(3));
     assert_eq!(put(&mut key, Condition::Version(3)), applied(4));
@@ -180,10 +180,10 @@ fn a_refusal_is_remembered_if_the_operation_may_be_elsewhere() {
             may_run_elsewhere,
             ..command(7, set("w"))
         };
-        assert_eq!(key.run(&create, NOW_MS), refused(OpRefusal::ConditionFailed));
+        assert_eq!(key.run(&create, NOW_MS), rejected(OpRejection::ConditionFailed));
         key.new_op(Update::Set(None));
         let second = key.run(&create, NOW_MS);
-        assert_eq!(second == refused(OpRefusal::ConditionFailed), may_run_elsewhere);
+        assert_eq!(second == rejected(OpRejection::ConditionFailed), may_run_elsewhere);
     }
 }
 
@@ -305,10 +305,10 @@ fn each_patch_of_a_proposal_sees_exactly_the_writes_before_it() {
     let (commands, expected): (Vec<_>, Vec<_>) = [
         (1, patch(r#"{"a":1}"#), applied(1)),
         (2, set("[]"), applied(2)),
-        (3, patch("{}"), refused(OpRefusal::NotJsonObject)),
+        (3, patch("{}"), rejected(OpRejection::NotJsonObject)),
         (4, set(r#"{"b": 1.10}"#), applied(3)),
         (5, patch(r#"{"c":1,"d":1}"#), applied(4)),
-        (6, patch(&too_large), refused(OpRefusal::TooLarge)),
+        (6, patch(&too_large), rejected(OpRejection::TooLarge)),
         (7, patch(r#"{"c":null}"#), applied(5)),
         (5, patch(r#"{"c":1,"d":1}"#), applied(4)),
     ]
@@ -332,7 +332,7 @@ fn a_patch_never_makes_an_object_that_the_next_one_cannot_read() {
     let full: serde_json::Value = (0..json::FIELDS_MAX).map(|n| (n.to_string(), n)).collect();
     for (id, text, result) in [
         (1, full.to_string().as_str(), applied(1)),
-        (2, r#"{"a":1}"#, refused(OpRefusal::TooManyFields)),
+        (2, r#"{"a":1}"#, rejected(OpRejection::TooManyFields)),
         (3, r#"{"a":1,"0":null}"#, applied(2)),
     ] {
         let mut command = command(id, patch(text));

@@ -165,7 +165,7 @@ pub(super) const fn http_status(code: ErrorCode) -> StatusCode {
 impl From<ErrorBody> for HttpError {
     fn from(error: ErrorBody) -> Self {
         let status = http_status(error.code);
-        let refusal = Self {
+        let rejection = Self {
             status,
             json: error_json(&error),
             limit: error.limit,
@@ -173,9 +173,9 @@ impl From<ErrorBody> for HttpError {
             headers: Vec::new(),
         };
         if status == StatusCode::SERVICE_UNAVAILABLE {
-            refusal.with_header(header::RETRY_AFTER, "1")
+            rejection.with_header(header::RETRY_AFTER, "1")
         } else {
-            refusal
+            rejection
         }
     }
 }

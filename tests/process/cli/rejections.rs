@@ -10,10 +10,10 @@ fn bad_input_is_refused_and_harms_nothing() {
     let kept = dev.ok(&["put", "intact", "kept", "v"]);
     let long = "k".repeat(4_097);
     let big = vec![b'x'; (1 << 20) + 1];
-    dev.refused(2, "unknown_bucket", &["put", "nowhere", "k", "v"]);
-    dev.refused(2, "unknown_bucket", &["get", "nowhere", "k"]);
-    dev.refused(2, "invalid_argument", &["put", "intact", "", "v"]);
-    dev.refused(2, "invalid_argument", &["get", "intact", &long]);
+    dev.fails(2, "unknown_bucket", &["put", "nowhere", "k", "v"]);
+    dev.fails(2, "unknown_bucket", &["get", "nowhere", "k"]);
+    dev.fails(2, "invalid_argument", &["put", "intact", "", "v"]);
+    dev.fails(2, "invalid_argument", &["get", "intact", &long]);
     dev.ok(&["put", "intact", &long[1..], "v"]);
     let much = parse_output(&dev.run_with_stdin(&["put", "intact", "big", "-"], &big));
     assert_eq!(
@@ -23,36 +23,36 @@ fn bad_input_is_refused_and_harms_nothing() {
         much.json
     );
     for wrong in [["--w", "0"], ["--w", "4"], ["--pw", "4"]] {
-        dev.refused(
+        dev.fails(
             2,
             "invalid_argument",
             &[&["put", "intact", "k", "v"], &wrong[..]].concat(),
         );
     }
     for wrong in [["--r", "0"], ["--r", "4"], ["--pr", "4"]] {
-        dev.refused(
+        dev.fails(
             2,
             "invalid_argument",
             &[&["get", "intact", "kept"], &wrong[..]].concat(),
         );
     }
     dev.ok(&["get", "intact", "kept", "--pr", "0"]);
-    dev.refused(2, "invalid_argument", &["get", "intact"]);
-    dev.refused(2, "invalid_argument", &["frobnicate"]);
-    dev.refused(2, "invalid_argument", &["ring", "stage", "join", "n4"]);
-    dev.refused(2, "invalid_argument", &["drain", "n9"]);
+    dev.fails(2, "invalid_argument", &["get", "intact"]);
+    dev.fails(2, "invalid_argument", &["frobnicate"]);
+    dev.fails(2, "invalid_argument", &["ring", "stage", "join", "n4"]);
+    dev.fails(2, "invalid_argument", &["drain", "n9"]);
 
     // Three bad contexts: that of another key, one with a changed character, and arbitrary text.
     let context = kept.context();
     let changed = if context.ends_with('A') { "B" } else { "A" };
     let changed = format!("{}{changed}", &context[..context.len() - 1]);
     for (key, bad) in [("other", context), ("kept", &changed), ("kept", "nonsense")] {
-        dev.refused(
+        dev.fails(
             2,
             "bad_context",
             &["put", "intact", key, "x", "--context", bad],
         );
-        dev.refused(
+        dev.fails(
             2,
             "bad_context",
             &["delete", "intact", key, "--context", bad],
@@ -83,20 +83,20 @@ fn roles_decide_who_may_do_what() {
             .values(),
         ["v"]
     );
-    dev.refused(
+    dev.fails(
         7,
         "denied",
         &["--profile", &read, "put", "default", "k", "w"],
     );
-    dev.refused(7, "denied", &["--profile", &read, "delete", "default", "k"]);
+    dev.fails(7, "denied", &["--profile", &read, "delete", "default", "k"]);
     let write = profile("write", "quorate-dev/ca");
     dev.ok(&["--profile", &write, "put", "default", "k2", "w"]);
-    dev.refused(7, "denied", &["--profile", &write, "bucket", "create", "b"]);
+    dev.fails(7, "denied", &["--profile", &write, "bucket", "create", "b"]);
     // Quarantined records may contain data that users with the read or write role must no longer see.
     for profile in [&read, &write] {
-        dev.refused(7, "denied", &["--profile", profile, "salvage", "n1"]);
+        dev.fails(7, "denied", &["--profile", profile, "salvage", "n1"]);
         let restore = ["salvage", "n1", "default", "k", "--restore"];
-        dev.refused(
+        dev.fails(
             7,
             "denied",
             &[&["--profile", profile], &restore[..]].concat(),
@@ -107,7 +107,7 @@ fn roles_decide_who_may_do_what() {
     let foreign = other.path("ca");
     fs::remove_dir_all(dev.path("read")).unwrap();
     let outsider = profile("read", foreign.to_str().unwrap());
-    let refused = dev.run(&[
+    let rejected = dev.run(&[
         "--profile",
         &outsider,
         "--timeout",
@@ -117,15 +117,15 @@ fn roles_decide_who_may_do_what() {
         "k",
     ]);
     assert_eq!(
-        (refused.exit, refused.code()),
+        (rejected.exit, rejected.code()),
         (7, "denied"),
         "{}",
-        refused.json
+        rejected.json
     );
     let there = other.ok(&["put", "default", "k", "v"]);
     let context = there.context();
     let put = ["put", "default", "k", "w", "--context", context];
-    dev.refused(2, "bad_context", &put);
+    dev.fails(2, "bad_context", &put);
     assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
 }
 
@@ -141,7 +141,7 @@ fn a_node_refuses_what_is_not_its_own() {
             &[&["serve", "--config", config.to_str().unwrap()], args].concat(),
         )
     };
-    let refused = |args: &[&str], why: &str| {
+    let rejected = |args: &[&str], why: &str| {
         let result = serve(args);
         let message = result.json["error"]["message"].as_str().unwrap_or_default();
         assert_eq!(
@@ -154,19 +154,19 @@ fn a_node_refuses_what_is_not_its_own() {
     };
     // Three conflicts in turn: the node already runs, its port is taken, and its data directory
     // belongs to another cluster.
-    refused(&[], "another process is using the data directory");
+    rejected(&[], "another process is using the data directory");
     dev.node("stop", 1);
-    refused(&["--listen", &other.address(1)], &other.address(1));
+    rejected(&["--listen", &other.address(1)], &other.address(1));
     let foreign = other.path("node1/data");
     other.node("stop", 1);
     let stolen = ["--data-dir", foreign.to_str().unwrap()];
-    refused(&stolen, "belongs to cluster");
+    rejected(&stolen, "belongs to cluster");
     let format = dev.path("node1/data/FORMAT");
     let ours = fs::read_to_string(&format).unwrap();
     fs::write(&format, "quorate store 1\n").unwrap();
-    refused(&[], "`quorate backup`");
+    rejected(&[], "`quorate backup`");
     fs::write(&format, "quorate store 9\n").unwrap();
-    refused(&[], "format 9");
+    rejected(&[], "format 9");
     fs::write(&format, ours).unwrap();
     let text = fs::read_to_string(&config).unwrap();
     fs::write(&config, format!("wieght = 3\n{text}")).unwrap();
